@@ -397,7 +397,7 @@ fn databases_are_answered_alike() {
         let mut generator = Generator::new(seed);
         let mut history = vec![words("SELECT 0")];
         history.extend((0..250).map(|_| databases::command(&mut generator)));
-        history.extend(databases::look());
+        history.extend(databases::queries());
         for at in 0..history.len() {
             let (theirs, ours) = (server.call(&history[at]), local.call(&history[at]));
             check(&history[at], databases::mask(&history[at]), &theirs, &ours, seed, &history[..=at]);

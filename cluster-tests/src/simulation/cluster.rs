@@ -316,10 +316,10 @@ impl Cluster {
     }
 
     /// Records a hit in a client-side cache.
-    pub fn record_use(&self, kept: CacheHit) {
-        self.network.judge.note(|| format!("client {kept}"));
-        self.network.counters.kept.add(1);
-        self.uses.lock().push(kept);
+    pub fn record_use(&self, hit: CacheHit) {
+        self.network.judge.note(|| format!("client {hit}"));
+        self.network.counters.cache_hits.add(1);
+        self.uses.lock().push(hit);
     }
 
     /// The recorded hits in client-side caches.
@@ -328,8 +328,8 @@ impl Cluster {
     }
 
     /// The partition map epoch: how often the partitions were merged or split again.
-    pub fn layout(&self) -> PartitionMapEpoch {
-        self.network.nodes().iter().map(|node| node.member.routes.layout()).max().unwrap_or_default()
+    pub fn map_epoch(&self) -> PartitionMapEpoch {
+        self.network.nodes().iter().map(|node| node.member.routes.map_epoch()).max().unwrap_or_default()
     }
 
     /// Number of replica resyncs on the nodes that are alive.

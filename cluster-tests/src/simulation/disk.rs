@@ -8,7 +8,7 @@ use super::runtime::{Sim, boot_ns, env, ms, sleep, spawn};
 use larder_base::ids::NodeNo;
 use larder_cluster::member::Member;
 use larder_cluster::metadata::MetadataState;
-use larder_cluster::persistence::checkpoint::Pace;
+use larder_cluster::persistence::checkpoint::CheckpointUrgency;
 use larder_cluster::persistence::inspection::{Inspection, OpenParams};
 use larder_persist::checkpoint::FILE_NAME;
 use larder_persist::wal::{SyncMode, segments};
@@ -140,7 +140,10 @@ impl Disk {
             sleep(ms(10)).await;
         }
         if !self.is_full() {
-            member.replicas.save(self.path(), &member.metadata.state(), Pace::Last).expect("the disk works");
+            member
+                .replicas
+                .save(self.path(), &member.metadata.state(), CheckpointUrgency::Last)
+                .expect("the disk works");
             self.is_clean.store(true, Ordering::Relaxed);
         }
     }
@@ -168,7 +171,7 @@ impl Disk {
             let is_between = group
                 .zip(state.applied())
                 .is_some_and(|(group, last)| group.capture((last, Default::default()), false).is_none());
-            let is_diverged = state.speculative_entry().is_some_and(|early| early.leader_id.term == 0);
+            let is_diverged = state.speculative_entry().is_some_and(|speculative| speculative.leader_id.term == 0);
             let is_unsaved = replicas.wal().is_some_and(|log| log.has_gap(id));
             let has_items = is_solo || state.applied().is_some();
             ended.push((
@@ -219,7 +222,7 @@ pub fn attach(member: &Arc<Member<Sim>>, state: &MetadataState, disk: &Arc<Disk>
     let (stored, wal) = inspection.open(opening).expect("the disk works");
     disk.is_clean.store(false, Ordering::Relaxed);
     member.replicas.set_persistence(Arc::new(stored), wal.clone());
-    member.replicas.set_saves_at_stop(true);
+    member.replicas.set_checkpoints_at_stop(true);
     spawn(save(Arc::clone(member), Arc::clone(disk)));
     let Some(log) = wal else { return };
     let disk = Arc::clone(disk);
@@ -252,9 +255,12 @@ async fn save(member: Arc<Member<Sim>>, disk: Arc<Disk>) {
             continue;
         }
         let held = partitions.iter().filter(|partition| partition.open_checkpoint_reader(false).is_ok());
-        let layouts: BTreeSet<_> = held.map(|partition| partition.lock().keyspace.layout()).collect();
-        if layouts.len() <= 1 {
-            member.replicas.save(disk.path(), &member.metadata.state(), Pace::Fast).expect("the disk works");
+        let map_epochs: BTreeSet<_> = held.map(|partition| partition.lock().keyspace.map_epoch()).collect();
+        if map_epochs.len() <= 1 {
+            member
+                .replicas
+                .save(disk.path(), &member.metadata.state(), CheckpointUrgency::Fast)
+                .expect("the disk works");
         }
     }
 }

@@ -23,7 +23,7 @@ const PUSHES: [&[&[u8]]; 3] = [&[b"e0", b"e1", b"e2"], &[b"e3"], &[b"e4"]];
 const WAIT_SECONDS: &[u8] = b"60";
 const REPLY_TIMEOUT_MS: u64 = 8_000;
 /// How often the leader's count of waiting clients is polled, and the milliseconds in between.
-const LOOKS: (u64, u64) = (1_000, 5);
+const POLLS: (u64, u64) = (1_000, 5);
 /// Maximum attempts, each with another queue. A retry is needed after a lost message, or after a leader change, which
 /// makes all clients queue up again.
 const TRIES: u32 = 5;
@@ -33,7 +33,7 @@ pub async fn check(cluster: &Cluster) -> Result<(), String> {
     for number in 0..TRIES {
         let queue = format!("line{number}");
         let Some(led) = QueueLeader::find(cluster, queue.as_bytes()) else {
-            sleep(ms(LOOKS.1)).await;
+            sleep(ms(POLLS.1)).await;
             continue;
         };
         // The clients that waited before have disconnected or timed out.
@@ -84,11 +84,11 @@ impl QueueLeader {
 
     /// Waits until `count` clients are waiting; false if that takes too long.
     async fn await_blocked(&self, count: usize) -> bool {
-        for _ in 0..LOOKS.0 {
+        for _ in 0..POLLS.0 {
             if self.partition.waiting().0 == count {
                 return true;
             }
-            sleep(ms(LOOKS.1)).await;
+            sleep(ms(POLLS.1)).await;
         }
         false
     }

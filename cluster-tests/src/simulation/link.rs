@@ -71,8 +71,8 @@ impl PeerLinks for Link {
 
     fn broadcast(&self, service: u8, body: &Bytes) {
         for other in self.connected() {
-            let told = self.request(other, service, body.clone(), ms(500));
-            spawn(async move { drop(told.await) });
+            let request = self.request(other, service, body.clone(), ms(500));
+            spawn(async move { drop(request.await) });
         }
     }
 

@@ -113,8 +113,8 @@ impl MetadataGroup {
     fn has_majority(&self, leader: NodeNo) -> bool {
         let Some(network) = self.network.upgrade() else { return false };
         let voters = self.inner.lock().voters.clone();
-        let heard = voters.iter().filter(|no| network.reaches(leader, **no)).count();
-        heard > voters.len() / 2
+        let reachable = voters.iter().filter(|no| network.reaches(leader, **no)).count();
+        reachable > voters.len() / 2
     }
 
     fn reaches(&self, from: NodeNo, to: NodeNo) -> bool {
@@ -326,11 +326,11 @@ impl MetadataPort for View {
         Box::pin(async move {
             let notify = self.metadata.notify(self.me);
             loop {
-                let told = notify.notified();
+                let notified = notify.notified();
                 if !Arc::ptr_eq(&self.state(), known) {
                     return;
                 }
-                told.await;
+                notified.await;
             }
         })
     }

@@ -61,7 +61,7 @@ struct State {
     /// The addresses at which each node looks for others. Of two nodes, the one with the lower number connects.
     sought: BTreeMap<NodeNo, BTreeMap<NodeNo, u16>>,
     /// The peer addresses that each node has learned from announcements.
-    told: BTreeMap<NodeNo, AnnouncedAddresses>,
+    announced: BTreeMap<NodeNo, AnnouncedAddresses>,
 }
 
 impl State {
@@ -101,7 +101,7 @@ impl Network {
             isolated: BTreeMap::new(),
             addresses: BTreeMap::new(),
             sought: BTreeMap::new(),
-            told: BTreeMap::new(),
+            announced: BTreeMap::new(),
         };
         Arc::new(Self { state: Mutex::new(state), counters, judge, streams: Streams::default() })
     }
@@ -114,7 +114,7 @@ impl Network {
             return false;
         }
         if state.addresses.insert(no, port).is_none_or(|old| old != port) {
-            state.told.remove(&no);
+            state.announced.remove(&no);
         }
         true
     }
@@ -123,7 +123,7 @@ impl Network {
     /// it.
     pub fn seek(&self, no: NodeNo, state: &MetadataState) {
         let mut this = self.state.lock();
-        let places = this.told.entry(no).or_default().places(state);
+        let places = this.announced.entry(no).or_default().places(state);
         let sought = dial_targets(places).into_iter().map(|(other, peer)| (other, peer.port)).collect();
         this.sought.insert(no, sought);
         drop(this);
@@ -141,10 +141,10 @@ impl Network {
         let known = metadata.state(other);
         {
             let mut state = self.state.lock();
-            let heard = state.told.entry(other).or_default();
-            heard.note(place.clone());
-            let places = heard.places(&known);
-            let mine = state.told.entry(place.no).or_default();
+            let theirs = state.announced.entry(other).or_default();
+            theirs.note(place.clone());
+            let places = theirs.places(&known);
+            let mine = state.announced.entry(place.no).or_default();
             for other in places.into_iter().filter(|other| other.no != place.no) {
                 mine.note(other);
             }

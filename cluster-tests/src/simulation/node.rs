@@ -180,10 +180,10 @@ async fn register(
 
 impl Node {
     fn new(pid: Pid, member: Arc<Member<Sim>>, settings: NodeSettings) -> Self {
-        let Member { routes, room, .. } = &*member;
+        let Member { routes, budget, .. } = &*member;
         let stats = Arc::new(Stats::new(table::named().len()));
         let maintenance =
-            Maintenance::within(env(), Arc::clone(routes.partitions()), Arc::clone(room), Arc::clone(&stats));
+            Maintenance::within(env(), Arc::clone(routes.partitions()), Arc::clone(budget), Arc::clone(&stats));
         maintenance.configure(settings.memory_bytes, settings.policy, LfuParameters::default());
         spawn(Arc::clone(&maintenance).run());
         let port: Arc<dyn NodePort> = Arc::new(Port::new(Arc::clone(&member), Arc::clone(&stats)));

@@ -170,8 +170,8 @@ impl Metadata for Port {
         let metadata = Arc::clone(&self.member.metadata);
         Box::pin(async move {
             match metadata.propose(MetadataCommand::Keys(order)).await {
-                Ok(Applied::Arranging(layout)) => Ok(layout),
-                Ok(_) => Ok(metadata.state().keys.layout),
+                Ok(Applied::MovingToEpoch(map_epoch)) => Ok(map_epoch),
+                Ok(_) => Ok(metadata.state().keys.map_epoch),
                 Err(error) => {
                     let refused = matches!(error, MetadataError::Refused(_));
                     Err(MergeError { refused, reason: error.to_string() })
@@ -220,7 +220,7 @@ impl Persistence for Port {
         Box::pin(ready(()))
     }
 
-    fn saves(&self) -> PersistenceStats {
+    fn persistence_stats(&self) -> PersistenceStats {
         PersistenceStats::default()
     }
 }

@@ -19,14 +19,14 @@ const TRIES_AT_REST: u64 = 20;
 struct Listener {
     open: Connection,
     /// The number of the last message of each publisher.
-    heard: BTreeMap<u64, u64>,
+    received: BTreeMap<u64, u64>,
 }
 
 impl Listener {
     async fn subscribe(cluster: &Cluster, mut open: Connection, by_pattern: bool) -> Option<Self> {
         let command: &[&[u8]] = if by_pattern { &[b"PSUBSCRIBE", b"ch?t"] } else { &[b"SUBSCRIBE", b"chat"] };
         ask(cluster, &mut open, &[command], REPLY_TIMEOUT_MS).await.0?;
-        Some(Self { open, heard: BTreeMap::new() })
+        Some(Self { open, received: BTreeMap::new() })
     }
 
     /// Receives the messages that have arrived.
@@ -37,7 +37,7 @@ impl Listener {
                 let text = message.elements().last().map(Value::text).unwrap_or_default();
                 let numbers = text.split_once('.').and_then(|(one, other)| one.parse().ok().zip(other.parse().ok()));
                 let (publisher, number) = numbers.unwrap_or_else(|| panic!("{message:?} was not published"));
-                let before = self.heard.insert(publisher, number);
+                let before = self.received.insert(publisher, number);
                 assert!(before < Some(number), "message {text} came after number {before:?}");
             }
         }
@@ -89,7 +89,7 @@ pub async fn check_at_rest(cluster: &Cluster) -> Result<(), String> {
             let counted = publish(cluster, &mut open, publisher, &[number]).await.ok_or("PUBLISH is not answered")?;
             sleep(ms(100)).await;
             listeners.iter_mut().for_each(Listener::listen);
-            let got = listeners.iter().filter(|listener| listener.heard.get(&publisher) == Some(&number)).count();
+            let got = listeners.iter().filter(|listener| listener.received.get(&publisher) == Some(&number)).count();
             if counted > got as i64 {
                 return Err(format!("PUBLISH has counted {counted} receivers, but {got} have got the message"));
             }

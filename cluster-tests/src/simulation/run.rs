@@ -190,7 +190,7 @@ pub fn simulate(seed: u64, kind: Kind<'_>, trace: bool) -> Run {
     panics::install_hook();
     let judge = Judge::new(trace);
     let counters: Arc<Counters> = Arc::default();
-    let (told, counted) = (Arc::clone(&judge), Arc::clone(&counters));
+    let (run_judge, counted) = (Arc::clone(&judge), Arc::clone(&counters));
     let result = catch_unwind(AssertUnwindSafe(|| {
         // The parameters are drawn inside of the run, from its own seed.
         let focus = match kind {
@@ -198,7 +198,7 @@ pub fn simulate(seed: u64, kind: Kind<'_>, trace: bool) -> Run {
             Kind::Long => None,
         };
         executor::block_on(seed, async move {
-            run(seed, told, counted, focus).await;
+            run(seed, run_judge, counted, focus).await;
             current().digest()
         })
     }));
@@ -270,8 +270,8 @@ async fn run(seed: u64, judge: Arc<Judge>, counters: Arc<Counters>, mut focus: O
         last_connection: *read.as_ref().unwrap_or(&0),
         stable: &stable,
     });
-    counters.joined.add(u64::from(cluster.layout() >= PartitionMapEpoch(1)));
-    counters.spread.add(u64::from(cluster.layout() >= PartitionMapEpoch(2)));
+    counters.merged.add(u64::from(cluster.map_epoch() >= PartitionMapEpoch(1)));
+    counters.spread.add(u64::from(cluster.map_epoch() >= PartitionMapEpoch(2)));
     counters.loss.add(metadata.partitions.iter().map(|record| u64::from(record.losses)).sum());
     counters.replica_resynced.add(cluster.replicas_resynced());
     counters.virtual_ms.add(current().now_ns() / 1_000_000);

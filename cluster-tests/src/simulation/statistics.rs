@@ -47,12 +47,12 @@ counters! {
     transaction: "transactions",
     list_transaction: "transactions on several lists",
     /// Runs in which the partitions were merged.
-    joined: "clusters with merged partitions",
+    merged: "clusters with merged partitions",
     /// Runs in which they were split again.
     spread: "clusters that were split again",
     /// Elements popped from queues.
     pop: "elements popped",
-    kept: "uses of values that clients keep",
+    cache_hits: "uses of values that clients keep",
     /// Keys for which the checker ran out of time: it found neither a valid order nor a proof that there is none.
     undecided: "histories that were not decided",
     /// Clients that waited in line at the end of a run, and were served in order.

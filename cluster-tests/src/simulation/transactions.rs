@@ -164,7 +164,7 @@ pub async fn read_all(cluster: &Cluster) -> Result<(), String> {
             let (replies, invoked_ns, returned_ns) = ask(cluster, &mut connection, &get, REPLY_TIMEOUT_MS).await;
             let input = PairInput::ReadBoth;
             let outcome = replies.map_or(Outcome::Unknown, |replies| outcome(&input, replies.last()));
-            if pair == APART && matches!(outcome, Outcome::Failed) && !cluster.layout().is_merged() {
+            if pair == APART && matches!(outcome, Outcome::Failed) && !cluster.map_epoch().is_merged() {
                 // With many nodes, the pair's keys are not co-located.
                 break;
             }

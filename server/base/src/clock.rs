@@ -139,7 +139,7 @@ pub fn until_timer_tick(period: Duration) -> Duration {
 }
 
 /// Waits for the next timer tick of `period`.
-pub async fn beat(period: Duration) {
+pub async fn next_timer_tick(period: Duration) {
     tokio::time::sleep_until(timer_tick_after(Duration::from_nanos(1), period)).await;
 }
 

@@ -56,7 +56,7 @@ impl Env {
     }
 
     /// Waits for the next timer tick of `period`.
-    pub async fn beat(self, period: Duration) {
+    pub async fn next_timer_tick(self, period: Duration) {
         (self.sleep)((self.until_timer_tick)(period)).await;
     }
 

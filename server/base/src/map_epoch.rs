@@ -15,10 +15,10 @@ impl PartitionMapEpoch {
         self.0 % 2 == 1
     }
 
-    /// The next epoch in which keys are merged (`together`) or split; this one if they already are.
+    /// The next epoch in which keys are merged (`merged`) or split; this one if they already are.
     #[must_use]
-    pub fn towards(self, together: bool) -> Self {
-        Self(self.0 + u32::from(self.is_merged() != together))
+    pub fn towards(self, merged: bool) -> Self {
+        Self(self.0 + u32::from(self.is_merged() != merged))
     }
 
     /// The partition map epoch before this one.
@@ -37,25 +37,27 @@ impl PartitionMapEpoch {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct KeyPlan {
     /// The epoch that the partitions have, or are moving to.
-    pub layout: PartitionMapEpoch,
+    #[serde(rename = "layout")]
+    pub map_epoch: PartitionMapEpoch,
     /// Whether a merge or split is in progress.
     pub under_way: bool,
     /// Whether keys stay split until an operator says otherwise, even if commands need them merged.
     pub stay_spread: bool,
     /// Whether all partitions are being co-located, so that their keys can be merged.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub gathering: bool,
+    #[serde(rename = "gathering")]
+    pub colocating: bool,
 }
 
 impl KeyPlan {
     /// Whether all partitions have to be on the same nodes.
     pub fn is_bound(&self) -> bool {
-        self.layout.is_merged() || self.under_way || self.gathering
+        self.map_epoch.is_merged() || self.under_way || self.colocating
     }
 
     /// The last partition map epoch that all partitions certainly had.
     pub fn settled(&self) -> PartitionMapEpoch {
-        if self.under_way { self.layout.before() } else { self.layout }
+        if self.under_way { self.map_epoch.before() } else { self.map_epoch }
     }
 
     /// Whether this is the record of a cluster that never merged or pinned its keys.
@@ -67,16 +69,20 @@ impl KeyPlan {
 /// A change of [`KeyPlan`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum KeyOrder {
-    /// Starts a merge (`together`) or a split.
-    Arrange {
-        together: bool,
+    /// Starts a merge (`merged`) or a split.
+    #[serde(rename = "Arrange")]
+    MergeOrSplit {
+        #[serde(rename = "together")]
+        merged: bool,
         /// The partition map epoch that the first partition is known to have.
         from: PartitionMapEpoch,
     },
     /// All partitions have this partition map epoch.
-    Arranged(PartitionMapEpoch),
+    #[serde(rename = "Arranged")]
+    EpochReached(PartitionMapEpoch),
     /// Whether keys stay split from now on.
     StaySpread(bool),
     /// Co-locates all partitions on these nodes until their keys are merged. An empty list cancels that.
-    Gather(Vec<NodeNo>),
+    #[serde(rename = "Gather")]
+    Colocate(Vec<NodeNo>),
 }

@@ -70,7 +70,7 @@ pub struct Member<RT: AsyncRuntime = AlignedTickRuntime> {
     pub me: ReplicaId,
     pub replicas: Arc<ReplicaManager<RT>>,
     pub routes: Arc<Routes>,
-    pub room: Arc<MemoryBudget>,
+    pub budget: Arc<MemoryBudget>,
     pub metadata: Arc<dyn MetadataPort>,
     pub links: Arc<dyn PeerLinks>,
     pub messages: Arc<Messages>,
@@ -87,7 +87,7 @@ pub struct Member<RT: AsyncRuntime = AlignedTickRuntime> {
     pub(super) machine_bytes: u64,
     /// Moving average of CPU utilization, in hundredths of a percent.
     pub(super) busy_average: AtomicU64,
-    pub(super) news: Mutex<NodeReport>,
+    pub(super) report: Mutex<NodeReport>,
     /// The latest stats of the other nodes.
     pub(super) others: Mutex<AllStats>,
 }
@@ -104,8 +104,8 @@ impl<RT: AsyncRuntime> Member<RT> {
         let topology = topology(&state, me.node, &|_| None, &|_| false, false);
         let routes = Arc::new(Routes::new(partitions, topology).with_forwarder(forwarder));
         // Otherwise the node would split commands on merged keys until a leader has announced itself.
-        routes.observe_layout(state.keys.settled(), (env.boot_ns)());
-        let room = MemoryBudget::new(routes.partitions());
+        routes.observe_map_epoch(state.keys.settled(), (env.boot_ns)());
+        let budget = MemoryBudget::new(routes.partitions());
         let host = Arc::new(GroupHost {
             env,
             rpc,
@@ -113,17 +113,17 @@ impl<RT: AsyncRuntime> Member<RT> {
             snapshot_permits: Arc::new(Semaphore::new(1)),
             roles_changed: Notify::new(),
             wal: OnceLock::new(),
-            saves_at_stop: false.into(),
+            checkpoints_at_stop: false.into(),
             full_disks: Default::default(),
             diverged: Default::default(),
-            room: Arc::clone(&room),
-            pace: SnapshotThrottle::default(),
+            budget: Arc::clone(&budget),
+            throttle: SnapshotThrottle::default(),
         });
         Some(Arc::new(Self {
             me,
             replicas: ReplicaManager::new(me, host, Arc::clone(&routes), cores),
             routes,
-            room,
+            budget,
             metadata,
             env,
             messages: Messages::new(Arc::clone(&links), env),
@@ -134,7 +134,7 @@ impl<RT: AsyncRuntime> Member<RT> {
             reach: Mutex::default(),
             machine_bytes,
             busy_average: AtomicU64::new(0),
-            news: Mutex::default(),
+            report: Mutex::default(),
             others: Mutex::default(),
         }))
     }
@@ -197,12 +197,12 @@ impl<RT: AsyncRuntime> Member<RT> {
     async fn refresh_topology(self: Arc<Self>) {
         loop {
             let state = self.metadata.state();
-            let (leader, together) = (|id| self.routes.leader(id), self.routes.is_merged());
-            let next = topology(&state, self.me.node, &leader, &|no| self.is_responsive(no), together);
+            let (leader, merged) = (|id| self.routes.leader(id), self.routes.is_merged());
+            let next = topology(&state, self.me.node, &leader, &|no| self.is_responsive(no), merged);
             if *self.routes.topology() != next {
                 self.routes.set_topology(next);
             }
-            self.env.beat(TOPOLOGY_PERIOD).await;
+            self.env.next_timer_tick(TOPOLOGY_PERIOD).await;
         }
     }
 

@@ -215,8 +215,8 @@ impl ClusterNode {
         self.routes().partitions().iter().filter_map(|partition| partition.last_applied()).map(|id| id.index).sum()
     }
 
-    pub fn room(&self) -> &Arc<MemoryBudget> {
-        &self.member.room
+    pub fn budget(&self) -> &Arc<MemoryBudget> {
+        &self.member.budget
     }
 
     pub fn peers(&self) -> &Arc<Peers> {

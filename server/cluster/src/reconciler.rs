@@ -268,7 +268,7 @@ async fn set_targets<N: ReconcilerNode>(node: &Arc<N>, state: &MetadataState) ->
 /// lost their quorum.
 async fn begin_partitions<N: ReconcilerNode>(node: &Arc<N>, state: &MetadataState) -> Result<(), MetadataError> {
     let homes = DiskSurvey::query(node, state).await?;
-    let (mut first, mut anew) = (Vec::new(), Vec::new());
+    let (mut first, mut new_generations) = (Vec::new(), Vec::new());
     for (index, record) in state.partitions.iter().enumerate() {
         let partition = index as u16;
         if record.voters.is_empty() {
@@ -288,11 +288,11 @@ async fn begin_partitions<N: ReconcilerNode>(node: &Arc<N>, state: &MetadataStat
                 voters: record.voters.clone(),
             }));
         } else if state.may_be_stuck(record) || generations::seems_lost(node, record) {
-            anew.push(generations::start_new_generation(node, state, partition, &homes));
+            new_generations.push(generations::start_new_generation(node, state, partition, &homes));
         }
     }
     // All at once, since one may wait for a node that does not answer.
-    let begun_alone = futures::future::try_join_all(anew).await?.into_iter().filter(|alone| *alone).count();
+    let begun_alone = futures::future::try_join_all(new_generations).await?.into_iter().filter(|alone| *alone).count();
     if begun_alone > 0 {
         tracing::info!(partitions = begun_alone, "this single-node cluster has restarted: loading its data from disk");
     }
@@ -455,11 +455,11 @@ async fn order_change<N: ReconcilerNode>(
     record: &PartitionRecord,
     leader: NodeNo,
     target: Vec<ReplicaId>,
-    anew: bool,
+    force: bool,
 ) -> Result<(), String> {
     let text = |error: MetadataError| error.to_string();
-    let lost = until_one_is_lost(node, id, target.clone(), anew);
-    let kind = OrderKind::Reshape { expected: record.membership, target, anew };
+    let lost = until_one_is_lost(node, id, target.clone(), force);
+    let kind = OrderKind::Reshape { expected: record.membership, target, force };
     let order = Order { partition: id, generation: record.generation, metadata_term: term, kind };
     let reply = match select(pin!(node.send_order(leader, order)), pin!(lost)).await {
         Either::Left((reply, _)) => reply,

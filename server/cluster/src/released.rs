@@ -66,8 +66,8 @@ fn commands(entries: &[Entry]) -> usize {
     let mut commands = 0;
     for entry in entries {
         let Payload::Normal(mutations) = &entry.payload else { continue };
-        for block in &mutations.blocks {
-            let mut reader = BatchReader::new(block);
+        for batch in &mutations.batches {
+            let mut reader = BatchReader::new(batch);
             while reader.next_command().unwrap().is_some() {
                 commands += 1;
             }
@@ -108,15 +108,15 @@ fn messages_of_groups() {
 }
 
 #[test]
-fn pieces_of_snapshots() {
+fn snapshot_parts() {
     let mut items = 0;
     for frame in of_service(service::GROUP).filter(|frame| frame.is_request) {
         let mut reader = Reader(frame.body);
         let (.., kind) = larder_replication::raft::read_address(&mut reader).unwrap();
         if kind == 6 {
-            let (_transfer, _number, piece) = (reader.u64().unwrap(), reader.u32().unwrap(), reader.bytes().unwrap());
+            let (_transfer, _number, part) = (reader.u64().unwrap(), reader.u32().unwrap(), reader.bytes().unwrap());
             let mut arriving = larder_keyspace::SnapshotLoader::new(larder_keyspace::HashSeed([1; 16]));
-            arriving.load(&piece, 1000).unwrap();
+            arriving.load(&part, 1000).unwrap();
             let mut keyspace = arriving.finish().unwrap();
             keyspace.check_invariants();
             items += keyspace.total_len();

@@ -58,13 +58,13 @@ async fn until(what: &str, condition: impl Fn() -> bool) {
 }
 
 async fn until_ready(nodes: &[&Arc<ClusterNode>]) {
-    let told = || nodes.iter().map(|node| format!("{}: {:?}", node.no(), node.readiness())).collect::<Vec<_>>();
+    let readiness = || nodes.iter().map(|node| format!("{}: {:?}", node.no(), node.readiness())).collect::<Vec<_>>();
     let waited = tokio::time::timeout(Duration::from_secs(60), async {
         while !nodes.iter().all(|node| node.readiness().is_ok()) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     });
-    assert!(waited.await.is_ok(), "not ready: {:?}", told());
+    assert!(waited.await.is_ok(), "not ready: {:?}", readiness());
 }
 
 /// Writes a key to each partition, on whichever node leads it.
@@ -102,7 +102,7 @@ async fn write(node: &ClusterNode, id: PartitionId, value: &str) -> bool {
             encoded_batch::encode(&mut out, spec, CommandOptions::default(), Args::new(text.as_bytes(), &ranges));
             let (done, outcome) = oneshot::channel();
             partition.propose(SubBatch {
-                block: out.freeze(),
+                encoded: out.freeze(),
                 count: 1,
                 grows: true,
                 scripts: false,
@@ -241,7 +241,7 @@ async fn an_abandoned_order_is_still_executed() {
     until_ready(&[&node]).await;
     let id = PartitionId(1);
     let record = node.state().partitions[id.index()].clone();
-    let kind = OrderKind::Reshape { expected: record.membership, target: record.voters.clone(), anew: false };
+    let kind = OrderKind::Reshape { expected: record.membership, target: record.voters.clone(), force: false };
     let order = Order { partition: id, generation: record.generation, metadata_term: 1000, kind };
     let mut carried_out = Box::pin(Arc::clone(node.replicas()).order(order));
     assert!(futures::poll!(&mut carried_out).is_pending());

@@ -32,10 +32,10 @@ pub static FAMILIES: &[&[&CommandSpec]] = &[
 /// The internal commands, indexed by `id - FIRST_ID`.
 pub static MUTATIONS: &[&CommandSpec] = &[
     &evict::EVICT,
-    &expire::REAP,
+    &expire::REMOVE_EXPIRED,
     &migrated::MIGRATED,
     &settle::SETTLE,
-    &merge::ARRANGE,
+    &merge::MERGE_OR_SPLIT,
     &request_id::REQUEST_ID,
     &transactional::MESSAGE,
     &transactional::NODE_MESSAGE,

@@ -255,7 +255,7 @@ impl Metadata for StubNode {
 
     /// Accepts every order without recording it: the partitions of a single node merge and split without one.
     fn request_key_plan(&self, _: KeyOrder) -> BoxFuture<'static, Result<PartitionMapEpoch, MergeError>> {
-        ready(Ok(self.key_plan().layout)).boxed()
+        ready(Ok(self.key_plan().map_epoch)).boxed()
     }
 
     fn colocate_partitions(&self) -> BoxFuture<'static, Result<(), MergeError>> {
@@ -300,7 +300,7 @@ impl Persistence for StubNode {
         ready(()).boxed()
     }
 
-    fn saves(&self) -> PersistenceStats {
+    fn persistence_stats(&self) -> PersistenceStats {
         PersistenceStats { last_ms: 7000, changes: 3, ..PersistenceStats::default() }
     }
 }

@@ -296,8 +296,8 @@ impl Region {
         let left = limit - found.len();
         let mut fields = Vec::new();
         for (database, items) in self.all_items() {
-            let due = items.field_deadlines.soonest_first().take(left).take_while(|(deadline, _)| *deadline <= now);
-            fields.extend(due.map(|(deadline, at)| (deadline, database, items.heap.key(at).to_vec())));
+            let expired = items.field_deadlines.soonest_first().take(left).take_while(|(deadline, _)| *deadline <= now);
+            fields.extend(expired.map(|(deadline, at)| (deadline, database, items.heap.key(at).to_vec())));
         }
         order(&mut fields, left);
         found.into_iter().chain(fields).map(|(_, database, key)| (database, key)).collect()
@@ -381,7 +381,7 @@ impl Region {
         touched
     }
 
-    pub(super) fn views(&self) -> impl Iterator<Item = &DatabaseSnapshotReader> {
+    pub(super) fn snapshot_readers(&self) -> impl Iterator<Item = &DatabaseSnapshotReader> {
         let others = self.others.list.iter().map(|(_, database)| &database.snapshot_reader);
         std::iter::once(&self.snapshot_reader).chain(others).filter_map(|snapshot_reader| snapshot_reader.as_deref())
     }
@@ -390,8 +390,8 @@ impl Region {
     pub(super) fn unread_snapshots(&self) -> SmallVec<[(DatabaseNo, usize); 16]> {
         let others = self.others.list.iter().map(|(number, database)| (*number, &database.snapshot_reader));
         let all = std::iter::once((self.database, &self.snapshot_reader)).chain(others);
-        let views = all.filter_map(|(number, snapshot_reader)| Some((number, snapshot_reader.as_deref()?)));
-        views
+        let snapshot_readers = all.filter_map(|(number, snapshot_reader)| Some((number, snapshot_reader.as_deref()?)));
+        snapshot_readers
             .filter(|(_, snapshot_reader)| snapshot_reader.has_more())
             .map(|(number, snapshot_reader)| (number, snapshot_reader.backlog_bytes()))
             .collect()

@@ -22,7 +22,7 @@ enum Op {
     Get { key: u8 },
     Remove { key: u8 },
     Pass { ms: u16 },
-    Reap,
+    RemoveExpired,
     Evict { count: usize, alone: bool },
     Swap { one: u16, other: u16 },
     Clear,
@@ -34,8 +34,8 @@ enum Op {
     Watch { key: u8 },
     Expect { key: u8 },
     Touched,
-    OpenView,
-    ReadView { bytes: usize },
+    OpenReader,
+    ReadPart { bytes: usize },
 }
 
 fn op() -> impl Strategy<Value = Op> {
@@ -54,7 +54,7 @@ fn op() -> impl Strategy<Value = Op> {
         10 => key().prop_map(|key| Op::Get { key }),
         10 => key().prop_map(|key| Op::Remove { key }),
         3 => (0..200u16).prop_map(|ms| Op::Pass { ms }),
-        3 => Just(Op::Reap),
+        3 => Just(Op::RemoveExpired),
         4 => (0..8usize, any::<bool>()).prop_map(|(count, alone)| Op::Evict { count, alone }),
         4 => (0..DATABASES, 0..DATABASES).prop_map(|(one, other)| Op::Swap { one, other }),
         2 => Just(Op::Clear),
@@ -66,8 +66,8 @@ fn op() -> impl Strategy<Value = Op> {
         5 => key().prop_map(|key| Op::Watch { key }),
         5 => key().prop_map(|key| Op::Expect { key }),
         3 => Just(Op::Touched),
-        3 => Just(Op::OpenView),
-        8 => (0..3000usize).prop_map(|bytes| Op::ReadView { bytes }),
+        3 => Just(Op::OpenReader),
+        8 => (0..3000usize).prop_map(|bytes| Op::ReadPart { bytes }),
     ]
 }
 
@@ -85,7 +85,7 @@ struct Harness {
     now: UnixMs,
     tick: Tick,
     tokens: Vec<(WatchToken, WatchToken)>,
-    view: Option<(Contents, Vec<BytesMut>)>,
+    snapshot: Option<(Contents, Vec<BytesMut>)>,
 }
 
 fn contents(database: u16, keyspace: &Region, all: &mut Contents) {
@@ -98,7 +98,7 @@ fn contents(database: u16, keyspace: &Region, all: &mut Contents) {
 impl Harness {
     fn new() -> Self {
         let apart = (0..DATABASES).map(|_| Region::new(SEED)).collect();
-        Self { real: Region::new(SEED), apart, selected: 0, now: 1000, tick: 0, tokens: Vec::new(), view: None }
+        Self { real: Region::new(SEED), apart, selected: 0, now: 1000, tick: 0, tokens: Vec::new(), snapshot: None }
     }
 
     fn contents(&self) -> Contents {
@@ -132,8 +132,8 @@ impl Harness {
             }
             Op::Remove { key } => assert_eq!(real.remove(&key_of(key)), one.remove(&key_of(key))),
             Op::Pass { ms } => self.now += u64::from(ms),
-            Op::Reap => {
-                let due = real.expired_keys(now, usize::MAX);
+            Op::RemoveExpired => {
+                let expired = real.expired_keys(now, usize::MAX);
                 let each = self.apart.iter_mut().enumerate();
                 let expected: BTreeSet<_> = each
                     .flat_map(|(number, keyspace)| {
@@ -143,13 +143,13 @@ impl Harness {
                             .map(move |(_, key)| (DatabaseNo(number as u16), key))
                     })
                     .collect();
-                assert_eq!(due.iter().cloned().collect::<BTreeSet<_>>(), expected);
-                let deadlines: Vec<_> = due
+                assert_eq!(expired.iter().cloned().collect::<BTreeSet<_>>(), expected);
+                let deadlines: Vec<_> = expired
                     .iter()
                     .map(|(database, key)| self.apart[usize::from(database.0)].get(key, 0, None).unwrap().deadline)
                     .collect();
                 assert!(deadlines.is_sorted());
-                self.remove_all(&due);
+                self.remove_all(&expired);
             }
             Op::Evict { count, alone } => {
                 let mut victims = Vec::new();
@@ -235,12 +235,12 @@ impl Harness {
                 }
                 assert_eq!(touched, expected);
             }
-            Op::OpenView if self.view.is_none() => {
+            Op::OpenReader if self.snapshot.is_none() => {
                 real.open_snapshot();
-                self.view = Some((self.contents(), Vec::new()));
+                self.snapshot = Some((self.contents(), Vec::new()));
             }
-            Op::OpenView => {}
-            Op::ReadView { bytes } => self.read_snapshot_part(bytes),
+            Op::OpenReader => {}
+            Op::ReadPart { bytes } => self.read_snapshot_part(bytes),
         }
     }
 
@@ -269,15 +269,15 @@ impl Harness {
     }
 
     fn read_snapshot_part(&mut self, bytes: usize) {
-        let Some((expected, pieces)) = &mut self.view else { return };
+        let Some((expected, parts)) = &mut self.snapshot else { return };
         let mut snapshot_part = BytesMut::new();
         let more = self.real.read_snapshot_part(bytes, &mut snapshot_part);
-        pieces.push(snapshot_part);
+        parts.push(snapshot_part);
         if more {
             return;
         }
         let mut copy = SnapshotLoader::new(SEED);
-        pieces.iter().for_each(|snapshot_part| copy.load(snapshot_part, self.tick).unwrap());
+        parts.iter().for_each(|snapshot_part| copy.load(snapshot_part, self.tick).unwrap());
         let mut copy = copy.finish().unwrap();
         copy.check_invariants();
         let mut found = Contents::new();
@@ -288,7 +288,7 @@ impl Harness {
         assert_eq!(found, *expected);
         assert_eq!(self.real.snapshot_backlog_bytes(), 0);
         drop(self.real.close_snapshot());
-        self.view = None;
+        self.snapshot = None;
     }
 
     fn check(&mut self) {

@@ -55,22 +55,22 @@ impl Extent {
 pub struct KeyspaceShape {
     pub extent: Extent,
     /// The partition map epoch that the partition applied last.
-    pub layout: PartitionMapEpoch,
+    pub map_epoch: PartitionMapEpoch,
     /// The number of regions: one for each partition whose keys the keyspace can hold.
     pub regions: u16,
 }
 
 impl KeyspaceShape {
     /// The shape of a partition whose keys have never been merged.
-    pub const FIRST: Self = Self { extent: Extent::Own, layout: PartitionMapEpoch(0), regions: 1 };
+    pub const FIRST: Self = Self { extent: Extent::Own, map_epoch: PartitionMapEpoch(0), regions: 1 };
 
-    /// The shape of an empty partition, in a cluster of `partitions` partitions, once the epoch `layout` is fully
+    /// The shape of an empty partition, in a cluster of `partitions` partitions, once the epoch `map_epoch` is fully
     /// applied.
-    pub fn of(layout: PartitionMapEpoch, is_first: bool, partitions: u16) -> Self {
-        match (layout.is_merged(), is_first) {
-            (false, _) => Self { layout, ..Self::FIRST },
-            (true, true) => Self { extent: Extent::All, layout, regions: partitions },
-            (true, false) => Self { extent: Extent::Nothing, layout, regions: 1 },
+    pub fn of(map_epoch: PartitionMapEpoch, is_first: bool, partitions: u16) -> Self {
+        match (map_epoch.is_merged(), is_first) {
+            (false, _) => Self { map_epoch, ..Self::FIRST },
+            (true, true) => Self { extent: Extent::All, map_epoch, regions: partitions },
+            (true, false) => Self { extent: Extent::Nothing, map_epoch, regions: 1 },
         }
     }
 }
@@ -97,20 +97,20 @@ impl Keyspace {
             own: Region::new(seed),
             others: Vec::new(),
             extent: Extent::Own,
-            layout: PartitionMapEpoch::default(),
+            map_epoch: PartitionMapEpoch::default(),
             latest: 0,
             sizes: RegionSizes::default(),
         }
     }
 
     /// An empty keyspace of this shape.
-    pub fn of_shape(seed: HashSeed, KeyspaceShape { extent, layout, regions }: KeyspaceShape) -> Self {
+    pub fn of_shape(seed: HashSeed, KeyspaceShape { extent, map_epoch, regions }: KeyspaceShape) -> Self {
         let others = if extent == Extent::All { 1..regions } else { 0..0 };
-        Self { extent, layout, others: others.map(|_| Region::new(seed)).collect(), ..Self::new(seed) }
+        Self { extent, map_epoch, others: others.map(|_| Region::new(seed)).collect(), ..Self::new(seed) }
     }
 
     pub fn shape(&self) -> KeyspaceShape {
-        KeyspaceShape { extent: self.extent, layout: self.layout, regions: self.regions() }
+        KeyspaceShape { extent: self.extent, map_epoch: self.map_epoch, regions: self.regions() }
     }
 
     #[inline]
@@ -119,8 +119,8 @@ impl Keyspace {
     }
 
     /// The partition map epoch that the partition applied last.
-    pub fn layout(&self) -> PartitionMapEpoch {
-        self.layout
+    pub fn map_epoch(&self) -> PartitionMapEpoch {
+        self.map_epoch
     }
 
     /// Whether this keyspace is responsible for all keys in `scope`, whether or not they exist.
@@ -134,9 +134,9 @@ impl Keyspace {
     }
 
     /// Freezes the items until [`Keyspace::merge`] takes them.
-    pub fn close(&mut self, layout: PartitionMapEpoch) {
-        if layout > self.layout {
-            self.layout = layout;
+    pub fn close(&mut self, map_epoch: PartitionMapEpoch) {
+        if map_epoch > self.map_epoch {
+            self.map_epoch = map_epoch;
             if self.extent == Extent::Own {
                 self.extent = Extent::Closed;
             }
@@ -147,7 +147,7 @@ impl Keyspace {
     /// source. Watched keys count as changed.
     pub fn detach_closed(&mut self) -> Self {
         self.abandon_watches();
-        let shape = KeyspaceShape { extent: Extent::Nothing, layout: self.layout, regions: 1 };
+        let shape = KeyspaceShape { extent: Extent::Nothing, map_epoch: self.map_epoch, regions: 1 };
         let mut empty = Self::of_shape(self.seed(), shape);
         empty.select(self.database());
         empty.inherit_settings(self);
@@ -156,19 +156,19 @@ impl Keyspace {
 
     /// Reopens the items that [`Keyspace::split`] has returned to this partition. Returns false if they have not been
     /// returned.
-    pub fn open(&mut self, layout: PartitionMapEpoch) -> bool {
-        if layout > self.layout {
+    pub fn open(&mut self, map_epoch: PartitionMapEpoch) -> bool {
+        if map_epoch > self.map_epoch {
             if !matches!(self.extent, Extent::Own | Extent::Returned) {
                 return false;
             }
-            (self.extent, self.layout) = (Extent::Own, layout);
+            (self.extent, self.map_epoch) = (Extent::Own, map_epoch);
         }
         true
     }
 
     /// Merges the keyspaces of all other partitions, given in order, into this one, and leaves them empty. Watched and
     /// awaited keys move with the items.
-    pub fn merge(&mut self, others: &mut [&mut Self], layout: PartitionMapEpoch) {
+    pub fn merge(&mut self, others: &mut [&mut Self], map_epoch: PartitionMapEpoch) {
         let seed = self.seed();
         self.others = others
             .iter_mut()
@@ -176,12 +176,12 @@ impl Keyspace {
                 other.select(self.database());
                 // A snapshot in progress restarts from the keyspace that is left, which is empty.
                 reclaim::later(other.close_snapshot());
-                let mut empty = Self::of_shape(seed, KeyspaceShape { extent: Extent::Nothing, layout, regions: 1 });
+                let mut empty = Self::of_shape(seed, KeyspaceShape { extent: Extent::Nothing, map_epoch, regions: 1 });
                 empty.inherit_settings(other);
                 std::mem::replace(*other, empty).own
             })
             .collect();
-        (self.extent, self.layout, self.sizes) = (Extent::All, layout, RegionSizes::default());
+        (self.extent, self.map_epoch, self.sizes) = (Extent::All, map_epoch, RegionSizes::default());
         let latest = self.others.iter().enumerate().max_by_key(|(_, region)| region.tick);
         self.latest = latest.filter(|(_, region)| region.tick > self.own.tick).map_or(0, |(at, _)| at + 1);
     }
@@ -192,7 +192,7 @@ impl Keyspace {
     pub fn split(
         &mut self,
         others: Vec<Option<&mut Self>>,
-        layout: PartitionMapEpoch,
+        map_epoch: PartitionMapEpoch,
         given: (Extent, PartitionMapEpoch),
     ) {
         self.abandon_watches();
@@ -203,12 +203,12 @@ impl Keyspace {
                 continue;
             };
             let database = other.database();
-            let (extent, layout) = given;
-            let mut own = Self { own: region, extent, layout, ..Self::new(other.seed()) };
+            let (extent, map_epoch) = given;
+            let mut own = Self { own: region, extent, map_epoch, ..Self::new(other.seed()) };
             own.inherit_settings(other);
             own.select(database);
             reclaim::later(std::mem::replace(other, own));
         }
-        (self.extent, self.layout, self.latest) = (Extent::Own, layout, 0);
+        (self.extent, self.map_epoch, self.latest) = (Extent::Own, map_epoch, 0);
     }
 }

@@ -319,35 +319,35 @@ mod tests {
             let mut frames = Frames::default();
             let mut runs: Vec<Run> = Vec::new();
             let mut state = seed;
-            let mut dice = |below: u64| {
+            let mut rng = |below: u64| {
                 state = larder_base::random::mix(state);
                 (state % below) as u32
             };
             for step in 0..steps {
                 let fill = step as u8;
-                match dice(6) {
+                match rng(6) {
                     0..3 => {
-                        let count = match dice(24) {
+                        let count = match rng(24) {
                             0 => AREA_FRAMES,
                             many @ 1..4 => many * 30,
-                            _ => 1 << dice(5),
+                            _ => 1 << rng(5),
                         };
-                        let touched = 1 + dice(u64::from(count));
+                        let touched = 1 + rng(u64::from(count));
                         let run = frames.take(count);
                         frames.touch(run, touched);
                         frames.bytes_mut(run, 0, touched as usize * FRAME_BYTES).fill(fill);
                         runs.push((run, count, fill, touched));
                     }
                     3 if !runs.is_empty() => {
-                        let number = dice(runs.len() as u64) as usize;
+                        let number = rng(runs.len() as u64) as usize;
                         let (run, count, _, touched) = runs.swap_remove(number);
                         frames.leave(run, touched);
                         frames.give(run, count);
                     }
                     4 if !runs.is_empty() => {
-                        let number = dice(runs.len() as u64) as usize;
+                        let number = rng(runs.len() as u64) as usize;
                         let (run, count, fill, touched) = &mut runs[number];
-                        let now = 1 + dice(u64::from(*count));
+                        let now = 1 + rng(u64::from(*count));
                         if now < *touched {
                             frames.leave(*run + now, *touched - now);
                         } else {
@@ -358,7 +358,7 @@ mod tests {
                         *touched = now;
                     }
                     _ if runs.len() > 1 => {
-                        let (from, to) = (dice(runs.len() as u64) as usize, dice(runs.len() as u64) as usize);
+                        let (from, to) = (rng(runs.len() as u64) as usize, rng(runs.len() as u64) as usize);
                         frames.copy((runs[from].0, 0), (runs[to].0, 0), 100);
                         frames.bytes_mut(runs[to].0, 0, 100).fill(runs[to].2);
                     }

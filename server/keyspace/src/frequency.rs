@@ -57,8 +57,8 @@ impl LfuParameters {
 }
 
 /// The count of a new item.
-pub(super) fn new_count(kept: AccessTracking) -> u16 {
-    match kept {
+pub(super) fn new_count(tracking: AccessTracking) -> u16 {
+    match tracking {
         AccessTracking::Counter => u16::from(INITIAL),
         AccessTracking::Hits => 1,
         AccessTracking::Order | AccessTracking::Nothing => 0,
@@ -66,8 +66,8 @@ pub(super) fn new_count(kept: AccessTracking) -> u16 {
 }
 
 /// The count after one more use, `idle` ticks after the last one.
-pub(super) fn used(kept: AccessTracking, count: u16, idle: Tick, lfu: LfuParameters, random: u64) -> u16 {
-    match kept {
+pub(super) fn used(tracking: AccessTracking, count: u16, idle: Tick, lfu: LfuParameters, random: u64) -> u16 {
+    match tracking {
         AccessTracking::Counter => {
             let counter = lfu.counter(count, idle);
             u16::from(counter + u8::from(lfu.counts(counter, random)))

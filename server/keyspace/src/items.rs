@@ -97,7 +97,7 @@ impl Items {
         self.move_window(deadline);
         let shape = content.shape(key.len(), self.heap.window.bytes_of(deadline));
         let at = self.create(&shape, key, content, deadline);
-        self.heap.write_use(at, tick, frequency::new_count(self.heap.uses.kept()));
+        self.heap.write_use(at, tick, frequency::new_count(self.heap.uses.tracking()));
         self.deadlines.change(None, deadline);
         self.note(at, deadline);
         self.index_fields(at);
@@ -167,12 +167,12 @@ impl Items {
     /// Records a use at `tick`.
     #[inline]
     pub(super) fn touch(&mut self, at: Ref, tick: Tick) {
-        let kept = self.heap.uses.kept();
-        if kept.counts() {
+        let tracking = self.heap.uses.tracking();
+        if tracking.counts() {
             return self.count_use(at, tick);
         }
         self.heap.write_use(at, tick, 0);
-        if kept == AccessTracking::Order {
+        if tracking == AccessTracking::Order {
             self.recency.note(&mut self.heap.arena, &self.heap.uses, at);
         }
     }
@@ -182,7 +182,7 @@ impl Items {
         let chunk = self.heap.arena.chunk(at);
         let idle = tick.saturating_sub(self.heap.uses.last_access(chunk));
         let uses = &self.heap.uses;
-        let count = frequency::used(uses.kept(), uses.count(chunk), idle, self.lfu, rng);
+        let count = frequency::used(uses.tracking(), uses.count(chunk), idle, self.lfu, rng);
         self.heap.write_use(at, tick, count);
     }
 
@@ -207,9 +207,9 @@ impl Items {
 
     /// Selects the access tracking: the LRU order (of all items, or only of those with a deadline), counts, or neither.
     /// A change visits every item.
-    pub(super) fn keep(&mut self, kept: AccessTracking, volatile: bool) {
-        let count = frequency::new_count(kept);
-        self.recency.keep(&mut self.heap.arena, &mut self.heap.uses, kept, volatile, count);
+    pub(super) fn keep(&mut self, tracking: AccessTracking, volatile: bool) {
+        let count = frequency::new_count(tracking);
+        self.recency.keep(&mut self.heap.arena, &mut self.heap.uses, tracking, volatile, count);
     }
 
     /// Changes value and deadline of an item, lets `edit` change the value's bytes, and then records a use if `touch`

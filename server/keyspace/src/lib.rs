@@ -150,7 +150,7 @@ impl EvictionPolicy {
     }
 
     /// The access tracking that this policy needs.
-    fn kept(self) -> AccessTracking {
+    fn tracking(self) -> AccessTracking {
         match self.order() {
             Some(EvictionOrder::Recency) => AccessTracking::Order,
             Some(EvictionOrder::Frequency) => AccessTracking::Counter,

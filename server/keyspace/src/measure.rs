@@ -87,7 +87,7 @@ fn measure() {
 /// rest of the collection to the backlog.
 #[test]
 #[ignore = "measures"]
-fn views() {
+fn snapshot_readers() {
     const PART_BYTES: usize = 64 * 1024;
     type Change = fn(&mut Keyspace, u64);
     macro_rules! edit {
@@ -115,7 +115,7 @@ fn views() {
     for (what, change) in changes {
         let mut keyspace = Keyspace::new(HashSeed([3; 16]));
         (0..KEYS).for_each(|n| change(&mut keyspace, n));
-        let (mut longest, mut total, mut pieces, mut longest_part) = (Duration::ZERO, Duration::ZERO, 0, 0);
+        let (mut longest, mut total, mut parts, mut longest_part) = (Duration::ZERO, Duration::ZERO, 0, 0);
         let open = |keyspace: &mut Keyspace| {
             keyspace.open_snapshot();
             keyspace.own.snapshot_reader.as_mut().expect("it is open").sizes = WriteSizes::SERVED;
@@ -126,7 +126,7 @@ fn views() {
             let begin = Instant::now();
             let more = keyspace.read_snapshot_part(PART_BYTES, &mut snapshot_part);
             let took = begin.elapsed();
-            (longest, total, pieces) = (longest.max(took), total + took, pieces + 1);
+            (longest, total, parts) = (longest.max(took), total + took, parts + 1);
             longest_part = longest_part.max(snapshot_part.len());
             if !more {
                 break;
@@ -139,7 +139,7 @@ fn views() {
         let first_change = begin.elapsed();
         drop(keyspace.close_snapshot());
         eprintln!(
-            "{what:16} {pieces:5} pieces of {longest_part:9} bytes at most: the lock is held for {longest:8.1?} at most, \
+            "{what:16} {parts:5} pieces of {longest_part:9} bytes at most: the lock is held for {longest:8.1?} at most, \
              {total:8.1?} in all; for {first_change:8.1?} by a first change"
         );
     }

@@ -34,7 +34,7 @@ pub(super) struct Model {
     policy: EvictionPolicy,
     watches: HashMap<Vec<u8>, Vec<WatchToken>>,
     /// The items when the snapshot reader was opened.
-    pub(super) view: Option<Contents>,
+    pub(super) snapshot: Option<Contents>,
 }
 
 impl Model {
@@ -55,7 +55,7 @@ impl Model {
 
     /// A tick as chunks store it: less exact if uses are counted.
     fn stored_tick(&self, tick: Tick) -> Tick {
-        if self.policy.kept().counts() { tick / COARSE * COARSE } else { tick }
+        if self.policy.tracking().counts() { tick / COARSE * COARSE } else { tick }
     }
 
     pub(super) fn get(&mut self, key: &[u8], now: UnixMs, touch: Option<Tick>) -> Option<ModelItem> {
@@ -209,7 +209,7 @@ impl Model {
     }
 
     pub(super) fn open_snapshot(&mut self) {
-        self.view = Some(self.items.clone());
+        self.snapshot = Some(self.items.clone());
     }
 }
 

@@ -283,30 +283,30 @@ mod tests {
             let mut order = Order::new(Mark::Use);
             let mut live: Vec<Ref> = Vec::new();
             let mut state = seed;
-            let mut dice = |below: u64| {
+            let mut rng = |below: u64| {
                 state = larder_base::random::mix(state);
                 state % below
             };
             for step in 0..steps {
-                match dice(8) {
+                match rng(8) {
                     0..4 => {
-                        let at = arena.allocate([20, 33, 300, 1000][dice(4) as usize]);
+                        let at = arena.allocate([20, 33, 300, 1000][rng(4) as usize]);
                         live.push(at);
-                        write(&mut arena, &mut order, at, dice(range));
+                        write(&mut arena, &mut order, at, rng(range));
                     }
                     4 if !live.is_empty() => {
-                        let at = live[dice(live.len() as u64) as usize];
-                        write(&mut arena, &mut order, at, dice(range) + u64::from(step));
+                        let at = live[rng(live.len() as u64) as usize];
+                        write(&mut arena, &mut order, at, rng(range) + u64::from(step));
                     }
-                    5 if !live.is_empty() => remove(&mut arena, &mut order, &mut live, dice(u64::MAX) as usize),
-                    6 if dice(20) == 0 => order.rebuild(&mut arena, rank_of),
+                    5 if !live.is_empty() => remove(&mut arena, &mut order, &mut live, rng(u64::MAX) as usize),
+                    6 if rng(20) == 0 => order.rebuild(&mut arena, rank_of),
                     7 => {
-                        let wanted = dice(60) as usize;
+                        let wanted = rng(60) as usize;
                         let mut expected: Vec<Ranked> =
                             live.iter().filter_map(|at| Some((rank_of(arena.chunk(*at))?, *at))).collect();
                         expected.sort_unstable();
                         let mut visited = Vec::new();
-                        let last = if dice(2) == 0 { NO_MARK } else { dice(range) };
+                        let last = if rng(2) == 0 { NO_MARK } else { rng(range) };
                         expected.retain(|(rank, _)| *rank <= last);
                         let mut walk = Walk::default();
                         while visited.len() < wanted
@@ -320,7 +320,7 @@ mod tests {
                         prop_assert_eq!(ranks(&visited), ranks(&expected));
                         let distinct: std::collections::HashSet<_> = visited.iter().collect();
                         prop_assert_eq!(distinct.len(), visited.len());
-                        if dice(2) == 0 && let Some((_, at)) = visited.first() {
+                        if rng(2) == 0 && let Some((_, at)) = visited.first() {
                             let place = live.iter().position(|other| other == at).unwrap();
                             remove(&mut arena, &mut order, &mut live, place);
                         }

@@ -31,7 +31,7 @@ const USE_MASK: u64 = (1 << USE_BITS) - 1;
 
 /// Reads and writes the access records in chunks.
 pub(super) struct AccessRecords {
-    kept: AccessTracking,
+    tracking: AccessTracking,
     /// Upper bound of all access times. Chunks hold only the low bits of a time; it is read as the latest time up to
     /// this one that has them.
     newest: Tick,
@@ -39,12 +39,12 @@ pub(super) struct AccessRecords {
 
 impl AccessRecords {
     pub(super) fn new() -> Self {
-        Self { kept: AccessTracking::Nothing, newest: 0 }
+        Self { tracking: AccessTracking::Nothing, newest: 0 }
     }
 
     #[inline]
-    pub(super) fn kept(&self) -> AccessTracking {
-        self.kept
+    pub(super) fn tracking(&self) -> AccessTracking {
+        self.tracking
     }
 
     /// When an item was used last. The range is 10 months, or 16 if uses are counted; if an item is idle for longer,
@@ -52,7 +52,7 @@ impl AccessRecords {
     #[inline]
     pub(super) fn last_access(&self, chunk: &[u8]) -> Tick {
         let said = chunk::use_of(chunk);
-        if self.kept.counts() {
+        if self.tracking.counts() {
             let units = ((self.newest / COARSE) as u32).wrapping_sub(said as u32);
             (self.newest / COARSE).saturating_sub(u64::from(units)) * COARSE
         } else {
@@ -62,19 +62,19 @@ impl AccessRecords {
 
     /// How often an item was used; 0 if uses are not counted.
     pub(super) fn count(&self, chunk: &[u8]) -> u16 {
-        if self.kept.counts() { (chunk::use_of(chunk) >> 32) as u16 } else { 0 }
+        if self.tracking.counts() { (chunk::use_of(chunk) >> 32) as u16 } else { 0 }
     }
 
     /// Records when an item was used last, and how often, if uses are counted.
     #[inline]
     pub(super) fn write(&mut self, chunk: &mut [u8], tick: Tick, count: u16) {
         self.newest = self.newest.max(tick);
-        let told = if self.kept.counts() {
+        let record = if self.tracking.counts() {
             u64::from((self.oldest_representable(32, COARSE).max(tick) / COARSE) as u32) | u64::from(count) << 32
         } else {
             self.oldest_representable(USE_BITS, 1).max(tick) & USE_MASK
         };
-        chunk::write_use(chunk, told);
+        chunk::write_use(chunk, record);
     }
 
     /// The earliest time that can be stored in this many bits, in units of `unit` ticks.
@@ -126,7 +126,7 @@ impl Recency {
     #[inline]
     pub(super) fn note(&mut self, arena: &mut Arena, uses: &AccessRecords, at: Ref) {
         let rank = Self::rank_of(uses, self.volatile)(arena.chunk(at));
-        if uses.kept == AccessTracking::Order
+        if uses.tracking == AccessTracking::Order
             && let Some(rank) = rank
         {
             self.order.note(arena, at, rank);
@@ -139,23 +139,23 @@ impl Recency {
         &mut self,
         arena: &mut Arena,
         uses: &mut AccessRecords,
-        kept: AccessTracking,
+        tracking: AccessTracking,
         volatile: bool,
         count: u16,
     ) {
-        if uses.kept == kept && self.volatile == volatile {
+        if uses.tracking == tracking && self.volatile == volatile {
             return;
         }
-        if uses.kept.counts() != kept.counts() || (kept.counts() && uses.kept != kept) {
-            let mut after = AccessRecords { kept, newest: uses.newest };
+        if uses.tracking.counts() != tracking.counts() || (tracking.counts() && uses.tracking != tracking) {
+            let mut after = AccessRecords { tracking, newest: uses.newest };
             let chunks: Vec<Ref> = arena.pages().collect();
             for page in chunks {
                 arena.change_page(page, |chunk| after.write(chunk, uses.last_access(chunk), count));
             }
         }
-        uses.kept = kept;
+        uses.tracking = tracking;
         *self = Self { volatile, unreported: self.unreported.take(), ..Self::new() };
-        match kept {
+        match tracking {
             AccessTracking::Order => self.order.rebuild(arena, Self::rank_of(uses, volatile)),
             _ => self.order.clear(arena),
         }
@@ -215,7 +215,7 @@ impl Recency {
 impl Recency {
     /// Checks that no item is missing in the order.
     pub(super) fn check(&self, arena: &Arena, uses: &AccessRecords) {
-        if uses.kept == AccessTracking::Order {
+        if uses.tracking == AccessTracking::Order {
             self.order.check(arena, Self::rank_of(uses, self.volatile));
         }
     }

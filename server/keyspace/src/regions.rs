@@ -28,7 +28,7 @@ pub struct Keyspace {
     /// The regions of the other partitions, in order, if they are here.
     pub(super) others: Vec<Region>,
     pub(super) extent: Extent,
-    pub(super) layout: PartitionMapEpoch,
+    pub(super) map_epoch: PartitionMapEpoch,
     /// The region that was changed last, as an index into `others` plus 1. It has the latest tick.
     pub(super) latest: usize,
     pub(super) sizes: RegionSizes,
@@ -496,15 +496,15 @@ impl Keyspace {
     /// first.
     pub fn expired_keys(&mut self, now: UnixMs, limit: usize) -> Vec<(DatabaseNo, Vec<u8>)> {
         let regions = self.others.len() + 1;
-        let mut due = Vec::new();
+        let mut expired = Vec::new();
         for turn in 0..regions {
-            let left = limit - due.len();
+            let left = limit - expired.len();
             if left == 0 {
                 break;
             }
-            due.extend(self.region_mut((turn + now as usize) % regions).expired_keys(now, left));
+            expired.extend(self.region_mut((turn + now as usize) % regions).expired_keys(now, left));
         }
-        due
+        expired
     }
 
     /// Opens a snapshot reader on the current items of all databases. They can be read in parts while the keyspace

@@ -19,7 +19,7 @@ enum Op {
     Expect { key: u16 },
     Watch { key: u16 },
     Touched,
-    Reap,
+    RemoveExpired,
     Evict { count: usize },
     Swap { one: u16, other: u16 },
     Clear,
@@ -47,7 +47,7 @@ fn op() -> impl Strategy<Value = Op> {
         6 => key().prop_map(|key| Op::Expect { key }),
         6 => key().prop_map(|key| Op::Watch { key }),
         4 => Just(Op::Touched),
-        3 => Just(Op::Reap),
+        3 => Just(Op::RemoveExpired),
         3 => (0..8usize).prop_map(|count| Op::Evict { count }),
         2 => (0..3u16, 0..3u16).prop_map(|(one, other)| Op::Swap { one, other }),
         1 => Just(Op::Clear),
@@ -75,8 +75,8 @@ struct Pair {
 }
 
 impl Pair {
-    fn new(joined: bool) -> Self {
-        let several = match joined {
+    fn new(merged: bool) -> Self {
+        let several = match merged {
             true => vec![Keyspace::of_shape(SEED, KeyspaceShape::of(PartitionMapEpoch(1), true, PARTITIONS))],
             false => (0..PARTITIONS).map(|_| Keyspace::new(SEED)).collect(),
         };
@@ -87,7 +87,7 @@ impl Pair {
         if let [first, others @ ..] = &mut self.several[..]
             && !others.is_empty()
         {
-            first.merge(&mut others.iter_mut().collect::<Vec<_>>(), first.layout().towards(true));
+            first.merge(&mut others.iter_mut().collect::<Vec<_>>(), first.map_epoch().towards(true));
             assert!(others.iter().all(|other| other.extent() == Extent::Nothing && other.total_len() == 0));
             self.several.truncate(1);
         }
@@ -98,21 +98,21 @@ impl Pair {
     fn split(&mut self) {
         self.one.abandon_watches();
         let first = &mut self.several[0];
-        let layout = first.layout().towards(false);
+        let map_epoch = first.map_epoch().towards(false);
         let mut others: Vec<Keyspace> = (1..PARTITIONS)
             .map(|_| {
-                let mut empty = Keyspace::of_shape(SEED, KeyspaceShape::of(first.layout(), false, PARTITIONS));
+                let mut empty = Keyspace::of_shape(SEED, KeyspaceShape::of(first.map_epoch(), false, PARTITIONS));
                 empty.inherit_settings(first);
                 empty.select(first.database());
                 empty
             })
             .collect();
-        first.split(others.iter_mut().map(Some).collect(), layout, (Extent::Returned, layout.before()));
+        first.split(others.iter_mut().map(Some).collect(), map_epoch, (Extent::Returned, map_epoch.before()));
         for other in &mut others {
-            assert!(other.extent() == Extent::Returned && !other.serves(Scope::Own) && other.open(layout));
+            assert!(other.extent() == Extent::Returned && !other.serves(Scope::Own) && other.open(map_epoch));
         }
         self.several.extend(others);
-        let spread = KeyspaceShape::of(layout, false, PARTITIONS);
+        let spread = KeyspaceShape::of(map_epoch, false, PARTITIONS);
         assert!(self.several.iter().all(|each| each.shape() == spread && each.serves(Scope::Own)));
     }
 
@@ -183,16 +183,16 @@ impl Pair {
                 let [touched, same] = [one, all].map(|each| each.take_touched().into_iter().collect::<BTreeSet<_>>());
                 assert_eq!(touched, same);
             }
-            Op::Reap => {
-                let [due, same] = [&mut *one, &mut *all].map(|keyspace| {
-                    let due = keyspace.expired_keys(now, usize::MAX);
-                    for (database, key) in &due {
+            Op::RemoveExpired => {
+                let [expired, same] = [&mut *one, &mut *all].map(|keyspace| {
+                    let expired = keyspace.expired_keys(now, usize::MAX);
+                    for (database, key) in &expired {
                         keyspace.select(*database);
                         assert_ne!(keyspace.remove_expired(key, now), ExpiryOutcome::Nothing);
                     }
-                    due.into_iter().collect::<BTreeSet<_>>()
+                    expired.into_iter().collect::<BTreeSet<_>>()
                 });
-                assert_eq!(due, same);
+                assert_eq!(expired, same);
             }
             Op::Evict { count } => {
                 let order = one.policy().order();
@@ -277,7 +277,7 @@ impl Pair {
 
     fn compare(&mut self) {
         // The TTL sum saturates at 0 for each region, so expired items would make the sums differ.
-        self.step_for_all(&Op::Reap);
+        self.step_for_all(&Op::RemoveExpired);
         self.one.select(DatabaseNo::FIRST);
         self.several[0].select(DatabaseNo::FIRST);
         let (one, all) = (&mut self.one, &mut self.several[0]);
@@ -349,7 +349,7 @@ proptest! {
         run(&mut pair, &after);
         pair.join();
         pair.compare();
-        prop_assert_eq!(pair.several[0].layout(), PartitionMapEpoch(3));
+        prop_assert_eq!(pair.several[0].map_epoch(), PartitionMapEpoch(3));
     }
 }
 

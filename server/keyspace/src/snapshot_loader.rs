@@ -231,7 +231,7 @@ mod tests {
             let (digest, len) = (keyspace.digest(), keyspace.len());
             let all = |keyspace: &Keyspace| [b"string", &b"set"[..], b"stream"].map(|key| facts(keyspace, key));
             let before = all(&keyspace);
-            let (mut arriving, mut pieces, mut parts) = (SnapshotLoader::new(SEED), 0, 0);
+            let (mut arriving, mut parts_read, mut parts) = (SnapshotLoader::new(SEED), 0, 0);
             keyspace.open_snapshot();
             loop {
                 let mut snapshot_part = BytesMut::new();
@@ -244,14 +244,14 @@ mod tests {
                 if !more {
                     break;
                 }
-                pieces += 1;
-                if changes == 1 && pieces % 20 == 0 {
+                parts_read += 1;
+                if changes == 1 && parts_read % 20 == 0 {
                     for key in [&b"set"[..], b"hash", b"sorted", b"list", b"stream", b"string"] {
-                        keyspace.set_deadline(key, Some(pieces));
+                        keyspace.set_deadline(key, Some(parts_read));
                     }
                     keyspace.check_invariants();
                 }
-                if changes == 2 && pieces == 50 {
+                if changes == 2 && parts_read == 50 {
                     drop(keyspace.clear());
                     keyspace.check_invariants();
                 }

@@ -48,7 +48,7 @@ impl Region {
 
     /// The size of the snapshot reader's backlog: pre-images that have not been read yet.
     pub fn snapshot_backlog_bytes(&self) -> usize {
-        self.views().map(DatabaseSnapshotReader::backlog_bytes).sum()
+        self.snapshot_readers().map(DatabaseSnapshotReader::backlog_bytes).sum()
     }
 
     /// Closes the snapshot reader, if one is open, whether or not it was read to the end. Returns its data, which the

@@ -260,20 +260,20 @@ impl Region {
     /// is nearly uniform (exactly so among up to [`Region::RANDOM_WINDOW`] keys), and the same on every replica that
     /// holds the same items.
     pub fn random_key(&self, seed: u64, now: UnixMs) -> Option<&[u8]> {
-        const LOOKED_AT_MAX: usize = 1024;
+        const VISITED_MAX: usize = 1024;
         let start = mix(seed);
         let mut window: SmallVec<[Ref; Self::RANDOM_WINDOW]> = SmallVec::new();
-        let mut looked_at = 0;
-        let mut look = |at: Ref| {
-            looked_at += 1;
+        let mut visited = 0;
+        let mut visit = |at: Ref| {
+            visited += 1;
             if !self.items.heap.is_expired(at, now) {
                 window.push(at);
             }
-            window.len() < Self::RANDOM_WINDOW && looked_at < LOOKED_AT_MAX
+            window.len() < Self::RANDOM_WINDOW && visited < VISITED_MAX
         };
-        if self.in_order(start, |_, at| look(at)) {
+        if self.in_order(start, |_, at| visit(at)) {
             // At the end of the hashes, continue from the beginning up to the starting point.
-            self.in_order(0, |hash, at| hash < start && look(at));
+            self.in_order(0, |hash, at| hash < start && visit(at));
         }
         let chosen = mix(start ^ seed).checked_rem(window.len() as u64)?;
         Some(self.items.heap.key(window[chosen as usize]))
@@ -348,14 +348,14 @@ impl Region {
     /// Sets the selected database's access tracking to what its policy needs.
     pub(super) fn update_access_tracking(&mut self) {
         let policy = self.policies.of(self.database);
-        self.items.keep(policy.kept(), policy.is_volatile());
+        self.items.keep(policy.tracking(), policy.is_volatile());
     }
 
     /// The items of an empty database, under its policy.
     pub(super) fn empty_items(&self, database: DatabaseNo) -> Items {
         let mut items = Items::new(self.seed);
         let policy = self.policies.of(database);
-        items.keep(policy.kept(), policy.is_volatile());
+        items.keep(policy.tracking(), policy.is_volatile());
         items.lfu = self.items.lfu;
         items
     }
@@ -384,7 +384,7 @@ impl Region {
 
     /// Sets an item's LFU counter, if the policy keeps one (RESTORE's FREQ).
     pub fn set_frequency(&mut self, key: &[u8], counter: u8) {
-        if self.items.heap.uses.kept() == AccessTracking::Counter
+        if self.items.heap.uses.tracking() == AccessTracking::Counter
             && let Some((_, at)) = self.items.find(self.hash(key), key)
         {
             let last_access = self.items.heap.last_access(at);
@@ -398,7 +398,7 @@ impl Region {
         let Heap { arena, uses, .. } = &self.items.heap;
         let chunk = arena.chunk(at);
         let idle = now.saturating_sub(uses.last_access(chunk));
-        (uses.kept() == AccessTracking::Counter).then(|| self.items.lfu.counter(uses.count(chunk), idle))
+        (uses.tracking() == AccessTracking::Counter).then(|| self.items.lfu.counter(uses.count(chunk), idle))
     }
 
     /// The policy of the selected database.

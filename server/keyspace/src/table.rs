@@ -419,21 +419,21 @@ mod tests {
             let mut hashes: Vec<u64> = Vec::new();
             let mut model: BTreeMap<u64, Ref> = BTreeMap::new();
             let mut state = seed | 1;
-            let mut dice = move || {
+            let mut rng = move || {
                 state = state.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
                 state ^ state >> 31
             };
             for step in 0..30_000 {
-                let grow = step < 15_000 || dice() % 8 == 0 && step < 25_000;
+                let grow = step < 15_000 || rng() % 8 == 0 && step < 25_000;
                 if grow {
                     let spread = [0, 9, 20][crowded as usize];
-                    let hash = dice() >> if dice() % 3 == 0 { spread } else { 0 };
+                    let hash = rng() >> if rng() % 3 == 0 { spread } else { 0 };
                     let at = hashes.len() as Ref;
                     if *model.entry(hash).or_insert(at) == at {
                         hashes.push(hash);
                         table.insert(hash, at, &|at: Ref| hashes[at as usize]);
                     }
-                } else if let Some((&hash, &at)) = model.range(dice()..).next().or(model.first_key_value()) {
+                } else if let Some((&hash, &at)) = model.range(rng()..).next().or(model.first_key_value()) {
                     model.remove(&hash);
                     let (place, _) = table.find(hash, |other| other == at).expect("it is there");
                     table.remove(hash, place, &|at: Ref| hashes[at as usize]);

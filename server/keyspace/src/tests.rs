@@ -43,7 +43,7 @@ enum Op {
     Pass {
         ms: u32,
     },
-    Reap {
+    RemoveExpired {
         limit: usize,
     },
     Evict {
@@ -75,11 +75,11 @@ enum Op {
         key: u32,
     },
     Clear,
-    OpenView,
-    ReadView {
+    OpenReader,
+    ReadPart {
         bytes: usize,
     },
-    CloseView,
+    CloseReader,
     /// Many items at once, so that structures grow over several levels.
     Fill {
         from: u32,
@@ -140,7 +140,7 @@ fn op() -> impl Strategy<Value = Op> {
         12 => key().prop_map(|key| Op::Remove { key }),
         5 => key().prop_map(|key| Op::Touch { key }),
         4 => (0..40u32).prop_map(|ms| Op::Pass { ms }),
-        2 => (0..10usize).prop_map(|limit| Op::Reap { limit }),
+        2 => (0..10usize).prop_map(|limit| Op::RemoveExpired { limit }),
         2 => (0..10usize).prop_map(|count| Op::Evict { count }),
         4 => any::<u64>().prop_map(|seed| Op::Random { seed }),
         4 => (0..1u64 << 50, 0..50usize).prop_map(|(from, count)| Op::Scan { from, count }),
@@ -150,9 +150,9 @@ fn op() -> impl Strategy<Value = Op> {
         4 => key().prop_map(|key| Op::Watch { key }),
         2 => key().prop_map(|key| Op::Unwatch { key }),
         1 => Just(Op::Clear),
-        3 => Just(Op::OpenView),
-        6 => (0..4000usize).prop_map(|bytes| Op::ReadView { bytes }),
-        1 => Just(Op::CloseView),
+        3 => Just(Op::OpenReader),
+        6 => (0..4000usize).prop_map(|bytes| Op::ReadPart { bytes }),
+        1 => Just(Op::CloseReader),
         2 => (0..2000u32, 0..1500u32, 0..30u32).prop_map(|(from, count, length)| Op::Fill { from, count, length }),
         2 => (0..2000usize).prop_map(|count| Op::Drain { count }),
     ]
@@ -166,7 +166,7 @@ struct Pair {
     now: UnixMs,
     policy: EvictionPolicy,
     tokens: Vec<(u32, WatchToken, WatchToken)>,
-    pieces: Vec<BytesMut>,
+    parts: Vec<BytesMut>,
     steps: u64,
     /// What a follower knows of each key's last access. It learns of reads late, and of removals not at all.
     follower: HashMap<Vec<u8>, Tick>,
@@ -188,7 +188,7 @@ impl Pair {
             now: 100,
             policy: EvictionPolicy::AllKeysLru,
             tokens: Vec::new(),
-            pieces: Vec::new(),
+            parts: Vec::new(),
             steps: 0,
             follower: HashMap::new(),
             written: HashSet::new(),
@@ -207,8 +207,8 @@ impl Pair {
             Op::Get { key, touch } => {
                 let key = key_of(key);
                 let expected = self.model.get(&key, self.now, tick_if(touch));
-                let due = self.model.deadline(&key).is_some_and(|deadline| deadline <= self.now);
-                assert_eq!(self.real.is_expired(&key, self.now), due);
+                let expired = self.model.deadline(&key).is_some_and(|deadline| deadline <= self.now);
+                assert_eq!(self.real.is_expired(&key, self.now), expired);
                 let found = self.real.get(&key, self.now, tick_if(touch));
                 assert_eq!(found.is_some(), expected.is_some());
                 if let (Some(found), Some(expected)) = (found, expected) {
@@ -248,14 +248,15 @@ impl Pair {
                 self.tick += u64::from(ms) * TICKS_PER_MS;
                 self.now += u64::from(ms);
             }
-            Op::Reap { limit } => {
-                let due = self.real.expired_keys(self.now, limit);
-                let found: Vec<_> = due.iter().map(|(_, key)| self.model.deadline(key).expect("it has one")).collect();
+            Op::RemoveExpired { limit } => {
+                let expired = self.real.expired_keys(self.now, limit);
+                let found: Vec<_> =
+                    expired.iter().map(|(_, key)| self.model.deadline(key).expect("it has one")).collect();
                 let mut expected = self.model.deadlines();
                 expected.retain(|deadline| *deadline <= self.now);
                 expected.truncate(limit);
                 assert_eq!(found, expected);
-                due.iter().for_each(|(_, key)| self.remove(key));
+                expired.iter().for_each(|(_, key)| self.remove(key));
             }
             Op::Evict { count } => self.evict(count),
             Op::Random { seed } => {
@@ -297,17 +298,17 @@ impl Pair {
                 drop(self.real.clear());
                 self.model.clear();
             }
-            Op::OpenView => {
-                if self.model.view.is_none() {
+            Op::OpenReader => {
+                if self.model.snapshot.is_none() {
                     self.real.open_snapshot();
                     self.model.open_snapshot();
                 }
             }
-            Op::ReadView { bytes } => self.read_snapshot_part(bytes),
-            Op::CloseView => {
+            Op::ReadPart { bytes } => self.read_snapshot_part(bytes),
+            Op::CloseReader => {
                 drop(self.real.close_snapshot());
-                self.model.view = None;
-                self.pieces.clear();
+                self.model.snapshot = None;
+                self.parts.clear();
             }
             Op::Fill { from, count, length } => {
                 for number in from..from + count {
@@ -339,16 +340,16 @@ impl Pair {
     }
 
     fn report_reads(&mut self, count: usize) {
-        let mut told = HashMap::new();
+        let mut reported = HashMap::new();
         let mut more = false;
         self.real.unreported_reads(|_, key, tick| {
-            more = told.len() >= count;
+            more = reported.len() >= count;
             if !more {
-                told.insert(key.to_vec(), tick);
+                reported.insert(key.to_vec(), tick);
             }
             !more
         });
-        self.follower.extend(told);
+        self.follower.extend(reported);
         if !more && matches!(self.policy, EvictionPolicy::AllKeysLru | EvictionPolicy::VolatileLru) {
             // Reads since the last round began are reported in this round or the next.
             self.real.unreported_reads(|_, key, tick| {
@@ -409,16 +410,16 @@ impl Pair {
     }
 
     fn read_snapshot_part(&mut self, bytes: usize) {
-        let Some(expected) = &self.model.view else { return };
+        let Some(expected) = &self.model.snapshot else { return };
         let mut snapshot_part = BytesMut::new();
         let more = self.real.read_snapshot_part(bytes, &mut snapshot_part);
-        self.pieces.push(snapshot_part);
+        self.parts.push(snapshot_part);
         if more {
             return;
         }
         let mut keys = HashSet::new();
         let mut copy = SnapshotLoader::new(SEED);
-        for snapshot_part in &self.pieces {
+        for snapshot_part in &self.parts {
             for item in PartReader::new(snapshot_part).unwrap().map(Result::unwrap) {
                 assert!(keys.insert(item.key.to_vec()) != item.continued, "an item was read out twice");
             }
@@ -430,8 +431,8 @@ impl Pair {
         copy.check_invariants();
         assert_eq!(self.real.snapshot_backlog_bytes(), 0);
         drop(self.real.close_snapshot());
-        self.model.view = None;
-        self.pieces.clear();
+        self.model.snapshot = None;
+        self.parts.clear();
     }
 
     fn check(&mut self) {
@@ -466,7 +467,7 @@ proptest! {
             }
         }
         pair.check();
-        while pair.model.view.is_some() {
+        while pair.model.snapshot.is_some() {
             pair.read_snapshot_part(3000);
         }
         pair.step(Op::Clear);

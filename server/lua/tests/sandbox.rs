@@ -5,7 +5,7 @@ use larder_protocol::{Args, ReplyBuffer};
 
 /// A host that answers each command with its name, and interrupts a script after a number of checks.
 struct Echo {
-    looks: usize,
+    polls_left: usize,
 }
 
 impl Host for Echo {
@@ -23,8 +23,8 @@ impl Host for Echo {
     fn log(&mut self, _: LogLevel, _: &[u8]) {}
 
     fn interrupted(&mut self) -> Option<&'static str> {
-        self.looks = self.looks.saturating_sub(1);
-        (self.looks == 0).then_some("ERR stopped")
+        self.polls_left = self.polls_left.saturating_sub(1);
+        (self.polls_left == 0).then_some("ERR stopped")
     }
 }
 
@@ -46,7 +46,7 @@ impl Bench {
         }
         let mut reply = ReplyBuffer::default();
         let (keys, arguments) = ([&b"key"[..]].into_iter(), [&b"a"[..], b"b"].into_iter());
-        match self.vm.run(self.number, (keys, arguments), 1, &mut Echo { looks: 10_000 }, &mut reply) {
+        match self.vm.run(self.number, (keys, arguments), 1, &mut Echo { polls_left: 10_000 }, &mut reply) {
             Ok(()) => String::from_utf8_lossy(reply.as_slice()).replace("\r\n", "|"),
             Err(failure) => {
                 let line = failure.place.map_or(0, |(_, line)| line);
@@ -127,11 +127,14 @@ fn long_results_are_whole_however_much_was_compiled() {
         let functions =
             (0..40).map(|number| format!("redis.register_function('f{number}', function() return {library} end)"));
         let code = functions.collect::<Vec<_>>().join("\n");
-        assert_eq!(bench.vm.load_library(library, code.as_bytes(), &mut Echo { looks: 10_000 }).unwrap().len(), 40);
+        assert_eq!(
+            bench.vm.load_library(library, code.as_bytes(), &mut Echo { polls_left: 10_000 }).unwrap().len(),
+            40
+        );
     }
     let (none, mut reply) = ([&b""[..]; 0], ReplyBuffer::default());
     let parameters = (none.into_iter(), none.into_iter());
-    bench.vm.call((250, "f39"), parameters, 1, &mut Echo { looks: 10_000 }, &mut reply).unwrap();
+    bench.vm.call((250, "f39"), parameters, 1, &mut Echo { polls_left: 10_000 }, &mut reply).unwrap();
     assert_eq!(reply.as_slice(), b":250\r\n");
 
     let texts = bench.run("local t = {} for i = 1, 20000 do t[i] = 'v' .. i end return t");

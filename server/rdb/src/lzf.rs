@@ -140,17 +140,17 @@ impl Output {
 /// so that payloads are the same.
 pub fn compress(bytes: &[u8], length_max: usize) -> Option<Vec<u8>> {
     let length = u32::try_from(bytes.len()).ok().filter(|length| *length > 0)?;
-    MATCH_TABLE.with_borrow_mut(|seen| {
-        seen.begin(length);
-        compress_with(seen, bytes, length_max)
+    MATCH_TABLE.with_borrow_mut(|table| {
+        table.begin(length);
+        compress_with(table, bytes, length_max)
     })
 }
 
-fn compress_with(seen: &mut MatchTable, bytes: &[u8], length_max: usize) -> Option<Vec<u8>> {
+fn compress_with(table: &mut MatchTable, bytes: &[u8], length_max: usize) -> Option<Vec<u8>> {
     let mut out = Output { bytes: vec![0], header_at: 0 };
     let mut at = 0;
     while at + 2 < bytes.len() {
-        let repeats = seen.replace(bytes, at).filter(|before| {
+        let repeats = table.replace(bytes, at).filter(|before| {
             // As in liblzf, a repetition never begins with the very first byte.
             *before > 0 && at - before <= DISTANCE_MAX && bytes[*before..before + 3] == bytes[at..at + 3]
         });
@@ -184,7 +184,7 @@ fn compress_with(seen: &mut MatchTable, bytes: &[u8], length_max: usize) -> Opti
             break;
         }
         for behind in [at - 2, at - 1] {
-            seen.replace(bytes, behind);
+            table.replace(bytes, behind);
         }
     }
     if out.bytes.len() + 3 > length_max {

@@ -36,7 +36,7 @@ pub(super) async fn redirect_clients(node: &Node, delay: Duration) {
     let begun = Instant::now();
     let mut notified: Vec<(Arc<Client>, Duration)> = Vec::new();
     for client in node.clients.list() {
-        let (line, time) = match client.farewell.get() {
+        let (line, time) = match client.handoff_mode.get() {
             HandoffMode::Nothing => continue,
             // The client has left RESP3 since it opted in.
             _ if client.version() != ProtocolVersion::Resp3 => continue,

@@ -39,7 +39,7 @@ pub(super) async fn run(node: Arc<Node>) {
         } else {
             node.stats.key_use.confirm_sizes(clock::boot_ns());
         }
-        clock::beat(REST.max(begun.elapsed())).await;
+        clock::next_timer_tick(REST.max(begun.elapsed())).await;
     }
 }
 

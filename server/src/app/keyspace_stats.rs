@@ -43,7 +43,7 @@ pub(super) fn stats(routes: &Routes, port: PortKind, databases: u16) -> BoxFutur
     for partition in routes.partitions().iter() {
         let (role, here): (Role, Databases) = partition.read_or_summary(
             |state| (state.role, state.database_stats(now).into_iter().collect()),
-            |seen| (seen.role, seen.databases.iter().cloned().collect()),
+            |summary| (summary.role, summary.databases.iter().cloned().collect()),
         );
         let leads = matches!(role, Role::Solo | Role::Leader);
         if !leads && port == PortKind::Cluster {
@@ -61,13 +61,13 @@ pub(super) fn stats(routes: &Routes, port: PortKind, databases: u16) -> BoxFutur
         return ready(sum).boxed();
     }
     let mut by_leader: BTreeMap<NodeNo, (Vec<usize>, Vec<Forward>)> = BTreeMap::new();
-    let (topology, block) = (routes.topology(), sizes_of(databases));
+    let (topology, batch) = (routes.topology(), sizes_of(databases));
     for (place, id) in asked.into_iter().enumerate() {
         let leader = routes.leader(id).or_else(|| topology.owners.get(id.index())?.leader);
         if let Some(leader) = leader.filter(|leader| *leader != topology.me) {
             let (places, requests) = by_leader.entry(leader).or_default();
             places.push(place);
-            requests.push(Forward::new(id, ForwardKind::Run, block.clone(), u32::from(databases)));
+            requests.push(Forward::new(id, ForwardKind::Run, batch.clone(), u32::from(databases)));
         }
     }
     let answers: Vec<(usize, oneshot::Receiver<SubBatchOutcome>)> = by_leader
@@ -152,8 +152,8 @@ mod tests {
 
     #[test]
     fn each_database_is_asked_for() {
-        let block = sizes_of(300);
-        let mut reader = BatchReader::new(&block);
+        let batch = sizes_of(300);
+        let mut reader = BatchReader::new(&batch);
         for database in 0..300 {
             let command = reader.next_command().unwrap().unwrap();
             assert_eq!((command.spec.name, command.options.database), ("dbsize", DatabaseNo(database)));

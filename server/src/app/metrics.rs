@@ -85,20 +85,20 @@ fn process(page: &mut Page, node: &Node) {
     for (file, end_ms) in node.certificates.loaded.iter().flat_map(|certificates| certificates.ends_ms()) {
         page.sample(name, &[("file", &file.to_string())], end_ms / 1000);
     }
-    let saves = node.saves();
+    let persistence = node.persistence_stats();
     page.gauge(
         "last_save_timestamp_seconds",
         "Unix time of the last successful checkpoint, or of the node's start.",
-        saves.last_ms / 1000,
+        persistence.last_ms / 1000,
     );
-    page.gauge("last_save_failed", "1 if the last checkpoint failed.", u8::from(saves.has_failed));
-    page.gauge("saved_bytes", "Size of the checkpoint, if one was written since the start.", saves.bytes);
+    page.gauge("last_save_failed", "1 if the last checkpoint failed.", u8::from(persistence.has_failed));
+    page.gauge("saved_bytes", "Size of the checkpoint, if one was written since the start.", persistence.bytes);
     page.gauge(
         "log_waits_for_disk",
         "1 while the disk is too full for the write-ahead log. A single node then refuses writes.",
-        u8::from(saves.log.is_some_and(|log| log.is_full)),
+        u8::from(persistence.log.is_some_and(|log| log.is_full)),
     );
-    page.gauge("unsaved_changes", "Changes since the last checkpoint started.", saves.changes);
+    page.gauge("unsaved_changes", "Changes since the last checkpoint started.", persistence.changes);
     page.gauge("ready", "1 if all replicas on this node are caught-up voters.", u8::from(node.readiness().is_ok()));
 }
 

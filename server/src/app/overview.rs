@@ -32,7 +32,7 @@ pub(super) async fn render(node: Arc<dyn NodePort>) -> String {
         "databases": databases(&node.keyspace()),
         "memory": memory(&*node),
         "clients": { "connected": node.clients().len(), "max": node.settings().live().maxclients() },
-        "saves": saves(&*node),
+        "saves": persistence(&*node),
         "commands_per_second": node.stats().recent(),
         "counters": counters(&*node),
         "commands": commands(&*node),
@@ -69,8 +69,9 @@ fn memory(node: &dyn NodePort) -> Value {
     })
 }
 
-fn saves(node: &dyn NodePort) -> Value {
-    let PersistenceStats { since_ms, last_ms, has_failed, bytes, count, changes, loading, .. } = node.saves();
+fn persistence(node: &dyn NodePort) -> Value {
+    let PersistenceStats { since_ms, last_ms, has_failed, bytes, count, changes, loading, .. } =
+        node.persistence_stats();
     let points = SavePoints::parse(&node.settings().get(setting!("save"))).unwrap_or_default();
     json!({
         "on": !points.is_empty(),

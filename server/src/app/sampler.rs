@@ -18,21 +18,21 @@ const PERIOD_LIMITED: Duration = Duration::from_millis(100);
 
 /// Reports resident memory to the node's `Room`, until the task is dropped.
 pub(super) async fn watch_resident(node: Arc<Node>) {
-    let room = node.cluster.room();
+    let budget = node.cluster.budget();
     // Memory beside the items, which is subtracted later. A node that joins may have items already when this starts.
-    let at_start = system::own_resident_bytes().unwrap_or(0).saturating_sub(room.used_bytes());
+    let at_start = system::own_resident_bytes().unwrap_or(0).saturating_sub(budget.used_bytes());
     let mut before = 0;
     loop {
-        let limit = room.limit_bytes();
-        let near = limit != 0 && room.used_bytes() > limit / 4 * 3;
+        let limit = budget.limit_bytes();
+        let near = limit != 0 && budget.used_bytes() > limit / 4 * 3;
         let resident = if near { system::own_resident_bytes().unwrap_or(0) } else { 0 };
-        if room.record_resident_bytes(resident.saturating_sub(at_start + node.clients.running_command_bytes())) {
+        if budget.record_resident_bytes(resident.saturating_sub(at_start + node.clients.running_command_bytes())) {
             for core in &node.cores {
                 core.spawn(async { reclaim::give_back() });
             }
         }
         let changed = std::mem::replace(&mut before, resident) != resident;
-        clock::beat(match limit {
+        clock::next_timer_tick(match limit {
             0 => PERIOD,
             _ if near && changed => PERIOD_CHANGING,
             _ if near => PERIOD_NEAR,
@@ -49,11 +49,11 @@ pub(super) async fn run(node: Arc<Node>) {
         node.stats.sample(clock::boot_ns() / 1_000_000);
         // This also records the peak.
         let stats = CachedStats::of(&*node);
-        huge_pages = huge_pages::update(huge_pages, stats.memory.used, node.cluster.room().limit_bytes() as u64);
+        huge_pages = huge_pages::update(huge_pages, stats.memory.used, node.cluster.budget().limit_bytes() as u64);
         *node.clients.scripts.cached_stats.write() = stats;
         node.publish_status();
         // Notices the end of the load even if no client asks, so that a later outage does not look like one.
         node.startup_load.is_under_way(&node.cluster);
-        clock::beat(PERIOD).await;
+        clock::next_timer_tick(PERIOD).await;
     }
 }

@@ -6,7 +6,7 @@ use super::signals::StopSignals;
 use super::stop::{self, Stage};
 use super::{Outcome, client_handoff, failed, system};
 use larder_base::topology::HostPort;
-use larder_cluster::persistence::checkpoint::Pace;
+use larder_cluster::persistence::checkpoint::CheckpointUrgency;
 use larder_config::setting;
 use larder_engine::node::{ExternalReplication, NodeStats, ShutdownMode};
 use larder_frontend::net::{Cores, Server};
@@ -96,9 +96,9 @@ async fn finish(
         () = signals.repeated_interrupt() => return at_once(),
         _ = server.stop(if all_stop { CONNECTIONS_GRACE_OF_ALL } else { CONNECTIONS_GRACE }) => {}
     }
-    if saves_at_end(node, mode) {
+    if checkpoints_at_end(node, mode) {
         end_cluster(cores, node).await;
-        match node.checkpointer.save_now(Pace::Last).await {
+        match node.checkpointer.save_now(CheckpointUrgency::Last).await {
             Err(error) if has_complete_wal(node) => {
                 tracing::warn!(error, "the final checkpoint failed; the data is in the write-ahead log")
             }
@@ -119,7 +119,8 @@ async fn finish(
 /// Whether the shutdown may proceed. If the checkpoint cannot be written, the node keeps running, as Redis does, unless
 /// other nodes keep the data.
 async fn may_end(node: &Node, mode: ShutdownMode, all_stop: bool) -> bool {
-    if mode.force || !saves_at_end(node, mode) || !(all_stop || node.cluster.is_alone()) || has_complete_wal(node) {
+    if mode.force || !checkpoints_at_end(node, mode) || !(all_stop || node.cluster.is_alone()) || has_complete_wal(node)
+    {
         return true;
     }
     // Items take less on the disk than in memory.
@@ -138,7 +139,7 @@ fn has_complete_wal(node: &Node) -> bool {
 }
 
 /// Whether the node writes a checkpoint at shutdown.
-fn saves_at_end(node: &Node, mode: ShutdownMode) -> bool {
+fn checkpoints_at_end(node: &Node, mode: ShutdownMode) -> bool {
     mode.save.unwrap_or_else(|| node.checkpointer.is_on())
 }
 
@@ -183,13 +184,13 @@ async fn prepare(cores: &Cores, node: &Arc<Node>, mode: ShutdownMode) -> Option<
         }
     };
     let cluster = Arc::clone(&node.cluster);
-    let saves = saves_at_end(node, mode);
+    let checkpoints = checkpoints_at_end(node, mode);
     let mut stage = node.stop.subscribe();
     let preparing = cores.handle(0).spawn({
         let mut stage = stage.clone();
         async move {
             tokio::select! {
-                all_stop = cluster.prepare_stop(Duration::from_secs(grace), saves) => Some(all_stop),
+                all_stop = cluster.prepare_stop(Duration::from_secs(grace), checkpoints) => Some(all_stop),
                 () = until_withdrawn(&mut stage, mode) => None,
             }
         }

@@ -36,7 +36,7 @@ impl SyncSender {
     pub fn begin(&self, node: Arc<Node>, client: &Arc<Client>, user: &[u8], keys: SentKeys) -> Result<(), String> {
         let databases = u64::from(node.settings.live().databases());
         let reported = node.cluster.all_stats();
-        let hidden = reported.values().filter_map(|stats| stats.news.hidden_database);
+        let hidden = reported.values().filter_map(|stats| stats.report.hidden_database);
         check_databases(hidden.filter(|_| keys != SentKeys::None), databases)
             .map_err(|reason| format!("ERR {reason}"))?;
         let busy = Arc::clone(&self.0)

@@ -58,7 +58,7 @@ struct UnlockResponse {
 pub(super) async fn watch(node: Arc<Node>) {
     let Some(directory) = node.settings.text(setting!("data-dir")).map(PathBuf::from) else { return };
     loop {
-        clock::beat(CHECK_PERIOD).await;
+        clock::next_timer_tick(CHECK_PERIOD).await;
         let request = match take(&directory.join(REQUEST)) {
             Ok(Some(request)) => request,
             Ok(None) => continue,

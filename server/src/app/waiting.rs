@@ -315,7 +315,7 @@ impl Persistence for WaitingNode {
         ready(()).boxed()
     }
 
-    fn saves(&self) -> PersistenceStats {
+    fn persistence_stats(&self) -> PersistenceStats {
         let (last_ms, loading) = (self.facts.started_ms, self.waiting.loading.now());
         PersistenceStats { last_ms, loading, ..PersistenceStats::default() }
     }

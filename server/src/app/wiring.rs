@@ -10,7 +10,7 @@ use futures::future::BoxFuture;
 use larder_base::ids::NodeNo;
 use larder_base::topology::HostPort;
 use larder_cluster::node::{ClusterNode, ForwardServer};
-use larder_cluster::persistence::checkpoint::Pace;
+use larder_cluster::persistence::checkpoint::CheckpointUrgency;
 use larder_cluster::persistence::checkpointer::Checkpointer;
 use larder_cluster::persistence::startup_load::StartupLoad;
 use larder_cluster::persistence::unloaded::UnloadedData;
@@ -42,7 +42,7 @@ pub(super) fn new_node(
 ) -> Arc<Node> {
     let maintenance = Maintenance::new(
         Arc::clone(cluster.routes().partitions()),
-        Arc::clone(cluster.room()),
+        Arc::clone(cluster.budget()),
         Arc::clone(&waiting.stats),
     );
     // Memory of the empty partitions' tables, before any item is stored.
@@ -52,7 +52,7 @@ pub(super) fn new_node(
     Arc::new_cyclic(|me| Node {
         me: Weak::clone(me),
         settings: Arc::clone(&waiting.settings),
-        clients: Clients::new(cluster.routes().topology().me, cluster.room().clients()),
+        clients: Clients::new(cluster.routes().topology().me, cluster.budget().clients()),
         stats: Arc::clone(&waiting.stats),
         facts: waiting.facts.clone(),
         cluster,
@@ -181,7 +181,7 @@ impl ForwardServer for ForwardHandler {
         let node = Arc::clone(&self.1);
         Box::pin(async move {
             match wait {
-                true => node.checkpointer.save_now(Pace::Fast).await,
+                true => node.checkpointer.save_now(CheckpointUrgency::Fast).await,
                 false => node.save(CheckpointRequest::Queue, false).await.map(drop),
             }
         })

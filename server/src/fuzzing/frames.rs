@@ -32,15 +32,15 @@ fn messages(body: &Bytes) {
         let encoded = forwarding::encode_request(&request);
         let again = forwarding::decode_request(encoded.clone()).expect("what is encoded decodes");
         assert_eq!(forwarding::encode_request(&again), encoded);
-        blocks(&request.block);
+        read_batch(&request.batch);
     }
-    blocks(body);
+    read_batch(body);
 }
 
-fn blocks(block: &[u8]) {
-    let mut reader = BatchReader::new(block);
+fn read_batch(batch: &[u8]) {
+    let mut reader = BatchReader::new(batch);
     while let Ok(Some(command)) = reader.next_command() {
         assert!(command.spec.arity.allows(command.args.len()));
-        assert!(command.args.iter().map(<[u8]>::len).sum::<usize>() <= block.len());
+        assert!(command.args.iter().map(<[u8]>::len).sum::<usize>() <= batch.len());
     }
 }

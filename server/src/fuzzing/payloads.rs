@@ -56,10 +56,10 @@ fn again(bench: &mut Bench) {
     let mut other = restored(&dump);
     for line in ["TYPE k", "STRLEN k", "LRANGE k 0 -1", "SCARD k", "HLEN k", "ZRANGE k 0 -1 WITHSCORES", "XRANGE k - +"]
     {
-        assert_eq!(seen(bench, line), seen(&mut other, line), "{line}");
+        assert_eq!(reply_to(bench, line), reply_to(&mut other, line), "{line}");
     }
     let other_dump = dump_of(&mut other);
-    if seen(bench, "OBJECT ENCODING k") == seen(&mut other, "OBJECT ENCODING k") {
+    if reply_to(bench, "OBJECT ENCODING k") == reply_to(&mut other, "OBJECT ENCODING k") {
         assert_eq!(dump.len(), other_dump.len());
     } else {
         assert_eq!(dump_of(&mut restored(&other_dump)).len(), other_dump.len());
@@ -85,7 +85,7 @@ fn restored(dump: &[u8]) -> Bench {
 }
 
 /// A reply in a form that can be compared. Small sorted sets have no negative zero, large ones do, as in Redis.
-fn seen(bench: &mut Bench, line: &str) -> String {
+fn reply_to(bench: &mut Bench, line: &str) -> String {
     ask(bench, line).escape_ascii().to_string().replace("$2\\r\\n-0\\r\\n", "$1\\r\\n0\\r\\n")
 }
 

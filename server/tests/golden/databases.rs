@@ -42,7 +42,7 @@ pub fn command(generator: &mut Generator) -> Command {
 }
 
 /// Commands that show the contents of all databases.
-pub fn look() -> Vec<Command> {
+pub fn queries() -> Vec<Command> {
     let mut commands = Vec::new();
     for database in 0..16 {
         commands.extend([format!("SELECT {database}"), "DBSIZE".into(), "KEYS *".into()]);

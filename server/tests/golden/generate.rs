@@ -377,8 +377,8 @@ impl Generator {
         if name == "DBSIZE" || name == "MEMORY USAGE" {
             // Redis keeps a key that SET stored with a deadline in the past until it is accessed, so all keys are
             // accessed first.
-            let look = std::iter::once(&b"EXISTS"[..]).chain(KEYS.iter().copied()).map(<[u8]>::to_vec).collect();
-            return vec![look, command];
+            let query = std::iter::once(&b"EXISTS"[..]).chain(KEYS.iter().copied()).map(<[u8]>::to_vec).collect();
+            return vec![query, command];
         }
         vec![command]
     }

@@ -26,15 +26,15 @@ pub struct Local {
 impl Local {
     pub fn new(version: ProtocolVersion) -> Self {
         // With RESP3, the keys are those of several partitions that were merged.
-        let layout = PartitionMapEpoch::default().towards(version == ProtocolVersion::Resp3);
-        let keyspace = Keyspace::of_shape(HashSeed([7; 16]), KeyspaceShape::of(layout, true, 12));
+        let map_epoch = PartitionMapEpoch::default().towards(version == ProtocolVersion::Resp3);
+        let keyspace = Keyspace::of_shape(HashSeed([7; 16]), KeyspaceShape::of(map_epoch, true, 12));
         Self { keyspace, version, seed: 0, database: DatabaseNo::FIRST, scripts: Scripts::default() }
     }
 
     /// Merges the partitions, as scripts require.
     pub fn join_keys(&mut self) {
-        let layout = PartitionMapEpoch::default().towards(true);
-        self.keyspace = Keyspace::of_shape(HashSeed([7; 16]), KeyspaceShape::of(layout, true, 12));
+        let map_epoch = PartitionMapEpoch::default().towards(true);
+        self.keyspace = Keyspace::of_shape(HashSeed([7; 16]), KeyspaceShape::of(map_epoch, true, 12));
     }
 
     /// Sets the sizes up to which collections have the small encoding.

@@ -267,10 +267,10 @@ fn connections_of_other_nodes_wait_in_the_same_line() {
         out.freeze()
     };
     let wait = |session, timeout_ms, from| {
-        let block = encode(&["blpop", "a", "0"]);
+        let batch = encode(&["blpop", "a", "0"]);
         let kind = ForwardKind::Wait { session, timeout_ms };
         let dispatcher = std::sync::Arc::clone(&node.dispatcher);
-        async move { dispatcher.serve_forward(Forward::new(partition, kind, block, 1), NodeNo(from)).await }
+        async move { dispatcher.serve_forward(Forward::new(partition, kind, batch, 1), NodeNo(from)).await }
     };
     let reply = |outcome| match outcome {
         SubBatchOutcome::Applied(replies) => String::from_utf8_lossy(&replies.bytes).into_owned(),

@@ -38,7 +38,7 @@ fn command(rng: &mut SplitMix) -> Vec<u8> {
 }
 
 /// The messages that a subscriber has received, up to an end marker.
-fn heard(wire: &mut Wire) -> String {
+fn received(wire: &mut Wire) -> String {
     let mut lines = Vec::new();
     while lines.last().map(String::as_str) != Some("end-of-it") {
         lines.push(wire.line());
@@ -71,7 +71,7 @@ fn key_events_are_those_of_redis() {
             writer.send(&line);
             writer.send(b"publish __key-end end-of-it\r\nping end-of-it\r\n");
             while writer.line() != "end-of-it" {}
-            *events = heard(reader);
+            *events = received(reader);
         }
         let [expected, got] = events;
         // Later versions of Redis make the consumer even if there is nothing to read.

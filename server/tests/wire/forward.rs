@@ -30,9 +30,9 @@ fn encode(commands: &str) -> (Bytes, u32) {
 }
 
 fn serve(node: &Node, kind: ForwardKind, commands: &str, from: u32) -> SubBatchOutcome {
-    let (block, count) = encode(commands);
+    let (batch, count) = encode(commands);
     let partition = node.routes.partition_of(15495).id();
-    node.block_on(node.dispatcher.serve_forward(Forward::new(partition, kind, block, count), NodeNo(from)))
+    node.block_on(node.dispatcher.serve_forward(Forward::new(partition, kind, batch, count), NodeNo(from)))
 }
 
 #[track_caller]
@@ -59,9 +59,9 @@ fn a_node_that_does_not_lead_refuses() {
     assert!(matches!(outcome, SubBatchOutcome::Refused(Refusal::NotLeader(Some(NodeNo(2))))), "{outcome:?}");
     let outcome = serve(&node, ForwardKind::Watch { session: 1 }, "watch a", 3);
     assert!(matches!(outcome, SubBatchOutcome::Refused(Refusal::NotLeader(Some(NodeNo(2))))), "{outcome:?}");
-    let (block, count) = encode("get a");
+    let (batch, count) = encode("get a");
     let beyond =
-        node.dispatcher.serve_forward(Forward::new(PartitionId(999), ForwardKind::Run, block, count), NodeNo(3));
+        node.dispatcher.serve_forward(Forward::new(PartitionId(999), ForwardKind::Run, batch, count), NodeNo(3));
     assert!(matches!(node.block_on(beyond), SubBatchOutcome::Refused(Refusal::NoReplica)));
 }
 
@@ -91,12 +91,12 @@ fn what_other_nodes_watch_is_kept_until_exec_or_loss() {
 #[test]
 fn nonsense_does_nothing() {
     let node = Node::start(&[]);
-    let (block, _) = encode("set a 1");
+    let (batch, _) = encode("set a 1");
     let partition = node.routes.partition_of(15495).id();
-    for (block, count) in
-        [(block.clone(), 2), (block.slice(..block.len() - 1), 1), (Bytes::from_static(b"\xfe\xfe"), 1)]
+    for (batch, count) in
+        [(batch.clone(), 2), (batch.slice(..batch.len() - 1), 1), (Bytes::from_static(b"\xfe\xfe"), 1)]
     {
-        let serve = node.dispatcher.serve_forward(Forward::new(partition, ForwardKind::Run, block, count), NodeNo(2));
+        let serve = node.dispatcher.serve_forward(Forward::new(partition, ForwardKind::Run, batch, count), NodeNo(2));
         assert!(replies(node.block_on(serve)).starts_with("-ERR "));
     }
     node.connect().ask(b"get a\r\n", b"$-1\r\n");

@@ -22,7 +22,7 @@ fn serves(node: &Node) {
 #[test]
 fn a_stranger_sends_no_long_argument() {
     let node = Node::start(&[("requirepass", "secret")]);
-    for (sent, told) in [
+    for (sent, reply) in [
         (&b"*2\r\n$4\r\nAUTH\r\n$16385\r\n"[..], "unauthenticated bulk length"),
         (b"*1000000\r\n", "unauthenticated multibulk length"),
         (b"*2147483647\r\n", "unauthenticated multibulk length"),
@@ -30,7 +30,7 @@ fn a_stranger_sends_no_long_argument() {
     ] {
         let mut wire = node.connect();
         wire.send(sent);
-        assert_eq!(String::from_utf8_lossy(&wire.rest()), format!("-ERR Protocol error: {told}\r\n"));
+        assert_eq!(String::from_utf8_lossy(&wire.rest()), format!("-ERR Protocol error: {reply}\r\n"));
     }
     let mut wire = node.connect();
     // The node may close before it has read everything.
@@ -330,9 +330,9 @@ fn payloads_with_a_right_checksum_and_wrong_contents_are_refused() {
         let mut payload = [body, b"\x0c\x00"].concat();
         payload.extend(crc64(&payload).to_le_bytes());
         wire.send(&array(&[b"RESTORE", b"k", b"0", &payload]));
-        let told = wire.line();
+        let reply = wire.line();
         let expected = ["-ERR Bad data format", "-ERR DUMP payload version or checksum are wrong"];
-        assert!(expected.iter().any(|begin| told.starts_with(begin)), "{told}");
+        assert!(expected.iter().any(|begin| reply.starts_with(begin)), "{reply}");
     }
     // A set with the same member twice.
     let mut payload = b"\x02\x02\x01a\x01a\x0c\x00".to_vec();

@@ -39,17 +39,17 @@ fn moves(from: &mut Wire, to: &mut Wire, address: SocketAddr, stays: bool) {
     let key = |made: &str| made.split(' ').nth(1).unwrap_or_default().to_owned();
     let keys: Vec<String> = VALUES.iter().map(|(make, _)| key(make)).collect();
     lines(from, &format!("del {}", keys.join(" ")));
-    for (make, look) in VALUES {
+    for (make, query) in VALUES {
         assert!(!lines(from, make).starts_with('-'), "{make}");
-        shown.push(lines(from, look));
+        shown.push(lines(from, query));
     }
     let copy = if stays { " copy" } else { "" };
     assert_eq!(
         lines(from, &migrate(address, &format!("\"\"{copy} replace keys {{k}}none {} {{k}}gone", keys.join(" ")))),
         "+OK"
     );
-    for ((_, look), shown) in VALUES.iter().zip(&shown) {
-        assert_eq!(&lines(to, look), shown);
+    for ((_, query), shown) in VALUES.iter().zip(&shown) {
+        assert_eq!(&lines(to, query), shown);
     }
     let ttl: i64 = lines(to, "pttl {k}t")[1..].parse().unwrap();
     assert!((1..=100_000).contains(&ttl), "{ttl}");

@@ -64,8 +64,9 @@ impl Cluster {
         const POLLS: usize = 200;
         for _ in 0..POLLS {
             let busy = |node: &Arc<Node>| {
-                let limit = node.member.room.limit_bytes();
-                limit > 0 && node.member.room.free_bytes() < limit.saturating_sub(node.member.room.used_bytes()) as u64
+                let limit = node.member.budget.limit_bytes();
+                limit > 0
+                    && node.member.budget.free_bytes() < limit.saturating_sub(node.member.budget.used_bytes()) as u64
             };
             if !self.network.nodes().iter().any(busy) {
                 return;

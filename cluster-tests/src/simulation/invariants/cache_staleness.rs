@@ -15,34 +15,33 @@ impl Invariant for CacheStaleness {
 
     fn finish(&mut self, evidence: &Evidence<'_>) -> Result<(), String> {
         let commands = by_key(evidence);
-        for kept in evidence.uses {
-            let Some(commands) = commands.get(kept.key.as_str()) else { continue };
-            check(kept, commands)?;
+        for hit in evidence.uses {
+            let Some(commands) = commands.get(hit.key.as_str()) else { continue };
+            check(hit, commands)?;
         }
         Ok(())
     }
 }
 
-fn check(kept: &CacheHit, commands: &[&Command]) -> Result<(), String> {
-    let proof = match &kept.value {
-        Some(value) => replaced(kept, value, commands),
-        None => created(kept, commands),
+fn check(hit: &CacheHit, commands: &[&Command]) -> Result<(), String> {
+    let proof = match &hit.value {
+        Some(value) => replaced(hit, value, commands),
+        None => created(hit, commands),
     };
     let Some(proof) = proof else { return Ok(()) };
-    let late_ms = (kept.since_ns - proof.returned_ns) / 1_000_000;
-    Err(format!("{late_ms} ms too long: {kept}, after {proof}"))
+    let late_ms = (hit.since_ns - proof.returned_ns) / 1_000_000;
+    Err(format!("{late_ms} ms too long: {hit}, after {proof}"))
 }
 
 /// A command that proves that a value was replaced before the time in which it must have been current. Each value is
 /// written only once, so it never comes back.
-fn replaced<'a>(kept: &CacheHit, value: &[u8], commands: &[&'a Command]) -> Option<&'a Command> {
+fn replaced<'a>(hit: &CacheHit, value: &[u8], commands: &[&'a Command]) -> Option<&'a Command> {
     let wrote = |command: &&&Command| matches!(&command.input, StringInput::Set(written) if written == value);
     let written_ns = match commands.iter().find(wrote) {
-        Some(Command { outcome: Outcome::Ok(_), returned_ns, .. }) => kept.read_ns.min(*returned_ns),
-        _ => kept.read_ns,
+        Some(Command { outcome: Outcome::Ok(_), returned_ns, .. }) => hit.read_ns.min(*returned_ns),
+        _ => hit.read_ns,
     };
-    let later =
-        commands.iter().filter(|command| command.invoked_ns > written_ns && command.returned_ns < kept.since_ns);
+    let later = commands.iter().filter(|command| command.invoked_ns > written_ns && command.returned_ns < hit.since_ns);
     later.copied().find(|command| match (&command.input, &command.outcome) {
         (StringInput::Get, Outcome::Ok(StringOutput::Value(found))) => found.as_deref() != Some(value),
         (_, Outcome::Ok(_)) => true,
@@ -51,16 +50,16 @@ fn replaced<'a>(kept: &CacheHit, value: &[u8], commands: &[&'a Command]) -> Opti
 }
 
 /// Finds a command that proves that a key existed, and was not removed since, although a client still caches a miss.
-fn created<'a>(kept: &CacheHit, commands: &[&'a Command]) -> Option<&'a Command> {
-    if !KeyKind::of(&kept.key).is_kept() {
+fn created<'a>(hit: &CacheHit, commands: &[&'a Command]) -> Option<&'a Command> {
+    if !KeyKind::of(&hit.key).is_kept() {
         return None;
     }
     let writes = commands.iter().filter(|command| matches!(command.input, StringInput::Set(_)));
-    let later = writes.filter(|command| command.invoked_ns > kept.read_ns && command.returned_ns < kept.since_ns);
+    let later = writes.filter(|command| command.invoked_ns > hit.read_ns && command.returned_ns < hit.since_ns);
     later.copied().filter(|command| matches!(command.outcome, Outcome::Ok(_))).find(|write| {
         let may_follow = |other: &&Command| match other.outcome {
-            Outcome::Ok(_) => other.returned_ns >= write.invoked_ns && other.invoked_ns <= kept.at_ns,
-            Outcome::Unknown => other.invoked_ns <= kept.at_ns,
+            Outcome::Ok(_) => other.returned_ns >= write.invoked_ns && other.invoked_ns <= hit.at_ns,
+            Outcome::Unknown => other.invoked_ns <= hit.at_ns,
             Outcome::Failed => false,
         };
         !commands.iter().filter(|other| other.input == StringInput::Delete).any(may_follow)
@@ -79,13 +78,13 @@ mod tests {
     }
 
     /// A value that came at 30 and is used at 100, and must have been current at 80 or later.
-    fn kept(value: Option<&'static str>) -> CacheHit {
+    fn hit(value: Option<&'static str>) -> CacheHit {
         let value = value.map(Bytes::from);
         CacheHit { connection: 2, key: "reg1".into(), value, read_ns: 30, at_ns: 100, since_ns: 80 }
     }
 
     fn fits(value: Option<&'static str>, history: &[Command]) -> bool {
-        check(&kept(value), &history.iter().collect::<Vec<_>>()).is_ok()
+        check(&hit(value), &history.iter().collect::<Vec<_>>()).is_ok()
     }
 
     #[test]

@@ -12,7 +12,7 @@ type LogPosition = (PartitionId, u32, u64, u8);
 
 #[derive(Default)]
 pub struct Digests {
-    looks: u64,
+    checks: u64,
     /// The entry's term, the digest after it, and the replica that first had it. During a merge, each node moves the
     /// keys between partitions at a different moment.
     seen: BTreeMap<LogPosition, (u64, u64, ReplicaId)>,
@@ -24,8 +24,8 @@ impl Invariant for Digests {
     }
 
     fn inspect(&mut self, scene: &Scene<'_>) -> Result<(), String> {
-        self.looks += 1;
-        if !self.looks.is_multiple_of(PERIOD) {
+        self.checks += 1;
+        if !self.checks.is_multiple_of(PERIOD) {
             return Ok(());
         }
         for node in scene.nodes {

@@ -15,7 +15,7 @@ impl Invariant for Memory {
 
     fn inspect(&mut self, scene: &Scene<'_>) -> Result<(), String> {
         for node in scene.nodes {
-            let (limit, used) = (node.member.room.limit_bytes(), node.member.room.used_bytes());
+            let (limit, used) = (node.member.budget.limit_bytes(), node.member.budget.used_bytes());
             if limit > 0 && used > limit + SLACK_BYTES {
                 let logs: usize = node.member.routes.partitions().iter().map(|partition| partition.log_bytes()).sum();
                 return Err(format!(
@@ -50,13 +50,13 @@ impl Invariant for Memory {
                 }
                 held += shown + log;
             }
-            let used = node.member.room.used_bytes();
+            let used = node.member.budget.used_bytes();
             if used != held {
                 return Err(format!("node {} shows {used} bytes and holds {held}", node.member.me.node));
             }
-            let limit = node.member.room.limit_bytes();
-            if limit > 0 && node.member.room.free_bytes() != limit.saturating_sub(used) as u64 {
-                let free = node.member.room.free_bytes();
+            let limit = node.member.budget.limit_bytes();
+            if limit > 0 && node.member.budget.free_bytes() != limit.saturating_sub(used) as u64 {
+                let free = node.member.budget.free_bytes();
                 return Err(format!(
                     "node {}: {used} of {limit} bytes are used, yet {free} are free",
                     node.member.me.node

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub struct OneOwner {
     /// The voters of every partition, by epoch.
     epochs: BTreeMap<u64, Vec<Vec<NodeNo>>>,
-    looks: u64,
+    checks: u64,
 }
 
 fn voters(state: &MetadataState) -> Vec<Vec<NodeNo>> {
@@ -47,8 +47,8 @@ impl Invariant for OneOwner {
     }
 
     fn inspect(&mut self, scene: &Scene<'_>) -> Result<(), String> {
-        self.looks += 1;
-        if !self.looks.is_multiple_of(20) {
+        self.checks += 1;
+        if !self.checks.is_multiple_of(20) {
             return Ok(());
         }
         for node in scene.nodes {

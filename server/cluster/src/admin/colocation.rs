@@ -28,9 +28,9 @@ impl ClusterNode {
             stats.retain(|no, _| *no == self.no() || self.is_responsive(*no));
             let homes = homes(&self.metadata.state(), &stats).map_err(refused)?;
             let mut states = self.metadata.subscribe();
-            self.request_key_plan(KeyOrder::Gather(homes)).await?;
+            self.request_key_plan(KeyOrder::Colocate(homes)).await?;
             // The caller would mistake an older state for one in which co-location was cancelled.
-            let is_known = |state: &Arc<MetadataState>| state.keys.gathering || state.keys.layout.is_merged();
+            let is_known = |state: &Arc<MetadataState>| state.keys.colocating || state.keys.map_epoch.is_merged();
             let _ = timeout(LOCAL_APPLY_TIMEOUT, states.wait_for(is_known)).await;
             Ok(())
         })
@@ -42,20 +42,21 @@ impl ClusterNode {
 fn homes(state: &MetadataState, stats: &AllStats) -> Result<Vec<NodeNo>, String> {
     let all_bytes: u64 = (0..state.partitions.len() as u16).map(|id| partition_bytes(stats, PartitionId(id))).sum();
     // The memory that a node has available for keys.
-    let room = |one: &PeerStats| one.room_bytes.saturating_sub(one.used_bytes.saturating_sub(one.held.values().sum()));
+    let free_bytes =
+        |one: &PeerStats| one.budget_bytes.saturating_sub(one.used_bytes.saturating_sub(one.held.values().sum()));
     let hosts = state.hosts();
     let known = hosts.iter().filter_map(|node| Some((*node, stats.get(&node.no)?)));
-    let mut roomy: Vec<(&NodeRecord, &PeerStats)> = known.filter(|(_, one)| room(one) >= all_bytes).collect();
+    let mut roomy: Vec<(&NodeRecord, &PeerStats)> = known.filter(|(_, one)| free_bytes(one) >= all_bytes).collect();
     let wanted = state.replicas().min(hosts.len());
     if roomy.len() < wanted {
-        let rooms = hosts.iter().map(|node| match stats.get(&node.no) {
-            Some(one) => format!("{} has room for {}", node.client, size(room(one))),
+        let free_by_node = hosts.iter().map(|node| match stats.get(&node.no) {
+            Some(one) => format!("{} has room for {}", node.client, size(free_bytes(one))),
             None => format!("{} does not answer", node.client),
         });
         return Err(format!(
             "all keys take {}, and {wanted} nodes have to hold them: {}",
             size(all_bytes),
-            rooms.collect::<Vec<_>>().join(", ")
+            free_by_node.collect::<Vec<_>>().join(", ")
         ));
     }
     roomy.sort_by_key(|(node, one)| (std::cmp::Reverse(one.held.values().sum::<u64>()), node.no));
@@ -75,7 +76,7 @@ mod tests {
         // Twelve partitions of 100 bytes; each of five nodes holds seven or eight.
         let (mut state, mut stats) = cluster(5);
         assert_eq!(homes(&state, &stats).unwrap().len(), 3);
-        stats.get_mut(&NodeNo(1)).unwrap().room_bytes = 1199;
+        stats.get_mut(&NodeNo(1)).unwrap().budget_bytes = 1199;
         stats.get_mut(&NodeNo(3)).unwrap().used_bytes += 801;
         let chosen: BTreeSet<_> = homes(&state, &stats).unwrap().into_iter().collect();
         assert_eq!(chosen, [2, 4, 5].map(NodeNo).into());

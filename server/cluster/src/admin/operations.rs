@@ -113,8 +113,8 @@ impl ClusterNode {
     pub fn request_key_plan(&self, order: KeyOrder) -> BoxFuture<'_, Result<PartitionMapEpoch, MergeError>> {
         Box::pin(async move {
             match self.metadata.propose(MetadataCommand::Keys(order)).await {
-                Ok(Applied::Arranging(layout)) => Ok(layout),
-                Ok(_) => Ok(self.metadata.state().keys.layout),
+                Ok(Applied::MovingToEpoch(map_epoch)) => Ok(map_epoch),
+                Ok(_) => Ok(self.metadata.state().keys.map_epoch),
                 Err(error) => {
                     Err(MergeError { refused: matches!(error, MetadataError::Refused(_)), reason: error.to_string() })
                 }
@@ -159,7 +159,7 @@ impl ClusterNode {
 
     pub(crate) fn has_data(&self) -> bool {
         self.member.routes.partitions().iter().any(|partition| {
-            partition.read_or_summary(|state| state.keyspace.total_len() > 0, |seen| !seen.databases.is_empty())
+            partition.read_or_summary(|state| state.keyspace.total_len() > 0, |summary| !summary.databases.is_empty())
         })
     }
 
@@ -203,8 +203,8 @@ impl Removal<'_> {
             );
         }
         // A briefly lost link does not mean a lost majority.
-        let looked_since = Instant::now();
-        while looked_since.elapsed() < LOST_FOR {
+        let polling_since = Instant::now();
+        while polling_since.elapsed() < LOST_FOR {
             tokio::time::sleep(POLL_PERIOD).await;
             if !self.metadata_is_lost(no) {
                 return propose(self.metadata, MetadataCommand::SetNodeState { no, state: NodeState::Down }).await;
@@ -239,8 +239,8 @@ impl Removal<'_> {
         let mine = self.peers.me().cluster;
         let survivor = |answer: Option<(PeerIdentity, ControlReply)>| match answer? {
             // Another cluster may use the address by now.
-            (who, ControlReply::Description { generation, last_log, hears, .. }) if who.cluster == mine => {
-                Some(Survivor { no: who.no, knows: (generation, last_log), hears })
+            (who, ControlReply::Description { generation, last_log, reachable, .. }) if who.cluster == mine => {
+                Some(Survivor { no: who.no, knows: (generation, last_log), reachable })
             }
             _ => None,
         };
@@ -256,7 +256,7 @@ impl Removal<'_> {
                 label(&state, no)
             ));
         }
-        match others.iter().find(|other| other.hears.contains(&no)) {
+        match others.iter().find(|other| other.reachable.contains(&no)) {
             Some(other) => Err(format!(
                 "ERR node {} is alive: node {} reaches it. Drain it there, or stop it first",
                 label(&state, no),
@@ -290,7 +290,7 @@ struct Survivor {
     /// The generation of the metadata group that it follows, and term and index of its last entry.
     knows: (Generation, (u64, u64)),
     /// The other nodes that it reaches.
-    hears: BTreeSet<NodeNo>,
+    reachable: BTreeSet<NodeNo>,
 }
 
 async fn propose(metadata: &MetadataGroup, command: MetadataCommand) -> Result<(), String> {

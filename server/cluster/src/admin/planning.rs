@@ -31,7 +31,7 @@ pub fn plan(state: &MetadataState, stats: &AllStats, change: &Change, drained: O
             let last = state.nodes.values().rfind(|node| node.state == NodeState::Up);
             let weight = memory_bytes.or(last.map(|node| node.weight)).unwrap_or(1);
             let record = record(NodeNo(state.last_node.0 + 1), weight, zone.clone());
-            let like_last = || last.and_then(|node| stats.get(&node.no)).map_or(0, |one| one.room_bytes);
+            let like_last = || last.and_then(|node| stats.get(&node.no)).map_or(0, |one| one.budget_bytes);
             newcomer = Some((record.no, memory_bytes.unwrap_or_else(like_last)));
             then.nodes.insert(record.no, record);
         }
@@ -72,15 +72,15 @@ pub fn plan(state: &MetadataState, stats: &AllStats, change: &Change, drained: O
     }
     plan.bytes = coming.values().map(IncomingBytes::bytes).sum();
     plan.seconds = seconds(state, stats, &coming);
-    if let Some((no, room_bytes)) = newcomer
+    if let Some((no, budget_bytes)) = newcomer
         && let Some(node) = nodes.get_mut(&no)
     {
-        node.room_bytes = room_bytes;
+        node.budget_bytes = budget_bytes;
     }
     nodes.retain(|_, node| node.replicas != node.replicas_then);
     let is_too_small =
         newcomer.is_some() && nodes.is_empty() && !state.keys.is_bound() && state.hosts().len() >= state.replicas();
-    plan.has_room = !is_too_small && nodes.values().all(PlannedNode::has_room);
+    plan.has_memory = !is_too_small && nodes.values().all(PlannedNode::has_memory);
     plan.notes = notes(state, &then, stats, &nodes, newcomer.map(|(no, _)| no));
     if is_too_small {
         plan.notes.push("beside the others' memory, that of the new node is too small for a single replica".to_owned());
@@ -92,7 +92,7 @@ pub fn plan(state: &MetadataState, stats: &AllStats, change: &Change, drained: O
 /// Whether the others can take the replicas of a node without refusing writes.
 pub(crate) fn can_spare(state: &MetadataState, stats: &AllStats, no: NodeNo) -> bool {
     let without = plan(state, stats, &Change::Drain { node: String::new() }, Some(no));
-    without.is_ok_and(|plan| plan.nodes.iter().all(|node| node.evicts || node.has_room()))
+    without.is_ok_and(|plan| plan.nodes.iter().all(|node| node.evicts || node.has_memory()))
 }
 
 /// The bytes that a node has to receive.
@@ -131,8 +131,8 @@ pub(crate) fn seconds(state: &MetadataState, stats: &AllStats, coming: &BTreeMap
         false => SPEED_IF_IDLE,
     };
     let arriving = coming.iter().map(|(no, coming)| {
-        let paced = if rate > 0 { coming.seconds_at(rate) } else { 0 };
-        paced.max(match stats.get(no).map_or(0, |one| one.speed) {
+        let throttled = if rate > 0 { coming.seconds_at(rate) } else { 0 };
+        throttled.max(match stats.get(no).map_or(0, |one| one.speed) {
             0 => (coming.moved * (SPEED / moving) + coming.missing).div_ceil(SPEED),
             speed => coming.bytes().div_ceil(speed),
         })
@@ -171,9 +171,9 @@ fn record(no: NodeNo, weight: u64, zone: Option<String>) -> NodeRecord {
 }
 
 fn planned(state: &MetadataState, stats: &AllStats, no: NodeNo) -> PlannedNode {
-    let PeerStats { used_bytes, room_bytes, evicts, .. } = stats.get(&no).cloned().unwrap_or_default();
+    let PeerStats { used_bytes, budget_bytes, evicts, .. } = stats.get(&no).cloned().unwrap_or_default();
     let client = state.nodes.get(&no).map_or_else(|| "new".to_owned(), |node| node.client.to_string());
-    PlannedNode { client, used_bytes, used_bytes_then: used_bytes, room_bytes, evicts, ..PlannedNode::default() }
+    PlannedNode { client, used_bytes, used_bytes_then: used_bytes, budget_bytes, evicts, ..PlannedNode::default() }
 }
 
 fn notes(
@@ -184,7 +184,7 @@ fn notes(
     newcomer: Option<NodeNo>,
 ) -> Vec<String> {
     let mut notes = Vec::new();
-    for node in nodes.values().filter(|node| !node.has_room()) {
+    for node in nodes.values().filter(|node| !node.has_memory()) {
         let what = if node.evicts { "evicts keys" } else { "refuses writes" };
         notes.push(format!("{} has no room for what it gets, and {what} then", node.client));
     }
@@ -227,7 +227,7 @@ pub(crate) mod tests {
         let mut stats = AllStats::new();
         for (partition, target) in targets.iter().enumerate() {
             for no in target {
-                let one = stats.entry(*no).or_insert_with(|| PeerStats { room_bytes: 2000, ..PeerStats::default() });
+                let one = stats.entry(*no).or_insert_with(|| PeerStats { budget_bytes: 2000, ..PeerStats::default() });
                 one.used_bytes += 100;
                 one.held.insert(partition as u16, 100);
             }
@@ -240,8 +240,8 @@ pub(crate) mod tests {
     fn a_node_that_would_get_nothing_has_no_room() {
         let (state, stats) = cluster(3);
         let join = |bytes| plan(&state, &stats, &Change::Join { memory_bytes: Some(bytes), zone: None }, None).unwrap();
-        assert!(join(1000).has_room);
-        assert!(!join(1).has_room && join(1).notes[0].contains("too small for a single replica"), "{}", join(1));
+        assert!(join(1000).has_memory);
+        assert!(!join(1).has_memory && join(1).notes[0].contains("too small for a single replica"), "{}", join(1));
     }
 
     #[test]
@@ -266,7 +266,7 @@ pub(crate) mod tests {
         let (state, stats) = cluster(3);
         let change = Change::Join { memory_bytes: None, zone: None };
         let plan = plan(&state, &stats, &change, None).unwrap();
-        assert_eq!((plan.replicas, plan.bytes, plan.has_room), (9, 900, true));
+        assert_eq!((plan.replicas, plan.bytes, plan.has_memory), (9, 900, true));
         let new = plan.nodes.iter().find(|node| node.client == "new").unwrap();
         assert_eq!((new.replicas, new.replicas_then, new.used_bytes_then), (0, 9, 900));
     }
@@ -275,10 +275,10 @@ pub(crate) mod tests {
     fn a_drain_needs_memory_on_the_other_nodes() {
         let (state, mut stats) = cluster(4);
         let plan = drain(&state, &stats, 4);
-        assert_eq!((plan.replicas, plan.bytes, plan.has_room), (9, 900, true));
-        stats.get_mut(&NodeNo(2)).unwrap().room_bytes = 1000;
+        assert_eq!((plan.replicas, plan.bytes, plan.has_memory), (9, 900, true));
+        stats.get_mut(&NodeNo(2)).unwrap().budget_bytes = 1000;
         let plan = drain(&state, &stats, 4);
-        assert!(!plan.has_room && plan.notes[0].contains("refuses writes"), "{plan}");
+        assert!(!plan.has_memory && plan.notes[0].contains("refuses writes"), "{plan}");
     }
 
     #[test]

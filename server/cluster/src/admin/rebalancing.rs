@@ -22,7 +22,7 @@ pub(crate) async fn update_throttle<RT: AsyncRuntime>(member: Arc<Member<RT>>) {
         let lives = |no| no == member.me.node || member.is_responsive(no);
         let complete = state.partitions.iter().zip(0..).filter(|(record, _)| is_complete(&state, record, &lives));
         let complete: BTreeSet<PartitionId> = complete.map(|(_, index)| PartitionId(index)).collect();
-        member.replicas.host.pace.set(state.shared_number(setting!("move-rate")), complete);
+        member.replicas.host.throttle.set(state.shared_number(setting!("move-rate")), complete);
         member.env.timeout(PERIOD, member.metadata.changed(&state)).await;
     }
 }

@@ -32,12 +32,12 @@ pub fn advise(state: &MetadataState, stats: &AllStats) -> Option<Scaling> {
     // Up to the replication factor every node holds all data, so only a node beyond that relieves the others.
     let more = (nodes + 1).max(state.replicas() + 1);
     for (node, one) in up.iter().zip(&known) {
-        let full_percent = 100 * one.used_bytes / one.room_bytes.max(1);
+        let full_percent = 100 * one.used_bytes / one.budget_bytes.max(1);
         let reason = match one.unused_seconds {
             Some(seconds) if seconds < UNUSED_SECONDS_MIN => {
                 format!("{} evicts keys that were used {seconds} seconds ago", node.client)
             }
-            None if !one.evicts && one.room_bytes > 0 && full_percent > FULL_PERCENT => {
+            None if !one.evicts && one.budget_bytes > 0 && full_percent > FULL_PERCENT => {
                 format!("{} uses {full_percent} % of its memory", node.client)
             }
             _ => continue,
@@ -60,7 +60,7 @@ pub fn advise(state: &MetadataState, stats: &AllStats) -> Option<Scaling> {
         let without = plan(state, stats, &change, Some(last.no)).ok()?;
         let is_roomy = |node: &PlannedNode| {
             node.replicas_then == 0
-                || node.room_bytes > 0 && 100 * node.used_bytes_then <= FULL_PERCENT_WITHOUT * node.room_bytes
+                || node.budget_bytes > 0 && 100 * node.used_bytes_then <= FULL_PERCENT_WITHOUT * node.budget_bytes
         };
         if without.nodes.iter().all(is_roomy) {
             let reason = format!("the others have room for what {} holds", last.client);

@@ -55,7 +55,7 @@ pub struct Skew {
 struct PeerClock {
     /// Lower bound of how far this node's clock is ahead of the peer's.
     ahead_ms: i64,
-    heard_ns: u64,
+    received_ns: u64,
     /// Whether the peer holds its own clock back.
     held_back: bool,
     /// See [`ClockReading::may_lead`].
@@ -117,7 +117,7 @@ impl Skew {
         let theirs = reading.system_ms.saturating_sub(reading.held_back_ms);
         let ahead_ms = difference(asked.0, theirs).saturating_sub(self.step_until(asked.0, asked.1));
         let held_back = reading.held_back_ms > 0;
-        self.peers.insert(node, PeerClock { ahead_ms, heard_ns: boot_ns, held_back, may_lead: reading.may_lead });
+        self.peers.insert(node, PeerClock { ahead_ms, received_ns: boot_ns, held_back, may_lead: reading.may_lead });
         self.unanswered_ns.remove(&node);
     }
 
@@ -150,7 +150,7 @@ impl Skew {
         let step = self.step_until(system_ms, boot_ns);
         self.peers.values_mut().for_each(|peer| peer.ahead_ms = peer.ahead_ms.saturating_add(step));
         self.last = Some((system_ms, boot_ns));
-        let fresh = || self.peers.values().filter(|peer| boot_ns.saturating_sub(peer.heard_ns) < FRESH_NS);
+        let fresh = || self.peers.values().filter(|peer| boot_ns.saturating_sub(peer.received_ns) < FRESH_NS);
         // A node that has just started does not know yet whether its own clock is ahead. It counts only if no other
         // node answers.
         let any_may_lead = fresh().any(|peer| peer.may_lead);
@@ -227,9 +227,9 @@ impl<RT: AsyncRuntime> Member<RT> {
 /// Checks the clocks for the life of the node.
 pub(crate) async fn run<RT: AsyncRuntime>(member: Arc<Member<RT>>) {
     let (me, env) = (member.me.node, member.env);
-    let mut looks = 0u32;
+    let mut polls = 0u32;
     // The correction as the log last reported it. An answer may have changed it between two checks.
-    let mut told = 0;
+    let mut last_held_back = 0;
     loop {
         let others: Vec<NodeNo> = member.metadata.state().nodes.keys().copied().filter(|no| *no != me).collect();
         let held_back = {
@@ -237,7 +237,7 @@ pub(crate) async fn run<RT: AsyncRuntime>(member: Arc<Member<RT>>) {
             skew.keep(&others);
             member.judge_clock(&mut skew).held_back_ms
         };
-        match (std::mem::replace(&mut told, held_back), held_back) {
+        match (std::mem::replace(&mut last_held_back, held_back), held_back) {
             (0, 1..) => tracing::warn!(
                 ahead_ms = held_back,
                 "the wall clock is ahead of the other nodes': it is not followed, and leaderships are given up"
@@ -245,7 +245,7 @@ pub(crate) async fn run<RT: AsyncRuntime>(member: Arc<Member<RT>>) {
             (1.., 0) => tracing::info!("the wall clock is back: it is followed again"),
             _ => {}
         }
-        let in_turn = looks.is_multiple_of(CHECKS_PER_PROBE);
+        let in_turn = polls.is_multiple_of(CHECKS_PER_PROBE);
         for peer in member.links.connected() {
             // A node that has just started may be far ahead and may lead soon, so it asks new peers at once.
             if in_turn || !member.skew.lock().knows(peer) {
@@ -265,8 +265,8 @@ pub(crate) async fn run<RT: AsyncRuntime>(member: Arc<Member<RT>>) {
                 member.replicas.hand_over_avoiding(&cut_off).await;
             }
         }
-        looks = looks.wrapping_add(1);
-        env.beat(POLL_PERIOD).await;
+        polls = polls.wrapping_add(1);
+        env.next_timer_tick(POLL_PERIOD).await;
     }
 }
 

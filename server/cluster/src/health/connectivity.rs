@@ -44,13 +44,13 @@ impl Connectivity {
         self.said.retain(|_, (_, at)| boot_ns.saturating_sub(*at) < FRESH_NS);
         for (node, (unreachable_peers, _)) in &self.said {
             for other in unreachable_peers {
-                let hears = |third: &NodeNo, unreachable_peers: &BTreeSet<NodeNo>| {
+                let reaches = |third: &NodeNo, unreachable_peers: &BTreeSet<NodeNo>| {
                     third != node
                         && third != other
                         && !unreachable_peers.contains(other)
                         && !unreachable_peers.contains(node)
                 };
-                if self.said.iter().any(|(third, (unreachable_peers, _))| hears(third, unreachable_peers)) {
+                if self.said.iter().any(|(third, (unreachable_peers, _))| reaches(third, unreachable_peers)) {
                     let pair = (*node.min(other), *node.max(other));
                     self.pairs.entry(pair).or_insert((boot_ns, boot_ns)).1 = boot_ns;
                 }

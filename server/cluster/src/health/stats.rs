@@ -30,7 +30,8 @@ const LOAD_PERIODS: u64 = 15;
 pub struct PeerStats {
     pub used_bytes: u64,
     /// The memory budget: the node's limit, or the machine's memory if it has none. 0 if unknown.
-    pub room_bytes: u64,
+    #[serde(rename = "room_bytes")]
+    pub budget_bytes: u64,
     /// Whether the node evicts to free memory.
     pub evicts: bool,
     /// Idle time of the next item to be evicted. `None` if the node is not near its limit, or does not evict by LRU.
@@ -44,14 +45,15 @@ pub struct PeerStats {
     /// Rate of incoming snapshots in bytes per second; 0 if the node has not received a large one recently.
     pub speed: u64,
     #[serde(default)]
-    pub news: NodeReport,
+    #[serde(rename = "news")]
+    pub report: NodeReport,
 }
 
 impl PeerStats {
     /// The subset that is shown to operators.
     pub fn load(&self) -> Load {
-        let Self { used_bytes, room_bytes, busy_percent, .. } = *self;
-        Load { used_bytes, room_bytes, busy_percent, news: self.news.clone() }
+        let Self { used_bytes, budget_bytes, busy_percent, .. } = *self;
+        Load { used_bytes, budget_bytes, busy_percent, report: self.report.clone() }
     }
 }
 
@@ -62,14 +64,14 @@ impl<RT: AsyncRuntime> Member<RT> {
     /// The stats of this node.
     pub(crate) fn stats(&self) -> PeerStats {
         let mut stats = PeerStats {
-            used_bytes: self.room.used_bytes() as u64,
-            room_bytes: match self.room.limit_bytes() as u64 {
+            used_bytes: self.budget.used_bytes() as u64,
+            budget_bytes: match self.budget.limit_bytes() as u64 {
                 0 => self.machine_bytes,
                 limit => limit,
             },
-            evicts: self.room.limit_bytes() > 0 && self.room.may_be_freed(),
+            evicts: self.budget.limit_bytes() > 0 && self.budget.may_be_freed(),
             busy_percent: self.busy_average.load(Ordering::Relaxed) / 100,
-            news: self.news.lock().clone(),
+            report: self.report.lock().clone(),
             ..PeerStats::default()
         };
         for partition in self.routes.partitions().iter().filter(|one| one.role() != Role::Absent) {
@@ -80,7 +82,7 @@ impl<RT: AsyncRuntime> Member<RT> {
             stats.arriving.extend(bytes.map(|bytes| (group.partition().id().0, bytes)));
             stats.speed = stats.speed.max(speed);
         }
-        let is_full = stats.used_bytes > stats.room_bytes / 10 * 9;
+        let is_full = stats.used_bytes > stats.budget_bytes / 10 * 9;
         if stats.evicts && is_full {
             let now = (self.env.tick)();
             let unused = self.routes.partitions().iter().filter_map(|partition| partition.unused(now));
@@ -90,8 +92,8 @@ impl<RT: AsyncRuntime> Member<RT> {
     }
 
     /// Sets the status that other nodes show for this one.
-    pub fn set_news(&self, news: NodeReport) {
-        *self.news.lock() = news;
+    pub fn set_report(&self, report: NodeReport) {
+        *self.report.lock() = report;
     }
 
     /// The latest stats of all nodes that answer.
@@ -107,7 +109,7 @@ pub(crate) async fn run(node: Arc<ClusterNode>) {
     let cores = std::thread::available_parallelism().map_or(1, |count| count.get() as u64);
     let mut before = (clock::boot_ns(), cpu_ns());
     loop {
-        clock::beat(PERIOD).await;
+        clock::next_timer_tick(PERIOD).await;
         let now = (clock::boot_ns(), cpu_ns());
         let busy = 100 * now.1.saturating_sub(before.1) / (now.0.saturating_sub(before.0) * cores).max(1);
         before = now;

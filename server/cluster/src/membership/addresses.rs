@@ -97,11 +97,11 @@ impl MemberAddresses {
     /// Records announced addresses.
     pub fn note(&self, places: impl IntoIterator<Item = MemberAddress>) {
         let me = self.peers.me().no;
-        let news = {
+        let changes = {
             let mut announced = self.announced.lock();
             places.into_iter().filter(|place| place.no != me && announced.note(place.clone())).count()
         };
-        if news > 0 {
+        if changes > 0 {
             self.link();
         }
     }

@@ -65,8 +65,8 @@ impl Discovery {
     fn addresses(&self) -> BTreeSet<HostPort> {
         let state = self.metadata.state();
         let recorded = state.nodes.values().map(|node| node.peer.clone());
-        let told = self.addresses.places().into_iter().map(|place| place.peer);
-        let all = recorded.chain(told).chain(self.seeds.iter().cloned());
+        let announced = self.addresses.places().into_iter().map(|place| place.peer);
+        let all = recorded.chain(announced).chain(self.seeds.iter().cloned());
         all.filter(|address| *address != self.place.peer).collect()
     }
 
@@ -82,8 +82,8 @@ impl Discovery {
         let mut reachability = PeerReachability::new();
         for (address, answer) in addresses.iter().zip(answers) {
             match answer {
-                Ok((who, ControlReply::Members { places, hears })) => {
-                    reachability.insert(who.no, hears);
+                Ok((who, ControlReply::Members { places, reachable })) => {
+                    reachability.insert(who.no, reachable);
                     self.addresses.note(places);
                 }
                 Ok((_, ControlReply::Gone(reason))) => return Err(ClusterError::Refused(reason)),
@@ -103,7 +103,7 @@ impl Discovery {
     pub async fn poll_peers(self: Arc<Self>) {
         let body: Bytes = serde_json::to_vec(&ControlRequest::Returned(self.place.clone())).unwrap_or_default().into();
         for turn in 0.. {
-            clock::beat(POLL_PERIOD).await;
+            clock::next_timer_tick(POLL_PERIOD).await;
             let peers = self.peers.connected();
             if peers.is_empty() {
                 if let Err(error) = self.discover().await {

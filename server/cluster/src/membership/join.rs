@@ -26,7 +26,7 @@ const JOIN_PAUSE: (Duration, Duration) = (Duration::from_millis(100), Duration::
 /// The longest pause if a seed has answered that it cannot admit nodes yet.
 const JOIN_PAUSE_ANSWERED: Duration = Duration::from_millis(500);
 /// Timeout for asking a peer which metadata log entry this node has acknowledged.
-const RECALL_TIMEOUT: Duration = Duration::from_secs(1);
+const LAST_ACKNOWLEDGED_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long another node may take to register this one, or to describe itself, before the next one is asked.
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -172,10 +172,10 @@ pub(crate) async fn confirmed(
     no: NodeNo,
 ) -> u64 {
     let others = others(metadata, registration, seeds);
-    let request = ControlRequest::Recall { no };
-    let asked = others.iter().map(|other| ask(peers, other, &request, RECALL_TIMEOUT));
+    let request = ControlRequest::LastAcknowledged { no };
+    let asked = others.iter().map(|other| ask(peers, other, &request, LAST_ACKNOWLEDGED_TIMEOUT));
     let answers = join_all(asked).await.into_iter().map(|answer| match answer {
-        Ok((_, ControlReply::Recalled { confirmed })) => confirmed,
+        Ok((_, ControlReply::LastAcknowledged { confirmed })) => confirmed,
         // Unreachable, or a version that does not know this request.
         _ => 0,
     });

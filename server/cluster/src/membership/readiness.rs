@@ -125,7 +125,7 @@ impl ClusterNode {
     pub(crate) async fn until_ready(self: Arc<Self>) {
         while self.is_new.load(Ordering::Relaxed) {
             let _ = self.readiness();
-            clock::beat(POLL_PERIOD).await;
+            clock::next_timer_tick(POLL_PERIOD).await;
         }
     }
 

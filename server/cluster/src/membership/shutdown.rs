@@ -24,9 +24,10 @@ enum PermitWait {
 }
 
 impl ClusterNode {
-    /// Acquires the stop permit, then transfers leaderships, within `grace` in total. Logs what it waits for. `saves`
-    /// is set if this node writes a checkpoint before it exits. Returns whether all other nodes are shutting down, too.
-    pub fn prepare_stop(&self, grace: Duration, saves: bool) -> BoxFuture<'_, bool> {
+    /// Acquires the stop permit, then transfers leaderships, within `grace` in total. Logs what it waits for.
+    /// `checkpoints` is set if this node writes a checkpoint before it exits. Returns whether all other nodes are
+    /// shutting down, too.
+    pub fn prepare_stop(&self, grace: Duration, checkpoints: bool) -> BoxFuture<'_, bool> {
         Box::pin(async move {
             if self.stopping.swap(true, Ordering::AcqRel) {
                 return false;
@@ -34,11 +35,11 @@ impl ClusterNode {
             // If the caller drops this future while it waits for permission, it may call again later.
             let mut waiting = StoppingGuard(Some(&self.stopping));
             let deadline = Instant::now() + grace;
-            match self.await_stop_permit(deadline, saves).await {
+            match self.await_stop_permit(deadline, checkpoints).await {
                 PermitWait::Unneeded => false,
                 PermitWait::Over => {
                     waiting.0 = None;
-                    self.hand_over_leaderships(deadline, saves).await
+                    self.hand_over_leaderships(deadline, checkpoints).await
                 }
                 PermitWait::ClusterStops => {
                     waiting.0 = None;
@@ -48,7 +49,7 @@ impl ClusterNode {
         })
     }
 
-    async fn await_stop_permit(&self, deadline: Instant, saves: bool) -> PermitWait {
+    async fn await_stop_permit(&self, deadline: Instant, checkpoints: bool) -> PermitWait {
         let mut logged = String::new();
         loop {
             let state = self.metadata.state();
@@ -76,7 +77,7 @@ impl ClusterNode {
             let asked = tokio::select! {
                 asked = tokio::time::timeout_at(until.into(), asking) => asked.ok(),
                 // The nodes that would answer may have stopped meanwhile.
-                () = self.until_cluster_stops(saves) => None,
+                () = self.until_cluster_stops(checkpoints) => None,
             };
             match asked {
                 Some(Ok(_)) => return PermitWait::Over,
@@ -86,7 +87,7 @@ impl ClusterNode {
                 }
                 Some(Err(_)) | None => {}
             }
-            if self.is_cluster_stopping(saves).await {
+            if self.is_cluster_stopping(checkpoints).await {
                 tracing::info!("the whole cluster is being stopped: not waiting for the stop permit");
                 return PermitWait::ClusterStops;
             }
@@ -100,7 +101,7 @@ impl ClusterNode {
 
     /// Transfers the leaderships of partitions, and then that of the metadata group. Returns true, and gives up, if all
     /// other nodes are shutting down, too.
-    async fn hand_over_leaderships(&self, deadline: Instant, saves: bool) -> bool {
+    async fn hand_over_leaderships(&self, deadline: Instant, checkpoints: bool) -> bool {
         tracing::info!("handing leaderships over");
         let handing = async {
             while !self.member.replicas.hand_over().await {
@@ -112,7 +113,7 @@ impl ClusterNode {
         let handed = tokio::select! {
             handed = tokio::time::timeout_at(until.into(), handing) => handed,
             // The other nodes saw this one shutting down, too, and did not wait for it.
-            () = self.until_cluster_stops(saves) => {
+            () = self.until_cluster_stops(checkpoints) => {
                 tracing::info!("the whole cluster is being stopped: leaderships are not transferred");
                 return true;
             }
@@ -146,10 +147,10 @@ impl ClusterNode {
         })
     }
 
-    async fn until_cluster_stops(&self, saves: bool) {
+    async fn until_cluster_stops(&self, checkpoints: bool) {
         loop {
             tokio::time::sleep(ASK_MIN / 2).await;
-            if self.is_cluster_stopping(saves).await {
+            if self.is_cluster_stopping(checkpoints).await {
                 return;
             }
         }
@@ -157,14 +158,18 @@ impl ClusterNode {
 
     /// Whether all reachable peers are shutting down, too. If none is reachable, this node may hold the last replicas:
     /// it waits for the others unless it writes a checkpoint.
-    async fn is_cluster_stopping(&self, saves: bool) -> bool {
+    async fn is_cluster_stopping(&self, checkpoints: bool) -> bool {
         let state = self.metadata.state();
         // A drained node holds no data, and may keep running indefinitely.
         let counts = |no: &NodeNo| state.nodes.get(no).is_some_and(|node| node.state != NodeState::Left);
         let others: Vec<NodeNo> = self.peers.connected().into_iter().filter(counts).collect();
         let asked = others.iter().map(|no| self.ask(*no, &ControlRequest::IsStopping, ASK_MIN));
         let answers = join_all(asked).await;
-        if others.is_empty() { saves } else { answers.iter().all(|answer| *answer == Some(ControlReply::Accepted)) }
+        if others.is_empty() {
+            checkpoints
+        } else {
+            answers.iter().all(|answer| *answer == Some(ControlReply::Accepted))
+        }
     }
 
     /// Whether the reachable metadata voters would lose their majority without this node.

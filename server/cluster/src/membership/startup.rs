@@ -257,8 +257,8 @@ impl Startup {
         );
         let member = member.expect("a registered node has a cluster");
         if let Some(wal) = &wal {
-            member.room.watch_disk(wal.full_flag());
-            member.room.set_logs_alone(is_alone);
+            member.budget.watch_disk(wal.full_flag());
+            member.budget.set_logs_alone(is_alone);
         }
         member.replicas.set_persistence(Arc::new(stored), wal);
         let node = Arc::new(ClusterNode {

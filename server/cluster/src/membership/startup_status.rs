@@ -20,9 +20,9 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 /// How long a node waits before it logs the reason. Most nodes join sooner.
-const SILENCE: Duration = Duration::from_secs(3);
+const QUIET_PERIOD: Duration = Duration::from_secs(3);
 /// Shortest time between two log messages if the reason has changed.
-const NEWS_PERIOD: Duration = Duration::from_secs(10);
+const NEW_REASON_PERIOD: Duration = Duration::from_secs(10);
 /// The same if the reason is still the same.
 const REMINDER_PERIOD: Duration = Duration::from_secs(600);
 
@@ -154,19 +154,19 @@ impl Waiting {
     /// Logs what the node waits for, now and then, until this is dropped.
     pub(crate) async fn log_status(&self) {
         let begun = Instant::now();
-        let mut told: Option<(Instant, String)> = None;
+        let mut last_logged: Option<(Instant, String)> = None;
         loop {
-            clock::beat(Duration::from_secs(1)).await;
-            if begun.elapsed() < SILENCE {
+            clock::next_timer_tick(Duration::from_secs(1)).await;
+            if begun.elapsed() < QUIET_PERIOD {
                 continue;
             }
             let reason = self.reason();
-            let silent = told
-                .as_ref()
-                .is_some_and(|(at, old)| at.elapsed() < if *old == reason { REMINDER_PERIOD } else { NEWS_PERIOD });
+            let silent = last_logged.as_ref().is_some_and(|(at, old)| {
+                at.elapsed() < if *old == reason { REMINDER_PERIOD } else { NEW_REASON_PERIOD }
+            });
             if !silent {
                 tracing::warn!(reason, "this node does not serve clients");
-                told = Some((Instant::now(), reason));
+                last_logged = Some((Instant::now(), reason));
             }
         }
     }
@@ -217,7 +217,8 @@ fn advice(
     names: &dyn Fn(&[NodeNo]) -> String,
     removal: impl Fn() -> String,
 ) -> String {
-    let lives = |no: &&NodeNo| reachability.contains_key(no) || reachability.values().any(|hears| hears.contains(no));
+    let lives =
+        |no: &&NodeNo| reachability.contains_key(no) || reachability.values().any(|reachable| reachable.contains(no));
     let living: Vec<NodeNo> = missing.iter().filter(lives).copied().collect();
     if !living.is_empty() {
         return format!(
@@ -255,8 +256,10 @@ mod tests {
         let nos = |all: &[u32]| all.iter().map(|no| NodeNo(*no)).collect::<Vec<_>>();
         let names = |nos: &[NodeNo]| nos.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
         let advised = |reachability: &[(u32, &[u32])]| {
-            let reachability =
-                reachability.iter().map(|(no, hears)| (NodeNo(*no), nos(hears).into_iter().collect())).collect();
+            let reachability = reachability
+                .iter()
+                .map(|(no, reachable)| (NodeNo(*no), nos(reachable).into_iter().collect()))
+                .collect();
             advice(&nos(&[2, 3]), &reachability, &names, || "larder remove 2".into())
         };
         assert!(!advised(&[]).contains("larder remove 2"));

@@ -193,7 +193,8 @@ pub enum Applied {
         epoch: u64,
     },
     /// The partition map epoch that the partitions must reach.
-    Arranging(PartitionMapEpoch),
+    #[serde(rename = "Arranging")]
+    MovingToEpoch(PartitionMapEpoch),
     GenerationStarted {
         /// Whether acknowledged writes may be missing in the new generation.
         loss_possible: bool,

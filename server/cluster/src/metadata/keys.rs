@@ -12,35 +12,35 @@ impl MetadataState {
     pub(super) fn change_keys(&mut self, order: KeyOrder) -> MetadataResponse {
         self.require(FeatureLevel::MERGED_KEYS)?;
         match order {
-            KeyOrder::Arrange { together, from } => return self.arrange_keys(together, from),
-            KeyOrder::Arranged(layout) if layout >= self.keys.layout => {
-                let gathering = self.keys.gathering && !layout.is_merged();
-                self.keys = KeyPlan { layout, under_way: false, gathering, ..self.keys };
+            KeyOrder::MergeOrSplit { merged, from } => return self.begin_merge_or_split(merged, from),
+            KeyOrder::EpochReached(map_epoch) if map_epoch >= self.keys.map_epoch => {
+                let colocating = self.keys.colocating && !map_epoch.is_merged();
+                self.keys = KeyPlan { map_epoch, under_way: false, colocating, ..self.keys };
             }
             // A stale report of an earlier epoch.
-            KeyOrder::Arranged(_) => {}
+            KeyOrder::EpochReached(_) => {}
             KeyOrder::StaySpread(stay_spread) => {
                 self.keys.stay_spread = stay_spread;
-                self.keys.gathering &= !stay_spread;
+                self.keys.colocating &= !stay_spread;
             }
-            KeyOrder::Gather(_) if self.keys.layout.is_merged() || self.keys.under_way => {}
-            KeyOrder::Gather(homes) => {
+            KeyOrder::Colocate(_) if self.keys.map_epoch.is_merged() || self.keys.under_way => {}
+            KeyOrder::Colocate(homes) => {
                 if !homes.is_empty() {
                     self.set_target(self.target_epoch, vec![homes.clone(); self.partitions.len()])?;
                 }
-                self.keys.gathering = !homes.is_empty();
+                self.keys.colocating = !homes.is_empty();
             }
         }
         Ok(Applied::Done)
     }
 
-    pub(super) fn arrange_keys(&mut self, together: bool, from: PartitionMapEpoch) -> MetadataResponse {
-        if together && self.keys.stay_spread {
+    pub(super) fn begin_merge_or_split(&mut self, merged: bool, from: PartitionMapEpoch) -> MetadataResponse {
+        if merged && self.keys.stay_spread {
             return Err(Refused::KeysStaySpread);
         }
-        let layout = self.keys.layout.max(from).towards(together);
-        if layout == self.keys.layout {
-            return Ok(Applied::Arranging(layout));
+        let map_epoch = self.keys.map_epoch.max(from).towards(merged);
+        if map_epoch == self.keys.map_epoch {
+            return Ok(Applied::MovingToEpoch(map_epoch));
         }
         let Some(first) = self.partitions.first().map(nodes_of) else { return Err(Refused::NoCluster) };
         let is_settled = |record: &PartitionRecord| {
@@ -50,7 +50,7 @@ impl MetadataState {
         if !self.partitions.iter().all(is_settled) {
             return Err(Refused::KeysSpread);
         }
-        self.keys = KeyPlan { layout, under_way: true, ..self.keys };
-        Ok(Applied::Arranging(layout))
+        self.keys = KeyPlan { map_epoch, under_way: true, ..self.keys };
+        Ok(Applied::MovingToEpoch(map_epoch))
     }
 }

@@ -47,7 +47,7 @@ const ATTEMPTS: usize = 10;
 
 /// How urgent a checkpoint is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Pace {
+pub enum CheckpointUrgency {
     /// Background checkpoint: a pause follows each step, to protect client latency.
     Gentle,
     /// A caller waits for the checkpoint: no throttling.
@@ -94,8 +94,8 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
 
     /// Sets whether nodes write a checkpoint at shutdown. If so, leaders retain the entries that a restarting node
     /// misses.
-    pub fn set_saves_at_stop(&self, saves: bool) {
-        self.host.saves_at_stop.store(saves, Ordering::Relaxed);
+    pub fn set_checkpoints_at_stop(&self, checkpoints: bool) {
+        self.host.checkpoints_at_stop.store(checkpoints, Ordering::Relaxed);
     }
 
     /// Sets whether a background checkpoint must abort with [`CheckpointError::Superseded`].
@@ -103,8 +103,8 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         self.aborts_checkpoint.store(gives_way, Ordering::Relaxed);
     }
 
-    fn check_not_aborted(&self, pace: Pace) -> Result<(), CheckpointError> {
-        if pace == Pace::Gentle && self.aborts_checkpoint.load(Ordering::Relaxed) {
+    fn check_not_aborted(&self, urgency: CheckpointUrgency) -> Result<(), CheckpointError> {
+        if urgency == CheckpointUrgency::Gentle && self.aborts_checkpoint.load(Ordering::Relaxed) {
             Err(CheckpointError::Superseded)
         } else {
             Ok(())
@@ -113,7 +113,12 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
 
     /// Writes a checkpoint of all replicas into `data_dir`, and returns its size. Blocks, so it must not run on a
     /// core.
-    pub fn save(&self, data_dir: &Path, state: &MetadataState, pace: Pace) -> Result<u64, CheckpointError> {
+    pub fn save(
+        &self,
+        data_dir: &Path,
+        state: &MetadataState,
+        urgency: CheckpointUrgency,
+    ) -> Result<u64, CheckpointError> {
         let path = data_dir.join(FILE_NAME);
         let cluster = state.cluster.as_ref().map(|cluster| cluster.id).unwrap_or_default();
         for _ in 0..ATTEMPTS {
@@ -122,10 +127,10 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
             let changes = changes.map_err(|source| CheckpointError::Io { path: path.clone(), source })?;
             writer.set_log_from(changes.as_ref().map_or(0, |changes| changes.next));
             writer.set_metadata(Metadata { libraries: state.libraries.clone(), users: state.users.without_password() });
-            if pace == Pace::Gentle {
+            if urgency == CheckpointUrgency::Gentle {
                 writer.be_gentle();
             }
-            let Some(is_carried_over) = self.save_all(&mut writer, state, pace)? else {
+            let Some(is_carried_over) = self.save_all(&mut writer, state, urgency)? else {
                 std::thread::sleep(POLL_PERIOD * 10);
                 continue;
             };
@@ -152,7 +157,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
                 // Remove the WAL of an earlier start. If it cannot be listed, the next checkpoint removes it.
                 None => remove(segments(data_dir).unwrap_or_default().into_iter()),
             }
-            if pace == Pace::Last {
+            if urgency == CheckpointUrgency::Last {
                 let checkpoint = CheckpointFile::open(&path)?.map(|file| file.checksum());
                 let marker = Marker::read(data_dir)?.unwrap_or_default();
                 let last_number = (state.level < FeatureLevel::RESUMED_REPLICAS).then(|| *self.last_number.lock());
@@ -170,14 +175,15 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         &self,
         writer: &mut CheckpointWriter,
         state: &MetadataState,
-        pace: Pace,
+        urgency: CheckpointUrgency,
     ) -> Result<Option<bool>, CheckpointError> {
         let (mut shapes, mut is_carried_over) = (Vec::<(PartitionId, KeyspaceShape)>::new(), false);
         for id in (0..self.slots.len() as u16).map(PartitionId) {
-            match self.save_one(writer, state, id, pace)? {
+            match self.save_one(writer, state, id, urgency)? {
                 // Replicas that stopped in the middle of a merge or split resume from that point.
                 SectionOutcome::Written(shape)
-                    if pace == Pace::Last || shapes.iter().all(|(_, it)| it.layout == shape.layout) =>
+                    if urgency == CheckpointUrgency::Last
+                        || shapes.iter().all(|(_, it)| it.map_epoch == shape.map_epoch) =>
                 {
                     shapes.push((id, shape));
                 }
@@ -188,7 +194,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         }
         let has_changed =
             |(id, shape): &(PartitionId, KeyspaceShape)| self.partition(*id).lock().keyspace.shape() != *shape;
-        Ok((pace != Pace::Last || !shapes.iter().any(has_changed)).then_some(is_carried_over))
+        Ok((urgency != CheckpointUrgency::Last || !shapes.iter().any(has_changed)).then_some(is_carried_over))
     }
 
     fn save_one(
@@ -196,34 +202,36 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         writer: &mut CheckpointWriter,
         state: &MetadataState,
         id: PartitionId,
-        pace: Pace,
+        urgency: CheckpointUrgency,
     ) -> Result<SectionOutcome, CheckpointError> {
         let begun_at = Instant::now();
-        let busy_max = if pace == Pace::Last { BUSY_AT_END_MAX } else { BUSY_MAX };
+        let busy_max = if urgency == CheckpointUrgency::Last { BUSY_AT_END_MAX } else { BUSY_MAX };
         loop {
-            self.check_not_aborted(pace)?;
+            self.check_not_aborted(urgency)?;
             let begun = *self.slots[id.index()].begun.lock();
-            let (applied, mut reader) = match self.partition(id).open_checkpoint_reader(pace == Pace::Last) {
-                Ok(opened) => opened,
-                Err(why)
-                    if (why == CheckpointObstacle::Busy || self.is_beginning(id)) && begun_at.elapsed() < busy_max =>
-                {
-                    if pace != Pace::Gentle || begun_at.elapsed() > GENTLE_WAIT {
-                        self.partition(id).request_reader(ReaderPurpose::Saving);
+            let (applied, mut reader) =
+                match self.partition(id).open_checkpoint_reader(urgency == CheckpointUrgency::Last) {
+                    Ok(opened) => opened,
+                    Err(why)
+                        if (why == CheckpointObstacle::Busy || self.is_beginning(id))
+                            && begun_at.elapsed() < busy_max =>
+                    {
+                        if urgency != CheckpointUrgency::Gentle || begun_at.elapsed() > GENTLE_WAIT {
+                            self.partition(id).request_reader(ReaderPurpose::Saving);
+                        }
+                        std::thread::sleep(POLL_PERIOD);
+                        continue;
                     }
-                    std::thread::sleep(POLL_PERIOD);
-                    continue;
-                }
-                Err(CheckpointObstacle::Busy | CheckpointObstacle::NotHere) => {
-                    return self.carry_over_section(writer, state, id);
-                }
-            };
+                    Err(CheckpointObstacle::Busy | CheckpointObstacle::NotHere) => {
+                        return self.carry_over_section(writer, state, id);
+                    }
+                };
             let Some((generation, replica)) = begun.filter(|_| *self.slots[id.index()].begun.lock() == begun) else {
                 // The replica was replaced by another one.
                 continue;
             };
             self.startup_checkpoint().inspect(|stored| stored.outlive(id));
-            let is_final = pace == Pace::Last;
+            let is_final = urgency == CheckpointUrgency::Last;
             let group = self.group(id).filter(|group| (group.generation(), group.replica()) == (generation, replica));
             let captured =
                 group.zip(applied).map(|(group, last)| group.capture((last, reader.membership().clone()), is_final));
@@ -235,7 +243,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
                 raft.entries.retain(|entry| entry.log_id <= raft.applied);
             }
             let position = Position {
-                layout: reader.shape().layout,
+                map_epoch: reader.shape().map_epoch,
                 generation,
                 applied: progress(generation, applied).1,
                 saved_ms: self.host.env.unix_ms(),
@@ -245,13 +253,13 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
             };
             let replica = SectionHeader { id, position, raft: raft.as_ref() };
             let is_whole = write_replica(writer, replica, &mut reader, |work, waited| {
-                if pace == Pace::Gentle
+                if urgency == CheckpointUrgency::Gentle
                     && self.partition(id).lock().keyspace.snapshot_backlog_bytes() < BACKLOG_BYTES_GENTLE
                 {
                     let rests = if self.partition(id).is_reader_requested(ReaderPurpose::Sending) { 1 } else { RESTS };
                     std::thread::sleep((work * rests + waited).min(REST_MAX));
                 }
-                self.check_not_aborted(pace)
+                self.check_not_aborted(urgency)
             })?;
             return Ok(if is_whole { SectionOutcome::Written(reader.shape()) } else { SectionOutcome::Interrupted });
         }
@@ -319,7 +327,9 @@ pub(crate) fn write_replica(
     pause: impl Fn(Duration, Duration) -> Result<(), CheckpointError>,
 ) -> Result<bool, CheckpointError> {
     let mut section = Section::new(id, position, reader.clock(), reader.shape());
-    section.early = reader.early().map(|early| (early.leader_id.term, early.leader_id.node_id, early.seed));
+    section.speculative = reader
+        .speculative()
+        .map(|speculative| (speculative.leader_id.term, speculative.leader_id.node_id, speculative.seed));
     writer.begin(section);
     let mut part = BytesMut::with_capacity(PART_BYTES + 4096);
     loop {
@@ -334,7 +344,7 @@ pub(crate) fn write_replica(
         pause(step.elapsed().saturating_sub(waited), waited)?;
     }
     if let Some(raft) = raft {
-        let last = raft.applicable(reader.early()).last().map_or(raft.applied, |entry| entry.log_id);
+        let last = raft.applicable(reader.speculative()).last().map_or(raft.applied, |entry| entry.log_id);
         let (usable, is_all_usable) = (progress(position.generation, Some(last)).1, last == raft.last());
         writer.raft(RaftPart { replica: raft.replica, usable, is_all_usable, bytes: 0 }, raft.encode())?;
     }

@@ -1,6 +1,6 @@
 //! Schedules checkpoints: at the save points of `save`, on client request, after FLUSHALL, and at shutdown.
 
-use super::checkpoint::Pace;
+use super::checkpoint::CheckpointUrgency;
 use crate::node::ClusterNode;
 use crate::rpc::control::{ControlReply, ControlRequest};
 use futures::future::join_all;
@@ -52,7 +52,7 @@ struct State {
     /// Whether another checkpoint is queued behind the running one.
     again: bool,
     /// The pace of the running checkpoint.
-    pace: Pace,
+    urgency: CheckpointUrgency,
     /// The count of [`flushes`] at the start of the last checkpoint, and of the last successful one.
     flushes_begun: u64,
     flushes_saved: u64,
@@ -72,7 +72,7 @@ impl Checkpointer {
             changes: (0, saved),
             tried_ms: now,
             again: false,
-            pace: Pace::Fast,
+            urgency: CheckpointUrgency::Fast,
             flushes_begun,
             flushes_saved,
         });
@@ -113,7 +113,7 @@ impl Checkpointer {
         loop {
             {
                 let state = self.state.lock();
-                if state.stats.since_ms.is_none() || state.pace != Pace::Gentle {
+                if state.stats.since_ms.is_none() || state.urgency != CheckpointUrgency::Gentle {
                     return;
                 }
                 self.cluster.replicas().set_aborts_checkpoint(true);
@@ -123,7 +123,7 @@ impl Checkpointer {
     }
 
     /// Starts a checkpoint on its own thread. The result arrives on the channel.
-    fn begin(self: &Arc<Self>, pace: Pace) -> Result<CheckpointResult, &'static str> {
+    fn begin(self: &Arc<Self>, urgency: CheckpointUrgency) -> Result<CheckpointResult, &'static str> {
         let before = {
             let counters = self.counters();
             let mut state = self.state.lock();
@@ -132,7 +132,7 @@ impl Checkpointer {
             }
             state.tried_ms = clock::unix_ms();
             state.stats.since_ms = Some(state.tried_ms);
-            state.pace = pace;
+            state.urgency = urgency;
             state.flushes_begun = flushes();
             self.cluster.replicas().set_aborts_checkpoint(false);
             counters
@@ -140,7 +140,7 @@ impl Checkpointer {
         let (done, result) = oneshot::channel();
         let saving = Arc::clone(self);
         let work = move || {
-            let _ = done.send(saving.save(before, pace));
+            let _ = done.send(saving.save(before, urgency));
             if std::mem::take(&mut saving.state.lock().again) {
                 saving.queue();
             }
@@ -155,7 +155,7 @@ impl Checkpointer {
     /// Starts a checkpoint, or queues one behind the running one.
     fn queue(self: &Arc<Self>) -> Option<CheckpointResult> {
         loop {
-            if let Ok(saving) = self.begin(Pace::Fast) {
+            if let Ok(saving) = self.begin(CheckpointUrgency::Fast) {
                 return Some(saving);
             }
             let mut state = self.state.lock();
@@ -166,9 +166,9 @@ impl Checkpointer {
         }
     }
 
-    fn save(&self, before: (u64, u64), pace: Pace) -> Result<(), String> {
+    fn save(&self, before: (u64, u64), urgency: CheckpointUrgency) -> Result<(), String> {
         let begun_ns = clock::boot_ns();
-        let saved = self.cluster.replicas().save(&self.cluster.data_dir, &self.cluster.state(), pace);
+        let saved = self.cluster.replicas().save(&self.cluster.data_dir, &self.cluster.state(), urgency);
         let seconds = (clock::boot_ns() - begun_ns) as f64 / 1e9;
         match saved {
             Ok(bytes) => {
@@ -225,12 +225,12 @@ impl Checkpointer {
         }
     }
 
-    /// Writes a checkpoint with all changes so far, and waits for it. With [`Pace::Last`], no further change or
-    /// checkpoint may follow.
-    pub async fn save_now(self: &Arc<Self>, pace: Pace) -> Result<(), String> {
+    /// Writes a checkpoint with all changes so far, and waits for it. With [`CheckpointUrgency::Last`], no further
+    /// change or checkpoint may follow.
+    pub async fn save_now(self: &Arc<Self>, urgency: CheckpointUrgency) -> Result<(), String> {
         loop {
             self.abort_throttled().await;
-            match self.begin(pace) {
+            match self.begin(urgency) {
                 Ok(done) => return done.await.unwrap_or_else(|_| Err("no thread".into())),
                 // The running checkpoint lacks the latest changes.
                 Err(_) => tokio::time::sleep(POLL_PERIOD).await,
@@ -256,7 +256,7 @@ impl Checkpointer {
     pub async fn run(self: Arc<Self>) {
         loop {
             let is_awaited = tokio::select! {
-                () = clock::beat(PERIOD) => false,
+                () = clock::next_timer_tick(PERIOD) => false,
                 () = self.until_awaited() => true,
                 () = until_flushed() => {
                     tokio::time::sleep(FLUSH_DELAY).await;
@@ -274,7 +274,7 @@ impl Checkpointer {
                 if is_awaited || is_flushed {
                     self.abort_throttled().await;
                 }
-                let _ = self.begin(if is_awaited { Pace::Fast } else { Pace::Gentle });
+                let _ = self.begin(if is_awaited { CheckpointUrgency::Fast } else { CheckpointUrgency::Gentle });
             }
         }
     }
@@ -285,7 +285,9 @@ impl Checkpointer {
         if self.save_points().is_empty() || self.cluster.replicas().wal().is_some() {
             return;
         }
-        let here = async { if flushes() > self.flushes_saved() { self.save_now(Pace::Fast).await } else { Ok(()) } };
+        let here = async {
+            if flushes() > self.flushes_saved() { self.save_now(CheckpointUrgency::Fast).await } else { Ok(()) }
+        };
         let elsewhere = async { if everywhere { self.checkpoint_peers(true).await } else { Ok(()) } };
         let saved = tokio::time::timeout(FLUSH_TIMEOUT, futures::future::join(here, elsewhere)).await;
         if let Err(error) = saved.map_or_else(|_| Err("timed out".to_owned()), |(here, elsewhere)| here.and(elsewhere))
@@ -301,8 +303,9 @@ impl Checkpointer {
         let log = segments(&directory).unwrap_or_default().into_iter().map(|segment| segment.path);
         let files = [directory.join(FILE_NAME)].into_iter().filter(|file| file.exists()).chain(log);
         let files: Vec<String> = files.map(|file| file.display().to_string()).collect();
-        let saves_at_stop = self.settings.get(setting!("shutdown-on-sigterm")).split(' ').any(|word| word == "save");
-        if !self.is_on() && !saves_at_stop && !files.is_empty() {
+        let checkpoints_at_stop =
+            self.settings.get(setting!("shutdown-on-sigterm")).split(' ').any(|word| word == "save");
+        if !self.is_on() && !checkpoints_at_stop && !files.is_empty() {
             let files = files.join(" ");
             tracing::warn!(
                 files,
@@ -313,7 +316,7 @@ impl Checkpointer {
 
     /// Applies `appendfsync`, and notifies the replicas whether a checkpoint is written at shutdown.
     pub fn apply_settings(&self) {
-        self.cluster.replicas().set_saves_at_stop(self.is_on());
+        self.cluster.replicas().set_checkpoints_at_stop(self.is_on());
         if let Some(log) = self.cluster.replicas().wal() {
             log.set_mode(SyncMode::parse(&self.settings.get(setting!("appendfsync"))));
         }
@@ -331,7 +334,7 @@ impl Checkpointer {
     fn wal_needs_checkpoint(&self, stats: &PersistenceStats, is_awaited: bool) -> bool {
         let Some(log) = self.cluster.replicas().wal() else { return false };
         // A node that has the only WAL of the cluster refuses writes while its disk is full.
-        self.cluster.room().set_logs_alone(self.cluster.is_alone());
+        self.cluster.budget().set_logs_alone(self.cluster.is_alone());
         let percent = self.settings.number(setting!("auto-aof-rewrite-percentage"));
         let least = self.settings.number(setting!("auto-aof-rewrite-min-size"));
         let saved_bytes = std::fs::metadata(self.path()).map_or(0, |file| file.len());
@@ -351,7 +354,7 @@ impl Checkpointer {
         self.abort_throttled().await;
         let begun = match request {
             CheckpointRequest::Queue => Ok(self.queue()),
-            _ => self.begin(Pace::Fast).map(Some),
+            _ => self.begin(CheckpointUrgency::Fast).map(Some),
         };
         let here = async {
             match begun? {

@@ -196,7 +196,7 @@ impl Recovery {
     fn position(&self, replica: &ReplayedReplica, shape: KeyspaceShape, scan: &WalScan) -> Position {
         let (generation, applied) = replica.progress;
         Position {
-            layout: shape.layout,
+            map_epoch: shape.map_epoch,
             generation,
             applied,
             saved_ms: self.env.unix_ms(),

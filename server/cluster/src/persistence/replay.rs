@@ -302,8 +302,8 @@ impl Replay {
     /// Whether all replicas are fully replayed, and at the same partition map epoch.
     pub fn is_settled(&self) -> bool {
         let here = || self.partitions.iter().zip(&self.replicas).filter(|(_, replica)| replica.is_here);
-        let layouts: BTreeSet<_> = here().map(|(partition, _)| partition.lock().keyspace.layout()).collect();
-        layouts.len() == 1
+        let map_epochs: BTreeSet<_> = here().map(|(partition, _)| partition.lock().keyspace.map_epoch()).collect();
+        map_epochs.len() == 1
             && here().all(|(partition, replica)| {
                 let state = partition.lock();
                 let is_waiting =
@@ -323,14 +323,14 @@ impl Replay {
                 self.apply_pending(id)?;
             }
         }
-        let layout = self.partitions.iter().map(|partition| partition.lock().keyspace.layout()).max();
+        let map_epoch = self.partitions.iter().map(|partition| partition.lock().keyspace.map_epoch()).max();
         // The log may end in the middle of a merge or split, which is completed here unless the groups will. The first
         // partition goes last in a merge and first in a split, so the partitions are visited in both orders.
         for partition in self.partitions.iter().rev().chain(self.partitions.iter()) {
-            if let Some(layout) = layout.filter(|_| !self.keeps_tails)
-                && partition.lock().keyspace.layout() < layout
+            if let Some(map_epoch) = map_epoch.filter(|_| !self.keeps_tails)
+                && partition.lock().keyspace.map_epoch() < map_epoch
             {
-                partition.arrange_now(None, layout);
+                partition.merge_or_split_now(None, map_epoch);
             }
         }
         let ended = |(partition, replica): (&Arc<Partition>, ReplicaReplay)| {
@@ -358,7 +358,7 @@ pub fn log_id((term, node_id, index): (u64, u64, u64)) -> Option<LogId> {
 
 /// The entry whose speculative effects the items of a section have.
 pub fn speculative_entry(section: &Section) -> Option<SpeculativeEntry> {
-    section.early.map(|(term, node_id, seed)| SpeculativeEntry { leader_id: LeaderId { term, node_id }, seed })
+    section.speculative.map(|(term, node_id, seed)| SpeculativeEntry { leader_id: LeaderId { term, node_id }, seed })
 }
 
 #[cfg(test)]

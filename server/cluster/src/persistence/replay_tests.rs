@@ -18,7 +18,7 @@ const ME: ReplicaId = ReplicaId { node: NodeNo(1), incarnation: Incarnation(3) }
 fn entry(term: u64, index: u64, value: u8) -> Entry {
     let command = ["append", ["a", "b", "c"][usize::from(value % 3)], &value.to_string()];
     let (tick, seed, level) = (10_000, 0, FeatureLevel::FIRST);
-    let mutations = Mutations { tick, seed, expects: None, limits: None, level, blocks: vec![encode(&command)] };
+    let mutations = Mutations { tick, seed, expects: None, limits: None, level, batches: vec![encode(&command)] };
     let log_id = LogId { leader_id: LeaderId { term, node_id: ME.pack() }, index };
     Entry { log_id, payload: Payload::Normal(Arc::new(mutations)) }
 }
@@ -43,17 +43,17 @@ fn replay(base: Option<(Progress, Keyspace)>, records: &[Record<Vec<u8>>]) -> (u
 }
 
 fn replay_behind(
-    early: Option<(u64, u64, u64)>,
+    speculative: Option<(u64, u64, u64)>,
     base: Option<(Progress, Keyspace)>,
     records: &[Record<Vec<u8>>],
 ) -> (u64, Progress, bool) {
-    let ended = replayed(false, early, base, records);
+    let ended = replayed(false, speculative, base, records);
     (ended.partition.lock().keyspace.digest(), ended.progress, ended.is_complete)
 }
 
 fn replayed(
     keeps_tails: bool,
-    early: Option<(u64, u64, u64)>,
+    speculative: Option<(u64, u64, u64)>,
     base: Option<(Progress, Keyspace)>,
     records: &[Record<Vec<u8>>],
 ) -> ReplayedReplica {
@@ -62,7 +62,7 @@ fn replayed(
     if let Some(((generation, applied), keyspace)) = base {
         let position = larder_persist::checkpoint::Position { generation, applied, ..Default::default() };
         let mut section = Section::new(PartitionId(1), position, 0, KeyspaceShape::FIRST);
-        section.early = early;
+        section.speculative = speculative;
         replay.begin(&section, None, (keyspace, 0));
     }
     replay.begin_again().unwrap();
@@ -150,13 +150,13 @@ proptest! {
 #[test]
 fn speculative_effects_are_not_replayed() {
     let log: Vec<Entry> = (2..5).map(|index| entry(1, index, index as u8)).collect();
-    let mut early = log[1].clone();
-    let Payload::Normal(mutations) = &mut early.payload else { unreachable!() };
+    let mut speculative = log[1].clone();
+    let Payload::Normal(mutations) = &mut speculative.payload else { unreachable!() };
     Arc::make_mut(mutations).seed = 77;
     let (saved, expected) = (applied(&log[..2]), applied(&log));
     let keyspace = std::mem::replace(&mut saved.lock().keyspace, Keyspace::new(SEED));
     let base = Some((progress(2, Some(log[0].log_id)), keyspace));
-    let records = [&early, &log[2]].map(|entry| record(RecordKind::Entry, entry.log_id.index, Some(entry)));
+    let records = [&speculative, &log[2]].map(|entry| record(RecordKind::Entry, entry.log_id.index, Some(entry)));
     let digest = expected.lock().keyspace.digest();
     assert_eq!(
         replay_behind(Some((1, ME.pack(), 77)), base, &records),

@@ -152,7 +152,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         if loaded.raft.is_contradicted::<RT>(&self.host, (id, position.generation), &others).await {
             return Err(ResumeError::RolledBack);
         }
-        let limit_bytes = self.host.room.limit_bytes();
+        let limit_bytes = self.host.budget.limit_bytes();
         if limit_bytes > 0
             && others.len() > 1
             && loaded.keyspace.memory_bytes() > DOUBLED_BYTES_MAX.max(limit_bytes / 4)
@@ -227,8 +227,9 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         // Finding the stored state may require replaying a long WAL, so check for a leader first.
         self.ask_leader(id, None).await?;
         let (file, section) = self.find_section(id).await?;
-        let now =
-            self.resumes(id).filter(|now| now.generation == section.position.generation && section.early.is_none());
+        let now = self
+            .resumes(id)
+            .filter(|now| now.generation == section.position.generation && section.speculative.is_none());
         let (now, last) = now.zip(log_id(section.position.applied)).ok_or(ResumeError::Outdated)?;
         self.ask_leader(id, Some((last, section.shape().ok_or(ResumeError::Unreadable)?))).await?;
         self.load_section(file, section, now.replica).await

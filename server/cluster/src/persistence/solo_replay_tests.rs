@@ -49,7 +49,7 @@ const COMMANDS: &[&[&str]] = &[
 ];
 
 /// These need the keys of all partitions.
-const TOGETHER: &[&[&str]] = &[
+const MULTI_SLOT: &[&[&str]] = &[
     &["rename", "a", "b"],
     &["sunionstore", "c", "a", "b"],
     &["swapdb", "0", "1"],
@@ -62,19 +62,19 @@ enum Step {
     /// Commands under one hold of a lock: a key and a database, then what is done to it.
     Run(usize, u16, Vec<usize>),
     /// One that needs the keys of all partitions, unless these are spread.
-    RunTogether(usize),
+    RunMerged(usize),
     /// Expired items are removed, and with true others are evicted.
     Tend(bool),
-    Arrange,
+    MergeOrSplit,
 }
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
     let run = (0..KEYS.len(), 0u16..2, prop::collection::vec(0..COMMANDS.len(), 1..4));
     let step = prop_oneof![
         12 => run.prop_map(|(key, database, commands)| Step::Run(key, database, commands)),
-        3 => (0..TOGETHER.len()).prop_map(Step::RunTogether),
+        3 => (0..MULTI_SLOT.len()).prop_map(Step::RunMerged),
         2 => any::<bool>().prop_map(Step::Tend),
-        1 => Just(Step::Arrange),
+        1 => Just(Step::MergeOrSplit),
     ];
     prop::collection::vec(step, 1..40)
 }
@@ -82,7 +82,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 struct Node {
     partitions: Arc<[Arc<Partition>]>,
     maintenance: Arc<Maintenance>,
-    layout: PartitionMapEpoch,
+    map_epoch: PartitionMapEpoch,
     seed: u64,
 }
 
@@ -101,7 +101,7 @@ impl Node {
         }
         let maintenance =
             Maintenance::new(Arc::clone(&partitions), MemoryBudget::new(&partitions), Arc::new(Stats::new(0)));
-        Self { partitions, maintenance, layout: PartitionMapEpoch(0), seed: 0 }
+        Self { partitions, maintenance, map_epoch: PartitionMapEpoch(0), seed: 0 }
     }
 
     fn run(&mut self, partition: PartitionId, database: u16, commands: &[Vec<&str>], scope: Scope) {
@@ -109,8 +109,8 @@ impl Node {
         let mut state = self.partitions[partition.index()].lock();
         for command in commands {
             self.seed += 1;
-            let block = encoded_batch::with_scope(&encode_in(DatabaseNo(database), command), scope).unwrap();
-            let mut reader = BatchReader::new(&block);
+            let batch = encoded_batch::with_scope(&encode_in(DatabaseNo(database), command), scope).unwrap();
+            let mut reader = BatchReader::new(&batch);
             let command = reader.next_command().unwrap().unwrap();
             let run = command.spec.handler.data().unwrap();
             let context = state.context(ms_of(now), now + self.seed % 5, command.options, self.seed);
@@ -123,26 +123,26 @@ impl Node {
             Step::Run(key, database, commands) => {
                 let key = KEYS[*key];
                 let own = PartitionId::of_slot(slot_of(key.as_bytes()), PARTITIONS);
-                let partition = if self.layout.is_merged() { PartitionId(0) } else { own };
+                let partition = if self.map_epoch.is_merged() { PartitionId(0) } else { own };
                 let with_key = |command: &[&'static str]| {
                     command.iter().map(|word| if *word == "K" { key } else { word }).collect()
                 };
                 let commands: Vec<_> = commands.iter().map(|at| with_key(COMMANDS[*at])).collect();
                 self.run(partition, *database, &commands, Scope::Own);
             }
-            Step::RunTogether(at) if self.layout.is_merged() => {
-                self.run(PartitionId(0), 0, &[TOGETHER[*at].to_vec()], Scope::All);
+            Step::RunMerged(at) if self.map_epoch.is_merged() => {
+                self.run(PartitionId(0), 0, &[MULTI_SLOT[*at].to_vec()], Scope::All);
             }
-            Step::RunTogether(_) => {}
+            Step::RunMerged(_) => {}
             Step::Tend(evicts) => {
                 let limit_bytes = if *evicts { 1 } else { 0 };
                 self.maintenance.configure(limit_bytes, EvictionPolicy::AllKeysLru, LfuParameters::default());
                 self.maintenance.run_pass();
             }
-            Step::Arrange => {
-                self.layout = self.layout.towards(!self.layout.is_merged());
-                let arranged = Partition::arrange_alone(&self.partitions, self.layout, || {});
-                assert!(matches!(arranged, MergeOutcome::Done));
+            Step::MergeOrSplit => {
+                self.map_epoch = self.map_epoch.towards(!self.map_epoch.is_merged());
+                let outcome = Partition::merge_or_split_alone(&self.partitions, self.map_epoch, || {});
+                assert!(matches!(outcome, MergeOutcome::Done));
             }
         }
     }

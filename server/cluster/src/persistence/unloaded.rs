@@ -69,7 +69,7 @@ impl UnloadedData {
     /// Scans again and again, until the task is dropped.
     pub async fn watch(self: Arc<Self>) {
         loop {
-            clock::beat(PERIOD).await;
+            clock::next_timer_tick(PERIOD).await;
             let unloaded = Arc::clone(&self);
             let _ = tokio::task::spawn_blocking(move || unloaded.scan()).await;
         }

@@ -37,14 +37,14 @@ struct Absences {
     /// Since when this node has reached a majority of the nodes, with every partition started. A node that is cut off,
     /// or starts together with all others, must not consider them absent.
     steady_since: Option<u64>,
-    looked: u64,
+    last_poll_ns: u64,
 }
 
 impl AbsenceTracker {
     pub(super) fn observe<N: ReconcilerNode>(&self, node: &N, state: &MetadataState) {
         let now = node.boot_ns();
         let mut absences = self.0.lock();
-        let Absences { since, leads_since, steady_since, looked } = &mut *absences;
+        let Absences { since, leads_since, steady_since, last_poll_ns } = &mut *absences;
         since.retain(|no, _| state.nodes.contains_key(no));
         for no in state.nodes.keys() {
             if is_reached(node, *no) {
@@ -57,9 +57,9 @@ impl AbsenceTracker {
         let members = || state.nodes.values().filter(|one| matches!(one.state, NodeState::Up | NodeState::Draining));
         let is_steady = 2 * members().filter(|one| is_here(node, one.no)).count() > members().count()
             && state.partitions.iter().all(|record| !record.voters.is_empty())
-            && now.saturating_sub(*looked) < GAP_NS;
+            && now.saturating_sub(*last_poll_ns) < GAP_NS;
         *steady_since = is_steady.then(|| steady_since.unwrap_or(now));
-        *looked = now;
+        *last_poll_ns = now;
     }
 
     /// Whether a node has been unreachable for so long that the metadata leader decides without it.

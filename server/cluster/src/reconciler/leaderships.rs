@@ -29,7 +29,7 @@ const RETURNED_NS: u64 = 6_000_000_000;
 #[derive(Debug, Default)]
 pub(super) struct Leaderships {
     /// The last known leader and term of each partition.
-    seen: Vec<Option<(NodeNo, u32)>>,
+    last_leaders: Vec<Option<(NodeNo, u32)>>,
     /// Boot time of the last unplanned election, if any.
     elected_ns: Option<u64>,
     /// How long leaders must be stable after that election.
@@ -47,12 +47,12 @@ impl Leaderships {
     pub(super) fn observe<N: ReconcilerNode>(&mut self, node: &N, state: &MetadataState) {
         // Replica moves change leaders, too; those are not unplanned elections.
         let is_changing = !node.work().lock().is_empty();
-        self.seen.resize(state.partitions.len(), None);
-        for (index, seen) in self.seen.iter_mut().enumerate() {
+        self.last_leaders.resize(state.partitions.len(), None);
+        for (index, last_leader) in self.last_leaders.iter_mut().enumerate() {
             let partition = PartitionId(index as u16);
             let Some(leader) = node.leader_of(partition) else { continue };
             let now = Some((leader, node.term_of(partition)));
-            let before = std::mem::replace(seen, now);
+            let before = std::mem::replace(last_leader, now);
             if before == now || before.is_none() {
                 continue;
             }

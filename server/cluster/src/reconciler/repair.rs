@@ -37,7 +37,7 @@ pub fn repair_status<N: ReconcilerNode>(node: &N, state: &MetadataState, no: Nod
     }
     let left = after.saturating_sub(node.away().time(node, no).unwrap_or_default());
     if left.is_zero() && !node.can_spare(state, no) {
-        return Some(Repair::NoRoom);
+        return Some(Repair::NoMemory);
     }
     Some(Repair::Due { in_seconds: left.as_secs_f64().ceil() as u64 })
 }

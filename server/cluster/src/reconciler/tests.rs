@@ -336,7 +336,7 @@ async fn leaderships_are_balanced_once_stable() {
     let mut leaderships = Leaderships::default();
     // Both partitions always have the same leader, so one leadership has to move. The columns are the time in seconds,
     // the leader, its term, and whether a leadership moves.
-    let looks = [
+    let polls = [
         (0, 1, 1, true),
         // It was not moved where it should be: there was an election.
         (1, 2, 2, false),
@@ -351,7 +351,7 @@ async fn leaderships_are_balanced_once_stable() {
         (71, 2, 4, false),
         (73, 2, 4, true),
     ];
-    for (second, no, term, moves) in looks {
+    for (second, no, term, moves) in polls {
         let given = Arc::get_mut(&mut leader).unwrap();
         (given.boot_ns, given.foremost, given.term) = (second * 1_000_000_000, Some(NodeNo(no)), term);
         leaderships.observe(&*leader, &leader.state());
@@ -406,7 +406,7 @@ async fn a_plan_whose_replica_leads_completes_despite_a_dead_replica() {
     apply(Command::PlanVoters { partition: 0, generation: 1, expected: membership, voters: planned.clone() });
     apply(register(1, 2));
     let mut leader = leader(state, [2, 3, 4].map(|no| (NodeNo(no), ReplicaStatus::default())));
-    let ordered = |target: Vec<ReplicaId>| OrderKind::Reshape { expected: membership, target, anew: true };
+    let ordered = |target: Vec<ReplicaId>| OrderKind::Reshape { expected: membership, target, force: true };
     for (foremost, target) in [(3, planned), (4, replicas(&[1, 2, 4]))] {
         Arc::get_mut(&mut leader).unwrap().foremost = Some(NodeNo(foremost));
         assert!(change_voters(&leader, PartitionId(0), 1).await.is_err(), "the order is not executed here");

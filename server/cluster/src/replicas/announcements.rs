@@ -20,17 +20,17 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
     /// immediately, and repeated periodically for peers that missed a message.
     pub(super) async fn announce_leaders(self: Arc<Self>, hint: Broadcast) {
         let mut last = Bytes::new();
-        let mut told = RT::Instant::now();
+        let mut announced_at = RT::Instant::now();
         loop {
-            let beat = (self.host.env.until_timer_tick)(MAINTENANCE_PERIOD / 4);
-            let _ = RT::timeout(beat, self.host.roles_changed.notified()).await;
+            let until_tick = (self.host.env.until_timer_tick)(MAINTENANCE_PERIOD / 4);
+            let _ = RT::timeout(until_tick, self.host.roles_changed.notified()).await;
             let leader_announcement = self.leader_announcement();
-            if leader_announcement != last || told.elapsed() > MAINTENANCE_PERIOD * 5 {
+            if leader_announcement != last || announced_at.elapsed() > MAINTENANCE_PERIOD * 5 {
                 if !leader_announcement.is_empty() {
                     hint(&leader_announcement);
                 }
                 last = leader_announcement;
-                told = RT::Instant::now();
+                announced_at = RT::Instant::now();
             }
         }
     }
@@ -68,13 +68,17 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         // Only the leader announces the partition map epoch. Followers may have moved keys slightly earlier, and
         // clients must not be routed there too soon.
         let leads = |first: &&Arc<Partition>| matches!(first.role(), Role::Solo | Role::Leader);
-        let layout =
-            self.routes.partitions().first().filter(leads).map_or(PartitionMapEpoch::default(), |first| first.layout());
-        if !layout.is_first() {
-            self.routes.observe_layout(layout, (self.host.env.boot_ns)());
+        let map_epoch = self
+            .routes
+            .partitions()
+            .first()
+            .filter(leads)
+            .map_or(PartitionMapEpoch::default(), |first| first.map_epoch());
+        if !map_epoch.is_first() {
+            self.routes.observe_map_epoch(map_epoch, (self.host.env.boot_ns)());
             out.put_u32_le(0);
             out.put_u16_le(ALL_KEYS);
-            out.put_u32_le(layout.0);
+            out.put_u32_le(map_epoch.0);
         }
         out.freeze()
     }
@@ -84,7 +88,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         let mut reader = Reader(body);
         while let (Ok(generation), Ok(partition), Ok(term)) = (reader.u32(), reader.u16(), reader.u32()) {
             if partition == ALL_KEYS {
-                self.routes.observe_layout(PartitionMapEpoch(term), (self.host.env.boot_ns)());
+                self.routes.observe_map_epoch(PartitionMapEpoch(term), (self.host.env.boot_ns)());
                 return;
             }
             let Some(slot) = self.slots.get(usize::from(partition)) else { return };

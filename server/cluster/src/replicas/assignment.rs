@@ -26,7 +26,7 @@ pub struct Assignment {
     /// The nodes that should hold replicas.
     pub target: Vec<NodeNo>,
     /// The latest partition map epoch that all partitions are known to have reached.
-    pub layout: PartitionMapEpoch,
+    pub map_epoch: PartitionMapEpoch,
 }
 
 impl Assignment {
@@ -57,7 +57,7 @@ impl Assignment {
                 is_rebuilding: record.rebuilding,
                 target: record.target.clone(),
                 planned: record.planned.iter().flatten().copied().collect(),
-                layout: state.keys.settled(),
+                map_epoch: state.keys.settled(),
             };
             (PartitionId(index as u16), assignment)
         })

@@ -162,8 +162,8 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
             slot.generation.store(known, atomic::Ordering::Release);
             return;
         }
-        let begun_anew = known != 0 && known < u64::from(assignment.generation);
-        if begun_anew {
+        let is_new_generation = known != 0 && known < u64::from(assignment.generation);
+        if is_new_generation {
             self.routes.forget_leader(id);
             self.cancel_loading(id);
         }
@@ -311,8 +311,8 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
 
     /// The key range of a partition that starts empty.
     fn shape(&self, id: PartitionId, assignment: &Assignment) -> KeyspaceShape {
-        let layout = assignment.layout.max(self.routes.layout());
-        KeyspaceShape::of(layout, id == PartitionId(0), self.slots.len() as u16)
+        let map_epoch = assignment.map_epoch.max(self.routes.map_epoch());
+        KeyspaceShape::of(map_epoch, id == PartitionId(0), self.slots.len() as u16)
     }
 
     /// Starts an empty replica, unless this node has used the same id before. Without its predecessor's vote and log,

@@ -60,10 +60,10 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         // On the group's core, where leases are sampled.
         let done = self.on_core(id, async move {
             match order.kind {
-                OrderKind::Reshape { expected, target, anew } => {
+                OrderKind::Reshape { expected, target, force } => {
                     let target: BTreeSet<ReplicaId> = target.into_iter().collect();
                     let expected = (expected.term, expected.index);
-                    asked.change_voters(expected, &target, anew, CATCH_UP_TIMEOUT).await
+                    asked.change_voters(expected, &target, force, CATCH_UP_TIMEOUT).await
                 }
                 OrderKind::Transfer { to } => asked.transfer_or_pass_on(to).await,
                 OrderKind::Report | OrderKind::Seal | OrderKind::DiskPositions => Ok(()),

@@ -27,7 +27,8 @@ pub enum OrderKind {
         target: Vec<ReplicaId>,
         /// Commit a membership even if these replicas are the voters already. Its new log id makes any change that an
         /// earlier order started fail.
-        anew: bool,
+        #[serde(rename = "anew")]
+        force: bool,
     },
     /// Report the state of the replica's log. Every live replica is asked before a new generation starts.
     Report,

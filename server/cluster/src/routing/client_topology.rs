@@ -13,14 +13,14 @@ pub(crate) fn label(state: &MetadataState, no: NodeNo) -> String {
     }
 }
 
-/// Builds the topology. `leader` gives a partition's leader, `connected` whether a node is reachable; `together` is set
+/// Builds the topology. `leader` gives a partition's leader, `connected` whether a node is reachable; `merged` is set
 /// if keys are merged.
 pub fn topology(
     state: &MetadataState,
     me: NodeNo,
     leader: &dyn Fn(PartitionId) -> Option<NodeNo>,
     connected: &dyn Fn(NodeNo) -> bool,
-    together: bool,
+    merged: bool,
 ) -> Topology {
     let nodes = state.nodes.values().filter(|node| node.state != NodeState::Left || node.no == me);
     let nodes: Vec<NodeInfo> = nodes
@@ -39,7 +39,7 @@ pub fn topology(
         .collect();
     let owners = (0..state.partitions.len()).map(|index| {
         // While keys are merged, the first partition holds all of them.
-        let index = if together { 0 } else { index };
+        let index = if merged { 0 } else { index };
         let record = &state.partitions[index];
         let mut replicas: Vec<NodeNo> = record.voters.iter().map(|replica| replica.node).collect();
         replicas.retain(|no| nodes.iter().any(|node| node.no == *no));

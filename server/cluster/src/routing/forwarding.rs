@@ -21,17 +21,17 @@ use tokio::sync::oneshot;
 const REQUEST_BYTES: usize = 80;
 /// Maximum size of the replies in one response, unless the first reply alone is larger. The requesting node retries
 /// those that do not fit, one by one.
-const TOGETHER_BYTES_MAX: usize = 16 * 1024 * 1024;
+const COMBINED_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 pub fn encode_request(request: &Forward) -> Bytes {
-    let mut out = BytesMut::with_capacity(request.block.len() + REQUEST_BYTES);
+    let mut out = BytesMut::with_capacity(request.batch.len() + REQUEST_BYTES);
     put_request(&mut out, request);
     out.freeze()
 }
 
 pub fn encode_requests<'a>(requests: impl ExactSizeIterator<Item = &'a Forward> + Clone) -> Bytes {
-    let blocks: usize = requests.clone().map(|request| request.block.len()).sum();
-    let mut out = BytesMut::with_capacity(blocks + requests.len() * REQUEST_BYTES + 4);
+    let batches: usize = requests.clone().map(|request| request.batch.len()).sum();
+    let mut out = BytesMut::with_capacity(batches + requests.len() * REQUEST_BYTES + 4);
     out.put_u32_le(requests.len() as u32);
     requests.for_each(|request| put_request(&mut out, request));
     out.freeze()
@@ -66,12 +66,12 @@ fn put_request(out: &mut BytesMut, request: &Forward) {
     }
     out.put_u32_le(request.count);
     out.put_u32_le(request.term_max);
-    let Some(request_id) = request.request_id else { return out.put_bytes_value(&request.block) };
+    let Some(request_id) = request.request_id else { return out.put_bytes_value(&request.batch) };
     // The request id is encoded as the first command of the batch, but is not included in `count`.
     let start = out.len();
     out.put_u32_le(0);
-    request_id.encode(out, encoded_batch::scope(&request.block), Answer::Follows);
-    out.put_slice(&request.block);
+    request_id.encode(out, encoded_batch::scope(&request.batch), Answer::Follows);
+    out.put_slice(&request.batch);
     let length = (out.len() - start - 4) as u32;
     out[start..start + 4].copy_from_slice(&length.to_le_bytes());
 }
@@ -116,8 +116,8 @@ fn read_request(reader: &mut Reader) -> Result<Forward, Malformed> {
     };
     let count = reader.u32()?;
     let term_max = reader.u32()?;
-    let block = reader.bytes()?;
-    Ok(Forward { partition, kind, block, count, client, term_max, request_id: None })
+    let batch = reader.bytes()?;
+    Ok(Forward { partition, kind, batch, count, client, term_max, request_id: None })
 }
 
 /// A timeout in milliseconds; `None` if there is no limit.
@@ -183,7 +183,7 @@ pub fn encode_outcomes(outcomes: &[SubBatchOutcome]) -> Bytes {
         match outcome {
             // The forwarding node then retries this request on its own.
             SubBatchOutcome::Applied(replies)
-                if out.len() > 4 && out.len().saturating_add(replies.bytes.len()) > TOGETHER_BYTES_MAX =>
+                if out.len() > 4 && out.len().saturating_add(replies.bytes.len()) > COMBINED_BYTES_MAX =>
             {
                 put_outcome(&mut out, &SubBatchOutcome::Refused(Refusal::Unreachable));
             }
@@ -373,7 +373,7 @@ mod tests {
             let request = Forward {
                 partition: PartitionId(7),
                 kind,
-                block: Bytes::from_static(b"xyz"),
+                batch: Bytes::from_static(b"xyz"),
                 count: 3,
                 client: ClientId::NONE,
                 term_max: 9,
@@ -381,14 +381,14 @@ mod tests {
             };
             let back = decode_request(encode_request(&request)).unwrap();
             assert_eq!(
-                (back.partition, back.kind, &back.block[..], back.count, back.term_max),
+                (back.partition, back.kind, &back.batch[..], back.count, back.term_max),
                 (PartitionId(7), kind, &b"xyz"[..], 3, 9)
             );
         }
         let request = |partition| Forward {
             partition: PartitionId(partition),
             kind: ForwardKind::Run,
-            block: Bytes::from_static(b"xyz"),
+            batch: Bytes::from_static(b"xyz"),
             count: 3,
             client: ClientId(5),
             term_max: 9,
@@ -397,7 +397,7 @@ mod tests {
         let all: Vec<Forward> = (0..3).map(request).collect();
         let back = decode_requests(encode_requests(all.iter())).unwrap();
         assert_eq!(back.iter().map(|request| request.partition.0).collect::<Vec<_>>(), [0, 1, 2]);
-        assert!(back.iter().all(|request| &request.block[..] == b"xyz" && request.term_max == 9));
+        assert!(back.iter().all(|request| &request.batch[..] == b"xyz" && request.term_max == 9));
         let replies = Replies {
             bytes: Bytes::from_static(b"+OK\r\n:1\r\n"),
             ends: smallvec::smallvec![5, 9],
@@ -434,7 +434,7 @@ mod tests {
             SubBatchOutcome::Applied(replies)
         };
         let outcomes = [
-            applied(TOGETHER_BYTES_MAX),
+            applied(COMBINED_BYTES_MAX),
             applied(5),
             SubBatchOutcome::Refused(Refusal::NoReplica),
             SubBatchOutcome::Uncertain,

@@ -31,7 +31,7 @@ pub struct Forward {
     pub partition: PartitionId,
     pub kind: ForwardKind,
     /// The commands, as `encoded_batch` encodes them.
-    pub block: Bytes,
+    pub batch: Bytes,
     /// The number of commands.
     pub count: u32,
     /// The client that sent them, usually [without its node](ClientId::without_node); `NONE` if irrelevant.
@@ -46,8 +46,8 @@ pub struct Forward {
 
 impl Forward {
     /// Creates a request that is for the current term.
-    pub fn new(partition: PartitionId, kind: ForwardKind, block: Bytes, count: u32) -> Self {
-        Self { partition, kind, block, count, client: ClientId::NONE, term_max: u32::MAX, request_id: None }
+    pub fn new(partition: PartitionId, kind: ForwardKind, batch: Bytes, count: u32) -> Self {
+        Self { partition, kind, batch, count, client: ClientId::NONE, term_max: u32::MAX, request_id: None }
     }
 }
 
@@ -159,8 +159,8 @@ pub struct Routes {
     leaders: Arc<[Leader]>,
     topology: RwLock<Arc<Topology>>,
     /// The latest [`PartitionMapEpoch`] known to this node, and the boot time at which it was learned.
-    layout: AtomicU32,
-    layout_since_ns: AtomicU64,
+    map_epoch: AtomicU32,
+    map_epoch_since_ns: AtomicU64,
     forwarder: Option<Arc<dyn Forwarder>>,
     silent: Arc<HungNodes>,
     /// The write-ahead log, if this node has one.
@@ -221,8 +221,8 @@ impl Routes {
             partitions,
             leaders,
             topology: RwLock::new(Arc::new(topology)),
-            layout: AtomicU32::new(0),
-            layout_since_ns: AtomicU64::new(0),
+            map_epoch: AtomicU32::new(0),
+            map_epoch_since_ns: AtomicU64::new(0),
             forwarder: None,
             silent: Arc::default(),
             wal: OnceLock::new(),
@@ -263,34 +263,34 @@ impl Routes {
 
     /// Like [`Routes::partition_of`], for a caller that already knows whether keys are merged.
     #[inline]
-    pub fn partition_for(&self, slot: u16, together: bool) -> &Arc<Partition> {
-        let index = if together { 0 } else { PartitionId::of_slot(slot, self.partitions.len() as u16).index() };
+    pub fn partition_for(&self, slot: u16, merged: bool) -> &Arc<Partition> {
+        let index = if merged { 0 } else { PartitionId::of_slot(slot, self.partitions.len() as u16).index() };
         &self.partitions[index]
     }
 
     /// Whether keys are merged into the first partition, as far as this node knows.
     #[inline]
     pub fn is_merged(&self) -> bool {
-        self.layout().is_merged()
+        self.map_epoch().is_merged()
     }
 
     /// The latest partition map epoch known to this node.
     #[inline]
-    pub fn layout(&self) -> PartitionMapEpoch {
-        PartitionMapEpoch(self.layout.load(Ordering::Acquire))
+    pub fn map_epoch(&self) -> PartitionMapEpoch {
+        PartitionMapEpoch(self.map_epoch.load(Ordering::Acquire))
     }
 
     /// The boot time at which this node learned of the current partition map epoch.
-    pub fn layout_since_ns(&self) -> u64 {
-        self.layout_since_ns.load(Ordering::Acquire)
+    pub fn map_epoch_since_ns(&self) -> u64 {
+        self.map_epoch_since_ns.load(Ordering::Acquire)
     }
 
     /// Records a partition map epoch at boot time `now_ns`. An older epoch is ignored.
-    pub fn observe_layout(&self, layout: PartitionMapEpoch, now_ns: u64) {
-        if layout > self.layout() {
+    pub fn observe_map_epoch(&self, map_epoch: PartitionMapEpoch, now_ns: u64) {
+        if map_epoch > self.map_epoch() {
             // Store the time first, so that no reader sees a new epoch with an old timestamp.
-            self.layout_since_ns.fetch_max(now_ns, Ordering::AcqRel);
-            self.layout.fetch_max(layout.0, Ordering::AcqRel);
+            self.map_epoch_since_ns.fetch_max(now_ns, Ordering::AcqRel);
+            self.map_epoch.fetch_max(map_epoch.0, Ordering::AcqRel);
         }
     }
 
@@ -317,11 +317,11 @@ impl Routes {
     pub fn observe_leader(&self, partition: PartitionId, term: u32, node: Option<NodeNo>) -> bool {
         let Some(leader) = self.leaders.get(partition.index()) else { return false };
         let hint = u64::from(term) << 32 | u64::from(node.map_or(0, |node| node.0));
-        let heard = leader.hint.fetch_update(Ordering::AcqRel, Ordering::Acquire, |old| {
+        let updated = leader.hint.fetch_update(Ordering::AcqRel, Ordering::Acquire, |old| {
             let newer = (old >> 32) as u32 <= term && (node.is_some() || (old >> 32) as u32 == term);
             (newer && old != hint).then_some(hint)
         });
-        heard.is_ok()
+        updated.is_ok()
     }
 
     /// A fingerprint of all leaders and terms. It changes when any partition gets a new leader or term.

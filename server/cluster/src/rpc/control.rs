@@ -16,7 +16,8 @@ pub enum ControlRequest {
     /// Asks whether the node holds data, and which cluster it belongs to.
     Describe,
     /// Asks for the last metadata log entry that node `no` has acknowledged to the receiver.
-    Recall { no: NodeNo },
+    #[serde(rename = "Recall")]
+    LastAcknowledged { no: NodeNo },
     /// Asks the receiver to join the cluster of the node at this peer address: the other half of CLUSTER MEET.
     Join(larder_base::topology::HostPort),
     /// Announces a restarted member's current address, and asks for the addresses of all other members. The handshake
@@ -56,10 +57,12 @@ pub enum ControlReply {
         last_log: (u64, u64),
         /// The other nodes that it reaches.
         #[serde(default)]
-        hears: BTreeSet<NodeNo>,
+        #[serde(rename = "hears")]
+        reachable: BTreeSet<NodeNo>,
     },
-    /// Answers `Recall`.
-    Recalled {
+    /// Answers `LastAcknowledged`.
+    #[serde(rename = "Recalled")]
+    LastAcknowledged {
         /// Index of the last committed metadata log entry that the node has acknowledged; 0 if unknown.
         confirmed: u64,
     },
@@ -67,7 +70,8 @@ pub enum ControlReply {
     Members {
         places: Vec<MemberAddress>,
         /// The other nodes that it reaches.
-        hears: BTreeSet<NodeNo>,
+        #[serde(rename = "hears")]
+        reachable: BTreeSet<NodeNo>,
     },
     /// Answers `Returned` if the member already runs at another address: its data directory was cloned.
     Running { at: larder_base::topology::HostPort },

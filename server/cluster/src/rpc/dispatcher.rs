@@ -188,9 +188,11 @@ impl ControlHandler {
                 has_data: self.node.as_ref().is_some_and(|node| node.has_data()),
                 generation: self.metadata.generation(),
                 last_log: self.metadata.last_log(),
-                hears: self.hears(),
+                reachable: self.reachable(),
             },
-            ControlRequest::Recall { no } => ControlReply::Recalled { confirmed: self.metadata.confirmed_by(no) },
+            ControlRequest::LastAcknowledged { no } => {
+                ControlReply::LastAcknowledged { confirmed: self.metadata.confirmed_by(no) }
+            }
             ControlRequest::Returned(place) if self.from.cluster == hex::encode(&cluster.id) => {
                 self.answer_returned(place, &state).await
             }
@@ -245,7 +247,7 @@ impl ControlHandler {
         }
     }
 
-    fn hears(&self) -> BTreeSet<NodeNo> {
+    fn reachable(&self) -> BTreeSet<NodeNo> {
         let linked = self.peers.connected().into_iter();
         linked.filter(|no| self.node.as_ref().is_none_or(|node| node.is_responsive(*no))).collect()
     }
@@ -270,6 +272,6 @@ impl ControlHandler {
             return ControlReply::Running { at };
         }
         self.addresses.note([place]);
-        ControlReply::Members { places: self.addresses.places(), hears: self.hears() }
+        ControlReply::Members { places: self.addresses.places(), reachable: self.reachable() }
     }
 }

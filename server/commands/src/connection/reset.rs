@@ -46,7 +46,7 @@ fn reset(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuff
     session.reply_mode = ReplyMode::default();
     session.client.no_touch.store(false, Ordering::Relaxed);
     session.client.no_evict.store(false, Ordering::Relaxed);
-    session.client.farewell.set(HandoffMode::Nothing);
+    session.client.handoff_mode.set(HandoffMode::Nothing);
     session.client.labels.lock().name.clear();
     reply.set_version(ProtocolVersion::Resp2);
     reply.simple("RESET");

@@ -19,7 +19,7 @@ fn bench(elements: usize) -> Bench {
     bench
 }
 
-fn effort(bench: &Bench, line: &str) -> Cost {
+fn cost_of(bench: &Bench, line: &str) -> Cost {
     let words: Vec<&str> = line.split(' ').collect();
     let mut end = 0;
     let range = |word: &&str| {
@@ -39,10 +39,10 @@ fn the_first_claim_among_many_pending_entries_is_expensive() {
     bench.run("XREADGROUP GROUP g a STREAMS stream >");
     let claim = "xreadgroup GROUP g b COUNT 1 CLAIM 5 STREAMS stream >";
     for line in [claim, "xnack stream g FAIL IDS 1 1"] {
-        assert!(effort(&bench, line) > OFFLOAD_COST, "{line}: {}", effort(&bench, line));
+        assert!(cost_of(&bench, line) > OFFLOAD_COST, "{line}: {}", cost_of(&bench, line));
     }
     bench.run(claim);
-    assert!(effort(&bench, claim) < OFFLOAD_COST / 10, "{}", effort(&bench, claim));
+    assert!(cost_of(&bench, claim) < OFFLOAD_COST / 10, "{}", cost_of(&bench, claim));
 }
 
 #[test]
@@ -59,7 +59,7 @@ fn expensive_commands_are_predicted() {
         "spop set 50000",
         "zrange sorted 0 -1 rev withscores",
     ] {
-        assert!(effort(&bench, line) > OFFLOAD_COST, "{line}: {}", effort(&bench, line));
+        assert!(cost_of(&bench, line) > OFFLOAD_COST, "{line}: {}", cost_of(&bench, line));
     }
     for line in [
         "lrange list 0 9",
@@ -78,7 +78,7 @@ fn expensive_commands_are_predicted() {
         "geosearch",
         "lrange",
     ] {
-        assert!(effort(&bench, line) < OFFLOAD_COST / 10, "{line}: {}", effort(&bench, line));
+        assert!(cost_of(&bench, line) < OFFLOAD_COST / 10, "{line}: {}", cost_of(&bench, line));
     }
 }
 
@@ -94,6 +94,6 @@ fn no_number_is_too_large() {
         "sintercard 9223372036854775807 set",
         "sintercard -1 set",
     ] {
-        effort(&bench, line);
+        cost_of(&bench, line);
     }
 }

@@ -9,7 +9,7 @@ fn only_expired_items_are_removed() {
     let mut bench = Bench::new();
     bench.expect(&[("SET a 1 PX 10", "+OK|"), ("SET b 1 PX 20", "+OK|"), ("SET c 1", "+OK|")]);
     bench.now += 10;
-    assert_eq!(bench.call(&REAP, "REAP a b c x"), "*2|:1|:0|");
+    assert_eq!(bench.call(&REMOVE_EXPIRED, "REAP a b c x"), "*2|:1|:0|");
     assert_eq!(bench.keyspace.len(), 2);
 }
 
@@ -24,12 +24,12 @@ fn fields_go_in_slices_and_whole_hashes_at_once() {
     bench.now += 10;
     bench.expect(&[("HLEN h", ":1|"), ("EXISTS all", ":0|")]);
     assert_eq!(bench.keyspace.expired_keys(bench.now, 10).len(), 2);
-    assert_eq!(bench.call(&REAP, "REAP h all"), "*2|:1|:256|");
+    assert_eq!(bench.call(&REMOVE_EXPIRED, "REAP h all"), "*2|:1|:256|");
     assert_eq!(bench.keyspace.expired_keys(bench.now, 10), [(larder_base::ids::DatabaseNo::FIRST, b"h".to_vec())]);
     let before = bench.keyspace.memory_bytes();
-    assert_eq!(bench.call(&REAP, "REAP h"), "*2|:0|:256|");
+    assert_eq!(bench.call(&REMOVE_EXPIRED, "REAP h"), "*2|:0|:256|");
     assert!(bench.keyspace.memory_bytes() < before);
-    assert_eq!(bench.call(&REAP, "REAP h"), "*2|:0|:88|");
+    assert_eq!(bench.call(&REMOVE_EXPIRED, "REAP h"), "*2|:0|:88|");
     assert_eq!(bench.keyspace.next_deadline(), None);
     bench.expect(&[("HGETALL h", "*2|$5|stays|$1|v|")]);
     bench.keyspace.check_invariants();

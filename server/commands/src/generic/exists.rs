@@ -9,7 +9,7 @@ pub static EXISTS: CommandSpec = CommandSpec {
     arity: Arity::AtLeast(2),
     flags: Flags::READONLY.union(Flags::FAST),
     keys: KeySpec::from(1, 1),
-    access: &[KeyAccess::LOOK],
+    access: &[KeyAccess::INSPECT],
     family: Family::Generic,
     since: "1.0.0",
     usage: "key ...",

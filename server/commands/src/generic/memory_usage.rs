@@ -10,7 +10,7 @@ pub static MEMORY_USAGE: CommandSpec = CommandSpec {
     arity: Arity::AtLeast(3),
     flags: Flags::READONLY,
     keys: KeySpec::at(2),
-    access: &[KeyAccess::LOOK],
+    access: &[KeyAccess::INSPECT],
     family: Family::Server,
     since: "4.0.0",
     usage: "key [SAMPLES count]",

@@ -22,7 +22,7 @@ const ROW: CommandSpec = CommandSpec {
     arity: Arity::Exactly(3),
     flags: Flags::READONLY,
     keys: KeySpec::at(2),
-    access: &[KeyAccess::LOOK],
+    access: &[KeyAccess::INSPECT],
     family: Family::Generic,
     since: "2.2.3",
     usage: "key",

@@ -402,7 +402,7 @@ mod tests {
 
     #[test]
     fn what_is_dumped_is_restored() {
-        for (fill, look) in [
+        for (fill, query) in [
             ("RPUSH k a 1 bb", "LRANGE k 0 -1"),
             ("SADD k 3 1 2", "SCARD k"),
             ("SADD k x 1", "SISMEMBER k x"),
@@ -412,13 +412,13 @@ mod tests {
         ] {
             let mut bench = Bench::new();
             bench.run(fill);
-            let before = bench.run(look);
+            let before = bench.run(query);
             let (kind, encoding) = (bench.run("TYPE k"), bench.keyspace.digest());
             let payload = bench.raw(&DUMP, &[b"DUMP", b"k"]);
             let at = payload.windows(2).position(|pair| pair == b"\r\n").expect("a bulk string") + 2;
             let payload = &payload[at..payload.len() - 2];
             assert_eq!(bench.call_args(&RESTORE, &[b"RESTORE", b"k", b"0", payload, b"REPLACE"]), "+OK|");
-            assert_eq!((bench.run(look), bench.run("TYPE k"), bench.keyspace.digest()), (before, kind, encoding));
+            assert_eq!((bench.run(query), bench.run("TYPE k"), bench.keyspace.digest()), (before, kind, encoding));
         }
     }
 }

@@ -10,7 +10,7 @@ pub static TOUCH: CommandSpec = CommandSpec {
     arity: Arity::AtLeast(2),
     flags: Flags::READONLY.union(Flags::FAST),
     keys: KeySpec::from(1, 1),
-    access: &[KeyAccess::LOOK],
+    access: &[KeyAccess::INSPECT],
     family: Family::Generic,
     since: "3.2.1",
     usage: "key ...",

@@ -25,10 +25,10 @@ pub static HRANDFIELD: CommandSpec = CommandSpec {
 };
 
 fn read(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
-    let mut dice = SeededRng::new(context);
+    let mut rng = SeededRng::new(context);
     if args.len() == 2 {
         match context.read_hash(&args[1])? {
-            Some(hash) => reply.bulk(hash.at(dice.below(hash.len())).0.bytes(&mut Default::default())),
+            Some(hash) => reply.bulk(hash.at(rng.below(hash.len())).0.bytes(&mut Default::default())),
             None => reply.null(),
         }
         return Ok(());
@@ -46,7 +46,7 @@ fn read(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> R
         reply.array_header(0);
         return Ok(());
     };
-    let sample = RandomSample::new(&mut dice, count, hash.len())?;
+    let sample = RandomSample::new(&mut rng, count, hash.len())?;
     let length = match &sample {
         RandomSample::All => hash.len(),
         RandomSample::Positions(places) => places.len(),

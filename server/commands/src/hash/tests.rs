@@ -3,7 +3,7 @@
 use crate::testing::Bench;
 use bytes::BytesMut;
 use larder_base::clock::UnixMs;
-use larder_engine::internal::expire::REAP;
+use larder_engine::internal::expire::REMOVE_EXPIRED;
 use larder_keyspace::{HashSeed, Keyspace, SnapshotLoader};
 use proptest::prelude::*;
 use std::collections::BTreeMap;
@@ -183,13 +183,13 @@ impl Harness {
 
     /// Removes expired fields with REAP, as the leader does ten times a second.
     fn remove_expired(&mut self) {
-        let due = self.replicas[0].keyspace.expired_keys(self.now(), 64);
-        if due.is_empty() {
+        let expired = self.replicas[0].keyspace.expired_keys(self.now(), 64);
+        if expired.is_empty() {
             return;
         }
         let mut words: Vec<&[u8]> = vec![b"REAP"];
-        words.extend(due.iter().map(|(_, key)| key.as_slice()));
-        let replies = self.replicas.each_mut().map(|copy| copy.call_args(&REAP, &words));
+        words.extend(expired.iter().map(|(_, key)| key.as_slice()));
+        let replies = self.replicas.each_mut().map(|copy| copy.call_args(&REMOVE_EXPIRED, &words));
         assert_eq!(replies[0], replies[1]);
     }
 
@@ -267,9 +267,9 @@ impl Harness {
 fn read_snapshot_part(from: &mut Keyspace) -> Keyspace {
     let mut into = SnapshotLoader::new(HashSeed::default());
     loop {
-        let mut piece = BytesMut::new();
-        let more = from.read_snapshot_part(2000, &mut piece);
-        into.load(&piece, 1).expect("a piece");
+        let mut part = BytesMut::new();
+        let more = from.read_snapshot_part(2000, &mut part);
+        into.load(&part, 1).expect("a piece");
         if !more {
             break;
         }

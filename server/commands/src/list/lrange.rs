@@ -26,7 +26,7 @@ pub static LLEN: CommandSpec = CommandSpec {
     arity: Arity::Exactly(2),
     flags: Flags::READONLY.union(Flags::FAST),
     keys: KeySpec::at(1),
-    access: &[KeyAccess::LOOK],
+    access: &[KeyAccess::INSPECT],
     family: Family::List,
     since: "1.0.0",
     usage: "key",

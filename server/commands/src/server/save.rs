@@ -106,7 +106,7 @@ fn begin(
 }
 
 fn lastsave(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
-    reply.integer((context.saves().last_ms / 1000) as i64);
+    reply.integer((context.persistence_stats().last_ms / 1000) as i64);
     Ok(Flow::Done)
 }
 

@@ -25,10 +25,10 @@ pub static SPOP: CommandSpec = CommandSpec {
 };
 
 fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
-    let mut dice = SeededRng::new(context);
+    let mut rng = SeededRng::new(context);
     if args.len() == 2 {
         let popped = context.edit_set(&args[1], OrCreate::No, |set| {
-            set.take(dice.below(set.read().len()), |member| reply.bulk(member));
+            set.take(rng.below(set.read().len()), |member| reply.bulk(member));
             Ok(())
         })?;
         if popped.is_none() {
@@ -51,7 +51,7 @@ fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
             return Ok(popped);
         }
         for _ in 0..count {
-            set.take(dice.below(set.read().len()), |member| popped.push(member.to_vec()));
+            set.take(rng.below(set.read().len()), |member| popped.push(member.to_vec()));
         }
         Ok(popped)
     })?;

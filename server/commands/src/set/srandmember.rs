@@ -26,11 +26,11 @@ pub static SRANDMEMBER: CommandSpec = CommandSpec {
 };
 
 fn read(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
-    let mut dice = SeededRng::new(context);
+    let mut rng = SeededRng::new(context);
     let mut text = Default::default();
     if args.len() == 2 {
         match context.read_set(&args[1])? {
-            Some(set) => reply.bulk(set.at(dice.below(set.len())).bytes(&mut text)),
+            Some(set) => reply.bulk(set.at(rng.below(set.len())).bytes(&mut text)),
             None => reply.null(),
         }
         return Ok(());
@@ -43,7 +43,7 @@ fn read(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> R
         reply.array_header(0);
         return Ok(());
     };
-    match RandomSample::new(&mut dice, count, set.len())? {
+    match RandomSample::new(&mut rng, count, set.len())? {
         RandomSample::All => {
             reply.array_header(set.len());
             set.members().for_each(|member| reply.bulk(member.bytes(&mut text)));

@@ -26,10 +26,10 @@ pub static ZRANDMEMBER: CommandSpec = CommandSpec {
 };
 
 fn read(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
-    let mut dice = SeededRng::new(context);
+    let mut rng = SeededRng::new(context);
     if args.len() == 2 {
         match context.read_sorted_set(&args[1])? {
-            Some(set) => reply.bulk(set.at(dice.below(set.len())).0.bytes(&mut Default::default())),
+            Some(set) => reply.bulk(set.at(rng.below(set.len())).0.bytes(&mut Default::default())),
             None => reply.null(),
         }
         return Ok(());
@@ -47,7 +47,7 @@ fn read(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> R
         reply.array_header(0);
         return Ok(());
     };
-    let sample = RandomSample::new(&mut dice, count, set.len())?;
+    let sample = RandomSample::new(&mut rng, count, set.len())?;
     let length = match &sample {
         RandomSample::All => set.len(),
         RandomSample::Positions(places) => places.len(),

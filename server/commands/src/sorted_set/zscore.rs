@@ -10,7 +10,7 @@ pub static ZCARD: CommandSpec = CommandSpec {
     arity: Arity::Exactly(2),
     flags: Flags::READONLY.union(Flags::FAST),
     keys: KeySpec::at(1),
-    access: &[KeyAccess::LOOK],
+    access: &[KeyAccess::INSPECT],
     family: Family::SortedSet,
     since: "1.2.0",
     usage: "key",

@@ -43,7 +43,7 @@ pub static XLEN: CommandSpec = CommandSpec {
     arity: Arity::Exactly(2),
     flags: Flags::READONLY.union(Flags::FAST),
     keys: KeySpec::at(1),
-    access: &[KeyAccess::LOOK],
+    access: &[KeyAccess::INSPECT],
     family: Family::Stream,
     since: "5.0.0",
     usage: "key",

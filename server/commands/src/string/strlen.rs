@@ -9,7 +9,7 @@ pub static STRLEN: CommandSpec = CommandSpec {
     arity: Arity::Exactly(2),
     flags: Flags::READONLY.union(Flags::FAST),
     keys: KeySpec::at(1),
-    access: &[KeyAccess::LOOK],
+    access: &[KeyAccess::INSPECT],
     family: Family::String,
     since: "2.2.0",
     usage: "key",

@@ -55,7 +55,7 @@ pub static WATCH: CommandSpec = CommandSpec {
     arity: Arity::AtLeast(2),
     flags: CONTROL.union(Flags::FAST).union(Flags::ALLOW_BUSY),
     keys: KeySpec::from(1, 1),
-    access: &[KeyAccess::LOOK],
+    access: &[KeyAccess::INSPECT],
     family: Family::Transactions,
     since: "2.2.0",
     usage: "key ...",

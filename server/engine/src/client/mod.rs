@@ -56,7 +56,7 @@ pub struct Client {
     /// CLIENT NO-EVICT.
     pub no_evict: AtomicBool,
     /// The notification that the client has requested before a shutdown.
-    pub farewell: AtomicHandoffMode,
+    pub handoff_mode: AtomicHandoffMode,
     /// Whether CLIENT NO-TOUCH is on.
     pub no_touch: AtomicBool,
     cluster_port: AtomicBool,
@@ -102,8 +102,8 @@ impl AtomicHandoffMode {
         }
     }
 
-    pub fn set(&self, farewell: HandoffMode) {
-        self.0.store(farewell as u8, Ordering::Relaxed);
+    pub fn set(&self, handoff_mode: HandoffMode) {
+        self.0.store(handoff_mode as u8, Ordering::Relaxed);
     }
 }
 
@@ -171,7 +171,7 @@ impl Client {
             resp: AtomicU64::new(2),
             database: AtomicU16::new(0),
             no_evict: AtomicBool::new(false),
-            farewell: AtomicHandoffMode::default(),
+            handoff_mode: AtomicHandoffMode::default(),
             no_touch: AtomicBool::new(false),
             cluster_port: AtomicBool::new(false),
             activity: AtomicU8::new(Activity::Reading as u8),
@@ -282,17 +282,17 @@ impl Client {
     }
 
     /// Records the encoded command that the client is blocked in.
-    pub fn set_waits_for(&self, block: Option<Bytes>) {
-        *self.waits_for.lock() = block;
+    pub fn set_waits_for(&self, batch: Option<Bytes>) {
+        *self.waits_for.lock() = batch;
     }
 
-    /// Calls `look` with the command that the client is blocked in.
-    pub fn waits_for<R>(&self, look: impl FnOnce(&Call<'_>) -> R) -> Option<R> {
-        let block = self.waits_for.lock().clone()?;
-        let mut reader = BatchReader::new(&block);
+    /// Calls `inspect` with the command that the client is blocked in.
+    pub fn waits_for<R>(&self, inspect: impl FnOnce(&Call<'_>) -> R) -> Option<R> {
+        let batch = self.waits_for.lock().clone()?;
+        let mut reader = BatchReader::new(&batch);
         let command = reader.next_command().ok()??;
         let entry = Lookup::global().named(command.spec.name)?;
-        Some(look(&Call { entry, args: command.args, database: command.options.database }))
+        Some(inspect(&Call { entry, args: command.args, database: command.options.database }))
     }
 
     /// Notes that CLIENT PAUSE holds the client.

@@ -273,7 +273,7 @@ pub async fn follow(node: Weak<dyn NodePort>) {
     };
     let mut links = 0;
     loop {
-        env.beat(LINK_PERIOD).await;
+        env.next_timer_tick(LINK_PERIOD).await;
         let Some(node) = node.upgrade() else { return };
         // Only a node with an active pause starts the exchange.
         let now = node.link_changes();

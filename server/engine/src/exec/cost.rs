@@ -1,8 +1,8 @@
 //! Estimates how long a command will take, before it runs.
 //!
 //! A core also serves heartbeats, votes and other clients between two commands, so expensive commands are offloaded to
-//! another thread (`partition::long`). Most commands are always cheap; their row says so, which makes the check almost
-//! free. For the others, the estimate is based on the arguments and on the size of the keys.
+//! another thread (`partition::offload`). Most commands are always cheap; their row says so, which makes the check
+//! almost free. For the others, the estimate is based on the arguments and on the size of the keys.
 
 use super::number::parse_i64;
 use crate::spec::CommandSpec;

@@ -38,9 +38,9 @@ const DATABASES: u8 = 8;
 ///
 /// # Errors
 /// If the batch does not decode.
-pub fn with_scope(block: &[u8], scope: Scope) -> Result<Bytes, BatchError> {
-    let mut bytes = BytesMut::from(block);
-    let (mut reader, mut start) = (BatchReader::new(block), 0);
+pub fn with_scope(batch: &[u8], scope: Scope) -> Result<Bytes, BatchError> {
+    let mut bytes = BytesMut::from(batch);
+    let (mut reader, mut start) = (BatchReader::new(batch), 0);
     while let Some(command) = reader.next_command()? {
         let flags = CommandOptions { scope, ..CommandOptions::default() }.flags();
         bytes[start + 2] = bytes[start + 2] & !(ALL_KEYS | OWN_KEYS_ONLY) | flags & (ALL_KEYS | OWN_KEYS_ONLY);
@@ -106,8 +106,8 @@ fn scope_of_flags(flags: u8) -> Scope {
 
 /// The scope of the commands in an encoded batch.
 #[inline]
-pub fn scope(block: &[u8]) -> Scope {
-    block.get(2).map_or(Scope::Own, |flags| scope_of_flags(*flags))
+pub fn scope(batch: &[u8]) -> Scope {
+    batch.get(2).map_or(Scope::Own, |flags| scope_of_flags(*flags))
 }
 
 /// Appends one command to an encoded batch.
@@ -188,30 +188,30 @@ pub enum BatchError {
 
 /// Decodes the commands of a batch in order.
 pub struct BatchReader<'a> {
-    block: &'a [u8],
+    batch: &'a [u8],
     at: usize,
     ranges: SmallVec<[(u32, u32); 8]>,
 }
 
 impl<'a> BatchReader<'a> {
-    /// Reads `block` from its start.
-    pub fn new(block: &'a [u8]) -> Self {
-        Self { block, at: 0, ranges: SmallVec::new() }
+    /// Reads `batch` from its start.
+    pub fn new(batch: &'a [u8]) -> Self {
+        Self { batch, at: 0, ranges: SmallVec::new() }
     }
 
-    /// Reads `block` from byte `at` on, where a command must begin.
-    pub fn starting_at(block: &'a [u8], at: usize) -> Self {
-        Self { at, ..Self::new(block) }
+    /// Reads `batch` from byte `at` on, where a command must begin.
+    pub fn starting_at(batch: &'a [u8], at: usize) -> Self {
+        Self { at, ..Self::new(batch) }
     }
 
     /// Whether there is nothing left to read.
     pub fn is_at_end(&self) -> bool {
-        self.at == self.block.len()
+        self.at == self.batch.len()
     }
 
     /// An independent reader that starts at the current position.
     pub fn ahead(&self) -> Self {
-        Self { block: self.block, at: self.at, ranges: SmallVec::new() }
+        Self { batch: self.batch, at: self.at, ranges: SmallVec::new() }
     }
 
     /// Skips a command and returns its key, if it has exactly one at a fixed position. The outer `None` means the end
@@ -220,11 +220,11 @@ impl<'a> BatchReader<'a> {
     /// # Errors
     /// As [`BatchReader::next_command`].
     pub fn next_key(&mut self) -> Result<Option<Option<&'a [u8]>>, BatchError> {
-        let block = self.block;
+        let batch = self.batch;
         let Some(command) = self.next_command()? else { return Ok(None) };
         let at = command.spec.keys.single();
         let key = self.ranges.get(at).filter(|_| at != 0);
-        Ok(Some(key.map(|(start, end)| &block[*start as usize..*end as usize])))
+        Ok(Some(key.map(|(start, end)| &batch[*start as usize..*end as usize])))
     }
 
     /// The next command, or `None` at the end.
@@ -232,11 +232,11 @@ impl<'a> BatchReader<'a> {
     /// # Errors
     /// If the bytes are malformed or the command is unknown. No input makes this panic.
     pub fn next_command(&mut self) -> Result<Option<BatchCommand<'_>>, BatchError> {
-        if self.at == self.block.len() {
+        if self.at == self.batch.len() {
             return Ok(None);
         }
         let start = self.at;
-        let header = self.block.get(self.at..self.at + 3).ok_or(BatchError::Malformed)?;
+        let header = self.batch.get(self.at..self.at + 3).ok_or(BatchError::Malformed)?;
         let id = u16::from_le_bytes([header[0], header[1]]);
         let flags = header[2];
         self.at += 3;
@@ -261,7 +261,7 @@ impl<'a> BatchReader<'a> {
         for _ in 0..argc {
             let length = self.varint()?;
             let end =
-                self.at.checked_add(length).filter(|end| *end <= self.block.len()).ok_or(BatchError::Malformed)?;
+                self.at.checked_add(length).filter(|end| *end <= self.batch.len()).ok_or(BatchError::Malformed)?;
             self.ranges.push((self.at as u32, end as u32));
             self.at = end;
         }
@@ -274,7 +274,7 @@ impl<'a> BatchReader<'a> {
         Ok(Some(BatchCommand {
             spec,
             options,
-            args: Args::new(self.block, &self.ranges),
+            args: Args::new(self.batch, &self.ranges),
             continues,
             bytes: self.at - start,
         }))
@@ -283,7 +283,7 @@ impl<'a> BatchReader<'a> {
     fn varint(&mut self) -> Result<usize, BatchError> {
         // Five bytes hold any 32-bit number.
         let number = varint::read(5, || {
-            let byte = *self.block.get(self.at)?;
+            let byte = *self.batch.get(self.at)?;
             self.at += 1;
             Some(byte)
         });

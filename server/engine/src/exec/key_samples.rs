@@ -36,10 +36,10 @@ impl<'a> Sample<'a> {
     /// Counts keys. If the command made lookups, a key's presence decides between hit and miss.
     pub fn take_keys<'k>(self, context: &mut Context<'_>, keys: impl Iterator<Item = &'k [u8]>) {
         let (database, now_ns) = (context.keyspace.database().0, clock::boot_ns());
-        let looks = context.hits + context.misses > 0;
+        let has_lookups = context.hits + context.misses > 0;
         for key in keys.take(KEYS_MAX) {
             let hash = context.keyspace.hash(key);
-            let found = looks.then(|| context.keyspace.get_hashed(hash, key, context.now, None).is_some());
+            let found = has_lookups.then(|| context.keyspace.get_hashed(hash, key, context.now, None).is_some());
             self.key_use.used((database, hash, key), found, self.commands, now_ns);
         }
     }

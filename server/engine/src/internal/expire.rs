@@ -6,7 +6,7 @@ use larder_keyspace::ExpiryOutcome;
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 
 /// REAP key [key ...]
-pub static REAP: CommandSpec = CommandSpec {
+pub static REMOVE_EXPIRED: CommandSpec = CommandSpec {
     name: "reap",
     id: 0xFF01,
     arity: Arity::AtLeast(2),

@@ -14,7 +14,7 @@ use larder_base::map_epoch::PartitionMapEpoch;
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 
 /// ARRANGE
-pub static ARRANGE: CommandSpec = CommandSpec {
+pub static MERGE_OR_SPLIT: CommandSpec = CommandSpec {
     name: "arrange",
     id: 0xFF04,
     arity: Arity::Exactly(2),
@@ -24,19 +24,19 @@ pub static ARRANGE: CommandSpec = CommandSpec {
     family: Family::Generic,
     since: "internal",
     summary: "Merge the keys of all partitions, or split them again.",
-    handler: Handler::Write(arranged),
+    handler: Handler::Write(acknowledge),
     ..CommandSpec::BASE
 };
 
 /// The partition map epoch that a command orders, if it is ARRANGE. It is always alone in its log entry.
-pub fn layout_of(spec: &CommandSpec, args: Args<'_>) -> Option<PartitionMapEpoch> {
-    let digits = args.get(1).filter(|_| spec.id == ARRANGE.id)?;
+pub fn map_epoch_of(spec: &CommandSpec, args: Args<'_>) -> Option<PartitionMapEpoch> {
+    let digits = args.get(1).filter(|_| spec.id == MERGE_OR_SPLIT.id)?;
     std::str::from_utf8(digits).ok()?.parse().ok().map(PartitionMapEpoch)
 }
 
 /// Does nothing: the replica has exchanged its keys before it applies the entry, since that may have to wait for other
 /// partitions.
-fn arranged(_: &mut Context<'_>, _: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
+fn acknowledge(_: &mut Context<'_>, _: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     reply.ok();
     Ok(())
 }

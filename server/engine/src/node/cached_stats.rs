@@ -16,7 +16,7 @@ pub struct CachedStats {
     pub blocking_keys: (usize, usize),
     pub overdue_items: usize,
     pub log_position: u64,
-    pub saves: PersistenceStats,
+    pub persistence: PersistenceStats,
 }
 
 impl CachedStats {
@@ -29,7 +29,7 @@ impl CachedStats {
             blocking_keys: node.blocking_keys(),
             overdue_items: node.overdue_items(),
             log_position: node.log_position(),
-            saves: node.saves(),
+            persistence: node.persistence_stats(),
         }
     }
 }
@@ -48,7 +48,7 @@ impl ConnectionContext<'_> {
         self.stat(NodeStats::keyspace, |cached| &cached.keyspace)
     }
 
-    pub fn saves(&self) -> PersistenceStats {
-        self.stat(Persistence::saves, |cached| &cached.saves)
+    pub fn persistence_stats(&self) -> PersistenceStats {
+        self.stat(Persistence::persistence_stats, |cached| &cached.persistence)
     }
 }

@@ -14,7 +14,7 @@ pub trait Persistence {
     fn persist_flush(&self, everywhere: bool) -> BoxFuture<'static, ()>;
 
     /// Persistence stats of this node.
-    fn saves(&self) -> PersistenceStats;
+    fn persistence_stats(&self) -> PersistenceStats;
 }
 
 /// When to write a checkpoint.

@@ -26,7 +26,8 @@ pub struct Plan {
     /// The estimated duration.
     pub seconds: u64,
     /// Whether every node has memory for what it gets.
-    pub has_room: bool,
+    #[serde(rename = "has_room")]
+    pub has_memory: bool,
     /// The nodes that get or give replicas.
     pub nodes: Vec<PlannedNode>,
     /// What else the operator should know.
@@ -45,15 +46,16 @@ pub struct PlannedNode {
     pub used_bytes: u64,
     pub used_bytes_then: u64,
     /// Its memory limit, or the memory of its machine; 0 if that is not known.
-    pub room_bytes: u64,
+    #[serde(rename = "room_bytes")]
+    pub budget_bytes: u64,
     /// Whether it evicts when full, rather than refuse writes.
     pub evicts: bool,
 }
 
 impl PlannedNode {
     /// Whether it has memory for what it gets.
-    pub fn has_room(&self) -> bool {
-        self.room_bytes == 0 || self.used_bytes_then <= self.room_bytes || self.used_bytes_then <= self.used_bytes
+    pub fn has_memory(&self) -> bool {
+        self.budget_bytes == 0 || self.used_bytes_then <= self.budget_bytes || self.used_bytes_then <= self.used_bytes
     }
 }
 
@@ -100,7 +102,7 @@ impl fmt::Display for Plan {
             writeln!(f)?;
             writeln!(f, "{:<22} {:>6} {:>6} {:>12} {:>12} {:>12}", "CLIENT", "COPIES", "THEN", "USED", "THEN", "ROOM")?;
             for node in &self.nodes {
-                let room = if node.room_bytes == 0 { "-".to_owned() } else { size(node.room_bytes) };
+                let room = if node.budget_bytes == 0 { "-".to_owned() } else { size(node.budget_bytes) };
                 let (used, then) = (size(node.used_bytes), size(node.used_bytes_then));
                 let PlannedNode { client, replicas, replicas_then, .. } = node;
                 writeln!(f, "{client:<22} {replicas:>6} {replicas_then:>6} {used:>12} {then:>12} {room:>12}")?;

@@ -23,11 +23,11 @@ pub struct ClusterStatus {
     /// The feature level of the cluster, once this node knows it.
     pub level: Option<FeatureLevel>,
     /// Whether all partitions are merged.
-    pub together: bool,
+    pub merged: bool,
     /// Whether automatic merging is disabled until an operator enables it.
     pub stay_spread: bool,
     /// Whether all partitions are being co-located on the same nodes, so that they can be merged.
-    pub gathering: bool,
+    pub colocating: bool,
     /// The databases with a limit or a policy of their own.
     pub databases: Vec<DatabaseMemory>,
     /// The latest load report of each responsive node, by node number.
@@ -44,11 +44,12 @@ pub struct ClusterStatus {
 pub struct Load {
     pub used_bytes: u64,
     /// Its memory limit or, without one, the memory of its machine. 0 if unknown.
-    pub room_bytes: u64,
+    #[serde(rename = "room_bytes")]
+    pub budget_bytes: u64,
     /// Its CPU utilization over the last 30 seconds.
     pub busy_percent: u64,
     #[serde(flatten)]
-    pub news: NodeReport,
+    pub report: NodeReport,
 }
 
 /// Status details that a node shares with its peers, for display to operators.
@@ -80,7 +81,8 @@ pub enum Repair {
     /// The same, since there are too few other nodes.
     TooFewNodes,
     /// The same, since the others would be out of memory and refuse writes.
-    NoRoom,
+    #[serde(rename = "no-room")]
+    NoMemory,
     /// They are rebuilt on other nodes after this time.
     Due { in_seconds: u64 },
     /// They are being rebuilt, or have been.

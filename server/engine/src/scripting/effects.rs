@@ -20,7 +20,7 @@ pub fn seed_of(entry_seed: u64, number: u64) -> u64 {
 pub struct Effects {
     entry_seed: u64,
     commands: u64,
-    block: BytesMut,
+    batch: BytesMut,
     /// The options of the next command.
     options: CommandOptions,
     /// Whether a request id will precede the sub-batch's commands, if there are any.
@@ -37,7 +37,7 @@ impl Effects {
         Self {
             entry_seed,
             commands: 0,
-            block: BytesMut::new(),
+            batch: BytesMut::new(),
             options: CommandOptions::default(),
             has_request_id: false,
             has_published: false,
@@ -57,7 +57,7 @@ impl Effects {
 
     /// Records a command that was executed with [`Effects::seed`].
     pub fn note(&mut self, spec: &CommandSpec, options: CommandOptions, args: Args<'_>) {
-        encoded_batch::encode(&mut self.block, spec, CommandOptions { scope: self.options.scope, ..options }, args);
+        encoded_batch::encode(&mut self.batch, spec, CommandOptions { scope: self.options.scope, ..options }, args);
         self.commands += 1;
     }
 
@@ -84,13 +84,13 @@ impl Effects {
     pub fn take(&mut self) -> Bytes {
         // A sub-batch that leaves no trace in the log is sent again if its reply is lost, and would publish twice.
         // Replicas skip SETTLE.
-        if std::mem::take(&mut self.has_published) && self.block.is_empty() {
+        if std::mem::take(&mut self.has_published) && self.batch.is_empty() {
             self.note(&SETTLE, CommandOptions::default(), Args::new(b"0", &[(0, 0), (0, 1)]));
         }
-        if std::mem::take(&mut self.has_request_id) && self.block.is_empty() {
+        if std::mem::take(&mut self.has_request_id) && self.batch.is_empty() {
             self.commands -= 1;
         }
-        self.block.split().freeze()
+        self.batch.split().freeze()
     }
 
     #[inline]
@@ -99,8 +99,8 @@ impl Effects {
     }
 
     /// The commands so far.
-    pub fn block(&self) -> &[u8] {
-        &self.block
+    pub fn batch(&self) -> &[u8] {
+        &self.batch
     }
 
     /// The seed of the entry.
@@ -112,9 +112,9 @@ impl Effects {
     #[inline]
     pub fn begin_entry(&mut self, seed: u64) {
         (self.entry_seed, self.commands) = (seed, 0);
-        self.block.clear();
-        if self.block.capacity() > KEPT_BYTES_MAX {
-            self.block = BytesMut::new();
+        self.batch.clear();
+        if self.batch.capacity() > KEPT_BYTES_MAX {
+            self.batch = BytesMut::new();
         }
     }
 }

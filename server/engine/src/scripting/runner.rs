@@ -232,9 +232,9 @@ impl<'c, 'k> Runner<'c, 'k> {
                     databases: context.databases,
                     ..CommandOptions::default()
                 };
-                let before = effects.block().len();
+                let before = effects.batch().len();
                 effects.note(entry.spec, options, args);
-                self.logged_bytes += effects.block().len() - before;
+                self.logged_bytes += effects.batch().len() - before;
             }
         }
         true

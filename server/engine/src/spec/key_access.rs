@@ -9,7 +9,7 @@ impl KeyAccess {
     /// Reads the value.
     pub const READ: Self = Self(&["RO", "access"]);
     /// Reads facts about the value: whether it exists, how long it is.
-    pub const LOOK: Self = Self(&["RO"]);
+    pub const INSPECT: Self = Self(&["RO"]);
     /// Changes the value and answers with some of it.
     pub const CHANGE: Self = Self(&["RW", "access", "update"]);
     /// Changes the value.

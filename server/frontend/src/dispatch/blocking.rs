@@ -51,14 +51,14 @@ pub(crate) struct Wait {
 impl Dispatcher {
     /// The wall clock and boot time.
     fn instant(&self) -> (UnixMs, u64) {
-        let moment = self.moment();
-        (moment.wall(), moment.boot_ns)
+        let now = self.now();
+        (now.wall(), now.boot_ns)
     }
 
     /// Boot time at which a wait that begins now is over; `None` if it has no end.
     pub(crate) fn deadline_ns(&self, wait: WaitFor) -> Option<u64> {
         match wait {
-            WaitFor::Ms(ms) => Some(self.moment().boot_ns.saturating_add(ms.saturating_mul(1_000_000))),
+            WaitFor::Ms(ms) => Some(self.now().boot_ns.saturating_add(ms.saturating_mul(1_000_000))),
             WaitFor::Ever | WaitFor::Nothing => None,
         }
     }
@@ -69,16 +69,16 @@ impl Dispatcher {
         let mut search = LeaderSearch::new(wait.port, &self, &wait.partition);
         let mut hint = None;
         let me = self.routes.topology().me;
-        wait.wanted.came_at(self.moment().wall());
+        wait.wanted.came_at(self.now().wall());
         loop {
-            if self.is_outdated(&wait.partition, encoded_batch::scope(wait.wanted.block())) {
-                let Some((partition, block)) = self.destination(wait.wanted.block()) else {
+            if self.is_outdated(&wait.partition, encoded_batch::scope(wait.wanted.batch())) {
+                let Some((partition, batch)) = self.destination(wait.wanted.batch()) else {
                     return (Delivery::Failed(Failure::KeysSpread), None);
                 };
                 wait.partition = partition;
-                wait.wanted.set_block(block);
+                wait.wanted.set_batch(batch);
             }
-            let moment = self.moment();
+            let now = self.now();
             let (outcome, why) = match wait.partition.wait_in_turn(&mut wait.wanted, || self.instant()).await {
                 WaitStart::Later => (SubBatchOutcome::Refused(Refusal::Unreachable), None),
                 WaitStart::Done(replies) => (SubBatchOutcome::Applied(replies), None),
@@ -122,7 +122,7 @@ impl Dispatcher {
                 (Refusal::NotLeader(leader), _) => leader,
                 (Refusal::NoReplica | Refusal::Unreachable, _) => None,
             };
-            if self.moment().boot_ns.saturating_sub(moment.boot_ns) >= WAITED_NS {
+            if self.now().boot_ns.saturating_sub(now.boot_ns) >= WAITED_NS {
                 search = LeaderSearch::new(wait.port, &self, &wait.partition);
             }
             if wait.partition.extent().is_in_transit() {
@@ -138,10 +138,10 @@ impl Dispatcher {
     /// for their values, once, so that they stay the same at later leaders.
     async fn resolve_arguments(&self, wait: &mut Wait) -> Result<(), Failure> {
         let Some(query) = wait.wanted.question() else { return Ok(()) };
-        let Ok(block) = EncodedBatch::inspect(query, wait.partition.seed()) else { return Ok(()) };
-        let routed = RoutedBatch { partition: Arc::clone(&wait.partition), block, port: wait.port, whole: true };
-        match self.deliver(&routed, self.moment()).await {
-            Delivery::Applied(replies) => wait.wanted.answered(replies.get(0), self.moment().wall()),
+        let Ok(batch) = EncodedBatch::inspect(query, wait.partition.seed()) else { return Ok(()) };
+        let routed = RoutedBatch { partition: Arc::clone(&wait.partition), batch, port: wait.port, whole: true };
+        match self.deliver(&routed, self.now()).await {
+            Delivery::Applied(replies) => wait.wanted.answered(replies.get(0), self.now().wall()),
             Delivery::Failed(failure) => return Err(failure),
             Delivery::Dirty => {}
         }
@@ -151,14 +151,14 @@ impl Dispatcher {
     /// Waits at another node.
     async fn wait_there(self: &Arc<Self>, leader: NodeNo, wait: &Wait) -> (SubBatchOutcome, Option<Unblock>) {
         let kind = |session, timeout_ms| ForwardKind::Wait { session, timeout_ms };
-        let block = (wait.wanted.block().clone(), 1);
+        let batch = (wait.wanted.batch().clone(), 1);
         self.node.stats().forwarded_commands.fetch_add(1, Ordering::Relaxed);
         // Rounded up, so that the answer does not come early.
-        let left_ns = wait.deadline_ns.map(|deadline_ns| deadline_ns.saturating_sub(self.moment().boot_ns));
+        let left_ns = wait.deadline_ns.map(|deadline_ns| deadline_ns.saturating_sub(self.now().boot_ns));
         let timeout_ms = left_ns.map(|left_ns| left_ns.div_ceil(1_000_000));
         let client = ClientId::new(self.routes.topology().me, wait.client.id);
         let trace = wait.wanted.writes().then(|| self.trace_for(&wait.partition, client)).flatten();
-        let request = (wait.partition.id(), block, trace.as_ref());
+        let request = (wait.partition.id(), batch, trace.as_ref());
         let (mut there, mut outcome) = self.begin_remote_wait(leader, request, timeout_ms, kind);
         let why = tokio::select! {
             biased;
@@ -206,12 +206,12 @@ impl Dispatcher {
     pub(crate) fn begin_remote_wait(
         self: &Arc<Self>,
         leader: NodeNo,
-        (partition, (block, count), trace): (PartitionId, (Bytes, u32), Option<&OutcomeTracker>),
+        (partition, (batch, count), trace): (PartitionId, (Bytes, u32), Option<&OutcomeTracker>),
         timeout_ms: Option<u64>,
         kind: impl FnOnce(u64, Option<u64>) -> ForwardKind,
     ) -> (RemoteWaitHandle, oneshot::Receiver<SubBatchOutcome>) {
         let session = self.waits.fetch_add(1, Ordering::Relaxed);
-        let mut request = Forward::new(partition, kind(session, timeout_ms), block, count);
+        let mut request = Forward::new(partition, kind(session, timeout_ms), batch, count);
         if let Some(trace) = trace {
             request = Forward { request_id: Some(trace.request_id), term_max: trace.term, ..request };
         }
@@ -279,15 +279,15 @@ impl Dispatcher {
         self: &Arc<Self>,
         partition: &Arc<Partition>,
         who: (NodeNo, u64),
-        block: &EncodedBatch,
+        batch: &EncodedBatch,
         timeout_ms: Option<u64>,
     ) -> SubBatchOutcome {
         let deadline_ns = timeout_ms.and_then(|ms| self.deadline_ns(WaitFor::Ms(ms)));
-        if block.denyoom && !self.has_memory_for(partition, block) {
+        if batch.denyoom && !self.has_memory_for(partition, batch) {
             return SubBatchOutcome::Refused(Refusal::OutOfMemory);
         }
-        let Ok(Some(mut wanted)) = BlockedCommand::read(block.bytes.clone()) else {
-            return unreadable(block.count, "a command that does not wait is to wait");
+        let Ok(Some(mut wanted)) = BlockedCommand::read(batch.bytes.clone()) else {
+            return unreadable(batch.count, "a command that does not wait is to wait");
         };
         wanted.came_from(who.0, self.asking(who.0, partition.id()));
         let open = self.remote_waits.open(who);

@@ -19,8 +19,8 @@ impl Dispatcher {
     pub(super) async fn turn<'a>(&self, partition: &'a Partition) -> Result<Option<SemaphorePermit<'a>>, ScriptBusy> {
         let mut turn = Box::pin(partition.turn());
         loop {
-            let look = (self.env.sleep)(CHECK_PERIOD);
-            match futures::future::select(&mut turn, look).await {
+            let next_check = (self.env.sleep)(CHECK_PERIOD);
+            match futures::future::select(&mut turn, next_check).await {
                 futures::future::Either::Left((permit, _)) => return Ok(permit),
                 futures::future::Either::Right(_) if self.is_busy(partition) => return Err(ScriptBusy),
                 futures::future::Either::Right(_) => {}

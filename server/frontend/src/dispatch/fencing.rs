@@ -93,18 +93,18 @@ impl Dispatcher {
 
 /// Installs a fence if the local replica leads, and reports the log position that it takes effect at.
 pub(super) async fn serve(partition: &Partition, fence: Fence, term_max: u64) -> SubBatchOutcome {
-    let standing = partition.read_or_summary(|state| (state.role, state.term), |seen| (seen.role, seen.term));
+    let standing = partition.read_or_summary(|state| (state.role, state.term), |summary| (summary.role, summary.term));
     if standing.0 != Role::Leader {
         return SubBatchOutcome::Refused(Refusal::NotLeader(None));
     }
     partition.put_fence(fence).await;
     // Sub-batches that the proposer took earlier precede this empty one in the log. Later ones meet the fence.
-    let mut block = BytesMut::new();
-    RequestId::UNTRACKED.encode(&mut block, Scope::Nothing, Answer::Follows);
+    let mut encoded = BytesMut::new();
+    RequestId::UNTRACKED.encode(&mut encoded, Scope::Nothing, Answer::Follows);
     let (done, outcome) = oneshot::channel();
-    let block = block.freeze();
+    let encoded = encoded.freeze();
     partition.propose(SubBatch {
-        block,
+        encoded,
         count: 0,
         grows: false,
         scripts: false,

@@ -13,7 +13,7 @@ use larder_config::setting;
 use larder_engine::client::session::PortKind;
 use larder_engine::exec::encoded_batch;
 use larder_engine::exec::encoded_batch::CommandOptions;
-use larder_engine::internal::merge::ARRANGE;
+use larder_engine::internal::merge::MERGE_OR_SPLIT;
 use larder_engine::node::MergeError;
 use larder_keyspace::Scope;
 use larder_protocol::{Args, ReplyBuffer};
@@ -78,15 +78,15 @@ impl Dispatcher {
     }
 
     /// Whether keyspace notifications are stored in a stream, for which writes need merged keys.
-    pub(crate) fn stores_notifications(&self, moment: ClockReading) -> bool {
+    pub(crate) fn stores_notifications(&self, now: ClockReading) -> bool {
         self.node.settings().live().stores_notifications()
-            && self.notifications_suspended_until_ns.load(Ordering::Relaxed) <= moment.boot_ns
+            && self.notifications_suspended_until_ns.load(Ordering::Relaxed) <= now.boot_ns
     }
 
     /// Suspends storing keyspace notifications after a failed merge, so that writes do not need merged keys.
-    pub(crate) fn suspend_notification_stream(&self, moment: ClockReading) {
-        if self.stores_notifications(moment) {
-            self.notifications_suspended_until_ns.store(moment.boot_ns + EVENTS_RETRY_NS, Ordering::Relaxed);
+    pub(crate) fn suspend_notification_stream(&self, now: ClockReading) {
+        if self.stores_notifications(now) {
+            self.notifications_suspended_until_ns.store(now.boot_ns + EVENTS_RETRY_NS, Ordering::Relaxed);
             tracing::warn!(
                 "keyspace notifications are not stored in notify-keyspace-stream: keys are spread, and cannot be \
                  merged"
@@ -100,14 +100,14 @@ impl Dispatcher {
     ///
     /// # Errors
     /// If the partitions are not on the same nodes, or too few nodes can be reached.
-    pub fn merge_or_split_keys(&self, together: bool) -> BoxFuture<'_, Result<(), MergeError>> {
+    pub fn merge_or_split_keys(&self, merged: bool) -> BoxFuture<'_, Result<(), MergeError>> {
         Box::pin(async move {
-            let give_up_ns = self.moment().boot_ns + PLACEMENT_TIMEOUT.as_nanos() as u64;
+            let give_up_ns = self.now().boot_ns + PLACEMENT_TIMEOUT.as_nanos() as u64;
             loop {
-                match self.try_merge_or_split(together).await {
+                match self.try_merge_or_split(merged).await {
                     Attempt::Done => return Ok(()),
                     // While a node joins, its replicas arrive one after the other.
-                    Attempt::NotYet(_) if self.moment().boot_ns < give_up_ns => {
+                    Attempt::NotYet(_) if self.now().boot_ns < give_up_ns => {
                         (self.env.sleep)(PLACEMENT_PAUSE).await;
                     }
                     Attempt::NotYet(unmoved) | Attempt::Failed(unmoved) => return Err(unmoved),
@@ -119,7 +119,7 @@ impl Dispatcher {
     /// Executes LARDER KEYS.
     pub(crate) async fn place_keys(self: &Arc<Self>, word: &[u8], out: &mut ReplyBuffer) {
         let is = |name: &str| word.eq_ignore_ascii_case(name.as_bytes());
-        let (stay_spread, together) = match word {
+        let (stay_spread, merged) = match word {
             _ if is("auto") => (false, None),
             _ if is("spread") => (true, Some(false)),
             _ if is("together") => (false, Some(true)),
@@ -128,15 +128,15 @@ impl Dispatcher {
         if self.routes.partitions()[0].locked().await.level < FeatureLevel::MERGED_KEYS {
             return out.error(&format!("ERR keys stay where they are: {TOO_OLD}"));
         }
-        let KeyPlan { stay_spread: before, gathering, .. } = self.node.key_plan();
+        let KeyPlan { stay_spread: before, colocating, .. } = self.node.key_plan();
         let mut result = self.node.request_key_plan(KeyOrder::StaySpread(stay_spread)).await.map(drop);
-        if gathering && together.is_none() && result.is_ok() {
-            result = self.node.request_key_plan(KeyOrder::Gather(Vec::new())).await.map(drop);
+        if colocating && merged.is_none() && result.is_ok() {
+            result = self.node.request_key_plan(KeyOrder::Colocate(Vec::new())).await.map(drop);
         }
-        if let (Ok(()), Some(together)) = (&result, together) {
-            result = self.merge_or_split_keys(together).await;
-            if together && result.as_ref().is_err_and(|unmoved| unmoved.refused) && !self.is_small() {
-                result = self.gather().await;
+        if let (Ok(()), Some(merged)) = (&result, merged) {
+            result = self.merge_or_split_keys(merged).await;
+            if merged && result.as_ref().is_err_and(|unmoved| unmoved.refused) && !self.is_small() {
+                result = self.colocate_and_merge().await;
             }
             if result.is_err() {
                 // The decision did not take effect, so it must not take effect later.
@@ -150,34 +150,34 @@ impl Dispatcher {
     }
 
     /// Co-locates all partitions, then merges their keys. Returns once the moves are decided.
-    async fn gather(self: &Arc<Self>) -> Result<(), MergeError> {
+    async fn colocate_and_merge(self: &Arc<Self>) -> Result<(), MergeError> {
         self.node.colocate_partitions().await?;
         let this = Arc::clone(self);
         // If this node stops before that, the next command that needs several slots merges them.
         (self.env.spawn)(Box::pin(async move {
-            while this.node.key_plan().gathering && this.merge_or_split_keys(true).await.is_err() {
+            while this.node.key_plan().colocating && this.merge_or_split_keys(true).await.is_err() {
                 (this.env.sleep)(COLOCATION_PERIOD).await;
             }
         }));
         Ok(())
     }
 
-    async fn try_merge_or_split(&self, together: bool) -> Attempt {
+    async fn try_merge_or_split(&self, merged: bool) -> Attempt {
         // A command on all partitions must not see a partial merge.
-        let _alone = self.arranging.write().await;
+        let _alone = self.merge_lock.write().await;
         let partitions = self.routes.partitions();
         let plan = self.node.key_plan();
-        if self.routes.is_merged() == together && !plan.under_way {
+        if self.routes.is_merged() == merged && !plan.under_way {
             return Attempt::Done;
         }
-        let from = partitions[0].layout();
-        let layout = plan.layout.max(from).towards(together);
+        let from = partitions[0].map_epoch();
+        let map_epoch = plan.map_epoch.max(from).towards(merged);
         loop {
-            match Partition::arrange_alone(partitions, layout, || {
-                self.routes.observe_layout(layout, self.moment().boot_ns)
+            match Partition::merge_or_split_alone(partitions, map_epoch, || {
+                self.routes.observe_map_epoch(map_epoch, self.now().boot_ns)
             }) {
                 MergeOutcome::Done => {
-                    self.report_epoch_reached(layout);
+                    self.report_epoch_reached(map_epoch);
                     return Attempt::Done;
                 }
                 MergeOutcome::Busy(partition) => drop(partition.turn().await),
@@ -190,18 +190,18 @@ impl Dispatcher {
             let is_known = self.node.level() < FeatureLevel::MERGED_KEYS;
             return if is_known { Attempt::Failed(unmoved) } else { Attempt::NotYet(unmoved) };
         }
-        if !self.routes.layout().is_first() && self.moment().boot_ns < self.routes.layout_since_ns() + REST_NS {
+        if !self.routes.map_epoch().is_first() && self.now().boot_ns < self.routes.map_epoch_since_ns() + REST_NS {
             return Attempt::NotYet(MergeError { refused: true, reason: "they have just moved".to_owned() });
         }
-        let layout = match self.node.request_key_plan(KeyOrder::Arrange { together, from }).await {
-            Ok(layout) => layout,
+        let map_epoch = match self.node.request_key_plan(KeyOrder::MergeOrSplit { merged, from }).await {
+            Ok(map_epoch) => map_epoch,
             // With few nodes, each will hold a replica of every partition.
             Err(unmoved) if unmoved.refused && self.is_small() && !self.node.key_plan().stay_spread => {
                 return Attempt::NotYet(unmoved);
             }
             Err(unmoved) => return Attempt::Failed(unmoved),
         };
-        match self.arrange(layout).await {
+        match self.reach_epoch(map_epoch).await {
             true => Attempt::Done,
             false => {
                 let reason = "too few nodes answer".to_owned();
@@ -217,54 +217,64 @@ impl Dispatcher {
     /// Completes a merge or split that another task or node started and may have abandoned.
     pub(crate) fn complete_merge_or_split(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
-            let _alone = self.arranging.write().await;
+            let _alone = self.merge_lock.write().await;
             let plan = self.node.key_plan();
             if plan.under_way || self.routes.partitions().iter().any(|partition| partition.extent().is_in_transit()) {
-                self.arrange(plan.layout).await;
+                self.reach_epoch(plan.map_epoch).await;
             }
         })
     }
 
     /// Brings the logs of all partitions to a partition map epoch that the metadata group has recorded. Completed steps
     /// are skipped, so any node may repeat this.
-    async fn arrange(&self, layout: PartitionMapEpoch) -> bool {
+    async fn reach_epoch(&self, map_epoch: PartitionMapEpoch) -> bool {
         let Some((first, others)) = self.routes.partitions().split_first() else { return false };
         let first = std::slice::from_ref(first);
-        let before = layout.before();
-        let done = if layout.is_merged() {
-            self.spread(first, others, before).await && self.join(first, others, layout).await
+        let before = map_epoch.before();
+        let done = if map_epoch.is_merged() {
+            self.order_split(first, others, before).await && self.order_merge(first, others, map_epoch).await
         } else {
-            self.join(first, others, before).await && self.spread(first, others, layout).await
+            self.order_merge(first, others, before).await && self.order_split(first, others, map_epoch).await
         };
         if done {
-            self.routes.observe_layout(layout, self.moment().boot_ns);
-            self.report_epoch_reached(layout);
+            self.routes.observe_map_epoch(map_epoch, self.now().boot_ns);
+            self.report_epoch_reached(map_epoch);
         }
         done
     }
 
-    async fn join(&self, first: &[Arc<Partition>], others: &[Arc<Partition>], layout: PartitionMapEpoch) -> bool {
-        self.order(others, layout).await && self.order(first, layout).await
+    async fn order_merge(
+        &self,
+        first: &[Arc<Partition>],
+        others: &[Arc<Partition>],
+        map_epoch: PartitionMapEpoch,
+    ) -> bool {
+        self.order(others, map_epoch).await && self.order(first, map_epoch).await
     }
 
-    async fn spread(&self, first: &[Arc<Partition>], others: &[Arc<Partition>], layout: PartitionMapEpoch) -> bool {
-        layout.is_first() || self.order(first, layout).await && self.order(others, layout).await
+    async fn order_split(
+        &self,
+        first: &[Arc<Partition>],
+        others: &[Arc<Partition>],
+        map_epoch: PartitionMapEpoch,
+    ) -> bool {
+        map_epoch.is_first() || self.order(first, map_epoch).await && self.order(others, map_epoch).await
     }
 
     /// Reports completion to the metadata group without waiting, since the partitions have reached the epoch either
     /// way.
-    fn report_epoch_reached(&self, layout: PartitionMapEpoch) {
-        (self.env.spawn)(self.node.request_key_plan(KeyOrder::Arranged(layout)).map(drop).boxed());
+    fn report_epoch_reached(&self, map_epoch: PartitionMapEpoch) {
+        (self.env.spawn)(self.node.request_key_plan(KeyOrder::EpochReached(map_epoch)).map(drop).boxed());
     }
 
     /// Asks the leaders of `partitions` to bring them to a partition map epoch, each independently.
-    async fn order(&self, partitions: &[Arc<Partition>], layout: PartitionMapEpoch) -> bool {
-        let digits = layout.0.to_string();
+    async fn order(&self, partitions: &[Arc<Partition>], map_epoch: PartitionMapEpoch) -> bool {
+        let digits = map_epoch.0.to_string();
         let options = CommandOptions { scope: Scope::Nothing, ..CommandOptions::default() };
         let mut bytes = BytesMut::new();
         encoded_batch::encode(
             &mut bytes,
-            &ARRANGE,
+            &MERGE_OR_SPLIT,
             options,
             Args::new(digits.as_bytes(), &[(0, 0), (0, digits.len() as u32)]),
         );
@@ -272,12 +282,12 @@ impl Dispatcher {
         let mut left: Vec<RoutedBatch> = partitions
             .iter()
             .filter_map(|partition| {
-                let block = EncodedBatch::inspect(bytes.clone(), partition.seed()).ok()?;
-                Some(RoutedBatch { partition: Arc::clone(partition), block, port: PortKind::Client, whole: true })
+                let batch = EncodedBatch::inspect(bytes.clone(), partition.seed()).ok()?;
+                Some(RoutedBatch { partition: Arc::clone(partition), batch, port: PortKind::Client, whole: true })
             })
             .collect();
         for _ in 0..TRIES {
-            let settled = self.deliver_all(&left, self.moment()).await;
+            let settled = self.deliver_all(&left, self.now()).await;
             let mut done = settled.into_iter().map(|settled| matches!(settled, Delivery::Applied(_)));
             left.retain(|_| !done.next().unwrap_or(false));
             if left.is_empty() {

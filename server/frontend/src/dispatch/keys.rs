@@ -30,7 +30,12 @@ impl KeysScan {
     ///
     /// This runs as a task on a core, between other tasks. A thread of its own would hold the lock nearly all the time,
     /// and every access to the partition would wait until the scheduler runs both threads.
-    pub async fn find(self, partition: Arc<Partition>, standing: (Role, u64), moment: ClockReading) -> SubBatchOutcome {
+    pub async fn find(
+        self,
+        partition: Arc<Partition>,
+        standing: (Role, u64),
+        reading: ClockReading,
+    ) -> SubBatchOutcome {
         let filter = KeyFilter::new(&self.pattern);
         let mut keys = ReplyBuffer::new(self.options.version);
         let (mut count, mut position) = (0, 0);
@@ -42,7 +47,7 @@ impl KeysScan {
                     return SubBatchOutcome::Refused(Refusal::NotLeader(None));
                 }
                 state.keyspace.select(self.options.database);
-                let now = moment.wall().max(state.clock);
+                let now = reading.wall().max(state.clock);
                 position = state.keyspace.scan(position, SLICE_ITEMS, now, &mut |key, _| {
                     if filter.allows(key) {
                         keys.bulk(key);

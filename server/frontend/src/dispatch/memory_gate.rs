@@ -35,7 +35,7 @@ pub trait MemoryGate: Send + Sync + 'static {
 
     /// Whether there is known to be room for a write to any partition. Evicts nothing and takes no partition's lock, so
     /// the caller may hold one.
-    fn has_room(&self) -> bool {
+    fn has_memory(&self) -> bool {
         false
     }
 
@@ -55,8 +55,8 @@ pub trait MemoryGate: Send + Sync + 'static {
         true
     }
 
-    /// [`MemoryGate::has_room`] for a single database's own limit.
-    fn has_room_in(&self, _database: DatabaseNo) -> bool {
+    /// [`MemoryGate::has_memory`] for a single database's own limit.
+    fn has_memory_in(&self, _database: DatabaseNo) -> bool {
         true
     }
 }
@@ -77,7 +77,7 @@ impl MemoryGate for Unlimited {
         true
     }
 
-    fn has_room(&self) -> bool {
+    fn has_memory(&self) -> bool {
         true
     }
 }
@@ -96,7 +96,7 @@ impl MemoryGate for Maintenance {
     }
 
     fn has_disk(&self) -> bool {
-        !self.room().is_disk_full()
+        !self.budget().is_disk_full()
     }
 
     fn may_ever_hold(&self, bytes: usize) -> bool {
@@ -107,12 +107,12 @@ impl MemoryGate for Maintenance {
         Self::admit_queued(self) != Admission::Refused
     }
 
-    fn has_room(&self) -> bool {
-        Self::has_room(self)
+    fn has_memory(&self) -> bool {
+        Self::has_memory(self)
     }
 
     fn limits_databases(&self) -> bool {
-        self.room().limits_databases()
+        self.budget().limits_databases()
     }
 
     fn may_grow(&self, database: DatabaseNo, bytes: usize) -> bool {
@@ -123,7 +123,7 @@ impl MemoryGate for Maintenance {
         !Self::is_beyond_limit_of(self, database, bytes)
     }
 
-    fn has_room_in(&self, database: DatabaseNo) -> bool {
-        Self::has_room_in(self, database)
+    fn has_memory_in(&self, database: DatabaseNo) -> bool {
+        Self::has_memory_in(self, database)
     }
 }

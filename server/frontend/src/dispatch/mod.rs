@@ -56,7 +56,7 @@ pub struct Dispatcher {
     remote_watches: RemoteWatches,
     remote_waits: RemoteWaits,
     /// Held for reading by a command on all partitions, and for writing while their keys are merged or split again.
-    pub(crate) arranging: tokio::sync::RwLock<()>,
+    pub(crate) merge_lock: tokio::sync::RwLock<()>,
     /// Boot time until which keys are not merged just to store keyspace notifications.
     notifications_suspended_until_ns: AtomicU64,
     /// Number of the next wait at another node.
@@ -102,7 +102,7 @@ impl Dispatcher {
             stats,
             remote_watches: RemoteWatches::default(),
             remote_waits: RemoteWaits::default(),
-            arranging: tokio::sync::RwLock::default(),
+            merge_lock: tokio::sync::RwLock::default(),
             notifications_suspended_until_ns: AtomicU64::new(0),
             waits: AtomicU64::new(0),
             seeds: AtomicU64::new((env.random)()),
@@ -165,7 +165,7 @@ pub(crate) struct ClockReading {
 
 impl Dispatcher {
     /// Reads the clocks.
-    pub(crate) fn moment(&self) -> ClockReading {
+    pub(crate) fn now(&self) -> ClockReading {
         let boot_ns = (self.env.boot_ns)();
         let tick = (self.env.tick_at)(boot_ns);
         ClockReading { wall: clock::ms_of(tick), tick, boot_ns }

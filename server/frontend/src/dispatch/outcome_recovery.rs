@@ -22,8 +22,10 @@ const POLL_PAUSE: Duration = Duration::from_millis(2);
 impl Dispatcher {
     /// Assigns a request id to a batch that is about to be forwarded, if this node can recover its outcome.
     pub(super) fn trace(&self, routed: &RoutedBatch) -> Option<OutcomeTracker> {
-        let block = &routed.block;
-        (block.writes && block.arranges.is_none()).then(|| self.trace_for(&routed.partition, block.client)).flatten()
+        let batch = &routed.batch;
+        (batch.writes && batch.ordered_epoch.is_none())
+            .then(|| self.trace_for(&routed.partition, batch.client))
+            .flatten()
     }
 
     /// Like `trace`, for a sub-batch of the connection `client`.
@@ -46,15 +48,15 @@ impl Dispatcher {
         if planted(Bug::OutcomeIsGuessed) {
             return RecoveredOutcome::Lost;
         }
-        let until_ns = self.moment().boot_ns + WAIT_NS;
+        let until_ns = self.now().boot_ns + WAIT_NS;
         loop {
             match trace.recovered_outcome(self.fence(trace.partition(), &trace)).await {
                 (true, RecoveredOutcome::Applied(replies)) if !counts(&replies) => return RecoveredOutcome::Lost,
                 (false, RecoveredOutcome::Applied(replies)) if !counts(&replies) => {}
                 (_, RecoveredOutcome::Open) => {}
-                (_, fate) => return fate,
+                (_, outcome) => return outcome,
             }
-            if self.moment().boot_ns >= until_ns {
+            if self.now().boot_ns >= until_ns {
                 return RecoveredOutcome::Unknown;
             }
             (self.env.sleep)(POLL_PAUSE).await;

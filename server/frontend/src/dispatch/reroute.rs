@@ -28,11 +28,11 @@ struct ReroutedRun {
 impl Dispatcher {
     /// Whether a batch was encoded for an earlier partition map epoch, so that its keys have moved.
     pub(super) fn is_outdated(&self, partition: &Partition, scope: Scope) -> bool {
-        let together = self.routes.is_merged();
+        let merged = self.routes.is_merged();
         match scope {
-            Scope::Own => together && !partition.is_first(),
-            Scope::All => !together,
-            Scope::OwnOnly => together,
+            Scope::Own => merged && !partition.is_first(),
+            Scope::All => !merged,
+            Scope::OwnOnly => merged,
             Scope::Nothing => false,
         }
     }
@@ -47,8 +47,8 @@ impl Dispatcher {
     }
 
     /// The destination of the first command that is not a pub/sub message.
-    fn first_place(&self, block: &[u8]) -> Option<(PartitionId, Slot)> {
-        let mut reader = BatchReader::new(block);
+    fn first_place(&self, batch: &[u8]) -> Option<(PartitionId, Slot)> {
+        let mut reader = BatchReader::new(batch);
         loop {
             let command = reader.next_command().ok()??;
             if !is_message(command.spec) {
@@ -59,21 +59,21 @@ impl Dispatcher {
 
     /// Where a single command belongs now, with the command as it has to be sent there. `None` if its keys are in
     /// several partitions.
-    pub(super) fn destination(&self, block: &Bytes) -> Option<(Arc<Partition>, Bytes)> {
+    pub(super) fn destination(&self, batch: &Bytes) -> Option<(Arc<Partition>, Bytes)> {
         let (id, scope) = if self.routes.is_merged() {
             (PartitionId(0), Scope::All)
         } else {
-            let mut reader = BatchReader::new(block);
+            let mut reader = BatchReader::new(batch);
             let command = reader.next_command().ok()??;
             (self.place(command.spec, command.args)?.0, Scope::Own)
         };
-        Some((Arc::clone(self.partition(id)), encoded_batch::with_scope(block, scope).ok()?))
+        Some((Arc::clone(self.partition(id)), encoded_batch::with_scope(batch, scope).ok()?))
     }
 
     /// Reroutes an outdated batch, none of which was executed. If keys are not merged, its commands may go to several
     /// partitions: one after the other, in order, unless they must be atomic.
     pub(super) async fn reroute_batch(&self, routed: &RoutedBatch) -> Delivery {
-        let Some(mut parts) = self.parts(&routed.block) else { return Delivery::Failed(Failure::Uncertain) };
+        let Some(mut parts) = self.parts(&routed.batch) else { return Delivery::Failed(Failure::Uncertain) };
         if let [part] = &mut parts[..] {
             return self.deliver_part(part, routed).await;
         }
@@ -104,7 +104,7 @@ impl Dispatcher {
             return self.deliver_split(&bytes, routed).await.unwrap_or(Delivery::Failed(Failure::KeysSpread));
         };
         match self.batch_from_same_client(routed, id, bytes) {
-            Some(routed) => self.deliver(&routed, self.moment()).await,
+            Some(routed) => self.deliver(&routed, self.now()).await,
             None => Delivery::Failed(Failure::Uncertain),
         }
     }
@@ -128,8 +128,8 @@ impl Dispatcher {
                     encoded_batch::encode(&mut bytes, command.spec, command.options, piece.command.get(0));
                     self.batch_from_same_client(routed, piece.partition, bytes.freeze())
                 };
-                let blocks: Vec<RoutedBatch> = pieces.iter().map(route).collect::<Option<_>>()?;
-                let results = self.deliver_all(&blocks, self.moment()).await.into_iter().map(Into::into).collect();
+                let routed_batches: Vec<RoutedBatch> = pieces.iter().map(route).collect::<Option<_>>()?;
+                let results = self.deliver_all(&routed_batches, self.now()).await.into_iter().map(Into::into).collect();
                 self.merge(how, pieces, results, &mut out).await
             }
             Err(rejection) => Err(rejection),
@@ -147,22 +147,22 @@ impl Dispatcher {
     /// A batch of other commands for another partition, from the same client as `routed`.
     fn batch_from_same_client(&self, routed: &RoutedBatch, id: PartitionId, bytes: Bytes) -> Option<RoutedBatch> {
         let partition = Arc::clone(self.partition(id));
-        let block =
-            EncodedBatch { client: routed.block.client, ..EncodedBatch::inspect(bytes, partition.seed()).ok()? };
-        Some(RoutedBatch { partition, block, port: routed.port, whole: routed.whole })
+        let batch =
+            EncodedBatch { client: routed.batch.client, ..EncodedBatch::inspect(bytes, partition.seed()).ok()? };
+        Some(RoutedBatch { partition, batch, port: routed.port, whole: routed.whole })
     }
 
     /// Divides an encoded batch by the current destinations of its commands.
-    fn parts(&self, block: &EncodedBatch) -> Option<Vec<ReroutedRun>> {
+    fn parts(&self, batch: &EncodedBatch) -> Option<Vec<ReroutedRun>> {
         if self.routes.is_merged() {
-            let bytes = encoded_batch::with_scope(&block.bytes, Scope::All).ok()?;
+            let bytes = encoded_batch::with_scope(&batch.bytes, Scope::All).ok()?;
             return Some(vec![ReroutedRun {
                 place: Some((PartitionId(0), 0)),
                 bytes: bytes.into(),
-                count: block.count,
+                count: batch.count,
             }]);
         }
-        let bytes = encoded_batch::with_scope(&block.bytes, Scope::Own).ok()?;
+        let bytes = encoded_batch::with_scope(&batch.bytes, Scope::Own).ok()?;
         let mut parts: Vec<ReroutedRun> = Vec::new();
         let mut reader = BatchReader::new(&bytes);
         let (mut start, first_place) = (0, self.first_place(&bytes));

@@ -49,7 +49,7 @@ pub(crate) struct LeaderSearch {
 
 impl LeaderSearch {
     pub fn new(port: PortKind, dispatcher: &Dispatcher, partition: &Arc<Partition>) -> Self {
-        Self::from(dispatcher.moment().boot_ns, port, partition)
+        Self::from(dispatcher.now().boot_ns, port, partition)
     }
 
     /// For a command that came at boot time `now_ns`.
@@ -70,7 +70,7 @@ impl LeaderSearch {
 
     /// Waits before a retry, longer each time. Returns false if the deadline has passed.
     pub async fn pause(&mut self, dispatcher: &Dispatcher) -> bool {
-        let now_ns = dispatcher.moment().boot_ns;
+        let now_ns = dispatcher.now().boot_ns;
         if now_ns >= self.deadline_ns && self.retries >= RETRIES_MIN {
             self.partition.note_leader_search_failed(now_ns);
             return false;
@@ -85,7 +85,7 @@ impl LeaderSearch {
 /// An encoded batch, its partition, and the port on which its commands arrived.
 pub(crate) struct RoutedBatch {
     pub partition: Arc<Partition>,
-    pub block: EncodedBatch,
+    pub batch: EncodedBatch,
     pub port: PortKind,
     /// Whether its commands are atomic, so that they must not be divided among partitions.
     pub whole: bool,
@@ -123,8 +123,8 @@ pub(crate) enum Failure {
 
 impl Dispatcher {
     /// Runs an encoded batch here, or sends it to the leader. `hint` overrides this node's knowledge of the leader.
-    pub(crate) fn send(&self, routed: &RoutedBatch, hint: Option<NodeNo>, moment: ClockReading) -> Submission {
-        match self.run_or_find(routed, hint, moment) {
+    pub(crate) fn send(&self, routed: &RoutedBatch, hint: Option<NodeNo>, now: ClockReading) -> Submission {
+        match self.run_or_find(routed, hint, now) {
             Ok(sent) => sent,
             Err(leader) => self.forward_batch(routed, leader),
         }
@@ -143,14 +143,9 @@ impl Dispatcher {
     }
 
     /// Runs an encoded batch here. The error is the node to forward it to.
-    fn run_or_find(
-        &self,
-        routed: &RoutedBatch,
-        hint: Option<NodeNo>,
-        moment: ClockReading,
-    ) -> Result<Submission, NodeNo> {
+    fn run_or_find(&self, routed: &RoutedBatch, hint: Option<NodeNo>, now: ClockReading) -> Result<Submission, NodeNo> {
         let partition = &routed.partition;
-        let sent = self.run_here(partition, &routed.block, None, moment);
+        let sent = self.run_here(partition, &routed.batch, None, now);
         let role = match sent {
             Submission::Now(SubBatchOutcome::Refused(Refusal::NotLeader(leader))) => Role::Follower(leader),
             Submission::Now(SubBatchOutcome::Refused(Refusal::NoReplica)) => Role::Absent,
@@ -166,44 +161,44 @@ impl Dispatcher {
 
     /// The request for the leader's node. Counts the forwarded commands.
     fn request(&self, routed: &RoutedBatch) -> Forward {
-        self.node.stats().forwarded_commands.fetch_add(u64::from(routed.block.count), Ordering::Relaxed);
-        let EncodedBatch { bytes, count, client, .. } = &routed.block;
+        self.node.stats().forwarded_commands.fetch_add(u64::from(routed.batch.count), Ordering::Relaxed);
+        let EncodedBatch { bytes, count, client, .. } = &routed.batch;
         let client = client.without_node();
         Forward { client, ..Forward::new(routed.partition.id(), ForwardKind::Run, bytes.clone(), *count) }
     }
 
     /// [`Dispatcher::send`] for several batches. Read-only batches for the same node travel in one message, unless they
     /// are long.
-    fn send_all(&self, routed_batches: &[RoutedBatch], moment: ClockReading) -> Vec<Submission> {
+    fn send_all(&self, routed_batches: &[RoutedBatch], now: ClockReading) -> Vec<Submission> {
         /// Maximum bytes of commands in one message.
-        const TOGETHER_BYTES_MAX: usize = 256 * 1024;
+        const COMBINED_BYTES_MAX: usize = 256 * 1024;
         let mut sent: Vec<Option<Submission>> = Vec::with_capacity(routed_batches.len());
-        let mut together: SmallVec<[(NodeNo, Vec<usize>, usize); 4]> = SmallVec::new();
+        let mut by_leader: SmallVec<[(NodeNo, Vec<usize>, usize); 4]> = SmallVec::new();
         for (number, routed) in routed_batches.iter().enumerate() {
-            let leader = match self.run_or_find(routed, None, moment) {
+            let leader = match self.run_or_find(routed, None, now) {
                 Ok(here) => {
                     sent.push(Some(here));
                     continue;
                 }
                 Err(leader) => leader,
             };
-            let bytes = routed.block.bytes.len();
+            let bytes = routed.batch.bytes.len();
             // Batches that may be expensive are sent alone too, since their replies may be long.
-            if routed.block.writes || routed.block.needs_estimate || bytes > TOGETHER_BYTES_MAX {
+            if routed.batch.writes || routed.batch.needs_estimate || bytes > COMBINED_BYTES_MAX {
                 sent.push(Some(self.forward_batch(routed, leader)));
                 continue;
             }
             sent.push(None);
-            let open = together.iter_mut().find(|(to, _, held)| *to == leader && *held + bytes <= TOGETHER_BYTES_MAX);
+            let open = by_leader.iter_mut().find(|(to, _, held)| *to == leader && *held + bytes <= COMBINED_BYTES_MAX);
             match open {
                 Some((_, numbers, held)) => {
                     numbers.push(number);
                     *held += bytes;
                 }
-                None => together.push((leader, vec![number], bytes)),
+                None => by_leader.push((leader, vec![number], bytes)),
             }
         }
-        for (leader, numbers, _) in together {
+        for (leader, numbers, _) in by_leader {
             if let [number] = numbers[..] {
                 sent[number] =
                     Some(Submission::Later(self.routes.forward(leader, self.request(&routed_batches[number]))));
@@ -218,47 +213,42 @@ impl Dispatcher {
     }
 
     /// Sends an encoded batch, and retries until there is a final result.
-    pub(crate) async fn deliver(&self, routed: &RoutedBatch, moment: ClockReading) -> Delivery {
-        let sent = self.send(routed, None, moment);
-        self.await_delivery(routed, sent, moment).await
+    pub(crate) async fn deliver(&self, routed: &RoutedBatch, now: ClockReading) -> Delivery {
+        let sent = self.send(routed, None, now);
+        self.await_delivery(routed, sent, now).await
     }
 
     /// [`Dispatcher::deliver`] for several batches concurrently.
-    pub(crate) async fn deliver_all(&self, routed_batches: &[RoutedBatch], moment: ClockReading) -> Vec<Delivery> {
-        let sent = self.send_all(routed_batches, moment);
-        join_all(routed_batches.iter().zip(sent).map(|(routed, sent)| self.await_delivery(routed, sent, moment))).await
+    pub(crate) async fn deliver_all(&self, routed_batches: &[RoutedBatch], now: ClockReading) -> Vec<Delivery> {
+        let sent = self.send_all(routed_batches, now);
+        join_all(routed_batches.iter().zip(sent).map(|(routed, sent)| self.await_delivery(routed, sent, now))).await
     }
 
     /// [`Dispatcher::deliver_all`] for batches of independent commands: if a leader has no memory, the commands that
     /// need none are run all the same.
-    pub(crate) async fn deliver_independent(
-        &self,
-        routed_batches: &[RoutedBatch],
-        moment: ClockReading,
-    ) -> Vec<Delivery> {
+    pub(crate) async fn deliver_independent(&self, routed_batches: &[RoutedBatch], now: ClockReading) -> Vec<Delivery> {
         if let [routed] = routed_batches {
-            let sent = self.send(routed, None, moment);
-            return vec![self.await_independent(routed, sent, moment).await];
+            let sent = self.send(routed, None, now);
+            return vec![self.await_independent(routed, sent, now).await];
         }
-        let sent = self.send_all(routed_batches, moment);
-        join_all(routed_batches.iter().zip(sent).map(|(routed, sent)| self.await_independent(routed, sent, moment)))
-            .await
+        let sent = self.send_all(routed_batches, now);
+        join_all(routed_batches.iter().zip(sent).map(|(routed, sent)| self.await_independent(routed, sent, now))).await
     }
 
-    async fn await_independent(&self, routed: &RoutedBatch, sent: Submission, moment: ClockReading) -> Delivery {
-        let settled = self.await_delivery(routed, sent, moment).await;
+    async fn await_independent(&self, routed: &RoutedBatch, sent: Submission, now: ClockReading) -> Delivery {
+        let settled = self.await_delivery(routed, sent, now).await;
         let (flag, rejection) = match settled {
             Delivery::Failed(Failure::OutOfMemory) if !routed.whole => (Flags::DENYOOM, Rejection::OutOfMemory),
             Delivery::Failed(Failure::DiskFull) if !routed.whole => (Flags::WRITE, Rejection::DiskFull),
             settled => return settled,
         };
-        let Ok((rest, refused)) = routed.block.without(flag) else { return settled };
+        let Ok((rest, refused)) = routed.batch.without(flag) else { return settled };
         if rest.count == 0 {
             return settled;
         }
         let partition = Arc::clone(&routed.partition);
         match self
-            .deliver(&RoutedBatch { partition, block: rest, port: routed.port, whole: routed.whole }, self.moment())
+            .deliver(&RoutedBatch { partition, batch: rest, port: routed.port, whole: routed.whole }, self.now())
             .await
         {
             Delivery::Applied(replies) => Delivery::Applied(fill_in(&replies, &refused, &rejection)),
@@ -268,31 +258,31 @@ impl Dispatcher {
 
     /// Waits for the outcome of an encoded batch that was sent, and routes it again while it is refused and time is
     /// left.
-    async fn await_delivery(&self, routed: &RoutedBatch, mut sent: Submission, moment: ClockReading) -> Delivery {
-        let mut search = LeaderSearch::from(moment.boot_ns, routed.port, &routed.partition);
+    async fn await_delivery(&self, routed: &RoutedBatch, mut sent: Submission, now: ClockReading) -> Delivery {
+        let mut search = LeaderSearch::from(now.boot_ns, routed.port, &routed.partition);
         loop {
             if let Submission::Busy = sent {
                 let Ok(_turn) = self.turn(&routed.partition).await else {
-                    return Delivery::Applied(busy(routed.block.count));
+                    return Delivery::Applied(busy(routed.batch.count));
                 };
-                let moment = self.moment();
+                let now = self.now();
                 // The search for a leader begins only now, so it has its full time.
-                search = LeaderSearch::from(moment.boot_ns, routed.port, &routed.partition);
-                sent = self.send(routed, None, moment);
+                search = LeaderSearch::from(now.boot_ns, routed.port, &routed.partition);
+                sent = self.send(routed, None, now);
                 continue;
             }
             let (outcome, trace) = sent.traced_outcome().await;
             let refusal = match outcome {
-                SubBatchOutcome::Applied(replies) if replies.len() == routed.block.count as usize => {
+                SubBatchOutcome::Applied(replies) if replies.len() == routed.batch.count as usize => {
                     search.note_found();
                     replies.lookups.count_into(&self.stats);
                     return Delivery::Applied(replies);
                 }
                 // With fewer replies than commands, the batch was executed but its results are lost.
                 SubBatchOutcome::Applied(_) => return Delivery::Failed(Failure::Uncertain),
-                SubBatchOutcome::Uncertain if routed.block.writes && !planted(Bug::UncertainIsSentAgain) => {
+                SubBatchOutcome::Uncertain if routed.batch.writes && !planted(Bug::UncertainIsSentAgain) => {
                     match self.recover_outcome(trace, |_| true).await {
-                        RecoveredOutcome::Applied(replies) if replies.len() == routed.block.count as usize => {
+                        RecoveredOutcome::Applied(replies) if replies.len() == routed.batch.count as usize => {
                             return Delivery::Applied(replies);
                         }
                         RecoveredOutcome::Lost => Refusal::Unreachable,
@@ -313,43 +303,43 @@ impl Dispatcher {
                 (Refusal::NotLeader(leader), _) => leader,
                 (Refusal::NoReplica | Refusal::Unreachable, _) => None,
             };
-            if self.is_outdated(&routed.partition, routed.block.scope()) {
-                return match routed.block.keyed {
+            if self.is_outdated(&routed.partition, routed.batch.scope()) {
+                return match routed.batch.keyed {
                     true => Box::pin(self.reroute_batch(routed)).await,
                     false => Delivery::Failed(Failure::KeysMoved),
                 };
             }
-            if routed.block.keyed && routed.partition.extent().is_in_transit() {
+            if routed.batch.keyed && routed.partition.extent().is_in_transit() {
                 self.complete_merge_or_split().await;
             }
             if !search.pause(self).await {
                 return Delivery::Failed(Failure::Down);
             }
-            if planted(Bug::ReroutedOvertakes) && routed.block.count > 1 {
+            if planted(Bug::ReroutedOvertakes) && routed.batch.count > 1 {
                 return self.deliver_one_by_one(routed, true).await;
             }
             // The lease is checked against the clock as read here: the reading from before the wait is too old.
-            sent = self.send(routed, hint, self.moment());
+            sent = self.send(routed, hint, self.now());
         }
     }
 
     /// Sends the commands of an encoded batch one by one, as planted bugs do: [`Bug::ExecInParts`], and from last to
     /// first [`Bug::ReroutedOvertakes`].
     pub(crate) async fn deliver_one_by_one(&self, routed: &RoutedBatch, backwards: bool) -> Delivery {
-        let (mut blocks, mut replies) = (Vec::new(), Vec::new());
-        let mut reader = BatchReader::new(&routed.block.bytes);
+        let (mut batches, mut replies) = (Vec::new(), Vec::new());
+        let mut reader = BatchReader::new(&routed.batch.bytes);
         while let Ok(Some(command)) = reader.next_command() {
             let mut bytes = BytesMut::new();
             encoded_batch::encode(&mut bytes, command.spec, command.options, command.args);
-            blocks.extend(EncodedBatch::inspect(bytes.freeze(), routed.partition.seed()));
+            batches.extend(EncodedBatch::inspect(bytes.freeze(), routed.partition.seed()));
         }
         if backwards {
-            blocks.reverse();
+            batches.reverse();
         }
-        for block in blocks {
+        for batch in batches {
             let routed =
-                RoutedBatch { partition: Arc::clone(&routed.partition), block, port: routed.port, whole: true };
-            match Box::pin(self.deliver(&routed, self.moment())).await {
+                RoutedBatch { partition: Arc::clone(&routed.partition), batch, port: routed.port, whole: true };
+            match Box::pin(self.deliver(&routed, self.now())).await {
                 Delivery::Applied(one) => replies.push(one),
                 _ => return Delivery::Failed(Failure::Uncertain),
             }
@@ -369,24 +359,24 @@ impl Dispatcher {
 
     /// Sends an encoded batch, but answers its leading reads from the state before it, as [`Bug::ReadsGoAhead`] does.
     pub(crate) async fn deliver_reads_first(&self, routed: &RoutedBatch) -> Delivery {
-        let (mut bytes, mut reader) = (BytesMut::new(), BatchReader::new(&routed.block.bytes));
+        let (mut bytes, mut reader) = (BytesMut::new(), BatchReader::new(&routed.batch.bytes));
         while let Ok(Some(command)) = reader.next_command()
             && command.spec.handler.data().is_some_and(|(_, writes)| !writes)
         {
             encoded_batch::encode(&mut bytes, command.spec, command.options, command.args);
         }
-        let Ok(block) = EncodedBatch::inspect(bytes.freeze(), routed.partition.seed()) else {
+        let Ok(batch) = EncodedBatch::inspect(bytes.freeze(), routed.partition.seed()) else {
             return Delivery::Failed(Failure::Uncertain);
         };
-        if block.count == 0 || block.count == routed.block.count {
-            return self.deliver(routed, self.moment()).await;
+        if batch.count == 0 || batch.count == routed.batch.count {
+            return self.deliver(routed, self.now()).await;
         }
-        let reads = RoutedBatch { partition: Arc::clone(&routed.partition), block, port: routed.port, whole: true };
-        let reads = match self.deliver(&reads, self.moment()).await {
+        let reads = RoutedBatch { partition: Arc::clone(&routed.partition), batch, port: routed.port, whole: true };
+        let reads = match self.deliver(&reads, self.now()).await {
             Delivery::Applied(reads) => reads,
             settled => return settled,
         };
-        let settled = self.deliver(routed, self.moment()).await;
+        let settled = self.deliver(routed, self.now()).await;
         let Delivery::Applied(replies) = &settled else { return settled };
         let (mut all, mut out) = (Replies::default(), ReplyBuffer::default());
         for at in 0..replies.len() {

@@ -17,7 +17,7 @@ use larder_engine::exec::encoded_batch::{BatchError, BatchReader, CommandOptions
 use larder_engine::exec::invocation::{Caller, DataCommand, Invocation, ReplyLimit};
 use larder_engine::exec::run::RunOutcome;
 use larder_engine::exec::{cost, encoded_batch};
-use larder_engine::internal::merge::layout_of;
+use larder_engine::internal::merge::map_epoch_of;
 use larder_engine::internal::request_id::RequestId;
 use larder_keyspace::{HashSeed, Scope};
 use larder_protocol::{Args, Flags, KeySpec, ReplyBuffer, Slot, slot_of};
@@ -86,7 +86,7 @@ pub(crate) struct EncodedBatch {
     /// keys the partition has.
     pub keyed: bool,
     /// The partition map epoch that it brings its partition to, if it is a merge or split command.
-    pub arranges: Option<PartitionMapEpoch>,
+    pub ordered_epoch: Option<PartitionMapEpoch>,
     /// Slot and hash of the key of each command that has exactly one. Empty unless [`EncodedBatch::inspect`] built the
     /// batch.
     pub keys: SmallVec<[Option<(Slot, u64)>; 4]>,
@@ -95,7 +95,7 @@ pub(crate) struct EncodedBatch {
 impl EncodedBatch {
     /// Builds a batch by inspecting each of the encoded commands. `seed` is the seed of the key hash.
     pub fn inspect(bytes: Bytes, seed: HashSeed) -> Result<Self, BatchError> {
-        let mut block = Self {
+        let mut batch = Self {
             bytes: bytes.clone(),
             count: 0,
             writes: false,
@@ -106,7 +106,7 @@ impl EncodedBatch {
             client: ClientId::NONE,
             term_max: ANY_TERM,
             keyed: false,
-            arranges: None,
+            ordered_epoch: None,
             keys: SmallVec::new(),
         };
         let mut reader = BatchReader::new(&bytes);
@@ -116,16 +116,16 @@ impl EncodedBatch {
             }
             let key_at = command.spec.keys.single();
             let key = command.args.get(key_at).filter(|_| key_at != 0);
-            block.keys.push(key.map(|key| (slot_of(key), seed.hash(key))));
-            block.keyed |= command.spec.keys != KeySpec::None;
-            block.arranges = layout_of(command.spec, command.args);
-            block.count += 1;
-            block.writes |= command.spec.handler.data().is_some_and(|(_, writes)| writes);
-            block.scripts |= command.spec.runs_scripts;
-            block.denyoom |= command.spec.flags.contains(Flags::DENYOOM);
-            block.needs_estimate |= cost::depends_on_keys(command.spec) || command.args.len() > cost::ARGUMENTS_MANY;
+            batch.keys.push(key.map(|key| (slot_of(key), seed.hash(key))));
+            batch.keyed |= command.spec.keys != KeySpec::None;
+            batch.ordered_epoch = map_epoch_of(command.spec, command.args);
+            batch.count += 1;
+            batch.writes |= command.spec.handler.data().is_some_and(|(_, writes)| writes);
+            batch.scripts |= command.spec.runs_scripts;
+            batch.denyoom |= command.spec.flags.contains(Flags::DENYOOM);
+            batch.needs_estimate |= cost::depends_on_keys(command.spec) || command.args.len() > cost::ARGUMENTS_MANY;
         }
-        Ok(block)
+        Ok(batch)
     }
 }
 
@@ -153,7 +153,7 @@ impl EncodedBatch {
     fn run(
         &self,
         state: &mut PartitionState,
-        mut moment: ClockReading,
+        mut now: ClockReading,
         mut seed: u64,
         (reply_max, timing): (usize, &Timing),
     ) -> Option<(Replies, RunOutcome)> {
@@ -176,7 +176,7 @@ impl EncodedBatch {
                     let limit =
                         if reply_max < REPLY_BYTES_MAX { ReplyLimit::Abandon(bytes) } else { ReplyLimit::Fail(bytes) };
                     let invocation =
-                        moment.invocation(Caller::Batch { is_full: self.is_full }, self.client, command.options, seed);
+                        now.invocation(Caller::Batch { is_full: self.is_full }, self.client, command.options, seed);
                     let data = DataCommand { spec, handler, args: command.args, key_hash };
                     let execution = state.execute(data, invocation, limit, Some(timing), &mut out);
                     ran += execution.outcome;
@@ -185,7 +185,7 @@ impl EncodedBatch {
                     if execution.is_abandoned {
                         return None;
                     }
-                    moment.pass(command.args.len());
+                    now.pass(command.args.len());
                 }
                 None => out.error("ERR this command does not work on data"),
             }
@@ -243,14 +243,14 @@ pub(crate) fn answers_locally(
     state: &PartitionState,
     partition: &Partition,
     (scope, writes): (Scope, bool),
-    moment: ClockReading,
+    now: ClockReading,
 ) -> bool {
     match state.role {
         _ if !state.keyspace.serves(scope) && !planted(Bug::EmptiedAnswers) => false,
         Role::Solo => true,
         Role::Leader => {
             let is_settled = !state.has_uncommitted();
-            !writes && partition.lease_holds(moment.boot_ns) && is_settled
+            !writes && partition.lease_holds(now.boot_ns) && is_settled
         }
         Role::Follower(_) => planted(Bug::FollowerReads) && !writes,
         Role::Absent => false,
@@ -278,13 +278,13 @@ impl Dispatcher {
     pub(crate) fn run_here(
         &self,
         partition: &Arc<Partition>,
-        block: &EncodedBatch,
+        batch: &EncodedBatch,
         watched: Option<&WatchedKeys>,
-        moment: ClockReading,
+        now: ClockReading,
     ) -> Submission {
         let Some(mut guard) = partition.enter() else { return Submission::Busy };
         // Check the watch before the role, since a change of role makes EXEC nil.
-        if watched.is_some_and(|watched| watched.is_dirty(&guard, moment.wall())) {
+        if watched.is_some_and(|watched| watched.is_dirty(&guard, now.wall())) {
             return Submission::Now(SubBatchOutcome::Dirty);
         }
         match guard.role {
@@ -292,14 +292,14 @@ impl Dispatcher {
             Role::Follower(leader) => return Submission::refused(Refusal::NotLeader(leader)),
             Role::Solo | Role::Leader => {}
         }
-        if block.count == 0 {
+        if batch.count == 0 {
             return Submission::Now(SubBatchOutcome::Applied(Replies::default()));
         }
-        if let Some(layout) = block.arranges {
-            let (is_alone, is_done) = (guard.role == Role::Solo, guard.keyspace.layout() >= layout);
+        if let Some(map_epoch) = batch.ordered_epoch {
+            let (is_alone, is_done) = (guard.role == Role::Solo, guard.keyspace.map_epoch() >= map_epoch);
             if is_done || is_alone {
                 drop(guard);
-                if !is_done && !partition.arrange_now(None, layout) {
+                if !is_done && !partition.merge_or_split_now(None, map_epoch) {
                     return Submission::refused(Refusal::NotLeader(None));
                 }
                 let bytes = Bytes::from_static(b"+OK\r\n");
@@ -307,28 +307,29 @@ impl Dispatcher {
                 return Submission::Now(SubBatchOutcome::Applied(Replies { bytes, ends, ..Replies::default() }));
             }
         }
-        if !guard.keyspace.serves(block.scope()) {
+        if !guard.keyspace.serves(batch.scope()) {
             return Submission::refused(Refusal::NotLeader(None));
         }
-        if answers_locally(&guard, partition, (block.scope(), block.writes), moment) {
+        if answers_locally(&guard, partition, (batch.scope(), batch.writes), now) {
             let seed = self.next_seed();
-            if block.estimate_cost(&mut guard) <= OFFLOAD_COST {
-                let reply_max = if block.writes { REPLY_BYTES_MAX } else { cost::REPLY_BYTES_MAX };
-                if let Some((replies, ran)) = block.run(&mut guard, moment, seed, (reply_max, &self.stats.timing)) {
+            if batch.estimate_cost(&mut guard) <= OFFLOAD_COST {
+                let reply_max = if batch.writes { REPLY_BYTES_MAX } else { cost::REPLY_BYTES_MAX };
+                if let Some((replies, ran)) = batch.run(&mut guard, now, seed, (reply_max, &self.stats.timing)) {
                     ran.count_changes(&self.stats);
                     return Submission::Now(SubBatchOutcome::Applied(replies));
                 }
             }
-            return self.run_offloaded(partition, guard, block, moment, seed);
+            return self.run_offloaded(partition, guard, batch, now, seed);
         }
         drop(guard);
         let (done, outcome) = oneshot::channel();
         // An entry that moves keys contains nothing else. The proposer ensures that for sub-batches with a watch, so
         // this one gets an empty one.
-        let watch = watched.map(|watched| watched.token.clone()).or_else(|| block.arranges.map(|_| Arc::default()));
-        let (client, term_max, grows, scripts) = (block.client, block.term_max, block.denyoom, block.scripts);
-        let (block, count) = (block.bytes.clone(), block.count);
-        partition.propose(SubBatch { block, count, grows, scripts, watch, client, term_max, done });
+        let watch =
+            watched.map(|watched| watched.token.clone()).or_else(|| batch.ordered_epoch.map(|_| Arc::default()));
+        let (client, term_max, grows, scripts) = (batch.client, batch.term_max, batch.denyoom, batch.scripts);
+        let (encoded, count) = (batch.bytes.clone(), batch.count);
+        partition.propose(SubBatch { encoded, count, grows, scripts, watch, client, term_max, done });
         Submission::Later(outcome)
     }
 
@@ -336,13 +337,13 @@ impl Dispatcher {
     pub(crate) async fn run_in_turn(
         &self,
         partition: &Arc<Partition>,
-        block: &EncodedBatch,
+        batch: &EncodedBatch,
         watched: Option<&WatchedKeys>,
-        mut moment: ClockReading,
+        mut now: ClockReading,
     ) -> SubBatchOutcome {
         let mut turn = None;
         loop {
-            let sent = self.run_here(partition, block, watched, moment);
+            let sent = self.run_here(partition, batch, watched, now);
             drop(turn.take());
             match sent {
                 Submission::Now(outcome) => return outcome,
@@ -351,10 +352,10 @@ impl Dispatcher {
                 }
                 Submission::Busy => match self.turn(partition).await {
                     Ok(permit) => turn = permit,
-                    Err(ScriptBusy) => return SubBatchOutcome::Applied(busy(block.count)),
+                    Err(ScriptBusy) => return SubBatchOutcome::Applied(busy(batch.count)),
                 },
             }
-            moment = self.moment();
+            now = self.now();
         }
     }
 
@@ -362,22 +363,22 @@ impl Dispatcher {
         &self,
         partition: &Arc<Partition>,
         guard: PartitionGuard<'_>,
-        block: &EncodedBatch,
-        moment: ClockReading,
+        batch: &EncodedBatch,
+        now: ClockReading,
         seed: u64,
     ) -> Submission {
-        let (block, stats) = (block.clone(), Arc::clone(&self.stats));
+        let (batch, stats) = (batch.clone(), Arc::clone(&self.stats));
         let (done, outcome) = oneshot::channel();
-        if let Some(keys) = block.keys_alone() {
+        if let Some(keys) = batch.keys_alone() {
             let standing = (guard.role, guard.term);
             drop(guard);
-            let found = keys.find(Arc::clone(partition), standing, moment);
+            let found = keys.find(Arc::clone(partition), standing, now);
             partition.spawn_task(async move { drop(done.send(found.await)) });
             return Submission::Later(outcome);
         }
         let work = partition.begin_offload(guard);
         partition.offload(move || {
-            let ran = work.run(|state| block.run(state, moment, seed, (REPLY_BYTES_MAX, &stats.timing)));
+            let ran = work.run(|state| batch.run(state, now, seed, (REPLY_BYTES_MAX, &stats.timing)));
             drop(work);
             let (replies, ran) = ran.unwrap_or_default();
             ran.count_changes(&stats);

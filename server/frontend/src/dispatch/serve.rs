@@ -44,9 +44,9 @@ impl Dispatcher {
     ///
     /// Call it right after the request was read: the lease for its reads is checked against the clock as read here.
     pub async fn serve_forward(self: &Arc<Self>, request: Forward, from: NodeNo) -> SubBatchOutcome {
-        let moment = self.moment();
+        let now = self.now();
         let outcome = match self.accept(request, from) {
-            Ok(accepted) => self.serve_accepted(accepted, from, moment).await,
+            Ok(accepted) => self.serve_accepted(accepted, from, now).await,
             Err(outcome) => return outcome,
         };
         self.routes.until_logged(true).await;
@@ -56,11 +56,11 @@ impl Dispatcher {
     /// [`Dispatcher::serve_forward`] for several requests that came in one message. Prefetches the memory for all of
     /// their lookups before the first one runs. The outcomes are in the order of the requests.
     pub async fn serve_reads(self: &Arc<Self>, requests: Vec<Forward>, from: NodeNo) -> Vec<SubBatchOutcome> {
-        let moment = self.moment();
+        let now = self.now();
         let accepted: Vec<_> = requests.into_iter().map(|request| self.accept(request, from)).collect();
         let each = |ask: fn(&Keyspace, Slot, u64)| {
-            for (partition, _, block) in accepted.iter().flatten() {
-                let keys = block.keys.iter().flatten();
+            for (partition, _, batch) in accepted.iter().flatten() {
+                let keys = batch.keys.iter().flatten();
                 partition.prefetch(|keyspace| keys.for_each(|(slot, hash)| ask(keyspace, *slot, *hash)));
             }
         };
@@ -68,7 +68,7 @@ impl Dispatcher {
         each(Keyspace::prefetch_item);
         let outcomes = accepted.into_iter().map(|accepted| async {
             match accepted {
-                Ok(accepted) => self.serve_accepted(accepted, from, moment).await,
+                Ok(accepted) => self.serve_accepted(accepted, from, now).await,
                 Err(outcome) => outcome,
             }
         });
@@ -79,18 +79,19 @@ impl Dispatcher {
 
     /// Checks and decodes a request. The error is the outcome of a request that must not run.
     fn accept(&self, request: Forward, from: NodeNo) -> Result<AcceptedRequest, SubBatchOutcome> {
-        let Forward { partition, kind, block, count, client, term_max, request_id: _ } = request;
+        let Forward { partition, kind, batch, count, client, term_max, request_id: _ } = request;
         let Some(partition) = self.routes.partitions().get(partition.index()).cloned() else {
             return Err(SubBatchOutcome::Refused(Refusal::NoReplica));
         };
-        let (role, term) = partition.read_or_summary(|state| (state.role, state.term), |seen| (seen.role, seen.term));
+        let (role, term) =
+            partition.read_or_summary(|state| (state.role, state.term), |summary| (summary.role, summary.term));
         if role == Role::Leader && term > u64::from(term_max) {
             return Err(SubBatchOutcome::Refused(Refusal::NotLeader(None)));
         }
-        match EncodedBatch::inspect(block, partition.seed()) {
-            Ok(block) if block.count == count => {
+        match EncodedBatch::inspect(batch, partition.seed()) {
+            Ok(batch) if batch.count == count => {
                 let client = if client == ClientId::NONE { client } else { client.with_default_node(from) };
-                Ok((partition, kind, EncodedBatch { client, term_max: u64::from(term_max), ..block }))
+                Ok((partition, kind, EncodedBatch { client, term_max: u64::from(term_max), ..batch }))
             }
             Ok(_) => Err(unreadable(count, "the number of commands is not the one announced")),
             Err(error) => Err(unreadable(count, &error.to_string())),
@@ -99,26 +100,26 @@ impl Dispatcher {
 
     async fn serve_accepted(
         self: &Arc<Self>,
-        (partition, kind, block): AcceptedRequest,
+        (partition, kind, batch): AcceptedRequest,
         from: NodeNo,
-        moment: ClockReading,
+        now: ClockReading,
     ) -> SubBatchOutcome {
         if matches!(kind, ForwardKind::Run | ForwardKind::Exec { .. })
             && self.node.clients().pause.refuses_forwarded()
-            && self.is_held_by_pause(&block)
+            && self.is_held_by_pause(&batch)
         {
             // The sender has missed the pause, or has already seen its end. It will retry.
             return SubBatchOutcome::Refused(Refusal::NotLeader(None));
         }
         let mut outcome = match kind {
-            ForwardKind::Run => self.admit_and_run(&partition, &block, None, moment).await,
-            ForwardKind::Watch { session } => self.serve_watch(&partition, (from, session), &block).await,
+            ForwardKind::Run => self.admit_and_run(&partition, &batch, None, now).await,
+            ForwardKind::Watch { session } => self.serve_watch(&partition, (from, session), &batch).await,
             ForwardKind::Unwatch { session } => {
                 self.drop_remote_watch((from, session));
                 SubBatchOutcome::Applied(Replies::default())
             }
             ForwardKind::Wait { session, timeout_ms } => {
-                self.serve_wait(&partition, (from, session), &block, timeout_ms).await
+                self.serve_wait(&partition, (from, session), &batch, timeout_ms).await
             }
             ForwardKind::ReplicaManager { session, replicas, timeout_ms } => {
                 self.serve_replicas(&partition, (from, session), replicas, timeout_ms).await
@@ -127,12 +128,12 @@ impl Dispatcher {
                 self.end_remote_wait((from, session));
                 SubBatchOutcome::Applied(Replies::default())
             }
-            ForwardKind::Exec { session } => self.serve_exec(&partition, (from, session), &block, moment).await,
+            ForwardKind::Exec { session } => self.serve_exec(&partition, (from, session), &batch, now).await,
             ForwardKind::Fence { first, last } => {
-                fencing::serve(&partition, Fence { node: from, first, last }, block.term_max).await
+                fencing::serve(&partition, Fence { node: from, first, last }, batch.term_max).await
             }
         };
-        if block.scripts || block.writes && block.keys.contains(&None) && has_message(&block.bytes) {
+        if batch.scripts || batch.writes && batch.keys.contains(&None) && has_message(&batch.bytes) {
             // The client's next PUBLISH leaves from its own node, and could overtake the messages published for it
             // here.
             self.node.clients().other_nodes.committed_messages().arrived().await;
@@ -150,9 +151,9 @@ impl Dispatcher {
     }
 
     /// Whether CLIENT PAUSE for writes holds back an encoded batch.
-    pub(crate) fn is_held_by_pause(&self, block: &EncodedBatch) -> bool {
+    pub(crate) fn is_held_by_pause(&self, batch: &EncodedBatch) -> bool {
         let clients = self.node.clients();
-        let mut reader = BatchReader::new(&block.bytes);
+        let mut reader = BatchReader::new(&batch.bytes);
         while let Ok(Some(command)) = reader.next_command() {
             let writes = command.spec.handler.data().is_some_and(|(_, writes)| writes);
             if writes
@@ -168,32 +169,32 @@ impl Dispatcher {
     async fn admit_and_run(
         &self,
         partition: &Arc<Partition>,
-        block: &EncodedBatch,
+        batch: &EncodedBatch,
         watched: Option<&WatchedKeys>,
-        moment: ClockReading,
+        now: ClockReading,
     ) -> SubBatchOutcome {
-        let admitted = !(block.denyoom || block.scripts) || self.has_memory_for(partition, block);
-        if block.denyoom && !admitted {
+        let admitted = !(batch.denyoom || batch.scripts) || self.has_memory_for(partition, batch);
+        if batch.denyoom && !admitted {
             return SubBatchOutcome::Refused(Refusal::OutOfMemory);
         }
-        if !block.scripts {
-            return self.run_in_turn(partition, block, watched, moment).await;
+        if !batch.scripts {
+            return self.run_in_turn(partition, batch, watched, now).await;
         }
-        self.fetch_scripts(block).await;
-        let block = EncodedBatch { is_full: !admitted, ..block.clone() };
-        self.run_in_turn(partition, &block, watched, self.moment()).await
+        self.fetch_scripts(batch).await;
+        let batch = EncodedBatch { is_full: !admitted, ..batch.clone() };
+        self.run_in_turn(partition, &batch, watched, self.now()).await
     }
 
     /// Whether there is memory for the writes of an encoded batch.
-    pub(super) fn has_memory_for(&self, partition: &Partition, block: &EncodedBatch) -> bool {
-        self.memory.admit(partition) && self.memory.may_grow_all(growing_databases(&block.bytes))
+    pub(super) fn has_memory_for(&self, partition: &Partition, batch: &EncodedBatch) -> bool {
+        self.memory.admit(partition) && self.memory.may_grow_all(growing_databases(&batch.bytes))
     }
 
     /// Asks the other nodes for scripts that the batch names and this node does not know.
-    async fn fetch_scripts(&self, block: &EncodedBatch) {
+    async fn fetch_scripts(&self, batch: &EncodedBatch) {
         let scripts = &self.node.clients().scripts;
         let mut digests = Vec::new();
-        let mut reader = BatchReader::new(&block.bytes);
+        let mut reader = BatchReader::new(&batch.bytes);
         while let Ok(Some(command)) = reader.next_command() {
             digests.extend(unknown_digest(scripts, command.spec, command.args).map(<[u8]>::to_vec));
         }
@@ -206,10 +207,10 @@ impl Dispatcher {
         &self,
         partition: &Arc<Partition>,
         who: (NodeNo, u64),
-        block: &EncodedBatch,
+        batch: &EncodedBatch,
     ) -> SubBatchOutcome {
-        let mut reader = BatchReader::new(&block.bytes);
-        let Ok(Some(command)) = reader.next_command() else { return unreadable(block.count, "nothing to watch") };
+        let mut reader = BatchReader::new(&batch.bytes);
+        let Ok(Some(command)) = reader.next_command() else { return unreadable(batch.count, "nothing to watch") };
         let mut pauses = 0;
         loop {
             match self.try_serve_watch(partition, who, &command, pauses >= EXPIRY_PAUSES_MAX) {
@@ -219,7 +220,7 @@ impl Dispatcher {
                 }
                 Err(WatchRefusal::Role(_)) => return SubBatchOutcome::Refused(Refusal::NoReplica),
                 Err(WatchRefusal::Busy) => drop(partition.turn().await),
-                Err(WatchRefusal::Due) => {
+                Err(WatchRefusal::Expired) => {
                     pauses += 1;
                     (self.env.sleep)(EXPIRY_PAUSE).await;
                 }
@@ -232,7 +233,7 @@ impl Dispatcher {
         partition: &Arc<Partition>,
         who: (NodeNo, u64),
         command: &larder_engine::exec::encoded_batch::BatchCommand<'_>,
-        even_due: bool,
+        even_if_expired: bool,
     ) -> Result<(), WatchRefusal> {
         let mut open = self.remote_watches.open.lock();
         let before = match open.remove(&who) {
@@ -247,7 +248,7 @@ impl Dispatcher {
             return Err(WatchRefusal::Role(Role::Absent));
         }
         let keys = (command.options, command.args.from(1));
-        let (result, watched) = match self.watch_here(partition, keys, before, self.moment().wall(), even_due) {
+        let (result, watched) = match self.watch_here(partition, keys, before, self.now().wall(), even_if_expired) {
             Ok(watched) => (Ok(()), Some(watched)),
             // The connection then drops all its watches without sending an Unwatch.
             Err((why @ WatchRefusal::Role(_), before)) => {
@@ -268,8 +269,8 @@ impl Dispatcher {
         &self,
         partition: &Arc<Partition>,
         who: (NodeNo, u64),
-        block: &EncodedBatch,
-        moment: ClockReading,
+        batch: &EncodedBatch,
+        now: ClockReading,
     ) -> SubBatchOutcome {
         // The watch is unknown if the link was lost since WATCH, or the node that it was made at was restarted: EXEC
         // answers nil.
@@ -277,11 +278,11 @@ impl Dispatcher {
         let mut outcome = SubBatchOutcome::Refused(Refusal::NotLeader(None));
         // If they differ, one of the two nodes has not learned of a merge or split yet.
         if Arc::ptr_eq(self.home(&watch.partition), partition) {
-            outcome = self.admit_and_run(partition, block, Some(&watch.watched), moment).await;
+            outcome = self.admit_and_run(partition, batch, Some(&watch.watched), now).await;
             if let SubBatchOutcome::Refused(Refusal::NotLeader(_)) = outcome {
                 let (node, session) = who;
                 let session = ClientId(session).with_default_node(node).0;
-                outcome = self.exec_at_leader(partition, block, &watch.watched, session).await;
+                outcome = self.exec_at_leader(partition, batch, &watch.watched, session).await;
             }
         }
         if let SubBatchOutcome::Refused(Refusal::NotLeader(_)) = outcome {

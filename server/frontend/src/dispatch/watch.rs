@@ -6,7 +6,7 @@ use larder_base::clock::UnixMs;
 use larder_base::ids::{DatabaseNo, NodeNo, PartitionId};
 use larder_cluster::routing::routes::{Forward, ForwardKind};
 use larder_engine::exec::encoded_batch::CommandOptions;
-use larder_engine::internal::expire::REAP;
+use larder_engine::internal::expire::REMOVE_EXPIRED;
 use larder_keyspace::{Keyspace, WatchToken};
 use larder_protocol::{Args, Slot};
 use larder_replication::partition::{Partition, PartitionGuard, Role};
@@ -84,7 +84,7 @@ pub(crate) enum WatchRefusal {
     /// Offloaded work holds the partition.
     Busy,
     /// One of the keys has expired and was not removed yet: its removal must not count as a change.
-    Due,
+    Expired,
 }
 
 /// Pause between checks whether expired keys were removed, before they are watched.
@@ -94,14 +94,14 @@ pub(crate) const EXPIRY_PAUSES_MAX: u32 = 100;
 
 impl Dispatcher {
     /// Watches `keys` of a database on the local replica, which must lead. `watched` is what the connection watches
-    /// already. With `even_due`, expired keys are watched, too.
+    /// already. With `even_if_expired`, expired keys are watched, too.
     pub(crate) fn watch_here(
         &self,
         partition: &Partition,
         (options, keys): (CommandOptions, Args<'_>),
         watched: Option<WatchedKeys>,
         wall: UnixMs,
-        even_due: bool,
+        even_if_expired: bool,
     ) -> Result<WatchedKeys, (WatchRefusal, Option<WatchedKeys>)> {
         let Some(mut guard) = partition.enter() else { return Err((WatchRefusal::Busy, watched)) };
         let role = guard.role;
@@ -120,9 +120,9 @@ impl Dispatcher {
             }
             if role == Role::Solo {
                 guard.keyspace.remove(key);
-                guard.note_maintenance(&REAP, now, vec![(database, key.to_vec())]);
-            } else if !even_due {
-                return Err((WatchRefusal::Due, watched));
+                guard.note_maintenance(&REMOVE_EXPIRED, now, vec![(database, key.to_vec())]);
+            } else if !even_if_expired {
+                return Err((WatchRefusal::Expired, watched));
             }
         }
         let mut watched = watched.unwrap_or_default();

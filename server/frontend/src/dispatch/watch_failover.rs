@@ -49,7 +49,7 @@ impl Dispatcher {
     pub(crate) async fn exec_at_leader(
         &self,
         partition: &Arc<Partition>,
-        block: &EncodedBatch,
+        batch: &EncodedBatch,
         watched: &WatchedKeys,
         session: u64,
     ) -> SubBatchOutcome {
@@ -68,8 +68,8 @@ impl Dispatcher {
                 Some(LeaderPosition::At { term, index }) => {
                     if self.is_unchanged(partition, (term, index), watched).await {
                         let kind = ForwardKind::Exec { session };
-                        let term_max = u32::try_from(block.term_max).unwrap_or(u32::MAX);
-                        let request = Forward::new(partition.id(), kind, block.bytes.clone(), block.count);
+                        let term_max = u32::try_from(batch.term_max).unwrap_or(u32::MAX);
+                        let request = Forward::new(partition.id(), kind, batch.bytes.clone(), batch.count);
                         let sent = Submission::Later(self.routes.forward(leader, Forward { term_max, ..request }));
                         let outcome = sent.outcome().await;
                         there.is_over = matches!(outcome, SubBatchOutcome::Applied(_));
@@ -118,7 +118,7 @@ impl Dispatcher {
                 |_| false,
             );
             if caught_up || planted(Bug::WatchesDoNotFollow) {
-                return !watched.is_dirty(&partition.locked().await, self.moment().wall());
+                return !watched.is_dirty(&partition.locked().await, self.now().wall());
             }
             (self.env.sleep)(POLL_PAUSE).await;
         }

@@ -59,9 +59,9 @@ impl ClientExecutor {
         let (entry, args) = (candidate.entry, candidate.args);
         let merge_failure =
             self.retry.merge_failure.take_if(|(failed, _)| *failed == at).map(|(_, rejection)| rejection);
-        let may_merge = self.session.port == PortKind::Client && !self.seen.together && merge_failure.is_none();
+        let may_merge = self.session.port == PortKind::Client && !self.cached.merged && merge_failure.is_none();
         let mut admitted = gates::admit(&self.gate_state(may_merge), candidate);
-        if self.seen.scripts_run && admitted.is_ok() && self.yields_to_scripts(candidate) {
+        if self.cached.scripts_run && admitted.is_ok() && self.yields_to_scripts(candidate) {
             match self.retry.busy.filter(|(checked, _)| *checked == at) {
                 None => return Some(Next::Retry(Prerequisite::BusyCheck)),
                 Some((_, true)) => admitted = Err(Rejection::Busy),
@@ -119,9 +119,9 @@ impl ClientExecutor {
             session: &self.session,
             transaction: self.transaction.as_deref(),
             watched: self.watch.as_ref().map(|watch| watch.slot),
-            together: self.seen.together && self.session.port == PortKind::Client,
+            merged: self.cached.merged && self.session.port == PortKind::Client,
             may_merge,
-            stores_events: self.seen.stores_events,
+            stores_events: self.cached.stores_events,
         }
     }
 
@@ -145,7 +145,7 @@ impl ClientExecutor {
                 Err(Rejection::NotInTransaction)
             }
             Keys::OnePartition(slot) if self.session.port == PortKind::Cluster => {
-                let partition = self.dispatcher.routes.partition_for(slot, self.seen.together);
+                let partition = self.dispatcher.routes.partition_for(slot, self.cached.merged);
                 self.moved(entry, partition, partition.role(), slot).map_or(Ok(()), Err)
             }
             _ => Ok(()),

@@ -31,15 +31,15 @@ impl ClientExecutor {
         out: &mut ReplyBuffer,
     ) -> Result<(), Rejection> {
         let dispatcher = Arc::clone(&self.dispatcher);
-        let _none_moves = dispatcher.arranging.read().await;
-        self.seen.together = dispatcher.routes.is_merged();
+        let _none_moves = dispatcher.merge_lock.read().await;
+        self.cached.merged = dispatcher.routes.is_merged();
         let mark = out.len();
         loop {
             match self.ask_all(entry, args, out).await {
                 // Another node has merged the keys or split them again meanwhile.
-                Err(Rejection::KeysMoved) if self.seen.together != dispatcher.routes.is_merged() => {
+                Err(Rejection::KeysMoved) if self.cached.merged != dispatcher.routes.is_merged() => {
                     out.truncate(mark);
-                    self.seen.together = !self.seen.together;
+                    self.cached.merged = !self.cached.merged;
                 }
                 result => return result,
             }
@@ -81,16 +81,16 @@ impl ClientExecutor {
     /// The partitions in the connection's scope, in order. If keys are merged, only the first one has any.
     fn scope(&self, entry: &CommandEntry) -> Vec<PartitionId> {
         let partitions = self.dispatcher.routes.partitions().iter();
-        let partitions = partitions.take(if self.seen.together { 1 } else { usize::MAX });
+        let partitions = partitions.take(if self.cached.merged { 1 } else { usize::MAX });
         let everything = port_of(entry, self.session.port) == PortKind::Client;
         // A client that scans node by node would otherwise miss partitions whose leader changes meanwhile.
         let scans = entry.is_scan();
         let is_ours = |partition: &Partition| {
             matches!(partition.role(), Role::Solo | Role::Leader)
-                || scans && partition.has_led_lately(self.seen.moment.boot_ns)
+                || scans && partition.has_led_lately(self.cached.now.boot_ns)
         };
-        let seen = partitions.filter(|partition| everything || is_ours(partition));
-        seen.map(|partition| partition.id()).collect()
+        let in_scope = partitions.filter(|partition| everything || is_ours(partition));
+        in_scope.map(|partition| partition.id()).collect()
     }
 
     fn piece(&self, partition: PartitionId, args: Args<'_>) -> Piece {
@@ -161,7 +161,7 @@ impl ClientExecutor {
         let mut scope = self.scope(entry);
         if cursor.position != 0 {
             // The scan started before this node restarted.
-            scope.push(if self.seen.together { PartitionId(0) } else { id });
+            scope.push(if self.cached.merged { PartitionId(0) } else { id });
         }
         let count = scan_count(args);
         let mut found = 0;
@@ -171,8 +171,8 @@ impl ClientExecutor {
         while id.0 < partitions && (found < count || position != from) {
             // With merged keys, the first partition holds this one's keys, and the upper bits of a position select the
             // region.
-            let holder = if self.seen.together { PartitionId(0) } else { id };
-            let among = |id: PartitionId| if self.seen.together { u64::from(id.0) << Keyspace::SCAN_BITS } else { 0 };
+            let holder = if self.cached.merged { PartitionId(0) } else { id };
+            let among = |id: PartitionId| if self.cached.merged { u64::from(id.0) << Keyspace::SCAN_BITS } else { 0 };
             if scope.contains(&holder) {
                 let left = (found > 0).then(|| count.saturating_sub(found).max(1));
                 let command = scan_step(args, among(id) | position, left);
@@ -188,7 +188,7 @@ impl ClientExecutor {
                 found += step.count;
                 keys.extend_from_slice(step.keys);
                 position = step.position & ((1 << Keyspace::SCAN_BITS) - 1);
-                if self.seen.together {
+                if self.cached.merged {
                     let next = PartitionId((step.position >> Keyspace::SCAN_BITS) as u16);
                     let next = if step.position == 0 { PartitionId(partitions) } else { next };
                     if next != id {

@@ -13,9 +13,9 @@ use std::sync::Arc;
 impl ClientExecutor {
     /// Flushes the pending commands, then runs a barrier command, which may itself have to wait.
     pub(super) async fn barrier(&mut self, candidate: Candidate<'_>, out: &mut ReplyBuffer) {
-        let together = self.seen.together;
+        let merged = self.cached.merged;
         self.flush(out).await;
-        self.seen.together = together;
+        self.cached.merged = merged;
         let writer = self.writes(candidate.entry, candidate.args).then(|| Arc::clone(&self.dispatcher));
         let in_flight = match &writer {
             Some(dispatcher) => Some(dispatcher.node.clients().pause.admit(|| true).await),

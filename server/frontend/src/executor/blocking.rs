@@ -64,11 +64,11 @@ impl ClientExecutor {
         self.read_clocks();
         let mut bytes = BytesMut::new();
         encoded_batch::encode(&mut bytes, candidate.entry.spec, self.options(), candidate.args);
-        let block = bytes.freeze();
-        let Ok(Some(wanted)) = BlockedCommand::read(block.clone()) else { return Err(Rejection::Malformed) };
+        let batch = bytes.freeze();
+        let Ok(Some(wanted)) = BlockedCommand::read(batch.clone()) else { return Err(Rejection::Malformed) };
         let dispatcher = Arc::clone(&self.dispatcher);
         let deadline_ns = dispatcher.deadline_ns(wanted.wait());
-        let (partition, client) = (dispatcher.routes.partition_for(slot, self.seen.together), &self.session.client);
+        let (partition, client) = (dispatcher.routes.partition_for(slot, self.cached.merged), &self.session.client);
         let wait = Wait {
             partition: Arc::clone(partition),
             wanted,
@@ -81,7 +81,7 @@ impl ClientExecutor {
         }
         self.park(Box::pin(async move { dispatcher.run_waiting(wait).await }), slot, out)?;
         if self.parked.is_some() {
-            self.session.client.set_waits_for(Some(block));
+            self.session.client.set_waits_for(Some(batch));
         }
         Ok(())
     }
@@ -140,7 +140,7 @@ impl ClientExecutor {
         }
         self.answered_late(mark, out);
         self.end_command(mark, out);
-        self.session.client.last_active_boot_ms.store(self.seen.moment.boot_ms(), Ordering::Relaxed);
+        self.session.client.last_active_boot_ms.store(self.cached.now.boot_ms(), Ordering::Relaxed);
     }
 
     /// Appends the reply of a wait that is over.

@@ -28,7 +28,7 @@ use std::sync::Arc;
 /// Why a piece cannot run at once.
 enum DeferReason {
     /// It takes long, or has a long reply.
-    Long,
+    Expensive,
     /// This node may not answer locally, or the partition is busy.
     NotLocal,
 }
@@ -58,7 +58,7 @@ impl ClientExecutor {
             // This node has only just learned that the keys are merged, where a read must be atomic. The pieces were
             // read one by one, so read again.
             self.read_clocks();
-            self.seen.together = true;
+            self.cached.merged = true;
             let (keys, command) = ((0..candidate.args.len() - 1).collect(), Commands::one(candidate.args.iter()));
             let whole = vec![Piece { partition: PartitionId(0), slot: pieces[0].slot, keys, command }];
             let again = self.run_pieces(candidate.entry, run, &whole).await;
@@ -79,13 +79,13 @@ impl ClientExecutor {
         for piece in pieces {
             let result = match self.run_now(entry, run, piece.partition, piece.command.get(0)) {
                 Ok(reply) => Some(Ok(reply)),
-                Err(DeferReason::Long) if !entry.is_write() => {
+                Err(DeferReason::Expensive) if !entry.is_write() => {
                     self.meter.stop();
-                    let delivered = self.dispatcher.deliver(&self.routed(entry, piece), self.seen.moment).await;
+                    let delivered = self.dispatcher.deliver(&self.routed(entry, piece), self.cached.now).await;
                     self.read_clocks();
                     Some(delivered.into())
                 }
-                Err(DeferReason::Long | DeferReason::NotLocal) => None,
+                Err(DeferReason::Expensive | DeferReason::NotLocal) => None,
             };
             // An error is the reply to the whole read. A too-long error still holds the memory of the reply that it
             // replaced.
@@ -105,7 +105,7 @@ impl ClientExecutor {
             self.meter.stop();
             let waiting: Vec<usize> = (0..pieces.len()).filter(|at| results[*at].is_none()).collect();
             let routed_batches: Vec<RoutedBatch> = waiting.iter().map(|at| self.routed(entry, &pieces[*at])).collect();
-            let delivered = self.dispatcher.deliver_all(&routed_batches, self.seen.moment).await;
+            let delivered = self.dispatcher.deliver_all(&routed_batches, self.cached.now).await;
             for (at, delivered) in waiting.into_iter().zip(delivered) {
                 results[at] = Some(delivered.into());
             }
@@ -127,11 +127,11 @@ impl ClientExecutor {
         let (seed, options) = (self.rng.next_u64(), self.options_for(entry));
         let partition = self.dispatcher.partition(partition);
         let mut guard = partition.enter().ok_or(DeferReason::NotLocal)?;
-        if !answers_locally(&guard, partition, (options.scope, entry.is_write()), self.seen.moment) {
+        if !answers_locally(&guard, partition, (options.scope, entry.is_write()), self.cached.now) {
             return Err(DeferReason::NotLocal);
         }
         if entry.needs_estimate(args) && run::estimate_cost(&mut guard, entry.spec, options, args) > OFFLOAD_COST {
-            return Err(DeferReason::Long);
+            return Err(DeferReason::Expensive);
         }
         let mut out = ReplyBuffer::new(self.session.version);
         let command = DataCommand { spec: entry.spec, handler: (run, entry.is_write()), args, key_hash: None };
@@ -140,7 +140,7 @@ impl ClientExecutor {
         let execution = guard.execute(command, invocation, ReplyLimit::on_core(entry.is_write()), None, &mut out);
         drop(guard);
         if execution.is_abandoned {
-            return Err(DeferReason::Long);
+            return Err(DeferReason::Expensive);
         }
         self.meter.add(execution.outcome);
         Ok(out.take())
@@ -149,7 +149,7 @@ impl ClientExecutor {
     /// The options of a piece. A command for all partitions must see only each partition's own keys.
     fn options_for(&self, entry: &CommandEntry) -> CommandOptions {
         let options = self.options();
-        let each = entry.is_everywhere() && !self.seen.together;
+        let each = entry.is_everywhere() && !self.cached.merged;
         CommandOptions { scope: if each { Scope::OwnOnly } else { options.scope }, ..options }
     }
 
@@ -157,7 +157,7 @@ impl ClientExecutor {
         let mut bytes = BytesMut::new();
         encoded_batch::encode(&mut bytes, entry.spec, self.options_for(entry), piece.command.get(0));
         let writes = entry.is_write();
-        let block = EncodedBatch {
+        let batch = EncodedBatch {
             scripts: false,
             is_full: false,
             bytes: bytes.freeze(),
@@ -168,12 +168,12 @@ impl ClientExecutor {
             client: self.client_id,
             term_max: ANY_TERM,
             keyed: !entry.is_everywhere(),
-            arranges: None,
+            ordered_epoch: None,
             keys: SmallVec::new(),
         };
         RoutedBatch {
             partition: Arc::clone(self.dispatcher.partition(piece.partition)),
-            block,
+            batch,
             // SCAN continues at the partition's current leader, since clients do not expect a redirection.
             port: if entry.is_scan() { PortKind::Client } else { port_of(entry, self.session.port) },
             whole: true,

@@ -52,7 +52,7 @@ pub(super) struct GateState<'a> {
     /// The slot of the keys that WATCH named.
     pub watched: Option<Slot>,
     /// Whether the keys are merged, so that a command may use any of them together.
-    pub together: bool,
+    pub merged: bool,
     /// Whether the keys could be merged; [`Rejection::CrossSlot`] then requests the merge.
     pub may_merge: bool,
     /// Whether keyspace notifications are stored in a stream, which makes every write span several slots.
@@ -92,7 +92,7 @@ pub(super) fn admits_again(state: &GateState<'_>, entry: &CommandEntry, args: Ar
     entry.spec.arity.allows(args.len())
         && state.transaction.is_none()
         && !state.session.is_limited
-        && (!entry.has(Flags::DENYOOM) || memory.has_room() && memory.has_room_in(state.session.database))
+        && (!entry.has(Flags::DENYOOM) || memory.has_memory() && memory.has_memory_in(state.session.database))
 }
 
 /// On a connection beyond `maxclients`, only lets through what `larder status` and similar tools send.
@@ -200,7 +200,7 @@ fn slots(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Rej
     };
     let is_elsewhere = matches!((bound, candidate.keys), (Some(bound), Keys::OnePartition(slot)) if bound != slot);
     let reaches = || entry.spec.reaches.is_some_and(|reaches| reaches(candidate.args));
-    if state.together {
+    if state.merged {
         candidate.needs_several |= is_elsewhere || !entry.spec.runs_scripts && reaches();
         // With merged keys, a transaction may also contain a command on all keys. SCAN is excluded, since its cursors
         // need more than the partition knows.
@@ -222,7 +222,7 @@ fn where_keys_are(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Resul
     let args = candidate.args;
     let splits = matches!(candidate.entry.spec.handler, Handler::ReadFanout(..) | Handler::WriteFanout(..))
         || candidate.entry.spec.keys == KeySpec::Migrate;
-    if state.together && candidate.entry.spec.keys != KeySpec::Migrate {
+    if state.merged && candidate.entry.spec.keys != KeySpec::Migrate {
         let mut slots = key_positions(candidate.entry.spec.keys, args).map(|at| slot_of(&args[at]));
         let Some(first) = slots.next() else { return Ok(Keys::None) };
         let may_split = splits && state.transaction.is_none();
@@ -274,7 +274,7 @@ fn memory(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Re
         && let Keys::OnePartition(slot) = candidate.keys
     {
         // The script runs all the same, since it may be one that frees memory.
-        candidate.is_full = !dispatcher.memory.admit(dispatcher.routes.partition_for(slot, state.together))
+        candidate.is_full = !dispatcher.memory.admit(dispatcher.routes.partition_for(slot, state.merged))
             || !dispatcher.memory.may_grow(state.session.database, 0);
     }
     if !grows || fits_database(state, candidate, bytes) && fits_partitions(state, candidate, bytes) {
@@ -317,7 +317,7 @@ fn fits_partitions(state: &GateState<'_>, candidate: &Candidate<'_>, bytes: usiz
     match candidate.keys {
         Keys::None => true,
         Keys::OnePartition(slot) => admit(slot, is_long),
-        Keys::SeveralPartitions if !is_long && memory.has_room() => true,
+        Keys::SeveralPartitions if !is_long && memory.has_memory() => true,
         // The first call makes room for the whole command.
         Keys::SeveralPartitions => key_positions(candidate.entry.spec.keys, candidate.args)
             .enumerate()

@@ -99,7 +99,7 @@ impl ClientExecutor {
         out: &mut ReplyBuffer,
     ) -> HoldEnd {
         let (entry, writes) = (command.entry, command.data.handler.1);
-        let partition = self.dispatcher.routes.partition_for(command.slot, self.seen.together);
+        let partition = self.dispatcher.routes.partition_for(command.slot, self.cached.merged);
         let id = partition.id();
         if writes {
             self.written.mark(id);
@@ -108,7 +108,7 @@ impl ClientExecutor {
         let joins = !self.outstanding.pending.is_empty() && self.outstanding.pending.has(id);
         let Some(mut guard) = (if joins { None } else { partition.enter() }) else { return HoldEnd::NotRun(id, None) };
         let (limit, mut arguments_left) = (ReplyLimit::on_core(writes), HOLD_ARGUMENTS_MAX);
-        while answers_locally(&guard, partition, (options.scope, writes), self.seen.moment) {
+        while answers_locally(&guard, partition, (options.scope, writes), self.cached.now) {
             let args = command.data.args;
             if entry.needs_estimate(args)
                 && !entry.spec.runs_scripts
@@ -128,7 +128,7 @@ impl ClientExecutor {
                 break;
             }
             self.log_timed_command(execution.slow_us, entry, args, out.len() - mark);
-            self.seen.moment.pass(args.len());
+            self.cached.now.pass(args.len());
             self.meter.add(execution.outcome);
             if execution.outcome.failed {
                 self.meter.answered(entry.index, &out.as_slice()[mark..]);
@@ -168,7 +168,7 @@ impl ClientExecutor {
         let key = prefetched.key?;
         if !std::ptr::eq(prefetched.entry, before)
             || !before.has(Flags::FAST)
-            || self.dispatcher.routes.partition_for(key.0, self.seen.together).id() != partition
+            || self.dispatcher.routes.partition_for(key.0, self.cached.merged).id() != partition
         {
             return None;
         }

@@ -154,7 +154,7 @@ impl ClientExecutor {
         report: &mut MigrateReport,
     ) -> (Vec<&'p SerializedKey<'a>>, Result<(), TargetError>) {
         let mut arrived = Vec::new();
-        let now = self.dispatcher.moment().wall();
+        let now = self.dispatcher.now().wall();
         // Keys that have expired by now are not sent.
         let alive = parcels.iter().filter(|parcel| parcel.deadline.is_none_or(|deadline| deadline > now));
         let alive: Vec<&SerializedKey<'_>> = alive.collect();
@@ -197,10 +197,10 @@ impl ClientExecutor {
     /// Removes the keys that arrived, unless they have changed. Returns how many had changed.
     async fn remove_sent_keys(&mut self, arrived: &[&SerializedKey<'_>]) -> Result<usize, Rejection> {
         for parcel in arrived {
-            self.written.mark(self.dispatcher.routes.partition_for(parcel.slot, self.seen.together).id());
+            self.written.mark(self.dispatcher.routes.partition_for(parcel.slot, self.cached.merged).id());
         }
         let removed = arrived.iter().map(|parcel| async {
-            let seed = self.dispatcher.routes.partition_for(parcel.slot, self.seen.together).seed();
+            let seed = self.dispatcher.routes.partition_for(parcel.slot, self.cached.merged).seed();
             let fingerprint = dump::fingerprint(seed, &parcel.payload);
             let deadline = parcel.deadline.map_or_else(|| "-1".to_string(), |deadline| deadline.to_string());
             let words: [&[u8]; 4] = [b"", parcel.key, &fingerprint, deadline.as_bytes()];
@@ -228,10 +228,10 @@ impl ClientExecutor {
             let ranges: Vec<(u32, u32)> = words.iter().map(range).collect();
             encoded_batch::encode(&mut bytes, spec, options, Args::new(&words.concat(), &ranges));
         }
-        let partition = Arc::clone(self.dispatcher.routes.partition_for(slot, self.seen.together));
-        let block = EncodedBatch::inspect(bytes.freeze(), partition.seed()).map_err(|_| Rejection::Malformed)?;
-        let routed = RoutedBatch { partition, block, port: self.session.port, whole: true };
-        match self.dispatcher.deliver(&routed, self.dispatcher.moment()).await {
+        let partition = Arc::clone(self.dispatcher.routes.partition_for(slot, self.cached.merged));
+        let batch = EncodedBatch::inspect(bytes.freeze(), partition.seed()).map_err(|_| Rejection::Malformed)?;
+        let routed = RoutedBatch { partition, batch, port: self.session.port, whole: true };
+        match self.dispatcher.deliver(&routed, self.dispatcher.now()).await {
             Delivery::Applied(replies) => Ok(replies),
             Delivery::Dirty => Err(Rejection::Uncertain),
             Delivery::Failed(failure) => Err(self.dispatcher.rejection(failure, slot)),

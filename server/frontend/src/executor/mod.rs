@@ -91,7 +91,7 @@ pub struct ClientExecutor {
     parked: Option<Parked>,
     /// The parked command and the microseconds of its first attempt, if it enters the slow log when it ends.
     parked_slow: Option<Box<(Commands, u64)>>,
-    seen: NodeView,
+    cached: NodeView,
     prefetcher: Prefetcher,
     retry: RetryState,
     outstanding: Outstanding,
@@ -111,11 +111,11 @@ pub struct ClientExecutor {
 
 /// The node's state as of the start of the batch, or of the end of the last wait.
 struct NodeView {
-    moment: ClockReading,
+    now: ClockReading,
     /// Whether keys are merged. A command must be sent with the value that the gates used for it, even if that is
     /// outdated: it is then refused and rerouted. With a newer value it would look for its keys in the wrong
     /// partitions.
-    together: bool,
+    merged: bool,
     /// Whether keyspace notifications are stored in a stream, which requires merged keys. Read at the start of the
     /// batch.
     stores_events: bool,
@@ -163,7 +163,7 @@ impl ClientExecutor {
     pub fn new(dispatcher: Arc<Dispatcher>, session: Session) -> Self {
         let rng = SplitMix::new(dispatcher.next_seed());
         let meter = Meter::new(Arc::clone(&dispatcher.stats), dispatcher.env.boot_ns);
-        let seen = NodeView { moment: dispatcher.moment(), together: false, stores_events: false, scripts_run: false };
+        let cached = NodeView { now: dispatcher.now(), merged: false, stores_events: false, scripts_run: false };
         let client_id = ClientId::new(dispatcher.routes.topology().me, session.client.id);
         Self {
             dispatcher,
@@ -173,7 +173,7 @@ impl ClientExecutor {
             watch: None,
             parked: None,
             parked_slow: None,
-            seen,
+            cached,
             prefetcher: Prefetcher::default(),
             retry: RetryState::default(),
             outstanding: Outstanding::default(),
@@ -267,15 +267,15 @@ impl ClientExecutor {
     #[inline]
     fn begin_batch(&mut self, bytes: usize) {
         if !planted(Bug::LeaseByCachedClock) {
-            self.seen.moment = self.dispatcher.moment();
+            self.cached.now = self.dispatcher.now();
         }
-        self.meter.set_time(self.seen.moment.boot_ns);
-        self.seen.together = self.dispatcher.routes.is_merged();
-        self.seen.stores_events = self.dispatcher.stores_notifications(self.seen.moment);
+        self.meter.set_time(self.cached.now.boot_ns);
+        self.cached.merged = self.dispatcher.routes.is_merged();
+        self.cached.stores_events = self.dispatcher.stores_notifications(self.cached.now);
         self.session.databases = self.dispatcher.node.settings().live().databases();
         self.retry = RetryState::default();
         let clients = self.dispatcher.node.clients();
-        self.seen.scripts_run = clients.scripts.running.may_be_busy();
+        self.cached.scripts_run = clients.scripts.running.may_be_busy();
         self.logging = Logging::wanted(clients, bytes);
         if clients.access.version() != self.session.users_version {
             self.renew_user();
@@ -287,7 +287,7 @@ impl ClientExecutor {
         self.meter.stop();
         let client = &self.session.client;
         client.commands.fetch_add(commands as u64, Ordering::Relaxed);
-        client.last_active_boot_ms.store(self.seen.moment.boot_ms(), Ordering::Relaxed);
+        client.last_active_boot_ms.store(self.cached.now.boot_ms(), Ordering::Relaxed);
     }
 
     /// Answers everything before the next command, and obtains what that command needs.
@@ -297,7 +297,7 @@ impl ClientExecutor {
             Prerequisite::MergedKeys => {
                 let merged = Box::pin(self.dispatcher.merge_keys()).await;
                 if merged.is_err() {
-                    self.dispatcher.suspend_notification_stream(self.seen.moment);
+                    self.dispatcher.suspend_notification_stream(self.cached.now);
                 }
                 self.retry.merge_failure = merged.err().map(|rejection| (rest.at, rejection));
             }
@@ -409,7 +409,7 @@ impl ClientExecutor {
 
     fn options(&self) -> CommandOptions {
         let Session { version, no_touch, database, databases, .. } = self.session;
-        let scope = if self.seen.together { Scope::All } else { Scope::Own };
+        let scope = if self.cached.merged { Scope::All } else { Scope::Own };
         let user = self.session.user().filter(|_| self.session.is_limited).map(|user| user.no).unwrap_or_default();
         CommandOptions { version, no_touch, database, databases, scope, full: self.is_full, user }
     }
@@ -417,19 +417,19 @@ impl ClientExecutor {
     /// The invocation of a command that this connection runs now.
     #[inline]
     fn invocation(&self, caller: Caller<'static>, options: CommandOptions, seed: u64) -> Invocation<'static> {
-        self.seen.moment.invocation(caller, self.client_id, options, seed)
+        self.cached.now.invocation(caller, self.client_id, options, seed)
     }
 
     /// Refreshes the clocks, against which leases are checked, and the merge state after a wait. No command may be
     /// pending.
     fn resume(&mut self) {
         self.read_clocks();
-        self.seen.together = self.dispatcher.routes.is_merged();
+        self.cached.merged = self.dispatcher.routes.is_merged();
     }
 
     fn read_clocks(&mut self) {
-        self.seen.moment = self.dispatcher.moment();
-        self.meter.set_time(self.seen.moment.boot_ns);
+        self.cached.now = self.dispatcher.now();
+        self.meter.set_time(self.cached.now.boot_ns);
     }
 
     /// For CLIENT LIST: the name of the last command.

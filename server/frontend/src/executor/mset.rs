@@ -48,7 +48,7 @@ impl ClientExecutor {
         for run in pairs.chunk_by(|one, other| one.0 == other.0) {
             let partition: &Partition = &partitions[run[0].0.index()];
             let Some(guard) = partition.enter() else { return false };
-            let is_local = answers_locally(&guard, partition, (Scope::OwnOnly, true), self.seen.moment);
+            let is_local = answers_locally(&guard, partition, (Scope::OwnOnly, true), self.cached.now);
             if !is_local || !guard.may_store_directly() {
                 return false;
             }
@@ -65,7 +65,7 @@ impl ClientExecutor {
             guard.store_strings(run.iter().map(|(_, hash, at)| (*hash, &args[*at], &args[at + 1])), invocation);
         }
         drop(guards);
-        self.seen.moment.pass(args.len());
+        self.cached.now.pass(args.len());
         self.meter.add(RunOutcome { changes: pairs.len() as u64, ..RunOutcome::default() });
         out.ok();
         self.log_command(begun, candidate.entry, args, 0);

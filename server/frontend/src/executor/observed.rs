@@ -96,7 +96,7 @@ impl ClientExecutor {
         entry: &CommandEntry,
         commands: impl Iterator<Item = (&'static CommandEntry, Args<'a>)>,
     ) {
-        let (database, now_ns) = (self.session.database.0, self.seen.moment.boot_ns);
+        let (database, now_ns) = (self.session.database.0, self.cached.now.boot_ns);
         self.dispatcher.stats.several_slots.add(now_ns, entry.name, || {
             let mut keys = commands
                 .flat_map(|(entry, args)| key_positions(entry.spec.keys, args).filter_map(move |at| args.get(at)));
@@ -160,12 +160,12 @@ impl ClientExecutor {
     #[cold]
     pub(super) fn log_batch_commands<'h>(
         &self,
-        block: &EncodedBatch,
+        batch: &EncodedBatch,
         replies: &Replies,
         placeholder_at: impl Fn(usize) -> Option<&'h ReplyPlaceholder>,
     ) {
         let slow = replies.slow.as_ref().map_or(&[][..], |slow| slow);
-        let mut reader = BatchReader::new(&block.bytes);
+        let mut reader = BatchReader::new(&batch.bytes);
         let mut number = 0;
         while let Ok(Some(command)) = reader.next_command() {
             let us = slow.iter().find(|(at, _)| *at as usize == number).map(|(_, us)| *us);

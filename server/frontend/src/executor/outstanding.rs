@@ -90,13 +90,13 @@ impl ClientExecutor {
             .zip(&pieces)
             .map(|(sub_batch, pieces)| self.route(sub_batch, !pieces.is_empty()))
             .collect();
-        let writes = routed_batches.iter().any(|routed| routed.block.writes);
-        let is_held = || routed_batches.iter().any(|routed| dispatcher.is_held_by_pause(&routed.block));
+        let writes = routed_batches.iter().any(|routed| routed.batch.writes);
+        let is_held = || routed_batches.iter().any(|routed| dispatcher.is_held_by_pause(&routed.batch));
         let in_flight = if writes { Some(dispatcher.node.clients().pause.admit(is_held).await) } else { None };
         if let Some((_, true)) = in_flight {
             self.read_clocks();
         }
-        let mut delivered = dispatcher.deliver_independent(&routed_batches, self.seen.moment).await;
+        let mut delivered = dispatcher.deliver_independent(&routed_batches, self.cached.now).await;
         for (sub_batch, pieces) in pieces.iter().enumerate().filter(|(_, pieces)| !pieces.is_empty()) {
             if is_divisible(&delivered[sub_batch]) {
                 let refused = (sub_batch, &routed_batches[sub_batch]);
@@ -126,10 +126,10 @@ impl ClientExecutor {
     #[inline]
     fn route(&self, sub_batch: PendingSubBatch, whole: bool) -> RoutedBatch {
         let partition = Arc::clone(self.dispatcher.partition(sub_batch.partition));
-        let block = sub_batch.into_batch(self.client_id);
+        let batch = sub_batch.into_batch(self.client_id);
         // After READONLY, reads are forwarded to the leader instead of being redirected.
-        let port = if self.session.readonly && !block.writes { PortKind::Client } else { self.session.port };
-        RoutedBatch { partition, block, port, whole }
+        let port = if self.session.readonly && !batch.writes { PortKind::Client } else { self.session.port };
+        RoutedBatch { partition, batch, port, whole }
     }
 
     /// Logs the commands of delivered sub-batches that were slow or have a large reply.
@@ -144,7 +144,7 @@ impl ClientExecutor {
                         .iter()
                         .find(|placeholder| placeholder.sub_batch == sub_batch && placeholder.index == at)
                 };
-                self.log_batch_commands(&routed.block, replies, placeholder);
+                self.log_batch_commands(&routed.batch, replies, placeholder);
             }
         }
     }

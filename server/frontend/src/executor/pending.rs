@@ -90,7 +90,7 @@ impl PendingSubBatch {
             client,
             term_max: ANY_TERM,
             keyed: true,
-            arranges: None,
+            ordered_epoch: None,
             keys: SmallVec::new(),
         }
     }

@@ -24,7 +24,7 @@ const BYTES_MAX: usize = 16 * 1024;
 impl ClientExecutor {
     /// Whether the queued transaction can join a sub-batch with other commands.
     fn may_pipeline(&self, transaction: &Transaction) -> bool {
-        transaction.is_plain(self.seen.together)
+        transaction.is_plain(self.cached.merged)
             && transaction.len() <= COMMANDS_MAX
             && transaction.bytes() <= BYTES_MAX
             && self.watch.is_none()
@@ -43,7 +43,7 @@ impl ClientExecutor {
             self.transaction = Some(transaction);
             return false;
         };
-        let partition = self.dispatcher.routes.partition_for(slot, self.seen.together).id();
+        let partition = self.dispatcher.routes.partition_for(slot, self.cached.merged).id();
         if transaction.writes {
             self.written.mark(partition);
         }
@@ -83,16 +83,16 @@ pub(super) async fn deliver_pieces(
         let at = pieces.partition_point(|piece| piece.index <= placeholder.index) - 1;
         (placeholder.sub_batch, placeholder.index) = (first + at, placeholder.index - pieces[at].index);
     }
-    let ends = pieces.iter().skip(1).map(|next| next.byte).chain([routed.block.bytes.len()]);
+    let ends = pieces.iter().skip(1).map(|next| next.byte).chain([routed.batch.bytes.len()]);
     for (piece, end) in pieces.iter().zip(ends) {
-        let block = EncodedBatch::inspect(routed.block.bytes.slice(piece.byte..end), routed.partition.seed());
-        let Ok(block) = block else {
+        let batch = EncodedBatch::inspect(routed.batch.bytes.slice(piece.byte..end), routed.partition.seed());
+        let Ok(batch) = batch else {
             delivered.push(Delivery::Failed(Failure::Uncertain));
             continue;
         };
-        let block = EncodedBatch { client: routed.block.client, ..block };
+        let batch = EncodedBatch { client: routed.batch.client, ..batch };
         let partition = Arc::clone(&routed.partition);
-        let piece = RoutedBatch { partition, block, port: routed.port, whole: piece.whole };
-        delivered.extend(dispatcher.deliver_independent(&[piece], dispatcher.moment()).await);
+        let piece = RoutedBatch { partition, batch, port: routed.port, whole: piece.whole };
+        delivered.extend(dispatcher.deliver_independent(&[piece], dispatcher.now()).await);
     }
 }

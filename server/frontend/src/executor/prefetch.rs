@@ -83,11 +83,11 @@ impl ClientExecutor {
             let first_key = args.get(first).filter(|_| first != 0).map(|key| (slot_of(key), seed.hash(key)));
             Some(PrefetchedCommand { entry, key: first_key.filter(|_| entry.single_key != 0), first_key })
         }));
-        let (boot_ns, together) = (self.seen.moment.boot_ns, self.seen.together);
+        let (boot_ns, merged) = (self.cached.now.boot_ns, self.cached.merged);
         let keyed = |ask: fn(&Keyspace, Slot, u64)| {
             let mut last = None;
             for (slot, hash) in prefetched.iter().flatten().filter_map(|prefetched| prefetched.first_key) {
-                let partition = routes.partition_for(slot, together);
+                let partition = routes.partition_for(slot, merged);
                 // For commands in a row on one key, its memory is prefetched once, and its partition locked once. Keys
                 // that another node answers for are left out.
                 if last.replace(hash) != Some(hash) && partition.may_answer_alone(boot_ns) {
@@ -117,8 +117,8 @@ impl ClientExecutor {
                 continue;
             };
             let Some(member_at) = member_position(entry) else { continue };
-            let partition = self.dispatcher.routes.partition_for(slot, self.seen.together);
-            if partition.may_answer_alone(self.seen.moment.boot_ns) {
+            let partition = self.dispatcher.routes.partition_for(slot, self.cached.merged);
+            if partition.may_answer_alone(self.cached.now.boot_ns) {
                 let members = places.filter_map(|place| batch.args(input, place).get(member_at));
                 partition.prefetch(|keyspace| keyspace.prefetch_members(slot, hash, members));
             }

@@ -24,7 +24,7 @@ impl ClientExecutor {
     pub(super) fn script_at_replica(&self, candidate: &Candidate<'_>) -> &'static CommandEntry {
         let (entry, dispatcher) = (candidate.entry, &self.dispatcher);
         let Keys::OnePartition(slot) = candidate.keys else { return entry };
-        if self.port_for(dispatcher.routes.partition_for(slot, self.seen.together), false) == self.session.port {
+        if self.port_for(dispatcher.routes.partition_for(slot, self.cached.merged), false) == self.session.port {
             return entry;
         }
         let flags = read_only_scripts::flags(&dispatcher.node.clients().scripts, entry.spec, candidate.args);

@@ -54,7 +54,7 @@ impl ClientExecutor {
                 self.refuse(&rejection, candidate.args, out);
             }
             None => {
-                transaction.push(candidate, self.seen.together);
+                transaction.push(candidate, self.cached.merged);
                 self.session.client.memory.set(ClientMemoryKind::Queued, transaction.commands.memory_bytes() as u64);
                 self.session.client.multi.store(transaction.entries.len() as u64 + 1, Ordering::Relaxed);
                 out.simple("QUEUED");
@@ -140,7 +140,7 @@ impl ClientExecutor {
         let watched = self.take_watch();
         let watch = watched.watch.as_deref();
         if let (true, Some(slot)) = (transaction.writes, transaction.slot) {
-            self.written.mark(self.dispatcher.routes.partition_for(slot, self.seen.together).id());
+            self.written.mark(self.dispatcher.routes.partition_for(slot, self.cached.merged).id());
         }
         let result = if transaction.aborted {
             Err(Rejection::ExecAbort)
@@ -168,13 +168,13 @@ impl ClientExecutor {
         watch: Option<&Watch>,
         out: &mut ReplyBuffer,
     ) -> Result<(), Rejection> {
-        if !self.seen.together && transaction.needs_merged_keys() {
+        if !self.cached.merged && transaction.needs_merged_keys() {
             // The keys were split again while it was queued.
             self.meter.stop();
-            let joined = self.dispatcher.merge_keys().await;
-            joined.map_err(|rejection| Rejection::ExecRefused(Box::new(rejection)))?;
+            let merge_result = self.dispatcher.merge_keys().await;
+            merge_result.map_err(|rejection| Rejection::ExecRefused(Box::new(rejection)))?;
             self.read_clocks();
-            self.seen.together = true;
+            self.cached.merged = true;
         }
         let mark = out.len();
         // MONITOR is shown the commands one by one, as their replies are written below.
@@ -261,18 +261,18 @@ impl ClientExecutor {
     /// done, if this node may not answer locally or it would take long.
     pub(super) fn exec_now(&mut self, transaction: &Transaction, watch: Option<&Watch>, out: &mut ReplyBuffer) -> bool {
         let Some(slot) = transaction.slot else { return false };
-        let partition = Arc::clone(self.dispatcher.routes.partition_for(slot, self.seen.together));
+        let partition = Arc::clone(self.dispatcher.routes.partition_for(slot, self.cached.merged));
         let Some(mut guard) = partition.enter() else { return false };
         match watch.map(|watch| &watch.place) {
             None => {}
-            Some(WatchLocation::Local(watched)) if !watched.is_dirty(&guard, self.seen.moment.wall()) => {}
+            Some(WatchLocation::Local(watched)) if !watched.is_dirty(&guard, self.cached.now.wall()) => {}
             Some(WatchLocation::Remote(..)) => return false,
             Some(WatchLocation::Local(_) | WatchLocation::Lost) => {
                 out.null_array();
                 return true;
             }
         }
-        if !answers_locally(&guard, &partition, (self.options().scope, transaction.writes), self.seen.moment) {
+        if !answers_locally(&guard, &partition, (self.options().scope, transaction.writes), self.cached.now) {
             return false;
         }
         if transaction.estimate_cost(&mut guard, self.options()) > OFFLOAD_COST {
@@ -321,17 +321,17 @@ impl ClientExecutor {
             return Ok(Some(Replies::default()));
         };
         self.meter.stop();
-        let block = self.encode(transaction);
-        let partition = Arc::clone(self.dispatcher.routes.partition_for(slot, self.seen.together));
+        let batch = self.encode(transaction);
+        let partition = Arc::clone(self.dispatcher.routes.partition_for(slot, self.cached.merged));
         let delivered = match watch {
-            Some(watch) => self.exec_watched(slot, watch, &block).await,
+            Some(watch) => self.exec_watched(slot, watch, &batch).await,
             None => {
-                let port = self.port_for(&partition, block.writes);
-                let routed = RoutedBatch { partition, block, port, whole: true };
+                let port = self.port_for(&partition, batch.writes);
+                let routed = RoutedBatch { partition, batch, port, whole: true };
                 match () {
                     () if planted(Bug::ExecInParts) => self.dispatcher.deliver_one_by_one(&routed, false).await,
                     () if planted(Bug::ReadsGoAhead) => self.dispatcher.deliver_reads_first(&routed).await,
-                    () => self.dispatcher.deliver(&routed, self.seen.moment).await,
+                    () => self.dispatcher.deliver(&routed, self.cached.now).await,
                 }
             }
         };
@@ -395,7 +395,7 @@ impl ClientExecutor {
             client: self.client_id,
             term_max: ANY_TERM,
             keyed: true,
-            arranges: None,
+            ordered_epoch: None,
             keys: SmallVec::new(),
         }
     }
@@ -417,9 +417,9 @@ impl ClientExecutor {
             }
             _ if entry.is_everywhere() => {
                 // The sub-batch may be still to come.
-                let together = self.seen.together;
+                let merged = self.cached.merged;
                 let result = self.everywhere(entry, args, out).await;
-                self.seen.together = together;
+                self.cached.merged = merged;
                 result
             }
             Handler::Control(control @ (Control::Wait | Control::WaitAof)) => {

@@ -59,7 +59,7 @@ impl ClientExecutor {
         args: Args<'_>,
         may_wait: bool,
     ) -> Result<BoxFuture<'static, WaitResult>, CommandError> {
-        let log = (control == Control::WaitAof).then(|| self.dispatcher.node.saves().log).flatten();
+        let log = (control == Control::WaitAof).then(|| self.dispatcher.node.persistence_stats().log).flatten();
         let (replicas, wait) = if control == Control::Wait { read_wait(args) } else { read_waitaof(args, log) }?;
         // In this mode replicas acknowledge a change only after syncing it, so every acknowledgement counts as on disk.
         let are_synced = log.is_some_and(|log| log.is_synced);

@@ -61,7 +61,7 @@ impl ClientExecutor {
 
     /// Runs a transaction unless a watched key has changed. The replica that watches the keys forwards it if the leader
     /// has changed.
-    pub(super) async fn exec_watched(&self, slot: Slot, watch: &Watch, block: &EncodedBatch) -> Delivery {
+    pub(super) async fn exec_watched(&self, slot: Slot, watch: &Watch, batch: &EncodedBatch) -> Delivery {
         let (dispatcher, session) = (&self.dispatcher, self.session.client.id);
         let (mut there, here) = match &watch.place {
             WatchLocation::Local(watched) => (None, Some(watched)),
@@ -85,16 +85,16 @@ impl ClientExecutor {
             let outcome = match (there, here) {
                 (None, None) => SubBatchOutcome::Dirty,
                 (Some(node), _) => {
-                    trace = block.writes.then(|| dispatcher.trace_for(partition, self.client_id)).flatten();
-                    let request = exec_request(partition.id(), session, block, trace.as_ref());
+                    trace = batch.writes.then(|| dispatcher.trace_for(partition, self.client_id)).flatten();
+                    let request = exec_request(partition.id(), session, batch, trace.as_ref());
                     Submission::Later(dispatcher.routes.forward(node, request)).outcome().await
                 }
                 (None, Some(watched)) => {
                     // The lease is checked against the clock as read at the beginning of the batch, or after the pause.
-                    let moment = if search.is_none() { self.seen.moment } else { dispatcher.moment() };
-                    match dispatcher.run_in_turn(partition, block, Some(watched), moment).await {
+                    let now = if search.is_none() { self.cached.now } else { dispatcher.now() };
+                    match dispatcher.run_in_turn(partition, batch, Some(watched), now).await {
                         SubBatchOutcome::Refused(Refusal::NotLeader(_)) => {
-                            dispatcher.exec_at_leader(partition, block, watched, session).await
+                            dispatcher.exec_at_leader(partition, batch, watched, session).await
                         }
                         outcome => outcome,
                     }
@@ -106,7 +106,7 @@ impl ClientExecutor {
                     return Delivery::Applied(replies);
                 }
                 SubBatchOutcome::Uncertain => match dispatcher.recover_outcome(trace, |_| true).await {
-                    RecoveredOutcome::Applied(replies) if replies.len() == block.count as usize => {
+                    RecoveredOutcome::Applied(replies) if replies.len() == batch.count as usize => {
                         return Delivery::Applied(replies);
                     }
                     RecoveredOutcome::Lost if here.is_some() => there = None,
@@ -174,7 +174,7 @@ impl ClientExecutor {
         let mut search =
             LeaderSearch::new(self.session.port, &self.dispatcher, self.dispatcher.routes.partition_of(slot));
         loop {
-            if self.seen.together && !self.dispatcher.routes.is_merged() {
+            if self.cached.merged && !self.dispatcher.routes.is_merged() {
                 // As if the keys had been split again just after this command.
                 return Ok(WatchLocation::Lost);
             }
@@ -218,13 +218,13 @@ impl ClientExecutor {
     ) -> Result<WatchedKeys, (Role, Option<WatchedKeys>)> {
         let partition = self.dispatcher.routes.partition_of(slot);
         for pauses in 0.. {
-            let even_due = pauses >= EXPIRY_PAUSES_MAX;
+            let even_if_expired = pauses >= EXPIRY_PAUSES_MAX;
             match self.dispatcher.watch_here(
                 partition,
                 (self.options(), keys),
                 watched,
-                self.dispatcher.moment().wall(),
-                even_due,
+                self.dispatcher.now().wall(),
+                even_if_expired,
             ) {
                 Ok(watched) => return Ok(watched),
                 Err((WatchRefusal::Role(role), before)) => return Err((role, before)),
@@ -233,7 +233,7 @@ impl ClientExecutor {
                     drop(partition.turn().await);
                     continue;
                 }
-                Err((WatchRefusal::Due, before)) => watched = before,
+                Err((WatchRefusal::Expired, before)) => watched = before,
             }
             (self.dispatcher.env.sleep)(EXPIRY_PAUSE).await;
         }

@@ -108,7 +108,7 @@ mod tests {
         let (mut backlog, mut all, mut out) = (Backlog::default(), Vec::new(), Vec::new());
         let batches: [&[usize]; 7] =
             [&[5], &[0], &[300, 1], &[100_000], &[WHOLE_BYTES_MIN + 9], &[12, 70_000], &[CHUNK_BYTES_MAX]];
-        let mut dice = 1u64;
+        let mut rng = 1u64;
         for batch in batches.into_iter().cycle().take(60) {
             let mut buffer = replies(batch, &mut all);
             // The socket has already accepted the start of the first replies.
@@ -117,8 +117,8 @@ mod tests {
             backlog.keep(&mut buffer, sent);
             assert!(buffer.is_empty());
             assert_eq!(out.len() + backlog.len(), all.len());
-            dice = dice.wrapping_mul(6364136223846793005).wrapping_add(1);
-            let mut room = (dice >> 33) as usize % 700_000;
+            rng = rng.wrapping_mul(6364136223846793005).wrapping_add(1);
+            let mut room = (rng >> 33) as usize % 700_000;
             let before = out.len();
             let sent = backlog.send(|bytes| {
                 let taken = bytes.len().min(room).min(50_000);

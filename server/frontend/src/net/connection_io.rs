@@ -110,13 +110,13 @@ impl ConnectionIo {
         let begins = backlog.len() == 0;
         backlog.keep(replies, sent);
         self.client.memory.set_replies(backlog.len() as u64, backlog.chunks(), begins);
-        Box::pin(self.pace(stream)).await
+        Box::pin(self.apply_backpressure(stream)).await
     }
 
     /// Applies backpressure to a client with pending replies before its next commands are executed. Always yields to
     /// other connections, since the full socket no longer blocks this one. If no more replies may accumulate
     /// (`must_stop`), waits until they may.
-    async fn pace(&mut self, stream: &mut Socket) -> Result<(), End> {
+    async fn apply_backpressure(&mut self, stream: &mut Socket) -> Result<(), End> {
         tokio::task::yield_now().await;
         self.client.set_activity(Activity::Writing);
         let work = |connection_io: &mut Self, stream: &mut Socket, context: &mut Context<'_>| match connection_io
@@ -126,9 +126,9 @@ impl ConnectionIo {
             Poll::Pending if connection_io.must_stop() => Poll::Pending,
             Poll::Pending => Poll::Ready(Ok(())),
         };
-        let paced = self.poll_with_backlog(stream, work).await;
+        let result = self.poll_with_backlog(stream, work).await;
         self.client.set_activity(Activity::Working);
-        paced
+        result
     }
 
     /// Sends waiting replies and goes on reading, until there is more input or no reply waits any more.
@@ -245,7 +245,7 @@ impl ConnectionIo {
             tokio::select! {
                 biased;
                 done = poll_fn(|context| work(self, stream, context)) => return done,
-                () = clock::beat(CHECK_PERIOD), if is_behind => {}
+                () = clock::next_timer_tick(CHECK_PERIOD), if is_behind => {}
             }
             // The kernel reports a socket as writable only when a third of its buffer is free. A slow reader would seem
             // stuck for minutes, so try the socket without that event.

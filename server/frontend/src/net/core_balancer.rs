@@ -132,12 +132,12 @@ impl CoreBalancer {
         }
         let mut tuner = Tuner::default();
         let mut last: Vec<CpuTime> = self.cores.iter().map(|core| core.used().unwrap_or_default()).collect();
-        let (mut looked, mut lock_waits_ns) = (Instant::now(), 0);
+        let (mut sampled_at, mut lock_waits_ns) = (Instant::now(), 0);
         let mut period = PERIOD;
         loop {
-            larder_base::clock::beat(period).await;
-            let elapsed_ns = looked.elapsed().as_nanos().max(1) as f64;
-            looked = Instant::now();
+            larder_base::clock::next_timer_tick(period).await;
+            let elapsed_ns = sampled_at.elapsed().as_nanos().max(1) as f64;
+            sampled_at = Instant::now();
             let portion = |now: u64, last: u64| now.saturating_sub(last) as f64 / elapsed_ns;
             let mut load = Vec::with_capacity(self.cores.len());
             let mut waiting = 0.0;
@@ -316,19 +316,19 @@ mod tests {
         let mut places: Vec<CoreAssignment> = (0..40).map(|_| core_balancer.place()).collect();
         assert_eq!(counts(&core_balancer), [40, 0, 0, 0]);
         let mut tuner = Tuner::default();
-        let mut look = |load: [f64; 4], places: &mut [CoreAssignment]| {
+        let mut rebalance = |load: [f64; 4], places: &mut [CoreAssignment]| {
             let wanted = tuner.wanted(core_balancer.active.load(Relaxed), &load, (0.0, 0.0));
             core_balancer.next_period(wanted, &load);
             work(places);
             wanted
         };
         for expected in [2, 4, 4] {
-            assert_eq!(look([0.99; 4], &mut places), expected);
+            assert_eq!(rebalance([0.99; 4], &mut places), expected);
         }
-        assert_eq!(look([0.7; 4], &mut places), 4);
+        assert_eq!(rebalance([0.7; 4], &mut places), 4);
         assert_eq!(counts(&core_balancer), [10; 4]);
         for _ in 0..CALM_PERIODS * 4 {
-            look([0.1; 4], &mut places);
+            rebalance([0.1; 4], &mut places);
         }
         assert_eq!(counts(&core_balancer), [40, 0, 0, 0]);
         drop(places);

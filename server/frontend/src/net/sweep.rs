@@ -26,7 +26,7 @@ pub(super) async fn sweep(node: Arc<dyn NodePort>) {
     loop {
         let live = node.settings().live();
         node.clients().replies.set_bytes_max(live.clients_bytes_max(machine_bytes));
-        clock::beat(PERIOD).await;
+        clock::next_timer_tick(PERIOD).await;
         make_room(&*node);
         let (timeout, limits) = (live.timeout_seconds(), [false, true].map(|subscriber| live.output_limit(subscriber)));
         if timeout == 0 && limits[0].soft_bytes == 0 && node.clients().subscriptions.is_empty() {

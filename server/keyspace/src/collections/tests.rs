@@ -273,10 +273,10 @@ pub(super) fn run<M: Model>(seed: u64, steps: usize, different: usize) {
     let (mut keyspace, mut model, mut rng) = (Keyspace::new(HashSeed([5; 16])), M::default(), TestRng(seed | 1));
     keyspace.set_limits(Limits::DEFAULT.at(FeatureLevel(1 + seed as u8 % 2)));
     (0..50u32).for_each(|n| keyspace.set_string(&n.to_le_bytes(), b"v", Deadline::Clear, Some(0)));
-    let view_at = rng.below(steps);
-    let (mut digest, mut pieces, mut more) = (0, Vec::new(), false);
+    let snapshot_at = rng.below(steps);
+    let (mut digest, mut parts, mut more) = (0, Vec::new(), false);
     for step in 0..steps {
-        if step == view_at {
+        if step == snapshot_at {
             digest = keyspace.digest();
             keyspace.open_snapshot();
             more = true;
@@ -285,7 +285,7 @@ pub(super) fn run<M: Model>(seed: u64, steps: usize, different: usize) {
         if more && rng.below(20) == 0 {
             let mut snapshot_part = BytesMut::new();
             more = keyspace.read_snapshot_part(100, &mut snapshot_part);
-            pieces.push(snapshot_part);
+            parts.push(snapshot_part);
         }
         if step % (steps / 12 + 1) == 0 {
             keyspace.check_invariants();
@@ -305,11 +305,11 @@ pub(super) fn run<M: Model>(seed: u64, steps: usize, different: usize) {
     while more {
         let mut snapshot_part = BytesMut::new();
         more = keyspace.read_snapshot_part(1000, &mut snapshot_part);
-        pieces.push(snapshot_part);
+        parts.push(snapshot_part);
     }
     drop(keyspace.close_snapshot());
     let mut copy = SnapshotLoader::new(HashSeed([5; 16]));
-    pieces.iter().for_each(|snapshot_part| copy.load(snapshot_part, 9).expect("a sound piece"));
+    parts.iter().for_each(|snapshot_part| copy.load(snapshot_part, 9).expect("a sound piece"));
     let mut copy = copy.finish().expect("all parts are there");
     assert_eq!(copy.digest(), digest);
     copy.check_invariants();

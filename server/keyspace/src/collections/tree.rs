@@ -397,27 +397,27 @@ mod tests {
             let (mut tree, mut model) = (Tree::new(), Vec::<(u64, u32)>::new());
             let key = |entry: TreeEntry| (entry.bits(), entry.place);
             let mut state = seed | 1;
-            let mut dice = move || {
+            let mut rng = move || {
                 state = state.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
                 (state >> 33) as usize
             };
             for step in 0..most * 2 {
-                if step < most && (dice() % 8 != 0 || model.is_empty()) {
-                    let score = if ordered { step as f64 } else { (dice() % 100) as f64 };
+                if step < most && (rng() % 8 != 0 || model.is_empty()) {
+                    let score = if ordered { step as f64 } else { (rng() % 100) as f64 };
                     let entry = TreeEntry::new(score, step as u32);
                     let at = model.partition_point(|other| *other < key(entry));
                     model.insert(at, key(entry));
                     tree.insert(entry, &|other| key(other).cmp(&key(entry)));
                 } else if !model.is_empty() {
-                    let target = model.remove(dice() % model.len());
+                    let target = model.remove(rng() % model.len());
                     prop_assert_eq!(key(tree.remove(&|other| key(other).cmp(&target))), target);
                 }
                 if step % 101 == 0 {
                     prop_assert_eq!(&tree.check().into_iter().map(key).collect::<Vec<_>>(), &model);
-                    let point = (order_bits((dice() % 100) as f64), 0);
+                    let point = (order_bits((rng() % 100) as f64), 0);
                     let rank = tree.count_before(&|other| key(other) < point);
                     prop_assert_eq!(rank, model.partition_point(|other| *other < point));
-                    let (mut seen, from, count) = (Vec::new(), dice() % (model.len() + 1), dice() % 300);
+                    let (mut seen, from, count) = (Vec::new(), rng() % (model.len() + 1), rng() % 300);
                     tree.visit(from, count, false, &mut |entry| seen.push(key(entry)));
                     prop_assert!(seen.iter().eq(model.iter().skip(from).take(count)));
                     seen.clear();

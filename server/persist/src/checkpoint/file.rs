@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! file:   "LARDER", format (u16), frames, index (a frame with JSON), offset of the index (u64), "THE END."
-//! frame:  length (u32), checksum (u64), payload: one snapshot part (`keyspace::piece`)
+//! frame:  length (u32), checksum (u64), payload: one snapshot part (`keyspace::snapshot_part`)
 //! ```
 //! Integers are little-endian. The index has the offset of each partition's frames, and the position of its replica. It
 //! is written last, so a file without an end was not finished. Checksums are XXH3, or SipHash-1-3 in files of format 1,
@@ -46,7 +46,8 @@ const SPACE_LEFT_BYTES: u64 = 64 * 1024 * 1024;
 /// before the other was saved.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Position {
-    pub layout: PartitionMapEpoch,
+    #[serde(rename = "layout")]
+    pub map_epoch: PartitionMapEpoch,
     /// The partition's generation.
     pub generation: u32,
     /// The last entry that was applied: term, leader and index. All 0 if the node was alone.
@@ -73,7 +74,8 @@ pub struct Section {
     pub clock: UnixMs,
     /// An uncommitted entry whose speculative effects the items have: term, leader and seed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub early: Option<(u64, u64, u64)>,
+    #[serde(rename = "early")]
+    pub speculative: Option<(u64, u64, u64)>,
     /// `None` for a partition without a group, and in files of version 0.2.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub raft: Option<RaftPart>,
@@ -112,7 +114,7 @@ impl Section {
             partition,
             position,
             clock,
-            early: None,
+            speculative: None,
             raft: None,
             extent: shape.extent as u8,
             regions: shape.regions,
@@ -128,7 +130,7 @@ impl Section {
 
     /// The shape of the partition's keyspace.
     pub fn shape(&self) -> Option<KeyspaceShape> {
-        Some(KeyspaceShape { extent: self.extent()?, layout: self.position.layout, regions: self.regions })
+        Some(KeyspaceShape { extent: self.extent()?, map_epoch: self.position.map_epoch, regions: self.regions })
     }
 
     /// The keys that the section holds.
@@ -500,8 +502,8 @@ impl CheckpointFile {
                 Ok(Box::new(FileFrames::new((file, *format), &self.path, section.offset, section.bytes).map_err(io)?))
             }
             Content::Memory(repeated) => {
-                let pieces = repeated.pieces(section.partition).map_err(io)?;
-                Ok(Box::new(pieces.into_iter().map(Ok)))
+                let parts = repeated.parts(section.partition).map_err(io)?;
+                Ok(Box::new(parts.into_iter().map(Ok)))
             }
         }
     }

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::{fmt, io};
 
 /// Bytes of a replica that are encoded at once.
-const PIECE_BYTES: usize = 64 * 1024;
+const PART_BYTES: usize = 64 * 1024;
 
 /// The replayed replicas that no partition has started with yet.
 pub struct ReplayedReplicas {
@@ -64,20 +64,20 @@ impl ReplayedReplicas {
     ///
     /// # Errors
     /// If a partition has begun with the replica, or is about to.
-    pub fn pieces(&self, id: PartitionId) -> io::Result<Vec<Vec<u8>>> {
+    pub fn parts(&self, id: PartitionId) -> io::Result<Vec<Vec<u8>>> {
         let mut replicas = self.replicas.lock();
         let Some(Some(keyspace)) = replicas.get_mut(&id) else {
             return Err(io::Error::new(io::ErrorKind::ResourceBusy, "a partition begins with these items"));
         };
         keyspace.open_snapshot();
-        let (mut pieces, mut more) = (Vec::new(), true);
+        let (mut parts, mut more) = (Vec::new(), true);
         while more {
-            let mut piece = BytesMut::with_capacity(PIECE_BYTES + 4096);
-            more = keyspace.read_snapshot_part(PIECE_BYTES, &mut piece);
-            pieces.push(piece.into());
+            let mut part = BytesMut::with_capacity(PART_BYTES + 4096);
+            more = keyspace.read_snapshot_part(PART_BYTES, &mut part);
+            parts.push(part.into());
         }
         drop(keyspace.close_snapshot());
-        Ok(pieces)
+        Ok(parts)
     }
 }
 
@@ -108,8 +108,8 @@ mod tests {
         (0..count).map(replica).collect()
     }
 
-    fn len(kept: &StartupCheckpoint, id: u16, shape: KeyspaceShape) -> usize {
-        kept.load(PartitionId(id), 2, shape, SEED, 9).unwrap().map_or(0, |(keyspace, _)| keyspace.total_len())
+    fn len(checkpoint: &StartupCheckpoint, id: u16, shape: KeyspaceShape) -> usize {
+        checkpoint.load(PartitionId(id), 2, shape, SEED, 9).unwrap().map_or(0, |(keyspace, _)| keyspace.total_len())
     }
 
     /// After that, the WAL is replayed on demand, as for any member.
@@ -123,23 +123,26 @@ mod tests {
             again.fetch_add(1, Ordering::Relaxed);
             Ok(None)
         };
-        let kept = Arc::new(StartupCheckpoint::of_replayed(file, dir.path(), Box::new(open)));
+        let checkpoint = Arc::new(StartupCheckpoint::of_replayed(file, dir.path(), Box::new(open)));
         let (first, second) = (PartitionId(0), PartitionId(1));
-        let (keyspace, clock) = kept.load(first, 2, KeyspaceShape::FIRST, SEED, 9).unwrap().unwrap();
-        assert_eq!((keyspace.total_len(), clock, kept.is_lent(first), kept.is_lent(second)), (1, 7, true, false));
+        let (keyspace, clock) = checkpoint.load(first, 2, KeyspaceShape::FIRST, SEED, 9).unwrap().unwrap();
+        assert_eq!(
+            (keyspace.total_len(), clock, checkpoint.is_lent(first), checkpoint.is_lent(second)),
+            (1, 7, true, false)
+        );
         // A checkpoint must not omit it, and another borrower waits.
-        let (file, section) = kept.section(first).unwrap().unwrap();
+        let (file, section) = checkpoint.section(first).unwrap().unwrap();
         assert!(file.frames(&section).is_err());
         let other = thread::spawn({
-            let kept = Arc::clone(&kept);
-            move || len(&kept, 0, KeyspaceShape::FIRST)
+            let checkpoint = Arc::clone(&checkpoint);
+            move || len(&checkpoint, 0, KeyspaceShape::FIRST)
         });
-        kept.give_back(first, keyspace);
+        checkpoint.give_back(first, keyspace);
         assert_eq!(other.join().unwrap(), 1);
-        kept.end(first);
-        assert_eq!((len(&kept, 1, KeyspaceShape::FIRST), opened.load(Ordering::Relaxed)), (1, 0));
-        kept.end(second);
-        assert!(kept.section(second).unwrap().is_none() && opened.load(Ordering::Relaxed) == 1);
+        checkpoint.end(first);
+        assert_eq!((len(&checkpoint, 1, KeyspaceShape::FIRST), opened.load(Ordering::Relaxed)), (1, 0));
+        checkpoint.end(second);
+        assert!(checkpoint.section(second).unwrap().is_none() && opened.load(Ordering::Relaxed) == 1);
     }
 
     /// Keys may be merged while partitions begin.
@@ -147,12 +150,12 @@ mod tests {
     fn replicas_are_read_like_a_file_where_keys_have_moved() {
         let dir = tempfile::tempdir().unwrap();
         let file = || CheckpointFile::of_replicas(dir.path(), [1; 20], replicas(2));
-        let together = KeyspaceShape::of(larder_base::map_epoch::PartitionMapEpoch(1), true, 2);
-        let kept = StartupCheckpoint::of_replayed(file(), dir.path(), Box::new(|| unreachable!("they are here")));
-        assert_eq!((len(&kept, 0, together), len(&kept, 0, together)), (2, 2));
+        let merged = KeyspaceShape::of(larder_base::map_epoch::PartitionMapEpoch(1), true, 2);
+        let checkpoint = StartupCheckpoint::of_replayed(file(), dir.path(), Box::new(|| unreachable!("they are here")));
+        assert_eq!((len(&checkpoint, 0, merged), len(&checkpoint, 0, merged)), (2, 2));
         // Partitions that begin with parts of a replica leave it to the others.
-        kept.end(PartitionId(0));
-        assert_eq!(len(&kept, 0, together), 2);
+        checkpoint.end(PartitionId(0));
+        assert_eq!(len(&checkpoint, 0, merged), 2);
     }
 
     /// Replaying the files yields the same items again.
@@ -166,12 +169,12 @@ mod tests {
             let dir = tempfile::tempdir().unwrap();
             let file = CheckpointFile::of_replicas(dir.path(), [1; 20], replicas(2));
             let again = || Ok(Some(CheckpointFile::of_replicas(Path::new("again"), [1; 20], replicas(2))));
-            let kept = StartupCheckpoint::of_replayed(file, dir.path(), Box::new(again));
-            assert_eq!(len(&kept, 1, KeyspaceShape::FIRST), 1);
+            let checkpoint = StartupCheckpoint::of_replayed(file, dir.path(), Box::new(again));
+            assert_eq!(len(&checkpoint, 1, KeyspaceShape::FIRST), 1);
             if is_over {
-                kept.end(PartitionId(1));
+                checkpoint.end(PartitionId(1));
             }
-            assert_eq!(len(&kept, id, shape), expected);
+            assert_eq!(len(&checkpoint, id, shape), expected);
         }
     }
 }

@@ -182,8 +182,8 @@ impl StartupCheckpoint {
             }
         }
         if !self.is_being_read.swap(true, Ordering::Relaxed) {
-            let kept = Arc::clone(self);
-            work(Box::new(move || kept.read()));
+            let checkpoint = Arc::clone(self);
+            work(Box::new(move || checkpoint.read()));
         }
         None
     }
@@ -278,8 +278,8 @@ impl StartupCheckpoint {
         let empty = Keyspace::of_shape(seed, shape);
         // The file may have the keys of all partitions together, or of others than there are now, and this one needs
         // its own.
-        let is_joined = sections[0].extent() == Some(Extent::All);
-        let is_part = shape.extent == Extent::Own && (is_joined || file.is_adopted());
+        let is_merged = sections[0].extent() == Some(Extent::All);
+        let is_part = shape.extent == Extent::Own && (is_merged || file.is_adopted());
         let mut arriving =
             if is_part { SnapshotLoader::only(empty, partition, partitions) } else { SnapshotLoader::into(empty) };
         for section in &sections {
@@ -419,18 +419,18 @@ impl CheckpointFile {
 
     /// The partition in whose section the items of `partition` are.
     fn source(&self, partition: PartitionId) -> PartitionId {
-        let is_joined = |section: &Section| section.extent() == Some(Extent::All);
-        self.sections().iter().find(|section| is_joined(section)).map_or(partition, |section| section.partition)
+        let is_merged = |section: &Section| section.extent() == Some(Extent::All);
+        self.sections().iter().find(|section| is_merged(section)).map_or(partition, |section| section.partition)
     }
 
     /// The sections that have the items of a partition of this shape.
     fn sections_for(&self, partition: PartitionId, partitions: u16, shape: KeyspaceShape) -> Vec<Section> {
         let source = self.source(partition);
-        let is_joined = self.section(source).is_some_and(|section| section.extent() == Some(Extent::All));
+        let is_merged = self.section(source).is_some_and(|section| section.extent() == Some(Extent::All));
         let is_of_others = self.sections().len() != usize::from(partitions);
         let needed = |section: &&Section| match shape.extent {
-            Extent::All if !is_joined => true,
-            Extent::Own if !is_joined && is_of_others && self.is_adopted() => true,
+            Extent::All if !is_merged => true,
+            Extent::Own if !is_merged && is_of_others && self.is_adopted() => true,
             Extent::All | Extent::Own => section.partition == source,
             Extent::Nothing | Extent::Closed | Extent::Returned => false,
         };

@@ -20,11 +20,11 @@ fn key(number: u32) -> Vec<u8> {
 }
 
 /// A file with 300 keys, saved when they were spread or together.
-fn saved(directory: &Path, together: bool) -> StartupCheckpoint {
-    let layout = PartitionMapEpoch(u32::from(together));
+fn saved(directory: &Path, merged: bool) -> StartupCheckpoint {
+    let map_epoch = PartitionMapEpoch(u32::from(merged));
     let mut writer = CheckpointWriter::create(&directory.join(FILE_NAME), [1; 20]).unwrap();
     for partition in (0..PARTITIONS).map(PartitionId) {
-        let shape = KeyspaceShape::of(layout, partition.0 == 0, PARTITIONS);
+        let shape = KeyspaceShape::of(map_epoch, partition.0 == 0, PARTITIONS);
         let mut keyspace = Keyspace::of_shape(SEED, shape);
         let belongs = |key: &[u8]| match shape.extent {
             Extent::All => true,
@@ -34,14 +34,14 @@ fn saved(directory: &Path, together: bool) -> StartupCheckpoint {
         for key in (0..300).map(key).filter(|key| belongs(key)) {
             keyspace.set_string(&key, &key, Deadline::At(1 << 40), Some(5));
         }
-        let position = Position { layout, generation: 1, ..Position::default() };
+        let position = Position { map_epoch, generation: 1, ..Position::default() };
         writer.begin(Section::new(partition, position, 70 + u64::from(partition.0), shape));
         keyspace.open_snapshot();
         let mut more = true;
         while more {
-            let mut piece = BytesMut::new();
-            more = keyspace.read_snapshot_part(500, &mut piece);
-            writer.frame(&piece).unwrap();
+            let mut part = BytesMut::new();
+            more = keyspace.read_snapshot_part(500, &mut part);
+            writer.frame(&part).unwrap();
         }
     }
     writer.finish().unwrap();
@@ -50,13 +50,13 @@ fn saved(directory: &Path, together: bool) -> StartupCheckpoint {
 
 #[test]
 fn items_are_found_however_keys_were_spread() {
-    for (was_together, is_merged) in [(false, false), (false, true), (true, false), (true, true)] {
+    for (was_merged, is_merged) in [(false, false), (false, true), (true, false), (true, true)] {
         let dir = tempfile::tempdir().unwrap();
-        let kept = saved(dir.path(), was_together);
+        let checkpoint = saved(dir.path(), was_merged);
         let mut found = 0;
         for partition in (0..PARTITIONS).map(PartitionId) {
             let shape = KeyspaceShape::of(PartitionMapEpoch(2 + u32::from(is_merged)), partition.0 == 0, PARTITIONS);
-            let Some((mut keyspace, clock)) = kept.load(partition, PARTITIONS, shape, SEED, 9).unwrap() else {
+            let Some((mut keyspace, clock)) = checkpoint.load(partition, PARTITIONS, shape, SEED, 9).unwrap() else {
                 assert_eq!(shape.extent, Extent::Nothing);
                 continue;
             };
@@ -67,8 +67,8 @@ fn items_are_found_however_keys_were_spread() {
             assert_eq!(here.count(), keyspace.len());
             found += keyspace.len();
         }
-        assert_eq!(found, 300, "together before: {was_together}, now: {is_merged}");
-        assert_eq!(kept.loading(), None);
+        assert_eq!(found, 300, "together before: {was_merged}, now: {is_merged}");
+        assert_eq!(checkpoint.loading(), None);
     }
 }
 
@@ -81,9 +81,9 @@ fn damaged_partitions_are_not_offered_and_the_file_is_kept() {
     let mut bytes = fs::read(&path).unwrap();
     bytes[section.offset() as usize + 40] ^= 1;
     fs::write(&path, bytes).unwrap();
-    let kept = Arc::new(find(dir.path(), [1; 20]));
-    assert_eq!(kept.positions(|work| work()), None, "they are looked at first");
-    let offered: Vec<u16> = kept.positions(|_| {}).unwrap().iter().map(|(partition, _)| partition.0).collect();
+    let checkpoint = Arc::new(find(dir.path(), [1; 20]));
+    assert_eq!(checkpoint.positions(|work| work()), None, "they are looked at first");
+    let offered: Vec<u16> = checkpoint.positions(|_| {}).unwrap().iter().map(|(partition, _)| partition.0).collect();
     assert_eq!(offered, [0, 2]);
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2);
 }
@@ -99,40 +99,43 @@ fn a_disk_that_fails_is_tried_again_and_nothing_is_put_aside() {
         true => CheckpointFile::open(&file),
         false => Err(CheckpointError::NoSpace { path: file.clone(), left_mib: 1 }),
     };
-    let kept = Arc::new(StartupCheckpoint::find(dir.path(), [1; 20], true, Box::new(open)));
-    assert_eq!(kept.positions(|work| work()), None);
-    assert!(kept.section(PartitionId(0)).is_err() && kept.position(PartitionId(0)).is_err());
+    let checkpoint = Arc::new(StartupCheckpoint::find(dir.path(), [1; 20], true, Box::new(open)));
+    assert_eq!(checkpoint.positions(|work| work()), None);
+    assert!(checkpoint.section(PartitionId(0)).is_err() && checkpoint.position(PartitionId(0)).is_err());
     is_healthy.store(true, Ordering::Relaxed);
-    assert!(kept.section(PartitionId(0)).is_err(), "not again at once");
-    kept.unopened.lock().as_mut().unwrap().failed_ms = Some(1);
-    assert_eq!(kept.positions(|work| work()), None, "it is being read");
-    assert_eq!(kept.positions(|_| {}).unwrap().len(), 3);
+    assert!(checkpoint.section(PartitionId(0)).is_err(), "not again at once");
+    checkpoint.unopened.lock().as_mut().unwrap().failed_ms = Some(1);
+    assert_eq!(checkpoint.positions(|work| work()), None, "it is being read");
+    assert_eq!(checkpoint.positions(|_| {}).unwrap().len(), 3);
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
 }
 
 #[test]
 fn a_newer_checkpoint_cancels_the_replay_of_the_older() {
     let dir = tempfile::tempdir().unwrap();
-    let kept = StartupCheckpoint::find(dir.path(), [1; 20], true, Box::new(|| unreachable!("nobody needs it")));
-    let failed = kept.replace(|| Err(CheckpointError::NoSpace { path: PathBuf::new(), left_mib: 1 }));
-    assert!(failed.is_err() && kept.is_unopened.load(Ordering::Relaxed));
-    kept.replace(|| Ok(None)).unwrap();
-    assert_eq!(Arc::new(kept).positions(|_| {}), Some(Vec::new()));
+    let checkpoint = StartupCheckpoint::find(dir.path(), [1; 20], true, Box::new(|| unreachable!("nobody needs it")));
+    let failed = checkpoint.replace(|| Err(CheckpointError::NoSpace { path: PathBuf::new(), left_mib: 1 }));
+    assert!(failed.is_err() && checkpoint.is_unopened.load(Ordering::Relaxed));
+    checkpoint.replace(|| Ok(None)).unwrap();
+    assert_eq!(Arc::new(checkpoint).positions(|_| {}), Some(Vec::new()));
 }
 
 #[test]
 fn a_backup_begins_a_new_cluster_of_any_shape() {
-    for (was_together, partitions) in [(false, 3), (false, 5), (true, 5)] {
+    for (was_merged, partitions) in [(false, 3), (false, 5), (true, 5)] {
         let dir = tempfile::tempdir().unwrap();
-        drop(saved(dir.path(), was_together));
+        drop(saved(dir.path(), was_merged));
         let file = || CheckpointFile::open(&dir.path().join(FILE_NAME)).unwrap();
         assert!(StartupCheckpoint::of_single_node(file(), [2; 20], false).is_err());
-        let kept = StartupCheckpoint::of_single_node(file(), [2; 20], true).unwrap();
+        let checkpoint = StartupCheckpoint::of_single_node(file(), [2; 20], true).unwrap();
         let load = |partition| {
-            kept.load(PartitionId(partition), partitions, KeyspaceShape::FIRST, SEED, 9).unwrap().unwrap().0
+            checkpoint.load(PartitionId(partition), partitions, KeyspaceShape::FIRST, SEED, 9).unwrap().unwrap().0
         };
         assert_eq!((0..partitions).map(|partition| load(partition).len()).sum::<usize>(), 300);
-        assert_eq!(kept.position(PartitionId(partitions - 1)).unwrap().map(|position| position.generation), Some(0));
+        assert_eq!(
+            checkpoint.position(PartitionId(partitions - 1)).unwrap().map(|position| position.generation),
+            Some(0)
+        );
     }
 }
 

@@ -158,7 +158,7 @@ impl EntryApplier {
             number: 0,
             out: ReplyBuffer::default(),
             budget: ReplyBudget::new(state.reply_bytes_max()),
-            ends: Vec::with_capacity(if reply { mutations.blocks.len() } else { 0 }),
+            ends: Vec::with_capacity(if reply { mutations.batches.len() } else { 0 }),
             notes: Vec::new(),
             misrouted: Vec::new(),
             ran: RunOutcome::default(),
@@ -192,7 +192,7 @@ impl EntryApplier {
         }
         if mutations.expects.is_some() && mutations.expects != before {
             state.applied = Some(entry.log_id);
-            return Err(Applied(mutations.blocks.iter().map(|_| Err(Ineffective::Unexpected)).collect()));
+            return Err(Applied(mutations.batches.iter().map(|_| Err(Ineffective::Unexpected)).collect()));
         }
         Ok(Self::of(state, Some(entry.log_id), Arc::clone(mutations), reply))
     }
@@ -216,7 +216,7 @@ impl EntryApplier {
         let (is_in_log, timing) = (self.id.is_some(), stats.as_ref().map(|stats| &stats.timing));
         let mut pass = Pass { mutations, is_in_log, timing, prefetcher: Prefetcher::default(), spent: 0, cost_max };
         let senders = state.senders.iter().position(|(seed, _)| *seed == mutations.seed);
-        while let Some(batch) = mutations.blocks.get(progress.next.0) {
+        while let Some(batch) = mutations.batches.get(progress.next.0) {
             let (index, offset) = progress.next;
             if progress.reply && progress.ends.len() == index {
                 progress.ends.push((progress.out.len(), SmallVec::new()));
@@ -288,7 +288,7 @@ impl Progress {
         batch: &Bytes,
         client: ClientId,
     ) -> Result<bool, BatchError> {
-        let later = &pass.mutations.blocks[self.next.0 + 1..];
+        let later = &pass.mutations.batches[self.next.0 + 1..];
         let mut reader = BatchReader::starting_at(batch, self.next.1);
         while !reader.is_at_end() {
             let key_hash = pass.prefetcher.next_hash(&state.keyspace, &reader, later);
@@ -441,14 +441,14 @@ mod tests {
         &["getrange", "s", "0", "-1"],
     ];
 
-    fn entry(index: u64, blocks: &[Vec<usize>]) -> Entry {
-        let blocks = blocks
+    fn entry(index: u64, batches: &[Vec<usize>]) -> Entry {
+        let batches = batches
             .iter()
-            .map(|block| block.iter().map(|at| encode(COMMANDS[*at])).collect::<Vec<_>>().concat().into())
+            .map(|batch| batch.iter().map(|at| encode(COMMANDS[*at])).collect::<Vec<_>>().concat().into())
             .collect::<Vec<Bytes>>();
         let log_id = LogId { leader_id: LeaderId { term: 1, node_id: 1 }, index };
         let mutations =
-            Mutations { tick: 10_000, seed: 9, expects: None, limits: None, level: FeatureLevel::NEWEST, blocks };
+            Mutations { tick: 10_000, seed: 9, expects: None, limits: None, level: FeatureLevel::NEWEST, batches };
         Entry { log_id, payload: Payload::Normal(Arc::new(mutations)) }
     }
 
@@ -467,20 +467,20 @@ mod tests {
         #[test]
         fn interruptions_change_nothing(
             entries in prop::collection::vec(prop::collection::vec(prop::collection::vec(0..COMMANDS.len(), 0..6), 1..4), 1..4),
-            effort_min in cost::COMMAND..3000,
+            cost_min in cost::COMMAND..3000,
         ) {
-            let replicas = [(true, Cost::MAX), (true, effort_min), (false, effort_min)].map(|(reply, effort_min)| {
+            let replicas = [(true, Cost::MAX), (true, cost_min), (false, cost_min)].map(|(reply, cost_min)| {
                 let partition = partition(Role::Follower(None));
                 let mut answers = Vec::new();
-                for (index, blocks) in entries.iter().enumerate() {
+                for (index, batches) in entries.iter().enumerate() {
                     let mut state = partition.lock();
-                    let Ok(mut applying) = EntryApplier::begin(&mut state, &entry(index as u64 + 1, blocks), reply) else {
+                    let Ok(mut applying) = EntryApplier::begin(&mut state, &entry(index as u64 + 1, batches), reply) else {
                         panic!("it has commands");
                     };
-                    let mut effort = effort_min;
-                    while !applying.run(&mut state, effort).unwrap() {
+                    let mut cost_max = cost_min;
+                    while !applying.run(&mut state, cost_max).unwrap() {
                         // One command may take more than was allowed.
-                        effort = effort.saturating_mul(2);
+                        cost_max = cost_max.saturating_mul(2);
                     }
                     let applied = applying.end(&mut state).0;
                     answers.extend(applied.into_iter().flatten().map(|replies| (replies.bytes, replies.ends)));

@@ -34,12 +34,14 @@ enum ApplyStart {
 impl Partition {
     /// Applies one entry, after the exchange of keys with sibling partitions if the entry orders a merge or a split.
     pub(crate) async fn apply_in_order(self: &Arc<Self>, entry: &Entry, reply: bool) -> Result<Applied, BatchError> {
-        if let Some(layout) = merge::ordered_epoch(entry) {
+        if let Some(map_epoch) = merge::ordered_epoch(entry) {
             let begun = self.locked().await.reconcile_speculation(entry);
             match begun {
                 Reconciliation::Done(applied) => return Ok(applied),
                 Reconciliation::Diverged => return Err(BatchError::OtherItems),
-                Reconciliation::Other if !self.arrange(entry, layout).await => return Err(BatchError::OtherItems),
+                Reconciliation::Other if !self.merge_or_split(entry, map_epoch).await => {
+                    return Err(BatchError::OtherItems);
+                }
                 Reconciliation::Other => {}
             }
         }
@@ -107,9 +109,9 @@ impl Partition {
             if entry.log_id.index != next {
                 return Ok(false);
             }
-            if let Some(layout) = merge::ordered_epoch(entry) {
+            if let Some(map_epoch) = merge::ordered_epoch(entry) {
                 // A merge or split entry never comes from a script.
-                if self.lock().has_uncommitted() || !self.arrange_now(Some(entry), layout) {
+                if self.lock().has_uncommitted() || !self.merge_or_split_now(Some(entry), map_epoch) {
                     return Ok(false);
                 }
             }
@@ -124,7 +126,7 @@ impl Partition {
         meta: &SnapshotMeta,
         mut keyspace: Keyspace,
         clock: UnixMs,
-        early: Option<SpeculativeEntry>,
+        speculative: Option<SpeculativeEntry>,
     ) -> Keyspace {
         let old = {
             let mut state = self.locked().await;
@@ -135,7 +137,7 @@ impl Partition {
             if !planted(Bug::SnapshotWithoutClock) {
                 state.clock = clock;
             }
-            state.set_speculative_entry(early);
+            state.set_speculative_entry(speculative);
             state.keyspace.abandon_watches();
             state.tracked_requests.lose_track();
             let old = std::mem::replace(&mut state.keyspace, keyspace);
@@ -169,7 +171,7 @@ mod tests {
             expects,
             limits: None,
             level: FeatureLevel::FIRST,
-            blocks: vec![encode(command)],
+            batches: vec![encode(command)],
         };
         Entry { log_id, payload: Payload::Normal(Arc::new(mutations)) }
     }

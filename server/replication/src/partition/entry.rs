@@ -41,7 +41,7 @@ pub struct Mutations {
     /// The feature level at which all replicas apply the commands, regardless of the level that their nodes know.
     pub level: FeatureLevel,
     /// One encoded batch per sub-batch.
-    pub blocks: Vec<Bytes>,
+    pub batches: Vec<Bytes>,
 }
 
 impl Mutations {
@@ -51,13 +51,13 @@ impl Mutations {
     }
 
     pub fn bytes(&self) -> usize {
-        self.blocks.iter().map(Bytes::len).sum()
+        self.batches.iter().map(Bytes::len).sum()
     }
 }
 
 impl fmt::Display for Mutations {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} sub-batches, {} bytes", self.blocks.len(), self.bytes())
+        write!(f, "{} sub-batches, {} bytes", self.batches.len(), self.bytes())
     }
 }
 

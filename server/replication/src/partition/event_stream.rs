@@ -114,7 +114,7 @@ mod tests {
         };
         set("early");
         assert_eq!(entries(), 0, "the stream may be in another partition");
-        let shape = KeyspaceShape { extent: Extent::All, layout: PartitionMapEpoch(1), regions: 1 };
+        let shape = KeyspaceShape { extent: Extent::All, map_epoch: PartitionMapEpoch(1), regions: 1 };
         partition.lock().keyspace = Keyspace::of_shape(HashSeed::default(), shape);
         set("k");
         set("log");

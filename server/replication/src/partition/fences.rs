@@ -60,12 +60,12 @@ impl Fences {
     /// blocked commands, each has its own.
     #[inline]
     pub fn fences_any_of(&self, sub_batch: &SubBatch) -> bool {
-        self.any.load(Ordering::Acquire) && self.fences_any_in(&sub_batch.block, sub_batch.client == ClientId::NONE)
+        self.any.load(Ordering::Acquire) && self.fences_any_in(&sub_batch.encoded, sub_batch.client == ClientId::NONE)
     }
 
     #[inline(never)]
-    fn fences_any_in(&self, block: &[u8], has_several: bool) -> bool {
-        let mut reader = BatchReader::new(block);
+    fn fences_any_in(&self, batch: &[u8], has_several: bool) -> bool {
+        let mut reader = BatchReader::new(batch);
         while let Ok(Some(command)) = reader.next_command() {
             match RequestId::read(command.spec, command.args) {
                 Some((request_id, _)) if self.shut_out(request_id) => return true,
@@ -103,14 +103,14 @@ mod tests {
     }
 
     fn sub_batch(client: ClientId, tracked_requests: &[RequestId]) -> SubBatch {
-        let mut block = BytesMut::new();
+        let mut encoded = BytesMut::new();
         for request_id in tracked_requests {
-            request_id.encode(&mut block, Scope::Own, Answer::Follows);
-            block.extend_from_slice(&encode(&["set", "k", "v"]));
+            request_id.encode(&mut encoded, Scope::Own, Answer::Follows);
+            encoded.extend_from_slice(&encode(&["set", "k", "v"]));
         }
-        let (count, block) = (tracked_requests.len() as u32, block.freeze());
+        let (count, encoded) = (tracked_requests.len() as u32, encoded.freeze());
         let done = oneshot::channel().0;
-        SubBatch { block, count, grows: true, scripts: false, watch: None, client, term_max: ANY_TERM, done }
+        SubBatch { encoded, count, grows: true, scripts: false, watch: None, client, term_max: ANY_TERM, done }
     }
 
     #[test]

@@ -107,7 +107,7 @@ pub struct Partition {
     siblings: OnceLock<Weak<[Arc<Self>]>>,
     lock_use: LockUse,
     crossings: Crossings,
-    long: OffloadState,
+    offload_state: OffloadState,
     env: Env,
 }
 
@@ -212,7 +212,7 @@ impl Partition {
             siblings: OnceLock::new(),
             lock_use: LockUse::default(),
             crossings: Crossings::default(),
-            long: OffloadState::default(),
+            offload_state: OffloadState::default(),
             env,
         }
     }
@@ -265,24 +265,24 @@ impl Partition {
     /// Locks the state. Returns `None` if offloaded work is in progress. Hold the lock for microseconds, never across
     /// an await.
     ///
-    /// Code on a core takes the lock this way; `partition::long` lists the alternatives while offloaded work is in
+    /// Code on a core takes the lock this way; `partition::offload` lists the alternatives while offloaded work is in
     /// progress.
     #[inline]
     pub fn enter(&self) -> Option<PartitionGuard<'_>> {
         let held = LockRecord::new(self);
         let state = match self.state.try_lock() {
             Some(state) => state,
-            None => self.long.wait(&self.state, &self.lock_use)?,
+            None => self.offload_state.wait(&self.state, &self.lock_use)?,
         };
-        (!self.long.is_under_way()).then(|| self.guard(state, held))
+        (!self.offload_state.is_under_way()).then(|| self.guard(state, held))
     }
 
     /// Locks the state and blocks the thread until it can. For threads that serve no connections, and where there
     /// cannot be offloaded work.
     pub fn lock(&self) -> PartitionGuard<'_> {
         let mut guard = self.lock_anyway(LockRecord::new(self));
-        if self.long.is_under_way() {
-            self.long.until_free(&mut guard.state);
+        if self.offload_state.is_under_way() {
+            self.offload_state.until_free(&mut guard.state);
         }
         guard
     }
@@ -293,13 +293,13 @@ impl Partition {
         self.guard(state, held)
     }
 
-    pub(crate) fn long(&self) -> &OffloadState {
-        &self.long
+    pub(crate) fn offload_state(&self) -> &OffloadState {
+        &self.offload_state
     }
 
     /// The last entry that this replica has applied completely.
     pub fn last_applied(&self) -> Option<LogId> {
-        self.read_or_summary(|state| state.applied, |seen| seen.applied)
+        self.read_or_summary(|state| state.applied, |summary| summary.applied)
     }
 
     /// Starts `task` on this core.
@@ -333,12 +333,12 @@ impl Partition {
 
     /// The keys that this replica holds.
     pub fn extent(&self) -> Extent {
-        self.read_or_summary(|state| state.keyspace.extent(), |seen| seen.extent)
+        self.read_or_summary(|state| state.keyspace.extent(), |summary| summary.extent)
     }
 
     /// The partition map epoch of this replica.
-    pub fn layout(&self) -> PartitionMapEpoch {
-        self.read_or_summary(|state| state.keyspace.layout(), |seen| seen.layout)
+    pub fn map_epoch(&self) -> PartitionMapEpoch {
+        self.read_or_summary(|state| state.keyspace.map_epoch(), |summary| summary.map_epoch)
     }
 
     /// The idle time of the next eviction victim; `None` if unknown.
@@ -392,14 +392,14 @@ impl Partition {
     }
 
     /// Records the memory that a peer replica's node has reported.
-    pub(crate) fn note_reported_memory(&self, node: NodeNo, room: ReportedMemory, now_ns: u64) {
+    pub(crate) fn note_reported_memory(&self, node: NodeNo, reported: ReportedMemory, now_ns: u64) {
         let mut all = self.replica_memory.lock();
         match all.iter_mut().find(|(no, ..)| *no == node) {
-            Some(one) => (one.1, one.2) = (room, now_ns),
+            Some(one) => (one.1, one.2) = (reported, now_ns),
             // A node without a limit need not be remembered.
-            None if room.free == u64::MAX => {}
+            None if reported.free == u64::MAX => {}
             None => {
-                all.push((node, room, now_ns));
+                all.push((node, reported, now_ns));
                 self.has_replica_memory.store(true, Ordering::Release);
             }
         }
@@ -409,18 +409,18 @@ impl Partition {
     /// none.
     pub(super) fn replicas_free_bytes(&self, now_ns: u64) -> Option<u64> {
         let mut least = u64::MAX;
-        self.each_replica(now_ns, |room| least = least.min(room.free));
+        self.each_replica(now_ns, |reported| least = least.min(reported.free));
         (least < u64::MAX).then_some(least)
     }
 
-    /// Calls `look` with the memory of each peer replica's node that has a limit and reported recently.
-    pub(super) fn each_replica(&self, now_ns: u64, mut look: impl FnMut(ReportedMemory)) {
+    /// Calls `visit` with the memory of each peer replica's node that has a limit and reported recently.
+    pub(super) fn each_replica(&self, now_ns: u64, mut visit: impl FnMut(ReportedMemory)) {
         if !self.has_replica_memory.load(Ordering::Acquire) {
             return;
         }
         let all = self.replica_memory.lock();
         let fresh = all.iter().filter(|(_, _, at)| now_ns.saturating_sub(*at) < REPLICA_FRESH_NS);
-        fresh.filter(|(_, room, _)| room.free < u64::MAX).for_each(|(_, room, _)| look(*room));
+        fresh.filter(|(_, reported, _)| reported.free < u64::MAX).for_each(|(_, reported, _)| visit(*reported));
     }
 
     /// Notes that a search for the leader failed at boot time `now_ns`.

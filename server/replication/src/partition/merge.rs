@@ -5,7 +5,7 @@
 //! joins, the first partition becomes one Raft group with one log, so multi-key commands stay atomic.
 //!
 //! In a replicated cluster, the replicas of all partitions are co-located, and an entry in each log orders its replicas
-//! to exchange keys with their siblings on the same node (`commands::maintenance::arrange`). A replica that started in
+//! to exchange keys with their siblings on the same node (`engine::internal::merge`). A replica that started in
 //! the middle of this, and so finds no keys to take over, resyncs from another replica (`raft::resync`).
 
 use super::apply::is_next;
@@ -15,7 +15,7 @@ use super::sub_batch::Refusal;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::map_epoch::PartitionMapEpoch;
 use larder_engine::exec::encoded_batch::BatchReader;
-use larder_engine::internal::merge::layout_of;
+use larder_engine::internal::merge::map_epoch_of;
 use larder_keyspace::{Extent, Keyspace, reclaim};
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,15 +39,15 @@ pub enum MergeOutcome {
 pub(crate) fn ordered_epoch(entry: &Entry) -> Option<PartitionMapEpoch> {
     let Payload::Normal(mutations) = &entry.payload else { return None };
     // The command is always alone in its entry, and `expects` names the entry before it.
-    let block = mutations.blocks.first().filter(|_| mutations.expects.is_some())?;
-    layout_in(block)
+    let batch = mutations.batches.first().filter(|_| mutations.expects.is_some())?;
+    map_epoch_in(batch)
 }
 
 /// The partition map epoch that an encoded batch orders, if it is a merge or a split.
-pub(crate) fn layout_in(block: &[u8]) -> Option<PartitionMapEpoch> {
-    let mut reader = BatchReader::new(block);
+pub(crate) fn map_epoch_in(batch: &[u8]) -> Option<PartitionMapEpoch> {
+    let mut reader = BatchReader::new(batch);
     let command = reader.next_command().ok()??;
-    layout_of(command.spec, command.args)
+    map_epoch_of(command.spec, command.args)
 }
 
 /// Locks several partitions. They must be in id order, which is the lock order everywhere.
@@ -57,7 +57,11 @@ fn lock_all<'a>(partitions: impl Iterator<Item = &'a Arc<Partition>>) -> Result<
 
 impl Partition {
     /// Merges or splits `all` partitions of a single-node cluster. Runs the callback before any lock is released.
-    pub fn arrange_alone(all: &[Arc<Self>], layout: PartitionMapEpoch, on_done: impl FnOnce()) -> MergeOutcome {
+    pub fn merge_or_split_alone(
+        all: &[Arc<Self>],
+        map_epoch: PartitionMapEpoch,
+        on_done: impl FnOnce(),
+    ) -> MergeOutcome {
         let mut guards = match lock_all(all.iter()) {
             Ok(guards) => guards,
             Err(busy) => return busy,
@@ -68,16 +72,16 @@ impl Partition {
             return MergeOutcome::NotReady;
         }
         let Some((first, others)) = guards.split_first_mut() else { return MergeOutcome::NotReady };
-        match (layout.is_merged(), first.keyspace.extent()) {
+        match (map_epoch.is_merged(), first.keyspace.extent()) {
             (true, Extent::Own) => {
-                merge(first, others, layout);
-                others.iter_mut().for_each(|other| other.log_epoch_change(layout));
-                first.log_epoch_change(layout);
+                merge(first, others, map_epoch);
+                others.iter_mut().for_each(|other| other.log_epoch_change(map_epoch));
+                first.log_epoch_change(map_epoch);
             }
             (false, Extent::All) => {
-                split(first, others, layout, true);
-                first.log_epoch_change(layout);
-                others.iter_mut().for_each(|other| other.log_epoch_change(layout));
+                split(first, others, map_epoch, true);
+                first.log_epoch_change(map_epoch);
+                others.iter_mut().for_each(|other| other.log_epoch_change(map_epoch));
             }
             _ => {}
         }
@@ -86,7 +90,12 @@ impl Partition {
     }
 
     /// Performs this replica's part of a merge or split entry, unless the entry's precondition fails.
-    fn arrange_entry(&self, all: &[Arc<Self>], entry: Option<&Entry>, layout: PartitionMapEpoch) -> MergeOutcome {
+    fn try_merge_or_split(
+        &self,
+        all: &[Arc<Self>],
+        entry: Option<&Entry>,
+        map_epoch: PartitionMapEpoch,
+    ) -> MergeOutcome {
         let has_effect = |state: &PartitionGuard<'_>| entry.is_none_or(|entry| is_next(state, entry));
         if self.is_first() {
             let mut guards = match lock_all(all.iter()) {
@@ -94,17 +103,17 @@ impl Partition {
                 Err(busy) => return busy,
             };
             let Some((first, others)) = guards.split_first_mut() else { return MergeOutcome::NotReady };
-            if layout <= first.keyspace.layout() || !has_effect(first) {
+            if map_epoch <= first.keyspace.map_epoch() || !has_effect(first) {
                 return MergeOutcome::Done;
             }
-            let arranged = match layout.is_merged() {
-                true => try_merge(first, others, layout),
-                false => try_split(first, others, layout),
+            let outcome = match map_epoch.is_merged() {
+                true => try_merge(first, others, map_epoch),
+                false => try_split(first, others, map_epoch),
             };
-            if matches!(arranged, MergeOutcome::Done) && entry.is_none() {
-                first.log_epoch_change(layout);
+            if matches!(outcome, MergeOutcome::Done) && entry.is_none() {
+                first.log_epoch_change(map_epoch);
             }
-            return arranged;
+            return outcome;
         }
         let mut guards =
             match lock_all(all.iter().filter(|partition| partition.is_first() || partition.id() == self.id())) {
@@ -115,33 +124,33 @@ impl Partition {
         if !has_effect(state) {
             return MergeOutcome::Done;
         }
-        if layout.is_merged() {
+        if map_epoch.is_merged() {
             // Blocked commands are dismissed when the lock is released.
-            state.keyspace.close(layout);
+            state.keyspace.close(map_epoch);
             drop_if_taken(first, state);
             if entry.is_none() {
-                state.log_epoch_change(layout);
+                state.log_epoch_change(map_epoch);
             }
             return MergeOutcome::Done;
         }
-        match state.keyspace.open(layout) {
+        match state.keyspace.open(map_epoch) {
             true => {
                 if entry.is_none() {
-                    state.log_epoch_change(layout);
+                    state.log_epoch_change(map_epoch);
                 }
                 MergeOutcome::Done
             }
-            false if first.role == Role::Absent || first.keyspace.layout() >= layout => MergeOutcome::Lost,
+            false if first.role == Role::Absent || first.keyspace.map_epoch() >= map_epoch => MergeOutcome::Lost,
             false => MergeOutcome::NotReady,
         }
     }
 
     /// Performs this replica's part of a merge or split before `entry` is applied, waiting until its siblings are
     /// ready. Returns false if their keys are gone, or if this replica has stopped.
-    pub(crate) async fn arrange(self: &Arc<Self>, entry: &Entry, layout: PartitionMapEpoch) -> bool {
+    pub(crate) async fn merge_or_split(self: &Arc<Self>, entry: &Entry, map_epoch: PartitionMapEpoch) -> bool {
         let Some(all) = self.siblings() else { return false };
         while !self.is_alone() {
-            match self.arrange_entry(&all, Some(entry), layout) {
+            match self.try_merge_or_split(&all, Some(entry), map_epoch) {
                 MergeOutcome::Done => return true,
                 MergeOutcome::Lost => return false,
                 MergeOutcome::Busy(partition) => drop(partition.turn().await),
@@ -151,10 +160,10 @@ impl Partition {
         false
     }
 
-    /// [`Partition::arrange`] without waiting: for a replica whose group has stopped or, without an entry, that has no
-    /// group.
-    pub fn arrange_now(&self, entry: Option<&Entry>, layout: PartitionMapEpoch) -> bool {
-        self.siblings().is_some_and(|all| matches!(self.arrange_entry(&all, entry, layout), MergeOutcome::Done))
+    /// [`Partition::merge_or_split`] without waiting: for a replica whose group has stopped or, without an entry, that
+    /// has no group.
+    pub fn merge_or_split_now(&self, entry: Option<&Entry>, map_epoch: PartitionMapEpoch) -> bool {
+        self.siblings().is_some_and(|all| matches!(self.try_merge_or_split(&all, entry, map_epoch), MergeOutcome::Done))
     }
 
     /// Drops keys that await a merge, here or (for the first partition) in its siblings, if a snapshot has already
@@ -188,7 +197,7 @@ fn drop_now(first: &Arc<Partition>, other: &Arc<Partition>) -> Result<(), Arc<Pa
 /// stay forever.
 fn drop_if_taken(first: &PartitionGuard<'_>, closed: &mut PartitionGuard<'_>) {
     let (taken, waits) = (first.keyspace.shape(), closed.keyspace.shape());
-    if taken.extent == Extent::All && waits.extent == Extent::Closed && waits.layout <= taken.layout {
+    if taken.extent == Extent::All && waits.extent == Extent::Closed && waits.map_epoch <= taken.map_epoch {
         reclaim::later(closed.keyspace.detach_closed());
     }
 }
@@ -196,21 +205,24 @@ fn drop_if_taken(first: &PartitionGuard<'_>, closed: &mut PartitionGuard<'_>) {
 fn try_merge(
     first: &mut PartitionGuard<'_>,
     others: &mut [PartitionGuard<'_>],
-    layout: PartitionMapEpoch,
+    map_epoch: PartitionMapEpoch,
 ) -> MergeOutcome {
     if first.keyspace.extent() == Extent::Own {
-        if others.iter().any(|other| other.keyspace.layout() >= layout && other.keyspace.extent() != Extent::Closed) {
+        if others
+            .iter()
+            .any(|other| other.keyspace.map_epoch() >= map_epoch && other.keyspace.extent() != Extent::Closed)
+        {
             return MergeOutcome::Lost;
         }
-        if others.iter().any(|other| other.keyspace.layout() < layout) {
+        if others.iter().any(|other| other.keyspace.map_epoch() < map_epoch) {
             return MergeOutcome::NotReady;
         }
     }
-    merge(first, others, layout);
+    merge(first, others, map_epoch);
     MergeOutcome::Done
 }
 
-fn merge(first: &mut PartitionGuard<'_>, others: &mut [PartitionGuard<'_>], layout: PartitionMapEpoch) {
+fn merge(first: &mut PartitionGuard<'_>, others: &mut [PartitionGuard<'_>], map_epoch: PartitionMapEpoch) {
     for other in others.iter_mut() {
         let state = &mut **other;
         // Blocked commands are retried in the first partition.
@@ -218,35 +230,35 @@ fn merge(first: &mut PartitionGuard<'_>, others: &mut [PartitionGuard<'_>], layo
         first.clock = first.clock.max(state.clock);
     }
     let mut keyspaces: Vec<&mut Keyspace> = others.iter_mut().map(|other| &mut other.keyspace).collect();
-    first.keyspace.merge(&mut keyspaces, layout);
+    first.keyspace.merge(&mut keyspaces, map_epoch);
     tracing::info!("keys are merged into one partition: a multi-key command or a script needs them together");
 }
 
 fn try_split(
     first: &mut PartitionGuard<'_>,
     others: &mut [PartitionGuard<'_>],
-    layout: PartitionMapEpoch,
+    map_epoch: PartitionMapEpoch,
 ) -> MergeOutcome {
     // A replica that has not yet applied its part of the previous merge would lose the keys that it is given.
     let is_behind =
-        |other: &PartitionGuard<'_>| other.role != Role::Absent && other.keyspace.layout() < layout.before();
+        |other: &PartitionGuard<'_>| other.role != Role::Absent && other.keyspace.map_epoch() < map_epoch.before();
     if first.keyspace.extent() == Extent::All && others.iter().any(is_behind) {
         return MergeOutcome::NotReady;
     }
-    split(first, others, layout, false);
+    split(first, others, map_epoch, false);
     MergeOutcome::Done
 }
 
-fn split(first: &mut PartitionGuard<'_>, others: &mut [PartitionGuard<'_>], layout: PartitionMapEpoch, alone: bool) {
+fn split(first: &mut PartitionGuard<'_>, others: &mut [PartitionGuard<'_>], map_epoch: PartitionMapEpoch, alone: bool) {
     let state = &mut **first;
     state.waiters.dismiss(Refusal::NotLeader(None), &mut state.keyspace);
-    let given = if alone { (Extent::Own, layout) } else { (Extent::Returned, layout.before()) };
+    let given = if alone { (Extent::Own, map_epoch) } else { (Extent::Returned, map_epoch.before()) };
     let keyspaces = others.iter_mut().map(|other| {
         other.clock = other.clock.max(state.clock);
         // A replica that is already at this epoch received its keys in a snapshot.
-        let takes = other.role != Role::Absent && other.keyspace.layout() < layout;
+        let takes = other.role != Role::Absent && other.keyspace.map_epoch() < map_epoch;
         takes.then_some(&mut other.keyspace)
     });
-    state.keyspace.split(keyspaces.collect(), layout, given);
+    state.keyspace.split(keyspaces.collect(), map_epoch, given);
     tracing::info!("keys are split over the partitions again");
 }

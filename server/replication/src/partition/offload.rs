@@ -45,7 +45,7 @@ pub(crate) struct OffloadState {
 /// The state that other tasks may read during offloaded work, and the changes that they have deferred until after it.
 #[derive(Default)]
 struct OffloadShared {
-    seen: Option<StateSummary>,
+    summary: Option<StateSummary>,
     worker: Option<ThreadId>,
     later: Vec<Task>,
 }
@@ -58,7 +58,7 @@ pub struct StateSummary {
     pub term: u64,
     /// The keys that the replica holds.
     pub extent: Extent,
-    pub layout: PartitionMapEpoch,
+    pub map_epoch: PartitionMapEpoch,
     /// The databases that have items.
     pub databases: Vec<(DatabaseNo, DatabaseStats)>,
     /// Number of keys that blocked commands wait for, and how many of them by commands that also end when the key is
@@ -76,7 +76,7 @@ impl StateSummary {
             role: state.role,
             term: state.term,
             extent: state.keyspace.extent(),
-            layout: state.keyspace.layout(),
+            map_epoch: state.keyspace.map_epoch(),
             databases: state.database_stats(state.clock),
             blocking_keys: state.blocking_keys(),
             waiting: state.waiting(),
@@ -136,21 +136,21 @@ pub struct OffloadedWork {
 impl OffloadedWork {
     /// Runs `work` on the partition. Must not be called on a thread that serves connections.
     pub fn run<T>(&self, work: impl FnOnce(&mut PartitionState) -> T) -> T {
-        self.partition.long().aside.lock().worker = Some(thread::current().id());
+        self.partition.offload_state().aside.lock().worker = Some(thread::current().id());
         work(&mut self.partition.lock_for_offload())
     }
 }
 
 impl Drop for OffloadedWork {
     fn drop(&mut self) {
-        let long = self.partition.long();
+        let offload_state = self.partition.offload_state();
         let mut state = self.partition.lock_for_offload();
         loop {
-            let mut aside = long.aside.lock();
+            let mut aside = offload_state.aside.lock();
             if aside.later.is_empty() {
-                (aside.seen, aside.worker) = (None, None);
+                (aside.summary, aside.worker) = (None, None);
                 state.offload_in_progress = false;
-                long.under_way.store(false, Ordering::Release);
+                offload_state.under_way.store(false, Ordering::Release);
                 break;
             }
             let tasks = std::mem::take(&mut aside.later);
@@ -158,35 +158,35 @@ impl Drop for OffloadedWork {
             tasks.into_iter().for_each(|task| task(&mut state));
         }
         drop(state);
-        long.free.notify_all();
-        long.over.notify_one();
+        offload_state.free.notify_all();
+        offload_state.over.notify_one();
     }
 }
 
 impl Partition {
     /// Turns a hold of the lock into offloaded work: what was done under this hold and the work are atomic together.
     pub fn begin_offload(self: &Arc<Self>, mut guard: PartitionGuard<'_>) -> OffloadedWork {
-        let long = self.long();
-        let seen = StateSummary::of(&guard);
-        long.aside.lock().seen = Some(seen);
+        let offload_state = self.offload_state();
+        let summary = StateSummary::of(&guard);
+        offload_state.aside.lock().summary = Some(summary);
         guard.offload_in_progress = true;
-        long.under_way.store(true, Ordering::Release);
+        offload_state.under_way.store(true, Ordering::Release);
         drop(guard);
         OffloadedWork { partition: Arc::clone(self) }
     }
 
     /// The thread that does offloaded work on this partition.
     pub fn worker(&self) -> Option<ThreadId> {
-        self.long().aside.lock().worker
+        self.offload_state().aside.lock().worker
     }
 
     /// Waits in line until no offloaded work is in progress. Keep the permit until you have used the lock: then the
     /// next in line continues.
     pub async fn turn(&self) -> Option<SemaphorePermit<'_>> {
-        let long = self.long();
-        let turn = long.line.acquire().await.ok();
-        while long.is_under_way() {
-            long.over.notified().await;
+        let offload_state = self.offload_state();
+        let turn = offload_state.line.acquire().await.ok();
+        while offload_state.is_under_way() {
+            offload_state.over.notified().await;
         }
         turn
     }
@@ -211,15 +211,15 @@ impl Partition {
             if let Some(state) = self.enter() {
                 return now(&state);
             }
-            if let Some(seen) = &self.long().aside.lock().seen {
-                return before(seen);
+            if let Some(summary) = &self.offload_state().aside.lock().summary {
+                return before(summary);
             }
         }
     }
 
     /// This node's role. It may be stale, so it must not decide whether a command is served.
     pub fn role(&self) -> Role {
-        self.read_or_summary(|state| state.role, |seen| seen.role)
+        self.read_or_summary(|state| state.role, |summary| summary.role)
     }
 
     /// Runs `task` under the lock: at once or, if offloaded work is in progress, directly after it.
@@ -228,8 +228,8 @@ impl Partition {
             if let Some(mut state) = self.enter() {
                 return task(&mut state);
             }
-            let mut aside = self.long().aside.lock();
-            if self.long().is_under_way() {
+            let mut aside = self.offload_state().aside.lock();
+            if self.offload_state().is_under_way() {
                 return aside.later.push(Box::new(task));
             }
         }

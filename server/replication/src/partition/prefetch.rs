@@ -40,7 +40,7 @@ impl Prefetcher {
             match reader.next_key() {
                 Ok(Some(key)) => self.hashes.push(key.map(|key| keyspace.locate(key))),
                 Ok(None) => match rest.next() {
-                    Some(block) => reader = BatchReader::new(block),
+                    Some(batch) => reader = BatchReader::new(batch),
                     None => break,
                 },
                 // The error is reported when the command is read to be run.
@@ -69,7 +69,7 @@ mod tests {
     use larder_keyspace::HashSeed;
     use larder_protocol::Args;
 
-    fn block(keys: std::ops::Range<usize>) -> Bytes {
+    fn batch(keys: std::ops::Range<usize>) -> Bytes {
         let mut out = BytesMut::new();
         for key in keys {
             let text = format!("SETkey:{key:04}value");
@@ -87,12 +87,12 @@ mod tests {
     #[test]
     fn each_command_gets_its_own_hash_over_blocks_and_groups() {
         let keyspace = Keyspace::new(HashSeed([3; 16]));
-        let blocks = [block(0..5), block(5..5), block(5..100), block(100..101)];
+        let batches = [batch(0..5), batch(5..5), batch(5..100), batch(100..101)];
         let (mut ahead, mut number) = (Prefetcher::default(), 0);
-        for (index, block) in blocks.iter().enumerate() {
-            let mut reader = BatchReader::new(block);
+        for (index, batch) in batches.iter().enumerate() {
+            let mut reader = BatchReader::new(batch);
             while !reader.is_at_end() {
-                let hash = ahead.next_hash(&keyspace, &reader, &blocks[index + 1..]);
+                let hash = ahead.next_hash(&keyspace, &reader, &batches[index + 1..]);
                 assert_eq!(hash, Some(keyspace.hash(format!("key:{number:04}").as_bytes())));
                 reader.next_command().unwrap();
                 number += 1;
@@ -104,7 +104,7 @@ mod tests {
     #[test]
     fn a_malformed_command_has_no_hash() {
         let keyspace = Keyspace::new(HashSeed([3; 16]));
-        let whole = block(0..2);
+        let whole = batch(0..2);
         let cut = &whole[..whole.len() - 1];
         let mut ahead = Prefetcher::default();
         let mut reader = BatchReader::new(cut);

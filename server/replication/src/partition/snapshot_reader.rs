@@ -24,7 +24,7 @@ pub struct SnapshotReader {
     /// it in later entries.
     clock: UnixMs,
     shape: KeyspaceShape,
-    early: Option<SpeculativeEntry>,
+    speculative: Option<SpeculativeEntry>,
     membership: Box<StoredMembership>,
     /// See [`SnapshotReader::backlog_bytes`].
     backlog_bytes: usize,
@@ -68,9 +68,17 @@ impl SnapshotReader {
         }
         partition.reader_requested.iter().for_each(|wanted| wanted.store(false, Ordering::Relaxed));
         state.reader_index = Some(state.applied.map_or(0, |id| id.index));
-        let (clock, shape, early) = (state.clock, state.keyspace.shape(), state.speculative_entry());
+        let (clock, shape, speculative) = (state.clock, state.keyspace.shape(), state.speculative_entry());
         let membership = Box::new(state.membership.clone());
-        Self { partition: Arc::clone(partition), clock, shape, early, membership, backlog_bytes: 0, opened: false }
+        Self {
+            partition: Arc::clone(partition),
+            clock,
+            shape,
+            speculative,
+            membership,
+            backlog_bytes: 0,
+            opened: false,
+        }
     }
 
     /// The partition's clock when the snapshot reader was opened.
@@ -89,8 +97,8 @@ impl SnapshotReader {
     }
 
     /// An entry that the snapshot does not count as applied, although its changes are there.
-    pub fn early(&self) -> Option<SpeculativeEntry> {
-        self.early
+    pub fn speculative(&self) -> Option<SpeculativeEntry> {
+        self.speculative
     }
 
     /// Appends about `bytes` of encoded items to `out` and says whether more follow. `None` if the transfer has to

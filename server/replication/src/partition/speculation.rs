@@ -190,7 +190,7 @@ impl Partition {
         let end = move |mut applying: EntryApplier, state: &mut PartitionState| {
             let (changes, commands) = (applying.take_changes(), applying.commands_of());
             let applied = applying.end(state);
-            (tracked_requests::sign(&commands.blocks, changes, &applied), applied, (seed, clock))
+            (tracked_requests::sign(&commands.batches, changes, &applied), applied, (seed, clock))
         };
         let ran = applying.run(&mut state, OFFLOAD_COST);
         // Keyspace notifications and messages are published only once the entry is committed.
@@ -287,9 +287,9 @@ mod tests {
         partition
     }
 
-    fn mutations(seed: u64, blocks: Vec<Bytes>) -> Arc<Mutations> {
+    fn mutations(seed: u64, batches: Vec<Bytes>) -> Arc<Mutations> {
         let tick = 10_000 + seed * 1000;
-        Arc::new(Mutations { tick, seed, expects: None, limits: None, level: FeatureLevel::NEWEST, blocks })
+        Arc::new(Mutations { tick, seed, expects: None, limits: None, level: FeatureLevel::NEWEST, batches })
     }
 
     fn entry(index: u64, term: u64, mutations: Arc<Mutations>) -> Entry {
@@ -298,14 +298,14 @@ mod tests {
     }
 
     /// Executes commands speculatively, and returns the entry with their effects.
-    fn first(leader: &Arc<Partition>, index: u64, blocks: Vec<Bytes>) -> Entry {
+    fn first(leader: &Arc<Partition>, index: u64, batches: Vec<Bytes>) -> Entry {
         let mut state = leader.lock();
-        let commands = mutations(index, blocks);
+        let commands = mutations(index, batches);
         let mut applying = EntryApplier::begin_speculation(&mut state, commands, false);
         assert_eq!(applying.run(&mut state, Cost::MAX), Ok(true));
         let (changes, commands) = (applying.take_changes(), applying.commands_of());
         let applied = applying.end(&mut state);
-        let changes = tracked_requests::sign(&commands.blocks, changes, &applied);
+        let changes = tracked_requests::sign(&commands.batches, changes, &applied);
         let leader_id = LeaderId { term: 1, node_id: 1 };
         state.uncommitted = Some(SpeculativeResults {
             entry: SpeculativeEntry { leader_id, seed: index },
@@ -328,15 +328,15 @@ mod tests {
                     let eval = encode(&["eval", &lines.join("\n"), "0"]);
                     let other = encode(&["append", "s", "beside it"]);
                     // Some come from another node, and some change nothing unless their script does.
-                    let mut block = bytes::BytesMut::new();
+                    let mut batch = bytes::BytesMut::new();
                     if statements.len() % 2 == 1 {
-                        RequestId { client: ClientId(1), number: at as u64 }.encode(&mut block, Scope::Own, Answer::Follows);
+                        RequestId { client: ClientId(1), number: at as u64 }.encode(&mut batch, Scope::Own, Answer::Follows);
                     }
                     if statements.len() > 2 {
-                        block.extend_from_slice(&other);
+                        batch.extend_from_slice(&other);
                     }
-                    block.extend_from_slice(&eval);
-                    larder_engine::exec::encoded_batch::with_scope(&block, Scope::Own).unwrap()
+                    batch.extend_from_slice(&eval);
+                    larder_engine::exec::encoded_batch::with_scope(&batch, Scope::Own).unwrap()
                 };
                 let entry = first(&leader, at as u64, sub_batches.iter().map(sub_batch).collect());
                 prop_assert!(follower.apply_rest(std::slice::from_ref(&entry)).unwrap());
@@ -393,14 +393,14 @@ mod tests {
     fn a_snapshot_may_hold_what_is_not_committed() {
         let (leader, receiver) = (partition(), partition());
         let own = first(&leader, 1, vec![encode(&["eval", "return redis.call('incr', 'k')", "0"])]);
-        let early = leader.lock().speculative_entry();
+        let speculative = leader.lock().speculative_entry();
         let mut state = receiver.lock();
-        state.set_speculative_entry(early);
+        state.set_speculative_entry(speculative);
         assert!(state.has_uncommitted());
         // The entry is not applied a second time.
         assert!(matches!(state.reconcile_speculation(&own), Reconciliation::Done(_)) && !state.has_uncommitted());
         assert_eq!(state.applied, Some(own.log_id));
-        state.set_speculative_entry(early);
+        state.set_speculative_entry(speculative);
         let other = entry(2, 2, mutations(7, Vec::new()));
         assert!(matches!(state.reconcile_speculation(&other), Reconciliation::Diverged));
     }

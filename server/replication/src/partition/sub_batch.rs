@@ -15,9 +15,9 @@ use tokio::sync::oneshot;
 /// other, so they are applied together and nothing comes between them: a transaction is a sub-batch.
 #[derive(Debug)]
 pub struct SubBatch {
-    /// The commands, as [`block`](larder_engine::exec::encoded_batch) encodes them; reads may be among them.
-    pub block: Bytes,
-    /// How many commands `block` holds.
+    /// The commands, as [`encoded_batch`](larder_engine::exec::encoded_batch) encodes them; reads may be among them.
+    pub encoded: Bytes,
+    /// How many commands `encoded` holds.
     pub count: u32,
     /// Whether a command may allocate. The sub-batch then waits until it fits the memory budget of all replicas.
     pub grows: bool,
@@ -183,5 +183,5 @@ pub fn outcome(result: &Result<Replies, Ineffective>) -> SubBatchOutcome {
 
 /// Separates the sub-batches' commands, which go into the entry, from their reply slots.
 pub fn split(sub_batches: Vec<SubBatch>) -> (Vec<Bytes>, Vec<oneshot::Sender<SubBatchOutcome>>) {
-    sub_batches.into_iter().map(|sub_batch| (sub_batch.block, sub_batch.done)).unzip()
+    sub_batches.into_iter().map(|sub_batch| (sub_batch.encoded, sub_batch.done)).unzip()
 }

@@ -50,16 +50,16 @@ impl TrackedRequests {
 
     /// Keeps the replies to an applied sub-batch. A blocked command may be applied several times.
     pub fn keep(&mut self, request_id: RequestId, replies: Option<Replies>) {
-        if let Some(fate) =
-            self.sent.get_mut(&request_id).filter(|fate| !matches!(fate, Some(RecoveredOutcome::Unknown)))
+        if let Some(outcome) =
+            self.sent.get_mut(&request_id).filter(|outcome| !matches!(outcome, Some(RecoveredOutcome::Unknown)))
         {
-            *fate = Some(replies.map_or(RecoveredOutcome::Unknown, RecoveredOutcome::Applied));
+            *outcome = Some(replies.map_or(RecoveredOutcome::Unknown, RecoveredOutcome::Applied));
         }
     }
 
     /// Marks all outcomes as unknown, because entries were skipped or the keyspace was replaced.
     pub fn lose_track(&mut self) {
-        self.sent.values_mut().for_each(|fate| *fate = Some(RecoveredOutcome::Unknown));
+        self.sent.values_mut().for_each(|outcome| *outcome = Some(RecoveredOutcome::Unknown));
         for discarded in self.discarded.drain(..) {
             discarded.waiting.answer_all(|| SubBatchOutcome::Uncertain);
         }
@@ -94,8 +94,8 @@ pub(crate) fn collected(bytes: &[u8], ends: SmallVec<[u32; 4]>) -> Replies {
 /// Prefixes the effects of each sub-batch that had a request id with that id and its replies.
 pub(crate) fn sign(commands: &[Bytes], changes: Vec<Bytes>, applied: &Applied) -> Vec<Bytes> {
     let with_replies = changes.into_iter().zip(commands).zip(&applied.0);
-    let signed = with_replies.map(|((changes, block), result)| {
-        let mut reader = BatchReader::new(block);
+    let signed = with_replies.map(|((changes, batch), result)| {
+        let mut reader = BatchReader::new(batch);
         let first = reader.next_command().ok().flatten();
         let request_id = first.and_then(|command| RequestId::read(command.spec, command.args));
         let Some((request_id, _)) = request_id.filter(|_| !changes.is_empty()) else { return changes };
@@ -166,13 +166,13 @@ impl OutcomeTracker {
             id.leader_id.term > u64::from(self.term)
                 || fence.is_some_and(|(term, index)| state.term == term && id.index >= index)
         });
-        let fate = match state.tracked_requests.sent.get(&self.request_id) {
-            Some(Some(fate)) => fate.clone(),
+        let outcome = match state.tracked_requests.sent.get(&self.request_id) {
+            Some(Some(outcome)) => outcome.clone(),
             Some(None) if is_settled => RecoveredOutcome::Lost,
             Some(None) if state.role != Role::Absent => RecoveredOutcome::Open,
             _ => RecoveredOutcome::Unknown,
         };
-        (is_settled, fate)
+        (is_settled, outcome)
     }
 }
 
@@ -212,9 +212,9 @@ mod tests {
         out.freeze()
     }
 
-    fn entry(index: u64, term: u64, blocks: Vec<Bytes>) -> Entry {
+    fn entry(index: u64, term: u64, batches: Vec<Bytes>) -> Entry {
         let mutations =
-            Mutations { tick: 10_000, seed: 9, expects: None, limits: None, level: FeatureLevel::NEWEST, blocks };
+            Mutations { tick: 10_000, seed: 9, expects: None, limits: None, level: FeatureLevel::NEWEST, batches };
         let log_id = LogId { leader_id: LeaderId { term, node_id: 1 }, index };
         Entry { log_id, payload: Payload::Normal(Arc::new(mutations)) }
     }
@@ -238,16 +238,16 @@ mod tests {
         #[test]
         fn the_own_replica_knows_what_the_leader_answers(
             sub_batches in prop::collection::vec((prop::collection::vec(0..COMMANDS.len(), 1..5), any::<bool>()), 1..8),
-            in_one_block in any::<bool>(),
+            in_one_batch in any::<bool>(),
         ) {
             let (leader, own) = (partition(Role::Leader), follower());
             let traces: Vec<Option<OutcomeTracker>> =
                 sub_batches.iter().zip(1..).map(|((_, ours), number)| own.track_outcome(request_id(number), 1).filter(|_| *ours)).collect();
-            let mut blocks: Vec<Bytes> = sub_batches.iter().zip(1..).map(|((of, _), number)| sub_batch(request_id(number), of)).collect();
-            if in_one_block {
-                blocks = vec![blocks.concat().into()];
+            let mut batches: Vec<Bytes> = sub_batches.iter().zip(1..).map(|((of, _), number)| sub_batch(request_id(number), of)).collect();
+            if in_one_batch {
+                batches = vec![batches.concat().into()];
             }
-            let entry = entry(1, 1, blocks);
+            let entry = entry(1, 1, batches);
             let answers = apply(&leader, &entry, true);
             prop_assert!(apply(&own, &entry, false).0.is_empty());
             let mut answers = answers.0.iter().flatten().flat_map(|replies| (0..replies.len()).map(|at| replies.get(at)));
@@ -258,7 +258,7 @@ mod tests {
                     RecoveredOutcome::Applied(replies) => {
                         prop_assert_eq!((0..replies.len()).map(|at| replies.get(at)).collect::<Vec<_>>(), expected);
                     }
-                    fate => prop_assert!(matches!(fate, RecoveredOutcome::Unknown) && commands.contains(&SLOW), "{:?}", fate),
+                    outcome => prop_assert!(matches!(outcome, RecoveredOutcome::Unknown) && commands.contains(&SLOW), "{:?}", outcome),
                 }
             }
             prop_assert!(answers.next().is_none(), "a request id has no reply");
@@ -323,9 +323,12 @@ mod tests {
         let own = follower();
         let traces = [1, 2].map(|number| own.track_outcome(request_id(number), 1).unwrap());
         apply(&own, &entry(1, 1, signed), false);
-        let fates =
+        let outcomes =
             traces.each_ref().map(|trace| trace.recovered_outcome(None).now_or_never().expect("it is not locked").1);
-        assert!(matches!(&fates[0], RecoveredOutcome::Applied(replies) if replies.get(0) == b"xxxxxxxxx"), "{fates:?}");
-        assert!(matches!(fates[1], RecoveredOutcome::Unknown), "{fates:?}");
+        assert!(
+            matches!(&outcomes[0], RecoveredOutcome::Applied(replies) if replies.get(0) == b"xxxxxxxxx"),
+            "{outcomes:?}"
+        );
+        assert!(matches!(outcomes[1], RecoveredOutcome::Unknown), "{outcomes:?}");
     }
 }

@@ -51,7 +51,7 @@ mod tests {
             expects: None,
             limits: None,
             level: FeatureLevel::NEWEST,
-            blocks: Vec::new(),
+            batches: Vec::new(),
         };
         let payload = seed.map_or(Payload::Blank, |seed| Payload::Normal(Arc::new(mutations(seed))));
         Entry { log_id, payload }

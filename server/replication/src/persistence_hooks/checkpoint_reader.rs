@@ -44,7 +44,7 @@ impl Partition {
         match state.speculative_entry() {
             None => {}
             // The items have diverged from the log.
-            Some(early) if is_last && early.leader_id.term == 0 && !state.is_sole_replica() => {
+            Some(speculative) if is_last && speculative.leader_id.term == 0 && !state.is_sole_replica() => {
                 return Err(CheckpointObstacle::NotHere);
             }
             Some(_) if is_last => {}
@@ -78,7 +78,7 @@ mod tests {
     fn a_replica_is_saved_as_it_was_when_the_view_was_opened() {
         let solo = partition(Role::Solo);
         solo.lock().keyspace.set_string(b"k", b"old", Deadline::Clear, None);
-        let (applied, mut view) = solo.open_checkpoint_reader(false).unwrap();
+        let (applied, mut reader) = solo.open_checkpoint_reader(false).unwrap();
         assert_eq!(applied, None);
         assert_eq!(
             solo.open_checkpoint_reader(false).err(),
@@ -88,10 +88,10 @@ mod tests {
         solo.request_reader(ReaderPurpose::Saving);
         assert!(solo.is_reader_requested(ReaderPurpose::Saving) && !solo.is_reader_requested(ReaderPurpose::Sending));
         solo.lock().keyspace.set_string(b"k", b"new", Deadline::Clear, None);
-        let mut piece = BytesMut::new();
-        assert_eq!(view.read_at_once(1000, usize::MAX, &mut piece), Some(false));
-        assert!(piece.ends_with(b"kold"));
-        drop(view);
+        let mut part = BytesMut::new();
+        assert_eq!(reader.read_at_once(1000, usize::MAX, &mut part), Some(false));
+        assert!(part.ends_with(b"kold"));
+        drop(reader);
         assert!(solo.open_checkpoint_reader(true).is_ok() && !solo.is_reader_requested(ReaderPurpose::Saving));
     }
 

@@ -22,13 +22,13 @@ pub struct RaftState {
     pub entries: Vec<Entry>,
 }
 
-/// The number of `tail` entries that can be applied to items with the speculative effects of `early`. `None` if all
-/// can.
-pub(crate) fn divergence(early: Option<SpeculativeEntry>, tail: &[Entry]) -> Option<usize> {
-    let early = early?;
-    let is_own = |entry: &Entry| entry.log_id.leader_id == early.leader_id;
+/// The number of `tail` entries that can be applied to items with the speculative effects of `speculative`. `None` if
+/// all can.
+pub(crate) fn divergence(speculative: Option<SpeculativeEntry>, tail: &[Entry]) -> Option<usize> {
+    let speculative = speculative?;
+    let is_own = |entry: &Entry| entry.log_id.leader_id == speculative.leader_id;
     let at = tail.iter().position(|entry| !is_own(entry) || matches!(entry.payload, Payload::Normal(_)))?;
-    let is_it = matches!(&tail[at].payload, Payload::Normal(mutations) if mutations.seed == early.seed);
+    let is_it = matches!(&tail[at].payload, Payload::Normal(mutations) if mutations.seed == speculative.seed);
     (!is_own(&tail[at]) || !is_it).then_some(at)
 }
 
@@ -43,8 +43,8 @@ impl RaftState {
     }
 
     /// The part of the tail that a new generation can begin with. It needs no other partition, and no other items.
-    pub fn applicable(&self, early: Option<SpeculativeEntry>) -> &[Entry] {
-        let tail = &self.tail()[..divergence(early, self.tail()).unwrap_or(self.tail().len())];
+    pub fn applicable(&self, speculative: Option<SpeculativeEntry>) -> &[Entry] {
+        let tail = &self.tail()[..divergence(speculative, self.tail()).unwrap_or(self.tail().len())];
         &tail[..tail.iter().take_while(|entry| merge::ordered_epoch(entry).is_none()).count()]
     }
 
@@ -110,9 +110,9 @@ mod tests {
 
     /// One whose seed is its index.
     fn entry(term: u64, index: u64) -> Entry {
-        let blocks = vec![encode(&["set", "k", "v"])];
+        let batches = vec![encode(&["set", "k", "v"])];
         let mutations =
-            Mutations { tick: 1, seed: index, expects: None, limits: None, level: FeatureLevel::NEWEST, blocks };
+            Mutations { tick: 1, seed: index, expects: None, limits: None, level: FeatureLevel::NEWEST, batches };
         Entry { log_id: id(term, index), payload: Payload::Normal(mutations.into()) }
     }
 
@@ -143,14 +143,15 @@ mod tests {
 
     #[test]
     fn a_tail_does_not_apply_to_the_effects_of_a_lost_script() {
-        let early = |seed| Some(SpeculativeEntry { leader_id: id(1, 0).leader_id, seed });
+        let speculative = |seed| Some(SpeculativeEntry { leader_id: id(1, 0).leader_id, seed });
         let blank = |term| Entry { log_id: id(term, 6), payload: Payload::Blank };
-        let applicable =
-            |early, sixth, term| state(vec![entry(1, 4), entry(1, 5), sixth, entry(term, 7)]).applicable(early).len();
+        let applicable = |speculative, sixth, term| {
+            state(vec![entry(1, 4), entry(1, 5), sixth, entry(term, 7)]).applicable(speculative).len()
+        };
         assert_eq!(applicable(None, blank(2), 2), 2);
-        assert_eq!(applicable(early(6), entry(1, 6), 2), 2, "its own entry comes");
-        assert_eq!(applicable(early(7), blank(1), 1), 2);
-        assert_eq!(applicable(early(9), blank(1), 2), 1);
-        assert_eq!(applicable(early(6), blank(2), 2), 0);
+        assert_eq!(applicable(speculative(6), entry(1, 6), 2), 2, "its own entry comes");
+        assert_eq!(applicable(speculative(7), blank(1), 1), 2);
+        assert_eq!(applicable(speculative(9), blank(1), 2), 1);
+        assert_eq!(applicable(speculative(6), blank(2), 2), 0);
     }
 }

@@ -195,14 +195,14 @@ impl EntryWriter for SoloWriter {
                 let limits = Some(entry.limits).filter(|limits| **limits != Limits::DEFAULT);
                 self.body.put_commands_head((limits, entry.level), (entry.tick, entry.seed), entry.expects.as_ref());
                 self.body.put_u32_le(1);
-                self.body.put_bytes_value(entry.block);
+                self.body.put_bytes_value(entry.batch);
                 RecordKind::Entry
             }
             None => {
                 self.body.put_u8(entry.level.0);
                 self.body.put_limits(entry.limits);
                 self.body.put_u64_le(entry.tick);
-                self.body.put_slice(entry.block);
+                self.body.put_slice(entry.batch);
                 RecordKind::Solo
             }
         };
@@ -229,8 +229,8 @@ impl Change {
             RecordKind::Solo => {
                 let (level, limits, tick) = (body.level()?, body.limits()?, body.u64()?);
                 let limits = (limits != Limits::DEFAULT).then(|| Box::new(limits));
-                let (seed, blocks) = (seed_of_entry(tick, record.index), vec![std::mem::take(&mut body.0)]);
-                let mutations = Mutations { tick, seed, expects: None, limits, level, blocks };
+                let (seed, batches) = (seed_of_entry(tick, record.index), vec![std::mem::take(&mut body.0)]);
+                let mutations = Mutations { tick, seed, expects: None, limits, level, batches };
                 let log_id = LogId { leader_id, index: record.index };
                 Self::Entry(Entry { log_id, payload: Payload::Normal(Arc::new(mutations)) })
             }

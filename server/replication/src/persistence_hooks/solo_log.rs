@@ -15,7 +15,7 @@ use larder_base::ids::DatabaseNo;
 use larder_base::map_epoch::PartitionMapEpoch;
 use larder_engine::CommandSpec;
 use larder_engine::exec::encoded_batch::CommandOptions;
-use larder_engine::internal::merge::ARRANGE;
+use larder_engine::internal::merge::MERGE_OR_SPLIT;
 use larder_engine::scripting::effects::Effects;
 use larder_keyspace::Scope;
 use larder_keyspace::collections::limits::Limits;
@@ -37,7 +37,7 @@ pub struct SoloEntry<'a> {
     pub expects: Option<LogId>,
     pub limits: &'a Limits,
     pub level: FeatureLevel,
-    pub block: &'a [u8],
+    pub batch: &'a [u8],
 }
 
 /// The effects of a solo partition's current lock hold, and the writer that logs them.
@@ -107,7 +107,7 @@ impl PartitionState {
             expects,
             limits: self.keyspace.limits(),
             level: self.level,
-            block: log.effects.block(),
+            batch: log.effects.batch(),
         });
         log.effects.begin_entry(0);
         self.clock = self.clock.max(log.now);
@@ -126,13 +126,13 @@ impl PartitionState {
     }
 
     /// Logs a merge or a split.
-    pub(crate) fn log_epoch_change(&mut self, layout: PartitionMapEpoch) {
+    pub(crate) fn log_epoch_change(&mut self, map_epoch: PartitionMapEpoch) {
         self.log_changes();
         let Some(log) = &mut self.solo_log else { return };
-        let digits = layout.0.to_string();
+        let digits = map_epoch.0.to_string();
         let options = CommandOptions { scope: Scope::Nothing, ..CommandOptions::default() };
         log.prepare(self.clock, tick_of(self.clock), options);
-        log.effects.note_prepared(&ARRANGE, Args::new(digits.as_bytes(), &[(0, 0), (0, digits.len() as u32)]));
+        log.effects.note_prepared(&MERGE_OR_SPLIT, Args::new(digits.as_bytes(), &[(0, 0), (0, digits.len() as u32)]));
         // As in a group: such an entry names the one before it.
         self.write_entry(self.applied);
     }

@@ -68,8 +68,8 @@ impl RaftState {
             }
             None
         };
-        let hear = || join_all(others.iter().copied().map(ask));
-        let first: Vec<Testimony> = hear().await.into_iter().flatten().collect();
+        let ask_all = || join_all(others.iter().copied().map(ask));
+        let first: Vec<Testimony> = ask_all().await.into_iter().flatten().collect();
         if planted(Bug::WitnessesAreIgnored) {
             return false;
         }
@@ -86,7 +86,7 @@ impl RaftState {
             return false;
         }
         // One witness may have answered before it got what another one has committed since.
-        let second: Vec<Testimony> = hear().await.into_iter().flatten().collect();
+        let second: Vec<Testimony> = ask_all().await.into_iter().flatten().collect();
         first.iter().any(|it| self.was_needed_for(it, &second))
     }
 

@@ -78,8 +78,8 @@ pub(crate) async fn refusal<RT: AsyncRuntime>(
 }
 
 /// Whether an encoded batch of commands may change anything.
-pub(crate) fn writes(block: &[u8]) -> bool {
-    let mut reader = BatchReader::new(block);
+pub(crate) fn writes(batch: &[u8]) -> bool {
+    let mut reader = BatchReader::new(batch);
     while let Ok(Some(command)) = reader.next_command() {
         let spec = command.spec;
         if spec.flags.contains(Flags::WRITE) || spec.runs_scripts && !spec.flags.contains(Flags::READONLY) {

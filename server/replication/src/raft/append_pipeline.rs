@@ -196,7 +196,7 @@ mod tests {
         }
 
         /// The messages that are in flight arrive, the one with the lowest rank first.
-        fn hear(&self) {
+        fn receive(&self) {
             let messages = std::mem::take(&mut *self.under_way.lock());
             for (prev, last, answer) in messages.into_values() {
                 let mut log = self.log.lock();
@@ -219,8 +219,8 @@ mod tests {
         fn send(&self, body: Bytes, _: usize, _: Duration) -> BoxFuture<'_, Answer<AlignedTickRuntime>> {
             let number = self.count();
             let rank = self.order.get(number as usize).copied().unwrap_or(0) * 1000 + number;
-            let (told, answer) = oneshot::channel();
-            self.under_way.lock().insert(rank, (body[0].into(), body[1].into(), told));
+            let (responder, answer) = oneshot::channel();
+            self.under_way.lock().insert(rank, (body[0].into(), body[1].into(), responder));
             answer
                 .map(|fits| match fits {
                     Ok(true) => Ok(AppendEntriesResponse::Success),
@@ -268,7 +268,7 @@ mod tests {
                 match outcomes.next().now_or_never() {
                     Some(Some(outcome)) => taken.push(outcome),
                     Some(None) => break,
-                    None => follower.hear(),
+                    None => follower.receive(),
                 }
             }
             drop(outcomes);
@@ -287,7 +287,7 @@ mod tests {
         let mut outcomes = send_all(requests, &follower, Duration::ZERO, &window);
         assert!(outcomes.next().now_or_never().is_none());
         assert_eq!(*follower.sent.lock(), 2, "both are under way at once");
-        follower.hear();
+        follower.receive();
         assert!(matches!(outcomes.next().await, Some(Ok(Err(_)))));
         assert!(outcomes.next().await.is_none());
     }

@@ -97,7 +97,7 @@ impl Reader {
 
     pub(crate) fn shape(&mut self) -> Decoded<KeyspaceShape> {
         let extent = Extent::from_number(self.u8()?).ok_or(Malformed)?;
-        Ok(KeyspaceShape { extent, layout: PartitionMapEpoch(self.u32()?), regions: self.u16()? })
+        Ok(KeyspaceShape { extent, map_epoch: PartitionMapEpoch(self.u32()?), regions: self.u16()? })
     }
 
     pub fn membership(&mut self) -> Decoded<Membership> {
@@ -127,9 +127,9 @@ impl Reader {
         let tick = self.u64()?;
         let seed = self.u64()?;
         let expects = self.optional_log_id()?;
-        let blocks = self.count(4)?;
-        let blocks = (0..blocks).map(|_| self.bytes()).collect::<Decoded<_>>()?;
-        Ok(Mutations { tick, seed, expects, limits: None, level: FeatureLevel::FIRST, blocks })
+        let batches = self.count(4)?;
+        let batches = (0..batches).map(|_| self.bytes()).collect::<Decoded<_>>()?;
+        Ok(Mutations { tick, seed, expects, limits: None, level: FeatureLevel::FIRST, batches })
     }
 
     /// Size thresholds of collections: a bit for each that differs from the default, then the values of these.
@@ -225,7 +225,7 @@ pub trait WriteMessage: BufMut {
 
     fn put_shape(&mut self, shape: KeyspaceShape) {
         self.put_u8(shape.extent as u8);
-        self.put_u32_le(shape.layout.0);
+        self.put_u32_le(shape.map_epoch.0);
         self.put_u16_le(shape.regions);
     }
 
@@ -310,8 +310,8 @@ pub trait WriteMessage: BufMut {
             Payload::Normal(mutations) => {
                 let settings = (mutations.limits.as_deref(), mutations.level);
                 self.put_commands_head(settings, (mutations.tick, mutations.seed), mutations.expects.as_ref());
-                self.put_u32_le(mutations.blocks.len() as u32);
-                mutations.blocks.iter().for_each(|block| self.put_bytes_value(block));
+                self.put_u32_le(mutations.batches.len() as u32);
+                mutations.batches.iter().for_each(|batch| self.put_bytes_value(batch));
             }
             Payload::Membership(membership) => {
                 self.put_u8(2);

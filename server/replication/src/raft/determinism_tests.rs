@@ -29,9 +29,9 @@ async fn replicas_hold_the_same_databases() {
     until(|| first.leads().then_some(())).await;
     let apply_in = async |database: u16, command: &[&str]| loop {
         let (done, outcome) = oneshot::channel();
-        let block = encode_in(DatabaseNo(database), command);
+        let encoded = encode_in(DatabaseNo(database), command);
         first.partition().propose(SubBatch {
-            block,
+            encoded,
             count: 1,
             grows: true,
             scripts: false,

@@ -48,7 +48,7 @@ impl Queue {
     }
 
     fn is_long(&self, sub_batch: &SubBatch) -> bool {
-        sub_batch.block.len() >= self.entry_bytes_max / LARGE_SUB_BATCH_DIVISOR
+        sub_batch.encoded.len() >= self.entry_bytes_max / LARGE_SUB_BATCH_DIVISOR
     }
 
     /// Takes the sub-batches of the next entry. Sub-batches that free memory go before the others, but take turns with
@@ -170,7 +170,7 @@ impl EntryBuilder {
 
     fn add(&mut self, sub_batch: SubBatch) {
         self.commands += sub_batch.count;
-        self.bytes += sub_batch.block.len();
+        self.bytes += sub_batch.encoded.len();
         self.sub_batches.push(sub_batch);
     }
 
@@ -186,7 +186,7 @@ impl EntryBuilder {
     /// Whether it orders a merge or a split.
     pub(super) fn is_order(&self) -> bool {
         let first = self.sub_batches.first().filter(|sub_batch| sub_batch.watch.is_some());
-        first.is_some_and(|sub_batch| merge::layout_in(&sub_batch.block).is_some())
+        first.is_some_and(|sub_batch| merge::map_epoch_in(&sub_batch.encoded).is_some())
     }
 
     /// Refuses the sub-batches that may no longer be appended in `term`, or that are fenced.
@@ -199,7 +199,7 @@ impl EntryBuilder {
 
     /// Refuses the sub-batches that may change anything.
     pub(super) fn refuse_writes(&mut self, refusal: Refusal) {
-        self.refuse_unless(|sub_batch| !write_gate::writes(&sub_batch.block), refusal);
+        self.refuse_unless(|sub_batch| !write_gate::writes(&sub_batch.encoded), refusal);
     }
 
     fn refuse_unless(&mut self, may_enter: impl Fn(&SubBatch) -> bool, refusal: Refusal) {
@@ -211,7 +211,7 @@ impl EntryBuilder {
                 self.sub_batches.push(sub_batch);
             } else {
                 self.commands -= sub_batch.count;
-                self.bytes -= sub_batch.block.len();
+                self.bytes -= sub_batch.encoded.len();
                 let _ = sub_batch.done.send(SubBatchOutcome::Refused(refusal));
             }
         }
@@ -249,7 +249,7 @@ mod tests {
     fn sub_batch(bytes: usize) -> SubBatch {
         let (done, _) = oneshot::channel();
         SubBatch {
-            block: Bytes::from(vec![0; bytes]),
+            encoded: Bytes::from(vec![0; bytes]),
             count: 1,
             grows: true,
             scripts: false,
@@ -268,7 +268,7 @@ mod tests {
 
     fn next(queue: &mut Queue, inbox: &Inbox) -> Option<Vec<usize>> {
         let builder = queue.next(inbox)?;
-        Some(builder.sub_batches.iter().map(|sub_batch| sub_batch.block.len()).collect())
+        Some(builder.sub_batches.iter().map(|sub_batch| sub_batch.encoded.len()).collect())
     }
 
     #[test]

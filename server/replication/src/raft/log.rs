@@ -184,7 +184,7 @@ impl MemoryLog {
 
     /// The id of the entry with this index, and whether `is_sought` holds for any later one. `None` unless all later
     /// ones are here.
-    pub(super) fn look_from(&self, index: u64, is_sought: impl Fn(&Entry) -> bool) -> Option<(LogId, bool)> {
+    pub(super) fn search_from(&self, index: u64, is_sought: impl Fn(&Entry) -> bool) -> Option<(LogId, bool)> {
         let state = self.inner.state.lock();
         let id = state.id_at(index)?;
         Some((id, state.entries.range((index + 1 - state.first()) as usize..).any(is_sought)))
@@ -309,7 +309,7 @@ impl<RT: AsyncRuntime> RaftLogStorage<GroupTypes<RT>> for MemoryLog {
                 if let Payload::Normal(mutations) = &mut entry.payload
                     && let Some(mutations) = Arc::get_mut(mutations)
                 {
-                    mutations.blocks.iter_mut().for_each(|block| state.ring.keep(block));
+                    mutations.batches.iter_mut().for_each(|batch| state.ring.keep(batch));
                 }
                 state.entries.push_back(entry);
             }
@@ -365,9 +365,9 @@ mod tests {
 
     fn entry(index: u64, bytes: usize) -> Entry {
         let leader_id = LeaderId { term: 1, node_id: 1 };
-        let blocks = vec![Bytes::from(vec![0; bytes])];
+        let batches = vec![Bytes::from(vec![0; bytes])];
         let payload = Payload::Normal(
-            Mutations { tick: 0, seed: 0, expects: None, limits: None, level: FeatureLevel::FIRST, blocks }.into(),
+            Mutations { tick: 0, seed: 0, expects: None, limits: None, level: FeatureLevel::FIRST, batches }.into(),
         );
         Entry { log_id: LogId { leader_id, index }, payload }
     }

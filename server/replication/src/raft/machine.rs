@@ -110,10 +110,10 @@ impl<RT: AsyncRuntime> RaftStateMachine<GroupTypes<RT>> for Machine {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotData) -> io::Result<()> {
-        let SnapshotData::Staged(keyspace, clock, early) = snapshot else {
+        let SnapshotData::Staged(keyspace, clock, speculative) = snapshot else {
             return Err(io::Error::other("only a received snapshot can be installed"));
         };
-        let old = self.partition.install(meta, *keyspace, clock, early).await;
+        let old = self.partition.install(meta, *keyspace, clock, speculative).await;
         // Dropping a large keyspace takes long, so it is not done on this core.
         std::thread::spawn(move || drop(old));
         Ok(())
@@ -133,7 +133,7 @@ impl<RT: AsyncRuntime> RaftStateMachine<GroupTypes<RT>> for Machine {
             self.partition.request_reader(ReaderPurpose::Sending);
             return Ok(Some(Snapshot { meta, snapshot: SnapshotData::Busy }));
         }
-        let view = SnapshotReader::open(&self.partition, &mut state);
-        Ok(Some(Snapshot { meta, snapshot: SnapshotData::SnapshotReader(view) }))
+        let reader = SnapshotReader::open(&self.partition, &mut state);
+        Ok(Some(Snapshot { meta, snapshot: SnapshotData::SnapshotReader(reader) }))
     }
 }

@@ -305,7 +305,7 @@ impl<RT: AsyncRuntime> ReplicaClient<RT> {
             .await?;
         let (mut number, mut sent_bytes, mut sizer) = (0u32, 0, PartSizer::new());
         let boot_ns = self.host.env.boot_ns;
-        let (start_ns, sending) = (boot_ns(), self.host.pace.begin(self.partition.id()));
+        let (start_ns, sending) = (boot_ns(), self.host.throttle.begin(self.partition.id()));
         loop {
             let begun_ns = boot_ns();
             let mut part = BytesMut::with_capacity(sizer.bytes() + 4096);
@@ -326,7 +326,7 @@ impl<RT: AsyncRuntime> ReplicaClient<RT> {
                 break;
             }
             let (log_bytes, all_bytes) = (self.partition.log_bytes(), self.partition.memory_bytes());
-            let log_bytes_max = self.host.room.log_bytes_for_replicas_max(all_bytes);
+            let log_bytes_max = self.host.budget.log_bytes_for_replicas_max(all_bytes);
             let log_grows = log_bytes > log_bytes_max / LOG_THROTTLE_DIVISOR;
             // Resyncs are rare and urgent. And a transfer that does not keep up with the writes would have to restart.
             let is_hurried = end == Kind::ItemsEnd
@@ -335,10 +335,10 @@ impl<RT: AsyncRuntime> ReplicaClient<RT> {
                 || self.partition.is_reader_requested(ReaderPurpose::Saving);
             let now_ns = boot_ns();
             let receiving = usize::from(self.host.snapshot_permits.available_permits() == 0);
-            let sharers = if sizer.are_held_up() { self.host.pace.sending() + receiving } else { 1 };
+            let sharers = if sizer.are_held_up() { self.host.throttle.sending() + receiving } else { 1 };
             let (urgency, pause) = match is_hurried {
                 true => (Urgency::Urgent, Duration::ZERO),
-                false => self.host.pace.pause(self.partition.id(), sent, (begun_ns, now_ns), sharers),
+                false => self.host.throttle.pause(self.partition.id(), sent, (begun_ns, now_ns), sharers),
             };
             sizer.sent(urgency, read_ns, now_ns - begun_ns);
             sent_bytes += sent;
@@ -380,10 +380,10 @@ fn put_snapshot_begin(out: &mut BytesMut, transfer: u64, vote: &Vote, meta: &Sna
     out.put_snapshot_meta(meta);
     out.put_u64_le(items.clock());
     // Nodes of the first feature level expect a partition's own keys, and no further bytes.
-    if items.shape() != KeyspaceShape::FIRST || items.early().is_some() {
+    if items.shape() != KeyspaceShape::FIRST || items.speculative().is_some() {
         out.put_shape(items.shape());
     }
-    if let Some(SpeculativeEntry { leader_id, seed }) = items.early() {
+    if let Some(SpeculativeEntry { leader_id, seed }) = items.speculative() {
         out.put_u64_le(leader_id.term);
         out.put_u64_le(leader_id.node_id);
         out.put_u64_le(seed);
@@ -430,7 +430,7 @@ impl<RT: AsyncRuntime> Transport<RT> for ReplicaClient<RT> {
             // Version 0.2 does not send this flag.
             self.host.full_disks.note(self.address.to.node, answer.u8().is_ok_and(|is_full| is_full != 0));
             if demand > 0 {
-                self.host.room.request_eviction();
+                self.host.budget.request_eviction();
             }
             Ok(response)
         };
@@ -525,9 +525,9 @@ impl<RT: AsyncRuntime> RaftNetworkV2<GroupTypes<RT>> for ReplicaClient<RT> {
 /// For [`Bug::EntryDiffersByReplica`]: reverses the order of the sub-batches.
 fn turn_round(entry: &mut Entry) {
     let Payload::Normal(mutations) = &mut entry.payload else { return };
-    let Mutations { tick, seed, expects, ref limits, level, ref blocks } = **mutations;
-    let (limits, blocks) = (limits.clone(), blocks.iter().rev().cloned().collect());
-    *mutations = Arc::new(Mutations { tick, seed, expects, limits, level, blocks });
+    let Mutations { tick, seed, expects, ref limits, level, ref batches } = **mutations;
+    let (limits, batches) = (limits.clone(), batches.iter().rev().cloned().collect());
+    *mutations = Arc::new(Mutations { tick, seed, expects, limits, level, batches });
 }
 
 /// openraft's handle of a group.

@@ -77,27 +77,27 @@ mod tests {
     use super::*;
 
     /// The size in KiB after `count` parts, which take these times by turns.
-    fn after(pieces: &mut PartSizer, urgency: Urgency, count: usize, took_us: &[u64]) -> usize {
-        took_us.iter().cycle().take(count).for_each(|took_us| pieces.sent(urgency, 50_000, took_us * 1000));
-        pieces.bytes() / 1024
+    fn after(sizer: &mut PartSizer, urgency: Urgency, count: usize, took_us: &[u64]) -> usize {
+        took_us.iter().cycle().take(count).for_each(|took_us| sizer.sent(urgency, 50_000, took_us * 1000));
+        sizer.bytes() / 1024
     }
 
     #[test]
     fn delayed_parts_shrink_at_any_latency() {
         for distance_us in [100, 20_000] {
-            let mut pieces = PartSizer::new();
-            assert_eq!(after(&mut pieces, Urgency::Yielding, 30, &[distance_us, 2 * distance_us]), 96);
-            assert_eq!(after(&mut pieces, Urgency::Yielding, 30, &[distance_us, distance_us, 4 * distance_us]), 24);
-            assert_eq!(after(&mut pieces, Urgency::Yielding, 30, &[distance_us]), 96);
+            let mut sizer = PartSizer::new();
+            assert_eq!(after(&mut sizer, Urgency::Yielding, 30, &[distance_us, 2 * distance_us]), 96);
+            assert_eq!(after(&mut sizer, Urgency::Yielding, 30, &[distance_us, distance_us, 4 * distance_us]), 24);
+            assert_eq!(after(&mut sizer, Urgency::Yielding, 30, &[distance_us]), 96);
         }
     }
 
     #[test]
     fn urgent_parts_grow_while_they_are_read_quickly() {
-        let mut pieces = PartSizer::new();
-        assert_eq!(after(&mut pieces, Urgency::Urgent, 10, &[100_000]), 1024);
-        pieces.sent(Urgency::Urgent, READ_NS, READ_NS);
-        assert_eq!(pieces.bytes(), 512 * 1024);
-        assert_eq!(after(&mut pieces, Urgency::Rated, 10, &[100]), 64);
+        let mut sizer = PartSizer::new();
+        assert_eq!(after(&mut sizer, Urgency::Urgent, 10, &[100_000]), 1024);
+        sizer.sent(Urgency::Urgent, READ_NS, READ_NS);
+        assert_eq!(sizer.bytes(), 512 * 1024);
+        assert_eq!(after(&mut sizer, Urgency::Rated, 10, &[100]), 64);
     }
 }

@@ -13,16 +13,16 @@ use tokio::sync::oneshot;
 /// With [`Bug::AnswerBeforeQuorum`] or [`Bug::PopBeforeQuorum`], answers sub-batches that are only about to be
 /// proposed.
 #[inline]
-pub(super) fn answer(partition: &Partition, blocks: &[Bytes], done: &mut [oneshot::Sender<SubBatchOutcome>]) {
+pub(super) fn answer(partition: &Partition, batches: &[Bytes], done: &mut [oneshot::Sender<SubBatchOutcome>]) {
     if !planted(Bug::AnswerBeforeQuorum) && !planted(Bug::PopBeforeQuorum) {
         return;
     }
-    for (at, (block, done)) in blocks.iter().zip(done).enumerate() {
+    for (at, (batch, done)) in batches.iter().zip(done).enumerate() {
         let reply = match planted(Bug::PopBeforeQuorum) {
             // Nothing in the entry comes before its first sub-batch, so that one's reply is known.
-            true if at == 0 => popped(partition, block),
+            true if at == 0 => popped(partition, batch),
             true => None,
-            false => set(block),
+            false => set(batch),
         };
         if let Some(bytes) = reply {
             let early = std::mem::replace(done, oneshot::channel().0);
@@ -33,16 +33,16 @@ pub(super) fn answer(partition: &Partition, blocks: &[Bytes], done: &mut [onesho
 }
 
 /// The reply to a sub-batch that is a single SET.
-fn set(block: &[u8]) -> Option<Bytes> {
-    let mut reader = BatchReader::new(block);
+fn set(batch: &[u8]) -> Option<Bytes> {
+    let mut reader = BatchReader::new(batch);
     let is_set = reader.next_command().ok()??.spec.name == "set";
     let more = reader.next_command().ok()?.is_some();
     (is_set && !more).then(|| Bytes::from_static(b"+OK\r\n"))
 }
 
 /// The reply to a sub-batch that is a single LPOP or BLPOP of one element, if there is an element.
-fn popped(partition: &Partition, block: &[u8]) -> Option<Bytes> {
-    let mut reader = BatchReader::new(block);
+fn popped(partition: &Partition, batch: &[u8]) -> Option<Bytes> {
+    let mut reader = BatchReader::new(batch);
     let command = reader.next_command().ok()??;
     let waits = match command.spec.name {
         "lpop" if command.args.len() == 2 => false,

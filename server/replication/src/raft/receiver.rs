@@ -28,7 +28,7 @@ const SPEED_BYTES_MIN: u64 = 4 * 1024 * 1024;
 const SPEED_AGE_MAX_NS: u64 = 10_000_000_000;
 
 /// A transfer is dropped after this long without a part. By then its sender has given up, however long the part is.
-const INCOMING_SILENCE_MAX_NS: u64 = 6 * PART_TIMEOUT.as_nanos() as u64;
+const INCOMING_IDLE_MAX_NS: u64 = 6 * PART_TIMEOUT.as_nanos() as u64;
 
 /// A snapshot that is arriving.
 struct Incoming {
@@ -38,7 +38,7 @@ struct Incoming {
     meta: SnapshotMeta,
     /// The partition's clock when the snapshot was taken.
     clock: UnixMs,
-    early: Option<SpeculativeEntry>,
+    speculative: Option<SpeculativeEntry>,
     next: u32,
     /// Boot time at which the last part of it came.
     last_part_ns: u64,
@@ -82,7 +82,7 @@ impl Receiver {
         self.incoming = None;
         let Ok(permit) = Arc::clone(permits).try_acquire_owned() else { return Ok(false) };
         let shape = if reader.0.is_empty() { KeyspaceShape::FIRST } else { reader.shape()? };
-        let early = match reader.u64() {
+        let speculative = match reader.u64() {
             Ok(term) => {
                 let leader_id = LeaderId { term, node_id: reader.u64()? };
                 Some(SpeculativeEntry { leader_id, seed: reader.u64()? })
@@ -96,7 +96,7 @@ impl Receiver {
             vote,
             meta,
             clock,
-            early,
+            speculative,
             next: 0,
             last_part_ns: now_ns,
             begun_ns: now_ns,
@@ -107,7 +107,7 @@ impl Receiver {
     }
 
     /// Takes a part. Returns false if it does not continue the current transfer.
-    pub(super) fn piece(
+    pub(super) fn receive_part(
         &mut self,
         from: ReplicaId,
         reader: &mut Reader,
@@ -116,7 +116,7 @@ impl Receiver {
     ) -> Result<bool, Malformed> {
         let transfer = reader.u64()?;
         let number = reader.u32()?;
-        let piece = reader.bytes()?;
+        let part = reader.bytes()?;
         let Some(incoming) = &mut self.incoming else { return Ok(false) };
         if (incoming.transfer, incoming.from) != (transfer, from) {
             return Ok(false);
@@ -127,7 +127,7 @@ impl Receiver {
         }
         incoming.next += 1;
         incoming.last_part_ns = now_ns;
-        let loaded = incoming.keyspace.load(&piece, tick);
+        let loaded = incoming.keyspace.load(&part, tick);
         if loaded.is_err() {
             self.incoming = None;
         }
@@ -137,21 +137,20 @@ impl Receiver {
     /// Ends a transfer and returns the snapshot if it is complete.
     pub(super) fn end(&mut self, from: ReplicaId, reader: &mut Reader) -> Result<Option<Arrived>, Malformed> {
         let transfer = reader.u64()?;
-        let pieces = reader.u32()?;
+        let parts = reader.u32()?;
         let whole = self
             .incoming
-            .take_if(|incoming| (incoming.transfer, incoming.from, incoming.next) == (transfer, from, pieces));
+            .take_if(|incoming| (incoming.transfer, incoming.from, incoming.next) == (transfer, from, parts));
         let Some(incoming) = whole else { return Ok(None) };
         self.last = incoming.speed().map(|speed| (speed, incoming.last_part_ns)).or(self.last);
         let keyspace = Box::new(incoming.keyspace.finish().map_err(|_| Malformed)?);
-        let snapshot = SnapshotData::Staged(keyspace, incoming.clock, incoming.early);
+        let snapshot = SnapshotData::Staged(keyspace, incoming.clock, incoming.speculative);
         Ok(Some((incoming.vote, Snapshot { meta: incoming.meta, snapshot })))
     }
 
     /// Drops a transfer whose sender has given up or is gone. Otherwise this node could receive no other snapshot.
     pub(super) fn expire(&mut self, now_ns: u64) {
-        let is_silent =
-            |incoming: &mut Incoming| now_ns.saturating_sub(incoming.last_part_ns) > INCOMING_SILENCE_MAX_NS;
+        let is_silent = |incoming: &mut Incoming| now_ns.saturating_sub(incoming.last_part_ns) > INCOMING_IDLE_MAX_NS;
         self.incoming.take_if(is_silent);
     }
 

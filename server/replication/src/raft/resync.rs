@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 /// Timeout after which another replica is asked.
-const SILENCE_MAX_NS: u64 = 500_000_000;
+const FIRST_PART_WAIT_NS: u64 = 500_000_000;
 /// The timeout once a snapshot part has arrived: the next one may take longer.
 const PAUSE_MAX_NS: u64 = 5_000_000_000;
 
@@ -102,7 +102,7 @@ impl Resync {
         let mut state = self.state.lock();
         let index = state.wanted?;
         let (last, wait) =
-            last_part_ns.map_or((state.asked_ns, SILENCE_MAX_NS), |last_part_ns| (last_part_ns, PAUSE_MAX_NS));
+            last_part_ns.map_or((state.asked_ns, FIRST_PART_WAIT_NS), |last_part_ns| (last_part_ns, PAUSE_MAX_NS));
         if state.asked > 0 && now_ns.saturating_sub(last) < wait {
             return None;
         }
@@ -141,9 +141,9 @@ impl Machine {
             "resync started: this replica needs the items of another one"
         );
         match self.resync.wait(index).await {
-            Outcome::Filled(Snapshot { meta, snapshot: SnapshotData::Staged(keyspace, clock, early) }) => {
+            Outcome::Filled(Snapshot { meta, snapshot: SnapshotData::Staged(keyspace, clock, speculative) }) => {
                 let before = partition.locked().await.snapshot_meta();
-                let old = partition.install(&meta, *keyspace, clock, early).await;
+                let old = partition.install(&meta, *keyspace, clock, speculative).await;
                 std::thread::spawn(move || drop(old));
                 let mut state = partition.locked().await;
                 state.before_resync = (meta.last_log_id != Some(entry.log_id)).then_some(before);
@@ -194,10 +194,10 @@ mod tests {
         let mut wait = Box::pin(resync.wait(7));
         assert!((&mut wait).now_or_never().is_none());
         assert_eq!(resync.ask(5, None), Some((7, 0)));
-        assert_eq!(resync.ask(SILENCE_MAX_NS, None), None);
-        assert_eq!(resync.ask(5 + SILENCE_MAX_NS, None), Some((7, 1)));
-        assert_eq!(resync.ask(5 * SILENCE_MAX_NS, Some(SILENCE_MAX_NS)), None, "something has come");
-        assert_eq!(resync.ask(SILENCE_MAX_NS + PAUSE_MAX_NS, Some(SILENCE_MAX_NS)), Some((7, 2)));
+        assert_eq!(resync.ask(FIRST_PART_WAIT_NS, None), None);
+        assert_eq!(resync.ask(5 + FIRST_PART_WAIT_NS, None), Some((7, 1)));
+        assert_eq!(resync.ask(5 * FIRST_PART_WAIT_NS, Some(FIRST_PART_WAIT_NS)), None, "something has come");
+        assert_eq!(resync.ask(FIRST_PART_WAIT_NS + PAUSE_MAX_NS, Some(FIRST_PART_WAIT_NS)), Some((7, 2)));
     }
 
     #[test]

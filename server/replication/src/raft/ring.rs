@@ -20,17 +20,17 @@ pub(super) struct Ring {
 }
 
 impl Ring {
-    /// Moves `block` into the ring's memory, unless it is long.
-    pub fn keep(&mut self, block: &mut Bytes) {
-        if block.len() > COPIED_BYTES_MAX {
+    /// Moves `batch` into the ring's memory, unless it is long.
+    pub fn keep(&mut self, batch: &mut Bytes) {
+        if batch.len() > COPIED_BYTES_MAX {
             return;
         }
         let chunk = match self.chunks.back_mut() {
-            Some(chunk) if chunk.capacity() >= block.len() => chunk,
+            Some(chunk) if chunk.capacity() >= batch.len() => chunk,
             _ => self.next_chunk(),
         };
-        chunk.extend_from_slice(block);
-        *block = chunk.split().freeze();
+        chunk.extend_from_slice(batch);
+        *batch = chunk.split().freeze();
     }
 
     fn next_chunk(&mut self) -> &mut BytesMut {
@@ -52,10 +52,10 @@ mod tests {
     use super::*;
 
     fn keep(ring: &mut Ring, text: &[u8]) -> Bytes {
-        let mut block = Bytes::copy_from_slice(text);
-        ring.keep(&mut block);
-        assert_eq!(block, text);
-        block
+        let mut batch = Bytes::copy_from_slice(text);
+        ring.keep(&mut batch);
+        assert_eq!(batch, text);
+        batch
     }
 
     #[test]
@@ -99,10 +99,10 @@ mod tests {
     fn long_blocks_stay_where_they_are() {
         let mut ring = Ring::default();
         let long = vec![1; COPIED_BYTES_MAX + 1];
-        let mut block = Bytes::from(long);
-        let place = block.as_ptr();
-        ring.keep(&mut block);
-        assert_eq!((block.as_ptr(), ring.chunks.len()), (place, 0));
+        let mut batch = Bytes::from(long);
+        let place = batch.as_ptr();
+        ring.keep(&mut batch);
+        assert_eq!((batch.as_ptr(), ring.chunks.len()), (place, 0));
         keep(&mut ring, b"");
     }
 }

@@ -89,13 +89,13 @@ pub(super) fn replica(node: u32, incarnation: u32) -> ReplicaId {
 }
 
 fn host(wire: &Arc<Wire>) -> Arc<GroupHost> {
-    let room = Arc::new(MemoryBudget::default());
+    let budget = Arc::new(MemoryBudget::default());
     // A limit so high that nothing is evicted. Without one, followers would not be notified of reads.
-    room.set_limit_bytes(1 << 40);
+    budget.set_limit_bytes(1 << 40);
     Arc::new(GroupHost {
-        pace: SnapshotThrottle::default(),
+        throttle: SnapshotThrottle::default(),
         wal: OnceLock::new(),
-        saves_at_stop: false.into(),
+        checkpoints_at_stop: false.into(),
         full_disks: Default::default(),
         diverged: Default::default(),
         env: Env::default(),
@@ -103,7 +103,7 @@ fn host(wire: &Arc<Wire>) -> Arc<GroupHost> {
         rpc: Arc::new(Port(Arc::downgrade(wire))),
         timing: Timing::default(),
         snapshot_permits: Arc::new(Semaphore::new(1)),
-        room,
+        budget,
     })
 }
 
@@ -133,7 +133,7 @@ async fn three_replicas(wire: &Arc<Wire>) -> Vec<Arc<TokioGroup>> {
 pub(super) async fn propose(partition: &Partition, command: &[&str]) -> SubBatchOutcome {
     let (done, outcome) = oneshot::channel();
     partition.propose(SubBatch {
-        block: encode(command),
+        encoded: encode(command),
         count: 1,
         grows: true,
         scripts: false,
@@ -408,8 +408,8 @@ pub(super) async fn apply(group: &TokioGroup, command: &[&str]) {
 /// Runs maintenance for a replica's partition until dropped.
 fn maintenance(partition: &Arc<Partition>) -> Arc<Maintenance> {
     let partitions: Arc<[Arc<Partition>]> = Arc::new([Arc::clone(partition)]);
-    let (room, stats) = (MemoryBudget::new(&partitions), Arc::new(Stats::new(table::named().len())));
-    let maintenance = Maintenance::new(partitions, room, stats);
+    let (budget, stats) = (MemoryBudget::new(&partitions), Arc::new(Stats::new(table::named().len())));
+    let maintenance = Maintenance::new(partitions, budget, stats);
     tokio::spawn(Arc::clone(&maintenance).run());
     maintenance
 }

@@ -5,7 +5,7 @@
 //!
 //! Unless an operator sets a rate, repairs run at full speed, and rebalancing pauses between parts in proportion to the
 //! time that the last part took. So it uses only spare capacity: on busy CPUs, parts take longer and also get smaller
-//! ([`pieces`](super::part_size)). That time is then divided among all snapshots that the node sends or receives.
+//! ([`part_size`](super::part_size)). That time is then divided among all snapshots that the node sends or receives.
 //!
 //! The log is retained while a snapshot is sent. Writers are throttled if it would outgrow its budget before the
 //! transfer ends: otherwise it would be compacted, and the snapshot would have to be sent again, forever.
@@ -45,7 +45,7 @@ pub struct SnapshotThrottle {
 
 /// An outgoing snapshot. It may limit the growth of its partition's log, until it is dropped.
 pub(super) struct OutgoingSnapshot<'a> {
-    pace: &'a SnapshotThrottle,
+    throttle: &'a SnapshotThrottle,
     partition: PartitionId,
 }
 
@@ -53,23 +53,23 @@ impl OutgoingSnapshot<'_> {
     /// Lets the log grow by `bytes` within `time`.
     pub(super) fn limit(&self, bytes: usize, time: Duration) {
         let rate = (bytes as f64 / time.as_secs_f64().max(0.001)) as u64;
-        self.pace.log_rates.lock().insert(self.partition, rate.max(1));
-        self.pace.slows_writers.store(true, Ordering::Relaxed);
+        self.throttle.log_rates.lock().insert(self.partition, rate.max(1));
+        self.throttle.slows_writers.store(true, Ordering::Relaxed);
     }
 
     /// Lets it grow at any rate.
     pub(super) fn release(&self) {
-        if self.pace.slows_writers.load(Ordering::Relaxed) {
-            let mut rates = self.pace.log_rates.lock();
+        if self.throttle.slows_writers.load(Ordering::Relaxed) {
+            let mut rates = self.throttle.log_rates.lock();
             rates.remove(&self.partition);
-            self.pace.slows_writers.store(!rates.is_empty(), Ordering::Relaxed);
+            self.throttle.slows_writers.store(!rates.is_empty(), Ordering::Relaxed);
         }
     }
 }
 
 impl Drop for OutgoingSnapshot<'_> {
     fn drop(&mut self) {
-        self.pace.sending.fetch_sub(1, Ordering::Relaxed);
+        self.throttle.sending.fetch_sub(1, Ordering::Relaxed);
         self.release();
     }
 }
@@ -83,7 +83,7 @@ impl SnapshotThrottle {
 
     pub(super) fn begin(&self, partition: PartitionId) -> OutgoingSnapshot<'_> {
         self.sending.fetch_add(1, Ordering::Relaxed);
-        OutgoingSnapshot { pace: self, partition }
+        OutgoingSnapshot { throttle: self, partition }
     }
 
     /// Number of snapshots that this node is sending.
@@ -140,10 +140,10 @@ mod tests {
 
     #[test]
     fn rebalancing_has_one_rate_and_repairs_a_higher_one() {
-        let pace = SnapshotThrottle::default();
+        let throttle = SnapshotThrottle::default();
         let (moves, lacks) = (PartitionId(1), PartitionId(2));
-        pace.set(1000, [moves].into());
-        let pause = |partition, bytes, now_ns| pace.pause(partition, bytes, (now_ns, now_ns), 1).1.as_millis();
+        throttle.set(1000, [moves].into());
+        let pause = |partition, bytes, now_ns| throttle.pause(partition, bytes, (now_ns, now_ns), 1).1.as_millis();
         assert_eq!(pause(moves, 1000, 0), 1000);
         assert_eq!(pause(moves, 500, 0), 1500, "another one at the same time");
         assert_eq!(pause(lacks, 1000, 0), 250);
@@ -153,29 +153,30 @@ mod tests {
 
     #[test]
     fn writers_rest_only_while_a_replica_needs_it() {
-        let (pace, partition) = (SnapshotThrottle::default(), PartitionId(3));
-        let rest = |bytes| pace.writers_rest(partition, bytes).as_millis();
-        let rate = pace.begin(partition);
+        let (throttle, partition) = (SnapshotThrottle::default(), PartitionId(3));
+        let rest = |bytes| throttle.writers_rest(partition, bytes).as_millis();
+        let rate = throttle.begin(partition);
         assert_eq!(rest(1_000_000), 0);
         rate.limit(100_000_000, Duration::from_secs(10));
         assert_eq!([100_000, 1_000_000, 1_000_000_000].map(rest), [10, 100, 100]);
-        assert!(pace.writers_rest(PartitionId(4), 1_000_000).is_zero());
-        assert_eq!(pace.sending(), 1);
+        assert!(throttle.writers_rest(PartitionId(4), 1_000_000).is_zero());
+        assert_eq!(throttle.sending(), 1);
         drop(rate);
-        assert_eq!(pace.sending(), 0);
+        assert_eq!(throttle.sending(), 0);
         assert_eq!(rest(1_000_000), 0);
     }
 
     #[test]
     fn without_a_rate_rebalancing_leaves_time_to_clients() {
-        let pace = SnapshotThrottle::default();
+        let throttle = SnapshotThrottle::default();
         let (moves, lacks) = (PartitionId(1), PartitionId(2));
-        pace.set(0, [moves].into());
-        let pause = |partition, took_ms: u64| pace.pause(partition, 1000, (0, took_ms * 1_000_000), 1).1.as_millis();
+        throttle.set(0, [moves].into());
+        let pause =
+            |partition, took_ms: u64| throttle.pause(partition, 1000, (0, took_ms * 1_000_000), 1).1.as_millis();
         assert_eq!([1, 10, 1000].map(|took_ms| pause(moves, took_ms)), [3, 30, 50]);
         assert_eq!(pause(lacks, 1000), 0);
         assert_eq!(
-            pace.pause(moves, 1000, (0, 1_000_000), 3).1.as_millis(),
+            throttle.pause(moves, 1000, (0, 1_000_000), 3).1.as_millis(),
             11,
             "a twelfth of the time for each of three"
         );

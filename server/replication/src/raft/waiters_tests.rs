@@ -153,9 +153,9 @@ async fn nothing_is_taken_for_clients_of_a_node_that_does_not_answer() {
             _ => panic!("there is nothing yet"),
         }
     };
-    let mut heard = waits("a");
+    let mut waiter = waits("a");
     propose(at, &["rpush", "a", "1"]).await;
-    assert_eq!(text(channel(&mut heard).await.unwrap()), element("a", "1"));
+    assert_eq!(text(channel(&mut waiter).await.unwrap()), element("a", "1"));
     let (mut first, gone, over) = (waits("a"), waits("b"), waits("c"));
     let mut second = ticket(at, &["blpop", "a", "0"]);
     answers.store(false, Ordering::Relaxed);

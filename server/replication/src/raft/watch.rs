@@ -104,7 +104,7 @@ impl<T> Drop for FlagReceiver<T> {
 
 impl<T> FlagReceiver<T> {
     /// The result for a receiver that waits for a change; `None` if it has to wait on.
-    fn news(&mut self) -> Option<Result<(), RecvError>> {
+    fn check_change(&mut self) -> Option<Result<(), RecvError>> {
         // In this order, so that the last change before the sender is dropped is still reported.
         let gone = self.channel.senders.load(Ordering::SeqCst) == 0;
         let version = self.channel.version.load(Ordering::SeqCst);
@@ -116,11 +116,11 @@ impl<T> FlagReceiver<T> {
     }
 
     fn poll_changed(&mut self, context: &mut Context<'_>) -> Poll<Result<(), RecvError>> {
-        if let Some(news) = self.news() {
-            return Poll::Ready(news);
+        if let Some(change) = self.check_change() {
+            return Poll::Ready(change);
         }
         self.channel.wait(self.id, context.waker());
-        self.news().map_or(Poll::Pending, Poll::Ready)
+        self.check_change().map_or(Poll::Pending, Poll::Ready)
     }
 }
 

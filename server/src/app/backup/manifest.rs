@@ -35,7 +35,8 @@ pub(in crate::app) struct Manifest {
     pub settings: BTreeMap<String, String>,
     /// Whether an operator had run `larder keys spread`.
     pub keys_stay_spread: bool,
-    pub keys_together: bool,
+    #[serde(rename = "keys_together")]
+    pub keys_merged: bool,
 }
 
 /// The names of the users that a restore has changed or kept, escaped.
@@ -72,7 +73,7 @@ impl Manifest {
             users: users(client).await?,
             settings,
             keys_stay_spread: status.stay_spread,
-            keys_together: status.together,
+            keys_merged: status.merged,
         })
     }
 

@@ -15,7 +15,7 @@ impl Persistence for Node {
         self.cores[0].spawn(Arc::clone(&self.checkpointer).persist_flush(everywhere)).map(drop).boxed()
     }
 
-    fn saves(&self) -> PersistenceStats {
+    fn persistence_stats(&self) -> PersistenceStats {
         self.checkpointer.stats()
     }
 }

@@ -59,7 +59,7 @@ impl NodeStats for Node {
             + self.clients.scripts.bytes() as u64
             + self.clients.tracking.bytes() as u64;
         let overhead: u64 = messages + waiting + self.clients.list().iter().map(client_bytes).sum::<u64>();
-        self.cluster.room().set_overhead_bytes(overhead as usize);
+        self.cluster.budget().set_overhead_bytes(overhead as usize);
         let clients = overhead + self.clients.large_bytes() as u64;
         let used = dataset + logs + clients;
         let peak = self.peak_bytes.fetch_max(used, Ordering::Relaxed).max(used);

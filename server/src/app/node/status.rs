@@ -15,7 +15,7 @@ use std::sync::Arc;
 impl Node {
     /// A disk problem to report to the operator, if any. Clients that only read do not notice it.
     fn disk_trouble(&self) -> Option<String> {
-        if self.cluster.room().is_disk_full() {
+        if self.cluster.budget().is_disk_full() {
             return Some("its disk is full, and it refuses writes until there is room".to_owned());
         }
         let replicas = self.cluster.replicas();
@@ -47,8 +47,8 @@ impl Node {
         let trouble = self.disk_trouble().or_else(|| replicaof::abandoned_ttls(self));
         let (follows, unloaded) = (self.replica.followed(), self.unloaded.warnings());
         let maxmemory = Some(self.settings.live().maxmemory());
-        self.cluster.member().set_news(NodeReport { follows, trouble, unloaded, hidden_database, maxmemory });
-        let is_limited = |(no, stats): (NodeNo, PeerStats)| no != self.cluster.no() && stats.news.maxmemory > Some(0);
+        self.cluster.member().set_report(NodeReport { follows, trouble, unloaded, hidden_database, maxmemory });
+        let is_limited = |(no, stats): (NodeNo, PeerStats)| no != self.cluster.no() && stats.report.maxmemory > Some(0);
         self.settings.set_limited_elsewhere(self.cluster.all_stats().into_iter().any(is_limited));
     }
 
@@ -75,8 +75,8 @@ impl Node {
         let unready = self.ensure_running().and_then(|()| self.cluster.serves()).err();
         let trouble = self.unreachable.reason().or_else(|| self.disk_trouble());
         let trouble = trouble.or_else(|| replicaof::abandoned_ttls(self));
-        let together = self.cluster.routes().is_merged();
-        let (stay_spread, gathering) = (state.keys.stay_spread, state.keys.gathering);
+        let merged = self.cluster.routes().is_merged();
+        let (stay_spread, colocating) = (state.keys.stay_spread, state.keys.colocating);
         let (level, databases) = (Some(state.level), self.database_memory());
         let settings = SettingsStatus { values: state.shared_settings.clone(), disagreements: state.disagreements() };
         ClusterStatus {
@@ -87,9 +87,9 @@ impl Node {
             repairs,
             scaling,
             level,
-            together,
+            merged,
             stay_spread,
-            gathering,
+            colocating,
             databases,
             loads,
             partition_bytes,

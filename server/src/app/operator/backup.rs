@@ -31,7 +31,7 @@ async fn write(remote: &mut Remote, path: &Path, progress: &Progress) -> Outcome
     let status = remote.status().await?;
     let mut client = ClusterClient::connect_to_cluster(&remote.server(), &status).await?;
     let databases = client.number_setting("databases").await?;
-    check_databases(status.nodes.iter().filter_map(|node| node.load.as_ref()?.news.hidden_database), databases)
+    check_databases(status.nodes.iter().filter_map(|node| node.load.as_ref()?.report.hidden_database), databases)
         .map_err(failed)?;
     let mut file = FileWriter::create_private(path).map_err(unwritten)?;
     let manifest = Manifest::of_cluster(&mut client, &status).await?;

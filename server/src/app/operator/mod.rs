@@ -240,7 +240,7 @@ async fn health(remote: &Remote) -> Outcome {
 async fn keys(remote: &mut Remote, place: &str) -> Outcome {
     remote.call(&["LARDER", "KEYS", place]).await?;
     if place == "together" {
-        until_together(remote).await?;
+        until_merged(remote).await?;
     }
     let text = match place {
         "together" => {
@@ -257,16 +257,16 @@ async fn keys(remote: &mut Remote, place: &str) -> Outcome {
 }
 
 /// Waits until the keys are merged. With more nodes than replicas, the partitions are co-located first.
-async fn until_together(remote: &mut Remote) -> Outcome {
+async fn until_merged(remote: &mut Remote) -> Outcome {
     let (progress, mut idle_polls) = (Progress::new(remote.json), 0);
     loop {
         let status = remote.status().await?;
-        if status.together {
+        if status.merged {
             progress.end();
             return Ok(());
         }
         // The merge may be reported a moment after the last move.
-        idle_polls = if status.gathering { 0 } else { idle_polls + 1 };
+        idle_polls = if status.colocating { 0 } else { idle_polls + 1 };
         if idle_polls > FAILURES_MAX {
             return Err(failed("keys stay spread: another request has cancelled the merge"));
         }
@@ -326,7 +326,7 @@ async fn plan(remote: &mut Remote, matches: &ArgMatches) -> Outcome {
         true => say(serde_json::to_string_pretty(&plan).map_err(failed)?),
         false => say(plan.to_string().trim_end()),
     }
-    if plan.has_room { Ok(()) } else { Err((Failure::Unhealthy, String::new())) }
+    if plan.has_memory { Ok(()) } else { Err((Failure::Unhealthy, String::new())) }
 }
 
 async fn drain(remote: &mut Remote, name: &str) -> Outcome {

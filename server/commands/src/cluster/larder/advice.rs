@@ -50,11 +50,11 @@ impl Status {
     /// Advice on merging keys, for which each of `replicas` nodes has to hold all keys.
     pub(super) fn joining_advice(&self, replicas: usize) -> String {
         let bytes: u64 = self.partitions.iter().map(|partition| partition.bytes).sum();
-        let has_room =
-            |node: &&NodeStatus| node.load.as_ref().is_none_or(|load| !(1..bytes).contains(&load.room_bytes));
+        let has_memory =
+            |node: &&NodeStatus| node.load.as_ref().is_none_or(|load| !(1..bytes).contains(&load.budget_bytes));
         match () {
             () if !self.is_steady() => String::new(),
-            () if self.members().filter(has_room).count() < replicas => {
+            () if self.members().filter(has_memory).count() < replicas => {
                 ". Too few nodes have room for all keys to bring them together".to_owned()
             }
             () => format!(". {} brings them together", self.command("keys together")),
@@ -88,7 +88,7 @@ mod tests {
         let (whole, broken) = (status(0, ClusterStatus::default()), status(1, ClusterStatus::default()));
         assert!(whole.spreading_advice().contains("keys spread") && whole.joining_advice(3).contains("keys together"));
         assert_eq!(broken.spreading_advice() + &broken.joining_advice(3), "");
-        let loads = [(2, Load { room_bytes: 150, ..Load::default() })].into();
+        let loads = [(2, Load { budget_bytes: 150, ..Load::default() })].into();
         let tight = status(0, ClusterStatus { loads, partition_bytes: vec![100, 100], ..ClusterStatus::default() });
         assert!(tight.joining_advice(3).contains("Too few nodes have room"));
     }

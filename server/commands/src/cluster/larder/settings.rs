@@ -17,7 +17,7 @@ impl Status {
                 None => format!("{name} differs since the upgrade: {nodes}. CONFIG SET gives all nodes one value"),
             });
         }
-        let limits = self.nodes.iter().filter_map(|node| Some((node.no, node.load.as_ref()?.news.maxmemory?)));
+        let limits = self.nodes.iter().filter_map(|node| Some((node.no, node.load.as_ref()?.report.maxmemory?)));
         let limits: Vec<(u32, u64)> = limits.collect();
         if limits.windows(2).any(|pair| pair[0].1 != pair[1].1) {
             let shown = |limit| if limit == 0 { "no limit".to_owned() } else { size(limit) };

@@ -28,13 +28,15 @@ pub struct Status {
     pub level: u8,
     /// Whether the keys of all partitions are merged, so that one command may use any of them.
     #[serde(default)]
-    pub together: bool,
+    #[serde(rename = "together")]
+    pub merged: bool,
     /// Whether merging is disabled until an operator enables it.
     #[serde(default)]
     pub stay_spread: bool,
     /// Whether all partitions are being co-located, so that their keys can be merged.
     #[serde(default)]
-    pub gathering: bool,
+    #[serde(rename = "gathering")]
+    pub colocating: bool,
     /// The cross-slot commands of the last day. Missing if the other nodes were not asked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub several_slots: Option<SeveralSlots>,
@@ -189,9 +191,9 @@ impl Status {
         Self {
             epoch: topology.epoch,
             level: cluster.level.map_or(0, |level| level.0),
-            together: cluster.together,
+            merged: cluster.merged,
             stay_spread: cluster.stay_spread,
-            gathering: cluster.gathering,
+            colocating: cluster.colocating,
             several_slots: None,
             databases: cluster.databases,
             me: topology.node(topology.me).map(|node| node.name.to_string()).unwrap_or_default(),
@@ -250,13 +252,13 @@ impl Status {
 
     /// The sources of REPLICAOF, and the nodes that follow them.
     fn followed(&self) -> impl Iterator<Item = (&str, &ReplicationSource)> {
-        self.nodes.iter().filter_map(|node| Some((&*node.client, node.load.as_ref()?.news.follows.as_ref()?)))
+        self.nodes.iter().filter_map(|node| Some((&*node.client, node.load.as_ref()?.report.follows.as_ref()?)))
     }
 
     /// Problems with the disks of other nodes, and with REPLICAOF.
     pub fn troubles(&self) -> Vec<String> {
         let disks = self.nodes.iter().filter(|node| node.id != self.me).filter_map(|node| {
-            Some(format!("node {} needs attention: {}", node.client, node.load.as_ref()?.news.trouble.as_ref()?))
+            Some(format!("node {} needs attention: {}", node.client, node.load.as_ref()?.report.trouble.as_ref()?))
         });
         let sources = self.followed().filter_map(|(node, ReplicationSource { host, port, trouble, .. })| {
             Some(format!("{node} follows {host}:{port} (REPLICAOF), and lacks some of its data: {}", trouble.as_ref()?))
@@ -299,11 +301,11 @@ impl Status {
         warnings.extend(self.upgrade());
         warnings.extend(self.troubles());
         for node in &self.nodes {
-            let unloaded = node.load.iter().flat_map(|load| &load.news.unloaded);
+            let unloaded = node.load.iter().flat_map(|load| &load.report.unloaded);
             warnings.extend(unloaded.map(|text| format!("node {}: {text}", node.client)));
         }
         // Until rebalancing has ended, it is not known which nodes get no replica.
-        let is_placed = self.together && self.moves.is_empty();
+        let is_placed = self.merged && self.moves.is_empty();
         for node in self.nodes.iter().filter(|node| is_placed && node.state == "up" && node.replicas == 0) {
             warnings.push(format!(
                 "node {} holds no keys: they are together, on as many nodes as there are replicas{}",
@@ -342,7 +344,7 @@ impl Status {
             ),
             None | Some(Repair::Never) => String::new(),
             Some(Repair::TooFewNodes) => ". There are too few other nodes to rebuild its replicas".to_owned(),
-            Some(Repair::NoRoom) => ". The others have no room for its replicas".to_owned(),
+            Some(Repair::NoMemory) => ". The others have no room for its replicas".to_owned(),
             Some(Repair::Due { in_seconds }) => {
                 format!(". Its replicas are rebuilt on others in {}", time(in_seconds))
             }
@@ -360,7 +362,7 @@ impl Status {
 
     /// Says why cross-slot commands are refused, if clients have sent any. `members` counts the nodes that are up.
     fn cross_slot_warning(&self, members: usize) -> Option<String> {
-        if self.together || self.gathering || self.several_slots.as_ref().is_none_or(|several| several.commands == 0) {
+        if self.merged || self.colocating || self.several_slots.as_ref().is_none_or(|several| several.commands == 0) {
             return None;
         }
         let replicas = self.partitions.iter().map(|partition| partition.replicas.len()).max().unwrap_or(0);
@@ -441,8 +443,8 @@ impl fmt::Display for Status {
             self.nodes.len(),
             self.partitions.len(),
             match () {
-                () if self.together => ", keys together",
-                () if self.gathering => ", keys are being brought together",
+                () if self.merged => ", keys together",
+                () if self.colocating => ", keys are being brought together",
                 () if self.stay_spread => ", keys stay spread",
                 () => "",
             }
@@ -459,7 +461,7 @@ impl fmt::Display for Status {
             writeln!(f, "database {database}: {}{max}, {policy}", size(*used))?;
         }
         // A count of zero is only of interest while keys are merged.
-        if let Some(several) = self.several_slots.as_ref().filter(|several| several.commands > 0 || self.together) {
+        if let Some(several) = self.several_slots.as_ref().filter(|several| several.commands > 0 || self.merged) {
             writeln!(f, "{several}")?;
         }
         self.warnings().iter().try_for_each(|warning| writeln!(f, "! {warning}"))
@@ -545,7 +547,7 @@ mod tests {
                 ReplicationSource { host, port: 7, state, copied_percent: 40, trouble, received: 2048, repeated };
             let loads = [(
                 2,
-                Load { news: NodeReport { follows: Some(followed), ..NodeReport::default() }, ..Load::default() },
+                Load { report: NodeReport { follows: Some(followed), ..NodeReport::default() }, ..Load::default() },
             )]
             .into();
             let status = Status::new(&topology(3, &[1, 2]), ClusterStatus { loads, ..ClusterStatus::default() });
@@ -563,8 +565,8 @@ mod tests {
 
     #[test]
     fn the_full_disk_of_another_node_is_named() {
-        let news = NodeReport { trouble: Some("its disk is full".into()), ..NodeReport::default() };
-        let loads = [(2, Load { news, ..Load::default() })].into();
+        let report = NodeReport { trouble: Some("its disk is full".into()), ..NodeReport::default() };
+        let loads = [(2, Load { report, ..Load::default() })].into();
         let status = Status::new(&topology(3, &[1, 2]), ClusterStatus { loads, ..ClusterStatus::default() });
         // As `larder status` gets it.
         let status: Status = serde_json::from_str(&serde_json::to_string(&status).unwrap()).unwrap();
@@ -573,7 +575,7 @@ mod tests {
 
     #[test]
     fn nodes_left_empty_by_merged_keys_are_named() {
-        let cluster = |together| ClusterStatus { together, ..ClusterStatus::default() };
+        let cluster = |merged| ClusterStatus { merged, ..ClusterStatus::default() };
         let mut topology = topology(2, &[1, 1]);
         topology.owners.iter_mut().for_each(|owners| owners.replicas.truncate(1));
         let shown = Status::new(&topology, cluster(true)).to_string();

@@ -38,7 +38,7 @@ fn notify(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut Reply
         _ => return Err(CommandError::Syntax),
     };
     let client = &context.session.client;
-    let farewell = match (is_on, wants_address) {
+    let handoff_mode = match (is_on, wants_address) {
         (false, _) => HandoffMode::Nothing,
         _ if context.session.version != ProtocolVersion::Resp3 => return Err(NEEDS_RESP3),
         _ if context.session.port == PortKind::Cluster => return Err(NEEDS_CLIENT_PORT),
@@ -48,7 +48,7 @@ fn notify(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut Reply
         }
         (true, true) => return Err(NEEDS_SETTING),
     };
-    client.farewell.set(farewell);
+    client.handoff_mode.set(handoff_mode);
     if is_on {
         // The connection polls its inbox from now on.
         client.open_inbox();
@@ -73,13 +73,13 @@ mod tests {
         for wrong in [&format!("{on} somewhere"), on, "CLIENT MAINT_NOTIFICATIONS maybe"] {
             assert_eq!(node.run(&mut session, wrong), "-ERR syntax error\r\n", "{wrong}");
         }
-        assert_eq!(session.client.farewell.get(), HandoffMode::Nothing);
+        assert_eq!(session.client.handoff_mode.get(), HandoffMode::Nothing);
         assert_eq!(node.run(&mut session, &format!("{on} NONE")), "+OK\r\n");
-        assert_eq!(session.client.farewell.get(), HandoffMode::Leave);
+        assert_eq!(session.client.handoff_mode.get(), HandoffMode::Leave);
         node.settings.set(&[("client-maint-notifications".into(), "yes".into())]).unwrap();
         assert_eq!(node.run(&mut session, "CLIENT MAINT_NOTIFICATIONS ON"), "+OK\r\n");
-        assert_eq!(session.client.farewell.get(), HandoffMode::Elsewhere);
+        assert_eq!(session.client.handoff_mode.get(), HandoffMode::Elsewhere);
         assert_eq!(node.run(&mut session, "CLIENT MAINT_NOTIFICATIONS OFF"), "+OK\r\n");
-        assert_eq!(session.client.farewell.get(), HandoffMode::Nothing);
+        assert_eq!(session.client.handoff_mode.get(), HandoffMode::Nothing);
     }
 }

@@ -125,7 +125,7 @@ pub async fn begin(node: Arc<dyn NodePort>, is_restart: bool) -> Result<(), Stri
         tokio::spawn(async move {
             let start = || Start { node: me, password: password.clone(), is_restart: false };
             while node.level() < FeatureLevel::ACCESS_CHANGES || start().publish(&node).await.is_err() {
-                clock::beat(LEVEL_PERIOD).await;
+                clock::next_timer_tick(LEVEL_PERIOD).await;
             }
         });
     }

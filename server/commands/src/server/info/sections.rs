@@ -168,28 +168,28 @@ fn memory(context: &ConnectionContext<'_>, out: &mut String) {
 }
 
 fn persistence(context: &ConnectionContext<'_>, out: &mut String) {
-    let (saves, now) = (context.saves(), clock::unix_ms());
+    let (persistence, now) = (context.persistence_stats(), clock::unix_ms());
     let seconds = |since_ms: Option<u64>| since_ms.map_or(-1, |since_ms| (now.saturating_sub(since_ms) / 1000) as i64);
     // A script holds the lock of its partition.
-    let is_loading = saves.loading.is_some() || context.session.in_script.is_none() && context.node.is_loading();
+    let is_loading = persistence.loading.is_some() || context.session.in_script.is_none() && context.node.is_loading();
     field(out, "loading", u8::from(is_loading));
     field(out, "async_loading", 0);
-    field(out, "rdb_changes_since_last_save", saves.changes);
-    field(out, "rdb_bgsave_in_progress", u8::from(saves.since_ms.is_some()));
-    field(out, "rdb_last_save_time", saves.last_ms / 1000);
-    field(out, "rdb_last_bgsave_status", if saves.has_failed { "err" } else { "ok" });
-    field(out, "rdb_last_bgsave_time_sec", saves.last_seconds.map_or(-1, |seconds| seconds as i64));
-    field(out, "rdb_current_bgsave_time_sec", seconds(saves.since_ms));
-    field(out, "rdb_saves", saves.count);
-    field(out, "aof_enabled", u8::from(saves.log.is_some()));
-    if let Some(log) = saves.log {
+    field(out, "rdb_changes_since_last_save", persistence.changes);
+    field(out, "rdb_bgsave_in_progress", u8::from(persistence.since_ms.is_some()));
+    field(out, "rdb_last_save_time", persistence.last_ms / 1000);
+    field(out, "rdb_last_bgsave_status", if persistence.has_failed { "err" } else { "ok" });
+    field(out, "rdb_last_bgsave_time_sec", persistence.last_seconds.map_or(-1, |seconds| seconds as i64));
+    field(out, "rdb_current_bgsave_time_sec", seconds(persistence.since_ms));
+    field(out, "rdb_saves", persistence.count);
+    field(out, "aof_enabled", u8::from(persistence.log.is_some()));
+    if let Some(log) = persistence.log {
         // An AOF rewrite corresponds to a checkpoint.
-        field(out, "aof_rewrite_in_progress", u8::from(saves.since_ms.is_some()));
+        field(out, "aof_rewrite_in_progress", u8::from(persistence.since_ms.is_some()));
         field(out, "aof_rewrite_scheduled", u8::from(log.has_gaps));
-        field(out, "aof_last_bgrewrite_status", if saves.has_failed { "err" } else { "ok" });
+        field(out, "aof_last_bgrewrite_status", if persistence.has_failed { "err" } else { "ok" });
         field(out, "aof_last_write_status", if log.is_full { "err" } else { "ok" });
-        field(out, "aof_current_size", saves.bytes + log.bytes);
-        field(out, "aof_base_size", saves.bytes);
+        field(out, "aof_current_size", persistence.bytes + log.bytes);
+        field(out, "aof_base_size", persistence.bytes);
     } else {
         // Redis shows these without an AOF, too, and its dashboards read them.
         field(out, "aof_rewrite_in_progress", 0);
@@ -197,7 +197,7 @@ fn persistence(context: &ConnectionContext<'_>, out: &mut String) {
         field(out, "aof_last_bgrewrite_status", "ok");
         field(out, "aof_last_write_status", "ok");
     }
-    if let Some(loading) = saves.loading {
+    if let Some(loading) = persistence.loading {
         let (total, loaded) = (loading.total_bytes.max(1) as f64, loading.loaded_bytes as f64);
         let took = seconds(Some(loading.started_ms)) as f64;
         field(out, "loading_start_time", loading.started_ms / 1000);

@@ -59,7 +59,7 @@ pub(in crate::executor) struct Transaction {
     /// Whether a command on all partitions came after one on the slot.
     pub(super) closed: bool,
     /// Whether keys were merged when one of its commands was queued, so that it may span several slots.
-    pub(super) together: bool,
+    pub(super) merged: bool,
     /// Whether it needs keys of several slots, watched ones included.
     pub(super) needs_several: bool,
     /// The version of the users when it began.
@@ -73,8 +73,8 @@ impl Transaction {
         self.closed
     }
 
-    pub(super) fn push(&mut self, candidate: &Candidate<'_>, together: bool) {
-        self.together |= together;
+    pub(super) fn push(&mut self, candidate: &Candidate<'_>, merged: bool) {
+        self.merged |= merged;
         self.needs_several |= candidate.needs_several;
         let entry = candidate.entry;
         self.flushes |= is_flushall(entry.spec);
@@ -98,13 +98,13 @@ impl Transaction {
     }
 
     /// Whether it consists only of data commands whose keys are, as far as is known, in one partition.
-    pub fn is_plain(&self, together: bool) -> bool {
+    pub fn is_plain(&self, merged: bool) -> bool {
         !self.aborted
             && !self.flushes
             && !self.entries.is_empty()
             && self.is_all_data()
             && !self.needs_several
-            && (together || !self.together)
+            && (merged || !self.merged)
             && !self.entries.iter().any(|queued| queued.entry.spec.runs_scripts)
     }
 
@@ -126,7 +126,7 @@ impl Transaction {
                 keys.map(Some).chain(entry.is_everywhere().then_some(None))
             });
         let first = slots.next().flatten();
-        self.together && slots.any(|slot| slot != first)
+        self.merged && slots.any(|slot| slot != first)
     }
 
     /// Estimates its cost.

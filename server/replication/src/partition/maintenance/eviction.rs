@@ -53,7 +53,7 @@ impl Maintenance {
                 return progress;
             }
         }
-        self.room.found_nothing((self.env.boot_ns)());
+        self.budget.found_nothing((self.env.boot_ns)());
         EvictionProgress::Nothing
     }
 
@@ -61,7 +61,7 @@ impl Maintenance {
     /// are caches.
     pub(super) fn policies_in_turn(&self) -> SmallVec<[EvictionPolicy; 4]> {
         let mut policies: SmallVec<[EvictionPolicy; 4]> = SmallVec::new();
-        let own = self.room.database_quotas.all();
+        let own = self.budget.database_quotas.all();
         for policy in std::iter::once(self.policy()).chain(own.iter().map(|one| one.quota.policy)) {
             if policy != EvictionPolicy::NoEviction && !policies.contains(&policy) {
                 policies.push(policy);
@@ -87,9 +87,9 @@ impl Maintenance {
 
     pub(in crate::partition) fn shortfall_bytes(&self, short: Shortage<'_>, now_ns: u64) -> usize {
         match short {
-            Shortage::Node => self.room.shortfall_bytes(now_ns),
+            Shortage::Node => self.budget.shortfall_bytes(now_ns),
             Shortage::Database(own, demand) => {
-                let reserve = reserve_of(own.quota.limit_bytes, self.room.is_alone());
+                let reserve = reserve_of(own.quota.limit_bytes, self.budget.is_alone());
                 own.short_of(if demand == 0 { reserve } else { reserve.max(demand + reserve / 2) })
             }
         }
@@ -97,8 +97,8 @@ impl Maintenance {
 
     fn urgent_bytes(&self, short: Shortage<'_>, now_ns: u64) -> usize {
         match short {
-            Shortage::Node => self.room.urgent_bytes(now_ns),
-            Shortage::Database(own, _) => own.short_of(reserve_of(own.quota.limit_bytes, self.room.is_alone()) / 2),
+            Shortage::Node => self.budget.urgent_bytes(now_ns),
+            Shortage::Database(own, _) => own.short_of(reserve_of(own.quota.limit_bytes, self.budget.is_alone()) / 2),
         }
     }
 
@@ -223,8 +223,8 @@ impl Maintenance {
     /// sooner.
     fn portion_of(&self, bytes: usize, short: Shortage<'_>) -> usize {
         let reserve = match short {
-            Shortage::Node => self.room.reserve_bytes(),
-            Shortage::Database(own, _) => reserve_of(own.quota.limit_bytes, self.room.is_alone()),
+            Shortage::Node => self.budget.reserve_bytes(),
+            Shortage::Database(own, _) => reserve_of(own.quota.limit_bytes, self.budget.is_alone()),
         };
         if bytes <= reserve {
             return bytes;
@@ -264,7 +264,7 @@ impl Maintenance {
         let (mut count, mut bytes, mut next) = (0, 0, None);
         // A follower gets here only with a planted fault.
         let at_once = matches!(state.role, Role::Solo | Role::Follower(_));
-        let is_told = !at_once || state.logs_alone();
+        let collects_keys = !at_once || state.logs_alone();
         let keys_max = keys_max.min(slice_items(state.role));
         let average = average_bytes(&state, lot);
         let mut take = |victim: Victim<'_>| {
@@ -275,7 +275,7 @@ impl Maintenance {
             }
             (count, bytes) = (count + 1, bytes + average.max(victim.key.len() + 32));
             self.stats.key_use.evicted(victim.key);
-            if is_told {
+            if collects_keys {
                 keys.push((victim.database, victim.key.to_vec()));
             }
             true

@@ -51,13 +51,13 @@ pub struct Maintenance {
     rest_until_ns: Vec<AtomicU64>,
     policy: RwLock<(EvictionPolicy, LfuParameters)>,
     /// The settings last applied to the keyspaces.
-    kept: Mutex<(Policies, LfuParameters)>,
+    applied_policies: Mutex<(Policies, LfuParameters)>,
     /// Whether items are removed as soon as they expire.
     prompt: AtomicBool,
     /// Seed for the choice of partitions to sample.
     rng_seed: AtomicU64,
     pause: OnceLock<Arc<Pause>>,
-    room: Arc<MemoryBudget>,
+    budget: Arc<MemoryBudget>,
     stats: Arc<Stats>,
     env: Env,
     this: Weak<Self>,
@@ -76,15 +76,15 @@ pub enum Admission {
 
 impl Maintenance {
     /// Maintenance of these partitions, initially without a limit. Removals are counted in `stats`.
-    pub fn new(partitions: Arc<[Arc<Partition>]>, room: Arc<MemoryBudget>, stats: Arc<Stats>) -> Arc<Self> {
-        Self::within(Env::default(), partitions, room, stats)
+    pub fn new(partitions: Arc<[Arc<Partition>]>, budget: Arc<MemoryBudget>, stats: Arc<Stats>) -> Arc<Self> {
+        Self::within(Env::default(), partitions, budget, stats)
     }
 
     /// [`Maintenance::new`] with the given env.
     pub fn within(
         env: Env,
         partitions: Arc<[Arc<Partition>]>,
-        room: Arc<MemoryBudget>,
+        budget: Arc<MemoryBudget>,
         stats: Arc<Stats>,
     ) -> Arc<Self> {
         Arc::new_cyclic(|this| Self {
@@ -92,11 +92,11 @@ impl Maintenance {
             rest_until_ns: partitions.iter().map(|_| AtomicU64::new(0)).collect(),
             partitions,
             policy: RwLock::default(),
-            kept: Mutex::default(),
+            applied_policies: Mutex::default(),
             prompt: AtomicBool::new(false),
             rng_seed: AtomicU64::new(0),
             pause: OnceLock::new(),
-            room,
+            budget,
             stats,
             env,
             this: Weak::clone(this),
@@ -115,15 +115,15 @@ impl Maintenance {
     /// Whether CLIENT PAUSE keeps keys from being evicted. A write from before the pause still gets the memory that it
     /// waits for.
     fn is_eviction_paused(&self) -> bool {
-        self.is_paused() && !self.room.is_waited_for((self.env.boot_ns)())
+        self.is_paused() && !self.budget.is_waited_for((self.env.boot_ns)())
     }
 
     /// Sets the per-database quotas and policies. Call [`Maintenance::configure`] afterwards.
     pub fn set_quotas(&self, quotas: &[Quota]) {
-        if !self.room.database_quotas.set(quotas, self.partitions.len()) {
+        if !self.budget.database_quotas.set(quotas, self.partitions.len()) {
             return;
         }
-        let all = self.room.database_quotas.all();
+        let all = self.budget.database_quotas.all();
         for partition in self.partitions.iter() {
             let all = Some(Arc::clone(&all)).filter(|all| !all.is_empty());
             partition.run_or_defer(move |state| state.database_quotas = all);
@@ -133,15 +133,15 @@ impl Maintenance {
     /// Sets the limit (0: none), the policy, and how LFU counts.
     pub fn configure(&self, limit_bytes: usize, policy: EvictionPolicy, lfu: LfuParameters) {
         *self.policy.write() = (policy, lfu);
-        self.room.set_evicts(!self.policies_in_turn().is_empty());
+        self.budget.set_evicts(!self.policies_in_turn().is_empty());
         // While there is a limit, the keyspaces must have an order of eviction, otherwise all writes would be refused.
         // So a limit is removed before the order is, and set after it.
         if limit_bytes == 0 {
-            self.room.set_limit_bytes(0);
+            self.budget.set_limit_bytes(0);
         }
-        self.keep(limit_bytes != 0 || self.room.is_limited((self.env.boot_ns)()));
-        self.room.set_limit_bytes(limit_bytes);
-        self.room.request_eviction();
+        self.keep(limit_bytes != 0 || self.budget.is_limited((self.env.boot_ns)()));
+        self.budget.set_limit_bytes(limit_bytes);
+        self.budget.request_eviction();
     }
 
     /// Makes the keyspaces maintain the order that the policy needs. Without a limit they skip the LRU order, which
@@ -152,14 +152,14 @@ impl Maintenance {
             let is_idle = !limited && policy.order() == Some(EvictionOrder::Recency);
             if is_idle { EvictionPolicy::NoEviction } else { policy }
         };
-        let quotas = self.room.database_quotas.all();
+        let quotas = self.budget.database_quotas.all();
         let own = quotas.iter().map(|DatabaseQuota { quota, .. }| {
             (quota.database, needed(quota.policy, limited || quota.limit_bytes != 0))
         });
         let wanted = (Policies { common: needed(policy, limited), own: own.collect() }, lfu);
-        let mut kept = self.kept.lock();
-        if *kept != wanted {
-            kept.clone_from(&wanted);
+        let mut applied_policies = self.applied_policies.lock();
+        if *applied_policies != wanted {
+            applied_policies.clone_from(&wanted);
             for partition in self.partitions.iter() {
                 let policies = wanted.0.clone();
                 partition.run_or_defer(move |state| {
@@ -172,7 +172,7 @@ impl Maintenance {
 
     /// The limit; 0 where there is none.
     pub fn limit_bytes(&self) -> usize {
-        self.room.limit_bytes()
+        self.budget.limit_bytes()
     }
 
     pub fn policy(&self) -> EvictionPolicy {
@@ -181,7 +181,7 @@ impl Maintenance {
 
     /// Bytes in use that count against the limit.
     pub fn used_bytes(&self) -> usize {
-        self.room.used_bytes()
+        self.budget.used_bytes()
     }
 
     /// Decides on a write that may need memory. Evicts from solo partitions at once if necessary. Must be called
@@ -193,18 +193,18 @@ impl Maintenance {
 
     /// [`Maintenance::admit`] for a write of `bytes` to a solo partition.
     pub fn admit_long(&self, bytes: usize) -> Admission {
-        let _demand = self.room.demand(bytes, (self.env.boot_ns)());
+        let _demand = self.budget.demand(bytes, (self.env.boot_ns)());
         self.admit_bytes(bytes)
     }
 
     fn admit_bytes(&self, bytes: usize) -> Admission {
         LockRecord::assert_none();
-        if self.limit_bytes() == 0 || self.room.shortfall_bytes((self.env.boot_ns)()) == 0 {
+        if self.limit_bytes() == 0 || self.budget.shortfall_bytes((self.env.boot_ns)()) == 0 {
             return Admission::Admitted;
         }
         match self.evict() {
             EvictionProgress::Done => Admission::Admitted,
-            _ if self.room.has(bytes) => Admission::Admitted,
+            _ if self.budget.has(bytes) => Admission::Admitted,
             EvictionProgress::Pending => Admission::Wait,
             EvictionProgress::Nothing => Admission::Refused,
         }
@@ -214,12 +214,12 @@ impl Maintenance {
     /// [`Maintenance::admit`] does.
     #[inline]
     pub fn admit_to(&self, database: DatabaseNo, bytes: usize) -> Admission {
-        if self.room.database_quotas.has_limits() { self.admit_within(database, bytes) } else { Admission::Admitted }
+        if self.budget.database_quotas.has_limits() { self.admit_within(database, bytes) } else { Admission::Admitted }
     }
 
     fn admit_within(&self, database: DatabaseNo, bytes: usize) -> Admission {
         LockRecord::assert_none();
-        let all = self.room.database_quotas.all();
+        let all = self.budget.database_quotas.all();
         let Some(own) = all.iter().find(|one| one.quota.database == database && one.quota.limit_bytes != 0) else {
             return Admission::Admitted;
         };
@@ -240,15 +240,15 @@ impl Maintenance {
         let is_beyond = |one: &DatabaseQuota| {
             one.quota.database == database && one.quota.limit_bytes != 0 && bytes > one.quota.limit_bytes
         };
-        self.room.database_quotas.has_limits() && self.room.database_quotas.all().iter().any(is_beyond)
+        self.budget.database_quotas.has_limits() && self.budget.database_quotas.all().iter().any(is_beyond)
     }
 
     /// Whether a database is known to have free memory without eviction. Takes no partition's lock.
     #[inline]
-    pub fn has_room_in(&self, database: DatabaseNo) -> bool {
-        !self.room.database_quotas.has_limits()
+    pub fn has_memory_in(&self, database: DatabaseNo) -> bool {
+        !self.budget.database_quotas.has_limits()
             || self
-                .room
+                .budget
                 .database_quotas
                 .all()
                 .iter()
@@ -257,27 +257,27 @@ impl Maintenance {
 
     /// Each quota with its used bytes.
     pub fn used_of_quotas(&self) -> Vec<(Quota, usize)> {
-        self.room.database_quotas.all().iter().map(|one| (one.quota, one.used_bytes())).collect()
+        self.budget.database_quotas.all().iter().map(|one| (one.quota, one.used_bytes())).collect()
     }
 
     /// Decides on a command that is queued for EXEC.
     pub fn admit_queued(&self) -> Admission {
-        if self.room.is_full_of_clients() { Admission::Refused } else { self.admit() }
+        if self.budget.is_full_of_clients() { Admission::Refused } else { self.admit() }
     }
 
     /// Whether `bytes` are more than the whole limit, so that it is useless to evict for them.
     pub fn is_beyond_limit(&self, bytes: usize) -> bool {
-        self.room.is_beyond_limit(bytes)
+        self.budget.is_beyond_limit(bytes)
     }
 
     /// The node's memory.
-    pub fn room(&self) -> &MemoryBudget {
-        &self.room
+    pub fn budget(&self) -> &MemoryBudget {
+        &self.budget
     }
 
     /// Whether there is free memory without eviction. Takes no partition's lock, so the caller may hold one.
-    pub fn has_room(&self) -> bool {
-        self.limit_bytes() == 0 || self.room.shortfall_bytes((self.env.boot_ns)()) == 0
+    pub fn has_memory(&self) -> bool {
+        self.limit_bytes() == 0 || self.budget.shortfall_bytes((self.env.boot_ns)()) == 0
     }
 
     /// Whether a partition has a REAP or EVICT entry in flight, or is left alone for a while since it refused one.
@@ -309,7 +309,7 @@ impl Maintenance {
         let (done, outcome) = oneshot::channel();
         self.in_flight[index].begin((self.env.boot_ns)(), next);
         self.partitions[index].propose_first(SubBatch {
-            block: out.freeze(),
+            encoded: out.freeze(),
             count,
             grows: false,
             scripts: false,
@@ -344,7 +344,7 @@ impl Maintenance {
                 this.rest_until_ns[index].store((this.env.boot_ns)() + REFUSED_REST_NS, Ordering::Release);
             }
             this.in_flight[index].end();
-            this.room.request_eviction();
+            this.budget.request_eviction();
         }));
     }
 
@@ -352,7 +352,7 @@ impl Maintenance {
     /// a tenth of a second.
     pub fn expire_promptly(&self, prompt: bool) {
         self.prompt.store(prompt, Ordering::Relaxed);
-        self.room.request_eviction();
+        self.budget.request_eviction();
     }
 
     /// Removes expired items and evicts, until dropped.
@@ -365,7 +365,7 @@ impl Maintenance {
                 (false, true) => PROMPT_PERIOD,
                 (false, false) => POLL_PERIOD,
             };
-            self.env.timeout(pause, self.room.eviction_requested()).await;
+            self.env.timeout(pause, self.budget.eviction_requested()).await;
         }
     }
 
@@ -373,11 +373,11 @@ impl Maintenance {
     /// are served in between.
     fn shrink(&self) -> bool {
         let until_ns = (self.env.boot_ns)() + SHRINK_NS;
-        while self.room.lower_ceiling() {
+        while self.budget.lower_ceiling() {
             match self.evict() {
                 EvictionProgress::Done if (self.env.boot_ns)() < until_ns => {}
                 EvictionProgress::Done | EvictionProgress::Pending => return true,
-                EvictionProgress::Nothing => self.room.drop_ceiling(),
+                EvictionProgress::Nothing => self.budget.drop_ceiling(),
             }
         }
         false
@@ -385,13 +385,13 @@ impl Maintenance {
 
     /// Keeps single databases within their limits. Returns true if there is more to do.
     fn enforce_quotas(&self) -> bool {
-        if !self.room.database_quotas.has_limits() {
+        if !self.budget.database_quotas.has_limits() {
             return false;
         }
         let mut more = false;
-        for own in self.room.database_quotas.all().iter().filter(|own| own.quota.limit_bytes != 0) {
+        for own in self.budget.database_quotas.all().iter().filter(|own| own.quota.limit_bytes != 0) {
             let until_ns = (self.env.boot_ns)() + SHRINK_NS;
-            while own.lower_ceiling(self.room.is_alone()) {
+            while own.lower_ceiling(self.budget.is_alone()) {
                 match self.evict_from_lot(
                     EvictionGroup::One(own.quota.database),
                     own.quota.policy,
@@ -419,15 +419,15 @@ impl Maintenance {
         if self.limit_bytes() > 0 {
             more |= self.shrink();
             more |= self.admit() == Admission::Wait;
-        } else if self.room.is_limited(now_ns) {
+        } else if self.budget.is_limited(now_ns) {
             // This node has no limit, but others do that have replicas of partitions led here. The order is then kept
             // until the settings change: such a node may be silent for a moment and come back.
             self.keep(true);
-            if self.room.shortfall_bytes(now_ns) > 0 {
+            if self.budget.shortfall_bytes(now_ns) > 0 {
                 more |= self.evict() == EvictionProgress::Pending;
             }
         }
-        more || self.room.is_waited_for(now_ns)
+        more || self.budget.is_waited_for(now_ns)
     }
 
     /// Removes a slice of the expired items of every partition. Returns true if more have expired.
@@ -442,29 +442,29 @@ impl Maintenance {
             if !matches!(state.role, Role::Solo | Role::Leader) {
                 continue;
             }
-            let due = state.keyspace.expired_keys(now, SLICE_ITEMS);
-            if due.is_empty() {
+            let expired = state.keyspace.expired_keys(now, SLICE_ITEMS);
+            if expired.is_empty() {
                 continue;
             }
-            more |= due.len() == SLICE_ITEMS;
+            more |= expired.len() == SLICE_ITEMS;
             if state.role == Role::Solo {
-                for (database, key) in &due {
+                for (database, key) in &expired {
                     state.keyspace.select(*database);
-                    let (counter, count) = match state
-                        .run_maintenance(&internal::expire::REAP, |keyspace| keyspace.remove_expired(key, now))
-                    {
+                    let (counter, count) = match state.run_maintenance(&internal::expire::REMOVE_EXPIRED, |keyspace| {
+                        keyspace.remove_expired(key, now)
+                    }) {
                         ExpiryOutcome::Nothing => continue,
                         ExpiryOutcome::Item => (&self.stats.expired_keys, 1),
                         ExpiryOutcome::Fields(count) => (&self.stats.expired_fields, count as u64),
                     };
                     counter.fetch_add(count, Ordering::Relaxed);
                 }
-                state.note_maintenance(&internal::expire::REAP, now, due);
+                state.note_maintenance(&internal::expire::REMOVE_EXPIRED, now, expired);
                 // A large hash may have more expired fields.
                 more |= !state.keyspace.expired_keys(now, 1).is_empty();
             } else {
                 drop(state);
-                self.propose(index, &internal::expire::REAP, due, None);
+                self.propose(index, &internal::expire::REMOVE_EXPIRED, expired, None);
             }
         }
         more

@@ -178,20 +178,20 @@ mod tests {
 
     #[test]
     fn remote_victims_go_first_except_within_the_slack() {
-        let mut seen = survey();
-        seen.elsewhere(None);
-        seen.elsewhere(Some(Rank::Access(tick_of(360))));
-        seen.elsewhere(Some(Rank::Access(tick_of(600))));
-        assert_eq!(seen.turns(1000, 1000, 100), Some(vec![turn(1, 1, 400), turn(2, 1, 450)]));
-        let mut seen = survey();
-        seen.elsewhere(Some(Rank::Access(tick_of(290))));
-        assert_eq!(seen.turns(1000, 1000, 100), None);
+        let mut surveyed = survey();
+        surveyed.elsewhere(None);
+        surveyed.elsewhere(Some(Rank::Access(tick_of(360))));
+        surveyed.elsewhere(Some(Rank::Access(tick_of(600))));
+        assert_eq!(surveyed.turns(1000, 1000, 100), Some(vec![turn(1, 1, 400), turn(2, 1, 450)]));
+        let mut surveyed = survey();
+        surveyed.elsewhere(Some(Rank::Access(tick_of(290))));
+        assert_eq!(surveyed.turns(1000, 1000, 100), None);
         // Items that are certainly first are all evicted; of those that may come after the ones elsewhere, only this
         // node's part.
         for (elsewhere_ms, count) in [(400, 1), (460, 2), (600, 5)] {
-            let mut seen = survey();
-            seen.elsewhere(Some(Rank::Access(tick_of(elsewhere_ms))));
-            let turns = seen.turns(1000, 10, 200).unwrap();
+            let mut surveyed = survey();
+            surveyed.elsewhere(Some(Rank::Access(tick_of(elsewhere_ms))));
+            let turns = surveyed.turns(1000, 10, 200).unwrap();
             assert_eq!(turns.iter().map(|turn| turn.keys).sum::<usize>(), count, "{elsewhere_ms}");
         }
     }

@@ -137,10 +137,10 @@ fn a_lowered_limit_takes_effect_in_slices() {
     let before = node.used_of(1);
     node.configure(0, &[quota(1, 1 << 20, EvictionPolicy::AllKeysLru)]);
     assert!(node.used_of(1) <= before);
-    let mut looks = 0;
+    let mut polls = 0;
     while node.maintenance.run_pass() {
-        looks += 1;
-        assert!(node.set(1, looks, Deadline::Clear), "writes go on meanwhile");
+        polls += 1;
+        assert!(node.set(1, polls, Deadline::Clear), "writes go on meanwhile");
     }
     assert!(node.used_of(1) <= 1 << 20 && node.gone(1) > 10_000);
     // Without a limit nothing goes any more.

@@ -421,73 +421,73 @@ mod tests {
     #[test]
     fn entries_in_flight_count_against_the_smallest_budget() {
         let partition = Arc::new(Partition::new(PartitionId(0), HashSeed([1; 16]), Role::Leader));
-        let room = MemoryBudget::new(&[Arc::clone(&partition)]);
-        assert!(room.take(&partition, usize::MAX / 4, 0), "no limit");
-        room.give_back(usize::MAX / 4);
-        room.set_limit_bytes(room.used_bytes() + 1000);
-        assert!(room.take(&partition, 600, 0));
-        assert!(!room.take(&partition, 600, 0));
-        room.give_back(600);
-        assert!(room.take(&partition, 600, 0));
-        room.give_back(600);
+        let budget = MemoryBudget::new(&[Arc::clone(&partition)]);
+        assert!(budget.take(&partition, usize::MAX / 4, 0), "no limit");
+        budget.give_back(usize::MAX / 4);
+        budget.set_limit_bytes(budget.used_bytes() + 1000);
+        assert!(budget.take(&partition, 600, 0));
+        assert!(!budget.take(&partition, 600, 0));
+        budget.give_back(600);
+        assert!(budget.take(&partition, 600, 0));
+        budget.give_back(600);
         // Another replica has less, and counts what it is sent only later.
         partition.note_reported_memory(NodeNo(2), ReportedMemory { free: 900, demand: 0 }, WINDOW_NS);
         partition.note_reported_memory(NodeNo(3), ReportedMemory { free: 300, demand: 0 }, WINDOW_NS);
-        assert!(!room.take(&partition, 301, WINDOW_NS));
-        assert!(room.take(&partition, 200, WINDOW_NS));
-        room.give_back(200);
-        assert!(!room.take(&partition, 200, 2 * WINDOW_NS));
-        assert!(room.take(&partition, 200, 3 * WINDOW_NS));
+        assert!(!budget.take(&partition, 301, WINDOW_NS));
+        assert!(budget.take(&partition, 200, WINDOW_NS));
+        budget.give_back(200);
+        assert!(!budget.take(&partition, 200, 2 * WINDOW_NS));
+        assert!(budget.take(&partition, 200, 3 * WINDOW_NS));
         // An unresponsive replica blocks no writes.
-        assert!(room.take(&partition, 500, 1_000 * WINDOW_NS));
+        assert!(budget.take(&partition, 500, 1_000 * WINDOW_NS));
     }
 
     #[test]
     fn a_lowered_limit_holds_once_the_surplus_has_left() {
-        let room = MemoryBudget::new(&[]);
+        let budget = MemoryBudget::new(&[]);
         let limit = 256 << 20;
-        room.set_overhead_bytes(2 * limit);
-        room.set_evicts(true);
-        room.set_limit_bytes(limit);
-        let reserve = room.reserve_bytes();
-        assert!(room.has(reserve) && !room.has(reserve + 1), "writes go on");
-        assert_eq!(room.shortfall_bytes(0), 0);
+        budget.set_overhead_bytes(2 * limit);
+        budget.set_evicts(true);
+        budget.set_limit_bytes(limit);
+        let reserve = budget.reserve_bytes();
+        assert!(budget.has(reserve) && !budget.has(reserve + 1), "writes go on");
+        assert_eq!(budget.shortfall_bytes(0), 0);
         for used in (0..=2 * limit).rev().step_by(reserve / 4) {
-            room.set_overhead_bytes(used);
-            let is_above = room.lower_ceiling();
+            budget.set_overhead_bytes(used);
+            let is_above = budget.lower_ceiling();
             assert_eq!(is_above, used + reserve - reserve / 4 > limit, "{used}");
             assert_eq!(
-                room.shortfall_bytes(0),
+                budget.shortfall_bytes(0),
                 if is_above { reserve / 4 } else { (used + reserve).saturating_sub(limit) }
             );
-            assert!(room.free_bytes() >= (reserve / 4 * 3) as u64);
+            assert!(budget.free_bytes() >= (reserve / 4 * 3) as u64);
             if !is_above {
                 break;
             }
         }
         // The same limit again changes nothing, and without eviction it holds at once.
-        room.set_overhead_bytes(2 * limit);
-        room.set_limit_bytes(limit);
-        assert_eq!(room.free_bytes(), 0);
-        room.set_evicts(false);
-        room.set_limit_bytes(limit / 2);
-        assert!(!room.has(0) && !room.lower_ceiling());
+        budget.set_overhead_bytes(2 * limit);
+        budget.set_limit_bytes(limit);
+        assert_eq!(budget.free_bytes(), 0);
+        budget.set_evicts(false);
+        budget.set_limit_bytes(limit / 2);
+        assert!(!budget.has(0) && !budget.lower_ceiling());
     }
 
     #[test]
     fn a_waiting_entry_needs_memory_on_all_replicas() {
         const KIB: usize = 1024;
         let partition = Arc::new(Partition::new(PartitionId(0), HashSeed([1; 16]), Role::Leader));
-        let room = MemoryBudget::new(&[Arc::clone(&partition)]);
-        room.set_overhead_bytes(100 * KIB * KIB);
-        room.set_limit_bytes(room.used_bytes() + 10 * KIB * KIB);
-        let reserve = room.reserve_bytes();
+        let budget = MemoryBudget::new(&[Arc::clone(&partition)]);
+        budget.set_overhead_bytes(100 * KIB * KIB);
+        budget.set_limit_bytes(budget.used_bytes() + 10 * KIB * KIB);
+        let reserve = budget.reserve_bytes();
         assert!(reserve < KIB * KIB);
-        assert_eq!(room.shortfall_bytes(0), 0);
-        let demand = room.demand(20 * KIB * KIB, 0);
-        assert_eq!(room.shortfall_bytes(0), 10 * KIB * KIB + reserve / 2);
-        assert_eq!(room.urgent_bytes(0), 0, "others may have older items");
-        assert_eq!(room.urgent_bytes(u64::MAX), 10 * KIB * KIB + reserve / 4);
+        assert_eq!(budget.shortfall_bytes(0), 0);
+        let demand = budget.demand(20 * KIB * KIB, 0);
+        assert_eq!(budget.shortfall_bytes(0), 10 * KIB * KIB + reserve / 2);
+        assert_eq!(budget.urgent_bytes(0), 0, "others may have older items");
+        assert_eq!(budget.urgent_bytes(u64::MAX), 10 * KIB * KIB + reserve / 4);
         drop(demand);
         // At another node an entry waits for more memory than is free there.
         partition.note_reported_memory(
@@ -495,50 +495,50 @@ mod tests {
             ReportedMemory { free: 3 * KIB as u64 * KIB as u64, demand: 5 * KIB * KIB },
             0,
         );
-        assert_eq!(room.shortfall_bytes(0), 2 * KIB * KIB + reserve / 2);
-        assert_eq!(room.urgent_bytes(0), 0);
+        assert_eq!(budget.shortfall_bytes(0), 2 * KIB * KIB + reserve / 2);
+        assert_eq!(budget.urgent_bytes(0), 0);
     }
 
     #[test]
     fn client_buffers_evict_a_fraction_at_most() {
-        let room = MemoryBudget::new(&[]);
+        let budget = MemoryBudget::new(&[]);
         let limit = 64 << 20;
-        room.set_limit_bytes(limit);
-        room.clients().store(2 * limit, Ordering::Relaxed);
-        assert_eq!(room.used_bytes(), 2 * limit, "nothing can be evicted for it");
-        room.set_evicts(true);
-        assert_eq!(room.used_bytes(), limit / CLIENTS_MAX_DIVISOR);
-        assert!(room.is_full_of_clients());
-        room.record_resident_bytes(limit / 4 * 3 + 2 * limit);
-        assert_eq!(room.used_bytes(), limit / CLIENTS_MAX_DIVISOR, "nor is it held");
-        room.clients().store(1000, Ordering::Relaxed);
-        assert_eq!(room.used_bytes(), 1000);
-        assert!(!room.is_full_of_clients());
+        budget.set_limit_bytes(limit);
+        budget.clients().store(2 * limit, Ordering::Relaxed);
+        assert_eq!(budget.used_bytes(), 2 * limit, "nothing can be evicted for it");
+        budget.set_evicts(true);
+        assert_eq!(budget.used_bytes(), limit / CLIENTS_MAX_DIVISOR);
+        assert!(budget.is_full_of_clients());
+        budget.record_resident_bytes(limit / 4 * 3 + 2 * limit);
+        assert_eq!(budget.used_bytes(), limit / CLIENTS_MAX_DIVISOR, "nor is it held");
+        budget.clients().store(1000, Ordering::Relaxed);
+        assert_eq!(budget.used_bytes(), 1000);
+        assert!(!budget.is_full_of_clients());
     }
 
     #[test]
     fn what_the_allocator_holds_counts_until_it_is_given_back() {
-        let room = MemoryBudget::new(&[]);
+        let budget = MemoryBudget::new(&[]);
         let limit = 256 << 20;
-        room.set_limit_bytes(limit);
-        room.record_resident_bytes(2 * limit);
-        assert_eq!(room.used_bytes(), 0, "nothing may be evicted");
-        room.set_evicts(true);
-        room.record_resident_bytes(limit + limit / SLACK_DIVISOR);
-        assert_eq!(room.used_bytes(), 0, "that much is allowed");
-        (0..TOO_LARGE_MAX).for_each(|_| assert!(room.record_resident_bytes(2 * limit)));
-        assert_eq!(room.used_bytes(), 0, "it may be given back in a moment");
-        room.record_resident_bytes(2 * limit);
-        assert_eq!(room.used_bytes(), limit / HELD_STEP_DIVISOR);
-        (0..100).for_each(|_| assert!(room.record_resident_bytes(2 * limit)));
-        assert_eq!(room.used_bytes(), limit / HELD_MAX_DIVISOR);
-        (0..100).for_each(|_| assert!(!room.record_resident_bytes(limit + limit / SLACK_DIVISOR / 2)));
+        budget.set_limit_bytes(limit);
+        budget.record_resident_bytes(2 * limit);
+        assert_eq!(budget.used_bytes(), 0, "nothing may be evicted");
+        budget.set_evicts(true);
+        budget.record_resident_bytes(limit + limit / SLACK_DIVISOR);
+        assert_eq!(budget.used_bytes(), 0, "that much is allowed");
+        (0..TOO_LARGE_MAX).for_each(|_| assert!(budget.record_resident_bytes(2 * limit)));
+        assert_eq!(budget.used_bytes(), 0, "it may be given back in a moment");
+        budget.record_resident_bytes(2 * limit);
+        assert_eq!(budget.used_bytes(), limit / HELD_STEP_DIVISOR);
+        (0..100).for_each(|_| assert!(budget.record_resident_bytes(2 * limit)));
+        assert_eq!(budget.used_bytes(), limit / HELD_MAX_DIVISOR);
+        (0..100).for_each(|_| assert!(!budget.record_resident_bytes(limit + limit / SLACK_DIVISOR / 2)));
         assert_eq!(
-            room.used_bytes(),
+            budget.used_bytes(),
             limit / HELD_MAX_DIVISOR,
             "nothing changes between half of what is allowed and all"
         );
-        (0..100).for_each(|_| assert!(!room.record_resident_bytes(limit)));
-        assert_eq!(room.used_bytes(), 0);
+        (0..100).for_each(|_| assert!(!budget.record_resident_bytes(limit)));
+        assert_eq!(budget.used_bytes(), 0);
     }
 }

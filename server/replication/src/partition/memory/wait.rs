@@ -92,50 +92,50 @@ mod tests {
 
     fn full(evicts: bool) -> (Arc<Partition>, Arc<MemoryBudget>) {
         let partition = Arc::new(Partition::new(PartitionId(0), HashSeed([1; 16]), Role::Leader));
-        let room = MemoryBudget::new(&[Arc::clone(&partition)]);
-        room.set_evicts(evicts);
-        room.set_limit_bytes(100 * MIB);
-        room.set_overhead_bytes(100 * MIB);
-        (partition, room)
+        let budget = MemoryBudget::new(&[Arc::clone(&partition)]);
+        budget.set_evicts(evicts);
+        budget.set_limit_bytes(100 * MIB);
+        budget.set_overhead_bytes(100 * MIB);
+        (partition, budget)
     }
 
     #[test]
     fn an_entry_waits_while_eviction_makes_progress() {
-        let (partition, room) = full(true);
+        let (partition, budget) = full(true);
         let mut memory_wait = None;
-        let mut judge = |now_ns| room.judge(&partition, (10 * MIB, 1), &mut memory_wait, now_ns);
+        let mut judge = |now_ns| budget.judge(&partition, (10 * MIB, 1), &mut memory_wait, now_ns);
         assert_eq!(judge(0), Verdict::Waits);
         for step in 1..10 {
             // Each time it has almost waited too long.
-            room.set_overhead_bytes((100 - 2 * step) * MIB);
+            budget.set_overhead_bytes((100 - 2 * step) * MIB);
             assert_eq!(judge(step as u64 * (PROGRESS_TIMEOUT_NS - 1)), Verdict::Waits);
         }
-        room.set_overhead_bytes(79 * MIB);
-        let cost = room.cost(10 * MIB, 1);
+        budget.set_overhead_bytes(79 * MIB);
+        let cost = budget.cost(10 * MIB, 1);
         assert_eq!(judge(100 * PROGRESS_TIMEOUT_NS), Verdict::Goes(cost));
-        assert_eq!(room.free_bytes() as usize, 21 * MIB - cost);
-        assert!(memory_wait.is_none() && room.demand_bytes() == 0);
+        assert_eq!(budget.free_bytes() as usize, 21 * MIB - cost);
+        assert!(memory_wait.is_none() && budget.demand_bytes() == 0);
     }
 
     #[test]
     fn an_entry_is_refused_if_nothing_can_be_evicted() {
-        let (partition, room) = full(true);
+        let (partition, budget) = full(true);
         let mut memory_wait = None;
-        let mut judge = |bytes, now_ns| room.judge(&partition, (bytes, 1), &mut memory_wait, now_ns);
+        let mut judge = |bytes, now_ns| budget.judge(&partition, (bytes, 1), &mut memory_wait, now_ns);
         assert_eq!(judge(101 * MIB, 0), Verdict::Refused, "at once");
         assert_eq!(judge(MIB, 1), Verdict::Waits);
-        room.found_nothing(1);
+        budget.found_nothing(1);
         assert_eq!(judge(MIB, 1 + HOPELESS_NS), Verdict::Waits, "that was seen before it came");
-        room.found_nothing(2);
+        budget.found_nothing(2);
         assert_eq!(judge(MIB, HOPELESS_NS), Verdict::Waits, "a log may be compacted");
         assert_eq!(judge(MIB, 1 + HOPELESS_NS), Verdict::Refused);
         assert_eq!(judge(MIB, 5), Verdict::Waits);
         assert_eq!(judge(MIB, 5 + PROGRESS_TIMEOUT_NS), Verdict::Refused);
         // The item fits; the log will be compacted.
-        room.set_overhead_bytes(39 * MIB);
+        budget.set_overhead_bytes(39 * MIB);
         assert_eq!(judge(60 * MIB, 6), Verdict::Waits);
         assert!(matches!(judge(60 * MIB, 6 + PROGRESS_TIMEOUT_NS), Verdict::Goes(_)));
-        let (partition, room) = full(false);
-        assert_eq!(room.judge(&partition, (MIB, 1), &mut None, 0), Verdict::Refused);
+        let (partition, budget) = full(false);
+        assert_eq!(budget.judge(&partition, (MIB, 1), &mut None, 0), Verdict::Refused);
     }
 }

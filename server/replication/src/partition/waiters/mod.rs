@@ -62,8 +62,8 @@ type Awaited = (DatabaseNo, Arc<[u8]>);
 /// A blocking command, with its keys and timeout.
 #[derive(Clone)]
 pub struct BlockedCommand {
-    /// The command, as [`block`] encodes it.
-    block: Bytes,
+    /// The command, as [`encoded_batch`] encodes it.
+    batch: Bytes,
     /// Its request id, if another node has sent it.
     request_id: Option<RequestId>,
     blocking: &'static Blocking,
@@ -88,18 +88,18 @@ impl BlockedCommand {
     ///
     /// # Errors
     /// If the command's arguments are invalid.
-    pub fn read(mut block: Bytes) -> Result<Option<Self>, CommandError> {
+    pub fn read(mut batch: Bytes) -> Result<Option<Self>, CommandError> {
         let mut request_id = None;
-        if let Ok(Some(first)) = BatchReader::new(&block).next_command()
+        if let Ok(Some(first)) = BatchReader::new(&batch).next_command()
             && let Some((named, _)) = RequestId::read(first.spec, first.args)
         {
             request_id = Some((named, first.bytes));
         }
         let request_id = request_id.map(|(request_id, length)| {
-            block = block.slice(length..);
+            batch = batch.slice(length..);
             request_id
         });
-        let mut reader = BatchReader::new(&block);
+        let mut reader = BatchReader::new(&batch);
         let Ok(Some(command)) = reader.next_command() else { return Ok(None) };
         let Some(blocking) = blocking::of(command.spec) else { return Ok(None) };
         let wait = (blocking.timeout)(command.args)?;
@@ -111,7 +111,7 @@ impl BlockedCommand {
         // `$` may also be the name of a key; resolving then changes nothing.
         let unsettled = blocking.settle.is_some() && command.args.iter().any(|arg| arg == INSTANT);
         Ok(Some(Self {
-            block,
+            batch,
             request_id,
             blocking,
             database,
@@ -147,13 +147,13 @@ impl BlockedCommand {
     }
 
     /// The encoded command, for sending it to another node.
-    pub fn block(&self) -> &Bytes {
-        &self.block
+    pub fn batch(&self) -> &Bytes {
+        &self.batch
     }
 
     /// Replaces the encoded command by the same for another scope.
-    pub fn set_block(&mut self, block: Bytes) {
-        self.block = block;
+    pub fn set_batch(&mut self, batch: Bytes) {
+        self.batch = batch;
     }
 
     /// The reply after a timeout: a null array, whatever the command waits for, as in Redis.
@@ -166,7 +166,7 @@ impl BlockedCommand {
     /// Replaces `$` arguments by the ids that they mean at this moment.
     fn settle(&mut self, state: &mut PartitionState, now: clock::UnixMs) {
         let Some(settle) = self.blocking.settle.filter(|_| self.unsettled) else { return };
-        let mut reader = BatchReader::new(&self.block);
+        let mut reader = BatchReader::new(&self.batch);
         let Ok(Some(command)) = reader.next_command() else { return };
         let options = CommandOptions { no_touch: true, ..command.options };
         let meant = (settle.now)(&mut state.context(now, clock::tick_of(now), options, 0), command.args);
@@ -176,7 +176,7 @@ impl BlockedCommand {
     /// The command that asks the leader to resolve the `$` arguments, to be sent before this command blocks there.
     /// `None` if there are none.
     pub fn question(&self) -> Option<Bytes> {
-        let mut reader = BatchReader::new(&self.block);
+        let mut reader = BatchReader::new(&self.batch);
         let command = reader.next_command().ok().flatten().filter(|_| self.unsettled)?;
         let id = command.spec.id.to_string();
         let words = [b"", id.as_bytes()].into_iter().chain(command.args.iter().skip(1));
@@ -215,7 +215,7 @@ impl BlockedCommand {
         {
             meant.iter_mut().for_each(|(_, value)| *value = (settle.earlier)(value, came, now));
         }
-        let mut reader = BatchReader::new(&self.block);
+        let mut reader = BatchReader::new(&self.batch);
         let Ok(Some(command)) = reader.next_command() else { return };
         let meant = BTreeMap::from_iter(meant);
         let (mut bytes, mut ranges) = (Vec::new(), Vec::with_capacity(command.args.len()));
@@ -227,13 +227,13 @@ impl BlockedCommand {
         }
         let mut out = BytesMut::new();
         encoded_batch::encode(&mut out, command.spec, command.options, Args::new(&bytes, &ranges));
-        self.block = out.freeze();
+        self.batch = out.freeze();
     }
 
     /// Makes one attempt under the lock, and returns the reply.
     fn attempt(&self, state: &mut PartitionState, now: clock::UnixMs, seed: u64) -> Bytes {
         let mut out = ReplyBuffer::default();
-        let mut reader = BatchReader::new(&self.block);
+        let mut reader = BatchReader::new(&self.batch);
         let Ok(Some(command)) = reader.next_command() else { return Bytes::new() };
         out.set_version(command.options.version);
         let Some(handler) = command.spec.handler.data() else { return Bytes::new() };
@@ -321,7 +321,7 @@ impl Partition {
         match state.role {
             Role::Absent => return WaitStart::Refused(Refusal::NoReplica),
             Role::Follower(leader) => return WaitStart::Refused(Refusal::NotLeader(leader)),
-            Role::Solo | Role::Leader if !state.keyspace.serves(encoded_batch::scope(&wanted.block)) => {
+            Role::Solo | Role::Leader if !state.keyspace.serves(encoded_batch::scope(&wanted.batch)) => {
                 return WaitStart::Refused(Refusal::NotLeader(None));
             }
             Role::Solo | Role::Leader
@@ -360,15 +360,16 @@ impl Partition {
         WaitStart::Waits(Ticket { partition: Arc::clone(self), id, outcome, ripens })
     }
 
-    /// [`Partition::wait`], repeated until no offloaded work is in the way. `moment` returns wall clock and boot time.
+    /// [`Partition::wait`], repeated until no offloaded work is in the way. `read_clocks` returns wall clock and boot
+    /// time.
     pub async fn wait_in_turn(
         self: &Arc<Self>,
         wanted: &mut BlockedCommand,
-        moment: impl Fn() -> (clock::UnixMs, u64),
+        read_clocks: impl Fn() -> (clock::UnixMs, u64),
     ) -> WaitStart {
         let mut turn = None;
         loop {
-            let (now, boot_ns) = moment();
+            let (now, boot_ns) = read_clocks();
             match self.wait(wanted, now, boot_ns) {
                 WaitStart::Later => {
                     drop(turn.take());
@@ -393,12 +394,12 @@ impl Partition {
     /// Number of keys that blocked commands wait for, and how many of them by commands that also end when the key is
     /// deleted.
     pub fn blocking_keys(&self) -> (usize, usize) {
-        self.read_or_summary(PartitionState::blocking_keys, |seen| seen.blocking_keys)
+        self.read_or_summary(PartitionState::blocking_keys, |summary| summary.blocking_keys)
     }
 
     /// Number of blocked commands, and the bytes that they take.
     pub fn waiting(&self) -> (usize, usize) {
-        self.read_or_summary(PartitionState::waiting, |seen| seen.waiting)
+        self.read_or_summary(PartitionState::waiting, |summary| summary.waiting)
     }
 }
 

@@ -430,5 +430,5 @@ fn reply_of(replies: &Replies, at: usize) -> Replies {
 }
 
 fn bytes_of(wanted: &BlockedCommand) -> usize {
-    WAITER_BYTES + wanted.block.len() + wanted.keys.iter().map(|key| key.len() + 64).sum::<usize>()
+    WAITER_BYTES + wanted.batch.len() + wanted.keys.iter().map(|key| key.len() + 64).sum::<usize>()
 }

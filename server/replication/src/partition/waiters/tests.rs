@@ -32,9 +32,9 @@ pub(crate) fn ticket(partition: &Arc<Partition>, command: &[&str]) -> Ticket {
 
 /// Runs a write at a solo partition, under one lock hold.
 fn run(partition: &Partition, command: &[&str]) {
-    let block = encode(command);
+    let batch = encode(command);
     let mut state = partition.lock();
-    let mut reader = BatchReader::new(&block);
+    let mut reader = BatchReader::new(&batch);
     let command = reader.next_command().unwrap().unwrap();
     let (run, _) = command.spec.handler.data().expect("a write");
     let now = clock::unix_ms();
@@ -247,11 +247,11 @@ fn a_timed_out_command_does_not_wait_for_a_majority() {
 fn a_fenced_command_gets_no_attempt() {
     let (mut waiters, mut keyspace) = (Waiters::default(), Keyspace::new(HashSeed([1; 16])));
     let mut add = |number| {
-        let mut block = BytesMut::new();
-        RequestId { client: ClientId(1), number }.encode(&mut block, Scope::Own, Answer::Follows);
-        block.extend_from_slice(&encode(&["blpop", "a", "0"]));
+        let mut batch = BytesMut::new();
+        RequestId { client: ClientId(1), number }.encode(&mut batch, Scope::Own, Answer::Follows);
+        batch.extend_from_slice(&encode(&["blpop", "a", "0"]));
         let (done, outcome) = oneshot::channel();
-        let wanted = BlockedCommand::read(block.freeze()).unwrap().unwrap();
+        let wanted = BlockedCommand::read(batch.freeze()).unwrap().unwrap();
         (waiters.add(wanted, false, done, &mut keyspace), outcome)
     };
     let ((_, mut idle), (tried, mut last), (_, mut later)) = (add(1), add(2), add(3));
@@ -330,5 +330,5 @@ fn dollar_is_resolved_once() {
     // A node of an earlier version does not know the question.
     let mut other = self::wanted(&["xread", "block", "0", "streams", "s", "$"]);
     other.answered(b"-ERR the node that leads the partition cannot read the request\r\n", 0);
-    assert_eq!((other.question(), other.block()), (None, &encode(&["xread", "block", "0", "streams", "s", "$"])));
+    assert_eq!((other.question(), other.batch()), (None, &encode(&["xread", "block", "0", "streams", "s", "$"])));
 }

@@ -33,7 +33,7 @@ impl PartitionState {
         let Some(wanted) = self.waiters.wanted(id) else { return Some(POLL_PERIOD) };
         let ripens = wanted.blocking.ripens?;
         let now = self.waiters.env.unix_ms().max(self.clock);
-        let mut reader = BatchReader::new(&wanted.block);
+        let mut reader = BatchReader::new(&wanted.batch);
         let command = reader.next_command().ok()??;
         let options = CommandOptions { no_touch: true, ..command.options };
         let at = ripens(&mut self.context(now, clock::tick_of(now), options, 0), command.args)?;

@@ -153,10 +153,10 @@ impl PartitionState {
             }
             if wanted.request_id.is_some() || has_request_ids {
                 let request_id = wanted.request_id.unwrap_or(RequestId::UNTRACKED);
-                request_id.encode(&mut bytes, encoded_batch::scope(&wanted.block), Answer::Follows);
+                request_id.encode(&mut bytes, encoded_batch::scope(&wanted.batch), Answer::Follows);
                 has_request_ids = true;
             }
-            bytes.extend_from_slice(&wanted.block);
+            bytes.extend_from_slice(&wanted.batch);
             grows |= wanted.grows;
             // A command that has just arrived needs no probe.
             if let Some(home) = wanted.home.as_ref().filter(|_| !self.waiters.is_first(id))
@@ -172,7 +172,7 @@ impl PartitionState {
         self.waiters.begin_round(&ids);
         let (done, outcome) = oneshot::channel();
         let sub_batch = SubBatch {
-            block: bytes.freeze(),
+            encoded: bytes.freeze(),
             count: ids.len() as u32,
             grows,
             scripts: false,

@@ -12,10 +12,10 @@ use std::sync::atomic::Ordering;
 
 /// How long the log is retained for a snapshot's receiver after the reader was closed: until the leader knows the
 /// receiver's match index.
-const VIEW_COUNTS_NS: u64 = 2_000_000_000;
+const READER_GRACE_NS: u64 = 2_000_000_000;
 
 /// The log index of the latest snapshot reader, and the boot time at which it was last seen open.
-pub(super) type LastView = Option<(u64, u64)>;
+pub(super) type LastReader = Option<(u64, u64)>;
 
 /// An unresponsive voter, and the last log index when that was noticed.
 pub(super) type Absentee = Option<(ReplicaId, u64)>;
@@ -24,19 +24,21 @@ impl<RT: AsyncRuntime> Group<RT> {
     /// Compacts the log if it has outgrown its budget.
     pub(super) async fn compact_log(&self) {
         let bytes = self.log.bytes();
-        let bytes_max = self.host.room.log_bytes_max(self.partition.memory_bytes());
+        let bytes_max = self.host.budget.log_bytes_max(self.partition.memory_bytes());
         if bytes <= bytes_max || self.is_kept_for_absentee(bytes - bytes_max) {
             return;
         }
-        let (applied, view) = {
+        let (applied, reader_index) = {
             let partition = &self.partition;
-            let (applied, view) = partition
-                .read_or_summary(|state| (state.applied, state.reader_index), |seen| (seen.applied, seen.reader_index));
-            (applied.map_or(0, |id| id.index), view)
+            let (applied, reader_index) = partition.read_or_summary(
+                |state| (state.applied, state.reader_index),
+                |summary| (summary.applied, summary.reader_index),
+            );
+            (applied.map_or(0, |id| id.index), reader_index)
         };
         // Entries that other replicas still need are retained, with a separate budget.
-        let upto = match bytes < self.host.room.log_bytes_for_replicas_max(self.partition.memory_bytes()) {
-            true => self.needed_after(view).map_or(applied, |needed| needed.min(applied)),
+        let upto = match bytes < self.host.budget.log_bytes_for_replicas_max(self.partition.memory_bytes()) {
+            true => self.needed_after(reader_index).map_or(applied, |needed| needed.min(applied)),
             false => applied,
         };
         let snapshot = self.raft.metrics().borrow_watched().snapshot.map_or(0, |id| id.index);
@@ -51,7 +53,7 @@ impl<RT: AsyncRuntime> Group<RT> {
     /// Whether the log is retained for an unresponsive voter, although it is `surplus` bytes over budget. Once it is
     /// compacted past that voter, retaining it is useless.
     fn is_kept_for_absentee(&self, surplus: usize) -> bool {
-        if !self.host.saves_at_stop.load(Ordering::Relaxed) && self.host.wal.get().is_none() {
+        if !self.host.checkpoints_at_stop.load(Ordering::Relaxed) && self.host.wal.get().is_none() {
             return false;
         }
         let mut members = self.progress().into_iter();
@@ -61,7 +63,7 @@ impl<RT: AsyncRuntime> Group<RT> {
         *absentee =
             silent.map(|one| absentee.filter(|(known, _)| *known == one.replica).unwrap_or((one.replica, last)));
         absentee.is_some_and(|(_, then)| purged <= then)
-            && surplus < self.host.room.log_bytes_for_absent_max(self.partition.memory_bytes())
+            && surplus < self.host.budget.log_bytes_for_absent_max(self.partition.memory_bytes())
     }
 
     /// Whether the log is likely to lack entries that the voter on this node has missed.
@@ -78,13 +80,13 @@ impl<RT: AsyncRuntime> Group<RT> {
         (purged.map_or(0, |id| id.index), last.map_or(0, |id| id.index))
     }
 
-    /// The index after which other replicas need the log: the receiver of the snapshot given by `view`, and followers
-    /// that respond but lag.
-    fn needed_after(&self, view: Option<u64>) -> Option<u64> {
+    /// The index after which other replicas need the log: the receiver of the snapshot given by `reader_index`, and
+    /// followers that respond but lag.
+    fn needed_after(&self, reader_index: Option<u64>) -> Option<u64> {
         let now_ns = (self.host.env.boot_ns)();
         let sent = {
-            let mut last = self.last_view.lock();
-            *last = view.map(|index| (index, now_ns)).or(*last).filter(|(_, at)| now_ns - at < VIEW_COUNTS_NS);
+            let mut last = self.last_reader.lock();
+            *last = reader_index.map(|index| (index, now_ns)).or(*last).filter(|(_, at)| now_ns - at < READER_GRACE_NS);
             last.map(|(index, _)| index)
         };
         let ((purged, _), last) = (self.log.ends(), self.raft.data_metrics().borrow_watched().last_log);
@@ -113,7 +115,7 @@ mod tests {
     async fn the_log_is_kept_for_a_node_that_restarts_while_that_is_worth_it() {
         let wire = Arc::new(Wire::default());
         let leader = start(&wire, replica(1, 1), partition(Role::Solo), Start::Alone).await;
-        leader.host.saves_at_stop.store(true, Ordering::Relaxed);
+        leader.host.checkpoints_at_stop.store(true, Ordering::Relaxed);
         until(|| leader.leads().then_some(())).await;
         let others = [2, 3].map(|node| start(&wire, replica(node, 1), partition(Role::Absent), Start::Empty));
         let others = futures::future::join_all(others).await;
@@ -143,9 +145,11 @@ mod tests {
         write(30).await;
         assert_eq!((ask(None).await, ask(Some((last, KeyspaceShape::FIRST))).await), (Some(true), Some(true)));
         let replaced = LogId { leader_id: LeaderId { term: last.leader_id.term, node_id: 0 }, ..last };
-        let (unknown, joined) =
-            (LogId { index: u64::MAX, ..last }, KeyspaceShape { layout: PartitionMapEpoch(1), ..KeyspaceShape::FIRST });
-        for saved in [(replaced, KeyspaceShape::FIRST), (unknown, KeyspaceShape::FIRST), (last, joined)] {
+        let (unknown, merged) = (
+            LogId { index: u64::MAX, ..last },
+            KeyspaceShape { map_epoch: PartitionMapEpoch(1), ..KeyspaceShape::FIRST },
+        );
+        for saved in [(replaced, KeyspaceShape::FIRST), (unknown, KeyspaceShape::FIRST), (last, merged)] {
             assert_eq!(ask(Some(saved)).await, Some(false), "{saved:?}");
         }
 

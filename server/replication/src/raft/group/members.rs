@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// A membership change gives up waiting for a learner that has been silent for this long.
-const SILENCE_MAX: Duration = Duration::from_secs(3);
+const STALL_MAX: Duration = Duration::from_secs(3);
 
 /// How long a replica may take to become leader after a transfer. It normally needs a few milliseconds.
 const TAKEOVER_MAX: Duration = Duration::from_millis(300);
@@ -90,12 +90,12 @@ impl<RT: AsyncRuntime> Group<RT> {
     /// still waits for learners is replaced by this one.
     ///
     /// `expected` is the term and index of the membership that the change starts from; if another one is in force,
-    /// nothing is done. With `anew`, the membership is written again even if it already equals `target`.
+    /// nothing is done. With `force`, the membership is written again even if it already equals `target`.
     pub async fn change_voters(
         &self,
         expected: (u64, u64),
         target: &BTreeSet<ReplicaId>,
-        anew: bool,
+        force: bool,
         timeout: Duration,
     ) -> Result<(), MembershipError> {
         let turn = self.reshapes.fetch_add(1, Ordering::AcqRel) + 1;
@@ -107,7 +107,7 @@ impl<RT: AsyncRuntime> Group<RT> {
             return Err(MembershipError::Other("the leader is not among the voters asked for".into()));
         }
         let (voters, changing) = self.voters();
-        if voters == *target && !changing && !anew {
+        if voters == *target && !changing && !force {
             return Ok(());
         }
         match self.settled() {
@@ -146,7 +146,7 @@ impl<RT: AsyncRuntime> Group<RT> {
     /// Waits until learners have caught up, as long as they respond.
     async fn until_caught_up(&self, added: &BTreeSet<ReplicaId>, timeout: Duration) -> Result<(), MembershipError> {
         let begun = RT::Instant::now();
-        let mut heard = begun;
+        let mut last_progress = begun;
         let mut metrics = self.raft.data_metrics();
         loop {
             {
@@ -164,14 +164,14 @@ impl<RT: AsyncRuntime> Group<RT> {
                 }
             }
             let sending =
-                self.partition.read_or_summary(|state| state.reader_index, |seen| seen.reader_index).is_some();
+                self.partition.read_or_summary(|state| state.reader_index, |summary| summary.reader_index).is_some();
             if sending || added.iter().all(|replica| self.acknowledged(*replica)) {
-                heard = RT::Instant::now();
+                last_progress = RT::Instant::now();
             }
-            if begun.elapsed() > timeout || heard.elapsed() > SILENCE_MAX {
+            if begun.elapsed() > timeout || last_progress.elapsed() > STALL_MAX {
                 return Err(MembershipError::Behind);
             }
-            if let Ok(Err(_)) = RT::timeout(SILENCE_MAX / 10, metrics.changed()).await {
+            if let Ok(Err(_)) = RT::timeout(STALL_MAX / 10, metrics.changed()).await {
                 return Err(MembershipError::NotLeader);
             }
         }

@@ -49,7 +49,7 @@ use tokio::sync::{Notify, Semaphore, SetOnce};
 
 /// After this long without an acknowledgement from a quorum, a leader replies to waiting writes that their outcome is
 /// unknown.
-const QUORUM_SILENCE_MAX: Duration = Duration::from_secs(5);
+const QUORUM_ACK_AGE_MAX: Duration = Duration::from_secs(5);
 /// Consecutive checks, about 25 ms apart, that must find the leader cut off before it gives up.
 const CUT_OFF_CHECKS: u32 = 20;
 
@@ -77,15 +77,15 @@ pub struct GroupHost {
     pub snapshot_permits: Arc<Semaphore>,
     pub env: Env,
     /// The node's memory.
-    pub room: Arc<MemoryBudget>,
+    pub budget: Arc<MemoryBudget>,
     /// The throttle for outgoing snapshots.
-    pub pace: SnapshotThrottle,
+    pub throttle: SnapshotThrottle,
     /// Notified when the role or the term of a replica changes, so that other nodes learn of a new leader at once.
     pub roles_changed: Notify,
     /// The WAL, if this node has one.
     pub wal: OnceLock<Arc<Wal>>,
     /// Whether this node writes a checkpoint at a clean shutdown. Other nodes are assumed to do the same.
-    pub saves_at_stop: AtomicBool,
+    pub checkpoints_at_stop: AtomicBool,
     pub full_disks: FullDisks,
     /// A partition whose group lacks entries that are committed here. The node must stop without touching its files.
     pub diverged: SetOnce<PartitionId>,
@@ -115,7 +115,7 @@ pub struct Group<RT: AsyncRuntime> {
     is_sending_accesses: AtomicBool,
     machine: Weak<()>,
     pub(crate) resync: Arc<Resync>,
-    last_view: Mutex<compaction::LastView>,
+    last_reader: Mutex<compaction::LastReader>,
     absentee: Mutex<compaction::Absentee>,
 }
 
@@ -290,7 +290,7 @@ impl<RT: AsyncRuntime> Group<RT> {
     /// from being committed.
     fn is_cut_off(&self) -> bool {
         let Ok(leader) = self.raft.as_leader() else { return false };
-        leader.last_quorum_acked().is_some_and(|at| at.elapsed() > QUORUM_SILENCE_MAX)
+        leader.last_quorum_acked().is_some_and(|at| at.elapsed() > QUORUM_ACK_AGE_MAX)
             && !is_sole_voter::<RT>(&self.raft, *leader.leader_id())
             || self.host.lacks_disks::<RT>(&self.raft, self.host.lacks_disk_space(0))
                 && self.log.ends().1 > self.partition.last_applied()
@@ -371,7 +371,7 @@ impl<RT: AsyncRuntime> Group<RT> {
             }
             Kind::SnapshotPart => {
                 let tick = (self.host.env.tick)();
-                let taken = self.receiver.lock().piece(from, body, tick, (self.host.env.boot_ns)())?;
+                let taken = self.receiver.lock().receive_part(from, body, tick, (self.host.env.boot_ns)())?;
                 return if taken { Ok(()) } else { Err(None) };
             }
             Kind::SnapshotEnd => self.install_snapshot(from, body, answer).await?,
@@ -406,9 +406,9 @@ impl<RT: AsyncRuntime> Group<RT> {
             }
         }
         answer.put_append_response(&self.raft.append_entries(request).await.map_err(|_| None)?);
-        answer.put_u64_le(self.host.room.free_bytes());
+        answer.put_u64_le(self.host.budget.free_bytes());
         // Leaders of the first version do not read the demand.
-        answer.put_u64_le(self.host.room.demand_bytes() as u64);
+        answer.put_u64_le(self.host.budget.demand_bytes() as u64);
         answer.put_u8(self.host.lacks_disk_space(0).into());
         Ok(())
     }

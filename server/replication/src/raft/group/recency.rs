@@ -29,7 +29,7 @@ impl<RT: AsyncRuntime> Group<RT> {
     /// Sends the last accesses of at most `items` used items to the other replicas, if this replica leads, memory is
     /// limited and the policy goes by recency. Returns the number of items. Does nothing while a slice is in flight.
     pub fn send_accesses(self: &Arc<Self>, items: usize) -> usize {
-        if !self.host.room.is_limited((self.host.env.boot_ns)()) || self.is_sending_accesses.load(Ordering::Acquire) {
+        if !self.host.budget.is_limited((self.host.env.boot_ns)()) || self.is_sending_accesses.load(Ordering::Acquire) {
             return 0;
         }
         let Some((count, slice)) = self.slice(items.min(SLICE_ITEMS)) else { return 0 };
@@ -55,7 +55,7 @@ impl<RT: AsyncRuntime> Group<RT> {
     /// `tick: u64, length: u32, key` of each item.
     fn slice(&self, items: usize) -> Option<(usize, Bytes)> {
         let mut out = BytesMut::new();
-        let mut told = 0;
+        let mut taken = 0;
         // The current database, the number of its items so far, and the offset at which that number is to be written.
         let mut section: Option<(DatabaseNo, u32, usize)> = None;
         let mut state = self.partition.enter()?;
@@ -66,7 +66,7 @@ impl<RT: AsyncRuntime> Group<RT> {
             if key.len() > KEY_BYTES_MAX {
                 return true;
             }
-            let take = told < items && out.len() + key.len() <= SLICE_BYTES;
+            let take = taken < items && out.len() + key.len() <= SLICE_BYTES;
             if take {
                 if section.is_none_or(|(begun, ..)| begun != database) {
                     end_section(section, &mut out);
@@ -77,13 +77,13 @@ impl<RT: AsyncRuntime> Group<RT> {
                 out.put_u64_le(tick);
                 out.put_bytes_value(key);
                 section = section.map(|(database, count, at)| (database, count + 1, at));
-                told += 1;
+                taken += 1;
             }
             take
         });
         drop(state);
         end_section(section, &mut out);
-        (told > 0).then(|| (told, out.freeze()))
+        (taken > 0).then(|| (taken, out.freeze()))
     }
 
     /// Applies a slice of access times from the leader.

@@ -40,7 +40,7 @@ impl RejoinQuery<'_> {
             body.put_optional_log_id(saved.as_ref().map(|(last, _)| last));
             if let Some((_, shape)) = saved {
                 body.put_u8(shape.extent as u8);
-                body.put_u32_le(shape.layout.0);
+                body.put_u32_le(shape.map_epoch.0);
             }
             let answer = host.rpc.call(to.node, body.freeze(), TIMEOUT);
             Box::pin(async {
@@ -69,14 +69,15 @@ impl<RT: AsyncRuntime> Group<RT> {
             return Ok(None);
         }
         let Some(last) = saved else { return Ok(Some(!self.is_compacted_past(from.node))) };
-        let (extent, layout) = (body.u8()?, body.u32()?);
+        let (extent, map_epoch) = (body.u8()?, body.u32()?);
         let (applied, shape) = {
             let state = self.partition.locked().await;
             (state.applied, state.keyspace.shape())
         };
         // WAL replay completes a merge or split in which the log ends, so the items may be ahead of their last entry.
-        let is_alike = (shape.extent as u8, shape.layout.0) == (extent, layout) && !shape.extent.is_in_transit();
-        let Some((own, is_arranged)) = self.log.look_from(last.index, |entry| merge::ordered_epoch(entry).is_some())
+        let is_alike = (shape.extent as u8, shape.map_epoch.0) == (extent, map_epoch) && !shape.extent.is_in_transit();
+        let Some((own, has_epoch_change)) =
+            self.log.search_from(last.index, |entry| merge::ordered_epoch(entry).is_some())
         else {
             return Ok(Some(false));
         };
@@ -84,6 +85,6 @@ impl<RT: AsyncRuntime> Group<RT> {
             // It will be committed in a moment.
             return Ok(None);
         }
-        Ok(Some((own == last || planted(Bug::SavedItemsAreTrusted)) && is_alike && !is_arranged))
+        Ok(Some((own == last || planted(Bug::SavedItemsAreTrusted)) && is_alike && !has_epoch_change))
     }
 }

@@ -48,9 +48,9 @@ impl<RT: AsyncRuntime> Group<RT> {
     /// Starts sending a snapshot to a replica that requested a resync. `Err(None)` if it has to ask another one.
     pub(super) async fn serve_resync(&self, to: ReplicaId, body: &mut Reader) -> Result<(), Option<Malformed>> {
         let index = body.u64()?;
-        let (meta, view) = self.partition.open_resync_reader(index).await.ok_or(None)?;
+        let (meta, reader) = self.partition.open_resync_reader(index).await.ok_or(None)?;
         let network = Network::<RT>::new(Arc::clone(&self.host), Arc::clone(&self.partition), self.generation, self.me);
-        drop(RT::spawn(network.serve_resync(to, meta, view)));
+        drop(RT::spawn(network.serve_resync(to, meta, reader)));
         Ok(())
     }
 }

@@ -51,9 +51,9 @@ impl<RT: AsyncRuntime> Group<RT> {
             Start::Empty => MemoryLog::new(partition.log_account(), recorder),
             Start::Alone => Self::begin_alone(&partition, (me, generation), recorder).await,
             Start::Stored(mut stored) => {
-                let (room, bytes) = (&host.room, partition.memory_bytes());
-                let spare = room.log_bytes_for_absent_max(bytes).min(room.free_bytes() as usize / 2);
-                stored.compact(room.log_bytes_max(bytes) + spare);
+                let (budget, bytes) = (&host.budget, partition.memory_bytes());
+                let spare = budget.log_bytes_for_absent_max(bytes).min(budget.free_bytes() as usize / 2);
+                stored.compact(budget.log_bytes_max(bytes) + spare);
                 MemoryLog::restored(*stored, partition.log_account(), recorder)
             }
         };
@@ -84,7 +84,7 @@ impl<RT: AsyncRuntime> Group<RT> {
             is_sending_accesses: AtomicBool::new(false),
             machine: life,
             resync,
-            last_view: Mutex::default(),
+            last_reader: Mutex::default(),
             absentee: Mutex::default(),
         });
         let followers: Weak<dyn Followers> = Arc::<Self>::downgrade(&group);

@@ -60,10 +60,11 @@ impl<RT: AsyncRuntime> Group<RT> {
     /// [`Group::standing`], including whether the items have diverged from the log.
     pub async fn report(&self) -> ReplicaStatus {
         let state = self.partition.locked().await;
-        let early =
+        let speculative =
             state.speculative_entry().filter(|_| !state.is_sole_replica() && !planted(Bug::DivergedSurvivorGoesOn));
         let tail = self.log.after(state.applied.map(|id| id.index));
-        let usable = divergence(early, &tail).map(|at| tail[..at].last().map(|entry| entry.log_id).or(state.applied));
+        let usable =
+            divergence(speculative, &tail).map(|at| tail[..at].last().map(|entry| entry.log_id).or(state.applied));
         drop(state);
         ReplicaStatus { diverged_at: usable.map(|id| progress(0, id).1), ..self.standing() }
     }

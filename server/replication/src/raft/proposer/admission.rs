@@ -68,7 +68,7 @@ impl Proposal {
     /// The commands to execute speculatively. WATCH was checked already, and nothing can come in between.
     pub fn speculative_commands(&mut self) -> Arc<Mutations> {
         self.mutations.expects = None;
-        self.mutations.blocks = self.builder.sub_batches.iter().map(|sub_batch| sub_batch.block.clone()).collect();
+        self.mutations.batches = self.builder.sub_batches.iter().map(|sub_batch| sub_batch.encoded.clone()).collect();
         Arc::new(self.mutations.clone())
     }
 }
@@ -94,7 +94,7 @@ impl Admission {
     /// Lets the sub-batches that had to wait be tried again.
     pub fn begin_round(&mut self) {
         self.pause = Pause::UntilWoken;
-        self.queue.set_entry_bytes_max(self.host.room.entry_bytes_max(self.now_ns()));
+        self.queue.set_entry_bytes_max(self.host.budget.entry_bytes_max(self.now_ns()));
         self.queue.begin_round();
     }
 
@@ -106,7 +106,7 @@ impl Admission {
     /// Requests eviction if an entry waits for memory, and returns the pause before the next round.
     pub fn end_round(&self) -> Pause {
         if self.pause == Pause::EvictAndPoll {
-            self.host.room.request_eviction();
+            self.host.budget.request_eviction();
         }
         self.pause
     }
@@ -155,15 +155,16 @@ impl Admission {
 
     /// Holds back the writes to databases that have outrun their evictions, which must not block the other databases.
     fn hold_back_over_quota(&mut self, builder: &mut EntryBuilder) {
-        let (quotas, boot_ns) = (&self.host.room.database_quotas, self.host.env.boot_ns);
-        if builder.grows() && self.queue.hold_back(builder, |sub_batch| quotas.hold_back(&sub_batch.block, boot_ns())) {
+        let (quotas, boot_ns) = (&self.host.budget.database_quotas, self.host.env.boot_ns);
+        if builder.grows() && self.queue.hold_back(builder, |sub_batch| quotas.hold_back(&sub_batch.encoded, boot_ns()))
+        {
             self.retry(Pause::EvictAndPoll);
         }
     }
 
     /// Reserves memory for an entry. `None` if it has to wait, or was refused.
     fn reserve_memory(&mut self, builder: EntryBuilder, has_scripts: bool) -> Option<(EntryBuilder, Reservation)> {
-        let (budget, grows) = (&self.host.room, builder.grows());
+        let (budget, grows) = (&self.host.budget, builder.grows());
         let verdict = (grows || has_scripts).then(|| {
             let wait = &mut self.memory_waits[usize::from(builder.is_long)];
             budget.judge(&self.partition, (builder.bytes, builder.commands), wait, (self.host.env.boot_ns)())
@@ -213,7 +214,7 @@ impl Admission {
         let limits = (limits != Limits::DEFAULT).then(|| Box::new(limits));
         Proposal {
             builder,
-            mutations: Mutations { tick: 0, seed, expects, limits, level, blocks: Vec::new() },
+            mutations: Mutations { tick: 0, seed, expects, limits, level, batches: Vec::new() },
             applied_clock,
             is_speculative,
             is_memory_full: reservation.is_overdrawn,
@@ -232,7 +233,7 @@ impl Admission {
     ) -> Option<Proposal> {
         match SpeculationEnd::of(outcome, leads) {
             SpeculationEnd::AppendEffects(effects) => {
-                proposal.mutations.blocks = effects;
+                proposal.mutations.batches = effects;
                 return Some(proposal);
             }
             SpeculationEnd::AppendEmpty(error) => {
@@ -255,7 +256,7 @@ impl Admission {
 
     /// Releases the memory and the place in the window of an entry that will not be appended.
     fn withdraw(&self, proposal: Proposal) -> EntryBuilder {
-        self.host.room.give_back(proposal.reserved_bytes);
+        self.host.budget.give_back(proposal.reserved_bytes);
         self.inbox.window.cancel();
         proposal.builder
     }
@@ -268,12 +269,12 @@ impl Admission {
         leader: LeaderId,
     ) -> (Arc<Mutations>, SubBatchResponder, Option<SpeculativeProposal>) {
         let Proposal { builder, mut mutations, is_speculative, reserved_bytes, begun_ns, .. } = proposal;
-        let (blocks, mut done) = sub_batch::split(builder.sub_batches);
+        let (batches, mut done) = sub_batch::split(builder.sub_batches);
         if !is_speculative {
-            mutations.blocks = blocks;
-            planted_replies::answer(&self.partition, &mutations.blocks, &mut done);
+            mutations.batches = batches;
+            planted_replies::answer(&self.partition, &mutations.batches, &mut done);
         }
-        let (inbox, budget, boot_ns) = (Arc::clone(&self.inbox), Arc::clone(&self.host.room), self.host.env.boot_ns);
+        let (inbox, budget, boot_ns) = (Arc::clone(&self.inbox), Arc::clone(&self.host.budget), self.host.env.boot_ns);
         let release = move || {
             if !planted(Bug::ReservedMemoryLeaks) {
                 budget.give_back(reserved_bytes);

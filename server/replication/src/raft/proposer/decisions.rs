@@ -148,7 +148,7 @@ mod tests {
 
     fn speculated() -> SpeculativeProposal {
         let level = FeatureLevel::NEWEST;
-        let mutations = Mutations { tick: 1, seed: 1, expects: None, limits: None, level, blocks: Vec::new() };
+        let mutations = Mutations { tick: 1, seed: 1, expects: None, limits: None, level, batches: Vec::new() };
         SpeculativeProposal::new(LeaderId { term: 1, node_id: 1 }, Arc::new(mutations))
     }
 

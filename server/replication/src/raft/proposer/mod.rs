@@ -148,7 +148,7 @@ impl<RT: AsyncRuntime> Proposer<RT> {
         let (mutations, responder, speculated) = state.admission.seal(proposal, leader);
         state.speculated = speculated;
         self.append(mutations, responder, leader).await;
-        let rest = self.host.pace.writers_rest(self.partition.id(), bytes);
+        let rest = self.host.throttle.writers_rest(self.partition.id(), bytes);
         if !rest.is_zero() {
             RT::sleep(rest).await;
         }
