@@ -11,7 +11,7 @@ use larder_engine::{CommandSpec, Family};
 /// What the commands of this family have in common.
 const BASE: CommandSpec = CommandSpec { family: Family::Scripting, since: "2.6.0", ..CommandSpec::BASE };
 
-/// The family's commands.
+/// The family's commands. Ids 480 to 511 are reserved for them.
 pub static COMMANDS: &[&CommandSpec] = &[
     &eval::EVAL,
     &eval::EVALSHA,

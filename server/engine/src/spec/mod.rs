@@ -43,7 +43,7 @@ pub struct CommandSpec {
     pub access: &'static [KeyAccess],
     /// Its group in COMMAND DOCS and its ACL category.
     pub family: Family,
-    /// The Redis version that introduced it.
+    /// The version that introduced it: that of Redis, or of Larder for its own commands.
     pub since: &'static str,
     /// Its arguments, in the syntax of `larder_commands::usage`.
     pub usage: &'static str,

@@ -304,7 +304,7 @@ impl Progress {
         Ok(true)
     }
 
-    /// Handles a request id, which stands for the commands behind it.
+    /// Handles a request id, which identifies the commands that follow it.
     fn begin_request(&mut self, state: &mut PartitionState, request: (RequestId, Answer<'_>), is_in_log: bool) {
         self.end_request(state);
         if let (Some(effects), 0) = (&mut self.effects, self.next.1) {

@@ -5,7 +5,7 @@
 //! connections --> inbox --> write gate --> admission --> speculative execution --> Raft --apply--> replies
 //! ```
 //! A log entry costs about the same however much it holds, so entries are made as full as the load allows: while one is
-//! in flight, sub-batches gather in the inbox. Only where an entry takes long to arrive are there several in flight
+//! in flight, sub-batches accumulate in the inbox. Several entries are in flight only if network latency is high
 //! (`raft::in_flight`).
 //!
 //! This file has the loop, and all that calls openraft. [`admission`] has the steps before that, which are not generic
