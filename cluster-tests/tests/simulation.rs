@@ -31,7 +31,8 @@ fn run(seeds: Range<u64>, kind: Kind<'_>, option: &str) -> Report {
 }
 
 fn counted(report: &Report, text: &str) -> u64 {
-    report.counters.all().into_iter().find(|(name, _)| *name == text).map_or(0, |(_, count)| count)
+    let counter = report.counters.all().into_iter().find(|(name, _)| *name == text);
+    counter.unwrap_or_else(|| panic!("the simulation has no counter {text:?}")).1
 }
 
 #[test]
