@@ -237,7 +237,7 @@ pub fn attach(member: &Arc<Member<Sim>>, state: &MetadataState, disk: &Arc<Disk>
     });
 }
 
-/// Writes checkpoints periodically, as `app::saving` does.
+/// Writes checkpoints periodically, as `checkpointer` does.
 async fn save(member: Arc<Member<Sim>>, disk: Arc<Disk>) {
     // A node with many items takes long to save them.
     let (mut next_ns, pause_ms_max) = (0, if chance(500) { 50 } else { 1000 });

@@ -34,7 +34,7 @@ impl Link {
         async { call.ok_or(CallError::NotSent)?.await }
     }
 
-    /// Like `Returning::poll_peers`.
+    /// Like `Discovery::poll_peers`.
     pub async fn poll_peers(self, place: MemberAddress) {
         for turn in 0.. {
             sleep(ms(3000)).await;

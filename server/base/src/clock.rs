@@ -22,7 +22,7 @@ const NS_PER_TICK: u64 = 1_000_000 / TICKS_PER_MS;
 /// milliseconds, and drift a little in between.
 const UNJUDGED_MS: u64 = 10;
 
-/// The result of the last comparison of the system's wall clock with those of the other nodes (`cluster::skew`).
+/// The result of the last comparison of the system's wall clock with those of the other nodes (`clock_skew`).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct SkewCorrection {
     /// How far the clock is held back, because it is ahead of theirs.

@@ -1,4 +1,4 @@
-//! Records the key changes of a command, for keyspace notifications and client-side caching (`commands::events`).
+//! Records the key changes of a command, for keyspace notifications and client-side caching (`exec::events`).
 //!
 //! A command runs on one thread under its partition's lock, so the record is thread-local. Unless [`record`] is active,
 //! a change costs one flag check.

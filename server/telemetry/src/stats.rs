@@ -38,7 +38,7 @@ macro_rules! counters {
         }
 
         impl Stats {
-            /// Creates counters for `commands` commands, numbered as in `commands::table::named`.
+            /// Creates counters for `commands` commands, numbered as in `spec::table::named`.
             pub fn new(commands: usize) -> Self {
                 Self {
                     $($name: AtomicU64::new(0),)*

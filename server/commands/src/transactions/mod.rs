@@ -1,6 +1,6 @@
 //! Transactions: <https://redis.io/docs/latest/develop/interact/transactions/>
 //!
-//! This file has only their rows. They are part of a connection's control flow, so `conversation::transaction` executes
+//! This file has only their rows. They are part of a connection's control flow, so `executor::transaction` executes
 //! them.
 
 use larder_engine::{CommandSpec, Control, Family, Handler, KeyAccess};

@@ -1,7 +1,7 @@
 //! Stores keyspace notifications for disconnected clients in the stream that `notify-keyspace-stream` names, in the
 //! key's database.
 //!
-//! An event is stored atomically with the change that caused it (`partition::kept_events`), so there is one for each
+//! An event is stored atomically with the change that caused it (`partition::event_stream`), so there is one for each
 //! acknowledged change, and for no other.
 
 use super::events::KeyEvent;

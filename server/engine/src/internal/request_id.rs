@@ -1,8 +1,8 @@
 //! RECEIPT: the request id at the start of a forwarded sub-batch, by which the origin node recovers the outcome if the
 //! leader is lost before it responds.
 //!
-//! That node's replica of the partition watches for it (`partition::request_ids`). For a script the log holds only its
-//! effects, so its replies are stored with the request id.
+//! That node's replica of the partition watches for it (`partition::tracked_requests`). For a script the log holds
+//! only its effects, so its replies are stored with the request id.
 
 use crate::exec::encoded_batch;
 use crate::exec::encoded_batch::CommandOptions;

@@ -1,6 +1,6 @@
 //! Prefetches the memory that an entry's next commands will need, before the first of them runs.
 //!
-//! `conversation::ahead` does the same for a connection's batch (decision 0006). Every replica applies every write, so
+//! `executor::prefetch` does the same for a connection's batch (decision 0006). Every replica applies every write, so
 //! this is where a cluster spends most of its time on cache misses: an entry's sub-batches come from all connections,
 //! and their keys are scattered.
 
@@ -10,7 +10,7 @@ use larder_keyspace::Keyspace;
 use larder_protocol::Slot;
 use smallvec::SmallVec;
 
-/// Number of commands whose memory is requested together, as in `conversation::ahead`.
+/// Number of commands whose memory is requested together, as in `executor::prefetch`.
 const GROUP: usize = 32;
 
 /// Slots and hashes of the keys of an entry's next commands; `None` for a command that does not have exactly one key.
