@@ -15,7 +15,7 @@ use super::node::Node;
 use super::runtime::{ENV, MachineClock, Pid, Sim, current, ms, sleep, spawn_on};
 use larder_base::ids::{NodeNo, PartitionId, ReplicaId};
 use larder_base::topology::NodeState;
-use larder_cluster::metadata::{MetadataCommand, MetadataError};
+use larder_metadata::{MetadataCommand, MetadataError};
 use openraft::AsyncRuntime;
 use std::collections::BTreeSet;
 use std::sync::Arc;

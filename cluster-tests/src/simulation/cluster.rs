@@ -20,7 +20,7 @@ use larder_base::ids::{NodeName, NodeNo};
 use larder_base::map_epoch::PartitionMapEpoch;
 use larder_base::planted::{Bug, planted};
 use larder_base::topology::NodeState;
-use larder_cluster::metadata::MetadataCommand;
+use larder_metadata::MetadataCommand;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::Arc;

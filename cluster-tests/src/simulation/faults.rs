@@ -7,7 +7,7 @@ use super::runtime::{ENV, MachineClock, Pid, Sim, current, ms, sleep, spawn_on};
 use super::{power, restarts};
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_base::topology::NodeState;
-use larder_cluster::metadata::MetadataCommand;
+use larder_metadata::MetadataCommand;
 use openraft::AsyncRuntime;
 use std::collections::BTreeSet;
 use std::sync::Arc;

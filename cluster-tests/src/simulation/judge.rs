@@ -11,7 +11,7 @@ use crate::linearizability::{History, PairInput, PairOutput, QueueInput, QueueOu
 use crate::serializability::Transaction;
 use bytes::Bytes;
 use larder_base::ids::{NodeNo, PartitionId, ReplicaId};
-use larder_cluster::metadata::{MetadataCommand, MetadataResponse, MetadataState};
+use larder_metadata::{MetadataCommand, MetadataResponse, MetadataState};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::Arc;

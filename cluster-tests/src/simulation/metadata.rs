@@ -13,7 +13,7 @@ use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::NodeNo;
 use larder_base::limits::METADATA_VOTERS_MAX;
 use larder_base::topology::NodeState;
-use larder_cluster::metadata::{Applied, MetadataCommand, MetadataError, MetadataPort, MetadataState};
+use larder_metadata::{Applied, MetadataCommand, MetadataError, MetadataPort, MetadataState};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -164,7 +164,7 @@ impl MetadataGroup {
         }
     }
 
-    fn decide(&self, leader: NodeNo, command: MetadataCommand) -> Result<Applied, larder_cluster::metadata::Refused> {
+    fn decide(&self, leader: NodeNo, command: MetadataCommand) -> Result<Applied, larder_metadata::Refused> {
         let response = {
             let mut inner = self.inner.lock();
             let before = Arc::clone(&inner.state);

@@ -11,7 +11,6 @@ use larder_base::map_epoch::{KeyOrder, KeyPlan, PartitionMapEpoch};
 use larder_base::topology::{HostPort, Topology};
 use larder_base::users::Users;
 use larder_cluster::member::Member;
-use larder_cluster::metadata::{Applied, MetadataCommand, MetadataError};
 use larder_config::Settings;
 use larder_engine::bus::request::PeerRequest;
 use larder_engine::client::session::{Client, Clients};
@@ -22,6 +21,7 @@ use larder_engine::node::{
     MergeError, Metadata, NodeFacts, NodePort, NodeStats, Persistence, PersistenceStats, ReplicationSource, SentKeys,
     ShutdownMode, SlotKeys, UpdateError,
 };
+use larder_metadata::{Applied, MetadataCommand, MetadataError};
 use larder_telemetry::Stats;
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -18,9 +18,9 @@ impl FeatureLevel {
     /// What version 0.1 understands.
     pub const FIRST: Self = Self(1);
     /// A replica of a partition may have an id of its own
-    /// ([`PartitionRecord::renewed`](larder_cluster::metadata::PartitionRecord::renewed)).
+    /// ([`PartitionRecord::renewed`](larder_metadata::PartitionRecord::renewed)).
     pub const RENEWED_REPLICAS: Self = Self(2);
-    /// A node may be [replaced](larder_cluster::metadata::MetadataCommand::ReplaceNode) by one at its address.
+    /// A node may be [replaced](larder_metadata::MetadataCommand::ReplaceNode) by one at its address.
     pub const REPLACED_NODES: Self = Self(2);
     /// A partition may start a new generation without replicas that may be alive, but cannot form a quorum.
     pub const ABANDONED_REPLICAS: Self = Self(2);

@@ -9,6 +9,7 @@ pub mod hex;
 pub mod ids;
 pub mod libraries;
 pub mod limits;
+pub mod logging;
 pub mod map_epoch;
 pub mod planted;
 pub mod random;

@@ -1,4 +1,4 @@
-//! Cluster management: membership, metadata, replica placement, routing to leaders and persistence.
+//! Cluster management: membership, replica placement, routing to leaders and persistence.
 //!
 //! The operations that the program calls return boxed futures. An `async fn` is compiled in the crate that awaits it,
 //! which would compile most of openraft a second time.
@@ -7,13 +7,12 @@ pub mod admin;
 pub mod health;
 pub mod member;
 pub mod membership;
-pub mod metadata;
 pub mod node;
 pub mod persistence;
 pub mod placement;
 pub mod reconciler;
 #[cfg(test)]
-pub mod released;
+mod released;
 pub mod replicas;
 pub mod routing;
 pub mod rpc;

@@ -7,9 +7,6 @@
 use super::member::Member;
 use super::placement::{PlacementNode, place};
 use crate::admin::planning;
-use crate::metadata::{
-    Applied, MembershipId, MetadataCommand, MetadataError, MetadataPort, MetadataState, PartitionRecord,
-};
 use crate::replicas::orders::{Order, OrderKind, OrderReply};
 use futures::TryFutureExt;
 use futures::future::{BoxFuture, Either, select};
@@ -17,6 +14,9 @@ use larder_base::env::Env;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{NodeNo, PartitionId, ReplicaId};
 use larder_base::planted::{Bug, planted};
+use larder_metadata::{
+    Applied, MembershipId, MetadataCommand, MetadataError, MetadataPort, MetadataState, PartitionRecord,
+};
 use openraft::AsyncRuntime;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
@@ -351,7 +351,7 @@ async fn start_moves<N: ReconcilerNode>(node: &Arc<N>, state: &Arc<MetadataState
         let (node, env) = (Arc::clone(node), node.env());
         (env.spawn)(Box::pin(async move {
             if let Err(error) = change_voters(&node, id, term).await {
-                tracing::debug!(partition = id.0, error, "voters not changed yet");
+                larder_base::debug!(partition = id.0, error, "voters not changed yet");
                 (env.sleep)(PERIOD).await;
             }
             node.work().lock().remove(&id);

@@ -8,7 +8,6 @@ use crate::health::clock_skew;
 use crate::membership::addresses::MemberAddress;
 use crate::membership::identity::DataDir;
 use crate::membership::join::until_state;
-use crate::metadata::{MetadataGroup, MetadataTiming, PeerRpc, Refused};
 use crate::replicas::orders::{Order, OrderReply};
 use crate::routing::forwarding;
 use crate::rpc::control::{ControlReply, ControlRequest};
@@ -19,6 +18,8 @@ use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{Incarnation, NodeNo};
 use larder_base::topology::HostPort;
 use larder_engine::exec::encoded_batch::BatchReader;
+use larder_metadata::{MetadataGroup, MetadataTiming, PeerRpc, Refused};
+use larder_peer::released::{Frame, frames};
 use larder_replication::partition::SubBatchOutcome;
 use larder_replication::partition::entry::{Entry, Payload};
 use larder_replication::raft::codec::{Reader, WriteMessage};
@@ -26,36 +27,6 @@ use larder_replication::raft::{AlignedTickRuntime, PeerUnreachable};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-
-/// A frame between nodes.
-pub(crate) struct Frame {
-    /// Whether it expects a reply. Otherwise it is one, or expects none.
-    pub is_request: bool,
-    pub service: u8,
-    pub body: Bytes,
-}
-
-/// The frames of all released versions.
-pub(crate) fn frames() -> Vec<Frame> {
-    let mut wire = Bytes::from(
-        [
-            &include_bytes!("../../tests/released/0.1.0/frames.bin")[..],
-            include_bytes!("../../tests/released/0.2.0/frames.bin"),
-        ]
-        .concat(),
-    );
-    let mut frames = Vec::new();
-    while wire.has_remaining() {
-        let mut frame = {
-            let length = wire.get_u32_le() as usize;
-            wire.split_to(length)
-        };
-        let (kind, service) = (frame.get_u8(), frame.get_u8());
-        frame.advance(8);
-        frames.push(Frame { is_request: kind == 1 || kind == 4, service, body: frame });
-    }
-    frames
-}
 
 fn of_service(service: u8) -> impl Iterator<Item = Frame> {
     frames().into_iter().filter(move |frame| frame.service == service)

@@ -235,7 +235,7 @@ impl Connection {
         let flusher = tokio::spawn(Arc::clone(&self).flush(write));
         let result = self.read(read, from, service).await;
         if let Err(error) = result {
-            tracing::debug!(%error, "peer connection failed");
+            larder_base::debug!(%error, "peer connection failed");
         }
         self.close();
         let _ = flusher.await;

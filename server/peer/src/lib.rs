@@ -7,6 +7,8 @@ mod bulk;
 mod connection;
 mod frame;
 mod handshake;
+#[cfg(feature = "testing")]
+pub mod released;
 mod tls;
 mod unreachable_warnings;
 
@@ -330,7 +332,7 @@ impl Peers {
                 Err(error) if lost.may_warn(Instant::now()) => {
                     tracing::warn!(peer = %no, %address, %error, "a node cannot be reached at its peer address");
                 }
-                Err(error) => tracing::debug!(peer = %no, %address, %error, "peer not reached"),
+                Err(error) => larder_base::debug!(peer = %no, %address, %error, "peer not reached"),
             }
             tokio::time::sleep(pause).await;
             pause = (pause * 2).min(REDIAL.1);

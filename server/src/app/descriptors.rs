@@ -21,7 +21,7 @@ pub(super) fn raise_limit(settings: &Settings) {
     if current < raised {
         match setrlimit(Resource::Nofile, Rlimit { current: Some(raised), ..limit }) {
             Ok(()) => current = raised,
-            Err(error) => tracing::debug!(%error, "the limit of open files stays as it is"),
+            Err(error) => larder_base::debug!(%error, "the limit of open files stays as it is"),
         }
     }
     let maxclients = clients(current);

@@ -31,7 +31,7 @@ fn are_worthwhile(allowed: bool, data_bytes: u64, limit_bytes: u64) -> bool {
 
 fn set_forbidden(forbidden: bool) {
     if let Err(error) = rustix::thread::disable_transparent_huge_pages(forbidden) {
-        tracing::debug!(%error, forbidden, "cannot change the transparent huge page setting");
+        larder_base::debug!(%error, forbidden, "cannot change the transparent huge page setting");
     }
 }
 

@@ -79,6 +79,21 @@ mod tests {
     use tracing::Level;
 
     #[test]
+    fn debug_messages_of_the_server_are_logged_with_their_fields() {
+        let logged = |level| {
+            let mut file = tempfile::tempfile().unwrap();
+            let lines = tracing_subscriber::fmt::layer().without_time().with_ansi(false).with_target(false);
+            let logger = Registry::default().with(filter_of(level)).with(lines.with_writer(file.try_clone().unwrap()));
+            let (error, client) = ("reset", 7);
+            tracing::subscriber::with_default(logger, || larder_base::debug!(%error, id = client, "closing {client}"));
+            std::io::Seek::rewind(&mut file).unwrap();
+            std::io::read_to_string(file).unwrap()
+        };
+        assert_eq!(logged("verbose"), "DEBUG closing 7 error=reset id=7\n");
+        assert_eq!(logged("notice"), "");
+    }
+
+    #[test]
     fn openraft_faults_are_logged_and_its_details_are_not() {
         let shows = |level, target, of| filter_of(level).would_enable(target, &of);
         let core = "openraft::core::raft_core";

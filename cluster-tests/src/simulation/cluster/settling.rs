@@ -5,7 +5,7 @@ use crate::simulation::node::Node;
 use crate::simulation::runtime::{Sim, current, ms, sleep};
 use larder_base::ids::{NodeNo, PartitionId, ReplicaId};
 use larder_base::topology::NodeState;
-use larder_cluster::metadata::{MetadataCommand, MetadataState};
+use larder_metadata::{MetadataCommand, MetadataState};
 use larder_replication::partition::Role;
 use openraft::AsyncRuntime;
 use std::collections::{BTreeMap, BTreeSet};

@@ -10,8 +10,8 @@ use crate::linearizability::{Outcome, StringInput, StringOutput};
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{PartitionId, ReplicaId};
 use larder_base::topology::NodeState;
-use larder_cluster::metadata::{Applied, MetadataCommand, MetadataState};
 use larder_keyspace::KeyspaceShape;
+use larder_metadata::{Applied, MetadataCommand, MetadataState};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 

@@ -9,7 +9,7 @@
 use super::{Event, Invariant, Scene};
 use crate::simulation::node::Node;
 use larder_base::ids::{PartitionId, ReplicaId};
-use larder_cluster::metadata::{MetadataCommand, MetadataState, PartitionRecord};
+use larder_metadata::{MetadataCommand, MetadataState, PartitionRecord};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 

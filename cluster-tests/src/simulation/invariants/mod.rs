@@ -25,7 +25,7 @@ use super::client::{Command, KeyKind};
 use super::judge::{Event, Evidence, Scene};
 use crate::linearizability::{Model, Operation, StringInput, StringOutput, Verdict, check};
 use larder_base::ids::PartitionId;
-use larder_cluster::metadata::MetadataState;
+use larder_metadata::MetadataState;
 use larder_protocol::slot_of;
 use std::collections::BTreeMap;
 

@@ -3,7 +3,7 @@
 
 use super::{Event, Invariant, Scene};
 use larder_base::ids::NodeNo;
-use larder_cluster::metadata::MetadataState;
+use larder_metadata::MetadataState;
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Default)]

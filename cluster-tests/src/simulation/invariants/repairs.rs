@@ -5,8 +5,8 @@ use super::{Event, Invariant, Scene};
 use crate::simulation::runtime::current;
 use larder_base::ids::NodeNo;
 use larder_base::topology::NodeState;
-use larder_cluster::metadata::{MetadataCommand, MetadataState};
 use larder_config::setting;
+use larder_metadata::{MetadataCommand, MetadataState};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Clocks may run wrong by up to 5 %, and links are sampled every few milliseconds.
@@ -33,7 +33,7 @@ pub struct Repairs {
 impl Repairs {
     fn targets(&self, state: &MetadataState) -> Result<(), String> {
         let up = state.nodes.values().filter(|node| node.state == NodeState::Up).count();
-        let is_thinner = |(record, before): (&larder_cluster::metadata::PartitionRecord, &usize)| {
+        let is_thinner = |(record, before): (&larder_metadata::PartitionRecord, &usize)| {
             record.target.len() < state.replicas().min(up).min(*before)
         };
         match state.partitions.iter().zip(&self.replicas).position(is_thinner) {

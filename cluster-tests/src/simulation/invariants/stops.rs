@@ -6,7 +6,7 @@
 
 use super::{Event, Invariant};
 use larder_base::ids::{NodeNo, ReplicaId};
-use larder_cluster::metadata::MetadataState;
+use larder_metadata::MetadataState;
 use std::sync::Arc;
 
 #[derive(Default)]

@@ -3,13 +3,13 @@
 
 use super::operations::LOCAL_APPLY_TIMEOUT;
 use crate::health::stats::{AllStats, PeerStats, partition_bytes};
-use crate::metadata::{MetadataState, NodeRecord};
 use crate::node::ClusterNode;
 use futures::future::BoxFuture;
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_base::map_epoch::KeyOrder;
 use larder_engine::node::MergeError;
 use larder_engine::node::plan::size;
+use larder_metadata::{MetadataState, NodeRecord};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::time::timeout;

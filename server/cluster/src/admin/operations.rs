@@ -2,7 +2,6 @@
 
 use crate::membership::addresses::MemberAddresses;
 use crate::membership::join::{JOIN_TIMEOUT, ask};
-use crate::metadata::{Applied, Generation, MetadataCommand, MetadataError, MetadataGroup};
 use crate::node::ClusterNode;
 use crate::routing::client_topology::label;
 use crate::rpc::control::{ControlReply, ControlRequest};
@@ -12,6 +11,7 @@ use larder_base::ids::NodeNo;
 use larder_base::map_epoch::{KeyOrder, PartitionMapEpoch};
 use larder_base::topology::{HostPort, NodeState};
 use larder_engine::node::MergeError;
+use larder_metadata::{Applied, Generation, MetadataCommand, MetadataError, MetadataGroup};
 use larder_peer::{PeerIdentity, Peers};
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};

@@ -1,12 +1,12 @@
 //! Dry run of adding or draining a node: estimates how much data would move, and how long that would take.
 
 use crate::health::stats::{AllStats, PeerStats, partition_bytes};
-use crate::metadata::{MetadataState, NodeRecord};
 use crate::reconciler::wanted_targets;
 use larder_base::ids::{Incarnation, NodeName, NodeNo, PartitionId};
 use larder_base::topology::{HostPort, NodeState};
 use larder_config::setting;
 use larder_engine::node::plan::{Change, Plan, PlannedNode};
+use larder_metadata::{MetadataState, NodeRecord};
 use larder_replication::raft::REPAIR_RATE_FACTOR;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -212,7 +212,7 @@ fn notes(
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use crate::metadata::{MetadataCommand, Settings};
+    use larder_metadata::{MetadataCommand, Settings};
 
     /// `count` nodes with a limit of 1000 bytes; each of the 12 partitions has 100 bytes.
     pub fn cluster(count: u32) -> (MetadataState, AllStats) {

@@ -1,6 +1,5 @@
 //! Propagation of settings, users and libraries from the metadata group to each node, and waiting for it.
 
-use crate::metadata::{Applied, Declaration, Edits, MetadataCommand, MetadataError, MetadataState, Refused};
 use crate::node::ClusterNode;
 use crate::rpc::control::ControlRequest;
 use futures::future::{BoxFuture, join_all};
@@ -8,6 +7,7 @@ use larder_base::feature_level::FeatureLevel;
 use larder_base::libraries::Libraries;
 use larder_config::{Settings, Values, default_of, was_cluster_wide_in_0_2};
 use larder_engine::node::UpdateError;
+use larder_metadata::{Applied, Declaration, Edits, MetadataCommand, MetadataError, MetadataState, Refused};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
@@ -131,7 +131,7 @@ impl ClusterNode {
             let mut states = self.metadata.subscribe();
             loop {
                 if let Err(error) = self.declare_settings(&settings).await {
-                    tracing::debug!(%error, "the metadata group has not recorded this node's configuration yet");
+                    larder_base::debug!(%error, "the metadata group has not recorded this node's configuration yet");
                     sleep(RETRY_PAUSE).await;
                 } else if states.changed().await.is_err() {
                     return;

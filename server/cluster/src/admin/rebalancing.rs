@@ -3,10 +3,10 @@
 use super::planning::{IncomingBytes, seconds};
 use crate::health::stats::{AllStats, partition_bytes};
 use crate::member::Member;
-use crate::metadata::{MetadataState, PartitionRecord};
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_config::setting;
 use larder_engine::node::{Move, RebalanceProgress};
+use larder_metadata::{MetadataState, PartitionRecord};
 use openraft::AsyncRuntime;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

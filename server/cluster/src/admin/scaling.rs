@@ -4,10 +4,10 @@
 
 use super::planning::plan;
 use crate::health::stats::{AllStats, PeerStats};
-use crate::metadata::{MetadataState, NodeRecord};
 use larder_base::topology::NodeState;
 use larder_engine::node::Scaling;
 use larder_engine::node::plan::{Change, PlannedNode};
+use larder_metadata::{MetadataState, NodeRecord};
 
 /// Scale out if a node that does not evict uses more of its memory than this.
 const FULL_PERCENT: u64 = 80;

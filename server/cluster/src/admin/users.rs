@@ -1,13 +1,13 @@
 //! How a node has the metadata group change the users.
 
 use super::operations::LOCAL_APPLY_TIMEOUT;
-use crate::metadata::MetadataCommand;
 use crate::node::ClusterNode;
 use futures::future::BoxFuture;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::NodeNo;
 use larder_base::users::Users;
 use larder_engine::node::UpdateError;
+use larder_metadata::MetadataCommand;
 use tokio::time::timeout;
 
 impl ClusterNode {

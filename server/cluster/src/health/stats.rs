@@ -2,7 +2,6 @@
 //! progress of rebalancing, and give scaling advice.
 
 use crate::member::Member;
-use crate::metadata::MetadataState;
 use crate::node::ClusterNode;
 use crate::rpc::control::{ControlReply, ControlRequest};
 use futures::future::join_all;
@@ -10,6 +9,7 @@ use larder_base::clock;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_engine::node::{Load, NodeReport};
+use larder_metadata::MetadataState;
 use larder_replication::partition::Role;
 use openraft::AsyncRuntime;
 use rustix::time::{ClockId, clock_gettime};

@@ -5,11 +5,11 @@
 //! member announces its identity and address to every peer that it can reach, and learns their addresses (`returning`).
 //! An announced address is used until the metadata state has the same incarnation of that node, or a later one.
 
-use crate::metadata::{MetadataGroup, MetadataState};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use larder_base::ids::{Incarnation, NodeNo};
 use larder_base::topology::{HostPort, NodeState};
+use larder_metadata::{MetadataGroup, MetadataState};
 use larder_peer::{CallError, Peers};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -168,8 +168,8 @@ pub fn dial_targets(places: Vec<MemberAddress>) -> Vec<(NodeNo, HostPort)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::metadata::{MetadataCommand, Registration, Settings};
     use larder_base::ids::NodeName;
+    use larder_metadata::{MetadataCommand, Registration, Settings};
 
     fn at(host: &str) -> HostPort {
         HostPort { host: host.into(), port: 1 }

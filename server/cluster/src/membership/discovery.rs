@@ -7,7 +7,6 @@
 
 use super::addresses::{MemberAddress, MemberAddresses};
 use super::join::ask;
-use crate::metadata::MetadataGroup;
 use crate::node::ClusterError;
 use crate::rpc::control::{ControlReply, ControlRequest};
 use crate::rpc::service;
@@ -16,6 +15,7 @@ use futures::future::join_all;
 use larder_base::clock;
 use larder_base::ids::NodeNo;
 use larder_base::topology::HostPort;
+use larder_metadata::MetadataGroup;
 use larder_peer::{HandshakeError, Peers};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};

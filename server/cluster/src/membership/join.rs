@@ -3,9 +3,6 @@
 use super::bootstrap::{ClusterlessService, may_found};
 use super::identity::ClusterMembership;
 use super::startup_status::{Stage, Waiting};
-use crate::metadata::{
-    Generation, MetadataCommand, MetadataError, MetadataGroup, MetadataState, Refused, Registration,
-};
 use crate::node::ClusterError;
 use crate::rpc::control::{ControlReply, ControlRequest};
 use crate::rpc::service;
@@ -13,6 +10,9 @@ use futures::future::join_all;
 use larder_base::hex;
 use larder_base::ids::NodeNo;
 use larder_base::topology::HostPort;
+use larder_metadata::{
+    Generation, MetadataCommand, MetadataError, MetadataGroup, MetadataState, Refused, Registration,
+};
 use larder_peer::{HandshakeError, PeerIdentity, Peers};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -137,7 +137,7 @@ pub(crate) async fn register(
                 Err(MetadataError::Refused(
                     reason @ (Refused::StaleIncarnation { .. } | Refused::AnotherCluster | Refused::NotMember),
                 )) => return Err(ClusterError::Refused(reason.to_string())),
-                Err(MetadataError::TimedOut(reason)) => tracing::debug!(reason, "cannot register yet"),
+                Err(MetadataError::TimedOut(reason)) => larder_base::debug!(reason, "cannot register yet"),
                 Err(error) => return Err(error.into()),
             }
             later = later_generation(peers, metadata.generation(), registration, &others).await?;

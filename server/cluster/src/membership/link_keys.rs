@@ -4,9 +4,9 @@
 //! node has to know a password of the user `default` to get in. Members also know the cluster's hash seed, by which
 //! they get back in after the password was changed in their absence.
 
-use crate::metadata::MetadataState;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::NodeNo;
+use larder_metadata::MetadataState;
 use larder_peer::{NO_KEY, password_key};
 
 /// The keys that node `me` proves and accepts, in the order in which it tries them. `own` is the digest of the password

@@ -1,11 +1,11 @@
 //! Readiness: whether a node is a full member, as `/readyz` reports it.
 
-use crate::metadata::{MetadataState, NodeRecord};
 use crate::node::ClusterNode;
 use crate::reconciler;
 use larder_base::clock;
 use larder_base::ids::{NodeNo, PartitionId, ReplicaId};
 use larder_base::topology::NodeState;
+use larder_metadata::{MetadataState, NodeRecord};
 use larder_replication::partition::Role;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

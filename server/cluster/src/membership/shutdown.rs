@@ -1,11 +1,11 @@
 //! Clean shutdown: the node acquires the stop permit from the metadata group, then transfers its leaderships.
 
-use crate::metadata::{MetadataCommand, NodeRecord};
 use crate::node::ClusterNode;
 use crate::rpc::control::{ControlReply, ControlRequest};
 use futures::future::{BoxFuture, join_all};
 use larder_base::ids::NodeNo;
 use larder_base::topology::NodeState;
+use larder_metadata::{MetadataCommand, NodeRecord};
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};

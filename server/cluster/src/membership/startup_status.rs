@@ -6,13 +6,13 @@
 
 use super::discovery::{Discovery, PeerReachability};
 use crate::admin::operations::Removal;
-use crate::metadata::{MetadataGroup, MetadataState};
 use crate::routing::client_topology::{label, topology};
 use futures::future::BoxFuture;
 use larder_base::clock;
 use larder_base::ids::NodeNo;
 use larder_base::topology::{HostPort, NodeInfo, Topology};
 use larder_base::users::Users;
+use larder_metadata::{MetadataGroup, MetadataState};
 use larder_peer::{PeerCertificates, Peers};
 use larder_persist::checkpoint::{CheckpointLoadProgress, Loading};
 use parking_lot::Mutex;

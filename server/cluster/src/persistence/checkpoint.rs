@@ -1,12 +1,12 @@
 //! Writes the checkpoint of this node's replicas.
 
-use crate::metadata::MetadataState;
 use crate::replicas::manager::ReplicaManager;
 use bytes::BytesMut;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::PartitionId;
 use larder_base::planted::{Bug, planted};
 use larder_keyspace::KeyspaceShape;
+use larder_metadata::MetadataState;
 use larder_persist::checkpoint::{
     Adoption, CheckpointError, CheckpointFile, CheckpointWriter, FILE_NAME, Metadata, Position, RaftPart, Section,
     StartupCheckpoint,
@@ -282,7 +282,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         if self.partition(id).last_applied().is_some() {
             self.startup_checkpoint().inspect(|stored| stored.outlive(id));
         }
-        let should_be_here = |record: &crate::metadata::PartitionRecord| {
+        let should_be_here = |record: &larder_metadata::PartitionRecord| {
             record.voters.is_empty()
                 || record.target.contains(&me)
                 || record.replicas().any(|replica| replica.node == me)

@@ -179,7 +179,7 @@ impl Checkpointer {
             }
             Err(error @ CheckpointError::Superseded) => {
                 self.state.lock().stats.since_ms = None;
-                tracing::debug!("{error}");
+                larder_base::debug!("{error}");
                 Err(error.to_string())
             }
             Err(error) => {

@@ -1,11 +1,11 @@
 //! Startup inspection of the data directory: decides whether the replicas can resume, and where their items come from.
 
 use super::recovery::Recovery;
-use crate::metadata::{ClusterId, MetadataState};
 use larder_base::env::Env;
 use larder_base::ids::{Incarnation, PartitionId, ReplicaId};
 use larder_base::planted::{Bug, planted};
 use larder_keyspace::HashSeed;
+use larder_metadata::{ClusterId, MetadataState};
 use larder_persist::checkpoint::{
     Adoption, CheckpointError, CheckpointFile, CheckpointLoadProgress, FILE_NAME, StartupCheckpoint, put_aside,
 };
@@ -90,7 +90,7 @@ impl Inspection {
         Ok(Self { data_dir, is_member, token, checkpoint, is_clean_shutdown, is_covered, log, resumes })
     }
 
-    /// For [`Registration::resumes`](crate::metadata::Registration::resumes).
+    /// For [`Registration::resumes`](larder_metadata::Registration::resumes).
     pub fn resumes(&self) -> Vec<u64> {
         self.resumes.clone()
     }

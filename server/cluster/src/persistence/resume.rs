@@ -8,13 +8,13 @@
 use super::checkpoint::raft_state;
 use super::replay::{log_id, speculative_entry};
 use crate::member::Member;
-use crate::metadata::{MetadataCommand, MetadataState};
 use crate::replicas::assignment::Assignment;
 use crate::replicas::manager::ReplicaManager;
 use futures::future::join_all;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{PartitionId, ReplicaId};
 use larder_keyspace::{Keyspace, KeyspaceShape, reclaim};
+use larder_metadata::{MetadataCommand, MetadataState};
 use larder_persist::checkpoint::{CheckpointError, CheckpointFile, Section};
 use larder_replication::partition::Role;
 use larder_replication::partition::entry::{LogId, SnapshotMeta};

@@ -11,10 +11,10 @@
 //!   of the metadata leader.
 
 use super::{ReconcilerNode, is_here};
-use crate::metadata::MetadataState;
 use larder_base::ids::NodeNo;
 use larder_base::planted::{Bug, planted};
 use larder_base::topology::NodeState;
+use larder_metadata::MetadataState;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -6,12 +6,12 @@
 //! disks lack.
 
 use super::{ReconcilerNode, current_replica, is_here};
-use crate::metadata::{MetadataError, MetadataState, PartitionRecord};
 use crate::replicas::orders::{Order, OrderKind, OrderReply};
 use futures::future::{Either, join_all, select};
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{NodeNo, PartitionId, ReplicaId};
 use larder_base::planted::{Bug, planted};
+use larder_metadata::{MetadataError, MetadataState, PartitionRecord};
 use larder_persist::checkpoint::Position;
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;

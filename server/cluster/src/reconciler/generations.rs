@@ -9,12 +9,12 @@
 
 use super::disk_survey::{DiskSurvey, needs_disks};
 use super::{ReconcilerNode, is_here};
-use crate::metadata::{Applied, MetadataCommand, MetadataError, MetadataState, PartitionRecord};
 use crate::replicas::orders::{Order, OrderKind, OrderReply};
 use futures::future::{Either, join_all, select};
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{PartitionId, ReplicaId};
 use larder_base::planted::{Bug, planted};
+use larder_metadata::{Applied, MetadataCommand, MetadataError, MetadataState, PartitionRecord};
 use larder_replication::raft::ReplicaStatus;
 use larder_telemetry::WarningLimiter;
 use std::collections::BTreeSet;
@@ -75,7 +75,7 @@ pub(super) async fn start_new_generation<N: ReconcilerNode>(
         Ok(applied) => applied,
         // The metadata group has decided something else meanwhile. Other partitions do not wait for this one.
         Err(MetadataError::Refused(reason)) => {
-            tracing::debug!(partition, %reason, "new generation refused");
+            larder_base::debug!(partition, %reason, "new generation refused");
             return Ok(false);
         }
         Err(error) => return Err(error),

@@ -9,9 +9,9 @@
 
 use super::super::placement::leaders;
 use super::{ReconcilerNode, is_here, known};
-use crate::metadata::{MetadataError, MetadataState};
 use crate::replicas::orders::{Order, OrderKind};
 use larder_base::ids::{Incarnation, NodeNo, PartitionId, ReplicaId};
+use larder_metadata::{MetadataError, MetadataState};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 

@@ -1,10 +1,10 @@
 //! Nodes that join, leave, or replace each other.
 
 use super::{ReconcilerNode, desired, is_here};
-use crate::metadata::{MetadataCommand, MetadataError, MetadataState, NodeRecord, PartitionRecord};
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::NodeNo;
 use larder_base::topology::NodeState;
+use larder_metadata::{MetadataCommand, MetadataError, MetadataState, NodeRecord, PartitionRecord};
 use std::sync::Arc;
 
 /// Advances the lifecycle of nodes: joined nodes become members, drained nodes leave.

@@ -7,12 +7,12 @@
 
 use super::absences::is_reached;
 use super::{ReconcilerNode, is_here};
-use crate::metadata::{MetadataCommand, MetadataError, MetadataState, NodeRecord};
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::NodeNo;
 use larder_base::topology::NodeState;
 use larder_config::setting;
 use larder_engine::node::Repair;
+use larder_metadata::{MetadataCommand, MetadataError, MetadataState, NodeRecord};
 use std::sync::Arc;
 use std::time::Duration;
 

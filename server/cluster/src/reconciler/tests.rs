@@ -3,9 +3,9 @@
 mod restarts;
 
 use super::*;
-use crate::metadata::{Registration, Settings};
 use larder_base::ids::{Incarnation, NodeName};
 use larder_base::topology::{HostPort, NodeState};
+use larder_metadata::{Registration, Settings};
 use larder_persist::checkpoint::Position;
 use larder_replication::raft::ReplicaStatus;
 use std::collections::BTreeMap;

@@ -1,9 +1,9 @@
 //! The assignment of a partition to a node: the part of the metadata state that drives the node's replica.
 
-use crate::metadata::MetadataState;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{NodeNo, PartitionId, ReplicaId};
 use larder_base::map_epoch::PartitionMapEpoch;
+use larder_metadata::MetadataState;
 
 /// One partition's metadata, from the point of view of one node.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -179,7 +179,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
             self.cancel_loading(id);
             self.over.lock().remove(&id);
             if group.is_some() || self.partition(id).role() == Role::Solo {
-                tracing::debug!(partition = id.0, "replica is no longer assigned to this node");
+                larder_base::debug!(partition = id.0, "replica is no longer assigned to this node");
                 self.stop(id, true).await;
             }
             return;
@@ -306,7 +306,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         }
         self.startup_checkpoint().inspect(|stored| stored.outlive(id));
         self.routes.observe_leader(id, 0, Some(self.me.node));
-        tracing::debug!(partition = id.0, generation, "solo");
+        larder_base::debug!(partition = id.0, generation, "solo");
     }
 
     /// The key range of a partition that starts empty.
@@ -393,7 +393,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         // On the partition's core, since the group's tasks stay where they are started.
         match self.on_core(id, begun).await {
             Some(Ok(group)) => {
-                tracing::debug!(partition = id.0, generation, is_empty, "replica started");
+                larder_base::debug!(partition = id.0, generation, is_empty, "replica started");
                 *self.slots[id.index()].group.write() = Some(group);
             }
             Some(Err(error)) => tracing::error!(partition = id.0, generation, error, "replica cannot be started"),

@@ -2,8 +2,8 @@
 
 use super::manager::ReplicaManager;
 use super::orders::{Order, OrderKind, OrderReply};
-use crate::metadata::MembershipId;
 use larder_base::ids::{PartitionId, ReplicaId};
+use larder_metadata::MembershipId;
 use larder_replication::partition::Role;
 use larder_replication::raft::{Group, MembershipError, Start};
 use openraft::AsyncRuntime;

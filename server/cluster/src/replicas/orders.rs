@@ -1,7 +1,7 @@
 //! Orders of the metadata leader to the nodes that hold replicas, mostly to a partition's leader.
 
-use crate::metadata::MembershipId;
 use larder_base::ids::{NodeNo, PartitionId, ReplicaId};
+use larder_metadata::MembershipId;
 use larder_persist::checkpoint::Position;
 use larder_replication::raft::ReplicaStatus;
 use serde::{Deserialize, Serialize};

@@ -6,9 +6,9 @@
 //! group records which replicas use that number.
 
 use crate::member::Member;
-use crate::metadata::{MetadataCommand, MetadataError};
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{Incarnation, PartitionId, ReplicaId};
+use larder_metadata::{MetadataCommand, MetadataError};
 use openraft::AsyncRuntime;
 use std::sync::Arc;
 use std::time::Duration;
@@ -59,6 +59,6 @@ async fn renew<RT: AsyncRuntime>(member: &Member<RT>, take_number: &(impl Fn() -
     match member.metadata.propose(MetadataCommand::RenewReplicas { number, over, lost }).await {
         Ok(_) => tracing::info!(partitions, number = number.0, "replicas are recreated under a new id"),
         Err(MetadataError::Refused(reason)) => tracing::warn!(%reason, "replicas cannot be recreated yet"),
-        Err(error) => tracing::debug!(%error, "replicas cannot be recreated yet"),
+        Err(error) => larder_base::debug!(%error, "replicas cannot be recreated yet"),
     }
 }

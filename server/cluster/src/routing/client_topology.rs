@@ -1,9 +1,9 @@
 //! The cluster's topology as clients see it, derived from the metadata state.
 
-use crate::metadata::MetadataState;
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_base::text::printable;
 use larder_base::topology::{NodeInfo, NodeState, Owners, Topology};
+use larder_metadata::MetadataState;
 
 /// How messages name a node: by the beginning of its id, as `larder status` shows it, and its client address.
 pub(crate) fn label(state: &MetadataState, no: NodeNo) -> String {

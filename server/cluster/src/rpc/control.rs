@@ -4,8 +4,8 @@
 
 use crate::health::stats::PeerStats;
 use crate::membership::addresses::MemberAddress;
-use crate::metadata::{ClusterId, Generation, Registration, Settings};
 use larder_base::ids::NodeNo;
+use larder_metadata::{ClusterId, Generation, Registration, Settings};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 

@@ -5,9 +5,6 @@ use super::control::{ControlReply, ControlRequest};
 use super::service;
 use crate::health::clock_skew::ClockReading;
 use crate::membership::addresses::{MemberAddress, MemberAddresses};
-use crate::metadata::{
-    Applied, Cluster, MetadataCommand, MetadataError, MetadataGroup, MetadataState, NodeRecord, Refused, Registration,
-};
 use crate::node::ClusterNode;
 use crate::routing::forwarding;
 use bytes::Bytes;
@@ -18,6 +15,9 @@ use larder_base::hex;
 use larder_base::ids::NodeNo;
 use larder_base::topology::NodeState;
 use larder_engine::exec::cost::REPLY_BYTES_MAX;
+use larder_metadata::{
+    Applied, Cluster, MetadataCommand, MetadataError, MetadataGroup, MetadataState, NodeRecord, Refused, Registration,
+};
 use larder_peer::{PeerIdentity, PeerService, Peers};
 use larder_replication::partition::SubBatchOutcome;
 use std::collections::BTreeSet;

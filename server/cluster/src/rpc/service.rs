@@ -3,7 +3,7 @@
 /// Messages of the partitions' Raft groups.
 pub const GROUP: u8 = 1;
 /// Messages of the metadata group.
-pub const METADATA: u8 = 2;
+pub const METADATA: u8 = larder_metadata::SERVICE;
 /// Forwarded commands.
 pub const FORWARD: u8 = 3;
 /// One-way announcements of partition leaders.

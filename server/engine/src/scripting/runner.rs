@@ -357,7 +357,7 @@ impl Host for Runner<'_, '_> {
 pub fn log(level: LogLevel, text: &[u8]) {
     let text = String::from_utf8_lossy(text);
     match level {
-        LogLevel::Debug | LogLevel::Verbose => tracing::debug!("script: {text}"),
+        LogLevel::Debug | LogLevel::Verbose => larder_base::debug!("script: {text}"),
         LogLevel::Notice => tracing::info!("script: {text}"),
         LogLevel::Warning => tracing::warn!("script: {text}"),
     }

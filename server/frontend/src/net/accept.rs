@@ -135,7 +135,7 @@ impl ConnectionSetup {
             certificates => admit(shared, Socket::new(stream, None), peer, self.kind, certificates),
         };
         if let Err(error) = done {
-            tracing::debug!(%peer, %error, "a connection was lost while it was accepted");
+            larder_base::debug!(%peer, %error, "a connection was lost while it was accepted");
         }
     }
 
@@ -179,7 +179,7 @@ fn secure(
         // `handshake` has already reported a failure.
         let Ok(tls) = secured else { return };
         if let Err(error) = admit(&shared, Socket::new(stream, Some(tls)), peer, kind, None) {
-            tracing::debug!(%peer, %error, "a connection was lost while it was accepted");
+            larder_base::debug!(%peer, %error, "a connection was lost while it was accepted");
         }
     });
     Ok(())

@@ -185,7 +185,7 @@ impl Connection {
             TlsDetector::pass_plain(stream, &self.client, &*self.node)
         };
         passed.map_err(|error| {
-            tracing::debug!(client = self.client.id, %error, "a client was not admitted");
+            larder_base::debug!(client = self.client.id, %error, "a client was not admitted");
             End::Lost
         })
     }
@@ -251,7 +251,7 @@ impl Connection {
         } else if self.unauthenticated_permit.is_none() {
             self.unauthenticated_permit = self.node.clients().unauthenticated.place();
             if self.unauthenticated_permit.is_none() {
-                tracing::debug!(
+                larder_base::debug!(
                     client = self.client.id,
                     "closing an unauthenticated client: too many others also stopped in the middle of a command"
                 );
@@ -313,7 +313,7 @@ impl Connection {
                 if !self.executor.session().reply_mode.is_silent() {
                     error.reply(&mut buffers.output);
                 }
-                tracing::debug!(client = self.client.id, %error, "closing a client that breaks the protocol");
+                larder_base::debug!(client = self.client.id, %error, "closing a client that breaks the protocol");
                 return None;
             }
         };

@@ -164,7 +164,7 @@ impl CoreBalancer {
         let unfair = active == self.active.load(Relaxed) && load[hottest] > BUSY && load[hottest] - calmest > IMBALANCE;
         self.overloaded.store(if unfair { hottest } else { NONE }, Relaxed);
         if self.active.swap(active, Relaxed) != active {
-            tracing::debug!(cores = active, "cores that serve connections");
+            larder_base::debug!(cores = active, "cores that serve connections");
             self.settling.store(SETTLING_PERIODS, Relaxed);
         } else {
             // Only this task writes it.

@@ -225,5 +225,5 @@ fn report(error: &io::Error, peer: SocketAddr, stats: &Stats) {
         }
         return;
     }
-    tracing::debug!(%peer, %error, "a TLS handshake with a client failed");
+    larder_base::debug!(%peer, %error, "a TLS handshake with a client failed");
 }

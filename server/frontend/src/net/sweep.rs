@@ -40,7 +40,7 @@ pub(super) async fn sweep(node: Arc<dyn NodePort>) {
             let limit = limits[usize::from(is_subscribed)];
             // A client that waits for a reply or for messages is not idle.
             if timeout > 0 && !is_subscribed && idle_ms > timeout * 1000 && client.activity() != Activity::Working {
-                tracing::debug!(client = client.id, idle_ms, "closing an idle client");
+                larder_base::debug!(client = client.id, idle_ms, "closing an idle client");
                 client.kill();
             }
             if limit.soft_bytes > 0 && client.waiting_bytes() > limit.soft_bytes {

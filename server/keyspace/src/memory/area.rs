@@ -84,7 +84,7 @@ mod imp {
         // Applies to the whole map, so that the kernel can merge it with its neighbours; the number of maps is limited.
         // Some kernels have no huge pages.
         let preferred = area.map.advise(Advice::HugePage);
-        preferred.unwrap_or_else(|error| tracing::debug!(%error, "no huge pages"));
+        preferred.unwrap_or_else(|error| larder_base::debug!(%error, "no huge pages"));
     }
 
     pub(super) fn populate(area: &Area, range: Range<usize>) {
@@ -107,7 +107,7 @@ mod imp {
             area.map.unchecked_advise_range(UncheckedAdvice::DontNeed, area.begin + range.start, range.len())
         };
         // If the system refuses, the memory stays resident, with no other harm.
-        given.unwrap_or_else(|error| tracing::debug!(%error, "memory is not given back"));
+        given.unwrap_or_else(|error| larder_base::debug!(%error, "memory is not given back"));
     }
 }
 

@@ -86,7 +86,7 @@ impl Wal {
 pub(super) fn release(file: &File) {
     // Truncating to the same length releases the space beyond the end.
     if let Err(error) = file.metadata().and_then(|data| file.set_len(data.len())) {
-        tracing::debug!(%error, "cannot release the space preallocated for the write-ahead log");
+        larder_base::debug!(%error, "cannot release the space preallocated for the write-ahead log");
     }
 }
 

@@ -207,7 +207,7 @@ impl<RT> Network<RT> {
         let Some(last) = meta.last_log_id else { return };
         let vote = Vote { leader_id: last.leader_id, committed: true };
         if let Err(error) = client.send_snapshot((transfer, Kind::ItemsEnd), vote, meta, items).await {
-            tracing::debug!(partition = self.partition.id().0, to = %to.node, %error, "the snapshot for a resync was not sent");
+            larder_base::debug!(partition = self.partition.id().0, to = %to.node, %error, "the snapshot for a resync was not sent");
         }
     }
 }

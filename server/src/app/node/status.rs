@@ -6,9 +6,9 @@ use larder_base::ids::{NodeNo, PartitionId, ReplicaId};
 use larder_cluster::admin::rebalancing::moves;
 use larder_cluster::admin::scaling::advise;
 use larder_cluster::health::stats::{PeerStats, partition_bytes};
-use larder_cluster::metadata::PartitionRecord;
 use larder_cluster::reconciler::repair_status;
 use larder_engine::node::{ClusterStatus, NodePort, NodeReport, NodeStats, SettingsStatus};
+use larder_metadata::PartitionRecord;
 use larder_replication::partition::{Partition, Role};
 use std::sync::Arc;
 

@@ -81,7 +81,7 @@ pub async fn serve_http(listener: TcpListener, probe: Arc<dyn Probe>) {
                 Some(config) => match tokio::time::timeout(HEADER_TIMEOUT, accept_tls(stream, config)).await {
                     Ok(Ok(Either::Left(stream))) => answer(stream, service).await,
                     Ok(Ok(Either::Right(stream))) => answer(stream, service).await,
-                    Ok(Err(error)) => tracing::debug!(%error, "HTTPS connection ended"),
+                    Ok(Err(error)) => larder_base::debug!(%error, "HTTPS connection ended"),
                     Err(_) => {}
                 },
             }
@@ -118,7 +118,7 @@ where
         }
     };
     if let Err(error) = ended {
-        tracing::debug!(%error, "HTTP connection ended");
+        larder_base::debug!(%error, "HTTP connection ended");
     }
 }
 

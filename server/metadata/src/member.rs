@@ -8,7 +8,7 @@ use super::machine::MetadataMachine;
 use super::network::{PeerFactory, PeerRpc};
 use super::state::MetadataState;
 use super::types::MetadataTypes;
-use crate::membership::identity::DataDirError;
+use crate::DataDirError;
 use larder_base::ids::NodeNo;
 use openraft::Raft;
 use openraft::storage::RaftLogStorage;

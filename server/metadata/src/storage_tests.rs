@@ -4,7 +4,7 @@ use super::disk::Disk;
 use super::log::MetadataLog;
 use super::machine::MetadataMachine;
 use super::types::MetadataTypes;
-use crate::membership::identity::DataDirError;
+use crate::DataDirError;
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::{ErrorSubject, ErrorVerb, StorageError};
 use tempfile::TempDir;

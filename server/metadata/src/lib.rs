@@ -13,6 +13,9 @@
 //! Up to five nodes vote, the others are learners. So every node has the whole state, and is notified of changes
 //! through [`MetadataGroup::subscribe`]. The log and the vote are fsynced before they are acknowledged. So a member
 //! keeps its Raft id when it restarts, unlike a partition's replica.
+//!
+//! No command waits for this crate's CPU time, so it is compiled for size. Its operations return boxed futures, because
+//! an `async fn` is compiled in the crate that awaits it.
 
 mod absences;
 mod apply;
@@ -21,6 +24,7 @@ mod apply_properties;
 #[cfg(test)]
 mod apply_tests;
 mod command;
+mod data_dir_error;
 mod disk;
 #[cfg(test)]
 mod disk_faults;
@@ -48,9 +52,10 @@ mod voters;
 
 pub use apply::{NODES_MAX, PARTITIONS_MAX, REPLICAS_MAX};
 pub use command::{Applied, MetadataCommand, MetadataResponse, Refused, Registration};
+pub use data_dir_error::DataDirError;
 pub use generation::Generation;
 pub use group::{MetadataError, MetadataGroup, MetadataTiming};
-pub use network::PeerRpc;
+pub use network::{PeerRpc, SERVICE};
 pub use port::MetadataPort;
 pub use settings::{Declaration, Edits};
 pub use state::{Cluster, ClusterId, MembershipId, MetadataState, NodeRecord, PartitionRecord, Settings};

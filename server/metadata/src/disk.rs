@@ -4,7 +4,7 @@
 //! sent, which is the order in which Raft needs its vote and its log on disk.
 
 use super::disk_thread::{Job, Obstacle, Reopen, Worker, rewrite_file};
-use crate::membership::identity::DataDirError;
+use crate::DataDirError;
 use larder_telemetry::WarningLimiter;
 use redb::{Database, DatabaseError, Durability, ReadableDatabase, ReadableTable, StorageError, TableDefinition};
 use std::io;

@@ -29,6 +29,9 @@ use std::time::Duration;
 
 type C = MetadataTypes;
 
+/// The number of the metadata group's service on peer links.
+pub const SERVICE: u8 = 2;
+
 /// Carries a request of the metadata group to another node and its answer back.
 pub trait PeerRpc: Send + Sync + 'static {
     /// Sends `body` to the node and waits for the answer of its
@@ -323,14 +326,13 @@ fn get_transfer_response(from: &mut Bytes) -> Decoded<TransferLeaderResponse<C>>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rpc::service;
     use std::collections::BTreeSet;
 
     /// Messages of released versions can be read, and are still written in the same way.
     #[test]
     fn messages_of_a_released_version() {
         let mut seen = BTreeSet::new();
-        for frame in crate::released::frames().into_iter().filter(|frame| frame.service == service::METADATA) {
+        for frame in larder_peer::released::frames().into_iter().filter(|frame| frame.service == SERVICE) {
             let mut body = frame.body.clone();
             if !frame.is_request {
                 open_answer(body).unwrap();
@@ -351,7 +353,7 @@ mod tests {
                     request(kind, to, generation, |out| put_transfer(out, &transfer))
                 }
                 Kind::Propose => {
-                    let command = crate::metadata::MetadataCommand::decode(&body).unwrap();
+                    let command = crate::MetadataCommand::decode(&body).unwrap();
                     request(kind, to, generation, |out| out.extend_from_slice(&command.encode()))
                 }
                 Kind::Snapshot => {

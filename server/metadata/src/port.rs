@@ -63,23 +63,23 @@ impl MetadataPort for MetadataGroup {
     }
 
     fn confirm_leadership(&self) -> BoxFuture<'_, Result<u64, MetadataError>> {
-        Box::pin(self.confirm_leadership())
+        self.confirm_leadership()
     }
 
     fn propose(&self, command: MetadataCommand) -> BoxFuture<'_, Result<Applied, MetadataError>> {
-        Box::pin(self.propose(command))
+        self.propose(command)
     }
 
     fn add_node(&self, no: NodeNo) -> BoxFuture<'_, Result<(), MetadataError>> {
-        Box::pin(self.add_node(no))
+        self.add_node(no)
     }
 
     fn remove_node(&self, no: NodeNo) -> BoxFuture<'_, Result<(), MetadataError>> {
-        Box::pin(self.remove_node(no))
+        self.remove_node(no)
     }
 
     fn balance(&self, without: Option<NodeNo>) -> BoxFuture<'_, Result<(), MetadataError>> {
-        Box::pin(self.balance(without))
+        self.balance(without)
     }
 
     fn obstacle(&self) -> Option<String> {

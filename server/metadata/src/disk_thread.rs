@@ -6,7 +6,7 @@
 //!
 //! After an error redb refuses everything until the file is opened again.
 
-use crate::membership::identity::DataDirError;
+use crate::DataDirError;
 use larder_telemetry::WarningLimiter;
 use parking_lot::Mutex;
 use redb::backends::FileBackend;

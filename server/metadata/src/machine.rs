@@ -127,7 +127,7 @@ impl RaftStateMachine<MetadataTypes> for MetadataMachine {
                 Arc::clone(&current.state)
             };
             if let Err(refused) = &response {
-                tracing::debug!(%refused, "metadata command refused");
+                larder_base::debug!(%refused, "metadata command refused");
             }
             self.published.send_if_modified(|published| {
                 if state.cluster.is_none() {

@@ -11,8 +11,9 @@ use super::network::{
 use super::state::{ClusterId, MetadataState, Settings};
 use super::types::{EncodedCommand, MetadataTypes, put_vote};
 use super::voters::{self, Candidate};
-use crate::membership::identity::DataDirError;
+use crate::DataDirError;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::NodeNo;
 use larder_base::topology::NodeState;
@@ -113,27 +114,29 @@ impl MetadataGroup {
 
     /// Opens this node's member, or creates a new one. A new one waits as a learner does, until a leader contacts it or
     /// [`bootstrap`](Self::bootstrap) is called.
-    pub async fn open(
+    pub fn open(
         data_dir: &Path,
         me: NodeNo,
         peers: Arc<dyn PeerRpc>,
         timing: MetadataTiming,
-    ) -> Result<Self, MetadataError> {
-        let (disk, closed) = Disk::open(data_dir)?;
-        let published = watch::Sender::new(Arc::new(MetadataState::default()));
-        let states = published.subscribe();
-        let parts = MemberContext { me, peers, timing, published };
-        let member = RaftMember::open(&parts, &disk, data_dir).await?;
-        let inner = Inner {
-            parts,
-            member: RwLock::new(member),
-            renewal: tokio::sync::Mutex::default(),
-            states,
-            data_dir: data_dir.to_owned(),
-            disk: Mutex::new(Some(disk)),
-            closed: Mutex::new(Some(closed)),
-        };
-        Ok(Self(Arc::new(inner)))
+    ) -> BoxFuture<'_, Result<Self, MetadataError>> {
+        Box::pin(async move {
+            let (disk, closed) = Disk::open(data_dir)?;
+            let published = watch::Sender::new(Arc::new(MetadataState::default()));
+            let states = published.subscribe();
+            let parts = MemberContext { me, peers, timing, published };
+            let member = RaftMember::open(&parts, &disk, data_dir).await?;
+            let inner = Inner {
+                parts,
+                member: RwLock::new(member),
+                renewal: tokio::sync::Mutex::default(),
+                states,
+                data_dir: data_dir.to_owned(),
+                disk: Mutex::new(Some(disk)),
+                closed: Mutex::new(Some(closed)),
+            };
+            Ok(Self(Arc::new(inner)))
+        })
     }
 
     fn raft(&self) -> MetadataRaft {
@@ -142,13 +145,15 @@ impl MetadataGroup {
 
     /// The users as of the last entry in this member's log. [`MetadataGroup::state`] lacks that entry until a leader
     /// commits it, and a user that it revokes must not regain access meanwhile.
-    pub async fn latest_users(&self) -> Users {
-        let disk = self.0.disk.lock().clone();
-        let latest = match disk {
-            Some(disk) => generation::latest(&disk).await.ok(),
-            None => None,
-        };
-        latest.map_or_else(|| self.state().users.clone(), |state| state.users)
+    pub fn latest_users(&self) -> BoxFuture<'_, Users> {
+        Box::pin(async move {
+            let disk = self.0.disk.lock().clone();
+            let latest = match disk {
+                Some(disk) => generation::latest(&disk).await.ok(),
+                None => None,
+            };
+            latest.map_or_else(|| self.state().users.clone(), |state| state.users)
+        })
     }
 
     /// The generation that this node's member belongs to.
@@ -178,16 +183,18 @@ impl MetadataGroup {
 
     /// Starts a new generation with this node as the only voter, treating its entire log as committed. Only for a group
     /// that has permanently lost its majority: members that stay in the old generation are refused from then on.
-    pub async fn begin_generation(&self) -> Result<Generation, MetadataError> {
-        let _turn = self.0.renewal.lock().await;
-        let me = self.0.parts.me;
-        let next = Generation { number: self.generation().number.saturating_add(1), founder: me };
-        let disk = self.end_member().await?;
-        generation::begin(&disk, next, me).await.map_err(|error| self.stored(error))?;
-        self.reopen(&disk).await?;
-        // The only voter need not wait for an election timeout.
-        let _ = self.raft().trigger().elect(false).await;
-        Ok(next)
+    pub fn begin_generation(&self) -> BoxFuture<'_, Result<Generation, MetadataError>> {
+        Box::pin(async move {
+            let _turn = self.0.renewal.lock().await;
+            let me = self.0.parts.me;
+            let next = Generation { number: self.generation().number.saturating_add(1), founder: me };
+            let disk = self.end_member().await?;
+            generation::begin(&disk, next, me).await.map_err(|error| self.stored(error))?;
+            self.reopen(&disk).await?;
+            // The only voter need not wait for an election timeout.
+            let _ = self.raft().trigger().elect(false).await;
+            Ok(next)
+        })
     }
 
     /// Switches this member to a later generation and follows its leader.
@@ -222,15 +229,17 @@ impl MetadataGroup {
     }
 
     /// Makes this node the only voter of a new cluster. Repeating this is harmless.
-    pub async fn bootstrap(&self, id: ClusterId, settings: Settings) -> Result<(), MetadataError> {
-        match self.raft().initialize(BTreeSet::from([u64::from(self.0.parts.me.0)])).await {
-            Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
-            Err(error) => return Err(MetadataError::Stopped(error.to_string())),
-        }
-        self.propose(MetadataCommand::CreateCluster { id, settings }).await?;
-        // No older program was ever part of this cluster.
-        self.propose(MetadataCommand::RaiseLevel { to: FeatureLevel::NEWEST }).await?;
-        Ok(())
+    pub fn bootstrap(&self, id: ClusterId, settings: Settings) -> BoxFuture<'_, Result<(), MetadataError>> {
+        Box::pin(async move {
+            match self.raft().initialize(BTreeSet::from([u64::from(self.0.parts.me.0)])).await {
+                Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
+                Err(error) => return Err(MetadataError::Stopped(error.to_string())),
+            }
+            self.propose(MetadataCommand::CreateCluster { id, settings }).await?;
+            // No older program was ever part of this cluster.
+            self.propose(MetadataCommand::RaiseLevel { to: FeatureLevel::NEWEST }).await?;
+            Ok(())
+        })
     }
 
     /// Subscribes to the states that this node applies, starting with the current one. The leader may be ahead.
@@ -266,50 +275,56 @@ impl MetadataGroup {
 
     /// Asks a quorum whether this node still leads. Returns the term that orders to partitions carry, which also grows
     /// with the generation. When this returns, all that was acknowledged before is applied on this node.
-    pub async fn confirm_leadership(&self) -> Result<u64, MetadataError> {
-        let term = self.metrics(|metrics| metrics.current_term);
-        match timeout(ATTEMPT, self.raft().ensure_linearizable(ReadPolicy::ReadIndex)).await {
-            Ok(Ok(_)) if self.metrics(|metrics| metrics.current_term) == term => Ok(self.generation().order_term(term)),
-            Ok(Ok(_)) => Err(MetadataError::NotLeader(self.leader())),
-            Ok(Err(RaftError::Fatal(error))) => Err(MetadataError::Stopped(error.to_string())),
-            Ok(Err(_)) => Err(MetadataError::NotLeader(self.leader())),
-            Err(_) => Err(MetadataError::TimedOut("no quorum confirms the leader".to_owned())),
-        }
+    pub fn confirm_leadership(&self) -> BoxFuture<'_, Result<u64, MetadataError>> {
+        Box::pin(async move {
+            let term = self.metrics(|metrics| metrics.current_term);
+            match timeout(ATTEMPT, self.raft().ensure_linearizable(ReadPolicy::ReadIndex)).await {
+                Ok(Ok(_)) if self.metrics(|metrics| metrics.current_term) == term => {
+                    Ok(self.generation().order_term(term))
+                }
+                Ok(Ok(_)) => Err(MetadataError::NotLeader(self.leader())),
+                Ok(Err(RaftError::Fatal(error))) => Err(MetadataError::Stopped(error.to_string())),
+                Ok(Err(_)) => Err(MetadataError::NotLeader(self.leader())),
+                Err(_) => Err(MetadataError::TimedOut("no quorum confirms the leader".to_owned())),
+            }
+        })
     }
 
     /// Proposes a command, forwarding it to the leader if necessary. It may be applied more than once; all commands are
     /// idempotent.
-    pub async fn propose(&self, command: MetadataCommand) -> Result<Applied, MetadataError> {
-        let command = Bytes::from(command.encode());
-        let deadline = Instant::now() + Duration::from_millis(self.0.parts.timing.propose_ms_max);
-        let mut pause = RETRY_FIRST;
-        let mut hint = None;
-        let mut attempts = 0;
-        loop {
-            let target = hint.take().or_else(|| self.leader()).unwrap_or_else(|| self.fallback_target(attempts));
-            let attempt = if target == self.0.parts.me {
-                self.propose_here(command.clone()).await
-            } else {
-                self.forward(target, command.clone()).await
-            };
-            let reason = match attempt {
-                ProposalOutcome::Answered(response) => return Ok(response?),
-                ProposalOutcome::NotLeader(leader) => {
-                    hint = leader.filter(|leader| *leader != target);
-                    "no leader is known".to_owned()
+    pub fn propose(&self, command: MetadataCommand) -> BoxFuture<'_, Result<Applied, MetadataError>> {
+        Box::pin(async move {
+            let command = Bytes::from(command.encode());
+            let deadline = Instant::now() + Duration::from_millis(self.0.parts.timing.propose_ms_max);
+            let mut pause = RETRY_FIRST;
+            let mut hint = None;
+            let mut attempts = 0;
+            loop {
+                let target = hint.take().or_else(|| self.leader()).unwrap_or_else(|| self.fallback_target(attempts));
+                let attempt = if target == self.0.parts.me {
+                    self.propose_here(command.clone()).await
+                } else {
+                    self.forward(target, command.clone()).await
+                };
+                let reason = match attempt {
+                    ProposalOutcome::Answered(response) => return Ok(response?),
+                    ProposalOutcome::NotLeader(leader) => {
+                        hint = leader.filter(|leader| *leader != target);
+                        "no leader is known".to_owned()
+                    }
+                    ProposalOutcome::Failed(reason) => reason,
+                };
+                // A change of generation stops the member on purpose, so wait for the end of it.
+                drop(self.0.renewal.lock().await);
+                self.check_running()?;
+                if Instant::now() + pause >= deadline {
+                    return Err(MetadataError::TimedOut(reason));
                 }
-                ProposalOutcome::Failed(reason) => reason,
-            };
-            // A change of generation stops the member on purpose, so wait for the end of it.
-            drop(self.0.renewal.lock().await);
-            self.check_running()?;
-            if Instant::now() + pause >= deadline {
-                return Err(MetadataError::TimedOut(reason));
+                sleep(pause).await;
+                pause = (pause * 2).min(RETRY_MAX);
+                attempts += 1;
             }
-            sleep(pause).await;
-            pause = (pause * 2).min(RETRY_MAX);
-            attempts += 1;
-        }
+        })
     }
 
     /// The member to ask if no leader is known: this node, or the others in turn while a full disk keeps this node from
@@ -342,8 +357,8 @@ impl MetadataGroup {
     }
 
     /// Answers a request of another node's member.
-    pub async fn handle(&self, mut request: Bytes) -> Bytes {
-        answer(self.answer_to(&mut request).await)
+    pub fn handle(&self, mut request: Bytes) -> BoxFuture<'_, Bytes> {
+        Box::pin(async move { answer(self.answer_to(&mut request).await) })
     }
 
     async fn answer_to(&self, body: &mut Bytes) -> Result<Vec<u8>, String> {
@@ -402,86 +417,96 @@ impl MetadataGroup {
 
     /// Adds a registered node to the group, as a voter if one more is useful. Only the leader can do this. Returns once
     /// the node has caught up.
-    pub async fn add_node(&self, no: NodeNo) -> Result<(), MetadataError> {
-        let is_member = self.metrics(|metrics| metrics.membership_config.get_node(&u64::from(no.0)).is_some());
-        if !is_member {
-            self.change(self.raft().add_learner(u64::from(no.0), (), false)).await?;
-        }
-        let limit = Duration::from_millis(self.0.parts.timing.propose_ms_max);
-        let wait = self.raft().wait(Some(limit));
-        // If this node leads no more, there is no replication to watch; `balance` then reports it.
-        let settled = |metrics: &Metrics| metrics.replication.is_none() || is_fit(metrics, no);
-        if no != self.0.parts.me && wait.metrics(settled, "a node has caught up").await.is_err() {
-            return Err(MetadataError::TimedOut(format!("node {no} has not caught up")));
-        }
-        self.balance(None).await
+    pub fn add_node(&self, no: NodeNo) -> BoxFuture<'_, Result<(), MetadataError>> {
+        Box::pin(async move {
+            let is_member = self.metrics(|metrics| metrics.membership_config.get_node(&u64::from(no.0)).is_some());
+            if !is_member {
+                self.change(self.raft().add_learner(u64::from(no.0), (), false)).await?;
+            }
+            let limit = Duration::from_millis(self.0.parts.timing.propose_ms_max);
+            let wait = self.raft().wait(Some(limit));
+            // If this node leads no more, there is no replication to watch; `balance` then reports it.
+            let settled = |metrics: &Metrics| metrics.replication.is_none() || is_fit(metrics, no);
+            if no != self.0.parts.me && wait.metrics(settled, "a node has caught up").await.is_err() {
+                return Err(MetadataError::TimedOut(format!("node {no} has not caught up")));
+            }
+            self.balance(None).await
+        })
     }
 
     /// Removes a node from the group. Only the leader can do this, and it cannot remove itself: it hands its leadership
     /// over and returns an error that names the next leader, which has to be asked again.
-    pub async fn remove_node(&self, no: NodeNo) -> Result<(), MetadataError> {
-        if no == self.0.parts.me {
-            let heir = self.members().0.into_iter().find(|voter| *voter != no && self.is_fit(*voter));
-            let Some(heir) = heir else {
-                return Err(MetadataError::TimedOut("no other voter is fit to lead".to_owned()));
-            };
-            self.transfer_leadership(heir).await?;
-            return Err(MetadataError::NotLeader(Some(heir)));
-        }
-        self.balance(Some(no)).await?;
-        if self.metrics(|metrics| metrics.membership_config.get_node(&u64::from(no.0)).is_some()) {
-            let removed = ChangeMembers::RemoveNodes(BTreeSet::from([u64::from(no.0)]));
-            self.change(self.raft().change_membership_if(removed, true, [self.same_membership()])).await?;
-        }
-        Ok(())
+    pub fn remove_node(&self, no: NodeNo) -> BoxFuture<'_, Result<(), MetadataError>> {
+        Box::pin(async move {
+            if no == self.0.parts.me {
+                let heir = self.members().0.into_iter().find(|voter| *voter != no && self.is_fit(*voter));
+                let Some(heir) = heir else {
+                    return Err(MetadataError::TimedOut("no other voter is fit to lead".to_owned()));
+                };
+                self.transfer_leadership(heir).await?;
+                return Err(MetadataError::NotLeader(Some(heir)));
+            }
+            self.balance(Some(no)).await?;
+            if self.metrics(|metrics| metrics.membership_config.get_node(&u64::from(no.0)).is_some()) {
+                let removed = ChangeMembers::RemoveNodes(BTreeSet::from([u64::from(no.0)]));
+                self.change(self.raft().change_membership_if(removed, true, [self.same_membership()])).await?;
+            }
+            Ok(())
+        })
     }
 
     /// Reselects the group's voters, excluding `without` if given. The leader calls this again when learners have
     /// caught up.
-    pub async fn balance(&self, without: Option<NodeNo>) -> Result<(), MetadataError> {
-        let state = self.state();
-        let (now, learners) = self.members();
-        // A node that is leaving or away was made a learner for that reason, and must not vote again.
-        let stays = |no: NodeNo| {
-            let record = state.nodes.get(&no);
-            record.is_some_and(|node| matches!(node.state, NodeState::Joining | NodeState::Up) && !node.away)
-        };
-        let candidates: Vec<Candidate> = now
-            .iter()
-            .chain(&learners)
-            .filter(|no| Some(**no) != without && (now.contains(no) || (stays(**no) && self.is_fit(**no))))
-            .map(|&no| {
-                let zone = state.nodes.get(&no).and_then(|node| node.zone.clone());
-                Candidate { no, zone, votes: now.contains(&no) }
-            })
-            .collect();
-        let voters = voters::choose(&candidates);
-        let joint = self.metrics(|metrics| metrics.membership_config.get_joint_config().len() > 1);
-        if voters.is_empty() || (voters == now && !joint) {
-            return Ok(());
-        }
-        let ids: BTreeSet<u64> = voters.iter().map(|no| u64::from(no.0)).collect();
-        self.change(self.raft().change_membership_if(ids, true, [self.same_membership()])).await
+    pub fn balance(&self, without: Option<NodeNo>) -> BoxFuture<'_, Result<(), MetadataError>> {
+        Box::pin(async move {
+            let state = self.state();
+            let (now, learners) = self.members();
+            // A node that is leaving or away was made a learner for that reason, and must not vote again.
+            let stays = |no: NodeNo| {
+                let record = state.nodes.get(&no);
+                record.is_some_and(|node| matches!(node.state, NodeState::Joining | NodeState::Up) && !node.away)
+            };
+            let candidates: Vec<Candidate> = now
+                .iter()
+                .chain(&learners)
+                .filter(|no| Some(**no) != without && (now.contains(no) || (stays(**no) && self.is_fit(**no))))
+                .map(|&no| {
+                    let zone = state.nodes.get(&no).and_then(|node| node.zone.clone());
+                    Candidate { no, zone, votes: now.contains(&no) }
+                })
+                .collect();
+            let voters = voters::choose(&candidates);
+            let joint = self.metrics(|metrics| metrics.membership_config.get_joint_config().len() > 1);
+            if voters.is_empty() || (voters == now && !joint) {
+                return Ok(());
+            }
+            let ids: BTreeSet<u64> = voters.iter().map(|no| u64::from(no.0)).collect();
+            self.change(self.raft().change_membership_if(ids, true, [self.same_membership()])).await
+        })
     }
 
     /// Asks the voter `to` to take the lead. It leads once it has won its election, not when this returns.
-    pub async fn transfer_leadership(&self, to: NodeNo) -> Result<(), MetadataError> {
-        let asked = self.raft().trigger().transfer_leader(u64::from(to.0)).await;
-        asked.map_err(|error| MetadataError::Stopped(error.to_string()))
+    pub fn transfer_leadership(&self, to: NodeNo) -> BoxFuture<'_, Result<(), MetadataError>> {
+        Box::pin(async move {
+            let asked = self.raft().trigger().transfer_leader(u64::from(to.0)).await;
+            asked.map_err(|error| MetadataError::Stopped(error.to_string()))
+        })
     }
 
     /// Stops this member and closes its file.
-    pub async fn shutdown(&self) -> Result<(), MetadataError> {
-        let _turn = self.0.renewal.lock().await;
-        drop(self.0.disk.lock().take());
-        self.raft().shutdown().await.map_err(|error| MetadataError::Stopped(error.to_string()))?;
-        let closed = self.0.closed.lock().take();
-        if let Some(closed) = closed
-            && timeout(ATTEMPT, closed.wait()).await.is_err()
-        {
-            return Err(MetadataError::TimedOut("the metadata file is still in use".to_owned()));
-        }
-        Ok(())
+    pub fn shutdown(&self) -> BoxFuture<'_, Result<(), MetadataError>> {
+        Box::pin(async move {
+            let _turn = self.0.renewal.lock().await;
+            drop(self.0.disk.lock().take());
+            self.raft().shutdown().await.map_err(|error| MetadataError::Stopped(error.to_string()))?;
+            let closed = self.0.closed.lock().take();
+            if let Some(closed) = closed
+                && timeout(ATTEMPT, closed.wait()).await.is_err()
+            {
+                return Err(MetadataError::TimedOut("the metadata file is still in use".to_owned()));
+            }
+            Ok(())
+        })
     }
 
     fn metrics<T>(&self, get: impl FnOnce(&Metrics) -> T) -> T {
