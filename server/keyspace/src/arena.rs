@@ -309,7 +309,7 @@ impl Arena {
         chunk_bytes(class_of(bytes))
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn chunk(&self, at: Ref) -> &[u8] {
         let class = &self.classes[(at >> INDEX_BITS) as usize];
         let (page, start) = class.locate(at & INDEX_MASK);
@@ -323,7 +323,7 @@ impl Arena {
         class.pages.get(class.locate(at & INDEX_MASK).0).into_iter().for_each(prefetch_line);
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn chunk_mut(&mut self, at: Ref) -> &mut [u8] {
         let class = &mut self.classes[(at >> INDEX_BITS) as usize];
         let (page, start) = class.locate(at & INDEX_MASK);

@@ -272,7 +272,7 @@ impl Parts {
     }
 
     /// The deadline. It may have been written under an earlier window than `window`.
-    #[inline]
+    #[inline(always)]
     pub(super) fn deadline(&self, chunk: &[u8], window: Window) -> Option<UnixMs> {
         let width = deadline_bytes(self.flags);
         match width {
@@ -311,7 +311,7 @@ pub(super) type Use = u64;
 
 pub(super) const USE_BITS: u32 = 48;
 
-#[inline]
+#[inline(always)]
 pub(super) fn use_of(chunk: &[u8]) -> Use {
     u64::from(u32_at(chunk, 0)) | u64::from(u16::from_le_bytes([chunk[4], chunk[5]])) << 32
 }

@@ -7,7 +7,7 @@ use super::{CallError, PeerService, Traffic};
 use crate::tls::Stream;
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
-use std::collections::HashMap;
+use rustc_hash::FxHashMap;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -70,7 +70,7 @@ impl SendBuffers {
 pub(super) struct Connection {
     out: Mutex<SendBuffers>,
     wake: Notify,
-    pending: Mutex<HashMap<u64, oneshot::Sender<Bytes>>>,
+    pending: Mutex<FxHashMap<u64, oneshot::Sender<Bytes>>>,
     next_id: AtomicU64,
     closed: AtomicBool,
     /// Bytes that were passed to `send` and are not written yet.
@@ -104,7 +104,7 @@ impl Connection {
         Self {
             out: Mutex::default(),
             wake: Notify::new(),
-            pending: Mutex::new(HashMap::new()),
+            pending: Mutex::default(),
             next_id: AtomicU64::new(1),
             closed: AtomicBool::new(false),
             unwritten: AtomicUsize::new(0),

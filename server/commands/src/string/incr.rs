@@ -78,7 +78,7 @@ fn add(context: &mut Context<'_>, key: &[u8], increment: i64, reply: &mut ReplyB
     let old = old.map_or(Ok(0), |number| number.ok_or(CommandError::NotInteger))?;
     let sum = old.checked_add(increment).ok_or(CommandError::Overflow)?;
     let mut digits = itoa::Buffer::new();
-    context.keyspace.set_string(key, digits.format(sum).as_bytes(), Deadline::Keep, context.touch);
+    context.update_string(key, digits.format(sum).as_bytes(), Deadline::Keep);
     reply.integer(sum);
     Ok(())
 }

@@ -86,7 +86,7 @@ impl<'a> Options<'a> {
 fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     let (key, value) = (&args[1], &args[2]);
     if args.len() == 3 {
-        context.replace(key, |context| context.keyspace.set_string(key, value, Deadline::Clear, context.touch));
+        context.store_string(key, value, Deadline::Clear);
         reply.ok();
         return Ok(());
     }

@@ -232,6 +232,7 @@ impl Context<'_> {
     }
 
     /// [`Context::store_string`] for a string that was made from the one at `key`.
+    #[inline]
     pub fn update_string(&mut self, key: &[u8], value: &[u8], deadline: Deadline) {
         match deadline {
             Deadline::At(at) if at <= self.now => {

@@ -13,8 +13,8 @@ use larder_base::feature_level::FeatureLevel;
 use larder_engine::exec::encoded_batch;
 use larder_engine::exec::encoded_batch::BatchReader;
 use larder_engine::internal::request_id::{Answer, RequestId};
+use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
-use std::collections::HashMap;
 use std::sync::Arc;
 
 /// Longer replies are not put into the log.
@@ -36,7 +36,7 @@ pub enum RecoveredOutcome {
 /// The forwarded sub-batches that await a response.
 #[derive(Default)]
 pub(crate) struct TrackedRequests {
-    sent: HashMap<RequestId, Option<RecoveredOutcome>>,
+    sent: FxHashMap<RequestId, Option<RecoveredOutcome>>,
     /// Truncated entries that this replica proposed as leader.
     discarded: Vec<TruncatedEntry>,
 }
