@@ -19,6 +19,7 @@ use larder_cluster::routing::forwarding;
 use larder_cluster::rpc::service;
 use larder_engine::bus::exchange;
 use larder_engine::bus::request::PeerRequest;
+use larder_engine::client::address::Address;
 use larder_engine::client::session::{Client, PortKind, Session};
 use larder_engine::node::NodePort;
 use larder_engine::scripting::propagation;
@@ -238,7 +239,8 @@ impl Node {
         let node = Arc::clone(self);
         spawn_on(self.pid, async move {
             let address = ([127, 0, 0, 1], 1).into();
-            let client = node.port.clients().register(address, address, boot_ns() / 1_000_000);
+            let client =
+                node.port.clients().register(Address::Tcp(address), Address::Tcp(address), boot_ns() / 1_000_000);
             let _registered = ClientGuard(&*node.port, client.id);
             let session = Session::new(Arc::clone(&client), port, true);
             let mut executor = ClientExecutor::new(Arc::clone(&node.dispatcher), session);

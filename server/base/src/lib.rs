@@ -2,6 +2,7 @@
 
 pub mod byte_reader;
 pub mod clock;
+pub mod cpus;
 pub mod decimal;
 pub mod env;
 pub mod feature_level;

@@ -12,6 +12,7 @@ use larder_base::topology::{HostPort, NodeInfo, NodeState, Owners, Topology};
 use larder_base::users::Users;
 use larder_config::Settings;
 use larder_engine::bus::request::PeerRequest;
+use larder_engine::client::address::Address;
 use larder_engine::client::session::{Client, Clients, PortKind, Session};
 use larder_engine::node::plan::{Change, Plan};
 use larder_engine::node::{
@@ -82,7 +83,7 @@ impl StubNode {
     /// A connection through `port`.
     pub fn connect(&self, port: PortKind) -> Session {
         let (address, local) = ("127.0.0.1:50000".parse().unwrap(), "127.0.0.1:6379".parse().unwrap());
-        let client = self.clients.register(address, local, 1);
+        let client = self.clients.register(Address::Tcp(address), Address::Tcp(local), 1);
         let mut session = Session::new(client, port, true);
         session.databases = self.settings().live().databases();
         session

@@ -106,7 +106,7 @@ impl<RT: AsyncRuntime> Member<RT> {
 
 /// Polls the stats of the other nodes for the life of this node.
 pub(crate) async fn run(node: Arc<ClusterNode>) {
-    let cores = std::thread::available_parallelism().map_or(1, |count| count.get() as u64);
+    let cores = larder_base::cpus::count() as u64;
     let mut before = (clock::boot_ns(), cpu_ns());
     loop {
         clock::next_timer_tick(PERIOD).await;

@@ -172,7 +172,7 @@ impl Recovery {
             }
         };
         thread::scope(|threads| {
-            let others = thread::available_parallelism().map_or(0, |cores| cores.get() - 1);
+            let others = larder_base::cpus::count() - 1;
             (0..others).for_each(|_| drop(threads.spawn(work)));
             work();
         });

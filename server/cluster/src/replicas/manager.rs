@@ -100,7 +100,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         });
         let slots = slots.collect();
         let (metadata_term, over, ended_changed) = (AtomicU64::new(0), Mutex::default(), Notify::new());
-        let loads = Semaphore::new(std::thread::available_parallelism().map_or(1, usize::from));
+        let loads = Semaphore::new(larder_base::cpus::count());
         let (startup_checkpoint, aborts_checkpoint) = (OnceLock::new(), AtomicBool::new(false));
         Arc::new(Self {
             me,

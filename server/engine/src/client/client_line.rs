@@ -31,6 +31,7 @@ pub fn write_line(out: &mut String, clients: &Clients, client: &Client, readonly
         (client.is_subscribed(), 'P'),
         (multi > 0, 'x'),
         (client.is_blocked(), 'b'),
+        (client.address.is_unix(), 'U'),
         (readonly, 'r'),
         (client.no_evict.load(Relaxed), 'e'),
         (client.no_touch.load(Relaxed), 'T'),

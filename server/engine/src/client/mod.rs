@@ -1,6 +1,7 @@
 //! The state of a connection that other tasks access: the fields of CLIENT LIST, and the means to close, pause and
 //! unblock it.
 
+pub mod address;
 pub mod busy;
 pub mod client_line;
 pub mod client_memory;
@@ -15,13 +16,13 @@ use super::pubsub::inbox::Inbox;
 use crate::acl::{Call, User};
 use crate::exec::encoded_batch::BatchReader;
 use crate::spec::lookup::Lookup;
+use address::Address;
 use bytes::Bytes;
 use client_memory::{ClientMemory, ClientMemoryKind};
 use larder_protocol::ProtocolVersion;
 use parking_lot::Mutex;
 use session::PortKind;
 use std::future::poll_fn;
-use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU16, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::{Poll, Waker};
@@ -33,9 +34,9 @@ pub struct Client {
     /// Increases with every connection to this node.
     pub id: u64,
     /// The client's socket address.
-    pub address: SocketAddr,
+    pub address: Address,
     /// The node's socket address.
-    pub local_address: SocketAddr,
+    pub local_address: Address,
     /// Boot time at accept; the wall clock might be changed later.
     pub created_boot_ms: u64,
     /// Names and versions that the client gave itself.
@@ -152,8 +153,8 @@ pub struct Labels {
 impl Client {
     pub(super) fn new(
         id: u64,
-        address: SocketAddr,
-        local_address: SocketAddr,
+        address: Address,
+        local_address: Address,
         now_boot_ms: u64,
         memory: ClientMemory,
     ) -> Self {

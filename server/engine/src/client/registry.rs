@@ -1,6 +1,7 @@
 //! The registry of a node's connections, and the state that they share.
 
 use super::Client;
+use super::address::Address;
 use super::client_memory::{ClientMemory, RunningCommandMemory, UnauthenticatedInputs, WaitingReplies};
 use super::logged_commands::CommandLogs;
 use super::monitors::Monitors;
@@ -15,7 +16,6 @@ use crate::tracking::watchdog::RemoteTracking;
 use larder_base::ids::{ClientId, NodeNo};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
@@ -61,7 +61,7 @@ const NUMBER_BITS: u32 = ClientId::LOCAL_BITS;
 
 impl Clients {
     /// Registers a connection.
-    pub fn register(&self, address: SocketAddr, local_address: SocketAddr, now_boot_ms: u64) -> Arc<Client> {
+    pub fn register(&self, address: Address, local_address: Address, now_boot_ms: u64) -> Arc<Client> {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed) + 1;
         let memory = ClientMemory::new(Arc::clone(&self.large_bytes), Arc::clone(&self.replies));
         let client = Arc::new(Client::new(id, address, local_address, now_boot_ms, memory));

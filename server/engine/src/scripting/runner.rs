@@ -4,6 +4,7 @@ use super::limits::ScriptRun;
 use super::scripts::Scripts;
 use crate::acl::denials::Origin;
 use crate::acl::{Call, User};
+use crate::client::address::Address;
 use crate::client::client_memory::ClientMemory;
 use crate::client::session::{PortKind, Session};
 use crate::client::{Client, monitors};
@@ -265,7 +266,13 @@ impl<'c, 'k> Runner<'c, 'k> {
     fn as_on_connection(&mut self, entry: &CommandEntry, args: Args<'_>, reply: &mut ReplyBuffer) -> bool {
         let (Handler::Connection(run), Some(node)) = (&entry.spec.handler, self.scripts.node()) else { return false };
         let nobody = (Ipv4Addr::UNSPECIFIED, 0).into();
-        let client = Client::new(0, nobody, nobody, 0, ClientMemory::new(Arc::default(), Arc::default()));
+        let client = Client::new(
+            0,
+            Address::Tcp(nobody),
+            Address::Tcp(nobody),
+            0,
+            ClientMemory::new(Arc::default(), Arc::default()),
+        );
         let mut session = Session::new(Arc::new(client), PortKind::Client, true);
         session.version = reply.version();
         let mut stats = self.scripts.cached_stats.read().clone();

@@ -19,7 +19,7 @@ pub(super) struct PendingMonitorLine {
 
 impl ClientExecutor {
     fn describe(&self, entry: &CommandEntry, args: Args<'_>) -> Option<Bytes> {
-        monitors::describe(self.session.client.address, self.session.database, entry, args)
+        monitors::describe(self.session.client.address.monitored(), self.session.database, entry, args)
     }
 
     /// Shows a command that has run.

@@ -6,19 +6,22 @@ use super::socket::Socket;
 use super::tls_detection::TlsDetector;
 use super::{operators, proxy_protocol};
 use larder_engine::acl;
+use larder_engine::client::address::Address;
 use larder_engine::client::session::PortKind;
 use larder_telemetry::WarningLimiter;
 use socket2::{Domain, Protocol, SockRef, TcpKeepalive, Type};
 use std::io;
 use std::net::SocketAddr;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixListener as StdUnixListener;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpStream, UnixListener};
 
 /// Length of the listen backlog. The kernel may allow less (`net.core.somaxconn`, 4096 by default). A client that finds
 /// it full retries after a second, then with growing delays.
-const BACKLOG: i32 = 16_384;
+pub const BACKLOG: i32 = 16_384;
 /// Connections accepted before yielding to established clients.
 const AT_ONCE: u64 = 32;
 /// Pause after accept has failed, as when there are no file descriptors left.
@@ -36,7 +39,7 @@ const PROTECTED: &[u8] =
 /// A bound socket, and which kind of clients it is for.
 pub struct Listener {
     pub(super) kind: PortKind,
-    pub(super) socket: std::net::TcpListener,
+    pub(super) socket: ListeningSocket,
     /// Set if the listener accepts TLS.
     pub(super) certificates: Option<Arc<Certificates>>,
     /// Whether plaintext is accepted. If TLS is accepted too, a client's first byte decides.
@@ -46,17 +49,24 @@ pub struct Listener {
 impl Listener {
     /// A plaintext listener on a socket from [`bind`].
     pub fn new(socket: std::net::TcpListener, kind: PortKind) -> Self {
-        Self { kind, socket, certificates: None, is_plain: true }
+        Self { kind, socket: ListeningSocket::Tcp(socket), certificates: None, is_plain: true }
     }
 
     /// A listener for both plaintext and TLS clients.
     pub fn either(socket: std::net::TcpListener, kind: PortKind, certificates: Option<Arc<Certificates>>) -> Self {
-        Self { kind, socket, certificates, is_plain: true }
+        Self { kind, socket: ListeningSocket::Tcp(socket), certificates, is_plain: true }
     }
 
     /// A listener for TLS clients only.
     pub fn secure(socket: std::net::TcpListener, kind: PortKind, certificates: Arc<Certificates>) -> Self {
-        Self { kind, socket, certificates: Some(certificates), is_plain: false }
+        Self { kind, socket: ListeningSocket::Tcp(socket), certificates: Some(certificates), is_plain: false }
+    }
+
+    /// A listener on a non-blocking Unix socket, which is bound to `path`. Its clients are those of the client port.
+    /// As in Redis, they do not use TLS.
+    pub fn unix(socket: StdUnixListener, path: &str) -> Self {
+        let socket = ListeningSocket::Unix(socket, path.into());
+        Self { kind: PortKind::Client, socket, certificates: None, is_plain: true }
     }
 
     /// Duplicates the listener's file descriptor. Fails if the process has none left.
@@ -65,8 +75,54 @@ impl Listener {
         Ok(Self { kind: self.kind, socket: self.socket.try_clone()?, certificates, is_plain: self.is_plain })
     }
 
-    pub fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.socket.local_addr()
+    /// Its TCP address, if it has one.
+    pub fn local_addr(&self) -> Option<SocketAddr> {
+        match &self.socket {
+            ListeningSocket::Tcp(socket) => socket.local_addr().ok(),
+            ListeningSocket::Unix(..) => None,
+        }
+    }
+}
+
+/// A listening socket that is registered with no event loop.
+pub(super) enum ListeningSocket {
+    Tcp(std::net::TcpListener),
+    Unix(StdUnixListener, Arc<str>),
+}
+
+impl ListeningSocket {
+    fn try_clone(&self) -> io::Result<Self> {
+        Ok(match self {
+            Self::Tcp(socket) => Self::Tcp(socket.try_clone()?),
+            Self::Unix(socket, path) => Self::Unix(socket.try_clone()?, Arc::clone(path)),
+        })
+    }
+
+    /// Registers the socket with the current core's event loop.
+    pub fn attach(self) -> io::Result<Acceptor> {
+        Ok(match self {
+            Self::Tcp(socket) => Acceptor::Tcp(TcpListener::from_std(socket)?),
+            Self::Unix(socket, path) => Acceptor::Unix(UnixListener::from_std(socket)?, path),
+        })
+    }
+}
+
+/// A listening socket on a core.
+pub(super) enum Acceptor {
+    Tcp(TcpListener),
+    Unix(UnixListener, Arc<str>),
+}
+
+impl Acceptor {
+    /// The next connection, and its client's address. `socket` explains why both families give a `TcpStream`.
+    async fn accept(&self) -> io::Result<(TcpStream, Address)> {
+        match self {
+            Self::Tcp(listener) => listener.accept().await.map(|(stream, peer)| (stream, peer.into())),
+            Self::Unix(listener, path) => {
+                let stream = OwnedFd::from(listener.accept().await?.0.into_std()?);
+                Ok((TcpStream::from_std(stream.into())?, Address::Unix(Arc::clone(path))))
+            }
+        }
     }
 }
 
@@ -92,7 +148,7 @@ pub fn listen(address: SocketAddr, kind: PortKind) -> io::Result<Listener> {
 /// Accepts until the task is dropped.
 pub(super) async fn accept(
     shared: Arc<ServerState>,
-    listener: TcpListener,
+    listener: Acceptor,
     kind: PortKind,
     certificates: Option<Arc<Certificates>>,
     is_plain: bool,
@@ -105,8 +161,10 @@ pub(super) async fn accept(
         match listener.accept().await {
             Ok((stream, peer)) => {
                 let way = ConnectionSetup { kind, certificates: certificates.clone(), is_plain };
-                if shared.proxies.contain(peer.ip()) {
-                    tokio::spawn(way.begin_proxied(Arc::clone(&shared), stream, peer));
+                if let Address::Tcp(proxy) = peer
+                    && shared.proxies.contain(proxy.ip())
+                {
+                    tokio::spawn(way.begin_proxied(Arc::clone(&shared), stream, proxy));
                 } else {
                     way.begin(&shared, stream, peer);
                 }
@@ -129,10 +187,10 @@ struct ConnectionSetup {
 }
 
 impl ConnectionSetup {
-    fn begin(self, shared: &Arc<ServerState>, stream: TcpStream, peer: SocketAddr) {
+    fn begin(self, shared: &Arc<ServerState>, stream: TcpStream, peer: Address) {
         let done = match self.certificates {
-            Some(certificates) if !self.is_plain => secure(shared, stream, peer, self.kind, certificates),
-            certificates => admit(shared, Socket::new(stream, None), peer, self.kind, certificates),
+            Some(certificates) if !self.is_plain => secure(shared, stream, peer.clone(), self.kind, certificates),
+            certificates => admit(shared, Socket::new(stream, None), &peer, self.kind, certificates),
         };
         if let Err(error) = done {
             larder_base::debug!(%peer, %error, "a connection was lost while it was accepted");
@@ -144,7 +202,7 @@ impl ConnectionSetup {
         static FAILED: WarningLimiter = WarningLimiter::new();
         let header = tokio::time::timeout(proxy_protocol::TIME, proxy_protocol::client_address(&mut stream)).await;
         match header.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
-            Ok(client) => self.begin(&shared, stream, client.unwrap_or(proxy)),
+            Ok(client) => self.begin(&shared, stream, client.unwrap_or(proxy).into()),
             // A load balancer's health check may connect and close at once.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {}
             Err(error) => {
@@ -160,7 +218,7 @@ impl ConnectionSetup {
 fn secure(
     shared: &Arc<ServerState>,
     stream: TcpStream,
-    peer: SocketAddr,
+    peer: Address,
     kind: PortKind,
     certificates: Arc<Certificates>,
 ) -> io::Result<()> {
@@ -175,10 +233,10 @@ fn secure(
     let shared = Arc::clone(shared);
     tokio::spawn(async move {
         let (handshakes, stats) = (&shared.handshakes, shared.dispatcher.node.stats());
-        let secured = handshakes.handshake(&stream, Vec::new(), &certificates, peer, stats).await;
+        let secured = handshakes.handshake(&stream, Vec::new(), &certificates, &peer, stats).await;
         // `handshake` has already reported a failure.
         let Ok(tls) = secured else { return };
-        if let Err(error) = admit(&shared, Socket::new(stream, Some(tls)), peer, kind, None) {
+        if let Err(error) = admit(&shared, Socket::new(stream, Some(tls)), &peer, kind, None) {
             larder_base::debug!(%peer, %error, "a connection was lost while it was accepted");
         }
     });
@@ -189,7 +247,7 @@ fn secure(
 fn admit(
     shared: &Arc<ServerState>,
     mut stream: Socket,
-    peer: SocketAddr,
+    peer: &Address,
     kind: PortKind,
     certificates: Option<Arc<Certificates>>,
 ) -> io::Result<()> {
@@ -199,32 +257,35 @@ fn admit(
     stats.connections_received.fetch_add(1, Ordering::Relaxed);
     if node.clients().len() as u64 >= live.maxclients() {
         if let Some(place) = shared.operators.take(peer) {
-            tokio::spawn(operators::serve(Arc::clone(shared), stream, peer, kind, place));
+            tokio::spawn(operators::serve(Arc::clone(shared), stream, peer.clone(), kind, place));
             return Ok(());
         }
         stats.connections_rejected.fetch_add(1, Ordering::Relaxed);
         let _ = stream.try_write(TOO_MANY);
         return Ok(());
     }
-    if live.protected_mode() && !acl::wants_login(&**node) && !peer.ip().to_canonical().is_loopback() {
+    if live.protected_mode() && !acl::wants_login(&**node) && !peer.is_local() {
         stats.connections_rejected.fetch_add(1, Ordering::Relaxed);
         let _ = stream.try_write(PROTECTED);
         return Ok(());
     }
-    let local = prepare(shared, stream.tcp())?;
+    let local = prepare(shared, stream.tcp(), peer)?;
     let tls_detection =
         certificates.map(|certificates| TlsDetector { certificates, handshakes: Arc::clone(&shared.handshakes) });
-    shared.open(stream, peer, local, kind, (false, tls_detection))?;
+    shared.open(stream, peer.clone(), local, kind, (false, tls_detection))?;
     Ok(())
 }
 
-/// Sets the options that every client's socket has, and returns its local address.
-pub(super) fn prepare(shared: &ServerState, stream: &TcpStream) -> io::Result<SocketAddr> {
+/// Sets the options that every TCP client's socket has, and returns the local address.
+pub(super) fn prepare(shared: &ServerState, stream: &TcpStream, peer: &Address) -> io::Result<Address> {
+    if peer.is_unix() {
+        return Ok(peer.clone());
+    }
     stream.set_nodelay(true)?;
     if let Some(probes) = keepalive(shared.dispatcher.node.settings().live().tcp_keepalive_seconds()) {
         SockRef::from(stream).set_tcp_keepalive(&probes)?;
     }
-    stream.local_addr()
+    stream.local_addr().map(Address::Tcp)
 }
 
 /// Probes a connection that has been idle for `seconds`, then again after each third of that, as in Redis. 0: no

@@ -2,7 +2,6 @@
 
 use super::core_balancer::CoreBalancer;
 use std::io;
-use std::num::NonZero;
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -26,9 +25,9 @@ struct Core {
 }
 
 impl Cores {
-    /// Starts `count` threads; 0: as many as the process may use at once.
+    /// Starts `count` threads; 0: as many as the process uses CPUs.
     pub fn start(count: usize) -> io::Result<Self> {
-        let count = if count == 0 { std::thread::available_parallelism().map_or(1, NonZero::get) } else { count };
+        let count = if count == 0 { larder_base::cpus::count() } else { count };
         let cores = (0..count).map(Self::start_one).collect::<io::Result<Vec<_>>>()?;
         let core_balancer = CoreBalancer::new(cores.iter().map(|core| (core.handle.clone(), core.thread_id)).collect());
         Ok(Self { cores, core_balancer })

@@ -12,13 +12,13 @@ use super::certificates::Certificates;
 use super::client_certificates::take_refused;
 use super::tls::Tls;
 use futures::FutureExt;
+use larder_engine::client::address::Address;
 use larder_telemetry::{Stats, WarningLimiter};
 use parking_lot::Mutex;
 use socket2::SockRef;
 use std::future::poll_fn;
 use std::io::{self, ErrorKind};
-use std::net::{Shutdown, SocketAddr};
-use std::num::NonZero;
+use std::net::Shutdown;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, mpsc};
 use std::time::{Duration, Instant};
@@ -95,7 +95,7 @@ impl Handshakes {
         tcp: &TcpStream,
         records: Vec<u8>,
         certificates: &Certificates,
-        peer: SocketAddr,
+        peer: &Address,
         stats: &Stats,
     ) -> io::Result<Box<Tls>> {
         let _under_way = UnderWay::enter(&self.under_way);
@@ -142,7 +142,7 @@ impl Handshakes {
 fn start_threads() -> mpsc::Sender<Job> {
     let (sender, jobs) = mpsc::channel::<Job>();
     let jobs = Arc::new(Mutex::new(jobs));
-    for number in 0..std::thread::available_parallelism().map_or(1, NonZero::get) {
+    for number in 0..larder_base::cpus::count() {
         let jobs = Arc::clone(&jobs);
         let work = move || {
             // If this fails, established clients merely wait a little longer during handshakes.
@@ -201,10 +201,10 @@ async fn within<T>(left: &mut Duration, work: impl Future<Output = io::Result<T>
 
 /// Counts and logs a failed handshake. Operators must see whose certificates are refused, but clients must not be able
 /// to flood the log.
-fn report(error: &io::Error, peer: SocketAddr, stats: &Stats) {
+fn report(error: &io::Error, peer: &Address, stats: &Stats) {
     static REFUSED: WarningLimiter = WarningLimiter::new();
     static DISTRUSTED: WarningLimiter = WarningLimiter::new();
-    let address = peer.ip();
+    let address = peer.host();
     let cause = error.get_ref();
     let of_tls = cause.and_then(|cause| cause.downcast_ref::<rustls::Error>());
     let refused = cause.and_then(|cause| cause.downcast_ref::<RefusedCertificate>());

@@ -29,7 +29,7 @@ mod sweep;
 mod tls;
 mod tls_detection;
 
-pub use accept::{Listener, bind, listen};
+pub use accept::{BACKLOG, Listener, bind, listen};
 pub use certificates::Certificates;
 pub use cores::Cores;
 pub use server::Server;

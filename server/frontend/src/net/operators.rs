@@ -8,9 +8,9 @@ use super::accept::{TOO_MANY, prepare};
 use super::server::ServerState;
 use super::socket::Socket;
 use larder_base::clock;
+use larder_engine::client::address::Address;
 use larder_engine::client::session::{Activity, PortKind};
 use std::io;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -32,9 +32,9 @@ impl Default for OperatorSlots {
 }
 
 impl OperatorSlots {
-    /// Takes a permit for a connection from `peer`, if that is a loopback address and a permit is free.
-    pub fn take(&self, peer: SocketAddr) -> Option<OwnedSemaphorePermit> {
-        if !peer.ip().to_canonical().is_loopback() {
+    /// Takes a permit for a connection from `peer`, if that is on this machine and a permit is free.
+    pub fn take(&self, peer: &Address) -> Option<OwnedSemaphorePermit> {
+        if !peer.is_local() {
             return None;
         }
         Arc::clone(&self.0).try_acquire_owned().ok()
@@ -45,7 +45,7 @@ impl OperatorSlots {
 pub(super) async fn serve(
     shared: Arc<ServerState>,
     mut stream: Socket,
-    peer: SocketAddr,
+    peer: Address,
     kind: PortKind,
     place: OwnedSemaphorePermit,
 ) -> io::Result<()> {
@@ -54,7 +54,7 @@ pub(super) async fn serve(
         let _ = stream.try_write(TOO_MANY);
         return Ok(());
     }
-    let local = prepare(&shared, stream.tcp())?;
+    let local = prepare(&shared, stream.tcp(), &peer)?;
     let client = shared.open(stream, peer, local, kind, (true, None))?;
     while shared.dispatcher.node.clients().find(client.id).is_some() {
         if client.idle_ms(clock::boot_ms()) > IDLE_MS_MAX && client.activity() != Activity::Working {

@@ -14,13 +14,13 @@ use crate::executor::ClientExecutor;
 use larder_base::clock;
 use larder_config::{Networks, setting};
 use larder_engine::acl;
+use larder_engine::client::address::Address;
 use larder_engine::client::session::{Client, PortKind, Session};
 use parking_lot::Mutex;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 
@@ -32,7 +32,7 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Limits how many connections close before other clients get a turn: a close takes as long as several commands.
 static CLOSING: Semaphore = Semaphore::const_new(32);
 
-/// Serves the client port and the cluster port.
+/// Serves the client port, the cluster port and the Unix socket.
 ///
 /// It stops in two steps. First the listeners close, and so does each connection when it has finished its current
 /// batch. What is left after the grace period is killed.
@@ -59,8 +59,8 @@ impl ServerState {
     pub fn open(
         &self,
         stream: Socket,
-        peer: SocketAddr,
-        local: SocketAddr,
+        peer: Address,
+        local: Address,
         kind: PortKind,
         (operator_commands_only, tls_detection): (bool, Option<TlsDetector>),
     ) -> io::Result<Arc<Client>> {
@@ -115,15 +115,15 @@ impl Server {
             core.spawn(Arc::clone(shared.cores.core_balancer()).watch(lock_waits)),
         ];
         for listener in listeners {
-            addresses.push((listener.kind, listener.local_addr()?));
+            addresses.extend(listener.local_addr().map(|address| (listener.kind, address)));
             let Listener { kind, socket, certificates, is_plain } = listener;
-            let socket = TcpListener::from_std(socket)?;
+            let socket = socket.attach()?;
             tasks.push(core.spawn(accept(Arc::clone(&shared), socket, kind, certificates, is_plain)));
         }
         Ok(Self { shared, addresses, tasks: Mutex::new(tasks) })
     }
 
-    /// Where it listens, with the actual port where port 0 was asked for.
+    /// The TCP addresses where it listens, with the actual port where port 0 was asked for.
     pub fn addresses(&self) -> &[(PortKind, SocketAddr)] {
         &self.addresses
     }

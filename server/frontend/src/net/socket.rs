@@ -1,4 +1,8 @@
 //! A client's socket, with or without TLS.
+//!
+//! A connection to the Unix socket is held in a `TcpStream`, too. Reading, writing, polling and closing are the same
+//! system calls for both families, so commands pay for no distinction. Addresses and TCP's options do differ: only
+//! `accept` asks for those.
 
 use super::tls::{Tls, try_send};
 use bytes::BytesMut;

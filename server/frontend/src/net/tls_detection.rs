@@ -34,7 +34,8 @@ impl TlsDetector {
         client: &Client,
         node: &dyn NodePort,
     ) -> io::Result<()> {
-        let agreed = self.handshakes.handshake(stream.tcp(), records, &self.certificates, client.address, node.stats());
+        let agreed =
+            self.handshakes.handshake(stream.tcp(), records, &self.certificates, &client.address, node.stats());
         stream.secure(agreed.await?);
         Ok(())
     }
@@ -42,7 +43,7 @@ impl TlsDetector {
     /// Refuses a plaintext client if TLS is required, unless it is on this machine.
     pub fn pass_plain(stream: &mut Socket, client: &Client, node: &dyn NodePort) -> io::Result<()> {
         let is_required = node.settings().get(setting!("tls-required")) == "yes";
-        if is_required && !client.address.ip().to_canonical().is_loopback() {
+        if is_required && !client.address.is_local() {
             let _ = stream.try_write(WANTS_TLS);
             return Err(io::Error::other("the client does not use TLS"));
         }

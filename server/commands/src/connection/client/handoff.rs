@@ -23,6 +23,8 @@ pub(super) static MAINT_NOTIFICATIONS: CommandSpec = CommandSpec {
 const NEEDS_RESP3: CommandError = CommandError::text("ERR notifications need RESP3: send HELLO 3 first");
 const NEEDS_CLIENT_PORT: CommandError =
     CommandError::text("ERR there are no such notifications on the cluster port, where nodes redirect clients");
+const NEEDS_TCP: CommandError =
+    CommandError::text("ERR there are no such notifications on a Unix socket, which leads to one node only");
 const NEEDS_SETTING: CommandError = CommandError::text(
     "ERR nodes do not name each other to clients unless 'client-maint-notifications' is yes: use the moving-endpoint-type none",
 );
@@ -42,6 +44,7 @@ fn notify(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut Reply
         (false, _) => HandoffMode::Nothing,
         _ if context.session.version != ProtocolVersion::Resp3 => return Err(NEEDS_RESP3),
         _ if context.session.port == PortKind::Cluster => return Err(NEEDS_CLIENT_PORT),
+        _ if client.address.is_unix() => return Err(NEEDS_TCP),
         (true, false) => HandoffMode::Leave,
         (true, true) if context.node.settings().get(setting!("client-maint-notifications")) == "yes" => {
             HandoffMode::Elsewhere
