@@ -333,7 +333,8 @@ fn clean_shutdowns_log_no_errors() {
 
 #[test]
 fn a_lone_node_that_comes_back_is_no_alarm() {
-    let mut cluster = Cluster::start(1, &[]);
+    // In a container with a memory limit, a node without `maxmemory` warns.
+    let mut cluster = Cluster::start(1, &["--maxmemory", "50%"]);
     cluster[0].stop(MOVE_LIMIT);
     let before = cluster[0].log().len();
     cluster[0].start_again();

@@ -100,6 +100,12 @@ pub enum ClusterError {
         /// The peer address of that process.
         at: HostPort,
     },
+    /// The node has no peer port, but its cluster has other members.
+    #[error(
+        "this data directory belongs to a cluster of several nodes, but with port 0 and unixsocket a node runs alone: \
+         set port"
+    )]
+    NoPeerPort,
     /// The checkpoint or WAL cannot be read. A node that holds the only replicas does not start without them.
     #[error("{0}{advice}", advice = advice(.0))]
     Saved(#[from] CheckpointError),

@@ -108,7 +108,8 @@ fn values(setting: &Setting) -> String {
     };
     match setting.kind {
         Kind::Bytes(..) => "bytes".into(),
-        Kind::BytesOrPercent => "bytes, or `N%`".into(),
+        Kind::BytesOrPercent | Kind::BytesOrShare => "bytes, or `N%`".into(),
+        Kind::Mode => "octal, 0 to 777".into(),
         Kind::BytesOrNever => "bytes, or -1".into(),
         Kind::Integer(least, most) | Kind::Capped(least, most, ..) => match most {
             1_000_000_000.. => format!("{least} or more{unit}"),

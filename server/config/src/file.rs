@@ -3,7 +3,7 @@
 use super::redis_file::{self, Directive, Directives};
 use super::setting::{Change, Kind, Setting};
 use super::store::SetError;
-use super::table::SETTINGS;
+use super::table::{SETTINGS, find};
 use super::text_file::read_text;
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
@@ -54,7 +54,7 @@ pub(super) fn pairs(path: &Path, text: &str) -> Result<Directives, ConfigFileErr
     let place = path.display().to_string();
     let mut list = Vec::new();
     for (name, item) in document.iter() {
-        let text = item.as_value().and_then(text_of).ok_or_else(|| {
+        let text = item.as_value().and_then(|value| text_for(name, value)).ok_or_else(|| {
             let reason = "must be a string, an integer, true, false, or an array of strings".to_string();
             ConfigFileError::Value {
                 place: Some(place.clone()),
@@ -72,6 +72,16 @@ fn load(path: &Path) -> Result<String, ConfigFileError> {
 
 fn parse(path: &Path, text: &str) -> Result<DocumentMut, ConfigFileError> {
     text.parse().map_err(|error: toml_edit::TomlError| ConfigFileError::Syntax(path.into(), error.to_string()))
+}
+
+/// The text of the value of the setting `name`. Permissions keep their digits: `0o770` means the same as `770`.
+fn text_for(name: &str, value: &Value) -> Option<String> {
+    if let Value::Integer(number) = value
+        && find(name).is_some_and(|(_, setting)| setting.kind == Kind::Mode)
+    {
+        return Some(number.display_repr().trim_start_matches("0o").to_owned());
+    }
+    text_of(value)
 }
 
 fn text_of(value: &Value) -> Option<String> {
@@ -108,7 +118,7 @@ pub(super) fn updated(path: &Path, text: &str, values: &[Option<String>]) -> Res
         if setting.change == Change::Fact || (!listed && value == setting.default) {
             continue;
         }
-        let unchanged = document.get(name).and_then(Item::as_value).and_then(text_of);
+        let unchanged = document.get(name).and_then(Item::as_value).and_then(|value| text_for(name, value));
         let unchanged =
             unchanged.and_then(|old| super::value::parse(setting, &old).ok()).map(|old| setting.completed(None, old));
         if unchanged.as_ref() == Some(value) {
@@ -131,6 +141,7 @@ fn to_toml(setting: &Setting, value: &str) -> Value {
         | Kind::Port
         | Kind::Bytes(..)
         | Kind::BytesOrPercent
+        | Kind::BytesOrShare
         | Kind::BytesOrNever => value.parse::<i64>().map_or_else(|_| value.into(), Value::from),
         Kind::Words => Value::Array(value.split_whitespace().collect::<Array>()),
         _ => value.into(),

@@ -12,6 +12,7 @@ mod file;
 mod flags;
 pub mod key_events;
 mod live;
+mod memory_share;
 mod networks;
 mod redis;
 mod redis_file;

@@ -18,6 +18,7 @@ pub struct OutputLimit {
 #[derive(Debug, Default)]
 pub struct Live {
     pub(super) maxmemory: AtomicU64,
+    pub(super) machine_bytes: AtomicU64,
     pub(super) policy: AtomicU8,
     /// `maxmemory-clients`, either in bytes or as a percentage.
     pub(super) clients_bytes: AtomicU64,
@@ -45,6 +46,11 @@ impl Live {
     #[inline]
     pub fn maxmemory(&self) -> u64 {
         self.maxmemory.load(Ordering::Relaxed)
+    }
+
+    /// The memory of the machine, or the limit of the node's container if that is lower; 0: unknown.
+    pub fn machine_bytes(&self) -> u64 {
+        self.machine_bytes.load(Ordering::Relaxed)
     }
 
     /// The eviction policy: one of [`POLICIES`].

@@ -35,7 +35,7 @@ const NO_PRIMARY: &str = "nodes replicate each other once they have joined a clu
     running server, send the command REPLICAOF, or use larder import --follow";
 const STANDARD_ERROR: &str = "logs go to standard error";
 const FOREGROUND: &str = "the process stays in the foreground; it notifies systemd without this setting";
-const NO_SOCKET: &str = "clients connect over TCP only";
+const NO_SOCKET: &str = "connections use plain TCP or a Unix socket";
 const LOCKED: &str = "there is no such command";
 const ANY_CORE: &str = "threads are not pinned to CPUs";
 
@@ -186,9 +186,6 @@ pub(super) const SETTINGS: &[Setting] = &[
     fact("client-query-buffer-limit", MEMORY, "1073741824", "the maximum command length is fixed"),
     fact("bind-source-addr", Text, "", "the operating system chooses the source address of peer connections"),
     fact("socket-mark-id", Integer(0, u32::MAX as i64), "0", "sockets have no mark"),
-    fact("unixsocket", Text, "", NO_SOCKET),
-    fact("unixsocketperm", Text, "0", NO_SOCKET),
-    fact("unixsocketgroup", Text, "", NO_SOCKET),
     fact("mptcp", YesNo, "no", NO_SOCKET),
     fact("repl-mptcp", YesNo, "no", NO_SOCKET),
     line(fact("rdma-bind", Text, "", NO_SOCKET)),

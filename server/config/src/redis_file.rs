@@ -45,7 +45,6 @@ const HARMLESS: &[&str] = &[
     "supervised",
     "syslog-enabled",
     "tcp-backlog",
-    "unixsocketperm",
 ];
 
 /// Whether a file is written for Redis: its first line is `name value`, not `name = value`.
@@ -173,12 +172,16 @@ impl Directives {
         if *hash == expected { Ok(()) } else { Err(ConfigFileError::Syntax(place.into(), USERS.to_owned())) }
     }
 
-    /// In Redis, `port 0` leaves only the TLS port open. Here every port accepts both, and `tls-required` refuses
-    /// plaintext.
+    /// In Redis, `port 0` leaves only the TLS port and the Unix socket open. Here every port accepts TLS, and
+    /// `tls-required` refuses plaintext.
     fn translate_ports(&mut self) -> Result<(), ConfigFileError> {
         let Some(port) = self.find("port").filter(|&port| self.list[port].text == "0") else { return Ok(()) };
         let secure = self.find("tls-port").filter(|&secure| self.list[secure].text != "0");
-        let secure = secure.ok_or_else(|| invalid(&self.list[port].place, "port", "clients connect over TCP only"))?;
+        if secure.is_none() && self.find("unixsocket").is_some_and(|socket| !self.list[socket].text.is_empty()) {
+            return Ok(());
+        }
+        let reason = "0 leaves clients no way to connect: set unixsocket or tls-port in this file";
+        let secure = secure.ok_or_else(|| invalid(&self.list[port].place, "port", reason))?;
         self.list[port].text = self.list[secure].text.clone();
         self.list[secure].name = "tls-required".to_owned();
         self.list[secure].text = "yes".to_owned();
@@ -336,7 +339,7 @@ mod tests {
             ("user default on nopass ~a* +@all", "line 2: users belong in a file of their own"),
             ("requirepass a # b", "line 2: requirepass: wrong number of arguments"),
             ("maxmemory much", "line 2: maxmemory: argument must be a memory value"),
-            ("port 0", "line 2: port: clients connect over TCP only"),
+            ("port 0", "line 2: port: 0 leaves clients no way to connect"),
             ("requirepass \"x", "line 2: quotes do not match"),
             ("port", "line 2: port has no value"),
             ("include /nowhere/redis.conf", "line 2: include /nowhere/redis.conf: No such file"),

@@ -9,6 +9,10 @@ pub enum Kind {
     Bytes(u64, u64),
     /// A number of bytes, or a percentage of `maxmemory`: `5%`.
     BytesOrPercent,
+    /// A number of bytes, or a percentage of the node's memory: `75%`.
+    BytesOrShare,
+    /// File permissions in octal: `770`.
+    Mode,
     /// An integer within these bounds.
     Integer(i64, i64),
     /// An integer within the first two bounds, which is then clamped to the other two (Redis's `hz`).

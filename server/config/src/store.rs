@@ -5,8 +5,9 @@ use super::file::{self, ConfigFileError};
 use super::flags::PERSIST;
 use super::key_events::Classes;
 use super::live::Live;
+use super::memory_share;
 use super::redis_file::{Directive, is_ignored};
-use super::setting::{Change, Setting};
+use super::setting::{Change, Kind, Setting};
 use super::table::{POLICIES, SETTINGS, SettingName, find};
 use super::value;
 use crate::setting;
@@ -205,14 +206,15 @@ impl Settings {
     /// The value of row `index` of the table. Panics if there is no such row.
     pub fn at(&self, index: usize) -> String {
         let actual = self.actual.read()[index].clone();
-        actual.or_else(|| self.given_at(index)).unwrap_or_else(|| match SETTINGS[index].name {
+        let value = actual.or_else(|| self.given_at(index)).unwrap_or_else(|| match SETTINGS[index].name {
             "maxmemory-policy" => {
                 let limited =
                     self.number(setting!("maxmemory")) > 0 || self.is_limited_elsewhere.load(Ordering::Relaxed);
                 if limited { "allkeys-lru" } else { "noeviction" }.to_string()
             }
             _ => SETTINGS[index].default.to_string(),
-        })
+        });
+        if SETTINGS[index].kind == Kind::BytesOrShare { memory_share::in_bytes(&self.live, value) } else { value }
     }
 
     /// The words of a setting that is a list.
@@ -285,7 +287,13 @@ impl Settings {
 
     /// Whether the system picked this port.
     pub fn was_picked(&self, name: SettingName) -> bool {
-        self.values.read()[name.index()].as_deref() == Some("0")
+        let may_be_picked = !self.is_socket_only() || name == setting!("http-port");
+        may_be_picked && self.values.read()[name.index()].as_deref() == Some("0")
+    }
+
+    /// Whether clients connect through the Unix socket only. With a socket, `port 0` means no TCP, as in Redis.
+    pub fn is_socket_only(&self) -> bool {
+        self.number(setting!("port")) == 0 && self.text(setting!("unixsocket")).is_some()
     }
 
     /// Settings in the file and flags that have no effect here.

@@ -21,19 +21,15 @@ pub(super) fn parse(setting: &Setting, text: &str) -> Result<String, String> {
             None => Err(format!("argument(s) must be one of the following: {}", words.join(", "))),
         },
         Kind::StopOptions => stop_options(text),
-        Kind::Bytes(min, max) => {
-            let bytes = parse_bytes(text).ok_or("argument must be a memory value")?;
-            if !(min..=max).contains(&bytes) {
-                return Err(format!("argument must be between {min} and {max} inclusive"));
-            }
-            Ok(bytes.to_string())
-        }
+        Kind::Bytes(min, max) => bytes(text, min, max),
+        Kind::BytesOrShare if !text.ends_with('%') => bytes(text, 0, i64::MAX as u64),
+        Kind::Mode => mode(text),
         Kind::BytesOrNever if text == "-1" => Ok(text.to_owned()),
         Kind::BytesOrNever => {
             let bytes = parse_bytes(text).filter(|bytes| i64::try_from(*bytes).is_ok());
             bytes.map(|bytes| bytes.to_string()).ok_or("argument must be a memory value, or -1".into())
         }
-        Kind::BytesOrPercent => match text.strip_suffix('%').map(str::parse::<u64>) {
+        Kind::BytesOrPercent | Kind::BytesOrShare => match text.strip_suffix('%').map(str::parse::<u64>) {
             Some(Ok(0)) => Ok("0".into()),
             Some(Ok(percent @ ..=100)) => Ok(format!("{percent}%")),
             Some(Ok(_)) => Err("percentage argument must be less or equal to 100".into()),
@@ -82,6 +78,22 @@ fn stop_options(text: &str) -> Result<String, String> {
     }
     let options: Vec<&str> = WORDS[1..].iter().copied().filter(|word| given.contains(word)).collect();
     Ok(if options.is_empty() { WORDS[0].into() } else { options.join(" ") })
+}
+
+fn bytes(text: &str, min: u64, max: u64) -> Result<String, String> {
+    let bytes = parse_bytes(text).ok_or("argument must be a memory value")?;
+    if !(min..=max).contains(&bytes) {
+        return Err(format!("argument must be between {min} and {max} inclusive"));
+    }
+    Ok(bytes.to_string())
+}
+
+fn mode(text: &str) -> Result<String, String> {
+    match u64::from_str_radix(text, 8) {
+        Ok(mode @ ..=0o777) => Ok(format!("{mode:o}")),
+        Ok(_) => Err("argument must be between 0 and 777 inclusive".into()),
+        Err(_) => Err("argument couldn't be parsed as an octal number".into()),
+    }
 }
 
 fn integer(text: &str, min: i64, max: i64) -> Result<String, String> {
@@ -166,6 +178,17 @@ mod tests {
         for wrong in ["", "x", "1tb", "-1", "99999999999999999999", "99999999999gb", "1 mb"] {
             assert_eq!(parse_bytes(wrong), None, "{wrong}");
         }
+    }
+
+    #[test]
+    fn permissions_are_octal_in_every_notation() {
+        for text in ["unixsocketperm 0770", "unixsocketperm = 770", "unixsocketperm = 0o770", "unixsocketperm = '770'"]
+        {
+            let settings = crate::Settings::from_text(text).unwrap();
+            assert_eq!(settings.find("unixsocketperm").unwrap(), "770", "{text}");
+            assert_eq!(settings.to_text(text).unwrap().trim(), text);
+        }
+        assert!(["778", "1000", "-1", "rw", ""].iter().all(|wrong| mode(wrong).is_err()));
     }
 
     #[test]

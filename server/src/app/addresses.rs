@@ -1,6 +1,6 @@
 //! The addresses where a node listens, and those that it advertises.
 
-use super::{Failure, failed, misconfigured};
+use super::{Failure, failed, misconfigured, socket_only};
 use larder_base::topology::HostPort;
 use larder_config::{SettingName, Settings, parse_host_port, setting};
 use larder_frontend::net;
@@ -21,6 +21,7 @@ pub(super) struct Bind {
 }
 
 /// The four ports and the sockets bound to them.
+#[derive(Default)]
 pub(super) struct BoundSockets {
     pub addresses: Vec<IpAddr>,
     pub client: Vec<TcpListener>,
@@ -29,6 +30,8 @@ pub(super) struct BoundSockets {
     pub cluster: Vec<TcpListener>,
     pub peer: Vec<TcpListener>,
     pub http: Vec<TcpListener>,
+    /// The Unix socket. It is bound after the data directory was created, where it may be.
+    pub unix: Option<net::Listener>,
 }
 
 /// The addresses that other nodes and clients are given.
@@ -66,6 +69,10 @@ impl Unreachable {
 
     /// Returns once the node has reached itself at this address.
     async fn check_one(&self, setting: &str, address: HostPort) {
+        if address.port == 0 {
+            // The node serves only its Unix socket.
+            return;
+        }
         let name = format!("{address} ({setting})");
         let begun = Instant::now();
         let mut is_reported = false;
@@ -112,6 +119,9 @@ const OFFSETS: [(SettingName, u16); 3] =
 
 /// Binds all ports, and records in the settings which they are.
 pub(super) fn bind(settings: &Settings) -> Result<BoundSockets, (Failure, String)> {
+    if settings.is_socket_only() {
+        return socket_only::bind(settings);
+    }
     let binds = resolve(&settings.words(setting!("bind"))).map_err(misconfigured)?;
     let (addresses, client) =
         bind_port(&binds, setting!("port"), settings.number(setting!("port")) as u16).map_err(failed)?;
@@ -138,10 +148,10 @@ pub(super) fn bind(settings: &Settings) -> Result<BoundSockets, (Failure, String
         port => bind_port(&binds, setting!("tls-port"), port).map_err(failed)?.1,
     };
     let [cluster, peer, http] = others.try_into().map_err(|_| failed("three other ports"))?;
-    Ok(BoundSockets { addresses, client, secure, cluster, peer, http })
+    Ok(BoundSockets { addresses, client, secure, cluster, peer, http, unix: None })
 }
 
-fn note(settings: &Settings, name: SettingName, sockets: &[TcpListener]) -> Result<(), String> {
+pub(super) fn note(settings: &Settings, name: SettingName, sockets: &[TcpListener]) -> Result<(), String> {
     let port = sockets.first().ok_or("nothing to bind")?.local_addr().map_err(|error| error.to_string())?.port();
     settings.record_actual(name, &port.to_string());
     Ok(())

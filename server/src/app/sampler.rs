@@ -47,6 +47,11 @@ pub(super) async fn run(node: Arc<Node>) {
     let mut huge_pages = false;
     loop {
         node.stats.sample(clock::boot_ns() / 1_000_000);
+        // A running container can be resized.
+        if system::machine_bytes().is_some_and(|bytes| node.settings.set_machine_bytes(bytes)) {
+            tracing::info!(bytes = node.settings.live().maxmemory(), "maxmemory follows a new memory limit");
+            node.apply_memory_settings();
+        }
         // This also records the peak.
         let stats = CachedStats::of(&*node);
         huge_pages = huge_pages::update(huge_pages, stats.memory.used, node.cluster.budget().limit_bytes() as u64);

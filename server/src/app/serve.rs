@@ -12,7 +12,10 @@ use super::node::Node;
 use super::signals::StopSignals;
 use super::stop::StopSwitch;
 use super::waiting::{self, WaitingNode};
-use super::{Outcome, descriptors, failed, huge_pages, misconfigured, overview, secret, shutdown, system, wiring};
+use super::{
+    Outcome, descriptors, failed, huge_pages, misconfigured, overview, resources, secret, shutdown, system,
+    unix_socket, wiring,
+};
 use clap::ArgMatches;
 use futures::future::BoxFuture;
 use larder_base::clock;
@@ -75,8 +78,9 @@ pub(super) fn run(matches: &ArgMatches) -> Outcome {
     // Reports wrong addresses before any port is bound.
     seeds(&settings).map_err(misconfigured)?;
     descriptors::raise_limit(&settings);
+    resources::adopt(&settings).map_err(misconfigured)?;
     let secret = secret::from(&settings).map_err(failed)?;
-    let bound = addresses::bind(&settings)?;
+    let mut bound = addresses::bind(&settings)?;
     if secret.is_empty() && !bound.addresses.iter().all(IpAddr::is_loopback) {
         return Err(failed(
             "the peer port would be open to other machines without a cluster secret. Set LARDER_CLUSTER_SECRET or \
@@ -85,6 +89,8 @@ pub(super) fn run(matches: &ArgMatches) -> Outcome {
     }
     let advertised = addresses::advertise(&settings, &bound.addresses);
     let data_dir = data_dir(&settings).map_err(failed)?;
+    let _socket_file;
+    (bound.unix, _socket_file) = unix_socket::listen(&settings)?.unzip();
     let cores = Cores::start(0).map_err(failed)?;
     runtime.block_on(serve(Arc::new(settings), secret, bound, advertised, data_dir, Arc::new(cores)))
 }
@@ -139,7 +145,9 @@ async fn serve(
     let join = seeds(&settings).map_err(misconfigured)?;
     let unreachable = Unreachable::default();
     core.spawn(unreachable.clone().check(advertised.clone()));
-    let listeners = client_listeners(bound.client, bound.cluster, bound.secure, certificates.as_ref());
+    core.spawn(resources::watch_memory(Arc::clone(&settings)));
+    let mut listeners = client_listeners(bound.client, bound.cluster, bound.secure, certificates.as_ref());
+    listeners.extend(bound.unix);
     let identity = data_dir.identity();
     let unloaded = UnloadedData::find(&settings, identity.membership.is_none(), &advertised.client);
     let is_restart = identity.membership.is_some();
@@ -272,6 +280,7 @@ fn announce(settings: &Settings, bound: &BoundSockets) {
         cluster,
         peer,
         http,
+        unixsocket = settings.text(setting!("unixsocket")),
         "larder starts"
     );
     let maxmemory = settings.live().maxmemory();

@@ -1,6 +1,9 @@
 //! Operating system interfaces: systemd notifications, memory stats and random bytes.
 
+use super::cgroup::ControlGroups;
 use sd_notify::NotifyState;
+use std::path::Path;
+use std::sync::OnceLock;
 
 /// Notifies systemd (`Type=notify`) that the node is ready, with a status text.
 pub(super) fn notify_ready(status: &str) {
@@ -34,8 +37,13 @@ pub(super) fn own_resident_bytes() -> Option<usize> {
 /// Memory of the machine in bytes, or the limit of the process's control group if that is lower.
 pub(super) fn machine_bytes() -> Option<u64> {
     let machine = kilobytes("/proc/meminfo", "MemTotal:")?;
-    let limit = std::fs::read_to_string("/sys/fs/cgroup/memory.max").ok().and_then(|text| text.trim().parse().ok());
-    Some(limit.map_or(machine, |limit: u64| limit.min(machine)))
+    Some(control_groups().memory_bytes().map_or(machine, |limit| limit.min(machine)))
+}
+
+/// The control groups of this process.
+pub(super) fn control_groups() -> &'static ControlGroups {
+    static GROUPS: OnceLock<ControlGroups> = OnceLock::new();
+    GROUPS.get_or_init(|| ControlGroups::of(Path::new("/proc/self")))
 }
 
 fn kilobytes(path: &str, field: &str) -> Option<u64> {

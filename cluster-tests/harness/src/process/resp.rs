@@ -4,6 +4,8 @@ use super::security::{Security, Stream, secure};
 use bytes::Bytes;
 use std::io::{self, BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::os::unix::net::UnixStream;
+use std::path::Path;
 use std::time::Duration;
 
 /// The longest wait for a connection.
@@ -71,6 +73,14 @@ impl Client {
             None => Box::new(stream),
         };
         Ok(Self { stream: BufReader::with_capacity(64 * 1024, stream), out: Vec::new() })
+    }
+
+    /// Connects to a Unix socket.
+    pub fn connect_unix(path: &Path, reply_timeout: Duration) -> io::Result<Self> {
+        let stream = UnixStream::connect(path)?;
+        stream.set_read_timeout(Some(reply_timeout))?;
+        stream.set_write_timeout(Some(reply_timeout))?;
+        Ok(Self { stream: BufReader::new(Box::new(stream)), out: Vec::new() })
     }
 
     /// Sends one command and reads its reply.

@@ -132,6 +132,9 @@ impl ClusterNode {
     /// If both hold data, or the other cannot be reached.
     pub fn meet<'a>(&'a self, other: &'a HostPort) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(async move {
+            if self.metadata.state().nodes.get(&self.no()).is_some_and(|node| node.peer.port == 0) {
+                return Err("ERR with port 0 and unixsocket, a node runs alone: restart it with a port".into());
+            }
             let answer = self.control(other, &ControlRequest::Describe).await?;
             let ControlReply::Description { cluster, nodes, has_data, .. } = answer else {
                 return Err(format!("ERR unexpected answer of {other}"));

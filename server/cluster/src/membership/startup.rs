@@ -112,6 +112,11 @@ impl Startup {
         who.no = membership.no;
         starting.peers.set_me(who);
         let metadata = starting.open_metadata(origin, membership.no).await?;
+        if starting.config.peer.port == 0
+            && metadata.state().nodes.values().any(|node| node.no != membership.no && !node.state.is_gone())
+        {
+            return Err(ClusterError::NoPeerPort);
+        }
         let states = metadata.subscribe();
         starting.peers.set_cluster_keys(Box::new(move |own| link_keys(&states.borrow(), membership.no, own)));
         starting.config.waiting.set_metadata(&metadata);

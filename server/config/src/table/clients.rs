@@ -1,13 +1,21 @@
 //! Client limits and timeouts.
 
 use crate::live::Live;
-use crate::setting::Change::{Runtime, Shared, SharedAtStart};
+use crate::setting::Change::{Runtime, Shared, SharedAtStart, Start};
 use crate::setting::{Kind, Setting, also, setting};
 use crate::value;
 use std::sync::atomic::Ordering;
 
 pub(super) const SETTINGS: &[Setting] = &[
     setting("databases", Kind::Integer(1, u16::MAX as i64), "16", SharedAtStart, "N", "Number of databases for SELECT"),
+    setting(
+        "threads",
+        Kind::Integer(0, 1024),
+        "0",
+        Start,
+        "N",
+        "Threads that serve clients and replicate; 0: one for each CPU, within the CPU quota of the container",
+    ),
     Setting {
         check: Some(check_clients),
         ..setting("maxclients", Kind::Integer(1, 1_000_000), "10000", Runtime, "N", "Maximum number of clients")

@@ -1,18 +1,23 @@
 //! Memory limits and eviction.
 
 use super::POLICIES;
+use crate::memory_share;
 use crate::setting::Change::{Runtime, Shared};
 use crate::setting::{Kind, Setting, setting};
 
 pub(super) const SETTINGS: &[Setting] = &[
-    setting(
-        "maxmemory",
-        Kind::Bytes(0, i64::MAX as u64),
-        "0",
-        Runtime,
-        "BYTES",
-        "Memory limit, with Redis's units (100mb, 2gb); 0: no limit",
-    ),
+    Setting {
+        check: Some(memory_share::check),
+        ..setting(
+            "maxmemory",
+            Kind::BytesOrShare,
+            "0",
+            Runtime,
+            "BYTES|N%",
+            "Memory limit, with Redis's units (100mb, 2gb), or as a percentage of the container's memory limit or else the \
+         machine's memory; 0: no limit",
+        )
+    },
     setting(
         "maxmemory-policy",
         Kind::OneOf(POLICIES),

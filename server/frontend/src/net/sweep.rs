@@ -22,10 +22,9 @@ static STUCK_CLOSED: WarningLimiter = WarningLimiter::new();
 /// Sweeps until the task is dropped.
 pub(super) async fn sweep(node: Arc<dyn NodePort>) {
     let mut over_soft: HashMap<u64, Instant> = HashMap::new();
-    let machine_bytes = node.memory().machine.unwrap_or(0);
     loop {
         let live = node.settings().live();
-        node.clients().replies.set_bytes_max(live.clients_bytes_max(machine_bytes));
+        node.clients().replies.set_bytes_max(live.clients_bytes_max(live.machine_bytes()));
         clock::next_timer_tick(PERIOD).await;
         make_room(&*node);
         let (timeout, limits) = (live.timeout_seconds(), [false, true].map(|subscriber| live.output_limit(subscriber)));

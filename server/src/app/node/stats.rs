@@ -71,7 +71,7 @@ impl NodeStats for Node {
             logs,
             clients,
             resident: system::resident_bytes(),
-            machine: system::machine_bytes(),
+            machine: Some(self.settings.live().machine_bytes()).filter(|bytes| *bytes > 0),
         }
     }
 

@@ -1,6 +1,7 @@
 //! The sections of INFO, in Redis's order.
 
 use larder_base::clock;
+use larder_config::setting;
 use larder_engine::acl::denials::Reason;
 use larder_engine::client::session::PortKind;
 use larder_engine::node::cpu_time::cpu_times;
@@ -94,12 +95,12 @@ fn server(context: &ConnectionContext<'_>, out: &mut String) {
         field(out, "executable", path.display());
     }
     field(out, "config_file", node.settings().file().map(|path| path.display().to_string()).unwrap_or_default());
-    for (number, port) in [facts.client_port, facts.cluster_port].into_iter().enumerate() {
-        field(
-            out,
-            &format!("listener{number}"),
-            format_args!("name=tcp,bind={},port={port}", facts.bind.join(",bind=")),
-        );
+    field(out, "threads", larder_base::cpus::count());
+    let ports = [facts.client_port, facts.cluster_port].into_iter().filter(|_| !node.settings().is_socket_only());
+    let tcp = ports.map(|port| format!("name=tcp,bind={},port={port}", facts.bind.join(",bind=")));
+    let unix = node.settings().text(setting!("unixsocket")).map(|path| format!("name=unix,bind={path}"));
+    for (number, listener) in tcp.chain(unix).enumerate() {
+        field(out, &format!("listener{number}"), listener);
     }
 }
 
