@@ -118,7 +118,8 @@ fn remove_stale(path: &Path, address: &SockAddr) -> io::Result<()> {
     match fs::symlink_metadata(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
         Ok(file) if !file.file_type().is_socket() => return Err(io::Error::other("it exists, and is not a socket")),
-        found => drop(found?),
+        Err(error) => return Err(error),
+        Ok(_) => {}
     }
     match new_socket()?.connect(address) {
         Err(error) if error.kind() == ErrorKind::ConnectionRefused => fs::remove_file(path),
