@@ -95,6 +95,17 @@ fn upgrade(cluster: &Cluster, flags: &[&str]) -> (bool, String) {
     (output.status.success(), String::from_utf8_lossy(&text).into_owned())
 }
 
+/// The first node runs this version, and the others the earlier one, which reports no commands.
+fn status_works_at_both_versions(cluster: &Cluster) {
+    for (node, expected) in [(0, "(without the commands of 2 of the nodes)"), (1, " VERSION")] {
+        wait_until("status shows a healthy cluster", LIMIT, || {
+            let output = run_larder(&["status", "--verbose", "--node", &cluster[node].address().to_string()]).unwrap();
+            let text = String::from_utf8_lossy(&output.stdout).into_owned();
+            if text.starts_with("healthy: 3 of 3 nodes up") && text.contains(expected) { Ok(()) } else { Err(text) }
+        });
+    }
+}
+
 /// Stops or kills all nodes, and starts them with a program; `None` is this one.
 fn restart_all(cluster: &mut Cluster, signal: Signal, program: Option<&PathBuf>) {
     for node in 0..3 {
@@ -161,6 +172,7 @@ fn a_cluster_is_upgraded_node_by_node_while_clients_work() {
             assert!(!done && text.contains("upgrade it first"), "{text}");
             let refusal = format!("{:?}", cluster[0].connect().unwrap().words("LARDER UPGRADE FINISH"));
             assert!(refusal.contains("ERR node"), "{refusal}");
+            status_works_at_both_versions(&cluster);
         }
         let seen = contents(&mut cluster[node].connect().unwrap());
         assert_eq!(seen, before, "after node {node} was started anew");

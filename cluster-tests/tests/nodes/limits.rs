@@ -199,9 +199,9 @@ fn a_node_knows_from_its_start_that_keys_are_together() {
         let deadline = std::time::Instant::now() + Duration::from_secs(60);
         let status = loop {
             assert!(std::time::Instant::now() < deadline, "the node does not come back");
-            let status = cluster[2].connect().and_then(|mut client| client.words("LARDER STATUS"));
+            let status = cluster[2].connect().and_then(|mut client| client.words("LARDER STATUS VERBOSE"));
             match status.map(|status| status.text()) {
-                Ok(status) if status.starts_with("epoch") && !status.contains("level 0") => break status,
+                Ok(status) if status.contains("\nepoch ") && !status.contains("level 0") => break status,
                 _ => std::thread::yield_now(),
             }
         };

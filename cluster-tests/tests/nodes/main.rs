@@ -2,6 +2,7 @@
 //! they wait.
 
 mod access;
+mod activity;
 mod answers;
 mod backups;
 mod blocking;

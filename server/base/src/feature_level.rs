@@ -64,6 +64,8 @@ impl FeatureLevel {
     pub const LIBRARY_CHANGES: Self = Self(3);
     /// Pub/sub messages of transactions and scripts are sent when these commit.
     pub const TRANSACTIONAL_MESSAGES: Self = Self(3);
+    /// Nodes poll each other for their workload and events.
+    pub const ACTIVITY: Self = Self(3);
     /// CLIENT PAUSE holds all nodes.
     pub const CLUSTER_PAUSE: Self = Self(3);
     /// Nodes notify each other of busy scripts.

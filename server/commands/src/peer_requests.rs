@@ -54,6 +54,7 @@ pub fn answer(node: &dyn NodePort, request: PeerRequest) -> Bytes {
         PeerRequest::HasBusyScript => flag(busy::is_busy_here(node)),
         PeerRequest::GetTopKeys => json(&node.stats().key_use.report(clock::boot_ns())),
         PeerRequest::GetCrossSlotStats => json(&node.stats().several_slots.report(clock::boot_ns())),
+        PeerRequest::GetActivity(question) => node.report_activity(&question),
         PeerRequest::Client(words) => client::run_for_peer(node, &words),
         PeerRequest::Pause(state) => pause::merge_and_report(node, state),
         PeerRequest::StopReplicating => flag(node.follow(None, b"").is_ok()),

@@ -29,7 +29,7 @@ To run it:
   larder serve                                 one node, on 127.0.0.1:6379
   larder serve --port 6380 --join 127.0.0.1:16379
                                                a second one, which joins the first
-  larder status                                nodes, partitions and their leaders";
+  larder status                                health, keys, memory and load, by node";
 
 /// The whole command line.
 pub(super) fn command() -> Command {
@@ -42,6 +42,7 @@ pub(super) fn command() -> Command {
         .subcommand(serve())
         .subcommand(dev())
         .subcommand(status())
+        .subcommand(events())
         .subcommand(operator("top").about("Show the cluster's hot keys, big keys, and memory use by key prefix"))
         .subcommand(
             operator("health").about("Check that one node answers, regardless of the others: for liveness probes"),
@@ -109,8 +110,15 @@ fn dev() -> Command {
 
 fn status() -> Command {
     operator("status")
-        .about("Show the nodes of a cluster, its partitions, and rebalancing progress")
+        .about("Show a cluster's health, its keys, memory and load by node, and rebalancing progress")
+        .arg(flag("verbose", "Also show the epoch, the feature level, versions and all addresses").short('v'))
         .arg(flag("watch", "Refresh each second until Ctrl-C; with --json, print one line each time"))
+}
+
+fn events() -> Command {
+    operator("events")
+        .about("Show a cluster's latest events: joins, failovers, rebalancing, checkpoints and changed settings")
+        .arg(flag("follow", "Print new events until Ctrl-C; with --json, one event a line").short('f'))
 }
 
 fn drain() -> Command {

@@ -1,5 +1,6 @@
 //! The program: command line, wiring, start and stop. It implements the traits through which lower modules call upward.
 
+mod activity;
 mod addresses;
 mod backup;
 mod certificates;

@@ -36,7 +36,7 @@ use larder_metadata::MetadataGroup;
 use larder_peer::{ClusterSecret, PeerCertificates};
 use larder_persist::checkpoint::FILE_NAME as SAVED_ITEMS;
 use larder_persist::wal::SyncMode;
-use larder_telemetry::{Probe, Stats, init_logs, serve_http};
+use larder_telemetry::{ClusterPage, Probe, Stats, init_logs, serve_http};
 use rustls::ServerConfig;
 use std::net::{IpAddr, TcpListener as StdListener};
 use std::path::{Path, PathBuf};
@@ -188,7 +188,7 @@ async fn serve(
     wiring::start_services(&node, &core).await;
     // Before any client is let in.
     wiring::start_acl(&node, is_restart).await?;
-    wiring::follow_metadata(&node, &core);
+    wiring::follow_metadata(&node, &core, is_restart);
     let (rejoin, rejoined) = watch::channel(None);
     let dispatcher = wiring::start_dispatcher(&node, &core, rejoin).await;
     let server = Server::start(dispatcher, Arc::clone(&cores), listeners).map_err(failed)?;
@@ -375,6 +375,10 @@ impl Probe for StartingProbe {
 
     fn keys(&self) -> Option<BoxFuture<'static, String>> {
         self.node.get()?.keys()
+    }
+
+    fn cluster_page(&self, page: ClusterPage) -> Option<String> {
+        self.node.get()?.cluster_page(page)
     }
 
     fn ready(&self) -> Result<(), String> {

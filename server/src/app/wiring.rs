@@ -5,7 +5,7 @@ use super::node::Node;
 use super::replicaof::ReplicaOf;
 use super::sync_sender::SyncSender;
 use super::waiting::WaitingNode;
-use super::{Outcome, failed, key_sizes, misconfigured, sampler, unlock};
+use super::{Outcome, activity, failed, key_sizes, misconfigured, sampler, unlock};
 use futures::future::BoxFuture;
 use larder_base::ids::NodeNo;
 use larder_base::topology::HostPort;
@@ -63,6 +63,7 @@ pub(super) fn new_node(
         startup_bytes,
         peak_bytes: Default::default(),
         checkpointer,
+        activity: Default::default(),
         replica: ReplicaOf::default(),
         sending: SyncSender::default(),
         startup_load: StartupLoad::new(waiting.has_data),
@@ -106,15 +107,17 @@ pub(super) async fn start_acl(node: &Arc<Node>, is_restart: bool) -> Outcome {
     Ok(())
 }
 
-/// Keeps the node's function libraries, users and shared settings in step with the metadata group.
-pub(super) fn follow_metadata(node: &Arc<Node>, core: &Handle) {
+/// Keeps the node's function libraries, users and shared settings in step with the metadata group, and starts to record
+/// its events and workload.
+pub(super) fn follow_metadata(node: &Arc<Node>, core: &Handle, is_restart: bool) {
+    core.spawn(activity::start(Arc::clone(node), is_restart));
     let scripts = Arc::clone(&node.clients.scripts);
-    let port = Arc::clone(node) as Arc<dyn NodePort>;
-    let weak = Arc::downgrade(&port);
+    let weak = Arc::downgrade(node);
     core.spawn(Arc::clone(&node.cluster).follow_metadata(move |state| {
         scripts.install(&state.libraries);
         if let Some(node) = weak.upgrade() {
             larder_engine::acl::install(&*node, &state.users);
+            activity::metadata_changed(&node);
             if node.settings().adopt(&state.shared_settings) {
                 node.settings_changed();
             }

@@ -56,6 +56,7 @@ struct PeerClock {
     /// Lower bound of how far this node's clock is ahead of the peer's.
     ahead_ms: i64,
     received_ns: u64,
+    round_trip_ns: u64,
     /// Whether the peer holds its own clock back.
     held_back: bool,
     /// See [`ClockReading::may_lead`].
@@ -116,8 +117,9 @@ impl Skew {
         // the time of the last check: the next check adds any step since then to all peers.
         let theirs = reading.system_ms.saturating_sub(reading.held_back_ms);
         let ahead_ms = difference(asked.0, theirs).saturating_sub(self.step_until(asked.0, asked.1));
-        let held_back = reading.held_back_ms > 0;
-        self.peers.insert(node, PeerClock { ahead_ms, received_ns: boot_ns, held_back, may_lead: reading.may_lead });
+        let (held_back, may_lead) = (reading.held_back_ms > 0, reading.may_lead);
+        let round_trip_ns = boot_ns.saturating_sub(asked.1);
+        self.peers.insert(node, PeerClock { ahead_ms, received_ns: boot_ns, round_trip_ns, held_back, may_lead });
         self.unanswered_ns.remove(&node);
     }
 
@@ -190,6 +192,11 @@ fn difference(a: UnixMs, b: UnixMs) -> i64 {
 }
 
 impl<RT: AsyncRuntime> Member<RT> {
+    /// The round-trip time of the last probe that a peer has answered.
+    pub fn round_trip_ns(&self, node: NodeNo) -> Option<u64> {
+        self.skew.lock().peers.get(&node).map(|peer| peer.round_trip_ns)
+    }
+
     /// What this node answers when a peer asks for its clock.
     pub(crate) fn reading(&self) -> ClockReading {
         // One lock at a time: `unreachable_peers` takes the lock of `skew`, too.

@@ -33,6 +33,7 @@ const GET_TOP_KEYS: u8 = 32;
 const GET_CROSS_SLOT_STATS: u8 = 33;
 const CLIENT: u8 = 34;
 const REGISTER_REDIRECT: u8 = 35;
+const GET_ACTIVITY: u8 = 40;
 const PAUSE: u8 = 60;
 const BUSY_SCRIPT: u8 = 61;
 const STOP_REPLICATING: u8 = 100;
@@ -93,6 +94,9 @@ pub enum PeerRequest {
     GetTopKeys,
     /// Reply: the count of cross-slot commands as JSON.
     GetCrossSlotStats,
+    /// What the sender has of the peer's measurements and events, as JSON. Reply: the peer's workload and what the
+    /// sender lacks, as JSON.
+    GetActivity(Bytes),
     /// The words after CLIENT. Reply: the lines of LIST, or the number of clients as `u64` for KILL and UNBLOCK.
     Client(Vec<Bytes>),
     /// Merges the sender's state of CLIENT PAUSE. Reply: the merged state, and the number of writes in flight as `u64`.
@@ -143,6 +147,7 @@ impl PeerRequest {
             Self::HasBusyScript => vec![BUSY_SCRIPT, 0],
             Self::GetTopKeys => vec![GET_TOP_KEYS],
             Self::GetCrossSlotStats => vec![GET_CROSS_SLOT_STATS],
+            Self::GetActivity(question) => [&[GET_ACTIVITY], &question[..]].concat(),
             Self::Client(words) => {
                 let mut out = vec![CLIENT];
                 for word in words {
@@ -198,6 +203,7 @@ impl PeerRequest {
             BUSY_SCRIPT if body[..] == [0] => Self::HasBusyScript,
             GET_TOP_KEYS if body.is_empty() => Self::GetTopKeys,
             GET_CROSS_SLOT_STATS if body.is_empty() => Self::GetCrossSlotStats,
+            GET_ACTIVITY => Self::GetActivity(body),
             CLIENT => Self::Client(std::iter::from_fn(|| take_word(&mut body)).collect()),
             PAUSE => Self::Pause(ClusterPause::read(&mut body)?),
             STOP_REPLICATING if body.is_empty() => Self::StopReplicating,
@@ -268,6 +274,7 @@ mod tests {
             (GetCrossSlotStats, &[33]),
             (Client(vec![bytes("kill"), bytes("")]), b"\x22\x04\0\0\0kill\0\0\0\0"),
             (RegisterRedirect { client: (1 << 40) + 7, from: NodeNo(3) }, &[35, 7, 0, 0, 0, 0, 1, 0, 0, 3, 0, 0, 0]),
+            (GetActivity(bytes("{}")), b"\x28{}"),
             (Pause(ClusterPause { epoch: 1, all: 2, writes: 3, forwarded: 4 }), pause),
             (HasBusyScript, &[61, 0]),
             (AnnounceBusyScript, &[61, 1]),

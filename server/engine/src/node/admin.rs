@@ -1,8 +1,10 @@
 //! The operator's commands on the cluster: status, adding and removing nodes, and upgrades.
 
+use super::activity::{ClusterWorkload, Events};
 use super::plan::{Change, Plan};
 use super::status::ClusterStatus;
-use futures::future::BoxFuture;
+use bytes::Bytes;
+use futures::future::{BoxFuture, ready};
 use larder_base::ids::NodeName;
 use larder_base::topology::{HostPort, NoSuchNode, NodeState, Topology, find_node};
 
@@ -20,6 +22,21 @@ pub trait ClusterAdmin {
 
     /// Removes a dead node; with `force_quorum`, even if the metadata group has lost its majority.
     fn remove(&self, node: String, force_quorum: bool) -> BoxFuture<'static, Result<(), String>>;
+
+    /// The workload of all nodes. Nothing is known until this node has joined a cluster.
+    fn workload(&self) -> BoxFuture<'static, ClusterWorkload> {
+        Box::pin(ready(ClusterWorkload::default()))
+    }
+
+    /// The cluster's event log. `None` until this node has joined a cluster.
+    fn events(&self) -> Option<BoxFuture<'static, Events>> {
+        None
+    }
+
+    /// Answers a peer's [`GetActivity`](crate::bus::request::PeerRequest::GetActivity).
+    fn report_activity(&self, _question: &[u8]) -> Bytes {
+        Bytes::new()
+    }
 
     /// Ends an upgrade: from now on the cluster uses everything that all its nodes understand, and refuses nodes that
     /// run an older version.

@@ -1,6 +1,7 @@
 //! The interface between commands and their node. The program implements it, so that INFO, CONFIG and CLUSTER can use
 //! the layers above the engine without a circular dependency.
 
+mod activity;
 mod admin;
 mod bus;
 pub mod cached_stats;
@@ -13,6 +14,7 @@ mod replication;
 mod stats;
 mod status;
 
+pub use activity::{ClusterWorkload, Event, Events, Workload};
 pub use admin::{ClusterAdmin, resolve_node, state_word};
 pub use bus::{Bus, Link};
 pub use metadata::{MergeError, Metadata, UpdateError};

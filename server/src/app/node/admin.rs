@@ -1,15 +1,17 @@
 //! The operator's commands on a running node.
 
 use super::Node;
+use crate::app::activity;
 use crate::app::liveness::ensure_not_serving;
 use crate::app::node_client::{Access, peer_address};
+use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::{BoxFuture, ready};
 use larder_base::ids::NodeNo;
 use larder_base::topology::HostPort;
 use larder_cluster::admin::planning::plan;
 use larder_engine::node::plan::{Change, Plan};
-use larder_engine::node::{ClusterAdmin, ClusterStatus, NodePort, resolve_node};
+use larder_engine::node::{ClusterAdmin, ClusterStatus, ClusterWorkload, Events, NodePort, resolve_node};
 use std::sync::Arc;
 
 impl Node {
@@ -57,6 +59,21 @@ impl ClusterAdmin for Node {
             }
             cluster.remove(no, force_quorum).await
         })
+    }
+
+    fn workload(&self) -> BoxFuture<'static, ClusterWorkload> {
+        match self.me.upgrade() {
+            Some(node) => activity::current_workload(node).boxed(),
+            None => ready(ClusterWorkload::default()).boxed(),
+        }
+    }
+
+    fn events(&self) -> Option<BoxFuture<'static, Events>> {
+        Some(activity::current_events(self.me.upgrade()?).boxed())
+    }
+
+    fn report_activity(&self, question: &[u8]) -> Bytes {
+        activity::answer(self, question)
     }
 
     fn finish_upgrade(&self) -> BoxFuture<'static, Result<(), String>> {

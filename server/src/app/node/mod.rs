@@ -9,6 +9,7 @@ mod settings;
 mod stats;
 mod status;
 
+use super::activity::{self, Activity};
 use super::addresses::{AdvertisedAddresses, Unreachable};
 use super::certificates::CertificateFiles;
 use super::replicaof::ReplicaOf;
@@ -51,6 +52,7 @@ pub(super) struct Node {
     pub startup_bytes: u64,
     pub peak_bytes: AtomicU64,
     pub checkpointer: Arc<Checkpointer>,
+    pub activity: Activity,
     pub replica: ReplicaOf,
     pub sending: SyncSender,
     pub startup_load: StartupLoad,
@@ -94,6 +96,7 @@ impl NodePort for Node {
     }
 
     fn settings_changed(&self) {
+        activity::settings_changed(self);
         set_level(&self.settings.get(setting!("loglevel")));
         self.apply_memory_settings();
         self.apply_limits();

@@ -1,12 +1,12 @@
 //! A running node as its HTTP port sees it.
 
 use super::Node;
-use crate::app::{metrics, overview};
+use crate::app::{activity, metrics, overview};
 use futures::FutureExt;
 use futures::future::{BoxFuture, ready};
 use larder_commands::cluster::larder::top;
 use larder_config::setting;
-use larder_telemetry::Probe;
+use larder_telemetry::{ClusterPage, Probe};
 use rustls::ServerConfig;
 use std::sync::Arc;
 
@@ -25,6 +25,10 @@ impl Probe for Node {
     fn keys(&self) -> Option<BoxFuture<'static, String>> {
         let (node, names_keys) = (self.me.upgrade()?, overview::names_keys(&self.settings));
         Some(async move { top::of_all_nodes(&*node, names_keys).await }.boxed())
+    }
+
+    fn cluster_page(&self, page: ClusterPage) -> Option<String> {
+        Some(activity::page(self, page))
     }
 
     fn ready(&self) -> Result<(), String> {

@@ -53,7 +53,7 @@ impl Node {
     }
 
     /// The status of the cluster as this node knows it.
-    pub(super) fn cluster_status(&self) -> ClusterStatus {
+    pub fn cluster_status(&self) -> ClusterStatus {
         let state = self.cluster.state();
         let stats = self.cluster.all_stats();
         let topology = self.topology();

@@ -1,8 +1,9 @@
 //! `larder status`, `top`, `health`, `plan`, `drain`, `keys`, `remove` and `upgrade`: they call subcommands of LARDER
-//! and show progress. `import`, `export`, `backup` and `restore` have files of their own.
+//! and show progress. `events`, `import`, `export`, `backup` and `restore` have files of their own.
 
 mod backup;
 mod compare;
+mod events;
 mod export;
 mod follow;
 mod import;
@@ -45,8 +46,10 @@ pub(super) fn run(name: &str, matches: &ArgMatches) -> Outcome {
     runtime.block_on(async {
         let mut remote = Remote::new(matches)?;
         match name {
-            "status" if matches.get_flag("watch") => watch(&mut remote).await,
-            "status" => status(&mut remote).await,
+            "status" if matches.get_flag("watch") => watch(&mut remote, matches.get_flag("verbose")).await,
+            "status" => status(&mut remote, matches.get_flag("verbose")).await,
+            "events" if matches.get_flag("follow") => events::follow(&mut remote).await,
+            "events" => events::print(&mut remote).await,
             "top" => top(&mut remote).await,
             "health" => health(&remote).await,
             "drain" if matches.get_flag("cancel") => cancel_drain(&mut remote, &node_of(matches)).await,
@@ -175,7 +178,7 @@ impl Remote {
     }
 }
 
-async fn status(remote: &mut Remote) -> Outcome {
+async fn status(remote: &mut Remote, verbose: bool) -> Outcome {
     let mut status = remote.status().await?;
     for _ in 0..HANDOVER_RETRIES {
         // While a leadership is handed over, a partition has no leader for some milliseconds. That is no reason for an
@@ -189,23 +192,18 @@ async fn status(remote: &mut Remote) -> Outcome {
     }
     match remote.json {
         true => say(serde_json::to_string_pretty(&status).map_err(failed)?),
-        false => say(status.to_string().trim_end()),
+        false => say(status.to_text(verbose).trim_end()),
     }
-    let unserved = status.partitions.iter().any(|partition| !partition.served);
-    let unreachable = status.nodes.iter().any(|node| !node.connected && node.state != "left");
-    if unserved || unreachable || !status.ready || status.trouble.is_some() || !status.troubles().is_empty() {
-        return Err((Failure::Unhealthy, String::new()));
-    }
-    Ok(())
+    if status.is_healthy() { Ok(()) } else { Err((Failure::Unhealthy, String::new())) }
 }
 
 /// Refreshes the status each second. An unreachable node is retried.
-async fn watch(remote: &mut Remote) -> Outcome {
+async fn watch(remote: &mut Remote, verbose: bool) -> Outcome {
     let screen = Screen::new(remote.json);
     loop {
         let text = match remote.status().await {
             Ok(status) if remote.json => serde_json::to_string(&status).map_err(failed)?,
-            Ok(status) => status.to_string(),
+            Ok(status) => status.to_text(verbose),
             Err((Failure::Unreachable, reason)) if remote.json => json!({ "unreachable": reason }).to_string(),
             Err((Failure::Unreachable, reason)) => reason,
             refused => return refused.map(drop),

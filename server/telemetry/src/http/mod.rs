@@ -14,7 +14,7 @@ mod access;
 mod dashboard;
 mod routes;
 
-pub use routes::Probe;
+pub use routes::{ClusterPage, Probe};
 
 use super::WarningLimiter;
 use futures::future::Either;

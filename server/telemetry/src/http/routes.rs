@@ -2,13 +2,21 @@
 
 use super::access::admits;
 use super::dashboard;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, OptionFuture};
 use http_body_util::Full;
 use hyper::body::Bytes;
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use hyper::{Method, Response, StatusCode};
 use rustls::ServerConfig;
 use std::sync::Arc;
+
+/// The data of the whole cluster that the dashboard shows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ClusterPage {
+    Cluster,
+    History,
+    Events,
+}
 
 /// The interface through which the HTTP port queries its node.
 pub trait Probe: Send + Sync + 'static {
@@ -21,6 +29,11 @@ pub trait Probe: Send + Sync + 'static {
     /// The biggest slots and, if the port may show key names, the hot and big keys, as JSON. `None` until the node has
     /// joined a cluster.
     fn keys(&self) -> Option<BoxFuture<'static, String>> {
+        None
+    }
+
+    /// A page of cluster-wide data, as JSON. `None` until the node has joined a cluster.
+    fn cluster_page(&self, _page: ClusterPage) -> Option<String> {
         None
     }
 
@@ -57,6 +70,14 @@ impl Answer {
 
     fn text(status: u16, body: impl Into<String>) -> Self {
         Self::new(status, TEXT, body.into())
+    }
+
+    /// JSON for the dashboard, of which a node that has not joined has only some.
+    fn data(json: Option<String>) -> Self {
+        match json {
+            Some(json) => Self::new(200, JSON, json).with(header::CACHE_CONTROL, "no-store"),
+            None => Self::text(503, "this node has not joined a cluster yet\n"),
+        }
     }
 
     fn with(mut self, name: HeaderName, value: &'static str) -> Self {
@@ -112,11 +133,11 @@ pub(super) async fn answer(method: &Method, path: &str, headers: &HeaderMap, pro
             Answer::text(401, "this page requires the http-token\n").with(header::WWW_AUTHENTICATE, challenge)
         }
         "/metrics" => Answer::new(200, METRICS, probe.metrics()),
-        "/status.json" => Answer::new(200, JSON, probe.overview().await).with(header::CACHE_CONTROL, "no-store"),
-        "/keys.json" => match probe.keys() {
-            Some(keys) => Answer::new(200, JSON, keys.await).with(header::CACHE_CONTROL, "no-store"),
-            None => Answer::text(503, "this node has not joined a cluster yet\n"),
-        },
+        "/status.json" => Answer::data(Some(probe.overview().await)),
+        "/keys.json" => Answer::data(OptionFuture::from(probe.keys()).await),
+        "/cluster.json" => Answer::data(probe.cluster_page(ClusterPage::Cluster)),
+        "/history.json" => Answer::data(probe.cluster_page(ClusterPage::History)),
+        "/events.json" => Answer::data(probe.cluster_page(ClusterPage::Events)),
         _ => Answer::text(404, "try /status, /metrics, /healthz or /readyz\n"),
     }
 }
@@ -162,7 +183,9 @@ mod tests {
             assert_eq!(status(path, &[(header::AUTHORIZATION, "Bearer open")]), 401);
             assert_eq!(status(path, &[(header::AUTHORIZATION, "Bearer open sesame")]), 200);
         }
-        assert_eq!(get("/keys.json", &[], &Unready).status, 503);
+        for path in ["/keys.json", "/cluster.json", "/history.json", "/events.json"] {
+            assert_eq!((status(path, &[]), get(path, &[], &Unready).status), (401, 503), "{path}");
+        }
         assert_eq!(status("/other", &[]), 401);
         let challenge = |path| Response::from(get(path, &[], &Guarded)).headers()[header::WWW_AUTHENTICATE].clone();
         assert_eq!(challenge("/metrics"), "Basic realm=\"larder\", Bearer");

@@ -1,17 +1,19 @@
-//! LARDER: the command behind `larder status`, `top`, `plan`, `drain`, `keys`, `remove` and `upgrade`. Redis does not
-//! have it.
+//! LARDER: the command behind `larder status`, `events`, `top`, `plan`, `drain`, `keys`, `remove` and `upgrade`. Redis
+//! does not have it.
 
 mod advice;
+pub mod events;
 mod settings;
 pub mod several_slots;
 mod status;
+mod summary;
 pub mod top;
 
 use super::membership::ok_or_error;
 use super::{ADMIN, CLUSTER_ROW};
 use crate::connection::arguments::{is, text};
 use futures::FutureExt;
-use futures::future::join;
+use futures::future::join3;
 use larder_config::parse_bytes;
 use larder_engine::node::{ConnectionContext, Flow};
 use larder_engine::{CommandError, CommandSpec, Control, Family, Handler};
@@ -20,6 +22,7 @@ use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
 pub use larder_engine::node::SettingsStatus;
 pub use larder_engine::node::plan::{Change, Plan, PlannedNode, replicas, size, time, when};
 pub use status::{NodeStatus, PartitionStatus, SeveralSlots, Status};
+pub use summary::Health;
 
 /// Rows of this container: `since` is a version of Larder.
 const LARDER_ROW: CommandSpec = CommandSpec { flags: ADMIN, since: "0.1.0", beyond_maxclients: true, ..CLUSTER_ROW };
@@ -28,15 +31,15 @@ pub static LARDER: CommandSpec = CommandSpec {
     name: "larder",
     arity: Arity::AtLeast(2),
     summary: "Operate the cluster; `larder status` and the other subcommands of the program send these.",
-    handler: Handler::Container(&[&DRAIN, &HELP, &KEYS, &PLAN, &REMOVE, &STATUS, &top::TOP, &UPGRADE]),
+    handler: Handler::Container(&[&DRAIN, &events::EVENTS, &HELP, &KEYS, &PLAN, &REMOVE, &STATUS, &top::TOP, &UPGRADE]),
     ..LARDER_ROW
 };
 
 static STATUS: CommandSpec = CommandSpec {
     name: "status",
     arity: Arity::AtLeast(2),
-    usage: "[JSON]",
-    summary: "Show nodes, partitions and data that is being moved, as a table or as JSON.",
+    usage: "[JSON | VERBOSE]",
+    summary: "Show the cluster's health and workload, its nodes, and data that is being moved, as a table or as JSON. VERBOSE adds the epoch, the feature level, versions and all addresses to the table.",
     complexity: "O(N), N nodes and partitions",
     handler: Handler::Connection(show_status),
     ..LARDER_ROW
@@ -99,20 +102,22 @@ fn show_status(
     args: Args<'_>,
     reply: &mut ReplyBuffer,
 ) -> Result<Flow, CommandError> {
-    let json = match (args.len(), args.get(2)) {
-        (2, _) => false,
-        (3, Some(word)) if is(word, "JSON") => true,
+    let (json, verbose) = match (args.len(), args.get(2)) {
+        (2, _) => (false, false),
+        (3, Some(word)) if is(word, "JSON") => (true, false),
+        (3, Some(word)) if is(word, "VERBOSE") => (false, true),
         _ => return Err(CommandError::Syntax),
     };
     let topology = context.node.topology();
     let version = reply.version();
-    let several_slots = several_slots::of_all_nodes(context);
-    let shown = join(context.node.status(), several_slots).map(move |(cluster, several_slots)| {
+    let parts = join3(context.node.status(), context.node.workload(), several_slots::of_all_nodes(context));
+    let shown = parts.map(move |(cluster, workload, several_slots)| {
         let status = Status { several_slots: Some(several_slots), ..Status::new(&topology, cluster) };
+        let status = status.with_workload(&workload);
         let mut reply = ReplyBuffer::new(version);
         match json {
             true => reply.bulk(&serde_json::to_vec(&status).unwrap_or_default()),
-            false => reply.verbatim(status.to_string().as_bytes()),
+            false => reply.verbatim(status.to_text(verbose).as_bytes()),
         }
         reply.take()
     });
@@ -203,7 +208,10 @@ mod tests {
         assert_eq!((status.nodes.len(), status.partitions.len(), status.nodes[1].leads), (2, 3, 2));
         assert!(status.ready && status.several_slots.is_some_and(|several| several.commands == 0));
         let table = node.run(&mut session, "LARDER STATUS");
-        assert!(table.contains("127.0.0.1:6379") && table.contains("epoch 3"), "{table}");
+        assert!(table.contains("127.0.0.1:6379") && !table.contains("epoch"), "{table}");
+        assert!(node.run(&mut session, "LARDER STATUS VERBOSE").contains("epoch 3"));
+        assert_eq!(node.run(&mut session, "LARDER EVENTS"), "-ERR this node has not joined a cluster yet\r\n");
+        assert_eq!(node.run(&mut session, "LARDER EVENTS x"), "-ERR syntax error\r\n");
         assert_eq!(node.run(&mut session, "LARDER DRAIN 02"), "+OK\r\n");
         assert_eq!(node.run(&mut session, "LARDER DRAIN 02 CANCEL"), "+OK\r\n");
         assert_eq!(node.run(&mut session, "LARDER DRAIN 02 x"), "-ERR syntax error\r\n");

@@ -1,5 +1,6 @@
 //! The status of a cluster as LARDER STATUS shows it, as a table and as JSON.
 
+use super::summary::Health;
 use super::top::shown;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::PartitionId;
@@ -7,7 +8,7 @@ use larder_base::topology::{NoSuchNode, Topology, find_node};
 use larder_engine::node::plan::{replicas as counted, size, time, when};
 use larder_engine::node::{
     ClusterStatus, DatabaseMemory, FollowState, Load, Move, RebalanceProgress, Repair, ReplicationSource, Scaling,
-    SettingsStatus, state_word,
+    SettingsStatus, Workload, state_word,
 };
 use larder_telemetry::{Example, KeyName, SeveralSlotsReport};
 use serde::{Deserialize, Serialize};
@@ -18,8 +19,14 @@ use std::fmt;
 const MOVES_SHOWN: usize = 8;
 
 /// The cluster, as one node sees it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Status {
+    /// Missing, like `totals`, from versions before 0.3, and if the other nodes were not asked.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub health: Option<Health>,
+    /// The workload of all nodes that report it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub totals: Option<Workload>,
     /// Version of the placement.
     pub epoch: u64,
     /// The feature level of the cluster. 0 if the node that answers does not know it, or runs version 0.1, which does
@@ -103,7 +110,7 @@ impl fmt::Display for SeveralSlots {
 }
 
 /// One node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct NodeStatus {
     /// Its number.
     pub no: u32,
@@ -139,6 +146,9 @@ pub struct NodeStatus {
     /// Missing if it does not answer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub load: Option<Load>,
+    /// Missing if it does not answer.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub workload: Option<Workload>,
 }
 
 /// One partition.
@@ -187,8 +197,11 @@ impl Status {
             replicas: topology.owners.iter().filter(|owners| owners.replicas.contains(&node.no)).count(),
             awaited: !node.connected && cluster.stalled.values().any(|nodes| nodes.contains(&node.no.0)),
             load: cluster.loads.get(&node.no.0).filter(|_| node.connected).cloned(),
+            workload: None,
         });
         Self {
+            health: None,
+            totals: None,
             epoch: topology.epoch,
             level: cluster.level.map_or(0, |level| level.0),
             merged: cluster.merged,
@@ -234,7 +247,7 @@ impl Status {
 
     /// Describes the progress of an upgrade, if one is in progress.
     pub fn upgrade(&self) -> Option<String> {
-        let members = || self.nodes.iter().filter(|node| !matches!(node.state.as_str(), "down" | "left"));
+        let members = || self.nodes.iter().filter(|node| !node.is_gone());
         let old: Vec<&str> = members()
             .filter(|node| FeatureLevel::of_version(&node.version) < FeatureLevel::NEWEST)
             .map(|node| &*node.client)
@@ -377,30 +390,9 @@ impl Status {
         ))
     }
 
-    /// Writes the table of nodes.
-    fn write_nodes(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The column is shown only if a node has a zone.
-        let zones = self.nodes.iter().any(|node| node.zone.is_some());
-        let title = if zones { "  ZONE" } else { "" };
-        writeln!(
-            f,
-            "{:>3} {:<10} {:<9} {:<8} {:<22} {:<22} {:<22} {:>5} {:>6}{title}",
-            "NO", "NODE", "STATE", "VERSION", "CLIENT", "CLUSTER", "PEER", "LEADS", "COPIES"
-        )?;
-        for node in &self.nodes {
-            let state = if node.connected { node.state.clone() } else { format!("{}?", node.state) };
-            // The number that appears in the log; a node that does not belong to a cluster yet has none.
-            let no = if node.no == 0 { "-".to_owned() } else { node.no.to_string() };
-            let me = if node.id == self.me { "*" } else { "" };
-            let id = format!("{}{me}", node.id.get(..8).unwrap_or(&node.id));
-            let zone = if zones { format!("  {}", node.zone.as_deref().unwrap_or("-")) } else { String::new() };
-            writeln!(
-                f,
-                "{no:>3} {id:<10} {state:<9} {:<8} {:<22} {:<22} {:<22} {:>5} {:>6}{zone}",
-                node.version, node.client, node.cluster, node.peer, node.leads, node.replicas
-            )?;
-        }
-        Ok(())
+    /// The text of `larder status`. `verbose` adds what only an upgrade or a diagnosis needs.
+    pub fn to_text(&self, verbose: bool) -> String {
+        if verbose { format!("{self:#}") } else { self.to_string() }
     }
 
     /// Writes the progress of rebalancing.
@@ -434,21 +426,7 @@ impl Status {
 
 impl fmt::Display for Status {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let served = self.partitions.iter().filter(|partition| partition.served).count();
-        writeln!(
-            f,
-            "epoch {}, level {}, {} nodes, {} partitions ({served} served){}",
-            self.epoch,
-            self.level,
-            self.nodes.len(),
-            self.partitions.len(),
-            match () {
-                () if self.merged => ", keys together",
-                () if self.colocating => ", keys are being brought together",
-                () if self.stay_spread => ", keys stay spread",
-                () => "",
-            }
-        )?;
+        self.write_summary(f)?;
         writeln!(f)?;
         self.write_nodes(f)?;
         self.write_moves(f)?;
