@@ -235,6 +235,23 @@ fn a_switch_over_fails_if_functions_differ() {
 }
 
 #[test]
+fn a_cluster_without_flushall_is_emptied_for_a_full_sync() {
+    let Ok(redis) = RedisServer::start(false) else { return miss("redis-server") };
+    let cluster = Cluster::start(1, &["--rename-command", "FLUSHALL", ""]);
+    let (mut here, source) = (cluster[0].connect().unwrap(), redis.address());
+    redis.connect().unwrap().words("SET new 7").unwrap();
+    for command in
+        ["SELECT 3", "SET old 1", "SELECT 0", "SET old 1", &format!("REPLICAOF {} {}", source.ip(), source.port())]
+    {
+        assert_eq!(here.words(command).unwrap().text(), "OK");
+    }
+    wait_for_number(&mut here, "EXISTS new", 1);
+    assert_eq!(number(&mut here, "DBSIZE"), 1);
+    here.words("SELECT 3").unwrap();
+    assert_eq!(number(&mut here, "DBSIZE"), 0);
+}
+
+#[test]
 fn a_cluster_is_made_a_replica_as_redis_is() {
     let Ok(redis) = RedisServer::start(false) else { return miss("redis-server") };
     let cluster = Cluster::start(2, &["--requirepass", "secret"]);

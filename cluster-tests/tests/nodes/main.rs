@@ -27,6 +27,7 @@ mod one_server;
 mod pipelines;
 mod process;
 mod quorum;
+mod redis_files;
 mod rejoining;
 mod repairs;
 mod restarts;

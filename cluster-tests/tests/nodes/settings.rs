@@ -10,6 +10,8 @@ const LIMIT: Duration = Duration::from_secs(60);
 /// these commands, and a part of the last reply.
 const TABLE: &[(&str, &str, &[&str], &str)] = &[
     ("repair-after", "301", &[], ""),
+    ("min-replicas-to-write", "1", &[], ""),
+    ("min-replicas-max-lag", "77", &[], ""),
     ("move-rate", "1073741824", &[], ""),
     ("client-maint-notifications", "yes", &[], ""),
     ("maxmemory-policy", "allkeys-lfu", &["SET k 1", "OBJECT FREQ k"], "Integer(5)"),

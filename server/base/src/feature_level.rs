@@ -56,6 +56,8 @@ impl FeatureLevel {
     pub const RESUMED_REPLICAS: Self = Self(3);
     /// A leader may report to another node that it refused a write for lack of disk space.
     pub const FULL_DISK_REFUSAL: Self = Self(3);
+    /// A leader may report to another node that it refused a write because of `min-replicas-to-write`.
+    pub const MIN_REPLICAS: Self = Self(3);
     /// The metadata group keeps every setting that is visible to clients.
     pub const CLUSTER_SETTINGS: Self = Self(3);
     /// The metadata group takes changes to single users, and keeps the password of the cluster.

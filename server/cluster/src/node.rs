@@ -79,6 +79,11 @@ fn advice(error: &CheckpointError) -> &'static str {
     }
 }
 
+/// The two reasons for which a node has no peer port, and their remedies.
+pub(crate) const RUNS_ALONE: &str = "this node runs alone, since its peer port is closed. That is so if it listens beyond \
+    loopback without a cluster secret (restart it with LARDER_CLUSTER_SECRET or cluster-secret-file), and with port 0 and \
+    unixsocket (set port)";
+
 /// Why a node cannot start or join a cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum ClusterError {
@@ -101,10 +106,7 @@ pub enum ClusterError {
         at: HostPort,
     },
     /// The node has no peer port, but its cluster has other members.
-    #[error(
-        "this data directory belongs to a cluster of several nodes, but with port 0 and unixsocket a node runs alone: \
-         set port"
-    )]
+    #[error("this data directory belongs to a cluster of several nodes, but {RUNS_ALONE}")]
     NoPeerPort,
     /// The checkpoint or WAL cannot be read. A node that holds the only replicas does not start without them.
     #[error("{0}{advice}", advice = advice(.0))]

@@ -4,7 +4,7 @@ use super::redis_file::{self, Directive, Directives};
 use super::setting::{Change, Kind, Setting};
 use super::store::SetError;
 use super::table::{SETTINGS, find};
-use super::text_file::read_text;
+use super::text_file::{odd_space_hint, read_lines};
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
@@ -32,19 +32,6 @@ pub enum ConfigFileError {
     },
 }
 
-/// Names and values from a file, in the form that CONFIG SET takes.
-pub(super) fn read(path: &Path) -> Result<Directives, ConfigFileError> {
-    let text = load(path)?;
-    let mut directives = pairs(path, &text)?;
-    let policy = "maxmemory-policy";
-    if redis_file::is_redis_conf(&text) && !directives.list.iter().any(|one| one.name.eq_ignore_ascii_case(policy)) {
-        // A `redis.conf` without a policy relies on Redis's default, which evicts nothing.
-        let (text, place) = ("noeviction".to_owned(), path.display().to_string());
-        directives.list.push(Directive { name: policy.to_owned(), text, place });
-    }
-    Ok(directives)
-}
-
 /// Parses names and values from `text`. `path` appears only in errors.
 pub(super) fn pairs(path: &Path, text: &str) -> Result<Directives, ConfigFileError> {
     if redis_file::is_redis_conf(text) {
@@ -66,12 +53,16 @@ pub(super) fn pairs(path: &Path, text: &str) -> Result<Directives, ConfigFileErr
     Ok(Directives { list, ..Directives::default() })
 }
 
-fn load(path: &Path) -> Result<String, ConfigFileError> {
-    read_text(path).map_err(|error| ConfigFileError::Io(path.into(), error))
+pub(super) fn load(path: &Path) -> Result<String, ConfigFileError> {
+    read_lines(path).map_err(|error| ConfigFileError::Io(path.into(), error))
 }
 
 fn parse(path: &Path, text: &str) -> Result<DocumentMut, ConfigFileError> {
-    text.parse().map_err(|error: toml_edit::TomlError| ConfigFileError::Syntax(path.into(), error.to_string()))
+    text.parse().map_err(|error: toml_edit::TomlError| {
+        // The message quotes the line.
+        let message = error.to_string();
+        ConfigFileError::Syntax(path.into(), format!("{}{}", message.trim_end(), odd_space_hint(&message)))
+    })
 }
 
 /// The text of the value of the setting `name`. Permissions keep their digits: `0o770` means the same as `770`.

@@ -1,12 +1,17 @@
 //! The flags of `larder serve`, made from the table.
 
+use super::redis_file::DIRECTIVES;
 use super::setting::Kind;
 use super::table::{SETTINGS, find};
 use clap::{Arg, ArgAction, ArgMatches};
-use std::ffi::{OsStr, OsString};
 
 /// A flag that stands for `save` and `appendonly`.
 pub(super) const PERSIST: &str = "persist";
+/// The flag for which `-` stands. Among the flags of [`Settings::load`](crate::Settings::load), its value is the text
+/// of standard input.
+pub const INPUT: &str = "stdin";
+/// The flag that a command line without `serve` implies: Redis's defaults apply, unless the file is TOML.
+pub(super) const AS_REDIS: &str = "as-redis-server";
 
 /// One flag per setting. Redis settings without effect here are hidden from `--help`.
 pub fn serve_flags() -> impl Iterator<Item = Arg> {
@@ -19,7 +24,7 @@ pub fn serve_flags() -> impl Iterator<Item = Arg> {
             let arg = Arg::new(setting.name).long(setting.name).allow_hyphen_values(true).hide(true);
             return setting.alias.map_or(arg.clone(), |alias| arg.alias(alias));
         };
-        let many = matches!(setting.kind, Kind::Words | Kind::SavePoints | Kind::DatabaseLimits);
+        let many = setting.is_list() && setting.kind != Kind::Networks;
         let hyphens = many || matches!(setting.kind, Kind::Integer(..0, _) | Kind::BytesOrNever);
         let arg = Arg::new(setting.name).long(setting.name).value_name(placeholder).allow_hyphen_values(hyphens);
         let arg = arg.action(if many { ArgAction::Append } else { ArgAction::Set });
@@ -32,28 +37,27 @@ pub fn serve_flags() -> impl Iterator<Item = Arg> {
         };
         arg.help(format!("{}{default}", setting.doc))
     });
-    flags.chain([persist])
+    let directives = DIRECTIVES.map(|name| Arg::new(name).long(name).action(ArgAction::Append).hide(true));
+    let implied = [INPUT, AS_REDIS].map(|name| Arg::new(name).long(name).action(ArgAction::SetTrue).hide(true));
+    flags.chain([persist]).chain(directives).chain(implied)
 }
 
-/// The command line with one value for each flag: redis-server takes `--save 60 1` and `--bind 127.0.0.1 -::1`.
-pub fn with_joined_values(line: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
-    let mut words = line.into_iter().peekable();
-    let mut joined: Vec<OsString> = words.by_ref().take(2).collect();
-    if joined.get(1).is_none_or(|command| command != "serve") {
-        joined.extend(words);
-        return joined;
+/// The flags that are no settings. Each follows the settings that precede it on the command line, since an included
+/// file overrides those.
+fn add_directives(matches: &ArgMatches, given: &mut Vec<(String, String)>) {
+    let mut directives = Vec::new();
+    for name in DIRECTIVES {
+        let lines =
+            matches.indices_of(name).into_iter().flatten().zip(matches.get_many::<String>(name).into_iter().flatten());
+        directives.extend(lines.map(|(at, text)| (at, (name.to_owned(), text.clone()))));
     }
-    while let Some(word) = words.next() {
-        let name = word.to_str().and_then(|word| word.strip_prefix("--"));
-        let takes_several = name.and_then(find).is_some_and(|(_, setting)| setting.takes_several());
-        joined.push(word);
-        if takes_several {
-            let is_value = |word: &OsString| !word.as_encoded_bytes().starts_with(b"--") && word != "-h";
-            let values: Vec<OsString> = std::iter::from_fn(|| words.next_if(is_value)).collect();
-            joined.extend((!values.is_empty()).then(|| values.join(OsStr::new(" "))));
-        }
+    if !directives.is_empty() {
+        let position = |name: &str| matches.indices_of(name).and_then(Iterator::max).unwrap_or(usize::MAX);
+        directives.extend(given.drain(..).map(|flag| (position(&flag.0), flag)));
+        directives.sort_by_key(|(at, _)| *at);
+        given.extend(directives.into_iter().map(|(_, flag)| flag));
     }
-    joined
+    given.extend(matches.get_flag(AS_REDIS).then(|| (AS_REDIS.to_owned(), String::new())));
 }
 
 /// The settings given as flags. `--persist snapshot` is passed on as is unless `--save` is given: it needs save points,
@@ -64,9 +68,16 @@ pub fn with_joined_values(line: impl IntoIterator<Item = OsString>) -> Vec<OsStr
 pub fn explicit(matches: &ArgMatches) -> Result<Vec<(String, String)>, String> {
     let given = SETTINGS.iter().filter_map(|setting| {
         let words: Vec<&str> = matches.get_many::<String>(setting.name)?.map(String::as_str).collect();
-        Some((setting.name.to_string(), words.join(" ")))
+        // Each flag adds to a list, except for `--save ""`, and for the `--bind` of redis-server.
+        let first = match setting.name {
+            "save" => words.iter().rposition(|word| word.is_empty()).map_or(0, |at| at + 1),
+            "bind" if matches.get_flag(AS_REDIS) => words.len() - 1,
+            _ => 0,
+        };
+        Some((setting.name.to_string(), words[first..].join(" ")))
     });
     let mut given: Vec<_> = given.collect();
+    add_directives(matches, &mut given);
     let Some(mode) = matches.get_one::<String>(PERSIST) else { return Ok(given) };
     let points = find("save").map_or("", |(_, save)| save.default);
     let meant: &[(&str, &str)] = match mode.as_str() {
@@ -115,23 +126,6 @@ mod tests {
             ),
         ] {
             assert_eq!(settings(flags).as_deref().map_err(String::as_str), expected);
-        }
-    }
-
-    #[test]
-    fn values_are_joined_as_redis_takes_them() {
-        for (line, expected) in [
-            (
-                "larder serve --bind 127.0.0.1 -::1 --port 7000 x.conf",
-                "larder|serve|--bind|127.0.0.1 -::1|--port|7000|x.conf",
-            ),
-            ("larder serve x.conf --save 60 1 --save 5 5 -h", "larder|serve|x.conf|--save|60 1|--save|5 5|-h"),
-            ("larder serve --save --bind=a --join a:1", "larder|serve|--save|--bind=a|--join|a:1"),
-            ("larder drain --save 1 2", "larder|drain|--save|1|2"),
-            ("larder", "larder"),
-        ] {
-            let joined = with_joined_values(line.split(' ').map(OsString::from));
-            assert_eq!(joined.join(OsStr::new("|")), *expected, "{line}");
         }
     }
 }

@@ -5,7 +5,9 @@
 //! of the metadata group comes before all of them.
 
 mod cluster_wide;
+mod command_line;
 pub mod database_limits;
+mod directives;
 #[cfg(test)]
 mod docs;
 mod file;
@@ -18,20 +20,23 @@ mod redis;
 mod redis_file;
 mod save_points;
 mod setting;
+mod sources;
 mod store;
 mod table;
 mod text_file;
 mod value;
 
 pub use cluster_wide::{Values, default_of, was_cluster_wide_in_0_2};
+pub use command_line::normalized;
 pub use database_limits::DatabaseLimit;
+pub use directives::{Rename, UserLine};
 pub use file::{ConfigFileError, replace as replace_file};
-pub use flags::{explicit, serve_flags, with_joined_values};
+pub use flags::{INPUT, explicit, serve_flags};
 pub use live::{Live, OutputLimit};
 pub use networks::Networks;
 pub use save_points::SavePoints;
 pub use setting::{Change, Kind, Setting};
 pub use store::{SetError, Settings, ValidatedSettings};
 pub use table::{POLICIES, SETTINGS, SettingName, find};
-pub use text_file::{decode_text, read_text};
+pub use text_file::{decode_text, odd_space_hint, read_lines, read_text};
 pub use value::{parse_bytes, parse_host_port};

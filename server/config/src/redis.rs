@@ -112,8 +112,6 @@ pub(super) const SETTINGS: &[Setting] = &[
     also("primaryuser", row("masteruser", Text, "", Change::Runtime, "User for the server that REPLICAOF names")),
     fact("import-mode", YesNo, "no", "larder import and REPLICAOF do not need it"),
     ignored("dual-channel-replication-enabled", YesNo, "no"),
-    also("min-slaves-to-write", fact("min-replicas-to-write", Integer(0, INT), "0", REPLICAS)),
-    also("min-slaves-max-lag", ignored("min-replicas-max-lag", Integer(0, INT), "10")),
     also("slave-announce-ip", ignored("replica-announce-ip", Text, "")),
     also("slave-announce-port", ignored("replica-announce-port", PORT, "0")),
     ignored("replica-announced", YesNo, "yes"),
@@ -244,6 +242,3 @@ pub(super) const SETTINGS: &[Setting] = &[
     fact("oom-score-adj", OneOf(&["no", "yes", "relative", "absolute"]), "no", "the OOM score is never adjusted"),
     line(fact("oom-score-adj-values", Text, "0 200 800", "the OOM score is never adjusted")),
 ];
-
-const REPLICAS: &str =
-    "a write is acknowledged once a majority of its replicas has it; the startup setting replicas sets their number";

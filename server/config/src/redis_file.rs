@@ -2,19 +2,21 @@
 //!
 //! Settings without meaning here are skipped and listed for the log. Settings that would change a guarantee are errors.
 
+use super::directives::{Rename, UserLine};
 use super::file::ConfigFileError;
 use super::setting::{Change, Kind, Setting};
 use super::store::SetError;
 use super::table::{SETTINGS, find};
-use super::text_file::read_text;
+use super::text_file::read_lines;
 use super::value;
-use larder_base::hex;
 use larder_base::text::split_words;
-use sha2::{Digest, Sha256};
 use std::path::{Path, PathBuf};
 
 /// Maximum include depth, which ends include cycles.
 const INCLUDES_MAX: usize = 16;
+
+/// Directives that are no settings: CONFIG knows none of them, and each may be repeated.
+pub(super) const DIRECTIVES: [&str; 4] = ["include", "user", "rename-command", "loadmodule"];
 
 /// Fixed settings for which other values are ignored, since no application or operator relies on their effect.
 const HARMLESS: &[&str] = &[
@@ -56,20 +58,6 @@ pub(super) fn is_redis_conf(text: &str) -> bool {
     })
 }
 
-/// The ACL rules that redis-server writes for an unrestricted user `default`.
-const DEFAULT_RULES: &[&str] = &[
-    "on",
-    "nopass",
-    "sanitize-payload",
-    "skip-sanitize-payload",
-    "~*",
-    "&*",
-    "+@all",
-    "allkeys",
-    "allchannels",
-    "allcommands",
-];
-
 /// A setting of a file, in the form that CONFIG SET takes.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Directive {
@@ -84,8 +72,8 @@ pub(super) struct Directive {
 pub(super) struct Directives {
     pub list: Vec<Directive>,
     pub left_out: Vec<String>,
-    /// The hash of the password of the user `default`, where a file has one, and its place.
-    pub password_hash: Option<(String, String)>,
+    pub users: Vec<UserLine>,
+    pub renames: Vec<Rename>,
 }
 
 fn invalid(place: &str, name: &str, reason: &str) -> ConfigFileError {
@@ -97,37 +85,51 @@ impl Directives {
     pub fn read(path: &Path, text: &str) -> Result<Self, ConfigFileError> {
         let mut directives = Self::default();
         directives.add(path, text, 0)?;
-        directives.check_password()?;
-        directives.translate_ports()?;
+        directives.finish()?;
         Ok(directives)
     }
 
+    /// Reads a flag that is one of [`DIRECTIVES`].
+    pub fn of_flag(name: &str, text: &str) -> Result<Self, ConfigFileError> {
+        let mut directives = Self::default();
+        directives.add_line(&format!("{name} {text}"), format!("--{name}"), 0)?;
+        directives.finish()?;
+        Ok(directives)
+    }
+
+    fn finish(&mut self) -> Result<(), ConfigFileError> {
+        let password = self.find("requirepass").map_or("", |at| &self.list[at].text);
+        self.users.iter_mut().for_each(|user| user.is_implied = user.follows_from(password));
+        self.translate_ports()
+    }
+
     fn add(&mut self, path: &Path, text: &str, depth: usize) -> Result<(), ConfigFileError> {
-        for (number, line) in (1..).zip(text.lines()) {
-            let place = format!("{}, line {number}", path.display());
-            let syntax = |reason: &str| ConfigFileError::Syntax(PathBuf::from(&place), reason.to_owned());
-            let words = split_words(line).ok_or_else(|| syntax("quotes do not match"))?;
-            let Some((name, values)) = words.split_first() else { continue };
-            let name = name.to_lowercase();
-            let [first, ..] = values else { return Err(syntax(&format!("{name} has no value"))) };
-            match name.as_str() {
-                "include" if depth == INCLUDES_MAX => return Err(syntax("files include each other")),
-                "include" => {
-                    for included in matching(first) {
-                        let unread = |error| syntax(&format!("include {}: {error}", included.display()));
-                        let text = read_text(&included).map_err(unread)?;
-                        self.add(&included, &text, depth + 1)?;
-                    }
+        let mut lines = (1..).zip(text.lines());
+        lines.try_for_each(|(number, line)| self.add_line(line, format!("{}, line {number}", path.display()), depth))
+    }
+
+    fn add_line(&mut self, line: &str, place: String, depth: usize) -> Result<(), ConfigFileError> {
+        let syntax = |reason: &str| ConfigFileError::Syntax(PathBuf::from(&place), reason.to_owned());
+        let words = split_words(line).ok_or_else(|| syntax("quotes do not match"))?;
+        let Some((name, values)) = words.split_first() else { return Ok(()) };
+        let name = name.to_lowercase();
+        match (name.as_str(), values) {
+            (_, []) => return Err(syntax(&format!("{name} has no value"))),
+            ("include", _) if depth == INCLUDES_MAX => return Err(syntax("files include each other")),
+            ("include", [pattern, ..]) => {
+                for included in matching(pattern) {
+                    let unread = |error| syntax(&format!("include {}: {error}", included.display()));
+                    let text = read_lines(&included).map_err(unread)?;
+                    self.add(&included, &text, depth + 1)?;
                 }
-                "user" if first == "default" && values[1..].iter().all(|rule| is_usual(rule)) => {
-                    let hash = values.iter().find_map(|rule| rule.strip_prefix('#'));
-                    self.password_hash = hash.map(|hash| (hash.to_owned(), place));
-                }
-                "user" => return Err(syntax(USERS)),
-                "rename-command" => return Err(syntax("commands keep their names: forbid them to users by ACL rules")),
-                "loadmodule" => return Err(syntax("modules cannot be loaded")),
-                _ => self.put(name, values, place)?,
             }
+            ("user", [name, rules @ ..]) => {
+                self.users.push(UserLine { name: name.clone(), rules: rules.to_vec(), is_implied: false, place });
+            }
+            ("rename-command", [from, to]) => self.renames.push(Rename { from: from.clone(), to: to.clone(), place }),
+            ("rename-command", _) => return Err(syntax("rename-command takes a command and its new name, or \"\"")),
+            ("loadmodule", _) => return Err(syntax("modules cannot be loaded")),
+            _ => self.put(name, values, place)?,
         }
         Ok(())
     }
@@ -164,14 +166,6 @@ impl Directives {
         self.list.iter().position(|directive| directive.name == name)
     }
 
-    /// redis-server writes the password twice: as `requirepass`, and as a hash.
-    fn check_password(&self) -> Result<(), ConfigFileError> {
-        let Some((hash, place)) = &self.password_hash else { return Ok(()) };
-        let password = self.find("requirepass").map_or("", |at| &self.list[at].text);
-        let expected = hex::encode(&Sha256::digest(password));
-        if *hash == expected { Ok(()) } else { Err(ConfigFileError::Syntax(place.into(), USERS.to_owned())) }
-    }
-
     /// In Redis, `port 0` leaves only the TLS port and the Unix socket open. Here every port accepts TLS, and
     /// `tls-required` refuses plaintext.
     fn translate_ports(&mut self) -> Result<(), ConfigFileError> {
@@ -200,12 +194,6 @@ pub(super) fn is_ignored(setting: &Setting, text: &str, left_out: &mut Vec<Strin
     is_harmless
 }
 
-const USERS: &str = "users belong in a file of their own: name it as aclfile";
-
-fn is_usual(rule: &str) -> bool {
-    DEFAULT_RULES.contains(&rule) || rule.starts_with('#')
-}
-
 /// The files that an `include` names. One without `*` and the like has to exist.
 fn matching(pattern: &str) -> Vec<PathBuf> {
     if !pattern.contains(['*', '?', '[']) {
@@ -217,7 +205,7 @@ fn matching(pattern: &str) -> Vec<PathBuf> {
 /// The `text` of a file, brought up to date with `values` (by row of the table). Comments stay, and so do settings that
 /// have not changed.
 pub(super) fn updated(path: &Path, text: &str, values: &[Option<String>]) -> Result<String, ConfigFileError> {
-    let listed = Directives::read(path, text)?.list;
+    let Directives { list: listed, users, .. } = Directives::read(path, text)?;
     let value_in_file = |index: usize| {
         let directive = listed.iter().find(|other| find(&other.name).is_some_and(|(other, _)| other == index))?;
         let value = value::parse(&SETTINGS[index], &directive.text).ok()?;
@@ -227,8 +215,11 @@ pub(super) fn updated(path: &Path, text: &str, values: &[Option<String>]) -> Res
     let mut lines: Vec<String> = Vec::new();
     for line in text.lines() {
         let words = split_words(line).unwrap_or_default();
-        // The `user` line derives from `requirepass`, which may have changed.
-        if words.first().is_some_and(|name| name.eq_ignore_ascii_case("user")) {
+        // This `user` line derives from `requirepass`, which may have changed.
+        if let [directive, name, ..] = &words[..]
+            && directive.eq_ignore_ascii_case("user")
+            && users.iter().any(|user| user.is_implied && user.name == *name)
+        {
             continue;
         }
         let changed = words.first().and_then(|name| find(name)).and_then(|(index, _)| {
@@ -254,6 +245,7 @@ pub(super) fn updated(path: &Path, text: &str, values: &[Option<String>]) -> Res
             let name = match setting.name {
                 "data-dir" => "dir",
                 "shutdown-grace" => "shutdown-timeout",
+                "zone" => "availability-zone",
                 name => name,
             };
             lines.push(line_of(name, index, value));
@@ -264,10 +256,15 @@ pub(super) fn updated(path: &Path, text: &str, values: &[Option<String>]) -> Res
 }
 
 fn line_of(name: &str, index: usize, value: &str) -> String {
-    let is_list = SETTINGS[index].is_list();
-    let is_plain = |c: char| c.is_ascii_graphic() && !matches!(c, '"' | '\'' | '\\' | '#') || !c.is_ascii();
-    if !value.is_empty() && (is_list || value.chars().all(is_plain)) {
-        return format!("{name} {value}");
+    let is_list = SETTINGS[index].is_list() && !value.is_empty();
+    format!("{name} {}", if is_list { value.to_owned() } else { quoted(value) })
+}
+
+/// `value` as one word of a line.
+pub(super) fn quoted(value: &str) -> String {
+    let is_plain = |c: char| !c.is_whitespace() && !c.is_control() && !matches!(c, '"' | '\'' | '\\' | '#');
+    if !value.is_empty() && value.chars().all(is_plain) {
+        return value.to_owned();
     }
     let escaped: String = value
         .chars()
@@ -277,7 +274,7 @@ fn line_of(name: &str, index: usize, value: &str) -> String {
             c => c.to_string(),
         })
         .collect();
-    format!("{name} \"{escaped}\"")
+    format!("\"{escaped}\"")
 }
 
 #[cfg(test)]
@@ -334,9 +331,9 @@ mod tests {
             ("shutdown-on-sigterm save nosave", "SAVE and NOSAVE can't be used simultaneously"),
             ("maxmemroy 1gb", "unknown setting 'maxmemroy'"),
             ("loadmodule x.so", "redis.conf, line 2: modules cannot be loaded"),
-            ("user a on", "line 2: users belong in a file of their own"),
-            ("user default on #00 ~* &* +@all", "line 2: users belong in a file of their own"),
-            ("user default on nopass ~a* +@all", "line 2: users belong in a file of their own"),
+            ("rename-command KEYS", "line 2: rename-command takes a command and its new name"),
+            ("user a on\nuser a off", "line 3: user a is already declared ("),
+            ("user a on\naclfile users.acl", "line 2: user lines cannot be combined with aclfile"),
             ("requirepass a # b", "line 2: requirepass: wrong number of arguments"),
             ("maxmemory much", "line 2: maxmemory: argument must be a memory value"),
             ("port 0", "line 2: port: 0 leaves clients no way to connect"),

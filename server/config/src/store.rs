@@ -1,13 +1,15 @@
 //! The current values of the settings.
 
 use super::cluster_wide::{Values, cluster_wide};
+use super::directives::{Rename, UserLine, check_users};
 use super::file::{self, ConfigFileError};
-use super::flags::PERSIST;
+use super::flags::{INPUT, PERSIST};
 use super::key_events::Classes;
 use super::live::Live;
 use super::memory_share;
 use super::redis_file::{Directive, is_ignored};
 use super::setting::{Change, Kind, Setting};
+use super::sources::{Sources, row};
 use super::table::{POLICIES, SETTINGS, SettingName, find};
 use super::value;
 use crate::setting;
@@ -78,6 +80,9 @@ pub struct Settings {
     left_out: Vec<String>,
     /// The file's `dir`, even if a flag wins over it.
     directory_in_file: Option<PathBuf>,
+    users: Vec<UserLine>,
+    renames: Vec<Rename>,
+    has_redis_defaults: bool,
 }
 
 impl Default for Settings {
@@ -96,6 +101,9 @@ impl Default for Settings {
             rewrite: Mutex::new(()),
             left_out: Vec::new(),
             directory_in_file: None,
+            users: Vec::new(),
+            renames: Vec::new(),
+            has_redis_defaults: false,
         };
         settings.refresh();
         settings
@@ -106,9 +114,9 @@ impl Settings {
     /// Settings from `file`, if given, overridden by `flags`.
     pub fn load(file: Option<&Path>, flags: &[(String, String)]) -> Result<Self, ConfigFileError> {
         let mut settings = Self { file: file.map(Path::to_path_buf), flags: flags.to_vec(), ..Self::default() };
-        let directives = file.map(file::read).transpose()?.unwrap_or_default();
-        settings.left_out = directives.left_out;
-        let row = |name: &str| find(name).map(|(index, _)| index);
+        let Sources { directives, flags, is_redis } = Sources::read(file, flags)?;
+        (settings.left_out, settings.has_redis_defaults) = (directives.left_out, is_redis);
+        (settings.users, settings.renames) = (directives.users, directives.renames);
         for Directive { name, text, place } in directives.list {
             if row(&name) == row("data-dir") {
                 settings.directory_in_file = Some(PathBuf::from(&text));
@@ -119,7 +127,7 @@ impl Settings {
                 put.map_err(|error| ConfigFileError::Value { place: Some(place), error })?;
             }
         }
-        for (name, text) in flags {
+        for (name, text) in &flags {
             let (name, text) = match find("save") {
                 Some((_, save)) if name == PERSIST && settings.text(setting!("save")).is_none() => {
                     (save.name, save.default)
@@ -132,6 +140,7 @@ impl Settings {
             }
             settings.put(name, text).map_err(|error| ConfigFileError::Value { place: None, error })?;
         }
+        check_users(&settings.users, settings.text(setting!("aclfile")).is_some())?;
         settings.close_plain_port();
         *settings.configured.get_mut() = cluster_wide(settings.values.get_mut());
         settings.refresh();
@@ -299,6 +308,26 @@ impl Settings {
     /// Settings in the file and flags that have no effect here.
     pub fn left_out(&self) -> &[String] {
         &self.left_out
+    }
+
+    /// The `user` lines of the file and flags.
+    pub fn user_lines(&self) -> &[UserLine] {
+        &self.users
+    }
+
+    /// The `rename-command` lines of the file and flags, in their order.
+    pub fn renames(&self) -> &[Rename] {
+        &self.renames
+    }
+
+    /// Whether the file or the command line was written for Redis, and so relies on its defaults.
+    pub fn has_redis_defaults(&self) -> bool {
+        self.has_redis_defaults
+    }
+
+    /// The configuration that was read from standard input.
+    pub fn input(&self) -> Option<&str> {
+        self.flags.iter().find(|(name, _)| name == INPUT).map(|(_, text)| text.as_str())
     }
 
     /// Where Redis would keep its files with these settings, if that may be another place than the data directory.

@@ -16,6 +16,17 @@ pub fn read_text(path: &Path) -> io::Result<String> {
     decode_text(&bytes).map_err(|reason| io::Error::new(ErrorKind::InvalidData, reason))
 }
 
+/// Like [`read_text`], for a file of lines. If carriage returns alone end them, a first comment would hide all others.
+pub fn read_lines(path: &Path) -> io::Result<String> {
+    read_text(path).map(|text| if text.contains('\n') { text } else { text.replace('\r', "\n") })
+}
+
+/// An addition to a syntax error in `text`, if that has a space which only looks like one.
+pub fn odd_space_hint(text: &str) -> String {
+    let odd = text.chars().find(|c| c.is_whitespace() && !c.is_ascii());
+    odd.map(|c| format!(" (U+{:04X} is not a plain space: replace it)", u32::from(c))).unwrap_or_default()
+}
+
 /// Decodes UTF-8, and drops a byte-order mark.
 pub fn decode_text(bytes: &[u8]) -> Result<String, &'static str> {
     if is_utf_16(bytes) {
@@ -69,6 +80,14 @@ mod tests {
 
     fn utf_16(text: &str, to_bytes: fn(u16) -> [u8; 2]) -> Vec<u8> {
         text.encode_utf16().flat_map(to_bytes).collect()
+    }
+
+    #[test]
+    fn carriage_returns_end_lines_and_odd_spaces_are_named() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, "# a\rport 1\r").unwrap();
+        assert_eq!(read_lines(file.path()).unwrap(), "# a\nport 1\n");
+        assert!(odd_space_hint("a\u{a0}b").contains("U+00A0") && odd_space_hint("a é\t").is_empty());
     }
 
     #[test]

@@ -29,6 +29,7 @@ To run it:
   larder serve                                 one node, on 127.0.0.1:6379
   larder serve --port 6380 --join 127.0.0.1:16379
                                                a second one, which joins the first
+  larder /etc/redis/redis.conf                 one node, with the file or the flags of redis-server
   larder status                                health, keys, memory and load, by node";
 
 /// The whole command line.
@@ -78,7 +79,7 @@ fn serve() -> Command {
              without a checkpoint.",
         )
         .args_override_self(true)
-        .arg(Arg::new("FILE").help("The same as --config"))
+        .arg(Arg::new("FILE").help("The same as --config; - is standard input"))
         .arg(
             Arg::new("config")
                 .long("config")

@@ -9,6 +9,7 @@ mod cli;
 mod client_handoff;
 mod descriptors;
 mod dev;
+mod exposure;
 mod huge_pages;
 mod key_sizes;
 mod keyspace_stats;
@@ -29,6 +30,7 @@ mod shutdown;
 mod signals;
 mod slot_sizes;
 mod socket_only;
+mod start_settings;
 mod stop;
 mod sync_sender;
 mod system;
@@ -39,7 +41,7 @@ mod waiting;
 mod wiring;
 
 use larder_base::text::printable_lines;
-use larder_config::with_joined_values;
+use larder_config::normalized;
 use std::io::Write;
 use std::process::ExitCode;
 
@@ -64,7 +66,9 @@ impl From<Failure> for ExitCode {
 
 /// Runs the program with the arguments of the process.
 pub fn run() -> ExitCode {
-    let matches = cli::command().get_matches_from(with_joined_values(std::env::args_os()));
+    let command = cli::command();
+    let line = normalized(std::env::args_os(), |name| command.find_subcommand(name).is_some());
+    let matches = command.get_matches_from(line);
     let result = match matches.subcommand() {
         Some(("serve", matches)) => serve::run(matches),
         Some(("dev", matches)) => dev::run(matches),

@@ -8,13 +8,14 @@
 
 use super::addresses::{self, AdvertisedAddresses, BoundSockets, Unreachable};
 use super::certificates::CertificateFiles;
+use super::exposure::Exposure;
 use super::node::Node;
 use super::signals::StopSignals;
 use super::stop::StopSwitch;
 use super::waiting::{self, WaitingNode};
 use super::{
-    Outcome, descriptors, failed, huge_pages, misconfigured, overview, resources, secret, shutdown, system,
-    unix_socket, wiring,
+    Outcome, descriptors, failed, huge_pages, misconfigured, overview, resources, secret, shutdown, start_settings,
+    system, unix_socket, wiring,
 };
 use clap::ArgMatches;
 use futures::future::BoxFuture;
@@ -26,7 +27,7 @@ use larder_cluster::membership::identity::DataDir;
 use larder_cluster::node::{ClusterConfig, ClusterNode};
 use larder_cluster::persistence::unloaded;
 use larder_cluster::persistence::unloaded::{DEFAULT_DIRECTORY, UnloadedData};
-use larder_config::{SettingName, Settings, explicit, parse_host_port, setting};
+use larder_config::{SettingName, Settings, parse_host_port, setting};
 use larder_engine::client::session::{Clients, PortKind};
 use larder_engine::node::{NodeFacts, NodePort};
 use larder_engine::spec::table;
@@ -38,8 +39,8 @@ use larder_persist::checkpoint::FILE_NAME as SAVED_ITEMS;
 use larder_persist::wal::SyncMode;
 use larder_telemetry::{ClusterPage, Probe, Stats, init_logs, serve_http};
 use rustls::ServerConfig;
-use std::net::{IpAddr, TcpListener as StdListener};
-use std::path::{Path, PathBuf};
+use std::net::TcpListener as StdListener;
+use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use tokio::net::TcpListener;
 use tokio::runtime::{Handle, Runtime};
@@ -63,9 +64,7 @@ pub(super) const PORTS: [SettingName; 4] =
 pub(super) fn run(matches: &ArgMatches) -> Outcome {
     huge_pages::forbid();
     configure_allocator();
-    let file = matches.get_one::<String>("config").or(matches.get_one("FILE")).map(PathBuf::from);
-    let settings =
-        Settings::load(file.as_deref(), &explicit(matches).map_err(misconfigured)?).map_err(misconfigured)?;
+    let settings = start_settings::load(matches)?;
     init_logs(settings.get(setting!("log-format")) == "json", &settings.get(setting!("loglevel")));
     if !settings.left_out().is_empty() {
         tracing::info!(settings = settings.left_out().join(" "), "settings that have no effect here");
@@ -80,15 +79,12 @@ pub(super) fn run(matches: &ArgMatches) -> Outcome {
     descriptors::raise_limit(&settings);
     resources::adopt(&settings).map_err(misconfigured)?;
     let secret = secret::from(&settings).map_err(failed)?;
+    let exposure = Exposure::choose(&settings, !secret.is_empty());
     let mut bound = addresses::bind(&settings)?;
-    if secret.is_empty() && !bound.addresses.iter().all(IpAddr::is_loopback) {
-        return Err(failed(
-            "the peer port would be open to other machines without a cluster secret. Set LARDER_CLUSTER_SECRET or \
-             --cluster-secret-file, the same on all nodes, or bind loopback addresses only",
-        ));
-    }
-    let advertised = addresses::advertise(&settings, &bound.addresses);
+    let mut advertised = addresses::advertise(&settings, &bound.addresses);
+    exposure.restrict(&settings, &mut bound, &mut advertised)?;
     let data_dir = data_dir(&settings).map_err(failed)?;
+    exposure.remember(data_dir.path())?;
     let _socket_file;
     (bound.unix, _socket_file) = unix_socket::listen(&settings)?.unzip();
     let cores = Cores::start(0).map_err(failed)?;

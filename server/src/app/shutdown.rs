@@ -231,5 +231,10 @@ fn restart_process(node: &Node, other: &HostPort) -> String {
     for name in PORTS.into_iter().filter(|name| settings.was_picked(*name)) {
         command.arg(format!("--{name}={}", settings.get(name)));
     }
+    match super::start_settings::input_again(settings) {
+        Ok(Some(input)) => _ = command.stdin(input),
+        Ok(None) => {}
+        Err(error) => return format!("cannot restart: {error}"),
+    }
     format!("cannot restart: {}", command.exec())
 }

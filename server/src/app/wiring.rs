@@ -83,6 +83,10 @@ pub(super) async fn start_services(node: &Arc<Node>, core: &Handle) {
     node.apply_limits();
     node.apply_observers();
     node.apply_timing();
+    node.apply_min_replicas();
+    if node.cluster.budget().min_replicas.followers() >= node.topology().nodes.len() {
+        tracing::warn!("writes get NOREPLICAS until more nodes have joined: min-replicas-to-write requires them");
+    }
     node.checkpointer.apply_settings();
     node.apply_key_use();
     node.maintenance.set_pause(&node.clients.pause);
@@ -97,11 +101,12 @@ pub(super) async fn start_services(node: &Arc<Node>, core: &Handle) {
     core.spawn(watchdog::run(Arc::downgrade(&port)));
 }
 
-/// Installs the ACL users of the cluster, of the ACL file and of `requirepass`.
+/// Installs the ACL users of the cluster, of the ACL file, of `user` lines and of `requirepass`.
 pub(super) async fn start_acl(node: &Arc<Node>, is_restart: bool) -> Outcome {
     let port = Arc::clone(node) as Arc<dyn NodePort>;
     larder_engine::acl::install(&*port, &port.users());
     acl::file::begin(Arc::clone(&port)).await.map_err(misconfigured)?;
+    acl::user_lines::begin(Arc::clone(&port), is_restart).await.map_err(failed)?;
     acl::password::begin(Arc::clone(&port), is_restart).await.map_err(failed)?;
     acl::administrators::warn_if_none(&*port);
     Ok(())

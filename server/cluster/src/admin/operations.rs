@@ -133,7 +133,7 @@ impl ClusterNode {
     pub fn meet<'a>(&'a self, other: &'a HostPort) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(async move {
             if self.metadata.state().nodes.get(&self.no()).is_some_and(|node| node.peer.port == 0) {
-                return Err("ERR with port 0 and unixsocket, a node runs alone: restart it with a port".into());
+                return Err(format!("ERR {}", crate::node::RUNS_ALONE));
             }
             let answer = self.control(other, &ControlRequest::Describe).await?;
             let ControlReply::Description { cluster, nodes, has_data, .. } = answer else {

@@ -220,6 +220,7 @@ fn put_outcome(out: &mut BytesMut, outcome: &SubBatchOutcome) {
         SubBatchOutcome::Refused(Refusal::NoReplica) => out.put_u8(5),
         SubBatchOutcome::Refused(Refusal::Unreachable) => out.put_u8(6),
         SubBatchOutcome::Refused(Refusal::DiskFull) => out.put_u8(7),
+        SubBatchOutcome::Refused(Refusal::TooFewReplicas) => out.put_u8(8),
     }
 }
 
@@ -260,6 +261,7 @@ fn read_outcome(reader: &mut Reader) -> Result<SubBatchOutcome, Malformed> {
         5 => SubBatchOutcome::Refused(Refusal::NoReplica),
         6 => SubBatchOutcome::Refused(Refusal::Unreachable),
         7 => SubBatchOutcome::Refused(Refusal::DiskFull),
+        8 => SubBatchOutcome::Refused(Refusal::TooFewReplicas),
         _ => return Err(Malformed),
     })
 }

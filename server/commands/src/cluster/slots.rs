@@ -77,7 +77,7 @@ fn shards(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuf
 
 fn describe(node: &NodeInfo, reply: &mut ReplyBuffer) {
     let named = !is_address(&node.cluster.host);
-    reply.map_header(7 + usize::from(named));
+    reply.map_header(7 + usize::from(named) + usize::from(node.zone.is_some()));
     let name = node.name.to_string();
     let host = node.cluster.host.as_str();
     let texts = |reply: &mut ReplyBuffer, field: &str, value: &str| {
@@ -96,6 +96,9 @@ fn describe(node: &NodeInfo, reply: &mut ReplyBuffer) {
     reply.bulk(b"replication-offset");
     reply.integer(0);
     texts(reply, "health", if node.is_healthy() { "online" } else { "fail" });
+    if let Some(zone) = &node.zone {
+        texts(reply, "availability-zone", zone);
+    }
 }
 
 /// Whether a host is an address rather than a name.

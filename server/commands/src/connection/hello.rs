@@ -3,6 +3,7 @@
 use super::arguments::is;
 use super::auth;
 use super::client::check_name;
+use larder_config::setting;
 use larder_engine::exec::number::integer;
 use larder_engine::node::{ConnectionContext, Flow, REDIS_VERSION};
 use larder_engine::spec::secrets;
@@ -83,7 +84,8 @@ fn resp_number(version: ProtocolVersion) -> u64 {
 }
 
 fn greet(context: &ConnectionContext<'_>, reply: &mut ReplyBuffer) {
-    reply.map_header(7);
+    let zone = context.node.settings().text(setting!("zone"));
+    reply.map_header(7 + usize::from(zone.is_some()));
     reply.bulk(b"server");
     // Clients look for this word.
     reply.bulk(b"redis");
@@ -99,6 +101,10 @@ fn greet(context: &ConnectionContext<'_>, reply: &mut ReplyBuffer) {
     reply.bulk(b"master");
     reply.bulk(b"modules");
     reply.array_header(0);
+    if let Some(zone) = zone {
+        reply.bulk(b"availability_zone");
+        reply.bulk(zone.as_bytes());
+    }
 }
 
 #[cfg(test)]

@@ -41,7 +41,10 @@ fn named(args: &[Vec<u8>]) -> String {
     };
     let (ranges, buffer): (Vec<_>, _) = (args.iter().map(range).collect(), args.concat());
     let args = Args::new(&buffer, &ranges);
-    let Ok(entry) = Lookup::global().find(args) else { return text(args.get(0).unwrap_or_default()) };
+    // The log has a forwarded command under its original name.
+    let Ok(entry) = Lookup::for_clients().find(args).or_else(|_| Lookup::global().find(args)) else {
+        return text(args.get(0).unwrap_or_default());
+    };
     let has_keys = can_find_keys(entry.spec.keys, args);
     let positions = key_positions(entry.spec.keys, args).filter(|_| has_keys);
     let keys: Vec<&[u8]> = positions.filter_map(|at| args.get(at)).collect();

@@ -6,14 +6,17 @@ use crate::setting::{Kind, Setting, also, line, setting};
 pub(super) const SETTINGS: &[Setting] = &[
     setting("join", Kind::Words, "", Start, "HOST:PEERPORT", "A node of the cluster to join; may be repeated"),
     setting("replicas", Kind::Integer(1, 7), "3", Start, "N", "Replicas of each partition, if there are enough nodes"),
-    setting(
-        "zone",
-        Kind::Text,
-        "",
-        Start,
-        "NAME",
-        "Failure domain of the node (a rack, a data centre): replicas of a partition are placed in distinct zones \
+    also(
+        "availability-zone",
+        setting(
+            "zone",
+            Kind::Text,
+            "",
+            Start,
+            "NAME",
+            "Failure domain of the node (a rack, a data centre): replicas of a partition are placed in distinct zones \
          where possible",
+        ),
     ),
     setting("partitions", Kind::Integer(1, 4096), "12", Start, "N", "Partitions of a new cluster"),
     setting(
@@ -24,6 +27,29 @@ pub(super) const SETTINGS: &[Setting] = &[
         "SECONDS",
         "Seconds that a node may be unreachable before its replicas are rebuilt on other nodes, if there are enough; \
          0: never",
+    ),
+    also(
+        "min-slaves-to-write",
+        setting(
+            "min-replicas-to-write",
+            Kind::Integer(0, i32::MAX as i64),
+            "0",
+            Shared,
+            "N",
+            "Refuse writes with NOREPLICAS unless N replicas besides the leader are reachable. A write always needs a \
+         majority",
+        ),
+    ),
+    also(
+        "min-slaves-max-lag",
+        setting(
+            "min-replicas-max-lag",
+            Kind::Integer(0, i32::MAX as i64),
+            "10",
+            Shared,
+            "SECONDS",
+            "Seconds since its last answer for which a replica counts for min-replicas-to-write; 0: no check",
+        ),
     ),
     setting(
         "move-rate",

@@ -182,7 +182,7 @@ impl CommandRules {
     }
 }
 
-fn is_absent(name: &str) -> bool {
+pub(crate) fn is_absent(name: &str) -> bool {
     name.contains('.')
         || ABSENT.contains(&name)
         || name.split_once('|').is_some_and(|(command, _)| ABSENT.contains(&command))

@@ -133,7 +133,7 @@ impl<'c, 'k> Runner<'c, 'k> {
     /// The command that `args` call, if the script may do so.
     fn admit(&mut self, args: Args<'_>) -> Result<&'static CommandEntry, &'static str> {
         let known = |entry: &&CommandEntry| entry.spec.level <= self.context.level;
-        let entry = Lookup::global().find(args).ok().filter(known);
+        let entry = Lookup::for_clients().find(args).ok().filter(known);
         let entry = entry.ok_or("ERR Unknown Redis command called from script")?;
         if !entry.spec.arity.allows(args.len()) {
             return Err("ERR Wrong number of args calling Redis command from script");
@@ -328,7 +328,7 @@ impl Host for Runner<'_, '_> {
     }
 
     fn may_call(&self, args: Args<'_>) -> Option<bool> {
-        let entry = Lookup::global().find(args).ok()?;
+        let entry = Lookup::for_clients().find(args).ok()?;
         let call = Call { entry, args, database: self.database };
         Some(self.user.as_ref().is_none_or(|user| user.check(&call).is_ok()))
     }

@@ -2,6 +2,7 @@
 
 use crate::CommandError;
 use crate::node::{ConnectionContext, Flow};
+use crate::spec::lookup::Lookup;
 use crate::spec::table;
 use larder_protocol::{Args, ReplyBuffer};
 
@@ -11,7 +12,7 @@ pub(super) fn show(
     args: Args<'_>,
     reply: &mut ReplyBuffer,
 ) -> Result<Flow, CommandError> {
-    let container = table::all().find(|spec| spec.name.as_bytes().eq_ignore_ascii_case(&args[0]));
+    let container = Lookup::for_clients().command(&args[0]).map(|entry| entry.spec);
     let Some(container) = container else { return Err(CommandError::Syntax) };
     let name = container.name.to_ascii_uppercase();
     let mut lines = vec![format!("{name} <subcommand> [argument ...] has these forms:")];

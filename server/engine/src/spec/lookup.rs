@@ -7,13 +7,15 @@ use super::{blocking, key_runs, read_only_scripts, reading, table};
 use crate::exec::cost;
 use crate::{CommandSpec, Control, Handler};
 use larder_protocol::{Args, Flags};
-use std::sync::LazyLock;
+use std::sync::{LazyLock, OnceLock};
 
 /// A row of the command table, with what dispatch derives from it once.
 pub struct CommandEntry {
     pub spec: &'static CommandSpec,
     /// The full name, `client|list` for a subcommand.
     pub name: &'static str,
+    /// The name by which its lookup finds it: `name`, unless it is renamed. Empty if it is disabled.
+    pub called: &'static str,
     /// Its position among all commands and subcommands, for counters.
     pub index: usize,
     /// The position of its key, if it has exactly one at a fixed position; else 0.
@@ -110,16 +112,30 @@ pub struct Lookup {
 /// Marks an empty bucket.
 const EMPTY: u16 = u16::MAX;
 
-static LOOKUP: LazyLock<Lookup> = LazyLock::new(|| Lookup::new(table::all()));
+static LOOKUP: LazyLock<Lookup> = LazyLock::new(|| Lookup::new(Vec::new()));
+static RENAMED: OnceLock<Lookup> = OnceLock::new();
 
 impl Lookup {
+    /// The commands by their original names, which ACL rules and the node's own code use.
     pub fn global() -> &'static Self {
         &LOOKUP
     }
 
-    fn new(specs: impl Iterator<Item = &'static CommandSpec>) -> Self {
+    /// The commands by the names that clients and scripts use: see [`renames`](super::renames).
+    pub fn for_clients() -> &'static Self {
+        RENAMED.get().unwrap_or_else(Self::global)
+    }
+
+    pub(super) fn set_client_names(names: Vec<&'static str>) {
+        RENAMED.get_or_init(|| Self::new(names));
+    }
+
+    /// `names` replace those of the top-level commands, in the order of the table.
+    fn new(names: Vec<&'static str>) -> Self {
         let mut next = 0;
-        let entries: Vec<CommandEntry> = specs.map(|spec| Self::entry(spec, &mut next)).collect();
+        let mut entries: Vec<CommandEntry> = table::all().map(|spec| Self::entry(spec, &mut next)).collect();
+        entries.iter_mut().zip(names).for_each(|(entry, name)| entry.called = name);
+        entries.retain(|entry| !entry.called.is_empty());
         let mut size = (entries.len() * 8).next_power_of_two();
         loop {
             let found = (0..2000).find_map(|seed| Some((seed, Self::place(&entries, size, seed)?)));
@@ -138,6 +154,7 @@ impl Lookup {
         let row = |spec: &'static CommandSpec, forms| CommandEntry {
             spec,
             name,
+            called: name,
             index,
             // SPUBLISH names a channel, which is in no partition.
             single_key: if matches!(spec.handler, Handler::Connection(_)) { 0 } else { spec.keys.single() },
@@ -161,7 +178,7 @@ impl Lookup {
     fn place(entries: &[CommandEntry], size: usize, seed: u32) -> Option<Vec<u16>> {
         let mut buckets = vec![EMPTY; size];
         for (at, entry) in entries.iter().enumerate() {
-            let bucket = &mut buckets[hash(entry.spec.name.as_bytes(), seed) as usize & (size - 1)];
+            let bucket = &mut buckets[hash(entry.called.as_bytes(), seed) as usize & (size - 1)];
             if *bucket != EMPTY {
                 return None;
             }
@@ -170,7 +187,7 @@ impl Lookup {
         Some(buckets)
     }
 
-    /// The rows of all top-level commands.
+    /// The rows of all top-level commands that are not disabled.
     pub fn entries(&self) -> &[CommandEntry] {
         &self.entries
     }
@@ -189,7 +206,7 @@ impl Lookup {
     pub fn command(&self, name: &[u8]) -> Option<&CommandEntry> {
         let at = self.buckets[hash(name, self.seed) as usize & (self.buckets.len() - 1)];
         let entry = self.entries.get(usize::from(at))?;
-        entry.spec.name.as_bytes().eq_ignore_ascii_case(name).then_some(entry)
+        entry.called.as_bytes().eq_ignore_ascii_case(name).then_some(entry)
     }
 
     /// The row that runs `args`: the command's own, that of the subcommand in its first argument, or its read-only form

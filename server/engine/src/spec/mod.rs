@@ -9,6 +9,7 @@ pub mod key_runs;
 pub mod lookup;
 pub mod read_only_scripts;
 pub mod reading;
+pub mod renames;
 pub mod secrets;
 pub mod table;
 

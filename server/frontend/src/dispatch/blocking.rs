@@ -116,6 +116,7 @@ impl Dispatcher {
             hint = match (refusal, wait.port) {
                 (Refusal::OutOfMemory, _) => return (Delivery::Failed(Failure::OutOfMemory), None),
                 (Refusal::DiskFull, _) => return (Delivery::Failed(Failure::DiskFull), None),
+                (Refusal::TooFewReplicas, _) => return (Delivery::Failed(Failure::TooFewReplicas), None),
                 (Refusal::NotLeader(Some(leader)), PortKind::Cluster) if leader != me => {
                     return (Delivery::Failed(Failure::Elsewhere(leader)), None);
                 }

@@ -4,6 +4,15 @@ use larder_base::ids::DatabaseNo;
 use larder_replication::partition::maintenance::{Admission, Maintenance};
 use larder_replication::partition::{Partition, Role};
 
+/// What decides whether a write can be made as durable as configured.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Durability {
+    /// Whether the disk lacks the space for a write-ahead log that is needed.
+    pub is_disk_full: bool,
+    /// The followers that `min-replicas-to-write` requires.
+    pub followers: usize,
+}
+
 /// Decides whether there is memory for a command.
 pub trait MemoryGate: Send + Sync + 'static {
     /// Whether there is room for a write to `partition`, after evicting what may be evicted. The caller must not hold
@@ -16,9 +25,9 @@ pub trait MemoryGate: Send + Sync + 'static {
         self.admit(partition)
     }
 
-    /// Whether the disk has space for the write-ahead log, where one is needed.
-    fn has_disk(&self) -> bool {
-        true
+    /// What writes need apart from memory.
+    fn durability(&self) -> Durability {
+        Durability::default()
     }
 
     /// Whether this many bytes fit within the limit at all. If not, the command is refused and nothing is evicted for
@@ -95,8 +104,8 @@ impl MemoryGate for Maintenance {
         if is_solo { Self::admit_long(self, bytes) != Admission::Refused } else { MemoryGate::admit(self, partition) }
     }
 
-    fn has_disk(&self) -> bool {
-        !self.budget().is_disk_full()
+    fn durability(&self) -> Durability {
+        Durability { is_disk_full: self.budget().is_disk_full(), followers: self.budget().min_replicas.followers() }
     }
 
     fn may_ever_hold(&self, bytes: usize) -> bool {

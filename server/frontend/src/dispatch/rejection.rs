@@ -36,6 +36,8 @@ pub enum Rejection {
     OutOfMemory,
     /// The disk is too full for the write-ahead log of a solo partition.
     DiskFull,
+    /// Fewer followers answer than `min-replicas-to-write` requires.
+    TooFewReplicas,
     /// Another node, at this address, serves the slot.
     Moved(Slot, String),
     /// No leader was found in time.
@@ -117,6 +119,7 @@ impl Rejection {
             Self::OutOfMemory => "OOM command not allowed when used memory > 'maxmemory'.",
             Self::Busy => BUSY,
             Self::DiskFull => "MISCONF Errors writing to the AOF file: No space left on device",
+            Self::TooFewReplicas => "NOREPLICAS Not enough good replicas to write.",
             Self::Down => "CLUSTERDOWN The cluster is down",
             Self::Loading => "LOADING Larder is loading the dataset in memory",
             Self::KeysMoved | Self::Uncertain => {

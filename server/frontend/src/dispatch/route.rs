@@ -117,6 +117,8 @@ pub(crate) enum Failure {
     OutOfMemory,
     /// The disk is too full for the write-ahead log.
     DiskFull,
+    /// Fewer followers answer than `min-replicas-to-write` requires.
+    TooFewReplicas,
     /// Appended or sent; the outcome is unknown.
     Uncertain,
 }
@@ -240,6 +242,7 @@ impl Dispatcher {
         let (flag, rejection) = match settled {
             Delivery::Failed(Failure::OutOfMemory) if !routed.whole => (Flags::DENYOOM, Rejection::OutOfMemory),
             Delivery::Failed(Failure::DiskFull) if !routed.whole => (Flags::WRITE, Rejection::DiskFull),
+            Delivery::Failed(Failure::TooFewReplicas) if !routed.whole => (Flags::WRITE, Rejection::TooFewReplicas),
             settled => return settled,
         };
         let Ok((rest, refused)) = routed.batch.without(flag) else { return settled };
@@ -297,6 +300,7 @@ impl Dispatcher {
             let hint = match (refusal, routed.port) {
                 (Refusal::OutOfMemory, _) => return Delivery::Failed(Failure::OutOfMemory),
                 (Refusal::DiskFull, _) => return Delivery::Failed(Failure::DiskFull),
+                (Refusal::TooFewReplicas, _) => return Delivery::Failed(Failure::TooFewReplicas),
                 (Refusal::NotLeader(Some(leader)), PortKind::Cluster) if leader != self.routes.topology().me => {
                     return Delivery::Failed(Failure::Elsewhere(leader));
                 }
@@ -400,6 +404,7 @@ impl Dispatcher {
             Failure::KeysSpread => Rejection::CrossSlot,
             Failure::OutOfMemory => Rejection::OutOfMemory,
             Failure::DiskFull => Rejection::DiskFull,
+            Failure::TooFewReplicas => Rejection::TooFewReplicas,
             Failure::Uncertain => Rejection::Uncertain,
         }
     }

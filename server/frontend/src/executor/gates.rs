@@ -73,7 +73,7 @@ const GATES: [Gate; 11] = [
     authentication,
     permissions,
     slots,
-    disk,
+    durability,
     memory,
     subscriber,
     membership,
@@ -245,12 +245,38 @@ fn where_keys_are(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Resul
     Ok(first.map_or(Keys::None, Keys::OnePartition))
 }
 
-/// Refuses writes while the disk has no space for the write-ahead log.
-fn disk(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Rejection> {
+/// Refuses writes while the disk has no space for the write-ahead log, or a partition has too few replicas.
+fn durability(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Rejection> {
     let entry = candidate.entry;
     // Scripts may write, too. The changes of one would wait for space on the disk, and block everything behind them.
     let writes = entry.has(Flags::WRITE) || entry.spec.runs_scripts && !entry.has(Flags::READONLY);
-    if writes && !state.dispatcher.memory.has_disk() { Err(Rejection::DiskFull) } else { Ok(()) }
+    if !writes {
+        return Ok(());
+    }
+    let needs = state.dispatcher.memory.durability();
+    if needs.followers > 0 && lacks_followers(state, candidate.keys, needs.followers) {
+        return Err(Rejection::TooFewReplicas);
+    }
+    if needs.is_disk_full { Err(Rejection::DiskFull) } else { Ok(()) }
+}
+
+/// Whether a partition that a command may write to has fewer than `wanted` followers. The leader of a Raft group checks
+/// that they answer; a solo partition has no proposer that could.
+#[cold]
+fn lacks_followers(state: &GateState<'_>, keys: Keys, wanted: usize) -> bool {
+    let routes = &state.dispatcher.routes;
+    let lacks = |partition: &Partition| match partition.role() {
+        Role::Solo => true,
+        Role::Leader | Role::Follower(_) => false,
+        Role::Absent => {
+            let topology = routes.topology();
+            topology.owners.get(usize::from(partition.id().0)).is_some_and(|owners| owners.replicas.len() <= wanted)
+        }
+    };
+    match keys {
+        Keys::OnePartition(slot) => lacks(routes.partition_for(slot, state.merged)),
+        Keys::None | Keys::SeveralPartitions => routes.partitions().iter().any(|partition| lacks(partition)),
+    }
 }
 
 /// Refuses a command for which there is no memory, after evicting what may be evicted.

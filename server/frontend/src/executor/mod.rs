@@ -168,7 +168,7 @@ impl ClientExecutor {
         Self {
             dispatcher,
             session,
-            lookup: Lookup::global(),
+            lookup: Lookup::for_clients(),
             transaction: None,
             watch: None,
             parked: None,

@@ -55,7 +55,7 @@ impl ClientExecutor {
         let args = rest.batch.args(rest.input, rest.at);
         let is_same = |last: &CommandEntry| {
             last.spec.arity.allows(args.len())
-                && args.get(0).is_some_and(|name| name.eq_ignore_ascii_case(last.name.as_bytes()))
+                && args.get(0).is_some_and(|name| name.eq_ignore_ascii_case(last.called.as_bytes()))
         };
         self.outstanding.deferred.len() < DEFERRED_MAX && self.last.is_some_and(is_same)
     }
@@ -205,9 +205,10 @@ fn write(dispatcher: &Dispatcher, placeholder: &ReplyPlaceholder, delivered: &De
         Delivery::Failed(failure) => {
             let rejection = dispatcher.rejection(*failure, placeholder.slot);
             match (placeholder.part, failure) {
-                (ReplyPart::First(_), Failure::OutOfMemory | Failure::DiskFull | Failure::KeysSpread) => {
-                    Rejection::ExecRefused(Box::new(rejection))
-                }
+                (
+                    ReplyPart::First(_),
+                    Failure::OutOfMemory | Failure::DiskFull | Failure::TooFewReplicas | Failure::KeysSpread,
+                ) => Rejection::ExecRefused(Box::new(rejection)),
                 _ => rejection,
             }
         }

@@ -66,7 +66,13 @@ impl ClientExecutor {
 pub(super) fn is_divisible(delivered: &Delivery) -> bool {
     matches!(
         delivered,
-        Delivery::Failed(Failure::OutOfMemory | Failure::DiskFull | Failure::KeysSpread | Failure::KeysMoved)
+        Delivery::Failed(
+            Failure::OutOfMemory
+                | Failure::DiskFull
+                | Failure::TooFewReplicas
+                | Failure::KeysSpread
+                | Failure::KeysMoved
+        )
     )
 }
 

@@ -350,9 +350,9 @@ impl ClientExecutor {
                 Ok(Some(replies))
             }
             Delivery::Dirty => Ok(None),
-            Delivery::Failed(failure @ (Failure::OutOfMemory | Failure::DiskFull | Failure::KeysSpread)) => {
-                Err(Rejection::ExecRefused(Box::new(self.dispatcher.rejection(failure, slot))))
-            }
+            Delivery::Failed(
+                failure @ (Failure::OutOfMemory | Failure::DiskFull | Failure::TooFewReplicas | Failure::KeysSpread),
+            ) => Err(Rejection::ExecRefused(Box::new(self.dispatcher.rejection(failure, slot)))),
             Delivery::Failed(failure) => Err(self.dispatcher.rejection(failure, slot)),
         }
     }

@@ -116,6 +116,7 @@ impl ClientExecutor {
                 SubBatchOutcome::Refused(Refusal::Unreachable) if there.is_some() && here.is_some() => there = None,
                 SubBatchOutcome::Refused(Refusal::OutOfMemory) => return Delivery::Failed(Failure::OutOfMemory),
                 SubBatchOutcome::Refused(Refusal::DiskFull) => return Delivery::Failed(Failure::DiskFull),
+                SubBatchOutcome::Refused(Refusal::TooFewReplicas) => return Delivery::Failed(Failure::TooFewReplicas),
                 SubBatchOutcome::Refused(Refusal::NotLeader(_)) => {}
                 // It is no longer known whether the keys have changed.
                 SubBatchOutcome::Dirty | SubBatchOutcome::Refused(_) => return Delivery::Dirty,

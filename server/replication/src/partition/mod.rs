@@ -16,6 +16,7 @@ mod lock_check;
 pub mod maintenance;
 pub(crate) mod memory;
 pub(crate) mod merge;
+pub mod min_replicas;
 mod offload;
 mod prefetch;
 pub(crate) mod proposals;

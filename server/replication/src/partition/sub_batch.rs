@@ -61,6 +61,8 @@ pub enum Refusal {
     OutOfMemory,
     /// Too many of the replicas' disks are too full for the write-ahead log.
     DiskFull,
+    /// Fewer followers answer than `min-replicas-to-write` requires.
+    TooFewReplicas,
     /// The node holds no replica of the partition.
     NoReplica,
     /// The peer could not be reached; nothing was sent.

@@ -3,6 +3,7 @@
 //! This applies while a new generation has too few voters, and while too many disks are too full for the write-ahead
 //! log. An entry appended then would hold up the heartbeats behind it, and with them the lease.
 
+use crate::partition::min_replicas::Verdict;
 use crate::partition::{Partition, Refusal};
 use crate::raft::GroupHost;
 use crate::raft::network::GroupRaft;
@@ -10,12 +11,14 @@ use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{NodeNo, ReplicaId};
 use larder_base::planted::{Bug, planted};
 use larder_engine::exec::encoded_batch::BatchReader;
+use larder_engine::internal;
 use larder_protocol::Flags;
-use openraft::AsyncRuntime;
 use openraft::async_runtime::watch::WatchReceiver;
+use openraft::{AsyncRuntime, Instant};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 /// The other nodes whose last acknowledgement said that their disk is full.
 #[derive(Default)]
@@ -77,12 +80,35 @@ pub(crate) async fn refusal<RT: AsyncRuntime>(
         .then_some(Refusal::NotLeader(None))
 }
 
-/// Whether an encoded batch of commands may change anything.
-pub(crate) fn writes(batch: &[u8]) -> bool {
+/// The reason, if any, why `min-replicas-to-write` forbids clients to write now. This term was first checked `led` ago.
+pub(crate) async fn too_few_followers<RT: AsyncRuntime>(
+    host: &GroupHost,
+    raft: &GroupRaft<RT>,
+    partition: &Partition,
+    led: Duration,
+) -> Option<Refusal> {
+    let lags: Vec<Option<Duration>> = {
+        let metrics = raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let lag = |id| metrics.heartbeat.as_ref()?.get(&id).copied().flatten().map(|at| at.elapsed());
+        metrics.membership_config.membership().voter_ids().filter(|id| *id != metrics.id).map(lag).collect()
+    };
+    match host.budget.min_replicas.verdict(&lags, led) {
+        Verdict::Enough => None,
+        Verdict::TooFew if partition.locked().await.level >= FeatureLevel::MIN_REPLICAS => {
+            Some(Refusal::TooFewReplicas)
+        }
+        Verdict::TooFew | Verdict::Undecided => Some(Refusal::NotLeader(None)),
+    }
+}
+
+/// Whether an encoded batch of commands may change anything. The node's own mutations count only `with_internal`.
+pub(crate) fn writes(batch: &[u8], with_internal: bool) -> bool {
     let mut reader = BatchReader::new(batch);
     while let Ok(Some(command)) = reader.next_command() {
         let spec = command.spec;
-        if spec.flags.contains(Flags::WRITE) || spec.runs_scripts && !spec.flags.contains(Flags::READONLY) {
+        let writes = spec.flags.contains(Flags::WRITE) || spec.runs_scripts && !spec.flags.contains(Flags::READONLY);
+        if writes && (with_internal || spec.id < internal::FIRST_ID) {
             return true;
         }
     }

@@ -199,7 +199,12 @@ impl EntryBuilder {
 
     /// Refuses the sub-batches that may change anything.
     pub(super) fn refuse_writes(&mut self, refusal: Refusal) {
-        self.refuse_unless(|sub_batch| !write_gate::writes(&sub_batch.encoded), refusal);
+        self.refuse_unless(|sub_batch| !write_gate::writes(&sub_batch.encoded, true), refusal);
+    }
+
+    /// Like [`Self::refuse_writes`], but expiry, eviction and merges go on.
+    pub(super) fn refuse_client_writes(&mut self, refusal: Refusal) {
+        self.refuse_unless(|sub_batch| !write_gate::writes(&sub_batch.encoded, false), refusal);
     }
 
     fn refuse_unless(&mut self, may_enter: impl Fn(&SubBatch) -> bool, refusal: Refusal) {

@@ -5,6 +5,7 @@ use super::super::takeover::Server;
 use super::super::{Failure, failed};
 use super::BackupError;
 use futures::future::join_all;
+use larder_base::feature_level::FeatureLevel;
 use larder_client::{Connection, Error, Value};
 use larder_commands::cluster::larder::Status;
 use std::collections::BTreeMap;
@@ -27,12 +28,14 @@ pub(in crate::app) struct ClusterClient {
     /// have other data.
     members: Vec<(String, Server)>,
     next_member: usize,
+    /// The cluster-wide settings that were given, if the cluster keeps them all.
+    settings: Option<BTreeMap<String, String>>,
 }
 
 impl ClusterClient {
     /// Connects to one node, and stays with it.
     pub async fn connect(server: &Server) -> Result<Self, Error> {
-        Ok(Self { connection: open(server).await?, database: 0, members: Vec::new(), next_member: 0 })
+        Ok(Self { connection: open(server).await?, database: 0, members: Vec::new(), next_member: 0, settings: None })
     }
 
     /// Connects to the node that has reported `status`, and fails over to another member if that node is lost.
@@ -42,8 +45,17 @@ impl ClusterClient {
             let address = if node.id == status.me { Ok(server.address.clone()) } else { node.client.parse() };
             client.members.extend(address.map(|address| (node.id.clone(), Server { address, ..server.clone() })));
         }
+        client.settings = (status.level >= FeatureLevel::CLUSTER_SETTINGS.0).then(|| status.settings.values.clone());
         // On the cluster port, a node serves only the keys that it leads.
-        if client.setting("cluster-enabled").await? == "yes" {
+        let is_cluster_port = match client.try_call(&[b"CONFIG", b"GET", b"cluster-enabled"]).await? {
+            Ok(reply) => reply.get("cluster-enabled").and_then(Value::as_str) == Some("yes"),
+            Err(_) => client
+                .call(&[b"INFO", b"cluster"])
+                .await?
+                .as_str()
+                .is_some_and(|info| info.contains("cluster_enabled:1")),
+        };
+        if is_cluster_port {
             let me = status.nodes.iter().find(|node| node.id == status.me).map_or("", |node| &node.client);
             return Err(failed(format!("{} is a cluster port. Give the client port: --node {me}", server.address)));
         }
@@ -110,10 +122,16 @@ impl ClusterClient {
         Ok(())
     }
 
-    /// The value of a setting. Empty if the node does not know it.
+    /// The value of a cluster-wide setting. Empty if the node does not know it.
     pub(super) async fn setting(&mut self, name: &str) -> Result<String, BackupError> {
-        let reply = self.call(&[b"CONFIG", b"GET", name.as_bytes()]).await?;
-        Ok(reply.get(name).and_then(Value::as_str).unwrap_or_default().to_owned())
+        match (self.try_call(&[b"CONFIG", b"GET", name.as_bytes()]).await?, &self.settings) {
+            (Ok(reply), _) => Ok(reply.get(name).and_then(Value::as_str).unwrap_or_default().to_owned()),
+            // `rename-command` has disabled CONFIG.
+            (Err(reason), Some(given)) if reason.starts_with("ERR unknown command") => {
+                Ok(given.get(name).map_or(larder_config::default_of(name), String::as_str).to_owned())
+            }
+            (Err(reason), _) => Err(failed(format!("CONFIG: {reason}"))),
+        }
     }
 
     pub async fn number_setting(&mut self, name: &str) -> Result<u64, BackupError> {

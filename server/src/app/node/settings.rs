@@ -49,6 +49,13 @@ impl Node {
         }
     }
 
+    /// Applies `min-replicas-to-write`.
+    pub fn apply_min_replicas(&self) {
+        let number = |name| self.settings.number(name) as u32;
+        let rule = &self.cluster.budget().min_replicas;
+        rule.set(number(setting!("min-replicas-to-write")), number(setting!("min-replicas-max-lag")));
+    }
+
     /// Applies the thresholds of SLOWLOG, COMMANDLOG and LATENCY.
     pub fn apply_timing(&self) {
         let slow_us = self.settings.get(setting!("slowlog-log-slower-than")).parse().unwrap_or(-1);

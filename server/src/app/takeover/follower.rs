@@ -243,7 +243,12 @@ fn are_empty(snapshots: &[Snapshot]) -> Result<bool, FileError> {
 impl Target {
     /// Deletes all that the cluster has.
     async fn empty(&mut self) -> Outcome {
-        let emptied = self.connection.call(&[b"FLUSHALL"]).await;
-        emptied.map(drop).map_err(|error| failed(format!("the cluster cannot be emptied: {error}")))
+        let emptied = match self.connection.call(&[b"FLUSHALL"]).await {
+            Err(larder_client::Error::Reply(reason)) if reason.starts_with("ERR unknown command") => {
+                super::release::delete_all(&mut self.connection, self.database).await
+            }
+            reply => reply.map(drop),
+        };
+        emptied.map_err(|error| failed(format!("the cluster cannot be emptied: {error}")))
     }
 }

@@ -96,6 +96,24 @@ pub(super) async fn run(
     Ok(())
 }
 
+/// Deletes all keys without FLUSHALL, which `rename-command` may have disabled. Then selects the database `selected`.
+pub(super) async fn delete_all(connection: &mut Connection, selected: u64) -> Result<(), Error> {
+    for database in databases(connection).await? {
+        connection.call(&[b"SELECT", database.to_string().as_bytes()]).await?;
+        let mut cursor = Bytes::from("0");
+        loop {
+            let (next, keys) = page(&connection.call(&[b"SCAN", &cursor, b"COUNT", KEYS.as_bytes()]).await?)?;
+            let commands: Vec<[&[u8]; 2]> = keys.iter().map(|key| [&b"UNLINK"[..], &key[..]]).collect();
+            connection.pipeline(&commands).await.into_iter().try_for_each(|reply| reply.map(drop))?;
+            cursor = next;
+            if cursor == "0" {
+                break;
+            }
+        }
+    }
+    connection.call(&[b"SELECT", selected.to_string().as_bytes()]).await.map(drop)
+}
+
 /// The databases that have keys. INFO alone would leave out those whose partitions have no leader at the moment.
 async fn databases(connection: &mut Connection) -> Result<Vec<u64>, Error> {
     let mut found = Vec::new();

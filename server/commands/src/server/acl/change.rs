@@ -6,7 +6,7 @@ use bytes::Bytes;
 use larder_base::ids::UserNo;
 use larder_base::text::Text;
 use larder_base::users::{BYTES_MAX, UserRecord, Users, UsersChange};
-use larder_config::setting;
+use larder_config::{odd_space_hint, setting};
 use larder_engine::acl::user::{DEFAULT, User, join_selectors};
 use larder_engine::node::metadata_update::agree;
 use larder_engine::node::{ConnectionContext, Flow, NodePort};
@@ -139,7 +139,7 @@ fn new(node: &dyn NodePort, name: &[u8], no: UserNo) -> User {
     user
 }
 
-fn may_use_channels(node: &dyn NodePort) -> bool {
+pub(super) fn may_use_channels(node: &dyn NodePort) -> bool {
     node.settings().get(setting!("acl-pubsub-default")) == "allchannels"
 }
 
@@ -199,6 +199,22 @@ fn delete_users(
     Ok(change(context.node, reply, Box::new(apply)))
 }
 
+/// The user that the rules of a line in a file describe. `channels`: whether it starts with access to all channels.
+pub(super) fn parse<'a>(
+    name: &str,
+    no: UserNo,
+    rules: impl Iterator<Item = &'a str>,
+    channels: bool,
+) -> Result<User, String> {
+    let mut user = User::new(name.into(), no);
+    let rules = join_selectors(["reset"].into_iter().chain(rules).map(str::as_bytes))
+        .map_err(|begin| format!("the selector {} does not end", String::from_utf8_lossy(&begin)))?;
+    for rule in rules {
+        user.apply(&rule, channels).map_err(|error| format!("{}: {error}", String::from_utf8_lossy(&rule)))?;
+    }
+    Ok(user)
+}
+
 /// Replaces all users by those of an ACL file.
 ///
 /// # Errors
@@ -209,7 +225,9 @@ pub(super) fn replace(node: &dyn NodePort, users: &mut Users, text: &str) -> Res
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
-        let wrong = |why: String| CommandError::Other(format!("ERR line {number}: {why}; nothing was changed").into());
+        let wrong = |why: String| {
+            CommandError::Other(format!("ERR line {number}: {why}{}; nothing was changed", odd_space_hint(line)).into())
+        };
         let mut words = line.split_ascii_whitespace();
         let (Some("user"), Some(name)) = (words.next(), words.next()) else {
             return Err(wrong("it should begin with 'user' and a name".to_owned()));
@@ -224,13 +242,7 @@ pub(super) fn replace(node: &dyn NodePort, users: &mut Users, text: &str) -> Res
             },
             |record| record.no,
         );
-        let mut user = new(node, name.as_bytes(), no);
-        let rules = join_selectors(words.map(str::as_bytes))
-            .map_err(|begin| wrong(format!("the selector {} does not end", String::from_utf8_lossy(&begin))))?;
-        for rule in rules {
-            let why = |error| wrong(format!("{}: {error}", String::from_utf8_lossy(&rule)));
-            user.apply(&rule, may_use_channels(node)).map_err(why)?;
-        }
+        let user = parse(name, no, words, may_use_channels(node)).map_err(wrong)?;
         store(users, &user);
     }
     Ok(())

@@ -22,7 +22,7 @@ fn dry_run(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut Repl
     let (name, args) = (&args[2], args.from(3));
     let user = acl::named(&**context.node, name);
     let user = user.ok_or_else(|| CommandError::repeating(&[b"ERR User '", name, b"' not found"]))?;
-    let entry = Lookup::global().find(args);
+    let entry = Lookup::for_clients().find(args);
     let entry = entry.map_err(|_| CommandError::repeating(&[b"ERR Command '", &args[0], b"' not found"]))?;
     if !entry.spec.arity.allows(args.len()) {
         return Err(CommandError::Arity(entry.name.into()));

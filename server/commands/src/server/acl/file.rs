@@ -3,7 +3,7 @@
 use super::ADMIN;
 use super::change::{change, replace};
 use super::password::close;
-use larder_config::{read_text, replace_file, setting};
+use larder_config::{read_lines, replace_file, setting};
 use larder_engine::node::metadata_update::agree;
 use larder_engine::node::{ConnectionContext, Flow, NodePort};
 use larder_engine::{CommandError, CommandSpec, Handler, acl};
@@ -42,7 +42,7 @@ fn failed(path: &Path, error: &std::io::Error) -> CommandError {
 
 fn load(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
     let path = path(&**context.node)?;
-    let text = read_text(&path).map_err(|error| failed(&path, &error))?;
+    let text = read_lines(&path).map_err(|error| failed(&path, &error))?;
     Ok(change(
         context.node,
         reply,
@@ -82,7 +82,7 @@ pub async fn begin(node: Arc<dyn NodePort>) -> Result<(), String> {
     let mut users = node.users();
     if !users.is_pristine() {
         let before = users.clone();
-        let is_read = read_text(&path).is_ok_and(|text| replace(&*node, &mut users, &text).is_ok());
+        let is_read = read_lines(&path).is_ok_and(|text| replace(&*node, &mut users, &text).is_ok());
         if !is_read || users.all != before.all {
             tracing::warn!(
                 file = %path.display(),
@@ -93,7 +93,7 @@ pub async fn begin(node: Arc<dyn NodePort>) -> Result<(), String> {
         return Ok(());
     }
     let wrong = |why: String| format!("aclfile {}: {}", path.display(), why.strip_prefix("ERR ").unwrap_or(&why));
-    let text = read_text(&path).map_err(|error| wrong(error.to_string()))?;
+    let text = read_lines(&path).map_err(|error| wrong(error.to_string()))?;
     let next = || {
         let mut users = node.users();
         if users.is_pristine() {

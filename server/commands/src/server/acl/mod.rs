@@ -10,6 +10,7 @@ pub mod genpass;
 pub mod password;
 pub(crate) mod propagation;
 mod show;
+pub mod user_lines;
 
 use super::SERVER;
 use larder_engine::{CommandSpec, Family, Handler};

@@ -153,6 +153,7 @@ pub async fn rewritten(node: &Arc<dyn NodePort>) {
 
 /// Applies `users` on a node that waits to join and cannot record its password in the cluster yet.
 pub fn begin_waiting(node: &dyn NodePort, mut users: Users) {
+    super::user_lines::assume(node, &mut users);
     if let Some(password) = own_password(node) {
         close(&mut users, &password, FeatureLevel::NEWEST);
     }

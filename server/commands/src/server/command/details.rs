@@ -1,6 +1,6 @@
 //! COMMAND and COMMAND INFO: ten elements for each command.
 
-use super::{BASE, find};
+use super::{BASE, enabled, find};
 use crate::tips;
 use larder_engine::node::{ConnectionContext, Flow};
 use larder_engine::spec::categories::categories;
@@ -22,8 +22,8 @@ pub(super) static INFO: CommandSpec = CommandSpec {
 };
 
 pub(super) fn all(_: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
-    reply.array_header(table::all().count());
-    table::all().for_each(|spec| describe(spec.name, spec, reply));
+    reply.array_header(enabled().len());
+    enabled().iter().for_each(|entry| describe(entry.name, entry.spec, reply));
     Ok(Flow::Done)
 }
 

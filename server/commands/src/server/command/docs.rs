@@ -1,6 +1,6 @@
 //! COMMAND DOCS.
 
-use super::{BASE, find};
+use super::{BASE, enabled, find};
 use crate::usage::{Argument, Kind};
 use crate::{tips, usage};
 use larder_engine::node::{ConnectionContext, Flow};
@@ -23,7 +23,7 @@ pub(super) static DOCS: CommandSpec = CommandSpec {
 
 fn docs(_: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
     let wanted: Vec<(&str, &'static CommandSpec)> = match args.len() {
-        2 => table::all().map(|spec| (spec.name, spec)).collect(),
+        2 => enabled().iter().map(|entry| (entry.name, entry.spec)).collect(),
         _ => args.from(2).iter().filter_map(find).collect(),
     };
     reply.map_header(wanted.len());

@@ -1,12 +1,12 @@
 //! COMMAND LIST.
 
-use super::{BASE, find};
+use super::{BASE, enabled, subcommands};
 use crate::connection::arguments::is;
 use crate::tips;
 use larder_engine::exec::glob::Glob;
 use larder_engine::node::{ConnectionContext, Flow};
 use larder_engine::spec::categories::categories;
-use larder_engine::spec::table;
+use larder_engine::spec::lookup::CommandEntry;
 use larder_engine::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Arity, ReplyBuffer};
 
@@ -24,31 +24,27 @@ pub(super) static LIST: CommandSpec = CommandSpec {
 };
 
 fn list(_: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
-    let all = table::named().iter().filter(|(_, spec)| !spec.name.is_empty()).map(|(name, _)| name.as_str());
-    let names: Vec<&str> = match (args.len(), args.get(2), args.get(3), args.get(4)) {
+    let all = enabled().iter().flat_map(|entry| std::iter::once(entry).chain(subcommands(entry)));
+    let found: Vec<&CommandEntry> = match (args.len(), args.get(2), args.get(3), args.get(4)) {
         (2, ..) => all.collect(),
         (5, Some(filter), Some(kind), Some(value)) if is(filter, "FILTERBY") => {
             if is(kind, "MODULE") {
                 Vec::new()
             } else if is(kind, "ACLCAT") {
                 let category = [&b"@"[..], value].concat().to_ascii_lowercase();
-                let within = |name: &&str| {
-                    find(name.as_bytes())
-                        .is_some_and(|(_, spec)| categories(spec).iter().any(|known| known.as_bytes() == category))
-                };
-                all.filter(within).collect()
+                all.filter(|entry| categories(entry.spec).iter().any(|known| known.as_bytes() == category)).collect()
             } else if is(kind, "PATTERN") {
                 let pattern = value.to_ascii_lowercase();
                 let glob = Glob::new(&pattern);
-                all.filter(|name| glob.matches(name.as_bytes())).collect()
+                all.filter(|entry| glob.matches(entry.name.as_bytes())).collect()
             } else {
                 return Err(CommandError::Syntax);
             }
         }
         _ => return Err(CommandError::Syntax),
     };
-    reply.array_header(names.len());
-    names.iter().for_each(|name| reply.bulk(name.as_bytes()));
+    reply.array_header(found.len());
+    found.iter().for_each(|entry| reply.bulk(entry.name.as_bytes()));
     Ok(Flow::Done)
 }
 

@@ -11,7 +11,8 @@ mod list;
 use super::SERVER;
 use crate::tips;
 use larder_engine::node::{ConnectionContext, Flow};
-use larder_engine::spec::{InScripts, table};
+use larder_engine::spec::InScripts;
+use larder_engine::spec::lookup::{CommandEntry, Lookup};
 use larder_engine::{CommandError, CommandSpec, Family, Handler};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
 
@@ -64,11 +65,25 @@ static HELP: CommandSpec = CommandSpec { categories: &["@connection"], ..Command
 
 /// The command called `name`, in any case; a subcommand is called `container|name`.
 fn find(name: &[u8]) -> Option<(&'static str, &'static CommandSpec)> {
-    let found = table::named().iter().find(|(full, _)| full.as_bytes().eq_ignore_ascii_case(name));
-    found.map(|(full, spec)| (full.as_str(), *spec))
+    let mut parts = name.splitn(2, |byte| *byte == b'|');
+    let mut entry = Lookup::for_clients().command(parts.next()?)?;
+    if let Some(wanted) = parts.next() {
+        entry = subcommands(entry).find(|sub| sub.spec.name.as_bytes().eq_ignore_ascii_case(wanted))?;
+    }
+    Some((entry.name, entry.spec))
+}
+
+/// The top-level commands that are not disabled. As in Redis, a renamed one is listed under its original name, since
+/// the new one may be a secret.
+fn enabled() -> &'static [CommandEntry] {
+    Lookup::for_clients().entries()
+}
+
+fn subcommands(container: &CommandEntry) -> impl Iterator<Item = &CommandEntry> {
+    container.subcommands().iter().filter(|sub| !sub.spec.name.is_empty())
 }
 
 fn count(_: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
-    reply.integer(table::all().count() as i64);
+    reply.integer(enabled().len() as i64);
     Ok(Flow::Done)
 }

@@ -96,6 +96,7 @@ fn server(context: &ConnectionContext<'_>, out: &mut String) {
     }
     field(out, "config_file", node.settings().file().map(|path| path.display().to_string()).unwrap_or_default());
     field(out, "threads", larder_base::cpus::count());
+    field(out, "availability_zone", larder_base::text::printable(&node.settings().get(setting!("zone"))));
     let ports = [facts.client_port, facts.cluster_port].into_iter().filter(|_| !node.settings().is_socket_only());
     let tcp = ports.map(|port| format!("name=tcp,bind={},port={port}", facts.bind.join(",bind=")));
     let unix = node.settings().text(setting!("unixsocket")).map(|path| format!("name=unix,bind={path}"));

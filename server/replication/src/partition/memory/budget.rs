@@ -19,6 +19,7 @@ use super::demand::{Demand, Demands};
 use super::quota::DatabaseQuotas;
 use crate::partition::Partition;
 use crate::partition::guarded::ReportedMemory;
+use crate::partition::min_replicas::MinReplicas;
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -74,6 +75,8 @@ pub struct MemoryBudget {
     is_log_full: OnceLock<Arc<AtomicBool>>,
     /// Whether this node's WAL is the only one that records its writes.
     logs_alone: AtomicBool,
+    /// The followers that writes require.
+    pub min_replicas: MinReplicas,
 }
 
 /// Cost of the entries proposed in this window and the one before.

@@ -376,7 +376,9 @@ impl Waiters {
                 SubBatchOutcome::Refused(Refusal::OutOfMemory) if waiter.wanted.grows => {
                     Some(SubBatchOutcome::Refused(Refusal::OutOfMemory))
                 }
-                SubBatchOutcome::Refused(Refusal::DiskFull) => Some(SubBatchOutcome::Refused(Refusal::DiskFull)),
+                SubBatchOutcome::Refused(refusal @ (Refusal::DiskFull | Refusal::TooFewReplicas)) => {
+                    Some(SubBatchOutcome::Refused(*refusal))
+                }
                 // Nothing was appended, and the command has timed out: the origin node looks for another leader, for a
                 // limited time.
                 SubBatchOutcome::Refused(refusal) if waiter.last && *refusal != Refusal::OutOfMemory => {

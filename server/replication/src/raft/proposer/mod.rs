@@ -51,6 +51,8 @@ struct State<I> {
     clock: EntryClock<I>,
     /// The last speculatively executed entry, until it is committed or another leader is elected.
     speculated: Option<SpeculativeProposal>,
+    /// The last term in which `min-replicas-to-write` was checked, and when it first was.
+    checked_term: Option<(u64, I)>,
 }
 
 /// The partition's clock as its leader advances it: the time of the last entry, and when that was made.
@@ -75,6 +77,7 @@ pub(super) async fn run<RT: AsyncRuntime>(proposer: Proposer<RT>) {
         admission: Admission::new(partition, inbox, host, *seed),
         clock: EntryClock { last: 0, at: RT::Instant::now() },
         speculated: None,
+        checked_term: None,
     };
     while !inbox.is_closed() {
         state.admission.begin_round();
@@ -117,6 +120,15 @@ impl<RT: AsyncRuntime> Proposer<RT> {
                 write_gate::refusal::<RT>(&self.host, &self.raft, &self.partition, builder.bytes).await
         {
             builder.refuse_writes(refusal);
+        }
+        if self.host.budget.min_replicas.followers() > 0 && leader.node_id == *self.raft.node_id() {
+            state.checked_term.take_if(|(term, _)| *term != leader.term);
+            let led = state.checked_term.get_or_insert_with(|| (leader.term, RT::Instant::now())).1.elapsed();
+            if let Some(refusal) =
+                write_gate::too_few_followers::<RT>(&self.host, &self.raft, &self.partition, led).await
+            {
+                builder.refuse_client_writes(refusal);
+            }
         }
         match state.admission.admit(builder).await {
             Ok(proposal) => {

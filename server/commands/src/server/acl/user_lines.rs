@@ -1,0 +1,211 @@
+//! The `user` lines of a `redis.conf`. They are the first users of a new cluster. After that, a line that was edited
+//! since the node's last start changes its user on all nodes, as an edited setting does.
+
+use super::change::{UsersEdit, check_name, may_use_channels, parse, record, store};
+use super::password::close;
+use super::propagation::propagate;
+use larder_base::feature_level::FeatureLevel;
+use larder_base::ids::UserNo;
+use larder_base::users::{DEFAULT, Users};
+use larder_config::{Settings, UserLine, read_lines, replace_file, setting};
+use larder_engine::acl::user::digest;
+use larder_engine::acl::{User, first, own_password};
+use larder_engine::node::NodePort;
+use larder_protocol::ProtocolVersion;
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+/// The file in the data directory that records the lines of the last start.
+const RECORD: &str = "user-lines";
+
+/// Fingerprints of users, by name.
+type Fingerprints = BTreeMap<String, String>;
+
+fn user_of(line: &UserLine, channels: bool) -> Result<User, String> {
+    let wrong = |why: String| format!("{}: user {}: {}", line.place, line.name, why.trim_start_matches("ERR "));
+    check_name(line.name.as_bytes()).map_err(|error| wrong(error.to_string()))?;
+    parse(&line.name, UserNo::default(), line.rules.iter().map(String::as_str), channels).map_err(wrong)
+}
+
+/// Checks the lines before the node founds or joins a cluster.
+///
+/// # Errors
+/// If one has a wrong name or rule.
+pub fn check(settings: &Settings) -> Result<(), String> {
+    settings.user_lines().iter().try_for_each(|line| user_of(line, false).map(drop))
+}
+
+/// Whether the line of `default`, here or in the ACL file, makes clients log in.
+pub fn require_login(settings: &Settings) -> bool {
+    let file =
+        settings.text(setting!("aclfile")).and_then(|path| read_lines(Path::new(&path)).ok()).unwrap_or_default();
+    let in_file = file.lines().map(str::split_whitespace).find_map(|mut words| {
+        (words.next()? == "user" && words.next()? == "default")
+            .then(|| parse("default", UserNo::default(), words, false))
+    });
+    let line = settings.user_lines().iter().find(|line| line.name.as_bytes() == DEFAULT && !line.is_implied);
+    let user = in_file.or_else(|| line.map(|line| user_of(line, false))).and_then(Result::ok);
+    user.is_some_and(|user| !user.is_on || !user.needs_no_password)
+}
+
+/// The lines of a starting node.
+#[derive(Clone)]
+struct Start {
+    declared: Vec<User>,
+    /// The lines of its last start; `None` for a new node.
+    before: Option<Fingerprints>,
+}
+
+impl Start {
+    fn of(node: &dyn NodePort, before: Option<Fingerprints>) -> Result<Self, String> {
+        // A line that only repeats `requirepass` counts if it replaces one that said more.
+        let counts =
+            |line: &&UserLine| !line.is_implied || before.as_ref().is_some_and(|all| all.contains_key(&line.name));
+        let lines = node.settings().user_lines().iter().filter(counts);
+        let declared = lines.map(|line| user_of(line, may_use_channels(node))).collect::<Result<_, _>>()?;
+        Ok(Self { declared, before })
+    }
+
+    fn fingerprints(&self) -> Fingerprints {
+        let fingerprint = |user: &User| (String::from_utf8_lossy(&user.name).into_owned(), digest(&user.rules()));
+        self.declared.iter().map(fingerprint).collect()
+    }
+
+    /// Applies new and edited lines, and deletes the unchanged users of deleted lines. `default` is never reset, since
+    /// that would give it all permissions. `password` is the digest that `default` keeps if its line has `nopass`.
+    fn apply(&self, users: &mut Users, password: Option<&str>, level: FeatureLevel) {
+        if self.before.is_none() && !users.is_pristine() {
+            return;
+        }
+        let (before, now) = (self.before.clone().unwrap_or_default(), self.fingerprints());
+        for user in &self.declared {
+            let name = String::from_utf8_lossy(&user.name);
+            if before.get(&*name) == now.get(&*name) {
+                continue;
+            }
+            let no = users.all.get(&user.name).map(|record| record.no).unwrap_or_else(|| {
+                users.last.0 += 1;
+                users.last
+            });
+            let mut user = user.clone();
+            user.no = no;
+            store(users, &user);
+            if let Some(password) = password.filter(|_| user.name == DEFAULT) {
+                close(users, password, level);
+            }
+        }
+        for (name, fingerprint) in &before {
+            if !now.contains_key(name) && name.as_bytes() != DEFAULT && has(users, name, fingerprint) {
+                users.all.remove(name.as_bytes());
+            }
+        }
+    }
+
+    /// The users that the cluster has otherwise than the lines say, including those whose lines were deleted.
+    fn differences(&self, users: &Users) -> Vec<String> {
+        let now = self.fingerprints();
+        let deleted = self.before.iter().flat_map(BTreeMap::keys);
+        let kept = deleted.filter(|name| !now.contains_key(*name) && users.all.get(name.as_bytes()).is_some());
+        now.iter().filter(|(name, rules)| !has(users, name, rules)).map(|(name, _)| name).chain(kept).cloned().collect()
+    }
+
+    fn edit(&self, node: &dyn NodePort, users: &mut Users) {
+        let password = match users.all.get(DEFAULT) {
+            Some(_) => own_password(node),
+            None => first(node, users).passwords().first().cloned(),
+        };
+        self.apply(users, password.as_deref(), node.level());
+    }
+}
+
+fn has(users: &Users, name: &str, fingerprint: &str) -> bool {
+    users.all.get(name.as_bytes()).is_some_and(|record| digest(&record.rules.0) == fingerprint)
+}
+
+fn read_record(path: &Path) -> std::io::Result<Fingerprints> {
+    let text = match std::fs::read_to_string(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
+        text => text?,
+    };
+    Ok(text.lines().filter_map(|line| line.split_once(' ')).map(|(name, rules)| (name.into(), rules.into())).collect())
+}
+
+/// Protects a node that waits to join by its own lines, unless it knows users of the cluster.
+pub(super) fn assume(node: &dyn NodePort, users: &mut Users) {
+    if let Some(start) = Start::of(node, None).ok().filter(|start| !start.declared.is_empty()) {
+        start.edit(node, users);
+        users.version += 1;
+    }
+}
+
+/// Puts this node's lines into force, before it serves clients. `is_restart`: the node was a member before.
+///
+/// # Errors
+/// If the cluster cannot decide, or the data directory fails.
+pub async fn begin(node: Arc<dyn NodePort>, is_restart: bool) -> Result<(), String> {
+    let path = PathBuf::from(node.settings().get(setting!("data-dir"))).join(RECORD);
+    let unusable = |error| format!("{}: {error}", path.display());
+    let recorded = read_record(&path).map_err(unusable)?;
+    // Lines that were moved into an ACL file are not deleted.
+    let has_moved = node.settings().text(setting!("aclfile")).is_some();
+    let start = Start::of(&*node, (is_restart && !has_moved).then(|| recorded.clone()))?;
+    let mut users = node.users();
+    let before = users.clone();
+    start.edit(&*node, &mut users);
+    if users != before {
+        let editing = start.clone();
+        let change: UsersEdit = Box::new(move |node, users, _| {
+            editing.edit(node, users);
+            Ok(())
+        });
+        let done = record(&node, ProtocolVersion::Resp2, &change).await.map_err(|error| {
+            format!("the user lines cannot be put into force: {}", error.to_string().trim_start_matches("ERR "))
+        })?;
+        // Nodes that are starting, too, cannot confirm it.
+        let _ = propagate(&*node, &done.users, done.change, false).await;
+        users = done.users;
+    }
+    let differences = start.differences(&users);
+    if !differences.is_empty() {
+        tracing::warn!(
+            users = differences.join(" "),
+            "these users of the cluster differ from this node's user lines, and take precedence: ACL SETUSER changes \
+             them, and so does a restart with an edited line"
+        );
+    }
+    let now = start.fingerprints();
+    if now != recorded {
+        let lines: Vec<String> = now.iter().map(|(name, fingerprint)| format!("{name} {fingerprint}\n")).collect();
+        replace_file(&path, lines.concat().as_bytes()).map_err(unusable)?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn start(users: &mut Users, lines: &[(&str, &str)], before: Option<&Start>) -> Start {
+        let user = |(name, rules): &(&str, &str)| parse(name, UserNo::default(), rules.split(' '), false).unwrap();
+        let start = Start { declared: lines.iter().map(user).collect(), before: before.map(Start::fingerprints) };
+        start.apply(users, None, FeatureLevel::NEWEST);
+        start
+    }
+
+    #[test]
+    fn only_edited_lines_change_the_users_of_a_cluster() {
+        let mut users = Users::default();
+        let lines = [("a", "on >1"), ("b", "on >2"), ("c", "on >3"), ("default", "off")];
+        let first = start(&mut users, &lines, None);
+        assert!(first.differences(&users).is_empty());
+        users.all.remove(b"a");
+        assert_eq!(start(&mut users, &lines, None).differences(&users), ["a"], "a new node revives nobody");
+        assert_eq!(start(&mut users, &lines, Some(&first)).differences(&users), ["a"], "nor does a restart");
+        let number = users.all.get(b"b").unwrap().no;
+        let edited = start(&mut users, &[("b", "on >4")], Some(&first));
+        assert_eq!(edited.differences(&users), ["default"], "it stays off");
+        assert!(users.all.get(b"c").is_none() && users.all.get(b"b").unwrap().no == number);
+    }
+}
