@@ -111,7 +111,11 @@ pub fn ms_of(tick: Tick) -> UnixMs {
 
 /// Nanoseconds since boot, suspension included (CLOCK_BOOTTIME): what leases are measured with.
 pub fn boot_ns() -> u64 {
-    let now = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
+    let now = rustix::time::clock_gettime(cfg_select! {
+        target_os = "linux" => rustix::time::ClockId::Boottime,
+        // Unlike Linux's clock of that name, it runs while the machine sleeps.
+        target_os = "macos" => rustix::time::ClockId::Monotonic,
+    });
     now.tv_sec as u64 * 1_000_000_000 + now.tv_nsec as u64
 }
 

@@ -12,6 +12,7 @@ pub mod libraries;
 pub mod limits;
 pub mod logging;
 pub mod map_epoch;
+pub mod os;
 pub mod planted;
 pub mod random;
 pub mod shared_map;

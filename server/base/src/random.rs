@@ -4,7 +4,6 @@
 //! choices from the seed of a log entry, so the outputs must never change.
 
 use crate::hex;
-use rustix::rand::{GetRandomFlags, getrandom};
 use std::io;
 
 /// The increment of SplitMix64's state: 2^64 divided by the golden ratio.
@@ -69,7 +68,14 @@ pub fn secure_hex(digits: usize) -> io::Result<String> {
     Ok(text)
 }
 
+#[cfg(not(target_os = "linux"))]
 fn fill_secure(bytes: &mut [u8]) -> io::Result<()> {
+    io::Read::read_exact(&mut std::fs::File::open("/dev/urandom")?, bytes)
+}
+
+#[cfg(target_os = "linux")]
+fn fill_secure(bytes: &mut [u8]) -> io::Result<()> {
+    use rustix::rand::{GetRandomFlags, getrandom};
     let mut filled = 0;
     // A signal may cut a request for more than 256 bytes short.
     while filled < bytes.len() {

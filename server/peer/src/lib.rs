@@ -45,6 +45,7 @@ const BYTES_PER_MS: usize = 8 * 1024;
 /// again.
 const UNAUTHENTICATED_MAX: usize = 256;
 /// The kernel closes a connection if the peer acknowledges nothing for this long.
+#[cfg(target_os = "linux")]
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why a call had no reply.
@@ -539,6 +540,7 @@ async fn connect(address: &HostPort) -> Result<TcpStream, HandshakeError> {
 }
 
 fn tune(stream: &TcpStream) -> io::Result<()> {
-    stream.set_nodelay(true)?;
-    socket2::SockRef::from(stream).set_tcp_user_timeout(Some(TCP_USER_TIMEOUT))
+    #[cfg(target_os = "linux")]
+    socket2::SockRef::from(stream).set_tcp_user_timeout(Some(TCP_USER_TIMEOUT))?;
+    stream.set_nodelay(true)
 }

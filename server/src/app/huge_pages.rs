@@ -29,6 +29,11 @@ fn are_worthwhile(allowed: bool, data_bytes: u64, limit_bytes: u64) -> bool {
     (allowed || data_bytes >= WORTH_BYTES) && (limit_bytes == 0 || limit_bytes >= WORTH_LIMIT_BYTES)
 }
 
+/// Only Linux has transparent huge pages.
+#[cfg(not(target_os = "linux"))]
+fn set_forbidden(_: bool) {}
+
+#[cfg(target_os = "linux")]
 fn set_forbidden(forbidden: bool) {
     if let Err(error) = rustix::thread::disable_transparent_huge_pages(forbidden) {
         larder_base::debug!(%error, forbidden, "cannot change the transparent huge page setting");

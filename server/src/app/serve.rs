@@ -72,6 +72,7 @@ pub(super) fn run(matches: &ArgMatches) -> Outcome {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(failed)?;
     ignore_hangup(&runtime).map_err(failed)?;
     if std::env::var_os(STOP_WITH_PARENT).is_some() {
+        #[cfg(target_os = "linux")]
         let _ = rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::TERM));
     }
     // Reports wrong addresses before any port is bound.

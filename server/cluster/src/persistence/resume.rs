@@ -338,7 +338,7 @@ impl<RT: AsyncRuntime> Member<RT> {
 fn at_low_priority<T: Send>(work: impl FnOnce() -> T + Send) -> Option<T> {
     let gently = || {
         // A thread cannot raise its priority again, hence the dedicated thread.
-        let _ = rustix::process::setpriority_process(None, NICENESS);
+        larder_base::os::lower_thread_priority(NICENESS);
         work()
     };
     thread::scope(|scope| thread::Builder::new().name("load".into()).spawn_scoped(scope, gently).ok()?.join().ok())

@@ -291,7 +291,7 @@ mod tests {
 
     fn core_balancer(cores: usize) -> Arc<CoreBalancer> {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-        let thread = rustix::thread::gettid().as_raw_nonzero().get();
+        let thread = larder_base::os::thread_id();
         let core_balancer = CoreBalancer::new(vec![(runtime.handle().clone(), thread); cores]);
         core_balancer.active.store(1, Relaxed);
         core_balancer
@@ -384,7 +384,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_kernel_reports_the_cpu_time_of_a_thread() {
-        let thread = rustix::thread::gettid().as_raw_nonzero().get();
+        let thread = larder_base::os::thread_id();
         let core_balancer = CoreBalancer::new(vec![(Handle::current(), thread)]);
         let core = &core_balancer.cores[0];
         let Some(before) = core.used().filter(|used| used.running_ns > 0) else { return };

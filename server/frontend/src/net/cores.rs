@@ -39,7 +39,7 @@ impl Cores {
         let (stop, stopped) = oneshot::channel();
         let (started, starting) = mpsc::channel();
         let thread = std::thread::Builder::new().name(format!("core-{number}")).spawn(move || {
-            let _ = started.send(rustix::thread::gettid().as_raw_nonzero().get());
+            let _ = started.send(larder_base::os::thread_id());
             let _ = runtime.block_on(stopped);
             runtime.shutdown_timeout(STOP_TIMEOUT);
         })?;

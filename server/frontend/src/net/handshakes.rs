@@ -146,7 +146,7 @@ fn start_threads() -> mpsc::Sender<Job> {
         let jobs = Arc::clone(&jobs);
         let work = move || {
             // If this fails, established clients merely wait a little longer during handshakes.
-            let _ = rustix::process::setpriority_process(None, NICENESS);
+            larder_base::os::lower_thread_priority(NICENESS);
             // One thread waits for the next job while it holds the lock; the others wait for the lock.
             while let Ok(Job { mut tls, records, done }) = { jobs.lock().recv() } {
                 let computed = tls.feed(&records).map_err(|error| match take_refused() {

@@ -18,7 +18,7 @@ use larder_base::libraries::Libraries;
 use larder_base::map_epoch::PartitionMapEpoch;
 use larder_base::users::Users;
 use larder_keyspace::{Extent, Keyspace, KeyspaceShape};
-use rustix::fs::{Advice, fadvise, fstatvfs};
+use rustix::fs::fstatvfs;
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 use std::fs::{self, File};
@@ -277,7 +277,8 @@ impl CheckpointWriter {
         self.waited += begun.elapsed();
         if self.is_gentle {
             // Only advice: the file is all right without it.
-            let _ = fadvise(self.out.get_ref(), 0, None, Advice::DontNeed);
+            #[cfg(target_os = "linux")]
+            let _ = rustix::fs::fadvise(self.out.get_ref(), 0, None, rustix::fs::Advice::DontNeed);
         }
         Ok(())
     }

@@ -9,8 +9,7 @@
 
 use super::segment::segments;
 use super::writer::{Tail, Wal, is_full};
-use rustix::fs::{FallocateFlags, fallocate, statvfs};
-use rustix::io::retry_on_intr;
+use rustix::fs::statvfs;
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::path::Path;
@@ -23,14 +22,24 @@ const LEAST_BYTES: u64 = RESERVED_BYTES / 2;
 /// The part that client writes must leave free, for votes and the first entries of new leaders.
 const RAFT_BYTES: u64 = 256 * 1024;
 
+#[cfg(target_os = "linux")]
+fn allocate_from(file: &File, offset: u64) -> io::Result<()> {
+    use rustix::fs::{FallocateFlags, fallocate};
+    Ok(rustix::io::retry_on_intr(|| fallocate(file, FallocateFlags::KEEP_SIZE, offset, RESERVED_BYTES))?)
+}
+
+#[cfg(not(target_os = "linux"))]
+fn allocate_from(_: &File, _: u64) -> io::Result<()> {
+    Err(io::ErrorKind::Unsupported.into())
+}
+
 impl Tail {
     fn has_room(&self) -> bool {
         self.reserved_up_to >= self.length + LEAST_BYTES
     }
 
     fn reserve(&mut self) -> io::Result<()> {
-        let reserve = || fallocate(&self.file, FallocateFlags::KEEP_SIZE, self.length, RESERVED_BYTES);
-        match retry_on_intr(reserve).map_err(io::Error::from) {
+        match allocate_from(&self.file, self.length) {
             Ok(()) => self.reserved_up_to = self.length + RESERVED_BYTES,
             Err(error) if is_full(&error) => return Err(error),
             // This file system cannot preallocate. A full disk shows only when a write fails.
