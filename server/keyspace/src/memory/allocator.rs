@@ -124,6 +124,27 @@ unsafe impl GlobalAlloc for Allocator {
     }
 }
 
+/// `mi_option_allow_thp`, which the binding does not name.
+#[cfg(target_os = "linux")]
+const ALLOW_HUGE_PAGES: mi_option_t = 43;
+
+/// Keeps the allocator from using transparent huge pages, which would make an idle node 6 MB larger. The node allows
+/// them once they are worth it.
+///
+/// The allocator touches its first pages in a constructor, before `main`. This constructor has priority 100, so the
+/// loader runs it before any that is written in C.
+#[cfg(target_os = "linux")]
+#[expect(unsafe_code, reason = "only a constructor runs before the allocator's own")]
+#[unsafe(link_section = ".init_array.00100")]
+#[used]
+static START_WITHOUT_HUGE_PAGES: extern "C" fn() = {
+    extern "C" fn start_without_huge_pages() {
+        // SAFETY: the function stores a number in a static table of the allocator. There is only one thread.
+        unsafe { libmimalloc_sys::mi_option_set_default(ALLOW_HUGE_PAGES, 0) }
+    }
+    start_without_huge_pages
+};
+
 /// The delay after which freed memory is returned to the OS. With mimalloc's default of one second, an idle node would
 /// keep the memory that it needed to start, and a full one the memory of item sizes that it no longer stores. No delay
 /// at all would cost page faults, because each log entry reuses the memory that the previous one freed.
@@ -209,6 +230,13 @@ mod tests {
         assert!([10, 1000].contains(&delay()), "{}", delay());
         super::configure_allocator();
         assert_eq!(delay(), super::PURGE_DELAY_MS);
+    }
+
+    /// The allocator tells the kernel only if the right option was set before it started.
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn the_process_starts_without_huge_pages() {
+        assert_eq!(rustix::thread::transparent_huge_pages_are_disabled(), Ok(true));
     }
 
     #[test]
