@@ -11,7 +11,7 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry \
     && cp target/release/larder /usr/local/bin/larder
 
 FROM debian:bookworm-slim
-# curl is for the preStop hook in statefulset.yaml.
+# curl is for the hooks of the Helm chart and of statefulset.yaml.
 RUN apt-get update \
     && apt-get install -y --no-install-recommends curl \
     && rm -rf /var/lib/apt/lists/*

@@ -1,0 +1,29 @@
+# Turns on every part of the chart.
+image: {repository: registry.example/larder, tag: "1", pullPolicy: Always, pullSecrets: [registry]}
+maxmemory: 268435456
+config:
+  shutdown-delay: 0
+  maxmemory-policy: allkeys-lfu
+  client-maint-notifications: true
+  tracking-table-max-keys: 20000000
+  key-prefix-delimiter: '"'
+auth: {httpToken: true, existingSecret: mine, operatorSecret: operator}
+sentinel: {enabled: true, password: true}
+tls: {enabled: true, issuerRef: {name: ca, kind: ClusterIssuer}, authClients: optional}
+persistence: {size: 1Gi, storageClass: fast, appendonly: true}
+zones: {source: node}
+spread: {machines: ScheduleAnyway, zones: DoNotSchedule}
+service: {type: LoadBalancer, annotations: {a: b}, loadBalancerSourceRanges: [10.0.0.0/8]}
+serviceMonitor: {enabled: true, labels: {release: prometheus}}
+podAnnotations: {a: b}
+podLabels: {team: cache}
+nodeSelector: {kubernetes.io/os: linux}
+tolerations: [{key: cache, operator: Exists}]
+affinity:
+  nodeAffinity:
+    preferredDuringSchedulingIgnoredDuringExecution:
+      - {weight: 1, preference: {matchExpressions: [{key: memory, operator: Exists}]}}
+priorityClassName: system-cluster-critical
+extraEnv: [{name: TZ, value: UTC}]
+extraVolumes: [{name: backups, emptyDir: {}}]
+extraVolumeMounts: [{name: backups, mountPath: /backups}]

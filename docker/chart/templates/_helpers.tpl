@@ -1,0 +1,111 @@
+{{/* At most 52 characters, because Kubernetes appends a hash to a StatefulSet's name in a label. */}}
+{{- define "larder.name" -}}
+{{- $name := ternary .Release.Name (printf "%s-larder" .Release.Name) (contains "larder" .Release.Name) -}}
+{{- .Values.fullnameOverride | default $name | trunc 52 | trimSuffix "-" -}}
+{{- end }}
+
+{{/* The DNS domain of the pods. */}}
+{{- define "larder.domain" -}}
+{{ include "larder.name" . }}-nodes.{{ .Release.Namespace }}.svc
+{{- end }}
+
+{{- define "larder.secret" -}}
+{{ .Values.auth.existingSecret | default (include "larder.name" .) }}
+{{- end }}
+
+{{- define "larder.tlsSecret" -}}
+{{ .Values.tls.existingSecret | default (printf "%s-tls" (include "larder.name" .)) }}
+{{- end }}
+
+{{- define "larder.selector" -}}
+app.kubernetes.io/name: larder
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
+{{- end }}
+
+{{- define "larder.labels" -}}
+{{ include "larder.selector" . }}
+app.kubernetes.io/managed-by: {{ .Release.Service }}
+helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
+{{- end }}
+
+{{/* The metadata of an object that has the release's name. */}}
+{{- define "larder.metadata" -}}
+name: {{ include "larder.name" . }}
+namespace: {{ .Release.Namespace | quote }}
+labels:
+  {{- include "larder.labels" . | nindent 2 }}
+{{- end }}
+
+{{/* The ports for clients, by name. */}}
+{{- define "larder.clientPorts" -}}
+client: 6379
+cluster: 7379
+{{- if .Values.sentinel.enabled }}
+sentinel: 26379
+{{- end }}
+{{- end }}
+
+{{/* Stops at values that contradict each other. */}}
+{{- define "larder.check" -}}
+{{- $tls := .Values.tls -}}
+{{- if and $tls.enabled (eq (empty $tls.existingSecret) (empty $tls.issuerRef)) -}}
+  {{- fail "tls.enabled needs either tls.existingSecret or tls.issuerRef" -}}
+{{- end -}}
+{{- if and (not $tls.enabled) (or $tls.existingSecret $tls.issuerRef) -}}
+  {{- fail "tls.existingSecret and tls.issuerRef need tls.enabled" -}}
+{{- end -}}
+{{- if and .Values.persistence.appendonly (not .Values.persistence.enabled) -}}
+  {{- fail "persistence.appendonly needs persistence.enabled" -}}
+{{- end -}}
+{{- if and .Values.sentinel.password (not .Values.sentinel.enabled) -}}
+  {{- fail "sentinel.password needs sentinel.enabled" -}}
+{{- end -}}
+{{- if and (hasSuffix "%" (toString .Values.maxmemory)) (not (dig "limits" "memory" "" (.Values.resources | default dict))) -}}
+  {{- fail "maxmemory as a share needs resources.limits.memory" -}}
+{{- end -}}
+{{- $owners := dict
+  "auth" "requirepass http-token cluster-secret-file protected-mode"
+  "maxmemory" "maxmemory"
+  "persistence" "appendonly data-dir dir"
+  "replicaCount" "join"
+  "sentinel" "sentinel-port sentinel-password advertise-sentinel"
+  "service" "bind port cluster-port peer-port http-port tls-port advertise-client advertise-cluster advertise-peer"
+  "tls" "tls-cert-file tls-key-file tls-ca-cert-file tls-required tls-auth-clients tls-cluster"
+  "zones" "zone availability-zone"
+-}}
+{{- range $value, $settings := $owners -}}
+  {{- range splitList " " $settings -}}
+    {{- if hasKey $.Values.config . -}}
+      {{- fail (printf "config.%s is set by the chart: see the value %s" . $value) -}}
+    {{- end -}}
+  {{- end -}}
+{{- end -}}
+{{- end }}
+
+{{/* The settings that all nodes share, as TOML. A change restarts the pods. */}}
+{{- define "larder.settings" -}}
+{{- $settings := dict "bind" (list "0.0.0.0" "-::") "data-dir" "/data" "maxmemory" .Values.maxmemory -}}
+{{- $_ := set $settings "appendonly" .Values.persistence.appendonly -}}
+{{- $_ = set $settings "protected-mode" .Values.auth.enabled -}}
+{{- if and (not .Values.persistence.enabled) (not (hasKey .Values.config "save")) -}}
+  {{- $_ = set $settings "save" "" -}}
+{{- end -}}
+{{- if .Values.sentinel.enabled -}}
+  {{- $_ = set $settings "sentinel-port" 26379 -}}
+{{- end -}}
+{{- with .Values.tls -}}
+  {{- if .enabled -}}
+    {{- $_ = set $settings "tls-cert-file" "/etc/larder-tls/tls.crt" -}}
+    {{- $_ = set $settings "tls-key-file" "/etc/larder-tls/tls.key" -}}
+    {{- $_ = set $settings "tls-ca-cert-file" "/etc/larder-tls/ca.crt" -}}
+    {{- $_ = set $settings "tls-required" .required -}}
+    {{- $_ = set $settings "tls-auth-clients" .authClients -}}
+    {{- $_ = set $settings "tls-cluster" .cluster -}}
+  {{- end -}}
+{{- end -}}
+{{- range $source := list $settings .Values.config -}}
+{{- range $name, $value := $source }}
+{{ $name }} = {{ kindIs "bool" $value | ternary (empty $value | ternary "no" "yes") $value | toRawJson }}
+{{- end -}}
+{{- end -}}
+{{- end }}

@@ -1,0 +1,163 @@
+{{- $name := include "larder.name" . -}}
+{{- $secret := include "larder.secret" . -}}
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  {{- include "larder.metadata" . | nindent 2 }}
+spec:
+  serviceName: {{ $name }}-nodes
+  replicas: {{ .Values.replicaCount }}
+  # After a full shutdown, two nodes must run before either is ready. Updates still replace one pod at a time.
+  podManagementPolicy: Parallel
+  selector:
+    matchLabels:
+      {{- include "larder.selector" . | nindent 6 }}
+  template:
+    metadata:
+      labels: {{ merge (include "larder.selector" . | fromYaml) .Values.podLabels | toJson }}
+      annotations:
+        checksum/settings: {{ include "larder.settings" . | sha256sum | quote }}
+        {{- with .Values.podAnnotations }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+    spec:
+      serviceAccountName: {{ $name }}
+      enableServiceLinks: false
+      terminationGracePeriodSeconds: {{ int .Values.terminationGracePeriodSeconds }}
+      securityContext: {{ toJson .Values.podSecurityContext }}
+      {{- range $field := list "nodeSelector" "tolerations" "affinity" "priorityClassName" }}
+      {{- with get $.Values $field }}
+      {{ $field }}: {{ toJson . }}
+      {{- end }}
+      {{- end }}
+      {{- with .Values.image.pullSecrets }}
+      imagePullSecrets:
+        {{- range . }}
+        - name: {{ quote . }}
+        {{- end }}
+      {{- end }}
+      # No machine gets a second pod until each has one, so that a lost machine does not take two nodes of three.
+      topologySpreadConstraints:
+        {{- $spread := dict "kubernetes.io/hostname" .Values.spread.machines .Values.zones.label .Values.spread.zones }}
+        {{- range $label, $strictness := $spread }}
+        - topologyKey: {{ $label }}
+          maxSkew: 1
+          whenUnsatisfiable: {{ $strictness }}
+          nodeTaintsPolicy: Honor
+          labelSelector:
+            matchLabels:
+              {{- include "larder.selector" $ | nindent 14 }}
+        {{- end }}
+      containers:
+        - name: larder
+          image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          command: [sh, /etc/larder/start]
+          env:
+            - name: POD
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - name: NAMESPACE
+              valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+            - name: DOMAIN
+              value: {{ include "larder.domain" . }}
+            # Leaves time for a clean shutdown after a drain that does not finish.
+            - name: DRAIN_SECONDS
+              value: {{ sub .Values.terminationGracePeriodSeconds 100 | quote }}
+            {{- if eq .Values.zones.source "pod" }}
+            - name: ZONE
+              valueFrom: {fieldRef: {fieldPath: "metadata.labels['{{ .Values.zones.label }}']"}}
+            {{- else if eq .Values.zones.source "node" }}
+            - name: ZONE_LABEL
+              value: {{ .Values.zones.label }}
+            - name: MACHINE
+              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+            {{- end }}
+            - name: LARDER_CLUSTER_SECRET
+              valueFrom: {secretKeyRef: {name: {{ $secret }}, key: cluster-secret}}
+            {{- if .Values.auth.enabled }}
+            - name: REQUIREPASS
+              valueFrom: {secretKeyRef: {name: {{ $secret }}, key: password}}
+            {{- end }}
+            {{- if .Values.auth.httpToken }}
+            - name: HTTP_TOKEN
+              valueFrom: {secretKeyRef: {name: {{ $secret }}, key: http-token}}
+            {{- end }}
+            {{- if .Values.sentinel.password }}
+            - name: SENTINEL_PASSWORD
+              valueFrom: {secretKeyRef: {name: {{ $secret }}, key: sentinel-password}}
+            {{- end }}
+            # For `larder drain`, `larder status` and the other commands in this container.
+            {{- if .Values.auth.operatorSecret }}
+            - name: LARDER_USER
+              valueFrom: {secretKeyRef: {name: {{ .Values.auth.operatorSecret }}, key: username}}
+            - name: LARDER_PASSWORD
+              valueFrom: {secretKeyRef: {name: {{ .Values.auth.operatorSecret }}, key: password}}
+            {{- else if .Values.auth.enabled }}
+            - name: LARDER_PASSWORD
+              valueFrom: {secretKeyRef: {name: {{ $secret }}, key: password}}
+            {{- end }}
+            {{- with .Values.extraEnv }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
+          ports:
+            {{- range $port, $number := include "larder.clientPorts" . | fromYaml }}
+            - {name: {{ $port }}, containerPort: {{ $number }}}
+            {{- end }}
+            - {name: peer, containerPort: 16379}
+            - {name: http, containerPort: 8379}
+          resources: {{ toJson .Values.resources }}
+          # /healthz answers while the process is alive, even while it loads data or waits for other nodes.
+          startupProbe:
+            httpGet: {path: /healthz, port: http}
+            periodSeconds: 2
+            failureThreshold: 150
+          livenessProbe:
+            httpGet: {path: /healthz, port: http}
+            timeoutSeconds: 5
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: {path: /readyz, port: http}
+            periodSeconds: 2
+            timeoutSeconds: 2
+          lifecycle:
+            preStop:
+              exec:
+                command: [sh, /etc/larder/pre-stop]
+          securityContext: {{ toJson .Values.securityContext }}
+          volumeMounts:
+            - {name: data, mountPath: /data}
+            - {name: chart, mountPath: /etc/larder, readOnly: true}
+            - {name: run, mountPath: /run/larder}
+            - {name: tmp, mountPath: /tmp}
+            {{- if .Values.tls.enabled }}
+            - {name: tls, mountPath: /etc/larder-tls, readOnly: true}
+            {{- end }}
+            {{- with .Values.extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
+      volumes:
+        - {name: chart, configMap: {name: {{ $name }}}}
+        # For the configuration file with the password, which must not reach a disk.
+        - {name: run, emptyDir: {medium: Memory, sizeLimit: 1Mi}}
+        # For `larder import --follow` and REPLICAOF.
+        - {name: tmp, emptyDir: {}}
+        {{- if .Values.tls.enabled }}
+        - {name: tls, secret: {secretName: {{ include "larder.tlsSecret" . }}, defaultMode: 288}}  # 0440
+        {{- end }}
+        {{- if not .Values.persistence.enabled }}
+        - {name: data, emptyDir: {}}
+        {{- end }}
+        {{- with .Values.extraVolumes }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+  {{- if .Values.persistence.enabled }}
+  # The claims outlive their pods: a node whose drain has failed still has data.
+  volumeClaimTemplates:
+    - metadata: {name: data}
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with .Values.persistence.storageClass }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+        resources: {requests: {storage: {{ .Values.persistence.size }}}}
+  {{- end }}

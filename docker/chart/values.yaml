@@ -1,0 +1,121 @@
+# See docs/operating/kubernetes.md. values.schema.json refuses unknown names.
+
+# The number of nodes. Three survive the loss of one. Surplus nodes are drained when it is lowered.
+replicaCount: 3
+
+image:
+  # No image is published: push one to your registry, and name it here.
+  repository: larder
+  # Default: the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+  pullSecrets: []
+
+# The name of the StatefulSet and the Service. Default: the release's name, with "-larder" unless it contains that.
+fullnameOverride: ""
+
+# A size, or a share of the memory limit in `resources`, such as 65%. That limit must be at least 1.25 times the size,
+# plus 128Mi.
+maxmemory: 512mb
+
+# Any other settings, by the names in docs/reference/configuration.md.
+config:
+  # Gives Kubernetes time to route new connections elsewhere.
+  shutdown-delay: 5
+
+resources:
+  requests: {cpu: 500m, memory: 768Mi}
+  limits: {memory: 768Mi}
+
+auth:
+  # Whether clients need a password. Nodes always need the cluster secret.
+  enabled: true
+  # Whether /metrics and the dashboard need a token.
+  httpToken: false
+  # A Secret with the keys cluster-secret, password, http-token and sentinel-password, as far as they are needed.
+  # Default: the chart generates one. Set it with `helm template` and Argo CD, which would generate new values each time.
+  existingSecret: ""
+  # A Secret with the keys username and password, with which pods drain their nodes. Default: the user `default`.
+  operatorSecret: ""
+
+sentinel:
+  # Whether nodes answer clients that are configured for Redis Sentinel at port 26379.
+  enabled: false
+  # Whether that port needs a password, which is not that of the data.
+  password: false
+
+tls:
+  enabled: false
+  # A Secret with the keys tls.crt, tls.key and ca.crt.
+  existingSecret: ""
+  # Or an issuer of cert-manager that fills in ca.crt, such as {name: my-ca, kind: ClusterIssuer}.
+  issuerRef: {}
+  # For the names in that certificate.
+  clusterDomain: cluster.local
+  # Whether clients must use TLS.
+  required: true
+  # Whether clients must present a certificate: "yes", "no" or "optional".
+  authClients: "no"
+  # Whether nodes use TLS between each other: "yes", "no" or "optional".
+  cluster: "yes"
+
+persistence:
+  # Without a volume a pod returns as a new node, which is safe for only one pod at a time.
+  enabled: true
+  # Twice maxmemory, or four times with appendonly.
+  size: 2Gi
+  # Default: the cluster's default class.
+  storageClass: ""
+  # Whether nodes keep a write-ahead log, so that writes survive a crash of all nodes.
+  appendonly: false
+
+zones:
+  # Where a node learns its zone. pod: from the pod's label, which Kubernetes 1.35 and later set. node: from the
+  # machine's label, for which the chart creates a ClusterRole that may read Nodes. none: replicas ignore zones.
+  source: pod
+  label: topology.kubernetes.io/zone
+
+# How strictly pods are spread evenly: DoNotSchedule or ScheduleAnyway.
+spread:
+  machines: DoNotSchedule
+  zones: ScheduleAnyway
+
+service:
+  type: ClusterIP
+  annotations: {}
+  loadBalancerSourceRanges: []
+
+podDisruptionBudget:
+  enabled: true
+  maxUnavailable: 1
+
+# Needs the Prometheus Operator.
+serviceMonitor:
+  enabled: false
+  interval: 30s
+  labels: {}
+
+# Allows for a drain, or for a clean shutdown with a checkpoint. Pods exit as soon as they are done.
+terminationGracePeriodSeconds: 3600
+
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 999
+  runAsGroup: 999
+  fsGroup: 999
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+
+podAnnotations: {}
+podLabels: {}
+nodeSelector: {}
+tolerations: []
+affinity: {}
+priorityClassName: ""
+extraEnv: []
+extraVolumes: []
+extraVolumeMounts: []
