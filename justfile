@@ -25,6 +25,15 @@ test crate="":
 test-long *args:
     cargo test-long {{args}}
 
+# The files of a release, in target/dist; `just dist x86_64 aarch64` for both architectures
+dist *architectures:
+    server/package/dist {{architectures}}
+
+# The Helm chart, against a real Kubernetes control plane (as root)
+test-chart:
+    cargo build --release
+    cluster-tests/tests/kubernetes/run "${CARGO_TARGET_DIR:-target}/release/larder"
+
 # Upgrade a cluster of an earlier version, node by node and under load
 upgrade-from commit:
     cluster-tests/upgrade-from {{commit}}
