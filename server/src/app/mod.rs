@@ -7,6 +7,7 @@ mod certificates;
 mod cgroup;
 mod cli;
 mod client_handoff;
+mod console;
 mod descriptors;
 mod dev;
 mod exposure;

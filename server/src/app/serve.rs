@@ -8,6 +8,7 @@
 
 use super::addresses::{self, AdvertisedAddresses, BoundSockets, Unreachable};
 use super::certificates::CertificateFiles;
+use super::console;
 use super::exposure::Exposure;
 use super::node::Node;
 use super::signals::StopSignals;
@@ -31,13 +32,14 @@ use larder_config::{SettingName, Settings, parse_host_port, setting};
 use larder_engine::client::session::{Clients, PortKind};
 use larder_engine::node::{NodeFacts, NodePort};
 use larder_engine::spec::table;
+use larder_frontend::dispatch::Dispatcher;
 use larder_frontend::net::{Certificates, Cores, Listener, Server};
 use larder_keyspace::configure_allocator;
 use larder_metadata::MetadataGroup;
 use larder_peer::{ClusterSecret, PeerCertificates};
 use larder_persist::checkpoint::FILE_NAME as SAVED_ITEMS;
 use larder_persist::wal::SyncMode;
-use larder_telemetry::{ClusterPage, Probe, Stats, init_logs, serve_http};
+use larder_telemetry::{ClusterPage, CommandRequest, Probe, Refusal, Stats, init_logs, serve_http};
 use rustls::ServerConfig;
 use std::net::TcpListener as StdListener;
 use std::path::Path;
@@ -188,8 +190,8 @@ async fn serve(
     wiring::follow_metadata(&node, &core, is_restart);
     let (rejoin, rejoined) = watch::channel(None);
     let dispatcher = wiring::start_dispatcher(&node, &core, rejoin).await;
-    let server = Server::start(dispatcher, Arc::clone(&cores), listeners).map_err(failed)?;
-    let _ = probe.node.set(Arc::clone(&node));
+    let server = Server::start(Arc::clone(&dispatcher), Arc::clone(&cores), listeners).map_err(failed)?;
+    let _ = (probe.node.set(Arc::clone(&node)), probe.dispatcher.set(dispatcher));
     wiring::start_background_tasks(&node, &cores);
     tracing::info!(node = %node.cluster.no(), client = %node.advertised.client, "ready to accept connections");
     system::notify_ready("serving");
@@ -228,7 +230,8 @@ fn client_listeners(
 
 /// Serves the HTTP port, which answers while the node still waits to join.
 fn start_http(waiting: &Arc<WaitingNode>, listeners: Vec<StdListener>, core: &Handle) -> Arc<StartingProbe> {
-    let probe = Arc::new(StartingProbe { waiting: Arc::clone(waiting), node: OnceLock::new() });
+    let probe =
+        Arc::new(StartingProbe { waiting: Arc::clone(waiting), node: OnceLock::new(), dispatcher: OnceLock::new() });
     for listener in listeners {
         let probe = Arc::clone(&probe) as Arc<dyn Probe>;
         core.spawn(async move {
@@ -356,6 +359,7 @@ fn group_cores(cores: usize) -> usize {
 struct StartingProbe {
     waiting: Arc<WaitingNode>,
     node: OnceLock<Arc<Node>>,
+    dispatcher: OnceLock<Arc<Dispatcher>>,
 }
 
 impl Probe for StartingProbe {
@@ -376,6 +380,13 @@ impl Probe for StartingProbe {
 
     fn cluster_page(&self, page: ClusterPage) -> Option<String> {
         self.node.get()?.cluster_page(page)
+    }
+
+    fn commands(&self, request: CommandRequest) -> BoxFuture<'static, Result<Vec<u8>, Refusal>> {
+        match self.node.get().zip(self.dispatcher.get()) {
+            Some((node, dispatcher)) => Box::pin(console::run(Arc::clone(node) as _, Arc::clone(dispatcher), request)),
+            None => Box::pin(std::future::ready(Err(Refusal::new(503, self.waiting.waiting.reason())))),
+        }
     }
 
     fn ready(&self) -> Result<(), String> {

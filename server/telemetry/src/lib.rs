@@ -10,7 +10,7 @@ mod timing;
 mod warning_limiter;
 
 pub use durations::Durations;
-pub use http::{ClusterPage, Probe, serve_http};
+pub use http::{ClusterPage, CommandRequest, HttpConnection, Probe, Refusal, serve_http};
 pub use keys::{
     BigKey, BigSlot, CommandSampler, HotKey, KeyName, KeyReport, KeyUse, PrefixStats, ScannedItem, SizeScan,
 };

@@ -107,6 +107,14 @@ pub(super) const SETTINGS: &[Setting] = &[
         "Whether /metrics and the dashboard show key names and prefixes; token: only if http-token is set",
     ),
     setting(
+        "http-commands",
+        Kind::YesNo,
+        "yes",
+        Runtime,
+        "YES|NO",
+        "Whether users can log in to the dashboard, for its key browser and console",
+    ),
+    setting(
         "protected-mode",
         Kind::YesNo,
         "yes",

@@ -4,8 +4,7 @@ use super::certificates::Certificates;
 use super::server::ServerState;
 use super::socket::Socket;
 use super::tls_detection::TlsDetector;
-use super::{operators, proxy_protocol};
-use larder_engine::acl;
+use super::{entry_rules, operators, proxy_protocol};
 use larder_engine::client::address::Address;
 use larder_engine::client::session::PortKind;
 use larder_telemetry::WarningLimiter;
@@ -253,9 +252,8 @@ fn admit(
 ) -> io::Result<()> {
     let node = &shared.dispatcher.node;
     let stats = node.stats();
-    let live = node.settings().live();
     stats.connections_received.fetch_add(1, Ordering::Relaxed);
-    if node.clients().len() as u64 >= live.maxclients() {
+    if entry_rules::is_full(&**node) {
         if let Some(place) = shared.operators.take(peer) {
             tokio::spawn(operators::serve(Arc::clone(shared), stream, peer.clone(), kind, place));
             return Ok(());
@@ -264,7 +262,7 @@ fn admit(
         let _ = stream.try_write(TOO_MANY);
         return Ok(());
     }
-    if live.protected_mode() && !acl::wants_login(&**node) && !peer.is_local() {
+    if entry_rules::is_protected(&**node) && !peer.is_local() {
         stats.connections_rejected.fetch_add(1, Ordering::Relaxed);
         let _ = stream.try_write(PROTECTED);
         return Ok(());

@@ -1,9 +1,9 @@
 //! TLS detection on ports that accept both TLS and plaintext: the first byte decides.
 
 use super::certificates::Certificates;
+use super::entry_rules;
 use super::handshakes::Handshakes;
 use super::socket::Socket;
-use larder_config::setting;
 use larder_engine::client::session::Client;
 use larder_engine::node::NodePort;
 use std::io;
@@ -42,8 +42,7 @@ impl TlsDetector {
 
     /// Refuses a plaintext client if TLS is required, unless it is on this machine.
     pub fn pass_plain(stream: &mut Socket, client: &Client, node: &dyn NodePort) -> io::Result<()> {
-        let is_required = node.settings().get(setting!("tls-required")) == "yes";
-        if is_required && !client.address.is_local() {
+        if entry_rules::requires_tls(node) && !client.address.is_local() {
             let _ = stream.try_write(WANTS_TLS);
             return Err(io::Error::other("the client does not use TLS"));
         }

@@ -31,7 +31,7 @@ fn constant_time_eq(given: &[u8], token: &[u8]) -> bool {
 }
 
 /// Decodes base64 (RFC 4648) with any amount of padding. Bits that do not fill a byte are ignored.
-fn decode_base64(text: &[u8]) -> Option<Vec<u8>> {
+pub(super) fn decode_base64(text: &[u8]) -> Option<Vec<u8>> {
     const LENIENT: GeneralPurpose = GeneralPurpose::new(&STANDARD, NO_PAD.with_decode_allow_trailing_bits(true));
     let digits = match str::from_utf8(text).ok()?.trim_end_matches('=') {
         // The decoder refuses a last group of a single digit.

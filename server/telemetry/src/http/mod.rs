@@ -11,9 +11,12 @@
 //! nothing.
 
 mod access;
+mod commands;
 mod dashboard;
+mod origin;
 mod routes;
 
+pub use commands::{CommandRequest, HttpConnection, Refusal};
 pub use routes::{ClusterPage, Probe};
 
 use super::WarningLimiter;
@@ -53,9 +56,9 @@ pub async fn serve_http(listener: TcpListener, probe: Arc<dyn Probe>) {
     static FAILED: WarningLimiter = WarningLimiter::new();
     let places = ConnectionLimiter::default();
     loop {
-        let (stream, place) = match listener.accept().await {
+        let (stream, peer, place) = match listener.accept().await {
             Ok((stream, address)) => match places.take(address.ip()) {
-                Some(place) => (stream, place),
+                Some(place) => (stream, address, place),
                 None => continue,
             },
             Err(error) => {
@@ -69,18 +72,16 @@ pub async fn serve_http(listener: TcpListener, probe: Arc<dyn Probe>) {
         };
         let (https, probe) = (probe.https(), Arc::clone(&probe));
         tokio::spawn(async move {
-            let service = service_fn(move |request: Request<Incoming>| {
-                let (head, probe) = (request.into_parts().0, Arc::clone(&probe));
-                async move {
-                    let answer = routes::answer(&head.method, head.uri.path(), &head.headers, &*probe).await;
-                    Ok::<_, Infallible>(Response::from(answer))
-                }
-            });
+            let Ok(local) = stream.local_addr() else { return };
+            let service = |is_tls| {
+                let connection = HttpConnection { peer, local, is_tls };
+                service_fn(move |request| respond(request, connection, Arc::clone(&probe)))
+            };
             match https {
-                None => answer(stream, service).await,
+                None => answer(stream, service(false)).await,
                 Some(config) => match tokio::time::timeout(HEADER_TIMEOUT, accept_tls(stream, config)).await {
-                    Ok(Ok(Either::Left(stream))) => answer(stream, service).await,
-                    Ok(Ok(Either::Right(stream))) => answer(stream, service).await,
+                    Ok(Ok(Either::Left(stream))) => answer(stream, service(false)).await,
+                    Ok(Ok(Either::Right(stream))) => answer(stream, service(true)).await,
                     Ok(Err(error)) => larder_base::debug!(%error, "HTTPS connection ended"),
                     Err(_) => {}
                 },
@@ -88,6 +89,18 @@ pub async fn serve_http(listener: TcpListener, probe: Arc<dyn Probe>) {
             drop(place);
         });
     }
+}
+
+async fn respond(
+    request: Request<Incoming>,
+    connection: HttpConnection,
+    probe: Arc<dyn Probe>,
+) -> Result<Response<Full<Bytes>>, Infallible> {
+    if request.uri().path() == commands::PATH {
+        return Ok(commands::answer(request, connection, &*probe).await);
+    }
+    let head = request.into_parts().0;
+    Ok(routes::answer(&head.method, head.uri.path(), &head.headers, &*probe).await.into())
 }
 
 /// Accepts a TLS handshake if the client starts one.

@@ -1,7 +1,8 @@
 //! The routes of the HTTP port.
 
 use super::access::admits;
-use super::dashboard;
+use super::commands::{CommandRequest, Refusal};
+use super::{dashboard, origin};
 use futures::future::{BoxFuture, OptionFuture};
 use http_body_util::Full;
 use hyper::body::Bytes;
@@ -35,6 +36,11 @@ pub trait Probe: Send + Sync + 'static {
     /// A page of cluster-wide data, as JSON. `None` until the node has joined a cluster.
     fn cluster_page(&self, _page: ClusterPage) -> Option<String> {
         None
+    }
+
+    /// Runs the commands of the dashboard's key browser or console, and returns their replies.
+    fn commands(&self, _request: CommandRequest) -> BoxFuture<'static, Result<Vec<u8>, Refusal>> {
+        Box::pin(async { Err(Refusal::new(503, "this node runs no commands")) })
     }
 
     /// Whether new clients should be sent to this node. The error says why not.
@@ -127,6 +133,7 @@ pub(super) async fn answer(method: &Method, path: &str, headers: &HeaderMap, pro
         }
         // The page contains no data. It fetches the data, and asks for the token if one is required.
         "/status" => Answer::dashboard(200),
+        _ if origin::is_foreign(headers) => Answer::text(403, format!("{}\n", origin::REFUSED)),
         _ if !admits(&probe.token(), headers) => {
             // Without `Basic`, browsers leave it to the dashboard to ask for the token.
             let challenge = if path.ends_with(".json") { "Bearer" } else { "Basic realm=\"larder\", Bearer" };

@@ -1,0 +1,119 @@
+//! Decides who may send commands through the HTTP port: nobody whom the client port would refuse.
+//!
+//! Operators open the HTTP port to scrapers and load balancers, and any web page can make a browser connect to it. So
+//! reaching it is not enough: a request from elsewhere must also present a password. The `http-token` does not count
+//! as one, since scrapers have it.
+
+use larder_config::{Networks, setting};
+use larder_engine::node::NodePort;
+use larder_frontend::net;
+use larder_telemetry::{CommandRequest, Refusal};
+
+/// What is known of a request before its login.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Source {
+    is_local: bool,
+    is_tls: bool,
+}
+
+impl Source {
+    pub fn of(node: &dyn NodePort, request: &CommandRequest) -> Self {
+        let proxies = Networks::parse(&node.settings().get(setting!("proxy-protocol-from"))).unwrap_or_default();
+        let is_local = request.is_local && !proxies.contain(request.connection.peer.ip());
+        Self { is_local, is_tls: request.connection.is_tls }
+    }
+
+    /// Checks the user that the request has logged in as.
+    pub fn admit_user(self, has_password: bool) -> Result<(), Refusal> {
+        if has_password || self.is_local {
+            return Ok(());
+        }
+        Err(Refusal::new(
+            403,
+            "DENIED a user without a password can log in only on the node's machine, at localhost. Set requirepass, \
+             or log in as a user who has a password.",
+        ))
+    }
+}
+
+/// The node's conditions for a new client.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Rules {
+    is_off: bool,
+    is_socket_only: bool,
+    is_full: bool,
+    is_protected: bool,
+    requires_tls: bool,
+    requires_certificate: bool,
+}
+
+impl Rules {
+    pub fn of(node: &dyn NodePort) -> Self {
+        let is_yes = |name| node.settings().get(name) == "yes";
+        Self {
+            is_off: !is_yes(setting!("http-commands")),
+            is_socket_only: node.settings().is_socket_only(),
+            is_full: net::is_full(node),
+            is_protected: net::is_protected(node),
+            requires_tls: net::requires_tls(node),
+            requires_certificate: is_yes(setting!("tls-auth-clients")),
+        }
+    }
+
+    pub fn admit(self, source: Source) -> Result<(), Refusal> {
+        let denied = |reason: &str| Err(Refusal::new(403, format!("DENIED {reason}")));
+        if self.is_off {
+            denied("the key browser and the console are off at this node (http-commands).")
+        } else if self.is_socket_only {
+            denied("this node accepts commands only on its Unix socket (port 0).")
+        } else if self.is_full {
+            Err(Refusal::new(503, "ERR max number of clients reached"))
+        } else if source.is_local {
+            Ok(())
+        } else if self.is_protected {
+            denied(
+                "protected mode: without a password, commands are accepted only on the node's machine, at localhost. \
+                 Set requirepass.",
+            )
+        } else if self.requires_tls && self.requires_certificate {
+            denied(
+                "clients on other machines need a certificate (tls-required, tls-auth-clients), which the dashboard \
+                 cannot present. Open it on the node's machine, at localhost.",
+            )
+        } else if self.requires_tls && !source.is_tls {
+            denied("this node requires TLS (tls-required). Open the dashboard with https://.")
+        } else {
+            Ok(())
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const REMOTE: Source = Source { is_local: false, is_tls: false };
+    const SECURE: Source = Source { is_tls: true, ..REMOTE };
+    const LOCAL: Source = Source { is_local: true, ..REMOTE };
+
+    #[test]
+    fn whom_the_client_port_refuses_is_refused() {
+        let admitted = |rules: Rules| [REMOTE, SECURE, LOCAL].map(|source| rules.admit(source).is_ok());
+        let open = Rules::default();
+        assert_eq!(admitted(open), [true; 3]);
+        assert_eq!(admitted(Rules { is_off: true, ..open }), [false; 3]);
+        assert_eq!(admitted(Rules { is_socket_only: true, ..open }), [false; 3]);
+        assert_eq!(admitted(Rules { is_full: true, ..open }), [false; 3]);
+        assert_eq!(admitted(Rules { is_protected: true, ..open }), [false, false, true]);
+        assert_eq!(admitted(Rules { requires_tls: true, ..open }), [false, true, true]);
+        assert_eq!(admitted(Rules { requires_certificate: true, ..open }), [true; 3]);
+        assert_eq!(admitted(Rules { requires_tls: true, requires_certificate: true, ..open }), [false, false, true]);
+    }
+
+    #[test]
+    fn a_request_from_elsewhere_needs_a_password() {
+        let stranger = Source::default();
+        assert!(stranger.admit_user(false).is_err() && stranger.admit_user(true).is_ok());
+        assert!(Source { is_local: true, ..stranger }.admit_user(false).is_ok());
+    }
+}
