@@ -1,4 +1,5 @@
-//! The dashboard: one HTML document with inline style and script, which fetches `/status.json` and `/keys.json`.
+//! The dashboard: one HTML document with inline style and script. It polls the port's JSON routes, and posts the
+//! commands of its key browser and console to `/commands`.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -12,14 +13,27 @@ pub(super) struct Dashboard {
 }
 
 const HTML: &str = include_str!("dashboard/page.html");
-const STYLE: &str = include_str!("dashboard/page.css");
+const STYLE: &str = concat!(
+    include_str!("dashboard/page.css"),
+    include_str!("dashboard/figures.css"),
+    include_str!("dashboard/tools.css")
+);
 /// The scripts, in the order in which they are concatenated.
-const SCRIPTS: [&str; 6] = [
+const SCRIPTS: &[&str] = &[
     include_str!("dashboard/figures.js"),
     include_str!("dashboard/drawing.js"),
     include_str!("dashboard/ring.js"),
     include_str!("dashboard/cluster.js"),
     include_str!("dashboard/keys.js"),
+    include_str!("dashboard/views.js"),
+    include_str!("dashboard/charts.js"),
+    include_str!("dashboard/overview.js"),
+    include_str!("dashboard/links.js"),
+    include_str!("dashboard/resp.js"),
+    include_str!("dashboard/login.js"),
+    include_str!("dashboard/browser.js"),
+    include_str!("dashboard/value.js"),
+    include_str!("dashboard/console.js"),
     include_str!("dashboard/page.js"),
 ];
 

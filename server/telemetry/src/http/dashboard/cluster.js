@@ -1,4 +1,4 @@
-// The nodes, which partitions they have, and the copies that are on their way.
+// Which partitions the nodes have, and the replicas that are on their way.
 
 const MOVES_SHOWN = 5;
 
@@ -12,7 +12,6 @@ function showCluster(cluster) {
   document.querySelector('.legend .moves').hidden = moves.length === 0;
   document.querySelector('.legend .stuck').hidden = unserved === 0;
   showRing(cluster);
-  showNodes(cluster);
   showMoves(cluster);
   showPartitions(partitions);
 }
@@ -29,44 +28,6 @@ function showRing({ nodes, partitions, moves }) {
   const bands = nodes.map((node) => ({ no: node.no, lost: isLost(node), kinds: partitions.map((one) => kind(one, node.no)) }));
   $('ring').parentElement.hidden = partitions.length === 0;
   ring($('ring'), bands, partitions);
-}
-
-function showNodes({ nodes, me }) {
-  const titles = [...$('nodes').tHead.rows[0].cells];
-  const create = () => {
-    const cell = (at) => (at === 0 ? element('th', element('b'), element('span')) : element('td', element('span'), element('span')));
-    const row = element('tr', ...titles.map((_, at) => cell(at)));
-    // On a narrow screen they are no table for the style, but remain one for who listens.
-    row.setAttribute('role', 'row');
-    [...row.cells].forEach((one, at) => {
-      one.setAttribute('role', at === 0 ? 'rowheader' : 'cell');
-      one.className = titles[at].className;
-      one.dataset.title = titles[at].textContent;
-    });
-    row.cells[0].scope = 'row';
-    return row;
-  };
-  each($('nodes').tBodies[0], nodes, create, (row, node) => {
-    const [title, ...cells] = row.cells;
-    const zone = node.zone && `zone ${node.zone}`;
-    const marks = [node.no > 0 && `node ${node.no}`, node.id.slice(0, 8), node.version, zone, node.id === me && 'this node'];
-    write(title.children[0], node.client);
-    write(title.children[1], marks.filter(Boolean).join(', '));
-    row.className = isLost(node) ? 'alarm' : '';
-    row.dataset.no = node.no;
-    const { used_bytes: used, room_bytes: room, busy_percent: busy } = node.load ?? {};
-    const figures = [
-      [node.connected ? node.state : 'unreachable'],
-      [number(node.leads)],
-      [number(node.copies)],
-      [used === undefined ? NOTHING : bytes(used), used / room],
-      [percent(busy / 100), busy / 100],
-    ];
-    figures.forEach(([text, share], at) => {
-      write(cells[at].firstElementChild, text);
-      gauge(cells[at].lastElementChild, share);
-    });
-  });
 }
 
 function showMoves({ nodes, moves, moving }) {

@@ -43,40 +43,6 @@ function table(table, rows) {
   table.hidden = rows.length === 0;
 }
 
-/** The next round number, for the top of the chart. */
-function ceiling(value) {
-  const power = 10 ** Math.floor(Math.log10(Math.max(value, 10)));
-  return [1, 1.5, 2, 3, 4, 5, 6, 8, 10].map((step) => step * power).find((round) => round >= value);
-}
-
-/** Draws the rates of the last five minutes, one for each second. */
-function chart(rates) {
-  const [svg, top, right] = [$('chart'), ceiling(Math.max(...rates, 0)), 299];
-  const points = rates.map((rate, at) => `${right - rates.length + 1 + at} ${(100 - (rate / top) * 100).toFixed(2)}`);
-  const line = points.length > 0 ? `M${points.join('L')}` : '';
-  svg.querySelector('.line').setAttribute('d', line);
-  svg.querySelector('.area').setAttribute('d', line && `${line}V100H${right - rates.length + 1}Z`);
-  const label = `The last ${age(rates.length)}: ${number(Math.min(...rates))} to ${number(Math.max(...rates))}`;
-  svg.setAttribute('aria-label', rates.length > 0 ? label : 'No data yet');
-  write($('chart-top'), number(top));
-  showPoint(rates);
-}
-
-/** Where the pointer is on the chart, from 0 to 1; null where it is elsewhere. */
-let pointed = null;
-
-/** Says what the rate was where the pointer is. */
-function showPoint(rates) {
-  const at = pointed === null ? -1 : rates.length - 1 - Math.round((1 - pointed) * 299);
-  const mark = $('chart-point');
-  mark.hidden = at < 0;
-  if (at >= 0) {
-    mark.style.left = `${pointed * 100}%`;
-    mark.className = pointed > 0.5 ? 'late' : '';
-    write(mark.firstElementChild, `${number(rates[at])}, ${age(rates.length - 1 - at)} ago`);
-  }
-}
-
 /** Makes `bar` a gauge that is filled to this share, or nothing if there is none. */
 function gauge(bar, share) {
   bar.className = Number.isFinite(share) ? 'gauge' : '';

@@ -2,18 +2,12 @@
 
 const KEYS_PERIOD_MS = 5000;
 
-let keysAskedAt = -Infinity;
-
 /** `named` says whether the node names keys at all. */
-async function lookForKeys(named) {
+function lookForKeys(named) {
   $('named').hidden = !named;
   $('unnamed').hidden = named;
-  if (performance.now() - keysAskedAt >= KEYS_PERIOD_MS) {
-    keysAskedAt = performance.now();
-    const keys = await ask('keys.json').catch(() => null);
-    if (keys !== null) {
-      showKeys(keys);
-    }
+  if (currentView() === 'top') {
+    refresh('keys.json', KEYS_PERIOD_MS, showKeys);
   }
 }
 

@@ -4,12 +4,14 @@ const PERIOD_MS = 1000;
 /** The second answer comes soon, since rates need two. */
 const FIRST_PERIOD_MS = 250;
 const TIMEOUT_MS = 5000;
+const CHART_SECONDS = 300;
 
 /** The overviews of the last seconds, oldest first. */
 let seen = [];
 let lostAt = null;
 let timer = null;
 let asking = false;
+const nodeChart = new Chart($('chart-node'), SCALES.commands_per_second);
 
 function show(overview) {
   if (seen.length > 0 && seen[0].version !== overview.version) {
@@ -25,6 +27,7 @@ function show(overview) {
   showCluster(overview.cluster);
   showCommands(lately ?? always);
   showDatabases(overview);
+  refreshCluster(overview);
   lookForKeys(overview.names_keys);
 }
 
@@ -38,7 +41,8 @@ function showNode({ cluster, version, uptime_seconds: uptime, warnings, notes, c
   list($('warnings'), warnings);
   list($('notes'), notes);
   write($('rate'), rates.length > 0 ? number(rates.at(-1)) : NOTHING);
-  chart(rates);
+  const values = [...Array(Math.max(0, CHART_SECONDS - rates.length)).fill(null), ...rates];
+  nodeChart.show({ startMs: Date.now() - values.length * 1000, stepMs: 1000, values });
 }
 
 function showFigures({ counters, memory, clients, saves }, always, lately) {
@@ -66,16 +70,7 @@ function showFigures({ counters, memory, clients, saves }, always, lately) {
       note: `${number(counters[counter])} since startup`,
     })),
   ];
-  const create = () => element('div', element('dt'), element('dd'), element('dd', element('span'), element('span')));
-  each($('figures'), figures, create, (box, { name, value, note, filled, alarm }) => {
-    const [title, main, below] = box.children;
-    const [bar, text] = below.children;
-    write(title, name);
-    write(main, value);
-    write(text, note);
-    box.className = alarm ? 'alarm' : '';
-    gauge(bar, filled);
-  });
+  showTiles($('figures'), figures);
 }
 
 /** When the node last saved its items, and what that leaves out. */
@@ -123,13 +118,15 @@ function turn(state, text) {
   write($('connection'), text);
 }
 
-/** What the node answers at a path; null if it wants a token. */
-async function ask(path) {
+function tokenHeaders() {
   const token = sessionStorage.getItem('token');
   // As the password of basic authentication, a token may have any characters.
-  const encoded = (text) => btoa(String.fromCharCode(...new TextEncoder().encode(text)));
-  const headers = token === null ? {} : { authorization: `Basic ${encoded(`:${token}`)}` };
-  const answer = await fetch(path, { headers, cache: 'no-store', signal: AbortSignal.timeout(TIMEOUT_MS) });
+  return token === null ? {} : { authorization: `Basic ${btoa(utf8(`:${token}`))}` };
+}
+
+/** What the node answers at a path; null if it wants a token. */
+async function ask(path) {
+  const answer = await fetch(path, { headers: tokenHeaders(), cache: 'no-store', signal: AbortSignal.timeout(TIMEOUT_MS) });
   if (answer.status === 401) {
     return null;
   }
@@ -184,17 +181,11 @@ $('token').addEventListener('submit', (event) => {
   $('token').hidden = true;
   look();
 });
-$('chart').addEventListener('pointermove', (event) => {
-  const { left, width } = $('chart').getBoundingClientRect();
-  pointed = Math.min(1, Math.max(0, (event.clientX - left) / width));
-  showPoint(seen.at(-1).commands_per_second);
-});
-$('chart').addEventListener('pointerleave', () => {
-  pointed = null;
-  showPoint([]);
-});
 $('nodes').addEventListener('pointerover', (event) => pointAtBand($('ring'), event.target.closest('tr')?.dataset.no));
 $('nodes').addEventListener('pointerleave', () => pointAtBand($('ring')));
 $('partitions').addEventListener('toggle', () => seen.length > 0 && showCluster(seen.at(-1).cluster));
+window.addEventListener('hashchange', () => $('token').hidden && look());
 document.addEventListener('visibilitychange', () => !document.hidden && $('token').hidden && look());
+showPrompt();
+showView();
 look();
