@@ -5,6 +5,8 @@
 
 #[path = "../compat/redis_rs.rs"]
 mod redis_rs;
+#[path = "../compat/sentinel.rs"]
+mod sentinel;
 
 use cluster_tests::process::{Authority, Cluster, NodeSite, Ports, RedisServer, free_ports, miss, wait_until};
 use redis::{ClientTlsConfig, TlsCertificates};
@@ -53,7 +55,7 @@ fn node(directory: &Path) -> Result<PathBuf, String> {
     fs::create_dir_all(directory).map_err(|error| error.to_string())?;
     let wanted = fs::read(Path::new(SCRIPTS).join("package.json")).map_err(|error| error.to_string())?;
     let installed = directory.join("installed.json");
-    for script in ["package.json", "ioredis.mjs", "node_redis.mjs"] {
+    for script in ["package.json", "ioredis.mjs", "node_redis.mjs", "sentinel_node.mjs"] {
         fs::copy(Path::new(SCRIPTS).join(script), directory.join(script)).map_err(|error| error.to_string())?;
     }
     if fs::read(&installed).ok().as_ref() != Some(&wanted) {
@@ -98,6 +100,17 @@ fn run_secure(mode: &str, port: u16, tls: Option<&Path>, failed: &mut String, mi
 }
 
 fn run_script(script: &str, args: &[&str], tls: Option<&Path>, failed: &mut String, missing: &mut String) {
+    run_script_within(SCRIPT_LIMIT, script, args, tls, failed, missing);
+}
+
+fn run_script_within(
+    limit: Duration,
+    script: &str,
+    args: &[&str],
+    tls: Option<&Path>,
+    failed: &mut String,
+    missing: &mut String,
+) {
     let in_scripts = |program: &Path| {
         let mut command = Command::new(program);
         command.arg(Path::new(SCRIPTS).join(script)).args(args);
@@ -114,7 +127,7 @@ fn run_script(script: &str, args: &[&str], tls: Option<&Path>, failed: &mut Stri
     };
     let name = format!("{script} {}", args.join(" "));
     match command {
-        Ok(mut command) => match output_of(command.envs(tls.map(|directory| ("COMPAT_TLS", directory)))) {
+        Ok(mut command) => match output_of(command.envs(tls.map(|directory| ("COMPAT_TLS", directory))), limit) {
             Ok(()) => eprintln!("{name}: OK"),
             Err(output) => write!(failed, "\n--- {name}\n{output}\n").expect("a String"),
         },
@@ -123,16 +136,16 @@ fn run_script(script: &str, args: &[&str], tls: Option<&Path>, failed: &mut Stri
 }
 
 /// Runs a script. It has succeeded if its last line is `OK`; the error is its output.
-fn output_of(command: &mut Command) -> Result<(), String> {
+fn output_of(command: &mut Command, limit: Duration) -> Result<(), String> {
     let directory = tempfile::tempdir().map_err(|error| error.to_string())?;
     let path = directory.path().join("output");
     let file = || File::options().create(true).append(true).open(&path).map_err(|error| error.to_string());
     command.stdin(Stdio::null()).stdout(file()?).stderr(file()?);
     let mut child = command.spawn().map_err(|error| error.to_string())?;
     let start = std::time::Instant::now();
-    let (ended, _) = wait_until("the script ends", SCRIPT_LIMIT * 2, || match child.try_wait() {
+    let (ended, _) = wait_until("the script ends", limit * 2, || match child.try_wait() {
         Ok(Some(status)) => Ok(Some(status)),
-        Ok(None) if start.elapsed() > SCRIPT_LIMIT => {
+        Ok(None) if start.elapsed() > limit => {
             let _ = child.kill();
             let _ = child.wait();
             Ok(None)
@@ -144,7 +157,7 @@ fn output_of(command: &mut Command) -> Result<(), String> {
     match ended {
         Some(status) if status.success() && output.lines().last() == Some("OK") => Ok(()),
         Some(status) => Err(format!("{output}{status}")),
-        None => Err(format!("{output}did not end within {SCRIPT_LIMIT:?}")),
+        None => Err(format!("{output}did not end within {limit:?}")),
     }
 }
 

@@ -34,6 +34,7 @@ mod restarts;
 mod resuming;
 mod saving;
 mod scripts;
+mod sentinel;
 mod settings;
 mod shutdowns;
 mod tls;

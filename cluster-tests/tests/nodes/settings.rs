@@ -23,6 +23,8 @@ const TABLE: &[(&str, &str, &[&str], &str)] = &[
     ("proto-max-bulk-len", "1048576", &["SETRANGE k 1048576 x"], "exceeds maximum allowed size"),
     ("client-output-buffer-limit", "normal 0 0 0 slave 268435456 67108864 60 pubsub 1048576 0 0", &[], ""),
     ("tracking-table-max-keys", "77", &[], ""),
+    ("sentinel-master-names", "shop jobs", &[], ""),
+    ("sentinel-replica-role", "slave", &[], ""),
     ("acllog-max-len", "7", &[], ""),
     ("acl-pubsub-default", "allchannels", &["ACL DELUSER u", "ACL SETUSER u", "ACL GETUSER u"], "&*"),
     ("notify-keyspace-events", "sE", &[], ""),

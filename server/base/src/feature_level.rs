@@ -76,6 +76,8 @@ impl FeatureLevel {
     pub const FORWARDED_STATS: Self = Self(3);
     /// A command that would pass a memory limit is refused before it takes the memory.
     pub const EARLY_LIMITS: Self = Self(3);
+    /// Nodes exchange reports to agree on the node that Sentinel clients are given.
+    pub const SENTINEL_REPORTS: Self = Self(3);
     /// The highest level that this program supports.
     pub const NEWEST: Self = Self(3);
 

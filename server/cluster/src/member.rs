@@ -51,6 +51,9 @@ const TOPOLOGY_PERIOD: Duration = Duration::from_millis(25);
 /// How long a node may take to execute an order.
 const ORDER_TIMEOUT: Duration = Duration::from_secs(130);
 
+/// Receives the body of a one-way message, and the node that has sent it.
+type Receiver = Box<dyn Fn(NodeNo, &[u8]) + Send + Sync>;
+
 /// The external dependencies of a member.
 pub struct MemberDependencies {
     pub env: Env,
@@ -88,6 +91,7 @@ pub struct Member<RT: AsyncRuntime = AlignedTickRuntime> {
     /// Moving average of CPU utilization, in hundredths of a percent.
     pub(super) busy_average: AtomicU64,
     pub(super) report: Mutex<NodeReport>,
+    sentinel_receiver: OnceLock<Receiver>,
     /// The latest stats of the other nodes.
     pub(super) others: Mutex<AllStats>,
 }
@@ -135,6 +139,7 @@ impl<RT: AsyncRuntime> Member<RT> {
             machine_bytes,
             busy_average: AtomicU64::new(0),
             report: Mutex::default(),
+            sentinel_receiver: OnceLock::new(),
             others: Mutex::default(),
         }))
     }
@@ -223,11 +228,18 @@ impl<RT: AsyncRuntime> Member<RT> {
         }
     }
 
-    /// Handles a one-way message of another member: LEADERS.
+    /// Handles a one-way message of another member: LEADERS or SENTINEL.
     pub fn on_message(&self, from: NodeNo, number: u8, body: Bytes) {
         if number == service::LEADERS {
             self.replicas.on_message(from, body);
+        } else if let Some(receive) = self.sentinel_receiver.get().filter(|_| number == service::SENTINEL) {
+            receive(from, &body);
         }
+    }
+
+    /// Sets the function that receives SENTINEL messages.
+    pub fn set_sentinel_receiver(&self, receiver: Receiver) {
+        let _ = self.sentinel_receiver.set(receiver);
     }
 
     /// Sends an order to a node and waits for the outcome.

@@ -7,6 +7,7 @@ mod collections;
 mod memory;
 mod reporting;
 mod security;
+mod sentinel;
 mod storage;
 
 use super::redis;
@@ -30,13 +31,14 @@ pub const POLICIES: &[&str] = &[
 pub const NO_EVICTION: &str = "noeviction";
 
 /// In the order of `--help`: Larder's own, then those of Redis that it does not need.
-const SUBJECTS: [&[Setting]; 9] = [
+const SUBJECTS: [&[Setting]; 10] = [
     addresses::SETTINGS,
     storage::SETTINGS,
     cluster::SETTINGS,
     memory::SETTINGS,
     clients::SETTINGS,
     security::SETTINGS,
+    sentinel::SETTINGS,
     reporting::SETTINGS,
     collections::SETTINGS,
     redis::SETTINGS,

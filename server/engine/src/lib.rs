@@ -12,6 +12,7 @@ pub mod internal;
 pub mod node;
 pub mod pubsub;
 pub mod scripting;
+pub mod sentinel;
 pub mod spec;
 pub mod tracking;
 

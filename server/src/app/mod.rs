@@ -26,6 +26,7 @@ mod replies;
 mod resources;
 mod sampler;
 mod secret;
+mod sentinel;
 mod serve;
 mod shutdown;
 mod signals;

@@ -15,8 +15,8 @@ use super::signals::StopSignals;
 use super::stop::StopSwitch;
 use super::waiting::{self, WaitingNode};
 use super::{
-    Outcome, descriptors, failed, huge_pages, misconfigured, overview, resources, secret, shutdown, start_settings,
-    system, unix_socket, wiring,
+    Outcome, descriptors, failed, huge_pages, misconfigured, overview, resources, secret, sentinel, shutdown,
+    start_settings, system, unix_socket, wiring,
 };
 use clap::ArgMatches;
 use futures::future::BoxFuture;
@@ -147,17 +147,17 @@ async fn serve(
     core.spawn(resources::watch_memory(Arc::clone(&settings)));
     let mut listeners = client_listeners(bound.client, bound.cluster, bound.secure, certificates.as_ref());
     listeners.extend(bound.unix);
+    listeners.extend(sentinel::listen(&settings, &bound.addresses, certificates.as_ref())?);
     let identity = data_dir.identity();
     let unloaded = UnloadedData::find(&settings, identity.membership.is_none(), &advertised.client);
     let is_restart = identity.membership.is_some();
-    let has_data = unloaded::has_data(data_dir.path());
     let place = Arc::<Waiting>::default();
     let files =
         CertificateFiles { loaded: certificates.clone(), settings: Arc::clone(&settings), links: Arc::clone(&place) };
     core.spawn(files.clone().watch());
     let waiting = Arc::new(WaitingNode {
         certificates: files,
-        has_data,
+        has_data: unloaded::has_data(data_dir.path()),
         waiting: place,
         me: waiting::myself(identity.name, identity.incarnation, &advertised, settings.text(setting!("zone"))),
         settings: Arc::clone(&settings),

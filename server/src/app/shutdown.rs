@@ -4,7 +4,7 @@ use super::node::Node;
 use super::serve::{PORTS, REJOIN};
 use super::signals::StopSignals;
 use super::stop::{self, Stage};
-use super::{Outcome, client_handoff, failed, system};
+use super::{Outcome, client_handoff, failed, sentinel, system};
 use larder_base::topology::HostPort;
 use larder_cluster::persistence::checkpoint::CheckpointUrgency;
 use larder_config::setting;
@@ -180,7 +180,11 @@ async fn prepare(cores: &Cores, node: &Arc<Node>, mode: ShutdownMode) -> Option<
     let delay = Duration::from_secs(delay);
     let noticed = async {
         if !mode.now {
-            tokio::join!(client_handoff::redirect_clients(node, delay), tokio::time::sleep(delay));
+            tokio::join!(
+                client_handoff::redirect_clients(node, delay),
+                sentinel::hand_off(node),
+                tokio::time::sleep(delay)
+            );
         }
     };
     let cluster = Arc::clone(&node.cluster);

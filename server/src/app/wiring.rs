@@ -146,6 +146,7 @@ pub(super) async fn start_dispatcher(
     // From here on the node is notified of pauses; it may have missed one so far.
     pause::synchronize(&*port).await;
     cluster.set_forward_server(Arc::new(ForwardHandler(Arc::clone(&dispatcher), Arc::clone(node))));
+    super::sentinel::start(node, core);
     cluster.set_rejoin(Box::new(move |other| drop(rejoin.send(Some(other)))));
     if node.settings.get(setting!("keys")) == "together" {
         core.spawn(merge_keys(Arc::clone(node), Arc::clone(&dispatcher)));

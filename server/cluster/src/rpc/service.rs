@@ -18,5 +18,7 @@ pub const WAIT: u8 = 8;
 pub const READS: u8 = 9;
 /// The cluster bus: pub/sub messages and subscriptions.
 pub const MESSAGES: u8 = 10;
+/// One-way reports by which nodes agree on the node that Sentinel clients are given.
+pub const SENTINEL: u8 = 11;
 /// Joining, and other requests of nodes that are not members yet.
 pub const CONTROL: u8 = 6;

@@ -1,7 +1,10 @@
 //! AUTH: <https://redis.io/docs/latest/commands/auth/>
 
+use crate::server::sentinel;
+use larder_config::setting;
 use larder_engine::acl::denials::{Denial, Origin, Reason};
 use larder_engine::acl::user::DEFAULT;
+use larder_engine::client::session::PortKind;
 use larder_engine::node::{ConnectionContext, Flow};
 use larder_engine::{CommandError, CommandSpec, Handler, acl};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
@@ -27,7 +30,7 @@ fn auth(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBu
     match args.len() {
         2 => {
             // The form without a user name is for `requirepass` only, and fails if that is not set.
-            if !acl::needs_password(&**context.node) {
+            if !takes_bare_password(context, &args[1]) {
                 // redis-py compares the whole text.
                 return Err(CommandError::text(
                     "ERR AUTH <password> called without any password configured for the default user. \
@@ -43,13 +46,29 @@ fn auth(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBu
     Ok(Flow::Done)
 }
 
+/// Whether AUTH without a user name applies. A Sentinel port without a password also takes that of the data, since many
+/// deployments give their Sentinels the same one.
+fn takes_bare_password(context: &ConnectionContext<'_>, password: &[u8]) -> bool {
+    let node = &**context.node;
+    if context.session.port != PortKind::Sentinel {
+        return acl::needs_password(node);
+    }
+    node.settings().text(setting!("sentinel-password")).is_some()
+        || acl::needs_password(node) && acl::authenticate(node, DEFAULT, password).is_some()
+}
+
 /// Checks a user and a password, and lets the connection act for the user. `command` is what ACL LOG shows.
 pub(super) fn authenticate(
     context: &mut ConnectionContext<'_>,
     (user, password): (&[u8], &[u8]),
     command: &[u8],
 ) -> Result<(), CommandError> {
-    if let Some(known) = acl::authenticate(&**context.node, user, password) {
+    if context.session.port == PortKind::Sentinel {
+        if sentinel::port::accepts(&**context.node, user, password) {
+            context.session.has_sentinel_login = true;
+            return Ok(());
+        }
+    } else if let Some(known) = acl::authenticate(&**context.node, user, password) {
         context.session.log_in(known);
         return Ok(());
     }

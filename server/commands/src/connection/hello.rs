@@ -4,8 +4,10 @@ use super::arguments::is;
 use super::auth;
 use super::client::check_name;
 use larder_config::setting;
+use larder_engine::client::session::PortKind;
 use larder_engine::exec::number::integer;
 use larder_engine::node::{ConnectionContext, Flow, REDIS_VERSION};
+use larder_engine::sentinel;
 use larder_engine::spec::secrets;
 use larder_engine::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Flags, ProtocolVersion, ReplyBuffer};
@@ -58,7 +60,7 @@ fn hello(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyB
     if let Some((user, password)) = credentials {
         auth::authenticate(context, (user, password), &args[0])?;
     }
-    if !context.session.authenticated {
+    if !context.session.authenticated && !sentinel::admits(&**context.node, context.session) {
         return Err(CommandError::text(
             "NOAUTH HELLO must be called with the client already authenticated: send AUTH first, or HELLO <protover> \
              AUTH <username> <password>",
@@ -84,8 +86,9 @@ fn resp_number(version: ProtocolVersion) -> u64 {
 }
 
 fn greet(context: &ConnectionContext<'_>, reply: &mut ReplyBuffer) {
-    let zone = context.node.settings().text(setting!("zone"));
-    reply.map_header(7 + usize::from(zone.is_some()));
+    let has_role = context.session.port != PortKind::Sentinel;
+    let zone = context.node.settings().text(setting!("zone")).filter(|_| has_role);
+    reply.map_header(6 + usize::from(has_role) + usize::from(zone.is_some()));
     reply.bulk(b"server");
     // Clients look for this word.
     reply.bulk(b"redis");
@@ -97,8 +100,10 @@ fn greet(context: &ConnectionContext<'_>, reply: &mut ReplyBuffer) {
     reply.integer(context.node.clients().number_of(context.session.client.id) as i64);
     reply.bulk(b"mode");
     reply.bulk(context.session.port.redis_mode().as_bytes());
-    reply.bulk(b"role");
-    reply.bulk(b"master");
+    if has_role {
+        reply.bulk(b"role");
+        reply.bulk(if sentinel::reported_master(&**context.node).is_some() { b"replica" } else { b"master" });
+    }
     reply.bulk(b"modules");
     reply.array_header(0);
     if let Some(zone) = zone {

@@ -38,7 +38,8 @@ fn reset(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuff
     session.version = ProtocolVersion::Resp2;
     session.client.set_version(ProtocolVersion::Resp2);
     session.log_in(context.node.clients().access.find(DEFAULT));
-    session.authenticated = !acl::wants_login(&**context.node);
+    session.authenticated &= !acl::wants_login(&**context.node);
+    session.has_sentinel_login = false;
     session.select(DatabaseNo::FIRST);
     session.readonly = false;
     session.asking = false;

@@ -1,6 +1,7 @@
 //! SUBSCRIBE, PSUBSCRIBE and SSUBSCRIBE: <https://redis.io/docs/latest/commands/subscribe/>
 
 use super::BASE;
+use crate::server::sentinel;
 use larder_engine::bus::peers::PendingAcks;
 use larder_engine::client::session::PortKind;
 use larder_engine::node::{ConnectionContext, Flow};
@@ -58,8 +59,16 @@ fn subscribe(
     if context.session.port == PortKind::Cluster && args.from(1).iter().any(|name| topic.may_get_key_events(name)) {
         client.open_inbox().follow_led_partitions(&context.node.topology());
     }
+    let only_events = context.session.port == PortKind::Sentinel;
+    if only_events {
+        sentinel::port::check_subscriptions(client, args.from(1))?;
+    }
     for name in args.from(1).iter() {
-        pending = clients.subscriptions.add((topic, name), client, &clients.other_nodes).unwrap_or(pending);
+        if only_events {
+            sentinel::port::subscribe(client, topic, name);
+        } else {
+            pending = clients.subscriptions.add((topic, name), client, &clients.other_nodes).unwrap_or(pending);
+        }
         confirm(&mut confirmations, &word, Some(name), client.open_inbox().counts(), topic);
     }
     context.session.note_subscriptions();

@@ -15,6 +15,7 @@ pub mod monitor;
 pub mod replicaof;
 pub mod role;
 pub mod save;
+pub mod sentinel;
 pub mod shutdown;
 pub mod slow_commands;
 pub mod slowlog;
@@ -44,6 +45,7 @@ pub static COMMANDS: &[&CommandSpec] = &[
     &save::BGSAVE,
     &save::BGREWRITEAOF,
     &save::LASTSAVE,
+    &sentinel::SENTINEL,
     &shutdown::SHUTDOWN,
     &slowlog::SLOWLOG,
     &sync::SYNC,

@@ -1,7 +1,9 @@
 //! ROLE: <https://redis.io/docs/latest/commands/role/>
 
-use super::SERVER;
+use super::{SERVER, sentinel};
+use larder_engine::client::session::PortKind;
 use larder_engine::node::{ConnectionContext, Flow};
+use larder_engine::sentinel::reported_master;
 use larder_engine::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
 
@@ -11,7 +13,7 @@ pub static ROLE: CommandSpec = CommandSpec {
     flags: Flags::NOSCRIPT.union(Flags::LOADING).union(Flags::STALE).union(Flags::FAST),
     since: "2.8.12",
     summary: "Get the role of this node, for Sentinel clients.",
-    differs: "`master` with offset 0 and no replicas, except after REPLICAOF: Larder replicates partitions, not nodes.",
+    differs: "`master` with offset 0 and no replicas, except after REPLICAOF or with `sentinel-replica-role slave`: Larder replicates partitions, not nodes.",
     categories: &["@admin", "@dangerous"],
     handler: Handler::Connection(role),
     ..SERVER
@@ -20,13 +22,20 @@ pub static ROLE: CommandSpec = CommandSpec {
 /// Every node takes writes, so every node is a master. Raft replicates partitions, not nodes: there is no replication
 /// offset and no replica that a client could read from, so the offset is 0 and the list empty.
 fn role(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
-    if let Some(followed) = context.node.followed() {
+    if context.session.port == PortKind::Sentinel {
+        sentinel::port::role(context, reply);
+        return Ok(Flow::Done);
+    }
+    let followed =
+        context.node.followed().map(|source| (source.host, source.port, source.state.word(), source.repeated));
+    let named = || reported_master(&**context.node).map(|master| (master.host, master.port, "connected", 0));
+    if let Some((host, port, state, offset)) = followed.or_else(named) {
         reply.array_header(5);
         reply.bulk(b"slave");
-        reply.bulk(followed.host.as_bytes());
-        reply.integer(i64::from(followed.port));
-        reply.bulk(followed.state.word().as_bytes());
-        reply.integer(followed.repeated as i64);
+        reply.bulk(host.as_bytes());
+        reply.integer(i64::from(port));
+        reply.bulk(state.as_bytes());
+        reply.integer(offset as i64);
         return Ok(Flow::Done);
     }
     reply.array_header(3);

@@ -27,7 +27,7 @@ pub fn ask(context: &ConnectionContext<'_>, request: PeerRequest) -> BoxFuture<'
             None
         }
         PortKind::Client => context.node.ask_other_nodes(&request),
-        PortKind::Cluster => None,
+        PortKind::Cluster | PortKind::Sentinel => None,
     };
     match others {
         None => Box::pin(ready(vec![here])),

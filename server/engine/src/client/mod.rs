@@ -60,7 +60,8 @@ pub struct Client {
     pub handoff_mode: AtomicHandoffMode,
     /// Whether CLIENT NO-TOUCH is on.
     pub no_touch: AtomicBool,
-    cluster_port: AtomicBool,
+    /// Its [`PortKind`].
+    port: AtomicU8,
     activity: AtomicU8,
     closing: AtomicBool,
     killed: AtomicBool,
@@ -174,7 +175,7 @@ impl Client {
             no_evict: AtomicBool::new(false),
             handoff_mode: AtomicHandoffMode::default(),
             no_touch: AtomicBool::new(false),
-            cluster_port: AtomicBool::new(false),
+            port: AtomicU8::new(PortKind::Client as u8),
             activity: AtomicU8::new(Activity::Reading as u8),
             closing: AtomicBool::new(false),
             killed: AtomicBool::new(false),
@@ -190,12 +191,17 @@ impl Client {
 
     /// Records the port that the client connected to.
     pub fn set_port(&self, port: PortKind) {
-        self.cluster_port.store(port == PortKind::Cluster, Ordering::Relaxed);
+        self.port.store(port as u8, Ordering::Relaxed);
     }
 
     /// Whether it came through the cluster port.
     pub fn uses_cluster_port(&self) -> bool {
-        self.cluster_port.load(Ordering::Relaxed)
+        self.port.load(Ordering::Relaxed) == PortKind::Cluster as u8
+    }
+
+    /// Whether it came through the Sentinel port.
+    pub fn uses_sentinel_port(&self) -> bool {
+        self.port.load(Ordering::Relaxed) == PortKind::Sentinel as u8
     }
 
     /// The client's pub/sub inbox, if one was created.

@@ -11,6 +11,7 @@ use crate::bus::peers::{BusPeers, PendingAcks};
 use crate::exec::key_costs::HotKeys;
 use crate::pubsub::subscriptions::Subscriptions;
 use crate::scripting::scripts::Scripts;
+use crate::sentinel::Sentinel;
 use crate::tracking::Tracking;
 use crate::tracking::watchdog::RemoteTracking;
 use larder_base::ids::{ClientId, NodeNo};
@@ -52,6 +53,8 @@ pub struct Clients {
     pub hot_keys: Arc<HotKeys>,
     /// The script cache.
     pub scripts: Arc<Scripts>,
+    /// What clients of Redis Sentinel are told.
+    pub sentinel: Sentinel,
     /// Permits for unauthenticated clients that have sent a partial command.
     pub unauthenticated: UnauthenticatedInputs,
 }

@@ -13,13 +13,15 @@ use larder_protocol::ProtocolVersion;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// Which of the node's two client ports a connection came through.
+/// Which of the node's ports a connection came through.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PortKind {
     /// Any node serves any key, by forwarding; never MOVED.
     Client,
     /// Replies MOVED and ASK as Redis Cluster does.
     Cluster,
+    /// Answers only as a Redis Sentinel: see [`sentinel`](crate::sentinel).
+    Sentinel,
 }
 
 impl PortKind {
@@ -28,6 +30,7 @@ impl PortKind {
         match self {
             Self::Client => "standalone",
             Self::Cluster => "cluster",
+            Self::Sentinel => "sentinel",
         }
     }
 }
@@ -45,8 +48,11 @@ pub struct Session {
     /// The setting `databases` when the current batch began. SELECT and the transaction around it must go by the same
     /// value.
     pub databases: u16,
-    /// Whether AUTH has succeeded, or is not required.
+    /// Whether AUTH has succeeded, or is not required. Never set on the Sentinel port, whose clients therefore keep
+    /// the limits of unauthenticated ones.
     pub authenticated: bool,
+    /// Whether AUTH has succeeded on the Sentinel port.
+    pub has_sentinel_login: bool,
     /// The ACL user; `None` for the unmodified `default` user.
     user: Option<Arc<User>>,
     /// Whether the user's permissions are restricted.
@@ -99,7 +105,8 @@ impl Session {
             version: ProtocolVersion::Resp2,
             database: DatabaseNo::FIRST,
             databases: 1,
-            authenticated,
+            authenticated: authenticated && port != PortKind::Sentinel,
+            has_sentinel_login: false,
             user: None,
             is_limited: false,
             users_version: 0,
@@ -130,8 +137,11 @@ impl Session {
         self.user.as_ref().map_or(DEFAULT, |user| &user.name)
     }
 
-    /// Authenticates the session as `user`.
+    /// Authenticates the session as `user`. On the Sentinel port, no connection acts for a user.
     pub fn log_in(&mut self, user: Option<Arc<User>>) {
+        if self.port == PortKind::Sentinel {
+            return;
+        }
         self.authenticated = true;
         self.is_limited = user.as_ref().is_some_and(|user| !user.is_unlimited());
         *self.client.user.lock() = user.clone();

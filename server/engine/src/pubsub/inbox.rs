@@ -169,7 +169,7 @@ pub struct Inbox {
 
 impl Inbox {
     /// Adds a subscription; false if it already existed.
-    pub(super) fn add(&self, topic: Topic, name: &Bytes) -> bool {
+    pub fn add(&self, topic: Topic, name: &Bytes) -> bool {
         let is_new = self.names.lock()[topic as usize].insert(name.clone());
         self.count.fetch_add(usize::from(is_new), Ordering::Relaxed);
         is_new

@@ -56,7 +56,7 @@ impl LeaderSearch {
     fn from(now_ns: u64, port: PortKind, partition: &Arc<Partition>) -> Self {
         let timeout = match port {
             _ if partition.leader_search_failed_lately(now_ns) => TIMEOUT_AFTER_FAILED_SEARCH,
-            PortKind::Client => CLIENT_PORT_TIMEOUT,
+            PortKind::Client | PortKind::Sentinel => CLIENT_PORT_TIMEOUT,
             PortKind::Cluster => CLUSTER_PORT_TIMEOUT,
         };
         let deadline_ns = now_ns + timeout.as_nanos() as u64;

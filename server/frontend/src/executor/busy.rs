@@ -15,7 +15,8 @@ impl ClientExecutor {
         let is_exempt = entry.has(Flags::ALLOW_BUSY)
             || spec.beyond_maxclients
             || spec.passes_pause
-            || spec.family == Family::Cluster;
+            || spec.family == Family::Cluster
+            || self.session.port == PortKind::Sentinel;
         if is_exempt {
             return false;
         }

@@ -14,7 +14,7 @@ use larder_engine::acl::{Call, Refused, User};
 use larder_engine::client::client_memory::LARGE_BYTES;
 use larder_engine::client::session::{PortKind, Session};
 use larder_engine::spec::lookup::CommandEntry;
-use larder_engine::{Control, Family, Handler, acl};
+use larder_engine::{Control, Family, Handler, acl, sentinel};
 use larder_protocol::{Args, Flags, KeySpec, Slot, slot_of};
 use larder_replication::partition::{Partition, Role};
 use std::sync::Arc;
@@ -131,7 +131,29 @@ fn transaction(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(
 }
 
 fn authentication(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Rejection> {
-    if state.session.authenticated || candidate.entry.has(Flags::NO_AUTH) {
+    if state.session.authenticated {
+        return Ok(());
+    }
+    unauthenticated(state, candidate)
+}
+
+/// Lets through the commands that log in, and on the Sentinel port those of a Sentinel.
+#[cold]
+fn unauthenticated(state: &GateState<'_>, candidate: &Candidate<'_>) -> Result<(), Rejection> {
+    let entry = candidate.entry;
+    if state.session.port == PortKind::Sentinel {
+        if !sentinel::offers(entry.name) {
+            return Err(match entry.name.split_once('|') {
+                Some((container @ "client", _)) => Rejection::UnknownSubcommand(container),
+                _ => Rejection::UnknownCommand,
+            });
+        }
+        if candidate.args.iter().map(<[u8]>::len).sum::<usize>() > sentinel::COMMAND_BYTES_MAX {
+            let text = format!("ERR a command on the Sentinel port has at most {} bytes", sentinel::COMMAND_BYTES_MAX);
+            return Err(Rejection::Denied(text.into_bytes()));
+        }
+    }
+    if entry.has(Flags::NO_AUTH) || sentinel::admits(&*state.dispatcher.node, state.session) {
         return Ok(());
     }
     Err(Rejection::NoAuth)

@@ -3,6 +3,7 @@
 use super::blocking::{BlockedGuard, Parked};
 use super::{ClientExecutor, runs_inside_multi};
 use larder_engine::Control;
+use larder_engine::client::session::PortKind;
 use larder_engine::spec::lookup::CommandEntry;
 use larder_engine::spec::read_only_scripts;
 use larder_protocol::{Args, Flags, KeySpec};
@@ -15,7 +16,8 @@ impl ClientExecutor {
     pub(super) fn is_paused(&self, entry: &CommandEntry, args: Args<'_>) -> bool {
         let pause = &self.dispatcher.node.clients().pause;
         let is_queued = || self.transaction.is_some() && !runs_inside_multi(entry);
-        pause.is_set() && !entry.spec.passes_pause && !is_queued() && pause.holds(self.writes(entry, args))
+        let is_exempt = || entry.spec.passes_pause || self.session.port == PortKind::Sentinel;
+        pause.is_set() && !is_exempt() && !is_queued() && pause.holds(self.writes(entry, args))
     }
 
     /// Whether CLIENT PAUSE counts a command as a write.

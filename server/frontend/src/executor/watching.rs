@@ -189,7 +189,7 @@ impl ClientExecutor {
                 (Some(leader), PortKind::Cluster) => {
                     return Err(self.dispatcher.rejection(Failure::Elsewhere(leader), slot));
                 }
-                (Some(leader), PortKind::Client) => {
+                (Some(leader), PortKind::Client | PortKind::Sentinel) => {
                     if let SubBatchOutcome::Applied(_) = self.watch_there(leader, candidate, slot).await {
                         let keys = (self.options(), candidate.args.from(1));
                         return Ok(WatchLocation::Remote(

@@ -5,11 +5,12 @@
 
 mod sections;
 
-use super::SERVER;
+use super::{SERVER, sentinel};
 use crate::connection::arguments::is;
 use crate::tips;
 use futures::FutureExt;
 use futures::future::ready;
+use larder_engine::client::session::PortKind;
 use larder_engine::node::{ConnectionContext, Flow};
 use larder_engine::spec::InScripts;
 use larder_engine::{CommandError, CommandSpec, Handler};
@@ -34,6 +35,10 @@ fn info(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBu
     let any = |word: &str| asked.iter().any(|section| is(section, word));
     let all = any("all") || any("everything");
     let default = asked.is_empty() || any("default");
+    if context.session.port == PortKind::Sentinel {
+        reply.verbatim(sentinel::port::info(context, &|name| all || default || any(name)).as_bytes());
+        return Ok(Flow::Done);
+    }
     let mut out = String::with_capacity(4096);
     let mut with_keyspace = false;
     for Section { name, on_request, write } in sections::SECTIONS {

@@ -82,7 +82,7 @@ fn server(context: &ConnectionContext<'_>, out: &mut String) {
     field(out, "process_id", std::process::id());
     field(out, "run_id", &facts.run_id);
     let port = match context.session.port {
-        PortKind::Client => facts.client_port,
+        PortKind::Client | PortKind::Sentinel => facts.client_port,
         PortKind::Cluster => facts.cluster_port,
     };
     field(out, "tcp_port", port);
@@ -258,7 +258,18 @@ fn stats(context: &ConnectionContext<'_>, out: &mut String) {
 /// See ROLE: every node takes writes, and replicas belong to partitions, not to nodes.
 fn replication(context: &ConnectionContext<'_>, out: &mut String) {
     match context.node.followed() {
-        None => field(out, "role", "master"),
+        None => match larder_engine::sentinel::reported_master(&**context.node) {
+            None => field(out, "role", "master"),
+            Some(master) => {
+                field(out, "role", "slave");
+                field(out, "master_host", master.host);
+                field(out, "master_port", master.port);
+                field(out, "master_link_status", "up");
+                field(out, "master_sync_in_progress", 0);
+                field(out, "slave_repl_offset", 0);
+                field(out, "slave_read_only", 0);
+            }
+        },
         Some(followed) => {
             field(out, "role", "slave");
             field(out, "master_host", followed.host);
