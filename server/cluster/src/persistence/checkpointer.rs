@@ -23,6 +23,7 @@ use tokio::sync::oneshot;
 const PERIOD: Duration = Duration::from_secs(1);
 /// Poll interval while waiting for a running checkpoint.
 const POLL_PERIOD: Duration = Duration::from_millis(5);
+const IN_PROGRESS: &str = "ERR Background save already in progress";
 /// Pause of automatic checkpoints after a failure.
 const PAUSE_AFTER_FAILURE_SECONDS: u64 = 5;
 /// FLUSHALL empties one partition after the other. The checkpoint waits this long for the rest.
@@ -128,7 +129,7 @@ impl Checkpointer {
             let counters = self.counters();
             let mut state = self.state.lock();
             if state.stats.since_ms.is_some() {
-                return Err("ERR Background save already in progress");
+                return Err(IN_PROGRESS);
             }
             state.tried_ms = clock::unix_ms();
             state.stats.since_ms = Some(state.tried_ms);
@@ -142,26 +143,29 @@ impl Checkpointer {
         let work = move || {
             let _ = done.send(saving.save(before, urgency));
             if std::mem::take(&mut saving.state.lock().again) {
-                saving.queue();
+                // A failure has been logged and counted.
+                let _ = saving.queue();
             }
         };
         if let Err(error) = std::thread::Builder::new().name("save".into()).spawn(work) {
             tracing::error!(%error, "cannot start the checkpoint thread");
             self.end(None, before);
+            return Err("ERR cannot start a thread for the checkpoint");
         }
         Ok(result)
     }
 
     /// Starts a checkpoint, or queues one behind the running one.
-    fn queue(self: &Arc<Self>) -> Option<CheckpointResult> {
+    fn queue(self: &Arc<Self>) -> Result<Option<CheckpointResult>, &'static str> {
         loop {
-            if let Ok(saving) = self.begin(CheckpointUrgency::Fast) {
-                return Some(saving);
+            match self.begin(CheckpointUrgency::Fast) {
+                Err(IN_PROGRESS) => {}
+                begun => return begun.map(Some),
             }
             let mut state = self.state.lock();
             if state.stats.since_ms.is_some() {
                 state.again = true;
-                return None;
+                return Ok(None);
             }
         }
     }
@@ -231,9 +235,10 @@ impl Checkpointer {
         loop {
             self.abort_throttled().await;
             match self.begin(urgency) {
-                Ok(done) => return done.await.unwrap_or_else(|_| Err("no thread".into())),
+                Ok(done) => return done.await.unwrap_or_else(|_| Err("the checkpoint thread has failed".into())),
                 // The running checkpoint lacks the latest changes.
-                Err(_) => tokio::time::sleep(POLL_PERIOD).await,
+                Err(IN_PROGRESS) => tokio::time::sleep(POLL_PERIOD).await,
+                Err(error) => return Err(error.trim_start_matches("ERR ").into()),
             }
         }
     }
@@ -353,7 +358,7 @@ impl Checkpointer {
         let wait = request == CheckpointRequest::Wait;
         self.abort_throttled().await;
         let begun = match request {
-            CheckpointRequest::Queue => Ok(self.queue()),
+            CheckpointRequest::Queue => self.queue(),
             _ => self.begin(CheckpointUrgency::Fast).map(Some),
         };
         let here = async {
