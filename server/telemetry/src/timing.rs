@@ -118,10 +118,9 @@ impl Histogram {
     /// Moves one call from the fastest non-empty bucket to that of `ns`. Used for a call that seemed fast because its
     /// own task only waited for it.
     pub fn correct(&self, ns: u64) {
-        let seemed = self.0.get().into_iter().flat_map(|buckets| buckets.iter()).find(|count| count.load(Relaxed) > 0);
-        if let Some(count) = seemed {
-            count.fetch_sub(1, Relaxed);
-        }
+        // Other threads correct and reset, too, so a count must never be taken below zero.
+        let mut counts = self.0.get().into_iter().flat_map(|buckets| buckets.iter());
+        counts.any(|count| count.fetch_update(Relaxed, Relaxed, |calls| calls.checked_sub(1)).is_ok());
         self.add(ns, 1);
     }
 
