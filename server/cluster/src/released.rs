@@ -12,7 +12,7 @@ use crate::replicas::orders::{Order, OrderReply};
 use crate::routing::forwarding;
 use crate::rpc::control::{ControlReply, ControlRequest};
 use crate::rpc::service;
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use futures::future::BoxFuture;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{Incarnation, NodeNo};
