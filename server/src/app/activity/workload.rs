@@ -84,7 +84,8 @@ mod tests {
 
     #[test]
     fn what_no_node_reports_is_unknown() {
-        let (topology, used) = (topology(2, &[1, 2]), [(NodeNo(2), 30)].into());
+        let (mut topology, used) = (topology(2, &[1, 2]), [(NodeNo(2), 30)].into());
+        topology.owners[1].replicas = vec![NodeNo(1), NodeNo(2)];
         let with = |keys| add_up(&topology, false, &[(NodeNo(1), report(keys, 0, 0))].into(), &used);
         let all = with(&[(0, 5), (1, 6)]);
         assert_eq!((all.totals.keys, all.totals.used_bytes), (Some(11), Some(130)));

@@ -43,7 +43,7 @@ pub(super) async fn follow(remote: &mut Remote) -> Outcome {
             Ok(log) => (log.events, false),
             Err((failure, reason)) if failure == Failure::Unreachable || reason.contains("not joined") => {
                 if !is_lost {
-                    let _ = writeln!(std::io::stderr(), "larder: {reason}; trying again");
+                    let _ = writeln!(std::io::stderr(), "larder: waiting for {} to come back", remote.address);
                 }
                 (Vec::new(), true)
             }
