@@ -65,5 +65,5 @@ function describeLinks(pairs) {
     return `${count}. Down: ${named.join(', ')}${down.length > named.length ? ', …' : '.'}`;
   }
   const slowest = Math.max(0, ...up.map(({ rtt_us: rtt }) => rtt ?? 0));
-  return slowest > 0 ? `${count}, slowest round trip ${duration(slowest * 1000)}.` : `${count}.`;
+  return slowest > 0 ? `${count}, slowest ${duration(slowest * 1000)}.` : `${count}.`;
 }
