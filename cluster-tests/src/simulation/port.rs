@@ -244,8 +244,8 @@ impl ClusterAdmin for Port {
         Box::pin(async { ClusterStatus::default() })
     }
 
-    fn plan(&self, _: Change) -> Result<Plan, String> {
-        Err(UNSUPPORTED.into())
+    fn plan(&self, _: Change) -> BoxFuture<'static, Result<Plan, String>> {
+        Box::pin(async { Err(UNSUPPORTED.into()) })
     }
 
     fn drain(&self, _node: String, _cancel: bool) -> BoxFuture<'static, Result<(), String>> {

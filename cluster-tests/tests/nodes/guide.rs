@@ -62,33 +62,43 @@ fn apart(directory: &Path, program: &[&str]) -> Output {
     command.output().unwrap_or_else(|error| panic!("unshare: {error}"))
 }
 
+/// Whether these tools are installed, and namespaces can be created.
+pub(super) fn has_tools(tools: &[&str]) -> bool {
+    if let Some(tool) = tools.iter().find(|tool| Command::new(tool).arg("--version").output().is_err()) {
+        miss(tool);
+        return false;
+    }
+    let output = apart(tempfile::tempdir().unwrap().path(), &["true"]);
+    if !output.status.success() {
+        leave_out(&format!("no namespaces on this machine: {}", String::from_utf8_lossy(&output.stderr)));
+    }
+    output.status.success()
+}
+
+/// Has a `driver` script of this directory run `commands`, whose file is its last argument.
+pub(super) fn run_apart(driver: &str, arguments: &[&str], name: &str, commands: &str) {
+    let directory = tempfile::tempdir().unwrap();
+    std::fs::create_dir(directory.path().join("bin")).unwrap();
+    std::os::unix::fs::symlink(larder_binary(), directory.path().join("bin/larder")).unwrap();
+    let file = directory.path().join("commands");
+    std::fs::write(&file, commands).unwrap();
+    let driver = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/nodes").join(driver);
+    let program = [&["timeout", "120", "bash", driver.to_str().unwrap()], arguments, &[file.to_str().unwrap()]];
+    let output = apart(directory.path(), &program.concat());
+    let said = [output.stdout, output.stderr].map(|text| String::from_utf8_lossy(&text).into_owned()).concat();
+    assert!(output.status.success(), "{name}: {}\n{commands}\n{said}", output.status);
+}
+
 #[test]
 fn the_commands_of_the_operators_guide_work() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let scripts = scripts(&root.join("../docs"));
-    for tool in ["openssl", "redis-server", "redis-cli"] {
-        if Command::new(tool).arg("--version").output().is_err() {
-            return miss(tool);
-        }
+    let scripts = scripts(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs"));
+    if !has_tools(&["openssl", "redis-server", "redis-cli"]) {
+        return;
     }
     if !Path::new("/etc/redis/redis.conf").exists() {
         return miss("/etc/redis/redis.conf, of Debian's package redis-server");
     }
     for (section, commands) in &scripts {
-        let directory = tempfile::tempdir().unwrap();
-        std::fs::create_dir(directory.path().join("bin")).unwrap();
-        std::os::unix::fs::symlink(larder_binary(), directory.path().join("bin/larder")).unwrap();
-        if let Some(error) = Some(apart(directory.path(), &["true"])).filter(|output| !output.status.success()) {
-            return leave_out(&format!("no namespaces on this machine: {}", String::from_utf8_lossy(&error.stderr)));
-        }
-        let file = directory.path().join("commands");
-        std::fs::write(&file, commands).unwrap();
-        let script = root.join("tests/nodes/guide.sh");
-        let output = apart(
-            directory.path(),
-            &["timeout", "120", "bash", script.to_str().unwrap(), section, file.to_str().unwrap()],
-        );
-        let said = [output.stdout, output.stderr].map(|text| String::from_utf8_lossy(&text).into_owned()).concat();
-        assert!(output.status.success(), "{section}: {}\n{commands}\n{said}", output.status);
+        run_apart("guide.sh", &[section], section, commands);
     }
 }

@@ -28,7 +28,7 @@ stop() {
 # Starts a node in place of the one that has its address.
 serve() {
     local address
-    address=$(option --advertise-client "127.0.0.1:$(option --port 6379 "$@")" "$@")
+    address=127.0.0.1:$(option --port 6379 "$@")
     stop "$address"
     command larder serve "$@" >>"node-$address.log" 2>&1 &
     pids[$address]=$!
@@ -74,8 +74,7 @@ machine() {
         until ip addr add $1/24 dev eth0; do sleep 0.1; done
         ip link set lo up
         ip link set eth0 up
-        exec larder serve --bind 0.0.0.0 --advertise-client $1:6379 --advertise-cluster $1:7379 --advertise-peer $1:16379 \
-            --join 10.0.0.1:16379 --join 10.0.0.2:16379 --join 10.0.0.3:16379 --requirepass '$PASSWORD' \
+        exec larder serve --bind 0.0.0.0 --join 10.0.0.1 10.0.0.2 10.0.0.3 --requirepass '$PASSWORD' \
             --cluster-secret-file secret --data-dir data-$1" >"$1.log" 2>&1 &
     until [ "$(readlink "/proc/$!/ns/net")" != "$(readlink /proc/self/ns/net)" ]; do sleep 0.1; done
     ip link add "to-${1##*.}" type veth peer name eth0 netns $!

@@ -16,6 +16,7 @@ mod databases;
 mod flushes;
 mod functions;
 mod guide;
+mod hosts;
 mod importing;
 mod keys;
 mod limits;

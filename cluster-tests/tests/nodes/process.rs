@@ -293,8 +293,8 @@ fn wrong_words_are_refused_and_named() {
     std::fs::write(path("bind.toml"), "bind = 3\n").unwrap();
     std::fs::write(path("file"), "").unwrap();
     for (flags, code, text) in [
-        (["--join", "foo"], 2, "join: foo is not HOST:PEERPORT"),
-        (["--join", "foo:0"], 2, "join: foo:0 is not HOST:PEERPORT"),
+        (["--join", "70000"], 2, "join: 70000 is not HOST[:PORT]"),
+        (["--join", "foo:0"], 2, "join: foo:0 is not HOST[:PORT]"),
         (["--advertise-client", "foo:0"], 2, "HOST:PORT"),
         (["--config", &path("bind.toml")], 2, "bind 3: a number is no address"),
         (["--data-dir", &path("file")], 1, &format!("{} is a file", path("file"))),

@@ -78,6 +78,8 @@ impl FeatureLevel {
     pub const EARLY_LIMITS: Self = Self(3);
     /// Nodes exchange reports to agree on the node that Sentinel clients are given.
     pub const SENTINEL_REPORTS: Self = Self(3);
+    /// A running node may change the addresses that it advertises.
+    pub const ADDRESS_CHANGES: Self = Self(3);
     /// The highest level that this program supports.
     pub const NEWEST: Self = Self(3);
 

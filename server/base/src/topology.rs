@@ -4,6 +4,13 @@
 use crate::ids::{Incarnation, NodeName, NodeNo, PartitionId};
 use std::fmt;
 
+/// The default distance of the peer port from the client port.
+pub const PEER_PORT_OFFSET: u16 = 10_000;
+/// What a joining node asks at the address that it was given. The line end makes every Redis server answer.
+pub const PEER_PORT_QUESTION: &[u8; 32] = b" which port is for your peers?\r\n";
+/// How a client port begins its answer. The port follows.
+pub const PEER_PORT_ANSWER: &str = "-PEERPORT ";
+
 /// A host (name or address, without brackets) and a port.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
 pub struct HostPort {
@@ -129,11 +136,9 @@ pub enum NoSuchNode {
     Unknown,
     /// It is a prefix of the ids of this many nodes.
     SeveralIds(usize),
-    /// It is the number of one node, and begins the id of another.
-    NumberAndId,
 }
 
-/// Finds the node that `word` names by its number, or by a beginning of its id. `names` returns both for a node.
+/// Finds the node that `word` names by its number, or else by a beginning of its id. `names` returns both for a node.
 ///
 /// # Errors
 /// If no node is meant, or more than one could be.
@@ -144,8 +149,7 @@ pub fn find_node<'a, T>(nodes: &'a [T], word: &str, names: impl Fn(&T) -> (u32, 
     let number = word.parse::<u32>().ok().filter(|number| *number != 0 && number.to_string() == word);
     let by_id: Vec<&T> = nodes.iter().filter(|node| !word.is_empty() && names(node).1.starts_with(&word)).collect();
     match (nodes.iter().find(|node| Some(names(node).0) == number), &by_id[..]) {
-        (Some(node), _) if by_id.iter().all(|other| std::ptr::eq(*other, node)) => Ok(node),
-        (Some(_), _) => Err(NoSuchNode::NumberAndId),
+        (Some(node), _) => Ok(node),
         (None, _) if number.is_some_and(|number| number < NUMBERS) => Err(NoSuchNode::Unknown),
         (None, []) => Err(NoSuchNode::Unknown),
         (None, [node]) => Ok(*node),
@@ -162,7 +166,7 @@ mod tests {
         let nodes = [(1, "3abc"), (2, "2def"), (3, "4000"), (5, "3a00")];
         let find = |word| find_node(&nodes, word, |(no, id)| (*no, (*id).to_owned())).map(|(no, _)| *no);
         assert_eq!(["1", "2", "5", "3AB", "4000"].map(find), [1, 2, 5, 1, 3].map(Ok));
-        assert_eq!(find("3"), Err(NoSuchNode::NumberAndId));
+        assert_eq!(find("3"), Ok(3));
         assert_eq!(find("3a"), Err(NoSuchNode::SeveralIds(2)));
         assert_eq!(["4", "40", "0", "+1", ""].map(find), [Err(NoSuchNode::Unknown); 5]);
     }

@@ -13,6 +13,7 @@ use super::member::Member;
 use crate::health::stats::AllStats;
 use crate::membership::addresses::MemberAddresses;
 use crate::membership::identity::DataDir;
+use crate::membership::own_address::Listening;
 use crate::membership::startup_status::Waiting;
 use crate::replicas::manager::ReplicaManager;
 use crate::routing::routes::{Forward, Routes};
@@ -43,7 +44,9 @@ pub struct ClusterConfig {
     /// Advertised address for cluster clients (MOVED).
     pub cluster: HostPort,
     pub peer: HostPort,
-    /// Peer addresses of nodes whose cluster this one joins if it has none yet.
+    /// Where the node listens, and which of the three addresses are only guesses.
+    pub listening: Listening,
+    /// Client or peer addresses of nodes whose cluster this one joins if it has none yet.
     pub join: Vec<HostPort>,
     /// Number of partitions, if this node founds a cluster.
     pub partitions: u16,
@@ -96,6 +99,9 @@ pub enum ClusterError {
     /// The node at an address that this one was given belongs to another cluster, or is no Larder node.
     #[error("{at} cannot be joined: {reason}")]
     NotOurCluster { at: HostPort, reason: String },
+    /// The other members could not reach the address that this node advertises.
+    #[error("{0}")]
+    Unreachable(String),
     /// Another process runs with the same identity.
     #[error(
         "this data directory is a copy: {at} is the peer address of a running node with the same identity. Empty the data \

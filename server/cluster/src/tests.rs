@@ -30,6 +30,7 @@ async fn start(dir: &Path, join: &[HostPort]) -> Arc<ClusterNode> {
         client: HostPort { host: "127.0.0.1".into(), port: 1 },
         cluster: HostPort { host: "127.0.0.1".into(), port: 2 },
         peer,
+        listening: Default::default(),
         join: join.to_vec(),
         partitions: PARTITIONS,
         replicas: 3,

@@ -325,8 +325,8 @@ impl ClusterAdmin for StubNode {
         ready(ClusterStatus::default()).boxed()
     }
 
-    fn plan(&self, _: Change) -> Result<Plan, String> {
-        Ok(Plan::default())
+    fn plan(&self, _: Change) -> BoxFuture<'static, Result<Plan, String>> {
+        ready(Ok(Plan::default())).boxed()
     }
 
     fn drain(&self, node: String, _cancel: bool) -> BoxFuture<'static, Result<(), String>> {

@@ -18,14 +18,16 @@ pub fn normalized(line: impl IntoIterator<Item = OsString>, is_subcommand: impl 
     let mut words: VecDeque<OsString> = line.into_iter().collect();
     let mut line: Vec<OsString> = words.pop_front().into_iter().collect();
     let first = words.front().map(|word| word.to_string_lossy().into_owned()).unwrap_or_default();
-    if first == "serve" || SERVERS.contains(&first.as_str()) {
+    // These two take settings.
+    let is_named = first == "serve" || first == "dev";
+    if is_named || SERVERS.contains(&first.as_str()) {
         words.pop_front();
     } else if is_subcommand(&first) || !implies_serve(&first) {
         line.extend(words);
         return line;
     }
-    line.push("serve".into());
-    line.extend((first != "serve").then(|| format!("--{AS_REDIS}").into()));
+    line.push(if is_named { first } else { "serve".to_owned() }.into());
+    line.extend((!is_named).then(|| format!("--{AS_REDIS}").into()));
     while let Some(word) = words.pop_front() {
         if word == "--" {
             line.push(word);
@@ -116,6 +118,7 @@ mod tests {
             ("redis.conf|--save|1|2|-", "serve|--as-redis-server|redis.conf|--save=1 2|--stdin"),
             ("-", "serve|--as-redis-server|--stdin"),
             ("valkey-server", "serve|--as-redis-server"),
+            ("dev|--save|1|2|--nodes|1", "dev|--save=1 2|--nodes|1"),
             ("drain|--save|1|2", "drain|--save|1|2"),
             ("darin", "darin"),
             ("--version", "--version"),

@@ -54,6 +54,7 @@ const ENVIRONMENT: &str = "
 | `LARDER_CLUSTER_SECRET` | the shared secret that authenticates nodes to each other, as in `cluster-secret-file` |
 | `LARDER_CLUSTER_SECRET_BEFORE` | the previous cluster secret, during rotation, as in `cluster-secret-before-file` |
 | `LARDER_PASSWORD` | the password that `larder status` and the other operator commands use, so that it is not in the process list |
+| `REDISCLI_AUTH` | the same, if `LARDER_PASSWORD` is not set |
 | `LARDER_USER` | the user that they log in as, if it is not `default` |
 ";
 

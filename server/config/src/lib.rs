@@ -39,4 +39,4 @@ pub use setting::{Change, Kind, Setting};
 pub use store::{SetError, Settings, ValidatedSettings};
 pub use table::{POLICIES, SETTINGS, SettingName, find};
 pub use text_file::{decode_text, odd_space_hint, read_lines, read_text};
-pub use value::{parse_bytes, parse_host_port};
+pub use value::{parse_bytes, parse_host_port, parse_node_address};

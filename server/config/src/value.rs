@@ -130,6 +130,17 @@ pub fn parse_host_port(text: &str) -> Option<HostPort> {
     (!host.is_empty() && !host.contains(char::is_whitespace)).then(|| HostPort { host: host.to_string(), port })
 }
 
+/// A node's address as people write it: `HOST:PORT`, a host with the default port, or a port on this machine.
+pub fn parse_node_address(text: &str) -> Option<HostPort> {
+    let is_ipv6 = |host: &str| host.split('%').next().is_some_and(|host| host.parse::<std::net::Ipv6Addr>().is_ok());
+    let is_host = |host: &str| is_ipv6(host) || !host.contains([':', '/', '@', ',', '[', ']']);
+    let parse = |text: &str| parse_host_port(text).filter(|address| is_host(&address.host));
+    match text.bytes().all(|byte| byte.is_ascii_digit()) {
+        true => parse(&format!("127.0.0.1:{text}")),
+        false => parse(text).or_else(|| parse(&format!("{text}:{}", crate::default_of("port")))),
+    }
+}
+
 /// The classes of clients, as redis.conf names them. There are no replication links on the client ports, so `slave` is
 /// accepted and reported for the sake of existing files.
 const CLASSES: [&str; 3] = ["normal", "slave", "pubsub"];

@@ -34,6 +34,7 @@ impl MetadataState {
         match command {
             C::CreateCluster { .. } => unreachable!("handled above"),
             C::RegisterNode(registration) => self.register(registration),
+            C::SetAddresses { node, client, cluster, peer } => self.set_addresses(node, [client, cluster, peer]),
             C::SetNodeState { no, state } => self.set_node_state(no, state),
             C::ReplaceNode { no, by } => self.replace_node(no, by),
             C::SetAway { no, incarnation, away } => self.set_away(no, incarnation, away),

@@ -233,6 +233,19 @@ fn targets_are_checked() {
 }
 
 #[test]
+fn only_the_present_start_of_a_node_changes_its_addresses() {
+    let mut state = running(1);
+    state.level = FeatureLevel::ADDRESS_CHANGES;
+    let (epoch, at) = (state.epoch, HostPort { host: "10.0.0.1".to_owned(), port: 1 });
+    let change = |node| Command::SetAddresses { node, client: at.clone(), cluster: at.clone(), peer: at.clone() };
+    assert!(matches!(state.apply(change(replica(1, 2))), Err(Refused::Stale { .. })));
+    for _ in 0..2 {
+        assert_eq!(state.apply(change(replica(1, 1))), Ok(Applied::Done));
+        assert_eq!((state.epoch, &state.nodes[&NodeNo(1)].peer), (epoch + 1, &at));
+    }
+}
+
+#[test]
 fn stale_reports_are_refused() {
     let mut state = running(3);
     let (three, two) = ([replica(1, 1), replica(2, 1), replica(3, 1)], [replica(1, 1), replica(2, 1)]);

@@ -149,6 +149,8 @@ pub enum MetadataCommand {
     },
     /// Records that the replicas which kept their ids across this restart have caught up.
     Resumed { no: NodeNo, incarnation: Incarnation },
+    /// Replaces the addresses that this incarnation of a node advertises.
+    SetAddresses { node: ReplicaId, client: HostPort, cluster: HostPort, peer: HostPort },
 }
 
 /// What a node reports about itself when it starts.
@@ -283,6 +285,7 @@ impl MetadataCommand {
     fn level(&self) -> FeatureLevel {
         match self {
             Self::RaiseLevel { to } => *to,
+            Self::SetAddresses { .. } => FeatureLevel::ADDRESS_CHANGES,
             Self::Resumed { .. } => FeatureLevel::RESUMED_REPLICAS,
             Self::RenewReplicas { lost, .. } if !lost.is_empty() => FeatureLevel::RESUMED_REPLICAS,
             Self::StartGeneration { starts, lossy, .. } if !starts.is_empty() || *lossy => {

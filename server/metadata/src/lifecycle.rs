@@ -1,11 +1,12 @@
 //! The rules for the lifecycle of nodes: registration, changes of state, replacement and departure.
 
 use super::apply::NODES_MAX;
+use super::apply::stale;
 use super::command::{Applied, MetadataResponse, Refused, Registration};
 use super::state::{MetadataState, NodeRecord};
 use larder_base::feature_level::FeatureLevel;
-use larder_base::ids::NodeNo;
-use larder_base::topology::NodeState;
+use larder_base::ids::{NodeNo, ReplicaId};
+use larder_base::topology::{HostPort, NodeState};
 
 impl MetadataState {
     pub(super) fn register(&mut self, new: Registration) -> MetadataResponse {
@@ -71,6 +72,20 @@ impl MetadataState {
         self.nodes.insert(no, record);
         self.epoch += 1;
         Ok(Applied::Registered { no })
+    }
+
+    /// Replaces a node's client, cluster and peer address.
+    pub(super) fn set_addresses(&mut self, start: ReplicaId, addresses: [HostPort; 3]) -> MetadataResponse {
+        self.require(FeatureLevel::ADDRESS_CHANGES)?;
+        let node = self.nodes.get_mut(&start.node).ok_or(Refused::UnknownNode(start.node))?;
+        if node.incarnation != start.incarnation {
+            return Err(stale(start.incarnation.0, node.incarnation.0));
+        }
+        if [&node.client, &node.cluster, &node.peer] != addresses.each_ref() {
+            [node.client, node.cluster, node.peer] = addresses;
+            self.epoch += 1;
+        }
+        Ok(Applied::Done)
     }
 
     /// Refuses a start whose program is too old, or whose incarnation is not above all that its node has used.

@@ -421,6 +421,7 @@ mod tests {
             incarnation: Incarnation(1),
             version: String::new(),
             process: 1,
+            route: None,
         };
         tokio::spawn(Arc::clone(&connection).run(stream.into(), from, Arc::new(Echo)));
         connection

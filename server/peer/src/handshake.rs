@@ -11,6 +11,7 @@
 //! replayed nor reflected. Until the macs are checked, messages are limited to a few KiB, and their contents are
 //! not trusted.
 
+use crate::locate::Route;
 use crate::tls::{HANDSHAKE_RECORD, Stream};
 use hmac::{Hmac, KeyInit, Mac};
 use larder_base::ids::{Incarnation, NodeName, NodeNo};
@@ -21,13 +22,15 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 /// First bytes of every peer connection.
-const MAGIC: &[u8; 6] = b"LARDER";
+pub(super) const MAGIC: &[u8; 6] = b"LARDER";
 /// Version of the protocol between nodes.
 const VERSION: u16 = 9;
 /// Longest identity or refusal.
 const MESSAGE_BYTES_MAX: usize = 4096;
 /// How long the whole handshake may take.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The length of the first message in each direction.
+pub(super) const HELLO_BYTES: usize = 40;
 
 /// What a node says about itself.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -44,6 +47,9 @@ pub struct PeerIdentity {
     /// an earlier version, which does not send it.
     #[serde(default)]
     pub process: u64,
+    /// The connection on which the node has proven this identity. It is not sent.
+    #[serde(skip)]
+    pub route: Option<Route>,
 }
 
 impl PeerIdentity {
@@ -119,7 +125,7 @@ pub enum HandshakeError {
     Io(#[from] io::Error),
     /// It took too long.
     #[error(
-        "the handshake was not finished in time: is that a peer port (the client port plus 10000 unless set otherwise)?"
+        "the connection or its handshake was not finished in time: is the host up, and does no firewall block the port?"
     )]
     Timeout,
     /// The other end speaks TLS.
@@ -184,7 +190,7 @@ pub(super) async fn dial(
         let mut mac = [0; 32];
         stream.read_exact(&mut mac).await?;
         verify(secret, b"listener", &theirs, &mine, &message, &mac)?;
-        serde_json::from_slice(&message).map_err(|_| HandshakeError::NotLarder)
+        identity_of(&message, stream)
     };
     tokio::time::timeout(HANDSHAKE_TIMEOUT, exchange).await.map_err(|_| HandshakeError::Timeout)?
 }
@@ -210,7 +216,7 @@ pub(super) async fn accept(
             write_message(stream, b"").await?;
             return Err(HandshakeError::Secret);
         };
-        let other: PeerIdentity = serde_json::from_slice(&message).map_err(|_| HandshakeError::NotLarder)?;
+        let other = identity_of(&message, stream)?;
         if let Err(reason) = admit(&other) {
             stream.write_u8(2).await?;
             write_message(stream, reason.as_bytes()).await?;
@@ -227,7 +233,12 @@ pub(super) async fn accept(
     tokio::time::timeout(HANDSHAKE_TIMEOUT, exchange).await.map_err(|_| HandshakeError::Timeout)?
 }
 
-fn hello(nonce: &[u8; 32]) -> Vec<u8> {
+fn identity_of(message: &[u8], stream: &Stream) -> Result<PeerIdentity, HandshakeError> {
+    let identity = serde_json::from_slice(message).map_err(|_| HandshakeError::NotLarder)?;
+    Ok(PeerIdentity { route: Route::of(stream.tcp()).ok(), ..identity })
+}
+
+pub(super) fn hello(nonce: &[u8; 32]) -> Vec<u8> {
     [&MAGIC[..], &VERSION.to_le_bytes(), nonce].concat()
 }
 
@@ -302,6 +313,7 @@ mod tests {
             incarnation: Incarnation(1),
             version: String::new(),
             process: 1,
+            route: None,
         }
     }
 

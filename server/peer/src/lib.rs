@@ -7,12 +7,14 @@ mod bulk;
 mod connection;
 mod frame;
 mod handshake;
+mod locate;
 #[cfg(feature = "testing")]
 pub mod released;
 mod tls;
 mod unreachable_warnings;
 
 pub use handshake::{ClusterSecret, HandshakeError, NO_KEY, PeerIdentity, password_key};
+pub use locate::{Route, locate};
 pub use tls::{PeerCertificates, TlsMode};
 
 use bytes::Bytes;

@@ -79,6 +79,13 @@ impl Stream {
         Ok(Self::Secure(Box::new(secure.into())))
     }
 
+    pub fn tcp(&self) -> &TcpStream {
+        match self {
+            Self::Plain(stream) => stream,
+            Self::Secure(stream) => stream.get_ref().0,
+        }
+    }
+
     pub fn is_plain(&self) -> bool {
         matches!(self, Self::Plain(_))
     }

@@ -1,12 +1,13 @@
 //! The addresses where a node listens, and those that it advertises.
 
 use super::{Failure, failed, misconfigured, socket_only};
-use larder_base::topology::HostPort;
+use larder_base::topology::{HostPort, PEER_PORT_OFFSET};
+use larder_cluster::membership::own_address::Listening;
 use larder_config::{SettingName, Settings, parse_host_port, setting};
 use larder_frontend::net;
 use parking_lot::Mutex;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpStream;
@@ -114,8 +115,8 @@ async fn connect(address: &HostPort) -> Result<(), String> {
 }
 
 /// Distances of the other ports from the client port.
-const OFFSETS: [(SettingName, u16); 3] =
-    [(setting!("cluster-port"), 1000), (setting!("peer-port"), 10_000), (setting!("http-port"), 2000)];
+pub(super) const OFFSETS: [(SettingName, u16); 3] =
+    [(setting!("cluster-port"), 1000), (setting!("peer-port"), PEER_PORT_OFFSET), (setting!("http-port"), 2000)];
 
 /// Binds all ports, and records in the settings which they are.
 pub(super) fn bind(settings: &Settings) -> Result<BoundSockets, (Failure, String)> {
@@ -235,9 +236,20 @@ fn is_missing(error: &io::Error) -> bool {
         || error.raw_os_error() == Some(rustix::io::Errno::AFNOSUPPORT.raw_os_error())
 }
 
-/// The addresses to advertise: those that were set, else the first that is bound, else one of this machine.
+/// Where the node listens. Without a cluster secret no other machine can join, so nothing corrects the first guess.
+pub(super) fn listening(settings: &Settings, addresses: &[IpAddr], has_secret: bool) -> Listening {
+    let ports = [setting!("port"), setting!("cluster-port"), setting!("peer-port")];
+    let advertised = [setting!("advertise-client"), setting!("advertise-cluster"), setting!("advertise-peer")];
+    Listening {
+        addresses: addresses.to_vec(),
+        ports: ports.map(|name| settings.number(name) as u16).to_vec(),
+        detects: advertised.map(|name| has_secret && settings.text(name).is_none()),
+    }
+}
+
+/// The addresses to advertise at first: those that were set, else a guess, which other nodes may correct.
 pub(super) fn advertise(settings: &Settings, addresses: &[IpAddr]) -> AdvertisedAddresses {
-    let host = host(addresses);
+    let host = Listening { addresses: addresses.to_vec(), ..Listening::default() }.guess().to_string();
     let one = |name: SettingName, port: SettingName| {
         let port = settings.number(port) as u16;
         settings
@@ -250,25 +262,6 @@ pub(super) fn advertise(settings: &Settings, addresses: &[IpAddr]) -> Advertised
         cluster: one(setting!("advertise-cluster"), setting!("cluster-port")),
         peer: one(setting!("advertise-peer"), setting!("peer-port")),
     }
-}
-
-fn host(addresses: &[IpAddr]) -> String {
-    match addresses.iter().find(|address| !address.is_unspecified()) {
-        Some(address) => address.to_string(),
-        None => {
-            let ipv6 = addresses.iter().all(IpAddr::is_ipv6);
-            outward(ipv6).unwrap_or_else(|| if ipv6 { "::1".into() } else { "127.0.0.1".into() })
-        }
-    }
-}
-
-/// The address from which this machine would reach others. Nothing is sent: connecting a datagram socket only chooses a
-/// route. The targets are in the ranges reserved for documentation.
-fn outward(ipv6: bool) -> Option<String> {
-    let (from, to) = if ipv6 { ("[::]:0", "[2001:db8::1]:9") } else { ("0.0.0.0:0", "192.0.2.1:9") };
-    let socket = UdpSocket::bind(from).ok()?;
-    socket.connect(to).ok()?;
-    socket.local_addr().ok().map(|address| address.ip().to_string())
 }
 
 #[cfg(test)]

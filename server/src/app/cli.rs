@@ -1,5 +1,7 @@
 //! The command line.
 
+use super::dev;
+use super::operator::address;
 use clap::builder::PossibleValue;
 use clap::{Arg, ArgAction, Command, value_parser};
 use larder_config::{parse_bytes, serve_flags};
@@ -27,8 +29,8 @@ const STARTING: &str = "To try it out:
   redis-cli -p 6379 SET greeting hello         any node serves any key
 To run it:
   larder serve                                 one node, on 127.0.0.1:6379
-  larder serve --port 6380 --join 127.0.0.1:16379
-                                               a second one, which joins the first
+  larder serve --port 6380 --join 6379         a second one, which joins the first
+  larder serve --bind 0.0.0.0 --join HOST      one on another machine; all need the same LARDER_CLUSTER_SECRET
   larder /etc/redis/redis.conf                 one node, with the file or the flags of redis-server
   larder status                                health, keys, memory and load, by node";
 
@@ -41,12 +43,18 @@ pub(super) fn command() -> Command {
         .arg_required_else_help(true)
         .after_help(format!("{STARTING}\n\n{EXIT_CODES}"))
         .subcommand(serve())
-        .subcommand(dev())
+        .subcommand(dev::command())
         .subcommand(status())
         .subcommand(events())
-        .subcommand(operator("top").about("Show the cluster's hot keys, big keys, and memory use by key prefix"))
         .subcommand(
-            operator("health").about("Check that one node answers, regardless of the others: for liveness probes"),
+            operator("top")
+                .arg(address::positional())
+                .about("Show the cluster's hot keys, big keys, and memory use by key prefix"),
+        )
+        .subcommand(
+            operator("health")
+                .arg(address::positional())
+                .about("Check that one node answers, regardless of the others: for liveness probes"),
         )
         .subcommand(drain())
         .subcommand(plan())
@@ -89,28 +97,9 @@ fn serve() -> Command {
         .args(serve_flags())
 }
 
-fn dev() -> Command {
-    let number = |name: &'static str, default: &'static str, help: &'static str| {
-        Arg::new(name).long(name).value_name("N").default_value(default).help(help)
-    };
-    Command::new("dev")
-        .about("Start a cluster on this machine, to try things out")
-        .arg(number("nodes", "3", "Nodes").value_parser(value_parser!(u16).range(1..=32)))
-        .arg(
-            number("port", "6379", "Client port of the first node; the others follow")
-                .value_parser(value_parser!(u16).range(1..)),
-        )
-        .arg(number("replicas", "3", "Replicas of each partition").value_parser(value_parser!(u8).range(1..=7)))
-        .arg(
-            Arg::new("data-dir")
-                .long("data-dir")
-                .value_name("DIRECTORY")
-                .help("Keep the nodes' data directories and logs here [default: a temporary one, removed at the end]"),
-        )
-}
-
 fn status() -> Command {
     operator("status")
+        .arg(address::positional())
         .about("Show a cluster's health, its keys, memory and load by node, and rebalancing progress")
         .arg(flag("verbose", "Also show the epoch, the feature level, versions and all addresses").short('v'))
         .arg(flag("watch", "Refresh each second until Ctrl-C; with --json, print one line each time"))
@@ -118,6 +107,7 @@ fn status() -> Command {
 
 fn events() -> Command {
     operator("events")
+        .arg(address::positional())
         .about("Show a cluster's latest events: joins, failovers, rebalancing, checkpoints and changed settings")
         .arg(flag("follow", "Print new events until Ctrl-C; with --json, one event a line").short('f'))
 }
@@ -200,6 +190,7 @@ fn export() -> Command {
 
 fn upgrade() -> Command {
     operator("upgrade")
+        .arg(address::positional())
         .about("Show the progress of a rolling upgrade, or finish it")
         .arg(flag("finish", "Enable this version's new features; nodes of older versions are refused from then on"))
 }
@@ -251,21 +242,8 @@ fn unlock() -> Command {
 fn operator(name: &'static str) -> Command {
     Command::new(name)
         .after_help(EXIT_CODES)
-        .arg(Arg::new("node").long("node").value_name("HOST:PORT").default_value("127.0.0.1:6379").help(
-            "The node to ask, by its client address; or redis://[[USER]:PASSWORD@]HOST[:PORT], rediss:// for TLS",
-        ))
-        .arg(
-            Arg::new("user")
-                .long("user")
-                .value_name("NAME")
-                .help("The user to log in as; LARDER_USER does the same [default: default]"),
-        )
-        .arg(
-            Arg::new("password")
-                .long("password")
-                .value_name("PASSWORD")
-                .help("Its password; LARDER_PASSWORD does the same and stays out of the process list"),
-        )
+        .disable_help_flag(true)
+        .args(address::flags())
         .args([
             flag("tls", "Connect over TLS"),
             file("cacert", "CA certificates that verify the server (PEM), without checking host names; implies --tls"),
@@ -273,6 +251,7 @@ fn operator(name: &'static str) -> Command {
             file("key", "Its private key (PEM)").requires("cert"),
         ])
         .arg(flag("json", "Print JSON"))
+        .arg(Arg::new("help").long("help").action(ArgAction::Help).help("Print help; so does -h without a host"))
 }
 
 fn flag(name: &'static str, help: &'static str) -> Arg {
@@ -286,7 +265,7 @@ fn file(name: &'static str, help: &'static str) -> Arg {
 fn node_argument() -> Arg {
     Arg::new("NODE")
         .required(true)
-        .help("The number of the node in larder status, its id, a unique prefix of the id, or its address (HOST:PORT)")
+        .help("The number of the node in larder status, its id, a unique prefix of the id, its address (HOST:PORT), or its host or port alone")
 }
 
 #[cfg(test)]

@@ -70,6 +70,7 @@ impl From<Failure> for ExitCode {
 pub fn run() -> ExitCode {
     let command = cli::command();
     let line = normalized(std::env::args_os(), |name| command.find_subcommand(name).is_some());
+    let line = operator::address::with_help(&command, line);
     let matches = command.get_matches_from(line);
     let result = match matches.subcommand() {
         Some(("serve", matches)) => serve::run(matches),

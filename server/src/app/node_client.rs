@@ -1,12 +1,9 @@
 //! Queries another node on its client port.
 
-use larder_base::topology::HostPort;
+use larder_base::topology::{HostPort, PEER_PORT_OFFSET};
 use larder_client::{Address, Connection, Error, Options, Tls};
 use larder_config::{Settings, parse_host_port, setting};
 use larder_frontend::net::Certificates;
-
-/// Default offset of the peer port from the client port.
-const PEER_OFFSET: u16 = 10_000;
 
 /// Credentials for connecting to other nodes as a client.
 pub(super) struct Access {
@@ -48,7 +45,7 @@ pub(super) async fn peer_address(client: &HostPort, access: &Access) -> Result<H
     if let Some(peer) = reported {
         return Ok(peer);
     }
-    let port = client.port.checked_add(PEER_OFFSET);
-    let port = port.ok_or_else(|| format!("ERR Invalid bus port specified: {client} + {PEER_OFFSET}"))?;
+    let port = client.port.checked_add(PEER_PORT_OFFSET);
+    let port = port.ok_or_else(|| format!("ERR Invalid bus port specified: {client} + {PEER_PORT_OFFSET}"))?;
     Ok(HostPort { host: client.host.clone(), port })
 }

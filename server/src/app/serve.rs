@@ -28,7 +28,7 @@ use larder_cluster::membership::identity::DataDir;
 use larder_cluster::node::{ClusterConfig, ClusterNode};
 use larder_cluster::persistence::unloaded;
 use larder_cluster::persistence::unloaded::{DEFAULT_DIRECTORY, UnloadedData};
-use larder_config::{SettingName, Settings, parse_host_port, setting};
+use larder_config::{SettingName, Settings, parse_node_address, setting};
 use larder_engine::client::session::{Clients, PortKind};
 use larder_engine::node::{NodeFacts, NodePort};
 use larder_engine::spec::table;
@@ -183,7 +183,7 @@ async fn serve(
     };
     let cluster = cluster.map_err(failed)?;
     join_settings(&cluster, &settings, &core).await;
-    let node = wiring::new_node(&waiting, cluster, &cores, advertised, unloaded);
+    let node = wiring::new_node(&waiting, cluster, &cores, unloaded);
     wiring::start_services(&node, &core).await;
     // Before any client is let in.
     wiring::start_acl(&node, is_restart).await?;
@@ -193,7 +193,7 @@ async fn serve(
     let server = Server::start(Arc::clone(&dispatcher), Arc::clone(&cores), listeners).map_err(failed)?;
     let _ = (probe.node.set(Arc::clone(&node)), probe.dispatcher.set(dispatcher));
     wiring::start_background_tasks(&node, &cores);
-    tracing::info!(node = %node.cluster.no(), client = %node.advertised.client, "ready to accept connections");
+    tracing::info!(node = %node.cluster.no(), client = %node.client_address(), "ready to accept connections");
     system::notify_ready("serving");
     shutdown::run(&node, &server, &cores, signals, rejoined).await
 }
@@ -295,7 +295,8 @@ fn announce(settings: &Settings, bound: &BoundSockets) {
 /// The addresses of `join`: nodes that this one asks to be admitted. It may itself be among them.
 fn seeds(settings: &Settings) -> Result<Vec<HostPort>, String> {
     let join = std::env::var(REJOIN).map_or_else(|_| settings.words(setting!("join")), |seed| vec![seed]);
-    join.iter().map(|seed| parse_host_port(seed).ok_or_else(|| format!("join: {seed} is not HOST:PEERPORT"))).collect()
+    let parse = |seed: &String| parse_node_address(seed).ok_or_else(|| format!("join: {seed} is not HOST[:PORT]"));
+    join.iter().map(parse).collect()
 }
 
 /// Credentials for peer links.
@@ -323,6 +324,8 @@ fn start_cluster(
     let sync = SyncMode::parse(&settings.get(setting!("appendfsync")));
     let log = (settings.get(setting!("appendonly")) == "yes").then_some(sync);
     let AdvertisedAddresses { client, cluster, peer } = advertised.clone();
+    let bound: Vec<_> = listeners.iter().flat_map(StdListener::local_addr).map(|at| at.ip()).collect();
+    let listening = addresses::listening(settings, &bound, !links.secret.is_empty());
     let handles = (0..group_cores(cores.len())).map(|number| cores.handle(number).clone()).collect();
     let starting = cores.handle(0).spawn(async move {
         let listeners = listeners.into_iter().map(TcpListener::from_std).collect::<Result<_, _>>();
@@ -332,6 +335,7 @@ fn start_cluster(
             client,
             cluster,
             peer,
+            listening,
             join,
             partitions,
             replicas,

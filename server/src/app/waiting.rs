@@ -343,8 +343,8 @@ impl ClusterAdmin for WaitingNode {
         ready(ClusterStatus { unready, ..ClusterStatus::default() }).boxed()
     }
 
-    fn plan(&self, _: Change) -> Result<Plan, String> {
-        Err(self.refusal())
+    fn plan(&self, _: Change) -> BoxFuture<'static, Result<Plan, String>> {
+        self.refuse()
     }
 
     fn drain(&self, _: String, _: bool) -> BoxFuture<'static, Result<(), String>> {

@@ -1,6 +1,5 @@
 //! Builds the [`Node`] once it has joined a cluster, and starts its tasks. `serve` decides the order.
 
-use super::addresses::AdvertisedAddresses;
 use super::node::Node;
 use super::replicaof::ReplicaOf;
 use super::sync_sender::SyncSender;
@@ -37,7 +36,6 @@ pub(super) fn new_node(
     waiting: &WaitingNode,
     cluster: Arc<ClusterNode>,
     cores: &Cores,
-    advertised: AdvertisedAddresses,
     unloaded: Arc<UnloadedData>,
 ) -> Arc<Node> {
     let maintenance = Maintenance::new(
@@ -57,7 +55,6 @@ pub(super) fn new_node(
         facts: waiting.facts.clone(),
         cluster,
         maintenance,
-        advertised,
         stop: Arc::clone(&waiting.stop),
         cores: (0..cores.len()).map(|number| cores.handle(number).clone()).collect(),
         startup_bytes,

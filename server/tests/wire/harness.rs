@@ -225,8 +225,8 @@ impl ClusterAdmin for StubNode {
         Box::pin(async { ClusterStatus::default() })
     }
 
-    fn plan(&self, _: Change) -> Result<Plan, String> {
-        Ok(Plan::default())
+    fn plan(&self, _: Change) -> BoxFuture<'static, Result<Plan, String>> {
+        Box::pin(async { Ok(Plan::default()) })
     }
 
     fn drain(&self, _: String, _: bool) -> BoxFuture<'static, Result<(), String>> {

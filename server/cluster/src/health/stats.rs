@@ -118,9 +118,16 @@ pub(crate) async fn run(node: Arc<ClusterNode>) {
         let old = average.load(Ordering::Relaxed);
         let new = (old * (LOAD_PERIODS - 1) + 100 * busy) / LOAD_PERIODS;
         average.store(new, Ordering::Relaxed);
-        let state = node.metadata.state();
-        let others = if state.level < FeatureLevel::REPAIRS { AllStats::new() } else { ask(&node, &state).await };
-        *node.member.others.lock() = others;
+        node.poll_stats().await;
+    }
+}
+
+impl ClusterNode {
+    /// Fetches the stats of the other nodes.
+    pub async fn poll_stats(&self) {
+        let state = self.metadata.state();
+        let others = if state.level < FeatureLevel::REPAIRS { AllStats::new() } else { ask(self, &state).await };
+        *self.member.others.lock() = others;
     }
 }
 

@@ -5,6 +5,7 @@
 //! member announces its identity and address to every peer that it can reach, and learns their addresses (`returning`).
 //! An announced address is used until the metadata state has the same incarnation of that node, or a later one.
 
+use super::own_address::Listening;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use larder_base::ids::{Incarnation, NodeNo};
@@ -82,15 +83,18 @@ pub(crate) struct MemberAddresses {
     metadata: MetadataGroup,
     announced: Mutex<AnnouncedAddresses>,
     removal_reason: OnceLock<String>,
+    /// Where this node listens.
+    pub listening: Listening,
 }
 
 impl MemberAddresses {
-    pub fn new(peers: &Arc<Peers>, metadata: &MetadataGroup) -> Self {
+    pub fn new(peers: &Arc<Peers>, metadata: &MetadataGroup, listening: Listening) -> Self {
         Self {
             peers: Arc::clone(peers),
             metadata: metadata.clone(),
             announced: Mutex::default(),
             removal_reason: OnceLock::new(),
+            listening,
         }
     }
 

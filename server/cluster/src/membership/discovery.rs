@@ -7,6 +7,8 @@
 
 use super::addresses::{MemberAddress, MemberAddresses};
 use super::join::ask;
+use super::own_address::check_reachable;
+use super::seeds;
 use crate::node::ClusterError;
 use crate::rpc::control::{ControlReply, ControlRequest};
 use crate::rpc::service;
@@ -62,27 +64,36 @@ impl Discovery {
 
     /// All addresses where another member may be, and where this node was before: another process with its identity may
     /// still be there.
-    fn addresses(&self) -> BTreeSet<HostPort> {
+    async fn addresses(&self) -> BTreeSet<HostPort> {
         let state = self.metadata.state();
+        let seeds = seeds::peer_addresses(&self.seeds, &self.addresses.listening, &state).await;
         let recorded = state.nodes.values().map(|node| node.peer.clone());
         let announced = self.addresses.places().into_iter().map(|place| place.peer);
-        let all = recorded.chain(announced).chain(self.seeds.iter().cloned());
+        let all = recorded.chain(announced).chain(seeds);
         all.filter(|address| *address != self.place.peer).collect()
+    }
+
+    /// Whether the metadata state has this start of the node.
+    fn is_registered(&self) -> bool {
+        self.metadata.state().nodes.get(&self.place.no).is_some_and(|node| node.incarnation >= self.place.incarnation)
     }
 
     /// Asks all addresses once, all at the same time.
     ///
     /// # Errors
-    /// If this node is no longer a member, or another process runs with its identity.
+    /// If this node is no longer a member, another process runs with its identity, or the others cannot reach it.
     pub async fn discover(&self) -> Result<(), ClusterError> {
         let request = ControlRequest::Returned(self.place.clone());
-        let addresses = self.addresses();
+        let addresses = self.addresses().await;
         let asked = addresses.iter().map(|address| ask(&self.peers, address, &request, ANSWER_TIMEOUT));
         let answers = join_all(asked).await;
         let mut reachability = PeerReachability::new();
         for (address, answer) in addresses.iter().zip(answers) {
             match answer {
                 Ok((who, ControlReply::Members { places, reachable })) => {
+                    if let Some(route) = who.route.filter(|_| !self.is_registered()) {
+                        check_reachable(&self.place.peer, route).map_err(ClusterError::Unreachable)?;
+                    }
                     reachability.insert(who.no, reachable);
                     self.addresses.note(places);
                 }

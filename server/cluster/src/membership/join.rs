@@ -2,6 +2,8 @@
 
 use super::bootstrap::{ClusterlessService, may_found};
 use super::identity::ClusterMembership;
+use super::own_address::{Listening, check_reachable};
+use super::seeds;
 use super::startup_status::{Stage, Waiting};
 use crate::node::ClusterError;
 use crate::rpc::control::{ControlReply, ControlRequest};
@@ -45,74 +47,125 @@ pub(crate) async fn ask(
     Ok((who, serde_json::from_slice(&answer).map_err(|_| HandshakeError::NotLarder)?))
 }
 
-/// The status shown for a seed until the first attempt has ended. A client port stays silent for that long.
-const NO_ANSWER: &str = "it has not answered yet; this must be its peer port, by default its client port + 10000";
+/// The status shown for a seed until the first attempt has ended.
+const NO_ANSWER: &str = "it has not answered yet";
 
-/// Asks the seeds in turn until one admits this node. Unreachable seeds are retried; a seed that can never admit this
-/// node is an error. Returns `None` if this node must found the cluster: it is the first seed, and no cluster exists
-/// yet.
-pub(crate) async fn join(
-    peers: &Peers,
-    seeds: &[HostPort],
-    registration: &Registration,
-    waiting: &Waiting,
-    newcomer: &ClusterlessService,
-) -> Result<Option<ClusterMembership>, ClusterError> {
-    let request = ControlRequest::Register(registration.clone());
-    let mut pause = JOIN_PAUSE.0;
-    let mut own = seeds.iter().position(|seed| *seed == registration.peer);
-    let mut asked: Vec<_> = seeds.iter().map(|seed| (seed.clone(), NO_ANSWER.to_owned())).collect();
-    if let Some(own) = own {
-        asked[own].1 = "this node".to_owned();
-    }
-    loop {
-        let (mut hopeless, mut answered) = (None, false);
-        for (position, seed) in seeds.iter().enumerate() {
-            if own == Some(position) {
-                continue;
+/// Why a seed has not admitted this node.
+enum NotAdmitted {
+    /// The seed is this node.
+    Myself,
+    /// It may do so soon.
+    Later(String),
+    /// It was not reached.
+    Absent(String),
+    /// It never will, but another seed may.
+    Hopeless(String),
+}
+
+/// A new node that asks to be admitted.
+pub(crate) struct Applicant<'a> {
+    pub peers: &'a Peers,
+    pub listening: &'a Listening,
+    /// Its addresses become those at which the seeds reach the node.
+    pub registration: &'a mut Registration,
+}
+
+impl Applicant<'_> {
+    /// Asks the seeds in turn until one admits this node. Unreachable seeds are retried; a seed that can never admit
+    /// this node is an error. Returns `None` if this node must found the cluster: it is the first seed, and no cluster
+    /// exists yet.
+    pub async fn join(
+        &mut self,
+        seeds: &[HostPort],
+        waiting: &Waiting,
+        newcomer: &ClusterlessService,
+    ) -> Result<Option<ClusterMembership>, ClusterError> {
+        let mut pause = JOIN_PAUSE.0;
+        let mut own = None;
+        let mut located = seeds.to_vec();
+        let mut asked: Vec<_> = seeds.iter().map(|seed| (seed.clone(), NO_ANSWER.to_owned())).collect();
+        loop {
+            let (mut hopeless, mut answered) = (None, false);
+            for (position, seed) in seeds.iter().enumerate() {
+                waiting.enter(Stage::Joining(asked.clone()));
+                asked[position].1 = match self.apply_at(seed, &mut located[position]).await? {
+                    Ok(membership) => return Ok(Some(membership)),
+                    Err(NotAdmitted::Myself) => {
+                        // A list may name this node more than once.
+                        let first = own.map_or(position, |own| position.min(own));
+                        (own, located[position]) = (Some(first), seeds[first].clone());
+                        "this node".to_owned()
+                    }
+                    Err(NotAdmitted::Later(reason)) => {
+                        answered = true;
+                        reason
+                    }
+                    Err(NotAdmitted::Absent(reason)) => reason,
+                    Err(NotAdmitted::Hopeless(reason)) => {
+                        hopeless = Some(ClusterError::NotOurCluster { at: seed.clone(), reason: reason.clone() });
+                        reason
+                    }
+                };
+            }
+            if let Some(hopeless) = hopeless {
+                return Err(hopeless);
+            }
+            newcomer.is_first.store(own == Some(0), Ordering::Relaxed);
+            if own == Some(0) {
+                match may_found(self.peers, &located, &seeds[0]).await {
+                    Ok(()) => return Ok(None),
+                    Err(reason) => asked[0].1 = format!("this node, first of the list: {reason}"),
+                }
             }
             waiting.enter(Stage::Joining(asked.clone()));
-            asked[position].1 = match ask(peers, seed, &request, JOIN_TIMEOUT).await {
-                Ok((_, ControlReply::Registered { cluster, no, .. })) => {
-                    tracing::info!(node = no.0, cluster = hex::encode(&cluster), %seed, "joined a cluster");
-                    return Ok(Some(ClusterMembership { cluster, no }));
-                }
-                Ok((_, ControlReply::Refused(reason))) => return Err(ClusterError::Refused(reason)),
-                Ok((_, ControlReply::Later(reason))) => {
-                    answered = true;
-                    reason
-                }
-                Ok(_) => "unexpected answer".to_owned(),
-                // The seed is this node, under another name than it advertises.
-                Err(HandshakeError::Myself) => {
-                    own = Some(position);
-                    continue;
-                }
-                Err(HandshakeError::Twin) => return Err(ClusterError::ClonedDataDir { at: seed.clone() }),
-                Err(error) if error.is_final() => {
-                    hopeless = Some(ClusterError::NotOurCluster { at: seed.clone(), reason: error.to_string() });
-                    error.to_string()
-                }
-                Err(error) => error.to_string(),
-            };
+            tokio::time::sleep(pause).await;
+            // A node that answers will soon have a cluster.
+            pause = (pause * 2).min(if answered { JOIN_PAUSE_ANSWERED } else { JOIN_PAUSE.1 });
         }
-        if let Some(hopeless) = hopeless {
-            return Err(hopeless);
+    }
+
+    /// Asks one seed, and stores its peer address in `peer`. The outer error ends the start.
+    async fn apply_at(
+        &mut self,
+        seed: &HostPort,
+        peer: &mut HostPort,
+    ) -> Result<Result<ClusterMembership, NotAdmitted>, ClusterError> {
+        let Registration { client, cluster_address, peer: own, .. } = &mut *self.registration;
+        // The advertised addresses may lead here through a port mapping.
+        if seed == client || seed == own {
+            return Ok(Err(NotAdmitted::Myself));
         }
-        if let Some(position) = own {
-            newcomer.is_first.store(position == 0, Ordering::Relaxed);
-            asked[position].1 = match position {
-                0 => match may_found(peers, seeds, &seeds[0]).await {
-                    Ok(()) => return Ok(None),
-                    Err(reason) => format!("this node, first of the list: {reason}"),
-                },
-                _ => "this node".to_owned(),
-            };
-        }
-        waiting.enter(Stage::Joining(asked.clone()));
-        tokio::time::sleep(pause).await;
-        // A node that answers will soon have a cluster.
-        pause = (pause * 2).min(if answered { JOIN_PAUSE_ANSWERED } else { JOIN_PAUSE.1 });
+        let answer = match seeds::find(seed, self.listening).await {
+            Ok((found, route)) => {
+                *peer = found;
+                self.listening.adopt(route.local, [client, cluster_address, own]);
+                check_reachable(own, route).map_err(ClusterError::Unreachable)?;
+                ask(self.peers, peer, &ControlRequest::Register(self.registration.clone()), JOIN_TIMEOUT).await
+            }
+            Err(error) => {
+                seed.clone_into(peer);
+                Err(error)
+            }
+        };
+        Ok(Err(match answer {
+            Ok((_, ControlReply::Registered { cluster, no, .. })) => {
+                let advertised = &self.registration.peer;
+                tracing::info!(node = no.0, cluster = hex::encode(&cluster), %seed, %advertised, "joined a cluster");
+                return Ok(Ok(ClusterMembership { cluster, no }));
+            }
+            Ok((_, ControlReply::Refused(reason))) => return Err(ClusterError::Refused(reason)),
+            Ok((_, ControlReply::Later(reason))) => NotAdmitted::Later(reason),
+            Ok(_) => NotAdmitted::Absent("unexpected answer".to_owned()),
+            Err(HandshakeError::Myself) => NotAdmitted::Myself,
+            Err(HandshakeError::Twin) => return Err(ClusterError::ClonedDataDir { at: peer.clone() }),
+            Err(error) if error.is_final() => NotAdmitted::Hopeless(error.to_string()),
+            Err(error) if peer != seed => NotAdmitted::Absent(format!(
+                "it answers, but not at its peer port {}: {error}. Is it a Larder node with a cluster secret, and \
+                 is that its peer port?",
+                peer.port
+            )),
+            Err(error) => NotAdmitted::Absent(error.to_string()),
+        }))
     }
 }
 

@@ -10,8 +10,9 @@ use super::addresses::{MemberAddress, MemberAddresses, PeerLinks};
 use super::bootstrap::ClusterlessService;
 use super::discovery::Discovery;
 use super::identity::{ClusterMembership, DataDir};
-use super::join::{confirmed, ensure_one_cluster, join, register, until_state};
+use super::join::{Applicant, confirmed, ensure_one_cluster, register, until_state};
 use super::link_keys::link_keys;
+use super::seeds;
 use super::startup_status::Stage;
 use crate::health::stats;
 use crate::member::{Member, MemberDependencies};
@@ -84,6 +85,7 @@ impl Startup {
             incarnation: identity.incarnation,
             version: env!("CARGO_PKG_VERSION").into(),
             process: u64::from_le_bytes(random()?),
+            route: None,
         };
         let cluster = identity.membership.map(|membership| membership.cluster);
         let disk = Inspection::take(config.data_dir.path(), cluster, who.process, identity.incarnation)?;
@@ -127,19 +129,20 @@ impl Startup {
 
     /// The cluster that the node belongs to: its own, one that admits it, or a new one.
     async fn find_cluster(
-        &self,
+        &mut self,
         own: Option<ClusterMembership>,
     ) -> Result<(StartKind, ClusterMembership), ClusterError> {
         if let Some(membership) = own {
             return Ok((StartKind::Member, membership));
         }
-        let ClusterConfig { join: seeds, waiting, .. } = &self.config;
+        let ClusterConfig { join: seeds, waiting, listening, .. } = &self.config;
         let newcomer = Arc::new(ClusterlessService::default());
         let joined = match seeds.is_empty() {
             true => None,
             false => {
                 self.peers.set_service(Arc::clone(&newcomer) as Arc<dyn PeerService>);
-                join(&self.peers, seeds, &self.registration, waiting, &newcomer).await?
+                let mut applicant = Applicant { peers: &self.peers, listening, registration: &mut self.registration };
+                applicant.join(seeds, waiting, &newcomer).await?
             }
         };
         Ok(match joined {
@@ -171,9 +174,16 @@ impl Startup {
         metadata: &MetadataGroup,
     ) -> Result<(Arc<PeerDispatcher>, Arc<Discovery>), ClusterError> {
         let Self { config, registration, peers } = self;
-        let addresses = Arc::new(MemberAddresses::new(peers, metadata));
+        let addresses = Arc::new(MemberAddresses::new(peers, metadata, config.listening.clone()));
+        let (state, mut seeds) = (metadata.state(), Vec::new());
+        if origin == StartKind::Member
+            && let Some(host) = seeds::own_host(&config.join, &config.listening, &state, membership.no).await
+        {
+            let Registration { client, cluster_address, peer, .. } = registration;
+            config.listening.adopt(host, [client, cluster_address, peer]);
+        }
         let incarnation = registration.incarnation;
-        let place = MemberAddress { no: membership.no, incarnation, peer: config.peer.clone() };
+        let place = MemberAddress { no: membership.no, incarnation, peer: registration.peer.clone() };
         let discovery = Arc::new(Discovery::new(peers, metadata, &addresses, place, &config.join));
         match origin {
             // Must happen before any peer can reach this node, and after the metadata file was created, since a member
@@ -182,19 +192,22 @@ impl Startup {
             StartKind::Founder => {}
             // Check for a rolled-back disk before this node answers any peer.
             StartKind::Member => {
-                let confirmed = confirmed(peers, metadata, registration, &config.join, membership.no);
+                let confirmed = async {
+                    seeds = seeds::peer_addresses(&config.join, &config.listening, &state).await;
+                    confirmed(peers, metadata, registration, &seeds, membership.no).await
+                };
                 let (confirmed, asked) = futures::join!(confirmed, discovery.discover());
                 asked?;
                 let last = metadata.opened_at();
                 if last < confirmed {
                     // The answer may concern a node with the same number in another cluster.
-                    ensure_one_cluster(peers, metadata, registration, &config.join).await?;
+                    ensure_one_cluster(peers, metadata, registration, &seeds).await?;
                     let path = config.data_dir.path().to_owned();
                     return Err(DataDirError::MetadataOutdated { path, last, confirmed }.into());
                 }
             }
         }
-        config.waiting.set_member(config.client.clone(), &discovery);
+        config.waiting.set_member(registration.client.clone(), &discovery);
         let dispatcher = Arc::new(PeerDispatcher {
             metadata: metadata.clone(),
             peers: Arc::clone(peers),
@@ -213,7 +226,7 @@ impl Startup {
         if origin == StartKind::Member {
             config.waiting.enter(Stage::Registering);
             tokio::select! {
-                registered = register(peers, metadata, registration, &config.join) => registered?,
+                registered = register(peers, metadata, registration, &seeds) => registered?,
                 // The others have to learn where this node is now, or there may be no majority that could register it.
                 error = discovery.discover_until_refused() => return Err(error),
             }

@@ -5,6 +5,7 @@ use super::control::{ControlReply, ControlRequest};
 use super::service;
 use crate::health::clock_skew::ClockReading;
 use crate::membership::addresses::{MemberAddress, MemberAddresses};
+use crate::membership::own_address::{check_newcomer, is_on_one_machine};
 use crate::node::ClusterNode;
 use crate::routing::forwarding;
 use bytes::Bytes;
@@ -12,15 +13,16 @@ use futures::future::BoxFuture;
 use larder_base::env::Env;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::hex;
-use larder_base::ids::NodeNo;
+use larder_base::ids::{NodeNo, ReplicaId};
 use larder_base::topology::NodeState;
 use larder_engine::exec::cost::REPLY_BYTES_MAX;
 use larder_metadata::{
     Applied, Cluster, MetadataCommand, MetadataError, MetadataGroup, MetadataState, NodeRecord, Refused, Registration,
 };
-use larder_peer::{PeerIdentity, PeerService, Peers};
+use larder_peer::{PeerIdentity, PeerService, Peers, Route};
 use larder_replication::partition::SubBatchOutcome;
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -235,6 +237,14 @@ impl ControlHandler {
     }
 
     async fn register(&self, registration: Registration, cluster: &Cluster) -> ControlReply {
+        if let Some(Route { local, remote }) = self.from.route.filter(|_| registration.cluster.is_none()) {
+            if let Err(error) = self.settle_address(local).await {
+                return ControlReply::Later(error.to_string());
+            }
+            if let Err(reason) = check_newcomer(&self.metadata.state(), &registration.peer, remote) {
+                return ControlReply::Refused(reason);
+            }
+        }
         match self.metadata.propose(MetadataCommand::RegisterNode(registration)).await {
             Ok(Applied::Registered { no }) => {
                 // Open the link to the new node now, without waiting for the next metadata state.
@@ -245,6 +255,24 @@ impl ControlHandler {
             Err(MetadataError::Refused(reason)) => ControlReply::Refused(reason.to_string()),
             Err(error) => ControlReply::Later(error.to_string()),
         }
+    }
+
+    /// Advertises `host`, at which a new node has reached this one, unless another machine relies on the present
+    /// address. That was a guess, and may belong to another network.
+    async fn settle_address(&self, host: IpAddr) -> Result<(), MetadataError> {
+        let (state, me) = (self.metadata.state(), self.peers.me());
+        let Some(record) = state.nodes.get(&me.no).filter(|record| record.incarnation == me.incarnation) else {
+            return Ok(());
+        };
+        let NodeRecord { mut client, mut cluster, mut peer, .. } = record.clone();
+        self.addresses.listening.adopt(host, [&mut client, &mut cluster, &mut peer]);
+        let is_same = [&client, &cluster, &peer] == [&record.client, &record.cluster, &record.peer];
+        if is_same || state.level < FeatureLevel::ADDRESS_CHANGES || !is_on_one_machine(&state, me.no) {
+            return Ok(());
+        }
+        tracing::info!(%host, "advertising the address at which a new node has reached this one");
+        let node = ReplicaId { node: me.no, incarnation: me.incarnation };
+        self.metadata.propose(MetadataCommand::SetAddresses { node, client, cluster, peer }).await.map(drop)
     }
 
     fn reachable(&self) -> BTreeSet<NodeNo> {

@@ -53,7 +53,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         "",
         Start,
         "HOST:PORT",
-        "Client address to advertise, if it differs from bind and port",
+        "Client address to advertise [default: detected]",
     ),
     setting(
         "advertise-cluster",
@@ -61,7 +61,14 @@ pub(super) const SETTINGS: &[Setting] = &[
         "",
         Start,
         "HOST:PORT",
-        "Cluster address to advertise, as reported by CLUSTER SLOTS",
+        "Cluster address to advertise, as reported by CLUSTER SLOTS [default: detected]",
     ),
-    setting("advertise-peer", Kind::HostPort, "", Start, "HOST:PORT", "Peer address to advertise to the other nodes"),
+    setting(
+        "advertise-peer",
+        Kind::HostPort,
+        "",
+        Start,
+        "HOST:PORT",
+        "Peer address to advertise to the other nodes [default: detected]",
+    ),
 ];

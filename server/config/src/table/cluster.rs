@@ -4,7 +4,14 @@ use crate::setting::Change::{Runtime, Shared, SharedAtStart, Start};
 use crate::setting::{Kind, Setting, also, line, setting};
 
 pub(super) const SETTINGS: &[Setting] = &[
-    setting("join", Kind::Words, "", Start, "HOST:PEERPORT", "A node of the cluster to join; may be repeated"),
+    setting(
+        "join",
+        Kind::Words,
+        "",
+        Start,
+        "HOST[:PORT]",
+        "A node of the cluster to join, by its client port (6379 if omitted) or peer port; may be repeated",
+    ),
     setting("replicas", Kind::Integer(1, 7), "3", Start, "N", "Replicas of each partition, if there are enough nodes"),
     also(
         "availability-zone",

@@ -14,7 +14,7 @@ pub trait ClusterAdmin {
     fn status(&self) -> BoxFuture<'static, ClusterStatus>;
 
     /// Computes the replica moves that a membership change would cause.
-    fn plan(&self, change: Change) -> Result<Plan, String>;
+    fn plan(&self, change: Change) -> BoxFuture<'static, Result<Plan, String>>;
 
     /// Starts to drain a node, which is given by its number, by a unique prefix of its name or by its client address.
     /// LARDER STATUS shows the progress. With `cancel`, the node stays after all, if it has not left yet.
@@ -58,9 +58,6 @@ pub fn resolve_node(topology: &Topology, name: &str) -> Result<NodeName, String>
     match find_node(&topology.nodes, name, |node| (node.no.0, node.name.to_string())) {
         Ok(node) => Ok(node.name),
         Err(NoSuchNode::SeveralIds(_)) => Err(format!("ERR More than one node's id begins with {name}")),
-        Err(NoSuchNode::NumberAndId) => {
-            Err(format!("ERR {name} is the number of one node and begins the id of another"))
-        }
         Err(NoSuchNode::Unknown) => Err(format!("ERR Unknown node {name}")),
     }
 }

@@ -3,6 +3,7 @@
 use super::buffers::Buffers;
 use super::connection_io::ConnectionIo;
 use super::core_balancer::CoreAssignment;
+use super::peer_probe;
 use super::reply_batching::yield_to_ready_tasks;
 use super::socket::Socket;
 use super::tls_detection::TlsDetector;
@@ -55,6 +56,8 @@ pub(super) struct Connection {
     unauthenticated_permit: Option<UnauthenticatedInput>,
     /// TLS detection, until the first byte has arrived, on a port that also accepts TLS.
     tls_detection: Option<TlsDetector>,
+    /// Whether the first bytes have yet to arrive.
+    is_new: bool,
 }
 
 /// The handling of a partially received command.
@@ -93,6 +96,7 @@ impl Connection {
             connection_io,
             unauthenticated_permit: None,
             tls_detection,
+            is_new: true,
         }
     }
 
@@ -125,8 +129,8 @@ impl Connection {
 
     async fn serve(&mut self, stream: &mut Socket, place: &mut CoreAssignment) -> End {
         loop {
-            if self.tls_detection.is_some()
-                && let Err(end) = Box::pin(self.detect_tls(stream)).await
+            if self.is_new
+                && let Err(end) = self.inspect_first_bytes(stream).await
             {
                 return end;
             }
@@ -164,11 +168,21 @@ impl Connection {
         }
     }
 
-    /// Inspects the first bytes, once they have arrived, and starts TLS if the client does.
-    async fn detect_tls(&mut self, stream: &mut Socket) -> Result<(), End> {
-        if self.connection_io.buffers.as_ref().is_none_or(|buffers| buffers.input.is_empty()) {
+    /// Inspects the first bytes, once they have arrived. They may begin TLS, or come from a node that wants to join.
+    async fn inspect_first_bytes(&mut self, stream: &mut Socket) -> Result<(), End> {
+        let Some(buffers) = self.connection_io.buffers.as_ref().filter(|buffers| !buffers.input.is_empty()) else {
             return Ok(());
+        };
+        self.is_new = false;
+        if let Some(answer) = peer_probe::answer(&buffers.input, self.node.settings()) {
+            let _ = stream.try_write(answer.as_bytes());
+            return Err(End::Lost);
         }
+        if self.tls_detection.is_some() { Box::pin(self.detect_tls(stream)).await } else { Ok(()) }
+    }
+
+    /// Starts TLS if the client does.
+    async fn detect_tls(&mut self, stream: &mut Socket) -> Result<(), End> {
         let (Some(tls_detection), Some(buffers)) = (self.tls_detection.take(), self.connection_io.buffers.take())
         else {
             return Ok(());

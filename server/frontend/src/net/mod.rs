@@ -22,6 +22,7 @@ mod cores;
 mod entry_rules;
 mod handshakes;
 mod operators;
+mod peer_probe;
 mod proxy_protocol;
 mod reply_batching;
 mod server;

@@ -122,7 +122,7 @@ fn own_report(node: &Node) -> Report {
         commands_per_second: latest_rates.iter().sum::<u64>().div_ceil(latest_rates.len().max(1) as u64),
         clients: node.clients.len() as u64,
         uptime_seconds: now_ns.saturating_sub(node.facts.started_boot_ns) / 1_000_000_000,
-        dashboard: (port != 0).then(|| HostPort { host: node.advertised.client.host.clone(), port }.to_string()),
+        dashboard: (port != 0).then(|| HostPort { port, ..node.client_address() }.to_string()),
         ..Report::default()
     };
     for other in node.cluster.state().nodes.values().filter(|one| one.no != node.cluster.no() && !one.state.is_gone()) {

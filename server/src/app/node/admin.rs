@@ -30,12 +30,18 @@ impl ClusterAdmin for Node {
         ready(self.cluster_status()).boxed()
     }
 
-    fn plan(&self, change: Change) -> Result<Plan, String> {
+    fn plan(&self, change: Change) -> BoxFuture<'static, Result<Plan, String>> {
         let drained = match &change {
-            Change::Drain { node } => Some(self.number_of(node)?),
+            Change::Drain { node } => Some(self.number_of(node)),
             Change::Join { .. } => None,
         };
-        plan(&self.cluster.state(), &self.cluster.all_stats(), &change, drained)
+        let cluster = Arc::clone(&self.cluster);
+        self.on_core(async move {
+            let drained = drained.transpose()?;
+            // The last poll may be older than a node, or than the data that was just loaded.
+            cluster.poll_stats().await;
+            plan(&cluster.state(), &cluster.all_stats(), &change, drained)
+        })
     }
 
     fn drain(&self, node: String, cancel: bool) -> BoxFuture<'static, Result<(), String>> {

@@ -10,7 +10,7 @@ mod stats;
 mod status;
 
 use super::activity::{self, Activity};
-use super::addresses::{AdvertisedAddresses, Unreachable};
+use super::addresses::Unreachable;
 use super::certificates::CertificateFiles;
 use super::replicaof::ReplicaOf;
 use super::stop;
@@ -19,7 +19,7 @@ use super::sync_sender::SyncSender;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use larder_base::env::Env;
-use larder_base::topology::Topology;
+use larder_base::topology::{HostPort, Topology};
 use larder_cluster::node::ClusterNode;
 use larder_cluster::persistence::checkpointer::Checkpointer;
 use larder_cluster::persistence::startup_load::StartupLoad;
@@ -45,7 +45,6 @@ pub(super) struct Node {
     pub cluster: Arc<ClusterNode>,
     /// Expiry and eviction.
     pub maintenance: Arc<Maintenance>,
-    pub advertised: AdvertisedAddresses,
     pub stop: Arc<StopSwitch>,
     /// Its cores; the cluster's tasks live on the first.
     pub cores: Vec<Handle>,
@@ -64,6 +63,13 @@ pub(super) struct Node {
 }
 
 impl Node {
+    /// The advertised client address. Its host may change when the first other machine joins.
+    pub fn client_address(&self) -> HostPort {
+        // The cluster forgets a node some time after it has left.
+        let forgotten = || HostPort { host: "localhost".to_owned(), port: self.facts.client_port };
+        self.cluster.state().nodes.get(&self.cluster.no()).map_or_else(forgotten, |me| me.client.clone())
+    }
+
     pub fn partitions(&self) -> &[Arc<Partition>] {
         self.cluster.routes().partitions()
     }

@@ -1,6 +1,7 @@
 //! `larder status`, `top`, `health`, `plan`, `drain`, `keys`, `remove` and `upgrade`: they call subcommands of LARDER
 //! and show progress. `events`, `import`, `export`, `backup` and `restore` have files of their own.
 
+pub(super) mod address;
 mod backup;
 mod compare;
 mod events;
@@ -17,7 +18,7 @@ use self::screen::{Progress, Screen};
 use super::takeover::Server;
 use super::{Failure, Outcome, failed, misconfigured, say};
 use clap::ArgMatches;
-use larder_client::{Address, Connection, Error, Options, Tls, Url};
+use larder_client::{Address, Connection, Error, Options, Tls};
 use larder_commands::cluster::larder::{NodeStatus, Status};
 use larder_engine::node::plan::{Plan, replicas, size, when};
 use serde_json::json;
@@ -83,21 +84,10 @@ struct Remote {
 
 impl Remote {
     fn new(matches: &ArgMatches) -> Result<Self, (Failure, String)> {
-        let node = matches.get_one::<String>("node").map_or("", String::as_str);
-        let url = if node.contains("://") {
-            node.parse().map_err(|error| misconfigured(format!("--node: {error}")))?
-        } else {
-            let address = node.parse().map_err(|error| misconfigured(format!("--node {node}: {error}")))?;
-            Url { address, options: Options::default(), database: None, is_secure: false }
-        };
-        let address = url.address;
-        let given = |name: &str| matches.get_one::<String>(name).cloned();
-        let password = given("password").or(url.options.password).or_else(|| std::env::var("LARDER_PASSWORD").ok());
-        let user = given("user").or(url.options.user).or_else(|| std::env::var("LARDER_USER").ok());
-        let options = Options { user, password, ..Options::default() };
+        let url = address::read(matches, |name| std::env::var(name).ok()).map_err(misconfigured)?;
         let tls = if url.is_secure { tls::from_files(matches).map(Some) } else { tls::wanted(matches) };
         let tls = tls.map_err(misconfigured)?;
-        Ok(Self { address, options, tls, connection: None, json: matches.get_flag("json") })
+        Ok(Self { address: url.address, options: url.options, tls, connection: None, json: matches.get_flag("json") })
     }
 
     /// The node's address and credentials.
@@ -139,9 +129,10 @@ impl Remote {
                 self.address,
                 text.strip_prefix("NOPERM ").unwrap_or(&text)
             )),
-            Error::Reply(text) if text.starts_with("NOAUTH") => {
-                failed(format!("{} wants a password: give --password, or LARDER_PASSWORD. {UNLOCK}", self.address))
-            }
+            Error::Reply(text) if text.starts_with("NOAUTH") => failed(format!(
+                "{} wants a password: give --password (-a), LARDER_PASSWORD or REDISCLI_AUTH. {UNLOCK}",
+                self.address
+            )),
             Error::Reply(text) if text.starts_with("WRONGPASS") => failed(format!("{}: {text} {UNLOCK}", self.address)),
             Error::Reply(text) if text.starts_with("DENIED") && text.contains("TLS") => {
                 failed(format!("{} wants TLS: give --tls, or --cacert with its CA certificate", self.address))

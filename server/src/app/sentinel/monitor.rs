@@ -70,14 +70,11 @@ pub(in crate::app) fn start(node: &Arc<Node>, core: &Handle) {
             receiver.put(from, report);
         }
     }));
-    let port = node.settings.number(setting!("sentinel-port")) as u16;
-    let own = (port != 0).then(|| HostPort { host: node.advertised.client.host.clone(), port });
-    let address = node.settings.text(setting!("advertise-sentinel")).and_then(|text| parse_host_port(&text)).or(own);
     let mut monitor = Monitor {
         node: Arc::clone(node),
         mailbox,
         election: Election::default(),
-        report: Report { address, ..Report::default() },
+        report: Report::default(),
         sent_boot_ms: 0,
         view: Arc::default(),
         last_named: None,
@@ -87,6 +84,13 @@ pub(in crate::app) fn start(node: &Arc<Node>, core: &Handle) {
     };
     monitor.step(clock::boot_ms());
     core.spawn(monitor.run());
+}
+
+/// The advertised address of the node's Sentinel port.
+fn own_address(node: &Node) -> Option<HostPort> {
+    let port = node.settings.number(setting!("sentinel-port")) as u16;
+    let configured = node.settings.text(setting!("advertise-sentinel")).and_then(|text| parse_host_port(&text));
+    configured.or_else(|| (port != 0).then(|| HostPort { port, ..node.client_address() }))
 }
 
 impl Monitor {
@@ -175,7 +179,7 @@ impl Monitor {
         let hears = reports.keys().copied().chain([me]).collect();
         // Sorted, so that the report does not change with every question of a client.
         let names = BTreeSet::from_iter(sentinel.names()).into_iter().collect();
-        reports.insert(me, Report { fitness, hears, names, ..self.report.clone() });
+        reports.insert(me, Report { fitness, hears, names, address: own_address(&self.node), ..self.report.clone() });
         let votes = |node: &&NodeRecord| matches!(node.state, NodeState::Up | NodeState::Draining) && !node.away;
         let mut voters: BTreeSet<NodeNo> = state.nodes.values().filter(votes).map(|node| node.no).collect();
         voters.extend(state.is_alone(me).then_some(me));

@@ -151,12 +151,16 @@ fn plan_change(
     } else {
         return Err(CommandError::Syntax);
     };
-    let plan = context.node.plan(change).map_err(|reason| CommandError::Other(reason.into()))?;
-    match json {
-        true => reply.bulk(&serde_json::to_vec(&plan).unwrap_or_default()),
-        false => reply.verbatim(plan.to_string().as_bytes()),
-    }
-    Ok(Flow::Done)
+    let mut reply = ReplyBuffer::new(reply.version());
+    let shown = context.node.plan(change).map(move |plan| {
+        match plan {
+            Ok(plan) if json => reply.bulk(&serde_json::to_vec(&plan).unwrap_or_default()),
+            Ok(plan) => reply.verbatim(plan.to_string().as_bytes()),
+            Err(reason) => reply.error(&reason),
+        }
+        reply.take()
+    });
+    Ok(Flow::Wait(shown.boxed()))
 }
 
 fn drain(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {

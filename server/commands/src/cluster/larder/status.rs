@@ -236,13 +236,20 @@ impl Status {
         if let Some(node) = self.nodes.iter().find(|node| [&node.client, &node.cluster, &node.peer].contains(&&name)) {
             return Ok(node);
         }
-        find_node(&self.nodes, &name, |node| (node.no, node.id.clone())).map_err(|reason| match reason {
-            NoSuchNode::Unknown => format!("{name} is no node of this cluster; see larder status"),
-            NoSuchNode::SeveralIds(count) => format!("{name} begins the ids of {count} nodes: give more of it"),
-            NoSuchNode::NumberAndId => {
-                format!("{name} is the number of one node and begins the id of another: give an id or an address")
+        let is_at = |node: &&NodeStatus| {
+            let (host, port) = node.client.rsplit_once(':').unwrap_or_default();
+            port == name || host == name
+        };
+        let at: Vec<&NodeStatus> = self.nodes.iter().filter(is_at).collect();
+        match (find_node(&self.nodes, &name, |node| (node.no, node.id.clone())), &at[..]) {
+            (Ok(node), at) if at.iter().all(|other| other.no == node.no) => Ok(node),
+            (Err(NoSuchNode::Unknown), [node]) => Ok(node),
+            (Err(NoSuchNode::Unknown), []) => Err(format!("{name} is no node of this cluster; see larder status")),
+            (Err(NoSuchNode::SeveralIds(count)), []) => {
+                Err(format!("{name} begins the ids of {count} nodes: give more of it"))
             }
-        })
+            _ => Err(format!("{name} may mean several nodes: give a number or HOST:PORT; see larder status")),
+        }
     }
 
     /// Describes the progress of an upgrade, if one is in progress.
@@ -466,6 +473,8 @@ mod tests {
         assert_eq!(status.find(&peer).unwrap().no, 2);
         let error = |name: &str| status.find(name).unwrap_err();
         assert!(error("").starts_with("no node is named"));
+        assert_eq!(status.find("6380").unwrap().no, 2);
+        assert!(error("127.0.0.1").contains("may mean several nodes"));
         assert_eq!(error("zz"), "zz is no node of this cluster; see larder status");
         assert_eq!(error("02"), "02 begins the ids of 2 nodes: give more of it");
     }

@@ -1,0 +1,100 @@
+//! Nodes on several machines, which are network namespaces (`hosts.sh`), and the tools that reach them.
+
+use super::guide::{has_tools, run_apart};
+use std::path::Path;
+
+fn run(name: &str, commands: &str) {
+    if has_tools(&["openssl", "redis-cli", "nsenter"]) {
+        run_apart("hosts.sh", &[], name, commands);
+    }
+}
+
+/// The `sh` blocks of a page, each on the machines that its first line names. A comment after a command is its output.
+fn script(page: &str) -> String {
+    let mut script = String::new();
+    for block in page.split("```sh\n").skip(1) {
+        let (place, commands) = block.split_once("```").unwrap().0.split_once('\n').unwrap();
+        let checked = commands.lines().map(|line| match line.split_once(" # ") {
+            Some((command, output)) => format!("prints {output} {command}\n"),
+            None => format!("{line}\n"),
+        });
+        let commands: String = checked.collect();
+        for host in place.strip_prefix("# on ").unwrap().split([',', ' ']).filter(|word| word.contains('.')) {
+            script += &format!("on {host} <<'END'\n{commands}END\n");
+        }
+    }
+    script
+}
+
+#[test]
+fn the_tutorial_works_on_three_machines() {
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/tutorial-machines.md");
+    let page = std::fs::read_to_string(page).unwrap();
+    let (before, end) = page.split_once("## Stop the cluster").unwrap();
+    let check = r#"on 10.0.0.3 <<'END'
+        members "10.0.0.1:6379 10.0.0.2:6379 10.0.0.3:6379" -h 10.0.0.1
+        for key in {a..z}; do prints OK redis-cli -c -p 7379 SET $key 1; done
+        export REDISCLI_AUTH=wrong
+        refused WRONGPASS larder status 10.0.0.2
+        larder status -h 10.0.0.2 -p 6379 -a "$(cat password)"
+        larder status -u "redis://:$(cat password)@10.0.0.2"
+END
+"#;
+    run("the tutorial", &[&script(before), check, &script(end)].concat());
+}
+
+#[test]
+fn nodes_find_ports_and_addresses_and_keep_loopback_to_themselves() {
+    let commands = r#"
+export LARDER_CLUSTER_SECRET=a-secret-of-the-test
+on 10.0.0.1 <<'END'
+    larder serve --bind 0.0.0.0 --port 7000 --peer-port 9999 --protected-mode no --partitions 2 >larder.log 2>&1 &
+    members 172.16.0.1:7000 7000
+END
+on 10.0.0.2 <<'END'
+    refused "would advertise the loopback address" larder serve --join 10.0.0.1:7000
+    larder serve --bind 127.0.0.1 10.0.0.2 --join 10.0.0.1:7000 >larder.log 2>&1 &
+    members "10.0.0.1:7000 10.0.0.2:6379"
+END
+on 10.0.0.1 <<'END'
+    refused "advertises the loopback address" larder serve --port 7001 --join 7000
+END
+# The seed is in protected mode. Later the machine gets another address.
+on 10.0.0.3 <<'END'
+    larder serve --bind 0.0.0.0 --join 10.0.0.2 >larder.log 2>&1 &
+    members "10.0.0.1:7000 10.0.0.2:6379 10.0.0.3:6379"
+    kill -KILL $!
+    wait $! || true
+    ip addr flush dev eth0
+    ip addr add 10.0.0.9/24 dev eth0
+    larder serve --bind 0.0.0.0 >>larder.log 2>&1 &
+    members "10.0.0.1:7000 10.0.0.2:6379 10.0.0.9:6379"
+END
+"#;
+    run("ports and addresses", commands);
+}
+
+#[test]
+fn a_development_cluster_takes_settings_and_revives_a_node() {
+    let commands = r#"on 10.0.0.2 <<'END'
+    refused maxmemory larder dev --maxmemory much
+    touch dev.log
+    larder dev --port 7000 --partitions 2 --maxmemory 64mb --save 60 1 --dir data >dev.log 2>&1 &
+    until grep -q Ctrl-C dev.log; do kill -0 $!; sleep 0.05; done
+    # No node is too new to be asked, and the password of another server does no harm.
+    REDISCLI_AUTH=other larder plan drain 7002 -p 7000 >plan.log
+    refused "" grep "does not answer" plan.log
+    prints "60 1" bash -c "redis-cli -p 7002 CONFIG GET save | tail -n 1"
+    prints 67108864 bash -c "redis-cli -p 7001 CONFIG GET maxmemory | tail -n 1"
+    prints OK redis-cli -p 7000 SET greeting hello
+    eval "$(grep '^  kill' dev.log)"
+    until grep -q "port 7002 starts again" dev.log; do sleep 0.05; done
+    members "127.0.0.1:7000 127.0.0.1:7001 127.0.0.1:7002" 7002
+    prints hello redis-cli -p 7002 GET greeting
+    kill $!
+    wait $!
+    refused "refused" larder health 7002
+END
+"#;
+    run("larder dev", commands);
+}
