@@ -108,11 +108,12 @@ pub(super) const SETTINGS: &[Setting] = &[
     ),
     setting(
         "http-commands",
-        Kind::YesNo,
-        "yes",
+        Kind::OneOf(&["password", "yes", "no"]),
+        "password",
         Runtime,
-        "YES|NO",
-        "Whether users can log in to the dashboard, for its key browser and console",
+        "password|yes|no",
+        "Who can log in to the dashboard's key browser and console; password: users who have one; yes: also users \
+         without, at localhost, which is unsafe behind a proxy on the same machine",
     ),
     setting(
         "protected-mode",

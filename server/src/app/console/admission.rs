@@ -1,8 +1,9 @@
 //! Decides who may send commands through the HTTP port: nobody whom the client port would refuse.
 //!
 //! Operators open the HTTP port to scrapers and load balancers, and any web page can make a browser connect to it. So
-//! reaching it is not enough: a request from elsewhere must also present a password. The `http-token` does not count
-//! as one, since scrapers have it.
+//! reaching it is not enough: a request must also present a password. The `http-token` does not count as one, since
+//! scrapers have it. Local requests are exempt only with `http-commands yes`, because a proxy on this machine can make
+//! any request look local: by default, nginx rewrites `Host` and adds no header.
 
 use larder_config::{Networks, setting};
 use larder_engine::node::NodePort;
@@ -14,24 +15,27 @@ use larder_telemetry::{CommandRequest, Refusal};
 pub(super) struct Source {
     is_local: bool,
     is_tls: bool,
+    /// Whether it may log in as a user who has no password.
+    is_trusted: bool,
 }
 
 impl Source {
     pub fn of(node: &dyn NodePort, request: &CommandRequest) -> Self {
         let proxies = Networks::parse(&node.settings().get(setting!("proxy-protocol-from"))).unwrap_or_default();
         let is_local = request.is_local && !proxies.contain(request.connection.peer.ip());
-        Self { is_local, is_tls: request.connection.is_tls }
+        let is_trusted = is_local && node.settings().get(setting!("http-commands")) == "yes";
+        Self { is_local, is_tls: request.connection.is_tls, is_trusted }
     }
 
     /// Checks the user that the request has logged in as.
     pub fn admit_user(self, has_password: bool) -> Result<(), Refusal> {
-        if has_password || self.is_local {
+        if has_password || self.is_trusted {
             return Ok(());
         }
         Err(Refusal::new(
             403,
-            "DENIED a user without a password can log in only on the node's machine, at localhost. Set requirepass, \
-             or log in as a user who has a password.",
+            "DENIED a user without a password can log in only at localhost, after CONFIG SET http-commands yes. If a \
+             proxy forwards to this port, set requirepass instead.",
         ))
     }
 }
@@ -51,7 +55,7 @@ impl Rules {
     pub fn of(node: &dyn NodePort) -> Self {
         let is_yes = |name| node.settings().get(name) == "yes";
         Self {
-            is_off: !is_yes(setting!("http-commands")),
+            is_off: node.settings().get(setting!("http-commands")) == "no",
             is_socket_only: node.settings().is_socket_only(),
             is_full: net::is_full(node),
             is_protected: net::is_protected(node),
@@ -72,8 +76,7 @@ impl Rules {
             Ok(())
         } else if self.is_protected {
             denied(
-                "protected mode: without a password, commands are accepted only on the node's machine, at localhost. \
-                 Set requirepass.",
+                "protected mode: without a password, commands are not accepted from other machines. Set requirepass.",
             )
         } else if self.requires_tls && self.requires_certificate {
             denied(
@@ -92,7 +95,7 @@ impl Rules {
 mod tests {
     use super::*;
 
-    const REMOTE: Source = Source { is_local: false, is_tls: false };
+    const REMOTE: Source = Source { is_local: false, is_tls: false, is_trusted: false };
     const SECURE: Source = Source { is_tls: true, ..REMOTE };
     const LOCAL: Source = Source { is_local: true, ..REMOTE };
 
@@ -111,9 +114,10 @@ mod tests {
     }
 
     #[test]
-    fn a_request_from_elsewhere_needs_a_password() {
-        let stranger = Source::default();
-        assert!(stranger.admit_user(false).is_err() && stranger.admit_user(true).is_ok());
-        assert!(Source { is_local: true, ..stranger }.admit_user(false).is_ok());
+    fn only_a_trusted_request_needs_no_password() {
+        for source in [REMOTE, LOCAL] {
+            assert!(source.admit_user(false).is_err() && source.admit_user(true).is_ok());
+        }
+        assert!(Source { is_trusted: true, ..LOCAL }.admit_user(false).is_ok());
     }
 }

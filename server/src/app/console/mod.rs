@@ -21,6 +21,7 @@ use larder_telemetry::{CommandRequest, HttpConnection, Refusal};
 use replies::Replies;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::oneshot;
 
 /// The time limit of a request, including the arrival of its commands.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -34,29 +35,51 @@ pub(super) async fn run(
 ) -> Result<Vec<u8>, Refusal> {
     let source = admission::Source::of(&*node, &request);
     Rules::of(&*node).admit(source)?;
-    let mut visit = Visit::begin(node, dispatcher, request.connection);
+    let (requester, _waiting) = oneshot::channel();
+    let mut visit = Visit::begin(node, dispatcher, request.connection, requester);
     let client = Arc::clone(&visit.executor.session().client);
-    let unfinished = |status, what: &str| Err(Refusal::new(status, format!("{what}; a write may still take effect")));
-    tokio::select! {
-        biased;
-        replies = visit.serve(request, source) => replies,
-        () = client.until_interrupted() => unfinished(503, "the node closed the connection"),
-        () = tokio::time::sleep(TIMEOUT) => unfinished(504, &format!("no reply within {} seconds", TIMEOUT.as_secs())),
+    // As on the client port, a command that has begun runs to its end when its client has gone. MIGRATE, for example,
+    // must not stop between copying a key and deleting it.
+    let task = tokio::spawn(async move {
+        tokio::select! {
+            biased;
+            replies = visit.serve(request, source) => replies,
+            () = client.until_interrupted() => Err(closed()),
+        }
+    });
+    match tokio::time::timeout(TIMEOUT, task).await {
+        Ok(ended) => ended.unwrap_or_else(|_| Err(closed())),
+        Err(_) => Err(unfinished(504, &format!("no reply within {} seconds", TIMEOUT.as_secs()))),
     }
+}
+
+fn unfinished(status: u16, what: &str) -> Refusal {
+    Refusal::new(status, format!("{what}; a write may still take effect"))
+}
+
+fn closed() -> Refusal {
+    unfinished(503, "the node closed the connection")
 }
 
 /// The client of one request.
 struct Visit {
     node: Arc<dyn NodePort>,
     executor: ClientExecutor,
+    /// Closed once nobody waits for the replies. No further command begins then.
+    requester: oneshot::Sender<()>,
 }
 
 impl Visit {
-    fn begin(node: Arc<dyn NodePort>, dispatcher: Arc<Dispatcher>, connection: HttpConnection) -> Self {
+    fn begin(
+        node: Arc<dyn NodePort>,
+        dispatcher: Arc<Dispatcher>,
+        connection: HttpConnection,
+        requester: oneshot::Sender<()>,
+    ) -> Self {
         let client = node.clients().register(connection.peer.into(), connection.local.into(), clock::boot_ms());
         client.set_activity(Activity::Working);
         let session = Session::new(client, PortKind::Client, !acl::wants_login(&*node));
-        Self { node, executor: ClientExecutor::new(dispatcher, session) }
+        Self { node, executor: ClientExecutor::new(dispatcher, session), requester }
     }
 
     async fn serve(&mut self, request: CommandRequest, source: admission::Source) -> Result<Vec<u8>, Refusal> {
@@ -69,7 +92,10 @@ impl Visit {
         }
         let has_password = session.user().map_or_else(|| acl::wants_login(&*self.node), |user| !user.needs_no_password);
         source.admit_user(has_password)?;
-        let input = request.body.await?;
+        let input = tokio::select! {
+            body = request.body => body?,
+            () = self.requester.closed() => return Err(closed()),
+        };
         let batch = decode(&input)?;
         unsupported::check(batch.iter(&input))?;
         if request.database != 0 {
@@ -99,7 +125,11 @@ impl Visit {
         let (batch, mut reply, mut at) = (decode(&input)?, ReplyBuffer::default(), 0);
         while at < batch.len() && !self.executor.is_closing() {
             at = self.executor.execute(&input, &batch, at, &mut reply).await;
-            self.executor.finish_wait(&mut reply).await;
+            tokio::select! {
+                biased;
+                () = self.requester.closed() => return Err(closed()),
+                () = self.executor.finish_wait(&mut reply) => {}
+            }
         }
         self.executor.until_logged().await;
         Ok(reply)

@@ -133,7 +133,8 @@ pub(super) async fn answer(method: &Method, path: &str, headers: &HeaderMap, pro
         }
         // The page contains no data. It fetches the data, and asks for the token if one is required.
         "/status" => Answer::dashboard(200),
-        _ if origin::is_foreign(headers) => Answer::text(403, format!("{}\n", origin::REFUSED)),
+        // Only a proxy that adds CORS headers on purpose lets another origin's page read the metrics.
+        _ if path != "/metrics" && origin::is_foreign(headers) => Answer::text(403, format!("{}\n", origin::REFUSED)),
         _ if !admits(&probe.token(), headers) => {
             // Without `Basic`, browsers leave it to the dashboard to ask for the token.
             let challenge = if path.ends_with(".json") { "Bearer" } else { "Basic realm=\"larder\", Bearer" };
