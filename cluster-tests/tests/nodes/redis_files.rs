@@ -124,6 +124,37 @@ fn an_existing_node_keeps_loopback_and_the_peer_port_opens_with_a_secret() {
 }
 
 #[test]
+fn a_node_without_a_client_port_keeps_its_http_port_protected() {
+    let Some(network) = Network::or_leave_out(1) else { return };
+    let mut machine = Machine::new(&network, "bind 0.0.0.0\nport 0\nunixsocket s\nhttp-port 8379\n");
+    machine.start("redis.conf");
+    assert!(!machine.is_open(HTTP_PORT));
+    machine.start("redis.conf --http-token sesame");
+    assert!(machine.is_open(HTTP_PORT));
+}
+
+#[test]
+fn nodes_without_a_secret_join_by_the_password_in_the_line_of_default() {
+    let cluster = Cluster::start(2, &["--user default on >pw ~* &* +@all"]);
+    let mut client = cluster[1].connect().unwrap();
+    assert!(ask(&mut client, "GET k").starts_with("NOAUTH"));
+    assert_eq!(ask(&mut client, "AUTH pw"), "OK");
+    assert!(ask(&mut client, "CLUSTER INFO").contains("cluster_known_nodes:2"));
+}
+
+#[test]
+fn a_flag_without_its_value_does_not_swallow_the_password() {
+    let directory = tempfile::tempdir().unwrap();
+    let data = directory.path().join("data");
+    for flag in ["--logfile", "--masterauth", "--bind"] {
+        let line = ["serve", "--port", "0", "--dir", data.to_str().unwrap(), flag, "--requirepass", "sesame"];
+        let output = run_larder(&line).unwrap();
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.code() == Some(2) && error.contains(flag) && !error.contains("sesame"), "{output:?}");
+    }
+}
+
+#[test]
 fn users_renames_and_the_zone_of_a_file_apply_at_every_node() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("redis.conf");

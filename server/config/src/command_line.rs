@@ -34,8 +34,15 @@ pub fn normalized(line: impl IntoIterator<Item = OsString>, is_subcommand: impl 
             line.extend(words.drain(..));
         } else if word == "-" || word == "--config" && words.pop_front_if(|file| file == "-").is_some() {
             line.push(format!("--{INPUT}").into());
+        } else if let Some(joined) = flag(&word, &mut words) {
+            line.push(joined);
         } else {
-            line.push(flag(&word, &mut words).unwrap_or(word));
+            // An empty variable has left out the value. Clap reports that only at the end of the line. Elsewhere it may
+            // take the next flag as the value, and the node would start without its `--requirepass`.
+            if word.to_str().and_then(|word| find(word.strip_prefix("--")?)).is_some() {
+                words.clear();
+            }
+            line.push(word);
         }
     }
     line
@@ -81,7 +88,7 @@ fn flag(word: &OsStr, rest: &mut VecDeque<OsString>) -> Option<OsString> {
     } else if values.is_empty() {
         // A password may begin with hyphens. If it is a flag, an empty variable has left the password out.
         let is_secret = setting.is_some_and(|setting| setting.is_secret);
-        values.extend(rest.pop_front_if(|word| is_value(word) || is_secret && !is_flag(word)));
+        values.extend(rest.pop_front_if(|word| is_value(word) || word == "-" || is_secret && !is_flag(word)));
     }
     let value = match setting {
         // As in Redis, `--save` alone means no save points.
@@ -110,7 +117,9 @@ mod tests {
             ("serve|--maxmemory 128mb|--save \"\"|--Dir|a b", "serve|--maxmemory=128mb|--save=|--data-dir=a b"),
             ("serve|--requirepass|-Xy7|--masterauth|--x", "serve|--requirepass=-Xy7|--masterauth=--x"),
             ("serve|--requirepass #1|--zone=a b", "serve|--requirepass=#1|--zone=a b"),
-            ("serve|--requirepass|--appendonly|yes", "serve|--requirepass|--appendonly=yes"),
+            ("serve|--requirepass|--appendonly|yes", "serve|--requirepass"),
+            ("serve|--logfile|--requirepass|x", "serve|--logfile"),
+            ("serve|--key-prefix-delimiter|-|-", "serve|--key-prefix-delimiter=-|--stdin"),
             ("serve|--rename-command|KEYS||--include|a b|c", "serve|--rename-command=KEYS \"\"|--include=\"a b\"|c"),
             ("serve|--user a on|>b c|-@all", "serve|--user=a on \">b c\" -@all"),
             ("serve|--config|-|--|--port", "serve|--stdin|--|--port"),

@@ -9,7 +9,7 @@ use super::{Outcome, failed};
 use larder_cluster::persistence::unloaded::DEFAULT_DIRECTORY;
 use larder_commands::server::acl::user_lines;
 use larder_config::{SettingName, Settings, replace_file, setting};
-use std::net::{IpAddr, TcpListener};
+use std::net::TcpListener;
 use std::path::Path;
 
 /// Redis's default for `bind`.
@@ -58,7 +58,9 @@ impl Exposure {
         bound: &mut BoundSockets,
         advertised: &mut AdvertisedAddresses,
     ) -> Outcome {
-        if bound.addresses.iter().all(IpAddr::is_loopback) || self.has_secret && !self.is_default {
+        // The HTTP port has the addresses of `bind` also if it is the only TCP port, beside a Unix socket.
+        let is_local = |listener: &TcpListener| listener.local_addr().is_ok_and(|address| address.ip().is_loopback());
+        if bound.http.iter().all(is_local) || self.has_secret && !self.is_default {
             return Ok(());
         }
         if self.is_protected && settings.text(setting!("http-token")).is_none() {
@@ -69,7 +71,7 @@ impl Exposure {
                  host that reaches the ports may use the data"
             );
         }
-        if self.has_secret {
+        if self.has_secret || settings.is_socket_only() {
             return Ok(());
         }
         if self.is_default {

@@ -1,5 +1,6 @@
 //! Loads the cluster secret from a file or the environment.
 
+use larder_commands::server::acl::user_lines;
 use larder_config::{SETTINGS, SettingName, Settings, decode_text, read_text, setting};
 use larder_engine::acl::user::digest;
 use larder_peer::ClusterSecret;
@@ -20,6 +21,8 @@ pub(super) fn from(settings: &Settings) -> Result<ClusterSecret, String> {
         );
     }
     let password = settings.text(setting!("requirepass")).map(|password| digest(password.as_bytes()));
+    // As for clients, a password in the line of `default` replaces `requirepass`.
+    let password = user_lines::default_password(settings).or(password);
     let before = Some(before.into_bytes()).filter(|before| !before.is_empty());
     Ok(ClusterSecret::new(now).or_before(before).or_password(password))
 }

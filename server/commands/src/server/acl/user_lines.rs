@@ -45,9 +45,18 @@ pub fn require_login(settings: &Settings) -> bool {
         (words.next()? == "user" && words.next()? == "default")
             .then(|| parse("default", UserNo::default(), words, false))
     });
-    let line = settings.user_lines().iter().find(|line| line.name.as_bytes() == DEFAULT && !line.is_implied);
-    let user = in_file.or_else(|| line.map(|line| user_of(line, false))).and_then(Result::ok);
+    let user = in_file.and_then(Result::ok).or_else(|| declared_default(settings));
     user.is_some_and(|user| !user.is_on || !user.needs_no_password)
+}
+
+/// The digest of the first password in the line of `default`.
+pub fn default_password(settings: &Settings) -> Option<String> {
+    declared_default(settings)?.passwords().first().cloned()
+}
+
+fn declared_default(settings: &Settings) -> Option<User> {
+    let line = settings.user_lines().iter().find(|line| line.name.as_bytes() == DEFAULT && !line.is_implied)?;
+    user_of(line, false).ok()
 }
 
 /// The lines of a starting node.
