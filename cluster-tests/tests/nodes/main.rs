@@ -7,6 +7,7 @@ mod answers;
 mod backups;
 mod blocking;
 mod changes;
+mod chart_scripts;
 mod client_handoff;
 mod containers;
 mod counting;

@@ -4,7 +4,7 @@ kind: ServiceAccount
 metadata:
   {{- include "larder.metadata" . | nindent 2 }}
 ---
-# The preStop hook reads the StatefulSet's scale.
+# The pods' scripts read the StatefulSet's scale.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
