@@ -202,6 +202,12 @@ impl CommandSpec {
         matches!(self.databases, Databases::At(_) | Databases::Behind(_))
     }
 
+    /// Whether it counts as a write where writes are refused for lack of disk space or replicas. A script may be one.
+    #[inline]
+    pub fn needs_durability(&self) -> bool {
+        self.flags.contains(Flags::WRITE) || self.runs_scripts && !self.flags.contains(Flags::READONLY)
+    }
+
     /// Defaults for the fields that a row leaves out.
     pub const BASE: Self = Self {
         name: "",

@@ -13,6 +13,7 @@ use futures::future::join_all;
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_base::planted::{Bug, planted};
 use larder_cluster::routing::routes::{Forward, ForwardKind};
+use larder_engine::CommandSpec;
 use larder_engine::client::session::PortKind;
 use larder_engine::exec::encoded_batch;
 use larder_engine::exec::encoded_batch::BatchReader;
@@ -239,13 +240,15 @@ impl Dispatcher {
 
     async fn await_independent(&self, routed: &RoutedBatch, sent: Submission, now: ClockReading) -> Delivery {
         let settled = self.await_delivery(routed, sent, now).await;
-        let (flag, rejection) = match settled {
-            Delivery::Failed(Failure::OutOfMemory) if !routed.whole => (Flags::DENYOOM, Rejection::OutOfMemory),
-            Delivery::Failed(Failure::DiskFull) if !routed.whole => (Flags::WRITE, Rejection::DiskFull),
-            Delivery::Failed(Failure::TooFewReplicas) if !routed.whole => (Flags::WRITE, Rejection::TooFewReplicas),
+        let grows: fn(&CommandSpec) -> bool = |spec| spec.flags.contains(Flags::DENYOOM);
+        let writes: fn(&CommandSpec) -> bool = CommandSpec::needs_durability;
+        let (is_refused, rejection) = match settled {
+            Delivery::Failed(Failure::OutOfMemory) if !routed.whole => (grows, Rejection::OutOfMemory),
+            Delivery::Failed(Failure::DiskFull) if !routed.whole => (writes, Rejection::DiskFull),
+            Delivery::Failed(Failure::TooFewReplicas) if !routed.whole => (writes, Rejection::TooFewReplicas),
             settled => return settled,
         };
-        let Ok((rest, refused)) = routed.batch.without(flag) else { return settled };
+        let Ok((rest, refused)) = routed.batch.without(is_refused) else { return settled };
         if rest.count == 0 {
             return settled;
         }

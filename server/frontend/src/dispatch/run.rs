@@ -202,14 +202,14 @@ impl EncodedBatch {
         (self.count == 1 && command.spec.lists_keys).then(|| KeysScan::new(command.options, &command.args[1]))
     }
 
-    /// The batch without the commands that have this flag, and for each command whether it was left out.
-    pub fn without(&self, flag: Flags) -> Result<(Self, Vec<bool>), BatchError> {
+    /// The batch without the commands that are refused, and for each command whether it was left out.
+    pub fn without(&self, is_refused: fn(&CommandSpec) -> bool) -> Result<(Self, Vec<bool>), BatchError> {
         let (mut bytes, mut refused) = (BytesMut::new(), Vec::new());
         let mut rest =
             Self { bytes: Bytes::new(), count: 0, writes: false, denyoom: false, keys: SmallVec::new(), ..*self };
         let mut reader = BatchReader::new(&self.bytes);
         while let Some(command) = reader.next_command()? {
-            let needs = command.spec.flags.contains(flag);
+            let needs = is_refused(command.spec);
             refused.push(needs);
             if !needs {
                 encoded_batch::encode(&mut bytes, command.spec, command.options, command.args);
@@ -414,7 +414,7 @@ mod tests {
         }
         let all = EncodedBatch::inspect(bytes.freeze(), HashSeed::default()).unwrap();
         assert_eq!((all.count, all.writes, all.denyoom), (3, true, true));
-        let (rest, refused) = all.without(Flags::DENYOOM).unwrap();
+        let (rest, refused) = all.without(|spec| spec.flags.contains(Flags::DENYOOM)).unwrap();
         assert_eq!(refused, [false, true, false]);
         let rest = EncodedBatch::inspect(rest.bytes, HashSeed::default()).unwrap();
         assert_eq!((rest.count, rest.writes, rest.denyoom), (2, false, false));

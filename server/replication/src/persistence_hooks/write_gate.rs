@@ -12,7 +12,6 @@ use larder_base::ids::{NodeNo, ReplicaId};
 use larder_base::planted::{Bug, planted};
 use larder_engine::exec::encoded_batch::BatchReader;
 use larder_engine::internal;
-use larder_protocol::Flags;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{AsyncRuntime, Instant};
 use parking_lot::Mutex;
@@ -107,8 +106,7 @@ pub(crate) fn writes(batch: &[u8], with_internal: bool) -> bool {
     let mut reader = BatchReader::new(batch);
     while let Ok(Some(command)) = reader.next_command() {
         let spec = command.spec;
-        let writes = spec.flags.contains(Flags::WRITE) || spec.runs_scripts && !spec.flags.contains(Flags::READONLY);
-        if writes && (with_internal || spec.id < internal::FIRST_ID) {
+        if spec.needs_durability() && (with_internal || spec.id < internal::FIRST_ID) {
             return true;
         }
     }
