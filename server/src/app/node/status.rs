@@ -37,6 +37,25 @@ impl Node {
         has_failed.then(|| "its last checkpoint could not be saved; its log says why".to_owned())
     }
 
+    /// Why `min-replicas-to-write` makes this node refuse writes, if it does.
+    fn replica_trouble(&self) -> Option<String> {
+        let (wanted, topology) = (self.cluster.budget().min_replicas.followers(), self.topology());
+        let follows = |no: &&NodeNo| **no != topology.me && topology.node(**no).is_some_and(|node| node.connected);
+        let led = topology.owners.iter().filter(|owners| owners.leader == Some(topology.me));
+        let fewest = led.map(|owners| owners.replicas.iter().filter(follows).count()).min()?;
+        (fewest < wanted).then(|| {
+            format!(
+                "min-replicas-to-write is {wanted}, but it reaches {fewest} of a partition's other replicas, so writes \
+                 get NOREPLICAS"
+            )
+        })
+    }
+
+    /// What this node reports to the operator, if anything.
+    fn trouble(&self) -> Option<String> {
+        self.disk_trouble().or_else(|| self.replica_trouble()).or_else(|| replicaof::abandoned_ttls(self))
+    }
+
     /// Updates the status that this node reports to its peers.
     pub fn publish_status(&self) {
         let databases = self.settings.live().databases();
@@ -44,7 +63,7 @@ impl Node {
         let hidden_database = highest.map(|database| database.0).filter(|database| *database >= databases);
         self.unloaded.set_hidden_database(hidden_database, databases);
         self.replica.resume_release(self);
-        let trouble = self.disk_trouble().or_else(|| replicaof::abandoned_ttls(self));
+        let trouble = self.trouble();
         let (follows, unloaded) = (self.replica.followed(), self.unloaded.warnings());
         let maxmemory = Some(self.settings.live().maxmemory());
         self.cluster.member().set_report(NodeReport { follows, trouble, unloaded, hidden_database, maxmemory });
@@ -73,8 +92,7 @@ impl Node {
         let repairs =
             members.filter_map(|no| Some((no.0, repair_status(self.cluster.member(), &state, *no)?))).collect();
         let unready = self.ensure_running().and_then(|()| self.cluster.serves()).err();
-        let trouble = self.unreachable.reason().or_else(|| self.disk_trouble());
-        let trouble = trouble.or_else(|| replicaof::abandoned_ttls(self));
+        let trouble = self.unreachable.reason().or_else(|| self.trouble());
         let merged = self.cluster.routes().is_merged();
         let (stay_spread, colocating) = (state.keys.stay_spread, state.keys.colocating);
         let (level, databases) = (Some(state.level), self.database_memory());
