@@ -3,9 +3,10 @@
 use super::screen::Screen;
 use super::{Remote, WATCH_PERIOD};
 use crate::app::{Failure, Outcome, failed, say};
+use larder_base::clock::UnixMs;
 use larder_commands::cluster::larder::events::line;
 use larder_engine::node::{Event, Events};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 
 async fn fetch(remote: &mut Remote) -> Result<Events, (Failure, String)> {
@@ -52,14 +53,42 @@ pub(super) async fn follow(remote: &mut Remote) -> Outcome {
     }
 }
 
-/// The ids of the events that were printed. They are kept, since a restarted node lacks older events for a moment.
+/// How many printed events are remembered: several times what a log holds.
+const PRINTED_MAX: usize = 10_000;
+
+/// The ids and times of the events that were printed. They are kept, since a restarted node lacks older events for a
+/// moment.
 #[derive(Default)]
-struct Printed(BTreeSet<String>);
+struct Printed(BTreeMap<String, UnixMs>);
 
 impl Printed {
-    /// Returns those that are new.
+    /// Returns those that are new. An id with an earlier time is another node's observation of the same event. With a
+    /// later time it is a new event: ids are used again once the log has lost them, as when all nodes restart.
     fn add(&mut self, mut events: Vec<Event>) -> Vec<Event> {
-        events.retain(|event| self.0.insert(event.id.clone()));
+        if self.0.len() > PRINTED_MAX && !events.is_empty() {
+            let present: BTreeSet<&String> = events.iter().map(|event| &event.id).collect();
+            self.0.retain(|id, _| present.contains(id));
+        }
+        events.retain(|event| self.0.get(&event.id).is_none_or(|printed_ms| event.time_ms > *printed_ms));
+        self.0.extend(events.iter().map(|event| (event.id.clone(), event.time_ms)));
         events
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn event(id: impl ToString, time_ms: UnixMs) -> Vec<Event> {
+        let (kind, severity, message) = Default::default();
+        vec![Event { id: id.to_string(), time_ms, kind, severity, node: None, message }]
+    }
+
+    #[test]
+    fn an_id_that_is_used_again_is_printed_again() {
+        let mut printed = Printed::default();
+        assert_eq!([20, 20, 10, 900, 900].map(|time_ms| printed.add(event("users#1", time_ms)).len()), [1, 0, 0, 1, 0]);
+        assert!((0..2 * PRINTED_MAX).all(|id| printed.add(event(id, 1000)).len() == 1));
+        assert!(printed.0.len() <= PRINTED_MAX);
     }
 }
