@@ -91,12 +91,14 @@ fn another_node_is_named_after_a_crash_or_a_hang_and_stays_named() {
     assert_ne!(named_by(&cluster, second), Some(second));
     assert_eq!(agreed(&cluster, &[0, 1, 2], LIMIT), third);
 
-    let mut application = Client::connect(cluster[third].address(), LIMIT).unwrap();
+    // This client has stayed with the former master.
+    let mut application = Client::connect(cluster[second].address(), LIMIT).unwrap();
     assert_eq!(say(&mut application, "PING"), "PONG");
-    others(third).into_iter().for_each(|node| cluster[node].kill());
+    await_replicas(&cluster, second);
+    others(second).into_iter().for_each(|node| cluster[node].kill());
     let closed = application.read().unwrap_err();
     assert_eq!(closed.kind(), std::io::ErrorKind::UnexpectedEof, "a node that is cut off releases its clients");
-    let mut client = cluster[third].connect().unwrap();
+    let mut client = cluster[second].connect().unwrap();
     assert_eq!(client.words("SENTINEL GET-MASTER-ADDR-BY-NAME shop").unwrap(), Value::Array(None));
     assert_eq!(say(&mut client, "SENTINEL MASTERS"), "");
     assert!(say(&mut client, "SENTINEL MASTER shop").starts_with("ERR No such master"));

@@ -1,8 +1,8 @@
 //! Decides which node Sentinel clients are given.
 //!
 //! Any node serves any key, so two nodes that disagree for a moment do no harm, and no consensus is needed. Nodes
-//! exchange reports, and adopt the latest choice that they hear of. The lowest-numbered node that hears a majority
-//! makes a new choice, and only if the named node is no longer fit.
+//! exchange reports, and adopt the latest choice that they hear of. The lowest-numbered node that hears a majority,
+//! and the named node unless that is down, makes a new choice, and only if the named node is no longer fit.
 
 use larder_base::ids::NodeNo;
 use larder_base::topology::HostPort;
@@ -109,7 +109,10 @@ impl Election {
             return;
         };
         let waited_ms = now_ms.saturating_sub(*self.outranked_since_ms.get_or_insert(now_ms));
-        let decides = poll.voters.iter().find(|no| poll.hears_majority(**no)) == Some(&poll.me);
+        // A node that alone does not hear the named one cannot know that it is leaving or degraded.
+        let hears_named = |report: &Report| self.choice.is_some_and(|choice| report.hears.contains(&choice.node));
+        let can_judge = |no: &NodeNo| current == Fitness::Unfit || poll.reports.get(no).is_some_and(hears_named);
+        let decides = poll.voters.iter().find(|no| poll.hears_majority(**no) && can_judge(no)) == Some(&poll.me);
         if decides && (current <= Fitness::Leaving || waited_ms >= PATIENCE_MS) {
             self.choose(fitter);
         }
@@ -175,6 +178,12 @@ mod tests {
         let partial = poll(2, &[(2, Ready, &[2, 3]), (3, Ready, ALL)]);
         let mut election = naming(1);
         assert_eq!([0, 60_000].map(|now_ms| named(&mut election, &partial, now_ms)), [Some(1); 2]);
+    }
+
+    #[test]
+    fn a_leaving_node_is_replaced_although_the_lowest_node_does_not_hear_it() {
+        let partial = poll(2, &[(1, Ready, &[1, 2]), (2, Ready, ALL), (3, Leaving, &[2, 3])]);
+        assert_eq!(named(&mut naming(3), &partial, 0), Some(1));
     }
 
     #[test]

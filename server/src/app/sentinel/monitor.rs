@@ -59,6 +59,8 @@ struct Monitor {
     has_settled: bool,
     /// Boot time at which it last heard a majority, until it has closed its clients' connections.
     connected_boot_ms: Option<u64>,
+    /// Whether it has been named since it started. Clients may have stayed since then.
+    was_named: bool,
 }
 
 /// Publishes a first view, so that a single node names itself to its first client, and keeps it current on `core`.
@@ -81,6 +83,7 @@ pub(in crate::app) fn start(node: &Arc<Node>, core: &Handle) {
         has_served: false,
         has_settled: false,
         connected_boot_ms: None,
+        was_named: false,
     };
     monitor.step(clock::boot_ms());
     core.spawn(monitor.run());
@@ -266,13 +269,14 @@ impl Monitor {
         events::deliver(&self.node.clients, &events, in_use);
     }
 
-    /// Closes the connections once if this node was named and has been cut off. Most clients ask a Sentinel again only
-    /// when they reconnect, and would otherwise stay with a node that answers with errors.
+    /// Closes the connections once if this node is or was named, and has been cut off. Most clients ask a Sentinel
+    /// again only when they reconnect, and would otherwise stay with a node that answers with errors.
     fn release_clients(&mut self, poll: &Poll, now_ms: u64) {
+        self.was_named |= self.election.choice.is_some_and(|choice| choice.node == poll.me);
         if poll.hears_majority(poll.me) {
             self.connected_boot_ms = Some(now_ms);
         } else if self.connected_boot_ms.take_if(|at_ms| now_ms.saturating_sub(*at_ms) >= CUT_OFF_MS_MAX).is_some()
-            && self.election.choice.is_some_and(|choice| choice.node == poll.me)
+            && self.was_named
             && !self.report.names.is_empty()
         {
             tracing::warn!("this node is cut off: closing connections, so that Sentinel clients look for another node");
