@@ -25,6 +25,7 @@ mod loading;
 mod long_commands;
 mod messages;
 mod migrate;
+mod min_replicas;
 mod one_server;
 mod pipelines;
 mod process;
