@@ -69,6 +69,19 @@ on 10.0.0.3 <<'END'
     ip addr add 10.0.0.9/24 dev eth0
     larder serve --bind 0.0.0.0 >>larder.log 2>&1 &
     members "10.0.0.1:7000 10.0.0.2:6379 10.0.0.9:6379"
+    # After a reboot, another interface is up before the one that leads to the cluster.
+    kill -KILL $!
+    wait $! || true
+    ip addr flush dev eth0
+    ip link add eth1 type veth peer name nowhere
+    ip addr add 172.17.0.1/24 dev eth1
+    ip link set nowhere up
+    ip link set eth1 up
+    ip route add default via 172.17.0.254
+    larder serve --bind 0.0.0.0 >rebooted.log 2>&1 &
+    until grep -qs waiting rebooted.log; do sleep 0.05; done
+    ip addr add 10.0.0.9/24 dev eth0
+    members "10.0.0.1:7000 10.0.0.2:6379 10.0.0.9:6379"
 END
 "#;
     run("ports and addresses", commands);

@@ -127,6 +127,7 @@ pub struct Peers {
     cluster_keys: OnceLock<ClusterKeys>,
     /// Whether a dialed peer has accepted the empty key.
     found_open: AtomicBool,
+    called_early: AtomicBool,
     me: RwLock<PeerIdentity>,
     service: RwLock<Option<Arc<dyn PeerService>>>,
     links: RwLock<BTreeMap<NodeNo, Link>>,
@@ -146,6 +147,7 @@ impl Peers {
             secret,
             cluster_keys: OnceLock::new(),
             found_open: AtomicBool::new(false),
+            called_early: AtomicBool::new(false),
             me: RwLock::new(me),
             service: RwLock::new(None),
             links: RwLock::default(),
@@ -185,6 +187,11 @@ impl Peers {
     /// Sets the handler for peer messages. No connection is accepted before that.
     pub fn set_service(&self, service: Arc<dyn PeerService>) {
         *self.service.write() = Some(service);
+    }
+
+    /// Whether another machine has connected before [`Self::set_service`]. It has not proven the secret.
+    pub fn was_called_early(&self) -> bool {
+        self.called_early.load(Ordering::Relaxed)
     }
 
     pub fn traffic(&self) -> &Traffic {
@@ -246,7 +253,11 @@ impl Peers {
     async fn accept(self: Arc<Self>, stream: TcpStream, place: OwnedSemaphorePermit) -> Result<(), HandshakeError> {
         tune(&stream)?;
         // A node that is still starting cannot reply; the peer tries again.
-        let Some(service) = self.service.read().clone() else { return Ok(()) };
+        let Some(service) = self.service.read().clone() else {
+            let is_remote = Route::of(&stream).is_ok_and(|route| route.local != route.remote);
+            self.called_early.fetch_or(is_remote, Ordering::Relaxed);
+            return Ok(());
+        };
         let me = self.me();
         let certificates = self.certificates.read().clone();
         let mut stream = Stream::accept(stream, certificates.as_ref()).await?;

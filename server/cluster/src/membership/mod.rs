@@ -5,6 +5,7 @@ pub(crate) mod bootstrap;
 pub(crate) mod discovery;
 pub mod identity;
 pub(crate) mod join;
+mod late_network;
 pub(crate) mod link_keys;
 pub mod own_address;
 pub(crate) mod readiness;

@@ -12,8 +12,8 @@ use super::discovery::Discovery;
 use super::identity::{ClusterMembership, DataDir};
 use super::join::{Applicant, confirmed, ensure_one_cluster, register, until_state};
 use super::link_keys::link_keys;
-use super::seeds;
 use super::startup_status::Stage;
+use super::{late_network, seeds};
 use crate::health::stats;
 use crate::member::{Member, MemberDependencies};
 use crate::node::{ClusterConfig, ClusterError, ClusterNode, GroupLink, MetadataLink};
@@ -176,11 +176,12 @@ impl Startup {
         let Self { config, registration, peers } = self;
         let addresses = Arc::new(MemberAddresses::new(peers, metadata, config.listening.clone()));
         let (state, mut seeds) = (metadata.state(), Vec::new());
-        if origin == StartKind::Member
-            && let Some(host) = seeds::own_host(&config.join, &config.listening, &state, membership.no).await
-        {
-            let Registration { client, cluster_address, peer, .. } = registration;
-            config.listening.adopt(host, [client, cluster_address, peer]);
+        if origin == StartKind::Member {
+            late_network::wait(peers, &config.join, &config.listening, &state, membership.no).await;
+            if let Some(host) = seeds::own_host(&config.join, &config.listening, &state, membership.no).await {
+                let Registration { client, cluster_address, peer, .. } = registration;
+                config.listening.adopt(host, [client, cluster_address, peer]);
+            }
         }
         let incarnation = registration.incarnation;
         let place = MemberAddress { no: membership.no, incarnation, peer: registration.peer.clone() };
