@@ -123,8 +123,10 @@ impl Layout {
         }
         // By default, only this machine reaches the nodes.
         let is_local = !self.settings.is_given(setting!("bind")) && !self.settings.has_redis_defaults();
-        if is_local && !self.settings.is_given(setting!("http-keys")) {
-            own.push(("http-keys", "yes".to_owned()));
+        for name in [setting!("http-keys"), setting!("http-commands")] {
+            if is_local && !self.settings.is_given(name) {
+                own.push((SETTINGS[name.index()].name, "yes".to_owned()));
+            }
         }
         let given = self.given.iter().filter(|(name, _)| own.iter().all(|(replaced, _)| replaced != name));
         let all =
@@ -147,7 +149,8 @@ mod tests {
         let layout = layout(line).unwrap();
         let flags = |index| layout.flags(index, Ipv4Addr::LOCALHOST.into(), Path::new("d")).join(" ") + " ";
         let second = "port=7001 cluster-port=8001 peer-port=17001 http-port=81 data-dir=d/node-7001 maxmemory=1gb \
-                      shutdown-grace=9 unixsocket=s.2 advertise-client=a:2 join=127.0.0.1:17000 http-keys=yes";
+                      shutdown-grace=9 unixsocket=s.2 advertise-client=a:2 join=127.0.0.1:17000 http-keys=yes \
+                      http-commands=yes";
         assert!(second.split(' ').all(|flag| flags(1).contains(&format!("--{flag} "))), "{}", flags(1));
         assert_eq!(flags(1).matches("--").count(), second.split(' ').count());
         assert!(flags(0).contains("--unixsocket=s ") && !flags(0).contains("--join"));
