@@ -108,13 +108,13 @@ fn status_works_at_both_versions(cluster: &Cluster) {
 
 /// Stops or kills all nodes, and starts them with a program; `None` is this one.
 fn restart_all(cluster: &mut Cluster, signal: Signal, program: Option<&PathBuf>) {
-    for node in 0..3 {
+    for node in 0..cluster.len() {
         if signal == Signal::KILL { cluster[node].kill() } else { cluster[node].signal(signal) }
     }
-    for node in (0..3).filter(|_| signal != Signal::KILL) {
+    for node in (0..cluster.len()).filter(|_| signal != Signal::KILL) {
         cluster[node].wait_exit(LIMIT);
     }
-    for node in 0..3 {
+    for node in 0..cluster.len() {
         cluster[node].set_program(program.cloned());
         cluster[node].start_again();
     }
@@ -139,6 +139,24 @@ fn files_open_after_a_full_stop() {
             assert_eq!(contents(&mut cluster[2].connect().unwrap()), before, "{mode:?}, {signal:?}, round {round}");
         }
         assert_eq!(cluster[1].connect().unwrap().words("GET rounds").unwrap().text(), "3");
+    }
+}
+
+#[test]
+fn a_user_line_that_the_earlier_version_ignored_locks_nobody_out() {
+    let Some(earlier) = std::env::var_os("LARDER_EARLIER").map(PathBuf::from) else {
+        return leave_out("no earlier program (cluster-tests/upgrade-from COMMIT builds one)");
+    };
+    if !std::process::Command::new(&earlier).arg("--version").output().unwrap().stdout.starts_with(b"larder 0.2.") {
+        return;
+    }
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, "user default on nopass +@all\n").unwrap();
+    let old = NodeSite { program: Some(earlier), ..NodeSite::default() };
+    let mut cluster = Cluster::start_at(vec![old], &["--config", file.path().to_str().unwrap()]);
+    for _ in 0..2 {
+        restart_all(&mut cluster, Signal::TERM, None);
+        assert_eq!(cluster[0].connect().unwrap().words("SET k v").unwrap().text(), "OK");
     }
 }
 

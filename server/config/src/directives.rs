@@ -21,20 +21,22 @@ pub struct UserLine {
     pub rules: Vec<String>,
     /// Whether it only repeats what its file's `requirepass` says. CONFIG REWRITE of redis-server adds such a line.
     pub is_implied: bool,
+    /// Whether version 0.2 accepted and ignored it: it has only rules of such a line, but maybe not all of them.
+    pub was_ignored: bool,
     /// The file and line, or the flag, for errors.
     pub place: String,
 }
 
 impl UserLine {
-    /// Whether it describes an unrestricted `default` whose only password is `password`; empty stands for none.
-    pub(super) fn follows_from(&self, password: &str) -> bool {
+    /// Compares it with an unrestricted `default` whose only password is `password`; empty stands for none.
+    pub(super) fn classify(&mut self, password: &str) {
         let hash = format!("#{}", hex::encode(&Sha256::digest(password)));
         let required: [&[&str]; 4] = [&["on"], &["~*", "allkeys"], &["+@all", "allcommands"], &["nopass", &hash]];
         let optional = ["sanitize-payload", "skip-sanitize-payload", "&*", "allchannels", "alldbs"];
         let is_usual = |rule: &str| optional.contains(&rule) || required.iter().any(|words| words.contains(&rule));
-        self.name == "default"
-            && self.rules.iter().all(|rule| is_usual(rule))
-            && required.iter().all(|words| self.rules.iter().any(|rule| words.contains(&rule.as_str())))
+        self.was_ignored = self.name == "default" && self.rules.iter().all(|rule| is_usual(rule));
+        self.is_implied = self.was_ignored
+            && required.iter().all(|words| self.rules.iter().any(|rule| words.contains(&rule.as_str())));
     }
 }
 

@@ -99,7 +99,7 @@ impl Directives {
 
     fn finish(&mut self) -> Result<(), ConfigFileError> {
         let password = self.find("requirepass").map_or("", |at| &self.list[at].text);
-        self.users.iter_mut().for_each(|user| user.is_implied = user.follows_from(password));
+        self.users.iter_mut().for_each(|user| user.classify(password));
         self.translate_ports()
     }
 
@@ -124,7 +124,8 @@ impl Directives {
                 }
             }
             ("user", [name, rules @ ..]) => {
-                self.users.push(UserLine { name: name.clone(), rules: rules.to_vec(), is_implied: false, place });
+                let (name, rules) = (name.clone(), rules.to_vec());
+                self.users.push(UserLine { name, rules, is_implied: false, was_ignored: false, place });
             }
             ("rename-command", [from, to]) => self.renames.push(Rename { from: from.clone(), to: to.clone(), place }),
             ("rename-command", _) => return Err(syntax("rename-command takes a command and its new name, or \"\"")),

@@ -82,6 +82,15 @@ impl Start {
         self.declared.iter().map(fingerprint).collect()
     }
 
+    /// Counts the line of `default` as one of the last start, which version 0.2 did not record. Otherwise the upgrade
+    /// of one node would take permissions from the clients of all.
+    fn keep_default(&mut self) {
+        let line = self.fingerprints().into_iter().find(|(name, _)| name.as_bytes() == DEFAULT);
+        if let Some(((name, fingerprint), before)) = line.zip(self.before.as_mut()) {
+            before.entry(name).or_insert(fingerprint);
+        }
+    }
+
     /// Applies new and edited lines, and deletes the unchanged users of deleted lines. `default` is never reset, since
     /// that would give it all permissions. `password` is the digest that `default` keeps if its line has `nopass`.
     fn apply(&self, users: &mut Users, password: Option<&str>, level: FeatureLevel) {
@@ -159,7 +168,10 @@ pub async fn begin(node: Arc<dyn NodePort>, is_restart: bool) -> Result<(), Stri
     let recorded = read_record(&path).map_err(unusable)?;
     // Lines that were moved into an ACL file are not deleted.
     let has_moved = node.settings().text(setting!("aclfile")).is_some();
-    let start = Start::of(&*node, (is_restart && !has_moved).then(|| recorded.clone()))?;
+    let mut start = Start::of(&*node, (is_restart && !has_moved).then(|| recorded.clone()))?;
+    if node.level() < FeatureLevel::ACCESS_CHANGES && node.settings().user_lines().iter().any(|line| line.was_ignored) {
+        start.keep_default();
+    }
     let mut users = node.users();
     let before = users.clone();
     start.edit(&*node, &mut users);
