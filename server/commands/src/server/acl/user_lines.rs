@@ -95,6 +95,11 @@ impl Start {
     /// that would give it all permissions. `password` is the digest that `default` keeps if its line has `nopass`.
     fn apply(&self, users: &mut Users, password: Option<&str>, level: FeatureLevel) {
         if self.before.is_none() && !users.is_pristine() {
+            // Like `requirepass`, the line's password must not be ignored where that would leave this node open.
+            let default = self.declared.iter().find(|user| user.name == DEFAULT);
+            if let Some(password) = default.and_then(|user| user.passwords().first()) {
+                close(users, password, level);
+            }
             return;
         }
         let (before, now) = (self.before.clone().unwrap_or_default(), self.fingerprints());
@@ -228,5 +233,15 @@ mod tests {
         let edited = start(&mut users, &[("b", "on >4")], Some(&first));
         assert_eq!(edited.differences(&users), ["default"], "it stays off");
         assert!(users.all.get(b"c").is_none() && users.all.get(b"b").unwrap().no == number);
+    }
+
+    #[test]
+    fn a_new_node_closes_an_open_default_and_changes_no_password() {
+        let mut users = Users::default();
+        start(&mut users, &[("a", "on >1"), ("default", "on nopass")], None);
+        let first = start(&mut users, &[("default", "on >first")], None);
+        assert!(first.differences(&users).is_empty());
+        start(&mut users, &[("default", "on >second")], None);
+        assert!(first.differences(&users).is_empty());
     }
 }
