@@ -88,6 +88,36 @@ END
 }
 
 #[test]
+fn a_wrong_secret_stops_only_its_own_node() {
+    let commands = r#"
+export LARDER_CLUSTER_SECRET=a-secret-of-the-test
+export serve="larder serve --protected-mode no --partitions 2 --join 10.0.0.1 10.0.0.2 10.0.0.3"
+waits() { until [[ $(larder status 2>&1 || true) == *"$1"* ]]; do sleep 0.05; done; }
+export -f waits
+on 10.0.0.3 <<'END'
+    $serve --data-dir unbound >unbound.log 2>&1 &
+    waits "need --bind 0.0.0.0"
+    kill -KILL $!
+    wait $! || true
+    LARDER_CLUSTER_SECRET=another-secret-of-the-test $serve --bind 0.0.0.0 >larder.log 2>&1 &
+    waits "to be admitted"
+END
+on 10.0.0.1 <<'END'
+    $serve --bind 0.0.0.0 >larder.log 2>&1 &
+    waits "another cluster secret"
+END
+on 10.0.0.2 <<'END'
+    $serve --bind 0.0.0.0 >larder.log 2>&1 &
+    members "10.0.0.1:6379 10.0.0.2:6379"
+END
+on 10.0.0.3 <<'END'
+    until grep -qs "cannot be joined: the peer has another cluster secret" larder.log; do sleep 0.05; done
+END
+"#;
+    run("a wrong secret", commands);
+}
+
+#[test]
 fn a_development_cluster_takes_settings_and_revives_a_node() {
     let commands = r#"on 10.0.0.2 <<'END'
     refused maxmemory larder dev --maxmemory much

@@ -2,7 +2,7 @@
 
 use super::bootstrap::{ClusterlessService, may_found};
 use super::identity::ClusterMembership;
-use super::own_address::{Listening, check_reachable};
+use super::own_address::{Listening, check_reachable, is_loopback};
 use super::seeds;
 use super::startup_status::{Stage, Waiting};
 use crate::node::ClusterError;
@@ -17,6 +17,7 @@ use larder_metadata::{
 };
 use larder_peer::{HandshakeError, PeerIdentity, Peers};
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -60,6 +61,8 @@ enum NotAdmitted {
     Absent(String),
     /// It never will, but another seed may.
     Hopeless(String),
+    /// It has another secret. Either of the two may be the wrong one.
+    OtherSecret(String),
 }
 
 /// A new node that asks to be admitted.
@@ -72,8 +75,8 @@ pub(crate) struct Applicant<'a> {
 
 impl Applicant<'_> {
     /// Asks the seeds in turn until one admits this node. Unreachable seeds are retried; a seed that can never admit
-    /// this node is an error. Returns `None` if this node must found the cluster: it is the first seed, and no cluster
-    /// exists yet.
+    /// this node is an error. So is another secret at half of the seeds: at fewer, theirs may be the wrong one. Returns
+    /// `None` if this node must found the cluster: it is the first seed, and no cluster exists yet.
     pub async fn join(
         &mut self,
         seeds: &[HostPort],
@@ -85,7 +88,7 @@ impl Applicant<'_> {
         let mut located = seeds.to_vec();
         let mut asked: Vec<_> = seeds.iter().map(|seed| (seed.clone(), NO_ANSWER.to_owned())).collect();
         loop {
-            let (mut hopeless, mut answered) = (None, false);
+            let (mut hopeless, mut answered, mut other_secrets) = (None, false, 0);
             for (position, seed) in seeds.iter().enumerate() {
                 waiting.enter(Stage::Joining(asked.clone()));
                 asked[position].1 = match self.apply_at(seed, &mut located[position]).await? {
@@ -101,7 +104,11 @@ impl Applicant<'_> {
                         reason
                     }
                     Err(NotAdmitted::Absent(reason)) => reason,
-                    Err(NotAdmitted::Hopeless(reason)) => {
+                    Err(NotAdmitted::OtherSecret(reason)) if 2 * (other_secrets + 1) < seeds.len() => {
+                        other_secrets += 1;
+                        reason
+                    }
+                    Err(NotAdmitted::Hopeless(reason) | NotAdmitted::OtherSecret(reason)) => {
                         hopeless = Some(ClusterError::NotOurCluster { at: seed.clone(), reason: reason.clone() });
                         reason
                     }
@@ -158,12 +165,16 @@ impl Applicant<'_> {
             Ok(_) => NotAdmitted::Absent("unexpected answer".to_owned()),
             Err(HandshakeError::Myself) => NotAdmitted::Myself,
             Err(HandshakeError::Twin) => return Err(ClusterError::ClonedDataDir { at: peer.clone() }),
+            Err(error @ HandshakeError::Secret) => NotAdmitted::OtherSecret(error.to_string()),
             Err(error) if error.is_final() => NotAdmitted::Hopeless(error.to_string()),
             Err(error) if peer != seed => NotAdmitted::Absent(format!(
                 "it answers, but not at its peer port {}: {error}. Is it a Larder node with a cluster secret, and \
                  is that its peer port?",
                 peer.port
             )),
+            Err(error) if self.listening.addresses.iter().all(IpAddr::is_loopback) && !is_loopback(seed) => {
+                NotAdmitted::Absent(format!("{error}; nodes on several machines need --bind 0.0.0.0"))
+            }
             Err(error) => NotAdmitted::Absent(error.to_string()),
         }))
     }

@@ -111,7 +111,7 @@ pub(crate) fn source_towards(target: IpAddr) -> Option<IpAddr> {
 }
 
 /// Whether `address` leads every machine to itself.
-fn is_loopback(address: &HostPort) -> bool {
+pub(super) fn is_loopback(address: &HostPort) -> bool {
     let literal = address.host.parse::<IpAddr>().map(|host| host.to_canonical());
     literal.map_or(address.host.eq_ignore_ascii_case("localhost"), |host| host.is_loopback() || host.is_unspecified())
 }
