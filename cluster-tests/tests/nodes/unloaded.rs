@@ -67,5 +67,23 @@ fn a_new_default_directory_names_that_of_another_port_and_the_dump_beside_it() {
     let place = NodeSite { data: Some("".into()), ..NodeSite::default() };
     let mut node = Node::start("node", directory.path(), NodeOptions { place, ..NodeOptions::default() });
     node.wait_ready(LIMIT);
-    expect_named(&node, &node, &["larder-data-1, the data directory of another port", "node/dump.rdb is not loaded"]);
+    expect_named(
+        &node,
+        &node,
+        &["larder-data-1, the data directory of an earlier start", "node/dump.rdb is not loaded"],
+    );
+}
+
+#[test]
+fn the_dir_of_a_redis_conf_does_not_hide_a_default_directory() {
+    let directory = tempfile::tempdir().unwrap();
+    let earlier = directory.path().join("node/larder-data-1");
+    fs::create_dir_all(&earlier).unwrap();
+    fs::write(earlier.join("items.saved"), "data").unwrap();
+    let file = directory.path().join("redis.conf");
+    fs::write(&file, "timeout 0\n").unwrap();
+    let flags = vec!["--config".to_owned(), file.display().to_string()];
+    let mut node = Node::start("node", directory.path(), NodeOptions { flags, ..NodeOptions::default() });
+    node.wait_ready(LIMIT);
+    expect_named(&node, &node, &["larder-data-1, the data directory of an earlier start"]);
 }

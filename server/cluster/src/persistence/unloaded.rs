@@ -25,8 +25,9 @@ pub struct UnloadedData {
     data_dir: PathBuf,
     /// Where Redis would have its files with the same settings.
     redis_files: BTreeSet<PathBuf>,
-    /// Whether this start has begun a new default data directory: then the port may have been changed by mistake.
-    is_new_default: bool,
+    /// Where to look for default data directories, if this start has begun a new one that the operator may not have
+    /// chosen: another port, or the `dir` of a `redis.conf`, leads away from the data.
+    neighbourhood: Option<PathBuf>,
     /// The node's client address, for the commands.
     address: String,
     found: Mutex<Findings>,
@@ -49,10 +50,11 @@ impl UnloadedData {
         settings.record_actual(setting!("dbfilename"), FILE_NAME);
         let directories = [Some(data_dir.as_path()), settings.redis_directory()];
         let directories = directories.into_iter().flatten().filter_map(|path| path.canonicalize().ok());
+        let may_be_unintended = is_first_start && (!settings.has_data_dir() || settings.has_redis_defaults());
         let unloaded = Self {
             redis_files: directories.flat_map(|path| names.iter().map(move |name| path.join(name))).collect(),
             data_dir,
-            is_new_default: is_first_start && !settings.has_data_dir(),
+            neighbourhood: std::env::current_dir().ok().filter(|_| may_be_unintended),
             address: address.to_string(),
             found: Mutex::default(),
         };
@@ -120,18 +122,19 @@ impl UnloadedData {
         format!("{file} is not loaded: {advice}. Move it away to end this warning")
     }
 
-    /// The default data directories of other ports that have data and no running node.
+    /// The default data directories that have data and no running node.
     fn other_default_directories(&self) -> Vec<String> {
-        let Some(parent) = self.data_dir.parent().filter(|_| self.is_new_default) else { return Vec::new() };
+        let Some(parent) = &self.neighbourhood else { return Vec::new() };
         let is_other = |path: &PathBuf| {
             let has_port =
                 name_of(path).strip_prefix(DEFAULT_DIRECTORY).is_some_and(|port| port.parse::<u16>().is_ok());
-            has_port && *path != self.data_dir && has_data(path) && !is_locked(&path.join("lock"))
+            let is_own = self.data_dir.canonicalize().is_ok_and(|own| own == *path);
+            has_port && !is_own && has_data(path) && !is_locked(&path.join("lock"))
         };
         let describe = |path: PathBuf| {
             let other = shown(&path);
             format!(
-                "{other}, the data directory of another port, is not loaded: this node has begun a new one. \
+                "{other}, the data directory of an earlier start, is not loaded: this node has begun a new one. \
                  `larder serve --data-dir {other}` starts with its data"
             )
         };
