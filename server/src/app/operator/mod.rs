@@ -141,7 +141,9 @@ impl Remote {
             Error::Connect { ref source, .. }
                 if self.tls.is_none() && source.kind() != ErrorKind::ConnectionRefused =>
             {
-                (Failure::Unreachable, format!("{error}. If it wants TLS, give --tls or --cacert"))
+                let error = error.to_string();
+                let hint = "Give the node's client port, and --tls or --cacert if it wants TLS";
+                (Failure::Unreachable, format!("{}. {hint}", error.split("; does the port").next().unwrap_or_default()))
             }
             Error::Connect { .. } => (Failure::Unreachable, error.to_string()),
             error => (Failure::Unreachable, format!("{}: {error}", self.address)),
