@@ -121,6 +121,12 @@ pub async fn begin(node: Arc<dyn NodePort>, is_restart: bool) -> Result<(), Stri
     })?;
     accept_setting(&*node);
     acl::compare_password(&*node);
+    if password.as_ref().is_some_and(|own| is_one_of_several(&node.users(), own)) {
+        tracing::warn!(
+            "other nodes were started with another requirepass, and each accepts only its own, so clients cannot fail \
+             over between them. CONFIG SET requirepass sets one password for all nodes"
+        );
+    }
     if level < FeatureLevel::ACCESS_CHANGES && password.is_some() {
         tokio::spawn(async move {
             let start = || Start { node: me, password: password.clone(), is_restart: false };
@@ -130,6 +136,12 @@ pub async fn begin(node: Arc<dyn NodePort>, is_restart: bool) -> Result<(), Stri
         });
     }
     Ok(())
+}
+
+/// Whether each node requires the password that it was configured with, and not all have `own`.
+fn is_one_of_several(users: &Users, own: &str) -> bool {
+    let known = &users.password;
+    recorded(users).is_none() && known.chosen.is_none() && known.configured.values().any(|other| other != own)
 }
 
 /// Has the cluster record the password that CONFIG REWRITE has stored. Otherwise the next start of this node would take
@@ -245,6 +257,17 @@ mod tests {
         start(&mut users, 1, Some("a"), true);
         start(&mut users, 1, Some("b"), true);
         assert_eq!(users.default_passwords(), passwords(&["a", "b"]), "clients may still use the old one");
+    }
+
+    #[test]
+    fn different_passwords_are_noticed_until_one_is_set_for_all() {
+        let (mut users, own) = (Users::default(), digest(b"a"));
+        (1..=2).for_each(|node| start(&mut users, node, Some("a"), false));
+        assert!(!is_one_of_several(&users, &own));
+        start(&mut users, 3, Some("b"), false);
+        assert!(is_one_of_several(&users, &own));
+        set(&mut users, Some(&own), FeatureLevel::NEWEST);
+        assert!(!is_one_of_several(&users, &own));
     }
 
     #[test]
