@@ -122,6 +122,8 @@ async function turnTo(listed, starts) {
   const mine = { ...listed, starts };
   const { key, database } = mine;
   opened = mine;
+  // Not when the page arrives, which would erase the error of a deletion in the meantime.
+  write($('key-wrong'), '');
   try {
     const [type, ttl, size] = await send([['TYPE', key], ['PTTL', key], ['MEMORY', 'USAGE', key]], { database });
     const reader = READERS[checked(type).text];
@@ -155,7 +157,6 @@ function showPage(shown, columns, { rows, next }) {
   const body = element('tbody', ...rows.map((texts) => element('tr', ...texts.map((text) => styled('data', element('td', text))))));
   $('value').replaceChildren(element('table', head, body));
   $('value').scrollTop = 0;
-  write($('key-wrong'), '');
   write($('page'), `Page ${number(shown.starts.length)}`);
   $('pages').hidden = shown.starts.length === 1 && next === null;
   field('previous').disabled = shown.starts.length === 1;
