@@ -55,3 +55,5 @@ mod together;
 mod tracking;
 #[path = "wire/transactions.rs"]
 mod transactions;
+#[path = "wire/whole_database.rs"]
+mod whole_database;

@@ -66,6 +66,8 @@ impl FeatureLevel {
     pub const LIBRARY_CHANGES: Self = Self(3);
     /// Pub/sub messages of transactions and scripts are sent when these commit.
     pub const TRANSACTIONAL_MESSAGES: Self = Self(3);
+    /// SCAN in a script or a sub-batch takes and returns the cursors of clients.
+    pub const ATOMIC_SCAN: Self = Self(3);
     /// Nodes poll each other for their workload and events.
     pub const ACTIVITY: Self = Self(3);
     /// CLIENT PAUSE holds all nodes.

@@ -4,7 +4,7 @@ use super::{
     bitmap, cluster, connection, generic, geo, hash, hyperloglog, list, pubsub, scripting, server, set, sorted_set,
     stream, string, transactions,
 };
-use crate::generic::migrated;
+use crate::generic::{migrated, scan};
 use larder_engine::CommandSpec;
 use larder_engine::internal::{evict, expire, merge, request_id, settle};
 use larder_engine::pubsub::transactional;
@@ -40,6 +40,7 @@ pub static MUTATIONS: &[&CommandSpec] = &[
     &transactional::MESSAGE,
     &transactional::NODE_MESSAGE,
     &transactional::SHARD_MESSAGE,
+    &scan::ATOMIC_SCAN,
 ];
 
 #[cfg(test)]

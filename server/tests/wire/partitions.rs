@@ -117,7 +117,7 @@ fn randomkey_finds_the_only_key() {
 
 #[test]
 fn a_flush_in_a_transaction_stands_before_or_after_its_slot() {
-    let node = Node::start(&[]);
+    let node = Node::start(&[("keys", "spread")]);
     let mut wire = node.connect();
     wire.ask(b"mset a 1 b 2\r\n", b"+OK\r\n");
     wire.ask(

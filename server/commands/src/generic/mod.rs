@@ -25,6 +25,7 @@ pub mod randomkey;
 pub mod rename;
 pub mod restore;
 pub mod scan;
+pub mod scan_cursor;
 pub mod sort;
 mod stream_payload;
 pub mod swapdb;

@@ -3,12 +3,18 @@
 //! A cursor names a partition and a position within it; the client executor splits and builds cursors. The handler here
 //! does one step within one partition: `SCAN position [options]`, answered with `[next position, [keys]]`. The next
 //! position is 0 at the partition's end.
+//!
+//! Scripts and transactions run within one partition, without the executor. They use [`ATOMIC_SCAN`] instead.
 
 use super::keys::KeyFilter;
+use super::scan_cursor::ScanCursor;
+use larder_base::feature_level::FeatureLevel;
+use larder_base::ids::PartitionId;
 use larder_base::limits::SCAN_COUNT_MAX;
 use larder_engine::exec::context::type_name;
 use larder_engine::exec::number;
-use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, Work};
+use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, Work, internal};
+use larder_keyspace::Keyspace;
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
 
 pub static SCAN: CommandSpec = CommandSpec {
@@ -25,6 +31,16 @@ pub static SCAN: CommandSpec = CommandSpec {
     work: Work::Step,
     handler: Handler::Scan(step),
     ..CommandSpec::BASE
+};
+
+/// SCAN over all keys of the partition, with the cursors of clients.
+pub static ATOMIC_SCAN: CommandSpec = CommandSpec {
+    name: "atomicscan",
+    id: internal::ATOMIC_SCAN_ID,
+    level: FeatureLevel::ATOMIC_SCAN,
+    since: "internal",
+    handler: Handler::Scan(step_from_cursor),
+    ..SCAN
 };
 
 /// Items visited in one step unless COUNT says otherwise.
@@ -70,24 +86,69 @@ impl<'a> Options<'a> {
     }
 }
 
+/// One call of SCAN, and the keys that it has found.
+struct Page<'a> {
+    options: Options<'a>,
+    keys: ReplyBuffer,
+    found: usize,
+}
+
+impl<'a> Page<'a> {
+    fn new(args: Args<'a>, reply: &mut ReplyBuffer) -> Result<Self, CommandError> {
+        Ok(Self { options: Options::parse(args.from(2))?, keys: reply.nested(), found: 0 })
+    }
+
+    /// Visits `count` items from `position` on, and returns the next position.
+    fn visit(&mut self, context: &Context<'_>, position: u64, count: usize) -> u64 {
+        let Options { filter, kind, .. } = &self.options;
+        // SCAN never returns a position beyond the last one. As in Redis, such a position is accepted; it just ends the
+        // scan.
+        context.keyspace.scan(position, count, context.now, &mut |key, item| {
+            let kind_matches = kind.is_none_or(|kind| kind.eq_ignore_ascii_case(type_name(item.value).as_bytes()));
+            if kind_matches && filter.allows(key) {
+                self.keys.bulk(key);
+                self.found += 1;
+            }
+        })
+    }
+
+    fn write(self, next: u64, reply: &mut ReplyBuffer) {
+        reply.array_header(2);
+        reply.bulk(itoa::Buffer::new().format(next).as_bytes());
+        reply.array_header(self.found);
+        reply.append(self.keys);
+    }
+}
+
 fn step(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     let position = parse_cursor(&args[1])?;
-    let options = Options::parse(args.from(2))?;
-    let mut keys = reply.nested();
-    let mut found = 0;
-    // SCAN never returns a position beyond the last one. As in Redis, such a position is accepted; it just ends the
-    // scan.
-    let next = context.keyspace.scan(position, options.count, context.now, &mut |key, item| {
-        let kind_matches = options.kind.is_none_or(|kind| kind.eq_ignore_ascii_case(type_name(item.value).as_bytes()));
-        if kind_matches && options.filter.allows(key) {
-            keys.bulk(key);
-            found += 1;
+    let mut page = Page::new(args, reply)?;
+    let next = page.visit(context, position, page.options.count);
+    page.write(next, reply);
+    Ok(())
+}
+
+fn step_from_cursor(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
+    let cursor = ScanCursor::parse(&args[1]).ok_or(CommandError::InvalidCursor)?;
+    let mut page = Page::new(args, reply)?;
+    // With merged keys, each partition's keys are in a region of the same number.
+    let regions = context.keyspace.regions();
+    let first = cursor.partition(regions);
+    let (mut next, mut count) = (u64::from(first.0) << Keyspace::SCAN_BITS | cursor.position, page.options.count);
+    let next = loop {
+        next = page.visit(context, next, count);
+        if next == 0 {
+            break 0;
         }
-    });
-    reply.array_header(2);
-    reply.bulk(itoa::Buffer::new().format(next).as_bytes());
-    reply.array_header(found);
-    reply.append(keys);
+        let (region, position) = (PartitionId((next >> Keyspace::SCAN_BITS) as u16), next % (1 << Keyspace::SCAN_BITS));
+        let from = if region == first { cursor.position } else { 0 };
+        if position == 0 && cursor.may_stop_between_partitions() || cursor.makes_progress(from, position) {
+            break cursor.at(region.first_slot(regions), position);
+        }
+        // The cursor cannot express this position.
+        count = 1;
+    };
+    page.write(next, reply);
     Ok(())
 }
 

@@ -189,7 +189,7 @@ impl<'c, 'k> Runner<'c, 'k> {
     }
 
     fn data(&mut self, entry: &CommandEntry, args: Args<'_>, reply: &mut ReplyBuffer) -> bool {
-        let Some(run) = entry.spec.handler.data() else { return false };
+        let Some(run) = crate::internal::in_script(entry.spec, self.context.level).handler.data() else { return false };
         let context = &mut *self.context;
         let seed = match &context.effects {
             Some(effects) if run.1 => effects.seed(),

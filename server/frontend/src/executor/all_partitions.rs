@@ -2,7 +2,6 @@
 //! port it is what this node leads, as clients of Redis Cluster expect.
 
 use super::ClientExecutor;
-use super::scan_cursor::ScanCursor;
 use crate::dispatch::arguments::Commands;
 use crate::dispatch::pieces::Piece;
 use crate::dispatch::rejection::Rejection;
@@ -10,6 +9,7 @@ use crate::dispatch::route::Failure;
 use bytes::Bytes;
 use larder_base::ids::PartitionId;
 use larder_base::limits::SCAN_COUNT_MAX;
+use larder_commands::generic::scan_cursor::ScanCursor;
 use larder_engine::client::session::PortKind;
 use larder_engine::spec::DataFn;
 use larder_engine::spec::blocking::is_null;
@@ -168,7 +168,7 @@ impl ClientExecutor {
         let mut keys: Vec<u8> = Vec::new();
         let mut position = from;
         // If the cursor cannot express the new position, the scan goes on at once.
-        while id.0 < partitions && (found < count || position != from) {
+        while id.0 < partitions && (found < count || position != from || !cursor.may_stop_between_partitions()) {
             // With merged keys, the first partition holds this one's keys, and the upper bits of a position select the
             // region.
             let holder = if self.cached.merged { PartitionId(0) } else { id };

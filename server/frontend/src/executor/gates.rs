@@ -217,18 +217,16 @@ fn slots(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Rej
     }
     // All keys of a transaction, and those it watches, are in one slot unless keys are merged.
     let bound = match state.transaction {
-        Some(transaction) => transaction.slot.or(state.watched),
+        Some(transaction) => {
+            whole_database(state, transaction, candidate)?;
+            transaction.slot.or(state.watched)
+        }
         None => state.watched.filter(|_| entry.controls(Control::Watch)),
     };
     let is_elsewhere = matches!((bound, candidate.keys), (Some(bound), Keys::OnePartition(slot)) if bound != slot);
     let reaches = || entry.spec.reaches.is_some_and(|reaches| reaches(candidate.args));
     if state.merged {
         candidate.needs_several |= is_elsewhere || !entry.spec.runs_scripts && reaches();
-        // With merged keys, a transaction may also contain a command on all keys. SCAN is excluded, since its cursors
-        // need more than the partition knows.
-        if state.transaction.is_some() && matches!(entry.spec.handler, Handler::ReadAll(..) | Handler::WriteAll(..)) {
-            candidate.keys = Keys::OnePartition(0);
-        }
         return Ok(());
     }
     if is_elsewhere {
@@ -238,6 +236,25 @@ fn slots(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Rej
         return Err(Rejection::CrossSlot);
     }
     Ok(())
+}
+
+/// With merged keys, a command on the whole database is part of its transaction's sub-batch. Requests the merge when a
+/// transaction has both such a command and keys, watched ones included.
+fn whole_database(
+    state: &GateState<'_>,
+    transaction: &Transaction,
+    candidate: &mut Candidate<'_>,
+) -> Result<(), Rejection> {
+    let joins = |entry: &CommandEntry| Transaction::takes_whole_database(entry, state.dispatcher.node.level());
+    let needs_merge = if candidate.entry.is_everywhere() && joins(candidate.entry) {
+        if state.merged {
+            candidate.keys = Keys::OnePartition(0);
+        }
+        transaction.slot.or(state.watched).is_some()
+    } else {
+        candidate.keys != Keys::None && transaction.slot.is_none() && transaction.last_left_out().is_some_and(joins)
+    };
+    if needs_merge && state.may_merge && !state.merged { Err(Rejection::CrossSlot) } else { Ok(()) }
 }
 
 fn where_keys_are(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<Keys, Rejection> {

@@ -37,7 +37,6 @@ mod pipelined_exec;
 mod prefetch;
 mod replica_reads;
 mod replies;
-mod scan_cursor;
 mod target;
 mod transaction;
 mod wait;

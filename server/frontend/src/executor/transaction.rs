@@ -2,18 +2,19 @@
 //!
 //! All data commands of a transaction work on one slot, or on one partition if that holds all keys. They are applied
 //! together: under one lock hold if this node may answer locally, else as one sub-batch. Commands on the connection
-//! (PING and the like) run here, each in its place. SCAN runs before or after the sub-batch, never in the middle of it.
-//! So do all commands on all partitions while keys are not merged; where one partition holds all keys, they are part of
-//! the sub-batch. So are PUBLISH and SPUBLISH (`pubsub::transactional`), and SUBSCRIBE takes effect before it
-//! (`pubsub::reservation`).
+//! (PING and the like) run here, each in its place. Commands on the whole database are part of the sub-batch where one
+//! partition holds all keys; otherwise they run before or after it, never in the middle. PUBLISH and SPUBLISH are part
+//! of it, too (`pubsub::transactional`). SUBSCRIBE (`pubsub::reservation`) and the commands that load what the
+//! sub-batch calls ([`loading`]) take effect before it.
 
+mod loading;
 mod pubsub;
 mod queue;
 
 pub(super) use queue::Transaction;
 
 use super::ClientExecutor;
-use super::gates::Candidate;
+use super::gates::{Candidate, Keys};
 use super::replica_reads::redirection;
 use crate::dispatch::busy::is_busy;
 use crate::dispatch::rejection::Rejection;
@@ -40,6 +41,7 @@ use larder_protocol::{Args, Flags, ReplyBuffer};
 use larder_replication::partition::{ANY_TERM, Replies};
 use queue::Queued;
 use smallvec::SmallVec;
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -54,6 +56,10 @@ impl ClientExecutor {
                 self.refuse(&rejection, candidate.args, out);
             }
             None => {
+                let spans_all = self.cached.merged && self.session.port == PortKind::Client;
+                if spans_all && candidate.keys != Keys::None && transaction.last_left_out().is_some() {
+                    transaction.add_left_out_to_sub_batch(self.dispatcher.node.level());
+                }
                 transaction.push(candidate, self.cached.merged);
                 self.session.client.memory.set(ClientMemoryKind::Queued, transaction.commands.memory_bytes() as u64);
                 self.session.client.multi.store(transaction.entries.len() as u64 + 1, Ordering::Relaxed);
@@ -185,6 +191,9 @@ impl ClientExecutor {
         }
         let mut replies = None;
         if watch.is_some() || !transaction.entries.iter().any(Queued::comes_first) {
+            if !is_plain {
+                self.load_scripts_ahead(transaction, 0).await;
+            }
             match self.exec_sub_batch(transaction, watch).await? {
                 Some(done) => replies = Some(done),
                 None => {
@@ -225,16 +234,22 @@ impl ClientExecutor {
         self.drop_silenced_reply(mark, out);
         let mut next = 0;
         let mut wrote_everywhere = false;
-        for (Queued { entry, shared }, args) in transaction.iter() {
+        let mut ran_ahead = VecDeque::new();
+        for (at, (Queued { entry, shared }, args)) in transaction.iter().enumerate() {
             let mark = out.len();
             if !shared {
                 wrote_everywhere |= entry.is_everywhere() && entry.is_write();
-                self.exec_other(entry, args, out).await;
+                match ran_ahead.pop_front_if(|(position, _)| *position == at) {
+                    Some((_, reply)) => out.raw_owned(reply),
+                    None => self.exec_other(entry, args, out).await,
+                }
                 self.show(entry, args);
                 self.drop_silenced_reply(mark, out);
                 continue;
             }
             if replies.is_none() {
+                self.load_scripts_ahead(transaction, at).await;
+                ran_ahead = self.run_function_commands_ahead(transaction, at).await;
                 // Without watched keys the sub-batch cannot be nil.
                 let done = self.exec_sub_batch(transaction, None).await;
                 replies = Some(match done {

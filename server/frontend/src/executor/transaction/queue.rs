@@ -3,8 +3,10 @@
 use crate::dispatch::arguments::Commands;
 use crate::dispatch::{key_positions, run};
 use crate::executor::gates::{Candidate, Keys};
+use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::DatabaseNo;
 use larder_commands::generic::flush::is_flushall;
+use larder_commands::generic::scan::ATOMIC_SCAN;
 use larder_engine::client::session::PortKind;
 use larder_engine::exec::cost::Cost;
 use larder_engine::exec::encoded_batch::CommandOptions;
@@ -32,6 +34,9 @@ impl Queued {
 
     /// The command that stands for it in the sub-batch.
     pub(super) fn spec(&self, port: PortKind) -> &'static CommandSpec {
+        if self.entry.is_scan() {
+            return &ATOMIC_SCAN;
+        }
         transactional::command_for(self.entry.spec, port).unwrap_or(self.entry.spec)
     }
 }
@@ -58,6 +63,8 @@ pub(in crate::executor) struct Transaction {
     pub(super) data: usize,
     /// Whether a command on all partitions came after one on the slot.
     pub(super) closed: bool,
+    /// The last command on all partitions that is not in the sub-batch.
+    pub(super) left_out: Option<&'static CommandEntry>,
     /// Whether keys were merged when one of its commands was queued, so that it may span several slots.
     pub(super) merged: bool,
     /// Whether it needs keys of several slots, watched ones included.
@@ -73,6 +80,27 @@ impl Transaction {
         self.closed
     }
 
+    /// Whether this command on the whole database is part of the sub-batch when keys are merged.
+    pub fn takes_whole_database(entry: &CommandEntry, level: FeatureLevel) -> bool {
+        !entry.is_scan() || level >= ATOMIC_SCAN.level
+    }
+
+    /// The last command on the whole database that is not in the sub-batch.
+    pub fn last_left_out(&self) -> Option<&'static CommandEntry> {
+        self.left_out
+    }
+
+    /// Moves the commands on the whole database that were queued before the keys were merged into the sub-batch.
+    pub(super) fn add_left_out_to_sub_batch(&mut self, level: FeatureLevel) {
+        self.left_out = None;
+        let left_out = self.entries.iter_mut().rev().filter(|queued| !queued.shared && queued.entry.is_everywhere());
+        for queued in left_out.take_while(|queued| Self::takes_whole_database(queued.entry, level)) {
+            queued.shared = true;
+            self.data += 1;
+            self.writes |= queued.entry.is_write();
+        }
+    }
+
     pub(super) fn push(&mut self, candidate: &Candidate<'_>, merged: bool) {
         self.merged |= merged;
         self.needs_several |= candidate.needs_several;
@@ -86,7 +114,10 @@ impl Transaction {
             self.writes |= entry.is_write();
             self.denyoom |= entry.has(Flags::DENYOOM);
         }
-        self.closed |= !shared && entry.is_everywhere() && self.data > 0;
+        if !shared && entry.is_everywhere() {
+            self.left_out = Some(entry);
+            self.closed |= self.data > 0;
+        }
         self.entries.push(Queued { entry, shared });
         self.longest_bytes = self.longest_bytes.max(candidate.args.span_bytes());
         self.commands.push(candidate.args.iter());
@@ -105,7 +136,7 @@ impl Transaction {
             && self.is_all_data()
             && !self.needs_several
             && (merged || !self.merged)
-            && !self.entries.iter().any(|queued| queued.entry.spec.runs_scripts)
+            && !self.entries.iter().any(|queued| queued.entry.spec.runs_scripts || queued.entry.is_scan())
     }
 
     pub fn len(&self) -> usize {
@@ -125,8 +156,7 @@ impl Transaction {
                 let keys = key_positions(entry.spec.keys, args).filter_map(move |at| args.get(at)).map(slot_of);
                 keys.map(Some).chain(entry.is_everywhere().then_some(None))
             });
-        let first = slots.next().flatten();
-        self.merged && slots.any(|slot| slot != first)
+        self.merged && slots.next().is_some_and(|first| first.is_none() || slots.any(|slot| slot != first))
     }
 
     /// Estimates its cost.

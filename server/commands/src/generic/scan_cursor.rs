@@ -13,6 +13,9 @@
 //! A cursor of Larder 0.1 is answered with another of that form. Larder 0.1 takes the current form for a cursor in the
 //! first partition, at or before the position that it holds. So a scan that meets nodes of both versions, in whatever
 //! order, starts over at most once and misses nothing.
+//!
+//! Lua's `tostring` rounds a number to 14 digits, and a current cursor has up to 16. Such a text,
+//! `5.6294995342131e+14`, stands for the lowest cursor that it may have been, so the scan misses nothing.
 
 use larder_base::ids::PartitionId;
 use larder_keyspace::Keyspace;
@@ -24,30 +27,36 @@ const LEFT_OUT: u32 = 14;
 const POSITION_BITS: u32 = Keyspace::SCAN_BITS - LEFT_OUT;
 /// Marks the current form; the old form has the first slot in these bits.
 const CURRENT_FORM: u64 = 1;
+/// The most by which rounding to 14 digits changes a current cursor.
+const ROUNDING_MAX: u64 = 50;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct ScanCursor {
+pub struct ScanCursor {
     slot: u64,
     /// Position in the partition to continue from.
     pub position: u64,
     /// Whether it has the form of Larder 0.1.
     old: bool,
+    /// Whether it was rounded by Lua, as the next one is likely to be.
+    rounded: bool,
 }
 
 impl ScanCursor {
-    /// Parses a cursor: any decimal number below 2^64, as in Redis.
+    /// Parses a cursor: any decimal number below 2^64, as in Redis, or a current cursor that Lua has rounded.
     pub fn parse(text: &[u8]) -> Option<Self> {
         let digits = std::str::from_utf8(text).ok()?;
-        let cursor: u64 = digits.bytes().all(|byte| byte.is_ascii_digit()).then(|| digits.parse().ok())??;
+        let rounded = !digits.bytes().all(|byte| byte.is_ascii_digit());
+        let cursor: u64 = if rounded { before_rounding(digits)? } else { digits.parse().ok()? };
         let low = |bits: u32| cursor & ((1 << bits) - 1);
         Some(if cursor >> Keyspace::SCAN_BITS == CURRENT_FORM {
             Self {
                 slot: low(Keyspace::SCAN_BITS) >> POSITION_BITS,
                 position: low(POSITION_BITS) << LEFT_OUT,
                 old: false,
+                rounded,
             }
         } else {
-            Self { slot: cursor >> Keyspace::SCAN_BITS, position: low(Keyspace::SCAN_BITS), old: cursor != 0 }
+            Self { slot: cursor >> Keyspace::SCAN_BITS, position: low(Keyspace::SCAN_BITS), old: cursor != 0, rounded }
         })
     }
 
@@ -63,7 +72,13 @@ impl ScanCursor {
     /// Whether the cursor for `position` is ahead of the one for `from` in the same partition, so that a client makes
     /// progress.
     pub fn makes_progress(&self, from: u64, position: u64) -> bool {
-        self.old || from >> LEFT_OUT < position >> LEFT_OUT
+        let margin = if self.rounded { 4 * ROUNDING_MAX } else { 0 };
+        self.old || (from >> LEFT_OUT) + margin < position >> LEFT_OUT
+    }
+
+    /// Whether a step may end at the beginning of a partition. A rounded cursor would lead back into the one before.
+    pub fn may_stop_between_partitions(&self) -> bool {
+        !self.rounded
     }
 
     /// The cursor, in the same form as this one, for a position in the partition that begins at `slot`.
@@ -74,6 +89,15 @@ impl ScanCursor {
             CURRENT_FORM << Keyspace::SCAN_BITS | u64::from(slot) << POSITION_BITS | position >> LEFT_OUT
         }
     }
+}
+
+/// The lowest current cursor that Lua may have written as `text`.
+fn before_rounding(text: &str) -> Option<u64> {
+    let (mantissa, exponent) = text.split_once("e+")?;
+    let has_form = matches!(exponent, "14" | "15") && mantissa.len() <= 15 && !mantissa.starts_with(['+', '-']);
+    let number = text.parse::<f64>().ok().filter(|_| has_form)? as u64;
+    let first = CURRENT_FORM << Keyspace::SCAN_BITS;
+    (first - ROUNDING_MAX..2 * first + ROUNDING_MAX).contains(&number).then(|| (number - ROUNDING_MAX).max(first))
 }
 
 #[cfg(test)]
@@ -87,14 +111,23 @@ mod tests {
 
     #[test]
     fn cursors_are_digits() {
-        assert_eq!(parse(0), ScanCursor { slot: 0, position: 0, old: false });
+        assert_eq!(parse(0), ScanCursor { slot: 0, position: 0, old: false, rounded: false });
         assert_eq!(parse(u64::MAX).partition(12), PartitionId(12));
-        for text in [&b"18446744073709551616"[..], b"-1", b" 1", b"x", b""] {
+        for text in [&b"18446744073709551616"[..], b"-1", b" 1", b"x", b"", b"1e+14", b"9e+15", b"-6e+14", b"6e14"] {
             assert_eq!(ScanCursor::parse(text), None);
         }
     }
 
     proptest! {
+        #[test]
+        fn rounded_cursors_skip_nothing(slot in 0..SLOTS, position in prop_oneof![0u64..1 << 22, 0u64..1 << 49]) {
+            let cursor = parse(0).at(slot, position);
+            let text = format!("{:.13e}", cursor as f64).replace('e', "e+");
+            let rounded = ScanCursor::parse(text.as_bytes()).unwrap();
+            let lowest = rounded.at(rounded.slot as u16, rounded.position);
+            prop_assert!(rounded.rounded && lowest <= cursor && cursor - lowest <= 2 * ROUNDING_MAX);
+        }
+
         #[test]
         fn cursors_round_trip(partitions in 1u16..=4096, id in any::<prop::sample::Index>(), position in 1u64..1 << 49) {
             let id = PartitionId(id.index(partitions.into()) as u16);
