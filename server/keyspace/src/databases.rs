@@ -241,6 +241,7 @@ impl Region {
         if one == other {
             return;
         }
+        debug_assert!(self.undo.is_none(), "a swap cannot be undone");
         changes::note(one, b"", ChangeKind::Cleared);
         let selected = self.database;
         self.select(one);

@@ -3,6 +3,7 @@
 use super::arena::Ref;
 use super::changes::{self, ChangeKind};
 use super::collections::hash::HashMut;
+use super::collections::inverse::Recorder;
 use super::collections::{CollectionKind, Edit, StoredCollection, compact_ref, decoding, kind_of, large_ref};
 use super::items::{Content, Items, SCRATCH_BYTES_MAX};
 use super::store::{Region, is_expired};
@@ -87,10 +88,10 @@ impl Region {
                 return Ok(None);
             }
             let mut stored = StoredCollection::empty(kind);
-            let result = edit(&mut Edit { stored: &mut stored, seed, limits: &self.limits, now, changed: false });
+            let result = edit(&mut Edit::new(&mut stored, seed, &self.limits, now));
             if !stored.all_fields_expired(now) {
                 changes::note(self.database, key, ChangeKind::Added);
-                self.watches.signal(key);
+                self.signal(key);
                 self.insert_collection(hash, key, stored, None, touch);
             }
             return Ok(Some(result));
@@ -102,17 +103,23 @@ impl Region {
         let deadline = self.items.heap.deadline(at);
         let mut stored = self.items.take(at);
         let was_large = matches!(stored, StoredCollection::Large(_));
-        let mut edited = Edit { stored: &mut stored, seed, limits: &self.limits, now, changed: false };
+        let target = (self.database, hash, key);
+        let recorder = self.undo.as_mut().map_or(Recorder::NONE, |log| log.before_edit(target, &stored, deadline));
+        let mut edited = Edit { recorder, ..Edit::new(&mut stored, seed, &self.limits, now) };
+        edited.limit_inverses();
         let result = edit(&mut edited);
         if edited.changed {
             changes::note(self.database, key, ChangeKind::Changed);
-            self.watches.signal(key);
+            self.signal(key);
         }
         let touch = touch.map(|tick| self.use_at(Some(tick)));
         if stored.all_fields_expired(now) {
             self.items.remove(hash, (place, at));
             if let StoredCollection::Large(large) = stored {
-                large.drop_lazily();
+                match &mut self.undo {
+                    Some(log) => log.keep_emptied(target, large),
+                    None => large.drop_lazily(),
+                }
             }
         } else if was_large && matches!(stored, StoredCollection::Large(_)) {
             // The collection remains an overflow value, so the chunk does not change.
@@ -158,7 +165,7 @@ impl Region {
     /// Creates a detached collection and calls `edit` to fill it.
     pub fn build(&self, kind: CollectionKind, edit: impl FnOnce(&mut Edit<'_>)) -> DetachedCollection {
         let mut stored = StoredCollection::empty(kind);
-        edit(&mut Edit { stored: &mut stored, seed: self.seed(), limits: &self.limits, now: 0, changed: false });
+        edit(&mut Edit::new(&mut stored, self.seed(), &self.limits, 0));
         DetachedCollection(stored)
     }
 
@@ -169,7 +176,7 @@ impl Region {
             self.remove(key);
             return;
         }
-        self.watches.signal(key);
+        self.signal(key);
         let hash = self.hash(key);
         let Some((place, at)) = self.items.find(hash, key) else {
             changes::note(self.database, key, ChangeKind::Added);
@@ -185,6 +192,9 @@ impl Region {
             Deadline::Clear => None,
             Deadline::At(at) => Some(at),
         };
+        if let Some(log) = &mut self.undo {
+            log.before_discard((self.database, hash, key), &mut self.items, at);
+        }
         let bytes;
         let content = match built.0 {
             StoredCollection::Compact(compact) => {
@@ -202,10 +212,13 @@ impl Region {
         let (place, at) = self.items.find(hash, key)?;
         self.items.kind(at)?;
         changes::note(self.database, key, ChangeKind::Removed);
-        self.watches.signal(key);
+        self.signal(key);
         self.save_pre_image(hash, at);
         let deadline = self.items.heap.deadline(at);
-        let stored = self.items.take(at);
+        let (stored, seed) = (self.items.take(at), self.seed());
+        if let Some(log) = &mut self.undo {
+            log.keep_copy((self.database, hash, key), &stored, deadline, seed);
+        }
         self.items.remove(hash, (place, at));
         Some((DetachedCollection(stored), deadline))
     }
@@ -230,6 +243,9 @@ impl Region {
         let tick = self.use_at(touch);
         if let Some(snapshot_reader) = &mut self.snapshot_reader {
             snapshot_reader.added(hash, key);
+        }
+        if let Some(log) = &mut self.undo {
+            log.before_insert((self.database, hash, key));
         }
         match stored {
             StoredCollection::Compact(bytes) => self.items.insert(hash, key, Content::Compact(&bytes), deadline, tick),
@@ -257,7 +273,7 @@ impl Items {
 
     /// Takes the collection out of an item for editing: moves an overflow value, and copies an inline one. The overflow
     /// value is empty until the collection is put back.
-    fn take(&mut self, at: Ref) -> StoredCollection {
+    pub(super) fn take(&mut self, at: Ref) -> StoredCollection {
         self.unindex_fields(at);
         let (chunk, parts) = self.heap.parts(at);
         if parts.has_overflow() {

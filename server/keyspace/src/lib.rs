@@ -220,6 +220,7 @@ mod survey;
 mod table;
 #[cfg(test)]
 mod tests;
+mod undo;
 mod victims;
 mod watch;
 pub use databases::DatabaseStats;

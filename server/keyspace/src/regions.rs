@@ -18,6 +18,7 @@ use larder_base::clock::{Tick, UnixMs};
 use larder_base::ids::{DatabaseNo, PartitionId};
 use larder_base::map_epoch::PartitionMapEpoch;
 use larder_protocol::{Slot, slot_of};
+use std::ops::Range;
 use std::sync::Arc;
 
 /// The items that a partition holds, in several databases. Methods work on the selected database unless they say
@@ -204,6 +205,19 @@ impl Keyspace {
     /// If the key is absent: callers look it up first.
     pub fn edit_string(&mut self, key: &[u8], length: usize, touch: Option<Tick>, edit: impl FnOnce(&mut [u8])) {
         self.of_mut(key).edit_string(key, length, touch, edit);
+    }
+
+    /// [`Keyspace::edit_string`] for an `edit` that changes no byte outside of `range`. Under a savepoint only those
+    /// bytes are saved, rather than the whole string.
+    pub fn edit_string_range(
+        &mut self,
+        key: &[u8],
+        length: usize,
+        range: Range<usize>,
+        touch: Option<Tick>,
+        edit: impl FnOnce(&mut [u8]),
+    ) {
+        self.of_mut(key).edit_string_range(key, length, range, touch, edit);
     }
 
     /// Calls `edit` to change the collection at `key`, and removes it if it is empty afterwards. An item that has

@@ -9,6 +9,7 @@ use super::heap::Heap;
 use super::items::{Content, Items};
 use super::recency::AccessTracking;
 use super::table::Table;
+use super::undo::UndoLog;
 use super::watch::Watches;
 use super::{
     Deadline, EvictionOrder, EvictionPolicy, HashSeed, ItemRef, LfuParameters, Policies, ValueRef, Victim, WatchToken,
@@ -21,6 +22,7 @@ use larder_base::random::mix;
 use siphasher::sip::SipHasher13;
 use smallvec::SmallVec;
 use std::hash::Hasher;
+use std::ops::Range;
 use std::sync::Arc;
 
 /// The items of one partition, in several databases. Methods work on the selected database unless they say otherwise.
@@ -39,6 +41,10 @@ pub struct Region {
     pub(super) tick: Tick,
     /// The sizes up to which collections are stored as small ones.
     pub(super) limits: Limits,
+    /// The undo log, while there is a savepoint.
+    pub(super) undo: Option<Box<UndoLog>>,
+    /// An empty undo log, whose buffers the next savepoint reuses.
+    pub(super) spare_undo: Option<Box<UndoLog>>,
 }
 
 impl Region {
@@ -54,6 +60,8 @@ impl Region {
             policies: Policies::default(),
             tick: 0,
             limits: Limits::DEFAULT,
+            undo: None,
+            spare_undo: None,
         }
     }
 
@@ -154,13 +162,16 @@ impl Region {
 
     /// [`Region::set_string`] for callers that know the key's hash already.
     pub fn set_string_hashed(&mut self, hash: u64, key: &[u8], value: &[u8], deadline: Deadline, touch: Option<Tick>) {
-        self.watches.signal(key);
+        self.signal(key);
         let tick = self.use_at(touch);
         let Some((place, at)) = self.items.find(hash, key) else {
             changes::note(self.database, key, ChangeKind::Added);
             let deadline = if let Deadline::At(at) = deadline { Some(at) } else { None };
             if let Some(snapshot_reader) = &mut self.snapshot_reader {
                 snapshot_reader.added(hash, key);
+            }
+            if let Some(log) = &mut self.undo {
+                log.before_insert((self.database, hash, key));
             }
             self.items.insert(hash, key, Content::Value(value), deadline, tick);
             return;
@@ -172,23 +183,41 @@ impl Region {
             Deadline::Clear => None,
             Deadline::At(at) => Some(at),
         };
+        if let Some(log) = &mut self.undo {
+            log.before_discard((self.database, hash, key), &mut self.items, at);
+        }
         self.items.write((place, at), key, Content::Value(value), deadline, touch.map(|_| tick), |_| {});
     }
 
     /// Changes the string at `key` in place: makes it `length` bytes long (cut, or padded with zeros), then passes it
-    /// to `edit`. The deadline stays. The key must exist and hold a string.
+    /// to `edit`, which may change the bytes in `range`. The deadline stays. The key must exist and hold a string.
     ///
     /// # Panics
     /// If the key is absent: callers look it up first.
-    pub fn edit_string(&mut self, key: &[u8], length: usize, touch: Option<Tick>, edit: impl FnOnce(&mut [u8])) {
+    pub fn edit_string_range(
+        &mut self,
+        key: &[u8],
+        length: usize,
+        range: Range<usize>,
+        touch: Option<Tick>,
+        edit: impl FnOnce(&mut [u8]),
+    ) {
         let hash = self.hash(key);
         let (place, at) = self.items.find(hash, key).expect("the caller has looked the key up");
         changes::note_edit(self.database, key);
-        self.watches.signal(key);
+        self.signal(key);
         let touch = touch.map(|tick| self.use_at(Some(tick)));
         self.save_pre_image(hash, at);
         let deadline = self.items.heap.deadline(at);
+        if let Some(log) = &mut self.undo {
+            log.before_patch((self.database, hash, key), &self.items, at, (length, range));
+        }
         self.items.write((place, at), key, Content::Resized(length), deadline, touch, edit);
+    }
+
+    /// [`Region::edit_string_range`] for the whole string.
+    pub fn edit_string(&mut self, key: &[u8], length: usize, touch: Option<Tick>, edit: impl FnOnce(&mut [u8])) {
+        self.edit_string_range(key, length, 0..length, touch, edit);
     }
 
     /// Sets or removes an item's deadline; returns false if there is no such item. Its recency stays.
@@ -196,8 +225,11 @@ impl Region {
         let hash = self.hash(key);
         let Some((place, at)) = self.items.find(hash, key) else { return false };
         changes::note(self.database, key, ChangeKind::Changed);
-        self.watches.signal(key);
+        self.signal(key);
         self.save_pre_image(hash, at);
+        if let Some(log) = &mut self.undo {
+            log.before_deadline((self.database, hash, key), self.items.heap.deadline(at));
+        }
         self.items.write((place, at), key, Content::Kept, deadline, None, |_| {});
         true
     }
@@ -225,8 +257,11 @@ impl Region {
         let hash = self.hash(key);
         let Some((place, at)) = self.items.find(hash, key) else { return false };
         changes::note(self.database, key, how(&self.items.heap, at));
-        self.watches.signal(key);
+        self.signal(key);
         self.save_pre_image(hash, at);
+        if let Some(log) = &mut self.undo {
+            log.before_discard((self.database, hash, key), &mut self.items, at);
+        }
         self.items.remove(hash, (place, at));
         true
     }
@@ -234,6 +269,7 @@ impl Region {
     /// Empties the database in O(1). Returns its former content, which the caller should drop after releasing the lock.
     /// Every watched key that existed counts as changed.
     pub fn clear(&mut self) -> impl Send + use<> {
+        debug_assert!(self.undo.is_none(), "a flush cannot be undone");
         changes::note(self.database, b"", ChangeKind::Cleared);
         let empty = self.empty_items(self.database);
         let old = std::mem::replace(&mut self.items, empty);

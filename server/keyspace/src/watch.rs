@@ -71,24 +71,22 @@ impl Watches {
         touched
     }
 
-    /// Must be called when a key changes: sets and removes its tokens, and lists it as touched if it is awaited.
+    /// Whether any key is watched or awaited.
     #[inline]
-    pub(super) fn signal(&mut self, key: &[u8]) {
-        if self.any {
-            self.signal_watched(key);
-        }
+    pub(super) fn has_keys(&self) -> bool {
+        self.any
     }
 
-    #[inline(never)]
-    fn signal_watched(&mut self, key: &[u8]) {
+    /// Must be called when a key changes: lists it as touched if it is awaited, and removes its tokens. Returns those,
+    /// for the caller to set.
+    pub(super) fn signal(&mut self, key: &[u8]) -> Vec<WatchToken> {
         if let Some((key, _)) = self.awaited.get_key_value(key) {
             let key = Arc::clone(key);
             self.touch(key);
         }
-        for token in self.tokens.remove(key).unwrap_or_default() {
-            token.store(true, Ordering::Release);
-        }
+        let tokens = self.tokens.remove(key).unwrap_or_default();
         self.shrink();
+        tokens
     }
 
     fn touch(&mut self, key: Arc<[u8]>) {
@@ -99,7 +97,7 @@ impl Watches {
         }
     }
 
-    /// Like `signal`, for all watched and awaited keys for which `changed` returns true.
+    /// Like `signal`, for all watched and awaited keys for which `changed` returns true. Sets their tokens.
     pub(super) fn signal_all(&mut self, changed: impl Fn(&[u8]) -> bool) {
         self.tokens.retain(|key, tokens| {
             let changed = changed(key);

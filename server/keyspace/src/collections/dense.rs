@@ -195,6 +195,25 @@ impl<E: NamedElement> Dense<E> {
         removed
     }
 
+    /// The inverse of [`Dense::remove`]: puts an element at `place`, and makes the one that is there the last.
+    pub(crate) fn restore(&mut self, place: u32, element: E) {
+        let last = self.push(element);
+        if place == last {
+            return;
+        }
+        let [(one, hash_of_moved), (other, hash_of_restored)] = [place, last].map(|index| {
+            let hash = *self.hashes.at(index);
+            (self.table.find(spread(hash), |found| found == index).expect("elements are in the table").0, hash)
+        });
+        self.table.replace(one, last);
+        self.table.replace(other, place);
+        self.hashes.set(last, hash_of_moved);
+        self.hashes.set(place, hash_of_restored);
+        let mut element = self.pages[last as usize / PAGE].pop().expect("it was pushed");
+        std::mem::swap(&mut self.pages[place as usize / PAGE][place as usize % PAGE], &mut element);
+        self.pages[last as usize / PAGE].push(element);
+    }
+
     pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = &E> + Clone {
         self.pages.iter().flatten()
     }

@@ -8,9 +8,11 @@ mod deadlines;
 mod large;
 pub(super) mod timed;
 
+use super::inverse::Recorder;
 use super::listpack::{self, Element, Elements, Needle};
 use super::{Edit, Large, StoredCollection, compact, form};
 use larder_base::clock::UnixMs;
+pub(super) use large::Inverse;
 pub use large::LargeHash;
 
 #[derive(Clone, Copy)]
@@ -234,13 +236,13 @@ impl<'a> Iterator for Pairs<'a> {
 pub struct HashMut<'a, 'b>(pub &'b mut Edit<'a>);
 
 /// The stored form of a hash that is being changed.
-enum Form<'a> {
+enum Form<'a, 'j> {
     Compact(&'a mut Vec<u8>),
     Timed(&'a mut Vec<u8>),
-    Large(&'a mut LargeHash),
+    Large(&'a mut LargeHash, &'a mut Recorder<'j>),
 }
 
-impl HashMut<'_, '_> {
+impl<'a> HashMut<'a, '_> {
     pub fn read(&self) -> HashRef<'_> {
         let hash = match &*self.0.stored {
             StoredCollection::Compact(bytes) => HashRef::compact(bytes),
@@ -254,11 +256,11 @@ impl HashMut<'_, '_> {
 
     /// In a small hash, removes expired fields first: this costs next to nothing, and they would count towards the
     /// limits otherwise.
-    fn form(&mut self) -> Form<'_> {
+    fn form(&mut self) -> Form<'_, 'a> {
         let now = self.0.now;
         match &mut *self.0.stored {
             StoredCollection::Large(large) => match &mut **large {
-                Large::Hash(hash) => Form::Large(hash),
+                Large::Hash(hash) => Form::Large(hash, &mut self.0.recorder),
                 _ => unreachable!("the kind was checked"),
             },
             StoredCollection::Compact(bytes) => {
@@ -298,8 +300,8 @@ impl HashMut<'_, '_> {
         }
         let now = self.0.now;
         let (added, count) = match self.form() {
-            Form::Large(hash) => {
-                let (place, added) = hash.put(field, value);
+            Form::Large(hash, recorder) => {
+                let (place, added) = hash.put(field, value, recorder);
                 let was_expired = hash.deadline(place).is_some_and(|deadline| deadline <= now);
                 if was_expired || !keep {
                     hash.set_deadline(place, None);
@@ -354,8 +356,9 @@ impl HashMut<'_, '_> {
             *bytes = timed::from_plain(bytes);
         }
         match self.form() {
-            Form::Large(hash) => {
+            Form::Large(hash, recorder) => {
                 if let Some(place) = hash.fields.find(field) {
+                    hash.record_field(place, recorder);
                     hash.set_deadline(place, deadline);
                 }
             }
@@ -375,9 +378,9 @@ impl HashMut<'_, '_> {
     pub fn remove(&mut self, field: &[u8]) -> bool {
         let now = self.0.now;
         let removed = match self.form() {
-            Form::Large(hash) => hash.fields.find(field).is_some_and(|place| {
+            Form::Large(hash, recorder) => hash.fields.find(field).is_some_and(|place| {
                 let alive = hash.deadline(place).is_none_or(|deadline| deadline > now);
-                hash.remove_at(place);
+                hash.remove_at(place, recorder);
                 alive
             }),
             Form::Timed(bytes) => {
@@ -400,7 +403,7 @@ impl HashMut<'_, '_> {
             StoredCollection::Compact(bytes) if form::of(bytes) == form::TIMED_HASH => timed::drop_expired(bytes, now),
             StoredCollection::Compact(_) => 0,
             StoredCollection::Large(large) => match &mut **large {
-                Large::Hash(hash) => hash.drop_expired(now, limit),
+                Large::Hash(hash) => hash.drop_expired(now, limit, &mut self.0.recorder),
                 _ => unreachable!("the kind was checked"),
             },
         };

@@ -1,12 +1,17 @@
 //! Lists: one buffer of listpack entries, or, if large, a deque of such buffers.
 
+mod undo;
+
+use super::inverse::Recorder;
 use super::limits::NodeLimit;
 use super::listpack::{self, Element, Elements, FRAME_BYTES, Needle};
 pub use super::node::End;
 use super::node::Node;
+use super::small::SmallBytes;
 use super::{Edit, Large, StoredCollection, compact, form};
 use std::collections::VecDeque;
 use std::ops::Range;
+pub(super) use undo::Inverse;
 
 /// A list up to this size is a single buffer. Redis allows longer listpacks, but moving kilobytes at each push would be
 /// slower than nodes. [`LargeList`] notes whether Redis would still use a listpack, since that is what commands report.
@@ -83,19 +88,13 @@ impl LargeList {
         self.nodes.insert(number, node);
     }
 
-    fn drop_node(&mut self, number: usize) {
-        if let Some(node) = self.nodes.remove(number) {
-            self.node_bytes -= node.bytes();
-            self.length -= node.count();
-        }
-        self.shrink();
-    }
-
     /// Removes several nodes at once, so that those behind them are moved only once.
-    fn drop_nodes(&mut self, numbers: Range<usize>) {
+    fn drop_nodes(&mut self, numbers: Range<usize>, recorder: &mut Recorder<'_>) {
+        let first = numbers.start;
         for node in self.nodes.drain(numbers) {
             self.node_bytes -= node.bytes();
             self.length -= node.count();
+            recorder.record(|| Inverse::Dropped(first, node));
         }
         self.shrink();
     }
@@ -113,7 +112,7 @@ impl LargeList {
         }
     }
 
-    fn push(&mut self, end: End, bytes: &[u8], limit: NodeLimit) {
+    fn push(&mut self, end: End, bytes: &[u8], limit: NodeLimit, recorder: &mut Recorder<'_>) {
         if self.node_at(end).is_none_or(|node| !node.has_room(bytes.len(), limit)) {
             if !self.nodes.is_empty() {
                 let full = self.number(end);
@@ -124,17 +123,17 @@ impl LargeList {
         }
         let number = self.number(end);
         self.change(number, |node| node.push(end, &listpack::entry(bytes)));
+        recorder.record(|| Inverse::Pushed(end));
     }
 
     /// Removes the element at an end. The list must not be empty.
-    fn pop(&mut self, end: End) {
+    fn pop(&mut self, end: End, recorder: &mut Recorder<'_>) {
         let number = self.number(end);
-        if self.change(number, |node| {
-            node.pop(end);
-            node.count() == 0
-        }) {
-            self.drop_node(number);
+        if self.nodes[number].count() == 1 {
+            return self.drop_nodes(number..number + 1, recorder);
         }
+        recorder.record(|| Inverse::Popped(end, SmallBytes::new(self.nodes[number].entry_at(end))));
+        self.change(number, |node| node.pop(end));
     }
 
     /// The node that has element `index`, and the element's index in it. Searches from the nearer end.
@@ -158,63 +157,63 @@ impl LargeList {
         unreachable!("the index is within the list")
     }
 
-    fn set(&mut self, index: usize, bytes: &[u8], limit: NodeLimit) {
+    fn set(&mut self, index: usize, bytes: &[u8], limit: NodeLimit, recorder: &mut Recorder<'_>) {
         let (number, place) = self.locate(index);
         let entry = listpack::entry(bytes);
         let fits = FRAME_BYTES + self.nodes[number].entries().len() + entry.len() <= limit.bytes;
         if fits || self.nodes[number].count() == 1 {
-            self.change(number, |node| node.replace(place, &entry));
+            self.edit(number, recorder, |node| node.replace(place, &entry));
         } else {
-            self.insert(index, bytes, limit);
-            self.remove(index + 1, 1);
+            self.insert(index, bytes, limit, recorder);
+            self.remove(index + 1, 1, recorder);
         }
     }
 
-    fn insert(&mut self, index: usize, bytes: &[u8], limit: NodeLimit) {
+    fn insert(&mut self, index: usize, bytes: &[u8], limit: NodeLimit, recorder: &mut Recorder<'_>) {
         if index == self.length {
-            return self.push(End::Right, bytes, limit);
+            return self.push(End::Right, bytes, limit, recorder);
         }
         if index == 0 {
-            return self.push(End::Left, bytes, limit);
+            return self.push(End::Left, bytes, limit, recorder);
         }
         let (number, place) = self.locate(index);
         let entry = listpack::entry(bytes);
         if self.nodes[number].has_room(bytes.len(), limit) {
-            self.change(number, |node| node.insert(place, &entry));
+            self.edit(number, recorder, |node| node.insert(place, &entry));
         } else if place == 0 && self.nodes[number - 1].has_room(bytes.len(), limit) {
-            self.change(number - 1, |node| node.push(End::Right, &entry));
+            self.edit(number - 1, recorder, |node| node.push(End::Right, &entry));
         } else {
             if place > 0 {
-                let rest = self.change(number, |node| node.split_off(place));
-                self.put_node(number + 1, rest);
+                let rest = self.edit(number, recorder, |node| node.split_off(place));
+                self.add_node(number + 1, rest, recorder);
             }
             let at = if place > 0 { number + 1 } else { number };
             if place > 0 && self.nodes[number].has_room(bytes.len(), limit) {
-                self.change(number, |node| node.push(End::Right, &entry));
+                self.edit(number, recorder, |node| node.push(End::Right, &entry));
             } else {
-                self.put_node(at, Node::of(&entry, 1));
+                self.add_node(at, Node::of(&entry, 1), recorder);
             }
         }
     }
 
     /// Removes `count` elements from number `index` on.
-    fn remove(&mut self, index: usize, mut count: usize) {
+    fn remove(&mut self, index: usize, mut count: usize, recorder: &mut Recorder<'_>) {
         if count == 0 {
             return;
         }
         let (mut number, place) = self.locate(index);
         if place > 0 {
             let here = (self.nodes[number].count() - place).min(count);
-            self.change(number, |node| node.remove(place, here));
+            self.edit(number, recorder, |node| node.remove(place, here));
             (number, count) = (number + 1, count - here);
         }
         let mut end = number;
         while let Some(node) = self.nodes.get(end).filter(|node| node.count() <= count) {
             (end, count) = (end + 1, count - node.count());
         }
-        self.drop_nodes(number..end);
+        self.drop_nodes(number..end, recorder);
         if count > 0 {
-            self.change(number, |node| node.remove(0, count));
+            self.edit(number, recorder, |node| node.remove(0, count));
         }
     }
 
@@ -351,7 +350,7 @@ impl<'a> Iterator for ListBackIter<'a> {
 /// A list that a command is changing.
 pub struct ListMut<'a, 'b>(pub &'b mut Edit<'a>);
 
-impl ListMut<'_, '_> {
+impl<'a> ListMut<'a, '_> {
     pub fn read(&self) -> ListRef<'_> {
         match &*self.0.stored {
             StoredCollection::Compact(bytes) => ListRef::Compact(bytes),
@@ -378,7 +377,8 @@ impl ListMut<'_, '_> {
         };
         let length = self.read().len();
         if self.limit().is_exceeded(FRAME_BYTES + held + bytes, length + elements) {
-            self.large().listpack = false;
+            let (list, recorder) = self.large();
+            list.set_listpack(false, recorder);
         }
     }
 
@@ -399,7 +399,8 @@ impl ListMut<'_, '_> {
             }
         }
         let limit = self.limit();
-        self.large().push(end, bytes, limit);
+        let (list, recorder) = self.large();
+        list.push(end, bytes, limit, recorder);
     }
 
     /// Passes the element at an end to `show`, then removes it. The list must not be empty.
@@ -416,7 +417,10 @@ impl ListMut<'_, '_> {
                 };
                 compact::remove(held, at, 1);
             }
-            StoredCollection::Large(_) => self.large().pop(end),
+            StoredCollection::Large(_) => {
+                let (list, recorder) = self.large();
+                list.pop(end, recorder);
+            }
         }
         shown
     }
@@ -424,21 +428,21 @@ impl ListMut<'_, '_> {
     pub fn set(&mut self, index: usize, bytes: &[u8]) {
         self.0.changed = true;
         let limit = self.limit();
-        self.rearrange(|list| list.set(index, bytes, limit));
+        self.rearrange(|list, recorder| list.set(index, bytes, limit, recorder));
     }
 
     /// Inserts an element before element number `index`.
     pub fn insert(&mut self, index: usize, bytes: &[u8]) {
         self.0.changed = true;
         let limit = self.limit();
-        self.rearrange(|list| list.insert(index, bytes, limit));
+        self.rearrange(|list, recorder| list.insert(index, bytes, limit, recorder));
     }
 
     /// Removes `count` elements from number `index` on.
     pub fn remove(&mut self, index: usize, count: usize) {
         if count > 0 {
             self.0.changed = true;
-            self.rearrange(|list| list.remove(index, count));
+            self.rearrange(|list, recorder| list.remove(index, count, recorder));
         }
     }
 
@@ -460,7 +464,7 @@ impl ListMut<'_, '_> {
         }
         found.sort_unstable();
         self.0.changed = true;
-        self.rearrange(|list| list.remove_all(&found));
+        self.rearrange(|list, recorder| list.remove_all(&found, recorder));
         found.len()
     }
 
@@ -473,19 +477,19 @@ impl ListMut<'_, '_> {
             && list.nodes.len() == 1
             && !limit.is_exceeded(FRAME_BYTES + list.entry_bytes(), list.length)
         {
-            list.listpack = true;
+            list.set_listpack(true, &mut self.0.recorder);
         }
     }
 
     /// Calls `change` to change the list in its large form. A small list becomes small again afterwards if it still
     /// fits.
-    fn rearrange(&mut self, change: impl FnOnce(&mut LargeList)) {
+    fn rearrange(&mut self, change: impl FnOnce(&mut LargeList, &mut Recorder<'_>)) {
         let small = matches!(self.0.stored, StoredCollection::Compact(_));
-        change(self.large());
+        let (list, recorder) = self.large();
+        change(list, recorder);
         if !small {
             return;
         }
-        let list = self.large();
         if compact::HEAD + list.entry_bytes() <= COMPACT_BYTES_MAX {
             let mut bytes = compact::new(form::LIST);
             list.nodes.iter().for_each(|node| bytes.extend_from_slice(node.entries()));
@@ -494,8 +498,8 @@ impl ListMut<'_, '_> {
         }
     }
 
-    /// The list in its large form; converts it if it is small.
-    fn large(&mut self) -> &mut LargeList {
+    /// The list in its large form, and the recorder for its changes. Converts the list if it is small.
+    fn large(&mut self) -> (&mut LargeList, &mut Recorder<'a>) {
         if let StoredCollection::Compact(bytes) = &*self.0.stored {
             let mut list = LargeList::new(true);
             if compact::count(bytes) > 0 {
@@ -505,7 +509,7 @@ impl ListMut<'_, '_> {
         }
         match &mut *self.0.stored {
             StoredCollection::Large(large) => match &mut **large {
-                Large::List(list) => list,
+                Large::List(list) => (list, &mut self.0.recorder),
                 _ => unreachable!("the kind was checked"),
             },
             StoredCollection::Compact(_) => unreachable!("it was made large"),
@@ -515,19 +519,27 @@ impl ListMut<'_, '_> {
 
 impl LargeList {
     /// Removes the elements with these numbers, which must be sorted. Each node is rebuilt only once.
-    fn remove_all(&mut self, indexes: &[usize]) {
+    fn remove_all(&mut self, indexes: &[usize], recorder: &mut Recorder<'_>) {
         let mut indexes = indexes.iter().copied().peekable();
         let mut first = 0;
         for number in 0..self.nodes.len() {
             let Some(next) = indexes.peek().copied() else { break };
             let end = first + self.nodes[number].count();
             if next < end {
-                self.change(number, |node| node.retain(|place| indexes.next_if_eq(&(first + place)).is_none()));
+                self.edit(number, recorder, |node| node.retain(|place| indexes.next_if_eq(&(first + place)).is_none()));
             }
             first = end;
         }
         // Empty nodes hold no memory, so the account need not be updated.
-        self.nodes.retain(|node| node.count() > 0);
+        let mut kept = 0;
+        self.nodes.retain(|node| {
+            if node.count() == 0 {
+                recorder.record(|| Inverse::Dropped(kept, Node::default()));
+                return false;
+            }
+            kept += 1;
+            true
+        });
         self.shrink();
     }
 }

@@ -19,6 +19,7 @@ pub mod decoding;
 pub mod dense;
 pub mod encoding;
 pub mod hash;
+pub(crate) mod inverse;
 pub mod limits;
 pub mod list;
 pub mod listpack;
@@ -33,6 +34,7 @@ mod tree;
 
 use super::HashSeed;
 use hash::{HashRef, LargeHash};
+use inverse::Recorder;
 use larder_base::clock::UnixMs;
 use limits::Limits;
 use list::{LargeList, ListRef};
@@ -241,9 +243,15 @@ pub struct Edit<'a> {
     /// Hash fields with a deadline up to this instant count as absent.
     pub(crate) now: UnixMs,
     pub(crate) changed: bool,
+    /// Receives the inverses of the changes. It is only on for a collection that was large before the edit.
+    pub(crate) recorder: Recorder<'a>,
 }
 
-impl Edit<'_> {
+impl<'a> Edit<'a> {
+    pub(crate) fn new(stored: &'a mut StoredCollection, seed: HashSeed, limits: &'a Limits, now: UnixMs) -> Self {
+        Self { stored, seed, limits, now, changed: false, recorder: Recorder::NONE }
+    }
+
     /// The size of a small collection; 0 for a large one.
     fn small_bytes(&self) -> usize {
         match &*self.stored {

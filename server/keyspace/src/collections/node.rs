@@ -84,6 +84,14 @@ impl Node {
         self.count += 1;
     }
 
+    /// The encoded entry at an end. The node must not be empty.
+    pub(super) fn entry_at(&self, end: End) -> &[u8] {
+        match end {
+            End::Left => &self.buffer[self.start..listpack::skip(&self.buffer, self.start)],
+            End::Right => &self.buffer[listpack::previous(&self.buffer, self.buffer.len())..],
+        }
+    }
+
     /// Removes the element at an end. The node must not be empty.
     pub(super) fn pop(&mut self, end: End) {
         match end {

@@ -1,6 +1,7 @@
 //! Sets: sorted integers, listpack entries, or, if large, a hash table.
 
 use super::dense::{Dense, NamedElement};
+use super::inverse::Recorder;
 use super::listpack::{self, Element, Elements, Needle};
 use super::small::SmallBytes;
 use super::{Edit, Large, StoredCollection, compact, form};
@@ -24,6 +25,18 @@ impl NamedElement for Member {
 }
 
 pub struct LargeSet(Dense<Member>);
+
+/// The inverse of a change of a large set.
+pub(super) enum Inverse {
+    Added,
+    Removed(u32, Member),
+}
+
+impl Inverse {
+    pub(super) fn heap_bytes(&self) -> usize {
+        if let Self::Removed(_, member) = self { member.heap_bytes() } else { 0 }
+    }
+}
 
 impl LargeSet {
     pub(super) fn new(seed: HashSeed) -> Self {
@@ -59,6 +72,18 @@ impl LargeSet {
             self.0.push(Member(SmallBytes::new(member)));
         }
         new
+    }
+
+    fn remove_at(&mut self, place: u32, recorder: &mut Recorder<'_>) {
+        let member = self.0.remove(place);
+        recorder.record(|| Inverse::Removed(place, member));
+    }
+
+    pub(super) fn undo(&mut self, inverse: Inverse) {
+        match inverse {
+            Inverse::Added => drop(self.0.remove(self.len() as u32 - 1)),
+            Inverse::Removed(place, member) => self.0.restore(place, member),
+        }
     }
 
     #[cfg(any(test, feature = "testing"))]
@@ -319,7 +344,13 @@ impl SetMut<'_, '_> {
         let may_join = self.may_join(member, exceeds_value_limit);
         let added = match &mut *self.0.stored {
             StoredCollection::Large(large) => match &mut **large {
-                Large::Set(set) => set.add(member),
+                Large::Set(set) => {
+                    let added = set.add(member);
+                    if added {
+                        self.0.recorder.record(|| Inverse::Added);
+                    }
+                    added
+                }
                 _ => unreachable!("the kind was checked"),
             },
             StoredCollection::Compact(bytes) if is_integers(bytes) => match parse_i64(member) {
@@ -368,7 +399,7 @@ impl SetMut<'_, '_> {
     pub fn remove(&mut self, member: &[u8]) -> bool {
         let removed = match &mut *self.0.stored {
             StoredCollection::Large(large) => match &mut **large {
-                Large::Set(set) => set.0.find(member).map(|place| set.0.remove(place)).is_some(),
+                Large::Set(set) => set.0.find(member).map(|place| set.remove_at(place, &mut self.0.recorder)).is_some(),
                 _ => unreachable!("the kind was checked"),
             },
             StoredCollection::Compact(bytes) if is_integers(bytes) => {
@@ -392,7 +423,10 @@ impl SetMut<'_, '_> {
         let mut text = Default::default();
         match &mut *self.0.stored {
             StoredCollection::Large(large) => match &mut **large {
-                Large::Set(set) => on_member(set.0.remove(place as u32).0.bytes()),
+                Large::Set(set) => {
+                    on_member(set.0.at(place as u32).name());
+                    set.remove_at(place as u32, &mut self.0.recorder);
+                }
                 _ => unreachable!("the kind was checked"),
             },
             StoredCollection::Compact(bytes) if is_integers(bytes) => {

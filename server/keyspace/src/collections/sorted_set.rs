@@ -1,6 +1,7 @@
 //! Sorted sets: members sorted by score, and those with equal scores by their bytes.
 
 use super::dense::{Dense, NamedElement};
+use super::inverse::Recorder;
 use super::listpack::{self, Element, Elements, Needle};
 use super::small::SmallBytes;
 use super::tree::{Tree, TreeEntry, order_bits};
@@ -30,6 +31,20 @@ impl NamedElement for ScoredMember {
 pub struct LargeSortedSet {
     members: Dense<ScoredMember>,
     order: Tree,
+}
+
+/// The inverse of a change of a large sorted set.
+pub(super) enum Inverse {
+    Added,
+    /// The member at this index had this score.
+    Scored(u32, f64),
+    Removed(u32, ScoredMember),
+}
+
+impl Inverse {
+    pub(super) fn heap_bytes(&self) -> usize {
+        if let Self::Removed(_, scored) = self { scored.heap_bytes() } else { 0 }
+    }
 }
 
 /// The outcome of [`SortedSetMut::set`].
@@ -100,11 +115,12 @@ impl LargeSortedSet {
 
     fn add(&mut self, member: &[u8], score: f64) {
         let place = self.members.push(ScoredMember { member: SmallBytes::new(member), score });
-        self.link(place, member, score);
+        self.link(place);
     }
 
-    fn link(&mut self, place: u32, member: &[u8], score: f64) {
-        self.order.insert(TreeEntry::new(score, place), &comparison(&self.members, score, member));
+    fn link(&mut self, place: u32) {
+        let scored = self.members.at(place);
+        self.order.insert(TreeEntry::new(scored.score, place), &comparison(&self.members, scored.score, scored.name()));
     }
 
     fn unlink(&mut self, place: u32) {
@@ -114,29 +130,63 @@ impl LargeSortedSet {
     }
 
     pub(super) fn set(&mut self, member: &[u8], score: f64) -> Scoring {
+        self.set_recorded(member, score, &mut { Recorder::NONE })
+    }
+
+    fn set_recorded(&mut self, member: &[u8], score: f64, recorder: &mut Recorder<'_>) -> Scoring {
         let Some(place) = self.members.find(member) else {
             self.add(member, score);
+            recorder.record(|| Inverse::Added);
             return Scoring::Added;
         };
-        if self.members.at(place).score == score {
+        let old = self.members.at(place).score;
+        if old == score {
             return Scoring::Same;
         }
-        self.unlink(place);
-        self.members.change(place, |scored| scored.score = score);
-        self.link(place, member, score);
+        self.rescore(place, score);
+        recorder.record(|| Inverse::Scored(place, old));
         Scoring::Updated
     }
 
-    fn remove(&mut self, member: &[u8]) -> bool {
+    fn rescore(&mut self, place: u32, score: f64) {
+        self.unlink(place);
+        self.members.change(place, |scored| scored.score = score);
+        self.link(place);
+    }
+
+    fn remove(&mut self, member: &[u8], recorder: &mut Recorder<'_>) -> bool {
         let Some(place) = self.members.find(member) else { return false };
+        let scored = self.remove_at(place);
+        recorder.record(|| Inverse::Removed(place, scored));
+        true
+    }
+
+    fn remove_at(&mut self, place: u32) -> ScoredMember {
         self.unlink(place);
         let last = self.len() as u32 - 1;
         if place != last {
             let scored = self.members.at(last);
             self.order.set_place(&comparison(&self.members, scored.score, scored.name()), place);
         }
-        self.members.remove(place);
-        true
+        self.members.remove(place)
+    }
+
+    pub(super) fn undo(&mut self, inverse: Inverse) {
+        let length = self.len() as u32;
+        match inverse {
+            Inverse::Added => drop(self.remove_at(length - 1)),
+            Inverse::Scored(place, score) => self.rescore(place, score),
+            Inverse::Removed(place, scored) if place == length => {
+                self.members.push(scored);
+                self.link(place);
+            }
+            Inverse::Removed(place, scored) => {
+                self.unlink(place);
+                self.members.restore(place, scored);
+                self.link(place);
+                self.link(length);
+            }
+        }
     }
 
     fn count_before(&self, before: &dyn Fn(f64, Candidate<'_>) -> bool) -> usize {
@@ -326,11 +376,12 @@ impl SortedSetMut<'_, '_> {
 
     /// Converts the set to a large one, in which a command then collects its result.
     pub fn begin_result(&mut self) {
+        self.0.keep_copy();
         self.enlarge();
     }
 
-    /// Must be called when the result is complete: converts the set to a small one if it fits (Redis:
-    /// `zsetConvertToListpackIfNeeded`).
+    /// Must follow [`SortedSetMut::begin_result`] when the result is complete: converts the set to a small one if it
+    /// fits (Redis: `zsetConvertToListpackIfNeeded`).
     pub fn end_result(&mut self) {
         let (set, limits) = (self.read(), self.0.limits);
         let fits = set.len() <= limits.sorted_set_entries as usize;
@@ -361,7 +412,7 @@ impl SortedSetMut<'_, '_> {
         let stays_small = self.0.stays_small(member.len(), exceeds_value_limit);
         let scoring = match &mut *self.0.stored {
             StoredCollection::Large(large) => match &mut **large {
-                Large::SortedSet(set) => set.set(member, score),
+                Large::SortedSet(set) => set.set_recorded(member, score, &mut self.0.recorder),
                 _ => unreachable!("the kind was checked"),
             },
             StoredCollection::Compact(bytes) => match compact::find(bytes, &Needle::new(member), 2) {
@@ -410,7 +461,7 @@ impl SortedSetMut<'_, '_> {
     pub fn remove(&mut self, member: &[u8]) -> bool {
         let removed = match &mut *self.0.stored {
             StoredCollection::Large(large) => match &mut **large {
-                Large::SortedSet(set) => set.remove(member),
+                Large::SortedSet(set) => set.remove(member, &mut self.0.recorder),
                 _ => unreachable!("the kind was checked"),
             },
             StoredCollection::Compact(bytes) => {

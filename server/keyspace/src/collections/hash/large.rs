@@ -3,6 +3,7 @@
 use super::deadlines::FieldDeadlines;
 use crate::HashSeed;
 use crate::collections::dense::{Dense, NamedElement};
+use crate::collections::inverse::Recorder;
 use crate::collections::listpack::Element;
 use crate::collections::small::SmallBytes;
 use larder_base::clock::UnixMs;
@@ -41,6 +42,29 @@ pub struct LargeHash {
     pub(super) fields: Dense<Field>,
     /// `None` if no field has a deadline.
     deadlines: Option<Box<FieldDeadlines>>,
+}
+
+/// The inverse of a change of a large hash.
+pub(in crate::collections) enum Inverse {
+    Added,
+    /// The field at this index had this value and deadline.
+    Changed(u32, SmallBytes, Option<UnixMs>),
+    Removed {
+        place: u32,
+        name: SmallBytes,
+        value: SmallBytes,
+        deadline: Option<UnixMs>,
+    },
+}
+
+impl Inverse {
+    pub(in crate::collections) fn heap_bytes(&self) -> usize {
+        match self {
+            Self::Added => 0,
+            Self::Changed(_, value, _) => value.heap_bytes(),
+            Self::Removed { name, value, .. } => name.heap_bytes() + value.heap_bytes(),
+        }
+    }
 }
 
 impl LargeHash {
@@ -94,19 +118,23 @@ impl LargeHash {
     }
 
     /// Adds a field, or changes its value and keeps its deadline. Returns its index, and whether it was added.
-    pub(super) fn put(&mut self, field: &[u8], value: &[u8]) -> (u32, bool) {
+    pub(super) fn put(&mut self, field: &[u8], value: &[u8], recorder: &mut Recorder<'_>) -> (u32, bool) {
         match self.fields.find(field) {
             Some(place) => {
+                self.record_field(place, recorder);
                 self.fields.change(place, |field| field.value = SmallBytes::new(value));
                 (place, false)
             }
-            None => (self.fields.push(Field { name: SmallBytes::new(field), value: SmallBytes::new(value) }), true),
+            None => {
+                recorder.record(|| Inverse::Added);
+                (self.fields.push(Field { name: SmallBytes::new(field), value: SmallBytes::new(value) }), true)
+            }
         }
     }
 
     /// Adds a field. Returns false if it existed already.
     pub(in crate::collections) fn add(&mut self, field: &[u8], value: &[u8], deadline: Option<UnixMs>) -> bool {
-        let (place, added) = self.put(field, value);
+        let (place, added) = self.put(field, value, &mut { Recorder::NONE });
         if deadline.is_some() {
             self.set_deadline(place, deadline);
         }
@@ -124,9 +152,31 @@ impl LargeHash {
         }
     }
 
-    pub(super) fn remove_at(&mut self, place: u32) {
+    /// Records the value and deadline of a field, before either changes.
+    pub(super) fn record_field(&self, place: u32, recorder: &mut Recorder<'_>) {
+        recorder.record(|| Inverse::Changed(place, self.fields.at(place).value.clone(), self.deadline(place)));
+    }
+
+    pub(in crate::collections) fn undo(&mut self, inverse: Inverse) {
+        let length = self.len() as u32;
+        match inverse {
+            Inverse::Added => self.remove_at(length - 1, &mut { Recorder::NONE }),
+            Inverse::Changed(place, value, deadline) => {
+                self.fields.change(place, |field| field.value = value);
+                self.set_deadline(place, deadline);
+            }
+            Inverse::Removed { place, name, value, deadline } => {
+                self.fields.restore(place, Field { name, value });
+                self.set_deadline(length, self.deadline(place));
+                self.set_deadline(place, deadline);
+            }
+        }
+    }
+
+    pub(super) fn remove_at(&mut self, place: u32, recorder: &mut Recorder<'_>) {
         let last = self.len() as u32 - 1;
-        self.fields.remove(place);
+        let Field { name, value } = self.fields.remove(place);
+        recorder.record(|| Inverse::Removed { place, name, value, deadline: self.deadline(place) });
         self.set_deadline(place, None);
         if place != last
             && let Some(deadlines) = &mut self.deadlines
@@ -136,13 +186,13 @@ impl LargeHash {
     }
 
     /// Removes at most `limit` of the fields that have expired at `now`; returns how many.
-    pub(super) fn drop_expired(&mut self, now: UnixMs, limit: usize) -> usize {
+    pub(super) fn drop_expired(&mut self, now: UnixMs, limit: usize, recorder: &mut Recorder<'_>) -> usize {
         let mut dropped = 0;
         while dropped < limit
             && let Some((deadline, place)) = self.deadlines.as_ref().and_then(|deadlines| deadlines.first())
             && deadline <= now
         {
-            self.remove_at(place);
+            self.remove_at(place, recorder);
             dropped += 1;
         }
         dropped

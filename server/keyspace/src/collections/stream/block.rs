@@ -15,6 +15,7 @@
 
 use super::id::StreamId;
 use super::sequence::Keyed;
+use crate::collections::inverse::Splice;
 use crate::collections::limits::Limits;
 use crate::collections::listpack::{Element, FRAME_BYTES};
 use crate::collections::{allocated_bytes, listpack};
@@ -93,6 +94,18 @@ impl Block {
 
     pub(super) fn bytes(&self) -> &[u8] {
         &self.bytes
+    }
+
+    /// The numbers of live and deleted entries as they are encoded, and the bytes that follow them.
+    pub(super) fn split(&self) -> (&[u8], &[u8]) {
+        self.bytes.split_at(listpack::nth(&self.bytes, 0, 2))
+    }
+
+    /// Undoes a change of both parts of [`Block::split`].
+    pub(super) fn restore(&mut self, counts: &[u8], rest: &Splice) {
+        let end = self.split().0.len();
+        rest.apply(&mut self.bytes, end);
+        listpack::replace(&mut self.bytes, 0, end, counts);
     }
 
     fn head(&self) -> Head {

@@ -87,6 +87,33 @@ pub struct Group {
     by_name: Vec<u32>,
     free: Vec<u32>,
     consumer_bytes: usize,
+    /// The inverses of the changes of the current edit, if it records them.
+    pub(super) inverses: Option<Vec<GroupInverse>>,
+}
+
+/// The inverse of a change of a group's consumers or pending entries.
+pub(super) enum GroupInverse {
+    /// This entry was not pending.
+    Assigned(StreamId),
+    /// An entry was pending like this.
+    Pending(PendingEntry),
+    Times {
+        number: u32,
+        seen_ms: i64,
+        active_ms: i64,
+    },
+    /// `reused` says whether the number came from the free list.
+    Created {
+        number: u32,
+        reused: bool,
+    },
+    /// A consumer was deleted. If it was the last one, `free` is the free list that was dropped with it.
+    Deleted {
+        name: Box<[u8]>,
+        seen_ms: i64,
+        active_ms: i64,
+        free: Vec<u32>,
+    },
 }
 
 impl Group {
@@ -101,6 +128,7 @@ impl Group {
             by_name: Vec::new(),
             free: Vec::new(),
             consumer_bytes: 0,
+            inverses: None,
         }
     }
 
@@ -159,6 +187,7 @@ impl Group {
         let place = self.place(name).err()?;
         let consumer = Consumer { name: name.into(), seen_ms, active_ms: -1, pending: Sequence::default() };
         self.consumer_bytes += consumer.bytes();
+        let reused = !self.free.is_empty();
         let number = match self.free.pop() {
             Some(number) => {
                 self.consumers[number as usize] = Some(consumer);
@@ -170,6 +199,7 @@ impl Group {
             }
         };
         self.by_name.insert(place, number);
+        self.record(GroupInverse::Created { number, reused });
         Some(ConsumerRef(number))
     }
 
@@ -177,6 +207,7 @@ impl Group {
     pub fn get_or_create_consumer(&mut self, name: &[u8], now_ms: i64) -> ConsumerRef {
         match self.find(name) {
             Some(found) => {
+                self.record_times(found.0);
                 self.change(found.0, |consumer| consumer.seen_ms = now_ms);
                 found
             }
@@ -186,6 +217,7 @@ impl Group {
 
     /// Notes that a consumer received entries.
     pub fn set_active(&mut self, of: ConsumerRef, now_ms: i64) {
+        self.record_times(of.0);
         self.change(of.0, |consumer| consumer.active_ms = now_ms);
     }
 
@@ -196,6 +228,10 @@ impl Group {
         let consumer = self.consumers[of.0 as usize].take().expect("the consumer exists");
         self.consumer_bytes -= consumer.bytes();
         self.free.push(of.0);
+        if let Some(inverses) = &mut self.inverses {
+            let pending = consumer.pending.iter().filter_map(|id| self.pending.get(*id));
+            inverses.extend(pending.copied().map(GroupInverse::Pending));
+        }
         if consumer.pending.len() > self.pending.len() / 16 {
             self.pending.retain(|pending| pending.consumer != of.0);
         } else {
@@ -204,10 +240,14 @@ impl Group {
             }
         }
         self.ages.forget();
+        let mut free = Vec::new();
         if self.by_name.is_empty() {
-            (self.consumers, self.free, self.by_name) = Default::default();
+            free = std::mem::take(&mut self.free);
+            (self.consumers, self.by_name) = Default::default();
         }
-        consumer.pending.len()
+        let Consumer { name, seen_ms, active_ms, pending } = consumer;
+        self.record(GroupInverse::Deleted { name, seen_ms, active_ms, free });
+        pending.len()
     }
 
     pub fn pending_count(&self) -> usize {
@@ -290,6 +330,7 @@ impl Group {
         if old.is_none() {
             self.pending.insert(now);
         }
+        self.record(old.map_or(GroupInverse::Assigned(id), GroupInverse::Pending));
         self.ages.note(id, old.map(|old| old.age()), Some(now.age()));
         let (before, after) = (old.and_then(|old| old.consumer()), now.consumer());
         if before != after {
@@ -308,9 +349,51 @@ impl Group {
     /// Removes an entry from the pending ones; returns false if it was not pending.
     pub fn acknowledge(&mut self, id: StreamId) -> bool {
         let Some(pending) = self.pending.remove(id) else { return false };
+        self.record(GroupInverse::Pending(pending));
         self.ages.note(id, Some(pending.age()), None);
         pending.consumer().map(|of| self.change(of.0, |consumer| consumer.pending.remove(id)));
         true
+    }
+
+    fn record(&mut self, inverse: GroupInverse) {
+        if let Some(inverses) = &mut self.inverses {
+            inverses.push(inverse);
+        }
+    }
+
+    fn record_times(&mut self, number: u32) {
+        let Consumer { seen_ms, active_ms, .. } = *self.of(number);
+        self.record(GroupInverse::Times { number, seen_ms, active_ms });
+    }
+
+    /// Undoes the latest change. Consumers get their former numbers, to which earlier inverses refer.
+    pub(super) fn undo(&mut self, inverse: GroupInverse) {
+        match inverse {
+            GroupInverse::Assigned(id) => {
+                self.acknowledge(id);
+            }
+            GroupInverse::Pending(pending) => self.put(pending),
+            GroupInverse::Times { number, seen_ms, active_ms } => {
+                self.change(number, |consumer| (consumer.seen_ms, consumer.active_ms) = (seen_ms, active_ms));
+            }
+            GroupInverse::Created { number, reused } => {
+                self.by_name.remove(self.place_of(ConsumerRef(number)));
+                self.consumer_bytes -= self.consumers[number as usize].take().map_or(0, |consumer| consumer.bytes());
+                if reused {
+                    self.free.push(number);
+                } else {
+                    self.consumers.pop();
+                }
+            }
+            GroupInverse::Deleted { name, seen_ms, active_ms, free } => {
+                if !free.is_empty() {
+                    self.consumers.resize_with(free.len(), || None);
+                    self.free = free;
+                }
+                let restored = self.create(&name, seen_ms).expect("the consumer was deleted");
+                self.set_active(restored, active_ms);
+            }
+        }
     }
 
     /// A measure of how long it takes to free the group.

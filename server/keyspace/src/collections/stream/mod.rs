@@ -20,6 +20,7 @@ mod sequence;
 #[cfg(test)]
 pub(super) mod tests;
 mod trim;
+mod undo;
 
 pub use block::Pairs;
 pub use encoding::StreamBuilder;
@@ -30,10 +31,12 @@ pub use range::StreamEntry;
 pub use references::{Deletion, References};
 pub use trim::{Trim, TrimTo};
 
+use super::inverse::Recorder;
 use super::limits::Limits;
 use super::{Edit, Large, StoredCollection, allocated_bytes};
 use block::Block;
 use sequence::Sequence;
+pub(super) use undo::Inverse;
 
 /// The most bytes of fields and values in one entry (Redis: `STREAM_LISTPACK_MAX_SIZE`).
 pub const ENTRY_BYTES_MAX: usize = 1 << 30;
@@ -84,7 +87,7 @@ impl LargeStream {
     }
 
     /// Appends an entry, whose id must be higher than the last one.
-    fn push(&mut self, id: StreamId, pairs: &[(&[u8], &[u8])], limits: &Limits) {
+    fn push(&mut self, id: StreamId, pairs: &[(&[u8], &[u8])], limits: &Limits, recorder: &mut Recorder<'_>) {
         let bytes = pairs.iter().map(|(field, value)| field.len() + value.len()).sum();
         let place = match self.blocks.last_place() {
             Some(place) if self.blocks.at(place).has_room(bytes, limits) => place,
@@ -92,11 +95,11 @@ impl LargeStream {
                 if let Some(full) = full {
                     self.blocks.change(full, Block::seal);
                 }
-                self.blocks.insert(Block::new(id, pairs));
+                self.add_block(Block::new(id, pairs), recorder);
                 self.blocks.last_place().expect("one was added")
             }
         };
-        self.blocks.change(place, |block| block.push(id, pairs));
+        self.extend_block(place, (id, pairs), recorder);
         self.length += 1;
         self.entries_added = self.entries_added.wrapping_add(1);
         self.last_id = id;
@@ -107,7 +110,7 @@ impl LargeStream {
 
     /// Marks an entry as deleted, or removes its block if that has no other live entry. Returns false if there is no
     /// such entry.
-    fn delete(&mut self, id: StreamId) -> bool {
+    fn delete(&mut self, id: StreamId, recorder: &mut Recorder<'_>) -> bool {
         let Some(place) = self.blocks.up_to(id) else { return false };
         let block = self.blocks.at(place);
         let Some(found) = block.entries().find(|entry| entry.id >= id).filter(|entry| entry.id == id && !entry.deleted)
@@ -115,9 +118,9 @@ impl LargeStream {
             return false;
         };
         if block.live() == 1 {
-            self.blocks.remove_at(place);
+            self.remove_block(place, recorder);
         } else {
-            self.blocks.change(place, |block| block.delete(&found));
+            self.change_block(place, recorder, |block| block.delete(&found));
         }
         self.length -= 1;
         true
@@ -224,7 +227,7 @@ impl<'a> StreamRef<'a> {
 /// A stream that a command is changing.
 pub struct StreamMut<'a, 'b>(pub &'b mut Edit<'a>);
 
-impl StreamMut<'_, '_> {
+impl<'a> StreamMut<'a, '_> {
     pub fn read(&self) -> StreamRef<'_> {
         match &*self.0.stored {
             StoredCollection::Large(large) => match &**large {
@@ -239,20 +242,23 @@ impl StreamMut<'_, '_> {
     }
 
     /// The stream, for a change that WATCH must notice.
-    fn change(&mut self) -> &mut LargeStream {
+    fn change(&mut self) -> (&mut LargeStream, &mut Recorder<'a>) {
         self.0.changed = true;
         self.large()
     }
 
     /// The stream, for any change. Creates it if it does not exist yet, even if it gets no entries. Changes of only
     /// groups and counters do not count as changes of the key for WATCH, as in Redis.
-    fn large(&mut self) -> &mut LargeStream {
+    fn large(&mut self) -> (&mut LargeStream, &mut Recorder<'a>) {
         if let StoredCollection::Compact(_) = &*self.0.stored {
             *self.0.stored = StoredCollection::Large(Box::new(Large::Stream(Box::default())));
         }
         match &mut *self.0.stored {
             StoredCollection::Large(large) => match &mut **large {
-                Large::Stream(stream) => stream,
+                Large::Stream(stream) => {
+                    stream.record_counters(&mut self.0.recorder);
+                    (stream, &mut self.0.recorder)
+                }
                 _ => unreachable!("the kind was checked"),
             },
             StoredCollection::Compact(_) => unreachable!("it was made large"),
@@ -266,7 +272,8 @@ impl StreamMut<'_, '_> {
 
     /// Replaces the stream by one that was decoded from a payload.
     pub fn replace(&mut self, with: LargeStream) {
-        *self.change() = with;
+        self.0.keep_copy();
+        *self.change().0 = with;
     }
 
     /// Appends an entry.
@@ -275,17 +282,17 @@ impl StreamMut<'_, '_> {
     /// If its id is not higher than the last one.
     pub fn push(&mut self, id: StreamId, pairs: &[(&[u8], &[u8])]) {
         let limits = self.0.limits;
-        let stream = self.change();
+        let (stream, recorder) = self.change();
         assert!(id > stream.last_id, "ids ascend");
-        stream.push(id, pairs, limits);
+        stream.push(id, pairs, limits, recorder);
     }
 
     /// Deletes the entries with these ids; returns how many there were.
     pub fn delete(&mut self, ids: &[StreamId]) -> usize {
-        let stream = self.large();
+        let (stream, recorder) = self.large();
         let (mut deleted, mut first) = (0, false);
         for id in ids {
-            if stream.delete(*id) {
+            if stream.delete(*id, recorder) {
                 first |= *id == stream.first_id;
                 stream.max_deleted_id = stream.max_deleted_id.max(*id);
                 deleted += 1;
@@ -300,14 +307,15 @@ impl StreamMut<'_, '_> {
 
     /// Trims the stream; returns how many entries were removed.
     pub fn trim(&mut self, trim: &Trim) -> usize {
-        let trimmed = self.large().trim(trim);
+        let (stream, recorder) = self.large();
+        let trimmed = stream.trim(trim, recorder);
         self.0.changed |= trimmed > 0;
         trimmed
     }
 
     /// Applies XSETID.
     pub fn set_ids(&mut self, last_id: StreamId, entries_added: Option<u64>, max_deleted_id: Option<StreamId>) {
-        let stream = self.large();
+        let (stream, _) = self.large();
         stream.last_id = last_id;
         stream.entries_added = entries_added.unwrap_or(stream.entries_added);
         stream.max_deleted_id = max_deleted_id.unwrap_or(stream.max_deleted_id);
@@ -316,10 +324,8 @@ impl StreamMut<'_, '_> {
     /// Creates a group; returns false if the name exists already.
     pub fn create_group(&mut self, name: &[u8], last_id: StreamId, entries_read: Option<i64>) -> bool {
         let Err(place) = self.read().0.place_of(name) else { return false };
-        let stream = self.large();
-        let group = Group::new(name, last_id, entries_read);
-        stream.group_bytes += group.bytes();
-        stream.groups.insert(place, group);
+        let (stream, recorder) = self.large();
+        stream.add_group(place, Group::new(name, last_id, entries_read), recorder);
         true
     }
 
@@ -328,21 +334,16 @@ impl StreamMut<'_, '_> {
         let Ok(place) = self.read().0.place_of(name) else { return false };
         // Unlike other changes of groups, this counts as a change of the key: clients that wait for entries of this
         // group must be notified.
-        let stream = self.change();
-        let group = stream.groups.remove(place);
-        stream.group_bytes -= group.bytes();
-        if stream.groups.len() < stream.groups.capacity() / 4 {
-            stream.groups.shrink_to(stream.groups.len() * 2);
-        }
-        if group.weight() > super::LAZY_ELEMENTS_MIN {
-            crate::reclaim::later(group);
-        }
+        let (stream, recorder) = self.change();
+        stream.remove_group(place, recorder);
         true
     }
 
     /// The state of idempotent producers. Changing it does not count as a change of the key.
     pub fn producers(&mut self) -> &mut Producers {
-        self.large().producers.get_or_insert_default()
+        let (stream, recorder) = self.large();
+        stream.record_producers(recorder);
+        stream.producers.get_or_insert_default()
     }
 
     /// Lets consumers that wait for entries try again. This counts as a change of the key.
@@ -353,14 +354,8 @@ impl StreamMut<'_, '_> {
     /// Calls `edit` to change a group while it can read the stream. Returns `None` if there is no group with this name.
     pub fn edit_group<R>(&mut self, name: &[u8], edit: impl FnOnce(&mut Group, StreamRef<'_>) -> R) -> Option<R> {
         let place = self.read().0.place_of(name).ok()?;
-        let stream = self.large();
-        let mut groups = std::mem::take(&mut stream.groups);
-        let group = &mut groups[place];
-        let before = group.bytes();
-        let result = edit(group, StreamRef(stream));
-        stream.group_bytes = stream.group_bytes - before + group.bytes();
-        stream.groups = groups;
-        Some(result)
+        let (stream, recorder) = self.large();
+        Some(stream.change_group(place, recorder, |group, stream| edit(group, StreamRef(stream))))
     }
 }
 

@@ -22,6 +22,7 @@ const PRODUCERS_CHECKED_PER_ADD: usize = 2;
 pub type TrackedEntry<'a> = (&'a [u8], StreamId);
 
 /// The idempotent producers of a stream, with their recent entries.
+#[derive(Clone)]
 pub struct Producers {
     /// The retention time of a tracked entry, in seconds.
     pub seconds: u32,
@@ -39,6 +40,7 @@ pub struct Producers {
 }
 
 /// The recent entries of one producer.
+#[derive(Clone)]
 struct Producer {
     name: Box<[u8]>,
     ids: HashMap<Arc<[u8]>, StreamId>,

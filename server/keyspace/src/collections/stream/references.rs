@@ -76,13 +76,13 @@ impl StreamMut<'_, '_> {
 
     /// Removes these entries from the pending lists of all groups.
     fn acknowledge_everywhere(&mut self, ids: &[StreamId]) {
-        let stream = self.large();
-        for group in &mut stream.groups {
-            let before = group.bytes();
-            for id in ids {
-                group.acknowledge(*id);
-            }
-            stream.group_bytes = stream.group_bytes - before + group.bytes();
+        let (stream, recorder) = self.large();
+        for place in 0..stream.groups.len() {
+            stream.change_group(place, recorder, |group, _| {
+                for id in ids {
+                    group.acknowledge(*id);
+                }
+            });
         }
     }
 }

@@ -67,9 +67,9 @@ impl<T: Keyed> Sequence<T> {
         self.run_bytes + self.heap_bytes + bytes_of::<Vec<T>>(self.runs.capacity())
     }
 
-    /// The number of runs.
+    /// The number of runs if all are full. Unlike the actual number, it is the same on all replicas.
     pub(super) fn runs(&self) -> usize {
-        self.runs.len()
+        self.length.div_ceil(RUN_MAX)
     }
 
     /// The position of the first value whose id is not below `id`.

@@ -2,6 +2,7 @@
 
 use super::LargeStream;
 use super::id::StreamId;
+use crate::collections::inverse::Recorder;
 
 /// The trimming threshold.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -24,7 +25,7 @@ pub struct Trim {
 impl LargeStream {
     /// Removes whole blocks from the front, and then marks entries of the next one as deleted. Follows Redis's
     /// `streamTrim`, so that MAXLEN with `~` leaves the same entries.
-    pub(super) fn trim(&mut self, trim: &Trim) -> usize {
+    pub(super) fn trim(&mut self, trim: &Trim, recorder: &mut Recorder<'_>) -> usize {
         let before = self.length;
         while let Some(place) = self.blocks.first_place() {
             let block = self.blocks.at(place);
@@ -40,13 +41,13 @@ impl LargeStream {
                 TrimTo::Id(id) => block.last_id() < id,
             };
             if whole {
-                self.blocks.remove_at(place);
+                self.remove_block(place, recorder);
                 self.length -= live as usize;
                 continue;
             }
             if !trim.whole_blocks {
                 let mut left = length;
-                self.length -= self.blocks.change(place, |block| {
+                self.length -= self.change_block(place, recorder, |block| {
                     block.delete_while(|entry| match trim.to {
                         TrimTo::Id(id) => entry.id < id,
                         TrimTo::Length(most) => {
