@@ -215,9 +215,9 @@ impl Region {
         self.signal(key);
         self.save_pre_image(hash, at);
         let deadline = self.items.heap.deadline(at);
-        let (stored, seed) = (self.items.take(at), self.seed());
+        let (mut stored, seed) = (self.items.take(at), self.seed());
         if let Some(log) = &mut self.undo {
-            log.keep_copy((self.database, hash, key), &stored, deadline, seed);
+            log.keep_copy((self.database, hash, key), &mut stored, deadline, seed);
         }
         self.items.remove(hash, (place, at));
         Some((DetachedCollection(stored), deadline))

@@ -190,7 +190,7 @@ impl UndoLog {
     pub(super) fn keep_copy(
         &mut self,
         target: Target<'_>,
-        stored: &StoredCollection,
+        stored: &mut StoredCollection,
         deadline: Option<UnixMs>,
         seed: HashSeed,
     ) {
@@ -200,7 +200,7 @@ impl UndoLog {
                 record.base = Base::Compact;
                 record.bytes.extend_from_slice(bytes);
             }
-            StoredCollection::Large(large) => record.base = Base::Large(large.copy(seed)),
+            StoredCollection::Large(large) => record.base = Base::Large(large.replace_by_copy(seed)),
         }
     }
 

@@ -122,8 +122,8 @@ impl<'a> Recorder<'a> {
 impl Edit<'_> {
     /// Saves a copy of the collection and ends the recording. Must be called before a change that has no inverse.
     pub(super) fn keep_copy(&mut self) {
-        if let (Some(inverses), StoredCollection::Large(large)) = (self.recorder.0.take(), &*self.stored) {
-            inverses.copy = Some(large.copy(self.seed));
+        if let (Some(inverses), StoredCollection::Large(large)) = (self.recorder.0.take(), &mut *self.stored) {
+            inverses.copy = Some(large.replace_by_copy(self.seed));
         }
     }
 
@@ -139,10 +139,11 @@ impl Edit<'_> {
 }
 
 impl Large {
-    /// An exact copy of a collection that is not empty. O(n).
-    pub(crate) fn copy(&self, seed: HashSeed) -> Box<Self> {
+    /// Replaces a collection that is not empty by a copy, and returns the original. O(n). Commands cannot tell the two
+    /// apart, but earlier inverses fit only the original: a copy numbers a stream's consumers anew.
+    pub(crate) fn replace_by_copy(self: &mut Box<Self>, seed: HashSeed) -> Box<Self> {
         match decoding::decode(&large_ref(self).encoded(), seed) {
-            Some(StoredCollection::Large(copy)) => copy,
+            Some(StoredCollection::Large(copy)) => std::mem::replace(self, copy),
             _ => unreachable!("it was encoded here"),
         }
     }
