@@ -56,7 +56,7 @@ pub(super) struct UndoLog {
     /// Records by database and hash of the key. A key whose hash is taken uses the next free one.
     index: HashMap<(DatabaseNo, u64), usize>,
     /// The tokens of watched keys that changed.
-    tokens: Vec<(DatabaseNo, Box<[u8]>, Vec<WatchToken>)>,
+    tokens: Vec<(DatabaseNo, Vec<u8>, Vec<WatchToken>)>,
 }
 
 /// How to restore one key.

@@ -24,3 +24,4 @@ mod run;
 mod secrets;
 mod settle;
 mod tracking;
+mod undo;

@@ -99,7 +99,7 @@ impl LargeStream {
                 self.blocks.last_place().expect("one was added")
             }
         };
-        self.extend_block(place, (id, pairs), recorder);
+        self.extend_block(place, id, pairs, recorder);
         self.length += 1;
         self.entries_added = self.entries_added.wrapping_add(1);
         self.last_id = id;

@@ -72,7 +72,8 @@ impl LargeStream {
     pub(super) fn extend_block(
         &mut self,
         place: SequencePosition,
-        (id, pairs): (StreamId, &[(&[u8], &[u8])]),
+        id: StreamId,
+        pairs: &[(&[u8], &[u8])],
         recorder: &mut Recorder<'_>,
     ) {
         self.blocks.change(place, |block| {
