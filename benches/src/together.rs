@@ -135,7 +135,11 @@ pub struct Report {
 pub fn compare(targets: &mut [Target], subject: Subject, effort: Effort) -> io::Result<Report> {
     match subject {
         Subject::Events => targets.iter().try_for_each(|target| fill(target, KEYS, VALUE.len()))?,
-        Subject::Scripts | Subject::Transactions => targets.iter_mut().try_for_each(Target::join_keys)?,
+        // On a single node the keys stay split, so that scripts run with their undo log.
+        Subject::Scripts => {
+            targets.iter_mut().filter(|target| target.shards.len() > 1).try_for_each(Target::join_keys)?
+        }
+        Subject::Transactions => targets.iter_mut().try_for_each(Target::join_keys)?,
     }
     let all = match subject {
         Subject::Scripts => SCRIPTS,

@@ -49,6 +49,8 @@ const TABLE: &[(Bug, &[Fault], u64)] = &[
     (Bug::LaggardSurvives, &[Crash, CrashTwo, Join], 300),
     (Bug::EpochStandsStill, &[], 300),
     (Bug::LostScriptStays, &[CutOff], 900),
+    (Bug::RollbackKeepsChanges, &[], 300),
+    (Bug::ScriptIsOvertaken, &[], 300),
     (Bug::OldItemsAreTaken, &[CutOff, Pause], 2_400),
     (Bug::SecondStopPermit, &[Stop], 300),
     (Bug::AwayAtOnce, &[CutOff, Crash], 300),

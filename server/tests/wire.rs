@@ -41,6 +41,8 @@ mod pipeline;
 mod ports;
 #[path = "wire/redis.rs"]
 mod redis;
+#[path = "wire/rollback.rs"]
+mod rollback;
 #[path = "wire/secrecy.rs"]
 mod secrecy;
 #[path = "wire/session.rs"]

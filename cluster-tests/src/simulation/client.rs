@@ -222,6 +222,10 @@ pub async fn exchange(cluster: &Cluster, connection: &mut Connection, commands: 
 /// The port that clients connect to.
 pub const PORT: PortKind = PortKind::Client;
 
+const WITHIN_SLOT: &str = "return redis.call(unpack(ARGV))";
+/// Is rolled back after its command, unless keys are merged. Then it merges them, or runs again within its slot.
+const LEAVES_SLOT: &str = "local reply = redis.call(unpack(ARGV)) redis.pcall('EXISTS', 'elsewhere') return reply";
+
 fn encode(command: &Command, scripts: bool) -> Vec<u8> {
     let key = command.key.as_bytes().to_vec();
     let mut words: Vec<Vec<u8>> = match &command.input {
@@ -236,7 +240,8 @@ fn encode(command: &Command, scripts: bool) -> Vec<u8> {
         words.extend([b"PX".to_vec(), ttl_ms.to_string().into_bytes()]);
     }
     if scripts && command.number % 4 == 3 {
-        let eval = ["EVAL", "return redis.call(unpack(ARGV))", "1", &command.key].map(|word| word.as_bytes().to_vec());
+        let script = if command.number % 8 == 3 { WITHIN_SLOT } else { LEAVES_SLOT };
+        let eval = ["EVAL", script, "1", &command.key].map(|word| word.as_bytes().to_vec());
         words = eval.into_iter().chain(words).collect();
     }
     let mut out = format!("*{}\r\n", words.len()).into_bytes();

@@ -3,7 +3,7 @@
 use cluster_tests::process::{Client, Cluster, RedisServer, Value, leave_out, wait_until};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -138,4 +138,39 @@ fn long_replies_behind_short_ones_arrive_at_every_node() {
         let replies = (0..SHORT + 1 + LONG).map(|_| client.read().unwrap());
         assert_eq!(replies.filter(|reply| reply.text().len() == value.len()).count(), LONG, "node {node}");
     }
+}
+
+/// Stores large jobs, each followed in the pipeline by the command that `announce` gives. Another client finds every
+/// job as soon as `learn` has told it of that job.
+fn assert_stored_before_announced([producer, worker]: &mut [Client; 2], name: &str, announce: &str, learn: &str) {
+    let body = vec![b'x'; 60_000];
+    for number in 0..40 {
+        let (job, fill) = (format!("{name}:job{number}"), |line: &str| line.replace('#', &format!("{name}{number}")));
+        producer.queue(&[b"HSET", job.as_bytes(), b"body", &body]);
+        let announcement = fill(announce);
+        producer.queue(&announcement.split(' ').map(str::as_bytes).collect::<Vec<_>>());
+        producer.flush().unwrap();
+        let begun = Instant::now();
+        // No pause between the attempts: the job would arrive meanwhile.
+        while worker.words(&fill(learn)).unwrap().integer() == 0 {
+            assert!(begun.elapsed() < LIMIT, "{announcement} has no effect");
+        }
+        assert_eq!(worker.words(&format!("EXISTS {job}")).unwrap().integer(), 1, "{announcement}");
+        assert!([(); 2].map(|()| producer.read().unwrap()).iter().all(|reply| reply.integer() == 1));
+    }
+}
+
+#[test]
+fn a_job_is_stored_before_it_is_announced() {
+    let cluster = Cluster::start(3, &[]);
+    let mut clients = [0, 1].map(|node| cluster[node].connect().unwrap());
+    assert_stored_before_announced(&mut clients, "list", "LPUSH # 1", "LLEN #");
+    assert_stored_before_announced(&mut clients, "sorted", "ZADD # 1 a", "ZCARD #");
+    assert_stored_before_announced(&mut clients, "script", "EVAL return(redis.call('INCR',KEYS[1])) 1 #", "EXISTS #");
+    assert_eq!(cluster[0].connect().unwrap().words("CONFIG SET pipeline-order strict").unwrap().text(), "OK");
+    assert_stored_before_announced(&mut clients, "string", "INCR #", "EXISTS #");
+    for line in ["CONFIG SET pipeline-order per-key", "CLIENT PIPELINE-ORDER STRICT"] {
+        assert_eq!(clients[0].words(line).unwrap().text(), "OK");
+    }
+    assert_stored_before_announced(&mut clients, "own", "INCR #", "EXISTS #");
 }

@@ -91,6 +91,34 @@ fn a_script_takes_effect_wholly_or_not_at_all() {
     assert!(client.words("HVALS moved").unwrap().elements().iter().all(|count| count.text() == "1"));
 }
 
+/// Followers and the write-ahead log get only the second run of a script that was rolled back.
+#[test]
+fn a_script_merges_the_keys_only_when_it_leaves_its_slot() {
+    const LEAVES: &[u8] = b"redis.call('RPUSH', KEYS[1], 'script') return redis.call('INCR', 'elsewhere')";
+    for nodes in [1, 3] {
+        let mut cluster = Cluster::start(nodes, &["--appendonly", "yes"]);
+        let mut client = cluster[nodes - 1].connect().unwrap();
+        for number in 0..50 {
+            let count = eval(&mut client, "return redis.call('INCR', KEYS[1])", &["1", &format!("limit{number}")]);
+            assert_eq!(count.unwrap().integer(), 1);
+        }
+        assert!((0..nodes).all(|node| !cluster[node].log().contains("keys are merged")));
+        client.queue(&[b"RPUSH", b"list", b"before"]);
+        client.queue(&[b"EVAL", LEAVES, b"1", b"list"]);
+        client.queue(&[b"RPUSH", b"list", b"behind"]);
+        client.queue(&[b"INCR", b"elsewhere"]);
+        client.flush().unwrap();
+        assert_eq!([(); 4].map(|()| client.read().unwrap().integer()), [1, 1, 3, 2]);
+        assert!((0..nodes).any(|node| cluster[node].log().contains("keys are merged")));
+        let leader = cluster.foremost_leader();
+        cluster[leader].kill();
+        cluster[leader].start_again();
+        cluster.wait_ready();
+        let list = cluster[0].connect().unwrap().words("LRANGE list 0 -1").unwrap();
+        assert_eq!(list.elements().iter().map(Value::text).collect::<Vec<_>>(), ["before", "script", "behind"]);
+    }
+}
+
 #[test]
 fn scripts_loaded_at_one_node_reach_all() {
     let mut cluster = Cluster::start(3, &[]);
@@ -139,7 +167,7 @@ fn a_script_without_end_is_stopped_and_costs_no_leadership() {
     }
     let mut client = cluster[0].connect().unwrap();
     let status = |client: &mut Client| client.words("CLUSTER SHARDS").unwrap();
-    eval(&mut client, "return 1", &["0"]).unwrap();
+    eval(&mut client, "return redis.call('DBSIZE')", &["0"]).unwrap();
     // The script has merged the partitions, so one node serves all keys.
     let (before, _) = wait_until("every node shows who leads", LIMIT, || {
         let shards = status(&mut client);

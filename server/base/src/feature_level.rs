@@ -82,6 +82,8 @@ impl FeatureLevel {
     pub const SENTINEL_REPORTS: Self = Self(3);
     /// A running node may change the addresses that it advertises.
     pub const ADDRESS_CHANGES: Self = Self(3);
+    /// A script may run tentatively while keys are not merged, and is rolled back if it leaves its slot.
+    pub const TENTATIVE_SCRIPTS: Self = Self(3);
     /// The highest level that this program supports.
     pub const NEWEST: Self = Self(3);
 

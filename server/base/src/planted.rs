@@ -109,6 +109,10 @@ bugs! {
     EpochStandsStill: "epoch-stands-still",
     /// A replica keeps a script's effects, although its entry was lost.
     LostScriptStays: "lost-script-stays",
+    /// A script that has left its slot is run again, although its changes were kept.
+    RollbackKeepsChanges: "rollback-keeps-changes",
+    /// The commands behind a script that was rolled back are not skipped.
+    ScriptIsOvertaken: "script-is-overtaken",
     /// A resync accepts a snapshot that is too old.
     OldItemsAreTaken: "old-items-are-taken",
     /// A second node is permitted to stop while another one holds the permit.

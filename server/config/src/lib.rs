@@ -32,7 +32,7 @@ pub use database_limits::DatabaseLimit;
 pub use directives::{Rename, UserLine};
 pub use file::{ConfigFileError, replace as replace_file};
 pub use flags::{INPUT, explicit, serve_flags};
-pub use live::{Live, OutputLimit};
+pub use live::{Live, OutputLimit, PipelineOrder};
 pub use networks::Networks;
 pub use save_points::SavePoints;
 pub use setting::{Change, Kind, Setting};

@@ -14,6 +14,29 @@ pub struct OutputLimit {
     pub soft_seconds: u64,
 }
 
+/// Which pipelined commands on different partitions keep their order: `pipeline-order`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum PipelineOrder {
+    /// None.
+    PerKey,
+    /// Commands that can announce something follow the earlier writes.
+    #[default]
+    Queues,
+    /// All.
+    Strict,
+}
+
+impl PipelineOrder {
+    /// The values of the setting, in the order of the variants.
+    pub(super) const NAMES: &[&str] = &["per-key", "queues", "strict"];
+    const ALL: [Self; 3] = [Self::PerKey, Self::Queues, Self::Strict];
+
+    /// The order with this name, in any case.
+    pub fn named(name: &[u8]) -> Option<Self> {
+        Self::ALL.into_iter().find(|order| name.eq_ignore_ascii_case(Self::NAMES[*order as usize].as_bytes()))
+    }
+}
+
 /// The settings that are read while commands run. They are plain loads without locks.
 #[derive(Debug, Default)]
 pub struct Live {
@@ -39,6 +62,7 @@ pub struct Live {
     pub(super) stores_notifications: AtomicBool,
     pub(super) tracked_keys_max: AtomicU64,
     pub(super) has_password: AtomicBool,
+    pub(super) pipeline_order: AtomicU8,
 }
 
 impl Live {
@@ -51,6 +75,11 @@ impl Live {
     /// The memory of the machine, or the limit of the node's container if that is lower; 0: unknown.
     pub fn machine_bytes(&self) -> u64 {
         self.machine_bytes.load(Ordering::Relaxed)
+    }
+
+    #[inline]
+    pub fn pipeline_order(&self) -> PipelineOrder {
+        PipelineOrder::ALL[usize::from(self.pipeline_order.load(Ordering::Relaxed))]
     }
 
     /// The eviction policy: one of [`POLICIES`].

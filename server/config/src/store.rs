@@ -5,7 +5,7 @@ use super::directives::{Rename, UserLine, check_users};
 use super::file::{self, ConfigFileError};
 use super::flags::{INPUT, PERSIST};
 use super::key_events::Classes;
-use super::live::Live;
+use super::live::{Live, PipelineOrder};
 use super::memory_share;
 use super::redis_file::{Directive, is_ignored};
 use super::setting::{Change, Kind, Setting};
@@ -391,6 +391,8 @@ impl Settings {
         live.key_events.store(key_events.0, Ordering::Relaxed);
         let stores_notifications = key_events.has_events() && !self.get(setting!("notify-keyspace-stream")).is_empty();
         live.stores_notifications.store(stores_notifications, Ordering::Relaxed);
+        let order = PipelineOrder::named(self.get(setting!("pipeline-order")).as_bytes()).unwrap_or_default();
+        live.pipeline_order.store(order as u8, Ordering::Relaxed);
         live.tracked_keys_max.store(self.number(setting!("tracking-table-max-keys")), Ordering::Relaxed);
         live.databases.store(self.number(setting!("databases")) as u16, Ordering::Relaxed);
         live.shutdown_grace.store(self.number(setting!("shutdown-grace")), Ordering::Relaxed);

@@ -6,7 +6,7 @@ use rustix::process::Signal;
 
 /// Merges the keyspace into one partition. Returns its leader, then the other two nodes.
 pub(super) fn merge(cluster: &Cluster) -> [usize; 3] {
-    cluster[0].connect().unwrap().command(&[b"EVAL", b"return 1", b"0"]).unwrap().integer();
+    cluster[0].connect().unwrap().command(&[b"EVAL", b"return redis.call('DBSIZE')", b"0"]).unwrap().integer();
     wait_until("one node leads all slots", LIMIT, || {
         let ranges = cluster.slots(0).unwrap();
         ranges.iter().all(|range| range.ports.first() == ranges[0].ports.first()).then_some(()).ok_or("several do")

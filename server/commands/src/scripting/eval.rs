@@ -2,6 +2,7 @@
 
 use super::BASE;
 use larder_base::clock;
+use larder_engine::exec::encoded_batch::Confinement;
 use larder_engine::exec::number;
 use larder_engine::scripting::functions::{Library, Loader};
 use larder_engine::scripting::propagation;
@@ -208,7 +209,10 @@ pub(super) fn run(
     let arguments = args.from(COUNT + 1 + keys.len());
     let any_slot = holds_all(context);
     if !any_slot && flags.no_cluster {
-        return Err(CommandError::text("ERR Can not run script on cluster, 'no-cluster' flag is set."));
+        return Err(match context.confinement {
+            Confinement::Tentative => CommandError::RolledBack,
+            _ => CommandError::text("ERR Can not run script on cluster, 'no-cluster' flag is set."),
+        });
     }
     let growth = !context.is_full || flags.allow_oom;
     let permits = Permits { writes: writes && !flags.no_writes, growth, key: keys.iter().next(), any_slot };
@@ -220,10 +224,13 @@ pub(super) fn run(
     let mut runner = Runner::new(context, scripts, permits, function);
     let result = code.run(scripts, (keys, arguments), seed, &mut runner, reply);
     let (spent, again, elsewhere) = (runner.spent(), runner.again, runner.elsewhere.take());
-    drop(runner);
+    let is_rolled_back = runner.end();
     context.keyspace.select(database);
     if let Code::Script(script) = code {
         script.cost(spent);
+    }
+    if is_rolled_back {
+        return Err(CommandError::RolledBack);
     }
     if again {
         return Err(CommandError::RestartOffloaded);

@@ -1,6 +1,6 @@
 //! Client limits and timeouts.
 
-use crate::live::Live;
+use crate::live::{Live, PipelineOrder};
 use crate::setting::Change::{Runtime, Shared, SharedAtStart, Start};
 use crate::setting::{Kind, Setting, also, setting};
 use crate::value;
@@ -30,6 +30,15 @@ pub(super) const SETTINGS: &[Setting] = &[
             "MILLISECONDS",
             "Milliseconds that a script may run before other clients get the error BUSY; 0: no limit",
         ),
+    ),
+    setting(
+        "pipeline-order",
+        Kind::OneOf(PipelineOrder::NAMES),
+        "queues",
+        Shared,
+        "ORDER",
+        "Which pipelined commands on different keys keep their order. queues: writes to lists, streams, sets and \
+         sorted sets follow earlier writes; strict: all; per-key: none",
     ),
     setting(
         "timeout",

@@ -9,6 +9,7 @@ use crate::acl::user::DEFAULT;
 use crate::node::cached_stats::CachedStats;
 use crate::tracking::Mode;
 use larder_base::ids::DatabaseNo;
+use larder_config::PipelineOrder;
 use larder_protocol::ProtocolVersion;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -67,6 +68,8 @@ pub struct Session {
     pub asking: bool,
     /// CLIENT NO-TOUCH ON.
     pub no_touch: bool,
+    /// Set by CLIENT PIPELINE-ORDER; overrides the setting.
+    pub pipeline_order: Option<PipelineOrder>,
     /// CLIENT REPLY.
     pub reply_mode: ReplyMode,
     /// Whether the client has a pub/sub subscription.
@@ -114,6 +117,7 @@ impl Session {
             readonly: false,
             asking: false,
             no_touch: false,
+            pipeline_order: None,
             reply_mode: ReplyMode::default(),
             subscribed: false,
             tracked: None,

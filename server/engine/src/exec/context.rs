@@ -1,5 +1,6 @@
 //! The execution context of a data handler.
 
+use super::encoded_batch::Confinement;
 use super::events::KeyEvent;
 use super::key_costs::HotKeys;
 use super::key_samples::Sample;
@@ -53,6 +54,8 @@ pub struct Context<'a> {
     pub client: ClientId,
     /// The user whose permissions apply to scripts. The default number means unrestricted.
     pub user: UserNo,
+    /// What happens if a script leaves its slot.
+    pub confinement: Confinement,
     /// Whether a slow command may be aborted and restarted on an offload thread.
     pub may_restart_offloaded: bool,
     /// Whether memory is full, so that a script must not call commands that need more.
@@ -85,6 +88,7 @@ impl<'a> Context<'a> {
             sample: None,
             client: ClientId::NONE,
             user: UserNo::default(),
+            confinement: Confinement::default(),
             may_restart_offloaded: false,
             is_full: false,
             hits: 0,

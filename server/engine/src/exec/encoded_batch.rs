@@ -3,7 +3,8 @@
 //! An encoded batch is a sequence of commands. Each consists of `id: u16`, `flags: u8`, `database: varint`, `databases:
 //! varint` and `user: varint` if the flags announce them, `argc: varint`, and `argc` times `length: varint, bytes`.
 //! Integers are little endian, varints are LEB128. The name (argument 0) is left out, since the id implies it; an
-//! encoded subcommand includes the argument that names the subcommand.
+//! encoded subcommand includes the argument that names the subcommand. One of the two upper bits of a script's id may
+//! be set, for its [`Confinement`].
 
 use crate::spec::{CommandSpec, table};
 use bytes::{BufMut, Bytes, BytesMut};
@@ -34,7 +35,32 @@ const USER: u8 = 128;
 /// The number of databases is not 16, and follows. Set only for commands that name databases in their arguments.
 const DATABASES: u8 = 8;
 
-/// Returns a copy of the batch in which all commands have `scope`.
+/// What happens if a script leaves the slot of its keys while keys are not merged. The values are bits of its id.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+#[repr(u16)]
+pub enum Confinement {
+    /// The call fails, as in Redis Cluster. Commands that read a whole database see the partition's keys.
+    #[default]
+    ClusterPort = 0,
+    /// The script is rolled back, and the rest of its sub-batch is skipped. All of them get an empty reply.
+    Tentative = 0x4000,
+    /// The call fails, also if it reads a whole database.
+    Final = 0x8000,
+}
+
+impl Confinement {
+    /// Splits an encoded id into the command's id and its confinement.
+    #[inline]
+    fn split(id: u16) -> (u16, Self) {
+        match id >> 14 {
+            1 => (id ^ Self::Tentative as u16, Self::Tentative),
+            2 => (id ^ Self::Final as u16, Self::Final),
+            _ => (id, Self::ClusterPort),
+        }
+    }
+}
+
+/// Returns a copy of the batch in which all commands have `scope`, and no script is tentative.
 ///
 /// # Errors
 /// If the batch does not decode.
@@ -44,6 +70,9 @@ pub fn with_scope(batch: &[u8], scope: Scope) -> Result<Bytes, BatchError> {
     while let Some(command) = reader.next_command()? {
         let flags = CommandOptions { scope, ..CommandOptions::default() }.flags();
         bytes[start + 2] = bytes[start + 2] & !(ALL_KEYS | OWN_KEYS_ONLY) | flags & (ALL_KEYS | OWN_KEYS_ONLY);
+        if command.options.confinement == Confinement::Tentative {
+            bytes[start..start + 2].copy_from_slice(&(command.spec.id | Confinement::Final as u16).to_le_bytes());
+        }
         start += command.bytes;
     }
     Ok(bytes.freeze())
@@ -65,6 +94,8 @@ pub struct CommandOptions {
     pub full: bool,
     /// The user whose permissions apply to scripts. The default number means unrestricted.
     pub user: UserNo,
+    /// Only scripts use this.
+    pub confinement: Confinement,
 }
 
 impl Default for CommandOptions {
@@ -77,6 +108,7 @@ impl Default for CommandOptions {
             scope: Scope::Own,
             full: false,
             user: UserNo::default(),
+            confinement: Confinement::default(),
         }
     }
 }
@@ -116,7 +148,7 @@ pub fn encode(out: &mut BytesMut, spec: &CommandSpec, options: CommandOptions, a
     let user = if spec.runs_scripts { options.user } else { UserNo::default() };
     let options = CommandOptions { full: options.full && spec.runs_scripts, user, ..options };
     out.reserve(16 + args.iter().map(|arg| arg.len() + 5).sum::<usize>());
-    out.put_u16_le(spec.id);
+    out.put_u16_le(if spec.runs_scripts { spec.id | options.confinement as u16 } else { spec.id });
     if options.database == DatabaseNo::FIRST
         && options.databases == DATABASES_DEFAULT
         && options.user == UserNo::default()
@@ -237,13 +269,14 @@ impl<'a> BatchReader<'a> {
         }
         let start = self.at;
         let header = self.batch.get(self.at..self.at + 3).ok_or(BatchError::Malformed)?;
-        let id = u16::from_le_bytes([header[0], header[1]]);
+        let (id, confinement) = Confinement::split(u16::from_le_bytes([header[0], header[1]]));
         let flags = header[2];
         self.at += 3;
         let mut options = CommandOptions {
             version: if flags & RESP3 != 0 { ProtocolVersion::Resp3 } else { ProtocolVersion::Resp2 },
             no_touch: flags & NO_TOUCH != 0,
             scope: scope_of_flags(flags),
+            confinement,
             ..CommandOptions::default()
         };
         if flags & DATABASE != 0 {
@@ -265,7 +298,8 @@ impl<'a> BatchReader<'a> {
             self.ranges.push((self.at as u32, end as u32));
             self.at = end;
         }
-        let spec = table::by_id(id).ok_or(BatchError::UnknownCommand(id))?;
+        let spec = table::by_id(id).filter(|spec| spec.runs_scripts || confinement == Confinement::ClusterPort);
+        let spec = spec.ok_or(BatchError::UnknownCommand(id | confinement as u16))?;
         if !spec.arity.allows(argc + 1) {
             return Err(BatchError::Malformed);
         }

@@ -69,6 +69,9 @@ pub enum CommandError {
     /// The command was aborted without effect and must be restarted on an offload thread. Never sent to clients.
     #[error("ERR the command takes too long here")]
     RestartOffloaded,
+    /// A tentative script has left its slot and was rolled back. Its reply is empty, and never sent to clients.
+    #[error("ERR the script needs keys of another slot")]
+    RolledBack,
     /// Any other error: its whole text, prefix included.
     #[error("{0}")]
     Other(Cow<'static, str>),
@@ -87,6 +90,7 @@ impl CommandError {
     pub fn write(&self, reply: &mut ReplyBuffer) {
         match self {
             Self::Repeating(bytes) => reply.error_bytes(bytes),
+            Self::RolledBack => {}
             other => reply.error(&other.to_string()),
         }
     }

@@ -87,7 +87,8 @@ impl ReplyLimit {
 #[derive(Debug, Clone, Copy)]
 pub struct Execution {
     pub outcome: RunOutcome,
-    /// Whether the command has to run again on an offload thread. It has changed nothing and left no reply.
+    /// Whether the command has to run again: on an offload thread, or, for a connection's script that was rolled back,
+    /// as part of a sub-batch. It has changed nothing and left no reply.
     pub is_abandoned: bool,
     /// Its duration in microseconds, if that is long enough to be reported.
     pub slow_us: Option<u64>,

@@ -35,6 +35,8 @@ pub struct RunOutcome {
     pub cut: bool,
     /// Whether the command was aborted without effect and must be restarted on an offload thread.
     pub again: bool,
+    /// Whether the command is a tentative script that was rolled back.
+    pub rolled_back: bool,
     /// Lookups of read commands that found a key.
     pub hits: u64,
     /// Lookups of read commands that found none.
@@ -109,6 +111,7 @@ pub fn run_one(
     }
     let failed = result.is_err();
     let again = result == Err(CommandError::RestartOffloaded);
+    let rolled_back = result == Err(CommandError::RolledBack);
     // A script records its own calls.
     if let Some(effects) = context.effects.as_deref_mut().filter(|_| writes && !spec.runs_scripts) {
         effects.note_prepared(spec, args);
@@ -123,7 +126,7 @@ pub fn run_one(
     if let Some((hot_keys, begun)) = counting {
         hot_keys.count(spec, args, begun, out.len() - mark);
     }
-    RunOutcome { failed, cut, again, hits: context.hits, misses: context.misses, changes }
+    RunOutcome { failed, cut, again, rolled_back, hits: context.hits, misses: context.misses, changes }
 }
 
 #[cold]

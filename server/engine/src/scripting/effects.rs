@@ -75,6 +75,17 @@ impl Effects {
         self.commands += 1;
     }
 
+    /// The position after the commands so far, for [`Effects::truncate`].
+    pub fn position(&self) -> (usize, u64) {
+        (self.batch.len(), self.commands)
+    }
+
+    /// Forgets the commands after a position in the current sub-batch.
+    pub fn truncate(&mut self, (bytes, commands): (usize, u64)) {
+        self.batch.truncate(bytes);
+        self.commands = commands;
+    }
+
     /// Notes that the sub-batch has recorded a message.
     pub fn note_published(&mut self) {
         self.has_published = true;

@@ -16,5 +16,6 @@ pub mod limits;
 pub mod propagation;
 pub mod repeats;
 pub mod runner;
+mod savepoint;
 pub mod scripts;
 pub mod vm;

@@ -1,6 +1,7 @@
 //! Executes the commands that a script calls.
 
 use super::limits::ScriptRun;
+use super::savepoint::Savepoint;
 use super::scripts::Scripts;
 use crate::acl::denials::Origin;
 use crate::acl::{Call, User};
@@ -9,7 +10,7 @@ use crate::client::client_memory::ClientMemory;
 use crate::client::session::{PortKind, Session};
 use crate::client::{Client, monitors};
 use crate::exec::cost::{Cost, OFFLOAD_COST};
-use crate::exec::encoded_batch::CommandOptions;
+use crate::exec::encoded_batch::{CommandOptions, Confinement};
 use crate::exec::run::run_one;
 use crate::exec::{cost, number};
 use crate::node::{ConnectionContext, Flow};
@@ -39,6 +40,7 @@ const FULL: &str = "OOM command not allowed when used memory > 'maxmemory'.";
 /// OOM promises that nothing was written, so a script that has written fails with these instead.
 const TOO_MUCH: &str = "ERR the script has written more than one request may; see maxmemory-clients";
 const TOO_LONG: &str = "ERR the value would be longer than maxmemory allows";
+const NON_LOCAL: &str = "ERR Script attempted to access a non local key in a cluster node";
 const FORBIDDEN: &str = "ERR This Redis command is not allowed from script";
 /// Limit for the memory of a script's messages, which are buffered until it ends.
 const PUBLISHED_BYTES_MAX: usize = 256 * 1024 * 1024;
@@ -80,6 +82,10 @@ pub struct Runner<'c, 'k> {
     run: Option<Arc<ScriptRun>>,
     /// The user whose permissions apply; `None` if unrestricted.
     user: Option<Arc<User>>,
+    /// Set for a tentative script.
+    savepoint: Option<Savepoint>,
+    /// Whether a tentative script has left its slot. It is aborted, and its further calls fail.
+    has_left: bool,
     /// Whether the script was aborted for a restart on an offload thread.
     pub again: bool,
     /// The first key of another slot that it has used.
@@ -107,7 +113,10 @@ impl<'c, 'k> Runner<'c, 'k> {
             // The user was deleted, or has not reached this node yet.
             known.unwrap_or_else(|| Arc::new(User::new(Vec::new(), context.user)))
         });
+        let is_tentative = context.confinement == Confinement::Tentative && !permits.any_slot;
         Self {
+            savepoint: is_tentative.then(|| Savepoint::new(context)),
+            has_left: false,
             context,
             scripts,
             permits,
@@ -128,6 +137,16 @@ impl<'c, 'k> Runner<'c, 'k> {
 
     pub fn spent(&self) -> Cost {
         self.spent
+    }
+
+    /// Ends the script. Returns true if it was rolled back, because it is tentative and has left its slot.
+    pub fn end(mut self) -> bool {
+        match self.savepoint.take() {
+            Some(savepoint) if self.has_left => savepoint.rollback(self.context),
+            Some(savepoint) => savepoint.release(self.context),
+            None => {}
+        }
+        self.has_left
     }
 
     /// The command that `args` call, if the script may do so.
@@ -151,16 +170,33 @@ impl<'c, 'k> Runner<'c, 'k> {
         if self.wrote && entry.is_write() && self.has_written_too_much(entry) {
             return Err(TOO_MUCH);
         }
-        if self.elsewhere.is_none() {
-            let mut keys = key_positions(entry.spec.keys, args).filter_map(|at| args.get(at));
-            let own = self.permits.key;
-            let elsewhere = keys.find(|key| own != Some(*key) && slot_of(key) != own.map_or(0, slot_of));
-            if !self.permits.any_slot && (elsewhere.is_some() || entry.is_everywhere() && entry.is_write()) {
-                return Err("ERR Script attempted to access a non local key in a cluster node");
-            }
-            self.elsewhere = elsewhere.map(<[u8]>::to_vec);
-        }
         Ok(entry)
+    }
+
+    /// Checks that a command stays within the slot of the script's keys, unless the partition holds all keys.
+    fn confine(&mut self, entry: &CommandEntry, args: Args<'_>) -> Result<(), &'static str> {
+        if self.elsewhere.is_some() {
+            return Ok(());
+        }
+        let mut keys = key_positions(entry.spec.keys, args).filter_map(|at| args.get(at));
+        let own = self.permits.key;
+        let elsewhere = keys.find(|key| own != Some(*key) && own.map(slot_of) != Some(slot_of(key)));
+        if self.permits.any_slot {
+            self.elsewhere = elsewhere.map(<[u8]>::to_vec);
+            return Ok(());
+        }
+        let leaves = elsewhere.is_some()
+            || match self.context.confinement {
+                Confinement::ClusterPort => entry.is_everywhere() && entry.is_write(),
+                Confinement::Final => entry.is_everywhere(),
+                Confinement::Tentative => {
+                    entry.is_everywhere()
+                        || entry.spec.reaches.is_some_and(|reaches| reaches(args))
+                        || entry.spec.name == "info" && counts_keys(args)
+                }
+            };
+        self.has_left |= leaves && self.savepoint.is_some();
+        if leaves || self.has_left { Err(NON_LOCAL) } else { Ok(()) }
     }
 
     /// Nothing is evicted or logged while a script runs, so what it writes adds to what the node holds.
@@ -198,6 +234,7 @@ impl<'c, 'k> Runner<'c, 'k> {
         self.calls += 1;
         if run.1 && !self.wrote {
             self.memory_before = context.keyspace.measure();
+            self.savepoint.iter_mut().for_each(|savepoint| savepoint.prepare_write(context));
         }
         context.keyspace.select(self.database);
         self.spent = self.spent.saturating_add(match cost::depends_on_keys(entry.spec) {
@@ -314,6 +351,9 @@ impl Host for Runner<'_, '_> {
                 if let Err(text) = self.permit(entry, args) {
                     return reply.error_bytes(&text);
                 }
+                if let Err(text) = self.confine(entry, args) {
+                    return reply.error(text);
+                }
                 if self.scripts.is_monitored()
                     && let Some(node) = self.scripts.node()
                 {
@@ -338,6 +378,9 @@ impl Host for Runner<'_, '_> {
     }
 
     fn interrupted(&mut self) -> Option<&'static str> {
+        if self.has_left {
+            return Some(NON_LOCAL);
+        }
         let run = match &self.run {
             Some(run) => run,
             None => {
@@ -358,6 +401,13 @@ impl Host for Runner<'_, '_> {
             self.context.may_restart_offloaded && !self.wrote && self.published_bytes == 0 && self.spent > OFFLOAD_COST;
         self.again.then_some(AGAIN)
     }
+}
+
+/// Whether INFO with these arguments includes the number of keys.
+fn counts_keys(args: Args<'_>) -> bool {
+    let sections = ["keyspace", "default", "all", "everything"];
+    let has_keys = |word: &[u8]| sections.iter().any(|section| word.eq_ignore_ascii_case(section.as_bytes()));
+    args.len() == 1 || args.iter().skip(1).any(has_keys)
 }
 
 /// Writes the output of `redis.log` to the node's log.

@@ -25,6 +25,7 @@ mod reroute;
 pub(crate) mod route;
 pub(crate) mod run;
 mod serve;
+mod skipped;
 pub(crate) mod watch;
 mod watch_failover;
 

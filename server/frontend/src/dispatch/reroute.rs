@@ -145,7 +145,12 @@ impl Dispatcher {
     }
 
     /// A batch of other commands for another partition, from the same client as `routed`.
-    fn batch_from_same_client(&self, routed: &RoutedBatch, id: PartitionId, bytes: Bytes) -> Option<RoutedBatch> {
+    pub(super) fn batch_from_same_client(
+        &self,
+        routed: &RoutedBatch,
+        id: PartitionId,
+        bytes: Bytes,
+    ) -> Option<RoutedBatch> {
         let partition = Arc::clone(self.partition(id));
         let batch =
             EncodedBatch { client: routed.batch.client, ..EncodedBatch::inspect(bytes, partition.seed()).ok()? };

@@ -239,7 +239,21 @@ impl Dispatcher {
     }
 
     async fn await_independent(&self, routed: &RoutedBatch, sent: Submission, now: ClockReading) -> Delivery {
-        let settled = self.await_delivery(routed, sent, now).await;
+        let settled = match self.await_delivery(routed, sent, now).await {
+            Delivery::Applied(replies) if !routed.batch.scripts => return Delivery::Applied(replies),
+            settled @ Delivery::Applied(_) => settled,
+            failed => Box::pin(self.deliver_unrefused(routed, failed)).await,
+        };
+        match settled {
+            Delivery::Applied(replies) if routed.batch.scripts && replies.first_skipped().is_some() => {
+                Delivery::Applied(self.deliver_skipped(routed, replies).await)
+            }
+            settled => settled,
+        }
+    }
+
+    /// If a batch of independent commands was refused for some of them, delivers the others.
+    async fn deliver_unrefused(&self, routed: &RoutedBatch, settled: Delivery) -> Delivery {
         let grows: fn(&CommandSpec) -> bool = |spec| spec.flags.contains(Flags::DENYOOM);
         let writes: fn(&CommandSpec) -> bool = CommandSpec::needs_durability;
         let (is_refused, rejection) = match settled {
@@ -428,9 +442,10 @@ fn fill_in(replies: &Replies, refused: &[bool], rejection: &Rejection) -> Replie
     let mut out = ReplyBuffer::default();
     let mut next = 0;
     for refused in refused {
-        if *refused {
+        // A refused command behind a skipped one is skipped, too, so that both are sent again.
+        if *refused && (next == 0 || !replies.get(next - 1).is_empty()) {
             rejection.write(Args::new(&[], &[]), &mut out);
-        } else {
+        } else if !*refused {
             out.raw(replies.get(next));
             next += 1;
         }

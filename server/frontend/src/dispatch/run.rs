@@ -160,7 +160,7 @@ impl EncodedBatch {
         let (mut out, mut replies, mut ran) = (ReplyBuffer::default(), Replies::default(), RunOutcome::default());
         let mut reader = BatchReader::new(&self.bytes);
         let mut keys = self.keys.iter().copied();
-        let mut budget = ReplyBudget::new(state.reply_bytes_max());
+        let (mut budget, mut skips_rest) = (ReplyBudget::new(state.reply_bytes_max()), false);
         while let Ok(Some(command)) = reader.next_command() {
             if RequestId::read(command.spec, command.args).is_some() {
                 continue;
@@ -169,6 +169,7 @@ impl EncodedBatch {
             out.set_version(command.options.version);
             seed = random::finalize(seed.wrapping_add(1));
             match command.spec.handler.data() {
+                Some(_) if skips_rest => {}
                 Some(handler) => {
                     let (spec, mark) = (command.spec, out.len());
                     budget.begin(command.continues);
@@ -180,6 +181,7 @@ impl EncodedBatch {
                     let data = DataCommand { spec, handler, args: command.args, key_hash };
                     let execution = state.execute(data, invocation, limit, Some(timing), &mut out);
                     ran += execution.outcome;
+                    skips_rest = execution.outcome.rolled_back;
                     budget.spend(out.len() - mark);
                     replies.note(replies.len(), spec, execution.outcome, execution.slow_us);
                     if execution.is_abandoned {

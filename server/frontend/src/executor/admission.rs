@@ -16,9 +16,11 @@ use super::gates::{self, Candidate, GateState, Keys};
 use super::{ClientExecutor, Next, Prerequisite};
 use crate::dispatch::rejection::Rejection;
 use crate::dispatch::route::Failure;
+use larder_base::feature_level::FeatureLevel;
 use larder_base::limits;
 use larder_engine::client::session::PortKind;
 use larder_engine::exec::budget;
+use larder_engine::exec::encoded_batch::Confinement;
 use larder_engine::spec::lookup::{CommandEntry, Unknown};
 use larder_engine::{Control, Handler};
 use larder_protocol::{Args, ReplyBuffer, Slot};
@@ -83,6 +85,7 @@ impl ClientExecutor {
         }
         if entry.spec.runs_scripts {
             self.is_full = candidate.is_full;
+            self.confinement = self.confinement_of(entry, may_merge);
             if self.transaction.is_some() && self.lacks_script(entry, args, at) {
                 return Some(Next::Retry(Prerequisite::Script));
             }
@@ -94,6 +97,19 @@ impl ClientExecutor {
             return Some(Next::Retry(Prerequisite::EndOfPause { writes: self.writes(candidate.entry, args) }));
         }
         None
+    }
+
+    /// What happens if the script that was just admitted leaves its slot.
+    fn confinement_of(&self, entry: &CommandEntry, may_merge: bool) -> Confinement {
+        if gates::is_tentative(&self.gate_state(may_merge), entry) {
+            Confinement::Tentative
+        } else if self.session.port == PortKind::Client
+            && self.dispatcher.node.level() >= FeatureLevel::TENTATIVE_SCRIPTS
+        {
+            Confinement::Final
+        } else {
+            Confinement::ClusterPort
+        }
     }
 
     /// Counts and answers a command that was not admitted.

@@ -8,6 +8,7 @@ use super::runs_inside_multi;
 use super::transaction::Transaction;
 use crate::dispatch::rejection::Rejection;
 use crate::dispatch::{Dispatcher, key_positions};
+use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::PartitionId;
 use larder_engine::acl::denials::Origin;
 use larder_engine::acl::{Call, Refused, User};
@@ -232,7 +233,7 @@ fn slots(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Rej
     if is_elsewhere {
         return Err(Rejection::CrossSlot);
     }
-    if state.may_merge && (state.stores_events && entry.is_write() || reaches()) {
+    if state.may_merge && (state.stores_events && entry.is_write() || reaches() && !is_tentative(state, entry)) {
         return Err(Rejection::CrossSlot);
     }
     Ok(())
@@ -255,6 +256,14 @@ fn whole_database(
         candidate.keys != Keys::None && transaction.slot.is_none() && transaction.last_left_out().is_some_and(joins)
     };
     if needs_merge && state.may_merge && !state.merged { Err(Rejection::CrossSlot) } else { Ok(()) }
+}
+
+/// Whether a command is a script that runs without a merge, and is rolled back if it turns out to need one.
+pub(super) fn is_tentative(state: &GateState<'_>, entry: &CommandEntry) -> bool {
+    entry.spec.runs_scripts
+        && state.may_merge
+        && state.transaction.is_none()
+        && state.dispatcher.node.level() >= FeatureLevel::TENTATIVE_SCRIPTS
 }
 
 fn where_keys_are(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<Keys, Rejection> {

@@ -28,6 +28,7 @@ mod migrate;
 mod monitored;
 mod mset;
 mod observed;
+mod ordering;
 mod outstanding;
 mod pause;
 mod pending;
@@ -56,8 +57,9 @@ use larder_base::limits;
 use larder_base::planted::{Bug, planted};
 use larder_base::random::SplitMix;
 use larder_commands::scripting::eval::unknown_digest;
+use larder_config::PipelineOrder;
 use larder_engine::client::session::Session;
-use larder_engine::exec::encoded_batch::CommandOptions;
+use larder_engine::exec::encoded_batch::{CommandOptions, Confinement};
 use larder_engine::exec::invocation::{Caller, Invocation};
 use larder_engine::scripting::propagation;
 use larder_engine::spec::Prepares;
@@ -103,6 +105,8 @@ pub struct ClientExecutor {
     written: WrittenPartitions,
     /// Whether memory was full when its last script came.
     is_full: bool,
+    /// What happens if its last script leaves its slot.
+    confinement: Confinement,
     rng: SplitMix,
     client_id: ClientId,
     closing: bool,
@@ -120,6 +124,7 @@ struct NodeView {
     stores_events: bool,
     /// Whether a script may be busy.
     scripts_run: bool,
+    pipeline_order: PipelineOrder,
 }
 
 /// Results of the steps taken before retrying a command, by its position in the batch.
@@ -148,6 +153,8 @@ enum Next<'a> {
 /// What a command needs before it is tried again.
 #[derive(Clone, Copy)]
 enum Prerequisite {
+    /// Nothing else: it must not overtake the earlier commands.
+    Order,
     /// The keys are merged, or the merge has failed.
     MergedKeys,
     /// The other nodes were asked for the script that it names.
@@ -162,7 +169,13 @@ impl ClientExecutor {
     pub fn new(dispatcher: Arc<Dispatcher>, session: Session) -> Self {
         let rng = SplitMix::new(dispatcher.next_seed());
         let meter = Meter::new(Arc::clone(&dispatcher.stats), dispatcher.env.boot_ns);
-        let cached = NodeView { now: dispatcher.now(), merged: false, stores_events: false, scripts_run: false };
+        let cached = NodeView {
+            now: dispatcher.now(),
+            merged: false,
+            stores_events: false,
+            scripts_run: false,
+            pipeline_order: PipelineOrder::default(),
+        };
         let client_id = ClientId::new(dispatcher.routes.topology().me, session.client.id);
         Self {
             dispatcher,
@@ -182,6 +195,7 @@ impl ClientExecutor {
             own_changes: OwnChanges::default(),
             written: WrittenPartitions::default(),
             is_full: false,
+            confinement: Confinement::default(),
             rng,
             client_id,
             closing: false,
@@ -271,7 +285,8 @@ impl ClientExecutor {
         self.meter.set_time(self.cached.now.boot_ns);
         self.cached.merged = self.dispatcher.routes.is_merged();
         self.cached.stores_events = self.dispatcher.stores_notifications(self.cached.now);
-        self.session.databases = self.dispatcher.node.settings().live().databases();
+        let live = self.dispatcher.node.settings().live();
+        (self.session.databases, self.cached.pipeline_order) = (live.databases(), live.pipeline_order());
         self.retry = RetryState::default();
         let clients = self.dispatcher.node.clients();
         self.cached.scripts_run = clients.scripts.running.may_be_busy();
@@ -293,6 +308,7 @@ impl ClientExecutor {
     async fn prepare_retry(&mut self, prerequisite: Prerequisite, rest: &Cursor<'_>, out: &mut ReplyBuffer) {
         self.flush(out).await;
         match prerequisite {
+            Prerequisite::Order => {}
             Prerequisite::MergedKeys => {
                 let merged = Box::pin(self.dispatcher.merge_keys()).await;
                 if merged.is_err() {
@@ -332,6 +348,9 @@ impl ClientExecutor {
         let mut candidate = Candidate { entry, args, key, keys: Keys::None, needs_several: false, is_full: false };
         if let Some(next) = self.admit(&mut candidate, rest.at - 1, out) {
             return next;
+        }
+        if !self.outstanding.pending.is_empty() && !self.cached.merged && self.would_overtake(&candidate) {
+            return Next::Retry(Prerequisite::Order);
         }
         let entry = candidate.entry;
         self.note(entry);
@@ -410,7 +429,16 @@ impl ClientExecutor {
         let Session { version, no_touch, database, databases, .. } = self.session;
         let scope = if self.cached.merged { Scope::All } else { Scope::Own };
         let user = self.session.user().filter(|_| self.session.is_limited).map(|user| user.no).unwrap_or_default();
-        CommandOptions { version, no_touch, database, databases, scope, full: self.is_full, user }
+        CommandOptions {
+            version,
+            no_touch,
+            database,
+            databases,
+            scope,
+            full: self.is_full,
+            user,
+            confinement: self.confinement,
+        }
     }
 
     /// The invocation of a command that this connection runs now.

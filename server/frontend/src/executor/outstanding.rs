@@ -81,7 +81,7 @@ impl ClientExecutor {
             return;
         }
         self.meter.stop();
-        let Pending { mut sub_batches, mut placeholders } = std::mem::take(&mut self.outstanding.pending);
+        let Pending { mut sub_batches, mut placeholders, .. } = std::mem::take(&mut self.outstanding.pending);
         let pieces: SmallVec<[Vec<Piece>; 4]> =
             sub_batches.iter_mut().map(|sub_batch| std::mem::take(&mut sub_batch.pieces)).collect();
         let dispatcher = Arc::clone(&self.dispatcher);

@@ -5,7 +5,7 @@ use crate::dispatch::run::EncodedBatch;
 use bytes::BytesMut;
 use larder_base::ids::{ClientId, PartitionId};
 use larder_engine::exec::encoded_batch;
-use larder_engine::exec::encoded_batch::CommandOptions;
+use larder_engine::exec::encoded_batch::{CommandOptions, Confinement};
 use larder_engine::spec::lookup::CommandEntry;
 use larder_protocol::{Args, Flags, ReplyBuffer, Slot};
 use larder_replication::partition::ANY_TERM;
@@ -17,7 +17,7 @@ pub(super) struct PendingSubBatch {
     pub partition: PartitionId,
     bytes: BytesMut,
     count: u32,
-    writes: bool,
+    pub writes: bool,
     denyoom: bool,
     scripts: bool,
     needs_estimate: bool,
@@ -118,6 +118,8 @@ pub(super) struct ReplyPlaceholder {
 pub(super) struct Pending {
     pub sub_batches: Vec<PendingSubBatch>,
     pub placeholders: Vec<ReplyPlaceholder>,
+    /// Whether a tentative script is among the commands. There is only one sub-batch then.
+    pub has_tentative_script: bool,
 }
 
 impl Pending {
@@ -156,7 +158,10 @@ impl Pending {
         let index = sub_batch.count as usize;
         sub_batch.count += 1;
         sub_batch.writes |= entry.is_write();
-        sub_batch.scripts |= entry.spec.runs_scripts;
+        if entry.spec.runs_scripts {
+            sub_batch.scripts = true;
+            self.has_tentative_script |= options.confinement == Confinement::Tentative;
+        }
         sub_batch.denyoom |= entry.has(Flags::DENYOOM);
         sub_batch.needs_estimate |= entry.needs_estimate(args);
         let (command, is_lowercase) = (entry.index as u16, args[0].first().is_some_and(u8::is_ascii_lowercase));

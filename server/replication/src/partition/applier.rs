@@ -11,6 +11,7 @@ use super::tracked_requests;
 use bytes::Bytes;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::ClientId;
+use larder_base::planted::{Bug, planted};
 use larder_engine::exec::budget::ReplyBudget;
 use larder_engine::exec::cost::Cost;
 use larder_engine::exec::encoded_batch::{BatchCommand, BatchError, BatchReader};
@@ -60,6 +61,8 @@ struct Progress {
     /// The effects of each sub-batch, if `effects` are recorded.
     changes: Vec<Bytes>,
     is_full: bool,
+    /// Whether a script of the current sub-batch was rolled back, so that the commands behind it are skipped.
+    skips_rest: bool,
     /// The current sub-batch, if this node forwarded it to the leader.
     tracked: Option<TrackedReplies>,
 }
@@ -165,6 +168,7 @@ impl EntryApplier {
             effects: None,
             changes: Vec::new(),
             is_full: false,
+            skips_rest: false,
             tracked: None,
         };
         Self { id, mutations, own, progress }
@@ -324,7 +328,7 @@ impl Progress {
     #[inline]
     fn end_sub_batch(&mut self, state: &mut PartitionState) {
         self.end_request(state);
-        self.next = (self.next.0 + 1, 0);
+        (self.next, self.skips_rest) = ((self.next.0 + 1, 0), false);
         self.budget = ReplyBudget::new(state.reply_bytes_max());
         self.changes.extend(self.effects.as_mut().map(Effects::take));
     }
@@ -357,7 +361,7 @@ impl Progress {
         self.out.set_version(command.options.version);
         let mark = self.out.len();
         if let Some(handler) = handler {
-            if !self.execute(state, pass, command, handler, key_hash, client) {
+            if !self.skips_rest && !self.execute(state, pass, command, handler, key_hash, client) {
                 return false;
             }
         } else {
@@ -413,6 +417,7 @@ impl Progress {
             notes.note(sub_batch.len(), spec, execution.outcome, execution.slow_us);
         }
         self.ran += execution.outcome;
+        self.skips_rest = execution.outcome.rolled_back && !planted(Bug::ScriptIsOvertaken);
         true
     }
 }

@@ -36,7 +36,9 @@ impl PartitionState {
             spec.runs_scripts || cost::depends_on_keys(spec) || !is_entry && args.len() > cost::ARGUMENTS_MANY;
         let begun = timing.and_then(|timing| timing.begin(may_take_long));
         let outcome = run_one(spec, handler, context, args, out, limit.bytes());
-        let is_abandoned = outcome.again || outcome.cut && matches!(limit, ReplyLimit::Abandon(_));
+        let is_abandoned = outcome.again
+            || outcome.cut && matches!(limit, ReplyLimit::Abandon(_))
+            || outcome.rolled_back && is_connection;
         if is_abandoned {
             out.truncate(mark);
         }

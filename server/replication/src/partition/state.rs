@@ -197,6 +197,7 @@ impl PartitionState {
             sample: Sample::of(sampled, self.stats.as_deref()),
             client: ClientId::NONE,
             user: options.user,
+            confinement: options.confinement,
             may_restart_offloaded: false,
             is_full: options.full,
             hits: 0,

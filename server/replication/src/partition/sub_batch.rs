@@ -124,6 +124,27 @@ impl Replies {
         }
     }
 
+    /// The position of the first command that was not executed: a script that was rolled back.
+    pub fn first_skipped(&self) -> Option<usize> {
+        (0..self.len()).find(|at| self.get(*at).is_empty())
+    }
+
+    /// Replaces the replies from a position on by `rest`.
+    pub fn replace_from(&mut self, index: usize, rest: &Self) {
+        self.ends.truncate(index);
+        let (length, index) = (self.ends.last().copied().unwrap_or(0), index as u32);
+        self.bytes = [&self.bytes[..length as usize], &rest.bytes].concat().into();
+        self.ends.extend(rest.ends.iter().map(|end| length + end));
+        self.slow.iter_mut().for_each(|slow| slow.retain(|(at, _)| *at < index));
+        self.calls.iter_mut().for_each(|calls| calls.retain(|(at, _)| *at < index));
+        for (at, us) in rest.slow.iter().flat_map(|slow| slow.iter()) {
+            self.slow.get_or_insert_default().push((index + at, *us));
+        }
+        for (at, call) in rest.calls.iter().flat_map(|calls| calls.iter()) {
+            self.calls.get_or_insert_default().push((index + at, call.clone()));
+        }
+    }
+
     /// The calls made by the script at a position.
     pub fn calls_of(&self, index: usize) -> impl Iterator<Item = &Bytes> {
         let calls = self.calls.as_ref().map_or(&[][..], |calls| calls);

@@ -97,7 +97,7 @@ impl Target {
     }
 
     async fn connect_to_current(&mut self) -> Result<(), Error> {
-        let mut connection = self.server.connect().await?;
+        let mut connection = super::target::connect(&self.server).await?;
         connection.call(&[b"SELECT", self.database.to_string().as_bytes()]).await?;
         self.connection = connection;
         Ok(())

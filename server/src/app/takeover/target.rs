@@ -112,13 +112,23 @@ pub(super) fn is_transient(reason: &str) -> bool {
     crate::app::replies::is_transient(reason) || reason.starts_with("MISCONF")
 }
 
+/// Connects for a bulk load. With the default `pipeline-order`, a source that writes to many queues would outrun it.
+pub(super) async fn connect(server: &Server) -> Result<Connection, Error> {
+    let mut connection = server.connect().await?;
+    match connection.call(&[&b"CLIENT"[..], b"PIPELINE-ORDER", b"PER-KEY"]).await {
+        // Earlier versions do not know the command, and keep only this order anyway.
+        Ok(_) | Err(Error::Reply(_)) => Ok(connection),
+        Err(error) => Err(error),
+    }
+}
+
 impl Target {
     /// Connects. With `replace`, items take the place of others that have their names.
     ///
     /// # Errors
     /// If the node cannot be reached, or refuses the password.
     pub async fn connect(server: Server, replace: bool, report_warning: fn(String)) -> Result<Self, Error> {
-        let connection = server.connect().await?;
+        let connection = connect(&server).await?;
         Ok(Self {
             server,
             connection,
@@ -163,7 +173,7 @@ impl Target {
     /// Reconnects if the connection is lost.
     async fn reconnect(&mut self) -> Result<(), Error> {
         if self.connection.has_failed() {
-            self.connection = self.server.connect().await?;
+            self.connection = connect(&self.server).await?;
             self.connection.call(&[b"SELECT", self.database.to_string().as_bytes()]).await?;
         }
         Ok(())

@@ -40,6 +40,7 @@ pub static CLIENT: CommandSpec = CommandSpec {
         &modes::NO_EVICT,
         &modes::NO_TOUCH,
         &modes::PAUSE,
+        &modes::PIPELINE_ORDER,
         &modes::REPLY,
         &labels::SETINFO,
         &labels::SETNAME,

@@ -1,8 +1,9 @@
-//! CLIENT REPLY, NO-EVICT, NO-TOUCH, PAUSE and UNPAUSE: how one connection, or all of them, are served.
+//! CLIENT REPLY, NO-EVICT, NO-TOUCH, PIPELINE-ORDER, PAUSE and UNPAUSE: how connections are served.
 
 use super::super::arguments::{is, on_or_off};
 use super::{ADMIN, CLIENT_ROW, COMMON};
 use bytes::Bytes;
+use larder_config::PipelineOrder;
 use larder_engine::client::pause;
 use larder_engine::client::pause::PauseKind;
 use larder_engine::exec::number::integer;
@@ -46,6 +47,18 @@ pub(super) static NO_TOUCH: CommandSpec = CommandSpec {
     usage: "<ON | OFF>",
     summary: "Do not count this connection's commands as uses of keys, except TOUCH.",
     handler: Handler::Connection(no_touch),
+    ..CLIENT_ROW
+};
+
+pub(super) static PIPELINE_ORDER: CommandSpec = CommandSpec {
+    name: "pipeline-order",
+    arity: Arity::Exactly(3),
+    flags: COMMON,
+    since: "0.3.0",
+    usage: "<PER-KEY | QUEUES | STRICT>",
+    summary: "Override the setting pipeline-order for this connection.",
+    differs: "Redis does not have it.",
+    handler: Handler::Connection(set_pipeline_order),
     ..CLIENT_ROW
 };
 
@@ -95,6 +108,16 @@ fn no_evict(
     reply: &mut ReplyBuffer,
 ) -> Result<Flow, CommandError> {
     context.session.client.no_evict.store(on_or_off(&args[2])?, Ordering::Relaxed);
+    reply.ok();
+    Ok(Flow::Done)
+}
+
+fn set_pipeline_order(
+    context: &mut ConnectionContext<'_>,
+    args: Args<'_>,
+    reply: &mut ReplyBuffer,
+) -> Result<Flow, CommandError> {
+    context.session.pipeline_order = Some(PipelineOrder::named(&args[2]).ok_or(CommandError::Syntax)?);
     reply.ok();
     Ok(Flow::Done)
 }

@@ -1,0 +1,96 @@
+//! Scripts on keys that are not merged: they stay in their slot, or are rolled back and run again after a merge.
+
+use super::harness::{Node, array};
+
+fn eval(script: &str, keys: &[&str]) -> bytes::Bytes {
+    let count = keys.len().to_string();
+    let words = ["EVAL", script, &count].into_iter().chain(keys.iter().copied());
+    array(&words.map(str::as_bytes).collect::<Vec<_>>())
+}
+
+const NON_LOCAL: &str = "-ERR Script attempted to access a non local key in a cluster node";
+
+#[test]
+fn a_script_within_one_slot_merges_nothing() {
+    let node = Node::alone(&[]);
+    let mut wire = node.connect();
+    wire.ask(&eval("return 1", &[]), b":1\r\n");
+    wire.ask(&eval("redis.call('INCR', KEYS[1]) return redis.call('EXPIRE', KEYS[1], 9)", &["a"]), b":1\r\n");
+    wire.ask(&eval("return redis.call('INCR', '{a}undeclared')", &["a", "{a}declared"]), b":1\r\n");
+    wire.send(&eval("redis.call('INCR', KEYS[1]) return redis.call('HLEN', KEYS[1])", &["a"]));
+    assert!(wire.line().starts_with("-WRONGTYPE"));
+    // As in Redis, an error undoes nothing.
+    wire.ask(b"get a\r\n", b"$1\r\n2\r\n");
+    assert!(!node.routes.is_merged());
+}
+
+#[test]
+fn a_script_that_leaves_its_slot_takes_effect_once() {
+    let ways = [
+        ("redis.call('GET', 'b')", "$1\r\n7\r\n"),
+        ("redis.pcall('GET', 'b')", "$1\r\n7\r\n"),
+        ("(function() while not pcall(redis.call, 'GET', 'b') do end return 1 end)()", ":1\r\n"),
+        ("redis.call('DBSIZE')", ":3\r\n"),
+        ("#redis.call('KEYS', '*')", ":3\r\n"),
+        ("redis.call('SORT', '{a}l', 'GET', 'b*')[1] or 0", ":0\r\n"),
+        ("redis.call('INFO', 'keyspace'):match('keys=(%d+)')", "$1\r\n3\r\n"),
+    ];
+    for (way, reply) in ways {
+        let node = Node::alone(&[]);
+        let mut wire = node.connect();
+        wire.ask(b"set b 7\r\n", b"+OK\r\n");
+        let script = format!("redis.call('INCR', KEYS[1]) redis.call('RPUSH', '{{a}}l', 1) return {way}");
+        wire.ask(&eval(&script, &["a"]), reply.as_bytes());
+        assert!(node.routes.is_merged(), "{way}");
+        wire.ask(b"get a\r\nllen {a}l\r\n", b"$1\r\n1\r\n:1\r\n");
+    }
+}
+
+#[test]
+fn commands_behind_a_rolled_back_script_keep_their_order() {
+    let node = Node::alone(&[]);
+    let script = eval("redis.call('APPEND', KEYS[1], 2) return redis.call('APPEND', 'b', 2)", &["a"]);
+    let behind = b"append a 3\r\nappend b 3\r\nmulti\r\nget a\r\nexec\r\nget b\r\n";
+    node.connect().ask(
+        &[b"append a 1\r\nappend b 1\r\n", &script[..], behind].concat(),
+        b":1\r\n:1\r\n:2\r\n:3\r\n:3\r\n+OK\r\n+QUEUED\r\n*1\r\n$3\r\n123\r\n$3\r\n123\r\n",
+    );
+}
+
+#[test]
+fn a_rollback_is_invisible_to_other_clients() {
+    let node = Node::alone(&[]);
+    let [mut wire, mut watching, mut subscriber] = std::array::from_fn(|_| node.connect());
+    watching.ask(b"watch {a}guess\r\n", b"+OK\r\n");
+    subscriber.ask(b"subscribe c\r\n", b"*3\r\n$9\r\nsubscribe\r\n$1\r\nc\r\n:1\r\n");
+    // Only in the tentative run does GET return anything: an error.
+    let script = "redis.call('PUBLISH', 'c', 1) \
+                  if redis.pcall('GET', 'b') then redis.pcall('SET', '{a}guess', 1) end return 1";
+    wire.ask(&[&eval(script, &["a"])[..], b"publish c 2\r\n"].concat(), b":1\r\n:1\r\n");
+    subscriber.expect(b"*3\r\n$7\r\nmessage\r\n$1\r\nc\r\n$1\r\n1\r\n*3\r\n$7\r\nmessage\r\n$1\r\nc\r\n$1\r\n2\r\n");
+    watching.ask(b"multi\r\nget {a}guess\r\nexec\r\n", b"+OK\r\n+QUEUED\r\n*1\r\n$-1\r\n");
+}
+
+#[test]
+fn without_a_merge_the_call_that_leaves_fails() {
+    let node = Node::alone(&[("keys", "spread")]);
+    let mut wire = node.connect();
+    for call in ["'GET', 'b'", "'KEYS', '*'", "'DBSIZE'", "'SCAN', 0", "'RANDOMKEY'", "'FLUSHALL'"] {
+        wire.send(&eval(&format!("redis.call('INCR', KEYS[1]) return redis.call({call})"), &["a"]));
+        assert!(wire.line().starts_with(NON_LOCAL), "{call}");
+    }
+    wire.ask(&eval("redis.pcall('GET', 'b') return redis.call('GET', KEYS[1])", &["a"]), b"$1\r\n6\r\n");
+    // This key is in slot 0.
+    wire.send(&eval("return redis.call('SET', '', 1)", &[]));
+    assert!(wire.line().starts_with(NON_LOCAL));
+}
+
+#[test]
+fn the_cluster_port_keeps_its_rules() {
+    let node = Node::alone(&[]);
+    let mut wire = node.connect_cluster();
+    wire.send(&eval("redis.call('INCR', KEYS[1]) return redis.call('GET', 'b')", &["a"]));
+    assert!(wire.line().starts_with(NON_LOCAL));
+    wire.ask(b"get a\r\n", b"$1\r\n1\r\n");
+    assert!(!node.routes.is_merged());
+}
