@@ -120,6 +120,21 @@ fn a_script_merges_the_keys_only_when_it_leaves_its_slot() {
 }
 
 #[test]
+fn a_long_pipeline_of_scripts_merges_a_small_cluster_unless_that_is_forbidden() {
+    for (keys, merges) in [("auto", true), ("spread", false)] {
+        let cluster = Cluster::start(2, &["--keys", keys]);
+        let mut client = cluster[0].connect().unwrap();
+        for number in 0..100 {
+            let key = format!("limit{}", number % 20);
+            client.queue(&[b"EVAL", b"return redis.call('INCR', KEYS[1])", b"1", key.as_bytes()]);
+        }
+        client.flush().unwrap();
+        (0..100).for_each(|number| assert_eq!(client.read().unwrap().integer(), number / 20 + 1));
+        assert_eq!((0..2).any(|node| cluster[node].log().contains("keys are merged")), merges);
+    }
+}
+
+#[test]
 fn scripts_loaded_at_one_node_reach_all() {
     let mut cluster = Cluster::start(3, &[]);
     let mut client = cluster[0].connect().unwrap();

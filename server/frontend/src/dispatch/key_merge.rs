@@ -210,7 +210,8 @@ impl Dispatcher {
         }
     }
 
-    fn is_small(&self) -> bool {
+    /// Whether every node holds a replica of every partition.
+    pub(crate) fn is_small(&self) -> bool {
         self.routes.topology().nodes.len() <= self.node.settings().number(setting!("replicas")) as usize
     }
 

@@ -136,6 +136,8 @@ struct RetryState {
     sought: Option<usize>,
     /// The command for which the busy-script check ran, and its result.
     busy: Option<(usize, bool)>,
+    /// How often a command has waited for a tentative script.
+    script_waits: u32,
 }
 
 /// How a batch continues after a command.
@@ -350,7 +352,7 @@ impl ClientExecutor {
             return next;
         }
         if !self.outstanding.pending.is_empty() && !self.cached.merged && self.would_overtake(&candidate) {
-            return Next::Retry(Prerequisite::Order);
+            return Next::Retry(self.prerequisite_for_order());
         }
         let entry = candidate.entry;
         self.note(entry);

@@ -3,8 +3,8 @@
 //! The sub-batches of a batch are delivered concurrently, and a command that can be answered locally runs before all
 //! of them. A command that must not overtake another partition's sub-batch therefore waits until that is answered.
 
-use super::ClientExecutor;
 use super::gates::{Candidate, Keys};
+use super::{ClientExecutor, Prerequisite};
 use larder_config::PipelineOrder;
 use larder_engine::Control;
 use larder_engine::client::session::PortKind;
@@ -12,15 +12,32 @@ use larder_engine::exec::encoded_batch::Confinement;
 use larder_engine::spec::Family;
 use larder_engine::spec::lookup::CommandEntry;
 
+/// After this many waits of one batch's scripts, a small cluster merges its keys.
+const SCRIPT_WAITS_MAX: u32 = 8;
+
 impl ClientExecutor {
+    /// What a command needs that would overtake others. Tentative scripts on different partitions take one replication
+    /// round each, so a long pipeline of them is far cheaper on merged keys. That costs no capacity while every node
+    /// holds all keys anyway.
+    #[cold]
+    pub(super) fn prerequisite_for_order(&mut self) -> Prerequisite {
+        let has_script = self.outstanding.pending.has_tentative_script;
+        self.retry.script_waits += u32::from(has_script);
+        let is_replicated = || self.dispatcher.routes.topology().nodes.len() > 1;
+        if has_script && self.retry.script_waits == SCRIPT_WAITS_MAX && is_replicated() && self.dispatcher.is_small() {
+            return Prerequisite::MergedKeys;
+        }
+        Prerequisite::Order
+    }
+
     /// Whether the pending commands have to be answered before this one starts. Barrier commands, PUBLISH among them,
-    /// always wait and need no check.
+    /// wait in any case.
     pub(super) fn would_overtake(&self, candidate: &Candidate<'_>) -> bool {
         let (entry, pending) = (candidate.entry, &self.outstanding.pending);
         let slot = match (&self.transaction, candidate.keys) {
             (None, Keys::OnePartition(slot)) => slot,
-            // If the script is rolled back, the commands behind it are sent again as independent ones.
-            (Some(_), _) if entry.controls(Control::Exec) && pending.has_tentative_script => return true,
+            // The script may merge the keys, and the gates must then see this command again.
+            _ if pending.has_tentative_script => return true,
             (Some(transaction), _) if entry.controls(Control::Exec) => match transaction.slot {
                 Some(slot) => slot,
                 None => return false,
