@@ -86,6 +86,21 @@ fn without_a_merge_the_call_that_leaves_fails() {
 }
 
 #[test]
+fn a_script_may_list_the_keys_of_its_hash_tag() {
+    let node = Node::alone(&[("keys", "spread")]);
+    let mut wire = node.connect();
+    wire.ask(b"mset x{u}1 1 x{u}2 2 x{v}1 1\r\n", b"+OK\r\n");
+    wire.ask(&eval("return #redis.call('KEYS', 'x{u}*')", &["u"]), b":2\r\n");
+    let scan = "local at, found = '0', 0 repeat local step = redis.call('SCAN', at, 'MATCH', 'x{u}*', 'COUNT', 1) \
+                at, found = step[1], found + #step[2] until at == '0' return found";
+    wire.ask(&eval(scan, &["u"]), b":2\r\n");
+    for pattern in ["x{v}*", "*{u}1", "x{u*}", "x{}{u}*", "u"] {
+        wire.send(&eval(&format!("return redis.call('KEYS', '{pattern}')"), &["u"]));
+        assert!(wire.line().starts_with(NON_LOCAL), "{pattern}");
+    }
+}
+
+#[test]
 fn the_cluster_port_keeps_its_rules() {
     let node = Node::alone(&[]);
     let mut wire = node.connect_cluster();

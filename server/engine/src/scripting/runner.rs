@@ -188,6 +188,9 @@ impl<'c, 'k> Runner<'c, 'k> {
         let leaves = elsewhere.is_some()
             || match self.context.confinement {
                 Confinement::ClusterPort => entry.is_everywhere() && entry.is_write(),
+                // A tentative SCAN leaves all the same, since its cursor may come from a scan of all partitions.
+                Confinement::Final if entry.is_scan() => !lists_slot_of(own, scan_pattern(args)),
+                _ if entry.spec.lists_keys => !lists_slot_of(own, args.get(1)),
                 Confinement::Final => entry.is_everywhere(),
                 Confinement::Tentative => {
                     entry.is_everywhere()
@@ -401,6 +404,21 @@ impl Host for Runner<'_, '_> {
             self.context.may_restart_offloaded && !self.wrote && self.published_bytes == 0 && self.spent > OFFLOAD_COST;
         self.again.then_some(AGAIN)
     }
+}
+
+/// The pattern of SCAN. The last one counts.
+fn scan_pattern(args: Args<'_>) -> Option<&[u8]> {
+    let option = (2..args.len()).step_by(2).rfind(|at| args[*at].eq_ignore_ascii_case(b"match"));
+    args.get(option? + 1)
+}
+
+/// Whether a pattern matches only keys in the slot of `key`, because its hash tag comes before any wildcard.
+fn lists_slot_of(key: Option<&[u8]>, pattern: Option<&[u8]>) -> bool {
+    let (Some(key), Some(pattern)) = (key, pattern) else { return false };
+    let literal = pattern.split(|byte| b"*?[\\".contains(byte)).next().unwrap_or_default();
+    let behind_brace = literal.splitn(2, |byte| *byte == b'{').nth(1).unwrap_or_default();
+    let has_tag = behind_brace.iter().position(|byte| *byte == b'}').is_some_and(|length| length > 0);
+    has_tag && slot_of(literal) == slot_of(key)
 }
 
 /// Whether INFO with these arguments includes the number of keys.
