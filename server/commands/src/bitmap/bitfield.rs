@@ -191,7 +191,9 @@ fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
     // As in Redis, every write counts if the string grows.
     let writes = operations.iter().filter(|operation| operation.action != Action::Get).count() as u64;
     let mut changed = 0;
-    context.keyspace.edit_string(key, length.max(needed), context.touch, |bytes| {
+    let written = operations.iter().filter(|operation| operation.action != Action::Get);
+    let first = written.map(|operation| (operation.offset / 8) as usize).min().unwrap_or(needed);
+    context.keyspace.edit_string_range(key, length.max(needed), first..needed, context.touch, |bytes| {
         for operation in &operations[unchanged..] {
             let outcome = operation.outcome(bytes);
             answer(reply, outcome.answer);

@@ -43,7 +43,7 @@ fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
         context.changes = Some(0);
         context.keyspace.get(key, context.now, context.touch);
     } else {
-        context.keyspace.edit_string(key, length.max(at + 1), context.touch, |bytes| {
+        context.keyspace.edit_string_range(key, length.max(at + 1), at..at + 1, context.touch, |bytes| {
             bytes[at] = if set { bytes[at] | mask } else { bytes[at] & !mask };
         });
     }

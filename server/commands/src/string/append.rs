@@ -30,7 +30,9 @@ fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
                 return Err(CommandError::StringTooLong);
             }
             context.admit_growth(Some(old), length)?;
-            context.keyspace.edit_string(key, length, context.touch, |bytes| bytes[old..].copy_from_slice(value));
+            context.keyspace.edit_string_range(key, length, old..length, context.touch, |bytes| {
+                bytes[old..].copy_from_slice(value)
+            });
             length
         }
         None => {

@@ -41,7 +41,9 @@ fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
         context.keyspace.set_string(key, b"", Deadline::Clear, context.touch);
     }
     let length = end.max(old.unwrap_or(0));
-    context.keyspace.edit_string(key, length, context.touch, |bytes| bytes[offset..end].copy_from_slice(value));
+    context
+        .keyspace
+        .edit_string_range(key, length, offset..end, context.touch, |bytes| bytes[offset..end].copy_from_slice(value));
     reply.integer(length as i64);
     Ok(())
 }
