@@ -62,7 +62,7 @@ impl Nodes {
 
     /// Merges all keys into one partition, and returns the client port of a node that does not lead it.
     pub fn follower(&self) -> u16 {
-        assert_eq!(connect(self.first()).ask("EVAL return(1) 0"), ":1\r\n");
+        assert_eq!(connect(self.first()).ask("LARDER KEYS TOGETHER"), "+OK\r\n");
         let mut follower = None;
         until("one node leads all slots", || {
             let slots = connect(self.nodes[0].1.cluster).call(&words("CLUSTER SLOTS"));

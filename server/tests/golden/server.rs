@@ -40,6 +40,8 @@ fn compare(port: u16) {
 #[test]
 fn a_single_node_behaves_alike() {
     let nodes = Nodes::start(1);
+    // Otherwise a busy script would hold only its own partition.
+    assert_eq!(nodes::connect(nodes.first()).ask("LARDER KEYS TOGETHER"), "+OK\r\n");
     compare(nodes.first());
 }
 
