@@ -99,7 +99,9 @@ impl RedisServer {
         let child = command.stdin(Stdio::null()).stdout(Stdio::null()).spawn()?;
         watchdog::guard(child.id());
         let redis = Self { child, address: SocketAddr::from((Ipv4Addr::LOCALHOST, port)), directory };
-        wait_until("redis-server listens", START_LIMIT, || redis.connect().map(drop));
+        // A connection proves nothing: a process that another thread is starting may still hold the socket with which
+        // the port was probed.
+        wait_until("redis-server answers", START_LIMIT, || redis.connect()?.words("PING").map(drop));
         Ok(redis)
     }
 
