@@ -101,6 +101,32 @@ fn a_script_may_list_the_keys_of_its_hash_tag() {
 }
 
 #[test]
+fn a_scan_by_hash_tag_may_pass_its_cursor_between_a_client_and_a_script() {
+    let node = Node::alone(&[("keys", "spread")]);
+    let mut wire = node.connect();
+    for number in 0..60 {
+        wire.ask(format!("set {{u}}{number} 1\r\nset k{number} 1\r\n").as_bytes(), b"+OK\r\n+OK\r\n");
+    }
+    for period in [2, 3, 1000] {
+        let (mut cursor, mut keys) = (String::from("0"), std::collections::BTreeSet::new());
+        for step in 0.. {
+            assert!(step < 200, "the scan does not end");
+            match step % period {
+                0 => wire.send(format!("scan {cursor} match {{u}}* count 7\r\n").as_bytes()),
+                _ => wire.send(&eval(&format!("return redis.call('SCAN', '{cursor}', 'MATCH', '{{u}}*')"), &["u"])),
+            }
+            let [_, _, next, found] = [(); 4].map(|()| wire.line());
+            keys.extend((0..found[1..].parse::<usize>().unwrap()).map(|_| (wire.line(), wire.line()).1));
+            cursor = next;
+            if cursor == "0" {
+                break;
+            }
+        }
+        assert_eq!(keys.len(), 60, "period {period}");
+    }
+}
+
+#[test]
 fn the_cluster_port_keeps_its_rules() {
     let node = Node::alone(&[]);
     let mut wire = node.connect_cluster();

@@ -12,10 +12,12 @@ use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::PartitionId;
 use larder_base::limits::SCAN_COUNT_MAX;
 use larder_engine::exec::context::type_name;
+use larder_engine::exec::encoded_batch::Confinement;
 use larder_engine::exec::number;
+use larder_engine::scripting::runner::holds_all;
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, Work, internal};
 use larder_keyspace::Keyspace;
-use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
+use larder_protocol::{Args, Arity, Flags, ReplyBuffer, slot_of};
 
 pub static SCAN: CommandSpec = CommandSpec {
     name: "scan",
@@ -57,13 +59,14 @@ pub fn parse_cursor(text: &[u8]) -> Result<u64, CommandError> {
 
 struct Options<'a> {
     filter: KeyFilter<'a>,
+    pattern: Option<&'a [u8]>,
     count: usize,
     kind: Option<&'a [u8]>,
 }
 
 impl<'a> Options<'a> {
     fn parse(args: Args<'a>) -> Result<Self, CommandError> {
-        let mut options = Self { filter: KeyFilter::all(), count: COUNT_DEFAULT, kind: None };
+        let mut options = Self { filter: KeyFilter::all(), pattern: None, count: COUNT_DEFAULT, kind: None };
         let mut words = args.iter();
         while let Some(word) = words.next() {
             if word.eq_ignore_ascii_case(b"NOVALUES") {
@@ -75,7 +78,7 @@ impl<'a> Options<'a> {
                 let count = usize::try_from(count).ok().filter(|count| *count > 0).ok_or(CommandError::Syntax)?;
                 options.count = count.min(SCAN_COUNT_MAX);
             } else if word.eq_ignore_ascii_case(b"MATCH") {
-                options.filter = KeyFilter::new(value);
+                (options.filter, options.pattern) = (KeyFilter::new(value), Some(value));
             } else if word.eq_ignore_ascii_case(b"TYPE") {
                 options.kind = Some(value);
             } else {
@@ -131,25 +134,36 @@ fn step(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> R
 fn step_from_cursor(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     let cursor = ScanCursor::parse(&args[1]).ok_or(CommandError::InvalidCursor)?;
     let mut page = Page::new(args, reply)?;
-    // With merged keys, each partition's keys are in a region of the same number.
-    let regions = context.keyspace.regions();
-    let first = cursor.partition(regions);
-    let (mut next, mut count) = (u64::from(first.0) << Keyspace::SCAN_BITS | cursor.position, page.options.count);
+    // With merged keys, each partition's keys are in a region of the same number. Otherwise there is one region.
+    let (own, partitions) =
+        tagged_partition(context, page.options.pattern).unwrap_or((PartitionId(0), context.keyspace.regions()));
+    let first = cursor.partition(partitions);
+    let start = first.0.checked_sub(own.0).map(|region| u64::from(region) << Keyspace::SCAN_BITS | cursor.position);
+    let (mut next, mut count) = (start.unwrap_or(0), page.options.count);
     let next = loop {
         next = page.visit(context, next, count);
         if next == 0 {
             break 0;
         }
-        let (region, position) = (PartitionId((next >> Keyspace::SCAN_BITS) as u16), next % (1 << Keyspace::SCAN_BITS));
-        let from = if region == first { cursor.position } else { 0 };
+        let partition = PartitionId(own.0 + (next >> Keyspace::SCAN_BITS) as u16);
+        let position = next % (1 << Keyspace::SCAN_BITS);
+        let from = if partition == first { cursor.position } else { 0 };
         if position == 0 && cursor.may_stop_between_partitions() || cursor.makes_progress(from, position) {
-            break cursor.at(region.first_slot(regions), position);
+            break cursor.at(partition.first_slot(partitions), position);
         }
         // The cursor cannot express this position.
         count = 1;
     };
     page.write(next, reply);
     Ok(())
+}
+
+/// For a script on the client port while keys are not merged: its partition, and the number of partitions. Such a
+/// script may only scan by a pattern with its own hash tag, so the other partitions count as empty.
+fn tagged_partition(context: &Context<'_>, pattern: Option<&[u8]>) -> Option<(PartitionId, u16)> {
+    let pattern = pattern.filter(|_| context.confinement == Confinement::Final && !holds_all(context))?;
+    let partitions = context.scripts?.node()?.topology().owners.len() as u16;
+    Some((PartitionId::of_slot(slot_of(pattern), partitions), partitions))
 }
 
 #[cfg(test)]

@@ -110,6 +110,8 @@ impl Context<'_> {
             events: self.events.as_deref_mut(),
             hot_keys: self.hot_keys,
             sample: self.sample,
+            scripts: self.scripts,
+            confinement: self.confinement,
             client: self.client,
             ..Context::new(&mut *self.keyspace, self.now)
         }

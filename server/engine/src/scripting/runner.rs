@@ -316,8 +316,11 @@ impl<'c, 'k> Runner<'c, 'k> {
         let mut session = Session::new(Arc::new(client), PortKind::Client, true);
         session.version = reply.version();
         let mut stats = self.scripts.cached_stats.read().clone();
-        // As for DBSIZE, the keys are those that the script can reach, as they are now.
-        stats.keyspace.databases = self.context.keyspace.stats(self.context.now).into_iter().collect();
+        // As for DBSIZE, the keys are those that the script can reach, as they are now. Where it may not call DBSIZE,
+        // they stay those of the node.
+        if self.permits.any_slot || self.context.confinement == Confinement::ClusterPort {
+            stats.keyspace.databases = self.context.keyspace.stats(self.context.now).into_iter().collect();
+        }
         session.in_script = Some(Box::new(stats));
         self.spent = self.spent.saturating_add(LUA);
         let mark = reply.len();
