@@ -19,6 +19,7 @@ const TABLE: &[(&str, &str, &[&str], &str)] = &[
     ("lfu-log-factor", "0", &["SET k 1", "GET k", "GET k", "GET k", "OBJECT FREQ k"], "Integer(8)"),
     ("lfu-decay-time", "0", &[], ""),
     ("busy-reply-threshold", "6000", &[], ""),
+    ("pipeline-order", "strict", &[], ""),
     ("timeout", "3600", &[], ""),
     ("proto-max-bulk-len", "1048576", &["SETRANGE k 1048576 x"], "exceeds maximum allowed size"),
     ("client-output-buffer-limit", "normal 0 0 0 slave 268435456 67108864 60 pubsub 1048576 0 0", &[], ""),

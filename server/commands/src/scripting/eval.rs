@@ -226,11 +226,12 @@ pub(super) fn run(
     let (spent, again, elsewhere) = (runner.spent(), runner.again, runner.elsewhere.take());
     let is_rolled_back = runner.end();
     context.keyspace.select(database);
-    if let Code::Script(script) = code {
-        script.cost(spent);
-    }
+    // The part of a script that ran before its rollback says nothing about the cost of the whole.
     if is_rolled_back {
         return Err(CommandError::RolledBack);
+    }
+    if let Code::Script(script) = code {
+        script.cost(spent);
     }
     if again {
         return Err(CommandError::RestartOffloaded);
