@@ -234,6 +234,8 @@ impl Monitor {
         let epoch = self.election.choice.map_or(0, |choice| choice.epoch);
         let is_named = poll.reports.values().any(|report| report.choice.is_some_and(|choice| choice.node == poll.me));
         let can_follow = |no: &NodeNo| *no != poll.me && poll.fitness(*no) > Some(Fitness::Leaving);
+        // The others count from the last report that reached them, which may be the one before the last.
+        let valid_ms = DOWN_AFTER_MS - PERIOD.as_millis() as u64;
         View {
             me: poll.me,
             nodes: state.nodes.values().filter(|node| !node.state.is_gone()).map(instance).collect(),
@@ -242,7 +244,7 @@ impl Monitor {
             switched_boot_ms: if epoch == self.view.epoch { self.view.switched_boot_ms } else { now_ms },
             quorum: poll.quorum(),
             may_hand_off: is_named && poll.hears_majority(poll.me) && poll.reports.keys().any(can_follow),
-            expires_boot_ms: if state.is_alone(poll.me) { u64::MAX } else { now_ms + DOWN_AFTER_MS },
+            expires_boot_ms: if state.is_alone(poll.me) { u64::MAX } else { self.sent_boot_ms + valid_ms },
         }
     }
 
