@@ -57,7 +57,7 @@ pub static STREAM: CommandSpec = CommandSpec {
     usage: "key [FULL [COUNT count]]",
     summary: "Describe a stream, with FULL also its entries and groups.",
     complexity: "O(1); O(N) with FULL, N entries shown",
-    differs: "`radix-tree-nodes` counts the nodes of Larder's own index of blocks.",
+    differs: "`radix-tree-nodes` is computed from the number of blocks; there is no radix tree.",
     handler: Handler::Read(stream),
     ..BASE
 };

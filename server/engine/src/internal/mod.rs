@@ -2,8 +2,8 @@
 //!
 //! Most of them remove items. The leader of the partition decides which; the decision is replicated in log entries like
 //! any other command, so that every replica removes the same items. Internal commands have ids, but no client can call
-//! them by name. SETTLE and ATOMICSCAN only read, RECEIPT does nothing, and MESSAGE and its variants publish
-//! for a transaction.
+//! them by name. SETTLE and ATOMICSCAN only read, a request id does nothing, and MESSAGE and its variants publish for a
+//! transaction.
 
 pub mod evict;
 pub mod expire;
