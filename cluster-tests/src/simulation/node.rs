@@ -195,6 +195,7 @@ impl Node {
         }
         let gate = maintenance as Arc<dyn MemoryGate>;
         let dispatcher = Dispatcher::within(env(), Arc::clone(routes), Arc::clone(&port), gate, stats);
+        spawn(Dispatcher::recover_transactions(Arc::downgrade(&dispatcher)));
         Self { pid, member, dispatcher, port }
     }
 

@@ -84,6 +84,8 @@ impl FeatureLevel {
     pub const ADDRESS_CHANGES: Self = Self(3);
     /// A script may run tentatively while keys are not merged, and is rolled back if it leaves its slot.
     pub const TENTATIVE_SCRIPTS: Self = Self(3);
+    /// Commands on keys of several partitions run as distributed transactions.
+    pub const DISTRIBUTED_TRANSACTIONS: Self = Self(3);
     /// The highest level that this program supports.
     pub const NEWEST: Self = Self(3);
 

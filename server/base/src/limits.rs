@@ -31,3 +31,9 @@ pub const SCAN_COUNT_MAX: usize = 10_000;
 /// Expiry times that a migration holds, in Unix milliseconds: the years 3084 to 3642. Each stands for the time that is
 /// earlier by the start of this range (`app::takeover::expiry`).
 pub const HELD_EXPIRY_MS: std::ops::Range<u64> = (1 << 45)..(1 << 45) + (1 << 44);
+
+/// Most keys that a distributed transaction may fetch to its coordinator.
+pub const TRANSACTION_KEYS_MAX: usize = 1_000_000;
+
+/// Most network round trips in which a distributed transaction may discover keys or call large collections.
+pub const TRANSACTION_ROUNDS_MAX: usize = 2048;

@@ -6,6 +6,7 @@ use super::{
 };
 use crate::generic::{migrated, scan};
 use larder_engine::CommandSpec;
+use larder_engine::internal::transaction::{self, reads, store};
 use larder_engine::internal::{evict, expire, merge, request_id, settle};
 use larder_engine::pubsub::transactional;
 
@@ -41,6 +42,18 @@ pub static MUTATIONS: &[&CommandSpec] = &[
     &transactional::NODE_MESSAGE,
     &transactional::SHARD_MESSAGE,
     &scan::ATOMIC_SCAN,
+    &transaction::PREPARE,
+    &transaction::PREPARE_GROWTH,
+    &transaction::COMMIT,
+    &transaction::APPLY,
+    &transaction::ABORT,
+    &transaction::RESOLVE,
+    &transaction::FORGET,
+    &reads::FETCH,
+    &reads::DRY_RUN,
+    &reads::AGE,
+    &reads::AWAIT,
+    &store::STORE,
 ];
 
 #[cfg(test)]

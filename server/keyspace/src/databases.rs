@@ -172,6 +172,10 @@ impl Region {
         self.select(selected);
     }
 
+    pub(super) fn all_watches(&self) -> impl Iterator<Item = &Watches> {
+        std::iter::once(&self.watches).chain(self.others.list.iter().map(|(_, database)| &database.watches))
+    }
+
     fn all_items(&self) -> impl Iterator<Item = (DatabaseNo, &Items)> {
         let others = self.others.list.iter().map(|(number, database)| (*number, &database.items));
         std::iter::once((self.database, &self.items)).chain(others)
@@ -243,6 +247,7 @@ impl Region {
         }
         debug_assert!(self.undo.is_none(), "a swap cannot be undone");
         changes::note(one, b"", ChangeKind::Cleared);
+        self.change_times.iter_mut().for_each(|times| times.note_all());
         let selected = self.database;
         self.select(one);
         let mut taken = self.take_other(other);

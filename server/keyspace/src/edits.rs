@@ -91,7 +91,7 @@ impl Region {
             let result = edit(&mut Edit::new(&mut stored, seed, &self.limits, now));
             if !stored.all_fields_expired(now) {
                 changes::note(self.database, key, ChangeKind::Added);
-                self.signal(key);
+                self.signal(hash, key);
                 self.insert_collection(hash, key, stored, None, touch);
             }
             return Ok(Some(result));
@@ -110,7 +110,7 @@ impl Region {
         let result = edit(&mut edited);
         if edited.changed {
             changes::note(self.database, key, ChangeKind::Changed);
-            self.signal(key);
+            self.signal(hash, key);
         }
         let touch = touch.map(|tick| self.use_at(Some(tick)));
         if stored.all_fields_expired(now) {
@@ -176,8 +176,8 @@ impl Region {
             self.remove(key);
             return;
         }
-        self.signal(key);
         let hash = self.hash(key);
+        self.signal(hash, key);
         let Some((place, at)) = self.items.find(hash, key) else {
             changes::note(self.database, key, ChangeKind::Added);
             let deadline = if let Deadline::At(at) = deadline { Some(at) } else { None };
@@ -212,7 +212,7 @@ impl Region {
         let (place, at) = self.items.find(hash, key)?;
         self.items.kind(at)?;
         changes::note(self.database, key, ChangeKind::Removed);
-        self.signal(key);
+        self.signal(hash, key);
         self.save_pre_image(hash, at);
         let deadline = self.items.heap.deadline(at);
         let (mut stored, seed) = (self.items.take(at), self.seed());

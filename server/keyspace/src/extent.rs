@@ -11,6 +11,7 @@
 use super::sizes::RegionSizes;
 use super::store::Region;
 use super::{HashSeed, Keyspace, reclaim};
+use crate::transactions::Transactions;
 use larder_base::map_epoch::PartitionMapEpoch;
 
 /// Which keys a partition holds.
@@ -100,6 +101,8 @@ impl Keyspace {
             map_epoch: PartitionMapEpoch::default(),
             latest: 0,
             sizes: RegionSizes::default(),
+            transactions: Transactions::default(),
+            unread_transactions: bytes::Bytes::new(),
         }
     }
 
@@ -151,6 +154,7 @@ impl Keyspace {
         let mut empty = Self::of_shape(self.seed(), shape);
         empty.select(self.database());
         empty.inherit_settings(self);
+        empty.transactions = std::mem::take(&mut self.transactions);
         std::mem::replace(self, empty)
     }
 
@@ -178,6 +182,7 @@ impl Keyspace {
                 reclaim::later(other.close_snapshot());
                 let mut empty = Self::of_shape(seed, KeyspaceShape { extent: Extent::Nothing, map_epoch, regions: 1 });
                 empty.inherit_settings(other);
+                empty.transactions = std::mem::take(&mut other.transactions);
                 std::mem::replace(*other, empty).own
             })
             .collect();
@@ -206,6 +211,7 @@ impl Keyspace {
             let (extent, map_epoch) = given;
             let mut own = Self { own: region, extent, map_epoch, ..Self::new(other.seed()) };
             own.inherit_settings(other);
+            own.transactions = std::mem::take(&mut other.transactions);
             own.select(database);
             reclaim::later(std::mem::replace(other, own));
         }

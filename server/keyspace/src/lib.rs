@@ -183,6 +183,7 @@ pub type WatchToken = Arc<AtomicBool>;
 
 mod arena;
 mod bucket;
+mod change_times;
 pub mod changes;
 mod chunk;
 pub mod collections;
@@ -204,6 +205,7 @@ mod memory;
 mod model;
 mod order;
 mod overflow;
+mod participant;
 mod policies;
 mod prefetching;
 mod recency;
@@ -220,9 +222,11 @@ mod survey;
 mod table;
 #[cfg(test)]
 mod tests;
+pub mod transactions;
 mod undo;
 mod victims;
 mod watch;
+pub use change_times::Age;
 pub use databases::DatabaseStats;
 pub use edits::{DetachedCollection, ExpiryOutcome, WrongKind};
 pub use extent::{Extent, KeyspaceShape, Scope};

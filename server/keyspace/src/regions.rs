@@ -14,6 +14,7 @@ use super::{
     WatchToken, WrongKind,
 };
 use crate::snapshot_part;
+use crate::transactions::Transactions;
 use larder_base::clock::{Tick, UnixMs};
 use larder_base::ids::{DatabaseNo, PartitionId};
 use larder_base::map_epoch::PartitionMapEpoch;
@@ -33,6 +34,9 @@ pub struct Keyspace {
     /// The region that was changed last, as an index into `others` plus 1. It has the latest tick.
     pub(super) latest: usize,
     pub(super) sizes: RegionSizes,
+    pub(super) transactions: Transactions,
+    /// The part of `transactions`, as they were when the snapshot reader was opened, that it has not read yet.
+    pub(super) unread_transactions: bytes::Bytes,
 }
 
 impl Keyspace {
@@ -128,14 +132,15 @@ impl Keyspace {
     /// size classes.
     #[inline]
     pub fn memory_bytes(&self) -> usize {
-        let own = self.own.memory_bytes();
+        let own = self.own.memory_bytes() + self.transactions.bytes();
         if self.others.is_empty() { own } else { own + self.others.iter().map(Region::memory_bytes).sum::<usize>() }
     }
 
     /// The same as [`Keyspace::memory_bytes`], but looks only at regions that may have changed since the last call.
     #[inline]
     pub fn measure(&mut self) -> usize {
-        if self.others.is_empty() { self.own.memory_bytes() } else { self.measure_several() }
+        let items = if self.others.is_empty() { self.own.memory_bytes() } else { self.measure_several() };
+        items + self.transactions.bytes()
     }
 
     #[inline(never)]
@@ -507,7 +512,7 @@ impl Keyspace {
 
     /// Returns up to `limit` keys, from all databases, that [`Keyspace::remove_expired`] has work for at `now`: first
     /// expired items, earliest deadline first, then hashes with expired fields. Regions take turns at being searched
-    /// first.
+    /// first. Locked keys are left out.
     pub fn expired_keys(&mut self, now: UnixMs, limit: usize) -> Vec<(DatabaseNo, Vec<u8>)> {
         let regions = self.others.len() + 1;
         let mut expired = Vec::new();
@@ -517,6 +522,9 @@ impl Keyspace {
                 break;
             }
             expired.extend(self.region_mut((turn + now as usize) % regions).expired_keys(now, left));
+        }
+        if self.transactions.has_locks() {
+            expired.retain(|(_, key)| !self.transactions.is_locked(key, None));
         }
         expired
     }
@@ -528,6 +536,7 @@ impl Keyspace {
     /// If a snapshot reader is open already.
     pub fn open_snapshot(&mut self) {
         self.all_mut().for_each(Region::open_snapshot);
+        self.unread_transactions = self.transactions.encode().into();
     }
 
     /// Whether a snapshot reader is open. An open reader is lost when the items are moved or replaced.
@@ -542,6 +551,12 @@ impl Keyspace {
     /// # Panics
     /// If no snapshot reader is open.
     pub fn read_snapshot_part(&mut self, bytes: usize, out: &mut bytes::BytesMut) -> bool {
+        if !self.unread_transactions.is_empty() {
+            let length = self.unread_transactions.len().min(bytes.max(1));
+            out.extend_from_slice(&[snapshot_part::TRANSACTIONS]);
+            out.extend_from_slice(&self.unread_transactions.split_to(length));
+            return true;
+        }
         let mut unread: Vec<&mut Region> = self.all_mut().filter(|region| region.has_unread()).collect();
         let count = unread.len();
         // The largest backlog is read first, because the sender aborts if the backlog grows too large.
@@ -560,13 +575,16 @@ impl Keyspace {
     /// Closes the snapshot reader, if one is open, whether or not it was read to the end. Returns its data, which the
     /// caller should drop after releasing the lock: it may be large if the keyspace was flushed meanwhile.
     pub fn close_snapshot(&mut self) -> impl Send + use<> {
+        self.unread_transactions = bytes::Bytes::new();
         self.all_mut().map(Region::close_snapshot).collect::<Vec<_>>()
     }
 
-    /// A digest of all items (databases, keys, values, deadlines) that does not depend on their order. Equal on
-    /// replicas that applied the same entries.
+    /// A digest of all items (databases, keys, values, deadlines) that does not depend on their order, and of the state
+    /// of transactions. Equal on replicas that applied the same entries.
     pub fn digest(&self) -> u64 {
-        self.all().fold(0, |sum, region| sum.wrapping_add(region.digest()))
+        let transactions = self.transactions.encode();
+        let transactions = if transactions.is_empty() { 0 } else { HashSeed::default().hash(&transactions) };
+        self.all().fold(transactions, |sum, region| sum.wrapping_add(region.digest()))
     }
 }
 

@@ -5,7 +5,9 @@ use super::collections::StoredCollection;
 use super::collections::decoding::{Decoder, decode};
 use super::store::Region;
 use super::{Deadline, DetachedCollection, HashSeed, Keyspace};
+use crate::snapshot_part::TRANSACTIONS;
 use crate::snapshot_part::{PartItem, PartReader};
+use crate::transactions::Transactions;
 use larder_base::clock::{Tick, UnixMs};
 use larder_base::ids::{DatabaseNo, PartitionId};
 use larder_protocol::slot_of;
@@ -23,6 +25,8 @@ pub struct SnapshotLoader {
     /// If set, only the keys of this partition are stored. The second element is the number of partitions.
     only: Option<(PartitionId, u16)>,
     begun: HashMap<(DatabaseNo, Vec<u8>), PartialItem>,
+    /// The encoded state of transactions, as far as it has arrived.
+    transactions: Vec<u8>,
 }
 
 /// An item whose value is still missing fragments.
@@ -61,7 +65,7 @@ impl SnapshotLoader {
 
     /// Creates a loader that fills an empty `keyspace`, which may have any extent.
     pub fn into(keyspace: Keyspace) -> Self {
-        Self { keyspace, only: None, begun: HashMap::new() }
+        Self { keyspace, only: None, begun: HashMap::new(), transactions: Vec::new() }
     }
 
     /// Creates a loader that keeps only the keys of `partition`, from a snapshot with the keys of all `partitions`.
@@ -81,6 +85,12 @@ impl SnapshotLoader {
     /// never uses more memory than a small multiple of the input's length (plus, for each database, one page per size
     /// class).
     pub fn load(&mut self, snapshot_part: &[u8], tick: Tick) -> Result<(), MalformedPart> {
+        if let [TRANSACTIONS, fragment @ ..] = snapshot_part {
+            if self.only.is_none_or(|(partition, _)| partition == PartitionId(0)) {
+                self.transactions.extend_from_slice(fragment);
+            }
+            return Ok(());
+        }
         let reader = PartReader::new(snapshot_part)?;
         let database = reader.database;
         self.keyspace.select(database);
@@ -142,7 +152,8 @@ impl SnapshotLoader {
     ///
     /// # Errors
     /// If fragments of a value are missing.
-    pub fn finish(self) -> Result<Keyspace, MalformedPart> {
+    pub fn finish(mut self) -> Result<Keyspace, MalformedPart> {
+        self.keyspace.transactions = Transactions::decode(&self.transactions).ok_or(MalformedPart)?;
         if self.begun.is_empty() { Ok(self.keyspace) } else { Err(MalformedPart) }
     }
 }

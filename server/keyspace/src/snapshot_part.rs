@@ -25,6 +25,9 @@ pub(super) const VERSION: u8 = 1;
 /// The first byte of a snapshot part that names its database.
 const VERSION_DATABASE: u8 = 2;
 
+/// The first byte of a snapshot part that holds no items, but the next fragment of the state of transactions.
+pub(super) const TRANSACTIONS: u8 = 3;
+
 const KIND_STRING: u8 = 0;
 const KIND_COLLECTION: u8 = 1;
 const WITH_DEADLINE: u8 = 1 << 7;

@@ -14,6 +14,7 @@ use super::watch::Watches;
 use super::{
     Deadline, EvictionOrder, EvictionPolicy, HashSeed, ItemRef, LfuParameters, Policies, ValueRef, Victim, WatchToken,
 };
+use crate::change_times::ChangeTimes;
 use crate::snapshot_reader::DatabaseSnapshotReader;
 use larder_base::clock::{Tick, UnixMs};
 use larder_base::ids::DatabaseNo;
@@ -45,6 +46,10 @@ pub struct Region {
     pub(super) undo: Option<Box<UndoLog>>,
     /// An empty undo log, whose buffers the next savepoint reuses.
     pub(super) spare_undo: Option<Box<UndoLog>>,
+    /// Whether the savepoint will certainly be rolled back.
+    pub(super) is_dry_run: bool,
+    /// Set once a read of several partitions has asked for the age of keys.
+    pub(super) change_times: Option<Box<ChangeTimes>>,
 }
 
 impl Region {
@@ -62,6 +67,8 @@ impl Region {
             limits: Limits::DEFAULT,
             undo: None,
             spare_undo: None,
+            is_dry_run: false,
+            change_times: None,
         }
     }
 
@@ -162,7 +169,7 @@ impl Region {
 
     /// [`Region::set_string`] for callers that know the key's hash already.
     pub fn set_string_hashed(&mut self, hash: u64, key: &[u8], value: &[u8], deadline: Deadline, touch: Option<Tick>) {
-        self.signal(key);
+        self.signal(hash, key);
         let tick = self.use_at(touch);
         let Some((place, at)) = self.items.find(hash, key) else {
             changes::note(self.database, key, ChangeKind::Added);
@@ -205,7 +212,7 @@ impl Region {
         let hash = self.hash(key);
         let (place, at) = self.items.find(hash, key).expect("the caller has looked the key up");
         changes::note_edit(self.database, key);
-        self.signal(key);
+        self.signal(hash, key);
         let touch = touch.map(|tick| self.use_at(Some(tick)));
         self.save_pre_image(hash, at);
         let deadline = self.items.heap.deadline(at);
@@ -225,7 +232,7 @@ impl Region {
         let hash = self.hash(key);
         let Some((place, at)) = self.items.find(hash, key) else { return false };
         changes::note(self.database, key, ChangeKind::Changed);
-        self.signal(key);
+        self.signal(hash, key);
         self.save_pre_image(hash, at);
         if let Some(log) = &mut self.undo {
             log.before_deadline((self.database, hash, key), self.items.heap.deadline(at));
@@ -257,7 +264,7 @@ impl Region {
         let hash = self.hash(key);
         let Some((place, at)) = self.items.find(hash, key) else { return false };
         changes::note(self.database, key, how(&self.items.heap, at));
-        self.signal(key);
+        self.signal(hash, key);
         self.save_pre_image(hash, at);
         if let Some(log) = &mut self.undo {
             log.before_discard((self.database, hash, key), &mut self.items, at);
@@ -271,6 +278,7 @@ impl Region {
     pub fn clear(&mut self) -> impl Send + use<> {
         debug_assert!(self.undo.is_none(), "a flush cannot be undone");
         changes::note(self.database, b"", ChangeKind::Cleared);
+        self.change_times.iter_mut().for_each(|times| times.note_all());
         let empty = self.empty_items(self.database);
         let old = std::mem::replace(&mut self.items, empty);
         self.watches.signal_all(|key| old.find(old.heap.hash(key), key).is_some());

@@ -236,8 +236,13 @@ impl Record {
 impl Region {
     /// Must be called when a key changes. Under a savepoint, its tokens are set only by the release.
     #[inline]
-    pub(super) fn signal(&mut self, key: &[u8]) {
-        if self.watches.has_keys() {
+    pub(super) fn signal(&mut self, hash: u64, key: &[u8]) {
+        if let Some(times) = &mut self.change_times
+            && !self.is_dry_run
+        {
+            times.note(hash);
+        }
+        if self.watches.has_keys() && !self.is_dry_run {
             self.signal_watched(key);
         }
     }

@@ -13,8 +13,11 @@ use smallvec::SmallVec;
 
 impl Keyspace {
     /// Offers victims from all databases of an eviction group to `take`, in the order of its policy, until `take`
-    /// returns false or none is left.
+    /// returns false or none is left. Locked keys are not offered.
     pub fn victims_of(&mut self, group: EvictionGroup, take: &mut dyn FnMut(Victim<'_>) -> bool) {
+        if self.transactions.has_locks() {
+            return self.unlocked_victims(take, |keyspace, take| keyspace.victims_of(group, take));
+        }
         if self.others.is_empty() {
             return self.own.victims_of(group, take);
         }
@@ -62,7 +65,7 @@ impl Keyspace {
     /// Removes the victims that [`Keyspace::victims_of`] offers, until `take` returns false; that one stays. Returns
     /// how many were removed.
     pub fn remove_victims(&mut self, group: EvictionGroup, take: &mut dyn FnMut(Victim<'_>) -> bool) -> usize {
-        if self.others.is_empty() {
+        if self.others.is_empty() && !self.transactions.has_locks() {
             return self.own.remove_victims(group, take);
         }
         let mut keys: Vec<(DatabaseNo, Vec<u8>)> = Vec::new();

@@ -43,6 +43,10 @@ impl Watches {
         self.shrink();
     }
 
+    pub(super) fn has_token(&self, key: &[u8], token: &WatchToken) -> bool {
+        self.tokens.get(key).is_some_and(|tokens| tokens.iter().any(|other| Arc::ptr_eq(other, token)))
+    }
+
     /// Marks `key` as awaited.
     pub(super) fn expect(&mut self, key: &Arc<[u8]>) {
         self.any = true;

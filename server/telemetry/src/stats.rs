@@ -34,6 +34,8 @@ macro_rules! counters {
             pub key_use: KeyUse,
             /// Cross-slot commands. RESETSTAT does not reset them, because they always cover the last day.
             pub several_slots: SeveralSlots,
+            /// The latency of the distributed transactions that this node has committed.
+            pub transaction_latency: Histogram,
             errors: Mutex<BTreeMap<String, u64>>,
         }
 
@@ -52,6 +54,7 @@ macro_rules! counters {
                     timing: Timing::default(),
                     key_use: KeyUse::default(),
                     several_slots: SeveralSlots::default(),
+                    transaction_latency: Histogram::default(),
                 }
             }
 
@@ -64,6 +67,7 @@ macro_rules! counters {
                 self.reported.forget();
                 self.errors.lock().clear();
                 self.key_use.reset();
+                self.transaction_latency.reset();
             }
         }
     };
@@ -98,6 +102,18 @@ counters! {
     evicted_keys,
     /// Replicas that were resynced from another replica, because their items did not match the log.
     replicas_resynced,
+    /// Distributed transactions that this node has coordinated and committed.
+    transactions_committed,
+    /// Those of them that needed more than one attempt.
+    transactions_retried,
+    /// Attempts of distributed transactions that met a locked key.
+    transaction_conflicts,
+    /// Locks of absent coordinators that this node has resolved.
+    transactions_resolved,
+    /// Reads of several partitions that needed no lock.
+    distributed_reads,
+    /// Those of them that needed more than one round trip, because a key had just changed.
+    distributed_reads_repeated,
     /// Clients closed because they read too slowly.
     output_limit_disconnections,
     /// Clients closed because the pending replies of all clients together exceeded the limit.

@@ -8,6 +8,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use larder_base::ids::{ClientId, NodeNo, PartitionId};
 use larder_engine::exec::encoded_batch;
 use larder_engine::internal::request_id::Answer;
+use larder_keyspace::transactions::TransactionId;
 use larder_peer::{CallError, Peers};
 use larder_replication::partition::{Lookups, Refusal, Replies, SubBatchOutcome};
 use larder_replication::raft::AlignedTickRuntime;
@@ -45,6 +46,8 @@ fn put_request(out: &mut BytesMut, request: &Forward) {
         ForwardKind::Run if request.request_id.is_some() => (7, request.client.0),
         ForwardKind::Exec { session } if request.request_id.is_some() => (8, session),
         ForwardKind::Wait { session, .. } if request.request_id.is_some() => (9, session),
+        ForwardKind::CheckWatch { session, .. } => (13, session),
+        ForwardKind::IsActive { .. } => (14, 0),
         ForwardKind::Run => (0, request.client.0),
         ForwardKind::Watch { session } => (1, session),
         ForwardKind::Unwatch { session } => (2, session),
@@ -63,6 +66,9 @@ fn put_request(out: &mut BytesMut, request: &Forward) {
     }
     if let ForwardKind::Wait { timeout_ms, .. } | ForwardKind::ReplicaManager { timeout_ms, .. } = request.kind {
         out.put_u64_le(timeout_ms.unwrap_or(u64::MAX));
+    }
+    if let ForwardKind::CheckWatch { id, .. } | ForwardKind::IsActive { id } = request.kind {
+        out.put_bytes_value(&id.to_bytes());
     }
     out.put_u32_le(request.count);
     out.put_u32_le(request.term_max);
@@ -112,6 +118,8 @@ fn read_request(reader: &mut Reader) -> Result<Forward, Malformed> {
         5 => ForwardKind::Unwait { session },
         6 => ForwardKind::ReplicaManager { session, replicas: reader.u32()?, timeout_ms: timeout(reader)? },
         10 => ForwardKind::Fence { first: reader.u64()?, last: session },
+        13 => ForwardKind::CheckWatch { session, id: TransactionId::from_bytes(&reader.bytes()?).ok_or(Malformed)? },
+        14 => ForwardKind::IsActive { id: TransactionId::from_bytes(&reader.bytes()?).ok_or(Malformed)? },
         _ => return Err(Malformed),
     };
     let count = reader.u32()?;
@@ -221,6 +229,7 @@ fn put_outcome(out: &mut BytesMut, outcome: &SubBatchOutcome) {
         SubBatchOutcome::Refused(Refusal::Unreachable) => out.put_u8(6),
         SubBatchOutcome::Refused(Refusal::DiskFull) => out.put_u8(7),
         SubBatchOutcome::Refused(Refusal::TooFewReplicas) => out.put_u8(8),
+        SubBatchOutcome::Refused(Refusal::Locked) => out.put_u8(9),
     }
 }
 
@@ -262,6 +271,7 @@ fn read_outcome(reader: &mut Reader) -> Result<SubBatchOutcome, Malformed> {
         6 => SubBatchOutcome::Refused(Refusal::Unreachable),
         7 => SubBatchOutcome::Refused(Refusal::DiskFull),
         8 => SubBatchOutcome::Refused(Refusal::TooFewReplicas),
+        9 => SubBatchOutcome::Refused(Refusal::Locked),
         _ => return Err(Malformed),
     })
 }

@@ -7,6 +7,7 @@ use larder_base::ids::{ClientId, NodeNo, PartitionId};
 use larder_base::map_epoch::PartitionMapEpoch;
 use larder_base::topology::Topology;
 use larder_engine::internal::request_id::RequestId;
+use larder_keyspace::transactions::TransactionId;
 use larder_persist::wal::Wal;
 use larder_replication::partition::{Partition, Refusal, SubBatchOutcome};
 use openraft::AsyncRuntime;
@@ -61,6 +62,15 @@ pub enum ForwardKind {
         /// Unique among the connections of the requesting node.
         session: u64,
     },
+    /// Ask whether the keys that `session` watches were unchanged when a transaction locked them. The outcome is dirty
+    /// if not, and refused if the node cannot tell. The watch stays.
+    CheckWatch {
+        /// As in `Watch`.
+        session: u64,
+        id: TransactionId,
+    },
+    /// Ask a coordinator whether it is still working on a transaction. The outcome is applied if it is.
+    IsActive { id: TransactionId },
     /// Forget what `session` watches.
     Unwatch {
         /// As in `Watch`.
@@ -239,6 +249,10 @@ impl Routes {
     /// Sets the write-ahead log of solo partitions.
     pub(crate) fn set_wal(&self, wal: &Arc<Wal>) {
         let _ = self.wal.set(Arc::clone(wal));
+    }
+
+    pub fn has_wal(&self) -> bool {
+        self.wal.get().is_some()
     }
 
     /// Resolves when the WAL has all writes executed on this node. No reply may be sent earlier, except to commands

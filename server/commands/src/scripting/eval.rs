@@ -207,8 +207,10 @@ pub(super) fn run(
     }
     let keys = args.between(COUNT + 1, COUNT + 1 + keys);
     let arguments = args.from(COUNT + 1 + keys.len());
-    let any_slot = holds_all(context);
-    if !any_slot && flags.no_cluster {
+    // As in Redis Cluster, a script on the cluster port may use all keys of its node unless its shebang says otherwise.
+    let is_node_wide = context.interceptor.is_some() && context.confinement == Confinement::ClusterPort;
+    let any_slot = holds_all(context) && (!is_node_wide || !flags.declared || flags.allow_cross_slot_keys);
+    if (!any_slot || is_node_wide) && flags.no_cluster {
         return Err(match context.confinement {
             Confinement::Tentative => CommandError::RolledBack,
             _ => CommandError::text("ERR Can not run script on cluster, 'no-cluster' flag is set."),

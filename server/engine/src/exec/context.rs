@@ -50,6 +50,8 @@ pub struct Context<'a> {
     pub hot_keys: Option<&'a HotKeys>,
     /// Set if the command was sampled for key statistics.
     pub sample: Option<Sample<'a>>,
+    /// Set for a script in a distributed transaction.
+    pub interceptor: Option<&'a mut (dyn super::run::Interceptor + 'static)>,
     /// The client that sent the command, if it is known.
     pub client: ClientId,
     /// The user whose permissions apply to scripts. The default number means unrestricted.
@@ -86,6 +88,7 @@ impl<'a> Context<'a> {
             messages: None,
             hot_keys: None,
             sample: None,
+            interceptor: None,
             client: ClientId::NONE,
             user: UserNo::default(),
             confinement: Confinement::default(),
@@ -115,6 +118,11 @@ impl Context<'_> {
             client: self.client,
             ..Context::new(&mut *self.keyspace, self.now)
         }
+    }
+
+    /// Whether this replica sends the command's reply.
+    pub fn is_answered(&self) -> bool {
+        self.messages.is_some()
     }
 
     #[inline]

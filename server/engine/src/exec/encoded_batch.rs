@@ -164,6 +164,24 @@ pub fn encode(out: &mut BytesMut, spec: &CommandSpec, options: CommandOptions, a
     }
 }
 
+/// [`encode`] for arguments, without the name, that are not in one buffer.
+pub fn encode_words<'a>(
+    out: &mut BytesMut,
+    spec: &CommandSpec,
+    options: CommandOptions,
+    words: impl IntoIterator<Item = &'a [u8], IntoIter: Clone>,
+) {
+    let words = words.into_iter();
+    encode(out, spec, options, Args::new(&[], &[]));
+    // The last byte is the number of arguments.
+    out.truncate(out.len() - 1);
+    put_varint(out, words.clone().count());
+    for word in words {
+        put_varint(out, word.len());
+        out.put_slice(word);
+    }
+}
+
 /// [`encode`] for a command that belongs to the transaction of the command before it.
 pub fn encode_continued(out: &mut BytesMut, spec: &CommandSpec, options: CommandOptions, args: Args<'_>) {
     let start = out.len();

@@ -69,7 +69,8 @@ pub enum CommandError {
     /// The command was aborted without effect and must be restarted on an offload thread. Never sent to clients.
     #[error("ERR the command takes too long here")]
     RestartOffloaded,
-    /// A tentative script has left its slot and was rolled back. Its reply is empty, and never sent to clients.
+    /// A tentative script has left its slot and was rolled back, or a transaction is fenced. The rest of the sub-batch
+    /// is skipped. The reply is empty, and never sent to clients.
     #[error("ERR the script needs keys of another slot")]
     RolledBack,
     /// Any other error: its whole text, prefix included.

@@ -35,7 +35,7 @@ pub struct RunOutcome {
     pub cut: bool,
     /// Whether the command was aborted without effect and must be restarted on an offload thread.
     pub again: bool,
-    /// Whether the command is a tentative script that was rolled back.
+    /// Whether the command is a tentative script that was rolled back, or the COMMIT of a fenced transaction.
     pub rolled_back: bool,
     /// Lookups of read commands that found a key.
     pub hits: u64,
@@ -72,6 +72,24 @@ impl RunOutcome {
             stats.keyspace_misses.fetch_add(self.misses, Relaxed);
         }
     }
+}
+
+/// Executes the calls of a script in a distributed transaction, whose keys are in other places than its keyspace.
+pub trait Interceptor {
+    /// Takes the place of [`run_one`].
+    fn run(
+        &mut self,
+        spec: &'static CommandSpec,
+        context: &mut Context<'_>,
+        args: Args<'_>,
+        out: &mut ReplyBuffer,
+    ) -> RunOutcome;
+
+    /// Whether the script must be aborted, to be restarted later. It has cost `spent` so far.
+    fn must_stop(&mut self, spent: super::cost::Cost) -> bool;
+
+    /// The Unix time in microseconds, the same in each run of the script.
+    fn time_us(&self) -> u64;
 }
 
 /// Runs one command. If it fails, or its reply is longer than `reply_bytes_max`, an error replaces what was written of
@@ -113,7 +131,7 @@ pub fn run_one(
     let again = result == Err(CommandError::RestartOffloaded);
     let rolled_back = result == Err(CommandError::RolledBack);
     // A script records its own calls.
-    if let Some(effects) = context.effects.as_deref_mut().filter(|_| writes && !spec.runs_scripts) {
+    if let Some(effects) = context.effects.as_deref_mut().filter(|_| writes && !spec.runs_scripts && !rolled_back) {
         effects.note_prepared(spec, args);
     }
     if let Err(error) = result {

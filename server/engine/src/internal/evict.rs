@@ -21,7 +21,10 @@ pub static EVICT: CommandSpec = CommandSpec {
 };
 
 fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
-    let removed = args.iter().skip(1).filter(|key| context.keyspace.remove(key)).count();
+    let keyspace = &mut *context.keyspace;
+    // A transaction may have locked a key since the leader chose it.
+    let removed =
+        args.iter().skip(1).filter(|key| !keyspace.transactions().is_locked(key, None) && keyspace.remove(key)).count();
     reply.integer(removed as i64);
     Ok(())
 }

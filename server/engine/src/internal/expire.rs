@@ -26,6 +26,9 @@ pub static REMOVE_EXPIRED: CommandSpec = CommandSpec {
 fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     let (mut items, mut fields) = (0, 0);
     for key in args.iter().skip(1) {
+        if context.keyspace.transactions().is_locked(key, None) {
+            continue;
+        }
         match context.keyspace.remove_expired(key, context.now) {
             ExpiryOutcome::Nothing => {}
             ExpiryOutcome::Item => items += 1,

@@ -3,13 +3,14 @@
 //! Most of them remove items. The leader of the partition decides which; the decision is replicated in log entries like
 //! any other command, so that every replica removes the same items. Internal commands have ids, but no client can call
 //! them by name. SETTLE and ATOMICSCAN only read, a request id does nothing, and MESSAGE and its variants publish for a
-//! transaction.
+//! transaction. [`transaction`] has the steps of distributed transactions.
 
 pub mod evict;
 pub mod expire;
 pub mod merge;
 pub mod request_id;
 pub mod settle;
+pub mod transaction;
 
 use crate::spec::table;
 use crate::{CommandSpec, Handler};

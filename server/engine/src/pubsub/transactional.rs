@@ -62,6 +62,14 @@ pub struct PendingMessage {
     pub events_before: usize,
 }
 
+impl PendingMessage {
+    /// Appends the command that publishes it to an encoded batch.
+    pub fn encode(&self, out: &mut bytes::BytesMut) {
+        let spec = if self.topic == Topic::ShardChannel { &SHARD_MESSAGE } else { &MESSAGE };
+        crate::exec::encoded_batch::encode_words(out, spec, Default::default(), [&*self.channel, &*self.payload]);
+    }
+}
+
 /// The internal command that takes the place of a command in a sub-batch, if that one publishes.
 pub fn command_for(spec: &CommandSpec, port: PortKind) -> Option<&'static CommandSpec> {
     let InScripts::Publish(topic) = spec.in_scripts else { return None };

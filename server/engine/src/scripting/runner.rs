@@ -11,6 +11,7 @@ use crate::client::session::{PortKind, Session};
 use crate::client::{Client, monitors};
 use crate::exec::cost::{Cost, OFFLOAD_COST};
 use crate::exec::encoded_batch::{CommandOptions, Confinement};
+use crate::exec::run::Interceptor;
 use crate::exec::run::run_one;
 use crate::exec::{cost, number};
 use crate::node::{ConnectionContext, Flow};
@@ -40,7 +41,7 @@ const FULL: &str = "OOM command not allowed when used memory > 'maxmemory'.";
 /// OOM promises that nothing was written, so a script that has written fails with these instead.
 const TOO_MUCH: &str = "ERR the script has written more than one request may; see maxmemory-clients";
 const TOO_LONG: &str = "ERR the value would be longer than maxmemory allows";
-const NON_LOCAL: &str = "ERR Script attempted to access a non local key in a cluster node";
+pub const NON_LOCAL: &str = "ERR Script attempted to access a non local key in a cluster node";
 const FORBIDDEN: &str = "ERR This Redis command is not allowed from script";
 /// Limit for the memory of a script's messages, which are buffered until it ends.
 const PUBLISHED_BYTES_MAX: usize = 256 * 1024 * 1024;
@@ -82,6 +83,8 @@ pub struct Runner<'c, 'k> {
     run: Option<Arc<ScriptRun>>,
     /// The user whose permissions apply; `None` if unrestricted.
     user: Option<Arc<User>>,
+    /// Set in a distributed transaction.
+    interceptor: Option<&'k mut (dyn Interceptor + 'static)>,
     /// Set for a tentative script.
     savepoint: Option<Savepoint>,
     /// Whether a tentative script has left its slot. It is aborted, and its further calls fail.
@@ -117,6 +120,7 @@ impl<'c, 'k> Runner<'c, 'k> {
         Self {
             savepoint: is_tentative.then(|| Savepoint::new(context)),
             has_left: false,
+            interceptor: context.interceptor.take(),
             context,
             scripts,
             permits,
@@ -182,7 +186,7 @@ impl<'c, 'k> Runner<'c, 'k> {
         let own = self.permits.key;
         let elsewhere = keys.find(|key| own != Some(*key) && own.map(slot_of) != Some(slot_of(key)));
         if self.permits.any_slot {
-            self.elsewhere = elsewhere.map(<[u8]>::to_vec);
+            self.elsewhere = elsewhere.filter(|_| self.interceptor.is_none()).map(<[u8]>::to_vec);
             return Ok(());
         }
         let leaves = elsewhere.is_some()
@@ -244,11 +248,16 @@ impl<'c, 'k> Runner<'c, 'k> {
             true => cost::of(entry.spec, args, context.keyspace),
             false => cost::COMMAND,
         });
-        let inner = context.for_script_call(seed);
+        let mut inner = context.for_script_call(seed);
         let version = reply.version();
         let counted = self.scripts.count_call(entry);
-        // A longer reply would not fit into the interpreter.
-        let ran = run_one(entry.spec, run, inner, args, reply, self.scripts.heap_bytes_max.load(Ordering::Relaxed));
+        let ran = match &mut self.interceptor {
+            Some(interceptor) => {
+                interceptor.run(crate::internal::in_script(entry.spec, inner.level), &mut inner, args, reply)
+            }
+            // A longer reply would not fit into the interpreter.
+            None => run_one(entry.spec, run, inner, args, reply, self.scripts.heap_bytes_max.load(Ordering::Relaxed)),
+        };
         if ran.cut {
             reply.truncate(0);
             reply.error("ERR the reply is longer than the memory that a script may have");
@@ -284,6 +293,14 @@ impl<'c, 'k> Runner<'c, 'k> {
     /// Executes a command that does not access data.
     fn other(&mut self, entry: &CommandEntry, args: Args<'_>, reply: &mut ReplyBuffer) {
         match entry.spec.in_scripts {
+            InScripts::Answered(_)
+                if let Some(interceptor) = &self.interceptor
+                    && entry.name == "time" =>
+            {
+                let us = interceptor.time_us();
+                reply.array_header(2);
+                [us / 1_000_000, us % 1_000_000].iter().for_each(|part| reply.bulk(part.to_string().as_bytes()));
+            }
             InScripts::Answered(answer) => {
                 if let Err(error) = answer(args, reply) {
                     error.write(reply);
@@ -318,7 +335,8 @@ impl<'c, 'k> Runner<'c, 'k> {
         let mut stats = self.scripts.cached_stats.read().clone();
         // As for DBSIZE, the keys are those that the script can reach, as they are now. Where it may not call DBSIZE,
         // they stay those of the node.
-        if self.permits.any_slot || self.context.confinement == Confinement::ClusterPort {
+        if self.interceptor.is_none() && (self.permits.any_slot || self.context.confinement == Confinement::ClusterPort)
+        {
             stats.keyspace.databases = self.context.keyspace.stats(self.context.now).into_iter().collect();
         }
         session.in_script = Some(Box::new(stats));
@@ -386,6 +404,9 @@ impl Host for Runner<'_, '_> {
     fn interrupted(&mut self) -> Option<&'static str> {
         if self.has_left {
             return Some(NON_LOCAL);
+        }
+        if self.interceptor.as_mut().is_some_and(|interceptor| interceptor.must_stop(self.spent)) {
+            return Some(AGAIN);
         }
         let run = match &self.run {
             Some(run) => run,

@@ -48,6 +48,13 @@ pub(crate) struct Wait {
     pub(crate) client: Arc<Client>,
 }
 
+impl Wait {
+    /// A wait with the same client and deadline, for another command.
+    pub(super) fn part(&self, partition: &Arc<Partition>, wanted: BlockedCommand) -> Self {
+        Self { partition: Arc::clone(partition), wanted, client: Arc::clone(&self.client), ..*self }
+    }
+}
+
 impl Dispatcher {
     /// The wall clock and boot time.
     fn instant(&self) -> (UnixMs, u64) {
@@ -65,8 +72,8 @@ impl Dispatcher {
 
     /// Tries a command at the leader of its partition, lets it wait there, and moves on to the next leader when that
     /// changes.
-    pub(crate) async fn run_waiting(self: Arc<Self>, mut wait: Wait) -> WaitResult {
-        let mut search = LeaderSearch::new(wait.port, &self, &wait.partition);
+    pub(super) async fn run_waiting(self: &Arc<Self>, wait: &mut Wait) -> WaitResult {
+        let mut search = LeaderSearch::new(wait.port, self, &wait.partition);
         let mut hint = None;
         let me = self.routes.topology().me;
         wait.wanted.came_at(self.now().wall());
@@ -86,6 +93,7 @@ impl Dispatcher {
                     let over = self.env.until(wait.deadline_ns);
                     ticket.outcome(over, wait.client.until_unblocked()).await
                 }
+                WaitStart::Refused(Refusal::Locked) => (SubBatchOutcome::Refused(Refusal::Locked), None),
                 WaitStart::Refused(refusal) => {
                     let role = match refusal {
                         Refusal::NotLeader(leader) => Role::Follower(leader),
@@ -93,8 +101,8 @@ impl Dispatcher {
                     };
                     let leader = hint.filter(|hint| *hint != me);
                     match (leader.or_else(|| self.leader_elsewhere(&wait.partition, role)), wait.port) {
-                        (Some(leader), PortKind::Client) => match self.resolve_arguments(&mut wait).await {
-                            Ok(()) => self.wait_there(leader, &wait).await,
+                        (Some(leader), PortKind::Client) => match self.resolve_arguments(wait).await {
+                            Ok(()) => self.wait_there(leader, wait).await,
                             Err(failure) => return (Delivery::Failed(failure), None),
                         },
                         (leader, _) => (SubBatchOutcome::Refused(Refusal::NotLeader(leader)), None),
@@ -113,23 +121,20 @@ impl Dispatcher {
             if why.is_some() {
                 return (Delivery::Applied(wait.wanted.nothing()), why);
             }
-            hint = match (refusal, wait.port) {
-                (Refusal::OutOfMemory, _) => return (Delivery::Failed(Failure::OutOfMemory), None),
-                (Refusal::DiskFull, _) => return (Delivery::Failed(Failure::DiskFull), None),
-                (Refusal::TooFewReplicas, _) => return (Delivery::Failed(Failure::TooFewReplicas), None),
-                (Refusal::NotLeader(Some(leader)), PortKind::Cluster) if leader != me => {
-                    return (Delivery::Failed(Failure::Elsewhere(leader)), None);
-                }
-                (Refusal::NotLeader(leader), _) => leader,
-                (Refusal::NoReplica | Refusal::Unreachable, _) => None,
+            hint = match search.hint_after(self, refusal, wait.port) {
+                Ok(hint) => hint,
+                Err(failure) => return (Delivery::Failed(failure), None),
             };
+            if refusal == Refusal::Locked {
+                continue;
+            }
             if self.now().boot_ns.saturating_sub(now.boot_ns) >= WAITED_NS {
-                search = LeaderSearch::new(wait.port, &self, &wait.partition);
+                search = LeaderSearch::new(wait.port, self, &wait.partition);
             }
             if wait.partition.extent().is_in_transit() {
                 self.complete_merge_or_split().await;
             }
-            if !search.pause(&self).await {
+            if !search.pause(self).await {
                 return (Delivery::Failed(Failure::Down), None);
             }
         }
@@ -137,7 +142,7 @@ impl Dispatcher {
 
     /// Some arguments stand for the state at the moment when the command came, as `$` does in XREAD. Asks the leader
     /// for their values, once, so that they stay the same at later leaders.
-    async fn resolve_arguments(&self, wait: &mut Wait) -> Result<(), Failure> {
+    pub(super) async fn resolve_arguments(&self, wait: &mut Wait) -> Result<(), Failure> {
         let Some(query) = wait.wanted.question() else { return Ok(()) };
         let Ok(batch) = EncodedBatch::inspect(query, wait.partition.seed()) else { return Ok(()) };
         let routed = RoutedBatch { partition: Arc::clone(&wait.partition), batch, port: wait.port, whole: true };

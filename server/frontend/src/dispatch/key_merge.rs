@@ -55,10 +55,7 @@ impl Dispatcher {
     /// # Errors
     /// The command's error reply, if the keys cannot be merged.
     pub async fn merge_keys(&self) -> Result<(), Rejection> {
-        let stay_spread = || {
-            self.node.key_plan().stay_spread || self.node.settings().text(setting!("keys")).as_deref() == Some("spread")
-        };
-        if !self.routes.is_merged() && stay_spread() {
+        if !self.routes.is_merged() && self.keys_stay_spread() {
             return Err(Rejection::CrossSlot);
         }
         self.merge_or_split_keys(true).await.map_err(|unmoved| {
@@ -66,7 +63,9 @@ impl Dispatcher {
                 return Rejection::Down;
             }
             static REFUSED: WarningLimiter = WarningLimiter::new();
-            if let Some(silent) = REFUSED.may_repeat() {
+            if !self.can_transact()
+                && let Some(silent) = REFUSED.may_repeat()
+            {
                 tracing::warn!(
                     silent,
                     "a command that needs keys of several slots is answered CROSSSLOT: {}. See larder keys together",
@@ -75,6 +74,17 @@ impl Dispatcher {
             }
             Rejection::CrossSlot
         })
+    }
+
+    fn keys_stay_spread(&self) -> bool {
+        self.node.key_plan().stay_spread || self.node.settings().text(setting!("keys")).as_deref() == Some("spread")
+    }
+
+    /// Whether a command on several slots merges the keys, rather than run as a distributed transaction. That is
+    /// cheaper, and costs no capacity while every node holds all keys anyway.
+    pub(crate) fn prefers_merge(&self) -> bool {
+        let plan = self.node.key_plan();
+        self.routes.is_merged() || (self.is_small() || plan.is_bound()) && !self.keys_stay_spread()
     }
 
     /// Whether keyspace notifications are stored in a stream, for which writes need merged keys.

@@ -60,7 +60,7 @@ fn sum(parts: &[PartitionReply], out: &mut ReplyBuffer) -> Result<(), Rejection>
     Ok(())
 }
 
-fn integer(reply: &[u8]) -> Option<i64> {
+pub(super) fn integer(reply: &[u8]) -> Option<i64> {
     let digits = reply.strip_prefix(b":")?.strip_suffix(b"\r\n")?;
     std::str::from_utf8(digits).ok()?.parse().ok()
 }

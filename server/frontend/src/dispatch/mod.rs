@@ -24,8 +24,10 @@ pub(crate) mod rejection;
 mod reroute;
 pub(crate) mod route;
 pub(crate) mod run;
+pub(crate) mod scan_step;
 mod serve;
 mod skipped;
+pub(crate) mod transaction;
 pub(crate) mod watch;
 mod watch_failover;
 
@@ -66,6 +68,8 @@ pub struct Dispatcher {
     /// The next request id.
     tracked_requests: AtomicU64,
     fencing: fencing::Fencing,
+    coordinator: transaction::Coordinator,
+    this: std::sync::Weak<Self>,
     pub(crate) env: Env,
 }
 
@@ -95,7 +99,10 @@ impl Dispatcher {
         }
         // Greater than any request id that this node used before its restart, unless its clock was set back.
         let request_ids_from = clock::ms_of((env.tick)()) << 20;
-        Arc::new(Self {
+        let seed = (env.random)();
+        Arc::new_cyclic(|this| Self {
+            this: this.clone(),
+            coordinator: transaction::Coordinator::new(env, seed, routes.partitions().len()),
             fencing: fencing::Fencing::new(request_ids_from, routes.partitions().len()),
             routes,
             node,
@@ -106,7 +113,7 @@ impl Dispatcher {
             merge_lock: tokio::sync::RwLock::default(),
             notifications_suspended_until_ns: AtomicU64::new(0),
             waits: AtomicU64::new(0),
-            seeds: AtomicU64::new((env.random)()),
+            seeds: AtomicU64::new(seed),
             tracked_requests: AtomicU64::new(request_ids_from),
             env,
         })
@@ -144,6 +151,11 @@ impl Dispatcher {
             // The other thread only drops the sender when the process ends.
             Err(_) => std::future::pending().await,
         }
+    }
+
+    /// A number for a wait or a watch at another node, which no connection has as its id.
+    pub(crate) fn next_session(&self) -> u64 {
+        1 << 62 | self.waits.fetch_add(1, Ordering::Relaxed)
     }
 
     /// A seed for a sequence of random numbers, different for every caller.

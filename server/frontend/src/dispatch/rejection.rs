@@ -70,6 +70,12 @@ pub enum Rejection {
     Subscribed(&'static str),
     /// The transaction takes too much memory.
     TransactionTooLong,
+    /// A distributed transaction has kept the keys locked for too long.
+    Locked,
+    /// A distributed transaction needs more keys, bytes or rounds than it may have.
+    TooLarge,
+    /// The replies of several partitions together are too long.
+    ReplyTooLong,
     /// The cursor is not a number.
     InvalidCursor,
     /// Another node sent a reply that cannot be read.
@@ -132,6 +138,11 @@ impl Rejection {
             Self::WatchInMulti => "ERR WATCH inside MULTI is not allowed",
             Self::ExecAbort => "EXECABORT Transaction discarded because of previous errors.",
             Self::TransactionTooLong => "ERR the transaction is too long",
+            Self::Locked => "TRYAGAIN the keys are locked by a transaction that has not ended",
+            Self::TooLarge => {
+                "ERR the transaction needs more keys, bytes or round trips between nodes than it may; nothing was changed"
+            }
+            Self::ReplyTooLong => return larder_engine::CommandError::ReplyTooLong.write(out),
             Self::InvalidCursor => "ERR invalid cursor",
             Self::Malformed => "ERR a node of another version sent a malformed reply",
         };

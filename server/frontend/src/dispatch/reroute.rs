@@ -4,8 +4,10 @@ use super::Dispatcher;
 use super::pieces::Piece;
 use super::route::{Delivery, Failure, RoutedBatch};
 use super::run::EncodedBatch;
+use super::transaction::Request;
 use bytes::{Bytes, BytesMut};
 use larder_base::ids::PartitionId;
+use larder_engine::client::session::PortKind;
 use larder_engine::exec::encoded_batch;
 use larder_engine::exec::encoded_batch::BatchReader;
 use larder_engine::pubsub::transactional::is_message;
@@ -74,6 +76,13 @@ impl Dispatcher {
     /// partitions: one after the other, in order, unless they must be atomic.
     pub(super) async fn reroute_batch(&self, routed: &RoutedBatch) -> Delivery {
         let Some(mut parts) = self.parts(&routed.batch) else { return Delivery::Failed(Failure::Uncertain) };
+        let spans = parts.len() > 1 || parts.iter().any(|part| part.place.is_none()) || routed.batch.scripts;
+        if spans && routed.port == PortKind::Client && !self.routes.is_merged() && self.can_transact() {
+            return match routed.whole {
+                true => self.transact(Request::new(&routed.batch)).await,
+                false => Delivery::Applied(self.transact_each(routed, 0).await),
+            };
+        }
         if let [part] = &mut parts[..] {
             return self.deliver_part(part, routed).await;
         }

@@ -31,6 +31,8 @@ const CLUSTER_PORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a command looks for a leader right after another one failed to find it: an application must not hang while
 /// a majority is lost.
 const TIMEOUT_AFTER_FAILED_SEARCH: Duration = Duration::from_millis(100);
+/// How long a command waits for the locks of distributed transactions.
+const LOCK_TIMEOUT_NS: u64 = 5_000_000_000;
 /// First pause before a retry; it doubles each time.
 const BACKOFF_MIN: Duration = Duration::from_millis(1);
 /// Longest pause before a retry.
@@ -43,9 +45,12 @@ const RETRIES_MIN: u32 = 7;
 pub(crate) struct LeaderSearch {
     partition: Arc<Partition>,
     /// In boot time.
+    begun_ns: u64,
     deadline_ns: u64,
     backoff: Duration,
     retries: u32,
+    /// Whether it gives up after the fewest retries, which says nothing about the partition.
+    is_brief: bool,
 }
 
 impl LeaderSearch {
@@ -61,7 +66,40 @@ impl LeaderSearch {
             PortKind::Cluster => CLUSTER_PORT_TIMEOUT,
         };
         let deadline_ns = now_ns + timeout.as_nanos() as u64;
-        Self { partition: Arc::clone(partition), deadline_ns, backoff: BACKOFF_MIN, retries: 0 }
+        Self {
+            partition: Arc::clone(partition),
+            begun_ns: now_ns,
+            deadline_ns,
+            backoff: BACKOFF_MIN,
+            retries: 0,
+            is_brief: false,
+        }
+    }
+
+    fn for_batch(now_ns: u64, routed: &RoutedBatch) -> Self {
+        Self { is_brief: routed.batch.is_brief, ..Self::from(now_ns, routed.port, &routed.partition) }
+    }
+
+    /// The node to try after a refusal, if one is known. The error is the failure if the refusal is final.
+    pub fn hint_after(
+        &self,
+        dispatcher: &Dispatcher,
+        refusal: Refusal,
+        port: PortKind,
+    ) -> Result<Option<NodeNo>, Failure> {
+        match (refusal, port) {
+            (Refusal::OutOfMemory, _) => Err(Failure::OutOfMemory),
+            (Refusal::DiskFull, _) => Err(Failure::DiskFull),
+            (Refusal::TooFewReplicas, _) => Err(Failure::TooFewReplicas),
+            (Refusal::Locked, _) if self.is_brief || dispatcher.now().boot_ns >= self.begun_ns + LOCK_TIMEOUT_NS => {
+                Err(Failure::Locked)
+            }
+            (Refusal::NotLeader(Some(leader)), PortKind::Cluster) if leader != dispatcher.routes.topology().me => {
+                Err(Failure::Elsewhere(leader))
+            }
+            (Refusal::NotLeader(leader), _) => Ok(leader),
+            (Refusal::NoReplica | Refusal::Unreachable | Refusal::Locked, _) => Ok(None),
+        }
     }
 
     /// Notes that the leader was found, so that other commands look for it with the full timeout again.
@@ -72,6 +110,9 @@ impl LeaderSearch {
     /// Waits before a retry, longer each time. Returns false if the deadline has passed.
     pub async fn pause(&mut self, dispatcher: &Dispatcher) -> bool {
         let now_ns = dispatcher.now().boot_ns;
+        if self.is_brief && self.retries >= RETRIES_MIN {
+            return false;
+        }
         if now_ns >= self.deadline_ns && self.retries >= RETRIES_MIN {
             self.partition.note_leader_search_failed(now_ns);
             return false;
@@ -120,8 +161,21 @@ pub(crate) enum Failure {
     DiskFull,
     /// Fewer followers answer than `min-replicas-to-write` requires.
     TooFewReplicas,
+    /// A distributed transaction has locked its keys.
+    Locked,
+    /// It is past a limit of distributed transactions.
+    TooLarge,
+    /// It only reads, and the replies of its partitions together are too long.
+    ReplyTooLong,
     /// Appended or sent; the outcome is unknown.
     Uncertain,
+}
+
+impl Failure {
+    /// Whether it makes EXEC answer that the transaction was discarded.
+    pub fn discards_transaction(self) -> bool {
+        matches!(self, Self::OutOfMemory | Self::DiskFull | Self::TooFewReplicas | Self::KeysSpread | Self::TooLarge)
+    }
 }
 
 impl Dispatcher {
@@ -278,8 +332,13 @@ impl Dispatcher {
 
     /// Waits for the outcome of an encoded batch that was sent, and routes it again while it is refused and time is
     /// left.
-    async fn await_delivery(&self, routed: &RoutedBatch, mut sent: Submission, now: ClockReading) -> Delivery {
-        let mut search = LeaderSearch::from(now.boot_ns, routed.port, &routed.partition);
+    pub(super) async fn await_delivery(
+        &self,
+        routed: &RoutedBatch,
+        mut sent: Submission,
+        now: ClockReading,
+    ) -> Delivery {
+        let mut search = LeaderSearch::for_batch(now.boot_ns, routed);
         loop {
             if let Submission::Busy = sent {
                 let Ok(_turn) = self.turn(&routed.partition).await else {
@@ -287,11 +346,14 @@ impl Dispatcher {
                 };
                 let now = self.now();
                 // The search for a leader begins only now, so it has its full time.
-                search = LeaderSearch::from(now.boot_ns, routed.port, &routed.partition);
+                search = LeaderSearch::for_batch(now.boot_ns, routed);
                 sent = self.send(routed, None, now);
                 continue;
             }
-            let (outcome, trace) = sent.traced_outcome().await;
+            let (mut outcome, trace) = sent.traced_outcome().await;
+            if matches!(outcome, SubBatchOutcome::Refused(Refusal::Locked)) && routed.partition.leads() {
+                outcome = self.run_behind_locks(&routed.partition, &routed.batch, None).await;
+            }
             let refusal = match outcome {
                 SubBatchOutcome::Applied(replies) if replies.len() == routed.batch.count as usize => {
                     search.note_found();
@@ -314,15 +376,9 @@ impl Dispatcher {
                 SubBatchOutcome::Dirty => return Delivery::Dirty,
                 SubBatchOutcome::Refused(refusal) => refusal,
             };
-            let hint = match (refusal, routed.port) {
-                (Refusal::OutOfMemory, _) => return Delivery::Failed(Failure::OutOfMemory),
-                (Refusal::DiskFull, _) => return Delivery::Failed(Failure::DiskFull),
-                (Refusal::TooFewReplicas, _) => return Delivery::Failed(Failure::TooFewReplicas),
-                (Refusal::NotLeader(Some(leader)), PortKind::Cluster) if leader != self.routes.topology().me => {
-                    return Delivery::Failed(Failure::Elsewhere(leader));
-                }
-                (Refusal::NotLeader(leader), _) => leader,
-                (Refusal::NoReplica | Refusal::Unreachable, _) => None,
+            let hint = match search.hint_after(self, refusal, routed.port) {
+                Ok(hint) => hint,
+                Err(failure) => return Delivery::Failed(failure),
             };
             if self.is_outdated(&routed.partition, routed.batch.scope()) {
                 return match routed.batch.keyed {
@@ -333,7 +389,7 @@ impl Dispatcher {
             if routed.batch.keyed && routed.partition.extent().is_in_transit() {
                 self.complete_merge_or_split().await;
             }
-            if !search.pause(self).await {
+            if refusal != Refusal::Locked && !search.pause(self).await {
                 return Delivery::Failed(Failure::Down);
             }
             if planted(Bug::ReroutedOvertakes) && routed.batch.count > 1 {
@@ -422,6 +478,9 @@ impl Dispatcher {
             Failure::OutOfMemory => Rejection::OutOfMemory,
             Failure::DiskFull => Rejection::DiskFull,
             Failure::TooFewReplicas => Rejection::TooFewReplicas,
+            Failure::Locked => Rejection::Locked,
+            Failure::TooLarge => Rejection::TooLarge,
+            Failure::ReplyTooLong => Rejection::ReplyTooLong,
             Failure::Uncertain => Rejection::Uncertain,
         }
     }

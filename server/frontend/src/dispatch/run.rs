@@ -19,8 +19,10 @@ use larder_engine::exec::run::RunOutcome;
 use larder_engine::exec::{cost, encoded_batch};
 use larder_engine::internal::merge::map_epoch_of;
 use larder_engine::internal::request_id::RequestId;
+use larder_engine::internal::transaction::Intent;
 use larder_keyspace::{HashSeed, Scope};
 use larder_protocol::{Args, Flags, KeySpec, ReplyBuffer, Slot, slot_of};
+use larder_replication::partition::LockCheck;
 use larder_replication::partition::{
     ANY_TERM, OutcomeTracker, Partition, PartitionGuard, PartitionState, Refusal, Replies, Role, SubBatch,
     SubBatchOutcome,
@@ -87,28 +89,43 @@ pub(crate) struct EncodedBatch {
     pub keyed: bool,
     /// The partition map epoch that it brings its partition to, if it is a merge or split command.
     pub ordered_epoch: Option<PartitionMapEpoch>,
+    /// Whether it is refused at once if its keys are locked.
+    pub never_waits: bool,
+    /// Whether its sender holds locks, and so looks for the leader only briefly.
+    pub is_brief: bool,
+    /// Whether the lock queue has given it its turn.
+    pub has_turn: bool,
     /// Slot and hash of the key of each command that has exactly one. Empty unless [`EncodedBatch::inspect`] built the
     /// batch.
     pub keys: SmallVec<[Option<(Slot, u64)>; 4]>,
 }
 
 impl EncodedBatch {
-    /// Builds a batch by inspecting each of the encoded commands. `seed` is the seed of the key hash.
-    pub fn inspect(bytes: Bytes, seed: HashSeed) -> Result<Self, BatchError> {
-        let mut batch = Self {
-            bytes: bytes.clone(),
+    /// A batch for commands with keys, as the base for struct update syntax.
+    #[inline]
+    pub fn empty(client: ClientId) -> Self {
+        Self {
+            bytes: Bytes::new(),
             count: 0,
             writes: false,
             denyoom: false,
             scripts: false,
             is_full: false,
             needs_estimate: false,
-            client: ClientId::NONE,
+            client,
             term_max: ANY_TERM,
-            keyed: false,
+            keyed: true,
             ordered_epoch: None,
+            never_waits: false,
+            is_brief: false,
+            has_turn: false,
             keys: SmallVec::new(),
-        };
+        }
+    }
+
+    /// Builds a batch by inspecting each of the encoded commands. `seed` is the seed of the key hash.
+    pub fn inspect(bytes: Bytes, seed: HashSeed) -> Result<Self, BatchError> {
+        let mut batch = Self { bytes: bytes.clone(), keyed: false, ..Self::empty(ClientId::NONE) };
         let mut reader = BatchReader::new(&bytes);
         while let Some(command) = reader.next_command()? {
             if RequestId::read(command.spec, command.args).is_some() {
@@ -119,6 +136,7 @@ impl EncodedBatch {
             batch.keys.push(key.map(|key| (slot_of(key), seed.hash(key))));
             batch.keyed |= command.spec.keys != KeySpec::None;
             batch.ordered_epoch = map_epoch_of(command.spec, command.args);
+            batch.never_waits |= Intent::of(command.spec, command.args).is_some_and(|intent| !intent.waits);
             batch.count += 1;
             batch.writes |= command.spec.handler.data().is_some_and(|(_, writes)| writes);
             batch.scripts |= command.spec.runs_scripts;
@@ -294,6 +312,11 @@ impl Dispatcher {
             Role::Follower(leader) => return Submission::refused(Refusal::NotLeader(leader)),
             Role::Solo | Role::Leader => {}
         }
+        let is_local = answers_locally(&guard, partition, (batch.scope(), batch.writes), now);
+        let check = LockCheck { is_local, waits: !batch.never_waits, has_turn: batch.has_turn };
+        if guard.is_blocked_by_locks(&batch.bytes, watched.map(|watched| &watched.token), check) {
+            return Submission::refused(Refusal::Locked);
+        }
         if batch.count == 0 {
             return Submission::Now(SubBatchOutcome::Applied(Replies::default()));
         }
@@ -312,7 +335,7 @@ impl Dispatcher {
         if !guard.keyspace.serves(batch.scope()) {
             return Submission::refused(Refusal::NotLeader(None));
         }
-        if answers_locally(&guard, partition, (batch.scope(), batch.writes), now) {
+        if is_local {
             let seed = self.next_seed();
             if batch.estimate_cost(&mut guard) <= OFFLOAD_COST {
                 let reply_max = if batch.writes { REPLY_BYTES_MAX } else { cost::REPLY_BYTES_MAX };
@@ -335,8 +358,43 @@ impl Dispatcher {
         Submission::Later(outcome)
     }
 
-    /// [`Dispatcher::run_here`], which waits for offloaded work on the partition to end, and for the outcome.
+    /// [`Dispatcher::run_here`], which waits for offloaded work on the partition to end, for locks, and for the outcome.
     pub(crate) async fn run_in_turn(
+        &self,
+        partition: &Arc<Partition>,
+        batch: &EncodedBatch,
+        watched: Option<&WatchedKeys>,
+        now: ClockReading,
+    ) -> SubBatchOutcome {
+        match self.run_after_offload(partition, batch, watched, now).await {
+            SubBatchOutcome::Refused(Refusal::Locked) => self.run_behind_locks(partition, batch, watched).await,
+            outcome => outcome,
+        }
+    }
+
+    /// Lets a batch that has met a lock wait in the local replica's lock queue, for a limited time, and runs it.
+    pub(super) fn run_behind_locks<'a>(
+        &'a self,
+        partition: &'a Arc<Partition>,
+        batch: &EncodedBatch,
+        watched: Option<&'a WatchedKeys>,
+    ) -> futures::future::BoxFuture<'a, SubBatchOutcome> {
+        let batch = EncodedBatch { has_turn: true, ..batch.clone() };
+        Box::pin(async move {
+            if !batch.never_waits {
+                let ticket = partition.join_lock_queue(&batch.bytes, watched.map(|watched| &watched.token)).await;
+                while ticket.turn().await {
+                    match self.run_after_offload(partition, &batch, watched, self.now()).await {
+                        SubBatchOutcome::Refused(Refusal::Locked) => {}
+                        outcome => return outcome,
+                    }
+                }
+            }
+            SubBatchOutcome::Refused(Refusal::Locked)
+        })
+    }
+
+    async fn run_after_offload(
         &self,
         partition: &Arc<Partition>,
         batch: &EncodedBatch,

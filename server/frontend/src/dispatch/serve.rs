@@ -4,6 +4,7 @@ use super::progress::LeaderPosition;
 use super::run::EncodedBatch;
 use super::watch::{EXPIRY_PAUSE, EXPIRY_PAUSES_MAX, WatchRefusal, WatchedKeys};
 use super::{ClockReading, Dispatcher, fencing};
+use futures::future::BoxFuture;
 use futures::future::join_all;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{ClientId, NodeNo};
@@ -44,6 +45,9 @@ impl Dispatcher {
     ///
     /// Call it right after the request was read: the lease for its reads is checked against the clock as read here.
     pub async fn serve_forward(self: &Arc<Self>, request: Forward, from: NodeNo) -> SubBatchOutcome {
+        if let Some(outcome) = self.serve_question(&request, from) {
+            return outcome.await;
+        }
         let now = self.now();
         let outcome = match self.accept(request, from) {
             Ok(accepted) => self.serve_accepted(accepted, from, now).await,
@@ -75,6 +79,27 @@ impl Dispatcher {
         let outcomes = join_all(outcomes).await;
         self.routes.until_logged(false).await;
         outcomes
+    }
+
+    /// Answers the requests about distributed transactions, which do not depend on who leads.
+    fn serve_question(&self, request: &Forward, from: NodeNo) -> Option<BoxFuture<'_, SubBatchOutcome>> {
+        const UNKNOWN: SubBatchOutcome = SubBatchOutcome::Refused(Refusal::NoReplica);
+        match request.kind {
+            ForwardKind::IsActive { id } => {
+                let outcome = if self.is_active(id) { SubBatchOutcome::Applied(Replies::default()) } else { UNKNOWN };
+                Some(Box::pin(std::future::ready(outcome)))
+            }
+            ForwardKind::CheckWatch { session, id } => {
+                let open = self.remote_watches.open.lock();
+                let watch =
+                    open.get(&(from, session)).map(|it| (Arc::clone(&it.partition), Arc::clone(&it.watched.token)));
+                Some(Box::pin(async move {
+                    let Some((partition, token)) = watch else { return UNKNOWN };
+                    self.check_watch(&partition, &token, id).await
+                }))
+            }
+            _ => None,
+        }
     }
 
     /// Checks and decodes a request. The error is the outcome of a request that must not run.
@@ -127,6 +152,9 @@ impl Dispatcher {
             ForwardKind::Unwait { session } => {
                 self.end_remote_wait((from, session));
                 SubBatchOutcome::Applied(Replies::default())
+            }
+            ForwardKind::IsActive { .. } | ForwardKind::CheckWatch { .. } => {
+                SubBatchOutcome::Refused(Refusal::NoReplica)
             }
             ForwardKind::Exec { session } => self.serve_exec(&partition, (from, session), &batch, now).await,
             ForwardKind::Fence { first, last } => {
@@ -191,7 +219,7 @@ impl Dispatcher {
     }
 
     /// Asks the other nodes for scripts that the batch names and this node does not know.
-    async fn fetch_scripts(&self, batch: &EncodedBatch) {
+    pub(super) async fn fetch_scripts(&self, batch: &EncodedBatch) {
         let scripts = &self.node.clients().scripts;
         let mut digests = Vec::new();
         let mut reader = BatchReader::new(&batch.bytes);
@@ -220,6 +248,9 @@ impl Dispatcher {
                 }
                 Err(WatchRefusal::Role(_)) => return SubBatchOutcome::Refused(Refusal::NoReplica),
                 Err(WatchRefusal::Busy) => drop(partition.turn().await),
+                Err(WatchRefusal::Locked) => {
+                    pauses = self.until_unlocked(partition, command.args.from(1), pauses).await
+                }
                 Err(WatchRefusal::Expired) => {
                     pauses += 1;
                     (self.env.sleep)(EXPIRY_PAUSE).await;
@@ -285,7 +316,7 @@ impl Dispatcher {
                 outcome = self.exec_at_leader(partition, batch, &watch.watched, session).await;
             }
         }
-        if let SubBatchOutcome::Refused(Refusal::NotLeader(_)) = outcome {
+        if let SubBatchOutcome::Refused(Refusal::NotLeader(_) | Refusal::Locked) = outcome {
             // The other node tries again.
             self.remote_watches.open.lock().insert(who, watch);
         } else {

@@ -1,17 +1,17 @@
 //! Completes a sub-batch in which a tentative script has left its slot (decision 0027).
 //!
 //! ```text
-//! partition:        SET a | EVAL, rolled back | GET a, skipped
-//! merge, then in the first partition:    EVAL | GET a
+//! partition:                              SET a | EVAL, rolled back | GET a, skipped
+//! merge, then in the first partition:     EVAL | GET a
+//! or, one after the other:                EVAL as a distributed transaction, GET a
 //! ```
-//! If the keys cannot be merged, the commands go to the same partition again, where the script's call fails.
 
 use super::Dispatcher;
-use super::rejection::Rejection;
 use super::route::{Delivery, Failure, RoutedBatch};
 use super::serve::every_reply;
 use futures::future::BoxFuture;
 use larder_base::ids::PartitionId;
+use larder_engine::client::session::PortKind;
 use larder_engine::exec::encoded_batch::{self, BatchReader};
 use larder_keyspace::Scope;
 use larder_protocol::{Args, ReplyBuffer};
@@ -40,17 +40,15 @@ impl Dispatcher {
         })
     }
 
-    /// Merges the keys if possible, and delivers the commands from position `first` on.
+    /// Delivers the commands from position `first` on.
     async fn deliver_from(&self, routed: &RoutedBatch, first: usize) -> Result<Replies, Failure> {
-        let (id, scope) = match self.merge_keys().await {
-            Ok(()) => (PartitionId(0), Scope::All),
-            Err(Rejection::CrossSlot) => (routed.partition.id(), Scope::Own),
-            Err(_) => return Err(Failure::Down),
-        };
+        if routed.port != PortKind::Client || !self.prefers_merge() || self.merge_keys().await.is_err() {
+            return Ok(self.transact_each(routed, first).await);
+        }
         let mut reader = BatchReader::new(&routed.batch.bytes);
         let start: usize = (0..first).filter_map(|_| Some(reader.next_command().ok()??.bytes)).sum();
-        let bytes = encoded_batch::with_scope(&routed.batch.bytes[start..], scope).map_err(|_| Failure::Down)?;
-        let rest = self.batch_from_same_client(routed, id, bytes).ok_or(Failure::Down)?;
+        let bytes = encoded_batch::with_scope(&routed.batch.bytes[start..], Scope::All).map_err(|_| Failure::Down)?;
+        let rest = self.batch_from_same_client(routed, PartitionId(0), bytes).ok_or(Failure::Down)?;
         // No transaction is pipelined behind a tentative script.
         match self.deliver_independent(&[RoutedBatch { whole: false, ..rest }], self.now()).await.pop() {
             Some(Delivery::Applied(replies)) => Ok(replies),

@@ -5,8 +5,10 @@ use bytes::Bytes;
 use larder_base::clock::UnixMs;
 use larder_base::ids::{DatabaseNo, NodeNo, PartitionId};
 use larder_cluster::routing::routes::{Forward, ForwardKind};
+use larder_engine::exec::encoded_batch;
 use larder_engine::exec::encoded_batch::CommandOptions;
 use larder_engine::internal::expire::REMOVE_EXPIRED;
+use larder_engine::internal::transaction::reads::AGE;
 use larder_keyspace::{Keyspace, WatchToken};
 use larder_protocol::{Args, Slot};
 use larder_replication::partition::{Partition, PartitionGuard, Role};
@@ -66,14 +68,15 @@ pub(crate) enum WatchLocation {
     Lost,
 }
 
-/// A connection's watches: keys of one slot.
+/// A connection's watches in one partition.
 #[derive(Debug)]
 pub(crate) struct Watch {
     pub slot: Slot,
     pub partition: PartitionId,
     pub place: WatchLocation,
-    /// Number of keys, for CLIENT LIST.
-    pub keys: usize,
+    /// Identifies it at another node.
+    pub session: u64,
+    pub names: BTreeSet<super::transaction::Name>,
 }
 
 /// Why keys cannot be watched on the local replica.
@@ -83,6 +86,8 @@ pub(crate) enum WatchRefusal {
     Role(Role),
     /// Offloaded work holds the partition.
     Busy,
+    /// A distributed transaction has locked one of the keys. It may have committed before this WATCH.
+    Locked,
     /// One of the keys has expired and was not removed yet: its removal must not count as a change.
     Expired,
 }
@@ -94,7 +99,7 @@ pub(crate) const EXPIRY_PAUSES_MAX: u32 = 100;
 
 impl Dispatcher {
     /// Watches `keys` of a database on the local replica, which must lead. `watched` is what the connection watches
-    /// already. With `even_if_expired`, expired keys are watched, too.
+    /// already. With `even_if_expired`, expired and locked keys are watched, too.
     pub(crate) fn watch_here(
         &self,
         partition: &Partition,
@@ -115,7 +120,11 @@ impl Dispatcher {
         let database = options.database;
         guard.keyspace.select(database);
         for key in keys.iter() {
-            if !guard.keyspace.is_expired(key, now) {
+            let is_locked = guard.keyspace.transactions().is_locked(key, None);
+            if is_locked && !even_if_expired {
+                return Err((WatchRefusal::Locked, watched));
+            }
+            if is_locked || !guard.keyspace.is_expired(key, now) {
                 continue;
             }
             if role == Role::Solo {
@@ -128,6 +137,20 @@ impl Dispatcher {
         let mut watched = watched.unwrap_or_default();
         watched.add(&mut guard.keyspace, database, keys);
         Ok(watched)
+    }
+
+    /// Waits until `keys` of the local replica are not locked. Returns the new number of `pauses`: the limit if the
+    /// wait took too long.
+    pub(crate) async fn until_unlocked(
+        &self,
+        partition: &std::sync::Arc<Partition>,
+        keys: Args<'_>,
+        pauses: u32,
+    ) -> u32 {
+        let mut batch = bytes::BytesMut::new();
+        encoded_batch::encode_words(&mut batch, &AGE, CommandOptions::default(), (0..keys.len()).map(|at| &keys[at]));
+        let is_unlocked = partition.join_lock_queue(&batch.freeze(), None).await.turn().await;
+        if is_unlocked { pauses + 1 } else { EXPIRY_PAUSES_MAX }
     }
 
     /// Watches `keys` on the local replica although it does not lead. It may notice a change from just before, but
@@ -156,11 +179,11 @@ impl Dispatcher {
     }
 
     /// Ends a connection's watches.
-    pub(crate) fn unwatch(&self, watch: Watch, session: u64) {
+    pub(crate) fn unwatch(&self, watch: Watch) {
         match watch.place {
             WatchLocation::Local(watched) => watched.forget(self.home(self.partition(watch.partition))),
             WatchLocation::Remote(node, along) => {
-                self.unwatch_there(node, watch.partition, session);
+                self.unwatch_there(node, watch.partition, watch.session);
                 if let Some(watched) = along {
                     watched.forget(self.home(self.partition(watch.partition)));
                 }

@@ -63,6 +63,9 @@ impl ClientExecutor {
             self.retry.merge_failure.take_if(|(failed, _)| *failed == at).map(|(_, rejection)| rejection);
         let may_merge = self.session.port == PortKind::Client && !self.cached.merged && merge_failure.is_none();
         let mut admitted = gates::admit(&self.gate_state(may_merge), candidate);
+        if matches!(admitted, Err(Rejection::CrossSlot)) && self.distributes(entry, may_merge) {
+            admitted = gates::admit(&GateState { distributes: true, ..self.gate_state(false) }, candidate);
+        }
         if self.cached.scripts_run && admitted.is_ok() && self.yields_to_scripts(candidate) {
             match self.retry.busy.filter(|(checked, _)| *checked == at) {
                 None => return Some(Next::Retry(Prerequisite::BusyCheck)),
@@ -99,9 +102,17 @@ impl ClientExecutor {
         None
     }
 
+    /// Whether a command that needs several slots runs without a merge.
+    #[cold]
+    fn distributes(&self, entry: &CommandEntry, may_merge: bool) -> bool {
+        let has_begun = self.watches.len() > 1 || self.transaction.as_ref().is_some_and(|queued| queued.spans);
+        let merges = || self.cached.stores_events && entry.is_write() || self.dispatcher.prefers_merge();
+        self.gate_state(may_merge).may_distribute() && (!may_merge || has_begun || !merges())
+    }
+
     /// What happens if the script that was just admitted leaves its slot.
     fn confinement_of(&self, entry: &CommandEntry, may_merge: bool) -> Confinement {
-        if gates::is_tentative(&self.gate_state(may_merge), entry) {
+        if !self.cached.merged && gates::is_tentative(&self.gate_state(may_merge), entry) {
             Confinement::Tentative
         } else if self.session.port == PortKind::Client
             && self.dispatcher.node.level() >= FeatureLevel::TENTATIVE_SCRIPTS
@@ -134,7 +145,8 @@ impl ClientExecutor {
             dispatcher: &self.dispatcher,
             session: &self.session,
             transaction: self.transaction.as_deref(),
-            watched: self.watch.as_ref().map(|watch| watch.slot),
+            watched: self.watches.first().map(|watch| watch.slot),
+            distributes: false,
             merged: self.cached.merged && self.session.port == PortKind::Client,
             may_merge,
             stores_events: self.cached.stores_events,
@@ -157,7 +169,7 @@ impl ClientExecutor {
         match candidate.keys {
             Keys::None if entry.is_data() => Err(Rejection::BadKeys),
             // Watched keys are checked when the sub-batch is applied. This command might have to run before that.
-            Keys::None if matches!(entry.spec.handler, Handler::WriteAll(..)) && self.watch.is_some() => {
+            Keys::None if matches!(entry.spec.handler, Handler::WriteAll(..)) && !self.watches.is_empty() => {
                 Err(Rejection::NotInTransaction)
             }
             Keys::OnePartition(slot) if self.session.port == PortKind::Cluster => {

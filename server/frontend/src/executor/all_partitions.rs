@@ -6,9 +6,9 @@ use crate::dispatch::arguments::Commands;
 use crate::dispatch::pieces::Piece;
 use crate::dispatch::rejection::Rejection;
 use crate::dispatch::route::Failure;
+use crate::dispatch::scan_step::{parse_step, scan_count, scan_step};
 use bytes::Bytes;
 use larder_base::ids::PartitionId;
-use larder_base::limits::SCAN_COUNT_MAX;
 use larder_commands::generic::scan_cursor::ScanCursor;
 use larder_engine::client::session::PortKind;
 use larder_engine::spec::DataFn;
@@ -16,12 +16,9 @@ use larder_engine::spec::blocking::is_null;
 use larder_engine::spec::lookup::CommandEntry;
 use larder_engine::{Fanout, Handler};
 use larder_keyspace::Keyspace;
-use larder_protocol::{Args, ReplyBuffer, scan};
+use larder_protocol::{Args, ReplyBuffer};
 use larder_replication::partition::{Partition, Role};
 use std::sync::Arc;
-
-/// SCAN's default for COUNT.
-const SCAN_COUNT: usize = 10;
 
 impl ClientExecutor {
     pub(super) async fn everywhere(
@@ -30,6 +27,11 @@ impl ClientExecutor {
         args: Args<'_>,
         out: &mut ReplyBuffer,
     ) -> Result<(), Rejection> {
+        let is_cluster_wide = port_of(entry, self.session.port) == PortKind::Client;
+        if entry.is_write() && is_cluster_wide && !self.dispatcher.routes.is_merged() && self.dispatcher.can_transact()
+        {
+            return self.transact(entry, args, false, out).await;
+        }
         let dispatcher = Arc::clone(&self.dispatcher);
         let _none_moves = dispatcher.merge_lock.read().await;
         self.cached.merged = dispatcher.routes.is_merged();
@@ -220,52 +222,4 @@ impl ClientExecutor {
 /// The port whose routing rules apply to a command.
 pub(super) fn port_of(entry: &CommandEntry, port: PortKind) -> PortKind {
     if entry.spec.once_everywhere { PortKind::Client } else { port }
-}
-
-/// The SCAN command for one step, from `position`. `keys_left` is appended as COUNT: the last one wins, so the steps
-/// together return no more keys than a single step may.
-fn scan_step(args: Args<'_>, position: u64, keys_left: Option<usize>) -> Commands {
-    let (cursor, count) = (position.to_string(), keys_left.map(|left| left.to_string()));
-    let words = args.iter().enumerate().map(|(at, arg)| if at == 1 { cursor.as_bytes() } else { arg });
-    Commands::one(words.chain(count.iter().flat_map(|count| [&b"COUNT"[..], count.as_bytes()])))
-}
-
-/// The value of COUNT, or the default if it does not parse; the handler refuses it then.
-fn scan_count(args: Args<'_>) -> usize {
-    let given = (2..args.len().saturating_sub(1)).step_by(2).rfind(|at| args[*at].eq_ignore_ascii_case(b"count"));
-    let number = given.and_then(|at| std::str::from_utf8(&args[at + 1]).ok()?.parse().ok());
-    number.unwrap_or(SCAN_COUNT).clamp(1, SCAN_COUNT_MAX)
-}
-
-/// The reply of one partition to one step of SCAN.
-struct Step<'a> {
-    position: u64,
-    count: usize,
-    keys: &'a [u8],
-}
-
-fn parse_step(reply: &[u8]) -> Option<Step<'_>> {
-    let mut elements = scan::elements(reply).ok()?;
-    let cursor = elements.next()?.ok()?;
-    let array = elements.next()?.ok()?;
-    let digits = cursor.strip_suffix(b"\r\n")?.rsplit(|byte| *byte == b'\n').next()?;
-    let position = std::str::from_utf8(digits).ok()?.parse().ok()?;
-    let (mut count, mut length) = (0, 0);
-    for key in scan::elements(array).ok()? {
-        count += 1;
-        length += key.ok()?.len();
-    }
-    Some(Step { position, count, keys: &array[array.len() - length..] })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn steps_parse() {
-        let step = parse_step(b"*2\r\n$2\r\n17\r\n*2\r\n$1\r\na\r\n$1\r\nb\r\n").unwrap();
-        assert_eq!((step.position, step.count, step.keys), (17, 2, &b"$1\r\na\r\n$1\r\nb\r\n"[..]));
-        assert!(parse_step(b"*1\r\n$2\r\n17\r\n").is_none() && parse_step(b"+OK\r\n").is_none());
-    }
 }

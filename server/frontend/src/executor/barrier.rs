@@ -43,6 +43,10 @@ impl ClientExecutor {
         {
             self.show(entry, args);
         }
+        let calls = std::mem::take(&mut self.script_calls);
+        if !calls.is_empty() {
+            self.show_all(calls);
+        }
         drop(in_flight);
         if std::mem::take(&mut self.session.paused_in_exec) {
             // The reply is written, and the pause is in force regardless of the outcome of other clients' writes.
@@ -68,10 +72,13 @@ impl ClientExecutor {
         candidate: &Candidate<'_>,
         out: &mut ReplyBuffer,
     ) -> Result<(), Rejection> {
-        if candidate.entry.blocking.is_some()
+        if candidate.entry.blocking.is_some_and(|blocking| super::waits(blocking, candidate.args))
             && let Keys::OnePartition(slot) = candidate.keys
         {
             return self.begin_wait(candidate, slot, out);
+        }
+        if candidate.spans && candidate.entry.is_data() {
+            return self.transact(candidate.entry, candidate.args, false, out).await;
         }
         match candidate.entry.spec.handler {
             Handler::Connection(handler) => {

@@ -79,7 +79,10 @@ impl ClientExecutor {
         if candidate.entry.is_write() {
             self.written.mark(partition.id());
         }
-        self.park(Box::pin(async move { dispatcher.run_waiting(wait).await }), slot, out)?;
+        if candidate.spans {
+            self.mark_written(candidate.entry, candidate.args);
+        }
+        self.park(Box::pin(dispatcher.wait_anywhere(wait, candidate.spans)), slot, out)?;
         if self.parked.is_some() {
             self.session.client.set_waits_for(Some(batch));
         }

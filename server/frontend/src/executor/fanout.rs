@@ -16,12 +16,13 @@ use larder_engine::exec::cost::OFFLOAD_COST;
 use larder_engine::exec::encoded_batch::CommandOptions;
 use larder_engine::exec::invocation::{Caller, DataCommand, ReplyLimit};
 use larder_engine::exec::{budget, encoded_batch};
+use larder_engine::exec::{cost, run::RunOutcome};
 use larder_engine::spec::DataFn;
 use larder_engine::spec::lookup::CommandEntry;
 use larder_engine::{CommandError, Fanout};
 use larder_keyspace::Scope;
 use larder_protocol::{Args, Flags, ReplyBuffer};
-use larder_replication::partition::ANY_TERM;
+use larder_replication::partition::{Partition, PartitionGuard};
 use smallvec::SmallVec;
 use std::sync::Arc;
 
@@ -53,6 +54,15 @@ impl ClientExecutor {
         if candidate.entry.is_write() {
             pieces.iter().for_each(|piece| self.written.mark(piece.partition));
         }
+        if self.session.port == PortKind::Client && self.dispatcher.can_transact() {
+            return match self.run_together(candidate.entry, run, &mut pieces) {
+                Ok(results) => self.dispatcher.merge((fanout, candidate.entry.is_write()), pieces, results, out).await,
+                Err(why) => {
+                    self.transact(candidate.entry, candidate.args, matches!(why, DeferReason::Expensive), out).await
+                }
+            };
+        }
+        // During an upgrade from 0.2 the pieces run independently.
         let mut results = self.run_pieces(candidate.entry, run, &pieces).await;
         if !candidate.entry.is_write() && self.dispatcher.routes.is_merged() {
             // This node has only just learned that the keys are merged, where a read must be atomic. The pieces were
@@ -67,6 +77,40 @@ impl ClientExecutor {
             }
         }
         self.dispatcher.merge((fanout, candidate.entry.is_write()), pieces, results, out).await
+    }
+
+    /// Runs all pieces atomically under the locks of their partitions, if this node may answer locally for all of them.
+    /// The write-ahead log has an entry for each partition, so a crash could tear writes.
+    fn run_together(
+        &mut self,
+        entry: &CommandEntry,
+        run: DataFn,
+        pieces: &mut [Piece],
+    ) -> Result<Vec<PieceResult>, DeferReason> {
+        let (dispatcher, now_ns) = (Arc::clone(&self.dispatcher), self.cached.now.boot_ns);
+        if !pieces.iter().all(|piece| dispatcher.partition(piece.partition).may_answer_alone(now_ns)) {
+            return Err(DeferReason::NotLocal);
+        }
+        // Partitions are locked in this order everywhere.
+        pieces.sort_unstable_by_key(|piece| piece.partition);
+        let mut guards: SmallVec<[PartitionGuard<'_>; 12]> = SmallVec::new();
+        for piece in pieces.iter() {
+            let guard = self.enter_locally(entry, dispatcher.partition(piece.partition), piece.command.get(0))?;
+            if entry.is_write() && guard.logs_alone() {
+                return Err(DeferReason::NotLocal);
+            }
+            guards.push(guard);
+        }
+        let (mut results, mut all, mut left) =
+            (Vec::with_capacity(pieces.len()), RunOutcome::default(), cost::REPLY_BYTES_MAX);
+        for (piece, guard) in pieces.iter().zip(&mut guards) {
+            let (reply, ran) = self.run_piece(entry, run, guard, piece.command.get(0))?;
+            left = left.checked_sub(reply.len()).ok_or(DeferReason::Expensive)?;
+            all += ran;
+            results.push(Ok(reply));
+        }
+        self.meter.add(all);
+        Ok(results)
     }
 
     /// Runs every piece: inline if this node may answer locally, the others concurrently. Expensive reads run one after
@@ -124,26 +168,47 @@ impl ClientExecutor {
         partition: PartitionId,
         args: Args<'_>,
     ) -> Result<Bytes, DeferReason> {
-        let (seed, options) = (self.rng.next_u64(), self.options_for(entry));
-        let partition = self.dispatcher.partition(partition);
-        let mut guard = partition.enter().ok_or(DeferReason::NotLocal)?;
-        if !answers_locally(&guard, partition, (options.scope, entry.is_write()), self.cached.now) {
+        let partition = Arc::clone(self.dispatcher.partition(partition));
+        let mut guard = self.enter_locally(entry, &partition, args)?;
+        let (reply, ran) = self.run_piece(entry, run, &mut guard, args)?;
+        drop(guard);
+        self.meter.add(ran);
+        Ok(reply)
+    }
+
+    /// Locks a partition in which a piece can run at once.
+    fn enter_locally<'p>(
+        &self,
+        entry: &CommandEntry,
+        partition: &'p Partition,
+        args: Args<'_>,
+    ) -> Result<PartitionGuard<'p>, DeferReason> {
+        let (mut guard, options) = (partition.enter().ok_or(DeferReason::NotLocal)?, self.options_for(entry));
+        if !answers_locally(&guard, partition, (options.scope, entry.is_write()), self.cached.now)
+            || guard.is_locked_for(entry.spec, args)
+        {
             return Err(DeferReason::NotLocal);
         }
         if entry.needs_estimate(args) && run::estimate_cost(&mut guard, entry.spec, options, args) > OFFLOAD_COST {
             return Err(DeferReason::Expensive);
         }
-        let mut out = ReplyBuffer::new(self.session.version);
+        Ok(guard)
+    }
+
+    fn run_piece(
+        &mut self,
+        entry: &CommandEntry,
+        run: DataFn,
+        guard: &mut PartitionGuard<'_>,
+        args: Args<'_>,
+    ) -> Result<(Bytes, RunOutcome), DeferReason> {
+        let (seed, mut out) = (self.rng.next_u64(), ReplyBuffer::new(self.session.version));
         let command = DataCommand { spec: entry.spec, handler: (run, entry.is_write()), args, key_hash: None };
-        let invocation = self.invocation(Caller::Connection { may_restart_offloaded: false }, options, seed);
+        let invocation =
+            self.invocation(Caller::Connection { may_restart_offloaded: false }, self.options_for(entry), seed);
         // The command is timed as a whole, not piece by piece.
         let execution = guard.execute(command, invocation, ReplyLimit::on_core(entry.is_write()), None, &mut out);
-        drop(guard);
-        if execution.is_abandoned {
-            return Err(DeferReason::Expensive);
-        }
-        self.meter.add(execution.outcome);
-        Ok(out.take())
+        if execution.is_abandoned { Err(DeferReason::Expensive) } else { Ok((out.take(), execution.outcome)) }
     }
 
     /// The options of a piece. A command for all partitions must see only each partition's own keys.
@@ -158,18 +223,13 @@ impl ClientExecutor {
         encoded_batch::encode(&mut bytes, entry.spec, self.options_for(entry), piece.command.get(0));
         let writes = entry.is_write();
         let batch = EncodedBatch {
-            scripts: false,
-            is_full: false,
             bytes: bytes.freeze(),
             count: 1,
             writes,
             denyoom: entry.has(Flags::DENYOOM),
             needs_estimate: entry.needs_estimate(piece.command.get(0)),
-            client: self.client_id,
-            term_max: ANY_TERM,
             keyed: !entry.is_everywhere(),
-            ordered_epoch: None,
-            keys: SmallVec::new(),
+            ..EncodedBatch::empty(self.client_id)
         };
         RoutedBatch {
             partition: Arc::clone(self.dispatcher.partition(piece.partition)),

@@ -30,6 +30,9 @@ pub(super) struct Candidate<'a> {
     /// Whether it needs keys of several slots, counting the commands of its transaction and the watched keys. Not set
     /// for scripts, nor while keys are not merged, where such a command is refused.
     pub needs_several: bool,
+    /// Whether it needs a distributed transaction: its keys, with those of its transaction and the watched ones, may be
+    /// in several partitions.
+    pub spans: bool,
     /// Whether memory is full, so that its script may not store more.
     pub is_full: bool,
 }
@@ -56,8 +59,17 @@ pub(super) struct GateState<'a> {
     pub merged: bool,
     /// Whether the keys could be merged; [`Rejection::CrossSlot`] then requests the merge.
     pub may_merge: bool,
+    /// Whether the command has asked for a merge in vain, and runs wherever its keys are.
+    pub distributes: bool,
     /// Whether keyspace notifications are stored in a stream, which makes every write span several slots.
     pub stores_events: bool,
+}
+
+impl GateState<'_> {
+    /// Whether a command on several slots may run as a distributed transaction.
+    pub fn may_distribute(&self) -> bool {
+        self.session.port == PortKind::Client && !self.merged && self.dispatcher.can_transact()
+    }
 }
 
 /// Position of the number of keys in EVAL, FCALL and their variants.
@@ -194,6 +206,10 @@ pub(super) fn check(
 #[inline]
 fn slots(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Rejection> {
     let entry = candidate.entry;
+    if state.distributes {
+        place_anywhere(state, candidate);
+        return Ok(());
+    }
     if let Some((slot, _)) = candidate.key {
         candidate.keys = Keys::OnePartition(slot);
     } else if entry.single_key != 0 {
@@ -233,10 +249,31 @@ fn slots(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Rej
     if is_elsewhere {
         return Err(Rejection::CrossSlot);
     }
-    if state.may_merge && (state.stores_events && entry.is_write() || reaches() && !is_tentative(state, entry)) {
+    if state.may_merge && state.stores_events && entry.is_write()
+        || reaches() && !is_tentative(state, entry) && (state.may_merge || state.may_distribute())
+    {
         return Err(Rejection::CrossSlot);
     }
     Ok(())
+}
+
+/// [`slots`] for a command that needs several slots while keys stay spread.
+#[cold]
+fn place_anywhere(state: &GateState<'_>, candidate: &mut Candidate<'_>) {
+    let (spec, args) = (candidate.entry.spec, candidate.args);
+    let partition = |slot| state.dispatcher.routes.partition_for(slot, false).id();
+    let mut slots = key_positions(spec.keys, args).map(|at| slot_of(&args[at]));
+    let first = slots.next().unwrap_or(0);
+    let bound = match state.transaction {
+        Some(transaction) => transaction.slot.or(state.watched),
+        None => state.watched.filter(|_| candidate.entry.controls(Control::Watch)),
+    };
+    candidate.keys = Keys::OnePartition(first);
+    candidate.spans = slots.chain(bound).any(|slot| partition(slot) != partition(first))
+        || spec.reaches.is_some_and(|reaches| reaches(args))
+        || candidate.entry.is_everywhere()
+        || state.transaction.is_some_and(|transaction| transaction.last_left_out().is_some());
+    candidate.needs_several = candidate.spans;
 }
 
 /// With merged keys, a command on the whole database is part of its transaction's sub-batch. Requests the merge when a
@@ -255,13 +292,18 @@ fn whole_database(
     } else {
         candidate.keys != Keys::None && transaction.slot.is_none() && transaction.last_left_out().is_some_and(joins)
     };
-    if needs_merge && state.may_merge && !state.merged { Err(Rejection::CrossSlot) } else { Ok(()) }
+    if needs_merge && !state.merged && (state.may_merge || state.may_distribute()) {
+        Err(Rejection::CrossSlot)
+    } else {
+        Ok(())
+    }
 }
 
-/// Whether a command is a script that runs without a merge, and is rolled back if it turns out to need one.
+/// Whether a command is a script that runs in the partition of its keys, and is rolled back if it needs more.
 pub(super) fn is_tentative(state: &GateState<'_>, entry: &CommandEntry) -> bool {
     entry.spec.runs_scripts
-        && state.may_merge
+        && !state.merged
+        && !(state.session.readonly && state.session.port == PortKind::Cluster)
         && state.transaction.is_none()
         && state.dispatcher.node.level() >= FeatureLevel::TENTATIVE_SCRIPTS
 }

@@ -110,6 +110,9 @@ impl ClientExecutor {
         let (limit, mut arguments_left) = (ReplyLimit::on_core(writes), HOLD_ARGUMENTS_MAX);
         while answers_locally(&guard, partition, (options.scope, writes), self.cached.now) {
             let args = command.data.args;
+            if guard.is_locked_for(entry.spec, args) {
+                break;
+            }
             if entry.needs_estimate(args)
                 && !entry.spec.runs_scripts
                 && run::estimate_cost(&mut guard, entry.spec, options, args) > OFFLOAD_COST

@@ -20,6 +20,7 @@ mod barrier;
 mod blocking;
 mod busy;
 mod connection;
+mod distributed;
 mod fanout;
 mod gates;
 mod keyed;
@@ -86,8 +87,10 @@ pub struct ClientExecutor {
     lookup: &'static Lookup,
     /// Set between MULTI and EXEC.
     transaction: Option<Box<Transaction>>,
-    /// The keys that WATCH named.
-    watch: Option<Box<Watch>>,
+    /// The keys that WATCH named, by partition.
+    watches: Vec<Watch>,
+    /// For MONITOR: the calls of the script that has just run as a distributed transaction.
+    script_calls: Vec<Bytes>,
     /// A blocking command that waits, or the end of CLIENT PAUSE.
     parked: Option<Parked>,
     /// The parked command and the microseconds of its first attempt, if it enters the slow log when it ends.
@@ -184,7 +187,8 @@ impl ClientExecutor {
             session,
             lookup: Lookup::for_clients(),
             transaction: None,
-            watch: None,
+            watches: Vec::new(),
+            script_calls: Vec::new(),
             parked: None,
             parked_slow: None,
             cached,
@@ -347,7 +351,8 @@ impl ClientExecutor {
             }
         };
         let key = prefetched.and_then(|prefetched| prefetched.key);
-        let mut candidate = Candidate { entry, args, key, keys: Keys::None, needs_several: false, is_full: false };
+        let mut candidate =
+            Candidate { entry, args, key, keys: Keys::None, needs_several: false, spans: false, is_full: false };
         if let Some(next) = self.admit(&mut candidate, rest.at - 1, out) {
             return next;
         }
@@ -378,7 +383,9 @@ impl ClientExecutor {
     fn start<'a>(&mut self, candidate: Candidate<'a>, rest: &mut Cursor<'a>, out: &mut ReplyBuffer) -> Next<'a> {
         let (entry, args) = (candidate.entry, candidate.args);
         match (&entry.spec.handler, candidate.keys) {
-            _ if entry.blocking.is_some_and(|blocking| waits(blocking, args)) => Next::Barrier(candidate),
+            _ if candidate.spans || entry.blocking.is_some_and(|blocking| waits(blocking, args)) => {
+                Next::Barrier(candidate)
+            }
             (
                 Handler::Read(run) | Handler::ReadFanout(run, _) | Handler::Write(run) | Handler::WriteFanout(run, _),
                 Keys::OnePartition(slot),

@@ -24,7 +24,8 @@ impl ClientExecutor {
         let has_script = self.outstanding.pending.has_tentative_script;
         self.retry.script_waits += u32::from(has_script);
         let is_replicated = || self.dispatcher.routes.topology().nodes.len() > 1;
-        if has_script && self.retry.script_waits == SCRIPT_WAITS_MAX && is_replicated() && self.dispatcher.is_small() {
+        let may_merge = || self.session.port == PortKind::Client && is_replicated() && self.dispatcher.prefers_merge();
+        if has_script && self.retry.script_waits == SCRIPT_WAITS_MAX && may_merge() {
             return Prerequisite::MergedKeys;
         }
         Prerequisite::Order
@@ -48,7 +49,7 @@ impl ClientExecutor {
         let may_share_keys =
             pending.has_tentative_script || entry.spec.runs_scripts && self.confinement == Confinement::Tentative;
         let follows_reads = match self.session.pipeline_order.unwrap_or(self.cached.pipeline_order) {
-            _ if may_share_keys => true,
+            _ if may_share_keys && self.session.port == PortKind::Client => true,
             PipelineOrder::Strict => true,
             // Cluster clients divide their pipelines among nodes, and so cannot rely on any order between slots.
             PipelineOrder::Queues if can_announce(entry) && self.session.port == PortKind::Client => false,

@@ -10,7 +10,7 @@ use super::{ClientExecutor, meter};
 use crate::dispatch::Dispatcher;
 use crate::dispatch::busy::is_busy_reply;
 use crate::dispatch::rejection::Rejection;
-use crate::dispatch::route::{Delivery, Failure, RoutedBatch};
+use crate::dispatch::route::{Delivery, RoutedBatch};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use larder_engine::client::session::PortKind;
@@ -205,10 +205,9 @@ fn write(dispatcher: &Dispatcher, placeholder: &ReplyPlaceholder, delivered: &De
         Delivery::Failed(failure) => {
             let rejection = dispatcher.rejection(*failure, placeholder.slot);
             match (placeholder.part, failure) {
-                (
-                    ReplyPart::First(_),
-                    Failure::OutOfMemory | Failure::DiskFull | Failure::TooFewReplicas | Failure::KeysSpread,
-                ) => Rejection::ExecRefused(Box::new(rejection)),
+                (ReplyPart::First(_), failure) if failure.discards_transaction() => {
+                    Rejection::ExecRefused(Box::new(rejection))
+                }
                 _ => rejection,
             }
         }

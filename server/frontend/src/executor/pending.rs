@@ -8,8 +8,6 @@ use larder_engine::exec::encoded_batch;
 use larder_engine::exec::encoded_batch::{CommandOptions, Confinement};
 use larder_engine::spec::lookup::CommandEntry;
 use larder_protocol::{Args, Flags, ReplyBuffer, Slot};
-use larder_replication::partition::ANY_TERM;
-use smallvec::SmallVec;
 
 /// The sub-batch of one partition, while it is being built.
 #[derive(Debug)]
@@ -85,13 +83,8 @@ impl PendingSubBatch {
             writes: self.writes,
             denyoom: self.denyoom,
             scripts: self.scripts,
-            is_full: false,
             needs_estimate: self.needs_estimate,
-            client,
-            term_max: ANY_TERM,
-            keyed: true,
-            ordered_epoch: None,
-            keys: SmallVec::new(),
+            ..EncodedBatch::empty(client)
         }
     }
 }
@@ -118,7 +111,7 @@ pub(super) struct ReplyPlaceholder {
 pub(super) struct Pending {
     pub sub_batches: Vec<PendingSubBatch>,
     pub placeholders: Vec<ReplyPlaceholder>,
-    /// Whether a tentative script is among the commands. There is only one sub-batch then.
+    /// Whether a tentative script is among the commands. On the client port there is only one sub-batch then.
     pub has_tentative_script: bool,
 }
 

@@ -27,7 +27,7 @@ impl ClientExecutor {
         transaction.is_plain(self.cached.merged)
             && transaction.len() <= COMMANDS_MAX
             && transaction.bytes() <= BYTES_MAX
-            && self.watch.is_none()
+            && self.watches.is_empty()
             && self.session.tracked.is_none()
             && self.session.reply_mode.is_on()
             && !self.logging.each
@@ -47,7 +47,7 @@ impl ClientExecutor {
         if transaction.writes {
             self.written.mark(partition);
         }
-        if self.outstanding.pending.has(partition) || !self.exec_now(&transaction, None, out) {
+        if self.outstanding.pending.has(partition) || !self.exec_now(&transaction, &[], out) {
             let options = self.options();
             let mut part = ReplyPart::First(transaction.len());
             for (entry, args) in transaction.commands() {

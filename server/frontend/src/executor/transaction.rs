@@ -18,8 +18,9 @@ use super::gates::{Candidate, Keys};
 use super::replica_reads::redirection;
 use crate::dispatch::busy::is_busy;
 use crate::dispatch::rejection::Rejection;
-use crate::dispatch::route::{Delivery, Failure, RoutedBatch};
+use crate::dispatch::route::{Delivery, RoutedBatch};
 use crate::dispatch::run::{EncodedBatch, answers_locally};
+use crate::dispatch::transaction::Request;
 use crate::dispatch::watch::{Watch, WatchLocation};
 use bytes::BytesMut;
 use larder_base::feature_level::FeatureLevel;
@@ -38,9 +39,8 @@ use larder_engine::spec::lookup::CommandEntry;
 use larder_engine::{Control, Handler};
 use larder_keyspace::reclaim;
 use larder_protocol::{Args, Flags, ReplyBuffer};
-use larder_replication::partition::{ANY_TERM, Replies};
+use larder_replication::partition::Replies;
 use queue::Queued;
-use smallvec::SmallVec;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -56,7 +56,7 @@ impl ClientExecutor {
                 self.refuse(&rejection, candidate.args, out);
             }
             None => {
-                let spans_all = self.cached.merged && self.session.port == PortKind::Client;
+                let spans_all = candidate.spans || self.cached.merged && self.session.port == PortKind::Client;
                 if spans_all && candidate.keys != Keys::None && transaction.last_left_out().is_some() {
                     transaction.add_left_out_to_sub_batch(self.dispatcher.node.level());
                 }
@@ -118,8 +118,23 @@ impl ClientExecutor {
         Ok(())
     }
 
+    /// Marks a transaction as distributed for the reasons that its single commands do not show.
+    fn decide_on_distribution(&mut self, transaction: &mut Transaction) {
+        let may_span = transaction.last_left_out().is_some() || transaction.merged || self.watches.len() > 1;
+        if may_span && self.gate_state(false).may_distribute() {
+            transaction.add_left_out_to_sub_batch(self.dispatcher.node.level());
+            // If it was queued while keys were merged, they have been split again.
+            transaction.spans = true;
+        }
+        transaction.spans &= !self.cached.merged;
+        if transaction.spans {
+            transaction.commands().for_each(|(entry, args)| self.mark_written(entry, args));
+        }
+    }
+
     async fn exec(&mut self, out: &mut ReplyBuffer) -> Result<(), Rejection> {
         let Some(mut transaction) = self.transaction.take() else { return Err(Rejection::ExecWithoutMulti) };
+        self.decide_on_distribution(&mut transaction);
         // After READONLY a transaction without writes runs at a replica, which cannot append to the log.
         if transaction.uses_pubsub
             && (transaction.writes || !self.session.readonly)
@@ -144,7 +159,7 @@ impl ClientExecutor {
             self.note_several_slots(exec, transaction.commands());
         }
         let watched = self.take_watch();
-        let watch = watched.watch.as_deref();
+        let watch = &watched.watches[..];
         if let (true, Some(slot)) = (transaction.writes, transaction.slot) {
             self.written.mark(self.dispatcher.routes.partition_for(slot, self.cached.merged).id());
         }
@@ -171,10 +186,10 @@ impl ClientExecutor {
     async fn exec_queued(
         &mut self,
         transaction: &Transaction,
-        watch: Option<&Watch>,
+        watch: &[Watch],
         out: &mut ReplyBuffer,
     ) -> Result<(), Rejection> {
-        if !self.cached.merged && transaction.needs_merged_keys() {
+        if !self.cached.merged && !transaction.spans && transaction.needs_merged_keys() {
             // The keys were split again while it was queued.
             self.meter.stop();
             let merge_result = self.dispatcher.merge_keys().await;
@@ -190,7 +205,7 @@ impl ClientExecutor {
             return Ok(());
         }
         let mut replies = None;
-        if watch.is_some() || !transaction.entries.iter().any(Queued::comes_first) {
+        if !watch.is_empty() || !transaction.entries.iter().any(Queued::comes_first) {
             if !is_plain {
                 self.load_scripts_ahead(transaction, 0).await;
             }
@@ -251,7 +266,7 @@ impl ClientExecutor {
                 self.load_scripts_ahead(transaction, at).await;
                 ran_ahead = self.run_function_commands_ahead(transaction, at).await;
                 // Without watched keys the sub-batch cannot be nil.
-                let done = self.exec_sub_batch(transaction, None).await;
+                let done = self.exec_sub_batch(transaction, &[]).await;
                 replies = Some(match done {
                     Ok(done) => done.unwrap_or_default(),
                     Err(_) if wrote_everywhere => return Err(Rejection::Uncertain),
@@ -274,11 +289,14 @@ impl ClientExecutor {
 
     /// Runs the whole transaction under one lock hold and writes its reply to the output. Returns false, with nothing
     /// done, if this node may not answer locally or it would take long.
-    pub(super) fn exec_now(&mut self, transaction: &Transaction, watch: Option<&Watch>, out: &mut ReplyBuffer) -> bool {
-        let Some(slot) = transaction.slot else { return false };
+    pub(super) fn exec_now(&mut self, transaction: &Transaction, watch: &[Watch], out: &mut ReplyBuffer) -> bool {
+        let Some(slot) = transaction.slot.filter(|_| !transaction.spans && watch.len() <= 1) else { return false };
         let partition = Arc::clone(self.dispatcher.routes.partition_for(slot, self.cached.merged));
         let Some(mut guard) = partition.enter() else { return false };
-        match watch.map(|watch| &watch.place) {
+        if guard.keyspace.transactions().has_locks() {
+            return false;
+        }
+        match watch.first().map(|watch| &watch.place) {
             None => {}
             Some(WatchLocation::Local(watched)) if !watched.is_dirty(&guard, self.cached.now.wall()) => {}
             Some(WatchLocation::Remote(..)) => return false,
@@ -330,17 +348,22 @@ impl ClientExecutor {
     async fn exec_sub_batch(
         &mut self,
         transaction: &Transaction,
-        watch: Option<&Watch>,
+        watch: &[Watch],
     ) -> Result<Option<Replies>, Rejection> {
-        let Some(slot) = transaction.slot.or(watch.map(|watch| watch.slot)) else {
+        let Some(slot) = transaction.slot.or(watch.first().map(|watch| watch.slot)) else {
             return Ok(Some(Replies::default()));
         };
         self.meter.stop();
         let batch = self.encode(transaction);
         let partition = Arc::clone(self.dispatcher.routes.partition_for(slot, self.cached.merged));
         let delivered = match watch {
-            Some(watch) => self.exec_watched(slot, watch, &batch).await,
-            None => {
+            _ if transaction.spans => {
+                self.dispatcher.transact(Request { watches: watch, ..Request::new(&batch) }).await
+            }
+            [watch] => self.exec_watched(slot, watch, &batch).await,
+            // The keys were merged since they were watched.
+            [_, ..] => Delivery::Dirty,
+            [] => {
                 let port = self.port_for(&partition, batch.writes);
                 let routed = RoutedBatch { partition, batch, port, whole: true };
                 match () {
@@ -365,9 +388,9 @@ impl ClientExecutor {
                 Ok(Some(replies))
             }
             Delivery::Dirty => Ok(None),
-            Delivery::Failed(
-                failure @ (Failure::OutOfMemory | Failure::DiskFull | Failure::TooFewReplicas | Failure::KeysSpread),
-            ) => Err(Rejection::ExecRefused(Box::new(self.dispatcher.rejection(failure, slot)))),
+            Delivery::Failed(failure) if failure.discards_transaction() => {
+                Err(Rejection::ExecRefused(Box::new(self.dispatcher.rejection(failure, slot))))
+            }
             Delivery::Failed(failure) => Err(self.dispatcher.rejection(failure, slot)),
         }
     }
@@ -405,13 +428,8 @@ impl ClientExecutor {
             writes: transaction.writes,
             denyoom: transaction.denyoom,
             scripts: transaction.iter().any(|(queued, _)| queued.entry.spec.runs_scripts),
-            is_full: false,
             needs_estimate: transaction.iter().any(|(queued, args)| queued.entry.needs_estimate(args)),
-            client: self.client_id,
-            term_max: ANY_TERM,
-            keyed: true,
-            ordered_epoch: None,
-            keys: SmallVec::new(),
+            ..EncodedBatch::empty(self.client_id)
         }
     }
 

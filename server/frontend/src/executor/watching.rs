@@ -7,31 +7,33 @@ use crate::dispatch::rejection::Rejection;
 use crate::dispatch::route::{Delivery, Failure, LeaderSearch};
 use crate::dispatch::run::{EncodedBatch, Submission};
 use crate::dispatch::watch::{EXPIRY_PAUSE, EXPIRY_PAUSES_MAX, Watch, WatchLocation, WatchRefusal, WatchedKeys};
+use bytes::Bytes;
 use bytes::BytesMut;
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_cluster::routing::routes::{Forward, ForwardKind};
+use larder_commands::transactions::WATCH;
 use larder_engine::client::session::PortKind;
 use larder_engine::exec::encoded_batch;
 use larder_protocol::{Args, Slot};
 use larder_replication::partition::{OutcomeTracker, RecoveredOutcome, Refusal, Role, SubBatchOutcome};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 /// Attempts to run EXEC through the node that watches the keys, before the local replica takes over.
 const TRIES_THERE_MAX: u32 = 8;
+/// How often EXEC joins the lock queue, where it waits at least a second.
+const LOCK_WAITS_MAX: u32 = 4;
 
 /// Guard that owns a connection's watches and ends them when dropped, also if the client disconnects during EXEC.
 pub(super) struct WatchGuard {
-    pub watch: Option<Box<Watch>>,
+    pub watches: Vec<Watch>,
     dispatcher: Arc<Dispatcher>,
-    session: u64,
 }
 
 impl Drop for WatchGuard {
     fn drop(&mut self) {
-        if let Some(watch) = self.watch.take() {
-            self.dispatcher.unwatch(*watch, self.session);
-        }
+        self.watches.drain(..).for_each(|watch| self.dispatcher.unwatch(watch));
     }
 }
 
@@ -52,17 +54,17 @@ fn exec_request(
 impl ClientExecutor {
     /// Takes the connection's watches.
     pub(super) fn take_watch(&mut self) -> WatchGuard {
-        let watch = self.watch.take();
-        if watch.is_some() {
+        let watches = std::mem::take(&mut self.watches);
+        if !watches.is_empty() {
             self.session.client.watching.store(0, Ordering::Relaxed);
         }
-        WatchGuard { watch, dispatcher: Arc::clone(&self.dispatcher), session: self.session.client.id }
+        WatchGuard { watches, dispatcher: Arc::clone(&self.dispatcher) }
     }
 
     /// Runs a transaction unless a watched key has changed. The replica that watches the keys forwards it if the leader
     /// has changed.
     pub(super) async fn exec_watched(&self, slot: Slot, watch: &Watch, batch: &EncodedBatch) -> Delivery {
-        let (dispatcher, session) = (&self.dispatcher, self.session.client.id);
+        let (dispatcher, session) = (&self.dispatcher, watch.session);
         let (mut there, here) = match &watch.place {
             WatchLocation::Local(watched) => (None, Some(watched)),
             WatchLocation::Remote(node, along) => (Some(*node), along.as_ref()),
@@ -117,7 +119,10 @@ impl ClientExecutor {
                 SubBatchOutcome::Refused(Refusal::OutOfMemory) => return Delivery::Failed(Failure::OutOfMemory),
                 SubBatchOutcome::Refused(Refusal::DiskFull) => return Delivery::Failed(Failure::DiskFull),
                 SubBatchOutcome::Refused(Refusal::TooFewReplicas) => return Delivery::Failed(Failure::TooFewReplicas),
-                SubBatchOutcome::Refused(Refusal::NotLeader(_)) => {}
+                SubBatchOutcome::Refused(Refusal::Locked) if tries > LOCK_WAITS_MAX => {
+                    return Delivery::Failed(Failure::Locked);
+                }
+                SubBatchOutcome::Refused(Refusal::NotLeader(_) | Refusal::Locked) => {}
                 // It is no longer known whether the keys have changed.
                 SubBatchOutcome::Dirty | SubBatchOutcome::Refused(_) => return Delivery::Dirty,
             }
@@ -134,15 +139,29 @@ impl ClientExecutor {
     pub(super) async fn watch_keys(&mut self, candidate: &Candidate<'_>) -> Result<(), Rejection> {
         let Keys::OnePartition(slot) = candidate.keys else { return Err(Rejection::CrossSlot) };
         self.meter.stop();
-        let keys = candidate.args.from(1);
-        let (before, count) = match self.watch.take() {
-            Some(watch) => (Some(watch.place), watch.keys),
-            None => (None, 0),
+        if !candidate.spans {
+            return self.watch_in_partition(slot, candidate.args).await;
+        }
+        for piece in self.dispatcher.pieces(candidate.entry.spec, candidate.args)? {
+            self.watch_in_partition(piece.slot, piece.command.get(0)).await?;
+        }
+        Ok(())
+    }
+
+    /// Runs a WATCH whose keys are all in the partition of `slot`.
+    async fn watch_in_partition(&mut self, slot: Slot, args: Args<'_>) -> Result<(), Rejection> {
+        let partition_of = |slot| self.dispatcher.routes.partition_for(slot, self.cached.merged).id();
+        let known = self.watches.iter().position(|watch| partition_of(watch.slot) == partition_of(slot));
+        let (before, session, mut names) = match known.map(|at| self.watches.remove(at)) {
+            Some(watch) => (Some(watch.place), watch.session, watch.names),
+            None if self.watches.is_empty() => (None, self.session.client.id, BTreeSet::new()),
+            None => (None, self.dispatcher.next_session(), BTreeSet::new()),
         };
+        let keys = args.from(1);
         let partition = self.dispatcher.routes.partition_of(slot);
         let along = |watched| self.dispatcher.watch_on_follower(partition, (self.options(), keys), watched);
         let place = match before {
-            None => self.watch_somewhere(slot, candidate).await?,
+            None => self.watch_somewhere(slot, args, session).await?,
             Some(WatchLocation::Local(watched)) => match self.watch_after_expiry(slot, keys, Some(watched)).await {
                 Ok(watched) => WatchLocation::Local(watched),
                 Err((_, Some(watched))) => along(watched).map_or(WatchLocation::Lost, WatchLocation::Local),
@@ -150,28 +169,28 @@ impl ClientExecutor {
             },
             Some(WatchLocation::Remote(node, watched)) => {
                 let watched = watched.and_then(along);
-                match self.watch_there(node, candidate, slot).await {
+                match self.watch_there(node, args, (slot, session)).await {
                     SubBatchOutcome::Applied(_) => WatchLocation::Remote(node, watched),
                     _ => {
-                        self.dispatcher.unwatch_there(node, partition.id(), self.session.client.id);
+                        self.dispatcher.unwatch_there(node, partition.id(), session);
                         watched.map_or(WatchLocation::Lost, WatchLocation::Local)
                     }
                 }
             }
             Some(WatchLocation::Lost) => WatchLocation::Lost,
         };
-        let (keys, partition) = (count + keys.len(), partition.id());
-        self.session.client.watching.store(keys as u64, Ordering::Relaxed);
-        self.watch = Some(Box::new(Watch { slot, partition, place, keys }));
+        names.extend(keys.iter().map(|key| (self.session.database, Bytes::copy_from_slice(key))));
+        self.watches.insert(
+            known.unwrap_or(self.watches.len()),
+            Watch { slot, partition: partition.id(), place, session, names },
+        );
+        let count: usize = self.watches.iter().map(|watch| watch.names.len()).sum();
+        self.session.client.watching.store(count as u64, Ordering::Relaxed);
         Ok(())
     }
 
     /// Handles the first WATCH: watches the keys on whichever node leads their partition.
-    pub(super) async fn watch_somewhere(
-        &self,
-        slot: Slot,
-        candidate: &Candidate<'_>,
-    ) -> Result<WatchLocation, Rejection> {
+    async fn watch_somewhere(&self, slot: Slot, args: Args<'_>, session: u64) -> Result<WatchLocation, Rejection> {
         let mut search =
             LeaderSearch::new(self.session.port, &self.dispatcher, self.dispatcher.routes.partition_of(slot));
         loop {
@@ -181,7 +200,7 @@ impl ClientExecutor {
             }
             // Keys may be merged meanwhile.
             let partition = self.dispatcher.routes.partition_of(slot);
-            let role = match self.watch_after_expiry(slot, candidate.args.from(1), None).await {
+            let role = match self.watch_after_expiry(slot, args.from(1), None).await {
                 Ok(watched) => return Ok(WatchLocation::Local(watched)),
                 Err((role, _)) => role,
             };
@@ -190,8 +209,8 @@ impl ClientExecutor {
                     return Err(self.dispatcher.rejection(Failure::Elsewhere(leader), slot));
                 }
                 (Some(leader), PortKind::Client | PortKind::Sentinel) => {
-                    if let SubBatchOutcome::Applied(_) = self.watch_there(leader, candidate, slot).await {
-                        let keys = (self.options(), candidate.args.from(1));
+                    if let SubBatchOutcome::Applied(_) = self.watch_there(leader, args, (slot, session)).await {
+                        let keys = (self.options(), args.from(1));
                         return Ok(WatchLocation::Remote(
                             leader,
                             self.dispatcher.watch_on_follower(partition, keys, WatchedKeys::default()),
@@ -218,7 +237,8 @@ impl ClientExecutor {
         mut watched: Option<WatchedKeys>,
     ) -> Result<WatchedKeys, (Role, Option<WatchedKeys>)> {
         let partition = self.dispatcher.routes.partition_of(slot);
-        for pauses in 0.. {
+        let mut pauses = 0;
+        loop {
             let even_if_expired = pauses >= EXPIRY_PAUSES_MAX;
             match self.dispatcher.watch_here(
                 partition,
@@ -232,21 +252,25 @@ impl ClientExecutor {
                 Err((WatchRefusal::Busy, before)) => {
                     watched = before;
                     drop(partition.turn().await);
-                    continue;
                 }
-                Err((WatchRefusal::Expired, before)) => watched = before,
+                Err((WatchRefusal::Locked, before)) => {
+                    watched = before;
+                    pauses = self.dispatcher.until_unlocked(partition, keys, pauses).await;
+                }
+                Err((WatchRefusal::Expired, before)) => {
+                    (watched, pauses) = (before, pauses + 1);
+                    (self.dispatcher.env.sleep)(EXPIRY_PAUSE).await;
+                }
             }
-            (self.dispatcher.env.sleep)(EXPIRY_PAUSE).await;
         }
-        Err((Role::Absent, watched))
     }
 
-    pub(super) async fn watch_there(&self, node: NodeNo, candidate: &Candidate<'_>, slot: Slot) -> SubBatchOutcome {
+    async fn watch_there(&self, node: NodeNo, args: Args<'_>, (slot, session): (Slot, u64)) -> SubBatchOutcome {
         let mut bytes = BytesMut::new();
-        encoded_batch::encode(&mut bytes, candidate.entry.spec, self.options(), candidate.args);
+        encoded_batch::encode(&mut bytes, &WATCH, self.options(), args);
         let request = Forward::new(
             self.dispatcher.routes.partition_of(slot).id(),
-            ForwardKind::Watch { session: self.session.client.id },
+            ForwardKind::Watch { session },
             bytes.freeze(),
             1,
         );

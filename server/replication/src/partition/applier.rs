@@ -19,6 +19,7 @@ use larder_engine::exec::invocation::{Caller, DataCommand, Invocation, ReplyLimi
 use larder_engine::exec::run::{Run, RunOutcome};
 use larder_engine::exec::{cost, encoded_batch};
 use larder_engine::internal::request_id::{Answer, RequestId};
+use larder_engine::internal::transaction::claims;
 use larder_engine::scripting::effects::{Effects, seed_of};
 use larder_keyspace::collections::limits::Limits;
 use larder_protocol::{Flags, ReplyBuffer};
@@ -54,8 +55,8 @@ struct Progress {
     ends: Vec<(usize, SmallVec<[u32; 4]>)>,
     /// For each sub-batch in `ends`, the stats that accompany its replies.
     notes: Vec<Replies>,
-    /// Sub-batches that were skipped because the partition does not hold their keys.
-    misrouted: Vec<usize>,
+    /// Sub-batches that were skipped, and why.
+    skipped: Vec<(usize, Ineffective)>,
     ran: RunOutcome,
     effects: Option<Effects>,
     /// The effects of each sub-batch, if `effects` are recorded.
@@ -104,6 +105,15 @@ fn reply_limit(bytes: usize, writes: bool, cost_max: Cost) -> ReplyLimit {
         true => ReplyLimit::Abandon(cost::REPLY_BYTES_MAX),
         false => ReplyLimit::Fail(bytes),
     }
+}
+
+/// Why a sub-batch must be skipped, if it must.
+#[inline]
+fn obstacle(state: &PartitionState, batch: &[u8]) -> Option<Ineffective> {
+    if !state.keyspace.serves(encoded_batch::scope(batch)) {
+        return Some(Ineffective::KeysElsewhere);
+    }
+    claims::conflicts(state.keyspace.transactions(), batch).then_some(Ineffective::Locked)
 }
 
 /// A forwarded sub-batch whose replies are kept for outcome recovery.
@@ -163,7 +173,7 @@ impl EntryApplier {
             budget: ReplyBudget::new(state.reply_bytes_max()),
             ends: Vec::with_capacity(if reply { mutations.batches.len() } else { 0 }),
             notes: Vec::new(),
-            misrouted: Vec::new(),
+            skipped: Vec::new(),
             ran: RunOutcome::default(),
             effects: None,
             changes: Vec::new(),
@@ -226,8 +236,10 @@ impl EntryApplier {
                 progress.ends.push((progress.out.len(), SmallVec::new()));
                 progress.notes.push(Replies::default());
             }
-            if offset == 0 && !state.keyspace.serves(encoded_batch::scope(batch)) {
-                progress.skip_misrouted();
+            if offset == 0
+                && let Some(why) = obstacle(state, batch)
+            {
+                progress.skip(why);
                 pass.prefetcher = Prefetcher::default();
                 continue;
             }
@@ -259,14 +271,14 @@ impl EntryApplier {
     pub fn end(self, state: &mut PartitionState) -> Applied {
         self.restore(state);
         state.applied = self.id.or(state.applied);
-        let Progress { mut out, ends, notes, misrouted, ran, .. } = self.progress;
+        let Progress { mut out, ends, notes, skipped, ran, .. } = self.progress;
         if let Some(stats) = &state.stats {
             ran.count_changes(stats);
         }
         let bytes = out.take();
         let replies = ends.into_iter().zip(notes).enumerate().map(|(at, ((start, ends), notes))| {
-            if misrouted.contains(&at) {
-                return Err(Ineffective::KeysElsewhere);
+            if let Some((_, why)) = skipped.iter().find(|(position, _)| *position == at) {
+                return Err(*why);
             }
             let end = start + ends.last().copied().unwrap_or(0) as usize;
             Ok(Replies { bytes: bytes.slice(start..end), ends, ..notes })
@@ -276,9 +288,8 @@ impl EntryApplier {
 }
 
 impl Progress {
-    /// Passes over a sub-batch whose keys are in another partition.
-    fn skip_misrouted(&mut self) {
-        self.misrouted.push(self.next.0);
+    fn skip(&mut self, why: Ineffective) {
+        self.skipped.push((self.next.0, why));
         self.changes.push(Bytes::new());
         self.next = (self.next.0 + 1, 0);
     }

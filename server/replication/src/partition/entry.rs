@@ -72,4 +72,6 @@ pub enum Ineffective {
     Unexpected,
     /// The first partition holds the keys now, or is about to.
     KeysElsewhere,
+    /// A distributed transaction has locked keys that the sub-batch may touch.
+    Locked,
 }

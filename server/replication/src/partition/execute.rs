@@ -52,10 +52,13 @@ impl PartitionState {
     }
 
     /// Whether [`PartitionState::store_strings`] may stand in for [`PartitionState::execute`]: nothing needs the
-    /// command itself, as keyspace notifications, a solo partition's write-ahead log and HOTKEYS do.
+    /// command itself, as keyspace notifications, a solo partition's write-ahead log and HOTKEYS do, and no key is locked.
     #[inline]
     pub fn may_store_directly(&self) -> bool {
-        !self.emits_events() && !self.logs_alone() && self.observers.hot_keys.is_none()
+        !self.emits_events()
+            && !self.logs_alone()
+            && self.observers.hot_keys.is_none()
+            && !self.keyspace.transactions().has_locks()
     }
 
     /// Stores this partition's pairs of an MSET, each given as the key's hash, the key and the value. Unlike

@@ -148,6 +148,7 @@ impl PartitionGuard<'_> {
 impl Drop for PartitionGuard<'_> {
     fn drop(&mut self) {
         self.state.serve_waiters_and_store_events();
+        self.state.give_turns();
         self.state.log_changes();
         self.state.publish_events();
         self.publish_memory();
@@ -181,6 +182,7 @@ impl Partition {
             uncommitted: None,
             tracked_requests: TrackedRequests::default(),
             waiters: Waiters::within(env),
+            lock_queue: Default::default(),
             offload_in_progress: false,
             observers: Observers::default(),
             senders: VecDeque::new(),

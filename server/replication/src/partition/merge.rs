@@ -66,8 +66,11 @@ impl Partition {
             Ok(guards) => guards,
             Err(busy) => return busy,
         };
-        let is_alone =
-            |guard: &PartitionGuard<'_>| guard.role == Role::Solo && guard.level >= FeatureLevel::MERGED_KEYS;
+        let is_alone = |guard: &PartitionGuard<'_>| {
+            guard.role == Role::Solo
+                && guard.level >= FeatureLevel::MERGED_KEYS
+                && !guard.keyspace.transactions().has_locks()
+        };
         if !guards.iter().all(is_alone) || guards.iter().any(|guard| guard.keyspace.extent().is_in_transit()) {
             return MergeOutcome::NotReady;
         }
@@ -97,6 +100,8 @@ impl Partition {
         map_epoch: PartitionMapEpoch,
     ) -> MergeOutcome {
         let has_effect = |state: &PartitionGuard<'_>| entry.is_none_or(|entry| is_next(state, entry));
+        // An entry is proposed only while there are no locks, and has no effect if another one comes in between.
+        let is_locked = |state: &PartitionGuard<'_>| entry.is_none() && state.keyspace.transactions().has_locks();
         if self.is_first() {
             let mut guards = match lock_all(all.iter()) {
                 Ok(guards) => guards,
@@ -105,6 +110,9 @@ impl Partition {
             let Some((first, others)) = guards.split_first_mut() else { return MergeOutcome::NotReady };
             if map_epoch <= first.keyspace.map_epoch() || !has_effect(first) {
                 return MergeOutcome::Done;
+            }
+            if is_locked(first) {
+                return MergeOutcome::NotReady;
             }
             let outcome = match map_epoch.is_merged() {
                 true => try_merge(first, others, map_epoch),
@@ -123,6 +131,9 @@ impl Partition {
         let [first, state] = &mut guards[..] else { return MergeOutcome::NotReady };
         if !has_effect(state) {
             return MergeOutcome::Done;
+        }
+        if is_locked(state) {
+            return MergeOutcome::NotReady;
         }
         if map_epoch.is_merged() {
             // Blocked commands are dismissed when the lock is released.

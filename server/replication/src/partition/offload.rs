@@ -222,6 +222,11 @@ impl Partition {
         self.read_or_summary(|state| state.role, |summary| summary.role)
     }
 
+    /// Whether [`Partition::role`] is one that serves commands.
+    pub fn leads(&self) -> bool {
+        matches!(self.role(), Role::Solo | Role::Leader)
+    }
+
     /// Runs `task` under the lock: at once or, if offloaded work is in progress, directly after it.
     pub fn run_or_defer(&self, task: impl FnOnce(&mut PartitionState) + Send + 'static) {
         loop {

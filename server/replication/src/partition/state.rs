@@ -61,6 +61,8 @@ pub struct PartitionState {
     pub(crate) tracked_requests: TrackedRequests,
     /// Blocked commands, such as BLPOP.
     pub(crate) waiters: Waiters,
+    /// Sub-batches that wait for locks of distributed transactions.
+    pub(super) lock_queue: super::lock_queue::LockQueue,
     /// Whether offloaded work is unfinished: no blocked command is served before it is done.
     pub(super) offload_in_progress: bool,
     /// The observers of commands.
@@ -195,6 +197,7 @@ impl PartitionState {
             messages: Some(&mut self.messages),
             hot_keys: self.observers.hot_keys.as_deref(),
             sample: Sample::of(sampled, self.stats.as_deref()),
+            interceptor: None,
             client: ClientId::NONE,
             user: options.user,
             confinement: options.confinement,

@@ -63,6 +63,8 @@ pub enum Refusal {
     DiskFull,
     /// Fewer followers answer than `min-replicas-to-write` requires.
     TooFewReplicas,
+    /// A distributed transaction has locked its keys. It may be in the log, but has had no effect.
+    Locked,
     /// The node holds no replica of the partition.
     NoReplica,
     /// The peer could not be reached; nothing was sent.
@@ -200,6 +202,7 @@ pub fn outcome(result: &Result<Replies, Ineffective>) -> SubBatchOutcome {
     match result {
         Ok(replies) => SubBatchOutcome::Applied(replies.clone()),
         Err(Ineffective::Unexpected) => SubBatchOutcome::Dirty,
+        Err(Ineffective::Locked) => SubBatchOutcome::Refused(Refusal::Locked),
         Err(Ineffective::KeysElsewhere) => SubBatchOutcome::Refused(Refusal::NotLeader(None)),
     }
 }

@@ -12,6 +12,7 @@ use larder_base::ids::{NodeNo, ReplicaId};
 use larder_base::planted::{Bug, planted};
 use larder_engine::exec::encoded_batch::BatchReader;
 use larder_engine::internal;
+use larder_engine::internal::transaction::Intent;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{AsyncRuntime, Instant};
 use parking_lot::Mutex;
@@ -106,7 +107,9 @@ pub(crate) fn writes(batch: &[u8], with_internal: bool) -> bool {
     let mut reader = BatchReader::new(batch);
     while let Ok(Some(command)) = reader.next_command() {
         let spec = command.spec;
-        if spec.needs_durability() && (with_internal || spec.id < internal::FIRST_ID) {
+        let is_clients =
+            spec.id < internal::FIRST_ID || Intent::of(spec, command.args).is_some_and(|intent| intent.writes);
+        if spec.needs_durability() && (with_internal || is_clients) {
             return true;
         }
     }

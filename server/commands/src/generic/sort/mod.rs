@@ -84,6 +84,16 @@ fn reaches(args: Args<'_>) -> bool {
     patterns(args).any(|pattern| !pattern.is_in_slot_of(&args[1]))
 }
 
+/// The keys that the patterns of a SORT may yield for the present elements of its key.
+pub fn pattern_keys(context: &Context<'_>, args: Args<'_>) -> Vec<Vec<u8>> {
+    let value = context.keyspace.peek(&args[1], context.now).map(|item| item.value);
+    let elements = Elements::of(value).map_or(Vec::new(), |all| all.take(0..all.len(), false));
+    let elements = &elements;
+    patterns(args)
+        .flat_map(|pattern| elements.iter().filter_map(move |element| pattern.key(&element.to_vec())))
+        .collect()
+}
+
 /// The patterns for keys that a command has.
 fn patterns<'a>(args: Args<'a>) -> impl Iterator<Item = Pattern<'a>> {
     let options = Options::parse(true, None, args.from(2)).ok();

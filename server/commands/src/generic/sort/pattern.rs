@@ -59,14 +59,18 @@ impl<'a> Pattern<'a> {
         (tag_is_whole || fixed.len() == self.text.len()) && slot_of(fixed) == slot_of(key)
     }
 
+    /// The key for an element, unless the pattern is constant.
+    pub(super) fn key(&self, element: &[u8]) -> Option<Vec<u8>> {
+        let (star, key_end) = (self.star?, self.arrow.unwrap_or(self.text.len()));
+        Some([&self.text[..star], element, &self.text[star + 1..key_end]].concat())
+    }
+
     /// The value for an element: a string, or a field of a hash.
     pub(super) fn value<'k>(&self, context: &'k Context<'_>, element: &[u8]) -> Option<Cow<'k, [u8]>> {
         if self.is_element() {
             return Some(Cow::Owned(element.to_vec()));
         }
-        let star = self.star?;
-        let key_end = self.arrow.unwrap_or(self.text.len());
-        let key = [&self.text[..star], element, &self.text[star + 1..key_end]].concat();
+        let key = self.key(element)?;
         match (context.keyspace.peek(&key, context.now)?.value, self.arrow) {
             (ValueRef::Hash(hash), Some(arrow)) => hash.get(&self.text[arrow + 2..]).map(|value| match value {
                 Element::Bytes(bytes) => Cow::Borrowed(bytes),

@@ -30,7 +30,7 @@ impl ClientExecutor {
     pub(super) async fn exec_with_pubsub(
         &mut self,
         transaction: &Transaction,
-        watch: Option<&Watch>,
+        watch: &[Watch],
         out: &mut ReplyBuffer,
     ) -> Result<(), Rejection> {
         let commands = transaction.commands().map(|(entry, args)| (entry.spec, args));

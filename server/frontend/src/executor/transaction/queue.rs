@@ -69,6 +69,8 @@ pub(in crate::executor) struct Transaction {
     pub(super) merged: bool,
     /// Whether it needs keys of several slots, watched ones included.
     pub(super) needs_several: bool,
+    /// Whether its keys may be in several partitions, so that it is a distributed transaction unless they are merged.
+    pub spans: bool,
     /// The version of the users when it began.
     pub users_version: u64,
 }
@@ -96,6 +98,7 @@ impl Transaction {
         let left_out = self.entries.iter_mut().rev().filter(|queued| !queued.shared && queued.entry.is_everywhere());
         for queued in left_out.take_while(|queued| Self::takes_whole_database(queued.entry, level)) {
             queued.shared = true;
+            self.slot.get_or_insert(0);
             self.data += 1;
             self.writes |= queued.entry.is_write();
         }
@@ -104,6 +107,7 @@ impl Transaction {
     pub(super) fn push(&mut self, candidate: &Candidate<'_>, merged: bool) {
         self.merged |= merged;
         self.needs_several |= candidate.needs_several;
+        self.spans |= candidate.spans;
         let entry = candidate.entry;
         self.flushes |= is_flushall(entry.spec);
         self.uses_pubsub |= entry.spec.family == Family::PubSub;
@@ -135,6 +139,7 @@ impl Transaction {
             && !self.entries.is_empty()
             && self.is_all_data()
             && !self.needs_several
+            && !self.spans
             && (merged || !self.merged)
             && !self.entries.iter().any(|queued| queued.entry.spec.runs_scripts || queued.entry.is_scan())
     }

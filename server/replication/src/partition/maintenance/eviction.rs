@@ -105,8 +105,11 @@ impl Maintenance {
     /// The result if this node has nothing more to evict: `Pending` if other leaders can still evict from its replicas.
     fn progress_elsewhere(&self, lot: EvictionGroup, policy: EvictionPolicy) -> EvictionProgress {
         let mut others = self.partitions.iter().filter(|partition| {
-            // The offloaded work will end, and may free memory.
-            let Some(mut state) = partition.enter() else { return true };
+            // The offloaded work or the transaction will end, and may free memory.
+            let Some(mut state) = partition.enter().filter(|state| !state.keyspace.transactions().is_exclusive())
+            else {
+                return true;
+            };
             !evicts_here(state.role) && first_rank(&mut state, lot, policy).is_some()
         });
         if others.next().is_some() { EvictionProgress::Pending } else { EvictionProgress::Nothing }

@@ -442,6 +442,9 @@ impl Maintenance {
             if !matches!(state.role, Role::Solo | Role::Leader) {
                 continue;
             }
+            if !state.has_uncommitted() {
+                state.keyspace.date_changes(self.env.boot_ns);
+            }
             let expired = state.keyspace.expired_keys(now, SLICE_ITEMS);
             if expired.is_empty() {
                 continue;

@@ -27,6 +27,7 @@ mod unblock_task;
 pub(crate) use queue::Waiters;
 
 use crate::partition::{Partition, PartitionState, Refusal, Replies, Role, SubBatchOutcome};
+use larder_engine::internal::transaction::{claims, program, reads};
 
 use bytes::{Bytes, BytesMut};
 use futures::future::BoxFuture;
@@ -77,6 +78,8 @@ pub struct BlockedCommand {
     grows: bool,
     /// Whether it has unresolved `$` arguments.
     unsettled: bool,
+    /// Whether it is an AWAIT, which only wakes the coordinator of a command on several partitions.
+    is_turn: bool,
     /// Its arrival time, if this node knows it.
     came: Option<clock::UnixMs>,
     /// Its origin node, if the client is connected to another node.
@@ -99,7 +102,9 @@ impl BlockedCommand {
             batch = batch.slice(length..);
             request_id
         });
-        let mut reader = BatchReader::new(&batch);
+        let inner = awaited_command(&batch);
+        let is_turn = inner.len() != batch.len();
+        let mut reader = BatchReader::new(&inner);
         let Ok(Some(command)) = reader.next_command() else { return Ok(None) };
         let Some(blocking) = blocking::of(command.spec) else { return Ok(None) };
         let wait = (blocking.timeout)(command.args)?;
@@ -107,9 +112,9 @@ impl BlockedCommand {
         let mut seen = BTreeSet::new();
         let keys = command.args.between(from, to).iter().filter(|key| seen.insert(*key)).map(Arc::from).collect();
         let (CommandOptions { version, database, .. }, flags) = (command.options, command.spec.flags);
-        let (writes, grows) = (flags.contains(Flags::WRITE), flags.contains(Flags::DENYOOM));
+        let (writes, grows) = (!is_turn && flags.contains(Flags::WRITE), !is_turn && flags.contains(Flags::DENYOOM));
         // `$` may also be the name of a key; resolving then changes nothing.
-        let unsettled = blocking.settle.is_some() && command.args.iter().any(|arg| arg == INSTANT);
+        let unsettled = !is_turn && blocking.settle.is_some() && command.args.iter().any(|arg| arg == INSTANT);
         Ok(Some(Self {
             batch,
             request_id,
@@ -121,6 +126,7 @@ impl BlockedCommand {
             writes,
             grows,
             unsettled,
+            is_turn,
             came: None,
             home: None,
         }))
@@ -245,12 +251,27 @@ impl BlockedCommand {
         out.take()
     }
 
+    /// Whether a distributed transaction has locked one of its keys.
+    fn is_locked(&self, state: &PartitionState) -> bool {
+        claims::conflicts(state.keyspace.transactions(), &self.batch)
+    }
+
     /// Whether an attempt is worth making with what the keys hold now.
     fn is_worth(&self, state: &mut PartitionState, now: clock::UnixMs) -> bool {
         // XREADGROUP fails if its key does not exist, so it need not wait then.
         let always = (self.blocking.worth)(None) > 0;
         state.keyspace.select(self.database);
         always || self.keys.iter().any(|key| state.keyspace.peek(key, now).is_some())
+    }
+}
+
+/// The blocking command of an encoded batch: the one that an AWAIT stands for, or else the batch itself.
+fn awaited_command(batch: &Bytes) -> Bytes {
+    match BatchReader::new(batch).next_command() {
+        Ok(Some(command)) if command.spec.id == reads::AWAIT.id => {
+            batch.slice_ref(program::only_command(&command.args[1]))
+        }
+        _ => batch.clone(),
     }
 }
 
@@ -329,6 +350,7 @@ impl Partition {
             {
                 return WaitStart::Refused(Refusal::Unreachable);
             }
+            Role::Solo | Role::Leader if wanted.is_locked(state) => return WaitStart::Refused(Refusal::Locked),
             Role::Solo | Role::Leader => {}
         }
         let now = now.max(state.clock);
@@ -360,20 +382,30 @@ impl Partition {
         WaitStart::Waits(Ticket { partition: Arc::clone(self), id, outcome, ripens })
     }
 
-    /// [`Partition::wait`], repeated until no offloaded work is in the way. `read_clocks` returns wall clock and boot
-    /// time.
+    /// [`Partition::wait`], repeated until no offloaded work and no lock is in the way. `read_clocks` returns wall
+    /// clock and boot time.
     pub async fn wait_in_turn(
         self: &Arc<Self>,
         wanted: &mut BlockedCommand,
         read_clocks: impl Fn() -> (clock::UnixMs, u64),
     ) -> WaitStart {
-        let mut turn = None;
+        let (mut turn, mut ticket) = (None, None);
         loop {
             let (now, boot_ns) = read_clocks();
             match self.wait(wanted, now, boot_ns) {
                 WaitStart::Later => {
                     drop(turn.take());
                     turn = self.turn().await;
+                }
+                WaitStart::Refused(Refusal::Locked) => {
+                    drop(turn.take());
+                    let ticket = match &ticket {
+                        Some(ticket) => ticket,
+                        None => ticket.insert(self.join_lock_queue(&wanted.batch, None).await),
+                    };
+                    if !ticket.turn().await {
+                        return WaitStart::Refused(Refusal::Locked);
+                    }
                 }
                 begun => return begun,
             }
@@ -423,6 +455,7 @@ impl PartitionState {
 
     #[inline(never)]
     fn serve_waiters(&mut self) {
+        self.waiters.unpark(self.keyspace.transactions().releases(), self.role == Role::Solo);
         match self.role {
             _ if self.offload_in_progress => {}
             _ if self.keyspace.extent().is_elsewhere() => {
@@ -442,9 +475,10 @@ impl PartitionState {
     /// Serves the commands whose keys were touched. That may touch other keys, so it goes on until none is touched any
     /// more.
     fn serve_alone(&mut self) {
-        while self.keyspace.has_touched() {
+        let mut unlocked = self.waiters.take_untaken();
+        while self.keyspace.has_touched() || !unlocked.is_empty() {
             let now = self.waiters.env.unix_ms().max(self.clock);
-            for awaited in self.keyspace.take_touched() {
+            for awaited in self.keyspace.take_touched().into_iter().chain(std::mem::take(&mut unlocked)) {
                 for worth in self.waiters.lines(&awaited) {
                     self.serve_line(&awaited, worth, now);
                 }
@@ -466,6 +500,10 @@ impl PartitionState {
         {
             from = id + 1;
             let Some(wanted) = self.waiters.wanted(id) else { continue };
+            if wanted.is_locked(self) {
+                self.waiters.park(id, &mut self.keyspace);
+                continue;
+            }
             let seed = (self.waiters.env.boot_ns)();
             let reply = wanted.attempt(self, now, seed);
             if !blocking::is_null(&reply) {

@@ -17,6 +17,9 @@ use tokio::sync::{Notify, oneshot};
 /// Bytes that a command in the queues takes besides its own and its keys'.
 const WAITER_BYTES: usize = 320;
 
+/// How long a coordinator has to use its turn.
+pub const TURN: std::time::Duration = std::time::Duration::from_millis(50);
+
 /// A blocked command.
 struct Waiter {
     wanted: Arc<BlockedCommand>,
@@ -63,6 +66,12 @@ pub struct Waiters {
     silent: BTreeSet<NodeNo>,
     /// Keys that the next round must check again, because their attempts were cancelled.
     untaken: Vec<Awaited>,
+    /// Commands whose attempts wait for a lock, and the number of locks that were released before.
+    parked: BTreeSet<u64>,
+    releases: u64,
+    /// Keys for which a coordinator was woken, and the boot time from which its turn passes on if it is unused.
+    offered: Vec<Awaited>,
+    offered_until_ns: u64,
     /// Wakes the unblock task, where there is one.
     unblock_task: Option<Arc<Notify>>,
     pub(crate) env: Env,
@@ -145,6 +154,7 @@ impl Waiters {
         }
         self.pending.remove(&id);
         self.fresh.remove(&id);
+        self.parked.remove(&id);
         self.bytes -= bytes_of(&waiter.wanted);
         Some(waiter)
     }
@@ -152,7 +162,52 @@ impl Waiters {
     /// Removes a command and sends it its outcome.
     pub fn answer(&mut self, id: u64, outcome: SubBatchOutcome, keyspace: &mut Keyspace) {
         if let Some(waiter) = self.take(id, keyspace) {
+            if waiter.wanted.is_turn && self.unblock_task.is_some() {
+                if self.offered.is_empty() {
+                    self.offered_until_ns = (self.env.boot_ns)() + TURN.as_nanos() as u64;
+                }
+                self.offered.extend(waiter.wanted.keys.iter().map(|key| (waiter.wanted.database, Arc::clone(key))));
+            }
             let _ = waiter.done.send(outcome);
+        }
+    }
+
+    /// Lets the next round check the keys again whose turns are over.
+    pub fn pass_turns_on(&mut self) {
+        if !self.offered.is_empty() && (self.is_empty() || (self.env.boot_ns)() >= self.offered_until_ns) {
+            let awaited = std::mem::take(&mut self.offered).into_iter().filter(|key| self.queues.contains_key(key));
+            self.untaken.extend(awaited);
+        }
+    }
+
+    pub fn has_open_turns(&self) -> bool {
+        !self.offered.is_empty()
+    }
+
+    /// Sets a command aside until a lock is released. If it has timed out, it is refused instead.
+    pub fn park(&mut self, id: u64, keyspace: &mut Keyspace) {
+        let Some(waiter) = self.waiting.get_mut(&id) else { return };
+        if waiter.last {
+            return self.answer(id, SubBatchOutcome::Refused(Refusal::Locked), keyspace);
+        }
+        waiter.pending = !waiter.was_in_vain;
+        self.pending.remove(&id);
+        self.parked.insert(id);
+    }
+
+    /// Gives the parked commands another attempt, if the number of released locks has changed.
+    pub fn unpark(&mut self, releases: u64, is_solo: bool) {
+        if std::mem::replace(&mut self.releases, releases) == releases {
+            return;
+        }
+        for id in std::mem::take(&mut self.parked) {
+            let Some(waiter) = self.waiting.get_mut(&id).filter(|waiter| !waiter.under_way) else { continue };
+            if is_solo {
+                self.untaken.extend(waiter.wanted.keys.iter().map(|key| (waiter.wanted.database, Arc::clone(key))));
+            } else {
+                waiter.pending = true;
+                self.pending.insert(id);
+            }
         }
     }
 

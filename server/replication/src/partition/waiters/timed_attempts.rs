@@ -33,7 +33,8 @@ impl PartitionState {
         let Some(wanted) = self.waiters.wanted(id) else { return Some(POLL_PERIOD) };
         let ripens = wanted.blocking.ripens?;
         let now = self.waiters.env.unix_ms().max(self.clock);
-        let mut reader = BatchReader::new(&wanted.batch);
+        let batch = super::awaited_command(&wanted.batch);
+        let mut reader = BatchReader::new(&batch);
         let command = reader.next_command().ok()??;
         let options = CommandOptions { no_touch: true, ..command.options };
         let at = ripens(&mut self.context(now, clock::tick_of(now), options, 0), command.args)?;
@@ -41,6 +42,7 @@ impl PartitionState {
             return Some(Duration::from_millis(at - now));
         }
         match self.role {
+            Role::Solo if wanted.is_locked(self) => {}
             Role::Solo => {
                 let reply = wanted.attempt(self, now, (self.waiters.env.boot_ns)());
                 if !blocking::is_null(&reply) {

@@ -2,6 +2,7 @@
 
 use super::NodeProbe;
 use super::queue::Waiters;
+use crate::partition::Refusal;
 use crate::partition::{ANY_TERM, Partition, PartitionState, Replies, Role, SubBatch, SubBatchOutcome};
 use bytes::BytesMut;
 use futures::future::join_all;
@@ -55,9 +56,13 @@ enum Step {
 
 async fn run(partition: Arc<Partition>, wake: Arc<Notify>, env: Env) {
     loop {
-        let step = partition.locked().await.next_step(&partition);
+        let (step, has_open_turns) = {
+            let mut state = partition.locked().await;
+            (state.next_step(&partition), state.waiters.has_open_turns())
+        };
         match step {
             Step::Exit => return,
+            Step::Wait if has_open_turns => _ = env.timeout(super::queue::TURN, wake.notified()).await,
             Step::Wait => wake.notified().await,
             Step::Round { ids, homes, sub_batch, outcome } => {
                 if !homes.is_empty() && !is_still_wanted(&partition, &ids, &homes, env).await {
@@ -65,7 +70,7 @@ async fn run(partition: Arc<Partition>, wake: Arc<Notify>, env: Env) {
                 }
                 partition.propose(sub_batch);
                 let outcome = outcome.await.unwrap_or(SubBatchOutcome::Uncertain);
-                let refused = matches!(outcome, SubBatchOutcome::Refused(_));
+                let refused = matches!(outcome, SubBatchOutcome::Refused(why) if why != Refusal::Locked);
                 {
                     let mut guard = partition.locked().await;
                     let state = &mut *guard;
@@ -119,6 +124,7 @@ async fn until_responsive(partition: Arc<Partition>, node: NodeNo, ask: NodeProb
 
 impl PartitionState {
     fn next_step(&mut self, partition: &Partition) -> Step {
+        self.waiters.pass_turns_on();
         if self.waiters.is_empty() {
             self.waiters.unregister_unblock_task();
             return Step::Exit;
@@ -135,6 +141,10 @@ impl PartitionState {
         let mut has_request_ids = false;
         for id in chosen {
             let Some(wanted) = self.waiters.wanted(id) else { continue };
+            if wanted.is_locked(self) {
+                self.waiters.park(id, &mut self.keyspace);
+                continue;
+            }
             if ids.len() == ROUND_COMMANDS_MAX {
                 // They go into the next round.
                 self.waiters.postpone(id);

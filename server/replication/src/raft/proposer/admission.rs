@@ -5,6 +5,7 @@
 //! responder is dropped or it is withdrawn.
 
 use super::decisions::{Flow, MemoryAction, Pause, SpeculationEnd, SpeculativeProposal};
+use crate::partition::Refusal;
 use crate::partition::entry::{LeaderId, LogId, Mutations};
 use crate::partition::memory::wait::MemoryWait;
 use crate::partition::speculation::SpeculationOutcome;
@@ -141,9 +142,13 @@ impl Admission {
         {
             // Everything before it is applied, since no entry is in flight.
             let state = self.partition.locked().await;
-            if token.load(Ordering::Acquire) {
+            let is_locked = state.keyspace.transactions().has_locks()
+                && (builder.is_order() || state.keyspace.is_watched_key_locked(&token));
+            let is_dirty = token.load(Ordering::Acquire);
+            if is_dirty || is_locked {
                 drop(state);
-                let _ = builder.sub_batches.remove(0).done.send(SubBatchOutcome::Dirty);
+                let outcome = if is_dirty { SubBatchOutcome::Dirty } else { SubBatchOutcome::Refused(Refusal::Locked) };
+                let _ = builder.sub_batches.remove(0).done.send(outcome);
                 return Err(Flow::Continue);
             }
             expects = state.applied;

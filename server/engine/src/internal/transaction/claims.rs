@@ -1,0 +1,115 @@
+//! Claims: what a command may touch, and whether a distributed transaction has locked any of it.
+
+use super::{ABORT, APPLY, COMMIT, Intent, is_prepare, program, reads};
+use crate::exec::encoded_batch::BatchReader;
+use crate::internal::merge::MERGE_OR_SPLIT;
+use crate::internal::settle::SETTLE;
+use crate::internal::{self, evict::EVICT, expire::REMOVE_EXPIRED, request_id::REQUEST_ID};
+use crate::spec::key_positions::key_positions;
+use crate::{CommandSpec, Handler};
+use larder_keyspace::transactions::{TransactionId, Transactions};
+use larder_protocol::{Args, Slot, slot_of};
+
+/// Keys that a command may touch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Claim<'a> {
+    Key(&'a [u8]),
+    /// Any key of a slot: that of a script, which may use keys that it has not declared.
+    Slot(Slot),
+    All,
+}
+
+/// Visits the claims of a command until `visit` returns true, and returns whether it did.
+pub fn any(spec: &CommandSpec, args: Args<'_>, visit: &mut dyn FnMut(Claim<'_>) -> bool) -> bool {
+    if spec.id >= internal::FIRST_ID {
+        let (program, first_key): (&[u8], _) = match spec.id {
+            _ if is_prepare(spec) => (&args[3], 4),
+            id if id == reads::AWAIT.id => (&args[1], 2),
+            id if id == reads::AGE.id => (&[], 1),
+            id if id == SETTLE.id => (&[], 2),
+            id if id == MERGE_OR_SPLIT.id => return visit(Claim::All),
+            // These skip locked keys.
+            id if id == EVICT.id || id == REMOVE_EXPIRED.id => return false,
+            _ => return any_by_row(spec, args, visit),
+        };
+        if Intent::of(spec, args).is_some_and(|intent| intent.is_exclusive) {
+            return visit(Claim::All);
+        }
+        return args.from(first_key).iter().any(|key| visit(Claim::Key(key)))
+            || program::any_step(program, |step, args| any_by_row(step.spec, args, visit));
+    }
+    any_by_row(spec, args, visit)
+}
+
+fn any_by_row(spec: &CommandSpec, args: Args<'_>, visit: &mut dyn FnMut(Claim<'_>) -> bool) -> bool {
+    if is_everywhere(spec) {
+        return visit(Claim::All);
+    }
+    let is_open = spec.runs_scripts || spec.reads_by_pattern.is_some_and(|reads| reads(args));
+    let mut keys = key_positions(spec.keys, args).filter_map(|at| args.get(at));
+    keys.any(|key| visit(if is_open { Claim::Slot(slot_of(key)) } else { Claim::Key(key) }))
+}
+
+/// Whether a command works on a whole database.
+pub fn is_everywhere(spec: &CommandSpec) -> bool {
+    matches!(spec.handler, Handler::ReadAll(..) | Handler::WriteAll(..) | Handler::Scan(_))
+}
+
+/// Whether a command may touch what a transaction other than `own` has locked.
+pub fn command_conflicts(locks: &Transactions, spec: &CommandSpec, args: Args<'_>, own: Option<TransactionId>) -> bool {
+    any(spec, args, &mut |claim| match claim {
+        Claim::Key(key) => locks.is_locked(key, own),
+        Claim::Slot(slot) => locks.is_slot_locked(slot),
+        Claim::All => locks.lock_ids().any(|id| Some(id) != own),
+    })
+}
+
+/// Whether a sub-batch may touch what is locked. A step of a transaction exempts the commands behind it from that
+/// transaction's lock.
+#[inline]
+pub fn conflicts(locks: &Transactions, batch: &[u8]) -> bool {
+    locks.has_locks() && any_conflict(locks, batch)
+}
+
+fn any_conflict(locks: &Transactions, batch: &[u8]) -> bool {
+    let (mut reader, mut own) = (BatchReader::new(batch), None);
+    while let Ok(Some(command)) = reader.next_command() {
+        if is_prepare(command.spec) || [COMMIT.id, APPLY.id, ABORT.id].contains(&command.spec.id) {
+            own = TransactionId::from_bytes(&command.args[1]);
+        }
+        if command_conflicts(locks, command.spec, command.args, own) {
+            return true;
+        }
+    }
+    false
+}
+
+/// How a sub-batch relates to locks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Access {
+    /// It takes locks for this transaction.
+    Acquires(TransactionId),
+    /// It is one partition's part of a DBSIZE, KEYS, RANDOMKEY or SCAN outside of a transaction. Such a command is not
+    /// atomic, so it waits only for the transactions that may have committed before it arrived.
+    Lists,
+    Other,
+}
+
+impl Access {
+    pub fn of(batch: &[u8]) -> Self {
+        let mut reader = BatchReader::new(batch);
+        while let Ok(Some(command)) = reader.next_command() {
+            return match command.spec.handler {
+                _ if command.spec.id == REQUEST_ID.id => continue,
+                _ if is_prepare(command.spec) => {
+                    TransactionId::from_bytes(&command.args[1]).map_or(Self::Other, Self::Acquires)
+                }
+                Handler::ReadAll(..) | Handler::Scan(_) if command.options.scope == larder_keyspace::Scope::OwnOnly => {
+                    Self::Lists
+                }
+                _ => Self::Other,
+            };
+        }
+        Self::Other
+    }
+}

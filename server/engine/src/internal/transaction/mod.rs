@@ -1,0 +1,242 @@
+//! The steps of a distributed transaction, as its partitions execute them (decision 0039).
+//!
+//! ```text
+//! coordinator --PREPARE--> each participant:  locks keys, stores commands, replies from a dry run
+//!             --COMMIT---> commit partition:  records the decision, unless the id is fenced     <- the commit point
+//!             --APPLY----> each participant:  runs the commands, unlocks                        or ABORT: unlocks
+//!             --FORGET---> commit partition:  drops the decision
+//! any node    --RESOLVE--> commit partition:  returns the decision, or fences the id
+//! ```
+//! The first argument of each is the transaction's id. A sub-batch that meets another transaction's lock is not
+//! executed at all ([`claims`]), so the handlers need not check for locks.
+
+pub mod claims;
+pub mod program;
+pub mod reads;
+pub mod store;
+
+use crate::exec::cost::{self, Cost, Work};
+use crate::exec::events::Event;
+use crate::{CommandError, CommandSpec, Context, Family, Handler};
+use claims::Claim;
+use larder_base::byte_reader::ByteReader;
+use larder_base::feature_level::FeatureLevel;
+use larder_base::ids::PartitionId;
+use larder_keyspace::transactions::{self, Conditions, TransactionId, Verdict};
+use larder_keyspace::{ExpiryOutcome, Keyspace};
+use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
+
+const MALFORMED: CommandError = CommandError::text("ERR malformed step of a transaction");
+/// The reply to a step that needs a lock which has been released, because the transaction was aborted.
+pub const UNLOCKED: &str = "ERR the transaction holds no lock";
+
+const STEP: CommandSpec = CommandSpec {
+    level: FeatureLevel::DISTRIBUTED_TRANSACTIONS,
+    arity: Arity::Exactly(2),
+    flags: Flags::WRITE,
+    family: Family::Transactions,
+    since: "internal",
+    ..CommandSpec::BASE
+};
+
+/// PREPARE id [`Intent`] program [key ...]
+pub static PREPARE: CommandSpec = CommandSpec {
+    name: "prepare",
+    id: 0xFF0A,
+    arity: Arity::AtLeast(4),
+    summary: "Lock keys, and those of a program.",
+    work: Work::Transaction,
+    event: Event::Named("hexpired"),
+    handler: Handler::Write(prepare),
+    ..STEP
+};
+
+/// The same for a transaction that may need memory.
+pub static PREPARE_GROWTH: CommandSpec = CommandSpec {
+    name: "preparegrowth",
+    id: 0xFF0B,
+    flags: Flags::WRITE.union(Flags::DENYOOM),
+    handler: Handler::Write(prepare),
+    ..PREPARE
+};
+
+/// COMMIT id [`Intent`] decision. If the id is fenced, this and the rest of the sub-batch get empty replies.
+pub static COMMIT: CommandSpec = CommandSpec {
+    name: "commit",
+    id: 0xFF0C,
+    arity: Arity::Exactly(4),
+    summary: "Record that a transaction commits.",
+    handler: Handler::Write(commit),
+    ..STEP
+};
+
+/// APPLY id program. It never waits for memory, or a full node could not unlock.
+pub static APPLY: CommandSpec = CommandSpec {
+    name: "apply",
+    id: 0xFF0D,
+    arity: Arity::Exactly(3),
+    summary: "Run the prepared commands and a program, and unlock.",
+    work: Work::Transaction,
+    handler: Handler::Write(apply),
+    ..STEP
+};
+
+/// ABORT id
+pub static ABORT: CommandSpec =
+    CommandSpec { name: "abort", id: 0xFF0E, summary: "Unlock.", handler: Handler::Write(abort), ..STEP };
+
+/// RESOLVE id. The reply is the decision, [`ABORTED`] or [`FORGOTTEN`].
+pub static RESOLVE: CommandSpec = CommandSpec {
+    name: "resolve",
+    id: 0xFF0F,
+    summary: "Return the decision of a transaction, or fence it.",
+    handler: Handler::Write(resolve),
+    ..STEP
+};
+pub const ABORTED: &[u8] = b"+aborted\r\n";
+pub const FORGOTTEN: &[u8] = b"+forgotten\r\n";
+
+/// FORGET coordinator-knows [id ...]
+pub static FORGET: CommandSpec = CommandSpec {
+    name: "forget",
+    id: 0xFF10,
+    arity: Arity::AtLeast(2),
+    summary: "Drop decisions that all participants have applied.",
+    handler: Handler::Write(forget),
+    ..STEP
+};
+
+/// The options of a PREPARE or a COMMIT.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Intent {
+    pub commit_partition: PartitionId,
+    /// Whether its sub-batch may wait for locks. Otherwise it is refused at once, which prevents deadlocks.
+    pub waits: bool,
+    /// Whether it locks the whole partition.
+    pub is_exclusive: bool,
+    /// Whether the transaction may change data.
+    pub writes: bool,
+}
+
+impl Intent {
+    pub fn to_bytes(self) -> [u8; 3] {
+        let [low, high] = self.commit_partition.0.to_le_bytes();
+        [low, high, u8::from(self.waits) | u8::from(self.is_exclusive) << 1 | u8::from(self.writes) << 2]
+    }
+
+    /// The intent of a command, if it is a PREPARE or a COMMIT.
+    #[inline]
+    pub fn of(spec: &CommandSpec, args: Args<'_>) -> Option<Self> {
+        if is_prepare(spec) || spec.id == COMMIT.id { Self::read(args) } else { None }
+    }
+
+    fn read(args: Args<'_>) -> Option<Self> {
+        let [low, high, flags] = args.get(2)?.try_into().ok()?;
+        let commit_partition = PartitionId(u16::from_le_bytes([low, high]));
+        Some(Self { commit_partition, waits: flags & 1 != 0, is_exclusive: flags & 2 != 0, writes: flags & 4 != 0 })
+    }
+}
+
+#[inline]
+pub fn is_prepare(spec: &CommandSpec) -> bool {
+    spec.id == PREPARE.id || spec.id == PREPARE_GROWTH.id
+}
+
+fn id_of(args: Args<'_>) -> Result<TransactionId, CommandError> {
+    TransactionId::from_bytes(&args[1]).ok_or(MALFORMED)
+}
+
+/// Replies with the replies that the program asks for.
+fn prepare(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
+    let (id, intent, program) = (id_of(args)?, Intent::read(args).ok_or(MALFORMED)?, &args[3]);
+    let conditions = Conditions { now: context.now, limits: *context.keyspace.limits() };
+    context.changes = Some(0);
+    let locks = context.keyspace.transactions_mut();
+    let conditions = locks.begin(id, intent.commit_partition, conditions);
+    if intent.is_exclusive {
+        locks.lock_all(id);
+    }
+    claims::any(&PREPARE, args, &mut |claim| {
+        if let Claim::Key(key) = claim {
+            locks.lock_key(id, key);
+        }
+        false
+    });
+    if !program.is_empty() {
+        locks.set_program(id, program);
+    }
+    // The lock may be older than this step, and its time must not revive a key that clients have seen expire.
+    for key in args.from(4).iter() {
+        while let ExpiryOutcome::Fields(1..) = context.keyspace.remove_expired(key, context.now) {}
+    }
+    if context.is_answered() {
+        program::dry_run(context, conditions, program, reply);
+    }
+    Ok(())
+}
+
+fn commit(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
+    let decision = transactions::read_decision(&mut ByteReader::new(&args[3]));
+    let (Ok(id), Some(decision)) = (id_of(args), decision) else { return Err(CommandError::RolledBack) };
+    if !context.keyspace.transactions_mut().commit(id, decision) {
+        return Err(CommandError::RolledBack);
+    }
+    done(context, reply)
+}
+
+fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
+    if let Some(lock) = context.keyspace.transactions_mut().unlock(id_of(args)?) {
+        program::apply(context, lock.conditions, &lock.program);
+        program::apply(context, lock.conditions, &args[2]);
+    }
+    done(context, reply)
+}
+
+fn abort(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
+    context.keyspace.transactions_mut().unlock(id_of(args)?);
+    done(context, reply)
+}
+
+fn resolve(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
+    context.changes = Some(0);
+    match context.keyspace.transactions_mut().resolve(id_of(args)?) {
+        Verdict::Committed(decision) => {
+            let mut bytes = Vec::new();
+            transactions::encode_decision(decision, &mut bytes);
+            reply.bulk(&bytes);
+        }
+        Verdict::Aborted => reply.raw(ABORTED),
+        Verdict::Forgotten => reply.raw(FORGOTTEN),
+    }
+    Ok(())
+}
+
+fn forget(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
+    for id in args.from(2).iter().filter_map(TransactionId::from_bytes) {
+        context.keyspace.transactions_mut().forget(id, &args[1] == b"1");
+    }
+    done(context, reply)
+}
+
+/// Replies OK. The step itself is no change that counts towards a save point.
+fn done(context: &mut Context<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
+    context.changes.get_or_insert(0);
+    reply.ok();
+    Ok(())
+}
+
+/// Estimates the cost of a step with [`Work::Transaction`].
+pub(crate) fn estimate_cost(spec: &CommandSpec, args: Args<'_>, keyspace: &Keyspace) -> Cost {
+    let of = |program: &[u8]| program::estimate_cost(program, keyspace);
+    if is_prepare(spec) {
+        of(&args[3]).saturating_add(args.len() as Cost * cost::COMMAND)
+    } else if spec.id == APPLY.id {
+        let lock = id_of(args).ok().and_then(|id| keyspace.transactions().lock_of(id));
+        lock.map_or(0, |lock| of(&lock.program).saturating_add(of(&args[2])))
+    } else if spec.id == reads::FETCH.id {
+        reads::fetched_bytes(args, keyspace) as Cost
+    } else {
+        // DRYRUN and AWAIT have their program last.
+        of(&args[args.len() - 1])
+    }
+}

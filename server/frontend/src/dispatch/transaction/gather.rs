@@ -1,0 +1,317 @@
+//! Gathered transactions: scripts, and commands whose values flow between partitions.
+//!
+//! The coordinator locks the keys, fetches their values, and runs the commands in a [`Workspace`]. If that run needed
+//! more, it gets that and starts again, so Lua never waits for the network. The writes of the last run are committed.
+
+use super::attempt::Attempt;
+use super::validated_read::Read;
+use super::workspace::{Needs, Setup, Workspace};
+use super::{History, Name, Request, Setback, own_keys, reply_at};
+use crate::dispatch::route::Failure;
+use crate::dispatch::{Dispatcher, key_positions};
+use bytes::{Bytes, BytesMut};
+use larder_base::ids::{DatabaseNo, PartitionId};
+use larder_base::limits::{TRANSACTION_KEYS_MAX, TRANSACTION_ROUNDS_MAX};
+use larder_engine::client::session::PortKind;
+use larder_engine::exec::budget::request_bytes_max;
+use larder_engine::exec::encoded_batch::{self, BatchReader};
+use larder_engine::internal::transaction::reads::{DRY_RUN, FETCH};
+use larder_engine::internal::transaction::{Intent, claims};
+use larder_engine::spec::key_positions::can_find_keys;
+use larder_replication::partition::{Replies, Role};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use tokio::sync::oneshot;
+
+/// After more conflicts than this, a transaction locks whole partitions, where it cannot meet another one.
+pub(super) const CONFLICTS_MAX: u32 = 4;
+/// How often a transaction that only reads fetches its keys without locks.
+const UNLOCKED_ROUNDS_MAX: usize = 3;
+/// After this many rounds, a database is fetched whole if no partition has more than this many bytes.
+const PREFETCH_ROUNDS: usize = 128;
+const PREFETCH_BYTES_MAX: usize = 8 * 1024 * 1024;
+/// Longer programs are prepared, which reserves their memory, and not copied into the decision.
+const DECIDED_BYTES_MAX: usize = 64 * 1024;
+
+const TOO_LARGE: Setback = Setback::Failed(Failure::TooLarge);
+
+/// The keys to fetch from one partition, by database and by whether their values are needed whole.
+type Fetches = BTreeMap<(DatabaseNo, bool), Vec<Bytes>>;
+
+fn encode_fetches(out: &mut BytesMut, id: &[u8], fetches: &Fetches) {
+    for ((database, is_whole), keys) in fetches {
+        let words = [id, if *is_whole { b"1" } else { b"0" }].into_iter().chain(keys.iter().map(|key| &key[..]));
+        encoded_batch::encode_words(out, &FETCH, own_keys(*database), words);
+    }
+}
+
+/// Passes the replies to [`encode_fetches`] to the workspace.
+fn absorb(
+    workspace: &mut Workspace,
+    partition: PartitionId,
+    fetches: Fetches,
+    replies: &mut impl Iterator<Item = Bytes>,
+) -> Result<(), Setback> {
+    fetches.into_iter().try_for_each(|((database, _), keys)| {
+        replies.next().and_then(|reply| workspace.absorb_items(partition, database, keys, &reply)).ok_or(TOO_LARGE)
+    })
+}
+
+impl Dispatcher {
+    /// Makes one attempt. Also returns whether it has taken locks.
+    pub(super) async fn run_gathered(
+        &self,
+        request: Request<'_>,
+        history: &mut History,
+    ) -> Result<(Replies, bool), Setback> {
+        if !std::mem::replace(&mut history.has_read, true) {
+            declare(request, history);
+            self.fetch_scripts(request.batch).await;
+            if !request.batch.writes
+                && request.watches.is_empty()
+                && let Some(replies) = self.gather_unlocked(request, history).await?
+            {
+                return Ok((replies, false));
+            }
+        }
+        match self.gather_locked(request, history).await {
+            // A script runs all the same, since it may be one that frees memory.
+            Err(Setback::Failed(Failure::OutOfMemory)) if !request.batch.denyoom && !history.is_full => {
+                history.is_full = true;
+                Err(Setback::Restart)
+            }
+            result => result,
+        }
+    }
+
+    /// Answers commands that only read from validated reads, if those suffice.
+    async fn gather_unlocked(&self, request: Request<'_>, history: &mut History) -> Result<Option<Replies>, Setback> {
+        for _ in 0..UNLOCKED_ROUNDS_MAX {
+            if history.is_exclusive {
+                break;
+            }
+            let fetches = self.fetches(&history.keys, &history.whole)?;
+            let keys: Vec<Vec<Bytes>> = fetches.values().map(|all| all.values().flatten().cloned().collect()).collect();
+            let reads = fetches.iter().zip(&keys).map(|((partition, all), keys)| {
+                let (mut commands, database) =
+                    (BytesMut::new(), all.keys().next().map(|(it, _)| *it).unwrap_or_default());
+                encode_fetches(&mut commands, b"", all);
+                Read { partition: *partition, commands, database, keys }
+            });
+            let Some(all) = self.read_validated(reads.collect(), false).await? else { break };
+            let mut workspace = Workspace::new(self.setup(request, history));
+            for ((partition, fetches), replies) in fetches.into_iter().zip(all) {
+                absorb(&mut workspace, partition, fetches, &mut replies.into_iter())?;
+            }
+            let (mut workspace, needs) = self.run_workspace(workspace, history).await?;
+            if needs.is_empty() && workspace.messages().is_empty() {
+                return Ok(Some(workspace.finish(&self.stats)));
+            }
+            if needs.keys.is_empty() && needs.whole.is_empty() {
+                break;
+            }
+        }
+        Ok(None)
+    }
+
+    async fn gather_locked(&self, request: Request<'_>, history: &mut History) -> Result<(Replies, bool), Setback> {
+        let setup = self.setup(request, history);
+        let (writes, partitions, now_ns) = (request.batch.writes, setup.partitions.clone(), self.now().boot_ns);
+        let grows = request.batch.denyoom || request.batch.scripts && writes && !history.is_full;
+        let first = history.keys.first().map(|(_, key)| self.partition_of_key(key));
+        let commit_partition = first.or(partitions.first().copied()).unwrap_or(PartitionId(0));
+        let is_contended = |(_, key): &Name| self.coordinator.is_contended([key], now_ns);
+        let waits = history.is_ordered || history.keys.iter().take(16).any(is_contended);
+        let intent = Intent { commit_partition, waits, is_exclusive: history.is_exclusive, writes };
+        let (mut attempt, mut workspace) = (Attempt::begin(self, intent), Workspace::new(setup));
+        let mut needs = Needs { keys: history.keys.clone(), whole: history.whole.clone(), ..Needs::default() };
+        if history.is_exclusive {
+            attempt
+                .ask(prepare_each(&attempt, partitions.iter().map(|partition| (*partition, &[][..])), grows))
+                .await?;
+            attempt.intent.waits = false;
+        }
+        for round in 0.. {
+            self.supply(&mut attempt, &mut workspace, &needs, grows).await?;
+            attempt.intent.waits = false;
+            if round == 0 {
+                self.check_watches(request.watches, attempt.id).await?;
+            }
+            (workspace, needs) = self.run_workspace(workspace, history).await?;
+            if round == PREFETCH_ROUNDS && !history.prefetches && self.is_prefetch_small() {
+                (history.is_exclusive, history.prefetches) = (true, true);
+                return Err(Setback::Restart);
+            }
+            match () {
+                () if needs.is_empty() => break,
+                () if needs.exclusive => return Err(Setback::Restart),
+                () if round == TRANSACTION_ROUNDS_MAX => return Err(TOO_LARGE),
+                () => {}
+            }
+        }
+        let (mut programs, messages) = (workspace.take_programs(), workspace.messages());
+        let has_locked = attempt.has_locks();
+        if has_locked || !messages.is_empty() {
+            let long: Vec<_> = programs.extract_if(.., |_, program| program.len() > DECIDED_BYTES_MAX).collect();
+            attempt
+                .ask(prepare_each(&attempt, long.iter().map(|(partition, program)| (*partition, &program[..])), grows))
+                .await?;
+            // Even without writes: the commit proves that no lock was released in between.
+            attempt.commit(programs, &messages, request.batch.client).await?;
+        }
+        Ok((workspace.finish(&self.stats), has_locked))
+    }
+
+    /// Judged by the replicas of this node.
+    fn is_prefetch_small(&self) -> bool {
+        let partitions = self.routes.partitions();
+        partitions.iter().any(|partition| partition.role() != Role::Absent)
+            && partitions.iter().all(|partition| partition.memory_bytes() <= PREFETCH_BYTES_MAX)
+    }
+
+    fn setup(&self, request: Request<'_>, history: &History) -> Setup {
+        let all = self.routes.partitions();
+        let is_node_wide = request.port == PortKind::Cluster;
+        let own = first_key(&request.batch.bytes);
+        let in_scope = all.iter().filter(|partition| {
+            !is_node_wide
+                || matches!(partition.role(), Role::Solo | Role::Leader)
+                || own.as_ref().is_some_and(|key| self.partition_of_key(key) == partition.id())
+        });
+        Setup {
+            commands: request.batch.bytes.clone(),
+            scripts: Arc::clone(&self.node.clients().scripts),
+            client: request.batch.client,
+            hash_seed: all[0].seed(),
+            seed: self.next_seed(),
+            partition_count: all.len() as u16,
+            partitions: in_scope.map(|partition| partition.id()).collect(),
+            is_node_wide,
+            is_exclusive: history.is_exclusive,
+            prefetches: history.prefetches,
+            is_full: history.is_full,
+            bytes_max: request_bytes_max(self.node.settings().live()),
+        }
+    }
+
+    fn fetches(
+        &self,
+        keys: &BTreeSet<Name>,
+        whole: &BTreeSet<Name>,
+    ) -> Result<BTreeMap<PartitionId, Fetches>, Setback> {
+        if keys.len() + whole.len() > TRANSACTION_KEYS_MAX {
+            return Err(TOO_LARGE);
+        }
+        let mut all: BTreeMap<PartitionId, Fetches> = BTreeMap::new();
+        for name @ (database, key) in keys.union(whole) {
+            let fetches = all.entry(self.partition_of_key(key)).or_default();
+            fetches.entry((*database, whole.contains(name))).or_default().push(key.clone());
+        }
+        Ok(all)
+    }
+
+    /// Locks and fetches keys, and makes dry runs, in one round.
+    async fn supply(
+        &self,
+        attempt: &mut Attempt<'_>,
+        workspace: &mut Workspace,
+        needs: &Needs,
+        grows: bool,
+    ) -> Result<(), Setback> {
+        let mut all = self.fetches(&needs.keys, &needs.whole)?;
+        // Under whole locks only the first keys are prepared, among which are the watched ones.
+        let prepares_keys = !attempt.intent.is_exclusive || workspace.is_new();
+        needs.calls.keys().for_each(|partition| _ = all.entry(*partition).or_default());
+        let (id, mut requests, mut prepares) = (attempt.id.to_bytes(), Vec::new(), Vec::new());
+        for (partition, fetches) in &all {
+            let (mut bytes, mut count) = (BytesMut::new(), 0);
+            for ((database, _), keys) in fetches.iter().filter(|_| prepares_keys) {
+                let new: Vec<Bytes> = keys.iter().filter(|key| !workspace.has(*database, key)).cloned().collect();
+                if !new.is_empty() {
+                    attempt.encode_prepare(&mut bytes, (*database, grows), b"", &new);
+                    count += 1;
+                }
+            }
+            encode_fetches(&mut bytes, &id, fetches);
+            if needs.calls.contains_key(partition) {
+                let words = [&id[..], workspace.preview(*partition)];
+                encoded_batch::encode_words(&mut bytes, &DRY_RUN, own_keys(workspace.first_database()), words);
+            }
+            requests.push((*partition, bytes));
+            prepares.push(count);
+        }
+        let answers = attempt.ask(requests).await?;
+        for (((partition, fetches), replies), skipped) in all.into_iter().zip(answers).zip(prepares) {
+            let mut replies = (skipped..replies.len()).map(|at| reply_at(&replies, at));
+            absorb(workspace, partition, fetches, &mut replies)?;
+            if let Some(calls) = needs.calls.get(&partition) {
+                replies.next().and_then(|reply| workspace.absorb_replies(calls, &reply)).ok_or(TOO_LARGE)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs the commands: on this thread, or on another one if they take long. Notes what they need in `history`.
+    async fn run_workspace(
+        &self,
+        mut workspace: Workspace,
+        history: &mut History,
+    ) -> Result<(Workspace, Needs), Setback> {
+        let tick = self.now().tick;
+        let mut needs = if history.is_offloaded { None } else { workspace.run(tick, false) };
+        if needs.is_none() {
+            history.is_offloaded = true;
+            let (done, ran) = oneshot::channel();
+            (self.env.work)(Box::new(move || {
+                let needs = workspace.run(tick, true);
+                let _ = done.send((workspace, needs));
+            }));
+            (workspace, needs) = ran.await.map_err(|_| Setback::Failed(Failure::Down))?;
+        }
+        let needs = needs.filter(|needs| !needs.is_too_large).ok_or(TOO_LARGE)?;
+        history.is_exclusive |= needs.exclusive;
+        // Under whole locks, keys need not be known in advance.
+        if !history.is_exclusive {
+            history.keys.extend(needs.keys.iter().cloned());
+            history.whole.extend(needs.whole.iter().cloned());
+        }
+        Ok((workspace, needs))
+    }
+}
+
+/// A PREPARE without keys for each of some partitions, with its program.
+fn prepare_each<'p>(
+    attempt: &Attempt<'_>,
+    programs: impl Iterator<Item = (PartitionId, &'p [u8])>,
+    grows: bool,
+) -> Vec<(PartitionId, BytesMut)> {
+    let prepare = |(partition, program)| {
+        let mut bytes = BytesMut::new();
+        attempt.encode_prepare(&mut bytes, (DatabaseNo::FIRST, grows), program, &[]);
+        (partition, bytes)
+    };
+    programs.map(prepare).collect()
+}
+
+/// The first key that a batch declares.
+fn first_key(batch: &Bytes) -> Option<Bytes> {
+    let mut reader = BatchReader::new(batch);
+    let command = reader.next_command().ok()??;
+    let at = key_positions(command.spec.keys, command.args).next()?;
+    command.args.get(at).filter(|_| can_find_keys(command.spec.keys, command.args)).map(|key| batch.slice_ref(key))
+}
+
+/// Notes the keys that are known before the commands run.
+fn declare(request: Request<'_>, history: &mut History) {
+    let batch = &request.batch.bytes;
+    let mut reader = BatchReader::new(batch);
+    while let Ok(Some(command)) = reader.next_command() {
+        let (spec, args) = (command.spec, command.args);
+        history.is_exclusive |= claims::is_everywhere(spec);
+        if can_find_keys(spec.keys, args) {
+            let keys = key_positions(spec.keys, args).filter_map(|at| args.get(at));
+            history.keys.extend(keys.map(|key| (command.options.database, batch.slice_ref(key))));
+        }
+    }
+    history.keys.extend(request.watches.iter().flat_map(|watch| watch.names.iter().cloned()));
+}

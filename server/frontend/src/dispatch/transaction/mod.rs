@@ -1,0 +1,330 @@
+//! The coordinator of distributed transactions: runs commands on keys of several partitions atomically (decision 0039).
+//!
+//! ```text
+//! each command divides by partition?  --yes-->  split:   only reads? validated reads, without locks
+//!            |                                           else PREPARE with dry runs, COMMIT, APPLY
+//!            no
+//!            +-------------------------------> gather:  lock and fetch, run here, repeat until no key is missing,
+//!                                                        COMMIT, APPLY
+//! ```
+//! An [`Attempt`](attempt::Attempt) asks all partitions in parallel and never waits for a lock. After conflicts it asks
+//! them in the order of their numbers, and may wait. It thus waits only at a partition above all those where it holds
+//! locks, so there are no deadlocks. [`recovery`] releases the locks of coordinators that are gone.
+
+mod attempt;
+mod blocking;
+mod decompose;
+mod gather;
+mod recovery;
+mod split;
+mod validated_read;
+mod watches;
+mod whole_database;
+mod workspace;
+
+use super::Dispatcher;
+use super::busy::busy;
+use super::route::{Delivery, Failure, RoutedBatch};
+use super::run::EncodedBatch;
+use super::watch::Watch;
+use bytes::{Bytes, BytesMut};
+use futures::future::BoxFuture;
+use larder_base::env::Env;
+use larder_base::feature_level::FeatureLevel;
+use larder_base::ids::{ClientId, DatabaseNo, PartitionId};
+use larder_engine::client::session::PortKind;
+use larder_engine::exec::encoded_batch::{self, BatchReader, CommandOptions};
+use larder_engine::internal::transaction::reads::AGE;
+use larder_keyspace::Scope;
+use larder_keyspace::transactions::TransactionId;
+use larder_protocol::{Args, ReplyBuffer, slot_of};
+use larder_replication::partition::Replies;
+use parking_lot::Mutex;
+use split::Split;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+/// How long a transaction is tried again after it was first held up by anything but a conflict.
+const PATIENCE_NS: u64 = 5_000_000_000;
+const RETRY_PAUSE: Duration = Duration::from_millis(5);
+/// For how long a conflict marks slots as contended, and the size of the table of marks.
+const CONTENDED_NS: u64 = 1_000_000_000;
+const CONTENDED_BUCKETS: usize = 2048;
+/// Of a transaction's keys in a partition, only the first few are marked or looked up.
+const CONTENDED_KEYS: usize = 4;
+
+/// A key with its database.
+pub(crate) type Name = (DatabaseNo, Bytes);
+
+/// Commands to run atomically.
+#[derive(Clone, Copy)]
+pub(crate) struct Request<'a> {
+    pub batch: &'a EncodedBatch,
+    /// The commands run only if these keys are unchanged.
+    pub watches: &'a [Watch],
+    /// On the cluster port, a script may use only the keys that this node leads.
+    pub port: PortKind,
+    /// Whether the replies may be long, so that partitions are read one after the other.
+    pub is_expensive: bool,
+}
+
+impl<'a> Request<'a> {
+    pub fn new(batch: &'a EncodedBatch) -> Self {
+        Self { batch, watches: &[], port: PortKind::Client, is_expensive: false }
+    }
+}
+
+/// Why an attempt has ended without committing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Setback {
+    /// A key of this partition is locked.
+    Conflict(PartitionId),
+    /// This partition has no leader, or a lock there is not being released.
+    HeldUp(PartitionId),
+    /// It was taken for abandoned, or keys were merged.
+    Aborted,
+    /// It has to begin again with more locks.
+    Restart,
+    /// A watched key has changed.
+    Dirty,
+    /// A script keeps a partition busy.
+    Busy,
+    Failed(Failure),
+}
+
+/// What the attempts of a transaction have learned.
+#[derive(Default)]
+struct History {
+    conflicts: u32,
+    /// Whether partitions are locked one after the other.
+    is_ordered: bool,
+    /// Whether whole partitions are locked.
+    is_exclusive: bool,
+    /// Whether all keys of the database are fetched in advance.
+    prefetches: bool,
+    /// Whether a read without locks was tried.
+    has_read: bool,
+    /// Whether memory is full, so that scripts must not store more.
+    is_full: bool,
+    /// Whether the commands take too long for a thread that serves connections.
+    is_offloaded: bool,
+    /// The keys that the commands may use, and those whose values they need even if they are large.
+    keys: BTreeSet<Name>,
+    whole: BTreeSet<Name>,
+}
+
+/// The state that the transactions of a node share.
+pub(super) struct Coordinator {
+    incarnation: u64,
+    last_number: AtomicU64,
+    /// The numbers of the attempts in progress, each with the boot time until which others leave its locks alone.
+    active: Mutex<BTreeMap<u64, u64>>,
+    /// For each partition, the decisions that all participants have applied.
+    applied: Vec<Mutex<Vec<TransactionId>>>,
+    /// By slot, the boot time until which a conflict counts.
+    contended: Vec<AtomicU64>,
+}
+
+impl Coordinator {
+    pub fn new(env: Env, seed: u64, partitions: usize) -> Self {
+        Self {
+            incarnation: env.unix_ms() << 20 | larder_base::random::mix(seed) >> 44,
+            last_number: AtomicU64::new(0),
+            active: Mutex::default(),
+            applied: (0..partitions).map(|_| Mutex::default()).collect(),
+            contended: (0..CONTENDED_BUCKETS).map(|_| AtomicU64::new(0)).collect(),
+        }
+    }
+
+    fn marks<'a>(&'a self, keys: impl IntoIterator<Item = &'a Bytes>) -> impl Iterator<Item = &'a AtomicU64> {
+        keys.into_iter().take(CONTENDED_KEYS).map(|key| &self.contended[usize::from(slot_of(key)) % CONTENDED_BUCKETS])
+    }
+
+    /// Whether a transaction on some of these keys has lately met a lock.
+    fn is_contended<'a>(&'a self, keys: impl IntoIterator<Item = &'a Bytes>, now_ns: u64) -> bool {
+        self.marks(keys).any(|until_ns| now_ns < until_ns.load(Relaxed))
+    }
+}
+
+/// The options of a step that a merge refuses.
+fn own_keys(database: DatabaseNo) -> CommandOptions {
+    CommandOptions { database, scope: Scope::OwnOnly, ..CommandOptions::default() }
+}
+
+/// Joins encoded replies.
+fn replies_of<T: AsRef<[u8]>>(all: impl IntoIterator<Item = T>) -> Replies {
+    let (mut out, mut replies) = (ReplyBuffer::default(), Replies::default());
+    for reply in all {
+        out.raw(reply.as_ref());
+        replies.ends.push(out.len() as u32);
+    }
+    Replies { bytes: out.take(), ..replies }
+}
+
+/// One of several replies.
+fn reply_at(replies: &Replies, at: usize) -> Bytes {
+    replies.bytes.slice_ref(replies.get(at))
+}
+
+impl Dispatcher {
+    /// Whether all nodes understand distributed transactions.
+    pub(crate) fn can_transact(&self) -> bool {
+        self.node.level() >= FeatureLevel::DISTRIBUTED_TRANSACTIONS
+    }
+
+    /// The partition of a key while keys are not merged.
+    pub(crate) fn partition_of_key(&self, key: &[u8]) -> PartitionId {
+        PartitionId::of_slot(slot_of(key), self.routes.partitions().len() as u16)
+    }
+
+    /// Runs commands atomically, wherever their keys are. The caller may drop this at any time.
+    pub(crate) fn transact<'a>(&'a self, request: Request<'a>) -> BoxFuture<'a, Delivery> {
+        Box::pin(async move {
+            let (split, mut history) = (Split::of(self, request), History::default());
+            let (begun_ns, mut give_up_ns, mut is_retried) = (self.now().boot_ns, None, false);
+            loop {
+                if let Some(delivery) = self.deliver_to_one(request, split.as_ref()).await {
+                    return delivery;
+                }
+                let result = match &split {
+                    Some(split) => self.run_split(split, request, &mut history).await,
+                    None => self.run_gathered(request, &mut history).await,
+                };
+                let setback = match result {
+                    Ok((replies, has_locked)) => {
+                        self.count_transaction(has_locked, is_retried, begun_ns);
+                        return Delivery::Applied(replies);
+                    }
+                    Err(Setback::Dirty) => return Delivery::Dirty,
+                    Err(Setback::Busy) => return Delivery::Applied(busy(request.batch.count)),
+                    Err(Setback::Failed(failure)) => return Delivery::Failed(failure),
+                    Err(setback) => setback,
+                };
+                is_retried |= setback != Setback::Restart;
+                if matches!(setback, Setback::HeldUp(_) | Setback::Aborted) {
+                    let now_ns = self.now().boot_ns;
+                    if now_ns >= *give_up_ns.get_or_insert(now_ns + PATIENCE_NS) {
+                        return Delivery::Failed(Failure::Down);
+                    }
+                    (self.env.sleep)(RETRY_PAUSE).await;
+                }
+                if let Err(failure) = self.recover_from(setback, split.as_ref(), &mut history).await {
+                    return Delivery::Failed(failure);
+                }
+            }
+        })
+    }
+
+    fn count_transaction(&self, has_locked: bool, is_retried: bool, begun_ns: u64) {
+        if !has_locked {
+            self.stats.distributed_reads.fetch_add(1, Relaxed);
+            return;
+        }
+        self.stats.transactions_committed.fetch_add(1, Relaxed);
+        self.stats.transactions_retried.fetch_add(is_retried.into(), Relaxed);
+        self.stats.transaction_latency.add(self.now().boot_ns.saturating_sub(begun_ns), 1);
+    }
+
+    /// Delivers the commands as one sub-batch, if one partition has all their keys.
+    async fn deliver_to_one(&self, request: Request<'_>, split: Option<&Split>) -> Option<Delivery> {
+        let (id, scope) = match self.routes.is_merged() {
+            // The keys were merged since they were watched in several partitions.
+            true if !request.watches.is_empty() => return Some(Delivery::Dirty),
+            true => (PartitionId(0), Scope::All),
+            false => (split.filter(|_| request.watches.is_empty())?.only_partition()?, Scope::Own),
+        };
+        let batch = EncodedBatch {
+            bytes: encoded_batch::with_scope(&request.batch.bytes, scope).ok()?,
+            keyed: true,
+            ..request.batch.clone()
+        };
+        let routed =
+            RoutedBatch { partition: Arc::clone(self.partition(id)), batch, port: PortKind::Client, whole: true };
+        Some(self.deliver(&routed, self.now()).await)
+    }
+
+    /// Prepares the next attempt. Holds no lock meanwhile, so a partition that is down stops no other keys.
+    async fn recover_from(
+        &self,
+        setback: Setback,
+        split: Option<&Split>,
+        history: &mut History,
+    ) -> Result<(), Failure> {
+        let (Setback::Conflict(id) | Setback::HeldUp(id)) = setback else { return Ok(()) };
+        let keys: Vec<Bytes> = match split {
+            Some(split) => split.keys_in(id).to_vec(),
+            None => history
+                .keys
+                .iter()
+                .filter(|(_, key)| self.partition_of_key(key) == id)
+                .map(|(_, key)| key.clone())
+                .collect(),
+        };
+        if let Setback::Conflict(_) = setback {
+            self.stats.transaction_conflicts.fetch_add(1, Relaxed);
+            let until_ns = self.now().boot_ns + CONTENDED_NS;
+            self.coordinator.marks(&keys).for_each(|mark| mark.store(until_ns, Relaxed));
+            history.conflicts += 1;
+            // A split transaction first tries to commit where the contended key is, which then needs no lock.
+            history.is_ordered |= split.is_none() || history.conflicts > 1;
+            history.is_exclusive |= history.conflicts > gather::CONFLICTS_MAX;
+            if history.is_ordered {
+                return Ok(());
+            }
+        }
+        if self.partition(id).extent().is_in_transit() {
+            self.complete_merge_or_split().await;
+        }
+        let mut probe = BytesMut::new();
+        encoded_batch::encode_words(&mut probe, &AGE, own_keys(DatabaseNo::FIRST), keys.iter().map(|key| &key[..]));
+        match self.deliver(&self.step(id, probe, ClientId::NONE), self.now()).await {
+            Delivery::Failed(failure @ (Failure::Down | Failure::Locked)) => Err(failure),
+            _ => Ok(()),
+        }
+    }
+
+    /// Addresses steps of a transaction to a partition. A merge refuses them instead of rerouting them.
+    fn step(&self, id: PartitionId, bytes: BytesMut, client: ClientId) -> RoutedBatch {
+        let partition = Arc::clone(self.partition(id));
+        let batch = EncodedBatch::inspect(bytes.freeze(), partition.seed()).expect("it was encoded here");
+        RoutedBatch {
+            partition,
+            batch: EncodedBatch { client, keyed: false, ..batch },
+            port: PortKind::Client,
+            whole: true,
+        }
+    }
+
+    /// Runs the independent commands of a batch from position `first` on, each as a transaction.
+    pub(super) async fn transact_each(&self, routed: &RoutedBatch, first: usize) -> Replies {
+        let (mut reader, mut lengths) = (BatchReader::new(&routed.batch.bytes), Vec::new());
+        while let Ok(Some(command)) = reader.next_command() {
+            lengths.push(command.bytes);
+        }
+        let (mut start, mut all, mut calls) = (lengths.iter().take(first).sum::<usize>(), Vec::new(), Vec::new());
+        for (at, length) in lengths.into_iter().skip(first).enumerate() {
+            let bytes = routed.batch.bytes.slice(start..start + length);
+            start += length;
+            let delivery = match self.batch_from_same_client(routed, routed.partition.id(), bytes) {
+                Some(one) => self.transact(Request { port: routed.port, ..Request::new(&one.batch) }).await,
+                None => Delivery::Failed(Failure::Uncertain),
+            };
+            let failure = match delivery {
+                Delivery::Applied(replies) => {
+                    calls.extend(replies.calls_of(0).map(|call| (at as u32, call.clone())));
+                    all.push(replies.bytes);
+                    continue;
+                }
+                Delivery::Failed(failure) => failure,
+                Delivery::Dirty => Failure::Uncertain,
+            };
+            let (mut error, partitions) = (ReplyBuffer::default(), self.routes.partitions().len() as u16);
+            self.rejection(failure, routed.partition.id().first_slot(partitions))
+                .write(Args::new(&[], &[]), &mut error);
+            all.push(error.take());
+        }
+        Replies { calls: (!calls.is_empty()).then(|| Box::new(calls)), ..replies_of(all) }
+    }
+}

@@ -1,0 +1,122 @@
+//! Finishes the transactions that their coordinators have left behind.
+//!
+//! A timer never releases a lock. It only makes the partition's leader ask the coordinator, and then the commit
+//! partition, whose log decides.
+
+use super::attempt::Fate;
+use crate::dispatch::Dispatcher;
+use bytes::Bytes;
+use futures::FutureExt;
+use larder_base::ids::{ClientId, PartitionId};
+use larder_cluster::routing::routes::{Forward, ForwardKind};
+use larder_keyspace::transactions::TransactionId;
+use larder_replication::partition::{Role, SubBatchOutcome};
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+const CHECK_PERIOD: Duration = Duration::from_millis(250);
+/// The age from which a lock's coordinator is asked, and how long it may take to answer.
+const LOCK_AGE_NS: u64 = 450_000_000;
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
+/// The age from which a decision is dropped without its coordinator. That one needs it only after a lost reply.
+const DECISION_AGE_NS: u64 = 30_000_000_000;
+/// The pause before the same record is handled again.
+const REPEAT_NS: u64 = 950_000_000;
+
+/// A record of a transaction in a partition.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Record {
+    Lock { commit_partition: PartitionId },
+    Decision,
+}
+
+/// The boot time at which each record of a replica is due.
+type Schedule = BTreeMap<(TransactionId, Record), u64>;
+
+impl Dispatcher {
+    /// Resolves abandoned transactions in the partitions that this node leads, until the node shuts down.
+    pub async fn recover_transactions(this: Weak<Self>) {
+        let Some((env, partitions)) = this.upgrade().map(|this| (this.env, this.routes.partitions().len())) else {
+            return;
+        };
+        let mut schedules = vec![Schedule::new(); partitions];
+        loop {
+            env.next_timer_tick(CHECK_PERIOD).await;
+            let Some(this) = this.upgrade() else { return };
+            for (index, schedule) in schedules.iter_mut().enumerate() {
+                let partition = PartitionId(index as u16);
+                this.check_records(partition, schedule);
+                let applied = std::mem::take(&mut *this.coordinator.applied[index].lock());
+                if !applied.is_empty() {
+                    this.detach(this.insist(vec![this.forget_step(partition, &applied, true)]).map(drop).boxed());
+                }
+            }
+        }
+    }
+
+    /// Followers keep a schedule too, so that a new leader need not wait again.
+    fn check_records(self: &Arc<Self>, partition: PartitionId, schedule: &mut Schedule) {
+        let Some(state) = self.partition(partition).enter() else { return };
+        let (all, now_ns) = (state.keyspace.transactions(), (self.env.boot_ns)());
+        let locks = all.lock_ids().filter_map(|id| {
+            Some(((id, Record::Lock { commit_partition: all.lock_of(id)?.commit_partition }), LOCK_AGE_NS))
+        });
+        let records = locks.chain(all.decision_ids().map(|id| ((id, Record::Decision), DECISION_AGE_NS)));
+        *schedule =
+            records.map(|(record, age_ns)| (record, *schedule.get(&record).unwrap_or(&(now_ns + age_ns)))).collect();
+        let leads = matches!(state.role, Role::Solo | Role::Leader);
+        drop(state);
+        for (&(id, record), due_ns) in schedule.iter_mut().filter(|(_, due_ns)| leads && **due_ns <= now_ns) {
+            *due_ns = now_ns + REPEAT_NS;
+            let this = Arc::clone(self);
+            (self.env.spawn)(Box::pin(async move {
+                match record {
+                    Record::Lock { commit_partition } => this.resolve_lock(partition, commit_partition, id).await,
+                    Record::Decision => this.complete_decision(partition, id).await,
+                }
+            }));
+        }
+    }
+
+    /// Whether this node is the coordinator of a transaction, and is still working on it.
+    pub(in crate::dispatch) fn is_active(&self, id: TransactionId) -> bool {
+        let until_ns = self.coordinator.active.lock().get(&id.number).copied();
+        id.incarnation == self.coordinator.incarnation
+            && until_ns.is_some_and(|until_ns| (self.env.boot_ns)() < until_ns)
+    }
+
+    async fn resolve_lock(&self, partition: PartitionId, commit_partition: PartitionId, id: TransactionId) {
+        let is_active = if id.node == self.routes.topology().me {
+            self.is_active(id)
+        } else {
+            let asked =
+                self.routes.forward(id.node, Forward::new(partition, ForwardKind::IsActive { id }, Bytes::new(), 0));
+            matches!(self.env.timeout(ANSWER_TIMEOUT, asked).await, Some(Ok(SubBatchOutcome::Applied(_))))
+        };
+        if is_active {
+            return;
+        }
+        let is_done = match self.resolve(commit_partition, id).await {
+            Some(Fate::Committed(mut decision)) => {
+                decision.retain(|(participant, _)| *participant == partition);
+                self.apply_everywhere(id, decision, ClientId::NONE).await
+            }
+            Some(Fate::Aborted | Fate::Forgotten) => {
+                self.insist(vec![self.abort_step(partition, id)]).await[0].is_some()
+            }
+            None => false,
+        };
+        self.stats.transactions_resolved.fetch_add(is_done.into(), Relaxed);
+    }
+
+    async fn complete_decision(&self, partition: PartitionId, id: TransactionId) {
+        // The decision is read through the log: this replica's may be speculative.
+        if let Some(Fate::Committed(decision)) = self.resolve(partition, id).await
+            && self.apply_everywhere(id, decision, ClientId::NONE).await
+        {
+            self.insist(vec![self.forget_step(partition, &[id], false)]).await;
+        }
+    }
+}

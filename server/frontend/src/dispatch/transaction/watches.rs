@@ -1,0 +1,68 @@
+//! WATCH in a distributed transaction: the watched keys are locked, and then checked where they are watched.
+
+use super::Setback;
+use crate::dispatch::Dispatcher;
+use crate::dispatch::run::Submission;
+use crate::dispatch::watch::{Watch, WatchLocation};
+use bytes::Bytes;
+use futures::future::join_all;
+use larder_cluster::routing::routes::{Forward, ForwardKind};
+use larder_keyspace::WatchToken;
+use larder_keyspace::transactions::TransactionId;
+use larder_replication::partition::{Partition, Replies, Role, SubBatchOutcome};
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+/// How often, and at which interval, a follower checks whether it has caught up with a lock.
+const POLLS_MAX: u32 = 500;
+const POLL_PAUSE: Duration = Duration::from_millis(1);
+
+impl Dispatcher {
+    /// Checks that the watched keys, which the transaction `id` has locked, are unchanged. Locking removes the expired
+    /// ones, which counts as a change. The watches stay, for the next attempt.
+    pub(super) async fn check_watches(&self, watches: &[Watch], id: TransactionId) -> Result<(), Setback> {
+        let checks = watches.iter().map(|watch| async move {
+            let here = match &watch.place {
+                WatchLocation::Local(watched) => Some(watched),
+                WatchLocation::Remote(node, along) => {
+                    let kind = ForwardKind::CheckWatch { session: watch.session, id };
+                    let asked = self.routes.forward(*node, Forward::new(watch.partition, kind, Bytes::new(), 0));
+                    match Submission::Later(asked).outcome().await {
+                        SubBatchOutcome::Applied(_) => return true,
+                        SubBatchOutcome::Dirty => return false,
+                        SubBatchOutcome::Refused(_) | SubBatchOutcome::Uncertain => along.as_ref(),
+                    }
+                }
+                WatchLocation::Lost => None,
+            };
+            let Some(watched) = here else { return false };
+            matches!(
+                self.check_watch(self.partition(watch.partition), &watched.token, id).await,
+                SubBatchOutcome::Applied(_)
+            )
+        });
+        if join_all(checks).await.into_iter().all(|holds| holds) { Ok(()) } else { Err(Setback::Dirty) }
+    }
+
+    /// Checks a token of the local replica once that has applied the lock, and so every earlier change.
+    pub(in crate::dispatch) async fn check_watch(
+        &self,
+        partition: &Partition,
+        token: &WatchToken,
+        id: TransactionId,
+    ) -> SubBatchOutcome {
+        for _ in 0..POLLS_MAX {
+            {
+                let state = partition.locked().await;
+                if token.load(Ordering::Acquire) || state.role == Role::Absent {
+                    break;
+                }
+                if state.keyspace.transactions().lock_of(id).is_some() {
+                    return SubBatchOutcome::Applied(Replies::default());
+                }
+            }
+            (self.env.sleep)(POLL_PAUSE).await;
+        }
+        SubBatchOutcome::Dirty
+    }
+}

@@ -1,0 +1,62 @@
+//! Commands whose keys may be in several partitions: they go to the coordinator of distributed transactions.
+
+use super::ClientExecutor;
+use crate::dispatch::key_positions;
+use crate::dispatch::rejection::Rejection;
+use crate::dispatch::route::Delivery;
+use crate::dispatch::run::EncodedBatch;
+use crate::dispatch::transaction::Request;
+use bytes::BytesMut;
+use larder_engine::exec::encoded_batch;
+use larder_engine::spec::lookup::CommandEntry;
+use larder_protocol::{Args, Flags, ReplyBuffer, slot_of};
+
+impl ClientExecutor {
+    /// Runs one command as a distributed transaction. It `is_expensive` if it is known to have a long reply.
+    pub(super) async fn transact(
+        &mut self,
+        entry: &CommandEntry,
+        args: Args<'_>,
+        is_expensive: bool,
+        out: &mut ReplyBuffer,
+    ) -> Result<(), Rejection> {
+        self.meter.stop();
+        self.mark_written(entry, args);
+        let mut bytes = BytesMut::new();
+        encoded_batch::encode(&mut bytes, entry.spec, self.options(), args);
+        let batch = EncodedBatch {
+            bytes: bytes.freeze(),
+            count: 1,
+            writes: entry.is_write(),
+            denyoom: entry.has(Flags::DENYOOM),
+            scripts: entry.spec.runs_scripts,
+            needs_estimate: entry.needs_estimate(args),
+            ..EncodedBatch::empty(self.client_id)
+        };
+        match self.dispatcher.transact(Request { is_expensive, ..Request::new(&batch) }).await {
+            Delivery::Applied(replies) => {
+                self.script_calls.extend(replies.calls_of(0).cloned());
+                self.dispatcher.write_off_core(replies.bytes.len(), out, |out| out.raw_owned(replies.bytes)).await;
+                Ok(())
+            }
+            Delivery::Dirty => Err(Rejection::Uncertain),
+            Delivery::Failed(failure) => {
+                let first = key_positions(entry.spec.keys, args).find_map(|at| args.get(at));
+                Err(self.dispatcher.rejection(failure, first.map_or(0, slot_of)))
+            }
+        }
+    }
+
+    /// Notes the partitions that a command of a distributed transaction may write to, for WAIT.
+    pub(super) fn mark_written(&mut self, entry: &CommandEntry, args: Args<'_>) {
+        if !entry.is_write() {
+            return;
+        }
+        if entry.spec.runs_scripts || entry.is_everywhere() {
+            self.dispatcher.routes.partitions().iter().for_each(|partition| self.written.mark(partition.id()));
+        }
+        for key in key_positions(entry.spec.keys, args).filter_map(|at| args.get(at)) {
+            self.written.mark(self.dispatcher.partition_of_key(key));
+        }
+    }
+}

@@ -1,0 +1,96 @@
+//! What distributed transactions need of a keyspace: locks, dry runs, the ages of keys, and values in transit.
+
+use crate::change_times::{Age, ChangeTimes};
+use crate::collections::{decoding, encoding};
+use crate::transactions::Transactions;
+use crate::{Deadline, DetachedCollection, Keyspace, ValueRef, Victim, WatchToken};
+use larder_base::byte_reader::ByteReader;
+use larder_base::clock::{Tick, UnixMs};
+use larder_base::random::mix;
+
+impl Keyspace {
+    #[inline]
+    pub fn transactions(&self) -> &Transactions {
+        &self.transactions
+    }
+
+    pub fn transactions_mut(&mut self) -> &mut Transactions {
+        &mut self.transactions
+    }
+
+    /// Whether a transaction has locked a key that is watched with `token`. It may have committed already.
+    pub fn is_watched_key_locked(&self, token: &WatchToken) -> bool {
+        self.transactions.is_exclusive()
+            || self.transactions.locked_keys().any(|key| self.own.all_watches().any(|all| all.has_token(key, token)))
+    }
+
+    /// Sets a savepoint whose changes will be undone by [`Keyspace::end_dry_run`]. Watched and awaited keys do not
+    /// notice them.
+    pub fn begin_dry_run(&mut self) {
+        self.savepoint();
+        self.all_mut().for_each(|region| region.is_dry_run = true);
+    }
+
+    pub fn end_dry_run(&mut self) {
+        self.rollback();
+        self.all_mut().for_each(|region| region.is_dry_run = false);
+    }
+
+    /// How long keys of the selected database have been unchanged, at boot time `now_ns`. Expiry is a change. Changes
+    /// are tracked from the first call on; `seed` must be random.
+    pub fn age<'a>(
+        &mut self,
+        keys: impl Iterator<Item = &'a [u8]> + Clone,
+        (now, now_ns): (UnixMs, u64),
+        seed: u64,
+    ) -> Age {
+        let (hash_seed, expired) = (self.seed(), keys.clone().filter(|key| self.is_expired(key, now)).count());
+        let times = self.own.change_times.get_or_insert_with(|| ChangeTimes::new(mix(seed ^ now_ns)));
+        let age = times.age(keys.map(|key| hash_seed.hash(key)), now_ns);
+        if expired == 0 { age } else { Age { ns: 0, version: mix(age.version ^ expired as u64) } }
+    }
+
+    /// Notes that all changes so far lie before boot time `now_ns`, so that keys age although nobody asks.
+    pub fn date_changes(&mut self, now_ns: impl FnOnce() -> u64) {
+        if let Some(times) = &mut self.own.change_times {
+            times.end_epoch(now_ns());
+        }
+    }
+
+    /// Encodes the value and the deadline at `key`, for [`Keyspace::import`]. `None` if there is no item.
+    pub fn export(&self, key: &[u8]) -> Option<Vec<u8>> {
+        let item = self.peek(key, 0)?;
+        let mut out = vec![u8::from(!matches!(item.value, ValueRef::String(_)))];
+        out.extend_from_slice(&item.deadline.unwrap_or(0).to_le_bytes());
+        encoding::encode(item.value, &mut out);
+        Some(out)
+    }
+
+    /// Stores an exported item in place of what is at `key`. `None`, with nothing done, if the bytes are malformed.
+    pub fn import(&mut self, key: &[u8], exported: &[u8], touch: Option<Tick>) -> Option<()> {
+        let mut reader = ByteReader::new(exported);
+        let (is_collection, deadline) = (reader.byte()? != 0, reader.u64()?);
+        let deadline = if deadline == 0 { Deadline::Clear } else { Deadline::At(deadline) };
+        if is_collection {
+            let stored = decoding::decode(reader.rest(), self.seed())?;
+            self.store_collection(key, DetachedCollection(stored), deadline, touch);
+        } else {
+            self.set_string(key, reader.rest(), deadline, touch);
+        }
+        Some(())
+    }
+
+    /// Lets `offer` choose victims, and passes on those that are not locked.
+    pub(super) fn unlocked_victims(
+        &mut self,
+        take: &mut dyn FnMut(Victim<'_>) -> bool,
+        offer: impl FnOnce(&mut Self, &mut dyn FnMut(Victim<'_>) -> bool),
+    ) {
+        if self.transactions.is_exclusive() {
+            return;
+        }
+        let transactions = std::mem::take(&mut self.transactions);
+        offer(self, &mut |victim| transactions.is_locked(victim.key, None) || take(victim));
+        self.transactions = transactions;
+    }
+}

@@ -1,0 +1,223 @@
+//! The lock queue: sub-batches that wait at a leader for the locks of distributed transactions.
+//!
+//! The queue is not replicated and only provides fairness: whether a sub-batch may run is decided again when it is
+//! applied. A sub-batch that takes locks also waits for all earlier ones in the same slots, and these keep their places
+//! until they have run, so none starves.
+
+use super::{Partition, PartitionState, Role};
+use bytes::Bytes;
+use larder_engine::exec::encoded_batch::BatchReader;
+use larder_engine::internal::transaction::claims::{self, Access, Claim};
+use larder_keyspace::transactions::TransactionId;
+use larder_keyspace::{Keyspace, WatchToken};
+use larder_protocol::{Slot, slot_of};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::oneshot;
+
+/// A sub-batch gives up if the queue before it has not moved for this long.
+const STALL_TIMEOUT: Duration = Duration::from_secs(1);
+/// It also gives up after this time, before its origin node takes its outcome for unknown.
+const WAIT_NS_MAX: u64 = 7_000_000_000;
+
+/// The slots that sub-batches may touch.
+#[derive(Default)]
+struct Footprint {
+    is_all: bool,
+    slots: BTreeSet<Slot>,
+}
+
+impl Footprint {
+    fn of(batch: &[u8]) -> Self {
+        let (mut all, mut reader) = (Self::default(), BatchReader::new(batch));
+        while let Ok(Some(command)) = reader.next_command() {
+            all.is_all |= claims::any(command.spec, command.args, &mut |claim| {
+                match claim {
+                    Claim::Key(key) => all.slots.insert(slot_of(key)),
+                    Claim::Slot(slot) => all.slots.insert(slot),
+                    Claim::All => return true,
+                };
+                false
+            });
+        }
+        all
+    }
+
+    fn is_empty(&self) -> bool {
+        !self.is_all && self.slots.is_empty()
+    }
+
+    fn overlaps(&self, other: &Self) -> bool {
+        self.is_all && !other.is_empty() || other.is_all && !self.is_empty() || !self.slots.is_disjoint(&other.slots)
+    }
+}
+
+struct Waiter {
+    id: u64,
+    batch: Bytes,
+    watch: Option<WatchToken>,
+    access: Access,
+    /// What later sub-batches that take locks must leave to it.
+    footprint: Footprint,
+    /// The locks that there were when it began to wait, if it waits only for those.
+    earlier_locks: Vec<TransactionId>,
+    /// `None` while it has its turn.
+    wake: Option<oneshot::Sender<()>>,
+}
+
+impl Waiter {
+    fn is_free(&self, keyspace: &Keyspace, ahead: &Footprint) -> bool {
+        match self.access {
+            Access::Lists => self.earlier_locks.iter().all(|id| keyspace.transactions().lock_of(*id).is_none()),
+            Access::Acquires(_) if ahead.overlaps(&self.footprint) => false,
+            Access::Acquires(_) | Access::Other => !is_locked(keyspace, &self.batch, self.watch.as_ref()),
+        }
+    }
+}
+
+fn is_locked(keyspace: &Keyspace, batch: &[u8], watch: Option<&WatchToken>) -> bool {
+    claims::conflicts(keyspace.transactions(), batch)
+        || watch.is_some_and(|token| keyspace.is_watched_key_locked(token))
+}
+
+#[derive(Default)]
+pub(crate) struct LockQueue {
+    /// In order of arrival.
+    waiters: Vec<Waiter>,
+    next_id: u64,
+    /// [`Transactions::releases`](larder_keyspace::transactions::Transactions::releases) when turns were last given;
+    /// `None` if the queue has changed since.
+    checked_at: Option<u64>,
+}
+
+/// When a sub-batch is checked against locks.
+#[derive(Debug, Clone, Copy)]
+pub struct LockCheck {
+    /// Whether it runs at once, without a log entry.
+    pub is_local: bool,
+    /// Whether it may wait. If not, it is proposed in spite of a lock, whose release may be ahead of it in the log.
+    pub waits: bool,
+    /// Whether the queue has given it its turn.
+    pub has_turn: bool,
+}
+
+impl PartitionState {
+    /// Whether a command may touch what a distributed transaction has locked.
+    #[inline]
+    pub fn is_locked_for(&self, spec: &larder_engine::CommandSpec, args: larder_protocol::Args<'_>) -> bool {
+        let locks = self.keyspace.transactions();
+        locks.has_locks() && claims::command_conflicts(locks, spec, args, None)
+    }
+
+    /// Whether a sub-batch must not run or be proposed now, because of locks or of those who wait for them.
+    #[inline]
+    pub fn is_blocked_by_locks(&self, batch: &[u8], watch: Option<&WatchToken>, check: LockCheck) -> bool {
+        (self.keyspace.transactions().has_locks() || !self.lock_queue.waiters.is_empty())
+            && self.check_locks(batch, watch, check)
+    }
+
+    #[inline(never)]
+    fn check_locks(&self, batch: &[u8], watch: Option<&WatchToken>, check: LockCheck) -> bool {
+        let (locks, waiters) = (self.keyspace.transactions(), &self.lock_queue.waiters);
+        match Access::of(batch) {
+            Access::Lists => return locks.has_locks() && !check.has_turn,
+            // The waiters may be waiting for the lock that a transaction extends.
+            Access::Acquires(id) if !check.has_turn && !waiters.is_empty() && locks.lock_of(id).is_none() => {
+                let footprint = Footprint::of(batch);
+                if waiters.iter().any(|waiter| waiter.footprint.overlaps(&footprint)) {
+                    return true;
+                }
+            }
+            Access::Acquires(_) | Access::Other => {}
+        }
+        (check.is_local || check.waits) && is_locked(&self.keyspace, batch, watch)
+    }
+
+    /// Wakes the sub-batches that may run. Called before the partition's lock is released.
+    #[inline]
+    pub(super) fn give_turns(&mut self) {
+        if !self.lock_queue.waiters.is_empty() {
+            self.wake_lock_waiters();
+        }
+    }
+
+    #[inline(never)]
+    fn wake_lock_waiters(&mut self) {
+        let (queue, releases) = (&mut self.lock_queue, Some(self.keyspace.transactions().releases()));
+        let leads = matches!(self.role, Role::Solo | Role::Leader);
+        if std::mem::replace(&mut queue.checked_at, releases) == releases && leads {
+            return;
+        }
+        let mut ahead = Footprint::default();
+        for waiter in &mut queue.waiters {
+            if waiter.wake.is_some() && (!leads || waiter.is_free(&self.keyspace, &ahead)) {
+                waiter.wake.take().into_iter().for_each(|wake| _ = wake.send(()));
+            }
+            ahead.is_all |= waiter.footprint.is_all;
+            ahead.slots.extend(&waiter.footprint.slots);
+        }
+    }
+}
+
+/// A sub-batch's place in the lock queue, until it is dropped.
+pub struct LockTicket {
+    partition: Arc<Partition>,
+    id: u64,
+    until_ns: u64,
+}
+
+impl Partition {
+    pub async fn join_lock_queue(self: &Arc<Self>, batch: &Bytes, watch: Option<&WatchToken>) -> LockTicket {
+        let access = Access::of(batch);
+        let footprint = if access == Access::Lists { Footprint::default() } else { Footprint::of(batch) };
+        let (batch, watch, mut state) = (batch.clone(), watch.cloned(), self.locked().await);
+        let (until_ns, queue) = ((state.waiters.env.boot_ns)() + WAIT_NS_MAX, &mut state.lock_queue);
+        queue.next_id += 1;
+        let id = queue.next_id;
+        queue.waiters.push(Waiter { id, batch, watch, access, footprint, earlier_locks: Vec::new(), wake: None });
+        LockTicket { partition: Arc::clone(self), id, until_ns }
+    }
+}
+
+impl LockTicket {
+    /// Waits until the sub-batch may be tried again. Returns false if it has waited too long.
+    pub async fn turn(&self) -> bool {
+        let (wake, mut woken) = oneshot::channel();
+        let (env, mut place) = {
+            let mut guard = self.partition.locked().await;
+            let state = &mut *guard;
+            let Some(place) = self.place(state) else { return false };
+            let waiter = &mut state.lock_queue.waiters[place];
+            if waiter.access == Access::Lists {
+                waiter.earlier_locks = state.keyspace.transactions().lock_ids().collect();
+            }
+            (waiter.wake, state.lock_queue.checked_at) = (Some(wake), None);
+            (state.waiters.env, Some(place))
+        };
+        while (env.boot_ns)() < self.until_ns {
+            if env.timeout(STALL_TIMEOUT, &mut woken).await.is_some() {
+                return true;
+            }
+            let before = std::mem::replace(&mut place, self.place(&*self.partition.locked().await));
+            if place == before {
+                break;
+            }
+        }
+        false
+    }
+
+    fn place(&self, state: &PartitionState) -> Option<usize> {
+        state.lock_queue.waiters.binary_search_by_key(&self.id, |waiter| waiter.id).ok()
+    }
+}
+
+impl Drop for LockTicket {
+    fn drop(&mut self) {
+        let id = self.id;
+        self.partition.run_or_defer(move |state| {
+            state.lock_queue.waiters.retain(|waiter| waiter.id != id);
+            state.lock_queue.checked_at = None;
+        });
+    }
+}
