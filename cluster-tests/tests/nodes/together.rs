@@ -133,20 +133,17 @@ fn keys_are_spread_again_so_that_a_fourth_node_gets_some() {
         let text = status(&mut client);
         if text.contains("keys together") && text.contains("larder keys spread") { Ok(()) } else { Err(text) }
     });
-    // Transactions on keys of several slots are over now, everything else goes on.
-    counting.finish(cluster[1].address());
     assert_eq!(client.words("LARDER KEYS SPREAD").unwrap().text(), "OK");
     load.progress(500);
-    assert!(matches!(client.words("SINTER one two").unwrap(), Value::Error(error) if error.starts_with("CROSSSLOT")));
+    counting.progress(100);
     wait_until("the fourth node holds replicas", LIMIT, || {
         let text = status(&mut client);
         if text.contains("keys stay spread") && !text.contains("holds no keys") { Ok(()) } else { Err(text) }
     });
     load.progress(500);
-    wait_until("status says why commands are refused", LIMIT, || {
-        let text = status(&mut client);
-        if text.contains("are answered CROSSSLOT, since keys are spread") { Ok(()) } else { Err(text) }
-    });
+    counting.finish(cluster[1].address());
+    let text = status(&mut client);
+    assert!(text.contains("distributed transactions: ") && !text.contains("CROSSSLOT"), "{text}");
     // All partitions move to the same three nodes and are merged there. The fourth node is the last to learn the
     // metadata group's decisions.
     wait_until("the fourth node knows who has room", LIMIT, || {
@@ -176,16 +173,36 @@ fn keys_of_three_nodes_stay_spread_where_an_operator_says_so() {
             text if text.contains("keys stay spread") => Ok(()),
             text => Err(text),
         });
-        assert!(
-            matches!(client.words("SINTER one two").unwrap(), Value::Error(error) if error.starts_with("CROSSSLOT"))
-        );
+        assert_eq!(client.words("SINTER {a}x {b}x").unwrap().elements().len(), 0);
         assert_eq!(client.words("MSET one 1 two 2 three 3").unwrap().text(), "OK");
     }
+    let shown = |client: &mut Client| {
+        let status: serde_json::Value =
+            serde_json::from_str(&client.words("LARDER STATUS JSON").unwrap().text()).unwrap();
+        status["transactions"].clone()
+    };
+    let all = shown(&mut clients[0]);
+    assert!(all["committed"].as_u64() >= Some(3) && all["latency_p99_us"].as_u64() > Some(0), "{all}");
+    assert!(all["share"].as_f64() > Some(0.0), "{all}");
+    // Each node counts what it has coordinated. A script's example has the key that it did not declare.
+    clients.iter_mut().for_each(|client| assert_eq!(client.words("CONFIG RESETSTAT").unwrap().text(), "OK"));
+    assert_eq!(clients[2].words("EVAL return(redis.call('INCR','two')) 1 one").unwrap().integer(), 3);
+    assert!(clients[2].words("INFO stats").unwrap().text().contains("\ndistributed_transactions:1\r"));
+    let metrics = cluster[2].http("/metrics").unwrap().1;
+    for name in ["transactions_total", "transaction_duration_seconds_count"] {
+        assert!(metrics.contains(&format!("\nlarder_distributed_{name} 1\n")), "{name}: {metrics}");
+    }
+    assert_eq!(shown(&mut clients[0])["example"], "EVAL with one and two");
+    wait_until("all locks are released", LIMIT, || match shown(&mut clients[0]) {
+        all if all["locks"] == 0 => Ok(()),
+        all => Err(all.to_string()),
+    });
     assert_eq!(clients[1].words("LARDER KEYS AUTO").unwrap().text(), "OK");
     for client in &mut clients {
-        wait_until("partitions are merged again", LIMIT, || match client.words("SINTER {a}x {b}x").unwrap() {
-            Value::Array(Some(none)) if none.is_empty() => Ok(()),
-            reply => Err(format!("{reply:?}")),
+        wait_until("partitions are merged again", LIMIT, || {
+            assert_eq!(client.words("SINTER {a}x {b}x").unwrap().elements().len(), 0);
+            let text = client.words("LARDER STATUS").unwrap().text();
+            if text.contains("keys together") { Ok(()) } else { Err(text) }
         });
     }
 }

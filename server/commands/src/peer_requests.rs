@@ -1,5 +1,6 @@
 //! Executes the requests of the cluster bus.
 
+use crate::cluster::larder::several_slots;
 use crate::connection::client;
 use crate::server::acl;
 use bytes::Bytes;
@@ -53,7 +54,7 @@ pub fn answer(node: &dyn NodePort, request: PeerRequest) -> Bytes {
         PeerRequest::AnnounceBusyScript => silently(|| busy::note_announcement(node)),
         PeerRequest::HasBusyScript => flag(busy::is_busy_here(node)),
         PeerRequest::GetTopKeys => json(&node.stats().key_use.report(clock::boot_ns())),
-        PeerRequest::GetCrossSlotStats => json(&node.stats().several_slots.report(clock::boot_ns())),
+        PeerRequest::GetCrossSlotStats => json(&several_slots::of_this_node(node)),
         PeerRequest::GetActivity(question) => node.report_activity(&question),
         PeerRequest::Client(words) => client::run_for_peer(node, &words),
         PeerRequest::Pause(state) => pause::merge_and_report(node, state),

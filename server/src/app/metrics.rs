@@ -13,7 +13,7 @@ use larder_engine::node::{
 use larder_engine::spec::table;
 use larder_engine::{Family, Handler};
 use larder_replication::partition::{Contention, Role};
-use larder_telemetry::{KeyReport, PrefixStats};
+use larder_telemetry::{Durations, KeyReport, PrefixStats};
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -52,6 +52,16 @@ impl Page {
         self.about(name, "counter", help);
         self.sample(name, &[], value.load(Ordering::Relaxed));
     }
+
+    /// The samples of one histogram, whose durations add up to `sum_us`.
+    fn histogram(&mut self, name: &str, labels: &[(&str, &str)], durations: &Durations, sum_us: u64) {
+        let bounds = durations.buckets().map(|(ns, calls)| ((ns as f64 / 1e9).to_string(), calls));
+        for (bound, calls) in bounds.chain([("+Inf".to_owned(), durations.calls())]) {
+            self.sample(&format!("{name}_bucket"), &[labels, &[("le", &bound)]].concat(), calls);
+        }
+        self.sample(&format!("{name}_sum"), labels, sum_us as f64 / 1e6);
+        self.sample(&format!("{name}_count"), labels, durations.calls());
+    }
 }
 
 /// All metrics of a node.
@@ -61,6 +71,7 @@ pub(super) fn render(node: &Node) -> String {
     traffic(&mut page, node);
     commands(&mut page, node);
     durations(&mut page, node);
+    transactions(&mut page, node);
     data(&mut page, node);
     let keys = node.stats.key_use.report(clock::boot_ns());
     slots(&mut page, &keys);
@@ -190,17 +201,34 @@ fn durations(page: &mut Page, node: &Node) {
         if durations.calls() == 0 {
             continue;
         }
-        let bucket = format!("{name}_bucket");
-        for (ns, calls) in durations.buckets() {
-            let seconds = (ns as f64 / 1e9).to_string();
-            page.sample(&bucket, &[("family", family), ("le", &seconds)], calls);
-        }
-        page.sample(&bucket, &[("family", family), ("le", "+Inf")], durations.calls());
         let us = |ordinal: &usize| node.stats.command(*ordinal).microseconds.load(Ordering::Relaxed);
-        let seconds = ordinals.iter().map(us).sum::<u64>() as f64 / 1e6;
-        page.sample(&format!("{name}_sum"), &[("family", family)], seconds);
-        page.sample(&format!("{name}_count"), &[("family", family)], durations.calls());
+        page.histogram(name, &[("family", family)], &durations, ordinals.iter().map(us).sum());
     }
+}
+
+/// A transaction is counted at its coordinator, the client's node; a lock at the leader of its partition.
+fn transactions(page: &mut Page, node: &Node) {
+    let stats = &node.stats;
+    let help = "Transactions over several partitions that this node has coordinated and committed.";
+    page.counter("distributed_transactions_total", help, &stats.transactions_committed);
+    let help = "Committed distributed transactions that needed more than one attempt.";
+    page.counter("distributed_transactions_retried_total", help, &stats.transactions_retried);
+    let help = "Attempts of distributed transactions that met a locked key.";
+    page.counter("distributed_transaction_conflicts_total", help, &stats.transaction_conflicts);
+    let name = "distributed_transaction_duration_seconds";
+    page.about(name, "histogram", "Time from the first attempt of a distributed transaction to its commit.");
+    page.histogram(name, &[], &stats.transaction_durations(), stats.transaction_microseconds.load(Ordering::Relaxed));
+    let help = "Locks held in the partitions that this node leads: one for each transaction in each partition.";
+    page.gauge("distributed_transaction_locks", help, node.transaction_locks());
+    let help = "Locks of absent coordinators that this node has resolved.";
+    page.counter("distributed_transaction_locks_resolved_total", help, &stats.transactions_resolved);
+    page.counter(
+        "distributed_reads_total",
+        "Reads of several partitions that needed no lock.",
+        &stats.distributed_reads,
+    );
+    let help = "Reads of several partitions that needed another round trip, because a key had just changed.";
+    page.counter("distributed_reads_repeated_total", help, &stats.distributed_reads_repeated);
 }
 
 fn data(page: &mut Page, node: &Node) {

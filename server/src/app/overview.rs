@@ -5,11 +5,11 @@
 //! that.
 
 use larder_base::clock;
-use larder_commands::cluster::larder::Status;
+use larder_commands::cluster::larder::{Status, Transactions};
 use larder_config::{SavePoints, Settings, setting};
 use larder_engine::node::{KeyspaceStats, MemoryStats, NodePort, PersistenceStats};
 use larder_engine::spec::table;
-use larder_telemetry::CommandCounters;
+use larder_telemetry::{CommandCounters, TransactionReport};
 use serde_json::{Value, json};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -36,6 +36,7 @@ pub(super) async fn render(node: Arc<dyn NodePort>) -> String {
         "commands_per_second": node.stats().recent(),
         "counters": counters(&*node),
         "commands": commands(&*node),
+        "transactions": transactions(&*node, now_ns),
         "names_keys": names_keys(node.settings()),
     });
     overview.to_string()
@@ -49,6 +50,11 @@ pub(super) fn names_keys(settings: &Settings) -> bool {
         "no" => false,
         _ => !settings.get(setting!("http-token")).is_empty(),
     }
+}
+
+/// The distributed transactions that this node has coordinated. The example names no keys.
+fn transactions(node: &dyn NodePort, now_ns: u64) -> Transactions {
+    Transactions::new(TransactionReport::new(node.stats(), node.transaction_locks(), now_ns), |_| false)
 }
 
 fn databases(keyspace: &KeyspaceStats) -> Value {
@@ -138,7 +144,9 @@ mod tests {
         get.calls.fetch_add(3, Relaxed);
         get.times.add(1000, 3);
         node.stats.keyspace_hits.fetch_add(2, Relaxed);
+        node.stats.transaction_example.offer(0, || larder_telemetry::Example::new("mset", [(0, "secret")]));
         let shown = overview(&node);
+        assert_eq!(shown["transactions"]["example"], "MSET");
         assert_eq!(shown["cluster"]["nodes"][1]["leads"], 2);
         let warnings = shown["warnings"].as_array().unwrap();
         assert!(warnings.iter().any(|text| text.as_str().unwrap().contains("6380) cannot be reached")), "{warnings:?}");

@@ -1,21 +1,25 @@
 //! Observability of a node: logs, counters, and the HTTP port.
 
 mod durations;
+mod example;
 mod http;
 mod keys;
 mod logs;
 mod several_slots;
 mod stats;
 mod timing;
+mod transactions;
 mod warning_limiter;
 
 pub use durations::Durations;
+pub use example::{Example, LatestExample};
 pub use http::{ClusterPage, CommandRequest, HttpConnection, Probe, Refusal, serve_http};
 pub use keys::{
     BigKey, BigSlot, CommandSampler, HotKey, KeyName, KeyReport, KeyUse, PrefixStats, ScannedItem, SizeScan,
 };
 pub use logs::{init_logs, set_level};
-pub use several_slots::{Example, SeveralSlots, SeveralSlotsReport};
+pub use several_slots::{SeveralSlots, SeveralSlotsReport};
 pub use stats::{CommandCounters, LAZYFREED_OBJECTS, Rates, Stats};
 pub use timing::{Histogram, Spikes, Timing};
+pub use transactions::TransactionReport;
 pub use warning_limiter::WarningLimiter;

@@ -1,8 +1,8 @@
-//! Counts the cross-slot commands of the last day, with an example. This shows an operator which commands would fail if
-//! the partitions were split again.
+//! Counts the cross-slot commands of the last day, with an example. While keys are merged, this shows an operator which
+//! commands may become distributed transactions if the partitions are split again.
 
-use super::keys::KeyName;
-use parking_lot::Mutex;
+use super::example::{Example, LatestExample, newer};
+use super::transactions::TransactionReport;
 use serde::{Deserialize, Serialize};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
@@ -10,26 +10,12 @@ const HOUR_NS: u64 = 3_600_000_000_000;
 const HOURS: u64 = 24;
 /// The lower bits of an hour's counter are the count, the others the number of the hour.
 const COUNT_BITS: u32 = 40;
-/// The minimum interval between updates of the example.
-const EXAMPLE_PERIOD_NS: u64 = 1_000_000_000;
-/// Longer keys are truncated.
-const KEY_BYTES_MAX: usize = 40;
 
 /// A node's count, over the last 24 hours of its clock. The present hour counts as one.
 #[derive(Debug, Default)]
 pub struct SeveralSlots {
     hours: [AtomicU64; HOURS as usize],
-    /// The earliest time at which the example may be replaced.
-    renewed_from_ns: AtomicU64,
-    example: Mutex<Option<(u64, Example)>>,
-}
-
-/// A cross-slot command.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Example {
-    pub command: String,
-    /// Some of its keys.
-    pub keys: Vec<KeyName>,
+    example: LatestExample,
 }
 
 /// The count of one node, or the sum of several.
@@ -38,6 +24,9 @@ pub struct SeveralSlotsReport {
     pub commands: u64,
     /// The latest example, and its age.
     pub example: Option<(u64, Example)>,
+    /// Missing from versions before 0.3.
+    #[serde(default)]
+    pub transactions: TransactionReport,
 }
 
 impl SeveralSlots {
@@ -47,25 +36,20 @@ impl SeveralSlots {
         let _ = self.hours[(hour % HOURS) as usize].fetch_update(Relaxed, Relaxed, |counter| {
             Some(if counter >> COUNT_BITS == hour { counter + 1 } else { hour << COUNT_BITS | 1 })
         });
-        let due_ns = self.renewed_from_ns.load(Relaxed);
-        if now_ns >= due_ns
-            && self.renewed_from_ns.compare_exchange(due_ns, now_ns + EXAMPLE_PERIOD_NS, Relaxed, Relaxed).is_ok()
-        {
+        self.example.offer(now_ns, || {
             let (database, keys) = keys();
-            let keys = keys.into_iter().map(|key| KeyName::shortened(database, key, KEY_BYTES_MAX)).collect();
-            *self.example.lock() = Some((now_ns, Example { command: command.to_ascii_uppercase(), keys }));
-        }
+            Example::new(command, keys.into_iter().map(|key| (database, key)))
+        });
     }
 
     pub fn report(&self, now_ns: u64) -> SeveralSlotsReport {
         let hour = now_ns / HOUR_NS;
         let counters = self.hours.iter().map(|counter| counter.load(Relaxed));
         let recent = counters.filter(|counter| (counter >> COUNT_BITS) + HOURS > hour);
-        let example = self.example.lock().clone();
-        let age = example.map(|(at_ns, example)| (now_ns.saturating_sub(at_ns) / 1_000_000_000, example));
         SeveralSlotsReport {
             commands: recent.map(|counter| counter & ((1 << COUNT_BITS) - 1)).sum(),
-            example: age.filter(|(seconds, _)| *seconds < HOURS * 3600),
+            example: self.example.get(now_ns).filter(|(seconds, _)| *seconds < HOURS * 3600),
+            transactions: TransactionReport::default(),
         }
     }
 }
@@ -74,14 +58,15 @@ impl SeveralSlotsReport {
     /// Merges another node's report into this one.
     pub fn add(&mut self, other: Self) {
         self.commands += other.commands;
-        let examples = [self.example.take(), other.example];
-        self.example = examples.into_iter().flatten().min_by_key(|(seconds, _)| *seconds);
+        self.example = newer(self.example.take(), other.example);
+        self.transactions.add(other.transactions);
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::example::{EXAMPLE_PERIOD_NS, KEY_BYTES_MAX};
 
     #[test]
     fn the_last_day_counts() {

@@ -3,6 +3,7 @@
 //! All connections share them, so a connection accumulates the counts of a batch and updates them once.
 
 use super::durations::{Durations, LastReport};
+use super::example::LatestExample;
 use super::keys::KeyUse;
 use super::several_slots::SeveralSlots;
 use super::timing::{Histogram, Timing};
@@ -36,6 +37,8 @@ macro_rules! counters {
             pub several_slots: SeveralSlots,
             /// The latency of the distributed transactions that this node has committed.
             pub transaction_latency: Histogram,
+            /// One of those transactions.
+            pub transaction_example: LatestExample,
             errors: Mutex<BTreeMap<String, u64>>,
         }
 
@@ -55,6 +58,7 @@ macro_rules! counters {
                     key_use: KeyUse::default(),
                     several_slots: SeveralSlots::default(),
                     transaction_latency: Histogram::default(),
+                    transaction_example: LatestExample::default(),
                 }
             }
 
@@ -68,6 +72,7 @@ macro_rules! counters {
                 self.errors.lock().clear();
                 self.key_use.reset();
                 self.transaction_latency.reset();
+                self.transaction_example.reset();
             }
         }
     };
@@ -106,6 +111,8 @@ counters! {
     transactions_committed,
     /// Those of them that needed more than one attempt.
     transactions_retried,
+    /// The time that all of them took, from the first attempt to the commit.
+    transaction_microseconds,
     /// Attempts of distributed transactions that met a locked key.
     transaction_conflicts,
     /// Locks of absent coordinators that this node has resolved.
@@ -236,6 +243,11 @@ impl Stats {
     /// The latency histogram of the command group `group`, whose commands have these ordinals.
     pub fn durations(&self, group: &'static str, ordinals: &[usize]) -> Durations {
         self.reported.next(group, ordinals.iter().map(|ordinal| &self.commands[*ordinal].times))
+    }
+
+    /// The latency histogram of distributed transactions.
+    pub fn transaction_durations(&self) -> Durations {
+        self.reported.next("distributed transactions", std::iter::once(&self.transaction_latency))
     }
 }
 

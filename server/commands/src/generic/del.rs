@@ -15,7 +15,6 @@ pub static DEL: CommandSpec = CommandSpec {
     usage: "key ...",
     summary: "Delete keys of any type.",
     complexity: "O(N), N keys",
-    differs: "On the client port keys may be in several slots; the command is then atomic only within each slot.",
     handler: Handler::WriteFanout(apply, Fanout::Sum),
     ..CommandSpec::BASE
 };
@@ -32,7 +31,6 @@ pub static UNLINK: CommandSpec = CommandSpec {
     usage: "key ...",
     summary: "Delete keys and free their memory in the background, as DEL does here, too.",
     complexity: "O(N), N keys",
-    differs: "On the client port keys may be in several slots; the command is then atomic only within each slot.",
     handler: Handler::WriteFanout(apply, Fanout::Sum),
     ..CommandSpec::BASE
 };

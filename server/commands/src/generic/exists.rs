@@ -15,7 +15,6 @@ pub static EXISTS: CommandSpec = CommandSpec {
     usage: "key ...",
     summary: "Count how many of the given keys exist; a key given twice counts twice.",
     complexity: "O(N), N keys",
-    differs: "On the client port keys may be in several slots.",
     handler: Handler::ReadFanout(read, Fanout::Sum),
     ..CommandSpec::BASE
 };

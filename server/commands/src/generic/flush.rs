@@ -20,7 +20,7 @@ pub static FLUSHALL: CommandSpec = CommandSpec {
     since: "1.0.0",
     usage: "[ASYNC | SYNC]",
     summary: "Delete all keys of all databases.",
-    differs: "Memory is freed in the background, even with SYNC. Not atomic across partitions. With save points, all nodes then write a checkpoint; in a script, after the reply.",
+    differs: "Memory is freed in the background, even with SYNC. On the cluster port it is not atomic across partitions. With save points, all nodes then write a checkpoint; in a script, after the reply.",
     categories: &["@dangerous"],
     databases: Databases::All,
     handler: Handler::WriteAll(flush_all, Fanout::AllOk),

@@ -14,7 +14,7 @@ pub static SWAPDB: CommandSpec = CommandSpec {
     since: "4.0.0",
     usage: "index1 index2",
     summary: "Swap two databases.",
-    differs: "Works on the whole cluster, on either port. Not atomic across partitions; if some fail, the error names those whose state is unknown.",
+    differs: "Works on the whole cluster, on either port.",
     categories: &["@dangerous"],
     tips: Some(&[]),
     databases: Databases::At(&[1, 2]),

@@ -16,7 +16,6 @@ pub static TOUCH: CommandSpec = CommandSpec {
     usage: "key ...",
     summary: "Mark keys as just used, and count those that exist.",
     complexity: "O(N), N keys",
-    differs: "On the client port keys may be in several slots.",
     handler: Handler::ReadFanout(read, Fanout::Sum),
     ..CommandSpec::BASE
 };

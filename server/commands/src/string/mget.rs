@@ -14,7 +14,6 @@ pub static MGET: CommandSpec = CommandSpec {
     usage: "key ...",
     summary: "Get several strings.",
     complexity: "O(N), N keys",
-    differs: "On the client port keys may be in several slots; the command is then atomic only within each slot.",
     handler: Handler::ReadFanout(read, Fanout::PerKey),
     ..CommandSpec::BASE
 };

@@ -18,7 +18,6 @@ pub static MSET: CommandSpec = CommandSpec {
     usage: "<key value> ...",
     summary: "Store several strings.",
     complexity: "O(N), N keys",
-    differs: "On the client port keys may be in several slots; the command is then atomic only within each slot.",
     event: Event::Named("set"),
     stores_pairs: true,
     handler: Handler::WriteFanout(mset, Fanout::AllOk),

@@ -92,7 +92,7 @@ pub enum PeerRequest {
     HasBusyScript,
     /// Reply: the report for LARDER TOP as JSON.
     GetTopKeys,
-    /// Reply: the count of cross-slot commands as JSON.
+    /// Reply: the stats of cross-slot commands and distributed transactions as JSON.
     GetCrossSlotStats,
     /// What the sender has of the peer's measurements and events, as JSON. Reply: the peer's workload and what the
     /// sender lacks, as JSON.

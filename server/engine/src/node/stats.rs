@@ -23,6 +23,11 @@ pub trait NodeStats {
         (0, 0)
     }
 
+    /// Number of locks that distributed transactions hold in the partitions led here: one for each in each partition.
+    fn transaction_locks(&self) -> usize {
+        0
+    }
+
     /// Sum of the applied log indexes of this node's replicas.
     fn log_position(&self) -> u64 {
         0

@@ -1,4 +1,4 @@
-//! Merges the keys of all partitions into the first, so that a command or transaction may use any of them together, and
+//! Merges the keys of all partitions into the first, where no command needs a distributed transaction, and
 //! splits them again.
 
 use super::route::{Delivery, RoutedBatch};
@@ -68,7 +68,8 @@ impl Dispatcher {
             {
                 tracing::warn!(
                     silent,
-                    "a command that needs keys of several slots is answered CROSSSLOT: {}. See larder keys together",
+                    "a command that needs keys of several slots is answered CROSSSLOT until the upgrade is finished: \
+                     {}. See larder keys together",
                     unmoved.reason
                 );
             }

@@ -242,7 +242,7 @@ fn merge(first: &mut PartitionGuard<'_>, others: &mut [PartitionGuard<'_>], map_
     }
     let mut keyspaces: Vec<&mut Keyspace> = others.iter_mut().map(|other| &mut other.keyspace).collect();
     first.keyspace.merge(&mut keyspaces, map_epoch);
-    tracing::info!("keys are merged into one partition: a multi-key command or a script needs them together");
+    tracing::info!("keys are merged into one partition, where commands on several keys are cheapest");
 }
 
 fn try_split(

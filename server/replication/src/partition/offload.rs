@@ -66,6 +66,8 @@ pub struct StateSummary {
     pub blocking_keys: (usize, usize),
     /// Number of blocked commands, and the bytes that they take.
     pub waiting: (usize, usize),
+    /// Number of distributed transactions that hold a lock.
+    pub transaction_locks: usize,
     pub(crate) applied: Option<LogId>,
     pub(crate) reader_index: Option<u64>,
 }
@@ -80,6 +82,7 @@ impl StateSummary {
             databases: state.database_stats(state.clock),
             blocking_keys: state.blocking_keys(),
             waiting: state.waiting(),
+            transaction_locks: state.keyspace.transactions().lock_ids().count(),
             applied: state.applied,
             reader_index: state.reader_index,
         }

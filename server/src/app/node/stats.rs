@@ -39,6 +39,17 @@ impl NodeStats for Node {
         each.fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1))
     }
 
+    fn transaction_locks(&self) -> usize {
+        let led = self.partitions().iter().filter(|partition| partition.leads());
+        led.map(|partition| {
+            partition.read_or_summary(
+                |state| state.keyspace.transactions().lock_ids().count(),
+                |summary| summary.transaction_locks,
+            )
+        })
+        .sum()
+    }
+
     fn log_position(&self) -> u64 {
         self.cluster.log_position()
     }

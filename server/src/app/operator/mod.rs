@@ -234,11 +234,12 @@ async fn keys(remote: &mut Remote, place: &str) -> Outcome {
         until_merged(remote).await?;
     }
     let text = match place {
-        "together" => {
-            "keys are together: commands may use any of them, and as many nodes hold them as there are replicas"
+        "together" => "keys are together in one partition, on as many nodes as there are replicas".to_owned(),
+        "spread" => {
+            let cost = remote.status().await.map(|status| format!(": {}", status.cost_of_spreading()));
+            format!("keys are spread, and move to all nodes{}", cost.unwrap_or_default())
         }
-        "spread" => "keys are spread, and move to all nodes: commands that need keys of several slots are refused",
-        _ => "keys are merged when a command needs several slots, if there are no more nodes than replicas",
+        _ => "keys are merged when a command needs several slots, if there are no more nodes than replicas".to_owned(),
     };
     match remote.json {
         true => say(json!({ "keys": place })),

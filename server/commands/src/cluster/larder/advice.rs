@@ -37,12 +37,17 @@ impl Status {
         }
     }
 
+    /// What spread keys mean for applications.
+    pub fn cost_of_spreading(&self) -> &'static str {
+        match self.has_transactions() {
+            true => "all commands keep working, but those on several partitions are slower",
+            false => "commands that need keys of several slots are refused until the upgrade to 0.3 is finished",
+        }
+    }
+
     pub(super) fn spreading_advice(&self) -> String {
         match self.is_steady() {
-            true => format!(
-                ". {} gives it some; commands that need keys of several slots are refused then",
-                self.command("keys spread")
-            ),
+            true => format!(". {} gives it some; {}", self.command("keys spread"), self.cost_of_spreading()),
             false => String::new(),
         }
     }

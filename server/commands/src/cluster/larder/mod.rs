@@ -8,6 +8,7 @@ pub mod several_slots;
 mod status;
 mod summary;
 pub mod top;
+mod transactions;
 
 use super::membership::ok_or_error;
 use super::{ADMIN, CLUSTER_ROW};
@@ -23,6 +24,7 @@ pub use larder_engine::node::SettingsStatus;
 pub use larder_engine::node::plan::{Change, Plan, PlannedNode, replicas, size, time, when};
 pub use status::{NodeStatus, PartitionStatus, SeveralSlots, Status};
 pub use summary::Health;
+pub use transactions::Transactions;
 
 /// Rows of this container: `since` is a version of Larder.
 const LARDER_ROW: CommandSpec = CommandSpec { flags: ADMIN, since: "0.1.0", beyond_maxclients: true, ..CLUSTER_ROW };
@@ -80,7 +82,7 @@ static KEYS: CommandSpec = CommandSpec {
     since: "0.2.0",
     usage: "<AUTO | SPREAD | TOGETHER>",
     flags: ADMIN.union(Flags::NO_MULTI),
-    summary: "Merge all keys into one partition, so that commands may use any of them, or split them over all nodes again; AUTO merges them when a command needs it.",
+    summary: "Merge all keys into one partition, where commands on several keys are cheapest, or spread them over all nodes; AUTO merges them at the first such command, if there are no more nodes than replicas.",
     handler: Handler::Control(Control::Keys),
     ..LARDER_ROW
 };
@@ -111,8 +113,12 @@ fn show_status(
     let topology = context.node.topology();
     let version = reply.version();
     let parts = join3(context.node.status(), context.node.workload(), several_slots::of_all_nodes(context));
-    let shown = parts.map(move |(cluster, workload, several_slots)| {
-        let status = Status { several_slots: Some(several_slots), ..Status::new(&topology, cluster) };
+    let shown = parts.map(move |(cluster, workload, (several_slots, transactions))| {
+        let status = Status {
+            several_slots: Some(several_slots),
+            transactions: Some(transactions),
+            ..Status::new(&topology, cluster)
+        };
         let status = status.with_workload(&workload);
         let mut reply = ReplyBuffer::new(version);
         match json {

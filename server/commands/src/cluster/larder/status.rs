@@ -1,7 +1,8 @@
 //! The status of a cluster as LARDER STATUS shows it, as a table and as JSON.
 
+use super::several_slots::describe;
 use super::summary::Health;
-use super::top::shown;
+use super::transactions::Transactions;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::PartitionId;
 use larder_base::topology::{NoSuchNode, Topology, find_node};
@@ -10,7 +11,7 @@ use larder_engine::node::{
     ClusterStatus, DatabaseMemory, FollowState, Load, Move, RebalanceProgress, Repair, ReplicationSource, Scaling,
     SettingsStatus, Workload, state_word,
 };
-use larder_telemetry::{Example, KeyName, SeveralSlotsReport};
+use larder_telemetry::{KeyName, SeveralSlotsReport};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::fmt;
@@ -33,7 +34,7 @@ pub struct Status {
     /// not report it.
     #[serde(default)]
     pub level: u8,
-    /// Whether the keys of all partitions are merged, so that one command may use any of them.
+    /// Whether the keys of all partitions are merged into one.
     #[serde(default)]
     #[serde(rename = "together")]
     pub merged: bool,
@@ -47,6 +48,9 @@ pub struct Status {
     /// The cross-slot commands of the last day. Missing if the other nodes were not asked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub several_slots: Option<SeveralSlots>,
+    /// The distributed transactions of all nodes. Missing from versions before 0.3, and if the others were not asked.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub transactions: Option<Transactions>,
     /// What the databases with a limit or a policy of their own use on the node that answers.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub databases: Vec<DatabaseMemory>,
@@ -87,11 +91,7 @@ pub struct SeveralSlots {
 impl SeveralSlots {
     /// Builds the summary. The example shows only the keys that `may_see` allows.
     pub fn new(report: SeveralSlotsReport, may_see: impl Fn(&KeyName) -> bool) -> Self {
-        let example = report.example.map(|(_, Example { command, keys })| {
-            let keys = keys.iter().filter(|key| may_see(key)).map(shown).collect::<Vec<_>>();
-            if keys.is_empty() { command } else { format!("{command} with {}", keys.join(" and ")) }
-        });
-        Self { commands: report.commands, example }
+        Self { commands: report.commands, example: report.example.map(|(_, example)| describe(example, may_see)) }
     }
 }
 
@@ -208,6 +208,7 @@ impl Status {
             stay_spread: cluster.stay_spread,
             colocating: cluster.colocating,
             several_slots: None,
+            transactions: None,
             databases: cluster.databases,
             me: topology.node(topology.me).map(|node| node.name.to_string()).unwrap_or_default(),
             ready: cluster.unready.is_none(),
@@ -380,9 +381,16 @@ impl Status {
         format!("node {id} ({client}) cannot be reached at its peer address {peer}{repair}")
     }
 
-    /// Says why cross-slot commands are refused, if clients have sent any. `members` counts the nodes that are up.
+    /// Whether commands on several partitions run as distributed transactions. Otherwise they need merged keys.
+    pub fn has_transactions(&self) -> bool {
+        self.level >= FeatureLevel::DISTRIBUTED_TRANSACTIONS.0
+    }
+
+    /// Says why cross-slot commands are refused before an upgrade is finished, if clients have sent any. `members`
+    /// counts the nodes that are up.
     fn cross_slot_warning(&self, members: usize) -> Option<String> {
-        if self.merged || self.colocating || self.several_slots.as_ref().is_none_or(|several| several.commands == 0) {
+        let are_sent = self.several_slots.as_ref().is_some_and(|several| several.commands > 0);
+        if self.has_transactions() || self.merged || self.colocating || !are_sent {
             return None;
         }
         let replicas = self.partitions.iter().map(|partition| partition.replicas.len()).max().unwrap_or(0);
@@ -392,7 +400,8 @@ impl Status {
             false => return None,
         };
         Some(format!(
-            "commands that need keys of several slots are answered CROSSSLOT, since keys are spread: {reason}{}",
+            "until the upgrade to 0.3 is finished, commands that need keys of several slots are answered CROSSSLOT, \
+             since keys are spread: {reason}{}",
             self.joining_advice(replicas)
         ))
     }
@@ -445,10 +454,12 @@ impl fmt::Display for Status {
             let max = if *max == 0 { String::new() } else { format!(" of {}", size(*max)) };
             writeln!(f, "database {database}: {}{max}, {policy}", size(*used))?;
         }
-        // A count of zero is only of interest while keys are merged.
-        if let Some(several) = self.several_slots.as_ref().filter(|several| several.commands > 0 || self.merged) {
+        // While keys are merged, even a count of zero tells what spreading them would cost.
+        let is_of_interest = |several: &&SeveralSlots| self.merged || several.commands > 0 && !self.has_transactions();
+        if let Some(several) = self.several_slots.as_ref().filter(is_of_interest) {
             writeln!(f, "{several}")?;
         }
+        self.transactions.iter().try_for_each(|transactions| write!(f, "{transactions}"))?;
         self.warnings().iter().try_for_each(|warning| writeln!(f, "! {warning}"))
     }
 }
@@ -459,6 +470,7 @@ mod tests {
     use crate::stub_node::topology;
     use larder_base::topology::NodeState;
     use larder_engine::node::NodeReport;
+    use larder_telemetry::Example;
 
     #[test]
     fn node_lookup_finds_a_node_or_explains_why_not() {
@@ -492,6 +504,18 @@ mod tests {
             format!("7 commands {needed}, such as RENAME with a\\nb and a long n... (11 bytes)")
         );
         assert_eq!(shown(report(1, Some((5, example))), |_| false), format!("1 command {needed}: RENAME"));
+    }
+
+    #[test]
+    fn crossslot_is_announced_only_before_distributed_transactions() {
+        let shown = |level| {
+            let cluster = ClusterStatus { level: Some(level), stay_spread: true, ..ClusterStatus::default() };
+            let several_slots = Some(SeveralSlots { commands: 3, example: None });
+            let status = Status { several_slots, ..Status::new(&topology(3, &[1, 1]), cluster) };
+            (status.to_string().contains("CROSSSLOT"), status.spreading_advice().contains("refused"))
+        };
+        assert_eq!(shown(FeatureLevel::MERGED_KEYS), (true, true));
+        assert_eq!(shown(FeatureLevel::DISTRIBUTED_TRANSACTIONS), (false, false));
     }
 
     #[test]

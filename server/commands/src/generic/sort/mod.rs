@@ -27,7 +27,7 @@ pub static SORT: CommandSpec = CommandSpec {
     usage: "key [BY pattern] [LIMIT offset count] [GET pattern] ... [ASC | DESC] [ALPHA] [STORE destination]",
     summary: "Sort a list, a set or a sorted set, by its elements or by other keys.",
     complexity: "O(N + M log M), N elements, M in the reply",
-    differs: "Unless partitions are merged, BY and GET only read keys in the slot of the sorted key. Strings are compared as bytes.",
+    differs: "On the cluster port, unless keys are merged, BY and GET only read keys in the slot of the sorted key. Strings are compared as bytes.",
     categories: &["@list", "@set", "@sortedset", "@dangerous"],
     work: Work::Elements(400),
     reads: Some(&Reading { by: &SORT_RO, options: 2, writes: &["STORE"] }),

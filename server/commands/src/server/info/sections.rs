@@ -253,6 +253,24 @@ fn stats(context: &ConnectionContext<'_>, out: &mut String) {
     ] {
         field(out, &format!("acl_access_denied_{name}"), denials.count(reason));
     }
+    distributed_transactions(context, out);
+}
+
+/// Larder's own fields of the section `stats`.
+fn distributed_transactions(context: &ConnectionContext<'_>, out: &mut String) {
+    let stats = context.node.stats();
+    field(out, "distributed_transactions", stats.transactions_committed.load(Relaxed));
+    field(out, "distributed_transactions_retried", stats.transactions_retried.load(Relaxed));
+    field(out, "distributed_transaction_conflicts", stats.transaction_conflicts.load(Relaxed));
+    field(out, "distributed_transaction_usec", stats.transaction_microseconds.load(Relaxed));
+    for (name, percent) in [("distributed_transaction_p50_usec", 50.0), ("distributed_transaction_p99_usec", 99.0)] {
+        field(out, name, stats.transaction_latency.percentile(percent).div_ceil(1000));
+    }
+    let locks = context.stat(NodeStats::transaction_locks, |cached| &cached.transaction_locks);
+    field(out, "distributed_transaction_locks", locks);
+    field(out, "distributed_transaction_locks_resolved", stats.transactions_resolved.load(Relaxed));
+    field(out, "distributed_reads", stats.distributed_reads.load(Relaxed));
+    field(out, "distributed_reads_repeated", stats.distributed_reads_repeated.load(Relaxed));
 }
 
 /// See ROLE: every node takes writes, and replicas belong to partitions, not to nodes.

@@ -17,6 +17,7 @@ mod decompose;
 mod gather;
 mod recovery;
 mod split;
+mod stats;
 mod validated_read;
 mod watches;
 mod whole_database;
@@ -194,7 +195,10 @@ impl Dispatcher {
                 };
                 let setback = match result {
                     Ok((replies, has_locked)) => {
-                        self.count_transaction(has_locked, is_retried, begun_ns);
+                        match has_locked {
+                            true => self.count_commit(request, &history, is_retried, begun_ns),
+                            false => _ = self.stats.distributed_reads.fetch_add(1, Relaxed),
+                        }
                         return Delivery::Applied(replies);
                     }
                     Err(Setback::Dirty) => return Delivery::Dirty,
@@ -215,16 +219,6 @@ impl Dispatcher {
                 }
             }
         })
-    }
-
-    fn count_transaction(&self, has_locked: bool, is_retried: bool, begun_ns: u64) {
-        if !has_locked {
-            self.stats.distributed_reads.fetch_add(1, Relaxed);
-            return;
-        }
-        self.stats.transactions_committed.fetch_add(1, Relaxed);
-        self.stats.transactions_retried.fetch_add(is_retried.into(), Relaxed);
-        self.stats.transaction_latency.add(self.now().boot_ns.saturating_sub(begun_ns), 1);
     }
 
     /// Delivers the commands as one sub-batch, if one partition has all their keys.

@@ -25,6 +25,7 @@ function show(overview) {
   showNode(overview);
   showFigures(overview, always, lately);
   showCluster(overview.cluster);
+  showTransactions(overview.transactions);
   showCommands(lately ?? always);
   showDatabases(overview);
   refreshCluster(overview);
