@@ -11,6 +11,7 @@ use super::route::{Delivery, Failure, LeaderSearch, RoutedBatch};
 use super::run::EncodedBatch;
 use super::serve::unreadable;
 use bytes::Bytes;
+use futures::FutureExt;
 use larder_base::clock::UnixMs;
 use larder_base::ids::{ClientId, NodeNo, PartitionId};
 use larder_cluster::routing::routes::{Forward, ForwardKind};
@@ -118,16 +119,23 @@ impl Dispatcher {
                 }
                 SubBatchOutcome::Refused(refusal) => refusal,
             };
+            let why = why.or_else(|| {
+                (refusal == Refusal::Locked).then(|| wait.client.until_unblocked().now_or_never()).flatten()
+            });
             if why.is_some() {
                 return (Delivery::Applied(wait.wanted.nothing()), why);
+            }
+            // Waiting for a lock is waiting, too.
+            if refusal == Refusal::Locked
+                && wait.deadline_ns.is_none_or(|ns| self.now().boot_ns < ns.saturating_add(WAITED_NS))
+            {
+                continue;
             }
             hint = match search.hint_after(self, refusal, wait.port) {
                 Ok(hint) => hint,
                 Err(failure) => return (Delivery::Failed(failure), None),
             };
-            if refusal == Refusal::Locked {
-                continue;
-            }
+
             if self.now().boot_ns.saturating_sub(now.boot_ns) >= WAITED_NS {
                 search = LeaderSearch::new(wait.port, self, &wait.partition);
             }

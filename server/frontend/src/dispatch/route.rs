@@ -88,17 +88,14 @@ impl LeaderSearch {
         port: PortKind,
     ) -> Result<Option<NodeNo>, Failure> {
         match (refusal, port) {
-            (Refusal::OutOfMemory, _) => Err(Failure::OutOfMemory),
-            (Refusal::DiskFull, _) => Err(Failure::DiskFull),
-            (Refusal::TooFewReplicas, _) => Err(Failure::TooFewReplicas),
-            (Refusal::Locked, _) if self.is_brief || dispatcher.now().boot_ns >= self.begun_ns + LOCK_TIMEOUT_NS => {
-                Err(Failure::Locked)
+            (Refusal::Locked, _) if !self.is_brief && dispatcher.now().boot_ns < self.begun_ns + LOCK_TIMEOUT_NS => {
+                Ok(None)
             }
             (Refusal::NotLeader(Some(leader)), PortKind::Cluster) if leader != dispatcher.routes.topology().me => {
                 Err(Failure::Elsewhere(leader))
             }
             (Refusal::NotLeader(leader), _) => Ok(leader),
-            (Refusal::NoReplica | Refusal::Unreachable | Refusal::Locked, _) => Ok(None),
+            _ => Failure::of(refusal).map_or(Ok(None), Err),
         }
     }
 
@@ -172,6 +169,17 @@ pub(crate) enum Failure {
 }
 
 impl Failure {
+    /// The failure for a refusal that another leader would give, too.
+    pub fn of(refusal: Refusal) -> Option<Self> {
+        match refusal {
+            Refusal::OutOfMemory => Some(Self::OutOfMemory),
+            Refusal::DiskFull => Some(Self::DiskFull),
+            Refusal::TooFewReplicas => Some(Self::TooFewReplicas),
+            Refusal::Locked => Some(Self::Locked),
+            Refusal::NotLeader(_) | Refusal::NoReplica | Refusal::Unreachable => None,
+        }
+    }
+
     /// Whether it makes EXEC answer that the transaction was discarded.
     pub fn discards_transaction(self) -> bool {
         matches!(self, Self::OutOfMemory | Self::DiskFull | Self::TooFewReplicas | Self::KeysSpread | Self::TooLarge)

@@ -358,7 +358,7 @@ impl Dispatcher {
         Submission::Later(outcome)
     }
 
-    /// [`Dispatcher::run_here`], which waits for offloaded work on the partition to end, for locks, and for the outcome.
+    /// [`Dispatcher::run_here`], which waits for offloaded work to end, for locks, and for the outcome.
     pub(crate) async fn run_in_turn(
         &self,
         partition: &Arc<Partition>,

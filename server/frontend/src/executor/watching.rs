@@ -116,13 +116,11 @@ impl ClientExecutor {
                     _ => return Delivery::Failed(Failure::Uncertain),
                 },
                 SubBatchOutcome::Refused(Refusal::Unreachable) if there.is_some() && here.is_some() => there = None,
-                SubBatchOutcome::Refused(Refusal::OutOfMemory) => return Delivery::Failed(Failure::OutOfMemory),
-                SubBatchOutcome::Refused(Refusal::DiskFull) => return Delivery::Failed(Failure::DiskFull),
-                SubBatchOutcome::Refused(Refusal::TooFewReplicas) => return Delivery::Failed(Failure::TooFewReplicas),
-                SubBatchOutcome::Refused(Refusal::Locked) if tries > LOCK_WAITS_MAX => {
-                    return Delivery::Failed(Failure::Locked);
+                SubBatchOutcome::Refused(Refusal::NotLeader(_)) => {}
+                SubBatchOutcome::Refused(Refusal::Locked) if tries <= LOCK_WAITS_MAX => {}
+                SubBatchOutcome::Refused(refusal) if let Some(failure) = Failure::of(refusal) => {
+                    return Delivery::Failed(failure);
                 }
-                SubBatchOutcome::Refused(Refusal::NotLeader(_) | Refusal::Locked) => {}
                 // It is no longer known whether the keys have changed.
                 SubBatchOutcome::Dirty | SubBatchOutcome::Refused(_) => return Delivery::Dirty,
             }

@@ -52,7 +52,8 @@ impl PartitionState {
     }
 
     /// Whether [`PartitionState::store_strings`] may stand in for [`PartitionState::execute`]: nothing needs the
-    /// command itself, as keyspace notifications, a solo partition's write-ahead log and HOTKEYS do, and no key is locked.
+    /// command itself, as keyspace notifications, a solo partition's write-ahead log and HOTKEYS do, and no key is
+    /// locked.
     #[inline]
     pub fn may_store_directly(&self) -> bool {
         !self.emits_events()

@@ -3,6 +3,7 @@
 use super::inbox::Inbox;
 use crate::partition::{Fences, Refusal, SubBatch, SubBatchOutcome, merge};
 use crate::persistence_hooks::write_gate;
+use larder_engine::internal::transaction;
 use std::collections::VecDeque;
 
 /// An entry gets no more sub-batches once it has this many commands. It may have more, since a sub-batch is never
@@ -75,7 +76,7 @@ impl Queue {
             return Some(EntryBuilder { is_long: true, ..EntryBuilder::of(sub_batch) });
         }
         if self.short_waits {
-            return None;
+            return self.next_of_transactions(inbox);
         }
         let mut builder = EntryBuilder::default();
         while builder.commands < ENTRY_COMMANDS_MAX && builder.bytes < self.entry_bytes_max {
@@ -93,6 +94,21 @@ impl Queue {
                 return Some(EntryBuilder { is_long: true, ..EntryBuilder::of(sub_batch) });
             } else {
                 self.long.push_back(sub_batch);
+            }
+        }
+        (!builder.sub_batches.is_empty()).then_some(builder)
+    }
+
+    /// While others wait for memory, takes the steps of distributed transactions that need none. Their locks may be
+    /// what keeps keys from being evicted.
+    fn next_of_transactions(&mut self, inbox: &Inbox) -> Option<EntryBuilder> {
+        self.waiting.extend(std::iter::from_fn(|| inbox.next()));
+        let mut builder = EntryBuilder::default();
+        for sub_batch in std::mem::take(&mut self.waiting) {
+            if !sub_batch.grows && builder.bytes < self.entry_bytes_max && transaction::is_step(&sub_batch.encoded) {
+                builder.add(sub_batch);
+            } else {
+                self.waiting.push_back(sub_batch);
             }
         }
         (!builder.sub_batches.is_empty()).then_some(builder)

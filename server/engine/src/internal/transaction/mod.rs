@@ -16,7 +16,9 @@ pub mod reads;
 pub mod store;
 
 use crate::exec::cost::{self, Cost, Work};
+use crate::exec::encoded_batch::BatchReader;
 use crate::exec::events::Event;
+use crate::internal::request_id::REQUEST_ID;
 use crate::{CommandError, CommandSpec, Context, Family, Handler};
 use claims::Claim;
 use larder_base::byte_reader::ByteReader;
@@ -140,6 +142,13 @@ impl Intent {
 #[inline]
 pub fn is_prepare(spec: &CommandSpec) -> bool {
     spec.id == PREPARE.id || spec.id == PREPARE_GROWTH.id
+}
+
+/// Whether a sub-batch belongs to a distributed transaction.
+pub fn is_step(batch: &[u8]) -> bool {
+    let mut reader = BatchReader::new(batch);
+    let mut specs = std::iter::from_fn(|| Some(reader.next_command().ok()??.spec));
+    specs.find(|spec| spec.id != REQUEST_ID.id).is_some_and(|spec| (PREPARE.id..=FORGET.id).contains(&spec.id))
 }
 
 fn id_of(args: Args<'_>) -> Result<TransactionId, CommandError> {

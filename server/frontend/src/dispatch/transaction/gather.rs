@@ -152,6 +152,8 @@ impl Dispatcher {
         let (mut programs, messages) = (workspace.take_programs(), workspace.messages());
         let has_locked = attempt.has_locks();
         if has_locked || !messages.is_empty() {
+            // Nothing can be evicted under whole locks, so waiting for memory would be in vain.
+            let grows = grows && !history.is_exclusive;
             let long: Vec<_> = programs.extract_if(.., |_, program| program.len() > DECIDED_BYTES_MAX).collect();
             attempt
                 .ask(prepare_each(&attempt, long.iter().map(|(partition, program)| (*partition, &program[..])), grows))
@@ -222,6 +224,12 @@ impl Dispatcher {
         // Under whole locks only the first keys are prepared, among which are the watched ones.
         let prepares_keys = !attempt.intent.is_exclusive || workspace.is_new();
         needs.calls.keys().for_each(|partition| _ = all.entry(*partition).or_default());
+        if attempt.intent.is_exclusive && workspace.is_new() {
+            // A FETCH without keys returns the conditions.
+            for partition in &workspace.setup.partitions {
+                all.entry(*partition).or_default().entry((DatabaseNo::FIRST, false)).or_default();
+            }
+        }
         let (id, mut requests, mut prepares) = (attempt.id.to_bytes(), Vec::new(), Vec::new());
         for (partition, fetches) in &all {
             let (mut bytes, mut count) = (BytesMut::new(), 0);

@@ -36,6 +36,7 @@ use larder_base::ids::{ClientId, DatabaseNo, PartitionId};
 use larder_engine::client::session::PortKind;
 use larder_engine::exec::encoded_batch::{self, BatchReader, CommandOptions};
 use larder_engine::internal::transaction::reads::AGE;
+use larder_engine::spec::table;
 use larder_keyspace::Scope;
 use larder_keyspace::transactions::TransactionId;
 use larder_protocol::{Args, ReplyBuffer, slot_of};
@@ -272,7 +273,13 @@ impl Dispatcher {
             self.complete_merge_or_split().await;
         }
         let mut probe = BytesMut::new();
-        encoded_batch::encode_words(&mut probe, &AGE, own_keys(DatabaseNo::FIRST), keys.iter().map(|key| &key[..]));
+        // DBSIZE waits for all present locks, and AGE for those of its keys.
+        let (spec, keys) = if history.is_exclusive && split.is_none() {
+            (table::by_name("dbsize"), &[][..])
+        } else {
+            (&AGE, &keys[..])
+        };
+        encoded_batch::encode_words(&mut probe, spec, own_keys(DatabaseNo::FIRST), keys.iter().map(|key| &key[..]));
         match self.deliver(&self.step(id, probe, ClientId::NONE), self.now()).await {
             Delivery::Failed(failure @ (Failure::Down | Failure::Locked)) => Err(failure),
             _ => Ok(()),

@@ -57,8 +57,8 @@ pub(super) struct Split {
 }
 
 /// Whether a command needs no dry run, since its reply is always OK.
-fn always_succeeds(spec: &CommandSpec) -> bool {
-    matches!(spec.handler, Handler::WriteFanout(_, Fanout::AllOk))
+fn always_succeeds(spec: &CommandSpec, args: Args<'_>) -> bool {
+    matches!(spec.handler, Handler::WriteFanout(_, Fanout::AllOk)) && !args.len().is_multiple_of(2)
 }
 
 impl Part {
@@ -79,7 +79,7 @@ impl Part {
     fn program(&self, rng: &mut SplitMix) -> BytesMut {
         let (mut program, mut reader) = (BytesMut::new(), BatchReader::new(&self.commands));
         while let Ok(Some(BatchCommand { spec, options, args, .. })) = reader.next_command() {
-            Step { spec, options, seed: rng.next_u64(), wants_reply: !always_succeeds(spec) }
+            Step { spec, options, seed: rng.next_u64(), wants_reply: !always_succeeds(spec, args) }
                 .encode(&mut program, args);
         }
         program
@@ -90,7 +90,7 @@ impl Part {
         let (mut given, mut reader) = (scan::elements(prepared).ok()?, BatchReader::new(&self.commands));
         let mut replies = Vec::with_capacity(self.count);
         while let Some(command) = reader.next_command().ok()? {
-            replies.push(match always_succeeds(command.spec) {
+            replies.push(match always_succeeds(command.spec, command.args) {
                 true => Bytes::from_static(b"+OK\r\n"),
                 false => prepared.slice_ref(string_of(given.next()?.ok()?)?),
             });

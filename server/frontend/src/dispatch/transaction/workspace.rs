@@ -83,6 +83,17 @@ impl Needs {
         self.keys.is_empty() && self.whole.is_empty() && self.calls.is_empty() && !self.ends_run()
     }
 
+    /// Drops the costly needs if they followed a guess. The next run shows whether they are real.
+    fn certain(mut self) -> Self {
+        if !self.keys.is_empty() || !self.calls.is_empty() {
+            self.exclusive = false;
+            if std::mem::take(&mut self.is_too_large) {
+                self.whole.clear();
+            }
+        }
+        self
+    }
+
     fn ends_run(&self) -> bool {
         self.exclusive || self.rerun || self.is_too_large
     }
@@ -267,7 +278,7 @@ impl Workspace {
         if !is_offloaded && scratch.total_len() > LACKS_MIN {
             reclaim::later(scratch);
         }
-        (!self.run.needs_thread).then(|| std::mem::take(&mut self.run.needs))
+        (!self.run.needs_thread).then(|| std::mem::take(&mut self.run.needs).certain())
     }
 
     fn run_commands(&mut self, scratch: &mut Keyspace, tick: Tick) {

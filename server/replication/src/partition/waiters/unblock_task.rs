@@ -151,14 +151,7 @@ impl PartitionState {
                 continue;
             }
             if has_lease && !wanted.writes {
-                // Under the lease, a read can be attempted without a proposal.
-                let reply = wanted.attempt(self, now, id);
-                if !blocking::is_null(&reply) {
-                    let reply = SubBatchOutcome::Applied(Replies::one(reply));
-                    self.waiters.answer(id, reply, &mut self.keyspace);
-                } else {
-                    self.waiters.note_empty_attempt(id, &mut self.keyspace);
-                }
+                self.attempt_read(id, &wanted, now);
                 continue;
             }
             if wanted.request_id.is_some() || has_request_ids {
@@ -194,6 +187,16 @@ impl PartitionState {
             done,
         };
         Step::Round { ids, homes, sub_batch, outcome }
+    }
+
+    /// Attempts a read without a proposal, which the lease allows.
+    fn attempt_read(&mut self, id: u64, wanted: &super::BlockedCommand, now: UnixMs) {
+        let reply = wanted.attempt(self, now, id);
+        if blocking::is_null(&reply) {
+            self.waiters.note_empty_attempt(id, &mut self.keyspace);
+        } else {
+            self.waiters.answer(id, SubBatchOutcome::Applied(Replies::one(reply)), &mut self.keyspace);
+        }
     }
 
     /// The blocked commands that are worth an attempt now, in the order of their arrival.
