@@ -15,6 +15,7 @@
 pub mod compare;
 pub mod cores;
 pub mod cpu;
+pub mod distributed;
 pub mod figures;
 pub mod generator;
 pub mod hitratio;

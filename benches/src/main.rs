@@ -7,7 +7,7 @@ use benches::generator::Mix;
 use benches::hitratio::trace::{Synthetic, Trace};
 use benches::hitratio::{self, Contestant};
 use benches::target::{Target, resolve};
-use benches::{cores, load, memory, messages, near, operate, reconnect, scale, stream, together, types};
+use benches::{cores, distributed, load, memory, messages, near, operate, reconnect, scale, stream, together, types};
 use clap::{Args, Parser, Subcommand};
 use std::error::Error;
 use std::fmt::Display;
@@ -32,6 +32,12 @@ enum Command {
     Cluster(ClusterArguments),
     /// Prints how throughput and lock contention scale with cores
     Cores(Cores),
+    /// Prints what transactions on several partitions cost on five nodes, beside the same on one partition
+    Distributed {
+        /// Rounds
+        #[arg(long, default_value_t = 5)]
+        rounds: usize,
+    },
     /// Replays a trace as a look-aside cache and prints hit ratios at equal resident memory
     Hitratio(HitRatio),
     /// Prints client latency while a node evicts, expires, deletes large values, and sends snapshots to a new node
@@ -358,6 +364,9 @@ fn main() -> ExitCode {
         Command::Cluster(arguments) => cluster(&arguments),
         Command::Cores(Cores { cores, operations, json }) => {
             cores::cores(&cores, operations).map_err(Into::into).and_then(|report| show(&report, json.as_deref()))
+        }
+        Command::Distributed { rounds } => {
+            distributed::compare(rounds.max(1)).map_err(Into::into).and_then(|report| show(&report, None))
         }
         Command::Hitratio(arguments) => hit_ratio(&arguments),
         Command::Load(arguments) => load(&arguments),
