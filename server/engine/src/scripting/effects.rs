@@ -25,6 +25,8 @@ pub struct Effects {
     options: CommandOptions,
     /// Whether a request id will precede the sub-batch's commands, if there are any.
     has_request_id: bool,
+    /// The number of request ids that will follow them.
+    later_request_ids: u64,
     /// Whether the sub-batch has recorded a message.
     has_published: bool,
 }
@@ -40,6 +42,7 @@ impl Effects {
             batch: BytesMut::new(),
             options: CommandOptions::default(),
             has_request_id: false,
+            later_request_ids: 0,
             has_published: false,
         }
     }
@@ -68,11 +71,12 @@ impl Effects {
         }
     }
 
-    /// Records that the sub-batch begins with a request id, which takes a position in the entry and so counts for the
-    /// seeds.
-    pub fn note_request_id(&mut self) {
-        self.has_request_id = true;
-        self.commands += 1;
+    /// Records a request id, which takes a position in the entry and so counts for the seeds. One that `is_first` in its
+    /// sub-batch precedes the effects; the others follow them.
+    pub fn note_request_id(&mut self, is_first: bool) {
+        self.has_request_id |= is_first;
+        self.commands += u64::from(is_first);
+        self.later_request_ids += u64::from(!is_first);
     }
 
     /// The position after the commands so far, for [`Effects::truncate`].
@@ -98,9 +102,10 @@ impl Effects {
         if std::mem::take(&mut self.has_published) && self.batch.is_empty() {
             self.note(&SETTLE, CommandOptions::default(), Args::new(b"0", &[(0, 0), (0, 1)]));
         }
-        if std::mem::take(&mut self.has_request_id) && self.batch.is_empty() {
+        if std::mem::take(&mut self.has_request_id) && self.batch.is_empty() && self.later_request_ids == 0 {
             self.commands -= 1;
         }
+        self.commands += std::mem::take(&mut self.later_request_ids);
         self.batch.split().freeze()
     }
 

@@ -322,8 +322,8 @@ impl Progress {
     /// Handles a request id, which identifies the commands that follow it.
     fn begin_request(&mut self, state: &mut PartitionState, request: (RequestId, Answer<'_>), is_in_log: bool) {
         self.end_request(state);
-        if let (Some(effects), 0) = (&mut self.effects, self.next.1) {
-            effects.note_request_id();
+        if let Some(effects) = &mut self.effects {
+            effects.note_request_id(self.next.1 == 0);
         }
         let is_ours = is_in_log && state.tracked_requests.awaits(request.0);
         self.tracked = is_ours.then(|| TrackedReplies::new(request, self.out.len()));

@@ -249,6 +249,7 @@ mod tests {
     use super::*;
     use crate::partition::entry::{Membership, StoredMembership};
     use crate::partition::testing::encode;
+    use crate::partition::{RecoveredOutcome, Replies};
     use larder_base::feature_level::FeatureLevel;
     use larder_base::ids::{ClientId, PartitionId};
     use larder_engine::internal::request_id::{Answer, RequestId};
@@ -345,6 +346,38 @@ mod tests {
                 let (ours, theirs) = (state.keyspace.digest(), follower.lock().keyspace.digest());
                 prop_assert_eq!(ours, theirs, "{:?}", sub_batches);
             }
+        }
+    }
+
+    /// A round of blocked commands is executed speculatively if it shares an entry with a script.
+    #[tokio::test]
+    async fn each_request_of_a_speculative_round_has_its_own_outcome() {
+        for starts_with_id in [false, true] {
+            let (leader, follower) = (partition(), partition());
+            let mut state = follower.lock();
+            (state.role, state.level) = (Role::Follower(None), FeatureLevel::NEWEST);
+            drop(state);
+            let trackers =
+                [1, 2].map(|number| follower.track_outcome(RequestId { client: ClientId(number), number }, 1).unwrap());
+            let mut round = bytes::BytesMut::new();
+            if !starts_with_id {
+                round.extend_from_slice(&encode(&["rpop", "l"]));
+            }
+            for tracker in &trackers {
+                tracker.request_id.encode(&mut round, Scope::Own, Answer::Follows);
+                round.extend_from_slice(&encode(&["lpop", "l"]));
+            }
+            // SPOP shows whether both replicas count the positions alike.
+            let random = "for i = 1, 99 do redis.call('sadd', 's', i) end redis.call('spop', 's', 50)";
+            let batches = vec![encode(&["rpush", "l", "a", "b", "c"]), round.freeze(), encode(&["eval", random, "0"])];
+            assert!(follower.apply_rest(&[first(&leader, 0, batches)]).unwrap());
+            for (tracker, element) in trackers.iter().zip([b"$1\r\na\r\n", b"$1\r\nb\r\n"]) {
+                let outcome = tracker.recovered_outcome(None).await.1;
+                let is_own = |replies: &Replies| replies.len() == 1 && replies.get(0) == element;
+                assert!(matches!(&outcome, RecoveredOutcome::Applied(replies) if is_own(replies)), "{outcome:?}");
+            }
+            let digest = leader.lock().keyspace.digest();
+            assert_eq!(digest, follower.lock().keyspace.digest());
         }
     }
 

@@ -15,6 +15,7 @@ use larder_engine::exec::encoded_batch::BatchReader;
 use larder_engine::internal::request_id::{Answer, RequestId};
 use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
+use std::ops::Range;
 use std::sync::Arc;
 
 /// Longer replies are not put into the log.
@@ -91,27 +92,51 @@ pub(crate) fn collected(bytes: &[u8], ends: SmallVec<[u32; 4]>) -> Replies {
     Replies { bytes: Bytes::copy_from_slice(bytes), ends, ..Replies::default() }
 }
 
-/// Prefixes the effects of each sub-batch that had a request id with that id and its replies.
+/// Adds the request ids of each sub-batch to its effects, each with its replies.
 pub(crate) fn sign(commands: &[Bytes], changes: Vec<Bytes>, applied: &Applied) -> Vec<Bytes> {
     let with_replies = changes.into_iter().zip(commands).zip(&applied.0);
-    let signed = with_replies.map(|((changes, batch), result)| {
-        let mut reader = BatchReader::new(batch);
-        let first = reader.next_command().ok().flatten();
-        let request_id = first.and_then(|command| RequestId::read(command.spec, command.args));
-        let Some((request_id, _)) = request_id.filter(|_| !changes.is_empty()) else { return changes };
-        let mut out = BytesMut::new();
-        let scope = encoded_batch::scope(&changes);
-        match result {
-            Ok(replies) if replies.bytes.len() <= GIVEN_BYTES_MAX => {
-                let ends: Vec<u8> = replies.ends.iter().flat_map(|end| end.to_le_bytes()).collect();
-                request_id.encode(&mut out, scope, Answer::Given(&ends, &replies.bytes));
-            }
-            _ => request_id.encode(&mut out, scope, Answer::Lost),
-        }
-        out.extend_from_slice(&changes);
-        out.freeze()
+    let signed = with_replies.map(|((changes, batch), result)| match result {
+        Ok(replies) => sign_sub_batch(batch, changes, replies),
+        Err(_) => changes,
     });
     signed.collect()
+}
+
+/// A request id at the start of `batch` precedes the effects. The others, in a round of blocked commands, follow them.
+/// [`Effects`](larder_engine::scripting::effects::Effects) counts their positions in the same way.
+fn sign_sub_batch(batch: &[u8], changes: Bytes, replies: &Replies) -> Bytes {
+    // Each request id, with the positions of its commands.
+    let mut requests: SmallVec<[(RequestId, Range<usize>); 1]> = SmallVec::new();
+    let (mut reader, mut count, mut leading) = (BatchReader::new(batch), 0, 0);
+    while let Ok(Some(command)) = reader.next_command() {
+        if let Some((request_id, _)) = RequestId::read(command.spec, command.args) {
+            leading += usize::from(count == 0 && requests.is_empty());
+            requests.push((request_id, count..count));
+        } else {
+            count += 1;
+            requests.last_mut().into_iter().for_each(|(_, positions)| positions.end = count);
+        }
+    }
+    if requests.is_empty() || changes.is_empty() && requests.len() == leading {
+        return changes;
+    }
+    let scope = encoded_batch::scope(if changes.is_empty() { batch } else { &changes });
+    let offset = |position: usize| position.checked_sub(1).map_or(0, |before| replies.ends[before]);
+    let put = |out: &mut BytesMut, (request_id, positions): &(RequestId, Range<usize>)| {
+        let start = offset(positions.start);
+        let bytes = &replies.bytes[start as usize..offset(positions.end) as usize];
+        if bytes.len() > GIVEN_BYTES_MAX {
+            return request_id.encode(out, scope, Answer::Lost);
+        }
+        let ends: Vec<u8> =
+            replies.ends[positions.clone()].iter().flat_map(|end| (end - start).to_le_bytes()).collect();
+        request_id.encode(out, scope, Answer::Given(&ends, bytes));
+    };
+    let mut out = BytesMut::new();
+    requests[..leading].iter().for_each(|request| put(&mut out, request));
+    out.extend_from_slice(&changes);
+    requests[leading..].iter().for_each(|request| put(&mut out, request));
+    out.freeze()
 }
 
 /// A sub-batch in flight to a remote leader. This node's replica tracks its outcome until this is dropped.
