@@ -1,6 +1,9 @@
-//! A client of a surviving node gets every reply, even if the leader of its keys is killed before replying.
+//! A client of a surviving node gets every reply, even if the leader of its keys is killed before replying, and
+//! whether or not its node has a replica of them.
 
 use cluster_tests::process::{Client, Cluster, Value, wait_until};
+use larder_protocol::slot_of;
+use rustix::process::Signal;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -20,6 +23,10 @@ struct Counter {
 
 impl Counter {
     fn start(address: SocketAddr, name: String) -> Self {
+        Self::with(address, name, count)
+    }
+
+    fn with(address: SocketAddr, name: String, count: fn(&mut Client, &str, i64) -> Result<i64, String>) -> Self {
         let (stop, rounds) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
         let (ended, done) = (Arc::clone(&stop), Arc::clone(&rounds));
         let thread = thread::spawn(move || {
@@ -45,6 +52,11 @@ impl Counter {
             rounds if rounds >= until => Ok(()),
             rounds => Err(format!("{rounds} of {until}")),
         });
+    }
+
+    fn finish(self) {
+        self.stop.store(true, Ordering::Relaxed);
+        self.thread.join().expect("every answer was the next number");
     }
 }
 
@@ -78,6 +90,27 @@ fn count(client: &mut Client, key: &str, turn: i64) -> Result<i64, String> {
         },
         _ => client.command(&[b"EVAL", b"return redis.call('INCR', KEYS[1])", b"1", key.as_bytes()]),
     };
+    integer(reply)
+}
+
+/// Counts the length of a list up.
+fn push(client: &mut Client, key: &str, _: i64) -> Result<i64, String> {
+    integer(client.words(&format!("LPUSH {key} element")))
+}
+
+/// Passes the number of the turn through a queue that is otherwise empty.
+fn push_and_pop(client: &mut Client, key: &str, turn: i64) -> Result<i64, String> {
+    match integer(client.words(&format!("LPUSH {key} {turn}")))? {
+        1 => {}
+        length => return Err(format!("the queue has {length} elements")),
+    }
+    match client.words(&format!("BLPOP {key} 10")) {
+        Ok(Value::Array(Some(popped))) => popped[1].text().parse().map_err(|_| format!("{popped:?}")),
+        other => Err(format!("{other:?}")),
+    }
+}
+
+fn integer(reply: std::io::Result<Value>) -> Result<i64, String> {
     match reply {
         Ok(Value::Integer(number)) => Ok(number),
         Ok(other) => Err(format!("{other:?}")),
@@ -97,11 +130,72 @@ fn a_killed_leader_costs_no_answer_at_the_other_nodes() {
         counters.iter().for_each(|counter| counter.progress(200));
         cluster[killed].kill();
         counters.iter().for_each(|counter| counter.progress(200));
-        for Counter { stop, thread, .. } in counters {
-            stop.store(true, Ordering::Relaxed);
-            thread.join().expect("every answer was the next number");
-        }
+        counters.into_iter().for_each(Counter::finish);
         cluster[killed].start_again();
         cluster.wait_ready();
     }
+}
+
+/// Waits until five nodes hold their shares of the 36 replicas, and lead their shares of the 12 partitions.
+fn wait_balanced(cluster: &Cluster) {
+    wait_until("the cluster is balanced", 2 * LIMIT, || {
+        let mut shares = Vec::new();
+        for node in 0..cluster.len() {
+            let (_, metrics) = cluster[node].http("/metrics").map_err(|error| error.to_string())?;
+            let gauge = |name: &str| metrics.lines().find_map(|line| line.strip_prefix(name)?.parse::<u32>().ok());
+            shares.push(["larder_partitions_held ", "larder_partitions_led "].map(|name| gauge(name).unwrap_or(0)));
+        }
+        let is_even = shares.iter().all(|[held, led]| *held >= 7 && *led >= 2);
+        let replicas: u32 = shares.iter().map(|[held, _]| held).sum();
+        if is_even && replicas == 36 { Ok(()) } else { Err(format!("{shares:?}")) }
+    });
+}
+
+/// Strikes a leader while nodes without a replica forward writes, transactions, scripts and blocking commands to it.
+fn no_answer_is_lost_without_a_replica(strike: fn(&mut Cluster, usize)) {
+    let mut cluster = Cluster::start(5, &[]);
+    wait_balanced(&cluster);
+    let ranges = cluster.slots(0).unwrap();
+    let victim = cluster.foremost_leader();
+    let (mut counters, mut waiting) = (Vec::new(), Vec::new());
+    for range in ranges.iter().filter(|range| range.ports[0] == cluster[victim].ports().cluster) {
+        let mut tags = (0..).map(|number| format!("{{{number}}}"));
+        let tag = tags.find(|tag| (range.start..=range.end).contains(&slot_of(tag.as_bytes()))).unwrap();
+        // Two of these nodes have no replica of the slot.
+        for node in (0..5).filter(|node| *node != victim) {
+            for (kind, count) in [count, count, push, push_and_pop].into_iter().enumerate() {
+                counters.push(Counter::with(cluster[node].address(), format!("{tag}{node}:{kind}"), count));
+            }
+            waiting.push((node, format!("{tag}{node}:idle")));
+        }
+    }
+    // The counters get out of step, so that each kind of command is in flight.
+    counters.iter().enumerate().for_each(|(number, counter)| counter.progress(KEYS + number as u64));
+    let workers = waiting.iter().map(|(node, key)| {
+        let mut worker = Client::connect(cluster[*node].address(), LIMIT).unwrap();
+        worker.queue(&[b"BLPOP", key.as_bytes(), b"0"]);
+        worker.flush().unwrap();
+        worker
+    });
+    let workers: Vec<Client> = workers.collect();
+    counters.iter().for_each(|counter| counter.progress(KEYS));
+    strike(&mut cluster, victim);
+    counters.iter().for_each(|counter| counter.progress(2));
+    counters[0].progress(5 * KEYS);
+    for (mut worker, (node, key)) in workers.into_iter().zip(waiting) {
+        assert_eq!(push(&mut cluster[node].connect().unwrap(), &key, 0), Ok(1));
+        let popped = worker.read().unwrap();
+        assert!(matches!(&popped, Value::Array(Some(popped)) if popped[1].text() == "element"), "{key}: {popped:?}");
+    }
+    counters.into_iter().for_each(Counter::finish);
+}
+
+#[test]
+fn a_killed_leader_costs_no_answer_at_nodes_without_a_replica() {
+    no_answer_is_lost_without_a_replica(|cluster, node| cluster[node].kill());
+}
+
+#[test]
+fn a_paused_leader_costs_no_answer_at_nodes_without_a_replica() {
+    no_answer_is_lost_without_a_replica(|cluster, node| cluster[node].signal(Signal::STOP));
 }

@@ -80,6 +80,8 @@ impl FeatureLevel {
     pub const EARLY_LIMITS: Self = Self(3);
     /// Nodes exchange reports to agree on the node that Sentinel clients are given.
     pub const SENTINEL_REPORTS: Self = Self(3);
+    /// Every replica records the outcomes of shared request ids, and leaders answer queries for them.
+    pub const SHARED_OUTCOMES: Self = Self(3);
     /// A running node may change the addresses that it advertises.
     pub const ADDRESS_CHANGES: Self = Self(3);
     /// A script may run tentatively while keys are not merged, and is rolled back if it leaves its slot.

@@ -2,12 +2,12 @@
 //! connection's batch for one partition; it is forwarded to the partition's leader.
 
 use super::hang_detector;
-use super::routes::{Forward, ForwardKind, Forwarder, LeaderChange, Reads};
+use super::routes::{Forward, ForwardKind, Forwarder, LeaderChange, OutcomeQuery, Reads};
 use crate::rpc::service;
 use bytes::{BufMut, Bytes, BytesMut};
 use larder_base::ids::{ClientId, NodeNo, PartitionId};
 use larder_engine::exec::encoded_batch;
-use larder_engine::internal::request_id::Answer;
+use larder_engine::internal::request_id::{Answer, RequestId};
 use larder_keyspace::transactions::TransactionId;
 use larder_peer::{CallError, Peers};
 use larder_replication::partition::{Lookups, Refusal, Replies, SubBatchOutcome};
@@ -41,6 +41,7 @@ pub fn encode_requests<'a>(requests: impl ExactSizeIterator<Item = &'a Forward> 
 fn put_request(out: &mut BytesMut, request: &Forward) {
     out.put_u16_le(request.partition.0);
     let (kind, session) = match request.kind {
+        ForwardKind::Outcome(query) => (11, query.request_id.client.0),
         // Version 0.1 does not know these four.
         ForwardKind::Fence { last, .. } => (10, last),
         ForwardKind::Run if request.request_id.is_some() => (7, request.client.0),
@@ -60,6 +61,12 @@ fn put_request(out: &mut BytesMut, request: &Forward) {
     out.put_u64_le(session);
     if let ForwardKind::ReplicaManager { replicas, .. } = request.kind {
         out.put_u32_le(replicas);
+    }
+    if let ForwardKind::Outcome(OutcomeQuery { request_id, term, first, last }) = request.kind {
+        out.put_u64_le(request_id.number);
+        out.put_u32_le(term);
+        out.put_u64_le(first);
+        out.put_u64_le(last);
     }
     if let ForwardKind::Fence { first, .. } = request.kind {
         out.put_u64_le(first);
@@ -118,6 +125,12 @@ fn read_request(reader: &mut Reader) -> Result<Forward, Malformed> {
         5 => ForwardKind::Unwait { session },
         6 => ForwardKind::ReplicaManager { session, replicas: reader.u32()?, timeout_ms: timeout(reader)? },
         10 => ForwardKind::Fence { first: reader.u64()?, last: session },
+        11 => ForwardKind::Outcome(OutcomeQuery {
+            request_id: RequestId { client: ClientId(session), number: reader.u64()? },
+            term: reader.u32()?,
+            first: reader.u64()?,
+            last: reader.u64()?,
+        }),
         13 => ForwardKind::CheckWatch { session, id: TransactionId::from_bytes(&reader.bytes()?).ok_or(Malformed)? },
         14 => ForwardKind::IsActive { id: TransactionId::from_bytes(&reader.bytes()?).ok_or(Malformed)? },
         _ => return Err(Malformed),
@@ -381,6 +394,12 @@ mod tests {
             ForwardKind::Unwait { session: 3 },
             ForwardKind::ReplicaManager { session: 3, replicas: 2, timeout_ms: Some(7) },
             ForwardKind::Fence { first: 4, last: 1 << 60 },
+            ForwardKind::Outcome(OutcomeQuery {
+                request_id: RequestId { client: ClientId(3), number: 5 }.shared(),
+                term: 2,
+                first: 4,
+                last: 6,
+            }),
         ] {
             let request = Forward {
                 partition: PartitionId(7),

@@ -105,11 +105,24 @@ pub enum ForwardKind {
         /// The last request id that it has abandoned.
         last: u64,
     },
+    /// Like `Fence`, but the reply is the outcome of a shared request.
+    Outcome(OutcomeQuery),
     /// Run the commands if no key that `session` watches has changed, and forget what it watches.
     Exec {
         /// As in `Watch`.
         session: u64,
     },
+}
+
+/// Asks a leader for the outcome of a shared request whose reply was lost.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct OutcomeQuery {
+    pub request_id: RequestId,
+    /// The last term in which the request may enter the log.
+    pub term: u32,
+    /// The fence, as in [`ForwardKind::Fence`]. It covers the request.
+    pub first: u64,
+    pub last: u64,
 }
 
 /// The last known leader of a partition. This is soft state.

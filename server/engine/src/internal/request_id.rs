@@ -1,8 +1,8 @@
 //! RECEIPT: the request id at the start of a forwarded sub-batch, by which the origin node recovers the outcome if the
 //! leader is lost before it responds.
 //!
-//! That node's replica of the partition watches for it (`partition::tracked_requests`). For a script the log holds
-//! only its effects, so its replies are stored with the request id.
+//! That node's replica of the partition watches for it (`partition::tracked_requests`), or every replica does if the id
+//! is shared. For a script the log holds only its effects, so its replies are stored with the request id.
 
 use crate::exec::encoded_batch;
 use crate::exec::encoded_batch::CommandOptions;
@@ -11,6 +11,10 @@ use bytes::BytesMut;
 use larder_base::ids::ClientId;
 use larder_keyspace::Scope;
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
+use smallvec::SmallVec;
+
+/// The bit of a request's number that marks it as [shared](RequestId::is_shared).
+const SHARED: u64 = 1 << 63;
 
 /// RECEIPT client number [ends replies]
 pub static REQUEST_ID: CommandSpec = CommandSpec {
@@ -50,9 +54,27 @@ impl RequestId {
     /// The untracked id, which ends the scope of the previous one.
     pub const UNTRACKED: Self = Self { client: ClientId::NONE, number: 0 };
 
+    /// This id, marked as [shared](RequestId::is_shared).
+    #[must_use]
+    pub fn shared(self) -> Self {
+        Self { number: self.number | SHARED, ..self }
+    }
+
+    /// Whether every replica records the outcome, so that the origin node needs no replica of its own.
+    #[inline]
+    pub fn is_shared(self) -> bool {
+        self.number & SHARED != 0
+    }
+
+    /// Its position among all requests of its node, shared or not.
+    #[inline]
+    pub fn sequence(self) -> u64 {
+        self.number & !SHARED
+    }
+
     /// Appends the command to an encoded batch with this key scope.
     pub fn encode(self, out: &mut BytesMut, scope: Scope, answer: Answer<'_>) {
-        let (mut bytes, mut ranges) = (Vec::with_capacity(24), Vec::with_capacity(5));
+        let (mut bytes, mut ranges) = (SmallVec::<[u8; 64]>::new(), SmallVec::<[(u32, u32); 5]>::new());
         let mut put = |argument: &[u8]| {
             let start = bytes.len() as u32;
             bytes.extend_from_slice(argument);

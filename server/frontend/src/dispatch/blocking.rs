@@ -2,8 +2,8 @@
 //! them to the next leader when it changes.
 //!
 //! A wait that ends with a refusal has certainly done nothing, so it begins again at the next leader with the time that
-//! is left. If the leader is lost, the local replica knows whether the command was served
-//! ([`Dispatcher::recover_outcome`]). Where it does not, the answer is `-UNCERTAIN`: an element may have been taken.
+//! is left. If the leader is lost, outcome recovery finds out whether the command was served
+//! ([`Dispatcher::recover_outcome`]). Where it cannot, the answer is `-UNCERTAIN`: an element may have been taken.
 
 use super::Dispatcher;
 use super::followers::FollowerQuery;
@@ -171,7 +171,7 @@ impl Dispatcher {
         let left_ns = wait.deadline_ns.map(|deadline_ns| deadline_ns.saturating_sub(self.now().boot_ns));
         let timeout_ms = left_ns.map(|left_ns| left_ns.div_ceil(1_000_000));
         let client = ClientId::new(self.routes.topology().me, wait.client.id);
-        let trace = wait.wanted.writes().then(|| self.trace_for(&wait.partition, client)).flatten();
+        let trace = wait.wanted.writes().then(|| self.trace_wait(&wait.partition, client)).flatten();
         let request = (wait.partition.id(), batch, trace.as_ref());
         let (mut there, mut outcome) = self.begin_remote_wait(leader, request, timeout_ms, kind);
         let why = tokio::select! {
@@ -197,7 +197,7 @@ impl Dispatcher {
 }
 
 impl Dispatcher {
-    /// Resolves the outcome of a remote wait. If it was lost, the local replica knows whether the command was served.
+    /// Resolves the outcome of a remote wait. If it was lost, finds out whether the command was served.
     async fn find_outcome(
         &self,
         outcome: Result<SubBatchOutcome, RecvError>,

@@ -54,18 +54,26 @@ impl Fencing {
 }
 
 impl Dispatcher {
+    /// The first and last number of a fence that covers the traced sub-batch, and all that were lost before.
+    pub(super) fn abandon(&self, trace: &OutcomeTracker) -> (u64, u64) {
+        let mut question = self.fencing.questions[trace.partition().id().index()].lock();
+        question.last_lost = question.last_lost.max(trace.request_id.sequence());
+        (self.fencing.first, question.last_lost)
+    }
+
     /// The term and index of a log entry after which the traced sub-batch can no longer appear. If there is none yet,
     /// requests a fence from the leader, if one is known.
     pub(super) fn fence(&self, partition: &Partition, trace: &OutcomeTracker) -> Option<(u64, u64)> {
         let shared = &self.fencing.questions[partition.id().index()];
         let mut question = shared.lock();
         // The fence of an earlier term does not bind a later leader.
-        let covers =
-            |fenced: &ConfirmedFence| fenced.last >= trace.request_id.number && fenced.term >= u64::from(trace.term);
+        let covers = |fenced: &ConfirmedFence| {
+            fenced.last >= trace.request_id.sequence() && fenced.term >= u64::from(trace.term)
+        };
         if let Some(fenced) = question.answer.filter(covers) {
             return Some((fenced.term, fenced.index));
         }
-        question.last_lost = question.last_lost.max(trace.request_id.number);
+        question.last_lost = question.last_lost.max(trace.request_id.sequence());
         if question.is_under_way {
             return None;
         }

@@ -17,6 +17,7 @@ mod key_merge;
 mod keys;
 mod memory_gate;
 pub(crate) mod merge;
+mod outcome_query;
 mod outcome_recovery;
 pub(crate) mod pieces;
 mod progress;

@@ -2,14 +2,16 @@
 //!
 //! The local replica knows the outcome as soon as another leader has committed an entry ([`OutcomeTracker`]), or the
 //! current leader has fenced the write ([`fencing`](super::fencing)). So the write is acknowledged or sent again, and
-//! the client sees neither an error nor a duplicate effect.
+//! the client sees neither an error nor a duplicate effect. A node without a replica asks the leader instead
+//! ([`outcome_query`](super::outcome_query)).
 
 use super::Dispatcher;
 use super::route::RoutedBatch;
+use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::ClientId;
 use larder_base::planted::{Bug, planted};
 use larder_engine::internal::request_id::RequestId;
-use larder_replication::partition::{OutcomeTracker, Partition, RecoveredOutcome, Replies};
+use larder_replication::partition::{OutcomeTracker, Partition, RecoveredOutcome, Replies, Sharing};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -30,11 +32,25 @@ impl Dispatcher {
 
     /// Like `trace`, for a sub-batch of the connection `client`.
     pub(crate) fn trace_for(&self, partition: &Arc<Partition>, client: ClientId) -> Option<OutcomeTracker> {
+        self.track(partition, client, Sharing::IfNeeded)
+    }
+
+    /// Like `trace_for`, for a blocking command. Rebalancing may remove the local replica while it waits.
+    pub(super) fn trace_wait(&self, partition: &Arc<Partition>, client: ClientId) -> Option<OutcomeTracker> {
+        self.track(partition, client, Sharing::Always)
+    }
+
+    fn track(&self, partition: &Arc<Partition>, client: ClientId, sharing: Sharing) -> Option<OutcomeTracker> {
         if client == ClientId::NONE {
             return None;
         }
         let request_id = RequestId { client, number: self.tracked_requests.fetch_add(1, Ordering::Relaxed) };
-        partition.track_outcome(request_id, self.routes.term(partition.id()))
+        let term = self.routes.term(partition.id());
+        // A solo partition has term 0, and records no outcomes.
+        match term > 0 && self.node.level() >= FeatureLevel::SHARED_OUTCOMES {
+            true => Some(partition.track_or_share(request_id, term, sharing, self.env.boot_ns)),
+            false => partition.track_outcome(request_id, term),
+        }
     }
 
     /// Recovers the outcome of a sub-batch whose reply was lost. Replies for which `counts` is false are not final
@@ -49,8 +65,26 @@ impl Dispatcher {
             return RecoveredOutcome::Lost;
         }
         let until_ns = self.now().boot_ns + WAIT_NS;
+        let local = match trace.is_local() {
+            true => self.recover_locally(&trace, &counts, until_ns).await,
+            false => RecoveredOutcome::Unknown,
+        };
+        let (RecoveredOutcome::Unknown, Some(sent_ns)) = (&local, trace.shared_at_ns) else { return local };
+        match Box::pin(self.query_outcome(&trace, sent_ns, until_ns)).await {
+            RecoveredOutcome::Applied(replies) if !counts(&replies) => RecoveredOutcome::Lost,
+            outcome => outcome,
+        }
+    }
+
+    /// Polls the local replica until it knows the outcome, or until boot time `until_ns`.
+    async fn recover_locally(
+        &self,
+        trace: &OutcomeTracker,
+        counts: impl Fn(&Replies) -> bool,
+        until_ns: u64,
+    ) -> RecoveredOutcome {
         loop {
-            match trace.recovered_outcome(self.fence(trace.partition(), &trace)).await {
+            match trace.recovered_outcome(self.fence(trace.partition(), trace)).await {
                 (true, RecoveredOutcome::Applied(replies)) if !counts(&replies) => return RecoveredOutcome::Lost,
                 (false, RecoveredOutcome::Applied(replies)) if !counts(&replies) => {}
                 (_, RecoveredOutcome::Open) => {}

@@ -3,7 +3,7 @@
 use super::progress::LeaderPosition;
 use super::run::EncodedBatch;
 use super::watch::{EXPIRY_PAUSE, EXPIRY_PAUSES_MAX, WatchRefusal, WatchedKeys};
-use super::{ClockReading, Dispatcher, fencing};
+use super::{ClockReading, Dispatcher, fencing, outcome_query};
 use futures::future::BoxFuture;
 use futures::future::join_all;
 use larder_base::feature_level::FeatureLevel;
@@ -157,6 +157,7 @@ impl Dispatcher {
                 SubBatchOutcome::Refused(Refusal::NoReplica)
             }
             ForwardKind::Exec { session } => self.serve_exec(&partition, (from, session), &batch, now).await,
+            ForwardKind::Outcome(query) => outcome_query::serve(&partition, from, query, batch.term_max).await,
             ForwardKind::Fence { first, last } => {
                 fencing::serve(&partition, Fence { node: from, first, last }, batch.term_max).await
             }

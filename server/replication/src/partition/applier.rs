@@ -64,7 +64,7 @@ struct Progress {
     is_full: bool,
     /// Whether a script of the current sub-batch was rolled back, so that the commands behind it are skipped.
     skips_rest: bool,
-    /// The current sub-batch, if this node forwarded it to the leader.
+    /// The current sub-batch, if this replica keeps its outcome.
     tracked: Option<TrackedReplies>,
 }
 
@@ -136,10 +136,10 @@ impl TrackedReplies {
 
     /// Keeps the replies, and removes them from the output unless they are to be sent.
     fn end(self, reply: bool, out: &mut ReplyBuffer, state: &mut PartitionState) {
-        let replies = match self.given {
-            Some(given) => given,
+        let replies = match &self.given {
+            Some(given) => given.as_ref().map(|given| (&given.bytes[..], &given.ends[..])),
             None if self.incomplete => None,
-            None => Some(tracked_requests::collected(&out.as_slice()[self.start..], self.ends)),
+            None => Some((&out.as_slice()[self.start..], &self.ends[..])),
         };
         state.tracked_requests.keep(self.request_id, replies);
         if !reply {

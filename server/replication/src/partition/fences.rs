@@ -26,7 +26,7 @@ pub struct Fence {
 
 impl Fence {
     fn covers(&self, request_id: RequestId) -> bool {
-        request_id.client.node() == self.node && (self.first..=self.last).contains(&request_id.number)
+        request_id.client.node() == self.node && (self.first..=self.last).contains(&request_id.sequence())
     }
 }
 
@@ -39,13 +39,16 @@ pub(crate) struct Fences {
 }
 
 impl Fences {
-    fn put(&self, fence: Fence) {
+    /// Returns whether the fence covers any request id that was not fenced before.
+    fn put(&self, fence: Fence) -> bool {
         let mut all = self.all.lock();
         match all.iter_mut().find(|old| (old.node, old.first) == (fence.node, fence.first)) {
-            Some(old) => old.last = old.last.max(fence.last),
+            Some(old) if old.last >= fence.last => return false,
+            Some(old) => old.last = fence.last,
             None => all.push(fence),
         }
         self.any.store(true, Ordering::Release);
+        true
     }
 
     /// Whether a sub-batch with this request id must not enter the log.
@@ -81,10 +84,11 @@ impl Partition {
     /// Keeps the fenced sub-batches out of the log, unless the proposer has already taken them. Fenced blocked commands
     /// get no more attempts.
     pub async fn put_fence(&self, fence: Fence) {
-        self.fences.put(fence);
-        let mut guard = self.locked().await;
-        let state = &mut *guard;
-        state.waiters.shut_out(|request_id| fence.covers(request_id), &mut state.keyspace);
+        if self.fences.put(fence) {
+            let mut guard = self.locked().await;
+            let state = &mut *guard;
+            state.waiters.shut_out(|request_id| fence.covers(request_id), &mut state.keyspace);
+        }
     }
 }
 
@@ -124,6 +128,7 @@ mod tests {
         assert_eq!([49, 50, 100, 101].map(|number| shut_out(2, number)), [false, true, true, false]);
         assert_eq!([15, 50].map(|number| shut_out(3, number)), [true, false]);
         assert!(!fences.shut_out(RequestId::UNTRACKED));
+        assert_eq!([100, 101].map(|number| fences.shut_out(request_id(2, number).shared())), [true, false]);
     }
 
     #[test]

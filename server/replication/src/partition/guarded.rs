@@ -180,7 +180,7 @@ impl Partition {
             reader_index: None,
             solo_log: None,
             uncommitted: None,
-            tracked_requests: TrackedRequests::default(),
+            tracked_requests: TrackedRequests::new(env.boot_ns),
             waiters: Waiters::within(env),
             lock_queue: Default::default(),
             offload_in_progress: false,

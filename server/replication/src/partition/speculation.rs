@@ -75,6 +75,7 @@ impl PartitionState {
         match &entry.payload {
             Payload::Normal(mutations) if is_own && mutations.seed == uncommitted.entry.seed => {
                 self.applied = Some(entry.log_id);
+                self.tracked_requests.keep_given(&mutations.batches);
                 let Some(SpeculativeResults { applied, outbox, .. }) = self.uncommitted.take() else {
                     return Reconciliation::Other;
                 };
@@ -85,6 +86,7 @@ impl PartitionState {
             // There is no other replica to resync from.
             _ if self.is_sole_replica() || planted(Bug::LostScriptStays) => {
                 self.uncommitted = None;
+                self.tracked_requests.recent.clear();
                 Reconciliation::Other
             }
             _ => Reconciliation::Diverged,
@@ -249,7 +251,7 @@ mod tests {
     use super::*;
     use crate::partition::entry::{Membership, StoredMembership};
     use crate::partition::testing::encode;
-    use crate::partition::{RecoveredOutcome, Replies};
+    use crate::partition::{RecordedOutcome, RecoveredOutcome, Replies};
     use larder_base::feature_level::FeatureLevel;
     use larder_base::ids::{ClientId, PartitionId};
     use larder_engine::internal::request_id::{Answer, RequestId};
@@ -379,6 +381,20 @@ mod tests {
             let digest = leader.lock().keyspace.digest();
             assert_eq!(digest, follower.lock().keyspace.digest());
         }
+    }
+
+    /// The leader never applies the entry of a script, but is asked for its outcome if only the link was lost.
+    #[tokio::test]
+    async fn the_leader_records_the_outcome_of_a_script_at_the_commit() {
+        let (leader, request_id) = (partition(), RequestId { client: ClientId(1), number: 1 }.shared());
+        let mut batch = bytes::BytesMut::new();
+        request_id.encode(&mut batch, Scope::Own, Answer::Follows);
+        batch.extend_from_slice(&encode(&["eval", "return redis.call('incr', 'k')", "0"]));
+        let own = first(&leader, 1, vec![batch.freeze()]);
+        assert!(matches!(leader.recorded_outcome(request_id).await, RecordedOutcome::AbsentFor(_)));
+        leader.lock().reconcile_speculation(&own);
+        let outcome = leader.recorded_outcome(request_id).await;
+        assert!(matches!(&outcome, RecordedOutcome::Applied(replies) if replies.get(0) == b":1\r\n"), "{outcome:?}");
     }
 
     #[test]

@@ -3,9 +3,14 @@
 //! A forwarded sub-batch starts with a request id (`larder_engine::internal::request_id`), for which this node's
 //! replica of the partition watches. If the response is lost with the leader, the replica either has the replies or,
 //! once it has applied an entry of a later leader, knows that the sub-batch was lost. None of this is replicated state.
+//!
+//! A node that cannot rely on a replica of its own shares the request id. Every replica then records the outcome
+//! ([`RecentOutcomes`]), and the node asks the leader.
 
 use super::entry::{Applied, Entry};
 use super::guarded::{Partition, Role};
+use super::recent_outcomes::{RecentOutcomes, RecordedOutcome, ReplySlices};
+use super::state::PartitionState;
 use super::sub_batch::{Replies, SubBatchOutcome};
 use super::truncated::TruncatedEntry;
 use bytes::{Bytes, BytesMut};
@@ -34,32 +39,64 @@ pub enum RecoveredOutcome {
     Unknown,
 }
 
+/// When a request id is [shared](RequestId::is_shared).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Sharing {
+    /// If this node has no replica that could track the request.
+    IfNeeded,
+    /// In any case: the request may outlast this node's replica.
+    Always,
+}
+
 /// The forwarded sub-batches that await a response.
-#[derive(Default)]
 pub(crate) struct TrackedRequests {
     sent: FxHashMap<RequestId, Option<RecoveredOutcome>>,
     /// Truncated entries that this replica proposed as leader.
     discarded: Vec<TruncatedEntry>,
+    /// The outcomes of shared requests, from any node.
+    pub recent: RecentOutcomes,
 }
 
 impl TrackedRequests {
-    /// Whether this node waits for the answer to a sub-batch.
+    pub fn new(boot_ns: fn() -> u64) -> Self {
+        Self { sent: FxHashMap::default(), discarded: Vec::new(), recent: RecentOutcomes::new(boot_ns) }
+    }
+
+    /// Whether this replica keeps the replies to a sub-batch.
     #[inline]
     pub fn awaits(&self, request_id: RequestId) -> bool {
-        !self.sent.is_empty() && self.sent.contains_key(&request_id)
+        request_id.is_shared() || !self.sent.is_empty() && self.sent.contains_key(&request_id)
     }
 
     /// Keeps the replies to an applied sub-batch. A blocked command may be applied several times.
-    pub fn keep(&mut self, request_id: RequestId, replies: Option<Replies>) {
+    pub fn keep(&mut self, request_id: RequestId, replies: Option<ReplySlices<'_>>) {
+        if request_id.is_shared() {
+            self.recent.record(request_id, replies);
+        }
         if let Some(outcome) =
             self.sent.get_mut(&request_id).filter(|outcome| !matches!(outcome, Some(RecoveredOutcome::Unknown)))
         {
-            *outcome = Some(replies.map_or(RecoveredOutcome::Unknown, RecoveredOutcome::Applied));
+            *outcome = Some(replies.map(collected).map_or(RecoveredOutcome::Unknown, RecoveredOutcome::Applied));
+        }
+    }
+
+    /// Keeps the replies that are stored in a committed entry whose effects this replica already holds.
+    pub fn keep_given(&mut self, batches: &[Bytes]) {
+        for batch in batches {
+            let mut reader = BatchReader::new(batch);
+            while let Ok(Some(command)) = reader.next_command() {
+                if let Some((request_id, answer)) = RequestId::read(command.spec, command.args)
+                    && self.awaits(request_id)
+                {
+                    self.keep(request_id, given(answer).as_ref().map(|given| (&given.bytes[..], &given.ends[..])));
+                }
+            }
         }
     }
 
     /// Marks all outcomes as unknown, because entries were skipped or the keyspace was replaced.
     pub fn lose_track(&mut self) {
+        self.recent.clear();
         self.sent.values_mut().for_each(|outcome| *outcome = Some(RecoveredOutcome::Unknown));
         for discarded in self.discarded.drain(..) {
             discarded.waiting.answer_all(|| SubBatchOutcome::Uncertain);
@@ -88,8 +125,8 @@ pub(crate) fn given(answer: Answer<'_>) -> Option<Replies> {
 }
 
 /// Replies that were collected while a sub-batch was applied.
-pub(crate) fn collected(bytes: &[u8], ends: SmallVec<[u32; 4]>) -> Replies {
-    Replies { bytes: Bytes::copy_from_slice(bytes), ends, ..Replies::default() }
+fn collected((bytes, ends): ReplySlices<'_>) -> Replies {
+    Replies { bytes: Bytes::copy_from_slice(bytes), ends: SmallVec::from_slice(ends), ..Replies::default() }
 }
 
 /// Adds the request ids of each sub-batch to its effects, each with its replies.
@@ -139,11 +176,15 @@ fn sign_sub_batch(batch: &[u8], changes: Bytes, replies: &Replies) -> Bytes {
     out.freeze()
 }
 
-/// A sub-batch in flight to a remote leader. This node's replica tracks its outcome until this is dropped.
+/// A sub-batch in flight to a remote leader. This node's replica, if any, tracks its outcome until this is dropped.
 pub struct OutcomeTracker {
     pub request_id: RequestId,
     /// The last term in which it may enter the log.
     pub term: u32,
+    /// If the request id is shared, a boot time before it was sent.
+    pub shared_at_ns: Option<u64>,
+    /// Whether this node's replica tracks it.
+    is_local: bool,
     partition: Arc<Partition>,
 }
 
@@ -156,7 +197,18 @@ impl std::fmt::Debug for OutcomeTracker {
 impl Drop for OutcomeTracker {
     fn drop(&mut self) {
         let request_id = self.request_id;
-        self.partition.run_or_defer(move |state| drop(state.tracked_requests.sent.remove(&request_id)));
+        if self.is_local {
+            self.partition.run_or_defer(move |state| drop(state.tracked_requests.sent.remove(&request_id)));
+        }
+    }
+}
+
+impl PartitionState {
+    /// Whether this replica can learn the outcome of a sub-batch that is appended in `term` at the latest.
+    fn can_track(&self, term: u32) -> bool {
+        let follows = matches!(self.role, Role::Follower(_)) && self.level >= FeatureLevel::REQUEST_IDS;
+        // Terms restart in a new generation. Entries of the old one would wrongly show the sub-batch as lost.
+        follows && self.applied().is_none_or(|id| id.leader_id.term <= u64::from(term))
     }
 }
 
@@ -164,15 +216,38 @@ impl Partition {
     /// Starts tracking a sub-batch that is about to be forwarded, and that may be appended in `term` at the latest.
     /// `None` if this replica cannot learn its outcome.
     pub fn track_outcome(self: &Arc<Self>, request_id: RequestId, term: u32) -> Option<OutcomeTracker> {
-        let mut state = self.enter()?;
-        let follows = matches!(state.role, Role::Follower(_)) && state.level >= FeatureLevel::REQUEST_IDS;
-        // Terms restart in a new generation. Entries of the old one would wrongly show the sub-batch as lost.
-        let is_later = state.applied().is_some_and(|id| id.leader_id.term > u64::from(term));
-        (follows && !is_later).then(|| {
+        self.enter().filter(|state| state.can_track(term))?.tracked_requests.sent.insert(request_id, None);
+        Some(OutcomeTracker { request_id, term, shared_at_ns: None, is_local: true, partition: Arc::clone(self) })
+    }
+
+    /// Like [`Partition::track_outcome`], but the request id is shared as `sharing` says.
+    pub fn track_or_share(
+        self: &Arc<Self>,
+        request_id: RequestId,
+        term: u32,
+        sharing: Sharing,
+        boot_ns: fn() -> u64,
+    ) -> OutcomeTracker {
+        // A replica that has applied nothing waits for a snapshot, and would lose track then.
+        let local = self.enter().filter(|state| state.can_track(term) && state.applied.is_some());
+        let is_local = local.is_some();
+        let is_shared = sharing == Sharing::Always || !is_local;
+        let request_id = if is_shared { request_id.shared() } else { request_id };
+        if let Some(mut state) = local {
             state.tracked_requests.sent.insert(request_id, None);
-            drop(state);
-            OutcomeTracker { request_id, term, partition: Arc::clone(self) }
-        })
+        }
+        OutcomeTracker {
+            request_id,
+            term,
+            shared_at_ns: is_shared.then(boot_ns),
+            is_local,
+            partition: Arc::clone(self),
+        }
+    }
+
+    /// What this replica has recorded about a shared request.
+    pub async fn recorded_outcome(&self, request_id: RequestId) -> RecordedOutcome {
+        self.locked().await.tracked_requests.recent.find(request_id)
     }
 }
 
@@ -180,6 +255,11 @@ impl OutcomeTracker {
     /// The partition that the sub-batch is for.
     pub fn partition(&self) -> &Partition {
         &self.partition
+    }
+
+    /// Whether this node's replica tracks the sub-batch.
+    pub fn is_local(&self) -> bool {
+        self.is_local
     }
 
     /// Whether the outcome is final, and the outcome as this node's replica knows it now. `fence`, if known, is the
@@ -326,6 +406,35 @@ mod tests {
             matches!(late.recovered_outcome(None).await, (false, RecoveredOutcome::Unknown)),
             "the items came from elsewhere"
         );
+    }
+
+    #[tokio::test]
+    async fn every_replica_records_the_outcome_of_a_shared_request() {
+        let (origin, leader, other) = (partition(Role::Absent), partition(Role::Leader), follower());
+        let tracker = origin.track_or_share(request_id(1), 1, Sharing::IfNeeded, || 7);
+        assert_eq!((tracker.request_id.is_shared(), tracker.shared_at_ns, tracker.is_local()), (true, Some(7), false));
+        let entry = entry(1, 1, vec![sub_batch(tracker.request_id, &[0, 1, 5]), sub_batch(request_id(2), &[1])]);
+        for (replica, reply) in [(&leader, true), (&other, false)] {
+            apply(replica, &entry, reply);
+            let RecordedOutcome::Applied(replies) = replica.recorded_outcome(tracker.request_id).await else {
+                panic!("it was applied");
+            };
+            assert_eq!((&replies.bytes[..], &replies.ends[..]), (&b"+OK\r\n:2\r\n$1\r\n2\r\n"[..], &[5, 9, 16][..]));
+            drop(replica.lock().reset());
+            assert!(matches!(replica.recorded_outcome(tracker.request_id).await, RecordedOutcome::AbsentFor(_)));
+        }
+    }
+
+    #[test]
+    fn a_follower_shares_only_what_it_may_fail_to_track() {
+        let own = follower();
+        let track = |sharing| {
+            let tracker = own.track_or_share(request_id(1), 1, sharing, || 0);
+            (tracker.is_local(), tracker.request_id.is_shared())
+        };
+        assert_eq!(track(Sharing::IfNeeded), (false, true), "it waits for a snapshot");
+        apply(&own, &entry(1, 1, Vec::new()), false);
+        assert_eq!([Sharing::IfNeeded, Sharing::Always].map(track), [(true, false), (true, true)]);
     }
 
     /// A script's replies are in the log, beside its effects.

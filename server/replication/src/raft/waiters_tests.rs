@@ -2,14 +2,17 @@
 
 use super::Start;
 use super::tests::{TokioGroup, Wire, propose, replica, start, until};
-use crate::partition::testing::partition;
+use crate::partition::testing::{encode, partition};
 use crate::partition::waiters::tests::{channel, element, text, ticket, wanted};
-use crate::partition::{Refusal, Role, SubBatchOutcome, Ticket, WaitStart};
+use crate::partition::{BlockedCommand, RecordedOutcome, Refusal, Role, SubBatchOutcome, Ticket, WaitStart};
+use bytes::BytesMut;
 use futures::FutureExt;
 use futures::future::ready;
 use larder_base::clock;
 use larder_base::feature_level::FeatureLevel;
-use larder_base::ids::NodeNo;
+use larder_base::ids::{ClientId, NodeNo};
+use larder_engine::internal::request_id::{Answer, RequestId};
+use larder_keyspace::Scope;
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -92,6 +95,35 @@ async fn a_leader_serves_in_order_and_moves_those_who_wait_on() {
     let late = ticket(next.partition(), &["blpop", "e", "0"]);
     assert_eq!(text(late.outcome(run_or_defer, never()).await.0), "*-1\r\n");
     until(|| (next.partition().waiting() == (0, 0)).then_some(())).await;
+    for group in groups {
+        group.stop().await;
+    }
+}
+
+/// A replica that was added or has resynced during a long wait must still be able to tell its outcome.
+#[tokio::test]
+async fn all_replicas_learn_that_a_shared_request_still_waits() {
+    let wire = Arc::new(Wire::default());
+    let groups = three(&wire).await;
+    let led = leader(&groups).await;
+    let request_id = RequestId { client: ClientId::new(NodeNo(4), 1), number: 1 }.shared();
+    let mut batch = BytesMut::new();
+    request_id.encode(&mut batch, Scope::Own, Answer::Follows);
+    batch.extend_from_slice(&encode(&["blpop", "a", "0"]));
+    let mut blocked = BlockedCommand::read(batch.freeze()).unwrap().unwrap();
+    let WaitStart::Waits(_ticket) = led.partition().wait(&mut blocked, clock::unix_ms(), clock::boot_ns()) else {
+        panic!("the list is empty");
+    };
+    let all_have = |expected: &[u8]| {
+        let has = |group: &Arc<TokioGroup>| {
+            let outcome = group.partition().lock().tracked_requests.recent.find(request_id);
+            matches!(outcome, RecordedOutcome::Applied(replies) if replies.bytes == expected)
+        };
+        groups.iter().all(has).then_some(())
+    };
+    until(|| all_have(b"")).await;
+    propose(led.partition(), &["rpush", "a", "x"]).await;
+    until(|| all_have(element("a", "x").as_bytes())).await;
     for group in groups {
         group.stop().await;
     }

@@ -222,6 +222,12 @@ impl Waiters {
         }
     }
 
+    /// The shared request ids of the commands that have no attempt in flight, oldest first.
+    pub fn shared_request_ids(&self) -> impl Iterator<Item = RequestId> {
+        let idle = self.waiting.values().filter(|waiter| !waiter.under_way);
+        idle.filter_map(|waiter| waiter.wanted.request_id).filter(|request_id| request_id.is_shared())
+    }
+
     /// Removes the commands whose request ids their node has abandoned. An attempt in flight is the last one.
     pub fn shut_out(&mut self, is_given_up: impl Fn(RequestId) -> bool, keyspace: &mut Keyspace) {
         let is_given_up = |waiter: &Waiter| waiter.wanted.request_id.is_some_and(&is_given_up);

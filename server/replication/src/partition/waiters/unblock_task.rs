@@ -5,6 +5,7 @@ use super::queue::Waiters;
 use crate::partition::Refusal;
 use crate::partition::{ANY_TERM, Partition, PartitionState, Replies, Role, SubBatch, SubBatchOutcome};
 use bytes::BytesMut;
+use futures::FutureExt;
 use futures::future::join_all;
 use larder_base::clock::UnixMs;
 use larder_base::env::Env;
@@ -13,6 +14,7 @@ use larder_base::planted::{Bug, planted};
 use larder_engine::exec::encoded_batch;
 use larder_engine::internal::request_id::{Answer, RequestId};
 use larder_engine::spec::blocking;
+use larder_keyspace::Scope;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,6 +25,10 @@ const ROUND_COMMANDS_MAX: usize = 256;
 /// Pause after a round was refused, so that it is not proposed again and again while this replica still counts as the
 /// leader.
 const REFUSED_PAUSE: Duration = Duration::from_millis(10);
+
+/// Interval at which the log gets the shared request ids of the commands that are still blocked, and how many at most.
+const RENEWAL_PERIOD: Duration = Duration::from_secs(5);
+const RENEWAL_COMMANDS_MAX: usize = 2048;
 
 /// How long a node may take to answer before its clients are skipped, and the pause before it is asked again.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
@@ -55,7 +61,12 @@ enum Step {
 }
 
 async fn run(partition: Arc<Partition>, wake: Arc<Notify>, env: Env) {
+    let (mut renewal, mut is_renewal_due) = ((env.sleep)(RENEWAL_PERIOD), false);
     loop {
+        if std::mem::take(&mut is_renewal_due) || (&mut renewal).now_or_never().is_some() {
+            renew_request_ids(&partition).await;
+            renewal = (env.sleep)(RENEWAL_PERIOD);
+        }
         let (step, has_open_turns) = {
             let mut state = partition.locked().await;
             (state.next_step(&partition), state.waiters.has_open_turns())
@@ -63,7 +74,11 @@ async fn run(partition: Arc<Partition>, wake: Arc<Notify>, env: Env) {
         match step {
             Step::Exit => return,
             Step::Wait if has_open_turns => _ = env.timeout(super::queue::TURN, wake.notified()).await,
-            Step::Wait => wake.notified().await,
+            Step::Wait => tokio::select! {
+                biased;
+                () = wake.notified() => {}
+                () = &mut renewal => is_renewal_due = true,
+            },
             Step::Round { ids, homes, sub_batch, outcome } => {
                 if !homes.is_empty() && !is_still_wanted(&partition, &ids, &homes, env).await {
                     continue;
@@ -82,6 +97,38 @@ async fn run(partition: Arc<Partition>, wake: Arc<Notify>, env: Env) {
             }
         }
     }
+}
+
+/// Logs the shared request ids of blocked commands, without the commands: each replica records that they are not served
+/// yet. A command may wait for days, longer than a replica exists or remembers (`partition::recent_outcomes`). No round
+/// may overtake this, so the unblock task waits for it.
+async fn renew_request_ids(partition: &Partition) {
+    let (encoded, term_max) = {
+        let state = partition.locked().await;
+        let mut request_ids = state.waiters.shared_request_ids().take(RENEWAL_COMMANDS_MAX).peekable();
+        if state.role != Role::Leader || request_ids.peek().is_none() {
+            return;
+        }
+        // Speculative execution leaves out a leading request id that has no effects.
+        let mut encoded = BytesMut::new();
+        for request_id in [RequestId::UNTRACKED].into_iter().chain(request_ids) {
+            request_id.encode(&mut encoded, Scope::Nothing, Answer::Follows);
+        }
+        (encoded, state.term)
+    };
+    let (done, outcome) = oneshot::channel();
+    let (encoded, client) = (encoded.freeze(), ClientId::NONE);
+    partition.propose(SubBatch {
+        encoded,
+        count: 0,
+        grows: false,
+        scripts: false,
+        watch: None,
+        client,
+        term_max,
+        done,
+    });
+    drop(outcome.await);
 }
 
 /// Probes the origin nodes of a round. Cancels the round if a node does not answer, or has reported that a client is
