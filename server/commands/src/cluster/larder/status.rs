@@ -495,7 +495,7 @@ mod tests {
     fn commands_that_needed_several_slots_are_counted_and_shown_as_text() {
         let name = |key: &[u8]| KeyName::shortened(0, key, 8);
         let example = Example { command: "RENAME".into(), keys: vec![name(b"a\nb"), name(b"a long name")] };
-        let report = |commands, example| SeveralSlotsReport { commands, example };
+        let report = |commands, example| SeveralSlotsReport { commands, example, ..SeveralSlotsReport::default() };
         let shown = |report, may_see: fn(&KeyName) -> bool| SeveralSlots::new(report, may_see).to_string();
         let needed = "of the last day needed keys of several slots";
         assert_eq!(shown(report(0, None), |_| true), format!("no command {needed}"));
