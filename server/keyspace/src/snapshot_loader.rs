@@ -25,8 +25,8 @@ pub struct SnapshotLoader {
     /// If set, only the keys of this partition are stored. The second element is the number of partitions.
     only: Option<(PartitionId, u16)>,
     begun: HashMap<(DatabaseNo, Vec<u8>), PartialItem>,
-    /// The encoded state of transactions, as far as it has arrived.
-    transactions: Vec<u8>,
+    /// The encoded state of transactions, as far as it has arrived. `None` if it is skipped.
+    transactions: Option<Vec<u8>>,
 }
 
 /// An item whose value is still missing fragments.
@@ -65,12 +65,24 @@ impl SnapshotLoader {
 
     /// Creates a loader that fills an empty `keyspace`, which may have any extent.
     pub fn into(keyspace: Keyspace) -> Self {
-        Self { keyspace, only: None, begun: HashMap::new(), transactions: Vec::new() }
+        Self { keyspace, only: None, begun: HashMap::new(), transactions: Some(Vec::new()) }
     }
 
     /// Creates a loader that keeps only the keys of `partition`, from a snapshot with the keys of all `partitions`.
     pub fn only(keyspace: Keyspace, partition: PartitionId, partitions: u16) -> Self {
-        Self { only: Some((partition, partitions)), ..Self::into(keyspace) }
+        Self { only: Some((partition, partitions)), ..Self::of_items(keyspace) }
+    }
+
+    /// Creates a loader that skips the state of transactions, which is valid only in the partition that it is from. It
+    /// can thus load the snapshots of several partitions.
+    pub fn of_items(keyspace: Keyspace) -> Self {
+        Self { transactions: None, ..Self::into(keyspace) }
+    }
+
+    /// Takes the items that are complete, so that a snapshot can be converted without holding all of it.
+    pub fn take_complete(&mut self) -> Keyspace {
+        let empty = Keyspace::new(self.keyspace.seed());
+        std::mem::replace(&mut self.keyspace, empty)
     }
 
     /// Memory of the items that are complete.
@@ -86,9 +98,7 @@ impl SnapshotLoader {
     /// class).
     pub fn load(&mut self, snapshot_part: &[u8], tick: Tick) -> Result<(), MalformedPart> {
         if let [TRANSACTIONS, fragment @ ..] = snapshot_part {
-            if self.only.is_none_or(|(partition, _)| partition == PartitionId(0)) {
-                self.transactions.extend_from_slice(fragment);
-            }
+            self.transactions.iter_mut().for_each(|bytes| bytes.extend_from_slice(fragment));
             return Ok(());
         }
         let reader = PartReader::new(snapshot_part)?;
@@ -153,7 +163,8 @@ impl SnapshotLoader {
     /// # Errors
     /// If fragments of a value are missing.
     pub fn finish(mut self) -> Result<Keyspace, MalformedPart> {
-        self.keyspace.transactions = Transactions::decode(&self.transactions).ok_or(MalformedPart)?;
+        self.keyspace.transactions =
+            Transactions::decode(&self.transactions.unwrap_or_default()).ok_or(MalformedPart)?;
         if self.begun.is_empty() { Ok(self.keyspace) } else { Err(MalformedPart) }
     }
 }

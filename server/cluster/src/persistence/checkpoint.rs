@@ -3,7 +3,7 @@
 use crate::replicas::manager::ReplicaManager;
 use bytes::BytesMut;
 use larder_base::feature_level::FeatureLevel;
-use larder_base::ids::PartitionId;
+use larder_base::ids::{PartitionId, ReplicaId};
 use larder_base::planted::{Bug, planted};
 use larder_keyspace::KeyspaceShape;
 use larder_metadata::MetadataState;
@@ -13,12 +13,14 @@ use larder_persist::checkpoint::{
 };
 use larder_persist::restart_marker::Marker;
 use larder_persist::wal::{Wal, remove, segments};
-use larder_replication::partition::snapshot_reader::SnapshotReader;
-use larder_replication::persistence_hooks::checkpoint_reader::{CheckpointObstacle, ReaderPurpose};
+use larder_replication::partition::{Partition, SnapshotReader};
+use larder_replication::persistence_hooks::checkpoint_reader::{
+    CheckpointObstacle, CheckpointReader, ReaderPurpose, open_solo_readers,
+};
 use larder_replication::persistence_hooks::raft_state::RaftState;
 use larder_replication::persistence_hooks::recorder::progress;
 use openraft::AsyncRuntime;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -44,6 +46,10 @@ const BUSY_AT_END_MAX: Duration = Duration::from_secs(2);
 const GENTLE_WAIT: Duration = Duration::from_secs(60);
 /// Maximum number of attempts if keys are merged or split during the checkpoint.
 const ATTEMPTS: usize = 10;
+/// Later attempts read one partition at a time, which retains fewer old versions.
+const ATTEMPTS_TOGETHER: usize = 3;
+/// How long a single node waits for an instant at which no transaction is half applied.
+const STRICT_WAIT: Duration = Duration::from_secs(2);
 
 /// How urgent a checkpoint is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,6 +72,23 @@ enum SectionOutcome {
     Nothing,
     /// Keys were merged or split meanwhile.
     Interrupted,
+}
+
+/// A replica whose snapshot reader is open.
+struct OpenReplica {
+    id: PartitionId,
+    position: Position,
+    raft: Option<RaftState>,
+    reader: SnapshotReader,
+}
+
+/// Whether a backup has the partition's snapshot reader, and keeps it. Only a background checkpoint waits for that.
+fn waits_for_backup(partition: &Partition, urgency: CheckpointUrgency) -> bool {
+    let mut state = partition.lock();
+    if urgency != CheckpointUrgency::Gentle {
+        state.close_export();
+    }
+    state.has_export()
 }
 
 impl<RT: AsyncRuntime> ReplicaManager<RT> {
@@ -121,7 +144,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
     ) -> Result<u64, CheckpointError> {
         let path = data_dir.join(FILE_NAME);
         let cluster = state.cluster.as_ref().map(|cluster| cluster.id).unwrap_or_default();
-        for _ in 0..ATTEMPTS {
+        for attempt in 0..ATTEMPTS {
             let mut writer = CheckpointWriter::create(&path, cluster)?;
             let changes = self.host.wal.get().map(|wal| WalPrefix::begin(wal, self.slots.len())).transpose();
             let changes = changes.map_err(|source| CheckpointError::Io { path: path.clone(), source })?;
@@ -130,7 +153,9 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
             if urgency == CheckpointUrgency::Gentle {
                 writer.be_gentle();
             }
-            let Some(is_carried_over) = self.save_all(&mut writer, state, urgency)? else {
+            // Nothing changes during the last checkpoint.
+            let opens_together = urgency != CheckpointUrgency::Last && attempt < ATTEMPTS_TOGETHER;
+            let Some(is_carried_over) = self.save_all(&mut writer, state, urgency, opens_together)? else {
                 std::thread::sleep(POLL_PERIOD * 10);
                 continue;
             };
@@ -176,10 +201,20 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         writer: &mut CheckpointWriter,
         state: &MetadataState,
         urgency: CheckpointUrgency,
+        opens_together: bool,
     ) -> Result<Option<bool>, CheckpointError> {
         let (mut shapes, mut is_carried_over) = (Vec::<(PartitionId, KeyspaceShape)>::new(), false);
+        let mut together = VecDeque::from(if opens_together { self.open_together(urgency)? } else { Vec::new() });
         for id in (0..self.slots.len() as u16).map(PartitionId) {
-            match self.save_one(writer, state, id, urgency)? {
+            let opened = match together.pop_front_if(|opened| opened.id == id) {
+                None => self.open_one(id, urgency)?,
+                opened => opened,
+            };
+            let outcome = match opened {
+                Some(opened) => self.save_one(writer, opened, &together, urgency)?,
+                None => self.carry_over_section(writer, state, id)?,
+            };
+            match outcome {
                 // Replicas that stopped in the middle of a merge or split resume from that point.
                 SectionOutcome::Written(shape)
                     if urgency == CheckpointUrgency::Last
@@ -197,72 +232,114 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         Ok((urgency != CheckpointUrgency::Last || !shapes.iter().any(has_changed)).then_some(is_carried_over))
     }
 
-    fn save_one(
-        &self,
-        writer: &mut CheckpointWriter,
-        state: &MetadataState,
-        id: PartitionId,
-        urgency: CheckpointUrgency,
-    ) -> Result<SectionOutcome, CheckpointError> {
-        let begun_at = Instant::now();
+    /// Opens all replicas of a single node at one instant. Returns none on other nodes: followers lag by different
+    /// amounts, so their states would not fit together anyway.
+    fn open_together(&self, urgency: CheckpointUrgency) -> Result<Vec<OpenReplica>, CheckpointError> {
+        let (all, mut begun_at) = (self.routes.partitions(), Instant::now());
+        while begun_at.elapsed() < BUSY_MAX {
+            self.check_not_aborted(urgency)?;
+            let begun: Vec<_> = self.slots.iter().map(|slot| *slot.begun.lock()).collect();
+            match open_solo_readers(all, begun_at.elapsed() < STRICT_WAIT) {
+                Ok(readers) => {
+                    let each = all.iter().zip(begun).zip(readers);
+                    let opened = each.map(|((it, begun), reader)| self.describe(it.id(), begun, reader, urgency));
+                    return Ok(opened.flatten().collect());
+                }
+                Err(CheckpointObstacle::Busy) => {
+                    if all.iter().filter(|partition| waits_for_backup(partition, urgency)).count() > 0 {
+                        begun_at = Instant::now();
+                    }
+                    std::thread::sleep(POLL_PERIOD);
+                }
+                Err(CheckpointObstacle::NotHere) => break,
+            }
+        }
+        Ok(Vec::new())
+    }
+
+    /// Opens a replica. `None` if it is not in memory.
+    fn open_one(&self, id: PartitionId, urgency: CheckpointUrgency) -> Result<Option<OpenReplica>, CheckpointError> {
+        let mut begun_at = Instant::now();
         let busy_max = if urgency == CheckpointUrgency::Last { BUSY_AT_END_MAX } else { BUSY_MAX };
         loop {
             self.check_not_aborted(urgency)?;
-            let begun = *self.slots[id.index()].begun.lock();
-            let (applied, mut reader) =
-                match self.partition(id).open_checkpoint_reader(urgency == CheckpointUrgency::Last) {
-                    Ok(opened) => opened,
-                    Err(why)
-                        if (why == CheckpointObstacle::Busy || self.is_beginning(id))
-                            && begun_at.elapsed() < busy_max =>
-                    {
-                        if urgency != CheckpointUrgency::Gentle || begun_at.elapsed() > GENTLE_WAIT {
-                            self.partition(id).request_reader(ReaderPurpose::Saving);
-                        }
-                        std::thread::sleep(POLL_PERIOD);
-                        continue;
-                    }
-                    Err(CheckpointObstacle::Busy | CheckpointObstacle::NotHere) => {
-                        return self.carry_over_section(writer, state, id);
-                    }
-                };
-            let Some((generation, replica)) = begun.filter(|_| *self.slots[id.index()].begun.lock() == begun) else {
-                // The replica was replaced by another one.
-                continue;
-            };
-            self.startup_checkpoint().inspect(|stored| stored.outlive(id));
-            let is_final = urgency == CheckpointUrgency::Last;
-            let group = self.group(id).filter(|group| (group.generation(), group.replica()) == (generation, replica));
-            let captured =
-                group.zip(applied).map(|(group, last)| group.capture((last, reader.membership().clone()), is_final));
-            // Otherwise a snapshot is about to replace the items, and another checkpoint has to follow.
-            let is_complete = captured.as_ref().is_none_or(Option::is_some);
-            self.wal().filter(|_| !is_complete).inspect(|wal| wal.note_gap(id));
-            let mut raft = captured.flatten();
-            if let Some(raft) = raft.as_mut().filter(|_| is_final && planted(Bug::TailIsNotStored)) {
-                raft.entries.retain(|entry| entry.log_id <= raft.applied);
+            if waits_for_backup(self.partition(id), urgency) {
+                begun_at = Instant::now();
             }
-            let position = Position {
-                map_epoch: reader.shape().map_epoch,
-                generation,
-                applied: progress(generation, applied).1,
-                saved_ms: self.host.env.unix_ms(),
-                is_final: is_final && is_complete,
-                is_logged: self.wal().is_some() && is_complete,
-                has_gap: !is_complete,
-            };
-            let replica = SectionHeader { id, position, raft: raft.as_ref() };
-            let is_whole = write_replica(writer, replica, &mut reader, |work, waited| {
-                if urgency == CheckpointUrgency::Gentle
-                    && self.partition(id).lock().keyspace.snapshot_backlog_bytes() < BACKLOG_BYTES_GENTLE
-                {
-                    let rests = if self.partition(id).is_reader_requested(ReaderPurpose::Sending) { 1 } else { RESTS };
-                    std::thread::sleep((work * rests + waited).min(REST_MAX));
+            let begun = *self.slots[id.index()].begun.lock();
+            match self.partition(id).open_checkpoint_reader(urgency == CheckpointUrgency::Last) {
+                Ok(reader) => {
+                    if let Some(opened) = self.describe(id, begun, reader, urgency) {
+                        return Ok(Some(opened));
+                    }
                 }
-                self.check_not_aborted(urgency)
-            })?;
-            return Ok(if is_whole { SectionOutcome::Written(reader.shape()) } else { SectionOutcome::Interrupted });
+                Err(why)
+                    if (why == CheckpointObstacle::Busy || self.is_beginning(id)) && begun_at.elapsed() < busy_max =>
+                {
+                    if urgency != CheckpointUrgency::Gentle || begun_at.elapsed() > GENTLE_WAIT {
+                        self.partition(id).request_reader(ReaderPurpose::Saving);
+                    }
+                    std::thread::sleep(POLL_PERIOD);
+                }
+                Err(CheckpointObstacle::Busy | CheckpointObstacle::NotHere) => return Ok(None),
+            }
         }
+    }
+
+    /// Adds the position and the Raft state to a reader that was just opened. `None` if the replica is no longer the
+    /// one that had `begun` before.
+    fn describe(
+        &self,
+        id: PartitionId,
+        begun: Option<(u32, ReplicaId)>,
+        (applied, reader): CheckpointReader,
+        urgency: CheckpointUrgency,
+    ) -> Option<OpenReplica> {
+        let (generation, replica) = begun.filter(|_| *self.slots[id.index()].begun.lock() == begun)?;
+        self.startup_checkpoint().inspect(|stored| stored.outlive(id));
+        let is_final = urgency == CheckpointUrgency::Last;
+        let group = self.group(id).filter(|group| (group.generation(), group.replica()) == (generation, replica));
+        let captured =
+            group.zip(applied).map(|(group, last)| group.capture((last, reader.membership().clone()), is_final));
+        // Otherwise a snapshot is about to replace the items, and another checkpoint has to follow.
+        let is_complete = captured.as_ref().is_none_or(Option::is_some);
+        self.wal().filter(|_| !is_complete).inspect(|wal| wal.note_gap(id));
+        let mut raft = captured.flatten();
+        if let Some(raft) = raft.as_mut().filter(|_| is_final && planted(Bug::TailIsNotStored)) {
+            raft.entries.retain(|entry| entry.log_id <= raft.applied);
+        }
+        let position = Position {
+            map_epoch: reader.shape().map_epoch,
+            generation,
+            applied: progress(generation, applied).1,
+            saved_ms: self.host.env.unix_ms(),
+            is_final: is_final && is_complete,
+            is_logged: self.wal().is_some() && is_complete,
+            has_gap: !is_complete,
+        };
+        Some(OpenReplica { id, position, raft, reader })
+    }
+
+    /// Writes a replica, while the readers of the `waiting` ones are open, too.
+    fn save_one(
+        &self,
+        writer: &mut CheckpointWriter,
+        OpenReplica { id, position, raft, mut reader }: OpenReplica,
+        waiting: &VecDeque<OpenReplica>,
+        urgency: CheckpointUrgency,
+    ) -> Result<SectionOutcome, CheckpointError> {
+        let open = || waiting.iter().map(|it| it.id).chain([id]).map(|id| self.partition(id));
+        let replica = SectionHeader { id, position, raft: raft.as_ref() };
+        let is_whole = write_replica(writer, replica, &mut reader, |work, waited| {
+            if urgency == CheckpointUrgency::Gentle
+                && open().all(|partition| partition.lock().keyspace.snapshot_backlog_bytes() < BACKLOG_BYTES_GENTLE)
+            {
+                let is_requested = open().any(|partition| partition.is_reader_requested(ReaderPurpose::Sending));
+                std::thread::sleep((work * if is_requested { 1 } else { RESTS } + waited).min(REST_MAX));
+            }
+            self.check_not_aborted(urgency)
+        })?;
+        Ok(if is_whole { SectionOutcome::Written(reader.shape()) } else { SectionOutcome::Interrupted })
     }
 
     /// Whether a partition is about to start with items that exist nowhere else.

@@ -280,8 +280,11 @@ impl StartupCheckpoint {
         // its own.
         let is_merged = sections[0].extent() == Some(Extent::All);
         let is_part = shape.extent == Extent::Own && (is_merged || file.is_adopted());
-        let mut arriving =
-            if is_part { SnapshotLoader::only(empty, partition, partitions) } else { SnapshotLoader::into(empty) };
+        let mut arriving = match () {
+            () if is_part => SnapshotLoader::only(empty, partition, partitions),
+            () if sections.len() > 1 || file.is_adopted() => SnapshotLoader::of_items(empty),
+            () => SnapshotLoader::into(empty),
+        };
         for section in &sections {
             for frame in file.frames(section)? {
                 let frame = frame?;

@@ -178,6 +178,7 @@ impl Partition {
             membership: StoredMembership::default(),
             before_resync: None,
             reader_index: None,
+            export: None,
             solo_log: None,
             uncommitted: None,
             tracked_requests: TrackedRequests::new(env.boot_ns),

@@ -10,6 +10,7 @@ mod contention;
 pub mod entry;
 mod event_stream;
 mod execute;
+mod export;
 mod fences;
 pub(crate) mod guarded;
 mod lock_check;

@@ -47,6 +47,9 @@ impl Partition {
             {
                 let mut state = self.locked().await;
                 let is_behind = state.applied.is_none_or(|id| id.index < index) && !planted(Bug::OldItemsAreTaken);
+                if !is_behind {
+                    state.close_export();
+                }
                 if state.reader_index.is_some() || is_behind {
                     return None;
                 }

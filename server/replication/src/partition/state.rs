@@ -53,6 +53,8 @@ pub struct PartitionState {
     pub(crate) before_resync: Option<SnapshotMeta>,
     /// The log index of the open snapshot reader; `None` if none is open.
     pub(crate) reader_index: Option<u64>,
+    /// Set if the snapshot reader is that of a backup.
+    pub(super) export: Option<super::export::Export>,
     /// Where a solo partition logs what it changes.
     pub solo_log: Option<Box<SoloLog>>,
     /// Speculative effects, executed here or received in a snapshot, whose entry is not committed yet.

@@ -1,7 +1,7 @@
 //! Opens snapshot readers for the thread that writes checkpoints.
 
 use crate::partition::entry::LogId;
-use crate::partition::{Partition, Role, SnapshotReader};
+use crate::partition::{Partition, PartitionState, Role, SnapshotReader};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -21,14 +21,40 @@ pub enum ReaderPurpose {
     Sending,
 }
 
+/// A snapshot reader, and the last applied entry (`None` if the replica has no log).
+pub type CheckpointReader = (Option<LogId>, SnapshotReader);
+
+/// Opens the snapshot readers of all partitions at one instant, so that they have no command by half. Fails with
+/// [`CheckpointObstacle::NotHere`] unless all are solo. With `is_strict`, a transaction that has committed and is not
+/// applied everywhere is an obstacle, too: then the items are consistent even without the state of transactions.
+pub fn open_solo_readers(all: &[Arc<Partition>], is_strict: bool) -> Result<Vec<CheckpointReader>, CheckpointObstacle> {
+    if all.iter().any(|partition| partition.role() != Role::Solo) {
+        return Err(CheckpointObstacle::NotHere);
+    }
+    // Partitions are locked in this order everywhere.
+    let states: Option<Vec<_>> = all.iter().map(|partition| partition.enter()).collect();
+    let mut states = states.ok_or(CheckpointObstacle::Busy)?;
+    let is_decided = |id| states.iter().any(|state| state.keyspace.transactions().decision_of(id).is_some());
+    let is_busy = |state: &PartitionState| {
+        state.role != Role::Solo
+            || state.reader_index.is_some()
+            || state.has_uncommitted()
+            || state.keyspace.extent().is_in_transit()
+            || is_strict && state.keyspace.transactions().lock_ids().any(is_decided)
+    };
+    if states.iter().any(|state| is_busy(state)) {
+        return Err(CheckpointObstacle::Busy);
+    }
+    let opened = all.iter().zip(&mut states).map(|(partition, state)| {
+        (state.applied.filter(|_| state.logs_alone()), SnapshotReader::open(partition, state))
+    });
+    Ok(opened.collect())
+}
+
 impl Partition {
-    /// Opens a snapshot reader, and returns it with the last applied entry (`None` if the replica has no log).
-    /// `is_last` marks the final checkpoint: the replica has stopped, and will not learn whether its last changes were
-    /// committed.
-    pub fn open_checkpoint_reader(
-        self: &Arc<Self>,
-        is_last: bool,
-    ) -> Result<(Option<LogId>, SnapshotReader), CheckpointObstacle> {
+    /// Opens a snapshot reader. `is_last` marks the final checkpoint: the replica has stopped, and will not learn
+    /// whether its last changes were committed.
+    pub fn open_checkpoint_reader(self: &Arc<Self>, is_last: bool) -> Result<CheckpointReader, CheckpointObstacle> {
         let mut state = self.lock();
         let is_here = match state.role {
             Role::Absent => state.is_stopped_solo,
@@ -72,7 +98,10 @@ mod tests {
     use super::*;
     use crate::partition::testing::partition;
     use bytes::BytesMut;
+    use larder_base::ids::{NodeNo, PartitionId};
     use larder_keyspace::Deadline;
+    use larder_keyspace::collections::limits::Limits;
+    use larder_keyspace::transactions::{Conditions, TransactionId};
 
     #[test]
     fn a_replica_is_saved_as_it_was_when_the_view_was_opened() {
@@ -93,6 +122,22 @@ mod tests {
         assert!(part.ends_with(b"kold"));
         drop(reader);
         assert!(solo.open_checkpoint_reader(true).is_ok() && !solo.is_reader_requested(ReaderPurpose::Saving));
+    }
+
+    #[test]
+    fn solo_readers_open_together_and_avoid_half_applied_transactions() {
+        let all = [partition(Role::Solo), partition(Role::Solo)];
+        let id = TransactionId { node: NodeNo(1), incarnation: 1, number: 1 };
+        let conditions = Conditions { now: 0, limits: Limits::DEFAULT };
+        all[1].lock().keyspace.transactions_mut().begin(id, PartitionId(0), conditions);
+        assert_eq!(open_solo_readers(&all, true).map(|readers| readers.len()), Ok(2));
+        all[0].lock().keyspace.transactions_mut().commit(id, Vec::new());
+        assert_eq!(open_solo_readers(&all, true).err(), Some(CheckpointObstacle::Busy));
+        assert!(open_solo_readers(&all, false).is_ok());
+
+        let _other = all[1].open_checkpoint_reader(false).unwrap();
+        assert_eq!(open_solo_readers(&all, false).err(), Some(CheckpointObstacle::Busy));
+        assert!(!all[0].lock().keyspace.has_open_snapshot());
     }
 
     #[test]

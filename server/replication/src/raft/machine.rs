@@ -125,6 +125,7 @@ impl<RT: AsyncRuntime> RaftStateMachine<GroupTypes<RT>> for Machine {
             // A replica that has applied nothing never leads, so no snapshot of it is needed.
             return Ok(None);
         }
+        state.close_export();
         let meta = state.snapshot_meta();
         // Waiting for a script's entry to commit could take forever: the commit may need the snapshot's receiver.
         if state.reader_index.is_some()
