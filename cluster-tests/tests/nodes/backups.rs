@@ -28,7 +28,7 @@ pub fn fill(client: &mut Client, keys: usize, value_bytes: usize) {
 }
 
 /// Runs `larder COMMAND FILE` at a node. Returns the exit code and all output.
-fn larder(command: &str, file: &Path, node: &Node, flags: &[&str]) -> (i32, String) {
+pub fn larder(command: &str, file: &Path, node: &Node, flags: &[&str]) -> (i32, String) {
     let address = node.address().to_string();
     let output = run_larder(&[&[command, file.to_str().unwrap(), "--node", &address], flags].concat()).unwrap();
     (output.status.code().unwrap(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
@@ -40,7 +40,7 @@ fn expect((code, output): (i32, String), wanted: i32, text: &str) {
 }
 
 /// A node that is a cluster of its own.
-fn lone(name: &str, directory: &Path, flags: &[&str]) -> Node {
+pub fn lone(name: &str, directory: &Path, flags: &[&str]) -> Node {
     let flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
     let mut node = Node::start(name, directory, NodeOptions { flags, ..NodeOptions::default() });
     node.wait_ready(LIMIT);
@@ -152,7 +152,11 @@ fn a_backup_has_each_key_once_while_keys_are_joined_and_its_node_dies() {
     backup.arg("backup").arg(&file).args(["--node", &cluster[0].address().to_string()]);
     let mut backup = backup.stdout(Stdio::null()).spawn().unwrap();
     wait_until("keys are being read", LIMIT, || {
-        ask(&cluster[0], "INFO commandstats").text().contains("cmdstat_scan").then_some(()).ok_or("no SCAN yet")
+        ask(&cluster[0], "INFO commandstats")
+            .text()
+            .contains("cmdstat_larder|snapshot")
+            .then_some(())
+            .ok_or("no snapshot yet")
     });
     for place in ["TOGETHER", "SPREAD"] {
         assert_eq!(ask(&cluster[1], &format!("LARDER KEYS {place}")).text(), "OK");

@@ -42,6 +42,7 @@ mod settings;
 mod shutdowns;
 mod tls;
 mod together;
+mod transfers;
 mod unix_sockets;
 mod unloaded;
 mod waiting;

@@ -3,7 +3,7 @@
 use super::file::{AUX, DATABASE, DEADLINE_MS, END, FUNCTION, READ_BYTES};
 use super::{Reader, Writer, crc64, valkey};
 use std::fs::{self, File};
-use std::io::{self, BufWriter, Read, Write};
+use std::io::{self, BufWriter, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
@@ -94,6 +94,17 @@ impl FileWriter {
         let mut writer = Writer::new(opcode);
         write(&mut writer);
         self.out.write_all(&writer.into_bytes())
+    }
+
+    /// The number of bytes written so far.
+    pub fn position(&mut self) -> io::Result<u64> {
+        self.out.stream_position()
+    }
+
+    /// Drops what was written after a [position](FileWriter::position).
+    pub fn truncate(&mut self, position: u64) -> io::Result<()> {
+        self.out.seek(SeekFrom::Start(position))?;
+        self.out.get_ref().set_len(position)
     }
 
     /// Adds an auxiliary field.

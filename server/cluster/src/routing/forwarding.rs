@@ -2,7 +2,7 @@
 //! connection's batch for one partition; it is forwarded to the partition's leader.
 
 use super::hang_detector;
-use super::routes::{Forward, ForwardKind, Forwarder, LeaderChange, OutcomeQuery, Reads};
+use super::routes::{Forward, ForwardKind, Forwarder, LeaderChange, OutcomeQuery, Reads, SnapshotStep};
 use crate::rpc::service;
 use bytes::{BufMut, Bytes, BytesMut};
 use larder_base::ids::{ClientId, NodeNo, PartitionId};
@@ -49,6 +49,10 @@ fn put_request(out: &mut BytesMut, request: &Forward) {
         ForwardKind::Wait { session, .. } if request.request_id.is_some() => (9, session),
         ForwardKind::CheckWatch { session, .. } => (13, session),
         ForwardKind::IsActive { .. } => (14, 0),
+        ForwardKind::Snapshot { step: SnapshotStep::Probe, .. } => (20, 0),
+        ForwardKind::Snapshot { step: SnapshotStep::OpenLocked, .. } => (21, 0),
+        ForwardKind::Snapshot { step: SnapshotStep::OpenMerged, .. } => (22, 0),
+        ForwardKind::Snapshot { step: SnapshotStep::Read(part), .. } => (23, part),
         ForwardKind::Run => (0, request.client.0),
         ForwardKind::Watch { session } => (1, session),
         ForwardKind::Unwatch { session } => (2, session),
@@ -74,7 +78,9 @@ fn put_request(out: &mut BytesMut, request: &Forward) {
     if let ForwardKind::Wait { timeout_ms, .. } | ForwardKind::ReplicaManager { timeout_ms, .. } = request.kind {
         out.put_u64_le(timeout_ms.unwrap_or(u64::MAX));
     }
-    if let ForwardKind::CheckWatch { id, .. } | ForwardKind::IsActive { id } = request.kind {
+    if let ForwardKind::CheckWatch { id, .. } | ForwardKind::IsActive { id } | ForwardKind::Snapshot { id, .. } =
+        request.kind
+    {
         out.put_bytes_value(&id.to_bytes());
     }
     out.put_u32_le(request.count);
@@ -133,6 +139,11 @@ fn read_request(reader: &mut Reader) -> Result<Forward, Malformed> {
         }),
         13 => ForwardKind::CheckWatch { session, id: TransactionId::from_bytes(&reader.bytes()?).ok_or(Malformed)? },
         14 => ForwardKind::IsActive { id: TransactionId::from_bytes(&reader.bytes()?).ok_or(Malformed)? },
+        20..=23 => {
+            let steps = [SnapshotStep::Probe, SnapshotStep::OpenLocked, SnapshotStep::OpenMerged];
+            let step = steps.get(usize::from(kind - 20)).copied().unwrap_or(SnapshotStep::Read(session));
+            ForwardKind::Snapshot { id: TransactionId::from_bytes(&reader.bytes()?).ok_or(Malformed)?, step }
+        }
         _ => return Err(Malformed),
     };
     let count = reader.u32()?;

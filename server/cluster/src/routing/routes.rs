@@ -71,6 +71,8 @@ pub enum ForwardKind {
     },
     /// Ask a coordinator whether it is still working on a transaction. The outcome is applied if it is.
     IsActive { id: TransactionId },
+    /// Work on the export of a partition that belongs to the cluster-wide snapshot `id`.
+    Snapshot { id: TransactionId, step: SnapshotStep },
     /// Forget what `session` watches.
     Unwatch {
         /// As in `Watch`.
@@ -123,6 +125,19 @@ pub struct OutcomeQuery {
     /// The fence, as in [`ForwardKind::Fence`]. It covers the request.
     pub first: u64,
     pub last: u64,
+}
+
+/// What [`ForwardKind::Snapshot`] asks for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SnapshotStep {
+    /// Whether an export could be opened.
+    Probe,
+    /// Open it, if the snapshot's transaction has locked the partition.
+    OpenLocked,
+    /// Open it, if the partition has all keys.
+    OpenMerged,
+    /// The part with this number.
+    Read(u64),
 }
 
 /// The last known leader of a partition. This is soft state.

@@ -315,6 +315,8 @@ pub enum Control {
     Migrate,
     /// LARDER KEYS.
     Keys,
+    /// LARDER SNAPSHOT.
+    Snapshot,
 }
 
 /// How the replies to the parts of a split command are merged.

@@ -89,6 +89,7 @@ impl Dispatcher {
                 let outcome = if self.is_active(id) { SubBatchOutcome::Applied(Replies::default()) } else { UNKNOWN };
                 Some(Box::pin(std::future::ready(outcome)))
             }
+            ForwardKind::Snapshot { id, step } => Some(Box::pin(self.serve_snapshot(request.partition, id, step))),
             ForwardKind::CheckWatch { session, id } => {
                 let open = self.remote_watches.open.lock();
                 let watch =
@@ -153,7 +154,7 @@ impl Dispatcher {
                 self.end_remote_wait((from, session));
                 SubBatchOutcome::Applied(Replies::default())
             }
-            ForwardKind::IsActive { .. } | ForwardKind::CheckWatch { .. } => {
+            ForwardKind::IsActive { .. } | ForwardKind::CheckWatch { .. } | ForwardKind::Snapshot { .. } => {
                 SubBatchOutcome::Refused(Refusal::NoReplica)
             }
             ForwardKind::Exec { session } => self.serve_exec(&partition, (from, session), &batch, now).await,

@@ -109,6 +109,10 @@ impl ClientExecutor {
                 };
             }
             Control::Migrate => return self.migrate(candidate, out).await,
+            Control::Snapshot => {
+                self.dispatcher.snapshot(&self.session, candidate.args, out).await;
+                return Ok(());
+            }
             Control::Keys => {
                 self.dispatcher.place_keys(&candidate.args[2], out).await;
                 return Ok(());

@@ -13,13 +13,15 @@ use std::collections::BTreeMap;
 pub(super) fn entries(file: &CheckpointFile) -> ArchiveRecords<'_> {
     Box::new(file.sections().iter().flat_map(|section| -> ArchiveRecords<'static> {
         match file.load(section, HashSeed::default(), clock::tick(), |_| {}) {
-            Ok(keyspace) => Box::new(keys(keyspace, section.partition).map(|key| Ok(ArchiveRecord::ArchivedKey(key)))),
+            Ok(keyspace) => {
+                Box::new(keys(keyspace, Some(section.partition)).map(|key| Ok(ArchiveRecord::ArchivedKey(key))))
+            }
             Err(error) => Box::new(std::iter::once(Err(error.to_string()))),
         }
     }))
 }
 
-fn keys(mut keyspace: Keyspace, partition: PartitionId) -> impl Iterator<Item = ArchivedKey> {
+pub(super) fn keys(mut keyspace: Keyspace, partition: Option<PartitionId>) -> impl Iterator<Item = ArchivedKey> {
     let mut databases: Vec<DatabaseNo> = keyspace.stats(0).into_iter().map(|(database, _)| database).collect();
     let mut position = 0;
     let step = move || {
@@ -27,13 +29,7 @@ fn keys(mut keyspace: Keyspace, partition: PartitionId) -> impl Iterator<Item = 
         keyspace.select(database);
         position = keyspace.scan(position, 1, 0, &mut |name, item| {
             let (database, payload) = (u64::from(database.0), payload(item.value));
-            found.push(ArchivedKey {
-                database,
-                name: name.to_vec(),
-                expiry_ms: item.deadline,
-                payload,
-                partition: Some(partition),
-            });
+            found.push(ArchivedKey { database, name: name.to_vec(), expiry_ms: item.deadline, payload, partition });
         });
         if position == 0 {
             databases.pop();

@@ -1,13 +1,14 @@
 //! Reads the keys and functions of a cluster into an RDB file.
 //!
-//! A SCAN cursor is a slot and a position in the order of the keys' hashes. That order is the same on all replicas, and
-//! whether keys are merged or not. So a step that has failed is repeated from the same cursor at any node, and no key
-//! is missed.
+//! The keys come from a snapshot. Where that is refused, as by version 0.2, they are scanned. A SCAN cursor is a slot
+//! and a position in the order of the keys' hashes. That order is the same on all replicas, and whether keys are merged
+//! or not. So a step that has failed is repeated from the same cursor at any node, and no key is missed.
 
 use super::super::failed;
 use super::super::replies::{SCAN_COUNT, scan_page};
 use super::BackupError;
 use super::client::{ClusterClient, Reply};
+use super::snapshot::dump_snapshot;
 use bytes::Bytes;
 use larder_client::Value;
 use larder_rdb::file_writer::FileWriter;
@@ -45,16 +46,22 @@ pub(in crate::app) fn check_databases(hidden: impl Iterator<Item = u16>, databas
 }
 
 /// Writes the `wanted` keys of the first `databases` databases, each once, and returns their number. `progress` is
-/// called with the keys written and the keys that there were at the beginning.
+/// called with the keys written and the keys that there were at the beginning. `warn` is called if they are not read
+/// from a snapshot.
 pub(in crate::app) async fn dump_keys(
     client: &mut ClusterClient,
     file: &mut FileWriter,
     databases: u64,
     wanted: impl Fn(&[u8]) -> bool,
     progress: impl Fn(u64, u64),
+    warn: impl FnOnce(String),
 ) -> Result<u64, BackupError> {
     let sizes = client.sizes(databases).await?;
     let total = sizes.iter().map(|(_, keys)| keys).sum();
+    match dump_snapshot(client, file, &wanted, |written| progress(written, total)).await? {
+        Ok(written) => return Ok(written),
+        Err(reason) => warn(no_snapshot(&reason)),
+    }
     let mut written = 0;
     for (database, _) in sizes {
         client.select(database).await?;
@@ -77,6 +84,11 @@ pub(in crate::app) async fn dump_keys(
         }
     }
     Ok(written)
+}
+
+/// The warning that a server has refused a snapshot.
+pub(in crate::app) fn no_snapshot(reason: &str) -> String {
+    format!("keys are read one by one, so the file may have parts of concurrent transactions ({reason})")
 }
 
 async fn scan(client: &mut ClusterClient, cursor: &[u8]) -> Result<(Bytes, Vec<Bytes>), BackupError> {
@@ -148,6 +160,6 @@ fn unread(key: &[u8], reason: &str) -> BackupError {
     failed(format!("key {} cannot be read: {reason}", key.escape_ascii()))
 }
 
-fn unwritten(error: std::io::Error) -> BackupError {
+pub(super) fn unwritten(error: std::io::Error) -> BackupError {
     failed(format!("the file cannot be written: {error}"))
 }

@@ -1,9 +1,9 @@
-//! Backups of a whole cluster, and restoring them. Both use ordinary commands on the client port, so they work with any
+//! Backups of a whole cluster, and restoring them. Both use commands on the client port, so they work with any
 //! number of nodes and partitions.
 //!
 //! ```text
-//! cluster --SCAN, DUMP--> dump --> RDB file with a manifest --> Archive --> load --RESTORE, EXISTS--> cluster
-//!                                             checkpoint -------^
+//! cluster --LARDER SNAPSHOT--> dump --> RDB file with a manifest --> Archive --> load --RESTORE, EXISTS--> cluster
+//!           or SCAN, DUMP                          checkpoint -------^
 //! ```
 
 mod archive;
@@ -13,13 +13,15 @@ mod dump;
 mod load;
 mod manifest;
 mod preflight;
+mod snapshot;
 
 pub(super) use archive::Archive;
 pub(super) use client::ClusterClient;
-pub(super) use dump::{check_databases, dump_keys, dump_libraries};
+pub(super) use dump::{check_databases, dump_keys, dump_libraries, no_snapshot};
 pub(super) use load::{count_missing, load};
 pub(super) use manifest::Manifest;
 pub(super) use preflight::{Existing, check_target};
+pub(super) use snapshot::dump_snapshot;
 
 /// An exit code and an error message.
 type BackupError = (super::Failure, String);

@@ -2,6 +2,7 @@
 
 use super::super::backup::{ClusterClient, Manifest, check_databases, dump_keys, dump_libraries};
 use super::super::{Outcome, failed, say};
+use super::import::report_warning;
 use super::signals::Signals;
 use super::{Progress, Remote};
 use clap::ArgMatches;
@@ -38,7 +39,7 @@ async fn write(remote: &mut Remote, path: &Path, progress: &Progress) -> Outcome
     manifest.write(&mut file).map_err(unwritten)?;
     let libraries = dump_libraries(&mut client, &mut file).await?;
     let show = |keys, total| progress.show_bar("backing up", (keys, total), format_args!("{keys} keys"));
-    let keys = dump_keys(&mut client, &mut file, databases, |_| true, show).await?;
+    let keys = dump_keys(&mut client, &mut file, databases, |_| true, show, report_warning).await?;
     file.finish().map_err(unwritten)?;
     progress.end();
     let (users, settings) = (manifest.users.len(), manifest.settings.len());

@@ -1,5 +1,6 @@
 //! `larder export`: writes all items to a file that redis-server loads.
 
+use super::super::backup::{ClusterClient, dump_snapshot, no_snapshot};
 use super::super::{Failure, Outcome, failed, say};
 use super::import::report_warning;
 use super::remote_keys::{DumpedKey, Source};
@@ -16,7 +17,10 @@ pub(super) async fn run(remote: &Remote, matches: &ArgMatches) -> Outcome {
     let progress = Progress::new(remote.json);
     let reads = if matches.get_flag("valkey") { TargetServer::Valkey } else { TargetServer::Redis };
     let on_progress = |count, total| progress.show_bar("writing", (count, total), format_args!("{count} keys"));
-    let ExportSummary { keys, has_timed_fields } = write_file(&mut source, Path::new(path), reads, on_progress).await?;
+    let mut client =
+        ClusterClient::connect(&remote.server()).await.map_err(|error| (Failure::Unreachable, error.to_string()))?;
+    let ExportSummary { keys, has_timed_fields } =
+        write_file(&mut source, &mut client, Path::new(path), reads, on_progress).await?;
     progress.end();
     if has_timed_fields {
         report_warning(
@@ -37,9 +41,11 @@ struct ExportSummary {
     has_timed_fields: bool,
 }
 
-/// Writes all data of `source` to a file. `on_progress` is called with the keys written and the total.
+/// Writes all data of `source` to a file, from a snapshot if `client` gets one. `on_progress` is called with the keys
+/// written and the total.
 async fn write_file(
     source: &mut Source,
+    client: &mut ClusterClient,
     path: &Path,
     reads: TargetServer,
     on_progress: impl Fn(u64, u64),
@@ -49,9 +55,13 @@ async fn write_file(
     for code in source.libraries().await {
         writer.library(&code).map_err(explained)?;
     }
-    let databases = source.databases().await?;
+    let mut databases = source.databases().await?;
     let total: u64 = databases.iter().map(|(_, keys)| keys).sum();
     let mut keys = 0;
+    match dump_snapshot(client, &mut writer, |_| true, |keys| on_progress(keys, total)).await? {
+        Ok(written) => (keys, databases) = (written, Vec::new()),
+        Err(reason) => report_warning(no_snapshot(&reason)),
+    }
     for (database, _) in databases {
         source.select(database).await?;
         writer.database(database).map_err(explained)?;

@@ -33,7 +33,18 @@ pub static LARDER: CommandSpec = CommandSpec {
     name: "larder",
     arity: Arity::AtLeast(2),
     summary: "Operate the cluster; `larder status` and the other subcommands of the program send these.",
-    handler: Handler::Container(&[&DRAIN, &events::EVENTS, &HELP, &KEYS, &PLAN, &REMOVE, &STATUS, &top::TOP, &UPGRADE]),
+    handler: Handler::Container(&[
+        &DRAIN,
+        &events::EVENTS,
+        &HELP,
+        &KEYS,
+        &PLAN,
+        &REMOVE,
+        &SNAPSHOT,
+        &STATUS,
+        &top::TOP,
+        &UPGRADE,
+    ]),
     ..LARDER_ROW
 };
 
@@ -84,6 +95,17 @@ static KEYS: CommandSpec = CommandSpec {
     flags: ADMIN.union(Flags::NO_MULTI),
     summary: "Merge all keys into one partition, where commands on several keys are cheapest, or spread them over all nodes; AUTO merges them at the first such command, if there are no more nodes than replicas.",
     handler: Handler::Control(Control::Keys),
+    ..LARDER_ROW
+};
+
+static SNAPSHOT: CommandSpec = CommandSpec {
+    name: "snapshot",
+    arity: Arity::AtLeast(3),
+    since: "0.3.0",
+    usage: "<OPEN | READ handle part | CLOSE handle>",
+    flags: ADMIN.union(Flags::NO_MULTI),
+    summary: "Open a point-in-time snapshot of all keys, read it part by part, or close it. `larder backup` sends these; the format of the parts is internal.",
+    handler: Handler::Control(Control::Snapshot),
     ..LARDER_ROW
 };
 

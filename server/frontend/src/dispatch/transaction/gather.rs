@@ -288,7 +288,7 @@ impl Dispatcher {
 }
 
 /// A PREPARE without keys for each of some partitions, with its program.
-fn prepare_each<'p>(
+pub(super) fn prepare_each<'p>(
     attempt: &Attempt<'_>,
     programs: impl Iterator<Item = (PartitionId, &'p [u8])>,
     grows: bool,

@@ -16,6 +16,7 @@ mod blocking;
 mod decompose;
 mod gather;
 mod recovery;
+mod snapshot;
 mod split;
 mod stats;
 mod validated_read;

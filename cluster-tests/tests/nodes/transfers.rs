@@ -1,0 +1,235 @@
+//! Transfers between accounts in different partitions: no backup, checkpoint, shutdown or crash has one by half.
+
+use crate::backups::{ask, fill, larder, lone};
+use cluster_tests::process::{Client, Cluster, Node, Value, wait_until};
+use rustix::process::Signal;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::process::Command;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+use std::{fs, io};
+
+const LIMIT: Duration = Duration::from_secs(60);
+const ACCOUNTS: u64 = 40;
+const CLIENTS: u64 = 6;
+/// The keys of each client's MSET, which all get the same value.
+const COPIES: u64 = 6;
+const SCRIPT: &[u8] = b"redis.call('DECRBY', KEYS[1], ARGV[1]) return redis.call('INCRBY', KEYS[2], ARGV[1])";
+
+/// Clients that run transactions until they are dropped or lose their connections. All balances begin at zero.
+struct Transfers {
+    is_over: Arc<AtomicBool>,
+    done: Arc<AtomicU64>,
+    threads: Vec<JoinHandle<()>>,
+}
+
+impl Transfers {
+    fn start(addresses: &[SocketAddr]) -> Self {
+        let (is_over, done) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+        let start = |(number, address): (u64, &SocketAddr)| {
+            let (is_over, done) = (Arc::clone(&is_over), Arc::clone(&done));
+            let mut client = Client::connect(*address, LIMIT).unwrap();
+            thread::spawn(move || {
+                for step in (0..).take_while(|_| !is_over.load(Relaxed)) {
+                    let Ok(reply) = transact(&mut client, number, step) else { return };
+                    done.fetch_add(u64::from(!matches!(reply, Value::Error(_))), Relaxed);
+                }
+            })
+        };
+        let threads = (0..CLIENTS).zip(addresses.iter().cycle()).map(start).collect();
+        let transfers = Self { is_over, done, threads };
+        transfers.progress();
+        transfers
+    }
+
+    fn progress(&self) {
+        let wanted = self.done.load(Relaxed) + 100;
+        wait_until("transfers succeed", LIMIT, || (self.done.load(Relaxed) >= wanted).then_some(()).ok_or("too few"));
+    }
+}
+
+impl Drop for Transfers {
+    fn drop(&mut self) {
+        self.is_over.store(true, Relaxed);
+        self.threads.drain(..).for_each(|thread| drop(thread.join()));
+    }
+}
+
+/// Runs a transfer in a script or with MULTI, or an MSET.
+fn transact(client: &mut Client, number: u64, step: u64) -> io::Result<Value> {
+    let [from, to] = [7, 11].map(|stride| format!("account:{}", (number * 13 + step * stride + stride) % ACCOUNTS));
+    let amount = (1 + step * CLIENTS + number).to_string();
+    match step % 3 {
+        0 => client.command(&[b"EVAL", SCRIPT, b"2", from.as_bytes(), to.as_bytes(), amount.as_bytes()]),
+        1 => {
+            client.queue(&[b"MULTI"]);
+            client.queue(&[b"DECRBY", from.as_bytes(), amount.as_bytes()]);
+            client.queue(&[b"INCRBY", to.as_bytes(), amount.as_bytes()]);
+            client.queue(&[b"EXEC"]);
+            client.flush()?;
+            (0..3).try_for_each(|_| client.read().map(drop))?;
+            client.read()
+        }
+        _ => {
+            let pairs: Vec<String> = (0..COPIES).map(|copy| format!("copy:{number}:{copy} {step}")).collect();
+            client.words(&format!("MSET {}", pairs.join(" ")))
+        }
+    }
+}
+
+/// Checks that no transaction is there by half. It reads by writing, which succeeds only once a key is unlocked.
+#[track_caller]
+fn assert_whole(node: &Node, what: &str) {
+    let mut client = node.connect().unwrap();
+    let mut read = |key: String| {
+        let unlocked = || match client.words(&format!("INCRBY {key} 0")).unwrap() {
+            Value::Integer(value) => Ok(value),
+            reply => Err(format!("{what}: {key}: {reply:?}")),
+        };
+        wait_until("a key is writable", LIMIT, unlocked).0
+    };
+    let balances: Vec<i64> = (0..ACCOUNTS).map(|account| read(format!("account:{account}"))).collect();
+    assert!(balances.iter().any(|balance| *balance != 0), "{what}: no transfer is there");
+    assert_eq!(balances.iter().sum::<i64>(), 0, "{what}: {balances:?}");
+    for number in 0..CLIENTS {
+        let copies: Vec<i64> = (0..COPIES).map(|copy| read(format!("copy:{number}:{copy}"))).collect();
+        assert!(copies.iter().all(|copy| *copy == copies[0]), "{what}: {copies:?}");
+    }
+}
+
+#[track_caller]
+fn succeed(command: &str, file: &Path, node: &Node, flags: &[&str]) -> String {
+    let (code, output) = larder(command, file, node, flags);
+    assert_eq!(code, 0, "{output}");
+    output
+}
+
+fn spread(nodes: usize, flags: &[&str]) -> Cluster {
+    let cluster = Cluster::start(nodes, flags);
+    cluster.wait_even();
+    assert_eq!(ask(&cluster[0], "LARDER KEYS SPREAD").text(), "OK");
+    cluster
+}
+
+fn restart(cluster: &mut Cluster, what: &str) {
+    (0..cluster.len()).for_each(|node| cluster[node].start_again());
+    cluster.wait_ready();
+    assert_whole(&cluster[0], what);
+}
+
+#[test]
+fn backups_and_exports_have_whole_transactions() {
+    let (cluster, directory) = (spread(3, &["--replicas", "2"]), tempfile::tempdir().unwrap());
+    // Several parts for each partition.
+    fill(&mut cluster[0].connect().unwrap(), 400, 10_000);
+    let (target, file) = (lone("target", directory.path(), &[]), directory.path().join("file"));
+    let transfers = Transfers::start(&cluster.addresses());
+    let port = cluster[1].ports().client.to_string();
+    for uses_sync in [false, true] {
+        succeed("backup", &file, &cluster[0], &[]);
+        succeed("restore", &file, &target, &["--flush"]);
+        assert_whole(&target, "backup");
+        assert_eq!(ask(&target, "DBSIZE").integer().unsigned_abs(), 400 + ACCOUNTS + CLIENTS * COPIES);
+        if uses_sync {
+            let output = Command::new("redis-cli").args(["-p", &port, "--rdb"]).arg(&file).output().unwrap();
+            assert!(output.status.success(), "{output:?}");
+        } else {
+            succeed("export", &file, &cluster[2], &[]);
+        }
+        assert_eq!(ask(&target, "FLUSHALL").text(), "OK");
+        succeed("import", &file, &target, &[]);
+        assert_whole(&target, "export");
+        transfers.progress();
+    }
+}
+
+#[test]
+fn a_backup_of_merged_keys_has_whole_transactions() {
+    let (cluster, directory) = (Cluster::start(3, &[]), tempfile::tempdir().unwrap());
+    assert_eq!(ask(&cluster[0], "LARDER KEYS TOGETHER").text(), "OK");
+    fill(&mut cluster[0].connect().unwrap(), 100, 10_000);
+    let (target, file) = (lone("target", directory.path(), &[]), directory.path().join("file"));
+    let _transfers = Transfers::start(&cluster.addresses());
+    succeed("backup", &file, &cluster[1], &[]);
+    succeed("restore", &file, &target, &[]);
+    assert_whole(&target, "backup");
+}
+
+#[test]
+fn a_snapshot_holds_no_client_and_gives_way_to_save() {
+    let (cluster, directory) = (spread(1, &[]), tempfile::tempdir().unwrap());
+    let mut client = cluster[0].connect().unwrap();
+    let opened = client.words("LARDER SNAPSHOT OPEN").unwrap();
+    let Value::Bulk(Some(handle)) = &opened.elements()[1] else { panic!("{opened:?}") };
+    drop(Transfers::start(&cluster.addresses()));
+    assert_eq!(client.words("SAVE").unwrap().text(), "OK");
+    let read = client.command(&[b"LARDER", b"SNAPSHOT", b"READ", handle, b"0"]).unwrap();
+    assert_eq!(read, Value::Error("ERR the snapshot is closed".into()));
+    assert_eq!(client.words("LARDER SNAPSHOT READ nonsense 0").unwrap(), Value::Error("ERR syntax error".into()));
+
+    client.words("ACL SETUSER some on >secret ~account:* +@all").unwrap();
+    client.words("ACL SETUSER scanner on >secret ~* +@all -larder|snapshot").unwrap();
+    client.words("AUTH some secret").unwrap();
+    assert!(matches!(client.words("LARDER SNAPSHOT OPEN").unwrap(), Value::Error(text) if text.starts_with("NOPERM")));
+    let output =
+        succeed("backup", &directory.path().join("file"), &cluster[0], &["--user", "scanner", "--password", "secret"]);
+    assert!(output.contains("one by one"), "{output}");
+}
+
+#[test]
+fn a_checkpoint_of_a_single_node_has_whole_transactions() {
+    let (mut cluster, directory) = (spread(1, &[]), tempfile::tempdir().unwrap());
+    fill(&mut cluster[0].connect().unwrap(), 400, 10_000);
+    let (target, file) = (lone("target", directory.path(), &[]), cluster[0].data_dir().join("items.saved"));
+    let transfers = Transfers::start(&cluster.addresses());
+    for _ in 0..3 {
+        assert_eq!(ask(&cluster[0], "SAVE").text(), "OK");
+        succeed("restore", &file, &target, &["--flush"]);
+        assert_whole(&target, "restored");
+    }
+    cluster[0].kill();
+    drop(transfers);
+
+    let mut founder = target;
+    founder.kill();
+    founder.lose_data();
+    fs::create_dir_all(founder.data_dir()).unwrap();
+    fs::copy(&file, founder.data_dir().join("items.saved")).unwrap();
+    founder.set_flags(&["--partitions", "5"]);
+    founder.start_again();
+    founder.wait_ready(LIMIT);
+    assert_whole(&founder, "a new cluster");
+    restart(&mut cluster, "restarted");
+}
+
+#[test]
+fn a_clean_shutdown_of_all_nodes_tears_no_transaction() {
+    for (nodes, replicas) in [(3, "3"), (2, "1")] {
+        let mut cluster = spread(nodes, &["--replicas", replicas]);
+        let transfers = Transfers::start(&cluster.addresses());
+        (0..nodes).for_each(|node| cluster[node].signal(Signal::TERM));
+        (0..nodes).for_each(|node| _ = cluster[node].wait_exit(LIMIT));
+        drop(transfers);
+        restart(&mut cluster, &format!("{nodes} nodes"));
+    }
+}
+
+#[test]
+fn a_crash_of_all_nodes_with_a_write_ahead_log_tears_no_transaction() {
+    for (nodes, replicas) in [(3, "3"), (2, "1"), (1, "1")] {
+        let mut cluster = spread(nodes, &["--replicas", replicas, "--appendonly", "yes"]);
+        for round in 0..2 {
+            let transfers = Transfers::start(&cluster.addresses());
+            // The log continues from a checkpoint with locks. At first it also saves the replicas that have moved.
+            wait_until("SAVE succeeds", LIMIT, || (ask(&cluster[0], "SAVE").text() == "OK").then_some(()).ok_or("no"));
+            transfers.progress();
+            (0..nodes).for_each(|node| cluster[node].signal(Signal::KILL));
+            (0..nodes).for_each(|node| cluster[node].kill());
+            drop(transfers);
+            restart(&mut cluster, &format!("{nodes} nodes, round {round}"));
+        }
+    }
+}
