@@ -38,6 +38,9 @@ enum Command {
         /// Long histories: nodes that are away while others come and go
         #[arg(long, conflicts_with = "faults")]
         long: bool,
+        /// Three to seven nodes whose keys stay spread, with clients of distributed transactions
+        #[arg(long, conflicts_with = "long")]
+        spread: bool,
         /// Plant a bug; `bugs` lists them
         #[arg(long, value_parser = bug)]
         bug: Option<Bug>,
@@ -65,7 +68,7 @@ fn bug(name: &str) -> Result<Bug, String> {
 }
 
 fn fault(name: &str) -> Result<Fault, String> {
-    let all = [&FAULTS[..], &DISK_FAULTS, &RESTART_FAULTS, &[Fault::UnfinishedUpgrade]].concat();
+    let all = [&FAULTS[..], &DISK_FAULTS, &RESTART_FAULTS, &[Fault::Merge, Fault::UnfinishedUpgrade]].concat();
     let names = || all.iter().map(|fault| fault.name()).collect::<Vec<_>>().join(", ");
     all.iter().copied().find(|fault| fault.name() == name).ok_or_else(|| format!("one of {}", names()))
 }
@@ -92,8 +95,12 @@ fn main() -> ExitCode {
                 }
             }
         }
-        Command::Simulate { seeds, threads, failures, trace, faults, long, bug } => {
-            let kind = if long { Kind::Long } else { Kind::Short(&faults) };
+        Command::Simulate { seeds, threads, failures, trace, faults, long, spread, bug } => {
+            let kind = match (long, spread) {
+                (true, _) => Kind::Long,
+                (_, true) => Kind::Spread(&faults),
+                _ => Kind::Short(&faults),
+            };
             let threads = threads.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, usize::from));
             if trace && seeds.end == seeds.start + 1 {
                 return replay(seeds.start, kind, bug);

@@ -57,6 +57,27 @@ fn invariants_hold_through_long_absences() {
     assert!(counted(&report, "nodes whose replicas were rebuilt") > 0, "no node was away for long");
 }
 
+#[test]
+fn distributed_transactions_are_strictly_serializable() {
+    let report = run(seeds("LARDER_SPREAD_SEEDS", 0..120), Kind::Spread(&[]), " --spread");
+    let answered = counted(&report, "commands on groups of keys answered");
+    assert!(answered > 10 * counted(&report, "commands on groups of keys refused"), "many commands were refused");
+    assert!(answered > 1000 && counted(&report, "transactions on several lists") > 1000, "hardly any transactions");
+    assert!(counted(&report, "clusters that were split again") > 0, "no operator merged and split the keys");
+    assert_eq!(counted(&report, "histories that were not decided"), 0);
+}
+
+/// The seed draws the persistence mode.
+#[test]
+fn distributed_transactions_survive_restarts() {
+    let faults = [Fault::FullStop, Fault::Shutdown, Fault::Kill, Fault::Reboot];
+    let option = " --spread --faults full-stop,shutdown,kill,reboot";
+    let report = run(seeds("LARDER_SPREAD_SEEDS", 0..20), Kind::Spread(&faults), option);
+    for event in ["clean shutdowns", "transactions on several lists", "commands on groups of keys answered"] {
+        assert!(counted(&report, event) > 50, "{event}");
+    }
+}
+
 /// All nodes write a WAL, and are repeatedly killed at once.
 #[test]
 fn acknowledged_writes_survive_power_cuts() {
@@ -114,7 +135,7 @@ fn a_disk_that_was_rolled_back_is_found_out() {
 
 #[test]
 fn the_same_seed_is_the_same_run() {
-    for (seed, kind) in [(3, Kind::Short(&[])), (42, Kind::Short(&[])), (3, Kind::Long)] {
+    for (seed, kind) in [(3, Kind::Short(&[])), (42, Kind::Short(&[])), (3, Kind::Long), (3, Kind::Spread(&[]))] {
         let (first, second) = (simulate(seed, kind, true), simulate(seed, kind, true));
         if let Some(at) = first.trace.iter().zip(&second.trace).position(|(a, b)| a != b) {
             panic!(

@@ -221,7 +221,7 @@ async fn contend(cluster: &Cluster, stream: &mut Stream) -> Option<[Cache; 2]> {
 async fn read_all(cluster: &Cluster, caches: &mut [Cache]) {
     for cache in caches {
         for key in all_keys() {
-            if !cache.use_value(cluster, &key) && !cache.read(&key).await {
+            if cache.is_lost || !cache.use_value(cluster, &key) && !cache.read(&key).await {
                 break;
             }
         }
@@ -380,6 +380,10 @@ impl Cache {
 
     /// Uses the value of a key, if it is cached.
     fn use_value(&mut self, cluster: &Cluster, key: &str) -> bool {
+        if self.is_lost {
+            // The reply that it gave up on may still come.
+            return false;
+        }
         self.listen();
         let Some((value, read_ns)) = self.values.get(key).cloned() else { return false };
         let at_ns = current().now_ns();

@@ -104,7 +104,7 @@ pub struct Load {
 }
 
 impl Load {
-    /// Whether some commands are called by scripts. In other runs, partitions are never merged.
+    /// Whether some commands are called by scripts.
     fn has_scripts(&self) -> bool {
         self.keys.is_multiple_of(3)
     }
@@ -223,7 +223,7 @@ pub async fn exchange(cluster: &Cluster, connection: &mut Connection, commands: 
 pub const PORT: PortKind = PortKind::Client;
 
 const WITHIN_SLOT: &str = "return redis.call(unpack(ARGV))";
-/// Is rolled back after its command, unless keys are merged. Then it merges them, or runs again within its slot.
+/// Is rolled back after its command, unless keys are merged. Then it merges them, or runs as a distributed transaction.
 const LEAVES_SLOT: &str = "local reply = redis.call(unpack(ARGV)) redis.pcall('EXISTS', 'elsewhere') return reply";
 
 fn encode(command: &Command, scripts: bool) -> Vec<u8> {
@@ -241,7 +241,9 @@ fn encode(command: &Command, scripts: bool) -> Vec<u8> {
     }
     if scripts && command.number % 4 == 3 {
         let script = if command.number % 8 == 3 { WITHIN_SLOT } else { LEAVES_SLOT };
-        let eval = ["EVAL", script, "1", &command.key].map(|word| word.as_bytes().to_vec());
+        // A key that is not declared is usually outside of the commit partition, where it expires or is evicted.
+        let declared = if script == LEAVES_SLOT && command.connection % 2 == 1 { "elsewhere" } else { &command.key };
+        let eval = ["EVAL", script, "1", declared].map(|word| word.as_bytes().to_vec());
         words = eval.into_iter().chain(words).collect();
     }
     let mut out = format!("*{}\r\n", words.len()).into_bytes();

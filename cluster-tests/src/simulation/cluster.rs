@@ -5,6 +5,7 @@ mod settling;
 use super::caches::CacheHit;
 use super::client::{Command, PORT, exchange};
 use super::disk::{Disk, Persistence};
+use super::groups::{GroupInput, GroupOutput};
 use super::judge::{Event, Scene};
 use super::metadata::MetadataGroup;
 use super::network::{Network, NetworkConditions, below};
@@ -48,6 +49,7 @@ pub struct Cluster {
     pairs: Mutex<History<PairInput, PairOutput>>,
     transactions: Mutex<Vec<Transaction>>,
     queues: Mutex<History<QueueInput, QueueOutput>>,
+    groups: Mutex<History<GroupInput, GroupOutput>>,
     uses: Mutex<Vec<CacheHit>>,
     connections: AtomicU64,
     disks: AtomicU64,
@@ -79,6 +81,7 @@ impl Cluster {
             pairs: Mutex::default(),
             transactions: Mutex::default(),
             queues: Mutex::default(),
+            groups: Mutex::default(),
             uses: Mutex::default(),
             connections: AtomicU64::new(0),
             disks: AtomicU64::new(0),
@@ -313,6 +316,22 @@ impl Cluster {
             self.network.counters.pop.add(1);
         }
         self.queues.lock().push(key, operation);
+    }
+
+    /// Records a command on a group of keys and its outcome.
+    pub fn record_group(&self, group: &str, operation: Operation<GroupInput, GroupOutput>) {
+        self.network.judge.note(|| format!("client {group} {operation:?}"));
+        match operation.outcome {
+            Outcome::Ok(_) => self.network.counters.group_answered.add(1),
+            Outcome::Failed => self.network.counters.group_refused.add(1),
+            Outcome::Unknown => self.network.counters.group_unknown.add(1),
+        }
+        self.groups.lock().push(group, operation);
+    }
+
+    /// The recorded commands on groups of keys.
+    pub fn take_groups(&self) -> History<GroupInput, GroupOutput> {
+        std::mem::take(&mut *self.groups.lock())
     }
 
     /// Records a hit in a client-side cache.

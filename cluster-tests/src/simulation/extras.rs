@@ -5,6 +5,8 @@
 //! other seeds stay as they were before the kind was added.
 
 use super::cluster::Cluster;
+use super::groups::{self, Family};
+use super::judge::Event;
 use super::runtime::{Handle, Sim, current, ms, sleep};
 use super::{caches, lasting, line, lists, pubsub, queues, transactions};
 use crate::process::{Value, encode, read_value};
@@ -12,9 +14,20 @@ use openraft::AsyncRuntime;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use std::sync::Arc;
+use std::time::Duration;
 
 /// Keeps these streams distinct from the run's own.
 const STREAM: u64 = 0x7EA5_1DE5;
+
+/// Clients that are meant to conflict send at multiples of this period, each late by up to a few round trips.
+const BURST_PERIOD_US: u64 = 50_000;
+const BURST_LENGTH_US: u64 = 6_000;
+
+/// A hash tag for each quarter of the slots.
+pub const TAGS: [&str; 4] = ["{b}", "{c}", "{d}", "{a}"];
+
+/// A command.
+pub type Words = Vec<String>;
 
 /// A random stream.
 pub struct Stream(SmallRng);
@@ -33,6 +46,12 @@ impl Stream {
     pub async fn pause(&mut self, ms_max: u64) {
         sleep(ms(self.below(ms_max + 1))).await;
     }
+
+    /// Waits until other clients send, too. Commands at independent times would seldom overlap.
+    pub async fn until_burst(&mut self) {
+        let left_us = BURST_PERIOD_US - current().now_ns() / 1000 % BURST_PERIOD_US;
+        sleep(Duration::from_micros(left_us + self.below(BURST_LENGTH_US))).await;
+    }
 }
 
 /// How many clients of each kind a run has.
@@ -44,6 +63,9 @@ pub struct Extras {
     pub queues: u64,
     /// Clients of lists in different partitions.
     lists: u64,
+    /// Clients of groups of strings, and of groups of queues.
+    string_groups: u64,
+    queue_groups: u64,
     /// Clients of keys with long TTLs.
     lasting: u64,
     /// Clients that use client-side caching. They come with a publisher and a subscriber.
@@ -66,11 +88,37 @@ impl Extras {
             lasting: u64::from(jumps) * 2,
             caches: some(true),
             evicts: limited,
+            ..Self::none(seed)
         }
     }
 
+    /// Adds the clients of a run with spread keys: at least one kind that needs distributed transactions. Only groups
+    /// of strings stay small enough for a memory limit.
+    pub fn with_spread_keys(self) -> Self {
+        let mut stream = Stream::new(self.seed, 10 << 8);
+        let kinds =
+            if self.evicts { 0b010 } else { [0b001, 0b001, 0b010, 0b100, 0b011, 0b111][stream.below(6) as usize] };
+        let mut some = |kind: u8| if kinds & kind == 0 { 0 } else { 3 + stream.below(2) };
+        Self { lists: some(0b001), string_groups: some(0b010), queue_groups: some(0b100), ..self }
+    }
+
+    /// Removes the clients that need keys of several partitions together.
+    pub fn without_transactions(self) -> Self {
+        Self { transactions: 0, lists: 0, string_groups: 0, queue_groups: 0, ..self }
+    }
+
     pub fn none(seed: u64) -> Self {
-        Self { seed, transactions: 0, queues: 0, lists: 0, lasting: 0, caches: 0, evicts: false }
+        Self {
+            seed,
+            transactions: 0,
+            queues: 0,
+            lists: 0,
+            string_groups: 0,
+            queue_groups: 0,
+            lasting: 0,
+            caches: 0,
+            evicts: false,
+        }
     }
 
     /// Whether nodes must send invalidations.
@@ -85,6 +133,10 @@ impl Extras {
             (1..=self.transactions).map(|number| Sim::spawn(transactions::run(Arc::clone(cluster), stream(1, number))));
         let queues = (1..=self.queues).map(|number| Sim::spawn(queues::run(Arc::clone(cluster), stream(2, number))));
         let lists = (1..=self.lists).map(|number| Sim::spawn(lists::run(Arc::clone(cluster), stream(5, number))));
+        let groups = self.families().flat_map(|(family, count)| {
+            let kind = 11 + family as u64;
+            (1..=count).map(move |number| Sim::spawn(groups::run(Arc::clone(cluster), stream(kind, number), family)))
+        });
         let lasting = (1..=self.lasting).map(|number| Sim::spawn(lasting::run(Arc::clone(cluster), stream(3, number))));
         let caches = (1..=self.caches).flat_map(|number| {
             let (writes, keeps) = (stream(6, number), stream(7, number));
@@ -94,11 +146,19 @@ impl Extras {
             ]
         });
         let chat = self.has_caches().then(|| Sim::spawn(pubsub::run(Arc::clone(cluster), stream(9, 0))));
-        transactions.chain(queues).chain(lists).chain(lasting).chain(caches).chain(chat).collect()
+        transactions.chain(queues).chain(lists).chain(groups).chain(lasting).chain(caches).chain(chat).collect()
     }
 
-    /// Checks that clients are served in order, once the cluster is at rest and everything else is done.
+    /// The families of groups that the run uses, each with its number of clients.
+    fn families(self) -> impl Iterator<Item = (Family, u64)> {
+        [(Family::Strings, self.string_groups), (Family::Queues, self.queue_groups)].into_iter().filter(|it| it.1 > 0)
+    }
+
+    /// Checks that blocked clients are served, and in order, once the cluster is at rest and everything else is done.
     pub async fn wait_in_line(self, cluster: &Cluster) -> Result<(), String> {
+        if self.queue_groups > 0 {
+            groups::check_wake_ups(cluster).await?;
+        }
         if self.queues > 0 { line::check(cluster).await } else { Ok(()) }
     }
 
@@ -113,6 +173,9 @@ impl Extras {
         }
         if self.lists > 0 {
             lists::read_all(cluster).await?;
+        }
+        for (family, _) in self.families() {
+            groups::read_all(cluster, family).await?;
         }
         if self.queues > 0 {
             queues::empty_all(cluster).await?;
@@ -145,14 +208,32 @@ pub async fn ask(
         let replies: Vec<Value> =
             commands.iter().map(|_| read_value(&mut rest).expect("a reply to every command")).collect();
         assert!(rest.is_empty(), "more replies than commands: {:?}", String::from_utf8_lossy(rest));
+        for (command, reply) in commands.iter().zip(&replies) {
+            for value in [reply].into_iter().chain(reply.elements()) {
+                if let Value::Error(error) = value {
+                    cluster.network.judge.on_event(&Event::ErrorReply { command: command[0], error });
+                }
+            }
+        }
         replies
     });
     (replies, invoked_ns, current().now_ns())
 }
 
+/// [`ask`] for commands that own their words.
+pub async fn ask_words(
+    cluster: &Cluster,
+    line: &mut super::node::Connection,
+    commands: &[Words],
+    timeout_ms: u64,
+) -> (Option<Vec<Value>>, u64, u64) {
+    let commands: Vec<Vec<&[u8]>> = commands.iter().map(|words| words.iter().map(String::as_bytes).collect()).collect();
+    ask(cluster, line, &commands.iter().map(Vec::as_slice).collect::<Vec<_>>(), timeout_ms).await
+}
+
 /// Whether an error says that the command had no effect.
 pub fn is_refusal(error: &str) -> bool {
-    let known = ["CLUSTERDOWN", "MOVED", "TRYAGAIN", "LOADING", "MISCONF", "EXECABORT"];
+    let known = ["CLUSTERDOWN", "MOVED", "TRYAGAIN", "LOADING", "MISCONF", "OOM", "EXECABORT"];
     let refused = known.iter().any(|prefix| error.starts_with(prefix));
     assert!(refused || error.starts_with("UNCERTAIN"), "an error that no client should see: {error}");
     refused

@@ -4,7 +4,7 @@ use super::cluster::Cluster;
 use super::judge::Event;
 use super::network::{NetworkConditions, below, chance};
 use super::runtime::{ENV, MachineClock, Pid, Sim, current, ms, sleep, spawn_on};
-use super::{power, restarts};
+use super::{merges, power, restarts};
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_base::topology::NodeState;
 use larder_metadata::MetadataCommand;
@@ -73,6 +73,8 @@ pub enum Fault {
     Rollback,
     /// All nodes are killed but one that has the effects of a script whose entry was lost.
     KillBesideScript,
+    /// An operator merges the keys of all partitions, and splits them again.
+    Merge,
     /// Holds for the whole run: the cluster stays at the feature level of version 0.2, so no replica keeps its id.
     UnfinishedUpgrade,
 }
@@ -140,6 +142,7 @@ impl Fault {
             Self::Reboot => "reboot",
             Self::Rollback => "rollback",
             Self::KillBesideScript => "kill-beside-script",
+            Self::Merge => "merge",
             Self::UnfinishedUpgrade => "unfinished-upgrade",
         }
     }
@@ -248,6 +251,7 @@ async fn inject(cluster: &Arc<Cluster>, fault: Fault, plan: &Plan) {
         Fault::Reboot => restarts::reboot(cluster, index),
         Fault::Rollback => restarts::roll_back(cluster, index, no).await,
         Fault::KillBesideScript => restarts::kill_beside_script(cluster).await,
+        Fault::Merge => spawn_on(ENV, merges::merge_and_split(Arc::clone(cluster))),
         Fault::UnfinishedUpgrade => {}
         Fault::Storm => storm(cluster, plan),
     }

@@ -3,6 +3,7 @@
 
 use super::caches::CacheHit;
 use super::client::Command;
+use super::groups::{GroupInput, GroupOutput};
 use super::invariants::{self, Invariant};
 use super::node::Node;
 use super::runtime::current;
@@ -33,6 +34,12 @@ pub enum Event<'a> {
     },
     /// A client learnt the outcome of a command.
     Answered(&'a Command),
+    /// A client got an error.
+    ErrorReply {
+        /// The name of the command.
+        command: &'a [u8],
+        error: &'a str,
+    },
     /// A node stops with the metadata group's permission.
     StopsWithPermit(NodeNo),
     /// A process has ended. For each replica that ran in it: partition, generation and id, and whether its state is
@@ -62,9 +69,11 @@ pub struct Evidence<'a> {
     pub transactions: &'a [Transaction],
     /// The commands on queues.
     pub queues: &'a History<QueueInput, QueueOutput>,
+    /// The commands on groups of keys.
+    pub groups: &'a History<GroupInput, GroupOutput>,
     /// The hits in client-side caches.
     pub uses: &'a [CacheHit],
-    /// What was wrong with the order in which waiting clients were served at the end.
+    /// What was wrong with how waiting clients were served at the end.
     pub line: Option<&'a str>,
     /// The latest metadata state.
     pub metadata: &'a MetadataState,
@@ -144,6 +153,7 @@ impl Judge {
             Event::Fault(what) => self.note(|| format!("FAULT {what}")),
             Event::Decided { command, response, .. } => self.note(|| format!("metadata {command:?} -> {response:?}")),
             Event::Answered(command) => self.note(|| format!("client {command}")),
+            Event::ErrorReply { command, error } => self.note(|| format!("{} -> {error}", command.escape_ascii())),
             Event::StopsWithPermit(no) => self.note(|| format!("node {no} stops with leave")),
             Event::Back(no) => self.note(|| format!("node {no} is back")),
             Event::Ended(replicas) => self.note(|| format!("ended, and whole on disk: {replicas:?}")),

@@ -1,98 +1,205 @@
-//! Clients whose transactions append to any of several lists, and read them. The lists are in different partitions, so
-//! the cluster has to merge its partitions for them, if it can.
+//! Clients whose transactions append to any of several lists in different partitions, and read them: with MULTI, under
+//! WATCH, by scripts and with MGET. The cycle checker judges them.
 
 use super::cluster::Cluster;
-use super::extras::{Stream, ask, is_refusal};
+use super::extras::{Stream, TAGS, Words, ask_words, is_refusal};
 use super::node::Connection;
 use crate::process::Value;
 use crate::serializability::{Step, Transaction, TransactionOutcome};
 use std::sync::Arc;
 
-const LISTS: u64 = 4;
+/// The keys, each with the index of its hash tag and the length of its elements. The long lists soon are too large to be
+/// sent to another partition. A text is a string that consists of its elements.
+const KEYS: [(usize, &str, usize); 6] =
+    [(0, "list", 0), (1, "long", 700), (3, "long", 700), (0, "text", 8), (2, "text", 8), (3, "text", 8)];
 const STEPS_MAX: u64 = 4;
 /// The longest wait for replies.
 const REPLY_TIMEOUT_MS: u64 = 8_000;
 /// How often each of the final reads is tried.
 const TRIES_MAX: u32 = 20;
 
-fn list(number: u64) -> String {
-    format!("list{number}")
+/// Calls the commands in its arguments, each of which follows the number of its words.
+const SCRIPT: &str = "local replies, at = {}, 1 while ARGV[at] do local last = at + ARGV[at] \
+                      replies[#replies + 1] = redis.call(unpack(ARGV, at + 1, last)) at = last + 1 end return replies";
+
+/// How the steps of a transaction are sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Form {
+    /// A single command.
+    Plain,
+    /// One MGET for reads of texts.
+    Mget,
+    /// MULTI and EXEC. The first `watched` steps are not sent: they were read under WATCH, so EXEC vouches for them.
+    Multi { watched: usize },
+    /// A script that declares the keys of the first `declared` steps.
+    Script { declared: usize },
+}
+
+fn keys() -> impl Iterator<Item = String> {
+    KEYS.into_iter().map(|(tag, name, _)| format!("{}{name}", TAGS[tag]))
+}
+
+fn is_text(key: &str) -> bool {
+    key.ends_with("text")
+}
+
+fn element_bytes(key: &str) -> usize {
+    KEYS.into_iter().find(|(_, name, _)| key.ends_with(name)).map_or(0, |(.., bytes)| bytes)
+}
+
+struct Client<'a> {
+    cluster: &'a Cluster,
+    number: u32,
+    /// `None` once it can no longer be used.
+    connection: Option<Connection>,
+    last_element: u64,
 }
 
 /// Runs one client until the workload ends.
 pub async fn run(cluster: Arc<Cluster>, mut stream: Stream) {
-    let client = cluster.next_connection() as u32;
-    let (mut connection, mut element) = (None, u64::from(client) << 32);
+    let mut client = Client::new(&cluster);
     while !cluster.load_is_over() {
-        let renewed = stream.below(40) == 0;
-        let open = connection.take().filter(|_| !renewed).or_else(|| cluster.connect_by(|count| stream.below(count)));
-        let Some(mut open) = open else {
-            stream.pause(50).await;
-            continue;
-        };
-        let steps = (0..1 + stream.below(STEPS_MAX)).map(|_| {
-            let key = list(stream.below(LISTS));
-            match stream.below(2) {
-                0 => Step::Read { key, list: None },
-                _ => {
-                    element += 1;
-                    Step::Append { key, element, length: None }
-                }
-            }
-        });
-        let steps = steps.collect();
-        if execute(&cluster, &mut open, client, steps).await.is_some() {
-            connection = Some(open);
+        if client.connection.is_none() || stream.below(40) == 0 {
+            client.connection = cluster.connect_by(|count| stream.below(count));
         }
-        stream.pause(60).await;
+        client.turn(&mut stream).await;
     }
 }
 
-/// Executes one transaction and records it. Returns its outcome, or `None` if the connection can no longer be used.
-async fn execute(
-    cluster: &Cluster,
-    open: &mut Connection,
-    client: u32,
-    mut steps: Vec<Step>,
-) -> Option<TransactionOutcome> {
-    let words = steps.iter().map(|step| match step {
-        Step::Append { key, element, .. } => vec!["RPUSH".to_owned(), key.clone(), element.to_string()],
-        Step::Read { key, .. } => vec!["LRANGE".to_owned(), key.clone(), "0".to_owned(), "-1".to_owned()],
-    });
-    // A single step needs no transaction.
-    let is_single = steps.len() == 1;
-    let around = |word: &str| (!is_single).then(|| vec![word.to_owned()]);
-    let words: Vec<Vec<String>> = around("MULTI").into_iter().chain(words).chain(around("EXEC")).collect();
-    let commands: Vec<Vec<&[u8]>> =
-        words.iter().map(|words| words.iter().map(|word| word.as_bytes()).collect()).collect();
-    let commands: Vec<&[&[u8]]> = commands.iter().map(Vec::as_slice).collect();
-    let (replies, invoked_ns, returned_ns) = ask(cluster, open, &commands, REPLY_TIMEOUT_MS).await;
-    let outcome = match replies.as_ref().and_then(|replies| replies.last()) {
-        None => TransactionOutcome::Unknown,
-        Some(Value::Error(error)) if is_refusal(error) => TransactionOutcome::Refused,
-        Some(Value::Error(_)) => TransactionOutcome::Unknown,
-        Some(reply) if is_single => {
-            steps[0].record_reply(reply);
-            TransactionOutcome::Done
+impl<'a> Client<'a> {
+    fn new(cluster: &'a Cluster) -> Self {
+        let number = cluster.next_connection() as u32;
+        Self { cluster, number, connection: None, last_element: u64::from(number) * 10_000 }
+    }
+
+    async fn turn(&mut self, stream: &mut Stream) {
+        let count = 1 + stream.below(STEPS_MAX);
+        let mut steps: Vec<Step> = (0..count).map(|_| self.draw_step(stream)).collect();
+        let form = match stream.below(10) {
+            0 => {
+                steps = keys().filter(|key| is_text(key)).map(|key| Step::Read { key, list: None }).collect();
+                Form::Mget
+            }
+            1..=3 => {
+                stream.pause(20).await;
+                let watched = self.watch(stream).await;
+                let form = Form::Multi { watched: watched.len() };
+                steps.splice(..0, watched);
+                form
+            }
+            4..=6 => Form::Script { declared: stream.below(count + 1) as usize },
+            _ if count == 1 => Form::Plain,
+            _ => Form::Multi { watched: 0 },
+        };
+        stream.until_burst().await;
+        self.execute(&mut steps, form).await;
+    }
+
+    fn draw_step(&mut self, stream: &mut Stream) -> Step {
+        let key = draw_key(stream);
+        self.last_element += 1;
+        match stream.below(2) {
+            0 => Step::Read { key, list: None },
+            _ => Step::Append { key, element: self.last_element, length: None },
         }
-        Some(Value::Array(Some(replies))) if replies.len() == steps.len() => {
-            steps.iter_mut().zip(replies).for_each(|(step, reply)| step.record_reply(reply));
-            TransactionOutcome::Done
+    }
+
+    /// Watches and reads one or two keys, and returns the reads. If that fails, the connection is closed.
+    async fn watch(&mut self, stream: &mut Stream) -> Vec<Step> {
+        let mut reads = Vec::new();
+        for _ in 0..1 + stream.below(2) {
+            let key = draw_key(stream);
+            let (replies, ..) = self.ask(&[vec!["WATCH".into(), key.clone()]]).await;
+            let mut read = [Step::Read { key, list: None }];
+            let is_watched = matches!(replies.as_deref(), Some([Value::Simple(_)]));
+            if !is_watched || self.execute(&mut read, Form::Plain).await != TransactionOutcome::Done {
+                self.connection = None;
+            }
+            reads.extend(read);
         }
-        Some(other) => panic!("EXEC of {steps:?} is answered {other:?}"),
-    };
-    cluster.record_transaction(Transaction { client, steps, outcome, invoked_ns, returned_ns });
-    replies.map(|_| outcome)
+        reads
+    }
+
+    async fn ask(&mut self, commands: &[Words]) -> (Option<Vec<Value>>, u64, u64) {
+        let Some(mut open) = self.connection.take() else { return (None, 0, 0) };
+        let answer = ask_words(self.cluster, &mut open, commands, REPLY_TIMEOUT_MS).await;
+        self.connection = answer.0.is_some().then_some(open);
+        answer
+    }
+
+    /// Executes one transaction, fills in its replies and records it.
+    async fn execute(&mut self, steps: &mut [Step], form: Form) -> TransactionOutcome {
+        if self.connection.is_none() {
+            return TransactionOutcome::Refused;
+        }
+        let watched = if let Form::Multi { watched } = form { watched } else { 0 };
+        let sent = &mut steps[watched..];
+        let (replies, invoked_ns, returned_ns) = self.ask(&commands(sent, form)).await;
+        let outcome = match replies.as_ref().and_then(|replies| replies.last()) {
+            None => TransactionOutcome::Unknown,
+            Some(Value::Error(error)) if is_refusal(error) => TransactionOutcome::Refused,
+            Some(Value::Error(_)) => TransactionOutcome::Unknown,
+            Some(Value::Array(None)) if watched > 0 => TransactionOutcome::Refused,
+            Some(reply) if form == Form::Plain => {
+                sent[0].record_reply(reply);
+                TransactionOutcome::Done
+            }
+            Some(Value::Array(Some(replies))) if replies.len() == sent.len() => {
+                sent.iter_mut().zip(replies).for_each(|(step, reply)| step.record_reply(reply));
+                TransactionOutcome::Done
+            }
+            Some(other) => panic!("{form:?} of {sent:?} is answered {other:?}"),
+        };
+        self.cluster.network.judge.note(|| format!("client {} has sent {form:?}", self.number));
+        let (client, steps) = (self.number, steps.to_vec());
+        self.cluster.record_transaction(Transaction { client, steps, outcome, invoked_ns, returned_ns });
+        outcome
+    }
+}
+
+fn draw_key(stream: &mut Stream) -> String {
+    keys().nth(stream.below(KEYS.len() as u64) as usize).expect("it is one of them")
+}
+
+fn commands(steps: &[Step], form: Form) -> Vec<Words> {
+    let keys = steps.iter().map(|step| step.key().to_owned());
+    let each = steps.iter().map(Step::words);
+    match form {
+        Form::Plain => each.collect(),
+        Form::Mget => vec![["MGET".into()].into_iter().chain(keys).collect()],
+        Form::Multi { .. } => [vec!["MULTI".into()]].into_iter().chain(each).chain([vec!["EXEC".into()]]).collect(),
+        Form::Script { declared } => {
+            let calls = each.flat_map(|words| [words.len().to_string()].into_iter().chain(words));
+            let eval = ["EVAL".into(), SCRIPT.into(), declared.to_string()];
+            vec![eval.into_iter().chain(keys.take(declared)).chain(calls).collect()]
+        }
+    }
 }
 
 impl Step {
+    fn words(&self) -> Words {
+        match self {
+            Self::Append { key, element, .. } => {
+                let command = if is_text(key) { "APPEND" } else { "RPUSH" };
+                vec![command.into(), key.clone(), format!("{element:0>width$}", width = element_bytes(key))]
+            }
+            Self::Read { key, .. } if is_text(key) => vec!["GET".into(), key.clone()],
+            Self::Read { key, .. } => vec!["LRANGE".into(), key.clone(), "0".into(), "-1".into()],
+        }
+    }
+
     /// Records the server's reply.
     fn record_reply(&mut self, reply: &Value) {
+        let number = |digits: &[u8]| String::from_utf8_lossy(digits).parse().expect("an element is a number");
         match (self, reply) {
-            (Self::Append { length, .. }, Value::Integer(now)) => *length = usize::try_from(*now).ok(),
+            (Self::Append { key, length, .. }, Value::Integer(now)) => {
+                *length = Some(*now as usize / if is_text(key) { element_bytes(key) } else { 1 });
+            }
+            (Self::Read { key, list }, Value::Bulk(text)) if is_text(key) => {
+                *list = Some(text.as_deref().unwrap_or_default().chunks(element_bytes(key)).map(number).collect());
+            }
             (Self::Read { list, .. }, Value::Array(Some(elements))) => {
-                let element = |value: &Value| value.text().parse().expect("an element is a number");
-                *list = Some(elements.iter().map(element).collect());
+                *list = Some(elements.iter().map(|element| number(element.text().as_bytes())).collect());
             }
             (step, reply) => panic!("{step:?} is answered {reply:?}"),
         }
@@ -101,20 +208,16 @@ impl Step {
 
 /// Reads every list, retrying until each read succeeds.
 pub async fn read_all(cluster: &Cluster) -> Result<(), String> {
-    let client = cluster.next_connection() as u32;
-    for key in (0..LISTS).map(list) {
-        let mut tries = 0;
-        loop {
-            let mut open = cluster.connect().ok_or("no node runs at rest")?;
-            let steps = vec![Step::Read { key: key.clone(), list: None }];
-            if execute(cluster, &mut open, client, steps).await == Some(TransactionOutcome::Done) {
-                break;
-            }
-            tries += 1;
-            if tries > TRIES_MAX {
-                return Err(format!("{key} cannot be read at rest"));
+    let mut client = Client::new(cluster);
+    'keys: for key in keys() {
+        for _ in 0..TRIES_MAX {
+            client.connection = cluster.connect();
+            let mut read = [Step::Read { key: key.clone(), list: None }];
+            if client.execute(&mut read, Form::Plain).await == TransactionOutcome::Done {
+                continue 'keys;
             }
         }
+        return Err(format!("{key} cannot be read at rest"));
     }
     Ok(())
 }

@@ -159,7 +159,7 @@ impl Bus for Port {
 
 impl Metadata for Port {
     fn level(&self) -> FeatureLevel {
-        FeatureLevel::NEWEST
+        self.member.metadata.state().level
     }
 
     fn key_plan(&self) -> KeyPlan {

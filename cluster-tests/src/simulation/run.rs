@@ -1,6 +1,5 @@
 //! One run: everything that a seed decides, from the size of the cluster to the last fault.
 
-use super::absences;
 use super::client::{self, KINDS, KeyKind, Load};
 use super::cluster::Cluster;
 use super::disk::Persistence;
@@ -11,6 +10,7 @@ use super::network::{Network, NetworkConditions, below, chance};
 use super::node::NodeSettings;
 use super::runtime::{Handle, MachineClock, Sim, current, executor, ms, sleep};
 use super::statistics::Counters;
+use super::{absences, merges};
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_base::map_epoch::PartitionMapEpoch;
@@ -26,6 +26,9 @@ use std::sync::Arc;
 const MEMORY_BYTES: (usize, usize) = (120_000, 80_000);
 /// How far wall clocks may be off without a jump, either way.
 const SKEW_MS: u64 = 400;
+
+/// The most machines of a run with spread keys.
+const MACHINES_MAX: usize = 7;
 
 /// The result of a run.
 pub struct Run {
@@ -43,6 +46,8 @@ pub struct Run {
 pub enum Kind<'a> {
     /// Short faults, of a few kinds in each run. If kinds are named, only these are used, and more often.
     Short(&'a [Fault]),
+    /// The same faults on three to seven nodes whose keys stay spread, with clients of distributed transactions.
+    Spread(&'a [Fault]),
     /// Nodes that are away for a long time while others come and go.
     Long,
 }
@@ -64,6 +69,8 @@ pub struct Shape {
     pub plan: Plan,
     /// Whether it is a long history.
     pub long: bool,
+    /// Whether keys stay spread unless an operator merges them.
+    pub spread: bool,
 }
 
 impl Shape {
@@ -106,7 +113,27 @@ impl Shape {
             if focus.iter().any(|kind| RESTART_FAULTS.contains(kind)) && chance(600) { 3000 } else { 900 };
         let plan = Plan { kinds, count, pause_ms_max, machines_max: machines + 2, conditions };
         let skewed = plan.kinds.iter().any(|kind| matches!(kind, Fault::ClockJump | Fault::ClockDrift)) || chance(200);
-        Self { machines, partitions: 1 + below(3) as u16, limited, skewed, load, load_ms: 1_500, plan, long: false }
+        Self {
+            machines,
+            partitions: 1 + below(3) as u16,
+            limited,
+            skewed,
+            load,
+            load_ms: 1_500,
+            plan,
+            long: false,
+            spread: false,
+        }
+    }
+
+    /// The parameters of a run with spread keys. Clients of single keys leave most of its time to the others.
+    fn draw_spread(focus: &[Fault]) -> Self {
+        let mut shape = Self { spread: true, machines: 3 + below(5) as usize, ..Self::draw(focus) };
+        shape.partitions = 2 + below(3) as u16;
+        shape.plan.machines_max = MACHINES_MAX.min(shape.machines + 2);
+        shape.plan.kinds.extend((focus.is_empty() && chance(250)).then_some(Fault::Merge));
+        shape.load = Load { clients: 2, keys: 2 + below(2), ..shape.load };
+        shape
     }
 
     /// The parameters of a long history. It has fewer clients, correct clocks and a more reliable network: short runs
@@ -126,7 +153,17 @@ impl Shape {
         let machines = if chance(700) { 3 } else { 4 };
         let plan = Plan { kinds: Vec::new(), count: 0, pause_ms_max: 0, machines_max: machines, conditions };
         let partitions = 3 + below(2) as u16;
-        Self { machines, partitions, limited: false, skewed: false, load, load_ms: 300, plan, long: true }
+        Self {
+            machines,
+            partitions,
+            limited: false,
+            skewed: false,
+            load,
+            load_ms: 300,
+            plan,
+            long: true,
+            spread: false,
+        }
     }
 
     fn memory_bytes(&self) -> usize {
@@ -148,7 +185,7 @@ impl Shape {
             // Such runs are long, and have so many commands of unknown outcome that the check of a queue takes minutes.
             extras.queues = 0;
         }
-        extras
+        if self.spread { extras.with_spread_keys() } else { extras }
     }
 
     fn draw_persistence(&self, seed: u64) -> Option<Persistence> {
@@ -193,12 +230,14 @@ pub fn simulate(seed: u64, kind: Kind<'_>, trace: bool) -> Run {
     let (run_judge, counted) = (Arc::clone(&judge), Arc::clone(&counters));
     let result = catch_unwind(AssertUnwindSafe(|| {
         // The parameters are drawn inside of the run, from its own seed.
-        let focus = match kind {
-            Kind::Short(focus) => Some(focus.to_vec()),
-            Kind::Long => None,
+        let (draw, mut focus): (fn(&[Fault]) -> Shape, _) = match kind {
+            Kind::Short(focus) => (Shape::draw, focus.to_vec()),
+            Kind::Spread(focus) => (Shape::draw_spread, focus.to_vec()),
+            Kind::Long => (|_| Shape::draw_long(), Vec::new()),
         };
+        let is_upgrading = focus.extract_if(.., |kind| *kind == Fault::UnfinishedUpgrade).count() > 0;
         executor::block_on(seed, async move {
-            run(seed, run_judge, counted, focus).await;
+            run(seed, run_judge, counted, draw(&focus), is_upgrading).await;
             current().digest()
         })
     }));
@@ -212,13 +251,11 @@ pub fn simulate(seed: u64, kind: Kind<'_>, trace: bool) -> Run {
     Run { violation: judge.violation().or(panic), counters, trace: judge.take_trace(), digest }
 }
 
-/// `focus` has the kinds of faults that a short run was asked for; it is `None` for a long history.
-async fn run(seed: u64, judge: Arc<Judge>, counters: Arc<Counters>, mut focus: Option<Vec<Fault>>) {
-    let is_upgrading =
-        focus.as_mut().is_some_and(|kinds| kinds.extract_if(.., |kind| *kind == Fault::UnfinishedUpgrade).count() > 0);
+async fn run(seed: u64, judge: Arc<Judge>, counters: Arc<Counters>, shape: Shape, is_upgrading: bool) {
     let level = if is_upgrading { FeatureLevel::SECOND } else { FeatureLevel::NEWEST };
-    let shape = focus.map_or_else(Shape::draw_long, |focus| Shape::draw(&focus));
     let extras = shape.draw_extras(seed);
+    // Version 0.2 has no distributed transactions.
+    let extras = if is_upgrading { extras.without_transactions() } else { extras };
     judge.note(|| format!("{shape:?} {extras:?}"));
     let network = Network::new(NetworkConditions::FAIR, Arc::clone(&counters), Arc::clone(&judge));
     let settings = Settings { partitions: shape.partitions, replicas: 3, hash_seed: [7; 16] };
@@ -258,6 +295,7 @@ async fn run(seed: u64, judge: Arc<Judge>, counters: Arc<Counters>, mut focus: O
         pairs: &pairs,
         transactions: &transactions,
         queues: &queues,
+        groups: &cluster.take_groups(),
         uses: &cluster.take_uses(),
         line: line.as_ref().err().map(String::as_str),
         metadata: &metadata,
@@ -283,6 +321,9 @@ async fn run_load(cluster: &Arc<Cluster>, shape: &Shape, extras: Extras) -> bool
     for _ in 0..shape.machines {
         cluster.add_machine(shape.clock());
         sleep(ms(below(200))).await;
+    }
+    if shape.spread {
+        merges::keep_spread(cluster).await;
     }
     let mut clients: Vec<Handle<()>> =
         (0..shape.load.clients).map(|_| Sim::spawn(client::run(Arc::clone(cluster), shape.load))).collect();

@@ -46,6 +46,9 @@ counters! {
     uncertain: "commands of unknown outcome",
     transaction: "transactions",
     list_transaction: "transactions on several lists",
+    group_answered: "commands on groups of keys answered",
+    group_refused: "commands on groups of keys refused",
+    group_unknown: "commands on groups of keys of unknown outcome",
     /// Runs in which the partitions were merged.
     merged: "clusters with merged partitions",
     /// Runs in which they were split again.

@@ -14,11 +14,11 @@ const REPLY_TIMEOUT_MS: u64 = 8_000;
 /// How often each of the final reads is tried.
 const TRIES_MAX: u32 = 20;
 
-/// This pair is in two partitions, so the cluster has to merge its partitions for it, if it can.
+/// This pair is in two partitions, so it needs merged keys or a distributed transaction.
 const APART: &str = "pair2";
 
 /// Both keys of a pair. The hash tag of most puts them into one slot.
-fn keys(pair: &str) -> (String, String) {
+pub fn keys(pair: &str) -> (String, String) {
     let of = |key: &str| if pair == APART { format!("{pair}:{key}") } else { format!("{{{pair}}}{key}") };
     (of("a"), of("b"))
 }
@@ -58,6 +58,7 @@ impl Client {
         let token = Bytes::from(format!("{}.{};", self.number, self.sequence));
         match self.stream.below(10) {
             0..=2 => {
+                self.stream.until_burst().await;
                 let set: [&[&[u8]]; 4] = [
                     &[b"MULTI"],
                     &[b"APPEND", first.as_bytes(), &token],
@@ -121,7 +122,7 @@ impl Client {
         let outcome = Outcome::Ok(PairOutput::First(seen.clone()));
         let (client, input) = (self.number, PairInput::ReadFirst);
         self.cluster.record_pair(pair, Operation { client, input, outcome, invoked_ns, returned_ns });
-        self.stream.pause(40).await;
+        self.stream.until_burst().await;
         let set: [&[&[u8]]; 4] =
             [&[b"MULTI"], &[b"SET", first.as_bytes(), &value], &[b"SET", second.as_bytes(), &value], &[b"EXEC"]];
         self.exec(pair, PairInput::Swap { seen, value: value.clone() }, &set).await;
@@ -156,18 +157,10 @@ pub async fn read_all(cluster: &Cluster) -> Result<(), String> {
         let get: [&[&[u8]]; 4] = [&[b"MULTI"], &[b"GET", first.as_bytes()], &[b"GET", second.as_bytes()], &[b"EXEC"]];
         let mut tries = 0;
         loop {
-            // The command that ended the last split may have been lost. It is resent on a separate connection, since a
-            // node that left while it was cut off takes long to refuse it.
-            let mut operator = cluster.connect().ok_or("no node runs at rest")?;
-            ask(cluster, &mut operator, &[&[b"LARDER", b"KEYS", b"AUTO"]], REPLY_TIMEOUT_MS).await;
             let mut connection = cluster.connect().ok_or("no node runs at rest")?;
             let (replies, invoked_ns, returned_ns) = ask(cluster, &mut connection, &get, REPLY_TIMEOUT_MS).await;
             let input = PairInput::ReadBoth;
             let outcome = replies.map_or(Outcome::Unknown, |replies| outcome(&input, replies.last()));
-            if pair == APART && matches!(outcome, Outcome::Failed) && !cluster.map_epoch().is_merged() {
-                // With many nodes, the pair's keys are not co-located.
-                break;
-            }
             if matches!(outcome, Outcome::Ok(_)) {
                 cluster.record_pair(&pair, Operation { client, input, outcome, invoked_ns, returned_ns });
                 break;

@@ -1,11 +1,13 @@
 //! The invariants of a cluster, one per file.
 
+mod any_keys;
 mod cache_staleness;
 mod connection_order;
 mod digests;
 mod durability;
 mod expiry;
 mod generations;
+mod groups;
 mod layouts;
 mod leases;
 mod linearizable;
@@ -82,6 +84,8 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(linearizable::Linearizable),
         Box::new(transactions::Transactions),
         Box::new(serializable::Serializable),
+        Box::new(groups::Groups),
+        Box::new(any_keys::AnyKeys),
         Box::new(queues::Queues),
         Box::new(expiry::Expiry),
         Box::new(layouts::Layouts),

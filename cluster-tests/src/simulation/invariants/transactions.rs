@@ -3,6 +3,7 @@
 
 use super::{Evidence, Invariant, fits, is_covered};
 use crate::linearizability::Pair;
+use crate::simulation::transactions::keys;
 
 pub struct Transactions;
 
@@ -12,8 +13,8 @@ impl Invariant for Transactions {
     }
 
     fn finish(&mut self, evidence: &Evidence<'_>) -> Result<(), String> {
-        // The hash tag of a pair's keys is the pair's name.
-        for (pair, operations) in evidence.pairs.keys().filter(|(pair, _)| is_covered(pair, evidence)) {
+        let covers = |pair: &str| <[String; 2]>::from(keys(pair)).iter().all(|key| is_covered(key, evidence));
+        for (pair, operations) in evidence.pairs.keys().filter(|(pair, _)| covers(pair)) {
             fits(&Pair, operations, evidence).map_err(|reason| format!("{pair}: {reason}"))?;
         }
         Ok(())
