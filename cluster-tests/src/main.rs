@@ -68,7 +68,9 @@ fn bug(name: &str) -> Result<Bug, String> {
 }
 
 fn fault(name: &str) -> Result<Fault, String> {
-    let all = [&FAULTS[..], &DISK_FAULTS, &RESTART_FAULTS, &[Fault::Merge, Fault::UnfinishedUpgrade]].concat();
+    let all =
+        [&FAULTS[..], &DISK_FAULTS, &RESTART_FAULTS, &[Fault::Merge, Fault::FullMemory, Fault::UnfinishedUpgrade]]
+            .concat();
     let names = || all.iter().map(|fault| fault.name()).collect::<Vec<_>>().join(", ");
     all.iter().copied().find(|fault| fault.name() == name).ok_or_else(|| format!("one of {}", names()))
 }

@@ -78,6 +78,13 @@ fn distributed_transactions_survive_restarts() {
     }
 }
 
+#[test]
+fn a_full_node_releases_its_locks() {
+    let option = " --spread --faults full-memory";
+    let report = run(seeds("LARDER_SPREAD_SEEDS", 0..6), Kind::Spread(&[Fault::FullMemory]), option);
+    assert!(counted(&report, "times that memory was full") > 2);
+}
+
 /// All nodes write a WAL, and are repeatedly killed at once.
 #[test]
 fn acknowledged_writes_survive_power_cuts() {

@@ -384,7 +384,7 @@ impl Cluster {
     /// Runs every few milliseconds: shows the nodes to the judge, and stops nodes that have left or were refused.
     fn inspect(&self) {
         let nodes = self.network.nodes();
-        self.network.judge.inspect(&Scene { nodes: &nodes });
+        self.network.judge.inspect(&Scene { nodes: &nodes, network: &self.network });
         let latest_state = self.metadata.latest_state();
         // A node that was refused when it came back ends its process.
         let refused = |machine: &Machine| machine.gone && machine.pid.is_some();

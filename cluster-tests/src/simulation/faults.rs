@@ -4,7 +4,7 @@ use super::cluster::Cluster;
 use super::judge::Event;
 use super::network::{NetworkConditions, below, chance};
 use super::runtime::{ENV, MachineClock, Pid, Sim, current, ms, sleep, spawn_on};
-use super::{merges, power, restarts};
+use super::{operator, power, restarts};
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_base::topology::NodeState;
 use larder_metadata::MetadataCommand;
@@ -75,6 +75,8 @@ pub enum Fault {
     KillBesideScript,
     /// An operator merges the keys of all partitions, and splits them again.
     Merge,
+    /// Values that cannot be evicted fill the memory for a while.
+    FullMemory,
     /// Holds for the whole run: the cluster stays at the feature level of version 0.2, so no replica keeps its id.
     UnfinishedUpgrade,
 }
@@ -143,6 +145,7 @@ impl Fault {
             Self::Rollback => "rollback",
             Self::KillBesideScript => "kill-beside-script",
             Self::Merge => "merge",
+            Self::FullMemory => "full-memory",
             Self::UnfinishedUpgrade => "unfinished-upgrade",
         }
     }
@@ -251,7 +254,8 @@ async fn inject(cluster: &Arc<Cluster>, fault: Fault, plan: &Plan) {
         Fault::Reboot => restarts::reboot(cluster, index),
         Fault::Rollback => restarts::roll_back(cluster, index, no).await,
         Fault::KillBesideScript => restarts::kill_beside_script(cluster).await,
-        Fault::Merge => spawn_on(ENV, merges::merge_and_split(Arc::clone(cluster))),
+        Fault::Merge => spawn_on(ENV, operator::merge_and_split(Arc::clone(cluster))),
+        Fault::FullMemory => operator::fill_memory(cluster).await,
         Fault::UnfinishedUpgrade => {}
         Fault::Storm => storm(cluster, plan),
     }

@@ -5,6 +5,7 @@ use super::caches::CacheHit;
 use super::client::Command;
 use super::groups::{GroupInput, GroupOutput};
 use super::invariants::{self, Invariant};
+use super::network::Network;
 use super::node::Node;
 use super::runtime::current;
 use super::statistics::Counters;
@@ -57,6 +58,7 @@ pub enum Event<'a> {
 pub struct Scene<'a> {
     /// The nodes that run.
     pub nodes: &'a [Arc<Node>],
+    pub network: &'a Network,
 }
 
 /// The histories and final state of a run.
@@ -87,6 +89,8 @@ pub struct Evidence<'a> {
     pub evicts: bool,
     /// Whether nodes wrote a WAL, so that no crash excuses a lost write.
     pub has_wal: bool,
+    /// Whether the run has lasted until the decisions of dead coordinators are removed.
+    pub has_awaited_decisions: bool,
     pub counters: &'a Counters,
     /// The connection that read every key at the end.
     pub last_connection: u64,

@@ -10,7 +10,7 @@ use super::network::{Network, NetworkConditions, below, chance};
 use super::node::NodeSettings;
 use super::runtime::{Handle, MachineClock, Sim, current, executor, ms, sleep};
 use super::statistics::Counters;
-use super::{absences, merges};
+use super::{absences, operator};
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_base::map_epoch::PartitionMapEpoch;
@@ -129,6 +129,10 @@ impl Shape {
     /// The parameters of a run with spread keys. Clients of single keys leave most of its time to the others.
     fn draw_spread(focus: &[Fault]) -> Self {
         let mut shape = Self { spread: true, machines: 3 + below(5) as usize, ..Self::draw(focus) };
+        if focus.contains(&Fault::FullMemory) {
+            // With more nodes, a full one could not take the replicas that it is to get.
+            (shape.limited, shape.machines, shape.plan.count) = (true, 3, focus.len() as u32);
+        }
         shape.partitions = 2 + below(3) as u16;
         shape.plan.machines_max = MACHINES_MAX.min(shape.machines + 2);
         shape.plan.kinds.extend((focus.is_empty() && chance(250)).then_some(Fault::Merge));
@@ -284,6 +288,9 @@ async fn run(seed: u64, judge: Arc<Judge>, counters: Arc<Counters>, shape: Shape
         Ok(_) if settled.is_ok() && !judge.is_broken() => extras.wait_in_line(&cluster).await,
         _ => Ok(()),
     };
+    // The wait for decisions would take most of a run's time.
+    let has_awaited_decisions = seed.is_multiple_of(16);
+    cluster.until_transactions_end(has_awaited_decisions).await;
     cluster.until_nothing_is_proposed().await;
     let commands = cluster.take_commands();
     let (pairs, queues) = cluster.take_histories();
@@ -304,6 +311,7 @@ async fn run(seed: u64, judge: Arc<Judge>, counters: Arc<Counters>, shape: Shape
         skew_ms: shape.skew_ms(),
         evicts: shape.limited,
         has_wal: shape.has_wal(persistence),
+        has_awaited_decisions,
         counters: &counters,
         last_connection: *read.as_ref().unwrap_or(&0),
         stable: &stable,
@@ -323,7 +331,7 @@ async fn run_load(cluster: &Arc<Cluster>, shape: &Shape, extras: Extras) -> bool
         sleep(ms(below(200))).await;
     }
     if shape.spread {
-        merges::keep_spread(cluster).await;
+        operator::keep_spread(cluster).await;
     }
     let mut clients: Vec<Handle<()>> =
         (0..shape.load.clients).map(|_| Sim::spawn(client::run(Arc::clone(cluster), shape.load))).collect();

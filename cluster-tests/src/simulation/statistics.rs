@@ -112,6 +112,7 @@ counters! {
     late: "of them with a node that came back late",
     disk_spoiled: "of them with torn, damaged, missing or old files",
     disk_full: "full disks",
+    memory_full: "times that memory was full",
     /// Without permission.
     shutdown: "clean shutdowns",
     reboot: "machines that lost power",

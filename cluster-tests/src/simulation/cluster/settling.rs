@@ -1,7 +1,8 @@
 //! Waits for a simulated cluster to reach a steady state, and explains why it has not.
 
 use super::Cluster;
-use crate::simulation::node::Node;
+use crate::simulation::invariants::locks;
+use crate::simulation::node::{Identity, Node};
 use crate::simulation::runtime::{Sim, current, ms, sleep};
 use larder_base::ids::{NodeNo, PartitionId, ReplicaId};
 use larder_base::topology::NodeState;
@@ -13,6 +14,8 @@ use std::sync::Arc;
 
 /// How long a cluster may take to settle once the faults are over.
 const SETTLE_MS_MAX: u64 = 90_000;
+/// How long locks and decisions may stay after that. The decision of a dead coordinator is removed after 30 s.
+const RESOLVE_MS_MAX: u64 = 40_000;
 
 impl Cluster {
     /// Removes nodes that will not come back, as an operator does: if partitions have lost their majority with them, or
@@ -30,7 +33,11 @@ impl Cluster {
             let peer = &state.nodes[lost].peer;
             state.nodes.values().any(|node| node.no > *lost && node.peer == *peer)
         };
-        let lost = state.nodes.keys().copied().filter(|no| !running.contains(no));
+        let is_joining = |no: &NodeNo| {
+            let is_its = |identity: &Identity| identity.no.is_none() && identity.name == state.nodes[no].name;
+            self.machines.lock().iter().any(|machine| !machine.gone && is_its(&machine.identity))
+        };
+        let lost = state.nodes.keys().copied().filter(|no| !running.contains(no) && !is_joining(no));
         for no in lost.filter(|no| is_stuck || !is_replaced(no)) {
             self.network.judge.note(|| format!("an operator removes node {no}"));
             let command = MetadataCommand::SetNodeState { no, state: NodeState::Down };
@@ -72,6 +79,18 @@ impl Cluster {
                 return;
             }
             sleep(ms(5)).await;
+        }
+    }
+
+    /// Waits until no partition has a lock, nor a decision if `with_decisions`. It gives up after a while, and then the
+    /// invariant reports what is left.
+    pub async fn until_transactions_end(&self, with_decisions: bool) {
+        let deadline_ns = current().now_ns() + RESOLVE_MS_MAX * 1_000_000;
+        while locks::left_over(&self.network.nodes(), &self.metadata.latest_state(), with_decisions).is_some()
+            && current().now_ns() < deadline_ns
+            && !self.network.judge.is_broken()
+        {
+            sleep(ms(50)).await;
         }
     }
 

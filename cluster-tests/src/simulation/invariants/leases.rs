@@ -1,8 +1,20 @@
 //! Leases do not overlap: two replicas of a partition never serve lease reads at the same time.
 
 use super::{Invariant, Scene};
+use crate::simulation::node::Node;
 use crate::simulation::runtime::{MachineClock, current};
 use larder_replication::partition::Role;
+
+/// Whether a node may serve lease reads of the partition with this index.
+pub(super) fn holds_lease(node: &Node, index: usize) -> bool {
+    let partition = &node.member.routes.partitions()[index];
+    let boot_ns = current().clock_of(node.pid, MachineClock::boot_ns);
+    match partition.lock().role {
+        Role::Solo => true,
+        Role::Leader => partition.lease_holds(boot_ns),
+        Role::Follower(_) | Role::Absent => false,
+    }
+}
 
 pub struct Leases;
 
@@ -15,17 +27,7 @@ impl Invariant for Leases {
         let Some(first) = scene.nodes.first() else { return Ok(()) };
         for index in 0..first.member.routes.partitions().len() {
             let mut holder = None;
-            for node in scene.nodes {
-                let partition = &node.member.routes.partitions()[index];
-                let boot_ns = current().clock_of(node.pid, MachineClock::boot_ns);
-                let holds = match partition.lock().role {
-                    Role::Solo => true,
-                    Role::Leader => partition.lease_holds(boot_ns),
-                    Role::Follower(_) | Role::Absent => false,
-                };
-                if !holds {
-                    continue;
-                }
+            for node in scene.nodes.iter().filter(|node| holds_lease(node, index)) {
                 if let Some(other) = holder.replace(node.member.me) {
                     return Err(format!("partition {index}: {other:?} and {:?} hold one", node.member.me));
                 }

@@ -11,6 +11,7 @@ mod groups;
 mod layouts;
 mod leases;
 mod linearizable;
+pub mod locks;
 mod lost_writes;
 mod memory;
 mod moves;
@@ -79,6 +80,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(repairs::Repairs::default()),
         Box::new(memory::Memory),
         Box::new(moves::Moves),
+        Box::new(locks::Locks::default()),
         Box::new(lost_writes::LostWrites),
         Box::new(connection_order::ConnectionOrder),
         Box::new(linearizable::Linearizable),

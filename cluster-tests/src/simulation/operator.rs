@@ -1,7 +1,7 @@
-//! An operator who merges the keys of all partitions, and splits them again, while transactions run.
+//! Faults that are made with commands: merges and splits of the keys, and full memory.
 
 use super::cluster::Cluster;
-use super::extras::ask;
+use super::extras::{ask, ask_words};
 use super::faults::record_fault;
 use super::network::below;
 use super::runtime::{ms, sleep};
@@ -13,6 +13,9 @@ use std::sync::Arc;
 /// Longer than a node waits for partitions to be co-located.
 const REPLY_TIMEOUT_MS: u64 = 8_000;
 const TRIES_MAX: u32 = 20;
+/// The most values of each length that fill the memory, and for how long they stay: longer than any lock may.
+const FILLERS_MAX: u32 = 100;
+const FULL_MS: u64 = 4_000;
 
 /// Keeps the keys spread on a cluster of any size, as `larder keys spread` does.
 pub(super) async fn keep_spread(cluster: &Cluster) {
@@ -47,4 +50,29 @@ async fn place_keys(cluster: &Cluster, word: &[u8]) {
         }
         sleep(ms(100)).await;
     }
+}
+
+/// Stores values that cannot be evicted until not even short ones fit, and deletes them after a while.
+pub(super) async fn fill_memory(cluster: &Cluster) {
+    let Some(mut open) = cluster.connect() else { return };
+    record_fault(cluster, "memory is filled");
+    let mut delete = vec!["DEL".to_owned()];
+    for bytes in [16_000, 1_000] {
+        for _ in 0..FILLERS_MAX {
+            let key = format!("filler{}", delete.len());
+            delete.push(key.clone());
+            let set = vec!["SET".into(), key, "x".repeat(bytes)];
+            match ask_words(cluster, &mut open, &[set], REPLY_TIMEOUT_MS).await.0.as_deref() {
+                None => return,
+                Some([Value::Error(error)]) if error.starts_with("OOM") => {
+                    cluster.network.counters.memory_full.add(u64::from(bytes == 1_000));
+                    break;
+                }
+                Some(_) => {}
+            }
+        }
+    }
+    sleep(ms(FULL_MS)).await;
+    record_fault(cluster, "memory is freed");
+    ask_words(cluster, &mut open, &[delete], REPLY_TIMEOUT_MS).await;
 }
