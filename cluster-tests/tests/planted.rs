@@ -2,7 +2,7 @@
 #![allow(clippy::print_stdout)]
 
 use cluster_tests::simulation::Fault::{
-    self, BadDisk, ClockJump, Crash, CrashTwo, CutOff, CutOneWay, CutPair, FullDisk, FullStop, Join, Kill,
+    self, BadDisk, ClockJump, Crash, CrashTwo, CutOff, CutOneWay, CutPair, FullDisk, FullMemory, FullStop, Join, Kill,
     KillBesideScript, Pause, PowerCut, Reboot, Rollback, Slow, Stop, SuddenPowerCut, Suspend, Transfer,
     UnfinishedUpgrade,
 };
@@ -75,6 +75,20 @@ const TABLE: &[(Bug, &[Fault], u64)] = &[
     (Bug::SubscriptionsAreNotSent, &[], 300),
 ];
 
+/// The same for bugs of distributed transactions, which runs with spread keys find.
+const SPREAD_TABLE: &[(Bug, &[Fault], u64)] = &[
+    (Bug::ResolveSetsNoFence, &[Pause], 300),
+    (Bug::LocksTimeOut, &[Pause], 300),
+    (Bug::DecisionIsForgottenEarly, &[Pause, CutOff], 300),
+    (Bug::UnansweredCommitIsAborted, &[CutOff], 300),
+    (Bug::ReadsPassLocks, &[], 100),
+    (Bug::MgetIsOnlyFannedOut, &[], 100),
+    (Bug::SnapshotDropsTransactions, &[], 100),
+    (Bug::WatchIgnoresLocks, &[], 100),
+    (Bug::LocksAwaitLeader, &[Kill], 300),
+    (Bug::ApplyNeedsMemory, &[FullMemory], 100),
+];
+
 /// Bugs that many seeds do not show.
 const RARE_TABLE: &[(Bug, &[Fault], u64)] = &[
     (Bug::LeaseByCachedClock, &[Pause], 600),
@@ -91,6 +105,10 @@ type Row = (Bug, Kind<'static>, u64);
 
 fn short(table: &'static [(Bug, &[Fault], u64)]) -> impl Iterator<Item = Row> {
     table.iter().map(|&(bug, faults, seeds_max)| (bug, Kind::Short(faults), seeds_max))
+}
+
+fn common() -> impl Iterator<Item = Row> {
+    short(TABLE).chain(SPREAD_TABLE.iter().map(|&(bug, faults, seeds_max)| (bug, Kind::Spread(faults), seeds_max)))
 }
 
 fn rare() -> impl Iterator<Item = Row> {
@@ -121,9 +139,9 @@ fn find(rows: impl Iterator<Item = Row>) {
 
 #[test]
 fn planted_bugs_are_found() {
-    let has_row = |bug: &Bug| short(TABLE).chain(rare()).any(|(other, ..)| other == *bug);
+    let has_row = |bug: &Bug| common().chain(rare()).any(|(other, ..)| other == *bug);
     assert!(Bug::ALL.iter().all(has_row), "a row for every bug");
-    find(short(TABLE));
+    find(common());
 }
 
 #[test]

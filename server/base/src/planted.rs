@@ -113,6 +113,26 @@ bugs! {
     RollbackKeepsChanges: "rollback-keeps-changes",
     /// The commands behind a script that was rolled back are not skipped.
     ScriptIsOvertaken: "script-is-overtaken",
+    /// RESOLVE answers that a transaction is aborted, but lets it commit later.
+    ResolveSetsNoFence: "resolve-sets-no-fence",
+    /// A lock whose coordinator is silent is released without asking the commit partition.
+    LocksTimeOut: "locks-time-out",
+    /// A decision is removed once it is applied, although its coordinator may not know it yet.
+    DecisionIsForgottenEarly: "decision-is-forgotten-early",
+    /// A COMMIT without a reply counts as aborted.
+    UnansweredCommitIsAborted: "unanswered-commit-is-aborted",
+    /// Reads do not wait for locks.
+    ReadsPassLocks: "reads-pass-locks",
+    /// Reads of several partitions are not validated.
+    MgetIsOnlyFannedOut: "mget-is-only-fanned-out",
+    /// A snapshot is loaded without its locks, decisions and fences.
+    SnapshotDropsTransactions: "snapshot-drops-transactions",
+    /// EXEC neither locks its watched keys nor waits for their locks.
+    WatchIgnoresLocks: "watch-ignores-locks",
+    /// A transaction keeps its locks while it looks for the leader of another partition.
+    LocksAwaitLeader: "locks-await-leader",
+    /// APPLY is refused while memory is full.
+    ApplyNeedsMemory: "apply-needs-memory",
     /// A resync accepts a snapshot that is too old.
     OldItemsAreTaken: "old-items-are-taken",
     /// A second node is permitted to stop while another one holds the permit.

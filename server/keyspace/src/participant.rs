@@ -6,6 +6,7 @@ use crate::transactions::Transactions;
 use crate::{Deadline, DetachedCollection, Keyspace, ValueRef, Victim, WatchToken};
 use larder_base::byte_reader::ByteReader;
 use larder_base::clock::{Tick, UnixMs};
+use larder_base::planted::{Bug, planted};
 use larder_base::random::mix;
 
 impl Keyspace {
@@ -20,6 +21,9 @@ impl Keyspace {
 
     /// Whether a transaction has locked a key that is watched with `token`. It may have committed already.
     pub fn is_watched_key_locked(&self, token: &WatchToken) -> bool {
+        if planted(Bug::WatchIgnoresLocks) {
+            return false;
+        }
         self.transactions.is_exclusive()
             || self.transactions.locked_keys().any(|key| self.own.all_watches().any(|all| all.has_token(key, token)))
     }

@@ -10,6 +10,7 @@ use crate::snapshot_part::{PartItem, PartReader};
 use crate::transactions::Transactions;
 use larder_base::clock::{Tick, UnixMs};
 use larder_base::ids::{DatabaseNo, PartitionId};
+use larder_base::planted::{Bug, planted};
 use larder_protocol::slot_of;
 use std::collections::HashMap;
 
@@ -98,7 +99,8 @@ impl SnapshotLoader {
     /// class).
     pub fn load(&mut self, snapshot_part: &[u8], tick: Tick) -> Result<(), MalformedPart> {
         if let [TRANSACTIONS, fragment @ ..] = snapshot_part {
-            self.transactions.iter_mut().for_each(|bytes| bytes.extend_from_slice(fragment));
+            let kept = self.transactions.iter_mut().filter(|_| !planted(Bug::SnapshotDropsTransactions));
+            kept.for_each(|bytes| bytes.extend_from_slice(fragment));
             return Ok(());
         }
         let reader = PartReader::new(snapshot_part)?;

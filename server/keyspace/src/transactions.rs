@@ -9,6 +9,7 @@ use larder_base::byte_reader::ByteReader;
 use larder_base::clock::UnixMs;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{NodeNo, PartitionId};
+use larder_base::planted::{Bug, planted};
 use larder_base::varint;
 use larder_protocol::{Slot, slot_of};
 use std::collections::{BTreeMap, HashMap};
@@ -252,7 +253,9 @@ impl Transactions {
             return Verdict::Committed(&self.decisions[&id]);
         }
         let fence = self.fence(id);
-        fence.aborted = fence.aborted.max(id.number);
+        if !planted(Bug::ResolveSetsNoFence) {
+            fence.aborted = fence.aborted.max(id.number);
+        }
         if id.number <= fence.forgotten { Verdict::Forgotten } else { Verdict::Aborted }
     }
 

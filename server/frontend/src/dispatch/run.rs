@@ -19,7 +19,7 @@ use larder_engine::exec::run::RunOutcome;
 use larder_engine::exec::{cost, encoded_batch};
 use larder_engine::internal::merge::map_epoch_of;
 use larder_engine::internal::request_id::RequestId;
-use larder_engine::internal::transaction::Intent;
+use larder_engine::internal::transaction::{APPLY, Intent};
 use larder_keyspace::{HashSeed, Scope};
 use larder_protocol::{Args, Flags, KeySpec, ReplyBuffer, Slot, slot_of};
 use larder_replication::partition::LockCheck;
@@ -140,7 +140,8 @@ impl EncodedBatch {
             batch.count += 1;
             batch.writes |= command.spec.handler.data().is_some_and(|(_, writes)| writes);
             batch.scripts |= command.spec.runs_scripts;
-            batch.denyoom |= command.spec.flags.contains(Flags::DENYOOM);
+            batch.denyoom |= command.spec.flags.contains(Flags::DENYOOM)
+                || planted(Bug::ApplyNeedsMemory) && command.spec.id == APPLY.id;
             batch.needs_estimate |= cost::depends_on_keys(command.spec) || command.args.len() > cost::ARGUMENTS_MANY;
         }
         Ok(batch)

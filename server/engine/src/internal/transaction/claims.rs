@@ -7,8 +7,9 @@ use crate::internal::settle::SETTLE;
 use crate::internal::{self, evict::EVICT, expire::REMOVE_EXPIRED, request_id::REQUEST_ID};
 use crate::spec::key_positions::key_positions;
 use crate::{CommandSpec, Handler};
+use larder_base::planted::{Bug, planted};
 use larder_keyspace::transactions::{TransactionId, Transactions};
-use larder_protocol::{Args, Slot, slot_of};
+use larder_protocol::{Args, Flags, Slot, slot_of};
 
 /// Keys that a command may touch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,6 +58,9 @@ pub fn is_everywhere(spec: &CommandSpec) -> bool {
 
 /// Whether a command may touch what a transaction other than `own` has locked.
 pub fn command_conflicts(locks: &Transactions, spec: &CommandSpec, args: Args<'_>, own: Option<TransactionId>) -> bool {
+    if planted(Bug::ReadsPassLocks) && spec.flags.contains(Flags::READONLY) {
+        return false;
+    }
     any(spec, args, &mut |claim| match claim {
         Claim::Key(key) => locks.is_locked(key, own),
         Claim::Slot(slot) => locks.is_slot_locked(slot),

@@ -9,6 +9,7 @@ use futures::FutureExt;
 use futures::future::{BoxFuture, join_all};
 use larder_base::byte_reader::ByteReader;
 use larder_base::ids::{ClientId, DatabaseNo, PartitionId};
+use larder_base::planted::{Bug, planted};
 use larder_engine::CommandSpec;
 use larder_engine::exec::encoded_batch::{self, CommandOptions};
 use larder_engine::internal::transaction::reads::string_of;
@@ -114,7 +115,7 @@ impl<'a> Attempt<'a> {
     /// A sub-batch that does not look long for a leader, since the attempt may hold locks.
     fn brief_step(&self, partition: PartitionId, bytes: BytesMut, client: ClientId) -> Result<RoutedBatch, Setback> {
         let mut step = self.dispatcher.step(partition, bytes, client);
-        step.batch.is_brief = true;
+        step.batch.is_brief = !planted(Bug::LocksAwaitLeader);
         if step.batch.denyoom && !self.dispatcher.has_memory_for(&step.partition, &step.batch) {
             return Err(Setback::Failed(Failure::OutOfMemory));
         }
@@ -188,6 +189,7 @@ impl<'a> Attempt<'a> {
             Delivery::Applied(replies) if replies.get(commit_at) == b"+OK\r\n" => Ok(Some(replies)),
             Delivery::Applied(replies) if is_busy(&replies) => Err(Setback::Busy),
             Delivery::Applied(_) => Err(Setback::Aborted),
+            Delivery::Failed(Failure::Uncertain) if planted(Bug::UnansweredCommitIsAborted) => Err(Setback::Aborted),
             Delivery::Failed(Failure::Uncertain) | Delivery::Dirty => match dispatcher.resolve(at, self.id).await {
                 Some(Fate::Committed(_)) => Ok(None),
                 Some(Fate::Aborted) => Err(Setback::Aborted),

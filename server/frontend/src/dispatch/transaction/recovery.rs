@@ -8,6 +8,7 @@ use crate::dispatch::Dispatcher;
 use bytes::Bytes;
 use futures::FutureExt;
 use larder_base::ids::{ClientId, PartitionId};
+use larder_base::planted::{Bug, planted};
 use larder_cluster::routing::routes::{Forward, ForwardKind};
 use larder_keyspace::transactions::TransactionId;
 use larder_replication::partition::{Role, SubBatchOutcome};
@@ -63,7 +64,8 @@ impl Dispatcher {
         let locks = all.lock_ids().filter_map(|id| {
             Some(((id, Record::Lock { commit_partition: all.lock_of(id)?.commit_partition }), LOCK_AGE_NS))
         });
-        let records = locks.chain(all.decision_ids().map(|id| ((id, Record::Decision), DECISION_AGE_NS)));
+        let decision_age_ns = if planted(Bug::DecisionIsForgottenEarly) { 0 } else { DECISION_AGE_NS };
+        let records = locks.chain(all.decision_ids().map(|id| ((id, Record::Decision), decision_age_ns)));
         *schedule =
             records.map(|(record, age_ns)| (record, *schedule.get(&record).unwrap_or(&(now_ns + age_ns)))).collect();
         let leads = matches!(state.role, Role::Solo | Role::Leader);
@@ -98,7 +100,9 @@ impl Dispatcher {
         if is_active {
             return;
         }
-        let is_done = match self.resolve(commit_partition, id).await {
+        let fate =
+            if planted(Bug::LocksTimeOut) { Some(Fate::Aborted) } else { self.resolve(commit_partition, id).await };
+        let is_done = match fate {
             Some(Fate::Committed(mut decision)) => {
                 decision.retain(|(participant, _)| *participant == partition);
                 self.apply_everywhere(id, decision, ClientId::NONE).await
@@ -116,7 +120,7 @@ impl Dispatcher {
         if let Some(Fate::Committed(decision)) = self.resolve(partition, id).await
             && self.apply_everywhere(id, decision, ClientId::NONE).await
         {
-            self.insist(vec![self.forget_step(partition, &[id], false)]).await;
+            self.insist(vec![self.forget_step(partition, &[id], planted(Bug::DecisionIsForgottenEarly))]).await;
         }
     }
 }

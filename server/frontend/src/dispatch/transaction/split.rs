@@ -12,6 +12,7 @@ use crate::dispatch::route::Failure;
 use crate::dispatch::{Dispatcher, key_positions};
 use bytes::{Bytes, BytesMut};
 use larder_base::ids::{DatabaseNo, PartitionId};
+use larder_base::planted::{Bug, planted};
 use larder_base::random::SplitMix;
 use larder_engine::exec::encoded_batch::{self, BatchCommand, BatchReader, CommandOptions};
 use larder_engine::internal::transaction::program::Step;
@@ -214,9 +215,9 @@ impl Dispatcher {
         let requests = prepared().map(|(partition, part)| {
             let mut bytes = BytesMut::new();
             attempt.encode_prepare(&mut bytes, (part.database, part.grows), &part.program(&mut rng), &[]);
-            part.watched
-                .iter()
-                .for_each(|(database, keys)| attempt.encode_prepare(&mut bytes, (*database, false), b"", keys));
+            for (database, keys) in part.watched.iter().filter(|_| !planted(Bug::WatchIgnoresLocks)) {
+                attempt.encode_prepare(&mut bytes, (*database, false), b"", keys);
+            }
             (*partition, bytes)
         });
         let requests = requests.collect();

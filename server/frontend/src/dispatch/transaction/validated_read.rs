@@ -10,6 +10,7 @@ use crate::dispatch::busy::is_busy;
 use crate::dispatch::route::{Delivery, Failure, RoutedBatch};
 use bytes::{Bytes, BytesMut};
 use larder_base::ids::{ClientId, DatabaseNo, PartitionId};
+use larder_base::planted::{Bug, planted};
 use larder_engine::exec::budget::request_bytes_max;
 use larder_engine::exec::encoded_batch;
 use larder_engine::internal::transaction::reads::{AGE, read_age};
@@ -55,7 +56,8 @@ impl Dispatcher {
             let all = self.read_round(&steps, is_expensive).await?;
             let elapsed_ns = self.now().boot_ns.saturating_sub(begun_ns);
             let is_old: Vec<bool> = all.iter().map(|(_, age)| age.ns > elapsed_ns + elapsed_ns / 5).collect();
-            let mut is_valid = all.len() == 1 || is_old.iter().all(|is_old| *is_old);
+            let mut is_valid =
+                all.len() == 1 || is_old.iter().all(|is_old| *is_old) || planted(Bug::MgetIsOnlyFannedOut);
             if !is_valid {
                 self.stats.distributed_reads_repeated.fetch_add((round == 0).into(), Relaxed);
                 let checks: Vec<_> = reads.iter().map(|read| with_age(read, BytesMut::new())).collect();
