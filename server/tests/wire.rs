@@ -16,6 +16,8 @@ mod connection;
 mod counters;
 #[path = "wire/databases.rs"]
 mod databases;
+#[path = "wire/distributed.rs"]
+mod distributed;
 #[path = "wire/events.rs"]
 mod events;
 #[path = "wire/forward.rs"]
@@ -26,6 +28,8 @@ mod harness;
 mod hostile;
 #[path = "../../cluster-tests/harness/src/process/left_out.rs"]
 mod left_out;
+#[path = "wire/locks.rs"]
+mod locks;
 #[path = "wire/long.rs"]
 mod long;
 #[path = "wire/messages.rs"]

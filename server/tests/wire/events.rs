@@ -51,11 +51,20 @@ fn received(wire: &mut Wire) -> String {
 
 #[test]
 fn key_events_are_those_of_redis() {
+    compare_events(Node::alone);
+}
+
+#[test]
+fn key_events_of_distributed_transactions_are_those_of_redis() {
+    compare_events(Node::spread);
+}
+
+fn compare_events(start: fn(&[(&str, &str)]) -> Node) {
     let settings = ["--notify-keyspace-events", "KEA"];
     let Some(redis) = Redis::start_with(&settings) else {
         return crate::left_out::miss("redis-server");
     };
-    let node = Node::alone(&[("notify-keyspace-events", "KEA")]);
+    let node = start(&[("notify-keyspace-events", "KEA")]);
     let addresses = [redis.address, node.address(PortKind::Client)];
     let (mut writers, mut readers) = (addresses.map(Wire::connect), addresses.map(Wire::connect));
     for reader in &mut readers {

@@ -49,6 +49,7 @@ pub struct StubNode {
     topology: RwLock<Arc<Topology>>,
     users: RwLock<Users>,
     libraries: RwLock<Libraries>,
+    level: RwLock<FeatureLevel>,
     pub waiting: AtomicBool,
 }
 
@@ -147,7 +148,7 @@ impl Bus for StubNode {
 
 impl Metadata for StubNode {
     fn level(&self) -> FeatureLevel {
-        FeatureLevel::NEWEST
+        *self.level.read()
     }
 
     fn key_plan(&self) -> KeyPlan {
@@ -302,6 +303,19 @@ impl Node {
         node
     }
 
+    /// A solo node that never merges its partitions, so that commands on several run as distributed transactions.
+    pub fn spread(settings: &[(&str, &str)]) -> Self {
+        Self::alone(&[&[("keys", "spread")], settings].concat())
+    }
+
+    /// The same at the feature level of 0.2, which has no distributed transactions.
+    pub fn spread_at_second_level() -> Self {
+        let node = Self::start(&[("keys", "spread")]);
+        *node.node.level.write() = FeatureLevel::SECOND;
+        node.routes.partitions().iter().for_each(|partition| partition.lock().level = FeatureLevel::SECOND);
+        node
+    }
+
     /// A node whose partitions have these roles; node 2 leads the partitions that this one follows.
     pub fn with_roles(settings: &[(&str, &str)], role: impl Fn(u16) -> Role) -> Self {
         let pairs: Vec<_> = settings.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect();
@@ -332,6 +346,7 @@ impl Node {
             topology: RwLock::new(Arc::new(topology)),
             users: RwLock::default(),
             libraries: RwLock::default(),
+            level: RwLock::new(FeatureLevel::NEWEST),
             waiting: AtomicBool::new(false),
         });
         let observers = Observers::wanted(&*node);
@@ -430,6 +445,43 @@ impl Wire {
             line.push(byte[0]);
         }
         String::from_utf8_lossy(&line[..line.len() - 2]).into_owned()
+    }
+
+    /// Reads a reply whose strings have no line ends, as text such as `[OK 1 nil -ERR no such key]`.
+    #[track_caller]
+    pub fn reply(&mut self) -> String {
+        let line = self.line();
+        match line.split_at(1) {
+            ("*" | "$", "-1") | ("_", _) => "nil".into(),
+            ("*" | ">", count) => {
+                let elements: Vec<String> = (0..count.parse().expect("a count")).map(|_: usize| self.reply()).collect();
+                format!("[{}]", elements.join(" "))
+            }
+            ("$" | "=", _) => self.line(),
+            ("+" | ":", text) => text.into(),
+            _ => line,
+        }
+    }
+
+    /// Sends an inline command and returns its [reply](Self::reply).
+    #[track_caller]
+    pub fn say(&mut self, command: &str) -> String {
+        self.send(format!("{command}\r\n").as_bytes());
+        self.reply()
+    }
+
+    /// Runs a script and returns its [reply](Self::reply).
+    #[track_caller]
+    pub fn eval(&mut self, script: &str, keys: &[&str]) -> String {
+        self.say(&format!("eval \"{script}\" {} {}", keys.len(), keys.join(" ")))
+    }
+
+    /// Runs inline commands as a transaction and returns the [reply](Self::reply) to EXEC.
+    #[track_caller]
+    pub fn exec(&mut self, commands: &[&str]) -> String {
+        assert_eq!(self.say("multi"), "OK");
+        commands.iter().for_each(|command| assert_eq!(self.say(command), "QUEUED", "{command}"));
+        self.say("exec")
     }
 
     /// Reads everything until the server closes the connection.

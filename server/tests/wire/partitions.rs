@@ -23,7 +23,6 @@ fn keys_of_many_partitions_are_split_on_the_client_port_alone() {
     exists[0] = b"EXISTS";
     wire.ask(&array(&exists), b":100\r\n");
     wire.ask(b"dbsize\r\n", b":100\r\n");
-    wire.ask(b"rename key1 key2\r\n", CROSSSLOT);
     // Of several values for one key, the last one counts, wherever the other keys are. The test uses a database of its
     // own.
     wire.ask(
@@ -34,7 +33,7 @@ fn keys_of_many_partitions_are_split_on_the_client_port_alone() {
         b"mset a 1 b\r\nflushdb\r\nselect 0\r\n",
         b"-ERR wrong number of arguments for 'mset' command\r\n+OK\r\n+OK\r\n",
     );
-    wire.ask(b"msetnx a 1 b 2\r\n", CROSSSLOT);
+    wire.ask(b"msetnx a 1 key1 2\r\nexists a\r\n", b":0\r\n:0\r\n");
     let mut cluster = node.connect_cluster();
     cluster.ask(&array(&mget), CROSSSLOT);
     cluster.ask(b"mget {key1}a key1\r\n", b"*2\r\n$-1\r\n$4\r\nkey1\r\n");
@@ -46,8 +45,8 @@ fn keys_of_many_partitions_are_split_on_the_client_port_alone() {
 
 #[test]
 fn keys_that_options_name_are_keys() {
-    let node = Node::start(&[]);
-    for mut wire in [node.connect(), node.connect_cluster()] {
+    let (node, old) = (Node::start(&[]), Node::spread_at_second_level());
+    for mut wire in [old.connect(), node.connect_cluster()] {
         for line in ["sort key1 limit 0 1 store key2", "georadius key1 1 1 1 m count 5 storedist key2"] {
             wire.ask(format!("{line}\r\n").as_bytes(), CROSSSLOT);
         }
@@ -116,8 +115,8 @@ fn randomkey_finds_the_only_key() {
 }
 
 #[test]
-fn a_flush_in_a_transaction_stands_before_or_after_its_slot() {
-    let node = Node::start(&[("keys", "spread")]);
+fn a_flush_in_a_transaction_stands_before_or_after_its_slot_during_an_upgrade() {
+    let node = Node::spread_at_second_level();
     let mut wire = node.connect();
     wire.ask(b"mset a 1 b 2\r\n", b"+OK\r\n");
     wire.ask(
@@ -131,9 +130,9 @@ fn a_flush_in_a_transaction_stands_before_or_after_its_slot() {
 }
 
 #[test]
-fn collections_stay_within_a_slot() {
-    let node = Node::start(&[]);
-    for mut wire in [node.connect(), node.connect_cluster()] {
+fn collections_stay_within_a_slot_on_the_cluster_port_and_during_an_upgrade() {
+    let (node, old) = (Node::start(&[]), Node::spread_at_second_level());
+    for mut wire in [old.connect(), node.connect_cluster()] {
         wire.ask(b"del {t}a {t}b {t}c\r\n", b":0\r\n");
         wire.ask(
             b"sadd {t}a 1 2\r\nzadd {t}b 1 2\r\nsinter {t}a {t}a\r\n",

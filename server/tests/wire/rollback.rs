@@ -1,6 +1,10 @@
-//! Scripts on keys that are not merged: they stay in their slot, or are rolled back and run again after a merge.
+//! Scripts on keys that are not merged: they stay in their slot, or are rolled back and run again, after a merge
+//! or as a distributed transaction.
 
 use super::harness::{Node, array};
+use larder_base::feature_level::FeatureLevel;
+use larder_base::ids::NodeNo;
+use larder_replication::partition::Role;
 
 fn eval(script: &str, keys: &[&str]) -> bytes::Bytes {
     let count = keys.len().to_string();
@@ -72,17 +76,25 @@ fn a_rollback_is_invisible_to_other_clients() {
 }
 
 #[test]
-fn without_a_merge_the_call_that_leaves_fails() {
-    let node = Node::alone(&[("keys", "spread")]);
+fn without_a_merge_a_script_that_leaves_its_slot_takes_effect_once() {
+    let node = Node::spread(&[]);
     let mut wire = node.connect();
-    for call in ["'GET', 'b'", "'KEYS', '*'", "'DBSIZE'", "'SCAN', 0", "'RANDOMKEY'", "'FLUSHALL'"] {
-        wire.send(&eval(&format!("redis.call('INCR', KEYS[1]) return redis.call({call})"), &["a"]));
-        assert!(wire.line().starts_with(NON_LOCAL), "{call}");
+    wire.ask(b"set b 7\r\n", b"+OK\r\n");
+    let ways = [
+        ("redis.call('GET', 'b')", "7"),
+        ("redis.pcall('GET', 'b')", "7"),
+        ("#redis.call('KEYS', '*')", "2"),
+        ("redis.call('DBSIZE')", "2"),
+        ("#redis.call('SCAN', 0)[2]", "2"),
+        ("#redis.call('RANDOMKEY')", "1"),
+    ];
+    for (before, (way, reply)) in ways.into_iter().enumerate() {
+        assert_eq!(wire.eval(&format!("redis.call('INCR', KEYS[1]) return {way}"), &["a"]), reply, "{way}");
+        assert_eq!(wire.say("get a"), (before + 1).to_string(), "{way}");
     }
-    wire.ask(&eval("redis.pcall('GET', 'b') return redis.call('GET', KEYS[1])", &["a"]), b"$1\r\n6\r\n");
     // This key is in slot 0.
-    wire.send(&eval("return redis.call('SET', '', 1)", &[]));
-    assert!(wire.line().starts_with(NON_LOCAL));
+    assert_eq!(wire.eval("return redis.call('INCR', '')", &[]), "1");
+    assert!(!node.routes.is_merged());
 }
 
 #[test]
@@ -94,9 +106,8 @@ fn a_script_may_list_the_keys_of_its_hash_tag() {
     let scan = "local at, found = '0', 0 repeat local step = redis.call('SCAN', at, 'MATCH', 'x{u}*', 'COUNT', 1) \
                 at, found = step[1], found + #step[2] until at == '0' return found";
     wire.ask(&eval(scan, &["u"]), b":2\r\n");
-    for pattern in ["x{v}*", "*{u}1", "x{u*}", "x{}{u}*", "u"] {
-        wire.send(&eval(&format!("return redis.call('KEYS', '{pattern}')"), &["u"]));
-        assert!(wire.line().starts_with(NON_LOCAL), "{pattern}");
+    for (pattern, found) in [("x{v}*", "1"), ("*{u}1", "1"), ("x{u*}*", "2"), ("x{?}1", "2"), ("u", "0")] {
+        assert_eq!(wire.eval(&format!("return #redis.call('KEYS', '{pattern}')"), &["u"]), found, "{pattern}");
     }
 }
 
@@ -127,11 +138,15 @@ fn a_scan_by_hash_tag_may_pass_its_cursor_between_a_client_and_a_script() {
 }
 
 #[test]
-fn the_cluster_port_keeps_its_rules() {
-    let node = Node::alone(&[]);
+fn on_the_cluster_port_a_script_reaches_the_keys_that_its_node_leads() {
+    let node = Node::with_roles(&[], |id| if id < 6 { Role::Solo } else { Role::Follower(Some(NodeNo(2))) });
+    node.routes.partitions().iter().for_each(|partition| partition.lock().level = FeatureLevel::NEWEST);
     let mut wire = node.connect_cluster();
-    wire.send(&eval("redis.call('INCR', KEYS[1]) return redis.call('GET', 'b')", &["a"]));
-    assert!(wire.line().starts_with(NON_LOCAL));
-    wire.ask(b"get a\r\n", b"$1\r\n1\r\n");
+    // This node leads the partitions of b and c, but not that of a.
+    let script = "redis.call('INCR', KEYS[1]) redis.call('INCR', 'c') return #redis.call('KEYS', '*')";
+    assert_eq!(wire.eval(script, &["b"]), "2");
+    assert!(wire.eval("redis.call('INCR', KEYS[1]) return redis.call('GET', 'a')", &["b"]).starts_with(NON_LOCAL));
+    assert!(wire.eval("return 1", &["b", "c"]).starts_with("-CROSSSLOT"));
+    assert_eq!([wire.say("get b"), wire.say("get c")], ["2", "1"]);
     assert!(!node.routes.is_merged());
 }

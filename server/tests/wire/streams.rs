@@ -8,9 +8,9 @@ fn words(line: &str) -> bytes::Bytes {
 }
 
 #[test]
-fn keys_of_a_read_are_of_one_slot() {
+fn keys_of_a_read_on_the_cluster_port_are_of_one_slot() {
     let node = Node::start(&[]);
-    let mut wire = node.connect();
+    let mut wire = node.connect_cluster();
     wire.ask(&words("XADD {t}a 1 f v"), b"$3\r\n1-0\r\n");
     wire.ask(&words("XADD {t}b 2 f v"), b"$3\r\n2-0\r\n");
     let both = b"*2\r\n*2\r\n$4\r\n{t}a\r\n*1\r\n*2\r\n$3\r\n1-0\r\n*2\r\n$1\r\nf\r\n$1\r\nv\r\n\

@@ -110,6 +110,15 @@ fn pipelines_keep_their_order_while_keys_are_joined() {
 fn merging_can_be_disabled() {
     let node = Node::alone(&[("keys", "spread")]);
     let mut wire = node.connect();
+    assert_eq!(wire.exec(&["set a 1", "set b 2", "rename a c"]), "[OK OK OK]");
+    assert_eq!(wire.say("mget a b c"), "[nil 2 1]");
+    assert!(!node.routes.is_merged());
+}
+
+#[test]
+fn without_a_merge_several_slots_are_refused_during_an_upgrade() {
+    let node = Node::spread_at_second_level();
+    let mut wire = node.connect();
     wire.ask(&words("RENAME a b"), CROSSSLOT);
     wire.ask(b"multi\r\nset a 1\r\nset b 1\r\ndiscard\r\n", &[b"+OK\r\n+QUEUED\r\n", CROSSSLOT, b"+OK\r\n"].concat());
     wire.ask(
@@ -159,13 +168,12 @@ fn keys_may_be_spread_again() {
     watching.ask(b"watch b\r\n", b"+OK\r\n");
     other.ask(b"larder keys nowhere\r\nlarder keys spread\r\n", b"-ERR syntax error\r\n+OK\r\n");
     assert!(!node.routes.is_merged());
-    several.expect(CROSSSLOT);
     other.ask(b"get b\r\nget d\r\ndbsize\r\nkeys d\r\n", b"$1\r\n2\r\n$1\r\n1\r\n:3\r\n*1\r\n$1\r\nd\r\n");
     watching.ask(b"multi\r\nget b\r\nexec\r\n", b"+OK\r\n+QUEUED\r\n*-1\r\n");
     other.ask(b"rpush l1 x\r\n", b":1\r\n");
     one.expect(b"*2\r\n$2\r\nl1\r\n$1\r\nx\r\n");
-    assert!(!node.routes.is_merged());
-    // This transaction needs the partitions merged.
+    other.ask(b"rpush l3 y\r\n", b":1\r\n");
+    several.expect(b"*2\r\n$2\r\nl3\r\n$1\r\ny\r\n");
     queued.ask(b"exec\r\n", b"*2\r\n$1\r\n2\r\n$1\r\n3\r\n");
-    assert!(node.routes.is_merged());
+    assert!(!node.routes.is_merged());
 }

@@ -27,6 +27,13 @@ fn misuse_is_refused_in_redis_words() {
     let abort: &[u8] = b"-EXECABORT Transaction discarded because of previous errors.\r\n";
     wire.ask(b"multi\r\nget\r\n", b"+OK\r\n-ERR wrong number of arguments for 'get' command\r\n");
     wire.ask(b"set a 2\r\nexec\r\nget a\r\n", &[b"+QUEUED\r\n", abort, b"$1\r\n1\r\n"].concat());
+}
+
+#[test]
+fn a_transaction_stays_in_its_slot_during_an_upgrade() {
+    let node = Node::spread_at_second_level();
+    let mut wire = node.connect();
+    let abort: &[u8] = b"-EXECABORT Transaction discarded because of previous errors.\r\n";
     let cross: &[u8] = b"-CROSSSLOT Keys in request don't hash to the same slot\r\n";
     wire.ask(b"multi\r\nset a 2\r\nset b 2\r\nexec\r\n", &[b"+OK\r\n+QUEUED\r\n", cross, abort].concat());
     wire.ask(b"watch a b\r\n", cross);

@@ -33,9 +33,12 @@ fn page(wire: &mut Wire) -> (String, Vec<String>) {
 
 #[test]
 fn cursors_are_the_same_everywhere() {
+    scan_in_all_ways(merged(&Node::alone(&[])));
+    scan_in_all_ways(Node::spread(&[]).connect());
+}
+
+fn scan_in_all_ways(mut wire: Wire) {
     const FORMS: [&str; 3] = ["ARGV[1]", "tonumber(ARGV[1])", "tostring(tonumber(ARGV[1]))"];
-    let node = Node::alone(&[]);
-    let mut wire = merged(&node);
     for n in 0..100 {
         wire.ask(format!("set key{n} v\r\n").as_bytes(), b"+OK\r\n");
     }
@@ -67,15 +70,15 @@ fn cursors_are_the_same_everywhere() {
 }
 
 #[test]
-fn a_transaction_with_keys_and_the_whole_database_merges_the_keys() {
+fn a_transaction_with_keys_and_the_whole_database_merges_the_keys_if_it_may() {
     let cases: [(&[&str], &str); 4] = [
         (&["set k 1", "dbsize", "incr k"], "*3\r\n+OK\r\n:2\r\n:2\r\n"),
         (&["del old", "set k 1", "scan 0", "del k"], "*4\r\n:1\r\n+OK\r\n*2\r\n$1\r\n0\r\n*1\r\n$1\r\nk\r\n:1\r\n"),
         (&["scan 0", "flushdb", "set k 1", "dbsize"], "*4\r\n*2\r\n$1\r\n0\r\n*1\r\n$3\r\nold\r\n+OK\r\n+OK\r\n:1\r\n"),
         (&["flushdb", "get old"], "*2\r\n+OK\r\n$-1\r\n"),
     ];
-    for (commands, reply) in cases {
-        let node = Node::alone(&[]);
+    for ((commands, reply), keys) in cases.into_iter().flat_map(|case| [(case, "auto"), (case, "spread")]) {
+        let node = Node::alone(&[("keys", keys)]);
         let mut wire = node.connect();
         wire.ask(b"set old 1\r\n", b"+OK\r\n");
         exec(&mut wire, &["dbsize"]);
@@ -83,13 +86,17 @@ fn a_transaction_with_keys_and_the_whole_database_merges_the_keys() {
         assert!(!node.routes.is_merged());
         exec(&mut wire, commands);
         wire.expect(reply.as_bytes());
-        assert!(node.routes.is_merged(), "{commands:?}");
+        assert_eq!(node.routes.is_merged(), keys == "auto", "{commands:?}");
     }
 }
 
 #[test]
 fn a_watched_key_guards_a_flush() {
-    let node = Node::alone(&[]);
+    guard_a_flush(&Node::alone(&[]));
+    guard_a_flush(&Node::spread(&[]));
+}
+
+fn guard_a_flush(node: &Node) {
     let (mut wire, mut other) = (node.connect(), node.connect());
     wire.ask(b"watch k\r\n", b"+OK\r\n");
     other.ask(b"set k 1\r\n", b"+OK\r\n");
@@ -112,9 +119,12 @@ fn scan_works_in_a_pipelined_transaction() {
 
 #[test]
 fn a_transaction_calls_what_it_loads() {
+    load_and_call(merged(&Node::alone(&[])));
+    load_and_call(Node::spread(&[]).connect());
+}
+
+fn load_and_call(mut wire: Wire) {
     const DIGEST: &str = "e0e1f9fabfc9d4800c877a703b823ac0578ff8db";
-    let node = Node::alone(&[]);
-    let mut wire = merged(&node);
     for before in ["unwatch", "watch k"] {
         wire.ask(format!("script flush\r\n{before}\r\n").as_bytes(), b"+OK\r\n+OK\r\n");
         exec(&mut wire, &["set k 1", "script load 'return 1'", &format!("evalsha {DIGEST} 0")]);

@@ -1,0 +1,138 @@
+//! What a lock holds up. The tests play the coordinator of a transaction that has prepared a write to the key `a`.
+
+use super::harness::{Node, Wire, until};
+use bytes::BytesMut;
+use larder_base::clock;
+use larder_base::ids::{NodeNo, PartitionId};
+use larder_cluster::routing::routes::{Forward, ForwardKind};
+use larder_engine::CommandSpec;
+use larder_engine::exec::encoded_batch::{self, CommandOptions};
+use larder_engine::internal::evict::EVICT;
+use larder_engine::internal::expire::REMOVE_EXPIRED;
+use larder_engine::internal::transaction::program::Step;
+use larder_engine::internal::transaction::{ABORT, APPLY, Intent, PREPARE};
+use larder_engine::spec::table;
+use larder_keyspace::transactions::TransactionId;
+use larder_protocol::{Args, slot_of};
+use larder_replication::partition::SubBatchOutcome;
+
+const ID: TransactionId = TransactionId { node: NodeNo(2), incarnation: 1, number: 1 };
+
+/// Sends a command to the partition of `a`, as another node does, and returns the reply.
+#[track_caller]
+fn forward(node: &Node, spec: &CommandSpec, words: &[&[u8]]) -> String {
+    let mut batch = BytesMut::new();
+    encoded_batch::encode_words(&mut batch, spec, CommandOptions::default(), words.iter().copied());
+    let request = Forward::new(node.routes.partition_of(slot_of(b"a")).id(), ForwardKind::Run, batch.freeze(), 1);
+    match node.block_on(node.dispatcher.serve_forward(request, ID.node)) {
+        SubBatchOutcome::Applied(replies) => String::from_utf8_lossy(&replies.bytes).into_owned(),
+        other => panic!("{other:?}"),
+    }
+}
+
+/// Locks `a` for an INCR.
+fn prepare(node: &Node) {
+    let mut program = BytesMut::new();
+    let step = Step { spec: table::by_name("incr"), options: CommandOptions::default(), seed: 0, wants_reply: false };
+    step.encode(&mut program, Args::new(b"incra", &[(0, 4), (4, 5)]));
+    let intent = Intent { commit_partition: PartitionId(0), waits: false, is_exclusive: false, writes: true };
+    assert_eq!(forward(node, &PREPARE, &[&ID.to_bytes(), &intent.to_bytes(), &program]), "*0\r\n");
+}
+
+fn apply(node: &Node) {
+    assert_eq!(forward(node, &APPLY, &[&ID.to_bytes(), b""]), "+OK\r\n");
+}
+
+/// Sends a command, and waits until the node has begun with it.
+fn begin(node: &Node, wire: &mut Wire, command: &str) {
+    let (id, mut other) = (wire.say("client id"), node.connect());
+    wire.send(format!("{command}\r\n").as_bytes());
+    let name = format!(" cmd={} ", command.rsplit('\n').next().and_then(|last| last.split(' ').next()).unwrap());
+    until(command, || other.say(&format!("client list id {id}")).contains(&name));
+}
+
+#[test]
+fn reads_of_a_locked_key_wait_for_its_transaction() {
+    for (read, reply) in [
+        ("get a", "1"),
+        ("mget b a", "[nil 1]"),
+        ("exists a b", "1"),
+        ("incr a", "2"),
+        ("rename a b", "OK"),
+        ("eval \"return redis.call('GET', 'a')\" 1 {a}other", "1"),
+        ("eval \"return redis.call('GET', 'a')\" 1 b", "1"),
+        ("dbsize", "1"),
+        ("keys *", "[a]"),
+        ("scan 0", "[0 [a]]"),
+    ] {
+        let node = Node::spread(&[]);
+        let mut wire = node.connect();
+        prepare(&node);
+        begin(&node, &mut wire, read);
+        apply(&node);
+        assert_eq!(wire.reply(), reply, "{read}");
+    }
+}
+
+#[test]
+fn a_lock_holds_up_no_other_key_and_no_timer_releases_it() {
+    let node = Node::spread(&[]);
+    let mut other = node.connect();
+    prepare(&node);
+    let mut held = ["get a", "mset a 5 b 5", "mget a b"].map(|command| {
+        let mut wire = node.connect();
+        begin(&node, &mut wire, command);
+        wire
+    });
+    assert_eq!([other.say("set {a}other 1"), other.say("get {a}other")], ["OK", "1"]);
+    assert_eq!(other.exec(&["incr {a}other", "incr c"]), "[2 1]");
+    for reply in held.each_mut().map(Wire::reply) {
+        assert!(reply.starts_with("-TRYAGAIN"), "{reply}");
+    }
+    assert_eq!(forward(&node, &ABORT, &[&ID.to_bytes()]), "+OK\r\n");
+    // Without its lock, the transaction has no effect.
+    apply(&node);
+    assert_eq!(other.say("mget a b"), "[nil nil]");
+}
+
+#[test]
+fn a_watch_begins_after_a_lock_and_is_checked_after_it() {
+    let node = Node::spread(&[]);
+    let (mut earlier, mut later) = (node.connect(), node.connect());
+    assert_eq!(earlier.say("watch a"), "OK");
+    prepare(&node);
+    begin(&node, &mut earlier, "multi\r\nset {a}other 1\r\nexec");
+    begin(&node, &mut later, "watch a");
+    apply(&node);
+    assert_eq!([(); 3].map(|()| earlier.reply()), ["OK", "QUEUED", "nil"]);
+    assert_eq!(later.reply(), "OK");
+    assert_eq!(later.exec(&["get a", "get {a}other"]), "[1 nil]");
+}
+
+#[test]
+fn a_locked_key_is_not_evicted() {
+    let node = Node::spread(&[]);
+    let mut wire = node.connect();
+    assert_eq!(wire.say("mset a 1 {a}other 1"), "OK");
+    prepare(&node);
+    assert_eq!(forward(&node, &EVICT, &[b"a", b"{a}other"]), ":1\r\n");
+    apply(&node);
+    assert_eq!(wire.say("mget a {a}other"), "[2 nil]");
+}
+
+#[test]
+fn a_locked_key_expires_after_its_transaction() {
+    let node = Node::spread(&[]);
+    let mut wire = node.connect();
+    let deadline = clock::unix_ms() + 1000;
+    for key in ["a", "{a}other"] {
+        assert_eq!(wire.say(&format!("set {key} 1 pxat {deadline}")), "OK");
+    }
+    prepare(&node);
+    until("the other key has expired", || wire.say("exists {a}other") == "0");
+    forward(&node, &REMOVE_EXPIRED, &[b"a", b"{a}other"]);
+    assert_eq!(node.routes.partition_of(slot_of(b"a")).lock().keyspace.total_len(), 1);
+    apply(&node);
+    // Had it been removed before, INCR would have made a key without a TTL.
+    assert_eq!(wire.say("get a"), "nil");
+}
