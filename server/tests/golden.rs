@@ -2,8 +2,10 @@
 //!
 //! Random sequences of commands run on both sides: on a redis-server that the test starts on a socket of its own, and
 //! on the handlers in this process. A part of the seeds also runs at a follower in a cluster of three nodes, and so do
-//! the scenarios of [`server`], which need several connections. If no redis-server is installed, the tests say so and
-//! pass. A failure prints its seed; `GOLDEN_SEED=n` runs only that one, `GOLDEN_ROUNDS=n` runs more.
+//! the scenarios of [`server`], which need several connections. That part runs on five nodes, too, where commands on
+//! several keys are distributed transactions. If no redis-server is installed, the tests say so and pass.
+//!
+//! A failure prints its seed; `GOLDEN_SEED=n` runs only that one, `GOLDEN_ROUNDS=n` runs more.
 
 #[path = "golden/bits.rs"]
 mod bits;
@@ -40,6 +42,8 @@ mod sort;
 mod streams;
 #[path = "golden/subject.rs"]
 mod subject;
+#[path = "golden/transactions.rs"]
+mod transactions;
 
 use compare::{Mask, check};
 use generate::Generator;
@@ -67,7 +71,28 @@ const NODE_SEEDS: u64 = 2;
 #[test]
 fn a_follower_of_three_nodes_answers_alike() {
     let nodes = Nodes::start(3);
-    NODE.set(Some(nodes.follower()));
+    compare_at(nodes.follower());
+}
+
+#[test]
+fn five_nodes_with_spread_keys_answer_alike() {
+    let nodes = Nodes::start(5);
+    compare_at(nodes.first());
+    assert!(nodes.leaders().len() > 1, "the keys were merged");
+}
+
+/// It takes the same steps as five nodes, as plain calls.
+#[test]
+fn a_single_node_with_spread_keys_answers_alike() {
+    let nodes = Nodes::start(1);
+    assert_eq!(nodes::connect(nodes.first()).ask("LARDER KEYS SPREAD"), "+OK\r\n");
+    compare_at(nodes.first());
+}
+
+/// Runs the comparisons at a client port.
+fn compare_at(port: u16) {
+    NODE.set(Some(port));
+    transactions::compare();
     random_sequences_are_answered_alike();
     scripts_are_answered_alike();
     hashes_are_answered_alike();
@@ -383,6 +408,9 @@ fn sorting_is_answered_alike() {
         let mut generator = Generator::new(seed);
         let mut commands = sort::fill(&mut generator);
         (0..40).for_each(|_| commands.extend(sort::next(&mut generator)));
+        if NODE.get().is_some() {
+            sort::scatter(&mut commands);
+        }
         for at in 0..commands.len() {
             let (theirs, ours) = (server.call(&commands[at]), local.call(&commands[at]));
             check(&commands[at], Mask::Exact, &theirs, &ours, seed, &commands[..=at]);

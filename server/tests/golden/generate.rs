@@ -57,6 +57,8 @@ const FIELDS: &[&[u8]] = &[
 ];
 const LONG_FIELD: &[u8] = b"sixty-five-bytes-are-more-than-what-a-listpack-holds-by-default-!";
 const BIG: &[u8] = b"big";
+/// Commands use the members of [`BIG`] below this number.
+const MEMBERS: usize = 400;
 const INTEGERS: &[&str] = &[
     "0",
     "1",
@@ -99,11 +101,18 @@ impl Generator {
 
     /// A command that fills the key `big` with many elements.
     pub fn fill(&mut self, family: &'static Family) -> Command {
+        let count = 130 + self.below(600);
+        self.fill_with(family, count, "")
+    }
+
+    /// The same with `count` elements. The names of those that no other command uses end with `padding`.
+    pub fn fill_with(&mut self, family: &'static Family, count: usize, padding: &str) -> Command {
         let mut command: Command = vec![family.fill.0.as_bytes().to_vec(), BIG.to_vec()];
-        for number in 0..(130 + self.below(600)) {
+        for number in 0..count {
+            let padding = if number < MEMBERS { "" } else { padding };
             for shape in family.fill.1.chars() {
                 command.push(match shape {
-                    'F' => format!("member:{number}").into_bytes(),
+                    'F' => format!("member:{number}{padding}").into_bytes(),
                     shape => self.word(shape),
                 });
             }
@@ -114,7 +123,7 @@ impl Generator {
     fn member(&mut self) -> Vec<u8> {
         match self.below(60) {
             0 => LONG_FIELD.to_vec(),
-            1..=6 => format!("member:{}", self.below(400)).into_bytes(),
+            1..=6 => format!("member:{}", self.below(MEMBERS)).into_bytes(),
             _ => self.pick(FIELDS).to_vec(),
         }
     }

@@ -3,6 +3,7 @@
 use crate::connection::{Connection, TIMEOUT, until};
 use crate::ports::Ports;
 use crate::{reply, words};
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::net::{Ipv4Addr, TcpStream};
 use std::process::{Child, Command, Stdio};
@@ -60,16 +61,19 @@ impl Nodes {
         self.nodes[0].1.client
     }
 
+    /// The cluster ports of the nodes that lead slots.
+    pub fn leaders(&self) -> BTreeSet<Option<i64>> {
+        let slots = connect(self.nodes[0].1.cluster).call(&words("CLUSTER SLOTS"));
+        let leader_of = |range: &&[u8]| reply::integer(reply::elements(reply::elements(range).get(2)?)[1]);
+        reply::elements(&slots).iter().map(leader_of).collect()
+    }
+
     /// Merges all keys into one partition, and returns the client port of a node that does not lead it.
     pub fn follower(&self) -> u16 {
         assert_eq!(connect(self.first()).ask("LARDER KEYS TOGETHER"), "+OK\r\n");
         let mut follower = None;
         until("one node leads all slots", || {
-            let slots = connect(self.nodes[0].1.cluster).call(&words("CLUSTER SLOTS"));
-            let leader_of = |range: &&[u8]| reply::integer(reply::elements(reply::elements(range).get(2)?)[1]);
-            let mut leaders: Vec<_> = reply::elements(&slots).iter().map(leader_of).collect();
-            leaders.dedup();
-            let [Some(leader)] = leaders[..] else { return false };
+            let [Some(leader)] = Vec::from_iter(self.leaders())[..] else { return false };
             follower = self.nodes.iter().map(|(_, ports)| ports).find(|ports| i64::from(ports.cluster) != leader);
             true
         });

@@ -1,4 +1,5 @@
-//! Random SORT commands. All keys have the same hash tag, because BY and GET patterns may not lead to keys elsewhere.
+//! Random SORT commands. All keys have the same hash tag, because the handlers alone cannot follow BY and GET patterns
+//! to other partitions.
 
 use crate::generate::Generator;
 use crate::{Command, words};
@@ -59,6 +60,11 @@ pub fn fill(generator: &mut Generator) -> Vec<Command> {
         commands.push(if generator.one_in(2) { set.to_vec() } else { hash.to_vec() });
     }
     commands
+}
+
+/// Removes the hash tags, so that keys and patterns lead to all partitions.
+pub fn scatter(commands: &mut [Command]) {
+    commands.iter_mut().flatten().filter(|word| word.starts_with(b"{t}")).for_each(|word| drop(word.drain(..3)));
 }
 
 /// The next SORT, and a command that reads what it stored.
