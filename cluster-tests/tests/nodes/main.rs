@@ -42,6 +42,7 @@ mod settings;
 mod shutdowns;
 mod tls;
 mod together;
+mod transactions;
 mod transfers;
 mod unix_sockets;
 mod unloaded;

@@ -141,7 +141,7 @@ fn keys_are_spread_again_so_that_a_fourth_node_gets_some() {
         if text.contains("keys stay spread") && !text.contains("holds no keys") { Ok(()) } else { Err(text) }
     });
     load.progress(500);
-    counting.finish(cluster[1].address());
+    counting.progress(100);
     let text = status(&mut client);
     assert!(text.contains("distributed transactions: ") && !text.contains("CROSSSLOT"), "{text}");
     // All partitions move to the same three nodes and are merged there. The fourth node is the last to learn the
@@ -155,8 +155,6 @@ fn keys_are_spread_again_so_that_a_fourth_node_gets_some() {
         let text = status(&mut client);
         if text.contains("keys together") && text.contains("holds no keys") { Ok(()) } else { Err(text) }
     });
-    client.words(&format!("DEL {}", KEYS.join(" "))).unwrap();
-    let counting = CounterClient::start(cluster.addresses());
     counting.progress(100);
     load.progress(500);
     counting.finish(cluster[3].address());
@@ -271,9 +269,8 @@ fn watched_keys_are_watched_on_while_they_are_joined() {
     }
 }
 
-/// Sends one pipeline in which commands on several keys wait for writes before them. Returns whether the element was
-/// moved.
-fn pipeline_over_partitions(client: &mut Client, name: usize, round: i64) -> bool {
+/// Sends one pipeline in which commands on several keys wait for writes before them.
+fn pipeline_over_partitions(client: &mut Client, name: usize, round: i64) {
     // The tags belong to different partitions.
     let [count, other, from, to] = ["{a}count", "{b}other", "{a}from", "{b}to"].map(|key| format!("{key}{name}"));
     let commands = [
@@ -296,16 +293,13 @@ fn pipeline_over_partitions(client: &mut Client, name: usize, round: i64) -> boo
     }
     client.flush().unwrap();
     let replies: Vec<Value> = commands.iter().map(|_| client.read().unwrap()).collect();
-    let stays = matches!(&replies[3], Value::Error(error) if error.starts_with("CROSSSLOT"));
-    let errors = replies.iter().filter(|reply| matches!(reply, Value::Error(_))).count();
-    assert_eq!(errors, usize::from(stays), "{replies:?}");
+    assert!(!replies.iter().any(|reply| matches!(reply, Value::Error(_))), "{replies:?}");
     assert_eq!(replies[1].elements()[0].text(), round.to_string(), "{replies:?}");
     assert_eq!((replies[5].integer(), replies[6].integer()), (2, 1), "{replies:?}");
     // After a split, it is unknown whether the watched keys changed, so EXEC may abort.
     if !matches!(replies[10], Value::Array(None)) {
         assert_eq!(replies[10].elements()[0].text(), round.to_string(), "{replies:?}");
     }
-    !stays
 }
 
 /// Sends pipelines that spend nearly all their time waiting for the write before a command on two partitions.
@@ -335,13 +329,13 @@ fn pipelines_find_their_keys_while_these_are_joined_and_spread() {
             if name.is_multiple_of(2) {
                 return read_behind_writes(&mut client, &stop, &sent);
             }
-            let (mut rounds, mut moved) = (0, 0);
+            let mut rounds = 0;
             while !stop.load(Ordering::Relaxed) {
                 rounds += 1;
-                moved += i64::from(pipeline_over_partitions(&mut client, name, rounds));
+                pipeline_over_partitions(&mut client, name, rounds);
             }
             let mut length = |key: &str| client.words(&format!("LLEN {key}{name}")).unwrap().integer();
-            assert_eq!((length("{a}from"), length("{b}to")), (rounds - moved, moved), "client {name}");
+            assert_eq!((length("{a}from"), length("{b}to")), (0, rounds), "client {name}");
         })
     };
     let clients: Vec<JoinHandle<()>> = (0..12).map(start).collect();
