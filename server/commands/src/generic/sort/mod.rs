@@ -94,12 +94,19 @@ pub fn pattern_keys(context: &Context<'_>, args: Args<'_>) -> Vec<Vec<u8>> {
         .collect()
 }
 
-/// The patterns for keys that a command has.
+/// The patterns for keys that a command has. These include one that a later option overrides or that precedes a syntax
+/// error, since the handler denies those too if they leave the slot.
 fn patterns<'a>(args: Args<'a>) -> impl Iterator<Item = Pattern<'a>> {
-    let options = Options::parse(true, None, args.from(2)).ok();
-    let (by, gets) = options.map_or((By::Nothing, Vec::new()), |options| (options.by, options.gets));
-    let by = if let By::Pattern(by) = by { Some(by) } else { None };
-    by.into_iter().chain(gets.into_iter().filter(|get| !get.is_element()))
+    let (mut all, mut words) = (Vec::new(), args.iter().skip(2));
+    while let Some(word) = words.next() {
+        match word.to_ascii_uppercase().as_slice() {
+            b"BY" => all.extend(words.next().map(Pattern::new).filter(|by| !by.is_constant())),
+            b"GET" => all.extend(words.next().map(Pattern::new).filter(|get| !get.is_element())),
+            b"STORE" => _ = words.next(),
+            _ => {}
+        }
+    }
+    all.into_iter()
 }
 
 impl<'a> Options<'a> {
