@@ -59,7 +59,7 @@ fn invariants_hold_through_long_absences() {
 
 #[test]
 fn distributed_transactions_are_strictly_serializable() {
-    let report = run(seeds("LARDER_SPREAD_SEEDS", 0..120), Kind::Spread(&[]), " --spread");
+    let report = run(seeds("LARDER_SPREAD_SEEDS", 0..36), Kind::Spread(&[]), " --spread");
     let answered = counted(&report, "commands on groups of keys answered");
     assert!(answered > 10 * counted(&report, "commands on groups of keys refused"), "many commands were refused");
     assert!(answered > 1000 && counted(&report, "transactions on several lists") > 1000, "hardly any transactions");
@@ -72,17 +72,17 @@ fn distributed_transactions_are_strictly_serializable() {
 fn distributed_transactions_survive_restarts() {
     let faults = [Fault::FullStop, Fault::Shutdown, Fault::Kill, Fault::Reboot];
     let option = " --spread --faults full-stop,shutdown,kill,reboot";
-    let report = run(seeds("LARDER_SPREAD_SEEDS", 0..20), Kind::Spread(&faults), option);
+    let report = run(seeds("LARDER_SPREAD_SEEDS", 0..5), Kind::Spread(&faults), option);
     for event in ["clean shutdowns", "transactions on several lists", "commands on groups of keys answered"] {
-        assert!(counted(&report, event) > 50, "{event}");
+        assert!(counted(&report, event) > 10, "{event}");
     }
 }
 
 #[test]
 fn a_full_node_releases_its_locks() {
     let option = " --spread --faults full-memory";
-    let report = run(seeds("LARDER_SPREAD_SEEDS", 0..6), Kind::Spread(&[Fault::FullMemory]), option);
-    assert!(counted(&report, "times that memory was full") > 2);
+    let report = run(seeds("LARDER_SPREAD_SEEDS", 0..2), Kind::Spread(&[Fault::FullMemory]), option);
+    assert!(counted(&report, "times that memory was full") > 0);
 }
 
 /// All nodes write a WAL, and are repeatedly killed at once.

@@ -289,7 +289,7 @@ async fn run(seed: u64, judge: Arc<Judge>, counters: Arc<Counters>, shape: Shape
         _ => Ok(()),
     };
     // The wait for decisions would take most of a run's time.
-    let has_awaited_decisions = seed.is_multiple_of(16);
+    let has_awaited_decisions = shape.spread && seed % 16 == 15;
     cluster.until_transactions_end(has_awaited_decisions).await;
     cluster.until_nothing_is_proposed().await;
     let commands = cluster.take_commands();
