@@ -8,8 +8,8 @@ use crate::process::Value;
 use crate::serializability::{Step, Transaction, TransactionOutcome};
 use std::sync::Arc;
 
-/// The keys, each with the index of its hash tag and the length of its elements. The long lists soon are too large to be
-/// sent to another partition. A text is a string that consists of its elements.
+/// The keys, each with the index of its hash tag and the length of its elements. The long lists soon are too large to
+/// be sent to another partition. A text is a string that consists of its elements.
 const KEYS: [(usize, &str, usize); 6] =
     [(0, "list", 0), (1, "long", 700), (3, "long", 700), (0, "text", 8), (2, "text", 8), (3, "text", 8)];
 const STEPS_MAX: u64 = 4;

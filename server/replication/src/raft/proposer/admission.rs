@@ -138,7 +138,7 @@ impl Admission {
         }
         let mut expects = None;
         if let Some(token) = builder.sub_batches[0].watch.clone()
-            && !planted(Bug::WatchIsCheckedTooEarly)
+            && (!planted(Bug::WatchIsCheckedTooEarly) || builder.is_order())
         {
             // Everything before it is applied, since no entry is in flight.
             let state = self.partition.locked().await;
