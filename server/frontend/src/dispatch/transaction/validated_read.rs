@@ -88,7 +88,12 @@ impl Dispatcher {
                     Delivery::Failed(Failure::KeysMoved) | Delivery::Dirty => return Err(Setback::Aborted),
                     Delivery::Failed(failure) => return Err(Setback::Failed(failure)),
                 };
-                bytes += replies.bytes.len();
+                // A reply that was too long still holds its memory.
+                bytes = if one_by_one && replies.bytes.starts_with(b"-") {
+                    usize::MAX
+                } else {
+                    bytes + replies.bytes.len()
+                };
                 let age = read_age(replies.get(replies.len() - 1));
                 match age.filter(|_| steps.len() == 1 || bytes <= request_bytes_max(self.node.settings().live())) {
                     Some(age) => all.push((replies, age)),

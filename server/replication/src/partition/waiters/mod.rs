@@ -475,6 +475,8 @@ impl PartitionState {
     /// Serves the commands whose keys were touched. That may touch other keys, so it goes on until none is touched any
     /// more.
     fn serve_alone(&mut self) {
+        // Maintenance takes the lock periodically, so no timer is needed.
+        self.waiters.pass_turns_on();
         let mut unlocked = self.waiters.take_untaken();
         while self.keyspace.has_touched() || !unlocked.is_empty() {
             let now = self.waiters.env.unix_ms().max(self.clock);
@@ -494,8 +496,9 @@ impl PartitionState {
 
     /// Serves one line of a key's queue in order of arrival, while the key has something for it.
     fn serve_line(&mut self, awaited: &Awaited, worth: AttemptsFn, now: clock::UnixMs) {
-        let mut from = 0;
-        while self.worth_of(awaited, worth, now) > 0
+        // An AWAIT takes nothing yet, so what it is woken for is left alone.
+        let (mut from, mut turns) = (0, 0);
+        while self.worth_of(awaited, worth, now) > turns
             && let Some(id) = self.waiters.next_in_line(awaited, worth, from)
         {
             from = id + 1;
@@ -507,6 +510,7 @@ impl PartitionState {
             let seed = (self.waiters.env.boot_ns)();
             let reply = wanted.attempt(self, now, seed);
             if !blocking::is_null(&reply) {
+                turns += usize::from(wanted.is_turn);
                 self.waiters.answer(id, SubBatchOutcome::Applied(Replies::one(reply)), &mut self.keyspace);
             }
         }

@@ -162,7 +162,7 @@ impl Waiters {
     /// Removes a command and sends it its outcome.
     pub fn answer(&mut self, id: u64, outcome: SubBatchOutcome, keyspace: &mut Keyspace) {
         if let Some(waiter) = self.take(id, keyspace) {
-            if waiter.wanted.is_turn && self.unblock_task.is_some() {
+            if waiter.wanted.is_turn && matches!(outcome, SubBatchOutcome::Applied(_)) {
                 if self.offered.is_empty() {
                     self.offered_until_ns = (self.env.boot_ns)() + TURN.as_nanos() as u64;
                 }
