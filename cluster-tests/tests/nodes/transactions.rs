@@ -158,6 +158,10 @@ fn transfers_survive_a_killed_node_and_a_paused_one() {
     bank.progress(10);
     cluster[1].start_again();
     cluster.wait_ready();
+    wait_until("every partition can lose a replica again", LIMIT, || {
+        let status = cluster[0].connect().unwrap().words("LARDER STATUS").unwrap().text();
+        if status.starts_with("healthy: 5 of 5") { Ok(()) } else { Err(status) }
+    });
     bank.failed.push(cluster[3].address());
     cluster[3].signal(Signal::STOP);
     bank.progress(10);
@@ -188,9 +192,10 @@ fn a_drain_disturbs_no_transaction() {
 
 #[test]
 fn clients_that_wait_for_several_partitions_are_served_in_order() {
-    let cluster = five_nodes(&[]);
+    // A change of leader would reorder the queues.
+    let cluster = Cluster::start(3, &["--keys", "spread"]);
     cluster.wait_even();
-    let mut others: Vec<Client> = (0..5).map(|node| cluster[node].connect().unwrap()).collect();
+    let mut others: Vec<Client> = (0..3).map(|node| cluster[node].connect().unwrap()).collect();
     let awaited = |client: &mut Client| -> usize {
         let info = client.words("INFO clients").unwrap().text();
         info.lines().find_map(|line| line.strip_prefix("total_blocking_keys:")?.parse().ok()).expect(&info)
@@ -198,7 +203,7 @@ fn clients_that_wait_for_several_partitions_are_served_in_order() {
     let mut waiting = Vec::new();
     for (node, second) in ["b", "a", "b", "b"].into_iter().enumerate() {
         // Its own key shows when it has entered the queues of the partition of a.
-        let (mut client, own) = (cluster[node].connect().unwrap(), format!("{{a}}{node}"));
+        let (mut client, own) = (cluster[node % 3].connect().unwrap(), format!("{{a}}{node}"));
         client.queue(&["BLPOP", "a", second, &own, "0"].map(str::as_bytes));
         client.flush().unwrap();
         wait_until("it waits", LIMIT, || match others.iter_mut().map(awaited).sum::<usize>() {
@@ -208,7 +213,7 @@ fn clients_that_wait_for_several_partitions_are_served_in_order() {
         waiting.push(client);
     }
     for (element, client) in waiting.iter_mut().enumerate() {
-        call(&mut others[4], &["RPUSH", "a", &element.to_string()]).unwrap();
+        call(&mut others[2], &["RPUSH", "a", &element.to_string()]).unwrap();
         assert_eq!(client.read().unwrap().elements()[1].text(), element.to_string());
     }
 }

@@ -133,6 +133,8 @@ fn backups_and_exports_have_whole_transactions() {
         succeed("restore", &file, &target, &["--flush"]);
         assert_whole(&target, "backup");
         assert_eq!(ask(&target, "DBSIZE").integer().unsigned_abs(), 400 + ACCOUNTS + CLIENTS * COPIES);
+        // redis-cli does not truncate a file that exists.
+        fs::remove_file(&file).unwrap();
         if uses_sync {
             let output = Command::new("redis-cli").args(["-p", &port, "--rdb"]).arg(&file).output().unwrap();
             assert!(output.status.success(), "{output:?}");
@@ -208,7 +210,7 @@ fn a_checkpoint_of_a_single_node_has_whole_transactions() {
 #[test]
 fn a_clean_shutdown_of_all_nodes_tears_no_transaction() {
     for (nodes, replicas) in [(3, "3"), (2, "1")] {
-        let mut cluster = spread(nodes, &["--replicas", replicas]);
+        let mut cluster = spread(nodes, &["--replicas", replicas, "--save", "3600 1"]);
         let transfers = Transfers::start(&cluster.addresses());
         (0..nodes).for_each(|node| cluster[node].signal(Signal::TERM));
         (0..nodes).for_each(|node| _ = cluster[node].wait_exit(LIMIT));

@@ -49,6 +49,8 @@ fn put_request(out: &mut BytesMut, request: &Forward) {
         ForwardKind::Wait { session, .. } if request.request_id.is_some() => (9, session),
         ForwardKind::CheckWatch { session, .. } => (13, session),
         ForwardKind::IsActive { .. } => (14, 0),
+        ForwardKind::HasLease => (15, 0),
+        ForwardKind::WatchMore { session } => (16, session),
         ForwardKind::Snapshot { step: SnapshotStep::Probe, .. } => (20, 0),
         ForwardKind::Snapshot { step: SnapshotStep::OpenLocked, .. } => (21, 0),
         ForwardKind::Snapshot { step: SnapshotStep::OpenMerged, .. } => (22, 0),
@@ -139,6 +141,8 @@ fn read_request(reader: &mut Reader) -> Result<Forward, Malformed> {
         }),
         13 => ForwardKind::CheckWatch { session, id: TransactionId::from_bytes(&reader.bytes()?).ok_or(Malformed)? },
         14 => ForwardKind::IsActive { id: TransactionId::from_bytes(&reader.bytes()?).ok_or(Malformed)? },
+        15 => ForwardKind::HasLease,
+        16 => ForwardKind::WatchMore { session },
         20..=23 => {
             let steps = [SnapshotStep::Probe, SnapshotStep::OpenLocked, SnapshotStep::OpenMerged];
             let step = steps.get(usize::from(kind - 20)).copied().unwrap_or(SnapshotStep::Read(session));

@@ -73,6 +73,13 @@ pub enum ForwardKind {
     IsActive { id: TransactionId },
     /// Work on the export of a partition that belongs to the cluster-wide snapshot `id`.
     Snapshot { id: TransactionId, step: SnapshotStep },
+    /// Like `Watch`, but refused unless `session` still has its earlier watch. That may have been dropped with a link.
+    WatchMore {
+        /// As in `Watch`.
+        session: u64,
+    },
+    /// Ask whether the node leads the partition with a majority. The outcome is applied if it does.
+    HasLease,
     /// Forget what `session` watches.
     Unwatch {
         /// As in `Watch`.

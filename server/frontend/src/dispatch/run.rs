@@ -384,7 +384,16 @@ impl Dispatcher {
         Box::pin(async move {
             if !batch.never_waits {
                 let ticket = partition.join_lock_queue(&batch.bytes, watched.map(|watched| &watched.token)).await;
-                while ticket.turn().await {
+                let mut abandoned = std::pin::pin!(self.until_abandoned(partition.id(), &batch.bytes));
+                loop {
+                    let has_turn = tokio::select! {
+                        biased;
+                        () = &mut abandoned => false,
+                        has_turn = ticket.turn() => has_turn,
+                    };
+                    if !has_turn {
+                        break;
+                    }
                     match self.run_after_offload(partition, &batch, watched, self.now()).await {
                         SubBatchOutcome::Refused(Refusal::Locked) => {}
                         outcome => return outcome,

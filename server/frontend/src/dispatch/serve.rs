@@ -90,6 +90,12 @@ impl Dispatcher {
                 Some(Box::pin(std::future::ready(outcome)))
             }
             ForwardKind::Snapshot { id, step } => Some(Box::pin(self.serve_snapshot(request.partition, id, step))),
+            ForwardKind::HasLease => {
+                let partition = self.routes.partitions().get(request.partition.index());
+                let has_lease = partition.is_some_and(|partition| self.has_lease(partition));
+                let outcome = if has_lease { SubBatchOutcome::Applied(Replies::default()) } else { UNKNOWN };
+                Some(Box::pin(std::future::ready(outcome)))
+            }
             ForwardKind::CheckWatch { session, id } => {
                 let open = self.remote_watches.open.lock();
                 let watch =
@@ -139,7 +145,8 @@ impl Dispatcher {
         }
         let mut outcome = match kind {
             ForwardKind::Run => self.admit_and_run(&partition, &batch, None, now).await,
-            ForwardKind::Watch { session } => self.serve_watch(&partition, (from, session), &batch).await,
+            ForwardKind::Watch { session } => self.serve_watch(&partition, ((from, session), false), &batch).await,
+            ForwardKind::WatchMore { session } => self.serve_watch(&partition, ((from, session), true), &batch).await,
             ForwardKind::Unwatch { session } => {
                 self.drop_remote_watch((from, session));
                 SubBatchOutcome::Applied(Replies::default())
@@ -154,9 +161,10 @@ impl Dispatcher {
                 self.end_remote_wait((from, session));
                 SubBatchOutcome::Applied(Replies::default())
             }
-            ForwardKind::IsActive { .. } | ForwardKind::CheckWatch { .. } | ForwardKind::Snapshot { .. } => {
-                SubBatchOutcome::Refused(Refusal::NoReplica)
-            }
+            ForwardKind::HasLease
+            | ForwardKind::IsActive { .. }
+            | ForwardKind::CheckWatch { .. }
+            | ForwardKind::Snapshot { .. } => SubBatchOutcome::Refused(Refusal::NoReplica),
             ForwardKind::Exec { session } => self.serve_exec(&partition, (from, session), &batch, now).await,
             ForwardKind::Outcome(query) => outcome_query::serve(&partition, from, query, batch.term_max).await,
             ForwardKind::Fence { first, last } => {
@@ -233,10 +241,11 @@ impl Dispatcher {
         }
     }
 
+    /// `who` also says whether the request extends a watch.
     async fn serve_watch(
         &self,
         partition: &Arc<Partition>,
-        who: (NodeNo, u64),
+        who: ((NodeNo, u64), bool),
         batch: &EncodedBatch,
     ) -> SubBatchOutcome {
         let mut reader = BatchReader::new(&batch.bytes);
@@ -264,7 +273,7 @@ impl Dispatcher {
     fn try_serve_watch(
         &self,
         partition: &Arc<Partition>,
-        who: (NodeNo, u64),
+        (who, extends): ((NodeNo, u64), bool),
         command: &larder_engine::exec::encoded_batch::BatchCommand<'_>,
         even_if_expired: bool,
     ) -> Result<(), WatchRefusal> {
@@ -277,7 +286,7 @@ impl Dispatcher {
             }
             None => None,
         };
-        if before.is_none() && open.len() >= limits::REMOTE_WATCHES_MAX {
+        if before.is_none() && (extends || open.len() >= limits::REMOTE_WATCHES_MAX) {
             return Err(WatchRefusal::Role(Role::Absent));
         }
         let keys = (command.options, command.args.from(1));

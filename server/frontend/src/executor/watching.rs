@@ -167,7 +167,12 @@ impl ClientExecutor {
             },
             Some(WatchLocation::Remote(node, watched)) => {
                 let watched = watched.and_then(along);
-                match self.watch_there(node, args, (slot, session)).await {
+                let kind = if self.dispatcher.can_transact() {
+                    ForwardKind::WatchMore { session }
+                } else {
+                    ForwardKind::Watch { session }
+                };
+                match self.watch_there(node, args, slot, kind).await {
                     SubBatchOutcome::Applied(_) => WatchLocation::Remote(node, watched),
                     _ => {
                         self.dispatcher.unwatch_there(node, partition.id(), session);
@@ -207,7 +212,9 @@ impl ClientExecutor {
                     return Err(self.dispatcher.rejection(Failure::Elsewhere(leader), slot));
                 }
                 (Some(leader), PortKind::Client | PortKind::Sentinel) => {
-                    if let SubBatchOutcome::Applied(_) = self.watch_there(leader, args, (slot, session)).await {
+                    if let SubBatchOutcome::Applied(_) =
+                        self.watch_there(leader, args, slot, ForwardKind::Watch { session }).await
+                    {
                         let keys = (self.options(), args.from(1));
                         return Ok(WatchLocation::Remote(
                             leader,
@@ -263,15 +270,10 @@ impl ClientExecutor {
         }
     }
 
-    async fn watch_there(&self, node: NodeNo, args: Args<'_>, (slot, session): (Slot, u64)) -> SubBatchOutcome {
+    async fn watch_there(&self, node: NodeNo, args: Args<'_>, slot: Slot, kind: ForwardKind) -> SubBatchOutcome {
         let mut bytes = BytesMut::new();
         encoded_batch::encode(&mut bytes, &WATCH, self.options(), args);
-        let request = Forward::new(
-            self.dispatcher.routes.partition_of(slot).id(),
-            ForwardKind::Watch { session },
-            bytes.freeze(),
-            1,
-        );
+        let request = Forward::new(self.dispatcher.routes.partition_of(slot).id(), kind, bytes.freeze(), 1);
         Submission::Later(self.dispatcher.routes.forward(node, request)).outcome().await
     }
 }

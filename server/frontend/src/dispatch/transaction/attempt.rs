@@ -6,7 +6,7 @@ use crate::dispatch::busy::is_busy;
 use crate::dispatch::route::{Delivery, Failure, RoutedBatch};
 use bytes::{Bytes, BytesMut};
 use futures::FutureExt;
-use futures::future::{BoxFuture, join_all};
+use futures::future::{BoxFuture, join_all, select_all};
 use larder_base::byte_reader::ByteReader;
 use larder_base::ids::{ClientId, DatabaseNo, PartitionId};
 use larder_base::planted::{Bug, planted};
@@ -93,7 +93,19 @@ impl<'a> Attempt<'a> {
         for together in steps.chunks(if self.intent.waits { 1 } else { steps.len().max(1) }) {
             let partitions = together.iter().map(|step| step.partition.id());
             let fresh: Vec<bool> = partitions.map(|partition| self.locked.insert(partition)).collect();
-            let delivered = self.dispatcher.deliver_all(together, self.dispatcher.now()).await;
+            let watchdog = async {
+                if self.locked.len() == 1 || planted(Bug::LocksAwaitLeader) {
+                    return std::future::pending().await;
+                }
+                select_all(together.iter().map(|step| self.dispatcher.until_leaderless(&step.partition).boxed()))
+                    .await
+                    .0
+            };
+            let delivered = tokio::select! {
+                biased;
+                delivered = self.dispatcher.deliver_all(together, self.dispatcher.now()) => delivered,
+                partition = watchdog => return Err(Setback::HeldUp(partition)),
+            };
             let mut setbacks = Vec::new();
             for ((step, is_fresh), delivery) in together.iter().zip(fresh).zip(delivered) {
                 if is_fresh && matches!(delivery, Delivery::Failed(failure) if failure != Failure::Uncertain) {
@@ -139,7 +151,8 @@ impl<'a> Attempt<'a> {
         let (commit_at, steps) = (usize::from(!forgotten.is_empty()), 1 + usize::from(own.is_some()));
         let mut bytes = self.encode_commit(&forgotten, &decision, own.as_deref());
         bytes.extend_from_slice(commands);
-        let result = match self.brief_step(at, bytes, client) {
+        let traced = if planted(Bug::UnansweredCommitIsAborted) { ClientId::NONE } else { client };
+        let result = match self.brief_step(at, bytes, traced) {
             Ok(step) => self.send_commit(&step, commit_at).await,
             Err(setback) => Err(setback),
         };

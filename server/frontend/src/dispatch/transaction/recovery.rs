@@ -7,10 +7,13 @@ use super::attempt::Fate;
 use crate::dispatch::Dispatcher;
 use bytes::Bytes;
 use futures::FutureExt;
+use larder_base::ids::NodeNo;
 use larder_base::ids::{ClientId, PartitionId};
 use larder_base::planted::{Bug, planted};
 use larder_cluster::routing::routes::{Forward, ForwardKind};
+use larder_engine::internal::transaction::claims::Access;
 use larder_keyspace::transactions::TransactionId;
+use larder_replication::partition::Partition;
 use larder_replication::partition::{Role, SubBatchOutcome};
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
@@ -89,15 +92,56 @@ impl Dispatcher {
             && until_ns.is_some_and(|until_ns| (self.env.boot_ns)() < until_ns)
     }
 
-    async fn resolve_lock(&self, partition: PartitionId, commit_partition: PartitionId, id: TransactionId) {
-        let is_active = if id.node == self.routes.topology().me {
+    /// Asks the coordinator of a transaction whether it is still working on it.
+    async fn is_coordinated(&self, partition: PartitionId, id: TransactionId) -> bool {
+        if id.node == self.routes.topology().me {
             self.is_active(id)
         } else {
-            let asked =
-                self.routes.forward(id.node, Forward::new(partition, ForwardKind::IsActive { id }, Bytes::new(), 0));
-            matches!(self.env.timeout(ANSWER_TIMEOUT, asked).await, Some(Ok(SubBatchOutcome::Applied(_))))
-        };
-        if is_active {
+            self.agrees(id.node, partition, ForwardKind::IsActive { id }).await
+        }
+    }
+
+    /// Whether a node answers a question with yes, and in time.
+    async fn agrees(&self, node: NodeNo, partition: PartitionId, question: ForwardKind) -> bool {
+        let asked = self.routes.forward(node, Forward::new(partition, question, Bytes::new(), 0));
+        matches!(self.env.timeout(ANSWER_TIMEOUT, asked).await, Some(Ok(SubBatchOutcome::Applied(_))))
+    }
+
+    /// Resolves once a sub-batch in the lock queue is a PREPARE whose coordinator is gone. Otherwise each of that
+    /// node's transactions would get the lock in turn, and hold it until it is resolved.
+    pub(in crate::dispatch) async fn until_abandoned(&self, partition: PartitionId, batch: &[u8]) {
+        let Access::Acquires(id) = Access::of(batch) else { return std::future::pending().await };
+        loop {
+            (self.env.sleep)(CHECK_PERIOD).await;
+            if !self.is_coordinated(partition, id).await {
+                return;
+            }
+        }
+    }
+
+    /// Whether the local replica leads, with a majority if it needs one.
+    pub(in crate::dispatch) fn has_lease(&self, partition: &Partition) -> bool {
+        partition.leads() && partition.may_answer_alone((self.env.boot_ns)())
+    }
+
+    /// Resolves once a partition has twice in a row had no leader that answers and has a majority. A coordinator must
+    /// not keep locks elsewhere while it waits for that one.
+    pub(super) async fn until_leaderless(&self, partition: &Partition) -> PartitionId {
+        let mut failures = 0;
+        while failures < 2 {
+            (self.env.sleep)(CHECK_PERIOD).await;
+            let is_led = self.has_lease(partition)
+                || match self.leader_elsewhere(partition, partition.role()) {
+                    Some(leader) => self.agrees(leader, partition.id(), ForwardKind::HasLease).await,
+                    None => false,
+                };
+            failures = if is_led { 0 } else { failures + 1 };
+        }
+        partition.id()
+    }
+
+    async fn resolve_lock(&self, partition: PartitionId, commit_partition: PartitionId, id: TransactionId) {
+        if self.is_coordinated(partition, id).await {
             return;
         }
         let fate =
