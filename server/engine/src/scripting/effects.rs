@@ -71,8 +71,8 @@ impl Effects {
         }
     }
 
-    /// Records a request id, which takes a position in the entry and so counts for the seeds. One that `is_first` in its
-    /// sub-batch precedes the effects; the others follow them.
+    /// Records a request id, which takes a position in the entry and so counts for the seeds. One that `is_first` in
+    /// its sub-batch precedes the effects; the others follow them.
     pub fn note_request_id(&mut self, is_first: bool) {
         self.has_request_id |= is_first;
         self.commands += u64::from(is_first);

@@ -119,23 +119,19 @@ impl Dispatcher {
                 }
                 SubBatchOutcome::Refused(refusal) => refusal,
             };
-            let why = why.or_else(|| {
-                (refusal == Refusal::Locked).then(|| wait.client.until_unblocked().now_or_never()).flatten()
-            });
+            let is_locked = refusal == Refusal::Locked;
+            let why = why.or_else(|| is_locked.then(|| wait.client.until_unblocked().now_or_never()).flatten());
             if why.is_some() {
                 return (Delivery::Applied(wait.wanted.nothing()), why);
             }
             // Waiting for a lock is waiting, too.
-            if refusal == Refusal::Locked
-                && wait.deadline_ns.is_none_or(|ns| self.now().boot_ns < ns.saturating_add(WAITED_NS))
-            {
+            if is_locked && wait.deadline_ns.is_none_or(|ns| self.now().boot_ns < ns.saturating_add(WAITED_NS)) {
                 continue;
             }
             hint = match search.hint_after(self, refusal, wait.port) {
                 Ok(hint) => hint,
                 Err(failure) => return (Delivery::Failed(failure), None),
             };
-
             if self.now().boot_ns.saturating_sub(now.boot_ns) >= WAITED_NS {
                 search = LeaderSearch::new(wait.port, self, &wait.partition);
             }
