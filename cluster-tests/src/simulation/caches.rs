@@ -2,7 +2,7 @@
 //!
 //! A client runs on the machine of its node, so there is no latency between them.
 
-use super::client::{Command, KeyKind, exchange};
+use super::client::{Command, KeyKind, Scripts, exchange};
 use super::cluster::Cluster;
 use super::extras::Stream;
 use super::node::Connection;
@@ -128,7 +128,7 @@ async fn send<const N: usize>(
         Command { connection, number, key, input, ttl_ms, outcome, invoked_ns: 0, returned_ns: 0 }
     };
     let mut commands: Vec<Command> = (number..).zip(inputs).map(command).collect();
-    let is_usable = exchange(cluster, open, &mut commands, false).await;
+    let is_usable = exchange(cluster, open, &mut commands, Scripts::None).await;
     cluster.record(commands);
     is_usable
 }

@@ -101,12 +101,21 @@ pub struct Load {
     pub pause_ms_max: u64,
     /// Which of [`KINDS`] are used.
     pub kinds: [bool; KINDS.len()],
+    /// What scripts may do, in the runs that have any.
+    pub scripts: Scripts,
+}
+
+/// Whether every fourth command is called by a script, and whether that may leave its key undeclared.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scripts {
+    None,
+    DeclaredKeys,
+    AnyKeys,
 }
 
 impl Load {
-    /// Whether some commands are called by scripts.
-    fn has_scripts(&self) -> bool {
-        self.keys.is_multiple_of(3)
+    fn scripts(&self) -> Scripts {
+        if self.keys.is_multiple_of(3) { self.scripts } else { Scripts::None }
     }
 }
 
@@ -134,7 +143,7 @@ impl Client {
         let Some((id, count, mut connection)) = self.connection.take() else { return };
         let length = 1 + below(self.load.pipeline_max);
         let mut commands: Vec<Command> = (0..length).map(|offset| self.choose(id, count + offset)).collect();
-        if exchange(&self.cluster, &mut connection, &mut commands, self.load.has_scripts()).await {
+        if exchange(&self.cluster, &mut connection, &mut commands, self.load.scripts()).await {
             self.connection = Some((id, count + length, connection));
         }
         self.cluster.record(commands);
@@ -178,9 +187,12 @@ impl Client {
 }
 
 /// Sends commands in one batch and waits for their replies; false if the connection can no longer be used.
-///
-/// With `scripts`, every fourth one is called by a script.
-pub async fn exchange(cluster: &Cluster, connection: &mut Connection, commands: &mut [Command], scripts: bool) -> bool {
+pub async fn exchange(
+    cluster: &Cluster,
+    connection: &mut Connection,
+    commands: &mut [Command],
+    scripts: Scripts,
+) -> bool {
     let request: Vec<u8> = commands.iter().flat_map(|command| encode(command, scripts)).collect();
     let invoked_ns = current().now_ns();
     commands.iter_mut().for_each(|command| command.invoked_ns = invoked_ns);
@@ -226,7 +238,7 @@ const WITHIN_SLOT: &str = "return redis.call(unpack(ARGV))";
 /// Is rolled back after its command, unless keys are merged. Then it merges them, or runs as a distributed transaction.
 const LEAVES_SLOT: &str = "local reply = redis.call(unpack(ARGV)) redis.pcall('EXISTS', 'elsewhere') return reply";
 
-fn encode(command: &Command, scripts: bool) -> Vec<u8> {
+fn encode(command: &Command, scripts: Scripts) -> Vec<u8> {
     let key = command.key.as_bytes().to_vec();
     let mut words: Vec<Vec<u8>> = match &command.input {
         StringInput::Get => vec![b"GET".to_vec(), key],
@@ -239,10 +251,11 @@ fn encode(command: &Command, scripts: bool) -> Vec<u8> {
     if let Some(ttl_ms) = command.ttl_ms {
         words.extend([b"PX".to_vec(), ttl_ms.to_string().into_bytes()]);
     }
-    if scripts && command.number % 4 == 3 {
+    if scripts != Scripts::None && command.number % 4 == 3 {
         let script = if command.number % 8 == 3 { WITHIN_SLOT } else { LEAVES_SLOT };
         // A key that is not declared is usually outside of the commit partition, where it expires or is evicted.
-        let declared = if script == LEAVES_SLOT && command.connection % 2 == 1 { "elsewhere" } else { &command.key };
+        let is_undeclared = scripts == Scripts::AnyKeys && script == LEAVES_SLOT && command.connection % 2 == 1;
+        let declared = if is_undeclared { "elsewhere" } else { &command.key };
         let eval = ["EVAL", script, "1", declared].map(|word| word.as_bytes().to_vec());
         words = eval.into_iter().chain(words).collect();
     }

@@ -3,7 +3,7 @@
 mod settling;
 
 use super::caches::CacheHit;
-use super::client::{Command, PORT, exchange};
+use super::client::{Command, PORT, Scripts, exchange};
 use super::disk::{Disk, Persistence};
 use super::groups::{GroupInput, GroupOutput};
 use super::judge::{Event, Scene};
@@ -440,7 +440,7 @@ impl Cluster {
                     returned_ns: 0,
                 }];
                 if let Some(mut connection) = self.connect() {
-                    exchange(self, &mut connection, &mut command, false).await;
+                    exchange(self, &mut connection, &mut command, Scripts::None).await;
                 }
                 let [command] = command;
                 if matches!(command.outcome, Outcome::Ok(_)) {

@@ -1,6 +1,6 @@
 //! Clients of keys whose TTLs exceed the possible clock error: no clock jump may expire these keys early.
 
-use super::client::{Command, KeyKind, exchange};
+use super::client::{Command, KeyKind, Scripts, exchange};
 use super::cluster::Cluster;
 use super::extras::Stream;
 use crate::linearizability::{Outcome, StringInput};
@@ -37,7 +37,7 @@ pub async fn run(cluster: Arc<Cluster>, mut stream: Stream) {
         let key = KeyKind::Expiring.key(KEYS.0 + stream.below(KEYS.1));
         let outcome = Outcome::Unknown;
         let mut command = [Command { connection, number, key, input, ttl_ms, outcome, invoked_ns: 0, returned_ns: 0 }];
-        if exchange(&cluster, &mut open, &mut command, false).await {
+        if exchange(&cluster, &mut open, &mut command, Scripts::None).await {
             line = Some((connection, number + 1, open));
         }
         cluster.record(command.into());

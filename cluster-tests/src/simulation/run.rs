@@ -1,6 +1,6 @@
 //! One run: everything that a seed decides, from the size of the cluster to the last fault.
 
-use super::client::{self, KINDS, KeyKind, Load};
+use super::client::{self, KINDS, KeyKind, Load, Scripts};
 use super::cluster::Cluster;
 use super::disk::Persistence;
 use super::extras::{Extras, Stream};
@@ -96,6 +96,7 @@ impl Shape {
         used[below(KINDS.len() as u64) as usize] = true;
         used[KINDS.len() - 1] |= limited;
         let load = Load {
+            scripts: Scripts::AnyKeys,
             clients: 2 + below(4) as u32,
             keys: 1 + below(4),
             pipeline_max: 1 + below(5),
@@ -148,6 +149,7 @@ impl Shape {
             _ => NetworkConditions::FAIR,
         };
         let load = Load {
+            scripts: Scripts::AnyKeys,
             clients: 3,
             keys: 1 + below(3),
             pipeline_max: 1 + below(3),
@@ -255,11 +257,12 @@ pub fn simulate(seed: u64, kind: Kind<'_>, trace: bool) -> Run {
     Run { violation: judge.violation().or(panic), counters, trace: judge.take_trace(), digest }
 }
 
-async fn run(seed: u64, judge: Arc<Judge>, counters: Arc<Counters>, shape: Shape, is_upgrading: bool) {
+async fn run(seed: u64, judge: Arc<Judge>, counters: Arc<Counters>, mut shape: Shape, is_upgrading: bool) {
     let level = if is_upgrading { FeatureLevel::SECOND } else { FeatureLevel::NEWEST };
     let extras = shape.draw_extras(seed);
     // Version 0.2 has no distributed transactions.
     let extras = if is_upgrading { extras.without_transactions() } else { extras };
+    shape.load.scripts = if is_upgrading { Scripts::DeclaredKeys } else { Scripts::AnyKeys };
     judge.note(|| format!("{shape:?} {extras:?}"));
     let network = Network::new(NetworkConditions::FAIR, Arc::clone(&counters), Arc::clone(&judge));
     let settings = Settings { partitions: shape.partitions, replicas: 3, hash_seed: [7; 16] };
