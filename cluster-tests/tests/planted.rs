@@ -80,12 +80,10 @@ const SPREAD_TABLE: &[(Bug, &[Fault], u64)] = &[
     (Bug::ResolveSetsNoFence, &[Pause], 300),
     (Bug::LocksTimeOut, &[Pause], 300),
     (Bug::DecisionIsForgottenEarly, &[Pause, CutOff], 300),
-    (Bug::UnansweredCommitIsAborted, &[CutOff], 300),
     (Bug::ReadsPassLocks, &[], 100),
     (Bug::MgetIsOnlyFannedOut, &[], 100),
     (Bug::SnapshotDropsTransactions, &[], 100),
     (Bug::WatchIgnoresLocks, &[], 100),
-    (Bug::LocksAwaitLeader, &[Kill], 300),
     (Bug::ApplyNeedsMemory, &[FullMemory], 100),
 ];
 

@@ -119,8 +119,6 @@ bugs! {
     LocksTimeOut: "locks-time-out",
     /// A decision is removed once it is applied, although its coordinator may not know it yet.
     DecisionIsForgottenEarly: "decision-is-forgotten-early",
-    /// A COMMIT without a reply counts as aborted.
-    UnansweredCommitIsAborted: "unanswered-commit-is-aborted",
     /// Reads do not wait for locks.
     ReadsPassLocks: "reads-pass-locks",
     /// Reads of several partitions are not validated.
@@ -129,8 +127,6 @@ bugs! {
     SnapshotDropsTransactions: "snapshot-drops-transactions",
     /// EXEC neither locks its watched keys nor waits for their locks.
     WatchIgnoresLocks: "watch-ignores-locks",
-    /// A transaction keeps its locks while it looks for the leader of another partition.
-    LocksAwaitLeader: "locks-await-leader",
     /// APPLY is refused while memory is full.
     ApplyNeedsMemory: "apply-needs-memory",
     /// A resync accepts a snapshot that is too old.

@@ -9,7 +9,6 @@ use futures::FutureExt;
 use futures::future::{BoxFuture, join_all, select_all};
 use larder_base::byte_reader::ByteReader;
 use larder_base::ids::{ClientId, DatabaseNo, PartitionId};
-use larder_base::planted::{Bug, planted};
 use larder_engine::CommandSpec;
 use larder_engine::exec::encoded_batch::{self, CommandOptions};
 use larder_engine::internal::transaction::reads::string_of;
@@ -94,7 +93,7 @@ impl<'a> Attempt<'a> {
             let partitions = together.iter().map(|step| step.partition.id());
             let fresh: Vec<bool> = partitions.map(|partition| self.locked.insert(partition)).collect();
             let watchdog = async {
-                if self.locked.len() == 1 || planted(Bug::LocksAwaitLeader) {
+                if self.locked.len() == 1 {
                     return std::future::pending().await;
                 }
                 select_all(together.iter().map(|step| self.dispatcher.until_leaderless(&step.partition).boxed()))
@@ -127,7 +126,7 @@ impl<'a> Attempt<'a> {
     /// A sub-batch that does not look long for a leader, since the attempt may hold locks.
     fn brief_step(&self, partition: PartitionId, bytes: BytesMut, client: ClientId) -> Result<RoutedBatch, Setback> {
         let mut step = self.dispatcher.step(partition, bytes, client);
-        step.batch.is_brief = !planted(Bug::LocksAwaitLeader);
+        step.batch.is_brief = true;
         if step.batch.denyoom && !self.dispatcher.has_memory_for(&step.partition, &step.batch) {
             return Err(Setback::Failed(Failure::OutOfMemory));
         }
@@ -151,8 +150,7 @@ impl<'a> Attempt<'a> {
         let (commit_at, steps) = (usize::from(!forgotten.is_empty()), 1 + usize::from(own.is_some()));
         let mut bytes = self.encode_commit(&forgotten, &decision, own.as_deref());
         bytes.extend_from_slice(commands);
-        let traced = if planted(Bug::UnansweredCommitIsAborted) { ClientId::NONE } else { client };
-        let result = match self.brief_step(at, bytes, traced) {
+        let result = match self.brief_step(at, bytes, client) {
             Ok(step) => self.send_commit(&step, commit_at).await,
             Err(setback) => Err(setback),
         };
@@ -202,7 +200,6 @@ impl<'a> Attempt<'a> {
             Delivery::Applied(replies) if replies.get(commit_at) == b"+OK\r\n" => Ok(Some(replies)),
             Delivery::Applied(replies) if is_busy(&replies) => Err(Setback::Busy),
             Delivery::Applied(_) => Err(Setback::Aborted),
-            Delivery::Failed(Failure::Uncertain) if planted(Bug::UnansweredCommitIsAborted) => Err(Setback::Aborted),
             Delivery::Failed(Failure::Uncertain) | Delivery::Dirty => match dispatcher.resolve(at, self.id).await {
                 Some(Fate::Committed(_)) => Ok(None),
                 Some(Fate::Aborted) => Err(Setback::Aborted),
