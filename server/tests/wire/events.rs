@@ -51,15 +51,23 @@ fn received(wire: &mut Wire) -> String {
 
 #[test]
 fn key_events_are_those_of_redis() {
-    compare_events(Node::alone);
+    compare_events(Node::alone, str::to_owned);
 }
 
+/// Each partition publishes its own events, so only those of one key have an order.
 #[test]
-fn key_events_of_distributed_transactions_are_those_of_redis() {
-    compare_events(Node::spread);
+fn key_events_of_distributed_transactions_are_those_of_redis_for_each_key() {
+    compare_events(Node::spread, |events| {
+        let words: Vec<&str> = events.split(' ').collect();
+        // An event is two messages of a channel and a payload. The first channel names the key.
+        let mut events: Vec<&[&str]> = words.chunks(4).collect();
+        events.sort_by_key(|event| event[0]);
+        events.concat().join(" ")
+    });
 }
 
-fn compare_events(start: fn(&[(&str, &str)]) -> Node) {
+/// `arrange` puts the events of one command into the order in which they are compared.
+fn compare_events(start: fn(&[(&str, &str)]) -> Node, arrange: fn(&str) -> String) {
     let settings = ["--notify-keyspace-events", "KEA"];
     let Some(redis) = Redis::start_with(&settings) else {
         return crate::left_out::miss("redis-server");
@@ -80,7 +88,7 @@ fn compare_events(start: fn(&[(&str, &str)]) -> Node) {
             writer.send(&line);
             writer.send(b"publish __key-end end-of-it\r\nping end-of-it\r\n");
             while writer.line() != "end-of-it" {}
-            *events = received(reader);
+            *events = arrange(&received(reader));
         }
         let [expected, got] = events;
         // Later versions of Redis make the consumer even if there is nothing to read.
