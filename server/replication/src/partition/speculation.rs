@@ -371,7 +371,8 @@ mod tests {
             }
             // SPOP shows whether both replicas count the positions alike.
             let random = "for i = 1, 99 do redis.call('sadd', 's', i) end redis.call('spop', 's', 50)";
-            let batches = vec![encode(&["rpush", "l", "a", "b", "c"]), round.freeze(), encode(&["eval", random, "0"])];
+            let script = encode(&["eval", random, "1", "s"]);
+            let batches = vec![encode(&["rpush", "l", "a", "b", "c"]), round.freeze(), script];
             assert!(follower.apply_rest(&[first(&leader, 0, batches)]).unwrap());
             for (tracker, element) in trackers.iter().zip([b"$1\r\na\r\n", b"$1\r\nb\r\n"]) {
                 let outcome = tracker.recovered_outcome(None).await.1;
@@ -389,7 +390,7 @@ mod tests {
         let (leader, request_id) = (partition(), RequestId { client: ClientId(1), number: 1 }.shared());
         let mut batch = bytes::BytesMut::new();
         request_id.encode(&mut batch, Scope::Own, Answer::Follows);
-        batch.extend_from_slice(&encode(&["eval", "return redis.call('incr', 'k')", "0"]));
+        batch.extend_from_slice(&encode(&["eval", "return redis.call('incr', KEYS[1])", "1", "k"]));
         let own = first(&leader, 1, vec![batch.freeze()]);
         assert!(matches!(leader.recorded_outcome(request_id).await, RecordedOutcome::AbsentFor(_)));
         leader.lock().reconcile_speculation(&own);
@@ -441,7 +442,7 @@ mod tests {
     #[test]
     fn a_snapshot_may_hold_what_is_not_committed() {
         let (leader, receiver) = (partition(), partition());
-        let own = first(&leader, 1, vec![encode(&["eval", "return redis.call('incr', 'k')", "0"])]);
+        let own = first(&leader, 1, vec![encode(&["eval", "return redis.call('incr', KEYS[1])", "1", "k"])]);
         let speculative = leader.lock().speculative_entry();
         let mut state = receiver.lock();
         state.set_speculative_entry(speculative);
