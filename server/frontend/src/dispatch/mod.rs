@@ -103,7 +103,7 @@ impl Dispatcher {
         let seed = (env.random)();
         Arc::new_cyclic(|this| Self {
             this: this.clone(),
-            coordinator: transaction::Coordinator::new(env, seed, routes.partitions().len()),
+            coordinator: transaction::Coordinator::new(env, seed, routes.partitions()),
             fencing: fencing::Fencing::new(request_ids_from, routes.partitions().len()),
             routes,
             node,

@@ -1,7 +1,7 @@
 //! The lock queue: sub-batches that wait at a leader for the locks of distributed transactions.
 //!
 //! The queue is not replicated and only provides fairness: whether a sub-batch may run is decided again when it is
-//! applied. A sub-batch that takes locks also waits for all earlier ones in the same slots, and these keep their places
+//! applied. A sub-batch that takes locks also waits for all earlier ones on the same keys, and these keep their places
 //! until they have run, so none starves.
 
 use super::{Partition, PartitionState, Role};
@@ -9,7 +9,7 @@ use bytes::Bytes;
 use larder_engine::exec::encoded_batch::BatchReader;
 use larder_engine::internal::transaction::claims::{self, Access, Claim};
 use larder_keyspace::transactions::TransactionId;
-use larder_keyspace::{Keyspace, WatchToken};
+use larder_keyspace::{HashSeed, Keyspace, WatchToken};
 use larder_protocol::{Slot, slot_of};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,35 +21,57 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// It also gives up after this time, before its origin node takes its outcome for unknown.
 const WAIT_NS_MAX: u64 = 7_000_000_000;
 
-/// The slots that sub-batches may touch.
+/// What sub-batches may touch.
 #[derive(Default)]
 struct Footprint {
     is_all: bool,
+    /// The hashes of keys, and their slots.
+    keys: BTreeSet<u64>,
+    slots_of_keys: BTreeSet<Slot>,
+    /// The slots in which any key may be touched.
     slots: BTreeSet<Slot>,
 }
 
 impl Footprint {
-    fn of(batch: &[u8]) -> Self {
+    fn of(batch: &[u8], seed: HashSeed) -> Self {
         let (mut all, mut reader) = (Self::default(), BatchReader::new(batch));
         while let Ok(Some(command)) = reader.next_command() {
-            all.is_all |= claims::any(command.spec, command.args, &mut |claim| {
-                match claim {
-                    Claim::Key(key) => all.slots.insert(slot_of(key)),
-                    Claim::Slot(slot) => all.slots.insert(slot),
-                    Claim::All => return true,
-                };
-                false
-            });
+            all.is_all |= claims::any(command.spec, command.args, &mut |claim| all.add(claim, seed));
         }
         all
     }
 
+    /// Returns whether the claim is for all keys.
+    fn add(&mut self, claim: Claim<'_>, seed: HashSeed) -> bool {
+        match claim {
+            Claim::Key(key) => {
+                self.keys.insert(seed.hash(key));
+                self.slots_of_keys.insert(slot_of(key));
+            }
+            Claim::Slot(slot) => _ = self.slots.insert(slot),
+            Claim::All => return true,
+        }
+        false
+    }
+
+    fn extend(&mut self, other: &Self) {
+        self.is_all |= other.is_all;
+        self.keys.extend(&other.keys);
+        self.slots_of_keys.extend(&other.slots_of_keys);
+        self.slots.extend(&other.slots);
+    }
+
     fn is_empty(&self) -> bool {
-        !self.is_all && self.slots.is_empty()
+        !self.is_all && self.keys.is_empty() && self.slots.is_empty()
     }
 
     fn overlaps(&self, other: &Self) -> bool {
-        self.is_all && !other.is_empty() || other.is_all && !self.is_empty() || !self.slots.is_disjoint(&other.slots)
+        let reaches = |one: &Self, other: &Self| {
+            one.is_all && !other.is_empty()
+                || !one.slots.is_disjoint(&other.slots)
+                || !one.slots.is_disjoint(&other.slots_of_keys)
+        };
+        !self.keys.is_disjoint(&other.keys) || reaches(self, other) || reaches(other, self)
     }
 }
 
@@ -124,7 +146,7 @@ impl PartitionState {
             Access::Lists => return locks.has_locks() && !check.has_turn,
             // The waiters may be waiting for the lock that a transaction extends.
             Access::Acquires(id) if !check.has_turn && !waiters.is_empty() && locks.lock_of(id).is_none() => {
-                let footprint = Footprint::of(batch);
+                let footprint = Footprint::of(batch, self.keyspace.seed());
                 if waiters.iter().any(|waiter| waiter.footprint.overlaps(&footprint)) {
                     return true;
                 }
@@ -154,8 +176,7 @@ impl PartitionState {
             if waiter.wake.is_some() && (!leads || waiter.is_free(&self.keyspace, &ahead)) {
                 waiter.wake.take().into_iter().for_each(|wake| _ = wake.send(()));
             }
-            ahead.is_all |= waiter.footprint.is_all;
-            ahead.slots.extend(&waiter.footprint.slots);
+            ahead.extend(&waiter.footprint);
         }
     }
 }
@@ -170,7 +191,7 @@ pub struct LockTicket {
 impl Partition {
     pub async fn join_lock_queue(self: &Arc<Self>, batch: &Bytes, watch: Option<&WatchToken>) -> LockTicket {
         let access = Access::of(batch);
-        let footprint = if access == Access::Lists { Footprint::default() } else { Footprint::of(batch) };
+        let footprint = if access == Access::Lists { Footprint::default() } else { Footprint::of(batch, self.seed()) };
         let (batch, watch, mut state) = (batch.clone(), watch.cloned(), self.locked().await);
         let (until_ns, queue) = ((state.waiters.env.boot_ns)() + WAIT_NS_MAX, &mut state.lock_queue);
         queue.next_id += 1;

@@ -38,10 +38,10 @@ use larder_engine::client::session::PortKind;
 use larder_engine::exec::encoded_batch::{self, BatchReader, CommandOptions};
 use larder_engine::internal::transaction::reads::AGE;
 use larder_engine::spec::table;
-use larder_keyspace::Scope;
 use larder_keyspace::transactions::TransactionId;
+use larder_keyspace::{HashSeed, Scope};
 use larder_protocol::{Args, ReplyBuffer, slot_of};
-use larder_replication::partition::Replies;
+use larder_replication::partition::{Partition, Replies};
 use parking_lot::Mutex;
 use split::Split;
 use std::collections::{BTreeMap, BTreeSet};
@@ -52,7 +52,7 @@ use std::time::Duration;
 /// How long a transaction is tried again after it was first held up by anything but a conflict.
 const PATIENCE_NS: u64 = 5_000_000_000;
 const RETRY_PAUSE: Duration = Duration::from_millis(5);
-/// For how long a conflict marks slots as contended, and the size of the table of marks.
+/// For how long a conflict marks keys as contended, and the size of the table of marks.
 const CONTENDED_NS: u64 = 1_000_000_000;
 const CONTENDED_BUCKETS: usize = 2048;
 /// Of a transaction's keys in a partition, only the first few are marked or looked up.
@@ -126,23 +126,27 @@ pub(super) struct Coordinator {
     active: Mutex<BTreeMap<u64, u64>>,
     /// For each partition, the decisions that all participants have applied.
     applied: Vec<Mutex<Vec<TransactionId>>>,
-    /// By slot, the boot time until which a conflict counts.
+    /// By the hash of a key, the boot time until which a conflict counts.
     contended: Vec<AtomicU64>,
+    hash_seed: HashSeed,
 }
 
 impl Coordinator {
-    pub fn new(env: Env, seed: u64, partitions: usize) -> Self {
+    pub fn new(env: Env, seed: u64, partitions: &[Arc<Partition>]) -> Self {
         Self {
             incarnation: env.unix_ms() << 20 | larder_base::random::mix(seed) >> 44,
             last_number: AtomicU64::new(0),
             active: Mutex::default(),
-            applied: (0..partitions).map(|_| Mutex::default()).collect(),
+            applied: partitions.iter().map(|_| Mutex::default()).collect(),
             contended: (0..CONTENDED_BUCKETS).map(|_| AtomicU64::new(0)).collect(),
+            hash_seed: partitions[0].seed(),
         }
     }
 
     fn marks<'a>(&'a self, keys: impl IntoIterator<Item = &'a Bytes>) -> impl Iterator<Item = &'a AtomicU64> {
-        keys.into_iter().take(CONTENDED_KEYS).map(|key| &self.contended[usize::from(slot_of(key)) % CONTENDED_BUCKETS])
+        keys.into_iter()
+            .take(CONTENDED_KEYS)
+            .map(|key| &self.contended[self.hash_seed.hash(key) as usize % CONTENDED_BUCKETS])
     }
 
     /// Whether a transaction on some of these keys has lately met a lock.
