@@ -3,7 +3,7 @@
 #![allow(clippy::print_stdout)]
 
 use clap::{Parser, Subcommand};
-use cluster_tests::simulation::{DISK_FAULTS, FAULTS, Fault, Kind, RESTART_FAULTS, Run, runner, simulate};
+use cluster_tests::simulation::{DISK_FAULTS, FAULTS, Fault, Kind, OUTAGES, RESTART_FAULTS, Run, runner, simulate};
 use cluster_tests::soak;
 use larder_base::planted::Bug;
 use std::ops::Range;
@@ -68,9 +68,14 @@ fn bug(name: &str) -> Result<Bug, String> {
 }
 
 fn fault(name: &str) -> Result<Fault, String> {
-    let all =
-        [&FAULTS[..], &DISK_FAULTS, &RESTART_FAULTS, &[Fault::Merge, Fault::FullMemory, Fault::UnfinishedUpgrade]]
-            .concat();
+    let all = [
+        &FAULTS[..],
+        &DISK_FAULTS,
+        &RESTART_FAULTS,
+        &OUTAGES,
+        &[Fault::Merge, Fault::FullMemory, Fault::UnfinishedUpgrade],
+    ]
+    .concat();
     let names = || all.iter().map(|fault| fault.name()).collect::<Vec<_>>().join(", ");
     all.iter().copied().find(|fault| fault.name() == name).ok_or_else(|| format!("one of {}", names()))
 }

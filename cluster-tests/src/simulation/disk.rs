@@ -142,7 +142,7 @@ impl Disk {
         if !self.is_full() {
             member
                 .replicas
-                .save(self.path(), &member.metadata.state(), CheckpointUrgency::Last)
+                .save(self.path(), &member.metadata.state(), CheckpointUrgency::Last, None)
                 .expect("the disk works");
             self.is_clean.store(true, Ordering::Relaxed);
         }
@@ -259,7 +259,7 @@ async fn save(member: Arc<Member<Sim>>, disk: Arc<Disk>) {
         if map_epochs.len() <= 1 {
             member
                 .replicas
-                .save(disk.path(), &member.metadata.state(), CheckpointUrgency::Fast)
+                .save(disk.path(), &member.metadata.state(), CheckpointUrgency::Fast, None)
                 .expect("the disk works");
         }
     }

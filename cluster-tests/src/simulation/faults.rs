@@ -4,7 +4,7 @@ use super::cluster::Cluster;
 use super::judge::Event;
 use super::network::{NetworkConditions, below, chance};
 use super::runtime::{ENV, MachineClock, Pid, Sim, current, ms, sleep, spawn_on};
-use super::{operator, power, restarts};
+use super::{operator, outages, power, restarts};
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_base::topology::NodeState;
 use larder_metadata::MetadataCommand;
@@ -77,6 +77,14 @@ pub enum Fault {
     Merge,
     /// Values that cannot be evicted fill the memory for a while.
     FullMemory,
+    /// One node of a settled cluster is killed, paused or cut off for long.
+    NodeOutage,
+    /// Two nodes are paused for long, so that some partitions have no majority.
+    MajorityOutage,
+    /// All nodes shut down cleanly, without a write-ahead log.
+    PlannedOutage,
+    /// All nodes write a coordinated checkpoint, and then crash without a write-ahead log.
+    TotalOutage,
     /// Holds for the whole run: the cluster stays at the feature level of version 0.2, so no replica keeps its id.
     UnfinishedUpgrade,
 }
@@ -87,6 +95,10 @@ pub const RESTART_FAULTS: [Fault; 6] =
 
 /// Disk faults, which run only on request. In runs with any of them, nodes write checkpoints and a WAL.
 pub const DISK_FAULTS: [Fault; 4] = [Fault::PowerCut, Fault::SuddenPowerCut, Fault::BadDisk, Fault::FullDisk];
+
+/// Faults that bring their own workload of contended transfers. They run only on request, with spread keys and without
+/// other kinds.
+pub const OUTAGES: [Fault; 4] = [Fault::NodeOutage, Fault::MajorityOutage, Fault::PlannedOutage, Fault::TotalOutage];
 
 /// The kinds that a seed may draw.
 pub const FAULTS: [Fault; 19] = [
@@ -146,6 +158,10 @@ impl Fault {
             Self::KillBesideScript => "kill-beside-script",
             Self::Merge => "merge",
             Self::FullMemory => "full-memory",
+            Self::NodeOutage => "node-outage",
+            Self::MajorityOutage => "majority-outage",
+            Self::PlannedOutage => "planned-outage",
+            Self::TotalOutage => "total-outage",
             Self::UnfinishedUpgrade => "unfinished-upgrade",
         }
     }
@@ -256,6 +272,10 @@ async fn inject(cluster: &Arc<Cluster>, fault: Fault, plan: &Plan) {
         Fault::KillBesideScript => restarts::kill_beside_script(cluster).await,
         Fault::Merge => spawn_on(ENV, operator::merge_and_split(Arc::clone(cluster))),
         Fault::FullMemory => operator::fill_memory(cluster).await,
+        Fault::NodeOutage => outages::of_one_node(cluster, (index, no, pid)).await,
+        Fault::MajorityOutage => outages::of_a_majority(cluster).await,
+        Fault::PlannedOutage => outages::planned(cluster).await,
+        Fault::TotalOutage => outages::total(cluster, index).await,
         Fault::UnfinishedUpgrade => {}
         Fault::Storm => storm(cluster, plan),
     }

@@ -181,12 +181,17 @@ impl Judge {
         }
         for invariant in self.invariants.lock().iter_mut() {
             if let Err(reason) = ask(&mut **invariant) {
-                let violation = Violation { invariant: invariant.name(), reason, at_ns: current().now_ns() };
-                self.note(|| format!("VIOLATION {violation}"));
-                *self.violation.lock() = Some(violation);
-                self.broken.store(true, Ordering::Relaxed);
-                return;
+                return self.report(invariant.name(), reason);
             }
+        }
+    }
+
+    /// Records a violation, unless there was an earlier one.
+    pub fn report(&self, invariant: &'static str, reason: String) {
+        if !self.broken.swap(true, Ordering::Relaxed) {
+            let violation = Violation { invariant, reason, at_ns: current().now_ns() };
+            self.note(|| format!("VIOLATION {violation}"));
+            *self.violation.lock() = Some(violation);
         }
     }
 }

@@ -10,6 +10,7 @@
 //! seed. The same seed gives the same run, event for event.
 
 mod absences;
+mod bank;
 mod caches;
 mod client;
 mod cluster;
@@ -27,6 +28,7 @@ mod metadata;
 mod network;
 mod node;
 mod operator;
+mod outages;
 mod port;
 mod power;
 mod pubsub;
@@ -39,7 +41,7 @@ mod statistics;
 mod streams;
 mod transactions;
 
-pub use faults::{DISK_FAULTS, FAULTS, Fault, RESTART_FAULTS};
+pub use faults::{DISK_FAULTS, FAULTS, Fault, OUTAGES, RESTART_FAULTS};
 pub use judge::Violation;
 pub use run::{Kind, Run, simulate};
 pub use statistics::Counters;

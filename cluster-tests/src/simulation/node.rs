@@ -45,7 +45,7 @@ const BATCH_COMMANDS_MAX: usize = 64;
 pub struct Node {
     pub pid: Pid,
     pub member: Arc<Member<Sim>>,
-    dispatcher: Arc<Dispatcher>,
+    pub dispatcher: Arc<Dispatcher>,
     port: Arc<dyn NodePort>,
 }
 

@@ -4,7 +4,7 @@ use super::client::{self, KINDS, KeyKind, Load, Scripts};
 use super::cluster::Cluster;
 use super::disk::Persistence;
 use super::extras::{Extras, Stream};
-use super::faults::{self, DISK_FAULTS, FAULTS, Fault, Plan, RESTART_FAULTS};
+use super::faults::{self, DISK_FAULTS, FAULTS, Fault, OUTAGES, Plan, RESTART_FAULTS};
 use super::judge::{Evidence, Judge, Violation};
 use super::network::{Network, NetworkConditions, below, chance};
 use super::node::NodeSettings;
@@ -138,6 +138,11 @@ impl Shape {
         shape.plan.machines_max = MACHINES_MAX.min(shape.machines + 2);
         shape.plan.kinds.extend((focus.is_empty() && chance(250)).then_some(Fault::Merge));
         shape.load = Load { clients: 2, keys: 2 + below(2), ..shape.load };
+        if shape.has(&OUTAGES) {
+            // The outage is the only fault.
+            (shape.limited, shape.partitions, shape.load_ms) = (false, 4 + below(5) as u16, 0);
+            (shape.plan.count, shape.plan.conditions, shape.load.clients) = (1, NetworkConditions::FAIR, 0);
+        }
         shape
     }
 
@@ -186,7 +191,10 @@ impl Shape {
     }
 
     fn draw_extras(&self, seed: u64) -> Extras {
-        let mut extras = if self.long { Extras::none(seed) } else { Extras::draw(seed, self.limited, self.jumps()) };
+        if self.long || self.has(&OUTAGES) {
+            return Extras::none(seed);
+        }
+        let mut extras = Extras::draw(seed, self.limited, self.jumps());
         if self.has(&[Fault::SuddenPowerCut, Fault::BadDisk]) || self.has(&RESTART_FAULTS) {
             // Such runs are long, and have so many commands of unknown outcome that the check of a queue takes minutes.
             extras.queues = 0;
@@ -198,6 +206,7 @@ impl Shape {
         let modes = [Persistence::Checkpoints, Persistence::Log, Persistence::SyncedLog];
         match self.has(&RESTART_FAULTS) {
             true => Some(modes[Stream::new(seed, 5 << 8).below(3) as usize]),
+            false if self.has(&[Fault::PlannedOutage, Fault::TotalOutage]) => Some(Persistence::Checkpoints),
             false => self.has(&DISK_FAULTS).then_some(Persistence::Log),
         }
     }

@@ -60,6 +60,8 @@ counters! {
     undecided: "histories that were not decided",
     /// Clients that waited in line at the end of a run, and were served in order.
     line: "clients in line",
+    bank_transfer: "transfers between accounts",
+    coordinated_checkpoint: "coordinated checkpoints",
     messages: "messages",
     message_lost: "messages lost",
     message_cut: "messages into a cut",

@@ -119,6 +119,16 @@ bugs! {
     LocksTimeOut: "locks-time-out",
     /// A decision is removed once it is applied, although its coordinator may not know it yet.
     DecisionIsForgottenEarly: "decision-is-forgotten-early",
+    /// A COMMIT without a reply counts as aborted.
+    UnansweredCommitIsAborted: "unanswered-commit-is-aborted",
+    /// A transaction keeps its locks while it looks for the leader of another partition.
+    LocksAwaitLeader: "locks-await-leader",
+    /// A node without a replica does not recover the outcomes of its writes.
+    OutcomesNeedReplica: "outcomes-need-replica",
+    /// A checkpoint is loaded without its locks, decisions and fences.
+    RestartDropsTransactions: "restart-drops-transactions",
+    /// Transactions go on while the nodes open their replicas for a checkpoint.
+    CheckpointsIgnoreTransactions: "checkpoints-ignore-transactions",
     /// Reads do not wait for locks.
     ReadsPassLocks: "reads-pass-locks",
     /// Reads of several partitions are not validated.

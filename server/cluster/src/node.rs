@@ -15,6 +15,8 @@ use crate::membership::addresses::MemberAddresses;
 use crate::membership::identity::DataDir;
 use crate::membership::own_address::Listening;
 use crate::membership::startup_status::Waiting;
+use crate::persistence::checkpointer::Checkpointer;
+use crate::persistence::cut::OpenAll;
 use crate::replicas::manager::ReplicaManager;
 use crate::routing::routes::{Forward, Routes};
 use crate::rpc::control::{ControlReply, ControlRequest};
@@ -23,6 +25,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use larder_base::ids::NodeNo;
 use larder_base::topology::HostPort;
+use larder_keyspace::transactions::TransactionId;
 use larder_metadata::DataDirError;
 use larder_metadata::{ClusterId, MetadataError, MetadataGroup, MetadataState, PeerRpc};
 use larder_peer::{ClusterSecret, PeerCertificates, Peers};
@@ -130,8 +133,10 @@ pub trait ForwardServer: Send + Sync + 'static {
     /// Executes several read-only sub-batches of one message. Returns their outcomes in the same order.
     fn serve_reads(&self, from: NodeNo, requests: Vec<Forward>) -> BoxFuture<'static, Vec<SubBatchOutcome>>;
 
-    /// Writes a checkpoint. Resolves when it is on disk if `wait` is set, otherwise when it has started.
-    fn save(&self, wait: bool) -> BoxFuture<'static, Result<(), String>>;
+    fn checkpointer(&self) -> &Arc<Checkpointer>;
+
+    /// Calls `open` while a transaction barrier holds in all partitions. Returns its id if it has held throughout.
+    fn with_barrier(&self, open: OpenAll) -> BoxFuture<'_, Option<TransactionId>>;
 
     /// Called when the link to a node is lost: forgets what that node's connections watch.
     fn link_lost(&self, node: NodeNo);

@@ -76,6 +76,23 @@ impl Conditions {
     }
 }
 
+/// What a lock keeps out of its partition.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LockMode {
+    /// Commands on its keys.
+    Keys = 0,
+    /// All commands.
+    Exclusive = 1,
+    /// Other distributed transactions, but no command within the partition.
+    Barrier = 2,
+}
+
+impl LockMode {
+    pub fn from_byte(byte: u8) -> Option<Self> {
+        [Self::Keys, Self::Exclusive, Self::Barrier].get(usize::from(byte)).copied()
+    }
+}
+
 /// What one transaction has locked in a partition. A key is locked in all databases.
 #[derive(Debug, Clone)]
 pub struct Lock {
@@ -116,8 +133,8 @@ pub struct Transactions {
     owners: HashMap<Arc<[u8]>, TransactionId>,
     /// The number of locked keys in each slot that has any.
     slots: BTreeMap<Slot, usize>,
-    /// The transaction that has locked the whole partition.
-    exclusive: Option<TransactionId>,
+    /// The only transaction with a lock, if its mode covers the whole partition.
+    whole: Option<(TransactionId, LockMode)>,
     decisions: BTreeMap<TransactionId, Decision>,
     fences: BTreeMap<(NodeNo, u64), Fence>,
     bytes: usize,
@@ -133,12 +150,20 @@ impl Transactions {
     /// Whether a transaction has locked the whole partition.
     #[inline]
     pub fn is_exclusive(&self) -> bool {
-        self.exclusive.is_some()
+        self.holder(LockMode::Exclusive).is_some()
+    }
+
+    /// The transaction that has locked the whole partition in this mode.
+    #[inline]
+    pub fn holder(&self, mode: LockMode) -> Option<TransactionId> {
+        self.whole.filter(|(_, held)| *held == mode).map(|(id, _)| id)
     }
 
     /// Whether a transaction other than `own` has locked `key`.
     pub fn is_locked(&self, key: &[u8], own: Option<TransactionId>) -> bool {
-        self.exclusive.or_else(|| self.owners.get(key).copied()).is_some_and(|owner| Some(owner) != own)
+        self.holder(LockMode::Exclusive)
+            .or_else(|| self.owners.get(key).copied())
+            .is_some_and(|owner| Some(owner) != own)
     }
 
     /// Whether any key of a slot is locked.
@@ -198,9 +223,11 @@ impl Transactions {
         self.owners.insert(key, id);
     }
 
-    /// Extends an open lock to the whole partition. There must be no other lock.
-    pub fn lock_all(&mut self, id: TransactionId) {
-        self.exclusive = Some(id);
+    /// Extends an open lock to the whole partition, if its mode says so. There must then be no other lock.
+    pub fn lock_all(&mut self, id: TransactionId, mode: LockMode) {
+        if mode != LockMode::Keys {
+            self.whole = Some((id, mode));
+        }
     }
 
     /// Stores the commands of an open lock.
@@ -214,7 +241,7 @@ impl Transactions {
     /// Releases and returns the lock of a transaction, if it has one.
     pub fn unlock(&mut self, id: TransactionId) -> Option<Lock> {
         let lock = self.locks.remove(&id)?;
-        self.exclusive.take_if(|owner| *owner == id);
+        self.whole.take_if(|(owner, _)| *owner == id);
         for key in &lock.keys {
             self.owners.remove(key);
             self.bytes -= KEY_BYTES + key.len();
@@ -291,7 +318,7 @@ impl Transactions {
             out.put_slice(&id.to_bytes());
             put_number(&mut out, lock.commit_partition.0.into());
             lock.conditions.encode(&mut out);
-            out.put_u8(u8::from(self.exclusive == Some(*id)));
+            out.put_u8(self.whole.map_or(LockMode::Keys, |(_, mode)| mode) as u8);
             put_bytes(&mut out, &lock.program);
             put_number(&mut out, lock.keys.len() as u64);
             lock.keys.iter().for_each(|key| put_bytes(&mut out, key));
@@ -318,9 +345,7 @@ impl Transactions {
         for _ in 0..reader.length()? {
             let id = TransactionId::read(reader)?;
             all.begin(id, read_partition(reader)?, Conditions::read(reader)?);
-            if reader.byte()? != 0 {
-                all.lock_all(id);
-            }
+            all.lock_all(id, LockMode::from_byte(reader.byte()?)?);
             all.set_program(id, reader.bytes()?);
             for _ in 0..reader.length()? {
                 all.lock_key(id, reader.bytes()?);
@@ -386,7 +411,10 @@ mod tests {
         assert!(all.is_locked(b"{t}a", None) && all.is_locked(b"{t}a", Some(id(2))));
         assert!(!all.is_locked(b"{t}a", Some(id(1))) && !all.is_locked(b"{t}c", None));
         assert!(all.is_slot_locked(slot_of(b"t")) && !all.is_slot_locked(slot_of(b"u")));
-        all.lock_all(id(1));
+        all.lock_all(id(1), LockMode::Barrier);
+        assert!(!all.is_locked(b"other", None));
+        assert_eq!(Transactions::decode(&all.encode()).unwrap().holder(LockMode::Barrier), Some(id(1)));
+        all.lock_all(id(1), LockMode::Exclusive);
         assert!(all.is_locked(b"other", None));
         assert!(all.unlock(id(1)).is_some() && all.unlock(id(1)).is_none());
         assert!(!all.is_locked(b"{t}a", None) && !all.is_slot_locked(slot_of(b"t")));

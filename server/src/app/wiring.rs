@@ -9,8 +9,8 @@ use futures::future::BoxFuture;
 use larder_base::ids::NodeNo;
 use larder_base::topology::HostPort;
 use larder_cluster::node::{ClusterNode, ForwardServer};
-use larder_cluster::persistence::checkpoint::CheckpointUrgency;
 use larder_cluster::persistence::checkpointer::Checkpointer;
+use larder_cluster::persistence::cut::OpenAll;
 use larder_cluster::persistence::startup_load::StartupLoad;
 use larder_cluster::persistence::unloaded::UnloadedData;
 use larder_cluster::routing::routes::Forward;
@@ -18,11 +18,12 @@ use larder_commands::server::acl;
 use larder_config::setting;
 use larder_engine::client::session::Clients;
 use larder_engine::client::{busy, pause};
-use larder_engine::node::{CheckpointRequest, Metadata, NodePort, Persistence};
+use larder_engine::node::{Metadata, NodePort};
 use larder_engine::scripting::propagation;
 use larder_engine::tracking::watchdog;
 use larder_frontend::dispatch::Dispatcher;
 use larder_frontend::net::Cores;
+use larder_keyspace::transactions::TransactionId;
 use larder_keyspace::{HashSeed, Keyspace};
 use larder_replication::partition::SubBatchOutcome;
 use larder_replication::partition::maintenance::Maintenance;
@@ -184,14 +185,12 @@ impl ForwardServer for ForwardHandler {
         Box::pin(async move { dispatcher.serve_reads(requests, from).await })
     }
 
-    fn save(&self, wait: bool) -> BoxFuture<'static, Result<(), String>> {
-        let node = Arc::clone(&self.1);
-        Box::pin(async move {
-            match wait {
-                true => node.checkpointer.save_now(CheckpointUrgency::Fast).await,
-                false => node.save(CheckpointRequest::Queue, false).await.map(drop),
-            }
-        })
+    fn checkpointer(&self) -> &Arc<Checkpointer> {
+        &self.1.checkpointer
+    }
+
+    fn with_barrier(&self, open: OpenAll) -> BoxFuture<'_, Option<TransactionId>> {
+        Box::pin(self.0.with_barrier(open))
     }
 
     fn link_lost(&self, node: NodeNo) {

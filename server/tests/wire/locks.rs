@@ -12,7 +12,7 @@ use larder_engine::internal::expire::REMOVE_EXPIRED;
 use larder_engine::internal::transaction::program::Step;
 use larder_engine::internal::transaction::{ABORT, APPLY, Intent, PREPARE};
 use larder_engine::spec::table;
-use larder_keyspace::transactions::TransactionId;
+use larder_keyspace::transactions::{LockMode, TransactionId};
 use larder_protocol::{Args, slot_of};
 use larder_replication::partition::SubBatchOutcome;
 
@@ -35,7 +35,7 @@ fn prepare(node: &Node) {
     let mut program = BytesMut::new();
     let step = Step { spec: table::by_name("incr"), options: CommandOptions::default(), seed: 0, wants_reply: false };
     step.encode(&mut program, Args::new(b"incra", &[(0, 4), (4, 5)]));
-    let intent = Intent { commit_partition: PartitionId(0), waits: false, is_exclusive: false, writes: true };
+    let intent = Intent { commit_partition: PartitionId(0), waits: false, mode: LockMode::Keys, writes: true };
     assert_eq!(forward(node, &PREPARE, &[&ID.to_bytes(), &intent.to_bytes(), &program]), "*0\r\n");
 }
 
@@ -135,4 +135,16 @@ fn a_locked_key_expires_after_its_transaction() {
     apply(&node);
     // Had it been removed before, INCR would have made a key without a TTL.
     assert_eq!(wire.say("get a"), "nil");
+}
+
+#[test]
+fn a_barrier_holds_up_only_distributed_transactions() {
+    let node = Node::spread(&[]);
+    let (mut held, mut other) = (node.connect(), node.connect());
+    let intent = Intent { commit_partition: PartitionId(0), waits: false, mode: LockMode::Barrier, writes: false };
+    assert_eq!(forward(&node, &PREPARE, &[&ID.to_bytes(), &intent.to_bytes(), b""]), "*0\r\n");
+    begin(&node, &mut held, "multi\r\nincr a\r\nincr b\r\nexec");
+    assert_eq!(["incr a", "get a", "dbsize"].map(|command| other.say(command)), ["1", "1", "1"]);
+    apply(&node);
+    assert_eq!([(); 4].map(|()| held.reply()), ["OK", "QUEUED", "QUEUED", "[2 1]"]);
 }

@@ -1,5 +1,6 @@
 //! Writes the checkpoint of this node's replicas.
 
+use super::cut::Cut;
 use crate::replicas::manager::ReplicaManager;
 use bytes::BytesMut;
 use larder_base::feature_level::FeatureLevel;
@@ -75,8 +76,8 @@ enum SectionOutcome {
 }
 
 /// A replica whose snapshot reader is open.
-struct OpenReplica {
-    id: PartitionId,
+pub(super) struct OpenReplica {
+    pub id: PartitionId,
     position: Position,
     raft: Option<RaftState>,
     reader: SnapshotReader,
@@ -134,13 +135,14 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         }
     }
 
-    /// Writes a checkpoint of all replicas into `data_dir`, and returns its size. Blocks, so it must not run on a
-    /// core.
+    /// Writes a checkpoint of all replicas into `data_dir`, and returns its size. Those of `cut` are open already.
+    /// Blocks, so it must not run on a core.
     pub fn save(
         &self,
         data_dir: &Path,
         state: &MetadataState,
         urgency: CheckpointUrgency,
+        mut cut: Option<Cut>,
     ) -> Result<u64, CheckpointError> {
         let path = data_dir.join(FILE_NAME);
         let cluster = state.cluster.as_ref().map(|cluster| cluster.id).unwrap_or_default();
@@ -153,9 +155,13 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
             if urgency == CheckpointUrgency::Gentle {
                 writer.be_gentle();
             }
-            // Nothing changes during the last checkpoint.
-            let opens_together = urgency != CheckpointUrgency::Last && attempt < ATTEMPTS_TOGETHER;
-            let Some(is_carried_over) = self.save_all(&mut writer, state, urgency, opens_together)? else {
+            let opened = match cut.take() {
+                Some(cut) => cut.replicas,
+                // Nothing changes during the last checkpoint.
+                None if urgency == CheckpointUrgency::Last || attempt >= ATTEMPTS_TOGETHER => Vec::new(),
+                None => self.open_together(urgency)?,
+            };
+            let Some(is_carried_over) = self.save_all(&mut writer, state, urgency, opened.into())? else {
                 std::thread::sleep(POLL_PERIOD * 10);
                 continue;
             };
@@ -201,10 +207,9 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         writer: &mut CheckpointWriter,
         state: &MetadataState,
         urgency: CheckpointUrgency,
-        opens_together: bool,
+        mut together: VecDeque<OpenReplica>,
     ) -> Result<Option<bool>, CheckpointError> {
         let (mut shapes, mut is_carried_over) = (Vec::<(PartitionId, KeyspaceShape)>::new(), false);
-        let mut together = VecDeque::from(if opens_together { self.open_together(urgency)? } else { Vec::new() });
         for id in (0..self.slots.len() as u16).map(PartitionId) {
             let opened = match together.pop_front_if(|opened| opened.id == id) {
                 None => self.open_one(id, urgency)?,
@@ -233,7 +238,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
     }
 
     /// Opens all replicas of a single node at one instant. Returns none on other nodes: followers lag by different
-    /// amounts, so their states would not fit together anyway.
+    /// amounts, so only a [`Cut`] makes their states fit together.
     fn open_together(&self, urgency: CheckpointUrgency) -> Result<Vec<OpenReplica>, CheckpointError> {
         let (all, mut begun_at) = (self.routes.partitions(), Instant::now());
         while begun_at.elapsed() < BUSY_MAX {
@@ -288,7 +293,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
 
     /// Adds the position and the Raft state to a reader that was just opened. `None` if the replica is no longer the
     /// one that had `begun` before.
-    fn describe(
+    pub(super) fn describe(
         &self,
         id: PartitionId,
         begun: Option<(u32, ReplicaId)>,
@@ -317,6 +322,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
             is_logged: self.wal().is_some() && is_complete,
             has_gap: !is_complete,
         };
+        reader.release_log();
         Some(OpenReplica { id, position, raft, reader })
     }
 

@@ -1,11 +1,16 @@
 //! Schedules checkpoints: at the save points of `save`, on client request, after FLUSHALL, and at shutdown.
 
+mod coordination;
+
 use super::checkpoint::CheckpointUrgency;
+use super::cut::Cut;
 use crate::node::ClusterNode;
 use crate::rpc::control::{ControlReply, ControlRequest};
+use coordination::{Coordination, PendingCut};
 use futures::future::join_all;
 use larder_base::clock;
 use larder_base::clock::UnixMs;
+use larder_base::ids::NodeNo;
 use larder_config::{SavePoints, Settings, setting};
 use larder_engine::flush_counter::{flushes, until_flushed};
 use larder_engine::node::{CheckpointRequest, PersistenceStats, WalStats};
@@ -33,6 +38,11 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long other nodes may take to complete a checkpoint, and to start one.
 const PEER_COMPLETE_TIMEOUT: Duration = Duration::from_secs(3600);
 const PEER_START_TIMEOUT: Duration = Duration::from_secs(5);
+/// Nodes reach a save point together. Each lets those with lower numbers go first, by this much each.
+const STAGGER: Duration = Duration::from_millis(200);
+/// How often a save point is postponed, and for how long, while the checkpoint cannot be coordinated.
+const POSTPONEMENTS_MAX: u32 = 6;
+const POSTPONEMENT_MS: u64 = 5_000;
 
 /// Decides when this node writes a checkpoint. One runs at a time.
 pub struct Checkpointer {
@@ -44,6 +54,18 @@ pub struct Checkpointer {
 
 /// Receives the result of a checkpoint.
 type CheckpointResult = oneshot::Receiver<Result<(), String>>;
+
+async fn until_written(done: CheckpointResult) -> Result<(), String> {
+    done.await.unwrap_or_else(|_| Err("the checkpoint thread has failed".into()))
+}
+
+/// What a checkpoint contains at least.
+#[derive(Clone, Copy)]
+struct Coverage {
+    /// Changes that commands have made here, and the position of the logs.
+    counters: (u64, u64),
+    flushes: u64,
+}
 
 struct State {
     stats: PersistenceStats,
@@ -57,6 +79,9 @@ struct State {
     /// The count of [`flushes`] at the start of the last checkpoint, and of the last successful one.
     flushes_begun: u64,
     flushes_saved: u64,
+    cut: Option<PendingCut>,
+    /// How often the current save point was postponed, and until when.
+    postponed: (u32, UnixMs),
 }
 
 impl Checkpointer {
@@ -76,14 +101,16 @@ impl Checkpointer {
             urgency: CheckpointUrgency::Fast,
             flushes_begun,
             flushes_saved,
+            cut: None,
+            postponed: (0, 0),
         });
         let (cluster, settings, node_stats) = (Arc::clone(cluster), Arc::clone(settings), Arc::clone(node_stats));
         Arc::new(Self { cluster, settings, node_stats, state })
     }
 
-    /// Changes that commands have made here, and the position of the logs.
-    fn counters(&self) -> (u64, u64) {
-        (self.node_stats.changes.load(Ordering::Relaxed), self.cluster.log_position())
+    fn coverage(&self) -> Coverage {
+        let counters = (self.node_stats.changes.load(Ordering::Relaxed), self.cluster.log_position());
+        Coverage { counters, flushes: flushes() }
     }
 
     /// Whether the logs have moved since the last checkpoint. That includes replicas that came as snapshots, which no
@@ -124,9 +151,13 @@ impl Checkpointer {
     }
 
     /// Starts a checkpoint on its own thread. The result arrives on the channel.
-    fn begin(self: &Arc<Self>, urgency: CheckpointUrgency) -> Result<CheckpointResult, &'static str> {
+    fn begin(
+        self: &Arc<Self>,
+        urgency: CheckpointUrgency,
+        cut: Option<PendingCut>,
+    ) -> Result<CheckpointResult, &'static str> {
+        let (coverage, cut) = cut.map_or_else(|| (self.coverage(), None), |it| (it.coverage, Some(it.cut)));
         let before = {
-            let counters = self.counters();
             let mut state = self.state.lock();
             if state.stats.since_ms.is_some() {
                 return Err(IN_PROGRESS);
@@ -134,14 +165,14 @@ impl Checkpointer {
             state.tried_ms = clock::unix_ms();
             state.stats.since_ms = Some(state.tried_ms);
             state.urgency = urgency;
-            state.flushes_begun = flushes();
+            (state.flushes_begun, state.cut, state.postponed) = (coverage.flushes, None, (0, 0));
             self.cluster.replicas().set_aborts_checkpoint(false);
-            counters
+            coverage.counters
         };
         let (done, result) = oneshot::channel();
         let saving = Arc::clone(self);
         let work = move || {
-            let _ = done.send(saving.save(before, urgency));
+            let _ = done.send(saving.save(before, urgency, cut));
             if std::mem::take(&mut saving.state.lock().again) {
                 // A failure has been logged and counted.
                 let _ = saving.queue();
@@ -158,7 +189,7 @@ impl Checkpointer {
     /// Starts a checkpoint, or queues one behind the running one.
     fn queue(self: &Arc<Self>) -> Result<Option<CheckpointResult>, &'static str> {
         loop {
-            match self.begin(CheckpointUrgency::Fast) {
+            match self.begin(CheckpointUrgency::Fast, None) {
                 Err(IN_PROGRESS) => {}
                 begun => return begun.map(Some),
             }
@@ -170,15 +201,15 @@ impl Checkpointer {
         }
     }
 
-    fn save(&self, before: (u64, u64), urgency: CheckpointUrgency) -> Result<(), String> {
-        let begun_ns = clock::boot_ns();
-        let saved = self.cluster.replicas().save(&self.cluster.data_dir, &self.cluster.state(), urgency);
+    fn save(&self, before: (u64, u64), urgency: CheckpointUrgency, cut: Option<Cut>) -> Result<(), String> {
+        let (is_coordinated, begun_ns) = (cut.is_some(), clock::boot_ns());
+        let saved = self.cluster.replicas().save(&self.cluster.data_dir, &self.cluster.state(), urgency, cut);
         let seconds = (clock::boot_ns() - begun_ns) as f64 / 1e9;
         match saved {
             Ok(bytes) => {
                 self.end(Some(bytes), before);
                 let (seconds, mib) = (format!("{seconds:.1}"), bytes >> 20);
-                tracing::info!(seconds, mib, "checkpoint written");
+                tracing::info!(seconds, mib, coordinated = is_coordinated, "checkpoint written");
                 Ok(())
             }
             Err(error @ CheckpointError::Superseded) => {
@@ -234,8 +265,8 @@ impl Checkpointer {
     pub async fn save_now(self: &Arc<Self>, urgency: CheckpointUrgency) -> Result<(), String> {
         loop {
             self.abort_throttled().await;
-            match self.begin(urgency) {
-                Ok(done) => return done.await.unwrap_or_else(|_| Err("the checkpoint thread has failed".into())),
+            match self.begin(urgency, None) {
+                Ok(done) => return until_written(done).await,
                 // The running checkpoint lacks the latest changes.
                 Err(IN_PROGRESS) => tokio::time::sleep(POLL_PERIOD).await,
                 Err(error) => return Err(error.trim_start_matches("ERR ").into()),
@@ -272,16 +303,48 @@ impl Checkpointer {
             let seconds = |since_ms: UnixMs| now.saturating_sub(since_ms) / 1000;
             let may_try = !stats.has_failed || seconds(self.state.lock().tried_ms) >= PAUSE_AFTER_FAILURE_SECONDS;
             let is_flushed = !points.is_empty() && self.lacks_flush();
-            let is_needed = is_flushed
-                || points.is_due(seconds(stats.last_ms), stats.changes.max(self.has_unsaved_entries().into()))
-                || self.wal_needs_checkpoint(&stats, is_awaited);
-            if may_try && is_needed {
-                if is_awaited || is_flushed {
-                    self.abort_throttled().await;
-                }
-                let _ = self.begin(if is_awaited { CheckpointUrgency::Fast } else { CheckpointUrgency::Gentle });
+            let is_due = points.is_due(seconds(stats.last_ms), stats.changes.max(self.has_unsaved_entries().into()));
+            if !may_try || !(is_flushed || is_due || self.wal_needs_checkpoint(&stats, is_awaited)) {
+                continue;
             }
+            if is_awaited || is_flushed {
+                self.abort_throttled().await;
+            } else if stats.since_ms.is_some() || stats.changes > 0 && !self.saves_alone().await {
+                // Without changes no barrier is set, or its own entries would cause checkpoints for ever.
+                continue;
+            }
+            let _ = self.begin(if is_awaited { CheckpointUrgency::Fast } else { CheckpointUrgency::Gentle }, None);
         }
+    }
+
+    /// Tries to coordinate the checkpoint of a save point. Returns whether this node has to write it on its own.
+    async fn saves_alone(self: &Arc<Self>) -> bool {
+        if !self.may_tear() {
+            return true;
+        }
+        let (tried_ms, (postponements, until_ms)) = {
+            let state = self.state.lock();
+            (state.tried_ms, state.postponed)
+        };
+        let is_served = || self.state.lock().tried_ms != tried_ms;
+        if (1..=POSTPONEMENT_MS).contains(&until_ms.saturating_sub(clock::unix_ms())) {
+            return false;
+        }
+        let earlier = self.cluster.peers.connected().into_iter().filter(|no| *no < self.cluster.no()).count();
+        tokio::time::sleep(STAGGER * earlier as u32).await;
+        if is_served() {
+            return false;
+        }
+        match self.coordinate(false).await {
+            // Each node reports its own failure.
+            Coordination::Prepared(barrier) => _ = self.write_cuts(barrier, false, false).await,
+            Coordination::Failed | Coordination::Needless if is_served() => {}
+            Coordination::Failed if postponements < POSTPONEMENTS_MAX => {
+                self.state.lock().postponed = (postponements + 1, clock::unix_ms() + POSTPONEMENT_MS);
+            }
+            Coordination::Failed | Coordination::Needless => return true,
+        }
+        false
     }
 
     /// Writes the checkpoints that a client's FLUSHALL waits for. The write-ahead log has the command already, if there
@@ -356,17 +419,17 @@ impl Checkpointer {
     /// Serves SAVE or BGSAVE, also on all other nodes if `everywhere`. Returns false if the checkpoint was only queued.
     pub async fn serve(self: Arc<Self>, request: CheckpointRequest, everywhere: bool) -> Result<bool, String> {
         let wait = request == CheckpointRequest::Wait;
+        if everywhere && let Coordination::Prepared(barrier) = self.coordinate(true).await {
+            return self.write_cuts(barrier, true, wait).await.map(|()| true).map_err(|error| format!("ERR {error}"));
+        }
         self.abort_throttled().await;
         let begun = match request {
             CheckpointRequest::Queue => self.queue(),
-            _ => self.begin(CheckpointUrgency::Fast).map(Some),
+            _ => self.begin(CheckpointUrgency::Fast, None).map(Some),
         };
         let here = async {
             match begun? {
-                Some(done) if wait => {
-                    let saved = done.await.unwrap_or_else(|_| Err("no thread".into()));
-                    saved.map(|()| true).map_err(|error| format!("ERR {error}"))
-                }
+                Some(done) if wait => until_written(done).await.map(|()| true).map_err(|error| format!("ERR {error}")),
                 begun => Ok(begun.is_some()),
             }
         };
@@ -385,14 +448,28 @@ impl Checkpointer {
     async fn checkpoint_peers(&self, wait: bool) -> Result<(), String> {
         let asked = self.cluster.peers.connected().into_iter().map(|no| async move {
             let timeout = if wait { PEER_COMPLETE_TIMEOUT } else { PEER_START_TIMEOUT };
-            match self.cluster.ask(no, &ControlRequest::Save { wait }, timeout).await {
-                Some(ControlReply::Accepted) => Ok(()),
-                Some(ControlReply::Later(reason) | ControlReply::Refused(reason)) => {
-                    Err(format!("{}: {reason}", self.cluster.member.label(no)))
-                }
-                _ => Err(format!("{} did not answer", self.cluster.member.label(no))),
-            }
+            self.result_of(no, self.cluster.ask(no, &ControlRequest::Save { wait }, timeout).await)
         });
         join_all(asked).await.into_iter().collect()
+    }
+
+    fn result_of(&self, no: NodeNo, reply: Option<ControlReply>) -> Result<(), String> {
+        match reply {
+            Some(ControlReply::Accepted) => Ok(()),
+            Some(ControlReply::Later(reason) | ControlReply::Refused(reason)) => {
+                Err(format!("{}: {reason}", self.cluster.member.label(no)))
+            }
+            _ => Err(format!("{} did not answer", self.cluster.member.label(no))),
+        }
+    }
+
+    /// Writes a checkpoint for another node's client. Resolves when it is on disk if `wait` is set, otherwise when it
+    /// has started or is queued.
+    pub(crate) async fn serve_peer(self: &Arc<Self>, wait: bool) -> Result<(), String> {
+        if wait {
+            return self.save_now(CheckpointUrgency::Fast).await;
+        }
+        self.abort_throttled().await;
+        self.queue().map(drop).map_err(Into::into)
     }
 }

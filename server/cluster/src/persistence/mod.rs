@@ -10,6 +10,7 @@
 
 pub mod checkpoint;
 pub mod checkpointer;
+pub mod cut;
 mod first_replica;
 pub mod inspection;
 mod recovery;

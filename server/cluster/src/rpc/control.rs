@@ -26,6 +26,8 @@ pub enum ControlRequest {
     Returned(MemberAddress),
     /// Asks a member to write a checkpoint. With `wait`, the reply comes when it is complete.
     Save { wait: bool },
+    /// A step of a coordinated checkpoint. Requires feature level 3.
+    Checkpoint(CheckpointStep),
     /// Asks a member for its stats. Known from [`Level::REPAIRS`](larder_base::feature_level::Level::REPAIRS) on.
     #[serde(rename = "Figures")]
     PeerStats,
@@ -37,6 +39,17 @@ pub enum ControlRequest {
     /// Asks whether the receiver, too, has no cluster yet.
     #[serde(rename = "HaveYouNone")]
     HasNoCluster,
+}
+
+/// A barrier is named by the id of its transaction. A checkpoint is urgent if a client has asked for it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CheckpointStep {
+    /// Asks whether the node could open a cut.
+    Probe { is_urgent: bool },
+    /// Opens the node's cut.
+    Open { barrier: [u8; 20] },
+    /// Writes it. With `wait`, the reply comes when the checkpoint is complete.
+    Write { barrier: [u8; 20], is_urgent: bool, wait: bool },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -85,6 +98,12 @@ pub enum ControlReply {
     /// Answers `PeerStats`.
     #[serde(rename = "Figures")]
     PeerStats(Box<PeerStats>),
+    /// Answers [`CheckpointStep::Probe`].
+    CheckpointState {
+        is_busy: bool,
+        /// Whether the node has coordinated a distributed transaction since its start.
+        has_transacted: bool,
+    },
     /// The request was accepted.
     Accepted,
     /// Permanent failure: do not retry.

@@ -7,6 +7,7 @@ use crate::health::clock_skew::ClockReading;
 use crate::membership::addresses::{MemberAddress, MemberAddresses};
 use crate::membership::own_address::{check_newcomer, is_on_one_machine};
 use crate::node::ClusterNode;
+use crate::persistence::checkpointer::Checkpointer;
 use crate::routing::forwarding;
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -170,6 +171,10 @@ struct ControlHandler {
 }
 
 impl ControlHandler {
+    fn checkpointer(&self) -> Option<&Arc<Checkpointer>> {
+        Some(self.node.as_ref()?.forward.get()?.checkpointer())
+    }
+
     async fn answer(&self, request: ControlRequest) -> ControlReply {
         let state = self.metadata.state();
         let Some(cluster) = state.cluster.clone() else {
@@ -200,6 +205,7 @@ impl ControlHandler {
             }
             ControlRequest::Returned(_) => ControlReply::Later("this is another cluster".into()),
             ControlRequest::Save { .. }
+            | ControlRequest::Checkpoint(_)
             | ControlRequest::IsStopping
             | ControlRequest::PeerStats
             | ControlRequest::AwaitRevision(_)
@@ -207,11 +213,14 @@ impl ControlHandler {
             {
                 ControlReply::Refused("only members may ask for that".into())
             }
-            ControlRequest::Save { wait } => {
-                let server = self.node.as_ref().and_then(|node| node.forward.get().cloned());
-                let Some(server) = server else { return ControlReply::Later("this node is starting".into()) };
-                server.save(wait).await.map_or_else(ControlReply::Later, |()| ControlReply::Accepted)
-            }
+            ControlRequest::Save { wait } => match self.checkpointer() {
+                Some(it) => it.serve_peer(wait).await.map_or_else(ControlReply::Later, |()| ControlReply::Accepted),
+                None => ControlReply::Later("this node is starting".into()),
+            },
+            ControlRequest::Checkpoint(step) => match self.checkpointer() {
+                Some(it) => it.serve_step(step).await,
+                None => ControlReply::Later("this node is starting".into()),
+            },
             ControlRequest::PeerStats => match &self.node {
                 Some(node) => ControlReply::PeerStats(Box::new(node.member.stats())),
                 None => ControlReply::Later("this node is starting".into()),

@@ -8,7 +8,7 @@ use super::{Partition, PartitionState, Role};
 use bytes::Bytes;
 use larder_engine::exec::encoded_batch::BatchReader;
 use larder_engine::internal::transaction::claims::{self, Access, Claim};
-use larder_keyspace::transactions::TransactionId;
+use larder_keyspace::transactions::{LockMode, TransactionId};
 use larder_keyspace::{HashSeed, Keyspace, WatchToken};
 use larder_protocol::{Slot, slot_of};
 use std::collections::BTreeSet;
@@ -143,7 +143,7 @@ impl PartitionState {
     fn check_locks(&self, batch: &[u8], watch: Option<&WatchToken>, check: LockCheck) -> bool {
         let (locks, waiters) = (self.keyspace.transactions(), &self.lock_queue.waiters);
         match Access::of(batch) {
-            Access::Lists => return locks.has_locks() && !check.has_turn,
+            Access::Lists => return locks.has_locks() && locks.holder(LockMode::Barrier).is_none() && !check.has_turn,
             // The waiters may be waiting for the lock that a transaction extends.
             Access::Acquires(id) if !check.has_turn && !waiters.is_empty() && locks.lock_of(id).is_none() => {
                 let footprint = Footprint::of(batch, self.keyspace.seed());

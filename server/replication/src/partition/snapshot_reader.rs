@@ -4,6 +4,7 @@ use super::entry::{SnapshotMeta, StoredMembership};
 use super::guarded::Partition;
 use super::speculation::SpeculativeEntry;
 use super::state::PartitionState;
+use crate::persistence_hooks::checkpoint_reader::ReaderPurpose;
 use bytes::BytesMut;
 use larder_base::clock::UnixMs;
 use larder_base::planted::{Bug, planted};
@@ -49,6 +50,7 @@ impl Partition {
                 let is_behind = state.applied.is_none_or(|id| id.index < index) && !planted(Bug::OldItemsAreTaken);
                 if !is_behind {
                     state.close_export();
+                    self.request_reader(ReaderPurpose::Sending);
                 }
                 if state.reader_index.is_some() || is_behind {
                     return None;
@@ -82,6 +84,11 @@ impl SnapshotReader {
             backlog_bytes: 0,
             opened: false,
         }
+    }
+
+    /// Lets the log be compacted past the snapshot: no other replica will continue from it.
+    pub fn release_log(&self) {
+        self.partition.run_or_defer(|state| state.reader_index = Some(u64::MAX));
     }
 
     /// The partition's clock when the snapshot reader was opened.

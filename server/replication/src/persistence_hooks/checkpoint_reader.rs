@@ -2,6 +2,7 @@
 
 use crate::partition::entry::LogId;
 use crate::partition::{Partition, PartitionState, Role, SnapshotReader};
+use larder_keyspace::transactions::TransactionId;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -55,7 +56,30 @@ impl Partition {
     /// Opens a snapshot reader. `is_last` marks the final checkpoint: the replica has stopped, and will not learn
     /// whether its last changes were committed.
     pub fn open_checkpoint_reader(self: &Arc<Self>, is_last: bool) -> Result<CheckpointReader, CheckpointObstacle> {
-        let mut state = self.lock();
+        self.open_reader_of(&mut self.lock(), is_last)
+    }
+
+    /// Opens a snapshot reader if the replica has applied the transaction barrier `id`, and not yet its end. Does not
+    /// block.
+    pub fn open_reader_at_barrier(self: &Arc<Self>, id: TransactionId) -> Result<CheckpointReader, CheckpointObstacle> {
+        let mut state = self.enter().ok_or(CheckpointObstacle::Busy)?;
+        if state.keyspace.transactions().lock_of(id).is_some() {
+            return self.open_reader_of(&mut state, false);
+        }
+        let is_empty = state.role == Role::Absent || state.applied.is_none();
+        Err(if is_empty { CheckpointObstacle::NotHere } else { CheckpointObstacle::Busy })
+    }
+
+    /// Whether a snapshot transfer, a checkpoint or a backup has the snapshot reader.
+    pub fn has_open_reader(&self) -> bool {
+        self.read_or_summary(|state| state.reader_index, |summary| summary.reader_index).is_some()
+    }
+
+    fn open_reader_of(
+        self: &Arc<Self>,
+        state: &mut PartitionState,
+        is_last: bool,
+    ) -> Result<CheckpointReader, CheckpointObstacle> {
         let is_here = match state.role {
             Role::Absent => state.is_stopped_solo,
             Role::Solo => true,
@@ -78,7 +102,7 @@ impl Partition {
         }
         let logs = !matches!(state.role, Role::Solo | Role::Absent) || state.logs_alone();
         let applied = state.applied.filter(|_| logs);
-        Ok((applied, SnapshotReader::open(self, &mut state)))
+        Ok((applied, SnapshotReader::open(self, state)))
     }
 
     /// Records that a task waits for the open snapshot reader, since there is only one at a time. Opening the next one
@@ -101,7 +125,7 @@ mod tests {
     use larder_base::ids::{NodeNo, PartitionId};
     use larder_keyspace::Deadline;
     use larder_keyspace::collections::limits::Limits;
-    use larder_keyspace::transactions::{Conditions, TransactionId};
+    use larder_keyspace::transactions::Conditions;
 
     #[test]
     fn a_replica_is_saved_as_it_was_when_the_view_was_opened() {

@@ -8,7 +8,7 @@ use crate::internal::{self, evict::EVICT, expire::REMOVE_EXPIRED, request_id::RE
 use crate::spec::key_positions::key_positions;
 use crate::{CommandSpec, Handler};
 use larder_base::planted::{Bug, planted};
-use larder_keyspace::transactions::{TransactionId, Transactions};
+use larder_keyspace::transactions::{LockMode, TransactionId, Transactions};
 use larder_protocol::{Args, Flags, Slot, slot_of};
 
 /// Keys that a command may touch.
@@ -33,7 +33,7 @@ pub fn any(spec: &CommandSpec, args: Args<'_>, visit: &mut dyn FnMut(Claim<'_>) 
             id if id == EVICT.id || id == REMOVE_EXPIRED.id => return false,
             _ => return any_by_row(spec, args, visit),
         };
-        if Intent::of(spec, args).is_some_and(|intent| intent.is_exclusive) {
+        if Intent::of(spec, args).is_some_and(|intent| intent.mode != LockMode::Keys) {
             return visit(Claim::All);
         }
         return args.from(first_key).iter().any(|key| visit(Claim::Key(key)))
@@ -60,6 +60,9 @@ pub fn is_everywhere(spec: &CommandSpec) -> bool {
 pub fn command_conflicts(locks: &Transactions, spec: &CommandSpec, args: Args<'_>, own: Option<TransactionId>) -> bool {
     if planted(Bug::ReadsPassLocks) && spec.flags.contains(Flags::READONLY) {
         return false;
+    }
+    if let Some(holder) = locks.holder(LockMode::Barrier) {
+        return Some(holder) != own && (Intent::of(spec, args).is_some() || spec.id == MERGE_OR_SPLIT.id);
     }
     any(spec, args, &mut |claim| match claim {
         Claim::Key(key) => locks.is_locked(key, own),

@@ -24,7 +24,7 @@ use claims::Claim;
 use larder_base::byte_reader::ByteReader;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::PartitionId;
-use larder_keyspace::transactions::{self, Conditions, TransactionId, Verdict};
+use larder_keyspace::transactions::{self, Conditions, LockMode, TransactionId, Verdict};
 use larder_keyspace::{ExpiryOutcome, Keyspace};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
 
@@ -114,8 +114,7 @@ pub struct Intent {
     pub commit_partition: PartitionId,
     /// Whether its sub-batch may wait for locks. Otherwise it is refused at once, which prevents deadlocks.
     pub waits: bool,
-    /// Whether it locks the whole partition.
-    pub is_exclusive: bool,
+    pub mode: LockMode,
     /// Whether the transaction may change data.
     pub writes: bool,
 }
@@ -123,7 +122,7 @@ pub struct Intent {
 impl Intent {
     pub fn to_bytes(self) -> [u8; 3] {
         let [low, high] = self.commit_partition.0.to_le_bytes();
-        [low, high, u8::from(self.waits) | u8::from(self.is_exclusive) << 1 | u8::from(self.writes) << 2]
+        [low, high, u8::from(self.waits) | u8::from(self.writes) << 1 | (self.mode as u8) << 2]
     }
 
     /// The intent of a command, if it is a PREPARE or a COMMIT.
@@ -135,7 +134,12 @@ impl Intent {
     fn read(args: Args<'_>) -> Option<Self> {
         let [low, high, flags] = args.get(2)?.try_into().ok()?;
         let commit_partition = PartitionId(u16::from_le_bytes([low, high]));
-        Some(Self { commit_partition, waits: flags & 1 != 0, is_exclusive: flags & 2 != 0, writes: flags & 4 != 0 })
+        Some(Self {
+            commit_partition,
+            waits: flags & 1 != 0,
+            writes: flags & 2 != 0,
+            mode: LockMode::from_byte(flags >> 2)?,
+        })
     }
 }
 
@@ -162,9 +166,7 @@ fn prepare(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -
     context.changes = Some(0);
     let locks = context.keyspace.transactions_mut();
     let conditions = locks.begin(id, intent.commit_partition, conditions);
-    if intent.is_exclusive {
-        locks.lock_all(id);
-    }
+    locks.lock_all(id, intent.mode);
     claims::any(&PREPARE, args, &mut |claim| {
         if let Claim::Key(key) = claim {
             locks.lock_key(id, key);

@@ -9,6 +9,7 @@ use futures::FutureExt;
 use futures::future::{BoxFuture, join_all, select_all};
 use larder_base::byte_reader::ByteReader;
 use larder_base::ids::{ClientId, DatabaseNo, PartitionId};
+use larder_base::planted::{Bug, planted};
 use larder_engine::CommandSpec;
 use larder_engine::exec::encoded_batch::{self, CommandOptions};
 use larder_engine::internal::transaction::reads::string_of;
@@ -16,7 +17,7 @@ use larder_engine::internal::transaction::{
     ABORT, ABORTED, APPLY, COMMIT, FORGET, FORGOTTEN, Intent, PREPARE, PREPARE_GROWTH, RESOLVE, UNLOCKED,
 };
 use larder_keyspace::Scope;
-use larder_keyspace::transactions::{self, Decision, TransactionId};
+use larder_keyspace::transactions::{self, Decision, LockMode, TransactionId};
 use larder_replication::partition::{Replies, Role};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering::Relaxed;
@@ -93,7 +94,7 @@ impl<'a> Attempt<'a> {
             let partitions = together.iter().map(|step| step.partition.id());
             let fresh: Vec<bool> = partitions.map(|partition| self.locked.insert(partition)).collect();
             let watchdog = async {
-                if self.locked.len() == 1 {
+                if self.locked.len() == 1 || planted(Bug::LocksAwaitLeader) {
                     return std::future::pending().await;
                 }
                 select_all(together.iter().map(|step| self.dispatcher.until_leaderless(&step.partition).boxed()))
@@ -126,7 +127,7 @@ impl<'a> Attempt<'a> {
     /// A sub-batch that does not look long for a leader, since the attempt may hold locks.
     fn brief_step(&self, partition: PartitionId, bytes: BytesMut, client: ClientId) -> Result<RoutedBatch, Setback> {
         let mut step = self.dispatcher.step(partition, bytes, client);
-        step.batch.is_brief = true;
+        step.batch.is_brief = !planted(Bug::LocksAwaitLeader);
         if step.batch.denyoom && !self.dispatcher.has_memory_for(&step.partition, &step.batch) {
             return Err(Setback::Failed(Failure::OutOfMemory));
         }
@@ -150,7 +151,8 @@ impl<'a> Attempt<'a> {
         let (commit_at, steps) = (usize::from(!forgotten.is_empty()), 1 + usize::from(own.is_some()));
         let mut bytes = self.encode_commit(&forgotten, &decision, own.as_deref());
         bytes.extend_from_slice(commands);
-        let result = match self.brief_step(at, bytes, client) {
+        let traced = if planted(Bug::UnansweredCommitIsAborted) { ClientId::NONE } else { client };
+        let result = match self.brief_step(at, bytes, traced) {
             Ok(step) => self.send_commit(&step, commit_at).await,
             Err(setback) => Err(setback),
         };
@@ -167,7 +169,7 @@ impl<'a> Attempt<'a> {
                 this.coordinator.applied[at.index()].lock().push(id);
             }
         });
-        if notifies || self.intent.is_exclusive {
+        if notifies || self.intent.mode == LockMode::Exclusive {
             finishing.await;
         } else {
             dispatcher.detach(finishing.boxed());
@@ -182,7 +184,7 @@ impl<'a> Attempt<'a> {
             encode_forget(&mut bytes, options, forgotten, true);
         }
         transactions::encode_decision(decision, &mut encoded);
-        let intent = Intent { is_exclusive: false, waits: self.intent.waits && own.is_none(), ..self.intent };
+        let intent = Intent { mode: LockMode::Keys, waits: self.intent.waits && own.is_none(), ..self.intent };
         encoded_batch::encode_words(&mut bytes, &COMMIT, options, [&id[..], &intent.to_bytes(), &encoded]);
         if let Some(program) = own {
             encoded_batch::encode_words(&mut bytes, &APPLY, options, [&id[..], program]);
@@ -200,6 +202,7 @@ impl<'a> Attempt<'a> {
             Delivery::Applied(replies) if replies.get(commit_at) == b"+OK\r\n" => Ok(Some(replies)),
             Delivery::Applied(replies) if is_busy(&replies) => Err(Setback::Busy),
             Delivery::Applied(_) => Err(Setback::Aborted),
+            Delivery::Failed(Failure::Uncertain) if planted(Bug::UnansweredCommitIsAborted) => Err(Setback::Aborted),
             Delivery::Failed(Failure::Uncertain) | Delivery::Dirty => match dispatcher.resolve(at, self.id).await {
                 Some(Fate::Committed(_)) => Ok(None),
                 Some(Fate::Aborted) => Err(Setback::Aborted),

@@ -18,6 +18,7 @@ use larder_engine::exec::encoded_batch::{self, BatchReader};
 use larder_engine::internal::transaction::reads::{DRY_RUN, FETCH};
 use larder_engine::internal::transaction::{Intent, claims};
 use larder_engine::spec::key_positions::can_find_keys;
+use larder_keyspace::transactions::LockMode;
 use larder_replication::partition::{Replies, Role};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -122,7 +123,8 @@ impl Dispatcher {
         let commit_partition = first.or(partitions.first().copied()).unwrap_or(PartitionId(0));
         let is_contended = |(_, key): &Name| self.coordinator.is_contended([key], now_ns);
         let waits = history.is_ordered || history.keys.iter().take(16).any(is_contended);
-        let intent = Intent { commit_partition, waits, is_exclusive: history.is_exclusive, writes };
+        let mode = if history.is_exclusive { LockMode::Exclusive } else { LockMode::Keys };
+        let intent = Intent { commit_partition, waits, mode, writes };
         let (mut attempt, mut workspace) = (Attempt::begin(self, intent), Workspace::new(setup));
         let mut needs = Needs { keys: history.keys.clone(), whole: history.whole.clone(), ..Needs::default() };
         if history.is_exclusive {
@@ -222,9 +224,9 @@ impl Dispatcher {
     ) -> Result<(), Setback> {
         let mut all = self.fetches(&needs.keys, &needs.whole)?;
         // Under whole locks only the first keys are prepared, among which are the watched ones.
-        let prepares_keys = !attempt.intent.is_exclusive || workspace.is_new();
+        let prepares_keys = !workspace.setup.is_exclusive || workspace.is_new();
         needs.calls.keys().for_each(|partition| _ = all.entry(*partition).or_default());
-        if attempt.intent.is_exclusive && workspace.is_new() {
+        if workspace.setup.is_exclusive && workspace.is_new() {
             // A FETCH without keys returns the conditions.
             for partition in &workspace.setup.partitions {
                 all.entry(*partition).or_default().entry((DatabaseNo::FIRST, false)).or_default();

@@ -12,6 +12,7 @@
 //! locks, so there are no deadlocks. [`recovery`] releases the locks of coordinators that are gone.
 
 mod attempt;
+mod barrier;
 mod blocking;
 mod decompose;
 mod gather;

@@ -23,7 +23,7 @@ use larder_cluster::routing::routes::{Forward, ForwardKind, SnapshotStep};
 use larder_engine::client::session::{PortKind, Session};
 use larder_engine::internal::transaction::Intent;
 use larder_keyspace::Scope;
-use larder_keyspace::transactions::TransactionId;
+use larder_keyspace::transactions::{LockMode, TransactionId};
 use larder_protocol::{Args, ReplyBuffer};
 use larder_replication::partition::{Refusal, Replies, Role, SubBatchOutcome};
 use std::collections::BTreeMap;
@@ -105,7 +105,7 @@ impl Dispatcher {
 
     /// Makes one attempt. If it `waits` for other transactions, it locks one partition after the other.
     async fn open_exports(&self, waits: bool) -> Result<Vec<Handle>, Setback> {
-        let intent = Intent { commit_partition: PartitionId(0), waits, is_exclusive: true, writes: false };
+        let intent = Intent { commit_partition: PartitionId(0), waits, mode: LockMode::Exclusive, writes: false };
         let (mut attempt, is_merged) = (Attempt::begin(self, intent), self.routes.is_merged());
         let (partitions, me, id) = (self.routes.partitions(), self.routes.topology().me, attempt.id);
         let handles: Vec<Handle> = (partitions.iter().take(if is_merged { 1 } else { partitions.len() }))

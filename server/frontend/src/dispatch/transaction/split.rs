@@ -21,6 +21,7 @@ use larder_engine::internal::transaction::{Intent, claims};
 use larder_engine::pubsub::transactional::is_message;
 use larder_engine::{CommandSpec, Fanout, Handler};
 use larder_keyspace::Scope;
+use larder_keyspace::transactions::LockMode;
 use larder_protocol::{Args, Flags, KeySpec, ProtocolVersion, ReplyBuffer, scan};
 use larder_replication::partition::Replies;
 use std::collections::BTreeMap;
@@ -207,7 +208,7 @@ impl Dispatcher {
         }
         let commit_partition = self.choose_commit_partition(split, history);
         let intent =
-            Intent { commit_partition, waits: history.is_ordered, is_exclusive: false, writes: request.batch.writes };
+            Intent { commit_partition, waits: history.is_ordered, mode: LockMode::Keys, writes: request.batch.writes };
         let (mut attempt, mut rng) = (Attempt::begin(self, intent), SplitMix::new(self.next_seed()));
         // Watched keys are checked under their locks, so the commit partition needs one, too.
         let is_prepared = |partition: PartitionId| partition != commit_partition || !request.watches.is_empty();

@@ -163,9 +163,7 @@ impl<RT: AsyncRuntime> Group<RT> {
                     return Err(MembershipError::NotLeader);
                 }
             }
-            let sending =
-                self.partition.read_or_summary(|state| state.reader_index, |summary| summary.reader_index).is_some();
-            if sending || added.iter().all(|replica| self.acknowledged(*replica)) {
+            if self.partition.has_open_reader() || added.iter().all(|replica| self.acknowledged(*replica)) {
                 last_progress = RT::Instant::now();
             }
             if begun.elapsed() > timeout || last_progress.elapsed() > STALL_MAX {

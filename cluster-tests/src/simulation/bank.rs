@@ -1,0 +1,153 @@
+//! A workload of contended transfers between a few accounts, from clients at every node.
+//!
+//! The balances always add up to zero. Each transfer also increments its client's counter, which shows whether it took
+//! effect exactly once.
+
+use super::client::PORT;
+use super::cluster::Cluster;
+use super::extras::{Words, ask_words, is_refusal};
+use super::network::below;
+use super::node::Node;
+use super::runtime::{Handle, Sim, ms, sleep};
+use crate::process::Value;
+use larder_base::ids::NodeNo;
+use openraft::AsyncRuntime;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+const ACCOUNTS: u64 = 12;
+const REPLY_TIMEOUT_MS: u64 = 20_000;
+/// How often the final read is tried.
+const TRIES_MAX: u32 = 20;
+/// The first of its keys are declared, and the others are arguments.
+const SCRIPT: &str = "local keys = {unpack(KEYS)} for _, key in ipairs(ARGV) do keys[#keys + 1] = key end \
+                      redis.call('DECR', keys[1]) redis.call('INCR', keys[2]) return redis.call('INCR', keys[3])";
+const ATOMIC: &str = "a transfer takes effect once, and whole";
+
+/// What a client has seen.
+#[derive(Debug)]
+pub struct Ledger {
+    pub node: NodeNo,
+    counter: String,
+    acknowledged: i64,
+    unknown: i64,
+    pub first_error: Option<String>,
+    pub latency_ms_max: u64,
+}
+
+pub struct Bank {
+    cluster: Arc<Cluster>,
+    is_closed: Arc<AtomicBool>,
+    clients: Vec<Handle<Ledger>>,
+}
+
+impl Bank {
+    /// Starts the clients, and lets them work for a moment.
+    pub async fn open(cluster: &Arc<Cluster>) -> Self {
+        let (is_closed, pause_ms_max) = (Arc::new(AtomicBool::new(false)), [2, 20, 60][below(3) as usize]);
+        let nodes = cluster.network.nodes().into_iter().flat_map(|node| vec![node; 3]);
+        let start = |node| Sim::spawn(work(Arc::clone(cluster), node, Arc::clone(&is_closed), pause_ms_max));
+        let clients = nodes.map(start).collect();
+        sleep(ms(100 + below(200))).await;
+        Self { cluster: Arc::clone(cluster), is_closed, clients }
+    }
+
+    /// Lets each client finish its current request, and send no other.
+    pub fn stop(&self) {
+        self.is_closed.store(true, Ordering::Relaxed);
+    }
+
+    /// Checks the balances and, if acknowledged transfers `are_durable`, the counters.
+    pub async fn audit(self, are_durable: bool) -> Vec<Ledger> {
+        self.stop();
+        let (cluster, mut ledgers) = (&self.cluster, Vec::new());
+        for client in self.clients {
+            ledgers.extend(client.await.ok());
+        }
+        let read = [mget().into_iter().chain(ledgers.iter().map(|it| it.counter.clone())).collect()];
+        for _ in 0..TRIES_MAX {
+            cluster.until_served().await;
+            let Some(mut line) = cluster.connect() else { continue };
+            let replies = ask_words(cluster, &mut line, &read, REPLY_TIMEOUT_MS).await.0;
+            let Some([Value::Array(Some(values))]) = replies.as_deref() else { continue };
+            let (balances, counters) = values.split_at(ACCOUNTS as usize);
+            check_sum(cluster, balances);
+            for (ledger, count) in ledgers.iter().zip(counters.iter().map(number)) {
+                if count > ledger.acknowledged + ledger.unknown || are_durable && count < ledger.acknowledged {
+                    cluster.network.judge.report(ATOMIC, format!("{count} transfers took effect for {ledger:?}"));
+                }
+            }
+            return ledgers;
+        }
+        cluster.network.judge.report(ATOMIC, "the accounts cannot be read".into());
+        ledgers
+    }
+}
+
+fn number(value: &Value) -> i64 {
+    value.text().parse().unwrap_or(0)
+}
+
+fn check_sum(cluster: &Cluster, balances: &[Value]) {
+    let balances: Vec<i64> = balances.iter().map(number).collect();
+    if balances.iter().sum::<i64>() != 0 {
+        cluster.network.judge.report(ATOMIC, format!("the balances are {balances:?}"));
+    }
+}
+
+fn mget() -> Words {
+    ["MGET".into()].into_iter().chain((0..ACCOUNTS).map(|account| format!("account{account}"))).collect()
+}
+
+fn draw_transfer(counter: &str) -> Vec<Words> {
+    let [from, to] = [(); 2].map(|()| format!("account{}", below(ACCOUNTS)));
+    let declared = (1 + below(3)).to_string();
+    let commands: &[&[&str]] = match below(2) {
+        0 => &[&["MULTI"], &["DECR", &from], &["INCR", &to], &["INCR", counter], &["EXEC"]],
+        _ => &[&["EVAL", SCRIPT, &declared, &from, &to, counter]],
+    };
+    commands.iter().map(|words| words.iter().map(|word| (*word).to_owned()).collect()).collect()
+}
+
+/// Runs one client until the bank closes or its connection fails.
+async fn work(cluster: Arc<Cluster>, node: Arc<Node>, is_closed: Arc<AtomicBool>, pause_ms_max: u64) -> Ledger {
+    let (mut line, counter) = (node.connect(PORT), format!("counter{}", cluster.next_connection()));
+    let mut ledger = Ledger {
+        node: node.member.me.node,
+        counter,
+        acknowledged: 0,
+        unknown: 0,
+        first_error: None,
+        latency_ms_max: 0,
+    };
+    drop(node);
+    while !is_closed.load(Ordering::Relaxed) && !cluster.load_is_over() {
+        let writes = below(4) > 0;
+        let commands = if writes { draw_transfer(&ledger.counter) } else { vec![mget()] };
+        let (replies, invoked_ns, returned_ns) = ask_words(&cluster, &mut line, &commands, REPLY_TIMEOUT_MS).await;
+        let latency_ms = (returned_ns - invoked_ns) / 1_000_000;
+        ledger.latency_ms_max = ledger.latency_ms_max.max(latency_ms);
+        cluster
+            .network
+            .judge
+            .note(|| format!("{} at node {}: {} took {latency_ms} ms", ledger.counter, ledger.node, commands[0][0]));
+        match replies.as_ref().and_then(|replies| replies.last()) {
+            None => {
+                ledger.unknown += i64::from(writes);
+                ledger.first_error.get_or_insert_with(|| "no reply".into());
+                break;
+            }
+            Some(Value::Error(error)) => {
+                ledger.unknown += i64::from(!is_refusal(error));
+                ledger.first_error.get_or_insert_with(|| error.clone());
+            }
+            Some(_) if writes => {
+                ledger.acknowledged += 1;
+                cluster.network.counters.bank_transfer.add(1);
+            }
+            Some(balances) => check_sum(&cluster, balances.elements()),
+        }
+        sleep(ms(below(pause_ms_max))).await;
+    }
+    ledger
+}

@@ -1,0 +1,101 @@
+//! Outages under contended transfers. Each strikes a settled cluster and is the only fault of its run, so more is
+//! promised than under arbitrary faults.
+
+use super::bank::Bank;
+use super::cluster::Cluster;
+use super::faults::{crash, record_fault};
+use super::network::below;
+use super::restarts::shut_down;
+use super::runtime::{Pid, current, ms, sleep, spawn_on};
+use futures::FutureExt;
+use futures::future::join_all;
+use larder_base::ids::NodeNo;
+use larder_cluster::persistence::checkpoint::CheckpointUrgency;
+use std::sync::Arc;
+use tokio::sync::oneshot;
+
+/// How long the failure of one node may hold up a client of another.
+const LATENCY_MS_MAX: u64 = 3_000;
+/// Longer than any lock may be held.
+const OUTAGE_MS: u64 = 6_000;
+
+/// Clients of the other nodes get every reply, and soon.
+pub(super) async fn of_one_node(cluster: &Arc<Cluster>, (index, no, pid): (usize, NodeNo, Pid)) {
+    let (bank, kind) = (Bank::open(cluster).await, below(3));
+    match kind {
+        0 => cluster.kill(index),
+        1 => current().pause(pid),
+        _ => cluster.network.isolate(no),
+    }
+    let what = format!("node {no} is {}", ["killed", "paused", "cut off"][kind as usize]);
+    record_fault(cluster, &what);
+    sleep(ms(LATENCY_MS_MAX)).await;
+    bank.stop();
+    sleep(ms(LATENCY_MS_MAX)).await;
+    cluster.mend();
+    for ledger in bank.audit(true).await.iter().filter(|ledger| ledger.node != no) {
+        if ledger.first_error.is_some() || ledger.latency_ms_max > LATENCY_MS_MAX {
+            cluster.network.judge.report("clients of healthy nodes are served", format!("{what}: {ledger:?}"));
+        }
+    }
+}
+
+/// `invariants::locks` checks that partitions without a majority keep no keys locked in the others.
+pub(super) async fn of_a_majority(cluster: &Arc<Cluster>) {
+    let (bank, mut nodes) = (Bank::open(cluster).await, cluster.network.nodes());
+    for _ in 0..2 {
+        let node = nodes.swap_remove(below(nodes.len() as u64) as usize);
+        record_fault(cluster, format!("node {} is paused", node.member.me.node));
+        current().pause(node.pid);
+    }
+    sleep(ms(OUTAGE_MS)).await;
+    cluster.mend();
+    bank.audit(true).await;
+}
+
+/// The checkpoints of a clean shutdown have the open transactions, which are completed after the restart.
+pub(super) async fn planned(cluster: &Arc<Cluster>) {
+    let bank = Bank::open(cluster).await;
+    record_fault(cluster, "all nodes shut down");
+    join_all(cluster.running().into_iter().map(|(index, _)| shut_down(cluster, index))).await;
+    cluster.mend();
+    bank.audit(true).await;
+}
+
+/// The transfers since the checkpoint are lost, but none is torn.
+pub(super) async fn total(cluster: &Arc<Cluster>, coordinator: usize) {
+    let bank = Bank::open(cluster).await;
+    let (Some(node), (done, opened)) = (cluster.node(coordinator), oneshot::channel()) else { return };
+    let all = Arc::clone(cluster);
+    let open = move |barrier| {
+        let each = all.running().into_iter().filter_map(|(index, _)| Some((index, all.node(index)?)));
+        let cuts = join_all(each.map(|(index, node)| {
+            on(node.pid, async move {
+                sleep(ms(below(50))).await;
+                Some((index, node.member.replicas.open_cut(barrier).await?))
+            })
+        }));
+        cuts.map(|cuts| drop(done.send(cuts))).boxed()
+    };
+    let has_held = on(node.pid, async move { node.dispatcher.with_barrier(Box::new(open)).await }).await.is_some();
+    let cuts = opened.await.ok().and_then(|cuts| cuts.into_iter().collect::<Option<Vec<_>>>());
+    sleep(ms(below(100))).await;
+    if let Some(cuts) = cuts.filter(|_| has_held) {
+        cluster.network.counters.coordinated_checkpoint.add(1);
+        for (index, cut) in cuts {
+            let Some((node, disk)) = cluster.node(index).zip(cluster.disk(index)) else { continue };
+            let member = &node.member;
+            let saved = member.replicas.save(disk.path(), &member.metadata.state(), CheckpointUrgency::Fast, Some(cut));
+            saved.expect("the disk works");
+            crash(cluster, index, member.me.node, ms(1 + below(500)));
+        }
+    }
+    bank.audit(false).await;
+}
+
+/// Runs a task in a node's process.
+async fn on<T: Send + 'static>(pid: Pid, task: impl Future<Output = Option<T>> + Send + 'static) -> Option<T> {
+    let (done, result) = oneshot::channel();
+    spawn_on(pid, task.map(|result| drop(done.send(result))));
+    result.await.ok()?
+}

@@ -1,0 +1,42 @@
+//! The transaction barrier, behind which all nodes open the replicas for a checkpoint.
+//!
+//! While one attempt holds the barrier in all partitions, every other transaction is applied everywhere or nowhere.
+//! Commands within one partition do not wait for it.
+
+use super::Setback;
+use super::attempt::Attempt;
+use super::gather::prepare_each;
+use crate::dispatch::Dispatcher;
+use larder_base::ids::{ClientId, PartitionId};
+use larder_base::planted::{Bug, planted};
+use larder_cluster::persistence::cut::OpenAll;
+use larder_engine::internal::transaction::Intent;
+use larder_keyspace::transactions::{LockMode, TransactionId};
+use std::collections::BTreeMap;
+
+impl Dispatcher {
+    /// Calls `open` while the barrier holds, and returns the barrier's id. `None` if it could not be set, or was lifted
+    /// early.
+    pub async fn with_barrier(&self, open: OpenAll) -> Option<TransactionId> {
+        let attempt = match self.set_barrier(false).await {
+            Err(Setback::Conflict(_)) => self.set_barrier(true).await.ok()?,
+            attempt => attempt.ok()?,
+        };
+        let id = attempt.id;
+        open(id).await;
+        // The commit proves that no lock was released in between.
+        attempt.commit(BTreeMap::new(), &[], ClientId::NONE).await.ok().map(|_| id)
+    }
+
+    async fn set_barrier(&self, waits: bool) -> Result<Attempt<'_>, Setback> {
+        let mode = if planted(Bug::CheckpointsIgnoreTransactions) { LockMode::Keys } else { LockMode::Barrier };
+        let mut attempt = Attempt::begin(self, Intent { commit_partition: PartitionId(0), waits, mode, writes: false });
+        // The second entry tells the followers that the first is committed, which a heartbeat would do much later.
+        for _ in 0..2 {
+            let partitions = self.routes.partitions().iter().map(|partition| (partition.id(), &[][..]));
+            attempt.ask(prepare_each(&attempt, partitions, false)).await?;
+            attempt.intent.waits = false;
+        }
+        Ok(attempt)
+    }
+}
