@@ -88,7 +88,7 @@ impl ClientExecutor {
         }
         if entry.spec.runs_scripts {
             self.is_full = candidate.is_full;
-            self.confinement = self.confinement_of(entry, may_merge);
+            self.confinement = self.confinement_of(candidate, may_merge);
             if self.transaction.is_some() && self.lacks_script(entry, args, at) {
                 return Some(Next::Retry(Prerequisite::Script));
             }
@@ -111,12 +111,13 @@ impl ClientExecutor {
     }
 
     /// What happens if the script that was just admitted leaves its slot.
-    fn confinement_of(&self, entry: &CommandEntry, may_merge: bool) -> Confinement {
-        if !self.cached.merged && gates::is_tentative(&self.gate_state(may_merge), entry) {
-            Confinement::Tentative
-        } else if self.session.port == PortKind::Client
-            && self.dispatcher.node.level() >= FeatureLevel::TENTATIVE_SCRIPTS
+    fn confinement_of(&self, candidate: &Candidate<'_>, may_merge: bool) -> Confinement {
+        if !self.cached.merged
+            && gates::is_tentative(&self.gate_state(may_merge), candidate.entry)
+            && !self.is_at_replica(candidate)
         {
+            Confinement::Tentative
+        } else if self.dispatcher.node.level() >= FeatureLevel::TENTATIVE_SCRIPTS {
             Confinement::Final
         } else {
             Confinement::ClusterPort

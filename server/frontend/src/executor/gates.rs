@@ -303,7 +303,6 @@ fn whole_database(
 pub(super) fn is_tentative(state: &GateState<'_>, entry: &CommandEntry) -> bool {
     entry.spec.runs_scripts
         && !state.merged
-        && !(state.session.readonly && state.session.port == PortKind::Cluster)
         && state.transaction.is_none()
         && state.dispatcher.node.level() >= FeatureLevel::TENTATIVE_SCRIPTS
 }

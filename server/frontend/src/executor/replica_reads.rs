@@ -19,12 +19,17 @@ impl ClientExecutor {
         if is_passed_on { PortKind::Client } else { self.session.port }
     }
 
+    /// Whether this node would pass a read of the command's keys on to their leader.
+    pub(super) fn is_at_replica(&self, candidate: &Candidate<'_>) -> bool {
+        let (Keys::OnePartition(slot), true) = (candidate.keys, self.session.readonly) else { return false };
+        self.port_for(self.dispatcher.routes.partition_for(slot, self.cached.merged), false) != self.session.port
+    }
+
     /// The row by which a script runs. At a replica that is the read-only form, unless the script declares that it
     /// writes.
     pub(super) fn script_at_replica(&self, candidate: &Candidate<'_>) -> &'static CommandEntry {
         let (entry, dispatcher) = (candidate.entry, &self.dispatcher);
-        let Keys::OnePartition(slot) = candidate.keys else { return entry };
-        if self.port_for(dispatcher.routes.partition_for(slot, self.cached.merged), false) == self.session.port {
+        if !self.is_at_replica(candidate) {
             return entry;
         }
         let flags = read_only_scripts::flags(&dispatcher.node.clients().scripts, entry.spec, candidate.args);
