@@ -138,7 +138,9 @@ fn reads_go_on_and_writes_are_refused_while_most_disks_are_full() {
     let mut client = cluster[0].connect().unwrap();
     (0..40).for_each(|key| assert_eq!(say(&mut client, &format!("SET key:{key} {key}")), "OK"));
     disks[1..].iter().for_each(|disk| _ = disk.fill());
-    let long = format!("SET long {}", "v".repeat(50_000));
+    // The disks fill up in the middle of a distributed transaction, which must not leave its keys locked.
+    let pairs = (0..40).map(|key| format!(" key:{key} {key} long:{key} {}", "v".repeat(1250)));
+    let long = format!("MSET{}", pairs.collect::<String>());
     let refusal = (0..1000).map(|_| say(&mut client, &long)).find(|reply| reply != "OK").expect("the disks are full");
     assert!(refusal.starts_with("MISCONF"), "{refusal}");
     for node in 0..3 {

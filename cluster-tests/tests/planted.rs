@@ -3,8 +3,8 @@
 
 use cluster_tests::simulation::Fault::{
     self, BadDisk, ClockJump, Crash, CrashTwo, CutOff, CutOneWay, CutPair, FullDisk, FullMemory, FullStop, Join, Kill,
-    KillBesideScript, Pause, PowerCut, Reboot, Rollback, Slow, Stop, SuddenPowerCut, Suspend, Transfer,
-    UnfinishedUpgrade,
+    KillBesideScript, MajorityOutage, NodeOutage, Pause, PlannedOutage, PowerCut, Reboot, Rollback, Slow, Stop,
+    SuddenPowerCut, Suspend, TotalOutage, Transfer, UnfinishedUpgrade,
 };
 use cluster_tests::simulation::{Kind, runner};
 use larder_base::planted::Bug;
@@ -80,6 +80,11 @@ const SPREAD_TABLE: &[(Bug, &[Fault], u64)] = &[
     (Bug::ResolveSetsNoFence, &[Pause], 300),
     (Bug::LocksTimeOut, &[Pause], 300),
     (Bug::DecisionIsForgottenEarly, &[Pause, CutOff], 300),
+    (Bug::UnansweredCommitIsAborted, &[NodeOutage], 300),
+    (Bug::OutcomesNeedReplica, &[NodeOutage], 300),
+    (Bug::LocksAwaitLeader, &[MajorityOutage], 100),
+    (Bug::RestartDropsTransactions, &[PlannedOutage], 100),
+    (Bug::CheckpointsIgnoreTransactions, &[TotalOutage], 100),
     (Bug::ReadsPassLocks, &[], 100),
     (Bug::MgetIsOnlyFannedOut, &[], 100),
     (Bug::SnapshotDropsTransactions, &[], 100),

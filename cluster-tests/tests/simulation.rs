@@ -3,7 +3,7 @@
 #![allow(clippy::print_stdout)]
 
 use cluster_tests::simulation::runner::Report;
-use cluster_tests::simulation::{Fault, Kind, runner, simulate};
+use cluster_tests::simulation::{Fault, Kind, OUTAGES, runner, simulate};
 use std::ops::Range;
 
 /// The seeds that a test runs: those of the environment variable `name`, as A..B, or else `otherwise`.
@@ -75,6 +75,16 @@ fn distributed_transactions_survive_restarts() {
     let report = run(seeds("LARDER_SPREAD_SEEDS", 0..5), Kind::Spread(&faults), option);
     for event in ["clean shutdowns", "transactions on several lists", "commands on groups of keys answered"] {
         assert!(counted(&report, event) > 10, "{event}");
+    }
+}
+
+#[test]
+fn contended_transfers_survive_outages() {
+    for (fault, count) in OUTAGES.into_iter().zip([12, 2, 4, 4]) {
+        let option = format!(" --spread --faults {}", fault.name());
+        let report = run(seeds("LARDER_SPREAD_SEEDS", 0..count), Kind::Spread(&[fault]), &option);
+        assert!(counted(&report, "transfers between accounts") > 10 * count, "{fault:?}");
+        assert_eq!(counted(&report, "coordinated checkpoints") > 0, fault == Fault::TotalOutage);
     }
 }
 

@@ -102,7 +102,8 @@ fn mget() -> Words {
 fn draw_transfer(counter: &str) -> Vec<Words> {
     let [from, to] = [(); 2].map(|()| format!("account{}", below(ACCOUNTS)));
     let declared = (1 + below(3)).to_string();
-    let commands: &[&[&str]] = match below(2) {
+    let commands: &[&[&str]] = match below(3) {
+        2 => &[&["WATCH", &from, counter], &["MULTI"], &["DECR", &from], &["INCR", &to], &["INCR", counter], &["EXEC"]],
         0 => &[&["MULTI"], &["DECR", &from], &["INCR", &to], &["INCR", counter], &["EXEC"]],
         _ => &[&["EVAL", SCRIPT, &declared, &from, &to, counter]],
     };
@@ -141,6 +142,7 @@ async fn work(cluster: Arc<Cluster>, node: Arc<Node>, is_closed: Arc<AtomicBool>
                 ledger.unknown += i64::from(!is_refusal(error));
                 ledger.first_error.get_or_insert_with(|| error.clone());
             }
+            Some(Value::Array(None)) => {}
             Some(_) if writes => {
                 ledger.acknowledged += 1;
                 cluster.network.counters.bank_transfer.add(1);

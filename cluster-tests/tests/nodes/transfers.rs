@@ -235,3 +235,39 @@ fn a_crash_of_all_nodes_with_a_write_ahead_log_tears_no_transaction() {
         }
     }
 }
+
+/// How many checkpoints of each node were coordinated; `None` if its latest one was not.
+fn coordinated(cluster: &Cluster) -> Vec<Option<usize>> {
+    let count = |node: usize| {
+        let log = cluster[node].log();
+        let latest = log.lines().rfind(|line| line.contains("checkpoint written"))?;
+        latest.contains("coordinated=true").then(|| log.matches("coordinated=true").count())
+    };
+    (0..cluster.len()).map(count).collect()
+}
+
+#[test]
+fn a_crash_of_all_nodes_returns_to_a_checkpoint_with_whole_transactions() {
+    for (nodes, replicas, is_periodic) in [(4, "3", false), (2, "1", true)] {
+        let mut cluster = spread(nodes, &["--replicas", replicas, "--save", "3600 1"]);
+        fill(&mut cluster[0].connect().unwrap(), 200, 10_000);
+        let transfers = Transfers::start(&cluster.addresses());
+        if is_periodic {
+            assert_eq!(
+                cluster[1].connect().unwrap().command(&[b"CONFIG", b"SET", b"save", b"5 1"]).unwrap().text(),
+                "OK"
+            );
+        }
+        wait_until("all nodes have the same checkpoint", LIMIT, || {
+            if !is_periodic {
+                assert_eq!(ask(&cluster[1], "SAVE").text(), "OK");
+            }
+            let counts = coordinated(&cluster);
+            counts.iter().all(|count| count.is_some() && *count == counts[0]).then_some(()).ok_or(format!("{counts:?}"))
+        });
+        (0..nodes).for_each(|node| cluster[node].signal(Signal::KILL));
+        (0..nodes).for_each(|node| cluster[node].kill());
+        drop(transfers);
+        restart(&mut cluster, &format!("{nodes} nodes"));
+    }
+}

@@ -315,3 +315,23 @@ fn a_client_that_is_unblocked_or_gone_leaves_all_queues() {
     until("nobody waits", || waiting(&node) == 0);
     assert_eq!([other.say("rpush b x"), other.say("llen b")], ["1", "1"]);
 }
+
+#[test]
+fn time_advances_in_a_script_but_no_key_expires() {
+    let node = Node::spread(&[]);
+    let script = "local function us() local time = redis.call('TIME') return time[1] * 1e6 + time[2] end \
+                  redis.call('SET', 'a', 'v', 'PX', 1) local from = us() while us() < from + 3000 do end \
+                  redis.call('RENAME', 'a', 'at' .. from) return redis.call('GET', 'at' .. from)";
+    assert_eq!(node.connect().eval(script, &["a", "b"]), "v");
+    assert_unlocked(&node);
+}
+
+#[test]
+fn a_script_on_the_cluster_port_lists_all_keys_of_its_node_or_fails() {
+    let node = Node::spread(&[]);
+    assert_eq!(node.connect().say("mset a 1 b 2 c 3 d 4"), "OK");
+    let (mut wire, count) = (node.connect_cluster(), "eval \"return #redis.call('KEYS', '*')\" 1 a");
+    assert_eq!([wire.say(count), wire.say("readonly"), wire.say(count)], ["4", "OK", "4"]);
+    let reply = wire.exec(&[count]);
+    assert!(reply.contains("non local key"), "{reply}");
+}

@@ -10,7 +10,7 @@ use larder_engine::exec::encoded_batch::{self, CommandOptions};
 use larder_engine::internal::evict::EVICT;
 use larder_engine::internal::expire::REMOVE_EXPIRED;
 use larder_engine::internal::transaction::program::Step;
-use larder_engine::internal::transaction::{ABORT, APPLY, Intent, PREPARE};
+use larder_engine::internal::transaction::{ABORT, APPLY, COMMIT, Intent, PREPARE};
 use larder_engine::spec::table;
 use larder_keyspace::transactions::{LockMode, TransactionId};
 use larder_protocol::{Args, slot_of};
@@ -33,10 +33,16 @@ fn forward(node: &Node, spec: &CommandSpec, words: &[&[u8]]) -> String {
 /// Locks `a` for an INCR.
 fn prepare(node: &Node) {
     let mut program = BytesMut::new();
-    let step = Step { spec: table::by_name("incr"), options: CommandOptions::default(), seed: 0, wants_reply: false };
+    let step = Step {
+        spec: table::by_name("incr"),
+        options: CommandOptions::default(),
+        seed: 0,
+        now: None,
+        wants_reply: false,
+    };
     step.encode(&mut program, Args::new(b"incra", &[(0, 4), (4, 5)]));
     let intent = Intent { commit_partition: PartitionId(0), waits: false, mode: LockMode::Keys, writes: true };
-    assert_eq!(forward(node, &PREPARE, &[&ID.to_bytes(), &intent.to_bytes(), &program]), "*0\r\n");
+    assert!(forward(node, &PREPARE, &[&ID.to_bytes(), &intent.to_bytes(), &program]).ends_with("*0\r\n"));
 }
 
 fn apply(node: &Node) {
@@ -79,11 +85,14 @@ fn a_lock_holds_up_no_other_key_and_no_timer_releases_it() {
     let node = Node::spread(&[]);
     let mut other = node.connect();
     prepare(&node);
-    let mut held = ["get a", "mset a 5 b 5", "mget a b"].map(|command| {
+    let mut blocked = node.connect();
+    begin(&node, &mut blocked, "blpop a d 0");
+    let mut held = ["get a", "mset a 5 b 5", "mget a b", "flushdb"].map(|command| {
         let mut wire = node.connect();
         begin(&node, &mut wire, command);
         wire
     });
+    assert!(node.routes.partitions().iter().all(|it| !it.lock().keyspace.transactions().is_exclusive()));
     assert_eq!([other.say("set {a}other 1"), other.say("get {a}other")], ["OK", "1"]);
     assert_eq!(other.exec(&["incr {a}other", "incr c"]), "[2 1]");
     for reply in held.each_mut().map(Wire::reply) {
@@ -93,6 +102,7 @@ fn a_lock_holds_up_no_other_key_and_no_timer_releases_it() {
     // Without its lock, the transaction has no effect.
     apply(&node);
     assert_eq!(other.say("mget a b"), "[nil nil]");
+    assert_eq!([other.say("rpush d x"), blocked.reply()], ["1", "[d x]"]);
 }
 
 #[test]
@@ -142,9 +152,36 @@ fn a_barrier_holds_up_only_distributed_transactions() {
     let node = Node::spread(&[]);
     let (mut held, mut other) = (node.connect(), node.connect());
     let intent = Intent { commit_partition: PartitionId(0), waits: false, mode: LockMode::Barrier, writes: false };
-    assert_eq!(forward(&node, &PREPARE, &[&ID.to_bytes(), &intent.to_bytes(), b""]), "*0\r\n");
+    assert!(forward(&node, &PREPARE, &[&ID.to_bytes(), &intent.to_bytes(), b""]).ends_with("*0\r\n"));
     begin(&node, &mut held, "multi\r\nincr a\r\nincr b\r\nexec");
     assert_eq!(["incr a", "get a", "dbsize"].map(|command| other.say(command)), ["1", "1", "1"]);
     apply(&node);
     assert_eq!([(); 4].map(|()| held.reply()), ["OK", "QUEUED", "QUEUED", "[2 1]"]);
+}
+
+#[test]
+fn a_transaction_that_has_waited_judges_all_keys_at_one_time() {
+    let script = "eval \"return {redis.call('EXISTS', 'b'), redis.call('EXISTS', 'a')}\" 2 a b";
+    for command in [script, "multi\r\nexists b\r\nexists a\r\ndel c\r\nexec"] {
+        let node = Node::spread(&[]);
+        let (mut wire, mut other, deadline) = (node.connect(), node.connect(), clock::unix_ms() + 400);
+        for key in ["a", "b", "d"] {
+            assert_eq!(other.say(&format!("set {key} 1 pxat {deadline}")), "OK");
+        }
+        prepare(&node);
+        begin(&node, &mut wire, command);
+        until("the keys have expired", || other.say("exists d") == "0");
+        forward(&node, &ABORT, &[&ID.to_bytes()]);
+        let reply = command.lines().map(|_| wire.reply()).collect::<Vec<_>>().pop().unwrap();
+        assert!(reply.starts_with("[0 0"), "{command}: {reply}");
+    }
+}
+
+#[test]
+fn a_commit_fails_once_a_key_that_was_seen_has_expired() {
+    let node = Node::spread(&[]);
+    let intent = Intent { commit_partition: PartitionId(0), waits: false, mode: LockMode::Keys, writes: true };
+    let commit =
+        |deadline: u64| forward(&node, &COMMIT, &[&ID.to_bytes(), &intent.to_bytes(), &[0], &deadline.to_le_bytes()]);
+    assert_eq!([commit(clock::unix_ms() - 1000), commit(u64::MAX)], ["", "+OK\r\n"]);
 }

@@ -88,8 +88,8 @@ pub trait Interceptor {
     /// Whether the script must be aborted, to be restarted later. It has cost `spent` so far.
     fn must_stop(&mut self, spent: super::cost::Cost) -> bool;
 
-    /// The Unix time in microseconds, the same in each run of the script.
-    fn time_us(&self) -> u64;
+    /// The Unix time in microseconds. A restarted script reads the same times again, so it uses the same keys.
+    fn time_us(&mut self) -> u64;
 }
 
 /// Runs one command. If it fails, or its reply is longer than `reply_bytes_max`, an error replaces what was written of

@@ -294,7 +294,7 @@ impl<'c, 'k> Runner<'c, 'k> {
     fn other(&mut self, entry: &CommandEntry, args: Args<'_>, reply: &mut ReplyBuffer) {
         match entry.spec.in_scripts {
             InScripts::Answered(_)
-                if let Some(interceptor) = &self.interceptor
+                if let Some(interceptor) = &mut self.interceptor
                     && entry.name == "time" =>
             {
                 let us = interceptor.time_us();

@@ -19,14 +19,16 @@ use crate::exec::cost::{self, Cost, Work};
 use crate::exec::encoded_batch::BatchReader;
 use crate::exec::events::Event;
 use crate::internal::request_id::REQUEST_ID;
+use crate::spec::key_positions::key_positions;
 use crate::{CommandError, CommandSpec, Context, Family, Handler};
 use claims::Claim;
 use larder_base::byte_reader::ByteReader;
+use larder_base::clock::UnixMs;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::PartitionId;
 use larder_keyspace::transactions::{self, Conditions, LockMode, TransactionId, Verdict};
 use larder_keyspace::{ExpiryOutcome, Keyspace};
-use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
+use larder_protocol::{Args, Arity, Flags, ReplyBuffer, scan};
 
 const MALFORMED: CommandError = CommandError::text("ERR malformed step of a transaction");
 /// The reply to a step that needs a lock which has been released, because the transaction was aborted.
@@ -62,11 +64,12 @@ pub static PREPARE_GROWTH: CommandSpec = CommandSpec {
     ..PREPARE
 };
 
-/// COMMIT id [`Intent`] decision. If the id is fenced, this and the rest of the sub-batch get empty replies.
+/// COMMIT id [`Intent`] decision deadline. If the id is fenced or the deadline has come, this and the rest of the
+/// sub-batch get empty replies.
 pub static COMMIT: CommandSpec = CommandSpec {
     name: "commit",
     id: 0xFF0C,
-    arity: Arity::Exactly(4),
+    arity: Arity::Exactly(5),
     summary: "Record that a transaction commits.",
     handler: Handler::Write(commit),
     ..STEP
@@ -155,11 +158,18 @@ pub fn is_step(batch: &[u8]) -> bool {
     specs.find(|spec| spec.id != REQUEST_ID.id).is_some_and(|spec| (PREPARE.id..=FORGET.id).contains(&spec.id))
 }
 
+/// Whether a sub-batch only finishes transactions that are under way, and so leads to the release of locks.
+pub fn only_releases(batch: &[u8]) -> bool {
+    let mut reader = BatchReader::new(batch);
+    let mut specs = std::iter::from_fn(|| Some(reader.next_command().ok()??.spec));
+    specs.all(|spec| [REQUEST_ID.id, APPLY.id, ABORT.id, RESOLVE.id, FORGET.id].contains(&spec.id))
+}
+
 fn id_of(args: Args<'_>) -> Result<TransactionId, CommandError> {
     TransactionId::from_bytes(&args[1]).ok_or(MALFORMED)
 }
 
-/// Replies with the replies that the program asks for.
+/// Replies with the [nearest deadline](nearest_deadline), and the replies that the program asks for.
 fn prepare(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     let (id, intent, program) = (id_of(args)?, Intent::read(args).ok_or(MALFORMED)?, &args[3]);
     let conditions = Conditions { now: context.now, limits: *context.keyspace.limits() };
@@ -181,15 +191,41 @@ fn prepare(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -
         while let ExpiryOutcome::Fields(1..) = context.keyspace.remove_expired(key, context.now) {}
     }
     if context.is_answered() {
+        reply.array_header(2);
+        reply.bulk(&nearest_deadline(context.keyspace, args, context.now).to_le_bytes());
         program::dry_run(context, conditions, program, reply);
     }
     Ok(())
 }
 
+/// When the first of the keys expires whose values a PREPARE lets its transaction see.
+fn nearest_deadline(keyspace: &mut Keyspace, args: Args<'_>, now: UnixMs) -> UnixMs {
+    let (selected, keys) = (keyspace.database(), args.from(4));
+    let mut nearest = keys.iter().filter_map(|key| keyspace.peek(key, now)?.deadline).fold(UnixMs::MAX, UnixMs::min);
+    program::any_step(&args[3], |step, args| {
+        if step.wants_reply {
+            keyspace.select(step.options.database);
+            let keys = key_positions(step.spec.keys, args).filter_map(|at| args.get(at));
+            nearest = keys.filter_map(|key| keyspace.peek(key, now)?.deadline).fold(nearest, UnixMs::min);
+        }
+        false
+    });
+    keyspace.select(selected);
+    nearest
+}
+
+/// Decodes the reply to PREPARE.
+pub fn read_prepared(reply: &[u8]) -> Option<(UnixMs, &[u8])> {
+    let mut elements = scan::elements(reply).ok()?;
+    let deadline = ByteReader::new(reads::string_of(elements.next()?.ok()?)?).u64()?;
+    Some((deadline, elements.next()?.ok()?))
+}
+
 fn commit(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     let decision = transactions::read_decision(&mut ByteReader::new(&args[3]));
     let (Ok(id), Some(decision)) = (id_of(args), decision) else { return Err(CommandError::RolledBack) };
-    if !context.keyspace.transactions_mut().commit(id, decision) {
+    let is_late = ByteReader::new(&args[4]).u64().is_none_or(|deadline| context.now >= deadline);
+    if is_late || !context.keyspace.transactions_mut().commit(id, decision) {
         return Err(CommandError::RolledBack);
     }
     done(context, reply)

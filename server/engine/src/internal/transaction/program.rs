@@ -1,8 +1,8 @@
 //! Programs: the commands of a distributed transaction for one partition.
 //!
-//! A program is a sequence of steps: whether the reply is wanted (1 byte), a seed (u64, little endian), and a command
-//! as in an encoded batch. With the [`Conditions`] of the lock, a step has the same result wherever and whenever it
-//! runs.
+//! A program is a sequence of steps: whether the reply is wanted (1 byte), a seed and a time or 0 (u64, little
+//! endian), and a command as in an encoded batch. With the [`Conditions`] of the lock, a step has the same result
+//! wherever and whenever it runs.
 
 use crate::exec::budget::ReplyBudget;
 use crate::exec::cost::{self, Cost};
@@ -11,6 +11,7 @@ use crate::exec::run::run_one;
 use crate::{CommandSpec, Context};
 use bytes::{BufMut, BytesMut};
 use larder_base::byte_reader::ByteReader;
+use larder_base::clock::UnixMs;
 use larder_base::limits::REPLY_BYTES_MAX;
 use larder_keyspace::transactions::Conditions;
 use larder_keyspace::{Keyspace, changes};
@@ -22,6 +23,8 @@ pub struct Step {
     pub spec: &'static CommandSpec,
     pub options: CommandOptions,
     pub seed: u64,
+    /// Replaces the time of the lock.
+    pub now: Option<UnixMs>,
     /// Whether a dry run returns its reply.
     pub wants_reply: bool,
 }
@@ -30,6 +33,7 @@ impl Step {
     pub fn encode(self, program: &mut BytesMut, args: Args<'_>) {
         program.put_u8(u8::from(self.wants_reply));
         program.put_u64_le(self.seed);
+        program.put_u64_le(self.now.unwrap_or(0));
         encoded_batch::encode(program, self.spec, self.options, args);
     }
 }
@@ -39,14 +43,14 @@ impl Step {
 pub fn any_step(mut program: &[u8], mut visit: impl FnMut(Step, Args<'_>) -> bool) -> bool {
     loop {
         let mut head = ByteReader::new(program);
-        let (Some(wants_reply), Some(seed)) = (head.byte(), head.u64()) else { return false };
+        let (Some(wants_reply), Some(seed), Some(now)) = (head.byte(), head.u64(), head.u64()) else { return false };
         let mut reader = BatchReader::new(head.rest());
         let Ok(Some(BatchCommand { spec, options, args, bytes, .. })) = reader.next_command() else { return false };
         // Steps neither nest nor run scripts.
         if spec.runs_scripts || spec.family == crate::Family::Transactions {
             return false;
         }
-        if visit(Step { spec, options, seed, wants_reply: wants_reply != 0 }, args) {
+        if visit(Step { spec, options, seed, now: (now != 0).then_some(now), wants_reply: wants_reply != 0 }, args) {
             return true;
         }
         program = &head.rest()[bytes..];
@@ -55,7 +59,7 @@ pub fn any_step(mut program: &[u8], mut visit: impl FnMut(Step, Args<'_>) -> boo
 
 /// The encoded command of a program that has only one.
 pub fn only_command(program: &[u8]) -> &[u8] {
-    program.get(1 + size_of::<u64>()..).unwrap_or_default()
+    program.get(1 + 2 * size_of::<u64>()..).unwrap_or_default()
 }
 
 pub(super) fn estimate_cost(program: &[u8], keyspace: &Keyspace) -> Cost {
@@ -132,5 +136,5 @@ fn context_for<'a>(
     context.keyspace.select(step.options.database);
     let inner = context.for_script_call(step.seed);
     let touch = inner.touch.filter(|_| !step.options.no_touch);
-    Context { now: conditions.now, databases: step.options.databases, touch, ..inner }
+    Context { now: step.now.unwrap_or(conditions.now), databases: step.options.databases, touch, ..inner }
 }

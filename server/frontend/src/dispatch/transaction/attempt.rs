@@ -8,13 +8,14 @@ use bytes::{Bytes, BytesMut};
 use futures::FutureExt;
 use futures::future::{BoxFuture, join_all, select_all};
 use larder_base::byte_reader::ByteReader;
+use larder_base::clock::UnixMs;
 use larder_base::ids::{ClientId, DatabaseNo, PartitionId};
 use larder_base::planted::{Bug, planted};
 use larder_engine::CommandSpec;
 use larder_engine::exec::encoded_batch::{self, CommandOptions};
 use larder_engine::internal::transaction::reads::string_of;
 use larder_engine::internal::transaction::{
-    ABORT, ABORTED, APPLY, COMMIT, FORGET, FORGOTTEN, Intent, PREPARE, PREPARE_GROWTH, RESOLVE, UNLOCKED,
+    ABORT, ABORTED, APPLY, COMMIT, FORGET, FORGOTTEN, Intent, PREPARE, PREPARE_GROWTH, RESOLVE, UNLOCKED, read_prepared,
 };
 use larder_keyspace::Scope;
 use larder_keyspace::transactions::{self, Decision, LockMode, TransactionId};
@@ -35,20 +36,28 @@ pub(super) enum Fate {
     Forgotten,
 }
 
-/// An attempt. Dropping it before its COMMIT is sent releases its locks.
+/// An attempt. Dropping it releases its locks.
 pub(super) struct Attempt<'a> {
     dispatcher: &'a Dispatcher,
     pub id: TransactionId,
     pub intent: Intent,
     /// The partitions in which it may hold a lock.
     locked: BTreeSet<PartitionId>,
+    /// Whether a COMMIT was sent whose outcome is not known.
+    is_in_doubt: bool,
+    /// The time from which it may no longer commit, because a key that it has seen has expired.
+    pub deadline: UnixMs,
 }
 
 impl Drop for Attempt<'_> {
     fn drop(&mut self) {
         let dispatcher = self.dispatcher;
         dispatcher.coordinator.active.lock().remove(&self.id.number);
-        if !self.locked.is_empty() {
+        if self.is_in_doubt {
+            let (locked, at, id) = (Vec::from_iter(self.locked.iter().copied()), self.intent.commit_partition, self.id);
+            let Some(this) = dispatcher.this.upgrade() else { return };
+            dispatcher.detach(async move { _ = this.release(&locked, at, id).await }.boxed());
+        } else if !self.locked.is_empty() {
             let aborts = self.locked.iter().map(|partition| dispatcher.abort_step(*partition, self.id)).collect();
             dispatcher.detach(dispatcher.insist(aborts).map(drop).boxed());
         }
@@ -61,7 +70,7 @@ impl<'a> Attempt<'a> {
         let (node, number) = (dispatcher.routes.topology().me, coordinator.last_number.fetch_add(1, Relaxed) + 1);
         coordinator.active.lock().insert(number, u64::MAX);
         let id = TransactionId { node, incarnation: coordinator.incarnation, number };
-        Self { dispatcher, id, intent, locked: BTreeSet::new() }
+        Self { dispatcher, id, intent, locked: BTreeSet::new(), is_in_doubt: false, deadline: UnixMs::MAX }
     }
 
     pub fn has_locks(&self) -> bool {
@@ -79,6 +88,36 @@ impl<'a> Attempt<'a> {
         let (id, intent) = (self.id.to_bytes(), self.intent.to_bytes());
         let words = [&id[..], &intent, program].into_iter().chain(keys.iter().map(|key| &key[..]));
         encoded_batch::encode_words(out, if grows { &PREPARE_GROWTH } else { &PREPARE }, own_keys(database), words);
+    }
+
+    /// Notes the deadline in the reply to a PREPARE, and returns the replies of its program.
+    pub fn note_prepared(&mut self, reply: &Bytes) -> Result<Bytes, Setback> {
+        let (deadline, replies) = read_prepared(reply).ok_or(Setback::Aborted)?;
+        self.deadline = self.deadline.min(deadline);
+        Ok(reply.slice_ref(replies))
+    }
+
+    /// Takes locks whose mode covers whole partitions.
+    pub async fn lock_partitions(
+        &mut self,
+        partitions: &[PartitionId],
+        growing: Option<DatabaseNo>,
+    ) -> Result<(), Setback> {
+        self.prepare_programs(partitions.iter().map(|partition| (*partition, Bytes::new())).collect(), growing).await
+    }
+
+    /// Sends each partition a PREPARE with its program. `growing` is the database that needs memory for them.
+    pub async fn prepare_programs(
+        &mut self,
+        programs: Vec<(PartitionId, Bytes)>,
+        growing: Option<DatabaseNo>,
+    ) -> Result<(), Setback> {
+        let requests = programs.into_iter().map(|(partition, program)| {
+            let mut bytes = BytesMut::new();
+            self.encode_prepare(&mut bytes, (growing.unwrap_or_default(), growing.is_some()), &program, &[]);
+            (partition, bytes)
+        });
+        self.ask(requests.collect()).await.map(drop)
     }
 
     /// Sends sub-batches of PREPAREs and reads, given in the order of their partitions: one after the other if they may
@@ -185,7 +224,12 @@ impl<'a> Attempt<'a> {
         }
         transactions::encode_decision(decision, &mut encoded);
         let intent = Intent { mode: LockMode::Keys, waits: self.intent.waits && own.is_none(), ..self.intent };
-        encoded_batch::encode_words(&mut bytes, &COMMIT, options, [&id[..], &intent.to_bytes(), &encoded]);
+        encoded_batch::encode_words(
+            &mut bytes,
+            &COMMIT,
+            options,
+            [&id[..], &intent.to_bytes(), &encoded, &self.deadline.to_le_bytes()],
+        );
         if let Some(program) = own {
             encoded_batch::encode_words(&mut bytes, &APPLY, options, [&id[..], program]);
         }
@@ -197,7 +241,7 @@ impl<'a> Attempt<'a> {
     async fn send_commit(&mut self, step: &RoutedBatch, commit_at: usize) -> Result<Option<Replies>, Setback> {
         let (dispatcher, at, now) = (self.dispatcher, self.intent.commit_partition, self.dispatcher.now());
         dispatcher.coordinator.active.lock().insert(self.id.number, now.boot_ns + COMMIT_GRACE_NS);
-        let locked = std::mem::take(&mut self.locked);
+        self.is_in_doubt = true;
         let result = match dispatcher.deliver(step, now).await {
             Delivery::Applied(replies) if replies.get(commit_at) == b"+OK\r\n" => Ok(Some(replies)),
             Delivery::Applied(replies) if is_busy(&replies) => Err(Setback::Busy),
@@ -210,10 +254,11 @@ impl<'a> Attempt<'a> {
             },
             Delivery::Failed(failure) => Err(setback_of(at, self.intent.waits, failure)),
         };
-        match result {
-            Ok(_) => dispatcher.until_solo_logged(std::slice::from_ref(step)).await,
-            Err(_) => self.locked = locked,
+        if result.is_ok() {
+            dispatcher.until_solo_logged(std::slice::from_ref(step)).await;
+            self.locked.clear();
         }
+        self.is_in_doubt = false;
         result
     }
 }

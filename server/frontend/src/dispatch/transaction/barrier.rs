@@ -5,7 +5,6 @@
 
 use super::Setback;
 use super::attempt::Attempt;
-use super::gather::prepare_each;
 use crate::dispatch::Dispatcher;
 use larder_base::ids::{ClientId, PartitionId};
 use larder_base::planted::{Bug, planted};
@@ -29,12 +28,13 @@ impl Dispatcher {
     }
 
     async fn set_barrier(&self, waits: bool) -> Result<Attempt<'_>, Setback> {
+        let partitions: Vec<_> = self.routes.partitions().iter().map(|partition| partition.id()).collect();
+        self.until_free(&partitions, None).await.map_err(Setback::Failed)?;
         let mode = if planted(Bug::CheckpointsIgnoreTransactions) { LockMode::Keys } else { LockMode::Barrier };
         let mut attempt = Attempt::begin(self, Intent { commit_partition: PartitionId(0), waits, mode, writes: false });
         // The second entry tells the followers that the first is committed, which a heartbeat would do much later.
         for _ in 0..2 {
-            let partitions = self.routes.partitions().iter().map(|partition| (partition.id(), &[][..]));
-            attempt.ask(prepare_each(&attempt, partitions, false)).await?;
+            attempt.lock_partitions(&partitions, None).await?;
             attempt.intent.waits = false;
         }
         Ok(attempt)

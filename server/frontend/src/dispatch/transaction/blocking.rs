@@ -65,7 +65,7 @@ impl Command {
     /// Appends an AWAIT for some of its keys.
     fn encode_await(&self, out: &mut BytesMut, keys: &KeyList<'_>, numbers: &[usize], scope: Scope) {
         let (mut program, step) =
-            (BytesMut::new(), Step { spec: self.spec, options: self.options, seed: 0, wants_reply: true });
+            (BytesMut::new(), Step { spec: self.spec, options: self.options, seed: 0, now: None, wants_reply: true });
         step.encode(&mut program, keys.only(numbers.iter().copied()).get(0));
         encoded_batch::encode_words(
             out,
@@ -112,11 +112,14 @@ impl Dispatcher {
         // XREADGROUP creates its consumer even if it finds nothing, and XREAD is as cheap as asking.
         let probes = Shape::of(command.spec) != Shape::Streams;
         while !self.routes.is_merged() {
-            let ready = if probes { self.first_ready(&stand_in, &partitions).await? } else { Some(keys.len() - 1) };
+            let ready = if probes { self.first_ready(&stand_in, &partitions).await } else { Ok(Some(keys.len() - 1)) };
+            // The queues also wait for locks, and keep the timeout.
+            let ready = ready.or_else(|failure| if failure == Failure::Locked { Ok(None) } else { Err(failure) })?;
             if let Some(last) = ready {
                 match self.attempt(&command, last, wait).await {
                     Delivery::Applied(replies) if is_null(replies.get(0)) && last + 1 < keys.len() => continue,
                     Delivery::Applied(replies) if is_null(replies.get(0)) => {}
+                    Delivery::Failed(Failure::Locked) if wait.deadline_ns.is_none_or(|ns| self.now().boot_ns < ns) => {}
                     delivery => return Ok(Some((delivery, None))),
                 }
             }

@@ -10,6 +10,7 @@ use super::{History, Name, Request, Setback, own_keys, reply_at};
 use crate::dispatch::route::Failure;
 use crate::dispatch::{Dispatcher, key_positions};
 use bytes::{Bytes, BytesMut};
+use larder_base::clock::UnixMs;
 use larder_base::ids::{DatabaseNo, PartitionId};
 use larder_base::limits::{TRANSACTION_KEYS_MAX, TRANSACTION_ROUNDS_MAX};
 use larder_engine::client::session::PortKind;
@@ -19,7 +20,7 @@ use larder_engine::internal::transaction::reads::{DRY_RUN, FETCH};
 use larder_engine::internal::transaction::{Intent, claims};
 use larder_engine::spec::key_positions::can_find_keys;
 use larder_keyspace::transactions::LockMode;
-use larder_replication::partition::{Replies, Role};
+use larder_replication::partition::{Partition, Replies, Role};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::sync::oneshot;
@@ -28,7 +29,7 @@ use tokio::sync::oneshot;
 pub(super) const CONFLICTS_MAX: u32 = 4;
 /// How often a transaction that only reads fetches its keys without locks.
 const UNLOCKED_ROUNDS_MAX: usize = 3;
-/// After this many rounds, a database is fetched whole if no partition has more than this many bytes.
+/// After this many rounds, a database is fetched whole if it has at most this many bytes in each partition.
 const PREFETCH_ROUNDS: usize = 128;
 const PREFETCH_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Longer programs are prepared, which reserves their memory, and not copied into the decision.
@@ -127,10 +128,10 @@ impl Dispatcher {
         let intent = Intent { commit_partition, waits, mode, writes };
         let (mut attempt, mut workspace) = (Attempt::begin(self, intent), Workspace::new(setup));
         let mut needs = Needs { keys: history.keys.clone(), whole: history.whole.clone(), ..Needs::default() };
+        let (growing, known_keys) = (grows.then(|| workspace.first_database()), history.keys.len());
         if history.is_exclusive {
-            attempt
-                .ask(prepare_each(&attempt, partitions.iter().map(|partition| (*partition, &[][..])), grows))
-                .await?;
+            self.until_free(&partitions, None).await.map_err(Setback::Failed)?;
+            attempt.lock_partitions(&partitions, growing).await?;
             attempt.intent.waits = false;
         }
         for round in 0.. {
@@ -140,7 +141,7 @@ impl Dispatcher {
                 self.check_watches(request.watches, attempt.id).await?;
             }
             (workspace, needs) = self.run_workspace(workspace, history).await?;
-            if round == PREFETCH_ROUNDS && !history.prefetches && self.is_prefetch_small() {
+            if round == PREFETCH_ROUNDS && !history.prefetches && self.is_prefetch_small(workspace.first_database()) {
                 (history.is_exclusive, history.prefetches) = (true, true);
                 return Err(Setback::Restart);
             }
@@ -155,11 +156,12 @@ impl Dispatcher {
         let has_locked = attempt.has_locks();
         if has_locked || !messages.is_empty() {
             // Nothing can be evicted under whole locks, so waiting for memory would be in vain.
-            let grows = grows && !history.is_exclusive;
-            let long: Vec<_> = programs.extract_if(.., |_, program| program.len() > DECIDED_BYTES_MAX).collect();
-            attempt
-                .ask(prepare_each(&attempt, long.iter().map(|(partition, program)| (*partition, &program[..])), grows))
-                .await?;
+            let long = programs.extract_if(.., |_, program| program.len() > DECIDED_BYTES_MAX).collect();
+            attempt.prepare_programs(long, growing.filter(|_| !history.is_exclusive)).await?;
+            // The transaction's time is that of its first round. Only keys that it has locked later were seen later.
+            if history.keys.len() == known_keys || !history.checks_expiry() {
+                attempt.deadline = UnixMs::MAX;
+            }
             // Even without writes: the commit proves that no lock was released in between.
             attempt.commit(programs, &messages, request.batch.client).await?;
         }
@@ -167,10 +169,13 @@ impl Dispatcher {
     }
 
     /// Judged by the replicas of this node.
-    fn is_prefetch_small(&self) -> bool {
+    fn is_prefetch_small(&self, database: DatabaseNo) -> bool {
+        let bytes_in = |partition: &Partition| {
+            partition.enter().map_or(partition.memory_bytes(), |state| state.keyspace.bytes_of(database))
+        };
         let partitions = self.routes.partitions();
         partitions.iter().any(|partition| partition.role() != Role::Absent)
-            && partitions.iter().all(|partition| partition.memory_bytes() <= PREFETCH_BYTES_MAX)
+            && partitions.iter().all(|partition| bytes_in(partition) <= PREFETCH_BYTES_MAX)
     }
 
     fn setup(&self, request: Request<'_>, history: &History) -> Setup {
@@ -186,6 +191,7 @@ impl Dispatcher {
             commands: request.batch.bytes.clone(),
             scripts: Arc::clone(&self.node.clients().scripts),
             client: request.batch.client,
+            read_clock: self.env.tick,
             hash_seed: all[0].seed(),
             seed: self.next_seed(),
             partition_count: all.len() as u16,
@@ -252,6 +258,7 @@ impl Dispatcher {
         }
         let answers = attempt.ask(requests).await?;
         for (((partition, fetches), replies), skipped) in all.into_iter().zip(answers).zip(prepares) {
+            (0..skipped).try_for_each(|at| attempt.note_prepared(&reply_at(&replies, at)).map(drop))?;
             let mut replies = (skipped..replies.len()).map(|at| reply_at(&replies, at));
             absorb(workspace, partition, fetches, &mut replies)?;
             if let Some(calls) = needs.calls.get(&partition) {
@@ -287,20 +294,6 @@ impl Dispatcher {
         }
         Ok((workspace, needs))
     }
-}
-
-/// A PREPARE without keys for each of some partitions, with its program.
-pub(super) fn prepare_each<'p>(
-    attempt: &Attempt<'_>,
-    programs: impl Iterator<Item = (PartitionId, &'p [u8])>,
-    grows: bool,
-) -> Vec<(PartitionId, BytesMut)> {
-    let prepare = |(partition, program)| {
-        let mut bytes = BytesMut::new();
-        attempt.encode_prepare(&mut bytes, (DatabaseNo::FIRST, grows), program, &[]);
-        (partition, bytes)
-    };
-    programs.map(prepare).collect()
 }
 
 /// The first key that a batch declares.

@@ -16,6 +16,7 @@ mod barrier;
 mod blocking;
 mod decompose;
 mod gather;
+mod probes;
 mod recovery;
 mod snapshot;
 mod split;
@@ -34,7 +35,7 @@ use bytes::{Bytes, BytesMut};
 use futures::future::BoxFuture;
 use larder_base::env::Env;
 use larder_base::feature_level::FeatureLevel;
-use larder_base::ids::{ClientId, DatabaseNo, PartitionId};
+use larder_base::ids::{ClientId, DatabaseNo, NodeNo, PartitionId};
 use larder_engine::client::session::PortKind;
 use larder_engine::exec::encoded_batch::{self, BatchReader, CommandOptions};
 use larder_engine::internal::transaction::reads::AGE;
@@ -87,7 +88,7 @@ enum Setback {
     Conflict(PartitionId),
     /// This partition has no leader, or a lock there is not being released.
     HeldUp(PartitionId),
-    /// It was taken for abandoned, or keys were merged.
+    /// It was taken for abandoned, a key has expired under its locks, or keys were merged.
     Aborted,
     /// It has to begin again with more locks.
     Restart,
@@ -102,6 +103,7 @@ enum Setback {
 #[derive(Default)]
 struct History {
     conflicts: u32,
+    aborts: u32,
     /// Whether partitions are locked one after the other.
     is_ordered: bool,
     /// Whether whole partitions are locked.
@@ -119,6 +121,14 @@ struct History {
     whole: BTreeSet<Name>,
 }
 
+impl History {
+    /// Whether the next attempt is aborted if a key expires under its locks. With skewed clocks, a key whose short TTL
+    /// is always renewed would abort every one.
+    fn checks_expiry(&self) -> bool {
+        self.aborts < 3
+    }
+}
+
 /// The state that the transactions of a node share.
 pub(super) struct Coordinator {
     incarnation: u64,
@@ -130,6 +140,8 @@ pub(super) struct Coordinator {
     /// By the hash of a key, the boot time until which a conflict counts.
     contended: Vec<AtomicU64>,
     hash_seed: HashSeed,
+    /// The nodes with an overdue [probe](probes).
+    silent: Mutex<BTreeSet<NodeNo>>,
 }
 
 impl Coordinator {
@@ -141,6 +153,7 @@ impl Coordinator {
             applied: partitions.iter().map(|_| Mutex::default()).collect(),
             contended: (0..CONTENDED_BUCKETS).map(|_| AtomicU64::new(0)).collect(),
             hash_seed: partitions[0].seed(),
+            silent: Mutex::default(),
         }
     }
 
@@ -213,6 +226,7 @@ impl Dispatcher {
                     Err(Setback::Failed(failure)) => return Delivery::Failed(failure),
                     Err(setback) => setback,
                 };
+                history.aborts += u32::from(setback == Setback::Aborted);
                 is_retried |= setback != Setback::Restart;
                 if matches!(setback, Setback::HeldUp(_) | Setback::Aborted) {
                     let now_ns = self.now().boot_ns;
@@ -275,21 +289,24 @@ impl Dispatcher {
                 return Ok(());
             }
         }
-        if self.partition(id).extent().is_in_transit() {
+        self.until_free(&[id], Some(&keys)).await
+    }
+
+    /// Waits, without taking a lock, until partitions have leaders and have released their present locks on `keys`, or
+    /// on any key. An attempt that needs whole partitions begins with this, so that it does not hold the healthy ones
+    /// while it waits for another.
+    async fn until_free(&self, partitions: &[PartitionId], keys: Option<&[Bytes]>) -> Result<(), Failure> {
+        if partitions.iter().any(|id| self.partition(*id).extent().is_in_transit()) {
             self.complete_merge_or_split().await;
         }
-        let mut probe = BytesMut::new();
-        // DBSIZE waits for all present locks, and AGE for those of its keys.
-        let (spec, keys) = if history.is_exclusive && split.is_none() {
-            (table::by_name("dbsize"), &[][..])
-        } else {
-            (&AGE, &keys[..])
-        };
-        encoded_batch::encode_words(&mut probe, spec, own_keys(DatabaseNo::FIRST), keys.iter().map(|key| &key[..]));
-        match self.deliver(&self.step(id, probe, ClientId::NONE), self.now()).await {
+        let (mut read, spec) = (BytesMut::new(), if keys.is_some() { &AGE } else { table::by_name("dbsize") });
+        let words = keys.unwrap_or_default().iter().map(|key| &key[..]);
+        encoded_batch::encode_words(&mut read, spec, own_keys(DatabaseNo::FIRST), words);
+        let reads: Vec<_> = partitions.iter().map(|id| self.step(*id, read.clone(), ClientId::NONE)).collect();
+        self.deliver_all(&reads, self.now()).await.into_iter().try_for_each(|delivery| match delivery {
             Delivery::Failed(failure @ (Failure::Down | Failure::Locked)) => Err(failure),
             _ => Ok(()),
-        }
+        })
     }
 
     /// Addresses steps of a transaction to a partition. A merge refuses them instead of rerouting them.

@@ -5,25 +5,21 @@
 
 use super::attempt::Fate;
 use crate::dispatch::Dispatcher;
-use bytes::Bytes;
 use futures::FutureExt;
-use larder_base::ids::NodeNo;
 use larder_base::ids::{ClientId, PartitionId};
 use larder_base::planted::{Bug, planted};
-use larder_cluster::routing::routes::{Forward, ForwardKind};
+use larder_cluster::routing::routes::ForwardKind;
 use larder_engine::internal::transaction::claims::Access;
 use larder_keyspace::transactions::TransactionId;
-use larder_replication::partition::Partition;
-use larder_replication::partition::{Role, SubBatchOutcome};
+use larder_replication::partition::{Partition, Role};
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 const CHECK_PERIOD: Duration = Duration::from_millis(250);
-/// The age from which a lock's coordinator is asked, and how long it may take to answer.
+/// The age from which a lock's coordinator is asked.
 const LOCK_AGE_NS: u64 = 450_000_000;
-const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 /// The age from which a decision is dropped without its coordinator. That one needs it only after a lost reply.
 const DECISION_AGE_NS: u64 = 30_000_000_000;
 /// The pause before the same record is handled again.
@@ -101,12 +97,6 @@ impl Dispatcher {
         }
     }
 
-    /// Whether a node answers a question with yes, and in time.
-    async fn agrees(&self, node: NodeNo, partition: PartitionId, question: ForwardKind) -> bool {
-        let asked = self.routes.forward(node, Forward::new(partition, question, Bytes::new(), 0));
-        matches!(self.env.timeout(ANSWER_TIMEOUT, asked).await, Some(Ok(SubBatchOutcome::Applied(_))))
-    }
-
     /// Resolves once a sub-batch in the lock queue is a PREPARE whose coordinator is gone. Otherwise each of that
     /// node's transactions would get the lock in turn, and hold it until it is resolved.
     pub(in crate::dispatch) async fn until_abandoned(&self, partition: PartitionId, batch: &[u8]) {
@@ -141,22 +131,32 @@ impl Dispatcher {
     }
 
     async fn resolve_lock(&self, partition: PartitionId, commit_partition: PartitionId, id: TransactionId) {
-        if self.is_coordinated(partition, id).await {
-            return;
+        if !self.is_coordinated(partition, id).await {
+            let is_done = self.release(&[partition], commit_partition, id).await;
+            self.stats.transactions_resolved.fetch_add(is_done.into(), Relaxed);
         }
+    }
+
+    /// Applies or aborts a transaction in some partitions, as its commit partition says. Returns whether that is done.
+    pub(super) async fn release(
+        &self,
+        partitions: &[PartitionId],
+        commit_partition: PartitionId,
+        id: TransactionId,
+    ) -> bool {
         let fate =
             if planted(Bug::LocksTimeOut) { Some(Fate::Aborted) } else { self.resolve(commit_partition, id).await };
-        let is_done = match fate {
+        match fate {
             Some(Fate::Committed(mut decision)) => {
-                decision.retain(|(participant, _)| *participant == partition);
+                decision.retain(|(participant, _)| partitions.contains(participant));
                 self.apply_everywhere(id, decision, ClientId::NONE).await
             }
             Some(Fate::Aborted | Fate::Forgotten) => {
-                self.insist(vec![self.abort_step(partition, id)]).await[0].is_some()
+                let aborts = partitions.iter().map(|partition| self.abort_step(*partition, id));
+                self.insist(aborts.collect()).await.iter().all(Option::is_some)
             }
             None => false,
-        };
-        self.stats.transactions_resolved.fetch_add(is_done.into(), Relaxed);
+        }
     }
 
     async fn complete_decision(&self, partition: PartitionId, id: TransactionId) {

@@ -10,7 +10,6 @@
 //! nowhere. Merged keys are in one partition and need no lock. A handle names its node, so any node can serve it.
 
 use super::attempt::Attempt;
-use super::gather::prepare_each;
 use super::{Setback, replies_of};
 use crate::dispatch::Dispatcher;
 use crate::dispatch::run::{Submission, answers_locally};
@@ -120,9 +119,10 @@ impl Dispatcher {
                 return self.ask_exports(&handles, SnapshotStep::OpenMerged).await;
             }
             // No client waits for an attempt that is bound to fail.
+            let all: Vec<_> = handles.iter().map(|handle| handle.partition).collect();
+            self.until_free(&all, None).await.map_err(Setback::Failed)?;
             self.ask_exports(&handles, SnapshotStep::Probe).await?;
-            let locks = prepare_each(&attempt, handles.iter().map(|handle| (handle.partition, &[][..])), false);
-            attempt.ask(locks).await?;
+            attempt.lock_partitions(&all, None).await?;
             self.ask_exports(&handles, SnapshotStep::OpenLocked).await?;
             // The commit proves that no lock was released in between.
             attempt.commit(BTreeMap::new(), &[], ClientId::NONE).await.map(drop)

@@ -11,6 +11,7 @@ use crate::dispatch::merge::{PartitionReply, merge};
 use crate::dispatch::route::Failure;
 use crate::dispatch::{Dispatcher, key_positions};
 use bytes::{Bytes, BytesMut};
+use larder_base::clock::UnixMs;
 use larder_base::ids::{DatabaseNo, PartitionId};
 use larder_base::planted::{Bug, planted};
 use larder_base::random::SplitMix;
@@ -81,7 +82,7 @@ impl Part {
     fn program(&self, rng: &mut SplitMix) -> BytesMut {
         let (mut program, mut reader) = (BytesMut::new(), BatchReader::new(&self.commands));
         while let Ok(Some(BatchCommand { spec, options, args, .. })) = reader.next_command() {
-            Step { spec, options, seed: rng.next_u64(), wants_reply: !always_succeeds(spec, args) }
+            Step { spec, options, seed: rng.next_u64(), now: None, wants_reply: !always_succeeds(spec, args) }
                 .encode(&mut program, args);
         }
         program
@@ -224,7 +225,12 @@ impl Dispatcher {
         let requests = requests.collect();
         let mut parts = BTreeMap::new();
         for ((partition, part), replies) in prepared().zip(attempt.ask(requests).await?) {
-            parts.insert(*partition, part.prepared_replies(&reply_at(&replies, 0)).ok_or(Setback::Aborted)?);
+            let own = attempt.note_prepared(&reply_at(&replies, 0))?;
+            (1..replies.len()).try_for_each(|at| attempt.note_prepared(&reply_at(&replies, at)).map(drop))?;
+            parts.insert(*partition, part.prepared_replies(&own).ok_or(Setback::Aborted)?);
+        }
+        if !history.checks_expiry() {
+            attempt.deadline = UnixMs::MAX;
         }
         self.check_watches(request.watches, attempt.id).await?;
         let own = split.parts.get(&commit_partition).filter(|_| !is_prepared(commit_partition));

@@ -2,19 +2,18 @@
 
 use super::Setback;
 use crate::dispatch::Dispatcher;
-use crate::dispatch::run::Submission;
 use crate::dispatch::watch::{Watch, WatchLocation};
-use bytes::Bytes;
 use futures::future::join_all;
-use larder_cluster::routing::routes::{Forward, ForwardKind};
+use larder_cluster::routing::routes::ForwardKind;
 use larder_keyspace::WatchToken;
 use larder_keyspace::transactions::TransactionId;
 use larder_replication::partition::{Partition, Replies, Role, SubBatchOutcome};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// How often, and at which interval, a follower checks whether it has caught up with a lock.
-const POLLS_MAX: u32 = 500;
+/// How often, and at which interval, a follower checks whether it has caught up with a lock. Together that is less than
+/// the timeout of a probe, and more than a heartbeat interval.
+const POLLS_MAX: u32 = 200;
 const POLL_PAUSE: Duration = Duration::from_millis(1);
 
 impl Dispatcher {
@@ -25,23 +24,26 @@ impl Dispatcher {
             let here = match &watch.place {
                 WatchLocation::Local(watched) => Some(watched),
                 WatchLocation::Remote(node, along) => {
-                    let kind = ForwardKind::CheckWatch { session: watch.session, id };
-                    let asked = self.routes.forward(*node, Forward::new(watch.partition, kind, Bytes::new(), 0));
-                    match Submission::Later(asked).outcome().await {
-                        SubBatchOutcome::Applied(_) => return true,
-                        SubBatchOutcome::Dirty => return false,
-                        SubBatchOutcome::Refused(_) | SubBatchOutcome::Uncertain => along.as_ref(),
+                    let question = ForwardKind::CheckWatch { session: watch.session, id };
+                    match self.probe(*node, watch.partition, question).await {
+                        Some(outcome @ (SubBatchOutcome::Applied(_) | SubBatchOutcome::Dirty)) => return outcome,
+                        // A leader that is only slow must not make EXEC fail.
+                        None if along.is_none() && self.routes.leader(watch.partition) == Some(*node) => {
+                            return SubBatchOutcome::Uncertain;
+                        }
+                        _ => along.as_ref(),
                     }
                 }
                 WatchLocation::Lost => None,
             };
-            let Some(watched) = here else { return false };
-            matches!(
-                self.check_watch(self.partition(watch.partition), &watched.token, id).await,
-                SubBatchOutcome::Applied(_)
-            )
+            let Some(watched) = here else { return SubBatchOutcome::Dirty };
+            self.check_watch(self.partition(watch.partition), &watched.token, id).await
         });
-        if join_all(checks).await.into_iter().all(|holds| holds) { Ok(()) } else { Err(Setback::Dirty) }
+        join_all(checks).await.into_iter().zip(watches).try_for_each(|(outcome, watch)| match outcome {
+            SubBatchOutcome::Applied(_) => Ok(()),
+            SubBatchOutcome::Dirty => Err(Setback::Dirty),
+            _ => Err(Setback::HeldUp(watch.partition)),
+        })
     }
 
     /// Checks a token of the local replica once that has applied the lock, and so every earlier change.

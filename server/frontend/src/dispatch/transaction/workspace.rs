@@ -9,7 +9,7 @@ use super::{Name, replies_of};
 use crate::dispatch::key_positions;
 use bytes::{Bytes, BytesMut};
 use larder_base::byte_reader::ByteReader;
-use larder_base::clock::{self, Tick};
+use larder_base::clock::{self, Tick, UnixMs};
 use larder_base::ids::{ClientId, DatabaseNo, PartitionId};
 use larder_base::limits::{REPLY_BYTES_MAX, TRANSACTION_KEYS_MAX};
 use larder_base::random::mix;
@@ -43,12 +43,15 @@ const GUESSING_COST_MAX: Cost = 20_000_000;
 const CALL_COST: Cost = 1000;
 /// A round costs about as much as fetching this many bytes. A large value is fetched once its rounds have cost more.
 const ROUND_BYTES: usize = 32 * 1024;
+/// The replies to this many calls of TIME are repeated in later runs.
+const CLOCK_READINGS_MAX: usize = 4096;
 
 /// What is the same in all runs.
 pub(super) struct Setup {
     pub commands: Bytes,
     pub scripts: Arc<Scripts>,
     pub client: ClientId,
+    pub read_clock: fn() -> Tick,
     pub hash_seed: HashSeed,
     pub seed: u64,
     pub partition_count: u16,
@@ -152,6 +155,7 @@ pub(super) struct Run {
     cost: Cost,
     is_offloaded: bool,
     pub needs_thread: bool,
+    clock_readings: usize,
     lacks: usize,
     /// `lacks`, and the script's cost when that last changed.
     last_lack: (usize, Cost),
@@ -162,6 +166,9 @@ pub(super) struct Workspace {
     pub run: Run,
     /// The time of the first run.
     tick: Option<Tick>,
+    /// The time by which all calls judge expiry: the latest among the partitions of the first round.
+    now: Option<UnixMs>,
+    clock_readings: Vec<Tick>,
     runs: u64,
     conditions: BTreeMap<PartitionId, Conditions>,
     items: HashMap<Name, Item>,
@@ -180,6 +187,8 @@ impl Workspace {
             setup,
             run: Run::default(),
             tick: None,
+            now: None,
+            clock_readings: Vec::new(),
             runs: 0,
             conditions: BTreeMap::new(),
             items: HashMap::new(),
@@ -267,6 +276,7 @@ impl Workspace {
     /// thread.
     pub fn run(&mut self, tick: Tick, is_offloaded: bool) -> Option<Needs> {
         let tick = *self.tick.get_or_insert(tick);
+        self.now = self.now.or_else(|| self.conditions.values().map(|conditions| conditions.now).max());
         (self.run, self.runs) = (Run { is_offloaded, ..Run::default() }, self.runs + 1);
         // SCAN needs a region for each partition.
         let regions = if self.setup.is_exclusive { self.setup.partition_count } else { 1 };
@@ -434,7 +444,7 @@ impl Workspace {
         self.setup.is_node_wide && keys.iter().any(|(_, key)| !self.setup.partitions.contains(&self.partition_of(key)))
     }
 
-    /// Runs a call on the scratch keyspace, by the earliest clock of its partitions.
+    /// Runs a call on the scratch keyspace, with the size thresholds of its first partition.
     pub fn execute(
         &mut self,
         context: &mut Context<'_>,
@@ -445,10 +455,9 @@ impl Workspace {
         let (Some(handler), true) = (spec.handler.data(), self.spend(cost::of(spec, args, context.keyspace))) else {
             return error("ERR the transaction starts again");
         };
-        let mut inner = Context { events, ..context.for_script_call(seed) };
-        if let Some(conditions) = partitions.iter().filter_map(|id| self.conditions.get(id)).min_by_key(|it| it.now) {
+        let inner = Context { events, now: self.now.unwrap_or(context.now), ..context.for_script_call(seed) };
+        if let Some(conditions) = partitions.iter().find_map(|id| self.conditions.get(id)) {
             inner.keyspace.set_limits(conditions.limits);
-            inner.now = conditions.now;
         }
         let mut out = ReplyBuffer::new(options.version);
         let ran = run_one(spec, handler, inner, args, &mut out, self.setup.bytes_max);
@@ -469,7 +478,7 @@ impl Workspace {
     /// Adds a write to its partition's program. With `preview`, also adds the call to the preview, whose dry run then
     /// returns its reply or not.
     pub fn record(&mut self, partition: PartitionId, call: Call<'_>, seed: u64, preview: Option<bool>) {
-        let step = Step { spec: call.spec, options: call.options, seed, wants_reply: false };
+        let step = Step { spec: call.spec, options: call.options, seed, now: self.now, wants_reply: false };
         if call.writes() {
             step.encode(self.run.programs.entry(partition).or_default(), call.args);
             self.charge(call.args.span_bytes());
@@ -575,7 +584,12 @@ impl Interceptor for Workspace {
         !self.spend(0) || self.run.lacks > 0 && spent - self.run.last_lack.1 > GUESSING_COST_MAX
     }
 
-    fn time_us(&self) -> u64 {
-        self.tick.unwrap_or(0) / (clock::TICKS_PER_MS / 1000)
+    fn time_us(&mut self) -> u64 {
+        let tick = self.clock_readings.get(self.run.clock_readings).copied().unwrap_or_else(self.setup.read_clock);
+        self.run.clock_readings += 1;
+        if self.clock_readings.len() < self.run.clock_readings.min(CLOCK_READINGS_MAX) {
+            self.clock_readings.push(tick);
+        }
+        tick / (clock::TICKS_PER_MS / 1000)
     }
 }

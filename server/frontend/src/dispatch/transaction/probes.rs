@@ -1,0 +1,42 @@
+//! Probes: short questions to other nodes, on whose answers locks depend.
+//!
+//! A node that leaves a probe unanswered counts as silent until that request ends. Further probes of it fail at once,
+//! or the transactions on a hot key would each wait for it in turn. A wrong suspicion only aborts attempts.
+
+use crate::dispatch::Dispatcher;
+use bytes::Bytes;
+use larder_base::ids::{NodeNo, PartitionId};
+use larder_cluster::routing::routes::{Forward, ForwardKind};
+use larder_replication::partition::SubBatchOutcome;
+use std::time::Duration;
+
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
+
+impl Dispatcher {
+    /// The answer of a node, or `None` if it is silent.
+    pub(super) async fn probe(
+        &self,
+        node: NodeNo,
+        partition: PartitionId,
+        question: ForwardKind,
+    ) -> Option<SubBatchOutcome> {
+        if self.coordinator.silent.lock().contains(&node) {
+            return None;
+        }
+        let mut asked = self.routes.forward(node, Forward::new(partition, question, Bytes::new(), 0));
+        let answer = self.env.timeout(ANSWER_TIMEOUT, &mut asked).await;
+        if answer.is_none() && self.coordinator.silent.lock().insert(node) {
+            let this = self.this.clone();
+            (self.env.spawn)(Box::pin(async move {
+                drop(asked.await);
+                this.upgrade().inspect(|this| _ = this.coordinator.silent.lock().remove(&node));
+            }));
+        }
+        answer?.ok()
+    }
+
+    /// Whether a node answers a question with yes, and in time.
+    pub(super) async fn agrees(&self, node: NodeNo, partition: PartitionId, question: ForwardKind) -> bool {
+        matches!(self.probe(node, partition, question).await, Some(SubBatchOutcome::Applied(_)))
+    }
+}
