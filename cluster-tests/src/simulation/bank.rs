@@ -45,8 +45,15 @@ impl Bank {
     /// Starts the clients, and lets them work for a moment.
     pub async fn open(cluster: &Arc<Cluster>) -> Self {
         let (is_closed, pause_ms_max) = (Arc::new(AtomicBool::new(false)), [2, 20, 60][below(3) as usize]);
-        let nodes = cluster.network.nodes().into_iter().flat_map(|node| vec![node; 3]);
-        let start = |node| Sim::spawn(work(Arc::clone(cluster), node, Arc::clone(&is_closed), pause_ms_max));
+        let nodes = cluster
+            .network
+            .nodes()
+            .into_iter()
+            .flat_map(|node| [false, true, true, true].map(|it| (Arc::clone(&node), it)));
+        let start = |(node, transfers)| {
+            let pause_ms_max = if transfers { pause_ms_max } else { 200 };
+            Sim::spawn(work(Arc::clone(cluster), node, Arc::clone(&is_closed), transfers, pause_ms_max))
+        };
         let clients = nodes.map(start).collect();
         sleep(ms(100 + below(200))).await;
         Self { cluster: Arc::clone(cluster), is_closed, clients }
@@ -110,8 +117,14 @@ fn draw_transfer(counter: &str) -> Vec<Words> {
     commands.iter().map(|words| words.iter().map(|word| (*word).to_owned()).collect()).collect()
 }
 
-/// Runs one client until the bank closes or its connection fails.
-async fn work(cluster: Arc<Cluster>, node: Arc<Node>, is_closed: Arc<AtomicBool>, pause_ms_max: u64) -> Ledger {
+/// Runs one client until the bank closes or its connection fails. Unless it `transfers`, it only increments its counter.
+async fn work(
+    cluster: Arc<Cluster>,
+    node: Arc<Node>,
+    is_closed: Arc<AtomicBool>,
+    transfers: bool,
+    pause_ms_max: u64,
+) -> Ledger {
     let (mut line, counter) = (node.connect(PORT), format!("counter{}", cluster.next_connection()));
     let mut ledger = Ledger {
         node: node.member.me.node,
@@ -123,8 +136,12 @@ async fn work(cluster: Arc<Cluster>, node: Arc<Node>, is_closed: Arc<AtomicBool>
     };
     drop(node);
     while !is_closed.load(Ordering::Relaxed) && !cluster.load_is_over() {
-        let writes = below(4) > 0;
-        let commands = if writes { draw_transfer(&ledger.counter) } else { vec![mget()] };
+        let writes = !transfers || below(4) > 0;
+        let commands = match (transfers, writes) {
+            (false, _) => vec![vec!["INCR".into(), ledger.counter.clone()]],
+            (true, true) => draw_transfer(&ledger.counter),
+            (true, false) => vec![mget()],
+        };
         let (replies, invoked_ns, returned_ns) = ask_words(&cluster, &mut line, &commands, REPLY_TIMEOUT_MS).await;
         let latency_ms = (returned_ns - invoked_ns) / 1_000_000;
         ledger.latency_ms_max = ledger.latency_ms_max.max(latency_ms);
@@ -145,7 +162,7 @@ async fn work(cluster: Arc<Cluster>, node: Arc<Node>, is_closed: Arc<AtomicBool>
             Some(Value::Array(None)) => {}
             Some(_) if writes => {
                 ledger.acknowledged += 1;
-                cluster.network.counters.bank_transfer.add(1);
+                cluster.network.counters.bank_transfer.add(transfers.into());
             }
             Some(balances) => check_sum(&cluster, balances.elements()),
         }

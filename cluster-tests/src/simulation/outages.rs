@@ -16,6 +16,8 @@ use tokio::sync::oneshot;
 
 /// How long the failure of one node may hold up a client of another.
 const LATENCY_MS_MAX: u64 = 3_000;
+/// Clients go on for this long after a failure.
+const FAILOVER_MS: u64 = 1_500;
 /// Longer than any lock may be held.
 const OUTAGE_MS: u64 = 6_000;
 
@@ -29,7 +31,7 @@ pub(super) async fn of_one_node(cluster: &Arc<Cluster>, (index, no, pid): (usize
     }
     let what = format!("node {no} is {}", ["killed", "paused", "cut off"][kind as usize]);
     record_fault(cluster, &what);
-    sleep(ms(LATENCY_MS_MAX)).await;
+    sleep(ms(FAILOVER_MS)).await;
     bank.stop();
     sleep(ms(LATENCY_MS_MAX)).await;
     cluster.mend();
@@ -48,7 +50,9 @@ pub(super) async fn of_a_majority(cluster: &Arc<Cluster>) {
         record_fault(cluster, format!("node {} is paused", node.member.me.node));
         current().pause(node.pid);
     }
-    sleep(ms(OUTAGE_MS)).await;
+    sleep(ms(FAILOVER_MS)).await;
+    bank.stop();
+    sleep(ms(OUTAGE_MS - FAILOVER_MS)).await;
     cluster.mend();
     bank.audit(true).await;
 }

@@ -13,6 +13,7 @@ use crate::replicas::manager::ReplicaManager;
 use futures::future::join_all;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{PartitionId, ReplicaId};
+use larder_base::planted::{Bug, planted};
 use larder_keyspace::{Keyspace, KeyspaceShape, reclaim};
 use larder_metadata::{MetadataCommand, MetadataState};
 use larder_persist::checkpoint::{CheckpointError, CheckpointFile, Section};
@@ -264,6 +265,9 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
                 stored.preserve_damaged();
             };
             let (mut keyspace, raft) = at_low_priority(read)?.inspect_err(failed).ok()?;
+            if planted(Bug::RestartDropsTransactions) {
+                *keyspace.transactions_mut() = Default::default();
+            }
             // Do the slow part before the keyspace is installed under the lock.
             keyspace.inherit_settings(&partition.lock().keyspace);
             let (membership, entries) = Default::default();

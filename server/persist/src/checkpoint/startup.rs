@@ -5,7 +5,6 @@ use super::{CheckpointError, CheckpointFile, CheckpointLoadProgress, FILE_NAME, 
 use larder_base::clock;
 use larder_base::clock::{Tick, UnixMs};
 use larder_base::ids::PartitionId;
-use larder_base::planted::{Bug, planted};
 use larder_keyspace::{Extent, HashSeed, Keyspace, KeyspaceShape, SnapshotLoader};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
@@ -283,9 +282,7 @@ impl StartupCheckpoint {
         let is_part = shape.extent == Extent::Own && (is_merged || file.is_adopted());
         let mut arriving = match () {
             () if is_part => SnapshotLoader::only(empty, partition, partitions),
-            () if sections.len() > 1 || file.is_adopted() || planted(Bug::RestartDropsTransactions) => {
-                SnapshotLoader::of_items(empty)
-            }
+            () if sections.len() > 1 || file.is_adopted() => SnapshotLoader::of_items(empty),
             () => SnapshotLoader::into(empty),
         };
         for section in &sections {
@@ -414,9 +411,7 @@ impl CheckpointFile {
         loaded: impl Fn(u64),
     ) -> Result<Keyspace, CheckpointError> {
         let shape = section.shape().ok_or_else(|| self.damage(&"a shape is unknown"))?;
-        let loader =
-            if planted(Bug::RestartDropsTransactions) { SnapshotLoader::of_items } else { SnapshotLoader::into };
-        let mut arriving = loader(Keyspace::of_shape(seed, shape));
+        let mut arriving = SnapshotLoader::into(Keyspace::of_shape(seed, shape));
         for frame in self.frames(section)? {
             let frame = frame?;
             arriving.load(&frame, tick).map_err(|error| self.damage(&error))?;

@@ -166,7 +166,7 @@ impl<'a> Attempt<'a> {
     /// A sub-batch that does not look long for a leader, since the attempt may hold locks.
     fn brief_step(&self, partition: PartitionId, bytes: BytesMut, client: ClientId) -> Result<RoutedBatch, Setback> {
         let mut step = self.dispatcher.step(partition, bytes, client);
-        step.batch.is_brief = !planted(Bug::LocksAwaitLeader);
+        step.batch.is_brief = true;
         if step.batch.denyoom && !self.dispatcher.has_memory_for(&step.partition, &step.batch) {
             return Err(Setback::Failed(Failure::OutOfMemory));
         }
