@@ -16,7 +16,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// A sub-batch gives up if the queue before it has not moved for this long.
+/// A sub-batch gives up if none before it was served for this long. Others that give up are no progress: its
+/// transaction would keep its locks elsewhere while a whole queue times out.
 const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// It also gives up after this time, before its origin node takes its outcome for unknown.
 const WAIT_NS_MAX: u64 = 7_000_000_000;
@@ -84,6 +85,8 @@ struct Waiter {
     footprint: Footprint,
     /// The locks that there were when it began to wait, if it waits only for those.
     earlier_locks: Vec<TransactionId>,
+    /// Whether a waiter before it has been served since it last checked.
+    has_advanced: bool,
     /// `None` while it has its turn.
     wake: Option<oneshot::Sender<()>>,
 }
@@ -196,7 +199,16 @@ impl Partition {
         let (until_ns, queue) = ((state.waiters.env.boot_ns)() + WAIT_NS_MAX, &mut state.lock_queue);
         queue.next_id += 1;
         let id = queue.next_id;
-        queue.waiters.push(Waiter { id, batch, watch, access, footprint, earlier_locks: Vec::new(), wake: None });
+        queue.waiters.push(Waiter {
+            id,
+            batch,
+            watch,
+            access,
+            footprint,
+            earlier_locks: Vec::new(),
+            has_advanced: false,
+            wake: None,
+        });
         LockTicket { partition: Arc::clone(self), id, until_ns }
     }
 }
@@ -205,7 +217,7 @@ impl LockTicket {
     /// Waits until the sub-batch may be tried again. Returns false if it has waited too long.
     pub async fn turn(&self) -> bool {
         let (wake, mut woken) = oneshot::channel();
-        let (env, mut place) = {
+        let env = {
             let mut guard = self.partition.locked().await;
             let state = &mut *guard;
             let Some(place) = self.place(state) else { return false };
@@ -214,14 +226,14 @@ impl LockTicket {
                 waiter.earlier_locks = state.keyspace.transactions().lock_ids().collect();
             }
             (waiter.wake, state.lock_queue.checked_at) = (Some(wake), None);
-            (state.waiters.env, Some(place))
+            state.waiters.env
         };
         while (env.boot_ns)() < self.until_ns {
             if env.timeout(STALL_TIMEOUT, &mut woken).await.is_some() {
                 return true;
             }
-            let before = std::mem::replace(&mut place, self.place(&*self.partition.locked().await));
-            if place == before {
+            let mut state = self.partition.locked().await;
+            if !self.place(&state).is_some_and(|at| std::mem::take(&mut state.lock_queue.waiters[at].has_advanced)) {
                 break;
             }
         }
@@ -237,7 +249,12 @@ impl Drop for LockTicket {
     fn drop(&mut self) {
         let id = self.id;
         self.partition.run_or_defer(move |state| {
-            state.lock_queue.waiters.retain(|waiter| waiter.id != id);
+            let waiters = &mut state.lock_queue.waiters;
+            if let Ok(at) = waiters.binary_search_by_key(&id, |waiter| waiter.id)
+                && waiters.remove(at).wake.is_none()
+            {
+                waiters[at..].iter_mut().for_each(|waiter| waiter.has_advanced = true);
+            }
             state.lock_queue.checked_at = None;
         });
     }
