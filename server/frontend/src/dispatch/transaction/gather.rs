@@ -139,6 +139,10 @@ impl Dispatcher {
             attempt.intent.waits = false;
             if round == 0 {
                 self.check_watches(request.watches, attempt.id).await?;
+                // Only its own partition may find that a key has expired: its clock may be behind, or the key watched.
+                if history.checks_expiry() && workspace.fix_time() >= Some(attempt.deadline) {
+                    return Err(Setback::Aborted);
+                }
             }
             (workspace, needs) = self.run_workspace(workspace, history).await?;
             if round == PREFETCH_ROUNDS && !history.prefetches && self.is_prefetch_small(workspace.first_database()) {

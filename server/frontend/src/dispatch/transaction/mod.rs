@@ -123,7 +123,7 @@ struct History {
 
 impl History {
     /// Whether the next attempt is aborted if a key expires under its locks. With skewed clocks, a key whose short TTL
-    /// is always renewed would abort every one.
+    /// is always renewed would abort every one, so later attempts go by the clock of each partition.
     fn checks_expiry(&self) -> bool {
         self.aborts < 3
     }

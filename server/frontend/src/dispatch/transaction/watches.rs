@@ -11,9 +11,8 @@ use larder_replication::partition::{Partition, Replies, Role, SubBatchOutcome};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// How often, and at which interval, a follower checks whether it has caught up with a lock. Together that is less than
-/// the timeout of a probe, and more than a heartbeat interval.
-const POLLS_MAX: u32 = 200;
+/// How often, and at which interval, a follower checks whether it has caught up with a lock.
+const POLLS_MAX: u32 = 500;
 const POLL_PAUSE: Duration = Duration::from_millis(1);
 
 impl Dispatcher {

@@ -166,7 +166,7 @@ pub(super) struct Workspace {
     pub run: Run,
     /// The time of the first run.
     tick: Option<Tick>,
-    /// The time by which all calls judge expiry: the latest among the partitions of the first round.
+    /// The time by which all calls judge expiry. Without it, each partition's own applies.
     now: Option<UnixMs>,
     clock_readings: Vec<Tick>,
     runs: u64,
@@ -201,6 +201,12 @@ impl Workspace {
 
     pub fn is_new(&self) -> bool {
         self.runs == 0
+    }
+
+    /// Makes the latest time of the partitions so far that of all calls, and returns it.
+    pub fn fix_time(&mut self) -> Option<UnixMs> {
+        self.now = self.conditions.values().map(|conditions| conditions.now).max();
+        self.now
     }
 
     /// Whether a key was fetched.
@@ -276,7 +282,6 @@ impl Workspace {
     /// thread.
     pub fn run(&mut self, tick: Tick, is_offloaded: bool) -> Option<Needs> {
         let tick = *self.tick.get_or_insert(tick);
-        self.now = self.now.or_else(|| self.conditions.values().map(|conditions| conditions.now).max());
         (self.run, self.runs) = (Run { is_offloaded, ..Run::default() }, self.runs + 1);
         // SCAN needs a region for each partition.
         let regions = if self.setup.is_exclusive { self.setup.partition_count } else { 1 };
@@ -444,7 +449,7 @@ impl Workspace {
         self.setup.is_node_wide && keys.iter().any(|(_, key)| !self.setup.partitions.contains(&self.partition_of(key)))
     }
 
-    /// Runs a call on the scratch keyspace, with the size thresholds of its first partition.
+    /// Runs a call on the scratch keyspace, under the earliest conditions of its partitions.
     pub fn execute(
         &mut self,
         context: &mut Context<'_>,
@@ -455,9 +460,10 @@ impl Workspace {
         let (Some(handler), true) = (spec.handler.data(), self.spend(cost::of(spec, args, context.keyspace))) else {
             return error("ERR the transaction starts again");
         };
-        let inner = Context { events, now: self.now.unwrap_or(context.now), ..context.for_script_call(seed) };
-        if let Some(conditions) = partitions.iter().find_map(|id| self.conditions.get(id)) {
+        let mut inner = Context { events, now: self.now.unwrap_or(context.now), ..context.for_script_call(seed) };
+        if let Some(conditions) = partitions.iter().filter_map(|id| self.conditions.get(id)).min_by_key(|it| it.now) {
             inner.keyspace.set_limits(conditions.limits);
+            inner.now = self.now.unwrap_or(conditions.now);
         }
         let mut out = ReplyBuffer::new(options.version);
         let ran = run_one(spec, handler, inner, args, &mut out, self.setup.bytes_max);
