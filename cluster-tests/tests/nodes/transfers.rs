@@ -271,3 +271,19 @@ fn a_crash_of_all_nodes_returns_to_a_checkpoint_with_whole_transactions() {
         restart(&mut cluster, &format!("{nodes} nodes"));
     }
 }
+
+#[test]
+fn overlapping_requests_for_checkpoints_stay_coordinated() {
+    let cluster = spread(2, &["--save", "3600 1"]);
+    let mut client = cluster[0].connect().unwrap();
+    fill(&mut client, 1000, 10_000);
+    assert_eq!(client.words("MSET a 1 b 2").unwrap().text(), "OK");
+    let replies = ["BGSAVE", "BGSAVE", "BGSAVE SCHEDULE"].map(|command| client.words(command).unwrap());
+    let accepted = replies.iter().filter(|reply| !matches!(reply, Value::Error(_))).count();
+    assert!(accepted >= 2, "{replies:?}");
+    wait_until("both nodes have written two", LIMIT, || {
+        let counts = coordinated(&cluster);
+        counts.iter().all(|count| *count >= Some(2)).then_some(()).ok_or(format!("{counts:?}"))
+    });
+    assert!((0..2).all(|node| !cluster[node].log().contains("coordinated=false")));
+}

@@ -25,7 +25,6 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use larder_base::ids::NodeNo;
 use larder_base::topology::HostPort;
-use larder_keyspace::transactions::TransactionId;
 use larder_metadata::DataDirError;
 use larder_metadata::{ClusterId, MetadataError, MetadataGroup, MetadataState, PeerRpc};
 use larder_peer::{ClusterSecret, PeerCertificates, Peers};
@@ -135,8 +134,8 @@ pub trait ForwardServer: Send + Sync + 'static {
 
     fn checkpointer(&self) -> &Arc<Checkpointer>;
 
-    /// Calls `open` while a transaction barrier holds in all partitions. Returns its id if it has held throughout.
-    fn with_barrier(&self, open: OpenAll) -> BoxFuture<'_, Option<TransactionId>>;
+    /// Calls `open` while a transaction barrier holds in all partitions. Returns whether it has held throughout.
+    fn with_barrier(&self, open: OpenAll) -> BoxFuture<'_, bool>;
 
     /// Called when the link to a node is lost: forgets what that node's connections watch.
     fn link_lost(&self, node: NodeNo);

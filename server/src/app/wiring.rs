@@ -23,7 +23,6 @@ use larder_engine::scripting::propagation;
 use larder_engine::tracking::watchdog;
 use larder_frontend::dispatch::Dispatcher;
 use larder_frontend::net::Cores;
-use larder_keyspace::transactions::TransactionId;
 use larder_keyspace::{HashSeed, Keyspace};
 use larder_replication::partition::SubBatchOutcome;
 use larder_replication::partition::maintenance::Maintenance;
@@ -189,7 +188,7 @@ impl ForwardServer for ForwardHandler {
         &self.1.checkpointer
     }
 
-    fn with_barrier(&self, open: OpenAll) -> BoxFuture<'_, Option<TransactionId>> {
+    fn with_barrier(&self, open: OpenAll) -> BoxFuture<'_, bool> {
         Box::pin(self.0.with_barrier(open))
     }
 

@@ -63,6 +63,13 @@ pub enum CheckpointUrgency {
     Last,
 }
 
+#[derive(Debug, Clone, Copy)]
+pub struct WrittenCheckpoint {
+    pub bytes: u64,
+    /// Whether all its replicas are those of one [`Cut`].
+    pub is_coordinated: bool,
+}
+
 /// The result of checkpointing one partition.
 enum SectionOutcome {
     /// Written, with this shape.
@@ -135,7 +142,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         }
     }
 
-    /// Writes a checkpoint of all replicas into `data_dir`, and returns its size. Those of `cut` are open already.
+    /// Writes a checkpoint of all replicas into `data_dir`. Those of `cut` are open already.
     /// Blocks, so it must not run on a core.
     pub fn save(
         &self,
@@ -143,7 +150,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         state: &MetadataState,
         urgency: CheckpointUrgency,
         mut cut: Option<Cut>,
-    ) -> Result<u64, CheckpointError> {
+    ) -> Result<WrittenCheckpoint, CheckpointError> {
         let path = data_dir.join(FILE_NAME);
         let cluster = state.cluster.as_ref().map(|cluster| cluster.id).unwrap_or_default();
         for attempt in 0..ATTEMPTS {
@@ -155,6 +162,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
             if urgency == CheckpointUrgency::Gentle {
                 writer.be_gentle();
             }
+            let cut_replicas = cut.as_ref().map(|cut| cut.replicas.len());
             let opened = match cut.take() {
                 Some(cut) => cut.replicas,
                 // Nothing changes during the last checkpoint.
@@ -172,7 +180,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
                 (section.partition, (section.position.generation, last.2))
             };
             let saved = writer.sections().iter().map(reach).collect();
-            let mut bytes = 0;
+            let (mut bytes, is_coordinated) = (0, cut_replicas == Some(writer.sections().len()));
             let finish = || {
                 bytes = writer.finish()?;
                 // Partitions that are not loaded yet must be read from the new file from now on.
@@ -194,7 +202,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
                 let last_number = (state.level < FeatureLevel::RESUMED_REPLICAS).then(|| *self.last_number.lock());
                 Marker { checkpoint, is_clean_shutdown: true, last_number, ..marker }.write(data_dir)?;
             }
-            return Ok(bytes);
+            return Ok(WrittenCheckpoint { bytes, is_coordinated });
         }
         let source = std::io::Error::other("keys were merged or split during every attempt");
         Err(CheckpointError::Io { path, source })

@@ -2,11 +2,11 @@
 
 mod coordination;
 
-use super::checkpoint::CheckpointUrgency;
+use super::checkpoint::{CheckpointUrgency, WrittenCheckpoint};
 use super::cut::Cut;
 use crate::node::ClusterNode;
 use crate::rpc::control::{ControlReply, ControlRequest};
-use coordination::{Coordination, PendingCut};
+use coordination::PendingCut;
 use futures::future::join_all;
 use larder_base::clock;
 use larder_base::clock::UnixMs;
@@ -38,11 +38,6 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long other nodes may take to complete a checkpoint, and to start one.
 const PEER_COMPLETE_TIMEOUT: Duration = Duration::from_secs(3600);
 const PEER_START_TIMEOUT: Duration = Duration::from_secs(5);
-/// Nodes reach a save point together. Each lets those with lower numbers go first, by this much each.
-const STAGGER: Duration = Duration::from_millis(200);
-/// How often a save point is postponed, and for how long, while the checkpoint cannot be coordinated.
-const POSTPONEMENTS_MAX: u32 = 6;
-const POSTPONEMENT_MS: u64 = 5_000;
 
 /// Decides when this node writes a checkpoint. One runs at a time.
 pub struct Checkpointer {
@@ -80,7 +75,11 @@ struct State {
     flushes_begun: u64,
     flushes_saved: u64,
     cut: Option<PendingCut>,
-    /// How often the current save point was postponed, and until when.
+    /// If the last checkpoint began with a cut, the result of [`Checkpointer::held_partitions`] then.
+    held_at_cut: Option<Vec<bool>>,
+    /// Whether a coordinated checkpoint waits for the running one.
+    is_scheduled: bool,
+    /// How often the current save point was postponed, and when last.
     postponed: (u32, UnixMs),
 }
 
@@ -102,6 +101,8 @@ impl Checkpointer {
             flushes_begun,
             flushes_saved,
             cut: None,
+            held_at_cut: None,
+            is_scheduled: false,
             postponed: (0, 0),
         });
         let (cluster, settings, node_stats) = (Arc::clone(cluster), Arc::clone(settings), Arc::clone(node_stats));
@@ -117,9 +118,18 @@ impl Checkpointer {
     /// command has changed.
     fn has_unsaved_entries(&self) -> bool {
         let (state, position) = (self.state.lock(), self.cluster.log_position());
+        if let Some(held) = state.held_at_cut.as_ref().filter(|_| !state.stats.has_failed) {
+            // The barrier itself has moved the logs.
+            return *held != self.held_partitions();
+        }
         // The position falls when a partition leaves this node. At first it is low, until the node has its replicas
         // again.
         if state.stats.count == 0 { position > state.changes.1 } else { position != state.changes.1 }
+    }
+
+    /// Whether this node has a replica of each partition.
+    fn held_partitions(&self) -> Vec<bool> {
+        self.cluster.routes().partitions().iter().map(|partition| partition.last_applied().is_some()).collect()
     }
 
     pub fn stats(&self) -> PersistenceStats {
@@ -157,6 +167,7 @@ impl Checkpointer {
         cut: Option<PendingCut>,
     ) -> Result<CheckpointResult, &'static str> {
         let (coverage, cut) = cut.map_or_else(|| (self.coverage(), None), |it| (it.coverage, Some(it.cut)));
+        let held_at_cut = cut.is_some().then(|| self.held_partitions());
         let before = {
             let mut state = self.state.lock();
             if state.stats.since_ms.is_some() {
@@ -164,7 +175,7 @@ impl Checkpointer {
             }
             state.tried_ms = clock::unix_ms();
             state.stats.since_ms = Some(state.tried_ms);
-            state.urgency = urgency;
+            (state.urgency, state.held_at_cut) = (urgency, held_at_cut);
             (state.flushes_begun, state.cut, state.postponed) = (coverage.flushes, None, (0, 0));
             self.cluster.replicas().set_aborts_checkpoint(false);
             coverage.counters
@@ -202,11 +213,11 @@ impl Checkpointer {
     }
 
     fn save(&self, before: (u64, u64), urgency: CheckpointUrgency, cut: Option<Cut>) -> Result<(), String> {
-        let (is_coordinated, begun_ns) = (cut.is_some(), clock::boot_ns());
+        let begun_ns = clock::boot_ns();
         let saved = self.cluster.replicas().save(&self.cluster.data_dir, &self.cluster.state(), urgency, cut);
         let seconds = (clock::boot_ns() - begun_ns) as f64 / 1e9;
         match saved {
-            Ok(bytes) => {
+            Ok(WrittenCheckpoint { bytes, is_coordinated }) => {
                 self.end(Some(bytes), before);
                 let (seconds, mib) = (format!("{seconds:.1}"), bytes >> 20);
                 tracing::info!(seconds, mib, coordinated = is_coordinated, "checkpoint written");
@@ -309,42 +320,11 @@ impl Checkpointer {
             }
             if is_awaited || is_flushed {
                 self.abort_throttled().await;
-            } else if stats.since_ms.is_some() || stats.changes > 0 && !self.saves_alone().await {
-                // Without changes no barrier is set, or its own entries would cause checkpoints for ever.
+            } else if stats.since_ms.is_some() || !self.saves_alone().await {
                 continue;
             }
             let _ = self.begin(if is_awaited { CheckpointUrgency::Fast } else { CheckpointUrgency::Gentle }, None);
         }
-    }
-
-    /// Tries to coordinate the checkpoint of a save point. Returns whether this node has to write it on its own.
-    async fn saves_alone(self: &Arc<Self>) -> bool {
-        if !self.may_tear() {
-            return true;
-        }
-        let (tried_ms, (postponements, until_ms)) = {
-            let state = self.state.lock();
-            (state.tried_ms, state.postponed)
-        };
-        let is_served = || self.state.lock().tried_ms != tried_ms;
-        if (1..=POSTPONEMENT_MS).contains(&until_ms.saturating_sub(clock::unix_ms())) {
-            return false;
-        }
-        let earlier = self.cluster.peers.connected().into_iter().filter(|no| *no < self.cluster.no()).count();
-        tokio::time::sleep(STAGGER * earlier as u32).await;
-        if is_served() {
-            return false;
-        }
-        match self.coordinate(false).await {
-            // Each node reports its own failure.
-            Coordination::Prepared(barrier) => _ = self.write_cuts(barrier, false, false).await,
-            Coordination::Failed | Coordination::Needless if is_served() => {}
-            Coordination::Failed if postponements < POSTPONEMENTS_MAX => {
-                self.state.lock().postponed = (postponements + 1, clock::unix_ms() + POSTPONEMENT_MS);
-            }
-            Coordination::Failed | Coordination::Needless => return true,
-        }
-        false
     }
 
     /// Writes the checkpoints that a client's FLUSHALL waits for. The write-ahead log has the command already, if there
@@ -419,16 +399,16 @@ impl Checkpointer {
     /// Serves SAVE or BGSAVE, also on all other nodes if `everywhere`. Returns false if the checkpoint was only queued.
     pub async fn serve(self: Arc<Self>, request: CheckpointRequest, everywhere: bool) -> Result<bool, String> {
         let wait = request == CheckpointRequest::Wait;
-        if everywhere && let Coordination::Prepared(barrier) = self.coordinate(true).await {
-            return self.write_cuts(barrier, true, wait).await.map(|()| true).map_err(|error| format!("ERR {error}"));
+        if everywhere && let Some(result) = self.serve_coordinated(request).await {
+            return result;
         }
         self.abort_throttled().await;
         let begun = match request {
             CheckpointRequest::Queue => self.queue(),
             _ => self.begin(CheckpointUrgency::Fast, None).map(Some),
-        };
+        }?;
         let here = async {
-            match begun? {
+            match begun {
                 Some(done) if wait => until_written(done).await.map(|()| true).map_err(|error| format!("ERR {error}")),
                 begun => Ok(begun.is_some()),
             }

@@ -48,6 +48,8 @@ pub enum CheckpointStep {
     Probe { is_urgent: bool },
     /// Opens the node's cut.
     Open { barrier: [u8; 20] },
+    /// Closes it, since the barrier or another node has failed.
+    Close { barrier: [u8; 20] },
     /// Writes it. With `wait`, the reply comes when the checkpoint is complete.
     Write { barrier: [u8; 20], is_urgent: bool, wait: bool },
 }
@@ -100,6 +102,9 @@ pub enum ControlReply {
     PeerStats(Box<PeerStats>),
     /// Answers [`CheckpointStep::Probe`].
     CheckpointState {
+        /// Whether it is writing a checkpoint, or has the cut for one.
+        is_saving: bool,
+        /// Whether a snapshot reader is in use.
         is_busy: bool,
         /// Whether the node has coordinated a distributed transaction since its start.
         has_transacted: bool,

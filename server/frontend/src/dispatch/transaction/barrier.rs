@@ -10,21 +10,20 @@ use larder_base::ids::{ClientId, PartitionId};
 use larder_base::planted::{Bug, planted};
 use larder_cluster::persistence::cut::OpenAll;
 use larder_engine::internal::transaction::Intent;
-use larder_keyspace::transactions::{LockMode, TransactionId};
+use larder_keyspace::transactions::LockMode;
 use std::collections::BTreeMap;
 
 impl Dispatcher {
-    /// Calls `open` while the barrier holds, and returns the barrier's id. `None` if it could not be set, or was lifted
-    /// early.
-    pub async fn with_barrier(&self, open: OpenAll) -> Option<TransactionId> {
+    /// Calls `open` while the barrier holds. Returns false if it could not be set, or was lifted early.
+    pub async fn with_barrier(&self, open: OpenAll) -> bool {
         let attempt = match self.set_barrier(false).await {
-            Err(Setback::Conflict(_)) => self.set_barrier(true).await.ok()?,
-            attempt => attempt.ok()?,
+            Err(Setback::Conflict(_)) => self.set_barrier(true).await,
+            attempt => attempt,
         };
-        let id = attempt.id;
-        open(id).await;
+        let Ok(attempt) = attempt else { return false };
+        open(attempt.id).await;
         // The commit proves that no lock was released in between.
-        attempt.commit(BTreeMap::new(), &[], ClientId::NONE).await.ok().map(|_| id)
+        attempt.commit(BTreeMap::new(), &[], ClientId::NONE).await.is_ok()
     }
 
     async fn set_barrier(&self, waits: bool) -> Result<Attempt<'_>, Setback> {
