@@ -80,6 +80,19 @@ fn a_script_discovers_ten_thousand_keys_at_once() {
 }
 
 #[test]
+fn a_loop_that_fails_on_nil_finds_its_keys_in_a_large_database() {
+    let node = Node::spread(&[]);
+    let mut wire = node.connect();
+    fill(&mut wire, "mset", 40_000, |number| format!("count{number} {number}"));
+    // More keys than a transaction may take rounds.
+    let sum = "local sum = 0 for i = 1, 10000 do sum = sum + redis.call('GET', 'count' .. i) end return sum";
+    assert_eq!(wire.eval(sum, &[]), "50005000");
+    let first_gap = "local i = 37000 while redis.call('EXISTS', 'count' .. i) == 1 do i = i + 1 end return i";
+    assert_eq!(wire.eval(first_gap, &[]), "40000");
+    assert_unlocked(&node);
+}
+
+#[test]
 fn a_script_follows_a_chain_of_keys() {
     let node = Node::spread(&[]);
     let mut wire = node.connect();

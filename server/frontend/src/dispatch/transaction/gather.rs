@@ -20,7 +20,7 @@ use larder_engine::internal::transaction::reads::{DRY_RUN, FETCH};
 use larder_engine::internal::transaction::{Intent, claims};
 use larder_engine::spec::key_positions::can_find_keys;
 use larder_keyspace::transactions::LockMode;
-use larder_replication::partition::{Partition, Replies, Role};
+use larder_replication::partition::{Replies, Role};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::sync::oneshot;
@@ -29,8 +29,10 @@ use tokio::sync::oneshot;
 pub(super) const CONFLICTS_MAX: u32 = 4;
 /// How often a transaction that only reads fetches its keys without locks.
 const UNLOCKED_ROUNDS_MAX: usize = 3;
-/// After this many rounds, a database is fetched whole if it has at most this many bytes in each partition.
+/// After this many rounds, a database is fetched whole if it has at most this many keys and bytes. All other
+/// clients wait for that.
 const PREFETCH_ROUNDS: usize = 128;
+const PREFETCH_KEYS_MAX: usize = 32 * 1024;
 const PREFETCH_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Longer programs are prepared, which reserves their memory, and not copied into the decision.
 const DECIDED_BYTES_MAX: usize = 64 * 1024;
@@ -174,12 +176,12 @@ impl Dispatcher {
 
     /// Judged by the replicas of this node.
     fn is_prefetch_small(&self, database: DatabaseNo) -> bool {
-        let bytes_in = |partition: &Partition| {
-            partition.enter().map_or(partition.memory_bytes(), |state| state.keyspace.bytes_of(database))
-        };
         let partitions = self.routes.partitions();
-        partitions.iter().any(|partition| partition.role() != Role::Absent)
-            && partitions.iter().all(|partition| bytes_in(partition) <= PREFETCH_BYTES_MAX)
+        let held = partitions.iter().filter_map(|partition| partition.enter()).filter(|it| it.role != Role::Absent);
+        let (count, keys, bytes) = held.fold((0, 0, 0), |(count, keys, bytes), state| {
+            (count + 1, keys + state.keyspace.len_of(database), bytes + state.keyspace.bytes_of(database))
+        });
+        keys * partitions.len() < PREFETCH_KEYS_MAX * count && bytes * partitions.len() < PREFETCH_BYTES_MAX * count
     }
 
     fn setup(&self, request: Request<'_>, history: &History) -> Setup {

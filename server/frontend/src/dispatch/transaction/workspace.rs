@@ -43,6 +43,8 @@ const GUESSING_COST_MAX: Cost = 20_000_000;
 const CALL_COST: Cost = 1000;
 /// A round costs about as much as fetching this many bytes. A large value is fetched once its rounds have cost more.
 const ROUND_BYTES: usize = 32 * 1024;
+/// After this many runs, a script is taken to loop over similar keys.
+const RUNS_BEFORE_EXTRAPOLATION: u64 = 8;
 /// The replies to this many calls of TIME are repeated in later runs.
 const CLOCK_READINGS_MAX: usize = 4096;
 
@@ -147,6 +149,8 @@ pub(super) struct Run {
     pub histories: BTreeMap<PartitionId, u64>,
     /// The last reply to each command on each large key.
     guesses: HashMap<(Name, u16), Bytes>,
+    /// The last reply to each command before the run lacked a key.
+    precedents: HashMap<u16, Bytes>,
     imported: HashSet<Name>,
     messages: Vec<PendingMessage>,
     replies: Replies,
@@ -577,7 +581,16 @@ impl Interceptor for Workspace {
             databases: context.databases,
             ..CommandOptions::default()
         };
-        let reply = self.call(context, Call { spec, options, args });
+        let lacking = self.run.needs.keys.len();
+        let mut reply = self.call(context, Call { spec, options, args });
+        // A loop that fails on nil would find one key in each run. With the reply for the key before, it goes on.
+        if self.runs > RUNS_BEFORE_EXTRAPOLATION {
+            if self.run.needs.keys.is_empty() {
+                self.run.precedents.insert(spec.id, reply.clone());
+            } else if self.run.needs.keys.len() > lacking {
+                reply = self.run.precedents.get(&spec.id).cloned().unwrap_or(reply);
+            }
+        }
         out.raw(&reply);
         RunOutcome { failed: reply.starts_with(b"-"), ..RunOutcome::default() }
     }
