@@ -14,6 +14,8 @@ use std::time::Duration;
 /// How often, and at which interval, a follower checks whether it has caught up with a lock.
 const POLLS_MAX: u32 = 500;
 const POLL_PAUSE: Duration = Duration::from_millis(1);
+/// A node that no longer leads has probably failed. If not, it learns of the lock with the next heartbeat.
+const DEPOSED_TIMEOUT: Duration = Duration::from_millis(150);
 
 impl Dispatcher {
     /// Checks that the watched keys, which the transaction `id` has locked, are unchanged. Locking removes the expired
@@ -24,10 +26,14 @@ impl Dispatcher {
                 WatchLocation::Local(watched) => Some(watched),
                 WatchLocation::Remote(node, along) => {
                     let question = ForwardKind::CheckWatch { session: watch.session, id };
-                    match self.probe(*node, watch.partition, question).await {
+                    let leads = self.routes.leader(watch.partition) == Some(*node);
+                    let probe = self.probe(*node, watch.partition, question);
+                    let answer =
+                        if leads { probe.await } else { self.env.timeout(DEPOSED_TIMEOUT, probe).await.flatten() };
+                    match answer {
                         Some(outcome @ (SubBatchOutcome::Applied(_) | SubBatchOutcome::Dirty)) => return outcome,
                         // A leader that is only slow must not make EXEC fail.
-                        None if along.is_none() && self.routes.leader(watch.partition) == Some(*node) => {
+                        None if along.is_none() && leads => {
                             return SubBatchOutcome::Uncertain;
                         }
                         _ => along.as_ref(),
