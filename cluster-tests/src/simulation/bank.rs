@@ -117,7 +117,8 @@ fn draw_transfer(counter: &str) -> Vec<Words> {
     commands.iter().map(|words| words.iter().map(|word| (*word).to_owned()).collect()).collect()
 }
 
-/// Runs one client until the bank closes or its connection fails. Unless it `transfers`, it only increments its counter.
+/// Runs one client until the bank closes or its connection fails.
+/// Unless it `transfers`, it only increments its counter.
 async fn work(
     cluster: Arc<Cluster>,
     node: Arc<Node>,
