@@ -9,120 +9,125 @@ use cluster_tests::simulation::Fault::{
 use cluster_tests::simulation::{Kind, runner};
 use larder_base::planted::Bug;
 
-/// Each bug, the kinds of faults that are used to find it (none means all), and the number of seeds within which it
-/// must be found.
+/// A search ends at its first finding, so a high limit costs nothing. Every change of the server changes the runs.
+const SEEDS_MAX: u64 = 4_500;
+
+/// Each bug, the kinds of faults that are used to find it (none means all), and the seed at which the search begins.
+/// Where a search has become slow, enter the seed that it prints.
 const TABLE: &[(Bug, &[Fault], u64)] = &[
-    (Bug::LeaseIgnoresSuspension, &[Suspend], 300),
-    (Bug::LeaseDuringTransfer, &[Transfer, CutOneWay, CutOff], 900),
-    (Bug::LeaseTooLong, &[CutOff], 900),
-    (Bug::FollowerReads, &[], 300),
-    (Bug::ApplyBeforeCommit, &[CutOff, CutOneWay], 300),
-    (Bug::AnswerBeforeQuorum, &[], 600),
-    (Bug::LostIsAnsweredOk, &[CutOff], 900),
-    (Bug::UncertainIsSentAgain, &[], 300),
-    (Bug::OutcomeIsGuessed, &[Crash, CutOff], 300),
-    (Bug::FenceIsForgotten, &[CutPair], 300),
-    (Bug::ReroutedOvertakes, &[], 300),
-    (Bug::PopBeforeQuorum, &[Crash, CutOff], 300),
-    (Bug::WatchIsCheckedTooEarly, &[], 300),
-    (Bug::WatchesDoNotFollow, &[Transfer], 900),
-    (Bug::ExecInParts, &[], 300),
-    (Bug::ReadsGoAhead, &[], 300),
-    (Bug::LastWaiterFirst, &[], 300),
-    (Bug::TimedOutWaiterIsServed, &[], 300),
-    (Bug::NullOvertakesAttempt, &[Slow], 300),
-    (Bug::EntryDiffersByReplica, &[], 300),
-    (Bug::RefusedVoteCounts, &[], 300),
-    (Bug::RestartReusesId, &[Crash], 300),
-    (Bug::SnapshotMissesPreImage, &[], 600),
-    (Bug::SnapshotOfAnotherInstant, &[], 600),
-    (Bug::SnapshotWithoutClock, &[Crash, ClockJump], 600),
-    (Bug::FollowerEvicts, &[], 300),
-    (Bug::DeadlineByOwnClock, &[], 300),
-    (Bug::ExpiredIsVisible, &[], 300),
-    (Bug::FastClockIsFollowed, &[ClockJump], 300),
-    (Bug::ReservedMemoryLeaks, &[], 300),
-    (Bug::RefusedIsRetriedAtOnce, &[Pause, CutOff], 300),
-    (Bug::ReadDoesNotTouch, &[], 300),
-    (Bug::UnreachableIsDead, &[], 600),
-    (Bug::SealIsForgotten, &[Crash, CrashTwo, Join], 300),
-    (Bug::LaggardSurvives, &[Crash, CrashTwo, Join], 300),
-    (Bug::EpochStandsStill, &[], 300),
-    (Bug::LostScriptStays, &[CutOff], 900),
-    (Bug::RollbackKeepsChanges, &[], 300),
-    (Bug::ScriptIsOvertaken, &[], 300),
-    (Bug::OldItemsAreTaken, &[CutOff, Pause], 2_400),
-    (Bug::SecondStopPermit, &[Stop], 300),
-    (Bug::AwayAtOnce, &[CutOff, Crash], 300),
-    (Bug::PlanIsForgotten, &[Crash, CrashTwo, Join], 300),
-    (Bug::LogCountsTooEarly, &[PowerCut], 300),
-    (Bug::DisksAreNotAsked, &[PowerCut, CrashTwo, CutOff, UnfinishedUpgrade], 300),
-    (Bug::LateDiskIsMissed, &[SuddenPowerCut, UnfinishedUpgrade], 300),
-    (Bug::OlderDiskWins, &[BadDisk, UnfinishedUpgrade], 300),
-    (Bug::SavedItemsAreTrusted, &[Crash, CutOff, FullDisk, UnfinishedUpgrade], 600),
-    (Bug::SoleSurvivorAcknowledges, &[CrashTwo], 300),
-    (Bug::ShutdownMarkerStays, &[FullStop, Reboot], 600),
-    (Bug::TailIsNotStored, &[FullStop], 600),
-    (Bug::TailIsApplied, &[Kill, CutOff], 600),
-    (Bug::UnsyncedLogIsTrusted, &[Reboot], 300),
-    (Bug::WitnessesAreIgnored, &[Rollback], 300),
-    (Bug::MissedChangesAreIgnored, &[], 300),
-    (Bug::LostLinkIsIgnored, &[], 300),
-    (Bug::ExpiryInvalidatesNothing, &[], 300),
-    (Bug::EvictionInvalidatesNothing, &[], 600),
-    (Bug::MissHidesWrite, &[], 300),
-    (Bug::OwnChangeHidesTheNext, &[], 300),
-    (Bug::SubscriptionsAreNotSent, &[], 300),
+    (Bug::LeaseIgnoresSuspension, &[Suspend], 0),
+    (Bug::LeaseDuringTransfer, &[Transfer, CutOneWay, CutOff], 0),
+    (Bug::LeaseTooLong, &[CutOff], 0),
+    (Bug::FollowerReads, &[], 0),
+    (Bug::ApplyBeforeCommit, &[CutOff, CutOneWay], 0),
+    (Bug::AnswerBeforeQuorum, &[], 0),
+    (Bug::LostIsAnsweredOk, &[CutOff], 0),
+    (Bug::UncertainIsSentAgain, &[], 0),
+    (Bug::OutcomeIsGuessed, &[Crash, CutOff], 0),
+    (Bug::FenceIsForgotten, &[CutPair], 0),
+    (Bug::ReroutedOvertakes, &[], 0),
+    (Bug::PopBeforeQuorum, &[Crash, CutOff], 0),
+    (Bug::WatchIsCheckedTooEarly, &[], 0),
+    (Bug::WatchesDoNotFollow, &[Transfer], 0),
+    (Bug::ExecInParts, &[], 0),
+    (Bug::ReadsGoAhead, &[], 0),
+    (Bug::LastWaiterFirst, &[], 0),
+    (Bug::TimedOutWaiterIsServed, &[], 0),
+    (Bug::NullOvertakesAttempt, &[Slow], 0),
+    (Bug::EntryDiffersByReplica, &[], 0),
+    (Bug::RefusedVoteCounts, &[], 0),
+    (Bug::RestartReusesId, &[Crash], 0),
+    (Bug::SnapshotMissesPreImage, &[], 0),
+    (Bug::SnapshotOfAnotherInstant, &[], 0),
+    (Bug::SnapshotWithoutClock, &[Crash, ClockJump], 0),
+    (Bug::FollowerEvicts, &[], 0),
+    (Bug::DeadlineByOwnClock, &[], 0),
+    (Bug::ExpiredIsVisible, &[], 0),
+    (Bug::FastClockIsFollowed, &[ClockJump], 0),
+    (Bug::ReservedMemoryLeaks, &[], 0),
+    (Bug::RefusedIsRetriedAtOnce, &[Pause, CutOff], 0),
+    (Bug::ReadDoesNotTouch, &[], 0),
+    (Bug::UnreachableIsDead, &[], 0),
+    (Bug::SealIsForgotten, &[Crash, CrashTwo, Join], 0),
+    (Bug::LaggardSurvives, &[Crash, CrashTwo, Join], 0),
+    (Bug::EpochStandsStill, &[], 0),
+    (Bug::LostScriptStays, &[CutOff], 0),
+    (Bug::RollbackKeepsChanges, &[], 0),
+    (Bug::ScriptIsOvertaken, &[], 0),
+    (Bug::OldItemsAreTaken, &[CutOff, Pause], 0),
+    (Bug::SecondStopPermit, &[Stop], 0),
+    (Bug::AwayAtOnce, &[CutOff, Crash], 0),
+    (Bug::PlanIsForgotten, &[Crash, CrashTwo, Join], 0),
+    (Bug::LogCountsTooEarly, &[PowerCut], 0),
+    (Bug::DisksAreNotAsked, &[PowerCut, CrashTwo, CutOff, UnfinishedUpgrade], 0),
+    (Bug::LateDiskIsMissed, &[SuddenPowerCut, UnfinishedUpgrade], 0),
+    (Bug::OlderDiskWins, &[BadDisk, UnfinishedUpgrade], 0),
+    (Bug::SavedItemsAreTrusted, &[Crash, CutOff, FullDisk, UnfinishedUpgrade], 0),
+    (Bug::SoleSurvivorAcknowledges, &[CrashTwo], 0),
+    (Bug::ShutdownMarkerStays, &[FullStop, Reboot], 0),
+    (Bug::TailIsNotStored, &[FullStop], 0),
+    (Bug::TailIsApplied, &[Kill, CutOff], 0),
+    (Bug::UnsyncedLogIsTrusted, &[Reboot], 0),
+    (Bug::WitnessesAreIgnored, &[Rollback], 0),
+    (Bug::MissedChangesAreIgnored, &[], 0),
+    (Bug::LostLinkIsIgnored, &[], 0),
+    (Bug::ExpiryInvalidatesNothing, &[], 0),
+    (Bug::EvictionInvalidatesNothing, &[], 0),
+    (Bug::MissHidesWrite, &[], 0),
+    (Bug::OwnChangeHidesTheNext, &[], 0),
+    (Bug::SubscriptionsAreNotSent, &[], 0),
 ];
 
 /// The same for bugs of distributed transactions, which runs with spread keys find.
 const SPREAD_TABLE: &[(Bug, &[Fault], u64)] = &[
-    (Bug::ResolveSetsNoFence, &[Pause], 300),
-    (Bug::LocksTimeOut, &[Pause], 300),
-    (Bug::DecisionIsForgottenEarly, &[Pause, CutOff], 300),
-    (Bug::UnansweredCommitIsAborted, &[NodeOutage], 300),
-    (Bug::OutcomesNeedReplica, &[NodeOutage], 300),
-    (Bug::LocksAwaitLeader, &[MajorityOutage], 100),
-    (Bug::RestartDropsTransactions, &[PlannedOutage], 100),
-    (Bug::CheckpointsIgnoreTransactions, &[TotalOutage], 100),
-    (Bug::ReadsPassLocks, &[], 100),
-    (Bug::MgetIsOnlyFannedOut, &[], 100),
-    (Bug::SnapshotDropsTransactions, &[], 100),
-    (Bug::WatchIgnoresLocks, &[], 100),
-    (Bug::ApplyNeedsMemory, &[FullMemory], 100),
+    (Bug::ResolveSetsNoFence, &[Pause], 0),
+    (Bug::LocksTimeOut, &[Pause], 0),
+    (Bug::DecisionIsForgottenEarly, &[NodeOutage], 0),
+    (Bug::OnlyLeaderKnowsOutcomes, &[NodeOutage], 0),
+    (Bug::ReadSetIsNotValidated, &[NodeOutage], 0),
+    (Bug::UnansweredCommitIsAborted, &[NodeOutage], 0),
+    (Bug::OutcomesNeedReplica, &[NodeOutage], 0),
+    (Bug::LocksAwaitLeader, &[MajorityOutage], 0),
+    (Bug::RestartDropsTransactions, &[PlannedOutage], 0),
+    (Bug::CheckpointsIgnoreTransactions, &[TotalOutage], 0),
+    (Bug::ReadsPassLocks, &[], 0),
+    (Bug::MgetIsOnlyFannedOut, &[], 0),
+    (Bug::SnapshotDropsTransactions, &[], 0),
+    (Bug::WatchIgnoresLocks, &[], 0),
+    (Bug::ApplyNeedsMemory, &[FullMemory], 0),
 ];
 
 /// Bugs that many seeds do not show.
 const RARE_TABLE: &[(Bug, &[Fault], u64)] = &[
-    (Bug::LeaseByCachedClock, &[Pause], 600),
-    (Bug::LeaseBeforeOwnEntry, &[Transfer, CutOff, Crash], 4_500),
-    (Bug::EmptiedAnswers, &[Pause], 600),
-    (Bug::DivergedSurvivorGoesOn, &[KillBesideScript], 600),
-    (Bug::UnsavedReplicasVote, &[SuddenPowerCut, FullDisk, UnfinishedUpgrade], 1_200),
+    (Bug::LeaseByCachedClock, &[Pause], 0),
+    (Bug::LeaseBeforeOwnEntry, &[Transfer, CutOff, Crash], 0),
+    (Bug::EmptiedAnswers, &[Pause], 0),
+    (Bug::DivergedSurvivorGoesOn, &[KillBesideScript], 0),
+    (Bug::UnsavedReplicasVote, &[SuddenPowerCut, FullDisk, UnfinishedUpgrade], 0),
 ];
 
-/// Bugs that only long histories show, and the number of seeds within which each must be found.
-const LONG_TABLE: &[(Bug, u64)] = &[(Bug::ReplicaBeginsUnderItsOldId, 300), (Bug::EndedReplicaBeginsAgain, 300)];
+/// Bugs that only long histories show, and the seed at which each search begins.
+const LONG_TABLE: &[(Bug, u64)] = &[(Bug::ReplicaBeginsUnderItsOldId, 0), (Bug::EndedReplicaBeginsAgain, 0)];
 
 type Row = (Bug, Kind<'static>, u64);
 
 fn short(table: &'static [(Bug, &[Fault], u64)]) -> impl Iterator<Item = Row> {
-    table.iter().map(|&(bug, faults, seeds_max)| (bug, Kind::Short(faults), seeds_max))
+    table.iter().map(|&(bug, faults, first_seed)| (bug, Kind::Short(faults), first_seed))
 }
 
 fn common() -> impl Iterator<Item = Row> {
-    short(TABLE).chain(SPREAD_TABLE.iter().map(|&(bug, faults, seeds_max)| (bug, Kind::Spread(faults), seeds_max)))
+    short(TABLE).chain(SPREAD_TABLE.iter().map(|&(bug, faults, first_seed)| (bug, Kind::Spread(faults), first_seed)))
 }
 
 fn rare() -> impl Iterator<Item = Row> {
-    short(RARE_TABLE).chain(LONG_TABLE.iter().map(|&(bug, seeds_max)| (bug, Kind::Long, seeds_max)))
+    short(RARE_TABLE).chain(LONG_TABLE.iter().map(|&(bug, first_seed)| (bug, Kind::Long, first_seed)))
 }
 
 fn find(rows: impl Iterator<Item = Row>) {
     let threads = std::thread::available_parallelism().map_or(2, usize::from);
     let mut missed = Vec::new();
-    for (bug, kind, seeds_max) in rows {
-        let report = runner::run(0..seeds_max, kind, threads, Some(bug), 1);
+    for (bug, kind, first_seed) in rows {
+        let report = runner::run(first_seed..first_seed + SEEDS_MAX, kind, threads, Some(bug), 1);
         match report.failed.first() {
             Some((seed, run)) => {
                 let violation = run.violation.as_ref().expect("it failed").to_string();

@@ -1,4 +1,4 @@
-//! Outages under contended transfers. Each strikes a settled cluster and is the only fault of its run, so more is
+//! Outages under contended transfers. Each strikes a settled cluster and overlaps no other fault, so more is
 //! promised than under arbitrary faults.
 
 use super::bank::Bank;
@@ -23,6 +23,9 @@ const OUTAGE_MS: u64 = 6_000;
 
 /// Clients of the other nodes get every reply, and soon.
 pub(super) async fn of_one_node(cluster: &Arc<Cluster>, (index, no, pid): (usize, NodeNo, Pid)) {
+    if below(2) == 0 {
+        restart_another(cluster, index).await;
+    }
     let (bank, kind) = (Bank::open(cluster).await, below(3));
     match kind {
         0 => cluster.kill(index),
@@ -33,12 +36,24 @@ pub(super) async fn of_one_node(cluster: &Arc<Cluster>, (index, no, pid): (usize
     record_fault(cluster, &what);
     sleep(ms(FAILOVER_MS)).await;
     bank.stop();
-    sleep(ms(LATENCY_MS_MAX)).await;
+    // A node that comes back late has given up on outcome recovery, and depends on RESOLVE.
+    sleep(ms(LATENCY_MS_MAX + below(OUTAGE_MS))).await;
     cluster.mend();
     for ledger in bank.audit(true).await.iter().filter(|ledger| ledger.node != no) {
         if ledger.first_error.is_some() || ledger.latency_ms_max > LATENCY_MS_MAX {
             cluster.network.judge.report("clients of healthy nodes are served", format!("{what}: {ledger:?}"));
         }
+    }
+}
+
+/// Leaves the cluster with replicas that have no record of earlier requests, as in a rolling restart.
+async fn restart_another(cluster: &Arc<Cluster>, spared: usize) {
+    let Some((index, no)) = cluster.running().into_iter().find(|(index, _)| *index != spared) else { return };
+    let count = cluster.running().len();
+    crash(cluster, index, no, ms(1));
+    sleep(ms(100)).await;
+    if !cluster.until_up(count).await {
+        cluster.network.judge.report("rebalancing terminates", format!("node {no} has not caught up"));
     }
 }
 

@@ -162,8 +162,6 @@ fn transfers_survive_a_killed_node_and_a_paused_one() {
         let status = cluster[0].connect().unwrap().words("LARDER STATUS").unwrap().text();
         if status.starts_with("healthy: 5 of 5") { Ok(()) } else { Err(status) }
     });
-    // A replica from a snapshot knows no earlier outcomes. If it led at once, -UNCERTAIN would be its right answer.
-    bank.progress(30);
     bank.failed.push(cluster[3].address());
     cluster[3].signal(Signal::STOP);
     bank.progress(10);

@@ -125,6 +125,10 @@ bugs! {
     LocksAwaitLeader: "locks-await-leader",
     /// A node without a replica does not recover the outcomes of its writes.
     OutcomesNeedReplica: "outcomes-need-replica",
+    /// A node without a replica asks no follower for an outcome that the leader has not recorded.
+    OnlyLeaderKnowsOutcomes: "only-leader-knows-outcomes",
+    /// COMMIT does not compare the values that were read without locks.
+    ReadSetIsNotValidated: "read-set-is-not-validated",
     /// A checkpoint is loaded without its locks, decisions and fences.
     RestartDropsTransactions: "restart-drops-transactions",
     /// Transactions go on while the nodes open their replicas for a checkpoint.

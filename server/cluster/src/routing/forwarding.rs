@@ -2,7 +2,9 @@
 //! connection's batch for one partition; it is forwarded to the partition's leader.
 
 use super::hang_detector;
-use super::routes::{Forward, ForwardKind, Forwarder, LeaderChange, OutcomeQuery, Reads, SnapshotStep};
+use super::routes::{
+    Forward, ForwardKind, Forwarder, LEADER_CHECK_PERIOD, LeaderChange, OutcomeQuery, Reads, SnapshotStep,
+};
 use crate::rpc::service;
 use bytes::{BufMut, Bytes, BytesMut};
 use larder_base::ids::{ClientId, NodeNo, PartitionId};
@@ -42,6 +44,7 @@ fn put_request(out: &mut BytesMut, request: &Forward) {
     out.put_u16_le(request.partition.0);
     let (kind, session) = match request.kind {
         ForwardKind::Outcome(query) => (11, query.request_id.client.0),
+        ForwardKind::FencedOutcome(request_id) => (17, request_id.client.0),
         // Version 0.1 does not know these four.
         ForwardKind::Fence { last, .. } => (10, last),
         ForwardKind::Run if request.request_id.is_some() => (7, request.client.0),
@@ -74,8 +77,10 @@ fn put_request(out: &mut BytesMut, request: &Forward) {
         out.put_u64_le(first);
         out.put_u64_le(last);
     }
-    if let ForwardKind::Fence { first, .. } = request.kind {
-        out.put_u64_le(first);
+    if let ForwardKind::Fence { first: number, .. } | ForwardKind::FencedOutcome(RequestId { number, .. }) =
+        request.kind
+    {
+        out.put_u64_le(number);
     }
     if let ForwardKind::Wait { timeout_ms, .. } | ForwardKind::ReplicaManager { timeout_ms, .. } = request.kind {
         out.put_u64_le(timeout_ms.unwrap_or(u64::MAX));
@@ -143,6 +148,7 @@ fn read_request(reader: &mut Reader) -> Result<Forward, Malformed> {
         14 => ForwardKind::IsActive { id: TransactionId::from_bytes(&reader.bytes()?).ok_or(Malformed)? },
         15 => ForwardKind::HasLease,
         16 => ForwardKind::WatchMore { session },
+        17 => ForwardKind::FencedOutcome(RequestId { client: ClientId(session), number: reader.u64()? }),
         20..=23 => {
             let steps = [SnapshotStep::Probe, SnapshotStep::OpenLocked, SnapshotStep::OpenMerged];
             let step = steps.get(usize::from(kind - 20)).copied().unwrap_or(SnapshotStep::Read(session));
@@ -339,6 +345,21 @@ impl ForwardLinks for Arc<Peers> {
     }
 }
 
+/// Resolves once another node leads or, if it `probes`, the node hangs. Nearly every request is answered sooner than
+/// either is checked, and pays only for one timer.
+async fn until_lost<L: ForwardLinks>(links: &L, to: NodeNo, changes: &[LeaderChange], probes: bool) {
+    let Some(LeaderChange { silent, .. }) = changes.first() else { return };
+    L::Runtime::sleep(LEADER_CHECK_PERIOD).await;
+    Box::pin(async {
+        tokio::select! {
+            biased;
+            () = LeaderChange::until_any_superseded::<L::Runtime>(changes) => {}
+            () = hang_detector::until_hung(links, to, silent, LEADER_CHECK_PERIOD), if probes => {}
+        }
+    })
+    .await;
+}
+
 impl<L: ForwardLinks> Forwarder for L {
     fn forward(
         &self,
@@ -353,14 +374,13 @@ impl<L: ForwardLinks> Forwarder for L {
             ForwardKind::Wait { .. } | ForwardKind::ReplicaManager { .. } | ForwardKind::Unwait { .. } => service::WAIT,
             _ => service::FORWARD,
         };
+        // Blocking commands may wait for hours in large numbers, and the leader probes their nodes itself.
+        let probes = !matches!(request.kind, ForwardKind::Wait { .. } | ForwardKind::ReplicaManager { .. });
         L::spawn(async move {
-            // Blocking commands may wait for hours in large numbers, and the leader probes their nodes itself.
-            let waits = matches!(request.kind, ForwardKind::Wait { .. } | ForwardKind::ReplicaManager { .. });
             let answer = tokio::select! {
                 biased;
                 answer = links.call(to, service, encode_request(&request), timeout) => answer,
-                () = leader_change.until_superseded::<L::Runtime>() => Err(CallError::Lost),
-                () = hang_detector::until_hung(&links, to, &leader_change.silent), if !waits => Err(CallError::Lost),
+                () = until_lost(&links, to, std::slice::from_ref(&leader_change), probes) => Err(CallError::Lost),
             };
             let _ = done.send(match answer {
                 Ok(body) => decode_outcome(body),
@@ -374,12 +394,10 @@ impl<L: ForwardLinks> Forwarder for L {
         let links = self.clone();
         L::spawn(async move {
             let Reads { requests, leader_changes, done } = reads;
-            let Some(LeaderChange { silent, .. }) = leader_changes.first() else { return };
             let answer = tokio::select! {
                 biased;
                 answer = links.call(to, service::READS, encode_requests(requests.iter()), timeout) => answer,
-                () = LeaderChange::until_any_superseded::<L::Runtime>(&leader_changes) => Err(CallError::Lost),
-                () = hang_detector::until_hung(&links, to, silent) => Err(CallError::Lost),
+                () = until_lost(&links, to, &leader_changes, true) => Err(CallError::Lost),
             };
             Reads::deliver(
                 done,

@@ -50,10 +50,15 @@ impl HungNodes {
     }
 }
 
-/// Resolves when a node is found to hang.
-pub(crate) async fn until_hung<L: ForwardLinks>(links: &L, node: NodeNo, silent: &Arc<HungNodes>) {
+/// Resolves when a node is found to hang. The request has `waited` already.
+pub(crate) async fn until_hung<L: ForwardLinks>(
+    links: &L,
+    node: NodeNo,
+    silent: &Arc<HungNodes>,
+    mut waited: Duration,
+) {
     loop {
-        L::Runtime::sleep(PATIENCE).await;
+        L::Runtime::sleep(PATIENCE.saturating_sub(std::mem::take(&mut waited))).await;
         if silent.has(node) {
             return;
         }

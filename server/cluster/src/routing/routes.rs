@@ -21,7 +21,7 @@ use tokio::sync::oneshot;
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval at which a pending request checks whether its target still leads the partition. A deposed leader has one to
 /// two intervals left to answer. A leader that transfers leadership answers its pending requests at once.
-const LEADER_CHECK_PERIOD: Duration = Duration::from_millis(250);
+pub(super) const LEADER_CHECK_PERIOD: Duration = Duration::from_millis(250);
 /// Longer than any node runs.
 const FOR_EVER: Duration = Duration::from_secs(20 * 365 * 86_400);
 
@@ -116,6 +116,8 @@ pub enum ForwardKind {
     },
     /// Like `Fence`, but the reply is the outcome of a shared request.
     Outcome(OutcomeQuery),
+    /// Ask any replica for that outcome. It refuses until it has applied the leader's fence.
+    FencedOutcome(RequestId),
     /// Run the commands if no key that `session` watches has changed, and forget what it watches.
     Exec {
         /// As in `Watch`.
@@ -181,19 +183,14 @@ impl LeaderChange {
     }
 
     /// Resolves when another node has taken over, and the old leader's grace period for answering has passed.
-    pub(crate) async fn until_superseded<RT: AsyncRuntime>(&self) {
-        Self::until_any_superseded::<RT>(std::slice::from_ref(self)).await;
-    }
-
-    /// Like [`LeaderChange::until_superseded`], for the first of several.
     pub(crate) async fn until_any_superseded<RT: AsyncRuntime>(all: &[Self]) {
         let mut seen = false;
         loop {
-            RT::sleep(LEADER_CHECK_PERIOD).await;
             match all.iter().any(Self::has_happened) {
                 true if seen => return,
                 now => seen = now,
             }
+            RT::sleep(LEADER_CHECK_PERIOD).await;
         }
     }
 }

@@ -66,6 +66,13 @@ impl RequestId {
         self.number & SHARED != 0
     }
 
+    /// The id that a leader logs once it has fenced this request. A replica that has recorded it has applied all
+    /// entries that may contain the request. It names no real node, so no fence covers it.
+    #[must_use]
+    pub fn fence_marker(self) -> Self {
+        Self { client: ClientId(!self.client.0), ..self }
+    }
+
     /// Its position among all requests of its node, shared or not.
     #[inline]
     pub fn sequence(self) -> u64 {

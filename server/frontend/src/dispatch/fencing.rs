@@ -99,8 +99,14 @@ impl Dispatcher {
     }
 }
 
-/// Installs a fence if the local replica leads, and reports the log position that it takes effect at.
-pub(super) async fn serve(partition: &Partition, fence: Fence, term_max: u64) -> SubBatchOutcome {
+/// Installs a fence if the local replica leads, and reports the log position that it takes effect at. `marker` is
+/// logged there.
+pub(super) async fn serve(
+    partition: &Partition,
+    fence: Fence,
+    marker: Option<RequestId>,
+    term_max: u64,
+) -> SubBatchOutcome {
     let standing = partition.read_or_summary(|state| (state.role, state.term), |summary| (summary.role, summary.term));
     if standing.0 != Role::Leader {
         return SubBatchOutcome::Refused(Refusal::NotLeader(None));
@@ -108,7 +114,10 @@ pub(super) async fn serve(partition: &Partition, fence: Fence, term_max: u64) ->
     partition.put_fence(fence).await;
     // Sub-batches that the proposer took earlier precede this empty one in the log. Later ones meet the fence.
     let mut encoded = BytesMut::new();
-    RequestId::UNTRACKED.encode(&mut encoded, Scope::Nothing, Answer::Follows);
+    // Speculative execution leaves out a leading request id that has no effects, so the marker comes second.
+    for request_id in [RequestId::UNTRACKED].into_iter().chain(marker) {
+        request_id.encode(&mut encoded, Scope::Nothing, Answer::Follows);
+    }
     let (done, outcome) = oneshot::channel();
     let encoded = encoded.freeze();
     partition.propose(SubBatch {

@@ -3,14 +3,18 @@
 //! ```text
 //! this node --request 7--> leader (killed)
 //! this node --outcome of 7?--> next leader: fences 7, commits an entry, looks 7 up in its recent outcomes
+//! this node --outcome of 7?--> followers, if the leader's record is too young, as after a restart or a snapshot
 //! ```
 
-use super::progress::LeaderPosition;
 use super::run::Submission;
 use super::{Dispatcher, fencing};
 use bytes::Bytes;
+use futures::FutureExt;
+use futures::future::select_ok;
 use larder_base::ids::NodeNo;
+use larder_base::planted::{Bug, planted};
 use larder_cluster::routing::routes::{Forward, ForwardKind, OutcomeQuery};
+use larder_engine::internal::request_id::RequestId;
 use larder_replication::partition::{
     Fence, OutcomeTracker, Partition, RecordedOutcome, RecoveredOutcome, Refusal, Replies, SubBatchOutcome,
 };
@@ -20,6 +24,8 @@ use std::time::Duration;
 const PAUSE: Duration = Duration::from_millis(20);
 /// A node that has no replica learns of a new leader late, and must then ask it. So it waits this much longer.
 const EXTRA_WAIT_NS: u64 = 1_000_000_000;
+/// How long followers get to apply the fence. They learn of its commit with the next heartbeat.
+const FOLLOWERS_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Dispatcher {
     /// Asks the leader for the final outcome of a shared request, which was sent at boot time `sent_ns`. Gives up a
@@ -28,16 +34,44 @@ impl Dispatcher {
         let until_ns = until_ns.max(self.now().boot_ns) + EXTRA_WAIT_NS;
         while let Some(left_ns) = until_ns.checked_sub(self.now().boot_ns) {
             let answer = self.env.timeout(Duration::from_nanos(left_ns), self.send_outcome_query(trace)).await;
-            match answer.flatten() {
-                Some(RecordedOutcome::Applied(replies)) => return RecoveredOutcome::Applied(replies),
-                Some(RecordedOutcome::AbsentFor(ns)) if spans(ns, self.now().boot_ns.saturating_sub(sent_ns)) => {
-                    return RecoveredOutcome::Lost;
-                }
-                Some(RecordedOutcome::AbsentFor(_)) => break,
+            match answer.flatten().map(|recorded| self.conclude(recorded, sent_ns)) {
+                Some(Some(outcome)) => return outcome,
+                Some(None) if planted(Bug::OnlyLeaderKnowsOutcomes) => break,
+                Some(None) => return self.query_replicas(trace, sent_ns).await.unwrap_or(RecoveredOutcome::Unknown),
                 None => (self.env.sleep)(PAUSE).await,
             }
         }
         RecoveredOutcome::Unknown
+    }
+
+    /// The outcome of a fenced request, if a record that has just arrived proves it.
+    fn conclude(&self, recorded: RecordedOutcome, sent_ns: u64) -> Option<RecoveredOutcome> {
+        match recorded {
+            RecordedOutcome::Applied(replies) => Some(RecoveredOutcome::Applied(replies)),
+            RecordedOutcome::AbsentFor(ns) => {
+                spans(ns, self.now().boot_ns.saturating_sub(sent_ns)).then_some(RecoveredOutcome::Lost)
+            }
+        }
+    }
+
+    /// Asks all other replicas about a request that the leader has fenced. The first proof counts.
+    async fn query_replicas(&self, trace: &OutcomeTracker, sent_ns: u64) -> Option<RecoveredOutcome> {
+        let (topology, partition) = (self.routes.topology(), trace.partition().id());
+        let ask = |node: NodeNo| async move {
+            loop {
+                let request = Forward::new(partition, ForwardKind::FencedOutcome(trace.request_id), Bytes::new(), 0);
+                if let Ok(SubBatchOutcome::Applied(replies)) = self.routes.forward(node, request).await {
+                    return decode(replies).and_then(|recorded| self.conclude(recorded, sent_ns)).ok_or(());
+                }
+                (self.env.sleep)(PAUSE).await;
+            }
+        };
+        let others = topology.owners.get(partition.index())?.replicas.iter().filter(|node| **node != topology.me);
+        let answers: Vec<_> = others.map(|node| ask(*node).boxed()).collect();
+        if answers.is_empty() {
+            return None;
+        }
+        self.env.timeout(FOLLOWERS_TIMEOUT, select_ok(answers)).await?.ok().map(|(outcome, _)| outcome)
     }
 
     /// `None` if no leader has answered.
@@ -66,14 +100,24 @@ fn spans(their_ns: u64, own_ns: u64) -> bool {
 
 /// Answers a query of node `from`, if the local replica leads.
 pub(super) async fn serve(partition: &Partition, from: NodeNo, query: OutcomeQuery, term_max: u64) -> SubBatchOutcome {
-    let fenced = fencing::serve(partition, Fence { node: from, first: query.first, last: query.last }, term_max).await;
-    let SubBatchOutcome::Applied(position) = &fenced else { return fenced };
-    match LeaderPosition::read(position) {
-        // The fence of an earlier term does not bind a later leader.
-        Some(LeaderPosition::At { term, .. }) if term >= u64::from(query.term) => {
+    // The fence of an earlier term does not bind a later leader.
+    if partition.read_or_summary(|state| state.term, |summary| summary.term) < u64::from(query.term) {
+        return SubBatchOutcome::Refused(Refusal::NotLeader(None));
+    }
+    let fence = Fence { node: from, first: query.first, last: query.last };
+    match fencing::serve(partition, fence, Some(query.request_id.fence_marker()), term_max).await {
+        SubBatchOutcome::Applied(_) => {
             SubBatchOutcome::Applied(encode(partition.recorded_outcome(query.request_id).await))
         }
-        _ => SubBatchOutcome::Refused(Refusal::NotLeader(None)),
+        failed => failed,
+    }
+}
+
+/// Answers from the local replica, if it has applied the request's fence.
+pub(super) async fn serve_fenced(partition: &Partition, request_id: RequestId) -> SubBatchOutcome {
+    match partition.fenced_outcome(request_id).await {
+        Some(recorded) => SubBatchOutcome::Applied(encode(recorded)),
+        None => SubBatchOutcome::Refused(Refusal::NoReplica),
     }
 }
 

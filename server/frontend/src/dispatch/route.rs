@@ -285,6 +285,9 @@ impl Dispatcher {
 
     /// [`Dispatcher::deliver`] for several batches concurrently.
     pub(crate) async fn deliver_all(&self, routed_batches: &[RoutedBatch], now: ClockReading) -> Vec<Delivery> {
+        if let [routed] = routed_batches {
+            return vec![self.deliver(routed, now).await];
+        }
         let sent = self.send_all(routed_batches, now);
         join_all(routed_batches.iter().zip(sent).map(|(routed, sent)| self.await_delivery(routed, sent, now))).await
     }
@@ -339,7 +342,7 @@ impl Dispatcher {
     }
 
     /// Waits for the outcome of an encoded batch that was sent, and routes it again while it is refused and time is
-    /// left.
+    /// left. The rare paths are boxed, since every forwarded batch copies this future.
     pub(super) async fn await_delivery(
         &self,
         routed: &RoutedBatch,
@@ -349,7 +352,7 @@ impl Dispatcher {
         let mut search = LeaderSearch::for_batch(now.boot_ns, routed);
         loop {
             if let Submission::Busy = sent {
-                let Ok(_turn) = self.turn(&routed.partition).await else {
+                let Ok(_turn) = Box::pin(self.turn(&routed.partition)).await else {
                     return Delivery::Applied(busy(routed.batch.count));
                 };
                 let now = self.now();
@@ -371,7 +374,7 @@ impl Dispatcher {
                 // With fewer replies than commands, the batch was executed but its results are lost.
                 SubBatchOutcome::Applied(_) => return Delivery::Failed(Failure::Uncertain),
                 SubBatchOutcome::Uncertain if routed.batch.writes && !planted(Bug::UncertainIsSentAgain) => {
-                    match self.recover_outcome(trace, |_| true).await {
+                    match Box::pin(self.recover_outcome(trace, |_| true)).await {
                         RecoveredOutcome::Applied(replies) if replies.len() == routed.batch.count as usize => {
                             return Delivery::Applied(replies);
                         }
@@ -395,13 +398,13 @@ impl Dispatcher {
                 };
             }
             if routed.batch.keyed && routed.partition.extent().is_in_transit() {
-                self.complete_merge_or_split().await;
+                Box::pin(self.complete_merge_or_split()).await;
             }
             if refusal != Refusal::Locked && !search.pause(self).await {
                 return Delivery::Failed(Failure::Down);
             }
             if planted(Bug::ReroutedOvertakes) && routed.batch.count > 1 {
-                return self.deliver_one_by_one(routed, true).await;
+                return Box::pin(self.deliver_one_by_one(routed, true)).await;
             }
             // The lease is checked against the clock as read here: the reading from before the wait is too old.
             sent = self.send(routed, hint, self.now());

@@ -420,7 +420,7 @@ impl Dispatcher {
                 Submission::Later(outcome) | Submission::Traced(outcome, _) => {
                     return outcome.await.unwrap_or(SubBatchOutcome::Uncertain);
                 }
-                Submission::Busy => match self.turn(partition).await {
+                Submission::Busy => match Box::pin(self.turn(partition)).await {
                     Ok(permit) => turn = permit,
                     Err(ScriptBusy) => return SubBatchOutcome::Applied(busy(batch.count)),
                 },

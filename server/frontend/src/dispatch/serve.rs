@@ -81,7 +81,7 @@ impl Dispatcher {
         outcomes
     }
 
-    /// Answers the requests about distributed transactions, which do not depend on who leads.
+    /// Answers the requests that do not depend on who leads.
     fn serve_question(&self, request: &Forward, from: NodeNo) -> Option<BoxFuture<'_, SubBatchOutcome>> {
         const UNKNOWN: SubBatchOutcome = SubBatchOutcome::Refused(Refusal::NoReplica);
         match request.kind {
@@ -90,6 +90,10 @@ impl Dispatcher {
                 Some(Box::pin(std::future::ready(outcome)))
             }
             ForwardKind::Snapshot { id, step } => Some(Box::pin(self.serve_snapshot(request.partition, id, step))),
+            ForwardKind::FencedOutcome(request_id) => {
+                let partition = self.routes.partitions().get(request.partition.index())?;
+                Some(Box::pin(outcome_query::serve_fenced(partition, request_id)))
+            }
             ForwardKind::HasLease => {
                 let partition = self.routes.partitions().get(request.partition.index());
                 let has_lease = partition.is_some_and(|partition| self.has_lease(partition));
@@ -145,31 +149,8 @@ impl Dispatcher {
         }
         let mut outcome = match kind {
             ForwardKind::Run => self.admit_and_run(&partition, &batch, None, now).await,
-            ForwardKind::Watch { session } => self.serve_watch(&partition, ((from, session), false), &batch).await,
-            ForwardKind::WatchMore { session } => self.serve_watch(&partition, ((from, session), true), &batch).await,
-            ForwardKind::Unwatch { session } => {
-                self.drop_remote_watch((from, session));
-                SubBatchOutcome::Applied(Replies::default())
-            }
-            ForwardKind::Wait { session, timeout_ms } => {
-                self.serve_wait(&partition, (from, session), &batch, timeout_ms).await
-            }
-            ForwardKind::ReplicaManager { session, replicas, timeout_ms } => {
-                self.serve_replicas(&partition, (from, session), replicas, timeout_ms).await
-            }
-            ForwardKind::Unwait { session } => {
-                self.end_remote_wait((from, session));
-                SubBatchOutcome::Applied(Replies::default())
-            }
-            ForwardKind::HasLease
-            | ForwardKind::IsActive { .. }
-            | ForwardKind::CheckWatch { .. }
-            | ForwardKind::Snapshot { .. } => SubBatchOutcome::Refused(Refusal::NoReplica),
-            ForwardKind::Exec { session } => self.serve_exec(&partition, (from, session), &batch, now).await,
-            ForwardKind::Outcome(query) => outcome_query::serve(&partition, from, query, batch.term_max).await,
-            ForwardKind::Fence { first, last } => {
-                fencing::serve(&partition, Fence { node: from, first, last }, batch.term_max).await
-            }
+            // Boxed, so that the future of the common request stays small.
+            _ => Box::pin(self.serve_other(&partition, kind, &batch, from, now)).await,
         };
         if batch.scripts || batch.writes && batch.keys.contains(&None) && has_message(&batch.bytes) {
             // The client's next PUBLISH leaves from its own node, and could overtake the messages published for it
@@ -186,6 +167,46 @@ impl Dispatcher {
             calls.iter().for_each(|(_, call)| self.node.clients().monitors.show(&*self.node, call));
         }
         outcome
+    }
+
+    /// Serves the requests about watches, waits and lost replies.
+    async fn serve_other(
+        self: &Arc<Self>,
+        partition: &Arc<Partition>,
+        kind: ForwardKind,
+        batch: &EncodedBatch,
+        from: NodeNo,
+        now: ClockReading,
+    ) -> SubBatchOutcome {
+        match kind {
+            ForwardKind::Watch { session } => self.serve_watch(partition, ((from, session), false), batch).await,
+            ForwardKind::WatchMore { session } => self.serve_watch(partition, ((from, session), true), batch).await,
+            ForwardKind::Unwatch { session } => {
+                self.drop_remote_watch((from, session));
+                SubBatchOutcome::Applied(Replies::default())
+            }
+            ForwardKind::Wait { session, timeout_ms } => {
+                self.serve_wait(partition, (from, session), batch, timeout_ms).await
+            }
+            ForwardKind::ReplicaManager { session, replicas, timeout_ms } => {
+                self.serve_replicas(partition, (from, session), replicas, timeout_ms).await
+            }
+            ForwardKind::Unwait { session } => {
+                self.end_remote_wait((from, session));
+                SubBatchOutcome::Applied(Replies::default())
+            }
+            ForwardKind::Run
+            | ForwardKind::HasLease
+            | ForwardKind::FencedOutcome(_)
+            | ForwardKind::IsActive { .. }
+            | ForwardKind::CheckWatch { .. }
+            | ForwardKind::Snapshot { .. } => SubBatchOutcome::Refused(Refusal::NoReplica),
+            ForwardKind::Exec { session } => self.serve_exec(partition, (from, session), batch, now).await,
+            ForwardKind::Outcome(query) => outcome_query::serve(partition, from, query, batch.term_max).await,
+            ForwardKind::Fence { first, last } => {
+                fencing::serve(partition, Fence { node: from, first, last }, None, batch.term_max).await
+            }
+        }
     }
 
     /// Whether CLIENT PAUSE for writes holds back an encoded batch.
@@ -237,7 +258,7 @@ impl Dispatcher {
             digests.extend(unknown_digest(scripts, command.spec, command.args).map(<[u8]>::to_vec));
         }
         for digest in digests {
-            propagation::find(&self.node, &digest).await;
+            Box::pin(propagation::find(&self.node, &digest)).await;
         }
     }
 

@@ -249,6 +249,13 @@ impl Partition {
     pub async fn recorded_outcome(&self, request_id: RequestId) -> RecordedOutcome {
         self.locked().await.tracked_requests.recent.find(request_id)
     }
+
+    /// The same, if that is final: the replica has applied the request's [fence](RequestId::fence_marker).
+    pub async fn fenced_outcome(&self, request_id: RequestId) -> Option<RecordedOutcome> {
+        let state = self.locked().await;
+        let recent = &state.tracked_requests.recent;
+        matches!(recent.find(request_id.fence_marker()), RecordedOutcome::Applied(_)).then(|| recent.find(request_id))
+    }
 }
 
 impl OutcomeTracker {
@@ -423,6 +430,18 @@ mod tests {
             drop(replica.lock().reset());
             assert!(matches!(replica.recorded_outcome(tracker.request_id).await, RecordedOutcome::AbsentFor(_)));
         }
+    }
+
+    #[tokio::test]
+    async fn a_follower_answers_only_behind_the_fence() {
+        let (replica, [applied, lost]) = (follower(), [1, 2].map(|number| request_id(number).shared()));
+        apply(&replica, &entry(1, 1, vec![sub_batch(applied, &[0])]), false);
+        assert!(replica.fenced_outcome(applied).await.is_none());
+        apply(&replica, &entry(2, 2, vec![sub_batch(applied.fence_marker(), &[])]), false);
+        assert!(matches!(replica.fenced_outcome(applied).await, Some(RecordedOutcome::Applied(it)) if it.len() == 1));
+        assert!(replica.fenced_outcome(lost).await.is_none(), "it may still come");
+        apply(&replica, &entry(3, 2, vec![sub_batch(lost.fence_marker(), &[])]), false);
+        assert!(matches!(replica.fenced_outcome(lost).await, Some(RecordedOutcome::AbsentFor(_))));
     }
 
     #[test]
