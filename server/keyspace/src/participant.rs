@@ -63,11 +63,23 @@ impl Keyspace {
 
     /// Encodes the value and the deadline at `key`, for [`Keyspace::import`]. `None` if there is no item.
     pub fn export(&self, key: &[u8]) -> Option<Vec<u8>> {
-        let item = self.peek(key, 0)?;
-        let mut out = vec![u8::from(!matches!(item.value, ValueRef::String(_)))];
+        self.export_prefix(key, usize::MAX)
+    }
+
+    /// [`Keyspace::export`], but a longer value is cut off after `value_bytes_max`. Equal on all replicas.
+    pub fn export_prefix(&self, key: &[u8], value_bytes_max: usize) -> Option<Vec<u8>> {
+        let (item, mut out) = (self.peek(key, 0)?, Vec::with_capacity(64));
+        out.push(u8::from(!matches!(item.value, ValueRef::String(_))));
         out.extend_from_slice(&item.deadline.unwrap_or(0).to_le_bytes());
-        encoding::encode(item.value, &mut out);
+        encoding::encode_part(item.value, &mut encoding::Position::default(), value_bytes_max, &mut out);
         Some(out)
+    }
+
+    /// When the item at `key`, or the first of its hash fields, expires or has expired.
+    pub fn first_deadline_of(&self, key: &[u8]) -> Option<UnixMs> {
+        let item = self.peek(key, 0)?;
+        let of_fields = if let ValueRef::Hash(hash) = item.value { hash.first_deadline() } else { None };
+        item.deadline.into_iter().chain(of_fields).min()
     }
 
     /// Stores an exported item in place of what is at `key`. `None`, with nothing done, if the bytes are malformed.

@@ -63,6 +63,7 @@ pub struct Conditions {
 
 impl Conditions {
     pub fn encode(&self, out: &mut Vec<u8>) {
+        out.reserve(size_of::<Self>());
         out.put_u64_le(self.now);
         self.limits.words().into_iter().for_each(|word| put_number(out, word.into()));
     }

@@ -172,6 +172,7 @@ pub fn encode_words<'a>(
     words: impl IntoIterator<Item = &'a [u8], IntoIter: Clone>,
 ) {
     let words = words.into_iter();
+    out.reserve(16 + words.clone().map(|word| word.len() + 5).sum::<usize>());
     encode(out, spec, options, Args::new(&[], &[]));
     // The last byte is the number of arguments.
     out.truncate(out.len() - 1);

@@ -129,7 +129,8 @@ pub(crate) fn part<'a>(
     (&rest[..fits], fits < rest.len())
 }
 
-fn encode_part(value: ValueRef<'_>, position: &mut Position, room: usize, out: &mut Vec<u8>) -> bool {
+/// Appends the fragment that [`part`] returns.
+pub(crate) fn encode_part(value: ValueRef<'_>, position: &mut Position, room: usize, out: &mut Vec<u8>) -> bool {
     let mut sink = Sink { out, room, skip: position.skip, taken: position.skip, is_cut: false };
     loop {
         let next = write(value, position.step, &mut sink);

@@ -1,6 +1,6 @@
 //! Claims: what a command may touch, and whether a distributed transaction has locked any of it.
 
-use super::{ABORT, APPLY, COMMIT, Intent, is_prepare, program, reads};
+use super::{ABORT, APPLY, COMMIT, Intent, READ_KEYS_AT, is_prepare, program, reads};
 use crate::exec::encoded_batch::BatchReader;
 use crate::internal::merge::MERGE_OR_SPLIT;
 use crate::internal::settle::SETTLE;
@@ -25,6 +25,7 @@ pub fn any(spec: &CommandSpec, args: Args<'_>, visit: &mut dyn FnMut(Claim<'_>) 
     if spec.id >= internal::FIRST_ID {
         let (program, first_key): (&[u8], _) = match spec.id {
             _ if is_prepare(spec) => (&args[3], 4),
+            id if id == COMMIT.id => (&[], READ_KEYS_AT.min(args.len())),
             id if id == reads::AWAIT.id => (&args[1], 2),
             id if id == reads::AGE.id => (&[], 1),
             id if id == SETTLE.id => (&[], 2),

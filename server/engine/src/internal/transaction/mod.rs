@@ -12,6 +12,7 @@
 
 pub mod claims;
 pub mod program;
+pub mod read_set;
 pub mod reads;
 pub mod store;
 
@@ -64,16 +65,20 @@ pub static PREPARE_GROWTH: CommandSpec = CommandSpec {
     ..PREPARE
 };
 
-/// COMMIT id [`Intent`] decision deadline. If the id is fenced or the deadline has come, this and the rest of the
-/// sub-batch get empty replies.
+/// COMMIT id [`Intent`] decision deadline [read-set key ...]. If the id is fenced, the deadline has come or the
+/// [read set](read_set) is outdated, this and the rest of the sub-batch get empty replies. With a read set, an APPLY
+/// must follow in the sub-batch.
 pub static COMMIT: CommandSpec = CommandSpec {
     name: "commit",
     id: 0xFF0C,
-    arity: Arity::Exactly(5),
+    arity: Arity::AtLeast(5),
     summary: "Record that a transaction commits.",
     handler: Handler::Write(commit),
     ..STEP
 };
+
+/// The position of the first key of a COMMIT.
+const READ_KEYS_AT: usize = 6;
 
 /// APPLY id program. It never waits for memory, or a full node could not unlock.
 pub static APPLY: CommandSpec = CommandSpec {
@@ -225,8 +230,21 @@ fn commit(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) ->
     let decision = transactions::read_decision(&mut ByteReader::new(&args[3]));
     let (Ok(id), Some(decision)) = (id_of(args), decision) else { return Err(CommandError::RolledBack) };
     let is_late = ByteReader::new(&args[4]).u64().is_none_or(|deadline| context.now >= deadline);
-    if is_late || !context.keyspace.transactions_mut().commit(id, decision) {
+    let keys = || args.iter().skip(READ_KEYS_AT);
+    let read = args.get(5).map(|read| read_set::validate(context.keyspace, read, keys()).zip(Intent::read(args)));
+    if is_late || read == Some(None) || !context.keyspace.transactions_mut().commit(id, decision) {
         return Err(CommandError::RolledBack);
+    }
+    if let Some((conditions, intent)) = read.flatten() {
+        // The APPLY has to run under the size thresholds that the coordinator has used.
+        context.keyspace.transactions_mut().begin(
+            id,
+            intent.commit_partition,
+            Conditions { now: context.now, ..conditions },
+        );
+        if context.is_answered() {
+            keys().for_each(|key| _ = context.keyspace.get(key, context.now, context.touch));
+        }
     }
     done(context, reply)
 }

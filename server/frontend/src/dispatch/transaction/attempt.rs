@@ -1,6 +1,6 @@
 //! One attempt of a distributed transaction: its locks, its commit, and what follows the commit.
 
-use super::{Setback, own_keys, reply_at};
+use super::{STEP_BYTES, Setback, own_keys, reply_at};
 use crate::dispatch::Dispatcher;
 use crate::dispatch::busy::is_busy;
 use crate::dispatch::route::{Delivery, Failure, RoutedBatch};
@@ -13,6 +13,7 @@ use larder_base::ids::{ClientId, DatabaseNo, PartitionId};
 use larder_base::planted::{Bug, planted};
 use larder_engine::CommandSpec;
 use larder_engine::exec::encoded_batch::{self, CommandOptions};
+use larder_engine::internal::transaction::read_set::ReadSet;
 use larder_engine::internal::transaction::reads::string_of;
 use larder_engine::internal::transaction::{
     ABORT, ABORTED, APPLY, COMMIT, FORGET, FORGOTTEN, Intent, PREPARE, PREPARE_GROWTH, RESOLVE, UNLOCKED, read_prepared,
@@ -47,6 +48,8 @@ pub(super) struct Attempt<'a> {
     is_in_doubt: bool,
     /// The time from which it may no longer commit, because a key that it has seen has expired.
     pub deadline: UnixMs,
+    /// What it has read in the commit partition without a lock, and whether its program there needs memory.
+    pub read_set: Option<(ReadSet, bool)>,
 }
 
 impl Drop for Attempt<'_> {
@@ -70,7 +73,15 @@ impl<'a> Attempt<'a> {
         let (node, number) = (dispatcher.routes.topology().me, coordinator.last_number.fetch_add(1, Relaxed) + 1);
         coordinator.active.lock().insert(number, u64::MAX);
         let id = TransactionId { node, incarnation: coordinator.incarnation, number };
-        Self { dispatcher, id, intent, locked: BTreeSet::new(), is_in_doubt: false, deadline: UnixMs::MAX }
+        Self {
+            dispatcher,
+            id,
+            intent,
+            locked: BTreeSet::new(),
+            is_in_doubt: false,
+            deadline: UnixMs::MAX,
+            read_set: None,
+        }
     }
 
     pub fn has_locks(&self) -> bool {
@@ -165,6 +176,8 @@ impl<'a> Attempt<'a> {
 
     /// A sub-batch that does not look long for a leader, since the attempt may hold locks.
     fn brief_step(&self, partition: PartitionId, bytes: BytesMut, client: ClientId) -> Result<RoutedBatch, Setback> {
+        // The locks of the connection's previous transaction would be a conflict.
+        self.dispatcher.flush_outbox(partition);
         let mut step = self.dispatcher.step(partition, bytes, client);
         step.batch.is_brief = true;
         if step.batch.denyoom && !self.dispatcher.has_memory_for(&step.partition, &step.batch) {
@@ -186,9 +199,10 @@ impl<'a> Attempt<'a> {
         let decision: Decision =
             others.map(|partition| (*partition, programs.remove(partition).unwrap_or_default())).collect();
         let forgotten = std::mem::take(&mut *dispatcher.coordinator.applied[at.index()].lock());
-        let own = self.locked.contains(&at).then(|| programs.remove(&at).unwrap_or_default());
-        let (commit_at, steps) = (usize::from(!forgotten.is_empty()), 1 + usize::from(own.is_some()));
-        let mut bytes = self.encode_commit(&forgotten, &decision, own.as_deref());
+        let own =
+            (self.locked.contains(&at) || self.read_set.is_some()).then(|| programs.remove(&at).unwrap_or_default());
+        let commit_at = usize::from(!forgotten.is_empty());
+        let (mut bytes, steps) = self.encode_commit(&forgotten, &decision, own.as_deref());
         bytes.extend_from_slice(commands);
         let traced = if planted(Bug::UnansweredCommitIsAborted) { ClientId::NONE } else { client };
         let result = match self.brief_step(at, bytes, traced) {
@@ -201,39 +215,40 @@ impl<'a> Attempt<'a> {
         let replies = result?.map(|all| (commit_at + steps..all.len()).map(|at| reply_at(&all, at)).collect());
         // Notifications and invalidations leave when a participant applies, and must not follow the client's reply.
         let notifies = dispatcher.partition(at).read_or_summary(|state| state.emits_events(), |_| true);
-        let applying = dispatcher.apply_everywhere(id, decision, if notifies { client } else { ClientId::NONE });
-        let this = dispatcher.this.clone();
-        let finishing = applying.map(move |is_applied| {
-            if let Some(this) = this.upgrade().filter(|_| is_applied) {
-                this.coordinator.applied[at.index()].lock().push(id);
-            }
-        });
-        if notifies || self.intent.mode == LockMode::Exclusive {
-            finishing.await;
-        } else {
-            dispatcher.detach(finishing.boxed());
+        if !notifies && self.intent.mode != LockMode::Exclusive {
+            dispatcher.apply_soon(id, at, decision);
+        } else if dispatcher.apply_everywhere(id, decision, if notifies { client } else { ClientId::NONE }).await {
+            dispatcher.coordinator.applied[at.index()].lock().push(id);
         }
         Ok(replies)
     }
 
-    fn encode_commit(&self, forgotten: &[TransactionId], decision: &Decision, own: Option<&[u8]>) -> BytesMut {
-        let (mut bytes, mut encoded, id) = (BytesMut::new(), Vec::new(), self.id.to_bytes());
-        let options = own_keys(DatabaseNo::FIRST);
+    /// Also returns the number of steps from the COMMIT on.
+    fn encode_commit(&self, forgotten: &[TransactionId], decision: &Decision, own: Option<&[u8]>) -> (BytesMut, usize) {
+        let (mut bytes, mut encoded) = (BytesMut::with_capacity(2 * STEP_BYTES), Vec::with_capacity(STEP_BYTES));
+        let (read_set, grows) = self.read_set.as_ref().map_or((None, false), |(read, grows)| (Some(read), *grows));
+        let options = own_keys(read_set.map_or(DatabaseNo::FIRST, |read| read.database));
         if !forgotten.is_empty() {
             encode_forget(&mut bytes, options, forgotten, true);
         }
         transactions::encode_decision(decision, &mut encoded);
         let intent = Intent { mode: LockMode::Keys, waits: self.intent.waits && own.is_none(), ..self.intent };
+        let (id, intent, deadline) = (self.id.to_bytes(), intent.to_bytes(), self.deadline.to_le_bytes());
+        let read = read_set.iter().flat_map(|read| [&read.encoded].into_iter().chain(&read.keys)).map(|word| &word[..]);
         encoded_batch::encode_words(
             &mut bytes,
             &COMMIT,
             options,
-            [&id[..], &intent.to_bytes(), &encoded, &self.deadline.to_le_bytes()],
+            [&id[..], &intent, &encoded, &deadline].into_iter().chain(read),
         );
+        if grows {
+            // APPLY never asks for memory, and no earlier PREPARE has done so here.
+            self.encode_prepare(&mut bytes, (options.database, true), b"", &[]);
+        }
         if let Some(program) = own {
             encoded_batch::encode_words(&mut bytes, &APPLY, options, [&id[..], program]);
         }
-        bytes
+        (bytes, 1 + usize::from(grows) + usize::from(own.is_some()))
     }
 
     /// Sends the sub-batch whose command at `commit_at` is the COMMIT. From now on the locks are released only if the
@@ -294,7 +309,7 @@ fn encode_forget(out: &mut BytesMut, options: CommandOptions, ids: &[Transaction
 }
 
 /// The options of a step that a partition executes wherever its keys are.
-fn no_keys() -> CommandOptions {
+pub(super) fn no_keys() -> CommandOptions {
     CommandOptions { scope: Scope::Nothing, ..CommandOptions::default() }
 }
 

@@ -6,7 +6,7 @@
 use super::attempt::Attempt;
 use super::validated_read::Read;
 use super::workspace::{Needs, Setup, Workspace};
-use super::{History, Name, Request, Setback, own_keys, reply_at};
+use super::{History, Name, Request, STEP_BYTES, Setback, own_keys, reply_at};
 use crate::dispatch::route::Failure;
 use crate::dispatch::{Dispatcher, key_positions};
 use bytes::{Bytes, BytesMut};
@@ -35,7 +35,7 @@ const PREFETCH_ROUNDS: usize = 128;
 const PREFETCH_KEYS_MAX: usize = 32 * 1024;
 const PREFETCH_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Longer programs are prepared, which reserves their memory, and not copied into the decision.
-const DECIDED_BYTES_MAX: usize = 64 * 1024;
+pub(super) const DECIDED_BYTES_MAX: usize = 64 * 1024;
 
 const TOO_LARGE: Setback = Setback::Failed(Failure::TooLarge);
 
@@ -68,17 +68,7 @@ impl Dispatcher {
         request: Request<'_>,
         history: &mut History,
     ) -> Result<(Replies, bool), Setback> {
-        if !std::mem::replace(&mut history.has_read, true) {
-            declare(request, history);
-            self.fetch_scripts(request.batch).await;
-            if !request.batch.writes
-                && request.watches.is_empty()
-                && let Some(replies) = self.gather_unlocked(request, history).await?
-            {
-                return Ok((replies, false));
-            }
-        }
-        match self.gather_locked(request, history).await {
+        match self.gather(request, history).await {
             // A script runs all the same, since it may be one that frees memory.
             Err(Setback::Failed(Failure::OutOfMemory)) if !request.batch.denyoom && !history.is_full => {
                 history.is_full = true;
@@ -86,6 +76,27 @@ impl Dispatcher {
             }
             result => result,
         }
+    }
+
+    async fn gather(&self, request: Request<'_>, history: &mut History) -> Result<(Replies, bool), Setback> {
+        if !std::mem::replace(&mut history.has_read, true) {
+            declare(request, history);
+            self.fetch_scripts(request.batch).await;
+            let unlocked = match request.batch.writes {
+                _ if !request.watches.is_empty() => None,
+                true => self.try_optimistic(request, history).await.transpose()?,
+                false => self.gather_unlocked(request, history).await?,
+            };
+            if let Some(replies) = unlocked {
+                return Ok((replies, request.batch.writes));
+            }
+        }
+        Box::pin(self.gather_locked(request, history)).await
+    }
+
+    pub(super) fn has_contended_key(&self, history: &History) -> bool {
+        let now_ns = self.now().boot_ns;
+        history.keys.iter().take(16).any(|(_, key)| self.coordinator.is_contended([key], now_ns))
     }
 
     /// Answers commands that only read from validated reads, if those suffice.
@@ -120,12 +131,10 @@ impl Dispatcher {
 
     async fn gather_locked(&self, request: Request<'_>, history: &mut History) -> Result<(Replies, bool), Setback> {
         let setup = self.setup(request, history);
-        let (writes, partitions, now_ns) = (request.batch.writes, setup.partitions.clone(), self.now().boot_ns);
-        let grows = request.batch.denyoom || request.batch.scripts && writes && !history.is_full;
+        let (writes, partitions, grows) = (request.batch.writes, setup.partitions.clone(), history.grows(request));
         let first = history.keys.first().map(|(_, key)| self.partition_of_key(key));
         let commit_partition = first.or(partitions.first().copied()).unwrap_or(PartitionId(0));
-        let is_contended = |(_, key): &Name| self.coordinator.is_contended([key], now_ns);
-        let waits = history.is_ordered || history.keys.iter().take(16).any(is_contended);
+        let waits = history.is_ordered || self.has_contended_key(history);
         let mode = if history.is_exclusive { LockMode::Exclusive } else { LockMode::Keys };
         let intent = Intent { commit_partition, waits, mode, writes };
         let (mut attempt, mut workspace) = (Attempt::begin(self, intent), Workspace::new(setup));
@@ -184,7 +193,7 @@ impl Dispatcher {
         keys * partitions.len() < PREFETCH_KEYS_MAX * count && bytes * partitions.len() < PREFETCH_BYTES_MAX * count
     }
 
-    fn setup(&self, request: Request<'_>, history: &History) -> Setup {
+    pub(super) fn setup(&self, request: Request<'_>, history: &History) -> Setup {
         let all = self.routes.partitions();
         let is_node_wide = request.port == PortKind::Cluster;
         let own = first_key(&request.batch.bytes);
@@ -227,7 +236,7 @@ impl Dispatcher {
     }
 
     /// Locks and fetches keys, and makes dry runs, in one round.
-    async fn supply(
+    pub(super) async fn supply(
         &self,
         attempt: &mut Attempt<'_>,
         workspace: &mut Workspace,
@@ -246,7 +255,7 @@ impl Dispatcher {
         }
         let (id, mut requests, mut prepares) = (attempt.id.to_bytes(), Vec::new(), Vec::new());
         for (partition, fetches) in &all {
-            let (mut bytes, mut count) = (BytesMut::new(), 0);
+            let (mut bytes, mut count) = (BytesMut::with_capacity(STEP_BYTES), 0);
             for ((database, _), keys) in fetches.iter().filter(|_| prepares_keys) {
                 let new: Vec<Bytes> = keys.iter().filter(|key| !workspace.has(*database, key)).cloned().collect();
                 if !new.is_empty() {

@@ -16,6 +16,8 @@ mod barrier;
 mod blocking;
 mod decompose;
 mod gather;
+mod optimistic;
+mod outbox;
 mod probes;
 mod recovery;
 mod snapshot;
@@ -60,6 +62,9 @@ const CONTENDED_BUCKETS: usize = 2048;
 /// Of a transaction's keys in a partition, only the first few are marked or looked up.
 const CONTENDED_KEYS: usize = 4;
 
+/// The capacity for a sub-batch of steps on a few short keys.
+const STEP_BYTES: usize = 256;
+
 /// A key with its database.
 pub(crate) type Name = (DatabaseNo, Bytes);
 
@@ -92,6 +97,8 @@ enum Setback {
     Aborted,
     /// It has to begin again with more locks.
     Restart,
+    /// A key that it has read without a lock has changed.
+    Outdated,
     /// A watched key has changed.
     Dirty,
     /// A script keeps a partition busy.
@@ -127,6 +134,11 @@ impl History {
     fn checks_expiry(&self) -> bool {
         self.aborts < 3
     }
+
+    /// Whether the next attempt needs memory.
+    fn grows(&self, Request { batch, .. }: Request<'_>) -> bool {
+        batch.denyoom || batch.scripts && batch.writes && !self.is_full
+    }
 }
 
 /// The state that the transactions of a node share.
@@ -139,6 +151,10 @@ pub(super) struct Coordinator {
     applied: Vec<Mutex<Vec<TransactionId>>>,
     /// By the hash of a key, the boot time until which a conflict counts.
     contended: Vec<AtomicU64>,
+    /// For each partition, the APPLY steps that are about to be sent.
+    outboxes: Vec<Mutex<outbox::Outbox>>,
+    /// By the hash of a script or command.
+    backoffs: Vec<optimistic::Backoff>,
     hash_seed: HashSeed,
     /// The nodes with an overdue [probe](probes).
     silent: Mutex<BTreeSet<NodeNo>>,
@@ -152,6 +168,8 @@ impl Coordinator {
             active: Mutex::default(),
             applied: partitions.iter().map(|_| Mutex::default()).collect(),
             contended: (0..CONTENDED_BUCKETS).map(|_| AtomicU64::new(0)).collect(),
+            outboxes: partitions.iter().map(|_| Mutex::default()).collect(),
+            backoffs: std::iter::repeat_with(Default::default).take(optimistic::KINDS).collect(),
             hash_seed: partitions[0].seed(),
             silent: Mutex::default(),
         }
@@ -211,7 +229,7 @@ impl Dispatcher {
                 }
                 let result = match &split {
                     Some(split) => self.run_split(split, request, &mut history).await,
-                    None => self.run_gathered(request, &mut history).await,
+                    None => Box::pin(self.run_gathered(request, &mut history)).await,
                 };
                 let setback = match result {
                     Ok((replies, has_locked)) => {

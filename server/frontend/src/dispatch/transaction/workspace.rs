@@ -19,6 +19,7 @@ use larder_engine::exec::encoded_batch::{BatchReader, CommandOptions, Confinemen
 use larder_engine::exec::events::KeyEvent;
 use larder_engine::exec::run::{Interceptor, RunOutcome, run_one};
 use larder_engine::internal::transaction::program::Step;
+use larder_engine::internal::transaction::read_set::ReadSet;
 use larder_engine::internal::transaction::reads::string_of;
 use larder_engine::internal::transaction::{claims, store};
 use larder_engine::pubsub::transactional::{PendingMessage, is_message};
@@ -245,6 +246,14 @@ impl Workspace {
         }
         self.bytes += reply.len();
         (self.bytes <= self.setup.bytes_max && self.items.len() <= TRANSACTION_KEYS_MAX).then_some(())
+    }
+
+    /// Takes values that were read from the local replica.
+    pub fn absorb_read_set(&mut self, partition: PartitionId, read_set: &ReadSet) {
+        self.conditions.insert(partition, read_set.conditions);
+        for (key, exported) in read_set.items() {
+            self.items.insert((read_set.database, key.clone()), exported.map_or(Item::Absent, Item::Exported));
+        }
     }
 
     /// The program whose dry run answers the last run's [calls](Needs::calls) in a partition.
