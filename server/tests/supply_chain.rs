@@ -6,10 +6,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// The only files that may contain `unsafe`: see CONTRIBUTING.md, "Style".
-const UNSAFE: [&str; 6] = [
+const UNSAFE: [&str; 7] = [
     "server/keyspace/src/memory/allocator.rs",
     "server/keyspace/src/memory/area.rs",
     "server/keyspace/src/memory/prefetch.rs",
+    "server/keyspace/src/memory/thread_cache.rs",
     "server/lua/src/stack.rs",
     "server/lua/src/stack/guards.rs",
     "server/lua/src/stack/tests.rs",

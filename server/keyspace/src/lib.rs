@@ -231,7 +231,7 @@ pub use databases::DatabaseStats;
 pub use edits::{DetachedCollection, ExpiryOutcome, WrongKind};
 pub use extent::{Extent, KeyspaceShape, Scope};
 pub use frequency::LfuParameters;
-pub use memory::{Allocator, configure_allocator, release_freed_memory};
+pub use memory::{Allocator, ThreadCache, configure_allocator, release_freed_memory};
 pub use policies::{EvictionGroup, Policies};
 use recency::AccessTracking;
 pub use regions::Keyspace;

@@ -1,6 +1,8 @@
 //! One single-threaded runtime per core. A task stays on the runtime that it was spawned on.
 
 use super::core_balancer::CoreBalancer;
+use larder_base::clock::until_timer_tick;
+use larder_keyspace::ThreadCache;
 use std::io;
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
@@ -10,6 +12,8 @@ use tokio::sync::oneshot;
 
 /// How long the tasks of a core may take to end.
 const STOP_TIMEOUT: Duration = Duration::from_millis(200);
+/// How often a core returns its cached blocks to the allocator.
+const FLUSH_PERIOD: Duration = Duration::from_secs(1);
 
 /// The threads that serve connections and drive Raft groups.
 pub struct Cores {
@@ -40,6 +44,13 @@ impl Cores {
         let (started, starting) = mpsc::channel();
         let thread = std::thread::Builder::new().name(format!("core-{number}")).spawn(move || {
             let _ = started.send(larder_base::os::thread_id());
+            let _cache = ThreadCache::enable();
+            runtime.spawn(async {
+                loop {
+                    tokio::time::sleep(until_timer_tick(FLUSH_PERIOD)).await;
+                    ThreadCache::flush();
+                }
+            });
             let _ = runtime.block_on(stopped);
             runtime.shutdown_timeout(STOP_TIMEOUT);
         })?;

@@ -1,5 +1,6 @@
 //! The allocator, its settings, and returning its free memory to the system.
 
+use super::thread_cache::{SizeClass, ThreadCache};
 use libmimalloc_sys::{mi_option_set, mi_option_t, mi_option_use_numa_nodes};
 use mimalloc::MiMalloc;
 use std::alloc::{GlobalAlloc, Layout};
@@ -16,6 +17,11 @@ const MAPPED_ALIGN_MAX: usize = 4096;
 #[inline]
 fn is_mapped(size: usize, align: usize) -> bool {
     size >= MAPPED_BYTES_MIN && align <= MAPPED_ALIGN_MAX
+}
+
+#[inline]
+pub(super) fn is_naturally_aligned(layout: Layout) -> bool {
+    layout.align() <= ALIGNED_BYTES.min(layout.size())
 }
 
 /// An allocator that maps each block separately. Blocks grow without copying, and return to the OS when freed.
@@ -63,17 +69,20 @@ unsafe impl GlobalAlloc for Mapped {
 }
 
 /// The global allocator: mimalloc, with an explicit alignment only where its natural one may be too small. Aligned
-/// allocation is slower, and Lua specifies an alignment for every object.
+/// allocation is slower, and Lua specifies an alignment for every object. Small blocks pass a [`ThreadCache`].
 pub struct Allocator;
 
 #[expect(unsafe_code, reason = "an allocator deals in raw addresses")]
-// SAFETY: the layout of a block says which of the two allocators it comes from, and both align it as the layout says.
+// SAFETY: the layout of a block says which allocator it comes from, and each aligns it as the layout says.
 unsafe impl GlobalAlloc for Allocator {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        if let Some(class) = SizeClass::of(layout) {
+            return class.allocate();
+        }
         // SAFETY: any size may be asked for.
         unsafe {
-            match layout.align() <= ALIGNED_BYTES.min(layout.size()) {
+            match is_naturally_aligned(layout) {
                 _ if is_mapped(layout.size(), layout.align()) => Mapped.alloc(layout),
                 true => libmimalloc_sys::mi_malloc(layout.size()).cast(),
                 false => MiMalloc.alloc(layout),
@@ -87,6 +96,13 @@ unsafe impl GlobalAlloc for Allocator {
         unsafe {
             match is_mapped(layout.size(), layout.align()) {
                 true => Mapped.alloc_zeroed(layout),
+                false if SizeClass::of(layout).is_some() => {
+                    let block = self.alloc(layout);
+                    if !block.is_null() {
+                        block.write_bytes(0, layout.size());
+                    }
+                    block
+                }
                 false => MiMalloc.alloc_zeroed(layout),
             }
         }
@@ -96,9 +112,10 @@ unsafe impl GlobalAlloc for Allocator {
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
         // SAFETY: mimalloc frees a block regardless of which of its functions allocated it.
         unsafe {
-            match is_mapped(layout.size(), layout.align()) {
-                true => Mapped.dealloc(block, layout),
-                false => MiMalloc.dealloc(block, layout),
+            match SizeClass::of(layout) {
+                Some(class) => class.free(block),
+                None if is_mapped(layout.size(), layout.align()) => Mapped.dealloc(block, layout),
+                None => MiMalloc.dealloc(block, layout),
             }
         }
     }
@@ -108,11 +125,14 @@ unsafe impl GlobalAlloc for Allocator {
         // SAFETY: the caller guarantees that the new size forms a valid layout. A block that changes allocator is
         // copied up to the smaller of the two sizes.
         unsafe {
-            match (is_mapped(layout.size(), layout.align()), is_mapped(size, layout.align())) {
-                (false, false) => MiMalloc.realloc(block, layout, size),
-                (true, true) => Mapped.realloc(block, layout, size),
-                (false, true) | (true, false) => {
-                    let moved = self.alloc(Layout::from_size_align_unchecked(size, layout.align()));
+            let resized = Layout::from_size_align_unchecked(size, layout.align());
+            let classes = (SizeClass::of(layout), SizeClass::of(resized));
+            match (classes, is_mapped(layout.size(), layout.align()), is_mapped(size, layout.align())) {
+                ((Some(before), Some(after)), ..) if before == after => block,
+                ((None, None), false, false) => MiMalloc.realloc(block, layout, size),
+                (_, true, true) => Mapped.realloc(block, layout, size),
+                _ => {
+                    let moved = self.alloc(resized);
                     if !moved.is_null() {
                         moved.copy_from_nonoverlapping(block, layout.size().min(size));
                         self.dealloc(block, layout);
@@ -177,6 +197,7 @@ pub fn release_freed_memory() {
 /// Frees the empty pages that the allocator caches for this thread.
 #[expect(unsafe_code, reason = "the allocator's function has no safe binding")]
 pub(crate) fn release_unused() {
+    ThreadCache::flush();
     // SAFETY: as above.
     unsafe { libmimalloc_sys::mi_collect(false) }
 }

@@ -6,7 +6,9 @@
 mod allocator;
 mod area;
 pub(crate) mod prefetch;
+mod thread_cache;
 
 pub(crate) use allocator::release_unused;
 pub use allocator::{Allocator, configure_allocator, release_freed_memory};
 pub(crate) use area::{Area, HUGE_BYTES};
+pub use thread_cache::ThreadCache;
