@@ -347,6 +347,7 @@ impl Dispatcher {
             }
             return self.run_offloaded(partition, guard, batch, now, seed);
         }
+        let propose = if guard.may_apply_lazily(&batch.bytes) { Partition::propose_lazily } else { Partition::propose };
         drop(guard);
         let (done, outcome) = oneshot::channel();
         // An entry that moves keys contains nothing else. The proposer ensures that for sub-batches with a watch, so
@@ -355,7 +356,7 @@ impl Dispatcher {
             watched.map(|watched| watched.token.clone()).or_else(|| batch.ordered_epoch.map(|_| Arc::default()));
         let (client, term_max, grows, scripts) = (batch.client, batch.term_max, batch.denyoom, batch.scripts);
         let (encoded, count) = (batch.bytes.clone(), batch.count);
-        partition.propose(SubBatch { encoded, count, grows, scripts, watch, client, term_max, done });
+        propose(partition, SubBatch { encoded, count, grows, scripts, watch, client, term_max, done });
         Submission::Later(outcome)
     }
 

@@ -478,6 +478,19 @@ impl Partition {
         }
     }
 
+    /// Like [`Partition::propose`], for a sub-batch that [may wait](PartitionState::may_apply_lazily).
+    pub fn propose_lazily(&self, sub_batch: SubBatch) {
+        match &*self.proposals.read() {
+            Some(proposals) => proposals.push_lazy(sub_batch),
+            None => drop(sub_batch.done.send(SubBatchOutcome::Refused(Refusal::NoReplica))),
+        }
+    }
+
+    /// Has lazy sub-batches proposed now.
+    pub(super) fn hurry(&self) {
+        self.proposals.read().iter().for_each(|proposals| proposals.hurry());
+    }
+
     /// Like [`Partition::propose`], but ahead of the sub-batches that wait: for mutations that free memory.
     pub(super) fn propose_first(&self, sub_batch: SubBatch) {
         match &*self.proposals.read() {

@@ -7,6 +7,7 @@
 use super::{Partition, PartitionState, Role};
 use bytes::Bytes;
 use larder_engine::exec::encoded_batch::BatchReader;
+use larder_engine::internal::transaction;
 use larder_engine::internal::transaction::claims::{self, Access, Claim};
 use larder_keyspace::transactions::{LockMode, TransactionId};
 use larder_keyspace::{HashSeed, Keyspace, WatchToken};
@@ -159,6 +160,18 @@ impl PartitionState {
         (check.is_local || check.waits) && is_locked(&self.keyspace, batch, watch)
     }
 
+    /// Whether a sub-batch only applies transactions for which no client waits, so that it needs no entry of its own.
+    #[inline]
+    pub fn may_apply_lazily(&self, batch: &[u8]) -> bool {
+        let locks = self.keyspace.transactions();
+        locks.has_locks()
+            && !locks.is_exclusive()
+            && !self.emits_events()
+            && self.lock_queue.waiters.is_empty()
+            && self.waiters.len() == 0
+            && transaction::only_applies(batch)
+    }
+
     /// Wakes the sub-batches that may run. Called before the partition's lock is released.
     #[inline]
     pub(super) fn give_turns(&mut self) {
@@ -209,6 +222,8 @@ impl Partition {
             has_advanced: false,
             wake: None,
         });
+        drop(state);
+        self.hurry();
         LockTicket { partition: Arc::clone(self), id, until_ns }
     }
 }

@@ -10,6 +10,12 @@ pub(crate) trait Proposals: Send + Sync {
     /// Takes a sub-batch that goes ahead of the others.
     fn push_first(&self, sub_batch: SubBatch);
 
+    /// Takes a sub-batch that may wait briefly for another one, to share its entry. It goes ahead of that one.
+    fn push_lazy(&self, sub_batch: SubBatch);
+
+    /// Ends the wait of lazy sub-batches.
+    fn hurry(&self);
+
     /// Refuses all waiting and future sub-batches.
     fn close(&self);
 }

@@ -17,6 +17,8 @@ pub struct Inbox {
     sub_batches: SegQueue<SubBatch>,
     /// Sub-batches that free memory, which others may be waiting for.
     first: SegQueue<SubBatch>,
+    /// Sub-batches that are not worth an entry of their own yet.
+    lazy: SegQueue<SubBatch>,
     /// Notified when a sub-batch arrives, an entry finishes, or the inbox is closed.
     pub(super) wake: Notify,
     pub(super) window: InFlightWindow,
@@ -37,6 +39,18 @@ impl Proposals for Inbox {
         self.pushed();
     }
 
+    fn push_lazy(&self, sub_batch: SubBatch) {
+        self.lazy.push(sub_batch);
+        self.pushed();
+    }
+
+    fn hurry(&self) {
+        // One takes the others along.
+        if let Some(sub_batch) = self.has_only_lazy().then(|| self.lazy.pop()).flatten() {
+            self.push(sub_batch);
+        }
+    }
+
     fn close(&self) {
         self.closed.store(true, Ordering::Release);
         self.refuse_all();
@@ -52,7 +66,12 @@ impl Inbox {
 
     /// Takes the next of the other sub-batches.
     pub(super) fn next(&self) -> Option<SubBatch> {
-        self.sub_batches.pop()
+        if self.sub_batches.is_empty() { None } else { self.lazy.pop().or_else(|| self.sub_batches.pop()) }
+    }
+
+    /// Whether lazy sub-batches wait, and none that would take them along.
+    pub(super) fn has_only_lazy(&self) -> bool {
+        !self.lazy.is_empty() && self.sub_batches.is_empty()
     }
 
     pub(super) fn is_closed(&self) -> bool {
@@ -89,8 +108,37 @@ impl Inbox {
     }
 
     pub(super) fn refuse_all(&self) {
-        while let Some(sub_batch) = self.first.pop().or_else(|| self.sub_batches.pop()) {
+        while let Some(sub_batch) = [&self.first, &self.lazy, &self.sub_batches].into_iter().find_map(SegQueue::pop) {
             let _ = sub_batch.done.send(SubBatchOutcome::Refused(Refusal::NotLeader(None)));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::partition::ANY_TERM;
+    use larder_base::ids::ClientId;
+
+    fn sub_batch(count: u32) -> SubBatch {
+        let (encoded, client, done) = (bytes::Bytes::new(), ClientId::NONE, tokio::sync::oneshot::channel().0);
+        SubBatch { encoded, count, grows: false, scripts: false, watch: None, client, term_max: ANY_TERM, done }
+    }
+
+    #[test]
+    fn lazy_sub_batches_leave_ahead_of_another_or_when_hurried() {
+        let inbox = Inbox::default();
+        let taken = || std::iter::from_fn(|| inbox.next()).map(|it| it.count).collect::<Vec<_>>();
+        inbox.push_lazy(sub_batch(1));
+        assert!(taken().is_empty() && inbox.has_only_lazy());
+        inbox.push(sub_batch(2));
+        inbox.hurry();
+        assert_eq!(taken(), [1, 2]);
+        (3..6).for_each(|count| inbox.push_lazy(sub_batch(count)));
+        inbox.hurry();
+        assert_eq!(taken().len(), 3);
+        inbox.push_lazy(sub_batch(6));
+        inbox.close();
+        assert!(!inbox.has_only_lazy());
     }
 }

@@ -170,6 +170,12 @@ pub fn only_releases(batch: &[u8]) -> bool {
     specs.all(|spec| [REQUEST_ID.id, APPLY.id, ABORT.id, RESOLVE.id, FORGET.id].contains(&spec.id))
 }
 
+/// Whether a sub-batch consists of APPLY steps.
+pub fn only_applies(batch: &[u8]) -> bool {
+    let mut reader = BatchReader::new(batch);
+    std::iter::from_fn(|| Some(reader.next_command().ok()??.spec)).all(|spec| spec.id == APPLY.id)
+}
+
 fn id_of(args: Args<'_>) -> Result<TransactionId, CommandError> {
     TransactionId::from_bytes(&args[1]).ok_or(MALFORMED)
 }

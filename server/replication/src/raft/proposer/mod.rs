@@ -20,6 +20,7 @@ use super::machine::Machine;
 use super::types::{GroupTypes, SubBatchResponder};
 use crate::partition::Partition;
 use crate::partition::entry::{LeaderId, Mutations};
+use crate::partition::proposals::Proposals;
 use crate::partition::speculation::SpeculationOutcome;
 use crate::persistence_hooks::write_gate;
 use admission::{Admission, Proposal};
@@ -35,6 +36,8 @@ use std::time::Duration;
 const GATHERING_TURNS: usize = 3;
 /// Retry interval for entries that wait for memory, or for a speculative entry.
 const POLL_PERIOD: Duration = Duration::from_millis(2);
+/// How long lazy sub-batches wait for another one, while an entry could leave.
+const LINGER: Duration = Duration::from_millis(1);
 
 /// Proposes what arrives in `inbox` for the group `raft`.
 pub(super) struct Proposer<RT: AsyncRuntime> {
@@ -79,15 +82,20 @@ pub(super) async fn run<RT: AsyncRuntime>(proposer: Proposer<RT>) {
         speculated: None,
         checked_term: None,
     };
+    let mut lingering_since = None;
     while !inbox.is_closed() {
         state.admission.begin_round();
-        if inbox.window.has_room() {
+        if inbox.window.has_room() && !inbox.has_only_lazy() {
             for _ in 0..GATHERING_TURNS {
                 tokio::task::yield_now().await;
             }
         }
         while inbox.window.has_room() && proposer.step(&mut state).await == Flow::Continue {}
+        let lingers = inbox.has_only_lazy() && inbox.window.has_room();
+        lingering_since = lingers.then(|| lingering_since.unwrap_or_else(RT::Instant::now));
         match state.admission.end_round() {
+            _ if lingering_since.is_some_and(|since| since.elapsed() >= LINGER) => inbox.hurry(),
+            _ if lingers => _ = RT::timeout(LINGER, inbox.wake.notified()).await,
             Pause::UntilWoken => inbox.wake.notified().await,
             Pause::Poll | Pause::EvictAndPoll => _ = RT::timeout(POLL_PERIOD, inbox.wake.notified()).await,
         }
