@@ -173,13 +173,15 @@ pub struct LeaderChange {
     partition: PartitionId,
     to: NodeNo,
     term: u32,
+    /// Whether only the leader of `term` can execute the request. A replica's role or a hint may name an earlier one.
+    needs_leader: bool,
 }
 
 impl LeaderChange {
-    /// Whether another node than the one that was asked leads now, in a later term.
+    /// Whether another node than the one that was asked leads now.
     pub fn has_happened(&self) -> bool {
         let (term, leader) = self.leaders[self.partition.index()].read();
-        term > self.term && leader.is_some_and(|leader| leader != self.to)
+        (term > self.term || self.needs_leader && term == self.term) && leader.is_some_and(|leader| leader != self.to)
     }
 
     /// Resolves when another node has taken over, and the old leader's grace period for answering has passed.
@@ -381,9 +383,12 @@ impl Routes {
         self.leaders[partition.index()].hint.store(0, Ordering::Release);
     }
 
-    fn leader_change(&self, partition: PartitionId, to: NodeNo) -> LeaderChange {
-        let term = self.leaders[partition.index()].read().0;
-        LeaderChange { silent: Arc::clone(&self.silent), leaders: Arc::clone(&self.leaders), partition, to, term }
+    fn leader_change(&self, &Forward { partition, kind, .. }: &Forward, to: NodeNo) -> LeaderChange {
+        use ForwardKind::{Fence, Outcome, Run, Wait, Watch};
+        let (silent, leaders, term) = (Arc::clone(&self.silent), Arc::clone(&self.leaders), self.term(partition));
+        // A solo partition has term 0.
+        let needs_leader = term > 0 && matches!(kind, Run | Watch { .. } | Wait { .. } | Fence { .. } | Outcome(_));
+        LeaderChange { silent, leaders, partition, to, term, needs_leader }
     }
 
     /// Sends commands to the leader of their partition. The receiver yields the outcome; a dropped sender means
@@ -397,7 +402,7 @@ impl Routes {
             _ => FORWARD_TIMEOUT,
         };
         let (done, outcome) = oneshot::channel();
-        let leader_change = self.leader_change(request.partition, to);
+        let leader_change = self.leader_change(&request, to);
         request.term_max = request.term_max.min(leader_change.term);
         // Requests that release state on the peer must be sent even if it hangs.
         let ends = matches!(request.kind, ForwardKind::Unwait { .. } | ForwardKind::Unwatch { .. });
@@ -415,7 +420,7 @@ impl Routes {
         let mut outcomes = Vec::with_capacity(reads.requests.len());
         for request in &mut reads.requests {
             let (done, outcome) = oneshot::channel();
-            let leader_change = self.leader_change(request.partition, to);
+            let leader_change = self.leader_change(request, to);
             request.term_max = request.term_max.min(leader_change.term);
             reads.leader_changes.push(leader_change);
             reads.done.push(done);
@@ -426,5 +431,21 @@ impl Routes {
             None => Reads::deliver(reads.done, Err(Refusal::Unreachable)),
         }
         outcomes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_to_a_leader_that_was_already_deposed_is_not_waited_for() {
+        let has_happened = |to, term, needs_leader| {
+            let (silent, leaders) = (Arc::default(), [Leader { hint: AtomicU64::new(5 << 32 | 1) }].into());
+            LeaderChange { silent, leaders, partition: PartitionId(0), to: NodeNo(to), term, needs_leader }
+                .has_happened()
+        };
+        assert!(has_happened(2, 4, false) && has_happened(2, 5, true));
+        assert!(!has_happened(1, 4, true) && !has_happened(1, 5, true) && !has_happened(2, 5, false));
     }
 }
