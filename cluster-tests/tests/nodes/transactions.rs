@@ -178,6 +178,28 @@ fn a_key_in_every_transaction_starves_no_client() {
     bank.close(&mut cluster[0].connect().unwrap());
 }
 
+/// Followers apply a write after it is acknowledged, so some of these scripts first run on a stale value.
+#[test]
+fn a_script_sees_the_writes_just_before_it_at_every_node() {
+    let cluster = five_nodes(&[]);
+    let mut clients: Vec<Client> = (0..5).map(|node| cluster[node].connect().unwrap()).collect();
+    for round in 0..200 {
+        let ([one, other], value) = (["one", "other"].map(|name| format!("{name}{}", round % 23)), round.to_string());
+        for key in [&one, &other].into_iter().filter(|_| round % 4 != 0) {
+            call(&mut clients[round % 3], &["SET", key, &value]).unwrap();
+        }
+        let before = call(&mut clients[0], &["MGET", &one, &other]).unwrap();
+        // Each script is new, so that none backs off. On values that never existed together, it would never end.
+        let script = format!(
+            "while redis.call('GET', KEYS[1]) ~= redis.call('GET', KEYS[2]) do end \
+             return {{redis.call('INCR', KEYS[1]), redis.call('INCR', KEYS[2])}} --{round}"
+        );
+        let expected = before.elements().iter().map(|value| Value::Integer(number(value) + 1));
+        let reply = call(&mut clients[round % 5], &["EVAL", &script, "2", &one, &other]).unwrap();
+        assert_eq!(reply, Value::Array(Some(expected.collect())), "round {round}");
+    }
+}
+
 #[test]
 fn a_drain_disturbs_no_transaction() {
     let cluster = five_nodes(&[]);

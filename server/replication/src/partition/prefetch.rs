@@ -5,9 +5,12 @@
 //! and their keys are scattered.
 
 use bytes::Bytes;
-use larder_engine::exec::encoded_batch::BatchReader;
+use larder_engine::CommandSpec;
+use larder_engine::exec::encoded_batch::{BatchCommand, BatchReader};
+use larder_engine::internal::transaction::Intent;
+use larder_engine::internal::transaction::claims::{self, Claim};
 use larder_keyspace::Keyspace;
-use larder_protocol::Slot;
+use larder_protocol::{Args, Slot};
 use smallvec::SmallVec;
 
 /// Number of commands whose memory is requested together, as in `executor::prefetch`.
@@ -35,10 +38,16 @@ impl Prefetcher {
     fn prefetch_group<'a>(&mut self, keyspace: &Keyspace, mut reader: BatchReader<'a>, rest: &'a [Bytes]) {
         self.hashes.clear();
         self.next = 0;
-        let mut rest = rest.iter();
+        let (mut rest, mut claimed) = (rest.iter(), Claimed::new());
         while self.hashes.len() < GROUP {
-            match reader.next_key() {
-                Ok(Some(key)) => self.hashes.push(key.map(|key| keyspace.locate(key))),
+            match reader.next_command() {
+                Ok(Some(BatchCommand { spec, args, .. })) => {
+                    let at = spec.keys.single();
+                    self.hashes.push(args.get(at).filter(|_| at != 0).map(|key| keyspace.locate(key)));
+                    if at == 0 && Intent::of(spec, args).is_some() {
+                        locate_claims(keyspace, spec, args, &mut claimed);
+                    }
+                }
                 Ok(None) => match rest.next() {
                     Some(batch) => reader = BatchReader::new(batch),
                     None => break,
@@ -51,12 +60,26 @@ impl Prefetcher {
             }
         }
         if self.hashes.len() > 1 {
-            let known = || self.hashes.iter().flatten();
+            let known = || self.hashes.iter().flatten().chain(&claimed);
             known().for_each(|(slot, hash)| keyspace.prefetch_bucket(*slot, *hash));
             known().for_each(|(slot, hash)| keyspace.prefetch_page(*slot, *hash));
             known().for_each(|(slot, hash)| keyspace.prefetch_item(*slot, *hash));
         }
     }
+}
+
+/// Slots and hashes of the keys in the steps of distributed transactions.
+type Claimed = SmallVec<[(Slot, u64); GROUP]>;
+
+#[inline(never)]
+fn locate_claims(keyspace: &Keyspace, spec: &CommandSpec, args: Args<'_>, claimed: &mut Claimed) {
+    claims::any(spec, args, &mut |claim| match claim {
+        Claim::Key(key) if claimed.len() < GROUP => {
+            claimed.push(keyspace.locate(key));
+            false
+        }
+        _ => true,
+    });
 }
 
 #[cfg(test)]
@@ -67,7 +90,6 @@ mod tests {
     use larder_engine::exec::encoded_batch;
     use larder_engine::exec::encoded_batch::CommandOptions;
     use larder_keyspace::HashSeed;
-    use larder_protocol::Args;
 
     fn batch(keys: std::ops::Range<usize>) -> Bytes {
         let mut out = BytesMut::new();

@@ -205,6 +205,7 @@ impl Dispatcher {
         Setup {
             commands: request.batch.bytes.clone(),
             scripts: Arc::clone(&self.node.clients().scripts),
+            scratch_pool: Arc::clone(&self.coordinator.scratch_pool),
             client: request.batch.client,
             read_clock: self.env.tick,
             hash_seed: all[0].seed(),

@@ -20,6 +20,7 @@ mod optimistic;
 mod outbox;
 mod probes;
 mod recovery;
+mod scratch;
 mod snapshot;
 mod split;
 mod stats;
@@ -155,6 +156,7 @@ pub(super) struct Coordinator {
     outboxes: Vec<Mutex<outbox::Outbox>>,
     /// By the hash of a script or command.
     backoffs: Vec<optimistic::Backoff>,
+    scratch_pool: Arc<scratch::ScratchPool>,
     hash_seed: HashSeed,
     /// The nodes with an overdue [probe](probes).
     silent: Mutex<BTreeSet<NodeNo>>,
@@ -170,6 +172,7 @@ impl Coordinator {
             contended: (0..CONTENDED_BUCKETS).map(|_| AtomicU64::new(0)).collect(),
             outboxes: partitions.iter().map(|_| Mutex::default()).collect(),
             backoffs: std::iter::repeat_with(Default::default).take(optimistic::KINDS).collect(),
+            scratch_pool: Arc::default(),
             hash_seed: partitions[0].seed(),
             silent: Mutex::default(),
         }

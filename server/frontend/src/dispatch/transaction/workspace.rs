@@ -4,6 +4,7 @@
 //! dry run there. Each write becomes a step of its partition's program. Where a value or a reply is not known yet, the
 //! run goes on with a guess, so that one round can fetch all that it lacks; only a run that lacks nothing counts.
 
+use super::scratch::ScratchPool;
 use super::whole_database::ScanPage;
 use super::{Name, replies_of};
 use crate::dispatch::key_positions;
@@ -28,7 +29,7 @@ use larder_engine::scripting::scripts::Scripts;
 use larder_engine::spec::key_positions::can_find_keys;
 use larder_engine::{CommandSpec, Context};
 use larder_keyspace::transactions::Conditions;
-use larder_keyspace::{Extent, HashSeed, Keyspace, KeyspaceShape, reclaim};
+use larder_keyspace::{HashSeed, Keyspace, reclaim};
 use larder_protocol::{Args, ReplyBuffer, scan, slot_of};
 use larder_replication::partition::Replies;
 use larder_telemetry::Stats;
@@ -53,6 +54,7 @@ const CLOCK_READINGS_MAX: usize = 4096;
 pub(super) struct Setup {
     pub commands: Bytes,
     pub scripts: Arc<Scripts>,
+    pub scratch_pool: Arc<ScratchPool>,
     pub client: ClientId,
     pub read_clock: fn() -> Tick,
     pub hash_seed: HashSeed,
@@ -298,13 +300,14 @@ impl Workspace {
         (self.run, self.runs) = (Run { is_offloaded, ..Run::default() }, self.runs + 1);
         // SCAN needs a region for each partition.
         let regions = if self.setup.is_exclusive { self.setup.partition_count } else { 1 };
-        let shape = KeyspaceShape { extent: Extent::All, regions, ..KeyspaceShape::FIRST };
-        let mut scratch = Keyspace::of_shape(self.setup.hash_seed, shape);
+        let mut scratch = self.setup.scratch_pool.take(self.setup.hash_seed, regions);
         if !self.setup.prefetches || self.prefetch(&mut Context::new(&mut scratch, clock::ms_of(tick))) {
             self.run_commands(&mut scratch, tick);
         }
         if !is_offloaded && scratch.total_len() > LACKS_MIN {
             reclaim::later(scratch);
+        } else {
+            self.setup.scratch_pool.give_back(scratch, self.items.keys());
         }
         (!self.run.needs_thread).then(|| std::mem::take(&mut self.run.needs).certain())
     }
