@@ -87,6 +87,7 @@ const SPREAD_TABLE: &[(Bug, &[Fault], u64)] = &[
     (Bug::ReadSetIsNotValidated, &[NodeOutage], 0),
     (Bug::UnansweredCommitIsAborted, &[NodeOutage], 0),
     (Bug::OutcomesNeedReplica, &[NodeOutage], 0),
+    (Bug::CommitPartitionIsNotProbed, &[MajorityOutage], 0),
     (Bug::LocksAwaitLeader, &[MajorityOutage], 0),
     (Bug::RestartDropsTransactions, &[PlannedOutage], 0),
     (Bug::CheckpointsIgnoreTransactions, &[TotalOutage], 0),

@@ -7,7 +7,7 @@ use super::client::PORT;
 use super::cluster::Cluster;
 use super::extras::{Words, ask_words, is_refusal};
 use super::network::below;
-use super::node::Node;
+use super::node::{Connection, Node};
 use super::runtime::{Handle, Sim, ms, sleep};
 use crate::process::Value;
 use larder_base::ids::NodeNo;
@@ -21,7 +21,8 @@ const REPLY_TIMEOUT_MS: u64 = 20_000;
 const TRIES_MAX: u32 = 20;
 /// The first of its keys are declared, and the others are arguments.
 const SCRIPT: &str = "local keys = {unpack(KEYS)} for _, key in ipairs(ARGV) do keys[#keys + 1] = key end \
-                      redis.call('DECR', keys[1]) redis.call('INCR', keys[2]) return redis.call('INCR', keys[3])";
+                      for at, key in ipairs(keys) do \
+                      redis.call('SET', key, (redis.call('GET', key) or 0) + (at == 1 and -1 or 1)) end return 1";
 const ATOMIC: &str = "a transfer takes effect once, and whole";
 
 /// What a client has seen.
@@ -35,6 +36,41 @@ pub struct Ledger {
     pub latency_ms_max: u64,
 }
 
+impl Ledger {
+    fn new(node: &Node, counter: String) -> Self {
+        Self { node: node.member.me.node, counter, acknowledged: 0, unknown: 0, first_error: None, latency_ms_max: 0 }
+    }
+
+    /// Sends an MGET of the accounts, or commands that increment the counter. Returns whether a reply has come.
+    async fn ask(&mut self, cluster: &Cluster, line: &mut Connection, commands: &[Words]) -> bool {
+        let writes = commands[0][0] != "MGET";
+        let (replies, invoked_ns, returned_ns) = ask_words(cluster, line, commands, REPLY_TIMEOUT_MS).await;
+        let latency_ms = (returned_ns - invoked_ns) / 1_000_000;
+        self.latency_ms_max = self.latency_ms_max.max(latency_ms);
+        cluster
+            .network
+            .judge
+            .note(|| format!("{} at node {}: {} took {latency_ms} ms", self.counter, self.node, commands[0][0]));
+        match replies.as_ref().and_then(|replies| replies.last()) {
+            None => {
+                self.unknown += i64::from(writes);
+                self.first_error.get_or_insert_with(|| "no reply".into());
+            }
+            Some(Value::Error(error)) => {
+                self.unknown += i64::from(!is_refusal(error));
+                self.first_error.get_or_insert_with(|| error.clone());
+            }
+            Some(Value::Array(None)) => {}
+            Some(_) if writes => {
+                self.acknowledged += 1;
+                cluster.network.counters.bank_transfer.add((commands[0][0] != "INCR").into());
+            }
+            Some(balances) => check_sum(cluster, balances.elements()),
+        }
+        replies.is_some()
+    }
+}
+
 pub struct Bank {
     cluster: Arc<Cluster>,
     is_closed: Arc<AtomicBool>,
@@ -44,6 +80,12 @@ pub struct Bank {
 impl Bank {
     /// Starts the clients, and lets them work for a moment.
     pub async fn open(cluster: &Arc<Cluster>) -> Self {
+        let bank = Self::start(cluster);
+        sleep(ms(100 + below(200))).await;
+        bank
+    }
+
+    pub fn start(cluster: &Arc<Cluster>) -> Self {
         let (is_closed, pause_ms_max) = (Arc::new(AtomicBool::new(false)), [2, 20, 60][below(3) as usize]);
         let nodes = cluster
             .network
@@ -55,8 +97,27 @@ impl Bank {
             Sim::spawn(work(Arc::clone(cluster), node, Arc::clone(&is_closed), transfers, pause_ms_max))
         };
         let clients = nodes.map(start).collect();
-        sleep(ms(100 + below(200))).await;
         Self { cluster: Arc::clone(cluster), is_closed, clients }
+    }
+
+    /// Starts a client that counts `times` times, in transactions on two keys of its own. Their names begin with
+    /// `prefix`.
+    pub fn add_uncontended(&mut self, node: &Arc<Node>, prefix: &str, times: usize) {
+        let (cluster, mut line) = (Arc::clone(&self.cluster), node.connect(PORT));
+        let mut ledger = Ledger::new(node, format!("{prefix}{}", cluster.next_connection()));
+        self.clients.push(Sim::spawn(async move {
+            let (counter, other) = (ledger.counter.clone(), format!("{}-other", ledger.counter));
+            for _ in 0..times {
+                let commands = words_of(&match below(2) {
+                    0 => vec![vec!["MULTI"], vec!["DECR", &other], vec!["INCR", &counter], vec!["EXEC"]],
+                    _ => vec![vec!["EVAL", SCRIPT, "2", &other, &counter]],
+                });
+                if !ledger.ask(&cluster, &mut line, &commands).await {
+                    break;
+                }
+            }
+            ledger
+        }));
     }
 
     /// Lets each client finish its current request, and send no other.
@@ -114,7 +175,11 @@ fn draw_transfer(counter: &str) -> Vec<Words> {
         0 => &[&["MULTI"], &["DECR", &from], &["INCR", &to], &["INCR", counter], &["EXEC"]],
         _ => &[&["EVAL", SCRIPT, &declared, &from, &to, counter]],
     };
-    commands.iter().map(|words| words.iter().map(|word| (*word).to_owned()).collect()).collect()
+    words_of(commands)
+}
+
+fn words_of<'a>(commands: &[impl AsRef<[&'a str]>]) -> Vec<Words> {
+    commands.iter().map(|words| words.as_ref().iter().map(|word| (*word).to_owned()).collect()).collect()
 }
 
 /// Runs one client until the bank closes or its connection fails.
@@ -126,15 +191,8 @@ async fn work(
     transfers: bool,
     pause_ms_max: u64,
 ) -> Ledger {
-    let (mut line, counter) = (node.connect(PORT), format!("counter{}", cluster.next_connection()));
-    let mut ledger = Ledger {
-        node: node.member.me.node,
-        counter,
-        acknowledged: 0,
-        unknown: 0,
-        first_error: None,
-        latency_ms_max: 0,
-    };
+    let (mut line, mut ledger) =
+        (node.connect(PORT), Ledger::new(&node, format!("counter{}", cluster.next_connection())));
     drop(node);
     while !is_closed.load(Ordering::Relaxed) && !cluster.load_is_over() {
         let writes = !transfers || below(4) > 0;
@@ -143,29 +201,8 @@ async fn work(
             (true, true) => draw_transfer(&ledger.counter),
             (true, false) => vec![mget()],
         };
-        let (replies, invoked_ns, returned_ns) = ask_words(&cluster, &mut line, &commands, REPLY_TIMEOUT_MS).await;
-        let latency_ms = (returned_ns - invoked_ns) / 1_000_000;
-        ledger.latency_ms_max = ledger.latency_ms_max.max(latency_ms);
-        cluster
-            .network
-            .judge
-            .note(|| format!("{} at node {}: {} took {latency_ms} ms", ledger.counter, ledger.node, commands[0][0]));
-        match replies.as_ref().and_then(|replies| replies.last()) {
-            None => {
-                ledger.unknown += i64::from(writes);
-                ledger.first_error.get_or_insert_with(|| "no reply".into());
-                break;
-            }
-            Some(Value::Error(error)) => {
-                ledger.unknown += i64::from(!is_refusal(error));
-                ledger.first_error.get_or_insert_with(|| error.clone());
-            }
-            Some(Value::Array(None)) => {}
-            Some(_) if writes => {
-                ledger.acknowledged += 1;
-                cluster.network.counters.bank_transfer.add(transfers.into());
-            }
-            Some(balances) => check_sum(&cluster, balances.elements()),
+        if !ledger.ask(&cluster, &mut line, &commands).await {
+            break;
         }
         sleep(ms(below(pause_ms_max))).await;
     }

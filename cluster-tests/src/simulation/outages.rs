@@ -23,10 +23,18 @@ const OUTAGE_MS: u64 = 6_000;
 
 /// Clients of the other nodes get every reply, and soon.
 pub(super) async fn of_one_node(cluster: &Arc<Cluster>, (index, no, pid): (usize, NodeNo, Pid)) {
-    if below(2) == 0 {
+    let mut bank = if below(2) == 0 {
         restart_another(cluster, index).await;
+        Bank::start(cluster)
+    } else {
+        Bank::open(cluster).await
+    };
+    // Contended transfers mostly wait. These are in every phase when their coordinator or a participant fails.
+    for _ in 0..8 {
+        cluster.network.nodes().iter().for_each(|node| bank.add_uncontended(node, "early", 4));
+        sleep(ms(1)).await;
     }
-    let (bank, kind) = (Bank::open(cluster).await, below(3));
+    let kind = below(3);
     match kind {
         0 => cluster.kill(index),
         1 => current().pause(pid),
@@ -59,7 +67,7 @@ async fn restart_another(cluster: &Arc<Cluster>, spared: usize) {
 
 /// `invariants::locks` checks that partitions without a majority keep no keys locked in the others.
 pub(super) async fn of_a_majority(cluster: &Arc<Cluster>) {
-    let (bank, mut nodes) = (Bank::open(cluster).await, cluster.network.nodes());
+    let (mut bank, mut nodes) = (Bank::open(cluster).await, cluster.network.nodes());
     for _ in 0..2 {
         let node = nodes.swap_remove(below(nodes.len() as u64) as usize);
         record_fault(cluster, format!("node {} is paused", node.member.me.node));
@@ -67,7 +75,14 @@ pub(super) async fn of_a_majority(cluster: &Arc<Cluster>) {
     }
     sleep(ms(FAILOVER_MS)).await;
     bank.stop();
+    nodes.iter().cycle().take(8).for_each(|node| bank.add_uncontended(node, "late", 1));
     sleep(ms(OUTAGE_MS - FAILOVER_MS)).await;
+    for partition in nodes.iter().flat_map(|node| node.member.routes.partitions().iter()) {
+        if partition.lock().keyspace.transactions().locked_keys().any(|key| key.starts_with(b"late")) {
+            let what = format!("partition {} keeps a lock that was taken during the outage", partition.id());
+            cluster.network.judge.report("transactions end", what);
+        }
+    }
     cluster.mend();
     bank.audit(true).await;
 }

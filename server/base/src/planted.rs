@@ -127,6 +127,8 @@ bugs! {
     OutcomesNeedReplica: "outcomes-need-replica",
     /// A node without a replica asks no follower for an outcome that the leader has not recorded.
     OnlyLeaderKnowsOutcomes: "only-leader-knows-outcomes",
+    /// COMMIT is the first step that goes to a partition, even if that has long been silent.
+    CommitPartitionIsNotProbed: "commit-partition-is-not-probed",
     /// COMMIT does not compare the values that were read without locks.
     ReadSetIsNotValidated: "read-set-is-not-validated",
     /// A checkpoint is loaded without its locks, decisions and fences.

@@ -172,7 +172,7 @@ impl Transactions {
         self.is_exclusive() || self.slots.contains_key(&slot)
     }
 
-    pub(super) fn locked_keys(&self) -> impl Iterator<Item = &[u8]> {
+    pub fn locked_keys(&self) -> impl Iterator<Item = &[u8]> {
         self.owners.keys().map(|key| &**key)
     }
 

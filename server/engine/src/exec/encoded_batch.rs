@@ -265,19 +265,6 @@ impl<'a> BatchReader<'a> {
         Self { batch: self.batch, at: self.at, ranges: SmallVec::new() }
     }
 
-    /// Skips a command and returns its key, if it has exactly one at a fixed position. The outer `None` means the end
-    /// of the batch.
-    ///
-    /// # Errors
-    /// As [`BatchReader::next_command`].
-    pub fn next_key(&mut self) -> Result<Option<Option<&'a [u8]>>, BatchError> {
-        let batch = self.batch;
-        let Some(command) = self.next_command()? else { return Ok(None) };
-        let at = command.spec.keys.single();
-        let key = self.ranges.get(at).filter(|_| at != 0);
-        Ok(Some(key.map(|(start, end)| &batch[*start as usize..*end as usize])))
-    }
-
     /// The next command, or `None` at the end.
     ///
     /// # Errors

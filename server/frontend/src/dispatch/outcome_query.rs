@@ -54,20 +54,25 @@ impl Dispatcher {
         }
     }
 
-    /// Asks all other replicas about a request that the leader has fenced. The first proof counts.
+    /// Asks all replicas about a request that the leader has fenced. The first proof counts.
     async fn query_replicas(&self, trace: &OutcomeTracker, sent_ns: u64) -> Option<RecoveredOutcome> {
         let (topology, partition) = (self.routes.topology(), trace.partition().id());
+        let me = topology.me;
         let ask = |node: NodeNo| async move {
             loop {
                 let request = Forward::new(partition, ForwardKind::FencedOutcome(trace.request_id), Bytes::new(), 0);
-                if let Ok(SubBatchOutcome::Applied(replies)) = self.routes.forward(node, request).await {
+                let answer = match node == me {
+                    true => serve_fenced(trace.partition(), trace.request_id).await,
+                    false => Submission::Later(self.routes.forward(node, request)).outcome().await,
+                };
+                if let SubBatchOutcome::Applied(replies) = answer {
                     return decode(replies).and_then(|recorded| self.conclude(recorded, sent_ns)).ok_or(());
                 }
                 (self.env.sleep)(PAUSE).await;
             }
         };
-        let others = topology.owners.get(partition.index())?.replicas.iter().filter(|node| **node != topology.me);
-        let answers: Vec<_> = others.map(|node| ask(*node).boxed()).collect();
+        let answers: Vec<_> =
+            topology.owners.get(partition.index())?.replicas.iter().map(|node| ask(*node).boxed()).collect();
         if answers.is_empty() {
             return None;
         }

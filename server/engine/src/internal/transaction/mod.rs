@@ -243,11 +243,7 @@ fn commit(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) ->
     }
     if let Some((conditions, intent)) = read.flatten() {
         // The APPLY has to run under the size thresholds that the coordinator has used.
-        context.keyspace.transactions_mut().begin(
-            id,
-            intent.commit_partition,
-            Conditions { now: context.now, ..conditions },
-        );
+        context.keyspace.transactions_mut().begin(id, intent.commit_partition, conditions);
         if context.is_answered() {
             keys().for_each(|key| _ = context.keyspace.get(key, context.now, context.touch));
         }

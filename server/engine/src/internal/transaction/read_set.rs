@@ -20,7 +20,7 @@ const BYTES_MAX: usize = 2048;
 pub struct ReadSet {
     pub database: DatabaseNo,
     pub keys: Vec<Bytes>,
-    /// The replica's size thresholds, and no time: the transaction takes that from its locks.
+    /// The replica's clock and size thresholds.
     pub conditions: Conditions,
     /// When the first of the values changes by expiry.
     pub deadline: UnixMs,
@@ -29,8 +29,8 @@ pub struct ReadSet {
 
 impl ReadSet {
     /// `None` if a key is locked, or the values are too large.
-    pub fn read(keyspace: &mut Keyspace, database: DatabaseNo, keys: Vec<Bytes>) -> Option<Self> {
-        let conditions = Conditions { now: 0, limits: keyspace.limits().at(FeatureLevel::DISTRIBUTED_TRANSACTIONS) };
+    pub fn read(keyspace: &mut Keyspace, now: UnixMs, database: DatabaseNo, keys: Vec<Bytes>) -> Option<Self> {
+        let conditions = Conditions { now, limits: keyspace.limits().at(FeatureLevel::DISTRIBUTED_TRANSACTIONS) };
         let (mut encoded, mut deadline) = (Vec::with_capacity(128), UnixMs::MAX);
         conditions.encode(&mut encoded);
         keyspace.select(database);
@@ -95,7 +95,7 @@ mod tests {
         #[test]
         fn only_the_same_item_is_valid(before in items(), after in items()) {
             let (mut keyspace, keys) = (keyspace_with(before), [&b"absent"[..], b"key"]);
-            let read = ReadSet::read(&mut keyspace, DatabaseNo::FIRST, keys.map(Bytes::from_static).to_vec());
+            let read = ReadSet::read(&mut keyspace, 1, DatabaseNo::FIRST, keys.map(Bytes::from_static).to_vec());
             prop_assert_eq!(read.is_some(), before.is_none_or(|(length, _)| length < BYTES_MAX));
             let Some(read) = read else { return Ok(()) };
             prop_assert_eq!(read.deadline, before.and_then(|(_, deadline)| deadline).unwrap_or(UnixMs::MAX));

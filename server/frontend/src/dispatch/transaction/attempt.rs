@@ -151,9 +151,10 @@ impl<'a> Attempt<'a> {
                     .await
                     .0
             };
+            let now = self.dispatcher.now();
             let delivered = tokio::select! {
                 biased;
-                delivered = self.dispatcher.deliver_all(together, self.dispatcher.now()) => delivered,
+                delivered = self.dispatcher.deliver_all(together, now) => delivered,
                 partition = watchdog => return Err(Setback::HeldUp(partition)),
             };
             let mut setbacks = Vec::new();
@@ -162,7 +163,10 @@ impl<'a> Attempt<'a> {
                     self.locked.remove(&step.partition.id());
                 }
                 match judge(step.partition.id(), self.intent.waits, delivery) {
-                    Ok(replies) => all.push(replies),
+                    Ok(replies) => {
+                        self.dispatcher.note_responsive(step.partition.id(), now.boot_ns);
+                        all.push(replies);
+                    }
                     Err(setback) => setbacks.push(setback),
                 }
             }
@@ -270,6 +274,7 @@ impl<'a> Attempt<'a> {
             Delivery::Failed(failure) => Err(setback_of(at, self.intent.waits, failure)),
         };
         if result.is_ok() {
+            dispatcher.note_responsive(at, now.boot_ns);
             dispatcher.until_solo_logged(std::slice::from_ref(step)).await;
             self.locked.clear();
         }

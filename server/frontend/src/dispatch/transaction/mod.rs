@@ -152,6 +152,8 @@ pub(super) struct Coordinator {
     applied: Vec<Mutex<Vec<TransactionId>>>,
     /// By the hash of a key, the boot time until which a conflict counts.
     contended: Vec<AtomicU64>,
+    /// For each partition, the boot time until which it counts as [responsive](Dispatcher::is_responsive).
+    responsive: Vec<AtomicU64>,
     /// For each partition, the APPLY steps that are about to be sent.
     outboxes: Vec<Mutex<outbox::Outbox>>,
     /// By the hash of a script or command.
@@ -170,6 +172,7 @@ impl Coordinator {
             active: Mutex::default(),
             applied: partitions.iter().map(|_| Mutex::default()).collect(),
             contended: (0..CONTENDED_BUCKETS).map(|_| AtomicU64::new(0)).collect(),
+            responsive: partitions.iter().map(|_| AtomicU64::new(0)).collect(),
             outboxes: partitions.iter().map(|_| Mutex::default()).collect(),
             backoffs: std::iter::repeat_with(Default::default).take(optimistic::KINDS).collect(),
             scratch_pool: Arc::default(),

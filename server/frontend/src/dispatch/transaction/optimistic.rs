@@ -75,19 +75,23 @@ impl Dispatcher {
     fn read_locally(&self, history: &History) -> Option<(PartitionId, ReadSet)> {
         let (database, _) = history.keys.first().filter(|(first, _)| history.keys.iter().all(|(it, _)| it == first))?;
         let located = || history.keys.iter().map(|(_, key)| (self.partition_of_key(key), key));
-        let replicas = located().filter_map(|(id, _)| match self.partition(id).role() {
-            role @ (Role::Leader | Role::Follower(_)) => Some((role == Role::Leader, id)),
-            // A local PREPARE of a solo partition is a plain call.
-            Role::Solo | Role::Absent => None,
+        let now = self.now();
+        let replicas = located().filter(|(id, _)| self.is_responsive(*id, now.boot_ns)).filter_map(|(id, _)| {
+            match self.partition(id).role() {
+                role @ (Role::Leader | Role::Follower(_)) => Some((role == Role::Leader, id)),
+                // A local PREPARE of a solo partition is a plain call.
+                Role::Solo | Role::Absent => None,
+            }
         });
-        let (_, chosen) = replicas.max()?;
+        let (leads, chosen) = replicas.max()?;
         let keys: Vec<_> = located().filter(|(id, _)| *id == chosen).map(|(_, key)| key.clone()).collect();
         if keys.len() == history.keys.len() {
             return None;
         }
         let mut state = self.partition(chosen).enter().filter(|state| state.keyspace.serves(Scope::OwnOnly))?;
-        let read_set = ReadSet::read(&mut state.keyspace, *database, keys)?;
-        (read_set.deadline > self.now().wall()).then_some((chosen, read_set))
+        let clock = if leads { state.clock.max(now.wall()) } else { state.clock };
+        let read_set = ReadSet::read(&mut state.keyspace, clock, *database, keys)?;
+        (read_set.deadline > now.wall()).then_some((chosen, read_set))
     }
 
     async fn run_optimistic(

@@ -6,13 +6,31 @@
 use crate::dispatch::Dispatcher;
 use bytes::Bytes;
 use larder_base::ids::{NodeNo, PartitionId};
+use larder_base::planted::{Bug, planted};
 use larder_cluster::routing::routes::{Forward, ForwardKind};
 use larder_replication::partition::SubBatchOutcome;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
+/// For how long a step that a partition has executed counts as a sign of its majority.
+const RESPONSIVE_NS: u64 = 100_000_000;
 
 impl Dispatcher {
+    /// Whether a partition has just had a majority, so that it needs no probe. If not, a PREPARE probes it before it
+    /// gets a COMMIT: an unanswered COMMIT keeps the keys of all other partitions locked.
+    pub(super) fn is_responsive(&self, id: PartitionId, now_ns: u64) -> bool {
+        let partition = self.partition(id);
+        now_ns < self.coordinator.responsive[id.index()].load(Relaxed)
+            || partition.leads() && partition.may_answer_alone(now_ns)
+            || planted(Bug::CommitPartitionIsNotProbed)
+    }
+
+    /// Notes that a partition has executed a step that was sent at this boot time.
+    pub(super) fn note_responsive(&self, id: PartitionId, sent_ns: u64) {
+        self.coordinator.responsive[id.index()].fetch_max(sent_ns + RESPONSIVE_NS, Relaxed);
+    }
+
     /// The answer of a node, or `None` if it is silent.
     pub(super) async fn probe(
         &self,

@@ -212,7 +212,8 @@ impl Dispatcher {
             Intent { commit_partition, waits: history.is_ordered, mode: LockMode::Keys, writes: request.batch.writes };
         let (mut attempt, mut rng) = (Attempt::begin(self, intent), SplitMix::new(self.next_seed()));
         // Watched keys are checked under their locks, so the commit partition needs one, too.
-        let is_prepared = |partition: PartitionId| partition != commit_partition || !request.watches.is_empty();
+        let prepares_all = !request.watches.is_empty() || !self.is_responsive(commit_partition, self.now().boot_ns);
+        let is_prepared = |partition: PartitionId| partition != commit_partition || prepares_all;
         let prepared = || split.parts.iter().filter(|(partition, _)| is_prepared(**partition));
         let requests = prepared().map(|(partition, part)| {
             let mut bytes = BytesMut::new();
