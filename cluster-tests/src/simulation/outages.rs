@@ -58,10 +58,13 @@ pub(super) async fn of_one_node(cluster: &Arc<Cluster>, (index, no, pid): (usize
 async fn restart_another(cluster: &Arc<Cluster>, spared: usize) {
     let Some((index, no)) = cluster.running().into_iter().find(|(index, _)| *index != spared) else { return };
     let count = cluster.running().len();
-    crash(cluster, index, no, ms(1));
-    sleep(ms(100)).await;
-    if !cluster.until_up(count).await {
-        cluster.network.judge.report("rebalancing terminates", format!("node {no} has not caught up"));
+    // The second time it leads little, so no election lets its replicas age.
+    for _ in 0..2 {
+        crash(cluster, index, no, ms(1));
+        sleep(ms(100)).await;
+        if !cluster.until_up(count).await {
+            cluster.network.judge.report("rebalancing terminates", format!("node {no} has not caught up"));
+        }
     }
 }
 
