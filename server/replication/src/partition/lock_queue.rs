@@ -168,7 +168,7 @@ impl PartitionState {
             && !locks.is_exclusive()
             && !self.emits_events()
             && self.lock_queue.waiters.is_empty()
-            && self.waiters.len() == 0
+            && self.waiters.is_empty()
             && transaction::only_applies(batch)
     }
 
