@@ -96,6 +96,10 @@ const SPREAD_TABLE: &[(Bug, &[Fault], u64)] = &[
     (Bug::SnapshotDropsTransactions, &[], 0),
     (Bug::WatchIgnoresLocks, &[], 3),
     (Bug::ApplyNeedsMemory, &[FullMemory], 0),
+    (Bug::MigrationPassesLocks, &[Fault::Migrations], 0),
+    (Bug::FormerOwnerAnswers, &[Fault::Migrations], 0),
+    (Bug::ScriptIgnoresKeyMap, &[Fault::Migrations], 0),
+    (Bug::ScanNeverRestarts, &[Fault::Migrations], 0),
 ];
 
 /// Bugs that many seeds do not show.

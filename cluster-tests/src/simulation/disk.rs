@@ -254,7 +254,7 @@ async fn save(member: Arc<Member<Sim>>, disk: Arc<Disk>) {
         if partitions.iter().any(|partition| partition.open_checkpoint_reader(false).err().is_some_and(is_busy)) {
             continue;
         }
-        let held = partitions.iter().filter(|partition| partition.open_checkpoint_reader(false).is_ok());
+        let held = partitions.initial().iter().filter(|partition| partition.open_checkpoint_reader(false).is_ok());
         let map_epochs: BTreeSet<_> = held.map(|partition| partition.lock().keyspace.map_epoch()).collect();
         if map_epochs.len() <= 1 {
             member

@@ -87,6 +87,8 @@ pub enum Fault {
     TotalOutage,
     /// Holds for the whole run: the cluster stays at the feature level of version 0.2, so no replica keeps its id.
     UnfinishedUpgrade,
+    /// Holds for the whole run: partitions split and merge with the nodes, and affinity rules come and go.
+    Migrations,
 }
 
 /// Restart faults, which run only on request. In runs with any of them, the seed draws the persistence mode.
@@ -163,6 +165,7 @@ impl Fault {
             Self::PlannedOutage => "planned-outage",
             Self::TotalOutage => "total-outage",
             Self::UnfinishedUpgrade => "unfinished-upgrade",
+            Self::Migrations => "migrations",
         }
     }
 }
@@ -276,7 +279,7 @@ async fn inject(cluster: &Arc<Cluster>, fault: Fault, plan: &Plan) {
         Fault::MajorityOutage => outages::of_a_majority(cluster).await,
         Fault::PlannedOutage => outages::planned(cluster).await,
         Fault::TotalOutage => outages::total(cluster, index).await,
-        Fault::UnfinishedUpgrade => {}
+        Fault::UnfinishedUpgrade | Fault::Migrations => {}
         Fault::Storm => storm(cluster, plan),
     }
 }

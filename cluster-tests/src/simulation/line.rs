@@ -9,8 +9,7 @@ use super::extras::ask;
 use super::node::Connection;
 use super::runtime::{Sim, ms, sleep};
 use crate::process::{Value, encode, read_value};
-use larder_base::ids::{NodeNo, PartitionId};
-use larder_protocol::slot_of;
+use larder_base::ids::NodeNo;
 use larder_replication::partition::{Partition, Role};
 use openraft::AsyncRuntime;
 use std::sync::Arc;
@@ -65,10 +64,9 @@ struct QueueLeader {
 
 impl QueueLeader {
     fn find(cluster: &Cluster, queue: &[u8]) -> Option<Self> {
-        let count = cluster.metadata.latest_state().partitions.len() as u16;
-        let index = PartitionId::of_slot(slot_of(queue), count).index();
         cluster.network.nodes().into_iter().find_map(|node| {
-            let partition = Arc::clone(&node.member.routes.partitions()[index]);
+            let routes = &node.member.routes;
+            let partition = Arc::clone(routes.partition_for(routes.key_map().place(queue), false));
             let (role, term) = {
                 let state = partition.lock();
                 (state.role, state.term)

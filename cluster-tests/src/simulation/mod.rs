@@ -25,6 +25,7 @@ mod line;
 mod link;
 mod lists;
 mod metadata;
+mod migrations;
 mod network;
 mod node;
 mod operator;

@@ -73,6 +73,8 @@ pub struct NodeSettings {
     pub policy: EvictionPolicy,
     /// Whether clients use client-side caching, so that nodes must send each other invalidations.
     pub sends_invalidations: bool,
+    /// Whether nodes plan layouts, migrate keys and learn rules.
+    pub migrates: bool,
 }
 
 /// Registers the node and starts to serve. Runs in the node's own process; `None` if the metadata group refuses the
@@ -188,7 +190,7 @@ impl Node {
         maintenance.configure(settings.memory_bytes, settings.policy, LfuParameters::default());
         spawn(Arc::clone(&maintenance).run());
         let port: Arc<dyn NodePort> = Arc::new(Port::new(Arc::clone(&member), Arc::clone(&stats)));
-        if settings.sends_invalidations {
+        if settings.sends_invalidations || settings.migrates {
             spawn(member.messages.serve(&port));
             spawn(watchdog::run(Arc::downgrade(&port)));
             spawn(propagation::learn(Arc::downgrade(&port)));
@@ -196,7 +198,14 @@ impl Node {
         let gate = maintenance as Arc<dyn MemoryGate>;
         let dispatcher = Dispatcher::within(env(), Arc::clone(routes), Arc::clone(&port), gate, stats);
         spawn(Dispatcher::recover_transactions(Arc::downgrade(&dispatcher)));
+        if settings.migrates {
+            Dispatcher::key_map_tasks(&dispatcher).into_iter().for_each(spawn);
+        }
         Self { pid, member, dispatcher, port }
+    }
+
+    pub fn keys_migrated(&self) -> u64 {
+        self.port.stats().migrated_keys.load(Ordering::Relaxed)
     }
 
     /// Number of resyncs of this node's replicas.

@@ -71,6 +71,8 @@ pub struct Shape {
     pub long: bool,
     /// Whether keys stay spread unless an operator merges them.
     pub spread: bool,
+    /// See [`Fault::Migrations`].
+    pub migrates: bool,
 }
 
 impl Shape {
@@ -124,6 +126,7 @@ impl Shape {
             plan,
             long: false,
             spread: false,
+            migrates: false,
         }
     }
 
@@ -174,11 +177,18 @@ impl Shape {
             plan,
             long: true,
             spread: false,
+            migrates: false,
         }
     }
 
-    fn memory_bytes(&self) -> usize {
-        if self.limited { MEMORY_BYTES.0 + MEMORY_BYTES.1 * usize::from(self.partitions) } else { 0 }
+    fn node_settings(&self, extras: Extras) -> NodeSettings {
+        let partitions = usize::from(self.partitions) + if self.migrates { 12 } else { 0 };
+        NodeSettings {
+            memory_bytes: if self.limited { MEMORY_BYTES.0 + MEMORY_BYTES.1 * partitions } else { 0 },
+            policy: if self.limited { EvictionPolicy::VolatileLru } else { EvictionPolicy::NoEviction },
+            sends_invalidations: extras.has_caches(),
+            migrates: self.migrates,
+        }
     }
 
     fn jumps(&self) -> bool {
@@ -251,8 +261,9 @@ pub fn simulate(seed: u64, kind: Kind<'_>, trace: bool) -> Run {
             Kind::Long => (|_| Shape::draw_long(), Vec::new()),
         };
         let is_upgrading = focus.extract_if(.., |kind| *kind == Fault::UnfinishedUpgrade).count() > 0;
+        let migrates = focus.extract_if(.., |kind| *kind == Fault::Migrations).count() > 0;
         executor::block_on(seed, async move {
-            run(seed, run_judge, counted, draw(&focus), is_upgrading).await;
+            run(seed, run_judge, counted, Shape { migrates, ..draw(&focus) }, is_upgrading).await;
             current().digest()
         })
     }));
@@ -275,9 +286,7 @@ async fn run(seed: u64, judge: Arc<Judge>, counters: Arc<Counters>, mut shape: S
     judge.note(|| format!("{shape:?} {extras:?}"));
     let network = Network::new(NetworkConditions::FAIR, Arc::clone(&counters), Arc::clone(&judge));
     let settings = Settings { partitions: shape.partitions, replicas: 3, hash_seed: [7; 16] };
-    let policy = if shape.limited { EvictionPolicy::VolatileLru } else { EvictionPolicy::NoEviction };
-    let node_settings =
-        NodeSettings { memory_bytes: shape.memory_bytes(), policy, sends_invalidations: extras.has_caches() };
+    let node_settings = shape.node_settings(extras);
     let create = MetadataCommand::CreateCluster { id: [9; 20], settings };
     let repair_after = repair_after(seed, shape.long);
     judge.note(|| format!("repair-after is {repair_after}"));
@@ -331,6 +340,7 @@ async fn run(seed: u64, judge: Arc<Judge>, counters: Arc<Counters>, mut shape: S
     counters.merged.add(u64::from(cluster.map_epoch() >= PartitionMapEpoch(1)));
     counters.spread.add(u64::from(cluster.map_epoch() >= PartitionMapEpoch(2)));
     counters.loss.add(metadata.partitions.iter().map(|record| u64::from(record.losses)).sum());
+    counters.key_migrated.add(nodes.iter().map(|node| node.keys_migrated()).sum());
     counters.replica_resynced.add(cluster.replicas_resynced());
     counters.virtual_ms.add(current().now_ns() / 1_000_000);
 }
@@ -349,6 +359,9 @@ async fn run_load(cluster: &Arc<Cluster>, shape: &Shape, extras: Extras) -> bool
         (0..shape.load.clients).map(|_| Sim::spawn(client::run(Arc::clone(cluster), shape.load))).collect();
     clients.extend(extras.start(cluster));
     let formed = cluster.until_up(shape.machines).await;
+    if shape.migrates {
+        clients.extend(super::migrations::start(cluster).await);
+    }
     cluster.network.set_conditions(shape.plan.conditions);
     if shape.long {
         absences::run(Arc::clone(cluster)).await;

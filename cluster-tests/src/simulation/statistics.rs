@@ -53,6 +53,9 @@ counters! {
     merged: "clusters with merged partitions",
     /// Runs in which they were split again.
     spread: "clusters that were split again",
+    key_migrated: "keys that migrated",
+    rule_learned: "learned affinity rules",
+    keys_listed: "listings of all keys",
     /// Elements popped from queues.
     pop: "elements popped",
     cache_hits: "uses of values that clients keep",

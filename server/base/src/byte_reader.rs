@@ -72,6 +72,11 @@ impl<'a> ByteReader<'a> {
         let length = self.length()?;
         self.take(length)
     }
+
+    /// A number of elements, and those elements.
+    pub fn list<T, C: FromIterator<T>>(&mut self, mut read: impl FnMut(&mut Self) -> Option<T>) -> Option<C> {
+        (0..self.length()?).map(|_| read(self)).collect()
+    }
 }
 
 #[cfg(test)]

@@ -88,6 +88,8 @@ impl FeatureLevel {
     pub const TENTATIVE_SCRIPTS: Self = Self(3);
     /// Commands on keys of several partitions run as distributed transactions.
     pub const DISTRIBUTED_TRANSACTIONS: Self = Self(3);
+    /// Partitions may be added, and keys migrate between partitions.
+    pub const KEY_MAP: Self = Self(3);
     /// The highest level that this program supports.
     pub const NEWEST: Self = Self(3);
 

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-/// A partition: a contiguous run of slots, replicated by one Raft group.
+/// A partition: a range of slots or some affinity groups, replicated by one Raft group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 pub struct PartitionId(pub u16);
 

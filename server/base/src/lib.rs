@@ -8,6 +8,7 @@ pub mod env;
 pub mod feature_level;
 pub mod hex;
 pub mod ids;
+pub mod layout;
 pub mod libraries;
 pub mod limits;
 pub mod logging;

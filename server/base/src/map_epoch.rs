@@ -47,6 +47,9 @@ pub struct KeyPlan {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "gathering")]
     pub colocating: bool,
+    /// Whether an operator wants merged keys, even on more nodes than replicas.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stay_merged: bool,
 }
 
 impl KeyPlan {
@@ -82,6 +85,8 @@ pub enum KeyOrder {
     EpochReached(PartitionMapEpoch),
     /// Whether keys stay split from now on.
     StaySpread(bool),
+    /// Whether keys stay merged from now on.
+    StayMerged(bool),
     /// Co-locates all partitions on these nodes until their keys are merged. An empty list cancels that.
     #[serde(rename = "Gather")]
     Colocate(Vec<NodeNo>),

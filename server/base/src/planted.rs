@@ -193,6 +193,14 @@ bugs! {
     OwnChangeHidesTheNext: "own-change-hides-the-next",
     /// A node does not send its subscriptions when a link is established.
     SubscriptionsAreNotSent: "subscribers-are-not-told",
+    /// A migration step moves keys that an earlier transaction has locked.
+    MigrationPassesLocks: "migration-passes-locks",
+    /// A partition answers reads of keys that have migrated.
+    FormerOwnerAnswers: "former-owner-answers",
+    /// A script uses undeclared keys wherever it runs.
+    ScriptIgnoresKeyMap: "script-ignores-key-map",
+    /// SCAN ends although keys have moved behind its cursor.
+    ScanNeverRestarts: "scan-never-restarts",
 }
 
 #[cfg(feature = "planted-bugs")]

@@ -2,6 +2,7 @@
 //! dashboard are all made from it, so that they never disagree.
 
 use crate::ids::{Incarnation, NodeName, NodeNo, PartitionId};
+use crate::layout::SlotMap;
 use std::fmt;
 
 /// The default distance of the peer port from the client port.
@@ -105,6 +106,9 @@ pub struct Topology {
     pub nodes: Vec<NodeInfo>,
     /// By partition.
     pub owners: Vec<Owners>,
+    pub slots: SlotMap,
+    /// Whether all slots are in one partition, for which every node forwards commands on the cluster port.
+    pub is_single_log: bool,
 }
 
 impl Topology {
@@ -113,7 +117,7 @@ impl Topology {
     }
 
     pub fn partition_of(&self, slot: u16) -> PartitionId {
-        PartitionId::of_slot(slot, self.partitions())
+        self.slots.partition_of(slot)
     }
 
     /// Whether a partition takes writes, as far as this node can see: its leader is known and works, and so do more

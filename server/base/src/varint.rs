@@ -31,6 +31,17 @@ pub fn read(bytes_max: usize, mut next: impl FnMut() -> Option<u8>) -> Option<u6
     None
 }
 
+/// Appends a number.
+pub fn put_number(out: &mut Vec<u8>, number: u64) {
+    write(number, |byte| out.push(byte));
+}
+
+/// Appends bytes behind their length.
+pub fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
+    put_number(out, bytes.len() as u64);
+    out.extend_from_slice(bytes);
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -4,6 +4,7 @@
 //! which would compile most of openraft a second time.
 
 pub mod admin;
+pub mod affinity;
 pub mod health;
 pub mod member;
 pub mod membership;

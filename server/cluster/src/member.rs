@@ -32,10 +32,13 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use larder_base::env::Env;
 use larder_base::ids::{Incarnation, NodeNo, PartitionId, ReplicaId};
+use larder_base::layout::ADDED_PARTITIONS_MAX;
 use larder_base::topology::NodeState;
+use larder_base::topology::Owners;
 use larder_engine::node::NodeReport;
 use larder_keyspace::HashSeed;
 use larder_metadata::MetadataPort;
+use larder_replication::partition::PartitionTable;
 use larder_replication::partition::{MemoryBudget, Partition, Role};
 use larder_replication::raft::{AlignedTickRuntime, GroupHost, GroupRpc, SnapshotThrottle, Timing};
 use openraft::AsyncRuntime;
@@ -104,9 +107,12 @@ impl<RT: AsyncRuntime> Member<RT> {
         let settings = &state.cluster.as_ref()?.settings;
         let seed = HashSeed(settings.hash_seed);
         let partition = |index| Arc::new(Partition::within(env, PartitionId(index), seed, Role::Absent));
-        let partitions: Arc<[_]> = (0..settings.partitions).map(partition).collect();
+        let allocated = (0..settings.partitions + ADDED_PARTITIONS_MAX).map(partition).collect();
+        let partitions = PartitionTable::new(allocated, settings.partitions.into());
+        partitions.grow_to(state.partitions.len());
         let topology = topology(&state, me.node, &|_| None, &|_| false, false);
-        let routes = Arc::new(Routes::new(partitions, topology).with_forwarder(forwarder));
+        let routes =
+            Arc::new(Routes::new(partitions, topology).with_forwarder(forwarder).with_metadata(Arc::clone(&metadata)));
         // Otherwise the node would split commands on merged keys until a leader has announced itself.
         routes.observe_map_epoch(state.keys.settled(), (env.boot_ns)());
         let budget = MemoryBudget::new(routes.partitions());
@@ -192,6 +198,7 @@ impl<RT: AsyncRuntime> Member<RT> {
         self.replicas.resume_all(&self.metadata.state()).await;
         loop {
             let state = self.metadata.state();
+            self.routes.partitions().grow_to(state.partitions.len());
             for (id, assignment) in Assignment::all(&state, self.me) {
                 self.replicas.follow(id, &assignment).await;
             }
@@ -203,7 +210,14 @@ impl<RT: AsyncRuntime> Member<RT> {
         loop {
             let state = self.metadata.state();
             let (leader, merged) = (|id| self.routes.leader(id), self.routes.is_merged());
-            let next = topology(&state, self.me.node, &leader, &|no| self.is_responsive(no), merged);
+            let mut next = topology(&state, self.me.node, &leader, &|no| self.is_responsive(no), merged);
+            let map = self.routes.key_map();
+            // The metadata state may lag behind the key map.
+            next.owners.resize(
+                next.owners.len().max(map.partition_count().into()),
+                Owners { leader: None, replicas: Vec::new() },
+            );
+            next.slots.clone_from(&map.layout.slots);
             if *self.routes.topology() != next {
                 self.routes.set_topology(next);
             }

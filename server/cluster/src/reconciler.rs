@@ -5,8 +5,9 @@
 //! idempotent, and is recorded before it is ordered (`PlanVoters`) and after it is done (`SettlePartition`).
 
 use super::member::Member;
-use super::placement::{PlacementNode, place};
+use super::placement::PlacementNode;
 use crate::admin::planning;
+use crate::placement::Sizes;
 use crate::replicas::orders::{Order, OrderKind, OrderReply};
 use futures::TryFutureExt;
 use futures::future::{BoxFuture, Either, select};
@@ -239,7 +240,7 @@ pub(super) fn wanted_targets(state: &MetadataState) -> Option<Vec<Vec<NodeNo>>> 
     let previous: Vec<Vec<NodeNo>> = state.partitions.iter().map(|record| record.target.clone()).collect();
     let settings = &cluster.settings;
     let replicas = usize::from(settings.replicas);
-    let mut targets = (!up.is_empty()).then(|| place(&up, settings.partitions, replicas, &previous))?;
+    let mut targets = (!up.is_empty()).then(|| Sizes::of(state).place(&up, replicas, &previous))?;
     if state.keys.is_bound() {
         // Co-locate all partitions with the first one. Nothing moves as long as its nodes stay.
         let stay = previous[0].iter().copied().filter(|no| up.iter().any(|node| node.no == *no));

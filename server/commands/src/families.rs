@@ -6,6 +6,7 @@ use super::{
 };
 use crate::generic::{migrated, scan};
 use larder_engine::CommandSpec;
+use larder_engine::internal::migration;
 use larder_engine::internal::transaction::{self, reads, store};
 use larder_engine::internal::{evict, expire, merge, request_id, settle};
 use larder_engine::pubsub::transactional;
@@ -54,6 +55,15 @@ pub static MUTATIONS: &[&CommandSpec] = &[
     &reads::AGE,
     &reads::AWAIT,
     &store::STORE,
+    &migration::LOCK_RANGE,
+    &migration::LIST_RANGE,
+    &migration::EXPORT,
+    &migration::IMPORT,
+    &migration::REMOVE_MOVED,
+    &migration::SET_MAP,
+    &migration::REPAIR_MAP,
+    &migration::GET_MAP,
+    &migration::RULE_SIZES,
 ];
 
 #[cfg(test)]

@@ -55,6 +55,7 @@ pub fn answer(node: &dyn NodePort, request: PeerRequest) -> Bytes {
         PeerRequest::HasBusyScript => flag(busy::is_busy_here(node)),
         PeerRequest::GetTopKeys => json(&node.stats().key_use.report(clock::boot_ns())),
         PeerRequest::GetCrossSlotStats => json(&several_slots::of_this_node(node)),
+        PeerRequest::TakeSamples => node.stats().operations.take().encode().into(),
         PeerRequest::GetActivity(question) => node.report_activity(&question),
         PeerRequest::Client(words) => client::run_for_peer(node, &words),
         PeerRequest::Pause(state) => pause::merge_and_report(node, state),

@@ -56,7 +56,14 @@ pub fn node_info(no: u32) -> NodeInfo {
 
 pub fn topology(nodes: u32, leaders: &[u32]) -> Topology {
     let owners = leaders.iter().map(|no| Owners { leader: Some(NodeNo(*no)), replicas: vec![NodeNo(*no)] });
-    Topology { epoch: 3, me: NodeNo(1), nodes: (1..=nodes).map(node_info).collect(), owners: owners.collect() }
+    Topology {
+        epoch: 3,
+        me: NodeNo(1),
+        nodes: (1..=nodes).map(node_info).collect(),
+        owners: owners.collect(),
+        slots: larder_base::layout::SlotMap::new(leaders.len() as u16),
+        is_single_log: false,
+    }
 }
 
 impl StubNode {

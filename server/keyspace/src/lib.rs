@@ -198,6 +198,7 @@ mod frequency;
 mod heap;
 mod item_deadlines;
 mod items;
+pub mod key_map;
 #[cfg(test)]
 mod measure;
 mod memory;

@@ -1,7 +1,9 @@
 //! What distributed transactions need of a keyspace: locks, dry runs, the ages of keys, and values in transit.
 
+use crate::Extent;
 use crate::change_times::{Age, ChangeTimes};
 use crate::collections::{decoding, encoding};
+use crate::key_map::Ownership;
 use crate::transactions::Transactions;
 use crate::{Deadline, DetachedCollection, Keyspace, ValueRef, Victim, WatchToken};
 use larder_base::byte_reader::ByteReader;
@@ -19,12 +21,32 @@ impl Keyspace {
         &mut self.transactions
     }
 
+    /// The keys that this partition owns. `None` if that need not be checked.
+    #[inline]
+    pub fn ownership(&self) -> Option<&Ownership> {
+        self.transactions.ownership.as_ref().filter(|_| self.extent == Extent::Own)
+    }
+
+    #[inline]
+    pub fn owns(&self, key: &[u8]) -> bool {
+        self.ownership().is_none_or(|ownership| ownership.owns(key))
+    }
+
+    /// Replaces the ownership. Watched keys that have left count as changed, since their changes are not seen here.
+    pub fn set_ownership(&mut self, ownership: Ownership) {
+        self.own.each_database(|region| region.watches.signal_all(|key| !ownership.owns(key)));
+        self.transactions.ownership = Some(ownership);
+    }
+
     /// Whether a transaction has locked a key that is watched with `token`. It may have committed already.
     pub fn is_watched_key_locked(&self, token: &WatchToken) -> bool {
         if planted(Bug::WatchIgnoresLocks) {
             return false;
         }
+        let is_migrating = |key: &[u8]| self.transactions.is_in_locked_range(key);
         self.transactions.is_exclusive()
+            || self.transactions.range_holder().is_some()
+                && self.own.all_watches().any(|all| all.keys_of(token).any(is_migrating))
             || self.transactions.locked_keys().any(|key| self.own.all_watches().any(|all| all.has_token(key, token)))
     }
 

@@ -1,16 +1,17 @@
-//! A partition's state in distributed transactions: locks, decisions and fences.
+//! A partition's state in distributed transactions: locks, decisions, fences, and the keys that it owns.
 //!
 //! Only log entries change it, so it is the same on every replica, and is part of snapshots and of the digest. A merge
 //! moves the keys but leaves this state with its partition, which has no locks then.
 
 use crate::collections::limits::Limits;
+use crate::key_map::Ownership;
 use bytes::{BufMut, Bytes};
 use larder_base::byte_reader::ByteReader;
 use larder_base::clock::UnixMs;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_base::planted::{Bug, planted};
-use larder_base::varint;
+use larder_base::varint::{put_bytes, put_number};
 use larder_protocol::{Slot, slot_of};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -136,6 +137,10 @@ pub struct Transactions {
     slots: BTreeMap<Slot, usize>,
     /// The only transaction with a lock, if its mode covers the whole partition.
     whole: Option<(TransactionId, LockMode)>,
+    /// `None` until the first migration: the partition then serves all keys that it is sent.
+    pub(super) ownership: Option<Ownership>,
+    /// The range lock of a migration step. It covers the keys that would enter or leave with this ownership.
+    range: Option<(TransactionId, Ownership)>,
     decisions: BTreeMap<TransactionId, Decision>,
     fences: BTreeMap<(NodeNo, u64), Fence>,
     bytes: usize,
@@ -164,7 +169,31 @@ impl Transactions {
     pub fn is_locked(&self, key: &[u8], own: Option<TransactionId>) -> bool {
         self.holder(LockMode::Exclusive)
             .or_else(|| self.owners.get(key).copied())
+            .or_else(|| self.range.as_ref().map(|(id, _)| *id).filter(|_| self.is_in_locked_range(key)))
             .is_some_and(|owner| Some(owner) != own)
+    }
+
+    /// Whether a range lock covers `key`. A transaction that has locked the key earlier keeps it.
+    pub fn is_in_locked_range(&self, key: &[u8]) -> bool {
+        matches!((&self.ownership, &self.range), (Some(now), Some((_, next))) if now.owns(key) != next.owns(key))
+    }
+
+    pub fn range_holder(&self) -> Option<TransactionId> {
+        self.range.as_ref().map(|(id, _)| *id)
+    }
+
+    /// Adds a range to an open lock. Returns false if a range is locked already.
+    pub fn lock_range(&mut self, id: TransactionId, next: Ownership) -> bool {
+        let is_free = self.range.is_none() && self.locks.contains_key(&id);
+        if is_free {
+            self.range = Some((id, next));
+        }
+        is_free
+    }
+
+    /// The ownership as last recorded, even if partitions are merged.
+    pub fn ownership(&self) -> Option<&Ownership> {
+        self.ownership.as_ref()
     }
 
     /// Whether any key of a slot is locked.
@@ -243,6 +272,7 @@ impl Transactions {
     pub fn unlock(&mut self, id: TransactionId) -> Option<Lock> {
         let lock = self.locks.remove(&id)?;
         self.whole.take_if(|(owner, _)| *owner == id);
+        self.range.take_if(|(owner, _)| *owner == id);
         for key in &lock.keys {
             self.owners.remove(key);
             self.bytes -= KEY_BYTES + key.len();
@@ -311,7 +341,7 @@ impl Transactions {
     /// The replicated state as bytes; none if there is none.
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
-        if self.locks.is_empty() && self.decisions.is_empty() && self.fences.is_empty() {
+        if self.locks.is_empty() && self.decisions.is_empty() && self.fences.is_empty() && self.ownership.is_none() {
             return out;
         }
         put_number(&mut out, self.locks.len() as u64);
@@ -333,6 +363,13 @@ impl Transactions {
         for (&(node, incarnation), fence) in &self.fences {
             out.put_slice(&TransactionId { node, incarnation, number: fence.aborted }.to_bytes());
             put_number(&mut out, fence.forgotten);
+        }
+        put_number(&mut out, self.ownership.iter().len() as u64);
+        self.ownership.iter().for_each(|ownership| put_bytes(&mut out, &ownership.encode()));
+        put_number(&mut out, self.range.iter().len() as u64);
+        if let Some((id, next)) = &self.range {
+            out.put_slice(&id.to_bytes());
+            put_bytes(&mut out, &next.encode());
         }
         out
     }
@@ -359,6 +396,12 @@ impl Transactions {
             let TransactionId { node, incarnation, number } = TransactionId::read(reader)?;
             all.fences.insert((node, incarnation), Fence { aborted: number, forgotten: reader.varint()? });
         }
+        if reader.varint()? > 0 {
+            all.ownership = Some(Ownership::decode(reader.bytes()?)?);
+        }
+        if reader.varint()? > 0 {
+            all.range = Some((TransactionId::read(reader)?, Ownership::decode(reader.bytes()?)?));
+        }
         reader.is_empty().then_some(all)
     }
 }
@@ -376,20 +419,11 @@ pub fn encode_decision(decision: &Decision, out: &mut Vec<u8>) {
 }
 
 pub fn read_decision(reader: &mut ByteReader<'_>) -> Option<Decision> {
-    (0..reader.length()?).map(|_| Some((read_partition(reader)?, Bytes::copy_from_slice(reader.bytes()?)))).collect()
+    reader.list(|reader| Some((read_partition(reader)?, Bytes::copy_from_slice(reader.bytes()?))))
 }
 
-fn read_partition(reader: &mut ByteReader<'_>) -> Option<PartitionId> {
+pub(crate) fn read_partition(reader: &mut ByteReader<'_>) -> Option<PartitionId> {
     reader.varint()?.try_into().ok().map(PartitionId)
-}
-
-fn put_number(out: &mut Vec<u8>, number: u64) {
-    varint::write(number, |byte| out.push(byte));
-}
-
-fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
-    put_number(out, bytes.len() as u64);
-    out.extend_from_slice(bytes);
 }
 
 #[cfg(test)]

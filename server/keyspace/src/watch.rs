@@ -47,6 +47,10 @@ impl Watches {
         self.tokens.get(key).is_some_and(|tokens| tokens.iter().any(|other| Arc::ptr_eq(other, token)))
     }
 
+    pub(super) fn keys_of(&self, token: &WatchToken) -> impl Iterator<Item = &[u8]> {
+        self.tokens.iter().filter(|(_, all)| all.iter().any(|other| Arc::ptr_eq(other, token))).map(|(key, _)| &**key)
+    }
+
     /// Marks `key` as awaited.
     pub(super) fn expect(&mut self, key: &Arc<[u8]>) {
         self.any = true;

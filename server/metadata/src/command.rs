@@ -5,6 +5,7 @@
 
 use super::settings::{Declaration, Edits};
 use super::state::{ClusterId, MembershipId, Settings};
+use super::{Affinity, LayoutPlan};
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{Incarnation, NodeName, NodeNo, ReplicaId};
 use larder_base::libraries::{Libraries, LibrariesChange};
@@ -126,6 +127,12 @@ pub enum MetadataCommand {
     RaiseLevel { to: FeatureLevel },
     /// Merges, splits or co-locates keys.
     Keys(KeyOrder),
+    /// Replaces the affinity rules. The previous version must be current.
+    SetAffinity(Affinity),
+    /// Replaces the plan. The previous version must be current.
+    PlanLayout(LayoutPlan),
+    /// Records that all keys are where this version of the plan wants them.
+    LayoutReached(u64),
     /// Replaces the function libraries. The previous version must be current.
     SetLibraries(Libraries),
     /// Changes some libraries. The previous version must be current.
@@ -261,6 +268,10 @@ pub enum Refused {
     Outdated,
     #[error("keys stay spread until an operator says otherwise")]
     KeysStaySpread,
+    #[error("keys are still migrating")]
+    Migrating,
+    #[error("there may be at most {0} affinity rules")]
+    TooManyRules(usize),
     /// The partition's group still has a quorum.
     #[error("partition {0} has not lost its quorum")]
     QuorumLives(u16),
@@ -293,6 +304,10 @@ impl MetadataCommand {
             }
             Self::RenewReplicas { .. } => FeatureLevel::RENEWED_REPLICAS,
             Self::ReplaceNode { .. } => FeatureLevel::REPLACED_NODES,
+            Self::SetAffinity(_)
+            | Self::PlanLayout(_)
+            | Self::LayoutReached(_)
+            | Self::Keys(KeyOrder::StayMerged(_)) => FeatureLevel::KEY_MAP,
             Self::Keys(_) => FeatureLevel::MERGED_KEYS,
             Self::SetLibraries(_) => FeatureLevel::LIBRARIES,
             Self::ChangeLibraries(_) => FeatureLevel::LIBRARY_CHANGES,

@@ -23,6 +23,10 @@ impl MetadataState {
                 self.keys.stay_spread = stay_spread;
                 self.keys.colocating &= !stay_spread;
             }
+            KeyOrder::StayMerged(stay_merged) => {
+                self.require(FeatureLevel::KEY_MAP)?;
+                self.keys.stay_merged = stay_merged;
+            }
             KeyOrder::Colocate(_) if self.keys.map_epoch.is_merged() || self.keys.under_way => {}
             KeyOrder::Colocate(homes) => {
                 if !homes.is_empty() {
@@ -41,6 +45,9 @@ impl MetadataState {
         let map_epoch = self.keys.map_epoch.max(from).towards(merged);
         if map_epoch == self.keys.map_epoch {
             return Ok(Applied::MovingToEpoch(map_epoch));
+        }
+        if merged && !self.has_initial_layout() {
+            return Err(Refused::Migrating);
         }
         let Some(first) = self.partitions.first().map(nodes_of) else { return Err(Refused::NoCluster) };
         let is_settled = |record: &PartitionRecord| {

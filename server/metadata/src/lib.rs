@@ -36,6 +36,7 @@ mod group_tests;
 mod keys;
 #[cfg(test)]
 mod keys_tests;
+mod layout;
 mod lifecycle;
 mod log;
 mod machine;
@@ -55,6 +56,7 @@ pub use command::{Applied, MetadataCommand, MetadataResponse, Refused, Registrat
 pub use data_dir_error::DataDirError;
 pub use generation::Generation;
 pub use group::{MetadataError, MetadataGroup, MetadataTiming};
+pub use layout::{Affinity, Evidence, LayoutPlan, Rule};
 pub use network::{PeerRpc, SERVICE};
 pub use port::MetadataPort;
 pub use settings::{Declaration, Edits};

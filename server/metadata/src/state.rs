@@ -1,6 +1,7 @@
 //! The metadata state: the cluster, its nodes, and the placement of partitions.
 
 use super::settings::Declarations;
+use super::{Affinity, LayoutPlan};
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{Incarnation, NodeName, NodeNo, PartitionId, ReplicaId};
 use larder_base::libraries::Libraries;
@@ -38,6 +39,11 @@ pub struct MetadataState {
     pub level: FeatureLevel,
     #[serde(default, skip_serializing_if = "KeyPlan::is_default")]
     pub keys: KeyPlan,
+    #[serde(default, skip_serializing_if = "Affinity::is_default")]
+    pub affinity: Affinity,
+    /// `None` until keys first migrate.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub plan: Option<LayoutPlan>,
     /// The function libraries.
     #[serde(default, skip_serializing_if = "Libraries::is_default")]
     pub libraries: Libraries,
@@ -76,7 +82,7 @@ pub struct Cluster {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settings {
-    /// Number of partitions.
+    /// The number of initial partitions.
     pub partitions: u16,
     /// Replicas of each partition.
     pub replicas: u8,

@@ -58,6 +58,7 @@ pub(super) fn command() -> Command {
         )
         .subcommand(drain())
         .subcommand(plan())
+        .subcommand(affinity())
         .subcommand(keys())
         .subcommand(import())
         .subcommand(export())
@@ -139,6 +140,28 @@ fn plan() -> Command {
                 .help("Memory limit of the node that joins [default: that of the last one]"),
         )
         .arg(Arg::new("zone").long("zone").value_name("NAME").help("Zone of the node that joins"))
+}
+
+fn affinity() -> Command {
+    operator("affinity")
+        .about("List, add or drop the rules that keep related keys in one partition")
+        .arg(Arg::new("ACTION").default_value("list").value_parser([
+            PossibleValue::new("list").help("Show each rule with its keys, its memory and its reason"),
+            PossibleValue::new("add").help("Put the keys of the patterns into a group"),
+            PossibleValue::new("drop").help("Drop the rules with these patterns; they are not learned again for a day"),
+        ]))
+        .arg(
+            Arg::new("PATTERN")
+                .num_args(1..)
+                .required_if_eq_any([("ACTION", "add"), ("ACTION", "drop")])
+                .help("A key, or a prefix followed by *, such as 'bull:mail:*'"),
+        )
+        .arg(
+            Arg::new("group")
+                .long("group")
+                .value_name("NAME")
+                .help("The group to add to; by default it is named after the first pattern"),
+        )
 }
 
 fn keys() -> Command {

@@ -222,6 +222,8 @@ fn transactions(page: &mut Page, node: &Node) {
     page.gauge("distributed_transaction_locks", help, node.transaction_locks());
     let help = "Locks of absent coordinators that this node has resolved.";
     page.counter("distributed_transaction_locks_resolved_total", help, &stats.transactions_resolved);
+    page.counter("migrated_keys_total", "Keys that this node has moved between partitions.", &stats.migrated_keys);
+    page.counter("migrated_bytes_total", "The memory of those keys.", &stats.migrated_bytes);
     page.counter(
         "distributed_reads_total",
         "Reads of several partitions that needed no lock.",

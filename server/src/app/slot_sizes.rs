@@ -64,7 +64,7 @@ pub(super) async fn keys(partition: Arc<Partition>, database: DatabaseNo, slot: 
 /// Counts keys and bytes per slot, in the order of `slots`. Scans each partition involved once.
 pub(super) async fn count(routes: Arc<Routes>, database: DatabaseNo, slots: Vec<u16>) -> Vec<(u16, SlotSize)> {
     let mut sizes = vec![SlotSize::default(); usize::from(SLOTS)];
-    let mut partitions: Vec<&Arc<Partition>> = slots.iter().map(|slot| routes.partition_of(*slot)).collect();
+    let mut partitions: Vec<&Arc<Partition>> = slots.iter().map(|slot| routes.partition_of_slot(*slot)).collect();
     partitions.dedup_by_key(|partition| partition.id());
     for partition in partitions {
         let mut position = 0;

@@ -17,6 +17,7 @@ use futures::future::{BoxFuture, ready};
 use larder_base::env::Env;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{DatabaseNo, Incarnation, NodeName, NodeNo, PartitionId};
+use larder_base::layout::SlotMap;
 use larder_base::libraries::Libraries;
 use larder_base::map_epoch::{KeyOrder, KeyPlan, PartitionMapEpoch};
 use larder_base::topology::{HostPort, NodeInfo, NodeState, Owners, Topology};
@@ -36,6 +37,7 @@ use larder_engine::node::{
 use larder_frontend::dispatch::{Dispatcher, Unlimited};
 use larder_frontend::net::{Cores, Listener, Server};
 use larder_keyspace::HashSeed;
+use larder_replication::partition::PartitionTable;
 use larder_replication::partition::{Partition, Role};
 use larder_telemetry::{Stats, set_level};
 use std::collections::BTreeMap;
@@ -99,7 +101,10 @@ impl WaitingNode {
         // One partition without a replica. No command gets far enough to use it.
         let absent = Arc::new(Partition::new(PartitionId(0), HashSeed::default(), Role::Absent));
         let owners = vec![Owners { leader: None, replicas: Vec::new() }];
-        let routes = Routes::new(vec![absent], Topology { owners, ..self.topology().as_ref().clone() });
+        let routes = Routes::new(
+            PartitionTable::fixed(&[absent]),
+            Topology { owners, slots: SlotMap::new(1), ..self.topology().as_ref().clone() },
+        );
         let node = Arc::clone(self) as Arc<dyn NodePort>;
         let dispatcher = Dispatcher::new(Arc::new(routes), node, Arc::new(Unlimited), Arc::clone(&self.stats));
         let listeners = listeners.iter().map(Listener::try_clone).collect::<io::Result<Vec<_>>>()?;

@@ -141,6 +141,7 @@ pub(super) async fn start_dispatcher(
     let dispatcher = Dispatcher::new(routes, Arc::clone(&port), maintenance, Arc::clone(&node.stats));
     core.spawn(cluster.member().messages.serve(&port));
     core.spawn(Dispatcher::recover_transactions(Arc::downgrade(&dispatcher)));
+    dispatcher.key_map_tasks().into_iter().for_each(|task| drop(core.spawn(task)));
     // From here on the node is notified of pauses; it may have missed one so far.
     pause::synchronize(&*port).await;
     cluster.set_forward_server(Arc::new(ForwardHandler(Arc::clone(&dispatcher), Arc::clone(node))));

@@ -5,6 +5,7 @@ mod example;
 mod http;
 mod keys;
 mod logs;
+pub mod operations;
 mod several_slots;
 mod stats;
 mod timing;

@@ -5,6 +5,7 @@
 use super::durations::{Durations, LastReport};
 use super::example::LatestExample;
 use super::keys::KeyUse;
+use super::operations::{Reservoir, Samples};
 use super::several_slots::SeveralSlots;
 use super::timing::{Histogram, Timing};
 use parking_lot::Mutex;
@@ -35,6 +36,8 @@ macro_rules! counters {
             pub key_use: KeyUse,
             /// Cross-slot commands. RESETSTAT does not reset them, because they always cover the last day.
             pub several_slots: SeveralSlots,
+            /// Samples for the learner of affinity rules.
+            pub operations: Samples<Reservoir>,
             /// The latency of the distributed transactions that this node has committed.
             pub transaction_latency: Histogram,
             /// One of those transactions.
@@ -57,6 +60,7 @@ macro_rules! counters {
                     timing: Timing::default(),
                     key_use: KeyUse::default(),
                     several_slots: SeveralSlots::default(),
+                    operations: Samples::default(),
                     transaction_latency: Histogram::default(),
                     transaction_example: LatestExample::default(),
                 }
@@ -117,6 +121,9 @@ counters! {
     transaction_conflicts,
     /// Locks of absent coordinators that this node has resolved.
     transactions_resolved,
+    /// The keys that this node has moved between partitions, and their memory.
+    migrated_keys,
+    migrated_bytes,
     /// Reads of several partitions that needed no lock.
     distributed_reads,
     /// Those of them that needed more than one round trip, because a key had just changed.

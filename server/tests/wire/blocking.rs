@@ -233,12 +233,12 @@ fn another_leader_is_found() {
     let node = Node::start(&[]);
     let mut wire = node.connect_cluster();
     park(&node, &mut wire, b"blpop a 0\r\n");
-    node.routes.partition_of(15495).lock().role = Role::Follower(Some(NodeNo(2)));
+    node.routes.partition_of_slot(15495).lock().role = Role::Follower(Some(NodeNo(2)));
     wire.expect(b"-MOVED 15495 127.0.0.1:8002\r\n");
     // On the client port the command goes on waiting once this node leads again.
     let mut wire = node.connect();
     wire.send(b"blpop a 0\r\n");
-    node.routes.partition_of(15495).lock().role = Role::Solo;
+    node.routes.partition_of_slot(15495).lock().role = Role::Solo;
     until("it waits", || waiting(&node) == 1);
     let mut other = node.connect();
     other.ask(b"rpush a x\r\n", b":1\r\n");
@@ -248,7 +248,7 @@ fn another_leader_is_found() {
 #[test]
 fn connections_of_other_nodes_wait_in_the_same_line() {
     let node = Node::start(&[]);
-    let partition = node.routes.partition_of(15495).id();
+    let partition = node.routes.partition_of_slot(15495).id();
     let encode = |words: &[&str]| {
         let text = words.concat();
         let mut at = 0;

@@ -145,7 +145,7 @@ fn without_a_leader_the_cluster_is_down() {
     // Commands that wait for a leader are executed once there is one, in order.
     let mut wire = node.connect();
     wire.send(b"set a 1\r\nget b\r\nget a\r\n");
-    let partition = node.routes.partition_of(15495);
+    let partition = node.routes.partition_of_slot(15495);
     std::thread::sleep(Duration::from_millis(20));
     partition.lock().role = Role::Solo;
     wire.expect(b"+OK\r\n$1\r\n1\r\n$1\r\n1\r\n");

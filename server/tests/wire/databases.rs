@@ -89,7 +89,7 @@ fn blocked_clients_are_served_from_their_database() {
     second.send(b"select 2\r\nblpop l 0\r\n");
     first.expect(b"+OK\r\n");
     second.expect(b"+OK\r\n");
-    let partition = node.routes.partition_of(slot_of(b"l"));
+    let partition = node.routes.partition_of_slot(slot_of(b"l"));
     until("both wait", || partition.waiting().0 == 2);
     pusher.ask(b"rpush l 0\r\nselect 2\r\nrpush l 2\r\n", b":1\r\n+OK\r\n:1\r\n");
     second.expect(b"*2\r\n$1\r\nl\r\n$1\r\n2\r\n");
@@ -119,6 +119,6 @@ fn watches_are_of_a_database() {
         assert!(!other.line().starts_with('-'));
         wire.ask(transaction, b"+OK\r\n+QUEUED\r\n*-1\r\n");
     }
-    let partition = node.routes.partition_of(slot_of(b"a"));
+    let partition = node.routes.partition_of_slot(slot_of(b"a"));
     assert_eq!(partition.lock().keyspace.len_of(DatabaseNo(1)), 0);
 }

@@ -31,7 +31,7 @@ fn encode(commands: &str) -> (Bytes, u32) {
 
 fn serve(node: &Node, kind: ForwardKind, commands: &str, from: u32) -> SubBatchOutcome {
     let (batch, count) = encode(commands);
-    let partition = node.routes.partition_of(15495).id();
+    let partition = node.routes.partition_of_slot(15495).id();
     node.block_on(node.dispatcher.serve_forward(Forward::new(partition, kind, batch, count), NodeNo(from)))
 }
 
@@ -92,7 +92,7 @@ fn what_other_nodes_watch_is_kept_until_exec_or_loss() {
 fn nonsense_does_nothing() {
     let node = Node::start(&[]);
     let (batch, _) = encode("set a 1");
-    let partition = node.routes.partition_of(15495).id();
+    let partition = node.routes.partition_of_slot(15495).id();
     for (batch, count) in
         [(batch.clone(), 2), (batch.slice(..batch.len() - 1), 1), (Bytes::from_static(b"\xfe\xfe"), 1)]
     {

@@ -25,6 +25,7 @@ use larder_engine::spec::table;
 use larder_frontend::dispatch::{Dispatcher, MemoryGate};
 use larder_frontend::net::{Certificates, Cores, Listener, Server, bind};
 use larder_keyspace::HashSeed;
+use larder_replication::partition::PartitionTable;
 use larder_replication::partition::{Partition, Role};
 use larder_telemetry::Stats;
 use parking_lot::RwLock;
@@ -327,8 +328,18 @@ impl Node {
             _ => Owners { leader: Some(NodeNo(1)), replicas: vec![NodeNo(1)] },
         });
         let nodes = vec![node_info(1, 7001), node_info(2, 7002)];
-        let topology = Topology { epoch: 1, me: NodeNo(1), nodes, owners: owners.collect() };
-        let routes = Arc::new(Routes::new((0..PARTITIONS).map(partition).collect::<Vec<_>>(), topology.clone()));
+        let topology = Topology {
+            epoch: 1,
+            me: NodeNo(1),
+            nodes,
+            owners: owners.collect(),
+            slots: larder_base::layout::SlotMap::new(PARTITIONS),
+            is_single_log: false,
+        };
+        let routes = Arc::new(Routes::new(
+            PartitionTable::fixed(&(0..PARTITIONS).map(partition).collect::<Vec<_>>()),
+            topology.clone(),
+        ));
         let stats = Arc::new(Stats::new(table::named().len()));
         let facts = NodeFacts {
             run_id: "0".repeat(40),

@@ -23,7 +23,7 @@ const ID: TransactionId = TransactionId { node: NodeNo(2), incarnation: 1, numbe
 fn forward(node: &Node, spec: &CommandSpec, words: &[&[u8]]) -> String {
     let mut batch = BytesMut::new();
     encoded_batch::encode_words(&mut batch, spec, CommandOptions::default(), words.iter().copied());
-    let request = Forward::new(node.routes.partition_of(slot_of(b"a")).id(), ForwardKind::Run, batch.freeze(), 1);
+    let request = Forward::new(node.routes.partition_of_slot(slot_of(b"a")).id(), ForwardKind::Run, batch.freeze(), 1);
     match node.block_on(node.dispatcher.serve_forward(request, ID.node)) {
         SubBatchOutcome::Applied(replies) => String::from_utf8_lossy(&replies.bytes).into_owned(),
         other => panic!("{other:?}"),
@@ -141,7 +141,7 @@ fn a_locked_key_expires_after_its_transaction() {
     prepare(&node);
     until("the other key has expired", || wire.say("exists {a}other") == "0");
     forward(&node, &REMOVE_EXPIRED, &[b"a", b"{a}other"]);
-    assert_eq!(node.routes.partition_of(slot_of(b"a")).lock().keyspace.total_len(), 1);
+    assert_eq!(node.routes.partition_of_slot(slot_of(b"a")).lock().keyspace.total_len(), 1);
     apply(&node);
     // Had it been removed before, INCR would have made a key without a TTL.
     assert_eq!(wire.say("get a"), "nil");

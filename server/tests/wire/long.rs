@@ -66,7 +66,7 @@ fn offloaded_commands_unblock_clients() {
     let (mut one, mut other) = (node.connect(), node.connect());
     fill(&mut one, b"{a}list");
     other.send(b"blpop {a}copy 0\r\n");
-    until("it waits", || node.routes.partition_of(slot_of(b"{a}")).waiting().0 == 1);
+    until("it waits", || node.routes.partition_of_slot(slot_of(b"{a}")).waiting().0 == 1);
     one.ask(b"sort {a}list store {a}copy\r\n", b":40000\r\n");
     other.expect(b"*2\r\n$7\r\n{a}copy\r\n$5\r\n00000\r\n");
 }

@@ -135,7 +135,7 @@ impl Cluster {
             let nodes = self.network.nodes();
             let is_led = |index: usize| {
                 let leads = |node: &Arc<Node>| {
-                    matches!(node.member.routes.partitions()[index].role(), Role::Leader | Role::Solo)
+                    matches!(node.member.routes.partitions().allocated()[index].role(), Role::Leader | Role::Solo)
                 };
                 nodes.iter().any(leads)
             };
@@ -164,6 +164,9 @@ impl Cluster {
                 NodeState::Up if runs && !node.away => {}
                 state => return Some(format!("node {} is {state:?}, running: {runs}", node.no)),
             }
+        }
+        if let Some(plan) = state.plan.as_ref().filter(|plan| !plan.is_reached) {
+            return Some(format!("keys have not migrated to {plan:?}"));
         }
         (0..state.partitions.len()).find_map(|index| unsettled_reason_of(&state, &nodes, PartitionId(index as u16)))
     }
@@ -194,7 +197,7 @@ fn unsettled_reason_of(state: &MetadataState, nodes: &[Arc<Node>], id: Partition
     let mut applied = BTreeMap::new();
     let mut leaders = 0;
     for node in nodes.iter().filter(|node| voters.contains(&node.member.replicas.replica(id))) {
-        let partition = &node.member.routes.partitions()[id.index()];
+        let partition = &node.member.routes.partitions().allocated()[id.index()];
         let state = partition.lock();
         leaders += usize::from(matches!(state.role, Role::Leader | Role::Solo));
         applied.insert(node.member.me, state.applied());

@@ -1,5 +1,6 @@
 //! In a settled cluster, every replica's keys are either in its own partition or merged with the others. A replica
-//! stuck in between would hold unused items and would never be checkpointed.
+//! stuck in between would hold unused items and would never be checkpointed. For the same reason, it has no key that
+//! its partition does not own.
 
 use super::{Evidence, Invariant};
 
@@ -13,7 +14,14 @@ impl Invariant for Layouts {
     fn finish(&mut self, evidence: &Evidence<'_>) -> Result<(), String> {
         for id in evidence.stable {
             for node in evidence.nodes {
-                let extent = node.member.routes.partitions()[id.index()].extent();
+                let extent = node.member.routes.partitions().allocated()[id.index()].extent();
+                let (state, mut strays) = (node.member.routes.partitions().by_id(*id).lock(), Vec::new());
+                state.keyspace.each_key(0, &mut |key| {
+                    strays.extend((!state.keyspace.owns(key)).then(|| key.escape_ascii().to_string()))
+                });
+                if !strays.is_empty() {
+                    return Err(format!("partition {id} has keys of others: {strays:?}"));
+                }
                 if extent.is_in_transit() {
                     return Err(format!("partition {id} at node {} is {extent:?}", node.member.me.node));
                 }

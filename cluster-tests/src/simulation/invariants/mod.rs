@@ -97,7 +97,11 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
 }
 
 fn partition_of(key: &str, state: &MetadataState) -> PartitionId {
-    PartitionId::of_slot(slot_of(key.as_bytes()), state.partitions.len() as u16)
+    let (tag, slot) = (larder_protocol::hash_tag(key.as_bytes()), slot_of(key.as_bytes()));
+    state
+        .plan
+        .as_ref()
+        .map_or(PartitionId::of_slot(slot, state.initial_partitions()), |plan| plan.layout.partition_of(tag, slot))
 }
 
 /// The partition that holds a key now: the first one, if partitions were merged.
@@ -108,6 +112,10 @@ fn holder_of(key: &str, state: &MetadataState) -> PartitionId {
 /// Whether the invariants cover a key. They do not once a majority of its partition's replicas was lost at once and for
 /// good; the metadata group records such losses. With a WAL, they always do.
 fn is_covered(key: &str, evidence: &Evidence<'_>) -> bool {
+    if evidence.metadata.plan.is_some() {
+        // The key may have been in any partition.
+        return evidence.has_wal || evidence.metadata.partitions.iter().all(|record| record.losses == 0);
+    }
     let partitions = [partition_of(key, evidence.metadata), holder_of(key, evidence.metadata)];
     let keeps = |id: &PartitionId| evidence.metadata.partition(*id).is_some_and(|record| record.losses == 0);
     evidence.has_wal || partitions.iter().all(keeps)

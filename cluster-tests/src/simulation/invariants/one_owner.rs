@@ -54,7 +54,7 @@ impl Invariant for OneOwner {
         for node in scene.nodes {
             self.check(&node.member.metadata.state())?;
             let topology = node.member.routes.topology();
-            if topology.owners.len() != node.member.routes.partitions().len() {
+            if topology.slots.partitions().any(|id| id.index() >= topology.owners.len()) {
                 return Err(format!(
                     "node {} shows owners of {} partitions",
                     node.member.me.node,

@@ -150,7 +150,7 @@ pub(crate) fn seconds(state: &MetadataState, stats: &AllStats, coming: &BTreeMap
 }
 
 /// The record of a hypothetical node.
-fn record(no: NodeNo, weight: u64, zone: Option<String>) -> NodeRecord {
+pub(crate) fn record(no: NodeNo, weight: u64, zone: Option<String>) -> NodeRecord {
     let nowhere = || HostPort { host: String::new(), port: 0 };
     NodeRecord {
         no,

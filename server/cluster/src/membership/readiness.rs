@@ -98,21 +98,23 @@ impl ClusterNode {
     /// Checks that the partitions of this node take writes, and that its voters have caught up.
     fn check_replicas(&self, state: &MetadataState) -> Result<(), String> {
         let topology = self.member.routes.topology();
+        // Partitions that are being added have no keys yet.
+        let in_use = usize::from(self.member.routes.key_map().partition_count());
         let mut mine = topology.owners.iter().enumerate().filter(|(_, owners)| owners.replicas.contains(&self.no()));
-        if let Some((index, _)) = mine.find(|(_, owners)| !topology.is_served(owners)) {
+        if let Some((index, _)) = mine.find(|(index, owners)| *index < in_use && !topology.is_served(owners)) {
             return Err(format!(
                 "partition {index} takes no writes: its leader or most of its replicas cannot be reached"
             ));
         }
         let votes_here =
             |replica: Option<ReplicaId>, voters: &[ReplicaId]| replica.is_some_and(|replica| voters.contains(&replica));
-        let partitions = state.partitions.iter().enumerate();
+        let partitions = state.partitions.iter().enumerate().take(in_use);
         let held = partitions.filter(|(_, record)| votes_here(state.replica_on(record, self.no()), &record.voters));
         for (index, _) in held {
             let id = PartitionId(index as u16);
             let ready = match self.member.replicas.group(id) {
                 Some(group) => group.is_caught_up_voter(),
-                None => self.member.routes.partitions()[id.index()].role() == Role::Solo,
+                None => self.member.routes.partitions().by_id(id).role() == Role::Solo,
             };
             if !ready {
                 return Err(format!("the replica of partition {id} is not a caught-up voter"));

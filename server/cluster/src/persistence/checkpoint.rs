@@ -155,7 +155,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         let cluster = state.cluster.as_ref().map(|cluster| cluster.id).unwrap_or_default();
         for attempt in 0..ATTEMPTS {
             let mut writer = CheckpointWriter::create(&path, cluster)?;
-            let changes = self.host.wal.get().map(|wal| WalPrefix::begin(wal, self.slots.len())).transpose();
+            let changes = self.host.wal.get().map(|wal| WalPrefix::begin(wal, self.cells().len())).transpose();
             let changes = changes.map_err(|source| CheckpointError::Io { path: path.clone(), source })?;
             writer.set_log_from(changes.as_ref().map_or(0, |changes| changes.next));
             writer.set_metadata(Metadata { libraries: state.libraries.clone(), users: state.users.without_password() });
@@ -218,7 +218,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         mut together: VecDeque<OpenReplica>,
     ) -> Result<Option<bool>, CheckpointError> {
         let (mut shapes, mut is_carried_over) = (Vec::<(PartitionId, KeyspaceShape)>::new(), false);
-        for id in (0..self.slots.len() as u16).map(PartitionId) {
+        for id in (0..self.cells().len() as u16).map(PartitionId) {
             let opened = match together.pop_front_if(|opened| opened.id == id) {
                 None => self.open_one(id, urgency)?,
                 opened => opened,
@@ -228,6 +228,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
                 None => self.carry_over_section(writer, state, id)?,
             };
             match outcome {
+                SectionOutcome::Written(_) if id.0 >= self.initial_count() => {}
                 // Replicas that stopped in the middle of a merge or split resume from that point.
                 SectionOutcome::Written(shape)
                     if urgency == CheckpointUrgency::Last
@@ -251,7 +252,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         let (all, mut begun_at) = (self.routes.partitions(), Instant::now());
         while begun_at.elapsed() < BUSY_MAX {
             self.check_not_aborted(urgency)?;
-            let begun: Vec<_> = self.slots.iter().map(|slot| *slot.begun.lock()).collect();
+            let begun: Vec<_> = self.cells().iter().map(|slot| *slot.begun.lock()).collect();
             match open_solo_readers(all, begun_at.elapsed() < STRICT_WAIT) {
                 Ok(readers) => {
                     let each = all.iter().zip(begun).zip(readers);

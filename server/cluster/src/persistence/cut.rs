@@ -30,7 +30,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         if self.wal().is_some() {
             return None;
         }
-        let each = (0..self.slots.len() as u16).map(|id| self.open_at_barrier(PartitionId(id), barrier));
+        let each = (0..self.cells().len() as u16).map(|id| self.open_at_barrier(PartitionId(id), barrier));
         let opened = self.host.env.timeout(OPEN_TIMEOUT, join_all(each)).await?;
         Some(Cut { replicas: opened.into_iter().flatten().collect() })
     }

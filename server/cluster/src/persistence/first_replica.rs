@@ -27,6 +27,10 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
             return true;
         }
         let Some(stored) = self.startup_checkpoint.get().cloned() else { return false };
+        if id.0 >= self.initial_count() && assignment.map_epoch.is_merged() {
+            // If the checkpoint is from before the merge, the first partition loads all its keys.
+            return false;
+        }
         match stored.position(id) {
             // A checkpoint of this same generation is older than the state that the node has lost.
             Ok(position) if position.is_none_or(|position| position.generation >= generation) => return false,
@@ -42,7 +46,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         (self.cores[self.core_of(id)])(Box::pin(async move {
             let turn = replicas.loads.acquire().await;
             let (done, loaded) = oneshot::channel();
-            let (partitions, env, asleep) = (replicas.slots.len() as u16, replicas.host.env, Arc::clone(&partition));
+            let (partitions, env, asleep) = (replicas.initial_count(), replicas.host.env, Arc::clone(&partition));
             partition.offload(move || {
                 let ready = load_first(&stored, &asleep, (partitions, shape), env);
                 let _ = done.send(ready);

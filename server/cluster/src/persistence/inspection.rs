@@ -154,7 +154,7 @@ impl Inspection {
             None => remove_bounds(data_dir),
             // Only a checkpoint makes the disk complete again.
             Some(log) if !self.log.is_complete => {
-                (0..cluster.settings.partitions).map(PartitionId).for_each(|id| log.note_gap(id))
+                (0..state.partitions.len() as u16).map(PartitionId).for_each(|id| log.note_gap(id))
             }
             Some(_) => {}
         }

@@ -6,11 +6,13 @@
 use larder_base::clock::UnixMs;
 use larder_base::env::Env;
 use larder_base::ids::{PartitionId, ReplicaId};
+use larder_base::layout::ADDED_PARTITIONS_MAX;
 use larder_base::planted::{Bug, planted};
 use larder_engine::exec::encoded_batch::BatchError;
 use larder_keyspace::{HashSeed, Keyspace};
 use larder_persist::checkpoint::Section;
 use larder_persist::wal::{Record, RecordKind};
+use larder_replication::partition::PartitionTable;
 use larder_replication::partition::entry::{Entry, LeaderId, LogId, StoredMembership};
 use larder_replication::partition::{Partition, Role, SpeculativeEntry};
 use larder_replication::persistence_hooks::raft_state::RaftState;
@@ -25,7 +27,7 @@ const APPLIED_BYTES_MAX: usize = 2 * 1024 * 1024;
 
 /// A WAL replay in progress: one replica for each partition of the node, without Raft groups.
 pub struct Replay {
-    partitions: Arc<[Arc<Partition>]>,
+    partitions: Arc<PartitionTable>,
     replicas: Vec<ReplicaReplay>,
     /// Whether entries that are not known to be committed stay unapplied.
     keeps_tails: bool,
@@ -109,8 +111,9 @@ impl ReplicaReplay {
 impl Replay {
     pub fn new(env: Env, seed: HashSeed, partitions: u16, keeps_tails: bool) -> Self {
         let partition = |index| Arc::new(Partition::within(env, PartitionId(index), seed, Role::Follower(None)));
-        let partitions: Arc<[Arc<Partition>]> = (0..partitions).map(partition).collect();
-        partitions.iter().for_each(|partition| partition.set_siblings(&partitions));
+        let allocated = (0..partitions + ADDED_PARTITIONS_MAX).map(partition).collect();
+        let partitions = PartitionTable::new(allocated, partitions.into());
+        partitions.grow_to(usize::MAX);
         let replicas = partitions.iter().map(|_| ReplicaReplay::default()).collect();
         Self { partitions, replicas, keeps_tails, truncations: BTreeMap::new(), stopped: BTreeSet::new(), next: 0 }
     }
@@ -302,7 +305,8 @@ impl Replay {
     /// Whether all replicas are fully replayed, and at the same partition map epoch.
     pub fn is_settled(&self) -> bool {
         let here = || self.partitions.iter().zip(&self.replicas).filter(|(_, replica)| replica.is_here);
-        let map_epochs: BTreeSet<_> = here().map(|(partition, _)| partition.lock().keyspace.map_epoch()).collect();
+        let initial = here().filter(|(partition, _)| partition.id().index() < self.partitions.initial().len());
+        let map_epochs: BTreeSet<_> = initial.map(|(partition, _)| partition.lock().keyspace.map_epoch()).collect();
         map_epochs.len() == 1
             && here().all(|(partition, replica)| {
                 let state = partition.lock();
@@ -326,7 +330,7 @@ impl Replay {
         let map_epoch = self.partitions.iter().map(|partition| partition.lock().keyspace.map_epoch()).max();
         // The log may end in the middle of a merge or split, which is completed here unless the groups will. The first
         // partition goes last in a merge and first in a split, so the partitions are visited in both orders.
-        for partition in self.partitions.iter().rev().chain(self.partitions.iter()) {
+        for partition in self.partitions.initial().iter().rev().chain(self.partitions.initial()) {
             if let Some(map_epoch) = map_epoch.filter(|_| !self.keeps_tails)
                 && partition.lock().keyspace.map_epoch() < map_epoch
             {

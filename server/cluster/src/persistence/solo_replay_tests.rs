@@ -14,6 +14,7 @@ use larder_engine::scripting::scripts::Scripts;
 use larder_keyspace::{EvictionPolicy, HashSeed, KeyspaceShape, LfuParameters, Scope, ValueRef};
 use larder_persist::wal::{SyncMode, Wal, segments};
 use larder_protocol::{ReplyBuffer, slot_of};
+use larder_replication::partition::PartitionTable;
 use larder_replication::partition::maintenance::Maintenance;
 use larder_replication::partition::{MemoryBudget, MergeOutcome, Partition, Role};
 use larder_replication::persistence_hooks::recorder::{Origin, Recorder};
@@ -99,8 +100,11 @@ impl Node {
             let mut state = partition.lock();
             (state.applied, state.solo_log, state.level) = (Some(first), Some(log), FeatureLevel::NEWEST);
         }
-        let maintenance =
-            Maintenance::new(Arc::clone(&partitions), MemoryBudget::new(&partitions), Arc::new(Stats::new(0)));
+        let maintenance = Maintenance::new(
+            PartitionTable::fixed(&partitions),
+            MemoryBudget::new(&PartitionTable::fixed(&partitions)),
+            Arc::new(Stats::new(0)),
+        );
         Self { partitions, maintenance, map_epoch: PartitionMapEpoch(0), seed: 0 }
     }
 

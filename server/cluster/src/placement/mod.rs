@@ -15,11 +15,13 @@
 //! Every argument is compared and sorted by value and the hashes are fixed, so all nodes compute the same answer.
 
 mod flow;
+pub mod layout;
 mod leaders;
 #[cfg(test)]
 mod properties;
 mod quota;
 mod ring;
+mod sizes;
 
 use flow::Flow;
 use larder_base::ids::NodeNo;
@@ -28,6 +30,7 @@ use ring::Ring;
 use std::collections::{BTreeMap, BTreeSet};
 
 pub use leaders::leaders;
+pub use sizes::Sizes;
 
 /// What placement needs to know of a node that may hold replicas.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -7,8 +7,8 @@
 //! A node that has returned from a crash gets leaderships after a delay. Clients back off before they reconnect to it,
 //! and would fail a second time if they were redirected there at once.
 
-use super::super::placement::leaders;
 use super::{ReconcilerNode, is_here, known};
+use crate::placement::Sizes;
 use crate::replicas::orders::{Order, OrderKind};
 use larder_base::ids::{Incarnation, NodeNo, PartitionId, ReplicaId};
 use larder_metadata::{MetadataError, MetadataState};
@@ -105,7 +105,7 @@ impl Leaderships {
         if now.iter().any(Option::is_none) {
             return Ok(());
         }
-        let wanted = leaders(&fit, &now);
+        let wanted = Sizes::of(state).leaders(&fit, &now, &|no| state.nodes.get(&no).map_or(1, |node| node.weight));
         let boot_ns = node.boot_ns();
         let is_calm = self.has_been_calm_for(self.calm_ns, boot_ns);
         let is_early = |from, to| self.has_just_returned(to, boot_ns) && !self.has_just_returned(from, boot_ns);

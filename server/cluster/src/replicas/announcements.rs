@@ -39,7 +39,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
     /// ever been merged, an entry for [`ALL_KEYS`] follows. Also updates the local routes.
     fn leader_announcement(&self) -> Bytes {
         let mut out = BytesMut::new();
-        for (index, slot) in self.slots.iter().enumerate() {
+        for (index, slot) in self.cells().iter().enumerate() {
             let id = PartitionId(index as u16);
             let role = self.partition(id).role();
             let group = slot.group.read().clone();

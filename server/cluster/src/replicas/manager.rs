@@ -89,7 +89,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
     /// Creates the manager with no replicas. `me` is this node's incarnation; groups are assigned to `cores`
     /// round-robin.
     pub fn new(me: ReplicaId, host: Arc<GroupHost>, routes: Arc<Routes>, cores: Vec<Spawn>) -> Arc<Self> {
-        let slots = routes.partitions().iter().map(|_| ReplicaCell {
+        let slots = routes.partitions().allocated().iter().map(|_| ReplicaCell {
             group: RwLock::new(None),
             turn: tokio::sync::Mutex::new(()),
             generation: AtomicU64::new(0),
@@ -120,7 +120,17 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
     }
 
     pub(crate) fn partition(&self, id: PartitionId) -> &Arc<Partition> {
-        &self.routes.partitions()[id.index()]
+        self.routes.partitions().by_id(id)
+    }
+
+    /// The cells of the partitions that exist.
+    pub(crate) fn cells(&self) -> &[ReplicaCell<RT>] {
+        &self.slots[..self.routes.partitions().len()]
+    }
+
+    /// The number of partitions that the cluster was founded with. Only these take part in a merge.
+    pub(crate) fn initial_count(&self) -> u16 {
+        self.routes.partitions().initial().len() as u16
     }
 
     pub(crate) fn core_of(&self, id: PartitionId) -> usize {
@@ -146,7 +156,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
     }
 
     pub fn groups(&self) -> Vec<Arc<Group<RT>>> {
-        self.slots.iter().filter_map(|slot| slot.group.read().clone()).collect()
+        self.cells().iter().filter_map(|slot| slot.group.read().clone()).collect()
     }
 
     /// Reconciles this node's replica of one partition with its assignment.
@@ -312,7 +322,10 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
     /// The key range of a partition that starts empty.
     fn shape(&self, id: PartitionId, assignment: &Assignment) -> KeyspaceShape {
         let map_epoch = assignment.map_epoch.max(self.routes.map_epoch());
-        KeyspaceShape::of(map_epoch, id == PartitionId(0), self.slots.len() as u16)
+        match id.0 < self.initial_count() {
+            true => KeyspaceShape::of(map_epoch, id == PartitionId(0), self.initial_count()),
+            false => KeyspaceShape::FIRST,
+        }
     }
 
     /// Starts an empty replica, unless this node has used the same id before. Without its predecessor's vote and log,
@@ -404,7 +417,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
     /// Stops all replicas permanently. They keep their items and logs for the final checkpoint.
     pub async fn stop_all(&self) {
         self.is_stopped.store(true, atomic::Ordering::SeqCst);
-        for (slot, partition) in self.slots.iter().zip(self.routes.partitions().iter()) {
+        for (slot, partition) in self.cells().iter().zip(self.routes.partitions().iter()) {
             let _turn = slot.turn.lock().await;
             // A script that never ends must not hold up the shutdown.
             partition.run_or_defer(|state| state.stop_solo());
@@ -497,7 +510,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
             if jumped {
                 base = (now, boot_ns);
             }
-            for (index, slot) in self.slots.iter().enumerate() {
+            for (index, slot) in self.cells().iter().enumerate() {
                 if self.core_of(PartitionId(index as u16)) == core
                     && let Some(group) = slot.group.read().clone()
                 {

@@ -1,6 +1,8 @@
 //! The cluster's topology as clients see it, derived from the metadata state.
 
+use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{NodeNo, PartitionId};
+use larder_base::layout::SlotMap;
 use larder_base::text::printable;
 use larder_base::topology::{NodeInfo, NodeState, Owners, Topology};
 use larder_metadata::MetadataState;
@@ -13,8 +15,8 @@ pub(crate) fn label(state: &MetadataState, no: NodeNo) -> String {
     }
 }
 
-/// Builds the topology. `leader` gives a partition's leader, `connected` whether a node is reachable; `merged` is set
-/// if keys are merged.
+/// Builds the topology, with the initial slot ranges. `leader` gives a partition's leader, `connected` whether a node
+/// is reachable; `merged` is set if keys are merged.
 pub fn topology(
     state: &MetadataState,
     me: NodeNo,
@@ -49,5 +51,6 @@ pub fn topology(
         Owners { leader: leader(PartitionId(index as u16)), replicas }
     });
     let owners = owners.collect();
-    Topology { epoch: state.epoch, me, nodes, owners }
+    let is_single_log = merged && state.level >= FeatureLevel::KEY_MAP;
+    Topology { epoch: state.epoch, me, nodes, owners, slots: SlotMap::new(state.initial_partitions()), is_single_log }
 }

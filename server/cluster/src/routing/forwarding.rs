@@ -264,6 +264,7 @@ fn put_outcome(out: &mut BytesMut, outcome: &SubBatchOutcome) {
         SubBatchOutcome::Refused(Refusal::DiskFull) => out.put_u8(7),
         SubBatchOutcome::Refused(Refusal::TooFewReplicas) => out.put_u8(8),
         SubBatchOutcome::Refused(Refusal::Locked) => out.put_u8(9),
+        SubBatchOutcome::Refused(Refusal::Misrouted) => out.put_u8(10),
     }
 }
 
@@ -306,6 +307,7 @@ fn read_outcome(reader: &mut Reader) -> Result<SubBatchOutcome, Malformed> {
         7 => SubBatchOutcome::Refused(Refusal::DiskFull),
         8 => SubBatchOutcome::Refused(Refusal::TooFewReplicas),
         9 => SubBatchOutcome::Refused(Refusal::Locked),
+        10 => SubBatchOutcome::Refused(Refusal::Misrouted),
         _ => return Err(Malformed),
     })
 }

@@ -7,8 +7,11 @@ use larder_base::ids::{ClientId, NodeNo, PartitionId};
 use larder_base::map_epoch::PartitionMapEpoch;
 use larder_base::topology::Topology;
 use larder_engine::internal::request_id::RequestId;
+use larder_keyspace::key_map::{KeyMap, Place};
 use larder_keyspace::transactions::TransactionId;
+use larder_metadata::MetadataPort;
 use larder_persist::wal::Wal;
+use larder_replication::partition::PartitionTable;
 use larder_replication::partition::{Partition, Refusal, SubBatchOutcome};
 use openraft::AsyncRuntime;
 use parking_lot::RwLock;
@@ -199,7 +202,11 @@ impl LeaderChange {
 
 /// The routing table: this node's partitions, their leaders, the cluster topology and the forwarder.
 pub struct Routes {
-    partitions: Arc<[Arc<Partition>]>,
+    partitions: Arc<PartitionTable>,
+    /// The latest key map known to this node, and its version.
+    key_map: RwLock<Arc<KeyMap>>,
+    key_map_version: AtomicU64,
+    metadata: Option<Arc<dyn MetadataPort>>,
     leaders: Arc<[Leader]>,
     topology: RwLock<Arc<Topology>>,
     /// The latest [`PartitionMapEpoch`] known to this node, and the boot time at which it was learned.
@@ -256,12 +263,13 @@ impl Routes {
     ///
     /// # Panics
     /// If the topology has another number of partitions.
-    pub fn new(partitions: impl Into<Arc<[Arc<Partition>]>>, topology: Topology) -> Self {
-        let partitions = partitions.into();
+    pub fn new(partitions: Arc<PartitionTable>, topology: Topology) -> Self {
         assert_eq!(partitions.len(), topology.owners.len(), "one partition an owner");
-        partitions.iter().for_each(|partition| partition.set_siblings(&partitions));
-        let leaders = partitions.iter().map(|_| Leader::default()).collect();
+        let leaders = partitions.allocated().iter().map(|_| Leader::default()).collect();
         Self {
+            key_map: RwLock::new(Arc::new(KeyMap::initial(partitions.initial().len() as u16, partitions[0].seed()))),
+            key_map_version: AtomicU64::new(0),
+            metadata: None,
             partitions,
             leaders,
             topology: RwLock::new(Arc::new(topology)),
@@ -278,6 +286,17 @@ impl Routes {
     pub fn with_forwarder(mut self, forwarder: Arc<dyn Forwarder>) -> Self {
         self.forwarder = Some(forwarder);
         self
+    }
+
+    #[must_use]
+    pub fn with_metadata(mut self, metadata: Arc<dyn MetadataPort>) -> Self {
+        self.metadata = Some(metadata);
+        self
+    }
+
+    /// The metadata group; `None` until the node has joined a cluster.
+    pub fn metadata(&self) -> Option<&dyn MetadataPort> {
+        self.metadata.as_deref()
     }
 
     /// Sets the write-ahead log of solo partitions.
@@ -299,21 +318,45 @@ impl Routes {
     }
 
     /// All partitions, in order.
-    pub fn partitions(&self) -> &Arc<[Arc<Partition>]> {
+    pub fn partitions(&self) -> &Arc<PartitionTable> {
         &self.partitions
     }
 
-    /// The partition that holds the keys of a slot, as far as this node knows.
+    /// The partition that holds the keys of a place, as far as this node knows.
     #[inline]
-    pub fn partition_of(&self, slot: u16) -> &Arc<Partition> {
-        self.partition_for(slot, self.is_merged())
+    pub fn partition_of(&self, place: Place) -> &Arc<Partition> {
+        self.partition_for(place, self.is_merged())
     }
 
     /// Like [`Routes::partition_of`], for a caller that already knows whether keys are merged.
     #[inline]
-    pub fn partition_for(&self, slot: u16, merged: bool) -> &Arc<Partition> {
-        let index = if merged { 0 } else { PartitionId::of_slot(slot, self.partitions.len() as u16).index() };
-        &self.partitions[index]
+    pub fn partition_for(&self, place: Place, merged: bool) -> &Arc<Partition> {
+        self.partitions.by_id(if merged { PartitionId(0) } else { place.partition })
+    }
+
+    /// The partition that cluster clients know a slot by.
+    pub fn partition_of_slot(&self, slot: u16) -> &Arc<Partition> {
+        self.partition_of(Place { slot, partition: self.key_map.read().layout.slots.partition_of(slot) })
+    }
+
+    /// The latest key map known to this node. Partitions refuse the commands that an outdated one sends them.
+    pub fn key_map(&self) -> Arc<KeyMap> {
+        Arc::clone(&self.key_map.read())
+    }
+
+    #[inline]
+    pub fn key_map_version(&self) -> u64 {
+        self.key_map_version.load(Ordering::Acquire)
+    }
+
+    /// Records a committed key map, unless a later one is known.
+    pub fn observe_key_map(&self, map: &Arc<KeyMap>) {
+        let mut known = self.key_map.write();
+        if map.version > known.version {
+            self.partitions.grow_to(map.partition_count().into());
+            *known = Arc::clone(map);
+            self.key_map_version.store(map.version, Ordering::Release);
+        }
     }
 
     /// Whether keys are merged into the first partition, as far as this node knows.

@@ -2,7 +2,6 @@
 
 use super::CLUSTER_ROW;
 use crate::tips;
-use larder_base::ids::PartitionId;
 use larder_base::topology::Topology;
 use larder_engine::node::{ConnectionContext, Flow};
 use larder_engine::spec::InScripts;
@@ -29,18 +28,17 @@ fn info(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuffe
 /// Redis's fields. Slots are `ok` while their partition takes writes, `fail` while it has no known leader, and `pfail`
 /// otherwise.
 fn fields(topology: &Topology) -> String {
-    let partitions = topology.partitions();
     let (mut ok, mut suspect, mut failed) = (0u32, 0u32, 0u32);
-    for (index, owners) in topology.owners.iter().enumerate() {
-        let [first, end] = [index, index + 1].map(|at| PartitionId(at as u16).first_slot(partitions));
-        let slots = u32::from(end - first);
+    for (slots, partition) in topology.slots.ranges() {
+        let (slots, owners) = (slots.len() as u32, &topology.owners[partition.index()]);
         match owners.leader {
             _ if topology.is_served(owners) => ok += slots,
             Some(_) => suspect += slots,
             None => failed += slots,
         }
     }
-    let masters = topology.nodes.iter().filter(|node| topology.owners.iter().any(|o| o.leader == Some(node.no)));
+    let ranges = super::shape::ranges(topology);
+    let masters = topology.nodes.iter().filter(|node| ranges.iter().any(|range| range.node.no == node.no));
     // A node that does not belong to a cluster yet knows no slots.
     let state = if failed + suspect == 0 && ok > 0 { "ok" } else { "fail" };
     [

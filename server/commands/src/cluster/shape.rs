@@ -1,8 +1,7 @@
 //! Which node is shown as serving which slots.
 
-use larder_base::ids::{NodeNo, PartitionId};
+use larder_base::ids::NodeNo;
 use larder_base::topology::{NodeInfo, Topology};
-use larder_protocol::SLOTS;
 
 /// Slots `first..=last` and the node that serves them.
 #[derive(Debug, Clone, Copy)]
@@ -16,18 +15,22 @@ pub(super) struct SlotRange<'a> {
 /// node. The last two are for times without a known leader: a hole would break clients (see the parent module).
 fn shown_owner(topology: &Topology, partition: usize) -> Option<&NodeInfo> {
     let owners = &topology.owners[partition];
-    let candidates = owners.leader.into_iter().chain(owners.replicas.iter().copied()).chain([topology.me]);
+    // Any node serves the slots of a single log, so they are divided among its replicas, whichever of them leads.
+    let mut replicas = owners.replicas.clone();
+    replicas.sort_unstable();
+    let turn = replicas.get(partition * replicas.len() / usize::from(topology.slots.initial)).copied();
+    let works = |no: &NodeNo| topology.is_single_log && topology.node(*no).is_some_and(NodeInfo::is_healthy);
+    let candidates =
+        turn.filter(works).into_iter().chain(owners.leader).chain(owners.replicas.iter().copied()).chain([topology.me]);
     candidates.filter_map(|no| topology.node(no)).next()
 }
 
 /// All slots in order, adjacent ranges of one node joined.
 pub(super) fn ranges(topology: &Topology) -> Vec<SlotRange<'_>> {
-    let partitions = topology.partitions();
     let mut ranges: Vec<SlotRange<'_>> = Vec::new();
-    for partition in 0..partitions {
-        let Some(node) = shown_owner(topology, usize::from(partition)) else { continue };
-        let first = PartitionId(partition).first_slot(partitions);
-        let last = PartitionId(partition + 1).first_slot(partitions).min(SLOTS) - 1;
+    for (slots, partition) in topology.slots.ranges() {
+        let Some(node) = shown_owner(topology, partition.index()) else { continue };
+        let (first, last) = (slots.start, slots.end - 1);
         match ranges.last_mut() {
             Some(range) if range.node.no == node.no && range.last + 1 == first => range.last = last,
             _ => ranges.push(SlotRange { first, last, node }),
@@ -42,8 +45,9 @@ pub(super) fn replicas<'a>(
     ranges: &'a [SlotRange<'a>],
     range: &'a SlotRange<'a>,
 ) -> impl Iterator<Item = &'a NodeInfo> {
-    let of_slot = |slot| PartitionId::of_slot(slot, topology.partitions()).index();
-    let owners = &topology.owners[of_slot(range.first)..=of_slot(range.last)];
+    let within =
+        topology.slots.ranges().into_iter().filter(|(slots, _)| (range.first..=range.last).contains(&slots.start));
+    let owners: Vec<_> = within.map(|(_, partition)| &topology.owners[partition.index()]).collect();
     let leads = |no| ranges.iter().any(|range| range.node.no == no);
     let has_replica = move |no| owners.iter().any(|owners| owners.replicas.contains(&no));
     topology.nodes.iter().filter(move |node| node.is_healthy() && !leads(node.no) && has_replica(node.no))

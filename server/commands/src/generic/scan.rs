@@ -137,6 +137,12 @@ fn step_from_cursor(context: &mut Context<'_>, args: Args<'_>, reply: &mut Reply
     // With merged keys, each partition's keys are in a region of the same number. Otherwise there is one region.
     let (own, partitions) =
         tagged_partition(context, page.options.pattern).unwrap_or((PartitionId(0), context.keyspace.regions()));
+    let cursor = match context.keyspace.ownership() {
+        Some(ownership) => cursor.under(&ownership.map),
+        // The keys of that partition have been merged since.
+        None if cursor.is_in_added(partitions) => cursor.rewound(),
+        None => cursor,
+    };
     let first = cursor.partition(partitions);
     let start = first.0.checked_sub(own.0).map(|region| u64::from(region) << Keyspace::SCAN_BITS | cursor.position);
     let (mut next, mut count) = (start.unwrap_or(0), page.options.count);
@@ -149,7 +155,7 @@ fn step_from_cursor(context: &mut Context<'_>, args: Args<'_>, reply: &mut Reply
         let position = next % (1 << Keyspace::SCAN_BITS);
         let from = if partition == first { cursor.position } else { 0 };
         if position == 0 && cursor.may_stop_between_partitions() || cursor.makes_progress(from, position) {
-            break cursor.at(partition.first_slot(partitions), position);
+            break cursor.at(partition, partitions, position);
         }
         // The cursor cannot express this position.
         count = 1;
@@ -162,8 +168,9 @@ fn step_from_cursor(context: &mut Context<'_>, args: Args<'_>, reply: &mut Reply
 /// script may only scan by a pattern with its own hash tag, so the other partitions count as empty.
 fn tagged_partition(context: &Context<'_>, pattern: Option<&[u8]>) -> Option<(PartitionId, u16)> {
     let pattern = pattern.filter(|_| context.confinement == Confinement::Final && !holds_all(context))?;
-    let partitions = context.scripts?.node()?.topology().owners.len() as u16;
-    Some((PartitionId::of_slot(slot_of(pattern), partitions), partitions))
+    let partitions = context.scripts?.node()?.topology().slots.initial;
+    let initial = PartitionId::of_slot(slot_of(pattern), partitions);
+    Some((context.keyspace.ownership().map_or(initial, |own| own.partition), partitions))
 }
 
 #[cfg(test)]

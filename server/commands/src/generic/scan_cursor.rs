@@ -5,10 +5,16 @@
 //! bits    63 ... 49         48 ... 35      34 ... 0
 //!         1                 first slot     upper bits of the position
 //!         first slot        all 49 bits of the position                      the form of Larder 0.1
+//!
+//! bits    63 ... 50   49 ... 42    41 ... 29   28 ... 0
+//!         1           scan epoch   partition   upper bits of the position    once keys have migrated
 //! ```
 //!
-//! The current form is short since clients that keep cursors as doubles (node-redis 4) have 53 bits. The two forms
-//! cannot be confused, since no partition begins at slot 1.
+//! If the [scan epoch](KeyMap::scan_epoch) has changed at the end, keys may have moved behind the cursor, and the scan
+//! starts over.
+//!
+//! The current form is short since clients that keep cursors as doubles (node-redis 4) have 53 bits. The forms
+//! cannot be confused, since no partition begins at slots 1 to 3.
 //!
 //! A cursor of Larder 0.1 is answered with another of that form. Larder 0.1 takes the current form for a cursor in the
 //! first partition, at or before the position that it holds. So a scan that meets nodes of both versions, in whatever
@@ -18,7 +24,9 @@
 //! `5.6294995342131e+14`, stands for the lowest cursor that it may have been, so the scan misses nothing.
 
 use larder_base::ids::PartitionId;
+use larder_base::planted::{Bug, planted};
 use larder_keyspace::Keyspace;
+use larder_keyspace::key_map::KeyMap;
 use larder_protocol::SLOTS;
 
 /// Low bits of a position that current cursors leave out. Keys that agree in all other bits, one in tens of billions,
@@ -29,10 +37,18 @@ const POSITION_BITS: u32 = Keyspace::SCAN_BITS - LEFT_OUT;
 const CURRENT_FORM: u64 = 1;
 /// The most by which rounding to 14 digits changes a current cursor.
 const ROUNDING_MAX: u64 = 50;
+/// The mark and the fields of the form with a scan epoch.
+const EPOCH_FORM: u64 = 1 << 50;
+const EPOCH_SHIFT: u32 = 42;
+const SHORT_POSITION_BITS: u32 = 29;
+/// A number behind all partitions.
+const NO_PARTITION: PartitionId = PartitionId((1 << (EPOCH_SHIFT - SHORT_POSITION_BITS)) - 1);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ScanCursor {
+    /// With an epoch, this is the number of the partition.
     slot: u64,
+    epoch: Option<u8>,
     /// Position in the partition to continue from.
     pub position: u64,
     /// Whether it has the form of Larder 0.1.
@@ -48,32 +64,80 @@ impl ScanCursor {
         let rounded = !digits.bytes().all(|byte| byte.is_ascii_digit());
         let cursor: u64 = if rounded { before_rounding(digits)? } else { digits.parse().ok()? };
         let low = |bits: u32| cursor & ((1 << bits) - 1);
-        Some(if cursor >> Keyspace::SCAN_BITS == CURRENT_FORM {
+        Some(if cursor / EPOCH_FORM == 1 {
+            let position = low(SHORT_POSITION_BITS) << (Keyspace::SCAN_BITS - SHORT_POSITION_BITS);
+            let (slot, epoch) = (low(EPOCH_SHIFT) >> SHORT_POSITION_BITS, Some((cursor >> EPOCH_SHIFT) as u8));
+            Self { slot, epoch, position, old: false, rounded }
+        } else if cursor >> Keyspace::SCAN_BITS == CURRENT_FORM {
             Self {
+                epoch: None,
                 slot: low(Keyspace::SCAN_BITS) >> POSITION_BITS,
                 position: low(POSITION_BITS) << LEFT_OUT,
                 old: false,
                 rounded,
             }
         } else {
-            Self { slot: cursor >> Keyspace::SCAN_BITS, position: low(Keyspace::SCAN_BITS), old: cursor != 0, rounded }
+            Self {
+                slot: cursor >> Keyspace::SCAN_BITS,
+                position: low(Keyspace::SCAN_BITS),
+                old: cursor != 0,
+                epoch: None,
+                rounded,
+            }
         })
     }
 
-    /// The partition to continue in. For a cursor that no node gave out, this may be the number behind the last
-    /// partition.
-    pub fn partition(&self, partitions: u16) -> PartitionId {
+    /// The partition to continue in, if the cluster was founded with `initial` ones. It need not exist.
+    pub fn partition(&self, initial: u16) -> PartitionId {
         match u16::try_from(self.slot) {
-            Ok(slot) if slot < SLOTS => PartitionId::of_slot(slot, partitions),
-            _ => PartitionId(partitions),
+            Ok(number) if self.epoch.is_some() => PartitionId(number),
+            Ok(slot) if slot < SLOTS => PartitionId::of_slot(slot, initial),
+            _ => NO_PARTITION,
         }
+    }
+
+    pub fn is_at_start(&self) -> bool {
+        (self.slot, self.position) == (0, 0)
+    }
+
+    /// This cursor in the form that a key map needs.
+    #[must_use]
+    pub fn under(self, map: &KeyMap) -> Self {
+        match self.with_epoch(map.layout.slots.initial) {
+            _ if map.version == 0 && self.epoch.is_none() => self,
+            cursor if self.is_at_start() => Self { epoch: Some(map.scan_epoch as u8), ..cursor },
+            cursor => cursor,
+        }
+    }
+
+    /// This cursor in the form with a scan epoch. A scan without one began before any key migrated.
+    #[must_use]
+    pub fn with_epoch(self, initial: u16) -> Self {
+        Self { slot: self.partition(initial).0.into(), epoch: self.epoch.or(Some(0)), old: false, ..self }
+    }
+
+    /// The cursor of a scan that starts over.
+    #[must_use]
+    pub fn rewound(self) -> Self {
+        Self { slot: 0, position: 0, ..self }
+    }
+
+    /// Whether keys may have moved behind the scan since it began.
+    pub fn may_have_missed(&self, map: &KeyMap) -> bool {
+        (map.is_moving_back() || self.epoch.unwrap_or(0) != map.scan_epoch as u8) && !planted(Bug::ScanNeverRestarts)
+    }
+
+    /// Whether it is in a partition that was added to the `initial` ones.
+    pub fn is_in_added(&self, initial: u16) -> bool {
+        self.epoch.is_some() && self.slot >= initial.into()
     }
 
     /// Whether the cursor for `position` is ahead of the one for `from` in the same partition, so that a client makes
     /// progress.
     pub fn makes_progress(&self, from: u64, position: u64) -> bool {
         let margin = if self.rounded { 4 * ROUNDING_MAX } else { 0 };
-        self.old || (from >> LEFT_OUT) + margin < position >> LEFT_OUT
+        let left_out = if self.epoch.is_some() { Keyspace::SCAN_BITS - SHORT_POSITION_BITS } else { LEFT_OUT };
+        self.old || (from >> left_out) + margin < position >> left_out
     }
 
     /// Whether a step may end at the beginning of a partition. A rounded cursor would lead back into the one before.
@@ -81,9 +145,13 @@ impl ScanCursor {
         !self.rounded
     }
 
-    /// The cursor, in the same form as this one, for a position in the partition that begins at `slot`.
-    pub fn at(&self, slot: u16, position: u64) -> u64 {
-        if self.old {
+    /// The cursor, in the same form as this one, for a position in a partition.
+    pub fn at(&self, partition: PartitionId, initial: u16, position: u64) -> u64 {
+        let slot = partition.first_slot(initial);
+        if let Some(epoch) = self.epoch {
+            let position = position >> (Keyspace::SCAN_BITS - SHORT_POSITION_BITS);
+            EPOCH_FORM | u64::from(epoch) << EPOCH_SHIFT | u64::from(partition.0) << SHORT_POSITION_BITS | position
+        } else if self.old {
             u64::from(slot) << Keyspace::SCAN_BITS | position
         } else {
             CURRENT_FORM << Keyspace::SCAN_BITS | u64::from(slot) << POSITION_BITS | position >> LEFT_OUT
@@ -96,7 +164,7 @@ fn before_rounding(text: &str) -> Option<u64> {
     let (mantissa, exponent) = text.split_once("e+")?;
     let has_form = matches!(exponent, "14" | "15") && mantissa.len() <= 15 && !mantissa.starts_with(['+', '-']);
     let number = text.parse::<f64>().ok().filter(|_| has_form)? as u64;
-    let first = CURRENT_FORM << Keyspace::SCAN_BITS;
+    let first = if number >= EPOCH_FORM - ROUNDING_MAX { EPOCH_FORM } else { CURRENT_FORM << Keyspace::SCAN_BITS };
     (first - ROUNDING_MAX..2 * first + ROUNDING_MAX).contains(&number).then(|| (number - ROUNDING_MAX).max(first))
 }
 
@@ -111,8 +179,8 @@ mod tests {
 
     #[test]
     fn cursors_are_digits() {
-        assert_eq!(parse(0), ScanCursor { slot: 0, position: 0, old: false, rounded: false });
-        assert_eq!(parse(u64::MAX).partition(12), PartitionId(12));
+        assert_eq!(parse(0), ScanCursor { slot: 0, epoch: None, position: 0, old: false, rounded: false });
+        assert_eq!(parse(u64::MAX).partition(12), NO_PARTITION);
         for text in [&b"18446744073709551616"[..], b"-1", b" 1", b"x", b"", b"1e+14", b"9e+15", b"-6e+14", b"6e14"] {
             assert_eq!(ScanCursor::parse(text), None);
         }
@@ -121,10 +189,10 @@ mod tests {
     proptest! {
         #[test]
         fn rounded_cursors_skip_nothing(slot in 0..SLOTS, position in prop_oneof![0u64..1 << 22, 0u64..1 << 49]) {
-            let cursor = parse(0).at(slot, position);
+            let cursor = parse(0).at(PartitionId(slot), SLOTS, position);
             let text = format!("{:.13e}", cursor as f64).replace('e', "e+");
             let rounded = ScanCursor::parse(text.as_bytes()).unwrap();
-            let lowest = rounded.at(rounded.slot as u16, rounded.position);
+            let lowest = rounded.at(PartitionId(rounded.slot as u16), SLOTS, rounded.position);
             prop_assert!(rounded.rounded && lowest <= cursor && cursor - lowest <= 2 * ROUNDING_MAX);
         }
 
@@ -132,7 +200,7 @@ mod tests {
         fn cursors_round_trip(partitions in 1u16..=4096, id in any::<prop::sample::Index>(), position in 1u64..1 << 49) {
             let id = PartitionId(id.index(partitions.into()) as u16);
             let slot = id.first_slot(partitions);
-            let cursor = parse(0).at(slot, position);
+            let cursor = parse(0).at(PartitionId(slot), SLOTS, position);
             prop_assert!(cursor < 1 << 53);
             let today = parse(cursor);
             prop_assert_eq!(today.partition(partitions), id);
@@ -143,7 +211,7 @@ mod tests {
             // A cursor of Larder 0.1 leads to the same place, and is answered in its own form.
             let given = u64::from(slot) << 49 | position;
             let old = parse(given);
-            prop_assert_eq!((old.partition(partitions), old.position, old.at(slot, position)), (id, position, given));
+            prop_assert_eq!((old.partition(partitions), old.position, old.at(PartitionId(slot), SLOTS, position)), (id, position, given));
         }
     }
 }

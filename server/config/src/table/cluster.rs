@@ -25,7 +25,14 @@ pub(super) const SETTINGS: &[Setting] = &[
          where possible",
         ),
     ),
-    setting("partitions", Kind::Integer(1, 4096), "12", Start, "N", "Partitions of a new cluster"),
+    setting(
+        "partitions",
+        Kind::Integer(1, 4096),
+        "12",
+        Start,
+        "N",
+        "Initial partitions of a new cluster; they split as it grows",
+    ),
     setting(
         "repair-after",
         Kind::Integer(0, 31_536_000),
@@ -66,6 +73,14 @@ pub(super) const SETTINGS: &[Setting] = &[
         "BYTES",
         "Rebalancing rate limit per node in bytes per second, four times as high for missing replicas; 0: throttled \
          automatically to protect client latency",
+    ),
+    setting(
+        "affinity-learning",
+        Kind::YesNo,
+        "yes",
+        Shared,
+        "YES|NO",
+        "Learn which keys are used together, and move them into one partition; no: the rules stay as they are",
     ),
     setting(
         "keys",

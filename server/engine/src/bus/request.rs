@@ -33,6 +33,7 @@ const GET_TOP_KEYS: u8 = 32;
 const GET_CROSS_SLOT_STATS: u8 = 33;
 const CLIENT: u8 = 34;
 const REGISTER_REDIRECT: u8 = 35;
+const TAKE_SAMPLES: u8 = 36;
 const GET_ACTIVITY: u8 = 40;
 const PAUSE: u8 = 60;
 const BUSY_SCRIPT: u8 = 61;
@@ -94,6 +95,8 @@ pub enum PeerRequest {
     GetTopKeys,
     /// Reply: the stats of cross-slot commands and distributed transactions as JSON.
     GetCrossSlotStats,
+    /// Reply: the encoded samples of operations since the last such request.
+    TakeSamples,
     /// What the sender has of the peer's measurements and events, as JSON. Reply: the peer's workload and what the
     /// sender lacks, as JSON.
     GetActivity(Bytes),
@@ -147,6 +150,7 @@ impl PeerRequest {
             Self::HasBusyScript => vec![BUSY_SCRIPT, 0],
             Self::GetTopKeys => vec![GET_TOP_KEYS],
             Self::GetCrossSlotStats => vec![GET_CROSS_SLOT_STATS],
+            Self::TakeSamples => vec![TAKE_SAMPLES],
             Self::GetActivity(question) => [&[GET_ACTIVITY], &question[..]].concat(),
             Self::Client(words) => {
                 let mut out = vec![CLIENT];
@@ -203,6 +207,7 @@ impl PeerRequest {
             BUSY_SCRIPT if body[..] == [0] => Self::HasBusyScript,
             GET_TOP_KEYS if body.is_empty() => Self::GetTopKeys,
             GET_CROSS_SLOT_STATS if body.is_empty() => Self::GetCrossSlotStats,
+            TAKE_SAMPLES if body.is_empty() => Self::TakeSamples,
             GET_ACTIVITY => Self::GetActivity(body),
             CLIENT => Self::Client(std::iter::from_fn(|| take_word(&mut body)).collect()),
             PAUSE => Self::Pause(ClusterPause::read(&mut body)?),

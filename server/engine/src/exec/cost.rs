@@ -52,6 +52,8 @@ pub enum Work {
     Script,
     /// The commands or values in a step of a distributed transaction.
     Transaction,
+    /// The items that a step of a key migration visits.
+    Migration,
 }
 
 /// Whether the cost of a command may depend on what its keys hold, or on a count among its arguments.
@@ -65,6 +67,7 @@ pub fn of(spec: &CommandSpec, args: Args<'_>, keyspace: &Keyspace) -> Cost {
     let sizes = || keys(spec, args).map(|key| elements(keyspace, key));
     let (count, each) = match spec.work {
         Work::Little | Work::Script => (0, 0),
+        Work::Migration => (crate::internal::migration::estimate_cost(spec, args, keyspace), 1),
         Work::Transaction => (crate::internal::transaction::estimate_cost(spec, args, keyspace), 1),
         Work::Positions => match (number(args, 2), number(args, 3)) {
             (Some(from), Some(to)) if !is_by_value(args) => (between(sizes().sum(), from, to), 50),

@@ -8,6 +8,7 @@
 pub mod evict;
 pub mod expire;
 pub mod merge;
+pub mod migration;
 pub mod request_id;
 pub mod settle;
 pub mod transaction;

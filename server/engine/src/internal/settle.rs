@@ -25,10 +25,15 @@ pub static SETTLE: CommandSpec = CommandSpec {
 
 const NONE: CommandError = CommandError::text("ERR no command whose arguments are settled");
 
+/// The blocking command that a SETTLE is about.
+pub(super) fn command(args: Args<'_>) -> Option<&'static CommandSpec> {
+    table::by_id(number::integer(&args[1]).ok()?.try_into().ok()?)
+        .filter(|spec| blocking::of(spec).is_some() && spec.arity.allows(args.len() - 1))
+}
+
 /// Replies with positions among the command's arguments and the values to put there, alternating.
 fn read(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
-    let id = u16::try_from(number::integer(&args[1])?).map_err(|_| NONE)?;
-    let settle = table::by_id(id).and_then(blocking::of).and_then(|blocking| blocking.settle).ok_or(NONE)?;
+    let settle = command(args).and_then(blocking::of).and_then(|blocking| blocking.settle).ok_or(NONE)?;
     // The id takes the place of the name, so positions stay right.
     let meant = (settle.now)(context, args.from(1));
     reply.array_header(2 * meant.len());

@@ -28,6 +28,11 @@ pub struct ClusterStatus {
     pub stay_spread: bool,
     /// Whether all partitions are being co-located on the same nodes, so that they can be merged.
     pub colocating: bool,
+
+    /// The number of affinity groups in each partition that has any.
+    pub groups: BTreeMap<u16, usize>,
+    /// How many percent of a migration of keys are done, if one is planned.
+    pub migration_percent: Option<u8>,
     /// The databases with a limit or a policy of their own.
     pub databases: Vec<DatabaseMemory>,
     /// The latest load report of each responsive node, by node number.

@@ -20,7 +20,7 @@ pub fn send(
     (topic, channel, payload): (Topic, &[u8], &[u8]),
     sender: Backpressure,
 ) -> (u64, PendingAcks) {
-    let message = Message { topic, channel, payload, remote_partition: None, buffer: None };
+    let message = Message { topic, channel, payload, remote_slot: None, buffer: None };
     (deliver(node, message), node.clients().other_nodes.publish(message, sender))
 }
 

@@ -4,6 +4,7 @@ use super::subscriptions::{Message, SharedMessage, Topic};
 use bytes::{BufMut, Bytes, BytesMut};
 use larder_base::ids::PartitionId;
 use larder_base::topology::Topology;
+use larder_protocol::Slot;
 use larder_protocol::{ProtocolVersion, ReplyBuffer};
 use parking_lot::Mutex;
 use std::cell::Cell;
@@ -160,8 +161,8 @@ pub struct Inbox {
     copied: OnceLock<Arc<AtomicUsize>>,
     /// Whether a message with a large fan-out has arrived since the last check.
     is_among_many: AtomicBool,
-    /// On the cluster port: the partitions that this node led when the client subscribed to keyspace notifications.
-    followed: Mutex<BTreeSet<PartitionId>>,
+    /// On the cluster port: the slots that this node led when the client subscribed to keyspace notifications.
+    followed: Mutex<BTreeSet<(Slot, Slot)>>,
     /// Whether the client has sent QUIT.
     has_quit: AtomicBool,
     arrived: Notify,
@@ -194,12 +195,14 @@ impl Inbox {
     /// leaders change.
     pub fn follow_led_partitions(&self, topology: &Topology) {
         let led = (0..).zip(&topology.owners).filter(|(_, owners)| owners.leader == Some(topology.me));
-        self.followed.lock().extend(led.map(|(id, _)| PartitionId(id)));
+        self.followed.lock().extend(
+            led.filter_map(|(id, _)| topology.slots.range_of(PartitionId(id))).map(|slots| (slots.start, slots.end)),
+        );
     }
 
     /// See [`Inbox::follow_led_partitions`].
-    pub(super) fn follows(&self, partition: PartitionId) -> bool {
-        self.followed.lock().contains(&partition)
+    pub(super) fn follows(&self, slot: Slot) -> bool {
+        self.followed.lock().iter().any(|(first, end)| (*first..*end).contains(&slot))
     }
 
     /// Records that the client has quit and reads no more messages, although its connection may linger.
@@ -349,7 +352,7 @@ mod tests {
     use proptest::prelude::*;
 
     fn message(payload: &[u8]) -> Message<'_> {
-        Message { topic: Topic::Channel, channel: b"c", payload, remote_partition: None, buffer: None }
+        Message { topic: Topic::Channel, channel: b"c", payload, remote_slot: None, buffer: None }
     }
 
     proptest! {

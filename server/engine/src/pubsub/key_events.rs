@@ -16,7 +16,7 @@ use crate::exec::events::{CLEARED, KeyEvent};
 use crate::node::NodePort;
 use bytes::{Buf, BufMut, Bytes};
 use larder_base::feature_level::FeatureLevel;
-use larder_base::ids::{ClientId, PartitionId};
+use larder_base::ids::ClientId;
 use larder_base::planted::{Bug, planted};
 use larder_config::key_events::Classes;
 use larder_config::{SettingName, Settings, setting};
@@ -103,7 +103,7 @@ fn deliver(
     database: u16,
     name: &[u8],
     key: &[u8],
-    remote_partition: Option<PartitionId>,
+    remote_slot: Option<larder_protocol::Slot>,
 ) {
     let publish = |kind: &[u8], name: &[u8], payload: &[u8]| {
         let mut channel = SmallVec::<[u8; 128]>::from_slice(kind);
@@ -111,7 +111,7 @@ fn deliver(
         channel.extend_from_slice(b"__:");
         channel.extend_from_slice(name);
         let (topic, channel) = (Topic::Channel, &channel);
-        delivery::deliver(node, Message { topic, channel, payload, remote_partition, buffer: None });
+        delivery::deliver(node, Message { topic, channel, payload, remote_slot, buffer: None });
     };
     if classes.has(Classes::BY_KEY) {
         publish(b"__keyspace@", key, name);
@@ -132,10 +132,9 @@ pub fn receive(node: &dyn NodePort, events: &[u8]) {
         clients.tracking.changed(clients, &changes);
     }
     if clients.subscriptions.want_key_events() {
-        let topology = node.topology();
         for (database, _, name, key) in decode(events) {
             if !name.is_empty() && name != CLEARED.as_bytes() {
-                deliver(node, classes, database, name, key, Some(topology.partition_of(slot_of(key))));
+                deliver(node, classes, database, name, key, Some(slot_of(key)));
             }
         }
     }

@@ -6,7 +6,6 @@ use crate::bus::peers::{BusPeers, PendingAcks};
 use crate::client::session::Client;
 use crate::exec::glob;
 use bytes::Bytes;
-use larder_base::ids::PartitionId;
 use parking_lot::RwLock;
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, HashMap};
@@ -54,9 +53,9 @@ pub struct Message<'a> {
     pub topic: Topic,
     pub channel: &'a [u8],
     pub payload: &'a [u8],
-    /// The partition of its key, if it is a keyspace notification from another node. Clients of the cluster port
-    /// subscribe at every master, so they receive it only if they follow that partition on this node.
-    pub remote_partition: Option<PartitionId>,
+    /// The slot of its key, if it is a keyspace notification from another node. Clients of the cluster port
+    /// subscribe at every master, so they receive it only if they follow that slot on this node.
+    pub remote_slot: Option<larder_protocol::Slot>,
     /// The buffer that contains channel and payload, if a long message may reference it instead of copying.
     pub buffer: Option<&'a Bytes>,
 }
@@ -95,7 +94,7 @@ impl SharedMessage {
 
     pub(super) fn message(&self) -> Message<'_> {
         let Self { topic, channel, payload, .. } = self;
-        Message { topic: *topic, channel, payload, remote_partition: None, buffer: None }
+        Message { topic: *topic, channel, payload, remote_slot: None, buffer: None }
     }
 }
 
@@ -248,8 +247,8 @@ impl Subscriptions {
             .filter(|(pattern, _)| message.topic == Topic::Channel && glob::matches(pattern, message.channel));
         let matching: SmallVec<[_; 4]> = matching.map(|(pattern, subscribers)| (Some(pattern), subscribers)).collect();
         let gets = |client: &&Arc<Client>| {
-            let remote = message.remote_partition.filter(|_| client.uses_cluster_port());
-            !client.is_killed() && remote.is_none_or(|partition| client.open_inbox().follows(partition))
+            let remote = message.remote_slot.filter(|_| client.uses_cluster_port());
+            !client.is_killed() && remote.is_none_or(|slot| client.open_inbox().follows(slot))
         };
         let shared = (!message.is_short()).then(|| SharedMessage::new(message, &self.bytes));
         for (pattern, subscribers) in direct.map(|subscribers| (None, subscribers)).into_iter().chain(matching) {

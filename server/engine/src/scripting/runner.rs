@@ -24,7 +24,9 @@ use crate::{Context, Handler, acl};
 use futures::FutureExt;
 use larder_base::ids::{DatabaseNo, UserNo};
 use larder_base::limits::REPLY_BYTES_MAX;
+use larder_base::planted::{Bug, planted};
 use larder_keyspace::Extent;
+use larder_keyspace::key_map::Ownership;
 use larder_lua::{Host, LogLevel};
 use larder_protocol::{Args, Flags, ReplyBuffer, slot_of};
 use std::net::Ipv4Addr;
@@ -177,14 +179,23 @@ impl<'c, 'k> Runner<'c, 'k> {
         Ok(entry)
     }
 
-    /// Checks that a command stays within the slot of the script's keys, unless the partition holds all keys.
+    /// Whether a key is in the script's slot, or in its partition of affinity groups, and is not migrating.
+    fn is_within_reach(&self, key: &[u8]) -> bool {
+        let (keyspace, is_in_slot) = (&*self.context.keyspace, || self.permits.key.map(slot_of) == Some(slot_of(key)));
+        let Some(own) = keyspace.ownership() else { return is_in_slot() };
+        let locks = keyspace.transactions();
+        (own.owns(key) && !(locks.has_locks() && locks.is_locked(key, None)) || planted(Bug::ScriptIgnoresKeyMap))
+            && (self.savepoint.is_some() && own.map.holds_groups(own.partition) || is_in_slot())
+    }
+
+    /// Checks that a command stays within the script's reach, unless the partition holds all keys.
     fn confine(&mut self, entry: &CommandEntry, args: Args<'_>) -> Result<(), &'static str> {
         if self.elsewhere.is_some() {
             return Ok(());
         }
         let mut keys = key_positions(entry.spec.keys, args).filter_map(|at| args.get(at));
         let own = self.permits.key;
-        let elsewhere = keys.find(|key| own != Some(*key) && own.map(slot_of) != Some(slot_of(key)));
+        let elsewhere = keys.find(|key| own != Some(*key) && !self.is_within_reach(key));
         if self.permits.any_slot {
             self.elsewhere = elsewhere.filter(|_| self.interceptor.is_none()).map(<[u8]>::to_vec);
             return Ok(());
@@ -194,7 +205,13 @@ impl<'c, 'k> Runner<'c, 'k> {
                 Confinement::ClusterPort => entry.is_everywhere() && entry.is_write(),
                 // A tentative SCAN leaves all the same, since its cursor may come from a scan of all partitions.
                 Confinement::Final if entry.is_scan() => !lists_slot_of(own, scan_pattern(args)),
-                _ if entry.spec.lists_keys => !lists_slot_of(own, args.get(1)),
+                _ if entry.spec.lists_keys => {
+                    let is_divided = |(ownership, pattern): (&Ownership, _)| {
+                        !ownership.owns(pattern) || ownership.map.divides_tag(pattern)
+                    };
+                    !lists_slot_of(own, args.get(1))
+                        || self.context.keyspace.ownership().zip(args.get(1)).is_some_and(is_divided)
+                }
                 Confinement::Final => entry.is_everywhere(),
                 Confinement::Tentative => {
                     entry.is_everywhere()

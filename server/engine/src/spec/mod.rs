@@ -315,6 +315,8 @@ pub enum Control {
     Migrate,
     /// LARDER KEYS.
     Keys,
+    /// LARDER AFFINITY.
+    Affinity,
     /// LARDER SNAPSHOT.
     Snapshot,
 }

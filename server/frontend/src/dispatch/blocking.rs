@@ -76,7 +76,7 @@ impl Dispatcher {
     pub(super) async fn run_waiting(self: &Arc<Self>, wait: &mut Wait) -> WaitResult {
         let mut search = LeaderSearch::new(wait.port, self, &wait.partition);
         let mut hint = None;
-        let me = self.routes.topology().me;
+
         wait.wanted.came_at(self.now().wall());
         loop {
             if self.is_outdated(&wait.partition, encoded_batch::scope(wait.wanted.batch())) {
@@ -87,28 +87,9 @@ impl Dispatcher {
                 wait.wanted.set_batch(batch);
             }
             let now = self.now();
-            let (outcome, why) = match wait.partition.wait_in_turn(&mut wait.wanted, || self.instant()).await {
-                WaitStart::Later => (SubBatchOutcome::Refused(Refusal::Unreachable), None),
-                WaitStart::Done(replies) => (SubBatchOutcome::Applied(replies), None),
-                WaitStart::Waits(ticket) => {
-                    let over = self.env.until(wait.deadline_ns);
-                    ticket.outcome(over, wait.client.until_unblocked()).await
-                }
-                WaitStart::Refused(Refusal::Locked) => (SubBatchOutcome::Refused(Refusal::Locked), None),
-                WaitStart::Refused(refusal) => {
-                    let role = match refusal {
-                        Refusal::NotLeader(leader) => Role::Follower(leader),
-                        _ => Role::Absent,
-                    };
-                    let leader = hint.filter(|hint| *hint != me);
-                    match (leader.or_else(|| self.leader_elsewhere(&wait.partition, role)), wait.port) {
-                        (Some(leader), PortKind::Client) => match self.resolve_arguments(wait).await {
-                            Ok(()) => self.wait_there(leader, wait).await,
-                            Err(failure) => return (Delivery::Failed(failure), None),
-                        },
-                        (leader, _) => (SubBatchOutcome::Refused(Refusal::NotLeader(leader)), None),
-                    }
-                }
+            let (outcome, why) = match self.wait_once(wait, hint).await {
+                Ok(ended) => ended,
+                Err(failure) => return (Delivery::Failed(failure), None),
             };
             let refusal = match outcome {
                 SubBatchOutcome::Applied(replies) if replies.len() == 1 => return (Delivery::Applied(replies), why),
@@ -123,6 +104,10 @@ impl Dispatcher {
             let why = why.or_else(|| is_locked.then(|| wait.client.until_unblocked().now_or_never()).flatten());
             if why.is_some() {
                 return (Delivery::Applied(wait.wanted.nothing()), why);
+            }
+            if refusal == Refusal::Misrouted && self.has_migrated(wait.partition.id(), wait.wanted.batch()).await {
+                wait.port = PortKind::Client;
+                return (Delivery::Failed(Failure::KeysSpread), None);
             }
             // Waiting for a lock is waiting, too.
             if is_locked && wait.deadline_ns.is_none_or(|ns| self.now().boot_ns < ns.saturating_add(WAITED_NS)) {
@@ -144,6 +129,38 @@ impl Dispatcher {
         }
     }
 
+    /// Waits here, or at the node that is thought to lead.
+    async fn wait_once(
+        self: &Arc<Self>,
+        wait: &mut Wait,
+        hint: Option<NodeNo>,
+    ) -> Result<(SubBatchOutcome, Option<Unblock>), Failure> {
+        let me = self.routes.topology().me;
+        Ok(match wait.partition.wait_in_turn(&mut wait.wanted, || self.instant()).await {
+            WaitStart::Later => (SubBatchOutcome::Refused(Refusal::Unreachable), None),
+            WaitStart::Done(replies) => (SubBatchOutcome::Applied(replies), None),
+            WaitStart::Waits(ticket) => {
+                let over = self.env.until(wait.deadline_ns);
+                ticket.outcome(over, wait.client.until_unblocked()).await
+            }
+            WaitStart::Refused(why @ (Refusal::Locked | Refusal::Misrouted)) => (SubBatchOutcome::Refused(why), None),
+            WaitStart::Refused(refusal) => {
+                let role = match refusal {
+                    Refusal::NotLeader(leader) => Role::Follower(leader),
+                    _ => Role::Absent,
+                };
+                let leader = hint.filter(|hint| *hint != me);
+                match (leader.or_else(|| self.leader_elsewhere(&wait.partition, role)), wait.port) {
+                    (Some(leader), PortKind::Client) => {
+                        self.resolve_arguments(wait).await?;
+                        self.wait_there(leader, wait).await
+                    }
+                    (leader, _) => (SubBatchOutcome::Refused(Refusal::NotLeader(leader)), None),
+                }
+            }
+        })
+    }
+
     /// Some arguments stand for the state at the moment when the command came, as `$` does in XREAD. Asks the leader
     /// for their values, once, so that they stay the same at later leaders.
     pub(super) async fn resolve_arguments(&self, wait: &mut Wait) -> Result<(), Failure> {
@@ -152,6 +169,7 @@ impl Dispatcher {
         let routed = RoutedBatch { partition: Arc::clone(&wait.partition), batch, port: wait.port, whole: true };
         match self.deliver(&routed, self.now()).await {
             Delivery::Applied(replies) => wait.wanted.answered(replies.get(0), self.now().wall()),
+            Delivery::Failed(Failure::KeysMoved) if self.can_transact() => return Err(Failure::KeysSpread),
             Delivery::Failed(failure) => return Err(failure),
             Delivery::Dirty => {}
         }

@@ -9,6 +9,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::map_epoch::{KeyOrder, KeyPlan, PartitionMapEpoch};
+use larder_cluster::placement::layout::has_outgrown_one_partition;
 use larder_config::setting;
 use larder_engine::client::session::PortKind;
 use larder_engine::exec::encoded_batch;
@@ -16,6 +17,7 @@ use larder_engine::exec::encoded_batch::CommandOptions;
 use larder_engine::internal::merge::MERGE_OR_SPLIT;
 use larder_engine::node::MergeError;
 use larder_keyspace::Scope;
+use larder_metadata::MetadataState;
 use larder_protocol::{Args, ReplyBuffer};
 use larder_replication::partition::{MergeOutcome, Partition};
 use larder_telemetry::WarningLimiter;
@@ -85,7 +87,25 @@ impl Dispatcher {
     /// cheaper, and costs no capacity while every node holds all keys anyway.
     pub(crate) fn prefers_merge(&self) -> bool {
         let plan = self.node.key_plan();
-        self.routes.is_merged() || (self.is_small() || plan.is_bound()) && !self.keys_stay_spread()
+        self.routes.is_merged()
+            || (self.is_small() || plan.is_bound()) && !self.keys_stay_spread() && self.has_initial_layout()
+    }
+
+    /// Whether all keys are in the partitions that a merge covers.
+    fn has_initial_layout(&self) -> bool {
+        let map = self.routes.key_map();
+        map.is_settled()
+            && map.layout.is_initial()
+            && self.routes.metadata().is_none_or(|it| it.state().has_initial_layout())
+    }
+
+    /// Whether the keys should stay merged, or be ready for a merge.
+    pub(super) fn wants_one_partition(&self, state: &MetadataState) -> bool {
+        let settings = self.node.settings();
+        let is_configured = settings.get(setting!("keys")) == "together" || settings.live().stores_notifications();
+        state.keys.stay_merged
+            || state.keys.colocating
+            || !self.keys_stay_spread() && (is_configured || !has_outgrown_one_partition(state))
     }
 
     /// Whether keyspace notifications are stored in a stream, for which writes need merged keys.
@@ -139,19 +159,29 @@ impl Dispatcher {
         if self.routes.partitions()[0].locked().await.level < FeatureLevel::MERGED_KEYS {
             return out.error(&format!("ERR keys stay where they are: {TOO_OLD}"));
         }
-        let KeyPlan { stay_spread: before, colocating, .. } = self.node.key_plan();
+        let KeyPlan { stay_spread: before, colocating, stay_merged, .. } = self.node.key_plan();
         let mut result = self.node.request_key_plan(KeyOrder::StaySpread(stay_spread)).await.map(drop);
+        let is_repinned = self.can_transact() && result.is_ok();
+        if is_repinned {
+            result = self.node.request_key_plan(KeyOrder::StayMerged(merged == Some(true))).await.map(drop);
+        }
         if colocating && merged.is_none() && result.is_ok() {
             result = self.node.request_key_plan(KeyOrder::Colocate(Vec::new())).await.map(drop);
         }
         if let (Ok(()), Some(merged)) = (&result, merged) {
             result = self.merge_or_split_keys(merged).await;
-            if merged && result.as_ref().is_err_and(|unmoved| unmoved.refused) && !self.is_small() {
+            if merged
+                && result.as_ref().is_err_and(|unmoved| unmoved.refused)
+                && !(self.is_small() && self.has_initial_layout())
+            {
                 result = self.colocate_and_merge().await;
             }
             if result.is_err() {
                 // The decision did not take effect, so it must not take effect later.
                 let _ = self.node.request_key_plan(KeyOrder::StaySpread(before)).await;
+                if is_repinned {
+                    let _ = self.node.request_key_plan(KeyOrder::StayMerged(stay_merged)).await;
+                }
             }
         }
         match result {
@@ -176,10 +206,13 @@ impl Dispatcher {
     async fn try_merge_or_split(&self, merged: bool) -> Attempt {
         // A command on all partitions must not see a partial merge.
         let _alone = self.merge_lock.write().await;
-        let partitions = self.routes.partitions();
+        let partitions = self.routes.partitions().initial();
         let plan = self.node.key_plan();
         if self.routes.is_merged() == merged && !plan.under_way {
             return Attempt::Done;
+        }
+        if merged && !self.has_initial_layout() {
+            return Attempt::Failed(MergeError { refused: true, reason: "they are still migrating".to_owned() });
         }
         let from = partitions[0].map_epoch();
         let map_epoch = plan.map_epoch.max(from).towards(merged);
@@ -240,7 +273,7 @@ impl Dispatcher {
     /// Brings the logs of all partitions to a partition map epoch that the metadata group has recorded. Completed steps
     /// are skipped, so any node may repeat this.
     async fn reach_epoch(&self, map_epoch: PartitionMapEpoch) -> bool {
-        let Some((first, others)) = self.routes.partitions().split_first() else { return false };
+        let Some((first, others)) = self.routes.partitions().initial().split_first() else { return false };
         let first = std::slice::from_ref(first);
         let before = map_epoch.before();
         let done = if map_epoch.is_merged() {

@@ -8,11 +8,13 @@
 //!
 //! A *sub-batch* is the commands of one connection's batch for one partition; it is applied atomically.
 
+pub(crate) mod affinity;
 pub(crate) mod arguments;
 pub(crate) mod blocking;
 pub(crate) mod busy;
 mod fencing;
 pub(crate) mod followers;
+mod key_map;
 mod key_merge;
 mod keys;
 mod memory_gate;
@@ -94,7 +96,7 @@ impl Dispatcher {
     ) -> Arc<Self> {
         let scripts = &node.clients().scripts;
         scripts.connect(&node, &stats);
-        for partition in routes.partitions().iter() {
+        for partition in routes.partitions().allocated() {
             partition.count_into(&stats);
             partition.set_scripts(scripts);
         }
@@ -103,8 +105,8 @@ impl Dispatcher {
         let seed = (env.random)();
         Arc::new_cyclic(|this| Self {
             this: this.clone(),
-            coordinator: transaction::Coordinator::new(env, seed, routes.partitions()),
-            fencing: fencing::Fencing::new(request_ids_from, routes.partitions().len()),
+            coordinator: transaction::Coordinator::new(env, seed, routes.partitions().allocated()),
+            fencing: fencing::Fencing::new(request_ids_from, routes.partitions().allocated().len()),
             routes,
             node,
             memory,

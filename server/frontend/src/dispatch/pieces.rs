@@ -7,7 +7,8 @@ use super::{Dispatcher, Rejection, key_positions};
 use bytes::Bytes;
 use larder_base::ids::PartitionId;
 use larder_engine::{CommandSpec, Fanout};
-use larder_protocol::{Args, KeySpec, ReplyBuffer, Slot, slot_of};
+use larder_keyspace::key_map::{KeyMap, Place};
+use larder_protocol::{Args, KeySpec, ReplyBuffer, Slot};
 
 /// The part of a command for one partition.
 #[derive(Debug)]
@@ -33,44 +34,43 @@ impl From<Delivery> for PieceResult {
     }
 }
 
-impl Dispatcher {
-    /// Groups the keys, with the arguments that belong to each, by partition.
-    pub(crate) fn pieces(&self, spec: &'static CommandSpec, args: Args<'_>) -> Result<Vec<Piece>, Rejection> {
-        let step = match spec.keys {
-            KeySpec::Range { step, .. } => usize::from(step),
-            KeySpec::None
-            | KeySpec::Counted { .. }
-            | KeySpec::CountedPairs { .. }
-            | KeySpec::StoreCounted { .. }
-            | KeySpec::WithStore { .. }
-            | KeySpec::Streams
-            | KeySpec::Migrate => 1,
-        };
-        // MSET without a value for its last key is refused before anything is split.
-        if !(args.len() - 1).is_multiple_of(step) {
-            return Err(Rejection::Arity(spec.name));
-        }
-        let partitions = self.routes.partitions().len() as u16;
-        let mut pieces: Vec<Piece> = Vec::new();
-        let mut place = vec![usize::MAX; usize::from(partitions)];
-        for (number, position) in key_positions(spec.keys, args).enumerate() {
-            let slot = slot_of(&args[position]);
-            let partition = PartitionId::of_slot(slot, partitions);
-            let at = &mut place[partition.index()];
-            if *at == usize::MAX {
-                *at = pieces.len();
-                let mut command = Commands::default();
-                command.push_argument(&args[0]);
-                pieces.push(Piece { partition, slot, keys: Vec::new(), command });
-            }
-            let piece = &mut pieces[*at];
-            piece.keys.push(number);
-            (position..position + step).for_each(|position| piece.command.push_argument(&args[position]));
-        }
-        pieces.iter_mut().for_each(|piece| piece.command.end());
-        Ok(pieces)
+/// Groups the keys, with the arguments that belong to each, by partition.
+pub(crate) fn pieces(map: &KeyMap, spec: &'static CommandSpec, args: Args<'_>) -> Result<Vec<Piece>, Rejection> {
+    let step = match spec.keys {
+        KeySpec::Range { step, .. } => usize::from(step),
+        KeySpec::None
+        | KeySpec::Counted { .. }
+        | KeySpec::CountedPairs { .. }
+        | KeySpec::StoreCounted { .. }
+        | KeySpec::WithStore { .. }
+        | KeySpec::Streams
+        | KeySpec::Migrate => 1,
+    };
+    // MSET without a value for its last key is refused before anything is split.
+    if !(args.len() - 1).is_multiple_of(step) {
+        return Err(Rejection::Arity(spec.name));
     }
 
+    let mut pieces: Vec<Piece> = Vec::new();
+    let mut place = vec![usize::MAX; usize::from(map.partition_count())];
+    for (number, position) in key_positions(spec.keys, args).enumerate() {
+        let Place { slot, partition } = map.place(&args[position]);
+        let at = &mut place[partition.index()];
+        if *at == usize::MAX {
+            *at = pieces.len();
+            let mut command = Commands::default();
+            command.push_argument(&args[0]);
+            pieces.push(Piece { partition, slot, keys: Vec::new(), command });
+        }
+        let piece = &mut pieces[*at];
+        piece.keys.push(number);
+        (position..position + step).for_each(|position| piece.command.push_argument(&args[position]));
+    }
+    pieces.iter_mut().for_each(|piece| piece.command.end());
+    Ok(pieces)
+}
+
+impl Dispatcher {
     /// Merges the replies to the pieces.
     ///
     /// If some pieces failed, a read is answered with the first failure, and so is a write that certainly did nothing

@@ -1,7 +1,8 @@
-//! Reroutes commands that were in flight while keys were merged or split again.
+//! Reroutes commands that were in flight while keys were merged, split again, or migrated.
 
 use super::Dispatcher;
 use super::pieces::Piece;
+use super::pieces::pieces;
 use super::route::{Delivery, Failure, RoutedBatch};
 use super::run::EncodedBatch;
 use super::transaction::Request;
@@ -14,7 +15,8 @@ use larder_engine::pubsub::transactional::is_message;
 use larder_engine::spec::key_positions::key_positions;
 use larder_engine::{CommandSpec, Handler};
 use larder_keyspace::Scope;
-use larder_protocol::{Args, ReplyBuffer, Slot, slot_of};
+use larder_protocol::{Args, ReplyBuffer, Slot};
+use larder_replication::partition::Refusal;
 use larder_replication::partition::{Partition, Replies};
 use std::sync::Arc;
 
@@ -41,11 +43,10 @@ impl Dispatcher {
 
     /// The partition and first slot of a command's keys while keys are not merged, if they are in one partition.
     fn place(&self, spec: &CommandSpec, args: Args<'_>) -> Option<(PartitionId, Slot)> {
-        let count = self.routes.partitions().len() as u16;
-        let mut slots = key_positions(spec.keys, args).filter_map(|at| args.get(at)).map(slot_of);
-        let first = slots.next()?;
-        let place = PartitionId::of_slot(first, count);
-        slots.all(|slot| PartitionId::of_slot(slot, count) == place).then_some((place, first))
+        let map = self.routes.key_map();
+        let mut places = key_positions(spec.keys, args).filter_map(|at| args.get(at)).map(|key| map.place(key));
+        let first = places.next()?;
+        places.all(|place| place.partition == first.partition).then_some((first.partition, first.slot))
     }
 
     /// The destination of the first command that is not a pub/sub message.
@@ -72,16 +73,25 @@ impl Dispatcher {
         Some((Arc::clone(self.partition(id)), encoded_batch::with_scope(batch, scope).ok()?))
     }
 
+    /// Reroutes a refused batch, if its keys have moved.
+    pub(super) async fn follow_keys(&self, routed: &RoutedBatch, refusal: Refusal) -> Option<Delivery> {
+        let is_outdated = self.is_outdated(&routed.partition, routed.batch.scope());
+        let has_moved = is_outdated
+            || refusal == Refusal::Misrouted && self.has_migrated(routed.partition.id(), &routed.batch.bytes).await;
+        Some(match has_moved.then_some(routed.batch.keyed)? {
+            true if is_outdated => self.reroute_batch(routed).await,
+            true => self.reroute_as_transactions(routed).await,
+            false => Delivery::Failed(Failure::KeysMoved),
+        })
+    }
+
     /// Reroutes an outdated batch, none of which was executed. If keys are not merged, its commands may go to several
     /// partitions: one after the other, in order, unless they must be atomic.
-    pub(super) async fn reroute_batch(&self, routed: &RoutedBatch) -> Delivery {
+    async fn reroute_batch(&self, routed: &RoutedBatch) -> Delivery {
         let Some(mut parts) = self.parts(&routed.batch) else { return Delivery::Failed(Failure::Uncertain) };
         let spans = parts.len() > 1 || parts.iter().any(|part| part.place.is_none()) || routed.batch.scripts;
         if spans && routed.port == PortKind::Client && !self.routes.is_merged() && self.can_transact() {
-            return match routed.whole {
-                true => self.transact(Request::new(&routed.batch)).await,
-                false => Delivery::Applied(self.transact_each(routed, 0).await),
-            };
+            return self.reroute_as_transactions(routed).await;
         }
         if let [part] = &mut parts[..] {
             return self.deliver_part(part, routed).await;
@@ -107,6 +117,14 @@ impl Dispatcher {
         Delivery::Applied(all)
     }
 
+    /// Runs the commands of a batch in order, wherever their keys are.
+    async fn reroute_as_transactions(&self, routed: &RoutedBatch) -> Delivery {
+        match routed.whole {
+            true => self.transact(Request::new(&routed.batch)).await,
+            false => Delivery::Applied(self.transact_each(routed, 0).await),
+        }
+    }
+
     async fn deliver_part(&self, part: &mut ReroutedRun, routed: &RoutedBatch) -> Delivery {
         let bytes = std::mem::take(&mut part.bytes).freeze();
         let Some((id, _)) = part.place else {
@@ -130,7 +148,7 @@ impl Dispatcher {
             _ => return None,
         };
         let mut out = ReplyBuffer::new(command.options.version);
-        let merged = match self.pieces(command.spec, command.args) {
+        let merged = match pieces(&self.routes.key_map(), command.spec, command.args) {
             Ok(pieces) => {
                 let route = |piece: &Piece| {
                     let mut bytes = BytesMut::new();

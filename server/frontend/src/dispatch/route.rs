@@ -148,7 +148,7 @@ pub(crate) enum Failure {
     Elsewhere(NodeNo),
     /// No leader was found in time.
     Down,
-    /// The command was for all partitions, whose keys have been merged or split again meanwhile.
+    /// The command was for a given partition, whose keys have moved meanwhile.
     KeysMoved,
     /// The keys are in several partitions.
     KeysSpread,
@@ -176,7 +176,7 @@ impl Failure {
             Refusal::DiskFull => Some(Self::DiskFull),
             Refusal::TooFewReplicas => Some(Self::TooFewReplicas),
             Refusal::Locked => Some(Self::Locked),
-            Refusal::NotLeader(_) | Refusal::NoReplica | Refusal::Unreachable => None,
+            Refusal::NotLeader(_) | Refusal::NoReplica | Refusal::Unreachable | Refusal::Misrouted => None,
         }
     }
 
@@ -391,11 +391,8 @@ impl Dispatcher {
                 Ok(hint) => hint,
                 Err(failure) => return Delivery::Failed(failure),
             };
-            if self.is_outdated(&routed.partition, routed.batch.scope()) {
-                return match routed.batch.keyed {
-                    true => Box::pin(self.reroute_batch(routed)).await,
-                    false => Delivery::Failed(Failure::KeysMoved),
-                };
+            if let Some(delivery) = Box::pin(self.follow_keys(routed, refusal)).await {
+                return delivery;
             }
             if routed.batch.keyed && routed.partition.extent().is_in_transit() {
                 Box::pin(self.complete_merge_or_split()).await;
@@ -482,7 +479,7 @@ impl Dispatcher {
                 Some(node) => Rejection::Moved(slot, node.cluster.unbracketed()),
                 None => Rejection::Down,
             },
-            Failure::Down if self.routes.partition_of(slot).is_loading() => Rejection::Loading,
+            Failure::Down if self.routes.partition_of_slot(slot).is_loading() => Rejection::Loading,
             Failure::Down => Rejection::Down,
             Failure::KeysMoved => Rejection::KeysMoved,
             Failure::KeysSpread => Rejection::CrossSlot,
@@ -502,7 +499,7 @@ impl Dispatcher {
     }
 
     pub(crate) fn partition(&self, id: PartitionId) -> &Arc<Partition> {
-        &self.routes.partitions()[id.index()]
+        self.routes.partitions().by_id(id)
     }
 }
 

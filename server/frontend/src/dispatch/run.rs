@@ -19,6 +19,7 @@ use larder_engine::exec::run::RunOutcome;
 use larder_engine::exec::{cost, encoded_batch};
 use larder_engine::internal::merge::map_epoch_of;
 use larder_engine::internal::request_id::RequestId;
+use larder_engine::internal::transaction::claims;
 use larder_engine::internal::transaction::{APPLY, Intent};
 use larder_keyspace::{HashSeed, Scope};
 use larder_protocol::{Args, Flags, KeySpec, ReplyBuffer, Slot, slot_of};
@@ -337,6 +338,9 @@ impl Dispatcher {
             return Submission::refused(Refusal::NotLeader(None));
         }
         if is_local {
+            if claims::is_misrouted(guard.keyspace.ownership(), &batch.bytes) {
+                return Submission::refused(Refusal::Misrouted);
+            }
             let seed = self.next_seed();
             if batch.estimate_cost(&mut guard) <= OFFLOAD_COST {
                 let reply_max = if batch.writes { REPLY_BYTES_MAX } else { cost::REPLY_BYTES_MAX };

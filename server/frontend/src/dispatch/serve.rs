@@ -348,7 +348,7 @@ impl Dispatcher {
                 outcome = self.exec_at_leader(partition, batch, &watch.watched, session).await;
             }
         }
-        if let SubBatchOutcome::Refused(Refusal::NotLeader(_) | Refusal::Locked) = outcome {
+        if let SubBatchOutcome::Refused(Refusal::NotLeader(_) | Refusal::Locked | Refusal::Misrouted) = outcome {
             // The other node tries again.
             self.remote_watches.open.lock().insert(who, watch);
         } else {

@@ -29,7 +29,7 @@ impl Dispatcher {
             let rest = match self.deliver_from(routed, first).await {
                 Ok(rest) => rest,
                 Err(failure) => {
-                    let slot = routed.partition.id().first_slot(self.routes.partitions().len() as u16);
+                    let slot = self.routes.key_map().first_slot(routed.partition.id());
                     let mut error = ReplyBuffer::default();
                     self.rejection(failure, slot).write(Args::new(&[], &[]), &mut error);
                     every_reply(routed.batch.count - first as u32, &String::from_utf8_lossy(error.as_slice()))

@@ -9,8 +9,9 @@ use larder_engine::exec::encoded_batch;
 use larder_engine::exec::encoded_batch::CommandOptions;
 use larder_engine::internal::expire::REMOVE_EXPIRED;
 use larder_engine::internal::transaction::reads::AGE;
+use larder_keyspace::key_map::{KeyMap, Place};
 use larder_keyspace::{Keyspace, WatchToken};
-use larder_protocol::{Args, Slot};
+use larder_protocol::Args;
 use larder_replication::partition::{Partition, PartitionGuard, Role};
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -39,6 +40,8 @@ impl WatchedKeys {
             if self.keys.insert((database, key.into())) {
                 keyspace.watch(key, &self.token);
             }
+            // Changes of a key that has migrated would not be seen here.
+            self.token.fetch_or(!keyspace.owns(key), Ordering::Release);
         }
     }
 
@@ -71,12 +74,20 @@ pub(crate) enum WatchLocation {
 /// A connection's watches in one partition.
 #[derive(Debug)]
 pub(crate) struct Watch {
-    pub slot: Slot,
+    /// The place of its first key.
+    pub place: Place,
     pub partition: PartitionId,
-    pub place: WatchLocation,
+    pub location: WatchLocation,
     /// Identifies it at another node.
     pub session: u64,
     pub names: BTreeSet<super::transaction::Name>,
+}
+
+impl Watch {
+    /// Whether one of its keys has left the partition in which it is watched.
+    pub fn has_moved(&self, map: &KeyMap) -> bool {
+        self.names.iter().any(|(_, key)| map.partition_of(key) != self.partition)
+    }
 }
 
 /// Why keys cannot be watched on the local replica.
@@ -180,7 +191,7 @@ impl Dispatcher {
 
     /// Ends a connection's watches.
     pub(crate) fn unwatch(&self, watch: Watch) {
-        match watch.place {
+        match watch.location {
             WatchLocation::Local(watched) => watched.forget(self.home(self.partition(watch.partition))),
             WatchLocation::Remote(node, along) => {
                 self.unwatch_there(node, watch.partition, watch.session);

@@ -17,13 +17,15 @@ use super::{ClientExecutor, Next, Prerequisite};
 use crate::dispatch::rejection::Rejection;
 use crate::dispatch::route::Failure;
 use larder_base::feature_level::FeatureLevel;
+use larder_base::ids::PartitionId;
 use larder_base::limits;
 use larder_engine::client::session::PortKind;
 use larder_engine::exec::budget;
 use larder_engine::exec::encoded_batch::Confinement;
 use larder_engine::spec::lookup::{CommandEntry, Unknown};
 use larder_engine::{Control, Handler};
-use larder_protocol::{Args, ReplyBuffer, Slot};
+use larder_keyspace::key_map::Place;
+use larder_protocol::{Args, ReplyBuffer};
 use larder_replication::partition::{Partition, Role};
 use larder_telemetry::WarningLimiter;
 use std::sync::atomic::Ordering;
@@ -146,8 +148,9 @@ impl ClientExecutor {
             dispatcher: &self.dispatcher,
             session: &self.session,
             transaction: self.transaction.as_deref(),
-            watched: self.watches.first().map(|watch| watch.slot),
+            watched: self.watches.first().map(|watch| watch.place),
             distributes: false,
+            map: &self.cached.map,
             merged: self.cached.merged && self.session.port == PortKind::Client,
             may_merge,
             stores_events: self.cached.stores_events,
@@ -173,12 +176,22 @@ impl ClientExecutor {
             Keys::None if matches!(entry.spec.handler, Handler::WriteAll(..)) && !self.watches.is_empty() => {
                 Err(Rejection::NotInTransaction)
             }
-            Keys::OnePartition(slot) if self.session.port == PortKind::Cluster => {
-                let partition = self.dispatcher.routes.partition_for(slot, self.cached.merged);
-                self.moved(entry, partition, partition.role(), slot).map_or(Ok(()), Err)
+            Keys::OnePartition(place) if self.session.port == PortKind::Cluster => {
+                let partition = self.dispatcher.routes.partition_for(place, self.cached.merged);
+                self.moved(entry, partition, partition.role(), place).map_or(Ok(()), Err)
             }
             _ => Ok(()),
         }
+    }
+
+    /// Whether the client is sent to the leader of a partition. Otherwise its commands are forwarded.
+    #[inline]
+    pub(super) fn redirects(&self, partition: PartitionId) -> bool {
+        self.session.port == PortKind::Cluster
+            && match self.cached.merged {
+                true => !self.dispatcher.can_transact(),
+                false => self.cached.map.may_redirect(partition),
+            }
     }
 
     /// MOVED, if the client is on the cluster port and another node is known to lead the partition. After READONLY, a
@@ -189,18 +202,18 @@ impl ClientExecutor {
         entry: &CommandEntry,
         partition: &Partition,
         role: Role,
-        slot: Slot,
+        place: Place,
     ) -> Option<Rejection> {
         let is_served = match role {
             Role::Solo | Role::Leader => true,
             Role::Follower(_) => self.session.readonly && !entry.is_write(),
             Role::Absent => false,
         };
-        if self.session.port != PortKind::Cluster || is_served {
+        if is_served || !self.redirects(partition.id()) {
             return None;
         }
         let leader = self.dispatcher.leader_elsewhere(partition, role)?;
-        Some(self.dispatcher.rejection(Failure::Elsewhere(leader), slot))
+        Some(self.dispatcher.rejection(Failure::Elsewhere(leader), place.slot))
     }
 }
 

@@ -16,6 +16,7 @@ use larder_engine::spec::blocking::is_null;
 use larder_engine::spec::lookup::CommandEntry;
 use larder_engine::{Fanout, Handler};
 use larder_keyspace::Keyspace;
+use larder_keyspace::key_map::KeyMap;
 use larder_protocol::{Args, ReplyBuffer};
 use larder_replication::partition::{Partition, Role};
 use std::sync::Arc;
@@ -35,17 +36,39 @@ impl ClientExecutor {
         let dispatcher = Arc::clone(&self.dispatcher);
         let _none_moves = dispatcher.merge_lock.read().await;
         self.cached.merged = dispatcher.routes.is_merged();
-        let mark = out.len();
+        let (mark, mut suspension) = (out.len(), None);
+        let needs_still_keys = is_cluster_wide && matches!(entry.spec.handler, Handler::ReadAll(..));
+        let mut has_migrated = false;
         loop {
+            self.prefetcher.clear();
+            self.cached.map = dispatcher.routes.key_map();
+            if needs_still_keys && (has_migrated || !self.cached.map.migrations.is_empty()) {
+                drop(suspension.take());
+                suspension = dispatcher.suspend_migration().await;
+                self.cached.map = self.current_key_map().await?;
+            }
             match self.ask_all(entry, args, out).await {
                 // Another node has merged the keys or split them again meanwhile.
                 Err(Rejection::KeysMoved) if self.cached.merged != dispatcher.routes.is_merged() => {
-                    out.truncate(mark);
-                    self.cached.merged = !self.cached.merged;
+                    self.cached.merged = !self.cached.merged
+                }
+                // A key that migrates between the answers of two partitions is missed, or counted twice.
+                Ok(()) if needs_still_keys && self.current_key_map().await?.version != self.cached.map.version => {
+                    has_migrated = true
                 }
                 result => return result,
             }
+            out.truncate(mark);
         }
+    }
+
+    async fn current_key_map(&mut self) -> Result<Arc<KeyMap>, Rejection> {
+        if self.cached.merged {
+            return Ok(self.dispatcher.routes.key_map());
+        }
+        let map = self.dispatcher.current_key_map().await;
+        self.read_clocks();
+        map.map_err(|failure| self.dispatcher.rejection(failure, 0))
     }
 
     /// Holds the reply to a FLUSHALL back until a crash would not bring the keys back.
@@ -83,8 +106,9 @@ impl ClientExecutor {
     /// The partitions in the connection's scope, in order. If keys are merged, only the first one has any.
     fn scope(&self, entry: &CommandEntry) -> Vec<PartitionId> {
         let partitions = self.dispatcher.routes.partitions().iter();
-        let partitions = partitions.take(if self.cached.merged { 1 } else { usize::MAX });
         let everything = port_of(entry, self.session.port) == PortKind::Client;
+        let count = if everything { self.cached.map.partition_count().into() } else { usize::MAX };
+        let partitions = partitions.take(if self.cached.merged { 1 } else { count });
         // A client that scans node by node would otherwise miss partitions whose leader changes meanwhile.
         let scans = entry.is_scan();
         let is_ours = |partition: &Partition| {
@@ -96,7 +120,7 @@ impl ClientExecutor {
     }
 
     fn piece(&self, partition: PartitionId, args: Args<'_>) -> Piece {
-        let slot = partition.first_slot(self.dispatcher.routes.partitions().len() as u16);
+        let slot = self.cached.map.first_slot(partition);
         Piece { partition, slot, keys: Vec::new(), command: Commands::one(args.iter()) }
     }
 
@@ -149,6 +173,28 @@ impl ClientExecutor {
         order.into_iter().map(|(_, id)| id).collect()
     }
 
+    /// The cursor for a scan that has reached `end`, behind the known partitions: 0, unless keys have migrated past it.
+    async fn last_cursor(&mut self, cursor: ScanCursor, end: PartitionId) -> Result<u64, Rejection> {
+        /// Keeps a client from spinning while it waits for the end of a migration.
+        const PAUSE: std::time::Duration = std::time::Duration::from_millis(50);
+        if self.session.port != PortKind::Client {
+            return Ok(0);
+        }
+        let map = self.current_key_map().await?;
+        let initial = map.layout.slots.initial;
+        if end.0 < map.partition_count() && !self.cached.merged {
+            return Ok(cursor.with_epoch(initial).at(end, initial, 0));
+        }
+        if !cursor.may_have_missed(&map) {
+            return Ok(0);
+        }
+        if !map.is_moving_back() {
+            return Ok(cursor.rewound().with_epoch(initial).under(&map).at(PartitionId(0), initial, 0));
+        }
+        (self.dispatcher.env.sleep)(PAUSE).await;
+        Ok(cursor.with_epoch(initial).at(end, initial, 0))
+    }
+
     /// SCAN: steps through the partitions in order.
     async fn scan(
         &mut self,
@@ -158,8 +204,9 @@ impl ClientExecutor {
         out: &mut ReplyBuffer,
     ) -> Result<(), Rejection> {
         let cursor = args.get(1).and_then(ScanCursor::parse).ok_or(Rejection::InvalidCursor)?;
-        let partitions = self.dispatcher.routes.partitions().len() as u16;
-        let (mut id, mut from) = (cursor.partition(partitions), cursor.position);
+        let (cursor, initial) = (cursor.under(&self.cached.map), self.cached.map.layout.slots.initial);
+        let partitions = if self.cached.merged { initial } else { self.cached.map.partition_count() };
+        let (mut id, mut from) = (cursor.partition(initial), cursor.position);
         let mut scope = self.scope(entry);
         if cursor.position != 0 {
             // The scan started before this node restarted.
@@ -210,7 +257,8 @@ impl ClientExecutor {
             id.0 += 1;
             (from, position) = (0, 0);
         }
-        let next = if id.0 < partitions { cursor.at(id.first_slot(partitions), position) } else { 0 };
+        let next =
+            if id.0 < partitions { cursor.at(id, initial, position) } else { self.last_cursor(cursor, id).await? };
         out.array_header(2);
         out.bulk(next.to_string().as_bytes());
         out.array_header(found);

@@ -13,9 +13,9 @@ use std::sync::Arc;
 impl ClientExecutor {
     /// Flushes the pending commands, then runs a barrier command, which may itself have to wait.
     pub(super) async fn barrier(&mut self, candidate: Candidate<'_>, out: &mut ReplyBuffer) {
-        let merged = self.cached.merged;
+        let routed_by = (self.cached.merged, Arc::clone(&self.cached.map));
         self.flush(out).await;
-        self.cached.merged = merged;
+        (self.cached.merged, self.cached.map) = routed_by;
         let writer = self.writes(candidate.entry, candidate.args).then(|| Arc::clone(&self.dispatcher));
         let in_flight = match &writer {
             Some(dispatcher) => Some(dispatcher.node.clients().pause.admit(|| true).await),
@@ -29,7 +29,7 @@ impl ClientExecutor {
         let is_connection = matches!(entry.spec.handler, Handler::Connection(_));
         // These time themselves, or wait for other servers. The commands of a transaction are timed one by one.
         let is_timed = !is_connection
-            && ![Control::Exec, Control::Migrate, Control::Keys, Control::Snapshot]
+            && ![Control::Exec, Control::Migrate, Control::Keys, Control::Snapshot, Control::Affinity]
                 .into_iter()
                 .any(|it| entry.controls(it));
         let begun = self.dispatcher.stats.timing.begin(true).filter(|_| is_timed);
@@ -75,9 +75,9 @@ impl ClientExecutor {
         out: &mut ReplyBuffer,
     ) -> Result<(), Rejection> {
         if candidate.entry.blocking.is_some_and(|blocking| super::waits(blocking, candidate.args))
-            && let Keys::OnePartition(slot) = candidate.keys
+            && let Keys::OnePartition(place) = candidate.keys
         {
-            return self.begin_wait(candidate, slot, out);
+            return self.begin_wait(candidate, place, out);
         }
         if candidate.spans && candidate.entry.is_data() {
             return self.transact(candidate.entry, candidate.args, false, out).await;

@@ -14,6 +14,7 @@ use larder_engine::client::session::{Client, Unblock};
 use larder_engine::exec::encoded_batch;
 use larder_engine::spec::blocking::is_null;
 use larder_engine::spec::lookup::CommandEntry;
+use larder_keyspace::key_map::Place;
 use larder_protocol::{Args, Flags, ReplyBuffer, Slot};
 use larder_replication::partition::BlockedCommand;
 use parking_lot::Mutex;
@@ -58,7 +59,7 @@ impl ClientExecutor {
     pub(super) fn begin_wait(
         &mut self,
         candidate: &Candidate<'_>,
-        slot: Slot,
+        place: Place,
         out: &mut ReplyBuffer,
     ) -> Result<(), Rejection> {
         self.read_clocks();
@@ -68,7 +69,7 @@ impl ClientExecutor {
         let Ok(Some(wanted)) = BlockedCommand::read(batch.clone()) else { return Err(Rejection::Malformed) };
         let dispatcher = Arc::clone(&self.dispatcher);
         let deadline_ns = dispatcher.deadline_ns(wanted.wait());
-        let (partition, client) = (dispatcher.routes.partition_for(slot, self.cached.merged), &self.session.client);
+        let (partition, client) = (dispatcher.routes.partition_for(place, self.cached.merged), &self.session.client);
         let wait = Wait {
             partition: Arc::clone(partition),
             wanted,
@@ -82,7 +83,7 @@ impl ClientExecutor {
         if candidate.spans {
             self.mark_written(candidate.entry, candidate.args);
         }
-        self.park(Box::pin(dispatcher.wait_anywhere(wait, candidate.spans)), slot, out)?;
+        self.park(Box::pin(dispatcher.wait_anywhere(wait, candidate.spans)), place.slot, out)?;
         if self.parked.is_some() {
             self.session.client.set_waits_for(Some(batch));
         }

@@ -7,6 +7,7 @@ use crate::dispatch::route::Delivery;
 use crate::dispatch::run::EncodedBatch;
 use crate::dispatch::transaction::Request;
 use bytes::BytesMut;
+use larder_base::ids::PartitionId;
 use larder_engine::exec::encoded_batch;
 use larder_engine::spec::lookup::CommandEntry;
 use larder_protocol::{Args, Flags, ReplyBuffer, slot_of};
@@ -53,10 +54,10 @@ impl ClientExecutor {
             return;
         }
         if entry.spec.runs_scripts || entry.is_everywhere() {
-            self.dispatcher.routes.partitions().iter().for_each(|partition| self.written.mark(partition.id()));
+            (0..self.cached.map.partition_count()).for_each(|id| self.written.mark(PartitionId(id)));
         }
         for key in key_positions(entry.spec.keys, args).filter_map(|at| args.get(at)) {
-            self.written.mark(self.dispatcher.partition_of_key(key));
+            self.written.mark(self.cached.map.partition_of(key));
         }
     }
 }

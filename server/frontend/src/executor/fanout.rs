@@ -5,6 +5,7 @@ use super::ClientExecutor;
 use super::all_partitions::port_of;
 use super::gates::Candidate;
 use crate::dispatch::arguments::Commands;
+use crate::dispatch::pieces::pieces;
 use crate::dispatch::pieces::{Piece, PieceResult};
 use crate::dispatch::rejection::Rejection;
 use crate::dispatch::route::{Failure, RoutedBatch};
@@ -50,7 +51,7 @@ impl ClientExecutor {
         fanout: Fanout,
         out: &mut ReplyBuffer,
     ) -> Result<(), Rejection> {
-        let mut pieces = self.dispatcher.pieces(candidate.entry.spec, candidate.args)?;
+        let mut pieces = pieces(&self.cached.map, candidate.entry.spec, candidate.args)?;
         if candidate.entry.is_write() {
             pieces.iter().for_each(|piece| self.written.mark(piece.partition));
         }
@@ -185,7 +186,7 @@ impl ClientExecutor {
     ) -> Result<PartitionGuard<'p>, DeferReason> {
         let (mut guard, options) = (partition.enter().ok_or(DeferReason::NotLocal)?, self.options_for(entry));
         if !answers_locally(&guard, partition, (options.scope, entry.is_write()), self.cached.now)
-            || guard.is_locked_for(entry.spec, args)
+            || guard.is_unavailable_for(&self.cached.map, entry.spec, args)
         {
             return Err(DeferReason::NotLocal);
         }

@@ -9,14 +9,14 @@ use super::transaction::Transaction;
 use crate::dispatch::rejection::Rejection;
 use crate::dispatch::{Dispatcher, key_positions};
 use larder_base::feature_level::FeatureLevel;
-use larder_base::ids::PartitionId;
 use larder_engine::acl::denials::Origin;
 use larder_engine::acl::{Call, Refused, User};
 use larder_engine::client::client_memory::LARGE_BYTES;
 use larder_engine::client::session::{PortKind, Session};
 use larder_engine::spec::lookup::CommandEntry;
 use larder_engine::{Control, Family, Handler, acl, sentinel};
-use larder_protocol::{Args, Flags, KeySpec, Slot, slot_of};
+use larder_keyspace::key_map::{KeyMap, Place};
+use larder_protocol::{Args, Flags, KeySpec};
 use larder_replication::partition::{Partition, Role};
 use std::sync::Arc;
 
@@ -24,8 +24,8 @@ use std::sync::Arc;
 pub(super) struct Candidate<'a> {
     pub entry: &'static CommandEntry,
     pub args: Args<'a>,
-    /// Slot and hash of its key, if it has exactly one and [`prefetch`](super::prefetch) has computed them.
-    pub key: Option<(Slot, u64)>,
+    /// Place and hash of its key, if it has exactly one and [`prefetch`](super::prefetch) has computed them.
+    pub key: Option<(Place, u64)>,
     pub keys: Keys,
     /// Whether it needs keys of several slots, counting the commands of its transaction and the watched keys. Not set
     /// for scripts, nor while keys are not merged, where such a command is refused.
@@ -42,8 +42,8 @@ pub(super) struct Candidate<'a> {
 pub(super) enum Keys {
     /// The command has none.
     None,
-    /// All in one partition; the slot of the first key.
-    OnePartition(Slot),
+    /// All in one partition; the place of the first key.
+    OnePartition(Place),
     /// In several partitions: the command is split.
     SeveralPartitions,
 }
@@ -52,9 +52,10 @@ pub(super) enum Keys {
 pub(super) struct GateState<'a> {
     pub dispatcher: &'a Dispatcher,
     pub session: &'a Session,
+    pub map: &'a KeyMap,
     pub transaction: Option<&'a Transaction>,
     /// The slot of the keys that WATCH named.
-    pub watched: Option<Slot>,
+    pub watched: Option<Place>,
     /// Whether the keys are merged, so that a command may use any of them together.
     pub merged: bool,
     /// Whether the keys could be merged; [`Rejection::CrossSlot`] then requests the merge.
@@ -66,6 +67,15 @@ pub(super) struct GateState<'a> {
 }
 
 impl GateState<'_> {
+    /// Whether keys may be used together without a merge: those of one slot, or of one partition of affinity groups.
+    #[inline]
+    fn are_together(&self, one: Place, other: Place) -> bool {
+        one.slot == other.slot
+            || one.partition == other.partition
+                && self.session.port == PortKind::Client
+                && self.map.holds_groups(one.partition)
+    }
+
     /// Whether a command on several slots may run as a distributed transaction.
     pub fn may_distribute(&self) -> bool {
         self.session.port == PortKind::Client && !self.merged && self.dispatcher.can_transact()
@@ -210,11 +220,11 @@ fn slots(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Rej
         place_anywhere(state, candidate);
         return Ok(());
     }
-    if let Some((slot, _)) = candidate.key {
-        candidate.keys = Keys::OnePartition(slot);
+    if let Some((place, _)) = candidate.key {
+        candidate.keys = Keys::OnePartition(place);
     } else if entry.single_key != 0 {
         let key = candidate.args.get(entry.single_key).ok_or(Rejection::BadKeys)?;
-        candidate.keys = Keys::OnePartition(slot_of(key));
+        candidate.keys = Keys::OnePartition(state.map.place(key));
     } else if entry.spec.keys != KeySpec::None {
         if matches!(entry.spec.handler, Handler::Connection(_)) {
             // Shard channels. They are in no partition; cluster clients expect one slot in each command.
@@ -229,18 +239,24 @@ fn slots(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Rej
         let led = |partition: &&Arc<Partition>| matches!(partition.role(), Role::Solo | Role::Leader);
         let partitions = state.dispatcher.routes.partitions();
         if let Some(partition) = partitions.iter().find(led) {
-            candidate.keys = Keys::OnePartition(partition.id().first_slot(partitions.len() as u16));
+            candidate.keys =
+                Keys::OnePartition(Place { slot: state.map.first_slot(partition.id()), partition: partition.id() });
         }
     }
     // All keys of a transaction, and those it watches, are in one slot unless keys are merged.
     let bound = match state.transaction {
         Some(transaction) => {
             whole_database(state, transaction, candidate)?;
-            transaction.slot.or(state.watched)
+            transaction.place.or(state.watched)
         }
         None => state.watched.filter(|_| entry.controls(Control::Watch)),
     };
-    let is_elsewhere = matches!((bound, candidate.keys), (Some(bound), Keys::OnePartition(slot)) if bound != slot);
+    let (is_elsewhere, is_divided) = match (bound, candidate.keys) {
+        (Some(bound), Keys::OnePartition(place)) => {
+            (!state.are_together(bound, place), bound.partition != place.partition)
+        }
+        _ => (false, false),
+    };
     let reaches = || entry.spec.reaches.is_some_and(|reaches| reaches(candidate.args));
     if state.merged {
         candidate.needs_several |= is_elsewhere || !entry.spec.runs_scripts && reaches();
@@ -249,6 +265,7 @@ fn slots(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Rej
     if is_elsewhere {
         return Err(Rejection::CrossSlot);
     }
+    candidate.spans |= is_divided;
     if state.may_merge && state.stores_events && entry.is_write()
         || reaches() && !is_tentative(state, entry) && (state.may_merge || state.may_distribute())
     {
@@ -261,15 +278,15 @@ fn slots(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Rej
 #[cold]
 fn place_anywhere(state: &GateState<'_>, candidate: &mut Candidate<'_>) {
     let (spec, args) = (candidate.entry.spec, candidate.args);
-    let partition = |slot| state.dispatcher.routes.partition_for(slot, false).id();
-    let mut slots = key_positions(spec.keys, args).map(|at| slot_of(&args[at]));
-    let first = slots.next().unwrap_or(0);
+
+    let mut places = key_positions(spec.keys, args).map(|at| state.map.place(&args[at]));
+    let first = places.next().unwrap_or(Place::FIRST);
     let bound = match state.transaction {
-        Some(transaction) => transaction.slot.or(state.watched),
+        Some(transaction) => transaction.place.or(state.watched),
         None => state.watched.filter(|_| candidate.entry.controls(Control::Watch)),
     };
     candidate.keys = Keys::OnePartition(first);
-    candidate.spans = slots.chain(bound).any(|slot| partition(slot) != partition(first))
+    candidate.spans = places.chain(bound).any(|place| place.partition != first.partition)
         || spec.reaches.is_some_and(|reaches| reaches(args))
         || candidate.entry.is_everywhere()
         || state.transaction.is_some_and(|transaction| transaction.last_left_out().is_some());
@@ -286,11 +303,11 @@ fn whole_database(
     let joins = |entry: &CommandEntry| Transaction::takes_whole_database(entry, state.dispatcher.node.level());
     let needs_merge = if candidate.entry.is_everywhere() && joins(candidate.entry) {
         if state.merged {
-            candidate.keys = Keys::OnePartition(0);
+            candidate.keys = Keys::OnePartition(Place::FIRST);
         }
-        transaction.slot.or(state.watched).is_some()
+        transaction.place.or(state.watched).is_some()
     } else {
-        candidate.keys != Keys::None && transaction.slot.is_none() && transaction.last_left_out().is_some_and(joins)
+        candidate.keys != Keys::None && transaction.place.is_none() && transaction.last_left_out().is_some_and(joins)
     };
     if needs_merge && !state.merged && (state.may_merge || state.may_distribute()) {
         Err(Rejection::CrossSlot)
@@ -312,23 +329,24 @@ fn where_keys_are(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Resul
     let splits = matches!(candidate.entry.spec.handler, Handler::ReadFanout(..) | Handler::WriteFanout(..))
         || candidate.entry.spec.keys == KeySpec::Migrate;
     if state.merged && candidate.entry.spec.keys != KeySpec::Migrate {
-        let mut slots = key_positions(candidate.entry.spec.keys, args).map(|at| slot_of(&args[at]));
-        let Some(first) = slots.next() else { return Ok(Keys::None) };
+        let mut places = key_positions(candidate.entry.spec.keys, args).map(|at| state.map.place(&args[at]));
+        let Some(first) = places.next() else { return Ok(Keys::None) };
         let may_split = splits && state.transaction.is_none();
-        candidate.needs_several = !may_split && !candidate.entry.spec.runs_scripts && slots.any(|slot| slot != first);
+        candidate.needs_several =
+            !may_split && !candidate.entry.spec.runs_scripts && places.any(|place| place != first);
         return Ok(Keys::OnePartition(first));
     }
     let may_split = splits && state.session.port == PortKind::Client && state.transaction.is_none();
-    let mut first: Option<Slot> = None;
-    let partitions = state.dispatcher.routes.partitions().len() as u16;
+    let mut first: Option<Place> = None;
+
     for position in key_positions(candidate.entry.spec.keys, args) {
-        let slot = slot_of(&args[position]);
+        let place = state.map.place(&args[position]);
         match first {
-            None => first = Some(slot),
-            Some(other) if other == slot => {}
-            Some(_) if !may_split => return Err(Rejection::CrossSlot),
-            Some(other) if PartitionId::of_slot(slot, partitions) == PartitionId::of_slot(other, partitions) => {}
-            Some(_) => return Ok(Keys::SeveralPartitions),
+            None => first = Some(place),
+            Some(other) if may_split && other.partition != place.partition => return Ok(Keys::SeveralPartitions),
+            Some(other) if !may_split && !state.are_together(other, place) => return Err(Rejection::CrossSlot),
+            // A migration or a rule may divide a slot.
+            Some(other) => candidate.spans |= other.partition != place.partition,
         }
     }
     Ok(first.map_or(Keys::None, Keys::OnePartition))
@@ -363,7 +381,7 @@ fn lacks_followers(state: &GateState<'_>, keys: Keys, wanted: usize) -> bool {
         }
     };
     match keys {
-        Keys::OnePartition(slot) => lacks(routes.partition_for(slot, state.merged)),
+        Keys::OnePartition(place) => lacks(routes.partition_for(place, state.merged)),
         Keys::None | Keys::SeveralPartitions => routes.partitions().iter().any(|partition| lacks(partition)),
     }
 }
@@ -386,10 +404,10 @@ fn memory(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Re
         return Err(Rejection::OutOfMemory);
     }
     if candidate.entry.spec.runs_scripts
-        && let Keys::OnePartition(slot) = candidate.keys
+        && let Keys::OnePartition(place) = candidate.keys
     {
         // The script runs all the same, since it may be one that frees memory.
-        candidate.is_full = !dispatcher.memory.admit(dispatcher.routes.partition_for(slot, state.merged))
+        candidate.is_full = !dispatcher.memory.admit(dispatcher.routes.partition_for(place, state.merged))
             || !dispatcher.memory.may_grow(state.session.database, 0);
     }
     if !grows || fits_database(state, candidate, bytes) && fits_partitions(state, candidate, bytes) {
@@ -403,7 +421,7 @@ fn has_memory_for_exec(state: &GateState<'_>) -> bool {
     let Some(queued) = state.transaction.filter(|queued| queued.denyoom) else { return true };
     let Dispatcher { memory, routes, .. } = state.dispatcher;
     memory.may_grow_all(queued.growing_databases(state.session.database))
-        && queued.slot.is_none_or(|slot| memory.admit(routes.partition_of(slot)))
+        && queued.place.is_none_or(|place| memory.admit(routes.partition_of(place)))
 }
 
 /// Whether a command of `bytes` fits the quota of the database that it writes to. In a transaction, EXEC checks that.
@@ -425,18 +443,18 @@ fn fits_database(state: &GateState<'_>, candidate: &Candidate<'_>, bytes: usize)
 fn fits_partitions(state: &GateState<'_>, candidate: &Candidate<'_>, bytes: usize) -> bool {
     let Dispatcher { memory, routes, .. } = state.dispatcher;
     let is_long = bytes >= LARGE_BYTES as usize;
-    let admit = |slot, is_long| match is_long {
-        true => memory.admit_long(routes.partition_of(slot), bytes),
-        false => memory.admit(routes.partition_of(slot)),
+    let admit = |place, is_long| match is_long {
+        true => memory.admit_long(routes.partition_of(place), bytes),
+        false => memory.admit(routes.partition_of(place)),
     };
     match candidate.keys {
         Keys::None => true,
-        Keys::OnePartition(slot) => admit(slot, is_long),
+        Keys::OnePartition(place) => admit(place, is_long),
         Keys::SeveralPartitions if !is_long && memory.has_memory() => true,
         // The first call makes room for the whole command.
         Keys::SeveralPartitions => key_positions(candidate.entry.spec.keys, candidate.args)
             .enumerate()
-            .all(|(number, at)| admit(slot_of(&candidate.args[at]), is_long && number == 0)),
+            .all(|(number, at)| admit(state.map.place(&candidate.args[at]), is_long && number == 0)),
     }
 }
 

@@ -13,7 +13,8 @@ use larder_engine::exec::encoded_batch::CommandOptions;
 use larder_engine::exec::invocation::{Caller, DataCommand, ReplyLimit};
 use larder_engine::exec::run::Run;
 use larder_engine::spec::lookup::CommandEntry;
-use larder_protocol::{Args, CommandBatch, Flags, ReplyBuffer, Slot};
+use larder_keyspace::key_map::Place;
+use larder_protocol::{Args, CommandBatch, Flags, ReplyBuffer};
 use larder_replication::partition::Role;
 
 /// Maximum arguments of all commands that run under one lock hold: some microseconds of work.
@@ -30,7 +31,7 @@ pub(super) struct Cursor<'a> {
 /// The command that is in turn, among those that share a lock hold.
 struct KeyedCommand<'a> {
     entry: &'static CommandEntry,
-    slot: Slot,
+    place: Place,
     data: DataCommand<'a>,
 }
 
@@ -50,14 +51,14 @@ impl ClientExecutor {
     pub(super) fn keyed<'a>(
         &mut self,
         candidate: &Candidate<'a>,
-        slot: Slot,
+        place: Place,
         handler: Run,
         rest: &mut Cursor<'a>,
         out: &mut ReplyBuffer,
     ) -> Next<'a> {
         let (entry, key_hash) = (candidate.entry, candidate.key.map(|(_, hash)| hash));
         let data = DataCommand { spec: entry.spec, handler, args: candidate.args, key_hash };
-        let (mut command, options) = (KeyedCommand { entry, slot, data }, self.options());
+        let (mut command, options) = (KeyedCommand { entry, place, data }, self.options());
         match self.run_under_lock(&mut command, options, rest, out) {
             HoldEnd::Answered => {}
             HoldEnd::Monitored(calls) => {
@@ -65,9 +66,9 @@ impl ClientExecutor {
                 self.show_all(calls);
             }
             HoldEnd::NotRun(partition, role) => {
-                let (slot, args) = (command.slot, command.data.args);
+                let (place, args) = (command.place, command.data.args);
                 if let Some(moved) =
-                    role.and_then(|role| self.moved(entry, self.dispatcher.partition(partition), role, slot))
+                    role.and_then(|role| self.moved(entry, self.dispatcher.partition(partition), role, place))
                 {
                     self.fail(entry, &moved, args, out);
                 } else if self.lacks_script(entry, args, rest.at - 1) {
@@ -75,7 +76,7 @@ impl ClientExecutor {
                     return Next::Retry(Prerequisite::Script);
                 } else {
                     let part = ReplyPart::Alone { silent: self.session.reply_mode.is_silent() };
-                    self.outstanding.pending.push(partition, (slot, entry, args), options, out, part);
+                    self.outstanding.pending.push(partition, (place.slot, entry, args), options, out, part);
                     if self.logging.monitored {
                         self.show_later(entry, args);
                     }
@@ -99,7 +100,7 @@ impl ClientExecutor {
         out: &mut ReplyBuffer,
     ) -> HoldEnd {
         let (entry, writes) = (command.entry, command.data.handler.1);
-        let partition = self.dispatcher.routes.partition_for(command.slot, self.cached.merged);
+        let partition = self.dispatcher.routes.partition_for(command.place, self.cached.merged);
         let id = partition.id();
         if writes {
             self.written.mark(id);
@@ -110,7 +111,7 @@ impl ClientExecutor {
         let (limit, mut arguments_left) = (ReplyLimit::on_core(writes), HOLD_ARGUMENTS_MAX);
         while answers_locally(&guard, partition, (options.scope, writes), self.cached.now) {
             let args = command.data.args;
-            if guard.is_locked_for(entry.spec, args) {
+            if guard.is_unavailable_for(&self.cached.map, entry.spec, args) {
                 break;
             }
             if entry.needs_estimate(args)
@@ -141,7 +142,7 @@ impl ClientExecutor {
                 // The memory that it took counts when the next command is admitted.
                 guard.publish_memory();
             }
-            let Some((next, (slot, hash))) = self.take_next_under_lock(entry, id, arguments_left, rest, out) else {
+            let Some((next, (place, hash))) = self.take_next_under_lock(entry, id, arguments_left, rest, out) else {
                 return if self.logging.monitored {
                     HoldEnd::Monitored(calls.unwrap_or_default())
                 } else {
@@ -150,7 +151,7 @@ impl ClientExecutor {
             };
             self.meter.begin(entry);
             guard.serve_blocked();
-            (command.data.args, command.slot, command.data.key_hash) = (next, slot, Some(hash));
+            (command.data.args, command.place, command.data.key_hash) = (next, place, Some(hash));
         }
         HoldEnd::NotRun(id, Some(guard.role))
     }
@@ -166,7 +167,7 @@ impl ClientExecutor {
         arguments_left: usize,
         rest: &mut Cursor<'a>,
         out: &ReplyBuffer,
-    ) -> Option<(Args<'a>, (Slot, u64))> {
+    ) -> Option<(Args<'a>, (Place, u64))> {
         let prefetched = self.prefetcher.of(rest.at)?;
         let key = prefetched.key?;
         if !std::ptr::eq(prefetched.entry, before)

@@ -27,8 +27,9 @@ use larder_engine::exec::encoded_batch;
 use larder_engine::exec::encoded_batch::CommandOptions;
 use larder_engine::exec::number::parse_i64;
 use larder_engine::spec::CommandSpec;
+use larder_keyspace::key_map::Place;
 use larder_protocol::scan::{self, Body, Header};
-use larder_protocol::{Args, ProtocolVersion, ReplyBuffer, Slot, slot_of};
+use larder_protocol::{Args, ProtocolVersion, ReplyBuffer};
 use larder_replication::partition::Replies;
 use std::sync::Arc;
 
@@ -38,7 +39,7 @@ const KEYS_AT_ONCE: usize = 16;
 /// A key with its serialized value and deadline.
 struct SerializedKey<'a> {
     key: &'a [u8],
-    slot: Slot,
+    place: Place,
     payload: Bytes,
     deadline: Option<UnixMs>,
 }
@@ -182,13 +183,13 @@ impl ClientExecutor {
     /// Reads the values and deadlines of some keys from their leaders. Keys that do not exist are left out.
     async fn pack<'a>(&self, keys: &[&'a [u8]]) -> Result<Vec<SerializedKey<'a>>, MigrateError> {
         let read = keys.iter().map(|key| async {
-            let slot = slot_of(key);
+            let place = self.cached.map.place(key);
             let commands: [(&'static CommandSpec, &[&[u8]]); 2] = [(&DUMP, &[b"", key]), (&PEXPIRETIME, &[b"", key])];
-            let replies = self.ask(slot, &commands).await?;
+            let replies = self.ask(place, &commands).await?;
             let payload = bulk(&replies, 0)?;
             let deadline = parse_i64(number(replies.get(1))).ok_or(Rejection::Malformed)?;
             let deadline = u64::try_from(deadline).ok();
-            Ok(payload.map(|payload| SerializedKey { key, slot, payload, deadline }))
+            Ok(payload.map(|payload| SerializedKey { key, place, payload, deadline }))
         });
         let read: Vec<Result<_, MigrateError>> = join_all(read).await;
         read.into_iter().filter_map(Result::transpose).collect()
@@ -197,14 +198,14 @@ impl ClientExecutor {
     /// Removes the keys that arrived, unless they have changed. Returns how many had changed.
     async fn remove_sent_keys(&mut self, arrived: &[&SerializedKey<'_>]) -> Result<usize, Rejection> {
         for parcel in arrived {
-            self.written.mark(self.dispatcher.routes.partition_for(parcel.slot, self.cached.merged).id());
+            self.written.mark(self.dispatcher.routes.partition_for(parcel.place, self.cached.merged).id());
         }
         let removed = arrived.iter().map(|parcel| async {
-            let seed = self.dispatcher.routes.partition_for(parcel.slot, self.cached.merged).seed();
+            let seed = self.dispatcher.routes.partition_for(parcel.place, self.cached.merged).seed();
             let fingerprint = dump::fingerprint(seed, &parcel.payload);
             let deadline = parcel.deadline.map_or_else(|| "-1".to_string(), |deadline| deadline.to_string());
             let words: [&[u8]; 4] = [b"", parcel.key, &fingerprint, deadline.as_bytes()];
-            let replies = self.ask(parcel.slot, &[(&MIGRATED, &words)]).await?;
+            let replies = self.ask(parcel.place, &[(&MIGRATED, &words)]).await?;
             Ok(replies.get(0) == b":1\r\n")
         });
         let removed: Vec<Result<bool, Rejection>> = join_all(removed).await;
@@ -216,7 +217,7 @@ impl ClientExecutor {
     }
 
     /// Runs commands atomically at the leader of a slot, and returns the replies.
-    async fn ask(&self, slot: Slot, commands: &[(&'static CommandSpec, &[&[u8]])]) -> Result<Replies, Rejection> {
+    async fn ask(&self, place: Place, commands: &[(&'static CommandSpec, &[&[u8]])]) -> Result<Replies, Rejection> {
         let options = CommandOptions { version: ProtocolVersion::Resp2, ..self.options() };
         let mut bytes = BytesMut::new();
         for (spec, words) in commands {
@@ -228,13 +229,13 @@ impl ClientExecutor {
             let ranges: Vec<(u32, u32)> = words.iter().map(range).collect();
             encoded_batch::encode(&mut bytes, spec, options, Args::new(&words.concat(), &ranges));
         }
-        let partition = Arc::clone(self.dispatcher.routes.partition_for(slot, self.cached.merged));
+        let partition = Arc::clone(self.dispatcher.routes.partition_for(place, self.cached.merged));
         let batch = EncodedBatch::inspect(bytes.freeze(), partition.seed()).map_err(|_| Rejection::Malformed)?;
-        let routed = RoutedBatch { partition, batch, port: self.session.port, whole: true };
+        let routed = RoutedBatch { port: self.port_for(&partition, true), partition, batch, whole: true };
         match self.dispatcher.deliver(&routed, self.dispatcher.now()).await {
             Delivery::Applied(replies) => Ok(replies),
             Delivery::Dirty => Err(Rejection::Uncertain),
-            Delivery::Failed(failure) => Err(self.dispatcher.rejection(failure, slot)),
+            Delivery::Failed(failure) => Err(self.dispatcher.rejection(failure, place.slot)),
         }
     }
 }

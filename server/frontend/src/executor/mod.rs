@@ -39,6 +39,7 @@ mod pipelined_exec;
 mod prefetch;
 mod replica_reads;
 mod replies;
+mod sampling;
 mod target;
 mod transaction;
 mod wait;
@@ -69,6 +70,7 @@ use larder_engine::spec::lookup::{CommandEntry, Lookup};
 use larder_engine::tracking::OwnChanges;
 use larder_engine::{Control, Handler, acl};
 use larder_keyspace::Scope;
+use larder_keyspace::key_map::KeyMap;
 use larder_protocol::{Args, CommandBatch, ReplyBuffer};
 use meter::Meter;
 use observed::Logging;
@@ -111,6 +113,8 @@ pub struct ClientExecutor {
     /// What happens if its last script leaves its slot.
     confinement: Confinement,
     rng: SplitMix,
+    /// The number of commands before the next one that is sampled.
+    next_sample: usize,
     client_id: ClientId,
     closing: bool,
 }
@@ -122,6 +126,8 @@ struct NodeView {
     /// outdated: it is then refused and rerouted. With a newer value it would look for its keys in the wrong
     /// partitions.
     merged: bool,
+    /// The key map. It changes only while no command is pending or queued, so commands on one key stay in order.
+    map: Arc<KeyMap>,
     /// Whether keyspace notifications are stored in a stream, which requires merged keys. Read at the start of the
     /// batch.
     stores_events: bool,
@@ -172,11 +178,12 @@ enum Prerequisite {
 
 impl ClientExecutor {
     pub fn new(dispatcher: Arc<Dispatcher>, session: Session) -> Self {
-        let rng = SplitMix::new(dispatcher.next_seed());
+        let seed = dispatcher.next_seed();
         let meter = Meter::new(Arc::clone(&dispatcher.stats), dispatcher.env.boot_ns);
         let cached = NodeView {
             now: dispatcher.now(),
             merged: false,
+            map: dispatcher.routes.key_map(),
             stores_events: false,
             scripts_run: false,
             pipeline_order: PipelineOrder::default(),
@@ -202,7 +209,8 @@ impl ClientExecutor {
             written: WrittenPartitions::default(),
             is_full: false,
             confinement: Confinement::default(),
-            rng,
+            rng: SplitMix::new(seed),
+            next_sample: (seed % sampling::GAP) as usize,
             client_id,
             closing: false,
         }
@@ -278,6 +286,7 @@ impl ClientExecutor {
         if commands > 1 {
             self.prefetcher.learn(input.len() * commands / batch.len() + out.len(), commands);
         }
+        self.sample_commands(input, batch, from..rest.at);
         self.end_batch(commands);
         rest.at
     }
@@ -289,7 +298,7 @@ impl ClientExecutor {
             self.cached.now = self.dispatcher.now();
         }
         self.meter.set_time(self.cached.now.boot_ns);
-        self.cached.merged = self.dispatcher.routes.is_merged();
+        self.read_routes();
         self.cached.stores_events = self.dispatcher.stores_notifications(self.cached.now);
         let live = self.dispatcher.node.settings().live();
         (self.session.databases, self.cached.pipeline_order) = (live.databases(), live.pipeline_order());
@@ -371,6 +380,9 @@ impl ClientExecutor {
         if candidate.needs_several {
             self.note_several_slots(entry, std::iter::once((entry, args)));
         }
+        if self.cached.map.version != 0 && entry.single_key == 0 {
+            self.sample_grouped(&candidate);
+        }
         if self.session.tracked.is_some() {
             self.track(entry, args);
         }
@@ -388,10 +400,10 @@ impl ClientExecutor {
             }
             (
                 Handler::Read(run) | Handler::ReadFanout(run, _) | Handler::Write(run) | Handler::WriteFanout(run, _),
-                Keys::OnePartition(slot),
+                Keys::OnePartition(place),
             ) => {
                 let writes = matches!(entry.spec.handler, Handler::Write(_) | Handler::WriteFanout(..));
-                self.keyed(&candidate, slot, (*run, writes), rest, out)
+                self.keyed(&candidate, place, (*run, writes), rest, out)
             }
             (Handler::WriteFanout(..), Keys::SeveralPartitions)
                 if entry.spec.stores_pairs
@@ -460,7 +472,17 @@ impl ClientExecutor {
     /// pending.
     fn resume(&mut self) {
         self.read_clocks();
-        self.cached.merged = self.dispatcher.routes.is_merged();
+        self.read_routes();
+    }
+
+    #[inline]
+    fn read_routes(&mut self) {
+        let routes = &self.dispatcher.routes;
+        self.cached.merged = routes.is_merged();
+        if routes.key_map_version() != self.cached.map.version && self.transaction.is_none() {
+            self.cached.map = routes.key_map();
+            self.prefetcher.clear();
+        }
     }
 
     fn read_clocks(&mut self) {

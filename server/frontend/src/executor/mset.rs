@@ -12,7 +12,7 @@ use larder_base::ids::PartitionId;
 use larder_engine::exec::invocation::Caller;
 use larder_engine::exec::run::RunOutcome;
 use larder_keyspace::Scope;
-use larder_protocol::{ReplyBuffer, slot_of};
+use larder_protocol::ReplyBuffer;
 use larder_replication::partition::{Partition, PartitionGuard};
 use smallvec::SmallVec;
 use std::sync::Arc;
@@ -38,7 +38,7 @@ impl ClientExecutor {
         let mut pairs: SmallVec<[Pair; 16]> = (1..args.len())
             .step_by(2)
             .map(|at| {
-                let id = PartitionId::of_slot(slot_of(&args[at]), partitions.len() as u16);
+                let id = self.cached.map.partition_of(&args[at]);
                 (id, hash_seed.hash(&args[at]), at)
             })
             .collect();
@@ -49,7 +49,7 @@ impl ClientExecutor {
             let partition: &Partition = &partitions[run[0].0.index()];
             let Some(guard) = partition.enter() else { return false };
             let is_local = answers_locally(&guard, partition, (Scope::OwnOnly, true), self.cached.now);
-            if !is_local || !guard.may_store_directly() {
+            if !is_local || !guard.may_store_directly() || !guard.agrees_with(&self.cached.map) {
                 return false;
             }
             run.iter().for_each(|(_, hash, _)| guard.keyspace.prefetch_bucket(0, *hash));

@@ -35,12 +35,12 @@ impl ClientExecutor {
     /// wait in any case.
     pub(super) fn would_overtake(&self, candidate: &Candidate<'_>) -> bool {
         let (entry, pending) = (candidate.entry, &self.outstanding.pending);
-        let slot = match (&self.transaction, candidate.keys) {
-            (None, Keys::OnePartition(slot)) => slot,
+        let place = match (&self.transaction, candidate.keys) {
+            (None, Keys::OnePartition(place)) => place,
             // The script may merge the keys, and the gates must then see this command again.
             _ if pending.has_tentative_script => return true,
-            (Some(transaction), _) if entry.controls(Control::Exec) => match transaction.slot {
-                Some(slot) => slot,
+            (Some(transaction), _) if entry.controls(Control::Exec) => match transaction.place {
+                Some(place) => place,
                 None => return false,
             },
             _ => return false,
@@ -49,14 +49,14 @@ impl ClientExecutor {
         let may_share_keys =
             pending.has_tentative_script || entry.spec.runs_scripts && self.confinement == Confinement::Tentative;
         let follows_reads = match self.session.pipeline_order.unwrap_or(self.cached.pipeline_order) {
-            _ if may_share_keys && self.session.port == PortKind::Client => true,
+            _ if may_share_keys && (self.session.port == PortKind::Client || !self.cached.map.is_settled()) => true,
             PipelineOrder::Strict => true,
             // Cluster clients divide their pipelines among nodes, and so cannot rely on any order between slots.
             PipelineOrder::Queues if can_announce(entry) && self.session.port == PortKind::Client => false,
             PipelineOrder::Queues | PipelineOrder::PerKey => return false,
         };
-        let partition = self.dispatcher.routes.partition_for(slot, false).id();
-        pending.sub_batches.iter().any(|other| other.partition != partition && (follows_reads || other.writes))
+
+        pending.sub_batches.iter().any(|other| other.partition != place.partition && (follows_reads || other.writes))
     }
 }
 

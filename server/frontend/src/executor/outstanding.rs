@@ -128,7 +128,11 @@ impl ClientExecutor {
         let partition = Arc::clone(self.dispatcher.partition(sub_batch.partition));
         let batch = sub_batch.into_batch(self.client_id);
         // After READONLY, reads are forwarded to the leader instead of being redirected.
-        let port = if self.session.readonly && !batch.writes { PortKind::Client } else { self.session.port };
+        let port = if self.session.readonly && !batch.writes || !self.redirects(partition.id()) {
+            PortKind::Client
+        } else {
+            self.session.port
+        };
         RoutedBatch { partition, batch, port, whole }
     }
 

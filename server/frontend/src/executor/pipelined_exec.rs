@@ -38,12 +38,12 @@ impl ClientExecutor {
     /// false, with nothing done, if it must be sent on its own.
     pub(super) fn exec_pipelined(&mut self, out: &mut ReplyBuffer) -> bool {
         let Some(transaction) = self.transaction.take() else { return false };
-        let slot = transaction.slot.filter(|_| self.may_pipeline(&transaction));
-        let Some(slot) = slot else {
+        let place = transaction.place.filter(|_| self.may_pipeline(&transaction));
+        let Some(place) = place else {
             self.transaction = Some(transaction);
             return false;
         };
-        let partition = self.dispatcher.routes.partition_for(slot, self.cached.merged).id();
+        let partition = self.dispatcher.routes.partition_for(place, self.cached.merged).id();
         if transaction.writes {
             self.written.mark(partition);
         }
@@ -51,7 +51,7 @@ impl ClientExecutor {
             let options = self.options();
             let mut part = ReplyPart::First(transaction.len());
             for (entry, args) in transaction.commands() {
-                self.outstanding.pending.push(partition, (slot, entry, args), options, out, part);
+                self.outstanding.pending.push(partition, (place.slot, entry, args), options, out, part);
                 part = ReplyPart::Next;
             }
         }

@@ -9,7 +9,8 @@ use super::keyed::Cursor;
 use larder_engine::Family;
 use larder_engine::spec::lookup::CommandEntry;
 use larder_keyspace::Keyspace;
-use larder_protocol::{CommandBatch, Slot, slot_of};
+use larder_keyspace::key_map::Place;
+use larder_protocol::{CommandBatch, Slot};
 
 /// Commands whose memory is prefetched together: enough to keep every line fill buffer of a core busy, and few enough
 /// for the memory to be still in its first-level cache when they run.
@@ -21,10 +22,10 @@ const FIRST_KEY_OF_SCRIPTS: usize = 3;
 #[derive(Clone, Copy)]
 pub(super) struct PrefetchedCommand {
     pub entry: &'static CommandEntry,
-    /// Slot and hash of its key, if it has exactly one.
-    pub key: Option<(Slot, u64)>,
+    /// Place and hash of its key, if it has exactly one.
+    pub key: Option<(Place, u64)>,
     /// Like `key`, but also set for the first key of a script.
-    first_key: Option<(Slot, u64)>,
+    first_key: Option<(Place, u64)>,
 }
 
 /// The prefetched commands, from batch position `begin` on.
@@ -80,18 +81,19 @@ impl ClientExecutor {
             let args = batch.args(input, index);
             let entry = self.lookup.find(args).ok()?;
             let first = if entry.spec.runs_scripts { FIRST_KEY_OF_SCRIPTS } else { entry.single_key };
-            let first_key = args.get(first).filter(|_| first != 0).map(|key| (slot_of(key), seed.hash(key)));
+            let first_key =
+                args.get(first).filter(|_| first != 0).map(|key| (self.cached.map.place(key), seed.hash(key)));
             Some(PrefetchedCommand { entry, key: first_key.filter(|_| entry.single_key != 0), first_key })
         }));
         let (boot_ns, merged) = (self.cached.now.boot_ns, self.cached.merged);
         let keyed = |ask: fn(&Keyspace, Slot, u64)| {
             let mut last = None;
-            for (slot, hash) in prefetched.iter().flatten().filter_map(|prefetched| prefetched.first_key) {
-                let partition = routes.partition_for(slot, merged);
+            for (place, hash) in prefetched.iter().flatten().filter_map(|prefetched| prefetched.first_key) {
+                let partition = routes.partition_for(place, merged);
                 // For commands in a row on one key, its memory is prefetched once, and its partition locked once. Keys
                 // that another node answers for are left out.
                 if last.replace(hash) != Some(hash) && partition.may_answer_alone(boot_ns) {
-                    partition.prefetch(|keyspace| ask(keyspace, slot, hash));
+                    partition.prefetch(|keyspace| ask(keyspace, place.slot, hash));
                 }
             }
         };
@@ -111,16 +113,16 @@ impl ClientExecutor {
         let key = |prefetched: &Option<PrefetchedCommand>| prefetched.and_then(|prefetched| prefetched.key);
         let mut end = *begin;
         for row in prefetched.chunk_by(|one, next| key(one).is_some() && key(one) == key(next)) {
-            let places = end..end + row.len();
-            end = places.end;
-            let (Some(PrefetchedCommand { entry, key: Some((slot, hash)), .. }), 2..) = (row[0], row.len()) else {
+            let positions = end..end + row.len();
+            end = positions.end;
+            let (Some(PrefetchedCommand { entry, key: Some((place, hash)), .. }), 2..) = (row[0], row.len()) else {
                 continue;
             };
             let Some(member_at) = member_position(entry) else { continue };
-            let partition = self.dispatcher.routes.partition_for(slot, self.cached.merged);
+            let partition = self.dispatcher.routes.partition_for(place, self.cached.merged);
             if partition.may_answer_alone(self.cached.now.boot_ns) {
-                let members = places.filter_map(|place| batch.args(input, place).get(member_at));
-                partition.prefetch(|keyspace| keyspace.prefetch_members(slot, hash, members));
+                let members = positions.filter_map(|at| batch.args(input, at).get(member_at));
+                partition.prefetch(|keyspace| keyspace.prefetch_members(place.slot, hash, members));
             }
         }
     }

@@ -16,13 +16,14 @@ impl ClientExecutor {
     /// The port whose routing rules apply to commands for a partition.
     pub(super) fn port_for(&self, partition: &Partition, writes: bool) -> PortKind {
         let is_passed_on = self.session.readonly && !writes && matches!(partition.role(), Role::Follower(_));
-        if is_passed_on { PortKind::Client } else { self.session.port }
+        if is_passed_on || !self.redirects(partition.id()) { PortKind::Client } else { PortKind::Cluster }
     }
 
     /// Whether this node would pass a read of the command's keys on to their leader.
     pub(super) fn is_at_replica(&self, candidate: &Candidate<'_>) -> bool {
-        let (Keys::OnePartition(slot), true) = (candidate.keys, self.session.readonly) else { return false };
-        self.port_for(self.dispatcher.routes.partition_for(slot, self.cached.merged), false) != self.session.port
+        let (Keys::OnePartition(place), true) = (candidate.keys, self.session.readonly) else { return false };
+        let partition = self.dispatcher.routes.partition_for(place, self.cached.merged);
+        self.redirects(partition.id()) && matches!(partition.role(), Role::Follower(_))
     }
 
     /// The row by which a script runs. At a replica that is the read-only form, unless the script declares that it
@@ -43,7 +44,7 @@ pub(super) fn redirection(dispatcher: &Dispatcher, command: usize, slot: Slot, r
     if !read_only_scripts::has_tried_to_write(reply) || table::named()[command].1.flags.contains(Flags::READONLY) {
         return None;
     }
-    let partition = dispatcher.routes.partition_of(slot);
+    let partition = dispatcher.routes.partition_of_slot(slot);
     let role @ Role::Follower(_) = partition.role() else { return None };
     Some(dispatcher.rejection(Failure::Elsewhere(dispatcher.leader_elsewhere(partition, role)?), slot))
 }

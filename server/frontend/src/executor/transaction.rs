@@ -113,6 +113,10 @@ impl ClientExecutor {
                 self.dispatcher.snapshot(&self.session, candidate.args, out).await;
                 return Ok(());
             }
+            Control::Affinity => {
+                self.dispatcher.affinity(&self.session, candidate.args, out).await;
+                return Ok(());
+            }
             Control::Keys => {
                 self.dispatcher.place_keys(&candidate.args[2], out).await;
                 return Ok(());
@@ -164,14 +168,14 @@ impl ClientExecutor {
         }
         let watched = self.take_watch();
         let watch = &watched.watches[..];
-        if let (true, Some(slot)) = (transaction.writes, transaction.slot) {
-            self.written.mark(self.dispatcher.routes.partition_for(slot, self.cached.merged).id());
+        if let (true, Some(place)) = (transaction.writes, transaction.place) {
+            self.written.mark(self.dispatcher.routes.partition_for(place, self.cached.merged).id());
         }
         let result = if transaction.aborted {
             Err(Rejection::ExecAbort)
         } else if let Err(denied) = self.check_queued(&transaction) {
             Err(Rejection::ExecRefused(Box::new(denied)))
-        } else if transaction.uses_pubsub && transaction.slot.is_some() {
+        } else if transaction.uses_pubsub && transaction.place.is_some() {
             Box::pin(self.exec_with_pubsub(&transaction, watch, out)).await
         } else {
             self.exec_queued(&transaction, watch, out).await
@@ -294,13 +298,13 @@ impl ClientExecutor {
     /// Runs the whole transaction under one lock hold and writes its reply to the output. Returns false, with nothing
     /// done, if this node may not answer locally or it would take long.
     pub(super) fn exec_now(&mut self, transaction: &Transaction, watch: &[Watch], out: &mut ReplyBuffer) -> bool {
-        let Some(slot) = transaction.slot.filter(|_| !transaction.spans && watch.len() <= 1) else { return false };
-        let partition = Arc::clone(self.dispatcher.routes.partition_for(slot, self.cached.merged));
+        let Some(place) = transaction.place.filter(|_| !transaction.spans && watch.len() <= 1) else { return false };
+        let partition = Arc::clone(self.dispatcher.routes.partition_for(place, self.cached.merged));
         let Some(mut guard) = partition.enter() else { return false };
-        if guard.keyspace.transactions().has_locks() {
+        if guard.keyspace.transactions().has_locks() || !guard.agrees_with(&self.cached.map) {
             return false;
         }
-        match watch.first().map(|watch| &watch.place) {
+        match watch.first().map(|watch| &watch.location) {
             None => {}
             Some(WatchLocation::Local(watched)) if !watched.is_dirty(&guard, self.cached.now.wall()) => {}
             Some(WatchLocation::Remote(..)) => return false,
@@ -354,17 +358,17 @@ impl ClientExecutor {
         transaction: &Transaction,
         watch: &[Watch],
     ) -> Result<Option<Replies>, Rejection> {
-        let Some(slot) = transaction.slot.or(watch.first().map(|watch| watch.slot)) else {
+        let Some(place) = transaction.place.or(watch.first().map(|watch| watch.place)) else {
             return Ok(Some(Replies::default()));
         };
         self.meter.stop();
         let batch = self.encode(transaction);
-        let partition = Arc::clone(self.dispatcher.routes.partition_for(slot, self.cached.merged));
+        let partition = Arc::clone(self.dispatcher.routes.partition_for(place, self.cached.merged));
         let delivered = match watch {
             _ if transaction.spans => {
                 self.dispatcher.transact(Request { watches: watch, ..Request::new(&batch) }).await
             }
-            [watch] => self.exec_watched(slot, watch, &batch).await,
+            [watch] => self.exec_watched(place, watch, &batch).await,
             // The keys were merged since they were watched.
             [_, ..] => Delivery::Dirty,
             [] => {
@@ -385,7 +389,7 @@ impl ClientExecutor {
                 if self.session.readonly && self.session.port == PortKind::Cluster && !transaction.writes {
                     let shared = transaction.iter().filter(|(queued, _)| queued.shared).zip(0..replies.len());
                     let moved = shared.filter_map(|((queued, _), at)| {
-                        redirection(&self.dispatcher, queued.entry.index, slot, replies.get(at))
+                        redirection(&self.dispatcher, queued.entry.index, place.slot, replies.get(at))
                     });
                     moved.take(1).try_for_each(Err)?;
                 }
@@ -393,9 +397,9 @@ impl ClientExecutor {
             }
             Delivery::Dirty => Ok(None),
             Delivery::Failed(failure) if failure.discards_transaction() => {
-                Err(Rejection::ExecRefused(Box::new(self.dispatcher.rejection(failure, slot))))
+                Err(Rejection::ExecRefused(Box::new(self.dispatcher.rejection(failure, place.slot))))
             }
-            Delivery::Failed(failure) => Err(self.dispatcher.rejection(failure, slot)),
+            Delivery::Failed(failure) => Err(self.dispatcher.rejection(failure, place.slot)),
         }
     }
 

@@ -3,9 +3,11 @@
 use super::ClientExecutor;
 use super::gates::{Candidate, Keys};
 use crate::dispatch::Dispatcher;
+use crate::dispatch::pieces::pieces;
 use crate::dispatch::rejection::Rejection;
 use crate::dispatch::route::{Delivery, Failure, LeaderSearch};
 use crate::dispatch::run::{EncodedBatch, Submission};
+use crate::dispatch::transaction::Request;
 use crate::dispatch::watch::{EXPIRY_PAUSE, EXPIRY_PAUSES_MAX, Watch, WatchLocation, WatchRefusal, WatchedKeys};
 use bytes::Bytes;
 use bytes::BytesMut;
@@ -14,7 +16,8 @@ use larder_cluster::routing::routes::{Forward, ForwardKind};
 use larder_commands::transactions::WATCH;
 use larder_engine::client::session::PortKind;
 use larder_engine::exec::encoded_batch;
-use larder_protocol::{Args, Slot};
+use larder_keyspace::key_map::Place;
+use larder_protocol::Args;
 use larder_replication::partition::{OutcomeTracker, RecoveredOutcome, Refusal, Role, SubBatchOutcome};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -63,16 +66,16 @@ impl ClientExecutor {
 
     /// Runs a transaction unless a watched key has changed. The replica that watches the keys forwards it if the leader
     /// has changed.
-    pub(super) async fn exec_watched(&self, slot: Slot, watch: &Watch, batch: &EncodedBatch) -> Delivery {
+    pub(super) async fn exec_watched(&self, place: Place, watch: &Watch, batch: &EncodedBatch) -> Delivery {
         let (dispatcher, session) = (&self.dispatcher, watch.session);
-        let (mut there, here) = match &watch.place {
+        let (mut there, here) = match &watch.location {
             WatchLocation::Local(watched) => (None, Some(watched)),
             WatchLocation::Remote(node, along) => (Some(*node), along.as_ref()),
             WatchLocation::Lost => (None, None),
         };
         let (mut search, mut tries) = (None, 0);
         loop {
-            let partition = dispatcher.routes.partition_of(slot);
+            let partition = dispatcher.routes.partition_of(place);
             let role = partition.role();
             // A node that has transferred its leadership may be about to stop. After a merge, though, it knows more
             // than this node.
@@ -117,6 +120,11 @@ impl ClientExecutor {
                 },
                 SubBatchOutcome::Refused(Refusal::Unreachable) if there.is_some() && here.is_some() => there = None,
                 SubBatchOutcome::Refused(Refusal::NotLeader(_)) => {}
+                SubBatchOutcome::Refused(Refusal::Misrouted) => {
+                    return dispatcher
+                        .transact(Request { watches: std::slice::from_ref(watch), ..Request::new(batch) })
+                        .await;
+                }
                 SubBatchOutcome::Refused(Refusal::Locked) if tries <= LOCK_WAITS_MAX => {}
                 SubBatchOutcome::Refused(refusal) if let Some(failure) = Failure::of(refusal) => {
                     return Delivery::Failed(failure);
@@ -135,32 +143,33 @@ impl ClientExecutor {
     }
 
     pub(super) async fn watch_keys(&mut self, candidate: &Candidate<'_>) -> Result<(), Rejection> {
-        let Keys::OnePartition(slot) = candidate.keys else { return Err(Rejection::CrossSlot) };
+        let Keys::OnePartition(place) = candidate.keys else { return Err(Rejection::CrossSlot) };
         self.meter.stop();
         if !candidate.spans {
-            return self.watch_in_partition(slot, candidate.args).await;
+            return self.watch_in_partition(place, candidate.args).await;
         }
-        for piece in self.dispatcher.pieces(candidate.entry.spec, candidate.args)? {
-            self.watch_in_partition(piece.slot, piece.command.get(0)).await?;
+        for piece in pieces(&self.cached.map, candidate.entry.spec, candidate.args)? {
+            self.watch_in_partition(Place { slot: piece.slot, partition: piece.partition }, piece.command.get(0))
+                .await?;
         }
         Ok(())
     }
 
     /// Runs a WATCH whose keys are all in the partition of `slot`.
-    async fn watch_in_partition(&mut self, slot: Slot, args: Args<'_>) -> Result<(), Rejection> {
-        let partition_of = |slot| self.dispatcher.routes.partition_for(slot, self.cached.merged).id();
-        let known = self.watches.iter().position(|watch| partition_of(watch.slot) == partition_of(slot));
+    async fn watch_in_partition(&mut self, place: Place, args: Args<'_>) -> Result<(), Rejection> {
+        let partition_of = |place| self.dispatcher.routes.partition_for(place, self.cached.merged).id();
+        let known = self.watches.iter().position(|watch| partition_of(watch.place) == partition_of(place));
         let (before, session, mut names) = match known.map(|at| self.watches.remove(at)) {
-            Some(watch) => (Some(watch.place), watch.session, watch.names),
+            Some(watch) => (Some(watch.location), watch.session, watch.names),
             None if self.watches.is_empty() => (None, self.session.client.id, BTreeSet::new()),
             None => (None, self.dispatcher.next_session(), BTreeSet::new()),
         };
         let keys = args.from(1);
-        let partition = self.dispatcher.routes.partition_of(slot);
+        let partition = self.dispatcher.routes.partition_of(place);
         let along = |watched| self.dispatcher.watch_on_follower(partition, (self.options(), keys), watched);
-        let place = match before {
-            None => self.watch_somewhere(slot, args, session).await?,
-            Some(WatchLocation::Local(watched)) => match self.watch_after_expiry(slot, keys, Some(watched)).await {
+        let location = match before {
+            None => self.watch_somewhere(place, args, session).await?,
+            Some(WatchLocation::Local(watched)) => match self.watch_after_expiry(place, keys, Some(watched)).await {
                 Ok(watched) => WatchLocation::Local(watched),
                 Err((_, Some(watched))) => along(watched).map_or(WatchLocation::Lost, WatchLocation::Local),
                 Err((_, None)) => WatchLocation::Lost,
@@ -172,7 +181,7 @@ impl ClientExecutor {
                 } else {
                     ForwardKind::Watch { session }
                 };
-                match self.watch_there(node, args, slot, kind).await {
+                match self.watch_there(node, args, place, kind).await {
                     SubBatchOutcome::Applied(_) => WatchLocation::Remote(node, watched),
                     _ => {
                         self.dispatcher.unwatch_there(node, partition.id(), session);
@@ -185,7 +194,7 @@ impl ClientExecutor {
         names.extend(keys.iter().map(|key| (self.session.database, Bytes::copy_from_slice(key))));
         self.watches.insert(
             known.unwrap_or(self.watches.len()),
-            Watch { slot, partition: partition.id(), place, session, names },
+            Watch { place, partition: partition.id(), location, session, names },
         );
         let count: usize = self.watches.iter().map(|watch| watch.names.len()).sum();
         self.session.client.watching.store(count as u64, Ordering::Relaxed);
@@ -193,27 +202,27 @@ impl ClientExecutor {
     }
 
     /// Handles the first WATCH: watches the keys on whichever node leads their partition.
-    async fn watch_somewhere(&self, slot: Slot, args: Args<'_>, session: u64) -> Result<WatchLocation, Rejection> {
+    async fn watch_somewhere(&self, place: Place, args: Args<'_>, session: u64) -> Result<WatchLocation, Rejection> {
         let mut search =
-            LeaderSearch::new(self.session.port, &self.dispatcher, self.dispatcher.routes.partition_of(slot));
+            LeaderSearch::new(self.session.port, &self.dispatcher, self.dispatcher.routes.partition_of(place));
         loop {
             if self.cached.merged && !self.dispatcher.routes.is_merged() {
                 // As if the keys had been split again just after this command.
                 return Ok(WatchLocation::Lost);
             }
             // Keys may be merged meanwhile.
-            let partition = self.dispatcher.routes.partition_of(slot);
-            let role = match self.watch_after_expiry(slot, args.from(1), None).await {
+            let partition = self.dispatcher.routes.partition_of(place);
+            let role = match self.watch_after_expiry(place, args.from(1), None).await {
                 Ok(watched) => return Ok(WatchLocation::Local(watched)),
                 Err((role, _)) => role,
             };
             match (self.dispatcher.leader_elsewhere(partition, role), self.port_for(partition, false)) {
                 (Some(leader), PortKind::Cluster) => {
-                    return Err(self.dispatcher.rejection(Failure::Elsewhere(leader), slot));
+                    return Err(self.dispatcher.rejection(Failure::Elsewhere(leader), place.slot));
                 }
                 (Some(leader), PortKind::Client | PortKind::Sentinel) => {
                     if let SubBatchOutcome::Applied(_) =
-                        self.watch_there(leader, args, slot, ForwardKind::Watch { session }).await
+                        self.watch_there(leader, args, place, ForwardKind::Watch { session }).await
                     {
                         let keys = (self.options(), args.from(1));
                         return Ok(WatchLocation::Remote(
@@ -237,11 +246,11 @@ impl ClientExecutor {
     /// which does not lead, and the earlier watches.
     pub(super) async fn watch_after_expiry(
         &self,
-        slot: Slot,
+        place: Place,
         keys: Args<'_>,
         mut watched: Option<WatchedKeys>,
     ) -> Result<WatchedKeys, (Role, Option<WatchedKeys>)> {
-        let partition = self.dispatcher.routes.partition_of(slot);
+        let partition = self.dispatcher.routes.partition_of(place);
         let mut pauses = 0;
         loop {
             let even_if_expired = pauses >= EXPIRY_PAUSES_MAX;
@@ -270,10 +279,10 @@ impl ClientExecutor {
         }
     }
 
-    async fn watch_there(&self, node: NodeNo, args: Args<'_>, slot: Slot, kind: ForwardKind) -> SubBatchOutcome {
+    async fn watch_there(&self, node: NodeNo, args: Args<'_>, place: Place, kind: ForwardKind) -> SubBatchOutcome {
         let mut bytes = BytesMut::new();
         encoded_batch::encode(&mut bytes, &WATCH, self.options(), args);
-        let request = Forward::new(self.dispatcher.routes.partition_of(slot).id(), kind, bytes.freeze(), 1);
+        let request = Forward::new(self.dispatcher.routes.partition_of(place).id(), kind, bytes.freeze(), 1);
         Submission::Later(self.dispatcher.routes.forward(node, request)).outcome().await
     }
 }

@@ -428,6 +428,10 @@ impl CheckpointFile {
 
     /// The sections that have the items of a partition of this shape.
     fn sections_for(&self, partition: PartitionId, partitions: u16, shape: KeyspaceShape) -> Vec<Section> {
+        if partition.0 >= partitions {
+            // An added partition takes no part in merges, and the initial ones load all keys of a backup.
+            return self.section(partition).filter(|_| !self.is_adopted()).into_iter().cloned().collect();
+        }
         let source = self.source(partition);
         let is_merged = self.section(source).is_some_and(|section| section.extent() == Some(Extent::All));
         let is_of_others = self.sections().len() != usize::from(partitions);

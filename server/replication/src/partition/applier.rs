@@ -113,7 +113,10 @@ fn obstacle(state: &PartitionState, batch: &[u8]) -> Option<Ineffective> {
     if !state.keyspace.serves(encoded_batch::scope(batch)) {
         return Some(Ineffective::KeysElsewhere);
     }
-    claims::conflicts(state.keyspace.transactions(), batch).then_some(Ineffective::Locked)
+    if claims::conflicts(state.keyspace.transactions(), batch) {
+        return Some(Ineffective::Locked);
+    }
+    claims::is_misrouted(state.keyspace.ownership(), batch).then_some(Ineffective::Misrouted)
 }
 
 /// A forwarded sub-batch whose replies are kept for outcome recovery.

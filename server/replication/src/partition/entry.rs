@@ -74,4 +74,6 @@ pub enum Ineffective {
     KeysElsewhere,
     /// A distributed transaction has locked keys that the sub-batch may touch.
     Locked,
+    /// Keys of the sub-batch have migrated to another partition.
+    Misrouted,
 }

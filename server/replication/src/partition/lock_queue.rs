@@ -7,8 +7,10 @@
 use super::{Partition, PartitionState, Role};
 use bytes::Bytes;
 use larder_engine::exec::encoded_batch::BatchReader;
+use larder_engine::exec::encoded_batch::Confinement;
 use larder_engine::internal::transaction;
 use larder_engine::internal::transaction::claims::{self, Access, Claim};
+use larder_keyspace::key_map::KeyMap;
 use larder_keyspace::transactions::{LockMode, TransactionId};
 use larder_keyspace::{HashSeed, Keyspace, WatchToken};
 use larder_protocol::{Slot, slot_of};
@@ -129,11 +131,25 @@ pub struct LockCheck {
 }
 
 impl PartitionState {
-    /// Whether a command may touch what a distributed transaction has locked.
+    /// Whether a command, which was routed by `map`, may touch what is locked or has migrated.
     #[inline]
-    pub fn is_locked_for(&self, spec: &larder_engine::CommandSpec, args: larder_protocol::Args<'_>) -> bool {
+    pub fn is_unavailable_for(
+        &self,
+        map: &KeyMap,
+        spec: &larder_engine::CommandSpec,
+        args: larder_protocol::Args<'_>,
+    ) -> bool {
         let locks = self.keyspace.transactions();
         locks.has_locks() && claims::command_conflicts(locks, spec, args, None)
+            || self.keyspace.ownership().is_some_and(|own| {
+                !self.agrees_with(map) && claims::command_is_misrouted(own, spec, args, Confinement::Final)
+            })
+    }
+
+    /// Whether the partition certainly has all keys and hash tags that `map` puts here.
+    #[inline]
+    pub fn agrees_with(&self, map: &KeyMap) -> bool {
+        self.keyspace.ownership().is_none_or(|own| own.map.version == map.version && map.is_settled())
     }
 
     /// Whether a sub-batch must not run or be proposed now, because of locks or of those who wait for them.
@@ -166,6 +182,7 @@ impl PartitionState {
         let locks = self.keyspace.transactions();
         locks.has_locks()
             && !locks.is_exclusive()
+            && locks.range_holder().is_none()
             && !self.emits_events()
             && self.lock_queue.waiters.is_empty()
             && self.waiters.is_empty()

@@ -27,6 +27,7 @@ pub mod snapshot_reader;
 pub(crate) mod speculation;
 mod state;
 pub(crate) mod sub_batch;
+mod table;
 #[cfg(test)]
 pub(crate) mod testing;
 mod tracked_requests;
@@ -47,5 +48,6 @@ pub use snapshot_reader::SnapshotReader;
 pub use speculation::SpeculativeEntry;
 pub use state::PartitionState;
 pub use sub_batch::{ANY_TERM, Lookups, Refusal, Replies, Slow, SubBatch, SubBatchOutcome};
+pub use table::PartitionTable;
 pub use tracked_requests::{OutcomeTracker, RecoveredOutcome, Sharing};
 pub use waiters::{BlockedCommand, NodeProbe, Ticket, WaitStart};

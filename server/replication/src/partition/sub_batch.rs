@@ -65,6 +65,8 @@ pub enum Refusal {
     TooFewReplicas,
     /// A distributed transaction has locked its keys. It may be in the log, but has had no effect.
     Locked,
+    /// Its keys have migrated to another partition. It may be in the log, but has had no effect.
+    Misrouted,
     /// The node holds no replica of the partition.
     NoReplica,
     /// The peer could not be reached; nothing was sent.
@@ -203,6 +205,7 @@ pub fn outcome(result: &Result<Replies, Ineffective>) -> SubBatchOutcome {
         Ok(replies) => SubBatchOutcome::Applied(replies.clone()),
         Err(Ineffective::Unexpected) => SubBatchOutcome::Dirty,
         Err(Ineffective::Locked) => SubBatchOutcome::Refused(Refusal::Locked),
+        Err(Ineffective::Misrouted) => SubBatchOutcome::Refused(Refusal::Misrouted),
         Err(Ineffective::KeysElsewhere) => SubBatchOutcome::Refused(Refusal::NotLeader(None)),
     }
 }

@@ -41,7 +41,7 @@ impl Node {
     /// Applies the size limits of compact collection encodings.
     pub fn apply_limits(&self) {
         let limits = Limits::of(|name| self.settings.find(name));
-        for partition in self.partitions() {
+        for partition in self.cluster.routes().partitions().allocated() {
             partition.run_or_defer(move |state| {
                 let level = state.level;
                 state.keyspace.set_limits(limits.at(level));
@@ -72,7 +72,12 @@ impl Node {
     /// Configures what the partitions record about commands.
     pub fn apply_observers(&self) {
         let observers = Observers::wanted(self);
-        self.partitions().iter().for_each(|partition| partition.observe(observers.clone()));
+        self.cluster
+            .routes()
+            .partitions()
+            .allocated()
+            .iter()
+            .for_each(|partition| partition.observe(observers.clone()));
         let live = self.settings.live();
         let notifies = live.key_events().are_wanted() || live.stores_notifications();
         self.maintenance.expire_promptly(notifies && live.key_events().has(Classes::EXPIRED));

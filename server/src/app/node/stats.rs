@@ -99,7 +99,7 @@ impl NodeStats for Node {
     }
 
     fn slot_keys(&self, database: DatabaseNo, slot: u16, limit: Option<usize>) -> BoxFuture<'static, SlotKeys> {
-        let partition = Arc::clone(self.cluster.routes().partition_of(slot));
+        let partition = Arc::clone(self.cluster.routes().partition_of_slot(slot));
         slot_sizes::keys(partition, database, slot, limit).boxed()
     }
 

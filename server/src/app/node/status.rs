@@ -10,6 +10,7 @@ use larder_cluster::reconciler::repair_status;
 use larder_engine::node::{ClusterStatus, NodePort, NodeReport, NodeStats, SettingsStatus};
 use larder_metadata::PartitionRecord;
 use larder_replication::partition::{Partition, Role};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 impl Node {
@@ -97,7 +98,12 @@ impl Node {
         let (stay_spread, colocating) = (state.keys.stay_spread, state.keys.colocating);
         let (level, databases) = (Some(state.level), self.database_memory());
         let settings = SettingsStatus { values: state.shared_settings.clone(), disagreements: state.disagreements() };
+        let (mut groups, map) = (BTreeMap::new(), self.cluster.routes().key_map());
+        state.plan.iter().flat_map(|plan| plan.groups.values()).for_each(|id| *groups.entry(id.0).or_default() += 1);
+        let is_pending = state.plan.as_ref().is_some_and(|plan| !plan.is_reached && map.plan_version < plan.version);
         ClusterStatus {
+            groups,
+            migration_percent: map.percent_done().or(is_pending.then_some(0)),
             unready,
             trouble,
             moves,

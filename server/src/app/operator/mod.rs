@@ -2,6 +2,7 @@
 //! and show progress. `events`, `import`, `export`, `backup` and `restore` have files of their own.
 
 pub(super) mod address;
+mod affinity;
 mod backup;
 mod compare;
 mod events;
@@ -51,6 +52,7 @@ pub(super) fn run(name: &str, matches: &ArgMatches) -> Outcome {
             "status" => status(&mut remote, matches.get_flag("verbose")).await,
             "events" if matches.get_flag("follow") => events::follow(&mut remote).await,
             "events" => events::print(&mut remote).await,
+            "affinity" => affinity::run(&mut remote, matches).await,
             "top" => top(&mut remote).await,
             "health" => health(&remote).await,
             "drain" if matches.get_flag("cancel") => cancel_drain(&mut remote, &node_of(matches)).await,

@@ -2,6 +2,7 @@
 //! does not have it.
 
 mod advice;
+pub mod affinity;
 pub mod events;
 mod settings;
 pub mod several_slots;
@@ -34,6 +35,7 @@ pub static LARDER: CommandSpec = CommandSpec {
     arity: Arity::AtLeast(2),
     summary: "Operate the cluster; `larder status` and the other subcommands of the program send these.",
     handler: Handler::Container(&[
+        &affinity::AFFINITY,
         &DRAIN,
         &events::EVENTS,
         &HELP,

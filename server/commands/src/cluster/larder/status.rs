@@ -11,6 +11,7 @@ use larder_engine::node::{
     ClusterStatus, DatabaseMemory, FollowState, Load, Move, RebalanceProgress, Repair, ReplicationSource, Scaling,
     SettingsStatus, Workload, state_word,
 };
+use larder_protocol::SLOTS;
 use larder_telemetry::{KeyName, SeveralSlotsReport};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
@@ -71,6 +72,9 @@ pub struct Status {
     /// The overall progress of rebalancing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moving: Option<RebalanceProgress>,
+    /// The progress of keys that migrate between partitions.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub migration_percent: Option<u8>,
     /// Whether nodes should be added or could be removed. Missing while nodes are unreachable or replicas are being
     /// moved.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -156,8 +160,12 @@ pub struct NodeStatus {
 pub struct PartitionStatus {
     /// Its number.
     pub partition: u16,
+    /// Without slots, the range is empty: from 16,384 to 16,383.
     pub first_slot: u16,
     pub last_slot: u16,
+    /// The number of its affinity groups.
+    #[serde(default)]
+    pub groups: usize,
     /// The number of the node that leads it.
     pub leader: Option<u32>,
     /// The numbers of the nodes that hold replicas.
@@ -172,11 +180,12 @@ pub struct PartitionStatus {
 
 impl Status {
     pub fn new(topology: &Topology, cluster: ClusterStatus) -> Self {
-        let count = topology.partitions();
+        let slots = |partition| topology.slots.range_of(PartitionId(partition)).unwrap_or(SLOTS..SLOTS);
         let partitions = topology.owners.iter().zip(0..).map(|(owners, partition)| PartitionStatus {
             partition,
-            first_slot: PartitionId(partition).first_slot(count),
-            last_slot: PartitionId(partition + 1).first_slot(count) - 1,
+            first_slot: slots(partition).start,
+            last_slot: slots(partition).end - 1,
+            groups: cluster.groups.get(&partition).copied().unwrap_or(0),
             leader: owners.leader.map(|no| no.0),
             replicas: owners.replicas.iter().map(|no| no.0).collect(),
             served: topology.is_served(owners) && !cluster.stalled.contains_key(&partition),
@@ -218,6 +227,7 @@ impl Status {
             partitions: partitions.collect(),
             moves: cluster.moves,
             moving: cluster.moving,
+            migration_percent: cluster.migration_percent,
             scaling: cluster.scaling,
             settings: cluster.settings,
         }
@@ -302,6 +312,7 @@ impl Status {
             .filter(|(_, followed)| followed.trouble.is_none())
             .map(note)
             .chain(self.setting_notes())
+            .chain(self.migration_percent.map(|percent| format!("keys are migrating between partitions: {percent} %")))
             .collect()
     }
 
@@ -454,8 +465,12 @@ impl fmt::Display for Status {
             let max = if *max == 0 { String::new() } else { format!(" of {}", size(*max)) };
             writeln!(f, "database {database}: {}{max}, {policy}", size(*used))?;
         }
-        // While keys are merged, even a count of zero tells what spreading them would cost.
-        let is_of_interest = |several: &&SeveralSlots| self.merged || several.commands > 0 && !self.has_transactions();
+        if let groups @ 1.. = self.partitions.iter().map(|partition| partition.groups).sum::<usize>() {
+            writeln!(f, "affinity groups: {groups}; see larder affinity")?;
+        }
+        // Before an upgrade is finished, even a count of zero tells what spreading merged keys would cost.
+        let is_of_interest =
+            |several: &&SeveralSlots| (self.merged || several.commands > 0) && !self.has_transactions();
         if let Some(several) = self.several_slots.as_ref().filter(is_of_interest) {
             writeln!(f, "{several}")?;
         }

@@ -66,8 +66,9 @@ impl Status {
     /// Writes the health and the totals, a line each.
     pub(super) fn write_summary(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Health { state, summary } = self.assess();
-        let rebalancing = if self.moves.is_empty() { "" } else { ", rebalancing" };
+        let rebalancing = if self.moves.is_empty() && self.migration_percent.is_none() { "" } else { ", rebalancing" };
         let keys = match () {
+            () if self.has_transactions() && !f.alternate() => "",
             () if self.merged => ", keys together",
             () if self.colocating => ", keys are being brought together",
             () if self.stay_spread => ", keys stay spread",

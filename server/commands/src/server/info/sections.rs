@@ -271,6 +271,8 @@ fn distributed_transactions(context: &ConnectionContext<'_>, out: &mut String) {
     field(out, "distributed_transaction_locks_resolved", stats.transactions_resolved.load(Relaxed));
     field(out, "distributed_reads", stats.distributed_reads.load(Relaxed));
     field(out, "distributed_reads_repeated", stats.distributed_reads_repeated.load(Relaxed));
+    field(out, "migrated_keys", stats.migrated_keys.load(Relaxed));
+    field(out, "migrated_bytes", stats.migrated_bytes.load(Relaxed));
 }
 
 /// See ROLE: every node takes writes, and replicas belong to partitions, not to nodes.

@@ -1,13 +1,18 @@
-//! Claims: what a command may touch, and whether a distributed transaction has locked any of it.
+//! Claims: what a command may touch, and whether any of it is locked or in another partition.
 
 use super::{ABORT, APPLY, COMMIT, Intent, READ_KEYS_AT, is_prepare, program, reads};
 use crate::exec::encoded_batch::BatchReader;
+use crate::exec::encoded_batch::Confinement;
 use crate::internal::merge::MERGE_OR_SPLIT;
+use crate::internal::migration::REPAIR_MAP;
+use crate::internal::settle;
 use crate::internal::settle::SETTLE;
 use crate::internal::{self, evict::EVICT, expire::REMOVE_EXPIRED, request_id::REQUEST_ID};
+use crate::spec::key_positions::can_find_keys;
 use crate::spec::key_positions::key_positions;
 use crate::{CommandSpec, Handler};
 use larder_base::planted::{Bug, planted};
+use larder_keyspace::key_map::Ownership;
 use larder_keyspace::transactions::{LockMode, TransactionId, Transactions};
 use larder_protocol::{Args, Flags, Slot, slot_of};
 
@@ -29,7 +34,7 @@ pub fn any(spec: &CommandSpec, args: Args<'_>, visit: &mut dyn FnMut(Claim<'_>) 
             id if id == reads::AWAIT.id => (&args[1], 2),
             id if id == reads::AGE.id => (&[], 1),
             id if id == SETTLE.id => (&[], 2),
-            id if id == MERGE_OR_SPLIT.id => return visit(Claim::All),
+            id if id == MERGE_OR_SPLIT.id || id == REPAIR_MAP.id => return visit(Claim::All),
             // These skip locked keys.
             id if id == EVICT.id || id == REMOVE_EXPIRED.id => return false,
             _ => return any_by_row(spec, args, visit),
@@ -47,9 +52,50 @@ fn any_by_row(spec: &CommandSpec, args: Args<'_>, visit: &mut dyn FnMut(Claim<'_
     if is_everywhere(spec) {
         return visit(Claim::All);
     }
-    let is_open = spec.runs_scripts || spec.reads_by_pattern.is_some_and(|reads| reads(args));
+    let is_open = is_open(spec, args);
     let mut keys = key_positions(spec.keys, args).filter_map(|at| args.get(at));
-    keys.any(|key| visit(if is_open { Claim::Slot(slot_of(key)) } else { Claim::Key(key) }))
+    keys.any(|key| visit(Claim::Key(key)) || is_open && visit(Claim::Slot(slot_of(key))))
+}
+
+/// Whether a command may use keys that it has not declared.
+fn is_open(spec: &CommandSpec, args: Args<'_>) -> bool {
+    spec.runs_scripts || spec.reads_by_pattern.is_some_and(|reads| reads(args))
+}
+
+/// Whether a command needs a key that the partition does not own. Unless it is a script that can be rolled back, that
+/// includes the undeclared keys with its hash tags.
+pub fn command_is_misrouted(own: &Ownership, spec: &CommandSpec, args: Args<'_>, confinement: Confinement) -> bool {
+    if planted(Bug::FormerOwnerAnswers) && spec.flags.contains(Flags::READONLY) {
+        return false;
+    }
+    match spec.id {
+        id if id == reads::FETCH.id => args.from(3).iter().any(|key| !own.owns(key)),
+        id if id == SETTLE.id => {
+            settle::command(args).is_some_and(|inner| command_is_misrouted(own, inner, args.from(1), confinement))
+        }
+        _ if !can_find_keys(spec.keys, args) => false,
+        _ => {
+            let needs_tag = confinement != Confinement::Tentative && is_open(spec, args);
+            let is_elsewhere = |key: &[u8]| !own.owns(key) || needs_tag && own.map.divides_tag(key);
+            any(spec, args, &mut |claim| matches!(claim, Claim::Key(key) if is_elsewhere(key)))
+        }
+    }
+}
+
+/// [`command_is_misrouted`] for any command of a sub-batch.
+#[inline]
+pub fn is_misrouted(own: Option<&Ownership>, batch: &[u8]) -> bool {
+    own.is_some_and(|own| any_misrouted(own, batch))
+}
+
+fn any_misrouted(own: &Ownership, batch: &[u8]) -> bool {
+    let mut reader = BatchReader::new(batch);
+    while let Ok(Some(command)) = reader.next_command() {
+        if command_is_misrouted(own, command.spec, command.args, command.options.confinement) {
+            return true;
+        }
+    }
+    false
 }
 
 /// Whether a command works on a whole database.
@@ -64,6 +110,9 @@ pub fn command_conflicts(locks: &Transactions, spec: &CommandSpec, args: Args<'_
     }
     if let Some(holder) = locks.holder(LockMode::Barrier) {
         return Some(holder) != own && (Intent::of(spec, args).is_some() || spec.id == MERGE_OR_SPLIT.id);
+    }
+    if let Some(holder) = locks.holder(LockMode::Exclusive).filter(|_| is_prepare(spec)) {
+        return Some(holder) != own;
     }
     any(spec, args, &mut |claim| match claim {
         Claim::Key(key) => locks.is_locked(key, own),

@@ -31,7 +31,7 @@ use larder_keyspace::transactions::{self, Conditions, LockMode, TransactionId, V
 use larder_keyspace::{ExpiryOutcome, Keyspace};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer, scan};
 
-const MALFORMED: CommandError = CommandError::text("ERR malformed step of a transaction");
+pub(super) const MALFORMED: CommandError = CommandError::text("ERR malformed step of a transaction");
 /// The reply to a step that needs a lock which has been released, because the transaction was aborted.
 pub const UNLOCKED: &str = "ERR the transaction holds no lock";
 
@@ -176,7 +176,7 @@ pub fn only_applies(batch: &[u8]) -> bool {
     std::iter::from_fn(|| Some(reader.next_command().ok()??.spec)).all(|spec| spec.id == APPLY.id)
 }
 
-fn id_of(args: Args<'_>) -> Result<TransactionId, CommandError> {
+pub(super) fn id_of(args: Args<'_>) -> Result<TransactionId, CommandError> {
     TransactionId::from_bytes(&args[1]).ok_or(MALFORMED)
 }
 

@@ -50,6 +50,8 @@ pub(super) struct Attempt<'a> {
     pub deadline: UnixMs,
     /// What it has read in the commit partition without a lock, and whether its program there needs memory.
     pub read_set: Option<(ReadSet, bool)>,
+    /// Whether the commit returns only after the participants have applied it.
+    pub awaits_apply: bool,
 }
 
 impl Drop for Attempt<'_> {
@@ -81,6 +83,7 @@ impl<'a> Attempt<'a> {
             is_in_doubt: false,
             deadline: UnixMs::MAX,
             read_set: None,
+            awaits_apply: intent.mode == LockMode::Exclusive,
         }
     }
 
@@ -219,7 +222,7 @@ impl<'a> Attempt<'a> {
         let replies = result?.map(|all| (commit_at + steps..all.len()).map(|at| reply_at(&all, at)).collect());
         // Notifications and invalidations leave when a participant applies, and must not follow the client's reply.
         let notifies = dispatcher.partition(at).read_or_summary(|state| state.emits_events(), |_| true);
-        if !notifies && self.intent.mode != LockMode::Exclusive {
+        if !notifies && !self.awaits_apply {
             dispatcher.apply_soon(id, at, decision);
         } else if dispatcher.apply_everywhere(id, decision, if notifies { client } else { ClientId::NONE }).await {
             dispatcher.coordinator.applied[at.index()].lock().push(id);
@@ -319,14 +322,21 @@ pub(super) fn no_keys() -> CommandOptions {
 }
 
 impl Dispatcher {
-    fn final_step(&self, partition: PartitionId, spec: &CommandSpec, words: &[&[u8]], client: ClientId) -> RoutedBatch {
+    /// A command that a partition executes wherever its keys are.
+    pub(in crate::dispatch) fn keyless_step(
+        &self,
+        partition: PartitionId,
+        spec: &CommandSpec,
+        words: &[&[u8]],
+        client: ClientId,
+    ) -> RoutedBatch {
         let mut bytes = BytesMut::new();
         encoded_batch::encode_words(&mut bytes, spec, no_keys(), words.iter().copied());
         self.step(partition, bytes, client)
     }
 
     pub(super) fn abort_step(&self, partition: PartitionId, id: TransactionId) -> RoutedBatch {
-        self.final_step(partition, &ABORT, &[&id.to_bytes()], ClientId::NONE)
+        self.keyless_step(partition, &ABORT, &[&id.to_bytes()], ClientId::NONE)
     }
 
     pub(super) fn forget_step(
@@ -347,15 +357,16 @@ impl Dispatcher {
         decision: Decision,
         client: ClientId,
     ) -> BoxFuture<'static, bool> {
-        let step =
-            |(partition, program): (_, Bytes)| self.final_step(partition, &APPLY, &[&id.to_bytes(), &program], client);
+        let step = |(partition, program): (_, Bytes)| {
+            self.keyless_step(partition, &APPLY, &[&id.to_bytes(), &program], client)
+        };
         let applying = self.insist(decision.into_iter().map(step).collect());
         applying.map(|all| all.iter().all(Option::is_some)).boxed()
     }
 
     /// Asks the commit partition for the fate of a transaction, which is aborted if it is still open.
     pub(super) async fn resolve(&self, commit_partition: PartitionId, id: TransactionId) -> Option<Fate> {
-        let step = self.final_step(commit_partition, &RESOLVE, &[&id.to_bytes()], ClientId::NONE);
+        let step = self.keyless_step(commit_partition, &RESOLVE, &[&id.to_bytes()], ClientId::NONE);
         match self.insist(vec![step]).await.pop()??.get(0) {
             ABORTED => Some(Fate::Aborted),
             FORGOTTEN => Some(Fate::Forgotten),

@@ -26,6 +26,13 @@ impl Dispatcher {
         attempt.commit(BTreeMap::new(), &[], ClientId::NONE).await.is_ok()
     }
 
+    /// Keeps keys from migrating until the result is dropped, by a barrier in the first partition alone.
+    pub(crate) async fn suspend_migration(&self) -> Option<impl Send + Sync + use<'_>> {
+        let intent = Intent { commit_partition: PartitionId(0), waits: true, mode: LockMode::Barrier, writes: false };
+        let mut attempt = Attempt::begin(self, intent);
+        attempt.lock_partitions(&[PartitionId(0)], None).await.ok().map(|()| attempt)
+    }
+
     async fn set_barrier(&self, waits: bool) -> Result<Attempt<'_>, Setback> {
         let partitions: Vec<_> = self.routes.partitions().iter().map(|partition| partition.id()).collect();
         self.until_free(&partitions, None).await.map_err(Setback::Failed)?;

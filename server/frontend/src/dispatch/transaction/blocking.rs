@@ -87,6 +87,7 @@ impl Dispatcher {
                     result => return result,
                 }
             }
+            wait.port = PortKind::Client;
             match Box::pin(self.wait_across(&mut wait)).await {
                 Ok(Some(result)) => return result,
                 Ok(None) => {}
@@ -102,16 +103,23 @@ impl Dispatcher {
 
     /// `None`, with nothing done, once the keys are merged.
     async fn wait_across(self: &Arc<Self>, wait: &mut Wait) -> Result<Option<WaitResult>, Failure> {
-        self.resolve_each_argument(wait).await?;
+        while let Err(failure) = self.resolve_each_argument(wait).await {
+            match failure {
+                Failure::KeysSpread if self.routes.is_merged() => return Ok(None),
+                Failure::KeysSpread => {}
+                failure => return Err(failure),
+            }
+        }
+        self.sample_distributed(wait.wanted.batch(), std::iter::empty());
         let command = Command::read(wait.wanted.batch()).ok_or(Failure::Down)?;
         let stand_in = command.stand_in();
-        let mut partitions: BTreeMap<PartitionId, Vec<usize>> = BTreeMap::new();
         let keys = stand_in.keys();
-        (0..keys.len())
-            .for_each(|number| partitions.entry(self.partition_of_key(keys.key(number))).or_default().push(number));
         // XREADGROUP creates its consumer even if it finds nothing, and XREAD is as cheap as asking.
         let probes = Shape::of(command.spec) != Shape::Streams;
         while !self.routes.is_merged() {
+            let (map, mut partitions) = (self.routes.key_map(), BTreeMap::<PartitionId, Vec<usize>>::new());
+            (0..keys.len())
+                .for_each(|number| partitions.entry(map.partition_of(keys.key(number))).or_default().push(number));
             let ready = if probes { self.first_ready(&stand_in, &partitions).await } else { Ok(Some(keys.len() - 1)) };
             // The queues also wait for locks, and keep the timeout.
             let ready = ready.or_else(|failure| if failure == Failure::Locked { Ok(None) } else { Err(failure) })?;
@@ -143,8 +151,10 @@ impl Dispatcher {
         let (keys, args, mut ids) = (command.keys(), command.words.get(0), Vec::new());
         for number in 0..keys.len() {
             let wanted = BlockedCommand::read(command.encode(keys.only([number]).get(0))).ok().flatten();
-            let mut one =
-                wait.part(self.partition(self.partition_of_key(keys.key(number))), wanted.ok_or(Failure::Down)?);
+            let mut one = wait.part(
+                self.partition(self.routes.key_map().partition_of(keys.key(number))),
+                wanted.ok_or(Failure::Down)?,
+            );
             self.resolve_arguments(&mut one).await?;
             let resolved = Command::read(one.wanted.batch()).ok_or(Failure::Down)?;
             ids.extend(resolved.words.get(0).iter().last().map(<[u8]>::to_vec));

@@ -19,6 +19,7 @@ use larder_engine::exec::encoded_batch::{self, BatchReader};
 use larder_engine::internal::transaction::reads::{DRY_RUN, FETCH};
 use larder_engine::internal::transaction::{Intent, claims};
 use larder_engine::spec::key_positions::can_find_keys;
+use larder_keyspace::key_map::KeyMap;
 use larder_keyspace::transactions::LockMode;
 use larder_replication::partition::{Replies, Role};
 use std::collections::{BTreeMap, BTreeSet};
@@ -41,6 +42,22 @@ const TOO_LARGE: Setback = Setback::Failed(Failure::TooLarge);
 
 /// The keys to fetch from one partition, by database and by whether their values are needed whole.
 type Fetches = BTreeMap<(DatabaseNo, bool), Vec<Bytes>>;
+
+fn fetches(
+    map: &KeyMap,
+    keys: &BTreeSet<Name>,
+    whole: &BTreeSet<Name>,
+) -> Result<BTreeMap<PartitionId, Fetches>, Setback> {
+    if keys.len() + whole.len() > TRANSACTION_KEYS_MAX {
+        return Err(TOO_LARGE);
+    }
+    let mut all: BTreeMap<PartitionId, Fetches> = BTreeMap::new();
+    for name @ (database, key) in keys.union(whole) {
+        let fetches = all.entry(map.partition_of(key)).or_default();
+        fetches.entry((*database, whole.contains(name))).or_default().push(key.clone());
+    }
+    Ok(all)
+}
 
 fn encode_fetches(out: &mut BytesMut, id: &[u8], fetches: &Fetches) {
     for ((database, is_whole), keys) in fetches {
@@ -105,7 +122,7 @@ impl Dispatcher {
             if history.is_exclusive {
                 break;
             }
-            let fetches = self.fetches(&history.keys, &history.whole)?;
+            let fetches = fetches(&history.map, &history.keys, &history.whole)?;
             let keys: Vec<Vec<Bytes>> = fetches.values().map(|all| all.values().flatten().cloned().collect()).collect();
             let reads = fetches.iter().zip(&keys).map(|((partition, all), keys)| {
                 let (mut commands, database) =
@@ -132,7 +149,7 @@ impl Dispatcher {
     async fn gather_locked(&self, request: Request<'_>, history: &mut History) -> Result<(Replies, bool), Setback> {
         let setup = self.setup(request, history);
         let (writes, partitions, grows) = (request.batch.writes, setup.partitions.clone(), history.grows(request));
-        let first = history.keys.first().map(|(_, key)| self.partition_of_key(key));
+        let first = history.keys.first().map(|(_, key)| history.map.partition_of(key));
         let commit_partition = first.or(partitions.first().copied()).unwrap_or(PartitionId(0));
         let waits = history.is_ordered || self.has_contended_key(history);
         let mode = if history.is_exclusive { LockMode::Exclusive } else { LockMode::Keys };
@@ -143,6 +160,16 @@ impl Dispatcher {
         if history.is_exclusive {
             self.until_free(&partitions, None).await.map_err(Setback::Failed)?;
             attempt.lock_partitions(&partitions, growing).await?;
+            // No key can migrate now, but some may have done so.
+            if request.port == PortKind::Client {
+                history.map = self.current_key_map().await.map_err(|_| Setback::Aborted)?;
+                if usize::from(history.map.partition_count()) > partitions.len()
+                    || request.watches.iter().any(|watch| watch.has_moved(&history.map))
+                {
+                    return Err(Setback::Restart);
+                }
+                workspace.setup.map = Arc::clone(&history.map);
+            }
             attempt.intent.waits = false;
         }
         for round in 0.. {
@@ -194,13 +221,13 @@ impl Dispatcher {
     }
 
     pub(super) fn setup(&self, request: Request<'_>, history: &History) -> Setup {
-        let all = self.routes.partitions();
+        let all = &self.routes.partitions()[..history.map.partition_count().into()];
         let is_node_wide = request.port == PortKind::Cluster;
         let own = first_key(&request.batch.bytes);
         let in_scope = all.iter().filter(|partition| {
             !is_node_wide
                 || matches!(partition.role(), Role::Solo | Role::Leader)
-                || own.as_ref().is_some_and(|key| self.partition_of_key(key) == partition.id())
+                || own.as_ref().is_some_and(|key| history.map.may_hold_tag_of(partition.id(), key))
         });
         Setup {
             commands: request.batch.bytes.clone(),
@@ -210,7 +237,8 @@ impl Dispatcher {
             read_clock: self.env.tick,
             hash_seed: all[0].seed(),
             seed: self.next_seed(),
-            partition_count: all.len() as u16,
+            map: Arc::clone(&history.map),
+
             partitions: in_scope.map(|partition| partition.id()).collect(),
             is_node_wide,
             is_exclusive: history.is_exclusive,
@@ -218,22 +246,6 @@ impl Dispatcher {
             is_full: history.is_full,
             bytes_max: request_bytes_max(self.node.settings().live()),
         }
-    }
-
-    fn fetches(
-        &self,
-        keys: &BTreeSet<Name>,
-        whole: &BTreeSet<Name>,
-    ) -> Result<BTreeMap<PartitionId, Fetches>, Setback> {
-        if keys.len() + whole.len() > TRANSACTION_KEYS_MAX {
-            return Err(TOO_LARGE);
-        }
-        let mut all: BTreeMap<PartitionId, Fetches> = BTreeMap::new();
-        for name @ (database, key) in keys.union(whole) {
-            let fetches = all.entry(self.partition_of_key(key)).or_default();
-            fetches.entry((*database, whole.contains(name))).or_default().push(key.clone());
-        }
-        Ok(all)
     }
 
     /// Locks and fetches keys, and makes dry runs, in one round.
@@ -244,7 +256,7 @@ impl Dispatcher {
         needs: &Needs,
         grows: bool,
     ) -> Result<(), Setback> {
-        let mut all = self.fetches(&needs.keys, &needs.whole)?;
+        let mut all = fetches(&workspace.setup.map, &needs.keys, &needs.whole)?;
         // Under whole locks only the first keys are prepared, among which are the watched ones.
         let prepares_keys = !workspace.setup.is_exclusive || workspace.is_new();
         needs.calls.keys().for_each(|partition| _ = all.entry(*partition).or_default());

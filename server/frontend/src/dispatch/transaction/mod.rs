@@ -16,6 +16,7 @@ mod barrier;
 mod blocking;
 mod decompose;
 mod gather;
+mod migration;
 mod optimistic;
 mod outbox;
 mod probes;
@@ -43,9 +44,10 @@ use larder_engine::client::session::PortKind;
 use larder_engine::exec::encoded_batch::{self, BatchReader, CommandOptions};
 use larder_engine::internal::transaction::reads::AGE;
 use larder_engine::spec::table;
+use larder_keyspace::key_map::KeyMap;
 use larder_keyspace::transactions::TransactionId;
 use larder_keyspace::{HashSeed, Scope};
-use larder_protocol::{Args, ReplyBuffer, slot_of};
+use larder_protocol::{Args, ReplyBuffer};
 use larder_replication::partition::{Partition, Replies};
 use parking_lot::Mutex;
 use split::Split;
@@ -53,6 +55,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
+
+pub(super) use migration::Migrator;
 
 /// How long a transaction is tried again after it was first held up by anything but a conflict.
 const PATIENCE_NS: u64 = 5_000_000_000;
@@ -94,7 +98,7 @@ enum Setback {
     Conflict(PartitionId),
     /// This partition has no leader, or a lock there is not being released.
     HeldUp(PartitionId),
-    /// It was taken for abandoned, a key has expired under its locks, or keys were merged.
+    /// It was taken for abandoned, a key has expired under its locks, or keys have moved.
     Aborted,
     /// It has to begin again with more locks.
     Restart,
@@ -108,8 +112,9 @@ enum Setback {
 }
 
 /// What the attempts of a transaction have learned.
-#[derive(Default)]
 struct History {
+    /// The key map of the current attempt.
+    map: Arc<KeyMap>,
     conflicts: u32,
     aborts: u32,
     /// Whether partitions are locked one after the other.
@@ -130,6 +135,22 @@ struct History {
 }
 
 impl History {
+    fn new(map: Arc<KeyMap>) -> Self {
+        Self {
+            map,
+            conflicts: 0,
+            aborts: 0,
+            is_ordered: false,
+            is_exclusive: false,
+            prefetches: false,
+            has_read: false,
+            is_full: false,
+            is_offloaded: false,
+            keys: BTreeSet::new(),
+            whole: BTreeSet::new(),
+        }
+    }
+
     /// Whether the next attempt is aborted if a key expires under its locks. With skewed clocks, a key whose short TTL
     /// is always renewed would abort every one, so later attempts go by the clock of each partition.
     fn checks_expiry(&self) -> bool {
@@ -219,19 +240,22 @@ impl Dispatcher {
         self.node.level() >= FeatureLevel::DISTRIBUTED_TRANSACTIONS
     }
 
-    /// The partition of a key while keys are not merged.
-    pub(crate) fn partition_of_key(&self, key: &[u8]) -> PartitionId {
-        PartitionId::of_slot(slot_of(key), self.routes.partitions().len() as u16)
-    }
-
     /// Runs commands atomically, wherever their keys are. The caller may drop this at any time.
     pub(crate) fn transact<'a>(&'a self, request: Request<'a>) -> BoxFuture<'a, Delivery> {
         Box::pin(async move {
-            let (split, mut history) = (Split::of(self, request), History::default());
+            let mut history = History::new(self.routes.key_map());
+            let mut split = Split::of(&history.map, request);
             let (begun_ns, mut give_up_ns, mut is_retried) = (self.now().boot_ns, None, false);
             loop {
+                if history.map.version != self.routes.key_map_version() {
+                    history.map = self.routes.key_map();
+                    split = Split::of(&history.map, request);
+                }
                 if let Some(delivery) = self.deliver_to_one(request, split.as_ref()).await {
                     return delivery;
+                }
+                if request.watches.iter().any(|watch| watch.has_moved(&history.map)) {
+                    return Delivery::Dirty;
                 }
                 let result = match &split {
                     Some(split) => self.run_split(split, request, &mut history).await,
@@ -243,6 +267,11 @@ impl Dispatcher {
                             true => self.count_commit(request, &history, is_retried, begun_ns),
                             false => _ = self.stats.distributed_reads.fetch_add(1, Relaxed),
                         }
+                        let watched = request.watches.iter().flat_map(|watch| &watch.names);
+                        self.sample_distributed(
+                            &request.batch.bytes,
+                            watched.chain(&history.keys).map(|(_, key)| &key[..]),
+                        );
                         return Delivery::Applied(replies);
                     }
                     Err(Setback::Dirty) => return Delivery::Dirty,
@@ -250,7 +279,8 @@ impl Dispatcher {
                     Err(Setback::Failed(failure)) => return Delivery::Failed(failure),
                     Err(setback) => setback,
                 };
-                history.aborts += u32::from(setback == Setback::Aborted);
+                let is_same_map = history.map.version == self.routes.key_map_version();
+                history.aborts += u32::from(setback == Setback::Aborted && is_same_map);
                 is_retried |= setback != Setback::Restart;
                 if matches!(setback, Setback::HeldUp(_) | Setback::Aborted) {
                     let now_ns = self.now().boot_ns;
@@ -297,7 +327,7 @@ impl Dispatcher {
             None => history
                 .keys
                 .iter()
-                .filter(|(_, key)| self.partition_of_key(key) == id)
+                .filter(|(_, key)| history.map.partition_of(key) == id)
                 .map(|(_, key)| key.clone())
                 .collect(),
         };
@@ -368,8 +398,8 @@ impl Dispatcher {
                 Delivery::Failed(failure) => failure,
                 Delivery::Dirty => Failure::Uncertain,
             };
-            let (mut error, partitions) = (ReplyBuffer::default(), self.routes.partitions().len() as u16);
-            self.rejection(failure, routed.partition.id().first_slot(partitions))
+            let mut error = ReplyBuffer::default();
+            self.rejection(failure, self.routes.key_map().first_slot(routed.partition.id()))
                 .write(Args::new(&[], &[]), &mut error);
             all.push(error.take());
         }

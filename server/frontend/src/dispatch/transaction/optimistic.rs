@@ -74,7 +74,7 @@ impl Dispatcher {
     /// Reads the keys of one of several partitions. A leader is preferred, since a follower applies writes later.
     fn read_locally(&self, history: &History) -> Option<(PartitionId, ReadSet)> {
         let (database, _) = history.keys.first().filter(|(first, _)| history.keys.iter().all(|(it, _)| it == first))?;
-        let located = || history.keys.iter().map(|(_, key)| (self.partition_of_key(key), key));
+        let located = || history.keys.iter().map(|(_, key)| (history.map.partition_of(key), key));
         let now = self.now();
         let replicas = located().filter(|(id, _)| self.is_responsive(*id, now.boot_ns)).filter_map(|(id, _)| {
             match self.partition(id).role() {

@@ -38,13 +38,12 @@ type Schedule = BTreeMap<(TransactionId, Record), u64>;
 impl Dispatcher {
     /// Resolves abandoned transactions in the partitions that this node leads, until the node shuts down.
     pub async fn recover_transactions(this: Weak<Self>) {
-        let Some((env, partitions)) = this.upgrade().map(|this| (this.env, this.routes.partitions().len())) else {
-            return;
-        };
-        let mut schedules = vec![Schedule::new(); partitions];
+        let Some(env) = this.upgrade().map(|this| this.env) else { return };
+        let mut schedules = Vec::new();
         loop {
             env.next_timer_tick(CHECK_PERIOD).await;
             let Some(this) = this.upgrade() else { return };
+            schedules.resize(this.routes.partitions().len(), Schedule::new());
             for (index, schedule) in schedules.iter_mut().enumerate() {
                 let partition = PartitionId(index as u16);
                 this.check_records(partition, schedule);

@@ -107,13 +107,14 @@ impl Dispatcher {
         let intent = Intent { commit_partition: PartitionId(0), waits, mode: LockMode::Exclusive, writes: false };
         let (mut attempt, is_merged) = (Attempt::begin(self, intent), self.routes.is_merged());
         let (partitions, me, id) = (self.routes.partitions(), self.routes.topology().me, attempt.id);
-        let handles: Vec<Handle> = (partitions.iter().take(if is_merged { 1 } else { partitions.len() }))
-            .map(|partition| {
-                let role = partition.role();
-                let elsewhere = self.leader_elsewhere(partition, role).filter(|_| !partition.leads());
-                Handle { partition: partition.id(), node: elsewhere.unwrap_or(me), id }
-            })
-            .collect();
+        let handles: Vec<Handle> =
+            (partitions.iter().take(if is_merged { 1 } else { self.routes.key_map().partition_count().into() }))
+                .map(|partition| {
+                    let role = partition.role();
+                    let elsewhere = self.leader_elsewhere(partition, role).filter(|_| !partition.leads());
+                    Handle { partition: partition.id(), node: elsewhere.unwrap_or(me), id }
+                })
+                .collect();
         let opened = async {
             if is_merged {
                 return self.ask_exports(&handles, SnapshotStep::OpenMerged).await;
@@ -123,6 +124,9 @@ impl Dispatcher {
             self.until_free(&all, None).await.map_err(Setback::Failed)?;
             self.ask_exports(&handles, SnapshotStep::Probe).await?;
             attempt.lock_partitions(&all, None).await?;
+            if usize::from(self.current_key_map().await.map_err(Setback::Failed)?.partition_count()) > all.len() {
+                return Err(Setback::Conflict(PartitionId(0)));
+            }
             self.ask_exports(&handles, SnapshotStep::OpenLocked).await?;
             // The commit proves that no lock was released in between.
             attempt.commit(BTreeMap::new(), &[], ClientId::NONE).await.map(drop)

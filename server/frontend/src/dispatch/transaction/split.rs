@@ -8,6 +8,7 @@ use super::decompose::{self, KeyList};
 use super::validated_read::Read;
 use super::{History, Request, Setback, reply_at};
 use crate::dispatch::merge::{PartitionReply, merge};
+use crate::dispatch::pieces::pieces;
 use crate::dispatch::route::Failure;
 use crate::dispatch::{Dispatcher, key_positions};
 use bytes::{Bytes, BytesMut};
@@ -22,6 +23,7 @@ use larder_engine::internal::transaction::{Intent, claims};
 use larder_engine::pubsub::transactional::is_message;
 use larder_engine::{CommandSpec, Fanout, Handler};
 use larder_keyspace::Scope;
+use larder_keyspace::key_map::KeyMap;
 use larder_keyspace::transactions::LockMode;
 use larder_protocol::{Args, Flags, KeySpec, ProtocolVersion, ReplyBuffer, scan};
 use larder_replication::partition::Replies;
@@ -104,21 +106,21 @@ impl Part {
 
 impl Split {
     /// Divides the commands by partition. `None` if one of them needs values of several, or has unknown keys.
-    pub fn of(dispatcher: &Dispatcher, request: Request<'_>) -> Option<Self> {
+    pub fn of(map: &KeyMap, request: Request<'_>) -> Option<Self> {
         let (mut split, batch) = (Self::default(), &request.batch.bytes);
         let mut reader = BatchReader::new(batch);
         while let Some(command) = reader.next_command().ok()? {
-            let source = split.add(dispatcher, batch, &command)?;
+            let source = split.add(map, batch, &command)?;
             split.sources.push((source, command.options.version));
         }
         for (database, key) in request.watches.iter().flat_map(|watch| &watch.names) {
-            let part = split.parts.entry(dispatcher.partition_of_key(key)).or_default();
+            let part = split.parts.entry(map.partition_of(key)).or_default();
             part.watched.entry(*database).or_default().push(key.clone());
         }
         (!split.parts.is_empty()).then_some(split)
     }
 
-    fn add(&mut self, dispatcher: &Dispatcher, batch: &Bytes, command: &BatchCommand<'_>) -> Option<Source> {
+    fn add(&mut self, map: &KeyMap, batch: &Bytes, command: &BatchCommand<'_>) -> Option<Source> {
         let BatchCommand { spec, options, args, .. } = *command;
         if is_message(spec) {
             return Some(Source::Message(self.messages.push(spec, options, args)));
@@ -128,7 +130,7 @@ impl Split {
         }
         let mut partitions = Vec::new();
         for key in key_positions(spec.keys, args).filter_map(|at| args.get(at)) {
-            let partition = dispatcher.partition_of_key(key);
+            let partition = map.partition_of(key);
             self.parts.entry(partition).or_default().keys.push(batch.slice_ref(key));
             partitions.push(partition);
         }
@@ -138,7 +140,7 @@ impl Split {
         Some(match spec.handler {
             _ if partitions.iter().all(|other| *other == first) => Source::One(push(first, args)),
             Handler::ReadFanout(_, fanout) | Handler::WriteFanout(_, fanout) => {
-                let pieces = dispatcher.pieces(spec, args).ok()?.into_iter();
+                let pieces = pieces(map, spec, args).ok()?.into_iter();
                 Source::Pieces(
                     fanout,
                     pieces.map(|piece| (push(piece.partition, piece.command.get(0)), piece.keys)).collect(),

@@ -26,7 +26,7 @@ impl Dispatcher {
         let mut chosen: Vec<Name> = Vec::new();
         let mut offer = |name: Name| match &chosen[..] {
             [] => chosen.push(name),
-            [(_, first)] if self.partition_of_key(first) != self.partition_of_key(&name.1) => chosen.push(name),
+            [(_, first)] if history.map.partition_of(first) != history.map.partition_of(&name.1) => chosen.push(name),
             _ => {}
         };
         let (batch, mut name) = (&request.batch.bytes, "exec");

@@ -22,7 +22,7 @@ impl Dispatcher {
     /// ones, which counts as a change. The watches stay, for the next attempt.
     pub(super) async fn check_watches(&self, watches: &[Watch], id: TransactionId) -> Result<(), Setback> {
         let checks = watches.iter().map(|watch| async move {
-            let here = match &watch.place {
+            let here = match &watch.location {
                 WatchLocation::Local(watched) => Some(watched),
                 WatchLocation::Remote(node, along) => {
                     let question = ForwardKind::CheckWatch { session: watch.session, id };

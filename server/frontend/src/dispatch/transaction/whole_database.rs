@@ -123,10 +123,13 @@ impl Workspace {
         let Some(cursor) = ScanCursor::parse(&call.args[1]).filter(|_| !if_empty.starts_with(b"-")) else {
             return if_empty;
         };
-        let (partitions, count) = (self.setup.partition_count, scan_count(call.args));
-        let (mut partition, mut from) = (cursor.partition(partitions), cursor.position);
-        if (partition, from) == (PartitionId(0), 0) {
-            self.run.scan = None;
+        let (map, count) = (std::sync::Arc::clone(&self.setup.map), scan_count(call.args));
+        let (initial, partitions) = (map.layout.slots.initial, map.partition_count());
+        let is_safe = self.run.has_begun_scan || self.setup.is_node_wide || !cursor.may_have_missed(&map);
+        let cursor = if is_safe { cursor } else { cursor.rewound() }.under(&map);
+        let (mut partition, mut from) = (cursor.partition(initial), cursor.position);
+        if cursor.is_at_start() {
+            (self.run.scan, self.run.has_begun_scan) = (None, true);
         }
         let (mut position, mut keys, mut found) = (from, ReplyBuffer::default(), 0);
         while partition.0 < partitions && (found < count || position != from || !cursor.may_stop_between_partitions()) {
@@ -148,7 +151,7 @@ impl Workspace {
             }
             (partition.0, from, position) = (partition.0 + 1, 0, 0);
         }
-        let next = if partition.0 < partitions { cursor.at(partition.first_slot(partitions), position) } else { 0 };
+        let next = if partition.0 < partitions { cursor.at(partition, initial, position) } else { 0 };
         let mut out = ReplyBuffer::default();
         out.array_header(2);
         out.bulk(next.to_string().as_bytes());

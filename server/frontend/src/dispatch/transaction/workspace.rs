@@ -28,9 +28,10 @@ use larder_engine::scripting::runner::NON_LOCAL;
 use larder_engine::scripting::scripts::Scripts;
 use larder_engine::spec::key_positions::can_find_keys;
 use larder_engine::{CommandSpec, Context};
+use larder_keyspace::key_map::KeyMap;
 use larder_keyspace::transactions::Conditions;
 use larder_keyspace::{HashSeed, Keyspace, reclaim};
-use larder_protocol::{Args, ReplyBuffer, scan, slot_of};
+use larder_protocol::{Args, ReplyBuffer, scan};
 use larder_replication::partition::Replies;
 use larder_telemetry::Stats;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
@@ -59,7 +60,7 @@ pub(super) struct Setup {
     pub read_clock: fn() -> Tick,
     pub hash_seed: HashSeed,
     pub seed: u64,
-    pub partition_count: u16,
+    pub map: Arc<KeyMap>,
     /// The partitions that the commands may use.
     pub partitions: Vec<PartitionId>,
     /// Whether the commands came on the cluster port.
@@ -142,6 +143,8 @@ pub(super) struct Run {
     /// Whether all other databases were flushed.
     pub is_flushed: bool,
     pub scan: Option<ScanPage>,
+    /// Whether a scan has begun in this run, during which no key migrates.
+    pub has_begun_scan: bool,
     pub programs: BTreeMap<PartitionId, BytesMut>,
     /// Counts the calls, including those into which others are decomposed.
     pub calls: u64,
@@ -299,7 +302,7 @@ impl Workspace {
         let tick = *self.tick.get_or_insert(tick);
         (self.run, self.runs) = (Run { is_offloaded, ..Run::default() }, self.runs + 1);
         // SCAN needs a region for each partition.
-        let regions = if self.setup.is_exclusive { self.setup.partition_count } else { 1 };
+        let regions = if self.setup.is_exclusive { self.setup.map.layout.slots.initial } else { 1 };
         let mut scratch = self.setup.scratch_pool.take(self.setup.hash_seed, regions);
         if !self.setup.prefetches || self.prefetch(&mut Context::new(&mut scratch, clock::ms_of(tick))) {
             self.run_commands(&mut scratch, tick);
@@ -364,7 +367,7 @@ impl Workspace {
     }
 
     pub fn partition_of(&self, key: &[u8]) -> PartitionId {
-        PartitionId::of_slot(slot_of(key), self.setup.partition_count)
+        self.setup.map.partition_of(key)
     }
 
     /// The database in which the keys of this one were before the transaction; `None` if it was flushed.

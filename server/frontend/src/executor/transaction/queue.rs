@@ -15,7 +15,8 @@ use larder_engine::pubsub::transactional;
 use larder_engine::spec::Prepares;
 use larder_engine::spec::lookup::CommandEntry;
 use larder_engine::{CommandSpec, Family};
-use larder_protocol::{Args, Flags, Slot, slot_of};
+use larder_keyspace::key_map::Place;
+use larder_protocol::{Args, Flags, slot_of};
 use larder_replication::partition::PartitionState;
 
 /// A queued command.
@@ -47,7 +48,7 @@ pub(in crate::executor) struct Transaction {
     /// Whether a command was refused: then EXEC will be refused, too.
     pub aborted: bool,
     /// The slot of all its keys, once a command with keys was queued.
-    pub slot: Option<Slot>,
+    pub place: Option<Place>,
     /// Whether one of its commands may need memory.
     pub denyoom: bool,
     pub writes: bool,
@@ -98,7 +99,7 @@ impl Transaction {
         let left_out = self.entries.iter_mut().rev().filter(|queued| !queued.shared && queued.entry.is_everywhere());
         for queued in left_out.take_while(|queued| Self::takes_whole_database(queued.entry, level)) {
             queued.shared = true;
-            self.slot.get_or_insert(0);
+            self.place.get_or_insert(Place::FIRST);
             self.data += 1;
             self.writes |= queued.entry.is_write();
         }
@@ -112,8 +113,8 @@ impl Transaction {
         self.flushes |= is_flushall(entry.spec);
         self.uses_pubsub |= entry.spec.family == Family::PubSub;
         let shared = candidate.keys != Keys::None;
-        if let Keys::OnePartition(slot) = candidate.keys {
-            self.slot = Some(slot);
+        if let Keys::OnePartition(place) = candidate.keys {
+            self.place = Some(place);
             self.data += 1;
             self.writes |= entry.is_write();
             self.denyoom |= entry.has(Flags::DENYOOM);

@@ -10,7 +10,8 @@ mod tests;
 
 use super::lock_check::LockRecord;
 use super::memory::quota::DatabaseQuota;
-use crate::partition::{ANY_TERM, MemoryBudget, Partition, Quota, Role, SubBatch, SubBatchOutcome};
+use crate::partition::PartitionTable;
+use crate::partition::{ANY_TERM, MemoryBudget, Quota, Role, SubBatch, SubBatchOutcome};
 use crate::persistence_hooks::solo_log::each_database;
 use bytes::BytesMut;
 use eviction::{EvictionProgress, Shortage};
@@ -44,7 +45,7 @@ const REFUSED_REST_NS: u64 = 10_000_000;
 
 /// Removes expired items and evicts others from a node's partitions.
 pub struct Maintenance {
-    partitions: Arc<[Arc<Partition>]>,
+    partitions: Arc<PartitionTable>,
     /// The REAP or EVICT entry in flight of each partition.
     in_flight: Vec<InFlight>,
     /// Boot time until which nothing is proposed to a partition because it has refused; 0 if it has not.
@@ -76,20 +77,20 @@ pub enum Admission {
 
 impl Maintenance {
     /// Maintenance of these partitions, initially without a limit. Removals are counted in `stats`.
-    pub fn new(partitions: Arc<[Arc<Partition>]>, budget: Arc<MemoryBudget>, stats: Arc<Stats>) -> Arc<Self> {
+    pub fn new(partitions: Arc<PartitionTable>, budget: Arc<MemoryBudget>, stats: Arc<Stats>) -> Arc<Self> {
         Self::within(Env::default(), partitions, budget, stats)
     }
 
     /// [`Maintenance::new`] with the given env.
     pub fn within(
         env: Env,
-        partitions: Arc<[Arc<Partition>]>,
+        partitions: Arc<PartitionTable>,
         budget: Arc<MemoryBudget>,
         stats: Arc<Stats>,
     ) -> Arc<Self> {
         Arc::new_cyclic(|this| Self {
-            in_flight: partitions.iter().map(|_| InFlight::default()).collect(),
-            rest_until_ns: partitions.iter().map(|_| AtomicU64::new(0)).collect(),
+            in_flight: partitions.allocated().iter().map(|_| InFlight::default()).collect(),
+            rest_until_ns: partitions.allocated().iter().map(|_| AtomicU64::new(0)).collect(),
             partitions,
             policy: RwLock::default(),
             applied_policies: Mutex::default(),
@@ -120,11 +121,11 @@ impl Maintenance {
 
     /// Sets the per-database quotas and policies. Call [`Maintenance::configure`] afterwards.
     pub fn set_quotas(&self, quotas: &[Quota]) {
-        if !self.budget.database_quotas.set(quotas, self.partitions.len()) {
+        if !self.budget.database_quotas.set(quotas, self.partitions.allocated().len()) {
             return;
         }
         let all = self.budget.database_quotas.all();
-        for partition in self.partitions.iter() {
+        for partition in self.partitions.allocated() {
             let all = Some(Arc::clone(&all)).filter(|all| !all.is_empty());
             partition.run_or_defer(move |state| state.database_quotas = all);
         }
@@ -160,7 +161,7 @@ impl Maintenance {
         let mut applied_policies = self.applied_policies.lock();
         if *applied_policies != wanted {
             applied_policies.clone_from(&wanted);
-            for partition in self.partitions.iter() {
+            for partition in self.partitions.allocated() {
                 let policies = wanted.0.clone();
                 partition.run_or_defer(move |state| {
                     state.keyspace.set_policies(&policies);

@@ -1,6 +1,8 @@
 //! Databases with limits and policies of their own, on a node without other replicas.
 
 use super::*;
+use crate::partition::Partition;
+use crate::partition::PartitionTable;
 use larder_base::ids::PartitionId;
 use larder_keyspace::{Deadline, HashSeed};
 use std::collections::BTreeMap;
@@ -24,8 +26,11 @@ impl Node {
     fn new(limit_bytes: usize, quotas: &[Quota]) -> Self {
         let partition = |id| Arc::new(Partition::new(PartitionId(id as u16), HashSeed([1; 16]), Role::Solo));
         let partitions: Arc<[Arc<Partition>]> = (0..PARTITIONS).map(partition).collect();
-        let maintenance =
-            Maintenance::new(Arc::clone(&partitions), MemoryBudget::new(&partitions), Arc::new(Stats::new(0)));
+        let maintenance = Maintenance::new(
+            PartitionTable::fixed(&partitions),
+            MemoryBudget::new(&PartitionTable::fixed(&partitions)),
+            Arc::new(Stats::new(0)),
+        );
         let node = Self { maintenance, partitions, uses: BTreeMap::new(), tick: 0 };
         node.configure(limit_bytes, quotas);
         node

@@ -18,6 +18,7 @@ use super::ceiling::{Ceiling, next_step};
 use super::demand::{Demand, Demands};
 use super::quota::DatabaseQuotas;
 use crate::partition::Partition;
+use crate::partition::PartitionTable;
 use crate::partition::guarded::ReportedMemory;
 use crate::partition::min_replicas::MinReplicas;
 use parking_lot::Mutex;
@@ -49,7 +50,7 @@ const WINDOW_NS: u64 = 25_000_000;
 /// A node's memory budget: its limit, and everything that counts against it.
 #[derive(Default)]
 pub struct MemoryBudget {
-    pub(super) partitions: Vec<Arc<Partition>>,
+    pub(super) partitions: Arc<PartitionTable>,
     limit_bytes: AtomicUsize,
     ceiling: Ceiling,
     /// Per-database quotas.
@@ -105,8 +106,8 @@ impl Recent {
 
 impl MemoryBudget {
     /// The memory budget of a node with these partitions, initially unlimited.
-    pub fn new(partitions: &[Arc<Partition>]) -> Arc<Self> {
-        Arc::new(Self { partitions: partitions.to_vec(), ..Self::default() })
+    pub fn new(partitions: &Arc<PartitionTable>) -> Arc<Self> {
+        Arc::new(Self { partitions: Arc::clone(partitions), ..Self::default() })
     }
 
     /// Refuses writes while `is_log_full` is set and [no other node](Self::set_logs_alone) could log them.
@@ -328,7 +329,7 @@ impl MemoryBudget {
             0 => 0,
             _ => (self.used_bytes() + wanted(demand)).saturating_sub(self.allowed_bytes()),
         };
-        for partition in &self.partitions {
+        for partition in self.partitions.iter() {
             partition.each_replica(now_ns, |replica| {
                 short = short.max(wanted(demand.max(theirs(replica))).saturating_sub(replica.free as usize));
             });
@@ -355,7 +356,7 @@ impl MemoryBudget {
     /// Whether entries wait for memory, here or at another replica of a partition that this node leads.
     pub(in crate::partition) fn is_waited_for(&self, now_ns: u64) -> bool {
         let mut waits = self.demand_bytes() > 0;
-        for partition in &self.partitions {
+        for partition in self.partitions.iter() {
             partition.each_replica(now_ns, |replica| waits |= replica.demand > 0);
         }
         waits
@@ -424,7 +425,7 @@ mod tests {
     #[test]
     fn entries_in_flight_count_against_the_smallest_budget() {
         let partition = Arc::new(Partition::new(PartitionId(0), HashSeed([1; 16]), Role::Leader));
-        let budget = MemoryBudget::new(&[Arc::clone(&partition)]);
+        let budget = MemoryBudget::new(&PartitionTable::fixed(&[Arc::clone(&partition)]));
         assert!(budget.take(&partition, usize::MAX / 4, 0), "no limit");
         budget.give_back(usize::MAX / 4);
         budget.set_limit_bytes(budget.used_bytes() + 1000);
@@ -447,7 +448,7 @@ mod tests {
 
     #[test]
     fn a_lowered_limit_holds_once_the_surplus_has_left() {
-        let budget = MemoryBudget::new(&[]);
+        let budget = MemoryBudget::new(&PartitionTable::fixed(&[]));
         let limit = 256 << 20;
         budget.set_overhead_bytes(2 * limit);
         budget.set_evicts(true);
@@ -481,7 +482,7 @@ mod tests {
     fn a_waiting_entry_needs_memory_on_all_replicas() {
         const KIB: usize = 1024;
         let partition = Arc::new(Partition::new(PartitionId(0), HashSeed([1; 16]), Role::Leader));
-        let budget = MemoryBudget::new(&[Arc::clone(&partition)]);
+        let budget = MemoryBudget::new(&PartitionTable::fixed(&[Arc::clone(&partition)]));
         budget.set_overhead_bytes(100 * KIB * KIB);
         budget.set_limit_bytes(budget.used_bytes() + 10 * KIB * KIB);
         let reserve = budget.reserve_bytes();
@@ -504,7 +505,7 @@ mod tests {
 
     #[test]
     fn client_buffers_evict_a_fraction_at_most() {
-        let budget = MemoryBudget::new(&[]);
+        let budget = MemoryBudget::new(&PartitionTable::fixed(&[]));
         let limit = 64 << 20;
         budget.set_limit_bytes(limit);
         budget.clients().store(2 * limit, Ordering::Relaxed);
@@ -521,7 +522,7 @@ mod tests {
 
     #[test]
     fn what_the_allocator_holds_counts_until_it_is_given_back() {
-        let budget = MemoryBudget::new(&[]);
+        let budget = MemoryBudget::new(&PartitionTable::fixed(&[]));
         let limit = 256 << 20;
         budget.set_limit_bytes(limit);
         budget.record_resident_bytes(2 * limit);

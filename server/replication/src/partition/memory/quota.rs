@@ -32,6 +32,8 @@ pub(crate) struct DatabaseQuota {
     ceiling: Ceiling,
     /// By partition, as of the last release of its lock.
     used_bytes: Box<[AtomicUsize]>,
+    /// The partitions from this number on have never used anything.
+    unused_from: AtomicUsize,
     /// Boot time since which more than the limit has been in use; 0 if it is not.
     above_since_ns: AtomicU64,
 }
@@ -42,11 +44,11 @@ impl DatabaseQuota {
         // Usage is not known yet. The next maintenance pass lowers the ceiling to just above it.
         ceiling.set(usize::MAX);
         let used_bytes = (0..partitions).map(|_| AtomicUsize::new(0)).collect();
-        Self { quota, ceiling, used_bytes, above_since_ns: AtomicU64::new(0) }
+        Self { quota, ceiling, used_bytes, unused_from: AtomicUsize::new(0), above_since_ns: AtomicU64::new(0) }
     }
 
     pub fn used_bytes(&self) -> usize {
-        self.used_bytes.iter().map(|bytes| bytes.load(Relaxed)).sum()
+        self.used_bytes[..self.unused_from.load(Relaxed)].iter().map(|bytes| bytes.load(Relaxed)).sum()
     }
 
     /// Bytes used in one partition.
@@ -146,6 +148,9 @@ pub(crate) fn publish(all: &[DatabaseQuota], partition: PartitionId, keyspace: &
     for one in all {
         if let Some(bytes) = one.used_bytes.get(partition.index()) {
             bytes.store(keyspace.bytes_of(one.quota.database), Relaxed);
+            if partition.index() >= one.unused_from.load(Relaxed) && keyspace.len_of(one.quota.database) > 0 {
+                one.unused_from.fetch_max(partition.index() + 1, Relaxed);
+            }
         }
     }
 }

@@ -351,6 +351,9 @@ impl Partition {
                 return WaitStart::Refused(Refusal::Unreachable);
             }
             Role::Solo | Role::Leader if wanted.is_locked(state) => return WaitStart::Refused(Refusal::Locked),
+            Role::Solo | Role::Leader if claims::is_misrouted(state.keyspace.ownership(), &wanted.batch) => {
+                return WaitStart::Refused(Refusal::Misrouted);
+            }
             Role::Solo | Role::Leader => {}
         }
         let now = now.max(state.clock);
@@ -455,6 +458,7 @@ impl PartitionState {
 
     #[inline(never)]
     fn serve_waiters(&mut self) {
+        self.waiters.dismiss_misrouted(&mut self.keyspace);
         self.waiters.unpark(self.keyspace.transactions().releases(), self.role == Role::Solo);
         match self.role {
             _ if self.offload_in_progress => {}

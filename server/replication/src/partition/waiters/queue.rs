@@ -6,6 +6,7 @@ use larder_base::env::Env;
 use larder_base::ids::NodeNo;
 use larder_base::planted::{Bug, planted};
 use larder_engine::internal::request_id::RequestId;
+use larder_engine::internal::transaction::claims;
 use larder_engine::spec::blocking;
 use larder_engine::spec::blocking::AttemptsFn;
 use larder_keyspace::Keyspace;
@@ -69,6 +70,8 @@ pub struct Waiters {
     /// Commands whose attempts wait for a lock, and the number of locks that were released before.
     parked: BTreeSet<u64>,
     releases: u64,
+    /// The version of the key map by which all commands belong here.
+    map_version: u64,
     /// Keys for which a coordinator was woken, and the boot time from which its turn passes on if it is unused.
     offered: Vec<Awaited>,
     offered_until_ns: u64,
@@ -306,6 +309,19 @@ impl Waiters {
         }
         if self.is_empty() {
             self.wake();
+        }
+    }
+
+    /// Refuses the commands whose keys have migrated, each once it has no attempt in progress.
+    pub fn dismiss_misrouted(&mut self, keyspace: &mut Keyspace) {
+        let Some(own) = keyspace.ownership().filter(|own| own.map.version != self.map_version) else { return };
+        let misrouted = self.waiting.iter().filter(|(_, waiter)| claims::is_misrouted(Some(own), &waiter.wanted.batch));
+        let misrouted: Vec<(u64, bool)> = misrouted.map(|(id, waiter)| (*id, waiter.under_way)).collect();
+        if misrouted.is_empty() {
+            self.map_version = own.map.version;
+        }
+        for (id, _) in misrouted.into_iter().filter(|(_, under_way)| !under_way) {
+            self.answer(id, SubBatchOutcome::Refused(Refusal::Misrouted), keyspace);
         }
     }
 

@@ -1,0 +1,93 @@
+//! Clients of a run with migrations: an operator who keeps changing the affinity rules, and one that lists all keys.
+
+use super::cluster::Cluster;
+use super::extras::{Words, ask_words};
+use super::network::{below, chance};
+use super::runtime::{Handle, Sim, ms, sleep};
+use crate::process::Value;
+use larder_base::layout::Pattern;
+use larder_cluster::placement::layout::next_plan;
+use larder_metadata::{Affinity, MetadataCommand, Rule};
+use openraft::AsyncRuntime;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+const REPLY_TIMEOUT_MS: u64 = 20_000;
+const LISTED: &str = "KEYS and SCAN miss no key that migrates";
+
+/// Starts the clients, and lets the first migration begin.
+pub(super) async fn start(cluster: &Arc<Cluster>) -> [Handle<()>; 2] {
+    let clients = [Sim::spawn(change_rules(Arc::clone(cluster))), Sim::spawn(list_keys(Arc::clone(cluster)))];
+    sleep(ms(1000 + below(2000))).await;
+    clients
+}
+
+/// Each rule takes the keys that begin with one character.
+async fn change_rules(cluster: Arc<Cluster>) {
+    // Learning needs seconds in which the operator leaves the keys alone.
+    let permille = [0, 400, 400, 900][below(4) as usize];
+    while !cluster.load_is_over() {
+        let state = cluster.metadata.latest_state();
+        let learned = state.affinity.rules.iter().filter(|(_, rule)| rule.evidence.is_some());
+        cluster.network.counters.rule_learned.add(learned.count() as u64);
+        let (mut affinity, groups) =
+            (Affinity { version: state.affinity.version + 1, ..Affinity::default() }, 1 + below(2));
+        for first in (b'0'..=b'z').filter(|_| chance(permille)) {
+            affinity.insert(Pattern::prefix(&[first]), Rule { group: below(groups).to_string(), evidence: None });
+        }
+        let _ = cluster.metadata.propose(None, MetadataCommand::SetAffinity(affinity)).await;
+        // The planner would wait for a second without changes, and so miss most faults.
+        let state = cluster.metadata.latest_state();
+        if let Some(plan) = next_plan(&state, false)
+            .filter(|plan| permille > 0 && plan.layout.partitions().all(|id| state.partition(id).is_some()))
+        {
+            let _ = cluster.metadata.propose(None, MetadataCommand::PlanLayout(plan)).await;
+        }
+        let is_planned = cluster.metadata.latest_state().plan.as_ref().is_some_and(|plan| !plan.groups.is_empty());
+        sleep(ms(below(1000) + if is_planned && chance(800) { 0 } else { 1500 })).await;
+    }
+}
+
+/// Sends a command on a new connection. `None` unless it has succeeded.
+async fn ask(cluster: &Cluster, words: &[&str]) -> Option<Value> {
+    sleep(ms(1 + below(10))).await;
+    let command: Words = words.iter().map(|word| (*word).to_owned()).collect();
+    let reply = ask_words(cluster, &mut cluster.connect()?, &[command], REPLY_TIMEOUT_MS).await.0?.pop();
+    reply.filter(|reply| !matches!(reply, Value::Error(_)))
+}
+
+async fn scan(cluster: &Cluster) -> Option<Vec<String>> {
+    let (mut cursor, mut found) = ("0".to_owned(), BTreeSet::new());
+    while !cluster.load_is_over() {
+        let Some(reply) = ask(cluster, &["SCAN", &cursor, "MATCH", "?-listed", "COUNT", "3"]).await else { continue };
+        let [next, keys] = reply.elements() else { return Some(Vec::new()) };
+        found.extend(keys.elements().iter().map(Value::text));
+        cursor = next.text();
+        if cursor == "0" {
+            return Some(found.into_iter().collect());
+        }
+    }
+    None
+}
+
+async fn list_keys(cluster: Arc<Cluster>) {
+    let stored: Vec<String> = ('a'..='z').map(|first| format!("{first}-listed")).collect();
+    let mset: Vec<&str> = ["MSET"].into_iter().chain(stored.iter().flat_map(|key| [key, ""])).collect();
+    while !cluster.load_is_over() && ask(&cluster, &mset).await.is_none() {}
+    while !cluster.load_is_over() {
+        let found = match chance(500) {
+            true => scan(&cluster).await,
+            false => {
+                ask(&cluster, &["KEYS", "?-listed"]).await.map(|keys| keys.elements().iter().map(Value::text).collect())
+            }
+        };
+        let has_lost = cluster.metadata.latest_state().partitions.iter().any(|record| record.losses > 0);
+        if let Some(mut found) = found.filter(|_| !has_lost) {
+            found.sort();
+            cluster.network.counters.keys_listed.add(1);
+            if found != stored {
+                cluster.network.judge.report(LISTED, format!("found {found:?}"));
+            }
+        }
+    }
+}

@@ -1,0 +1,105 @@
+//! Plans the layout: how many partitions the nodes need, and which of them hold the affinity groups.
+
+use larder_base::ids::PartitionId;
+use larder_base::layout::{ADDED_PARTITIONS_MAX, Layout, SlotMap};
+use larder_base::topology::NodeState;
+use larder_metadata::{LayoutPlan, MetadataState};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Five nodes have at least this many slot ranges. With fewer, a node could not lead its share within a quarter.
+const RANGES_OF_FIVE_NODES: usize = 12;
+/// The most partitions for affinity groups. Further groups share them.
+const GROUP_PARTITIONS_MAX: usize = 16;
+
+/// The weights of the nodes that are to stay. One that is away counts, so that an outage changes no layout.
+fn weights(state: &MetadataState) -> Vec<u64> {
+    state.nodes.values().filter(|node| node.state == NodeState::Up).map(|node| node.weight.max(1)).collect()
+}
+
+/// Whether there are more nodes than one partition can use.
+pub fn has_outgrown_one_partition(state: &MetadataState) -> bool {
+    weights(state).len() > state.replicas()
+}
+
+/// The plan that should follow the current one, if that is outdated. A cluster that `is_to_merge` its keys needs the
+/// initial layout.
+pub fn next_plan(state: &MetadataState, is_to_merge: bool) -> Option<LayoutPlan> {
+    let (layout, groups) = (Layout::initial(state.initial_partitions()), BTreeMap::new());
+    let initial = LayoutPlan { version: 0, is_reached: false, layout, groups };
+    let current = state.plan.as_ref().unwrap_or(&initial);
+    let mut next = if is_to_merge { &initial } else { current }.clone();
+    if !is_to_merge {
+        let (first, used) = (state.initial_partitions(), BTreeSet::from_iter(current.layout.partitions()));
+        let mut free = (first..first + ADDED_PARTITIONS_MAX).map(PartitionId).filter(|id| !used.contains(id));
+        resize(&mut next.layout.slots, ranges_wanted(state), &mut free);
+        assign_groups(&mut next, state, &mut free);
+    }
+    (next.layout != current.layout || next.groups != current.groups).then_some(LayoutPlan {
+        version: current.version + 1,
+        is_reached: false,
+        ..next
+    })
+}
+
+fn ranges_wanted(state: &MetadataState) -> usize {
+    if !has_outgrown_one_partition(state) {
+        return 0;
+    }
+    // Nodes of different sizes need finer ranges, up to twice as many.
+    let weights = weights(state);
+    let lightest = weights.iter().copied().min().unwrap_or(1) as f64;
+    let nodes =
+        (weights.iter().map(|weight| *weight as f64 / lightest).sum::<f64>().round() as usize).min(2 * weights.len());
+    let ranges_max = usize::from(state.initial_partitions() + ADDED_PARTITIONS_MAX) - GROUP_PARTITIONS_MAX;
+    (nodes * RANGES_OF_FIVE_NODES).div_ceil(5).min(ranges_max)
+}
+
+/// Splits the widest ranges until there are enough. Merges the narrowest while there are more than half as many again,
+/// so that a node that comes and goes causes no migration.
+fn resize(slots: &mut SlotMap, wanted: usize, free: &mut impl Iterator<Item = PartitionId>) {
+    for new in free.take(wanted.saturating_sub(slots.partitions().count())) {
+        let widest = slots.ranges().into_iter().max_by_key(|(range, _)| range.len());
+        widest.into_iter().for_each(|(_, partition)| slots.split(partition, new));
+    }
+    while slots.partitions().count() > wanted * 3 / 2 {
+        let ranges = slots.ranges();
+        // The split that divides the narrowest range: the one that is deepest in the halving of its initial range.
+        let depth = |first: u16| {
+            let initial = PartitionId::of_slot(first, slots.initial);
+            let mut range = initial.first_slot(slots.initial)..PartitionId(initial.0 + 1).first_slot(slots.initial);
+            (0..u16::BITS).find(|_| {
+                let middle = range.start.midpoint(range.end);
+                range = if first < middle { range.start..middle } else { middle..range.end };
+                first == middle
+            })
+        };
+        let split_off = ranges.iter().filter(|(_, partition)| partition.0 >= slots.initial);
+        let Some((_, last)) = split_off.max_by_key(|(range, partition)| (depth(range.start), *partition)) else {
+            break;
+        };
+        slots.merge(*last);
+    }
+}
+
+/// Gives each new group a partition of its own while there are fewer of those than nodes, and otherwise the one with
+/// the fewest groups.
+fn assign_groups(plan: &mut LayoutPlan, state: &MetadataState, free: &mut impl Iterator<Item = PartitionId>) {
+    let (rules, partitions_max) = (&state.affinity.rules, weights(state).len().clamp(1, GROUP_PARTITIONS_MAX));
+    plan.groups.retain(|group, _| rules.iter().any(|(_, rule)| rule.group == *group));
+    for (_, rule) in rules {
+        if !plan.groups.contains_key(&rule.group) {
+            let used: BTreeSet<PartitionId> = plan.groups.values().copied().collect();
+            let groups_in = |id: &PartitionId| Reverse(plan.groups.values().filter(|other| *other == id).count());
+            let own = if used.len() < partitions_max { free.next() } else { None };
+            let chosen = own.or_else(|| used.into_iter().max_by_key(groups_in));
+            plan.groups.extend(chosen.map(|partition| (rule.group.clone(), partition)));
+        }
+    }
+    let placed = rules.iter().filter_map(|(pattern, rule)| Some((pattern.clone(), *plan.groups.get(&rule.group)?)));
+    plan.layout.rules = placed.collect();
+}
+
+#[cfg(test)]
+#[path = "layout_tests.rs"]
+mod tests;

@@ -1,0 +1,313 @@
+//! The commands with which keys migrate between partitions (decision 0040). A step is a distributed transaction:
+//!
+//! ```text
+//! source:   PREPARE, LOCKRANGE -> LISTRANGE -> EXPORT ------------------> APPLY: REMOVEMOVED, SETMAP
+//! targets:  PREPARE, LOCKRANGE ---------------------> PREPARE: IMPORT --> APPLY: SETMAP
+//! ```
+//! None of them causes a notification, or counts as a use of a key.
+
+use super::transaction::{MALFORMED, UNLOCKED, id_of};
+use crate::exec::cost::{Cost, Work};
+use crate::exec::events::Event;
+use crate::{CommandError, CommandSpec, Context, Family, Handler};
+use larder_base::byte_reader::ByteReader;
+use larder_base::clock;
+use larder_base::feature_level::FeatureLevel;
+use larder_base::ids::DatabaseNo;
+use larder_base::layout::{Pattern, find_rule};
+use larder_base::planted::{Bug, planted};
+use larder_base::varint::{put_bytes, put_number};
+use larder_keyspace::key_map::{END, Ownership};
+use larder_keyspace::{Extent, Keyspace};
+use larder_protocol::{Args, Arity, Flags, ReplyBuffer, hash_tag};
+
+/// How many items LISTRANGE visits, in all databases together, and RULESIZES in each.
+const LISTED_ITEMS: usize = 1024;
+const SAMPLED_ITEMS: usize = 4096;
+/// The cost of visiting an item.
+const ITEM_COST: Cost = 100;
+
+const WRITE: CommandSpec = CommandSpec {
+    level: FeatureLevel::KEY_MAP,
+    arity: Arity::Exactly(2),
+    flags: Flags::WRITE,
+    family: Family::Generic,
+    since: "internal",
+    event: Event::Silent,
+    ..CommandSpec::BASE
+};
+const READ: CommandSpec = CommandSpec { flags: Flags::READONLY, ..WRITE };
+
+/// LOCKRANGE id last-change ownership. Fails if the partition's last change is not the expected one.
+pub static LOCK_RANGE: CommandSpec = CommandSpec {
+    name: "lockrange",
+    id: 0xFF16,
+    arity: Arity::Exactly(4),
+    summary: "Lock the keys that would enter or leave the partition under another key map.",
+    handler: Handler::Write(lock_range),
+    ..WRITE
+};
+
+/// LISTRANGE id position. Replies with a [`Listing`], or null while an earlier transaction has a key of the range.
+pub static LIST_RANGE: CommandSpec = CommandSpec {
+    name: "listrange",
+    id: 0xFF17,
+    arity: Arity::Exactly(3),
+    summary: "List the first items of the locked range.",
+    handler: Handler::Read(list_range),
+    ..READ
+};
+
+/// EXPORT key. Replies with the argument for IMPORT.
+pub static EXPORT: CommandSpec = CommandSpec {
+    name: "export",
+    id: 0xFF18,
+    summary: "Encode an item with its deadline and its last use.",
+    work: Work::Migration,
+    returns_value: true,
+    handler: Handler::Read(export),
+    ..READ
+};
+
+/// IMPORT key item
+pub static IMPORT: CommandSpec = CommandSpec {
+    name: "import",
+    id: 0xFF19,
+    arity: Arity::Exactly(3),
+    summary: "Store an item that has migrated.",
+    handler: Handler::Write(import),
+    ..WRITE
+};
+
+/// REMOVEMOVED key
+pub static REMOVE_MOVED: CommandSpec = CommandSpec {
+    name: "removemoved",
+    id: 0xFF1A,
+    summary: "Remove an item that has migrated.",
+    handler: Handler::Write(remove_moved),
+    ..WRITE
+};
+
+/// SETMAP ownership
+pub static SET_MAP: CommandSpec = CommandSpec {
+    name: "setmap",
+    id: 0xFF1B,
+    summary: "Replace the key map.",
+    handler: Handler::Write(set_map),
+    ..WRITE
+};
+
+/// REPAIRMAP ownership. Does nothing unless the partition has lost a change in which it took part.
+pub static REPAIR_MAP: CommandSpec = CommandSpec {
+    name: "repairmap",
+    id: 0xFF1C,
+    summary: "Adopt a later key map, and remove the items that it puts elsewhere.",
+    work: Work::Migration,
+    handler: Handler::Write(repair_map),
+    ..WRITE
+};
+
+/// GETMAP version. Replies null unless the partition has a later key map.
+pub static GET_MAP: CommandSpec =
+    CommandSpec { name: "getmap", id: 0xFF1D, summary: "Return the key map.", handler: Handler::Read(get_map), ..READ };
+
+/// RULESIZES pattern [pattern ...], sorted, each behind a byte that is 1 for a prefix. Replies with the keys and bytes
+/// of each, as numbers in one string.
+pub static RULE_SIZES: CommandSpec = CommandSpec {
+    name: "rulesizes",
+    id: 0xFF1E,
+    arity: Arity::AtLeast(2),
+    summary: "Estimate the keys and the memory of affinity rules.",
+    work: Work::Migration,
+    handler: Handler::Read(rule_sizes),
+    ..READ
+};
+
+pub struct ListedItem {
+    pub database: DatabaseNo,
+    pub bytes: usize,
+    pub key: Vec<u8>,
+}
+
+/// Items of a locked range: all before the scan position `end`, and perhaps more.
+pub struct Listing {
+    pub end: u64,
+    pub items: Vec<ListedItem>,
+}
+
+impl Listing {
+    fn encode(&self) -> Vec<u8> {
+        let mut out = self.end.to_le_bytes().to_vec();
+        put_number(&mut out, self.items.len() as u64);
+        for item in &self.items {
+            put_number(&mut out, item.database.0.into());
+            put_number(&mut out, item.bytes as u64);
+            put_bytes(&mut out, &item.key);
+        }
+        out
+    }
+
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        let mut reader = ByteReader::new(bytes);
+        let item = |it: &mut ByteReader<'_>| {
+            let database = DatabaseNo(it.varint()?.try_into().ok()?);
+            Some(ListedItem { database, bytes: it.varint()?.try_into().ok()?, key: it.bytes()?.to_vec() })
+        };
+        Some(Self { end: reader.u64()?, items: reader.list(item)? })
+    }
+}
+
+fn number(word: &[u8]) -> Result<u64, CommandError> {
+    ByteReader::new(word).u64().ok_or(MALFORMED)
+}
+
+fn done(context: &mut Context<'_>, changes: u64, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
+    context.changes = Some(changes);
+    reply.ok();
+    Ok(())
+}
+
+/// Selects each database that has items in turn. `visit` also gets their number.
+fn each_database(keyspace: &mut Keyspace, mut visit: impl FnMut(&mut Keyspace, usize)) {
+    let (selected, all) = (keyspace.database(), keyspace.stats(0));
+    for (database, _) in &all {
+        keyspace.select(*database);
+        visit(keyspace, all.len());
+    }
+    keyspace.select(selected);
+}
+
+fn lock_range(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
+    let (next, locks) = (Ownership::decode(&args[3]).ok_or(MALFORMED)?, context.keyspace.transactions_mut());
+    if locks.ownership().map_or(0, Ownership::last_change) != number(&args[2])? || !locks.lock_range(id_of(args)?, next)
+    {
+        return Err(CommandError::text(UNLOCKED));
+    }
+    done(context, 0, reply)
+}
+
+fn list_range(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
+    let (locks, from) = (context.keyspace.transactions(), number(&args[2])?);
+    if locks.range_holder() != Some(id_of(args)?) {
+        return Err(CommandError::text(UNLOCKED));
+    }
+    if locks.locked_keys().any(|key| locks.is_in_locked_range(key)) && !planted(Bug::MigrationPassesLocks) {
+        reply.null();
+        return Ok(());
+    }
+    let mut listing = Listing { end: END, items: Vec::new() };
+    each_database(context.keyspace, |keyspace, databases| {
+        // Expired items move, too: their new leader removes them, with a notification.
+        let next = keyspace.scan(from, (LISTED_ITEMS / databases).max(16), 0, &mut |key, _| {
+            if keyspace.transactions().is_in_locked_range(key) {
+                let bytes = keyspace.item_bytes(key).unwrap_or(0);
+                listing.items.push(ListedItem { database: keyspace.database(), bytes, key: key.to_vec() });
+            }
+        });
+        listing.end = listing.end.min(if next == 0 { END } else { next });
+    });
+    reply.bulk(&listing.encode());
+    Ok(())
+}
+
+fn export(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
+    let (key, keyspace) = (&args[1], &*context.keyspace);
+    let (item, mut encoded) = keyspace.peek(key, 0).zip(keyspace.export(key)).ok_or(CommandError::text(UNLOCKED))?;
+    encoded.extend_from_slice(&item.last_access.to_le_bytes());
+    encoded.push(keyspace.frequency(key, item.last_access).unwrap_or(0));
+    reply.bulk(&encoded);
+    Ok(())
+}
+
+fn import(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
+    let (key, (exported, &[last_access @ .., frequency])) =
+        (&args[1], args[2].split_last_chunk::<9>().ok_or(MALFORMED)?);
+    context.keyspace.import(key, exported, context.touch.or(Some(clock::tick_of(context.now)))).ok_or(MALFORMED)?;
+    context.keyspace.set_frequency(key, frequency);
+    context.keyspace.set_last_access(key, u64::from_le_bytes(last_access));
+    done(context, 1, reply)
+}
+
+fn remove_moved(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
+    context.keyspace.remove(&args[1]);
+    done(context, 1, reply)
+}
+
+fn set_map(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
+    context.keyspace.set_ownership(Ownership::decode(&args[1]).ok_or(MALFORMED)?);
+    done(context, 0, reply)
+}
+
+/// Whether a partition lacks a change that `later` records for it, and holds no lock that may still bring it.
+pub fn needs_repair(keyspace: &Keyspace, later: &Ownership) -> bool {
+    let (version, last_change) = keyspace.ownership().map_or((0, 0), |own| (own.map.version, own.last_change()));
+    keyspace.extent() == Extent::Own
+        && keyspace.transactions().range_holder().is_none()
+        && version < later.map.version
+        && last_change != later.last_change()
+}
+
+fn repair_map(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
+    let (later, mut removed) = (Ownership::decode(&args[1]).ok_or(MALFORMED)?, 0);
+    if needs_repair(context.keyspace, &later) {
+        // Their owners may have changed or deleted them since.
+        each_database(context.keyspace, |keyspace, _| {
+            let mut position = Some(0);
+            while let Some(from) = position {
+                let mut stale = Vec::new();
+                let next = keyspace.scan(from, LISTED_ITEMS, 0, &mut |key, _| {
+                    stale.extend((!later.owns(key)).then(|| key.to_vec()));
+                });
+                removed += stale.iter().filter(|key| keyspace.remove(key)).count() as u64;
+                position = (next != 0).then_some(next);
+            }
+        });
+        context.keyspace.set_ownership(later);
+    }
+    done(context, removed, reply)
+}
+
+fn get_map(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
+    let known = number(&args[1])?;
+    match context.keyspace.transactions().ownership().filter(|own| own.map.version > known) {
+        Some(own) => reply.bulk(&own.map.encode()),
+        None => reply.null(),
+    }
+    Ok(())
+}
+
+fn rule_sizes(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
+    let rules = args
+        .iter()
+        .skip(1)
+        .zip(0..)
+        .map(|(text, at)| Some((Pattern { is_prefix: *text.first()? != 0, bytes: text[1..].to_vec() }, at)));
+    let rules: Vec<(Pattern, usize)> = rules.collect::<Option<_>>().ok_or(MALFORMED)?;
+    let mut sizes = vec![[0.0; 2]; rules.len()];
+    each_database(context.keyspace, |keyspace, _| {
+        let scale = (keyspace.len() as f64 / SAMPLED_ITEMS as f64).max(1.0);
+        let large_bytes = keyspace.bytes_of(keyspace.database()) as f64 / scale / 16.0;
+        let mut count = |at: usize, key: &[u8], scale: f64| {
+            let Some(bytes) = keyspace.item_bytes(key).map(|bytes| bytes as f64) else { return };
+            // An outlier, such as a queue among its jobs, stands only for itself.
+            sizes[at] = [sizes[at][0] + scale, sizes[at][1] + if bytes > large_bytes { bytes } else { bytes * scale }];
+        };
+        rules.iter().filter(|(pattern, _)| !pattern.is_prefix).for_each(|(name, at)| count(*at, &name.bytes, 1.0));
+        keyspace.scan(0, SAMPLED_ITEMS, 0, &mut |key, _| match find_rule(&rules, hash_tag(key)) {
+            Some((pattern, at)) if pattern.is_prefix || pattern.bytes != key => count(*at, key, scale),
+            _ => {}
+        });
+    });
+    let mut encoded = Vec::new();
+    sizes.as_flattened().iter().for_each(|number| put_number(&mut encoded, number.round() as u64));
+    reply.bulk(&encoded);
+    Ok(())
+}
+
+/// Estimates the cost of a command with [`Work::Migration`].
+pub(crate) fn estimate_cost(spec: &CommandSpec, args: Args<'_>, keyspace: &Keyspace) -> Cost {
+    match spec.id == EXPORT.id {
+        true => keyspace.item_bytes(&args[1]).unwrap_or(0) as Cost,
+        false => keyspace.total_len() as Cost * ITEM_COST,
+    }
+}

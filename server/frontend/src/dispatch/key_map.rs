@@ -1,0 +1,150 @@
+//! Keeps this node's key map up to date. The leader of the first partition also plans layouts, and migrates to them.
+//!
+//! ```text
+//! nodes, affinity rules --plan_layouts--> plan (metadata group) --Migrator--> key map (partitions) --> Routes
+//! ```
+
+use super::Dispatcher;
+use super::route::{Delivery, Failure};
+use super::transaction::Migrator;
+use futures::future::{BoxFuture, join_all};
+use larder_base::ids::{ClientId, PartitionId};
+use larder_cluster::placement::layout;
+use larder_engine::internal::migration::{GET_MAP, REPAIR_MAP, needs_repair};
+use larder_engine::internal::transaction::claims;
+use larder_engine::internal::transaction::reads::string_of;
+use larder_keyspace::key_map::{KeyMap, Ownership};
+use larder_metadata::{MetadataCommand, MetadataState};
+use larder_replication::partition::Role;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+const PERIOD: Duration = Duration::from_millis(250);
+/// How long a background task waits for the key map of a partition.
+const POLL_TIMEOUT: Duration = Duration::from_millis(500);
+/// Nodes and rules must be unchanged for this many periods before a new layout is planned.
+const STABLE_PERIODS: u32 = 4;
+
+impl Dispatcher {
+    /// The background tasks that learn rules, plan layouts and migrate keys.
+    pub fn key_map_tasks(&self) -> [BoxFuture<'static, ()>; 3] {
+        let this = || self.this.clone();
+        [
+            Box::pin(Self::learn_affinity(this())),
+            Box::pin(Self::plan_layouts(this())),
+            Box::pin(Self::maintain_key_map(this())),
+        ]
+    }
+
+    /// Adopts the key map of a partition, if that is later. The first partition always has the latest.
+    pub(crate) fn refresh_key_map(&self, from: PartitionId) -> BoxFuture<'_, Result<Arc<KeyMap>, Failure>> {
+        Box::pin(async move {
+            let known = self.routes.key_map_version().to_le_bytes();
+            let replies =
+                match self.deliver(&self.keyless_step(from, &GET_MAP, &[&known], ClientId::NONE), self.now()).await {
+                    Delivery::Applied(replies) if !replies.bytes.starts_with(b"-") => replies,
+                    _ => return Err(Failure::Down),
+                };
+            if let Some(map) = string_of(replies.get(0)).and_then(KeyMap::decode) {
+                self.routes.observe_key_map(&Arc::new(map));
+            }
+            Ok(self.routes.key_map())
+        })
+    }
+
+    /// The key map as of now. Asks no partition where keys cannot have migrated.
+    pub(crate) async fn current_key_map(&self) -> Result<Arc<KeyMap>, Failure> {
+        match self.routes.metadata().map(|metadata| metadata.state()) {
+            Some(state) if self.can_transact() && (state.plan.is_some() || state.nodes.len() > 1) => {
+                self.refresh_key_map(PartitionId(0)).await
+            }
+            _ => Ok(self.routes.key_map()),
+        }
+    }
+
+    /// After a partition has refused a batch as misrouted: whether this node knows another way for it. If not, the
+    /// partition has lost data and awaits its repair.
+    pub(super) async fn has_migrated(&self, partition: PartitionId, batch: &[u8]) -> bool {
+        let is_elsewhere = |map| claims::is_misrouted(Some(&Ownership { partition, map }), batch);
+        is_elsewhere(self.routes.key_map()) || self.refresh_key_map(partition).await.is_ok_and(is_elsewhere)
+    }
+
+    /// The metadata state, if this node is the one that decides on the key map.
+    pub(super) fn state_if_in_charge(&self) -> Option<Arc<MetadataState>> {
+        (self.has_lease(self.partition(PartitionId(0))) && self.can_transact())
+            .then_some(self.routes.metadata()?.state())
+    }
+
+    /// Follows the key map, and migrates keys while this node is in charge. Runs until the node shuts down.
+    async fn maintain_key_map(this: Weak<Self>) {
+        let (mut migrator, mut needs_survey) = (Migrator::default(), true);
+        while let Some(this) = this.upgrade() {
+            let (env, begun_ns, mut has_advanced) = (this.env, this.now().boot_ns, false);
+            if let Some(planned) = this.routes.metadata().and_then(|it| Some(it.state().plan.as_ref()?.version)) {
+                this.follow_key_map(planned, std::mem::take(&mut needs_survey)).await;
+                if let Some(state) = this.state_if_in_charge() {
+                    let advanced = migrator.advance(&this, &state).await;
+                    (has_advanced, needs_survey) = (advanced == Some(true), advanced.is_none());
+                }
+            }
+            // A migration takes a third of the time.
+            let pause = 2 * Duration::from_nanos(this.now().boot_ns.saturating_sub(begun_ns));
+            drop(this);
+            if has_advanced { (env.sleep)(pause.min(PERIOD)).await } else { env.next_timer_tick(PERIOD).await }
+        }
+    }
+
+    /// Learns of later maps, and repairs the partitions led here that have lost theirs. A survey asks all partitions,
+    /// since the first may be one of those.
+    async fn follow_key_map(&self, planned: u64, is_survey: bool) {
+        let (known, all) = (self.routes.key_map(), self.routes.partitions());
+        let asked =
+            if is_survey { all.len() } else { usize::from(known.plan_version < planned || !known.is_settled()) };
+        join_all(all[..asked].iter().map(|it| self.env.timeout(POLL_TIMEOUT, self.refresh_key_map(it.id())))).await;
+        let mut repairs = Vec::new();
+        for partition in all.iter() {
+            let Some(state) = partition.enter().filter(|state| !state.has_uncommitted()) else { continue };
+            state.keyspace.transactions().ownership().inspect(|own| self.routes.observe_key_map(&own.map));
+            let later = Ownership { partition: partition.id(), map: self.routes.key_map() };
+            if matches!(state.role, Role::Solo | Role::Leader) && needs_repair(&state.keyspace, &later) {
+                repairs.push(self.keyless_step(partition.id(), &REPAIR_MAP, &[&later.encode()], ClientId::NONE));
+            }
+        }
+        if !repairs.is_empty() {
+            self.deliver_all(&repairs, self.now()).await;
+        }
+    }
+
+    /// Adapts the planned layout to the nodes and the rules while this node is in charge, until it shuts down.
+    async fn plan_layouts(this: Weak<Self>) {
+        let (mut seen, mut stable) = (None, 0u32);
+        while let Some(env) = this.upgrade().map(|this| this.env) {
+            env.next_timer_tick(PERIOD).await;
+            let Some(this) = this.upgrade() else { return };
+            let Some(state) = this.state_if_in_charge() else { continue };
+            let inputs = Some((state.target_epoch, state.affinity.version));
+            stable = if std::mem::replace(&mut seen, inputs) == inputs { stable.saturating_add(1) } else { 0 };
+            if stable >= STABLE_PERIODS {
+                this.plan_layout(&state).await;
+            }
+        }
+    }
+
+    async fn plan_layout(&self, state: &MetadataState) {
+        let (topology, is_to_merge) = (self.routes.topology(), self.wants_one_partition(state));
+        // A split needs all replicas, and a new partition must not begin on a node that has just failed.
+        let is_complete = state.hosts().iter().all(|host| topology.node(host.no).is_some_and(|node| node.connected));
+        if state.keys.is_bound() && !is_to_merge {
+            if is_complete && layout::has_outgrown_one_partition(state) {
+                let _ = self.merge_or_split_keys(false).await;
+            }
+            return;
+        }
+        let Some((plan, metadata)) = layout::next_plan(state, is_to_merge).zip(self.routes.metadata()) else { return };
+        let (ranges, rules) = (plan.layout.slots.partitions().count(), plan.layout.rules.len());
+        let may_begin = is_complete || plan.layout.partitions().all(|id| state.partition(id).is_some());
+        if may_begin && metadata.propose(MetadataCommand::PlanLayout(plan)).await.is_ok() {
+            tracing::info!(ranges, rules, "keys will migrate to a new layout");
+        }
+    }
+}

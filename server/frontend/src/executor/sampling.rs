@@ -1,0 +1,65 @@
+//! Samples a connection's commands for the learner of affinity rules.
+
+use super::ClientExecutor;
+use super::gates::{Candidate, Keys};
+use crate::dispatch::CommandEntry;
+use crate::dispatch::affinity::sampling::{describe, may_need_group};
+use larder_base::random::mix;
+use larder_engine::Control;
+use larder_protocol::{Args, CommandBatch};
+use larder_telemetry::operations::Operation;
+use std::ops::Range;
+
+/// One in so many commands is sampled, on average.
+pub(super) const GAP: u64 = 64;
+
+fn operation<'a>(weight: u64, commands: impl IntoIterator<Item = (&'static CommandEntry, Args<'a>)>) -> Operation {
+    let mut operation = Operation { weight, ..Operation::default() };
+    commands.into_iter().for_each(|(entry, args)| describe(&mut operation, entry.spec, args));
+    operation
+}
+
+impl ClientExecutor {
+    /// Samples among the commands of a batch that have run.
+    #[inline]
+    pub(super) fn sample_commands(&mut self, input: &[u8], batch: &CommandBatch, done: Range<usize>) {
+        while self.next_sample < done.len() {
+            self.sample_command(batch.args(input, done.start + self.next_sample));
+        }
+        self.next_sample -= done.len();
+    }
+
+    #[cold]
+    fn sample_command(&mut self, args: Args<'_>) {
+        let salt = mix(self.cached.now.boot_ns ^ self.next_sample as u64);
+        self.next_sample += 1 + (salt % (2 * GAP - 1)) as usize;
+        if self.session.authenticated && !self.cached.merged {
+            let entry = || self.lookup.find(args).ok().filter(|entry| entry.spec.arity.allows(args.len()));
+            self.dispatcher
+                .stats
+                .operations
+                .commands
+                .offer(salt, || operation(GAP, entry().map(|entry| (entry, args))));
+        }
+    }
+
+    /// Samples a command or an EXEC that might be a distributed transaction without its affinity group.
+    pub(super) fn sample_grouped(&self, Candidate { entry, args, keys, spans, .. }: &Candidate<'_>) {
+        let (samples, map, salt) = (&self.dispatcher.stats.operations.grouped, &self.cached.map, self.cached.now.tick);
+        match (&self.transaction, keys) {
+            (None, Keys::OnePartition(place))
+                if !spans && may_need_group(entry.spec) && map.holds_groups(place.partition) =>
+            {
+                samples.offer(salt, || operation(1, [(*entry, *args)]));
+            }
+            (Some(queued), _)
+                if entry.controls(Control::Exec)
+                    && queued.place.is_some_and(|place| !queued.spans && map.holds_groups(place.partition))
+                    && queued.commands().any(|(entry, _)| may_need_group(entry.spec)) =>
+            {
+                samples.offer(salt, || operation(1, queued.commands()));
+            }
+            _ => {}
+        }
+    }
+}

@@ -1,0 +1,119 @@
+//! The affinity rules, and the layout that keys are to migrate to. Where keys are now is the partitions' own record.
+
+use super::{Applied, MetadataResponse, MetadataState, PartitionRecord, Refused};
+use larder_base::clock::UnixMs;
+use larder_base::feature_level::FeatureLevel;
+use larder_base::ids::PartitionId;
+use larder_base::layout::{Layout, Pattern, RULES_MAX};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rule {
+    /// The keys of all rules with one group share a partition.
+    pub group: String,
+    /// `None` if an operator has added it.
+    pub evidence: Option<Evidence>,
+}
+
+/// Why a rule was learned.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Evidence {
+    /// The distributed transactions with its keys in the minute before.
+    pub transactions: u64,
+    /// What they were most often used with.
+    pub partner: Pattern,
+    /// Whether scripts use its keys, which they need not declare.
+    pub in_scripts: bool,
+    /// Whether its keys seem to be strings, as those of a cache are.
+    pub has_strings: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Affinity {
+    pub version: u64,
+    /// Sorted by pattern.
+    pub rules: Vec<(Pattern, Rule)>,
+    /// Dropped patterns, and the time until which they are not learned again.
+    pub bans: Vec<(Pattern, UnixMs)>,
+}
+
+impl Affinity {
+    pub(super) fn is_default(&self) -> bool {
+        self.version == 0
+    }
+
+    /// Adds or replaces a rule.
+    pub fn insert(&mut self, pattern: Pattern, rule: Rule) {
+        match self.rules.binary_search_by(|(other, _)| other.cmp(&pattern)) {
+            Ok(at) => self.rules[at].1 = rule,
+            Err(at) => self.rules.insert(at, (pattern, rule)),
+        }
+    }
+
+    /// Drops a rule, and keeps it from being learned for a day.
+    pub fn ban(&mut self, pattern: &Pattern, now: UnixMs) {
+        const BAN_MS: u64 = 24 * 3600 * 1000;
+        self.rules.retain(|(other, _)| other != pattern);
+        self.bans.retain(|(other, until)| other != pattern && now < *until);
+        self.bans.drain(..self.bans.len().saturating_sub(RULES_MAX - 1));
+        self.bans.push((pattern.clone(), now + BAN_MS));
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LayoutPlan {
+    pub version: u64,
+    /// Whether all keys have migrated.
+    pub is_reached: bool,
+    pub layout: Layout,
+    /// The partition of each affinity group.
+    pub groups: BTreeMap<String, PartitionId>,
+}
+
+impl MetadataState {
+    /// The number of partitions that the cluster was founded with.
+    pub fn initial_partitions(&self) -> u16 {
+        self.cluster.as_ref().map_or(0, |cluster| cluster.settings.partitions)
+    }
+
+    /// Whether all keys are in the partitions of their initial slot ranges, and are to stay there.
+    pub fn has_initial_layout(&self) -> bool {
+        self.plan.as_ref().is_none_or(|plan| plan.is_reached && plan.layout.is_initial())
+    }
+
+    pub(super) fn set_affinity(&mut self, affinity: Affinity) -> MetadataResponse {
+        self.require(FeatureLevel::KEY_MAP)?;
+        if affinity.rules.len() > RULES_MAX {
+            return Err(Refused::TooManyRules(RULES_MAX));
+        }
+        if affinity.version != self.affinity.version + 1 && affinity != self.affinity {
+            return Err(Refused::Outdated);
+        }
+        self.affinity = affinity;
+        Ok(Applied::Done)
+    }
+
+    /// Also creates the partitions that the layout needs.
+    pub(super) fn plan_layout(&mut self, plan: LayoutPlan) -> MetadataResponse {
+        self.require(FeatureLevel::KEY_MAP)?;
+        if !plan.layout.is_valid() || plan.layout.slots.initial != self.initial_partitions() {
+            return Err(Refused::BadSetting("the layout".to_owned()));
+        }
+        let is_next = plan.version == self.plan.as_ref().map_or(0, |plan| plan.version) + 1;
+        if !is_next || self.keys.is_bound() && !plan.layout.is_initial() {
+            return Err(Refused::Outdated);
+        }
+        let count = plan.layout.partitions().fold(self.partitions.len(), |count, id| count.max(id.index() + 1));
+        self.partitions.resize(count, PartitionRecord::new());
+        self.plan = Some(plan);
+        self.epoch += 1;
+        Ok(Applied::Done)
+    }
+
+    pub(super) fn note_layout_reached(&mut self, version: u64) -> MetadataResponse {
+        let plan = self.plan.as_mut().filter(|plan| plan.version == version).ok_or(Refused::Outdated)?;
+        self.epoch += u64::from(!std::mem::replace(&mut plan.is_reached, true));
+        Ok(Applied::Done)
+    }
+}
