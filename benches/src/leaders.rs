@@ -1,6 +1,6 @@
 //! Finds out which node leads which keys.
 
-use cluster_harness::process::{Client, SlotRange, slot_ranges};
+use cluster_harness::process::{Client, SlotRange, leader_ranges};
 use larder_protocol::slot_of;
 use std::collections::BTreeMap;
 use std::io;
@@ -17,14 +17,14 @@ pub(crate) fn settled(seed: SocketAddr) -> io::Result<Vec<SlotRange>> {
     const PAUSE: Duration = Duration::from_millis(500);
     const LOOKS_MAX: usize = 120;
     let mut client = Client::connect(seed, Duration::from_secs(10))?;
-    let mut ranges = slot_ranges(&mut client)?;
+    let mut ranges = leader_ranges(&mut client)?;
     let mut same = 0;
     for _ in 0..LOOKS_MAX {
         if same == LOOKS {
             return Ok(ranges);
         }
         std::thread::sleep(PAUSE);
-        let now = slot_ranges(&mut client)?;
+        let now = leader_ranges(&mut client)?;
         same = if now == ranges { same + 1 } else { 0 };
         ranges = now;
     }

@@ -121,6 +121,9 @@ struct Operate {
     /// Only the rolling restart
     #[arg(long, conflicts_with = "moves")]
     restarts: bool,
+    /// Instead, grow from one node to this many and drain back to three, beside a job queue
+    #[arg(long, value_name = "NODES", conflicts_with_all = ["moves", "restarts"], num_args = 0..=1, default_missing_value = "9")]
+    grow: Option<usize>,
     /// Also write all measurements to FILE
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
@@ -583,6 +586,7 @@ fn operate(arguments: &Operate) -> Result<(), Box<dyn Error>> {
         quiet: Duration::from_secs(arguments.quiet),
         moves_only: arguments.moves,
         restarts_only: arguments.restarts,
+        grow_to: arguments.grow,
     })?;
     show(&report, arguments.json.as_deref())
 }

@@ -79,6 +79,21 @@ fn distributed_transactions_survive_restarts() {
 }
 
 #[test]
+fn keys_migrate_under_all_faults() {
+    let restarts = [Fault::Migrations, Fault::FullStop, Fault::Shutdown, Fault::Kill, Fault::Reboot];
+    for (faults, count) in [(&restarts[..1], 16), (&restarts, 2), (&[Fault::Migrations, Fault::PlannedOutage], 2)] {
+        let option =
+            format!(" --spread --faults {}", faults.iter().map(|fault| fault.name()).collect::<Vec<_>>().join(","));
+        let report = run(seeds("LARDER_SPREAD_SEEDS", 0..count), Kind::Spread(faults), &option);
+        assert!(
+            counted(&report, "listings of all keys") > 0
+                && (count < 10 || counted(&report, "keys that migrated") > 500),
+            "{faults:?}"
+        );
+    }
+}
+
+#[test]
 fn contended_transfers_survive_outages() {
     for (fault, count) in OUTAGES.into_iter().zip([12, 2, 4, 4]) {
         let option = format!(" --spread --faults {}", fault.name());

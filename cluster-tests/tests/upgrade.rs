@@ -228,3 +228,29 @@ fn a_cluster_is_upgraded_node_by_node_while_clients_work() {
     cluster[1].start_again();
     cluster[1].wait_ready(LIMIT);
 }
+
+#[test]
+fn merged_keys_of_the_earlier_version_spread_over_new_nodes() {
+    let Some(earlier) = std::env::var_os("LARDER_EARLIER").map(PathBuf::from) else {
+        return leave_out("no earlier program (cluster-tests/upgrade-from COMMIT builds one)");
+    };
+    let mut cluster =
+        Cluster::start_at(vec![NodeSite { program: Some(earlier), ..NodeSite::default() }; 3], CHECKPOINTS);
+    let mut client = cluster[0].connect().unwrap();
+    fill(&mut client);
+    if client.words("LARDER KEYS TOGETHER").unwrap().text().contains("unknown") {
+        // Version 0.1 cannot merge keys.
+        return;
+    }
+    assert!(words(&mut client, "LARDER STATUS").contains("keys together"));
+    let before = contents(&mut client);
+    restart_all(&mut cluster, Signal::TERM, None);
+    assert!(upgrade(&cluster, &["--finish"]).0);
+    for node in [cluster.add(), cluster.add()] {
+        wait_until("the new node leads slots", LIMIT, || match cluster.slots(0).unwrap() {
+            ranges if ranges.iter().any(|range| range.ports[0] == cluster[node].ports().cluster) => Ok(()),
+            ranges => Err(format!("{ranges:?}")),
+        });
+        assert_eq!(contents(&mut cluster[node].connect().unwrap()), before);
+    }
+}

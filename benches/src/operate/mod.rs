@@ -3,6 +3,7 @@
 
 mod clients;
 mod full_restart;
+mod growth;
 
 pub use full_restart::{FullRestart, full_restart};
 
@@ -39,6 +40,8 @@ pub struct Size {
     pub moves_only: bool,
     /// Whether nodes are only restarted in turn.
     pub restarts_only: bool,
+    /// Instead of the other steps, the cluster grows from one node to this many, and shrinks again.
+    pub grow_to: Option<usize>,
 }
 
 /// The results of one operation.
@@ -57,6 +60,8 @@ struct Row {
     commands: u64,
     failed: u64,
     samples: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    balance: Option<growth::Balance>,
 }
 
 #[derive(Clone, Debug, serde::Serialize)]
@@ -103,6 +108,7 @@ impl Watch<'_> {
             commands: during.latency_ns.len(),
             failed: during.failed,
             samples: during.samples,
+            balance: None,
         });
         self.after = Some(after);
         Ok(())
@@ -122,11 +128,27 @@ fn restart_in_turn(watch: &mut Watch<'_>, cluster: &mut Cluster) -> io::Result<(
     })
 }
 
-/// Starts three nodes and runs all steps.
+/// Runs the steps that `size` asks for.
 ///
 /// # Errors
 /// If a connection fails or a command is refused.
 pub fn operate(size: Size) -> io::Result<Report> {
+    size.grow_to.map_or_else(|| operate_three(size), |nodes| growth::grow_and_shrink(size, nodes))
+}
+
+/// Drains a node, moves the clients to the nodes before it, and stops it.
+fn drain(cluster: &mut Cluster, node: usize, clients: &Clients) -> io::Result<()> {
+    let drained =
+        run_larder(&["drain", &cluster[node].address().to_string(), "--node", &cluster[0].address().to_string()])?;
+    if !drained.status.success() {
+        return Err(io::Error::other(String::from_utf8_lossy(&drained.stderr).into_owned()));
+    }
+    clients.use_nodes(cluster.addresses()[..node].to_vec());
+    cluster[node].stop(STOP_LIMIT);
+    Ok(())
+}
+
+fn operate_three(size: Size) -> io::Result<Report> {
     let mut cluster = Cluster::start(3, &["--loglevel", "warning", "--save", SAVE]);
     let first = cluster.addresses()[0];
     fill(first, "key", size.keys, size.value_bytes)?;
@@ -145,15 +167,10 @@ pub fn operate(size: Size) -> io::Result<Report> {
         clients.use_nodes(cluster.addresses());
         items(&cluster, fourth)
     })?;
-    let leaving = cluster[fourth].address();
+
     watch.row("it is drained and stopped", || {
         let bytes = items(&cluster, fourth)?;
-        let drained = run_larder(&["drain", &leaving.to_string(), "--node", &first.to_string()])?;
-        if !drained.status.success() {
-            return Err(io::Error::other(String::from_utf8_lossy(&drained.stderr).into_owned()));
-        }
-        clients.use_nodes(cluster.addresses().into_iter().filter(|node| *node != leaving).collect());
-        cluster[fourth].stop(STOP_LIMIT);
+        drain(&mut cluster, fourth, &clients)?;
         Ok(bytes)
     })?;
     if size.moves_only {
@@ -233,9 +250,13 @@ fn status(address: SocketAddr) -> io::Result<serde_json::Value> {
 
 /// Memory of the items that a node has.
 fn items(cluster: &Cluster, node: usize) -> io::Result<u64> {
+    metric(cluster, node, "larder_memory_dataset_bytes")
+}
+
+fn metric(cluster: &Cluster, node: usize, name: &str) -> io::Result<u64> {
     let (_, page) = cluster[node].http("/metrics")?;
-    let value = page.lines().find_map(|line| line.strip_prefix("larder_memory_dataset_bytes ")?.parse::<f64>().ok());
-    value.map(|bytes| bytes as u64).ok_or_else(|| io::Error::other("a node does not say how much it has"))
+    let value = page.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<f64>().ok());
+    value.map(|value| value as u64).ok_or_else(|| io::Error::other(format!("a node has no {name}")))
 }
 
 impl fmt::Display for Report {
@@ -262,6 +283,7 @@ impl fmt::Display for Report {
                 }
             }
         }
+        growth::write_balances(&self.rows, f)?;
         for row in &self.rows {
             row.samples.iter().try_for_each(|error| write!(f, "\n{}: {error}", row.what))?;
         }

@@ -17,19 +17,23 @@ const LISTED: &str = "KEYS and SCAN miss no key that migrates";
 
 /// Starts the clients, and lets the first migration begin.
 pub(super) async fn start(cluster: &Arc<Cluster>) -> [Handle<()>; 2] {
-    let clients = [Sim::spawn(change_rules(Arc::clone(cluster))), Sim::spawn(list_keys(Arc::clone(cluster)))];
-    sleep(ms(1000 + below(2000))).await;
+    // Learning needs seconds in which the operator leaves the rules alone.
+    let permille = [0, 400, 400, 400, 900][below(5) as usize];
+    let clients = [Sim::spawn(change_rules(Arc::clone(cluster), permille)), Sim::spawn(list_keys(Arc::clone(cluster)))];
+    sleep(ms(below(2000) + if permille == 0 { 7000 } else { 1000 })).await;
     clients
 }
 
 /// Each rule takes the keys that begin with one character.
-async fn change_rules(cluster: Arc<Cluster>) {
-    // Learning needs seconds in which the operator leaves the keys alone.
-    let permille = [0, 400, 400, 900][below(4) as usize];
+async fn change_rules(cluster: Arc<Cluster>, permille: u32) {
     while !cluster.load_is_over() {
         let state = cluster.metadata.latest_state();
         let learned = state.affinity.rules.iter().filter(|(_, rule)| rule.evidence.is_some());
         cluster.network.counters.rule_learned.add(learned.count() as u64);
+        if permille == 0 && state.plan.as_ref().is_none_or(|plan| plan.groups.is_empty() || !plan.is_reached) {
+            sleep(ms(1500)).await;
+            continue;
+        }
         let (mut affinity, groups) =
             (Affinity { version: state.affinity.version + 1, ..Affinity::default() }, 1 + below(2));
         for first in (b'0'..=b'z').filter(|_| chance(permille)) {

@@ -155,7 +155,7 @@ fn wait_balanced(cluster: &Cluster) {
 fn no_answer_is_lost_without_a_replica(strike: fn(&mut Cluster, usize)) {
     let mut cluster = Cluster::start(5, &[]);
     wait_balanced(&cluster);
-    let ranges = cluster.slots(0).unwrap();
+    let ranges = cluster.leaders(0).unwrap();
     let victim = cluster.foremost_leader();
     let (mut counters, mut waiting) = (Vec::new(), Vec::new());
     for range in ranges.iter().filter(|range| range.ports[0] == cluster[victim].ports().cluster) {

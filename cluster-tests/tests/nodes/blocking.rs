@@ -133,7 +133,7 @@ fn each_element_goes_to_one_and_in_order_of_arrival() {
 /// The node that leads the slot of `key`.
 fn leader_of(cluster: &Cluster, key: &str) -> usize {
     let slot = connect(cluster[0].address()).words(&format!("CLUSTER KEYSLOT {key}")).unwrap().integer() as u16;
-    let ranges = cluster.slots(0).unwrap();
+    let ranges = cluster.leaders(0).unwrap();
     let leader = ranges.iter().find(|range| (range.start..=range.end).contains(&slot)).unwrap().ports[0];
     (0..3).find(|node| cluster[*node].ports().cluster == leader).unwrap()
 }
@@ -260,7 +260,7 @@ fn xread_from_the_end_misses_nothing_across_failover() {
         cluster.wait_even();
         let last = connect(addresses[0]).words("XADD events * round begins").unwrap().text();
         assert!(!last.is_empty());
-        let ranges = cluster.slots(0).unwrap();
+        let ranges = cluster.leaders(0).unwrap();
         let leader = ranges.iter().find(|range| (range.start..=range.end).contains(&slot)).unwrap().ports[0];
         let victim = (0..3).find(|node| cluster[*node].ports().cluster == leader).unwrap();
         // The clients wait at the two nodes that stay, more than one at each.
@@ -318,7 +318,7 @@ fn entries_that_come_after_a_reader_are_found_where_there_was_no_leader() {
     let addresses = cluster.addresses();
     const PAIRS: usize = 12;
     let slot = connect(addresses[0]).words("CLUSTER KEYSLOT news").unwrap().integer() as u16;
-    let ranges = cluster.slots(0).unwrap();
+    let ranges = cluster.leaders(0).unwrap();
     let leader = ranges.iter().find(|range| (range.start..=range.end).contains(&slot)).unwrap().ports[0];
     let victim = (0..3).find(|node| cluster[*node].ports().cluster == leader).unwrap();
     let survivors = [(victim + 1) % 3, (victim + 2) % 3];

@@ -218,7 +218,7 @@ fn the_removal_that_status_advises_is_accepted() {
     let mut client = cluster[0].connect().unwrap();
     let mut advice = String::new();
     wait_until("status advises to remove by force", Duration::from_secs(60), || {
-        let status = client.words("LARDER STATUS").unwrap().text();
+        let status = client.words("LARDER STATUS VERBOSE").unwrap().text();
         let found = status.split('`').find(|part| part.starts_with("larder remove --force-quorum"));
         found.map(|line| line.clone_into(&mut advice)).ok_or_else(|| status.clone())
     });

@@ -3,6 +3,7 @@
 
 mod access;
 mod activity;
+mod affinity;
 mod answers;
 mod backups;
 mod blocking;

@@ -128,17 +128,13 @@ fn keys_are_spread_again_so_that_a_fourth_node_gets_some() {
     cluster.add();
     cluster.wait_ready();
     let mut client = cluster[0].connect().unwrap();
-    let status = |client: &mut Client| client.words("LARDER STATUS").unwrap().text();
-    wait_until("status says who holds nothing", LIMIT, || {
-        let text = status(&mut client);
-        if text.contains("keys together") && text.contains("larder keys spread") { Ok(()) } else { Err(text) }
-    });
-    assert_eq!(client.words("LARDER KEYS SPREAD").unwrap().text(), "OK");
+    let status = |client: &mut Client| client.words("LARDER STATUS VERBOSE").unwrap().text();
+
     load.progress(500);
     counting.progress(100);
     wait_until("the fourth node holds replicas", LIMIT, || {
         let text = status(&mut client);
-        if text.contains("keys stay spread") && !text.contains("holds no keys") { Ok(()) } else { Err(text) }
+        if !text.contains("keys together") && !text.contains("rebalancing") { Ok(()) } else { Err(text) }
     });
     load.progress(500);
     counting.progress(100);
@@ -153,7 +149,7 @@ fn keys_are_spread_again_so_that_a_fourth_node_gets_some() {
     load.progress(500);
     wait_until("keys are together on four nodes", LIMIT, || {
         let text = status(&mut client);
-        if text.contains("keys together") && text.contains("holds no keys") { Ok(()) } else { Err(text) }
+        if text.contains("keys together") && text.contains("larder keys spread") { Ok(()) } else { Err(text) }
     });
     counting.progress(100);
     load.progress(500);
@@ -167,7 +163,7 @@ fn keys_of_three_nodes_stay_spread_where_an_operator_says_so() {
     let mut clients: Vec<Client> = (0..3).map(|node| cluster[node].connect().unwrap()).collect();
     assert_eq!(clients[0].words("LARDER KEYS SPREAD").unwrap().text(), "OK");
     for client in &mut clients {
-        wait_until("every node knows it", LIMIT, || match client.words("LARDER STATUS").unwrap().text() {
+        wait_until("every node knows it", LIMIT, || match client.words("LARDER STATUS VERBOSE").unwrap().text() {
             text if text.contains("keys stay spread") => Ok(()),
             text => Err(text),
         });
@@ -199,7 +195,7 @@ fn keys_of_three_nodes_stay_spread_where_an_operator_says_so() {
     for client in &mut clients {
         wait_until("partitions are merged again", LIMIT, || {
             assert_eq!(client.words("SINTER {a}x {b}x").unwrap().elements().len(), 0);
-            let text = client.words("LARDER STATUS").unwrap().text();
+            let text = client.words("LARDER STATUS VERBOSE").unwrap().text();
             if text.contains("keys together") { Ok(()) } else { Err(text) }
         });
     }
@@ -350,4 +346,22 @@ fn pipelines_find_their_keys_while_these_are_joined_and_spread() {
     stop.store(true, Ordering::Relaxed);
     let failed = clients.into_iter().filter_map(|client| client.join().err()).count();
     assert_eq!(failed, 0, "clients have failed");
+}
+
+#[test]
+fn every_node_is_a_master_of_merged_keys() {
+    let cluster = Cluster::start(3, &[]);
+    assert_eq!(cluster[0].connect().unwrap().words("LARDER KEYS TOGETHER").unwrap().text(), "OK");
+    for node in 0..3 {
+        wait_until("the node knows of the merge", LIMIT, || {
+            (cluster.leaders(node).unwrap().len() == 1).then_some(()).ok_or("not yet")
+        });
+        let address = std::net::SocketAddr::new(cluster[node].address().ip(), cluster[node].ports().cluster);
+        assert_eq!(Client::connect(address, LIMIT).unwrap().words("INCR counter").unwrap().integer(), node as i64 + 1);
+    }
+    wait_until("one range for each node", LIMIT, || match cluster.slots(0).unwrap() {
+        ranges if ranges.len() == 3 => Ok(()),
+        ranges => Err(format!("{ranges:?}")),
+    });
+    cluster.wait_even();
 }

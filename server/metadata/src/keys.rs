@@ -9,6 +9,14 @@ use larder_base::map_epoch::{KeyOrder, KeyPlan, PartitionMapEpoch};
 use std::collections::BTreeSet;
 
 impl MetadataState {
+    /// Whether the keys are merged or about to be, and would stay so if nodes were added.
+    pub fn keys_stay_merged(&self) -> bool {
+        let setting = |name: &str| self.shared_settings.get(name).map_or("", String::as_str);
+        let is_configured = setting("keys") == "together" || !setting("notify-keyspace-stream").is_empty();
+        self.keys.is_bound()
+            && (self.level < FeatureLevel::KEY_MAP || self.keys.stay_merged || self.keys.colocating || is_configured)
+    }
+
     pub(super) fn change_keys(&mut self, order: KeyOrder) -> MetadataResponse {
         self.require(FeatureLevel::MERGED_KEYS)?;
         match order {

@@ -54,6 +54,7 @@ pub(super) fn new_node(
         stats: Arc::clone(&waiting.stats),
         facts: waiting.facts.clone(),
         cluster,
+        dispatcher: Default::default(),
         maintenance,
         stop: Arc::clone(&waiting.stop),
         cores: (0..cores.len()).map(|number| cores.handle(number).clone()).collect(),
@@ -139,12 +140,16 @@ pub(super) async fn start_dispatcher(
     let routes = Arc::clone(cluster.routes());
     let maintenance = Arc::clone(&node.maintenance);
     let dispatcher = Dispatcher::new(routes, Arc::clone(&port), maintenance, Arc::clone(&node.stats));
+    let _ = node.dispatcher.set(Arc::downgrade(&dispatcher));
     core.spawn(cluster.member().messages.serve(&port));
     core.spawn(Dispatcher::recover_transactions(Arc::downgrade(&dispatcher)));
     dispatcher.key_map_tasks().into_iter().for_each(|task| drop(core.spawn(task)));
     // From here on the node is notified of pauses; it may have missed one so far.
     pause::synchronize(&*port).await;
     cluster.set_forward_server(Arc::new(ForwardHandler(Arc::clone(&dispatcher), Arc::clone(node))));
+    if cluster.state().plan.is_some() {
+        dispatcher.survey_key_maps().await;
+    }
     super::sentinel::start(node, core);
     cluster.set_rejoin(Box::new(move |other| drop(rejoin.send(Some(other)))));
     if node.settings.get(setting!("keys")) == "together" {

@@ -73,8 +73,18 @@ impl Nodes {
         assert_eq!(connect(self.first()).ask("LARDER KEYS TOGETHER"), "+OK\r\n");
         let mut follower = None;
         until("one node leads all slots", || {
-            let [Some(leader)] = Vec::from_iter(self.leaders())[..] else { return false };
-            follower = self.nodes.iter().map(|(_, ports)| ports).find(|ports| i64::from(ports.cluster) != leader);
+            let reply = connect(self.first()).ask("LARDER STATUS JSON");
+            let status: serde_json::Value =
+                serde_json::from_str(reply.lines().nth(1).expect("a string")).expect("JSON");
+            let nodes = status["nodes"].as_array().expect("nodes");
+            let Some(leader) = nodes.iter().find(|node| node["no"] == status["partitions"][0]["leader"]) else {
+                return false;
+            };
+            follower = self
+                .nodes
+                .iter()
+                .map(|(_, ports)| ports)
+                .find(|ports| leader["client"] != format!("127.0.0.1:{}", ports.client));
             true
         });
         follower.expect("several nodes").client

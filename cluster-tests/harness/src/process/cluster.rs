@@ -1,7 +1,7 @@
 //! A cluster of several node processes.
 
 use super::node::{Node, NodeOptions, NodeSite};
-use super::topology::{SlotRange, slot_ranges};
+use super::topology::{SlotRange, leader_ranges, slot_ranges};
 use super::wait::wait_until;
 use larder_protocol::SLOTS;
 use parking_lot::{Condvar, Mutex};
@@ -143,12 +143,17 @@ impl Cluster {
         slot_ranges(&mut self.nodes[node].connect()?)
     }
 
+    /// The leaders of the slots, as `node` reports them.
+    pub fn leaders(&self, node: usize) -> io::Result<Vec<SlotRange>> {
+        leader_ranges(&mut self.nodes[node].connect()?)
+    }
+
     /// The node that leads the most slots, as node 0 reports it.
     ///
     /// # Panics
     /// If node 0 does not answer or names an unknown port.
     pub fn foremost_leader(&self) -> usize {
-        let ranges = self.slots(0).expect("CLUSTER SLOTS");
+        let ranges = self.leaders(0).expect("the leaders");
         let led = |node: &Node| {
             let leads = |range: &&SlotRange| range.ports.first() == Some(&node.ports().cluster);
             ranges.iter().filter(leads).map(|range| u32::from(range.end - range.start) + 1).sum::<u32>()

@@ -43,7 +43,7 @@ pub use ports::{Ports, free_ports};
 pub use redis::RedisServer;
 pub use resp::{Client, Value, encode, read_value};
 pub use security::{Security, security};
-pub use topology::{SlotRange, slot_ranges};
+pub use topology::{SlotRange, leader_ranges, slot_ranges};
 pub use wait::wait_until;
 pub use wall_clock::WallClock;
 pub use windows::Windows;

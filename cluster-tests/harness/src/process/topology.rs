@@ -28,3 +28,16 @@ pub fn slot_ranges(client: &mut Client) -> io::Result<Vec<SlotRange>> {
     };
     Ok(reply.elements().iter().map(range).collect())
 }
+
+/// [`slot_ranges`], but for merged keys their one leader, instead of the masters that forward to it.
+pub fn leader_ranges(client: &mut Client) -> io::Result<Vec<SlotRange>> {
+    let status: serde_json::Value =
+        serde_json::from_str(&client.words("LARDER STATUS JSON")?.text()).unwrap_or_default();
+    if status["together"] != true {
+        return slot_ranges(client);
+    }
+    let leader =
+        status["nodes"].as_array().into_iter().flatten().filter(|node| node["no"] == status["partitions"][0]["leader"]);
+    let ports = leader.filter_map(|node| node["cluster"].as_str()?.rsplit(':').next()?.parse().ok()).collect();
+    Ok(vec![SlotRange { start: 0, end: larder_protocol::SLOTS - 1, ports }])
+}

@@ -8,7 +8,7 @@ use rustix::process::Signal;
 pub(super) fn merge(cluster: &Cluster) -> [usize; 3] {
     cluster[0].connect().unwrap().command(&[b"EVAL", b"return redis.call('DBSIZE')", b"0"]).unwrap().integer();
     wait_until("one node leads all slots", LIMIT, || {
-        let ranges = cluster.slots(0).unwrap();
+        let ranges = cluster.leaders(0).unwrap();
         ranges.iter().all(|range| range.ports.first() == ranges[0].ports.first()).then_some(()).ok_or("several do")
     });
     let leader = cluster.foremost_leader();

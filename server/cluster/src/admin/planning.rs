@@ -1,8 +1,11 @@
 //! Dry run of adding or draining a node: estimates how much data would move, and how long that would take.
 
 use crate::health::stats::{AllStats, PeerStats, partition_bytes};
+use crate::placement::layout::{has_outgrown_one_partition, next_plan};
 use crate::reconciler::wanted_targets;
+use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{Incarnation, NodeName, NodeNo, PartitionId};
+use larder_base::map_epoch::KeyPlan;
 use larder_base::topology::{HostPort, NodeState};
 use larder_config::setting;
 use larder_engine::node::plan::{Change, Plan, PlannedNode};
@@ -23,27 +26,7 @@ const BUSY_PERCENT: u64 = 5;
 /// # Errors
 /// If the change is impossible.
 pub fn plan(state: &MetadataState, stats: &AllStats, change: &Change, drained: Option<NodeNo>) -> Result<Plan, String> {
-    let mut then = state.clone();
-    // The node that joins, and its memory.
-    let mut newcomer = None;
-    match (change, drained) {
-        (Change::Join { memory_bytes, zone }, _) => {
-            let last = state.nodes.values().rfind(|node| node.state == NodeState::Up);
-            let weight = memory_bytes.or(last.map(|node| node.weight)).unwrap_or(1);
-            let record = record(NodeNo(state.last_node.0 + 1), weight, zone.clone());
-            let like_last = || last.and_then(|node| stats.get(&node.no)).map_or(0, |one| one.budget_bytes);
-            newcomer = Some((record.no, memory_bytes.unwrap_or_else(like_last)));
-            then.nodes.insert(record.no, record);
-        }
-        (Change::Drain { .. }, Some(no)) => {
-            let node = then.nodes.get_mut(&no).ok_or("ERR Unknown node")?;
-            if node.state.is_gone() {
-                return Err("ERR this node holds nothing any more".into());
-            }
-            node.state = NodeState::Draining;
-        }
-        (Change::Drain { node }, None) => return Err(format!("ERR Unknown node {node}")),
-    }
+    let (then, newcomer) = state_after(state, stats, change, drained)?;
     let Some(targets) = wanted_targets(&then) else {
         return Err("ERR the last node cannot be drained: there is no other to take its data".into());
     };
@@ -52,7 +35,10 @@ pub fn plan(state: &MetadataState, stats: &AllStats, change: &Change, drained: O
     let mut coming: BTreeMap<NodeNo, IncomingBytes> = BTreeMap::new();
     let replicas_then = then.replicas().min(then.hosts().len());
     for (index, (record, target)) in state.partitions.iter().zip(&targets).enumerate() {
-        let bytes = partition_bytes(stats, PartitionId(index as u16));
+        let bytes = match state.keys.is_bound() && !then.keys.is_bound() && index < state.initial_partitions().into() {
+            true => partition_bytes(stats, PartitionId(0)) / u64::from(state.initial_partitions()),
+            false => partition_bytes(stats, PartitionId(index as u16)),
+        };
         let (now, then): (BTreeSet<_>, BTreeSet<_>) = (record.target.iter().collect(), target.iter().collect());
         for no in now.union(&then) {
             let (holds, will) = (now.contains(*no), then.contains(*no));
@@ -78,8 +64,11 @@ pub fn plan(state: &MetadataState, stats: &AllStats, change: &Change, drained: O
         node.budget_bytes = budget_bytes;
     }
     nodes.retain(|_, node| node.replicas != node.replicas_then);
-    let is_too_small =
-        newcomer.is_some() && nodes.is_empty() && !state.keys.is_bound() && state.hosts().len() >= state.replicas();
+    let is_too_small = newcomer.is_some()
+        && nodes.is_empty()
+        && !then.keys.is_bound()
+        && !changes_layout(&then)
+        && state.hosts().len() >= state.replicas();
     plan.has_memory = !is_too_small && nodes.values().all(PlannedNode::has_memory);
     plan.notes = notes(state, &then, stats, &nodes, newcomer.map(|(no, _)| no));
     if is_too_small {
@@ -87,6 +76,46 @@ pub fn plan(state: &MetadataState, stats: &AllStats, change: &Change, drained: O
     }
     plan.nodes = nodes.into_values().collect();
     Ok(plan)
+}
+
+/// The node that joins, and its memory.
+type Newcomer = Option<(NodeNo, u64)>;
+
+fn state_after(
+    state: &MetadataState,
+    stats: &AllStats,
+    change: &Change,
+    drained: Option<NodeNo>,
+) -> Result<(MetadataState, Newcomer), String> {
+    let mut then = state.clone();
+    let mut newcomer = None;
+    match (change, drained) {
+        (Change::Join { memory_bytes, zone }, _) => {
+            let last = state.nodes.values().rfind(|node| node.state == NodeState::Up);
+            let weight = memory_bytes.or(last.map(|node| node.weight)).unwrap_or(1);
+            let record = record(NodeNo(state.last_node.0 + 1), weight, zone.clone());
+            let like_last = || last.and_then(|node| stats.get(&node.no)).map_or(0, |one| one.budget_bytes);
+            newcomer = Some((record.no, memory_bytes.unwrap_or_else(like_last)));
+            then.nodes.insert(record.no, record);
+        }
+        (Change::Drain { .. }, Some(no)) => {
+            let node = then.nodes.get_mut(&no).ok_or("ERR Unknown node")?;
+            if node.state.is_gone() {
+                return Err("ERR this node holds nothing any more".into());
+            }
+            node.state = NodeState::Draining;
+        }
+        (Change::Drain { node }, None) => return Err(format!("ERR Unknown node {node}")),
+    }
+    if has_outgrown_one_partition(&then) && !then.keys_stay_merged() {
+        then.keys = KeyPlan::default();
+    }
+    Ok((then, newcomer))
+}
+
+/// Whether keys will migrate between partitions, besides the moves of replicas.
+fn changes_layout(then: &MetadataState) -> bool {
+    then.level >= FeatureLevel::KEY_MAP && !then.keys.is_bound() && next_plan(then, false).is_some()
 }
 
 /// Whether the others can take the replicas of a node without refusing writes.
@@ -200,7 +229,10 @@ fn notes(
     if up(then) < up(state) && up(then) < state.replicas() {
         notes.push(format!("each partition has {} replicas then, not {}", up(then), state.replicas()));
     }
-    if state.keys.is_bound() && newcomer.is_some() && nodes.is_empty() {
+    if changes_layout(then) {
+        notes.push("partitions also split or merge, so keys migrate besides these moves".to_owned());
+    }
+    if then.keys.is_bound() && newcomer.is_some() && nodes.is_empty() {
         notes.push("keys are together, so a further node holds none: see larder keys spread".to_owned());
     }
     if state.partitions.iter().any(|record| record.planned.is_some()) {

@@ -42,14 +42,14 @@ pub fn advise(state: &MetadataState, stats: &AllStats) -> Option<Scaling> {
             }
             _ => continue,
         };
-        return match state.keys.is_bound() {
+        return match state.keys_stay_merged() {
             true => {
                 advice(nodes, format!("{reason}. Keys are together: more nodes help only after larder keys spread"))
             }
             false => advice(more, reason),
         };
     }
-    if busy_percent > BUSY_PERCENT && !state.keys.is_bound() {
+    if busy_percent > BUSY_PERCENT && !state.keys_stay_merged() {
         return advice(nodes + 1, format!("the nodes use {busy_percent} % of their CPU"));
     }
     // The last one that joined: orchestrators remove that one first, too.

@@ -1,8 +1,9 @@
 //! Derives rules from the distributed transactions of the window.
 //!
-//! 1. A key is *hot* if it is frequent and a collection or used by scripts, or if it has a rule. Only transactions with a
-//!    hot key count. Each belongs to its hottest key.
-//! 2. Among the transactions of that key, frequent keys get a rule by name. The others get their longest frequent prefix.
+//! 1. A key is *hot* if it is frequent and a collection or used by scripts, or if it has a rule. Only transactions with
+//!    a hot key count. Each belongs to its hottest key.
+//! 2. Among the transactions of that key, frequent keys get a rule by name. The others get their longest frequent
+//!    prefix.
 //! 3. These rules join the group of the hot key, and groups that share a rule become one.
 
 use super::{LEARNED_RULES_MAX, Learner, SAMPLES_MIN};
@@ -17,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 const DELIMITERS: &[u8] = b":-_.|/";
 /// What is frequent occurs in this many rounds, unlike a burst or the keys of one job.
 const ROUNDS_MIN: u32 = 3;
-/// This many names with one parent become a prefix.
+/// This many frequent patterns below a prefix are replaced by it.
 const SIBLINGS_MIN: usize = 8;
 
 /// One use of a key.
@@ -81,26 +82,41 @@ fn frequent_patterns(uses: &[Use<'_>], affinity: &Affinity) -> Tallies {
         found.entry(rule.unwrap_or_else(|| Pattern::name(one.key))).or_default().add(one);
     }
     let has_rule = |pattern: &Pattern| find_rule(&affinity.rules, &pattern.bytes).is_some();
-    // By length, so that the longest is taken first; with its frequent children.
+    // By length, so that the longest is taken first; with the frequent patterns below it.
     let mut open: BTreeMap<(usize, Vec<u8>), (Tally, Tallies)> = BTreeMap::new();
     let mut names = found.extract_if(.., |pattern, _| !has_rule(pattern)).collect::<Vec<_>>().into_iter();
     found.retain(|_, tally| tally.is_frequent());
+    // The learned rules of these groups are siblings, too. Otherwise each new worker's key would get a rule.
+    let groups: BTreeSet<_> =
+        affinity.rules.iter().filter(|(it, _)| found.contains_key(it)).map(|(_, rule)| &rule.group).collect();
+    for (pattern, _) in
+        affinity.rules.iter().filter(|(_, rule)| rule.evidence.is_some() && groups.contains(&rule.group))
+    {
+        if let Some(prefix) = parent(&pattern.bytes) {
+            open.entry((prefix.len(), prefix.to_vec())).or_default().1.insert(pattern.clone(), Tally::default());
+        }
+    }
     loop {
-        let (pattern, tally) = match names.next() {
-            Some(name) => name,
-            None => {
-                let Some(((_, prefix), (mut tally, children))) = open.pop_last() else { return found };
-                if children.len() >= SIBLINGS_MIN {
-                    children.into_values().for_each(|child| tally.absorb(child));
-                }
-                (Pattern::prefix(&prefix), tally)
-            }
+        let (pattern, (mut tally, mut below)) = match names.next() {
+            Some((name, tally)) => (name, (tally, Tallies::new())),
+            None => match open.pop_last() {
+                Some(((_, prefix), counts)) => (Pattern::prefix(&prefix), counts),
+                None => return found,
+            },
         };
+        if below.len() >= SIBLINGS_MIN {
+            std::mem::take(&mut below).into_values().for_each(|one| tally.absorb(one));
+        }
         let is_taken = tally.is_frequent() && pattern.bytes.len() <= PATTERN_BYTES_MAX;
         found.extend(is_taken.then(|| (pattern.clone(), tally.clone())));
         if let Some(prefix) = parent(&pattern.bytes) {
             let (rest, children) = open.entry((prefix.len(), prefix.to_vec())).or_default();
-            if is_taken { _ = children.insert(pattern, tally) } else { rest.absorb(tally) }
+            if is_taken {
+                children.insert(pattern, tally);
+            } else {
+                rest.absorb(tally);
+                children.extend(below);
+            }
         }
     }
 }
@@ -180,7 +196,7 @@ fn join(affinity: &mut Affinity, patterns: Tallies) {
     let members = affinity.rules.iter().filter(|(_, rule)| groups.contains(&rule.group));
     // An operator's rule stays in its group.
     let kept = members.max_by_key(|(pattern, rule)| (rule.evidence.is_none(), pattern.is_prefix));
-    let widest = by_use.iter().min_by_key(|pattern| !pattern.is_prefix);
+    let widest = by_use.iter().min_by_key(|pattern| (pattern.bytes.is_empty(), pattern.bytes.len()));
 
     let Some(group) = kept.map(|(_, rule)| rule.group.clone()).or_else(|| widest.map(|pattern| pattern.group_name()))
     else {

@@ -1,4 +1,5 @@
-//! Learns affinity rules from samples of operations, and drops those that do not pay. No clock and no I/O are used here.
+//! Learns affinity rules from samples of operations, and drops those that do not pay. No clock and no I/O are used
+//! here.
 
 mod learning;
 #[cfg(test)]

@@ -85,9 +85,9 @@ fn every_node_holds_and_leads_its_share_whatever_the_cluster_was_founded_with() 
         for nodes in 1..=40 {
             cluster.add(nodes, 100, None);
             let (moved, (held, led)) = (cluster.settle() * f64::from(nodes) / 3.0, cluster.imbalance());
-            println!("{partitions} {nodes} {moved:.2} {held:.2} {led:.2}");
+
             assert!(
-                nodes < 4 || held < 0.26 && led < 0.6 && moved < 2.5,
+                nodes < 4 || held < 0.26 && led < 0.5 && moved < 1.6,
                 "{partitions}, {nodes}: {held} {led} {moved}"
             );
         }

@@ -1,7 +1,7 @@
 //! Placement of partitions of different sizes, as they are after splits.
 //!
-//! Keys are distributed evenly over slots, so the size of a partition is its number of slots. The partitions of affinity
-//! groups are placed separately, by count, so that they get different nodes and leaders.
+//! Keys are distributed evenly over slots, so the size of a partition is its number of slots. The partitions of
+//! affinity groups are placed separately, by count, so that they get different nodes and leaders.
 
 use super::flow::Flow;
 use super::quota::{self, Quotas};
@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// A node's load in relation to its fair share is counted in thousandths.
 const FAIR: i64 = 1000;
 /// Replicas move only from or to a node whose load is further off than this.
-const TOLERANCE: i64 = 100;
+const TOLERANCE: i64 = 180;
 /// The size of a partition that has no keys. It gets no replica moved for balance.
 const EMPTY: i64 = 1;
 

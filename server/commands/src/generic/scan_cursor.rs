@@ -165,7 +165,10 @@ fn before_rounding(text: &str) -> Option<u64> {
     let has_form = matches!(exponent, "14" | "15") && mantissa.len() <= 15 && !mantissa.starts_with(['+', '-']);
     let number = text.parse::<f64>().ok().filter(|_| has_form)? as u64;
     let first = if number >= EPOCH_FORM - ROUNDING_MAX { EPOCH_FORM } else { CURRENT_FORM << Keyspace::SCAN_BITS };
-    (first - ROUNDING_MAX..2 * first + ROUNDING_MAX).contains(&number).then(|| (number - ROUNDING_MAX).max(first))
+    // It must not borrow from the epoch.
+    let lowest =
+        if first == EPOCH_FORM { number.saturating_add(ROUNDING_MAX) >> EPOCH_SHIFT << EPOCH_SHIFT } else { first };
+    (first - ROUNDING_MAX..2 * first + ROUNDING_MAX).contains(&number).then(|| (number - ROUNDING_MAX).max(lowest))
 }
 
 #[cfg(test)]
@@ -183,6 +186,20 @@ mod tests {
         assert_eq!(parse(u64::MAX).partition(12), NO_PARTITION);
         for text in [&b"18446744073709551616"[..], b"-1", b" 1", b"x", b"", b"1e+14", b"9e+15", b"-6e+14", b"6e14"] {
             assert_eq!(ScanCursor::parse(text), None);
+        }
+    }
+
+    #[test]
+    fn a_rounded_cursor_keeps_its_epoch() {
+        for scan_epoch in (0..600).step_by(2) {
+            let map = KeyMap { version: 1, scan_epoch, ..KeyMap::initial(12, Default::default()) };
+            for partition in [0, 13].map(PartitionId) {
+                let cursor = parse(0).under(&map).at(partition, 12, 0);
+                let rounded =
+                    ScanCursor::parse(format!("{:.13e}", cursor as f64).replace('e', "e+").as_bytes()).unwrap();
+                assert!(cursor < 1 << 53 && rounded.partition(12) <= partition && !rounded.may_have_missed(&map));
+                assert!(rounded.may_have_missed(&KeyMap { scan_epoch: scan_epoch + 2, ..map.clone() }));
+            }
         }
     }
 

@@ -27,8 +27,7 @@ const NONE: CommandError = CommandError::text("ERR no command whose arguments ar
 
 /// The blocking command that a SETTLE is about.
 pub(super) fn command(args: Args<'_>) -> Option<&'static CommandSpec> {
-    table::by_id(number::integer(&args[1]).ok()?.try_into().ok()?)
-        .filter(|spec| blocking::of(spec).is_some() && spec.arity.allows(args.len() - 1))
+    table::by_id(number::integer(&args[1]).ok()?.try_into().ok()?).filter(|spec| blocking::of(spec).is_some())
 }
 
 /// Replies with positions among the command's arguments and the values to put there, alternating.

@@ -43,6 +43,11 @@ pub trait NodePort:
     /// The cluster as this node currently knows it.
     fn topology(&self) -> Arc<Topology>;
 
+    /// Whether a key is in the partition of an affinity group.
+    fn is_grouped(&self, _key: &[u8]) -> bool {
+        false
+    }
+
     fn settings(&self) -> &Settings;
 
     /// Applies the settings that CONFIG SET has just changed (log level, eviction policy and the like).

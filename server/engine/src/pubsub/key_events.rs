@@ -60,7 +60,9 @@ pub fn notify(node: &dyn NodePort, level: FeatureLevel, events: &[KeyEvent]) {
         clients.other_nodes.send_key_events(&encoded, is_tracked_elsewhere, level);
     }
     for event in events.iter().filter(|event| here && is_published(event)) {
-        deliver(node, classes, event.database.0, event.name.as_bytes(), &event.key, None);
+        // On the cluster port, the events of a grouped key come from the master of its slot alone.
+        let slot = node.is_grouped(&event.key).then(|| slot_of(&event.key));
+        deliver(node, classes, event.database.0, event.name.as_bytes(), &event.key, slot);
     }
 }
 

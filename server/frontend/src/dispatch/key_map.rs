@@ -6,22 +6,28 @@
 
 use super::Dispatcher;
 use super::route::{Delivery, Failure};
+use super::scan_step::parse_step;
 use super::transaction::Migrator;
+use bytes::BytesMut;
 use futures::future::{BoxFuture, join_all};
-use larder_base::ids::{ClientId, PartitionId};
+use larder_base::ids::{ClientId, DatabaseNo, PartitionId};
 use larder_cluster::placement::layout;
+use larder_commands::generic::scan::SCAN;
+use larder_engine::exec::encoded_batch::{self, CommandOptions};
 use larder_engine::internal::migration::{GET_MAP, REPAIR_MAP, needs_repair};
 use larder_engine::internal::transaction::claims;
 use larder_engine::internal::transaction::reads::string_of;
+use larder_keyspace::Scope;
 use larder_keyspace::key_map::{KeyMap, Ownership};
 use larder_metadata::{MetadataCommand, MetadataState};
+use larder_protocol::{Slot, slot_of};
 use larder_replication::partition::Role;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 const PERIOD: Duration = Duration::from_millis(250);
 /// How long a background task waits for the key map of a partition.
-const POLL_TIMEOUT: Duration = Duration::from_millis(500);
+const POLL_TIMEOUT: Duration = Duration::from_millis(750);
 /// Nodes and rules must be unchanged for this many periods before a new layout is planned.
 const STABLE_PERIODS: u32 = 4;
 
@@ -69,6 +75,50 @@ impl Dispatcher {
         is_elsewhere(self.routes.key_map()) || self.refresh_key_map(partition).await.is_ok_and(is_elsewhere)
     }
 
+    /// Visits the keys of a slot that rules or a migration have put outside of its partition. `None` if a partition
+    /// does not answer.
+    pub async fn visit_displaced_keys(
+        &self,
+        database: DatabaseNo,
+        slot: Slot,
+        mut visit: impl FnMut(&[u8]),
+    ) -> Option<()> {
+        let (map, options) =
+            (self.routes.key_map(), CommandOptions { database, scope: Scope::OwnOnly, ..CommandOptions::default() });
+        let may_have = |id: &PartitionId| {
+            map.holds_groups(*id)
+                || map.layouts().any(|it| it.slots.partition_of(slot) == *id)
+                || map.pins.iter().any(|(key, at)| at == id && slot_of(key) == slot)
+        };
+        for id in map
+            .partitions()
+            .into_iter()
+            .filter(may_have)
+            .filter(|id| *id != map.layout.slots.partition_of(slot))
+            .collect::<Vec<_>>()
+        {
+            let mut next = Some(0u64);
+            while let Some(position) = next {
+                let mut bytes = BytesMut::new();
+                encoded_batch::encode_words(
+                    &mut bytes,
+                    &SCAN,
+                    options,
+                    [position.to_string().as_bytes(), b"COUNT", b"1000"],
+                );
+                let Delivery::Applied(replies) = self.deliver(&self.step(id, bytes, ClientId::NONE), self.now()).await
+                else {
+                    return None;
+                };
+                let step = parse_step(replies.get(0))?;
+                step.each_key().filter(|key| slot_of(key) == slot).for_each(&mut visit);
+                next = (step.position != 0).then_some(step.position);
+                tokio::task::yield_now().await;
+            }
+        }
+        Some(())
+    }
+
     /// The metadata state, if this node is the one that decides on the key map.
     pub(super) fn state_if_in_charge(&self) -> Option<Arc<MetadataState>> {
         (self.has_lease(self.partition(PartitionId(0))) && self.can_transact())
@@ -81,7 +131,8 @@ impl Dispatcher {
         while let Some(this) = this.upgrade() {
             let (env, begun_ns, mut has_advanced) = (this.env, this.now().boot_ns, false);
             if let Some(planned) = this.routes.metadata().and_then(|it| Some(it.state().plan.as_ref()?.version)) {
-                this.follow_key_map(planned, std::mem::take(&mut needs_survey)).await;
+                needs_survey = needs_survey && !this.survey_key_maps().await;
+                this.follow_key_map(planned).await;
                 if let Some(state) = this.state_if_in_charge() {
                     let advanced = migrator.advance(&this, &state).await;
                     (has_advanced, needs_survey) = (advanced == Some(true), advanced.is_none());
@@ -94,15 +145,21 @@ impl Dispatcher {
         }
     }
 
-    /// Learns of later maps, and repairs the partitions led here that have lost theirs. A survey asks all partitions,
-    /// since the first may be one of those.
-    async fn follow_key_map(&self, planned: u64, is_survey: bool) {
-        let (known, all) = (self.routes.key_map(), self.routes.partitions());
-        let asked =
-            if is_survey { all.len() } else { usize::from(known.plan_version < planned || !known.is_settled()) };
-        join_all(all[..asked].iter().map(|it| self.env.timeout(POLL_TIMEOUT, self.refresh_key_map(it.id())))).await;
+    /// Asks all partitions for their maps, since the first may have lost its own. Returns whether all have answered.
+    /// A node does this before it serves clients: a partition that has lost data accepts what an outdated map sends it.
+    pub async fn survey_key_maps(&self) -> bool {
+        let ask = |id| self.env.timeout(POLL_TIMEOUT, self.refresh_key_map(PartitionId(id)));
+        join_all((0..self.routes.partitions().len() as u16).map(ask)).await.iter().all(|map| matches!(map, Some(Ok(_))))
+    }
+
+    /// Learns of later maps, and repairs the partitions led here that have lost theirs.
+    async fn follow_key_map(&self, planned: u64) {
+        let known = self.routes.key_map();
+        if known.plan_version < planned || !known.is_settled() || known.is_moving_back() {
+            self.env.timeout(POLL_TIMEOUT, self.refresh_key_map(PartitionId(0))).await;
+        }
         let mut repairs = Vec::new();
-        for partition in all.iter() {
+        for partition in self.routes.partitions().iter() {
             let Some(state) = partition.enter().filter(|state| !state.has_uncommitted()) else { continue };
             state.keyspace.transactions().ownership().inspect(|own| self.routes.observe_key_map(&own.map));
             let later = Ownership { partition: partition.id(), map: self.routes.key_map() };

@@ -94,18 +94,17 @@ impl Dispatcher {
     /// Whether all keys are in the partitions that a merge covers.
     fn has_initial_layout(&self) -> bool {
         let map = self.routes.key_map();
-        map.is_settled()
-            && map.layout.is_initial()
-            && self.routes.metadata().is_none_or(|it| it.state().has_initial_layout())
+        // After a crash, the partitions may have loaded checkpoints from before they reached the plan.
+        let is_reached = |state: Arc<MetadataState>| {
+            state.has_initial_layout() && state.plan.as_ref().is_none_or(|plan| plan.version == map.plan_version)
+        };
+        map.is_settled() && map.layout.is_initial() && self.routes.metadata().is_none_or(|it| is_reached(it.state()))
     }
 
     /// Whether the keys should stay merged, or be ready for a merge.
     pub(super) fn wants_one_partition(&self, state: &MetadataState) -> bool {
-        let settings = self.node.settings();
-        let is_configured = settings.get(setting!("keys")) == "together" || settings.live().stores_notifications();
         state.keys.stay_merged
-            || state.keys.colocating
-            || !self.keys_stay_spread() && (is_configured || !has_outgrown_one_partition(state))
+            || !self.keys_stay_spread() && (state.keys_stay_merged() || !has_outgrown_one_partition(state))
     }
 
     /// Whether keyspace notifications are stored in a stream, for which writes need merged keys.
@@ -211,7 +210,7 @@ impl Dispatcher {
         if self.routes.is_merged() == merged && !plan.under_way {
             return Attempt::Done;
         }
-        if merged && !self.has_initial_layout() {
+        if merged && !plan.under_way && !self.has_initial_layout() {
             return Attempt::Failed(MergeError { refused: true, reason: "they are still migrating".to_owned() });
         }
         let from = partitions[0].map_epoch();

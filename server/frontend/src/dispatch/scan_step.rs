@@ -3,6 +3,7 @@
 use super::arguments::Commands;
 use larder_base::limits::SCAN_COUNT_MAX;
 use larder_commands::generic::scan::COUNT_DEFAULT;
+use larder_engine::internal::transaction::reads::string_of;
 use larder_protocol::{Args, scan};
 
 /// The SCAN command for one step, from `position`. `keys_left` is appended as COUNT: the last one wins, so the steps
@@ -25,6 +26,13 @@ pub(crate) struct Step<'a> {
     pub position: u64,
     pub count: usize,
     pub keys: &'a [u8],
+}
+
+impl<'a> Step<'a> {
+    pub fn each_key(&self) -> impl Iterator<Item = &'a [u8]> {
+        let mut rest = self.keys;
+        std::iter::from_fn(move || string_of(rest.split_off(..scan::reply_len(rest).ok()??)?))
+    }
 }
 
 pub(crate) fn parse_step(reply: &[u8]) -> Option<Step<'_>> {

@@ -177,10 +177,11 @@ impl ClientExecutor {
     async fn last_cursor(&mut self, cursor: ScanCursor, end: PartitionId) -> Result<u64, Rejection> {
         /// Keeps a client from spinning while it waits for the end of a migration.
         const PAUSE: std::time::Duration = std::time::Duration::from_millis(50);
-        if self.session.port != PortKind::Client {
-            return Ok(0);
-        }
-        let map = self.current_key_map().await?;
+        let map = match self.session.port {
+            // The scan of a node does not depend on partitions elsewhere.
+            PortKind::Cluster => self.dispatcher.routes.key_map(),
+            _ => self.current_key_map().await?,
+        };
         let initial = map.layout.slots.initial;
         if end.0 < map.partition_count() && !self.cached.merged {
             return Ok(cursor.with_epoch(initial).at(end, initial, 0));

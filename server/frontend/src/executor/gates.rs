@@ -382,7 +382,9 @@ fn lacks_followers(state: &GateState<'_>, keys: Keys, wanted: usize) -> bool {
     };
     match keys {
         Keys::OnePartition(place) => lacks(routes.partition_for(place, state.merged)),
-        Keys::None | Keys::SeveralPartitions => routes.partitions().iter().any(|partition| lacks(partition)),
+        Keys::None | Keys::SeveralPartitions => {
+            routes.partitions()[..state.map.partition_count().into()].iter().any(|partition| lacks(partition))
+        }
     }
 }
 

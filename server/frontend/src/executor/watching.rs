@@ -18,7 +18,7 @@ use larder_engine::client::session::PortKind;
 use larder_engine::exec::encoded_batch;
 use larder_keyspace::key_map::Place;
 use larder_protocol::Args;
-use larder_replication::partition::{OutcomeTracker, RecoveredOutcome, Refusal, Role, SubBatchOutcome};
+use larder_replication::partition::{OutcomeTracker, Partition, RecoveredOutcome, Refusal, Role, SubBatchOutcome};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -54,6 +54,14 @@ fn exec_request(
     }
 }
 
+/// Whether the node `there` has transferred its leadership, and so may be about to stop. After a merge, though, it
+/// knows more than this node.
+fn is_handed_over(dispatcher: &Dispatcher, partition: &Partition, watch: &Watch, there: Option<NodeNo>) -> bool {
+    let role = partition.role();
+    partition.id() == watch.partition
+        && (matches!(role, Role::Solo | Role::Leader) || dispatcher.leader_elsewhere(partition, role) != there)
+}
+
 impl ClientExecutor {
     /// Takes the connection's watches.
     pub(super) fn take_watch(&mut self) -> WatchGuard {
@@ -76,13 +84,8 @@ impl ClientExecutor {
         let (mut search, mut tries) = (None, 0);
         loop {
             let partition = dispatcher.routes.partition_of(place);
-            let role = partition.role();
-            // A node that has transferred its leadership may be about to stop. After a merge, though, it knows more
-            // than this node.
-            let leads = matches!(role, Role::Solo | Role::Leader);
-            let is_handed_over =
-                partition.id() == watch.partition && (leads || dispatcher.leader_elsewhere(partition, role) != there);
-            if here.is_some() && (is_handed_over || tries > TRIES_THERE_MAX) {
+
+            if here.is_some() && (is_handed_over(dispatcher, partition, watch, there) || tries > TRIES_THERE_MAX) {
                 there = None;
             }
             tries += 1;

@@ -39,8 +39,8 @@ pub(super) fn keys(mut keyspace: Keyspace, partition: Option<PartitionId>) -> im
     std::iter::from_fn(step).flatten()
 }
 
-/// Determines whether a checkpoint has all partitions. The file does not record the partition count, so it is inferred
-/// from the keys' slots.
+/// Determines whether a checkpoint has all partitions. Unless it has a key map, their number is inferred from the keys'
+/// slots.
 #[derive(Default)]
 pub(super) struct Coverage {
     /// The lowest and the highest slot among the keys of each partition.
@@ -69,7 +69,11 @@ impl Coverage {
         let fits = |(partition, (lowest, highest)): (&PartitionId, &(u16, u16))| {
             [*lowest, *highest].into_iter().all(|slot| PartitionId::of_slot(slot, count) == *partition)
         };
-        let is_complete = count > 0 && partitions.iter().copied().eq(0..count) && self.slots.iter().all(fits);
+        let first = file.section(PartitionId(0)).and_then(|it| file.load(it, HashSeed::default(), 0, |_| {}).ok());
+        let is_complete = match first.as_ref().and_then(Keyspace::ownership) {
+            Some(own) => own.map.partitions().iter().all(|id| partitions.contains(&id.0)),
+            None => count > 0 && partitions.iter().copied().eq(0..count) && self.slots.iter().all(fits),
+        };
         (!is_complete).then_some(partitions)
     }
 }

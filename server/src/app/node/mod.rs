@@ -27,11 +27,12 @@ use larder_cluster::persistence::unloaded::UnloadedData;
 use larder_config::{Settings, setting};
 use larder_engine::client::session::{Client, Clients};
 use larder_engine::node::{ExternalReplication, NodeFacts, NodePort, ReplicationSource, SentKeys, ShutdownMode};
+use larder_frontend::dispatch::Dispatcher;
 use larder_replication::partition::Partition;
 use larder_replication::partition::maintenance::Maintenance;
 use larder_telemetry::{Stats, set_level};
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use tokio::runtime::Handle;
 
 /// A running node.
@@ -43,6 +44,8 @@ pub(super) struct Node {
     pub stats: Arc<Stats>,
     pub facts: NodeFacts,
     pub cluster: Arc<ClusterNode>,
+    /// Set once the node serves commands.
+    pub dispatcher: OnceLock<Weak<Dispatcher>>,
     /// Expiry and eviction.
     pub maintenance: Arc<Maintenance>,
     pub stop: Arc<StopSwitch>,
@@ -63,6 +66,10 @@ pub(super) struct Node {
 }
 
 impl Node {
+    fn dispatcher(&self) -> Option<Arc<Dispatcher>> {
+        self.dispatcher.get()?.upgrade()
+    }
+
     /// The advertised client address. Its host may change when the first other machine joins.
     pub fn client_address(&self) -> HostPort {
         // The cluster forgets a node some time after it has left.
@@ -95,6 +102,13 @@ impl NodePort for Node {
 
     fn topology(&self) -> Arc<Topology> {
         self.cluster.routes().topology()
+    }
+
+    fn is_grouped(&self, key: &[u8]) -> bool {
+        let routes = self.cluster.routes();
+        (routes.key_map_version() != 0)
+            .then(|| routes.key_map())
+            .is_some_and(|map| map.holds_groups(map.partition_of(key)))
     }
 
     fn settings(&self) -> &Settings {

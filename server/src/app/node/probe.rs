@@ -24,7 +24,13 @@ impl Probe for Node {
 
     fn keys(&self) -> Option<BoxFuture<'static, String>> {
         let (node, names_keys) = (self.me.upgrade()?, overview::names_keys(&self.settings));
-        Some(async move { top::of_all_nodes(&*node, names_keys).await }.boxed())
+        Some(Box::pin(async move {
+            let affinity = match node.dispatcher().filter(|_| names_keys) {
+                Some(dispatcher) => dispatcher.list_rules(&node.cluster.state()).await,
+                None => Default::default(),
+            };
+            top::of_all_nodes(&*node, names_keys, affinity).await
+        }))
     }
 
     fn cluster_page(&self, page: ClusterPage) -> Option<String> {

@@ -9,6 +9,7 @@ use larder_base::ids::DatabaseNo;
 use larder_config::DatabaseLimit;
 use larder_engine::client::session::{Client, PortKind};
 use larder_engine::node::{DatabaseMemory, KeyspaceStats, MemoryStats, NodeStats, SlotKeys, SlotSize};
+use larder_replication::partition::Role;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -100,7 +101,17 @@ impl NodeStats for Node {
 
     fn slot_keys(&self, database: DatabaseNo, slot: u16, limit: Option<usize>) -> BoxFuture<'static, SlotKeys> {
         let partition = Arc::clone(self.cluster.routes().partition_of_slot(slot));
-        slot_sizes::keys(partition, database, slot, limit).boxed()
+        let dispatcher = self.dispatcher().filter(|_| partition.role() != Role::Absent);
+        Box::pin(async move {
+            let mut found = slot_sizes::keys(partition, database, slot, limit).await;
+            let Some(dispatcher) = dispatcher else { return found };
+            let is_complete = dispatcher.visit_displaced_keys(database, slot, |key| {
+                found.count += 1;
+                found.keys.extend(limit.is_some_and(|limit| found.keys.len() < limit).then(|| key.to_vec()));
+            });
+            found.is_uncommitted |= is_complete.await.is_none();
+            found
+        })
     }
 
     fn slot_sizes(&self, database: DatabaseNo, slots: Vec<u16>) -> BoxFuture<'static, Vec<(u16, SlotSize)>> {

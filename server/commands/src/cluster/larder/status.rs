@@ -468,9 +468,11 @@ impl fmt::Display for Status {
         if let groups @ 1.. = self.partitions.iter().map(|partition| partition.groups).sum::<usize>() {
             writeln!(f, "affinity groups: {groups}; see larder affinity")?;
         }
-        // Before an upgrade is finished, even a count of zero tells what spreading merged keys would cost.
-        let is_of_interest =
-            |several: &&SeveralSlots| (self.merged || several.commands > 0) && !self.has_transactions();
+        // While keys are merged, even a count of zero tells what spreading them would cost.
+        let is_verbose = f.alternate();
+        let is_of_interest = |several: &&SeveralSlots| {
+            self.merged && (is_verbose || !self.has_transactions()) || several.commands > 0 && !self.has_transactions()
+        };
         if let Some(several) = self.several_slots.as_ref().filter(is_of_interest) {
             writeln!(f, "{several}")?;
         }

@@ -1,6 +1,7 @@
 //! LARDER TOP: hot keys, big keys and stats by prefix, as a table, as JSON and for the dashboard.
 
 use super::LARDER_ROW;
+use super::affinity::RuleList;
 use crate::connection::arguments::is;
 use crate::server::slow_commands;
 use crate::server::slow_commands::SlowCommand;
@@ -36,7 +37,7 @@ const PREFIXES_SHOWN: usize = 20;
 const SLOW_SHOWN: usize = 10;
 
 /// The report of all nodes that answer, as the dashboard has it. Without `names_keys` it has only the slots.
-pub async fn of_all_nodes(node: &dyn NodePort, names_keys: bool) -> String {
+pub async fn of_all_nodes(node: &dyn NodePort, names_keys: bool, affinity: RuleList) -> String {
     let others = node.ask_other_nodes(&PeerRequest::GetTopKeys);
     let mut replies = vec![answer(node, PeerRequest::GetTopKeys)];
     if let Some(others) = others {
@@ -44,10 +45,11 @@ pub async fn of_all_nodes(node: &dyn NodePort, names_keys: bool) -> String {
     }
     let (report, partitions) = (sum(&replies), Some(node.topology().partitions()));
     let page = if names_keys {
-        Page { top: Top::new(report, partitions), slow: slow_commands::latest(node, SLOW_SHOWN).await }
+        Page { affinity, top: Top::new(report, partitions), slow: slow_commands::latest(node, SLOW_SHOWN).await }
     } else {
         let KeyReport { slots, sizes_age_seconds, counted, .. } = report;
         Page {
+            affinity,
             top: Top::new(KeyReport { slots, sizes_age_seconds, counted, ..KeyReport::default() }, partitions),
             slow: Vec::new(),
         }
@@ -61,6 +63,7 @@ struct Page {
     #[serde(flatten)]
     top: Top,
     slow: Vec<SlowCommand>,
+    affinity: RuleList,
 }
 
 fn sum(replies: &[Bytes]) -> KeyReport {

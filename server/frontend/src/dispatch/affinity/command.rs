@@ -111,7 +111,7 @@ impl Dispatcher {
         Err(Refused::Outdated.to_string())
     }
 
-    async fn list_rules(&self, state: &MetadataState) -> RuleList {
+    pub async fn list_rules(&self, state: &MetadataState) -> RuleList {
         let (sizes, map, is_unused) =
             (self.rule_sizes(state).await, self.routes.key_map(), self.wants_one_partition(state));
         let rules = state.affinity.rules.iter().map(|(pattern, Rule { group, evidence })| {

@@ -9,7 +9,9 @@ use super::{Dispatcher, Setback, own_keys, reply_at};
 use crate::dispatch::arguments::Commands;
 use crate::dispatch::route::Failure;
 use bytes::{Bytes, BytesMut};
+use futures::FutureExt;
 use larder_base::ids::{ClientId, DatabaseNo, PartitionId};
+use larder_config::setting;
 use larder_engine::CommandSpec;
 use larder_engine::exec::budget::request_bytes_max;
 use larder_engine::exec::encoded_batch;
@@ -19,6 +21,7 @@ use larder_engine::internal::migration::{
 use larder_engine::internal::transaction::Intent;
 use larder_engine::internal::transaction::program::Step;
 use larder_engine::internal::transaction::reads::string_of;
+use larder_engine::node::CheckpointRequest;
 use larder_keyspace::key_map::{END, KeyMap, Migration, Ownership};
 use larder_keyspace::transactions::LockMode;
 use larder_metadata::{LayoutPlan, MetadataCommand, MetadataState};
@@ -209,12 +212,15 @@ impl Migrator {
                     let next = KeyMap { layout, scan_epoch, migrations: Vec::new(), ..map.clone() };
                     Change::begin(dispatcher, (map, &next), map.partitions()).await?.commit(next).await?;
                     tracing::info!(too_large = map.pins.len(), "keys have migrated");
+                    request_checkpoint(dispatcher);
                 }
             }
         } else if map.is_moving_back() {
             release_scans(dispatcher, map).await?;
         } else if !map.pins.is_empty() {
-            return self.unpin(dispatcher, map).await;
+            // An operator who wants merged keys would otherwise wait for ever.
+            let bytes_max = if state.keys.stay_merged { usize::MAX } else { item_bytes_max(dispatcher) };
+            return self.unpin(dispatcher, map, bytes_max).await;
         } else {
             if let Some(metadata) =
                 dispatcher.routes.metadata().filter(|_| !plan.is_reached && map.plan_version == plan.version)
@@ -256,7 +262,7 @@ impl Migrator {
     }
 
     /// Moves one of the pinned keys, if it has shrunk or is in its place.
-    async fn unpin(&mut self, dispatcher: &Dispatcher, map: &KeyMap) -> Result<bool, Setback> {
+    async fn unpin(&mut self, dispatcher: &Dispatcher, map: &KeyMap, bytes_max: usize) -> Result<bool, Setback> {
         let now_ns = dispatcher.now().boot_ns;
         let due = map.pins.iter().nth(self.unpin_turn % map.pins.len()).filter(|_| now_ns >= self.unpin_due_ns);
         let Some((key, &source)) = due else { return Ok(false) };
@@ -266,7 +272,7 @@ impl Migrator {
         let others = if next.pins.is_empty() { map.partitions() } else { [source, next.partition_of(key)].into() };
         let mut change = Change::begin(dispatcher, (map, &next), others).await?;
         let items = change.list(source, map.position(key)).await?.items;
-        if items.iter().any(|item| item.bytes > item_bytes_max(dispatcher)) {
+        if items.iter().any(|item| item.bytes > bytes_max) {
             (self.unpin_due_ns, self.unpin_turn) = (now_ns + UNPIN_PERIOD_NS, self.unpin_turn + 1);
             return Ok(false);
         }
@@ -276,6 +282,13 @@ impl Migrator {
 
 fn item_bytes_max(dispatcher: &Dispatcher) -> usize {
     ITEM_BYTES_MAX.min(request_bytes_max(dispatcher.node.settings().live()) / 4)
+}
+
+/// Without a write-ahead log, the keys that have moved are in no checkpoint of their new partitions.
+fn request_checkpoint(dispatcher: &Dispatcher) {
+    if !dispatcher.routes.has_wal() && !dispatcher.node.settings().get(setting!("save")).is_empty() {
+        (dispatcher.env.spawn)(dispatcher.node.save(CheckpointRequest::Queue, true).map(drop).boxed());
+    }
 }
 
 /// Records that keys no longer move behind the cursors of scans, which wait for that.

@@ -364,7 +364,7 @@ impl Dispatcher {
     }
 
     /// Addresses steps of a transaction to a partition. A merge refuses them instead of rerouting them.
-    fn step(&self, id: PartitionId, bytes: BytesMut, client: ClientId) -> RoutedBatch {
+    pub(super) fn step(&self, id: PartitionId, bytes: BytesMut, client: ClientId) -> RoutedBatch {
         let partition = Arc::clone(self.partition(id));
         let batch = EncodedBatch::inspect(bytes.freeze(), partition.seed()).expect("it was encoded here");
         RoutedBatch {

@@ -16,7 +16,6 @@ use larder_engine::internal::transaction::reads::string_of;
 use larder_engine::scripting::runner::NON_LOCAL;
 use larder_engine::spec::{Databases, table};
 use larder_engine::{Context, Fanout, Handler};
-use larder_keyspace::Keyspace;
 use larder_protocol::{ReplyBuffer, scan};
 use std::collections::BTreeSet;
 
@@ -125,8 +124,7 @@ impl Workspace {
         };
         let (map, count) = (std::sync::Arc::clone(&self.setup.map), scan_count(call.args));
         let (initial, partitions) = (map.layout.slots.initial, map.partition_count());
-        let is_safe = self.run.has_begun_scan || self.setup.is_node_wide || !cursor.may_have_missed(&map);
-        let cursor = if is_safe { cursor } else { cursor.rewound() }.under(&map);
+        let cursor = cursor.under(&map);
         let (mut partition, mut from) = (cursor.partition(initial), cursor.position);
         if cursor.is_at_start() {
             (self.run.scan, self.run.has_begun_scan) = (None, true);
@@ -151,7 +149,11 @@ impl Workspace {
             }
             (partition.0, from, position) = (partition.0 + 1, 0, 0);
         }
-        let next = if partition.0 < partitions { cursor.at(partition, initial, position) } else { 0 };
+        let next = match () {
+            () if partition.0 < partitions => cursor.at(partition, initial, position),
+            () if self.run.has_begun_scan || !cursor.may_have_missed(&map) => 0,
+            () => cursor.rewound().under(&map).at(PartitionId(0), initial, 0),
+        };
         let mut out = ReplyBuffer::default();
         out.array_header(2);
         out.bulk(next.to_string().as_bytes());
@@ -173,11 +175,7 @@ impl Workspace {
                 if let Some(reply) = self.read_partition(partition, Call { spec: &SCAN, args: step.get(0), ..call }, 0)
                 {
                     let step = parse_step(&reply).ok_or_else(|| reply.clone())?;
-                    let (mut rest, seed) = (step.keys, self.setup.hash_seed);
-                    while let (Some(key), Ok(Some(length))) = (string_of(rest), scan::reply_len(rest)) {
-                        page.keys.push((seed.hash(key) >> (u64::BITS - Keyspace::SCAN_BITS), reply.slice_ref(key)));
-                        rest = &rest[length..];
-                    }
+                    page.keys.extend(step.each_key().map(|key| (self.setup.map.position(key), reply.slice_ref(key))));
                     page.end = step.position;
                 }
                 page

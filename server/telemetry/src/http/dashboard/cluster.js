@@ -3,12 +3,12 @@
 const MOVES_SHOWN = 5;
 
 function showCluster(cluster) {
-  const { nodes, partitions, moves, together, stay_spread: staySpread } = cluster;
+  const { nodes, partitions, moves, migration_percent: migrated } = cluster;
   const unserved = partitions.filter((partition) => !partition.served).length;
-  const place = together ? 'All keys are merged into one partition' : `Keys are ${staySpread ? 'kept ' : ''}split across partitions`;
+  const migration = migrated === undefined ? '' : ` Keys are migrating: ${migrated} %.`;
   const writes = unserved === 0 ? 'all accept writes' : `${number(unserved)} unavailable for writes`;
   const count = `${plural(nodes.length, 'node')}, ${plural(partitions.length, 'partition')}`;
-  write($('keys'), partitions.length > 0 ? `${count}: ${writes}. ${place}.` : '');
+  write($('keys'), partitions.length > 0 ? `${count}: ${writes}.${migration}` : '');
   document.querySelector('.legend .moves').hidden = moves.length === 0;
   document.querySelector('.legend .stuck').hidden = unserved === 0;
   showRing(cluster);
@@ -26,7 +26,8 @@ function showTransactions({ committed, share, example, latency_p99_us: p99, conf
 
 const isLost = (node) => !node.connected || node.state === 'down';
 
-function showRing({ nodes, partitions, moves }) {
+function showRing({ nodes, partitions: all, moves }) {
+  const partitions = all.filter((one) => one.first_slot <= one.last_slot).sort((one, other) => one.first_slot - other.first_slot);
   const coming = new Set(moves.map(({ partition, to }) => `${partition} ${to}`));
   const kind = ({ partition, leader, copies, served }, no) => {
     const holds = copies.includes(no);
@@ -64,8 +65,8 @@ function showPartitions(partitions) {
   const details = $('partitions');
   details.hidden = partitions.length === 0;
   if (details.open) {
-    const rows = partitions.map(({ partition, first_slot: first, last_slot: last, leader, copies, served, bytes: size }) => [
-      partition, `${first}–${last}`, leader ?? 'none', copies.join(', '), size > 0 ? bytes(size) : NOTHING, served ? 'yes' : 'no',
+    const rows = partitions.map(({ partition, first_slot: first, last_slot: last, groups, leader, copies, served, bytes: size }) => [
+      partition, first <= last ? `${first}–${last}` : plural(groups, 'affinity group'), leader ?? 'none', copies.join(', '), size > 0 ? bytes(size) : NOTHING, served ? 'yes' : 'no',
     ]);
     table(details.querySelector('table'), rows);
   }

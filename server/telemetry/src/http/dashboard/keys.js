@@ -11,7 +11,7 @@ function lookForKeys(named) {
   }
 }
 
-function showKeys({ hot, big, slots, prefixes, slow, sizes_age_seconds: found, sizes_complete: isComplete }) {
+function showKeys({ hot, big, slots, prefixes, slow, affinity, sizes_age_seconds: found, sizes_complete: isComplete }) {
   const visible = (key) => (key === '' ? '(the empty key)' : key);
   const name = ({ key, database }) => (database === 0 ? visible(key) : `${visible(key)} (database ${database})`);
   const perSecond = (value) => number(value, (value < 1 && 2) || (value < 10 && 1) || 0);
@@ -36,4 +36,10 @@ function showKeys({ hot, big, slots, prefixes, slow, sizes_age_seconds: found, s
   ];
   table($('prefixes'), prefixes.map(row));
   write($('prefixes-rest'), prefixes.length > 0 ? `${counted} Hit ratio and evictions are estimated from samples since startup.` : 'No keys.');
+
+  table($('affinity'), affinity.rules.map(({ pattern, group, state, keys, bytes: size, reason }) => [
+    visible(pattern), state === 'active' ? group : `${group} (${state})`, keys === null ? NOTHING : number(keys), size === null ? NOTHING : bytes(size), reason,
+  ]));
+  const about = affinity.rules.length > 0 ? 'The keys of a group share a partition.' : 'None.';
+  write($('affinity-rest'), [about, ...affinity.notes.map((note) => `Note: ${note}.`)].join(' '));
 }

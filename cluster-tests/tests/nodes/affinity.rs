@@ -1,0 +1,210 @@
+//! Affinity rules and splits: keys migrate between partitions, and no client notices.
+
+use cluster_tests::process::{Client, Cluster, Value, run_larder, wait_until};
+use rustix::process::Signal;
+use serde_json::Value as Json;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+const LIMIT: Duration = Duration::from_secs(120);
+const KEYS: usize = 2000;
+
+fn connect(cluster: &Cluster, node: usize) -> Client {
+    Client::connect(cluster[node].address(), LIMIT).unwrap()
+}
+
+fn call(client: &mut Client, command: &str) -> Value {
+    let reply = client.words(command).unwrap();
+    assert!(!matches!(reply, Value::Error(_)), "{command}: {reply:?}");
+    reply
+}
+
+fn json(client: &mut Client, command: &str) -> Json {
+    serde_json::from_str(&call(client, command).text()).unwrap()
+}
+
+/// Waits until there are rules and all are active, calling `meanwhile`. Returns their list.
+fn until_active(client: &mut Client, mut meanwhile: impl FnMut(&mut Client)) -> Json {
+    let look = || {
+        meanwhile(client);
+        let list = json(client, "LARDER AFFINITY LIST JSON");
+        let rules = list["rules"].as_array().unwrap();
+        if !rules.is_empty() && rules.iter().all(|rule| rule["state"] == "active") { Ok(list) } else { Err(list) }
+    };
+    wait_until("active rules", LIMIT, look).0
+}
+
+/// Waits until nothing moves, and so many partitions have slots and groups.
+fn until_layout(client: &mut Client, wanted: (usize, usize), mut meanwhile: impl FnMut(&mut Client)) {
+    wait_until("the layout", LIMIT, || {
+        meanwhile(client);
+        let status = json(client, "LARDER STATUS JSON");
+        let count = |has: fn(&&Json) -> bool| status["partitions"].as_array().unwrap().iter().filter(has).count();
+        let found = (count(|it| it["first_slot"] != 16384), count(|it| it["groups"] != 0));
+        let is_calm = status["migration_percent"].is_null() && status["moves"][0].is_null();
+        if is_calm && found == wanted { Ok(()) } else { Err(status) }
+    });
+}
+
+fn fill(client: &mut Client) {
+    call(client, &(0..KEYS).fold("MSET".to_owned(), |command, key| command + &format!(" key:{key} {key}")));
+}
+
+fn check(client: &mut Client) {
+    let values = call(client, &(0..KEYS).fold("MGET".to_owned(), |command, key| command + &format!(" key:{key}")));
+    assert!(values.elements().iter().map(Value::text).eq((0..KEYS).map(|key| key.to_string())), "a value is wrong");
+    assert_eq!(call(client, "KEYS key:*").elements().len(), KEYS);
+}
+
+fn restart_all(cluster: &mut Cluster, signal: Signal) -> Client {
+    (0..cluster.len()).for_each(|node| cluster[node].signal(signal));
+    for node in 0..cluster.len() {
+        if signal == Signal::KILL { cluster[node].kill() } else { _ = cluster[node].wait_exit(LIMIT) }
+    }
+    (0..cluster.len()).for_each(|node| cluster[node].start_again());
+    cluster.wait_ready();
+    connect(cluster, 0)
+}
+
+#[test]
+fn one_node_grows_to_five_learns_a_queue_and_shrinks_again() {
+    const JOB: &str = "EVAL redis.call('HSET','queue:'..redis.call('LPUSH',KEYS[1],1),'a',1)\
+                       return(redis.call('INCR',KEYS[2])) 2 queue:wait queue:id";
+    let mut cluster = Cluster::start(1, &["--partitions", "2"]);
+    let (client, mut jobs) = (&mut connect(&cluster, 0), 0);
+    let mut work = |client: &mut Client| {
+        jobs += 1;
+        assert_eq!(call(client, JOB).integer(), jobs);
+        assert_eq!(call(client, "DBSIZE").integer(), KEYS as i64 + 2 + jobs);
+    };
+    fill(client);
+    work(client);
+    (0..4).for_each(|_| _ = cluster.add());
+    let rule = until_active(client, &mut work)["rules"][0].take();
+    assert_eq!((&rule["pattern"], &rule["learned"]), (&"queue:*".into(), &true.into()));
+    until_layout(client, (12, 1), &mut work);
+    let committed =
+        |client: &mut Client| json(client, "LARDER STATUS JSON")["transactions"]["committed"].as_u64().unwrap();
+    let before = committed(client);
+    (0..5).for_each(|node| work(&mut connect(&cluster, node)));
+    assert_eq!(committed(client), before);
+    let nodes = json(client, "LARDER STATUS JSON")["nodes"].take();
+    assert!(nodes.as_array().unwrap().iter().all(|node| node["copies"].as_u64() > Some(3)), "{nodes}");
+    check(client);
+    (3..5).for_each(|node| _ = call(client, &format!("LARDER DRAIN {}", cluster[node].address())));
+    until_layout(client, (2, 0), &mut work);
+    check(client);
+}
+
+#[test]
+fn values_ttls_and_blocked_clients_move_with_their_keys_and_cause_no_notification() {
+    let cluster = Cluster::start(3, &["--keys", "spread", "--notify-keyspace-events", "KA"]);
+    let [client, popper, reader, subscriber] = &mut [0, 1, 2, 1].map(|node| connect(&cluster, node));
+    for command in [
+        "SET q:string a EX 1000",
+        "HSET q:hash a 1",
+        "HEXPIRE q:hash 999 FIELDS 1 a",
+        "ZADD {q:tag}z 1 a",
+        "XGROUP CREATE q:stream g 0 MKSTREAM",
+        "COPY q:hash q:hash DB 3",
+    ] {
+        call(client, command);
+    }
+    let payload = call(client, "DUMP q:string");
+    let Value::Bulk(Some(payload)) = &payload else { panic!("{payload:?}") };
+    client.command(&[b"RESTORE", b"q:old", b"0", payload, b"IDLETIME", b"500"]).unwrap();
+    let reads = [
+        "DUMP q:string",
+        "PEXPIRETIME q:string",
+        "DUMP {q:tag}z",
+        "SELECT 3",
+        "HPEXPIRETIME q:hash FIELDS 1 a",
+        "SELECT 0",
+        "DBSIZE",
+    ];
+    let before = reads.map(|read| call(client, read));
+    for (blocked, command) in
+        [(&mut *popper, "BLPOP q:list other 0"), (&mut *reader, "XREADGROUP GROUP g c BLOCK 0 STREAMS q:stream >")]
+    {
+        blocked.queue(&command.split(' ').map(str::as_bytes).collect::<Vec<_>>());
+        blocked.flush().unwrap();
+    }
+    call(subscriber, "SUBSCRIBE __keyspace@0__:q:string");
+    let larder =
+        |action| run_larder(&["affinity", action, "q:*", "--node", &cluster[2].address().to_string()]).unwrap();
+    assert!(larder("add").status.success());
+    until_active(client, |_| {});
+    assert_eq!(json(client, "LARDER AFFINITY LIST JSON")["rules"][0]["keys"], 6);
+    assert_eq!(reads.map(|read| call(client, read)), before);
+    assert!(call(client, "OBJECT IDLETIME q:old").integer() >= 500);
+    for node in 0..3 {
+        let address = SocketAddr::new(cluster[node].address().ip(), cluster[node].ports().cluster);
+        let aware = &mut Client::connect(address, LIMIT).unwrap();
+        until_active(aware, |_| {});
+        assert_eq!(call(aware, "GET q:string").text(), "a");
+        assert!(
+            matches!(aware.words("MGET q:string q:old").unwrap(), Value::Error(error) if error.starts_with("CROSSSLOT"))
+        );
+        let slot = call(aware, "CLUSTER KEYSLOT q:string").integer();
+        assert_eq!(call(aware, &format!("CLUSTER COUNTKEYSINSLOT {slot}")).integer(), 1);
+    }
+    call(client, "RPUSH q:list a");
+    assert_eq!(popper.read().unwrap().elements()[1].text(), "a");
+    assert!(larder("drop").status.success());
+    assert!(String::from_utf8_lossy(&larder("drop").stderr).contains("no rule has the pattern q:*"));
+    until_layout(client, (12, 0), |_| {});
+    assert_eq!(reads.map(|read| call(client, read)), before);
+    call(client, "XADD q:stream * a 1");
+    assert_eq!(reader.read().unwrap().elements().len(), 1);
+    call(client, "APPEND q:string b");
+    assert_eq!(subscriber.read().unwrap().elements()[2].text(), "append");
+}
+
+#[test]
+fn a_key_that_is_too_large_is_served_where_it_is_until_it_shrinks() {
+    let cluster = Cluster::start(1, &["--keys", "spread"]);
+    let client = &mut connect(&cluster, 0);
+    call(client, "SETRANGE {q}large 70000000 a");
+    call(client, "LARDER AFFINITY ADD q q");
+    assert!(until_active(client, |_| {})["notes"][0].as_str().unwrap().starts_with("{q}large is too large"));
+    assert_eq!(call(client, "EVAL return(redis.call('STRLEN','{q}large')) 1 {q}small").integer(), 70_000_001);
+    call(client, "MSET {q}small a {q}large b");
+    wait_until("both keys", LIMIT, || {
+        let list = json(client, "LARDER AFFINITY LIST JSON");
+        if list["rules"][0]["keys"] == 2 && list["notes"][0].is_null() { Ok(()) } else { Err(list) }
+    });
+    assert_eq!(call(client, "GET {q}large").text(), "b");
+}
+
+#[test]
+fn checkpoints_from_before_and_after_a_migration_have_all_keys() {
+    let mut cluster = Cluster::start(3, &["--keys", "spread", "--save", "3600 1"]);
+    let mut client = connect(&cluster, 0);
+    fill(&mut client);
+    call(&mut client, "SAVE");
+    call(&mut client, "LARDER AFFINITY ADD g key:1*");
+    for signal in [Signal::KILL, Signal::TERM] {
+        until_active(&mut client, check);
+        client = restart_all(&mut cluster, signal);
+    }
+    until_active(&mut client, check);
+    call(&mut client, "LARDER KEYS TOGETHER");
+    wait_until("the merge", LIMIT, || {
+        (json(&mut client, "LARDER STATUS JSON")["together"] == true).then_some(()).ok_or("not yet")
+    });
+    check(&mut client);
+    check(&mut restart_all(&mut cluster, Signal::KILL));
+}
+
+#[test]
+fn the_write_ahead_log_of_a_single_node_replays_a_migration() {
+    let mut cluster = Cluster::start(1, &["--keys", "spread", "--appendonly", "yes"]);
+    let client = &mut connect(&cluster, 0);
+    fill(client);
+    call(client, "LARDER AFFINITY ADD g key:1* last");
+    until_active(client, check);
+    call(client, "SET last 1");
+    let client = &mut restart_all(&mut cluster, Signal::KILL);
+    check(client);
+    assert_eq!(call(client, "GET last").text(), "1");
+}
