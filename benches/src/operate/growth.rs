@@ -10,9 +10,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 use std::{fmt, io, thread};
 
+pub(super) const MIGRATED: &str = "larder_migrated_bytes_total";
 const REPLICAS: usize = 3;
 /// A step has ended when nothing has moved for this long.
-const CALM: Duration = Duration::from_secs(3);
+const CALM: Duration = Duration::from_secs(5);
 const JOB_PAUSE: Duration = Duration::from_millis(10);
 /// Like those of BullMQ, these scripts do not declare the key of the job.
 const ADD: &[u8] = b"local id = redis.call('INCR', KEYS[1]) redis.call('HSET', 'queue:' .. id, 'data', id) \
@@ -73,7 +74,7 @@ fn partitions(node: SocketAddr) -> io::Result<(Vec<Partition>, bool)> {
 }
 
 /// Waits until the cluster is calm. Returns the bytes of the replicas that have appeared since `last`.
-fn settle(node: SocketAddr, last: &mut Vec<Partition>, is_merged: bool) -> io::Result<u64> {
+fn settle(node: SocketAddr, last: &mut Vec<Partition>, nodes: usize, is_merged: bool) -> io::Result<u64> {
     let (mut moved, mut since) = (0, Instant::now());
     until(|| {
         let (now, is_busy) = partitions(node)?;
@@ -82,7 +83,10 @@ fn settle(node: SocketAddr, last: &mut Vec<Partition>, is_merged: bool) -> io::R
         let bytes = |(old, new): (&Partition, &Partition)| {
             new.copies.difference(&old.copies).count() as u64 * if is_merged { new.bytes } else { old.bytes }
         };
-        if is_busy || pairs().any(|(old, new)| old.leader != new.leader) && !is_merged {
+        if is_busy
+            || now.iter().flat_map(|one| &one.copies).collect::<BTreeSet<_>>().len() < nodes
+            || pairs().any(|(old, new)| old.leader != new.leader) && !is_merged
+        {
             since = Instant::now();
         }
         let is_calm = since.elapsed() >= CALM;
@@ -103,11 +107,10 @@ fn extremes(values: &[u64], nodes: usize) -> [f64; 2] {
 
 /// Adds or drains one node.
 fn step(watch: &mut Watch<'_>, cluster: &mut Cluster, queue: &Queue, (from, to): (usize, usize)) -> io::Result<()> {
-    let (first, clients, mut moved) = (cluster[0].address(), watch.clients, 0);
-    let migrated = |cluster: &Cluster, nodes| {
-        (0..nodes).map(|node| metric(cluster, node, "larder_migrated_bytes_total")).sum::<io::Result<u64>>()
-    };
-    let (migrated_before, (mut all, _)) = (migrated(cluster, from.min(to))?, partitions(first)?);
+    let (first, clients, mut moved, mut by_drained) = (cluster[0].address(), watch.clients, 0, 0);
+    let migrated =
+        |cluster: &Cluster, nodes| (0..nodes).map(|node| metric(cluster, node, MIGRATED)).sum::<io::Result<u64>>();
+    let (migrated_before, (mut all, _)) = (migrated(cluster, from)?, partitions(first)?);
     let is_merged = status(first)?["together"] == true;
     watch.row(&format!("from {from} to {to} nodes"), || {
         if to > from {
@@ -115,9 +118,9 @@ fn step(watch: &mut Watch<'_>, cluster: &mut Cluster, queue: &Queue, (from, to):
             until(|| Ok(cluster[from].http("/readyz").is_ok_and(|(code, _)| code == 200)))?;
             clients.use_nodes(cluster.addresses());
         } else {
-            drain(cluster, to, clients)?;
+            by_drained = drain(cluster, to, clients)?;
         }
-        moved = settle(first, &mut all, is_merged)?;
+        moved = settle(first, &mut all, to, is_merged)?;
         Ok(moved)
     })?;
     let held = (0..to).map(|node| items(cluster, node)).collect::<io::Result<Vec<u64>>>()?;
@@ -126,7 +129,7 @@ fn step(watch: &mut Watch<'_>, cluster: &mut Cluster, queue: &Queue, (from, to):
     let balance = Balance {
         ranges: all.iter().filter(|one| one.first_slot <= one.last_slot).count(),
         moved: moved as f64 / share,
-        migrated: (migrated(cluster, to)? - migrated_before) as f64 * REPLICAS as f64 / share,
+        migrated: (migrated(cluster, to)? + by_drained - migrated_before) as f64 * REPLICAS as f64 / share,
         holds: extremes(&held, to),
         leads: extremes(&led.into_values().collect::<Vec<_>>(), to),
         jobs: queue.jobs.swap(0, Relaxed),

@@ -136,16 +136,18 @@ pub fn operate(size: Size) -> io::Result<Report> {
     size.grow_to.map_or_else(|| operate_three(size), |nodes| growth::grow_and_shrink(size, nodes))
 }
 
-/// Drains a node, moves the clients to the nodes before it, and stops it.
-fn drain(cluster: &mut Cluster, node: usize, clients: &Clients) -> io::Result<()> {
+/// Drains a node, moves the clients to the nodes before it, and stops it. Returns the bytes of the keys that it has
+/// migrated.
+fn drain(cluster: &mut Cluster, node: usize, clients: &Clients) -> io::Result<u64> {
     let drained =
         run_larder(&["drain", &cluster[node].address().to_string(), "--node", &cluster[0].address().to_string()])?;
     if !drained.status.success() {
         return Err(io::Error::other(String::from_utf8_lossy(&drained.stderr).into_owned()));
     }
     clients.use_nodes(cluster.addresses()[..node].to_vec());
+    let migrated = metric(cluster, node, growth::MIGRATED).unwrap_or(0);
     cluster[node].stop(STOP_LIMIT);
-    Ok(())
+    Ok(migrated)
 }
 
 fn operate_three(size: Size) -> io::Result<Report> {

@@ -77,7 +77,7 @@ impl NodePort for Port {
 
     fn settings_changed(&self) {
         let observers = Observers::wanted(self);
-        self.member.routes.partitions().allocated().iter().for_each(|partition| partition.observe(observers.clone()));
+        self.member.routes.partitions().configure("observers", move |state| state.observers = observers.clone());
     }
 
     fn reload_certificates(&self) -> Result<(), String> {

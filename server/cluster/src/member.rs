@@ -32,7 +32,6 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use larder_base::env::Env;
 use larder_base::ids::{Incarnation, NodeNo, PartitionId, ReplicaId};
-use larder_base::layout::ADDED_PARTITIONS_MAX;
 use larder_base::topology::NodeState;
 use larder_base::topology::Owners;
 use larder_engine::node::NodeReport;
@@ -107,8 +106,7 @@ impl<RT: AsyncRuntime> Member<RT> {
         let settings = &state.cluster.as_ref()?.settings;
         let seed = HashSeed(settings.hash_seed);
         let partition = |index| Arc::new(Partition::within(env, PartitionId(index), seed, Role::Absent));
-        let allocated = (0..settings.partitions + ADDED_PARTITIONS_MAX).map(partition).collect();
-        let partitions = PartitionTable::new(allocated, settings.partitions.into());
+        let partitions = PartitionTable::new((0..settings.partitions).map(partition).collect::<Vec<_>>());
         partitions.grow_to(state.partitions.len());
         let topology = topology(&state, me.node, &|_| None, &|_| false, false);
         let routes =

@@ -344,8 +344,8 @@ async fn start_moves<N: ReconcilerNode>(node: &Arc<N>, state: &Arc<MetadataState
     for id in waiting {
         {
             let mut work = node.work().lock();
-            if work.len() >= MOVES_MAX {
-                break;
+            if work.len() >= MOVES_MAX && !state.is_new_partition(id) {
+                continue;
             }
             work.insert(id);
         }

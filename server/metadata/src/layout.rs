@@ -77,6 +77,15 @@ impl MetadataState {
         self.cluster.as_ref().map_or(0, |cluster| cluster.settings.partitions)
     }
 
+    /// Whether a partition was just added, and keys wait for it to get its replicas.
+    pub fn is_new_partition(&self, id: PartitionId) -> bool {
+        let is_alone =
+            |record: &PartitionRecord| record.generation == 1 && record.voters.len() == 1 && record.target.len() > 1;
+        id.0 >= self.initial_partitions()
+            && self.plan.as_ref().is_some_and(|plan| !plan.is_reached)
+            && self.partition(id).is_some_and(is_alone)
+    }
+
     /// Whether all keys are in the partitions of their initial slot ranges, and are to stay there.
     pub fn has_initial_layout(&self) -> bool {
         self.plan.as_ref().is_none_or(|plan| plan.is_reached && plan.layout.is_initial())

@@ -102,7 +102,7 @@ impl WaitingNode {
         let absent = Arc::new(Partition::new(PartitionId(0), HashSeed::default(), Role::Absent));
         let owners = vec![Owners { leader: None, replicas: Vec::new() }];
         let routes = Routes::new(
-            PartitionTable::fixed(&[absent]),
+            PartitionTable::new([absent]),
             Topology { owners, slots: SlotMap::new(1), ..self.topology().as_ref().clone() },
         );
         let node = Arc::clone(self) as Arc<dyn NodePort>;

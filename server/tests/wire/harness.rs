@@ -337,7 +337,7 @@ impl Node {
             is_single_log: false,
         };
         let routes = Arc::new(Routes::new(
-            PartitionTable::fixed(&(0..PARTITIONS).map(partition).collect::<Vec<_>>()),
+            PartitionTable::new((0..PARTITIONS).map(partition).collect::<Vec<_>>()),
             topology.clone(),
         ));
         let stats = Arc::new(Stats::new(table::named().len()));

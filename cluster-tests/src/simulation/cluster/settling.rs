@@ -135,7 +135,10 @@ impl Cluster {
             let nodes = self.network.nodes();
             let is_led = |index: usize| {
                 let leads = |node: &Arc<Node>| {
-                    matches!(node.member.routes.partitions().allocated()[index].role(), Role::Leader | Role::Solo)
+                    matches!(
+                        node.member.routes.partitions().grow_to(index + 1)[index].role(),
+                        Role::Leader | Role::Solo
+                    )
                 };
                 nodes.iter().any(leads)
             };
@@ -197,7 +200,7 @@ fn unsettled_reason_of(state: &MetadataState, nodes: &[Arc<Node>], id: Partition
     let mut applied = BTreeMap::new();
     let mut leaders = 0;
     for node in nodes.iter().filter(|node| voters.contains(&node.member.replicas.replica(id))) {
-        let partition = &node.member.routes.partitions().allocated()[id.index()];
+        let partition = node.member.routes.partitions().by_id(id);
         let state = partition.lock();
         leaders += usize::from(matches!(state.role, Role::Leader | Role::Solo));
         applied.insert(node.member.me, state.applied());

@@ -14,7 +14,7 @@ impl Invariant for Layouts {
     fn finish(&mut self, evidence: &Evidence<'_>) -> Result<(), String> {
         for id in evidence.stable {
             for node in evidence.nodes {
-                let extent = node.member.routes.partitions().allocated()[id.index()].extent();
+                let extent = node.member.routes.partitions().by_id(*id).extent();
                 let (state, mut strays) = (node.member.routes.partitions().by_id(*id).lock(), Vec::new());
                 state.keyspace.each_key(0, &mut |key| {
                     strays.extend((!state.keyspace.owns(key)).then(|| key.escape_ascii().to_string()))

@@ -7,7 +7,7 @@ use larder_replication::partition::Role;
 
 /// Whether a node may serve lease reads of the partition with this index.
 pub(super) fn holds_lease(node: &Node, index: usize) -> bool {
-    let partition = &node.member.routes.partitions().allocated()[index];
+    let partition = &node.member.routes.partitions().grow_to(index + 1)[index];
     let boot_ns = current().clock_of(node.pid, MachineClock::boot_ns);
     match partition.lock().role {
         Role::Solo => true,

@@ -37,7 +37,7 @@ impl Invariant for Locks {
         let (before, now_ns) = (std::mem::take(&mut self.since_ns), current().now_ns());
         let leader_of = |id: PartitionId| {
             // A new generation takes no writes until it has enough replicas.
-            let writes = |node: &&Arc<Node>| !node.member.routes.partitions().allocated()[id.index()].is_rebuilding();
+            let writes = |node: &&Arc<Node>| !node.member.routes.partitions().by_id(id).is_rebuilding();
             scene.nodes.iter().find(|node| holds_lease(node, id.index())).filter(writes).map(|node| node.member.me.node)
         };
         for (node, partition) in

@@ -18,7 +18,7 @@ impl Invariant for Recency {
         for id in evidence.stable {
             let leads = |node: &&std::sync::Arc<_>| {
                 let node: &crate::simulation::node::Node = node;
-                matches!(node.member.routes.partitions().allocated()[id.index()].lock().role, Role::Leader | Role::Solo)
+                matches!(node.member.routes.partitions().by_id(*id).lock().role, Role::Leader | Role::Solo)
             };
             let Some(leader) = evidence.nodes.iter().find(leads) else { continue };
             // The keys that the final reads found, in the order in which they were read.
@@ -32,7 +32,7 @@ impl Invariant for Recency {
                 .map(|command| command.key.as_str())
                 .collect();
             let mut found = Vec::new();
-            leader.member.routes.partitions().allocated()[id.index()].lock().keyspace.victims_of(
+            leader.member.routes.partitions().by_id(*id).lock().keyspace.victims_of(
                 EvictionGroup::Under(EvictionPolicy::VolatileLru),
                 &mut |victim| {
                     found.extend(std::str::from_utf8(victim.key).ok().map(str::to_owned));

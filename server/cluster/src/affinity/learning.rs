@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// A prefix ends with one of these.
 const DELIMITERS: &[u8] = b":-_.|/";
 /// What is frequent occurs in this many rounds, unlike a burst or the keys of one job.
-const ROUNDS_MIN: u32 = 3;
+pub(super) const ROUNDS_MIN: u32 = 3;
 /// This many frequent patterns below a prefix are replaced by it.
 const SIBLINGS_MIN: usize = 8;
 

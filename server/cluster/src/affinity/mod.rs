@@ -79,6 +79,11 @@ impl Learner {
         dropped
     }
 
+    /// Whether it has had the rounds to learn the rules of a busy queue, or has found that there is none.
+    pub fn has_seen_enough(&self) -> bool {
+        self.round >= learning::ROUNDS_MIN.into() || self.round > 0 && self.joint().next().is_none()
+    }
+
     /// The operations that need a group.
     fn joint(&self) -> impl Iterator<Item = &Operation> {
         self.window.iter().flat_map(|round| round.distributed.iter().chain(&round.grouped))

@@ -6,7 +6,6 @@
 use larder_base::clock::UnixMs;
 use larder_base::env::Env;
 use larder_base::ids::{PartitionId, ReplicaId};
-use larder_base::layout::ADDED_PARTITIONS_MAX;
 use larder_base::planted::{Bug, planted};
 use larder_engine::exec::encoded_batch::BatchError;
 use larder_keyspace::{HashSeed, Keyspace};
@@ -111,10 +110,9 @@ impl ReplicaReplay {
 impl Replay {
     pub fn new(env: Env, seed: HashSeed, partitions: u16, keeps_tails: bool) -> Self {
         let partition = |index| Arc::new(Partition::within(env, PartitionId(index), seed, Role::Follower(None)));
-        let allocated = (0..partitions + ADDED_PARTITIONS_MAX).map(partition).collect();
-        let partitions = PartitionTable::new(allocated, partitions.into());
-        partitions.grow_to(usize::MAX);
-        let replicas = partitions.iter().map(|_| ReplicaReplay::default()).collect();
+        let partitions = PartitionTable::new((0..partitions).map(partition).collect::<Vec<_>>());
+        partitions.configure("role", |state| state.role = Role::Follower(None));
+        let replicas = partitions.side_table();
         Self { partitions, replicas, keeps_tails, truncations: BTreeMap::new(), stopped: BTreeSet::new(), next: 0 }
     }
 
@@ -124,7 +122,7 @@ impl Replay {
         let Some(replica) = self.replicas.get_mut(id.index()) else { return };
         (replica.is_here, replica.generation) = (true, position.generation);
         (replica.is_final, replica.is_logged) = (position.is_final && raft.is_some(), position.is_logged);
-        let mut state = self.partitions[id.index()].lock();
+        let mut state = self.partitions.by_id(id).lock();
         state.begin_with_items(keyspace, clock);
         state.applied = log_id(position.applied);
         state.set_speculative_entry(speculative_entry(section));
@@ -147,6 +145,7 @@ impl Replay {
 
     /// First pass: collects truncations, which invalidate earlier records.
     pub fn scan_record(&mut self, record: &Record<Vec<u8>>) {
+        self.partitions.grow_to(record.partition.index() + 1);
         if record.kind == RecordKind::Truncate {
             let truncations = self.truncations.entry((record.partition, record.generation)).or_default();
             truncations.push((self.next, record.index));
@@ -168,7 +167,7 @@ impl Replay {
     /// If an entry of the checkpoint does not decode.
     pub fn begin_again(&mut self) -> Result<(), BatchError> {
         self.next = 0;
-        (0..self.replicas.len() as u16).try_for_each(|index| self.apply_pending(PartitionId(index)))
+        (0..self.partitions.len() as u16).try_for_each(|index| self.apply_pending(PartitionId(index)))
     }
 
     /// Second pass, over the same records: applies one to the replicas.
@@ -183,7 +182,7 @@ impl Replay {
         {
             return Ok(());
         }
-        let applied = self.partitions[id.index()].last_applied();
+        let applied = self.partitions.by_id(id).last_applied();
         let (term, node_id, last) =
             progress(generation, replica.waiting.back().map(|entry| entry.log_id).or(applied)).1;
         let leader_id = LeaderId { term, node_id };
@@ -194,7 +193,7 @@ impl Replay {
                 replica.note_vote(writer, vote);
                 if continues && replica.id == Some(writer) {
                     (replica.is_foreign, replica.is_logged) = (false, true);
-                    let mut state = self.partitions[id.index()].lock();
+                    let mut state = self.partitions.by_id(id).lock();
                     if state.membership.log_id().is_none() {
                         state.membership = membership;
                     }
@@ -243,7 +242,7 @@ impl Replay {
             self.replicas[id.index()].committed = index;
             self.apply_pending(id)?;
         }
-        let (replica, mut state) = (&mut self.replicas[id.index()], self.partitions[id.index()].lock());
+        let (replica, mut state) = (&mut self.replicas[id.index()], self.partitions.by_id(id).lock());
         replica.is_broken = match origin {
             Origin::Empty(shape) => {
                 drop(state.reset());
@@ -275,7 +274,7 @@ impl Replay {
 
     /// Applies a replica's pending entries as far as possible. Returns whether any was applied.
     fn apply(&mut self, id: PartitionId) -> Result<bool, BatchError> {
-        let (partition, replica) = (&self.partitions[id.index()], &mut self.replicas[id.index()]);
+        let (partition, replica) = (self.partitions.by_id(id), &mut self.replicas[id.index()]);
         let keeps_tail = self.keeps_tails && replica.id.is_some();
         let limit = if keeps_tail && !planted(Bug::TailIsApplied) { replica.committed } else { u64::MAX };
         let before = replica.waiting.len();
@@ -321,7 +320,7 @@ impl Replay {
     /// # Errors
     /// If an entry does not decode.
     pub fn end(mut self) -> Result<Vec<ReplayedReplica>, BatchError> {
-        for id in (0..self.replicas.len() as u16).map(PartitionId) {
+        for id in (0..self.partitions.len() as u16).map(PartitionId) {
             if !self.replicas[id.index()].can_resume() {
                 self.replicas[id.index()].id = None;
                 self.apply_pending(id)?;

@@ -101,8 +101,8 @@ impl Node {
             (state.applied, state.solo_log, state.level) = (Some(first), Some(log), FeatureLevel::NEWEST);
         }
         let maintenance = Maintenance::new(
-            PartitionTable::fixed(&partitions),
-            MemoryBudget::new(&PartitionTable::fixed(&partitions)),
+            PartitionTable::new(&partitions[..]),
+            MemoryBudget::new(&PartitionTable::new(&partitions[..])),
             Arc::new(Stats::new(0)),
         );
         Self { partitions, maintenance, map_epoch: PartitionMapEpoch(0), seed: 0 }

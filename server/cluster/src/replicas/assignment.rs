@@ -21,6 +21,8 @@ pub struct Assignment {
     pub is_lost: bool,
     /// Whether the generation has too few voters yet to acknowledge a write.
     pub is_rebuilding: bool,
+    /// See [`MetadataState::is_new_partition`].
+    pub is_new: bool,
     /// The planned voters of a membership change in progress. They may be voters already.
     pub planned: Vec<ReplicaId>,
     /// The nodes that should hold replicas.
@@ -55,6 +57,7 @@ impl Assignment {
                 voters: record.voters.clone(),
                 is_lost: state.has_lost_quorum(record, &record.voters),
                 is_rebuilding: record.rebuilding,
+                is_new: state.is_new_partition(PartitionId(index as u16)),
                 target: record.target.clone(),
                 planned: record.planned.iter().flatten().copied().collect(),
                 map_epoch: state.keys.settled(),

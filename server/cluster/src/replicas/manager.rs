@@ -89,7 +89,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
     /// Creates the manager with no replicas. `me` is this node's incarnation; groups are assigned to `cores`
     /// round-robin.
     pub fn new(me: ReplicaId, host: Arc<GroupHost>, routes: Arc<Routes>, cores: Vec<Spawn>) -> Arc<Self> {
-        let slots = routes.partitions().allocated().iter().map(|_| ReplicaCell {
+        let slots = (0..routes.partitions().capacity()).map(|_| ReplicaCell {
             group: RwLock::new(None),
             turn: tokio::sync::Mutex::new(()),
             generation: AtomicU64::new(0),
@@ -273,6 +273,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
     pub(crate) fn configure(&self, id: PartitionId, assignment: &Assignment) {
         let (partition, level) = (self.partition(id), assignment.level);
         partition.set_rebuilding(assignment.is_rebuilding);
+        partition.is_new.store(assignment.is_new, atomic::Ordering::Relaxed);
         if self.slots[id.index()].level.swap(level.0, atomic::Ordering::Relaxed) != level.0 {
             partition.run_or_defer(move |state| {
                 state.level = level;

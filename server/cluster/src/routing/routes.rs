@@ -265,7 +265,7 @@ impl Routes {
     /// If the topology has another number of partitions.
     pub fn new(partitions: Arc<PartitionTable>, topology: Topology) -> Self {
         assert_eq!(partitions.len(), topology.owners.len(), "one partition an owner");
-        let leaders = partitions.allocated().iter().map(|_| Leader::default()).collect();
+        let leaders = partitions.side_table().into();
         Self {
             key_map: RwLock::new(Arc::new(KeyMap::initial(partitions.initial().len() as u16, partitions[0].seed()))),
             key_map_version: AtomicU64::new(0),

@@ -192,7 +192,10 @@ impl Dispatcher {
         // A split needs all replicas, and a new partition must not begin on a node that has just failed.
         let is_complete = state.hosts().iter().all(|host| topology.node(host.no).is_some_and(|node| node.connected));
         if state.keys.is_bound() && !is_to_merge {
-            if is_complete && layout::has_outgrown_one_partition(state) {
+            if is_complete
+                && self.has_learned.load(std::sync::atomic::Ordering::Relaxed)
+                && layout::has_outgrown_one_partition(state)
+            {
                 let _ = self.merge_or_split_keys(false).await;
             }
             return;

@@ -50,7 +50,7 @@ use larder_protocol::ReplyBuffer;
 use larder_telemetry::Stats;
 use serve::RemoteWatches;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tokio::sync::oneshot;
 
 /// The part of dispatch that all connections of a node share.
@@ -65,6 +65,8 @@ pub struct Dispatcher {
     pub(crate) merge_lock: tokio::sync::RwLock<()>,
     /// Boot time until which keys are not merged just to store keyspace notifications.
     notifications_suspended_until_ns: AtomicU64,
+    /// Whether the learner has had the time to find the rules that merged keys need once they are spread.
+    has_learned: AtomicBool,
     /// Number of the next wait at another node.
     waits: AtomicU64,
     seeds: AtomicU64,
@@ -96,17 +98,14 @@ impl Dispatcher {
     ) -> Arc<Self> {
         let scripts = &node.clients().scripts;
         scripts.connect(&node, &stats);
-        for partition in routes.partitions().allocated() {
-            partition.count_into(&stats);
-            partition.set_scripts(scripts);
-        }
+        routes.partitions().connect(Arc::clone(&stats), Arc::clone(scripts));
         // Greater than any request id that this node used before its restart, unless its clock was set back.
         let request_ids_from = clock::ms_of((env.tick)()) << 20;
         let seed = (env.random)();
         Arc::new_cyclic(|this| Self {
             this: this.clone(),
-            coordinator: transaction::Coordinator::new(env, seed, routes.partitions().allocated()),
-            fencing: fencing::Fencing::new(request_ids_from, routes.partitions().allocated().len()),
+            coordinator: transaction::Coordinator::new(env, seed, routes.partitions()),
+            fencing: fencing::Fencing::new(request_ids_from, routes.partitions().capacity()),
             routes,
             node,
             memory,
@@ -115,6 +114,7 @@ impl Dispatcher {
             remote_waits: RemoteWaits::default(),
             merge_lock: tokio::sync::RwLock::default(),
             notifications_suspended_until_ns: AtomicU64::new(0),
+            has_learned: AtomicBool::new(false),
             waits: AtomicU64::new(0),
             seeds: AtomicU64::new(seed),
             tracked_requests: AtomicU64::new(request_ids_from),

@@ -380,7 +380,7 @@ impl ClientExecutor {
         if candidate.needs_several {
             self.note_several_slots(entry, std::iter::once((entry, args)));
         }
-        if self.cached.map.version != 0 && entry.single_key == 0 {
+        if entry.single_key == 0 && (self.cached.merged || self.cached.map.version != 0) {
             self.sample_grouped(&candidate);
         }
         if self.session.tracked.is_some() {

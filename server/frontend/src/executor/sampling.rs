@@ -33,7 +33,7 @@ impl ClientExecutor {
     fn sample_command(&mut self, args: Args<'_>) {
         let salt = mix(self.cached.now.boot_ns ^ self.next_sample as u64);
         self.next_sample += 1 + (salt % (2 * GAP - 1)) as usize;
-        if self.session.authenticated && !self.cached.merged {
+        if self.session.authenticated {
             let entry = || self.lookup.find(args).ok().filter(|entry| entry.spec.arity.allows(args.len()));
             self.dispatcher
                 .stats
@@ -43,18 +43,21 @@ impl ClientExecutor {
         }
     }
 
-    /// Samples a command or an EXEC that might be a distributed transaction without its affinity group.
+    /// Samples a command or an EXEC that might be a distributed transaction without its affinity group. With merged
+    /// keys it counts as one, so that rules can be learned before the keys are spread.
     pub(super) fn sample_grouped(&self, Candidate { entry, args, keys, spans, .. }: &Candidate<'_>) {
-        let (samples, map, salt) = (&self.dispatcher.stats.operations.grouped, &self.cached.map, self.cached.now.tick);
+        let (all, salt) = (&self.dispatcher.stats.operations, self.cached.now.tick);
+        let samples = if self.cached.merged { &all.distributed } else { &all.grouped };
+        let is_grouped = |partition| self.cached.merged || self.cached.map.holds_groups(partition);
         match (&self.transaction, keys) {
             (None, Keys::OnePartition(place))
-                if !spans && may_need_group(entry.spec) && map.holds_groups(place.partition) =>
+                if !spans && may_need_group(entry.spec) && is_grouped(place.partition) =>
             {
                 samples.offer(salt, || operation(1, [(*entry, *args)]));
             }
             (Some(queued), _)
                 if entry.controls(Control::Exec)
-                    && queued.place.is_some_and(|place| !queued.spans && map.holds_groups(place.partition))
+                    && queued.place.is_some_and(|place| !queued.spans && is_grouped(place.partition))
                     && queued.commands().any(|(entry, _)| may_need_group(entry.spec)) =>
             {
                 samples.offer(salt, || operation(1, queued.commands()));

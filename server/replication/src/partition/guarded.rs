@@ -101,6 +101,8 @@ pub struct Partition {
     loading: AtomicBool,
     /// See [`Partition::is_rebuilding`].
     rebuilding: AtomicBool,
+    /// Whether it was just added, and has no keys yet.
+    pub is_new: AtomicBool,
     /// For each [`Purpose`], whether a task waits for the open snapshot reader to close.
     pub(crate) reader_requested: [AtomicBool; 2],
     /// All partitions of this node, in order.
@@ -211,6 +213,7 @@ impl Partition {
             grouped: AtomicBool::new(false),
             loading: AtomicBool::new(false),
             rebuilding: AtomicBool::new(false),
+            is_new: AtomicBool::new(false),
             reader_requested: Default::default(),
             siblings: OnceLock::new(),
             lock_use: LockUse::default(),
@@ -218,6 +221,11 @@ impl Partition {
             offload_state: OffloadState::default(),
             env,
         }
+    }
+
+    /// Another partition of the same node, without a replica.
+    pub(super) fn another(&self, id: PartitionId) -> Self {
+        Self::within(self.env, id, self.seed, Role::Absent)
     }
 
     /// From now on, counts the lookups that log entries and blocked commands make in `stats`.

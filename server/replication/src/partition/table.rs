@@ -1,31 +1,40 @@
 //! The partitions of a node.
 
-use super::Partition;
+use super::{Partition, PartitionState};
 use larder_base::ids::PartitionId;
+use larder_base::layout::ADDED_PARTITIONS_MAX;
+use larder_engine::scripting::scripts::Scripts;
+use larder_telemetry::Stats;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
 use std::ops::Deref;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 
-/// Dereferences to the cluster's partitions, in order. Those that the cluster may add are allocated in advance, so that
-/// the table needs no lock.
+type Partitions = Arc<[Arc<Partition>]>;
+type Setting = Arc<dyn Fn(&mut PartitionState) + Send + Sync>;
+
+/// Dereferences to the cluster's partitions, in order, without a lock. It only grows.
 #[derive(Default)]
 pub struct PartitionTable {
-    initial: Arc<[Arc<Partition>]>,
-    allocated: Vec<Arc<Partition>>,
-    count: AtomicUsize,
+    initial: Partitions,
+    /// The list of all partitions for each number of added ones that the table has had. Readers may still hold an old
+    /// one.
+    lists: Vec<OnceLock<Partitions>>,
+    added: AtomicUsize,
+    /// What a new partition is given. Also serializes growth.
+    settings: Mutex<BTreeMap<&'static str, Setting>>,
 }
 
 impl PartitionTable {
-    /// A table of the first `initial` partitions, with room for the rest.
-    pub fn new(allocated: Vec<Arc<Partition>>, initial: usize) -> Arc<Self> {
-        let siblings: Arc<[_]> = allocated[..initial].into();
-        siblings.iter().for_each(|partition| partition.set_siblings(&siblings));
-        Arc::new(Self { initial: siblings, allocated, count: initial.into() })
-    }
-
-    /// A table that cannot grow.
-    pub fn fixed(partitions: &[Arc<Partition>]) -> Arc<Self> {
-        Self::new(partitions.to_vec(), partitions.len())
+    pub fn new(initial: impl Into<Partitions>) -> Arc<Self> {
+        let initial = initial.into();
+        initial.iter().for_each(|partition| partition.set_siblings(&initial));
+        Arc::new(Self {
+            initial,
+            lists: vec![OnceLock::new(); usize::from(ADDED_PARTITIONS_MAX) + 1],
+            ..Self::default()
+        })
     }
 
     /// The partitions that the cluster was founded with. Only these can be merged into the first.
@@ -33,20 +42,54 @@ impl PartitionTable {
         &self.initial
     }
 
-    /// All partitions, with those that do not exist yet. Settings must be applied to these.
-    pub fn allocated(&self) -> &[Arc<Partition>] {
-        &self.allocated
+    /// The most partitions that the cluster can have.
+    pub fn capacity(&self) -> usize {
+        self.initial.len() + usize::from(ADDED_PARTITIONS_MAX)
     }
 
-    /// A partition, even if this node has not learned of it yet.
+    /// A table with a default value for each partition that the cluster can have.
+    pub fn side_table<T: Default>(&self) -> Vec<T> {
+        std::iter::repeat_with(T::default).take(self.capacity()).collect()
+    }
+
+    /// A partition of the cluster, even if this node has not learned of it before.
     #[inline]
     pub fn by_id(&self, id: PartitionId) -> &Arc<Partition> {
-        &self.allocated[id.index()]
+        self.initial.get(id.index()).unwrap_or_else(|| &self.grow_to(id.index() + 1)[id.index()])
     }
 
-    /// Notes that the cluster has at least `count` partitions.
-    pub fn grow_to(&self, count: usize) {
-        self.count.fetch_max(count.min(self.allocated.len()), Ordering::AcqRel);
+    /// Notes that the cluster has at least `count` partitions, and returns all.
+    pub fn grow_to(&self, count: usize) -> &[Arc<Partition>] {
+        if self.len() < count {
+            let settings = self.settings.lock();
+            let new = (self.len()..count.min(self.capacity())).map(|index| {
+                let partition = self.initial[0].another(PartitionId(index as u16));
+                settings.values().for_each(|apply| apply(&mut partition.lock()));
+                Arc::new(partition)
+            });
+            let all: Partitions = self.iter().cloned().chain(new).collect();
+            let added = all.len() - self.initial.len();
+            self.lists[added].get_or_init(|| all);
+            self.added.store(added, Ordering::Release);
+        }
+        self
+    }
+
+    /// From now on, the partitions count their lookups in `stats`, and may run scripts.
+    pub fn connect(&self, stats: Arc<Stats>, scripts: Arc<Scripts>) {
+        self.configure("node", move |state| {
+            (state.stats, state.scripts) = (Some(Arc::clone(&stats)), Some(Arc::clone(&scripts)))
+        });
+    }
+
+    /// Applies a setting to all partitions, and to those that are added until it is replaced by one of the same name.
+    pub fn configure(&self, name: &'static str, apply: impl Fn(&mut PartitionState) + Send + Sync + 'static) {
+        let apply: Setting = Arc::new(apply);
+        self.settings.lock().insert(name, Arc::clone(&apply));
+        for partition in self.iter() {
+            let apply = Arc::clone(&apply);
+            partition.run_or_defer(move |state| apply(state));
+        }
     }
 }
 
@@ -55,6 +98,22 @@ impl Deref for PartitionTable {
 
     #[inline]
     fn deref(&self) -> &Self::Target {
-        &self.allocated[..self.count.load(Ordering::Acquire)]
+        self.lists.get(self.added.load(Ordering::Acquire)).and_then(OnceLock::get).unwrap_or(&self.initial)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::partition::Role;
+
+    #[test]
+    fn added_partitions_get_the_latest_settings() {
+        let table = PartitionTable::new([Arc::new(Partition::new(PartitionId(0), Default::default(), Role::Solo))]);
+        table.configure("term", |state| state.term = 1);
+        let held = table.grow_to(2);
+        table.configure("term", |state| state.term = 2);
+        assert_eq!((table.by_id(PartitionId(3)).role(), held.len()), (Role::Absent, 2));
+        assert!(table.iter().map(|partition| (partition.id().0, partition.lock().term)).eq((0..4).map(|id| (id, 2))));
     }
 }

@@ -408,7 +408,7 @@ pub(super) async fn apply(group: &TokioGroup, command: &[&str]) {
 /// Runs maintenance for a replica's partition until dropped.
 fn maintenance(partition: &Arc<Partition>) -> Arc<Maintenance> {
     let partitions: Arc<[Arc<Partition>]> = Arc::new([Arc::clone(partition)]);
-    let partitions = crate::partition::PartitionTable::fixed(&partitions);
+    let partitions = crate::partition::PartitionTable::new(&partitions[..]);
     let (budget, stats) = (MemoryBudget::new(&partitions), Arc::new(Stats::new(table::named().len())));
     let maintenance = Maintenance::new(partitions, budget, stats);
     tokio::spawn(Arc::clone(&maintenance).run());

@@ -41,12 +41,10 @@ impl Node {
     /// Applies the size limits of compact collection encodings.
     pub fn apply_limits(&self) {
         let limits = Limits::of(|name| self.settings.find(name));
-        for partition in self.cluster.routes().partitions().allocated() {
-            partition.run_or_defer(move |state| {
-                let level = state.level;
-                state.keyspace.set_limits(limits.at(level));
-            });
-        }
+        self.cluster
+            .routes()
+            .partitions()
+            .configure("limits", move |state| _ = state.keyspace.set_limits(limits.at(state.level)));
     }
 
     /// Applies `min-replicas-to-write`.
@@ -72,12 +70,7 @@ impl Node {
     /// Configures what the partitions record about commands.
     pub fn apply_observers(&self) {
         let observers = Observers::wanted(self);
-        self.cluster
-            .routes()
-            .partitions()
-            .allocated()
-            .iter()
-            .for_each(|partition| partition.observe(observers.clone()));
+        self.cluster.routes().partitions().configure("observers", move |state| state.observers = observers.clone());
         let live = self.settings.live();
         let notifies = live.key_events().are_wanted() || live.stores_notifications();
         self.maintenance.expire_promptly(notifies && live.key_events().has(Classes::EXPIRED));

@@ -18,6 +18,7 @@ use larder_metadata::{MetadataCommand, MetadataState};
 use larder_telemetry::operations::Samples;
 use std::collections::BTreeMap;
 use std::sync::Weak;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
@@ -35,6 +36,7 @@ impl Dispatcher {
             let state =
                 this.state_if_in_charge().filter(|it| is_wanted && it.nodes.len() > 1 && !this.wants_one_partition(it));
             let Some(state) = state else {
+                this.has_learned.store(!is_wanted, Relaxed);
                 learner = None;
                 continue;
             };
@@ -44,6 +46,7 @@ impl Dispatcher {
                 // The first samples may be of any age.
                 None => Some(Learner::default()),
             };
+            this.has_learned.store(learner.as_ref().is_some_and(Learner::has_seen_enough), Relaxed);
         }
     }
 

@@ -30,9 +30,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
+use tokio::task::yield_now;
 
 /// A step moves items of about this much memory.
 const STEP_BYTES: usize = 256 * 1024;
+/// While a step has found only few items, it lists further ones, which costs no log entry.
+const LISTINGS_MAX: usize = 16;
+const FEW_ITEMS: usize = 64;
 /// A larger item would be locked for too long. It is pinned to its partition until it has shrunk.
 const ITEM_BYTES_MAX: usize = 64 << 20;
 const PINS_MAX: usize = 256;
@@ -242,7 +246,17 @@ impl Migrator {
         let locked = self.width.filter(|_| from > 0).map_or(END / 4, |width| 2 * width).min(END - from) + from;
         let others = map.transfers().into_iter().filter(|(from, _)| *from == source).flat_map(<[_; 2]>::from).collect();
         let mut change = Change::begin(dispatcher, (map, &map.advanced((source, locked))), others).await?;
-        let Listing { end, mut items } = change.list(source, from).await?;
+        let (mut end, mut items) = (from, Vec::new());
+        for _ in 0..LISTINGS_MAX {
+            let listing = change.list(source, end).await?;
+            end = listing.end;
+            items.extend(listing.items.into_iter().filter(|item| map.position(&item.key) < end));
+            if end >= locked || items.len() > FEW_ITEMS {
+                break;
+            }
+            // A local leader answers at once, and has other clients, too.
+            yield_now().await;
+        }
         items.sort_by_cached_key(|item| map.position(&item.key));
         let mut bytes = 0;
         let last = items.iter().find(|item| {

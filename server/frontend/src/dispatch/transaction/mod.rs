@@ -48,7 +48,7 @@ use larder_keyspace::key_map::KeyMap;
 use larder_keyspace::transactions::TransactionId;
 use larder_keyspace::{HashSeed, Scope};
 use larder_protocol::{Args, ReplyBuffer};
-use larder_replication::partition::{Partition, Replies};
+use larder_replication::partition::{PartitionTable, Replies};
 use parking_lot::Mutex;
 use split::Split;
 use std::collections::{BTreeMap, BTreeSet};
@@ -186,15 +186,15 @@ pub(super) struct Coordinator {
 }
 
 impl Coordinator {
-    pub fn new(env: Env, seed: u64, partitions: &[Arc<Partition>]) -> Self {
+    pub fn new(env: Env, seed: u64, partitions: &PartitionTable) -> Self {
         Self {
             incarnation: env.unix_ms() << 20 | larder_base::random::mix(seed) >> 44,
             last_number: AtomicU64::new(0),
             active: Mutex::default(),
-            applied: partitions.iter().map(|_| Mutex::default()).collect(),
+            applied: partitions.side_table(),
             contended: (0..CONTENDED_BUCKETS).map(|_| AtomicU64::new(0)).collect(),
-            responsive: partitions.iter().map(|_| AtomicU64::new(0)).collect(),
-            outboxes: partitions.iter().map(|_| Mutex::default()).collect(),
+            responsive: partitions.side_table(),
+            outboxes: partitions.side_table(),
             backoffs: std::iter::repeat_with(Default::default).take(optimistic::KINDS).collect(),
             scratch_pool: Arc::default(),
             hash_seed: partitions[0].seed(),

@@ -89,8 +89,8 @@ impl Maintenance {
         stats: Arc<Stats>,
     ) -> Arc<Self> {
         Arc::new_cyclic(|this| Self {
-            in_flight: partitions.allocated().iter().map(|_| InFlight::default()).collect(),
-            rest_until_ns: partitions.allocated().iter().map(|_| AtomicU64::new(0)).collect(),
+            in_flight: partitions.side_table(),
+            rest_until_ns: partitions.side_table(),
             partitions,
             policy: RwLock::default(),
             applied_policies: Mutex::default(),
@@ -121,14 +121,11 @@ impl Maintenance {
 
     /// Sets the per-database quotas and policies. Call [`Maintenance::configure`] afterwards.
     pub fn set_quotas(&self, quotas: &[Quota]) {
-        if !self.budget.database_quotas.set(quotas, self.partitions.allocated().len()) {
+        if !self.budget.database_quotas.set(quotas, self.partitions.capacity()) {
             return;
         }
-        let all = self.budget.database_quotas.all();
-        for partition in self.partitions.allocated() {
-            let all = Some(Arc::clone(&all)).filter(|all| !all.is_empty());
-            partition.run_or_defer(move |state| state.database_quotas = all);
-        }
+        let all = Some(self.budget.database_quotas.all()).filter(|all| !all.is_empty());
+        self.partitions.configure("quotas", move |state| state.database_quotas.clone_from(&all));
     }
 
     /// Sets the limit (0: none), the policy, and how LFU counts.
@@ -161,13 +158,10 @@ impl Maintenance {
         let mut applied_policies = self.applied_policies.lock();
         if *applied_policies != wanted {
             applied_policies.clone_from(&wanted);
-            for partition in self.partitions.allocated() {
-                let policies = wanted.0.clone();
-                partition.run_or_defer(move |state| {
-                    state.keyspace.set_policies(&policies);
-                    state.keyspace.set_lfu(lfu);
-                });
-            }
+            self.partitions.configure("policies", move |state| {
+                state.keyspace.set_policies(&wanted.0);
+                state.keyspace.set_lfu(lfu);
+            });
         }
     }
 

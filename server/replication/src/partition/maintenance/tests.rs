@@ -27,8 +27,8 @@ impl Node {
         let partition = |id| Arc::new(Partition::new(PartitionId(id as u16), HashSeed([1; 16]), Role::Solo));
         let partitions: Arc<[Arc<Partition>]> = (0..PARTITIONS).map(partition).collect();
         let maintenance = Maintenance::new(
-            PartitionTable::fixed(&partitions),
-            MemoryBudget::new(&PartitionTable::fixed(&partitions)),
+            PartitionTable::new(&partitions[..]),
+            MemoryBudget::new(&PartitionTable::new(&partitions[..])),
             Arc::new(Stats::new(0)),
         );
         let node = Self { maintenance, partitions, uses: BTreeMap::new(), tick: 0 };

@@ -425,7 +425,7 @@ mod tests {
     #[test]
     fn entries_in_flight_count_against_the_smallest_budget() {
         let partition = Arc::new(Partition::new(PartitionId(0), HashSeed([1; 16]), Role::Leader));
-        let budget = MemoryBudget::new(&PartitionTable::fixed(&[Arc::clone(&partition)]));
+        let budget = MemoryBudget::new(&PartitionTable::new([Arc::clone(&partition)]));
         assert!(budget.take(&partition, usize::MAX / 4, 0), "no limit");
         budget.give_back(usize::MAX / 4);
         budget.set_limit_bytes(budget.used_bytes() + 1000);
@@ -448,7 +448,7 @@ mod tests {
 
     #[test]
     fn a_lowered_limit_holds_once_the_surplus_has_left() {
-        let budget = MemoryBudget::new(&PartitionTable::fixed(&[]));
+        let budget = MemoryBudget::new(&PartitionTable::new([]));
         let limit = 256 << 20;
         budget.set_overhead_bytes(2 * limit);
         budget.set_evicts(true);
@@ -482,7 +482,7 @@ mod tests {
     fn a_waiting_entry_needs_memory_on_all_replicas() {
         const KIB: usize = 1024;
         let partition = Arc::new(Partition::new(PartitionId(0), HashSeed([1; 16]), Role::Leader));
-        let budget = MemoryBudget::new(&PartitionTable::fixed(&[Arc::clone(&partition)]));
+        let budget = MemoryBudget::new(&PartitionTable::new([Arc::clone(&partition)]));
         budget.set_overhead_bytes(100 * KIB * KIB);
         budget.set_limit_bytes(budget.used_bytes() + 10 * KIB * KIB);
         let reserve = budget.reserve_bytes();
@@ -505,7 +505,7 @@ mod tests {
 
     #[test]
     fn client_buffers_evict_a_fraction_at_most() {
-        let budget = MemoryBudget::new(&PartitionTable::fixed(&[]));
+        let budget = MemoryBudget::new(&PartitionTable::new([]));
         let limit = 64 << 20;
         budget.set_limit_bytes(limit);
         budget.clients().store(2 * limit, Ordering::Relaxed);
@@ -522,7 +522,7 @@ mod tests {
 
     #[test]
     fn what_the_allocator_holds_counts_until_it_is_given_back() {
-        let budget = MemoryBudget::new(&PartitionTable::fixed(&[]));
+        let budget = MemoryBudget::new(&PartitionTable::new([]));
         let limit = 256 << 20;
         budget.set_limit_bytes(limit);
         budget.record_resident_bytes(2 * limit);

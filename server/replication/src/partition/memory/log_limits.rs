@@ -72,7 +72,7 @@ mod tests {
 
     #[test]
     fn a_replica_that_stalls_takes_a_small_part_of_a_limit() {
-        let budget = MemoryBudget::new(&crate::partition::PartitionTable::fixed(&[]));
+        let budget = MemoryBudget::new(&crate::partition::PartitionTable::new([]));
         assert_eq!([0, 2 << 30, 1 << 40].map(|bytes| budget.log_bytes_for_replicas_max(bytes) >> 20), [256, 512, 1024]);
         for (limit_mib, mib) in [(1, 16), (800, 100), (100_000, 256)] {
             budget.set_limit_bytes(limit_mib << 20);
@@ -82,7 +82,7 @@ mod tests {
 
     #[test]
     fn an_entry_is_small_beside_the_reserve() {
-        let budget = MemoryBudget::new(&crate::partition::PartitionTable::fixed(&[]));
+        let budget = MemoryBudget::new(&crate::partition::PartitionTable::new([]));
         assert_eq!(budget.entry_bytes_max(0), ENTRY_BYTES_MAX);
         for (limit_mib, kib) in [(1, 64), (1024, 128), (100_000, 128)] {
             budget.set_limit_bytes(limit_mib << 20);
@@ -94,7 +94,7 @@ mod tests {
     fn logs_take_a_part_of_the_limit_and_of_their_partitions() {
         let partitions: Vec<_> =
             (0..4).map(|id| Arc::new(Partition::new(PartitionId(id), HashSeed([1; 16]), Role::Solo))).collect();
-        let budget = MemoryBudget::new(&crate::partition::PartitionTable::fixed(&partitions));
+        let budget = MemoryBudget::new(&crate::partition::PartitionTable::new(&partitions[..]));
         assert_eq!(budget.log_bytes_max(0), LOG_BYTES_SMALL);
         assert_eq!(budget.log_bytes_max(16 << 20), 2 << 20);
         assert_eq!(budget.log_bytes_max(1 << 30), LOG_BYTES_MAX);

@@ -92,7 +92,7 @@ mod tests {
 
     fn full(evicts: bool) -> (Arc<Partition>, Arc<MemoryBudget>) {
         let partition = Arc::new(Partition::new(PartitionId(0), HashSeed([1; 16]), Role::Leader));
-        let budget = MemoryBudget::new(&crate::partition::PartitionTable::fixed(&[Arc::clone(&partition)]));
+        let budget = MemoryBudget::new(&crate::partition::PartitionTable::new([Arc::clone(&partition)]));
         budget.set_evicts(evicts);
         budget.set_limit_bytes(100 * MIB);
         budget.set_overhead_bytes(100 * MIB);

@@ -91,6 +91,16 @@ pub struct GroupHost {
     pub diverged: SetOnce<PartitionId>,
 }
 
+impl GroupHost {
+    /// The empty snapshot of a new partition does not wait for a long transfer.
+    fn permits_for(&self, partition: &Partition) -> Arc<Semaphore> {
+        match partition.is_new.load(Ordering::Relaxed) {
+            true => Arc::new(Semaphore::new(1)),
+            false => Arc::clone(&self.snapshot_permits),
+        }
+    }
+}
+
 /// One replica of a partition.
 pub struct Group<RT: AsyncRuntime> {
     pub(crate) partition: Arc<Partition>,
@@ -359,7 +369,7 @@ impl<RT: AsyncRuntime> Group<RT> {
                 self.raft.handle_transfer_leader(request).await.map_err(|_| None)?.map_err(|_| None)?;
             }
             Kind::SnapshotBegin => {
-                let permits = &self.host.snapshot_permits;
+                let permits = &self.host.permits_for(&self.partition);
                 let begun = self.receiver.lock().begin(
                     from,
                     body,
