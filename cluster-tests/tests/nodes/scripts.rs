@@ -181,13 +181,16 @@ fn a_script_without_end_is_stopped_and_costs_no_leadership() {
         assert_eq!(client.words("CONFIG SET busy-reply-threshold 300").unwrap().text(), "OK");
     }
     let mut client = cluster[0].connect().unwrap();
-    let status = |client: &mut Client| client.words("CLUSTER SHARDS").unwrap();
+
     eval(&mut client, "return redis.call('DBSIZE')", &["0"]).unwrap();
     // The script has merged the partitions, so one node serves all keys.
     let (before, _) = wait_until("every node shows who leads", LIMIT, || {
-        let shards = status(&mut client);
-        let serving = shards.elements().iter().filter(|shard| !shard.elements()[1].elements().is_empty()).count();
-        if serving == 1 { Ok(format!("{shards:?}")) } else { Err(format!("{shards:?}")) }
+        let leaders = cluster.leaders(0).unwrap();
+        if matches!(&leaders[..], [all] if all.ports.len() == 1) {
+            Ok(leaders[0].ports[0])
+        } else {
+            Err(format!("{leaders:?}"))
+        }
     });
     let address = cluster[1].address();
     let runs = thread::spawn(move || {
@@ -208,7 +211,7 @@ fn a_script_without_end_is_stopped_and_costs_no_leadership() {
     let Value::Error(error) = runs.join().unwrap() else { panic!("it has ended by itself") };
     assert!(error.starts_with("ERR Script killed by user"), "{error}");
     assert!(matches!(other.words("GET any").unwrap(), Value::Bulk(None)));
-    assert_eq!(format!("{:?}", status(&mut client)), before, "the leader has changed");
+    assert_eq!(cluster.leaders(0).unwrap()[0].ports, [before], "the leader has changed");
     assert!(matches!(client.words("SCRIPT KILL").unwrap(), Value::Error(error) if error.starts_with("NOTBUSY")));
 }
 

@@ -13,6 +13,7 @@ const TABLE: &[(&str, &str, &[&str], &str)] = &[
     ("min-replicas-to-write", "1", &[], ""),
     ("min-replicas-max-lag", "77", &[], ""),
     ("move-rate", "1073741824", &[], ""),
+    ("affinity-learning", "no", &[], ""),
     ("client-maint-notifications", "yes", &[], ""),
     ("maxmemory-policy", "allkeys-lfu", &["SET k 1", "OBJECT FREQ k"], "Integer(5)"),
     ("maxmemory-databases", "3 0 noeviction", &["SELECT 3", "INFO memory"], "maxmemory_policy:noeviction"),
