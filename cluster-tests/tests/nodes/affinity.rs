@@ -80,8 +80,11 @@ fn one_node_grows_to_five_learns_a_queue_and_shrinks_again() {
     fill(client);
     work(client);
     (0..4).for_each(|_| _ = cluster.add());
-    let rule = until_active(client, &mut work)["rules"][0].take();
-    assert_eq!((&rule["pattern"], &rule["learned"]), (&"queue:*".into(), &true.into()));
+    // While keys are merged, only the declared ones are learned. Their prefix replaces them afterwards.
+    wait_until("the prefix", LIMIT, || {
+        let rule = until_active(client, &mut work)["rules"][0].take();
+        if rule["pattern"] == "queue:*" && rule["learned"] == true { Ok(()) } else { Err(rule) }
+    });
     until_layout(client, (12, 1), &mut work);
     let committed =
         |client: &mut Client| json(client, "LARDER STATUS JSON")["transactions"]["committed"].as_u64().unwrap();
@@ -207,4 +210,37 @@ fn the_write_ahead_log_of_a_single_node_replays_a_migration() {
     let client = &mut restart_all(&mut cluster, Signal::KILL);
     check(client);
     assert_eq!(call(client, "GET last").text(), "1");
+}
+
+#[test]
+fn a_group_that_does_not_fit_is_refused_or_reported_and_can_be_dropped() {
+    const ITEMS: usize = 10_000;
+    const FREED: usize = 1000;
+    let cluster = Cluster::start(3, &["--replicas", "2", "--maxmemory", "40mb", "--maxmemory-policy", "noeviction"]);
+    let client = &mut connect(&cluster, 0);
+    until_layout(client, (12, 0), |_| {});
+    for key in 0..ITEMS {
+        call(client, &format!("SETRANGE user:{}:{key} 4000 a", key % 3));
+    }
+    let refused = format!("{:?}", client.words("LARDER AFFINITY ADD g user:*"));
+    assert!(refused.contains("more than half of the smallest node's 40"), "{refused}");
+    assert!(json(client, "LARDER AFFINITY LIST JSON")["rules"][0].is_null());
+    // Under the limit of a group, but not within the memory that is left.
+    let is_stored = |client: &mut Client, key| {
+        !matches!(client.words(&format!("SETRANGE fill:{key} 4000 a")).unwrap(), Value::Error(_))
+    };
+    let filled = (0..).take_while(|key| is_stored(client, *key)).count();
+    call(client, &(0..FREED).fold("DEL".to_owned(), |command, key| command + &format!(" user:1:{}", 3 * key + 1)));
+    call(client, "LARDER AFFINITY ADD g user:0:*");
+    let until_stalled = |client: &mut Client, wanted| {
+        wait_until("the report", LIMIT, || {
+            let status = call(client, "LARDER STATUS").text();
+            if status.contains("key migration has stalled") == wanted { Ok(()) } else { Err(status) }
+        })
+    };
+    until_stalled(client, true);
+    call(client, "LARDER AFFINITY DROP user:0:*");
+    until_layout(client, (12, 0), |_| {});
+    until_stalled(client, false);
+    assert_eq!(call(client, "DBSIZE").integer(), (ITEMS + filled - FREED) as i64);
 }

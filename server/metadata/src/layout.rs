@@ -7,6 +7,7 @@ use larder_base::ids::PartitionId;
 use larder_base::layout::{Layout, Pattern, RULES_MAX};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rule {
@@ -53,11 +54,14 @@ impl Affinity {
 
     /// Drops a rule, and keeps it from being learned for a day.
     pub fn ban(&mut self, pattern: &Pattern, now: UnixMs) {
-        const BAN_MS: u64 = 24 * 3600 * 1000;
+        self.ban_for(pattern, now, Duration::from_secs(24 * 3600));
+    }
+
+    pub fn ban_for(&mut self, pattern: &Pattern, now: UnixMs, time: Duration) {
         self.rules.retain(|(other, _)| other != pattern);
         self.bans.retain(|(other, until)| other != pattern && now < *until);
         self.bans.drain(..self.bans.len().saturating_sub(RULES_MAX - 1));
-        self.bans.push((pattern.clone(), now + BAN_MS));
+        self.bans.push((pattern.clone(), now + time.as_millis() as u64));
     }
 }
 

@@ -7,7 +7,7 @@ mod tests;
 
 use larder_base::clock::UnixMs;
 use larder_base::layout::{Pattern, RULES_MAX, find_rule};
-use larder_metadata::{Affinity, Evidence};
+use larder_metadata::{Affinity, Evidence, Rule};
 use larder_telemetry::operations::{Operation, Samples};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -24,6 +24,8 @@ const IDLE_ROUNDS: u64 = 1800;
 const SCARCE_IDLE_ROUNDS: u64 = 60;
 /// An idle group with more memory is a queue with a backlog, and stays.
 const IDLE_BYTES_MAX: u64 = 16 << 20;
+/// Keys that were too many for a new rule are measured again after this time: a backlog may have drained.
+const POSTPONEMENT: Duration = Duration::from_secs(600);
 
 /// What the learner needs to know besides the samples.
 #[derive(Debug, Default)]
@@ -33,6 +35,36 @@ pub struct Facts {
     pub node_bytes: u64,
     /// The memory of each rule's keys, where it is known.
     pub rule_bytes: BTreeMap<Pattern, u64>,
+    /// The rules of a migration that has run out of memory.
+    pub stalled: BTreeSet<Pattern>,
+}
+
+impl Facts {
+    /// The most memory that the keys of a rule may take.
+    pub fn bytes_max(&self, evidence: Option<&Evidence>) -> u64 {
+        self.node_bytes / if evidence.is_some_and(|evidence| evidence.has_strings) { 16 } else { 2 }
+    }
+
+    /// The memory of those of `rules` that are in a group.
+    pub fn group_bytes(&self, rules: &[(Pattern, Rule)], group: &str) -> u64 {
+        rules.iter().filter(|(_, rule)| rule.group == group).filter_map(|(it, _)| self.rule_bytes.get(it)).sum()
+    }
+
+    /// Checks newly learned rules before any key moves. Those of a group must be within half the limit together.
+    /// Returns `learned`, or else `before` with the largest of them postponed.
+    pub fn admit(&self, before: &Affinity, learned: Affinity) -> Affinity {
+        let mut new = learned.rules.clone();
+        new.retain(|(pattern, _)| before.rules.iter().all(|(old, _)| old != pattern));
+        let is_too_large = |(pattern, rule): &&(Pattern, Rule)| {
+            self.group_bytes(&new, &rule.group) > self.bytes_max(None) / 2
+                || self.rule_bytes.get(pattern) > Some(&(self.bytes_max(rule.evidence.as_ref()) / 2))
+        };
+        let largest = new.iter().filter(is_too_large).max_by_key(|(pattern, _)| self.rule_bytes.get(pattern));
+        let Some((pattern, _)) = largest else { return learned };
+        let mut kept = before.clone();
+        kept.ban_for(pattern, self.now, POSTPONEMENT);
+        kept
+    }
 }
 
 /// The uses of a rule's keys within the window.
@@ -116,7 +148,9 @@ impl Learner {
             let joint: u64 = relevant.filter_map(|other| usage.get(other)).map(|usage| usage.joint).sum();
             // Workers that poll an empty queue use only a few keys.
             let is_solitary = |usage: &Usage<'_>| usage.distinct.len() >= SAMPLES_MIN && 8 * joint < usage.all;
-            if pattern.is_prefix && bytes_of(pattern) > facts.node_bytes / if evidence.has_strings { 16 } else { 2 } {
+            // A small rule is not what has filled a node.
+            let has_filled_node = facts.stalled.contains(pattern) && bytes_of(pattern) > facts.node_bytes / 64;
+            if has_filled_node || pattern.is_prefix && bytes_of(pattern) > facts.bytes_max(Some(evidence)) {
                 Some(TOO_LARGE)
             } else if self.window.len() == WINDOW_ROUNDS && usage.get(pattern).is_some_and(is_solitary) {
                 Some("its keys are mostly used alone")

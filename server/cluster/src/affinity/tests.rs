@@ -5,7 +5,6 @@
 //! libraries were BullMQ 6.9, Celery 5.7, Dramatiq 2.2, RQ 3.1 and Sidekiq 6.4.
 
 use super::*;
-use larder_metadata::Rule;
 
 const TRACES: [(&str, &str); 5] = [
     ("bullmq", include_str!("traces/bullmq.txt")),
@@ -56,7 +55,9 @@ impl Cluster {
 
     fn observe(&mut self, lines: &[impl AsRef<str>]) {
         let samples = self.samples(lines);
-        self.learner.observe(samples, &mut self.affinity, &self.facts);
+        let mut next = self.affinity.clone();
+        self.learner.observe(samples, &mut next, &self.facts);
+        self.affinity = self.facts.admit(&self.affinity, next);
     }
 
     /// Runs the lines ten times in each round, with a new id for `#` each time.
@@ -152,4 +153,21 @@ fn a_workload_that_keeps_changing_neither_runs_out_of_rules_nor_displaces_an_ope
         assert!(cluster.group(&format!("to{number}")).is_some(), "{number}");
     }
     assert_eq!((cluster.group("mine"), cluster.group("to0")), (Some("mine"), None));
+}
+
+#[test]
+fn a_large_prefix_is_learned_only_after_it_has_shrunk_and_dropped_if_it_fills_a_node() {
+    let (mut cluster, lines, users) = (Cluster::new(), ["exec +board +user:#"], Pattern::prefix(b"user:"));
+    cluster.facts.rule_bytes.insert(users.clone(), 300 << 20);
+    for _ in 0..10 {
+        cluster.run(1, &lines);
+        assert_eq!(cluster.patterns(), [""; 0]);
+    }
+    cluster.facts.rule_bytes.insert(users.clone(), 200 << 20);
+    cluster.facts.now += POSTPONEMENT.as_millis() as u64;
+    cluster.run(1, &lines);
+    assert_eq!(cluster.patterns(), ["board", "user:*"]);
+    cluster.facts.stalled.insert(users);
+    cluster.run(5, &lines);
+    assert_eq!(cluster.patterns(), [""; 0]);
 }

@@ -22,6 +22,7 @@ use larder_keyspace::key_map::{KeyMap, Ownership};
 use larder_metadata::{MetadataCommand, MetadataState};
 use larder_protocol::{Slot, slot_of};
 use larder_replication::partition::Role;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -125,6 +126,10 @@ impl Dispatcher {
             .then_some(self.routes.metadata()?.state())
     }
 
+    pub fn migration_lacks_memory(&self) -> bool {
+        self.migration_lacks_memory.load(Relaxed)
+    }
+
     /// Follows the key map, and migrates keys while this node is in charge. Runs until the node shuts down.
     async fn maintain_key_map(this: Weak<Self>) {
         let (mut migrator, mut needs_survey) = (Migrator::default(), true);
@@ -136,7 +141,10 @@ impl Dispatcher {
                 if let Some(state) = this.state_if_in_charge() {
                     let advanced = migrator.advance(&this, &state).await;
                     (has_advanced, needs_survey) = (advanced == Some(true), advanced.is_none());
+                } else {
+                    migrator = Migrator::default();
                 }
+                this.migration_lacks_memory.store(migrator.lacks_memory(), Relaxed);
             }
             // A migration takes a third of the time.
             let pause = 2 * Duration::from_nanos(this.now().boot_ns.saturating_sub(begun_ns));
@@ -192,10 +200,7 @@ impl Dispatcher {
         // A split needs all replicas, and a new partition must not begin on a node that has just failed.
         let is_complete = state.hosts().iter().all(|host| topology.node(host.no).is_some_and(|node| node.connected));
         if state.keys.is_bound() && !is_to_merge {
-            if is_complete
-                && self.has_learned.load(std::sync::atomic::Ordering::Relaxed)
-                && layout::has_outgrown_one_partition(state)
-            {
+            if is_complete && self.has_learned.load(Relaxed) && layout::has_outgrown_one_partition(state) {
                 let _ = self.merge_or_split_keys(false).await;
             }
             return;

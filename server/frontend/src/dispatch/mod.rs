@@ -67,6 +67,8 @@ pub struct Dispatcher {
     notifications_suspended_until_ns: AtomicU64,
     /// Whether the learner has had the time to find the rules that merged keys need once they are spread.
     has_learned: AtomicBool,
+    /// Whether the migration that this node is in charge of has stalled for lack of memory.
+    migration_lacks_memory: AtomicBool,
     /// Number of the next wait at another node.
     waits: AtomicU64,
     seeds: AtomicU64,
@@ -115,6 +117,7 @@ impl Dispatcher {
             merge_lock: tokio::sync::RwLock::default(),
             notifications_suspended_until_ns: AtomicU64::new(0),
             has_learned: AtomicBool::new(false),
+            migration_lacks_memory: false.into(),
             waits: AtomicU64::new(0),
             seeds: AtomicU64::new(seed),
             tracked_requests: AtomicU64::new(request_ids_from),

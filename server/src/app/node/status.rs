@@ -52,9 +52,20 @@ impl Node {
         })
     }
 
+    fn migration_trouble(&self) -> Option<String> {
+        self.dispatcher()?.migration_lacks_memory().then(|| {
+            "its key migration has stalled, because a receiving node is full: raise maxmemory, delete keys, or drop a \
+             migrating rule (see larder affinity list)"
+                .to_owned()
+        })
+    }
+
     /// What this node reports to the operator, if anything.
     fn trouble(&self) -> Option<String> {
-        self.disk_trouble().or_else(|| self.replica_trouble()).or_else(|| replicaof::abandoned_ttls(self))
+        self.disk_trouble()
+            .or_else(|| self.replica_trouble())
+            .or_else(|| replicaof::abandoned_ttls(self))
+            .or_else(|| self.migration_trouble())
     }
 
     /// Updates the status that this node reports to its peers.

@@ -33,7 +33,7 @@ pub struct RuleStatus {
     pub partition: Option<u16>,
     /// The number of the node that leads it.
     pub leader: Option<u32>,
-    /// What has arrived in the partition; estimated if that has many keys.
+    /// Estimated if a partition has many keys, and unknown while one is unavailable.
     pub keys: Option<u64>,
     pub bytes: Option<u64>,
     pub learned: bool,

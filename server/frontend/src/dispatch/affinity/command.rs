@@ -4,7 +4,7 @@ use crate::dispatch::Dispatcher;
 use larder_base::layout::{Layout, Pattern, RULES_MAX};
 use larder_commands::cluster::larder::affinity::{RuleList, RuleStatus};
 use larder_engine::client::session::Session;
-use larder_engine::node::plan::time;
+use larder_engine::node::plan::{size, time};
 use larder_metadata::{Affinity, Evidence, MetadataCommand, MetadataError, MetadataPort, MetadataState, Refused, Rule};
 use larder_protocol::{Args, ReplyBuffer};
 use std::time::Duration;
@@ -23,11 +23,12 @@ fn add(affinity: &mut Affinity, args: Args<'_>) -> Result<(), String> {
     if !(1..=GROUP_BYTES_MAX).contains(&group.len())
         || !group.iter().all(|byte| byte.is_ascii_graphic() && *byte != b'*')
     {
-        return Err(format!(
-            "the name of the group comes first: 1 to {GROUP_BYTES_MAX} ASCII characters, without spaces and *"
-        ));
+        return Err(format!("the name of a group has 1 to {GROUP_BYTES_MAX} ASCII characters, without spaces and *"));
     }
     for pattern in patterns(args.from(4))? {
+        if pattern.bytes.is_empty() {
+            return Err("a pattern must not be empty".to_owned());
+        }
         // A narrower rule would keep its keys out of the group.
         affinity
             .rules
@@ -70,9 +71,7 @@ impl Dispatcher {
             4 if is(2, "list") && is(3, "json") => {
                 return out.bulk(&serde_json::to_vec(&self.list_rules(&metadata.state()).await).unwrap_or_default());
             }
-            5.. if is(2, "add") && args.len() <= 4 + RULES_MAX => {
-                self.change_rules(metadata, |affinity| add(affinity, args)).await
-            }
+            5.. if is(2, "add") && args.len() <= 4 + RULES_MAX => self.add_rules(metadata, args).await,
             5.. if is(2, "add") => Err(Refused::TooManyRules(RULES_MAX).to_string()),
             4.. if is(2, "drop") => self.change_rules(metadata, drop_all).await,
             _ => Err("syntax error".to_owned()),
@@ -81,6 +80,23 @@ impl Dispatcher {
             Ok(()) => out.ok(),
             Err(reason) => out.error(&format!("ERR {reason}")),
         }
+    }
+
+    async fn add_rules(&self, metadata: &dyn MetadataPort, args: Args<'_>) -> Result<(), String> {
+        let state = metadata.state();
+        // On a smaller cluster, every node holds all keys anyway.
+        if state.hosts().len() > state.replicas() {
+            let mut affinity = state.affinity.clone();
+            add(&mut affinity, args)?;
+            let facts =
+                self.facts(&affinity).await.ok_or("the keys cannot be measured while a partition is unavailable")?;
+            let bytes = facts.group_bytes(&affinity.rules, &String::from_utf8_lossy(&args[3]));
+            if bytes > facts.bytes_max(None) {
+                let (group, node) = (size(bytes), size(facts.node_bytes));
+                return Err(format!("the group would have {group}, more than half of the smallest node's {node}"));
+            }
+        }
+        self.change_rules(metadata, |affinity| add(affinity, args)).await
     }
 
     async fn change_rules(
@@ -112,8 +128,11 @@ impl Dispatcher {
     }
 
     pub async fn list_rules(&self, state: &MetadataState) -> RuleList {
-        let (sizes, map, is_unused) =
-            (self.rule_sizes(state).await, self.routes.key_map(), self.wants_one_partition(state));
+        let (sizes, map, is_unused) = (
+            self.rule_sizes(&state.affinity).await.unwrap_or_default(),
+            self.routes.key_map(),
+            self.wants_one_partition(state),
+        );
         let rules = state.affinity.rules.iter().map(|(pattern, Rule { group, evidence })| {
             let partition = state.plan.as_ref().and_then(|plan| plan.groups.get(group)).copied();
             let is_in = |layout: &Layout| partition.is_some_and(|id| layout.rules.contains(&(pattern.clone(), id)));
@@ -150,9 +169,9 @@ impl Dispatcher {
             .bans
             .iter()
             .filter_map(|(pattern, until)| Some((pattern, until.checked_sub(self.env.unix_ms())?)));
-        list.notes.extend(
-            bans.map(|(pattern, ms)| format!("{pattern} was dropped, and is not learned for {}", time(ms / 1000))),
-        );
+        list.notes.extend(bans.map(|(pattern, ms)| {
+            format!("{pattern} was dropped or is too large, and is not learned for {}", time(ms / 1000))
+        }));
         list
     }
 }

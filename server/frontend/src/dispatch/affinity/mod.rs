@@ -5,7 +5,7 @@ pub(crate) mod sampling;
 
 use super::Dispatcher;
 use super::route::Delivery;
-use futures::future::join_all;
+
 use larder_base::byte_reader::ByteReader;
 use larder_base::ids::{ClientId, PartitionId};
 use larder_base::layout::Pattern;
@@ -14,16 +14,16 @@ use larder_config::setting;
 use larder_engine::bus::request::PeerRequest;
 use larder_engine::internal::migration::RULE_SIZES;
 use larder_engine::internal::transaction::reads::string_of;
-use larder_metadata::{MetadataCommand, MetadataState};
+use larder_metadata::{Affinity, MetadataCommand, MetadataState};
 use larder_telemetry::operations::Samples;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Weak;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// How long a partition may take to measure its rules.
-const SIZES_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the partitions may take to measure the rules.
+const SIZES_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Dispatcher {
     /// Learns and drops rules while this node is in charge of the key map, until it shuts down.
@@ -59,16 +59,7 @@ impl Dispatcher {
     }
 
     async fn learn(&self, mut learner: Learner, samples: Samples, state: &MetadataState) -> Option<Learner> {
-        let facts = Facts {
-            now: self.env.unix_ms(),
-            node_bytes: state.hosts().iter().map(|node| node.weight).min().unwrap_or(u64::MAX),
-            rule_bytes: self
-                .rule_sizes(state)
-                .await
-                .into_iter()
-                .map(|(pattern, (_, bytes))| (pattern, bytes))
-                .collect(),
-        };
+        let Some(facts) = self.facts(&state.affinity).await else { return Some(learner) };
         let ((done, learned), mut affinity) = (oneshot::channel(), state.affinity.clone());
         (self.env.work)(Box::new(move || {
             let dropped = learner.observe(samples, &mut affinity, &facts);
@@ -76,6 +67,8 @@ impl Dispatcher {
         }));
         let (learner, mut affinity, dropped) = learned.await.ok()?;
         if affinity != state.affinity {
+            let Some(facts) = self.facts(&affinity).await else { return Some(learner) };
+            affinity = facts.admit(&state.affinity, affinity);
             affinity.version += 1;
             // If this fails, the next round comes to the same result.
             if self.routes.metadata()?.propose(MetadataCommand::SetAffinity(affinity.clone())).await.is_ok() {
@@ -90,24 +83,45 @@ impl Dispatcher {
         Some(learner)
     }
 
-    /// The keys and bytes of each planned rule whose partition answers.
-    async fn rule_sizes(&self, state: &MetadataState) -> BTreeMap<Pattern, (u64, u64)> {
-        let mut by_partition: BTreeMap<PartitionId, Vec<&Pattern>> = BTreeMap::new();
-        for (pattern, partition) in state.plan.iter().flat_map(|plan| &plan.layout.rules) {
-            by_partition.entry(*partition).or_default().push(pattern);
+    /// `None` if the rules cannot be measured.
+    async fn facts(&self, affinity: &Affinity) -> Option<Facts> {
+        let (mut facts, map) = (Facts { now: self.env.unix_ms(), ..Facts::default() }, self.routes.key_map());
+        if !affinity.rules.is_empty() {
+            facts.rule_bytes =
+                self.rule_sizes(affinity).await?.into_iter().map(|(it, (_, bytes))| (it, bytes)).collect();
+            let budgets = self.node.status().await.loads.into_values().map(|load| load.budget_bytes);
+            facts.node_bytes = budgets.filter(|bytes| *bytes > 0).min().unwrap_or(u64::MAX);
         }
-        let asked = by_partition.into_iter().map(|(partition, patterns)| async move {
-            let words: Vec<Vec<u8>> =
-                patterns.iter().map(|it| [&[it.is_prefix.into()], &it.bytes[..]].concat()).collect();
-            let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
-            let step = self.keyless_step(partition, &RULE_SIZES, &words, ClientId::NONE);
-            let delivery = self.env.timeout(SIZES_TIMEOUT, self.deliver(&step, self.now())).await?;
+        if let Some(last) = map.migrations.last().filter(|_| self.migration_lacks_memory()) {
+            let moving = last.layout.rules.iter().filter(|rule| !map.layout.rules.contains(rule));
+            facts.stalled = moving.map(|(pattern, _)| pattern.clone()).collect();
+        }
+        Some(facts)
+    }
+
+    /// The keys and bytes of each rule, wherever they are now. `None` if a partition does not answer.
+    async fn rule_sizes(&self, affinity: &Affinity) -> Option<BTreeMap<Pattern, (u64, u64)>> {
+        let (map, patterns) = (self.routes.key_map(), || affinity.rules.iter().map(|(pattern, _)| pattern));
+        let partitions = match () {
+            () if affinity.rules.is_empty() => BTreeSet::new(),
+            () if self.routes.is_merged() => [PartitionId(0)].into(),
+            () if map.is_settled() && patterns().eq(map.layout.rules.iter().map(|(pattern, _)| pattern)) => {
+                map.layout.rules.iter().map(|(_, partition)| *partition).collect()
+            }
+            () => map.partitions(),
+        };
+        let words: Vec<Vec<u8>> = patterns().map(|it| [&[it.is_prefix.into()], &it.bytes[..]].concat()).collect();
+        let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
+        let steps: Vec<_> =
+            partitions.into_iter().map(|id| self.keyless_step(id, &RULE_SIZES, &words, ClientId::NONE)).collect();
+        let mut sizes: BTreeMap<_, _> = patterns().map(|pattern| (pattern.clone(), (0, 0))).collect();
+        for delivery in self.env.timeout(SIZES_TIMEOUT, self.deliver_all(&steps, self.now())).await? {
             let Delivery::Applied(replies) = delivery else { return None };
             let mut reader = ByteReader::new(string_of(replies.get(0))?);
-            let sizes =
-                patterns.into_iter().map(|pattern| Some((pattern.clone(), (reader.varint()?, reader.varint()?))));
-            sizes.collect::<Option<Vec<_>>>()
-        });
-        join_all(asked.collect::<Vec<_>>()).await.into_iter().flatten().flatten().collect()
+            for (keys, bytes) in sizes.values_mut() {
+                (*keys, *bytes) = (*keys + reader.varint()?, *bytes + reader.varint()?);
+            }
+        }
+        Some(sizes)
     }
 }

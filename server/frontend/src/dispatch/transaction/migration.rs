@@ -10,7 +10,7 @@ use crate::dispatch::arguments::Commands;
 use crate::dispatch::route::Failure;
 use bytes::{Bytes, BytesMut};
 use futures::FutureExt;
-use larder_base::ids::{ClientId, DatabaseNo, PartitionId};
+use larder_base::ids::{ClientId, DatabaseNo, NodeNo, PartitionId};
 use larder_config::setting;
 use larder_engine::CommandSpec;
 use larder_engine::exec::budget::request_bytes_max;
@@ -57,6 +57,8 @@ struct Change<'a> {
     attempt: Attempt<'a>,
     /// What each participant runs before it sets its map.
     programs: BTreeMap<PartitionId, BytesMut>,
+    /// The targets that may import although a replica is full.
+    exempt: BTreeSet<PartitionId>,
 }
 
 fn push(program: &mut BytesMut, spec: &'static CommandSpec, database: DatabaseNo, words: &[&[u8]]) {
@@ -93,7 +95,8 @@ impl<'a> Change<'a> {
         });
         let requests = requests.collect();
         attempt.ask(requests).await?;
-        Ok(Self { dispatcher, attempt, programs: others.into_iter().map(|id| (id, BytesMut::new())).collect() })
+        let programs = others.into_iter().map(|id| (id, BytesMut::new())).collect();
+        Ok(Self { dispatcher, attempt, programs, exempt: BTreeSet::new() })
     }
 
     /// The first locked items from a scan position on, once earlier transactions have released them.
@@ -131,7 +134,8 @@ impl<'a> Change<'a> {
         drop(replies);
         next.scan_epoch |= u64::from(imports.keys().any(|target| *target < source));
         let imports: Vec<(_, Bytes)> = imports.into_iter().map(|(id, program)| (id, program.freeze())).collect();
-        self.attempt.prepare_programs(imports, Some(first.database)).await?;
+        let grows = imports.iter().any(|(target, _)| !self.exempt.contains(target));
+        self.attempt.prepare_programs(imports, grows.then_some(first.database)).await?;
         let stats = &self.dispatcher.stats;
         self.commit(next).await?;
         stats.migrated_keys.fetch_add(items.len() as u64, Relaxed);
@@ -164,12 +168,17 @@ pub(in crate::dispatch) struct Migrator {
     /// The scan positions that the last step has covered. The next one locks twice as many.
     width: Option<u64>,
     failures: u32,
+    was_out_of_memory: bool,
     skips_left: u32,
     unpin_due_ns: u64,
     unpin_turn: usize,
 }
 
 impl Migrator {
+    pub fn lacks_memory(&self) -> bool {
+        self.was_out_of_memory && self.failures >= STALLED_FAILURES
+    }
+
     /// Takes the next step, and returns whether there was one. `None` if it has failed.
     pub async fn advance(&mut self, dispatcher: &Dispatcher, state: &MetadataState) -> Option<bool> {
         if let Some(left) = self.skips_left.checked_sub(1) {
@@ -179,6 +188,7 @@ impl Migrator {
         let Some(plan) = state.plan.as_ref().filter(|_| !dispatcher.routes.is_merged()) else { return Some(false) };
         let result = self.step(dispatcher, state, plan).await;
         self.failures = if result.is_ok() { 0 } else { self.failures + 1 };
+        self.was_out_of_memory = matches!(result, Err(Setback::Failed(Failure::OutOfMemory)));
         if let (Err(setback), STALLED_FAILURES..) = (result, self.failures) {
             static STALLED: WarningLimiter = WarningLimiter::new();
             if let Some(silent) = STALLED.may_repeat() {
@@ -210,7 +220,7 @@ impl Migrator {
             Change::begin(dispatcher, (map, &next), next.partitions()).await?.commit(next).await?;
         } else if let Some(last) = map.migrations.last() {
             match map.transfers().first() {
-                Some(&(source, _)) => self.move_range(dispatcher, map, last.cursor.max((source, 0))).await?,
+                Some(&(source, _)) => self.move_range(dispatcher, state, map, last.cursor.max((source, 0))).await?,
                 None => {
                     let (layout, scan_epoch) = (last.layout.clone(), map.scan_epoch.next_multiple_of(2));
                     let next = KeyMap { layout, scan_epoch, migrations: Vec::new(), ..map.clone() };
@@ -240,6 +250,7 @@ impl Migrator {
     async fn move_range(
         &mut self,
         dispatcher: &Dispatcher,
+        state: &MetadataState,
         map: &KeyMap,
         (source, from): (PartitionId, u64),
     ) -> Result<(), Setback> {
@@ -272,6 +283,10 @@ impl Migrator {
         items.retain(|item| !next.pins.contains_key(&item.key));
         // A large item ends a step early, which says little about the next.
         self.width = Some((end - from).max(self.width.unwrap_or(0) / 2));
+        if self.was_out_of_memory {
+            change.exempt =
+                targets_with_memory(dispatcher, state, source, items.iter().map(|item| item.bytes as u64).sum()).await;
+        }
         change.transfer(source, &items, next).await
     }
 
@@ -292,6 +307,24 @@ impl Migrator {
         }
         change.transfer(source, &items, next).await.map(|()| true)
     }
+}
+
+/// The partitions whose nodes have memory for `bytes` more, or hold `source` too and so gain nothing. Otherwise a full
+/// node would block the migration that relieves it.
+async fn targets_with_memory(
+    dispatcher: &Dispatcher,
+    state: &MetadataState,
+    source: PartitionId,
+    bytes: u64,
+) -> BTreeSet<PartitionId> {
+    let loads = dispatcher.node.status().await.loads;
+    let nodes = |id| state.partition(id).into_iter().flat_map(|record| record.replicas()).map(|replica| replica.node);
+    // The margin covers the age of the reports.
+    let is_fine = |no: NodeNo| {
+        nodes(source).any(|other| other == no)
+            || loads.get(&no.0).is_some_and(|load| load.used_bytes + bytes < load.budget_bytes / 16 * 15)
+    };
+    (0..state.partitions.len() as u16).map(PartitionId).filter(|id| nodes(*id).all(is_fine)).collect()
 }
 
 fn item_bytes_max(dispatcher: &Dispatcher) -> usize {
