@@ -81,7 +81,12 @@ fn distributed_transactions_survive_restarts() {
 #[test]
 fn keys_migrate_under_all_faults() {
     let restarts = [Fault::Migrations, Fault::FullStop, Fault::Shutdown, Fault::Kill, Fault::Reboot];
-    for (faults, count) in [(&restarts[..1], 16), (&restarts, 2), (&[Fault::Migrations, Fault::PlannedOutage], 2)] {
+    for (faults, count) in [
+        (&restarts[..1], 16),
+        (&restarts, 2),
+        (&[Fault::Migrations, Fault::PlannedOutage], 2),
+        (&[Fault::Migrations, Fault::FullMemory], 8),
+    ] {
         let option =
             format!(" --spread --faults {}", faults.iter().map(|fault| fault.name()).collect::<Vec<_>>().join(","));
         let report = run(seeds("LARDER_SPREAD_SEEDS", 0..count), Kind::Spread(faults), &option);

@@ -34,6 +34,8 @@ use tokio::task::yield_now;
 
 /// A step moves items of about this much memory.
 const STEP_BYTES: usize = 256 * 1024;
+/// A step that may pass a full node's limit for a moment is kept this small, and cannot move an item of twice the size.
+const EXEMPT_STEP_BYTES: usize = 16 * 1024;
 /// While a step has found only few items, it lists further ones, which costs no log entry.
 const LISTINGS_MAX: usize = 16;
 const FEW_ITEMS: usize = 64;
@@ -269,10 +271,10 @@ impl Migrator {
             yield_now().await;
         }
         items.sort_by_cached_key(|item| map.position(&item.key));
-        let mut bytes = 0;
+        let (mut bytes, step_bytes) = (0, if self.was_out_of_memory { EXEMPT_STEP_BYTES } else { STEP_BYTES });
         let last = items.iter().find(|item| {
             bytes += item.bytes;
-            bytes >= STEP_BYTES.min(item_bytes_max(dispatcher))
+            bytes >= step_bytes.min(item_bytes_max(dispatcher))
         });
         let end = last.map_or(END, |item| map.position(&item.key) + 1).min(end).min(locked);
         items.truncate(items.partition_point(|item| map.position(&item.key) < end));
@@ -283,9 +285,9 @@ impl Migrator {
         items.retain(|item| !next.pins.contains_key(&item.key));
         // A large item ends a step early, which says little about the next.
         self.width = Some((end - from).max(self.width.unwrap_or(0) / 2));
-        if self.was_out_of_memory {
-            change.exempt =
-                targets_with_memory(dispatcher, state, source, items.iter().map(|item| item.bytes as u64).sum()).await;
+        let bytes: usize = items.iter().map(|item| item.bytes).sum();
+        if self.was_out_of_memory && bytes <= 2 * EXEMPT_STEP_BYTES {
+            change.exempt = targets_with_memory(dispatcher, state, source, bytes as u64).await;
         }
         change.transfer(source, &items, next).await
     }
