@@ -356,7 +356,7 @@ fn every_node_is_a_master_of_merged_keys() {
         wait_until("the node knows of the merge", LIMIT, || {
             (cluster.leaders(node).unwrap().len() == 1).then_some(()).ok_or("not yet")
         });
-        let address = std::net::SocketAddr::new(cluster[node].address().ip(), cluster[node].ports().cluster);
+        let address = SocketAddr::new(cluster[node].address().ip(), cluster[node].ports().cluster);
         assert_eq!(Client::connect(address, LIMIT).unwrap().words("INCR counter").unwrap().integer(), node as i64 + 1);
     }
     wait_until("one range for each node", LIMIT, || match cluster.slots(0).unwrap() {
