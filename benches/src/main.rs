@@ -362,6 +362,7 @@ struct ClusterArguments {
 }
 
 fn main() -> ExitCode {
+    cluster_harness::process::Node::allow_splits_by_load();
     let result = match Arguments::parse().command {
         Command::Compare(arguments) => compare(&arguments),
         Command::Cluster(arguments) => cluster(&arguments),

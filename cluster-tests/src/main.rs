@@ -41,6 +41,9 @@ enum Command {
         /// Three to seven nodes whose keys stay spread, with clients of distributed transactions
         #[arg(long, conflicts_with = "long")]
         spread: bool,
+        /// This many nodes in five zones, one of which fails and comes back
+        #[arg(long, value_name = "NODES", conflicts_with_all = ["long", "spread", "faults"], value_parser = clap::value_parser!(u16).range(10..))]
+        zones: Option<u16>,
         /// Plant a bug; `bugs` lists them
         #[arg(long, value_parser = bug)]
         bug: Option<Bug>,
@@ -102,10 +105,11 @@ fn main() -> ExitCode {
                 }
             }
         }
-        Command::Simulate { seeds, threads, failures, trace, faults, long, spread, bug } => {
-            let kind = match (long, spread) {
-                (true, _) => Kind::Long,
-                (_, true) => Kind::Spread(&faults),
+        Command::Simulate { seeds, threads, failures, trace, faults, long, spread, zones, bug } => {
+            let kind = match zones {
+                Some(nodes) => Kind::Zones(nodes.into()),
+                None if long => Kind::Long,
+                None if spread => Kind::Spread(&faults),
                 _ => Kind::Short(&faults),
             };
             let threads = threads.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, usize::from));

@@ -92,10 +92,18 @@ fn keys_migrate_under_all_faults() {
         let report = run(seeds("LARDER_SPREAD_SEEDS", 0..count), Kind::Spread(faults), &option);
         assert!(
             counted(&report, "listings of all keys") > 0
-                && (count < 10 || counted(&report, "keys that migrated") > 500),
+                && (count < 10
+                    || counted(&report, "keys that migrated") > 500 && counted(&report, "merges by load") > 0),
             "{faults:?}"
         );
     }
+}
+
+#[test]
+fn a_large_cluster_survives_the_loss_of_a_zone() {
+    let report = run(0..1, Kind::Zones(25), " --zones 25");
+    assert_eq!(counted(&report, "completed rebalancings of zones"), 3);
+    assert!(counted(&report, "commands answered") > 10 * counted(&report, "commands refused"));
 }
 
 #[test]

@@ -90,7 +90,8 @@ impl Cluster {
         let watched = Arc::clone(&cluster);
         spawn_on(ENV, async move {
             loop {
-                sleep(ms(5)).await;
+                // Only a large cluster has zones, and its inspection takes long.
+                sleep(ms(if settings.zones > 0 { 100 } else { 5 })).await;
                 watched.inspect();
             }
         });

@@ -1,4 +1,4 @@
-//! Clients of a run with migrations: an operator who keeps changing the affinity rules, and one that lists all keys.
+//! Clients of a run with migrations: one changes affinity rules, one splits and merges, and one lists all keys.
 
 use super::cluster::Cluster;
 use super::extras::{Words, ask_words};
@@ -6,8 +6,10 @@ use super::network::{below, chance};
 use super::runtime::{Handle, Sim, ms, sleep};
 use crate::process::Value;
 use larder_base::layout::Pattern;
-use larder_cluster::placement::layout::next_plan;
+use larder_cluster::placement::layout::{merge, next_plan, split};
+use larder_engine::node::load::Cause;
 use larder_metadata::{Affinity, MetadataCommand, Rule};
+use larder_protocol::SLOTS;
 use openraft::AsyncRuntime;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,10 +18,14 @@ const REPLY_TIMEOUT_MS: u64 = 20_000;
 const LISTED: &str = "KEYS and SCAN miss no key that migrates";
 
 /// Starts the clients, and lets the first migration begin.
-pub(super) async fn start(cluster: &Arc<Cluster>) -> [Handle<()>; 2] {
+pub(super) async fn start(cluster: &Arc<Cluster>) -> [Handle<()>; 3] {
     // Learning needs seconds in which the operator leaves the rules alone.
     let permille = [0, 400, 400, 400, 900][below(5) as usize];
-    let clients = [Sim::spawn(change_rules(Arc::clone(cluster), permille)), Sim::spawn(list_keys(Arc::clone(cluster)))];
+    let clients = [
+        Sim::spawn(change_rules(Arc::clone(cluster), permille)),
+        Sim::spawn(list_keys(Arc::clone(cluster))),
+        Sim::spawn(vary_load(Arc::clone(cluster))),
+    ];
     sleep(ms(below(2000) + if permille == 0 { 7000 } else { 1000 })).await;
     clients
 }
@@ -49,6 +55,28 @@ async fn change_rules(cluster: Arc<Cluster>, permille: u32) {
         }
         let is_planned = cluster.metadata.latest_state().plan.as_ref().is_some_and(|plan| !plan.groups.is_empty());
         sleep(ms(below(1000) + if is_planned && chance(800) { 0 } else { 1500 })).await;
+    }
+}
+
+/// Acts as a load balancer that waits for nothing. The real one would find no load in virtual time.
+async fn vary_load(cluster: Arc<Cluster>) {
+    let (counters, is_active) = (&cluster.network.counters, chance(500));
+    while is_active && !cluster.load_is_over() {
+        sleep(ms(500 + below(1500))).await;
+        let (state, slot) = (cluster.metadata.latest_state(), below(SLOTS.into()) as u16);
+        let Some(plan) = &state.plan else { continue };
+        let (next, counter) = match (plan.load_splits.first(), plan.groups.first_key_value()) {
+            (Some((id, _)), _) if plan.load_splits.len() > 1 || chance(500) => {
+                (merge(&state, *id), &counters.load_merge)
+            }
+            (_, Some((group, id))) if chance(300) => {
+                (split(&state, *id, &Cause::Groups(vec![group.clone()])), &counters.load_split)
+            }
+            _ => (split(&state, plan.layout.slots.partition_of(slot), &Cause::Slots(slot)), &counters.load_split),
+        };
+        if let Some(next) = next {
+            counter.add(cluster.metadata.propose(None, MetadataCommand::PlanLayout(next)).await.is_ok().into());
+        }
     }
 }
 

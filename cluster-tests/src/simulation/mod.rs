@@ -41,6 +41,7 @@ mod runtime;
 mod statistics;
 mod streams;
 mod transactions;
+mod zones;
 
 pub use faults::{DISK_FAULTS, FAULTS, Fault, OUTAGES, RESTART_FAULTS};
 pub use judge::Violation;

@@ -124,10 +124,12 @@ impl Network {
     pub fn seek(&self, no: NodeNo, state: &MetadataState) {
         let mut this = self.state.lock();
         let places = this.announced.entry(no).or_default().places(state);
-        let sought = dial_targets(places).into_iter().map(|(other, peer)| (other, peer.port)).collect();
-        this.sought.insert(no, sought);
-        drop(this);
-        self.note_links();
+        let sought: BTreeMap<_, _> = dial_targets(places).into_iter().map(|(other, peer)| (other, peer.port)).collect();
+        if this.sought.get(&no) != Some(&sought) {
+            this.sought.insert(no, sought);
+            drop(this);
+            self.note_links();
+        }
     }
 
     /// A node that has started again announces its address to all nodes that it can reach, and they send it the

@@ -75,6 +75,8 @@ pub struct NodeSettings {
     pub sends_invalidations: bool,
     /// Whether nodes plan layouts, migrate keys and learn rules.
     pub migrates: bool,
+    /// The number of zones; 0 for none.
+    pub zones: u16,
 }
 
 /// Registers the node and starts to serve. Runs in the node's own process; `None` if the metadata group refuses the
@@ -108,7 +110,7 @@ pub async fn start(
         cluster_address: address(7379),
         peer: address(identity.port),
         weight: 1 << 30,
-        zone: None,
+        zone: identity.port.checked_rem(settings.zones).map(|zone| zone.to_string()),
         version: env!("CARGO_PKG_VERSION").into(),
     };
     let pid = current().process();

@@ -50,6 +50,8 @@ pub enum Kind<'a> {
     Spread(&'a [Fault]),
     /// Nodes that are away for a long time while others come and go.
     Long,
+    /// This many nodes in five zones, one of which fails and comes back.
+    Zones(usize),
 }
 
 /// The parameters of a run.
@@ -73,6 +75,8 @@ pub struct Shape {
     pub spread: bool,
     /// See [`Fault::Migrations`].
     pub migrates: bool,
+    /// The number of zones, if the run is about the loss of one.
+    pub zones: u16,
 }
 
 impl Shape {
@@ -127,6 +131,7 @@ impl Shape {
             long: false,
             spread: false,
             migrates: false,
+            zones: 0,
         }
     }
 
@@ -178,6 +183,7 @@ impl Shape {
             long: true,
             spread: false,
             migrates: false,
+            zones: 0,
         }
     }
 
@@ -188,6 +194,7 @@ impl Shape {
             policy: if self.limited { EvictionPolicy::VolatileLru } else { EvictionPolicy::NoEviction },
             sends_invalidations: extras.has_caches(),
             migrates: self.migrates,
+            zones: self.zones,
         }
     }
 
@@ -258,12 +265,19 @@ pub fn simulate(seed: u64, kind: Kind<'_>, trace: bool) -> Run {
         let (draw, mut focus): (fn(&[Fault]) -> Shape, _) = match kind {
             Kind::Short(focus) => (Shape::draw, focus.to_vec()),
             Kind::Spread(focus) => (Shape::draw_spread, focus.to_vec()),
-            Kind::Long => (|_| Shape::draw_long(), Vec::new()),
+            Kind::Long | Kind::Zones(_) => (|_| Shape::draw_long(), Vec::new()),
         };
         let is_upgrading = focus.extract_if(.., |kind| *kind == Fault::UnfinishedUpgrade).count() > 0;
         let migrates = focus.extract_if(.., |kind| *kind == Fault::Migrations).count() > 0;
+        let zoned = if let Kind::Zones(machines) = kind { Some(machines) } else { None };
         executor::block_on(seed, async move {
-            run(seed, run_judge, counted, Shape { migrates, ..draw(&focus) }, is_upgrading).await;
+            let shape = match zoned {
+                Some(machines) => {
+                    Shape { machines, partitions: 12, zones: 5, spread: true, migrates: true, ..draw(&focus) }
+                }
+                _ => Shape { migrates, ..draw(&focus) },
+            };
+            run(seed, run_judge, counted, shape, is_upgrading).await;
             current().digest()
         })
     }));
@@ -288,7 +302,7 @@ async fn run(seed: u64, judge: Arc<Judge>, counters: Arc<Counters>, mut shape: S
     let settings = Settings { partitions: shape.partitions, replicas: 3, hash_seed: [7; 16] };
     let node_settings = shape.node_settings(extras);
     let create = MetadataCommand::CreateCluster { id: [9; 20], settings };
-    let repair_after = repair_after(seed, shape.long);
+    let repair_after = if shape.zones > 0 { 5 } else { repair_after(seed, shape.long) };
     judge.note(|| format!("repair-after is {repair_after}"));
     let persistence = shape.draw_persistence(seed);
     judge.note(|| format!("persistence: {persistence:?}"));
@@ -359,11 +373,13 @@ async fn run_load(cluster: &Arc<Cluster>, shape: &Shape, extras: Extras) -> bool
         (0..shape.load.clients).map(|_| Sim::spawn(client::run(Arc::clone(cluster), shape.load))).collect();
     clients.extend(extras.start(cluster));
     let formed = cluster.until_up(shape.machines).await;
-    if shape.migrates {
+    if shape.migrates && shape.zones == 0 {
         clients.extend(super::migrations::start(cluster).await);
     }
     cluster.network.set_conditions(shape.plan.conditions);
-    if shape.long {
+    if shape.zones > 0 {
+        super::zones::run(cluster).await;
+    } else if shape.long {
         absences::run(Arc::clone(cluster)).await;
     } else {
         faults::run(Arc::clone(cluster), shape.plan.clone()).await;

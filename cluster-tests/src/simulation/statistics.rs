@@ -56,6 +56,9 @@ counters! {
     key_migrated: "keys that migrated",
     rule_learned: "learned affinity rules",
     keys_listed: "listings of all keys",
+    load_split: "splits by load",
+    load_merge: "merges by load",
+    balanced: "completed rebalancings of zones",
     /// Elements popped from queues.
     pop: "elements popped",
     cache_hits: "uses of values that clients keep",

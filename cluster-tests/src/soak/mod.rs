@@ -47,7 +47,7 @@ impl Fault {
 /// # Panics
 /// If an invariant is violated, or if a node cannot be started, stopped or drained.
 pub fn run(operations: u64, mut say: impl FnMut(&Round)) -> Findings {
-    let mut cluster = Cluster::start(NODES, &["--loglevel", "notice"]);
+    let mut cluster = Cluster::start(NODES, &["--loglevel", "notice", "--split-after", "30"]);
     // The members besides the first one.
     let mut others = vec![1, 2];
     let mut findings = Findings::default();

@@ -22,6 +22,7 @@ mod hosts;
 mod importing;
 mod keys;
 mod limits;
+mod load;
 mod loading;
 mod long_commands;
 mod messages;

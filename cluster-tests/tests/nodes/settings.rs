@@ -14,6 +14,7 @@ const TABLE: &[(&str, &str, &[&str], &str)] = &[
     ("min-replicas-max-lag", "77", &[], ""),
     ("move-rate", "1073741824", &[], ""),
     ("affinity-learning", "no", &[], ""),
+    ("split-after", "3000", &[], ""),
     ("client-maint-notifications", "yes", &[], ""),
     ("maxmemory-policy", "allkeys-lfu", &["SET k 1", "OBJECT FREQ k"], "Integer(5)"),
     ("maxmemory-databases", "3 0 noeviction", &["SELECT 3", "INFO memory"], "maxmemory_policy:noeviction"),

@@ -354,7 +354,8 @@ fn every_node_is_a_master_of_merged_keys() {
     assert_eq!(cluster[0].connect().unwrap().words("LARDER KEYS TOGETHER").unwrap().text(), "OK");
     for node in 0..3 {
         wait_until("the node knows of the merge", LIMIT, || {
-            (cluster.leaders(node).unwrap().len() == 1).then_some(()).ok_or("not yet")
+            let status = cluster[node].connect().unwrap().words("LARDER STATUS VERBOSE").unwrap().text();
+            status.contains("keys together").then_some(()).ok_or(status)
         });
         let address = SocketAddr::new(cluster[node].address().ip(), cluster[node].ports().cluster);
         assert_eq!(Client::connect(address, LIMIT).unwrap().words("INCR counter").unwrap().integer(), node as i64 + 1);

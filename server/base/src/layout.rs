@@ -60,9 +60,14 @@ impl SlotMap {
     /// Gives the upper half of a partition's range to `new`. Does nothing if the range has only one slot.
     pub fn split(&mut self, partition: PartitionId, new: PartitionId) {
         if let Some(range) = self.range_of(partition).filter(|range| range.len() > 1) {
-            self.splits.push((range.start.midpoint(range.end), new));
-            self.splits.sort_unstable();
+            self.split_at(range.start.midpoint(range.end), new);
         }
+    }
+
+    /// Gives the rest of a range to `new`. No range may begin at `first` yet.
+    pub fn split_at(&mut self, first: Slot, new: PartitionId) {
+        self.splits.push((first, new));
+        self.splits.sort_unstable();
     }
 
     /// Adds a range that was split off to the one before it.

@@ -50,6 +50,9 @@ pub struct KeyPlan {
     /// Whether an operator wants merged keys, even on more nodes than replicas.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stay_merged: bool,
+    /// Whether the load is more than one partition can serve, so that no command merges the keys.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_busy: bool,
 }
 
 impl KeyPlan {
@@ -87,6 +90,8 @@ pub enum KeyOrder {
     StaySpread(bool),
     /// Whether keys stay merged from now on.
     StayMerged(bool),
+    /// Sets [`KeyPlan::is_busy`].
+    Busy(bool),
     /// Co-locates all partitions on these nodes until their keys are merged. An empty list cancels that.
     #[serde(rename = "Gather")]
     Colocate(Vec<NodeNo>),

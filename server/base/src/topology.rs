@@ -116,6 +116,12 @@ impl Topology {
         self.owners.len() as u16
     }
 
+    /// By how much a node stretches the interval of a message that it repeats to all others, so that it sends no more
+    /// of them in a large cluster than in a small one.
+    pub fn broadcast_slowdown(&self) -> u32 {
+        (self.nodes.len() as u32 / 4).max(1)
+    }
+
     pub fn partition_of(&self, slot: u16) -> PartitionId {
         self.slots.partition_of(slot)
     }

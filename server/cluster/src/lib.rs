@@ -6,6 +6,7 @@
 pub mod admin;
 pub mod affinity;
 pub mod health;
+pub mod load;
 pub mod member;
 pub mod membership;
 pub mod node;

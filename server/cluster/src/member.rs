@@ -35,6 +35,7 @@ use larder_base::ids::{Incarnation, NodeNo, PartitionId, ReplicaId};
 use larder_base::topology::NodeState;
 use larder_base::topology::Owners;
 use larder_engine::node::NodeReport;
+use larder_engine::node::load::LoadReport;
 use larder_keyspace::HashSeed;
 use larder_metadata::MetadataPort;
 use larder_replication::partition::PartitionTable;
@@ -93,6 +94,7 @@ pub struct Member<RT: AsyncRuntime = AlignedTickRuntime> {
     /// Moving average of CPU utilization, in hundredths of a percent.
     pub(super) busy_average: AtomicU64,
     pub(super) report: Mutex<NodeReport>,
+    pub(crate) load: Mutex<LoadReport>,
     sentinel_receiver: OnceLock<Receiver>,
     /// The latest stats of the other nodes.
     pub(super) others: Mutex<AllStats>,
@@ -143,6 +145,7 @@ impl<RT: AsyncRuntime> Member<RT> {
             machine_bytes,
             busy_average: AtomicU64::new(0),
             report: Mutex::default(),
+            load: Mutex::default(),
             sentinel_receiver: OnceLock::new(),
             others: Mutex::default(),
         }))
@@ -204,20 +207,27 @@ impl<RT: AsyncRuntime> Member<RT> {
         }
     }
 
+    /// Rebuilds the topology whenever one of its inputs has changed.
     async fn refresh_topology(self: Arc<Self>) {
+        let mut seen = None;
         loop {
-            let state = self.metadata.state();
-            let (leader, merged) = (|id| self.routes.leader(id), self.routes.is_merged());
-            let mut next = topology(&state, self.me.node, &leader, &|no| self.is_responsive(no), merged);
-            let map = self.routes.key_map();
-            // The metadata state may lag behind the key map.
-            next.owners.resize(
-                next.owners.len().max(map.partition_count().into()),
-                Owners { leader: None, replicas: Vec::new() },
-            );
-            next.slots.clone_from(&map.layout.slots);
-            if *self.routes.topology() != next {
-                self.routes.set_topology(next);
+            let (state, map, merged) = (self.metadata.state(), self.routes.key_map(), self.routes.is_merged());
+            let silent: Vec<NodeNo> = state.nodes.keys().copied().filter(|no| !self.is_responsive(*no)).collect();
+            let inputs = (silent, map.version, merged, self.routes.leader_fingerprint());
+            if !seen.as_ref().is_some_and(|(known, others)| Arc::ptr_eq(known, &state) && *others == inputs) {
+                let mut next =
+                    topology(&state, self.me.node, &|id| self.routes.leader(id), &|no| !inputs.0.contains(&no), merged);
+                // The metadata state may lag behind the key map.
+                next.owners.resize(
+                    next.owners.len().max(map.partition_count().into()),
+                    Owners { leader: None, replicas: Vec::new() },
+                );
+                next.slots.clone_from(&map.layout.slots);
+                if *self.routes.topology() != next {
+                    self.routes.set_topology(next);
+                }
+                // A leader that has changed meanwhile may change back.
+                seen = (inputs.3 == self.routes.leader_fingerprint()).then_some((state, inputs));
             }
             self.env.next_timer_tick(TOPOLOGY_PERIOD).await;
         }

@@ -172,13 +172,16 @@ const UPGRADE_ENDS_AFTER: Duration = Duration::from_secs(3600);
 
 /// Runs for the life of the node; acts only while it leads the metadata group.
 pub async fn run<N: ReconcilerNode>(node: Arc<N>) {
-    let (mut upgraded_ns, mut leaderships) = (None, Leaderships::default());
+    let (mut upgraded_ns, mut leaderships, mut placed) = (None, Leaderships::default(), Arc::default());
     loop {
         let known = node.state();
         node.away().observe(&*node, &known);
         leaderships.observe(&*node, &known);
         if node.leads() {
-            match raise_level(&node, &known, &mut upgraded_ns).and_then(|()| step(&node, &mut leaderships)).await {
+            match raise_level(&node, &known, &mut upgraded_ns)
+                .and_then(|()| step(&node, &mut leaderships, &mut placed))
+                .await
+            {
                 Ok(()) | Err(MetadataError::NotLeader(_) | MetadataError::Refused(_)) => {}
                 Err(error) => tracing::warn!(%error, "reconciliation failed; retrying"),
             }
@@ -211,7 +214,12 @@ async fn raise_level<N: ReconcilerNode>(
     Ok(())
 }
 
-async fn step<N: ReconcilerNode>(node: &Arc<N>, leaderships: &mut Leaderships) -> Result<(), MetadataError> {
+/// `placed` is the last state for which targets were set.
+async fn step<N: ReconcilerNode>(
+    node: &Arc<N>,
+    leaderships: &mut Leaderships,
+    placed: &mut Arc<MetadataState>,
+) -> Result<(), MetadataError> {
     let state = node.state();
     if state.cluster.is_none() {
         return Ok(());
@@ -219,7 +227,11 @@ async fn step<N: ReconcilerNode>(node: &Arc<N>, leaderships: &mut Leaderships) -
     nodes::advance_lifecycles(node, &state).await?;
     nodes::replace_nodes(node, &node.state()).await?;
     repair::record_absences(node, &node.state()).await?;
-    set_targets(node, &node.state()).await?;
+    let state = node.state();
+    if !Arc::ptr_eq(placed, &state) {
+        set_targets(node, &state).await?;
+        *placed = state;
+    }
     let state = node.state();
     begin_partitions(node, &state).await?;
     let state = node.state();

@@ -34,6 +34,11 @@ impl MetadataState {
             KeyOrder::StayMerged(stay_merged) => {
                 self.require(FeatureLevel::KEY_MAP)?;
                 self.keys.stay_merged = stay_merged;
+                self.keys.is_busy &= !stay_merged;
+            }
+            KeyOrder::Busy(is_busy) => {
+                self.require(FeatureLevel::KEY_MAP)?;
+                self.keys.is_busy = is_busy;
             }
             KeyOrder::Colocate(_) if self.keys.map_epoch.is_merged() || self.keys.under_way => {}
             KeyOrder::Colocate(homes) => {

@@ -73,6 +73,9 @@ pub struct LayoutPlan {
     pub layout: Layout,
     /// The partition of each affinity group.
     pub groups: BTreeMap<String, PartitionId>,
+    /// The partitions that were split off for their load, oldest first, each with the one that it would merge into.
+    #[serde(default)]
+    pub load_splits: Vec<(PartitionId, PartitionId)>,
 }
 
 impl MetadataState {

@@ -388,6 +388,9 @@ fn cluster(page: &mut Page, node: &Node) {
         "In-memory size of the data that rebalancing has yet to transfer.",
         left.bytes_left,
     );
+    let loads = stats.get(&node.cluster.no()).into_iter().flat_map(|own| own.load_report.partitions.values());
+    let help = "Load of the busiest partition that this node leads; from 0.8 on it is saturated.";
+    page.gauge("partition_load_max_ratio", help, loads.map(|load| load.percent).max().unwrap_or(0) as f64 / 100.0);
     if let Some(scaling) = advise(&state, &stats) {
         let help = "Recommended number of nodes, by memory and CPU use; absent during rebalancing.";
         page.gauge("cluster_nodes_wanted", help, scaling.wanted);

@@ -8,6 +8,7 @@ use super::{Outcome, activity, failed, key_sizes, misconfigured, sampler, unlock
 use futures::future::BoxFuture;
 use larder_base::ids::NodeNo;
 use larder_base::topology::HostPort;
+use larder_cluster::load::Meter;
 use larder_cluster::node::{ClusterNode, ForwardServer};
 use larder_cluster::persistence::checkpointer::Checkpointer;
 use larder_cluster::persistence::cut::OpenAll;
@@ -143,6 +144,7 @@ pub(super) async fn start_dispatcher(
     let _ = node.dispatcher.set(Arc::downgrade(&dispatcher));
     core.spawn(cluster.member().messages.serve(&port));
     core.spawn(Dispatcher::recover_transactions(Arc::downgrade(&dispatcher)));
+    core.spawn(Meter::default().run(Arc::clone(&node.cluster), Arc::clone(&node.stats)));
     dispatcher.key_map_tasks().into_iter().for_each(|task| drop(core.spawn(task)));
     // From here on the node is notified of pauses; it may have missed one so far.
     pause::synchronize(&*port).await;

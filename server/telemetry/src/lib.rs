@@ -9,6 +9,7 @@ pub mod operations;
 mod several_slots;
 mod stats;
 mod timing;
+mod traffic;
 mod transactions;
 mod warning_limiter;
 
@@ -22,5 +23,6 @@ pub use logs::{init_logs, set_level};
 pub use several_slots::{SeveralSlots, SeveralSlotsReport};
 pub use stats::{CommandCounters, LAZYFREED_OBJECTS, Rates, Stats};
 pub use timing::{Histogram, Spikes, Timing};
+pub use traffic::Traffic;
 pub use transactions::TransactionReport;
 pub use warning_limiter::WarningLimiter;

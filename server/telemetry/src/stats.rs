@@ -8,6 +8,7 @@ use super::keys::KeyUse;
 use super::operations::{Reservoir, Samples};
 use super::several_slots::SeveralSlots;
 use super::timing::{Histogram, Timing};
+use super::traffic::Traffic;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -38,6 +39,8 @@ macro_rules! counters {
             pub several_slots: SeveralSlots,
             /// Samples for the learner of affinity rules.
             pub operations: Samples<Reservoir>,
+            /// The kinds of commands, which decide how many logs a small cluster needs.
+            pub traffic: Mutex<Traffic>,
             /// The latency of the distributed transactions that this node has committed.
             pub transaction_latency: Histogram,
             /// One of those transactions.
@@ -61,6 +64,7 @@ macro_rules! counters {
                     key_use: KeyUse::default(),
                     several_slots: SeveralSlots::default(),
                     operations: Samples::default(),
+                    traffic: Mutex::default(),
                     transaction_latency: Histogram::default(),
                     transaction_example: LatestExample::default(),
                 }

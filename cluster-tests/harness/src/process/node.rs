@@ -11,12 +11,16 @@ use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 /// Lines of a node's log that a failed test shows.
 const LOG_LINES_SHOWN: usize = 200;
 /// The longest wait for a reply on a test's own connections.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// See [`Node::allow_splits_by_load`].
+static SPLITS_BY_LOAD: AtomicBool = AtomicBool::new(false);
 
 /// How a node is started, besides its ports and directory.
 #[derive(Clone, Debug, Default)]
@@ -75,6 +79,12 @@ pub struct Node {
 }
 
 impl Node {
+    /// Leaves `split-after` at its default in all nodes that this process starts. Otherwise it is 0, so that the
+    /// partitions of a test do not depend on the speed of the machine.
+    pub fn allow_splits_by_load() {
+        SPLITS_BY_LOAD.store(true, Relaxed);
+    }
+
     /// Starts a node called `name`, with a directory of its own in `directory` and free ports unless its place has
     /// some.
     ///
@@ -104,6 +114,10 @@ impl Node {
         // Most tests are about what is in memory. The first release has no such flag.
         if self.options.place.program.is_none() && !self.options.flags.iter().any(|flag| flag == "--save") {
             command.args(["--save", ""]);
+        }
+        let is_chosen = SPLITS_BY_LOAD.load(Relaxed) || self.options.flags.iter().any(|flag| flag == "--split-after");
+        if self.options.place.program.is_none() && !is_chosen {
+            command.args(["--split-after", "0"]);
         }
         let ports = self.ports;
         for (flag, port) in [

@@ -8,6 +8,7 @@ use futures::future::join_all;
 use larder_base::clock;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{NodeNo, PartitionId};
+use larder_engine::node::load::LoadReport;
 use larder_engine::node::{Load, NodeReport};
 use larder_metadata::MetadataState;
 use larder_replication::partition::Role;
@@ -47,6 +48,8 @@ pub struct PeerStats {
     #[serde(default)]
     #[serde(rename = "news")]
     pub report: NodeReport,
+    #[serde(default, skip_serializing_if = "LoadReport::is_idle")]
+    pub load_report: LoadReport,
 }
 
 impl PeerStats {
@@ -72,9 +75,10 @@ impl<RT: AsyncRuntime> Member<RT> {
             evicts: self.budget.limit_bytes() > 0 && self.budget.may_be_freed(),
             busy_percent: self.busy_average.load(Ordering::Relaxed) / 100,
             report: self.report.lock().clone(),
+            load_report: self.load.lock().clone(),
             ..PeerStats::default()
         };
-        for partition in self.routes.partitions().iter().filter(|one| one.role() != Role::Absent) {
+        for partition in self.routes.partitions().iter().filter(|one| !one.is_absent() && one.role() != Role::Absent) {
             stats.held.insert(partition.id().0, partition.memory_bytes() as u64);
         }
         for group in self.replicas.groups() {
@@ -143,7 +147,7 @@ async fn ask(node: &ClusterNode, state: &MetadataState) -> AllStats {
 }
 
 /// CPU time consumed by this process.
-fn cpu_ns() -> u64 {
+pub(crate) fn cpu_ns() -> u64 {
     let time = clock_gettime(ClockId::ProcessCPUTime);
     time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
 }

@@ -3,6 +3,7 @@
 use larder_base::ids::PartitionId;
 use larder_base::layout::{ADDED_PARTITIONS_MAX, Layout, SlotMap};
 use larder_base::topology::NodeState;
+use larder_engine::node::load::Cause;
 use larder_metadata::{LayoutPlan, MetadataState};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,6 +12,8 @@ use std::collections::{BTreeMap, BTreeSet};
 const RANGES_OF_FIVE_NODES: usize = 12;
 /// The most partitions for affinity groups. Further groups share them.
 const GROUP_PARTITIONS_MAX: usize = 16;
+/// The most partitions that are split off for their load.
+pub const LOAD_SPLITS_MAX: usize = 32;
 
 /// The weights of the nodes that are to stay. One that is away counts, so that an outage changes no layout.
 fn weights(state: &MetadataState) -> Vec<u64> {
@@ -25,21 +28,80 @@ pub fn has_outgrown_one_partition(state: &MetadataState) -> bool {
 /// The plan that should follow the current one, if that is outdated. A cluster that `is_to_merge` its keys needs the
 /// initial layout.
 pub fn next_plan(state: &MetadataState, is_to_merge: bool) -> Option<LayoutPlan> {
-    let (layout, groups) = (Layout::initial(state.initial_partitions()), BTreeMap::new());
-    let initial = LayoutPlan { version: 0, is_reached: false, layout, groups };
-    let current = state.plan.as_ref().unwrap_or(&initial);
-    let mut next = if is_to_merge { &initial } else { current }.clone();
-    if !is_to_merge {
-        let (first, used) = (state.initial_partitions(), BTreeSet::from_iter(current.layout.partitions()));
-        let mut free = (first..first + ADDED_PARTITIONS_MAX).map(PartitionId).filter(|id| !used.contains(id));
-        resize(&mut next.layout.slots, ranges_wanted(state), &mut free);
-        assign_groups(&mut next, state, &mut free);
-    }
-    (next.layout != current.layout || next.groups != current.groups).then_some(LayoutPlan {
-        version: current.version + 1,
-        is_reached: false,
-        ..next
+    revise(state, |next, free| {
+        if is_to_merge {
+            *next = initial_plan(state);
+        } else {
+            let for_load = next
+                .load_splits
+                .iter()
+                .map(|(id, _)| *id)
+                .filter(|id| next.layout.slots.range_of(*id).is_some())
+                .collect();
+            resize(&mut next.layout.slots, ranges_wanted(state), &for_load, free);
+            assign_groups(next, state, free);
+        }
+        Some(())
     })
+}
+
+/// The plan in which a new partition takes half of the load of a saturated one. `None` if the cause is outdated.
+pub fn split(state: &MetadataState, partition: PartitionId, cause: &Cause) -> Option<LayoutPlan> {
+    revise(state, |next, free| {
+        // Partitions take turns on the cores, whose number is usually even.
+        let new = free.find(|id| id.0 % 2 != partition.0 % 2).filter(|_| !state.keys.is_bound())?;
+        match cause {
+            Cause::Slots(first) => {
+                next.layout.slots.range_of(partition).filter(|range| range.start < *first && *first < range.end)?;
+                next.layout.slots.split_at(*first, new);
+            }
+            Cause::Groups(groups) => {
+                for group in groups {
+                    *next.groups.get_mut(group).filter(|id| **id == partition)? = new;
+                }
+                assign_groups(next, state, free);
+            }
+            _ => return None,
+        }
+        next.load_splits.push((new, partition));
+        Some(())
+    })
+}
+
+/// The plan without a partition that was split off for its load.
+pub fn merge(state: &MetadataState, partition: PartitionId) -> Option<LayoutPlan> {
+    revise(state, |next, free| {
+        let (_, into) = *next.load_splits.iter().find(|(id, _)| *id == partition)?;
+        let uses = next.groups.values_mut().chain(next.load_splits.iter_mut().map(|(_, other)| other));
+        uses.filter(|id| **id == partition).for_each(|id| *id = into);
+        next.layout.slots.merge(partition);
+        assign_groups(next, state, free);
+        Some(())
+    })
+}
+
+fn initial_plan(state: &MetadataState) -> LayoutPlan {
+    let layout = Layout::initial(state.initial_partitions());
+    LayoutPlan { version: 0, is_reached: false, layout, groups: BTreeMap::new(), load_splits: Vec::new() }
+}
+
+/// The partitions that the current plan does not use, in order.
+type Free = std::vec::IntoIter<PartitionId>;
+
+/// The next version of the plan, if `edit` succeeds and changes the layout or the groups.
+fn revise(state: &MetadataState, edit: impl FnOnce(&mut LayoutPlan, &mut Free) -> Option<()>) -> Option<LayoutPlan> {
+    let (initial, first) = (initial_plan(state), state.initial_partitions());
+    let current = state.plan.as_ref().unwrap_or(&initial);
+    let (mut next, used) = (current.clone(), BTreeSet::from_iter(current.layout.partitions()));
+    let free = (first..first + ADDED_PARTITIONS_MAX).map(PartitionId).filter(|id| !used.contains(id));
+    edit(&mut next, &mut Vec::from_iter(free).into_iter())?;
+    let (slots, used) = (&next.layout.slots, BTreeSet::from_iter(next.layout.partitions()));
+    next.load_splits.retain_mut(|(id, other)| {
+        *other = slots.range_of(*id).map_or(*other, |range| slots.partition_of(range.start - 1));
+        used.contains(id) && used.contains(other)
+    });
+    let has_changed = next.layout != current.layout || next.groups != current.groups;
+    has_changed.then_some(LayoutPlan { version: current.version + 1, is_reached: false, ..next })
 }
 
 fn ranges_wanted(state: &MetadataState) -> usize {
@@ -56,13 +118,14 @@ fn ranges_wanted(state: &MetadataState) -> usize {
 }
 
 /// Splits the widest ranges until there are enough. Merges the narrowest while there are more than half as many again,
-/// so that a node that comes and goes causes no migration.
-fn resize(slots: &mut SlotMap, wanted: usize, free: &mut impl Iterator<Item = PartitionId>) {
-    for new in free.take(wanted.saturating_sub(slots.partitions().count())) {
+/// so that a node that comes and goes causes no migration. Ranges that were split off `for_load` do not count.
+fn resize(slots: &mut SlotMap, wanted: usize, for_load: &BTreeSet<PartitionId>, free: &mut Free) {
+    let count = |slots: &SlotMap| slots.partitions().count() - for_load.len();
+    for new in free.take(wanted.saturating_sub(count(slots))) {
         let widest = slots.ranges().into_iter().max_by_key(|(range, _)| range.len());
         widest.into_iter().for_each(|(_, partition)| slots.split(partition, new));
     }
-    while slots.partitions().count() > wanted * 3 / 2 {
+    while count(slots) > wanted * 3 / 2 {
         let ranges = slots.ranges();
         // The split that divides the narrowest range: the one that is deepest in the halving of its initial range.
         let depth = |first: u16| {
@@ -74,7 +137,8 @@ fn resize(slots: &mut SlotMap, wanted: usize, free: &mut impl Iterator<Item = Pa
                 first == middle
             })
         };
-        let split_off = ranges.iter().filter(|(_, partition)| partition.0 >= slots.initial);
+        let split_off =
+            ranges.iter().filter(|(_, partition)| partition.0 >= slots.initial && !for_load.contains(partition));
         let Some((_, last)) = split_off.max_by_key(|(range, partition)| (depth(range.start), *partition)) else {
             break;
         };
@@ -84,7 +148,7 @@ fn resize(slots: &mut SlotMap, wanted: usize, free: &mut impl Iterator<Item = Pa
 
 /// Gives each new group a partition of its own while there are fewer of those than nodes, and otherwise the one with
 /// the fewest groups.
-fn assign_groups(plan: &mut LayoutPlan, state: &MetadataState, free: &mut impl Iterator<Item = PartitionId>) {
+fn assign_groups(plan: &mut LayoutPlan, state: &MetadataState, free: &mut Free) {
     let (rules, partitions_max) = (&state.affinity.rules, weights(state).len().clamp(1, GROUP_PARTITIONS_MAX));
     plan.groups.retain(|group, _| rules.iter().any(|(_, rule)| rule.group == *group));
     for (_, rule) in rules {

@@ -18,27 +18,36 @@ const TOLERANCE: i64 = 180;
 /// The size of a partition that has no keys. It gets no replica moved for balance.
 const EMPTY: i64 = 1;
 
-/// The size of each partition under the planned layout; `None` for those of affinity groups.
-pub struct Sizes(Vec<Option<i64>>);
+#[derive(Debug, PartialEq)]
+pub struct Sizes {
+    /// The size of each partition under the planned layout; `None` for those of affinity groups.
+    all: Vec<Option<i64>>,
+    load_splits: Vec<(PartitionId, PartitionId)>,
+}
 
 impl Sizes {
     pub fn of(state: &MetadataState) -> Self {
-        // Ranges are halves of halves, so rounding to a power of two makes those of one depth equal.
-        let rounded = |slots: usize| (slots * usize::from(state.initial_partitions()) * 3 / 4).next_power_of_two();
+        // Most ranges are halves of halves. Rounding to a power of two makes those of one depth equal.
+        let initial = usize::from(state.initial_partitions());
+        let rounded = |slots: usize| match (slots * initial * 3 / 4).next_power_of_two() {
+            power if power.abs_diff(slots * initial) <= initial => power,
+            _ => slots * initial,
+        };
         let size = |id| match &state.plan {
             None => Some(EMPTY),
             Some(plan) if plan.groups.values().any(|other| *other == id) => None,
             Some(plan) => Some(plan.layout.slots.range_of(id).map_or(EMPTY, |range| rounded(range.len()) as i64)),
         };
-        Self((0..state.partitions.len() as u16).map(PartitionId).map(size).collect())
+        let load_splits = state.plan.iter().flat_map(|plan| &plan.load_splits).copied().collect();
+        Self { all: (0..state.partitions.len() as u16).map(PartitionId).map(size).collect(), load_splits }
     }
 
     /// Calls `solve` for the partitions of groups and for the others, and joins the results. It gets their numbers and,
     /// unless they are all alike, their sizes.
     fn by_kind<T: Clone + Default>(&self, solve: impl Fn(&[usize], Option<&[i64]>) -> Vec<T>) -> Vec<T> {
-        let (sized, of_groups): (Vec<usize>, Vec<usize>) = (0..self.0.len()).partition(|at| self.0[*at].is_some());
-        let sizes: Vec<i64> = self.0.iter().flatten().copied().collect();
-        let (mut all, differ) = (vec![T::default(); self.0.len()], sizes.iter().any(|size| *size != sizes[0]));
+        let (sized, of_groups): (Vec<usize>, Vec<usize>) = (0..self.all.len()).partition(|at| self.all[*at].is_some());
+        let sizes: Vec<i64> = self.all.iter().flatten().copied().collect();
+        let (mut all, differ) = (vec![T::default(); self.all.len()], sizes.iter().any(|size| *size != sizes[0]));
         for (numbers, sizes) in [(sized, differ.then_some(&sizes[..])), (of_groups, None)] {
             if !numbers.is_empty() {
                 numbers.iter().zip(solve(&numbers, sizes)).for_each(|(at, result)| all[*at] = result);
@@ -55,13 +64,21 @@ impl Sizes {
         })
     }
 
-    /// Like [`leaders`], but a node's share is one of sizes.
+    /// Like [`leaders`], but a node's share is one of sizes. The parts of a split by load get different leaders.
     pub fn leaders(
         &self,
         placement: &[Vec<NodeNo>],
         previous: &[Option<NodeNo>],
         weight: &dyn Fn(NodeNo) -> u64,
     ) -> Vec<Option<NodeNo>> {
+        let mut placement = placement.to_vec();
+        let mut led: BTreeMap<NodeNo, usize> = BTreeMap::new();
+        for p in BTreeSet::from_iter(self.load_splits.iter().flat_map(|(id, other)| [id.index(), other.index()])) {
+            let rank = |no: &NodeNo| (led.get(no).copied(), previous.get(p) != Some(&Some(*no)));
+            placement[p] = placement[p].iter().copied().min_by_key(rank).into_iter().collect();
+            placement[p].iter().for_each(|no| *led.entry(*no).or_default() += 1);
+        }
+        let placement = &placement;
         self.by_kind(|numbers, sizes| match sizes {
             None => leaders(&pick(placement, numbers), &pick(previous, numbers)),
             Some(sizes) => leaders_by_size(sizes, &pick(placement, numbers), pick(previous, numbers), weight),

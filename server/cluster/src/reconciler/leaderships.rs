@@ -40,6 +40,17 @@ pub(super) struct Leaderships {
     has_moved: bool,
     /// The latest incarnation of each node, with its start time if it followed a crash.
     starts: BTreeMap<NodeNo, (Incarnation, Option<u64>)>,
+    /// The last situation in which no leadership had to move.
+    balanced: Option<Situation>,
+}
+
+/// All that the choice of leaders depends on.
+#[derive(Debug, PartialEq)]
+struct Situation {
+    sizes: Sizes,
+    weights: BTreeMap<NodeNo, u64>,
+    fit: Vec<Vec<NodeNo>>,
+    now: Vec<Option<NodeNo>>,
 }
 
 impl Leaderships {
@@ -105,7 +116,17 @@ impl Leaderships {
         if now.iter().any(Option::is_none) {
             return Ok(());
         }
-        let wanted = Sizes::of(state).leaders(&fit, &now, &|no| state.nodes.get(&no).map_or(1, |node| node.weight));
+        let weights = state.nodes.values().map(|node| (node.no, node.weight)).collect();
+        let situation = Situation { sizes: Sizes::of(state), weights, fit, now };
+        if self.balanced.as_ref() == Some(&situation) {
+            return Ok(());
+        }
+        let Situation { sizes, weights, fit, now } = &situation;
+        let wanted = sizes.leaders(fit, now, &|no| weights.get(&no).copied().unwrap_or(1));
+        if wanted == *now {
+            self.balanced = Some(situation);
+            return Ok(());
+        }
         let boot_ns = node.boot_ns();
         let is_calm = self.has_been_calm_for(self.calm_ns, boot_ns);
         let is_early = |from, to| self.has_just_returned(to, boot_ns) && !self.has_just_returned(from, boot_ns);

@@ -9,10 +9,13 @@ use larder_replication::partition::{Partition, Role};
 use larder_replication::raft::codec::Reader;
 use openraft::{AsyncRuntime, Instant};
 use std::sync::{Arc, atomic};
+use std::time::Duration;
 
 /// Pseudo partition number in leader announcements, for the entry that carries the partition map epoch. No partition
 /// has this number, and nodes at the first feature level stop parsing at it.
 const ALL_KEYS: u16 = u16::MAX;
+/// A peer can miss an announcement only around a change of the topology. This long after one, repeats slow down.
+const SETTLING_TIME: Duration = Duration::from_secs(5);
 
 impl<RT: AsyncRuntime> ReplicaManager<RT> {
     /// Announces the partitions that this node leads to all peers, and updates the local routes. Until a peer learns of
@@ -21,11 +24,16 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
     pub(super) async fn announce_leaders(self: Arc<Self>, hint: Broadcast) {
         let mut last = Bytes::new();
         let mut announced_at = RT::Instant::now();
+        let (mut topology, mut changed_at) = (self.routes.topology(), announced_at);
         loop {
             let until_tick = (self.host.env.until_timer_tick)(MAINTENANCE_PERIOD / 4);
             let _ = RT::timeout(until_tick, self.host.roles_changed.notified()).await;
             let leader_announcement = self.leader_announcement();
-            if leader_announcement != last || announced_at.elapsed() > MAINTENANCE_PERIOD * 5 {
+            if leader_announcement != last || !Arc::ptr_eq(&topology, &self.routes.topology()) {
+                (topology, changed_at) = (self.routes.topology(), RT::Instant::now());
+            }
+            let slowdown = if changed_at.elapsed() < SETTLING_TIME { 1 } else { topology.broadcast_slowdown() };
+            if leader_announcement != last || announced_at.elapsed() > MAINTENANCE_PERIOD * 5 * slowdown {
                 if !leader_announcement.is_empty() {
                     hint(&leader_announcement);
                 }
@@ -41,6 +49,9 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         let mut out = BytesMut::new();
         for (index, slot) in self.cells().iter().enumerate() {
             let id = PartitionId(index as u16);
+            if self.partition(id).is_absent() {
+                continue;
+            }
             let role = self.partition(id).role();
             let group = slot.group.read().clone();
             let term = group.as_ref().map_or(0, |group| group.term() as u32);

@@ -14,8 +14,8 @@
 //!   followers ask the leader.
 //!
 //! A node that leads nothing is shown as a master without slots, like a node that has just joined a Redis Cluster.
-//! SLOTS names it as a replica where it has replicas: redis-py forgets every node that SLOTS does not name, and while
-//! keys are merged one node leads them all. If SLOTS named only that one, such a client would be lost with it.
+//! SLOTS names it as a replica where it has replicas: redis-py forgets every node that SLOTS does not name. While keys
+//! are merged, the slots are divided among the replicas of the one partition, which forward commands to its leader.
 //!
 //! A partition whose leader is not known is shown with its first replica, so that every slot is always covered:
 //! redis-py refuses a map with holes, and Jedis forgets what it knew. The node that is shown answers MOVED or

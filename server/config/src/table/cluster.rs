@@ -83,6 +83,15 @@ pub(super) const SETTINGS: &[Setting] = &[
         "Learn which keys are used together, and move them into one partition; no: the rules stay as they are",
     ),
     setting(
+        "split-after",
+        Kind::Integer(0, 86_400),
+        "30",
+        Shared,
+        "SECONDS",
+        "Seconds that a partition must be saturated before it splits; idle ones merge after ten times as long; 0: \
+         load causes no split or merge",
+    ),
+    setting(
         "keys",
         Kind::OneOf(&["auto", "together", "spread"]),
         "auto",

@@ -6,6 +6,7 @@ mod admin;
 mod bus;
 pub mod cached_stats;
 pub mod cpu_time;
+pub mod load;
 mod metadata;
 pub mod metadata_update;
 mod persistence;

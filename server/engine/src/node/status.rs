@@ -1,5 +1,6 @@
 //! The state of the cluster as LARDER STATUS and the dashboard show it.
 
+use super::load::{HotSpot, LoadReports};
 use super::replication::ReplicationSource;
 use super::stats::DatabaseMemory;
 use larder_base::feature_level::FeatureLevel;
@@ -39,6 +40,8 @@ pub struct ClusterStatus {
     pub loads: BTreeMap<u32, Load>,
     /// The memory of each partition, as far as it is known.
     pub partition_bytes: Vec<u64>,
+    pub load_reports: LoadReports,
+    pub hot_spots: Vec<HotSpot>,
     /// Partitions with a majority of dead or unreachable replicas, and the nodes of their replicas.
     pub stalled: BTreeMap<u16, Vec<u32>>,
     pub settings: SettingsStatus,

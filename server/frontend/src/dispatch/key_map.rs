@@ -33,11 +33,12 @@ const POLL_TIMEOUT: Duration = Duration::from_millis(750);
 const STABLE_PERIODS: u32 = 4;
 
 impl Dispatcher {
-    /// The background tasks that learn rules, plan layouts and migrate keys.
-    pub fn key_map_tasks(&self) -> [BoxFuture<'static, ()>; 3] {
+    /// The background tasks that learn rules, balance load, plan layouts and migrate keys.
+    pub fn key_map_tasks(&self) -> [BoxFuture<'static, ()>; 4] {
         let this = || self.this.clone();
         [
             Box::pin(Self::learn_affinity(this())),
+            Box::pin(Self::balance_load(this())),
             Box::pin(Self::plan_layouts(this())),
             Box::pin(Self::maintain_key_map(this())),
         ]
@@ -200,7 +201,10 @@ impl Dispatcher {
         // A split needs all replicas, and a new partition must not begin on a node that has just failed.
         let is_complete = state.hosts().iter().all(|host| topology.node(host.no).is_some_and(|node| node.connected));
         if state.keys.is_bound() && !is_to_merge {
-            if is_complete && self.has_learned.load(Relaxed) && layout::has_outgrown_one_partition(state) {
+            if is_complete
+                && self.has_learned.load(Relaxed)
+                && (state.keys.is_busy || layout::has_outgrown_one_partition(state))
+            {
                 let _ = self.merge_or_split_keys(false).await;
             }
             return;

@@ -79,7 +79,7 @@ impl Dispatcher {
         })
     }
 
-    fn keys_stay_spread(&self) -> bool {
+    pub(super) fn keys_stay_spread(&self) -> bool {
         self.node.key_plan().stay_spread || self.node.settings().text(setting!("keys")).as_deref() == Some("spread")
     }
 
@@ -88,7 +88,9 @@ impl Dispatcher {
     pub(crate) fn prefers_merge(&self) -> bool {
         let plan = self.node.key_plan();
         self.routes.is_merged()
-            || (self.is_small() || plan.is_bound()) && !self.keys_stay_spread() && self.has_initial_layout()
+            || (self.is_small() && !plan.is_busy || plan.is_bound())
+                && !self.keys_stay_spread()
+                && self.has_initial_layout()
     }
 
     /// Whether all keys are in the partitions that a merge covers.
@@ -104,7 +106,8 @@ impl Dispatcher {
     /// Whether the keys should stay merged, or be ready for a merge.
     pub(super) fn wants_one_partition(&self, state: &MetadataState) -> bool {
         state.keys.stay_merged
-            || !self.keys_stay_spread() && (state.keys_stay_merged() || !has_outgrown_one_partition(state))
+            || !self.keys_stay_spread()
+                && (state.keys_stay_merged() || !state.keys.is_busy && !has_outgrown_one_partition(state))
     }
 
     /// Whether keyspace notifications are stored in a stream, for which writes need merged keys.

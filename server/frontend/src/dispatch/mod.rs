@@ -17,6 +17,7 @@ pub(crate) mod followers;
 mod key_map;
 mod key_merge;
 mod keys;
+mod load;
 mod memory_gate;
 pub(crate) mod merge;
 mod outcome_query;
@@ -69,6 +70,8 @@ pub struct Dispatcher {
     has_learned: AtomicBool,
     /// Whether the migration that this node is in charge of has stalled for lack of memory.
     migration_lacks_memory: AtomicBool,
+    /// Whether a partition is saturated, so that even merged keys may need affinity rules soon.
+    is_saturated: AtomicBool,
     /// Number of the next wait at another node.
     waits: AtomicU64,
     seeds: AtomicU64,
@@ -118,6 +121,7 @@ impl Dispatcher {
             notifications_suspended_until_ns: AtomicU64::new(0),
             has_learned: AtomicBool::new(false),
             migration_lacks_memory: false.into(),
+            is_saturated: false.into(),
             waits: AtomicU64::new(0),
             seeds: AtomicU64::new(seed),
             tracked_requests: AtomicU64::new(request_ids_from),

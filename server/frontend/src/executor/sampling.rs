@@ -1,11 +1,12 @@
-//! Samples a connection's commands for the learner of affinity rules.
+//! Samples a connection's commands for the learner of affinity rules, and for the load balancer.
 
 use super::ClientExecutor;
 use super::gates::{Candidate, Keys};
 use crate::dispatch::CommandEntry;
 use crate::dispatch::affinity::sampling::{describe, may_need_group};
 use larder_base::random::mix;
-use larder_engine::Control;
+use larder_engine::client::session::PortKind;
+use larder_engine::{Control, Handler};
 use larder_protocol::{Args, CommandBatch};
 use larder_telemetry::operations::Operation;
 use std::ops::Range;
@@ -33,13 +34,24 @@ impl ClientExecutor {
     fn sample_command(&mut self, args: Args<'_>) {
         let salt = mix(self.cached.now.boot_ns ^ self.next_sample as u64);
         self.next_sample += 1 + (salt % (2 * GAP - 1)) as usize;
-        if self.session.authenticated {
-            let entry = || self.lookup.find(args).ok().filter(|entry| entry.spec.arity.allows(args.len()));
-            self.dispatcher
-                .stats
-                .operations
-                .commands
-                .offer(salt, || operation(GAP, entry().map(|entry| (entry, args))));
+        if !self.session.authenticated {
+            return;
+        }
+        let (stats, entry) =
+            (&self.dispatcher.stats, self.lookup.find(args).ok().filter(|entry| entry.spec.arity.allows(args.len())));
+        stats.operations.commands.offer(salt, || operation(GAP, entry.map(|entry| (entry, args))));
+        if let Some(entry) = entry.filter(|entry| entry.is_data()) {
+            // Other cross-slot commands are counted exactly.
+            let fans_out =
+                matches!(entry.spec.handler, Handler::ReadFanout(..) | Handler::WriteFanout(..)) && args.len() > 2;
+            let traffic = &mut *stats.traffic.lock();
+            traffic.writes += GAP * u64::from(entry.is_write() || entry.spec.runs_scripts);
+            if self.session.port == PortKind::Cluster {
+                traffic.cluster_port += GAP;
+            } else {
+                traffic.client_port += GAP;
+                traffic.cross_slot += GAP * u64::from(fans_out);
+            }
         }
     }
 

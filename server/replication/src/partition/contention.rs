@@ -1,11 +1,15 @@
 //! Contention counters, which show how well a node scales over its cores: hold times of partition locks, waits for
 //! them, and sub-batches that cross cores.
 
+use larder_base::random::mix;
+use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-/// One lock hold in this many is timed: two clock reads cost a tenth of a fast command.
+/// Of frequent lock holds, one in this many is timed: two clock reads cost a tenth of a fast command.
 const TIMED: u64 = 256;
+/// Rarer holds, which may be long, are timed about this often.
+const TIMING_INTERVAL: Duration = Duration::from_micros(500);
 
 /// Counters of one lock. Waiting threads write `waited` and `waited_ns`; the lock's holder writes the others.
 #[derive(Debug, Default)]
@@ -13,8 +17,14 @@ pub(crate) struct LockUse {
     taken: AtomicU64,
     waited: AtomicU64,
     waited_ns: AtomicU64,
-    timed: AtomicU64,
-    timed_ns: AtomicU64,
+    /// The value of `taken` at the next timed hold, and the binary logarithm of the holds that it stands for.
+    next: AtomicU64,
+    gap_bits: AtomicU64,
+    /// The end of the last timed hold.
+    timed_at: Mutex<Option<Instant>>,
+    /// Estimates of the number and the time of all holds.
+    holds: AtomicU64,
+    held_ns: AtomicU64,
 }
 
 impl LockUse {
@@ -23,7 +33,7 @@ impl LockUse {
     pub fn taken(&self) -> Option<Instant> {
         let taken = self.taken.load(Relaxed);
         self.taken.store(taken + 1, Relaxed);
-        taken.is_multiple_of(TIMED).then(Instant::now)
+        (taken >= self.next.load(Relaxed)).then(Instant::now)
     }
 
     /// Counts and times `wait`, which blocks on a contended lock.
@@ -39,8 +49,20 @@ impl LockUse {
     /// Counts the time of a hold that began at `since` and is about to end.
     #[cold]
     pub fn timed(&self, since: Instant) {
-        add(&self.timed, 1);
-        add(&self.timed_ns, since.elapsed().as_nanos() as u64);
+        let (now, bits, taken) = (Instant::now(), self.gap_bits.load(Relaxed), self.taken.load(Relaxed));
+        add(&self.holds, 1 << bits);
+        add(&self.held_ns, ((now - since).as_nanos() as u64) << bits);
+        let is_early = self.timed_at.lock().replace(now).is_some_and(|before| now - before < TIMING_INTERVAL);
+        let bits = if is_early { (bits + 1).min(TIMED.ilog2().into()) } else { bits.saturating_sub(1) };
+        self.gap_bits.store(bits, Relaxed);
+        // Each hold has the same chance, whatever came before it. So the gap is geometric, and no pattern is missed.
+        let uniform = ((mix(taken) >> 11) + 1) as f64 / (1u64 << 53) as f64;
+        self.next.store(taken + (uniform.ln() / (1.0 - 0.5f64.powi(bits as i32)).ln()) as u64, Relaxed);
+    }
+
+    /// An estimate of the time for which the lock has been held.
+    pub fn held_ns(&self) -> u64 {
+        self.held_ns.load(Relaxed)
     }
 
     pub fn stats(&self) -> Contention {
@@ -48,8 +70,8 @@ impl LockUse {
             locks: self.taken.load(Relaxed),
             waits: self.waited.load(Relaxed),
             waited: Duration::from_nanos(self.waited_ns.load(Relaxed)),
-            timed_holds: self.timed.load(Relaxed),
-            held: Duration::from_nanos(self.timed_ns.load(Relaxed)),
+            timed_holds: self.holds.load(Relaxed).div_ceil(TIMED),
+            held: Duration::from_nanos(self.held_ns() / TIMED),
             ..Contention::default()
         }
     }
@@ -69,7 +91,7 @@ pub struct Contention {
     pub waits: u64,
     /// Total time of these waits.
     pub waited: Duration,
-    /// Holds that were timed, one in a few hundred.
+    /// A sample of one hold in a few hundred.
     pub timed_holds: u64,
     /// Total time of the timed holds.
     pub held: Duration,
@@ -139,12 +161,12 @@ mod tests {
     fn lock_holds_and_waits_are_counted() {
         let partition = Arc::new(Partition::new(PartitionId(0), HashSeed::default(), Role::Solo));
         let before = partition.contention();
-        for _ in 0..2 * TIMED {
+        for _ in 0..400 * TIMED {
             drop(partition.lock());
         }
         let quiet = partition.contention();
-        assert_eq!(quiet.locks - before.locks, 2 * TIMED);
-        assert_eq!((quiet.timed_holds - before.timed_holds, quiet.waits), (2, 0));
+        assert_eq!(quiet.locks - before.locks, 400 * TIMED);
+        assert!((250..550).contains(&quiet.timed_holds) && quiet.waits == 0, "{quiet:?}");
 
         let held = partition.lock();
         let other = {

@@ -29,13 +29,19 @@ impl PartitionState {
         let DataCommand { spec, handler, args, key_hash } = command;
         let is_connection = matches!(invocation.caller, Caller::Connection { .. });
         let is_entry = matches!(invocation.caller, Caller::LogEntry { .. });
+        let may_take_long =
+            spec.runs_scripts || cost::depends_on_keys(spec) || !is_entry && args.len() > cost::ARGUMENTS_MANY;
+        let profiled = self.profile.as_mut().and_then(|profile| profile.begin(may_take_long));
         let mut context = self.context_for(invocation);
         context.key_hash = key_hash;
         let mark = out.len();
-        let may_take_long =
-            spec.runs_scripts || cost::depends_on_keys(spec) || !is_entry && args.len() > cost::ARGUMENTS_MANY;
         let begun = timing.and_then(|timing| timing.begin(may_take_long));
         let outcome = run_one(spec, handler, context, args, out, limit.bytes());
+        if let Some(begun) = profiled
+            && let Some(profile) = &mut self.profile
+        {
+            profile.end(begun, may_take_long, spec, self.keyspace.database().0, args);
+        }
         let is_abandoned = outcome.again
             || outcome.cut && matches!(limit, ReplyLimit::Abandon(_))
             || outcome.rolled_back && is_connection;

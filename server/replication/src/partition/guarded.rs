@@ -193,6 +193,7 @@ impl Partition {
             messages: Vec::new(),
             committed_stats: None,
             sampling: CommandSampler::default(),
+            profile: None,
             stats: None,
             scripts: None,
         };
@@ -334,12 +335,23 @@ impl Partition {
         Contention { sub_batches_kept, sub_batches_crossed, ..self.lock_use.stats() }
     }
 
+    /// An estimate of the time for which the lock has been held so far.
+    pub fn held_ns(&self) -> u64 {
+        self.lock_use.held_ns()
+    }
+
     /// Lets `ask` prefetch items that are about to be looked up. Does nothing if the lock is contended.
     #[inline]
     pub fn prefetch(&self, ask: impl FnOnce(&Keyspace)) {
         if let Some(state) = self.state.try_lock() {
             ask(&state.keyspace);
         }
+    }
+
+    /// Whether this node certainly has no replica. It is cheaper than [`Partition::role`], for tasks that poll all
+    /// partitions.
+    pub fn is_absent(&self) -> bool {
+        self.is_alone() && self.state.try_lock().is_some_and(|state| state.role == Role::Absent)
     }
 
     /// The keys that this replica holds.

@@ -21,6 +21,7 @@ pub(crate) mod merge;
 pub mod min_replicas;
 mod offload;
 mod prefetch;
+pub mod profile;
 pub(crate) mod proposals;
 mod recent_outcomes;
 pub mod snapshot_reader;

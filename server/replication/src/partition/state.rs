@@ -3,6 +3,7 @@
 use super::entry::{LogId, SnapshotMeta, StoredMembership};
 use super::guarded::Role;
 use super::memory::quota::DatabaseQuota;
+use super::profile::Profile;
 use super::speculation::SpeculativeResults;
 use super::tracked_requests::TrackedRequests;
 use super::waiters::Waiters;
@@ -79,6 +80,8 @@ pub struct PartitionState {
     pub(super) committed_stats: Option<Vec<(DatabaseNo, DatabaseStats)>>,
     /// Samples commands for key statistics.
     pub(crate) sampling: CommandSampler,
+    /// Present while this node leads the partition, and it is busy.
+    pub profile: Option<Box<Profile>>,
     /// Counts the lookups that log entries and blocked commands make.
     pub(crate) stats: Option<Arc<Stats>>,
     /// The scripts that may run on this partition.

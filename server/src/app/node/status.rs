@@ -6,7 +6,9 @@ use larder_base::ids::{NodeNo, PartitionId, ReplicaId};
 use larder_cluster::admin::rebalancing::moves;
 use larder_cluster::admin::scaling::advise;
 use larder_cluster::health::stats::{PeerStats, partition_bytes};
+use larder_cluster::load::hot_spots;
 use larder_cluster::reconciler::repair_status;
+use larder_config::setting;
 use larder_engine::node::{ClusterStatus, NodePort, NodeReport, NodeStats, SettingsStatus};
 use larder_metadata::PartitionRecord;
 use larder_replication::partition::{Partition, Role};
@@ -112,7 +114,10 @@ impl Node {
         let (mut groups, map) = (BTreeMap::new(), self.cluster.routes().key_map());
         state.plan.iter().flat_map(|plan| plan.groups.values()).for_each(|id| *groups.entry(id.0).or_default() += 1);
         let is_pending = state.plan.as_ref().is_some_and(|plan| !plan.is_reached && map.plan_version < plan.version);
+        let load_reports = stats.into_iter().map(|(no, stats)| (no, stats.load_report)).collect();
         ClusterStatus {
+            hot_spots: hot_spots(&state, &load_reports, self.settings.number(setting!("split-after"))),
+            load_reports,
             groups,
             migration_percent: map.percent_done().or(is_pending.then_some(0)),
             unready,

@@ -47,6 +47,9 @@ pub(super) struct Report {
     pub address: Option<HostPort>,
     /// The master names that clients use.
     pub names: Vec<String>,
+    /// How much later than usual its next report may come: a large cluster without Sentinel clients sends few.
+    #[serde(default)]
+    pub delay_ms: u64,
 }
 
 /// What one node knows at one moment.

@@ -130,7 +130,7 @@ impl Monitor {
         }
         let own = poll.reports.entry(poll.me).or_default();
         own.choice = self.election.choice;
-        let is_due = now_ms.saturating_sub(self.sent_boot_ms) >= PERIOD.as_millis() as u64 / 2;
+        let is_due = now_ms.saturating_sub(self.sent_boot_ms) >= PERIOD.as_millis() as u64 / 2 + own.delay_ms;
         if std::mem::replace(&mut self.report, own.clone()) != *own || is_due {
             self.send();
         }
@@ -174,15 +174,22 @@ impl Monitor {
         let mut received = self.mailbox.reports.lock();
         received.retain(|no, _| state.nodes.get(no).is_some_and(|node| !node.state.is_gone()));
         for (no, (report, at_ms)) in &*received {
-            if now_ms.saturating_sub(*at_ms) < DOWN_AFTER_MS && cluster.peers().is_connected(*no) {
+            if now_ms.saturating_sub(*at_ms).saturating_sub(report.delay_ms) < DOWN_AFTER_MS
+                && cluster.peers().is_connected(*no)
+            {
                 sentinel.learn(&report.names);
                 reports.insert(*no, report.clone());
             }
         }
         let hears = reports.keys().copied().chain([me]).collect();
         // Sorted, so that the report does not change with every question of a client.
-        let names = BTreeSet::from_iter(sentinel.names()).into_iter().collect();
-        reports.insert(me, Report { fitness, hears, names, address: own_address(&self.node), ..self.report.clone() });
+        let names: Vec<_> = BTreeSet::from_iter(sentinel.names()).into_iter().collect();
+        let slowdown = if names.is_empty() { self.node.topology().broadcast_slowdown() } else { 1 };
+        let delay_ms = (2 * PERIOD * (slowdown - 1)).as_millis() as u64;
+        reports.insert(
+            me,
+            Report { fitness, hears, names, delay_ms, address: own_address(&self.node), choice: self.report.choice },
+        );
         let votes = |node: &&NodeRecord| matches!(node.state, NodeState::Up | NodeState::Draining) && !node.away;
         let mut voters: BTreeSet<NodeNo> = state.nodes.values().filter(votes).map(|node| node.no).collect();
         voters.extend(state.is_alone(me).then_some(me));
@@ -235,7 +242,7 @@ impl Monitor {
         let is_named = poll.reports.values().any(|report| report.choice.is_some_and(|choice| choice.node == poll.me));
         let can_follow = |no: &NodeNo| *no != poll.me && poll.fitness(*no) > Some(Fitness::Leaving);
         // The others count from the last report that reached them, which may be the one before the last.
-        let valid_ms = DOWN_AFTER_MS - PERIOD.as_millis() as u64;
+        let valid_ms = DOWN_AFTER_MS + self.report.delay_ms - PERIOD.as_millis() as u64;
         View {
             me: poll.me,
             nodes: state.nodes.values().filter(|node| !node.state.is_gone()).map(instance).collect(),

@@ -4,18 +4,21 @@
 mod advice;
 pub mod affinity;
 pub mod events;
+mod hot_spots;
 mod settings;
 pub mod several_slots;
 mod status;
 mod summary;
 pub mod top;
 mod transactions;
+mod warnings;
 
 use super::membership::ok_or_error;
 use super::{ADMIN, CLUSTER_ROW};
 use crate::connection::arguments::{is, text};
 use futures::FutureExt;
 use futures::future::join3;
+use hot_spots::Reader;
 use larder_config::parse_bytes;
 use larder_engine::node::{ConnectionContext, Flow};
 use larder_engine::{CommandError, CommandSpec, Control, Family, Handler};
@@ -136,11 +139,16 @@ fn show_status(
     };
     let topology = context.node.topology();
     let version = reply.version();
+    let user = context.session.user().filter(|_| context.session.is_limited).cloned();
     let parts = join3(context.node.status(), context.node.workload(), several_slots::of_all_nodes(context));
     let shown = parts.map(move |(cluster, workload, (several_slots, transactions))| {
         let status = Status {
             several_slots: Some(several_slots),
             transactions: Some(transactions),
+            hot_spots: hot_spots::describe(
+                &cluster.hot_spots,
+                user.as_deref().map_or(Reader::Unlimited, Reader::Limited),
+            ),
             ..Status::new(&topology, cluster)
         };
         let status = status.with_workload(&workload);

@@ -33,8 +33,12 @@ impl Dispatcher {
             env.next_timer_tick(ROUND).await;
             let Some(this) = this.upgrade() else { return };
             let is_wanted = this.node.settings().get(setting!("affinity-learning")) == "yes";
-            let state =
-                this.state_if_in_charge().filter(|it| is_wanted && it.nodes.len() > 1 && !this.wants_one_partition(it));
+            let needs_rules = |state: &MetadataState| {
+                state.keys.is_busy
+                    || this.is_saturated.load(Relaxed)
+                    || state.nodes.len() > 1 && !this.wants_one_partition(state)
+            };
+            let state = this.state_if_in_charge().filter(|state| is_wanted && needs_rules(state));
             let Some(state) = state else {
                 this.has_learned.store(!is_wanted, Relaxed);
                 learner = None;

@@ -1,0 +1,163 @@
+//! The notes and warnings of LARDER STATUS.
+
+use super::status::{NodeStatus, Status};
+use larder_base::feature_level::FeatureLevel;
+use larder_engine::node::plan::{replicas as counted, size, time};
+use larder_engine::node::{DatabaseMemory, FollowState, Repair, ReplicationSource};
+
+impl Status {
+    /// Describes the progress of an upgrade, if one is in progress.
+    pub fn upgrade(&self) -> Option<String> {
+        let members = || self.nodes.iter().filter(|node| !node.is_gone());
+        let old: Vec<&str> = members()
+            .filter(|node| FeatureLevel::of_version(&node.version) < FeatureLevel::NEWEST)
+            .map(|node| &*node.client)
+            .collect();
+        if self.level == 0 || self.level >= FeatureLevel::NEWEST.0 {
+            return None;
+        }
+        Some(match old.is_empty() {
+            true => {
+                format!("all nodes are upgraded, and the version before may still come back{}", self.finishing_advice())
+            }
+            false => format!("an upgrade is under way: older versions run at {}", old.join(", ")),
+        })
+    }
+
+    /// The sources of REPLICAOF, and the nodes that follow them.
+    fn followed(&self) -> impl Iterator<Item = (&str, &ReplicationSource)> {
+        self.nodes.iter().filter_map(|node| Some((&*node.client, node.load.as_ref()?.report.follows.as_ref()?)))
+    }
+
+    /// Problems with the disks of other nodes, and with REPLICAOF.
+    pub fn troubles(&self) -> Vec<String> {
+        let disks = self.nodes.iter().filter(|node| node.id != self.me).filter_map(|node| {
+            Some(format!("node {} needs attention: {}", node.client, node.load.as_ref()?.report.trouble.as_ref()?))
+        });
+        let sources = self.followed().filter_map(|(node, ReplicationSource { host, port, trouble, .. })| {
+            Some(format!("{node} follows {host}:{port} (REPLICAOF), and lacks some of its data: {}", trouble.as_ref()?))
+        });
+        disks.chain(sources).collect()
+    }
+
+    /// What an operator may want to know, although nothing is wrong.
+    pub fn notes(&self) -> Vec<String> {
+        let note = |(node, followed): (&str, &ReplicationSource)| {
+            let state = match (followed.state, followed.behind_bytes()) {
+                (FollowState::Connecting, _) => "not connected".to_owned(),
+                (FollowState::Copying, _) => format!("{} % of its items are copied", followed.copied_percent),
+                (FollowState::Connected, 0) => "in step".to_owned(),
+                (FollowState::Connected, bytes) => format!("{} behind", size(bytes)),
+            };
+            format!("{node} follows {}:{} (REPLICAOF): {state}", followed.host, followed.port)
+        };
+        self.followed()
+            .filter(|(_, followed)| followed.trouble.is_none())
+            .map(note)
+            .chain(self.setting_notes())
+            .chain(self.migration_percent.map(|percent| format!("keys are migrating between partitions: {percent} %")))
+            .collect()
+    }
+
+    /// What an operator should attend to.
+    pub fn warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        warnings.extend(self.reason.iter().map(|reason| format!("this node is not ready: {reason}")));
+        warnings.extend(self.trouble.iter().map(|trouble| format!("this node needs attention: {trouble}")));
+        let unreachable = self.nodes.iter().filter(|node| !node.connected && node.state != "left");
+        warnings.extend(unreachable.map(|node| self.unreachable_warning(node)));
+        let unserved: Vec<String> =
+            self.partitions.iter().filter(|p| !p.served).map(|p| p.partition.to_string()).collect();
+        if !unserved.is_empty() {
+            let partitions = unserved.join(", ");
+            warnings
+                .push(format!("no writes: the leader or most replicas cannot be reached of partition {partitions}"));
+        }
+        warnings.extend(self.upgrade());
+        warnings.extend(self.troubles());
+        warnings.extend(self.hot_spots.iter().map(ToString::to_string));
+        for node in &self.nodes {
+            let unloaded = node.load.iter().flat_map(|load| &load.report.unloaded);
+            warnings.extend(unloaded.map(|text| format!("node {}: {text}", node.client)));
+        }
+        // Until rebalancing has ended, it is not known which nodes get no replica.
+        let is_placed = self.merged && self.moves.is_empty();
+        for node in self.nodes.iter().filter(|node| is_placed && node.state == "up" && node.replicas == 0) {
+            warnings.push(format!(
+                "node {} holds no keys: they are together, on as many nodes as there are replicas{}",
+                node.client,
+                self.spreading_advice()
+            ));
+        }
+        // Deleting a little frees only a little, so the warning stays until there is real headroom. A small database
+        // may be a few percent below its limit after it has refused a write.
+        let is_full =
+            |one: &&DatabaseMemory| one.policy == "noeviction" && one.max > 0 && one.used >= one.max / 100 * 90;
+        for DatabaseMemory { database, .. } in self.databases.iter().filter(is_full) {
+            warnings.push(format!(
+                "database {database} is full or nearly so, and refuses writes beyond its limit: delete keys, or let it take \
+                 more (maxmemory-databases)"
+            ));
+        }
+        let members = self.nodes.iter().filter(|node| node.state == "up").count();
+        warnings.extend(self.cross_slot_warning(members));
+        if members == 2 {
+            warnings.push("two nodes need each other for writes; add a third to survive the loss of one".into());
+        }
+        warnings
+    }
+
+    /// Names an unreachable node, and says what happens to its replicas.
+    fn unreachable_warning(&self, node: &NodeStatus) -> String {
+        let id = node.id.get(..8).unwrap_or(&node.id);
+        if node.state == "down" {
+            return format!("node {id} ({}) is removed, and listed until its replicas are replaced", node.client);
+        }
+        let repair = match node.repair {
+            _ if node.awaited => format!(
+                ". Partitions wait for it, since it may have their latest items: start it, or go on without them by {}",
+                self.removal_advice(id)
+            ),
+            None | Some(Repair::Never) => String::new(),
+            Some(Repair::TooFewNodes) => ". There are too few other nodes to rebuild its replicas".to_owned(),
+            Some(Repair::NoMemory) => ". The others have no room for its replicas".to_owned(),
+            Some(Repair::Due { in_seconds }) => {
+                format!(". Its replicas are rebuilt on others in {}", time(in_seconds))
+            }
+            Some(Repair::Begun) if node.replicas > 0 => format!(
+                ". It has been away for longer than repair-after: {} are still to be rebuilt on others",
+                counted(node.replicas)
+            ),
+            Some(Repair::Begun) => {
+                ". Its replicas were rebuilt on others; it gets replicas again when it is back".to_owned()
+            }
+        };
+        let (client, peer) = (&node.client, &node.peer);
+        format!("node {id} ({client}) cannot be reached at its peer address {peer}{repair}")
+    }
+
+    /// Whether commands on several partitions run as distributed transactions. Otherwise they need merged keys.
+    pub fn has_transactions(&self) -> bool {
+        self.level >= FeatureLevel::DISTRIBUTED_TRANSACTIONS.0
+    }
+
+    /// Says why cross-slot commands are refused before an upgrade is finished, if clients have sent any. `members`
+    /// counts the nodes that are up.
+    fn cross_slot_warning(&self, members: usize) -> Option<String> {
+        let are_sent = self.several_slots.as_ref().is_some_and(|several| several.commands > 0);
+        if self.has_transactions() || self.merged || self.colocating || !are_sent {
+            return None;
+        }
+        let replicas = self.partitions.iter().map(|partition| partition.replicas.len()).max().unwrap_or(0);
+        let reason = match self.stay_spread {
+            true => "an operator has spread them",
+            false if members > replicas => "there are more nodes than replicas",
+            false => return None,
+        };
+        Some(format!(
+            "until the upgrade to 0.3 is finished, commands that need keys of several slots are answered CROSSSLOT, \
+             since keys are spread: {reason}{}",
+            self.joining_advice(replicas)
+        ))
+    }
+}

@@ -1,0 +1,34 @@
+//! The kinds of commands that clients send.
+
+use serde::{Deserialize, Serialize};
+
+/// Estimated numbers of commands on keys.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Traffic {
+    pub client_port: u64,
+    pub cluster_port: u64,
+    pub writes: u64,
+    /// Those that use several slots.
+    pub cross_slot: u64,
+    /// Distributed transactions.
+    pub distributed: u64,
+}
+
+impl Traffic {
+    pub fn commands(&self) -> u64 {
+        self.client_port + self.cluster_port
+    }
+}
+
+impl std::iter::Sum for Traffic {
+    fn sum<I: Iterator<Item = Self>>(all: I) -> Self {
+        all.fold(Self::default(), |sum, one| Self {
+            client_port: sum.client_port + one.client_port,
+            cluster_port: sum.cluster_port + one.cluster_port,
+            writes: sum.writes + one.writes,
+            cross_slot: sum.cross_slot + one.cross_slot,
+            distributed: sum.distributed + one.distributed,
+        })
+    }
+}
