@@ -11,10 +11,17 @@ use std::collections::BTreeSet;
 impl MetadataState {
     /// Whether the keys are merged or about to be, and would stay so if nodes were added.
     pub fn keys_stay_merged(&self) -> bool {
-        let setting = |name: &str| self.shared_settings.get(name).map_or("", String::as_str);
-        let is_configured = setting("keys") == "together" || !setting("notify-keyspace-stream").is_empty();
         self.keys.is_bound()
-            && (self.level < FeatureLevel::KEY_MAP || self.keys.stay_merged || self.keys.colocating || is_configured)
+            && (self.level < FeatureLevel::KEY_MAP
+                || self.keys.stay_merged
+                || self.keys.colocating
+                || self.settings_merge_keys())
+    }
+
+    /// Whether a setting asks for merged keys.
+    pub fn settings_merge_keys(&self) -> bool {
+        let setting = |name: &str| self.shared_settings.get(name).map_or("", String::as_str);
+        setting("keys") == "together" || !setting("notify-keyspace-stream").is_empty()
     }
 
     pub(super) fn change_keys(&mut self, order: KeyOrder) -> MetadataResponse {
@@ -58,6 +65,9 @@ impl MetadataState {
         let map_epoch = self.keys.map_epoch.max(from).towards(merged);
         if map_epoch == self.keys.map_epoch {
             return Ok(Applied::MovingToEpoch(map_epoch));
+        }
+        if !merged && self.keys.stay_merged {
+            return Err(Refused::Outdated);
         }
         if merged && !self.has_initial_layout() {
             return Err(Refused::Migrating);

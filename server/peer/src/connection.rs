@@ -222,7 +222,12 @@ impl Connection {
             return Err(CallError::NotSent);
         }
         let mut asked = PendingRequest { connection: self, id, answered: false };
-        let delay = if kind == FrameType::BatchedRequest { REQUEST_DELAY } else { Duration::ZERO };
+        // The core wakes up for its timer tick anyway.
+        let delay = if kind == FrameType::BatchedRequest {
+            larder_base::clock::until_timer_tick(REQUEST_DELAY)
+        } else {
+            Duration::ZERO
+        };
         self.send_in(lane, kind, service, id, body, delay);
         let answer = tokio::time::timeout(timeout, answer).await.map_err(|_| CallError::Timeout)?;
         asked.answered = true;

@@ -168,7 +168,7 @@ fn keys() -> Command {
     operator("keys").about("Merge all keys into one partition, or split them again over all nodes").arg(
         Arg::new("PLACE").required(true).value_parser([
             PossibleValue::new("auto")
-                .help("Merge them when a command needs several slots, if there are no more nodes than replicas"),
+                .help("Merge them when commands or load call for it, if there are no more nodes than replicas"),
             PossibleValue::new("together").help("Merge them now"),
             PossibleValue::new("spread")
                 .help("Spread them over all nodes; commands on several partitions work, but are slower"),

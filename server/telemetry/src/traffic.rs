@@ -9,10 +9,12 @@ pub struct Traffic {
     pub client_port: u64,
     pub cluster_port: u64,
     pub writes: u64,
-    /// Those that use several slots.
+    /// Those that are distributed transactions if their slots are in several partitions.
     pub cross_slot: u64,
     /// Distributed transactions.
     pub distributed: u64,
+    /// Commands such as SCAN that cluster-aware clients send to one node after the other.
+    pub node_by_node: u64,
 }
 
 impl Traffic {
@@ -29,6 +31,7 @@ impl std::iter::Sum for Traffic {
             writes: sum.writes + one.writes,
             cross_slot: sum.cross_slot + one.cross_slot,
             distributed: sum.distributed + one.distributed,
+            node_by_node: sum.node_by_node + one.node_by_node,
         })
     }
 }

@@ -14,6 +14,8 @@ use std::collections::BTreeMap;
 /// Multiples of `split-after`: the calm before a merge, and the pause after keys were spread in vain.
 const MERGE_DELAY: u64 = 10;
 const RETRY_DELAY: u64 = 120;
+/// Keys neither merge nor spread by choice for so many seconds after a SCAN on the cluster port, which could miss some.
+const SCAN_SECONDS: u64 = 60;
 /// A split is undone if its parts have at most this load together.
 const IDLE_PERCENT: u64 = 30;
 /// The most load of all partitions for which a small cluster changes to one log.
@@ -26,12 +28,17 @@ const COMMANDS_MIN: u64 = 1000;
 const CROSS_SLOT_RATIO: u64 = 50;
 const DISTRIBUTED_RATIO: u64 = 10;
 
-#[derive(Debug, Clone, Copy)]
-pub struct Policy {
+/// What the balancer needs to know besides the metadata and the load.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Facts {
     /// The setting `split-after`.
     pub split_seconds: u64,
     /// Whether an operator has ruled out merged keys.
     pub stay_spread: bool,
+    /// Whether keys are moving. Those that are too large to move do not count.
+    pub is_migrating: bool,
+    /// Whether that migration lacks memory, so that only a merge may follow.
+    pub is_stalled: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -67,6 +74,7 @@ pub fn hot_spots(state: &MetadataState, reports: &LoadReports, split_seconds: u6
                 state.plan.as_ref().is_some_and(|plan| plan.load_splits.len() >= LOAD_SPLITS_MAX),
                 Obstacle::TooManySplits,
             ),
+            (load.saturated_seconds > 3 * split_seconds, Obstacle::Postponed),
         ];
         let obstacle = obstacles.into_iter().find_map(|(holds, obstacle)| holds.then_some(obstacle));
         Some(HotSpot {
@@ -107,40 +115,67 @@ pub struct Balancer {
     streaks: Streaks,
     /// By partition that was split off.
     idle: BTreeMap<PartitionId, Streak>,
-    /// The seconds until merged keys may be spread for their load, and until spread keys may be merged.
+    /// The seconds until merged keys may be spread for their load, and for cluster-aware clients.
     spread_pause: u64,
+    cluster_aware_pause: u64,
+    /// The seconds until spread keys may be merged.
     merge_pause: u64,
 }
 
 impl Balancer {
-    /// Takes the reports of a round.
-    pub fn observe(&mut self, state: &MetadataState, reports: &LoadReports, policy: Policy) -> Option<Action> {
-        for pause in [&mut self.spread_pause, &mut self.merge_pause] {
+    /// A round in which another node decides.
+    pub fn skip(&mut self) {
+        self.pass_time();
+        (self.streaks, self.idle) = Default::default();
+    }
+
+    fn pass_time(&mut self) {
+        for pause in [&mut self.cluster_aware_pause, &mut self.spread_pause, &mut self.merge_pause] {
             *pause = pause.saturating_sub(ROUND.as_secs());
         }
-        if policy.split_seconds == 0 || state.keys_stay_merged() || !is_steady(state, reports) {
+    }
+
+    /// Takes the reports of a round.
+    pub fn observe(&mut self, state: &MetadataState, reports: &LoadReports, facts: Facts) -> Option<Action> {
+        self.pass_time();
+        let is_small = !facts.stay_spread && !has_outgrown_one_partition(state);
+        let is_off = facts.split_seconds == 0 || state.keys_stay_merged() || is_small && state.settings_merge_keys();
+        if is_off || facts.is_migrating && !facts.is_stalled || !is_steady(state, reports) {
             self.streaks = Streaks::default();
-            return None;
+            return (is_off && state.keys.is_busy).then_some(Action::SetBusy(false));
         }
-        let is_small = !policy.stay_spread && !has_outgrown_one_partition(state);
-        let (seconds, merge) = (self.streaks.steady.extend_if(true), self.merge(state, reports, policy));
-        let spots = hot_spots(state, reports, policy.split_seconds);
-        let mut due = spots.iter().filter(|spot| spot.can_split() && spot.seconds.min(seconds) >= policy.split_seconds);
+        let (seconds, merge) = (self.streaks.steady.extend_if(true), self.merge(state, reports, facts));
+        let spots = hot_spots(state, reports, facts.split_seconds);
+        let mut due = spots.iter().filter(|spot| {
+            // Merged keys have no distributed transactions, and their expiry and eviction can be divided.
+            let is_divisible = matches!(spot.cause, Cause::Slots(_) | Cause::Groups(_))
+                || spot.cause == Cause::Internal && state.keys.is_bound();
+            is_divisible
+                && matches!(spot.obstacle, None | Some(Obstacle::Postponed))
+                && !facts.is_migrating
+                && spot.seconds.min(seconds) >= facts.split_seconds
+        });
         let action = if is_small && !state.keys.is_busy {
             let is_busy = self.spread_pause == 0 && due.next().is_some();
-            is_busy.then_some(Action::SetBusy(true)).or_else(|| self.choose_logs(state, reports, policy))
+            is_busy.then_some(Action::SetBusy(true)).or_else(|| self.choose_logs(state, reports, facts))
         } else {
             let split = |spot: &HotSpot| {
                 Some(Action::Split(spot.partition, layout::split(state, spot.partition, &spot.cause)?))
             };
-            let is_over = state.keys.is_busy && self.is_one_partition_better(reports, policy);
+            let is_over = state.keys.is_busy && self.is_one_partition_better(reports, facts);
             is_over.then_some(Action::SetBusy(false)).or_else(|| due.find_map(split)).or(merge)
         };
+        match action {
+            // If a command merges them again, they stay so.
+            Some(Action::SpreadKeys) => self.cluster_aware_pause = RETRY_DELAY * facts.split_seconds,
+            Some(Action::MergeKeys) => self.cluster_aware_pause = 0,
+            _ => {}
+        }
         action.inspect(|_| self.streaks = Streaks::default())
     }
 
     /// Undoes the latest split whose parts have been idle for long.
-    fn merge(&mut self, state: &MetadataState, reports: &LoadReports, policy: Policy) -> Option<Action> {
+    fn merge(&mut self, state: &MetadataState, reports: &LoadReports, facts: Facts) -> Option<Action> {
         let (plan, before) = (state.plan.as_ref()?, std::mem::take(&mut self.idle));
         let percent = |id: PartitionId| {
             reports.values().filter_map(|it| Some(it.partitions.get(&id.0)?.percent)).max().unwrap_or(0)
@@ -148,40 +183,46 @@ impl Balancer {
         let mut due = None;
         for &(id, other) in &plan.load_splits {
             let streak = self.idle.entry(id).or_insert(before.get(&id).copied().unwrap_or_default());
-            if streak.extend_if(percent(id) + percent(other) <= IDLE_PERCENT) >= MERGE_DELAY * policy.split_seconds {
+            if streak.extend_if(percent(id) + percent(other) <= IDLE_PERCENT) >= MERGE_DELAY * facts.split_seconds {
                 due = Some(id);
             }
         }
         // The reports must show the result of the last change.
-        let id = due.filter(|_| self.streaks.steady.0 >= policy.split_seconds)?;
+        let id = due.filter(|_| self.streaks.steady.0 >= facts.split_seconds)?;
         Some(Action::Merge(id, layout::merge(state, id)?))
     }
 
     /// Whether the load of a busy small cluster has gone, or has turned into distributed transactions.
-    fn is_one_partition_better(&mut self, reports: &LoadReports, policy: Policy) -> bool {
+    fn is_one_partition_better(&mut self, reports: &LoadReports, facts: Facts) -> bool {
         let (percent, traffic) = totals(reports);
         let is_distributed = DISTRIBUTED_RATIO * traffic.distributed > traffic.commands();
         // The learner of affinity rules gets its time first.
-        if self.streaks.distributed.extend_if(is_distributed) >= policy.split_seconds.max(20) {
-            self.spread_pause = RETRY_DELAY * policy.split_seconds;
+        if self.streaks.distributed.extend_if(is_distributed) >= facts.split_seconds.max(20) {
+            self.spread_pause = RETRY_DELAY * facts.split_seconds;
             return true;
         }
-        self.streaks.calm.extend_if(percent <= IDLE_PERCENT) >= MERGE_DELAY * policy.split_seconds
+        self.streaks.calm.extend_if(percent <= IDLE_PERCENT) >= MERGE_DELAY * facts.split_seconds
     }
 
     /// Chooses between one log and the initial partitions, for a small cluster whose load allows both.
-    fn choose_logs(&mut self, state: &MetadataState, reports: &LoadReports, policy: Policy) -> Option<Action> {
+    fn choose_logs(&mut self, state: &MetadataState, reports: &LoadReports, facts: Facts) -> Option<Action> {
         let ((percent, now), streaks) = (totals(reports), &mut self.streaks);
         if reports.len() < 2 || !state.has_initial_layout() {
             return None;
         }
         let is_cluster_aware = now.cluster_port > now.client_port.max(COMMANDS_MIN);
         if is_cluster_aware {
-            self.merge_pause = MERGE_DELAY * policy.split_seconds;
+            self.merge_pause = MERGE_DELAY * facts.split_seconds;
+        }
+        if now.node_by_node > 0 {
+            self.merge_pause = self.merge_pause.max(SCAN_SECONDS);
+            self.cluster_aware_pause = self.cluster_aware_pause.max(SCAN_SECONDS);
         }
         if state.keys.is_bound() {
             // The next cross-slot command would merge the keys again.
-            let may_spread = is_cluster_aware && reports.values().all(|report| !report.has_cross_slot_commands);
+            let may_spread = is_cluster_aware
+                && self.cluster_aware_pause == 0
+                && reports.values().all(|report| !report.has_cross_slot_commands);
             return (streaks.cluster_aware.extend_if(may_spread) > ROUND.as_secs()).then_some(Action::SpreadKeys);
         }
         let fits = percent <= ONE_LOG_PERCENT && self.merge_pause == 0;
@@ -199,10 +240,9 @@ fn totals(reports: &LoadReports) -> (u64, Traffic) {
     (loads.map(|load| load.percent).sum(), reports.values().map(|report| report.traffic).sum())
 }
 
-/// Whether all nodes with replicas report, and neither keys nor replicas are moving.
+/// Whether all nodes with replicas report, and no replica is moving.
 fn is_steady(state: &MetadataState, reports: &LoadReports) -> bool {
-    state.plan.as_ref().is_none_or(|plan| plan.is_reached)
-        && !state.keys.under_way
+    !state.keys.under_way
         && state.stop_permit.is_none()
         && state.partitions.iter().all(|record| {
             record.planned.is_none()

@@ -10,7 +10,7 @@ mod meter;
 #[cfg(test)]
 mod tests;
 
-pub use balancer::{Action, Balancer, Policy, hot_spots};
+pub use balancer::{Action, Balancer, Facts, hot_spots};
 pub use meter::Meter;
 use std::time::Duration;
 

@@ -16,11 +16,12 @@ use larder_replication::partition::profile::Work;
 use larder_telemetry::Traffic;
 use std::collections::{BTreeMap, BTreeSet};
 
-const NONE: Traffic = Traffic { client_port: 0, cluster_port: 0, writes: 0, cross_slot: 0, distributed: 0 };
+const NONE: Traffic =
+    Traffic { client_port: 0, cluster_port: 0, writes: 0, cross_slot: 0, distributed: 0, node_by_node: 0 };
 const PLAIN: Traffic = Traffic { client_port: 5000, writes: 1000, ..NONE };
 const AWARE: Traffic = Traffic { cluster_port: 5000, writes: 1000, ..NONE };
 
-/// A cluster that carries out each action at once. Its load is given as a percentage for each key.
+/// A cluster that executes each action at once. Its load is given as a percentage for each key.
 struct Model {
     state: MetadataState,
     balancer: Balancer,
@@ -85,7 +86,7 @@ impl Model {
     fn run(&mut self, seconds: u64, load: &[(String, usize)], traffic: Traffic) -> Vec<u64> {
         let has_action = |_: &u64| {
             self.report(load, traffic);
-            match self.balancer.observe(&self.state, &self.reports, Policy { split_seconds: 30, stay_spread: false }) {
+            match self.balancer.observe(&self.state, &self.reports, Facts { split_seconds: 30, ..Facts::default() }) {
                 None => return false,
                 Some(Action::Split(_, plan) | Action::Merge(_, plan)) => {
                     self.reach(Some(plan));
@@ -148,7 +149,8 @@ fn a_wandering_load_leaves_nothing_behind() {
         let before = model.state.plan.clone().unwrap().layout;
         for random in (0..60).map(|minute| mix(seed << 8 | minute)) {
             model.run(60, &neighbors((random % 12) as u16, (random >> 60) as usize, 30), PLAIN);
-            assert!(model.state.partitions.len() <= 17 + LOAD_SPLITS_MAX, "seed {seed}");
+            // A split skips a free number of the wrong parity.
+            assert!(model.state.partitions.len() <= 17 + 2 * LOAD_SPLITS_MAX, "seed {seed}");
         }
         model.run(1800, &[], NONE);
         assert_eq!(model.state.plan.unwrap().layout, before, "seed {seed}");
@@ -221,6 +223,20 @@ fn merged_keys_are_not_spread_where_that_would_be_slower() {
     assert_eq!(model.run(32, &load, Traffic { distributed: 1000, ..PLAIN }), [2, 32]);
     model.set_merged(true);
     assert_eq!(model.run(3600, &load, PLAIN), [3600]);
+}
+
+#[test]
+fn a_small_cluster_does_not_fight_its_clients_and_settings() {
+    let mut model = Model::new(3);
+    assert!(model.run(600, &[], Traffic { node_by_node: 1, ..PLAIN }).is_empty());
+    for expected in [1, 0] {
+        model.set_merged(true);
+        assert_eq!(model.run(600, &[], AWARE).len(), expected);
+    }
+    assert_eq!(model.run(600, &scattered(100), PLAIN), [30]);
+    model.state.shared_settings.insert("notify-keyspace-stream".to_owned(), "events".to_owned());
+    assert_eq!(model.run(600, &neighbors(0, 2, 50), PLAIN), [2]);
+    assert!(!model.state.keys.is_busy);
 }
 
 #[test]

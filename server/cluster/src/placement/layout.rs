@@ -28,9 +28,11 @@ pub fn has_outgrown_one_partition(state: &MetadataState) -> bool {
 /// The plan that should follow the current one, if that is outdated. A cluster that `is_to_merge` its keys needs the
 /// initial layout.
 pub fn next_plan(state: &MetadataState, is_to_merge: bool) -> Option<LayoutPlan> {
+    // A merge is never urgent, and the replicas that leave a draining node would have to catch up with its writes.
+    let may_merge = state.nodes.values().all(|node| node.state != NodeState::Draining);
     revise(state, |next, free| {
         if is_to_merge {
-            *next = initial_plan(state);
+            *next = may_merge.then(|| initial_plan(state))?;
         } else {
             let for_load = next
                 .load_splits
@@ -38,7 +40,7 @@ pub fn next_plan(state: &MetadataState, is_to_merge: bool) -> Option<LayoutPlan>
                 .map(|(id, _)| *id)
                 .filter(|id| next.layout.slots.range_of(*id).is_some())
                 .collect();
-            resize(&mut next.layout.slots, ranges_wanted(state), &for_load, free);
+            resize(&mut next.layout.slots, ranges_wanted(state), may_merge, &for_load, free);
             assign_groups(next, state, free);
         }
         Some(())
@@ -119,13 +121,13 @@ fn ranges_wanted(state: &MetadataState) -> usize {
 
 /// Splits the widest ranges until there are enough. Merges the narrowest while there are more than half as many again,
 /// so that a node that comes and goes causes no migration. Ranges that were split off `for_load` do not count.
-fn resize(slots: &mut SlotMap, wanted: usize, for_load: &BTreeSet<PartitionId>, free: &mut Free) {
+fn resize(slots: &mut SlotMap, wanted: usize, may_merge: bool, for_load: &BTreeSet<PartitionId>, free: &mut Free) {
     let count = |slots: &SlotMap| slots.partitions().count() - for_load.len();
     for new in free.take(wanted.saturating_sub(count(slots))) {
         let widest = slots.ranges().into_iter().max_by_key(|(range, _)| range.len());
         widest.into_iter().for_each(|(_, partition)| slots.split(partition, new));
     }
-    while count(slots) > wanted * 3 / 2 {
+    while may_merge && count(slots) > wanted * 3 / 2 {
         let ranges = slots.ranges();
         // The split that divides the narrowest range: the one that is deepest in the halving of its initial range.
         let depth = |first: u16| {

@@ -92,6 +92,8 @@ fn every_node_holds_and_leads_its_share_whatever_the_cluster_was_founded_with() 
             );
         }
         for nodes in (4..=40).rev() {
+            cluster.state.nodes.get_mut(&NodeNo(nodes)).unwrap().state = NodeState::Draining;
+            assert_eq!(next_plan(&cluster.state, nodes == 4), None, "ranges merge after the drain");
             cluster.state.nodes.remove(&NodeNo(nodes));
             cluster.settle();
             assert!(cluster.imbalance().0 < 0.26, "{partitions}, back from {nodes}: {:?}", cluster.imbalance());

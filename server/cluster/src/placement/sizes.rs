@@ -74,7 +74,10 @@ impl Sizes {
         let mut placement = placement.to_vec();
         let mut led: BTreeMap<NodeNo, usize> = BTreeMap::new();
         for p in BTreeSet::from_iter(self.load_splits.iter().flat_map(|(id, other)| [id.index(), other.index()])) {
-            let rank = |no: &NodeNo| (led.get(no).copied(), previous.get(p) != Some(&Some(*no)));
+            let partners = self.load_splits.iter().filter(|(id, other)| id.max(other).index() == p);
+            let taken: Vec<NodeNo> =
+                partners.filter_map(|(id, other)| placement[id.min(other).index()].first().copied()).collect();
+            let rank = |no: &NodeNo| (taken.contains(no), led.get(no).copied(), previous.get(p) != Some(&Some(*no)));
             placement[p] = placement[p].iter().copied().min_by_key(rank).into_iter().collect();
             placement[p].iter().for_each(|no| *led.entry(*no).or_default() += 1);
         }

@@ -104,7 +104,7 @@ impl Messages {
     /// Drains the send queue for a node, batch by batch, until the link closes.
     async fn send_queue(self: Arc<Self>, to: NodeNo, peer: Arc<BusPeer>) {
         loop {
-            match self.env.timeout(PROBE_PERIOD, peer.send_queue.wait_for_batch()).await {
+            match self.env.timeout((self.env.until_timer_tick)(PROBE_PERIOD), peer.send_queue.wait_for_batch()).await {
                 Some(true) => {}
                 Some(false) => return,
                 None if peer.has_subscribers() => drop(peer.send_queue.add(BusMessage::Probe, Backpressure::NoWait)),

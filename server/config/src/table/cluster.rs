@@ -97,9 +97,9 @@ pub(super) const SETTINGS: &[Setting] = &[
         "auto",
         SharedAtStart,
         "WHERE",
-        "When all keys are merged into one partition. auto: when a command needs keys of several slots, and there \
-         are no more nodes than replicas; together: at startup; spread: no command triggers a merge, and commands on \
-         several partitions run as distributed transactions",
+        "When all keys are merged into one partition. auto: with no more nodes than replicas, when a command needs \
+         keys of several slots or one log is enough for the writes; together: at startup; spread: never by itself, and \
+         commands on several partitions run as distributed transactions",
     ),
     setting(
         "cluster-secret-file",

@@ -69,6 +69,8 @@ pub enum Obstacle {
     Connections,
     NoSpareCpu,
     TooManySplits,
+    /// A split is overdue: the cluster is not steady, or the last attempt was undone.
+    Postponed,
 }
 
 /// A saturated partition.
@@ -79,10 +81,4 @@ pub struct HotSpot {
     pub seconds: u64,
     pub cause: Cause,
     pub obstacle: Option<Obstacle>,
-}
-
-impl HotSpot {
-    pub fn can_split(&self) -> bool {
-        matches!(self.cause, Cause::Slots(_) | Cause::Groups(_)) && self.obstacle.is_none()
-    }
 }

@@ -1,9 +1,9 @@
-//! Carries out the decisions of the load balancer.
+//! Executes the decisions of the load balancer.
 
 use super::Dispatcher;
 use larder_base::ids::PartitionId;
 use larder_base::map_epoch::KeyOrder;
-use larder_cluster::load::{Action, Balancer, Policy, ROUND};
+use larder_cluster::load::{Action, Balancer, Facts, ROUND};
 use larder_config::setting;
 use larder_metadata::MetadataCommand;
 use std::sync::Weak;
@@ -17,22 +17,30 @@ impl Dispatcher {
             env.next_timer_tick(ROUND).await;
             let Some(this) = this.upgrade() else { return };
             if !this.partition(PartitionId(0)).leads() {
-                balancer = Balancer::default();
+                balancer.skip();
             }
             let Some(state) = this.state_if_in_charge() else { continue };
             let (status, split_seconds) =
                 (this.node.status().await, this.node.settings().number(setting!("split-after")));
-            let policy = Policy { split_seconds, stay_spread: this.keys_stay_spread() };
+            let map = this.routes.key_map();
+            let is_migrating =
+                !map.migrations.is_empty() || state.plan.as_ref().is_some_and(|plan| plan.version > map.plan_version);
+            let facts = Facts {
+                split_seconds,
+                is_migrating,
+                is_stalled: this.migration_lacks_memory(),
+                stay_spread: this.keys_stay_spread(),
+            };
             let is_saturated = split_seconds > 0 && !state.keys_stay_merged() && !status.hot_spots.is_empty();
             this.is_saturated.store(is_saturated, Relaxed);
-            if let Some(action) = balancer.observe(&state, &status.load_reports, policy) {
+            if let Some(action) = balancer.observe(&state, &status.load_reports, facts) {
                 // If this fails, the balancer comes to the same result later.
-                this.carry_out(action).await;
+                this.execute_action(action).await;
             }
         }
     }
 
-    async fn carry_out(&self, action: Action) -> Option<()> {
+    async fn execute_action(&self, action: Action) -> Option<()> {
         let metadata = self.routes.metadata()?;
         match action {
             Action::Split(partition, plan) => {

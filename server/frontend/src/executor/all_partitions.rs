@@ -33,6 +33,9 @@ impl ClientExecutor {
         {
             return self.transact(entry, args, false, out).await;
         }
+        if !is_cluster_wide && (entry.is_scan() || entry.is_write()) {
+            self.dispatcher.stats.traffic.lock().node_by_node += 1;
+        }
         let dispatcher = Arc::clone(&self.dispatcher);
         let _none_moves = dispatcher.merge_lock.read().await;
         self.cached.merged = dispatcher.routes.is_merged();

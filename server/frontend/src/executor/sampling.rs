@@ -42,8 +42,8 @@ impl ClientExecutor {
         stats.operations.commands.offer(salt, || operation(GAP, entry.map(|entry| (entry, args))));
         if let Some(entry) = entry.filter(|entry| entry.is_data()) {
             // Other cross-slot commands are counted exactly.
-            let fans_out =
-                matches!(entry.spec.handler, Handler::ReadFanout(..) | Handler::WriteFanout(..)) && args.len() > 2;
+            let fans_out = matches!(entry.spec.handler, Handler::WriteFanout(..))
+                && operation(1, [(entry, args)]).keys.windows(2).any(|tags| tags[0] != tags[1]);
             let traffic = &mut *stats.traffic.lock();
             traffic.writes += GAP * u64::from(entry.is_write() || entry.spec.runs_scripts);
             if self.session.port == PortKind::Cluster {

@@ -32,7 +32,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const PERIOD: Duration = Duration::from_secs(1);
-/// The other nodes are polled once in this many periods.
+/// The other nodes are polled once in this many periods, and half as often in a large cluster.
 const POLL_PERIODS: u64 = 2;
 /// The node's own measurements that are kept: a minute's worth.
 const MEASUREMENTS_MAX: usize = 6;
@@ -63,7 +63,7 @@ pub(super) fn start(node: Arc<Node>, is_restart: bool) -> impl Future<Output = (
             observer::look_at_checkpoints(&node);
             observer::look_at_links(&node);
             observer::look_at_leaders(&node);
-            if tick % POLL_PERIODS == 0 {
+            if tick % (POLL_PERIODS * u64::from(node.cluster.routes().topology().broadcast_slowdown().min(2))) == 0 {
                 exchange::poll(&node);
             }
             clock::next_timer_tick(PERIOD).await;

@@ -23,6 +23,8 @@ use tokio::sync::Notify;
 const PERIOD: Duration = Duration::from_millis(200);
 /// Interval of the checks while no node is named.
 const PERIOD_UNNAMED: Duration = Duration::from_millis(50);
+/// Bounds the time for which the first Sentinel client of a large cluster can be sent to a node that hangs.
+const SLOWDOWN_MAX: u32 = 8;
 /// How long the named node may be cut off before it closes its clients' connections.
 const CUT_OFF_MS_MAX: u64 = 2000;
 
@@ -101,8 +103,9 @@ impl Monitor {
         let mut stage = self.node.stop.subscribe();
         loop {
             let before_ms = clock::boot_ms();
+            let period = if self.report.delay_ms > 0 { 2 * PERIOD } else { PERIOD };
             tokio::select! {
-                () = clock::next_timer_tick(if self.view.named.is_some() { PERIOD } else { PERIOD_UNNAMED }) => {}
+                () = clock::next_timer_tick(if self.view.named.is_some() { period } else { PERIOD_UNNAMED }) => {}
                 () = self.mailbox.changed.notified() => {}
                 _ = stage.changed() => {}
             }
@@ -184,7 +187,7 @@ impl Monitor {
         let hears = reports.keys().copied().chain([me]).collect();
         // Sorted, so that the report does not change with every question of a client.
         let names: Vec<_> = BTreeSet::from_iter(sentinel.names()).into_iter().collect();
-        let slowdown = if names.is_empty() { self.node.topology().broadcast_slowdown() } else { 1 };
+        let slowdown = if names.is_empty() { self.node.topology().broadcast_slowdown().min(SLOWDOWN_MAX) } else { 1 };
         let delay_ms = (2 * PERIOD * (slowdown - 1)).as_millis() as u64;
         reports.insert(
             me,

@@ -84,6 +84,9 @@ fn advice(spot: &HotSpot) -> Option<&'static str> {
                 "A split would make many commands distributed transactions: use hash tags or affinity rules"
             }
             Obstacle::Connections => "Most clients are connected to that node: distribute them over all nodes",
+            Obstacle::Postponed => {
+                "A split waits for unreachable nodes and for rebalancing, or the last one was undone"
+            }
             Obstacle::NoSpareCpu => "No node has CPU to spare: add nodes or cores",
             Obstacle::TooManySplits => "The limit of splits by load is reached: add nodes",
         },

@@ -98,7 +98,7 @@ static KEYS: CommandSpec = CommandSpec {
     since: "0.2.0",
     usage: "<AUTO | SPREAD | TOGETHER>",
     flags: ADMIN.union(Flags::NO_MULTI),
-    summary: "Merge all keys into one partition, where commands on several keys are cheapest, or spread them over all nodes; AUTO merges them at the first such command, if there are no more nodes than replicas.",
+    summary: "Merge all keys into one partition, where commands on several keys are cheapest, or spread them over all nodes; AUTO merges them at the first such command or by load, if there are no more nodes than replicas.",
     handler: Handler::Control(Control::Keys),
     ..LARDER_ROW
 };

@@ -33,7 +33,7 @@ use std::time::Duration;
 use tokio::task::yield_now;
 
 /// A step moves items of about this much memory.
-const STEP_BYTES: usize = 256 * 1024;
+const STEP_BYTES: usize = 128 * 1024;
 /// A step that may pass a full node's limit for a moment is kept this small, and cannot move an item of twice the size.
 const EXEMPT_STEP_BYTES: usize = 16 * 1024;
 /// While a step has found only few items, it lists further ones, which costs no log entry.

@@ -358,7 +358,7 @@ impl Maintenance {
                 // Connections are served in between.
                 (true, _) => Duration::from_millis(1),
                 (false, true) => PROMPT_PERIOD,
-                (false, false) => POLL_PERIOD,
+                (false, false) => (self.env.until_timer_tick)(POLL_PERIOD),
             };
             self.env.timeout(pause, self.budget.eviction_requested()).await;
         }
@@ -430,7 +430,7 @@ impl Maintenance {
         let now = self.env.unix_ms();
         let mut more = false;
         for (index, partition) in self.partitions.iter().enumerate() {
-            if self.is_busy(index) {
+            if self.is_busy(index) || partition.is_absent() {
                 continue;
             }
             let Some(mut state) = partition.enter() else { continue };
