@@ -5,6 +5,8 @@ use super::{Evidence, Invariant, Scene};
 
 /// How far a node may exceed its limit for a moment: eviction, expiry and snapshots do not wait for the memory budget.
 const SLACK_BYTES: usize = 128 * 1024;
+/// No log is compacted below this size, not even that of a partition which was added to a full node.
+const ADDED_LOG_BYTES: usize = 36 * 1024;
 
 pub struct Memory;
 
@@ -16,8 +18,11 @@ impl Invariant for Memory {
     fn inspect(&mut self, scene: &Scene<'_>) -> Result<(), String> {
         for node in scene.nodes {
             let (limit, used) = (node.member.budget.limit_bytes(), node.member.budget.used_bytes());
-            if limit > 0 && used > limit + SLACK_BYTES {
-                let logs: usize = node.member.routes.partitions().iter().map(|partition| partition.log_bytes()).sum();
+            let logs = node.member.routes.partitions().iter().map(|partition| partition.log_bytes());
+            let added = logs.clone().skip(node.member.metadata.state().initial_partitions().into());
+            let slack = SLACK_BYTES + added.map(|bytes| bytes.min(ADDED_LOG_BYTES)).sum::<usize>();
+            if limit > 0 && used > limit + slack {
+                let logs: usize = logs.sum();
                 return Err(format!(
                     "node {} uses {used} of {limit} bytes, {logs} of them for logs",
                     node.member.me.node
