@@ -87,3 +87,21 @@ fn the_dir_of_a_redis_conf_does_not_hide_a_default_directory() {
     node.wait_ready(LIMIT);
     expect_named(&node, &node, &["larder-data-1, the data directory of an earlier start"]);
 }
+
+#[test]
+fn the_directory_of_a_node_that_stops_later_is_not_named() {
+    let directory = tempfile::tempdir().unwrap();
+    let working = directory.path().join("node");
+    fs::create_dir_all(working.join("larder-data-1")).unwrap();
+    fs::write(working.join("larder-data-1/items.saved"), "data").unwrap();
+    let lock = fs::File::create(working.join("larder-data-1/lock")).unwrap();
+    lock.lock().unwrap();
+    let place = NodeSite { data: Some("".into()), ..NodeSite::default() };
+    let mut node = Node::start("node", directory.path(), NodeOptions { place, ..NodeOptions::default() });
+    node.wait_ready(LIMIT);
+    lock.unlock().unwrap();
+    // This shows when the node has looked again.
+    fs::write(working.join("dump.rdb"), "data").unwrap();
+    expect_named(&node, &node, &["node/dump.rdb is not loaded"]);
+    assert!(!node.log().contains("larder-data-1,"), "{}", node.log());
+}

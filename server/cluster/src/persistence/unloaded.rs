@@ -25,9 +25,9 @@ pub struct UnloadedData {
     data_dir: PathBuf,
     /// Where Redis would have its files with the same settings.
     redis_files: BTreeSet<PathBuf>,
-    /// Where to look for default data directories, if this start has begun a new one that the operator may not have
-    /// chosen: another port, or the `dir` of a `redis.conf`, leads away from the data.
-    neighbourhood: Option<PathBuf>,
+    /// The default data directories that have been unused since this start began a new one, which the operator may not
+    /// have chosen: another port, or the `dir` of a `redis.conf`, leads away from the data.
+    neighbours: Mutex<BTreeSet<PathBuf>>,
     /// The node's client address, for the commands.
     address: String,
     found: Mutex<Findings>,
@@ -51,10 +51,11 @@ impl UnloadedData {
         let directories = [Some(data_dir.as_path()), settings.redis_directory()];
         let directories = directories.into_iter().flatten().filter_map(|path| path.canonicalize().ok());
         let may_be_unintended = is_first_start && (!settings.has_data_dir() || settings.has_redis_defaults());
+        let parent = std::env::current_dir().ok().filter(|_| may_be_unintended);
         let unloaded = Self {
             redis_files: directories.flat_map(|path| names.iter().map(move |name| path.join(name))).collect(),
             data_dir,
-            neighbourhood: std::env::current_dir().ok().filter(|_| may_be_unintended),
+            neighbours: Mutex::new(parent.map(|parent| list(&parent)).unwrap_or_default()),
             address: address.to_string(),
             found: Mutex::default(),
         };
@@ -122,23 +123,24 @@ impl UnloadedData {
         format!("{file} is not loaded: {advice}. Move it away to end this warning")
     }
 
-    /// The default data directories that have data and no running node.
+    /// The default data directories that have data, and have had no running node since this one started.
     fn other_default_directories(&self) -> Vec<String> {
-        let Some(parent) = &self.neighbourhood else { return Vec::new() };
         let is_other = |path: &PathBuf| {
             let has_port =
                 name_of(path).strip_prefix(DEFAULT_DIRECTORY).is_some_and(|port| port.parse::<u16>().is_ok());
             let is_own = self.data_dir.canonicalize().is_ok_and(|own| own == *path);
             has_port && !is_own && has_data(path) && !is_locked(&path.join("lock"))
         };
-        let describe = |path: PathBuf| {
-            let other = shown(&path);
+        let describe = |path: &PathBuf| {
+            let other = shown(path);
             format!(
                 "{other}, the data directory of an earlier start, is not loaded: this node has begun a new one. \
                  `larder serve --data-dir {other}` starts with its data"
             )
         };
-        list(parent).into_iter().filter(is_other).map(describe).collect()
+        let mut neighbours = self.neighbours.lock();
+        neighbours.retain(is_other);
+        neighbours.iter().map(describe).collect()
     }
 }
 
