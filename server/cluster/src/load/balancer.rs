@@ -9,6 +9,7 @@ use larder_base::ids::PartitionId;
 use larder_engine::node::load::{Cause, HotSpot, LoadReports, Obstacle};
 use larder_metadata::{LayoutPlan, MetadataState};
 use larder_telemetry::Traffic;
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 /// Multiples of `split-after`: the calm before a merge, and the pause after keys were spread in vain.
@@ -53,12 +54,14 @@ pub enum Action {
     SpreadKeys,
 }
 
-/// The saturated partitions.
+/// The saturated partitions, the busiest first.
 pub fn hot_spots(state: &MetadataState, reports: &LoadReports, split_seconds: u64) -> Vec<HotSpot> {
     let traffic: Traffic = reports.values().map(|report| report.traffic).sum();
     let needs_merged_keys = state.keys.is_bound() && CROSS_SLOT_RATIO * traffic.cross_slot > traffic.commands();
     let loads = reports.iter().flat_map(|(no, report)| report.partitions.iter().map(move |load| (no, report, load)));
-    let spots = loads.filter_map(|(no, report, (partition, load))| {
+    let mut loads = Vec::from_iter(loads);
+    loads.sort_by_key(|(_, _, (_, load))| Reverse(load.percent));
+    let spots = loads.into_iter().filter_map(|(no, report, (partition, load))| {
         let cause = load.cause.clone()?;
         let obstacles = [
             (

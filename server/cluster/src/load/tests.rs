@@ -133,6 +133,13 @@ fn a_saturated_range_splits_at_its_median_onto_other_leaders_and_merges_when_idl
 }
 
 #[test]
+fn the_busiest_partition_splits_first() {
+    let mut model = Model::new(5);
+    assert_eq!(model.run(30, &[neighbors(1, 2, 41), neighbors(7, 2, 50)].concat(), PLAIN), [30]);
+    assert_eq!(model.state.plan.unwrap().load_splits[0].1, PartitionId(7));
+}
+
+#[test]
 fn bursts_cause_no_split_and_a_load_that_comes_and_goes_causes_one() {
     for (seconds, expected) in [(20, 0), (60, 1)] {
         let mut model = Model::new(5);

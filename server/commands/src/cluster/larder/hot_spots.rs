@@ -85,7 +85,7 @@ fn advice(spot: &HotSpot) -> Option<&'static str> {
             }
             Obstacle::Connections => "Most clients are connected to that node: distribute them over all nodes",
             Obstacle::Postponed => {
-                "A split waits for unreachable nodes and for rebalancing, or the last one was undone"
+                "A split waits for other splits, rebalancing and unreachable nodes, or the last one was undone"
             }
             Obstacle::NoSpareCpu => "No node has CPU to spare: add nodes or cores",
             Obstacle::TooManySplits => "The limit of splits by load is reached: add nodes",
