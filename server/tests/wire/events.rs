@@ -78,6 +78,8 @@ fn compare_events(start: fn(&[(&str, &str)]) -> Node, arrange: fn(&str) -> Strin
     for reader in &mut readers {
         reader.ask(b"psubscribe __key*\r\n", b"*3\r\n$10\r\npsubscribe\r\n$6\r\n__key*\r\n:1\r\n");
     }
+    // This merges the keys if the node may. Until then, the events of an MSET come in the order of its partitions.
+    writers[1].ask(b"rename a d\r\n", b"-ERR no such key\r\n");
     let seed = RandomState::new().hash_one(0);
     let mut rng = SplitMix::new(seed);
     let mut different = Vec::new();
