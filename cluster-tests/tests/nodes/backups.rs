@@ -76,7 +76,8 @@ fn a_backup_brings_everything_to_a_cluster_of_another_size() {
         assert!(!matches!(client.words(command).unwrap(), Value::Error(_)), "{command}");
     }
     let (file, root) = (directory.path().join("all.backup"), ["--user", "root", "--password", "secret"]);
-    expect(larder("backup", &file, &cluster[1], &root), 0, "keys: 1001, function libraries: 1, users: 3, settings: 1");
+    // The other setting is the `split-after` of all test nodes.
+    expect(larder("backup", &file, &cluster[1], &root), 0, "keys: 1001, function libraries: 1, users: 3, settings: 2");
     assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
     assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
     assert_eq!(keys_for_redis(&file), 1000);
