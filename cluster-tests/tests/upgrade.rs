@@ -205,7 +205,11 @@ fn a_cluster_is_upgraded_node_by_node_while_clients_work() {
     assert!(done && text.contains("no upgrade is under way"), "{text}");
     wait_until("the cluster has the value on which all nodes agree", LIMIT, || {
         let status = ask(0, "LARDER STATUS JSON").text();
-        if status.contains(r#""values":{"notify-keyspace-events":"xE"}"#) { Ok(()) } else { Err(status) }
+        if status.contains(r#""values":{"notify-keyspace-events":"xE","split-after":"0"}"#) {
+            Ok(())
+        } else {
+            Err(status)
+        }
     });
     assert_eq!(at_all("timeout"), ["0", "900", "0"], "nodes that disagree keep their values");
     assert_eq!(ask(2, "CONFIG SET timeout 800").text(), "OK");
