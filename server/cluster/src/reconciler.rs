@@ -187,8 +187,10 @@ pub async fn run<N: ReconcilerNode>(node: Arc<N>) {
             }
         }
         node.changed(&known, (node.env().until_timer_tick)(PERIOD)).await;
-        // Changes come in bursts.
-        (node.env().sleep)(Duration::from_millis(5)).await;
+        if !Arc::ptr_eq(&known, &node.state()) {
+            // Changes come in bursts.
+            (node.env().sleep)(Duration::from_millis(5)).await;
+        }
     }
 }
 

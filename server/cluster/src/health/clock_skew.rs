@@ -35,6 +35,8 @@ const JITTER_MS: i64 = 100;
 const POLL_PERIOD: Duration = Duration::from_millis(50);
 /// Number of local checks between two probes of the peers.
 const CHECKS_PER_PROBE: u32 = 20;
+/// With this many peers, each is probed half as often.
+const LARGE_CLUSTER: usize = 12;
 /// How long a peer may take to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -253,9 +255,10 @@ pub(crate) async fn run<RT: AsyncRuntime>(member: Arc<Member<RT>>) {
             _ => {}
         }
         let in_turn = polls.is_multiple_of(CHECKS_PER_PROBE);
+        let probes = polls.is_multiple_of(CHECKS_PER_PROBE * if others.len() < LARGE_CLUSTER { 1 } else { 2 });
         for peer in member.links.connected() {
             // A node that has just started may be far ahead and may lead soon, so it asks new peers at once.
-            if in_turn || !member.skew.lock().knows(peer) {
+            if probes || !member.skew.lock().knows(peer) {
                 (env.spawn)(Box::pin(Arc::clone(&member).ask_for_clock(peer)));
             }
         }
