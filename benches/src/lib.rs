@@ -26,6 +26,7 @@ pub mod memory;
 pub mod messages;
 pub mod near;
 pub mod operate;
+pub mod plain;
 pub mod plot;
 pub mod reconnect;
 pub mod scale;

@@ -82,7 +82,7 @@ impl Target {
         Self::spawn_larder_at(NodeSite { launcher, ..NodeSite::default() }, &[])
     }
 
-    fn spawn_larder_at(place: NodeSite, flags: &[&str]) -> io::Result<Self> {
+    pub(crate) fn spawn_larder_at(place: NodeSite, flags: &[&str]) -> io::Result<Self> {
         let directory = tempfile::tempdir()?;
         let flags = ["--loglevel", "warning"].iter().chain(flags).map(|flag| (*flag).to_owned()).collect();
         let mut node = Node::start("larder", directory.path(), NodeOptions { flags, place, ..NodeOptions::default() });
@@ -192,9 +192,17 @@ impl Target {
     /// # Errors
     /// If it is not installed.
     pub fn spawn_redis_with_replicas(count: usize, delay: Option<Duration>) -> io::Result<Self> {
-        let mut servers = vec![RedisServer::start(false)?];
+        Self::spawn_peer("redis-server".as_ref(), count, delay)
+    }
+
+    /// The same for any program that takes the flags of redis-server.
+    ///
+    /// # Errors
+    /// If it cannot be run.
+    pub fn spawn_peer(program: &std::path::Path, count: usize, delay: Option<Duration>) -> io::Result<Self> {
+        let mut servers = vec![RedisServer::start_program(program)?];
         for _ in 0..count {
-            let replica = RedisServer::start(false)?;
+            let replica = RedisServer::start_program(program)?;
             let primary = servers[0].address();
             replica.replicate_from(delay.map_or(Ok(primary), |delay| late(primary.ip(), primary, delay))?)?;
             servers.push(replica);

@@ -8,6 +8,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 use tempfile::TempDir;
 
+const PROGRAM: &str = "redis-server";
 /// The longest wait until it is ready.
 const START_LIMIT: Duration = Duration::from_secs(10);
 
@@ -41,7 +42,15 @@ impl RedisServer {
         if cluster {
             return Self::cluster_with(1, flags).map(|mut nodes| nodes.remove(0));
         }
-        Self::launch(None, flags)
+        Self::launch(PROGRAM.as_ref(), None, flags)
+    }
+
+    /// Starts another program that takes the same flags, such as valkey-server.
+    ///
+    /// # Errors
+    /// If it cannot be run.
+    pub fn start_program(program: &Path) -> io::Result<Self> {
+        Self::launch(program, None, &[])
     }
 
     /// Starts a Redis Cluster of `count` primaries, which own equal ranges of slots in their order.
@@ -56,7 +65,7 @@ impl RedisServer {
         for number in 0..count {
             let bus = free_ports(1)[0].to_string();
             let own = ["--cluster-enabled", "yes", "--cluster-port", &bus, "--cluster-announce-ip", "127.0.0.1"];
-            let node = Self::launch(None, &[flags, &own.map(String::from)].concat())?;
+            let node = Self::launch(PROGRAM.as_ref(), None, &[flags, &own.map(String::from)].concat())?;
             let (first, end) = (number * 16384 / count, (number + 1) * 16384 / count);
             node.connect()?.words(&format!("CLUSTER ADDSLOTSRANGE {first} {}", end - 1))?;
             for other in &nodes {
@@ -81,14 +90,14 @@ impl RedisServer {
     /// # Panics
     /// If it does not answer.
     pub fn sentinel() -> io::Result<Self> {
-        Self::launch(Some("sentinel.conf"), &["--sentinel".into()])
+        Self::launch(PROGRAM.as_ref(), Some("sentinel.conf"), &["--sentinel".into()])
     }
 
     /// `configuration` names an empty configuration file to start with.
-    fn launch(configuration: Option<&str>, flags: &[String]) -> io::Result<Self> {
+    fn launch(program: &Path, configuration: Option<&str>, flags: &[String]) -> io::Result<Self> {
         let directory = tempfile::tempdir()?;
         let port = free_ports(1)[0];
-        let mut command = Command::new("redis-server");
+        let mut command = Command::new(program);
         if let Some(path) = configuration.map(|name| directory.path().join(name)) {
             std::fs::write(&path, "")?;
             command.arg(path);
