@@ -157,14 +157,14 @@ impl ReplyBuffer {
     /// Appends replies that are already encoded.
     pub fn raw(&mut self, encoded: &[u8]) {
         if self.fits(encoded.len()) {
-            self.bytes.put_slice(encoded);
+            self.bytes.extend_from_slice(encoded);
         }
     }
 
     /// `+OK`.
     #[inline]
     pub fn ok(&mut self) {
-        self.bytes.put_slice(b"+OK\r\n");
+        self.bytes.extend_from_slice(b"+OK\r\n");
     }
 
     /// A simple string. `text` must not contain line breaks.
@@ -182,13 +182,13 @@ impl ReplyBuffer {
         self.bytes.reserve(text.len() + 3);
         self.bytes.put_u8(b'-');
         let start = self.bytes.len();
-        self.bytes.put_slice(text);
+        self.bytes.extend_from_slice(text);
         for byte in &mut self.bytes[start..] {
             if matches!(byte, b'\r' | b'\n') {
                 *byte = b' ';
             }
         }
-        self.bytes.put_slice(b"\r\n");
+        self.bytes.extend_from_slice(b"\r\n");
     }
 
     /// An integer.
@@ -203,8 +203,8 @@ impl ReplyBuffer {
         }
         self.bytes.reserve(value.len() + 24);
         self.number(b'$', value.len() as i64);
-        self.bytes.put_slice(value);
-        self.bytes.put_slice(b"\r\n");
+        self.bytes.extend_from_slice(value);
+        self.bytes.extend_from_slice(b"\r\n");
     }
 
     /// A bulk string, or null.
@@ -218,7 +218,7 @@ impl ReplyBuffer {
 
     /// Null: `$-1` in RESP2, `_` in RESP3.
     pub fn null(&mut self) {
-        self.bytes.put_slice(match self.version {
+        self.bytes.extend_from_slice(match self.version {
             ProtocolVersion::Resp2 => b"$-1\r\n",
             ProtocolVersion::Resp3 => b"_\r\n",
         });
@@ -226,7 +226,7 @@ impl ReplyBuffer {
 
     /// A null array: `*-1` in RESP2, `_` in RESP3.
     pub fn null_array(&mut self) {
-        self.bytes.put_slice(match self.version {
+        self.bytes.extend_from_slice(match self.version {
             ProtocolVersion::Resp2 => b"*-1\r\n",
             ProtocolVersion::Resp3 => b"_\r\n",
         });
@@ -261,7 +261,7 @@ impl ReplyBuffer {
     pub fn boolean(&mut self, value: bool) {
         match self.version {
             ProtocolVersion::Resp2 => self.integer(i64::from(value)),
-            ProtocolVersion::Resp3 => self.bytes.put_slice(if value { b"#t\r\n" } else { b"#f\r\n" }),
+            ProtocolVersion::Resp3 => self.bytes.extend_from_slice(if value { b"#t\r\n" } else { b"#f\r\n" }),
         }
     }
 
@@ -291,9 +291,9 @@ impl ReplyBuffer {
                     return;
                 }
                 self.number(b'=', text.len() as i64 + 4);
-                self.bytes.put_slice(b"txt:");
-                self.bytes.put_slice(text);
-                self.bytes.put_slice(b"\r\n");
+                self.bytes.extend_from_slice(b"txt:");
+                self.bytes.extend_from_slice(text);
+                self.bytes.extend_from_slice(b"\r\n");
             }
         }
     }
@@ -304,11 +304,26 @@ impl ReplyBuffer {
         }
         self.bytes.reserve(text.len() + 3);
         self.bytes.put_u8(kind);
-        self.bytes.put_slice(text);
-        self.bytes.put_slice(b"\r\n");
+        self.bytes.extend_from_slice(text);
+        self.bytes.extend_from_slice(b"\r\n");
     }
 
+    /// Most numbers are short lengths, which take a copy of a fixed size.
+    #[inline]
     fn number(&mut self, kind: u8, value: i64) {
+        let digit = |place: u32| b'0' + (value as u32 / place % 10) as u8;
+        match value {
+            0..10 if self.fits(1) => self.bytes.extend_from_slice(&[kind, digit(1), b'\r', b'\n']),
+            10..100 if self.fits(2) => self.bytes.extend_from_slice(&[kind, digit(10), digit(1), b'\r', b'\n']),
+            100..1000 if self.fits(3) => {
+                self.bytes.extend_from_slice(&[kind, digit(100), digit(10), digit(1), b'\r', b'\n'])
+            }
+            _ => self.long_number(kind, value),
+        }
+    }
+
+    #[inline(never)]
+    fn long_number(&mut self, kind: u8, value: i64) {
         let mut digits = itoa::Buffer::new();
         let digits = digits.format(value);
         self.line(kind, digits.as_bytes());

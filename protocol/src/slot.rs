@@ -55,12 +55,26 @@ pub fn crc16(bytes: &[u8]) -> u16 {
 /// The part of `key` that is hashed: the bytes between the first `{` and the next `}`, or the whole key if there are
 /// none.
 pub fn hash_tag(key: &[u8]) -> &[u8] {
+    if lacks_brace(key) {
+        return key;
+    }
     let Some(open) = memchr::memchr(b'{', key) else { return key };
     let rest = &key[open + 1..];
     match memchr::memchr(b'}', rest) {
         Some(0) | None => key,
         Some(close) => &rest[..close],
     }
+}
+
+/// Whether a key of a usual length has no `{`. It compares eight bytes at once, which is cheaper than calling `memchr`.
+#[inline]
+fn lacks_brace(key: &[u8]) -> bool {
+    const ONES: u64 = u64::from_ne_bytes([1; 8]);
+    let lacks = |word: &[u8; 8]| {
+        let differences = u64::from_ne_bytes(*word) ^ (ONES * u64::from(b'{'));
+        differences.wrapping_sub(ONES) & !differences & (ONES << 7) == 0
+    };
+    key.len() <= 64 && key.last_chunk().is_some_and(lacks) && key.as_chunks().0.iter().all(lacks)
 }
 
 /// The slot of `key`. Hash tags count, as in

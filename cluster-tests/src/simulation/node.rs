@@ -2,6 +2,7 @@
 //!
 //! Only the links, the metadata group and the clients' sockets are simulated.
 
+use std::time::Duration;
 use super::disk;
 use super::link::Link;
 use super::metadata::{MetadataGroup, View};
@@ -186,6 +187,9 @@ async fn register(
 impl Node {
     fn new(pid: Pid, member: Arc<Member<Sim>>, settings: NodeSettings) -> Self {
         let Member { routes, budget, .. } = &*member;
+        // One node in four reads by the read index.
+        let is_far = (env().random)().is_multiple_of(4);
+        member.replicas.follower_reads().set(true, Duration::from_millis(if is_far { 0 } else { 5 }));
         let stats = Arc::new(Stats::new(table::named().len()));
         let maintenance =
             Maintenance::within(env(), Arc::clone(routes.partitions()), Arc::clone(budget), Arc::clone(&stats));

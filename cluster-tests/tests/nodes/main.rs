@@ -16,7 +16,7 @@ mod crashes;
 mod dashboard;
 mod databases;
 mod flushes;
-mod functions;
+mod follower_reads; mod functions;
 mod guide;
 mod hosts;
 mod importing;

@@ -15,6 +15,8 @@ const TABLE: &[(&str, &str, &[&str], &str)] = &[
     ("move-rate", "1073741824", &[], ""),
     ("affinity-learning", "no", &[], ""),
     ("split-after", "3000", &[], ""),
+    ("follower-reads", "no", &[], ""),
+    ("read-lease-max-latency", "7", &[], ""),
     ("client-maint-notifications", "yes", &[], ""),
     ("maxmemory-policy", "allkeys-lfu", &["SET k 1", "OBJECT FREQ k"], "Integer(5)"),
     ("maxmemory-databases", "3 0 noeviction", &["SELECT 3", "INFO memory"], "maxmemory_policy:noeviction"),

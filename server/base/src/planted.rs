@@ -201,6 +201,22 @@ bugs! {
     ScriptIgnoresKeyMap: "script-ignores-key-map",
     /// SCAN ends although keys have moved behind its cursor.
     ScanNeverRestarts: "scan-never-restarts",
+    /// An entry is committed before the holders of read leases have it.
+    CommitIgnoresReadLeases: "commit-ignores-read-leases",
+    /// A follower reads a key although it has received a write to it that is not applied yet.
+    UnappliedWritesAreIgnored: "unapplied-writes-are-ignored",
+    /// A follower uses a read lease before it has applied the entries that preceded the grant.
+    ReadLeaseBeforeCatchUp: "read-lease-before-catch-up",
+    /// A read lease counts from the arrival of the grant instead of from the request.
+    ReadLeaseCountsFromGrant: "read-lease-counts-from-grant",
+    /// A new leader does not wait for the read leases of its predecessor.
+    NewLeaderIgnoresReadLeases: "new-leader-ignores-read-leases",
+    /// A membership change does not wait for the read lease of a voter that it removes.
+    RemovedVoterKeepsReadLease: "removed-voter-keeps-read-lease",
+    /// A follower reads before it has applied the read index.
+    ReadIndexIsNotAwaited: "read-index-is-not-awaited",
+    /// Reads at followers do not count for the LRU order.
+    FollowerAccessesAreLost: "follower-accesses-are-lost",
 }
 
 #[cfg(feature = "planted-bugs")]

@@ -125,6 +125,7 @@ impl<RT: AsyncRuntime> Member<RT> {
             wal: OnceLock::new(),
             checkpoints_at_stop: false.into(),
             full_disks: Default::default(),
+            follower_reads: Default::default(),
             diverged: Default::default(),
             budget: Arc::clone(&budget),
             throttle: SnapshotThrottle::default(),

@@ -238,6 +238,10 @@ impl ClusterNode {
         &self.member.budget
     }
 
+    pub fn follower_reads(&self) -> &larder_replication::raft::FollowerReads {
+        self.member.replicas.follower_reads()
+    }
+
     pub fn peers(&self) -> &Arc<Peers> {
         &self.peers
     }

@@ -63,6 +63,7 @@ pub struct Live {
     pub(super) tracked_keys_max: AtomicU64,
     pub(super) has_password: AtomicBool,
     pub(super) pipeline_order: AtomicU8,
+    pub(super) follower_reads: AtomicBool,
 }
 
 impl Live {
@@ -80,6 +81,11 @@ impl Live {
     #[inline]
     pub fn pipeline_order(&self) -> PipelineOrder {
         PipelineOrder::ALL[usize::from(self.pipeline_order.load(Ordering::Relaxed))]
+    }
+
+    /// `follower-reads`.
+    pub fn follower_reads(&self) -> bool {
+        self.follower_reads.load(Ordering::Relaxed)
     }
 
     /// The eviction policy: one of [`POLICIES`].

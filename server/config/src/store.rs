@@ -393,6 +393,7 @@ impl Settings {
         live.stores_notifications.store(stores_notifications, Ordering::Relaxed);
         let order = PipelineOrder::named(self.get(setting!("pipeline-order")).as_bytes()).unwrap_or_default();
         live.pipeline_order.store(order as u8, Ordering::Relaxed);
+        live.follower_reads.store(self.get(setting!("follower-reads")) == "yes", Ordering::Relaxed);
         live.tracked_keys_max.store(self.number(setting!("tracking-table-max-keys")), Ordering::Relaxed);
         live.databases.store(self.number(setting!("databases")) as u16, Ordering::Relaxed);
         live.shutdown_grace.store(self.number(setting!("shutdown-grace")), Ordering::Relaxed);

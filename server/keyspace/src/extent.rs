@@ -103,6 +103,7 @@ impl Keyspace {
             sizes: RegionSizes::default(),
             transactions: Transactions::default(),
             unread_transactions: bytes::Bytes::new(),
+            access_log: Default::default(),
         }
     }
 

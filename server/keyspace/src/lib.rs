@@ -181,6 +181,7 @@ pub struct Victim<'a> {
 /// Set once a watched key has changed.
 pub type WatchToken = Arc<AtomicBool>;
 
+mod access_log;
 mod arena;
 mod bucket;
 mod change_times;
@@ -227,6 +228,7 @@ pub mod transactions;
 mod undo;
 mod victims;
 mod watch;
+pub use access_log::{Access, Horizon};
 pub use change_times::Age;
 pub use databases::DatabaseStats;
 pub use edits::{DetachedCollection, ExpiryOutcome, WrongKind};

@@ -9,6 +9,9 @@ use super::arena::{CHUNK_BYTES_MAX, Ref};
 use super::collections::{Large, allocated_bytes};
 use super::frames::{FRAME_BYTES, Frame, Frames};
 
+/// A string this long is freed on another thread, since returning its pages to the OS takes milliseconds.
+const LAZY_FREE_BYTES: usize = 16 << 20;
+
 /// Entries in a page of the list. Pages do not move when the list grows.
 const PAGE: usize = 64;
 
@@ -91,6 +94,7 @@ impl Body {
                 frames.leave(run.first, run.frames());
                 frames.give(run.first, run.frames());
             }
+            Self::Bytes(bytes) if bytes.capacity() >= LAZY_FREE_BYTES => crate::reclaim::later(bytes),
             Self::Bytes(_) => {}
             Self::Large(large) => large.drop_lazily(),
         }

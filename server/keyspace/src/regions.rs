@@ -3,6 +3,7 @@
 //! A *region* holds the items of one partition's slots; `extent` moves regions. A key's slot determines its region.
 //! With a single region, the slot is not computed.
 
+use super::access_log::{Access, AccessLog};
 use super::collections::limits::Limits;
 use super::collections::{CollectionKind, Edit};
 use super::databases::DatabaseStats;
@@ -37,6 +38,7 @@ pub struct Keyspace {
     pub(super) transactions: Transactions,
     /// The part of `transactions`, as they were when the snapshot reader was opened, that it has not read yet.
     pub(super) unread_transactions: bytes::Bytes,
+    pub(super) access_log: AccessLog,
 }
 
 impl Keyspace {
@@ -65,7 +67,7 @@ impl Keyspace {
     }
 
     #[inline]
-    fn of(&self, key: &[u8]) -> &Region {
+    pub(super) fn of(&self, key: &[u8]) -> &Region {
         self.of_slot(|| slot_of(key))
     }
 
@@ -171,7 +173,21 @@ impl Keyspace {
     /// [`Keyspace::get`] for callers that know the key's hash already.
     #[inline]
     pub fn get_hashed(&mut self, hash: u64, key: &[u8], now: UnixMs, touch: Option<Tick>) -> Option<ItemRef<'_>> {
-        self.of_mut(key).get_hashed(hash, key, now, touch)
+        match touch {
+            Some(tick) if self.access_log.is_recording => self.get_recorded(hash, key, now, tick),
+            _ => self.of_mut(key).get_hashed(hash, key, now, touch),
+        }
+    }
+
+    #[inline(never)]
+    fn get_recorded(&mut self, hash: u64, key: &[u8], now: UnixMs, tick: Tick) -> Option<ItemRef<'_>> {
+        let tick = tick.max(self.of_mut(key).tick + 1);
+        let place = if self.others.is_empty() { 0 } else { self.latest };
+        let region = if place == 0 { &mut self.own } else { &mut self.others[place - 1] };
+        let (database, tracking) = (region.database, region.items.heap.uses.tracking());
+        let item = region.get_hashed(hash, key, now, Some(tick))?;
+        self.access_log.note(Access { hash, tick, database, region: place as u16 }, item.last_access, tracking);
+        Some(item)
     }
 
     /// Looks `key` up without side effects, so that several items can be borrowed at once. An item that has expired at

@@ -82,7 +82,7 @@ pub(super) async fn start_services(node: &Arc<Node>, core: &Handle) {
     node.apply_limits();
     node.apply_observers();
     node.apply_timing();
-    node.apply_min_replicas();
+    node.apply_replication();
     if node.cluster.budget().min_replicas.followers() >= node.topology().nodes.len() {
         tracing::warn!("writes get NOREPLICAS until more nodes have joined: min-replicas-to-write requires them");
     }

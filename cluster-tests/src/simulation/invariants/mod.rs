@@ -18,6 +18,7 @@ mod moves;
 mod one_leader;
 mod one_owner;
 mod queues;
+mod read_leases;
 mod recency;
 mod repairs;
 mod serializable;
@@ -72,6 +73,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
     vec![
         Box::new(one_leader::OneLeader::default()),
         Box::new(leases::Leases),
+        Box::new(read_leases::ReadLeases),
         Box::new(digests::Digests::default()),
         Box::new(one_owner::OneOwner::default()),
         Box::new(generations::Generations::default()),

@@ -432,6 +432,10 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         }
     }
 
+    pub fn follower_reads(&self) -> &larder_replication::raft::FollowerReads {
+        &self.host.follower_reads
+    }
+
     /// Whether [`ReplicaManager::stop_all`] was called.
     pub fn is_stopped(&self) -> bool {
         self.is_stopped.load(atomic::Ordering::SeqCst)
@@ -516,6 +520,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
                     && let Some(group) = slot.group.read().clone()
                 {
                     group.sample_lease(boot_ns, jumped);
+                    group.renew_read_lease(boot_ns);
                 }
             }
         }

@@ -45,6 +45,7 @@ pub static FREQ: CommandSpec = CommandSpec {
     since: "4.0.0",
     summary: "Get the access frequency of a key, on the scale of the LFU policies (0 to 255).",
     differs: "Uses are counted by the leader; after a failover only writes are known.",
+    reports_accesses: true,
     handler: Handler::Read(freq),
     ..ROW
 };
@@ -54,6 +55,7 @@ pub static IDLETIME: CommandSpec = CommandSpec {
     id: 89,
     summary: "Get the idle time of a key, in seconds.",
     differs: "Recency is kept by the leader and approximate after a failover.",
+    reports_accesses: true,
     handler: Handler::Read(idletime),
     ..ROW
 };

@@ -20,10 +20,8 @@ pub static MGET: CommandSpec = CommandSpec {
 
 fn read(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     reply.array_header(args.len() - 1);
-    for key in args.iter().skip(1) {
-        // A key of another type reads as null, not as an error.
-        reply.bulk_or_null(context.read_string(key).unwrap_or_default());
-    }
+    // A key of another type reads as null, not as an error.
+    context.each_key(args, 1, |context, at| reply.bulk_or_null(context.read_string(&args[at]).unwrap_or_default()));
     Ok(())
 }
 

@@ -64,10 +64,7 @@ fn check_pairs(args: Args<'_>, command: &'static str) -> Result<(), CommandError
 }
 
 fn store(context: &mut Context<'_>, args: Args<'_>) {
-    let mut words = args.iter().skip(1);
-    while let (Some(key), Some(value)) = (words.next(), words.next()) {
-        context.replace(key, |context| context.keyspace.set_string(key, value, Deadline::Clear, context.touch));
-    }
+    context.each_key(args, 2, |context, at| context.store_string(&args[at], &args[at + 1], Deadline::Clear));
 }
 
 #[cfg(test)]

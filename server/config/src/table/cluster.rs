@@ -75,6 +75,23 @@ pub(super) const SETTINGS: &[Setting] = &[
          automatically to protect client latency",
     ),
     setting(
+        "follower-reads",
+        Kind::YesNo,
+        "yes",
+        Shared,
+        "YES|NO",
+        "Followers serve reads from their own replicas, linearizably; no: only leaders serve reads",
+    ),
+    setting(
+        "read-lease-max-latency",
+        Kind::Integer(0, 50),
+        "5",
+        Shared,
+        "MILLISECONDS",
+        "Longest round trip to the leader at which a follower gets a read lease, so that writes wait for it; slower \
+         followers ask for the read index",
+    ),
+    setting(
         "affinity-learning",
         Kind::YesNo,
         "yes",

@@ -20,6 +20,7 @@ use larder_keyspace::collections::sorted_set::{SortedSetMut, SortedSetRef};
 use larder_keyspace::collections::stream::{StreamMut, StreamRef};
 use larder_keyspace::collections::{CollectionKind, Edit};
 use larder_keyspace::{Deadline, DetachedCollection, ItemRef, Keyspace, ValueRef, changes};
+use larder_protocol::Args;
 
 /// One partition at one instant.
 pub struct Context<'a> {
@@ -118,6 +119,28 @@ impl Context<'_> {
             client: self.client,
             ..Context::new(&mut *self.keyspace, self.now)
         }
+    }
+
+    /// Calls `run` with the position of every `step`th argument, each a key, whose items are prefetched in groups.
+    #[inline]
+    pub fn each_key(&mut self, args: Args<'_>, step: usize, mut run: impl FnMut(&mut Self, usize)) {
+        const GROUP: usize = 16;
+        if args.len() <= 1 + step {
+            return run(self, 1);
+        }
+        for first in (1..args.len()).step_by(step * GROUP) {
+            let (mut places, count) = ([(0, 0); GROUP], (args.len() - first).div_ceil(step).min(GROUP));
+            for (number, place) in places[..count].iter_mut().enumerate() {
+                *place = self.keyspace.locate(&args[first + number * step]);
+                self.keyspace.prefetch_bucket(place.0, place.1);
+            }
+            places[..count].iter().for_each(|(slot, hash)| self.keyspace.prefetch_item(*slot, *hash));
+            for (number, (_, hash)) in places[..count].iter().enumerate() {
+                self.key_hash = Some(*hash);
+                run(self, first + number * step);
+            }
+        }
+        self.key_hash = None;
     }
 
     /// Whether this replica sends the command's reply.

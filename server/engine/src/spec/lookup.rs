@@ -49,6 +49,15 @@ impl CommandEntry {
         self.spec.flags.contains(flags)
     }
 
+    /// The position of the key if these arguments have exactly one, as most calls of DEL do; otherwise 0.
+    #[inline]
+    pub fn only_key(&self, args: Args<'_>) -> usize {
+        match self.spec.handler {
+            Handler::ReadFanout(..) | Handler::WriteFanout(..) if args.len() == 2 => 1,
+            _ => self.single_key,
+        }
+    }
+
     /// Whether its running time has to be estimated before it runs.
     #[inline]
     pub fn needs_estimate(&self, args: Args<'_>) -> bool {

@@ -94,6 +94,8 @@ pub struct CommandSpec {
     /// Whether it only lists keys by a pattern, so that `dispatch::keys` may do that in slices where it would take
     /// long.
     pub lists_keys: bool,
+    /// Whether it reports the access time or frequency of a key, which only the leader knows.
+    pub reports_accesses: bool,
     /// Whether its reply is one stored value, which may be longer than other replies
     /// ([`ReplyBudget`](crate::exec::budget::ReplyBudget)).
     pub returns_value: bool,
@@ -242,6 +244,7 @@ impl CommandSpec {
         once_everywhere: false,
         stores_pairs: false,
         lists_keys: false,
+        reports_accesses: false,
         returns_value: false,
         pads_to: None,
         secrets: None,

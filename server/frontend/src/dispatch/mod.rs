@@ -13,6 +13,7 @@ pub(crate) mod arguments;
 pub(crate) mod blocking;
 pub(crate) mod busy;
 mod fencing;
+mod follower_reads;
 pub(crate) mod followers;
 mod key_map;
 mod key_merge;

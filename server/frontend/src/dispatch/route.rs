@@ -99,6 +99,17 @@ impl LeaderSearch {
         }
     }
 
+    /// Notes that a batch was refused, perhaps by a follower in this node's zone. Returns whether it is a read that
+    /// goes on to the leader without a pause.
+    fn redirects_read(&mut self, dispatcher: &Dispatcher, batch: &EncodedBatch, leader: Option<NodeNo>) -> bool {
+        if !batch.writes && leader.is_none() {
+            self.partition.read_hints.avoid_followers(dispatcher.now().boot_ns);
+        }
+        let is_first = !batch.writes && leader.is_some() && self.retries == 0;
+        self.retries += u32::from(is_first);
+        is_first
+    }
+
     /// Notes that the leader was found, so that other commands look for it with the full timeout again.
     pub fn note_found(&self) {
         self.partition.note_leader_found();
@@ -219,6 +230,9 @@ impl Dispatcher {
         let me = self.routes.topology().me;
         let leader = hint.filter(|hint| *hint != me).or_else(|| self.leader_elsewhere(partition, role));
         match (leader, routed.port) {
+            (Some(leader), PortKind::Client) if role == Role::Absent && hint.is_none() => {
+                Err(self.follower_in_zone(routed, leader, now).unwrap_or(leader))
+            }
             (Some(leader), PortKind::Client) => Err(leader),
             (leader, _) => Ok(Submission::refused(Refusal::NotLeader(leader))),
         }
@@ -397,7 +411,10 @@ impl Dispatcher {
             if routed.batch.keyed && routed.partition.extent().is_in_transit() {
                 Box::pin(self.complete_merge_or_split()).await;
             }
-            if refusal != Refusal::Locked && !search.pause(self).await {
+            if refusal != Refusal::Locked
+                && !search.redirects_read(self, &routed.batch, hint)
+                && !search.pause(self).await
+            {
                 return Delivery::Failed(Failure::Down);
             }
             if planted(Bug::ReroutedOvertakes) && routed.batch.count > 1 {

@@ -295,8 +295,8 @@ pub(crate) fn estimate_cost(
 
 impl Dispatcher {
     /// Runs an encoded batch on the local replica: at once if it may answer locally, else through a log entry. Refuses
-    /// if the replica does not lead. Expensive work is offloaded to another thread, during which the partition appears
-    /// locked. KEYS is the exception: it scans in slices.
+    /// what it cannot serve as a follower. Expensive work is offloaded to another thread, during which the partition
+    /// appears locked. KEYS is the exception: it scans in slices.
     pub(crate) fn run_here(
         &self,
         partition: &Arc<Partition>,
@@ -309,8 +309,12 @@ impl Dispatcher {
         if watched.is_some_and(|watched| watched.is_dirty(&guard, now.wall())) {
             return Submission::Now(SubBatchOutcome::Dirty);
         }
-        match guard.role {
+        let role = guard.role;
+        match role {
             Role::Absent => return Submission::refused(Refusal::NoReplica),
+            Role::Follower(_) if watched.is_none() && batch.is_served_by_follower(&mut guard, partition, now) => {
+                return self.run_locally(partition, guard, batch, now);
+            }
             Role::Follower(leader) => return Submission::refused(Refusal::NotLeader(leader)),
             Role::Solo | Role::Leader => {}
         }
@@ -341,15 +345,7 @@ impl Dispatcher {
             if claims::is_misrouted(guard.keyspace.ownership(), &batch.bytes) {
                 return Submission::refused(Refusal::Misrouted);
             }
-            let seed = self.next_seed();
-            if batch.estimate_cost(&mut guard) <= OFFLOAD_COST {
-                let reply_max = if batch.writes { REPLY_BYTES_MAX } else { cost::REPLY_BYTES_MAX };
-                if let Some((replies, ran)) = batch.run(&mut guard, now, seed, (reply_max, &self.stats.timing)) {
-                    ran.count_changes(&self.stats);
-                    return Submission::Now(SubBatchOutcome::Applied(replies));
-                }
-            }
-            return self.run_offloaded(partition, guard, batch, now, seed);
+            return self.run_locally(partition, guard, batch, now);
         }
         let propose = if guard.may_apply_lazily(&batch.bytes) { Partition::propose_lazily } else { Partition::propose };
         drop(guard);
@@ -362,6 +358,25 @@ impl Dispatcher {
         let (encoded, count) = (batch.bytes.clone(), batch.count);
         propose(partition, SubBatch { encoded, count, grows, scripts, watch, client, term_max, done });
         Submission::Later(outcome)
+    }
+
+    /// Runs a batch without a log entry.
+    fn run_locally(
+        &self,
+        partition: &Arc<Partition>,
+        mut guard: PartitionGuard<'_>,
+        batch: &EncodedBatch,
+        now: ClockReading,
+    ) -> Submission {
+        let seed = self.next_seed();
+        if batch.estimate_cost(&mut guard) <= OFFLOAD_COST {
+            let reply_max = if batch.writes { REPLY_BYTES_MAX } else { cost::REPLY_BYTES_MAX };
+            if let Some((replies, ran)) = batch.run(&mut guard, now, seed, (reply_max, &self.stats.timing)) {
+                ran.count_changes(&self.stats);
+                return Submission::Now(SubBatchOutcome::Applied(replies));
+            }
+        }
+        self.run_offloaded(partition, guard, batch, now, seed)
     }
 
     /// [`Dispatcher::run_here`], which waits for offloaded work to end, for locks, and for the outcome.

@@ -147,6 +147,9 @@ impl Dispatcher {
             // The sender has missed the pause, or has already seen its end. It will retry.
             return SubBatchOutcome::Refused(Refusal::NotLeader(None));
         }
+        if !batch.writes && batch.needs_sync(&partition, now) {
+            Box::pin(partition.sync_with_leader()).await;
+        }
         let mut outcome = match kind {
             ForwardKind::Run => self.admit_and_run(&partition, &batch, None, now).await,
             // Boxed, so that the future of the common request stays small.

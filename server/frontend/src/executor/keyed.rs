@@ -109,7 +109,9 @@ impl ClientExecutor {
         let joins = !self.outstanding.pending.is_empty() && self.outstanding.pending.has(id);
         let Some(mut guard) = (if joins { None } else { partition.enter() }) else { return HoldEnd::NotRun(id, None) };
         let (limit, mut arguments_left) = (ReplyLimit::on_core(writes), HOLD_ARGUMENTS_MAX);
-        while answers_locally(&guard, partition, (options.scope, writes), self.cached.now) {
+        while answers_locally(&guard, partition, (options.scope, writes), self.cached.now)
+            || !writes && self.reads_at_follower(&mut guard, partition, command.data, options)
+        {
             let args = command.data.args;
             if guard.is_unavailable_for(&self.cached.map, entry.spec, args) {
                 break;

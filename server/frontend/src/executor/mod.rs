@@ -24,10 +24,10 @@ mod distributed;
 mod fanout;
 mod gates;
 mod keyed;
+mod local_fanout;
 mod meter;
 mod migrate;
 mod monitored;
-mod mset;
 mod observed;
 mod ordering;
 mod outstanding;
@@ -64,6 +64,7 @@ use larder_engine::client::session::Session;
 use larder_engine::exec::encoded_batch::{CommandOptions, Confinement};
 use larder_engine::exec::invocation::{Caller, Invocation};
 use larder_engine::scripting::propagation;
+use larder_engine::spec::Fanout;
 use larder_engine::spec::Prepares;
 use larder_engine::spec::blocking::{Blocking, WaitFor};
 use larder_engine::spec::lookup::{CommandEntry, Lookup};
@@ -385,6 +386,8 @@ impl ClientExecutor {
         }
         if self.session.tracked.is_some() {
             self.track(entry, args);
+            // A lease must hold after the keys are tracked, or their invalidation may have passed already.
+            self.cached.now.boot_ns = (self.dispatcher.env.boot_ns)();
         }
         self.meter.begin(entry);
         self.start(candidate, rest, out)
@@ -405,10 +408,10 @@ impl ClientExecutor {
                 let writes = matches!(entry.spec.handler, Handler::Write(_) | Handler::WriteFanout(..));
                 self.keyed(&candidate, place, (*run, writes), rest, out)
             }
-            (Handler::WriteFanout(..), Keys::SeveralPartitions)
-                if entry.spec.stores_pairs
+            (handler, Keys::SeveralPartitions)
+                if (entry.spec.stores_pairs || matches!(handler, Handler::ReadFanout(_, Fanout::PerKey)))
                     && self.outstanding.pending.is_empty()
-                    && self.mset_locally(&candidate, out) =>
+                    && self.fan_out_locally(&candidate, out) =>
             {
                 self.show(entry, args);
                 Next::Done

@@ -96,6 +96,7 @@ impl ClientExecutor {
         if let Some((_, true)) = in_flight {
             self.read_clocks();
         }
+        dispatcher.sync_followers(&routed_batches, self.cached.now).await;
         let mut delivered = dispatcher.deliver_independent(&routed_batches, self.cached.now).await;
         for (sub_batch, pieces) in pieces.iter().enumerate().filter(|(_, pieces)| !pieces.is_empty()) {
             if is_divisible(&delivered[sub_batch]) {

@@ -11,6 +11,8 @@ use larder_engine::spec::lookup::CommandEntry;
 use larder_keyspace::Keyspace;
 use larder_keyspace::key_map::Place;
 use larder_protocol::{CommandBatch, Slot};
+use larder_replication::partition::Partition;
+use smallvec::SmallVec;
 
 /// Commands whose memory is prefetched together: enough to keep every line fill buffer of a core busy, and few enough
 /// for the memory to be still in its first-level cache when they run.
@@ -80,29 +82,28 @@ impl ClientExecutor {
         prefetched.extend((at..batch.len().min(at + GROUP)).map(|index| {
             let args = batch.args(input, index);
             let entry = self.lookup.find(args).ok()?;
-            let first = if entry.spec.runs_scripts { FIRST_KEY_OF_SCRIPTS } else { entry.single_key };
+            let only = entry.only_key(args);
+            let first = if entry.spec.runs_scripts { FIRST_KEY_OF_SCRIPTS } else { only };
             let first_key =
                 args.get(first).filter(|_| first != 0).map(|key| (self.cached.map.place(key), seed.hash(key)));
-            Some(PrefetchedCommand { entry, key: first_key.filter(|_| entry.single_key != 0), first_key })
+            Some(PrefetchedCommand { entry, key: first_key.filter(|_| only != 0), first_key })
         }));
         let (boot_ns, merged) = (self.cached.now.boot_ns, self.cached.merged);
-        let keyed = |ask: fn(&Keyspace, Slot, u64)| {
-            let mut last = None;
-            for (place, hash) in prefetched.iter().flatten().filter_map(|prefetched| prefetched.first_key) {
-                let partition = routes.partition_for(place, merged);
-                // For commands in a row on one key, its memory is prefetched once, and its partition locked once. Keys
-                // that another node answers for are left out.
-                if last.replace(hash) != Some(hash) && partition.may_answer_alone(boot_ns) {
-                    partition.prefetch(|keyspace| ask(keyspace, place.slot, hash));
-                }
+        let mut keys: SmallVec<[(&Partition, Slot, u64); GROUP]> = SmallVec::new();
+        for PrefetchedCommand { entry, first_key, .. } in prefetched.iter().flatten() {
+            let Some((place, hash)) = *first_key else { continue };
+            let partition = routes.partition_for(place, merged);
+            // For commands in a row on one key, its memory is prefetched once.
+            if keys.last().is_none_or(|last| last.2 != hash) && partition.is_likely_local(entry.is_write(), boot_ns) {
+                keys.push((partition, place.slot, hash));
             }
-        };
-        keyed(Keyspace::prefetch_bucket);
-        keyed(Keyspace::prefetch_page);
-        keyed(Keyspace::prefetch_item);
+        }
+        prefetch_step(&keys, Keyspace::prefetch_bucket);
+        prefetch_step(&keys, Keyspace::prefetch_page);
+        prefetch_step(&keys, Keyspace::prefetch_item);
         if *values_are_long {
-            keyed(Keyspace::prefetch_overflow);
-            keyed(Keyspace::prefetch_value);
+            prefetch_step(&keys, Keyspace::prefetch_overflow);
+            prefetch_step(&keys, Keyspace::prefetch_value);
         }
         self.prefetch_collection_members(input, batch);
     }
@@ -120,11 +121,19 @@ impl ClientExecutor {
             };
             let Some(member_at) = member_position(entry) else { continue };
             let partition = self.dispatcher.routes.partition_for(place, self.cached.merged);
-            if partition.may_answer_alone(self.cached.now.boot_ns) {
+            if partition.is_likely_local(entry.is_write(), self.cached.now.boot_ns) {
                 let members = positions.filter_map(|at| batch.args(input, at).get(member_at));
                 partition.prefetch(|keyspace| keyspace.prefetch_members(place.slot, hash, members));
             }
         }
+    }
+}
+
+/// Runs one step of prefetching for all keys. Consecutive keys of one partition share a lock hold.
+#[inline]
+fn prefetch_step(keys: &[(&Partition, Slot, u64)], step: impl Fn(&Keyspace, Slot, u64)) {
+    for run in keys.chunk_by(|one, next| std::ptr::eq(one.0, next.0)) {
+        run[0].0.prefetch(|keyspace| run.iter().for_each(|(_, slot, hash)| step(keyspace, *slot, *hash)));
     }
 }
 

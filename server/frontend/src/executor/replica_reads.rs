@@ -1,5 +1,4 @@
-//! READONLY on the cluster port: a node with a replica passes reads on to the leader, where it would answer MOVED
-//! otherwise.
+//! Reads at a follower. On the cluster port they need READONLY, and get MOVED otherwise.
 
 use super::ClientExecutor;
 use super::gates::{Candidate, Keys};
@@ -7,19 +6,36 @@ use crate::dispatch::Dispatcher;
 use crate::dispatch::rejection::Rejection;
 use crate::dispatch::route::Failure;
 use larder_engine::client::session::PortKind;
+use larder_engine::exec::encoded_batch::CommandOptions;
+use larder_engine::exec::invocation::DataCommand;
 use larder_engine::spec::lookup::CommandEntry;
 use larder_engine::spec::{read_only_scripts, table};
 use larder_protocol::{Flags, Slot};
+use larder_replication::partition::PartitionState;
 use larder_replication::partition::{Partition, Role};
 
 impl ClientExecutor {
+    /// Whether the locked replica is a follower that may serve a read to this client.
+    #[inline]
+    pub(super) fn reads_at_follower(
+        &self,
+        state: &mut PartitionState,
+        partition: &Partition,
+        command: DataCommand<'_>,
+        options: CommandOptions,
+    ) -> bool {
+        let command = (command.spec, command.args, command.key_hash);
+        (self.session.readonly || !self.redirects(partition.id()))
+            && state.serves_as_follower(partition, command, options, self.cached.now.boot_ns)
+    }
+
     /// The port whose routing rules apply to commands for a partition.
     pub(super) fn port_for(&self, partition: &Partition, writes: bool) -> PortKind {
         let is_passed_on = self.session.readonly && !writes && matches!(partition.role(), Role::Follower(_));
         if is_passed_on || !self.redirects(partition.id()) { PortKind::Client } else { PortKind::Cluster }
     }
 
-    /// Whether this node would pass a read of the command's keys on to their leader.
+    /// Whether this node is a follower for the command's keys, and accepts only reads of them.
     pub(super) fn is_at_replica(&self, candidate: &Candidate<'_>) -> bool {
         let (Keys::OnePartition(place), true) = (candidate.keys, self.session.readonly) else { return false };
         let partition = self.dispatcher.routes.partition_for(place, self.cached.merged);

@@ -374,6 +374,9 @@ impl ClientExecutor {
             [] => {
                 let port = self.port_for(&partition, batch.writes);
                 let routed = RoutedBatch { partition, batch, port, whole: true };
+                // Earlier commands of the transaction may have written, or had their keys tracked.
+                self.read_clocks();
+                self.dispatcher.sync_followers(std::slice::from_ref(&routed), self.cached.now).await;
                 match () {
                     () if planted(Bug::ExecInParts) => self.dispatcher.deliver_one_by_one(&routed, false).await,
                     () if planted(Bug::ReadsGoAhead) => self.dispatcher.deliver_reads_first(&routed).await,

@@ -57,7 +57,7 @@ impl PartitionState {
         Execution { outcome, is_abandoned, slow_us }
     }
 
-    /// Whether [`PartitionState::store_strings`] may stand in for [`PartitionState::execute`]: nothing needs the
+    /// Whether [`PartitionState::store_string`] may stand in for [`PartitionState::execute`]: nothing needs the
     /// command itself, as keyspace notifications, a solo partition's write-ahead log and HOTKEYS do, and no key is
     /// locked.
     #[inline]
@@ -68,21 +68,14 @@ impl PartitionState {
             && !self.keyspace.transactions().has_locks()
     }
 
-    /// Stores this partition's pairs of an MSET, each given as the key's hash, the key and the value. Unlike
-    /// [`PartitionState::execute`] it needs no command that consists of these pairs alone.
+    /// Stores one pair of an MSET. Unlike [`PartitionState::execute`] it needs no command of that pair alone.
     #[inline]
-    pub fn store_strings<'p>(
-        &mut self,
-        pairs: impl Iterator<Item = (u64, &'p [u8], &'p [u8])> + Clone,
-        invocation: Invocation<'_>,
-    ) {
+    pub fn store_string(&mut self, (hash, key): (u64, &[u8]), value: &[u8], invocation: Invocation<'_>) {
         debug_assert!(self.may_store_directly());
         let mut context = self.context_for(invocation);
-        for (hash, key, value) in pairs.clone() {
-            context.keyspace.set_string_hashed(hash, key, value, Deadline::Clear, context.touch);
-        }
+        context.keyspace.set_string_hashed(hash, key, value, Deadline::Clear, context.touch);
         if let Some(sample) = context.sample {
-            sample.take_keys(&mut context, pairs.map(|(_, key, _)| key));
+            sample.take_keys(&mut context, std::iter::once(key));
         }
     }
 

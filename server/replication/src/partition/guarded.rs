@@ -3,6 +3,7 @@
 use super::contention::{Contention, Crossings, LockUse};
 use super::entry::{LogId, StoredMembership};
 use super::fences::Fences;
+use super::follower_reads::ReadHints;
 use super::lock_check::LockRecord;
 use super::maintenance::rank;
 use super::memory::quota;
@@ -78,6 +79,11 @@ pub struct Partition {
     state: Mutex<PartitionState>,
     /// Boot time in nanoseconds until which this leader may answer reads alone.
     lease_until_ns: AtomicU64,
+    /// The highest commit index that this leader has sent, and the last index that it has applied. A follower may
+    /// apply an entry, and show its writes, before the leader does.
+    pub(crate) announced_index: AtomicU64,
+    pub(crate) applied_index: AtomicU64,
+    pub read_hints: ReadHints,
     /// The end of the last lease that this replica had; 0 if it had none.
     led_until_ns: AtomicU64,
     /// Boot time of the last failed search for the leader; 0 if it has been found since.
@@ -174,6 +180,7 @@ impl Partition {
             role,
             is_stopped_solo: false,
             term: 0,
+            read_lease: Default::default(),
             clock: 0,
             level: FeatureLevel::FIRST,
             applied: None,
@@ -202,6 +209,9 @@ impl Partition {
             seed,
             state: Mutex::new(state),
             lease_until_ns: AtomicU64::new(0),
+            announced_index: AtomicU64::new(0),
+            applied_index: AtomicU64::new(0),
+            read_hints: ReadHints::default(),
             led_until_ns: AtomicU64::new(0),
             leader_search_failed_ns: AtomicU64::new(0),
             fences: Fences::default(),
@@ -387,7 +397,13 @@ impl Partition {
     /// holds at boot time `now_ns`.
     #[inline]
     pub fn may_answer_alone(&self, now_ns: u64) -> bool {
-        self.is_alone() || self.lease_holds(now_ns)
+        self.is_alone() || now_ns < self.lease_until_ns()
+    }
+
+    /// Whether a command is likely to run on this replica without a log entry, so that prefetching pays.
+    #[inline]
+    pub fn is_likely_local(&self, writes: bool, now_ns: u64) -> bool {
+        self.is_alone() || !writes && (now_ns < self.lease_until_ns() || self.read_hints.is_wanted(now_ns))
     }
 
     /// Whether this node has no group for the partition.
@@ -467,8 +483,15 @@ impl Partition {
     /// Whether the leader may serve reads locally at boot time `now_ns`. Read that time after the socket read that
     /// delivered the command: with an earlier one, the lease could seem to hold although another leader has accepted
     /// writes.
+    #[inline]
     pub fn lease_holds(&self, now_ns: u64) -> bool {
-        now_ns < self.lease_until_ns.load(Ordering::Acquire)
+        now_ns < self.lease_until_ns()
+            && self.announced_index.load(Ordering::Acquire) <= self.applied_index.load(Ordering::Acquire)
+    }
+
+    #[inline]
+    pub(crate) fn lease_until_ns(&self) -> u64 {
+        self.lease_until_ns.load(Ordering::Acquire)
     }
 
     /// Sets the end of the lease; 0 ends it now.
@@ -528,6 +551,14 @@ impl Partition {
             Role::Solo => Some((0, Vec::new())),
             Role::Leader => self.replicas.read().as_ref()?.upgrade()?.followers(),
             Role::Follower(_) | Role::Absent => None,
+        }
+    }
+
+    /// Sends this follower's access log to the leader, and waits briefly until the leader's read index is applied.
+    pub async fn sync_with_leader(&self) {
+        let group = self.replicas.read().as_ref().and_then(Weak::upgrade);
+        if let Some(group) = group {
+            group.sync_with_leader().await;
         }
     }
 

@@ -12,6 +12,7 @@ mod event_stream;
 mod execute;
 mod export;
 mod fences;
+pub mod follower_reads;
 pub(crate) mod guarded;
 mod lock_check;
 mod lock_queue;

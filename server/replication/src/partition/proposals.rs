@@ -20,8 +20,11 @@ pub(crate) trait Proposals: Send + Sync {
     fn close(&self);
 }
 
-/// The part of a group that [`Partition::followers`](super::Partition::followers) needs.
+/// What a partition asks its group about the other replicas.
 pub(crate) trait Followers: Send + Sync {
     /// See [`Partition::followers`](super::Partition::followers).
     fn followers(&self) -> Option<(u64, Vec<u64>)>;
+
+    /// See [`Partition::sync_with_leader`](super::Partition::sync_with_leader).
+    fn sync_with_leader(self: std::sync::Arc<Self>) -> futures::future::BoxFuture<'static, ()>;
 }

@@ -41,6 +41,7 @@ pub struct PartitionState {
     pub is_stopped_solo: bool,
     /// The group's term as last observed; 0 without a group.
     pub term: u64,
+    pub(crate) read_lease: super::follower_reads::ReadLease,
     /// The clock of the last entry; never goes backwards.
     pub clock: UnixMs,
     /// The feature level at which commands execute: the cluster's, or that of the entry being applied.
@@ -174,14 +175,19 @@ impl PartitionState {
     /// database. Items that the command uses get `tick` as their last access.
     #[inline]
     pub fn context(&mut self, now: UnixMs, tick: Tick, options: CommandOptions, seed: u64) -> Context<'_> {
+        let follows = matches!(self.role, Role::Follower(_));
+        let (now, tick) = if follows { self.read_lease.leader_time(tick) } else { (now, tick) };
         let now = if now < self.clock { self.steady_clock() } else { now };
-        self.context_at(now, tick, options, seed)
+        let context = self.context_at(now, tick, options, seed);
+        context.keyspace.record_accesses(follows);
+        context
     }
 
     /// The context for a command in a log entry: `now` is the partition's clock.
     #[inline]
     pub(super) fn context_at(&mut self, now: UnixMs, tick: Tick, options: CommandOptions, seed: u64) -> Context<'_> {
         self.keyspace.select(options.database);
+        self.keyspace.record_accesses(false);
         let sampled = if self.sampling.count(tick) { self.choose(tick, seed) } else { 0 };
         let (mut now, mut effects) = (now, None);
         if let Some(log) = &mut self.solo_log {

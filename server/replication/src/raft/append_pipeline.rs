@@ -7,6 +7,7 @@
 
 use super::in_flight::InFlightWindow;
 use super::types::GroupTypes;
+use crate::partition::entry::LeaderId;
 use crate::partition::entry::LogId;
 use bytes::Bytes;
 use futures::StreamExt;
@@ -26,18 +27,32 @@ type Outcome<RT> = Result<StreamAppendResult<GroupTypes<RT>>, RPCError<GroupType
 pub(super) trait Transport<RT: AsyncRuntime>: Sync {
     fn encode(&self, request: AppendEntriesRequest<GroupTypes<RT>>) -> Bytes;
     /// Sends a request behind `unanswered_bytes` of earlier requests.
-    fn send(&self, body: Bytes, unanswered_bytes: usize, timeout: Duration) -> BoxFuture<'_, Answer<RT>>;
+    fn send(&self, request: Outgoing, unanswered_bytes: usize, timeout: Duration) -> BoxFuture<'_, Answer<RT>>;
     fn boot_ns(&self) -> u64;
 }
 
 /// The most bytes in flight. With a round trip of two milliseconds, this carries a gigabyte a second.
 const UNANSWERED_BYTES_MAX: usize = 4 * 1024 * 1024;
 
+/// An encoded request, its sender, and the entry that a success acknowledges.
+#[derive(Clone)]
+pub(super) struct Outgoing {
+    pub body: Bytes,
+    pub leader: LeaderId,
+    pub last: Option<LogId>,
+}
+
+impl Outgoing {
+    pub fn of<RT: AsyncRuntime>(request: AppendEntriesRequest<GroupTypes<RT>>, transport: &impl Transport<RT>) -> Self {
+        let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
+        Self { leader: request.vote.leader_id, last, body: transport.encode(request) }
+    }
+}
+
 /// A request that is not answered yet.
 struct PendingRequest {
-    body: Bytes,
+    request: Outgoing,
     prev: Option<LogId>,
-    last: Option<LogId>,
     begun_ns: u64,
     /// Whether it was already rejected once for overtaking another request.
     again: bool,
@@ -101,15 +116,15 @@ impl<RT: AsyncRuntime, W: Transport<RT>> Pipeline<'_, RT, W> {
     }
 
     fn unanswered_bytes(&self) -> usize {
-        self.sent.iter().map(|sent| sent.body.len()).sum()
+        self.sent.iter().map(|sent| sent.request.body.len()).sum()
     }
 
     fn send(&mut self, request: AppendEntriesRequest<GroupTypes<RT>>) {
         let prev = request.prev_log_id;
-        let last = request.entries.last().map(|entry| entry.log_id).or(prev);
+
         let begun_ns = self.way.boot_ns();
-        let sent = PendingRequest { body: self.way.encode(request), prev, last, begun_ns, again: false };
-        self.answers.push_back(self.way.send(sent.body.clone(), self.unanswered_bytes(), self.timeout));
+        let sent = PendingRequest { request: Outgoing::of(request, self.way), prev, begun_ns, again: false };
+        self.answers.push_back(self.way.send(sent.request.clone(), self.unanswered_bytes(), self.timeout));
         self.sent.push_back(sent);
         self.window.begin();
     }
@@ -126,14 +141,14 @@ impl<RT: AsyncRuntime, W: Transport<RT>> Pipeline<'_, RT, W> {
             }
             sent.again = true;
             let mut bytes = 0;
-            let again = self.sent.iter().map(|PendingRequest { body, .. }| {
-                bytes += body.len();
-                self.way.send(body.clone(), bytes - body.len(), self.timeout)
+            let again = self.sent.iter().map(|PendingRequest { request, .. }| {
+                bytes += request.body.len();
+                self.way.send(request.clone(), bytes - request.body.len(), self.timeout)
             });
             self.answers = again.collect();
             return None;
         }
-        let PendingRequest { prev, last, begun_ns, .. } = self.sent.pop_front()?;
+        let PendingRequest { request: Outgoing { last, .. }, prev, begun_ns, .. } = self.sent.pop_front()?;
         self.window.end(begun_ns, self.way.boot_ns());
         let outcome = answer.map(|answer| answer.into_stream_result(prev, last));
         match &outcome {
@@ -216,7 +231,12 @@ mod tests {
             Bytes::copy_from_slice(&[prev as u8, last as u8])
         }
 
-        fn send(&self, body: Bytes, _: usize, _: Duration) -> BoxFuture<'_, Answer<AlignedTickRuntime>> {
+        fn send(
+            &self,
+            Outgoing { body, .. }: Outgoing,
+            _: usize,
+            _: Duration,
+        ) -> BoxFuture<'_, Answer<AlignedTickRuntime>> {
             let number = self.count();
             let rank = self.order.get(number as usize).copied().unwrap_or(0) * 1000 + number;
             let (responder, answer) = oneshot::channel();

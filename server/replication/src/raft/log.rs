@@ -6,6 +6,7 @@
 
 use super::ring::Ring;
 use super::types::{GroupTypes, Vote};
+use crate::partition::entry::LeaderId;
 use crate::partition::entry::{Entry, LogId, Payload, StoredMembership};
 use crate::partition::memory::budget::OVERHEAD_BYTES;
 use crate::persistence_hooks::raft_state::RaftState;
@@ -206,6 +207,13 @@ impl MemoryLog {
     pub(crate) fn ends(&self) -> (Option<LogId>, Option<LogId>) {
         let state = self.inner.state.lock();
         (state.purged, state.entries.back().map(|entry| entry.log_id).or(state.purged))
+    }
+
+    /// The leader of the last entry before those of `leader`.
+    pub(super) fn leader_before(&self, leader: LeaderId) -> Option<LeaderId> {
+        let state = self.inner.state.lock();
+        let ids = state.entries.iter().rev().map(|entry| entry.log_id).chain(state.purged);
+        ids.map(|id| id.leader_id).find(|other| *other < leader)
     }
 
     /// The entries after `index`.

@@ -98,6 +98,7 @@ impl<RT: AsyncRuntime> RaftStateMachine<GroupTypes<RT>> for Machine {
                     io::Error::new(io::ErrorKind::InvalidData, error)
                 })?,
             };
+            self.partition.applied_index.store(entry.log_id.index, std::sync::atomic::Ordering::Release);
             if let Some(responder) = responder {
                 responder.send(applied);
             }

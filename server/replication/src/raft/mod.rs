@@ -9,12 +9,14 @@ mod handover;
 mod in_flight;
 mod inbox;
 mod lease;
+mod lease_holders;
 mod log;
 pub mod machine;
 pub(crate) mod network;
 mod part_size;
 mod planted_replies;
 mod proposer;
+mod read_messages;
 mod receiver;
 mod resync;
 mod ring;
@@ -24,8 +26,8 @@ pub mod types;
 mod watch;
 
 pub use group::{
-    Group, GroupHost, MembershipError, RejoinQuery, ReplicaProgress, ReplicaStatus, Start, Timing, read_address,
-    refusal,
+    FollowerReads, Group, GroupHost, MembershipError, RejoinQuery, ReplicaProgress, ReplicaStatus, Start, Timing,
+    read_address, refusal,
 };
 pub use log::entry_bytes;
 pub use network::{GroupRpc, Lane, PeerUnreachable};

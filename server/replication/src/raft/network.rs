@@ -4,6 +4,8 @@
 //! A request is `partition: u16, generation: u32, from: replica, to: replica, kind: u8, payload`; a reply is
 //! `status: u8, payload`. A replica refuses requests that are addressed to another generation or incarnation.
 
+use super::Group;
+use super::append_pipeline::Outgoing;
 use super::append_pipeline::{Transport, send_all};
 use super::append_stream::merge_empty;
 use super::codec::{Malformed, Reader, WriteMessage};
@@ -33,9 +35,10 @@ use openraft::raft::{
 use openraft::storage::Snapshot;
 use openraft::{AsyncRuntime, OptionalSend};
 use std::future::Future;
-use std::marker::PhantomData;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::sync::{OnceLock, Weak};
 use std::time::Duration;
 
 /// Once a quarter of the log retention budget is used, the snapshot is sent at full speed and writers are throttled.
@@ -110,6 +113,8 @@ pub(crate) enum Kind {
     RejoinQuery = 12,
     /// Asks what the receiver knows of the sender's votes and acknowledgements.
     Witness = 13,
+    /// Asks a leader for the read index or a read lease.
+    Read = 14,
 }
 
 impl Kind {
@@ -128,6 +133,7 @@ impl Kind {
             Self::Unsaved,
             Self::RejoinQuery,
             Self::Witness,
+            Self::Read,
         ]
         .into_iter()
         .find(|kind| *kind as u8 == byte)
@@ -168,17 +174,18 @@ impl Address {
 }
 
 /// Makes the clients through which one replica reaches the others.
-pub(super) struct Network<RT> {
+pub(super) struct Network<RT: AsyncRuntime> {
     host: Arc<GroupHost>,
     partition: Arc<Partition>,
     generation: u32,
     me: ReplicaId,
-    runtime: PhantomData<fn() -> RT>,
+    /// Set once the group has started.
+    pub group: Arc<OnceLock<Weak<Group<RT>>>>,
 }
 
-impl<RT> Network<RT> {
+impl<RT: AsyncRuntime> Network<RT> {
     pub(super) fn new(host: Arc<GroupHost>, partition: Arc<Partition>, generation: u32, me: ReplicaId) -> Self {
-        Self { host, partition, generation, me, runtime: PhantomData }
+        Self { host, partition, generation, me, group: Arc::default() }
     }
 
     fn client(&self, target: u64, batched: bool) -> ReplicaClient<RT> {
@@ -192,15 +199,12 @@ impl<RT> Network<RT> {
             batched,
             transfer: 0,
             window: InFlightWindow::default(),
-            runtime: PhantomData,
+            group: Arc::clone(&self.group),
         }
     }
 
     /// Sends a snapshot to a replica that requested a resync.
-    pub(super) async fn serve_resync(self, to: ReplicaId, meta: SnapshotMeta, items: SnapshotReader)
-    where
-        RT: AsyncRuntime,
-    {
+    pub(super) async fn serve_resync(self, to: ReplicaId, meta: SnapshotMeta, items: SnapshotReader) {
         let client = self.client(to.pack(), false);
         // The highest bit distinguishes this number from those of openraft's snapshots, which count up from 1.
         let transfer = 1 << 63 | (self.host.env.boot_ns)();
@@ -225,7 +229,7 @@ impl<RT: AsyncRuntime> RaftNetworkFactory<GroupTypes<RT>> for Network<RT> {
 }
 
 /// Sends messages to one other replica.
-pub(super) struct ReplicaClient<RT> {
+pub(super) struct ReplicaClient<RT: AsyncRuntime> {
     host: Arc<GroupHost>,
     partition: Arc<Partition>,
     address: Address,
@@ -236,7 +240,7 @@ pub(super) struct ReplicaClient<RT> {
     transfer: u64,
     /// The requests with entries that are in flight.
     window: InFlightWindow,
-    runtime: PhantomData<fn() -> RT>,
+    group: Arc<OnceLock<Weak<Group<RT>>>>,
 }
 
 /// The replies to a stream of AppendEntries requests.
@@ -264,6 +268,10 @@ fn read_status<RT: AsyncRuntime>(reply: Result<Bytes, PeerUnreachable>) -> Resul
 }
 
 impl<RT: AsyncRuntime> ReplicaClient<RT> {
+    fn group(&self) -> Result<Arc<Group<RT>>, Unreachable<GroupTypes<RT>>> {
+        self.group.get().and_then(Weak::upgrade).ok_or_else(|| unreachable("this replica is not running"))
+    }
+
     async fn call(
         &self,
         kind: Kind,
@@ -395,17 +403,20 @@ impl<RT: AsyncRuntime> Transport<RT> for ReplicaClient<RT> {
         if planted(Bug::EntryDiffersByReplica) && self.address.to.node.0.is_multiple_of(2) {
             request.entries.iter_mut().for_each(turn_round);
         }
+        self.partition.announced_index.fetch_max(request.leader_commit.map_or(0, |id| id.index), Ordering::AcqRel);
         let bytes = 256 + request.entries.iter().map(entry_bytes).sum::<usize>();
         self.message(Kind::Append, bytes, |out| out.put_append_request(&request))
     }
 
     fn send(
         &self,
-        body: Bytes,
+        Outgoing { body, leader, last }: Outgoing,
         unanswered_bytes: usize,
         timeout: Duration,
     ) -> BoxFuture<'_, Rpc<RT, AppendEntriesResponse<GroupTypes<RT>>>> {
         let answer = async move {
+            let group = self.group()?;
+            group.lead_as(leader);
             let (rpc, to) = (&self.host.rpc, self.address.to.node);
             let lane = Lane { partition: self.address.partition, unanswered_bytes };
             let answer = if self.batched {
@@ -432,6 +443,12 @@ impl<RT: AsyncRuntime> Transport<RT> for ReplicaClient<RT> {
             if demand > 0 {
                 self.host.budget.request_eviction();
             }
+            let acked = last.filter(|_| response.is_success()).map_or(0, |id| id.index);
+            group.record_answer(leader, self.address.to, acked);
+            // The answer to a heartbeat commits nothing.
+            if acked > 0 && !self.batched && !group.until_holders_have(leader, acked).await {
+                return Err(unreachable("the leadership has ended").into());
+            }
             Ok(response)
         };
         answer.boxed()
@@ -450,7 +467,7 @@ impl<RT: AsyncRuntime> RaftNetworkV2<GroupTypes<RT>> for ReplicaClient<RT> {
         request: AppendEntriesRequest<GroupTypes<RT>>,
         option: RPCOption,
     ) -> Rpc<RT, AppendEntriesResponse<GroupTypes<RT>>> {
-        self.send(self.encode(request), 0, option.hard_ttl()).await
+        self.send(Outgoing::of(request, self), 0, option.hard_ttl()).await
     }
 
     fn stream_append<'s, S>(&'s mut self, input: S, option: RPCOption) -> StreamAppend<'s, RT>
@@ -512,10 +529,12 @@ impl<RT: AsyncRuntime> RaftNetworkV2<GroupTypes<RT>> for ReplicaClient<RT> {
         request: TransferLeaderRequest<GroupTypes<RT>>,
         option: RPCOption,
     ) -> Rpc<RT, Result<(), openraft::raft::TransferLeaderError<GroupTypes<RT>>>> {
+        let group = self.group()?;
         self.call(Kind::Transfer, option.hard_ttl(), |out| {
             out.put_vote(request.from_leader());
             out.put_u64_le(*request.to_node_id());
             out.put_optional_log_id(request.last_log_id());
+            group.write_holders(request.from_leader().leader_id, out);
         })
         .await?;
         Ok(Ok(()))

@@ -97,6 +97,7 @@ fn host(wire: &Arc<Wire>) -> Arc<GroupHost> {
         wal: OnceLock::new(),
         checkpoints_at_stop: false.into(),
         full_disks: Default::default(),
+        follower_reads: Default::default(),
         diverged: Default::default(),
         env: Env::default(),
         roles_changed: Notify::new(),

@@ -122,7 +122,7 @@ impl NodePort for Node {
         self.apply_limits();
         self.apply_observers();
         self.apply_timing();
-        self.apply_min_replicas();
+        self.apply_replication();
         self.checkpointer.apply_settings();
         self.apply_key_use();
     }

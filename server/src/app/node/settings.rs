@@ -47,11 +47,13 @@ impl Node {
             .configure("limits", move |state| _ = state.keyspace.set_limits(limits.at(state.level)));
     }
 
-    /// Applies `min-replicas-to-write`.
-    pub fn apply_min_replicas(&self) {
+    /// Applies `min-replicas-to-write` and `follower-reads`.
+    pub fn apply_replication(&self) {
         let number = |name| self.settings.number(name) as u32;
         let rule = &self.cluster.budget().min_replicas;
         rule.set(number(setting!("min-replicas-to-write")), number(setting!("min-replicas-max-lag")));
+        let latency = std::time::Duration::from_millis(number(setting!("read-lease-max-latency")).into());
+        self.cluster.follower_reads().set(self.settings.live().follower_reads(), latency);
     }
 
     /// Applies the thresholds of SLOWLOG, COMMANDLOG and LATENCY.

@@ -1,6 +1,7 @@
 //! Claims: what a command may touch, and whether any of it is locked or in another partition.
 
 use super::{ABORT, APPLY, COMMIT, Intent, READ_KEYS_AT, is_prepare, program, reads};
+use super::{FORGET, RESOLVE};
 use crate::exec::encoded_batch::BatchReader;
 use crate::exec::encoded_batch::Confinement;
 use crate::internal::merge::MERGE_OR_SPLIT;
@@ -14,6 +15,7 @@ use crate::{CommandSpec, Handler};
 use larder_base::planted::{Bug, planted};
 use larder_keyspace::key_map::Ownership;
 use larder_keyspace::transactions::{LockMode, TransactionId, Transactions};
+use larder_protocol::KeySpec;
 use larder_protocol::{Args, Flags, Slot, slot_of};
 
 /// Keys that a command may touch.
@@ -48,6 +50,25 @@ pub fn any(spec: &CommandSpec, args: Args<'_>, visit: &mut dyn FnMut(Claim<'_>) 
     any_by_row(spec, args, visit)
 }
 
+/// Visits what a command of a log entry may change or lock. Keys that are locked already are left out.
+#[inline]
+pub fn each_changed(spec: &CommandSpec, args: Args<'_>, mut visit: impl FnMut(Claim<'_>)) {
+    match spec.id {
+        _ if !spec.handler.data().is_some_and(|(_, writes)| writes) => {}
+        _ if spec.keys != KeySpec::None && !spec.runs_scripts => {
+            key_positions(spec.keys, args).filter_map(|at| args.get(at)).for_each(|key| visit(Claim::Key(key)));
+        }
+        id if [REQUEST_ID.id, APPLY.id, ABORT.id, RESOLVE.id, FORGET.id].contains(&id) => {}
+        id if is_prepare(spec) || id == COMMIT.id || id == SETTLE.id => {
+            any(spec, args, &mut |claim| {
+                visit(claim);
+                false
+            });
+        }
+        _ => visit(Claim::All),
+    }
+}
+
 fn any_by_row(spec: &CommandSpec, args: Args<'_>, visit: &mut dyn FnMut(Claim<'_>) -> bool) -> bool {
     if is_everywhere(spec) {
         return visit(Claim::All);
@@ -58,7 +79,8 @@ fn any_by_row(spec: &CommandSpec, args: Args<'_>, visit: &mut dyn FnMut(Claim<'_
 }
 
 /// Whether a command may use keys that it has not declared.
-fn is_open(spec: &CommandSpec, args: Args<'_>) -> bool {
+#[inline]
+pub fn is_open(spec: &CommandSpec, args: Args<'_>) -> bool {
     spec.runs_scripts || spec.reads_by_pattern.is_some_and(|reads| reads(args))
 }
 

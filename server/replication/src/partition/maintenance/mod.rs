@@ -434,11 +434,11 @@ impl Maintenance {
                 continue;
             }
             let Some(mut state) = partition.enter() else { continue };
-            if !matches!(state.role, Role::Solo | Role::Leader) {
-                continue;
-            }
             if !state.has_uncommitted() {
                 state.keyspace.date_changes(self.env.boot_ns);
+            }
+            if !matches!(state.role, Role::Solo | Role::Leader) {
+                continue;
             }
             let expired = state.keyspace.expired_keys(now, SLICE_ITEMS);
             if expired.is_empty() {

@@ -125,6 +125,7 @@ impl<RT: AsyncRuntime> Group<RT> {
         if voters != *target {
             self.until_on_disks((target, &added), timeout, is_replaced).await?;
         }
+        let _no_grants = self.retire_holders(target).await;
         if is_replaced() {
             return Err(MembershipError::Other("another change was ordered meanwhile".into()));
         }

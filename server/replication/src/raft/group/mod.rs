@@ -9,6 +9,8 @@
 
 mod compaction;
 mod members;
+mod read_grants;
+mod read_requests;
 mod recency;
 mod rejoin;
 mod resync;
@@ -16,6 +18,7 @@ mod start;
 mod status;
 
 pub use members::{MembershipError, ReplicaProgress};
+pub use read_requests::FollowerReads;
 pub use rejoin::RejoinQuery;
 pub use start::Start;
 pub use status::ReplicaStatus;
@@ -87,6 +90,7 @@ pub struct GroupHost {
     /// Whether this node writes a checkpoint at a clean shutdown. Other nodes are assumed to do the same.
     pub checkpoints_at_stop: AtomicBool,
     pub full_disks: FullDisks,
+    pub follower_reads: FollowerReads,
     /// A partition whose group lacks entries that are committed here. The node must stop without touching its files.
     pub diverged: SetOnce<PartitionId>,
 }
@@ -112,6 +116,8 @@ pub struct Group<RT: AsyncRuntime> {
     pub(crate) host: Arc<GroupHost>,
     receiver: Mutex<Receiver>,
     sampler: LeaseSampler,
+    grants: read_grants::Grants,
+    requests: read_requests::Requests,
     stopped: AtomicBool,
     /// Whether it was stopped for good, but keeps its data for the next generation.
     sealed: AtomicBool,
@@ -137,6 +143,10 @@ impl<RT: AsyncRuntime> Followers for Group<RT> {
         let others = replication.iter().filter(|(id, _)| **id != self.me.pack());
         let matched = others.map(|(_, matched)| matched.map_or(0, |id| id.index));
         Some((metrics.last_log_index.unwrap_or(0), matched.collect()))
+    }
+
+    fn sync_with_leader(self: Arc<Self>) -> futures::future::BoxFuture<'static, ()> {
+        Box::pin(async move { self.sync().await })
     }
 }
 
@@ -174,7 +184,7 @@ impl<RT: AsyncRuntime> Group<RT> {
         self.partition.set_lease(0);
         self.partition.set_proposals(None);
         self.receiver.lock().abandon();
-        let _ = self.raft.shutdown().await;
+        let _ = futures::join!(self.release_read_lease(), self.raft.shutdown());
     }
 
     /// Applies the log tail of this stopped replica, from which a new generation starts. No other replica knows which
@@ -366,6 +376,7 @@ impl<RT: AsyncRuntime> Group<RT> {
                 let vote = body.vote()?;
                 let to = body.u64()?;
                 let request = TransferLeaderRequest::new(vote, to, body.optional_log_id()?);
+                self.read_holders(vote.leader_id, body);
                 self.raft.handle_transfer_leader(request).await.map_err(|_| None)?.map_err(|_| None)?;
             }
             Kind::SnapshotBegin => {
@@ -385,6 +396,7 @@ impl<RT: AsyncRuntime> Group<RT> {
                 return if taken { Ok(()) } else { Err(None) };
             }
             Kind::SnapshotEnd => self.install_snapshot(from, body, answer).await?,
+            Kind::Read => self.serve_read_request(from, body).await?.write(answer),
             Kind::Recency => self.receive_accesses(body)?,
             Kind::Unsaved => answer.put_u8(self.is_unsaved(body.u8()? != 0).into()),
             Kind::RejoinQuery => answer.put_u8(self.answer_rejoin(from, body).await?.ok_or(None)?.into()),
@@ -415,6 +427,7 @@ impl<RT: AsyncRuntime> Group<RT> {
                 return Err(None);
             }
         }
+        self.partition.note_received(request.vote.leader_id, &request.entries);
         answer.put_append_response(&self.raft.append_entries(request).await.map_err(|_| None)?);
         answer.put_u64_le(self.host.budget.free_bytes());
         // Leaders of the first version do not read the demand.

@@ -1,4 +1,5 @@
-//! Replicates the LRU order to followers. Only the leader sees reads, and its successor should evict in the same order.
+//! Replicates the LRU order to followers. Only the leader learns of all reads, and its successor should evict in the
+//! same order.
 //!
 //! The leader sends the items that were used since the last time, a slice at a time, to all other replicas. These hints
 //! may be lost: if the order is slightly wrong, some items are evicted a little early. A follower's order is as fresh

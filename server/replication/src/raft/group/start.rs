@@ -18,6 +18,7 @@ use larder_base::ids::{PartitionId, ReplicaId};
 use openraft::{AsyncRuntime, Config, Raft, SnapshotPolicy};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 use std::sync::{Arc, Weak};
 
@@ -58,9 +59,14 @@ impl<RT: AsyncRuntime> Group<RT> {
             }
         };
         log.record_start(&partition.locked().await.membership, continues);
+        partition.locked().await.read_lease = Default::default();
+        partition.announced_index.store(0, Ordering::Release);
+        partition.applied_index.store(0, Ordering::Release);
+        let requests = super::read_requests::Requests::new((host.env.boot_ns)());
         let machine = Machine::new(Arc::clone(&partition), host.env.tick);
         let (life, resync) = (machine.life(), Arc::clone(&machine.resync));
         let network = Network::<RT>::new(Arc::clone(&host), Arc::clone(&partition), generation, me);
+        let own = Arc::clone(&network.group);
         let config = config(partition.id(), host.timing)?;
         let raft = Raft::new(me.pack(), config, network, log.clone(), machine).await.map_err(|e| e.to_string())?;
         let inbox = Arc::new(Inbox::default());
@@ -76,6 +82,8 @@ impl<RT: AsyncRuntime> Group<RT> {
             host,
             receiver: Mutex::new(Receiver::new()),
             sampler: LeaseSampler::default(),
+            grants: Default::default(),
+            requests,
             stopped: AtomicBool::new(false),
             sealed: AtomicBool::new(false),
             failed: AtomicBool::new(false),
@@ -87,6 +95,7 @@ impl<RT: AsyncRuntime> Group<RT> {
             last_reader: Mutex::default(),
             absentee: Mutex::default(),
         });
+        let _ = own.set(Arc::downgrade(&group));
         let followers: Weak<dyn Followers> = Arc::<Self>::downgrade(&group);
         group.partition.set_followers(followers);
         // Dropping a handle does not end its task: they live as long as the group.

@@ -59,7 +59,9 @@ impl<RT: AsyncRuntime> Group<RT> {
 
     /// [`Group::standing`], including whether the items have diverged from the log.
     pub async fn report(&self) -> ReplicaStatus {
-        let state = self.partition.locked().await;
+        let mut state = self.partition.locked().await;
+        // A new generation may follow, which knows nothing of this lease.
+        state.read_lease.give_up();
         let speculative =
             state.speculative_entry().filter(|_| !state.is_sole_replica() && !planted(Bug::DivergedSurvivorGoesOn));
         let tail = self.log.after(state.applied.map(|id| id.index));

@@ -1,0 +1,32 @@
+//! A follower with a usable read lease knows of every entry that any replica has applied.
+
+use super::{Invariant, Scene};
+use crate::simulation::runtime::{MachineClock, current};
+
+pub struct ReadLeases;
+
+impl Invariant for ReadLeases {
+    fn name(&self) -> &'static str {
+        "holders of read leases miss no entry"
+    }
+
+    fn inspect(&mut self, scene: &Scene<'_>) -> Result<(), String> {
+        for node in scene.nodes.iter() {
+            let boot_ns = current().clock_of(node.pid, MachineClock::boot_ns);
+            for holder in node.member.replicas.groups() {
+                let Some(known) = holder.partition().lock().leased_index(boot_ns) else { continue };
+                let id = holder.partition().id();
+                for other in scene.nodes.iter().filter_map(|other| other.member.replicas.group(id)) {
+                    let applied = other.partition().last_applied().map_or(0, |id| id.index);
+                    if other.generation() == holder.generation() && applied > known {
+                        let (holder, other) = (holder.replica(), other.replica());
+                        return Err(format!(
+                            "partition {id}: {holder:?} knows of {known}, {other:?} has applied {applied}"
+                        ));
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+}

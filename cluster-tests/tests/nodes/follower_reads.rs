@@ -1,0 +1,97 @@
+//! Followers serve reads from their own replicas, and never a stale value.
+
+use cluster_tests::process::{Client, Cluster, Node, Signal, Value, wait_until};
+use std::time::Duration;
+
+const LIMIT: Duration = Duration::from_secs(60);
+
+fn forwarded(node: &Node) -> u64 {
+    let page = node.http("/metrics").unwrap().1;
+    page.lines().find_map(|line| line.strip_prefix("larder_forwarded_commands_total ")?.parse().ok()).unwrap()
+}
+
+/// Repeats commands until the node serves all of them itself, and returns the last reply.
+fn read_locally(node: &Node, lines: &[&str]) -> Value {
+    let mut client = node.connect().unwrap();
+    wait_until("the reads are local", LIMIT, || {
+        let before = forwarded(node);
+        let reply = lines.iter().fold(None, |_, line| client.words(line).ok());
+        reply.filter(|_| forwarded(node) == before).ok_or_else(|| format!("{lines:?} was forwarded"))
+    })
+}
+
+/// Three nodes with one partition, a client of its leader, and a follower.
+fn one_log(flags: &[&str]) -> (Cluster, Client, usize) {
+    let cluster = Cluster::start(3, &[&["--partitions", "1"], flags].concat());
+    cluster.wait_even();
+    let leader = cluster.foremost_leader();
+    let mut client = cluster[leader].connect().unwrap();
+    assert_eq!(client.words("SET a 1").unwrap().text(), "OK");
+    (cluster, client, (leader + 1) % 3)
+}
+
+#[test]
+fn every_node_serves_all_kinds_of_reads_by_lease_and_by_read_index() {
+    for latency in ["50", "0"] {
+        let cluster = Cluster::start(3, &["--keys", "spread", "--read-lease-max-latency", latency]);
+        cluster.wait_even();
+        let mut writer = cluster[0].connect().unwrap();
+        writer.words("MSET a 1 b 2 c 3").unwrap();
+        let reads: [&[&str]; 6] = [
+            &["GET a"],
+            &["MGET a b missing c a"],
+            &["EXISTS a b c"],
+            &["MULTI", "GET a", "STRLEN a", "EXEC"],
+            &["MULTI", "GET a", "GET b", "EXEC"],
+            &["EVAL_RO return(redis.call('get',KEYS[1])) 1 a"],
+        ];
+        // By the read index, a read of several partitions goes to their leaders.
+        for lines in reads.iter().filter(|lines| latency != "0" || !lines.iter().any(|line| line.contains(" b"))) {
+            let expected = lines.iter().fold(None, |_, line| writer.words(line).ok()).unwrap();
+            assert!(!matches!(expected, Value::Error(_)), "{expected:?}");
+            (0..3).for_each(|node| assert_eq!(read_locally(&cluster[node], lines), expected));
+        }
+        let mut readers = [0, 1, 2].map(|node| cluster[node].connect().unwrap());
+        for number in 0..200 {
+            writer.words(&format!("SET a {number}")).unwrap();
+            readers.iter_mut().for_each(|reader| assert_eq!(reader.words("GET a").unwrap().text(), number.to_string()));
+        }
+    }
+}
+
+#[test]
+fn a_frozen_follower_neither_stops_writes_nor_serves_the_old_value() {
+    let (cluster, mut leader, follower) = one_log(&["--read-lease-max-latency", "50"]);
+    let mut reader = cluster[follower].connect().unwrap();
+    assert_eq!(read_locally(&cluster[follower], &["GET a"]).text(), "1");
+    cluster[follower].signal(Signal::STOP);
+    assert_eq!(leader.words("SET a 2").unwrap().text(), "OK");
+    reader.queue(&[b"GET", b"a"]);
+    reader.flush().unwrap();
+    cluster[follower].signal(Signal::CONT);
+    assert_eq!(reader.read().unwrap().text(), "2");
+}
+
+#[test]
+fn the_leader_counts_reads_at_a_follower() {
+    let (cluster, mut leader, follower) = one_log(&["--maxmemory", "1gb", "--maxmemory-policy", "allkeys-lfu", "--lfu-log-factor", "0", "--lfu-decay-time", "0"]);
+    leader.words("SET counted 1").unwrap();
+    read_locally(&cluster[follower], &["GET a"]);
+    let mut reader = cluster[follower].connect().unwrap();
+    (0..20).for_each(|_| assert_eq!(reader.words("GET counted").unwrap().text(), "1"));
+    assert_eq!(reader.words("OBJECT FREQ counted").unwrap(), Value::Integer(25));
+    assert_eq!(leader.words("OBJECT FREQ counted").unwrap(), Value::Integer(25));
+}
+
+#[test]
+fn the_setting_sends_reads_to_the_leader_again() {
+    let (cluster, mut leader, follower) = one_log(&[]);
+    let (node, mut reader) = (&cluster[follower], cluster[follower].connect().unwrap());
+    read_locally(node, &["GET a"]);
+    assert_eq!(leader.words("CONFIG SET follower-reads no").unwrap().text(), "OK");
+    wait_until("all reads are forwarded", LIMIT, || {
+        let before = forwarded(node);
+        (0..2000).for_each(|_| assert_eq!(reader.words("GET a").unwrap().text(), "1"));
+        if forwarded(node) >= before + 2000 { Ok(()) } else { Err("some were local") }
+    });
+}

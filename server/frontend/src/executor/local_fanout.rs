@@ -1,0 +1,164 @@
+//! MGET and MSET over several partitions that this node may serve locally.
+//!
+//! The general path makes a command for each partition and merges their replies; for ten keys that costs more than the
+//! lookups. Here all locks are held at once, so that the commands are as atomic as in Redis. The locks are taken in the
+//! order of their partitions, as everywhere, so there is no deadlock.
+
+use super::ClientExecutor;
+use super::gates::Candidate;
+use crate::dispatch::Dispatcher;
+use crate::dispatch::run::answers_locally;
+use larder_base::ids::PartitionId;
+use larder_engine::exec::context::Context;
+use larder_engine::exec::cost;
+use larder_engine::exec::error::CommandError;
+use larder_engine::exec::invocation::{Caller, DataCommand, ReplyLimit};
+use larder_engine::exec::run::RunOutcome;
+use larder_keyspace::Scope;
+use larder_protocol::{Args, ReplyBuffer};
+use larder_replication::partition::{PartitionGuard, Role};
+use smallvec::SmallVec;
+
+/// Maximum keys on this path, so that locks are held for microseconds only.
+const KEYS_MAX: usize = 128;
+
+/// A key of the command.
+#[derive(Clone, Copy)]
+struct Key {
+    hash: u64,
+    partition: PartitionId,
+    /// The position of its partition's guard.
+    guard: usize,
+}
+
+type Keys = SmallVec<[Key; 16]>;
+type Guards<'a> = SmallVec<[PartitionGuard<'a>; 12]>;
+
+/// One element of MGET's reply. A key of another type reads as null.
+fn read_element(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
+    reply.bulk_or_null(context.read_string(&args[1]).unwrap_or_default());
+    Ok(())
+}
+
+/// Locks the partitions of all keys, and prefetches their items. `None` if a partition is busy.
+#[inline]
+fn lock_all<'a>(dispatcher: &'a Dispatcher, keys: &mut [Key], guards: &mut Guards<'a>) -> Option<()> {
+    let mut order: SmallVec<[u32; 16]> =
+        keys.iter().zip(0..).map(|(key, at)| u32::from(key.partition.0) << 16 | at).collect();
+    order.sort_unstable();
+    let mut last = None;
+    for at in order.iter().map(|packed| usize::from(*packed as u16)) {
+        let key = &mut keys[at];
+        if last.replace(key.partition) != Some(key.partition) {
+            guards.push(dispatcher.partition(key.partition).enter()?);
+        }
+        key.guard = guards.len() - 1;
+        guards[key.guard].keyspace.prefetch_bucket(0, key.hash);
+    }
+    let guards = &guards[..];
+    keys.iter().for_each(|key| guards[key.guard].keyspace.prefetch_item(0, key.hash));
+    Some(())
+}
+
+impl ClientExecutor {
+    /// Runs MGET or MSET, or does nothing and returns false.
+    pub(super) fn fan_out_locally(&mut self, candidate: &Candidate<'_>, out: &mut ReplyBuffer) -> bool {
+        let (entry, args, mark) = (candidate.entry, candidate.args, out.len());
+        let (writes, step) = if entry.spec.stores_pairs { (true, 2) } else { (false, 1) };
+        if !(args.len() - 1).is_multiple_of(step) || args.len() > 1 + KEYS_MAX {
+            return false;
+        }
+        let (begun, seed) = (self.dispatcher.stats.timing.begin(false), self.rng.next_u64());
+        let mut keys = Keys::new();
+        for key in args.from(1).iter().step_by(step) {
+            let partition = self.dispatcher.partition(self.cached.map.partition_of(key));
+            if !partition.is_likely_local(writes, self.cached.now.boot_ns) {
+                return false;
+            }
+            keys.push(Key { hash: partition.seed().hash(key), partition: partition.id(), guard: 0 });
+        }
+        let mut guards = Guards::new();
+        if lock_all(&self.dispatcher, &mut keys, &mut guards).is_none() {
+            return false;
+        }
+        if guards.iter().any(|guard| guard.role != Role::Solo) {
+            // All leases must hold at one instant at which all partitions are locked.
+            self.cached.now.boot_ns = (self.dispatcher.env.boot_ns)();
+        }
+        let run = if writes { Self::store_all } else { Self::read_all };
+        let outcome = run(self, candidate, (&keys, &mut guards), seed, out);
+        drop(guards);
+        let Some(outcome) = outcome else {
+            out.truncate(mark);
+            return false;
+        };
+        keys.iter().filter(|_| writes).for_each(|key| self.written.mark(key.partition));
+        self.cached.now.pass(args.len());
+        self.meter.add(outcome);
+        self.log_command(begun, entry, args, out.len() - mark);
+        true
+    }
+
+    fn read_all(
+        &self,
+        Candidate { entry, args, .. }: &Candidate<'_>,
+        (keys, guards): (&[Key], &mut [PartitionGuard<'_>]),
+        seed: u64,
+        out: &mut ReplyBuffer,
+    ) -> Option<RunOutcome> {
+        let (options, start) = (self.options(), out.len());
+        // Handlers ignore the name, so the argument before a key can stand in for it.
+        let command = |at: usize| DataCommand {
+            spec: entry.spec,
+            handler: (read_element, false),
+            args: args.between(at, at + 2),
+            key_hash: Some(keys[at].hash),
+        };
+        for (at, key) in keys.iter().enumerate() {
+            let (guard, partition) = (&mut guards[key.guard], self.dispatcher.partition(key.partition));
+            let is_local = answers_locally(guard, partition, (Scope::OwnOnly, false), self.cached.now)
+                || self.reads_at_follower(guard, partition, command(at), options);
+            if !is_local || guard.is_unavailable_for(&self.cached.map, entry.spec, command(at).args) {
+                return None;
+            }
+        }
+        let mut all = RunOutcome::default();
+        out.array_header(keys.len());
+        for (at, key) in keys.iter().enumerate() {
+            let mut invocation = self.invocation(Caller::Connection { may_restart_offloaded: false }, options, seed);
+            invocation.tick += at as u64;
+            let limit = ReplyLimit::Abandon(cost::REPLY_BYTES_MAX.saturating_sub(out.len() - start));
+            let execution = guards[key.guard].execute(command(at), invocation, limit, None, out);
+            if execution.is_abandoned {
+                return None;
+            }
+            all += execution.outcome;
+        }
+        Some(all)
+    }
+
+    fn store_all(
+        &self,
+        Candidate { args, .. }: &Candidate<'_>,
+        (keys, guards): (&[Key], &mut [PartitionGuard<'_>]),
+        seed: u64,
+        out: &mut ReplyBuffer,
+    ) -> Option<RunOutcome> {
+        let may_store = |key: &Key| {
+            let (guard, partition) = (&guards[key.guard], self.dispatcher.partition(key.partition));
+            answers_locally(guard, partition, (Scope::OwnOnly, true), self.cached.now)
+                && guard.may_store_directly()
+                && guard.agrees_with(&self.cached.map)
+        };
+        if !keys.iter().all(may_store) {
+            return None;
+        }
+        let options = self.options();
+        for (key, at) in keys.iter().zip((1..).step_by(2)) {
+            let invocation = self.invocation(Caller::Connection { may_restart_offloaded: false }, options, seed);
+            guards[key.guard].store_string((key.hash, &args[at]), &args[at + 1], invocation);
+        }
+        out.ok();
+        Some(RunOutcome { changes: keys.len() as u64, ..RunOutcome::default() })
+    }
+}

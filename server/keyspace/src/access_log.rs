@@ -1,0 +1,140 @@
+//! The access log: reads at a follower, which its leader needs for eviction. Also the checks that tell a follower
+//! which items to leave to the leader.
+
+use super::Keyspace;
+use super::recency::AccessTracking;
+use super::store::Region;
+use larder_base::clock::{TICKS_PER_MS, Tick, UnixMs};
+use larder_base::ids::DatabaseNo;
+
+/// The most accesses that wait to be reported. Further ones are dropped.
+const ACCESSES_MAX: usize = 1 << 16;
+/// Without an eviction order, access times only show in OBJECT IDLETIME, which counts seconds.
+const IDLE_TIME_UNIT: Tick = 1000 * TICKS_PER_MS;
+/// The number of accesses whose items are prefetched together.
+const GROUP: usize = 32;
+
+/// One read of an item.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Access {
+    /// The hash of the key, which is the same on all replicas.
+    pub hash: u64,
+    pub tick: Tick,
+    pub database: DatabaseNo,
+    pub region: u16,
+}
+
+#[derive(Default)]
+pub(super) struct AccessLog {
+    pub is_recording: bool,
+    accesses: Vec<Access>,
+}
+
+impl AccessLog {
+    /// Records a read of an item whose previous access was at `before`.
+    #[inline]
+    pub fn note(&mut self, access: Access, before: Tick, tracking: AccessTracking) {
+        let is_news = tracking != AccessTracking::Nothing || access.tick / IDLE_TIME_UNIT != before / IDLE_TIME_UNIT;
+        if is_news && self.accesses.len() < ACCESSES_MAX {
+            self.accesses.push(access);
+        }
+    }
+}
+
+/// The items that the leader may soon remove.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Horizon {
+    /// Those with a deadline up to this time, on the item or on a field.
+    pub expiry: UnixMs,
+    /// Those last accessed before this tick.
+    pub eviction: Tick,
+}
+
+impl Keyspace {
+    /// Sets whether lookups that renew recency enter the access log.
+    #[inline]
+    pub fn record_accesses(&mut self, is_recording: bool) {
+        self.access_log.is_recording = is_recording;
+    }
+
+    /// Empties the access log.
+    pub fn take_accesses(&mut self) -> Vec<Access> {
+        std::mem::take(&mut self.access_log.accesses)
+    }
+
+    /// Counts the reads of another replica as if they had happened here.
+    pub fn apply_accesses(&mut self, accesses: &[Access]) {
+        let regions = self.regions();
+        for group in accesses.chunks(GROUP) {
+            let known = || group.iter().filter(|access| access.region < regions);
+            for prefetch in [Region::prefetch_bucket, Region::prefetch_page, Region::prefetch_item] {
+                known().for_each(|access| prefetch(self.region(access.region.into()), access.hash));
+            }
+            for access in known() {
+                self.select(access.database);
+                let items = &mut self.region_mut(access.region.into()).items;
+                if let Some((_, at)) = items.table.find(access.hash, |at| items.heap.hash_at(at) == access.hash) {
+                    let before = items.heap.last_access(at);
+                    items.recency.read(access.hash, before);
+                    items.touch(at, access.tick.max(before));
+                }
+            }
+        }
+    }
+
+    /// Whether there is an item at `key` that is within the horizon.
+    #[inline]
+    pub fn is_within(&self, horizon: Horizon, hash: u64, key: &[u8]) -> bool {
+        let items = &self.of(key).items;
+        let may_be = horizon.eviction > 0 || items.deadlines.len() > 0 || items.field_deadlines.len() > 0;
+        may_be
+            && items.find(hash, key).is_some_and(|(_, at)| {
+                let deadlines = [items.heap.deadline(at), items.heap.field_deadline(at)];
+                deadlines.into_iter().flatten().any(|deadline| deadline <= horizon.expiry)
+                    || items.heap.last_access(at) < horizon.eviction
+            })
+    }
+
+    /// Whether any item or field of any database has a deadline up to `time`.
+    pub fn has_deadline_by(&mut self, time: UnixMs) -> bool {
+        self.all_mut().any(|region| !region.expired_keys(time, 1).is_empty())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Deadline, EvictionGroup, EvictionPolicy, HashSeed};
+    use proptest::prelude::*;
+
+    fn replica() -> Keyspace {
+        let mut keyspace = Keyspace::new(HashSeed::default());
+        keyspace.set_policy(EvictionPolicy::AllKeysLru);
+        (0..20).for_each(|key| keyspace.set_string(&[key], b"v", Deadline::Clear, Some(u64::from(key) + 1)));
+        keyspace
+    }
+
+    fn eviction_order(keyspace: &mut Keyspace) -> Vec<u8> {
+        let mut order = Vec::new();
+        keyspace.victims_of(EvictionGroup::Under(EvictionPolicy::AllKeysLru), &mut |victim| {
+            order.push(victim.key[0]);
+            true
+        });
+        order
+    }
+
+    proptest! {
+        #[test]
+        fn reported_reads_give_the_order_of_one_server(reads in prop::collection::vec((0..25u8, 0..3usize), 0..100)) {
+            let (mut model, mut replicas) = (replica(), [replica(), replica(), replica()]);
+            for (tick, (key, at)) in (100..).zip(reads) {
+                replicas[at].record_accesses(at > 0);
+                replicas[at].get(&[key], 0, Some(tick));
+                model.get(&[key], 0, Some(tick));
+            }
+            let [leader, followers @ ..] = &mut replicas;
+            followers.iter_mut().for_each(|follower| leader.apply_accesses(&follower.take_accesses()));
+            prop_assert_eq!(eviction_order(leader), eviction_order(&mut model));
+        }
+    }
+}

@@ -1,0 +1,232 @@
+//! Decides whether a follower may serve a read from its own replica (decision 0042). If not, the leader serves it.
+//!
+//! While a follower holds a read lease, no entry is committed that it has not received. So its replica is current,
+//! except for the keys of entries that it has not applied yet. Without a lease, the leader's read index can confirm
+//! that the replica was current when a read arrived.
+
+use super::entry::{Entry, LeaderId, Payload};
+use super::{Partition, PartitionState, Role};
+use larder_base::clock::{Tick, UnixMs, ms_of};
+use larder_base::planted::{Bug, planted};
+use larder_engine::CommandSpec;
+use larder_engine::exec::encoded_batch::{BatchReader, CommandOptions};
+use larder_engine::internal::FIRST_ID;
+use larder_engine::internal::transaction::claims::{self, Claim};
+use larder_engine::internal::transaction::reads::AGE;
+use larder_keyspace::{HashSeed, Horizon};
+use larder_protocol::Args;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+
+/// Keys that share a bucket with an unapplied write are read at the leader, too.
+const BUCKETS: usize = 8192;
+/// A follower renews its lease for this long after a read. Without reads, it costs no messages and delays no writes.
+const DEMAND_NS: u64 = 3_000_000_000;
+/// For this long after a follower in this node's zone has failed to answer, reads go to the leader.
+const AVOIDANCE_NS: u64 = 10_000_000_000;
+
+/// A leader's answer to a follower, in the follower's clocks.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Grant {
+    /// The end of the read lease in boot time; 0 if there is none.
+    pub until_ns: u64,
+    /// The entry that has to be applied before the lease is usable.
+    pub since_index: u64,
+    pub horizon: Horizon,
+    /// The leader's time when it answered, and how far that is ahead of this node's.
+    pub leader_tick: Tick,
+    pub offset: i64,
+}
+
+/// What a follower knows about the freshness of its replica.
+#[derive(Default)]
+pub struct ReadLease {
+    /// The latest leader that this replica has heard from. All other fields refer to it.
+    leader: Option<LeaderId>,
+    grant: Grant,
+    /// The replica has every write that was visible anywhere before this boot time.
+    confirmed_ns: u64,
+    /// The index of the last entry received, and of the last one that may change any key.
+    received: u64,
+    all_changed: u64,
+    /// By the hash of a key, the index of the last entry that may change it. Empty while there are no reads.
+    changed: Vec<u64>,
+}
+
+impl ReadLease {
+    /// Gives up the lease of an earlier leader. Returns whether `leader` is the latest.
+    pub(crate) fn observe_leader(&mut self, leader: LeaderId) -> bool {
+        if self.leader < Some(leader) {
+            *self = Self { leader: Some(leader), ..Self::default() };
+        }
+        self.leader == Some(leader)
+    }
+
+    /// Notes the keys that entries change. It must be called before they are acknowledged.
+    pub(crate) fn receive(&mut self, leader: LeaderId, entries: &[Entry], seed: HashSeed) {
+        if !self.observe_leader(leader) {
+            return;
+        }
+        for entry in entries {
+            let index = entry.log_id.index;
+            self.received = self.received.max(index);
+            let (Payload::Normal(mutations), false) = (&entry.payload, self.changed.is_empty()) else { continue };
+            self.grant.horizon.expiry = self.grant.horizon.expiry.max(mutations.clock());
+            for batch in &mutations.batches {
+                let mut reader = BatchReader::new(batch);
+                while let Ok(Some(command)) = reader.next_command() {
+                    claims::each_changed(command.spec, command.args, |claim| {
+                        let last = match claim {
+                            Claim::Key(key) => &mut self.changed[seed.hash(key) as usize % BUCKETS],
+                            Claim::Slot(_) | Claim::All => &mut self.all_changed,
+                        };
+                        *last = index.max(*last);
+                    });
+                }
+            }
+        }
+    }
+
+    /// Takes a leader's answer, unless a later leader is known. An answer without a lease leaves the present one.
+    pub(crate) fn accept(&mut self, leader: LeaderId, mut grant: Grant) -> bool {
+        if !self.observe_leader(leader) {
+            return false;
+        }
+        if grant.until_ns == 0 {
+            (grant.until_ns, grant.since_index) = (self.grant.until_ns, self.grant.since_index);
+        } else if self.changed.is_empty() {
+            (self.changed, self.all_changed) = (vec![0; BUCKETS], self.received);
+        }
+        grant.horizon.expiry = grant.horizon.expiry.max(self.grant.horizon.expiry);
+        self.grant = grant;
+        true
+    }
+
+    /// Notes that the read index is applied which was requested at boot time `asked_ns`.
+    pub(crate) fn confirm(&mut self, asked_ns: u64) {
+        self.confirmed_ns = self.confirmed_ns.max(asked_ns);
+    }
+
+    /// Stops serving reads, and tracking keys.
+    pub(crate) fn give_up(&mut self) {
+        *self = Self { leader: self.leader, received: self.received, ..Self::default() };
+    }
+
+    /// Converts this node's time to the leader's, so that TTLs and access times agree on all nodes.
+    #[inline]
+    pub(super) fn leader_time(&self, own: Tick) -> (UnixMs, Tick) {
+        let tick = own.saturating_add_signed(self.grant.offset).max(self.grant.leader_tick);
+        (ms_of(tick).min(self.grant.horizon.expiry), tick)
+    }
+
+    #[inline]
+    fn holds(&self, applied: u64, now_ns: u64) -> bool {
+        now_ns < self.grant.until_ns && (applied >= self.grant.since_index || planted(Bug::ReadLeaseBeforeCatchUp))
+    }
+}
+
+/// The part of a partition's follower reads that is used without its lock.
+#[derive(Default)]
+pub struct ReadHints {
+    /// Boot time until which a lease is wanted.
+    wanted_until_ns: AtomicU64,
+    /// Whether the link to the leader is too slow for a lease, but works.
+    pub(crate) uses_read_index: AtomicBool,
+    avoids_followers_until_ns: AtomicU64,
+}
+
+impl ReadHints {
+    /// Whether this follower was asked for a read lately.
+    #[inline]
+    pub fn is_wanted(&self, now_ns: u64) -> bool {
+        now_ns < self.wanted_until_ns.load(Relaxed)
+    }
+
+    #[inline]
+    fn want(&self, now_ns: u64) {
+        // Most reads only load the shared cache line.
+        if !self.is_wanted(now_ns + DEMAND_NS / 8 * 7) {
+            self.wanted_until_ns.store(now_ns + DEMAND_NS, Relaxed);
+        }
+    }
+
+    pub fn uses_read_index(&self) -> bool {
+        self.uses_read_index.load(Relaxed)
+    }
+
+    /// Makes a node without a replica send its reads to the leader for a while.
+    pub fn avoid_followers(&self, now_ns: u64) {
+        self.avoids_followers_until_ns.store(now_ns + AVOIDANCE_NS, Relaxed);
+    }
+
+    pub fn avoids_followers(&self, now_ns: u64) -> bool {
+        now_ns < self.avoids_followers_until_ns.load(Relaxed)
+    }
+}
+
+/// Whether followers serve a command at all: it reads keys that it names.
+#[inline]
+pub fn is_follower_read(spec: &CommandSpec) -> bool {
+    matches!(spec.handler.data(), Some((_, false)))
+        && (spec.id < FIRST_ID || spec.id == AGE.id)
+        && !claims::is_everywhere(spec)
+        && !spec.reports_accesses
+}
+
+impl PartitionState {
+    /// Whether this replica is a follower that may serve a command which has arrived by boot time `now_ns`. `key_hash`
+    /// is that of its only key, if known. As at a leader, the caller checks locks and migrations.
+    pub fn serves_as_follower(
+        &mut self,
+        partition: &Partition,
+        (spec, args, key_hash): (&CommandSpec, Args<'_>, Option<u64>),
+        options: CommandOptions,
+        now_ns: u64,
+    ) -> bool {
+        if !matches!(self.role, Role::Follower(_)) || !is_follower_read(spec) || !self.keyspace.serves(options.scope) {
+            return false;
+        }
+        partition.read_hints.want(now_ns);
+        let (lease, applied) = (&self.read_lease, self.applied.map_or(0, |id| id.index));
+        let is_confirmed = now_ns < lease.confirmed_ns;
+        if !(is_confirmed || lease.holds(applied, now_ns)) || self.has_uncommitted() {
+            return false;
+        }
+        let is_current = is_confirmed || lease.received <= applied || planted(Bug::UnappliedWritesAreIgnored);
+        let horizon = Horizon { expiry: lease.grant.horizon.expiry.max(self.clock), ..lease.grant.horizon };
+        if claims::is_open(spec, args) {
+            return is_current && !self.keyspace.has_deadline_by(horizon.expiry);
+        }
+        self.keyspace.select(options.database);
+        let is_settled = |hash: u64, key: &[u8]| {
+            (is_current || lease.changed[hash as usize % BUCKETS].max(lease.all_changed) <= applied)
+                && !self.keyspace.is_within(horizon, hash, key)
+        };
+        match key_hash {
+            Some(hash) => is_settled(hash, &args[spec.keys.single().max(1)]),
+            None => !claims::any(
+                spec,
+                args,
+                &mut |claim| !matches!(claim, Claim::Key(key) if is_settled(self.keyspace.hash(key), key)),
+            ),
+        }
+    }
+
+    /// If this replica has a usable read lease: the index of the last entry that it knows of.
+    pub fn leased_index(&self, now_ns: u64) -> Option<u64> {
+        let applied = self.applied?.index;
+        self.read_lease.holds(applied, now_ns).then_some(applied.max(self.read_lease.received))
+    }
+}
+
+impl Partition {
+    /// Notes a leader's entries before any further read runs, without waiting for offloaded work.
+    pub(crate) fn note_received(&self, leader: LeaderId, entries: &[Entry]) {
+        let seed = self.seed();
+        if let Some(mut state) = self.enter() {
+            return state.read_lease.receive(leader, entries, seed);
+        }
+        let entries = entries.to_vec();
+        self.run_or_defer(move |state| state.read_lease.receive(leader, &entries, seed));
+    }
+}

@@ -1,0 +1,194 @@
+//! The follower's side of follower reads: renews its read lease, asks for the read index, and reports accesses.
+
+use super::Group;
+use crate::partition::follower_reads::Grant;
+use crate::raft::codec::Reader;
+use crate::raft::network::{Address, Kind, STATUS_OK};
+use crate::raft::read_messages::{LeaseAction, ReadRequest, ReadResponse};
+use bytes::BytesMut;
+use larder_base::clock::ms_of;
+use larder_base::feature_level::FeatureLevel;
+use larder_base::ids::ReplicaId;
+use larder_base::planted::{Bug, planted};
+use larder_keyspace::{Access, Horizon};
+use openraft::AsyncRuntime;
+use openraft::async_runtime::WatchReceiver;
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+const TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a replica that stops waits for the leader to end its lease.
+const RELEASE_TIMEOUT: Duration = Duration::from_millis(50);
+/// A lease is renewed after this time, or earlier together with a report of accesses.
+const RENEWAL_NS: u64 = 70_000_000;
+/// A link counts as slow after so many slow round trips in a row. A busy CPU delays most of them, but not all.
+const SLOW_ROUND_TRIPS: u32 = 16;
+/// How often, a millisecond apart, a read checks whether the read index is applied before it goes to the leader.
+const APPLY_POLLS: u32 = 20;
+/// How far the leader's wall clock may gain on its boot time during a lease.
+const CLOCK_SLACK_MS: u64 = 100;
+
+/// The settings `follower-reads` and `read-lease-max-latency`.
+#[derive(Debug, Default)]
+pub struct FollowerReads {
+    is_enabled: AtomicBool,
+    latency_ns_max: AtomicU64,
+}
+
+impl FollowerReads {
+    pub fn set(&self, is_enabled: bool, latency_max: Duration) {
+        self.latency_ns_max.store(latency_max.as_nanos() as u64, Ordering::Relaxed);
+        self.is_enabled.store(is_enabled, Ordering::Relaxed);
+    }
+
+    pub(super) fn latency_ns_max(&self) -> u64 {
+        self.latency_ns_max.load(Ordering::Relaxed)
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Renewal {
+    /// Whether the replica may hold a lease, or have accesses to report.
+    is_active: bool,
+    due_ns: u64,
+    /// How many more slow round trips make the link count as slow. At first it does.
+    credit: u32,
+}
+
+pub(super) struct Requests {
+    session: u64,
+    renewal: Mutex<Renewal>,
+    /// Held while a renewal, and so a report of accesses, is in flight.
+    in_flight: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl Requests {
+    pub fn new(session: u64) -> Self {
+        Self { session, renewal: Mutex::default(), in_flight: Arc::default() }
+    }
+}
+
+impl<RT: AsyncRuntime> Group<RT> {
+    /// Renews the read lease and reports accesses, while clients read here. Called about every 25 ms.
+    pub fn renew_read_lease(self: &Arc<Self>, now_ns: u64) {
+        let hints = &self.partition.read_hints;
+        let is_wanted = hints.is_wanted(now_ns) && self.host.follower_reads.is_enabled.load(Ordering::Relaxed);
+        let mut renewal = self.requests.renewal.lock();
+        if !is_wanted && !renewal.is_active || self.stopped.load(Ordering::SeqCst) {
+            return;
+        }
+        let Ok(in_flight) = Arc::clone(&self.requests.in_flight).try_lock_owned() else { return };
+        let Some(mut state) = self.partition.enter().filter(|state| state.level >= FeatureLevel::FOLLOWER_READS) else {
+            return;
+        };
+        renewal.is_active = is_wanted;
+        if !is_wanted {
+            state.read_lease.give_up();
+            hints.uses_read_index.store(false, Ordering::Relaxed);
+        }
+        let (accesses, may_serve) = (state.keyspace.take_accesses(), is_wanted && !state.has_uncommitted());
+        if accesses.is_empty() && (now_ns < renewal.due_ns || !may_serve) {
+            return;
+        }
+        let action = if may_serve && renewal.credit > 0 { LeaseAction::Renew } else { LeaseAction::None };
+        drop((state, renewal));
+        let group = Arc::clone(self);
+        drop(RT::spawn(async move {
+            group.renew(action, accesses).await;
+            drop(in_flight);
+        }));
+    }
+
+    async fn renew(self: &Arc<Self>, action: LeaseAction, accesses: Vec<Access>) {
+        let asked_ns = (self.host.env.boot_ns)();
+        let answer = self.ask_leader(action, accesses, TIMEOUT).await;
+        let is_fast = (self.host.env.boot_ns)() - asked_ns < self.host.follower_reads.latency_ns_max();
+        let mut renewal = self.requests.renewal.lock();
+        let is_far = answer.is_some() && !is_fast && renewal.credit <= 1;
+        self.partition.read_hints.uses_read_index.store(is_far && renewal.is_active, Ordering::Relaxed);
+        let Some((response, grant)) = answer else { return };
+        renewal.credit = if is_fast { SLOW_ROUND_TRIPS } else { renewal.credit.saturating_sub(1) };
+        renewal.due_ns = if is_fast && action == LeaseAction::None { 0 } else { asked_ns + RENEWAL_NS };
+        let group = Arc::clone(self);
+        self.partition.run_or_defer(move |state| {
+            if !group.stopped.load(Ordering::SeqCst) {
+                state.read_lease.accept(response.leader, grant);
+            }
+        });
+    }
+
+    /// See [`Partition::sync_with_leader`](crate::partition::Partition::sync_with_leader).
+    pub(super) async fn sync(&self) {
+        if !self.requests.renewal.lock().is_active {
+            return;
+        }
+        let hints = &self.partition.read_hints;
+        if !hints.uses_read_index() {
+            drop(self.requests.in_flight.lock().await);
+        }
+        let Some(accesses) = self.partition.enter().map(|mut state| state.keyspace.take_accesses()) else { return };
+        if accesses.is_empty() && !hints.uses_read_index() {
+            return;
+        }
+        let asked_ns = (self.host.env.boot_ns)();
+        if let Some((response, grant)) = self.ask_leader(LeaseAction::None, accesses, TIMEOUT).await {
+            for _ in 0..APPLY_POLLS {
+                if let Some(mut state) = self.partition.enter()
+                    && (state.applied.is_some_and(|id| id.index >= response.read_index)
+                        || planted(Bug::ReadIndexIsNotAwaited))
+                {
+                    if !self.stopped.load(Ordering::SeqCst) && state.read_lease.accept(response.leader, grant) {
+                        state.read_lease.confirm(asked_ns);
+                    }
+                    return;
+                }
+                RT::sleep(Duration::from_millis(1)).await;
+            }
+        }
+        hints.uses_read_index.store(false, Ordering::Relaxed);
+    }
+
+    /// Ends the lease of a replica that has stopped, so that no write waits for it.
+    pub(super) async fn release_read_lease(&self) {
+        self.partition.run_or_defer(|state| state.read_lease.give_up());
+        self.partition.read_hints.uses_read_index.store(false, Ordering::Relaxed);
+        if std::mem::take(&mut self.requests.renewal.lock().is_active) {
+            self.ask_leader(LeaseAction::Release, Vec::new(), RELEASE_TIMEOUT).await;
+        }
+    }
+
+    async fn ask_leader(
+        &self,
+        action: LeaseAction,
+        mut accesses: Vec<Access>,
+        timeout: Duration,
+    ) -> Option<(ReadResponse, Grant)> {
+        let leader = self.raft.server_metrics().borrow_watched().current_leader;
+        let to = leader.map(ReplicaId::unpack).filter(|leader| *leader != self.me)?;
+        if planted(Bug::FollowerAccessesAreLost) {
+            accesses.clear();
+        }
+        let (mut body, env) = (BytesMut::with_capacity(64), self.host.env);
+        Address { partition: self.partition.id(), generation: self.generation, from: self.me, to }
+            .write(&mut body, Kind::Read);
+        ReadRequest { action, session: self.requests.session, accesses }.write(&mut body);
+        let (asked_ns, asked_tick) = ((env.boot_ns)(), (env.tick)());
+        let mut reply = Reader(self.host.rpc.call(to.node, body.freeze(), timeout).await.ok()?);
+        reply.u8().ok().filter(|status| *status == STATUS_OK)?;
+        let response = ReadResponse::read(&mut reply).ok()?;
+        let begun_ns = if planted(Bug::ReadLeaseCountsFromGrant) { (env.boot_ns)() } else { asked_ns };
+        let expiry = ms_of(response.tick) + response.lease_ns / 1_000_000 + CLOCK_SLACK_MS;
+        let grant = Grant {
+            // As for the leader's lease, clock rates may differ by 20 %.
+            until_ns: if response.lease_ns == 0 { 0 } else { begun_ns + response.lease_ns / 5 * 4 },
+            since_index: response.since_index,
+            horizon: Horizon { expiry, eviction: response.cold_before },
+            leader_tick: response.tick,
+            // The clocks count as equal as far as the round trip can explain their difference.
+            offset: response.tick.wrapping_sub(response.tick.max(asked_tick).min((env.tick)())) as i64,
+        };
+        Some((response, grant))
+    }
+}

@@ -1,0 +1,182 @@
+//! A leader's record of the read leases that it has granted. Nothing here reads a clock or sends a message.
+//!
+//! An acknowledgement reaches openraft only once every holder has acknowledged the same entry, or its lease has ended.
+//! So no entry is committed earlier, and no write is acknowledged, applied or announced.
+
+use crate::partition::entry::LeaderId;
+use larder_base::ids::ReplicaId;
+use std::collections::BTreeMap;
+
+/// A follower that lacks an entry for this long after another has acknowledged it gets no lease and no renewal.
+const LAG_NS_MAX: u64 = 50_000_000;
+/// A holder is suspended after so many slow acknowledgements in a row.
+const SLOW_ACKS_MAX: u32 = 16;
+/// How long a follower gets no lease after it has held up writes.
+const SUSPENSION_NS: u64 = 10_000_000_000;
+
+#[derive(Debug, Default)]
+struct Follower {
+    /// The last entry that it has acknowledged to this leader.
+    acked: u64,
+    /// An entry that it lacks, and since when another follower has it.
+    lacks: Option<(u64, u64)>,
+    slow_acks: u32,
+    /// The end of its lease, and the leader's last index when that began.
+    until_ns: u64,
+    since_index: u64,
+    /// Identifies the start of the replica that has asked last. An earlier start may still have messages in flight.
+    session: u64,
+    /// Whether only that session has held this lease.
+    may_release: bool,
+    /// Until when it may hold a lease of an earlier leader.
+    inherited_until_ns: u64,
+    suspended_until_ns: u64,
+}
+
+/// The followers of one leadership. Times are boot times.
+#[derive(Debug, Default)]
+pub(super) struct LeaseHolders {
+    pub leader: Option<LeaderId>,
+    followers: BTreeMap<ReplicaId, Follower>,
+    /// The highest index that any follower has acknowledged.
+    newest: u64,
+}
+
+impl LeaseHolders {
+    /// The record of a new leader. The `suspects` may hold leases of its predecessors until `until_ns`.
+    pub fn new(leader: LeaderId, suspects: impl IntoIterator<Item = ReplicaId>, until_ns: u64) -> Self {
+        let inherit = |id| (id, Follower { inherited_until_ns: until_ns, ..Follower::default() });
+        Self { leader: Some(leader), followers: suspects.into_iter().map(inherit).collect(), newest: 0 }
+    }
+
+    /// Records a follower's answer, before which it has given up any earlier leader's lease. `acked` is 0 if it has
+    /// rejected the entries. It is slow if it comes more than `slow_ns` after another follower's.
+    pub fn record_answer(&mut self, from: ReplicaId, acked: u64, slow_ns: u64, now_ns: u64) {
+        self.newest = self.newest.max(acked);
+        let follower = self.followers.entry(from).or_default();
+        follower.inherited_until_ns = 0;
+        if acked > follower.acked {
+            follower.acked = acked;
+            let is_slow = follower.lacks.is_some_and(|(_, since_ns)| now_ns > since_ns + slow_ns);
+            follower.lacks.take_if(|(index, _)| *index <= acked);
+            follower.slow_acks = if is_slow { follower.slow_acks.saturating_add(1) } else { 0 };
+            if follower.slow_acks >= SLOW_ACKS_MAX && now_ns < follower.until_ns {
+                follower.suspended_until_ns = now_ns + SUSPENSION_NS;
+            }
+        }
+        for follower in self.followers.values_mut().filter(|follower| follower.acked < self.newest) {
+            follower.lacks.get_or_insert((self.newest, now_ns));
+        }
+    }
+
+    /// A holder that keeps an entry from being committed, and the end of its lease.
+    pub fn blocker(&self, index: u64, now_ns: u64) -> Option<(ReplicaId, u64)> {
+        let end = |one: &Follower| one.inherited_until_ns.max(if one.acked < index { one.until_ns } else { 0 });
+        self.followers.iter().map(|(id, one)| (*id, end(one))).find(|(_, until_ns)| now_ns < *until_ns)
+    }
+
+    /// Suspends a follower whose lease had to be waited out. Returns whether that is news.
+    pub fn suspend(&mut self, id: ReplicaId, now_ns: u64) -> bool {
+        let is_overdue = |one: &&mut Follower| {
+            (1..=now_ns).contains(&one.until_ns)
+                && one.lacks.is_some_and(|(_, since_ns)| now_ns > since_ns + LAG_NS_MAX)
+        };
+        let follower = self.followers.get_mut(&id).filter(is_overdue);
+        follower.is_some_and(|one| std::mem::replace(&mut one.suspended_until_ns, now_ns + SUSPENSION_NS) <= now_ns)
+    }
+
+    /// Grants or renews a lease if the follower keeps up. Returns the entry that it has to apply before it reads.
+    pub fn grant(
+        &mut self,
+        (to, session): (ReplicaId, u64),
+        last_index: u64,
+        now_ns: u64,
+        until_ns: u64,
+    ) -> Option<u64> {
+        let follower = self.followers.get_mut(&to)?;
+        let lags = follower.lacks.is_some_and(|(_, since_ns)| now_ns > since_ns + LAG_NS_MAX);
+        if lags || follower.acked == 0 || now_ns < follower.suspended_until_ns {
+            return None;
+        }
+        let is_new = follower.until_ns <= now_ns;
+        if is_new || follower.session != session {
+            (follower.since_index, follower.session, follower.may_release) = (last_index, session, is_new);
+        }
+        follower.until_ns = follower.until_ns.max(until_ns);
+        Some(follower.since_index)
+    }
+
+    /// Ends the lease of a replica that has stopped.
+    pub fn release(&mut self, (from, session): (ReplicaId, u64)) {
+        if let Some(follower) = self.followers.get_mut(&from).filter(|one| one.may_release && one.session == session) {
+            follower.until_ns = 0;
+        }
+    }
+
+    /// The followers that may hold a lease.
+    pub fn holders(&self, now_ns: u64) -> Vec<ReplicaId> {
+        let holds = |one: &Follower| now_ns < one.until_ns.max(one.inherited_until_ns);
+        self.followers.iter().filter(|(_, one)| holds(one)).map(|(id, _)| *id).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::tests::replica;
+
+    const MS: u64 = 1_000_000;
+    const LEADER: LeaderId = LeaderId { term: 1, node_id: 1 };
+
+    /// Two followers at entry 5, of which the first holds a lease until 400 ms.
+    fn one_holder() -> (LeaseHolders, ReplicaId, ReplicaId) {
+        let (mut all, holder, other) = (LeaseHolders::new(LEADER, [], 0), replica(2, 1), replica(3, 1));
+        [holder, other].into_iter().for_each(|id| all.record_answer(id, 5, MS, 0));
+        assert_eq!(all.grant((holder, 1), 5, 0, 400 * MS), Some(5));
+        (all, holder, other)
+    }
+
+    #[test]
+    fn a_silent_holder_stalls_writes_once() {
+        let (mut all, holder, other) = one_holder();
+        all.record_answer(other, 6, MS, MS);
+        assert_eq!((all.blocker(5, MS), all.blocker(6, MS)), (None, Some((holder, 400 * MS))));
+        assert_eq!(all.grant((holder, 1), 6, 100 * MS, 500 * MS), None);
+        assert_eq!(all.blocker(6, 400 * MS), None);
+        assert!(all.suspend(holder, 400 * MS));
+        all.record_answer(holder, 6, MS, 500 * MS);
+        assert_eq!(all.grant((holder, 1), 6, 600 * MS, 900 * MS), None);
+        assert_eq!(all.grant((holder, 1), 6, 2 * SUSPENSION_NS, 3 * SUSPENSION_NS), Some(6));
+    }
+
+    #[test]
+    fn a_holder_that_delays_every_write_gets_no_renewal() {
+        let (mut all, holder, other) = one_holder();
+        for step in 1..=u64::from(SLOW_ACKS_MAX) {
+            assert_eq!(all.grant((holder, 1), 4 + step, step * 10 * MS, 400 * MS), Some(5));
+            all.record_answer(other, 5 + step, MS, step * 10 * MS);
+            all.record_answer(holder, 5 + step, MS, (step * 10 + 2) * MS);
+        }
+        assert_eq!(all.grant((holder, 1), 99, 200 * MS, 500 * MS), None);
+    }
+
+    #[test]
+    fn a_late_release_does_not_end_the_lease_of_a_restarted_replica() {
+        let (mut all, holder, _) = one_holder();
+        assert_eq!(all.grant((holder, 2), 9, MS, 400 * MS), Some(9));
+        all.grant((holder, 1), 9, MS, 400 * MS);
+        all.release((holder, 1));
+        assert_eq!(all.holders(MS), [holder]);
+        let (mut all, holder, _) = one_holder();
+        all.release((holder, 1));
+        assert_eq!(all.holders(MS), []);
+    }
+
+    #[test]
+    fn a_new_leader_waits_for_any_answer_of_a_suspect() {
+        let mut all = LeaseHolders::new(LEADER, [replica(2, 1)], 500 * MS);
+        assert!(all.blocker(1, MS).is_some() && all.blocker(1, 500 * MS).is_none());
+        all.record_answer(replica(2, 1), 0, MS, MS);
+        assert_eq!(all.blocker(1, MS), None);
+    }
+}
