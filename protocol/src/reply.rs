@@ -16,6 +16,9 @@ pub enum ProtocolVersion {
 
 /// From this length on, encoded replies are moved into a buffer instead of copied.
 const MOVED_BYTES_MIN: usize = 1024 * 1024;
+/// Values are copied in parts of this size. For longer ones glibc uses `rep movsb`, which is several times slower on
+/// AMD Zen 3 if the destination lies a few bytes further into its page than the source, as it does behind a header.
+const COPY_BYTES_MAX: usize = 2048;
 
 /// A buffer that encodes replies.
 ///
@@ -192,6 +195,7 @@ impl ReplyBuffer {
     }
 
     /// An integer.
+    #[inline]
     pub fn integer(&mut self, value: i64) {
         self.number(b':', value);
     }
@@ -203,7 +207,11 @@ impl ReplyBuffer {
         }
         self.bytes.reserve(value.len() + 24);
         self.number(b'$', value.len() as i64);
-        self.bytes.extend_from_slice(value);
+        if value.len() <= COPY_BYTES_MAX {
+            self.bytes.extend_from_slice(value);
+        } else {
+            value.chunks(COPY_BYTES_MAX).for_each(|part| self.bytes.extend_from_slice(part));
+        }
         self.bytes.extend_from_slice(b"\r\n");
     }
 
@@ -233,6 +241,7 @@ impl ReplyBuffer {
     }
 
     /// Header of an array of `length` replies.
+    #[inline]
     pub fn array_header(&mut self, length: usize) {
         self.number(b'*', length as i64);
     }
@@ -309,7 +318,7 @@ impl ReplyBuffer {
     }
 
     /// Most numbers are short lengths, which take a copy of a fixed size.
-    #[inline]
+    #[inline(always)]
     fn number(&mut self, kind: u8, value: i64) {
         let digit = |place: u32| b'0' + (value as u32 / place % 10) as u8;
         match value {

@@ -259,7 +259,7 @@ impl RequestDecoder {
 
     /// Reads an array of bulk strings as far as it has arrived. Returns whether it is complete. `start` is the position
     /// of the array; positions and ranges count from the beginning of `buffer`.
-    #[inline]
+    #[inline(always)]
     fn array(
         &self,
         buffer: &[u8],
@@ -358,7 +358,7 @@ impl RequestDecoder {
     }
 
     /// Reads the count in the line at `at`, which follows the first byte. `searched` is as in [`Progress`].
-    #[inline]
+    #[inline(always)]
     fn count(&self, buffer: &[u8], at: usize, searched: usize) -> Count {
         match short_count(buffer, at) {
             Some((count, next)) => Count::Is(i64::from(count), next),
@@ -407,9 +407,16 @@ impl RequestDecoder {
 }
 
 /// The fast path for a count of up to nine digits. Returns the count and the position of the next line.
-#[inline]
+#[inline(always)]
 fn short_count(buffer: &[u8], at: usize) -> Option<(u32, usize)> {
     let line = buffer.get(at + 1..)?;
+    match *line {
+        [ones @ b'0'..=b'9', b'\r', _, ..] => return Some((u32::from(ones - b'0'), at + 4)),
+        [tens @ b'1'..=b'9', ones @ b'0'..=b'9', b'\r', _, ..] => {
+            return Some((u32::from(tens - b'0') * 10 + u32::from(ones - b'0'), at + 5));
+        }
+        _ => {}
+    }
     let mut count = u32::from(line.first()?.wrapping_sub(b'0'));
     if count > 9 {
         return None;

@@ -54,6 +54,7 @@ pub fn crc16(bytes: &[u8]) -> u16 {
 
 /// The part of `key` that is hashed: the bytes between the first `{` and the next `}`, or the whole key if there are
 /// none.
+#[inline]
 pub fn hash_tag(key: &[u8]) -> &[u8] {
     if lacks_brace(key) {
         return key;
@@ -79,6 +80,7 @@ fn lacks_brace(key: &[u8]) -> bool {
 
 /// The slot of `key`. Hash tags count, as in
 /// <https://redis.io/docs/latest/operate/oss_and_stack/reference/cluster-spec/>.
+#[inline]
 pub fn slot_of(key: &[u8]) -> Slot {
     crc16(hash_tag(key)) % SLOTS
 }

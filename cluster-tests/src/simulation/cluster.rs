@@ -428,8 +428,8 @@ impl Cluster {
         let keys: BTreeSet<String> = self.commands.lock().iter().map(|command| command.key.clone()).collect();
         let id = self.next_connection();
         for (number, key) in (0..).zip(keys) {
-// Accesses at different nodes are ordered only if a round trip lies between them.
-sleep(std::time::Duration::from_millis(2)).await;
+            // Accesses at different nodes are ordered only if a round trip lies between them.
+            sleep(std::time::Duration::from_millis(2)).await;
             let mut tries = 0;
             loop {
                 let mut command = [Command {

@@ -2,7 +2,6 @@
 //!
 //! Only the links, the metadata group and the clients' sockets are simulated.
 
-use std::time::Duration;
 use super::disk;
 use super::link::Link;
 use super::metadata::{MetadataGroup, View};
@@ -37,6 +36,7 @@ use larder_telemetry::Stats;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 use tokio::sync::mpsc;
 
 /// Maximum number of commands that a connection decodes at once.
@@ -229,9 +229,9 @@ impl Node {
                 };
                 forwarding::encode_outcome(&outcome)
             }
-            service::READS => {
+            service::COMBINED => {
                 let requests = forwarding::decode_requests(body).expect("messages come whole");
-                forwarding::encode_outcomes(&self.dispatcher.serve_reads(requests, from).await)
+                forwarding::encode_outcomes(&self.dispatcher.serve_combined(requests, from).await)
             }
             service::MESSAGES => match PeerRequest::decode(body.clone()) {
                 Some(PeerRequest::Batch(_) | PeerRequest::WatchdogPoll) | None => {

@@ -311,7 +311,7 @@ async fn run(seed: u64, judge: Arc<Judge>, counters: Arc<Counters>, mut shape: S
     let settled = if formed { cluster.settle().await } else { Err("the cluster did not form".into()) };
     let before = leaders(&cluster);
     let read = match &settled {
-        Ok(()) if !judge.is_broken() => read_all(&cluster, extras).await,
+        Ok(()) if !judge.is_broken() => read_all(&cluster, extras, shape.skew_ms()).await,
         _ => Ok(0),
     };
     // Messages on their way to followers arrive meanwhile.
@@ -400,8 +400,15 @@ fn repair_after(seed: u64, long: bool) -> u64 {
 }
 
 /// Reads everything that clients left. Returns the number of the connection that read the keys, which it does last.
-async fn read_all(cluster: &Cluster, extras: Extras) -> Result<u64, String> {
+async fn read_all(cluster: &Cluster, extras: Extras, skew_ms: u64) -> Result<u64, String> {
     extras.finish(cluster).await?;
+    if skew_ms > 0 {
+        // The LRU order of reads at several nodes is only as exact as their clocks.
+        for node in cluster.network.nodes() {
+            node.member.replicas.follower_reads().set(false, ms(0));
+        }
+        sleep(ms(100)).await;
+    }
     cluster.read_all().await
 }
 

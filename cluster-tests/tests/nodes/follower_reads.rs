@@ -1,6 +1,7 @@
 //! Followers serve reads from their own replicas, and never a stale value.
 
-use cluster_tests::process::{Client, Cluster, Node, Signal, Value, wait_until};
+use cluster_tests::process::{Client, Cluster, Node, Value, wait_until};
+use rustix::process::Signal;
 use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(60);
@@ -18,6 +19,7 @@ fn read_locally(node: &Node, lines: &[&str]) -> Value {
         let reply = lines.iter().fold(None, |_, line| client.words(line).ok());
         reply.filter(|_| forwarded(node) == before).ok_or_else(|| format!("{lines:?} was forwarded"))
     })
+    .0
 }
 
 /// Three nodes with one partition, a client of its leader, and a follower.
@@ -45,8 +47,7 @@ fn every_node_serves_all_kinds_of_reads_by_lease_and_by_read_index() {
             &["MULTI", "GET a", "GET b", "EXEC"],
             &["EVAL_RO return(redis.call('get',KEYS[1])) 1 a"],
         ];
-        // By the read index, a read of several partitions goes to their leaders.
-        for lines in reads.iter().filter(|lines| latency != "0" || !lines.iter().any(|line| line.contains(" b"))) {
+        for lines in reads {
             let expected = lines.iter().fold(None, |_, line| writer.words(line).ok()).unwrap();
             assert!(!matches!(expected, Value::Error(_)), "{expected:?}");
             (0..3).for_each(|node| assert_eq!(read_locally(&cluster[node], lines), expected));
@@ -74,7 +75,16 @@ fn a_frozen_follower_neither_stops_writes_nor_serves_the_old_value() {
 
 #[test]
 fn the_leader_counts_reads_at_a_follower() {
-    let (cluster, mut leader, follower) = one_log(&["--maxmemory", "1gb", "--maxmemory-policy", "allkeys-lfu", "--lfu-log-factor", "0", "--lfu-decay-time", "0"]);
+    let (cluster, mut leader, follower) = one_log(&[
+        "--maxmemory",
+        "1gb",
+        "--maxmemory-policy",
+        "allkeys-lfu",
+        "--lfu-log-factor",
+        "0",
+        "--lfu-decay-time",
+        "0",
+    ]);
     leader.words("SET counted 1").unwrap();
     read_locally(&cluster[follower], &["GET a"]);
     let mut reader = cluster[follower].connect().unwrap();
@@ -94,4 +104,25 @@ fn the_setting_sends_reads_to_the_leader_again() {
         (0..2000).for_each(|_| assert_eq!(reader.words("GET a").unwrap().text(), "1"));
         if forwarded(node) >= before + 2000 { Ok(()) } else { Err("some were local") }
     });
+}
+
+#[test]
+fn a_read_after_watch_sees_a_script_that_the_watch_has_missed() {
+    const SLOW_INCR: &[u8] = b"for i = 1, 300000 do end return redis.call('incr', KEYS[1])";
+    let (cluster, mut leader, follower) = one_log(&[]);
+    let (mut client, mut expected) = (cluster[follower].connect().unwrap(), 1);
+    read_locally(&cluster[follower], &["GET a"]);
+    for _ in 0..200 {
+        leader.queue(&[b"EVAL", SLOW_INCR, b"1", b"a"]);
+        leader.flush().unwrap();
+        client.queue(&[b"WATCH", b"a"]);
+        client.queue(&[b"GET", b"a"]);
+        client.flush().unwrap();
+        let [_, value] = [(); 2].map(|()| client.read().unwrap().text());
+        let set = format!("SET a {}", value.parse::<u32>().unwrap() + 1);
+        let [.., done] = ["MULTI", &set, "EXEC"].map(|line| client.words(line).unwrap());
+        assert!(matches!(leader.read().unwrap(), Value::Integer(_)));
+        expected += 1 + u32::from(matches!(done, Value::Array(_)));
+    }
+    assert_eq!(client.words("GET a").unwrap().text(), expected.to_string());
 }

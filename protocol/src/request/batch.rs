@@ -39,11 +39,13 @@ impl<'a> Args<'a> {
     }
 
     /// The arguments from `position` on.
+    #[inline]
     pub fn from(&self, position: usize) -> Self {
         Self { buffer: self.buffer, ranges: &self.ranges[position.min(self.ranges.len())..] }
     }
 
     /// The arguments from `start` up to, but not including, `end`. Positions behind the last argument are ignored.
+    #[inline]
     pub fn between(&self, start: usize, end: usize) -> Self {
         let end = end.min(self.ranges.len());
         Self { buffer: self.buffer, ranges: &self.ranges[start.min(end)..end] }

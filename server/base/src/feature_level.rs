@@ -90,6 +90,8 @@ impl FeatureLevel {
     pub const DISTRIBUTED_TRANSACTIONS: Self = Self(3);
     /// Partitions may be added, and keys migrate between partitions.
     pub const KEY_MAP: Self = Self(3);
+    /// Writes for several partitions may be forwarded in one message.
+    pub const COMBINED_WRITES: Self = Self(3);
     /// Followers serve reads, under a read lease or by the read index.
     pub const FOLLOWER_READS: Self = Self(3);
     /// The highest level that this program supports.

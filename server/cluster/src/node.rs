@@ -4,7 +4,7 @@
 //! ```text
 //! peers --frames--> dispatcher --GROUP, ORDER, CLOCK, LEADERS--> Member
 //!                     |----METADATA----------------------> metadata group
-//!                     |----FORWARD, READS, WAIT----------> dispatch (ForwardServer)
+//!                     |----FORWARD, COMBINED, WAIT-------> dispatch (ForwardServer)
 //!                     |----MESSAGES----------------------> the cluster bus (rpc::bus)
 //!                     \----CONTROL-----------------------> ClusterNode
 //! ```
@@ -129,8 +129,8 @@ pub trait ForwardServer: Send + Sync + 'static {
     /// Executes a sub-batch on this node's replica.
     fn serve(&self, from: NodeNo, request: Forward) -> BoxFuture<'static, SubBatchOutcome>;
 
-    /// Executes several read-only sub-batches of one message. Returns their outcomes in the same order.
-    fn serve_reads(&self, from: NodeNo, requests: Vec<Forward>) -> BoxFuture<'static, Vec<SubBatchOutcome>>;
+    /// Executes several sub-batches of one message. Returns their outcomes in the same order.
+    fn serve_combined(&self, from: NodeNo, requests: Vec<Forward>) -> BoxFuture<'static, Vec<SubBatchOutcome>>;
 
     fn checkpointer(&self) -> &Arc<Checkpointer>;
 

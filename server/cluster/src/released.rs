@@ -117,11 +117,11 @@ fn forwarded_commands_and_their_outcomes() {
                 assert_eq!(forwarding::encode_outcome(&outcome), frame.body);
                 answered += 1;
             }
-            (service::READS, true) => {
+            (service::COMBINED, true) => {
                 let requests = forwarding::decode_requests(frame.body.clone()).unwrap();
                 assert_eq!(forwarding::encode_requests(requests.iter()), frame.body);
             }
-            (service::READS, false) => {
+            (service::COMBINED, false) => {
                 let outcomes = forwarding::decode_outcomes(frame.body.clone()).unwrap();
                 assert_eq!(forwarding::encode_outcomes(&outcomes), frame.body);
             }

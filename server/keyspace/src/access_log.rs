@@ -2,15 +2,17 @@
 //! which items to leave to the leader.
 
 use super::Keyspace;
+use super::PrefetchStep;
 use super::recency::AccessTracking;
-use super::store::Region;
 use larder_base::clock::{TICKS_PER_MS, Tick, UnixMs};
 use larder_base::ids::DatabaseNo;
 
 /// The most accesses that wait to be reported. Further ones are dropped.
 const ACCESSES_MAX: usize = 1 << 16;
-/// Without an eviction order, access times only show in OBJECT IDLETIME, which counts seconds.
-const IDLE_TIME_UNIT: Tick = 1000 * TICKS_PER_MS;
+/// Without an eviction order, access times only show in OBJECT IDLETIME. An item is then reported once a second, or
+/// once a minute while this many accesses wait.
+const BUSY_ACCESSES: usize = 256;
+const SECOND: Tick = 1000 * TICKS_PER_MS;
 /// The number of accesses whose items are prefetched together.
 const GROUP: usize = 32;
 
@@ -34,7 +36,9 @@ impl AccessLog {
     /// Records a read of an item whose previous access was at `before`.
     #[inline]
     pub fn note(&mut self, access: Access, before: Tick, tracking: AccessTracking) {
-        let is_news = tracking != AccessTracking::Nothing || access.tick / IDLE_TIME_UNIT != before / IDLE_TIME_UNIT;
+        let crosses = |unit: Tick| access.tick / unit != before / unit;
+        let is_news = tracking != AccessTracking::Nothing
+            || if self.accesses.len() < BUSY_ACCESSES { crosses(SECOND) } else { crosses(60 * SECOND) };
         if is_news && self.accesses.len() < ACCESSES_MAX {
             self.accesses.push(access);
         }
@@ -67,9 +71,9 @@ impl Keyspace {
         let regions = self.regions();
         for group in accesses.chunks(GROUP) {
             let known = || group.iter().filter(|access| access.region < regions);
-            for prefetch in [Region::prefetch_bucket, Region::prefetch_page, Region::prefetch_item] {
-                known().for_each(|access| prefetch(self.region(access.region.into()), access.hash));
-            }
+            PrefetchStep::up_to_items(|step, queue| {
+                known().for_each(|access| self.region(access.region.into()).prefetch(step, access.hash, queue));
+            });
             for access in known() {
                 self.select(access.database);
                 let items = &mut self.region_mut(access.region.into()).items;

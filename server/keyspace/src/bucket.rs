@@ -57,6 +57,11 @@ impl Bucket {
         Candidates(zero_bytes(u128::from_le_bytes(self.control) ^ (u128::from(tag) * LOW_BITS)))
     }
 
+    #[inline]
+    pub(super) fn first_candidate(&self, hash: u64) -> Option<Ref> {
+        self.candidates(tag(hash)).next().map(|slot| self.at(slot)).filter(|at| *at != NIL)
+    }
+
     /// The first empty slot.
     pub(super) fn vacant(&self) -> Option<usize> {
         Candidates(zero_bytes(u128::from_le_bytes(self.control))).next()

@@ -55,18 +55,19 @@ impl Heap {
         self.hash(self.key(at))
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn parts(&self, at: Ref) -> (&[u8], Parts) {
         let chunk = self.arena.chunk(at);
         (chunk, Parts::of(chunk))
     }
 
+    #[inline]
     pub(super) fn overflow(&self, at: Ref) -> Option<&OverflowValue> {
         let (chunk, parts) = self.parts(at);
         parts.has_overflow().then(|| self.overflows.get(parts.overflow(chunk)))
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn key(&self, at: Ref) -> &[u8] {
         let (chunk, parts) = self.parts(at);
         if parts.has_overflow()
@@ -77,6 +78,7 @@ impl Heap {
         parts.key(chunk)
     }
 
+    #[inline]
     pub(super) fn deadline(&self, at: Ref) -> Option<UnixMs> {
         let (chunk, parts) = self.parts(at);
         parts.deadline(chunk, self.window)
@@ -105,7 +107,7 @@ impl Heap {
     }
 
     /// Whether an item no longer exists at `now`: its own deadline has passed, or those of all its fields.
-    #[inline]
+    #[inline(always)]
     pub(super) fn is_expired(&self, at: Ref, now: UnixMs) -> bool {
         let (chunk, parts) = self.parts(at);
         is_expired(parts.deadline(chunk, self.window), now)
@@ -120,7 +122,7 @@ impl Heap {
     }
 
     /// The item without the hash fields that have expired at `now`.
-    #[inline]
+    #[inline(always)]
     pub(super) fn item_at(&self, at: Ref, now: UnixMs) -> ItemRef<'_> {
         let item = self.item(at);
         match item.value {
@@ -135,11 +137,12 @@ impl Heap {
         self.uses.write(self.arena.chunk_mut(at), tick, count);
     }
 
+    #[inline(always)]
     pub(super) fn last_access(&self, at: Ref) -> Tick {
         self.uses.last_access(self.arena.chunk(at))
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn item(&self, at: Ref) -> ItemRef<'_> {
         let (chunk, parts) = self.parts(at);
         let value = if parts.is_plain() {
@@ -165,6 +168,7 @@ impl Heap {
         if parts.is_collection() { collections::compact_ref(bytes) } else { ValueRef::String(bytes) }
     }
 
+    #[inline]
     pub(super) fn value_mut(&mut self, at: Ref) -> &mut [u8] {
         let parts = Parts::of(self.arena.chunk(at));
         if parts.has_overflow() {

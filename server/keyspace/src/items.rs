@@ -77,6 +77,7 @@ impl Items {
         }
     }
 
+    #[inline]
     pub(super) fn bytes(&self) -> usize {
         self.heap.arena.bytes()
             + self.heap.overflows.bytes()
@@ -165,7 +166,7 @@ impl Items {
     }
 
     /// Records a use at `tick`.
-    #[inline]
+    #[inline(always)]
     pub(super) fn touch(&mut self, at: Ref, tick: Tick) {
         let tracking = self.heap.uses.tracking();
         if tracking.counts() {

@@ -2,95 +2,59 @@
 //! previous one prefetched. The client executor runs one step for all commands of a group before it runs the next.
 //! Prefetching has no effect on the data.
 
+use super::PrefetchQueue;
 use super::items::Items;
-use super::memory::prefetch::{prefetch, prefetch_line};
 use super::regions::Keyspace;
 use super::store::Region;
 use crate::overflow::{Body, OverflowValue};
 use larder_protocol::Slot;
 
-impl Keyspace {
-    /// Step 1 for a key of this slot and hash: prefetches the hash table's bucket.
-    #[inline]
-    pub fn prefetch_bucket(&self, slot: Slot, hash: u64) {
-        self.of_slot(|| slot).prefetch_bucket(hash);
-    }
+/// What is prefetched for a key.
+#[derive(Debug, Clone, Copy)]
+pub enum PrefetchStep {
+    /// The home bucket in the hash table.
+    Bucket,
+    /// The page table entry of the item's page, or the next bucket if the item may be there.
+    Page,
+    Item,
+    /// The overflow record, if the value is not in the chunk.
+    Overflow,
+    /// The start of an overflow value.
+    Value,
+}
 
-    /// Step 2: prefetches the page table entry of the item's page. Reads the bucket of [`Keyspace::prefetch_bucket`].
-    #[inline]
-    pub fn prefetch_page(&self, slot: Slot, hash: u64) {
-        self.of_slot(|| slot).prefetch_page(hash);
-    }
-
-    /// Step 3: prefetches the item. Reads the entry of [`Keyspace::prefetch_page`].
-    #[inline]
-    pub fn prefetch_item(&self, slot: Slot, hash: u64) {
-        self.of_slot(|| slot).prefetch_item(hash);
-    }
-
-    /// Step 4: prefetches the overflow record, if the value is not in the chunk. Reads the item of
-    /// [`Keyspace::prefetch_item`].
-    #[inline]
-    pub fn prefetch_overflow(&self, slot: Slot, hash: u64) {
-        self.of_slot(|| slot).prefetch_overflow(hash);
-    }
-
-    /// Step 5: prefetches the start of an overflow value. Reads the record of [`Keyspace::prefetch_overflow`].
-    #[inline]
-    pub fn prefetch_value(&self, slot: Slot, hash: u64) {
-        self.of_slot(|| slot).prefetch_value(hash);
-    }
-
-    /// Step 6: prefetches the given members, or fields, of a large collection. Needs the value of
-    /// [`Keyspace::prefetch_value`].
-    pub fn prefetch_members<'a>(&self, slot: Slot, hash: u64, members: impl Iterator<Item = &'a [u8]> + Clone) {
-        self.of_slot(|| slot).prefetch_members(hash, members);
+impl PrefetchStep {
+    /// Runs the steps up to the item. `step` adds the memory of all keys to the queue.
+    #[inline(always)]
+    pub fn up_to_items(mut step: impl FnMut(Self, &mut PrefetchQueue)) {
+        let mut queue = PrefetchQueue::default();
+        for next in [Self::Bucket, Self::Page, Self::Item] {
+            step(next, &mut queue);
+            queue.issue();
+        }
     }
 }
 
-impl Region {
-    /// Step 1: prefetches the hash table's bucket.
-    #[inline]
-    pub fn prefetch_bucket(&self, hash: u64) {
-        self.items.table.prefetch(hash);
+impl Keyspace {
+    /// Queues one step for a key of this slot and hash.
+    #[inline(always)]
+    pub fn prefetch(&self, step: PrefetchStep, (slot, hash): (Slot, u64), queue: &mut PrefetchQueue) {
+        self.of_slot(|| slot).prefetch(step, hash, queue);
     }
 
-    /// Step 2: prefetches the page table entry of the item's page. Reads the bucket of [`Region::prefetch_bucket`].
+    /// Prefetches the items of keys with these slots and hashes.
     #[inline]
-    pub fn prefetch_page(&self, hash: u64) {
-        let Items { table, heap, .. } = &self.items;
-        table.visit_candidates(hash, |at| heap.arena.prefetch_page(at));
-    }
-
-    /// Step 3: prefetches the item. Reads the entry of [`Region::prefetch_page`].
-    #[inline]
-    pub fn prefetch_item(&self, hash: u64) {
-        let Items { table, heap, .. } = &self.items;
-        table.visit_candidates(hash, |at| prefetch(heap.arena.chunk(at)));
-    }
-
-    /// Step 4: prefetches the overflow record, if the value is not in the chunk. Reads the item of
-    /// [`Region::prefetch_item`].
-    #[inline]
-    pub fn prefetch_overflow(&self, hash: u64) {
-        self.items.each_overflow(hash, prefetch_line);
-    }
-
-    /// Step 5: prefetches the start of an overflow value. Reads the record of [`Region::prefetch_overflow`].
-    #[inline]
-    pub fn prefetch_value(&self, hash: u64) {
-        let frames = self.items.heap.arena.frames();
-        self.items.each_overflow(hash, |overflow| match &overflow.body {
-            Body::Run(run) => prefetch(run.bytes(frames)),
-            Body::Bytes(bytes) => prefetch(bytes),
-            Body::Large(large) => prefetch_line(&**large),
+    pub fn prefetch_items(&self, keys: impl Iterator<Item = (Slot, u64)> + Clone) {
+        PrefetchStep::up_to_items(|step, queue| {
+            for key in keys.clone() {
+                self.prefetch(step, key, queue);
+            }
         });
     }
 
-    /// Step 6: prefetches the given members, or fields, of a large collection. Needs the value of
-    /// [`Region::prefetch_value`].
-    pub fn prefetch_members<'a>(&self, hash: u64, members: impl Iterator<Item = &'a [u8]> + Clone) {
-        self.items.each_overflow(hash, |overflow| {
+    /// Prefetches the given members, or fields, of a large collection. It follows [`PrefetchStep::Value`].
+    pub fn prefetch_members<'a>(&self, slot: Slot, hash: u64, members: impl Iterator<Item = &'a [u8]> + Clone) {
+        self.of_slot(|| slot).items.each_overflow(hash, |overflow| {
             if let Body::Large(large) = &overflow.body {
                 large.prefetch_all(members.clone());
             }
@@ -98,20 +62,41 @@ impl Region {
     }
 }
 
-impl Items {
-    /// Visits the overflow values of the items that may have this hash.
-    #[inline]
-    fn each_overflow(&self, hash: u64, visit: impl Fn(&OverflowValue)) {
-        self.table.visit_candidates(hash, |at| {
-            if let Some(overflow) = self.heap.overflow(at) {
-                visit(overflow);
+impl Region {
+    #[inline(always)]
+    pub(super) fn prefetch(&self, step: PrefetchStep, hash: u64, queue: &mut PrefetchQueue) {
+        let Items { table, heap, .. } = &self.items;
+        match step {
+            PrefetchStep::Bucket => queue.push(table.home_bucket(hash)),
+            PrefetchStep::Page => match table.likely_item(hash) {
+                Ok(at) => heap.arena.prefetch_page(at),
+                Err(next) => next.into_iter().for_each(|bucket| queue.push(bucket)),
+            },
+            PrefetchStep::Item => {
+                if let Some(at) = table.likely_item(hash).map_or_else(|next| next?.first_candidate(hash), Some) {
+                    queue.push(heap.arena.chunk(at));
+                }
             }
-        });
+            PrefetchStep::Overflow => self.items.each_overflow(hash, |overflow| queue.push(overflow)),
+            PrefetchStep::Value => self.items.each_overflow(hash, |overflow| match &overflow.body {
+                Body::Run(run) => queue.push(run.bytes(heap.arena.frames())),
+                Body::Bytes(bytes) => queue.push(&bytes[..]),
+                Body::Large(large) => queue.push(&**large),
+            }),
+        }
+    }
+}
+
+impl Items {
+    /// Visits the overflow value of the item that most likely has this hash.
+    fn each_overflow(&self, hash: u64, visit: impl FnMut(&OverflowValue)) {
+        self.table.likely_item(hash).ok().and_then(|at| self.heap.overflow(at)).into_iter().for_each(visit);
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use super::{PrefetchQueue, PrefetchStep};
     use crate::collections::CollectionKind;
     use crate::collections::list::{End, ListMut};
     use crate::collections::set::SetMut;
@@ -141,11 +126,11 @@ mod tests {
         let bytes = keyspace.memory_bytes();
         for key in [&b"short"[..], b"long", b"empty", &long_key, b"small", b"large", b"set", b"small set", b"absent"] {
             let hash = keyspace.hash(key);
-            keyspace.prefetch_bucket(0, hash);
-            keyspace.prefetch_page(0, hash);
-            keyspace.prefetch_item(0, hash);
-            keyspace.prefetch_overflow(0, hash);
-            keyspace.prefetch_value(0, hash);
+            keyspace.prefetch_items(std::iter::repeat_n((0, hash), 100));
+            let mut queue = PrefetchQueue::default();
+            keyspace.prefetch(PrefetchStep::Overflow, (0, hash), &mut queue);
+            keyspace.prefetch(PrefetchStep::Value, (0, hash), &mut queue);
+            queue.issue();
             keyspace.prefetch_members(0, hash, [&b"element"[..], b"", b"absent"].into_iter());
             assert_eq!(keyspace.peek(key, 0).is_some(), key != b"absent");
         }

@@ -47,21 +47,23 @@ impl Keyspace {
         self.others.len() as u16 + 1
     }
 
+    #[inline]
     pub(super) fn region(&self, place: usize) -> &Region {
         if place == 0 { &self.own } else { &self.others[place - 1] }
     }
 
+    #[inline]
     fn place(&self, slot: Slot) -> usize {
         PartitionId::of_slot(slot, self.regions()).index()
     }
 
-    /// The region of a slot. Only the check for the common case, a single region, is inlined into callers.
+    /// The region of a slot.
     #[inline]
     pub(super) fn of_slot(&self, slot: impl FnOnce() -> Slot) -> &Region {
         if self.others.is_empty() { &self.own } else { self.among_several(slot()) }
     }
 
-    #[inline(never)]
+    #[inline]
     fn among_several(&self, slot: Slot) -> &Region {
         self.region(self.place(slot))
     }
@@ -318,6 +320,11 @@ impl Keyspace {
     /// Removes an item, expired or not; returns false if there is none.
     pub fn remove(&mut self, key: &[u8]) -> bool {
         self.of_mut(key).remove(key)
+    }
+
+    /// [`Keyspace::remove`] by the key's hash. Returns false for an item that had expired at `now`.
+    pub fn remove_hashed(&mut self, hash: u64, key: &[u8], now: UnixMs) -> bool {
+        self.of_mut(key).remove_hashed(hash, key, now)
     }
 
     /// [`Keyspace::remove`] for an item that has expired.

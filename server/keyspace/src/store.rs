@@ -96,6 +96,7 @@ impl Region {
 
     /// The memory usage of all databases: pages, hash table, orders and snapshot readers. Exact except for rounding to
     /// size classes.
+    #[inline]
     pub fn memory_bytes(&self) -> usize {
         let snapshot_reader = self
             .snapshot_reader
@@ -133,16 +134,27 @@ impl Region {
     #[inline]
     pub fn get_hashed(&mut self, hash: u64, key: &[u8], now: UnixMs, touch: Option<Tick>) -> Option<ItemRef<'_>> {
         let (_, at) = self.items.find(hash, key)?;
-        if self.items.heap.is_expired(at, now) && !planted(Bug::ExpiredIsVisible) {
+        let heap = &self.items.heap;
+        let (chunk, parts) = heap.parts(at);
+        let (deadline, last_access) = (parts.deadline(chunk, heap.window), heap.uses.last_access(chunk));
+        if (is_expired(deadline, now) || parts.is_collection() && heap.is_expired(at, now))
+            && !planted(Bug::ExpiredIsVisible)
+        {
             return None;
         }
-        let last_access = self.items.heap.last_access(at);
         if let Some(tick) = touch
             && !planted(Bug::ReadDoesNotTouch)
         {
             let tick = self.use_at(Some(tick));
             self.items.recency.read(hash, last_access);
             self.items.touch(at, tick);
+        }
+        if parts.is_plain() {
+            return Some(ItemRef {
+                value: ValueRef::String(parts.value(self.items.heap.arena.chunk(at))),
+                deadline,
+                last_access,
+            });
         }
         Some(ItemRef { last_access, ..self.items.heap.item_at(at, now) })
     }
@@ -250,18 +262,26 @@ impl Region {
 
     /// Removes an item, expired or not; returns false if there is none.
     pub fn remove(&mut self, key: &[u8]) -> bool {
-        self.remove_as(key, |_, _| ChangeKind::Removed)
+        self.remove_as(self.hash(key), key, |_, _| ChangeKind::Removed)
     }
 
     /// [`Region::remove`] for an item that has expired at `now`.
     pub fn expire(&mut self, key: &[u8], now: UnixMs) {
-        self.remove_as(key, |heap, at| {
+        self.remove_as(self.hash(key), key, |heap, at| {
             if is_expired(heap.deadline(at), now) { ChangeKind::Expired } else { ChangeKind::FieldsExpired }
         });
     }
 
-    fn remove_as(&mut self, key: &[u8], how: impl FnOnce(&Heap, Ref) -> ChangeKind) -> bool {
-        let hash = self.hash(key);
+    pub(super) fn remove_hashed(&mut self, hash: u64, key: &[u8], now: UnixMs) -> bool {
+        let mut was_alive = false;
+        self.remove_as(hash, key, |heap, at| {
+            was_alive = !heap.is_expired(at, now);
+            ChangeKind::Removed
+        });
+        was_alive
+    }
+
+    fn remove_as(&mut self, hash: u64, key: &[u8], how: impl FnOnce(&Heap, Ref) -> ChangeKind) -> bool {
         let Some((place, at)) = self.items.find(hash, key) else { return false };
         changes::note(self.database, key, how(&self.items.heap, at));
         self.signal(hash, key);

@@ -10,7 +10,6 @@
 
 use super::arena::{NIL, Ref};
 use super::bucket::{Bucket, SLOTS, tag};
-use super::memory::prefetch::prefetch_line;
 
 /// Numbers of buckets that a segment can have. The last steps are small, to leave fewer slots empty; still more steps
 /// would save memory, but keys would be hashed more often while the table grows.
@@ -124,7 +123,7 @@ impl Segment {
     }
 
     /// Visits the buckets that may contain an item whose home bucket is `home`, until `visit` returns something.
-    #[inline]
+    #[inline(always)]
     fn probe<T>(&self, home: usize, mut visit: impl FnMut(usize, &Bucket) -> Option<T>) -> Option<T> {
         let mut number = home;
         for _ in 0..self.buckets.len() {
@@ -191,7 +190,7 @@ impl Table {
     }
 
     /// Finds the item with this hash for which `is` returns true.
-    #[inline]
+    #[inline(always)]
     pub(super) fn find(&self, hash: u64, is: impl Fn(Ref) -> bool) -> Option<(TablePosition, Ref)> {
         let number = self.segment_of(hash);
         let segment = &self.segments[number];
@@ -205,19 +204,22 @@ impl Table {
         })
     }
 
-    /// Prefetches the home bucket of this hash, where the item most likely is.
+    /// The bucket where an item with this hash most likely is.
     #[inline]
-    pub(super) fn prefetch(&self, hash: u64) {
+    pub(super) fn home_bucket(&self, hash: u64) -> &Bucket {
         let segment = &self.segments[self.segment_of(hash)];
-        prefetch_line(&segment.buckets[segment.home(hash)]);
+        &segment.buckets[segment.home(hash)]
     }
 
-    /// Visits the items of the home bucket that may have this hash: nearly always one or none.
-    #[inline]
-    pub(super) fn visit_candidates(&self, hash: u64, mut visit: impl FnMut(Ref)) {
+    /// The item of the home bucket that most likely has this hash; or else the next bucket, if the item may be there.
+    #[inline(always)]
+    pub(super) fn likely_item(&self, hash: u64) -> Result<Ref, Option<&Bucket>> {
         let segment = &self.segments[self.segment_of(hash)];
-        let bucket = &segment.buckets[segment.home(hash)];
-        bucket.candidates(tag(hash)).map(|slot| bucket.at(slot)).filter(|at| *at != NIL).for_each(&mut visit);
+        let home = segment.home(hash);
+        let bucket = &segment.buckets[home];
+        bucket
+            .first_candidate(hash)
+            .ok_or_else(|| (bucket.overflow_count() > 0).then(|| &segment.buckets[segment.after(home)]))
     }
 
     /// The item in a random slot, `None` if the slot is empty. So every item is equally likely.

@@ -72,7 +72,7 @@ pub(super) fn stats(routes: &Routes, port: PortKind, databases: u16) -> BoxFutur
     }
     let answers: Vec<(usize, oneshot::Receiver<SubBatchOutcome>)> = by_leader
         .into_iter()
-        .flat_map(|(leader, (places, requests))| places.into_iter().zip(routes.forward_reads(leader, requests)))
+        .flat_map(|(leader, (places, requests))| places.into_iter().zip(routes.forward_combined(leader, requests)))
         .collect();
     async move {
         let deadline = Instant::now() + TIMEOUT;

@@ -187,9 +187,9 @@ impl ForwardServer for ForwardHandler {
         Box::pin(async move { dispatcher.serve_forward(request, from).await })
     }
 
-    fn serve_reads(&self, from: NodeNo, requests: Vec<Forward>) -> BoxFuture<'static, Vec<SubBatchOutcome>> {
+    fn serve_combined(&self, from: NodeNo, requests: Vec<Forward>) -> BoxFuture<'static, Vec<SubBatchOutcome>> {
         let dispatcher = Arc::clone(&self.0);
-        Box::pin(async move { dispatcher.serve_reads(requests, from).await })
+        Box::pin(async move { dispatcher.serve_combined(requests, from).await })
     }
 
     fn checkpointer(&self) -> &Arc<Checkpointer> {

@@ -72,6 +72,12 @@ impl Timing {
         u64::try_from(self.slow_us.load(Relaxed)).is_ok_and(|slow_us| us >= slow_us)
     }
 
+    /// Whether even cheap commands are timed.
+    #[inline]
+    pub fn times_all(&self) -> bool {
+        self.which.load(Relaxed) == ALL
+    }
+
     fn spike(&self, kind: &'static str, ms: u64) {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         let mut all = self.spikes.lock();

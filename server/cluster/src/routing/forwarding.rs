@@ -3,7 +3,7 @@
 
 use super::hang_detector;
 use super::routes::{
-    Forward, ForwardKind, Forwarder, LEADER_CHECK_PERIOD, LeaderChange, OutcomeQuery, Reads, SnapshotStep,
+    Combined, Forward, ForwardKind, Forwarder, LEADER_CHECK_PERIOD, LeaderChange, OutcomeQuery, SnapshotStep,
 };
 use crate::rpc::service;
 use bytes::{BufMut, Bytes, BytesMut};
@@ -22,10 +22,8 @@ use tokio::sync::oneshot;
 
 /// Upper bound of the size of an encoded request without its commands.
 const REQUEST_BYTES: usize = 80;
-/// Maximum size of the replies in one response, unless the first reply alone is larger. The requesting node retries
-/// those that do not fit, one by one.
+/// Maximum size of the replies to combined reads.
 const COMBINED_BYTES_MAX: usize = 16 * 1024 * 1024;
-
 pub fn encode_request(request: &Forward) -> Bytes {
     let mut out = BytesMut::with_capacity(request.batch.len() + REQUEST_BYTES);
     put_request(&mut out, request);
@@ -105,6 +103,7 @@ fn put_request(out: &mut BytesMut, request: &Forward) {
 /// Whether a message is a request that carries a request id.
 pub fn has_request_id(service: u8, body: &[u8]) -> bool {
     matches!(service, service::FORWARD | service::WAIT) && matches!(body.get(2), Some(7..=9))
+        || service == service::COMBINED && body.get(6) == Some(&7)
 }
 
 pub fn decode_request(body: Bytes) -> Result<Forward, Malformed> {
@@ -217,20 +216,30 @@ fn read_trailer(reader: &mut Reader, outcomes: &mut [SubBatchOutcome]) {
     }
 }
 
-/// Encodes the outcomes of several read-only requests, in their order.
+/// Leaves out the replies that would make a combined response too long, unless they are its first. Reads are then
+/// retried one by one. Writes cannot be, so their limit is that of a single reply.
+pub fn limit_outcomes(outcomes: &mut [SubBatchOutcome], writes: bool) {
+    let mut bytes = 0;
+    for outcome in outcomes {
+        let SubBatchOutcome::Applied(replies) = outcome else { continue };
+        match bytes + replies.bytes.len() {
+            all if bytes == 0
+                || all <= if writes { larder_base::limits::REPLY_BYTES_MAX } else { COMBINED_BYTES_MAX } =>
+            {
+                bytes = all
+            }
+            _ if writes => *outcome = SubBatchOutcome::Uncertain,
+            _ => *outcome = SubBatchOutcome::Refused(Refusal::Unreachable),
+        }
+    }
+}
+
+/// Encodes the outcomes of several requests, in their order.
 pub fn encode_outcomes(outcomes: &[SubBatchOutcome]) -> Bytes {
-    let mut out = BytesMut::with_capacity(64 * outcomes.len());
+    let mut out = BytesMut::with_capacity(96 * outcomes.len() + reply_bytes(outcomes));
     out.put_u32_le(outcomes.len() as u32);
     for outcome in outcomes {
-        match outcome {
-            // The forwarding node then retries this request on its own.
-            SubBatchOutcome::Applied(replies)
-                if out.len() > 4 && out.len().saturating_add(replies.bytes.len()) > COMBINED_BYTES_MAX =>
-            {
-                put_outcome(&mut out, &SubBatchOutcome::Refused(Refusal::Unreachable));
-            }
-            outcome => put_outcome(&mut out, outcome),
-        }
+        put_outcome(&mut out, outcome);
     }
     for (number, outcome) in outcomes.iter().enumerate() {
         let start = out.len();
@@ -242,6 +251,10 @@ pub fn encode_outcomes(outcomes: &[SubBatchOutcome]) -> Bytes {
         }
     }
     out.freeze()
+}
+
+pub fn reply_bytes(outcomes: &[SubBatchOutcome]) -> usize {
+    outcomes.iter().map(|one| if let SubBatchOutcome::Applied(replies) = one { replies.bytes.len() } else { 0 }).sum()
 }
 
 fn put_outcome(out: &mut BytesMut, outcome: &SubBatchOutcome) {
@@ -392,16 +405,16 @@ impl<L: ForwardLinks> Forwarder for L {
         });
     }
 
-    fn forward_reads(&self, to: NodeNo, reads: Reads, timeout: Duration) {
+    fn forward_combined(&self, to: NodeNo, combined: Combined, timeout: Duration) {
         let links = self.clone();
         L::spawn(async move {
-            let Reads { requests, leader_changes, done } = reads;
+            let Combined { requests, leader_changes, done } = combined;
             let answer = tokio::select! {
                 biased;
-                answer = links.call(to, service::READS, encode_requests(requests.iter()), timeout) => answer,
+                answer = links.call(to, service::COMBINED, encode_requests(requests.iter()), timeout) => answer,
                 () = until_lost(&links, to, &leader_changes, true) => Err(CallError::Lost),
             };
-            Reads::deliver(
+            Combined::deliver(
                 done,
                 match answer {
                     Ok(body) => Ok(body),
@@ -505,6 +518,10 @@ mod tests {
             SubBatchOutcome::Refused(Refusal::NoReplica),
             SubBatchOutcome::Uncertain,
         ];
+        let mut outcomes = outcomes;
+        limit_outcomes(&mut outcomes, true);
+        assert!(outcomes.iter().all(|outcome| !matches!(outcome, SubBatchOutcome::Refused(Refusal::Unreachable))));
+        limit_outcomes(&mut outcomes, false);
         let back = decode_outcomes(encode_outcomes(&outcomes)).unwrap();
         assert!(matches!(
             &back[..],

@@ -231,20 +231,20 @@ pub trait Forwarder: Send + Sync + 'static {
         done: oneshot::Sender<SubBatchOutcome>,
     );
 
-    /// Sends several read-only requests to one node, possibly in one message. If the leader changes for any of them,
-    /// all outcomes are unknown and the caller retries.
-    fn forward_reads(&self, to: NodeNo, reads: Reads, timeout: Duration);
+    /// Sends several requests to one node, possibly in one message. If the leader changes for any of them,
+    /// all outcomes are unknown .
+    fn forward_combined(&self, to: NodeNo, combined: Combined, timeout: Duration);
 }
 
-/// Read-only requests, in order, each with a succession and a sender as in [`Forwarder::forward`].
+/// Requests, in order, each with a succession and a sender as in [`Forwarder::forward`].
 #[derive(Default)]
-pub struct Reads {
+pub struct Combined {
     pub requests: Vec<Forward>,
     pub leader_changes: Vec<LeaderChange>,
     pub done: Vec<oneshot::Sender<SubBatchOutcome>>,
 }
 
-impl Reads {
+impl Combined {
     /// Passes the outcomes in `answer` to `done`.
     pub(crate) fn deliver(done: Vec<oneshot::Sender<SubBatchOutcome>>, answer: Result<Bytes, Refusal>) {
         let outcomes = match answer {
@@ -456,22 +456,22 @@ impl Routes {
         outcome
     }
 
-    /// Like [`Routes::forward`], for several read-only requests to one node: they share a message, and so do their
+    /// Like [`Routes::forward`], for several requests to one node: they share a message, and so do their
     /// outcomes.
-    pub fn forward_reads(&self, to: NodeNo, requests: Vec<Forward>) -> Vec<oneshot::Receiver<SubBatchOutcome>> {
-        let mut reads = Reads { requests, ..Reads::default() };
-        let mut outcomes = Vec::with_capacity(reads.requests.len());
-        for request in &mut reads.requests {
+    pub fn forward_combined(&self, to: NodeNo, requests: Vec<Forward>) -> Vec<oneshot::Receiver<SubBatchOutcome>> {
+        let mut combined = Combined { requests, ..Combined::default() };
+        let mut outcomes = Vec::with_capacity(combined.requests.len());
+        for request in &mut combined.requests {
             let (done, outcome) = oneshot::channel();
             let leader_change = self.leader_change(request, to);
             request.term_max = request.term_max.min(leader_change.term);
-            reads.leader_changes.push(leader_change);
-            reads.done.push(done);
+            combined.leader_changes.push(leader_change);
+            combined.done.push(done);
             outcomes.push(outcome);
         }
         match self.forwarder.as_ref().filter(|_| !self.silent.has(to)) {
-            Some(forwarder) => forwarder.forward_reads(to, reads, FORWARD_TIMEOUT),
-            None => Reads::deliver(reads.done, Err(Refusal::Unreachable)),
+            Some(forwarder) => forwarder.forward_combined(to, combined, FORWARD_TIMEOUT),
+            None => Combined::deliver(combined.done, Err(Refusal::Unreachable)),
         }
         outcomes
     }

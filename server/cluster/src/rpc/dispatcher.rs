@@ -52,7 +52,7 @@ impl PeerService for PeerDispatcher {
                 Box::pin(async move { metadata.handle(body).await })
             }
             (service::FORWARD | service::WAIT, node) if !guest => serve_forward(node, from.no, body),
-            (service::READS, node) if !guest => serve_reads(node, from.no, body),
+            (service::COMBINED, node) if !guest => serve_combined(node, from.no, body),
             (service::MESSAGES, Some(node)) if !guest => node.member.messages.answer(from.no, body),
             (service::CLOCK, None) if !guest => {
                 Box::pin(async { ClockReading::now(Env::default(), false, BTreeSet::new()).encode() })
@@ -110,7 +110,7 @@ impl PeerService for PeerDispatcher {
     }
 
     fn has_large_replies(&self, number: u8) -> bool {
-        matches!(number, service::FORWARD | service::READS)
+        matches!(number, service::FORWARD | service::COMBINED)
     }
 
     fn link_changed(&self, node: NodeNo, up: bool) {
@@ -149,14 +149,19 @@ fn serve_forward(node: Option<&Arc<ClusterNode>>, from: NodeNo, body: Bytes) -> 
     })
 }
 
-fn serve_reads(node: Option<&Arc<ClusterNode>>, from: NodeNo, body: Bytes) -> BoxFuture<'static, Bytes> {
+fn serve_combined(node: Option<&Arc<ClusterNode>>, from: NodeNo, body: Bytes) -> BoxFuture<'static, Bytes> {
     let server = node.and_then(|node| node.forward.get().cloned());
     Box::pin(async move {
         let outcomes = match (server, forwarding::decode_requests(body)) {
-            (Some(server), Ok(requests)) => server.serve_reads(from, requests).await,
+            (Some(server), Ok(requests)) => server.serve_combined(from, requests).await,
             // Outcomes that are missing count as unknown.
             _ => Vec::new(),
         };
+        if forwarding::reply_bytes(&outcomes) > REPLY_BYTES_MAX {
+            return tokio::task::spawn_blocking(move || forwarding::encode_outcomes(&outcomes))
+                .await
+                .unwrap_or_default();
+        }
         forwarding::encode_outcomes(&outcomes)
     })
 }

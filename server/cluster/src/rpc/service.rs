@@ -14,8 +14,8 @@ pub const ORDER: u8 = 5;
 pub const CLOCK: u8 = 7;
 /// Blocking commands. Their requests keep the order in which they were sent, and their replies may take long.
 pub const WAIT: u8 = 8;
-/// Forwarded read-only commands of several partitions, in one message.
-pub const READS: u8 = 9;
+/// Forwarded commands of several partitions, in one message.
+pub const COMBINED: u8 = 9;
 /// The cluster bus: pub/sub messages and subscriptions.
 pub const MESSAGES: u8 = 10;
 /// One-way reports by which nodes agree on the node that Sentinel clients are given.

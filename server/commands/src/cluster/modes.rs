@@ -11,7 +11,7 @@ pub static READONLY: CommandSpec = CommandSpec {
     arity: Arity::Exactly(1),
     flags: Flags::LOADING.union(Flags::STALE).union(Flags::FAST),
     summary: "Allow this connection to read from replicas.",
-    differs: "A node with a replica asks the leader, so that reads are never stale. A script that tries to write there gets MOVED.",
+    differs: "Reads at a follower are never stale. A script that tries to write there gets MOVED.",
     categories: &["@connection"],
     in_scripts: InScripts::AsOnConnection,
     handler: Handler::Connection(readonly),

@@ -37,11 +37,10 @@ pub static UNLINK: CommandSpec = CommandSpec {
 
 fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     let mut removed = 0;
-    for key in args.iter().skip(1) {
+    context.each_key(args, 1, |context, at| {
         // An item that has expired is removed, too, but does not count as deleted.
-        let alive = !context.keyspace.is_expired(key, context.now);
-        removed += i64::from(context.keyspace.remove(key) && alive);
-    }
+        removed += i64::from(context.remove(&args[at]));
+    });
     reply.integer(removed);
     Ok(())
 }

@@ -132,9 +132,8 @@ impl Context<'_> {
             let (mut places, count) = ([(0, 0); GROUP], (args.len() - first).div_ceil(step).min(GROUP));
             for (number, place) in places[..count].iter_mut().enumerate() {
                 *place = self.keyspace.locate(&args[first + number * step]);
-                self.keyspace.prefetch_bucket(place.0, place.1);
             }
-            places[..count].iter().for_each(|(slot, hash)| self.keyspace.prefetch_item(*slot, *hash));
+            self.keyspace.prefetch_items(places[..count].iter().copied());
             for (number, (_, hash)) in places[..count].iter().enumerate() {
                 self.key_hash = Some(*hash);
                 run(self, first + number * step);
@@ -158,6 +157,7 @@ impl Context<'_> {
 /// Lookups of read commands.
 impl Context<'_> {
     /// The item at `key`. Renews its recency, and counts a hit or a miss.
+    #[inline]
     pub fn read(&mut self, key: &[u8]) -> Option<ItemRef<'_>> {
         self.lookup_counted(key, self.touch)
     }
@@ -167,6 +167,7 @@ impl Context<'_> {
         self.lookup_counted(key, None)
     }
 
+    #[inline]
     fn lookup_counted(&mut self, key: &[u8], touch: Option<Tick>) -> Option<ItemRef<'_>> {
         let database = self.keyspace.database();
         let item = self.keyspace.get_hashed(self.hash(key), key, self.now, touch);
@@ -217,6 +218,11 @@ impl Context<'_> {
         inspect: impl FnOnce(&[u8]) -> R,
     ) -> Result<Option<R>, CommandError> {
         self.item_for_write(key, |item| string_of(item.value).map(inspect)).transpose()
+    }
+
+    /// Removes the item at `key`. Returns whether there was one that had not expired.
+    pub fn remove(&mut self, key: &[u8]) -> bool {
+        self.keyspace.remove_hashed(self.hash(key), key, self.now)
     }
 
     /// Removes the item at `key` if it has expired. Clients already see it as absent.

@@ -70,6 +70,8 @@ pub fn of(spec: &CommandSpec, args: Args<'_>, keyspace: &Keyspace) -> Cost {
         Work::Migration => (crate::internal::migration::estimate_cost(spec, args, keyspace), 1),
         Work::Transaction => (crate::internal::transaction::estimate_cost(spec, args, keyspace), 1),
         Work::Positions => match (number(args, 2), number(args, 3)) {
+            // A short range needs no lookup.
+            (Some(from @ 0..), Some(to @ 0..32)) if !is_by_value(args) => (between(32, from, to), 50),
             (Some(from), Some(to)) if !is_by_value(args) => (between(sizes().sum(), from, to), 50),
             _ => part(args, sizes().sum()),
         },

@@ -320,6 +320,7 @@ impl<'a> BatchReader<'a> {
         }))
     }
 
+    #[inline]
     fn varint(&mut self) -> Result<usize, BatchError> {
         // Five bytes hold any 32-bit number.
         let number = varint::read(5, || {

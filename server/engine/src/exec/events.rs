@@ -29,6 +29,19 @@ pub struct KeyEvent {
 /// The event of FLUSHALL and similar commands. It is not published and only invalidates client-side caches.
 pub const CLEARED: &str = "cleared";
 
+impl KeyEvent {
+    /// An event that invalidates all client-side caches.
+    pub fn cleared() -> Self {
+        Self {
+            class: Classes::default(),
+            name: CLEARED,
+            database: DatabaseNo::FIRST,
+            key: Vec::new(),
+            client: ClientId::NONE,
+        }
+    }
+}
+
 /// How a command's changes are named. Removing a key causes `del`, also when a collection becomes empty.
 #[derive(Clone, Copy)]
 pub enum Event {

@@ -49,6 +49,12 @@ impl CommandEntry {
         self.spec.flags.contains(flags)
     }
 
+    /// Whether its name alone determines this row.
+    #[inline]
+    pub fn has_one_form(&self) -> bool {
+        matches!(self.forms, Forms::One)
+    }
+
     /// The position of the key if these arguments have exactly one, as most calls of DEL do; otherwise 0.
     #[inline]
     pub fn only_key(&self, args: Args<'_>) -> usize {
@@ -212,6 +218,7 @@ impl Lookup {
     }
 
     /// The top-level command called `name`, in any case.
+    #[inline]
     pub fn command(&self, name: &[u8]) -> Option<&CommandEntry> {
         let at = self.buckets[hash(name, self.seed) as usize & (self.buckets.len() - 1)];
         let entry = self.entries.get(usize::from(at))?;
@@ -224,6 +231,7 @@ impl Lookup {
     /// # Errors
     /// [`Unknown`] says which of the two names is unknown. A container without a subcommand finds its own row and then
     /// fails the arity gate, unless it has a subcommand with an empty name.
+    #[inline]
     pub fn find(&self, args: Args<'_>) -> Result<&CommandEntry, Unknown> {
         let entry = args.get(0).and_then(|name| self.command(name)).ok_or(Unknown::Command)?;
         let subcommands = match &entry.forms {
@@ -242,6 +250,7 @@ impl Lookup {
 }
 
 /// FNV-1a over the lower-cased name.
+#[inline]
 fn hash(name: &[u8], seed: u32) -> u32 {
     let hash = name.iter().fold(0x811c_9dc5 ^ seed.wrapping_mul(0x9e37_79b9), |hash: u32, byte| {
         (hash ^ u32::from(byte | 0x20)).wrapping_mul(0x0100_0193)

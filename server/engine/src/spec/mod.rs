@@ -89,7 +89,7 @@ pub struct CommandSpec {
     /// Whether it runs on all nodes, also from the cluster port, and is never retried: a partial or repeated run would
     /// be useless.
     pub once_everywhere: bool,
-    /// Whether it only stores strings at its keys, so that `executor::mset` may do that in its place.
+    /// Whether it only stores strings at its keys, so that `executor::local_fanout` may do that in its place.
     pub stores_pairs: bool,
     /// Whether it only lists keys by a pattern, so that `dispatch::keys` may do that in slices where it would take
     /// long.

@@ -60,6 +60,7 @@ static BY_ID: LazyLock<Vec<Option<&'static CommandSpec>>> = LazyLock::new(|| {
 });
 
 /// The command, subcommand or internal mutation with `id`.
+#[inline]
 pub fn by_id(id: u16) -> Option<&'static CommandSpec> {
     match id.checked_sub(internal::FIRST_ID) {
         Some(internal) => registered().internal.get(usize::from(internal)).copied(),

@@ -38,7 +38,7 @@ mod watch_failover;
 
 pub(crate) use larder_engine::spec::key_positions::key_positions;
 pub use larder_engine::spec::lookup::{CommandEntry, Lookup, Unknown};
-pub use memory_gate::{MemoryGate, Unlimited};
+pub use memory_gate::{Durability, MemoryGate, Unlimited};
 pub use rejection::Rejection;
 
 use blocking::RemoteWaits;

@@ -10,6 +10,7 @@ use super::run::{EncodedBatch, Submission};
 use super::{ClockReading, Dispatcher};
 use bytes::BytesMut;
 use futures::future::join_all;
+use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_base::planted::{Bug, planted};
 use larder_cluster::routing::routes::{Forward, ForwardKind};
@@ -18,6 +19,7 @@ use larder_engine::client::session::PortKind;
 use larder_engine::exec::encoded_batch;
 use larder_engine::exec::encoded_batch::BatchReader;
 use larder_protocol::{Args, Flags, ReplyBuffer, Slot};
+use larder_replication::partition::OutcomeTracker;
 use larder_replication::partition::{Partition, RecoveredOutcome, Refusal, Replies, Role, SubBatchOutcome};
 use smallvec::SmallVec;
 use std::sync::Arc;
@@ -208,14 +210,8 @@ impl Dispatcher {
 
     /// Forwards an encoded batch to another node.
     fn forward_batch(&self, routed: &RoutedBatch, leader: NodeNo) -> Submission {
-        let request = self.request(routed);
-        match self.trace(routed) {
-            Some(trace) => {
-                let request = Forward { request_id: Some(trace.request_id), term_max: trace.term, ..request };
-                Submission::Traced(self.routes.forward(leader, request), trace)
-            }
-            None => Submission::Later(self.routes.forward(leader, request)),
-        }
+        let (request, trace) = self.request(routed);
+        Submission::forwarded(self.routes.forward(leader, request), trace)
     }
 
     /// Runs an encoded batch here. The error is the node to forward it to.
@@ -239,16 +235,23 @@ impl Dispatcher {
     }
 
     /// The request for the leader's node. Counts the forwarded commands.
-    fn request(&self, routed: &RoutedBatch) -> Forward {
+    fn request(&self, routed: &RoutedBatch) -> (Forward, Option<OutcomeTracker>) {
         self.node.stats().forwarded_commands.fetch_add(u64::from(routed.batch.count), Ordering::Relaxed);
         let EncodedBatch { bytes, count, client, .. } = &routed.batch;
         let client = client.without_node();
-        Forward { client, ..Forward::new(routed.partition.id(), ForwardKind::Run, bytes.clone(), *count) }
+        let request =
+            Forward { client, ..Forward::new(routed.partition.id(), ForwardKind::Run, bytes.clone(), *count) };
+        match self.trace(routed) {
+            Some(trace) => {
+                (Forward { request_id: Some(trace.request_id), term_max: trace.term, ..request }, Some(trace))
+            }
+            None => (request, None),
+        }
     }
 
-    /// [`Dispatcher::send`] for several batches. Read-only batches for the same node travel in one message, unless they
-    /// are long.
-    fn send_all(&self, routed_batches: &[RoutedBatch], now: ClockReading) -> Vec<Submission> {
+    /// [`Dispatcher::send`] for several batches. Short batches for the same node travel in one message; with writes
+    /// only if `combines_writes`.
+    fn send_all(&self, routed_batches: &[RoutedBatch], combines_writes: bool, now: ClockReading) -> Vec<Submission> {
         /// Maximum bytes of commands in one message.
         const COMBINED_BYTES_MAX: usize = 256 * 1024;
         let mut sent: Vec<Option<Submission>> = Vec::with_capacity(routed_batches.len());
@@ -263,12 +266,16 @@ impl Dispatcher {
             };
             let bytes = routed.batch.bytes.len();
             // Batches that may be expensive are sent alone too, since their replies may be long.
-            if routed.batch.writes || routed.batch.needs_estimate || bytes > COMBINED_BYTES_MAX {
+            if routed.batch.writes && !combines_writes || routed.batch.needs_estimate || bytes > COMBINED_BYTES_MAX {
                 sent.push(Some(self.forward_batch(routed, leader)));
                 continue;
             }
             sent.push(None);
-            let open = by_leader.iter_mut().find(|(to, _, held)| *to == leader && *held + bytes <= COMBINED_BYTES_MAX);
+            let open = by_leader.iter_mut().find(|(to, numbers, held)| {
+                *to == leader
+                    && routed_batches[numbers[0]].batch.writes == routed.batch.writes
+                    && *held + bytes <= COMBINED_BYTES_MAX
+            });
             match open {
                 Some((_, numbers, held)) => {
                     numbers.push(number);
@@ -279,13 +286,15 @@ impl Dispatcher {
         }
         for (leader, numbers, _) in by_leader {
             if let [number] = numbers[..] {
-                sent[number] =
-                    Some(Submission::Later(self.routes.forward(leader, self.request(&routed_batches[number]))));
+                sent[number] = Some(self.forward_batch(&routed_batches[number], leader));
                 continue;
             }
-            let requests = numbers.iter().map(|number| self.request(&routed_batches[*number])).collect();
-            for (number, outcome) in numbers.into_iter().zip(self.routes.forward_reads(leader, requests)) {
-                sent[number] = Some(Submission::Later(outcome));
+            let (requests, traces): (_, SmallVec<[_; 4]>) =
+                numbers.iter().map(|number| self.request(&routed_batches[*number])).unzip();
+            for ((number, trace), outcome) in
+                numbers.into_iter().zip(traces).zip(self.routes.forward_combined(leader, requests))
+            {
+                sent[number] = Some(Submission::forwarded(outcome, trace));
             }
         }
         sent.into_iter().flatten().collect()
@@ -302,7 +311,7 @@ impl Dispatcher {
         if let [routed] = routed_batches {
             return vec![self.deliver(routed, now).await];
         }
-        let sent = self.send_all(routed_batches, now);
+        let sent = self.send_all(routed_batches, false, now);
         join_all(routed_batches.iter().zip(sent).map(|(routed, sent)| self.await_delivery(routed, sent, now))).await
     }
 
@@ -313,7 +322,7 @@ impl Dispatcher {
             let sent = self.send(routed, None, now);
             return vec![self.await_independent(routed, sent, now).await];
         }
-        let sent = self.send_all(routed_batches, now);
+        let sent = self.send_all(routed_batches, self.node.level() >= FeatureLevel::COMBINED_WRITES, now);
         join_all(routed_batches.iter().zip(sent).map(|(routed, sent)| self.await_independent(routed, sent, now))).await
     }
 

@@ -51,6 +51,13 @@ impl Submission {
         Self::Now(SubBatchOutcome::Refused(refusal))
     }
 
+    pub fn forwarded(outcome: oneshot::Receiver<SubBatchOutcome>, trace: Option<OutcomeTracker>) -> Self {
+        match trace {
+            Some(trace) => Self::Traced(outcome, trace),
+            None => Self::Later(outcome),
+        }
+    }
+
     pub async fn outcome(self) -> SubBatchOutcome {
         self.traced_outcome().await.0
     }
@@ -180,6 +187,9 @@ impl EncodedBatch {
         let (mut out, mut replies, mut ran) = (ReplyBuffer::default(), Replies::default(), RunOutcome::default());
         let mut reader = BatchReader::new(&self.bytes);
         let mut keys = self.keys.iter().copied();
+        if self.keys.len() > 2 {
+            state.keyspace.prefetch_items(keys.clone().flatten().take(32));
+        }
         let (mut budget, mut skips_rest) = (ReplyBudget::new(state.reply_bytes_max()), false);
         while let Ok(Some(command)) = reader.next_command() {
             if RequestId::read(command.spec, command.args).is_some() {

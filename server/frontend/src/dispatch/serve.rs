@@ -16,8 +16,7 @@ use larder_engine::internal;
 use larder_engine::pubsub::transactional::has_message;
 use larder_engine::scripting::propagation;
 use larder_engine::spec::read_only_scripts;
-use larder_keyspace::Keyspace;
-use larder_protocol::Slot;
+use larder_keyspace::PrefetchStep;
 use larder_replication::partition::{
     Fence, Lookups, Partition, Refusal, Replies, Role, SubBatchOutcome, growing_databases,
 };
@@ -59,25 +58,25 @@ impl Dispatcher {
 
     /// [`Dispatcher::serve_forward`] for several requests that came in one message. Prefetches the memory for all of
     /// their lookups before the first one runs. The outcomes are in the order of the requests.
-    pub async fn serve_reads(self: &Arc<Self>, requests: Vec<Forward>, from: NodeNo) -> Vec<SubBatchOutcome> {
+    pub async fn serve_combined(self: &Arc<Self>, requests: Vec<Forward>, from: NodeNo) -> Vec<SubBatchOutcome> {
         let now = self.now();
         let accepted: Vec<_> = requests.into_iter().map(|request| self.accept(request, from)).collect();
-        let each = |ask: fn(&Keyspace, Slot, u64)| {
-            for (partition, _, batch) in accepted.iter().flatten() {
+        let writes = accepted.iter().flatten().any(|(_, _, batch)| batch.writes);
+        PrefetchStep::up_to_items(|step, queue| {
+            for (partition, _, batch) in accepted.iter().flatten().filter(|_| !writes) {
                 let keys = batch.keys.iter().flatten();
-                partition.prefetch(|keyspace| keys.for_each(|(slot, hash)| ask(keyspace, *slot, *hash)));
+                partition.prefetch(|keyspace| keys.for_each(|key| keyspace.prefetch(step, *key, queue)));
             }
-        };
-        each(Keyspace::prefetch_bucket);
-        each(Keyspace::prefetch_item);
+        });
         let outcomes = accepted.into_iter().map(|accepted| async {
             match accepted {
                 Ok(accepted) => self.serve_accepted(accepted, from, now).await,
                 Err(outcome) => outcome,
             }
         });
-        let outcomes = join_all(outcomes).await;
-        self.routes.until_logged(false).await;
+        let mut outcomes = join_all(outcomes).await;
+        self.routes.until_logged(writes).await;
+        larder_cluster::routing::forwarding::limit_outcomes(&mut outcomes, writes);
         outcomes
     }
 
@@ -158,7 +157,7 @@ impl Dispatcher {
         if batch.scripts || batch.writes && batch.keys.contains(&None) && has_message(&batch.bytes) {
             // The client's next PUBLISH leaves from its own node, and could overtake the messages published for it
             // here.
-            self.node.clients().other_nodes.committed_messages().arrived().await;
+            Box::pin(self.node.clients().other_nodes.committed_messages().arrived()).await;
         }
         if let SubBatchOutcome::Applied(replies) = &mut outcome
             && (replies.lookups != Lookups::default() || replies.calls.is_some())
@@ -242,9 +241,12 @@ impl Dispatcher {
         if !batch.scripts {
             return self.run_in_turn(partition, batch, watched, now).await;
         }
-        self.fetch_scripts(batch).await;
-        let batch = EncodedBatch { is_full: !admitted, ..batch.clone() };
-        self.run_in_turn(partition, &batch, watched, self.now()).await
+        Box::pin(async {
+            self.fetch_scripts(batch).await;
+            let batch = EncodedBatch { is_full: !admitted, ..batch.clone() };
+            self.run_in_turn(partition, &batch, watched, ClockReading { boot_ns: now.boot_ns, ..self.now() }).await
+        })
+        .await
     }
 
     /// Whether there is memory for the writes of an encoded batch.
@@ -277,7 +279,11 @@ impl Dispatcher {
         let mut pauses = 0;
         loop {
             match self.try_serve_watch(partition, who, &command, pauses >= EXPIRY_PAUSES_MAX) {
-                Ok(()) => return SubBatchOutcome::Applied(LeaderPosition::of(partition).reply()),
+                Ok(token) => {
+                    let position = LeaderPosition::of(partition);
+                    self.settle_watch(partition, &token).await;
+                    return SubBatchOutcome::Applied(position.reply());
+                }
                 Err(WatchRefusal::Role(Role::Follower(leader))) => {
                     return SubBatchOutcome::Refused(Refusal::NotLeader(leader));
                 }
@@ -300,7 +306,7 @@ impl Dispatcher {
         (who, extends): ((NodeNo, u64), bool),
         command: &larder_engine::exec::encoded_batch::BatchCommand<'_>,
         even_if_expired: bool,
-    ) -> Result<(), WatchRefusal> {
+    ) -> Result<larder_keyspace::WatchToken, WatchRefusal> {
         let mut open = self.remote_watches.open.lock();
         let before = match open.remove(&who) {
             Some(before) if Arc::ptr_eq(&before.partition, partition) => Some(before.watched),
@@ -315,7 +321,7 @@ impl Dispatcher {
         }
         let keys = (command.options, command.args.from(1));
         let (result, watched) = match self.watch_here(partition, keys, before, self.now().wall(), even_if_expired) {
-            Ok(watched) => (Ok(()), Some(watched)),
+            Ok(watched) => (Ok(Arc::clone(&watched.token)), Some(watched)),
             // The connection then drops all its watches without sending an Unwatch.
             Err((why @ WatchRefusal::Role(_), before)) => {
                 if let Some(before) = before {

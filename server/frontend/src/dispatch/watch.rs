@@ -150,6 +150,16 @@ impl Dispatcher {
         Ok(watched)
     }
 
+    /// Delays the reply to WATCH while a script's effects are not committed. The watch has missed those changes, and a
+    /// follower may still serve the values from before them.
+    pub(crate) async fn settle_watch(&self, partition: &Partition, token: &WatchToken) {
+        const TIMEOUT: Duration = Duration::from_secs(3);
+        let is_settled = partition.enter().is_some_and(|state| !state.has_uncommitted());
+        if !is_settled && self.env.timeout(TIMEOUT, partition.until_speculation_ends()).await.is_none() {
+            token.store(true, Ordering::Release);
+        }
+    }
+
     /// Waits until `keys` of the local replica are not locked. Returns the new number of `pauses`: the limit if the
     /// wait took too long.
     pub(crate) async fn until_unlocked(

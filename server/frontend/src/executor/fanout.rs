@@ -23,6 +23,7 @@ use larder_engine::spec::lookup::CommandEntry;
 use larder_engine::{CommandError, Fanout};
 use larder_keyspace::Scope;
 use larder_protocol::{Args, Flags, ReplyBuffer};
+use larder_replication::partition::Role;
 use larder_replication::partition::{Partition, PartitionGuard};
 use smallvec::SmallVec;
 use std::sync::Arc;
@@ -101,6 +102,11 @@ impl ClientExecutor {
                 return Err(DeferReason::NotLocal);
             }
             guards.push(guard);
+        }
+        // All leases must hold at one instant at which all partitions are locked.
+        let holds = |piece: &Piece| dispatcher.partition(piece.partition).lease_holds((dispatcher.env.boot_ns)());
+        if !pieces.iter().zip(&guards).all(|(piece, guard)| guard.role == Role::Solo || holds(piece)) {
+            return Err(DeferReason::NotLocal);
         }
         let (mut results, mut all, mut left) =
             (Vec::with_capacity(pieces.len()), RunOutcome::default(), cost::REPLY_BYTES_MAX);

@@ -6,6 +6,7 @@
 
 use super::runs_inside_multi;
 use super::transaction::Transaction;
+use crate::dispatch::Durability;
 use crate::dispatch::rejection::Rejection;
 use crate::dispatch::{Dispatcher, key_positions};
 use larder_base::feature_level::FeatureLevel;
@@ -106,15 +107,20 @@ pub(super) fn admit(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Res
     GATES.iter().try_for_each(|gate| gate(state, candidate))
 }
 
-/// Whether the gates would admit another call of a command that they have just admitted, with one key in the same
-/// partition. Unlike [`admit`] it evicts nothing, so the caller may hold the partition's lock. It answers false
+/// Whether the gates would admit another call of a command that they have just admitted, with one key.
+/// Unlike [`admit`] it evicts nothing, so the caller may hold the partition's lock. It answers false
 /// wherever a gate has to look at the arguments or make room; the command then goes through all gates.
 #[inline]
-pub(super) fn admits_again(state: &GateState<'_>, entry: &CommandEntry, args: Args<'_>) -> bool {
+pub(super) fn admits_again(state: &GateState<'_>, entry: &CommandEntry, args: Args<'_>, writes: bool) -> bool {
     let memory = &state.dispatcher.memory;
     entry.spec.arity.allows(args.len())
         && state.transaction.is_none()
         && !state.session.is_limited
+        && entry.spec.reaches.is_none()
+        && (!writes
+            || args.span_bytes() < LARGE_BYTES as usize
+                && (entry.spec.pads_to.is_none() || !memory.limits_databases())
+                && matches!(memory.durability(), Durability { is_disk_full: false, followers: 0 }))
         && (!entry.has(Flags::DENYOOM) || memory.has_memory() && memory.has_memory_in(state.session.database))
 }
 

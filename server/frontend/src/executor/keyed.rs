@@ -19,6 +19,8 @@ use larder_replication::partition::Role;
 
 /// Maximum arguments of all commands that run under one lock hold: some microseconds of work.
 const HOLD_ARGUMENTS_MAX: usize = 128;
+/// A command that is estimated to cost no more than this is as unlikely to be slow as a GET, and is not timed.
+const UNTIMED_COST: u64 = 3000;
 
 /// A batch, and how much of it has been run.
 pub(super) struct Cursor<'a> {
@@ -39,6 +41,8 @@ struct KeyedCommand<'a> {
 enum HoldEnd {
     /// All of its commands are answered.
     Answered,
+    /// The command in turn is a later one, which needs a lock hold of its own.
+    Continues,
     /// The command is answered, but not yet shown to MONITOR; with the commands that its script called.
     Monitored(Vec<Bytes>),
     /// The command in turn has not run. The role is this node's, if the lock was taken.
@@ -59,8 +63,14 @@ impl ClientExecutor {
         let (entry, key_hash) = (candidate.entry, candidate.key.map(|(_, hash)| hash));
         let data = DataCommand { spec: entry.spec, handler, args: candidate.args, key_hash };
         let (mut command, options) = (KeyedCommand { entry, place, data }, self.options());
-        match self.run_under_lock(&mut command, options, rest, out) {
-            HoldEnd::Answered => {}
+        let end = loop {
+            match self.run_under_lock(&mut command, options, rest, out) {
+                HoldEnd::Continues => {}
+                end => break end,
+            }
+        };
+        match end {
+            HoldEnd::Answered | HoldEnd::Continues => {}
             HoldEnd::Monitored(calls) => {
                 self.show(entry, command.data.args);
                 self.show_all(calls);
@@ -88,9 +98,8 @@ impl ClientExecutor {
 
     /// Runs the command if this node may answer locally and it is cheap.
     ///
-    /// The lock is kept for the following commands, if [`ClientExecutor::take_next_under_lock`] accepts them: when many
-    /// connections write to one key, releasing the lock and waiting for it again costs more than the commands
-    /// themselves.
+    /// The following commands run, too, if [`ClientExecutor::take_repeated`] accepts them. Fast ones on the same
+    /// partition keep the lock: when many connections write to one key, waiting for it again costs more than they do.
     #[inline]
     fn run_under_lock<'a>(
         &mut self,
@@ -116,15 +125,17 @@ impl ClientExecutor {
             if guard.is_unavailable_for(&self.cached.map, entry.spec, args) {
                 break;
             }
-            if entry.needs_estimate(args)
-                && !entry.spec.runs_scripts
-                && run::estimate_cost(&mut guard, entry.spec, options, args) > OFFLOAD_COST
-            {
-                break;
+            let mut timing = Some(&self.dispatcher.stats.timing);
+            if entry.needs_estimate(args) && !entry.spec.runs_scripts {
+                let cost = run::estimate_cost(&mut guard, entry.spec, options, args);
+                if cost > OFFLOAD_COST {
+                    break;
+                }
+                timing = timing.filter(|timing| cost > UNTIMED_COST || timing.times_all());
             }
             let (mark, seed) = (out.len(), self.rng.next_u64());
             let invocation = self.invocation(Caller::Connection { may_restart_offloaded: true }, options, seed);
-            let execution = guard.execute(command.data, invocation, limit, Some(&self.dispatcher.stats.timing), out);
+            let execution = guard.execute(command.data, invocation, limit, timing, out);
             let calls = entry.spec.runs_scripts.then(monitors::take_calls);
             if execution.is_abandoned {
                 if execution.outcome.cut {
@@ -144,7 +155,7 @@ impl ClientExecutor {
                 // The memory that it took counts when the next command is admitted.
                 guard.publish_memory();
             }
-            let Some((next, (place, hash))) = self.take_next_under_lock(entry, id, arguments_left, rest, out) else {
+            let Some((next, (place, hash))) = self.take_repeated(entry, writes, rest, out) else {
                 return if self.logging.monitored {
                     HoldEnd::Monitored(calls.unwrap_or_default())
                 } else {
@@ -152,41 +163,39 @@ impl ClientExecutor {
                 };
             };
             self.meter.begin(entry);
-            guard.serve_blocked();
             (command.data.args, command.place, command.data.key_hash) = (next, place, Some(hash));
+            if !entry.has(Flags::FAST) || next.len() > arguments_left || !self.cached.merged && place.partition != id {
+                return HoldEnd::Continues;
+            }
+            guard.serve_blocked();
         }
         HoldEnd::NotRun(id, Some(guard.role))
     }
 
-    /// Takes the next command of the batch, with its key's slot and hash, if it may run under the lock hold of
-    /// `before`. It has to be the same command, a fast one, on the same partition. It also has to need nothing of what
+    /// Takes the next command of the batch, with its key's slot and hash, if it is the same command as `before`. It
+    /// has to need nothing of what
     /// [`ClientExecutor::run`] does between the gates and the handler.
     #[inline]
-    fn take_next_under_lock<'a>(
+    fn take_repeated<'a>(
         &self,
         before: &'static CommandEntry,
-        partition: PartitionId,
-        arguments_left: usize,
+        writes: bool,
         rest: &mut Cursor<'a>,
         out: &ReplyBuffer,
     ) -> Option<(Args<'a>, (Place, u64))> {
         let prefetched = self.prefetcher.of(rest.at)?;
         let key = prefetched.key?;
-        if !std::ptr::eq(prefetched.entry, before)
-            || !before.has(Flags::FAST)
-            || self.dispatcher.routes.partition_for(key.0, self.cached.merged).id() != partition
-        {
+        if !std::ptr::eq(prefetched.entry, before) || !self.outstanding.pending.is_empty() || self.cached.scripts_run {
             return None;
         }
         let args = rest.batch.args(rest.input, rest.at);
-        let may_follow = args.len() <= arguments_left
-            && before.blocking.is_none()
+        let may_follow = before.blocking.is_none()
             && !self.logging.each
             && self.session.tracked.is_none()
             && self.session.reply_mode.is_on()
             && !self.session.asking
             && out.len() < limits::OUTPUT_BATCH_BYTES_MAX
-            && gates::admits_again(&self.gate_state(false), before, args);
+            && gates::admits_again(&self.gate_state(false), before, args, writes);
         may_follow.then(|| {
             rest.at += 1;
             (args, key)

@@ -14,6 +14,7 @@ use larder_engine::exec::cost;
 use larder_engine::exec::error::CommandError;
 use larder_engine::exec::invocation::{Caller, DataCommand, ReplyLimit};
 use larder_engine::exec::run::RunOutcome;
+use larder_keyspace::PrefetchStep;
 use larder_keyspace::Scope;
 use larder_protocol::{Args, ReplyBuffer};
 use larder_replication::partition::{PartitionGuard, Role};
@@ -53,15 +54,19 @@ fn lock_all<'a>(dispatcher: &'a Dispatcher, keys: &mut [Key], guards: &mut Guard
             guards.push(dispatcher.partition(key.partition).enter()?);
         }
         key.guard = guards.len() - 1;
-        guards[key.guard].keyspace.prefetch_bucket(0, key.hash);
     }
     let guards = &guards[..];
-    keys.iter().for_each(|key| guards[key.guard].keyspace.prefetch_item(0, key.hash));
+    PrefetchStep::up_to_items(|step, queue| {
+        for key in &*keys {
+            guards[key.guard].keyspace.prefetch(step, (0, key.hash), queue);
+        }
+    });
     Some(())
 }
 
 impl ClientExecutor {
     /// Runs MGET or MSET, or does nothing and returns false.
+    #[inline(never)]
     pub(super) fn fan_out_locally(&mut self, candidate: &Candidate<'_>, out: &mut ReplyBuffer) -> bool {
         let (entry, args, mark) = (candidate.entry, candidate.args, out.len());
         let (writes, step) = if entry.spec.stores_pairs { (true, 2) } else { (false, 1) };
@@ -69,13 +74,13 @@ impl ClientExecutor {
             return false;
         }
         let (begun, seed) = (self.dispatcher.stats.timing.begin(false), self.rng.next_u64());
-        let mut keys = Keys::new();
+        let (mut keys, hash_seed) = (Keys::new(), self.dispatcher.partition(PartitionId(0)).seed());
         for key in args.from(1).iter().step_by(step) {
             let partition = self.dispatcher.partition(self.cached.map.partition_of(key));
             if !partition.is_likely_local(writes, self.cached.now.boot_ns) {
                 return false;
             }
-            keys.push(Key { hash: partition.seed().hash(key), partition: partition.id(), guard: 0 });
+            keys.push(Key { hash: hash_seed.hash(key), partition: partition.id(), guard: 0 });
         }
         let mut guards = Guards::new();
         if lock_all(&self.dispatcher, &mut keys, &mut guards).is_none() {

@@ -1,6 +1,6 @@
 //! The pipeline limit: how many commands of a connection may wait at once for replies from other tasks or nodes.
 
-use larder_base::limits::{BATCH_COMMANDS_MAX, OUTPUT_BATCH_BYTES_MAX};
+use larder_base::limits::{BATCH_COMMANDS_MAX, FORWARDED_REPLY_BYTES};
 
 /// An adaptive pipeline limit. The size of pending replies is unknown until all have arrived, so a connection starts
 /// with a few commands and gets more while replies are small.
@@ -24,7 +24,7 @@ impl PipelineLimit {
     /// Adapts the limit after `commands` commands were answered with `reply_bytes` bytes.
     pub fn learn(&mut self, commands: usize, reply_bytes: usize) {
         let mean = (reply_bytes / commands.max(1)).max(1);
-        self.0 = (self.0 * 4).min(OUTPUT_BATCH_BYTES_MAX / mean).clamp(1, BATCH_COMMANDS_MAX);
+        self.0 = (self.0 * 4).min(FORWARDED_REPLY_BYTES / mean).clamp(1, BATCH_COMMANDS_MAX);
     }
 }
 

@@ -8,8 +8,8 @@ use super::ClientExecutor;
 use super::keyed::Cursor;
 use larder_engine::Family;
 use larder_engine::spec::lookup::CommandEntry;
-use larder_keyspace::Keyspace;
 use larder_keyspace::key_map::Place;
+use larder_keyspace::{PrefetchQueue, PrefetchStep};
 use larder_protocol::{CommandBatch, Slot};
 use larder_replication::partition::Partition;
 use smallvec::SmallVec;
@@ -79,9 +79,16 @@ impl ClientExecutor {
         let routes = &self.dispatcher.routes;
         // All partitions have the same seed.
         let Some(seed) = routes.partitions().first().map(|partition| partition.seed()) else { return };
+        let mut previous: Option<(&[u8], &CommandEntry)> = None;
         prefetched.extend((at..batch.len().min(at + GROUP)).map(|index| {
             let args = batch.args(input, index);
-            let entry = self.lookup.find(args).ok()?;
+            let name = args.get(0)?;
+            let named = match previous {
+                Some((same, entry)) if same == name => entry,
+                _ => self.lookup.command(name)?,
+            };
+            previous = Some((name, named));
+            let entry = if named.has_one_form() { named } else { self.lookup.find(args).ok()? };
             let only = entry.only_key(args);
             let first = if entry.spec.runs_scripts { FIRST_KEY_OF_SCRIPTS } else { only };
             let first_key =
@@ -98,12 +105,12 @@ impl ClientExecutor {
                 keys.push((partition, place.slot, hash));
             }
         }
-        prefetch_step(&keys, Keyspace::prefetch_bucket);
-        prefetch_step(&keys, Keyspace::prefetch_page);
-        prefetch_step(&keys, Keyspace::prefetch_item);
+        prefetch_step(&keys, PrefetchStep::Bucket);
+        prefetch_step(&keys, PrefetchStep::Page);
+        prefetch_step(&keys, PrefetchStep::Item);
         if *values_are_long {
-            prefetch_step(&keys, Keyspace::prefetch_overflow);
-            prefetch_step(&keys, Keyspace::prefetch_value);
+            prefetch_step(&keys, PrefetchStep::Overflow);
+            prefetch_step(&keys, PrefetchStep::Value);
         }
         self.prefetch_collection_members(input, batch);
     }
@@ -130,11 +137,17 @@ impl ClientExecutor {
 }
 
 /// Runs one step of prefetching for all keys. Consecutive keys of one partition share a lock hold.
-#[inline]
-fn prefetch_step(keys: &[(&Partition, Slot, u64)], step: impl Fn(&Keyspace, Slot, u64)) {
+#[inline(always)]
+fn prefetch_step(keys: &[(&Partition, Slot, u64)], step: PrefetchStep) {
+    let mut queue = PrefetchQueue::default();
     for run in keys.chunk_by(|one, next| std::ptr::eq(one.0, next.0)) {
-        run[0].0.prefetch(|keyspace| run.iter().for_each(|(_, slot, hash)| step(keyspace, *slot, *hash)));
+        run[0].0.prefetch(|keyspace| {
+            for (_, slot, hash) in run {
+                keyspace.prefetch(step, (*slot, *hash), &mut queue);
+            }
+        });
     }
+    queue.issue();
 }
 
 /// The position of the first member, or field, that a command names.

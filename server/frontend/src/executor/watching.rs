@@ -264,7 +264,10 @@ impl ClientExecutor {
                 self.dispatcher.now().wall(),
                 even_if_expired,
             ) {
-                Ok(watched) => return Ok(watched),
+                Ok(watched) => {
+                    self.dispatcher.settle_watch(partition, &watched.token).await;
+                    return Ok(watched);
+                }
                 Err((WatchRefusal::Role(role), before)) => return Err((role, before)),
                 Err((WatchRefusal::Busy, before)) => {
                     watched = before;

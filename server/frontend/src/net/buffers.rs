@@ -7,6 +7,7 @@ use larder_engine::client::session::Client;
 use larder_engine::node::NodePort;
 use larder_keyspace::reclaim;
 use larder_protocol::{CommandBatch, ReplyBuffer};
+use std::cell::Cell;
 use std::cell::RefCell;
 
 /// Initial size of an input buffer.
@@ -15,8 +16,9 @@ const INPUT_BYTES: usize = 16 * 1024;
 const SPARE_BYTES_MIN: usize = 2 * 1024;
 /// Maximum bytes per read: a command of 64 KiB with its framing.
 const READ_BYTES_MAX: usize = 128 * 1024;
-/// A buffer that has grown beyond this is freed, not pooled: allocating such a buffer takes no longer than filling it.
-const KEPT_BYTES_MAX: usize = 64 * 1024;
+/// A buffer that has grown beyond this is not pooled. A core keeps one pair of longer ones, up to `LONG_KEPT_BYTES`.
+pub(super) const KEPT_BYTES_MAX: usize = 64 * 1024;
+const LONG_KEPT_BYTES: usize = 2560 * 1024;
 /// Limits of a core's pool: buffers, and bytes of all of them.
 const KEPT: usize = 64;
 const KEPT_BYTES: usize = 4 * 1024 * 1024;
@@ -25,6 +27,7 @@ thread_local! {
     // Boxed, so that a connection's task holds no more than a pointer while it is idle.
     #[expect(clippy::vec_box, reason = "boxes move between the pool and the tasks without copying")]
     static POOL: RefCell<(Vec<Box<Buffers>>, usize)> = const { RefCell::new((Vec::new(), 0)) };
+    static LONG: Cell<Option<Box<Buffers>>> = const { Cell::new(None) };
 }
 
 /// Adaptive size of a client's next read. It doubles when a read fills the buffer and shrinks slowly while reads are
@@ -74,6 +77,11 @@ impl Buffers {
         .unwrap_or_default()
     }
 
+    /// Takes buffers for a client whose last batch was long. Reused memory needs no page faults, and is likely cached.
+    pub fn take_long() -> Box<Self> {
+        LONG.take().unwrap_or_else(Self::take)
+    }
+
     /// Returns buffers to the pool. Their content is discarded.
     pub fn give_back(mut self: Box<Self>) {
         let accounts = (self.passing.take(), self.oversized.take());
@@ -91,6 +99,8 @@ impl Buffers {
             if is_short && pool.len() < KEPT && *bytes + own <= KEPT_BYTES {
                 *bytes += own;
                 pool.push(self);
+            } else if !is_short && own <= LONG_KEPT_BYTES {
+                LONG.set(Some(self));
             }
         });
     }
@@ -210,7 +220,7 @@ mod tests {
         assert_eq!(kept(), (KEPT_BYTES / KEPT_BYTES_MAX / 2, KEPT_BYTES));
         let taken = Buffers::take();
         assert_eq!(kept(), (KEPT_BYTES / KEPT_BYTES_MAX / 2 - 1, KEPT_BYTES - 2 * KEPT_BYTES_MAX));
-        // A larger one is not kept.
+        // A larger one is not pooled.
         filled(READ_BYTES_MAX).give_back();
         assert_eq!(kept().0, KEPT_BYTES / KEPT_BYTES_MAX / 2 - 2);
         taken.give_back();

@@ -1,6 +1,7 @@
 //! The loop of one connection: read, decode, execute, write.
 
 use super::buffers::Buffers;
+use super::buffers::KEPT_BYTES_MAX;
 use super::connection_io::ConnectionIo;
 use super::core_balancer::CoreAssignment;
 use super::peer_probe;
@@ -43,6 +44,8 @@ const GATHERING_TIME: Duration = Duration::from_millis(1);
 /// Input size from which the connection yields between batches. So much input accumulates only if the client kept
 /// sending while one of its commands was blocked.
 const LONG_INPUT_BYTES: usize = 256 * 1024;
+/// The replies to a longer batch are sent at once, while its buffers are in the CPU cache.
+const BATCHED_BYTES_MAX: usize = 8 * 1024;
 
 /// The state of a connection's task.
 pub(super) struct Connection {
@@ -373,7 +376,9 @@ impl Connection {
                     send_while_pending(batch, &mut self.connection_io, stream, &mut has_waited).await
                 };
                 debug_assert!(at > from || self.executor.is_parked() || self.executor.is_closing(), "it goes on");
-                if !has_waited {
+                self.connection_io.was_long =
+                    consumed.max(buffers.output.len()) > KEPT_BYTES_MAX || from > 0 && self.connection_io.was_long;
+                if !has_waited && consumed + buffers.output.len() <= BATCHED_BYTES_MAX {
                     yield_to_ready_tasks().await;
                 }
                 self.executor.until_logged().await;

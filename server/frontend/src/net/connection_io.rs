@@ -39,6 +39,8 @@ pub(super) struct ConnectionIo {
     /// Taken from the core's pool while there is input.
     pub buffers: Option<Box<Buffers>>,
     pub authenticated: bool,
+    /// Whether the last batch or its replies were too long for pooled buffers.
+    pub was_long: bool,
     read_size: ReadSizeEstimate,
     /// Replies that wait to be sent, if any.
     backlog: Option<Box<Backlog>>,
@@ -51,6 +53,7 @@ impl ConnectionIo {
             client,
             buffers: None,
             authenticated: false,
+            was_long: false,
             read_size: ReadSizeEstimate::default(),
             backlog: None,
         }
@@ -295,7 +298,8 @@ impl ConnectionIo {
             self.buffers = self.buffers.take().map(Buffers::shrunk_to_content);
             return Poll::Pending;
         }
-        let mut buffers = self.buffers.take().unwrap_or_else(Buffers::take);
+        let mut buffers =
+            self.buffers.take().unwrap_or_else(if self.was_long { Buffers::take_long } else { Buffers::take });
         buffers.reserve(missing, self.read_size);
         let room = buffers.input.capacity() - buffers.input.len();
         let result = stream.poll_read(&mut buffers.input, context);

@@ -126,9 +126,12 @@ impl<E: NamedElement> Dense<E> {
     /// Prefetches everything that lookups of these names will read: each step for all names before the next.
     pub(crate) fn prefetch_all<'a>(&self, names: impl Iterator<Item = &'a [u8]>) {
         let hashes: SmallVec<[u64; 32]> = names.map(|name| spread(hash(self.seed, name))).collect();
-        hashes.iter().for_each(|hash| self.table.prefetch(*hash));
+        hashes.iter().for_each(|hash| prefetch_line(self.table.home_bucket(*hash)));
         let each = |prefetch_memory: &dyn Fn(&E)| {
-            hashes.iter().for_each(|hash| self.table.visit_candidates(*hash, |place| prefetch_memory(self.at(place))));
+            hashes
+                .iter()
+                .flat_map(|hash| self.table.likely_item(*hash))
+                .for_each(|place| prefetch_memory(self.at(place)));
         };
         each(&prefetch_line);
         each(&E::prefetch_memory);

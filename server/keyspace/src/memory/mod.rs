@@ -11,4 +11,5 @@ mod thread_cache;
 pub(crate) use allocator::release_unused;
 pub use allocator::{Allocator, configure_allocator, release_freed_memory};
 pub(crate) use area::{Area, HUGE_BYTES};
+pub use prefetch::PrefetchQueue;
 pub use thread_cache::ThreadCache;

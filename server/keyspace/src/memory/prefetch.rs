@@ -2,12 +2,52 @@
 //!
 //! A lookup among a million keys spends nearly all of its time waiting for memory: for the bucket, then for the chunk.
 //! The commands of a batch are known before the first one runs, so the client executor can overlap their cache misses.
-//! Ordinary loads would not do: the atomic operation that takes a partition's lock waits for earlier loads, but not for
-//! prefetches.
+//! A prefetch that misses the TLB holds up the instructions behind it, so a [`PrefetchQueue`] issues many in a row.
 
 /// The most cache lines to prefetch: enough for an item of 16 + 64 bytes, and some more.
 const LINES_MAX: usize = 4;
 const LINE_BYTES: usize = 64;
+
+/// The most addresses that are prefetched together.
+const QUEUED_MAX: usize = 32;
+
+/// Memory to prefetch. The addresses need not stay valid, so they may be collected under a lock and issued without it.
+#[derive(Default)]
+pub struct PrefetchQueue {
+    starts: [usize; QUEUED_MAX],
+    lengths: [u16; QUEUED_MAX],
+    count: usize,
+}
+
+impl PrefetchQueue {
+    /// Adds the first few cache lines of a value.
+    #[inline]
+    pub(crate) fn push<T: ?Sized>(&mut self, value: &T) {
+        if self.count >= QUEUED_MAX {
+            self.issue();
+        }
+        self.starts[self.count] = std::ptr::from_ref(value).addr();
+        self.lengths[self.count] = size_of_val(value).min(LINES_MAX * LINE_BYTES) as u16;
+        self.count += 1;
+    }
+
+    /// Prefetches all that was added.
+    pub fn issue(&mut self) {
+        let starts = &self.starts[..std::mem::take(&mut self.count)];
+        let fetch = |address: usize| prefetch_address(std::ptr::without_provenance::<u8>(address));
+        starts.iter().copied().for_each(fetch);
+        for (start, length) in starts.iter().zip(self.lengths) {
+            let length = usize::from(length);
+            // No branch depends on the alignment, which could not be predicted.
+            fetch(start + length.saturating_sub(1));
+            let mut offset = LINE_BYTES;
+            while offset < length {
+                fetch(start + offset);
+                offset += LINE_BYTES;
+            }
+        }
+    }
+}
 
 /// Prefetches the first few cache lines of `bytes`. Has no observable effect but on time.
 #[inline]

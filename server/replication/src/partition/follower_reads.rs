@@ -230,3 +230,85 @@ impl Partition {
         self.run_or_defer(move |state| state.read_lease.receive(leader, &entries, seed));
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::partition::entry::{LogId, Mutations};
+    use crate::partition::testing::{encode, partition};
+    use larder_base::clock::tick_of;
+    use larder_keyspace::Deadline;
+    use std::sync::Arc;
+
+    const LEADER: LeaderId = LeaderId { term: 1, node_id: 1 };
+
+    /// A follower at entry 5 with a lease until boot time 100. Its own wall clock is an hour behind the leader's.
+    fn holder() -> Arc<Partition> {
+        let follower = partition(Role::Follower(None));
+        let mut state = follower.lock();
+        state.applied = Some(LogId { leader_id: LEADER, index: 5 });
+        let (horizon, leader_tick) = (Horizon { expiry: 3_600_500, eviction: 10 }, tick_of(3_600_000));
+        state
+            .read_lease
+            .accept(LEADER, Grant { until_ns: 100, since_index: 5, horizon, leader_tick, offset: leader_tick as i64 });
+        drop(state);
+        follower
+    }
+
+    fn serves(follower: &Partition, line: &str, now_ns: u64) -> bool {
+        let batch = encode(&line.split(' ').collect::<Vec<_>>());
+        let mut reader = BatchReader::new(&batch);
+        let command = reader.next_command().unwrap().unwrap();
+        follower.lock().serves_as_follower(follower, (command.spec, command.args, None), command.options, now_ns)
+    }
+
+    fn receive(follower: &Partition, index: u64, words: &[&str]) {
+        let mutations = Mutations {
+            tick: 0,
+            seed: 0,
+            expects: None,
+            limits: None,
+            level: Default::default(),
+            batches: vec![encode(words)],
+        };
+        follower.note_received(
+            LEADER,
+            &[Entry { log_id: LogId { leader_id: LEADER, index }, payload: Payload::Normal(Arc::new(mutations)) }],
+        );
+    }
+
+    #[test]
+    fn only_keys_with_unapplied_writes_go_to_the_leader() {
+        let follower = holder();
+        let served = || ["get a", "get b", "get c", "mget c a", "eval_ro x 1 c"].map(|line| serves(&follower, line, 1));
+        receive(&follower, 6, &["rename", "a", "b"]);
+        assert_eq!(served(), [false, false, true, false, false]);
+        receive(&follower, 7, &["flushall"]);
+        assert_eq!(served(), [false; 5]);
+        follower.lock().applied = Some(LogId { leader_id: LEADER, index: 7 });
+        assert_eq!(served(), [true; 5]);
+    }
+
+    #[test]
+    fn a_lease_ends_with_its_time_and_with_its_leader() {
+        let follower = holder();
+        assert_eq!([99, 100].map(|now_ns| serves(&follower, "get a", now_ns)), [true, false]);
+        follower.note_received(LeaderId { term: 2, node_id: 3 }, &[]);
+        assert!(!follower.lock().read_lease.accept(LEADER, Grant { until_ns: 200, ..Grant::default() }));
+        assert!(!serves(&follower, "get a", 1));
+    }
+
+    #[test]
+    fn keys_that_the_leader_may_soon_remove_are_read_there() {
+        let follower = holder();
+        for (key, deadline, tick) in [("cold", 9_000_000, 1), ("soon", 3_600_500, 20), ("later", 3_600_501, 20)] {
+            follower.lock().keyspace.set_string(key.as_bytes(), b"v", Deadline::At(deadline), Some(tick));
+        }
+        assert_eq!(
+            ["get cold", "get soon", "eval_ro x 0", "get later"].map(|line| serves(&follower, line, 1)),
+            [false, false, false, true]
+        );
+        let time = |own: UnixMs| follower.lock().context(own, tick_of(own), CommandOptions::default(), 0).now;
+        assert_eq!([time(7), time(99_000)], [3_600_007, 3_600_500]);
+    }
+}

@@ -119,6 +119,10 @@ pub struct Partition {
     env: Env,
 }
 
+// The allocator would align a larger one to 4 KiB. The same fields of all partitions would then compete for one set of
+// the CPU's cache.
+const _: () = assert!(size_of::<Partition>() + 2 * size_of::<usize>() <= 3584);
+
 /// The locked state. Before the lock is released, blocked commands are served, and the memory account is published.
 pub struct PartitionGuard<'a> {
     partition: &'a Partition,
@@ -190,7 +194,7 @@ impl Partition {
             export: None,
             solo_log: None,
             uncommitted: None,
-            tracked_requests: TrackedRequests::new(env.boot_ns),
+            tracked_requests: Box::new(TrackedRequests::new(env.boot_ns)),
             waiters: Waiters::within(env),
             lock_queue: Default::default(),
             offload_in_progress: false,
@@ -351,7 +355,7 @@ impl Partition {
     }
 
     /// Lets `ask` prefetch items that are about to be looked up. Does nothing if the lock is contended.
-    #[inline]
+    #[inline(always)]
     pub fn prefetch(&self, ask: impl FnOnce(&Keyspace)) {
         if let Some(state) = self.state.try_lock() {
             ask(&state.keyspace);

@@ -60,10 +60,7 @@ impl Prefetcher {
             }
         }
         if self.hashes.len() > 1 {
-            let known = || self.hashes.iter().flatten().chain(&claimed);
-            known().for_each(|(slot, hash)| keyspace.prefetch_bucket(*slot, *hash));
-            known().for_each(|(slot, hash)| keyspace.prefetch_page(*slot, *hash));
-            known().for_each(|(slot, hash)| keyspace.prefetch_item(*slot, *hash));
+            keyspace.prefetch_items(self.hashes.iter().flatten().chain(&claimed).copied());
         }
     }
 }

@@ -22,6 +22,7 @@ use larder_base::clock::UnixMs;
 use larder_base::planted::{Bug, planted};
 use larder_engine::exec::cost::{Cost, OFFLOAD_COST};
 use larder_engine::exec::encoded_batch::BatchError;
+use larder_engine::exec::events::KeyEvent;
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
@@ -41,13 +42,23 @@ pub struct SpeculativeResults {
     applied: Applied,
     /// To be published when it is committed.
     outbox: Outbox,
+    /// Whether its changes were recorded for notifications and invalidations.
+    has_events: bool,
+    /// Dropped when the entry is committed or lost.
+    waiting: Vec<oneshot::Sender<()>>,
 }
 
 impl SpeculativeResults {
     /// Effects that no log entry accounts for. The next entry triggers a resync.
     pub const UNKNOWN: Self = {
         let leader_id = LeaderId { term: 0, node_id: 0 };
-        Self { entry: SpeculativeEntry { leader_id, seed: 0 }, applied: Applied(Vec::new()), outbox: Outbox::EMPTY }
+        Self {
+            entry: SpeculativeEntry { leader_id, seed: 0 },
+            applied: Applied(Vec::new()),
+            outbox: Outbox::EMPTY,
+            has_events: true,
+            waiting: Vec::new(),
+        }
     };
 }
 
@@ -76,10 +87,14 @@ impl PartitionState {
             Payload::Normal(mutations) if is_own && mutations.seed == uncommitted.entry.seed => {
                 self.applied = Some(entry.log_id);
                 self.tracked_requests.keep_given(&mutations.batches);
-                let Some(SpeculativeResults { applied, outbox, .. }) = self.uncommitted.take() else {
+                let Some(SpeculativeResults { applied, outbox, has_events, .. }) = self.uncommitted.take() else {
                     return Reconciliation::Other;
                 };
                 self.append_outbox(outbox);
+                if self.emits_events() && !has_events {
+                    // Tracking has begun meanwhile, and a follower may have served the old values.
+                    self.events.push(KeyEvent::cleared());
+                }
                 Reconciliation::Done(applied)
             }
             Payload::Blank | Payload::Membership(_) if is_own => Reconciliation::Other,
@@ -156,6 +171,21 @@ enum SpeculationStart {
 type ExecutionResults = (Vec<Bytes>, Applied, (u64, UnixMs));
 
 impl Partition {
+    /// Waits until the speculative effects that the replica has now are committed or discarded.
+    pub async fn until_speculation_ends(&self) {
+        let (sender, ended) = oneshot::channel();
+        match &mut self.locked().await.uncommitted {
+            Some(SpeculativeResults { waiting, .. }) => {
+                if waiting.len() == waiting.capacity() {
+                    waiting.retain(|sender| !sender.is_closed());
+                }
+                waiting.push(sender);
+            }
+            None => return,
+        }
+        let _ = ended.await;
+    }
+
     /// Executes commands speculatively. After an error their effects are unknown, so the next entry triggers a resync.
     /// The second part of `commands` says whether memory is full. `boot_ns` reads the lease clock.
     pub(crate) async fn execute_speculatively(
@@ -241,7 +271,13 @@ impl Partition {
             state.append_outbox(outbox);
             return SpeculationOutcome::Answered(applied);
         }
-        state.uncommitted = Some(SpeculativeResults { entry: SpeculativeEntry { leader_id, seed }, applied, outbox });
+        state.uncommitted = Some(SpeculativeResults {
+            entry: SpeculativeEntry { leader_id, seed },
+            applied,
+            outbox,
+            has_events: state.emits_events(),
+            waiting: Vec::new(),
+        });
         SpeculationOutcome::Propose(changes)
     }
 }
@@ -313,7 +349,7 @@ mod tests {
         state.uncommitted = Some(SpeculativeResults {
             entry: SpeculativeEntry { leader_id, seed: index },
             applied,
-            outbox: Outbox::EMPTY,
+            ..SpeculativeResults::UNKNOWN
         });
         entry(index, 1, mutations(index, changes))
     }

@@ -62,7 +62,7 @@ pub struct PartitionState {
     /// Speculative effects, executed here or received in a snapshot, whose entry is not committed yet.
     pub(crate) uncommitted: Option<SpeculativeResults>,
     /// The sub-batches that this node has sent to leaders elsewhere.
-    pub(crate) tracked_requests: TrackedRequests,
+    pub(crate) tracked_requests: Box<TrackedRequests>,
     /// Blocked commands, such as BLPOP.
     pub(crate) waiters: Waiters,
     /// Sub-batches that wait for locks of distributed transactions.
@@ -173,7 +173,7 @@ impl PartitionState {
 
     /// A context for a read, or for a write to a solo partition, at wall-clock time `now`. Selects the command's
     /// database. Items that the command uses get `tick` as their last access.
-    #[inline]
+    #[inline(always)]
     pub fn context(&mut self, now: UnixMs, tick: Tick, options: CommandOptions, seed: u64) -> Context<'_> {
         let follows = matches!(self.role, Role::Follower(_));
         let (now, tick) = if follows { self.read_lease.leader_time(tick) } else { (now, tick) };
@@ -184,7 +184,7 @@ impl PartitionState {
     }
 
     /// The context for a command in a log entry: `now` is the partition's clock.
-    #[inline]
+    #[inline(always)]
     pub(super) fn context_at(&mut self, now: UnixMs, tick: Tick, options: CommandOptions, seed: u64) -> Context<'_> {
         self.keyspace.select(options.database);
         self.keyspace.record_accesses(false);

@@ -9,7 +9,8 @@ use std::collections::BTreeMap;
 
 /// A follower that lacks an entry for this long after another has acknowledged it gets no lease and no renewal.
 const LAG_NS_MAX: u64 = 50_000_000;
-/// A holder is suspended after so many slow acknowledgements in a row.
+/// A holder is suspended after one acknowledgement that is this late, or so many slow ones in a row.
+const STALL_NS: u64 = 100_000_000;
 const SLOW_ACKS_MAX: u32 = 16;
 /// How long a follower gets no lease after it has held up writes.
 const SUSPENSION_NS: u64 = 10_000_000_000;
@@ -21,6 +22,7 @@ struct Follower {
     /// An entry that it lacks, and since when another follower has it.
     lacks: Option<(u64, u64)>,
     slow_acks: u32,
+    answered_ns: u64,
     /// The end of its lease, and the leader's last index when that began.
     until_ns: u64,
     since_index: u64,
@@ -28,6 +30,7 @@ struct Follower {
     session: u64,
     /// Whether only that session has held this lease.
     may_release: bool,
+    released_session: Option<u64>,
     /// Until when it may hold a lease of an earlier leader.
     inherited_until_ns: u64,
     suspended_until_ns: u64,
@@ -57,12 +60,13 @@ impl LeaseHolders {
         follower.inherited_until_ns = 0;
         if acked > follower.acked {
             follower.acked = acked;
-            let is_slow = follower.lacks.is_some_and(|(_, since_ns)| now_ns > since_ns + slow_ns);
+            let lag_ns = follower.lacks.map_or(0, |(_, since_ns)| now_ns.saturating_sub(since_ns));
             follower.lacks.take_if(|(index, _)| *index <= acked);
-            follower.slow_acks = if is_slow { follower.slow_acks.saturating_add(1) } else { 0 };
-            if follower.slow_acks >= SLOW_ACKS_MAX && now_ns < follower.until_ns {
+            follower.slow_acks = if lag_ns > slow_ns { follower.slow_acks.saturating_add(1) } else { 0 };
+            if (follower.slow_acks >= SLOW_ACKS_MAX || lag_ns > STALL_NS) && now_ns < follower.until_ns {
                 follower.suspended_until_ns = now_ns + SUSPENSION_NS;
             }
+            follower.answered_ns = now_ns;
         }
         for follower in self.followers.values_mut().filter(|follower| follower.acked < self.newest) {
             follower.lacks.get_or_insert((self.newest, now_ns));
@@ -99,6 +103,12 @@ impl LeaseHolders {
             return None;
         }
         let is_new = follower.until_ns <= now_ns;
+        // One that is catching up, or always slow, has to show first that it keeps up, unless the writes have ended.
+        let is_slow =
+            follower.slow_acks > 0 && (follower.lacks.is_some() || now_ns < follower.answered_ns + 10 * STALL_NS);
+        if is_new && is_slow || follower.released_session == Some(session) {
+            return None;
+        }
         if is_new || follower.session != session {
             (follower.since_index, follower.session, follower.may_release) = (last_index, session, is_new);
         }
@@ -108,7 +118,9 @@ impl LeaseHolders {
 
     /// Ends the lease of a replica that has stopped.
     pub fn release(&mut self, (from, session): (ReplicaId, u64)) {
-        if let Some(follower) = self.followers.get_mut(&from).filter(|one| one.may_release && one.session == session) {
+        let Some(follower) = self.followers.get_mut(&from) else { return };
+        follower.released_session = Some(session);
+        if follower.may_release && follower.session == session {
             follower.until_ns = 0;
         }
     }
@@ -169,7 +181,16 @@ mod tests {
         assert_eq!(all.holders(MS), [holder]);
         let (mut all, holder, _) = one_holder();
         all.release((holder, 1));
-        assert_eq!(all.holders(MS), []);
+        assert_eq!((all.grant((holder, 1), 9, MS, 400 * MS), all.holders(MS)), (None, vec![]));
+    }
+
+    #[test]
+    fn a_follower_that_is_catching_up_gets_no_lease() {
+        let (mut all, holder, other) = one_holder();
+        all.record_answer(holder, 6, MS, MS);
+        all.record_answer(holder, 9000, MS, 900 * MS);
+        all.record_answer(other, 200, MS, 900 * MS);
+        assert_eq!(all.grant((other, 1), 9000, 901 * MS, 1300 * MS), None);
     }
 
     #[test]

@@ -81,7 +81,9 @@ impl Dispatcher {
     async fn read_round(&self, steps: &[RoutedBatch], one_by_one: bool) -> Result<Vec<(Replies, Age)>, Setback> {
         let (mut all, mut bytes) = (Vec::with_capacity(steps.len()), 0);
         for together in steps.chunks(if one_by_one { 1 } else { steps.len().max(1) }) {
-            for delivery in self.deliver_all(together, self.now()).await {
+            let now = self.now();
+            self.sync_followers(together, now).await;
+            for delivery in self.deliver_all(together, now).await {
                 let replies = match delivery {
                     Delivery::Applied(replies) if is_busy(&replies) => return Err(Setback::Busy),
                     Delivery::Applied(replies) => replies,

@@ -154,7 +154,8 @@ impl<RT: AsyncRuntime> Group<RT> {
     pub(super) async fn release_read_lease(&self) {
         self.partition.run_or_defer(|state| state.read_lease.give_up());
         self.partition.read_hints.uses_read_index.store(false, Ordering::Relaxed);
-        if std::mem::take(&mut self.requests.renewal.lock().is_active) {
+        let Renewal { is_active, due_ns, .. } = std::mem::take(&mut *self.requests.renewal.lock());
+        if is_active || due_ns > 0 && (self.host.env.boot_ns)() < due_ns + TIMEOUT.as_nanos() as u64 {
             self.ask_leader(LeaseAction::Release, Vec::new(), RELEASE_TIMEOUT).await;
         }
     }
