@@ -452,18 +452,18 @@ impl Partition {
     /// none.
     pub(super) fn replicas_free_bytes(&self, now_ns: u64) -> Option<u64> {
         let mut least = u64::MAX;
-        self.each_replica(now_ns, |reported| least = least.min(reported.free));
+        self.each_replica(now_ns, |(_, reported, _)| least = least.min(reported.free));
         (least < u64::MAX).then_some(least)
     }
 
-    /// Calls `visit` with the memory of each peer replica's node that has a limit and reported recently.
-    pub(super) fn each_replica(&self, now_ns: u64, mut visit: impl FnMut(ReportedMemory)) {
+    /// Calls `visit` with each peer replica's node that has a limit, its recent report, and the time of that.
+    pub(super) fn each_replica(&self, now_ns: u64, mut visit: impl FnMut((NodeNo, ReportedMemory, u64))) {
         if !self.has_replica_memory.load(Ordering::Acquire) {
             return;
         }
         let all = self.replica_memory.lock();
         let fresh = all.iter().filter(|(_, _, at)| now_ns.saturating_sub(*at) < REPLICA_FRESH_NS);
-        fresh.filter(|(_, reported, _)| reported.free < u64::MAX).for_each(|(_, reported, _)| visit(*reported));
+        fresh.filter(|(_, reported, _)| reported.free < u64::MAX).for_each(|report| visit(*report));
     }
 
     /// Notes that a search for the leader failed at boot time `now_ns`.

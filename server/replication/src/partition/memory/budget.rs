@@ -21,7 +21,9 @@ use crate::partition::Partition;
 use crate::partition::PartitionTable;
 use crate::partition::guarded::ReportedMemory;
 use crate::partition::min_replicas::MinReplicas;
+use larder_base::ids::NodeNo;
 use parking_lot::Mutex;
+use smallvec::SmallVec;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use tokio::sync::Notify;
@@ -322,6 +324,20 @@ impl MemoryBudget {
         self.partitions.iter().filter_map(|partition| partition.replicas_free_bytes(now_ns)).min()
     }
 
+    /// The latest report of each other node. That of an idle partition may show a shortfall which evictions have made
+    /// up for already, and would cause more of them until its next heartbeat.
+    fn latest_reports(&self, now_ns: u64) -> SmallVec<[(NodeNo, ReportedMemory, u64); 8]> {
+        let mut latest: SmallVec<[(NodeNo, ReportedMemory, u64); 8]> = SmallVec::new();
+        for partition in self.partitions.iter() {
+            partition.each_replica(now_ns, |report| match latest.iter_mut().find(|known| known.0 == report.0) {
+                Some(known) if known.2 < report.2 => *known = report,
+                Some(_) => {}
+                None => latest.push(report),
+            });
+        }
+        latest
+    }
+
     fn short_of(&self, reserve: usize, demand: usize, theirs: impl Fn(ReportedMemory) -> usize, now_ns: u64) -> usize {
         // Small entries are covered by the reserve. For a large one, half of the reserve stays free besides.
         let wanted = |demand: usize| if demand == 0 { reserve } else { reserve.max(demand + reserve / 2) };
@@ -329,10 +345,8 @@ impl MemoryBudget {
             0 => 0,
             _ => (self.used_bytes() + wanted(demand)).saturating_sub(self.allowed_bytes()),
         };
-        for partition in self.partitions.iter() {
-            partition.each_replica(now_ns, |replica| {
-                short = short.max(wanted(demand.max(theirs(replica))).saturating_sub(replica.free as usize));
-            });
+        for (_, replica, _) in self.latest_reports(now_ns) {
+            short = short.max(wanted(demand.max(theirs(replica))).saturating_sub(replica.free as usize));
         }
         short
     }
@@ -355,11 +369,7 @@ impl MemoryBudget {
 
     /// Whether entries wait for memory, here or at another replica of a partition that this node leads.
     pub(in crate::partition) fn is_waited_for(&self, now_ns: u64) -> bool {
-        let mut waits = self.demand_bytes() > 0;
-        for partition in self.partitions.iter() {
-            partition.each_replica(now_ns, |replica| waits |= replica.demand > 0);
-        }
-        waits
+        self.demand_bytes() > 0 || self.latest_reports(now_ns).iter().any(|(_, replica, _)| replica.demand > 0)
     }
 
     /// Registers an entry that needs `cost` bytes, until the demand is dropped.
@@ -444,6 +454,17 @@ mod tests {
         assert!(budget.take(&partition, 200, 3 * WINDOW_NS));
         // An unresponsive replica blocks no writes.
         assert!(budget.take(&partition, 500, 1_000 * WINDOW_NS));
+    }
+
+    #[test]
+    fn an_outdated_report_causes_no_eviction() {
+        let [idle, busy] = [0, 1].map(|id| Arc::new(Partition::new(PartitionId(id), HashSeed([1; 16]), Role::Leader)));
+        let budget = MemoryBudget::new(&PartitionTable::new([Arc::clone(&idle), Arc::clone(&busy)]));
+        budget.set_limit_bytes(1 << 30);
+        idle.note_reported_memory(NodeNo(2), ReportedMemory { free: 0, demand: 0 }, 1);
+        assert_eq!(budget.shortfall_bytes(1), budget.reserve_bytes());
+        busy.note_reported_memory(NodeNo(2), ReportedMemory { free: 1 << 29, demand: 0 }, 2);
+        assert_eq!(budget.shortfall_bytes(2), 0);
     }
 
     #[test]
