@@ -35,7 +35,10 @@ pub fn count(options: &Options) -> io::Result<String> {
     let directory = std::path::absolute(options.profiles.as_deref().unwrap_or(temporary.path()))?;
     std::fs::create_dir_all(&directory)?;
     let file = directory.join("callgrind.out").display().to_string();
-    let launcher = vec!["valgrind".into(), "--tool=callgrind".into(), format!("--callgrind-out-file={file}")];
+    // Background tasks would make the counts depend on time.
+    let connections = "--toggle-collect=*Connection::serve::{{closure}}".into();
+    let launcher =
+        vec!["valgrind".into(), "--tool=callgrind".into(), connections, format!("--callgrind-out-file={file}")];
     let node =
         Target::spawn_larder_at(NodeSite { launcher, ..NodeSite::default() }, &["--save", "", "--split-after", "0"])?;
     let pid = node.pids.first().map(u32::to_string).unwrap_or_default();

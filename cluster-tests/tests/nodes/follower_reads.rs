@@ -25,7 +25,6 @@ fn read_locally(node: &Node, lines: &[&str]) -> Value {
 /// Three nodes with one partition, a client of its leader, and a follower.
 fn one_log(flags: &[&str]) -> (Cluster, Client, usize) {
     let cluster = Cluster::start(3, &[&["--partitions", "1"], flags].concat());
-    cluster.wait_even();
     let leader = cluster.foremost_leader();
     let mut client = cluster[leader].connect().unwrap();
     assert_eq!(client.words("SET a 1").unwrap().text(), "OK");

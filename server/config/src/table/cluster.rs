@@ -88,7 +88,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         "5",
         Shared,
         "MILLISECONDS",
-        "Longest round trip to the leader at which a follower gets a read lease, so that writes wait for it; slower \
+        "Longest round trip to the leader, in milliseconds, at which a follower gets a read lease; slower \
          followers ask for the read index",
     ),
     setting(

@@ -87,7 +87,7 @@ impl<RT: AsyncRuntime> Group<RT> {
     /// Stops granting leases until the result is dropped, and waits until only the replicas that stay hold any.
     pub(super) async fn retire_holders(&self, staying: &BTreeSet<ReplicaId>) -> Arc<()> {
         let pause = Arc::clone(&self.grants.pause);
-        while self.holders().iter().any(|id| !staying.contains(id)) && !planted(Bug::RemovedVoterKeepsReadLease) {
+        while self.holders().iter().any(|id| !staying.contains(id)) {
             RT::sleep(POLL_PERIOD).await;
         }
         pause

@@ -46,19 +46,8 @@ impl<RT: AsyncRuntime> Group<RT> {
         me: ReplicaId,
         start: Start,
     ) -> Result<Arc<Self>, String> {
-        let recorder = host.wal.get().map(|log| Recorder::new(Arc::clone(log), partition.id(), generation, me));
-        let (is_alone, continues) = (matches!(start, Start::Alone), !matches!(start, Start::Empty));
-        let log = match start {
-            Start::Empty => MemoryLog::new(partition.log_account(), recorder),
-            Start::Alone => Self::begin_alone(&partition, (me, generation), recorder).await,
-            Start::Stored(mut stored) => {
-                let (budget, bytes) = (&host.budget, partition.memory_bytes());
-                let spare = budget.log_bytes_for_absent_max(bytes).min(budget.free_bytes() as usize / 2);
-                stored.compact(budget.log_bytes_max(bytes) + spare);
-                MemoryLog::restored(*stored, partition.log_account(), recorder)
-            }
-        };
-        log.record_start(&partition.locked().await.membership, continues);
+        let is_alone = matches!(start, Start::Alone);
+        let log = Self::open_log(&host, &partition, (me, generation), start).await;
         partition.locked().await.read_lease = Default::default();
         partition.announced_index.store(0, Ordering::Release);
         partition.applied_index.store(0, Ordering::Release);
@@ -114,6 +103,29 @@ impl<RT: AsyncRuntime> Group<RT> {
             let _ = group.raft.trigger().elect(false).await;
         }
         Ok(group)
+    }
+
+    /// The log with which the replica starts.
+    async fn open_log(
+        host: &GroupHost,
+        partition: &Partition,
+        (me, generation): (ReplicaId, u32),
+        start: Start,
+    ) -> MemoryLog {
+        let recorder = host.wal.get().map(|log| Recorder::new(Arc::clone(log), partition.id(), generation, me));
+        let continues = !matches!(start, Start::Empty);
+        let log = match start {
+            Start::Empty => MemoryLog::new(partition.log_account(), recorder),
+            Start::Alone => Self::begin_alone(partition, (me, generation), recorder).await,
+            Start::Stored(mut stored) => {
+                let (budget, bytes) = (&host.budget, partition.memory_bytes());
+                let spare = budget.log_bytes_for_absent_max(bytes).min(budget.free_bytes() as usize / 2);
+                stored.compact(budget.log_bytes_max(bytes) + spare);
+                MemoryLog::restored(*stored, partition.log_account(), recorder)
+            }
+        };
+        log.record_start(&partition.locked().await.membership, continues);
+        log
     }
 
     /// Makes the present content of the partition the initial state of a group with one voter, as if its log had been
