@@ -107,11 +107,12 @@ fn the_setting_sends_reads_to_the_leader_again() {
 
 #[test]
 fn a_read_after_watch_sees_a_script_that_the_watch_has_missed() {
-    const SLOW_INCR: &[u8] = b"for i = 1, 300000 do end return redis.call('incr', KEYS[1])";
+    // The long value lets the reply to WATCH overtake the script's entry.
+    const SLOW_INCR: &[u8] = b"redis.call('set', '{a}long', string.rep('x', 2e6)) return redis.call('incr', KEYS[1])";
     let (cluster, mut leader, follower) = one_log(&[]);
     let (mut client, mut expected) = (cluster[follower].connect().unwrap(), 1);
     read_locally(&cluster[follower], &["GET a"]);
-    for _ in 0..200 {
+    for _ in 0..30 {
         leader.queue(&[b"EVAL", SLOW_INCR, b"1", b"a"]);
         leader.flush().unwrap();
         client.queue(&[b"WATCH", b"a"]);
@@ -121,7 +122,7 @@ fn a_read_after_watch_sees_a_script_that_the_watch_has_missed() {
         let set = format!("SET a {}", value.parse::<u32>().unwrap() + 1);
         let [.., done] = ["MULTI", &set, "EXEC"].map(|line| client.words(line).unwrap());
         assert!(matches!(leader.read().unwrap(), Value::Integer(_)));
-        expected += 1 + u32::from(matches!(done, Value::Array(_)));
+        expected += 1 + u32::from(matches!(done, Value::Array(Some(_))));
     }
     assert_eq!(client.words("GET a").unwrap().text(), expected.to_string());
 }
