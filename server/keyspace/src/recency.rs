@@ -91,7 +91,7 @@ pub(super) struct Recency {
     unreported: Option<UnreportedReads>,
 }
 
-/// Reads that must be reported to followers, which only see writes.
+/// Reads that must be reported to followers, which see only writes and their own reads.
 struct UnreportedReads {
     /// A read is reported if the item's previous use was before this tick. Otherwise that use was a write or a reported
     /// read, and the followers' access time is recent enough.

@@ -1,8 +1,8 @@
 //! Clock skew detection: decides whether this node's wall clock can be trusted.
 //!
-//! Nodes read each other's clocks once a second. With the round trip, a reading gives a lower bound on how far this
-//! node's clock is ahead of the peer's. A step of the local wall clock is detected against boot time, and shifts all
-//! bounds at once. If the clock is certainly more than a second ahead of the peers' median, it is held back to that
+//! Nodes read each other's clocks every second or two. With the round trip, a reading gives a lower bound on how far
+//! this node's clock is ahead of the peer's. A step of the local wall clock is detected against boot time, and shifts
+//! all bounds at once. If the clock is certainly more than a second ahead of the peers' median, it is held back to that
 //! median and the node gives up its leaderships until the clock is correct again. So an item expires at most one second
 //! early. A clock that is behind is harmless, since partition clocks never go backwards.
 //!

@@ -5,7 +5,7 @@
 //! leads. Relaying through the third node is not safe: a write that its sender has abandoned might arrive late and out
 //! of order. So the leaderships of both nodes move to fully connected nodes, if there are any, until the link recovers.
 //!
-//! Nodes report their unreachable peers in the clock probe, once a second (`skew`).
+//! Nodes report their unreachable peers in the clock probe (`clock_skew`).
 
 use crate::member::Member;
 use larder_base::ids::NodeNo;

@@ -232,7 +232,7 @@ pub trait Forwarder: Send + Sync + 'static {
     );
 
     /// Sends several requests to one node, possibly in one message. If the leader changes for any of them,
-    /// all outcomes are unknown .
+    /// all outcomes are unknown.
     fn forward_combined(&self, to: NodeNo, combined: Combined, timeout: Duration);
 }
 

@@ -195,7 +195,7 @@ impl ClientExecutor {
     }
 
     /// MOVED, if the client is on the cluster port and another node is known to lead the partition. After READONLY, a
-    /// follower forwards reads instead.
+    /// follower accepts reads instead.
     #[inline]
     pub(super) fn moved(
         &self,

@@ -173,8 +173,7 @@ impl ClientExecutor {
     }
 
     /// Takes the next command of the batch, with its key's slot and hash, if it is the same command as `before`. It
-    /// has to need nothing of what
-    /// [`ClientExecutor::run`] does between the gates and the handler.
+    /// has to need nothing of what [`ClientExecutor::run`] does between the gates and the handler.
     #[inline]
     fn take_repeated<'a>(
         &self,
