@@ -1,14 +1,18 @@
 //! Followers serve reads from their own replicas, and never a stale value.
 
-use cluster_tests::process::{Client, Cluster, Node, Value, wait_until};
+use cluster_tests::process::{Client, Cluster, Node, NodeSite, Value, wait_until};
 use rustix::process::Signal;
 use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-fn forwarded(node: &Node) -> u64 {
+fn metric(node: &Node, name: &str) -> u64 {
     let page = node.http("/metrics").unwrap().1;
-    page.lines().find_map(|line| line.strip_prefix("larder_forwarded_commands_total ")?.parse().ok()).unwrap()
+    page.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).unwrap()
+}
+
+fn forwarded(node: &Node) -> u64 {
+    metric(node, "larder_forwarded_commands_total")
 }
 
 /// Repeats commands until the node serves all of them itself, and returns the last reply.
@@ -125,4 +129,26 @@ fn a_read_after_watch_sees_a_script_that_the_watch_has_missed() {
         expected += 1 + u32::from(matches!(done, Value::Array(Some(_))));
     }
     assert_eq!(client.words("GET a").unwrap().text(), expected.to_string());
+}
+
+#[test]
+fn a_node_without_a_replica_reads_in_its_zone() {
+    const READS: u64 = 3000;
+    let launcher = |zone| ["sh", "-c", &format!("exec \"$@\" --zone {zone}"), "sh"].map(String::from).to_vec();
+    let sites = ["a", "b", "c", "a", "b"].map(|zone| NodeSite { launcher: launcher(zone), ..NodeSite::default() });
+    let cluster = Cluster::start_at(sites.to_vec(), &["--partitions", "1", "--read-lease-max-latency", "50"]);
+    assert_eq!(cluster[0].connect().unwrap().words("SET a 1").unwrap().text(), "OK");
+    let sent = |node: usize| metric(&cluster[node], "larder_peer_messages_total");
+    // Each of these zones has one replica, and at least one of the two is a follower.
+    for pair in [[0, 3], [1, 4]] {
+        wait_until("one node of the zone asks and the other answers", LIMIT, || {
+            let before = pair.map(sent);
+            for node in pair {
+                let mut client = cluster[node].connect().unwrap();
+                (0..READS).for_each(|_| assert_eq!(client.words("GET a").unwrap().text(), "1"));
+            }
+            let messages = [0, 1].map(|at| sent(pair[at]) - before[at]);
+            messages.iter().all(|count| *count >= READS).then_some(()).ok_or(format!("{pair:?} sent {messages:?}"))
+        });
+    }
 }

@@ -94,7 +94,7 @@ impl Body {
                 frames.leave(run.first, run.frames());
                 frames.give(run.first, run.frames());
             }
-            Self::Bytes(bytes) if bytes.capacity() >= LAZY_FREE_BYTES => crate::reclaim::later(bytes),
+            Self::Bytes(bytes) if bytes.capacity() >= LAZY_FREE_BYTES => crate::reclaim::values_later(bytes, 1),
             Self::Bytes(_) => {}
             Self::Large(large) => large.drop_lazily(),
         }

@@ -39,7 +39,14 @@ impl Invariant for Recency {
                     true
                 },
             );
-            found.retain(|key| KeyKind::of(key) == KeyKind::Bulky);
+            // A write whose outcome is unknown may take effect after the final reads.
+            let may_change = |key: &str| {
+                evidence
+                    .commands
+                    .iter()
+                    .any(|command| command.key == key && matches!(command.outcome, Outcome::Unknown))
+            };
+            found.retain(|key| KeyKind::of(key) == KeyKind::Bulky && !may_change(key));
             // Some may have been evicted since they were read.
             let expected: Vec<&str> =
                 expected.into_iter().filter(|key| found.iter().any(|other| other == key)).collect();

@@ -100,6 +100,8 @@ impl Buffers {
                 *bytes += own;
                 pool.push(self);
             } else if !is_short && own <= LONG_KEPT_BYTES {
+                // A command with many arguments has grown this, too.
+                self.batch = CommandBatch::default();
                 LONG.set(Some(self));
             }
         });

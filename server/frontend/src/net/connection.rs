@@ -46,6 +46,8 @@ const GATHERING_TIME: Duration = Duration::from_millis(1);
 const LONG_INPUT_BYTES: usize = 256 * 1024;
 /// The replies to a longer batch are sent at once, while its buffers are in the CPU cache.
 const BATCHED_BYTES_MAX: usize = 8 * 1024;
+/// A longer batch of more commands than this yields after its replies are written.
+const STREAMED_COMMANDS_MIN: usize = 16;
 
 /// The state of a connection's task.
 pub(super) struct Connection {
@@ -378,7 +380,8 @@ impl Connection {
                 debug_assert!(at > from || self.executor.is_parked() || self.executor.is_closing(), "it goes on");
                 self.connection_io.was_long =
                     consumed.max(buffers.output.len()) > KEPT_BYTES_MAX || from > 0 && self.connection_io.was_long;
-                if !has_waited && consumed + buffers.output.len() <= BATCHED_BYTES_MAX {
+                let is_short = consumed + buffers.output.len() <= BATCHED_BYTES_MAX;
+                if !has_waited && is_short {
                     yield_to_ready_tasks().await;
                 }
                 self.executor.until_logged().await;
@@ -386,6 +389,10 @@ impl Connection {
                 self.connection_io.write(stream, &mut buffers.output).await?;
                 if self.executor.is_closing() {
                     return Err(End::Closing);
+                }
+                // A client that streams commands must not keep the core.
+                if !has_waited && !is_short && complete > STREAMED_COMMANDS_MIN {
+                    tokio::task::yield_now().await;
                 }
                 if at < complete && self.executor.is_parked() {
                     self.connection_io.buffers = Some(buffers);
