@@ -2,6 +2,7 @@
 
 use benches::compare::Kind;
 use benches::generator::Mix;
+use benches::hitratio::Content;
 use benches::hitratio::trace::Synthetic;
 use benches::{memory, plain};
 use clap::{Args, Parser, Subcommand};
@@ -36,6 +37,20 @@ pub enum Command {
     },
     /// Replays a trace as a look-aside cache and prints hit ratios at equal resident memory
     Hitratio(HitRatio),
+    /// Replays a trace on models of LRU, S3-FIFO and GDSF, and on Larder's keyspace under its policies
+    Simulate {
+        #[command(flatten)]
+        source: TraceSource,
+        /// Sizes of the cache, in MB
+        #[arg(long, value_delimiter = ',', default_value = "40,400")]
+        megabytes: Vec<u64>,
+    },
+    /// Prints how many more keys a full node holds with compression, and the CPU time of SET and GET
+    Compression {
+        /// Rounds
+        #[arg(long, default_value_t = 3)]
+        rounds: usize,
+    },
     /// Prints client latency while a node evicts, expires, deletes large values, and sends snapshots to a new node
     Load(LoadArguments),
     /// Fills servers side by side and prints resident bytes per key, with and without TTL
@@ -211,7 +226,7 @@ pub struct Memory {
 }
 
 #[derive(Args)]
-pub struct HitRatio {
+pub struct TraceSource {
     /// A trace: `key size` a line, or libCacheSim's CSV
     #[arg(required_unless_present = "synthetic")]
     pub trace: Option<PathBuf>,
@@ -224,6 +239,21 @@ pub struct HitRatio {
     /// Keys of a synthetic trace
     #[arg(long, default_value_t = 1_000_000)]
     pub keys: u32,
+}
+
+#[derive(Args)]
+pub struct HitRatio {
+    #[command(flatten)]
+    pub source: TraceSource,
+    /// What the values are made of
+    #[arg(long, value_enum, default_value = "random")]
+    pub values: Content,
+    /// A server to compare with: valkey-server, redis-server or memcached; may be repeated
+    #[arg(long = "peer", value_name = "PROGRAM", default_value = "redis-server")]
+    pub peers: Vec<PathBuf>,
+    /// The allkeys policies to try; peers get those that they have
+    #[arg(long, value_delimiter = ',', default_value = "lru,lfu,gdsf,auto")]
+    pub policies: Vec<String>,
     /// Resident memory that a server may reach, MiB
     #[arg(long, default_value_t = 64)]
     pub rss: u64,

@@ -13,6 +13,7 @@
 //! operations, is stable: it is the number to trust.
 
 pub mod compare;
+pub mod compression;
 pub mod cores;
 pub mod cpu;
 pub mod distributed;

@@ -5,11 +5,11 @@ mod arguments;
 
 use arguments::{
     Arguments, ClusterArguments, Command, Compare, Cores, HitRatio, LoadArguments, Memory, Messages, Near, Operate,
-    Reconnect, Scale,
+    Reconnect, Scale, TraceSource,
 };
 use benches::compare::{self, ClusterReport, Effort, Kind};
 use benches::hitratio::trace::Trace;
-use benches::hitratio::{self, Contestant};
+use benches::hitratio::{self, Contestant, Server};
 use benches::plain;
 use benches::target::{Target, resolve};
 use benches::{cores, distributed, load, memory, messages, near, operate, reconnect, scale, stream, together, types};
@@ -39,6 +39,12 @@ fn main() -> ExitCode {
             distributed::compare(rounds.max(1)).map_err(Into::into).and_then(|report| show(&report, None))
         }
         Command::Hitratio(arguments) => hit_ratio(&arguments),
+        Command::Simulate { source, megabytes } => {
+            trace(&source).and_then(|trace| show(&hitratio::simulate::report(&trace, &megabytes), None))
+        }
+        Command::Compression { rounds } => {
+            benches::compression::report(rounds.max(1)).map_err(Into::into).and_then(|table| show(&table, None))
+        }
         Command::Load(arguments) => load(&arguments),
         Command::Memory(arguments) => memory(&arguments),
         Command::Operate(arguments) => operate(&arguments),
@@ -203,24 +209,27 @@ fn cluster(arguments: &ClusterArguments) -> Result<(), Box<dyn Error>> {
     show(&ClusterReport { cluster, forwarding, stream }, arguments.json.as_deref())
 }
 
-fn hit_ratio(arguments: &HitRatio) -> Result<(), Box<dyn Error>> {
-    let trace = match (&arguments.trace, arguments.synthetic) {
+fn trace(arguments: &TraceSource) -> Result<Trace, Box<dyn Error>> {
+    Ok(match (&arguments.trace, arguments.synthetic) {
         (Some(path), _) => {
             Trace::read(path, arguments.requests).map_err(|error| format!("{}: {error}", path.display()))?
         }
         (None, Some(synthetic)) => Trace::make(synthetic, arguments.requests, arguments.keys),
         (None, None) => return Err("no trace".into()),
-    };
-    let larder = |policy| Contestant { spawn: Target::spawn_larder, policy };
-    let redis = |policy| Contestant { spawn: Target::spawn_redis, policy };
-    let contestants = [
-        larder("allkeys-lru"),
-        larder("allkeys-lfu"),
-        larder("allkeys-gdsf"),
-        redis("allkeys-lru"),
-        redis("allkeys-lfu"),
-    ];
-    let report = hitratio::run(&trace, &contestants, arguments.rss << 20)?;
+    })
+}
+
+fn hit_ratio(arguments: &HitRatio) -> Result<(), Box<dyn Error>> {
+    let contestant = |server, policy: &String| Contestant { server, policy: format!("allkeys-{policy}") };
+    let mut contestants: Vec<_> = arguments.policies.iter().map(|policy| contestant(Server::Larder, policy)).collect();
+    for peer in &arguments.peers {
+        let known = arguments.policies.iter().filter(|policy| !["gdsf", "auto"].contains(&policy.as_str()));
+        match peer.ends_with("memcached") {
+            true => contestants.push(Contestant { server: Server::Memcached, policy: "memcached".into() }),
+            false => contestants.extend(known.map(|policy| contestant(Server::Peer(peer.clone()), policy))),
+        }
+    }
+    let report = hitratio::run(&trace(&arguments.source)?, arguments.values, &contestants, arguments.rss << 20)?;
     show(&report, arguments.json.as_deref())
 }
 

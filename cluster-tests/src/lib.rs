@@ -5,4 +5,4 @@ pub mod serializability;
 pub mod simulation;
 pub mod soak;
 
-pub use cluster_harness::{linearizability, process};
+pub use cluster_harness::{linearizability, process, values};

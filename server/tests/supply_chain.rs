@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// The only files that may contain `unsafe`: see CONTRIBUTING.md, "Style".
-const UNSAFE: [&str; 7] = [
+const UNSAFE: [&str; 8] = [
+    "server/keyspace/src/compression/fast_cover.rs",
     "server/keyspace/src/memory/allocator.rs",
     "server/keyspace/src/memory/area.rs",
     "server/keyspace/src/memory/prefetch.rs",
@@ -136,7 +137,7 @@ fn everything_here_is_under_our_licence() {
 }
 
 #[test]
-fn unsafe_stands_in_two_modules() {
+fn unsafe_stands_in_three_modules() {
     let mut found = Vec::new();
     for folder in ["protocol", "server", "client", "cluster-tests", "benches"] {
         search(&root().join(folder), &mut found);

@@ -5,13 +5,21 @@
 //! besides its items, when idle or through fragmentation, counts against it.
 
 mod replay;
+pub mod simulate;
 pub mod trace;
+
+pub use replay::Content;
 
 use crate::cpu::resident_bytes;
 use crate::machine::Machine;
 use crate::target::Target;
 use cluster_harness::process::Client;
+use cluster_harness::process::{free_ports, wait_until};
+use replay::Values;
 use replay::{ReplayResult, replay};
+use std::net::{SocketAddr, TcpStream};
+use std::path::PathBuf;
+use std::process::{Child, Command};
 use std::time::Duration;
 use std::{fmt, io};
 use trace::Trace;
@@ -24,10 +32,16 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A server, which is restarted for each limit, and its policy.
 pub struct Contestant {
-    /// Starts the server.
-    pub spawn: fn() -> io::Result<Target>,
+    pub server: Server,
     /// Its `maxmemory-policy`.
-    pub policy: &'static str,
+    pub policy: String,
+}
+
+pub enum Server {
+    Larder,
+    /// A program that takes the flags of redis-server.
+    Peer(PathBuf),
+    Memcached,
 }
 
 /// The result of one contestant.
@@ -35,10 +49,10 @@ pub struct Contestant {
 struct Row {
     name: String,
     version: String,
-    policy: &'static str,
+    policy: String,
     limit_bytes: u64,
     idle_bytes: u64,
-    keys: i64,
+    keys: Option<i64>,
     #[serde(flatten)]
     replayed: ReplayResult,
 }
@@ -58,10 +72,10 @@ pub struct Report {
 ///
 /// # Errors
 /// If a server does not start, cannot be limited, or fails. One that is not installed is left out.
-pub fn run(trace: &Trace, contestants: &[Contestant], allowed_bytes: u64) -> io::Result<Report> {
-    let mut rows = Vec::new();
+pub fn run(trace: &Trace, content: Content, contestants: &[Contestant], allowed_bytes: u64) -> io::Result<Report> {
+    let (mut rows, values) = (Vec::new(), Values::new(trace, content));
     for contestant in contestants {
-        match best(trace, contestant, allowed_bytes) {
+        match best(trace, &values, contestant, allowed_bytes) {
             Ok(row) => rows.push(row),
             Err(error) if error.kind() == io::ErrorKind::NotFound => eprintln!("{error}: left out"),
             Err(error) => return Err(error),
@@ -79,12 +93,12 @@ pub fn run(trace: &Trace, contestants: &[Contestant], allowed_bytes: u64) -> io:
 }
 
 /// Finds the largest limit whose peak is allowed, and returns the result with it.
-fn best(trace: &Trace, contestant: &Contestant, allowed_bytes: u64) -> io::Result<Row> {
+fn best(trace: &Trace, values: &Values, contestant: &Contestant, allowed_bytes: u64) -> io::Result<Row> {
     let (mut low, mut high) = (0, allowed_bytes);
     let mut best: Option<Row> = None;
     let mut limit = allowed_bytes * 3 / 4;
     for _ in 0..STEPS {
-        let row = attempt(trace, contestant, limit)?;
+        let row = attempt(trace, values, contestant, limit)?;
         let peak = row.replayed.peak_bytes;
         if peak <= allowed_bytes {
             low = limit;
@@ -107,8 +121,16 @@ fn best(trace: &Trace, contestant: &Contestant, allowed_bytes: u64) -> io::Resul
     best.ok_or_else(|| io::Error::other(format!("{}: no limit keeps it in {allowed_bytes} bytes", contestant.policy)))
 }
 
-fn attempt(trace: &Trace, contestant: &Contestant, limit_bytes: u64) -> io::Result<Row> {
-    let target = (contestant.spawn)()?;
+fn attempt(trace: &Trace, values: &Values, contestant: &Contestant, limit_bytes: u64) -> io::Result<Row> {
+    let target = match &contestant.server {
+        Server::Larder => Target::spawn_larder()?,
+        Server::Peer(program) => {
+            let mut target = Target::spawn_peer(program, 0, None)?;
+            target.name = program.file_name().unwrap_or_default().to_string_lossy().into();
+            target
+        }
+        Server::Memcached => return attempt_memcached(trace, values, limit_bytes),
+    };
     let mut client = Client::connect(target.address, REPLY_TIMEOUT)?;
     for (name, value) in [("maxmemory", limit_bytes.to_string()), ("maxmemory-policy", contestant.policy.to_string())] {
         let reply = client.words(&format!("CONFIG SET {name} {value}"))?.text();
@@ -118,10 +140,38 @@ fn attempt(trace: &Trace, contestant: &Contestant, limit_bytes: u64) -> io::Resu
     }
     let pid = target.pids.first().copied();
     let idle_bytes = pid.map_or(Ok(0), resident_bytes)?;
-    let replayed = replay(trace, target.address, pid)?;
-    let keys = client.words("DBSIZE")?.integer();
+    let replayed = replay(trace, values, target.address, pid, false)?;
+    let keys = Some(client.words("DBSIZE")?.integer());
     let (name, version) = (target.name.clone(), target.version.clone());
-    Ok(Row { name, version, policy: contestant.policy, limit_bytes, idle_bytes, keys, replayed })
+    Ok(Row { name, version, policy: contestant.policy.clone(), limit_bytes, idle_bytes, keys, replayed })
+}
+
+/// Kills a process when it is dropped.
+struct Running(Child);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        let _ = self.0.kill().and_then(|()| self.0.wait());
+    }
+}
+
+fn attempt_memcached(trace: &Trace, values: &Values, limit_bytes: u64) -> io::Result<Row> {
+    let version = String::from_utf8_lossy(&Command::new("memcached").arg("-V").output()?.stdout).trim().to_owned();
+    let address = SocketAddr::from(([127, 0, 0, 1], free_ports(1)[0]));
+    let flags = format!("-u nobody -l 127.0.0.1 -p {} -t 1 -I 5m -m {}", address.port(), limit_bytes >> 20);
+    let server = Running(Command::new("memcached").args(flags.split(' ')).spawn()?);
+    wait_until("memcached listens", REPLY_TIMEOUT, || TcpStream::connect(address));
+    let idle_bytes = resident_bytes(server.0.id())?;
+    let replayed = replay(trace, values, address, Some(server.0.id()), true)?;
+    Ok(Row {
+        name: "memcached".into(),
+        version,
+        policy: "its own".into(),
+        limit_bytes,
+        idle_bytes,
+        keys: None,
+        replayed,
+    })
 }
 
 impl fmt::Display for Report {
@@ -149,7 +199,7 @@ impl fmt::Display for Report {
                 row.version,
                 row.policy,
                 100.0 * row.replayed.hit_ratio,
-                row.keys,
+                row.keys.map(|keys| keys.to_string()).unwrap_or_default(),
                 mib(row.limit_bytes),
                 mib(row.idle_bytes),
                 mib(row.replayed.peak_bytes)

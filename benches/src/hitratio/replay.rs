@@ -2,6 +2,7 @@
 
 use super::trace::{Access, Trace};
 use crate::cpu::resident_bytes;
+use cluster_harness::values::Shape;
 use std::io::{self, BufRead, BufReader, IsTerminal, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
@@ -24,17 +25,56 @@ pub struct ReplayResult {
     pub peak_bytes: u64,
 }
 
+/// What values are made of.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum Content {
+    /// Bytes that do not compress
+    Random,
+    /// JSON records, cut to the value's size
+    Json,
+}
+
+/// The values of a trace: overlapping ranges of one buffer.
+pub struct Values {
+    bytes: Vec<u8>,
+    starts: Vec<usize>,
+}
+
+impl Values {
+    pub fn new(trace: &Trace, content: Content) -> Self {
+        const STARTS: usize = 20_011;
+        let shape = if content == Content::Json { Shape::Record } else { Shape::Random };
+        let largest = trace.accesses.iter().map(|access| access.bytes as usize).max().unwrap_or(0);
+        let (mut bytes, mut starts) = (Vec::new(), Vec::new());
+        while starts.get(STARTS).is_none_or(|last| bytes.len() < last + largest) {
+            starts.push(bytes.len());
+            bytes.extend(shape.value(starts.len() as u64));
+        }
+        starts.truncate(STARTS);
+        Self { bytes, starts }
+    }
+
+    fn of(&self, access: Access) -> &[u8] {
+        &self.bytes[self.starts[access.key as usize * 7919 % self.starts.len()]..][..access.bytes as usize]
+    }
+}
+
 /// Replays `trace` against the server at `address`, process `pid`.
 ///
 /// # Errors
 /// If the connection fails, or a reply is malformed.
-pub fn replay(trace: &Trace, address: SocketAddr, pid: Option<u32>) -> io::Result<ReplayResult> {
+pub fn replay(
+    trace: &Trace,
+    values: &Values,
+    address: SocketAddr,
+    pid: Option<u32>,
+    is_memcached: bool,
+) -> io::Result<ReplayResult> {
     let stream = TcpStream::connect(address)?;
     stream.set_nodelay(true)?;
     stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
     let mut connection = Connection { out: stream.try_clone()?, replies: BufReader::with_capacity(1 << 18, stream) };
-    let largest = trace.accesses.iter().map(|access| access.bytes).max().unwrap_or(0);
-    let value = vec![b'v'; largest as usize];
+
     let mut progress = Progress::new(&trace.name);
     let (mut hits, mut refused, mut peak_bytes) = (0u64, 0, 0);
     let mut requests = Vec::new();
@@ -43,7 +83,10 @@ pub fn replay(trace: &Trace, address: SocketAddr, pid: Option<u32>) -> io::Resul
         requests.clear();
         for access in batch {
             let key = format!("{:016}", access.key);
-            write!(requests, "*2\r\n$3\r\nGET\r\n$16\r\n{key}\r\n")?;
+            match is_memcached {
+                true => write!(requests, "mg {key} v\r\n")?,
+                false => write!(requests, "*2\r\n$3\r\nGET\r\n$16\r\n{key}\r\n")?,
+            }
         }
         connection.out.write_all(&requests)?;
         missing.clear();
@@ -56,8 +99,11 @@ pub fn replay(trace: &Trace, address: SocketAddr, pid: Option<u32>) -> io::Resul
         requests.clear();
         for access in &missing {
             let key = format!("{:016}", access.key);
-            write!(requests, "*3\r\n$3\r\nSET\r\n$16\r\n{key}\r\n${}\r\n", access.bytes)?;
-            requests.extend_from_slice(&value[..access.bytes as usize]);
+            match is_memcached {
+                true => write!(requests, "ms {key} {}\r\n", access.bytes)?,
+                false => write!(requests, "*3\r\n$3\r\nSET\r\n$16\r\n{key}\r\n${}\r\n", access.bytes)?,
+            }
+            requests.extend_from_slice(values.of(*access));
             requests.extend_from_slice(b"\r\n");
         }
         connection.out.write_all(&requests)?;
@@ -96,6 +142,8 @@ impl Connection {
         let text = String::from_utf8_lossy(&line);
         let length: i64 = text
             .strip_prefix('$')
+            .or(text.strip_prefix("VA "))
+            .or((text == "EN").then_some("-1"))
             .and_then(|length| length.parse().ok())
             .ok_or_else(|| io::Error::other(format!("not a bulk string: {text}")))?;
         let Ok(length) = usize::try_from(length) else { return Ok(None) };
@@ -104,7 +152,7 @@ impl Connection {
     }
 
     fn is_ok(&mut self) -> io::Result<bool> {
-        Ok(self.line()? == b"+OK")
+        Ok(matches!(&self.line()?[..], b"+OK" | b"HD"))
     }
 }
 

@@ -38,6 +38,10 @@ pub enum Synthetic {
     /// Zipf keys; sizes evenly spread, by their logarithm, over 1 KiB to 1 MiB; a scan of keys that are asked for once
     /// in every eighth of the trace. Not a recorded workload; it models the effect of block storage on a cache
     Scans,
+    /// Zipf keys of 500 bytes, all of which are replaced six times: what misleads counts of uses
+    Shifts,
+    /// Keys of 500 bytes that are the more popular the newer they are: the best case of LRU
+    Recent,
 }
 
 impl Trace {
@@ -97,6 +101,10 @@ impl Trace {
             let key = if what == Synthetic::Scans && phase < scan {
                 scanned += 1;
                 scanned - 1
+            } else if what == Synthetic::Shifts {
+                zipf.next(&mut rng) + keys * (6 * number / requests) as u32
+            } else if what == Synthetic::Recent {
+                (keys + number as u32 / 3).saturating_sub((-rng.next().ln() * f64::from(keys) / 30.0) as u32)
             } else {
                 zipf.next(&mut rng)
             };
@@ -106,12 +114,14 @@ impl Trace {
             let bytes = match what {
                 Synthetic::Etc => (214.476 / 0.348_238 * ((1.0 - part).powf(-0.348_238) - 1.0)).min(1024.0 * 1024.0),
                 Synthetic::Scans => 1024.0 * 1024f64.powf(part),
+                Synthetic::Shifts | Synthetic::Recent => 500.0,
                 Synthetic::Large => 4096.0 * 1024f64.powf(part),
             };
             accesses.push(Access { key, bytes: bytes.max(1.0) as u32 });
         }
         let name = format!("{what:?}").to_lowercase();
-        Self { name, accesses, keys: scanned }
+        let keys = accesses.iter().map(|access| access.key + 1).fold(scanned, u32::max);
+        Self { name, accesses, keys }
     }
 }
 

@@ -4,3 +4,4 @@
 
 pub mod linearizability;
 pub mod process;
+pub mod values;

@@ -218,7 +218,16 @@ pub fn attach(member: &Arc<Member<Sim>>, state: &MetadataState, disk: &Arc<Disk>
         Persistence::Log => Some((SyncMode::Never, false)),
         Persistence::SyncedLog => Some((SyncMode::Always, false)),
     };
-    let opening = OpenParams { state, me: member.me, is_alone: false, log, env: env(), progress: Arc::default() };
+    let opening = OpenParams {
+        state,
+        me: member.me,
+        is_alone: false,
+        log,
+        env: env(),
+        progress: Arc::default(),
+        compressor: Arc::clone(&member.budget.compressor),
+        limit_bytes: 0,
+    };
     let (stored, wal) = inspection.open(opening).expect("the disk works");
     disk.is_clean.store(false, Ordering::Relaxed);
     member.replicas.set_persistence(Arc::new(stored), wal.clone());

@@ -27,6 +27,7 @@ use larder_engine::spec::table;
 use larder_engine::tracking::watchdog;
 use larder_frontend::dispatch::{Dispatcher, MemoryGate};
 use larder_frontend::executor::ClientExecutor;
+use larder_keyspace::compression::{CompressionMode, Compressor};
 use larder_keyspace::{EvictionPolicy, LfuParameters};
 use larder_metadata::{Applied, MetadataCommand, MetadataError, Registration};
 use larder_protocol::{CommandBatch, ProtocolVersion, ReplyBuffer, RequestDecoder};
@@ -78,6 +79,15 @@ pub struct NodeSettings {
     pub migrates: bool,
     /// The number of zones; 0 for none.
     pub zones: u16,
+    /// Whether nodes compress their values in two starts of three.
+    pub compresses: bool,
+}
+
+impl NodeSettings {
+    fn compression(self, me: ReplicaId) -> CompressionMode {
+        let compresses = self.compresses && !(me.node.0 + me.incarnation.0).is_multiple_of(3);
+        if compresses { CompressionMode::Always } else { CompressionMode::No }
+    }
 }
 
 /// Registers the node and starts to serve. Runs in the node's own process; `None` if the metadata group refuses the
@@ -136,6 +146,7 @@ pub async fn start(
         rpc: Arc::new(link.clone()),
         cores: vec![Box::new(|task| spawn(task))],
         machine_bytes: 0,
+        compressor: Compressor::new(settings.compression(me)),
     };
     let node = Arc::new(Node::new(pid, Member::new(me, surroundings)?, settings));
     if let Some((inspection, disk)) = disk {
@@ -195,6 +206,9 @@ impl Node {
             Maintenance::within(env(), Arc::clone(routes.partitions()), Arc::clone(budget), Arc::clone(&stats));
         maintenance.configure(settings.memory_bytes, settings.policy, LfuParameters::default());
         spawn(Arc::clone(&maintenance).run());
+        if budget.compressor.mode() == CompressionMode::Always {
+            spawn(Arc::clone(&maintenance).run_compression());
+        }
         let port: Arc<dyn NodePort> = Arc::new(Port::new(Arc::clone(&member), Arc::clone(&stats)));
         if settings.sends_invalidations || settings.migrates {
             spawn(member.messages.serve(&port));

@@ -187,7 +187,7 @@ impl Shape {
         }
     }
 
-    fn node_settings(&self, extras: Extras) -> NodeSettings {
+    fn node_settings(&self, seed: u64, extras: Extras) -> NodeSettings {
         let partitions = usize::from(self.partitions) + if self.migrates { 12 } else { 0 };
         NodeSettings {
             memory_bytes: if self.limited { MEMORY_BYTES.0 + MEMORY_BYTES.1 * partitions } else { 0 },
@@ -195,6 +195,7 @@ impl Shape {
             sends_invalidations: extras.has_caches(),
             migrates: self.migrates,
             zones: self.zones,
+            compresses: seed % 4 == 3,
         }
     }
 
@@ -300,7 +301,7 @@ async fn run(seed: u64, judge: Arc<Judge>, counters: Arc<Counters>, mut shape: S
     judge.note(|| format!("{shape:?} {extras:?}"));
     let network = Network::new(NetworkConditions::FAIR, Arc::clone(&counters), Arc::clone(&judge));
     let settings = Settings { partitions: shape.partitions, replicas: 3, hash_seed: [7; 16] };
-    let node_settings = shape.node_settings(extras);
+    let node_settings = shape.node_settings(seed, extras);
     let create = MetadataCommand::CreateCluster { id: [9; 20], settings };
     let repair_after = if shape.zones > 0 { 5 } else { repair_after(seed, shape.long) };
     judge.note(|| format!("repair-after is {repair_after}"));

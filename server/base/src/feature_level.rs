@@ -94,6 +94,8 @@ impl FeatureLevel {
     pub const COMBINED_WRITES: Self = Self(3);
     /// Followers serve reads, under a read lease or by the read index.
     pub const FOLLOWER_READS: Self = Self(3);
+    /// Values are compressed, so that snapshots and checkpoints may exceed the memory limit.
+    pub const COMPRESSION: Self = Self(3);
     /// The highest level that this program supports.
     pub const NEWEST: Self = Self(3);
 

@@ -37,6 +37,7 @@ use larder_base::topology::Owners;
 use larder_engine::node::NodeReport;
 use larder_engine::node::load::LoadReport;
 use larder_keyspace::HashSeed;
+use larder_keyspace::compression::Compressor;
 use larder_metadata::MetadataPort;
 use larder_replication::partition::PartitionTable;
 use larder_replication::partition::{MemoryBudget, Partition, Role};
@@ -70,6 +71,7 @@ pub struct MemberDependencies {
     pub cores: Vec<Spawn>,
     /// Memory of the machine; 0 if that is not known.
     pub machine_bytes: u64,
+    pub compressor: Arc<Compressor>,
 }
 
 pub struct Member<RT: AsyncRuntime = AlignedTickRuntime> {
@@ -103,7 +105,8 @@ pub struct Member<RT: AsyncRuntime = AlignedTickRuntime> {
 impl<RT: AsyncRuntime> Member<RT> {
     /// Creates the member for the incarnation `me`, with no replicas. `None` if the cluster has no settings yet.
     pub fn new(me: ReplicaId, surroundings: MemberDependencies) -> Option<Arc<Self>> {
-        let MemberDependencies { env, metadata, links, forwarder, rpc, cores, machine_bytes } = surroundings;
+        let MemberDependencies { env, metadata, links, forwarder, rpc, cores, machine_bytes, compressor } =
+            surroundings;
         let state = metadata.state();
         let settings = &state.cluster.as_ref()?.settings;
         let seed = HashSeed(settings.hash_seed);
@@ -115,7 +118,7 @@ impl<RT: AsyncRuntime> Member<RT> {
             Arc::new(Routes::new(partitions, topology).with_forwarder(forwarder).with_metadata(Arc::clone(&metadata)));
         // Otherwise the node would split commands on merged keys until a leader has announced itself.
         routes.observe_map_epoch(state.keys.settled(), (env.boot_ns)());
-        let budget = MemoryBudget::new(routes.partitions());
+        let budget = MemoryBudget::with_compressor(routes.partitions(), compressor);
         let host = Arc::new(GroupHost {
             env,
             rpc,

@@ -25,6 +25,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use larder_base::ids::NodeNo;
 use larder_base::topology::HostPort;
+use larder_keyspace::compression::CompressionMode;
 use larder_metadata::DataDirError;
 use larder_metadata::{ClusterId, MetadataError, MetadataGroup, MetadataState, PeerRpc};
 use larder_peer::{ClusterSecret, PeerCertificates, Peers};
@@ -62,6 +63,9 @@ pub struct ClusterConfig {
     pub log: Option<SyncMode>,
     /// Memory of the machine; 0 if that is not known.
     pub machine_bytes: u64,
+    /// `maxmemory` and `compression`, for loading the stored items.
+    pub limit_bytes: u64,
+    pub compression: CompressionMode,
     /// For links over TLS.
     pub certificates: Option<PeerCertificates>,
     /// The startup status that clients and operators see until the node has joined its cluster.

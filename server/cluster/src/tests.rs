@@ -25,6 +25,8 @@ async fn start(dir: &Path, join: &[HostPort]) -> Arc<ClusterNode> {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let peer = HostPort { host: "127.0.0.1".into(), port: listener.local_addr().unwrap().port() };
     let config = ClusterConfig {
+        limit_bytes: 0,
+        compression: Default::default(),
         waiting: Arc::default(),
         data_dir: DataDir::open(dir).unwrap(),
         client: HostPort { host: "127.0.0.1".into(), port: 1 },

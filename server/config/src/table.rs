@@ -13,17 +13,20 @@ mod storage;
 use super::redis;
 use super::setting::Setting;
 
-/// Eviction policies: Redis's, and two that weigh size against use.
+/// Eviction policies: Redis's, and three that weigh size against use.
 pub const POLICIES: &[&str] = &[
     "volatile-lru",
     "volatile-lfu",
     "volatile-gdsf",
     "volatile-random",
     "volatile-ttl",
+    "volatile-lrm",
     "allkeys-lru",
     "allkeys-lfu",
     "allkeys-gdsf",
     "allkeys-random",
+    "allkeys-lrm",
+    "allkeys-auto",
     NO_EVICTION,
 ];
 

@@ -4,6 +4,8 @@
 use super::Keyspace;
 use super::PrefetchStep;
 use super::recency::AccessTracking;
+use crate::miss_ratio::Event;
+use larder_base::clock::ms_of;
 use larder_base::clock::{TICKS_PER_MS, Tick, UnixMs};
 use larder_base::ids::DatabaseNo;
 
@@ -24,6 +26,7 @@ pub struct Access {
     pub tick: Tick,
     pub database: DatabaseNo,
     pub region: u16,
+    pub is_hit: bool,
 }
 
 #[derive(Default)]
@@ -76,8 +79,21 @@ impl Keyspace {
             });
             for access in known() {
                 self.select(access.database);
-                let items = &mut self.region_mut(access.region.into()).items;
-                if let Some((_, at)) = items.table.find(access.hash, |at| items.heap.hash_at(at) == access.hash) {
+                let region = self.region(access.region.into());
+                let found = region.items.find_by_hash(access.hash).map(|(_, at)| at);
+                if self.tap.samples(access.hash) {
+                    let event = if access.is_hit || found.is_none() {
+                        Event::Read(ms_of(access.tick))
+                    } else {
+                        Event::LateMiss
+                    };
+                    self.tap.send(event, access.hash, region, found);
+                }
+                let region = self.region_mut(access.region.into());
+                region.lookups.reads += 1;
+                region.lookups.hits += u64::from(access.is_hit);
+                let items = &mut region.items;
+                if let Some(at) = found.filter(|_| access.is_hit && !items.ignores_reads) {
                     let before = items.heap.last_access(at);
                     items.recency.read(access.hash, before);
                     items.touch(at, access.tick.max(before));

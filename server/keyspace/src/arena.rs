@@ -381,7 +381,24 @@ impl Arena {
 
     /// The approximate number of pages; 0 only if there is none.
     pub(super) fn page_count(&self) -> usize {
-        (self.bytes - CLASSES * size_of::<Class>()).div_ceil(FRAME_BYTES)
+        self.page_bytes().div_ceil(FRAME_BYTES)
+    }
+
+    /// The memory of all pages.
+    pub(super) fn page_bytes(&self) -> usize {
+        self.bytes - CLASSES * size_of::<Class>()
+    }
+
+    /// The bytes of the chunks in use, for each class.
+    pub(super) fn bytes_by_class(&self) -> impl Iterator<Item = usize> + Clone {
+        self.classes.iter().map(|class| class.count as usize * class.chunk_bytes)
+    }
+
+    /// A random chunk in use of a class, if there is one.
+    #[inline]
+    pub(super) fn sample(&self, number: u8, random: u32) -> Option<Ref> {
+        let class = self.classes.get(usize::from(number)).filter(|class| class.count > 0)?;
+        Some(u32::from(number) << INDEX_BITS | class.index(((u64::from(random) * u64::from(class.count)) >> 32) as u32))
     }
 
     /// The pages that have chunks in use.

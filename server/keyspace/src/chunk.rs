@@ -11,7 +11,7 @@
 //! if the last two bytes of the chunk hold its length. A key and value of 16 and 10 bytes take 34 bytes in all. If the
 //! item does not fit into the largest chunk, the value, or key and value, are stored outside of it as an overflow value
 //! (see `overflow`). A flag marks values that are collections: a small one is stored like a string, a large one is
-//! always outside.
+//! always outside. Another marks compressed values (see `compression`).
 
 use super::arena::CHUNK_BYTES_MAX;
 use larder_base::clock::UnixMs;
@@ -30,6 +30,7 @@ const DEADLINE_BYTES: [u8; 4] = [0, 4, 6, 8];
 const LONG_KEY: u8 = 1 << 4;
 const OVERFLOW: u8 = 1 << 5;
 const COLLECTION: u8 = 1 << 6;
+const COMPRESSED: u8 = 1 << 7;
 
 /// The lengths of an item's parts, which determine the chunk that it needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,6 +45,7 @@ pub(super) struct ChunkShape {
     /// Whether the key is in the overflow value, too.
     pub(super) key_overflows: bool,
     collection: bool,
+    compressed: bool,
 }
 
 /// The deadlines that can be stored in four bytes: 2^32 milliseconds from `start` on.
@@ -75,7 +77,8 @@ impl ChunkShape {
     /// The shape of an item with a key and value of these lengths, and `deadline` bytes of a deadline.
     #[inline]
     pub(super) fn new(key: usize, value: usize, deadline: usize) -> Self {
-        let inline = Self { key, value, deadline, overflow: false, key_overflows: false, collection: false };
+        let inline =
+            Self { key, value, deadline, overflow: false, key_overflows: false, collection: false, compressed: false };
         if inline.fits() {
             return inline;
         }
@@ -99,6 +102,10 @@ impl ChunkShape {
             return Self { value: 0, overflow: true, collection, ..self };
         }
         Self { collection, ..self }
+    }
+
+    pub(super) fn compressed(self, compressed: bool) -> Self {
+        Self { compressed, ..self }
     }
 
     pub(super) fn is_collection(&self) -> bool {
@@ -163,6 +170,9 @@ pub(super) fn write_flags(chunk: &mut [u8], shape: &ChunkShape) {
     if shape.collection {
         flags |= COLLECTION;
     }
+    if shape.compressed {
+        flags |= COMPRESSED;
+    }
     let slack = chunk.len() - shape.bytes();
     if slack < usize::from(SLACK_AT_END) {
         flags |= slack as u8;
@@ -215,10 +225,15 @@ impl Parts {
         self.flags & COLLECTION != 0
     }
 
-    /// Whether the value is a string inside the chunk.
+    #[inline]
+    pub(super) fn is_compressed(&self) -> bool {
+        self.flags & COMPRESSED != 0
+    }
+
+    /// Whether the value is an uncompressed string inside the chunk.
     #[inline]
     pub(super) fn is_plain(&self) -> bool {
-        self.flags & (OVERFLOW | COLLECTION) == 0
+        self.flags & (OVERFLOW | COLLECTION | COMPRESSED) == 0
     }
 
     /// The shape for which the chunk was written. The chunk alone does not say whether the key is outside, so the
@@ -232,6 +247,7 @@ impl Parts {
             overflow,
             key_overflows,
             collection: self.is_collection(),
+            compressed: self.is_compressed(),
         }
     }
 

@@ -176,7 +176,7 @@ impl Region {
         std::iter::once(&self.watches).chain(self.others.list.iter().map(|(_, database)| &database.watches))
     }
 
-    fn all_items(&self) -> impl Iterator<Item = (DatabaseNo, &Items)> {
+    pub(super) fn all_items(&self) -> impl Iterator<Item = (DatabaseNo, &Items)> {
         let others = self.others.list.iter().map(|(number, database)| (*number, &database.items));
         std::iter::once((self.database, &self.items)).chain(others)
     }
@@ -188,6 +188,17 @@ impl Region {
         let result = visit(&mut std::iter::once((self.database, &mut self.items)).chain(others));
         self.update_memory_accounting();
         result
+    }
+
+    /// Calls `work` with the items of a database, without selecting it.
+    pub(super) fn with_items<R>(&mut self, database: DatabaseNo, work: impl FnOnce(&mut Items) -> R) -> Option<R> {
+        if database == self.database {
+            return Some(work(&mut self.items));
+        }
+        let mut taken = self.others.take(database)?;
+        let result = work(&mut taken.items);
+        self.others.put(database, taken);
+        Some(result)
     }
 
     /// Updates the memory accounting after orders were read.
@@ -256,6 +267,7 @@ impl Region {
         };
         self.watches.signal_all(there);
         taken.watches.signal_all(there);
+        [&self.items, &taken.items].iter().flat_map(|items| &items.heap.compression).for_each(|state| state.close());
         std::mem::swap(&mut self.items, &mut taken.items);
         std::mem::swap(&mut self.snapshot_reader, &mut taken.snapshot_reader);
         self.others.put(other, taken);
@@ -407,7 +419,10 @@ impl Region {
     /// replicas that applied the same entries.
     pub fn digest(&self) -> u64 {
         self.all_items().fold(0, |sum, (database, items)| {
-            let of_item = |at: Ref| match (database, item_digest(items.heap.key(at), items.heap.item(at))) {
+            let of_item = |at: Ref| match (
+                database,
+                item_digest(items.heap.key(at), items.heap.item(at).read(&mut Vec::new())),
+            ) {
                 (DatabaseNo::FIRST, digest) => digest,
                 (DatabaseNo(number), digest) => mix(digest ^ mix(u64::from(number))),
             };

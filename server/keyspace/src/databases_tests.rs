@@ -90,6 +90,8 @@ struct Harness {
 
 fn contents(database: u16, keyspace: &Region, all: &mut Contents) {
     keyspace.scan(0, usize::MAX, 0, &mut |key, item| {
+        let mut buffer = Vec::new();
+        let item = item.read(&mut buffer);
         let ItemRef { value: ValueRef::String(value), deadline, .. } = item else { panic!("a string") };
         all.insert((database, key.to_vec()), (value.to_vec(), deadline));
     });
@@ -260,7 +262,9 @@ impl Harness {
         let (low, high) = (one.min(other), one.max(other));
         let (left, right) = self.apart.split_at_mut(high);
         let (low, high) = (&mut left[low], &mut right[0]);
-        let there = |key: &[u8]| [&*low, &*high].iter().any(|keyspace| keyspace.peek(key, 0).is_some());
+        let there = |key: &[u8]| {
+            [&*low, &*high].iter().any(|keyspace| keyspace.peek_hashed(keyspace.hash(key), key, 0).is_some())
+        };
         let changed: BTreeSet<Vec<u8>> = (0..30).map(key_of).filter(|key| there(key)).collect();
         low.watches.signal_all(|key| changed.contains(key));
         high.watches.signal_all(|key| changed.contains(key));

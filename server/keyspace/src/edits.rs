@@ -8,7 +8,7 @@ use super::collections::{CollectionKind, Edit, StoredCollection, compact_ref, de
 use super::items::{Content, Items, SCRATCH_BYTES_MAX};
 use super::store::{Region, is_expired};
 use super::table::TablePosition;
-use super::{Deadline, ItemRef, ValueRef};
+use super::{Deadline, StoredItem, ValueRef};
 use crate::overflow::Body;
 use larder_base::clock::{Tick, UnixMs};
 
@@ -75,6 +75,7 @@ impl Region {
         touch: Option<Tick>,
         edit: impl FnOnce(&mut Edit<'_>) -> R,
     ) -> Result<Option<R>, WrongKind> {
+        self.items.relieve_backlog();
         let mut found = self.items.find(hash, key);
         if let Some((_, at)) = found
             && self.items.heap.is_expired(at, now)
@@ -100,6 +101,7 @@ impl Region {
             return Err(WrongKind);
         }
         self.save_pre_image(hash, at);
+        let at = self.items.make_editable((place, at));
         let deadline = self.items.heap.deadline(at);
         let mut stored = self.items.take(at);
         let was_large = matches!(stored, StoredCollection::Large(_));
@@ -108,6 +110,7 @@ impl Region {
         let mut edited = Edit { recorder, ..Edit::new(&mut stored, seed, &self.limits, now) };
         edited.limit_inverses();
         let result = edit(&mut edited);
+        let touch = touch.filter(|_| edited.changed || !self.items.ignores_reads);
         if edited.changed {
             changes::note(self.database, key, ChangeKind::Changed);
             self.signal(hash, key);
@@ -136,8 +139,9 @@ impl Region {
 
     /// Looks `key` up without side effects, so that several items can be borrowed at once. An item that has expired at
     /// `now` is not found.
-    pub fn peek(&self, key: &[u8], now: UnixMs) -> Option<ItemRef<'_>> {
-        let (_, at) = self.items.find(self.hash(key), key)?;
+    #[inline]
+    pub fn peek_hashed(&self, hash: u64, key: &[u8], now: UnixMs) -> Option<StoredItem<'_>> {
+        let (_, at) = self.items.find(hash, key)?;
         (!self.items.heap.is_expired(at, now)).then(|| self.items.heap.item_at(at, now))
     }
 
@@ -176,6 +180,7 @@ impl Region {
             self.remove(key);
             return;
         }
+        self.items.relieve_backlog();
         let hash = self.hash(key);
         self.signal(hash, key);
         let Some((place, at)) = self.items.find(hash, key) else {
@@ -214,6 +219,7 @@ impl Region {
         changes::note(self.database, key, ChangeKind::Removed);
         self.signal(hash, key);
         self.save_pre_image(hash, at);
+        let at = self.items.make_editable((place, at));
         let deadline = self.items.heap.deadline(at);
         let (mut stored, seed) = (self.items.take(at), self.seed());
         if let Some(log) = &mut self.undo {
@@ -228,7 +234,8 @@ impl Region {
         let (_, at) = self.items.find(self.hash(key), key)?;
         self.items.kind(at)?;
         let item = self.items.heap.item(at);
-        let stored = decoding::decode(&item.value.encoded(), self.seed()).expect("it was encoded here");
+        let stored =
+            decoding::decode(&item.read(&mut Vec::new()).value.encoded(), self.seed()).expect("it was encoded here");
         Some((DetachedCollection(stored), item.deadline))
     }
 

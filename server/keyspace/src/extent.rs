@@ -104,6 +104,7 @@ impl Keyspace {
             transactions: Transactions::default(),
             unread_transactions: bytes::Bytes::new(),
             access_log: Default::default(),
+            tap: Default::default(),
         }
     }
 

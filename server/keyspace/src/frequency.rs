@@ -60,7 +60,7 @@ impl LfuParameters {
 pub(super) fn new_count(tracking: AccessTracking) -> u16 {
     match tracking {
         AccessTracking::Counter => u16::from(INITIAL),
-        AccessTracking::Hits => 1,
+        AccessTracking::Hits | AccessTracking::Density => 1,
         AccessTracking::Order | AccessTracking::Nothing => 0,
     }
 }
@@ -73,6 +73,7 @@ pub(super) fn used(tracking: AccessTracking, count: u16, idle: Tick, lfu: LfuPar
             u16::from(counter + u8::from(lfu.counts(counter, random)))
         }
         AccessTracking::Hits => count.saturating_add(1),
+        AccessTracking::Density => (count + 1).min(u8::MAX.into()),
         AccessTracking::Order | AccessTracking::Nothing => count,
     }
 }

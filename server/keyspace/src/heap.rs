@@ -7,8 +7,10 @@ use super::memory::prefetch::prefetch;
 use super::recency::AccessRecords;
 use super::store::is_expired;
 use super::table::Hashes;
-use super::{HashSeed, ItemRef, ValueRef, collections};
+use super::{HashSeed, ValueRef, collections};
+use crate::compression::{CompressedValue, CompressionState};
 use crate::overflow::{Body, OverflowValue, OverflowValues};
+use crate::{StoredItem, StoredValue};
 use larder_base::clock::{Tick, UnixMs};
 use siphasher::sip::SipHasher13;
 
@@ -22,6 +24,8 @@ pub(super) struct Heap {
     pub(super) window: Window,
     /// The format of the access records in chunks.
     pub(super) uses: AccessRecords,
+    /// Present while values are compressed, or are to be.
+    pub(super) compression: Option<Box<CompressionState>>,
     hasher: SipHasher13,
 }
 
@@ -43,6 +47,7 @@ impl Heap {
             overflows: OverflowValues::default(),
             window: Window::default(),
             uses: AccessRecords::new(),
+            compression: None,
             hasher: SipHasher13::new_with_key(&seed.0),
         }
     }
@@ -123,10 +128,12 @@ impl Heap {
 
     /// The item without the hash fields that have expired at `now`.
     #[inline(always)]
-    pub(super) fn item_at(&self, at: Ref, now: UnixMs) -> ItemRef<'_> {
+    pub(super) fn item_at(&self, at: Ref, now: UnixMs) -> StoredItem<'_> {
         let item = self.item(at);
-        match item.value {
-            ValueRef::Hash(hash) => ItemRef { value: ValueRef::Hash(hash.at_instant(now)), ..item },
+        match item.plain() {
+            Some(ValueRef::Hash(hash)) => {
+                StoredItem { value: StoredValue::Plain(ValueRef::Hash(hash.at_instant(now))), ..item }
+            }
             _ => item,
         }
     }
@@ -143,29 +150,48 @@ impl Heap {
     }
 
     #[inline(always)]
-    pub(super) fn item(&self, at: Ref) -> ItemRef<'_> {
+    pub(super) fn item(&self, at: Ref) -> StoredItem<'_> {
         let (chunk, parts) = self.parts(at);
         let value = if parts.is_plain() {
-            ValueRef::String(parts.value(chunk))
+            StoredValue::Plain(ValueRef::String(parts.value(chunk)))
+        } else if let Some(value) = self.compressed(at) {
+            StoredValue::Compressed(value)
         } else {
-            self.overflow_or_collection(chunk, parts)
+            StoredValue::Plain(self.overflow_or_collection(chunk, parts))
         };
-        ItemRef { value, deadline: parts.deadline(chunk, self.window), last_access: self.uses.last_access(chunk) }
+        StoredItem { value, deadline: parts.deadline(chunk, self.window), last_access: self.uses.last_access(chunk) }
     }
 
     /// Reads a value on the slow path: an overflow value or a collection.
     #[inline(never)]
     fn overflow_or_collection<'a>(&'a self, chunk: &'a [u8], parts: Parts) -> ValueRef<'a> {
-        let bytes = if parts.has_overflow() {
-            match &self.overflows.get(parts.overflow(chunk)).body {
-                Body::Run(run) => run.bytes(self.arena.frames()),
-                Body::Bytes(bytes) => bytes,
-                Body::Large(large) => return collections::large_ref(large),
-            }
-        } else {
-            parts.value(chunk)
-        };
-        if parts.is_collection() { collections::compact_ref(bytes) } else { ValueRef::String(bytes) }
+        match self.value_bytes(chunk, parts) {
+            Ok(bytes) => collections::string_or_compact(bytes, parts.is_collection()),
+            Err(large) => collections::large_ref(large),
+        }
+    }
+
+    /// The stored bytes of a string or small collection, or else the large collection.
+    #[inline]
+    pub(super) fn value_bytes<'a>(&'a self, chunk: &'a [u8], parts: Parts) -> Result<&'a [u8], &'a Large> {
+        if !parts.has_overflow() {
+            return Ok(parts.value(chunk));
+        }
+        match &self.overflows.get(parts.overflow(chunk)).body {
+            Body::Run(run) => Ok(run.bytes(self.arena.frames())),
+            Body::Bytes(bytes) => Ok(bytes),
+            Body::Large(large) => Err(large),
+        }
+    }
+
+    /// An item's value, if it is compressed.
+    #[inline]
+    pub(super) fn compressed(&self, at: Ref) -> Option<CompressedValue<'_>> {
+        let (state, (chunk, parts)) = (self.compression.as_ref()?, self.parts(at));
+        if !parts.is_compressed() {
+            return None;
+        }
+        Some(state.value(self.value_bytes(chunk, parts).ok()?, parts.is_collection()))
     }
 
     #[inline]
@@ -195,13 +221,25 @@ impl Heap {
             Some(Body::Bytes(bytes)) => bytes.len(),
             None => parts.value(chunk).len(),
         };
-        ChunkShape::new(key, value, deadline).collection(parts.is_collection())
+        ChunkShape::new(key, value, deadline).collection(parts.is_collection()).compressed(parts.is_compressed())
     }
 
     /// The size of an item's chunk and overflow value.
     pub(super) fn item_bytes(&self, at: Ref) -> usize {
         let overflow = self.overflow(at).map_or(0, |overflow| size_of::<OverflowValue>() + overflow.bytes());
         self.arena.chunk(at).len() + overflow
+    }
+
+    /// What [`Heap::item_bytes`] would be without compression.
+    pub(super) fn plain_item_bytes(&self, at: Ref) -> usize {
+        let Some(value) = self.compressed(at) else { return self.item_bytes(at) };
+        let (key, length) = (self.key(at).len(), value.plain_bytes());
+        let shape = ChunkShape::new(key, length, self.window.bytes_of(self.deadline(at))).collection(value.is_hash);
+        let overflow =
+            if shape.overflow { size_of::<OverflowValue>() + Body::bytes_for(length, value.is_hash) } else { 0 };
+        Arena::rounded(shape.bytes())
+            + overflow
+            + if shape.key_overflows { collections::allocated_bytes(key) } else { 0 }
     }
 
     /// Allocates a chunk and writes everything to it but the use and the value.

@@ -14,6 +14,8 @@ use super::item_deadlines::ItemDeadlines;
 use super::order::{Ranked, Walk};
 use super::recency::{AccessTracking, Recency};
 use super::table::{Table, TablePosition};
+use crate::EvictionPolicy;
+use crate::hit_density::DensityPolicy;
 use crate::overflow::{Body, OverflowValues};
 use larder_base::clock::{Tick, UnixMs};
 use larder_base::random::mix;
@@ -56,6 +58,10 @@ pub(super) struct Items {
     pub(super) deadlines: ItemDeadlines,
     /// Used only while uses are counted for LFU.
     pub(super) lfu: LfuParameters,
+    /// Used only under `allkeys-auto`.
+    pub(super) density: Option<Box<DensityPolicy>>,
+    /// Whether only changes count as uses.
+    pub(super) ignores_reads: bool,
     rng: u64,
     /// For each hash with field deadlines, the soonest of them.
     pub(super) field_deadlines: Deadlines,
@@ -71,6 +77,8 @@ impl Items {
             recency: Recency::new(),
             deadlines: ItemDeadlines::new(),
             lfu: LfuParameters::default(),
+            density: None,
+            ignores_reads: false,
             rng: 0,
             field_deadlines: Deadlines::default(),
             scratch: Vec::new(),
@@ -86,6 +94,7 @@ impl Items {
             + self.field_deadlines.bytes()
             + self.recency.bytes()
             + self.scratch.capacity()
+            + self.optional_bytes()
     }
 
     #[inline]
@@ -93,17 +102,43 @@ impl Items {
         self.table.find(hash, |at| self.heap.key(at) == key)
     }
 
+    /// Finds an item whose key has this hash.
+    pub(super) fn find_by_hash(&self, hash: u64) -> Option<(TablePosition, Ref)> {
+        self.table.find(hash, |at| self.heap.hash_at(at) == hash)
+    }
+
+    /// The memory of keys and values.
+    pub(super) fn content_bytes(&self) -> usize {
+        self.heap.arena.page_bytes() + self.heap.overflows.bytes()
+    }
+
+    pub(super) fn saved_bytes(&self) -> usize {
+        self.heap.compression.as_ref().map_or(0, |state| state.saved_bytes())
+    }
+
+    fn optional_bytes(&self) -> usize {
+        self.heap.compression.as_ref().map_or(0, |state| state.bytes())
+            + self.density.as_ref().map_or(0, |policy| policy.bytes())
+    }
+
     /// Adds an item whose key must not exist yet, as the most recent one.
     pub(super) fn insert(&mut self, hash: u64, key: &[u8], content: Content<'_>, deadline: Option<UnixMs>, tick: Tick) {
         self.move_window(deadline);
         let shape = content.shape(key.len(), self.heap.window.bytes_of(deadline));
         let at = self.create(&shape, key, content, deadline);
-        self.heap.write_use(at, tick, frequency::new_count(self.heap.uses.tracking()));
+        let count = match self.heap.uses.tracking() {
+            AccessTracking::Density => self.learn_from_insert(hash, tick),
+            tracking => frequency::new_count(tracking),
+        };
+        self.heap.write_use(at, tick, count);
         self.deadlines.change(None, deadline);
         self.note(at, deadline);
         self.index_fields(at);
         let heap = &self.heap;
         self.table.insert(hash, at, heap);
+        if self.compresses() {
+            self.enqueue(at);
+        }
     }
 
     /// Updates the orders when an item has moved to `at`, or its deadline has changed to this one.
@@ -183,7 +218,11 @@ impl Items {
         let chunk = self.heap.arena.chunk(at);
         let idle = tick.saturating_sub(self.heap.uses.last_access(chunk));
         let uses = &self.heap.uses;
-        let count = frequency::used(uses.tracking(), uses.count(chunk), idle, self.lfu, rng);
+        let (tracking, before) = (uses.tracking(), uses.count(chunk));
+        if tracking == AccessTracking::Density {
+            self.learn_from_hit(before, idle, tick);
+        }
+        let count = frequency::used(tracking, before, idle, self.lfu, rng);
         self.heap.write_use(at, tick, count);
     }
 
@@ -208,7 +247,10 @@ impl Items {
 
     /// Selects the access tracking: the LRU order (of all items, or only of those with a deadline), counts, or neither.
     /// A change visits every item.
-    pub(super) fn keep(&mut self, tracking: AccessTracking, volatile: bool) {
+    pub(super) fn keep(&mut self, policy: EvictionPolicy) {
+        let (tracking, volatile) = (policy.tracking(), policy.is_volatile());
+        self.ignores_reads = policy.ignores_reads();
+        self.density.take_if(|_| tracking != AccessTracking::Density);
         let count = frequency::new_count(tracking);
         self.recency.keep(&mut self.heap.arena, &mut self.heap.uses, tracking, volatile, count);
     }
@@ -224,6 +266,8 @@ impl Items {
         touch: Option<Tick>,
         edit: impl FnOnce(&mut [u8]),
     ) {
+        let (at, is_fresh) =
+            if self.heap.compression.is_some() { self.before_write((place, at), &content, touch) } else { (at, false) };
         self.move_window(deadline);
         let shape = match content {
             Content::Kept => self.heap.shape_wanted(at, deadline),
@@ -248,6 +292,9 @@ impl Items {
         }
         if old_deadline != deadline {
             self.note(at, deadline);
+        }
+        if is_fresh {
+            self.enqueue(at);
         }
     }
 
@@ -312,7 +359,7 @@ impl Items {
     }
 
     /// Moves an item to a new chunk of another shape, and returns its new reference.
-    fn write_to_new_chunk(
+    pub(super) fn write_to_new_chunk(
         &mut self,
         (place, at): (TablePosition, Ref),
         key: &[u8],
@@ -457,6 +504,10 @@ impl Items {
 
     pub(super) fn remove(&mut self, hash: u64, (place, at): (TablePosition, Ref)) {
         self.unindex_fields(at);
+        self.release_dictionary(at);
+        if self.density.is_some() {
+            self.remember_uses(hash, at);
+        }
         self.deadlines.change(self.heap.deadline(at), None);
         let heap = &self.heap;
         self.table.remove(hash, place, heap);
@@ -500,10 +551,14 @@ impl Items {
             self.table.items().filter_map(|at| self.heap.field_deadline(at).map(|deadline| (deadline, at))).collect();
         expected.sort_unstable();
         assert!(self.field_deadlines.soonest_first().eq(expected));
-        self.table.items().for_each(|at| self.heap.item(at).value.check());
+        self.table.items().for_each(|at| self.heap.item(at).read(&mut Vec::new()).value.check());
+        let saved: Vec<_> =
+            self.table.items().map(|at| self.heap.item(at).saved_bytes()).filter(|bytes| *bytes > 0).collect();
+        assert_eq!(saved.len(), self.heap.compression.as_ref().map_or(0, |state| state.values()));
+        assert_eq!(saved.iter().sum::<usize>(), self.saved_bytes());
         let overflow = self.table.items().filter(|at| self.heap.overflow(*at).is_some()).count();
         assert_eq!(overflow, owners.len());
         let deadlines = self.deadlines.bytes() + self.field_deadlines.bytes();
-        arena + overflows + table + deadlines + self.recency.bytes() + self.scratch.capacity()
+        arena + overflows + table + deadlines + self.recency.bytes() + self.scratch.capacity() + self.optional_bytes()
     }
 }

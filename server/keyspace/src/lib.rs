@@ -120,6 +120,12 @@ pub enum EvictionPolicy {
     AllKeysGdsf,
     /// Items with a deadline: the one with the fewest uses per byte in a sample (GDSF).
     VolatileGdsf,
+    /// Any item, least recently modified first, exactly.
+    AllKeysLrm,
+    /// Items with a deadline, least recently modified first, exactly.
+    VolatileLrm,
+    /// Any item: the one with the fewest expected hits per byte in a sample (see `hit_density`).
+    AllKeysAuto,
 }
 
 /// The criterion by which a policy orders its victims.
@@ -134,6 +140,8 @@ pub enum EvictionOrder {
     Frequency,
     /// How often an item was used, relative to its size (GDSF).
     SizeAndFrequency,
+    /// The hits per byte that items of the same age and use count have had.
+    HitDensity,
 }
 
 impl EvictionPolicy {
@@ -141,7 +149,8 @@ impl EvictionPolicy {
     pub fn order(self) -> Option<EvictionOrder> {
         match self {
             Self::NoEviction => None,
-            Self::AllKeysLru | Self::VolatileLru => Some(EvictionOrder::Recency),
+            Self::AllKeysAuto => Some(EvictionOrder::HitDensity),
+            Self::AllKeysLru | Self::VolatileLru | Self::AllKeysLrm | Self::VolatileLrm => Some(EvictionOrder::Recency),
             Self::VolatileTtl => Some(EvictionOrder::Deadline),
             Self::AllKeysRandom | Self::VolatileRandom => Some(EvictionOrder::Random),
             Self::AllKeysLfu | Self::VolatileLfu => Some(EvictionOrder::Frequency),
@@ -155,15 +164,26 @@ impl EvictionPolicy {
             Some(EvictionOrder::Recency) => AccessTracking::Order,
             Some(EvictionOrder::Frequency) => AccessTracking::Counter,
             Some(EvictionOrder::SizeAndFrequency) => AccessTracking::Hits,
+            Some(EvictionOrder::HitDensity) => AccessTracking::Density,
             _ => AccessTracking::Nothing,
         }
+    }
+
+    /// Whether only changes count as uses.
+    pub fn ignores_reads(self) -> bool {
+        matches!(self, Self::AllKeysLrm | Self::VolatileLrm)
     }
 
     /// Whether only items with a deadline are evicted.
     pub fn is_volatile(self) -> bool {
         matches!(
             self,
-            Self::VolatileLru | Self::VolatileTtl | Self::VolatileRandom | Self::VolatileLfu | Self::VolatileGdsf
+            Self::VolatileLrm
+                | Self::VolatileLru
+                | Self::VolatileTtl
+                | Self::VolatileRandom
+                | Self::VolatileLfu
+                | Self::VolatileGdsf
         )
     }
 }
@@ -176,6 +196,8 @@ pub struct Victim<'a> {
     /// Victims of several partitions are compared by this (LRU policies).
     pub last_access: Tick,
     pub deadline: Option<UnixMs>,
+    /// The memory that evicting it frees on this node.
+    pub bytes: usize,
 }
 
 /// Set once a watched key has changed.
@@ -184,10 +206,12 @@ pub type WatchToken = Arc<AtomicBool>;
 mod access_log;
 mod arena;
 mod bucket;
+mod byte_sampler;
 mod change_times;
 pub mod changes;
 mod chunk;
 pub mod collections;
+pub mod compression;
 mod databases;
 mod deadlines;
 mod edits;
@@ -197,12 +221,14 @@ mod extent;
 mod frames;
 mod frequency;
 mod heap;
+mod hit_density;
 mod item_deadlines;
 mod items;
 pub mod key_map;
 #[cfg(test)]
 mod measure;
 mod memory;
+pub mod miss_ratio;
 #[cfg(test)]
 mod model;
 mod order;
@@ -220,6 +246,7 @@ mod snapshot_reader;
 mod snapshots;
 mod spare_areas;
 mod store;
+mod stored_item;
 mod survey;
 mod table;
 #[cfg(test)]
@@ -240,3 +267,4 @@ pub use prefetching::PrefetchStep;
 use recency::AccessTracking;
 pub use regions::Keyspace;
 pub use snapshot_loader::{MalformedPart, SnapshotLoader};
+pub use stored_item::{StoredItem, StoredValue};

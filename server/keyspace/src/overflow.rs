@@ -74,6 +74,12 @@ impl Body {
         Self::Run(Run { first, length: value.len() as u32 })
     }
 
+    /// The memory of a new string or small collection of this length.
+    pub(super) fn bytes_for(length: usize, is_collection: bool) -> usize {
+        let is_run = !is_collection && (RUN_BYTES_MIN..=RUN_BYTES_MAX).contains(&length);
+        if is_run { length.next_multiple_of(FRAME_BYTES) } else { allocated_bytes(length) }
+    }
+
     /// The bytes of a string or small collection, as a vector that can change its length.
     pub(super) fn into_bytes(self, frames: &mut Frames) -> Vec<u8> {
         match self {
@@ -133,6 +139,10 @@ pub(super) struct OverflowValues {
 }
 
 impl OverflowValues {
+    pub(super) fn len(&self) -> usize {
+        self.pages.last().map_or(0, |last| (self.pages.len() - 1) * PAGE + last.len())
+    }
+
     pub(super) fn bytes(&self) -> usize {
         self.content_bytes
             + self.pages.len() * PAGE * size_of::<OverflowValue>()

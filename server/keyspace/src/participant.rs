@@ -90,7 +90,8 @@ impl Keyspace {
 
     /// [`Keyspace::export`], but a longer value is cut off after `value_bytes_max`. Equal on all replicas.
     pub fn export_prefix(&self, key: &[u8], value_bytes_max: usize) -> Option<Vec<u8>> {
-        let (item, mut out) = (self.peek(key, 0)?, Vec::with_capacity(64));
+        let mut buffer = Vec::new();
+        let (item, mut out) = (self.peek(key, 0)?.read(&mut buffer), Vec::with_capacity(64));
         out.push(u8::from(!matches!(item.value, ValueRef::String(_))));
         out.extend_from_slice(&item.deadline.unwrap_or(0).to_le_bytes());
         encoding::encode_part(item.value, &mut encoding::Position::default(), value_bytes_max, &mut out);
@@ -100,7 +101,7 @@ impl Keyspace {
     /// When the item at `key`, or the first of its hash fields, expires or has expired.
     pub fn first_deadline_of(&self, key: &[u8]) -> Option<UnixMs> {
         let item = self.peek(key, 0)?;
-        let of_fields = if let ValueRef::Hash(hash) = item.value { hash.first_deadline() } else { None };
+        let of_fields = if let Some(ValueRef::Hash(hash)) = item.plain() { hash.first_deadline() } else { None };
         item.deadline.into_iter().chain(of_fields).min()
     }
 

@@ -14,6 +14,8 @@ pub(super) enum AccessTracking {
     Counter,
     /// The last access to 10 ms (32 bits), and the number of uses (16 bits).
     Hits,
+    /// The last access to 26 µs (40 bits), and the number of uses (8 bits).
+    Density,
     /// The tick of the last access, without an order.
     Nothing,
 }
@@ -21,12 +23,14 @@ pub(super) enum AccessTracking {
 impl AccessTracking {
     /// Whether uses are counted, so that fewer bits are left for the last access.
     pub(super) fn counts(self) -> bool {
-        matches!(self, Self::Counter | Self::Hits)
+        matches!(self, Self::Counter | Self::Hits | Self::Density)
     }
 }
 
 /// The unit of the last access while uses are counted, in ticks.
 pub(super) const COARSE: Tick = 10 * TICKS_PER_MS;
+/// The lower bits of the time, in whose place [`AccessTracking::Density`] has the count.
+const DENSITY_COUNT_MASK: u64 = 0xff;
 const USE_MASK: u64 = (1 << USE_BITS) - 1;
 
 /// Reads and writes the access records in chunks.
@@ -52,27 +56,37 @@ impl AccessRecords {
     #[inline]
     pub(super) fn last_access(&self, chunk: &[u8]) -> Tick {
         let said = chunk::use_of(chunk);
-        if self.tracking.counts() {
+        let latest_with = |bits: u64| self.newest.saturating_sub(self.newest.wrapping_sub(bits) & USE_MASK);
+        if !self.tracking.counts() {
+            latest_with(said)
+        } else if self.tracking == AccessTracking::Density {
+            latest_with(said & !DENSITY_COUNT_MASK)
+        } else {
             let units = ((self.newest / COARSE) as u32).wrapping_sub(said as u32);
             (self.newest / COARSE).saturating_sub(u64::from(units)) * COARSE
-        } else {
-            self.newest.saturating_sub(self.newest.wrapping_sub(said) & USE_MASK)
         }
     }
 
     /// How often an item was used; 0 if uses are not counted.
     pub(super) fn count(&self, chunk: &[u8]) -> u16 {
-        if self.tracking.counts() { (chunk::use_of(chunk) >> 32) as u16 } else { 0 }
+        match self.tracking {
+            AccessTracking::Counter | AccessTracking::Hits => (chunk::use_of(chunk) >> 32) as u16,
+            AccessTracking::Density => (chunk::use_of(chunk) & DENSITY_COUNT_MASK) as u16,
+            AccessTracking::Order | AccessTracking::Nothing => 0,
+        }
     }
 
     /// Records when an item was used last, and how often, if uses are counted.
     #[inline]
     pub(super) fn write(&mut self, chunk: &mut [u8], tick: Tick, count: u16) {
         self.newest = self.newest.max(tick);
-        let record = if self.tracking.counts() {
-            u64::from((self.oldest_representable(32, COARSE).max(tick) / COARSE) as u32) | u64::from(count) << 32
-        } else {
+        let record = if !self.tracking.counts() {
             self.oldest_representable(USE_BITS, 1).max(tick) & USE_MASK
+        } else if self.tracking == AccessTracking::Density {
+            self.oldest_representable(40, DENSITY_COUNT_MASK + 1).max(tick) & USE_MASK & !DENSITY_COUNT_MASK
+                | u64::from(count)
+        } else {
+            u64::from((self.oldest_representable(32, COARSE).max(tick) / COARSE) as u32) | u64::from(count) << 32
         };
         chunk::write_use(chunk, record);
     }

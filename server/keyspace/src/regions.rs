@@ -14,7 +14,9 @@ use super::{
     Deadline, DetachedCollection, EvictionPolicy, ExpiryOutcome, HashSeed, ItemRef, LfuParameters, Policies,
     WatchToken, WrongKind,
 };
-use crate::snapshot_part;
+use crate::StoredItem;
+use crate::miss_ratio::{Event, Tap};
+
 use crate::transactions::Transactions;
 use larder_base::clock::{Tick, UnixMs};
 use larder_base::ids::{DatabaseNo, PartitionId};
@@ -39,6 +41,7 @@ pub struct Keyspace {
     /// The part of `transactions`, as they were when the snapshot reader was opened, that it has not read yet.
     pub(super) unread_transactions: bytes::Bytes,
     pub(super) access_log: AccessLog,
+    pub(super) tap: Tap,
 }
 
 impl Keyspace {
@@ -159,6 +162,11 @@ impl Keyspace {
         self.all().map(|region| region.bytes_of(database)).sum()
     }
 
+    /// What [`Keyspace::bytes_of`] would be without compression.
+    pub fn plain_bytes_of(&self, database: DatabaseNo) -> usize {
+        self.all().filter_map(|region| region.items_of(database)).map(|items| items.bytes() + items.saved_bytes()).sum()
+    }
+
     /// The memory usage of one item, including its part of the hash table (MEMORY USAGE); `None` if there is no such
     /// item.
     pub fn item_bytes(&self, key: &[u8]) -> Option<usize> {
@@ -175,6 +183,9 @@ impl Keyspace {
     /// [`Keyspace::get`] for callers that know the key's hash already.
     #[inline]
     pub fn get_hashed(&mut self, hash: u64, key: &[u8], now: UnixMs, touch: Option<Tick>) -> Option<ItemRef<'_>> {
+        if touch.is_some() {
+            self.trace(Event::Read(now), hash, key);
+        }
         match touch {
             Some(tick) if self.access_log.is_recording => self.get_recorded(hash, key, now, tick),
             _ => self.of_mut(key).get_hashed(hash, key, now, touch),
@@ -187,15 +198,26 @@ impl Keyspace {
         let place = if self.others.is_empty() { 0 } else { self.latest };
         let region = if place == 0 { &mut self.own } else { &mut self.others[place - 1] };
         let (database, tracking) = (region.database, region.items.heap.uses.tracking());
-        let item = region.get_hashed(hash, key, now, Some(tick))?;
-        self.access_log.note(Access { hash, tick, database, region: place as u16 }, item.last_access, tracking);
-        Some(item)
+        let item = region.get_hashed(hash, key, now, Some(tick));
+        // The leader's shadow caches need the misses, too.
+        let before = item.map_or(tick, |item| item.last_access);
+        self.access_log.note(
+            Access { hash, tick, database, region: place as u16, is_hit: item.is_some() },
+            before,
+            tracking,
+        );
+        item
     }
 
     /// Looks `key` up without side effects, so that several items can be borrowed at once. An item that has expired at
     /// `now` is not found.
-    pub fn peek(&self, key: &[u8], now: UnixMs) -> Option<ItemRef<'_>> {
-        self.of(key).peek(key, now)
+    pub fn peek(&self, key: &[u8], now: UnixMs) -> Option<StoredItem<'_>> {
+        self.peek_hashed(self.hash(key), key, now)
+    }
+
+    /// [`Keyspace::peek`] for callers that know the key's hash already.
+    pub fn peek_hashed(&self, hash: u64, key: &[u8], now: UnixMs) -> Option<StoredItem<'_>> {
+        self.of(key).peek_hashed(hash, key, now)
     }
 
     /// Whether `key` holds an item that has expired at `now`, and so is hidden.
@@ -219,6 +241,7 @@ impl Keyspace {
     /// [`Keyspace::set_string`] for callers that know the key's hash already.
     pub fn set_string_hashed(&mut self, hash: u64, key: &[u8], value: &[u8], deadline: Deadline, touch: Option<Tick>) {
         self.of_mut(key).set_string_hashed(hash, key, value, deadline, touch);
+        self.trace(Event::Write, hash, key);
     }
 
     /// Changes the string at `key` in place: makes it `length` bytes long (cut, or padded with zeros), then passes it
@@ -274,7 +297,9 @@ impl Keyspace {
         touch: Option<Tick>,
         edit: impl FnOnce(&mut Edit<'_>) -> R,
     ) -> Result<Option<R>, WrongKind> {
-        self.of_mut(key.1).edit_collection_hashed(key, now, kind, create, touch, edit)
+        let result = self.of_mut(key.1).edit_collection_hashed(key, now, kind, create, touch, edit);
+        self.trace(Event::Write, key.0, key.1);
+        result
     }
 
     /// Builds a collection that is not in the keyspace.
@@ -302,6 +327,16 @@ impl Keyspace {
         self.of_mut(key).set_deadline(key, deadline)
     }
 
+    /// Must be called after a command has changed only the deadline of an item, at `touch`.
+    pub fn note_deadline_change(&mut self, hash: u64, key: &[u8], touch: Option<Tick>) {
+        self.trace(Event::Write, hash, key);
+        if self.own.items.ignores_reads && touch.is_some() {
+            let region = self.of_mut(key);
+            let tick = region.use_at(touch);
+            region.set_last_access(key, tick);
+        }
+    }
+
     /// Sets the time of an item's last use, at most to that of the latest use of any item (RESTORE's IDLETIME).
     pub fn set_last_access(&mut self, key: &[u8], tick: Tick) {
         self.of_mut(key).set_last_access(key, tick);
@@ -324,6 +359,7 @@ impl Keyspace {
 
     /// [`Keyspace::remove`] by the key's hash. Returns false for an item that had expired at `now`.
     pub fn remove_hashed(&mut self, hash: u64, key: &[u8], now: UnixMs) -> bool {
+        self.trace(Event::Delete, hash, key);
         self.of_mut(key).remove_hashed(hash, key, now)
     }
 
@@ -343,11 +379,13 @@ impl Keyspace {
     /// Empties the database in O(1). Returns its former content, which the caller should drop after releasing the lock.
     /// Every watched key that existed counts as changed.
     pub fn clear(&mut self) -> impl Send + use<> {
+        self.tap.clear(Some(self.database()));
         self.all_mut().map(Region::clear).collect::<Vec<_>>()
     }
 
     /// [`Keyspace::clear`] for all databases.
     pub fn clear_all(&mut self) -> impl Send + use<> {
+        self.tap.clear(None);
         self.all_mut().map(Region::clear_all).collect::<Vec<_>>()
     }
 
@@ -379,7 +417,7 @@ impl Keyspace {
     ///
     /// The lower [`Keyspace::SCAN_BITS`] bits of a position are the upper bits of a key's hash, those above are the
     /// number of the region. An item that exists from the first step to the last is visited at least once.
-    pub fn scan(&self, from: u64, count: usize, now: UnixMs, visit: &mut dyn FnMut(&[u8], ItemRef<'_>)) -> u64 {
+    pub fn scan(&self, from: u64, count: usize, now: UnixMs, visit: &mut dyn FnMut(&[u8], StoredItem<'_>)) -> u64 {
         let (mut place, mut from) = ((from >> Self::SCAN_BITS) as usize, from & ((1 << Self::SCAN_BITS) - 1));
         let mut seen = 0;
         while place <= self.others.len() {
@@ -550,56 +588,6 @@ impl Keyspace {
             expired.retain(|(_, key)| !self.transactions.is_locked(key, None));
         }
         expired
-    }
-
-    /// Opens a snapshot reader on the current items of all databases. They can be read in parts while the keyspace
-    /// keeps changing.
-    ///
-    /// # Panics
-    /// If a snapshot reader is open already.
-    pub fn open_snapshot(&mut self) {
-        self.all_mut().for_each(Region::open_snapshot);
-        self.unread_transactions = self.transactions.encode().into();
-    }
-
-    /// Whether a snapshot reader is open. An open reader is lost when the items are moved or replaced.
-    pub fn has_open_snapshot(&self) -> bool {
-        self.own.has_open_snapshot
-    }
-
-    /// Appends one snapshot part to `out`: about `bytes` of encoded items and fragments of long ones, and at least one
-    /// if any is left. Returns whether more parts follow. Parts have no delimiter: each must be passed separately to
-    /// [`SnapshotLoader::load`](super::SnapshotLoader::load), in order.
-    ///
-    /// # Panics
-    /// If no snapshot reader is open.
-    pub fn read_snapshot_part(&mut self, bytes: usize, out: &mut bytes::BytesMut) -> bool {
-        if !self.unread_transactions.is_empty() {
-            let length = self.unread_transactions.len().min(bytes.max(1));
-            out.extend_from_slice(&[snapshot_part::TRANSACTIONS]);
-            out.extend_from_slice(&self.unread_transactions.split_to(length));
-            return true;
-        }
-        let mut unread: Vec<&mut Region> = self.all_mut().filter(|region| region.has_unread()).collect();
-        let count = unread.len();
-        // The largest backlog is read first, because the sender aborts if the backlog grows too large.
-        let Some(next) = unread.iter_mut().max_by_key(|region| region.snapshot_backlog_bytes()) else {
-            snapshot_part::write_header(out, DatabaseNo::FIRST);
-            return false;
-        };
-        next.read_snapshot_part(bytes, out) || count > 1
-    }
-
-    /// The size of the snapshot reader's backlog: pre-images that have not been read yet.
-    pub fn snapshot_backlog_bytes(&self) -> usize {
-        self.all().map(Region::snapshot_backlog_bytes).sum()
-    }
-
-    /// Closes the snapshot reader, if one is open, whether or not it was read to the end. Returns its data, which the
-    /// caller should drop after releasing the lock: it may be large if the keyspace was flushed meanwhile.
-    pub fn close_snapshot(&mut self) -> impl Send + use<> {
-        self.unread_transactions = bytes::Bytes::new();
-        self.all_mut().map(Region::close_snapshot).collect::<Vec<_>>()
     }
 
     /// A digest of all items (databases, keys, values, deadlines) that does not depend on their order, and of the state

@@ -5,6 +5,7 @@ use super::collections::StoredCollection;
 use super::collections::decoding::{Decoder, decode};
 use super::store::Region;
 use super::{Deadline, DetachedCollection, HashSeed, Keyspace};
+use crate::compression::{self, Compressor};
 use crate::snapshot_part::TRANSACTIONS;
 use crate::snapshot_part::{PartItem, PartReader};
 use crate::transactions::Transactions;
@@ -120,6 +121,11 @@ impl SnapshotLoader {
         Ok(())
     }
 
+    /// Compresses values to make up for a part of `bytes` that was just loaded.
+    pub fn compress(&mut self, compressor: &Compressor, bytes: usize, tick: Tick) {
+        compressor.follow_load(&mut self.keyspace, bytes, tick);
+    }
+
     fn take(&mut self, database: DatabaseNo, item: &PartItem<'_>, tick: Tick) -> Result<(), MalformedPart> {
         let deadline_of = |deadline: Option<UnixMs>| deadline.map_or(Deadline::Clear, Deadline::At);
         if !item.continued && !item.unfinished && self.begun.is_empty() {
@@ -175,7 +181,9 @@ impl Region {
     /// Stores a string that was assembled from fragments, without copying a long one again.
     fn set_owned(&mut self, key: &[u8], mut value: Vec<u8>, deadline: Deadline) {
         // A value of this length always overflows the chunk, so `value` can be moved into the overflow record.
-        let Some(beginning) = value.get(..=CHUNK_BYTES_MAX) else {
+        let Some(beginning) =
+            value.get(..=CHUNK_BYTES_MAX).filter(|_| !compression::VALUE_BYTES.contains(&value.len()))
+        else {
             return self.set_string(key, &value, deadline, None);
         };
         self.set_string(key, beginning, deadline, None);
@@ -296,7 +304,8 @@ mod tests {
         let (mut parts, mut position, mut more) = (Vec::new(), Position::default(), true);
         while more {
             let mut part = Vec::new();
-            let item = keyspace.peek(key, 0).expect("it is there");
+            let mut buffer = Vec::new();
+            let item = keyspace.peek(key, 0).expect("it is there").read(&mut buffer);
             more = snapshot_part::write_item(&mut part, name, item, &mut position, 5000);
             parts.push(part);
         }
@@ -319,8 +328,8 @@ mod tests {
             let parts = parts_of(&keyspace, key, b"key");
             let all: Vec<&[u8]> = parts.iter().map(Vec::as_slice).collect();
             let whole = load(&all).unwrap();
-            let facts =
-                [whole.peek(b"key", 0), keyspace.peek(key, 0)].map(|item| item.map(|item| (item.value, item.deadline)));
+            let facts = [whole.peek(b"key", 0), keyspace.peek(key, 0)]
+                .map(|item| item.map(|item| (item.plain(), item.deadline)));
             assert!(facts[0] == facts[1], "{}", key.escape_ascii());
             // All fragments in one snapshot part, then interleaved with other items.
             assert_eq!(load(&[&all.concat()]).map(|one| one.digest()), Ok(whole.digest()));

@@ -19,10 +19,14 @@ use super::arena::Ref;
 use super::collections::encoding::Position;
 use super::items::Items;
 use super::memory::prefetch::prefetch;
+use crate::ItemRef;
+use crate::compression::{CompressedValue, Dictionary};
 use crate::snapshot_part;
+use larder_base::clock::{Tick, UnixMs};
 use larder_base::ids::DatabaseNo;
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 
 /// The sizes of the units that the reader writes.
 #[derive(Clone, Copy)]
@@ -61,12 +65,37 @@ pub(super) struct DatabaseSnapshotReader {
     noted: BTreeMap<u64, SmallVec<[Box<[u8]>; 1]>>,
     noted_bytes: usize,
     backlog: VecDeque<Vec<u8>>,
+    compressed_backlog: Vec<CompressedPreImage>,
     backlog_bytes: usize,
     backlog_capacity: usize,
     /// The partly read item. Its key is recorded, and the cursor is at its hash.
     begun: Option<PartlyReadItem>,
     /// The old items, if the database was flushed.
     old: Option<Items>,
+}
+
+/// A pre-image that stays compressed until it is read. Otherwise, evicting its item would take memory.
+struct CompressedPreImage {
+    key: Box<[u8]>,
+    dictionary: Arc<Dictionary>,
+    stored: Box<[u8]>,
+    is_hash: bool,
+    deadline: Option<UnixMs>,
+    last_access: Tick,
+    position: Position,
+}
+
+impl CompressedPreImage {
+    fn bytes(&self) -> usize {
+        size_of::<Self>() + self.key.len() + self.stored.len()
+    }
+
+    fn write(mut self, out: &mut bytes::BytesMut) {
+        let mut buffer = Vec::new();
+        let value = CompressedValue { dictionary: &self.dictionary, stored: &self.stored, is_hash: self.is_hash };
+        let item = ItemRef { value: value.read(&mut buffer), deadline: self.deadline, last_access: self.last_access };
+        while snapshot_part::write_item(out, &self.key, item, &mut self.position, value.plain_bytes()) {}
+    }
 }
 
 /// A partly read item.
@@ -88,7 +117,7 @@ impl DatabaseSnapshotReader {
     }
 
     pub(super) fn has_more(&self) -> bool {
-        self.cursor.is_some() || !self.backlog.is_empty()
+        self.cursor.is_some() || !self.backlog.is_empty() || !self.compressed_backlog.is_empty()
     }
 
     /// The size of the pre-images that have not been read yet.
@@ -129,7 +158,22 @@ impl DatabaseSnapshotReader {
                 Position::default()
             }
         };
-        let block_bytes = self.sizes.block_bytes;
+        let (item, mut buffer) = (items.heap.item(at), Vec::new());
+        if let Some(CompressedValue { dictionary, stored, is_hash }) = items.heap.compressed(at) {
+            let image = CompressedPreImage {
+                key: key.into(),
+                dictionary: Arc::clone(dictionary),
+                stored: stored.into(),
+                is_hash,
+                deadline: item.deadline,
+                last_access: item.last_access,
+                position,
+            };
+            self.backlog_bytes += image.bytes();
+            self.backlog_capacity += image.bytes();
+            return self.compressed_backlog.push(image);
+        }
+        let (item, block_bytes) = (item.read(&mut buffer), self.sizes.block_bytes);
         let mut more = true;
         while more {
             if self.backlog.back().is_none_or(|block| block.len() >= block_bytes) {
@@ -138,7 +182,7 @@ impl DatabaseSnapshotReader {
             }
             let block = self.backlog.back_mut().expect("the backlog has a block");
             let (before, capacity) = (block.len(), block.capacity());
-            more = snapshot_part::write_item(block, key, items.heap.item(at), &mut position, block_bytes);
+            more = snapshot_part::write_item(block, key, item, &mut position, block_bytes);
             self.backlog_bytes += block.len() - before;
             self.backlog_capacity += block.capacity() - capacity;
         }
@@ -171,6 +215,10 @@ impl DatabaseSnapshotReader {
                 self.backlog_bytes -= block.len();
                 self.backlog_capacity -= block.capacity();
                 out.extend_from_slice(&block);
+            } else if let Some(image) = self.compressed_backlog.pop() {
+                self.backlog_bytes -= image.bytes();
+                self.backlog_capacity -= image.bytes();
+                image.write(out);
             } else if let Some(begun) = self.begun.take() {
                 self.read_next_fragment(items, begun, end, out);
             } else if let Some(from) = self.cursor {
@@ -194,7 +242,8 @@ impl DatabaseSnapshotReader {
         // The item still exists: before it is removed, the rest of it is written to the backlog, and `begun` is
         // cleared.
         let Some((_, at)) = items.find(begun.hash, &begun.key) else { return };
-        let item = items.heap.item(at);
+        let mut buffer = Vec::new();
+        let item = items.heap.item(at).read(&mut buffer);
         if snapshot_part::write_item(out, &begun.key, item, &mut begun.position, self.room(end, out)) {
             self.begun = Some(begun);
         }
@@ -212,7 +261,7 @@ impl DatabaseSnapshotReader {
         range.clear();
         let mut cursor = items.collect(from, range);
         range.iter().for_each(|(_, at)| prefetch(items.heap.arena.chunk(*at)));
-        let mut last = None;
+        let (mut last, mut buffer) = (None, Vec::new());
         let mut begun = None;
         for (number, &(hash, at)) in range.iter().enumerate() {
             // Items with the same hash are read together, since the cursor cannot stand between them.
@@ -226,7 +275,8 @@ impl DatabaseSnapshotReader {
                 continue;
             }
             let mut position = Position::default();
-            if snapshot_part::write_item(out, key, items.heap.item(at), &mut position, self.room(end, out)) {
+            let item = items.heap.item(at).read(&mut buffer);
+            if snapshot_part::write_item(out, key, item, &mut position, self.room(end, out)) {
                 cursor = Some(hash);
                 begun = Some((number, PartlyReadItem { hash, key: key.into(), position }));
                 break;
@@ -258,10 +308,11 @@ impl DatabaseSnapshotReader {
 impl DatabaseSnapshotReader {
     /// Recomputes the memory accounting.
     pub(super) fn check(&mut self) -> usize {
-        assert_eq!(self.backlog.iter().map(Vec::len).sum::<usize>(), self.backlog_bytes);
+        let compressed: usize = self.compressed_backlog.iter().map(CompressedPreImage::bytes).sum();
+        assert_eq!(self.backlog.iter().map(Vec::len).sum::<usize>() + compressed, self.backlog_bytes);
         let backlog: usize = self.backlog.iter().map(Vec::capacity).sum();
         let noted: usize = self.noted.values().flatten().map(|key| key.len() + NOTE_BYTES).sum();
         let begun = self.begun.as_ref().map_or(0, |begun| begun.key.len());
-        backlog + noted + begun + self.old.as_mut().map_or(0, Items::check)
+        compressed + backlog + noted + begun + self.old.as_mut().map_or(0, Items::check)
     }
 }

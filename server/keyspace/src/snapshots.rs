@@ -1,6 +1,7 @@
-//! The region's snapshot methods. The snapshot loader reads their output.
+//! The snapshot methods of a region and of a keyspace. The snapshot loader reads their output.
 
 use super::store::Region;
+use crate::Keyspace;
 use crate::snapshot_part;
 use crate::snapshot_reader::DatabaseSnapshotReader;
 use larder_base::ids::DatabaseNo;
@@ -58,5 +59,57 @@ impl Region {
         let mut held: Vec<Box<DatabaseSnapshotReader>> = Vec::new();
         self.each_database(|keyspace| held.extend(keyspace.snapshot_reader.take()));
         held
+    }
+}
+
+impl Keyspace {
+    /// Opens a snapshot reader on the current items of all databases. They can be read in parts while the keyspace
+    /// keeps changing.
+    ///
+    /// # Panics
+    /// If a snapshot reader is open already.
+    pub fn open_snapshot(&mut self) {
+        self.all_mut().for_each(Region::open_snapshot);
+        self.unread_transactions = self.transactions.encode().into();
+    }
+
+    /// Whether a snapshot reader is open. An open reader is lost when the items are moved or replaced.
+    pub fn has_open_snapshot(&self) -> bool {
+        self.own.has_open_snapshot
+    }
+
+    /// Appends one snapshot part to `out`: about `bytes` of encoded items and fragments of long ones, and at least one
+    /// if any is left. Returns whether more parts follow. Parts have no delimiter: each must be passed separately to
+    /// [`SnapshotLoader::load`](super::SnapshotLoader::load), in order.
+    ///
+    /// # Panics
+    /// If no snapshot reader is open.
+    pub fn read_snapshot_part(&mut self, bytes: usize, out: &mut bytes::BytesMut) -> bool {
+        if !self.unread_transactions.is_empty() {
+            let length = self.unread_transactions.len().min(bytes.max(1));
+            out.extend_from_slice(&[snapshot_part::TRANSACTIONS]);
+            out.extend_from_slice(&self.unread_transactions.split_to(length));
+            return true;
+        }
+        let mut unread: Vec<&mut Region> = self.all_mut().filter(|region| region.has_unread()).collect();
+        let count = unread.len();
+        // The largest backlog is read first, because the sender aborts if the backlog grows too large.
+        let Some(next) = unread.iter_mut().max_by_key(|region| region.snapshot_backlog_bytes()) else {
+            snapshot_part::write_header(out, DatabaseNo::FIRST);
+            return false;
+        };
+        next.read_snapshot_part(bytes, out) || count > 1
+    }
+
+    /// The size of the snapshot reader's backlog: pre-images that have not been read yet.
+    pub fn snapshot_backlog_bytes(&self) -> usize {
+        self.all().map(Region::snapshot_backlog_bytes).sum()
+    }
+
+    /// Closes the snapshot reader, if one is open, whether or not it was read to the end. Returns its data, which the
+    /// caller should drop after releasing the lock: it may be large if the keyspace was flushed meanwhile.
+    pub fn close_snapshot(&mut self) -> impl Send + use<> {
+        self.unread_transactions = bytes::Bytes::new();
+        self.all_mut().map(Region::close_snapshot).collect::<Vec<_>>()
     }
 }

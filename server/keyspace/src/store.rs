@@ -14,7 +14,9 @@ use super::watch::Watches;
 use super::{
     Deadline, EvictionOrder, EvictionPolicy, HashSeed, ItemRef, LfuParameters, Policies, ValueRef, Victim, WatchToken,
 };
+use crate::StoredItem;
 use crate::change_times::ChangeTimes;
+use crate::miss_ratio::Lookups;
 use crate::snapshot_reader::DatabaseSnapshotReader;
 use larder_base::clock::{Tick, UnixMs};
 use larder_base::ids::DatabaseNo;
@@ -50,6 +52,7 @@ pub struct Region {
     pub(super) is_dry_run: bool,
     /// Set once a read of several partitions has asked for the age of keys.
     pub(super) change_times: Option<Box<ChangeTimes>>,
+    pub(super) lookups: Lookups,
 }
 
 impl Region {
@@ -69,6 +72,7 @@ impl Region {
             spare_undo: None,
             is_dry_run: false,
             change_times: None,
+            lookups: Lookups::default(),
         }
     }
 
@@ -117,10 +121,11 @@ impl Region {
         Some(self.bytes_at(at))
     }
 
+    /// An item's memory usage as if it were not compressed.
     pub(super) fn bytes_at(&self, at: Ref) -> usize {
         let heap = &self.items.heap;
         let fields = if heap.field_deadline(at).is_some() { Deadlines::ENTRY_BYTES } else { 0 };
-        heap.item_bytes(at) + Table::ITEM_BYTES + fields
+        heap.plain_item_bytes(at) + Table::ITEM_BYTES + fields
     }
 
     /// Looks `key` up. Items and hash fields that have expired at `now` are not found. `touch` makes the item the most
@@ -133,7 +138,8 @@ impl Region {
     /// [`Region::get`] for callers that know the key's hash already.
     #[inline]
     pub fn get_hashed(&mut self, hash: u64, key: &[u8], now: UnixMs, touch: Option<Tick>) -> Option<ItemRef<'_>> {
-        let (_, at) = self.items.find(hash, key)?;
+        self.lookups.reads += u64::from(touch.is_some());
+        let (place, at) = self.items.find(hash, key)?;
         let heap = &self.items.heap;
         let (chunk, parts) = heap.parts(at);
         let (deadline, last_access) = (parts.deadline(chunk, heap.window), heap.uses.last_access(chunk));
@@ -142,8 +148,10 @@ impl Region {
         {
             return None;
         }
+        self.lookups.hits += u64::from(touch.is_some());
         if let Some(tick) = touch
             && !planted(Bug::ReadDoesNotTouch)
+            && !self.items.ignores_reads
         {
             let tick = self.use_at(Some(tick));
             self.items.recency.read(hash, last_access);
@@ -156,7 +164,14 @@ impl Region {
                 last_access,
             });
         }
-        Some(ItemRef { last_access, ..self.items.heap.item_at(at, now) })
+        let value = if parts.is_compressed() {
+            // If reads leave no access time, every one may be that of a hot value.
+            let idle = touch.map(|tick| if self.items.ignores_reads { 0 } else { tick.saturating_sub(last_access) });
+            self.items.read_compressed(hash, (place, at), idle)
+        } else {
+            self.items.heap.item_at(at, now).plain()?
+        };
+        Some(ItemRef { value, deadline, last_access })
     }
 
     /// The tick for the next use, `touch` being the clock's. Ticks always increase, so they give the order of uses even
@@ -181,6 +196,7 @@ impl Region {
 
     /// [`Region::set_string`] for callers that know the key's hash already.
     pub fn set_string_hashed(&mut self, hash: u64, key: &[u8], value: &[u8], deadline: Deadline, touch: Option<Tick>) {
+        self.items.relieve_backlog();
         self.signal(hash, key);
         let tick = self.use_at(touch);
         let Some((place, at)) = self.items.find(hash, key) else {
@@ -222,11 +238,13 @@ impl Region {
         edit: impl FnOnce(&mut [u8]),
     ) {
         let hash = self.hash(key);
+        self.items.relieve_backlog();
         let (place, at) = self.items.find(hash, key).expect("the caller has looked the key up");
         changes::note_edit(self.database, key);
         self.signal(hash, key);
         let touch = touch.map(|tick| self.use_at(Some(tick)));
         self.save_pre_image(hash, at);
+        let at = self.items.make_editable((place, at));
         let deadline = self.items.heap.deadline(at);
         if let Some(log) = &mut self.undo {
             log.before_patch((self.database, hash, key), &self.items, at, (length, range));
@@ -301,6 +319,7 @@ impl Region {
         self.change_times.iter_mut().for_each(|times| times.note_all());
         let empty = self.empty_items(self.database);
         let old = std::mem::replace(&mut self.items, empty);
+        old.heap.compression.iter().for_each(|state| state.close());
         self.watches.signal_all(|key| old.find(old.heap.hash(key), key).is_some());
         match &mut self.snapshot_reader {
             Some(snapshot_reader) => snapshot_reader.keep(old),
@@ -369,7 +388,7 @@ impl Region {
     ///
     /// A position is the upper [`Region::SCAN_BITS`] bits of a key's hash; larger ones are beyond the end. An item that
     /// exists from the first step to the last is visited at least once.
-    pub fn scan(&self, from: u64, count: usize, now: UnixMs, visit: &mut dyn FnMut(&[u8], ItemRef<'_>)) -> u64 {
+    pub fn scan(&self, from: u64, count: usize, now: UnixMs, visit: &mut dyn FnMut(&[u8], StoredItem<'_>)) -> u64 {
         const SHIFT: u32 = 64 - Region::SCAN_BITS;
         if from >> Self::SCAN_BITS != 0 {
             return 0;
@@ -412,14 +431,14 @@ impl Region {
     /// Sets the selected database's access tracking to what its policy needs.
     pub(super) fn update_access_tracking(&mut self) {
         let policy = self.policies.of(self.database);
-        self.items.keep(policy.tracking(), policy.is_volatile());
+        self.items.keep(policy);
     }
 
     /// The items of an empty database, under its policy.
     pub(super) fn empty_items(&self, database: DatabaseNo) -> Items {
         let mut items = Items::new(self.seed);
         let policy = self.policies.of(database);
-        items.keep(policy.tracking(), policy.is_volatile());
+        items.keep(policy);
         items.lfu = self.items.lfu;
         items
     }
@@ -502,8 +521,8 @@ pub(super) fn mark_of(order: EvictionOrder) -> Mark {
 }
 
 pub(super) fn victim(database: DatabaseNo, heap: &Heap, at: Ref) -> Victim<'_> {
-    let ItemRef { deadline, last_access, .. } = heap.item(at);
-    Victim { database, key: heap.key(at), last_access, deadline }
+    let bytes = heap.item_bytes(at) + Table::ITEM_BYTES;
+    Victim { database, key: heap.key(at), last_access: heap.last_access(at), deadline: heap.deadline(at), bytes }
 }
 
 pub(super) fn is_expired(deadline: Option<UnixMs>, now: UnixMs) -> bool {

@@ -5,11 +5,11 @@
 
 use super::arena::Ref;
 use super::store::Region;
-use super::{ItemRef, Keyspace};
+use super::{Keyspace, StoredItem};
 use larder_base::clock::UnixMs;
 
 /// A callback that receives each key, its item, and their memory usage.
-pub type Visit<'a> = dyn FnMut(&[u8], ItemRef<'_>, usize) + 'a;
+pub type Visit<'a> = dyn FnMut(&[u8], StoredItem<'_>, usize) + 'a;
 
 impl Region {
     fn survey(&self, mut from: Ref, count: usize, now: UnixMs, visit: &mut Visit<'_>) -> Option<Ref> {
@@ -80,7 +80,7 @@ mod tests {
             let (mut from, mut found) = (Some(0), BTreeMap::new());
             while let Some(position) = from {
                 from = keyspace.survey(position, count, 5, &mut |key, item, bytes| {
-                    let length = if let crate::ValueRef::String(value) = item.value { value.len() } else { 0 };
+                    let length = if let crate::ValueRef::String(value) = item.plain().unwrap() { value.len() } else { 0 };
                     assert_eq!(Some(bytes), keyspace.item_bytes(key));
                     assert_eq!(found.insert(key.to_vec(), length), None);
                 });

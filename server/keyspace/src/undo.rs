@@ -132,6 +132,9 @@ impl UndoLog {
         let Some(record) = self.open(target, items.heap.deadline(at)) else { return };
         let (chunk, parts) = items.heap.parts(at);
         record.base = if parts.is_collection() { Base::Compact } else { Base::String };
+        if let Some(value) = items.heap.compressed(at) {
+            return value.decompress(&mut record.bytes);
+        }
         if !parts.has_overflow() {
             return record.bytes.extend_from_slice(parts.value(chunk));
         }
@@ -149,7 +152,9 @@ impl UndoLog {
     /// Must be called before a string gets this length, and the bytes in `range` change.
     pub(super) fn before_patch(&mut self, target: Target<'_>, items: &Items, at: Ref, new: (usize, Range<usize>)) {
         let (item, (length, range)) = (items.heap.item(at), new);
-        let (Some(record), ValueRef::String(old)) = (self.open(target, item.deadline), item.value) else { return };
+        let (Some(record), Some(ValueRef::String(old))) = (self.open(target, item.deadline), item.plain()) else {
+            return;
+        };
         let range = range.start.min(old.len())..range.end.min(old.len());
         record.patch_bytes += size_of::<Patch>() + range.len();
         if length < old.len() || record.patch_bytes + SHORT_STRING_BYTES > old.len() {
@@ -268,6 +273,7 @@ impl Region {
         let selected = self.database;
         for record in &mut log.records[..log.index.len()] {
             self.select(record.database);
+            self.items.relieve_backlog();
             self.restore_base(record);
             self.restore_in_place(record);
         }

@@ -119,7 +119,7 @@ impl Region {
         if !self.policies.has(group, database) {
             return;
         }
-        if matches!(order, EvictionOrder::Random | EvictionOrder::Frequency | EvictionOrder::SizeAndFrequency) {
+        if !matches!(order, EvictionOrder::Recency | EvictionOrder::Deadline) {
             let mut offered = SmallVec::<[Ref; 64]>::new();
             while let Some(at) = self.worst_of_a_sample(order, volatile, &offered) {
                 offered.push(at);
@@ -168,6 +168,9 @@ impl Region {
     /// Draws a sample without the items in `offered`, and returns the one to be evicted first. If there are few items,
     /// the sample is all of them.
     pub(super) fn worst_of_a_sample(&mut self, order: EvictionOrder, volatile: bool, offered: &[Ref]) -> Option<Ref> {
+        if order == EvictionOrder::HitDensity {
+            return self.items.least_dense(self.tick, offered);
+        }
         let wanted = if order == EvictionOrder::Random { 1 } else { SAMPLES };
         let mut sample = SmallVec::<[Ref; SAMPLES]>::new();
         let population = if volatile { self.expires() } else { self.len() };
@@ -198,7 +201,9 @@ impl Region {
             let idle = self.tick.saturating_sub(last_access);
             match order {
                 EvictionOrder::Frequency => items.lfu.eviction_score(count, idle),
-                EvictionOrder::SizeAndFrequency => frequency::gdsf(count, idle, self.bytes_at(at)),
+                EvictionOrder::SizeAndFrequency => {
+                    frequency::gdsf(count, idle, self.bytes_at(at) - items.heap.item(at).saved_bytes())
+                }
                 _ => 0.0,
             }
         };

@@ -6,9 +6,7 @@ use super::node::Node;
 use larder_base::clock;
 use larder_commands::server::save::writes;
 use larder_config::setting;
-use larder_engine::exec::context::type_name;
 use larder_engine::node::{Bus, NodeStats};
-use larder_keyspace::ValueRef;
 use larder_replication::partition::{Partition, PartitionState, Role};
 use larder_telemetry::{KeyUse, ScannedItem, SizeScan};
 use std::sync::Arc;
@@ -71,8 +69,9 @@ async fn scan_partition(partition: &Partition, key_use: &KeyUse) -> Option<SizeS
                     sizes.add(&ScannedItem {
                         database: database.0,
                         key,
-                        kind: type_name(item.value),
-                        elements: elements(item.value) as u64,
+                        kind: item.type_name(),
+                        elements: item.length() as u64,
+                        saved_bytes: item.saved_bytes() as u64,
                         bytes: bytes as u64,
                     });
                 });
@@ -81,17 +80,6 @@ async fn scan_partition(partition: &Partition, key_use: &KeyUse) -> Option<SizeS
         }
     }
     Some(sizes)
-}
-
-fn elements(value: ValueRef<'_>) -> usize {
-    match value {
-        ValueRef::String(bytes) => bytes.len(),
-        ValueRef::Hash(hash) => hash.len(),
-        ValueRef::List(list) => list.len(),
-        ValueRef::Set(set) => set.len(),
-        ValueRef::SortedSet(set) => set.len(),
-        ValueRef::Stream(stream) => stream.len(),
-    }
 }
 
 #[cfg(test)]

@@ -246,6 +246,19 @@ fn data(page: &mut Page, node: &Node) {
     page.gauge("memory_peak_bytes", "Peak of the memory used.", memory.peak);
     page.gauge("memory_dataset_bytes", "Memory used by keys and values.", memory.dataset);
     page.gauge("memory_max_bytes", "The maxmemory limit; 0: none.", node.settings.live().maxmemory());
+    page.gauge("compressed_values", "Values that are stored compressed.", memory.compression.values);
+    page.gauge("compression_saved_bytes", "Memory that compression saves.", memory.compression.saved_bytes);
+    page.gauge("compression_dictionaries", "Compression dictionaries in use.", memory.compression.dictionaries);
+    let help = "Hit ratio that the keys which the node leads would have with this percentage of maxmemory.";
+    page.about("forecast_hit_ratio", "gauge", help);
+    if let Some(forecast) = node.maintenance.forecast() {
+        for point in &forecast.points {
+            for (policy, hits) in [("allkeys-lru", point.lru_hits), ("allkeys-auto", point.auto_hits)] {
+                let labels = [("policy", policy), ("memory_percent", &point.memory_percent.to_string())];
+                page.sample("forecast_hit_ratio", &labels, format!("{:.4}", forecast.percent(hits) / 100.0));
+            }
+        }
+    }
     let databases = node.database_memory();
     page.about("database_memory_bytes", "gauge", "Memory of a database's items (maxmemory-databases).");
     for DatabaseMemory { database, used, .. } in &databases {
@@ -304,11 +317,14 @@ fn prefixes(page: &mut Page, node: &Node, report: KeyReport) {
     let mut without = (Vec::new(), report.without);
     report.prefixes.extract_if(.., |(prefix, _)| prefix.is_empty()).for_each(|(_, stats)| without.1 += stats);
     let all = || report.prefixes.iter().chain(is_shown.then_some(&without));
-    let metrics: [(&str, &str, &str, PrefixStat); 5] = [
+    let metrics: [(&str, &str, &str, PrefixStat); 6] = [
         ("prefix_keys", "gauge", "Keys that the node leads, by prefix, as of the last scan (http-keys).", |one| {
             one.keys
         }),
         ("prefix_bytes", "gauge", "Memory of the keys that the node leads, by prefix.", |one| one.bytes),
+        ("prefix_compression_saved_bytes", "gauge", "The part of that memory which compression saves.", |one| {
+            one.saved_bytes
+        }),
         ("prefix_hits_total", "counter", "Lookups that found a key, by prefix, estimated from samples.", |one| {
             one.hits
         }),

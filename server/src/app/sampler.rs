@@ -16,13 +16,19 @@ const PERIOD_NEAR: Duration = Duration::from_millis(25);
 /// How often such a node checks whether it is near the limit.
 const PERIOD_LIMITED: Duration = Duration::from_millis(100);
 
-/// Reports resident memory to the node's `Room`, until the task is dropped.
+const FORECAST_PERIOD_NS: u64 = 200_000_000;
+
+/// Reports resident memory to the memory budget, and updates the forecast of hits, until the task is dropped.
 pub(super) async fn watch_resident(node: Arc<Node>) {
     let budget = node.cluster.budget();
     // Memory beside the items, which is subtracted later. A node that joins may have items already when this starts.
     let at_start = system::own_resident_bytes().unwrap_or(0).saturating_sub(budget.used_bytes());
-    let mut before = 0;
+    let (mut before, mut forecast_ns) = (0, 0);
     loop {
+        if clock::boot_ns() - forecast_ns > FORECAST_PERIOD_NS {
+            forecast_ns = clock::boot_ns();
+            node.maintenance.update_forecast();
+        }
         let limit = budget.limit_bytes();
         let near = limit != 0 && budget.used_bytes() > limit / 4 * 3;
         let resident = if near { system::own_resident_bytes().unwrap_or(0) } else { 0 };

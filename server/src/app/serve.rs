@@ -320,6 +320,7 @@ fn start_cluster(
     let replicas = settings.number(setting!("replicas")) as u8;
     let limit = settings.live().maxmemory();
     let zone = settings.text(setting!("zone"));
+    let compression = super::node::compression_mode(settings);
     let weight = if limit > 0 { limit } else { WEIGHT_BYTES };
     let sync = SyncMode::parse(&settings.get(setting!("appendfsync")));
     let log = (settings.get(setting!("appendonly")) == "yes").then_some(sync);
@@ -345,6 +346,8 @@ fn start_cluster(
             certificates: links.certificates,
             log,
             machine_bytes: system::machine_bytes().unwrap_or(0),
+            limit_bytes: limit,
+            compression,
             waiting,
             cores: handles,
         };

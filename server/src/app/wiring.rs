@@ -91,6 +91,7 @@ pub(super) async fn start_services(node: &Arc<Node>, core: &Handle) {
     node.maintenance.set_pause(&node.clients.pause);
     // This node may lead already, and must not expire keys while the cluster is paused.
     pause::synchronize(&**node).await;
+    core.spawn(Arc::clone(&node.maintenance).run_compression());
     core.spawn(Arc::clone(&node.maintenance).run());
     let port = Arc::clone(node) as Arc<dyn NodePort>;
     core.spawn(pause::follow(Arc::downgrade(&port)));

@@ -5,13 +5,16 @@
 use super::planning::plan;
 use crate::health::stats::{AllStats, PeerStats};
 use larder_base::topology::NodeState;
+use larder_engine::node::HitForecast;
 use larder_engine::node::Scaling;
 use larder_engine::node::plan::{Change, PlannedNode};
 use larder_metadata::{MetadataState, NodeRecord};
 
 /// Scale out if a node that does not evict uses more of its memory than this.
 const FULL_PERCENT: u64 = 80;
-/// Scale out if a full node evicts keys that were idle for less than this.
+/// Scale out if that would raise the hit ratio by this many points.
+const GAIN_POINTS_MIN: f64 = 1.0;
+/// Without a forecast of hits, scale out if a full node evicts keys that were idle for less than this.
 const UNUSED_SECONDS_MIN: u64 = 600;
 /// Scale out if the average CPU utilization exceeds this.
 const BUSY_PERCENT: u64 = 75;
@@ -31,13 +34,19 @@ pub fn advise(state: &MetadataState, stats: &AllStats) -> Option<Scaling> {
     let busy_percent = known.iter().map(|one| one.busy_percent).sum::<u64>() / nodes as u64;
     // Up to the replication factor every node holds all data, so only a node beyond that relieves the others.
     let more = (nodes + 1).max(state.replicas() + 1);
+    let forecast = HitForecast::sum(known.iter().filter_map(|one| one.report.hit_forecast.as_ref()));
+    let memory_percent = (100 * more / (more - 1)) as u64;
+    let hits = forecast.map(|forecast| (forecast.percent_at(100), forecast.percent_at(memory_percent)));
     for (node, one) in up.iter().zip(&known) {
         let full_percent = 100 * one.used_bytes / one.budget_bytes.max(1);
-        let reason = match one.unused_seconds {
-            Some(seconds) if seconds < UNUSED_SECONDS_MIN => {
+        let reason = match (hits, one.unused_seconds) {
+            (Some((now, then)), _) if then >= now + GAIN_POINTS_MIN && full_percent > FULL_PERCENT => {
+                format!("more memory would raise the hit ratio from {now:.1} to {then:.1} %")
+            }
+            (None, Some(seconds)) if seconds < UNUSED_SECONDS_MIN => {
                 format!("{} evicts keys that were used {seconds} seconds ago", node.client)
             }
-            None if !one.evicts && one.budget_bytes > 0 && full_percent > FULL_PERCENT => {
+            (_, None) if !one.evicts && one.budget_bytes > 0 && full_percent > FULL_PERCENT => {
                 format!("{} uses {full_percent} % of its memory", node.client)
             }
             _ => continue,

@@ -27,6 +27,7 @@ use larder_base::ids::{NodeNo, ReplicaId};
 use larder_base::libraries::Libraries;
 use larder_base::random::secure_bytes;
 use larder_base::users::Users;
+use larder_keyspace::compression::Compressor;
 use larder_metadata::DataDirError;
 use larder_metadata::{MetadataCommand, MetadataGroup, MetadataState, MetadataTiming, Registration, Settings};
 use larder_peer::{PeerIdentity, PeerService, Peers};
@@ -254,8 +255,19 @@ impl Startup {
         let state = until_state(&metadata, is_registered).await;
         let is_alone = state.is_alone(me.node);
         let (log, progress) = (config.log.map(|sync| (sync, true)), Arc::clone(&config.waiting.loading));
+        let (shared, limit_bytes) = (Compressor::new(config.compression), config.limit_bytes);
+        let compressor = Arc::clone(&shared);
         let stored = tokio::task::spawn_blocking(move || {
-            disk.open(OpenParams { state: &state, me, is_alone, log, env: Env::default(), progress })
+            disk.open(OpenParams {
+                state: &state,
+                me,
+                is_alone,
+                log,
+                env: Env::default(),
+                progress,
+                compressor,
+                limit_bytes,
+            })
         });
         let (stored, wal) = stored.await.map_err(|_| ClusterError::Refused("the process is ending".into()))??;
         if let Some(adopted) = stored.adopted_metadata() {
@@ -273,6 +285,7 @@ impl Startup {
                 rpc: Arc::new(GroupLink(Arc::clone(&peers))),
                 cores,
                 machine_bytes: config.machine_bytes,
+                compressor: shared,
             },
         );
         let member = member.expect("a registered node has a cluster");

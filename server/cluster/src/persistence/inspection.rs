@@ -5,6 +5,7 @@ use larder_base::env::Env;
 use larder_base::ids::{Incarnation, PartitionId, ReplicaId};
 use larder_base::planted::{Bug, planted};
 use larder_keyspace::HashSeed;
+use larder_keyspace::compression::Compressor;
 use larder_metadata::{ClusterId, MetadataState};
 use larder_persist::checkpoint::{
     Adoption, CheckpointError, CheckpointFile, CheckpointLoadProgress, FILE_NAME, StartupCheckpoint, put_aside,
@@ -39,6 +40,9 @@ pub struct OpenParams<'a> {
     pub log: Option<(SyncMode, bool)>,
     pub env: Env,
     pub progress: Arc<CheckpointLoadProgress>,
+    pub compressor: Arc<Compressor>,
+    /// The memory limit; 0 if there is none.
+    pub limit_bytes: u64,
 }
 
 impl Inspection {
@@ -100,7 +104,8 @@ impl Inspection {
     /// # Errors
     /// If a single node cannot recover its items, or if the disk fails.
     pub fn open(self, opening: OpenParams<'_>) -> Result<(StartupCheckpoint, Option<Arc<Wal>>), CheckpointError> {
-        let OpenParams { state, me, is_alone, log, env, progress } = opening;
+        let OpenParams { state, me, is_alone, log, env, progress, compressor, limit_bytes } = opening;
+        let compressor = compressor.is_needed_for(self.stored_bytes(), limit_bytes).then_some(compressor);
         let cluster = state.cluster.as_ref().expect("a registered node has a cluster");
         let (data_dir, path) = (&self.data_dir, self.data_dir.join(FILE_NAME));
         for problem in &self.log.problems {
@@ -127,6 +132,7 @@ impl Inspection {
             wal: wal.clone(),
             env,
             progress,
+            compressor: compressor.clone(),
         };
         let stored = match is_alone {
             true => self.load_alone(recovery)?,
@@ -158,7 +164,13 @@ impl Inspection {
             }
             Some(_) => {}
         }
-        Ok((stored, wal))
+        Ok((stored.with_compressor(compressor), wal))
+    }
+
+    /// The size of the files that are to be loaded.
+    fn stored_bytes(&self) -> u64 {
+        let log = self.log.segments.iter().filter(|_| !self.is_covered).map(|segment| segment.path.clone());
+        log.chain([self.data_dir.join(FILE_NAME)]).filter_map(|path| Some(path.metadata().ok()?.len())).sum()
     }
 
     fn load_alone(&self, recovery: Recovery) -> Result<StartupCheckpoint, CheckpointError> {

@@ -4,6 +4,7 @@ use super::checkpoint::{SectionHeader, raft_state, write_replica};
 use super::replay::{Replay, ReplayedReplica};
 use larder_base::env::Env;
 use larder_base::ids::PartitionId;
+use larder_keyspace::compression::Compressor;
 use larder_keyspace::{HashSeed, KeyspaceShape};
 use larder_persist::checkpoint::{
     Adoption, CheckpointError, CheckpointFile, CheckpointLoadProgress, CheckpointWriter, FILE_NAME, Position, Section,
@@ -20,6 +21,8 @@ use std::time::Instant;
 
 /// The temporary name of the checkpoint that recovery writes.
 const RECOVERED: &str = "items.recovered";
+/// Values are compressed after this many bytes of the log.
+const COMPRESSION_STEP_BYTES: usize = 256 * 1024;
 
 /// What is needed to replay the log of earlier starts.
 #[derive(Clone)]
@@ -44,6 +47,8 @@ pub(crate) struct Recovery {
     pub wal: Option<Arc<Wal>>,
     pub env: Env,
     pub progress: Arc<CheckpointLoadProgress>,
+    /// Set if the items must be compressed while they are loaded.
+    pub compressor: Option<Arc<Compressor>>,
 }
 
 /// The result of the first pass over the WAL.
@@ -144,11 +149,19 @@ impl Recovery {
     fn replay(&self, replay: &mut Replay) -> Result<(), CheckpointError> {
         replay.begin_again().map_err(|error| self.damage(&error))?;
         let bytes = self.log().filter_map(|segment| fs::metadata(&segment.path).ok()).map(|file| file.len()).sum();
-        let progress = self.progress.begin(bytes);
+        let (progress, mut plain_bytes) = (self.progress.begin(bytes), 0);
         for segment in self.log() {
             for record in segment.records()? {
                 let record = record?;
                 progress.add(record.body.len() as u64);
+                plain_bytes += record.body.len();
+                if let Some(compressor) = self.compressor.as_ref().filter(|_| plain_bytes > COMPRESSION_STEP_BYTES) {
+                    compressor.follow_load(
+                        &mut replay.partitions(),
+                        std::mem::take(&mut plain_bytes),
+                        (self.env.tick)(),
+                    );
+                }
                 replay.replay_record(record).map_err(|error| CheckpointError::Damaged {
                     path: segment.path.clone(),
                     reason: error.to_string(),
@@ -167,7 +180,8 @@ impl Recovery {
         let work = || {
             while let Some(section) = next() {
                 let progress = self.progress.begin(section.bytes);
-                let items = file.load(section, self.seed, tick, |bytes| progress.add(bytes));
+                let items =
+                    file.load(section, self.seed, tick, self.compressor.as_deref(), |bytes| progress.add(bytes));
                 loaded.lock().push((section, items));
             }
         };
@@ -184,7 +198,8 @@ impl Recovery {
 
     /// Loads the backup that this node was bootstrapped from, in the same way as then.
     fn load_adopted(&self, file: CheckpointFile, replay: &mut Replay) -> Result<(), CheckpointError> {
-        let stored = StartupCheckpoint::of_single_node(Some(file), self.cluster, false)?;
+        let stored = StartupCheckpoint::of_single_node(Some(file), self.cluster, false)?
+            .with_compressor(self.compressor.clone());
         for id in (0..self.partitions).map(PartitionId) {
             if let Some(items) = stored.load(id, self.partitions, KeyspaceShape::FIRST, self.seed, (self.env.tick)())? {
                 replay.begin(&Section::new(id, Position::default(), items.1, KeyspaceShape::FIRST), None, items);

@@ -116,6 +116,10 @@ impl Replay {
         Self { partitions, replicas, keeps_tails, truncations: BTreeMap::new(), stopped: BTreeSet::new(), next: 0 }
     }
 
+    pub fn partitions(&self) -> &PartitionTable {
+        &self.partitions
+    }
+
     /// Begins a partition with its section of the checkpoint. To be called after the first pass.
     pub fn begin(&mut self, section: &Section, raft: Option<RaftState>, (keyspace, clock): (Keyspace, UnixMs)) {
         let (id, position) = (section.partition, section.position);

@@ -95,7 +95,7 @@ fn encoding_of(value: ValueRef<'_>) -> &'static str {
 }
 
 fn encoding(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
-    reply.bulk_or_null(context.peek(&args[2]).map(|item| encoding_of(item.value).as_bytes()));
+    reply.bulk_or_null(context.peek(&args[2]).map(|item| encoding_of(item.read(&mut Vec::new()).value).as_bytes()));
     Ok(())
 }
 

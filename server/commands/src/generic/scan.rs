@@ -11,7 +11,6 @@ use super::scan_cursor::ScanCursor;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::PartitionId;
 use larder_base::limits::SCAN_COUNT_MAX;
-use larder_engine::exec::context::type_name;
 use larder_engine::exec::encoded_batch::Confinement;
 use larder_engine::exec::number;
 use larder_engine::scripting::runner::holds_all;
@@ -107,7 +106,7 @@ impl<'a> Page<'a> {
         // SCAN never returns a position beyond the last one. As in Redis, such a position is accepted; it just ends the
         // scan.
         context.keyspace.scan(position, count, context.now, &mut |key, item| {
-            let kind_matches = kind.is_none_or(|kind| kind.eq_ignore_ascii_case(type_name(item.value).as_bytes()));
+            let kind_matches = kind.is_none_or(|kind| kind.eq_ignore_ascii_case(item.type_name().as_bytes()));
             if kind_matches && filter.allows(key) {
                 self.keys.bulk(key);
                 self.found += 1;

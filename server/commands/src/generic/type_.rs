@@ -1,6 +1,5 @@
 //! TYPE: <https://redis.io/docs/latest/commands/type/>
 
-use larder_engine::exec::context::type_name;
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, KeyAccess};
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 
@@ -20,7 +19,7 @@ pub static TYPE: CommandSpec = CommandSpec {
 };
 
 fn read(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
-    reply.simple(context.peek(&args[1]).map_or("none", |item| type_name(item.value)));
+    reply.simple(context.peek(&args[1]).map_or("none", |item| item.type_name()));
     Ok(())
 }
 

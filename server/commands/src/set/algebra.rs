@@ -139,7 +139,7 @@ fn look_up(context: &mut Context<'_>, keys: Args<'_>) -> Result<(), CommandError
 
 /// The sets at the keys, whose types were checked; `None` for a key that does not exist.
 fn sets<'a>(context: &'a Context<'_>, keys: Args<'_>) -> Vec<Option<SetRef<'a>>> {
-    let set = |key| match context.keyspace.peek(key, context.now).map(|item| item.value) {
+    let set = |key| match context.keyspace.peek(key, context.now).and_then(|item| item.plain()) {
         Some(ValueRef::Set(set)) => Some(set),
         _ => None,
     };

@@ -208,8 +208,11 @@ impl<'a> Query<'a> {
         }
         let keys = args.between(1, 1 + count);
         for key in keys.iter() {
-            let item = if form == Form::Store { context.keyspace.peek(key, context.now) } else { context.read(key) };
-            if item.is_some_and(|item| !matches!(item.value, ValueRef::SortedSet(_) | ValueRef::Set(_))) {
+            let value = match form {
+                Form::Store => context.keyspace.peek(key, context.now).map(|item| item.plain()),
+                _ => context.read(key).map(|item| Some(item.value)),
+            };
+            if value.is_some_and(|value| !matches!(value, Some(ValueRef::SortedSet(_) | ValueRef::Set(_)))) {
                 return Err(CommandError::WrongType);
             }
         }
@@ -246,7 +249,7 @@ impl<'a> Query<'a> {
 
     /// The sets at the keys with their weights, in the order of the keys.
     fn sources<'c>(&self, context: &'c Context<'_>) -> Vec<Source<'c>> {
-        let members = |key| match context.keyspace.peek(key, context.now).map(|item| item.value) {
+        let members = |key| match context.keyspace.peek(key, context.now).and_then(|item| item.plain()) {
             Some(ValueRef::SortedSet(set)) => Members::SortedSet(set),
             Some(ValueRef::Set(set)) => Members::Set(set),
             _ => Members::None,

@@ -24,9 +24,17 @@ pub(super) const SETTINGS: &[Setting] = &[
         "",
         Shared,
         "POLICY",
-        "Eviction policy: noeviction, volatile-ttl, or allkeys- (all keys) or volatile- (keys with a TTL) followed \
-         by lru (least recently used), lfu (least frequently used), gdsf (least used for its size) or random \
-         [default: allkeys-lru if a node has a maxmemory]",
+        "Eviction policy: noeviction, allkeys-auto (most hits), volatile-ttl, or allkeys- (all keys) or volatile- \
+         (keys with a TTL) followed by lru (least recently used), lrm (least recently modified), lfu (least frequently \
+         used), gdsf (least used for its size) or random [default: allkeys-lru if a node has a maxmemory]",
+    ),
+    setting(
+        "compression",
+        Kind::OneOf(&["auto", "no", "always"]),
+        "auto",
+        Runtime,
+        "WHEN",
+        "When to compress cold strings and small hashes in memory; auto: from 75 % of maxmemory or of a quota on",
     ),
     setting(
         "maxmemory-databases",

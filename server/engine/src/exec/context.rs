@@ -12,6 +12,7 @@ use larder_base::clock::{Tick, UnixMs};
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{ClientId, DatabaseNo, UserNo};
 use larder_base::limits::DATABASES_DEFAULT;
+use larder_keyspace::StoredItem;
 use larder_keyspace::changes::ChangeKind;
 use larder_keyspace::collections::hash::{HashMut, HashRef};
 use larder_keyspace::collections::list::{ListMut, ListRef};
@@ -159,25 +160,16 @@ impl Context<'_> {
     /// The item at `key`. Renews its recency, and counts a hit or a miss.
     #[inline]
     pub fn read(&mut self, key: &[u8]) -> Option<ItemRef<'_>> {
-        self.lookup_counted(key, self.touch)
-    }
-
-    /// Like [`Context::read`], but leaves recency alone (TTL, TYPE, EXISTS, OBJECT).
-    pub fn peek(&mut self, key: &[u8]) -> Option<ItemRef<'_>> {
-        self.lookup_counted(key, None)
-    }
-
-    #[inline]
-    fn lookup_counted(&mut self, key: &[u8], touch: Option<Tick>) -> Option<ItemRef<'_>> {
         let database = self.keyspace.database();
-        let item = self.keyspace.get_hashed(self.hash(key), key, self.now, touch);
-        match item {
-            Some(_) => self.hits += 1,
-            None => {
-                self.misses += 1;
-                changes::note(database, key, ChangeKind::Missed);
-            }
-        }
+        let item = self.keyspace.get_hashed(self.hash(key), key, self.now, self.touch);
+        count_lookup(item.is_some(), (&mut self.hits, &mut self.misses), database, key);
+        item
+    }
+
+    /// Like [`Context::read`], but leaves recency and compression alone (TTL, TYPE, EXISTS, OBJECT).
+    pub fn peek(&mut self, key: &[u8]) -> Option<StoredItem<'_>> {
+        let item = self.keyspace.peek_hashed(self.hash(key), key, self.now);
+        count_lookup(item.is_some(), (&mut self.hits, &mut self.misses), self.keyspace.database(), key);
         item
     }
 
@@ -246,7 +238,7 @@ impl Context<'_> {
     /// expired item, which would otherwise get no `expired` notification.
     #[cold]
     fn type_to_replace(&mut self, key: &[u8]) -> Option<(&'static str, usize)> {
-        let found = self.keyspace.peek(key, self.now).map(|item| (type_name(item.value), changes::count()));
+        let found = self.keyspace.peek(key, self.now).map(|item| (item.type_name(), changes::count()));
         if found.is_none() {
             self.drop_expired(key);
         }
@@ -256,7 +248,7 @@ impl Context<'_> {
     #[cold]
     fn note_replaced(&self, key: &[u8], (type_before, place): (&str, usize)) {
         let Some(item) = self.keyspace.peek(key, self.now) else { return };
-        if type_name(item.value) != type_before {
+        if item.type_name() != type_before {
             changes::insert(place, self.keyspace.database(), key, ChangeKind::Named("type_changed"));
         }
         changes::insert(place, self.keyspace.database(), key, ChangeKind::Named("overwritten"));
@@ -291,6 +283,7 @@ impl Context<'_> {
             self.keyspace.remove(key);
         } else {
             self.keyspace.set_deadline(key, Some(at));
+            self.keyspace.note_deadline_change(self.hash(key), key, self.touch);
         }
     }
 
@@ -372,7 +365,11 @@ impl Context<'_> {
     pub fn clear_deadline(&mut self, key: &[u8]) -> bool {
         // Checked first, so that an item without a deadline does not count as changed to clients that watch it.
         let has_deadline = self.item_for_write(key, |item| item.deadline.is_some()) == Some(true);
-        has_deadline && self.keyspace.set_deadline(key, None)
+        if has_deadline {
+            self.keyspace.set_deadline(key, None);
+            self.keyspace.note_deadline_change(self.hash(key), key, self.touch);
+        }
+        has_deadline
     }
 }
 
@@ -462,22 +459,20 @@ impl Context<'_> {
     }
 }
 
+#[inline]
+fn count_lookup(is_hit: bool, (hits, misses): (&mut u64, &mut u64), database: DatabaseNo, key: &[u8]) {
+    if is_hit {
+        *hits += 1;
+    } else {
+        *misses += 1;
+        changes::note(database, key, ChangeKind::Missed);
+    }
+}
+
 /// The bytes of a string.
 fn string_of(value: ValueRef<'_>) -> Result<&[u8], CommandError> {
     match value {
         ValueRef::String(bytes) => Ok(bytes),
         _ => Err(CommandError::WrongType),
-    }
-}
-
-/// The name of a value's type in TYPE and SCAN.
-pub fn type_name(value: ValueRef<'_>) -> &'static str {
-    match value {
-        ValueRef::String(_) => "string",
-        ValueRef::Hash(_) => "hash",
-        ValueRef::List(_) => "list",
-        ValueRef::Set(_) => "set",
-        ValueRef::SortedSet(_) => "zset",
-        ValueRef::Stream(_) => "stream",
     }
 }

@@ -99,7 +99,7 @@ const SORTED_ENTRY: Cost = 150;
 
 /// Number of pending entries in a stream's groups that are not yet sorted by age.
 fn unsorted(keyspace: &Keyspace, key: &[u8]) -> u64 {
-    match keyspace.peek(key, 0).map(|item| item.value) {
+    match keyspace.peek(key, 0).and_then(|item| item.plain()) {
         Some(ValueRef::Stream(stream)) => stream.groups().map(|group| group.unsorted() as u64).sum(),
         _ => 0,
     }
@@ -114,16 +114,10 @@ const BYTES_AS_ELEMENT: u64 = 64;
 /// Number of elements that a key holds.
 fn elements(keyspace: &Keyspace, key: &[u8]) -> u64 {
     // At time 0 nothing has expired, so expired items that are still stored count, too.
-    let count = match keyspace.peek(key, 0).map(|item| item.value) {
-        None => 0,
-        Some(ValueRef::String(bytes)) => return (bytes.len() as u64).div_ceil(BYTES_AS_ELEMENT),
-        Some(ValueRef::Hash(hash)) => hash.len(),
-        Some(ValueRef::List(list)) => list.len(),
-        Some(ValueRef::Set(set)) => set.len(),
-        Some(ValueRef::SortedSet(set)) => set.len(),
-        Some(ValueRef::Stream(stream)) => stream.len(),
-    };
-    count as u64
+    match keyspace.peek(key, 0) {
+        Some(item) if item.type_name() == "string" => (item.length() as u64).div_ceil(BYTES_AS_ELEMENT),
+        item => item.map_or(0, |item| item.length() as u64),
+    }
 }
 
 fn keys<'a>(spec: &CommandSpec, args: Args<'a>) -> impl Iterator<Item = &'a [u8]> + use<'a> {

@@ -286,7 +286,7 @@ fn rule_sizes(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer
     let mut sizes = vec![[0.0; 2]; rules.len()];
     each_database(context.keyspace, |keyspace, _| {
         let scale = (keyspace.len() as f64 / SAMPLED_ITEMS as f64).max(1.0);
-        let large_bytes = keyspace.bytes_of(keyspace.database()) as f64 / scale / 16.0;
+        let large_bytes = keyspace.plain_bytes_of(keyspace.database()) as f64 / scale / 16.0;
         let mut count = |at: usize, key: &[u8], scale: f64| {
             let Some(bytes) = keyspace.item_bytes(key).map(|bytes| bytes as f64) else { return };
             // An outlier, such as a queue among its jobs, stands only for itself.

@@ -94,6 +94,7 @@ pub struct MemoryStats {
     pub resident: Option<u64>,
     /// Memory of the machine, if the system reports it.
     pub machine: Option<u64>,
+    pub compression: larder_keyspace::compression::CompressionStats,
 }
 
 impl MemoryStats {

@@ -78,6 +78,9 @@ pub struct NodeReport {
     /// Its setting `maxmemory`. Version 0.2 does not report it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub maxmemory: Option<u64>,
+    /// The forecast for the keys that it leads.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hit_forecast: Option<super::HitForecast>,
 }
 
 /// The repair state of an unreachable node's replicas.

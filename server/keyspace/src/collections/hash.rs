@@ -33,7 +33,7 @@ pub struct HashRef<'a> {
 
 impl<'a> HashRef<'a> {
     /// A small hash with all of its fields, expired or not.
-    pub(super) fn compact(bytes: &'a [u8]) -> Self {
+    pub(crate) fn compact(bytes: &'a [u8]) -> Self {
         let timed = !bytes.is_empty() && form::of(bytes) == form::TIMED_HASH;
         Self { body: if timed { Body::Timed(bytes) } else { Body::Compact(bytes) }, now: 0 }
     }

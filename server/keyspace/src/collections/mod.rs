@@ -223,6 +223,14 @@ pub(crate) fn compact_ref(bytes: &[u8]) -> super::ValueRef<'_> {
     }
 }
 
+/// The length of a small collection's form and count.
+pub(crate) const COMPACT_HEAD_BYTES: usize = compact::HEAD;
+
+#[inline]
+pub(crate) fn string_or_compact(bytes: &[u8], is_collection: bool) -> super::ValueRef<'_> {
+    if is_collection { compact_ref(bytes) } else { super::ValueRef::String(bytes) }
+}
+
 pub(crate) fn large_ref(large: &Large) -> super::ValueRef<'_> {
     use super::ValueRef;
     match large {

@@ -289,7 +289,7 @@ pub(super) fn run<M: Model>(seed: u64, steps: usize, different: usize) {
         }
         if step % (steps / 12 + 1) == 0 {
             keyspace.check_invariants();
-            model.compare(keyspace.peek(KEY, 0).map(|item| item.value));
+            model.compare(keyspace.peek(KEY, 0).and_then(|item| item.plain()));
         }
         if step == steps / 2 && keyspace.peek(KEY, 0).is_some() {
             keyspace.set_deadline(KEY, Some(1 << 50));
@@ -298,7 +298,7 @@ pub(super) fn run<M: Model>(seed: u64, steps: usize, different: usize) {
             let (moved, deadline) = keyspace.take_collection(KEY).expect("it is there");
             assert_eq!(deadline, Some(1 << 50));
             keyspace.store_collection(KEY, moved, Deadline::Clear, Some(3));
-            let values = [KEY, b"copy"].map(|key| keyspace.peek(key, 0).map(|item| item.value));
+            let values = [KEY, b"copy"].map(|key| keyspace.peek(key, 0).and_then(|item| item.plain()));
             assert_eq!(values[0], values[1]);
         }
     }
@@ -313,8 +313,8 @@ pub(super) fn run<M: Model>(seed: u64, steps: usize, different: usize) {
     let mut copy = copy.finish().expect("all parts are there");
     assert_eq!(copy.digest(), digest);
     copy.check_invariants();
-    model.compare(keyspace.peek(KEY, 0).map(|item| item.value));
-    let value = keyspace.peek(KEY, 0).map(|item| item.value);
+    model.compare(keyspace.peek(KEY, 0).and_then(|item| item.plain()));
+    let value = keyspace.peek(KEY, 0).and_then(|item| item.plain());
     assert!(value.is_none() || keyspace.item_bytes(KEY).is_some());
     keyspace.check_invariants();
 }
@@ -357,7 +357,7 @@ proptest! {
             let (mut keyspace, mut model, mut rng) = (Keyspace::new(HashSeed([5; 16])), M::default(), TestRng(seed | 1));
             keyspace.set_limits(Limits::DEFAULT.at(FeatureLevel::NEWEST));
             (0..steps).for_each(|_| model.step(&mut keyspace, &mut rng, 300, true));
-            let Some(value) = keyspace.peek(KEY, 0).map(|item| item.value) else { return };
+            let Some(value) = keyspace.peek(KEY, 0).and_then(|item| item.plain()) else { return };
             let mut bytes = value.encoded();
             for (index, byte) in changes {
                 let at = index.index(bytes.len());
@@ -381,7 +381,7 @@ proptest! {
 #[test]
 fn small_collections_with_long_elements_are_lean() {
     let long = [b'x'; 70];
-    let encoding = |keyspace: &Keyspace| match keyspace.peek(KEY, 0).map(|item| item.value) {
+    let encoding = |keyspace: &Keyspace| match keyspace.peek(KEY, 0).and_then(|item| item.plain()) {
         Some(ValueRef::Hash(hash)) => hash.encoding(),
         Some(ValueRef::Set(set)) => set.encoding(),
         Some(ValueRef::SortedSet(set)) => set.encoding(),

@@ -5,6 +5,7 @@ use super::{CheckpointError, CheckpointFile, CheckpointLoadProgress, FILE_NAME, 
 use larder_base::clock;
 use larder_base::clock::{Tick, UnixMs};
 use larder_base::ids::PartitionId;
+use larder_keyspace::compression::Compressor;
 use larder_keyspace::{Extent, HashSeed, Keyspace, KeyspaceShape, SnapshotLoader};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
@@ -27,6 +28,8 @@ pub struct StartupCheckpoint {
     /// Whether a damaged file was given a second name.
     is_preserved: AtomicBool,
     progress: CheckpointLoadProgress,
+    /// Set if the items must be compressed while they are loaded.
+    compressor: Option<Arc<Compressor>>,
     /// Why the files cannot be read for now.
     failure: Mutex<Option<String>>,
     /// Partitions whose replicas have run since, so that the file lacks what they have acknowledged.
@@ -97,6 +100,10 @@ impl StartupCheckpoint {
     pub fn find(data_dir: &Path, cluster: [u8; 20], has_files: bool, open: Open) -> Self {
         let unopened = Some(LazyCheckpoint { path: data_dir.join(FILE_NAME), cluster, open, failed_ms: None });
         Self { is_unopened: AtomicBool::new(true), unopened: Mutex::new(unopened), has_files, ..Self::default() }
+    }
+
+    pub fn with_compressor(self, compressor: Option<Arc<Compressor>>) -> Self {
+        Self { compressor, ..self }
     }
 
     /// Whether this member of a cluster has found any files when it started.
@@ -208,7 +215,7 @@ impl StartupCheckpoint {
         tick: Tick,
     ) -> Result<Keyspace, CheckpointError> {
         let progress = self.progress.begin(section.bytes);
-        file.load(section, seed, tick, |bytes| progress.add(bytes))
+        file.load(section, seed, tick, self.compressor.as_deref(), |bytes| progress.add(bytes))
     }
 
     /// The functions and users of the backup that the cluster has begun with.
@@ -289,6 +296,7 @@ impl StartupCheckpoint {
             for frame in file.frames(section)? {
                 let frame = frame?;
                 arriving.load(&frame, tick).map_err(|error| file.damage(&error))?;
+                self.compressor.iter().for_each(|compressor| arriving.compress(compressor, frame.len(), tick));
                 progress.add(frame.len() as u64);
             }
         }
@@ -408,6 +416,7 @@ impl CheckpointFile {
         section: &Section,
         seed: HashSeed,
         tick: Tick,
+        compressor: Option<&Compressor>,
         loaded: impl Fn(u64),
     ) -> Result<Keyspace, CheckpointError> {
         let shape = section.shape().ok_or_else(|| self.damage(&"a shape is unknown"))?;
@@ -415,6 +424,7 @@ impl CheckpointFile {
         for frame in self.frames(section)? {
             let frame = frame?;
             arriving.load(&frame, tick).map_err(|error| self.damage(&error))?;
+            compressor.into_iter().for_each(|compressor| arriving.compress(compressor, frame.len(), tick));
             loaded(frame.len() as u64);
         }
         arriving.finish().map_err(|error| self.damage(&error))

@@ -7,7 +7,7 @@ use larder_base::clock::Tick;
 use larder_base::ids::DatabaseNo;
 use larder_keyspace::Access;
 
-const ACCESS_BYTES: usize = 20;
+const ACCESS_BYTES: usize = 21;
 
 /// What a follower wants besides the read index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,6 +35,7 @@ impl ReadRequest {
             out.put_u64_le(access.tick);
             out.put_u16_le(access.database.0);
             out.put_u16_le(access.region);
+            out.put_u8(access.is_hit.into());
         }
     }
 
@@ -45,7 +46,13 @@ impl ReadRequest {
         let mut accesses = Vec::with_capacity(count);
         for _ in 0..count {
             let (hash, tick) = (body.u64()?, body.u64()?);
-            accesses.push(Access { hash, tick, database: DatabaseNo(body.u16()?), region: body.u16()? });
+            accesses.push(Access {
+                hash,
+                tick,
+                database: DatabaseNo(body.u16()?),
+                region: body.u16()?,
+                is_hit: body.u8()? != 0,
+            });
         }
         Ok(Self { action, session, accesses })
     }

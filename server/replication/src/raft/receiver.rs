@@ -4,6 +4,7 @@ use super::codec::{Malformed, Reader};
 use super::machine::SnapshotData;
 use super::network::PART_TIMEOUT;
 use super::types::Vote;
+use crate::partition::MemoryBudget;
 use crate::partition::SpeculativeEntry;
 use crate::partition::entry::{LeaderId, SnapshotMeta};
 use larder_base::clock::{Tick, UnixMs};
@@ -40,6 +41,7 @@ struct Incoming {
     clock: UnixMs,
     speculative: Option<SpeculativeEntry>,
     next: u32,
+    compresses: bool,
     /// Boot time at which the last part of it came.
     last_part_ns: u64,
     begun_ns: u64,
@@ -98,6 +100,7 @@ impl Receiver {
             clock,
             speculative,
             next: 0,
+            compresses: false,
             last_part_ns: now_ns,
             begun_ns: now_ns,
             keyspace,
@@ -111,6 +114,7 @@ impl Receiver {
         &mut self,
         from: ReplicaId,
         reader: &mut Reader,
+        budget: &MemoryBudget,
         tick: Tick,
         now_ns: u64,
     ) -> Result<bool, Malformed> {
@@ -130,6 +134,12 @@ impl Receiver {
         let loaded = incoming.keyspace.load(&part, tick);
         if loaded.is_err() {
             self.incoming = None;
+        } else {
+            let (compressor, bytes) = (&budget.compressor, budget.used_bytes() as u64 + incoming.bytes());
+            incoming.compresses |= compressor.is_needed_for(bytes, budget.limit_bytes() as u64);
+            if incoming.compresses {
+                incoming.keyspace.compress(compressor, part.len(), tick);
+            }
         }
         loaded.map(|()| true).map_err(|_| Malformed)
     }

@@ -446,7 +446,7 @@ async fn expired_fields_leave_every_replica() {
     assert_eq!(digests, [digests[0]; 3]);
     {
         let state = groups[0].partition().lock();
-        let large = state.keyspace.peek(b"large", 0).map(|item| item.value);
+        let large = state.keyspace.peek(b"large", 0).map(|item| item.plain().unwrap());
         assert!(matches!(large, Some(larder_keyspace::ValueRef::Hash(hash)) if hash.len() == 40), "{large:?}");
     }
     drop(kept);

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 /// All keys, also those that have expired.
 pub(super) fn entries(file: &CheckpointFile) -> ArchiveRecords<'_> {
     Box::new(file.sections().iter().flat_map(|section| -> ArchiveRecords<'static> {
-        match file.load(section, HashSeed::default(), clock::tick(), |_| {}) {
+        match file.load(section, HashSeed::default(), clock::tick(), None, |_| {}) {
             Ok(keyspace) => {
                 Box::new(keys(keyspace, Some(section.partition)).map(|key| Ok(ArchiveRecord::ArchivedKey(key))))
             }
@@ -28,7 +28,7 @@ pub(super) fn keys(mut keyspace: Keyspace, partition: Option<PartitionId>) -> im
         let (database, mut found) = (*databases.last()?, Vec::new());
         keyspace.select(database);
         position = keyspace.scan(position, 1, 0, &mut |name, item| {
-            let (database, payload) = (u64::from(database.0), payload(item.value));
+            let (database, payload) = (u64::from(database.0), payload(item.read(&mut Vec::new()).value));
             found.push(ArchivedKey { database, name: name.to_vec(), expiry_ms: item.deadline, payload, partition });
         });
         if position == 0 {
@@ -69,7 +69,8 @@ impl Coverage {
         let fits = |(partition, (lowest, highest)): (&PartitionId, &(u16, u16))| {
             [*lowest, *highest].into_iter().all(|slot| PartitionId::of_slot(slot, count) == *partition)
         };
-        let first = file.section(PartitionId(0)).and_then(|it| file.load(it, HashSeed::default(), 0, |_| {}).ok());
+        let first =
+            file.section(PartitionId(0)).and_then(|it| file.load(it, HashSeed::default(), 0, None, |_| {}).ok());
         let is_complete = match first.as_ref().and_then(Keyspace::ownership) {
             Some(own) => own.map.partitions().iter().all(|id| partitions.contains(&id.0)),
             None => count > 0 && partitions.iter().copied().eq(0..count) && self.slots.iter().all(fits),

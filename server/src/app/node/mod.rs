@@ -9,6 +9,8 @@ mod settings;
 mod stats;
 mod status;
 
+pub(super) use settings::compression_mode;
+
 use super::activity::{self, Activity};
 use super::addresses::Unreachable;
 use super::certificates::CertificateFiles;

@@ -1,10 +1,12 @@
 //! Applies the settings to the parts of a running node, at its start and after CONFIG SET.
 
 use super::Node;
+use larder_config::Settings;
 use larder_config::key_events::Classes;
 use larder_config::{DatabaseLimit, database_limits, setting};
 use larder_engine::exec::observers::Observers;
 use larder_keyspace::collections::limits::Limits;
+use larder_keyspace::compression::CompressionMode;
 use larder_keyspace::{EvictionPolicy, LfuParameters};
 use larder_replication::partition::Quota;
 
@@ -30,7 +32,9 @@ impl Node {
             policy: policy_of(limit.policy),
         };
         self.maintenance.set_quotas(&limits.iter().map(quota).collect::<Vec<_>>());
+        self.cluster.budget().compressor.set_mode(compression_mode(&self.settings));
         self.maintenance.configure(live.maxmemory() as usize, policy, lfu);
+        self.maintenance.update_forecast();
         self.clients.scripts.limit_memory(live.maxmemory() as usize);
     }
 
@@ -79,11 +83,22 @@ impl Node {
     }
 }
 
+pub fn compression_mode(settings: &Settings) -> CompressionMode {
+    match &*settings.get(setting!("compression")) {
+        "auto" => CompressionMode::Auto,
+        "always" => CompressionMode::Always,
+        _ => CompressionMode::No,
+    }
+}
+
 /// The policy that a value of `maxmemory-policy` names.
 fn policy_of(word: &str) -> EvictionPolicy {
     match word {
         "allkeys-lru" => EvictionPolicy::AllKeysLru,
         "volatile-lru" => EvictionPolicy::VolatileLru,
+        "allkeys-lrm" => EvictionPolicy::AllKeysLrm,
+        "volatile-lrm" => EvictionPolicy::VolatileLrm,
+        "allkeys-auto" => EvictionPolicy::AllKeysAuto,
         "volatile-ttl" => EvictionPolicy::VolatileTtl,
         "allkeys-lfu" => EvictionPolicy::AllKeysLfu,
         "volatile-lfu" => EvictionPolicy::VolatileLfu,

@@ -73,13 +73,15 @@ impl NodeStats for Node {
         let overhead: u64 = messages + waiting + self.clients.list().iter().map(client_bytes).sum::<u64>();
         self.cluster.budget().set_overhead_bytes(overhead as usize);
         let clients = overhead + self.clients.large_bytes() as u64;
-        let used = dataset + logs + clients;
+        let compression = self.cluster.budget().compressor.stats();
+        let used = dataset + logs + clients + compression.dictionary_bytes;
         let peak = self.peak_bytes.fetch_max(used, Ordering::Relaxed).max(used);
         MemoryStats {
             used,
             peak,
             dataset,
             startup: self.startup_bytes,
+            compression,
             logs,
             clients,
             resident: system::resident_bytes(),

@@ -80,7 +80,15 @@ impl Node {
         let trouble = self.trouble();
         let (follows, unloaded) = (self.replica.followed(), self.unloaded.warnings());
         let maxmemory = Some(self.settings.live().maxmemory());
-        self.cluster.member().set_report(NodeReport { follows, trouble, unloaded, hidden_database, maxmemory });
+        let hit_forecast = self.maintenance.forecast();
+        self.cluster.member().set_report(NodeReport {
+            follows,
+            trouble,
+            unloaded,
+            hidden_database,
+            maxmemory,
+            hit_forecast,
+        });
         let is_limited = |(no, stats): (NodeNo, PeerStats)| no != self.cluster.no() && stats.report.maxmemory > Some(0);
         self.settings.set_limited_elsewhere(self.cluster.all_stats().into_iter().any(is_limited));
     }

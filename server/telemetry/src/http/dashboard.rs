@@ -27,6 +27,7 @@ const SCRIPTS: &[&str] = &[
     include_str!("dashboard/keys.js"),
     include_str!("dashboard/views.js"),
     include_str!("dashboard/charts.js"),
+    include_str!("dashboard/forecast.js"),
     include_str!("dashboard/overview.js"),
     include_str!("dashboard/links.js"),
     include_str!("dashboard/resp.js"),

@@ -179,6 +179,7 @@ impl KeyUse {
             collect(&mut prefixes, &sizes.by_prefix, |size| PrefixStats {
                 keys: size.keys,
                 bytes: size.bytes,
+                saved_bytes: size.saved_bytes,
                 ..PrefixStats::default()
             });
         }
@@ -209,7 +210,7 @@ mod tests {
     use super::*;
 
     fn item<'a>(key: &'a [u8], bytes: u64) -> ScannedItem<'a> {
-        ScannedItem { database: 0, key, kind: "string", elements: 1, bytes }
+        ScannedItem { saved_bytes: 0, database: 0, key, kind: "string", elements: 1, bytes }
     }
 
     #[test]
@@ -229,10 +230,10 @@ mod tests {
         let report = keys.report(5_000_000_000);
         assert_eq!((report.hot[0].name.key.clone(), report.hot.len()), (b"user:1".to_vec(), 3));
         assert_eq!((report.big[0].bytes, report.sizes_age_seconds), (100, Some(5)));
-        let user = PrefixStats { keys: 2, bytes: 150, hits: 1, misses: 1, evicted: 0 };
+        let user = PrefixStats { keys: 2, bytes: 150, hits: 1, misses: 1, evicted: 0, saved_bytes: 0 };
         let old = PrefixStats { evicted: 32, ..PrefixStats::default() };
         assert_eq!(report.prefixes, [(b"user".to_vec(), user), (b"old".to_vec(), old)]);
-        assert_eq!(report.without, PrefixStats { keys: 1, bytes: 70, hits: 1, misses: 0, evicted: 0 });
+        assert_eq!(report.without, PrefixStats { keys: 1, bytes: 70, hits: 1, misses: 0, evicted: 0, saved_bytes: 0 });
         keys.confirm_sizes(4_000_000_000);
         assert_eq!(keys.report(5_000_000_000).sizes_age_seconds, Some(1));
         // Another node leads the partition now.

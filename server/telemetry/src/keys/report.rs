@@ -77,6 +77,9 @@ pub struct PrefixStats {
     /// Keys and their memory when they were last counted.
     pub keys: u64,
     pub bytes: u64,
+    /// The part of `bytes` that compression saves.
+    #[serde(default)]
+    pub saved_bytes: u64,
     /// Lookups that found a key, lookups that found none, and evictions since the start, as estimated from samples.
     pub hits: u64,
     pub misses: u64,
@@ -87,6 +90,7 @@ impl AddAssign for PrefixStats {
     fn add_assign(&mut self, other: Self) {
         self.keys += other.keys;
         self.bytes += other.bytes;
+        self.saved_bytes += other.saved_bytes;
         self.hits += other.hits;
         self.misses += other.misses;
         self.evicted += other.evicted;

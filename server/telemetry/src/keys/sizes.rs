@@ -15,12 +15,14 @@ const BIG_KEYS: usize = 64;
 pub(super) struct Size {
     pub keys: u64,
     pub bytes: u64,
+    pub saved_bytes: u64,
 }
 
 impl AddAssign for Size {
     fn add_assign(&mut self, other: Self) {
         self.keys += other.keys;
         self.bytes += other.bytes;
+        self.saved_bytes += other.saved_bytes;
     }
 }
 
@@ -39,8 +41,9 @@ pub struct ScannedItem<'a> {
     pub kind: &'static str,
     /// The number of elements, or of bytes for a string.
     pub elements: u64,
-    /// Its memory usage.
+    /// Its memory usage without compression, and what compression saves.
     pub bytes: u64,
+    pub saved_bytes: u64,
 }
 
 /// The result of a size scan.
@@ -71,7 +74,7 @@ impl SizeScan {
 
     /// Adds an item.
     pub fn add(&mut self, item: &ScannedItem<'_>) {
-        let size = Size { keys: 1, bytes: item.bytes };
+        let size = Size { keys: 1, bytes: item.bytes, saved_bytes: item.saved_bytes };
         self.by_prefix.add(prefix_of(item.key, &self.end), size);
         *self.by_slot.entry(slot_of(item.key)).or_default() += size;
         if item.bytes > self.least {
@@ -87,7 +90,8 @@ impl SizeScan {
     pub(super) fn finish(&mut self) {
         self.keep_biggest();
         let slots = std::mem::take(&mut self.by_slot).into_iter();
-        let mut slots: Vec<BigSlot> = slots.map(|(slot, Size { keys, bytes })| BigSlot { slot, keys, bytes }).collect();
+        let mut slots: Vec<BigSlot> =
+            slots.map(|(slot, Size { keys, bytes, .. })| BigSlot { slot, keys, bytes }).collect();
         if slots.len() > SLOTS_KNOWN {
             slots.select_nth_unstable_by_key(SLOTS_KNOWN, BigSlot::rank);
         }
@@ -111,7 +115,14 @@ mod tests {
         for number in 0..10_000u64 {
             let bytes = number * 7919 % 10_007;
             let key = format!("{}:{bytes}", ["a", "b"][number as usize % 2]);
-            sizes.add(&ScannedItem { database: 0, key: key.as_bytes(), kind: "string", elements: 1, bytes });
+            sizes.add(&ScannedItem {
+                saved_bytes: 0,
+                database: 0,
+                key: key.as_bytes(),
+                kind: "string",
+                elements: 1,
+                bytes,
+            });
         }
         sizes.finish();
         let all: Vec<u64> = (0..10_000u64).map(|number| number * 7919 % 10_007).collect();
@@ -129,6 +140,7 @@ mod tests {
         for number in 0..3000 {
             let key = if number % 3 == 0 { format!("{{cart}}{number}") } else { number.to_string() };
             sizes.add(&ScannedItem {
+                saved_bytes: 0,
                 database: number % 2,
                 key: key.as_bytes(),
                 kind: "string",

@@ -6,6 +6,7 @@ use super::summary::Health;
 use super::transactions::Transactions;
 use larder_base::ids::PartitionId;
 use larder_base::topology::{NoSuchNode, Topology, find_node};
+use larder_engine::node::HitForecast;
 use larder_engine::node::plan::{replicas as counted, size, when};
 use larder_engine::node::{
     ClusterStatus, DatabaseMemory, Load, Move, RebalanceProgress, Repair, Scaling, SettingsStatus, Workload, state_word,
@@ -81,6 +82,9 @@ pub struct Status {
     /// moved.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scaling: Option<Scaling>,
+    /// The hits with other amounts of memory. Missing without a memory limit, and until enough keys were read.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hit_forecast: Option<HitForecast>,
     #[serde(default)]
     pub settings: SettingsStatus,
 }
@@ -241,6 +245,7 @@ impl Status {
             migration_percent: cluster.migration_percent,
             hot_spots: hot_spots::describe(&cluster.hot_spots, Reader::Anonymous),
             scaling: cluster.scaling,
+            hit_forecast: HitForecast::sum(cluster.loads.values().filter_map(|load| load.report.hit_forecast.as_ref())),
             settings: cluster.settings,
         }
     }
@@ -315,6 +320,7 @@ impl fmt::Display for Status {
         writeln!(f)?;
         self.write_nodes(f)?;
         self.write_moves(f)?;
+        self.write_forecast(f)?;
         self.notes().iter().try_for_each(|note| writeln!(f, "{note}"))?;
         if let Some(scaling) = self.scaling.as_ref().filter(|scaling| scaling.wanted > scaling.nodes) {
             writeln!(f, "{} nodes would be better than {}: {}", scaling.wanted, scaling.nodes, scaling.reason)?;

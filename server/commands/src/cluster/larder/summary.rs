@@ -97,6 +97,19 @@ impl Status {
         Ok(())
     }
 
+    /// Writes what more memory, less memory or another policy would do to the hit ratio.
+    pub(super) fn write_forecast(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Some((forecast, limit)) = self.hit_forecast.as_ref().zip(self.nodes.iter().filter_map(limit).min()) else {
+            return Ok(());
+        };
+        let ([half, now, twice], more) = ([50, 100, 200].map(|memory| forecast.percent_at(memory)), size(limit));
+        write!(f, "{more} more on each node: hits from {now:.1} to {twice:.1} %; half the memory: {half:.1} %")?;
+        match forecast.auto_percent() {
+            auto if auto >= now + 0.5 => writeln!(f, "; allkeys-auto: {auto:.1} %"),
+            _ => writeln!(f),
+        }
+    }
+
     /// Writes the table of nodes.
     pub(super) fn write_nodes(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let figure = |node: &NodeStatus, at: usize| {

@@ -103,12 +103,14 @@ fn permission_filter(session: &Session, delimiter: String) -> impl Fn(&mut KeyRe
         let (mut rest, mut seen) = (PrefixStats::default(), Vec::new());
         for (name, stats) in std::mem::take(&mut report.prefixes) {
             match user.reads_prefix(&[&name, delimiter.as_bytes()].concat()) {
-                true => seen.push((name, stats)),
+                // How well a value compresses says something about the values that the dictionary is from.
+                true => seen.push((name, PrefixStats { saved_bytes: 0, ..stats })),
                 false => rest += stats,
             }
         }
         report.prefixes = seen;
         report.rest += rest;
+        (report.rest.saved_bytes, report.without.saved_bytes) = (0, 0);
     }
 }
 
@@ -206,19 +208,27 @@ impl fmt::Display for Top {
         for BigSlot { slot, keys, bytes } in &self.slots {
             writeln!(f, "{bytes:>14}  {keys:>12}  {slot}")?;
         }
+        let has_saved = self.prefixes.iter().any(|prefix| prefix.stats.saved_bytes > 0);
+        let saved_column = |cell: &dyn fmt::Display| if has_saved { format!("  {cell:>14}") } else { String::new() };
         writeln!(
             f,
-            "\nBy prefix; hits, misses and evictions since the start (from samples)\n{:>14}  {:>12}  {:>12}  {:>12}  {:>12}  PREFIX",
-            "BYTES", "KEYS", "HITS", "MISSES", "EVICTED"
+            "\nBy prefix; hits, misses and evictions since the start (from samples)\n{:>14}  {:>12}  {:>12}  {:>12}  {:>12}{}  PREFIX",
+            "BYTES",
+            "KEYS",
+            "HITS",
+            "MISSES",
+            "EVICTED",
+            saved_column(&"SAVED")
         )?;
         for Prefix { kind, prefix, stats } in &self.prefixes {
-            let PrefixStats { keys, bytes, hits, misses, evicted } = stats;
+            let PrefixStats { keys, bytes, hits, misses, evicted, saved_bytes } = stats;
+            let saved = saved_column(saved_bytes);
             let name = match *kind {
                 "prefix" => prefix,
                 "none" => "(keys without a prefix)",
                 _ => "(other prefixes)",
             };
-            writeln!(f, "{bytes:>14}  {keys:>12}  {hits:>12}  {misses:>12}  {evicted:>12}  {name}")?;
+            writeln!(f, "{bytes:>14}  {keys:>12}  {hits:>12}  {misses:>12}  {evicted:>12}{saved}  {name}")?;
         }
         Ok(())
     }
@@ -280,7 +290,14 @@ mod tests {
         let mut sizes = key_use.begin_sizes();
         for (at, key) in (0u64..).zip([&b"user:1"[..], b"secret:\xff\n1", b"plain"]) {
             key_use.used((0, at, key), Some(at == 0), 1, now_ns);
-            sizes.add(&ScannedItem { database: 0, key, kind: "list", elements: at, bytes: 100 * (at + 1) });
+            sizes.add(&ScannedItem {
+                saved_bytes: 0,
+                database: 0,
+                key,
+                kind: "list",
+                elements: at,
+                bytes: 100 * (at + 1),
+            });
         }
         key_use.set_sizes(0, Some(sizes), now_ns);
         node

@@ -7,6 +7,7 @@ use larder_engine::exec::events::Event;
 use larder_engine::exec::number;
 use larder_engine::spec::reading::Reading;
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, Work};
+use larder_keyspace::StoredItem;
 use larder_keyspace::collections::list::{End, ListRef};
 use larder_keyspace::collections::listpack::{Element, Text};
 use larder_keyspace::collections::set::SetRef;
@@ -86,7 +87,7 @@ fn reaches(args: Args<'_>) -> bool {
 
 /// The keys that the patterns of a SORT may yield for the present elements of its key.
 pub fn pattern_keys(context: &Context<'_>, args: Args<'_>) -> Vec<Vec<u8>> {
-    let value = context.keyspace.peek(&args[1], context.now).map(|item| item.value);
+    let value = context.keyspace.peek(&args[1], context.now);
     let elements = Elements::of(value).map_or(Vec::new(), |all| all.take(0..all.len(), false));
     let elements = &elements;
     patterns(args)
@@ -174,13 +175,13 @@ enum Elements<'a> {
 }
 
 impl<'a> Elements<'a> {
-    fn of(value: Option<ValueRef<'a>>) -> Result<Self, CommandError> {
-        Ok(match value {
-            None => Self::None,
+    fn of(item: Option<StoredItem<'a>>) -> Result<Self, CommandError> {
+        let Some(item) = item else { return Ok(Self::None) };
+        Ok(match item.plain() {
             Some(ValueRef::List(list)) => Self::List(list),
             Some(ValueRef::Set(set)) => Self::Set(set),
             Some(ValueRef::SortedSet(set)) => Self::SortedSet(set),
-            Some(_) => return Err(CommandError::WrongType),
+            _ => return Err(CommandError::WrongType),
         })
     }
 
@@ -220,7 +221,7 @@ fn run(stores: bool, context: &mut Context<'_>, args: Args<'_>, reply: &mut Repl
     let is_spread = context.keyspace.extent() != Extent::All;
     let mut options = Options::parse(stores, is_spread.then_some(&args[1]), args.from(2))?;
     context.read(&args[1]);
-    let value = context.keyspace.peek(&args[1], context.now).map(|item| item.value);
+    let value = context.keyspace.peek(&args[1], context.now);
     let elements = Elements::of(value)?;
     if matches!(elements, Elements::Set(_)) && options.destination.is_some() && matches!(options.by, By::Nothing) {
         // A set has no order of its own that could be stored, so it is sorted as text.

@@ -70,8 +70,15 @@ impl<'a> Pattern<'a> {
         if self.is_element() {
             return Some(Cow::Owned(element.to_vec()));
         }
-        let key = self.key(element)?;
-        match (context.keyspace.peek(&key, context.now)?.value, self.arrow) {
+        let item = context.keyspace.peek(&self.key(element)?, context.now)?;
+        match item.plain() {
+            Some(value) => self.select(value),
+            None => Some(Cow::Owned(self.select(item.read(&mut Vec::new()).value)?.into_owned())),
+        }
+    }
+
+    fn select<'k>(&self, value: ValueRef<'k>) -> Option<Cow<'k, [u8]>> {
+        match (value, self.arrow) {
             (ValueRef::Hash(hash), Some(arrow)) => hash.get(&self.text[arrow + 2..]).map(|value| match value {
                 Element::Bytes(bytes) => Cow::Borrowed(bytes),
                 Element::Integer(_) => Cow::Owned(value.to_vec()),

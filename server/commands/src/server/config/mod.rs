@@ -45,7 +45,7 @@ static SET: CommandSpec = CommandSpec {
     usage: "<parameter value> ...",
     summary: "Change settings, all of them or none.",
     complexity: "O(N), N settings",
-    differs: "Cluster-wide settings change on all nodes, and outlast restarts. `maxmemory-policy` has allkeys-gdsf and volatile-gdsf besides Redis's.",
+    differs: "Cluster-wide settings change on all nodes, and outlast restarts. `maxmemory-policy` has allkeys-auto, allkeys-gdsf and volatile-gdsf besides Redis's.",
     tips: Some(&[tips::ALL_NODES, tips::ALL_SUCCEED]),
     secrets: Some(|args, at| at > 2 && !at.is_multiple_of(2) && is_secret(&args[at - 1])),
     handler: Handler::Connection(set::set),

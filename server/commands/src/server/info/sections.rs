@@ -152,6 +152,10 @@ fn memory(context: &ConnectionContext<'_>, out: &mut String) {
     }
     field(out, "mem_clients_normal", memory.clients);
     field(out, "mem_replication_backlog", memory.logs);
+    field(out, "compressed_values", memory.compression.values);
+    field(out, "compression_saved_bytes", memory.compression.saved_bytes);
+    field(out, "compression_dictionaries", memory.compression.dictionaries);
+    field(out, "mem_compression_dictionaries", memory.compression.dictionary_bytes);
     let (pending, freed) = reclaim::stats();
     field(out, "lazyfree_pending_objects", pending);
     field(out, "lazyfreed_objects", freed);

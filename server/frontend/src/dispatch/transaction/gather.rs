@@ -215,7 +215,7 @@ impl Dispatcher {
         let partitions = self.routes.partitions();
         let held = partitions.iter().filter_map(|partition| partition.enter()).filter(|it| it.role != Role::Absent);
         let (count, keys, bytes) = held.fold((0, 0, 0), |(count, keys, bytes), state| {
-            (count + 1, keys + state.keyspace.len_of(database), bytes + state.keyspace.bytes_of(database))
+            (count + 1, keys + state.keyspace.len_of(database), bytes + state.keyspace.plain_bytes_of(database))
         });
         keys * partitions.len() < PREFETCH_KEYS_MAX * count && bytes * partitions.len() < PREFETCH_BYTES_MAX * count
     }

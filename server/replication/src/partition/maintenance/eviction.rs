@@ -47,6 +47,9 @@ impl Maintenance {
     /// Evicts from the partitions that this node may evict from, until the reserve is free again and the largest
     /// waiting entry fits.
     pub(crate) fn evict(&self) -> EvictionProgress {
+        if self.budget.awaits_compression() {
+            return EvictionProgress::Pending;
+        }
         for policy in self.policies_in_turn() {
             let progress = self.evict_from_lot(EvictionGroup::Under(policy), policy, Shortage::Node);
             if progress != EvictionProgress::Nothing {
@@ -269,14 +272,14 @@ impl Maintenance {
         let at_once = matches!(state.role, Role::Solo | Role::Follower(_));
         let collects_keys = !at_once || state.logs_alone();
         let keys_max = keys_max.min(slice_items(state.role));
-        let average = average_bytes(&state, lot);
+
         let mut take = |victim: Victim<'_>| {
             let rank = Rank::of(policy, victim.last_access, victim.deadline);
             if count >= keys_max || bytes >= bytes_max || until.is_some_and(|until| until < rank) {
                 next = Some(rank);
                 return false;
             }
-            (count, bytes) = (count + 1, bytes + average.max(victim.key.len() + 32));
+            (count, bytes) = (count + 1, bytes + victim.bytes);
             self.stats.key_use.evicted(victim.key);
             if collects_keys {
                 keys.push((victim.database, victim.key.to_vec()));
@@ -311,7 +314,7 @@ fn slice_items(role: Role) -> usize {
     if role == Role::Leader { ENTRY_EVICTIONS_MAX } else { SLICE_ITEMS }
 }
 
-/// Bytes of an item, on average: a victim's own size is not looked up.
+/// Bytes of an item, on average.
 fn average_bytes(state: &PartitionState, lot: EvictionGroup) -> usize {
     let keyspace = &state.keyspace;
     match lot {
@@ -329,7 +332,7 @@ fn add_candidates(
     (lot, policy): (EvictionGroup, EvictionPolicy),
     wanted: usize,
 ) {
-    let (average, items_max) = (average_bytes(state, lot), slice_items(state.role));
+    let items_max = slice_items(state.role);
     let (mut items, mut bytes) = (0, 0);
     state.keyspace.victims_of(lot, &mut |victim| {
         let rank = Rank::of(policy, victim.last_access, victim.deadline);
@@ -337,7 +340,7 @@ fn add_candidates(
             survey.rest(rank);
             return false;
         }
-        let frees = average.max(victim.key.len() + 32);
+        let frees = victim.bytes;
         survey.candidate(index, rank, frees);
         (items, bytes) = (items + 1, bytes + frees);
         true

@@ -3,7 +3,9 @@
 //! A replica never decides this by itself: a solo partition is changed under its lock, a replicated one by entries
 //! (REAP, EVICT) that its leader proposes. So all replicas stay identical.
 
+pub(in crate::partition) mod compression;
 mod eviction;
+mod forecast;
 pub(crate) mod rank;
 #[cfg(test)]
 mod tests;
@@ -57,6 +59,7 @@ pub struct Maintenance {
     prompt: AtomicBool,
     /// Seed for the choice of partitions to sample.
     rng_seed: AtomicU64,
+    forecaster: Mutex<Option<forecast::Forecaster>>,
     pause: OnceLock<Arc<Pause>>,
     budget: Arc<MemoryBudget>,
     stats: Arc<Stats>,
@@ -96,6 +99,7 @@ impl Maintenance {
             applied_policies: Mutex::default(),
             prompt: AtomicBool::new(false),
             rng_seed: AtomicU64::new(0),
+            forecaster: Mutex::default(),
             pause: OnceLock::new(),
             budget,
             stats,
@@ -147,7 +151,7 @@ impl Maintenance {
     fn keep(&self, limited: bool) {
         let (policy, lfu) = *self.policy.read();
         let needed = |policy: EvictionPolicy, limited: bool| {
-            let is_idle = !limited && policy.order() == Some(EvictionOrder::Recency);
+            let is_idle = !limited && policy.order() == Some(EvictionOrder::Recency) && !policy.ignores_reads();
             if is_idle { EvictionPolicy::NoEviction } else { policy }
         };
         let quotas = self.budget.database_quotas.all();

@@ -20,8 +20,10 @@ use super::quota::DatabaseQuotas;
 use crate::partition::Partition;
 use crate::partition::PartitionTable;
 use crate::partition::guarded::ReportedMemory;
+use crate::partition::maintenance::compression::SHORT_FROM;
 use crate::partition::min_replicas::MinReplicas;
 use larder_base::ids::NodeNo;
+use larder_keyspace::compression::Compressor;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -74,6 +76,10 @@ pub struct MemoryBudget {
     nothing_ns: AtomicU64,
     /// Wakes maintenance to evict.
     eviction_requested: Notify,
+    pub compressor: Arc<Compressor>,
+    /// Whether compression is likely to free memory if that is short.
+    expects_compression: AtomicBool,
+    pub(in crate::partition) compression_requested: Notify,
     /// Whether the disk is too full for the WAL, if there is one.
     is_log_full: OnceLock<Arc<AtomicBool>>,
     /// Whether this node's WAL is the only one that records its writes.
@@ -109,7 +115,26 @@ impl Recent {
 impl MemoryBudget {
     /// The memory budget of a node with these partitions, initially unlimited.
     pub fn new(partitions: &Arc<PartitionTable>) -> Arc<Self> {
-        Arc::new(Self { partitions: Arc::clone(partitions), ..Self::default() })
+        Self::with_compressor(partitions, Arc::default())
+    }
+
+    pub fn with_compressor(partitions: &Arc<PartitionTable>, compressor: Arc<Compressor>) -> Arc<Self> {
+        Arc::new(Self { partitions: Arc::clone(partitions), compressor, ..Self::default() })
+    }
+
+    pub(in crate::partition) fn expect_compression(&self, is_expected: bool) {
+        self.expects_compression.store(is_expected, Ordering::Relaxed);
+    }
+
+    /// Whether evictions and refusals should wait, because compression is about to free memory. If so, it is woken.
+    pub(in crate::partition) fn awaits_compression(&self) -> bool {
+        let awaits = self.expects_compression.load(Ordering::Relaxed)
+            && self.limit_bytes() > 0
+            && self.used_bytes() as f64 > SHORT_FROM * self.limit_bytes() as f64;
+        if awaits {
+            self.compression_requested.notify_one();
+        }
+        awaits
     }
 
     /// Refuses writes while `is_log_full` is set and [no other node](Self::set_logs_alone) could log them.
@@ -221,6 +246,7 @@ impl MemoryBudget {
     pub fn used_bytes(&self) -> usize {
         let partitions = self.partitions.iter().map(|partition| partition.memory_bytes() + partition.log_bytes());
         partitions.sum::<usize>()
+            + self.compressor.memory_bytes()
             + self.overhead_bytes.load(Ordering::Relaxed)
             + self.clients_counted()
             + self.held_bytes.load(Ordering::Relaxed)

@@ -48,7 +48,7 @@ impl MemoryBudget {
             *memory_wait = None;
             return Verdict::Goes(cost);
         }
-        if !self.may_be_freed() || self.is_beyond_limit(bytes) {
+        if !(self.may_be_freed() || self.awaits_compression()) || self.is_beyond_limit(bytes) {
             *memory_wait = None;
             return Verdict::Refused;
         }

@@ -495,7 +495,7 @@ impl PartitionState {
     /// How many attempts are worth making with what a key holds.
     fn worth_of(&mut self, (database, key): &Awaited, worth: AttemptsFn, now: clock::UnixMs) -> usize {
         self.keyspace.select(*database);
-        worth(self.keyspace.peek(key, now).map(|item| item.value))
+        worth(self.keyspace.peek(key, now).and_then(|item| item.plain()))
     }
 
     /// Serves one line of a key's queue in order of arrival, while the key has something for it.

@@ -392,7 +392,13 @@ impl<RT: AsyncRuntime> Group<RT> {
             }
             Kind::SnapshotPart => {
                 let tick = (self.host.env.tick)();
-                let taken = self.receiver.lock().receive_part(from, body, tick, (self.host.env.boot_ns)())?;
+                let taken = self.receiver.lock().receive_part(
+                    from,
+                    body,
+                    &self.host.budget,
+                    tick,
+                    (self.host.env.boot_ns)(),
+                )?;
                 return if taken { Ok(()) } else { Err(None) };
             }
             Kind::SnapshotEnd => self.install_snapshot(from, body, answer).await?,

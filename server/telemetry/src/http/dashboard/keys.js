@@ -31,8 +31,8 @@ function showKeys({ hot, big, slots, prefixes, slow, affinity, sizes_age_seconds
   write($('slow-rest'), slow.length > 0 ? 'The latest commands that took longer than slowlog-log-slower-than. SLOWLOG GET shows them in full.' : 'None.');
 
   const titles = { none: 'no prefix', others: 'all others' };
-  const row = ({ kind, prefix, keys, bytes: size, hits, misses, evicted }) => [
-    titles[kind] ?? prefix, number(keys), bytes(size), percent(hits / (hits + misses)), number(evicted),
+  const row = ({ kind, prefix, keys, bytes: size, saved_bytes: saved, hits, misses, evicted }) => [
+    titles[kind] ?? prefix, number(keys), bytes(size), percent(hits / (hits + misses)), number(evicted), saved > 0 ? bytes(saved) : NOTHING,
   ];
   table($('prefixes'), prefixes.map(row));
   write($('prefixes-rest'), prefixes.length > 0 ? `${counted} Hit ratio and evictions are estimated from samples since startup.` : 'No keys.');

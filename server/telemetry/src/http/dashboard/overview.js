@@ -44,6 +44,7 @@ function refreshCluster(overview) {
     showTotals(cluster);
     showNodes(cluster, overview);
     showLinks(cluster);
+    showForecast(overview.cluster.hit_forecast);
   });
   refresh('history.json', 4500, showHistory);
   refresh('events.json', 1500, showEvents);

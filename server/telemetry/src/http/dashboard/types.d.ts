@@ -51,9 +51,21 @@ interface ClusterEvents {
   events: { time_ms: number; kind: string; severity: string; message: string }[];
 }
 
+interface ForecastPoint {
+  memory_percent: number;
+  lru_hits: number;
+  auto_hits: number;
+}
+
+interface HitForecast {
+  reads: number;
+  hits: number;
+  points: ForecastPoint[];
+}
+
 /** The part of `/status.json` that typed scripts read. */
 interface Overview {
-  cluster: { nodes: { id: string; version?: string }[] };
+  cluster: { nodes: { id: string; version?: string }[]; hit_forecast?: HitForecast };
 }
 
 declare const NOTHING: string;
