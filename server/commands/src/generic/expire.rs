@@ -135,7 +135,7 @@ fn apply(
     // Negative deadlines are valid: they delete the key.
     let at = value.checked_mul(unit).and_then(|value| value.checked_add_unsigned(base));
     let at = at.ok_or(CommandError::InvalidExpire(command))?;
-    let Some(old) = context.item_for_write(key, |item| item.deadline) else {
+    let Some(old) = context.deadline_for_write(key) else {
         reply.integer(0);
         return Ok(());
     };

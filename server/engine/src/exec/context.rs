@@ -188,7 +188,16 @@ impl Context<'_> {
 impl Context<'_> {
     /// Whether there is an item at `key`, of any type.
     pub fn exists_for_write(&mut self, key: &[u8]) -> bool {
-        self.item_for_write(key, |_| ()).is_some()
+        self.deadline_for_write(key).is_some()
+    }
+
+    /// The deadline of the item at `key`, if there is an item.
+    pub fn deadline_for_write(&mut self, key: &[u8]) -> Option<Option<UnixMs>> {
+        let deadline = self.keyspace.peek_hashed(self.hash(key), key, self.now).map(|item| item.deadline);
+        if deadline.is_none() {
+            self.drop_expired(key);
+        }
+        deadline
     }
 
     /// Applies `inspect` to the item at `key`, if there is one.
@@ -364,7 +373,7 @@ impl Context<'_> {
     /// Removes the deadline of an item; false if there is no item, or it has no deadline.
     pub fn clear_deadline(&mut self, key: &[u8]) -> bool {
         // Checked first, so that an item without a deadline does not count as changed to clients that watch it.
-        let has_deadline = self.item_for_write(key, |item| item.deadline.is_some()) == Some(true);
+        let has_deadline = self.deadline_for_write(key).flatten().is_some();
         if has_deadline {
             self.keyspace.set_deadline(key, None);
             self.keyspace.note_deadline_change(self.hash(key), key, self.touch);

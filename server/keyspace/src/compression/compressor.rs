@@ -36,6 +36,10 @@ pub struct Pressure {
     pub is_ample: bool,
     /// The share of the memory limit that is free.
     pub free_share: f64,
+    /// If not 0, a writer waits for this many bytes, and the pass ends when the sweep has saved them.
+    pub needed_bytes: usize,
+    /// Whether the keyspaces are being loaded, and so are only a part of the node's.
+    pub is_load: bool,
 }
 
 impl Pressure {
@@ -88,8 +92,8 @@ pub struct PassOutcome {
     pub saved_bytes: usize,
     pub visited_items: usize,
     pub has_more: bool,
-    /// Whether a sweep is unfinished, so that there may be many plain values.
-    pub is_sweeping: bool,
+    /// The part of the savings that sweeps have made.
+    pub swept_bytes: usize,
 }
 
 /// The compressed values of a node.
@@ -107,6 +111,7 @@ pub struct Compressor {
     trainers: Mutex<BTreeMap<DatabaseNo, Trainer>>,
     /// The memory of all dictionaries and encoders.
     account: Arc<AtomicUsize>,
+    loaded_bytes: AtomicUsize,
 }
 
 impl Compressor {
@@ -147,7 +152,9 @@ impl Compressor {
 
     /// Makes up for `bytes` that were just loaded into keyspaces which serve no commands yet.
     pub fn follow_load(&self, keyspaces: &mut dyn Keyspaces, bytes: usize, now: Tick) {
-        let (pressure, mut saved_bytes) = (Pressure { is_short: true, ..Pressure::default() }, 0);
+        let (pressure, mut saved_bytes) = (Pressure { is_short: true, is_load: true, ..Pressure::default() }, 0);
+        // A load has no clock. So that a failed training is repeated, each byte counts as a tick.
+        let now = now + self.loaded_bytes.fetch_add(bytes, Relaxed) as Tick;
         for _ in 0..LOAD_PASSES_MAX {
             let outcome = self.pass(keyspaces, &pressure, now);
             saved_bytes += outcome.saved_bytes;
@@ -180,15 +187,17 @@ impl Compressor {
             for location in database {
                 let job = location.with(keyspaces, |items| {
                     self.configure(items, *location, encoder.as_ref(), pressure);
-                    let job = items.take_job(now);
-                    outcome.is_sweeping |= items.compresses() && items.compression().sweep.is_some();
-                    job
+                    if pressure.needed_bytes > 0 && outcome.swept_bytes >= pressure.needed_bytes {
+                        None
+                    } else {
+                        items.take_job(now)
+                    }
                 });
                 let Some(mut job) = job.flatten() else { continue };
                 job.run();
                 outcome.has_more |= job.is_full();
                 outcome.visited_items += job.visits;
-                outcome.saved_bytes += location.with(keyspaces, |items| items.install(job)).unwrap_or(0);
+                location.with(keyspaces, |items| items.install(job, &mut outcome));
             }
         }
         outcome
@@ -208,7 +217,10 @@ impl Compressor {
         let current = trainer.encoder();
         let (encoder, sample) = if !pressure.is_on(database) {
             return current;
-        } else if *may_train && bytes >= DATABASE_BYTES_MIN && trainer.begin_training(now) {
+        } else if *may_train
+            && bytes >= DATABASE_BYTES_MIN / if pressure.is_load { 2 } else { 1 }
+            && trainer.begin_training(now)
+        {
             drop(trainers);
             *may_train = false;
             let mut sample = Sample::default();

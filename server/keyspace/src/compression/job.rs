@@ -1,5 +1,6 @@
 //! Compression jobs: copies of plain values, which are compressed without the lock and installed if they are unchanged.
 
+use super::PassOutcome;
 use super::codec::{Encoder, looks_random};
 use super::tiers::HOT_TICKS;
 use crate::items::Items;
@@ -25,6 +26,9 @@ pub(super) struct Job {
     candidates: Vec<Candidate>,
     bytes: usize,
     pub visits: usize,
+    /// The first candidate that the sweep has found, and the bytes that it has added by decompressing values.
+    first_swept: usize,
+    inflated_bytes: usize,
 }
 
 impl Job {
@@ -42,23 +46,30 @@ impl Job {
 impl Items {
     fn new_job(&self) -> Option<Job> {
         let encoder = self.heap.compression.as_ref()?.encoder.clone()?;
-        Some(Job { encoder, candidates: Vec::new(), bytes: 0, visits: 0 })
+        Some(Job { encoder, candidates: Vec::new(), bytes: 0, visits: 0, first_swept: usize::MAX, inflated_bytes: 0 })
     }
 
     /// The next job, if there is work: values that are no longer fresh or hot, then those that the sweep finds.
     pub(super) fn take_job(&mut self, now: Tick) -> Option<Job> {
         let mut job = self.new_job()?;
         self.add_cooled(&mut job, now);
-        while !job.is_full() {
+        // Half of a job is left to the sweep, which would starve under writes.
+        let parts = if self.compresses() && (self.compression().sweep.is_some() || self.compression().needs_sweep) {
+            2
+        } else {
+            1
+        };
+        while job.bytes < JOB_BYTES / parts && job.visits < JOB_VISITS / parts {
             let state = self.compression();
             let Some(hash) = state.fresh.hashes().next() else { break };
-            if state.fresh.value_bytes <= state.fresh_bytes_max() && self.is_used_within(hash, now, HOT_TICKS) {
+            if !state.has_backlog(1) && self.is_used_within(hash, now, HOT_TICKS) {
                 break;
             }
             self.compression().fresh.pop();
             self.add_to_job(&mut job, hash);
         }
         if self.compresses() {
+            job.first_swept = job.candidates.len();
             self.add_swept(&mut job);
         }
         (job.visits > 0).then_some(job)
@@ -79,7 +90,9 @@ impl Items {
         for turn in 0..count {
             let Some(hash) = (!job.is_full()).then(|| self.compression().hot.pop()).flatten() else { break };
             let bytes = self.find_by_hash(hash).and_then(|(_, at)| Some(self.candidate(at)?.0.len()));
-            match bytes.filter(|_| turn >= turnover && self.is_used_within(hash, now, 10 * HOT_TICKS)) {
+            match bytes
+                .filter(|_| turn >= turnover && (self.ignores_reads || self.is_used_within(hash, now, 10 * HOT_TICKS)))
+            {
                 Some(bytes) => self.compression().hot.push(hash, bytes),
                 None => self.add_to_job(job, hash),
             }
@@ -110,7 +123,10 @@ impl Items {
     fn add_to_job(&mut self, job: &mut Job, hash: u64) {
         job.visits += 1;
         let Some((place, mut at)) = self.find_by_hash(hash) else { return };
-        if self.heap.compressed(at).is_some_and(|value| value.dictionary.is_obsolete.load(Relaxed)) {
+        if self.heap.compressed(at).is_some_and(|value| value.dictionary.is_obsolete.load(Relaxed))
+            && self.compression().credit_bytes > 0
+        {
+            job.inflated_bytes += self.heap.item(at).saved_bytes();
             at = self.inflate((place, at));
         }
         match self.candidate(at) {
@@ -129,24 +145,25 @@ impl Items {
         state.failures = if stored.is_some() { 0 } else { state.failures + 1 };
     }
 
-    /// Stores the results of a job that has run. Returns the bytes saved.
-    pub(super) fn install(&mut self, job: Job) -> usize {
+    /// Stores the results of a job that has run.
+    pub(super) fn install(&mut self, job: Job, outcome: &mut PassOutcome) {
         // The database may have been flushed, swapped or moved meanwhile.
         if !self.new_job().is_some_and(|own| Arc::ptr_eq(&own.encoder, &job.encoder)) {
-            return 0;
+            return;
         }
-        let mut saved_bytes = 0;
-        for Candidate { hash, is_hash, plain, stored } in job.candidates {
+        let mut swept_bytes = 0;
+        for (number, Candidate { hash, is_hash, plain, stored }) in job.candidates.into_iter().enumerate() {
             self.count_attempt(plain.len(), stored.as_ref().map(Vec::len));
             let Some((mut stored, found)) = stored.zip(self.find_by_hash(hash)) else { continue };
             if self.candidate(found.1) == Some((&plain, is_hash)) {
-                saved_bytes += plain.len() - stored.len();
+                outcome.saved_bytes += plain.len() - stored.len();
+                swept_bytes += (plain.len() - stored.len()) * usize::from(number >= job.first_swept);
                 self.store_compressed(found, &job.encoder.dictionary, &mut stored, plain.len());
             } else {
                 self.enqueue(found.1);
             }
         }
-        saved_bytes
+        outcome.swept_bytes += swept_bytes.saturating_sub(job.inflated_bytes);
     }
 
     #[cold]
@@ -155,14 +172,14 @@ impl Items {
             self.compression().fresh = Default::default();
             return;
         };
-        let bytes_max = 2 * self.compression().fresh_bytes_max();
+
         while !job.is_full()
-            && self.compression().fresh.value_bytes > bytes_max
+            && self.compression().has_backlog(2)
             && let Some(hash) = self.compression().fresh.pop()
         {
             self.add_to_job(&mut job, hash);
         }
         job.run();
-        self.install(job);
+        self.install(job, &mut PassOutcome::default());
     }
 }

@@ -76,7 +76,7 @@ pub(crate) struct CompressionState {
     pub(super) is_active: bool,
     /// Whether memory is so ample that values which become plain may stay so.
     pub(super) is_ample: bool,
-    /// Values that were written lately, and values that were decompressed because they are read often.
+    /// Values that were written lately, and values that were decompressed for edits or frequent reads.
     pub(super) fresh: Queue,
     pub(super) hot: Queue,
     /// The memory of the items at the last pass, which bounds both queues.
@@ -143,9 +143,22 @@ impl CompressionState {
         });
     }
 
-    /// The plain bytes of fresh values beyond which the background compresses them. At twice as many, writes do.
-    pub(super) fn fresh_bytes_max(&self) -> usize {
-        self.item_bytes / 64
+    /// Whether fresh values take more than this many 64ths of the memory. The latest one may have any size.
+    #[inline]
+    pub(super) fn has_backlog(&self, parts: usize) -> bool {
+        self.fresh.value_bytes > parts * (self.item_bytes / 64) && self.fresh.entries.len() > 1
+    }
+
+    /// Admits a value to the hot queue, if there is room for it.
+    pub(super) fn admit_hot(&mut self, hash: u64, bytes: usize) -> bool {
+        let is_admitted = self.credit_bytes > 0 && !self.is_hot_queue_full();
+        if is_admitted {
+            self.credit_bytes = self.credit_bytes.saturating_sub(bytes);
+            if !self.is_ample {
+                self.hot.push(hash, bytes);
+            }
+        }
+        is_admitted
     }
 
     pub(super) fn is_hot_queue_full(&self) -> bool {

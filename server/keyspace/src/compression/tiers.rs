@@ -84,10 +84,10 @@ impl Items {
             return at;
         }
         let at = self.inflate((place, at));
+        let (hash, bytes) = (self.heap.hash_at(at), self.heap.item_bytes(at));
         let state = self.compression();
-        if !state.is_ample {
-            state.failures = 0;
-            self.enqueue(at);
+        if !state.admit_hot(hash, bytes) {
+            state.fresh.push(hash, bytes);
         }
         at
     }
@@ -136,7 +136,7 @@ impl Items {
     /// Compresses fresh values if the background has fallen behind. Items move, so a write calls it before its lookup.
     #[inline]
     pub(crate) fn relieve_backlog(&mut self) {
-        if self.heap.compression.as_ref().is_some_and(|state| state.fresh.value_bytes > 2 * state.fresh_bytes_max()) {
+        if self.heap.compression.as_ref().is_some_and(|state| state.has_backlog(2)) {
             self.compress_oldest_fresh();
         }
     }
@@ -154,12 +154,7 @@ impl Items {
         let is_hash = value.is_hash;
         value.decompress(&mut plain);
         let is_hot = idle.is_some_and(|idle| idle < HOT_TICKS) && self.next_random().is_multiple_of(PROMOTION_ODDS);
-        let state = self.compression();
-        if is_hot && state.credit_bytes > 0 && !state.is_hot_queue_full() {
-            state.credit_bytes = state.credit_bytes.saturating_sub(plain.len());
-            if !state.is_ample {
-                state.hot.push(hash, plain.len());
-            }
+        if is_hot && self.compression().admit_hot(hash, plain.len()) {
             self.release_dictionary(at);
             self.change_form((place, at), &plain, false);
         }

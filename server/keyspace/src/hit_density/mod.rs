@@ -95,8 +95,8 @@ impl Items {
 
     /// Adds an item that is about to be removed to the history.
     pub(crate) fn remember_uses(&mut self, hash: u64, at: Ref) {
-        // At most 8 bytes an item. For small items, the memory would bring more hits as cache.
-        let wanted = (3 * self.table.len()).min(self.content_bytes() / 128);
+        // About 4 bytes an item. For small items, the memory would bring more hits as cache.
+        let wanted = (2 * self.table.len()).min(self.content_bytes() / 128);
         let uses = self.heap.uses.count(self.heap.arena.chunk(at));
         let policy = self.density();
         if !(wanted / 2..=wanted + wanted / 3).contains(&policy.history.len()) {

@@ -11,9 +11,9 @@ const CLASS_USES: [f32; 8] = [1.0, 2.0, 3.0, 5.0, 11.0, 22.0, 45.0, 128.0];
 /// The prior falls by this factor with each step of age: by the fourth root of the age.
 const PRIOR_DECLINE: f32 = 0.917;
 /// The weight of the prior in each cell, in hits.
-const PRIOR_HITS: f32 = 10.0;
+const PRIOR_HITS: f32 = 6.0;
 /// The factor by which each update weakens the counts.
-const DECAY: f32 = 0.9;
+const DECAY: f32 = 0.97;
 
 type Cells = [[f32; AGES]; CLASS_USES.len()];
 

@@ -1,9 +1,11 @@
 //! Runs the node's compressor in the background, and tells it how short memory is.
 
 use super::Maintenance;
+use crate::partition::Partition;
 use crate::partition::PartitionTable;
 use larder_base::feature_level::FeatureLevel;
 use larder_keyspace::Keyspace;
+use larder_keyspace::compression::PassOutcome;
 use larder_keyspace::compression::{CompressionMode, Keyspaces, Pressure};
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,8 +17,10 @@ const SHORT_UNTIL: f64 = 0.66;
 const AMPLE_BELOW: f64 = 0.5;
 /// Snapshots and checkpoints have the plain values, so compression stops when it saves this many times the limit.
 const SAVED_LIMITS_MAX: u64 = 7;
-/// Eviction waits for a sweep only while it saves this much for each item that it visits.
+/// A sweep goes before eviction only while it saves this much for each item that it visits.
 const PRODUCTIVE_BYTES: usize = 16;
+/// How long a writer compresses before it evicts.
+const HELP_NS_MAX: u64 = 50_000_000;
 const POLL_PERIOD: Duration = Duration::from_millis(100);
 /// The pause while writes keep coming.
 const BUSY_PERIOD: Duration = Duration::from_millis(2);
@@ -31,39 +35,80 @@ impl Keyspaces for &PartitionTable {
     }
 }
 
+#[derive(Default)]
+pub(super) struct CompressionPlan {
+    pressure: Pressure,
+    is_upgraded: bool,
+}
+
+impl CompressionPlan {
+    fn is_short(&self) -> bool {
+        self.pressure.is_short || !self.pressure.short_databases.is_empty()
+    }
+}
+
 impl Maintenance {
     /// Compresses values, until dropped.
     pub async fn run_compression(self: Arc<Self>) {
-        let (mut pressure, mut is_upgraded) = (Pressure::default(), false);
         loop {
-            is_upgraded =
-                is_upgraded || self.partitions[0].enter().is_some_and(|state| state.level >= FeatureLevel::COMPRESSION);
-            let (compressor, limit) = (&self.budget.compressor, self.limit_bytes() as u64);
-            let stats = compressor.stats();
-            let is_allowed = is_upgraded && (limit == 0 || stats.saved_bytes / SAVED_LIMITS_MAX < limit);
-            let mode = if is_allowed { compressor.mode() } else { CompressionMode::No };
-            pressure = self.pressure(mode, &pressure);
-            let (done, outcome) = oneshot::channel();
-            if pressure.is_short || !pressure.short_databases.is_empty() || stats.dictionaries > 0 {
-                let (this, pressure, now) = (Arc::clone(&self), pressure.clone(), (self.env.tick)());
-                (self.env.work)(Box::new(move || {
-                    _ = done.send(this.budget.compressor.pass(&mut &*this.partitions, &pressure, now))
-                }));
+            let (this, (done, outcome)) = (Arc::clone(&self), oneshot::channel());
+            let pass = move || _ = done.send(this.compress(0));
+            // A node that compresses nothing needs no thread for it.
+            if self.compression.try_lock().is_some_and(|mut state| !self.plan_compression(&mut state)) {
+                drop(pass);
             } else {
-                drop(done);
+                (self.env.work)(Box::new(pass));
             }
-            let outcome = outcome.await.unwrap_or_default();
-            let is_productive = outcome.is_sweeping && outcome.saved_bytes > PRODUCTIVE_BYTES * outcome.visited_items;
-            self.budget.expect_compression(mode != CompressionMode::No && (!pressure.is_short || is_productive));
-            if !outcome.has_more {
-                let pause = if outcome.saved_bytes > 16 * 1024 {
-                    BUSY_PERIOD
-                } else {
-                    (self.env.until_timer_tick)(POLL_PERIOD)
-                };
-                self.env.timeout(pause, self.budget.compression_requested.notified()).await;
+            match outcome.await.unwrap_or_default() {
+                PassOutcome { has_more: true, .. } => {}
+                PassOutcome { saved_bytes: 16_384.., .. } => (self.env.sleep)(BUSY_PERIOD).await,
+                _ => self.env.next_timer_tick(POLL_PERIOD).await,
             }
         }
+    }
+
+    /// Compresses instead of evicting, while `shortfall` is not 0 and a sweep finds enough plain values.
+    pub(super) fn compress_for(&self, shortfall: impl Fn() -> usize) {
+        let mut until_ns = None;
+        while self.budget.expects_compression()
+            && let bytes @ 1.. = shortfall()
+        {
+            let now_ns = (self.env.boot_ns)();
+            if now_ns > *until_ns.get_or_insert(now_ns + HELP_NS_MAX) || self.compress(bytes).swept_bytes == 0 {
+                break;
+            }
+        }
+    }
+
+    /// Runs one pass, after any that is in progress.
+    fn compress(&self, needed_bytes: usize) -> PassOutcome {
+        let mut state = self.compression.lock();
+        if !self.plan_compression(&mut state) {
+            return PassOutcome::default();
+        }
+        state.pressure.needed_bytes = needed_bytes;
+        let outcome = self.budget.compressor.pass(&mut &*self.partitions, &state.pressure, (self.env.tick)());
+        if state.is_short() {
+            self.budget.expect_compression(outcome.swept_bytes > PRODUCTIVE_BYTES * outcome.visited_items);
+        }
+        outcome
+    }
+
+    /// Updates the pressure. Returns whether a pass has anything to do.
+    fn plan_compression(&self, state: &mut CompressionPlan) -> bool {
+        let has_level = |partition: &Arc<Partition>| {
+            partition.enter().is_some_and(|state| state.level >= FeatureLevel::COMPRESSION)
+        };
+        state.is_upgraded = state.is_upgraded || self.partitions.iter().any(has_level);
+        let (compressor, limit) = (&self.budget.compressor, self.limit_bytes() as u64);
+        let stats = compressor.stats();
+        let is_allowed = state.is_upgraded && (limit == 0 || stats.saved_bytes / SAVED_LIMITS_MAX < limit);
+        let mode = if is_allowed { compressor.mode() } else { CompressionMode::No };
+        state.pressure = self.pressure(mode, &state.pressure);
+        if !state.is_short() {
+            self.budget.expect_compression(mode != CompressionMode::No);
+        }
+        state.is_short() || stats.dictionaries > 0
     }
 
     fn pressure(&self, mode: CompressionMode, before: &Pressure) -> Pressure {
@@ -86,6 +131,7 @@ impl Maintenance {
             short_databases,
             is_ample: fullest < AMPLE_BELOW,
             free_share: (1.0 - fullest).max(0.0),
+            ..Pressure::default()
         }
     }
 }

@@ -47,9 +47,7 @@ impl Maintenance {
     /// Evicts from the partitions that this node may evict from, until the reserve is free again and the largest
     /// waiting entry fits.
     pub(crate) fn evict(&self) -> EvictionProgress {
-        if self.budget.awaits_compression() {
-            return EvictionProgress::Pending;
-        }
+        self.compress_for(|| self.budget.own_shortfall_bytes());
         for policy in self.policies_in_turn() {
             let progress = self.evict_from_lot(EvictionGroup::Under(policy), policy, Shortage::Node);
             if progress != EvictionProgress::Nothing {
@@ -80,6 +78,9 @@ impl Maintenance {
         policy: EvictionPolicy,
         short: Shortage<'_>,
     ) -> EvictionProgress {
+        if let Shortage::Database(..) = short {
+            self.compress_for(|| self.shortfall_bytes(short, 0));
+        }
         match policy.order() {
             None => EvictionProgress::Nothing,
             Some(_) if self.is_eviction_paused() => EvictionProgress::Pending,

@@ -24,6 +24,7 @@ use larder_engine::client::pause::Pause;
 use larder_engine::exec::encoded_batch;
 use larder_engine::internal;
 use larder_engine::spec::CommandSpec;
+use larder_keyspace::compression::CompressionMode;
 use larder_keyspace::{EvictionGroup, EvictionOrder, EvictionPolicy, ExpiryOutcome, LfuParameters, Policies};
 use larder_telemetry::Stats;
 use parking_lot::{Mutex, RwLock};
@@ -59,6 +60,8 @@ pub struct Maintenance {
     prompt: AtomicBool,
     /// Seed for the choice of partitions to sample.
     rng_seed: AtomicU64,
+    /// Locked during a pass of the compressor.
+    compression: Mutex<compression::CompressionPlan>,
     forecaster: Mutex<Option<forecast::Forecaster>>,
     pause: OnceLock<Arc<Pause>>,
     budget: Arc<MemoryBudget>,
@@ -99,6 +102,7 @@ impl Maintenance {
             applied_policies: Mutex::default(),
             prompt: AtomicBool::new(false),
             rng_seed: AtomicU64::new(0),
+            compression: Mutex::default(),
             forecaster: Mutex::default(),
             pause: OnceLock::new(),
             budget,
@@ -135,6 +139,7 @@ impl Maintenance {
     /// Sets the limit (0: none), the policy, and how LFU counts.
     pub fn configure(&self, limit_bytes: usize, policy: EvictionPolicy, lfu: LfuParameters) {
         *self.policy.write() = (policy, lfu);
+        self.budget.expect_compression(self.budget.compressor.mode() != CompressionMode::No);
         self.budget.set_evicts(!self.policies_in_turn().is_empty());
         // While there is a limit, the keyspaces must have an order of eviction, otherwise all writes would be refused.
         // So a limit is removed before the order is, and set after it.

@@ -79,7 +79,7 @@ pub struct MemoryBudget {
     pub compressor: Arc<Compressor>,
     /// Whether compression is likely to free memory if that is short.
     expects_compression: AtomicBool,
-    pub(in crate::partition) compression_requested: Notify,
+
     /// Whether the disk is too full for the WAL, if there is one.
     is_log_full: OnceLock<Arc<AtomicBool>>,
     /// Whether this node's WAL is the only one that records its writes.
@@ -126,15 +126,20 @@ impl MemoryBudget {
         self.expects_compression.store(is_expected, Ordering::Relaxed);
     }
 
-    /// Whether evictions and refusals should wait, because compression is about to free memory. If so, it is woken.
-    pub(in crate::partition) fn awaits_compression(&self) -> bool {
-        let awaits = self.expects_compression.load(Ordering::Relaxed)
+    pub(in crate::partition) fn expects_compression(&self) -> bool {
+        self.expects_compression.load(Ordering::Relaxed)
+    }
+
+    /// Whether compression is about to free memory on this node, so that an entry should wait even without eviction.
+    pub(super) fn awaits_compression(&self) -> bool {
+        self.expects_compression()
             && self.limit_bytes() > 0
-            && self.used_bytes() as f64 > SHORT_FROM * self.limit_bytes() as f64;
-        if awaits {
-            self.compression_requested.notify_one();
-        }
-        awaits
+            && self.used_bytes() as f64 > SHORT_FROM * self.limit_bytes() as f64
+    }
+
+    /// The bytes that this node lacks for its reserve and the largest waiting entry.
+    pub(in crate::partition) fn own_shortfall_bytes(&self) -> usize {
+        (self.used_bytes() + self.reserve_bytes() + self.demand_bytes()).saturating_sub(self.allowed_bytes())
     }
 
     /// Refuses writes while `is_log_full` is set and [no other node](Self::set_logs_alone) could log them.
