@@ -22,7 +22,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 fn main() -> ExitCode {
-    cluster_harness::process::Node::allow_splits_by_load();
+    cluster_harness::process::Node::use_default_settings();
     let result = match Arguments::parse().command {
         Command::Plain(options) => {
             plain::compare(&options).map_err(Into::into).and_then(|report| show(&report, options.json.as_deref()))

@@ -226,6 +226,8 @@ mod item_deadlines;
 mod items;
 pub mod key_map;
 #[cfg(test)]
+mod look_aside;
+#[cfg(test)]
 mod measure;
 mod memory;
 pub mod miss_ratio;

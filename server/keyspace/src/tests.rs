@@ -123,7 +123,7 @@ fn op() -> impl Strategy<Value = Op> {
         2 => Just(EvictionPolicy::AllKeysLru),
         3 => Just(EvictionPolicy::VolatileLru),
         1 => Just(EvictionPolicy::AllKeysLfu),
-        1 => Just(EvictionPolicy::VolatileGdsf),
+        1 => Just(EvictionPolicy::VolatileGdsf), 1 => Just(EvictionPolicy::AllKeysAuto),
         1 => Just(EvictionPolicy::AllKeysRandom),
         1 => Just(EvictionPolicy::VolatileRandom),
         1 => Just(EvictionPolicy::VolatileTtl)

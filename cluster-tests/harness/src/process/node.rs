@@ -19,8 +19,8 @@ const LOG_LINES_SHOWN: usize = 200;
 /// The longest wait for a reply on a test's own connections.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// See [`Node::allow_splits_by_load`].
-static SPLITS_BY_LOAD: AtomicBool = AtomicBool::new(false);
+/// See [`Node::use_default_settings`].
+static USES_DEFAULTS: AtomicBool = AtomicBool::new(false);
 
 /// How a node is started, besides its ports and directory.
 #[derive(Clone, Debug, Default)]
@@ -79,10 +79,10 @@ pub struct Node {
 }
 
 impl Node {
-    /// Leaves `split-after` at its default in all nodes that this process starts. Otherwise it is 0, so that the
-    /// partitions of a test do not depend on the speed of the machine.
-    pub fn allow_splits_by_load() {
-        SPLITS_BY_LOAD.store(true, Relaxed);
+    /// Leaves `split-after` and `compression` at their defaults in all nodes that this process starts. Otherwise they
+    /// are off, so that a test's partitions do not depend on the speed of the machine, and filler values fill memory.
+    pub fn use_default_settings() {
+        USES_DEFAULTS.store(true, Relaxed);
     }
 
     /// Starts a node called `name`, with a directory of its own in `directory` and free ports unless its place has
@@ -115,9 +115,11 @@ impl Node {
         if self.options.place.program.is_none() && !self.options.flags.iter().any(|flag| flag == "--save") {
             command.args(["--save", ""]);
         }
-        let is_chosen = SPLITS_BY_LOAD.load(Relaxed) || self.options.flags.iter().any(|flag| flag == "--split-after");
-        if self.options.place.program.is_none() && !is_chosen {
-            command.args(["--split-after", "0"]);
+        for pair in [["--split-after", "0"], ["--compression", "no"]] {
+            let is_chosen = USES_DEFAULTS.load(Relaxed) || self.options.flags.iter().any(|flag| flag == pair[0]);
+            if self.options.place.program.is_none() && !is_chosen {
+                command.args(pair);
+            }
         }
         let ports = self.ports;
         for (flag, port) in [

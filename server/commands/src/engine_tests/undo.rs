@@ -6,6 +6,7 @@ use larder_base::ids::DatabaseNo;
 use larder_base::random::SplitMix;
 use larder_engine::spec::{CommandSpec, table};
 use larder_keyspace::collections::limits::Limits;
+use larder_keyspace::compression::{CompressionMode, Compressor, Pressure};
 use larder_keyspace::{EvictionPolicy, Extent, HashSeed, Keyspace, KeyspaceShape, SnapshotLoader, WatchToken};
 use std::sync::atomic::Ordering;
 
@@ -30,7 +31,8 @@ const FAMILIES: [&str; 6] = [
      xackdel K G delref ids 1 I, xsetid K I, xcfgset K idmp-maxsize N, xinfo stream K full",
 ];
 const GENERIC: &str = "del K, rename K A, rename K K, copy K K replace, copy K K db 1 replace, move K 1, move K 0, \
-                       pexpire K O, pexpire K 900000, persist K, object encoding K, sort K alpha store A";
+                       pexpire K O, pexpire K 900000, persist K, object encoding K, sort K alpha store A, \
+    dump A, type A, strlen A, hgetall A, sort k30 by k0* get k1*->m1 get k0*, scan 0 type hash";
 
 struct Command {
     spec: &'static CommandSpec,
@@ -163,6 +165,28 @@ fn a_rollback_leaves_no_trace_and_a_release_changes_nothing() {
         });
         assert!(outcome.is_ok(), "seed {seed}");
     }
+}
+
+#[test]
+fn compression_changes_no_reply_and_no_digest() {
+    let pressure = Pressure { is_short: true, ..Pressure::default() };
+    let compressed = |seed: u64| {
+        let (mut tested, mut replica, compressor) =
+            (bench(seed), bench(seed), Compressor::new(CompressionMode::Always));
+        [&mut tested, &mut replica].into_iter().for_each(|bench| _ = bench.keyspace.set_limits(Limits::DEFAULT));
+        let mut commands = Commands { random: SplitMix::new(seed), family: seed as usize % 2, now: 0 };
+        let round = |_| {
+            commands.now = replica.now + 50;
+            (tested.now, replica.now) = (commands.now, commands.now);
+            round(&mut tested, &mut replica, &mut commands);
+            compressor.pass(&mut tested.keyspace, &pressure, u64::MAX / 2);
+            compressor.stats().values
+        };
+        (0..20).map(round).sum::<u64>()
+    };
+    let counts =
+        (0..60).map(|seed| std::panic::catch_unwind(|| compressed(seed)).unwrap_or_else(|_| panic!("seed {seed}")));
+    assert!(counts.sum::<u64>() > 500, "hardly any value was compressed");
 }
 
 #[test]

@@ -18,6 +18,7 @@ use larder_base::env::Env;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_base::map_epoch::PartitionMapEpoch;
+use larder_base::planted::{Bug, planted};
 use larder_engine::exec::observers::Observers;
 use larder_engine::scripting::scripts::Scripts;
 use larder_keyspace::{Extent, HashSeed, Keyspace};
@@ -79,6 +80,8 @@ pub struct Partition {
     state: Mutex<PartitionState>,
     /// Boot time in nanoseconds until which this leader may answer reads alone.
     lease_until_ns: AtomicU64,
+    /// Boot time until which this node may serve at all; shared by its partitions.
+    node_lease_until_ns: Arc<AtomicU64>,
     /// The highest commit index that this leader has sent, and the last index that it has applied. A follower may
     /// apply an entry, and show its writes, before the leader does.
     pub(crate) announced_index: AtomicU64,
@@ -213,6 +216,7 @@ impl Partition {
             seed,
             state: Mutex::new(state),
             lease_until_ns: AtomicU64::new(0),
+            node_lease_until_ns: Arc::new(AtomicU64::new(u64::MAX)),
             announced_index: AtomicU64::new(0),
             applied_index: AtomicU64::new(0),
             read_hints: ReadHints::default(),
@@ -239,8 +243,22 @@ impl Partition {
     }
 
     /// Another partition of the same node, without a replica.
-    pub(super) fn another(&self, id: PartitionId) -> Self {
-        Self::within(self.env, id, self.seed, Role::Absent)
+    pub fn another(&self, id: PartitionId) -> Self {
+        Self {
+            node_lease_until_ns: Arc::clone(&self.node_lease_until_ns),
+            ..Self::within(self.env, id, self.seed, Role::Absent)
+        }
+    }
+
+    /// Whether this node may serve at boot time `now_ns`. It always may, unless `on-partition-loss` is `miss`.
+    #[inline]
+    pub fn has_node_lease(&self, now_ns: u64) -> bool {
+        now_ns < self.node_lease_until_ns.load(Ordering::Acquire) || planted(Bug::NodeLeaseIsIgnored)
+    }
+
+    /// Sets the end of the node lease, for all partitions of this node.
+    pub fn set_node_lease(&self, until_ns: u64) {
+        self.node_lease_until_ns.store(until_ns, Ordering::SeqCst);
     }
 
     /// From now on, counts the lookups that log entries and blocked commands make in `stats`.
@@ -490,6 +508,7 @@ impl Partition {
     #[inline]
     pub fn lease_holds(&self, now_ns: u64) -> bool {
         now_ns < self.lease_until_ns()
+            && self.has_node_lease(now_ns)
             && self.announced_index.load(Ordering::Acquire) <= self.applied_index.load(Ordering::Acquire)
     }
 

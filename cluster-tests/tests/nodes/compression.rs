@@ -1,0 +1,127 @@
+//! Full nodes compress their values, restart and resync with all of them, and forecast their hits.
+
+use cluster_tests::process::{Cluster, Node, Value, wait_until};
+use cluster_tests::values::Shape;
+use std::time::Duration;
+
+const LIMIT: Duration = Duration::from_secs(60);
+const MAXMEMORY: u64 = 32 << 20;
+/// Their plain values take 1.6 times the limit.
+const KEYS: u64 = 63_000;
+
+fn info(node: &Node, field: &str) -> u64 {
+    let text = node.connect().unwrap().words("INFO").unwrap().text();
+    text.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':')?.parse().ok()).unwrap()
+}
+
+/// Writes all records, or checks that they are there.
+fn each_record(node: &Node, keys: u64, writes: bool) {
+    let mut client = node.connect().unwrap();
+    for first in (0..keys).step_by(100) {
+        let records: Vec<_> =
+            (first..first + 100).map(|number| (format!("order:{number}"), Shape::Record.value(number))).collect();
+        for (key, value) in &records {
+            if writes {
+                client.queue(&[b"SET", key.as_bytes(), value])
+            } else {
+                client.queue(&[b"GET", key.as_bytes()])
+            }
+        }
+        client.flush().unwrap();
+        for (key, value) in &records {
+            let reply = client.read().unwrap();
+            assert!(
+                !matches!(reply, Value::Error(_)) && (writes || reply.text().as_bytes() == value),
+                "{key}: {reply:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_node_keeps_more_than_its_limit_over_a_crash_and_a_restart() {
+    let mut cluster =
+        Cluster::start(1, &["--maxmemory", "32mb", "--compression", "auto", "--appendonly", "yes", "--save", "3600 1"]);
+    each_record(&cluster[0], KEYS, true);
+    for crashes in [true, false] {
+        if crashes {
+            cluster[0].kill()
+        } else {
+            _ = cluster[0].stop(LIMIT)
+        }
+        cluster[0].start_again();
+        cluster.wait_ready();
+        each_record(&cluster[0], KEYS, false);
+        assert!(
+            info(&cluster[0], "used_memory_peak") <= MAXMEMORY && info(&cluster[0], "compressed_values") > KEYS / 2
+        );
+    }
+    let mut client = cluster[0].connect().unwrap();
+    assert!(client.words("MEMORY USAGE order:1").unwrap().integer() > 800);
+    wait_until("the savings are shown by prefix", LIMIT, || {
+        let top = client.words("LARDER TOP").unwrap().text();
+        top.contains("SAVED").then_some(()).ok_or(top)
+    });
+    each_record(&cluster[0], 3 * KEYS, true);
+    assert!(info(&cluster[0], "used_memory_peak") <= MAXMEMORY + MAXMEMORY / 32);
+    client.words("FLUSHDB").unwrap();
+    wait_until("the dictionary is gone", LIMIT, || {
+        (info(&cluster[0], "compression_dictionaries") == 0).then_some(()).ok_or("it is there")
+    });
+}
+
+#[test]
+fn a_database_keeps_more_than_its_quota_over_a_restart() {
+    let mut cluster = Cluster::start(
+        1,
+        &["--maxmemory-databases", "0 32mb allkeys-lru", "--compression", "auto", "--save", "3600 1"],
+    );
+    each_record(&cluster[0], KEYS, true);
+    cluster[0].stop(LIMIT);
+    cluster[0].start_again();
+    cluster.wait_ready();
+    wait_until("the values are compressed", LIMIT, || {
+        (info(&cluster[0], "used_memory") < MAXMEMORY).then_some(()).ok_or("not yet")
+    });
+    each_record(&cluster[0], KEYS, false);
+}
+
+#[test]
+fn a_new_replica_compresses_its_snapshots() {
+    let mut cluster =
+        Cluster::start(1, &["--maxmemory", "32mb", "--maxmemory-policy", "noeviction", "--compression", "auto"]);
+    each_record(&cluster[0], KEYS, true);
+    let added = [cluster.add(), cluster.add()];
+    cluster.wait_ready();
+    cluster.wait_even();
+    cluster[0].kill();
+    for node in added {
+        each_record(&cluster[node], KEYS, false);
+        assert!(info(&cluster[node], "used_memory") <= MAXMEMORY);
+    }
+}
+
+#[test]
+fn status_says_what_more_memory_would_bring() {
+    let cluster = Cluster::start(3, &["--maxmemory", "32mb"]);
+    cluster.wait_even();
+    let (mut client, value) = (cluster[1].connect().unwrap(), [b'v'; 4000]);
+    // A loop over slightly more keys than fit: LRU misses all of them.
+    wait_until("the forecast sees the gain", LIMIT, || {
+        for first in (0..10_000).step_by(50) {
+            let keys = Vec::from_iter((first..first + 50).map(|number: u32| number.to_le_bytes()));
+            for arguments in [2, 3] {
+                keys.iter().for_each(|key| {
+                    client.queue(&[if arguments == 2 { &b"GET"[..] } else { b"SET" }, key, &value][..arguments])
+                });
+                client.flush().unwrap();
+                keys.iter().for_each(|_| _ = client.read().unwrap());
+            }
+        }
+        let status = client.words("LARDER STATUS").unwrap().text();
+        let line = status.split("more on each node: hits from ").nth(1).unwrap_or_default();
+        let percents: Vec<f64> = line.split(' ').filter_map(|word| word.parse().ok()).take(2).collect();
+        matches!(percents[..], [now, twice] if now < 30.0 && twice > 60.0).then_some(()).ok_or(status)
+    });
+    assert!(cluster[0].http("/metrics").unwrap().1.contains("larder_forecast_hit_ratio{policy=\"allkeys-auto\""));
+}
