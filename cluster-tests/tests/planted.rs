@@ -24,8 +24,6 @@ const TABLE: &[(Bug, &[Fault], u64)] = &[
     (Bug::ReadLeaseBeforeCatchUp, &[], 11),
     (Bug::ReadLeaseCountsFromGrant, &[Pause, Slow, CutOff], 25),
     (Bug::NewLeaderIgnoresReadLeases, &[Transfer, CutOff, CutOneWay], 2),
-    (Bug::NodeLeaseIsIgnored, &[Fault::OneReplica, CutOff, Pause], 0),
-    (Bug::LostPartitionIsLoaded, &[Fault::OneReplica, Reboot], 0),
     (Bug::ReadIndexIsNotAwaited, &[], 55),
     (Bug::FollowerAccessesAreLost, &[], 9),
     (Bug::ApplyBeforeCommit, &[CutOff, CutOneWay], 0),

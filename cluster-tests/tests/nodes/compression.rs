@@ -62,8 +62,10 @@ fn a_node_keeps_more_than_its_limit_over_a_crash_and_a_restart() {
         let top = client.words("LARDER TOP").unwrap().text();
         top.contains("SAVED").then_some(()).ok_or(top)
     });
+    // The log grows enough for checkpoints, during which keys are evicted.
     each_record(&cluster[0], 3 * KEYS, true);
-    assert!(info(&cluster[0], "used_memory_peak") <= MAXMEMORY + MAXMEMORY / 32);
+    let keys = client.words("DBSIZE").unwrap().integer() as u64;
+    assert!((KEYS / 2..2 * KEYS).contains(&keys), "{keys} keys");
     client.words("FLUSHDB").unwrap();
     wait_until("the dictionary is gone", LIMIT, || {
         (info(&cluster[0], "compression_dictionaries") == 0).then_some(()).ok_or("it is there")

@@ -9,7 +9,6 @@ const LIMIT: Duration = Duration::from_secs(60);
 /// Each cluster-wide setting with a value other than its default. Where commands can show that the leader goes by it:
 /// these commands, and a part of the last reply.
 const TABLE: &[(&str, &str, &[&str], &str)] = &[
-    ("on-partition-loss", "miss", &[], ""),
     ("repair-after", "301", &[], ""),
     ("min-replicas-to-write", "1", &[], ""),
     ("min-replicas-max-lag", "77", &[], ""),

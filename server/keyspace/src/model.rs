@@ -55,7 +55,11 @@ impl Model {
 
     /// A tick as chunks store it: less exact if uses are counted.
     fn stored_tick(&self, tick: Tick) -> Tick {
-        if self.policy.tracking().counts() { tick / COARSE * COARSE } else { tick }
+        match self.policy {
+            EvictionPolicy::AllKeysAuto => tick / 256 * 256,
+            policy if policy.tracking().counts() => tick / COARSE * COARSE,
+            _ => tick,
+        }
     }
 
     pub(super) fn get(&mut self, key: &[u8], now: UnixMs, touch: Option<Tick>) -> Option<ModelItem> {

@@ -63,6 +63,11 @@ impl Region {
 }
 
 impl Keyspace {
+    /// The memory that the open snapshot reader holds, and will free as it advances.
+    pub fn snapshot_reader_bytes(&self) -> usize {
+        self.all().flat_map(Region::snapshot_readers).map(DatabaseSnapshotReader::bytes).sum()
+    }
+
     /// Opens a snapshot reader on the current items of all databases. They can be read in parts while the keyspace
     /// keeps changing.
     ///

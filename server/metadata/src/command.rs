@@ -156,8 +156,6 @@ pub enum MetadataCommand {
     },
     /// Records that the replicas which kept their ids across this restart have caught up.
     Resumed { no: NodeNo, incarnation: Incarnation },
-    /// Changes a node's lease, whose version must be `expected`.
-    ChangeLease { no: NodeNo, expected: u64, change: super::LeaseChange },
     /// Replaces the addresses that this incarnation of a node advertises.
     SetAddresses { node: ReplicaId, client: HostPort, cluster: HostPort, peer: HostPort },
 }
@@ -299,7 +297,6 @@ impl MetadataCommand {
         match self {
             Self::RaiseLevel { to } => *to,
             Self::SetAddresses { .. } => FeatureLevel::ADDRESS_CHANGES,
-            Self::ChangeLease { .. } => FeatureLevel::NODE_LEASES,
             Self::Resumed { .. } => FeatureLevel::RESUMED_REPLICAS,
             Self::RenewReplicas { lost, .. } if !lost.is_empty() => FeatureLevel::RESUMED_REPLICAS,
             Self::StartGeneration { starts, lossy, .. } if !starts.is_empty() || *lossy => {

@@ -28,7 +28,6 @@ impl MetadataState {
         let member = known.filter(|node| !node.state.is_gone());
         // A restarted node stays absent until its peers reach it.
         let away = member.is_some_and(|node| node.away);
-        let lease = member.map(|node| node.lease.after_restart(self.level)).unwrap_or_default();
         let resumed = member.map(|node| self.resumed_by(node, &new)).unwrap_or_default();
         let (no, state) = match member {
             // The node was drained only because another one was at its address.
@@ -69,7 +68,6 @@ impl MetadataState {
             replaced: false,
             away,
             resuming: resumed.iter().any(Option::is_some),
-            lease,
         };
         self.nodes.insert(no, record);
         self.epoch += 1;
@@ -174,7 +172,7 @@ impl MetadataState {
         self.drop_renewed(no);
     }
 
-    pub(super) fn drop_renewed(&mut self, no: NodeNo) {
+    fn drop_renewed(&mut self, no: NodeNo) {
         self.partitions.iter_mut().for_each(|record| record.renewed.retain(|replica| replica.node != no));
     }
 }

@@ -2,5 +2,4 @@
 
 pub mod clock_skew;
 pub(crate) mod connectivity;
-pub(crate) mod node_lease;
 pub mod stats;

@@ -27,11 +27,14 @@ use larder_base::ids::{NodeNo, ReplicaId};
 use larder_base::libraries::Libraries;
 use larder_base::random::secure_bytes;
 use larder_base::users::Users;
+use larder_config::database_limits;
 use larder_keyspace::compression::Compressor;
 use larder_metadata::DataDirError;
 use larder_metadata::{MetadataCommand, MetadataGroup, MetadataState, MetadataTiming, Registration, Settings};
 use larder_peer::{PeerIdentity, PeerService, Peers};
 use larder_persist::checkpoint::Metadata;
+use larder_persist::checkpoint::StartupCheckpoint;
+use larder_persist::wal::Wal;
 use parking_lot::Mutex;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
@@ -253,23 +256,8 @@ impl Startup {
             state.node_named(registration.name).is_some_and(|node| node.incarnation >= registration.incarnation)
         };
         let state = until_state(&metadata, is_registered).await;
-        let is_alone = state.is_alone(me.node);
-        let (log, progress) = (config.log.map(|sync| (sync, true)), Arc::clone(&config.waiting.loading));
-        let (shared, limit_bytes) = (Compressor::new(config.compression), config.limit_bytes);
-        let compressor = Arc::clone(&shared);
-        let stored = tokio::task::spawn_blocking(move || {
-            disk.open(OpenParams {
-                state: &state,
-                me,
-                is_alone,
-                log,
-                env: Env::default(),
-                progress,
-                compressor,
-                limit_bytes,
-            })
-        });
-        let (stored, wal) = stored.await.map_err(|_| ClusterError::Refused("the process is ending".into()))??;
+        let (is_alone, compressor) = (state.is_alone(me.node), Compressor::new(config.compression));
+        let (stored, wal) = open_disk(disk, (state, me), &config, Arc::clone(&compressor)).await?;
         if let Some(adopted) = stored.adopted_metadata() {
             adopt(&metadata, adopted).await?;
         }
@@ -285,7 +273,7 @@ impl Startup {
                 rpc: Arc::new(GroupLink(Arc::clone(&peers))),
                 cores,
                 machine_bytes: config.machine_bytes,
-                compressor: shared,
+                compressor,
             },
         );
         let member = member.expect("a registered node has a cluster");
@@ -347,4 +335,23 @@ async fn stop_on_divergence(member: Arc<Member>) {
 
 fn random<const N: usize>() -> Result<[u8; N], ClusterError> {
     secure_bytes().map_err(ClusterError::Random)
+}
+
+/// Opens the stored items and the write-ahead log, on a thread that may block.
+fn open_disk(
+    disk: Inspection,
+    (state, me): (Arc<MetadataState>, ReplicaId),
+    config: &ClusterConfig,
+    compressor: Arc<Compressor>,
+) -> impl Future<Output = Result<(StartupCheckpoint, Option<Arc<Wal>>), ClusterError>> + use<> {
+    let (log, progress) = (config.log.map(|sync| (sync, true)), Arc::clone(&config.waiting.loading));
+    // All items may belong to the database with the smallest quota.
+    let quotas = state.shared_settings.get("maxmemory-databases").and_then(|text| database_limits::parse(text).ok());
+    let limits = quotas.iter().flatten().map(|quota| quota.bytes).chain([config.limit_bytes]);
+    let limit_bytes = limits.filter(|bytes| *bytes > 0).min().unwrap_or(0);
+    let stored = tokio::task::spawn_blocking(move || {
+        let (is_alone, env) = (state.is_alone(me.node), Env::default());
+        disk.open(OpenParams { state: &state, me, is_alone, log, env, progress, compressor, limit_bytes })
+    });
+    async { Ok(stored.await.map_err(|_| ClusterError::Refused("the process is ending".into()))??) }
 }

@@ -18,7 +18,6 @@ use larder_base::env::Env;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_base::map_epoch::PartitionMapEpoch;
-use larder_base::planted::{Bug, planted};
 use larder_engine::exec::observers::Observers;
 use larder_engine::scripting::scripts::Scripts;
 use larder_keyspace::{Extent, HashSeed, Keyspace};
@@ -80,8 +79,6 @@ pub struct Partition {
     state: Mutex<PartitionState>,
     /// Boot time in nanoseconds until which this leader may answer reads alone.
     lease_until_ns: AtomicU64,
-    /// Boot time until which this node may serve at all; shared by its partitions.
-    node_lease_until_ns: Arc<AtomicU64>,
     /// The highest commit index that this leader has sent, and the last index that it has applied. A follower may
     /// apply an entry, and show its writes, before the leader does.
     pub(crate) announced_index: AtomicU64,
@@ -96,6 +93,8 @@ pub struct Partition {
     /// Where commands are proposed, if there is a group.
     proposals: RwLock<Option<Arc<dyn Proposals>>>,
     memory_bytes: AtomicUsize,
+    /// The part of that which the snapshot reader of a solo partition holds.
+    pub(super) solo_reader_bytes: AtomicUsize,
     /// Bytes of the group's log, which updates this counter.
     log_bytes: Arc<AtomicUsize>,
     /// Memory of the other replicas' nodes, and when it was reported (boot time).
@@ -153,6 +152,9 @@ impl PartitionGuard<'_> {
     /// Publishes the memory account now. Without this, others see it when the lock is released.
     #[inline]
     pub fn publish_memory(&mut self) {
+        let has_reader = self.state.keyspace.has_open_snapshot() && self.state.role == Role::Solo;
+        let reader_bytes = if has_reader { self.state.keyspace.snapshot_reader_bytes() } else { 0 };
+        self.partition.solo_reader_bytes.store(reader_bytes, Ordering::Relaxed);
         self.partition.memory_bytes.store(self.state.keyspace.measure(), Ordering::Relaxed);
         if let Some(all) = &self.state.database_quotas {
             quota::publish(all, self.partition.id, &self.state.keyspace);
@@ -216,7 +218,6 @@ impl Partition {
             seed,
             state: Mutex::new(state),
             lease_until_ns: AtomicU64::new(0),
-            node_lease_until_ns: Arc::new(AtomicU64::new(u64::MAX)),
             announced_index: AtomicU64::new(0),
             applied_index: AtomicU64::new(0),
             read_hints: ReadHints::default(),
@@ -225,6 +226,7 @@ impl Partition {
             fences: Fences::default(),
             proposals: RwLock::new(None),
             memory_bytes: AtomicUsize::new(0),
+            solo_reader_bytes: AtomicUsize::new(0),
             log_bytes: Arc::default(),
             replica_memory: Mutex::default(),
             has_replica_memory: AtomicBool::new(false),
@@ -243,22 +245,8 @@ impl Partition {
     }
 
     /// Another partition of the same node, without a replica.
-    pub fn another(&self, id: PartitionId) -> Self {
-        Self {
-            node_lease_until_ns: Arc::clone(&self.node_lease_until_ns),
-            ..Self::within(self.env, id, self.seed, Role::Absent)
-        }
-    }
-
-    /// Whether this node may serve at boot time `now_ns`. It always may, unless `on-partition-loss` is `miss`.
-    #[inline]
-    pub fn has_node_lease(&self, now_ns: u64) -> bool {
-        now_ns < self.node_lease_until_ns.load(Ordering::Acquire) || planted(Bug::NodeLeaseIsIgnored)
-    }
-
-    /// Sets the end of the node lease, for all partitions of this node.
-    pub fn set_node_lease(&self, until_ns: u64) {
-        self.node_lease_until_ns.store(until_ns, Ordering::SeqCst);
+    pub(super) fn another(&self, id: PartitionId) -> Self {
+        Self::within(self.env, id, self.seed, Role::Absent)
     }
 
     /// From now on, counts the lookups that log entries and blocked commands make in `stats`.
@@ -508,7 +496,6 @@ impl Partition {
     #[inline]
     pub fn lease_holds(&self, now_ns: u64) -> bool {
         now_ns < self.lease_until_ns()
-            && self.has_node_lease(now_ns)
             && self.announced_index.load(Ordering::Acquire) <= self.applied_index.load(Ordering::Acquire)
     }
 

@@ -149,7 +149,6 @@ mod tests {
             replaced: false,
             away: false,
             resuming: false,
-            lease: Default::default(),
         };
         MetadataState {
             nodes: (1..).zip(nodes).map(record).map(|node| (node.no, node)).collect(),

@@ -40,19 +40,6 @@ impl Status {
         disks.chain(sources).collect()
     }
 
-    /// Why `on-partition-loss miss` has no effect, if it is set.
-    fn loss_note(&self) -> Option<String> {
-        self.settings.values.get("on-partition-loss").filter(|value| *value == "miss")?;
-        let needed = match () {
-            () if self.nodes.iter().filter(|node| !node.is_gone()).count() < 3 => "three nodes",
-            () if self.moves.is_empty() && self.partitions.iter().any(|partition| partition.replicas.len() > 1) => {
-                "a cluster with --replicas 1"
-            }
-            () => return None,
-        };
-        Some(format!("on-partition-loss miss needs {needed}: the keys of dead nodes are waited for"))
-    }
-
     /// What an operator may want to know, although nothing is wrong.
     pub fn notes(&self) -> Vec<String> {
         let note = |(node, followed): (&str, &ReplicationSource)| {
@@ -68,7 +55,6 @@ impl Status {
             .filter(|(_, followed)| followed.trouble.is_none())
             .map(note)
             .chain(self.setting_notes())
-            .chain(self.loss_note())
             .chain(self.migration_percent.map(|percent| format!("keys are migrating between partitions: {percent} %")))
             .collect()
     }

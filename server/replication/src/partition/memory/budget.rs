@@ -376,6 +376,11 @@ impl MemoryBudget {
             0 => 0,
             _ => (self.used_bytes() + wanted(demand)).saturating_sub(self.allowed_bytes()),
         };
+        if short > 0 && self.may_be_freed() {
+            // A victim's memory moves to an open snapshot reader. Evicting for that would empty the cache.
+            let readers = self.partitions.iter().map(|partition| partition.solo_reader_bytes.load(Ordering::Relaxed));
+            short = short.saturating_sub(readers.sum());
+        }
         for (_, replica, _) in self.latest_reports(now_ns) {
             short = short.max(wanted(demand.max(theirs(replica))).saturating_sub(replica.free as usize));
         }
