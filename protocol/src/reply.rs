@@ -31,6 +31,10 @@ pub struct ReplyBuffer {
     /// Longest allowed length of `bytes`; see [`ReplyBuffer::bound`].
     length_max: usize,
     exceeded: bool,
+    may_share: bool,
+    /// Values that were not copied, each with the position in `bytes` at which it belongs, and their total length.
+    shared: Vec<(usize, Bytes)>,
+    shared_bytes: usize,
 }
 
 impl Default for ReplyBuffer {
@@ -42,7 +46,15 @@ impl Default for ReplyBuffer {
 impl ReplyBuffer {
     /// An empty buffer.
     pub fn new(version: ProtocolVersion) -> Self {
-        Self { version, bytes: BytesMut::new(), length_max: usize::MAX, exceeded: false }
+        Self {
+            version,
+            bytes: BytesMut::new(),
+            length_max: usize::MAX,
+            exceeded: false,
+            may_share: false,
+            shared: Vec::new(),
+            shared_bytes: 0,
+        }
     }
 
     /// The protocol version that replies are written in.
@@ -86,8 +98,39 @@ impl ReplyBuffer {
     }
 
     /// Removes everything after `length`, for example when a handler fails half-way.
+    #[inline]
     pub fn truncate(&mut self, length: usize) {
         self.bytes.truncate(length);
+        while let Some((_, value)) = self.shared.pop_if(|(at, _)| *at > length) {
+            self.shared_bytes -= value.len();
+        }
+    }
+
+    /// Sets whether [`ReplyBuffer::bulk_shared`] may keep a value instead of copying it. Off by default.
+    ///
+    /// Only [`ReplyBuffer::total_len`] and [`ReplyBuffer::pieces`] include such values. So the owner of the buffer has
+    /// to read it with these, and to empty it with [`ReplyBuffer::truncate`].
+    #[inline]
+    pub fn allow_sharing(&mut self, allowed: bool) {
+        self.may_share = allowed;
+    }
+
+    /// See [`ReplyBuffer::allow_sharing`].
+    #[inline]
+    pub fn may_share(&self) -> bool {
+        self.may_share
+    }
+
+    /// [`ReplyBuffer::len`] with the shared values.
+    #[inline]
+    pub fn total_len(&self) -> usize {
+        self.bytes.len() + self.shared_bytes
+    }
+
+    /// All that was written, in order: pairs of encoded bytes and the shared value that follows them, if any.
+    pub fn pieces(&self) -> impl Iterator<Item = (&[u8], Option<&Bytes>)> {
+        let ends = self.shared.iter().map(|(at, value)| (*at, Some(value))).chain([(self.bytes.len(), None)]);
+        ends.scan(0, |start, (end, value)| Some((&self.bytes[std::mem::replace(start, end)..end], value)))
     }
 
     /// Limits what is written from now on to `bytes`. What does not fit is left out, and [`ReplyBuffer::unbound`]
@@ -205,14 +248,27 @@ impl ReplyBuffer {
         if !self.fits(value.len()) {
             return;
         }
-        self.bytes.reserve(value.len() + 24);
         self.number(b'$', value.len() as i64);
         if value.len() <= COPY_BYTES_MAX {
             self.bytes.extend_from_slice(value);
         } else {
+            self.bytes.reserve(value.len() + 2);
             value.chunks(COPY_BYTES_MAX).for_each(|part| self.bytes.extend_from_slice(part));
         }
         self.bytes.extend_from_slice(b"\r\n");
+    }
+
+    /// A bulk string whose value is not copied, if [sharing is allowed](ReplyBuffer::allow_sharing).
+    pub fn bulk_shared(&mut self, value: Bytes) {
+        if !self.may_share {
+            return self.bulk(&value);
+        }
+        if self.fits(value.len()) {
+            self.number(b'$', value.len() as i64);
+            self.shared_bytes += value.len();
+            self.shared.push((self.bytes.len(), value));
+            self.bytes.extend_from_slice(b"\r\n");
+        }
     }
 
     /// A bulk string, or null.
@@ -414,5 +470,24 @@ mod tests {
             assert_eq!(written(ProtocolVersion::Resp2, write), *resp2);
             assert_eq!(written(ProtocolVersion::Resp3, write), *resp3);
         }
+    }
+
+    #[test]
+    fn shared_values_keep_their_places() {
+        let joined = |reply: &ReplyBuffer| -> Vec<u8> {
+            reply.pieces().flat_map(|(bytes, value)| bytes.iter().chain(value.into_iter().flatten())).copied().collect()
+        };
+        let mut reply = ReplyBuffer::default();
+        reply.bulk_shared(Bytes::from_static(b"a"));
+        assert_eq!(reply.as_slice(), b"$1\r\na\r\n");
+        reply.allow_sharing(true);
+        reply.bulk_shared(Bytes::from_static(b"bc"));
+        let mark = reply.len();
+        reply.bulk_shared(Bytes::from_static(b"def"));
+        reply.ok();
+        assert_eq!(joined(&reply), b"$1\r\na\r\n$2\r\nbc\r\n$3\r\ndef\r\n+OK\r\n");
+        assert_eq!(reply.total_len(), reply.len() + 5);
+        reply.truncate(mark);
+        assert_eq!((&joined(&reply)[..], reply.total_len()), (&b"$1\r\na\r\n$2\r\nbc\r\n"[..], 15));
     }
 }

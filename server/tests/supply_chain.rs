@@ -6,11 +6,12 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// The only files that may contain `unsafe`: see CONTRIBUTING.md, "Style".
-const UNSAFE: [&str; 8] = [
+const UNSAFE: [&str; 9] = [
     "server/keyspace/src/compression/fast_cover.rs",
     "server/keyspace/src/memory/allocator.rs",
     "server/keyspace/src/memory/area.rs",
     "server/keyspace/src/memory/prefetch.rs",
+    "server/keyspace/src/memory/program.rs",
     "server/keyspace/src/memory/thread_cache.rs",
     "server/lua/src/stack.rs",
     "server/lua/src/stack/guards.rs",

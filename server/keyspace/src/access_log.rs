@@ -105,7 +105,7 @@ impl Keyspace {
     /// Whether there is an item at `key` that is within the horizon.
     #[inline]
     pub fn is_within(&self, horizon: Horizon, hash: u64, key: &[u8]) -> bool {
-        let items = &self.of(key).items;
+        let items = &self.of_hashed(hash, key).items;
         let may_be = horizon.eviction > 0 || items.deadlines.len() > 0 || items.field_deadlines.len() > 0;
         may_be
             && items.find(hash, key).is_some_and(|(_, at)| {

@@ -282,6 +282,12 @@ impl Parts {
         &mut chunk[self.value_at..end]
     }
 
+    /// The place of the value after the chunk was given `shape`, which differs only in the value.
+    #[inline]
+    pub(super) fn new_value_mut<'a>(&self, chunk: &'a mut [u8], shape: &ChunkShape) -> &'a mut [u8] {
+        &mut chunk[self.value_at..self.value_at + shape.value]
+    }
+
     #[inline]
     pub(super) fn has_deadline(&self) -> bool {
         deadline_bytes(self.flags) > 0

@@ -182,3 +182,33 @@ fn frequency_policies_are_scan_resistant() {
         assert!(missed < 800, "{policy:?} missed {missed} of 4000");
     }
 }
+
+#[test]
+fn a_lent_string_outlasts_every_change_of_its_item() {
+    const LENGTH: usize = 100_000;
+    let changes: [fn(&mut Keyspace); 6] = [
+        |keyspace| keyspace.set_string(b"k", &[2; LENGTH], Deadline::Keep, None),
+        |keyspace| keyspace.set_string(b"k", b"short", Deadline::Keep, None),
+        |keyspace| keyspace.edit_string(b"k", LENGTH, None, |value| value.fill(2)),
+        |keyspace| assert!(keyspace.set_deadline(b"k", Some(9))),
+        |keyspace| assert!(keyspace.remove(b"k")),
+        |keyspace| drop(keyspace.clear()),
+    ];
+    for (number, change) in changes.into_iter().enumerate() {
+        let mut keyspace = Keyspace::new(SEED);
+        keyspace.set_string(b"k", &[1; LENGTH], Deadline::Keep, None);
+        assert!(keyspace.get(b"k", 0, None).unwrap().is_lendable);
+        let lent = keyspace.lend_string(keyspace.hash(b"k"), b"k").unwrap();
+        change(&mut keyspace);
+        (0..2000).for_each(|n| keyspace.set_string(&key_of(n), &[3; 100], Deadline::Keep, None));
+        (0..2000).for_each(|n| assert!(keyspace.remove(&key_of(n))));
+        keyspace.check_invariants();
+        assert!(lent == vec![1; LENGTH], "change {number}");
+        drop(lent);
+        keyspace.remove(b"k");
+        keyspace.set_string(b"other", &[3; LENGTH], Deadline::Keep, None);
+        keyspace.remove(b"other");
+        keyspace.check_invariants();
+        assert!(keyspace.memory_bytes() < LENGTH, "change {number}: {}", keyspace.memory_bytes());
+    }
+}

@@ -105,6 +105,7 @@ impl Keyspace {
             unread_transactions: bytes::Bytes::new(),
             access_log: Default::default(),
             tap: Default::default(),
+            located: None,
         }
     }
 

@@ -11,9 +11,14 @@
 //! ```
 //! A frame that was left is *idle*: it is still resident, so touching it again costs nothing. Only a few frames are
 //! kept idle; the others are returned to the OS.
+//!
+//! A run can be *lent* to a reply, which then needs no copy. If its owner releases it meanwhile, it is *retired*: it
+//! keeps its content and memory, and is freed once the reply is sent.
 
 use super::memory::{Area, HUGE_BYTES};
 use super::spare_areas;
+use bytes::Bytes;
+use std::collections::VecDeque;
 
 /// The size of a frame: one OS page.
 pub(super) const FRAME_BYTES: usize = 4096;
@@ -58,6 +63,9 @@ pub(super) struct Frames {
     hand: Frame,
     /// How many frames are touched.
     touched: usize,
+    /// The retired runs with their lengths, and the sum of those.
+    retired: VecDeque<(Frame, u32)>,
+    retired_frames: usize,
 }
 
 /// Which frames of an area are free, and which are idle.
@@ -69,9 +77,10 @@ struct AreaState {
 }
 
 impl Frames {
-    /// Memory held in addition to the touched frames.
+    /// Memory held in addition to the frames that have an owner.
+    #[inline]
     pub(super) fn idle_bytes(&self) -> usize {
-        self.idle * FRAME_BYTES
+        (self.idle + self.retired_frames) * FRAME_BYTES
             + self.areas.capacity() * size_of::<Area>()
             + self.notes.capacity() * size_of::<AreaState>()
     }
@@ -95,13 +104,53 @@ impl Frames {
         let ((from_area, from), (to_area, to)) = (place(from.0, from.1), place(to.0, to.1));
         match self.areas.get_disjoint_mut([from_area, to_area]) {
             Ok([source, target]) => target.bytes_mut(to, length).copy_from_slice(source.bytes(from, length)),
-            Err(_) => self.areas[from_area].bytes_mut(0, HUGE_BYTES).copy_within(from..from + length, to),
+            Err(_) => self.areas[from_area].copy_within(from, to, length),
+        }
+    }
+
+    /// The first `length` bytes of a run, which must not change while they are [lent](Frames::is_lent).
+    pub(super) fn lend(&mut self, run: Frame, length: usize) -> Bytes {
+        let (area, at) = place(run, 0);
+        self.areas[area].lend(at..at + length)
+    }
+
+    pub(super) fn is_lent(&mut self, run: Frame) -> bool {
+        let (area, at) = place(run, 0);
+        self.areas[area].is_lent(at..at + 1)
+    }
+
+    /// Leaves and frees a run whose frames are all touched, or retires it if it is lent.
+    pub(super) fn release(&mut self, run: Frame, count: u32) {
+        self.free_retired();
+        self.free_or_retire(run, count);
+    }
+
+    fn free_or_retire(&mut self, run: Frame, count: u32) {
+        if self.is_lent(run) {
+            self.retired.push_back((run, count));
+            self.retired_frames += count as usize;
+        } else {
+            self.leave(run, count);
+            self.give(run, count);
+        }
+    }
+
+    /// Frees some of the retired runs whose loans have ended.
+    #[inline]
+    fn free_retired(&mut self) {
+        /// Slow clients may hold thousands of them.
+        const CHECKED_MAX: usize = 16;
+        for _ in 0..self.retired.len().min(CHECKED_MAX) {
+            let Some((run, count)) = self.retired.pop_front() else { return };
+            self.retired_frames -= count as usize;
+            self.free_or_retire(run, count);
         }
     }
 
     /// Allocates a run of at most [`AREA_FRAMES`] frames. This only reserves address space; [`Frames::touch`] commits
     /// memory.
     pub(super) fn take(&mut self, count: u32) -> Frame {
+        self.free_retired();
         if let Some(run) = self.take_idle(count) {
             return run;
         }
@@ -112,7 +161,7 @@ impl Frames {
         let run = areas.find_map(|(area, notes)| Some((area, notes.take(count)?)));
         let (area, at) = run.unwrap_or_else(|| {
             let is_small = self.areas.len() < AREAS_OF_SMALL_PAGES;
-            self.areas.push(if is_small { Area::new(HUGE_BYTES) } else { spare_areas::take() });
+            self.areas.push(if is_small { Area::new() } else { spare_areas::take() });
             self.notes.push(AreaState::new());
             let at = self.notes.last_mut().and_then(|notes| notes.take(count)).expect("an area holds any run");
             (self.notes.len() - 1, at)
@@ -222,7 +271,7 @@ impl Frames {
         }
         assert_eq!(idle, self.idle);
         assert_eq!(self.areas.len(), self.notes.len());
-        (self.touched, taken)
+        (self.touched - self.retired_frames, taken - self.retired_frames)
     }
 }
 

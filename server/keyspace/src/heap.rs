@@ -11,6 +11,7 @@ use super::{HashSeed, ValueRef, collections};
 use crate::compression::{CompressedValue, CompressionState};
 use crate::overflow::{Body, OverflowValue, OverflowValues};
 use crate::{StoredItem, StoredValue};
+use bytes::Bytes;
 use larder_base::clock::{Tick, UnixMs};
 use siphasher::sip::SipHasher13;
 
@@ -75,6 +76,11 @@ impl Heap {
     #[inline(always)]
     pub(super) fn key(&self, at: Ref) -> &[u8] {
         let (chunk, parts) = self.parts(at);
+        self.key_in(chunk, parts)
+    }
+
+    #[inline(always)]
+    pub(super) fn key_in<'a>(&'a self, chunk: &'a [u8], parts: Parts) -> &'a [u8] {
         if parts.has_overflow()
             && let Some(key) = &self.overflows.get(parts.overflow(chunk)).key
         {
@@ -184,6 +190,19 @@ impl Heap {
         }
     }
 
+    /// Whether an item is an uncompressed string in frames.
+    pub(super) fn is_lendable(&self, at: Ref) -> bool {
+        !self.parts(at).1.is_compressed() && self.overflow(at).is_some_and(|it| matches!(it.body, Body::Run(_)))
+    }
+
+    /// The value of a [lendable](Heap::is_lendable) item, without a copy.
+    pub(super) fn lend(&mut self, at: Ref) -> Option<Bytes> {
+        let (chunk, parts) = self.parts(at);
+        let name = self.is_lendable(at).then(|| parts.overflow(chunk))?;
+        let Body::Run(run) = &self.overflows.get(name).body else { return None };
+        Some(run.lend(self.arena.frames_mut()))
+    }
+
     /// An item's value, if it is compressed.
     #[inline]
     pub(super) fn compressed(&self, at: Ref) -> Option<CompressedValue<'_>> {
@@ -199,7 +218,7 @@ impl Heap {
         let parts = Parts::of(self.arena.chunk(at));
         if parts.has_overflow() {
             let name = parts.overflow(self.arena.chunk(at));
-            self.overflows.value_mut(name, self.arena.frames_mut())
+            self.overflows.value_mut(name)
         } else {
             parts.value_mut(self.arena.chunk_mut(at))
         }

@@ -23,6 +23,9 @@ use larder_base::random::mix;
 /// The longest buffer that is kept in [`Items::scratch`] for the next use.
 pub(super) const SCRATCH_BYTES_MAX: usize = 4096;
 
+/// An item's reference, its chunk, and the parts of that.
+type FoundChunk<'a> = (Ref, &'a [u8], Parts);
+
 /// What a write does to the value.
 pub(super) enum Content<'a> {
     /// Stores this string.
@@ -99,7 +102,20 @@ impl Items {
 
     #[inline]
     pub(super) fn find(&self, hash: u64, key: &[u8]) -> Option<(TablePosition, Ref)> {
-        self.table.find(hash, |at| self.heap.key(at) == key)
+        self.find_chunk(hash, key).map(|(place, (at, ..))| (place, at))
+    }
+
+    /// [`Items::find`], which also returns the item's chunk.
+    #[inline(always)]
+    pub(super) fn find_chunk(&self, hash: u64, key: &[u8]) -> Option<(TablePosition, FoundChunk<'_>)> {
+        self.table.find_map(
+            hash,
+            #[inline(always)]
+            |at| {
+                let (chunk, parts) = self.heap.parts(at);
+                (self.heap.key_in(chunk, parts) == key).then_some((at, chunk, parts))
+            },
+        )
     }
 
     /// Finds an item whose key has this hash.
@@ -116,6 +132,7 @@ impl Items {
         self.heap.compression.as_ref().map_or(0, |state| state.saved_bytes())
     }
 
+    #[inline]
     fn optional_bytes(&self) -> usize {
         self.heap.compression.as_ref().map_or(0, |state| state.bytes())
             + self.density.as_ref().map_or(0, |policy| policy.bytes())
@@ -133,7 +150,9 @@ impl Items {
         self.heap.write_use(at, tick, count);
         self.deadlines.change(None, deadline);
         self.note(at, deadline);
-        self.index_fields(at);
+        if shape.is_collection() {
+            self.index_fields(at);
+        }
         let heap = &self.heap;
         self.table.insert(hash, at, heap);
         if self.compresses() {
@@ -152,6 +171,7 @@ impl Items {
 
     /// Advances the window of four-byte deadlines to include `deadline`, if possible. It never advances past the
     /// earliest stored deadline, because deadlines written under an earlier window must decode to the same value.
+    #[inline]
     fn move_window(&mut self, deadline: Option<UnixMs>) {
         /// How far the window begins before the first deadline, to leave room for sooner ones.
         const BEFORE_MS: u64 = 1 << 30;
@@ -255,8 +275,8 @@ impl Items {
         self.recency.keep(&mut self.heap.arena, &mut self.heap.uses, tracking, volatile, count);
     }
 
-    /// Changes value and deadline of an item, lets `edit` change the value's bytes, and then records a use if `touch`
-    /// is given.
+    /// Changes value and deadline of an item, and records a use if `touch` is given. `edit` may change the bytes of a
+    /// resized string.
     pub(super) fn write(
         &mut self,
         (place, at): (TablePosition, Ref),
@@ -269,6 +289,7 @@ impl Items {
         let (at, is_fresh) =
             if self.heap.compression.is_some() { self.before_write((place, at), &content, touch) } else { (at, false) };
         self.move_window(deadline);
+        let is_resized = matches!(content, Content::Resized(_));
         let shape = match content {
             Content::Kept => self.heap.shape_wanted(at, deadline),
             _ => content.shape(key.len(), self.heap.window.bytes_of(deadline)),
@@ -280,13 +301,16 @@ impl Items {
         let room = chunk.len();
         self.deadlines.change(old_deadline, deadline);
         let at = if shape.same_but_value(&old_shape) && Arena::rounded(shape.bytes()) == room {
-            self.write_in_place(at, &shape, content, deadline);
+            self.write_in_place((at, parts), &shape, content, deadline);
             at
         } else {
             self.write_to_new_chunk((place, at), key, &shape, content, deadline)
         };
-        edit(self.heap.value_mut(at));
-        self.index_fields(at);
+        if is_resized {
+            edit(self.heap.value_mut(at));
+        } else if shape.is_collection() {
+            self.index_fields(at);
+        }
         if let Some(tick) = touch {
             self.touch(at, tick);
         }
@@ -306,56 +330,65 @@ impl Items {
         }
     }
 
-    fn write_in_place(&mut self, at: Ref, shape: &ChunkShape, content: Content<'_>, deadline: Option<UnixMs>) {
-        let Heap { arena, overflows, .. } = &mut self.heap;
-        let chunk = arena.chunk_mut(at);
-        let parts = Parts::of(chunk);
+    #[inline]
+    fn write_in_place(
+        &mut self,
+        (at, parts): (Ref, Parts),
+        shape: &ChunkShape,
+        content: Content<'_>,
+        deadline: Option<UnixMs>,
+    ) {
+        let chunk = self.heap.arena.chunk_mut(at);
         parts.write_deadline(chunk, deadline);
         if shape.overflow {
             let name = parts.overflow(chunk);
-            let frames = arena.frames_mut();
-            let new = match content {
-                Content::Large(large) => Body::Large(large),
-                Content::Kept => return,
-                Content::Resized(length) => {
-                    overflows.change(name, |body| {
-                        if let Body::Run(_) = body {
-                            let run = std::mem::replace(body, Body::Bytes(Vec::new()));
-                            *body = Body::Bytes(run.into_bytes(frames));
-                        }
-                        if let Body::Bytes(old) = body {
-                            OverflowValues::resize(old, length);
-                        }
-                    });
-                    return;
-                }
-                Content::Value(value) | Content::Compact(value) => {
-                    let reused = overflows.change(name, |body| match body {
-                        Body::Run(old) => old.rewrite(frames, value),
-                        Body::Bytes(old) if value.len() <= old.capacity() && old.capacity() / 2 <= value.len() => {
-                            old.clear();
-                            old.extend_from_slice(value);
-                            true
-                        }
-                        _ => false,
-                    });
-                    if reused {
-                        return;
-                    }
-                    if shape.is_collection() { Body::Bytes(value.to_vec()) } else { Body::string(frames, value) }
-                }
-            };
-            overflows.change(name, |body| std::mem::replace(body, new)).free(frames);
-            return;
+            return self.write_overflow(name, shape, content);
         }
         let old_length = parts.value(chunk).len();
         chunk::write_flags(chunk, shape);
-        let value = Parts::of(chunk).value_mut(chunk);
+        let value = parts.new_value_mut(chunk, shape);
         match content {
             Content::Value(new) | Content::Compact(new) => value.copy_from_slice(new),
             Content::Resized(length) if length > old_length => value[old_length..].fill(0),
             Content::Resized(_) | Content::Kept | Content::Large(_) => {}
         }
+    }
+
+    #[inline(never)]
+    fn write_overflow(&mut self, name: u32, shape: &ChunkShape, content: Content<'_>) {
+        let (overflows, frames) = (&mut self.heap.overflows, self.heap.arena.frames_mut());
+        let new = match content {
+            Content::Large(large) => Body::Large(large),
+            Content::Kept => return,
+            Content::Resized(length) => {
+                overflows.change(name, |body| {
+                    if let Body::Run(_) = body {
+                        let run = std::mem::replace(body, Body::Bytes(Vec::new()));
+                        *body = Body::Bytes(run.into_bytes(frames));
+                    }
+                    if let Body::Bytes(old) = body {
+                        OverflowValues::resize(old, length);
+                    }
+                });
+                return;
+            }
+            Content::Value(value) | Content::Compact(value) => {
+                let reused = overflows.change(name, |body| match body {
+                    Body::Run(old) => old.rewrite(frames, value),
+                    Body::Bytes(old) if value.len() <= old.capacity() && old.capacity() / 2 <= value.len() => {
+                        old.clear();
+                        old.extend_from_slice(value);
+                        true
+                    }
+                    _ => false,
+                });
+                if reused {
+                    return;
+                }
+                if shape.is_collection() { Body::Bytes(value.to_vec()) } else { Body::string(frames, value) }
+            }
+        };
+        overflows.change(name, |body| std::mem::replace(body, new)).free(frames);
     }
 
     /// Moves an item to a new chunk of another shape, and returns its new reference.

@@ -85,6 +85,8 @@ pub struct ItemRef<'a> {
     pub deadline: Option<UnixMs>,
     /// The last access before this lookup.
     pub last_access: Tick,
+    /// Whether [`Keyspace::lend_string`] has the value.
+    pub is_lendable: bool,
 }
 
 /// What a write does to the item's deadline.
@@ -241,6 +243,7 @@ mod prefetching;
 mod recency;
 pub mod reclaim;
 mod regions;
+mod scanning;
 mod sizes;
 mod snapshot_loader;
 mod snapshot_part;
@@ -263,7 +266,9 @@ pub use databases::DatabaseStats;
 pub use edits::{DetachedCollection, ExpiryOutcome, WrongKind};
 pub use extent::{Extent, KeyspaceShape, Scope};
 pub use frequency::LfuParameters;
-pub use memory::{Allocator, PrefetchQueue, ThreadCache, configure_allocator, release_freed_memory};
+pub use memory::{
+    Allocator, PrefetchQueue, ThreadCache, configure_allocator, release_freed_memory, release_program_pages,
+};
 pub use policies::{EvictionGroup, Policies};
 pub use prefetching::PrefetchStep;
 use recency::AccessTracking;

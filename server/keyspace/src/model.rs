@@ -20,7 +20,12 @@ pub(super) struct ModelItem {
 
 impl ModelItem {
     fn as_ref(&self) -> ItemRef<'_> {
-        ItemRef { value: ValueRef::String(&self.value), deadline: self.deadline, last_access: self.last_access }
+        ItemRef {
+            value: ValueRef::String(&self.value),
+            deadline: self.deadline,
+            last_access: self.last_access,
+            is_lendable: false,
+        }
     }
 }
 

@@ -8,6 +8,7 @@
 use super::arena::{CHUNK_BYTES_MAX, Ref};
 use super::collections::{Large, allocated_bytes};
 use super::frames::{FRAME_BYTES, Frame, Frames};
+use bytes::Bytes;
 
 /// A string this long is freed on another thread, since returning its pages to the OS takes milliseconds.
 const LAZY_FREE_BYTES: usize = 16 << 20;
@@ -51,9 +52,16 @@ impl Run {
         frames.bytes(self.first, 0, self.len())
     }
 
-    /// Overwrites the value, if the new one takes the same number of frames; returns whether it did.
+    /// The value, without a copy. It does not change even if the item does.
+    pub(super) fn lend(&self, frames: &mut Frames) -> Bytes {
+        frames.lend(self.first, self.len())
+    }
+
+    /// Overwrites the value, if it is not lent and the new one takes the same number of frames; returns whether it did.
     pub(super) fn rewrite(&mut self, frames: &mut Frames, value: &[u8]) -> bool {
-        let same = value.len() >= RUN_BYTES_MIN && Self::frames_for(value.len()) == self.frames();
+        let same = value.len() >= RUN_BYTES_MIN
+            && Self::frames_for(value.len()) == self.frames()
+            && !frames.is_lent(self.first);
         if same {
             self.length = value.len() as u32;
             frames.bytes_mut(self.first, 0, value.len()).copy_from_slice(value);
@@ -96,10 +104,7 @@ impl Body {
     /// Frees the memory. Large collections are freed later, on another thread.
     pub(super) fn free(self, frames: &mut Frames) {
         match self {
-            Self::Run(run) => {
-                frames.leave(run.first, run.frames());
-                frames.give(run.first, run.frames());
-            }
+            Self::Run(run) => frames.release(run.first, run.frames()),
             Self::Bytes(bytes) if bytes.capacity() >= LAZY_FREE_BYTES => crate::reclaim::values_later(bytes, 1),
             Self::Bytes(_) => {}
             Self::Large(large) => large.drop_lazily(),
@@ -157,11 +162,11 @@ impl OverflowValues {
         self.pages[name as usize / PAGE][name as usize % PAGE].owner = owner;
     }
 
-    pub(super) fn value_mut<'a>(&'a mut self, name: u32, frames: &'a mut Frames) -> &'a mut [u8] {
+    /// A string that was resized. Strings in frames are never edited, since they may be lent.
+    pub(super) fn value_mut(&mut self, name: u32) -> &mut [u8] {
         match &mut self.pages[name as usize / PAGE][name as usize % PAGE].body {
-            Body::Run(run) => frames.bytes_mut(run.first, 0, run.len()),
             Body::Bytes(bytes) => bytes,
-            Body::Large(_) => &mut [],
+            Body::Run(_) | Body::Large(_) => unreachable!("resizing moves a string to the heap"),
         }
     }
 

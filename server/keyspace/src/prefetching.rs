@@ -28,10 +28,13 @@ impl PrefetchStep {
     #[inline(always)]
     pub fn up_to_items(mut step: impl FnMut(Self, &mut PrefetchQueue)) {
         let mut queue = PrefetchQueue::default();
-        for next in [Self::Bucket, Self::Page, Self::Item] {
-            step(next, &mut queue);
-            queue.issue();
-        }
+        // Not a loop, so that each call is compiled for its step.
+        step(Self::Bucket, &mut queue);
+        queue.issue();
+        step(Self::Page, &mut queue);
+        queue.issue();
+        step(Self::Item, &mut queue);
+        queue.issue();
     }
 }
 
@@ -45,11 +48,14 @@ impl Keyspace {
     /// Prefetches the items of keys with these slots and hashes.
     #[inline]
     pub fn prefetch_items(&self, keys: impl Iterator<Item = (Slot, u64)> + Clone) {
-        PrefetchStep::up_to_items(|step, queue| {
-            for key in keys.clone() {
-                self.prefetch(step, key, queue);
-            }
-        });
+        PrefetchStep::up_to_items(
+            #[inline(always)]
+            |step, queue| {
+                for key in keys.clone() {
+                    self.prefetch(step, key, queue);
+                }
+            },
+        );
     }
 
     /// Prefetches the given members, or fields, of a large collection. It follows [`PrefetchStep::Value`].

@@ -53,7 +53,7 @@ impl AccessRecords {
 
     /// When an item was used last. The range is 10 months, or 16 if uses are counted; if an item is idle for longer,
     /// only the remainder of its idle time is seen.
-    #[inline]
+    #[inline(always)]
     pub(super) fn last_access(&self, chunk: &[u8]) -> Tick {
         let said = chunk::use_of(chunk);
         let latest_with = |bits: u64| self.newest.saturating_sub(self.newest.wrapping_sub(bits) & USE_MASK);
@@ -124,6 +124,7 @@ impl Recency {
         Self { order: Order::new(Mark::Use), volatile: false, unreported: None }
     }
 
+    #[inline]
     pub(super) fn bytes(&self) -> usize {
         let unreported = self
             .unreported
@@ -139,9 +140,8 @@ impl Recency {
     /// Must be called when the item at `at` has moved there, was used, or has a new deadline.
     #[inline]
     pub(super) fn note(&mut self, arena: &mut Arena, uses: &AccessRecords, at: Ref) {
-        let rank = Self::rank_of(uses, self.volatile)(arena.chunk(at));
         if uses.tracking == AccessTracking::Order
-            && let Some(rank) = rank
+            && let Some(rank) = Self::rank_of(uses, self.volatile)(arena.chunk(at))
         {
             self.order.note(arena, at, rank);
         }

@@ -42,6 +42,8 @@ pub struct Keyspace {
     pub(super) unread_transactions: bytes::Bytes,
     pub(super) access_log: AccessLog,
     pub(super) tap: Tap,
+    /// The hash and slot of the key that the running command has.
+    pub(super) located: Option<(u64, Slot)>,
 }
 
 impl Keyspace {
@@ -76,6 +78,31 @@ impl Keyspace {
         self.of_slot(|| slot_of(key))
     }
 
+    /// Saves the next command, whose only key has this slot and hash, from computing the slot for each lookup.
+    #[inline]
+    pub fn note_located(&mut self, (slot, hash): (Slot, u64)) {
+        if !self.others.is_empty() {
+            self.located = Some((hash, slot));
+        }
+    }
+
+    #[inline]
+    fn slot_of(&self, hash: u64, key: &[u8]) -> Slot {
+        let known = self.located.filter(|(located, _)| *located == hash).map(|(_, slot)| slot);
+        debug_assert!(known.is_none_or(|slot| slot == slot_of(key)), "one key, one slot");
+        known.unwrap_or_else(|| slot_of(key))
+    }
+
+    #[inline]
+    pub(super) fn of_hashed(&self, hash: u64, key: &[u8]) -> &Region {
+        self.of_slot(|| self.slot_of(hash, key))
+    }
+
+    #[inline]
+    fn of_hashed_mut(&mut self, hash: u64, key: &[u8]) -> &mut Region {
+        if self.others.is_empty() { &mut self.own } else { self.change(self.slot_of(hash, key)) }
+    }
+
     pub(super) fn region_mut(&mut self, place: usize) -> &mut Region {
         self.sizes.note(place);
         if place == 0 { &mut self.own } else { &mut self.others[place - 1] }
@@ -84,12 +111,12 @@ impl Keyspace {
     /// The region of `key`, for a change. Ticks increase monotonically across all regions.
     #[inline]
     pub(super) fn of_mut(&mut self, key: &[u8]) -> &mut Region {
-        if self.others.is_empty() { &mut self.own } else { self.change(key) }
+        if self.others.is_empty() { &mut self.own } else { self.change(slot_of(key)) }
     }
 
     #[inline(never)]
-    fn change(&mut self, key: &[u8]) -> &mut Region {
-        let (place, tick) = (self.place(slot_of(key)), self.region(self.latest).tick);
+    fn change(&mut self, slot: Slot) -> &mut Region {
+        let (place, tick) = (self.place(slot), self.region(self.latest).tick);
         self.latest = place;
         let region = self.region_mut(place);
         region.tick = region.tick.max(tick);
@@ -188,13 +215,13 @@ impl Keyspace {
         }
         match touch {
             Some(tick) if self.access_log.is_recording => self.get_recorded(hash, key, now, tick),
-            _ => self.of_mut(key).get_hashed(hash, key, now, touch),
+            _ => self.of_hashed_mut(hash, key).get_hashed(hash, key, now, touch),
         }
     }
 
     #[inline(never)]
     fn get_recorded(&mut self, hash: u64, key: &[u8], now: UnixMs, tick: Tick) -> Option<ItemRef<'_>> {
-        let tick = tick.max(self.of_mut(key).tick + 1);
+        let tick = tick.max(self.of_hashed_mut(hash, key).tick + 1);
         let place = if self.others.is_empty() { 0 } else { self.latest };
         let region = if place == 0 { &mut self.own } else { &mut self.others[place - 1] };
         let (database, tracking) = (region.database, region.items.heap.uses.tracking());
@@ -209,6 +236,14 @@ impl Keyspace {
         item
     }
 
+    /// The value of an item that a lookup has found [lendable](ItemRef::is_lendable), without a copy. It does not
+    /// change with the item, and may be read without the lock.
+    pub fn lend_string(&mut self, hash: u64, key: &[u8]) -> Option<bytes::Bytes> {
+        let items = &mut self.of_hashed_mut(hash, key).items;
+        let (_, at) = items.find(hash, key)?;
+        items.heap.lend(at)
+    }
+
     /// Looks `key` up without side effects, so that several items can be borrowed at once. An item that has expired at
     /// `now` is not found.
     pub fn peek(&self, key: &[u8], now: UnixMs) -> Option<StoredItem<'_>> {
@@ -217,7 +252,7 @@ impl Keyspace {
 
     /// [`Keyspace::peek`] for callers that know the key's hash already.
     pub fn peek_hashed(&self, hash: u64, key: &[u8], now: UnixMs) -> Option<StoredItem<'_>> {
-        self.of(key).peek_hashed(hash, key, now)
+        self.of_hashed(hash, key).peek_hashed(hash, key, now)
     }
 
     /// Whether `key` holds an item that has expired at `now`, and so is hidden.
@@ -240,7 +275,7 @@ impl Keyspace {
 
     /// [`Keyspace::set_string`] for callers that know the key's hash already.
     pub fn set_string_hashed(&mut self, hash: u64, key: &[u8], value: &[u8], deadline: Deadline, touch: Option<Tick>) {
-        self.of_mut(key).set_string_hashed(hash, key, value, deadline, touch);
+        self.of_hashed_mut(hash, key).set_string_hashed(hash, key, value, deadline, touch);
         self.trace(Event::Write, hash, key);
     }
 
@@ -297,7 +332,7 @@ impl Keyspace {
         touch: Option<Tick>,
         edit: impl FnOnce(&mut Edit<'_>) -> R,
     ) -> Result<Option<R>, WrongKind> {
-        let result = self.of_mut(key.1).edit_collection_hashed(key, now, kind, create, touch, edit);
+        let result = self.of_hashed_mut(key.0, key.1).edit_collection_hashed(key, now, kind, create, touch, edit);
         self.trace(Event::Write, key.0, key.1);
         result
     }
@@ -360,7 +395,7 @@ impl Keyspace {
     /// [`Keyspace::remove`] by the key's hash. Returns false for an item that had expired at `now`.
     pub fn remove_hashed(&mut self, hash: u64, key: &[u8], now: UnixMs) -> bool {
         self.trace(Event::Delete, hash, key);
-        self.of_mut(key).remove_hashed(hash, key, now)
+        self.of_hashed_mut(hash, key).remove_hashed(hash, key, now)
     }
 
     /// [`Keyspace::remove`] for an item that has expired.
@@ -388,61 +423,6 @@ impl Keyspace {
         self.tap.clear(None);
         self.all_mut().map(Region::clear_all).collect::<Vec<_>>()
     }
-
-    /// Picks a key by `seed` among those not expired at `now`; `None` if there is none, or if too many expired ones
-    /// were in the way. The choice is among the next few items, in hash order, after a point given by the seed. So it
-    /// is nearly uniform (exactly so among up to [`Keyspace::RANDOM_WINDOW`] keys), and the same on every replica that
-    /// holds the same items.
-    pub fn random_key(&self, seed: u64, now: UnixMs) -> Option<&[u8]> {
-        if self.others.is_empty() {
-            return self.own.random_key(seed, now);
-        }
-        // Larger regions are chosen more often. One may hold nothing but expired items.
-        let mut chosen = seed.checked_rem(self.len() as u64)? as usize;
-        let first = self.all().position(|region| {
-            let here = chosen < region.len();
-            chosen = chosen.saturating_sub(region.len());
-            here
-        });
-        let regions = self.others.len() + 1;
-        (0..regions).find_map(|turn| self.region((first? + turn) % regions).random_key(seed, now))
-    }
-
-    /// The number of items among which [`Keyspace::random_key`] chooses with equal probability.
-    pub const RANDOM_WINDOW: usize = Region::RANDOM_WINDOW;
-
-    /// Visits items, region by region and in the order of their hashes, from scan position `from` on: at least `count`
-    /// of them, and at least one, unless the end comes first. Items with the same position are visited together. Those
-    /// expired at `now` are not shown. Returns the position from which to continue, or 0 at the end of the last region.
-    ///
-    /// The lower [`Keyspace::SCAN_BITS`] bits of a position are the upper bits of a key's hash, those above are the
-    /// number of the region. An item that exists from the first step to the last is visited at least once.
-    pub fn scan(&self, from: u64, count: usize, now: UnixMs, visit: &mut dyn FnMut(&[u8], StoredItem<'_>)) -> u64 {
-        let (mut place, mut from) = ((from >> Self::SCAN_BITS) as usize, from & ((1 << Self::SCAN_BITS) - 1));
-        let mut seen = 0;
-        while place <= self.others.len() {
-            let next = self.region(place).scan(from, count - seen, now, &mut |key, item| {
-                seen += 1;
-                visit(key, item);
-            });
-            let begin = |place: usize| (place as u64) << Self::SCAN_BITS;
-            (place, from) = if next == 0 { (place + 1, 0) } else { (place, next) };
-            if place <= self.others.len() && (from != 0 || seen >= count) {
-                return begin(place) | from;
-            }
-        }
-        0
-    }
-
-    /// Visits the keys of all items that have not expired at `now`.
-    pub fn each_key(&self, now: UnixMs, visit: &mut dyn FnMut(&[u8])) {
-        for region in self.all() {
-            region.scan(0, usize::MAX, now, &mut |key, _| visit(key));
-        }
-    }
-
-    /// The bits of a scan position within a region.
-    pub const SCAN_BITS: u32 = Region::SCAN_BITS;
 
     /// Sets the policies, which determine what [`Keyspace::victims_of`] offers. May visit every item once: to build the
     /// order of recency, or because chunks then record uses in another way. Afterwards, the order is as exact as the

@@ -164,7 +164,7 @@ mod tests {
             let mut snapshot_part = Vec::new();
             write_header(&mut snapshot_part, DatabaseNo(database));
             for (key, value, deadline, last_access) in &items {
-                let item = ItemRef { value: ValueRef::String(value), deadline: *deadline, last_access: *last_access };
+                let item = ItemRef { value: ValueRef::String(value), deadline: *deadline, last_access: *last_access, is_lendable: false };
                 prop_assert!(!write_item(&mut snapshot_part, key, item, &mut Position::default(), usize::MAX));
             }
             prop_assert_eq!(PartReader::new(&snapshot_part).unwrap().database, DatabaseNo(database));

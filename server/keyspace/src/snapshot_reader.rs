@@ -93,7 +93,12 @@ impl CompressedPreImage {
     fn write(mut self, out: &mut bytes::BytesMut) {
         let mut buffer = Vec::new();
         let value = CompressedValue { dictionary: &self.dictionary, stored: &self.stored, is_hash: self.is_hash };
-        let item = ItemRef { value: value.read(&mut buffer), deadline: self.deadline, last_access: self.last_access };
+        let item = ItemRef {
+            value: value.read(&mut buffer),
+            deadline: self.deadline,
+            last_access: self.last_access,
+            is_lendable: false,
+        };
         while snapshot_part::write_item(out, &self.key, item, &mut self.position, value.plain_bytes()) {}
     }
 }

@@ -4,7 +4,7 @@
 //! all connections on the core. So while the data grows, a background thread prefaults the next areas. Correctness does
 //! not depend on it keeping up.
 
-use super::memory::{Area, HUGE_BYTES};
+use super::memory::Area;
 use parking_lot::{Condvar, Mutex};
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -33,7 +33,7 @@ pub(super) fn take() -> Area {
 }
 
 fn new() -> Area {
-    let area = Area::new(HUGE_BYTES);
+    let area = Area::new();
     area.prefer_huge_pages();
     area
 }

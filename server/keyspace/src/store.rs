@@ -139,9 +139,8 @@ impl Region {
     #[inline]
     pub fn get_hashed(&mut self, hash: u64, key: &[u8], now: UnixMs, touch: Option<Tick>) -> Option<ItemRef<'_>> {
         self.lookups.reads += u64::from(touch.is_some());
-        let (place, at) = self.items.find(hash, key)?;
+        let (place, (at, chunk, parts)) = self.items.find_chunk(hash, key)?;
         let heap = &self.items.heap;
-        let (chunk, parts) = heap.parts(at);
         let (deadline, last_access) = (parts.deadline(chunk, heap.window), heap.uses.last_access(chunk));
         if (is_expired(deadline, now) || parts.is_collection() && heap.is_expired(at, now))
             && !planted(Bug::ExpiredIsVisible)
@@ -158,12 +157,10 @@ impl Region {
             self.items.touch(at, tick);
         }
         if parts.is_plain() {
-            return Some(ItemRef {
-                value: ValueRef::String(parts.value(self.items.heap.arena.chunk(at))),
-                deadline,
-                last_access,
-            });
+            let value = ValueRef::String(parts.value(self.items.heap.arena.chunk(at)));
+            return Some(ItemRef { value, deadline, last_access, is_lendable: false });
         }
+        let is_lendable = !parts.is_collection() && self.items.heap.is_lendable(at);
         let value = if parts.is_compressed() {
             // If reads leave no access time, every one may be that of a hot value.
             let idle = touch.map(|tick| if self.items.ignores_reads { 0 } else { tick.saturating_sub(last_access) });
@@ -171,7 +168,7 @@ impl Region {
         } else {
             self.items.heap.item_at(at, now).plain()?
         };
-        Some(ItemRef { value, deadline, last_access })
+        Some(ItemRef { value, deadline, last_access, is_lendable })
     }
 
     /// The tick for the next use, `touch` being the clock's. Ticks always increase, so they give the order of uses even

@@ -28,7 +28,7 @@ impl<'a> StoredItem<'a> {
             StoredValue::Plain(value) => value,
             StoredValue::Compressed(value) => value.read(buffer),
         };
-        ItemRef { value, deadline: self.deadline, last_access: self.last_access }
+        ItemRef { value, deadline: self.deadline, last_access: self.last_access, is_lendable: false }
     }
 
     /// The value, unless it is compressed: for callers that look for a type which never is.

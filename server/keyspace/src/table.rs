@@ -192,16 +192,34 @@ impl Table {
     /// Finds the item with this hash for which `is` returns true.
     #[inline(always)]
     pub(super) fn find(&self, hash: u64, is: impl Fn(Ref) -> bool) -> Option<(TablePosition, Ref)> {
+        self.find_map(hash, |at| is(at).then_some(at))
+    }
+
+    /// Finds the item with this hash for which `select` returns something.
+    #[inline(always)]
+    pub(super) fn find_map<T>(&self, hash: u64, select: impl Fn(Ref) -> Option<T>) -> Option<(TablePosition, T)> {
         let number = self.segment_of(hash);
         let segment = &self.segments[number];
         let tag = tag(hash);
-        segment.probe(segment.home(hash), |bucket_number, bucket| {
-            bucket.candidates(tag).map(|slot| (slot, bucket.at(slot))).find(|(_, at)| *at != NIL && is(*at)).map(
-                |(slot, at)| {
-                    (TablePosition { segment: number as u32, bucket: bucket_number as u32, slot: slot as u32 }, at)
-                },
-            )
-        })
+        let mut index = segment.home(hash);
+        for _ in 0..segment.buckets.len() {
+            let bucket = &segment.buckets[index];
+            for slot in bucket.candidates(tag) {
+                if bucket.at(slot) != NIL
+                    && let Some(found) = select(bucket.at(slot))
+                {
+                    return Some((
+                        TablePosition { segment: number as u32, bucket: index as u32, slot: slot as u32 },
+                        found,
+                    ));
+                }
+            }
+            if bucket.overflow_count() == 0 {
+                break;
+            }
+            index = segment.after(index);
+        }
+        None
     }
 
     /// The bucket where an item with this hash most likely is.

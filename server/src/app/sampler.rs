@@ -16,6 +16,9 @@ const PERIOD_NEAR: Duration = Duration::from_millis(25);
 /// How often such a node checks whether it is near the limit.
 const PERIOD_LIMITED: Duration = Duration::from_millis(100);
 
+/// After so many samples, the code that starts a node has run.
+const STARTUP_ROUNDS: u64 = 2;
+
 const FORECAST_PERIOD_NS: u64 = 200_000_000;
 
 /// Reports resident memory to the memory budget, and updates the forecast of hits, until the task is dropped.
@@ -51,7 +54,10 @@ pub(super) async fn watch_resident(node: Arc<Node>) {
 /// Samples until the task is dropped.
 pub(super) async fn run(node: Arc<Node>) {
     let mut huge_pages = false;
-    loop {
+    for round in 0u64.. {
+        if round == STARTUP_ROUNDS {
+            tokio::task::spawn_blocking(larder_keyspace::release_program_pages);
+        }
         node.stats.sample(clock::boot_ns() / 1_000_000);
         // A running container can be resized.
         if system::machine_bytes().is_some_and(|bytes| node.settings.set_machine_bytes(bytes)) {

@@ -157,3 +157,24 @@ fn clients_that_take_nothing_make_room_for_others() {
     kept.expect(&reply.repeat(MANY));
     reads.ask(b"ping\r\n", b"+PONG\r\n");
 }
+
+#[test]
+fn a_waiting_reply_keeps_the_long_value_that_was_read() {
+    const ROUNDS: usize = 120;
+    let node = Node::start(&[]);
+    let mut wire = node.connect();
+    wire.ask(b"ping\r\n", b"+PONG\r\n");
+    let client = clients(&node).pop().unwrap();
+    let (mut commands, mut replies) = (Vec::new(), Vec::new());
+    for round in 0..ROUNDS {
+        let value = vec![round as u8; 200_000 + round % 3 * 5000];
+        commands
+            .extend([&array(&[b"SET", b"big", &value])[..], b"get big\r\nget big\r\nsetrange big 0 x\r\n"].concat());
+        let got = [format!("${}\r\n", value.len()).as_bytes(), &value, b"\r\n"].concat();
+        replies.extend([b"+OK\r\n", &got[..], &got, format!(":{}\r\n", value.len()).as_bytes()].concat());
+    }
+    wire.send(&[&commands[..], b"flushall\r\n"].concat());
+    until("all are executed", || client.commands.load(Ordering::Relaxed) as usize == 4 * ROUNDS + 2);
+    assert!(client.memory.get(ClientMemoryKind::Output) as usize > replies.len() / 2);
+    wire.expect(&[&replies[..], b"+OK\r\n"].concat());
+}

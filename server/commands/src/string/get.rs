@@ -19,9 +19,7 @@ pub static GET: CommandSpec = CommandSpec {
 };
 
 fn read(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
-    let value = context.read_string(&args[1])?;
-    reply.bulk_or_null(value);
-    Ok(())
+    context.reply_with_string(&args[1], reply)
 }
 
 #[cfg(test)]

@@ -21,7 +21,7 @@ use larder_keyspace::collections::sorted_set::{SortedSetMut, SortedSetRef};
 use larder_keyspace::collections::stream::{StreamMut, StreamRef};
 use larder_keyspace::collections::{CollectionKind, Edit};
 use larder_keyspace::{Deadline, DetachedCollection, ItemRef, Keyspace, ValueRef, changes};
-use larder_protocol::Args;
+use larder_protocol::{Args, ReplyBuffer};
 
 /// One partition at one instant.
 pub struct Context<'a> {
@@ -180,6 +180,28 @@ impl Context<'_> {
     #[inline]
     pub fn read_string(&mut self, key: &[u8]) -> Result<Option<&[u8]>, CommandError> {
         self.read(key).map(|item| string_of(item.value)).transpose()
+    }
+
+    /// [`Context::read_string`], with the string or null as the reply. A long one is not copied, if `reply` allows.
+    ///
+    /// # Errors
+    /// `WRONGTYPE` where the key holds another type.
+    #[inline]
+    pub fn reply_with_string(&mut self, key: &[u8], reply: &mut ReplyBuffer) -> Result<(), CommandError> {
+        /// A shorter value is cheaper to copy.
+        const SHARED_BYTES_MIN: usize = 16 * 1024;
+        let Some(item) = self.read(key) else {
+            reply.null();
+            return Ok(());
+        };
+        let value = string_of(item.value)?;
+        if item.is_lendable && reply.may_share() && value.len() >= SHARED_BYTES_MIN {
+            let value = self.keyspace.lend_string(self.hash(key), key);
+            reply.bulk_shared(value.expect("the lookup has found it lendable"));
+        } else {
+            reply.bulk(value);
+        }
+        Ok(())
     }
 }
 

@@ -94,7 +94,7 @@ pub trait Interceptor {
 
 /// Runs one command. If it fails, or its reply is longer than `reply_bytes_max`, an error replaces what was written of
 /// the reply.
-#[inline]
+#[inline(always)]
 pub fn run_one(
     spec: &'static CommandSpec,
     (run, writes): Run,
@@ -111,7 +111,8 @@ pub fn run_one(
     }
     // A script's changes are recorded by the commands that it calls.
     let recording = (context.events.is_some() && !spec.runs_scripts).then(changes::record);
-    let counting = context.hot_keys.filter(|_| !spec.runs_scripts).map(|hot_keys| (hot_keys, Instant::now()));
+    let counting =
+        context.hot_keys.filter(|_| !spec.runs_scripts).map(|hot_keys| (hot_keys, Instant::now(), out.total_len()));
     let sample = context.sample.filter(|_| !spec.runs_scripts);
     let mut result = run(&mut context, args, out);
     if let Some(recording) = recording {
@@ -128,8 +129,8 @@ pub fn run_one(
         result = Err(if writes { CommandError::DoneReplyTooLong } else { CommandError::ReplyTooLong });
     }
     let failed = result.is_err();
-    let again = result == Err(CommandError::RestartOffloaded);
-    let rolled_back = result == Err(CommandError::RolledBack);
+    let again = matches!(result, Err(CommandError::RestartOffloaded));
+    let rolled_back = matches!(result, Err(CommandError::RolledBack));
     // A script records its own calls.
     if let Some(effects) = context.effects.as_deref_mut().filter(|_| writes && !spec.runs_scripts && !rolled_back) {
         effects.note_prepared(spec, args);
@@ -141,8 +142,8 @@ pub fn run_one(
     if let Some(sample) = sample.filter(|_| !again) {
         sample.take(spec, &mut context, args);
     }
-    if let Some((hot_keys, begun)) = counting {
-        hot_keys.count(spec, args, begun, out.len() - mark);
+    if let Some((hot_keys, begun, before)) = counting {
+        hot_keys.count(spec, args, begun, out.total_len() - before);
     }
     RunOutcome { failed, cut, again, rolled_back, hits: context.hits, misses: context.misses, changes }
 }

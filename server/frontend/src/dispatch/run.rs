@@ -195,7 +195,7 @@ impl EncodedBatch {
             if RequestId::read(command.spec, command.args).is_some() {
                 continue;
             }
-            let key_hash = keys.next().flatten().map(|(_, hash)| hash);
+            let key_hash = keys.next().flatten().inspect(|key| state.keyspace.note_located(*key)).map(|(_, hash)| hash);
             out.set_version(command.options.version);
             seed = random::finalize(seed.wrapping_add(1));
             match command.spec.handler.data() {

@@ -2,6 +2,7 @@
 
 use super::gates::{self, Candidate};
 use super::pending::ReplyPart;
+use super::prefetch::PrefetchedCommand;
 use super::{ClientExecutor, Next, Prerequisite};
 use crate::dispatch::run::{self, answers_locally};
 use bytes::Bytes;
@@ -14,7 +15,7 @@ use larder_engine::exec::invocation::{Caller, DataCommand, ReplyLimit};
 use larder_engine::exec::run::Run;
 use larder_engine::spec::lookup::CommandEntry;
 use larder_keyspace::key_map::Place;
-use larder_protocol::{Args, CommandBatch, Flags, ReplyBuffer};
+use larder_protocol::{CommandBatch, Flags, ReplyBuffer};
 use larder_replication::partition::Role;
 
 /// Maximum arguments of all commands that run under one lock hold: some microseconds of work.
@@ -63,12 +64,15 @@ impl ClientExecutor {
         let (entry, key_hash) = (candidate.entry, candidate.key.map(|(_, hash)| hash));
         let data = DataCommand { spec: entry.spec, handler, args: candidate.args, key_hash };
         let (mut command, options) = (KeyedCommand { entry, place, data }, self.options());
+        // Replies behind a placeholder are moved when it is filled, so they must be whole.
+        out.allow_sharing(self.outstanding.pending.is_empty());
         let end = loop {
             match self.run_under_lock(&mut command, options, rest, out) {
                 HoldEnd::Continues => {}
                 end => break end,
             }
         };
+        out.allow_sharing(false);
         match end {
             HoldEnd::Answered | HoldEnd::Continues => {}
             HoldEnd::Monitored(calls) => {
@@ -118,11 +122,14 @@ impl ClientExecutor {
         let joins = !self.outstanding.pending.is_empty() && self.outstanding.pending.has(id);
         let Some(mut guard) = (if joins { None } else { partition.enter() }) else { return HoldEnd::NotRun(id, None) };
         let (limit, mut arguments_left) = (ReplyLimit::on_core(writes), HOLD_ARGUMENTS_MAX);
-        while answers_locally(&guard, partition, (options.scope, writes), self.cached.now)
-            || !writes && self.reads_at_follower(&mut guard, partition, command.data, options)
-        {
+        loop {
             let args = command.data.args;
-            if guard.is_unavailable_for(&self.cached.map, entry.spec, args) {
+            if let Some(hash) = command.data.key_hash {
+                guard.keyspace.note_located((command.place.slot, hash));
+            }
+            let is_local = answers_locally(&guard, partition, (options.scope, writes), self.cached.now)
+                || !writes && self.reads_at_follower(&mut guard, partition, command.data, options);
+            if !is_local || guard.is_unavailable_for(&self.cached.map, entry.spec, args) {
                 break;
             }
             let mut timing = Some(&self.dispatcher.stats.timing);
@@ -133,7 +140,7 @@ impl ClientExecutor {
                 }
                 timing = timing.filter(|timing| cost > UNTIMED_COST || timing.times_all());
             }
-            let (mark, seed) = (out.len(), self.rng.next_u64());
+            let (mark, total, seed) = (out.len(), out.total_len(), self.rng.next_u64());
             let invocation = self.invocation(Caller::Connection { may_restart_offloaded: true }, options, seed);
             let execution = guard.execute(command.data, invocation, limit, timing, out);
             let calls = entry.spec.runs_scripts.then(monitors::take_calls);
@@ -144,27 +151,31 @@ impl ClientExecutor {
                 }
                 break;
             }
-            self.log_timed_command(execution.slow_us, entry, args, out.len() - mark);
+            self.log_timed_command(execution.slow_us, entry, args, out.total_len() - total);
             self.cached.now.pass(args.len());
             self.meter.add(execution.outcome);
             if execution.outcome.failed {
                 self.meter.answered(entry.index, &out.as_slice()[mark..]);
             }
             arguments_left = arguments_left.saturating_sub(args.len());
+            // The memory that it took counts when the next command is admitted. Releasing the lock publishes it, too.
+            let next = self.prefetcher.of(rest.at).and_then(|next| next.key);
+            if !entry.has(Flags::FAST) || next.is_none_or(|(place, _)| !self.cached.merged && place.partition != id) {
+                drop(guard);
+                if !self.take_repeated(command, rest, out) {
+                    return self.answered(calls);
+                }
+                self.meter.begin(entry);
+                return HoldEnd::Continues;
+            }
             if entry.has(Flags::DENYOOM) {
-                // The memory that it took counts when the next command is admitted.
                 guard.publish_memory();
             }
-            let Some((next, (place, hash))) = self.take_repeated(entry, writes, rest, out) else {
-                return if self.logging.monitored {
-                    HoldEnd::Monitored(calls.unwrap_or_default())
-                } else {
-                    HoldEnd::Answered
-                };
-            };
+            if !self.take_repeated(command, rest, out) {
+                return self.answered(calls);
+            }
             self.meter.begin(entry);
-            (command.data.args, command.place, command.data.key_hash) = (next, place, Some(hash));
-            if !entry.has(Flags::FAST) || next.len() > arguments_left || !self.cached.merged && place.partition != id {
+            if command.data.args.len() > arguments_left {
                 return HoldEnd::Continues;
             }
             guard.serve_blocked();
@@ -172,32 +183,34 @@ impl ClientExecutor {
         HoldEnd::NotRun(id, Some(guard.role))
     }
 
-    /// Takes the next command of the batch, with its key's slot and hash, if it is the same command as `before`. It
-    /// has to need nothing of what [`ClientExecutor::run`] does between the gates and the handler.
     #[inline]
-    fn take_repeated<'a>(
-        &self,
-        before: &'static CommandEntry,
-        writes: bool,
-        rest: &mut Cursor<'a>,
-        out: &ReplyBuffer,
-    ) -> Option<(Args<'a>, (Place, u64))> {
-        let prefetched = self.prefetcher.of(rest.at)?;
-        let key = prefetched.key?;
-        if !std::ptr::eq(prefetched.entry, before) || !self.outstanding.pending.is_empty() || self.cached.scripts_run {
-            return None;
+    fn answered(&self, calls: Option<Vec<Bytes>>) -> HoldEnd {
+        if self.logging.monitored { HoldEnd::Monitored(calls.unwrap_or_default()) } else { HoldEnd::Answered }
+    }
+
+    /// Replaces `command` by the next one of the batch, if that has the same name. It has to need nothing of what
+    /// [`ClientExecutor::run`] does between the gates and the handler.
+    #[inline(always)]
+    fn take_repeated<'a>(&self, command: &mut KeyedCommand<'a>, rest: &mut Cursor<'a>, out: &ReplyBuffer) -> bool {
+        let (entry, writes) = (command.entry, command.data.handler.1);
+        let Some(PrefetchedCommand { entry: next, key: Some((place, hash)) }) = self.prefetcher.of(rest.at) else {
+            return false;
+        };
+        if !std::ptr::eq(next, entry) || !self.outstanding.pending.is_empty() || self.cached.scripts_run {
+            return false;
         }
         let args = rest.batch.args(rest.input, rest.at);
-        let may_follow = before.blocking.is_none()
+        let may_follow = entry.blocking.is_none()
             && !self.logging.each
             && self.session.tracked.is_none()
             && self.session.reply_mode.is_on()
             && !self.session.asking
-            && out.len() < limits::OUTPUT_BATCH_BYTES_MAX
-            && gates::admits_again(&self.gate_state(false), before, args, writes);
-        may_follow.then(|| {
+            && out.total_len() < limits::OUTPUT_BATCH_BYTES_MAX
+            && gates::admits_again(&self.gate_state(false), entry, args, writes);
+        if may_follow {
             rest.at += 1;
-            (args, key)
-        })
+            (command.data.args, command.place, command.data.key_hash) = (args, place, Some(hash));
+        }
+        may_follow
     }
 }

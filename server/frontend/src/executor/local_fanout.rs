@@ -36,6 +36,7 @@ type Keys = SmallVec<[Key; 16]>;
 type Guards<'a> = SmallVec<[PartitionGuard<'a>; 12]>;
 
 /// One element of MGET's reply. A key of another type reads as null.
+#[inline(always)]
 fn read_element(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     reply.bulk_or_null(context.read_string(&args[1]).unwrap_or_default());
     Ok(())
@@ -56,11 +57,14 @@ fn lock_all<'a>(dispatcher: &'a Dispatcher, keys: &mut [Key], guards: &mut Guard
         key.guard = guards.len() - 1;
     }
     let guards = &guards[..];
-    PrefetchStep::up_to_items(|step, queue| {
-        for key in &*keys {
-            guards[key.guard].keyspace.prefetch(step, (0, key.hash), queue);
-        }
-    });
+    PrefetchStep::up_to_items(
+        #[inline(always)]
+        |step, queue| {
+            for key in &*keys {
+                guards[key.guard].keyspace.prefetch(step, (0, key.hash), queue);
+            }
+        },
+    );
     Some(())
 }
 

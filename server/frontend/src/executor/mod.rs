@@ -252,7 +252,7 @@ impl ClientExecutor {
         while rest.at < batch.len()
             && !self.closing
             && self.parked.is_none()
-            && out.len() < limits::OUTPUT_BATCH_BYTES_MAX
+            && out.total_len() < limits::OUTPUT_BATCH_BYTES_MAX
         {
             self.prefetch_if_needed(&rest);
             if !self.outstanding.deferred.is_empty() && !self.next_joins_deferred(&rest) {

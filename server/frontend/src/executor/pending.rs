@@ -9,6 +9,11 @@ use larder_engine::exec::encoded_batch::{CommandOptions, Confinement};
 use larder_engine::spec::lookup::CommandEntry;
 use larder_protocol::{Args, Flags, ReplyBuffer, Slot};
 
+/// The first capacity of a sub-batch, and of the lists of a batch: enough that a usual pipeline does not grow them.
+const FIRST_BYTES: usize = 256;
+const FIRST_SUB_BATCHES: usize = 12;
+const FIRST_PLACEHOLDERS: usize = 16;
+
 /// The sub-batch of one partition, while it is being built.
 #[derive(Debug)]
 pub(super) struct PendingSubBatch {
@@ -48,7 +53,7 @@ impl PendingSubBatch {
     fn new(partition: PartitionId) -> Self {
         Self {
             partition,
-            bytes: BytesMut::new(),
+            bytes: BytesMut::with_capacity(FIRST_BYTES),
             count: 0,
             writes: false,
             denyoom: false,
@@ -137,6 +142,10 @@ impl Pending {
     ) {
         let position = self.sub_batches.iter().position(|sub_batch| sub_batch.partition == partition);
         let position = position.unwrap_or_else(|| {
+            if self.sub_batches.is_empty() {
+                self.sub_batches.reserve(FIRST_SUB_BATCHES);
+                self.placeholders.reserve(FIRST_PLACEHOLDERS);
+            }
             self.sub_batches.push(PendingSubBatch::new(partition));
             self.sub_batches.len() - 1
         });

@@ -7,12 +7,11 @@
 use super::ClientExecutor;
 use super::keyed::Cursor;
 use larder_engine::Family;
-use larder_engine::spec::lookup::CommandEntry;
+use larder_engine::spec::lookup::{CommandEntry, Lookup};
 use larder_keyspace::key_map::Place;
 use larder_keyspace::{PrefetchQueue, PrefetchStep};
-use larder_protocol::{CommandBatch, Slot};
+use larder_protocol::{Args, CommandBatch, Slot};
 use larder_replication::partition::Partition;
-use smallvec::SmallVec;
 
 /// Commands whose memory is prefetched together: enough to keep every line fill buffer of a core busy, and few enough
 /// for the memory to be still in its first-level cache when they run.
@@ -26,8 +25,6 @@ pub(super) struct PrefetchedCommand {
     pub entry: &'static CommandEntry,
     /// Place and hash of its key, if it has exactly one.
     pub key: Option<(Place, u64)>,
-    /// Like `key`, but also set for the first key of a script.
-    first_key: Option<(Place, u64)>,
 }
 
 /// The prefetched commands, from batch position `begin` on.
@@ -78,41 +75,44 @@ impl ClientExecutor {
         prefetched.clear();
         let routes = &self.dispatcher.routes;
         // All partitions have the same seed.
-        let Some(seed) = routes.partitions().first().map(|partition| partition.seed()) else { return };
+        let Some(first_partition) = routes.partitions().first().map(|partition| &**partition) else { return };
+        let (boot_ns, merged) = (self.cached.now.boot_ns, self.cached.merged);
+        let (mut keys, mut count, mut has_rows) = ([(first_partition, 0, 0); GROUP], 0, false);
         let mut previous: Option<(&[u8], &CommandEntry)> = None;
-        prefetched.extend((at..batch.len().min(at + GROUP)).map(|index| {
+        for index in at..batch.len().min(at + GROUP) {
             let args = batch.args(input, index);
-            let name = args.get(0)?;
-            let named = match previous {
-                Some((same, entry)) if same == name => entry,
-                _ => self.lookup.command(name)?,
+            let Some(entry) = find_entry(self.lookup, args, &mut previous) else {
+                prefetched.push(None);
+                continue;
             };
-            previous = Some((name, named));
-            let entry = if named.has_one_form() { named } else { self.lookup.find(args).ok()? };
             let only = entry.only_key(args);
             let first = if entry.spec.runs_scripts { FIRST_KEY_OF_SCRIPTS } else { only };
-            let first_key =
-                args.get(first).filter(|_| first != 0).map(|key| (self.cached.map.place(key), seed.hash(key)));
-            Some(PrefetchedCommand { entry, key: first_key.filter(|_| only != 0), first_key })
-        }));
-        let (boot_ns, merged) = (self.cached.now.boot_ns, self.cached.merged);
-        let mut keys: SmallVec<[(&Partition, Slot, u64); GROUP]> = SmallVec::new();
-        for PrefetchedCommand { entry, first_key, .. } in prefetched.iter().flatten() {
-            let Some((place, hash)) = *first_key else { continue };
+            let Some(key) = args.get(first).filter(|_| first != 0) else {
+                prefetched.push(Some(PrefetchedCommand { entry, key: None }));
+                continue;
+            };
+            let (place, hash) = (self.cached.map.place(key), first_partition.seed().hash(key));
+            prefetched.push(Some(PrefetchedCommand { entry, key: (only != 0).then_some((place, hash)) }));
             let partition = routes.partition_for(place, merged);
             // For commands in a row on one key, its memory is prefetched once.
-            if keys.last().is_none_or(|last| last.2 != hash) && partition.is_likely_local(entry.is_write(), boot_ns) {
-                keys.push((partition, place.slot, hash));
+            if count > 0 && keys[count - 1].2 == hash {
+                has_rows = true;
+            } else if partition.is_likely_local(entry.is_write(), boot_ns) {
+                keys[count] = (partition, place.slot, hash);
+                count += 1;
             }
         }
-        prefetch_step(&keys, PrefetchStep::Bucket);
-        prefetch_step(&keys, PrefetchStep::Page);
-        prefetch_step(&keys, PrefetchStep::Item);
+        let keys = &keys[..count];
+        prefetch_step(keys, PrefetchStep::Bucket);
+        prefetch_step(keys, PrefetchStep::Page);
+        prefetch_step(keys, PrefetchStep::Item);
         if *values_are_long {
-            prefetch_step(&keys, PrefetchStep::Overflow);
-            prefetch_step(&keys, PrefetchStep::Value);
+            prefetch_step(keys, PrefetchStep::Overflow);
+            prefetch_step(keys, PrefetchStep::Value);
         }
-        self.prefetch_collection_members(input, batch);
+        if has_rows {
+            self.prefetch_collection_members(input, batch);
+        }
     }
 
     /// Several commands in a row on one key are likely to work on members of one collection: prefetches those members.
@@ -123,7 +123,7 @@ impl ClientExecutor {
         for row in prefetched.chunk_by(|one, next| key(one).is_some() && key(one) == key(next)) {
             let positions = end..end + row.len();
             end = positions.end;
-            let (Some(PrefetchedCommand { entry, key: Some((place, hash)), .. }), 2..) = (row[0], row.len()) else {
+            let (Some(PrefetchedCommand { entry, key: Some((place, hash)) }), 2..) = (row[0], row.len()) else {
                 continue;
             };
             let Some(member_at) = member_position(entry) else { continue };
@@ -136,16 +136,37 @@ impl ClientExecutor {
     }
 }
 
+/// Looks a command up. `previous` is the last name that was found, with its row.
+#[inline(always)]
+fn find_entry<'a>(
+    lookup: &'static Lookup,
+    args: Args<'a>,
+    previous: &mut Option<(&'a [u8], &'static CommandEntry)>,
+) -> Option<&'static CommandEntry> {
+    let name = args.get(0)?;
+    let named = match *previous {
+        // Names are too short to be worth a call of `memcmp`.
+        Some((same, entry)) if same.len() == name.len() && same.iter().zip(name).all(|(a, b)| a == b) => entry,
+        _ => lookup.command(name)?,
+    };
+    *previous = Some((name, named));
+    if named.has_one_form() { Some(named) } else { lookup.find(args).ok() }
+}
+
 /// Runs one step of prefetching for all keys. Consecutive keys of one partition share a lock hold.
 #[inline(always)]
 fn prefetch_step(keys: &[(&Partition, Slot, u64)], step: PrefetchStep) {
     let mut queue = PrefetchQueue::default();
     for run in keys.chunk_by(|one, next| std::ptr::eq(one.0, next.0)) {
-        run[0].0.prefetch(|keyspace| {
-            for (_, slot, hash) in run {
-                keyspace.prefetch(step, (*slot, *hash), &mut queue);
-            }
-        });
+        // Inlined, so that each step has a loop of its own without a branch on the step.
+        run[0].0.prefetch(
+            #[inline(always)]
+            |keyspace| {
+                for (_, slot, hash) in run {
+                    keyspace.prefetch(step, (*slot, *hash), &mut queue);
+                }
+            },
+        );
     }
     queue.issue();
 }

@@ -19,6 +19,8 @@ const READ_BYTES_MAX: usize = 128 * 1024;
 /// A buffer that has grown beyond this is not pooled. A core keeps one pair of longer ones, up to `LONG_KEPT_BYTES`.
 pub(super) const KEPT_BYTES_MAX: usize = 64 * 1024;
 const LONG_KEPT_BYTES: usize = 2560 * 1024;
+/// The most that is reserved for an argument before it arrives.
+const TRUSTED_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// Limits of a core's pool: buffers, and bytes of all of them.
 const KEPT: usize = 64;
 const KEPT_BYTES: usize = 4 * 1024 * 1024;
@@ -33,24 +35,43 @@ thread_local! {
 /// Adaptive size of a client's next read. It doubles when a read fills the buffer and shrinks slowly while reads are
 /// small, so that a batch of commands is read, and answered, in one piece.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct ReadSizeEstimate(u32);
+pub(super) struct ReadSizeEstimate {
+    read_bytes: u32,
+    /// The length of the client's last batch, up to [`TRUSTED_BYTES_MAX`].
+    batch_bytes: u32,
+}
 
 impl Default for ReadSizeEstimate {
     fn default() -> Self {
-        Self(INPUT_BYTES as u32)
+        Self { read_bytes: INPUT_BYTES as u32, batch_bytes: 0 }
     }
 }
 
 impl ReadSizeEstimate {
     /// `length` bytes were read into a buffer that had room for `room`.
     pub fn learn(&mut self, length: usize, room: usize) {
-        let now = self.0 as usize;
+        let now = self.read_bytes as usize;
         // A TLS read may return slightly more than `room`.
         if length >= room {
-            self.0 = now.max((room * 2).min(READ_BYTES_MAX)) as u32;
+            self.read_bytes = now.max((room * 2).min(READ_BYTES_MAX)) as u32;
         } else if length < now / 4 {
-            self.0 = (now - now / 8).max(INPUT_BYTES) as u32;
+            self.read_bytes = (now - now / 8).max(INPUT_BYTES) as u32;
         }
+    }
+
+    /// Complete commands of `bytes` were decoded, if any.
+    #[inline]
+    pub fn note_batch(&mut self, bytes: usize) {
+        if bytes > 0 {
+            self.batch_bytes = bytes.min(TRUSTED_BYTES_MAX) as u32;
+        }
+    }
+
+    /// The bytes to reserve for an argument that lacks `missing`, beyond what the client's buffer justifies. A client
+    /// that stores long values thus gets its buffer at once, not by doubling and copying.
+    #[inline]
+    fn trusted(self, missing: usize) -> usize {
+        if missing <= self.batch_bytes as usize && missing > INPUT_BYTES { missing } else { 0 }
     }
 }
 
@@ -117,27 +138,28 @@ impl Buffers {
     /// A command longer than the memory limit will be refused, so it must not cause evictions first, neither by its
     /// buffer nor by its effect on resident memory. That effect may be four times the buffer: during growth the old and
     /// the new buffer coexist, and the one before them is still being freed.
-    pub fn account(&mut self, missing: usize, client: &Client, node: &dyn NodePort) {
+    pub fn account(&mut self, missing: usize, read_size: ReadSizeEstimate, client: &Client, node: &dyn NodePort) {
         let (held, limit) = (self.input.len(), node.settings().live().maxmemory());
         let is_oversized = limit > 0 && (held + missing) as u64 > limit;
         self.oversized = is_oversized.then(|| node.clients().account_running_command(4 * self.input.capacity()));
-        client.memory.set(ClientMemoryKind::Query, if is_oversized { 0 } else { held as u64 });
+        let bytes = if is_oversized { 0 } else { held + read_size.trusted(missing) };
+        client.memory.set(ClientMemoryKind::Query, bytes as u64);
     }
 
     /// Reserves space for the next read. `missing` is the number of bytes that the current argument still lacks, 0 if
     /// unknown.
     ///
     /// The length that a client announces is not trusted: the buffer grows by at most what it holds already, so a
-    /// client has to send half of what it makes the server reserve. Only the estimate from its earlier reads
-    /// (`read_size`) is reserved in advance, and kept only while bytes keep coming ([`Buffers::shrunk_to_content`]).
+    /// client has to send half of what it makes the server reserve. Only what its earlier input justifies
+    /// (`read_size`) is reserved in advance ([`Buffers::shrunk_to_content`]).
     pub fn reserve(&mut self, missing: usize, read_size: ReadSizeEstimate) {
         let held = self.input.len();
         if held == 0 {
-            if !self.input.try_reclaim(read_size.0 as usize) {
-                self.input = BytesMut::with_capacity(read_size.0 as usize);
+            if !self.input.try_reclaim(read_size.read_bytes as usize) {
+                self.input = BytesMut::with_capacity(read_size.read_bytes as usize);
             }
         } else if missing > 0 {
-            self.input.reserve(missing.min(held.max(INPUT_BYTES)));
+            self.input.reserve(missing.min(held.max(INPUT_BYTES)).max(read_size.trusted(missing)));
         } else if self.input.capacity() - held < SPARE_BYTES_MIN {
             self.input.reserve(held.max(INPUT_BYTES));
         }
@@ -145,8 +167,8 @@ impl Buffers {
 
     /// Shrinks the buffers of a client that has stopped in the middle of a command, in proportion to what it has sent.
     /// Decoded commands that still wait to be executed stay valid, and so do their positions in the input.
-    pub fn shrunk_to_content(mut self: Box<Self>) -> Box<Self> {
-        let held = self.input.len();
+    pub fn shrunk_to_content(mut self: Box<Self>, missing: usize, read_size: ReadSizeEstimate) -> Box<Self> {
+        let held = self.input.len() + read_size.trusted(missing);
         // A long buffer that has just doubled takes no memory for its empty half, but a copy of it would.
         let factor = if held >= LONG_BYTES { 4 } else { 2 };
         if self.bytes() <= (factor * held).max(2 * INPUT_BYTES) {
@@ -170,10 +192,28 @@ impl Buffers {
 mod tests {
     use super::*;
 
+    fn reads_of(bytes: usize) -> ReadSizeEstimate {
+        ReadSizeEstimate { read_bytes: bytes as u32, batch_bytes: 0 }
+    }
+
+    #[test]
+    fn an_argument_is_reserved_whole_only_after_a_batch_as_long() {
+        let capacity = |batch_bytes: usize, missing: usize| {
+            let (mut buffers, mut read_size) = (Box::<Buffers>::default(), ReadSizeEstimate::default());
+            read_size.note_batch(batch_bytes);
+            buffers.input.extend_from_slice(b"*3");
+            buffers.reserve(missing, read_size);
+            buffers.shrunk_to_content(missing, read_size).input.capacity()
+        };
+        assert!(capacity(1 << 20, 1 << 20) > 1 << 20);
+        assert!(capacity(1 << 19, 1 << 20) <= 2 * INPUT_BYTES);
+        assert!(capacity(1 << 30, TRUSTED_BYTES_MAX + 1) <= 2 * INPUT_BYTES);
+    }
+
     #[test]
     fn the_read_size_grows_with_input_and_decays() {
         let mut read_size = ReadSizeEstimate::default();
-        let room = |read_size: ReadSizeEstimate| read_size.0 as usize;
+        let room = |read_size: ReadSizeEstimate| read_size.read_bytes as usize;
         (0..10).for_each(|_| read_size.learn(room(read_size), room(read_size)));
         assert_eq!(room(read_size), READ_BYTES_MAX);
         read_size.learn(READ_BYTES_MAX / 2, READ_BYTES_MAX);
@@ -185,23 +225,23 @@ mod tests {
     #[test]
     fn buffers_shrink_when_a_client_stalls_mid_command() {
         let mut buffers = Buffers::take();
-        buffers.reserve(0, ReadSizeEstimate(READ_BYTES_MAX as u32));
+        buffers.reserve(0, reads_of(READ_BYTES_MAX));
         buffers.input.extend_from_slice(b"*1");
-        let mut buffers = buffers.shrunk_to_content();
+        let mut buffers = buffers.shrunk_to_content(0, ReadSizeEstimate::default());
         assert_eq!((&buffers.input[..], buffers.bytes()), (&b"*1"[..], INPUT_BYTES));
         buffers.input.extend_from_slice(&[b'x'; 40_000]);
         let bytes = buffers.bytes();
-        assert_eq!(buffers.shrunk_to_content().bytes(), bytes);
+        assert_eq!(buffers.shrunk_to_content(0, ReadSizeEstimate::default()).bytes(), bytes);
     }
 
     #[test]
     fn shrinking_keeps_decoded_commands() {
         let mut buffers = Buffers::take();
-        buffers.reserve(0, ReadSizeEstimate(READ_BYTES_MAX as u32));
+        buffers.reserve(0, reads_of(READ_BYTES_MAX));
         buffers.input.extend_from_slice(b"blpop a 0\r\nping x\r\n");
         let Buffers { input, batch, .. } = &mut *buffers;
         assert_eq!(larder_protocol::RequestDecoder::default().decode(input, batch, 10), Ok(input.len()));
-        let buffers = buffers.shrunk_to_content();
+        let buffers = buffers.shrunk_to_content(0, ReadSizeEstimate::default());
         assert_eq!((buffers.batch.len(), buffers.input.capacity()), (2, INPUT_BYTES));
         assert_eq!(&buffers.batch.args(&buffers.input, 1)[1], b"x");
     }
@@ -210,7 +250,7 @@ mod tests {
     fn the_pool_of_a_core_is_bounded() {
         let filled = |read_size: usize| {
             let mut buffers = Buffers::take();
-            buffers.reserve(0, ReadSizeEstimate(read_size as u32));
+            buffers.reserve(0, reads_of(read_size));
             buffers.input.extend_from_slice(&vec![0; read_size - 1]);
             bytes::Buf::advance(&mut buffers.input, read_size - 1);
             buffers.output.raw(&vec![0; KEPT_BYTES_MAX]);

@@ -257,9 +257,9 @@ impl Connection {
     /// Accounts for the incomplete command that stays in the buffer. False: the client is not authenticated, and the
     /// node already keeps as many incomplete commands of such clients as it allows.
     fn keep_rest(&mut self) -> bool {
-        let missing = self.decoder.missing_bytes();
+        let (missing, read_size) = (self.decoder.missing_bytes(), self.connection_io.read_size);
         let rest = self.connection_io.buffers.as_mut().map_or(0, |buffers| {
-            buffers.account(missing, &self.client, &*self.node);
+            buffers.account(missing, read_size, &self.client, &*self.node);
             buffers.input.len()
         });
         if rest == 0 {
@@ -369,6 +369,7 @@ impl Connection {
                 return Err(End::Closing);
             };
             let complete = buffers.batch.len();
+            self.connection_io.read_size.note_batch(consumed);
             let mut at = 0;
             while at < complete {
                 let (from, mut has_waited) = (at, false);
@@ -380,7 +381,7 @@ impl Connection {
                 debug_assert!(at > from || self.executor.is_parked() || self.executor.is_closing(), "it goes on");
                 self.connection_io.was_long =
                     consumed.max(buffers.output.len()) > KEPT_BYTES_MAX || from > 0 && self.connection_io.was_long;
-                let is_short = consumed + buffers.output.len() <= BATCHED_BYTES_MAX;
+                let is_short = consumed + buffers.output.total_len() <= BATCHED_BYTES_MAX;
                 if !has_waited && is_short {
                     yield_to_ready_tasks().await;
                 }

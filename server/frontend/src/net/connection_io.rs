@@ -4,7 +4,7 @@
 //! wait here. Two settings limit them: `client-output-buffer-limit` per client, `maxmemory-clients` for all together.
 //! Beyond the latter nothing more is read from clients whose replies wait, and `sweep` closes those that take none.
 
-use super::backlog::{Backlog, SENT_AT_ONCE};
+use super::backlog::{self, Backlog, SENT_AT_ONCE};
 use super::buffers::{Buffers, ReadSizeEstimate};
 use super::connection::End;
 use super::socket::Socket;
@@ -41,7 +41,7 @@ pub(super) struct ConnectionIo {
     pub authenticated: bool,
     /// Whether the last batch or its replies were too long for pooled buffers.
     pub was_long: bool,
-    read_size: ReadSizeEstimate,
+    pub read_size: ReadSizeEstimate,
     /// Replies that wait to be sent, if any.
     backlog: Option<Box<Backlog>>,
 }
@@ -81,7 +81,7 @@ impl ConnectionIo {
 
     /// Sends the replies of a batch. What the socket does not take is kept in the backlog.
     pub async fn write(&mut self, stream: &mut Socket, replies: &mut ReplyBuffer) -> Result<(), End> {
-        let length = replies.len();
+        let length = replies.total_len();
         if length == 0 {
             return Ok(());
         }
@@ -98,7 +98,7 @@ impl ConnectionIo {
         }
         let mut sent = 0;
         if !self.is_behind() {
-            sent = match stream.try_write(replies.as_slice()) {
+            sent = match backlog::offer(replies, |pieces| stream.try_write_pieces(pieces)) {
                 Ok(sent) => sent,
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => 0,
                 Err(_) => return Err(End::Lost),
@@ -254,7 +254,7 @@ impl ConnectionIo {
             // stuck for minutes, so try the socket without that event.
             if let Some(backlog) = &mut self.backlog {
                 // An error is ignored here, since the next send reports it again.
-                let sent = backlog.send(|bytes| stream.send(bytes)).unwrap_or(0);
+                let sent = backlog.send(|pieces| stream.send(pieces)).unwrap_or(0);
                 self.count_sent(sent);
             }
         }
@@ -263,7 +263,7 @@ impl ConnectionIo {
     /// Sends what the socket takes. Ready when no reply waits any more.
     pub fn poll_send(&mut self, stream: &mut Socket, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         while let Some(backlog) = &mut self.backlog {
-            let sent = backlog.send(|bytes| stream.try_write(bytes))?;
+            let sent = backlog.send(|pieces| stream.try_write_pieces(pieces))?;
             self.count_sent(sent);
             if sent >= SENT_AT_ONCE && self.is_behind() {
                 context.waker().wake_by_ref();
@@ -295,7 +295,7 @@ impl ConnectionIo {
 
     fn poll_read(&mut self, stream: &mut Socket, missing: usize, context: &mut Context<'_>) -> Poll<io::Result<usize>> {
         if stream.poll_read_ready(context)?.is_pending() {
-            self.buffers = self.buffers.take().map(Buffers::shrunk_to_content);
+            self.buffers = self.buffers.take().map(|buffers| buffers.shrunk_to_content(missing, self.read_size));
             return Poll::Pending;
         }
         let mut buffers =
@@ -307,11 +307,11 @@ impl ConnectionIo {
             Poll::Ready(Ok(length)) => {
                 self.read_size.learn(*length, room);
                 let missing = missing.saturating_sub(*length);
-                buffers.account(missing, &self.client, &*self.node);
+                buffers.account(missing, self.read_size, &self.client, &*self.node);
                 self.node.stats().input_bytes.fetch_add(*length as u64, Relaxed);
             }
             Poll::Ready(Err(_)) => {}
-            Poll::Pending => buffers = buffers.shrunk_to_content(),
+            Poll::Pending => buffers = buffers.shrunk_to_content(missing, self.read_size),
         }
         if buffers.input.is_empty() {
             buffers.give_back();

@@ -8,7 +8,7 @@ use super::tls::{Tls, try_send};
 use bytes::BytesMut;
 use socket2::SockRef;
 use std::future::{Future, poll_fn};
-use std::io;
+use std::io::{self, IoSlice};
 use std::pin::pin;
 use std::task::{Context, Poll};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -58,18 +58,24 @@ impl Socket {
 
     /// Writes as much as the kernel accepts without blocking.
     pub fn try_write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.try_write_pieces(&mut [IoSlice::new(bytes)])
+    }
+
+    /// [`Socket::try_write`] for bytes in several places.
+    #[inline]
+    pub fn try_write_pieces(&mut self, pieces: &mut [IoSlice<'_>]) -> io::Result<usize> {
         match &mut self.tls {
-            None => self.tcp.try_write(bytes),
-            Some(tls) => tls.write(bytes, &mut |records| try_send(&self.tcp, records)),
+            None => try_send(&self.tcp, pieces),
+            Some(tls) => tls.write(pieces, &mut |records| try_send(&self.tcp, records)),
         }
     }
 
-    /// Like `try_write`, but also if the socket has not been reported writable.
-    pub fn send(&mut self, bytes: &[u8]) -> io::Result<usize> {
+    /// Like `try_write_pieces`, but also if the socket has not been reported writable.
+    pub fn send(&mut self, pieces: &mut [IoSlice<'_>]) -> io::Result<usize> {
         let socket = SockRef::from(&self.tcp);
         match &mut self.tls {
-            None => socket.send(bytes),
-            Some(tls) => tls.write(bytes, &mut |records| socket.send_vectored(records)),
+            None => socket.send_vectored(pieces),
+            Some(tls) => tls.write(pieces, &mut |records| socket.send_vectored(records)),
         }
     }
 

@@ -89,12 +89,14 @@ impl Tls {
     }
 
     /// Encrypts as much of `bytes` as can be buffered, and passes the records to `send`. Unsent records stay buffered.
-    pub fn write(&mut self, bytes: &[u8], send: Send<'_>) -> io::Result<usize> {
+    pub fn write(&mut self, mut pieces: &mut [IoSlice<'_>], send: Send<'_>) -> io::Result<usize> {
         self.send(send)?;
         let mut taken = 0;
-        while taken < bytes.len() {
+        while !pieces.is_empty() {
             // At most 64 KiB at a time.
-            taken += self.connection.writer().write(&bytes[taken..])?;
+            let length = self.connection.writer().write_vectored(pieces)?;
+            IoSlice::advance_slices(&mut pieces, length);
+            taken += length;
             match self.send(send) {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => break,
                 sent => sent?,

@@ -1,18 +1,22 @@
-//! A range of addresses that takes memory only where it was written to.
+//! A range of addresses that takes memory only where it was written to. Parts of it can be lent out, to be read without
+//! the partition's lock.
 
+use bytes::Bytes;
 use std::ops::Range;
 
-/// Bytes of a huge page.
+/// Bytes of a huge page, and of an area.
 pub(crate) const HUGE_BYTES: usize = 2 << 20;
 
-/// A fixed-size mapping. Bytes that were never written, or were released, take no memory and read as zeros.
+/// A mapping of [`HUGE_BYTES`]. Bytes that were never written, or were released, take no memory and read as zeros.
+///
+/// Every method that changes bytes panics if they are [lent](Area::lend).
 pub(crate) struct Area(imp::Area);
 
 impl Area {
     /// # Panics
     /// If the process is out of address space.
-    pub(crate) fn new(bytes: usize) -> Self {
-        Self(imp::new(bytes))
+    pub(crate) fn new() -> Self {
+        Self(imp::new())
     }
 
     #[inline]
@@ -23,6 +27,21 @@ impl Area {
     #[inline]
     pub(crate) fn bytes_mut(&mut self, start: usize, length: usize) -> &mut [u8] {
         imp::bytes_mut(&mut self.0, start, length)
+    }
+
+    pub(crate) fn copy_within(&mut self, from: usize, to: usize, length: usize) {
+        imp::copy_within(&mut self.0, from, to, length);
+    }
+
+    /// Returns the bytes of `range` without copying them. They stay valid even if the area is dropped.
+    pub(crate) fn lend(&mut self, range: Range<usize>) -> Bytes {
+        imp::lend(&mut self.0, range)
+    }
+
+    /// Whether a loan of any byte in `range` is still in use.
+    #[inline]
+    pub(crate) fn is_lent(&mut self, range: Range<usize>) -> bool {
+        imp::is_lent(&mut self.0, range)
     }
 
     /// Asks for huge pages, if the node may use them (`app::huge_pages`). They reduce TLB misses, but the first write
@@ -49,35 +68,112 @@ fn whole_pages(range: Range<usize>, page_bytes: usize) -> Range<usize> {
 }
 
 #[cfg(all(target_os = "linux", not(miri)))]
+#[expect(unsafe_code, reason = "loans read a part of the mapping while its owner changes others")]
 mod imp {
     use super::{HUGE_BYTES, whole_pages};
-    use memmap2::{Advice, MmapMut, MmapOptions, UncheckedAdvice};
+    use bytes::Bytes;
+    use memmap2::{Advice, MmapOptions, MmapRaw, UncheckedAdvice};
     use std::ops::Range;
+    use std::sync::Arc;
 
     /// A mapping, used from its first address that is aligned to a huge page.
     pub(super) struct Area {
-        map: MmapMut,
-        begin: usize,
+        /// That address. The mapping has [`HUGE_BYTES`] from there on.
+        start: *mut u8,
+        map: Arc<MmapRaw>,
+        /// Every loan that may be in use. Boxed, since lookups read the list of all areas.
+        #[expect(clippy::box_collection, reason = "it keeps an area small")]
+        loans: Option<Box<Vec<Arc<Loan>>>>,
     }
 
-    pub(super) fn new(bytes: usize) -> Area {
-        let map = MmapOptions::new().len(bytes + HUGE_BYTES).no_reserve_swap().map_anon();
-        let map = map.unwrap_or_else(|error| panic!("cannot map {bytes} bytes for items: {error}"));
-        let begin = map.as_ptr().align_offset(HUGE_BYTES);
-        Area { map, begin }
+    // SAFETY: `start` points into the mapping, which any thread may use. Writes need `&mut Area`.
+    unsafe impl Send for Area {}
+    // SAFETY: as above.
+    unsafe impl Sync for Area {}
+
+    struct Loan {
+        map: Arc<MmapRaw>,
+        /// Within the area.
+        range: Range<usize>,
     }
 
-    /// Every lookup calls this, so it has a single bounds check, against the mapping.
+    struct Borrower(Arc<Loan>);
+
+    impl AsRef<[u8]> for Borrower {
+        fn as_ref(&self) -> &[u8] {
+            let Loan { map, range } = &*self.0;
+            // SAFETY: `lend` has checked the range. The loan keeps the mapping, and its area changes no lent byte.
+            unsafe { std::slice::from_raw_parts(map.as_ptr().add(begin(map) + range.start), range.len()) }
+        }
+    }
+
+    /// The offset of an area in its mapping.
+    fn begin(map: &MmapRaw) -> usize {
+        map.as_ptr().addr().wrapping_neg() % HUGE_BYTES
+    }
+
+    pub(super) fn new() -> Area {
+        let map = MmapOptions::new().len(2 * HUGE_BYTES).no_reserve_swap().map_anon();
+        let map = MmapRaw::from(map.unwrap_or_else(|error| panic!("cannot map memory for items: {error}")));
+        Area { start: map.as_mut_ptr().wrapping_add(begin(&map)), map: Arc::new(map), loans: None }
+    }
+
+    #[inline(always)]
+    fn check(start: usize, length: usize) {
+        assert!(start <= HUGE_BYTES && length <= HUGE_BYTES - start, "a range is outside its area");
+    }
+
+    #[inline(always)]
+    fn check_writable(area: &mut Area, start: usize, length: usize) {
+        check(start, length);
+        assert!(!is_lent(area, start..start + length), "lent bytes must not change");
+    }
+
     #[inline]
     pub(super) fn bytes(area: &Area, start: usize, length: usize) -> &[u8] {
-        let start = area.begin + start;
-        &area.map[start..start + length]
+        check(start, length);
+        // SAFETY: the range is within the mapping, and nothing writes to it while the area is borrowed.
+        unsafe { std::slice::from_raw_parts(area.start.add(start), length) }
     }
 
     #[inline]
     pub(super) fn bytes_mut(area: &mut Area, start: usize, length: usize) -> &mut [u8] {
-        let start = area.begin + start;
-        &mut area.map[start..start + length]
+        check_writable(area, start, length);
+        // SAFETY: the range is within the mapping and in no loan, and the area is borrowed exclusively.
+        unsafe { std::slice::from_raw_parts_mut(area.start.add(start), length) }
+    }
+
+    pub(super) fn copy_within(area: &mut Area, from: usize, to: usize, length: usize) {
+        check(from, length);
+        check_writable(area, to, length);
+        // SAFETY: as in `bytes` and `bytes_mut`. The ranges may overlap.
+        unsafe { area.start.add(from).copy_to(area.start.add(to), length) }
+    }
+
+    pub(super) fn lend(area: &mut Area, range: Range<usize>) -> Bytes {
+        check(range.start, range.len());
+        let loans = area.loans.get_or_insert_default();
+        loans.retain_mut(|loan| loan.range == range || Arc::get_mut(loan).is_none());
+        let position = loans.iter().position(|loan| loan.range == range).unwrap_or_else(|| {
+            loans.push(Arc::new(Loan { map: Arc::clone(&area.map), range }));
+            loans.len() - 1
+        });
+        Bytes::from_owner(Borrower(Arc::clone(&loans[position])))
+    }
+
+    #[inline(always)]
+    pub(super) fn is_lent(area: &mut Area, range: Range<usize>) -> bool {
+        area.loans.is_some() && has_loan(area, range)
+    }
+
+    #[cold]
+    fn has_loan(area: &mut Area, range: Range<usize>) -> bool {
+        let Some(loans) = &mut area.loans else { return false };
+        // `get_mut` synchronizes with the drop of the last borrower, so its reads precede later writes.
+        loans.retain_mut(|loan| Arc::get_mut(loan).is_none());
+        let overlaps = loans.iter().any(|loan| loan.range.start < range.end && range.start < loan.range.end);
+        area.loans.take_if(|loans| loans.is_empty());
+        overlaps
     }
 
     pub(super) fn prefer_huge_pages(area: &Area) {
@@ -89,38 +185,68 @@ mod imp {
 
     pub(super) fn populate(area: &Area, range: Range<usize>) {
         // Kernels before 5.14 do not support this; the writes then fault the pages in.
-        let _ = area.map.advise_range(Advice::PopulateWrite, area.begin + range.start, range.len());
+        let _ = area.map.advise_range(Advice::PopulateWrite, begin(&area.map) + range.start, range.len());
     }
 
-    #[expect(unsafe_code, reason = "the range's content is no longer in use")]
     pub(super) fn give_back(area: &mut Area, range: Range<usize>) {
-        assert!(range.start <= range.end && area.begin + range.end <= area.map.len());
+        check_writable(area, range.start, range.len());
         // For a range that is not aligned, memmap2 would start at the beginning of the first page, and the kernel stop
         // at the end of the last one.
         let range = whole_pages(range, rustix::param::page_size());
         if range.is_empty() {
             return;
         }
-        // SAFETY: the range is within a private anonymous mapping that is mutably borrowed, so there is no concurrent
-        // reader. Later readers find other bytes there, as after any write.
-        let given = unsafe {
-            area.map.unchecked_advise_range(UncheckedAdvice::DontNeed, area.begin + range.start, range.len())
-        };
+        let offset = begin(&area.map) + range.start;
+        // SAFETY: the range is within a private anonymous mapping, and is neither borrowed nor lent, so there is no
+        // concurrent reader. Later readers find other bytes there, as after any write.
+        let given = unsafe { area.map.unchecked_advise_range(UncheckedAdvice::DontNeed, offset, range.len()) };
         // If the system refuses, the memory stays resident, with no other harm.
         given.unwrap_or_else(|error| larder_base::debug!(%error, "memory is not given back"));
+    }
+
+    impl Drop for Area {
+        /// Loans keep the mapping, but only their own pages of it.
+        fn drop(&mut self) {
+            if !is_lent(self, 0..HUGE_BYTES) {
+                return;
+            }
+            let mut lent: Vec<_> =
+                self.loans.iter().flat_map(|loans| loans.iter()).map(|it| it.range.clone()).collect();
+            lent.sort_unstable_by_key(|range| range.start);
+            let mut free_from = 0;
+            for range in lent.into_iter().chain(std::iter::once(HUGE_BYTES..HUGE_BYTES)) {
+                if free_from < range.start {
+                    give_back(self, free_from..range.start);
+                }
+                free_from = free_from.max(range.end);
+            }
+        }
     }
 }
 
 /// Fallback for other systems and Miri: heap memory, which is held for as long as the area exists.
 #[cfg(not(all(target_os = "linux", not(miri))))]
 mod imp {
-    use super::whole_pages;
+    use super::{HUGE_BYTES, whole_pages};
+    use bytes::Bytes;
     use std::ops::Range;
 
     pub(super) type Area = Box<[u8]>;
 
-    pub(super) fn new(bytes: usize) -> Area {
-        vec![0; bytes].into_boxed_slice()
+    pub(super) fn new() -> Area {
+        vec![0; HUGE_BYTES].into_boxed_slice()
+    }
+
+    pub(super) fn copy_within(area: &mut Area, from: usize, to: usize, length: usize) {
+        area.copy_within(from..from + length, to);
+    }
+
+    pub(super) fn lend(area: &mut Area, range: Range<usize>) -> Bytes {
+        Bytes::copy_from_slice(&area[range])
+    }
+
+    pub(super) fn is_lent(_area: &mut Area, _range: Range<usize>) -> bool {
+        false
     }
 
     pub(super) fn bytes(area: &Area, start: usize, length: usize) -> &[u8] {
@@ -156,10 +282,10 @@ mod tests {
     #[test]
     fn what_is_given_back_is_lost_and_can_be_written_again() {
         const PAGE: usize = 4096;
-        let mut area = Area::new(2 * HUGE_BYTES);
+        let mut area = Area::new();
         let all = |area: &Area, byte| area.bytes(PAGE, 2 * PAGE).iter().all(|other| *other == byte);
         assert!(all(&area, 0));
-        area.bytes_mut(0, 2 * HUGE_BYTES).fill(7);
+        area.bytes_mut(0, HUGE_BYTES).fill(7);
         area.give_back(PAGE..3 * PAGE);
         assert!(all(&area, 0));
         assert!(area.bytes(0, PAGE).iter().chain(area.bytes(3 * PAGE, PAGE)).all(|byte| *byte == 7));
@@ -167,5 +293,23 @@ mod tests {
         area.prefer_huge_pages();
         area.give_back(0..0);
         assert!(all(&area, 9));
+    }
+
+    #[test]
+    #[cfg(all(target_os = "linux", not(miri)))]
+    fn a_loan_guards_its_bytes_and_outlasts_the_area() {
+        let mut area = Area::new();
+        area.bytes_mut(0, HUGE_BYTES).fill(7);
+        let (one, again, other) = (area.lend(5000..9000), area.lend(5000..9000), area.lend(20_000..30_000));
+        area.bytes_mut(0, 5000).fill(1);
+        area.copy_within(0, 9000, 5000);
+        drop(one);
+        let write = std::panic::AssertUnwindSafe(|| area.bytes_mut(8999, 1).fill(0));
+        assert!(std::panic::catch_unwind(write).is_err());
+        assert_eq!(again, vec![7; 4000]);
+        drop(again);
+        assert!(!area.is_lent(0..20_000) && area.is_lent(0..20_001));
+        drop(area);
+        assert_eq!(other, vec![7; 10_000]);
     }
 }

@@ -6,10 +6,12 @@
 mod allocator;
 mod area;
 pub(crate) mod prefetch;
+mod program;
 mod thread_cache;
 
 pub(crate) use allocator::release_unused;
 pub use allocator::{Allocator, configure_allocator, release_freed_memory};
 pub(crate) use area::{Area, HUGE_BYTES};
 pub use prefetch::PrefetchQueue;
+pub use program::release_program_pages;
 pub use thread_cache::ThreadCache;

@@ -309,7 +309,7 @@ impl Progress {
         let later = &pass.mutations.batches[self.next.0 + 1..];
         let mut reader = BatchReader::starting_at(batch, self.next.1);
         while !reader.is_at_end() {
-            let key_hash = pass.prefetcher.next_hash(&state.keyspace, &reader, later);
+            let key_hash = pass.prefetcher.next_hash(&mut state.keyspace, &reader, later);
             let Some(command) = reader.next_command()? else { break };
             if let Some(request) = RequestId::read(command.spec, command.args) {
                 self.begin_request(state, request, pass.is_in_log);

@@ -27,12 +27,14 @@ impl Prefetcher {
     /// The key hash of the next command in `reader`; `rest` are the encoded batches that follow. Call this once for
     /// each command, in order.
     #[inline]
-    pub fn next_hash(&mut self, keyspace: &Keyspace, reader: &BatchReader<'_>, rest: &[Bytes]) -> Option<u64> {
+    pub fn next_hash(&mut self, keyspace: &mut Keyspace, reader: &BatchReader<'_>, rest: &[Bytes]) -> Option<u64> {
         if self.next == self.hashes.len() {
             self.prefetch_group(keyspace, reader.ahead(), rest);
         }
         self.next += 1;
-        self.hashes.get(self.next - 1).copied().flatten().map(|(_, hash)| hash)
+        let (slot, hash) = (*self.hashes.get(self.next - 1)?)?;
+        keyspace.note_located((slot, hash));
+        Some(hash)
     }
 
     fn prefetch_group<'a>(&mut self, keyspace: &Keyspace, mut reader: BatchReader<'a>, rest: &'a [Bytes]) {
@@ -105,13 +107,13 @@ mod tests {
 
     #[test]
     fn each_command_gets_its_own_hash_over_blocks_and_groups() {
-        let keyspace = Keyspace::new(HashSeed([3; 16]));
+        let mut keyspace = Keyspace::new(HashSeed([3; 16]));
         let batches = [batch(0..5), batch(5..5), batch(5..100), batch(100..101)];
         let (mut ahead, mut number) = (Prefetcher::default(), 0);
         for (index, batch) in batches.iter().enumerate() {
             let mut reader = BatchReader::new(batch);
             while !reader.is_at_end() {
-                let hash = ahead.next_hash(&keyspace, &reader, &batches[index + 1..]);
+                let hash = ahead.next_hash(&mut keyspace, &reader, &batches[index + 1..]);
                 assert_eq!(hash, Some(keyspace.hash(format!("key:{number:04}").as_bytes())));
                 reader.next_command().unwrap();
                 number += 1;
@@ -122,14 +124,14 @@ mod tests {
 
     #[test]
     fn a_malformed_command_has_no_hash() {
-        let keyspace = Keyspace::new(HashSeed([3; 16]));
+        let mut keyspace = Keyspace::new(HashSeed([3; 16]));
         let whole = batch(0..2);
         let cut = &whole[..whole.len() - 1];
         let mut ahead = Prefetcher::default();
         let mut reader = BatchReader::new(cut);
-        assert!(ahead.next_hash(&keyspace, &reader, &[]).is_some());
+        assert!(ahead.next_hash(&mut keyspace, &reader, &[]).is_some());
         reader.next_command().unwrap();
-        assert_eq!(ahead.next_hash(&keyspace, &reader, &[]), None);
+        assert_eq!(ahead.next_hash(&mut keyspace, &reader, &[]), None);
         assert!(reader.next_command().is_err());
     }
 }

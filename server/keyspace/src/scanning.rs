@@ -1,0 +1,62 @@
+//! Walks over the keys of all regions: for SCAN, KEYS and RANDOMKEY.
+
+use crate::store::Region;
+use crate::{Keyspace, StoredItem};
+use larder_base::clock::UnixMs;
+
+impl Keyspace {
+    /// Picks a key by `seed` among those not expired at `now`; `None` if there is none, or if too many expired ones
+    /// were in the way. The choice is among the next few items, in hash order, after a point given by the seed. So it
+    /// is nearly uniform (exactly so among up to [`Keyspace::RANDOM_WINDOW`] keys), and the same on every replica that
+    /// holds the same items.
+    pub fn random_key(&self, seed: u64, now: UnixMs) -> Option<&[u8]> {
+        if self.others.is_empty() {
+            return self.own.random_key(seed, now);
+        }
+        // Larger regions are chosen more often. One may hold nothing but expired items.
+        let mut chosen = seed.checked_rem(self.len() as u64)? as usize;
+        let first = self.all().position(|region| {
+            let here = chosen < region.len();
+            chosen = chosen.saturating_sub(region.len());
+            here
+        });
+        let regions = self.others.len() + 1;
+        (0..regions).find_map(|turn| self.region((first? + turn) % regions).random_key(seed, now))
+    }
+
+    /// The number of items among which [`Keyspace::random_key`] chooses with equal probability.
+    pub const RANDOM_WINDOW: usize = Region::RANDOM_WINDOW;
+
+    /// Visits items, region by region and in the order of their hashes, from scan position `from` on: at least `count`
+    /// of them, and at least one, unless the end comes first. Items with the same position are visited together. Those
+    /// expired at `now` are not shown. Returns the position from which to continue, or 0 at the end of the last region.
+    ///
+    /// The lower [`Keyspace::SCAN_BITS`] bits of a position are the upper bits of a key's hash, those above are the
+    /// number of the region. An item that exists from the first step to the last is visited at least once.
+    pub fn scan(&self, from: u64, count: usize, now: UnixMs, visit: &mut dyn FnMut(&[u8], StoredItem<'_>)) -> u64 {
+        let (mut place, mut from) = ((from >> Self::SCAN_BITS) as usize, from & ((1 << Self::SCAN_BITS) - 1));
+        let mut seen = 0;
+        while place <= self.others.len() {
+            let next = self.region(place).scan(from, count - seen, now, &mut |key, item| {
+                seen += 1;
+                visit(key, item);
+            });
+            let begin = |place: usize| (place as u64) << Self::SCAN_BITS;
+            (place, from) = if next == 0 { (place + 1, 0) } else { (place, next) };
+            if place <= self.others.len() && (from != 0 || seen >= count) {
+                return begin(place) | from;
+            }
+        }
+        0
+    }
+
+    /// Visits the keys of all items that have not expired at `now`.
+    pub fn each_key(&self, now: UnixMs, visit: &mut dyn FnMut(&[u8])) {
+        for region in self.all() {
+            region.scan(0, usize::MAX, now, &mut |key, _| visit(key));
+        }
+    }
+
+    /// The bits of a scan position within a region.
+    pub const SCAN_BITS: u32 = Region::SCAN_BITS;
+}
