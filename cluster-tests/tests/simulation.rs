@@ -191,3 +191,14 @@ fn the_same_seed_is_the_same_run() {
         assert_eq!((first.trace.len(), first.digest), (second.trace.len(), second.digest), "seed {seed}, {kind:?}");
     }
 }
+
+#[test]
+fn with_one_replica_a_lost_key_is_a_miss_and_never_stale() {
+    let cuts = [Fault::OneReplica, Fault::CutOff, Fault::Pause, Fault::Join, Fault::Drain];
+    let restarts = [Fault::OneReplica, Fault::Kill, Fault::Reboot, Fault::Shutdown, Fault::CutOff];
+    for faults in [&cuts[..1], &cuts, &restarts] {
+        let option = format!(" --faults {}", faults.iter().map(|fault| fault.name()).collect::<Vec<_>>().join(","));
+        let report = run(seeds("LARDER_SEEDS", 0..25), Kind::Short(faults), &option);
+        assert!(counted(&report, "partitions that may lack writes") > 5, "{option}");
+    }
+}

@@ -89,6 +89,8 @@ pub enum Fault {
     UnfinishedUpgrade,
     /// Holds for the whole run: partitions split and merge with the nodes, and affinity rules come and go.
     Migrations,
+    /// Holds for the whole run: partitions have one replica, and restart empty when that is lost.
+    OneReplica,
 }
 
 /// Restart faults, which run only on request. In runs with any of them, the seed draws the persistence mode.
@@ -166,6 +168,7 @@ impl Fault {
             Self::TotalOutage => "total-outage",
             Self::UnfinishedUpgrade => "unfinished-upgrade",
             Self::Migrations => "migrations",
+            Self::OneReplica => "one-replica",
         }
     }
 }
@@ -279,7 +282,7 @@ async fn inject(cluster: &Arc<Cluster>, fault: Fault, plan: &Plan) {
         Fault::MajorityOutage => outages::of_a_majority(cluster).await,
         Fault::PlannedOutage => outages::planned(cluster).await,
         Fault::TotalOutage => outages::total(cluster, index).await,
-        Fault::UnfinishedUpgrade | Fault::Migrations => {}
+        Fault::UnfinishedUpgrade | Fault::Migrations | Fault::OneReplica => {}
         Fault::Storm => storm(cluster, plan),
     }
 }

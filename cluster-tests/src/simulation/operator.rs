@@ -76,3 +76,11 @@ pub(super) async fn fill_memory(cluster: &Cluster) {
     record_fault(cluster, "memory is freed");
     ask_words(cluster, &mut open, &[delete], REPLY_TIMEOUT_MS).await;
 }
+
+pub(super) async fn tolerate_loss(cluster: &Cluster) {
+    let settings = [("on-partition-loss".into(), "miss".into())].into();
+    let command = MetadataCommand::SetClusterSettings { settings, only_new: false };
+    while cluster.metadata.propose(None, command.clone()).await.is_err() {
+        sleep(ms(20)).await;
+    }
+}

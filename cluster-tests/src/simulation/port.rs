@@ -148,8 +148,8 @@ impl Bus for Port {
         self.member.messages.link_changes()
     }
 
-    fn leader_fingerprint(&self) -> u64 {
-        self.member.routes.leader_fingerprint()
+    fn leader_fingerprint(&self) -> Option<u64> {
+        self.member.leader_fingerprint()
     }
 
     fn peer_messages(&self) -> (u64, u64) {

@@ -77,6 +77,8 @@ pub struct Shape {
     pub migrates: bool,
     /// The number of zones, if the run is about the loss of one.
     pub zones: u16,
+    /// See [`Fault::OneReplica`].
+    pub tolerates_loss: bool,
 }
 
 impl Shape {
@@ -132,6 +134,7 @@ impl Shape {
             spread: false,
             migrates: false,
             zones: 0,
+            tolerates_loss: false,
         }
     }
 
@@ -184,7 +187,14 @@ impl Shape {
             spread: false,
             migrates: false,
             zones: 0,
+            tolerates_loss: false,
         }
+    }
+
+    fn with_one_replica(mut self) -> Self {
+        self.load = Load { keys: 12, kinds: KINDS.map(|kind| kind == KeyKind::Register), ..self.load };
+        self.plan.pause_ms_max = 3000;
+        Self { tolerates_loss: true, spread: true, limited: false, partitions: 4, ..self }
     }
 
     fn node_settings(&self, seed: u64, extras: Extras) -> NodeSettings {
@@ -209,7 +219,7 @@ impl Shape {
     }
 
     fn draw_extras(&self, seed: u64) -> Extras {
-        if self.long || self.has(&OUTAGES) {
+        if self.long || self.has(&OUTAGES) || self.tolerates_loss {
             return Extras::none(seed);
         }
         let mut extras = Extras::draw(seed, self.limited, self.jumps());
@@ -232,6 +242,7 @@ impl Shape {
     /// Whether the WAL survives all faults of the run, so that none excuses a lost write.
     fn has_wal(&self, persistence: Option<Persistence>) -> bool {
         !self.has(&[Fault::LoseDisk])
+            && !self.tolerates_loss
             && (persistence == Some(Persistence::SyncedLog)
                 || persistence == Some(Persistence::Log) && !self.has(&[Fault::Reboot]))
     }
@@ -270,12 +281,14 @@ pub fn simulate(seed: u64, kind: Kind<'_>, trace: bool) -> Run {
         };
         let is_upgrading = focus.extract_if(.., |kind| *kind == Fault::UnfinishedUpgrade).count() > 0;
         let migrates = focus.extract_if(.., |kind| *kind == Fault::Migrations).count() > 0;
+        let tolerates_loss = focus.extract_if(.., |kind| *kind == Fault::OneReplica).count() > 0;
         let zoned = if let Kind::Zones(machines) = kind { Some(machines) } else { None };
         executor::block_on(seed, async move {
             let shape = match zoned {
                 Some(machines) => {
                     Shape { machines, partitions: 12, zones: 5, spread: true, migrates: true, ..draw(&focus) }
                 }
+                _ if tolerates_loss => draw(&focus).with_one_replica(),
                 _ => Shape { migrates, ..draw(&focus) },
             };
             run(seed, run_judge, counted, shape, is_upgrading).await;
@@ -300,7 +313,11 @@ async fn run(seed: u64, judge: Arc<Judge>, counters: Arc<Counters>, mut shape: S
     shape.load.scripts = if is_upgrading { Scripts::DeclaredKeys } else { Scripts::AnyKeys };
     judge.note(|| format!("{shape:?} {extras:?}"));
     let network = Network::new(NetworkConditions::FAIR, Arc::clone(&counters), Arc::clone(&judge));
-    let settings = Settings { partitions: shape.partitions, replicas: 3, hash_seed: [7; 16] };
+    let settings = Settings {
+        partitions: shape.partitions,
+        replicas: if shape.tolerates_loss { 1 } else { 3 },
+        hash_seed: [7; 16],
+    };
     let node_settings = shape.node_settings(seed, extras);
     let create = MetadataCommand::CreateCluster { id: [9; 20], settings };
     let repair_after = if shape.zones > 0 { 5 } else { repair_after(seed, shape.long) };
@@ -369,6 +386,9 @@ async fn run_load(cluster: &Arc<Cluster>, shape: &Shape, extras: Extras) -> bool
     }
     if shape.spread {
         operator::keep_spread(cluster).await;
+    }
+    if shape.tolerates_loss {
+        operator::tolerate_loss(cluster).await;
     }
     let mut clients: Vec<Handle<()>> =
         (0..shape.load.clients).map(|_| Sim::spawn(client::run(Arc::clone(cluster), shape.load))).collect();

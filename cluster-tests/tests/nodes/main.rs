@@ -30,6 +30,7 @@ mod long_commands;
 mod messages;
 mod migrate;
 mod min_replicas;
+mod one_replica;
 mod one_server;
 mod pipelines;
 mod process;

@@ -100,6 +100,8 @@ fn assert_in_force(cluster: &Cluster, when: &str) {
 #[test]
 fn every_setting_that_is_set_at_a_follower_is_in_force_at_the_leader_also_after_restarts() {
     let cluster_wide = SETTINGS.iter().filter(|setting| setting.change == Change::Shared).map(|setting| setting.name);
+    // It needs a cluster of another shape: see `one_replica`.
+    let cluster_wide = cluster_wide.filter(|name| *name != "on-partition-loss");
     assert_eq!(cluster_wide.collect::<Vec<_>>(), TABLE.iter().map(|row| row.0).collect::<Vec<_>>());
     let flags = ["--keys", "together", "--maxmemory-policy", "allkeys-lru", "--notify-keyspace-events", ""];
     let mut cluster = Cluster::start(3, &flags);

@@ -96,6 +96,8 @@ impl FeatureLevel {
     pub const FOLLOWER_READS: Self = Self(3);
     /// Values are compressed, so that snapshots and checkpoints may exceed the memory limit.
     pub const COMPRESSION: Self = Self(3);
+    /// Nodes may serve under node leases, and forfeit their replicas when these end.
+    pub const NODE_LEASES: Self = Self(3);
     /// The highest level that this program supports.
     pub const NEWEST: Self = Self(3);
 

@@ -209,6 +209,12 @@ bugs! {
     ReadLeaseBeforeCatchUp: "read-lease-before-catch-up",
     /// A read lease counts from the arrival of the grant instead of from the request.
     ReadLeaseCountsFromGrant: "read-lease-counts-from-grant",
+    /// A node serves its sole replicas after its node lease has ended.
+    NodeLeaseIsIgnored: "node-lease-is-ignored",
+    /// A lost partition restarts from a disk that may lack later writes, although misses are preferred.
+    LostPartitionIsLoaded: "lost-partition-is-loaded",
+    /// A transaction is acknowledged by its decision alone, although the commit partition may restart empty.
+    DecisionIsTrusted: "decision-is-trusted",
     /// A new leader does not wait for the read leases of its predecessor.
     NewLeaderIgnoresReadLeases: "new-leader-ignores-read-leases",
     /// A follower reads before it has applied the read index.

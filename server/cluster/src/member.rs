@@ -18,6 +18,7 @@ use crate::admin::rebalancing;
 use crate::health::clock_skew;
 use crate::health::clock_skew::Skew;
 use crate::health::connectivity::Connectivity;
+use crate::health::node_lease::{self, Leases, TakeNumber};
 use crate::health::stats::AllStats;
 use crate::membership::addresses::PeerLinks;
 use crate::replicas::assignment::Assignment;
@@ -97,6 +98,7 @@ pub struct Member<RT: AsyncRuntime = AlignedTickRuntime> {
     pub(super) busy_average: AtomicU64,
     pub(super) report: Mutex<NodeReport>,
     pub(crate) load: Mutex<LoadReport>,
+    pub(crate) leases: Mutex<Leases>,
     sentinel_receiver: OnceLock<Receiver>,
     /// The latest stats of the other nodes.
     pub(super) others: Mutex<AllStats>,
@@ -110,7 +112,8 @@ impl<RT: AsyncRuntime> Member<RT> {
         let state = metadata.state();
         let settings = &state.cluster.as_ref()?.settings;
         let seed = HashSeed(settings.hash_seed);
-        let partition = |index| Arc::new(Partition::within(env, PartitionId(index), seed, Role::Absent));
+        let model = Partition::within(env, PartitionId(0), seed, Role::Absent);
+        let partition = |index| Arc::new(model.another(PartitionId(index)));
         let partitions = PartitionTable::new((0..settings.partitions).map(partition).collect::<Vec<_>>());
         partitions.grow_to(state.partitions.len());
         let topology = topology(&state, me.node, &|_| None, &|_| false, false);
@@ -150,6 +153,7 @@ impl<RT: AsyncRuntime> Member<RT> {
             busy_average: AtomicU64::new(0),
             report: Mutex::default(),
             load: Mutex::default(),
+            leases: Mutex::default(),
             sentinel_receiver: OnceLock::new(),
             others: Mutex::default(),
         }))
@@ -158,26 +162,31 @@ impl<RT: AsyncRuntime> Member<RT> {
     /// Spawns the member's background tasks. `take_number` allocates the next number of the incarnation sequence, for
     /// replicas that need a new id.
     pub fn run(self: &Arc<Self>, take_number: impl Fn() -> Result<Incarnation, String> + Send + Sync + 'static) {
+        self.publish_node_lease(&mut self.leases.lock());
+        let take_number: TakeNumber = Arc::new(take_number);
         let links = Arc::clone(&self.links);
         self.replicas
             .run(Arc::new(move |leader_announcement: &Bytes| links.broadcast(service::LEADERS, leader_announcement)));
         let spawn = self.env.spawn;
-        spawn(Box::pin(Arc::clone(self).follow()));
+        spawn(Box::pin(Arc::clone(self).follow(Arc::clone(&take_number))));
         spawn(Box::pin(Arc::clone(self).run_replicas()));
         spawn(Box::pin(Arc::clone(self).report_resumed()));
         spawn(Box::pin(Arc::clone(self).refresh_topology()));
         spawn(Box::pin(reconciler::run(Arc::clone(self))));
         spawn(Box::pin(clock_skew::run(Arc::clone(self))));
         spawn(Box::pin(rebalancing::update_throttle(Arc::clone(self))));
-        spawn(Box::pin(renewal::run(Arc::clone(self), take_number)));
+        spawn(Box::pin(renewal::run(Arc::clone(self), move || take_number())));
     }
 
-    /// Keeps the peer links in sync with the metadata state.
-    async fn follow(self: Arc<Self>) {
-        let mut was = None;
+    /// Keeps the peer links in sync with the metadata state, and starts the node lease when it is needed.
+    async fn follow(self: Arc<Self>, take_number: TakeNumber) {
+        let (mut was, mut take_number) = (None, Some(take_number));
         loop {
             let state = self.metadata.state();
             self.links.link();
+            if let Some(take_number) = take_number.take_if(|_| self.needs_node_lease(&state)) {
+                (self.env.spawn)(Box::pin(node_lease::run(Arc::clone(&self), take_number)));
+            }
             let now = state.nodes.get(&self.me.node).map(|node| node.state);
             if now != was {
                 match now {
@@ -206,6 +215,11 @@ impl<RT: AsyncRuntime> Member<RT> {
             self.routes.partitions().grow_to(state.partitions.len());
             for (id, assignment) in Assignment::all(&state, self.me) {
                 self.replicas.follow(id, &assignment).await;
+            }
+            if let Some(me) = state.nodes.get(&self.me.node).filter(|me| state.has_forfeited(me.no))
+                && self.leases.lock().discarded.replace(me.lease.version) != Some(me.lease.version)
+            {
+                tracing::warn!("this node has lost its lease, and has discarded its keys: it rejoins empty");
             }
             self.metadata.changed(&state).await;
         }
@@ -237,7 +251,7 @@ impl<RT: AsyncRuntime> Member<RT> {
         }
     }
 
-    /// Answers a request of another member: GROUP, ORDER or CLOCK.
+    /// Answers a request of another member: GROUP, ORDER, NODE_LEASE or CLOCK.
     pub fn answer(self: &Arc<Self>, number: u8, body: Bytes) -> BoxFuture<'static, Bytes> {
         let member = Arc::clone(self);
         match number {
@@ -249,6 +263,7 @@ impl<RT: AsyncRuntime> Member<RT> {
                 };
                 serde_json::to_vec(&reply).unwrap_or_default().into()
             }),
+            service::NODE_LEASE => Box::pin(async move { member.answer_node_lease(&body) }),
             service::CLOCK => Box::pin(async move { member.reading().encode() }),
             _ => Box::pin(async { Bytes::new() }),
         }

@@ -316,12 +316,12 @@ async fn begin_partitions<N: ReconcilerNode>(node: &Arc<N>, state: &MetadataStat
 }
 
 fn is_here<N: ReconcilerNode>(node: &N, no: NodeNo) -> bool {
-    no == node.no() || node.is_connected(no)
+    (no == node.no() || node.is_connected(no)) && !node.state().has_forfeited(no)
 }
 
 fn current_replica(state: &MetadataState, record: &PartitionRecord, no: NodeNo) -> Option<ReplicaId> {
     let node = state.nodes.get(&no)?;
-    let alive = !node.state.is_gone();
+    let alive = !node.state.is_gone() && !state.has_forfeited(no);
     state.replica_on(record, no).filter(|_| alive)
 }
 

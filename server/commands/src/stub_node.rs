@@ -243,8 +243,8 @@ impl Bus for StubNode {
         0
     }
 
-    fn leader_fingerprint(&self) -> u64 {
-        0
+    fn leader_fingerprint(&self) -> Option<u64> {
+        Some(0)
     }
 
     fn peer_messages(&self) -> (u64, u64) {

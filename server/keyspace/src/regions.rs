@@ -194,6 +194,11 @@ impl Keyspace {
         self.all().filter_map(|region| region.items_of(database)).map(|items| items.bytes() + items.saved_bytes()).sum()
     }
 
+    /// The memory that compression saves in all databases.
+    pub fn saved_bytes(&self) -> usize {
+        self.all().flat_map(Region::all_items).map(|(_, items)| items.saved_bytes()).sum()
+    }
+
     /// The memory usage of one item, including its part of the hash table (MEMORY USAGE); `None` if there is no such
     /// item.
     pub fn item_bytes(&self, key: &[u8]) -> Option<usize> {

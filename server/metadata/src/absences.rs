@@ -13,7 +13,7 @@ impl MetadataState {
     /// only lose replicas.
     pub fn hosts(&self) -> Vec<&NodeRecord> {
         let up = || self.nodes.values().filter(|node| node.state == NodeState::Up);
-        let present: Vec<&NodeRecord> = up().filter(|node| !node.away).collect();
+        let present: Vec<&NodeRecord> = up().filter(|node| !node.away && !self.has_forfeited(node.no)).collect();
         if present.len() >= self.replicas() { present } else { up().collect() }
     }
 

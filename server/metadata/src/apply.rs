@@ -63,12 +63,15 @@ impl MetadataState {
                     self.require(FeatureLevel::SAVED_ITEMS)?;
                 }
                 self.check_starts(&starts)?;
+                let prefers_empty =
+                    self.partitions.get(usize::from(partition)).is_some_and(|it| self.prefers_empty(it));
                 let may_lack =
                     self.start_generation(partition, generation, survivor, planned_unseen, &sealed, &abandoned)?;
                 let loss_possible = may_lack && !saved || lossy;
-                self.partitions[usize::from(partition)].losses += u32::from(loss_possible);
+                self.partitions[usize::from(partition)].note_start(loss_possible, prefers_empty);
                 Ok(Applied::GenerationStarted { loss_possible })
             }
+            C::ChangeLease { no, expected, change } => self.change_lease(no, expected, change),
             C::Resumed { no, incarnation } => self.note_resumed(no, incarnation),
             C::AcquireStop { replica, unavailable } => self.acquire_stop(replica, &unavailable),
             C::ReleaseStop { no, incarnation } => self.release_stop(no, incarnation),
@@ -243,8 +246,9 @@ impl MetadataState {
             }
             _ => {}
         }
-        // A single node need not wait: no client is served while it is down anyway.
-        if !self.is_alone(replica.node) {
+        // A single node need not wait: no client is served while it is down anyway. Nor would waiting help sole
+        // replicas, whose node announces its restart by the permit.
+        if !self.is_alone(replica.node) && !self.tolerates_loss() {
             self.check_majorities_without(replica.node, unavailable)?;
         }
         self.stop_permit = Some(replica);

@@ -156,6 +156,8 @@ pub enum MetadataCommand {
     },
     /// Records that the replicas which kept their ids across this restart have caught up.
     Resumed { no: NodeNo, incarnation: Incarnation },
+    /// Changes a node's lease, whose version must be `expected`.
+    ChangeLease { no: NodeNo, expected: u64, change: super::LeaseChange },
     /// Replaces the addresses that this incarnation of a node advertises.
     SetAddresses { node: ReplicaId, client: HostPort, cluster: HostPort, peer: HostPort },
 }
@@ -270,6 +272,10 @@ pub enum Refused {
     KeysStaySpread,
     #[error("keys are still migrating")]
     Migrating,
+    #[error("keys do not migrate while on-partition-loss is miss")]
+    FixedLayout,
+    #[error("on-partition-loss miss needs {0}")]
+    LossNeeds(String),
     #[error("there may be at most {0} affinity rules")]
     TooManyRules(usize),
     /// The partition's group still has a quorum.
@@ -297,6 +303,7 @@ impl MetadataCommand {
         match self {
             Self::RaiseLevel { to } => *to,
             Self::SetAddresses { .. } => FeatureLevel::ADDRESS_CHANGES,
+            Self::ChangeLease { .. } => FeatureLevel::NODE_LEASES,
             Self::Resumed { .. } => FeatureLevel::RESUMED_REPLICAS,
             Self::RenewReplicas { lost, .. } if !lost.is_empty() => FeatureLevel::RESUMED_REPLICAS,
             Self::StartGeneration { starts, lossy, .. } if !starts.is_empty() || *lossy => {

@@ -100,6 +100,9 @@ impl MetadataState {
 
     pub(super) fn set_affinity(&mut self, affinity: Affinity) -> MetadataResponse {
         self.require(FeatureLevel::KEY_MAP)?;
+        if self.tolerates_loss() && !affinity.rules.is_empty() {
+            return Err(Refused::FixedLayout);
+        }
         if affinity.rules.len() > RULES_MAX {
             return Err(Refused::TooManyRules(RULES_MAX));
         }
@@ -113,6 +116,9 @@ impl MetadataState {
     /// Also creates the partitions that the layout needs.
     pub(super) fn plan_layout(&mut self, plan: LayoutPlan) -> MetadataResponse {
         self.require(FeatureLevel::KEY_MAP)?;
+        if self.tolerates_loss() {
+            return Err(Refused::FixedLayout);
+        }
         if !plan.layout.is_valid() || plan.layout.slots.initial != self.initial_partitions() {
             return Err(Refused::BadSetting("the layout".to_owned()));
         }

@@ -28,6 +28,7 @@ impl MetadataState {
         let member = known.filter(|node| !node.state.is_gone());
         // A restarted node stays absent until its peers reach it.
         let away = member.is_some_and(|node| node.away);
+        let lease = member.map(|node| node.lease.after_restart(self.level)).unwrap_or_default();
         let resumed = member.map(|node| self.resumed_by(node, &new)).unwrap_or_default();
         let (no, state) = match member {
             // The node was drained only because another one was at its address.
@@ -68,6 +69,7 @@ impl MetadataState {
             replaced: false,
             away,
             resuming: resumed.iter().any(Option::is_some),
+            lease,
         };
         self.nodes.insert(no, record);
         self.epoch += 1;
@@ -172,7 +174,7 @@ impl MetadataState {
         self.drop_renewed(no);
     }
 
-    fn drop_renewed(&mut self, no: NodeNo) {
+    pub(super) fn drop_renewed(&mut self, no: NodeNo) {
         self.partitions.iter_mut().for_each(|record| record.renewed.retain(|replica| replica.node != no));
     }
 }

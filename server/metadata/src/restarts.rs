@@ -12,7 +12,10 @@ impl MetadataState {
     /// For each partition, the replica of `node` that keeps its id across the start `new`. The node's disk must
     /// continue from the last registered start.
     pub(super) fn resumed_by(&self, node: &NodeRecord, new: &Registration) -> Vec<Option<ReplicaId>> {
-        if self.level < FeatureLevel::RESUMED_REPLICAS || !new.resumes.contains(&node.token) {
+        if self.level < FeatureLevel::RESUMED_REPLICAS
+            || !new.resumes.contains(&node.token)
+            || self.has_forfeited(node.no)
+        {
             return Vec::new();
         }
         let resumed = |record: &PartitionRecord| {

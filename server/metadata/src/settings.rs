@@ -3,7 +3,8 @@
 //! CONFIG SET gives a setting its value. Each node also declares the values in its file and flags, so that an edit can
 //! be distinguished from a restart with an unchanged file.
 
-use super::command::{Applied, MetadataResponse};
+use super::command::{Applied, MetadataResponse, Refused};
+use super::node_leases::wants_misses;
 use super::state::MetadataState;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{NodeNo, ReplicaId};
@@ -59,6 +60,9 @@ impl MetadataState {
     pub(super) fn set_cluster_settings(&mut self, mut settings: Values, only_new: bool) -> MetadataResponse {
         self.require(FeatureLevel::SHARED_SETTINGS)?;
         settings.retain(|name, _| !only_new || !self.shared_settings.contains_key(name));
+        if let Some(needed) = self.loss_obstacle().filter(|_| !only_new && wants_misses(&settings)) {
+            return Err(Refused::LossNeeds(needed.to_owned()));
+        }
         Ok(self.put_settings(settings))
     }
 

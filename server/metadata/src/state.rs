@@ -2,10 +2,12 @@
 
 use super::settings::Declarations;
 use super::{Affinity, LayoutPlan};
+use super::{LeaseState, NodeLease};
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{Incarnation, NodeName, NodeNo, PartitionId, ReplicaId};
 use larder_base::libraries::Libraries;
 use larder_base::map_epoch::KeyPlan;
+use larder_base::planted::{Bug, planted};
 use larder_base::topology::{HostPort, NodeState};
 use larder_base::users::Users;
 use serde::{Deserialize, Serialize};
@@ -121,6 +123,8 @@ pub struct NodeRecord {
     /// Replicas of the node have kept their ids over its last start, and have not all caught up yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub resuming: bool,
+    #[serde(default, skip_serializing_if = "NodeLease::is_default")]
+    pub lease: NodeLease,
 }
 
 /// The log id of a membership within a partition's group.
@@ -152,6 +156,9 @@ pub struct PartitionRecord {
     /// The generation has too few voters yet to acknowledge a write.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub rebuilding: bool,
+    /// The last generation that began empty on purpose. Items of earlier ones may be stale, and are never used.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub emptied: Option<u32>,
 }
 
 impl PartitionRecord {
@@ -165,6 +172,15 @@ impl PartitionRecord {
             losses: 0,
             renewed: Vec::new(),
             rebuilding: false,
+            emptied: None,
+        }
+    }
+
+    /// Records how the generation has begun.
+    pub(super) fn note_start(&mut self, loss_possible: bool, prefers_empty: bool) {
+        self.losses += u32::from(loss_possible);
+        if loss_possible && prefers_empty && self.voters.is_empty() && !planted(Bug::LostPartitionIsLoaded) {
+            self.emptied = Some(self.generation);
         }
     }
 
@@ -218,14 +234,16 @@ impl MetadataState {
         of_replicas.chain([node.incarnation]).max().unwrap_or_default()
     }
 
-    /// Whether a replica can never act again: its node has replaced it, or was declared dead. A node that is merely
-    /// unreachable is not dead.
+    /// Whether a replica can never act again: its node has replaced or forfeited it, or was declared dead. A node that
+    /// is merely unreachable is not dead.
     pub fn is_dead(&self, record: &PartitionRecord, replica: ReplicaId) -> bool {
         match self.nodes.get(&replica.node) {
             // Only nodes without replicas leave or are forgotten.
             None => true,
             Some(node) => {
-                node.state.is_gone() || self.replica_on(record, replica.node).is_some_and(|current| current > replica)
+                node.state.is_gone()
+                    || node.lease.state == LeaseState::Forfeited
+                    || self.replica_on(record, replica.node).is_some_and(|current| current > replica)
             }
         }
     }

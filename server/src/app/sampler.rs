@@ -5,7 +5,7 @@ use super::{huge_pages, system};
 use larder_base::clock;
 use larder_engine::node::cached_stats::CachedStats;
 use larder_keyspace::reclaim;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 const PERIOD: Duration = Duration::from_secs(1);
@@ -18,6 +18,9 @@ const PERIOD_LIMITED: Duration = Duration::from_millis(100);
 
 /// After so many samples, the code that starts a node has run.
 const STARTUP_ROUNDS: u64 = 2;
+
+/// The disk is measured once in so many samples.
+const DISK_ROUNDS: u64 = 2;
 
 const FORECAST_PERIOD_NS: u64 = 200_000_000;
 
@@ -51,6 +54,20 @@ pub(super) async fn watch_resident(node: Arc<Node>) {
     }
 }
 
+/// Keeps compression from storing more items than the node could save.
+fn bound_compression(node: &Node) {
+    static WARNED: Once = Once::new();
+    let capacity = node.checkpointer.disk_capacity(node.cluster.replicas().wal().is_some());
+    if node.maintenance.set_disk_capacity(capacity) {
+        WARNED.call_once(|| {
+            tracing::warn!(
+                bytes = capacity,
+                "compression is held back, because checkpoints of more items would not fit on the disk of data-dir"
+            );
+        });
+    }
+}
+
 /// Samples until the task is dropped.
 pub(super) async fn run(node: Arc<Node>) {
     let mut huge_pages = false;
@@ -63,6 +80,10 @@ pub(super) async fn run(node: Arc<Node>) {
         if system::machine_bytes().is_some_and(|bytes| node.settings.set_machine_bytes(bytes)) {
             tracing::info!(bytes = node.settings.live().maxmemory(), "maxmemory follows a new memory limit");
             node.apply_memory_settings();
+        }
+        if node.cluster.budget().limit_bytes() > 0 && round % DISK_ROUNDS == 0 {
+            let node = Arc::clone(&node);
+            tokio::task::spawn_blocking(move || bound_compression(&node));
         }
         // This also records the peak.
         let stats = CachedStats::of(&*node);

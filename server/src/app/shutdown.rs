@@ -123,8 +123,9 @@ async fn may_end(node: &Node, mode: ShutdownMode, all_stop: bool) -> bool {
     {
         return true;
     }
-    // Items take less on the disk than in memory.
-    match node.checkpointer.can_save(node.memory().dataset / 2).await {
+    // Items take less on the disk than in memory, but are not compressed there.
+    let memory = node.memory();
+    match node.checkpointer.can_save(memory.dataset / 2 + memory.compression.saved_bytes).await {
         Ok(()) => true,
         Err(error) => {
             tracing::error!(%error, "shutdown aborted, since the items cannot be saved; SHUTDOWN NOSAVE exits without a checkpoint");

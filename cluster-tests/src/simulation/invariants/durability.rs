@@ -74,7 +74,7 @@ impl Invariant for Durability {
                         MetadataCommand::StartGeneration { partition, generation, .. },
                         Ok(Applied::GenerationStarted { loss_possible }),
                         Some(before),
-                    ) if state.level >= FeatureLevel::RESUMED_REPLICAS => {
+                    ) if state.level >= FeatureLevel::RESUMED_REPLICAS && !state.tolerates_loss() => {
                         self.check_generation(&before, PartitionId(*partition), *loss_possible)?;
                         self.rebuilt.insert((PartitionId(*partition), *generation), None);
                     }

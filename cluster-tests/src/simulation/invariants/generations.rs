@@ -30,7 +30,7 @@ fn is_proven_dead(state: &MetadataState, record: &PartitionRecord, replica: Repl
     let own = record.renewed.iter().find(|other| other.node == replica.node);
     state.nodes.get(&replica.node).is_none_or(|node| {
         let current = own.map_or(node.incarnation, |own| own.incarnation);
-        current > replica.incarnation || node.state.is_gone()
+        current > replica.incarnation || node.state.is_gone() || state.has_forfeited(node.no)
     })
 }
 

@@ -10,7 +10,7 @@ pub(super) fn holds_lease(node: &Node, index: usize) -> bool {
     let partition = &node.member.routes.partitions().grow_to(index + 1)[index];
     let boot_ns = current().clock_of(node.pid, MachineClock::boot_ns);
     match partition.lock().role {
-        Role::Solo => true,
+        Role::Solo => partition.has_node_lease(boot_ns),
         Role::Leader => partition.lease_holds(boot_ns),
         Role::Follower(_) | Role::Absent => false,
     }

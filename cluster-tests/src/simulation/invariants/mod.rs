@@ -22,6 +22,7 @@ mod read_leases;
 mod recency;
 mod repairs;
 mod serializable;
+mod stale_values;
 mod stops;
 mod transactions;
 
@@ -84,6 +85,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(moves::Moves),
         Box::new(locks::Locks::default()),
         Box::new(lost_writes::LostWrites),
+        Box::new(stale_values::StaleValues),
         Box::new(connection_order::ConnectionOrder),
         Box::new(linearizable::Linearizable),
         Box::new(transactions::Transactions),

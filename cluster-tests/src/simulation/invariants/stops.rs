@@ -20,7 +20,9 @@ impl Stops {
     /// Whether others may stop again: the node is a full member again, or will not come back.
     fn is_over(stopped: ReplicaId, state: &MetadataState) -> bool {
         state.nodes.get(&stopped.node).is_none_or(|node| {
-            node.state.is_gone() || node.incarnation > stopped.incarnation && state.is_settled(stopped.node)
+            node.state.is_gone()
+                || state.has_forfeited(node.no)
+                || node.incarnation > stopped.incarnation && state.is_settled(stopped.node)
         })
     }
 

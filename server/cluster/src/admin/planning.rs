@@ -196,6 +196,7 @@ pub(crate) fn record(no: NodeNo, weight: u64, zone: Option<String>) -> NodeRecor
         replaced: false,
         away: false,
         resuming: false,
+        lease: Default::default(),
     }
 }
 

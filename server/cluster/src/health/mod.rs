@@ -2,4 +2,5 @@
 
 pub mod clock_skew;
 pub(crate) mod connectivity;
+pub(crate) mod node_lease;
 pub mod stats;

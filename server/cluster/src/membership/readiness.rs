@@ -97,6 +97,9 @@ impl ClusterNode {
 
     /// Checks that the partitions of this node take writes, and that its voters have caught up.
     fn check_replicas(&self, state: &MetadataState) -> Result<(), String> {
+        if !self.member.routes.partitions()[0].has_node_lease(clock::boot_ns()) {
+            return Err("this node has no lease: too few other nodes answer it".into());
+        }
         let topology = self.member.routes.topology();
         // Partitions that are being added have no keys yet.
         let in_use = usize::from(self.member.routes.key_map().partition_count());

@@ -32,8 +32,10 @@ const PART_BYTES: usize = 64 * 1024;
 /// Maximum size of the old versions retained for items that change during a checkpoint. Beyond it, the checkpoint
 /// fails.
 const BACKLOG_BYTES_MAX: usize = 1 << 30;
-/// While the retained versions exceed this, the checkpoint is not throttled.
+/// While the retained versions of a partition exceed this, the checkpoint is not throttled. Nor is it while the readers
+/// of all hold this fraction of `maxmemory`.
 const BACKLOG_BYTES_GENTLE: usize = 8 << 20;
+const LIMIT_DIVISOR_GENTLE: usize = 128;
 /// Ratio of pause to work in a background checkpoint, unless the replica is needed for a snapshot transfer. Time spent
 /// waiting for the disk is added to the pause.
 const RESTS: u32 = 12;
@@ -346,9 +348,14 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         let open = || waiting.iter().map(|it| it.id).chain([id]).map(|id| self.partition(id));
         let replica = SectionHeader { id, position, raft: raft.as_ref() };
         let is_whole = write_replica(writer, replica, &mut reader, |work, waited| {
-            if urgency == CheckpointUrgency::Gentle
-                && open().all(|partition| partition.lock().keyspace.snapshot_backlog_bytes() < BACKLOG_BYTES_GENTLE)
-            {
+            let (limit, mut held_bytes) = (self.host.budget.limit_bytes(), 0);
+            let is_small = |partition: &Arc<Partition>| {
+                let state = partition.lock();
+                held_bytes += state.keyspace.snapshot_reader_bytes();
+                state.keyspace.snapshot_backlog_bytes() < BACKLOG_BYTES_GENTLE
+                    && (limit == 0 || held_bytes < limit / LIMIT_DIVISOR_GENTLE)
+            };
+            if urgency == CheckpointUrgency::Gentle && open().all(is_small) {
                 let is_requested = open().any(|partition| partition.is_reader_requested(ReaderPurpose::Sending));
                 std::thread::sleep((work * if is_requested { 1 } else { RESTS } + waited).min(REST_MAX));
             }

@@ -285,6 +285,18 @@ impl Checkpointer {
         }
     }
 
+    /// The bytes of items for which the data directory's disk has space: for two checkpoints, and as much again for a
+    /// write-ahead log. Unlimited if the node keeps neither.
+    pub fn disk_capacity(&self, has_wal: bool) -> u64 {
+        let directory = &self.cluster.data_dir;
+        let Some(disk) = rustix::fs::statvfs(directory).ok().filter(|_| has_wal || self.is_on()) else {
+            return u64::MAX;
+        };
+        let files = std::fs::read_dir(directory).into_iter().flatten().flatten();
+        let own_bytes: u64 = files.filter_map(|file| Some(file.metadata().ok()?.len())).sum();
+        disk.f_bavail.saturating_mul(disk.f_frsize).saturating_add(own_bytes) / if has_wal { 4 } else { 2 }
+    }
+
     fn path(&self) -> PathBuf {
         self.cluster.data_dir.join(FILE_NAME)
     }

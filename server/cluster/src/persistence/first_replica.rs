@@ -27,6 +27,9 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
             return true;
         }
         let Some(stored) = self.startup_checkpoint.get().cloned() else { return false };
+        if assignment.emptied == Some(generation) {
+            return false;
+        }
         if id.0 >= self.initial_count() && assignment.map_epoch.is_merged() {
             // If the checkpoint is from before the merge, the first partition loads all its keys.
             return false;
@@ -34,6 +37,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         match stored.position(id) {
             // A checkpoint of this same generation is older than the state that the node has lost.
             Ok(position) if position.is_none_or(|position| position.generation >= generation) => return false,
+            Ok(Some(position)) if Some(position.generation) < assignment.emptied => return false,
             Ok(_) => {}
             // The next call of `follow` tries again.
             Err(_) => return true,

@@ -92,6 +92,9 @@ type Free = std::vec::IntoIter<PartitionId>;
 
 /// The next version of the plan, if `edit` succeeds and changes the layout or the groups.
 fn revise(state: &MetadataState, edit: impl FnOnce(&mut LayoutPlan, &mut Free) -> Option<()>) -> Option<LayoutPlan> {
+    if state.tolerates_loss() {
+        return None;
+    }
     let (initial, first) = (initial_plan(state), state.initial_partitions());
     let current = state.plan.as_ref().unwrap_or(&initial);
     let (mut next, used) = (current.clone(), BTreeSet::from_iter(current.layout.partitions()));

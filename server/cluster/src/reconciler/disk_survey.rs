@@ -33,9 +33,9 @@ pub(super) struct DiskSurvey {
     unbroken: BTreeSet<(PartitionId, NodeNo, u32)>,
 }
 
-/// Whether a partition without voters had any before.
+/// Whether a partition without voters had any before, whose items it may use.
 fn had_replicas(record: &PartitionRecord) -> bool {
-    record.voters.is_empty() && record.generation > 1
+    record.voters.is_empty() && record.generation > 1 && record.emptied != Some(record.generation)
 }
 
 /// Whether acknowledged writes of a partition may exist only on disk: a majority of its replicas is dead, or all others
@@ -47,7 +47,9 @@ pub(super) fn needs_disks<N: ReconcilerNode>(node: &N, state: &MetadataState, re
     let is_out = |replica: &ReplicaId| is_dead(replica) || node.away().is_long_absent(node, replica.node);
     let none_is_left = state.has_lost_quorum(record, &record.voters) && record.voters.iter().all(is_out);
     let may_lack = most_are_dead(&record.voters) || record.planned.as_ref().is_some_and(most_are_dead);
-    !record.voters.is_empty() && (none_is_left || may_lack && !planted(Bug::DisksAreNotAsked))
+    !record.replicas().all(|replica| state.has_forfeited(replica.node))
+        && !record.voters.is_empty()
+        && (none_is_left || may_lack && !planted(Bug::DisksAreNotAsked))
 }
 
 /// Whether a majority of the current and of the planned voters still has everything it acknowledged: in memory, or on a
@@ -67,7 +69,7 @@ fn has_majority<N: ReconcilerNode>(
 }
 
 fn is_member(state: &MetadataState, no: NodeNo) -> bool {
-    state.nodes.get(&no).is_some_and(|node| !node.state.is_gone())
+    state.nodes.get(&no).is_some_and(|node| !node.state.is_gone()) && !state.has_forfeited(no)
 }
 
 impl DiskSurvey {
@@ -103,10 +105,12 @@ impl DiskSurvey {
             return Ok(homes);
         };
         for (no, answer) in answers {
-            let OrderReply::DiskPositions(Some(positions)) = answer else {
+            let OrderReply::DiskPositions(Some(mut positions)) = answer else {
                 homes.is_complete = false;
                 continue;
             };
+            positions
+                .retain(|(id, position)| state.partition(*id).is_none_or(|it| Some(position.generation) >= it.emptied));
             // State stored during the generation that is about to start cannot be its initial state.
             let is_earlier = |(partition, position): &(PartitionId, Position)| {
                 let is_over = |record: &PartitionRecord| !record.voters.is_empty();

@@ -52,6 +52,8 @@ pub(super) async fn start_new_generation<N: ReconcilerNode>(
     let Reports { statuses, sealed, mut abandoned } = reports;
     let on_disk = disks.furthest(partition, record);
     let Choice { survivor, loses_entries } = choose(&statuses, on_disk, needs_disks(&**node, state, record));
+    // A live replica that may lack writes would serve stale values.
+    let survivor = survivor.filter(|_| saved || !state.prefers_empty(record) || !needs_disks(&**node, state, record));
     if survivor.is_none() {
         abandoned.extend(statuses.iter().map(|(replica, _)| *replica));
     }

@@ -49,7 +49,7 @@ pub(super) async fn record_absences<N: ReconcilerNode>(
 ) -> Result<(), MetadataError> {
     for record in state.nodes.values() {
         let (no, incarnation) = (record.no, record.incarnation);
-        let is_back = record.away && is_reached(&**node, no);
+        let is_back = record.away && is_reached(&**node, no) && !state.has_forfeited(no);
         let is_due = || repair_status(&**node, state, no) == Some(Repair::Due { in_seconds: 0 });
         if !is_back && !is_due() {
             continue;

@@ -23,6 +23,10 @@ pub struct Assignment {
     pub is_rebuilding: bool,
     /// See [`MetadataState::is_new_partition`].
     pub is_new: bool,
+    /// Whether this node has lost its lease, and with it all its replicas.
+    pub is_forfeited: bool,
+    /// Items of generations before this one must not be used.
+    pub emptied: Option<u32>,
     /// The planned voters of a membership change in progress. They may be voters already.
     pub planned: Vec<ReplicaId>,
     /// The nodes that should hold replicas.
@@ -44,7 +48,7 @@ impl Assignment {
 
     /// Whether this node should hold a replica.
     pub fn is_wanted(&self) -> bool {
-        self.target.contains(&self.replica.node) || self.may_vote()
+        !self.is_forfeited && (self.target.contains(&self.replica.node) || self.may_vote())
     }
 
     /// Returns the assignments of all partitions for the incarnation `me`, which must be registered in `state`.
@@ -57,6 +61,8 @@ impl Assignment {
                 voters: record.voters.clone(),
                 is_lost: state.has_lost_quorum(record, &record.voters),
                 is_rebuilding: record.rebuilding,
+                is_forfeited: state.has_forfeited(me.node),
+                emptied: record.emptied,
                 is_new: state.is_new_partition(PartitionId(index as u16)),
                 target: record.target.clone(),
                 planned: record.planned.iter().flatten().copied().collect(),

@@ -177,7 +177,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
             self.routes.forget_leader(id);
             self.cancel_loading(id);
         }
-        if assignment.voters.is_empty() {
+        if assignment.voters.is_empty() && !assignment.is_forfeited {
             // The partition's first replica has not been chosen yet.
             return;
         }
@@ -208,7 +208,8 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
     /// Stops the replica `old` and starts its successor. Either the partition has a new generation, whose sole survivor
     /// keeps its items, or this replica was replaced.
     async fn replace_group(self: &Arc<Self>, id: PartitionId, assignment: &Assignment, old: Arc<Group<RT>>) {
-        let survivor = (assignment.is_sole_voter() && old.replica() == assignment.replica).then_some(old);
+        let is_usable = old.replica() == assignment.replica && Some(old.generation()) >= assignment.emptied;
+        let survivor = (assignment.is_sole_voter() && is_usable).then_some(old);
         self.stop(id, survivor.is_none()).await;
         match survivor {
             Some(survivor) => self.begin_from_survivor(id, assignment, &survivor).await,

@@ -43,7 +43,7 @@ impl PeerService for PeerDispatcher {
     fn call(&self, from: &Arc<PeerIdentity>, number: u8, body: Bytes) -> BoxFuture<'static, Bytes> {
         let guest = from.is_guest();
         match (number, self.node.get()) {
-            (service::GROUP | service::ORDER | service::CLOCK, Some(node)) if !guest => {
+            (service::GROUP | service::ORDER | service::CLOCK | service::NODE_LEASE, Some(node)) if !guest => {
                 node.member.answer(number, body)
             }
             (service::GROUP, None) if !guest => Box::pin(async { larder_replication::raft::refusal() }),

@@ -20,5 +20,7 @@ pub const COMBINED: u8 = 9;
 pub const MESSAGES: u8 = 10;
 /// One-way reports by which nodes agree on the node that Sentinel clients are given.
 pub const SENTINEL: u8 = 11;
+/// Renewals of node leases, and reports of nodes that do not renew.
+pub const NODE_LEASE: u8 = 12;
 /// Joining, and other requests of nodes that are not members yet.
 pub const CONTROL: u8 = 6;

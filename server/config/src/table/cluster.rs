@@ -34,6 +34,15 @@ pub(super) const SETTINGS: &[Setting] = &[
         "Initial partitions of a new cluster; they split as it grows",
     ),
     setting(
+        "on-partition-loss",
+        Kind::OneOf(&["wait", "miss"]),
+        "wait",
+        Shared,
+        "ACTION",
+        "With replicas 1, what happens to the keys of a dead node; wait: they are unavailable until it is back; miss: \
+         they are discarded within three seconds (needs three nodes)",
+    ),
+    setting(
         "repair-after",
         Kind::Integer(0, 31_536_000),
         "300",

@@ -19,8 +19,9 @@ pub trait Bus {
     /// How many times links to other nodes were made or lost.
     fn link_changes(&self) -> u64;
 
-    /// A value that changes whenever a partition gets a new leader.
-    fn leader_fingerprint(&self) -> u64;
+    /// A value that changes whenever a partition gets a new leader. `None` while this node has no node lease: others
+    /// may then take its partitions over without its knowledge.
+    fn leader_fingerprint(&self) -> Option<u64>;
 
     /// Number of messages sent to other nodes, and received from them, since the start.
     fn peer_messages(&self) -> (u64, u64);

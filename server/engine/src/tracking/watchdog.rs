@@ -91,10 +91,10 @@ struct RoundState {
     leaders: u64,
 }
 
-/// Runs one round; `None` on timeout, or if a linked node that leads a partition has not responded.
+/// Runs one round; `None` on timeout, without a node lease, or if a linked node that leads a partition has not responded.
 async fn poll_round(node: &Arc<dyn NodePort>) -> Option<RoundState> {
     // Read before the poll, so that a change during the poll is noticed in the next round.
-    let (links, leaders) = (node.link_changes(), node.leader_fingerprint());
+    let (links, leaders) = (node.link_changes(), node.leader_fingerprint()?);
     let (tokens, topology) = (ask(node).await?, node.topology());
     let is_linked = |leader: NodeNo| node.clients().other_nodes.get(leader).is_some();
     let mut leading = topology.owners.iter().filter_map(|owners| owners.leader);

@@ -121,6 +121,11 @@ impl Dispatcher {
         Some(())
     }
 
+    /// Whether lost partitions restart empty (`on-partition-loss miss`).
+    pub(super) fn tolerates_loss(&self) -> bool {
+        self.routes.metadata().is_some_and(|metadata| metadata.state().tolerates_loss())
+    }
+
     /// The metadata state, if this node is the one that decides on the key map.
     pub(super) fn state_if_in_charge(&self) -> Option<Arc<MetadataState>> {
         (self.has_lease(self.partition(PartitionId(0))) && self.can_transact())

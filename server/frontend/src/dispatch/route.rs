@@ -13,6 +13,7 @@ use futures::future::join_all;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_base::planted::{Bug, planted};
+use larder_base::topology::Owners;
 use larder_cluster::routing::routes::{Forward, ForwardKind};
 use larder_engine::CommandSpec;
 use larder_engine::client::session::PortKind;
@@ -125,6 +126,15 @@ impl LeaderSearch {
         }
         if now_ns >= self.deadline_ns && self.retries >= RETRIES_MIN {
             self.partition.note_leader_search_failed(now_ns);
+            // A client that goes from key to key must not wait again for each partition of the same dead nodes.
+            let topology = dispatcher.routes.topology();
+            let all = dispatcher.routes.partitions().iter().zip(&topology.owners);
+            let is_lost = |owners: &Owners| {
+                2 * owners.replicas.iter().filter(|no| topology.node(**no).is_some_and(|node| node.connected)).count()
+                    <= owners.replicas.len()
+            };
+            all.filter(|(partition, owners)| is_lost(owners) || !partition.has_node_lease(now_ns))
+                .for_each(|(partition, _)| partition.note_leader_search_failed(now_ns));
             return false;
         }
         (dispatcher.env.sleep)(self.backoff).await;

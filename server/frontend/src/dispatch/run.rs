@@ -279,7 +279,7 @@ pub(crate) fn answers_locally(
 ) -> bool {
     match state.role {
         _ if !state.keyspace.serves(scope) && !planted(Bug::EmptiedAnswers) => false,
-        Role::Solo => true,
+        Role::Solo => partition.has_node_lease(now.boot_ns),
         Role::Leader => {
             let is_settled = !state.has_uncommitted();
             !writes && partition.lease_holds(now.boot_ns) && is_settled
@@ -326,6 +326,9 @@ impl Dispatcher {
                 return self.run_locally(partition, guard, batch, now);
             }
             Role::Follower(leader) => return Submission::refused(Refusal::NotLeader(leader)),
+            Role::Solo | Role::Leader if !partition.has_node_lease(now.boot_ns) => {
+                return Submission::refused(Refusal::NotLeader(None));
+            }
             Role::Solo | Role::Leader => {}
         }
         let is_local = answers_locally(&guard, partition, (batch.scope(), batch.writes), now);

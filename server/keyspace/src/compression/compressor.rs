@@ -215,12 +215,16 @@ impl Compressor {
         let mut trainers = self.trainers.lock();
         let trainer = trainers.entry(database).or_default();
         let current = trainer.encoder();
+        // A load sees one partition at a time.
+        let is_large = match pressure.is_load {
+            true => trainer.note_loaded(bytes) >= DATABASE_BYTES_MIN / 2 && bytes >= DATABASE_BYTES_MIN / 8,
+            false => bytes >= DATABASE_BYTES_MIN,
+        };
+        // A writer that waits for memory trains only if it cannot compress otherwise.
+        let is_deferred = pressure.needed_bytes > 0 && current.is_some();
         let (encoder, sample) = if !pressure.is_on(database) {
             return current;
-        } else if *may_train
-            && bytes >= DATABASE_BYTES_MIN / if pressure.is_load { 2 } else { 1 }
-            && trainer.begin_training(now)
-        {
+        } else if *may_train && is_large && !is_deferred && trainer.begin_training(now) {
             drop(trainers);
             *may_train = false;
             let mut sample = Sample::default();

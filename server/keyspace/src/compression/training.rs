@@ -110,6 +110,8 @@ pub(super) struct Trainer {
     /// Trainings since the last useful one, and the time of the latest.
     attempts: u32,
     attempted: Tick,
+    /// The bytes of the database in the partitions that were loaded before, and in the present one.
+    loaded_bytes: (usize, usize),
 }
 
 impl Trainer {
@@ -119,6 +121,13 @@ impl Trainer {
 
     pub fn dictionaries(&self) -> impl Iterator<Item = Arc<Dictionary>> {
         self.dictionaries.iter().filter_map(Weak::upgrade)
+    }
+
+    /// Notes that the partition being loaded has `bytes` of the database. Returns the sum for all partitions so far.
+    pub fn note_loaded(&mut self, bytes: usize) -> usize {
+        let (before, last) = self.loaded_bytes;
+        self.loaded_bytes = (if bytes < last { before + last } else { before }, bytes);
+        self.loaded_bytes.0 + bytes
     }
 
     /// Whether to train now. If so, the attempt is counted.

@@ -4,7 +4,7 @@
 //! A solo partition stores an event before its lock is released. A leader executes an entry's commands speculatively,
 //! as it does for scripts ([`speculation`](super::speculation)), so that the entry contains the events, too.
 
-use super::guarded::Role;
+use super::role::Role;
 use super::state::PartitionState;
 use larder_base::clock::{Tick, UnixMs, tick_of};
 use larder_base::ids::ClientId;

@@ -189,7 +189,10 @@ impl PartitionState {
         partition.read_hints.want(now_ns);
         let (lease, applied) = (&self.read_lease, self.applied.map_or(0, |id| id.index));
         let is_confirmed = now_ns < lease.confirmed_ns;
-        if !(is_confirmed || lease.holds(applied, now_ns)) || self.has_uncommitted() {
+        if !(is_confirmed || lease.holds(applied, now_ns))
+            || self.has_uncommitted()
+            || !partition.has_node_lease(now_ns)
+        {
             return false;
         }
         let is_current = is_confirmed || lease.received <= applied || planted(Bug::UnappliedWritesAreIgnored);

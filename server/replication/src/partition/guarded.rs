@@ -9,6 +9,7 @@ use super::maintenance::rank;
 use super::memory::quota;
 use super::offload::OffloadState;
 use super::proposals::{Followers, Proposals};
+use super::role::Role;
 use super::state::PartitionState;
 use super::sub_batch::{Refusal, SubBatch, SubBatchOutcome};
 use super::tracked_requests::TrackedRequests;
@@ -18,13 +19,13 @@ use larder_base::env::Env;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_base::map_epoch::PartitionMapEpoch;
+use larder_base::planted::{Bug, planted};
 use larder_engine::exec::observers::Observers;
 use larder_engine::scripting::scripts::Scripts;
 use larder_keyspace::{Extent, HashSeed, Keyspace};
 use larder_telemetry::{CommandSampler, Stats};
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use std::collections::VecDeque;
-use std::fmt;
 use std::ops::{Deref, DerefMut};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -47,31 +48,6 @@ pub(crate) struct ReportedMemory {
     pub demand: usize,
 }
 
-/// This node's role for a partition.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Role {
-    /// This node has no replica.
-    Absent,
-    /// The only replica is here and there is no Raft group: reads and writes are applied at once, under the lock.
-    Solo,
-    /// This replica leads: reads are answered here under the lease, writes are proposed.
-    Leader,
-    /// Another replica leads, or none does; the leader's node if known.
-    Follower(Option<NodeNo>),
-}
-
-impl fmt::Display for Role {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Absent => f.write_str("absent"),
-            Self::Solo => f.write_str("solo"),
-            Self::Leader => f.write_str("leader"),
-            Self::Follower(None) => f.write_str("follower without a leader"),
-            Self::Follower(Some(leader)) => write!(f, "follower of {leader}"),
-        }
-    }
-}
-
 /// One partition on this node. Every node has one of these for every partition, with a replica of it or not.
 pub struct Partition {
     id: PartitionId,
@@ -79,6 +55,8 @@ pub struct Partition {
     state: Mutex<PartitionState>,
     /// Boot time in nanoseconds until which this leader may answer reads alone.
     lease_until_ns: AtomicU64,
+    /// Boot time until which this node may serve at all; shared by its partitions.
+    node_lease_until_ns: Arc<AtomicU64>,
     /// The highest commit index that this leader has sent, and the last index that it has applied. A follower may
     /// apply an entry, and show its writes, before the leader does.
     pub(crate) announced_index: AtomicU64,
@@ -218,6 +196,7 @@ impl Partition {
             seed,
             state: Mutex::new(state),
             lease_until_ns: AtomicU64::new(0),
+            node_lease_until_ns: Arc::new(AtomicU64::new(u64::MAX)),
             announced_index: AtomicU64::new(0),
             applied_index: AtomicU64::new(0),
             read_hints: ReadHints::default(),
@@ -245,8 +224,22 @@ impl Partition {
     }
 
     /// Another partition of the same node, without a replica.
-    pub(super) fn another(&self, id: PartitionId) -> Self {
-        Self::within(self.env, id, self.seed, Role::Absent)
+    pub fn another(&self, id: PartitionId) -> Self {
+        Self {
+            node_lease_until_ns: Arc::clone(&self.node_lease_until_ns),
+            ..Self::within(self.env, id, self.seed, Role::Absent)
+        }
+    }
+
+    /// Whether this node may serve at boot time `now_ns`. It always may, unless `on-partition-loss` is `miss`.
+    #[inline]
+    pub fn has_node_lease(&self, now_ns: u64) -> bool {
+        now_ns < self.node_lease_until_ns.load(Ordering::Acquire) || planted(Bug::NodeLeaseIsIgnored)
+    }
+
+    /// Sets the end of the node lease, for all partitions of this node.
+    pub fn set_node_lease(&self, until_ns: u64) {
+        self.node_lease_until_ns.store(until_ns, Ordering::SeqCst);
     }
 
     /// From now on, counts the lookups that log entries and blocked commands make in `stats`.
@@ -496,6 +489,7 @@ impl Partition {
     #[inline]
     pub fn lease_holds(&self, now_ns: u64) -> bool {
         now_ns < self.lease_until_ns()
+            && self.has_node_lease(now_ns)
             && self.announced_index.load(Ordering::Acquire) <= self.applied_index.load(Ordering::Acquire)
     }
 

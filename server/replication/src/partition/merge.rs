@@ -10,7 +10,8 @@
 
 use super::apply::is_next;
 use super::entry::{Entry, Payload};
-use super::guarded::{Partition, PartitionGuard, Role};
+use super::guarded::{Partition, PartitionGuard};
+use super::role::Role;
 use super::sub_batch::Refusal;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::map_epoch::PartitionMapEpoch;

@@ -11,8 +11,9 @@
 
 use super::contention::LockUse;
 use super::entry::LogId;
-use super::guarded::{Partition, PartitionGuard, Role};
+use super::guarded::{Partition, PartitionGuard};
 use super::lock_check::LockRecord;
+use super::role::Role;
 use super::state::PartitionState;
 use larder_base::ids::DatabaseNo;
 use larder_base::map_epoch::PartitionMapEpoch;

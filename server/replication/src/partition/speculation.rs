@@ -14,7 +14,8 @@
 
 use super::applier::EntryApplier;
 use super::entry::{Applied, Entry, LeaderId, LogId, Mutations, Payload, StoredMembership};
-use super::guarded::{Partition, PartitionGuard, Role};
+use super::guarded::{Partition, PartitionGuard};
+use super::role::Role;
 use super::state::{Outbox, PartitionState};
 use super::tracked_requests;
 use bytes::Bytes;

@@ -1,9 +1,9 @@
 //! The state of a partition.
 
 use super::entry::{LogId, SnapshotMeta, StoredMembership};
-use super::guarded::Role;
 use super::memory::quota::DatabaseQuota;
 use super::profile::Profile;
+use super::role::Role;
 use super::speculation::SpeculativeResults;
 use super::tracked_requests::TrackedRequests;
 use super::waiters::Waiters;
@@ -52,7 +52,7 @@ pub struct PartitionState {
     pub membership: StoredMembership,
     /// The applied state from before a resync, kept while the items are ahead of the entries that openraft has
     /// delivered.
-    pub(crate) before_resync: Option<SnapshotMeta>,
+    pub(crate) before_resync: Option<Box<SnapshotMeta>>,
     /// The log index of the open snapshot reader; `None` if none is open.
     pub(crate) reader_index: Option<u64>,
     /// Set if the snapshot reader is that of a backup.

@@ -8,8 +8,9 @@
 //! ([`RecentOutcomes`]), and the node asks the leader.
 
 use super::entry::{Applied, Entry};
-use super::guarded::{Partition, Role};
+use super::guarded::Partition;
 use super::recent_outcomes::{RecentOutcomes, RecordedOutcome, ReplySlices};
+use super::role::Role;
 use super::state::PartitionState;
 use super::sub_batch::{Replies, SubBatchOutcome};
 use super::truncated::TruncatedEntry;

@@ -66,7 +66,7 @@ impl<RT: AsyncRuntime> RaftSnapshotBuilder<GroupTypes<RT>> for Machine {
     async fn build_snapshot(&mut self) -> io::Result<Snapshot<LeaderId, u64, (), SnapshotData>> {
         let state = self.partition.locked().await;
         // openraft demands that a snapshot has no entries that it has not handed over yet.
-        let meta = state.before_resync.clone().unwrap_or_else(|| state.snapshot_meta());
+        let meta = state.before_resync.as_deref().cloned().unwrap_or_else(|| state.snapshot_meta());
         Ok(Snapshot { meta, snapshot: SnapshotData::Marker })
     }
 }

@@ -314,6 +314,8 @@ impl<RT: AsyncRuntime> ReplicaClient<RT> {
         let (mut number, mut sent_bytes, mut sizer) = (0u32, 0, PartSizer::new());
         let boot_ns = self.host.env.boot_ns;
         let (start_ns, sending) = (boot_ns(), self.host.throttle.begin(self.partition.id()));
+        // Parts have the plain values.
+        let saved_bytes = self.partition.locked().await.keyspace.saved_bytes();
         loop {
             let begun_ns = boot_ns();
             let mut part = BytesMut::with_capacity(sizer.bytes() + 4096);
@@ -351,7 +353,7 @@ impl<RT: AsyncRuntime> ReplicaClient<RT> {
             sizer.sent(urgency, read_ns, now_ns - begun_ns);
             sent_bytes += sent;
             if log_grows {
-                let ratio_left = all_bytes.saturating_sub(sent_bytes) as f64 / sent_bytes.max(1) as f64;
+                let ratio_left = (all_bytes + saved_bytes).saturating_sub(sent_bytes) as f64 / sent_bytes.max(1) as f64;
                 let left = Duration::from_nanos(boot_ns() - start_ns).mul_f64(ratio_left.min(1e6));
                 // Leave headroom for the writes that arrive while the replica catches up.
                 sending.limit((log_bytes_max / 8 * 7).saturating_sub(log_bytes), left);

@@ -114,7 +114,7 @@ impl Receiver {
         &mut self,
         from: ReplicaId,
         reader: &mut Reader,
-        budget: &MemoryBudget,
+        (budget, may_compress): (&MemoryBudget, bool),
         tick: Tick,
         now_ns: u64,
     ) -> Result<bool, Malformed> {
@@ -135,10 +135,9 @@ impl Receiver {
         if loaded.is_err() {
             self.incoming = None;
         } else {
-            let (compressor, bytes) = (&budget.compressor, budget.used_bytes() as u64 + incoming.bytes());
-            incoming.compresses |= compressor.is_needed_for(bytes, budget.limit_bytes() as u64);
+            incoming.compresses |= may_compress && budget.must_compress_load(incoming.bytes());
             if incoming.compresses {
-                incoming.keyspace.compress(compressor, part.len(), tick);
+                incoming.keyspace.compress(&budget.compressor, part.len(), tick);
             }
         }
         loaded.map(|()| true).map_err(|_| Malformed)

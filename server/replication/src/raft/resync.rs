@@ -146,7 +146,7 @@ impl Machine {
                 let old = partition.install(&meta, *keyspace, clock, speculative).await;
                 std::thread::spawn(move || drop(old));
                 let mut state = partition.locked().await;
-                state.before_resync = (meta.last_log_id != Some(entry.log_id)).then_some(before);
+                state.before_resync = (meta.last_log_id != Some(entry.log_id)).then(|| Box::new(before));
                 state.count_resync();
                 drop(state);
                 tracing::info!(partition = partition.id().0, "resync finished: this replica has got its items");

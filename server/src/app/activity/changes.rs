@@ -149,6 +149,7 @@ mod tests {
             replaced: false,
             away: false,
             resuming: false,
+            lease: Default::default(),
         };
         MetadataState {
             nodes: (1..).zip(nodes).map(record).map(|node| (node.no, node)).collect(),

@@ -28,8 +28,8 @@ impl Bus for Node {
         self.cluster.member().messages.link_changes()
     }
 
-    fn leader_fingerprint(&self) -> u64 {
-        self.cluster.routes().leader_fingerprint()
+    fn leader_fingerprint(&self) -> Option<u64> {
+        self.cluster.member().leader_fingerprint()
     }
 
     fn peer_messages(&self) -> (u64, u64) {

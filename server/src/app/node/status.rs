@@ -62,12 +62,20 @@ impl Node {
         })
     }
 
+    /// Why the `on-partition-loss miss` of its file or flags has no effect.
+    fn loss_trouble(&self) -> Option<String> {
+        let state = self.cluster.state();
+        let needed = state.loss_obstacle().filter(|_| larder_metadata::wants_misses(&state.shared_settings))?;
+        Some(format!("on-partition-loss miss has no effect: it needs {needed}"))
+    }
+
     /// What this node reports to the operator, if anything.
     fn trouble(&self) -> Option<String> {
         self.disk_trouble()
             .or_else(|| self.replica_trouble())
             .or_else(|| replicaof::abandoned_ttls(self))
             .or_else(|| self.migration_trouble())
+            .or_else(|| self.loss_trouble())
     }
 
     /// Updates the status that this node reports to its peers.

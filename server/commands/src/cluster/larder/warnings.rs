@@ -40,6 +40,13 @@ impl Status {
         disks.chain(sources).collect()
     }
 
+    /// Says if `on-partition-loss miss` waits for more nodes.
+    fn loss_note(&self) -> Option<String> {
+        self.settings.values.get("on-partition-loss").filter(|value| *value == "miss")?;
+        let is_small = self.nodes.iter().filter(|node| !node.is_gone()).count() < 3;
+        is_small.then(|| "on-partition-loss miss takes effect with three nodes".to_owned())
+    }
+
     /// What an operator may want to know, although nothing is wrong.
     pub fn notes(&self) -> Vec<String> {
         let note = |(node, followed): (&str, &ReplicationSource)| {
@@ -55,6 +62,7 @@ impl Status {
             .filter(|(_, followed)| followed.trouble.is_none())
             .map(note)
             .chain(self.setting_notes())
+            .chain(self.loss_note())
             .chain(self.migration_percent.map(|percent| format!("keys are migrating between partitions: {percent} %")))
             .collect()
     }

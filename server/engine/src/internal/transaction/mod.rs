@@ -91,6 +91,9 @@ pub static APPLY: CommandSpec = CommandSpec {
     ..STEP
 };
 
+/// The reply to an APPLY that finds no lock.
+pub const RELEASED: &[u8] = b"+released\r\n";
+
 /// ABORT id
 pub static ABORT: CommandSpec =
     CommandSpec { name: "abort", id: 0xFF0E, summary: "Unlock.", handler: Handler::Write(abort), ..STEP };
@@ -252,10 +255,13 @@ fn commit(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) ->
 }
 
 fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
-    if let Some(lock) = context.keyspace.transactions_mut().unlock(id_of(args)?) {
-        program::apply(context, lock.conditions, &lock.program);
-        program::apply(context, lock.conditions, &args[2]);
-    }
+    let Some(lock) = context.keyspace.transactions_mut().unlock(id_of(args)?) else {
+        context.changes = Some(0);
+        reply.raw(RELEASED);
+        return Ok(());
+    };
+    program::apply(context, lock.conditions, &lock.program);
+    program::apply(context, lock.conditions, &args[2]);
     done(context, reply)
 }
 

@@ -32,7 +32,7 @@ impl Dispatcher {
         while let Some(env) = this.upgrade().map(|this| this.env) {
             env.next_timer_tick(ROUND).await;
             let Some(this) = this.upgrade() else { return };
-            let is_wanted = this.node.settings().get(setting!("affinity-learning")) == "yes";
+            let is_wanted = this.node.settings().get(setting!("affinity-learning")) == "yes" && !this.tolerates_loss();
             let needs_rules = |state: &MetadataState| {
                 state.keys.is_busy
                     || this.is_saturated.load(Relaxed)

@@ -16,7 +16,8 @@ use larder_engine::exec::encoded_batch::{self, CommandOptions};
 use larder_engine::internal::transaction::read_set::ReadSet;
 use larder_engine::internal::transaction::reads::string_of;
 use larder_engine::internal::transaction::{
-    ABORT, ABORTED, APPLY, COMMIT, FORGET, FORGOTTEN, Intent, PREPARE, PREPARE_GROWTH, RESOLVE, UNLOCKED, read_prepared,
+    ABORT, ABORTED, APPLY, COMMIT, FORGET, FORGOTTEN, Intent, PREPARE, PREPARE_GROWTH, RELEASED, RESOLVE, UNLOCKED,
+    read_prepared,
 };
 use larder_keyspace::Scope;
 use larder_keyspace::transactions::{self, Decision, LockMode, TransactionId};
@@ -35,6 +36,17 @@ pub(super) enum Fate {
     Aborted,
     /// If it has committed, every participant has applied it.
     Forgotten,
+}
+
+/// What the participants have done with an APPLY.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Applied {
+    /// Each had its lock, and has applied.
+    Now,
+    /// One had released its lock before.
+    OrReleased,
+    /// One has not answered.
+    NotEverywhere,
 }
 
 /// An attempt. Dropping it releases its locks.
@@ -222,12 +234,24 @@ impl<'a> Attempt<'a> {
         let replies = result?.map(|all| (commit_at + steps..all.len()).map(|at| reply_at(&all, at)).collect());
         // Notifications and invalidations leave when a participant applies, and must not follow the client's reply.
         let notifies = dispatcher.partition(at).read_or_summary(|state| state.emits_events(), |_| true);
-        if !notifies && !self.awaits_apply {
+        let may_lose_decision = dispatcher.tolerates_loss() && !planted(Bug::DecisionIsTrusted);
+        if !notifies && !self.awaits_apply && !may_lose_decision {
             dispatcher.apply_soon(id, at, decision);
-        } else if dispatcher.apply_everywhere(id, decision, if notifies { client } else { ClientId::NONE }).await {
+            return Ok(replies);
+        }
+        let applied = dispatcher.apply_everywhere(id, decision, if notifies { client } else { ClientId::NONE }).await;
+        // If the commit partition has restarted empty, a participant that has not applied aborts, and keeps its old
+        // values. None has done so while the decision exists.
+        let is_certain = match applied {
+            _ if !may_lose_decision => true,
+            Applied::Now => true,
+            Applied::OrReleased => matches!(dispatcher.resolve(at, id).await, Some(Fate::Committed(_))),
+            Applied::NotEverywhere => false,
+        };
+        if applied != Applied::NotEverywhere {
             dispatcher.coordinator.applied[at.index()].lock().push(id);
         }
-        Ok(replies)
+        if is_certain { Ok(replies) } else { Err(Setback::Failed(Failure::Uncertain)) }
     }
 
     /// Also returns the number of steps from the COMMIT on.
@@ -350,18 +374,23 @@ impl Dispatcher {
         self.step(partition, bytes, ClientId::NONE)
     }
 
-    /// Sends APPLY to the participants. The future tells whether all have applied.
+    /// Sends APPLY to the participants.
     pub(super) fn apply_everywhere(
         &self,
         id: TransactionId,
         decision: Decision,
         client: ClientId,
-    ) -> BoxFuture<'static, bool> {
+    ) -> BoxFuture<'static, Applied> {
         let step = |(partition, program): (_, Bytes)| {
             self.keyless_step(partition, &APPLY, &[&id.to_bytes(), &program], client)
         };
         let applying = self.insist(decision.into_iter().map(step).collect());
-        applying.map(|all| all.iter().all(Option::is_some)).boxed()
+        let judge = |replies: &Option<Replies>| match replies {
+            Some(replies) if replies.get(0) == RELEASED => Applied::OrReleased,
+            Some(_) => Applied::Now,
+            None => Applied::NotEverywhere,
+        };
+        applying.map(move |all| all.iter().map(judge).max().unwrap_or(Applied::Now)).boxed()
     }
 
     /// Asks the commit partition for the fate of a transaction, which is aborted if it is still open.

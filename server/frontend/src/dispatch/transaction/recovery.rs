@@ -3,7 +3,7 @@
 //! A timer never releases a lock. It only makes the partition's leader ask the coordinator, and then the commit
 //! partition, whose log decides.
 
-use super::attempt::Fate;
+use super::attempt::{Applied, Fate};
 use crate::dispatch::Dispatcher;
 use futures::FutureExt;
 use larder_base::ids::{ClientId, PartitionId};
@@ -148,7 +148,7 @@ impl Dispatcher {
         match fate {
             Some(Fate::Committed(mut decision)) => {
                 decision.retain(|(participant, _)| partitions.contains(participant));
-                self.apply_everywhere(id, decision, ClientId::NONE).await
+                self.apply_everywhere(id, decision, ClientId::NONE).await != Applied::NotEverywhere
             }
             Some(Fate::Aborted | Fate::Forgotten) => {
                 let aborts = partitions.iter().map(|partition| self.abort_step(*partition, id));
@@ -161,7 +161,7 @@ impl Dispatcher {
     async fn complete_decision(&self, partition: PartitionId, id: TransactionId) {
         // The decision is read through the log: this replica's may be speculative.
         if let Some(Fate::Committed(decision)) = self.resolve(partition, id).await
-            && self.apply_everywhere(id, decision, ClientId::NONE).await
+            && self.apply_everywhere(id, decision, ClientId::NONE).await != Applied::NotEverywhere
         {
             self.insist(vec![self.forget_step(partition, &[id], planted(Bug::DecisionIsForgottenEarly))]).await;
         }

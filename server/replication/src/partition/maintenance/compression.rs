@@ -8,6 +8,7 @@ use larder_keyspace::Keyspace;
 use larder_keyspace::compression::PassOutcome;
 use larder_keyspace::compression::{CompressionMode, Keyspaces, Pressure};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
@@ -67,6 +68,16 @@ impl Maintenance {
         }
     }
 
+    /// Sets how many bytes of plain items the disk has space for. Returns whether that holds compression back now.
+    pub fn set_disk_capacity(&self, bytes: u64) -> bool {
+        let (compressor, limit) = (&self.budget.compressor, self.limit_bytes() as u64);
+        self.saved_bytes_max.store(bytes.saturating_sub(limit), Relaxed);
+        limit > 0
+            && compressor.mode() != CompressionMode::No
+            && self.used_bytes() as f64 > SHORT_FROM * limit as f64
+            && compressor.stats().saved_bytes >= bytes.saturating_sub(limit)
+    }
+
     /// Compresses instead of evicting, while `shortfall` is not 0 and a sweep finds enough plain values.
     pub(super) fn compress_for(&self, shortfall: impl Fn() -> usize) {
         let mut until_ns = None;
@@ -102,7 +113,8 @@ impl Maintenance {
         state.is_upgraded = state.is_upgraded || self.partitions.iter().any(has_level);
         let (compressor, limit) = (&self.budget.compressor, self.limit_bytes() as u64);
         let stats = compressor.stats();
-        let is_allowed = state.is_upgraded && (limit == 0 || stats.saved_bytes / SAVED_LIMITS_MAX < limit);
+        let saved_bytes_max = limit.saturating_mul(SAVED_LIMITS_MAX).min(self.saved_bytes_max.load(Relaxed));
+        let is_allowed = state.is_upgraded && (limit == 0 || stats.saved_bytes < saved_bytes_max);
         let mode = if is_allowed { compressor.mode() } else { CompressionMode::No };
         state.pressure = self.pressure(mode, &state.pressure);
         if !state.is_short() {

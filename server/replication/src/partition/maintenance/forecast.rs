@@ -3,8 +3,8 @@
 use super::Maintenance;
 use crate::partition::Role;
 use larder_engine::node::{HitForecast, HitForecastPoint};
-use larder_keyspace::EvictionOrder;
 use larder_keyspace::miss_ratio::{SCALES, ShadowCaches};
+use larder_keyspace::{EvictionOrder, EvictionPolicy};
 use parking_lot::Mutex;
 use std::sync::Arc;
 
@@ -13,18 +13,18 @@ const HALF_LIFE_NS: f64 = 600e9;
 
 pub(super) struct Forecaster {
     caches: Arc<Mutex<ShadowCaches>>,
-    /// The limit and the policy's order that the counts are valid for.
-    settings: (usize, Option<EvictionOrder>),
+    /// The limit and the policy that the counts are valid for.
+    settings: (usize, EvictionPolicy),
     updated_ns: u64,
 }
 
 impl Maintenance {
     /// Brings the shadow caches up to date. To be called several times a second, and after a change of the settings.
     pub fn update_forecast(&self) {
-        let (settings, now_ns) = ((self.limit_bytes(), self.policy().order()), (self.env.boot_ns)());
+        let (settings, now_ns) = ((self.limit_bytes(), self.policy()), (self.env.boot_ns)());
         // Under the other policies, followers do not report all reads.
-        let is_wanted =
-            settings.0 > 0 && !matches!(settings.1, None | Some(EvictionOrder::Random | EvictionOrder::Deadline));
+        let is_wanted = settings.0 > 0
+            && !matches!(settings.1.order(), None | Some(EvictionOrder::Random | EvictionOrder::Deadline));
         let mut forecaster = self.forecaster.lock();
         if forecaster.is_none() && !is_wanted {
             return;

@@ -62,6 +62,8 @@ pub struct Maintenance {
     rng_seed: AtomicU64,
     /// Locked during a pass of the compressor.
     compression: Mutex<compression::CompressionPlan>,
+    /// The most memory that compression may save, so that the files with the plain values still fit on the disk.
+    saved_bytes_max: AtomicU64,
     forecaster: Mutex<Option<forecast::Forecaster>>,
     pause: OnceLock<Arc<Pause>>,
     budget: Arc<MemoryBudget>,
@@ -103,6 +105,7 @@ impl Maintenance {
             prompt: AtomicBool::new(false),
             rng_seed: AtomicU64::new(0),
             compression: Mutex::default(),
+            saved_bytes_max: AtomicU64::new(u64::MAX),
             forecaster: Mutex::default(),
             pause: OnceLock::new(),
             budget,

@@ -222,7 +222,7 @@ impl MemoryBudget {
         let held = self.held_bytes.load(Ordering::Relaxed);
         // Client memory that does not count must not cause evictions here either.
         let uncounted = self.clients_bytes.load(Ordering::Relaxed).saturating_sub(self.clients_counted());
-        let resident = resident.saturating_sub(uncounted);
+        let resident = resident.saturating_sub(uncounted + self.solo_reader_bytes());
         let slack = (limit / SLACK_DIVISOR).max(SLACK_BYTES_MIN);
         // Hysteresis: nothing changes between the two bounds. Eviction frees a page only when it empties it, so
         // resident memory follows late and not in proportion. A single bound caused repeated bursts of useless
@@ -255,6 +255,19 @@ impl MemoryBudget {
             + self.overhead_bytes.load(Ordering::Relaxed)
             + self.clients_counted()
             + self.held_bytes.load(Ordering::Relaxed)
+    }
+
+    fn solo_reader_bytes(&self) -> usize {
+        self.partitions.iter().map(|partition| partition.solo_reader_bytes.load(Ordering::Relaxed)).sum()
+    }
+
+    /// Whether a replica that is being loaded, and has `bytes` so far, must compress its values. They may all belong
+    /// to the database with the smallest quota.
+    pub(crate) fn must_compress_load(&self, bytes: u64) -> bool {
+        let quotas = self.database_quotas.all();
+        let limits = quotas.iter().map(|own| own.quota.limit_bytes).chain([self.limit_bytes()]);
+        let limit = limits.filter(|bytes| *bytes > 0).min().unwrap_or(0);
+        self.compressor.is_needed_for(self.used_bytes() as u64 + bytes, limit as u64)
     }
 
     /// The counted part of large client buffers. If the policy allows eviction, it is capped at a fraction of the
@@ -378,8 +391,7 @@ impl MemoryBudget {
         };
         if short > 0 && self.may_be_freed() {
             // A victim's memory moves to an open snapshot reader. Evicting for that would empty the cache.
-            let readers = self.partitions.iter().map(|partition| partition.solo_reader_bytes.load(Ordering::Relaxed));
-            short = short.saturating_sub(readers.sum());
+            short = short.saturating_sub(self.solo_reader_bytes());
         }
         for (_, replica, _) in self.latest_reports(now_ns) {
             short = short.max(wanted(demand.max(theirs(replica))).saturating_sub(replica.free as usize));

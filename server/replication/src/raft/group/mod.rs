@@ -392,10 +392,12 @@ impl<RT: AsyncRuntime> Group<RT> {
             }
             Kind::SnapshotPart => {
                 let tick = (self.host.env.tick)();
+                let may_compress =
+                    self.partition.locked().await.level >= larder_base::feature_level::FeatureLevel::COMPRESSION;
                 let taken = self.receiver.lock().receive_part(
                     from,
                     body,
-                    &self.host.budget,
+                    (&self.host.budget, may_compress),
                     tick,
                     (self.host.env.boot_ns)(),
                 )?;

@@ -1,0 +1,94 @@
+//! With `replicas 1` and `on-partition-loss miss`, the keys of a dead node are misses, and never come back.
+
+use cluster_tests::process::{Cluster, Node, Value, wait_until};
+use rustix::process::Signal;
+use std::time::Duration;
+
+const LIMIT: Duration = Duration::from_secs(60);
+const KEYS: usize = 200;
+
+/// Sends a command for each key until none fails. Returns the replies that are strings.
+fn each_key(node: &Node, command: impl Fn(usize) -> String) -> Vec<String> {
+    let mut client = node.connect().unwrap();
+    let mut reply = |key| match client.words(&command(key)).unwrap() {
+        Value::Error(error) => Err(error),
+        Value::Bulk(None) => Ok(None),
+        value => Ok(Some(value.text())),
+    };
+    (0..KEYS).filter_map(|key| wait_until("the key is served", LIMIT, || reply(key)).0).collect()
+}
+
+fn values(node: &Node) -> Vec<String> {
+    each_key(node, |key| format!("GET {key}"))
+}
+
+fn filled() -> Cluster {
+    let mut cluster = Cluster::start(1, &["--replicas", "1", "--on-partition-loss", "miss", "--save", "3600 1"]);
+    each_key(&cluster[0], |key| format!("SET {key} old"));
+    (0..2).for_each(|_| _ = cluster.add());
+    cluster.wait_ready();
+    cluster.wait_even();
+    for node in 0..3 {
+        wait_until("the node has a lease", LIMIT, || {
+            cluster[node].log().contains("serves under a lease").then_some(()).ok_or("not yet")
+        });
+    }
+    assert_eq!(values(&cluster[1]), ["old"; KEYS]);
+    cluster
+}
+
+#[test]
+fn the_keys_of_a_killed_node_are_misses_and_its_checkpoint_is_ignored() {
+    let mut cluster = filled();
+    assert_eq!(cluster[0].connect().unwrap().words("SAVE").unwrap().text(), "OK");
+    cluster[0].kill();
+    let left = values(&cluster[1]).len();
+    assert!((KEYS / 3..KEYS).contains(&left), "{left}");
+    cluster[0].start_again();
+    cluster.wait_ready();
+    cluster.wait_even();
+    assert_eq!(values(&cluster[0]).len(), left);
+}
+
+#[test]
+fn a_frozen_node_serves_nothing_old_and_rejoins() {
+    let mut cluster = filled();
+    let mut reader = cluster[2].connect().unwrap();
+    cluster[2].signal(Signal::STOP);
+    assert!(values(&cluster[0]).len() < KEYS);
+    each_key(&cluster[0], |key| format!("SET {key} new"));
+    (0..KEYS).for_each(|key| reader.queue(&[b"GET", key.to_string().as_bytes()]));
+    reader.flush().unwrap();
+    cluster[2].signal(Signal::CONT);
+    (0..KEYS).for_each(|_| assert_ne!(reader.read().unwrap().text(), "old"));
+    cluster.wait_ready();
+    cluster.wait_even();
+    assert_eq!(values(&cluster[2]), ["new"; KEYS]);
+}
+
+#[test]
+fn an_announced_restart_keeps_the_keys() {
+    let mut cluster = filled();
+    cluster[1].stop(LIMIT);
+    // The error comes later than the keys of a dead node would have become misses.
+    let mut client = cluster[0].connect().unwrap();
+    assert!((0..KEYS).any(|key| client.words(&format!("GET {key}")).unwrap().text().starts_with("CLUSTERDOWN")));
+    cluster[1].start_again();
+    assert_eq!(values(&cluster[0]), ["old"; KEYS]);
+}
+
+#[test]
+fn the_mode_excludes_more_replicas_and_migrations() {
+    let refusal = |node: &Node, command| node.connect().unwrap().words(command).unwrap().text();
+    let replicated = Cluster::start(1, &["--on-partition-loss", "miss"]);
+    assert!(refusal(&replicated[0], "CONFIG SET on-partition-loss miss").contains("needs a cluster with --replicas 1"));
+    wait_until("status says that the flag has no effect", LIMIT, || {
+        let status = refusal(&replicated[0], "LARDER STATUS");
+        status.contains("on-partition-loss miss has no effect").then_some(()).ok_or(status)
+    });
+    let cluster = filled();
+    assert!(refusal(&cluster[1], "LARDER AFFINITY ADD jobs job:*").contains("keys do not migrate"));
+    assert_eq!(refusal(&cluster[1], "CONFIG SET on-partition-loss wait"), "OK");
+    assert_eq!(refusal(&cluster[1], "LARDER AFFINITY ADD jobs job:*"), "OK");
+    assert!(refusal(&cluster[2], "CONFIG SET on-partition-loss miss").contains("without affinity rules"));
+}
