@@ -94,6 +94,7 @@ impl ReplyBuffer {
 
     /// Takes the written bytes out of the buffer.
     pub fn take(&mut self) -> Bytes {
+        debug_assert!(self.shared.is_empty(), "shared values are read as pieces");
         self.bytes.split().freeze()
     }
 

@@ -78,6 +78,28 @@ fn an_announced_restart_keeps_the_keys() {
 }
 
 #[test]
+fn the_keys_of_a_killed_node_do_not_wait_for_one_that_restarts() {
+    let mut cluster = filled();
+    (0..2).for_each(|_| _ = cluster.add());
+    cluster.wait_ready();
+    cluster.wait_even();
+    cluster[3].stop(LIMIT);
+    cluster[4].kill();
+    // If the other nodes had waited for the first one, it would have forfeited its keys.
+    wait_until("all partitions but those of the stopped node are served", LIMIT / 2, || {
+        let status = cluster[0].connect().unwrap().words("LARDER STATUS").unwrap().text();
+        [" 9 of 12 partitions", " 10 of 12 partitions"]
+            .iter()
+            .any(|text| status.contains(text))
+            .then_some(())
+            .ok_or(status)
+    });
+    cluster[3].start_again();
+    let left = values(&cluster[0]).len();
+    assert!((KEYS * 2 / 3..KEYS).contains(&left), "{left}");
+}
+
+#[test]
 fn the_mode_excludes_more_replicas_and_migrations() {
     let refusal = |node: &Node, command| node.connect().unwrap().words(command).unwrap().text();
     let replicated = Cluster::start(1, &["--on-partition-loss", "miss"]);

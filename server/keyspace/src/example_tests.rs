@@ -206,8 +206,7 @@ fn a_lent_string_outlasts_every_change_of_its_item() {
         assert!(lent == vec![1; LENGTH], "change {number}");
         drop(lent);
         keyspace.remove(b"k");
-        keyspace.set_string(b"other", &[3; LENGTH], Deadline::Keep, None);
-        keyspace.remove(b"other");
+        keyspace.free_returned_strings();
         keyspace.check_invariants();
         assert!(keyspace.memory_bytes() < LENGTH, "change {number}: {}", keyspace.memory_bytes());
     }

@@ -121,11 +121,6 @@ impl Frames {
 
     /// Leaves and frees a run whose frames are all touched, or retires it if it is lent.
     pub(super) fn release(&mut self, run: Frame, count: u32) {
-        self.free_retired();
-        self.free_or_retire(run, count);
-    }
-
-    fn free_or_retire(&mut self, run: Frame, count: u32) {
         if self.is_lent(run) {
             self.retired.push_back((run, count));
             self.retired_frames += count as usize;
@@ -135,22 +130,31 @@ impl Frames {
         }
     }
 
+    pub(super) fn has_retired(&self) -> bool {
+        self.retired_frames > 0
+    }
+
     /// Frees some of the retired runs whose loans have ended.
-    #[inline]
-    fn free_retired(&mut self) {
-        /// Slow clients may hold thousands of them.
-        const CHECKED_MAX: usize = 16;
+    pub(super) fn free_retired(&mut self) {
+        /// Slow clients may hold many thousands of them.
+        const CHECKED_MAX: usize = 1024;
         for _ in 0..self.retired.len().min(CHECKED_MAX) {
-            let Some((run, count)) = self.retired.pop_front() else { return };
+            self.free_oldest_retired();
+        }
+    }
+
+    fn free_oldest_retired(&mut self) {
+        if let Some((run, count)) = self.retired.pop_front() {
             self.retired_frames -= count as usize;
-            self.free_or_retire(run, count);
+            self.release(run, count);
         }
     }
 
     /// Allocates a run of at most [`AREA_FRAMES`] frames. This only reserves address space; [`Frames::touch`] commits
     /// memory.
     pub(super) fn take(&mut self, count: u32) -> Frame {
-        self.free_retired();
+        // Keeps up with a value that is overwritten and read in turns.
+        self.free_oldest_retired();
         if let Some(run) = self.take_idle(count) {
             return run;
         }

@@ -249,6 +249,14 @@ impl Keyspace {
         items.heap.lend(at)
     }
 
+    /// Frees the memory of removed strings that are no longer lent. To be called regularly.
+    pub fn free_returned_strings(&mut self) {
+        if self.all().flat_map(Region::all_items).any(|(_, items)| items.heap.arena.frames().has_retired()) {
+            let free = |region: &mut Region| region.items.heap.arena.frames_mut().free_retired();
+            self.all_mut().for_each(|region| region.each_database(free));
+        }
+    }
+
     /// Looks `key` up without side effects, so that several items can be borrowed at once. An item that has expired at
     /// `now` is not found.
     pub fn peek(&self, key: &[u8], now: UnixMs) -> Option<StoredItem<'_>> {

@@ -63,12 +63,13 @@ impl MetadataState {
                     self.require(FeatureLevel::SAVED_ITEMS)?;
                 }
                 self.check_starts(&starts)?;
-                let prefers_empty =
-                    self.partitions.get(usize::from(partition)).is_some_and(|it| self.prefers_empty(it));
+                let record = self.partitions.get(usize::from(partition)).filter(|record| self.prefers_empty(record));
+                let holders = record
+                    .map(|record| record.voters.iter().filter(|_| saved && !lossy).map(|voter| voter.node).collect());
                 let may_lack =
                     self.start_generation(partition, generation, survivor, planned_unseen, &sealed, &abandoned)?;
                 let loss_possible = may_lack && !saved || lossy;
-                self.partitions[usize::from(partition)].note_start(loss_possible, prefers_empty);
+                self.partitions[usize::from(partition)].note_start(loss_possible, holders);
                 Ok(Applied::GenerationStarted { loss_possible })
             }
             C::ChangeLease { no, expected, change } => self.change_lease(no, expected, change),
@@ -174,6 +175,7 @@ impl MetadataState {
         if membership <= record.membership {
             return Err(stale_membership(membership, record.membership));
         }
+        record.note_first_voters(&voters);
         record.voters = voters;
         record.membership = membership;
         record.planned = None;
@@ -247,7 +249,7 @@ impl MetadataState {
             _ => {}
         }
         // A single node need not wait: no client is served while it is down anyway. Nor would waiting help sole
-        // replicas, whose node announces its restart by the permit.
+        // replicas.
         if !self.is_alone(replica.node) && !self.tolerates_loss() {
             self.check_majorities_without(replica.node, unavailable)?;
         }

@@ -133,3 +133,58 @@ impl MetadataState {
         Ok(Applied::Done)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::super::apply_tests::{Command, created, nos, registration, replica};
+    use super::*;
+    use crate::MembershipId;
+
+    const MEMBERSHIP: MembershipId = MembershipId { term: 1, index: 1 };
+
+    /// Three nodes in this mode. Node 1 had the only replica of partition 0, and has restarted.
+    fn after_a_restart(saved: bool) -> MetadataState {
+        let mut state = created(1);
+        let settings = [("on-partition-loss".into(), "miss".into())].into();
+        let settle = Command::SettlePartition {
+            partition: 0,
+            generation: 1,
+            membership: MEMBERSHIP,
+            voters: vec![replica(1, 1)],
+        };
+        let start = Command::StartGeneration {
+            partition: 0,
+            generation: 2,
+            survivor: None,
+            planned_unseen: false,
+            sealed: Vec::new(),
+            abandoned: Vec::new(),
+            saved,
+            starts: Vec::new(),
+            lossy: false,
+        };
+        let commands = (1..=3).map(|name| Command::RegisterNode(registration(name, 1))).chain([
+            Command::RaiseLevel { to: FeatureLevel::NEWEST },
+            Command::SetClusterSettings { settings, only_new: false },
+            settle,
+            Command::RegisterNode(registration(1, 2)),
+            start,
+        ]);
+        commands.for_each(|command| _ = state.apply(command).unwrap());
+        state
+    }
+
+    #[test]
+    fn a_partition_begins_empty_unless_at_the_disk_that_has_all_its_writes() {
+        assert_eq!(after_a_restart(false).partitions[0].emptied, Some(2));
+        for (voter, emptied) in [(replica(1, 2), None), (replica(2, 1), Some(2))] {
+            let mut state = after_a_restart(true);
+            assert_eq!(state.partitions[0].holders, nos(&[1]));
+            let voters = vec![voter];
+            state
+                .apply(Command::SettlePartition { partition: 0, generation: 2, membership: MEMBERSHIP, voters })
+                .unwrap();
+            assert_eq!((state.partitions[0].emptied, state.partitions[0].losses), (emptied, emptied.map_or(0, |_| 1)));
+        }
+    }
+}

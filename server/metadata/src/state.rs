@@ -159,6 +159,9 @@ pub struct PartitionRecord {
     /// The last generation that began empty on purpose. Items of earlier ones may be stale, and are never used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub emptied: Option<u32>,
+    /// While a generation that must not begin stale has no voters: the nodes whose disks have all writes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub holders: Vec<NodeNo>,
 }
 
 impl PartitionRecord {
@@ -173,13 +176,26 @@ impl PartitionRecord {
             renewed: Vec::new(),
             rebuilding: false,
             emptied: None,
+            holders: Vec::new(),
         }
     }
 
-    /// Records how the generation has begun.
-    pub(super) fn note_start(&mut self, loss_possible: bool, prefers_empty: bool) {
+    /// Records how the generation has begun. If misses are preferred to stale values, `holders` are the nodes whose
+    /// disks have all writes.
+    pub(super) fn note_start(&mut self, loss_possible: bool, holders: Option<Vec<NodeNo>>) {
         self.losses += u32::from(loss_possible);
-        if loss_possible && prefers_empty && self.voters.is_empty() && !planted(Bug::LostPartitionIsLoaded) {
+        let Some(holders) = holders.filter(|_| self.voters.is_empty() && !planted(Bug::LostPartitionIsLoaded)) else {
+            return;
+        };
+        self.emptied = holders.is_empty().then_some(self.generation).or(self.emptied);
+        self.holders = holders;
+    }
+
+    /// Lets the generation begin empty if it does not begin at one of its holders.
+    pub(super) fn note_first_voters(&mut self, voters: &[ReplicaId]) {
+        let holders = std::mem::take(&mut self.holders);
+        if !holders.is_empty() && !voters.iter().any(|voter| holders.contains(&voter.node)) {
+            self.losses += 1;
             self.emptied = Some(self.generation);
         }
     }

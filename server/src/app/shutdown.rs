@@ -90,6 +90,9 @@ async fn finish(
     all_stop: bool,
 ) -> Outcome {
     system::notify_stopping();
+    if checkpoints_at_end(node, mode) || has_complete_wal(node) {
+        node.cluster.member().announce_restart().await;
+    }
     // End REPLICAOF first: it would take the closed connections as a reason for a full resync.
     let _ = node.follow(None, b"");
     tokio::select! {

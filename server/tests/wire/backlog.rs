@@ -177,4 +177,6 @@ fn a_waiting_reply_keeps_the_long_value_that_was_read() {
     until("all are executed", || client.commands.load(Ordering::Relaxed) as usize == 4 * ROUNDS + 2);
     assert!(client.memory.get(ClientMemoryKind::Output) as usize > replies.len() / 2);
     wire.expect(&[&replies[..], b"+OK\r\n"].concat());
+    wire.send(&[&array(&[b"SET", b"big", &[b'v'; 20_000]])[..], b"get big\r\nmemory purge\r\n"].concat());
+    wire.expect(&[&b"+OK\r\n$20000\r\n"[..], &[b'v'; 20_000], b"\r\n+OK\r\n"].concat());
 }

@@ -4,6 +4,7 @@
 use crate::member::Member;
 use crate::rpc::service;
 use bytes::Bytes;
+use futures::future::join_all;
 use larder_base::ids::{Incarnation, NodeNo};
 use larder_base::topology::NodeState;
 use larder_metadata::{LeaseChange, LeaseState, MetadataCommand, MetadataState, NodeLease, NodeRecord};
@@ -23,19 +24,19 @@ const RESTART_NS: u64 = 60_000_000_000;
 /// How long a grantor's report counts, and the pause after a failed proposal.
 const REPORT_NS: u64 = 500_000_000;
 const GRANTORS_MIN: usize = 2;
-const GRANTORS_MAX: usize = 4;
+/// The end of a lease needs reports from a majority of its grantors. So up to this many, all other nodes are.
+const GRANTORS_MAX: usize = 16;
 const GRANTED: &[u8] = b"granted";
 
 #[derive(Serialize, Deserialize)]
 enum Request {
     Renew {
         node: NodeNo,
+        /// Whether the node is shutting down, and keeps its keys on disk.
+        restarts: bool,
     },
     /// The nodes that have not renewed for too long, each with the version of its lease that the grantor knows.
-    Report {
-        grantor: NodeNo,
-        silent: Vec<(NodeNo, u64)>,
-    },
+    Report { grantor: NodeNo, silent: Vec<(NodeNo, u64)> },
 }
 
 /// All times are boot times.
@@ -50,6 +51,9 @@ pub(crate) struct Leases {
     held_since_ns: u64,
     /// The version of the forfeited lease for which it has discarded its replicas.
     pub discarded: Option<u64>,
+    /// Whether this node has announced its restart, and the peers that have announced theirs.
+    restarts: bool,
+    restarting: BTreeSet<NodeNo>,
     /// When it last granted each peer's lease.
     granted_ns: BTreeMap<NodeNo, u64>,
     /// By node and grantor: the version that was reported as silent, and when.
@@ -71,8 +75,8 @@ impl Leases {
     fn silent(&self, me: NodeNo, state: &MetadataState, now_ns: u64) -> Vec<(NodeNo, u64)> {
         let is_silent = |node: &&NodeRecord| {
             let granted_ns = self.granted_ns.get(&node.no).copied();
-            let is_stopped = state.stop_permit.is_some_and(|holder| holder.node == node.no);
-            let wait_ns = if is_stopped || granted_ns.is_none() { RESTART_NS } else { SILENT_NS };
+            let wait_ns =
+                if self.restarting.contains(&node.no) || granted_ns.is_none() { RESTART_NS } else { SILENT_NS };
             now_ns < self.until_ns && now_ns > granted_ns.unwrap_or(0).max(self.held_since_ns) + wait_ns
         };
         let lessees = state.nodes.values().filter(|node| node.lease.grantors.contains(&me) && !node.state.is_gone());
@@ -122,13 +126,15 @@ impl<RT: AsyncRuntime> Member<RT> {
         let mut leases = self.leases.lock();
         let (state, now_ns) = (self.metadata.state(), (self.env.boot_ns)());
         match serde_json::from_slice(body) {
-            Ok(Request::Renew { node })
+            Ok(Request::Renew { node, restarts })
                 if state
                     .nodes
                     .get(&node)
                     .is_some_and(|it| it.lease.state == LeaseState::Held && it.state != NodeState::Down) =>
             {
                 leases.granted_ns.insert(node, now_ns);
+                leases.restarting.retain(|no| *no != node);
+                leases.restarting.extend(restarts.then_some(node));
                 return Bytes::from_static(GRANTED);
             }
             Ok(Request::Report { grantor, silent }) => {
@@ -137,6 +143,16 @@ impl<RT: AsyncRuntime> Member<RT> {
             _ => {}
         }
         Bytes::new()
+    }
+
+    /// Tells the grantors that this node stops with its keys on disk, so that they wait for it.
+    pub async fn announce_restart(&self) {
+        self.leases.lock().restarts = true;
+        let (state, renewal) = (self.metadata.state(), Request::Renew { node: self.me.node, restarts: true });
+        let (body, timeout) =
+            (Bytes::from(serde_json::to_vec(&renewal).unwrap_or_default()), Duration::from_nanos(REPORT_NS));
+        let grantors = state.nodes.get(&self.me.node).into_iter().flat_map(|me| &me.lease.grantors);
+        join_all(grantors.map(|to| self.links.call(*to, service::NODE_LEASE, body.clone(), timeout))).await;
     }
 
     /// The members that follow this one by number, reachable ones first. None in a cluster of fewer than three.
@@ -234,8 +250,9 @@ pub(crate) async fn run<RT: AsyncRuntime>(member: Arc<Member<RT>>, take_number: 
         let wanted = member.wanted_grantors(&state);
         if now_ns >= due_ns || now_ns >= member.leases.lock().until_ns {
             due_ns = now_ns + RENEWAL_NS;
+            let renewal = Request::Renew { node: no, restarts: member.leases.lock().restarts };
             for grantor in BTreeSet::from_iter(wanted.iter().chain(&me.lease.grantors)) {
-                member.send_lease_request(*grantor, &Request::Renew { node: no });
+                member.send_lease_request(*grantor, &renewal);
             }
         }
         // If all nodes are being stopped, the slower ones must not discard the keys of the faster ones.

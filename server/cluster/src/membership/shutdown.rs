@@ -69,10 +69,6 @@ impl ClusterNode {
                 if self.metadata_needs_this_node() {
                     return Err("the metadata group would lose its majority".to_owned());
                 }
-                // The permit would make the others wait for keys that do not come back.
-                if state.tolerates_loss() && !checkpoints && self.member.replicas.wal().is_none() {
-                    return Ok(larder_metadata::Applied::Done);
-                }
                 let leave = MetadataCommand::AcquireStop { replica: self.member.me, unavailable };
                 self.metadata.propose(leave).await.map_err(|error| error.to_string())
             };

@@ -192,8 +192,20 @@ impl DiskSurvey {
         if had_replicas(record) && !self.is_complete {
             return None;
         }
-        if let Some((_, no)) = self.latest.get(&PartitionId(partition)).filter(|_| had_replicas(record)) {
-            return current_replica(state, record, *no);
+        let latest = self.latest.get(&PartitionId(partition)).filter(|_| had_replicas(record)).map(|(_, no)| *no);
+        let mut holders = record.holders.iter().copied().filter(|no| is_member(state, *no)).peekable();
+        if holders.peek().is_some() {
+            // The generation waits for a holder, until those have forfeited or were removed.
+            let holder = holders.filter(|no| is_here(&**node, *no)).max_by_key(|no| Some(*no) == latest)?;
+            return current_replica(state, record, holder);
+        }
+        if record.emptied == Some(record.generation) || !record.holders.is_empty() {
+            // Any node will do, so the keys need not wait for one that is restarting.
+            let hosts = record.target.iter().copied().chain(state.hosts().into_iter().map(|host| host.no));
+            return hosts.filter(|no| is_here(&**node, *no)).find_map(|no| current_replica(state, record, no));
+        }
+        if let Some(no) = latest {
+            return current_replica(state, record, no);
         }
         let is_there = |no: &&NodeNo| !node.away().is_long_absent(&**node, **no);
         record.target.iter().filter(is_there).find_map(|no| current_replica(state, record, *no))

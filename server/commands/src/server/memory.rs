@@ -96,13 +96,11 @@ fn diagnose(memory: &MemoryStats, limit: u64, clients: u64) -> String {
     }
 }
 
-fn purge(_: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
-    reply.ok();
-    let reply = reply.take();
+fn purge(_: &mut ConnectionContext<'_>, _: Args<'_>, _: &mut ReplyBuffer) -> Result<Flow, CommandError> {
     // It may take some milliseconds.
     Ok(Flow::Wait(Box::pin(async move {
         let _ = tokio::task::spawn_blocking(release_freed_memory).await;
-        reply
+        bytes::Bytes::from_static(b"+OK\r\n")
     })))
 }
 

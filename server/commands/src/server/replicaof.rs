@@ -51,10 +51,11 @@ fn replicaof(
     // The cluster follows one server at most.
     let replies = context.node.ask_other_nodes(&PeerRequest::StopReplicating);
     context.node.follow(source, context.session.user_name()).map_err(|reason| CommandError::Other(reason.into()))?;
-    reply.ok();
-    let Some(replies) = replies else { return Ok(Flow::Done) };
-    let ok = reply.take();
-    Ok(Flow::Wait(replies.map(move |_| ok).boxed()))
+    let Some(replies) = replies else {
+        reply.ok();
+        return Ok(Flow::Done);
+    };
+    Ok(Flow::Wait(replies.map(|_| bytes::Bytes::from_static(b"+OK\r\n")).boxed()))
 }
 
 #[cfg(test)]

@@ -65,7 +65,7 @@ impl ClientExecutor {
         let data = DataCommand { spec: entry.spec, handler, args: candidate.args, key_hash };
         let (mut command, options) = (KeyedCommand { entry, place, data }, self.options());
         // Replies behind a placeholder are moved when it is filled, so they must be whole.
-        out.allow_sharing(self.outstanding.pending.is_empty());
+        out.allow_sharing(self.shares_values && self.outstanding.pending.is_empty());
         let end = loop {
             match self.run_under_lock(&mut command, options, rest, out) {
                 HoldEnd::Continues => {}

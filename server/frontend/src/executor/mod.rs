@@ -118,6 +118,7 @@ pub struct ClientExecutor {
     next_sample: usize,
     client_id: ClientId,
     closing: bool,
+    shares_values: bool,
 }
 
 /// The node's state as of the start of the batch, or of the end of the last wait.
@@ -214,7 +215,15 @@ impl ClientExecutor {
             next_sample: (seed % sampling::GAP) as usize,
             client_id,
             closing: false,
+            shares_values: false,
         }
+    }
+
+    /// Lets replies share long values with their items. The caller must read the output as
+    /// [`ReplyBuffer::allow_sharing`] says.
+    pub fn sharing_values(mut self) -> Self {
+        self.shares_values = true;
+        self
     }
 
     pub fn session(&self) -> &Session {

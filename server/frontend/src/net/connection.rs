@@ -95,7 +95,7 @@ impl Connection {
         Self {
             node,
             client,
-            executor,
+            executor: executor.sharing_values(),
             decoder: RequestDecoder::default(),
             arriving: PartialCommand::NONE,
             connection_io,

@@ -240,14 +240,9 @@ impl<'a> Attempt<'a> {
             return Ok(replies);
         }
         let applied = dispatcher.apply_everywhere(id, decision, if notifies { client } else { ClientId::NONE }).await;
-        // If the commit partition has restarted empty, a participant that has not applied aborts, and keeps its old
-        // values. None has done so while the decision exists.
-        let is_certain = match applied {
-            _ if !may_lose_decision => true,
-            Applied::Now => true,
-            Applied::OrReleased => matches!(dispatcher.resolve(at, id).await, Some(Fate::Committed(_))),
-            Applied::NotEverywhere => false,
-        };
+        // A commit partition that restarts empty loses its decisions and fences. A participant may then abort a
+        // transaction that has committed, and keep its old values.
+        let is_certain = !may_lose_decision || applied == Applied::Now;
         if applied != Applied::NotEverywhere {
             dispatcher.coordinator.applied[at.index()].lock().push(id);
         }

@@ -417,6 +417,8 @@ impl Maintenance {
 
     /// Runs one pass of expiry and eviction. Returns true if there is more to do.
     pub fn run_pass(&self) -> bool {
+        let replicas = self.partitions.iter().filter(|partition| !partition.is_absent());
+        replicas.filter_map(|partition| partition.enter()).for_each(|mut state| state.keyspace.free_returned_strings());
         if self.is_eviction_paused() {
             return false;
         }
