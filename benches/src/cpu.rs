@@ -32,6 +32,15 @@ pub fn resident_bytes(pid: u32) -> io::Result<u64> {
     kib.map(|kib| kib * 1024).ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "no VmRSS"))
 }
 
+/// Like [`resident_bytes`], for a server that has just started: waits until it has returned what it needed for that.
+///
+/// # Errors
+/// If there is no such process.
+pub fn idle_resident_bytes(pid: u32) -> io::Result<u64> {
+    std::thread::sleep(Duration::from_millis(2500));
+    resident_bytes(pid)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

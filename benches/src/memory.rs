@@ -1,6 +1,6 @@
 //! Resident memory per key.
 
-use crate::cpu::resident_bytes;
+use crate::cpu::{idle_resident_bytes, resident_bytes};
 use crate::generator::{self, Mix, Plan, Requests};
 use crate::machine::Machine;
 use crate::target::Target;
@@ -51,7 +51,7 @@ fn row(spawn: fn() -> io::Result<Target>, keys: u32) -> io::Result<Row> {
     let mut row: Option<Row> = None;
     for (value_bytes, expiring) in STORED {
         let target = spawn()?;
-        let idle_bytes = resident_bytes(pid(&target)?)?;
+        let idle_bytes = idle_resident_bytes(pid(&target)?)?;
         let bytes = growth_per_key(&target, &Requests::new(Mix::Fill, keys, value_bytes).expiring(expiring))?;
         let Target { name, version, .. } = &target;
         let (name, version) = (name.clone(), version.clone());

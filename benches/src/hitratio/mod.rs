@@ -10,7 +10,7 @@ pub mod trace;
 
 pub use replay::Content;
 
-use crate::cpu::resident_bytes;
+use crate::cpu::idle_resident_bytes;
 use crate::machine::Machine;
 use crate::target::Target;
 use cluster_harness::process::Client;
@@ -139,7 +139,7 @@ fn attempt(trace: &Trace, values: &Values, contestant: &Contestant, limit_bytes:
         }
     }
     let pid = target.pids.first().copied();
-    let idle_bytes = pid.map_or(Ok(0), resident_bytes)?;
+    let idle_bytes = pid.map_or(Ok(0), idle_resident_bytes)?;
     let replayed = replay(trace, values, target.address, pid, false)?;
     let keys = Some(client.words("DBSIZE")?.integer());
     let (name, version) = (target.name.clone(), target.version.clone());
@@ -161,7 +161,7 @@ fn attempt_memcached(trace: &Trace, values: &Values, limit_bytes: u64) -> io::Re
     let flags = format!("-u nobody -l 127.0.0.1 -p {} -t 1 -I 5m -m {}", address.port(), limit_bytes >> 20);
     let server = Running(Command::new("memcached").args(flags.split(' ')).spawn()?);
     wait_until("memcached listens", REPLY_TIMEOUT, || TcpStream::connect(address));
-    let idle_bytes = resident_bytes(server.0.id())?;
+    let idle_bytes = idle_resident_bytes(server.0.id())?;
     let replayed = replay(trace, values, address, Some(server.0.id()), true)?;
     Ok(Row {
         name: "memcached".into(),

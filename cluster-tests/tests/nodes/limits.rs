@@ -9,8 +9,12 @@ const CONTAINER_BYTES: usize = (64 + 16 + 128) * MIB;
 
 /// The most memory that the process has had resident; `None` where the system does not say.
 fn peak_bytes(node: &Node) -> Option<usize> {
+    status_bytes(node, "VmHWM:")
+}
+
+fn status_bytes(node: &Node, field: &str) -> Option<usize> {
     let status = std::fs::read_to_string(format!("/proc/{}/status", node.pid()?)).ok()?;
-    let kib: usize = status.split_once("VmHWM:")?.1.split_whitespace().next()?.parse().ok()?;
+    let kib: usize = status.split_once(field)?.1.split_whitespace().next()?.parse().ok()?;
     Some(kib * 1024)
 }
 
@@ -58,6 +62,24 @@ fn no_string_is_padded_beyond_the_limit_of_its_database() {
     }
     assert_eq!(client.words("SETRANGE short 1000 x").unwrap().integer(), 1001);
     assert_eq!(client.words("DBSIZE").unwrap().integer(), 2);
+}
+
+#[test]
+fn resident_memory_follows_the_limit_with_values_of_all_sizes() {
+    let cluster = Cluster::start(1, &["--maxmemory", "64mb", "--save", "", "--compression", "no"]);
+    let mut client = cluster[0].connect().unwrap();
+    let Some(idle) = status_bytes(&cluster[0], "RssAnon:") else { return };
+    let mut samples: Vec<usize> = (0..1000)
+        .filter_map(|key| {
+            // From 4 KiB to 4 MiB, in no order.
+            set(&mut client, &format!("key:{key}"), (4096.0 * 1024f64.powf((f64::from(key) * 0.618).fract())) as usize);
+            status_bytes(&cluster[0], "RssAnon:")
+        })
+        .collect();
+    // A sample may include the request that was just answered.
+    samples.sort_unstable();
+    let p90 = samples[samples.len() * 9 / 10] - idle;
+    assert!((56 * MIB..70 * MIB).contains(&p90), "{p90}");
 }
 
 #[test]

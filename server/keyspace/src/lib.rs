@@ -267,7 +267,8 @@ pub use edits::{DetachedCollection, ExpiryOutcome, WrongKind};
 pub use extent::{Extent, KeyspaceShape, Scope};
 pub use frequency::LfuParameters;
 pub use memory::{
-    Allocator, PrefetchQueue, ThreadCache, configure_allocator, release_freed_memory, release_program_pages,
+    Allocator, PrefetchQueue, ThreadCache, configure_allocator, limit_freed_memory, release_freed_memory,
+    release_program_pages,
 };
 pub use policies::{EvictionGroup, Policies};
 pub use prefetching::PrefetchStep;

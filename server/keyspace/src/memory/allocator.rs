@@ -1,9 +1,10 @@
 //! The allocator, its settings, and returning its free memory to the system.
 
 use super::thread_cache::{SizeClass, ThreadCache};
-use libmimalloc_sys::{mi_option_set, mi_option_t, mi_option_use_numa_nodes};
+use libmimalloc_sys::{mi_option_set, mi_option_t, mi_option_use_numa_nodes, mi_usable_size};
 use mimalloc::MiMalloc;
 use std::alloc::{GlobalAlloc, Layout};
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// Like C's `malloc`, mimalloc aligns blocks of at least this size to this many bytes.
 const ALIGNED_BYTES: usize = 16;
@@ -17,6 +18,37 @@ const MAPPED_ALIGN_MAX: usize = 4096;
 #[inline]
 fn is_mapped(size: usize, align: usize) -> bool {
     size >= MAPPED_BYTES_MIN && align <= MAPPED_ALIGN_MAX
+}
+
+/// Blocks from this size on return to the OS when they are freed, without the allocator's delay.
+static PURGED_BYTES_MIN: AtomicUsize = AtomicUsize::new(usize::MAX);
+
+/// Adapts the allocator to a memory limit, or to none if it is 0.
+///
+/// The allocator reuses a freed block only for one that fits, so values of mixed sizes leave several times the largest
+/// unused. Under a small limit, that costs more than the page faults of fresh memory.
+pub fn limit_freed_memory(limit_bytes: usize) {
+    let bytes = if limit_bytes == 0 { usize::MAX } else { (limit_bytes / 128).max(512 << 10) };
+    PURGED_BYTES_MIN.store(bytes, Ordering::Relaxed);
+}
+
+#[inline]
+fn is_purged(size: usize) -> bool {
+    size >= PURGED_BYTES_MIN.load(Ordering::Relaxed)
+}
+
+/// Returns the pages that lie entirely in a block to the OS.
+///
+/// # Safety
+/// The block has `size` bytes, whose content nobody needs.
+#[cold]
+#[cfg(target_os = "linux")]
+#[expect(unsafe_code, reason = "an allocator deals in raw addresses")]
+unsafe fn purge(block: *mut u8, size: usize) {
+    let pages = super::area::whole_pages(block.addr()..block.addr() + size, rustix::param::page_size());
+    let start = block.with_addr(pages.start).cast();
+    // SAFETY: the pages are in the block, and stay mapped. If the system refuses, they stay resident.
+    let _ = unsafe { rustix::mm::madvise(start, pages.len(), rustix::mm::Advice::LinuxDontNeed) };
 }
 
 #[inline]
@@ -115,7 +147,13 @@ unsafe impl GlobalAlloc for Allocator {
             match SizeClass::of(layout) {
                 Some(class) => class.free(block),
                 None if is_mapped(layout.size(), layout.align()) => Mapped.dealloc(block, layout),
-                None => MiMalloc.dealloc(block, layout),
+                None => {
+                    #[cfg(target_os = "linux")]
+                    if is_purged(layout.size()) {
+                        purge(block, layout.size());
+                    }
+                    MiMalloc.dealloc(block, layout);
+                }
             }
         }
     }
@@ -129,7 +167,10 @@ unsafe impl GlobalAlloc for Allocator {
             let classes = (SizeClass::of(layout), SizeClass::of(resized));
             match (classes, is_mapped(layout.size(), layout.align()), is_mapped(size, layout.align())) {
                 ((Some(before), Some(after)), ..) if before == after => block,
-                ((None, None), false, false) => MiMalloc.realloc(block, layout, size),
+                // A block that has to move is freed here, so that it is purged.
+                ((None, None), false, false) if !is_purged(layout.size()) || size <= mi_usable_size(block.cast()) => {
+                    MiMalloc.realloc(block, layout, size)
+                }
                 (_, true, true) => Mapped.realloc(block, layout, size),
                 _ => {
                     let moved = self.alloc(resized);

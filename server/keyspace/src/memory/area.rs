@@ -62,7 +62,7 @@ impl Area {
 }
 
 /// The system's pages that lie entirely in `range`. They may be larger than frames, and their other parts are in use.
-fn whole_pages(range: Range<usize>, page_bytes: usize) -> Range<usize> {
+pub(super) fn whole_pages(range: Range<usize>, page_bytes: usize) -> Range<usize> {
     let start = range.start.next_multiple_of(page_bytes);
     start..(range.end / page_bytes * page_bytes).max(start)
 }

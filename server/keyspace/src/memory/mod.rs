@@ -10,7 +10,7 @@ mod program;
 mod thread_cache;
 
 pub(crate) use allocator::release_unused;
-pub use allocator::{Allocator, configure_allocator, release_freed_memory};
+pub use allocator::{Allocator, configure_allocator, limit_freed_memory, release_freed_memory};
 pub(crate) use area::{Area, HUGE_BYTES};
 pub use prefetch::PrefetchQueue;
 pub use program::release_program_pages;

@@ -35,6 +35,7 @@ impl Node {
         self.cluster.budget().compressor.set_mode(compression_mode(&self.settings));
         self.maintenance.configure(live.maxmemory() as usize, policy, lfu);
         self.maintenance.update_forecast();
+        larder_keyspace::limit_freed_memory(live.maxmemory() as usize);
         self.clients.scripts.limit_memory(live.maxmemory() as usize);
     }
 
