@@ -313,11 +313,8 @@ async fn run(seed: u64, judge: Arc<Judge>, counters: Arc<Counters>, mut shape: S
     shape.load.scripts = if is_upgrading { Scripts::DeclaredKeys } else { Scripts::AnyKeys };
     judge.note(|| format!("{shape:?} {extras:?}"));
     let network = Network::new(NetworkConditions::FAIR, Arc::clone(&counters), Arc::clone(&judge));
-    let settings = Settings {
-        partitions: shape.partitions,
-        replicas: if shape.tolerates_loss { 1 } else { 3 },
-        hash_seed: [7; 16],
-    };
+    let replicas = if shape.tolerates_loss { 1 } else { 3 };
+    let settings = Settings { partitions: shape.partitions, replicas, hash_seed: [7; 16] };
     let node_settings = shape.node_settings(seed, extras);
     let create = MetadataCommand::CreateCluster { id: [9; 20], settings };
     let repair_after = if shape.zones > 0 { 5 } else { repair_after(seed, shape.long) };

@@ -100,7 +100,7 @@ fn a_lock_holds_up_no_other_key_and_no_timer_releases_it() {
     }
     assert_eq!(forward(&node, &ABORT, &[&ID.to_bytes()]), "+OK\r\n");
     // Without its lock, the transaction has no effect.
-    apply(&node);
+    assert_eq!(forward(&node, &APPLY, &[&ID.to_bytes(), b""]), "+released\r\n");
     assert_eq!(other.say("mget a b"), "[nil nil]");
     assert_eq!([other.say("rpush d x"), blocked.reply()], ["1", "[d x]"]);
 }

@@ -1,5 +1,5 @@
-//! A cluster that tolerates the loss of keys may miss, but never returns a value that was replaced or deleted before the
-//! read began.
+//! A cluster that tolerates the loss of keys may miss, but never returns a value that was replaced or deleted before
+//! the read began.
 
 use super::{Evidence, Invariant};
 use crate::linearizability::{Outcome, StringInput, StringOutput};

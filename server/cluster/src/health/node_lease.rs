@@ -1,5 +1,6 @@
 //! Node leases, for `on-partition-loss miss`. Every node renews its own lease and grants those of others, and the
-//! metadata leader ends the leases of nodes that their grantors report as silent. `metadata::node_leases` has the rules.
+//! metadata leader ends the leases of nodes that their grantors report as silent. `metadata::node_leases` has the
+//! rules.
 
 use crate::member::Member;
 use crate::rpc::service;

@@ -91,7 +91,7 @@ struct RoundState {
     leaders: u64,
 }
 
-/// Runs one round; `None` on timeout, without a node lease, or if a linked node that leads a partition has not responded.
+/// Runs one round; `None` on timeout, without a node lease, or if a linked node that leads a partition is silent.
 async fn poll_round(node: &Arc<dyn NodePort>) -> Option<RoundState> {
     // Read before the poll, so that a change during the poll is noticed in the next round.
     let (links, leaders) = (node.link_changes(), node.leader_fingerprint()?);

@@ -132,35 +132,26 @@ impl ClientExecutor {
             if !is_local || guard.is_unavailable_for(&self.cached.map, entry.spec, args) {
                 break;
             }
-            let mut timing = Some(&self.dispatcher.stats.timing);
-            if entry.needs_estimate(args) && !entry.spec.runs_scripts {
-                let cost = run::estimate_cost(&mut guard, entry.spec, options, args);
-                if cost > OFFLOAD_COST {
-                    break;
-                }
-                timing = timing.filter(|timing| cost > UNTIMED_COST || timing.times_all());
+            let is_estimated = entry.needs_estimate(args) && !entry.spec.runs_scripts;
+            let cost = if is_estimated { run::estimate_cost(&mut guard, entry.spec, options, args) } else { 0 };
+            if cost > OFFLOAD_COST {
+                break;
             }
+            let timing = &self.dispatcher.stats.timing;
+            let timing = (!is_estimated || cost > UNTIMED_COST || timing.times_all()).then_some(timing);
             let (mark, total, seed) = (out.len(), out.total_len(), self.rng.next_u64());
             let invocation = self.invocation(Caller::Connection { may_restart_offloaded: true }, options, seed);
             let execution = guard.execute(command.data, invocation, limit, timing, out);
             let calls = entry.spec.runs_scripts.then(monitors::take_calls);
             if execution.is_abandoned {
-                if execution.outcome.cut {
-                    // Lower the pipeline limit, so that this reply is sent before the next command runs.
-                    self.outstanding.pipeline_limit.learn(1, limit.bytes());
-                }
+                self.outstanding.abandoned(execution.outcome.cut, limit.bytes());
                 break;
             }
             self.log_timed_command(execution.slow_us, entry, args, out.total_len() - total);
             self.cached.now.pass(args.len());
-            self.meter.add(execution.outcome);
-            if execution.outcome.failed {
-                self.meter.answered(entry.index, &out.as_slice()[mark..]);
-            }
+            self.meter.add_reply(entry.index, execution.outcome, &out.as_slice()[mark..]);
             arguments_left = arguments_left.saturating_sub(args.len());
-            // The memory that it took counts when the next command is admitted. Releasing the lock publishes it, too.
-            let next = self.prefetcher.of(rest.at).and_then(|next| next.key);
-            if !entry.has(Flags::FAST) || next.is_none_or(|(place, _)| !self.cached.merged && place.partition != id) {
+            if !entry.has(Flags::FAST) || !self.stays_in(id, rest) {
                 drop(guard);
                 if !self.take_repeated(command, rest, out) {
                     return self.answered(calls);
@@ -168,6 +159,7 @@ impl ClientExecutor {
                 self.meter.begin(entry);
                 return HoldEnd::Continues;
             }
+            // The memory that it took counts when the next command is admitted. Releasing the lock publishes it, too.
             if entry.has(Flags::DENYOOM) {
                 guard.publish_memory();
             }
@@ -181,6 +173,13 @@ impl ClientExecutor {
             guard.serve_blocked();
         }
         HoldEnd::NotRun(id, Some(guard.role))
+    }
+
+    /// Whether the next command is known to have its key in this partition.
+    #[inline]
+    fn stays_in(&self, id: PartitionId, rest: &Cursor<'_>) -> bool {
+        let next = self.prefetcher.of(rest.at).and_then(|next| next.key);
+        next.is_some_and(|(place, _)| self.cached.merged || place.partition == id)
     }
 
     #[inline]

@@ -53,6 +53,15 @@ impl Meter {
         self.ran += ran;
     }
 
+    /// Like [`Self::add`], and counts `reply` to the command at `index` if it is an error.
+    #[inline]
+    pub fn add_reply(&mut self, index: usize, ran: RunOutcome, reply: &[u8]) {
+        self.add(ran);
+        if ran.failed {
+            self.answered(index, reply);
+        }
+    }
+
     /// Reports the lookups and changes.
     pub fn publish(&mut self) {
         std::mem::take(&mut self.ran).count_into(&self.stats);

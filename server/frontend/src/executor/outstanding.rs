@@ -39,6 +39,14 @@ pub(super) struct Outstanding {
 }
 
 impl Outstanding {
+    /// Notes an abandoned command. If its reply was cut at `bytes`, that reply is sent before the next command runs.
+    #[cold]
+    pub fn abandoned(&mut self, is_cut: bool, bytes: usize) {
+        if is_cut {
+            self.pipeline_limit.learn(1, bytes);
+        }
+    }
+
     pub fn is_empty(&self) -> bool {
         self.pending.is_empty() && self.deferred.is_empty()
     }
