@@ -18,8 +18,24 @@ fn each_key(node: &Node, command: impl Fn(usize) -> String) -> Vec<String> {
     (0..KEYS).filter_map(|key| wait_until("the key is served", LIMIT, || reply(key)).0).collect()
 }
 
+/// The text of a reply, even if it is an error.
+fn say(node: &Node, command: &str) -> String {
+    match node.connect().unwrap().words(command).unwrap() {
+        Value::Error(error) => error,
+        value => value.text(),
+    }
+}
+
 fn values(node: &Node) -> Vec<String> {
     each_key(node, |key| format!("GET {key}"))
+}
+
+fn wait_for_leases(cluster: &Cluster) {
+    for node in 0..cluster.len() {
+        wait_until("the node has a lease", LIMIT, || {
+            cluster[node].log().contains("serves under a lease").then_some(()).ok_or("not yet")
+        });
+    }
 }
 
 fn filled() -> Cluster {
@@ -28,11 +44,7 @@ fn filled() -> Cluster {
     (0..2).for_each(|_| _ = cluster.add());
     cluster.wait_ready();
     cluster.wait_even();
-    for node in 0..3 {
-        wait_until("the node has a lease", LIMIT, || {
-            cluster[node].log().contains("serves under a lease").then_some(()).ok_or("not yet")
-        });
-    }
+    wait_for_leases(&cluster);
     assert_eq!(values(&cluster[1]), ["old"; KEYS]);
     cluster
 }
@@ -71,8 +83,9 @@ fn an_announced_restart_keeps_the_keys() {
     let mut cluster = filled();
     cluster[1].stop(LIMIT);
     // The error comes later than the keys of a dead node would have become misses.
-    let mut client = cluster[0].connect().unwrap();
-    assert!((0..KEYS).any(|key| client.words(&format!("GET {key}")).unwrap().text().starts_with("CLUSTERDOWN")));
+    assert!((0..KEYS).any(|key| say(&cluster[0], &format!("GET {key}")).starts_with("CLUSTERDOWN")));
+    // Meanwhile, nothing has called for other grantors.
+    assert!(cluster[0].log().matches("serves under a lease").count() < 10);
     cluster[1].start_again();
     assert_eq!(values(&cluster[0]), ["old"; KEYS]);
 }
@@ -82,12 +95,19 @@ fn the_keys_of_a_killed_node_do_not_wait_for_one_that_restarts() {
     let mut cluster = filled();
     (0..2).for_each(|_| _ = cluster.add());
     cluster.wait_ready();
-    cluster.wait_even();
+    wait_until("each node leads two partitions or three", LIMIT, || {
+        let ranges = cluster.slots(0).map_err(|error| error.to_string())?;
+        let led =
+            |node: usize| ranges.iter().filter(|it| it.ports == [cluster[node].ports().cluster]).collect::<Vec<_>>();
+        let slots = |node| led(node).iter().map(|it| it.end - it.start + 1).sum::<u16>();
+        (0..5).all(|node| (2700..4100).contains(&slots(node))).then_some(()).ok_or(format!("{ranges:?}"))
+    });
+    wait_for_leases(&cluster);
     cluster[3].stop(LIMIT);
     cluster[4].kill();
     // If the other nodes had waited for the first one, it would have forfeited its keys.
     wait_until("all partitions but those of the stopped node are served", LIMIT / 2, || {
-        let status = cluster[0].connect().unwrap().words("LARDER STATUS").unwrap().text();
+        let status = say(&cluster[0], "LARDER STATUS");
         [" 9 of 12 partitions", " 10 of 12 partitions"]
             .iter()
             .any(|text| status.contains(text))
@@ -101,16 +121,15 @@ fn the_keys_of_a_killed_node_do_not_wait_for_one_that_restarts() {
 
 #[test]
 fn the_mode_excludes_more_replicas_and_migrations() {
-    let refusal = |node: &Node, command| node.connect().unwrap().words(command).unwrap().text();
     let replicated = Cluster::start(1, &["--on-partition-loss", "miss"]);
-    assert!(refusal(&replicated[0], "CONFIG SET on-partition-loss miss").contains("needs a cluster with --replicas 1"));
+    assert!(say(&replicated[0], "CONFIG SET on-partition-loss miss").contains("needs a cluster with --replicas 1"));
     wait_until("status says that the flag has no effect", LIMIT, || {
-        let status = refusal(&replicated[0], "LARDER STATUS");
+        let status = say(&replicated[0], "LARDER STATUS");
         status.contains("on-partition-loss miss has no effect").then_some(()).ok_or(status)
     });
     let cluster = filled();
-    assert!(refusal(&cluster[1], "LARDER AFFINITY ADD jobs job:*").contains("keys do not migrate"));
-    assert_eq!(refusal(&cluster[1], "CONFIG SET on-partition-loss wait"), "OK");
-    assert_eq!(refusal(&cluster[1], "LARDER AFFINITY ADD jobs job:*"), "OK");
-    assert!(refusal(&cluster[2], "CONFIG SET on-partition-loss miss").contains("without affinity rules"));
+    assert!(say(&cluster[1], "LARDER AFFINITY ADD jobs job:*").contains("keys do not migrate"));
+    assert_eq!(say(&cluster[1], "CONFIG SET on-partition-loss wait"), "OK");
+    assert_eq!(say(&cluster[1], "LARDER AFFINITY ADD jobs job:*"), "OK");
+    assert!(say(&cluster[2], "CONFIG SET on-partition-loss miss").contains("without affinity rules"));
 }

@@ -217,9 +217,10 @@ impl<RT: AsyncRuntime> Member<RT> {
     /// Takes a revoked or forfeited lease back, or changes its grantors.
     fn maintain_own_lease(self: &Arc<Self>, me: &NodeRecord, wanted: Vec<NodeNo>, take_number: &TakeNumber) {
         let mut leases = self.leases.lock();
+        let is_undecided = leases.proposed.iter().any(|(version, _)| *version >= me.lease.version);
         let is_reachable = (self.env.boot_ns)() < leases.end_by(&wanted);
         let holds = match me.lease.state {
-            LeaseState::Held => is_reachable && (wanted != me.lease.grantors || !leases.proposed.is_empty()),
+            LeaseState::Held => is_reachable && (wanted != me.lease.grantors || is_undecided),
             LeaseState::Revoked => true,
             LeaseState::Forfeited => false,
         };
