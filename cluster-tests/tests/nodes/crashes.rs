@@ -238,7 +238,8 @@ fn go_on_alone(mode: &str) {
     let log = |cluster: &Cluster| {
         let entries = fs::read_dir(cluster[0].data_dir()).unwrap().map(|entry| entry.unwrap());
         let logs = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("changes.log."));
-        logs.map(|entry| entry.metadata().unwrap().len()).sum::<u64>()
+        // A checkpoint may have deleted a file meanwhile.
+        logs.filter_map(|entry| Some(entry.metadata().ok()?.len())).sum::<u64>()
     };
     for round in 1..6 {
         let mut client = cluster[0].connect().unwrap();

@@ -140,6 +140,7 @@ prepare() {
         serve --port 6380 --join 127.0.0.1:16379
         stop 127.0.0.1:6380 KILL
         ;;
+    "A cache with one replica") ;;
     *) serve ;;
     esac
 }
