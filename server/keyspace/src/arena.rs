@@ -524,6 +524,18 @@ mod tests {
     }
 
     #[test]
+    fn pages_at_the_end_of_an_area_come_and_go() {
+        for (before, class) in (505..=512).flat_map(|before| (0..CLASSES).map(move |class| (before, class))) {
+            let mut arena = Arena::new();
+            arena.frames.take(before);
+            let chunks: Vec<Ref> =
+                (0..=arena.classes[class].per_page).map(|_| arena.allocate(chunk_bytes(class))).collect();
+            chunks.into_iter().rev().for_each(|at| assert_eq!(arena.free(at), None));
+            assert_eq!(arena.frames.recount(), (0, before as usize), "class {class} after {before} frames");
+        }
+    }
+
+    #[test]
     fn freeing_keeps_chunks_dense_and_gives_pages_back() {
         let mut arena = Arena::new();
         let empty = arena.bytes();

@@ -213,6 +213,10 @@ impl Frames {
 
     /// Marks frames of a run as needed. They are about to be written.
     pub(super) fn touch(&mut self, frame: Frame, count: u32) {
+        // An empty range may begin at the end of the last area.
+        if count == 0 {
+            return;
+        }
         let (area, at) = (frame >> AREA_SHIFT, frame & (AREA_FRAMES - 1));
         let notes = &mut self.notes[area as usize];
         let idle = notes.idle.set(at, count, false);
@@ -227,6 +231,10 @@ impl Frames {
 
     /// Marks touched frames of a run as no longer needed.
     pub(super) fn leave(&mut self, frame: Frame, count: u32) {
+        // As in `touch`.
+        if count == 0 {
+            return;
+        }
         self.touched -= count as usize;
         let kept = idle_max(self.touched, count);
         // Older idle frames are released first, because these are more likely to be reused.

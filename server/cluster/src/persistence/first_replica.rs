@@ -67,16 +67,13 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
                 }
                 return;
             }
-            let items = match loaded {
-                Ok(Ok(items)) => items,
-                Ok(Err(error)) => {
-                    // The file was intact earlier, so the disk has failed since.
-                    tracing::error!(partition = id.0, %error, "the partition starts without its items");
-                    replicas.startup_checkpoint().inspect(|stored| stored.preserve_damaged());
-                    None
-                }
-                Err(_) => None,
-            };
+            // The file was intact earlier, so an error means that the disk has failed since.
+            let loaded = loaded.map_or(Err("the load has panicked".into()), |it| it.map_err(|error| error.to_string()));
+            let items = loaded.unwrap_or_else(|error: String| {
+                tracing::error!(partition = id.0, %error, "the partition starts without its items");
+                replicas.startup_checkpoint().inspect(|stored| stored.preserve_damaged());
+                None
+            });
             if let Some((keyspace, ..)) = &items {
                 tracing::info!(partition = id.0, keys = keyspace.total_len(), "loaded the checkpoint");
             }
