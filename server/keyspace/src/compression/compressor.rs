@@ -231,6 +231,9 @@ impl Compressor {
             for location in locations {
                 location.with(keyspaces, |items| sample.draw(items, location.bytes as f64 / bytes as f64));
             }
+            if sample.is_empty() {
+                self.trainers.lock().entry(database).or_default().note_empty_sample();
+            }
             let Some(encoder) = sample.train(current.as_deref(), &self.account) else { return current };
             (Arc::new(encoder), Some(sample))
         } else if current.is_none() && self.mode() == CompressionMode::Always {

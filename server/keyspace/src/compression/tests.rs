@@ -173,6 +173,11 @@ fn random_values_get_no_dictionary() {
             &Vec::from_iter((0..128).flat_map(|word| mix(number << 8 | word).to_le_bytes())),
         );
     }
-    node.settle();
+    (0..10).for_each(|_| node.settle());
     assert!(node.keyspace.own.items.heap.compression.is_none());
+    // Those attempts do not delay the dictionary for values that compress.
+    node.write(0, 3000..6000);
+    let pressure = Pressure { is_short: true, ..Pressure::default() };
+    node.compressor.pass(&mut node.keyspace, &pressure, node.now + 300 * TICKS_PER_MS);
+    assert_eq!(node.compressor.stats().dictionaries, 1);
 }

@@ -28,7 +28,7 @@ const WINDOWS_MAX: u32 = 16;
 /// The factor by which a ratio must differ to count as changed, or as better.
 const SIGNIFICANT: f64 = 1.1;
 /// The time between trainings while there is no dictionary. It doubles like the window.
-const RETRY_TICKS: Tick = 250 * TICKS_PER_MS;
+const RETRY_TICKS: Tick = 125 * TICKS_PER_MS;
 
 /// Values to train on, and others to judge the result by.
 #[derive(Default)]
@@ -51,6 +51,8 @@ impl Sample {
             let random = [items.next_random(), items.next_random()];
             let at: Option<Ref> = match fresh.get(draw) {
                 _ if self.bytes.len() >= end => break,
+                // While no value can be compressed, samples are frequent and must be cheap.
+                _ if self.is_empty() && (draws / 8..draws / 8 * 7).contains(&draw) => continue,
                 Some(hash) => items.find_by_hash(*hash).map(|(_, at)| at),
                 // Finds long values among many keys that cannot be compressed.
                 None if draw > draws / 4 * 3 => by_bytes.draw(&items.heap, random[0]),
@@ -67,6 +69,10 @@ impl Sample {
                 self.add(value);
             }
         }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.held_out.is_empty()
     }
 
     fn add(&mut self, value: &[u8]) {
@@ -149,6 +155,13 @@ impl Trainer {
             (self.attempts, self.attempted, self.windows) = (self.attempts.saturating_add(1), now, 0);
         }
         is_due
+    }
+
+    /// Notes a sample without values. It has cost no training, so the next one need not wait longer.
+    pub fn note_empty_sample(&mut self) {
+        if !self.is_trained {
+            self.attempts = 1;
+        }
     }
 
     /// Makes `encoder` the current one. If it takes the last place, the least useful dictionary becomes obsolete.
