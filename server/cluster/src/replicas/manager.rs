@@ -174,7 +174,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         }
         let is_new_generation = known != 0 && known < u64::from(assignment.generation);
         if is_new_generation {
-            self.routes.forget_leader(id);
+            self.routes.forget_leader(id, assignment.emptied == Some(assignment.generation));
             self.cancel_loading(id);
         }
         if assignment.voters.is_empty() && !assignment.is_forfeited {

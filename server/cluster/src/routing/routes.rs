@@ -158,6 +158,8 @@ struct Leader {
     /// The term is in the upper half, the leader's number in the lower half (0 if unknown). A later generation of the
     /// partition counts its terms from the beginning, so it resets this.
     hint: AtomicU64,
+    /// How often the partition has restarted empty.
+    restarts: AtomicU32,
 }
 
 impl Leader {
@@ -176,6 +178,7 @@ pub struct LeaderChange {
     partition: PartitionId,
     to: NodeNo,
     term: u32,
+    restarts: u32,
     /// Whether only the leader of `term` can execute the request. A replica's role or a hint may name an earlier one.
     needs_leader: bool,
 }
@@ -183,8 +186,10 @@ pub struct LeaderChange {
 impl LeaderChange {
     /// Whether another node than the one that was asked leads now.
     pub fn has_happened(&self) -> bool {
-        let (term, leader) = self.leaders[self.partition.index()].read();
-        (term > self.term || self.needs_leader && term == self.term) && leader.is_some_and(|leader| leader != self.to)
+        let known = &self.leaders[self.partition.index()];
+        let (has_restarted, (term, leader)) = (known.restarts.load(Ordering::Acquire) != self.restarts, known.read());
+        (has_restarted || term > self.term || self.needs_leader && term == self.term)
+            && leader.is_some_and(|leader| leader != self.to)
     }
 
     /// Resolves when another node has taken over, and the old leader's grace period for answering has passed.
@@ -421,9 +426,12 @@ impl Routes {
         hints.fold(1, |sum: u64, hint| (sum ^ hint).wrapping_mul(0x100_0000_01b3).rotate_left(23))
     }
 
-    /// Forgets who leads, whatever the term, since a new generation has begun.
-    pub fn forget_leader(&self, partition: PartitionId) {
-        self.leaders[partition.index()].hint.store(0, Ordering::Release);
+    /// Forgets who leads, whatever the term, since a new generation has begun. If that one `is_emptied`, requests stop
+    /// waiting for the old leader.
+    pub fn forget_leader(&self, partition: PartitionId, is_emptied: bool) {
+        let known = &self.leaders[partition.index()];
+        known.hint.store(0, Ordering::Release);
+        known.restarts.fetch_add(u32::from(is_emptied), Ordering::AcqRel);
     }
 
     fn leader_change(&self, &Forward { partition, kind, .. }: &Forward, to: NodeNo) -> LeaderChange {
@@ -431,7 +439,8 @@ impl Routes {
         let (silent, leaders, term) = (Arc::clone(&self.silent), Arc::clone(&self.leaders), self.term(partition));
         // A solo partition has term 0.
         let needs_leader = term > 0 && matches!(kind, Run | Watch { .. } | Wait { .. } | Fence { .. } | Outcome(_));
-        LeaderChange { silent, leaders, partition, to, term, needs_leader }
+        let restarts = leaders[partition.index()].restarts.load(Ordering::Acquire);
+        LeaderChange { silent, leaders, partition, to, term, restarts, needs_leader }
     }
 
     /// Sends commands to the leader of their partition. The receiver yields the outcome; a dropped sender means
@@ -483,12 +492,13 @@ mod tests {
 
     #[test]
     fn a_request_to_a_leader_that_was_already_deposed_is_not_waited_for() {
-        let has_happened = |to, term, needs_leader| {
-            let (silent, leaders) = (Arc::default(), [Leader { hint: AtomicU64::new(5 << 32 | 1) }].into());
-            LeaderChange { silent, leaders, partition: PartitionId(0), to: NodeNo(to), term, needs_leader }
+        let has_happened = |to, term, restarts, needs_leader| {
+            let leader = Leader { hint: AtomicU64::new(5 << 32 | 1), restarts: AtomicU32::new(1) };
+            let (silent, leaders) = (Arc::default(), [leader].into());
+            LeaderChange { silent, leaders, partition: PartitionId(0), to: NodeNo(to), term, restarts, needs_leader }
                 .has_happened()
         };
-        assert!(has_happened(2, 4, false) && has_happened(2, 5, true));
-        assert!(!has_happened(1, 4, true) && !has_happened(1, 5, true) && !has_happened(2, 5, false));
+        assert!(has_happened(2, 4, 1, false) && has_happened(2, 5, 1, true) && has_happened(2, 9, 0, true));
+        assert!(!has_happened(1, 4, 1, true) && !has_happened(1, 5, 0, true) && !has_happened(2, 5, 1, false));
     }
 }

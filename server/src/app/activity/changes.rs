@@ -29,6 +29,7 @@ pub(super) fn between(before: &MetadataState, now: &MetadataState) -> Vec<Observ
         seen.extend(lifecycle(node, was.map_or(NodeState::Joining, |was| was.state), node.state));
         if was.is_some_and(|was| was.away != node.away) && !node.state.is_gone() {
             let text = match node.away {
+                true if now.has_forfeited(node.no) => "has lost its lease: its partitions restart empty on others",
                 true => "is away for longer than repair-after: its replicas are rebuilt on others",
                 false => "gets replicas again",
             };
@@ -101,7 +102,10 @@ fn of_partitions(before: &MetadataState, now: &MetadataState) -> Vec<Observation
     }
     for (partition, (was, record)) in before.partitions.iter().zip(&now.partitions).enumerate() {
         if record.losses > was.losses {
-            let message = format!("partition {partition} lost its majority, and may lack acknowledged writes");
+            let message = match record.emptied == Some(record.generation) {
+                true => format!("partition {partition} has restarted empty"),
+                false => format!("partition {partition} lost its majority, and may lack acknowledged writes"),
+            };
             seen.push(
                 Observation::new("failover", format!("loss/{partition}"), record.losses, message).warning_if(true),
             );

@@ -42,9 +42,12 @@ impl Status {
 
     /// Says if `on-partition-loss miss` waits for more nodes.
     fn loss_note(&self) -> Option<String> {
-        self.settings.values.get("on-partition-loss").filter(|value| *value == "miss")?;
         let is_small = self.nodes.iter().filter(|node| !node.is_gone()).count() < 3;
-        is_small.then(|| "on-partition-loss miss takes effect with three nodes".to_owned())
+        (is_small && self.wants_misses()).then(|| "on-partition-loss miss needs at least three nodes".to_owned())
+    }
+
+    fn wants_misses(&self) -> bool {
+        self.settings.values.get("on-partition-loss").is_some_and(|value| value == "miss")
     }
 
     /// What an operator may want to know, although nothing is wrong.
@@ -136,6 +139,9 @@ impl Status {
                 ". It has been away for longer than repair-after: {} are still to be rebuilt on others",
                 counted(node.replicas)
             ),
+            Some(Repair::Begun) if self.wants_misses() && self.partitions.iter().all(|it| it.replicas.len() == 1) => {
+                ". Its partitions have restarted empty on others; it gets partitions again when it is back".to_owned()
+            }
             Some(Repair::Begun) => {
                 ". Its replicas were rebuilt on others; it gets replicas again when it is back".to_owned()
             }
