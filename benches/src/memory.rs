@@ -1,6 +1,6 @@
 //! Resident memory per key.
 
-use crate::cpu::{idle_resident_bytes, resident_bytes};
+use crate::cpu::{anonymous_bytes, idle_resident_bytes};
 use crate::generator::{self, Mix, Plan, Requests};
 use crate::machine::Machine;
 use crate::target::Target;
@@ -67,15 +67,15 @@ fn pid(target: &Target) -> io::Result<u32> {
     }
 }
 
-/// Runs [`Mix::Fill`] on an empty server; returns how much its resident memory grew per key.
+/// Runs [`Mix::Fill`] on an empty server; returns how much its anonymous memory grew per key.
 fn growth_per_key(target: &Target, requests: &Requests) -> io::Result<f64> {
     let pid = pid(target)?;
-    let before = resident_bytes(pid)?;
+    let before = anonymous_bytes(pid)?;
     run(target, requests)?;
-    Ok(resident_bytes(pid)?.saturating_sub(before) as f64 / f64::from(requests.keys))
+    Ok(anonymous_bytes(pid)?.saturating_sub(before) as f64 / f64::from(requests.keys))
 }
 
-/// Stores [`KEYS`] keys in an empty server; returns how much its resident memory grew per key.
+/// Stores [`KEYS`] keys in an empty server; returns how much its anonymous memory grew per key.
 ///
 /// # Errors
 /// If it cannot be filled.
