@@ -102,6 +102,13 @@ fn the_keys_of_a_killed_node_do_not_wait_for_one_that_restarts() {
         let slots = |node| led(node).iter().map(|it| it.end - it.start + 1).sum::<u16>();
         (0..5).all(|node| (2700..4100).contains(&slots(node))).then_some(()).ok_or(format!("{ranges:?}"))
     });
+    // A partition in the middle of a move would need both of its nodes.
+    wait_until("no replica moves", LIMIT, || {
+        let status = say(&cluster[0], "LARDER STATUS");
+        (status.contains("12 of 12") && !status.contains("moving") && !status.contains("rebalancing"))
+            .then_some(())
+            .ok_or(status)
+    });
     wait_for_leases(&cluster);
     cluster[3].stop(LIMIT);
     cluster[4].kill();

@@ -52,7 +52,8 @@ pub(crate) struct Leases {
     held_since_ns: u64,
     /// The version of the forfeited lease for which it has discarded its replicas.
     pub discarded: Option<u64>,
-    /// Whether this node has announced its restart, and the peers that have announced theirs.
+    /// Whether this node has announced its restart, and the peers that have announced theirs. Those whose leases it
+    /// granted before its own start count as restarting until they renew.
     restarts: bool,
     restarting: BTreeSet<NodeNo>,
     /// When it last granted each peer's lease.
@@ -72,13 +73,19 @@ impl Leases {
         ends.get(grantors.len() - NodeLease::quorum(grantors)).copied().unwrap_or(u64::MAX)
     }
 
+    /// Gives the nodes that named `me` before it started the time for a restart. A node that names it later was alive
+    /// then, although its first renewals may have come before `me` knew it.
+    fn expect_restarts(&mut self, me: NodeNo, state: &MetadataState) {
+        let lessees = state.nodes.values().filter(|node| node.lease.grantors.contains(&me));
+        self.restarting.extend(lessees.map(|node| node.no).filter(|no| !self.granted_ns.contains_key(no)));
+    }
+
     /// The leases that `me` grants, and that have not been renewed for too long.
     fn silent(&self, me: NodeNo, state: &MetadataState, now_ns: u64) -> Vec<(NodeNo, u64)> {
         let is_silent = |node: &&NodeRecord| {
-            let granted_ns = self.granted_ns.get(&node.no).copied();
-            let wait_ns =
-                if self.restarting.contains(&node.no) || granted_ns.is_none() { RESTART_NS } else { SILENT_NS };
-            now_ns < self.until_ns && now_ns > granted_ns.unwrap_or(0).max(self.held_since_ns) + wait_ns
+            let granted_ns = self.granted_ns.get(&node.no).copied().unwrap_or(0);
+            let wait_ns = if self.restarting.contains(&node.no) { RESTART_NS } else { SILENT_NS };
+            now_ns < self.until_ns && now_ns > granted_ns.max(self.held_since_ns) + wait_ns
         };
         let lessees = state.nodes.values().filter(|node| node.lease.grantors.contains(&me) && !node.state.is_gone());
         lessees
@@ -246,6 +253,7 @@ pub(crate) type TakeNumber = Arc<dyn Fn() -> Result<Incarnation, String> + Send 
 /// Runs from the moment at which the node first needs a lease.
 pub(crate) async fn run<RT: AsyncRuntime>(member: Arc<Member<RT>>, take_number: TakeNumber) {
     let (no, mut due_ns) = (member.me.node, 0);
+    member.leases.lock().expect_restarts(no, &member.metadata.state());
     loop {
         let (state, now_ns) = (member.metadata.state(), (member.env.boot_ns)());
         let Some(me) = state.nodes.get(&no) else { return };

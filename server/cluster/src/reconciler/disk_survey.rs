@@ -84,9 +84,10 @@ impl DiskSurvey {
             |no: &NodeNo| is_member(state, *no) && !is_here(&**node, *no) && !node.away().is_long_absent(&**node, *no);
         let concerned = state.partitions.iter().filter(concerned);
         // A node that has been away for long is no target any more, but may have held a replica until the others
-        // stopped.
+        // stopped. Where misses are preferred to stale values, only the disks of voters are of use.
         let holders = |record: &PartitionRecord| {
-            record.target.iter().copied().chain(record.replicas().map(|replica| replica.node)).collect::<Vec<_>>()
+            let targets = record.target.iter().copied().filter(|_| !state.prefers_empty(record));
+            targets.chain(record.replicas().map(|replica| replica.node)).collect::<Vec<_>>()
         };
         if concerned.flat_map(holders).any(|no| awaited(&no)) {
             homes.is_complete = false;
