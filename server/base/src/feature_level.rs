@@ -98,6 +98,8 @@ impl FeatureLevel {
     pub const COMPRESSION: Self = Self(3);
     /// Nodes may serve under node leases, and forfeit their replicas when these end.
     pub const NODE_LEASES: Self = Self(3);
+    /// The CACHE commands are available, and snapshots may have annotations and leases.
+    pub const CACHE_COMMANDS: Self = Self(3);
     /// The highest level that this program supports.
     pub const NEWEST: Self = Self(3);
 

@@ -211,6 +211,14 @@ bugs! {
     ReadLeaseCountsFromGrant: "read-lease-counts-from-grant",
     /// A node serves its sole replicas after its node lease has ended.
     NodeLeaseIsIgnored: "node-lease-is-ignored",
+    /// CACHE.SET accepts a token although one of its tags was invalidated since.
+    TokenIgnoresTags: "token-ignores-tags",
+    /// A write or DEL leaves the tokens of its key valid.
+    WriteKeepsLease: "write-keeps-lease",
+    /// A sweep drops invalidations that it has not written into the items.
+    SweepMissesItems: "sweep-misses-items",
+    /// An invalidation of several partitions has no second phase.
+    InvalidationHasOnePhase: "invalidation-has-one-phase",
     /// A lost partition restarts from a disk that may lack later writes, although misses are preferred.
     LostPartitionIsLoaded: "lost-partition-is-loaded",
     /// A transaction is acknowledged by its decision alone, although the commit partition may restart empty.

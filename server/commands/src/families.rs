@@ -1,8 +1,8 @@
 //! Every command that clients can call, by family.
 
 use super::{
-    bitmap, cluster, connection, generic, geo, hash, hyperloglog, list, pubsub, scripting, server, set, sorted_set,
-    stream, string, transactions,
+    bitmap, cache, cluster, connection, generic, geo, hash, hyperloglog, list, pubsub, scripting, server, set,
+    sorted_set, stream, string, transactions,
 };
 use crate::generic::{migrated, scan};
 use larder_engine::CommandSpec;
@@ -15,6 +15,7 @@ use larder_engine::pubsub::transactional;
 pub static FAMILIES: &[&[&CommandSpec]] = &[
     generic::COMMANDS,
     string::COMMANDS,
+    cache::COMMANDS,
     bitmap::COMMANDS,
     hyperloglog::COMMANDS,
     geo::COMMANDS,
@@ -64,6 +65,12 @@ pub static MUTATIONS: &[&CommandSpec] = &[
     &migration::REPAIR_MAP,
     &migration::GET_MAP,
     &migration::RULE_SIZES,
+    &cache::steps::PROBE,
+    &cache::steps::CLAIM,
+    &cache::steps::AWAIT_LEASE,
+    &cache::steps::INVALIDATE,
+    &cache::steps::CLOSE,
+    &cache::steps::SET_FEED,
 ];
 
 #[cfg(test)]
@@ -142,7 +149,7 @@ mod tests {
             .map(|line| line.split(' ').collect::<Vec<_>>())
             .map(|fields| (fields[0], fields[1..].to_vec()))
             .collect();
-        let ours = |name: &str| name.split('|').next() == Some("larder");
+        let ours = |name: &str| name.split('|').next() == Some("larder") || name.starts_with("cache.");
         for (name, spec) in everything().into_iter().filter(|(name, _)| !ours(name)) {
             let Some(theirs) = redis.get(name.as_str()) else { panic!("{name} is no command of Redis") };
             let (first, last, step) = spec.keys.wire();

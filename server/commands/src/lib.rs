@@ -8,6 +8,7 @@
 
 pub mod bitmap;
 mod blocking_pop;
+pub mod cache;
 pub mod cluster;
 mod collection_scan;
 pub mod connection;

@@ -12,8 +12,12 @@
 //! item does not fit into the largest chunk, the value, or key and value, are stored outside of it as an overflow value
 //! (see `overflow`). A flag marks values that are collections: a small one is stored like a string, a large one is
 //! always outside. Another marks compressed values (see `compression`).
+//!
+//! The top bit of a long key length marks a string with an annotation (see `cache`). The number of its words and the
+//! words then follow, before the deadline.
 
 use super::arena::CHUNK_BYTES_MAX;
+use crate::cache::Annotation;
 use larder_base::clock::UnixMs;
 
 /// Largest chunk of a collection. An edit copies the collection out of its chunk and back, so this is kept small.
@@ -31,6 +35,8 @@ const LONG_KEY: u8 = 1 << 4;
 const OVERFLOW: u8 = 1 << 5;
 const COLLECTION: u8 = 1 << 6;
 const COMPRESSED: u8 = 1 << 7;
+const ANNOTATED: u16 = 1 << 15;
+const ANNOTATION_AT: usize = FIXED_BYTES + 3;
 
 /// The lengths of an item's parts, which determine the chunk that it needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,6 +47,8 @@ pub(super) struct ChunkShape {
     value: usize,
     /// Bytes of the deadline: 0, 4, 6 or 8.
     deadline: usize,
+    /// Bytes of the annotation.
+    pub(super) annotation: u16,
     pub(super) overflow: bool,
     /// Whether the key is in the overflow value, too.
     pub(super) key_overflows: bool,
@@ -77,8 +85,15 @@ impl ChunkShape {
     /// The shape of an item with a key and value of these lengths, and `deadline` bytes of a deadline.
     #[inline]
     pub(super) fn new(key: usize, value: usize, deadline: usize) -> Self {
+        Self::annotated(key, value, deadline, 0)
+    }
+
+    /// [`ChunkShape::new`] with `annotation` bytes of an annotation.
+    #[inline]
+    pub(super) fn annotated(key: usize, value: usize, deadline: usize, annotation: usize) -> Self {
+        let (annotation, overflow, key_overflows) = (annotation as u16, false, false);
         let inline =
-            Self { key, value, deadline, overflow: false, key_overflows: false, collection: false, compressed: false };
+            Self { key, value, deadline, annotation, overflow, key_overflows, collection: false, compressed: false };
         if inline.fits() {
             return inline;
         }
@@ -118,7 +133,10 @@ impl ChunkShape {
     }
 
     fn deadline_at(&self) -> usize {
-        FIXED_BYTES + if self.key > usize::from(u8::MAX) { 2 } else { 1 }
+        match self.annotation {
+            0 => FIXED_BYTES + if self.key > usize::from(u8::MAX) { 2 } else { 1 },
+            bytes => ANNOTATION_AT + usize::from(bytes),
+        }
     }
 
     #[inline]
@@ -133,10 +151,13 @@ impl ChunkShape {
     }
 }
 
-/// Writes everything but the use, the deadline and the value.
+/// Writes everything but the use, the annotation's words, the deadline and the value.
 pub(super) fn write(chunk: &mut [u8], shape: &ChunkShape, key: &[u8], overflow: u32) {
     let at = shape.deadline_at();
-    if shape.key > usize::from(u8::MAX) {
+    if shape.annotation > 0 {
+        chunk[FIXED_BYTES..FIXED_BYTES + 2].copy_from_slice(&(shape.key as u16 | ANNOTATED).to_le_bytes());
+        chunk[ANNOTATION_AT - 1] = (usize::from(shape.annotation) / Annotation::WORD_BYTES) as u8;
+    } else if shape.key > usize::from(u8::MAX) {
         chunk[FIXED_BYTES..at].copy_from_slice(&(shape.key as u16).to_le_bytes());
     } else {
         chunk[FIXED_BYTES] = shape.key as u8;
@@ -161,7 +182,7 @@ pub(super) fn write_flags(chunk: &mut [u8], shape: &ChunkShape) {
         6 => 2 << DEADLINE_SHIFT,
         _ => 3 << DEADLINE_SHIFT,
     };
-    if shape.key > usize::from(u8::MAX) {
+    if shape.key > usize::from(u8::MAX) || shape.annotation > 0 {
         flags |= LONG_KEY;
     }
     if shape.overflow {
@@ -201,11 +222,36 @@ impl Parts {
         let (key, deadline_at) = if flags & LONG_KEY == 0 {
             (usize::from(chunk[FIXED_BYTES]), FIXED_BYTES + 1)
         } else {
-            (usize::from(u16::from_le_bytes([chunk[FIXED_BYTES], chunk[FIXED_BYTES + 1]])), FIXED_BYTES + 2)
+            Self::long_header(chunk)
         };
         let overflow_at = deadline_at + deadline_bytes(flags);
         let key_at = overflow_at + 4 * usize::from(flags >> 5 & 1);
         Self { flags, deadline_at, overflow_at, key_at, value_at: key_at + key }
+    }
+
+    /// The length of the key and the offset of the deadline.
+    #[cold]
+    fn long_header(chunk: &[u8]) -> (usize, usize) {
+        let key = u16::from_le_bytes([chunk[FIXED_BYTES], chunk[FIXED_BYTES + 1]]);
+        if key & ANNOTATED == 0 {
+            return (key.into(), FIXED_BYTES + 2);
+        }
+        ((key ^ ANNOTATED).into(), ANNOTATION_AT + usize::from(chunk[ANNOTATION_AT - 1]) * Annotation::WORD_BYTES)
+    }
+
+    #[inline]
+    pub(super) fn is_annotated(&self) -> bool {
+        self.deadline_at > ANNOTATION_AT
+    }
+
+    #[inline]
+    pub(super) fn annotation<'a>(&self, chunk: &'a [u8]) -> &'a [u8] {
+        chunk.get(ANNOTATION_AT..self.deadline_at).unwrap_or_default()
+    }
+
+    /// Writes the annotation; the shape has reserved its bytes.
+    pub(super) fn write_annotation(&self, chunk: &mut [u8], annotation: &[u8]) {
+        chunk[ANNOTATION_AT..self.deadline_at].copy_from_slice(annotation);
     }
 
     /// The key, unless it is outside.
@@ -244,6 +290,7 @@ impl Parts {
             key: self.value_at - self.key_at,
             value: if overflow { 0 } else { self.end(chunk) - self.value_at },
             deadline: self.overflow_at - self.deadline_at,
+            annotation: self.deadline_at.saturating_sub(ANNOTATION_AT) as u16,
             overflow,
             key_overflows,
             collection: self.is_collection(),

@@ -11,7 +11,7 @@ use super::items::Items;
 use super::order::{Ranked, Walk};
 use super::store::{Region, item_digest, mark_of, victim};
 use super::watch::Watches;
-use super::{EvictionGroup, EvictionOrder, Victim};
+use super::{EvictionGroup, EvictionOrder, ItemRef, Victim};
 use crate::snapshot_reader::DatabaseSnapshotReader;
 use larder_base::clock::UnixMs;
 use larder_base::ids::DatabaseNo;
@@ -260,7 +260,10 @@ impl Region {
         changes::note(one, b"", ChangeKind::Cleared);
         self.change_times.iter_mut().for_each(|times| times.note_all());
         let selected = self.database;
-        self.select(one);
+        for database in [other, one] {
+            self.select(database);
+            self.void_leases();
+        }
         let mut taken = self.take_other(other);
         let there = |key: &[u8]| {
             [&self.items, &taken.items].iter().any(|items| items.find(items.heap.hash(key), key).is_some())
@@ -271,6 +274,9 @@ impl Region {
         std::mem::swap(&mut self.items, &mut taken.items);
         std::mem::swap(&mut self.snapshot_reader, &mut taken.snapshot_reader);
         self.others.put(other, taken);
+        if self.feeds.deadline(one) != self.feeds.deadline(other) {
+            self.update_feed_deadlines();
+        }
         // Eviction policies belong to database numbers, so they are not swapped.
         if self.policies.of(one) != self.policies.of(other) {
             self.update_access_tracking();
@@ -419,12 +425,13 @@ impl Region {
     /// replicas that applied the same entries.
     pub fn digest(&self) -> u64 {
         self.all_items().fold(0, |sum, (database, items)| {
-            let of_item = |at: Ref| match (
-                database,
-                item_digest(items.heap.key(at), items.heap.item(at).read(&mut Vec::new())),
-            ) {
-                (DatabaseNo::FIRST, digest) => digest,
-                (DatabaseNo(number), digest) => mix(digest ^ mix(u64::from(number))),
+            let of_item = |at: Ref| {
+                let (metadata, mut buffer) = (items.heap.metadata(at), Vec::new());
+                let item = ItemRef { deadline: metadata.deadline, ..items.heap.item(at).read(&mut buffer) };
+                match (database, item_digest(items.heap.key(at), item, &metadata.bytes)) {
+                    (DatabaseNo::FIRST, digest) => digest,
+                    (DatabaseNo(number), digest) => mix(digest ^ mix(u64::from(number))),
+                }
             };
             items.table.items().fold(sum, |sum: u64, at| sum.wrapping_add(of_item(at)))
         })

@@ -75,7 +75,7 @@ impl Region {
         touch: Option<Tick>,
         edit: impl FnOnce(&mut Edit<'_>) -> R,
     ) -> Result<Option<R>, WrongKind> {
-        self.items.relieve_backlog();
+        self.before_write(hash, key);
         let mut found = self.items.find(hash, key);
         if let Some((_, at)) = found
             && self.items.heap.is_expired(at, now)
@@ -148,10 +148,19 @@ impl Region {
     /// Removes the item at `key` if it has expired at `now`. If only fields of a hash have expired, removes up to
     /// [`Region::EXPIRED_FIELDS_MAX`] of them.
     pub fn remove_expired(&mut self, key: &[u8], now: UnixMs) -> ExpiryOutcome {
-        let Some((_, at)) = self.items.find(self.hash(key), key) else { return ExpiryOutcome::Nothing };
+        let hash = self.hash(key);
+        self.leases.remove_if_lapsed((self.database, hash), now);
+        if self.items.heap.pending.is_some() {
+            self.before_write(hash, key);
+        }
+        let Some((place, at)) = self.items.find(hash, key) else { return ExpiryOutcome::Nothing };
+        if let Some(outcome) = self.keep_stale((hash, key), (place, at), now) {
+            return outcome;
+        }
         if self.items.heap.is_expired(at, now) {
+            let was_counted = self.items.heap.annotation(at).is_stale();
             self.expire(key, now);
-            return ExpiryOutcome::Item;
+            return if was_counted { ExpiryOutcome::Nothing } else { ExpiryOutcome::Item };
         }
         if !is_expired(self.items.heap.field_deadline(at), now) {
             return ExpiryOutcome::Nothing;
@@ -174,14 +183,14 @@ impl Region {
     }
 
     /// Stores a collection, replacing any existing item. An empty collection only removes the item. `deadline` and
-    /// `touch` are as in [`Region::set_string`].
+    /// `touch` are as in [`Region::store_string`].
     pub fn store_collection(&mut self, key: &[u8], built: DetachedCollection, deadline: Deadline, touch: Option<Tick>) {
         if built.is_empty() {
             self.remove(key);
             return;
         }
-        self.items.relieve_backlog();
         let hash = self.hash(key);
+        self.before_write(hash, key);
         self.signal(hash, key);
         let Some((place, at)) = self.items.find(hash, key) else {
             changes::note(self.database, key, ChangeKind::Added);
@@ -214,6 +223,7 @@ impl Region {
     /// Removes the collection at `key` and returns it with its deadline; `None` if there is no item, or a string.
     pub fn take_collection(&mut self, key: &[u8]) -> Option<(DetachedCollection, Option<UnixMs>)> {
         let hash = self.hash(key);
+        self.before_write(hash, key);
         let (place, at) = self.items.find(hash, key)?;
         self.items.kind(at)?;
         changes::note(self.database, key, ChangeKind::Removed);

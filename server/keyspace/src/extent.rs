@@ -102,7 +102,7 @@ impl Keyspace {
             latest: 0,
             sizes: RegionSizes::default(),
             transactions: Transactions::default(),
-            unread_transactions: bytes::Bytes::new(),
+            unread_state: Vec::new(),
             access_log: Default::default(),
             tap: Default::default(),
             located: None,

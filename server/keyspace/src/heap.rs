@@ -8,6 +8,7 @@ use super::recency::AccessRecords;
 use super::store::is_expired;
 use super::table::Hashes;
 use super::{HashSeed, ValueRef, collections};
+use crate::cache::PendingInvalidations;
 use crate::compression::{CompressedValue, CompressionState};
 use crate::overflow::{Body, OverflowValue, OverflowValues};
 use crate::{StoredItem, StoredValue};
@@ -27,6 +28,12 @@ pub(super) struct Heap {
     pub(super) uses: AccessRecords,
     /// Present while values are compressed, or are to be.
     pub(super) compression: Option<Box<CompressionState>>,
+    /// The number of items with an annotation.
+    pub(super) annotated: usize,
+    /// Invalidations that hide items, but are not written into them yet.
+    pub(super) pending: Option<Box<PendingInvalidations>>,
+    /// The time from which tagged items are hidden.
+    pub(super) feed_deadline: UnixMs,
     hasher: SipHasher13,
 }
 
@@ -49,6 +56,9 @@ impl Heap {
             window: Window::default(),
             uses: AccessRecords::new(),
             compression: None,
+            annotated: 0,
+            pending: None,
+            feed_deadline: UnixMs::MAX,
             hasher: SipHasher13::new_with_key(&seed.0),
         }
     }
@@ -117,12 +127,19 @@ impl Heap {
         }
     }
 
-    /// Whether an item no longer exists at `now`: its own deadline has passed, or those of all its fields.
+    /// Whether an item no longer exists at `now`: its own deadline has passed, or those of all its fields, or it is
+    /// [hidden](Heap::is_hidden).
     #[inline(always)]
     pub(super) fn is_expired(&self, at: Ref, now: UnixMs) -> bool {
         let (chunk, parts) = self.parts(at);
         is_expired(parts.deadline(chunk, self.window), now)
             || (parts.is_collection() && self.all_fields_expired(chunk, parts, now))
+            || (self.may_hide(parts) && self.is_hidden(at, now))
+    }
+
+    #[inline(always)]
+    pub(super) fn may_hide(&self, parts: Parts) -> bool {
+        parts.is_annotated() || self.pending.is_some()
     }
 
     /// Whether an item is a hash all of whose fields have expired at `now`.
@@ -230,8 +247,8 @@ impl Heap {
         parts.has_overflow() && self.overflows.get(parts.overflow(chunk)).key.is_some()
     }
 
-    /// The shape that an item needs for its present value and this deadline.
-    pub(super) fn shape_wanted(&self, at: Ref, deadline: Option<UnixMs>) -> ChunkShape {
+    /// The shape that an item needs for its present value, this deadline, and `annotation` bytes of an annotation.
+    pub(super) fn shape_wanted(&self, at: Ref, deadline: Option<UnixMs>, annotation: usize) -> ChunkShape {
         let (key, (chunk, parts)) = (self.key(at).len(), self.parts(at));
         let deadline = self.window.bytes_of(deadline);
         let value = match self.overflow(at).map(|overflow| &overflow.body) {
@@ -240,7 +257,9 @@ impl Heap {
             Some(Body::Bytes(bytes)) => bytes.len(),
             None => parts.value(chunk).len(),
         };
-        ChunkShape::new(key, value, deadline).collection(parts.is_collection()).compressed(parts.is_compressed())
+        ChunkShape::annotated(key, value, deadline, annotation)
+            .collection(parts.is_collection())
+            .compressed(parts.is_compressed())
     }
 
     /// The size of an item's chunk and overflow value.
@@ -253,7 +272,8 @@ impl Heap {
     pub(super) fn plain_item_bytes(&self, at: Ref) -> usize {
         let Some(value) = self.compressed(at) else { return self.item_bytes(at) };
         let (key, length) = (self.key(at).len(), value.plain_bytes());
-        let shape = ChunkShape::new(key, length, self.window.bytes_of(self.deadline(at))).collection(value.is_hash);
+        let (deadline, annotation) = (self.window.bytes_of(self.deadline(at)), self.annotation(at).0.len());
+        let shape = ChunkShape::annotated(key, length, deadline, annotation).collection(value.is_hash);
         let overflow =
             if shape.overflow { size_of::<OverflowValue>() + Body::bytes_for(length, value.is_hash) } else { 0 };
         Arena::rounded(shape.bytes())
@@ -261,7 +281,7 @@ impl Heap {
             + if shape.key_overflows { collections::allocated_bytes(key) } else { 0 }
     }
 
-    /// Allocates a chunk and writes everything to it but the use and the value.
+    /// Allocates a chunk and writes everything to it but the use, the annotation and the value.
     pub(super) fn create(
         &mut self,
         shape: &ChunkShape,
@@ -270,6 +290,7 @@ impl Heap {
         body: impl FnOnce() -> Body,
     ) -> Ref {
         let at = self.arena.allocate(shape.bytes());
+        self.annotated += usize::from(shape.annotation > 0);
         let overflow = if shape.overflow {
             let key = shape.key_overflows.then(|| key.into());
             self.overflows.insert(OverflowValue { owner: at, key, body: body() })
@@ -280,6 +301,14 @@ impl Heap {
         chunk::write(chunk, shape, key, overflow);
         Parts::of(chunk).write_deadline(chunk, deadline);
         at
+    }
+
+    #[inline]
+    pub(super) fn write_annotation(&mut self, at: Ref, annotation: &[u8]) {
+        if !annotation.is_empty() {
+            let chunk = self.arena.chunk_mut(at);
+            Parts::of(chunk).write_annotation(chunk, annotation);
+        }
     }
 
     /// Removes an item's overflow value, before its chunk is freed.

@@ -15,6 +15,7 @@ use super::order::{Ranked, Walk};
 use super::recency::{AccessTracking, Recency};
 use super::table::{Table, TablePosition};
 use crate::EvictionPolicy;
+use crate::cache::{Annotation, AnnotationBuf};
 use crate::hit_density::DensityPolicy;
 use crate::overflow::{Body, OverflowValues};
 use larder_base::clock::{Tick, UnixMs};
@@ -41,13 +42,14 @@ pub(super) enum Content<'a> {
 }
 
 impl Content<'_> {
-    /// The shape of an item with this content, a key of this length, and `deadline` bytes of a deadline. Not for
-    /// [`Content::Kept`].
-    fn shape(&self, key: usize, deadline: usize) -> ChunkShape {
+    /// The shape of an item with this content, a key of this length, and so many bytes of a deadline and, for a
+    /// string, an annotation. Not for [`Content::Kept`].
+    #[inline]
+    fn shape(&self, key: usize, deadline: usize, annotation: usize) -> ChunkShape {
         match self {
-            Self::Value(value) => ChunkShape::new(key, value.len(), deadline),
+            Self::Value(value) => ChunkShape::annotated(key, value.len(), deadline, annotation),
             Self::Compact(bytes) => ChunkShape::new(key, bytes.len(), deadline).collection(true),
-            Self::Resized(length) => ChunkShape::new(key, *length, deadline),
+            Self::Resized(length) => ChunkShape::annotated(key, *length, deadline, annotation),
             Self::Large(_) | Self::Kept => ChunkShape::large(key, deadline),
         }
     }
@@ -136,13 +138,26 @@ impl Items {
     fn optional_bytes(&self) -> usize {
         self.heap.compression.as_ref().map_or(0, |state| state.bytes())
             + self.density.as_ref().map_or(0, |policy| policy.bytes())
+            + self.heap.pending.as_ref().map_or(0, |pending| pending.bytes())
     }
 
     /// Adds an item whose key must not exist yet, as the most recent one.
     pub(super) fn insert(&mut self, hash: u64, key: &[u8], content: Content<'_>, deadline: Option<UnixMs>, tick: Tick) {
+        self.insert_annotated((hash, key), (content, Annotation::default()), deadline, tick);
+    }
+
+    /// [`Items::insert`] with an annotation, which only a string may have.
+    pub(super) fn insert_annotated(
+        &mut self,
+        (hash, key): (u64, &[u8]),
+        (content, Annotation(annotation)): (Content<'_>, Annotation<'_>),
+        deadline: Option<UnixMs>,
+        tick: Tick,
+    ) {
         self.move_window(deadline);
-        let shape = content.shape(key.len(), self.heap.window.bytes_of(deadline));
+        let shape = content.shape(key.len(), self.heap.window.bytes_of(deadline), annotation.len());
         let at = self.create(&shape, key, content, deadline);
+        self.heap.write_annotation(at, annotation);
         let count = match self.heap.uses.tracking() {
             AccessTracking::Density => self.learn_from_insert(hash, tick),
             tracking => frequency::new_count(tracking),
@@ -276,12 +291,27 @@ impl Items {
     }
 
     /// Changes value and deadline of an item, and records a use if `touch` is given. `edit` may change the bytes of a
-    /// resized string.
+    /// resized string. The annotation stays, unless the value is replaced.
+    #[inline]
     pub(super) fn write(
+        &mut self,
+        found: (TablePosition, Ref),
+        key: &[u8],
+        content: Content<'_>,
+        deadline: Option<UnixMs>,
+        touch: Option<Tick>,
+        edit: impl FnOnce(&mut [u8]),
+    ) {
+        let annotation = (!matches!(content, Content::Kept | Content::Resized(_))).then(Annotation::default);
+        self.write_annotated(found, key, (content, annotation), deadline, touch, edit);
+    }
+
+    /// [`Items::write`] with the new annotation, or `None` to keep it. Only a string may have one.
+    pub(super) fn write_annotated(
         &mut self,
         (place, at): (TablePosition, Ref),
         key: &[u8],
-        content: Content<'_>,
+        (content, annotation): (Content<'_>, Option<Annotation<'_>>),
         deadline: Option<UnixMs>,
         touch: Option<Tick>,
         edit: impl FnOnce(&mut [u8]),
@@ -290,9 +320,10 @@ impl Items {
             if self.heap.compression.is_some() { self.before_write((place, at), &content, touch) } else { (at, false) };
         self.move_window(deadline);
         let is_resized = matches!(content, Content::Resized(_));
+        let annotation_bytes = annotation.unwrap_or_else(|| self.heap.annotation(at)).0.len();
         let shape = match content {
-            Content::Kept => self.heap.shape_wanted(at, deadline),
-            _ => content.shape(key.len(), self.heap.window.bytes_of(deadline)),
+            Content::Kept => self.heap.shape_wanted(at, deadline, annotation_bytes),
+            _ => content.shape(key.len(), self.heap.window.bytes_of(deadline), annotation_bytes),
         };
         self.unindex_fields(at);
         let (chunk, parts) = self.heap.parts(at);
@@ -306,6 +337,7 @@ impl Items {
         } else {
             self.write_to_new_chunk((place, at), key, &shape, content, deadline)
         };
+        self.heap.write_annotation(at, annotation.unwrap_or_default().0);
         if is_resized {
             edit(self.heap.value_mut(at));
         } else if shape.is_collection() {
@@ -450,6 +482,9 @@ impl Items {
     fn take_place(&mut self, (place, at): (TablePosition, Ref), new: Ref, deadline: Option<UnixMs>) -> Ref {
         let used = chunk::use_of(self.heap.arena.chunk(at));
         chunk::write_use(self.heap.arena.chunk_mut(new), used);
+        if self.heap.annotated > 0 && self.heap.annotation(at).0.len() == self.heap.annotation(new).0.len() {
+            self.heap.write_annotation(new, &AnnotationBuf::from(self.heap.annotation(at).0));
+        }
         self.note(new, deadline);
         self.table.replace(place, new);
         // Freeing a chunk may move the chunk that was just filled.
@@ -459,6 +494,9 @@ impl Items {
     /// Frees a chunk to which nothing refers any more, and updates all references to the chunk that is moved into its
     /// place. Returns that one's old reference.
     fn free_chunk(&mut self, at: Ref) -> Option<Ref> {
+        if self.heap.annotated > 0 {
+            self.heap.annotated -= usize::from(self.heap.parts(at).1.is_annotated());
+        }
         let moved = self.heap.arena.free(at)?;
         let (chunk, parts) = self.heap.parts(at);
         let deadline = parts.deadline(chunk, self.heap.window);
@@ -591,6 +629,7 @@ impl Items {
         assert_eq!(saved.iter().sum::<usize>(), self.saved_bytes());
         let overflow = self.table.items().filter(|at| self.heap.overflow(*at).is_some()).count();
         assert_eq!(overflow, owners.len());
+        assert_eq!(self.table.items().filter(|at| self.heap.parts(*at).1.is_annotated()).count(), self.heap.annotated);
         let deadlines = self.deadlines.bytes() + self.field_deadlines.bytes();
         arena + overflows + table + deadlines + self.recency.bytes() + self.scratch.capacity() + self.optional_bytes()
     }

@@ -209,6 +209,7 @@ mod access_log;
 mod arena;
 mod bucket;
 mod byte_sampler;
+pub mod cache;
 mod change_times;
 pub mod changes;
 mod chunk;

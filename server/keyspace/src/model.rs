@@ -228,5 +228,5 @@ pub(super) fn sort_recency(order: &mut [(Vec<u8>, Tick)]) {
 }
 
 pub(super) fn digest(items: &Contents) -> u64 {
-    items.iter().fold(0, |sum, ((_, key), item)| sum.wrapping_add(item_digest(key, item.as_ref())))
+    items.iter().fold(0, |sum, ((_, key), item)| sum.wrapping_add(item_digest(key, item.as_ref(), &[])))
 }

@@ -1,6 +1,7 @@
 //! What distributed transactions need of a keyspace: locks, dry runs, the ages of keys, and values in transit.
 
 use crate::Extent;
+use crate::cache::Annotation;
 use crate::change_times::{Age, ChangeTimes};
 use crate::collections::{decoding, encoding};
 use crate::key_map::Ownership;
@@ -10,6 +11,12 @@ use larder_base::byte_reader::ByteReader;
 use larder_base::clock::{Tick, UnixMs};
 use larder_base::planted::{Bug, planted};
 use larder_base::random::mix;
+use larder_base::varint::put_bytes;
+
+/// The first byte of an exported item.
+const STRING: u8 = 0;
+const COLLECTION: u8 = 1;
+const ANNOTATED: u8 = 2;
 
 impl Keyspace {
     #[inline]
@@ -35,6 +42,7 @@ impl Keyspace {
     /// Replaces the ownership. Watched keys that have left count as changed, since their changes are not seen here.
     pub fn set_ownership(&mut self, ownership: Ownership) {
         self.own.each_database(|region| region.watches.signal_all(|key| !ownership.owns(key)));
+        self.void_leases_of(|key| !ownership.owns(key));
         self.transactions.ownership = Some(ownership);
     }
 
@@ -83,38 +91,47 @@ impl Keyspace {
         }
     }
 
-    /// Encodes the value and the deadline at `key`, for [`Keyspace::import`]. `None` if there is no item.
+    /// Encodes the value, the deadline and the annotation at `key`, for [`Keyspace::import`]. `None` if there is no item.
     pub fn export(&self, key: &[u8]) -> Option<Vec<u8>> {
         self.export_prefix(key, usize::MAX)
     }
 
     /// [`Keyspace::export`], but a longer value is cut off after `value_bytes_max`. Equal on all replicas.
     pub fn export_prefix(&self, key: &[u8], value_bytes_max: usize) -> Option<Vec<u8>> {
-        let mut buffer = Vec::new();
-        let (item, mut out) = (self.peek(key, 0)?.read(&mut buffer), Vec::with_capacity(64));
-        out.push(u8::from(!matches!(item.value, ValueRef::String(_))));
-        out.extend_from_slice(&item.deadline.unwrap_or(0).to_le_bytes());
+        let (items, mut buffer, mut out) = (&self.of(key).items, Vec::new(), Vec::with_capacity(64));
+        let (_, at) = items.find(self.hash(key), key)?;
+        let (item, metadata) = (items.heap.item_at(at, 0).read(&mut buffer), items.heap.metadata(at));
+        out.push(match item.value {
+            ValueRef::String(_) if metadata.bytes.is_empty() => STRING,
+            ValueRef::String(_) => ANNOTATED,
+            _ => COLLECTION,
+        });
+        out.extend_from_slice(&metadata.deadline.unwrap_or(0).to_le_bytes());
+        if !metadata.bytes.is_empty() {
+            put_bytes(&mut out, &metadata.bytes);
+        }
         encoding::encode_part(item.value, &mut encoding::Position::default(), value_bytes_max, &mut out);
         Some(out)
     }
 
     /// When the item at `key`, or the first of its hash fields, expires or has expired.
     pub fn first_deadline_of(&self, key: &[u8]) -> Option<UnixMs> {
-        let item = self.peek(key, 0)?;
-        let of_fields = if let Some(ValueRef::Hash(hash)) = item.plain() { hash.first_deadline() } else { None };
-        item.deadline.into_iter().chain(of_fields).min()
+        let items = &self.of(key).items;
+        let (_, at) = items.find(self.hash(key), key)?;
+        items.heap.metadata(at).deadline.into_iter().chain(items.heap.field_deadline(at)).min()
     }
 
     /// Stores an exported item in place of what is at `key`. `None`, with nothing done, if the bytes are malformed.
     pub fn import(&mut self, key: &[u8], exported: &[u8], touch: Option<Tick>) -> Option<()> {
         let mut reader = ByteReader::new(exported);
-        let (is_collection, deadline) = (reader.byte()? != 0, reader.u64()?);
+        let (kind, deadline) = (reader.byte()?, reader.u64()?);
         let deadline = if deadline == 0 { Deadline::Clear } else { Deadline::At(deadline) };
-        if is_collection {
+        if kind == COLLECTION {
             let stored = decoding::decode(reader.rest(), self.seed())?;
             self.store_collection(key, DetachedCollection(stored), deadline, touch);
         } else {
-            self.set_string(key, reader.rest(), deadline, touch);
+            let annotation = if kind == ANNOTATED { Annotation::checked(reader.bytes()?)?.0 } else { &[] };
+            self.set_annotated(key, (reader.rest(), annotation), deadline, touch);
         }
         Some(())
     }

@@ -15,6 +15,7 @@ use super::{
     WatchToken, WrongKind,
 };
 use crate::StoredItem;
+use crate::cache::Annotation;
 use crate::miss_ratio::{Event, Tap};
 
 use crate::transactions::Transactions;
@@ -38,8 +39,8 @@ pub struct Keyspace {
     pub(super) latest: usize,
     pub(super) sizes: RegionSizes,
     pub(super) transactions: Transactions,
-    /// The part of `transactions`, as they were when the snapshot reader was opened, that it has not read yet.
-    pub(super) unread_transactions: bytes::Bytes,
+    /// What the snapshot reader has not read yet of the state beside the items, by the kind of its parts.
+    pub(super) unread_state: Vec<(u8, bytes::Bytes)>,
     pub(super) access_log: AccessLog,
     pub(super) tap: Tap,
     /// The hash and slot of the key that the running command has.
@@ -280,15 +281,28 @@ impl Keyspace {
 
     /// Stores a string, replacing any existing item. The caller must have removed an expired item first, because
     /// [`Deadline::Keep`] keeps the stored deadline even if it has passed. `touch: None` keeps the recency of an
-    /// existing item; a new item becomes the most recent one.
+    /// existing item; a new item becomes the most recent one. The annotation stays if the deadline does.
     #[inline]
     pub fn set_string(&mut self, key: &[u8], value: &[u8], deadline: Deadline, touch: Option<Tick>) {
-        self.set_string_hashed(self.hash(key), key, value, deadline, touch);
+        let annotation = (deadline != Deadline::Keep).then(Annotation::default);
+        self.store_string((self.hash(key), key), (value, annotation), deadline, touch);
     }
 
-    /// [`Keyspace::set_string`] for callers that know the key's hash already.
+    /// [`Keyspace::set_string`] for callers that know the key's hash already. It always drops the annotation.
+    #[inline]
     pub fn set_string_hashed(&mut self, hash: u64, key: &[u8], value: &[u8], deadline: Deadline, touch: Option<Tick>) {
-        self.of_hashed_mut(hash, key).set_string_hashed(hash, key, value, deadline, touch);
+        self.store_string((hash, key), (value, Some(Annotation::default())), deadline, touch);
+    }
+
+    /// [`Keyspace::set_string_hashed`] with the new annotation, or `None` to keep that of an existing string.
+    pub fn store_string(
+        &mut self,
+        (hash, key): (u64, &[u8]),
+        value: (&[u8], Option<Annotation<'_>>),
+        deadline: Deadline,
+        touch: Option<Tick>,
+    ) {
+        self.of_hashed_mut(hash, key).store_string((hash, key), value, deadline, touch);
         self.trace(Event::Write, hash, key);
     }
 
@@ -577,6 +591,7 @@ impl Keyspace {
             }
             expired.extend(self.region_mut((turn + now as usize) % regions).expired_keys(now, left));
         }
+        expired.extend(self.lapsed_leases(now, limit - expired.len()));
         if self.transactions.has_locks() {
             expired.retain(|(_, key)| !self.transactions.is_locked(key, None));
         }
@@ -584,9 +599,9 @@ impl Keyspace {
     }
 
     /// A digest of all items (databases, keys, values, deadlines) that does not depend on their order, and of the state
-    /// of transactions. Equal on replicas that applied the same entries.
+    /// of transactions, leases and feeds. Equal on replicas that applied the same entries.
     pub fn digest(&self) -> u64 {
-        let transactions = self.transactions.encode();
+        let transactions = [self.transactions.encode(), self.encode_cache_state()].concat();
         let transactions = if transactions.is_empty() { 0 } else { HashSeed::default().hash(&transactions) };
         self.all().fold(transactions, |sum, region| sum.wrapping_add(region.digest()))
     }

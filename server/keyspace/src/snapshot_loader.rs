@@ -5,8 +5,9 @@ use super::collections::StoredCollection;
 use super::collections::decoding::{Decoder, decode};
 use super::store::Region;
 use super::{Deadline, DetachedCollection, HashSeed, Keyspace};
+use crate::cache::{Annotation, AnnotationBuf};
 use crate::compression::{self, Compressor};
-use crate::snapshot_part::TRANSACTIONS;
+use crate::snapshot_part::{CACHE, TRANSACTIONS};
 use crate::snapshot_part::{PartItem, PartReader};
 use crate::transactions::Transactions;
 use larder_base::clock::{Tick, UnixMs};
@@ -29,12 +30,16 @@ pub struct SnapshotLoader {
     begun: HashMap<(DatabaseNo, Vec<u8>), PartialItem>,
     /// The encoded state of transactions, as far as it has arrived. `None` if it is skipped.
     transactions: Option<Vec<u8>>,
+    /// The same for leases and feeds.
+    cache: Vec<u8>,
+    omitted: u64,
 }
 
 /// An item whose value is still missing fragments.
 struct PartialItem {
     value: Value,
     deadline: Option<UnixMs>,
+    annotation: AnnotationBuf,
     last_access: Tick,
 }
 
@@ -67,7 +72,14 @@ impl SnapshotLoader {
 
     /// Creates a loader that fills an empty `keyspace`, which may have any extent.
     pub fn into(keyspace: Keyspace) -> Self {
-        Self { keyspace, only: None, begun: HashMap::new(), transactions: Some(Vec::new()) }
+        Self {
+            keyspace,
+            only: None,
+            begun: HashMap::new(),
+            transactions: Some(Vec::new()),
+            cache: Vec::new(),
+            omitted: 0,
+        }
     }
 
     /// Creates a loader that keeps only the keys of `partition`, from a snapshot with the keys of all `partitions`.
@@ -76,7 +88,8 @@ impl SnapshotLoader {
     }
 
     /// Creates a loader that skips the state of transactions, which is valid only in the partition that it is from. It
-    /// can thus load the snapshots of several partitions.
+    /// can thus load the snapshots of several partitions. It omits tagged and stale values, since it cannot know which
+    /// invalidations have followed.
     pub fn of_items(keyspace: Keyspace) -> Self {
         Self { transactions: None, ..Self::into(keyspace) }
     }
@@ -85,6 +98,18 @@ impl SnapshotLoader {
     pub fn take_complete(&mut self) -> Keyspace {
         let empty = Keyspace::new(self.keyspace.seed());
         std::mem::replace(&mut self.keyspace, empty)
+    }
+
+    /// The number of tagged values that [`SnapshotLoader::of_items`] has omitted.
+    pub fn omitted(&self) -> u64 {
+        self.omitted
+    }
+
+    /// Whether to store an item with this annotation.
+    fn admits(&mut self, annotation: Annotation<'_>) -> bool {
+        let is_omitted = self.transactions.is_none() && (annotation.has_tags() || annotation.is_stale());
+        self.omitted += u64::from(is_omitted && !annotation.is_stale());
+        !is_omitted
     }
 
     /// Memory of the items that are complete.
@@ -102,6 +127,10 @@ impl SnapshotLoader {
         if let [TRANSACTIONS, fragment @ ..] = snapshot_part {
             let kept = self.transactions.iter_mut().filter(|_| !planted(Bug::SnapshotDropsTransactions));
             kept.for_each(|bytes| bytes.extend_from_slice(fragment));
+            return Ok(());
+        }
+        if let [CACHE, fragment @ ..] = snapshot_part {
+            self.cache.extend(fragment.iter().filter(|_| self.transactions.is_some()));
             return Ok(());
         }
         let reader = PartReader::new(snapshot_part)?;
@@ -133,8 +162,8 @@ impl SnapshotLoader {
             if item.collection {
                 let stored = decode(item.value, self.keyspace.seed()).ok_or(MalformedPart)?;
                 self.keyspace.store_collection(item.key, DetachedCollection(stored), deadline, None);
-            } else {
-                self.keyspace.set_string(item.key, item.value, deadline, None);
+            } else if self.admits(item.annotation) {
+                self.keyspace.set_annotated(item.key, (item.value, item.annotation.0), deadline, None);
             }
             self.keyspace.set_last_access(item.key, item.last_access.min(tick));
             return Ok(());
@@ -145,6 +174,7 @@ impl SnapshotLoader {
             (None, false) => PartialItem {
                 value: Value::of(item, self.keyspace.seed()),
                 deadline: item.deadline,
+                annotation: item.annotation.0.into(),
                 last_access: item.last_access,
             },
             _ => return Err(MalformedPart),
@@ -156,7 +186,10 @@ impl SnapshotLoader {
         }
         let deadline = deadline_of(begun.deadline);
         match begun.value {
-            Value::String(value) => self.keyspace.of_mut(item.key).set_owned(item.key, value, deadline),
+            Value::String(_) if !self.admits(Annotation(&begun.annotation)) => {}
+            Value::String(value) => {
+                self.keyspace.of_mut(item.key).set_owned(item.key, value, Annotation(&begun.annotation), deadline)
+            }
             Value::Collection(decoder) => {
                 let stored = decoder.finish().ok_or(MalformedPart)?;
                 self.keyspace.store_collection(item.key, DetachedCollection(stored), deadline, None);
@@ -173,21 +206,23 @@ impl SnapshotLoader {
     pub fn finish(mut self) -> Result<Keyspace, MalformedPart> {
         self.keyspace.transactions =
             Transactions::decode(&self.transactions.unwrap_or_default()).ok_or(MalformedPart)?;
+        self.keyspace.load_cache_state(&self.cache).ok_or(MalformedPart)?;
         if self.begun.is_empty() { Ok(self.keyspace) } else { Err(MalformedPart) }
     }
 }
 
 impl Region {
     /// Stores a string that was assembled from fragments, without copying a long one again.
-    fn set_owned(&mut self, key: &[u8], mut value: Vec<u8>, deadline: Deadline) {
+    fn set_owned(&mut self, key: &[u8], mut value: Vec<u8>, annotation: Annotation<'_>, deadline: Deadline) {
+        let hash = self.hash(key);
         // A value of this length always overflows the chunk, so `value` can be moved into the overflow record.
         let Some(beginning) =
             value.get(..=CHUNK_BYTES_MAX).filter(|_| !compression::VALUE_BYTES.contains(&value.len()))
         else {
-            return self.set_string(key, &value, deadline, None);
+            return self.store_string((hash, key), (&value, Some(annotation)), deadline, None);
         };
-        self.set_string(key, beginning, deadline, None);
-        if let Some((_, at)) = self.items.find(self.hash(key), key) {
+        self.store_string((hash, key), (beginning, Some(annotation)), deadline, None);
+        if let Some((_, at)) = self.items.find(hash, key) {
             value.shrink_to_fit();
             self.items.give_back(at, StoredCollection::Compact(value));
         }
@@ -306,7 +341,13 @@ mod tests {
             let mut part = Vec::new();
             let mut buffer = Vec::new();
             let item = keyspace.peek(key, 0).expect("it is there").read(&mut buffer);
-            more = snapshot_part::write_item(&mut part, name, item, &mut position, 5000);
+            more = snapshot_part::write_item(
+                &mut part,
+                name,
+                (item, &crate::cache::Metadata { deadline: item.deadline, bytes: Default::default() }),
+                &mut position,
+                5000,
+            );
             parts.push(part);
         }
         assert!(parts.len() > 5);

@@ -2,9 +2,9 @@
 //!
 //! ```text
 //! part:   version (1 byte), [database (varint)], items: all of one database
-//! item:   kind (1 byte: type, whether a deadline follows, whether this is all of the value), last access (u64),
-//!         [deadline (varint)], key length (varint), value length (varint), key, value: a string, or a collection in
-//!         the format of `encoding`
+//! item:   kind (1 byte: type, which optional fields follow, whether this is all of the value), last access (u64),
+//!         [deadline (varint)], [annotation length (varint), annotation], key length (varint), value length (varint),
+//!         key, value: a string, or a collection in the format of `encoding`
 //! rest:   kind, key length, value length, key, the next fragment of the value
 //! ```
 //! Integers are little-endian; varints are LEB128. Version 1 implies database 0; version 2 names the database.
@@ -14,6 +14,7 @@
 
 use super::collections::encoding::{self, Position};
 use super::{ItemRef, MalformedPart, ValueRef};
+use crate::cache::{Annotation, Metadata};
 use bytes::BufMut;
 use larder_base::byte_reader::ByteReader;
 use larder_base::clock::{Tick, UnixMs};
@@ -27,6 +28,8 @@ const VERSION_DATABASE: u8 = 2;
 
 /// The first byte of a snapshot part that holds no items, but the next fragment of the state of transactions.
 pub(super) const TRANSACTIONS: u8 = 3;
+/// The same for the state of leases and feeds.
+pub(super) const CACHE: u8 = 4;
 
 const KIND_STRING: u8 = 0;
 const KIND_COLLECTION: u8 = 1;
@@ -35,6 +38,8 @@ const WITH_DEADLINE: u8 = 1 << 7;
 const UNFINISHED: u8 = 1 << 6;
 /// This fragment continues a value that started earlier.
 const CONTINUED: u8 = 1 << 5;
+/// A string with an annotation, in place of its kind.
+const KIND_ANNOTATED: u8 = 2;
 
 fn write_varint(out: &mut impl BufMut, number: u64) {
     varint::write(number, |byte| out.put_u8(byte));
@@ -51,11 +56,11 @@ pub(super) fn write_header(out: &mut impl BufMut, database: DatabaseNo) {
 }
 
 /// Appends as much of an item, from `position` on, as fits into about `room` bytes, and advances `position` to the
-/// rest. Returns whether there is a rest.
+/// rest. Returns whether there is a rest. `metadata` has the deadline that counts.
 pub(super) fn write_item(
     out: &mut impl BufMut,
     key: &[u8],
-    item: ItemRef<'_>,
+    (item, metadata): (ItemRef<'_>, &Metadata),
     position: &mut Position,
     room: usize,
 ) -> bool {
@@ -69,10 +74,15 @@ pub(super) fn write_item(
     if is_continued {
         out.put_u8(kind | CONTINUED);
     } else {
-        out.put_u8(kind | if item.deadline.is_some() { WITH_DEADLINE } else { 0 });
+        kind |= if metadata.bytes.is_empty() { 0 } else { KIND_ANNOTATED };
+        out.put_u8(kind | if metadata.deadline.is_some() { WITH_DEADLINE } else { 0 });
         out.put_u64_le(item.last_access);
-        if let Some(deadline) = item.deadline {
+        if let Some(deadline) = metadata.deadline {
             write_varint(out, deadline);
+        }
+        if !metadata.bytes.is_empty() {
+            write_varint(out, metadata.bytes.len() as u64);
+            out.put_slice(&metadata.bytes);
         }
     }
     write_varint(out, key.len() as u64);
@@ -93,6 +103,7 @@ pub(super) struct PartItem<'a> {
     /// Whether more fragments follow.
     pub(super) unfinished: bool,
     pub(super) deadline: Option<UnixMs>,
+    pub(super) annotation: Annotation<'a>,
     pub(super) last_access: Tick,
 }
 
@@ -117,9 +128,10 @@ impl<'a> PartReader<'a> {
         let items = &mut self.items;
         let kind = items.byte()?;
         let (continued, unfinished) = (kind & CONTINUED != 0, kind & UNFINISHED != 0);
-        let collection = match kind & !WITH_DEADLINE & !CONTINUED & !UNFINISHED {
-            KIND_STRING => false,
-            KIND_COLLECTION => true,
+        let (collection, is_annotated) = match kind & !WITH_DEADLINE & !CONTINUED & !UNFINISHED {
+            KIND_STRING => (false, false),
+            KIND_COLLECTION => (true, false),
+            KIND_ANNOTATED if !continued => (false, true),
             _ => return None,
         };
         let (mut deadline, mut last_access) = (None, 0);
@@ -129,9 +141,10 @@ impl<'a> PartReader<'a> {
         } else if kind & WITH_DEADLINE != 0 {
             return None;
         }
+        let annotation = if is_annotated { Annotation::checked(items.bytes()?)? } else { Annotation::default() };
         let (key, value) = (usize::try_from(items.varint()?).ok()?, usize::try_from(items.varint()?).ok()?);
         let (key, value) = (items.take(key)?, items.take(value)?);
-        Some(PartItem { key, value, collection, continued, unfinished, deadline, last_access })
+        Some(PartItem { key, value, collection, continued, unfinished, deadline, annotation, last_access })
     }
 }
 
@@ -165,6 +178,7 @@ mod tests {
             write_header(&mut snapshot_part, DatabaseNo(database));
             for (key, value, deadline, last_access) in &items {
                 let item = ItemRef { value: ValueRef::String(value), deadline: *deadline, last_access: *last_access, is_lendable: false };
+                let item = (item, &Metadata { deadline: *deadline, bytes: Default::default() });
                 prop_assert!(!write_item(&mut snapshot_part, key, item, &mut Position::default(), usize::MAX));
             }
             prop_assert_eq!(PartReader::new(&snapshot_part).unwrap().database, DatabaseNo(database));
@@ -172,7 +186,7 @@ mod tests {
             let expected: Vec<_> = items.iter().map(|(key, value, deadline, last_access)| {
                 PartItem {
                     key, value, collection: false, continued: false, unfinished: false,
-                    deadline: *deadline, last_access: *last_access
+                    deadline: *deadline, annotation: Annotation::default(), last_access: *last_access
                 }
             }).collect();
             prop_assert_eq!(read.unwrap(), expected);

@@ -20,9 +20,10 @@ use super::collections::encoding::Position;
 use super::items::Items;
 use super::memory::prefetch::prefetch;
 use crate::ItemRef;
+use crate::cache::{Metadata, PendingInvalidations};
 use crate::compression::{CompressedValue, Dictionary};
 use crate::snapshot_part;
-use larder_base::clock::{Tick, UnixMs};
+use larder_base::clock::Tick;
 use larder_base::ids::DatabaseNo;
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, VecDeque};
@@ -72,6 +73,8 @@ pub(super) struct DatabaseSnapshotReader {
     begun: Option<PartlyReadItem>,
     /// The old items, if the database was flushed.
     old: Option<Items>,
+    /// The pending invalidations when the reader was opened. Items are written as they were in effect then.
+    pending: Option<Box<PendingInvalidations>>,
 }
 
 /// A pre-image that stays compressed until it is read. Otherwise, evicting its item would take memory.
@@ -80,7 +83,7 @@ struct CompressedPreImage {
     dictionary: Arc<Dictionary>,
     stored: Box<[u8]>,
     is_hash: bool,
-    deadline: Option<UnixMs>,
+    metadata: Metadata,
     last_access: Tick,
     position: Position,
 }
@@ -95,11 +98,13 @@ impl CompressedPreImage {
         let value = CompressedValue { dictionary: &self.dictionary, stored: &self.stored, is_hash: self.is_hash };
         let item = ItemRef {
             value: value.read(&mut buffer),
-            deadline: self.deadline,
+            deadline: self.metadata.deadline,
             last_access: self.last_access,
             is_lendable: false,
         };
-        while snapshot_part::write_item(out, &self.key, item, &mut self.position, value.plain_bytes()) {}
+        while snapshot_part::write_item(out, &self.key, (item, &self.metadata), &mut self.position, value.plain_bytes())
+        {
+        }
     }
 }
 
@@ -117,8 +122,8 @@ impl PartlyReadItem {
 }
 
 impl DatabaseSnapshotReader {
-    pub(super) fn new(database: DatabaseNo) -> Self {
-        Self { database, cursor: Some(0), ..Self::default() }
+    pub(super) fn new(database: DatabaseNo, pending: Option<Box<PendingInvalidations>>) -> Self {
+        Self { database, pending, cursor: Some(0), ..Self::default() }
     }
 
     pub(super) fn has_more(&self) -> bool {
@@ -132,7 +137,8 @@ impl DatabaseSnapshotReader {
 
     pub(super) fn bytes(&self) -> usize {
         let begun = self.begun.as_ref().map_or(0, |begun| begun.key.len());
-        self.backlog_capacity + self.noted_bytes + begun + self.old.as_ref().map_or(0, Items::bytes)
+        let pending = self.pending.as_ref().map_or(0, |pending| pending.bytes());
+        self.backlog_capacity + self.noted_bytes + begun + pending + self.old.as_ref().map_or(0, Items::bytes)
     }
 
     /// Whether the snapshot reader must save an item with this hash before it changes.
@@ -164,13 +170,14 @@ impl DatabaseSnapshotReader {
             }
         };
         let (item, mut buffer) = (items.heap.item(at), Vec::new());
+        let metadata = items.heap.metadata_under(self.pending.as_deref(), at);
         if let Some(CompressedValue { dictionary, stored, is_hash }) = items.heap.compressed(at) {
             let image = CompressedPreImage {
                 key: key.into(),
                 dictionary: Arc::clone(dictionary),
                 stored: stored.into(),
                 is_hash,
-                deadline: item.deadline,
+                metadata,
                 last_access: item.last_access,
                 position,
             };
@@ -187,7 +194,7 @@ impl DatabaseSnapshotReader {
             }
             let block = self.backlog.back_mut().expect("the backlog has a block");
             let (before, capacity) = (block.len(), block.capacity());
-            more = snapshot_part::write_item(block, key, item, &mut position, block_bytes);
+            more = snapshot_part::write_item(block, key, (item, &metadata), &mut position, block_bytes);
             self.backlog_bytes += block.len() - before;
             self.backlog_capacity += block.capacity() - capacity;
         }
@@ -248,7 +255,7 @@ impl DatabaseSnapshotReader {
         // cleared.
         let Some((_, at)) = items.find(begun.hash, &begun.key) else { return };
         let mut buffer = Vec::new();
-        let item = items.heap.item(at).read(&mut buffer);
+        let item = (items.heap.item(at).read(&mut buffer), &items.heap.metadata_under(self.pending.as_deref(), at));
         if snapshot_part::write_item(out, &begun.key, item, &mut begun.position, self.room(end, out)) {
             self.begun = Some(begun);
         }
@@ -280,7 +287,7 @@ impl DatabaseSnapshotReader {
                 continue;
             }
             let mut position = Position::default();
-            let item = items.heap.item(at).read(&mut buffer);
+            let item = (items.heap.item(at).read(&mut buffer), &items.heap.metadata_under(self.pending.as_deref(), at));
             if snapshot_part::write_item(out, key, item, &mut position, self.room(end, out)) {
                 cursor = Some(hash);
                 begun = Some((number, PartlyReadItem { hash, key: key.into(), position }));
@@ -318,6 +325,7 @@ impl DatabaseSnapshotReader {
         let backlog: usize = self.backlog.iter().map(Vec::capacity).sum();
         let noted: usize = self.noted.values().flatten().map(|key| key.len() + NOTE_BYTES).sum();
         let begun = self.begun.as_ref().map_or(0, |begun| begun.key.len());
-        compressed + backlog + noted + begun + self.old.as_mut().map_or(0, Items::check)
+        let pending = self.pending.as_ref().map_or(0, |pending| pending.bytes());
+        compressed + backlog + noted + begun + pending + self.old.as_mut().map_or(0, Items::check)
     }
 }

@@ -21,7 +21,8 @@ impl Region {
         assert!(!self.has_open_snapshot, "a snapshot reader is already open");
         self.has_open_snapshot = true;
         self.each_database(|keyspace| {
-            keyspace.snapshot_reader = Some(Box::new(DatabaseSnapshotReader::new(keyspace.database())))
+            let pending = keyspace.items.heap.pending.clone();
+            keyspace.snapshot_reader = Some(Box::new(DatabaseSnapshotReader::new(keyspace.database(), pending)))
         });
     }
 
@@ -75,7 +76,15 @@ impl Keyspace {
     /// If a snapshot reader is open already.
     pub fn open_snapshot(&mut self) {
         self.all_mut().for_each(Region::open_snapshot);
-        self.unread_transactions = self.transactions.encode().into();
+        let state = [
+            (snapshot_part::CACHE, self.encode_cache_state()),
+            (snapshot_part::TRANSACTIONS, self.transactions.encode()),
+        ];
+        self.unread_state = state
+            .into_iter()
+            .filter(|(_, bytes)| !bytes.is_empty())
+            .map(|(kind, bytes)| (kind, bytes.into()))
+            .collect();
     }
 
     /// Whether a snapshot reader is open. An open reader is lost when the items are moved or replaced.
@@ -90,10 +99,10 @@ impl Keyspace {
     /// # Panics
     /// If no snapshot reader is open.
     pub fn read_snapshot_part(&mut self, bytes: usize, out: &mut bytes::BytesMut) -> bool {
-        if !self.unread_transactions.is_empty() {
-            let length = self.unread_transactions.len().min(bytes.max(1));
-            out.extend_from_slice(&[snapshot_part::TRANSACTIONS]);
-            out.extend_from_slice(&self.unread_transactions.split_to(length));
+        if let Some((kind, unread)) = self.unread_state.last_mut() {
+            out.extend_from_slice(&[*kind]);
+            out.extend_from_slice(&unread.split_to(unread.len().min(bytes.max(1))));
+            self.unread_state.pop_if(|(_, unread)| unread.is_empty());
             return true;
         }
         let mut unread: Vec<&mut Region> = self.all_mut().filter(|region| region.has_unread()).collect();
@@ -114,7 +123,7 @@ impl Keyspace {
     /// Closes the snapshot reader, if one is open, whether or not it was read to the end. Returns its data, which the
     /// caller should drop after releasing the lock: it may be large if the keyspace was flushed meanwhile.
     pub fn close_snapshot(&mut self) -> impl Send + use<> {
-        self.unread_transactions = bytes::Bytes::new();
+        self.unread_state = Vec::new();
         self.all_mut().map(Region::close_snapshot).collect::<Vec<_>>()
     }
 }

@@ -15,6 +15,7 @@ use super::{
     Deadline, EvictionOrder, EvictionPolicy, HashSeed, ItemRef, LfuParameters, Policies, ValueRef, Victim, WatchToken,
 };
 use crate::StoredItem;
+use crate::cache::{Annotation, Feeds, Leases};
 use crate::change_times::ChangeTimes;
 use crate::miss_ratio::Lookups;
 use crate::snapshot_reader::DatabaseSnapshotReader;
@@ -53,6 +54,10 @@ pub struct Region {
     /// Set once a read of several partitions has asked for the age of keys.
     pub(super) change_times: Option<Box<ChangeTimes>>,
     pub(super) lookups: Lookups,
+    pub(super) leases: Box<Leases>,
+    pub(super) feeds: Feeds,
+    /// How long recent computations under a lease have taken, by the hash of the key.
+    pub(super) compute_ms: Option<Box<[u16; 256]>>,
 }
 
 impl Region {
@@ -73,6 +78,9 @@ impl Region {
             is_dry_run: false,
             change_times: None,
             lookups: Lookups::default(),
+            leases: Box::default(),
+            feeds: Feeds::default(),
+            compute_ms: None,
         }
     }
 
@@ -106,7 +114,7 @@ impl Region {
             .snapshot_reader
             .as_ref()
             .map_or(0, |snapshot_reader| size_of::<DatabaseSnapshotReader>() + snapshot_reader.bytes());
-        size_of::<Self>() + self.items.bytes() + snapshot_reader + self.others.bytes()
+        size_of::<Self>() + self.items.bytes() + snapshot_reader + self.others.bytes() + self.leases.bytes()
     }
 
     /// The memory usage of a database's items. Exact, except for the overhead of empty databases.
@@ -142,7 +150,7 @@ impl Region {
         let (place, (at, chunk, parts)) = self.items.find_chunk(hash, key)?;
         let heap = &self.items.heap;
         let (deadline, last_access) = (parts.deadline(chunk, heap.window), heap.uses.last_access(chunk));
-        if (is_expired(deadline, now) || parts.is_collection() && heap.is_expired(at, now))
+        if (is_expired(deadline, now) || (parts.is_collection() || heap.may_hide(parts)) && heap.is_expired(at, now))
             && !planted(Bug::ExpiredIsVisible)
         {
             return None;
@@ -187,13 +195,19 @@ impl Region {
     /// Stores a string, replacing any existing item. The caller must have removed an expired item first, because
     /// [`Deadline::Keep`] keeps the stored deadline even if it has passed. `touch: None` keeps the recency of an
     /// existing item; a new item becomes the most recent one.
-    pub fn set_string(&mut self, key: &[u8], value: &[u8], deadline: Deadline, touch: Option<Tick>) {
-        self.set_string_hashed(self.hash(key), key, value, deadline, touch);
-    }
-
-    /// [`Region::set_string`] for callers that know the key's hash already.
-    pub fn set_string_hashed(&mut self, hash: u64, key: &[u8], value: &[u8], deadline: Deadline, touch: Option<Tick>) {
-        self.items.relieve_backlog();
+    ///
+    /// With `None` for the annotation, that of an existing string stays.
+    pub fn store_string(
+        &mut self,
+        (hash, key): (u64, &[u8]),
+        (value, annotation): (&[u8], Option<Annotation<'_>>),
+        deadline: Deadline,
+        touch: Option<Tick>,
+    ) {
+        self.before_write(hash, key);
+        if let Some(annotation) = annotation.filter(|it| !it.is_empty()) {
+            self.exempt(hash, key, annotation);
+        }
         self.signal(hash, key);
         let tick = self.use_at(touch);
         let Some((place, at)) = self.items.find(hash, key) else {
@@ -205,7 +219,8 @@ impl Region {
             if let Some(log) = &mut self.undo {
                 log.before_insert((self.database, hash, key));
             }
-            self.items.insert(hash, key, Content::Value(value), deadline, tick);
+            let content = (Content::Value(value), annotation.unwrap_or_default());
+            self.items.insert_annotated((hash, key), content, deadline, tick);
             return;
         };
         changes::note(self.database, key, ChangeKind::Changed);
@@ -218,7 +233,8 @@ impl Region {
         if let Some(log) = &mut self.undo {
             log.before_discard((self.database, hash, key), &mut self.items, at);
         }
-        self.items.write((place, at), key, Content::Value(value), deadline, touch.map(|_| tick), |_| {});
+        let content = (Content::Value(value), annotation);
+        self.items.write_annotated((place, at), key, content, deadline, touch.map(|_| tick), |_| {});
     }
 
     /// Changes the string at `key` in place: makes it `length` bytes long (cut, or padded with zeros), then passes it
@@ -235,7 +251,7 @@ impl Region {
         edit: impl FnOnce(&mut [u8]),
     ) {
         let hash = self.hash(key);
-        self.items.relieve_backlog();
+        self.before_write(hash, key);
         let (place, at) = self.items.find(hash, key).expect("the caller has looked the key up");
         changes::note_edit(self.database, key);
         self.signal(hash, key);
@@ -257,12 +273,13 @@ impl Region {
     /// Sets or removes an item's deadline; returns false if there is no such item. Its recency stays.
     pub fn set_deadline(&mut self, key: &[u8], deadline: Option<UnixMs>) -> bool {
         let hash = self.hash(key);
+        self.before_write(hash, key);
         let Some((place, at)) = self.items.find(hash, key) else { return false };
         changes::note(self.database, key, ChangeKind::Changed);
         self.signal(hash, key);
         self.save_pre_image(hash, at);
         if let Some(log) = &mut self.undo {
-            log.before_deadline((self.database, hash, key), self.items.heap.deadline(at));
+            log.before_deadline((self.database, hash, key), &self.items, at);
         }
         self.items.write((place, at), key, Content::Kept, deadline, None, |_| {});
         true
@@ -277,18 +294,22 @@ impl Region {
 
     /// Removes an item, expired or not; returns false if there is none.
     pub fn remove(&mut self, key: &[u8]) -> bool {
-        self.remove_as(self.hash(key), key, |_, _| ChangeKind::Removed)
+        let hash = self.hash(key);
+        self.void_lease(hash, key);
+        self.remove_as(hash, key, |_, _| ChangeKind::Removed)
     }
 
-    /// [`Region::remove`] for an item that has expired at `now`.
+    /// [`Region::remove`] for an item that has expired at `now`. Its lease stays: the holder is refreshing it.
     pub fn expire(&mut self, key: &[u8], now: UnixMs) {
         self.remove_as(self.hash(key), key, |heap, at| {
-            if is_expired(heap.deadline(at), now) { ChangeKind::Expired } else { ChangeKind::FieldsExpired }
+            let is_by_fields = heap.parts(at).1.is_collection() && !is_expired(heap.deadline(at), now);
+            if is_by_fields { ChangeKind::FieldsExpired } else { ChangeKind::Expired }
         });
     }
 
     pub(super) fn remove_hashed(&mut self, hash: u64, key: &[u8], now: UnixMs) -> bool {
         let mut was_alive = false;
+        self.void_lease(hash, key);
         self.remove_as(hash, key, |heap, at| {
             was_alive = !heap.is_expired(at, now);
             ChangeKind::Removed
@@ -297,9 +318,15 @@ impl Region {
     }
 
     fn remove_as(&mut self, hash: u64, key: &[u8], how: impl FnOnce(&Heap, Ref) -> ChangeKind) -> bool {
+        if self.items.heap.pending.is_some() {
+            self.before_write(hash, key);
+        }
         let Some((place, at)) = self.items.find(hash, key) else { return false };
-        changes::note(self.database, key, how(&self.items.heap, at));
-        self.signal(hash, key);
+        // Clients were told when a stale item expired.
+        if self.items.heap.annotated == 0 || !self.items.heap.annotation(at).is_stale() {
+            changes::note(self.database, key, how(&self.items.heap, at));
+            self.signal_change(hash, key);
+        }
         self.save_pre_image(hash, at);
         if let Some(log) = &mut self.undo {
             log.before_discard((self.database, hash, key), &mut self.items, at);
@@ -314,6 +341,7 @@ impl Region {
         debug_assert!(self.undo.is_none(), "a flush cannot be undone");
         changes::note(self.database, b"", ChangeKind::Cleared);
         self.change_times.iter_mut().for_each(|times| times.note_all());
+        self.void_leases();
         let empty = self.empty_items(self.database);
         let old = std::mem::replace(&mut self.items, empty);
         old.heap.compression.iter().for_each(|state| state.close());
@@ -437,6 +465,7 @@ impl Region {
         let policy = self.policies.of(database);
         items.keep(policy);
         items.lfu = self.items.lfu;
+        items.heap.feed_deadline = self.feeds.deadline(database);
         items
     }
 
@@ -527,8 +556,9 @@ pub(super) fn is_expired(deadline: Option<UnixMs>, now: UnixMs) -> bool {
 }
 
 /// An item's contribution to [`Region::digest`].
-pub(super) fn item_digest(key: &[u8], item: ItemRef<'_>) -> u64 {
+pub(super) fn item_digest(key: &[u8], item: ItemRef<'_>, annotation: &[u8]) -> u64 {
     let mut hasher = SipHasher13::new();
+    hasher.write(annotation);
     hasher.write_u64(key.len() as u64);
     hasher.write(key);
     match item.value {
@@ -544,6 +574,11 @@ pub(super) fn item_digest(key: &[u8], item: ItemRef<'_>) -> u64 {
 
 #[cfg(any(test, feature = "testing"))]
 impl Region {
+    #[cfg(test)]
+    pub fn set_string(&mut self, key: &[u8], value: &[u8], deadline: Deadline, touch: Option<Tick>) {
+        self.store_string((self.hash(key), key), (value, Some(Annotation::default())), deadline, touch);
+    }
+
     /// Checks that all structures agree, and that the memory accounting equals its recomputed value.
     ///
     /// # Panics
@@ -560,7 +595,7 @@ impl Region {
                 .map_or(0, |snapshot_reader| size_of::<DatabaseSnapshotReader>() + snapshot_reader.check());
             bytes += keyspace.items.check() + snapshot_reader;
         });
-        assert_eq!(self.memory_bytes(), size_of::<Self>() + bytes + self.others.own_bytes());
+        assert_eq!(self.memory_bytes(), size_of::<Self>() + bytes + self.others.own_bytes() + self.leases.bytes());
     }
 
     /// Keys of the items that may be evicted, with their last access, least recently used first. Empty if the policy

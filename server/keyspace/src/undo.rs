@@ -12,6 +12,7 @@ use super::collections::{Large, StoredCollection};
 use super::items::{Content, Items, SCRATCH_BYTES_MAX};
 use super::store::Region;
 use super::{HashSeed, Keyspace, ValueRef, WatchToken};
+use crate::cache::{Annotation, AnnotationBuf};
 use larder_base::clock::UnixMs;
 use larder_base::ids::DatabaseNo;
 use std::collections::HashMap;
@@ -33,6 +34,7 @@ impl Keyspace {
         for region in self.all_mut() {
             assert!(region.undo.is_none(), "savepoints do not nest");
             region.undo = Some(region.spare_undo.take().unwrap_or_default());
+            region.leases.savepoint();
         }
     }
 
@@ -66,6 +68,7 @@ struct Record {
     hash: u64,
     key: Vec<u8>,
     deadline: Option<UnixMs>,
+    annotation: AnnotationBuf,
     /// The value to which `patches` or `inverses` apply.
     base: Base,
     /// The bytes of a [`Base::String`] or [`Base::Compact`].
@@ -98,7 +101,20 @@ type Target<'a> = (DatabaseNo, u64, &'a [u8]);
 
 impl UndoLog {
     /// The record of a key, unless it has a whole value already. A new record gets this deadline.
-    fn open(&mut self, (database, hash, key): Target<'_>, deadline: Option<UnixMs>) -> Option<&mut Record> {
+    fn open(&mut self, target: Target<'_>, deadline: Option<UnixMs>) -> Option<&mut Record> {
+        self.open_annotated(target, deadline, Annotation::default())
+    }
+
+    fn open_item(&mut self, target: Target<'_>, items: &Items, at: Ref) -> Option<&mut Record> {
+        self.open_annotated(target, items.heap.deadline(at), items.heap.annotation(at))
+    }
+
+    fn open_annotated(
+        &mut self,
+        (database, hash, key): Target<'_>,
+        deadline: Option<UnixMs>,
+        annotation: Annotation<'_>,
+    ) -> Option<&mut Record> {
         let (unused, mut probe) = (self.index.len(), hash);
         let number = loop {
             let number = *self.index.entry((database, probe)).or_insert(unused);
@@ -114,6 +130,7 @@ impl UndoLog {
         if number == unused {
             (record.database, record.hash, record.deadline) = (database, hash, deadline);
             record.key.extend_from_slice(key);
+            record.annotation = annotation.0.into();
         }
         matches!(record.base, Base::Current).then_some(record)
     }
@@ -129,7 +146,7 @@ impl UndoLog {
     /// Must be called before an item is overwritten or removed. May take the value out of the item.
     #[inline(never)]
     pub(super) fn before_discard(&mut self, target: Target<'_>, items: &mut Items, at: Ref) {
-        let Some(record) = self.open(target, items.heap.deadline(at)) else { return };
+        let Some(record) = self.open_item(target, items, at) else { return };
         let (chunk, parts) = items.heap.parts(at);
         record.base = if parts.is_collection() { Base::Compact } else { Base::String };
         if let Some(value) = items.heap.compressed(at) {
@@ -144,15 +161,15 @@ impl UndoLog {
         }
     }
 
-    /// Must be called before only the deadline of an item changes.
-    pub(super) fn before_deadline(&mut self, target: Target<'_>, old: Option<UnixMs>) {
-        self.open(target, old);
+    /// Must be called before only the deadline or the annotation of an item changes.
+    pub(super) fn before_deadline(&mut self, target: Target<'_>, items: &Items, at: Ref) {
+        self.open_item(target, items, at);
     }
 
     /// Must be called before a string gets this length, and the bytes in `range` change.
     pub(super) fn before_patch(&mut self, target: Target<'_>, items: &Items, at: Ref, new: (usize, Range<usize>)) {
         let (item, (length, range)) = (items.heap.item(at), new);
-        let (Some(record), Some(ValueRef::String(old))) = (self.open(target, item.deadline), item.plain()) else {
+        let (Some(record), Some(ValueRef::String(old))) = (self.open_item(target, items, at), item.plain()) else {
             return;
         };
         let range = range.start.min(old.len())..range.end.min(old.len());
@@ -239,9 +256,16 @@ impl Record {
 }
 
 impl Region {
-    /// Must be called when a key changes. Under a savepoint, its tokens are set only by the release.
+    /// Must be called when a key is written.
     #[inline]
     pub(super) fn signal(&mut self, hash: u64, key: &[u8]) {
+        self.void_lease(hash, key);
+        self.signal_change(hash, key);
+    }
+
+    /// Must be called when a key changes, also by expiry. Under a savepoint, its tokens are set only by the release.
+    #[inline]
+    pub(super) fn signal_change(&mut self, hash: u64, key: &[u8]) {
         if let Some(times) = &mut self.change_times
             && !self.is_dry_run
         {
@@ -263,6 +287,7 @@ impl Region {
 
     fn release(&mut self) {
         let Some(mut log) = self.undo.take() else { return };
+        self.leases.release();
         log.tokens.iter().flat_map(|(.., tokens)| tokens).for_each(|token| token.store(true, Ordering::Release));
         log.clear();
         self.spare_undo = Some(log);
@@ -270,6 +295,7 @@ impl Region {
 
     fn rollback(&mut self) {
         let Some(mut log) = self.undo.take() else { return };
+        self.leases.rollback();
         let selected = self.database;
         for record in &mut log.records[..log.index.len()] {
             self.select(record.database);
@@ -328,8 +354,9 @@ impl Region {
             self.items.give_back(at, stored);
             self.items.end_edit(at, None);
         }
-        if self.items.heap.deadline(at) != deadline {
-            self.items.write((place, at), key, Content::Kept, deadline, None, |_| {});
+        let annotation = Annotation(&record.annotation);
+        if self.items.heap.deadline(at) != deadline || self.items.heap.annotation(at) != annotation {
+            self.items.write_annotated((place, at), key, (Content::Kept, Some(annotation)), deadline, None, |_| {});
         }
     }
 }

@@ -88,13 +88,18 @@ impl Watches {
     /// Must be called when a key changes: lists it as touched if it is awaited, and removes its tokens. Returns those,
     /// for the caller to set.
     pub(super) fn signal(&mut self, key: &[u8]) -> Vec<WatchToken> {
+        self.touch_awaited(key);
+        let tokens = self.tokens.remove(key).unwrap_or_default();
+        self.shrink();
+        tokens
+    }
+
+    /// Lists a key as touched if it is awaited.
+    pub(super) fn touch_awaited(&mut self, key: &[u8]) {
         if let Some((key, _)) = self.awaited.get_key_value(key) {
             let key = Arc::clone(key);
             self.touch(key);
         }
-        let tokens = self.tokens.remove(key).unwrap_or_default();
-        self.shrink();
-        tokens
     }
 
     fn touch(&mut self, key: Arc<[u8]>) {

@@ -69,7 +69,11 @@ impl MetadataState {
                 let may_lack =
                     self.start_generation(partition, generation, survivor, planned_unseen, &sealed, &abandoned)?;
                 let loss_possible = may_lack && !saved || lossy;
-                self.partitions[usize::from(partition)].note_start(loss_possible, holders);
+                let record = &mut self.partitions[usize::from(partition)];
+                record.note_start(loss_possible, holders);
+                if loss_possible && self.level >= FeatureLevel::CACHE_COMMANDS {
+                    record.last_loss = Some(generation);
+                }
                 Ok(Applied::GenerationStarted { loss_possible })
             }
             C::ChangeLease { no, expected, change } => self.change_lease(no, expected, change),

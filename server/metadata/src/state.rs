@@ -149,6 +149,9 @@ pub struct PartitionRecord {
     pub target: Vec<NodeNo>,
     /// How often a new generation began that may lack acknowledged writes.
     pub losses: u32,
+    /// The last such generation. It may lack invalidations, so tagged items of earlier ones are dropped.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_loss: Option<u32>,
     /// Replica ids that differ from their node's incarnation: later ones if the node had held the partition before,
     /// earlier ones if they survived a restart. At most one per node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -173,6 +176,7 @@ impl PartitionRecord {
             planned: None,
             target: Vec::new(),
             losses: 0,
+            last_loss: None,
             renewed: Vec::new(),
             rebuilding: false,
             emptied: None,

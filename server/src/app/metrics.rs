@@ -73,6 +73,7 @@ pub(super) fn render(node: &Node) -> String {
     durations(&mut page, node);
     transactions(&mut page, node);
     data(&mut page, node);
+    cache(&mut page, node);
     let keys = node.stats.key_use.report(clock::boot_ns());
     slots(&mut page, &keys);
     prefixes(&mut page, node, keys);
@@ -231,6 +232,36 @@ fn transactions(page: &mut Page, node: &Node) {
     );
     let help = "Reads of several partitions that needed another round trip, because a key had just changed.";
     page.counter("distributed_reads_repeated_total", help, &stats.distributed_reads_repeated);
+}
+
+fn cache(page: &mut Page, node: &Node) {
+    let stats = &node.stats;
+    page.counter("cache_leases_total", "Leases that CACHE.GET has granted.", &stats.cache_leases);
+    let help = "Leases for hot values that were about to expire.";
+    page.counter("cache_early_refreshes_total", help, &stats.cache_early_refreshes);
+    let help =
+        "Calls of CACHE.GET that got a stale value, or waited for a new one, while another client had the lease.";
+    page.counter("cache_computations_saved_total", help, &stats.cache_computations_saved);
+    let help = "Calls of CACHE.SET that were refused for their token, in the partitions that this node leads.";
+    page.counter("cache_void_tokens_total", help, &larder_telemetry::VOID_TOKENS);
+    page.counter("cache_invalidations_total", "Calls of CACHE.INVALIDATE that succeeded.", &stats.cache_invalidations);
+    page.gauge("cache_waiters", "Clients that wait in CACHE.GET.", stats.cache_waiters.load(Ordering::Relaxed));
+    let (mut feeds, now) = (BTreeMap::new(), clock::ms_of(clock::tick()));
+    for state in node.cluster.routes().partitions().iter().filter_map(|partition| partition.enter()) {
+        for (database, name, feed) in state.keyspace.feeds() {
+            let name = (database.0.to_string(), String::from_utf8_lossy(name).into_owned());
+            let (lag_ms, _) = feeds.entry(name).or_insert((0, feed.lag_max_ms));
+            *lag_ms = now.saturating_sub(feed.position).max(*lag_ms);
+        }
+    }
+    let mut each_feed = |metric: &str, help: &str, ms: fn(&(u64, u64)) -> u64| {
+        page.about(metric, "gauge", help);
+        for ((database, name), feed) in &feeds {
+            page.sample(metric, &[("database", database), ("feed", name)], ms(feed) as f64 / 1000.0);
+        }
+    };
+    each_feed("cache_feed_lag_seconds", "Age of the last moment up to which a feed has invalidated.", |feed| feed.0);
+    each_feed("cache_feed_max_lag_seconds", "The lag of a feed from which tagged keys are misses.", |feed| feed.1);
 }
 
 fn data(page: &mut Page, node: &Node) {

@@ -21,7 +21,7 @@ pub use keys::{
 };
 pub use logs::{init_logs, set_level};
 pub use several_slots::{SeveralSlots, SeveralSlotsReport};
-pub use stats::{CommandCounters, LAZYFREED_OBJECTS, Rates, Stats};
+pub use stats::{CommandCounters, LAZYFREED_OBJECTS, Rates, Stats, VOID_TOKENS};
 pub use timing::{Histogram, Spikes, Timing};
 pub use traffic::Traffic;
 pub use transactions::TransactionReport;

@@ -15,6 +15,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Values that were freed in the background. One thread does that for the whole process.
 pub static LAZYFREED_OBJECTS: AtomicU64 = AtomicU64::new(0);
+/// Calls of CACHE.SET that were refused for their token. Handlers have no other stats at hand.
+pub static VOID_TOKENS: AtomicU64 = AtomicU64::new(0);
 
 macro_rules! counters {
     ($($(#[$doc:meta])* $name:ident),* $(,)?) => {
@@ -31,6 +33,8 @@ macro_rules! counters {
             sampled: Mutex<Sample>,
             commands: Vec<CommandCounters>,
             reported: LastReport,
+            /// Clients that wait in CACHE.GET.
+            pub cache_waiters: AtomicU64,
             /// Slow command thresholds and latency spikes.
             pub timing: Timing,
             /// Hot key, big key and prefix statistics.
@@ -60,6 +64,7 @@ macro_rules! counters {
                     commands: (0..commands).map(|_| CommandCounters::default()).collect(),
                     reported: LastReport::default(),
                     errors: Mutex::default(),
+                    cache_waiters: AtomicU64::new(0),
                     timing: Timing::default(),
                     key_use: KeyUse::default(),
                     several_slots: SeveralSlots::default(),
@@ -74,6 +79,7 @@ macro_rules! counters {
             pub fn reset(&self) {
                 $(self.$name.store(0, Ordering::Relaxed);)*
                 LAZYFREED_OBJECTS.store(0, Ordering::Relaxed);
+                VOID_TOKENS.store(0, Ordering::Relaxed);
                 *self.sampled.lock() = Sample::default();
                 self.commands.iter().for_each(CommandCounters::reset);
                 self.reported.forget();
@@ -111,6 +117,13 @@ counters! {
     expired_keys,
     /// Expired hash fields that were removed while their hash remained.
     expired_fields,
+    /// Leases that CACHE.GET has granted to this node's clients, and those of them for values that were still fresh.
+    cache_leases,
+    cache_early_refreshes,
+    /// Calls of CACHE.GET that got a stale value, or waited for a new one, while another client had the lease.
+    cache_computations_saved,
+    /// Calls of CACHE.INVALIDATE that have succeeded.
+    cache_invalidations,
     /// Items evicted because of the memory limit.
     evicted_keys,
     /// Replicas that were resynced from another replica, because their items did not match the log.

@@ -241,7 +241,7 @@ impl Replay {
         (generation, first): (u32, LogId),
         origin: Origin,
     ) -> Result<(), BatchError> {
-        if let Origin::Earlier((_, (.., index))) = origin {
+        if let Origin::Earlier((_, (.., index))) | Origin::AfterLoss((_, (.., index))) = origin {
             // The survivor has applied its tail.
             self.replicas[id.index()].committed = index;
             self.apply_pending(id)?;
@@ -253,10 +253,15 @@ impl Replay {
                 state.begin_with(shape);
                 false
             }
-            Origin::Earlier(earlier) => replica.is_broken || earlier != progress(replica.generation, state.applied),
+            Origin::Earlier(earlier) | Origin::AfterLoss(earlier) => {
+                replica.is_broken || earlier != progress(replica.generation, state.applied)
+            }
             Origin::Elsewhere => true,
         };
         if !replica.is_broken {
+            if let Origin::AfterLoss(_) = origin {
+                state.keyspace.drop_tagged();
+            }
             *replica = ReplicaReplay { is_here: true, generation, is_logged: true, ..ReplicaReplay::default() };
             (state.applied, state.membership) = (Some(first), StoredMembership::default());
             state.set_speculative_entry(None);

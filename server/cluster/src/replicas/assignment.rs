@@ -27,6 +27,8 @@ pub struct Assignment {
     pub is_forfeited: bool,
     /// Items of generations before this one must not be used.
     pub emptied: Option<u32>,
+    /// Tagged items of generations before this one must not be used.
+    pub last_loss: Option<u32>,
     /// The planned voters of a membership change in progress. They may be voters already.
     pub planned: Vec<ReplicaId>,
     /// The nodes that should hold replicas.
@@ -63,6 +65,7 @@ impl Assignment {
                 is_rebuilding: record.rebuilding,
                 is_forfeited: state.has_forfeited(me.node),
                 emptied: record.emptied,
+                last_loss: record.last_loss,
                 is_new: state.is_new_partition(PartitionId(index as u16)),
                 target: record.target.clone(),
                 planned: record.planned.iter().flatten().copied().collect(),

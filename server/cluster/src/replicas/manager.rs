@@ -48,6 +48,8 @@ pub(crate) struct ReplicaCell<RT: AsyncRuntime> {
     /// Serializes starting, stopping and sealing the replica.
     pub(crate) turn: tokio::sync::Mutex<()>,
     pub(super) generation: AtomicU64,
+    /// See [`Assignment::last_loss`]; 0 for none.
+    last_loss: AtomicU64,
     /// The feature level last applied to the partition.
     level: AtomicU8,
     /// The generation and id of the last replica that this node started.
@@ -93,6 +95,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
             group: RwLock::new(None),
             turn: tokio::sync::Mutex::new(()),
             generation: AtomicU64::new(0),
+            last_loss: AtomicU64::new(0),
             level: AtomicU8::new(FeatureLevel::FIRST.0),
             begun: Mutex::default(),
             loading: Mutex::default(),
@@ -172,6 +175,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
             slot.generation.store(known, atomic::Ordering::Release);
             return;
         }
+        slot.last_loss.store(assignment.last_loss.unwrap_or(0).into(), atomic::Ordering::Release);
         let is_new_generation = known != 0 && known < u64::from(assignment.generation);
         if is_new_generation {
             self.routes.forget_leader(id, assignment.emptied == Some(assignment.generation));
@@ -300,7 +304,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
             let origin = match items {
                 Some((keyspace, clock, origin)) => {
                     state.begin_with_items(keyspace, clock);
-                    origin
+                    self.drop_tagged_after_loss(id, &mut state.keyspace, origin)
                 }
                 None => {
                     state.begin_with(shape);
@@ -319,6 +323,19 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         self.startup_checkpoint().inspect(|stored| stored.outlive(id));
         self.routes.observe_leader(id, 0, Some(self.me.node));
         larder_base::debug!(partition = id.0, generation, "solo");
+    }
+
+    /// Drops the tagged items that a generation begins with, if they may have missed invalidations.
+    fn drop_tagged_after_loss(&self, id: PartitionId, keyspace: &mut Keyspace, origin: Origin) -> Origin {
+        let last_loss = self.slots[id.index()].last_loss.load(atomic::Ordering::Acquire);
+        match origin {
+            Origin::Earlier(progress) if u64::from(progress.0) < last_loss && keyspace.drop_tagged() => {
+                return Origin::AfterLoss(progress);
+            }
+            Origin::Elsewhere if last_loss > 0 => _ = keyspace.drop_tagged(),
+            _ => {}
+        }
+        origin
     }
 
     /// The key range of a partition that starts empty.
@@ -393,6 +410,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
 
     /// Starts a new generation from the current contents of this node's replica, whose provenance is `origin`.
     async fn begin_group(&self, id: PartitionId, generation: u32, replica: ReplicaId, origin: Origin) {
+        let origin = self.drop_tagged_after_loss(id, &mut self.partition(id).locked().await.keyspace, origin);
         if let Some(wal) = self.host.wal.get() {
             Recorder::new(Arc::clone(wal), id, generation, replica).begin(origin);
         }

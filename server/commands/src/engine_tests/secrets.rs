@@ -31,6 +31,7 @@ fn passwords_are_not_shown() {
 fn a_command_that_takes_a_password_says_where() {
     for (name, spec) in table::named() {
         let takes_one = ["password", "secret", "token"].iter().any(|word| spec.usage.contains(word));
-        assert!(!takes_one || spec.secrets.is_some(), "{name}");
+        // The token of a lease is no credential.
+        assert!(!takes_one || spec.secrets.is_some() || spec.uses_cache_state, "{name}");
     }
 }

@@ -6,7 +6,7 @@ pub mod append;
 mod comparison;
 pub mod delex;
 pub mod digest;
-mod expiry;
+pub(crate) mod expiry;
 pub mod get;
 pub mod getdel;
 pub mod getex;
@@ -25,7 +25,8 @@ pub mod setnx;
 pub mod setrange;
 pub mod strlen;
 
-/// The family's commands. Ids 1 to 63 are reserved for them, except 40 to 55, which belong to bitmaps and HyperLogLogs.
+/// The family's commands. Ids 1 to 63 are reserved for them, except 28 to 39, which belong to the CACHE
+/// commands, and 40 to 55, which belong to bitmaps and HyperLogLogs.
 pub static COMMANDS: &[&CommandSpec] = &[
     &append::APPEND,
     &incr::DECR,

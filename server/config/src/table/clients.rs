@@ -20,6 +20,14 @@ pub(super) const SETTINGS: &[Setting] = &[
         check: Some(check_clients),
         ..setting("maxclients", Kind::Integer(1, 1_000_000), "10000", Runtime, "N", "Maximum number of clients")
     },
+    setting(
+        "cache-max-waiters",
+        Kind::Integer(0, 1_000_000),
+        "10000",
+        Runtime,
+        "N",
+        "Maximum number of clients that wait in CACHE.GET",
+    ),
     also(
         "lua-time-limit",
         setting(

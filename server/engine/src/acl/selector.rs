@@ -5,7 +5,7 @@ use super::command_rules::CommandRules;
 use crate::exec::{glob, number};
 use crate::spec::key_positions::{can_find_keys, key_positions};
 use crate::spec::lookup::CommandEntry;
-use crate::spec::{Channels, Databases, key_runs};
+use crate::spec::{Channels, Coverage, Databases, key_runs};
 use larder_base::ids::DatabaseNo;
 use larder_protocol::{Args, KeySpec};
 use std::collections::BTreeSet;
@@ -140,6 +140,17 @@ impl Selector {
         if entry.spec.reads_by_pattern.is_some_and(|reads| reads(args)) && !self.allows_key(None, true, false) {
             return Err(Refused::AnyKey);
         }
+        match entry.spec.covers.map(|covers| covers(args)) {
+            Some(Coverage::NamesFrom(first)) => {
+                let is_denied = |at: &usize| !self.allows_key(Some(&args[*at]), false, true);
+                return (first..args.len()).find(is_denied).map_or(Ok(()), |at| Err(Refused::Key(at)));
+            }
+            Some(Coverage::Prefix(at)) if !self.allows_prefix(args.get(at).unwrap_or_default(), |it| it.writes) => {
+                return Err(Refused::Key(at));
+            }
+            Some(Coverage::All) if !self.allows_key(None, false, true) => return Err(Refused::Key(args.len() - 1)),
+            _ => {}
+        }
         if entry.spec.channels != Channels::None || !can_find_keys(entry.spec.keys, args) {
             return Ok(());
         }
@@ -171,8 +182,12 @@ impl Selector {
 
     /// Whether all keys with this prefix may be read.
     pub fn reads_prefix(&self, prefix: &[u8]) -> bool {
+        self.allows_prefix(prefix, |pattern| pattern.reads)
+    }
+
+    fn allows_prefix(&self, prefix: &[u8], permits: fn(&KeyPattern) -> bool) -> bool {
         self.keys.as_ref().is_none_or(|patterns| {
-            patterns.iter().filter(|known| known.reads).any(|known| {
+            patterns.iter().filter(|known| permits(known)).any(|known| {
                 let begin = known.pattern.strip_suffix(b"*");
                 begin
                     .is_some_and(|begin| prefix.starts_with(begin) && !begin.iter().any(|byte| b"*?[\\".contains(byte)))
@@ -216,7 +231,7 @@ impl Selector {
             Databases::All => return Err(Refused::Database),
             Databases::At(_) if !has_keys => false,
             _ if entry.spec.runs_scripts => can_find_keys(entry.spec.keys, args),
-            _ => has_keys || entry.is_everywhere(),
+            _ => has_keys || entry.is_everywhere() || entry.spec.covers.is_some(),
         };
         let may = |number: u16| allowed.contains(&number);
         // The handler reports an argument that is not a number.

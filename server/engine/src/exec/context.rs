@@ -13,6 +13,7 @@ use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{ClientId, DatabaseNo, UserNo};
 use larder_base::limits::DATABASES_DEFAULT;
 use larder_keyspace::StoredItem;
+use larder_keyspace::cache::Annotation;
 use larder_keyspace::changes::ChangeKind;
 use larder_keyspace::collections::hash::{HashMut, HashRef};
 use larder_keyspace::collections::list::{ListMut, ListRef};
@@ -294,17 +295,22 @@ impl Context<'_> {
     /// Redis.
     #[inline]
     pub fn store_string(&mut self, key: &[u8], value: &[u8], deadline: Deadline) {
-        self.replace(key, |context| context.update_string(key, value, deadline));
+        self.replace(key, |context| context.write_string(key, (value, Some(Annotation::default())), deadline));
     }
 
-    /// [`Context::store_string`] for a string that was made from the one at `key`.
+    /// [`Context::store_string`] for a string that was made from the one at `key`, whose tags it keeps.
     #[inline]
     pub fn update_string(&mut self, key: &[u8], value: &[u8], deadline: Deadline) {
+        self.write_string(key, (value, None), deadline);
+    }
+
+    #[inline]
+    fn write_string(&mut self, key: &[u8], value: (&[u8], Option<Annotation<'_>>), deadline: Deadline) {
         match deadline {
             Deadline::At(at) if at <= self.now => {
                 self.keyspace.remove(key);
             }
-            _ => self.keyspace.set_string_hashed(self.hash(key), key, value, deadline, self.touch),
+            _ => self.keyspace.store_string((self.hash(key), key), value, deadline, self.touch),
         }
     }
 
@@ -318,14 +324,14 @@ impl Context<'_> {
         }
     }
 
-    /// Copies the item at `from`, deadline included, to `to`, and replaces what is there. Does nothing if `from` is
+    /// Copies the item at `from`, deadline and tags included, to `to`, and replaces what is there. Does nothing if `from` is
     /// absent.
     pub fn copy_item(&mut self, from: &[u8], to: &[u8]) {
         let Some(item) = self.keyspace.get(from, self.now, None) else { return };
         let deadline = item.deadline.map_or(Deadline::Clear, Deadline::At);
         if let ValueRef::String(bytes) = item.value {
-            let bytes = bytes.to_vec();
-            self.keyspace.set_string(to, &bytes, deadline, self.touch);
+            let (bytes, annotation) = (bytes.to_vec(), self.keyspace.annotation(from));
+            self.keyspace.set_annotated(to, (&bytes, &annotation), deadline, self.touch);
         } else if let Some((copy, _)) = self.keyspace.clone_collection(from) {
             self.keyspace.store_collection(to, copy, deadline, self.touch);
         }
@@ -360,8 +366,12 @@ impl Context<'_> {
         let Some(item) = self.keyspace.get(from, self.now, None) else { return };
         let deadline = item.deadline.map_or(Deadline::Clear, Deadline::At);
         if let ValueRef::String(bytes) = item.value {
-            let bytes = bytes.to_vec();
-            self.in_database(database, |there| there.store_string(to, &bytes, deadline));
+            let (bytes, annotation) = (bytes.to_vec(), self.keyspace.annotation(from));
+            self.in_database(database, |there| {
+                there.replace(to, |there| {
+                    there.keyspace.set_annotated(to, (&bytes, &annotation), deadline, there.touch)
+                });
+            });
         } else if let Some((copy, _)) = self.keyspace.clone_collection(from) {
             self.in_database(database, |there| {
                 there.replace(to, |there| there.keyspace.store_collection(to, copy, deadline, there.touch));

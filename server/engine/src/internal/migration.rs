@@ -62,7 +62,7 @@ pub static LIST_RANGE: CommandSpec = CommandSpec {
 pub static EXPORT: CommandSpec = CommandSpec {
     name: "export",
     id: 0xFF18,
-    summary: "Encode an item with its deadline and its last use.",
+    summary: "Encode an item with its deadline, its last use, and the feeds that may hide it.",
     work: Work::Migration,
     returns_value: true,
     handler: Handler::Read(export),
@@ -213,6 +213,9 @@ fn list_range(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer
 fn export(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     let (key, keyspace) = (&args[1], &*context.keyspace);
     let (item, mut encoded) = keyspace.peek(key, 0).zip(keyspace.export(key)).ok_or(CommandError::text(UNLOCKED))?;
+    let item_bytes = encoded.len() as u64;
+    keyspace.export_feeds(&mut encoded);
+    encoded.extend_from_slice(&item_bytes.to_le_bytes());
     encoded.extend_from_slice(&item.last_access.to_le_bytes());
     encoded.push(keyspace.frequency(key, item.last_access).unwrap_or(0));
     reply.bulk(&encoded);
@@ -222,9 +225,13 @@ fn export(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) ->
 fn import(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     let (key, (exported, &[last_access @ .., frequency])) =
         (&args[1], args[2].split_last_chunk::<9>().ok_or(MALFORMED)?);
+    let (exported, item_bytes) = exported.split_last_chunk().ok_or(MALFORMED)?;
+    let (exported, feeds) = exported.split_at_checked(u64::from_le_bytes(*item_bytes) as usize).ok_or(MALFORMED)?;
+    context.keyspace.import_feeds(&mut ByteReader::new(feeds)).ok_or(MALFORMED)?;
     context.keyspace.import(key, exported, context.touch.or(Some(clock::tick_of(context.now)))).ok_or(MALFORMED)?;
     context.keyspace.set_frequency(key, frequency);
     context.keyspace.set_last_access(key, u64::from_le_bytes(last_access));
+    context.keyspace.invalidate_arrival(key, context.now);
     done(context, 1, reply)
 }
 

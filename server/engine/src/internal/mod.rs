@@ -22,6 +22,9 @@ pub const FIRST_ID: u16 = 0xFF00;
 /// The id of the command that takes the place of SCAN in a script or a transaction.
 pub const ATOMIC_SCAN_ID: u16 = 0xFF09;
 
+/// The id of the read that begins a CACHE.GET. Followers serve it.
+pub const PROBE_ID: u16 = 0xFF1F;
+
 /// The command that runs when a script calls `spec` at `level`.
 #[inline]
 pub fn in_script(spec: &'static CommandSpec, level: FeatureLevel) -> &'static CommandSpec {

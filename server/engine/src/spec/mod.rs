@@ -74,6 +74,12 @@ pub struct CommandSpec {
     pub reaches: Option<fn(Args<'_>) -> bool>,
     /// Whether these arguments make it read keys that are given only by a pattern.
     pub reads_by_pattern: Option<fn(Args<'_>) -> bool>,
+    /// The keys that it changes without having them as keys, for permissions.
+    pub covers: Option<fn(Args<'_>) -> Coverage>,
+    /// Whether the client's node runs it in several steps (`executor::cache`), unless it is in a transaction or script.
+    pub runs_in_steps: bool,
+    /// Whether it depends on leases or stale values, which a gathered transaction cannot fetch from the partition.
+    pub uses_cache_state: bool,
     /// Whether it runs at once between MULTI and EXEC, instead of being queued.
     pub runs_in_multi: bool,
     /// Whether CLIENT PAUSE for writes holds it, although it changes no data that clients see.
@@ -114,6 +120,16 @@ pub struct CommandSpec {
     /// The channels among its arguments that it publishes or subscribes to.
     pub channels: Channels,
     pub handler: Handler,
+}
+
+/// See [`CommandSpec::covers`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Coverage {
+    /// Those named by the arguments from this position on.
+    NamesFrom(usize),
+    /// Those that begin with the argument at this position.
+    Prefix(usize),
+    All,
 }
 
 /// Position of COPY's first option, after its keys.
@@ -235,6 +251,9 @@ impl CommandSpec {
         reads: None,
         reaches: None,
         reads_by_pattern: None,
+        covers: None,
+        runs_in_steps: false,
+        uses_cache_state: false,
         runs_in_multi: false,
         paused_as_write: false,
         for_subscribers: false,
@@ -322,6 +341,8 @@ pub enum Control {
     Affinity,
     /// LARDER SNAPSHOT.
     Snapshot,
+    /// CACHE.INVALIDATE and CACHE.FEED.
+    Cache,
 }
 
 /// How the replies to the parts of a split command are merged.

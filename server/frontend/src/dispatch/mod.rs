@@ -12,6 +12,7 @@ pub(crate) mod affinity;
 pub(crate) mod arguments;
 pub(crate) mod blocking;
 pub(crate) mod busy;
+pub(crate) mod cache;
 mod fencing;
 mod follower_reads;
 pub(crate) mod followers;

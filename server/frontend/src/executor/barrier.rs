@@ -74,6 +74,9 @@ impl ClientExecutor {
         candidate: &Candidate<'_>,
         out: &mut ReplyBuffer,
     ) -> Result<(), Rejection> {
+        if candidate.entry.spec.runs_in_steps {
+            return self.run_in_steps(candidate, out).await;
+        }
         if candidate.entry.blocking.is_some_and(|blocking| super::waits(blocking, candidate.args))
             && let Keys::OnePartition(place) = candidate.keys
         {

@@ -19,6 +19,7 @@ mod all_partitions;
 mod barrier;
 mod blocking;
 mod busy;
+mod cache;
 mod connection;
 mod distributed;
 mod fanout;
@@ -407,7 +408,10 @@ impl ClientExecutor {
     fn start<'a>(&mut self, candidate: Candidate<'a>, rest: &mut Cursor<'a>, out: &mut ReplyBuffer) -> Next<'a> {
         let (entry, args) = (candidate.entry, candidate.args);
         match (&entry.spec.handler, candidate.keys) {
-            _ if candidate.spans || entry.blocking.is_some_and(|blocking| waits(blocking, args)) => {
+            _ if candidate.spans
+                || entry.spec.runs_in_steps
+                || entry.blocking.is_some_and(|blocking| waits(blocking, args)) =>
+            {
                 Next::Barrier(candidate)
             }
             (

@@ -109,6 +109,7 @@ impl ClientExecutor {
                 };
             }
             Control::Migrate => return self.migrate(candidate, out).await,
+            Control::Cache => return self.run_in_steps(candidate, out).await,
             Control::Snapshot => {
                 self.dispatcher.snapshot(&self.session, candidate.args, out).await;
                 return Ok(());

@@ -49,7 +49,8 @@ impl Items {
     fn change_form(&mut self, (place, at): (TablePosition, Ref), bytes: &[u8], is_compressed: bool) -> Ref {
         let key = SmallVec::<[u8; 128]>::from_slice(self.heap.key(at));
         let (deadline, is_hash) = (self.heap.deadline(at), self.heap.parts(at).1.is_collection());
-        let shape = ChunkShape::new(key.len(), bytes.len(), self.heap.window.bytes_of(deadline));
+        let annotation = self.heap.annotation(at).0.len();
+        let shape = ChunkShape::annotated(key.len(), bytes.len(), self.heap.window.bytes_of(deadline), annotation);
         let content = if is_hash { Content::Compact(bytes) } else { Content::Value(bytes) };
         self.write_to_new_chunk(
             (place, at),

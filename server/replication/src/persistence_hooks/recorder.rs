@@ -24,6 +24,8 @@ pub enum Origin {
     Empty(KeyspaceShape),
     /// The items of this node's earlier replica at this position.
     Earlier(Progress),
+    /// The same without the tagged ones, which may have missed invalidations.
+    AfterLoss(Progress),
     /// Items from another source, which the WAL does not contain.
     Elsewhere,
 }
@@ -156,8 +158,9 @@ impl Recorder {
                 body.put_u8(0);
                 body.put_shape(shape);
             }
-            Origin::Earlier((generation, (term, leader, index))) => {
-                body.put_u8(1);
+            Origin::Earlier((generation, (term, leader, index)))
+            | Origin::AfterLoss((generation, (term, leader, index))) => {
+                body.put_u8(if matches!(origin, Origin::Earlier(_)) { 1 } else { 3 });
                 body.put_u32_le(generation);
                 [term, leader, index].into_iter().for_each(|number| body.put_u64_le(number));
             }
@@ -251,6 +254,7 @@ impl Change {
                     0 => Origin::Empty(body.shape()?),
                     1 => Origin::Earlier((body.u32()?, (body.u64()?, body.u64()?, body.u64()?))),
                     2 => Origin::Elsewhere,
+                    3 => Origin::AfterLoss((body.u32()?, (body.u64()?, body.u64()?, body.u64()?))),
                     _ => return Err(Malformed),
                 };
                 Self::Begin(first, origin)

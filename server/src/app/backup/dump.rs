@@ -47,7 +47,7 @@ pub(in crate::app) fn check_databases(hidden: impl Iterator<Item = u16>, databas
 
 /// Writes the `wanted` keys of the first `databases` databases, each once, and returns their number. `progress` is
 /// called with the keys written and the keys that there were at the beginning. `warn` is called if they are not read
-/// from a snapshot.
+/// from a snapshot, or if some are omitted.
 pub(in crate::app) async fn dump_keys(
     client: &mut ClusterClient,
     file: &mut FileWriter,
@@ -59,7 +59,12 @@ pub(in crate::app) async fn dump_keys(
     let sizes = client.sizes(databases).await?;
     let total = sizes.iter().map(|(_, keys)| keys).sum();
     match dump_snapshot(client, file, &wanted, |written| progress(written, total)).await? {
-        Ok(written) => return Ok(written),
+        Ok((written, warning)) => {
+            if let Some(warning) = warning {
+                warn(warning);
+            }
+            return Ok(written);
+        }
         Err(reason) => warn(no_snapshot(&reason)),
     }
     let mut written = 0;

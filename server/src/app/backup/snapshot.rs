@@ -8,7 +8,7 @@ use super::dump::unwritten;
 use bytes::Bytes;
 use larder_base::clock;
 use larder_client::Value;
-use larder_keyspace::{HashSeed, SnapshotLoader};
+use larder_keyspace::{HashSeed, Keyspace, SnapshotLoader};
 use larder_rdb::file_writer::FileWriter;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -25,22 +25,24 @@ struct Snapshot {
     handles: Vec<Bytes>,
 }
 
-/// Writes the `wanted` keys as they were at one instant, and returns their number. If the server refuses a snapshot,
-/// nothing is written, and the inner error is its reason. `progress` is called with the keys written.
+/// Writes the `wanted` keys as they were at one instant, and returns their number, with a warning if some were omitted.
+/// If the server refuses a snapshot, nothing is written, and the inner error is its reason.
+/// `progress` is called with the keys written.
 pub(in crate::app) async fn dump_snapshot(
     client: &mut ClusterClient,
     file: &mut FileWriter,
     wanted: impl Fn(&[u8]) -> bool,
     progress: impl Fn(u64),
-) -> Result<Result<u64, String>, BackupError> {
+) -> Result<Result<(u64, Option<String>), String>, BackupError> {
     let start = file.position().map_err(unwritten)?;
     for _ in 0..ATTEMPTS_MAX {
         let snapshot = match open(client).await? {
             Ok(snapshot) => snapshot,
             Err(reason) => return Ok(Err(reason)),
         };
-        if let Some(written) = read(client, file, &snapshot, &wanted, &progress).await? {
-            return Ok(Ok(written));
+        if let Some((written, omitted)) = read(client, file, &snapshot, &wanted, &progress).await? {
+            let warning = format!("{omitted} tagged keys are omitted, since a copy would miss their invalidations");
+            return Ok(Ok((written, (omitted > 0).then_some(warning))));
         }
         let closes: Vec<[&[u8]; 4]> =
             snapshot.handles.iter().map(|handle| [&b"LARDER"[..], b"SNAPSHOT", b"CLOSE", handle]).collect();
@@ -72,17 +74,21 @@ fn malformed() -> BackupError {
     failed("LARDER SNAPSHOT: the reply is malformed")
 }
 
-/// `None` if the snapshot is lost. The partitions take turns, so that none piles up old versions of its items.
+/// Returns the keys written and omitted; `None` if the snapshot is lost.
+/// The partitions take turns, so that none piles up old versions of its items.
 async fn read(
     client: &mut ClusterClient,
     file: &mut FileWriter,
     snapshot: &Snapshot,
     wanted: impl Fn(&[u8]) -> bool,
     progress: impl Fn(u64),
-) -> Result<Option<u64>, BackupError> {
-    let mut unread: VecDeque<_> =
-        snapshot.handles.iter().map(|handle| (handle, 0u64, SnapshotLoader::new(HashSeed::default()))).collect();
-    let (mut written, mut selected) = (0, None);
+) -> Result<Option<(u64, u64)>, BackupError> {
+    let mut unread: VecDeque<_> = snapshot
+        .handles
+        .iter()
+        .map(|handle| (handle, 0u64, SnapshotLoader::of_items(Keyspace::new(HashSeed::default()))))
+        .collect();
+    let (mut written, mut omitted, mut selected) = (0, 0, None);
     while let Some((handle, part, mut loader)) = unread.pop_front() {
         let number = part.to_string();
         let Ok(reply) = client.try_call(&[b"LARDER", b"SNAPSHOT", b"READ", handle, number.as_bytes()]).await? else {
@@ -91,6 +97,7 @@ async fn read(
         let Some([bytes, more]) = reply.as_slice() else { return Err(malformed()) };
         loader.load(bytes.as_bytes().ok_or_else(malformed)?, clock::tick()).map_err(|_| malformed())?;
         let items = if more.as_i64() == Some(0) {
+            omitted += loader.omitted();
             loader.finish().map_err(|_| malformed())?
         } else {
             let items = loader.take_complete();
@@ -109,5 +116,5 @@ async fn read(
         }
         progress(written);
     }
-    Ok(Some(written))
+    Ok(Some((written, omitted)))
 }

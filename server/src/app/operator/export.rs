@@ -59,7 +59,10 @@ async fn write_file(
     let total: u64 = databases.iter().map(|(_, keys)| keys).sum();
     let mut keys = 0;
     match dump_snapshot(client, &mut writer, |_| true, |keys| on_progress(keys, total)).await? {
-        Ok(written) => (keys, databases) = (written, Vec::new()),
+        Ok((written, warning)) => {
+            (keys, databases) = (written, Vec::new());
+            warning.into_iter().for_each(report_warning);
+        }
         Err(reason) => report_warning(no_snapshot(&reason)),
     }
     for (database, _) in databases {

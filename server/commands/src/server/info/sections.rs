@@ -231,6 +231,12 @@ fn stats(context: &ConnectionContext<'_>, out: &mut String) {
     let (overdue, expires) =
         (context.stat(NodeStats::overdue_items, |cached| &cached.overdue_items), context.keyspace().total().expires);
     field(out, "expired_stale_perc", format_args!("{:.2}", overdue as f64 * 100.0 / (expires as f64).max(1.0)));
+    field(out, "cache_leases", stats.cache_leases.load(Relaxed));
+    field(out, "cache_early_refreshes", stats.cache_early_refreshes.load(Relaxed));
+    field(out, "cache_computations_saved", stats.cache_computations_saved.load(Relaxed));
+    field(out, "cache_void_tokens", larder_telemetry::VOID_TOKENS.load(Relaxed));
+    field(out, "cache_invalidations", stats.cache_invalidations.load(Relaxed));
+    field(out, "cache_waiters", stats.cache_waiters.load(Relaxed));
     field(out, "evicted_keys", stats.evicted_keys.load(Relaxed));
     field(out, "evicted_clients", stats.evicted_clients.load(Relaxed));
     field(out, "keyspace_hits", stats.keyspace_hits.load(Relaxed));

@@ -28,7 +28,7 @@ pub struct ReadSet {
 }
 
 impl ReadSet {
-    /// `None` if a key is locked, or the values are too large.
+    /// `None` if a key is locked or has tags, which a feed may hide, or the values are too large.
     pub fn read(keyspace: &mut Keyspace, now: UnixMs, database: DatabaseNo, keys: Vec<Bytes>) -> Option<Self> {
         let conditions = Conditions { now, limits: keyspace.limits().at(FeatureLevel::DISTRIBUTED_TRANSACTIONS) };
         let (mut encoded, mut deadline) = (Vec::with_capacity(128), UnixMs::MAX);
@@ -36,7 +36,8 @@ impl ReadSet {
         keyspace.select(database);
         for key in &keys {
             let exported = keyspace.export_prefix(key, BYTES_MAX).unwrap_or_default();
-            if encoded.len() + exported.len() > BYTES_MAX || keyspace.transactions().is_locked(key, None) {
+            let needs_lock = keyspace.transactions().is_locked(key, None) || !keyspace.annotation(key).is_empty();
+            if encoded.len() + exported.len() > BYTES_MAX || needs_lock {
                 return None;
             }
             varint::write(exported.len() as u64, |byte| encoded.push(byte));

@@ -46,6 +46,8 @@ const GUESSING_COST_MAX: Cost = 20_000_000;
 const CALL_COST: Cost = 1000;
 /// A round costs about as much as fetching this many bytes. A large value is fetched once its rounds have cost more.
 const ROUND_BYTES: usize = 32 * 1024;
+/// More than any transaction may fetch.
+const UNFETCHABLE_BYTES: usize = 1 << 40;
 /// After this many runs, a script is taken to loop over similar keys.
 const RUNS_BEFORE_EXTRAPOLATION: u64 = 8;
 /// The replies to this many calls of TIME are repeated in later runs.
@@ -407,6 +409,16 @@ impl Workspace {
         None
     }
 
+    /// Treats a locked key as too large ever to be fetched, so that dry runs answer the calls on it.
+    fn leave_in_partition(&mut self, (database, key): (DatabaseNo, &[u8])) {
+        let Some(name) = self.origin(database).map(|origin| (origin, Bytes::copy_from_slice(key))) else { return };
+        let is_known = self.items.contains_key(&name) || self.complete == Some(name.0);
+        if is_known && !matches!(self.items.get(&name), Some(Item::Large { bytes: UNFETCHABLE_BYTES, .. })) {
+            self.items.insert(name, Item::Large { bytes: UNFETCHABLE_BYTES, rounds: 0, last_run: 0 });
+            self.run.needs.rerun = true;
+        }
+    }
+
     /// Executes a call, wherever its keys are.
     pub fn call(&mut self, context: &mut Context<'_>, call: Call<'_>) -> Bytes {
         let Call { spec, options, args } = call;
@@ -430,6 +442,9 @@ impl Workspace {
         keys.dedup();
         if self.is_out_of_scope(&keys) {
             return error(NON_LOCAL);
+        }
+        if spec.uses_cache_state {
+            self.leave_in_partition(keys[0]);
         }
         let mut large: Vec<Name> =
             keys.iter().filter_map(|(database, key)| self.load(context, *database, key)).collect();

@@ -7,6 +7,7 @@ pub(in crate::partition) mod compression;
 mod eviction;
 mod forecast;
 pub(crate) mod rank;
+mod sweep;
 #[cfg(test)]
 mod tests;
 
@@ -65,6 +66,8 @@ pub struct Maintenance {
     /// The most memory that compression may save, so that the files with the plain values still fit on the disk.
     saved_bytes_max: AtomicU64,
     forecaster: Mutex<Option<forecast::Forecaster>>,
+    /// Boot time before which no invalidations are swept.
+    sweep_due_ns: AtomicU64,
     pause: OnceLock<Arc<Pause>>,
     budget: Arc<MemoryBudget>,
     stats: Arc<Stats>,
@@ -107,6 +110,7 @@ impl Maintenance {
             compression: Mutex::default(),
             saved_bytes_max: AtomicU64::new(u64::MAX),
             forecaster: Mutex::default(),
+            sweep_due_ns: AtomicU64::new(0),
             pause: OnceLock::new(),
             budget,
             stats,
@@ -365,14 +369,14 @@ impl Maintenance {
     /// Removes expired items and evicts, until dropped.
     pub async fn run(self: Arc<Self>) {
         loop {
-            let more = self.run_pass();
+            let (next_sweep, more) = (self.sweep(), self.run_pass());
             let pause = match (more, self.prompt.load(Ordering::Relaxed)) {
                 // Connections are served in between.
                 (true, _) => Duration::from_millis(1),
                 (false, true) => PROMPT_PERIOD,
                 (false, false) => (self.env.until_timer_tick)(POLL_PERIOD),
             };
-            self.env.timeout(pause, self.budget.eviction_requested()).await;
+            self.env.timeout(pause.min(next_sweep.unwrap_or(pause)), self.budget.eviction_requested()).await;
         }
     }
 

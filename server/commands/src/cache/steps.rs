@@ -1,0 +1,223 @@
+//! The internal commands in which the client's node runs the CACHE commands.
+//!
+//! ```text
+//! CACHE.GET          PROBE at any replica, CLAIM through the log if advised, AWAITLEASE while another client computes
+//! CACHE.INVALIDATE   INVALIDATE in all partitions, then CLOSE in all
+//! CACHE.FEED         SETFEED in all partitions
+//! ```
+//! Their numbers are eight bytes, little-endian.
+
+use super::get::{answer, claim};
+use super::{CACHE, feed};
+use larder_base::byte_reader::ByteReader;
+use larder_base::clock::UnixMs;
+use larder_base::random::mix;
+use larder_engine::exec::events::Event;
+use larder_engine::internal::PROBE_ID;
+use larder_engine::spec::blocking::{Blocking, WaitFor};
+use larder_engine::{CommandError, CommandSpec, Context, Fanout, Handler};
+use larder_keyspace::cache::{FEEDS_MAX, Feed, Freshness, Invalidation, Target};
+use larder_keyspace::changes::ChangeKind;
+use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
+
+const MALFORMED: CommandError = CommandError::text("ERR malformed step of a CACHE command");
+const STEP: CommandSpec = CommandSpec { since: "internal", flags: Flags::WRITE, ..CACHE };
+
+/// PROBE key. Replies with an [`Advice`], and the reply of CACHE.GET without a token.
+pub static PROBE: CommandSpec = CommandSpec {
+    name: "probe",
+    id: PROBE_ID,
+    arity: Arity::Exactly(2),
+    flags: Flags::READONLY,
+    keys: KeySpec::at(1),
+    summary: "Get a value, and tell whether its lease is worth claiming.",
+    returns_value: true,
+    handler: Handler::Read(probe),
+    ..STEP
+};
+
+/// CLAIM key milliseconds deadline. The deadline is that of [`Advice::Claim`]. Replies like PROBE.
+pub static CLAIM: CommandSpec = CommandSpec {
+    name: "claim",
+    id: 0xFF20,
+    arity: Arity::Exactly(4),
+    keys: KeySpec::at(1),
+    summary: "Get a value, and its lease if it still needs to be computed.",
+    returns_value: true,
+    handler: Handler::Write(claim_if_needed),
+    ..STEP
+};
+
+/// AWAITLEASE key milliseconds
+pub static AWAIT_LEASE: CommandSpec = CommandSpec {
+    name: "awaitlease",
+    id: 0xFF21,
+    arity: Arity::Exactly(3),
+    flags: Flags::READONLY.union(Flags::BLOCKING),
+    keys: KeySpec::at(1),
+    summary: "Wait until the lease of a key has ended.",
+    waits: Some(&Blocking {
+        timeout: |args| number(args, 2).map(WaitFor::Ms),
+        keys: |_| (1, 2),
+        worth: |_| usize::MAX,
+        settle: None,
+        ripens: Some(|context, args| Some(context.keyspace.leased_until(&args[1], context.now).unwrap_or(context.now))),
+    }),
+    handler: Handler::Read(await_lease),
+    ..STEP
+};
+
+/// INVALIDATE id invalidation. It stays open unless the id is 0. Replies with the number of partitions that this one
+/// knows of, or 0 if it does not own one of the keys.
+pub static INVALIDATE: CommandSpec = CommandSpec {
+    name: "invalidate",
+    id: 0xFF22,
+    arity: Arity::Exactly(3),
+    summary: "Hide values, and void their tokens.",
+    // A stale value causes its notification when it is expired. Client-side caches learn of it at once.
+    event: Event::By(|_, change| (0, if change.how == ChangeKind::Removed { &["del"] } else { &[""] })),
+    handler: Handler::WriteAll(invalidate, Fanout::Sum),
+    ..STEP
+};
+
+/// CLOSE id. Replies 0 if the invalidation has not been open all the time.
+pub static CLOSE: CommandSpec = CommandSpec {
+    name: "close",
+    id: 0xFF23,
+    arity: Arity::Exactly(2),
+    summary: "End an invalidation that all partitions have.",
+    handler: Handler::WriteAll(close, Fanout::Sum),
+    ..STEP
+};
+
+/// SETFEED, with the arguments of CACHE.FEED.
+pub static SET_FEED: CommandSpec = CommandSpec {
+    name: "setfeed",
+    id: 0xFF24,
+    arity: Arity::AtLeast(3),
+    summary: "Record the progress of a change feed.",
+    handler: Handler::Write(set_feed),
+    ..STEP
+};
+
+/// What follows from a PROBE or CLAIM for a client that wants a lease.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Advice {
+    Hit,
+    /// Another client has the lease, and there is a stale value.
+    Stale,
+    /// Another client has the lease, and there is no value.
+    Wait,
+    Granted,
+    /// The lease is free. For an early refresh, this is the deadline of the value; otherwise 0.
+    Claim(UnixMs),
+}
+
+impl Advice {
+    const FIXED: [Self; 4] = [Self::Hit, Self::Stale, Self::Wait, Self::Granted];
+
+    fn write(self, reply: &mut ReplyBuffer) {
+        reply.array_header(2);
+        reply.integer(match self {
+            Self::Claim(deadline) => deadline as i64,
+            _ => -1 - Self::FIXED.iter().position(|advice| *advice == self).unwrap_or(0) as i64,
+        });
+    }
+
+    /// Divides a reply into its advice and the reply for the client. `None` for an error.
+    pub fn read(reply: &[u8]) -> Option<(Self, &[u8])> {
+        let rest = reply.strip_prefix(b"*2\r\n:")?;
+        let (digits, rest) = rest.split_at(rest.iter().position(|byte| *byte == b'\r')?);
+        let advice = match std::str::from_utf8(digits).ok()?.parse::<i64>().ok()? {
+            deadline @ 0.. => Self::Claim(deadline as u64),
+            fixed => *Self::FIXED.get((-1 - fixed) as usize)?,
+        };
+        Some((advice, rest.get(2..)?))
+    }
+
+    /// The advice while another client has the lease.
+    fn if_held(freshness: Freshness) -> Self {
+        match freshness {
+            Freshness::Fresh(_) => Self::Hit,
+            Freshness::Stale => Self::Stale,
+            Freshness::Absent => Self::Wait,
+        }
+    }
+}
+
+fn number(args: Args<'_>, at: usize) -> Result<u64, CommandError> {
+    args.get(at).and_then(|word| ByteReader::new(word).u64()).ok_or(MALFORMED)
+}
+
+/// The test of XFetch (Vattani, Chierichetti and Lowenstein, 2015). The chance that one read refreshes a value falls
+/// by a factor of e with each computation time that it still has to live, so only hot values are refreshed early.
+pub(super) fn refreshes_early(ttl_ms: u64, compute_ms: u64, random: u64) -> bool {
+    let uniform = ((random >> 11) + 1) as f64 / (1u64 << 53) as f64;
+    (ttl_ms as f64) < compute_ms as f64 * -uniform.ln()
+}
+
+fn probe(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
+    let (key, now, keyspace) = (&args[1], context.now, &*context.keyspace);
+    let freshness = keyspace.freshness(key, now);
+    let is_due = |deadline: UnixMs| refreshes_early(deadline - now, keyspace.compute_ms(key), mix(context.seed));
+    let advice = match freshness {
+        Freshness::Fresh(deadline) if !deadline.is_some_and(is_due) => Advice::Hit,
+        _ if keyspace.leased_until(key, now).is_some() => Advice::if_held(freshness),
+        Freshness::Fresh(deadline) => Advice::Claim(deadline.unwrap_or(0)),
+        Freshness::Stale | Freshness::Absent => Advice::Claim(0),
+    };
+    advice.write(reply);
+    answer(context, (key, freshness), None, reply)
+}
+
+fn claim_if_needed(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
+    let (key, ms, deadline) = (&args[1], number(args, 2)?, number(args, 3)?);
+    let freshness = context.keyspace.freshness(key, context.now);
+    let token = match freshness {
+        Freshness::Fresh(own) if own != Some(deadline) => None,
+        _ => claim(context, key, ms)?,
+    };
+    if token.is_some() { Advice::Granted } else { Advice::if_held(freshness) }.write(reply);
+    let answered = answer(context, (key, freshness), token, reply);
+    // The PROBE has counted the lookup.
+    (context.hits, context.misses, context.changes) = (0, 0, Some(0));
+    answered
+}
+
+fn await_lease(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
+    match context.keyspace.leased_until(&args[1], context.now) {
+        Some(_) => reply.null_array(),
+        None => reply.ok(),
+    }
+    Ok(())
+}
+
+fn invalidate(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
+    let id = Some(number(args, 1)?).filter(|id| *id != 0);
+    let (invalidation, keyspace) =
+        (Invalidation::read(&mut ByteReader::new(&args[2])).ok_or(MALFORMED)?, &mut *context.keyspace);
+    keyspace.invalidate(&invalidation, id, context.now);
+    reply.integer(match &invalidation.target {
+        Target::Keys(keys) => keys.iter().all(|key| keyspace.owns(key)).into(),
+        _ => keyspace.ownership().map_or(1, |own| own.map.partition_count().into()),
+    });
+    context.changes = Some(1);
+    Ok(())
+}
+
+fn close(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
+    context.changes = Some(0);
+    reply.integer(context.keyspace.close_invalidation(number(args, 1)?, context.now).into());
+    Ok(())
+}
+
+fn set_feed(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
+    let feed = feed::parse(args)?.map(|feed| Feed { position: feed.position.min(context.now), ..feed });
+    if !context.keyspace.set_feed(&args[1], feed) {
+        return Err(super::error(format!("too many feeds: a database has at most {FEEDS_MAX}")));
+    }
+    // A checkpoint must not bring back a feed that was removed.
+    context.changes = Some(feed.is_none().into());
+    reply.integer(1);
+    Ok(())
+}

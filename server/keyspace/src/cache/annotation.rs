@@ -1,0 +1,130 @@
+//! What CACHE.SET stores with a string: a list of six-byte words.
+//!
+//! ```text
+//! stale word, first if any:   1, is stale (1 bit), stale period in milliseconds (46 bits)
+//! tag:                        0, hash of the tag's name (47 bits)
+//! ```
+//! An item is fresh until its deadline, and stale for the stale period after that. When the leader expires it, it gets
+//! the flag and the end of that period as its deadline.
+
+use crate::HashSeed;
+use larder_base::clock::UnixMs;
+use smallvec::SmallVec;
+
+/// The most tags of an item. Its chunk counts the words in one byte.
+pub const TAGS_MAX: usize = 250;
+/// The longest stale period: a year.
+pub const STALE_MS_MAX: u64 = 366 * 24 * 3_600_000;
+/// How long a value without a stale period stays stale after an invalidation that asks for it.
+const DEFAULT_STALE_MS: u64 = 60_000;
+/// The deadline of an invalidated item. A lookup at time 0 still finds it, as it finds expired ones.
+const LONG_AGO: UnixMs = 1;
+
+const STALE_WORD: u64 = 1 << 47;
+const IS_STALE: u64 = 1 << 46;
+
+/// The hash of a tag's name. A collision invalidates too much, never too little.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Tag(pub(super) u64);
+
+impl Tag {
+    pub fn of(seed: HashSeed, name: &[u8]) -> Self {
+        Self(seed.hash(name) % STALE_WORD)
+    }
+}
+
+pub type AnnotationBuf = SmallVec<[u8; 48]>;
+
+/// The tags and the stale period of an item. Empty for an ordinary one.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Annotation<'a>(pub(crate) &'a [u8]);
+
+impl<'a> Annotation<'a> {
+    pub(crate) const WORD_BYTES: usize = 6;
+
+    /// `None` if the bytes cannot be stored in a chunk.
+    pub(crate) fn checked(bytes: &'a [u8]) -> Option<Self> {
+        (bytes.len().is_multiple_of(Self::WORD_BYTES) && bytes.len() <= (TAGS_MAX + 1) * Self::WORD_BYTES)
+            .then_some(Self(bytes))
+    }
+
+    /// Encodes at most [`TAGS_MAX`] tags.
+    pub(super) fn encode(tags: impl Iterator<Item = Tag>, stale_ms: u64, is_stale: bool) -> AnnotationBuf {
+        let stale = if is_stale { IS_STALE } else { stale_ms.min(IS_STALE - 1) };
+        let words = (stale != 0).then_some(STALE_WORD | stale).into_iter().chain(tags.take(TAGS_MAX).map(|tag| tag.0));
+        let mut bytes = AnnotationBuf::new();
+        words.for_each(|word| bytes.extend_from_slice(&word.to_le_bytes()[..Self::WORD_BYTES]));
+        bytes
+    }
+
+    fn words(self) -> impl Iterator<Item = u64> + Clone + 'a {
+        let (words, _) = self.0.as_chunks::<{ Annotation::WORD_BYTES }>();
+        words.iter().map(|&[a, b, c, d, e, f]| u64::from_le_bytes([a, b, c, d, e, f, 0, 0]))
+    }
+
+    pub fn is_empty(self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub fn tags(self) -> impl Iterator<Item = Tag> + Clone + 'a {
+        self.words().filter(|word| word & STALE_WORD == 0).map(Tag)
+    }
+
+    pub fn has_tags(self) -> bool {
+        self.tags().next().is_some()
+    }
+
+    fn stale_word(self) -> u64 {
+        self.words().next().filter(|word| word & STALE_WORD != 0).unwrap_or(0)
+    }
+
+    /// Whether the item has expired, and is kept for CACHE.GET alone.
+    pub fn is_stale(self) -> bool {
+        self.stale_word() & IS_STALE != 0
+    }
+
+    fn stale_ms(self) -> u64 {
+        self.stale_word() % IS_STALE
+    }
+}
+
+/// An item's deadline and annotation.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Metadata {
+    pub deadline: Option<UnixMs>,
+    pub bytes: AnnotationBuf,
+}
+
+impl Metadata {
+    pub fn annotation(&self) -> Annotation<'_> {
+        Annotation(&self.bytes)
+    }
+
+    pub fn is_fresh(&self, now: UnixMs) -> bool {
+        now == 0 || !self.annotation().is_stale() && self.deadline.is_none_or(|deadline| now < deadline)
+    }
+
+    /// When the item stops being even stale.
+    pub fn end(&self) -> UnixMs {
+        self.deadline.map_or(UnixMs::MAX, |deadline| deadline.saturating_add(self.annotation().stale_ms()))
+    }
+
+    /// The metadata after an invalidation, which may keep the value as stale from a given time on. A second one of
+    /// that kind changes nothing, so it does not matter when a replica writes the first into the item.
+    pub fn invalidated(self, stale_from: Option<UnixMs>) -> Self {
+        let (old, deadline) = (self.annotation(), self.deadline.unwrap_or(UnixMs::MAX));
+        let end = match stale_from {
+            Some(_) if old.is_stale() => return self,
+            Some(from) if old.stale_ms() == 0 => deadline.min(from.saturating_add(DEFAULT_STALE_MS)),
+            Some(from) => deadline.min(from).saturating_add(old.stale_ms()),
+            None => LONG_AGO,
+        };
+        let bytes = Annotation::encode(old.tags(), end.saturating_sub(LONG_AGO), old.is_stale());
+        Self { deadline: Some(LONG_AGO), bytes }
+    }
+
+    /// The metadata of an expired item during its stale period.
+    pub fn into_stale(self) -> Self {
+        Self { deadline: Some(self.end()), bytes: Annotation::encode(self.annotation().tags(), 0, true) }
+    }
+}

@@ -1,0 +1,260 @@
+//! The methods of a keyspace for the CACHE commands. They work on the selected database.
+
+use super::{Annotation, AnnotationBuf, FEEDS_MAX, Feed, Feeds, Invalidation, Leases, LeasesFull, Tag, Target, Token};
+use crate::changes::{self, ChangeKind};
+use crate::store::Region;
+use crate::{Deadline, Keyspace};
+use larder_base::byte_reader::ByteReader;
+use larder_base::clock::{Tick, UnixMs};
+use larder_base::ids::DatabaseNo;
+use larder_base::varint::put_number;
+
+/// What CACHE.GET finds at a key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Freshness {
+    /// An item that all commands see, with its deadline.
+    Fresh(Option<UnixMs>),
+    /// A string in its stale period. A lookup at time 0 finds it.
+    Stale,
+    Absent,
+}
+
+/// The work that [`Keyspace::sweep`] has done.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Sweep {
+    pub visited: usize,
+    pub found: usize,
+}
+
+/// Values and their annotations.
+impl Keyspace {
+    pub fn freshness(&self, key: &[u8], now: UnixMs) -> Freshness {
+        let items = &self.of(key).items;
+        match items.find(self.hash(key), key) {
+            Some((_, at)) if !items.heap.is_expired(at, now) => Freshness::Fresh(items.heap.deadline(at)),
+            Some((_, at)) if items.heap.parts(at).1.is_collection() || items.heap.is_unconfirmed(at, now) => {
+                Freshness::Absent
+            }
+            Some((_, at)) if now < items.heap.metadata(at).end() => Freshness::Stale,
+            _ => Freshness::Absent,
+        }
+    }
+
+    /// Encodes the annotation for a new value.
+    pub fn annotate<'a>(&self, tags: impl Iterator<Item = &'a [u8]>, stale_ms: u64) -> AnnotationBuf {
+        let mut tags: smallvec::SmallVec<[Tag; 8]> = tags.map(|name| Tag::of(self.seed(), name)).collect();
+        tags.sort_unstable();
+        tags.dedup();
+        Annotation::encode(tags.into_iter(), stale_ms, false)
+    }
+
+    /// The encoded annotation of the item at `key`; empty if there is none.
+    pub fn annotation(&self, key: &[u8]) -> AnnotationBuf {
+        let items = &self.of(key).items;
+        let found = (items.heap.annotated > 0).then(|| items.find(self.hash(key), key)).flatten();
+        found.map(|(_, at)| items.heap.annotation(at).0.into()).unwrap_or_default()
+    }
+
+    /// [`Keyspace::set_string`] with the result of [`Keyspace::annotate`] or [`Keyspace::annotation`].
+    pub fn set_annotated(&mut self, key: &[u8], value: (&[u8], &[u8]), deadline: Deadline, touch: Option<Tick>) {
+        self.store_string((self.hash(key), key), (value.0, Some(Annotation(value.1))), deadline, touch);
+    }
+}
+
+/// Leases.
+impl Keyspace {
+    /// The end of a key's lease, if one is held at `now`.
+    pub fn leased_until(&self, key: &[u8], now: UnixMs) -> Option<UnixMs> {
+        let leases = &self.of(key).leases;
+        (!leases.is_empty()).then(|| leases.held_until((self.database(), self.hash(key)), now))?
+    }
+
+    /// Grants the lease of a key for `ms`. It must not be held.
+    ///
+    /// # Errors
+    /// If too many tokens are outstanding.
+    pub fn grant_lease(&mut self, key: &[u8], now: UnixMs, ms: u64, seed: u64) -> Result<Token, LeasesFull> {
+        let name = (self.database(), self.hash(key));
+        let random = larder_base::random::mix(seed ^ name.1 ^ now.rotate_left(32));
+        self.of_mut(key).leases.grant((name, key), (now, now.saturating_add(ms)), random)
+    }
+
+    /// Ends a lease if `token` is that of its last holder, and returns whether it is.
+    pub fn release_lease(&mut self, key: &[u8], token: Token) -> bool {
+        let (name, region) = ((self.database(), self.hash(key)), self.of_mut(key));
+        let is_holder = region.leases.is_holder(name, token) && region.leases.void(name);
+        if is_holder {
+            region.watches.touch_awaited(key);
+        }
+        is_holder
+    }
+
+    /// Whether a token may store a value with this annotation now. If not, its lease is released.
+    pub fn redeem(&mut self, key: &[u8], token: Token, annotation: &[u8], now: UnixMs) -> bool {
+        let (name, region) = ((self.database(), self.hash(key)), self.of_mut(key));
+        if !region.leases.is_valid((name, key), token, Annotation(annotation)) {
+            self.release_lease(key, token);
+            return false;
+        }
+        let times = region.compute_ms.get_or_insert_with(|| Box::new([0; _]));
+        times[usize::from(name.1 as u8)] = now.saturating_sub(token.granted()).try_into().unwrap_or(u16::MAX);
+        true
+    }
+
+    /// How long the last computation of this key, or of one in its bucket, has taken. Replicas may disagree.
+    pub fn compute_ms(&self, key: &[u8]) -> u64 {
+        self.of(key).compute_ms.as_ref().map_or(0, |times| times[usize::from(self.hash(key) as u8)].into())
+    }
+
+    /// Up to `limit` keys of all databases whose tokens [`Keyspace::remove_expired`] voids at `now`.
+    pub(crate) fn lapsed_leases(&mut self, now: UnixMs, limit: usize) -> Vec<(DatabaseNo, Vec<u8>)> {
+        let regions = std::iter::once(&mut self.own).chain(&mut self.others);
+        regions.flat_map(|region| region.leases.lapsed(now, limit)).take(limit).collect()
+    }
+
+    /// Voids the tokens of keys that have left the partition, which does not see their changes any more.
+    pub(crate) fn void_leases_of(&mut self, has_left: impl Fn(&[u8]) -> bool) {
+        self.own.leases.void_where(|_, key| has_left(key));
+    }
+}
+
+/// Invalidations.
+impl Keyspace {
+    /// Hides what an invalidation covers, and voids the tokens for it. With an `id`, later tokens are void, too, until
+    /// [`Keyspace::close_invalidation`].
+    pub fn invalidate(&mut self, invalidation: &Invalidation, id: Option<u64>, now: UnixMs) {
+        let (database, target) = (self.database(), &invalidation.target);
+        match target {
+            Target::Keys(keys) => keys
+                .iter()
+                .for_each(|key| self.of_mut(key).invalidate_key(key, invalidation.keeps_stale.then_some(now))),
+            Target::Tags(_) => {}
+            // These are rare and broad, so client-side caches need not wait for the sweep.
+            Target::Tagged | Target::Prefix(_) => changes::note(database, b"", ChangeKind::Cleared),
+        }
+        for region in self.all_mut() {
+            if !matches!(target, Target::Keys(_)) {
+                region.invalidate(invalidation, now);
+                region.leases.invalidate(database, target).iter().for_each(|key| region.watches.touch_awaited(key));
+            }
+            id.into_iter().for_each(|id| region.leases.open(id, database, invalidation, now));
+        }
+    }
+
+    /// Ends an invalidation. Returns whether it has been open all the time.
+    pub fn close_invalidation(&mut self, id: u64, now: UnixMs) -> bool {
+        let close = |region: &mut Region| {
+            let voided = region.leases.close(id, now);
+            voided.iter().flatten().for_each(|key| region.watches.touch_awaited(key));
+            voided.is_some()
+        };
+        self.all_mut().map(close).fold(true, |all, one| all & one)
+    }
+
+    /// Applies the open invalidations to an item from another partition, which they may not have reached yet.
+    pub fn invalidate_arrival(&mut self, key: &[u8], now: UnixMs) {
+        let (annotation, database) = (self.annotation(key), self.database());
+        let covering = self.of(key).leases.covering((database, key), Annotation(&annotation), now);
+        if let Some(keeps_stale) = covering.map(|invalidation| invalidation.keeps_stale).min() {
+            self.of_mut(key).invalidate_key(key, keeps_stale.then_some(now));
+        }
+    }
+
+    /// Drops the tagged items and the leases of all databases, since invalidations may have been lost. Returns whether
+    /// there were any.
+    pub fn drop_tagged(&mut self) -> bool {
+        let (invalidation, mut found) = (Invalidation { target: Target::Tagged, keeps_stale: false }, false);
+        for region in self.all_mut() {
+            found |= !region.leases.void_where(|_, _| true).is_empty();
+            region.each_database(|region| {
+                found |= region.items.heap.annotated > 0;
+                region.invalidate(&invalidation, 0);
+            });
+        }
+        found
+    }
+
+    pub fn has_pending_invalidations(&self) -> bool {
+        self.all().flat_map(Region::all_items).any(|(_, items)| items.heap.pending.is_some())
+    }
+
+    /// Writes pending invalidations into about `count` items of each database that has any, shared among the regions.
+    /// Those then expire as usual.
+    pub fn sweep(&mut self, count: usize) -> Sweep {
+        let (mut all, count) = (Sweep::default(), count.div_ceil(self.regions().into()));
+        for region in self.all_mut() {
+            region.each_database(|region| {
+                let Sweep { visited, found } = region.sweep(count);
+                all = Sweep { visited: all.visited + visited, found: all.found + found };
+            });
+        }
+        all
+    }
+}
+
+/// Feeds.
+impl Keyspace {
+    /// Records a feed's progress, or removes it. Returns false if the database has too many.
+    pub fn set_feed(&mut self, name: &[u8], feed: Option<Feed>) -> bool {
+        let (name, feeds) = ((self.database(), name.to_vec()), &self.own.feeds);
+        if feed.is_some() && !feeds.0.contains_key(&name) && feeds.of(name.0).count() >= FEEDS_MAX {
+            return false;
+        }
+        for region in self.all_mut() {
+            match feed {
+                Some(feed) => region.feeds.0.insert(name.clone(), feed),
+                None => region.feeds.0.remove(&name),
+            };
+            region.update_feed_deadlines();
+        }
+        true
+    }
+
+    /// The feeds of all databases.
+    pub fn feeds(&self) -> impl Iterator<Item = (DatabaseNo, &[u8], Feed)> {
+        self.own.feeds.0.iter().map(|((database, name), feed)| (*database, &name[..], *feed))
+    }
+
+    /// The feeds, for a partition to which keys migrate.
+    pub fn export_feeds(&self, out: &mut Vec<u8>) {
+        self.own.feeds.encode(out);
+    }
+
+    /// Reads exported feeds, and adopts them if this partition has heard of none: it may be newer than their last news.
+    pub fn import_feeds(&mut self, reader: &mut ByteReader<'_>) -> Option<()> {
+        let feeds = Feeds::read(reader)?;
+        if self.own.feeds.0.is_empty() && !feeds.0.is_empty() {
+            self.own.feeds = feeds;
+            self.own.update_feed_deadlines();
+        }
+        Some(())
+    }
+}
+
+/// Snapshots.
+impl Keyspace {
+    /// The leases and feeds of all regions as bytes; none if there are none.
+    pub(crate) fn encode_cache_state(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        for (place, region) in self.all().enumerate() {
+            if !region.leases.is_unused() || !region.feeds.0.is_empty() {
+                put_number(&mut out, place as u64);
+                region.leases.encode(&mut out);
+                region.feeds.encode(&mut out);
+            }
+        }
+        out
+    }
+
+    pub(crate) fn load_cache_state(&mut self, bytes: &[u8]) -> Option<()> {
+        let reader = &mut ByteReader::new(bytes);
+        while !reader.is_empty() {
+            let place = usize::try_from(reader.varint()?).ok()?;
+            let (leases, feeds) = (Leases::read(reader)?, Feeds::read(reader)?);
+            let region = self.all_mut().nth(place)?;
+            (*region.leases, region.feeds) = (leases, feeds);
+            region.update_feed_deadlines();
+        }
+        Some(())
+    }
+}

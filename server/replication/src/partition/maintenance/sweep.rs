@@ -1,0 +1,32 @@
+//! Paces the sweep that writes invalidations into the items. Every replica sweeps by itself, since clients see no change.
+
+use super::Maintenance;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+/// The items that a node visits in a period: about a twentieth of a core.
+const ITEMS: usize = 4096;
+const PERIOD: Duration = Duration::from_millis(10);
+/// The period while at least one item in [`DENSE`] is invalid, so that the memory comes back sooner.
+const EAGER_PERIOD: Duration = Duration::from_millis(2);
+const DENSE: usize = 8;
+
+impl Maintenance {
+    /// Sweeps a slice of each partition if that is due. Returns when to do so again, if invalidations are pending.
+    pub(super) fn sweep(&self) -> Option<Duration> {
+        let now_ns = (self.env.boot_ns)();
+        if let Some(left_ns) = self.sweep_due_ns.load(Relaxed).checked_sub(now_ns).filter(|ns| *ns > 0) {
+            return Some(Duration::from_nanos(left_ns));
+        }
+        let replicas = self.partitions.iter().filter(|partition| !partition.is_absent());
+        let pending: Vec<_> =
+            replicas.filter(|it| it.enter().is_some_and(|state| state.keyspace.has_pending_invalidations())).collect();
+        let (count, mut found) = (ITEMS.checked_div(pending.len())?, 0);
+        for mut state in pending.iter().filter_map(|partition| partition.enter()) {
+            found += state.keyspace.sweep(count.max(1)).found;
+        }
+        let period = if found * DENSE >= ITEMS { EAGER_PERIOD } else { PERIOD };
+        self.sweep_due_ns.store((self.env.boot_ns)() + period.as_nanos() as u64, Relaxed);
+        Some(period)
+    }
+}
