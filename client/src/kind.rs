@@ -48,6 +48,7 @@ impl Kind {
             b"BLPOP" | b"BRPOP" | b"BLMOVE" | b"BLMPOP" | b"BRPOPLPUSH" | b"BZPOPMIN" | b"BZPOPMAX" | b"BZMPOP" => {
                 Self::Blocking
             }
+            b"CACHE.GET" if words.by_ref().skip(1).any(|word| word.eq_ignore_ascii_case(b"WAIT")) => Self::Blocking,
             b"WAIT" | b"WAITAOF" => Self::Wait,
             b"XREAD" | b"XREADGROUP" => {
                 let mut options = words.take_while(|word| !word.eq_ignore_ascii_case(b"STREAMS"));
@@ -285,6 +286,8 @@ mod tests {
         for (command, expected) in [
             ("GET k", Kind::Plain),
             ("blpop k 0", Kind::Blocking),
+            ("cache.get k LEASE 5 wait 5", Kind::Blocking),
+            ("CACHE.GET wait LEASE 5", Kind::Plain),
             ("XREAD COUNT 2 BLOCK 0 STREAMS s 0", Kind::Blocking),
             ("XREAD STREAMS block 0", Kind::Plain),
             ("wait 1 0", Kind::Wait),

@@ -22,6 +22,7 @@
 //! |-|-|
 //! | commands, in a [`pipeline`](Larder::pipeline) or a [`transaction`](Larder::transaction) | [`Larder`] |
 //! | [scripts](Larder::eval), [SCAN](Larder::scan), [pub/sub](Larder::subscribe) | [`Larder`] |
+//! | [computing a value once](Larder::get_or_compute), with tags | [`Larder`] |
 //! | client-side caching of values that are read far more often than they change | [`NearCache`] |
 //! | WATCH, MONITOR, CLIENT TRACKING, and raw byte streams | [`Connection`]: one socket |
 //! | the cluster port of Larder, or Redis Cluster | [`ClusterClient`]: routes each command by its slot |
@@ -72,7 +73,7 @@ pub use commands::CommandTable;
 pub use connection::Connection;
 pub use error::Error;
 pub use from_value::FromValue;
-pub use larder::{Batch, Call, Event, Larder, Message, Messages, Scan, Script, Settings};
+pub use larder::{Batch, Caching, Call, Event, Larder, Message, Messages, Scan, Script, Settings};
 pub use larder_protocol::ProtocolVersion;
 pub use near::{NearCache, NearFigures};
 pub use options::Options;

@@ -70,6 +70,9 @@ fn block_max(words: &[&[u8]]) -> Option<Duration> {
     } else if is(name, "XREAD") || is(name, "XREADGROUP") {
         let option = args.iter().position(|word| is(word, "BLOCK"))?;
         (args.get(option + 1)?, 0.001)
+    } else if is(name, "CACHE.GET") {
+        let option = args.iter().rposition(|word| is(word, "WAIT"))?;
+        (args.get(option + 1)?, 0.001)
     } else {
         (args.last()?, 1.0)
     };
@@ -106,6 +109,7 @@ mod tests {
             ("BLPOP block 1.5", Some(1500)),
             ("bzmpop 2 1 k MIN", Some(2000)),
             ("XREAD COUNT 1 BLOCK 20 STREAMS s 5", Some(20)),
+            ("CACHE.GET wait WAIT 20 LEASE 5", Some(20)),
             ("BLPOP k 0", None),
             ("BLPOP k x", None),
             ("BLMPOP", None),

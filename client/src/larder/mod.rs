@@ -2,6 +2,7 @@
 
 mod batch;
 mod call;
+mod compute;
 mod dedicated;
 mod driver;
 mod home;
@@ -20,6 +21,7 @@ use tokio::sync::oneshot;
 
 pub use self::batch::Batch;
 pub use self::call::Call;
+pub use self::compute::Caching;
 use self::dedicated::Idle;
 pub use self::messages::{Event, Message, Messages};
 use self::queue::{Queue, Waiter};
@@ -92,6 +94,7 @@ struct Inner {
     runtime: Handle,
     /// The pool of idle connections for blocking commands. All were opened on `runtime`.
     idle: Mutex<Vec<Idle>>,
+    waits: compute::Waits,
 }
 
 impl Drop for Inner {

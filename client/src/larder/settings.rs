@@ -99,7 +99,9 @@ impl Settings {
         let (queue, access) = (Arc::new(Queue::default()), Arc::new(access));
         let driver = Driver { queue: Arc::clone(&queue), access: Arc::clone(&access) };
         runtime.spawn(driver.run());
-        let larder = Larder { inner: Arc::new(Inner { queue, access, runtime, idle: Default::default() }) };
+        let larder = Larder {
+            inner: Arc::new(Inner { queue, access, runtime, idle: Default::default(), waits: Default::default() }),
+        };
         match larder.run("PING").await {
             // NOPERM is fine: the user may lack the permission for PING, but the server has answered.
             Err(error) if error.prefix() != Some("NOPERM") => Err(error),
