@@ -55,13 +55,16 @@ fn node(directory: &Path) -> Result<PathBuf, String> {
     fs::create_dir_all(directory).map_err(|error| error.to_string())?;
     let wanted = fs::read(Path::new(SCRIPTS).join("package.json")).map_err(|error| error.to_string())?;
     let installed = directory.join("installed.json");
-    for script in ["package.json", "ioredis.mjs", "node_redis.mjs", "sentinel_node.mjs"] {
+    for script in ["package.json", "ioredis.mjs", "node_redis.mjs", "package_node.mjs", "sentinel_node.mjs"] {
         fs::copy(Path::new(SCRIPTS).join(script), directory.join(script)).map_err(|error| error.to_string())?;
     }
     if fs::read(&installed).ok().as_ref() != Some(&wanted) {
         run(Command::new("npm").args(["install", "--no-audit", "--no-fund", "--silent"]).current_dir(directory))?;
         fs::write(installed, wanted).map_err(|error| error.to_string())?;
     }
+    // npm links to a local package, so the scripts see its current sources.
+    let link = ["install", "--no-audit", "--no-fund", "--silent", "--no-save", "--install-links=false"];
+    run(Command::new("npm").args(link).arg(Path::new(SCRIPTS).join("../../client/node")).current_dir(directory))?;
     Ok(directory.to_owned())
 }
 
@@ -212,6 +215,19 @@ fn stock_clients_work_with_three_nodes() {
     // Any port works as a seed, because the client port advertises the cluster ports.
     run_all("cluster", cluster[0].ports().client, &mut failed, &mut missing);
     run_all("cluster", cluster[1].ports().cluster, &mut failed, &mut missing);
+    conclude(&failed, &missing);
+}
+
+/// The packages in `client/python` and `client/node`. The scripts mainly use the first port, which is a follower's.
+#[test]
+fn the_cache_packages_work_with_three_nodes() {
+    let cluster = Cluster::start(3, &[]);
+    let leader = cluster.foremost_leader();
+    let ports = [1, 2, 3].map(|step| cluster[(leader + step) % 3].ports().client.to_string());
+    let (mut failed, mut missing) = (String::new(), String::new());
+    for script in ["package_python.py", "package_node.mjs"] {
+        run_script(script, &ports.each_ref().map(String::as_str), None, &mut failed, &mut missing);
+    }
     conclude(&failed, &missing);
 }
 

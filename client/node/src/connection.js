@@ -1,0 +1,266 @@
+// The CACHE commands on a client that the whole process shares.
+//
+// No command blocks: a WAIT would stall every other command of the connection, including the holder's CACHE.SET.
+// Callers poll instead, and those of one key share their lookups. A caller accepts only the reply to a lookup that was
+// sent after its own call began. Callers never share a computed value directly: it may be older than an invalidation
+// that the later caller has seen, and only the server knows that.
+
+/** @import { Client, Invalidation } from '../types/index.js' */
+/** @typedef {string | Buffer} Word */
+/** @typedef {{ state: string, value: Buffer | null, token: Buffer | null }} Reply */
+
+// The server's limits.
+export const TAGS_MAX = 250;
+export const TAG_BYTES_MAX = 1024;
+export const LEASE_MS_MAX = 3_600_000;
+export const STALE_MS_MAX = 365 * 86_400_000;
+const INVALIDATION_NAMES_MAX = 4096;
+
+const POLL_MS_MIN = 5;
+const POLL_MS_MAX = 50;
+
+/** Makes node-redis return bulk strings, whose RESP type is `$`, as Buffers. */
+const AS_BUFFERS = { typeMapping: { ['$'.charCodeAt(0)]: Buffer } };
+
+/**
+ * @param {string} option
+ * @param {number} ms
+ * @param {number} least
+ */
+export function milliseconds(option, ms, least, most = Number.MAX_SAFE_INTEGER) {
+  if (typeof ms !== 'number' || !(ms >= least && ms <= most)) {
+    throw new RangeError(`${option} must be a number from ${least} to ${most}, not ${ms}`);
+  }
+  return Math.ceil(ms);
+}
+
+/**
+ * @param {string} option
+ * @param {readonly string[]} given
+ */
+export function names(option, given) {
+  if (!Array.isArray(given) || given.some((name) => typeof name !== 'string')) {
+    throw new TypeError(`${option} must be an array of strings`);
+  }
+  return [...new Set(/** @type {string[]} */ (given))];
+}
+
+/**
+ * @param {unknown} error
+ * @param {string} key
+ */
+export function warn(error, key) {
+  console.warn('larder-cache: %s:', key, error);
+}
+
+/**
+ * Settles like `work`, or rejects as soon as the signal is aborted.
+ * @template T
+ * @param {T | PromiseLike<T>} work
+ * @param {AbortSignal | undefined} signal
+ * @returns {Promise<T>}
+ */
+export function abortable(work, signal) {
+  if (!signal) return Promise.resolve(work);
+  return new Promise((resolve, reject) => {
+    const abort = () => reject(signal.reason);
+    if (signal.aborted) abort();
+    signal.addEventListener('abort', abort);
+    Promise.resolve(work)
+      .then(resolve, reject)
+      .finally(() => signal.removeEventListener('abort', abort));
+  });
+}
+
+/**
+ * Settles like `work`, or rejects after `ms`.
+ * @template T
+ * @param {T | PromiseLike<T>} work
+ * @param {number} ms
+ * @returns {Promise<T>}
+ */
+export function within(work, ms) {
+  return new Promise((resolve, reject) => {
+    const timer = setTimeout(() => reject(new Error(`Larder has not replied within ${ms} ms`)), ms);
+    Promise.resolve(work)
+      .then(resolve, reject)
+      .finally(() => clearTimeout(timer));
+  });
+}
+
+/**
+ * @param {any} client
+ * @returns {(words: Word[]) => Promise<any>}
+ */
+function senderOf(client) {
+  // The sendCommand of node-redis's cluster and Sentinel clients has other parameters.
+  const isStandalone = !client?.isCluster && !('masters' in Object(client)) && !client?.getSentinelNode;
+  if (isStandalone && typeof client?.callBuffer === 'function') {
+    if (!client.options?.enableAutoPipelining) return (words) => client.callBuffer(...words);
+    // With automatic pipelining, the callBuffer of ioredis drops the command's name. That of a pipeline does not.
+    return async (words) => {
+      const [[error, reply]] = await client.pipeline([['callBuffer', ...words]]).exec();
+      if (error) throw error;
+      return reply;
+    };
+  }
+  if (isStandalone && typeof client?.sendCommand === 'function') {
+    return (words) => client.sendCommand(words, AS_BUFFERS);
+  }
+  throw new TypeError('larder-cache needs a standalone client of node-redis or ioredis; any node serves all keys');
+}
+
+export class Connection {
+  #send;
+  #keyPrefix;
+  /** Orders the starts of calls and of lookups. */
+  #order = 0;
+  /** @type {Map<string, { sent: number, reply: Promise<Reply> }>} */
+  #lookups = new Map();
+  /** @type {Map<string, { ended: Promise<void>, end: () => void }>} */
+  #pauses = new Map();
+
+  /**
+   * @param {Client} client
+   * @param {number} [timeoutMs]
+   */
+  constructor(client, timeoutMs) {
+    const send = senderOf(client);
+    const state = /** @type {{ isReady?: boolean, status?: string }} */ (client);
+    /** @param {Word[]} words */
+    this.#send = async (words) => {
+      if (!timeoutMs) return send(words);
+      // The clients queue commands while they reconnect, and each would take the whole timeout.
+      if (state.isReady === false || state.status === 'reconnecting') throw new Error('Larder is unreachable');
+      return within(send(words), timeoutMs);
+    };
+    // The clients add their prefix only to the commands that they know.
+    this.#keyPrefix = String(/** @type {any} */ (client).options?.keyPrefix ?? '');
+  }
+
+  /**
+   * Returns a value or a token, or neither when `waitMs` is over.
+   * @param {string} key
+   * @param {{ leaseMs: number, waitMs: number, signal?: AbortSignal }} options
+   * @returns {Promise<Reply & { hasWaited: boolean }>}
+   */
+  async acquire(key, { leaseMs, waitMs, signal }) {
+    const [began, start, name] = [this.#order++, performance.now(), `${leaseMs} ${key}`];
+    let hasWaited = false;
+    for (;;) {
+      signal?.throwIfAborted();
+      const lookup = this.#lookups.get(name);
+      if (lookup && lookup.sent < began) {
+        await abortable(Promise.allSettled([lookup.reply]), signal);
+        continue;
+      }
+      const reply = lookup
+        ? { ...(await abortable(lookup.reply, signal)), token: null }
+        : await this.#lead(name, key, leaseMs, signal);
+      const waitedMs = performance.now() - start;
+      if (reply.value || reply.token || waitedMs >= waitMs) return { ...reply, hasWaited };
+      hasWaited = true;
+      const pauseMs = Math.min(Math.max(waitedMs / 4, POLL_MS_MIN), POLL_MS_MAX, waitMs - waitedMs);
+      await abortable(this.#pause(key, pauseMs), signal);
+    }
+  }
+
+  /**
+   * Sends a lookup that other callers can share. Its token belongs to this caller.
+   * @param {string} name
+   * @param {string} key
+   * @param {number} leaseMs
+   * @param {AbortSignal | undefined} signal
+   */
+  async #lead(name, key, leaseMs, signal) {
+    const reply = this.#send(['CACHE.GET', this.#keyPrefix + key, 'LEASE', String(leaseMs)])
+      .then(([state, value, token]) => ({ state: String(state), value, token }))
+      .finally(() => this.#lookups.delete(name));
+    this.#lookups.set(name, { sent: this.#order++, reply });
+    try {
+      return await abortable(reply, signal);
+    } catch (error) {
+      // After an abort, the reply may still bring a token. If the release fails, the lease ends by itself.
+      reply.then(({ token }) => token && this.release(key, token)).catch(() => {});
+      throw error;
+    }
+  }
+
+  /**
+   * The pause that all callers of a key share. A holder on this connection ends it early.
+   * @param {string} key
+   * @param {number} ms
+   */
+  #pause(key, ms) {
+    let pause = this.#pauses.get(key);
+    if (!pause) {
+      let end = () => {};
+      /** @type {Promise<void>} */
+      const ended = new Promise((resolve) => {
+        const timer = setTimeout(() => end(), ms);
+        end = () => {
+          clearTimeout(timer);
+          this.#pauses.delete(key);
+          resolve();
+        };
+      });
+      pause = { ended, end };
+      this.#pauses.set(key, pause);
+    }
+    return pause.ended;
+  }
+
+  /**
+   * The values of keys, without leases.
+   * @param {string[]} keys
+   * @returns {Promise<Array<Buffer | null>>}
+   */
+  async values(keys) {
+    if (keys.length === 0) return [];
+    const replies = await this.#send(['CACHE.MGET', String(keys.length), ...keys.map((key) => this.#keyPrefix + key)]);
+    return replies.map((/** @type {Array<Buffer | null>} */ reply) => reply[1]);
+  }
+
+  /**
+   * Stores a value, unless the token is void.
+   * @param {string} key
+   * @param {Word} data
+   * @param {{ token?: Buffer | null, ttlMs?: number, staleMs?: number, tags?: string[] }} options
+   */
+  async store(key, data, { token, ttlMs, staleMs, tags = [] }) {
+    const words = ['CACHE.SET', this.#keyPrefix + key, data];
+    if (token) words.push('TOKEN', token);
+    if (ttlMs) words.push('PX', String(Math.ceil(ttlMs)));
+    if (staleMs) words.push('STALE', String(Math.ceil(staleMs)));
+    if (tags.length > 0) words.push('TAGS', String(tags.length), ...tags);
+    await this.#send(words);
+    this.#pauses.get(key)?.end();
+  }
+
+  /**
+   * @param {string} key
+   * @param {Buffer} token
+   */
+  async release(key, token) {
+    await this.#send(['CACHE.RELEASE', this.#keyPrefix + key, token]);
+    this.#pauses.get(key)?.end();
+  }
+
+  /** @param {Invalidation} invalidation */
+  async invalidate({ tags = [], keys = [], prefix, stale = false }) {
+    if (prefix !== undefined && (typeof prefix !== 'string' || prefix === '')) {
+      throw new TypeError('prefix must be a string that is not empty');
+    }
+    const targets = prefix === undefined ? [] : [['PREFIX', this.#keyPrefix + prefix]];
+    const lists = { TAGS: names('tags', tags), KEYS: names('keys', keys).map((key) => this.#keyPrefix + key) };
+    for (const [kind, list] of Object.entries(lists)) {
+      for (let at = 0; at < list.length; at += INVALIDATION_NAMES_MAX) {
+        const part = list.slice(at, at + INVALIDATION_NAMES_MAX);
+        targets.push([kind, String(part.length), ...part]);
+      }
+    }
+    for (const target of targets) {
+      await this.#send(['CACHE.INVALIDATE', ...(stale ? ['STALE'] : []), ...target]);
+    }
+  }
+}

@@ -1,0 +1,52 @@
+/// <reference types="node" />
+
+/** A standalone client of node-redis or ioredis. Its `keyPrefix` applies to keys and prefixes, but not to tags. */
+export type Client =
+  | { sendCommand(args: Array<string | Buffer>, options?: any): Promise<unknown> }
+  | { callBuffer(command: string, ...args: Array<string | Buffer>): Promise<unknown> };
+
+/** Converts values to bytes and back. The module `node:v8` is a serializer. */
+export interface Serializer<T> {
+  serialize(value: T): string | Buffer;
+  deserialize(data: Buffer): T;
+}
+
+export interface Options<T> {
+  /** How long the value is fresh. By default it does not expire. */
+  ttlMs?: number;
+  /** How long after its TTL other callers get the value while one refreshes it. The default is 0. */
+  staleMs?: number;
+  /** The tags of the value, or a function that derives them from it. */
+  tags?: readonly string[] | ((value: T) => readonly string[]);
+  /** How long one caller may compute before the next one starts. The default is 10,000. */
+  leaseMs?: number;
+  /** How long a caller waits for another. It then computes the value, and does not store it. Default: two leases. */
+  waitMs?: number;
+  /** Whether a failed refresh returns the stale value instead of the error. The default is true. */
+  staleIfError?: boolean;
+  /** The default is JSON. */
+  serializer?: Serializer<T>;
+  /** Ends the call with the signal's reason, and releases its lease. */
+  signal?: AbortSignal;
+  /** Receives the errors that the caller does not get. The default prints a warning. */
+  onError?: (error: unknown, key: string) => void;
+}
+
+export interface Invalidation {
+  tags?: readonly string[];
+  keys?: readonly string[];
+  prefix?: string;
+  /** Keeps the values as stale values. */
+  stale?: boolean;
+}
+
+/** Returns the value of `key`. If it needs computing, one caller among all clients calls `compute`. */
+export function getOrCompute<T>(
+  client: Client,
+  key: string,
+  compute: () => T | PromiseLike<T>,
+  options?: Options<T>,
+): Promise<T>;
+
+/** Invalidates values, and the computations of them that are in progress. */
+export function invalidate(client: Client, invalidation: Invalidation): Promise<void>;

@@ -1,0 +1,6 @@
+"""Caching with Larder's leases and tags, on top of redis-py. The Django backend is in `larder_cache.django`."""
+
+from ._cache import AsyncCache, AsyncCachedFunction, Cache, CachedFunction
+from ._commands import Serializer
+
+__all__ = ["AsyncCache", "AsyncCachedFunction", "Cache", "CachedFunction", "Serializer"]

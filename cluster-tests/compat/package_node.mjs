@@ -1,0 +1,323 @@
+// Tests the installed package of client/node. The arguments are the client ports of three nodes, followers first.
+
+import assert from 'node:assert/strict';
+import { randomUUID } from 'node:crypto';
+import { mkdtempSync, rmSync, writeFileSync } from 'node:fs';
+import { tmpdir } from 'node:os';
+import { join } from 'node:path';
+import { setTimeout as sleep } from 'node:timers/promises';
+import v8 from 'node:v8';
+import Redis from 'ioredis';
+import { getOrCompute, invalidate } from 'larder-cache';
+import { createCacheHandler } from 'larder-cache/next';
+import { createClient, createCluster } from 'redis';
+
+const HOST = '127.0.0.1';
+const PORTS = process.argv.slice(2).map(Number);
+const LIMIT_MS = 20_000;
+// Longer than any test, so a lease that is not released fails the test.
+const LONG = { leaseMs: 600_000, waitMs: LIMIT_MS };
+
+const nodeRedis = (RESP) => (port, options) =>
+  createClient({ socket: { host: HOST, port }, RESP, ...options }).connect();
+const LIBRARIES = {
+  'node-redis, RESP2': nodeRedis(2),
+  'node-redis, RESP3': nodeRedis(3),
+  ioredis: (port, options) => new Redis(port, HOST, options),
+  'ioredis, pipelining': (port, options) => new Redis(port, HOST, { enableAutoPipelining: true, ...options }),
+};
+const other = new Redis(PORTS[1], HOST);
+
+async function until(condition) {
+  const deadline = Date.now() + LIMIT_MS;
+  while (!(await condition())) {
+    assert.ok(Date.now() < deadline, 'the condition has not come true');
+    await sleep(5);
+  }
+}
+
+/** Takes the lease at another node. */
+async function hold(key, ms = 600_000) {
+  assert.ok((await other.call('CACHE.GET', key, 'LEASE', ms))[2], 'the lease is free');
+}
+
+const fail = () => Promise.reject(new Error('the database is down'));
+const unexpected = () => 'computed again';
+
+const functions = {
+  async 'a stampede at all nodes computes once'({ clients, key }) {
+    let calls = 0;
+    const compute = async () => {
+      calls++;
+      // The waiters leave the connections free.
+      await Promise.all(clients.map((client) => client.ping()));
+      return { name: 'Ada' };
+    };
+    const call = (_, number) => getOrCompute(clients[number % 3], key, compute, LONG);
+    const values = await Promise.all(Array.from({ length: 1000 }, call));
+    assert.deepEqual([values, calls], [Array(1000).fill({ name: 'Ada' }), 1]);
+  },
+
+  async 'a slow reader does not store'({ client, key, tag }) {
+    for (const target of [{ tags: [tag] }, { keys: [key] }, { prefix: key.slice(0, -1) }]) {
+      const compute = () => invalidate(other, target).then(() => 'old');
+      assert.equal(await getOrCompute(client, key, compute, { tags: [tag], ...LONG }), 'old');
+      assert.equal(await other.get(key), null);
+    }
+  },
+
+  async 'a caller after an invalidation does not get the older computation'({ client, key, tag }) {
+    let later;
+    const compute = async () => {
+      await invalidate(client, { tags: [tag] });
+      later = getOrCompute(client, key, () => 'new', LONG);
+      return 'old';
+    };
+    assert.equal(await getOrCompute(client, key, compute, { tags: [tag], ...LONG }), 'old');
+    assert.equal(await later, 'new');
+  },
+
+  async 'a waiter takes over from a holder that fails'({ clients, key }) {
+    let waiter;
+    const compute = () => {
+      waiter = getOrCompute(clients[1], key, () => 2, LONG);
+      return clients[1].ping().then(fail);
+    };
+    await assert.rejects(getOrCompute(clients[0], key, compute, LONG), /database/);
+    assert.deepEqual([await waiter, await other.get(key)], [2, '2']);
+  },
+
+  async 'a waiter takes over from a holder that is gone'({ client, key }) {
+    await hold(key, 100);
+    assert.equal(await getOrCompute(client, key, () => undefined), undefined);
+    assert.equal(await getOrCompute(client, key, unexpected), undefined);
+  },
+
+  async 'an aborted caller releases its lease'({ client, key }) {
+    const [computing, looking] = [new AbortController(), new AbortController()];
+    const compute = () => new Promise(() => computing.abort());
+    await assert.rejects(getOrCompute(client, key, compute, { signal: computing.signal, ...LONG }), /abort/);
+    const call = getOrCompute(client, key, unexpected, { signal: looking.signal, ...LONG });
+    looking.abort();
+    await assert.rejects(call, /abort/);
+    await getOrCompute(client, key, () => 1, LONG);
+    assert.equal(await other.get(key), '1');
+  },
+
+  async 'a caller that has waited in vain does not store'({ client, key }) {
+    await hold(key);
+    for (const waitMs of [0, 30]) assert.equal(await getOrCompute(client, key, () => 1, { waitMs }), 1);
+    assert.equal(await other.get(key), null);
+  },
+
+  async 'tags, TTL and binary values'({ client, key, tag }) {
+    const value = new Map([[tag, Buffer.from([0xff, 0])]]);
+    const options = { ttlMs: 100_000, serializer: v8, tags: (map) => [...map.keys()] };
+    await getOrCompute(client, key, () => value, options);
+    assert.ok((await other.pttl(key)) > 0);
+    assert.deepEqual(await getOrCompute(client, key, unexpected, options), value);
+    await invalidate(client, { tags: [...Array.from({ length: 4096 }, (_, number) => String(number)), tag] });
+    assert.equal(await other.exists(key), 0);
+  },
+
+  async 'a stale value serves during a refresh and after its failure'({ client, key }) {
+    await getOrCompute(client, key, () => 'old', { ttlMs: 10, staleMs: 600_000 });
+    await until(async () => (await other.get(key)) === null);
+    const errors = [];
+    assert.equal(await getOrCompute(client, key, fail, { onError: (error) => errors.push(error), ...LONG }), 'old');
+    assert.equal(errors.length, 1);
+    await assert.rejects(getOrCompute(client, key, fail, { staleIfError: false, ...LONG }), /database/);
+    const refresh = async () => `${await getOrCompute(client, key, unexpected)} and new`;
+    assert.equal(await getOrCompute(client, key, refresh), 'old and new');
+  },
+
+  async "the client's key prefix applies once"({ connect, key }) {
+    const client = await connect(PORTS[0], { keyPrefix: 'app:' });
+    await getOrCompute(client, key, () => 1);
+    assert.deepEqual([await client.get(key), await other.get(`app:${key}`)], ['1', '1']);
+    await invalidate(client, { keys: [key] });
+    assert.equal(await client.get(key), null);
+  },
+
+  async 'mistakes are refused, and leave no lease'({ client, key }) {
+    await assert.rejects(getOrCompute(client, key, unexpected, { ttlMs: 0 }), RangeError);
+    await assert.rejects(getOrCompute(client, key, unexpected, { tags: 'tag' }), TypeError);
+    await assert.rejects(getOrCompute(client, key, () => 1n, LONG), TypeError);
+    await assert.rejects(invalidate(client, 'tag'), TypeError);
+    const cluster = createCluster({ rootNodes: [{ socket: { host: HOST, port: PORTS[0] } }] });
+    await assert.rejects(getOrCompute(cluster, key, unexpected), /standalone/);
+    await hold(key);
+  },
+};
+
+const PAGE = { kind: 'APP_PAGE' };
+const MAX = { expire: 365 * 86_400 };
+const cacheControl = { revalidate: 100, expire: 1000 };
+const page = (html, tags) => ({
+  kind: 'APP_PAGE',
+  html,
+  rscData: Buffer.from([0xff, 0]),
+  segmentData: new Map([['/_tree', Buffer.from('tree')]]),
+  headers: { 'x-next-cache-tags': tags.join(',') },
+});
+const fetched = (body) => ({ kind: 'FETCH', data: { body }, revalidate: 100 });
+const isOld = (entry) => Date.now() - entry.lastModified > 99_000;
+
+/** The handler classes of two Next.js servers. */
+function servers({ clients, key }, options) {
+  const onError = (error) => assert.fail(error);
+  const common = { prefix: key, timeoutMs: LIMIT_MS, onError, ...LONG, ...options };
+  return [0, 1].map((node) => createCacheHandler({ connect: () => clients[node], ...common }));
+}
+
+/** A request that misses and stores. */
+async function render(handler, getContext, value, setContext = { cacheControl }) {
+  assert.equal(await handler.get('/a', getContext), null);
+  await handler.set('/a', value, setContext);
+}
+
+const handlers = {
+  async 'a page is rendered once, and keeps its Buffers and Maps'(fixture) {
+    const [One, Two] = servers(fixture);
+    const [holder, value] = [new One(), page('a', ['_N_T_/a'])];
+    assert.equal(await holder.get('/a', PAGE), null);
+    assert.equal(await holder.get('/a', PAGE), null);
+    const waiters = [new One().get('/a', PAGE), new Two().get('/a', PAGE)];
+    await holder.set('/a', value, { cacheControl });
+    for (const entry of await Promise.all(waiters)) {
+      assert.deepEqual([entry.value, entry.cacheControl, isOld(entry)], [value, cacheControl, false]);
+    }
+  },
+
+  async 'every tag of a page revalidates it'(fixture) {
+    const [One, Two] = servers(fixture);
+    const tags = [fixture.tag, '_N_T_/a', 'x'.repeat(2000), ...Array.from({ length: 300 }, (_, at) => `t${at}`)];
+    for (const tag of [...tags.slice(0, 3), 't299']) {
+      await render(new One(), PAGE, page('a', tags));
+      assert.ok(await new One().get('/a', PAGE));
+      await new Two().revalidateTag(tag);
+    }
+    assert.equal(await new One().get('/a', PAGE), null);
+  },
+
+  async 'a render that began before revalidateTag is not stored'(fixture) {
+    const [One, Two] = servers(fixture);
+    const slow = new One();
+    await slow.get('/a', PAGE);
+    await new Two().revalidateTag([fixture.tag]);
+    await slow.set('/a', page('old', [fixture.tag]), { cacheControl });
+    assert.equal(await new Two().get('/a', PAGE), null);
+  },
+
+  async "a render does not store with a later render's token"(fixture) {
+    const handler = new (servers(fixture)[0])();
+    await handler.get('/a', PAGE);
+    await handler.get('/a', PAGE);
+    await handler.revalidateTag(fixture.tag);
+    await handler.set('/a', page('old', [fixture.tag]), { cacheControl });
+    await render(handler, PAGE, page('old', [fixture.tag]));
+    assert.equal(await handler.get('/a', PAGE), null);
+  },
+
+  async 'a page that has a shell does not wait'(fixture) {
+    const [One, Two] = servers(fixture, { waitMs: 600_000 });
+    for (const Handler of [One, Two]) {
+      assert.equal(await new Handler().get('/a', { ...PAGE, isRoutePPREnabled: true, isFallback: false }), null);
+    }
+  },
+
+  async 'one request refreshes a stale page'(fixture) {
+    const [One, Two] = servers(fixture);
+    await render(new One(), PAGE, page('old', [fixture.tag]));
+    await new Two().revalidateTag([fixture.tag], MAX);
+    const holder = new One();
+    assert.ok(isOld(await holder.get('/a', PAGE)));
+    const meanwhile = await new Two().get('/a', PAGE);
+    assert.deepEqual([meanwhile.value.html, isOld(meanwhile)], ['old', false]);
+    await holder.set('/a', page('new', [fixture.tag]), { cacheControl });
+    assert.equal((await new Two().get('/a', PAGE)).value.html, 'new');
+    await new Two().revalidateTag([fixture.tag], { expire: 0 });
+    assert.equal(await new One().get('/a', PAGE), null);
+  },
+
+  async 'routes share a fetch, and the path of each revalidates it'(fixture) {
+    const [One, Two] = servers(fixture);
+    const from = (path) => ({ kind: 'FETCH', tags: [fixture.tag], softTags: [`_N_T_${path}`] });
+    for (const path of ['/first', '/second']) {
+      await render(new One(), from('/first'), fetched('a'), { fetchCache: true, tags: [fixture.tag] });
+      assert.deepEqual((await new Two().get('/a', from('/second'))).value, fetched('a'));
+      await new Two().revalidateTag([`_N_T_${path}`]);
+    }
+    assert.equal(await new One().get('/a', from('/second')), null);
+  },
+
+  async 'a stale fetch is older than the longest period of Next.js'(fixture) {
+    const [One] = servers(fixture);
+    await render(new One(), { kind: 'FETCH' }, fetched('a'), { fetchCache: true, tags: [fixture.tag] });
+    await new One().revalidateTag(fixture.tag, MAX);
+    const { lastModified } = await new One().get('/a', { kind: 'FETCH' });
+    assert.ok((Date.now() - lastModified) / 1000 > 0xfffffffe);
+  },
+
+  async 'a fetch with a shorter period refreshes the entry'(fixture) {
+    const [One] = servers(fixture);
+    await render(new One(), { kind: 'FETCH' }, fetched('a'), { fetchCache: true });
+    await until(async () => isOld(await new One().get('/a', { kind: 'FETCH', revalidate: 0.01 })));
+  },
+
+  async 'a key that is never stored delays only one request'(fixture) {
+    const [One] = servers(fixture, { waitMs: 30 });
+    await new One().get('/a', PAGE);
+    await render(new One(), PAGE, page('without a token', []));
+    const client = fixture.clients[0];
+    let commands = 0;
+    client.sendCommand = (...args) => (commands++, Object.getPrototypeOf(client).sendCommand.apply(client, args));
+    assert.deepEqual([await new One().get('/a', PAGE), commands], [null, 1]);
+    delete client.sendCommand;
+  },
+
+  async 'a forced render replaces a fresh page'(fixture) {
+    const [One] = servers(fixture);
+    await render(new One(), PAGE, page('old', []));
+    const forced = new One({ _requestHeaders: { 'x-prerender-revalidate': 'id' } });
+    await forced.get('/a', PAGE);
+    await forced.set('/a', null, { cacheControl });
+    assert.equal((await new One().get('/a', PAGE)).value, null);
+  },
+
+  async 'builds do not share pages'(fixture) {
+    for (const id of ['one', 'two']) {
+      const [[One], directory] = [servers(fixture), mkdtempSync(join(tmpdir(), 'next-'))];
+      writeFileSync(join(directory, 'BUILD_ID'), id);
+      await render(new One({ serverDistDir: join(directory, 'server') }), PAGE, page(id, []));
+      rmSync(directory, { recursive: true });
+    }
+  },
+
+  async 'without a server, requests miss and revalidateTag fails'(fixture) {
+    const never = () => new Promise(() => {});
+    const reconnecting = { isReady: false, sendCommand: unexpected };
+    for (const connect of [fail, never, () => ({ sendCommand: never }), () => reconnecting]) {
+      const errors = [];
+      const [One] = servers(fixture, { connect, timeoutMs: 10, onError: (error) => errors.push(error) });
+      await render(new One(), PAGE, page('a', []));
+      assert.match(errors.join(), /^Error: (the database|Larder)[^,]*$/);
+      await assert.rejects(new One().revalidateTag('tag'));
+    }
+  },
+};
+
+let failures = 0;
+for (const [library, connect] of Object.entries(LIBRARIES)) {
+  const clients = await Promise.all(PORTS.map((port) => connect(port)));
+  for (const [name, test] of Object.entries({ ...functions, ...handlers })) {
+    try {
+      await test({ connect, clients, client: clients[0], key: `key:${randomUUID()}`, tag: `tag:${randomUUID()}` });
+    } catch (error) {
+      failures++;
+      console.log(`${library}: ${name}:`, error);
+    }
+  }
+}
+console.log(failures ? `${failures} failed` : 'OK');
+process.exit(failures ? 1 : 0);
