@@ -290,6 +290,8 @@ impl Region {
     pub fn clear_all(&mut self) -> impl Send + use<> {
         let mut held = Vec::new();
         self.each_database(|keyspace| held.push(keyspace.clear()));
+        // Those of idle databases are left.
+        self.leases.void_where(|_, _| true);
         held
     }
 

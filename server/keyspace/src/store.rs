@@ -322,8 +322,10 @@ impl Region {
             self.before_write(hash, key);
         }
         let Some((place, at)) = self.items.find(hash, key) else { return false };
-        // Clients were told when a stale item expired.
-        if self.items.heap.annotated == 0 || !self.items.heap.annotation(at).is_stale() {
+        if self.items.heap.annotated > 0 && self.items.heap.annotation(at).is_stale() {
+            // Its expiry was published already. An event without a name only reaches client-side caches.
+            changes::note(self.database, key, ChangeKind::Named(""));
+        } else {
             changes::note(self.database, key, how(&self.items.heap, at));
             self.signal_change(hash, key);
         }

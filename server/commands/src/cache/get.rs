@@ -23,7 +23,7 @@ pub static GET: CommandSpec = CommandSpec {
     reads: Some(&Reading { by: &GET_RO, options: 2, writes: &[] }),
     returns_value: true,
     runs_in_steps: true,
-    uses_cache_state: true,
+    uses_cache_state: Some(|_| true),
     handler: Handler::Write(get),
     ..CACHE
 };
@@ -37,7 +37,7 @@ pub static GET_RO: CommandSpec = CommandSpec {
     usage: "key",
     summary: "Get a fresh or stale string.",
     returns_value: true,
-    uses_cache_state: true,
+    uses_cache_state: Some(|_| true),
     handler: Handler::Read(get),
     ..CACHE
 };

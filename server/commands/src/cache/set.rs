@@ -22,7 +22,7 @@ pub static SET: CommandSpec = CommandSpec {
     summary: "Store a string with tags, unless its token is void.",
     complexity: "O(N), N tags",
     event: Event::Named("set"),
-    uses_cache_state: true,
+    uses_cache_state: Some(|args| parse(args).is_ok_and(|options| options.token.is_some())),
     handler: Handler::Write(set),
     ..CACHE
 };
@@ -36,7 +36,7 @@ pub static RELEASE: CommandSpec = CommandSpec {
     access: &[KeyAccess::UPDATE],
     usage: "key token",
     summary: "Give a lease up, so that the next client gets it.",
-    uses_cache_state: true,
+    uses_cache_state: Some(|_| true),
     handler: Handler::Write(release),
     ..CACHE
 };

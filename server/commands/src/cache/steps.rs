@@ -5,7 +5,8 @@
 //! CACHE.INVALIDATE   INVALIDATE in all partitions, then CLOSE in all
 //! CACHE.FEED         SETFEED in all partitions
 //! ```
-//! Their numbers are eight bytes, little-endian.
+//! Their numbers are eight bytes, little-endian. A step for all partitions waits for the locks of transactions. It
+//! replies with the number of partitions that its own knows of, so that the sender finds new ones.
 
 use super::get::{answer, claim};
 use super::{CACHE, feed};
@@ -67,8 +68,7 @@ pub static AWAIT_LEASE: CommandSpec = CommandSpec {
     ..STEP
 };
 
-/// INVALIDATE id invalidation. It stays open unless the id is 0. Replies with the number of partitions that this one
-/// knows of, or 0 if it does not own one of the keys.
+/// INVALIDATE id invalidation. It stays open unless the id is 0. Replies 0 if it does not own one of the keys.
 pub static INVALIDATE: CommandSpec = CommandSpec {
     name: "invalidate",
     id: 0xFF22,
@@ -96,7 +96,7 @@ pub static SET_FEED: CommandSpec = CommandSpec {
     id: 0xFF24,
     arity: Arity::AtLeast(3),
     summary: "Record the progress of a change feed.",
-    handler: Handler::Write(set_feed),
+    handler: Handler::WriteAll(set_feed, Fanout::Sum),
     ..STEP
 };
 
@@ -192,22 +192,25 @@ fn await_lease(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffe
     Ok(())
 }
 
+fn known_partitions(context: &Context<'_>) -> i64 {
+    context.keyspace.ownership().map_or(1, |own| own.map.partition_count().into())
+}
+
 fn invalidate(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     let id = Some(number(args, 1)?).filter(|id| *id != 0);
     let (invalidation, keyspace) =
         (Invalidation::read(&mut ByteReader::new(&args[2])).ok_or(MALFORMED)?, &mut *context.keyspace);
     keyspace.invalidate(&invalidation, id, context.now);
-    reply.integer(match &invalidation.target {
-        Target::Keys(keys) => keys.iter().all(|key| keyspace.owns(key)).into(),
-        _ => keyspace.ownership().map_or(1, |own| own.map.partition_count().into()),
-    });
+    let owns_all = !matches!(&invalidation.target, Target::Keys(keys) if !keys.iter().all(|key| keyspace.owns(key)));
+    reply.integer(if owns_all { known_partitions(context) } else { 0 });
     context.changes = Some(1);
     Ok(())
 }
 
 fn close(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     context.changes = Some(0);
-    reply.integer(context.keyspace.close_invalidation(number(args, 1)?, context.now).into());
+    let was_open = context.keyspace.close_invalidation(number(args, 1)?, context.now);
+    reply.integer(if was_open { known_partitions(context) } else { 0 });
     Ok(())
 }
 
@@ -218,6 +221,6 @@ fn set_feed(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) 
     }
     // A checkpoint must not bring back a feed that was removed.
     context.changes = Some(feed.is_none().into());
-    reply.integer(1);
+    reply.integer(known_partitions(context));
     Ok(())
 }

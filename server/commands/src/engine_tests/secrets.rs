@@ -32,6 +32,6 @@ fn a_command_that_takes_a_password_says_where() {
     for (name, spec) in table::named() {
         let takes_one = ["password", "secret", "token"].iter().any(|word| spec.usage.contains(word));
         // The token of a lease is no credential.
-        assert!(!takes_one || spec.secrets.is_some() || spec.uses_cache_state, "{name}");
+        assert!(!takes_one || spec.secrets.is_some() || spec.uses_cache_state.is_some(), "{name}");
     }
 }

@@ -62,7 +62,7 @@ pub static LIST_RANGE: CommandSpec = CommandSpec {
 pub static EXPORT: CommandSpec = CommandSpec {
     name: "export",
     id: 0xFF18,
-    summary: "Encode an item with its deadline, its last use, and the feeds that may hide it.",
+    summary: "Encode an item with its deadline and its last use.",
     work: Work::Migration,
     returns_value: true,
     handler: Handler::Read(export),
@@ -88,10 +88,11 @@ pub static REMOVE_MOVED: CommandSpec = CommandSpec {
     ..WRITE
 };
 
-/// SETMAP ownership
+/// SETMAP ownership [feeds]. A partition that is new in the map also gets the change feeds.
 pub static SET_MAP: CommandSpec = CommandSpec {
     name: "setmap",
     id: 0xFF1B,
+    arity: Arity::AtLeast(2),
     summary: "Replace the key map.",
     handler: Handler::Write(set_map),
     ..WRITE
@@ -213,9 +214,6 @@ fn list_range(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer
 fn export(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     let (key, keyspace) = (&args[1], &*context.keyspace);
     let (item, mut encoded) = keyspace.peek(key, 0).zip(keyspace.export(key)).ok_or(CommandError::text(UNLOCKED))?;
-    let item_bytes = encoded.len() as u64;
-    keyspace.export_feeds(&mut encoded);
-    encoded.extend_from_slice(&item_bytes.to_le_bytes());
     encoded.extend_from_slice(&item.last_access.to_le_bytes());
     encoded.push(keyspace.frequency(key, item.last_access).unwrap_or(0));
     reply.bulk(&encoded);
@@ -225,9 +223,6 @@ fn export(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) ->
 fn import(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     let (key, (exported, &[last_access @ .., frequency])) =
         (&args[1], args[2].split_last_chunk::<9>().ok_or(MALFORMED)?);
-    let (exported, item_bytes) = exported.split_last_chunk().ok_or(MALFORMED)?;
-    let (exported, feeds) = exported.split_at_checked(u64::from_le_bytes(*item_bytes) as usize).ok_or(MALFORMED)?;
-    context.keyspace.import_feeds(&mut ByteReader::new(feeds)).ok_or(MALFORMED)?;
     context.keyspace.import(key, exported, context.touch.or(Some(clock::tick_of(context.now)))).ok_or(MALFORMED)?;
     context.keyspace.set_frequency(key, frequency);
     context.keyspace.set_last_access(key, u64::from_le_bytes(last_access));
@@ -242,6 +237,9 @@ fn remove_moved(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuff
 
 fn set_map(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     context.keyspace.set_ownership(Ownership::decode(&args[1]).ok_or(MALFORMED)?);
+    if let Some(feeds) = args.get(2) {
+        context.keyspace.import_feeds(feeds).ok_or(MALFORMED)?;
+    }
     done(context, 0, reply)
 }
 

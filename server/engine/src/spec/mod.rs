@@ -78,8 +78,8 @@ pub struct CommandSpec {
     pub covers: Option<fn(Args<'_>) -> Coverage>,
     /// Whether the client's node runs it in several steps (`executor::cache`), unless it is in a transaction or script.
     pub runs_in_steps: bool,
-    /// Whether it depends on leases or stale values, which a gathered transaction cannot fetch from the partition.
-    pub uses_cache_state: bool,
+    /// Whether these arguments make it depend on leases or stale values, which a gathered transaction cannot fetch.
+    pub uses_cache_state: Option<fn(Args<'_>) -> bool>,
     /// Whether it runs at once between MULTI and EXEC, instead of being queued.
     pub runs_in_multi: bool,
     /// Whether CLIENT PAUSE for writes holds it, although it changes no data that clients see.
@@ -253,7 +253,7 @@ impl CommandSpec {
         reads_by_pattern: None,
         covers: None,
         runs_in_steps: false,
-        uses_cache_state: false,
+        uses_cache_state: None,
         runs_in_multi: false,
         paused_as_write: false,
         for_subscribers: false,

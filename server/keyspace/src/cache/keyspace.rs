@@ -151,6 +151,10 @@ impl Keyspace {
         self.all_mut().map(close).fold(true, |all, one| all & one)
     }
 
+    pub fn has_open_invalidations(&self) -> bool {
+        self.all().any(|region| region.leases.has_open())
+    }
+
     /// Applies the open invalidations to an item from another partition, which they may not have reached yet.
     pub fn invalidate_arrival(&mut self, key: &[u8], now: UnixMs) {
         let (annotation, database) = (self.annotation(key), self.database());
@@ -215,18 +219,18 @@ impl Keyspace {
         self.own.feeds.0.iter().map(|((database, name), feed)| (*database, &name[..], *feed))
     }
 
-    /// The feeds, for a partition to which keys migrate.
-    pub fn export_feeds(&self, out: &mut Vec<u8>) {
-        self.own.feeds.encode(out);
+    /// The feeds, for a new partition.
+    pub fn export_feeds(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        self.own.feeds.encode(&mut out);
+        out
     }
 
-    /// Reads exported feeds, and adopts them if this partition has heard of none: it may be newer than their last news.
-    pub fn import_feeds(&mut self, reader: &mut ByteReader<'_>) -> Option<()> {
-        let feeds = Feeds::read(reader)?;
-        if self.own.feeds.0.is_empty() && !feeds.0.is_empty() {
-            self.own.feeds = feeds;
-            self.own.update_feed_deadlines();
-        }
+    /// Replaces the feeds by exported ones. `None` if they are malformed.
+    pub fn import_feeds(&mut self, exported: &[u8]) -> Option<()> {
+        let (feeds, region) = (Feeds::read(&mut ByteReader::new(exported))?, self.region_mut(0));
+        region.feeds = feeds;
+        region.update_feed_deadlines();
         Some(())
     }
 }

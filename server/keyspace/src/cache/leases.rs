@@ -97,6 +97,10 @@ impl Leases {
         self.records.is_empty()
     }
 
+    pub(super) fn has_open(&self) -> bool {
+        !self.open.is_empty()
+    }
+
     /// Whether nothing has ever been recorded.
     pub(super) fn is_unused(&self) -> bool {
         self.is_empty() && self.sequence == 0 && self.open.is_empty()
@@ -130,7 +134,7 @@ impl Leases {
     }
 
     /// Voids the tokens of the keys for which `is_void` is true, and returns those keys.
-    pub(super) fn void_where(&mut self, is_void: impl Fn(DatabaseNo, &[u8]) -> bool) -> Vec<Box<[u8]>> {
+    pub fn void_where(&mut self, is_void: impl Fn(DatabaseNo, &[u8]) -> bool) -> Vec<Box<[u8]>> {
         let void = self.records.iter().filter(|((database, _), lease)| is_void(*database, &lease.key));
         let void: Vec<_> = void.map(|(name, lease)| (*name, lease.key.clone())).collect();
         void.into_iter().filter(|(name, _)| self.void(*name)).map(|(_, key)| key).collect()

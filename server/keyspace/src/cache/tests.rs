@@ -294,6 +294,11 @@ fn tokens_are_void_after_what_they_must_not_overwrite() {
     assert!(!is_valid_after(&|keyspace| _ = keyspace.remove(b"key")));
     assert!(!is_valid_after(&|keyspace| store(keyspace, b"key", &[])));
     assert!(!is_valid_after(&|keyspace| drop(keyspace.clear())));
+    assert!(!is_valid_after(&|keyspace| {
+        keyspace.select(DatabaseNo(1));
+        drop(keyspace.clear_all());
+        keyspace.select(DatabaseNo::FIRST);
+    }));
     assert!(!is_valid_after(&|keyspace| keyspace.swap_databases(DatabaseNo(3), DatabaseNo::FIRST)));
     assert!(!is_valid_after(&|keyspace| _ = keyspace.drop_tagged()));
     assert!(is_valid_after(&|keyspace| _ = keyspace.grant_lease(b"key", 200, 100, 8)));

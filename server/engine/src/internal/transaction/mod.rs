@@ -262,6 +262,7 @@ fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
     };
     program::apply(context, lock.conditions, &lock.program);
     program::apply(context, lock.conditions, &args[2]);
+    program::invalidate_arrivals(context, [&lock.program, &args[2]]);
     done(context, reply)
 }
 

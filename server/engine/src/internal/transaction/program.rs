@@ -8,6 +8,7 @@ use crate::exec::budget::ReplyBudget;
 use crate::exec::cost::{self, Cost};
 use crate::exec::encoded_batch::{self, BatchCommand, BatchReader, CommandOptions};
 use crate::exec::run::run_one;
+use crate::spec::key_positions::key_positions;
 use crate::{CommandSpec, Context};
 use bytes::{BufMut, BytesMut};
 use larder_base::byte_reader::ByteReader;
@@ -85,6 +86,25 @@ pub(super) fn apply(context: &mut Context<'_>, conditions: Conditions, program: 
     });
     context.keyspace.select(selected);
     context.keyspace.set_limits(limits);
+}
+
+/// If programs have stored a value from another partition, applies the open invalidations to all that they have written.
+/// That follows their last step, so the transaction stays whole.
+pub(super) fn invalidate_arrivals(context: &mut Context<'_>, programs: [&[u8]; 2]) {
+    if !context.keyspace.has_open_invalidations()
+        || !programs.iter().any(|program| any_step(program, |step, _| step.spec.id == super::store::STORE.id))
+    {
+        return;
+    }
+    for program in programs {
+        any_step(program, |step, args| {
+            let keys = key_positions(step.spec.keys, args).filter_map(|at| args.get(at));
+            context.in_database(step.options.database, |there| {
+                keys.for_each(|key| there.keyspace.invalidate_arrival(key, there.now));
+            });
+            false
+        });
+    }
 }
 
 /// Runs a program and rolls it back. Replies with an array of the wanted replies, each as a string.

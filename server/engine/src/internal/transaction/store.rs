@@ -31,7 +31,6 @@ fn store(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
         context.keyspace.remove(key);
     } else {
         context.keyspace.import(key, &args[2], context.touch).ok_or(MALFORMED)?;
-        context.keyspace.invalidate_arrival(key, context.now);
     }
     let (database, client) = (context.keyspace.database(), context.client);
     if let Some(events) = &mut context.events {

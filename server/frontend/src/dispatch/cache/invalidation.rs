@@ -36,6 +36,13 @@ struct Holders {
     scope: Scope,
 }
 
+impl Holders {
+    /// Whether a partition's reply to a step confirms them. One that knows of more may have sent keys there.
+    fn are_all(&self, known: i64) -> bool {
+        (1..=self.count.into()).contains(&known)
+    }
+}
+
 impl Dispatcher {
     fn holders(&self) -> Holders {
         match self.routes.is_merged() {
@@ -95,12 +102,10 @@ impl Dispatcher {
             // Also after a failure, so that the other partitions accept tokens again.
             let second: Vec<_> = parts.iter().filter(|_| id != 0).map(|(to, _)| (*to, [&word[..]])).collect();
             let closed = self.ask_partitions(from, &CLOSE, second.into_iter()).await;
-            // A partition that knows of more partitions may have sent keys to them.
-            let outdated = known?.into_iter().position(|count| count == 0 || count > holders.count.into());
-            match (outdated, closed?.contains(&0)) {
-                (Some(at), _) => _ = self.refresh_key_map(parts[at].0).await,
-                (None, true) => {}
-                (None, false) => {
+            let mut replies = parts.iter().zip(known?).chain(parts.iter().zip(closed?));
+            match replies.find(|(_, known)| !holders.are_all(*known)) {
+                Some(((partition, _), _)) => _ = self.refresh_key_map(*partition).await,
+                None => {
                     self.stats.cache_invalidations.fetch_add(1, Relaxed);
                     return Ok(());
                 }
@@ -112,14 +117,12 @@ impl Dispatcher {
     /// Runs CACHE.FEED, whose arguments are valid.
     pub(crate) async fn set_feed(&self, sender: Sender, args: Args<'_>) -> Result<(), Setback> {
         let words: Vec<&[u8]> = args.iter().skip(1).collect();
-        // A partition that missed the news would hide its tagged keys.
-        self.current_key_map().await.ok();
         for _ in 0..ATTEMPTS_MAX {
             let holders = self.holders();
             let steps: Vec<_> = (0..holders.count).map(|id| (PartitionId(id), words.clone())).collect();
-            if !self.ask_partitions((sender, holders.scope), &SET_FEED, steps.into_iter()).await?.contains(&0) {
-                return Ok(());
-            }
+            let known = self.ask_partitions((sender, holders.scope), &SET_FEED, steps.into_iter()).await?;
+            let Some(at) = known.into_iter().position(|known| !holders.are_all(known)) else { return Ok(()) };
+            _ = self.refresh_key_map(PartitionId(at as u16)).await;
         }
         Err(Setback::Failed(Failure::Down))
     }

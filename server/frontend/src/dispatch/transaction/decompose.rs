@@ -5,6 +5,7 @@ use crate::dispatch::arguments::Commands;
 use crate::dispatch::key_positions;
 use crate::dispatch::merge::{PartitionReply, merge};
 use bytes::Bytes;
+use larder_commands::cache::get::answer_other_type;
 use larder_engine::internal::transaction::reads::string_of;
 use larder_engine::spec::blocking::is_null;
 use larder_engine::spec::table;
@@ -124,6 +125,24 @@ impl Workspace {
             PartitionReply { keys: vec![number], reply: self.call(context, Call { args: piece.get(0), ..call }) }
         });
         merged(fanout, &pieces.collect::<Vec<_>>(), call)
+    }
+
+    /// CACHE.MGET.
+    pub(super) fn look_up_each(&mut self, context: &mut Context<'_>, call: Call<'_>) -> Bytes {
+        let (if_empty, keys) = (self.rehearse(context, call), KeyList::of(call.spec, call.args));
+        if is_error(&if_empty) {
+            return if_empty;
+        }
+        let mut out = ReplyBuffer::new(call.options.version);
+        out.array_header(keys.len());
+        for number in 0..keys.len() {
+            match self.call_named(context, call, "cache.get_ro", &[keys.key(number)]) {
+                Ok(reply) => out.raw(&reply),
+                Err(error) if error.starts_with(b"-WRONGTYPE") => answer_other_type(&mut out),
+                Err(error) => return error,
+            }
+        }
+        out.take()
     }
 
     /// Calls another command, with the options of `call`. An error reply is `Err`.

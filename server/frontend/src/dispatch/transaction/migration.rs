@@ -61,6 +61,8 @@ struct Change<'a> {
     programs: BTreeMap<PartitionId, BytesMut>,
     /// The targets that may import although a replica is full.
     exempt: BTreeSet<PartitionId>,
+    /// The number of partitions before the change.
+    partitions: u16,
 }
 
 fn push(program: &mut BytesMut, spec: &'static CommandSpec, database: DatabaseNo, words: &[&[u8]]) {
@@ -98,7 +100,7 @@ impl<'a> Change<'a> {
         let requests = requests.collect();
         attempt.ask(requests).await?;
         let programs = others.into_iter().map(|id| (id, BytesMut::new())).collect();
-        Ok(Self { dispatcher, attempt, programs, exempt: BTreeSet::new() })
+        Ok(Self { dispatcher, attempt, programs, partitions: map.partition_count(), exempt: BTreeSet::new() })
     }
 
     /// The first locked items from a scan position on, once earlier transactions have released them.
@@ -149,13 +151,11 @@ impl<'a> Change<'a> {
         next.version = self.dispatcher.now().tick.max(next.version + 1);
         next.changed_at.extend(self.programs.keys().map(|partition| (*partition, next.version)));
         let next = Arc::new(next);
+        // They cannot change while the first partition has this step's lock.
+        let feeds = self.dispatcher.partition(PartitionId(0)).locked().await.keyspace.export_feeds();
         let programs = self.programs.into_iter().map(|(partition, mut program)| {
-            push(
-                &mut program,
-                &SET_MAP,
-                DatabaseNo::FIRST,
-                &[&Ownership { partition, map: Arc::clone(&next) }.encode()],
-            );
+            let words: [&[u8]; 2] = [&Ownership { partition, map: Arc::clone(&next) }.encode(), &feeds];
+            push(&mut program, &SET_MAP, DatabaseNo::FIRST, &words[..1 + usize::from(partition.0 >= self.partitions)]);
             (partition, program.freeze())
         });
         let programs = programs.collect();

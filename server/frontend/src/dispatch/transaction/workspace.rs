@@ -443,7 +443,10 @@ impl Workspace {
         if self.is_out_of_scope(&keys) {
             return error(NON_LOCAL);
         }
-        if spec.uses_cache_state {
+        if spec.runs_in_steps && spec.keys.counted().is_some() {
+            return self.look_up_each(context, call);
+        }
+        if spec.uses_cache_state.is_some_and(|uses| uses(args)) {
             self.leave_in_partition(keys[0]);
         }
         let mut large: Vec<Name> =
