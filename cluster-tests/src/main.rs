@@ -76,7 +76,14 @@ fn fault(name: &str) -> Result<Fault, String> {
         &DISK_FAULTS,
         &RESTART_FAULTS,
         &OUTAGES,
-        &[Fault::Merge, Fault::FullMemory, Fault::UnfinishedUpgrade, Fault::Migrations, Fault::OneReplica],
+        &[
+            Fault::Merge,
+            Fault::FullMemory,
+            Fault::UnfinishedUpgrade,
+            Fault::Migrations,
+            Fault::OneReplica,
+            Fault::Leases,
+        ],
     ]
     .concat();
     let names = || all.iter().map(|fault| fault.name()).collect::<Vec<_>>().join(", ");

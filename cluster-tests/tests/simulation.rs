@@ -193,6 +193,25 @@ fn the_same_seed_is_the_same_run() {
 }
 
 #[test]
+fn no_value_is_older_than_an_acknowledged_invalidation() {
+    let restarts = [Fault::Leases, Fault::Kill, Fault::Reboot, Fault::Shutdown];
+    let migrations = [Fault::Leases, Fault::Migrations];
+    for (kind, count) in [
+        (Kind::Short(&restarts[..1]), 12),
+        (Kind::Spread(&restarts[..1]), 8),
+        (Kind::Spread(&restarts), 2),
+        (Kind::Spread(&migrations), 2),
+    ] {
+        let (Kind::Short(faults) | Kind::Spread(faults)) = kind else { continue };
+        let spread = if matches!(kind, Kind::Spread(_)) { " --spread" } else { "" };
+        let names: Vec<_> = faults.iter().map(|fault| fault.name()).collect();
+        let report = run(seeds("LARDER_SEEDS", 0..count), kind, &format!("{spread} --faults {}", names.join(",")));
+        assert!(counted(&report, "reads of values that were computed under a lease") > 100, "{kind:?}");
+        assert!(counted(&report, "void tokens") > 10, "{kind:?}");
+    }
+}
+
+#[test]
 fn with_one_replica_a_lost_key_is_a_miss_and_never_stale() {
     let cuts = [Fault::OneReplica, Fault::CutOff, Fault::Pause, Fault::Join, Fault::Drain];
     let restarts = [Fault::OneReplica, Fault::Kill, Fault::Reboot, Fault::Shutdown, Fault::CutOff];

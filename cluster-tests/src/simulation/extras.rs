@@ -8,7 +8,7 @@ use super::cluster::Cluster;
 use super::groups::{self, Family};
 use super::judge::Event;
 use super::runtime::{Handle, Sim, current, ms, sleep};
-use super::{caches, lasting, line, lists, pubsub, queues, transactions};
+use super::{caches, lasting, leases, line, lists, pubsub, queues, transactions};
 use crate::process::{Value, encode, read_value};
 use openraft::AsyncRuntime;
 use rand::rngs::SmallRng;
@@ -70,6 +70,8 @@ pub struct Extras {
     lasting: u64,
     /// Clients that use client-side caching. They come with a publisher and a subscriber.
     caches: u64,
+    /// Whether there are clients of the CACHE commands.
+    leases: bool,
     /// Whether memory is limited.
     evicts: bool,
 }
@@ -107,6 +109,10 @@ impl Extras {
         Self { transactions: 0, lists: 0, string_groups: 0, queue_groups: 0, ..self }
     }
 
+    pub fn with_leases(self, leases: bool) -> Self {
+        Self { leases, ..self }
+    }
+
     pub fn none(seed: u64) -> Self {
         Self {
             seed,
@@ -117,6 +123,7 @@ impl Extras {
             queue_groups: 0,
             lasting: 0,
             caches: 0,
+            leases: false,
             evicts: false,
         }
     }
@@ -146,7 +153,9 @@ impl Extras {
             ]
         });
         let chat = self.has_caches().then(|| Sim::spawn(pubsub::run(Arc::clone(cluster), stream(9, 0))));
-        transactions.chain(queues).chain(lists).chain(groups).chain(lasting).chain(caches).chain(chat).collect()
+        let leases = if self.leases { leases::start(cluster, self.seed) } else { Vec::new() };
+        let all = transactions.chain(queues).chain(lists).chain(groups).chain(lasting).chain(caches).chain(chat);
+        all.chain(leases).collect()
     }
 
     /// The families of groups that the run uses, each with its number of clients.

@@ -91,6 +91,8 @@ pub enum Fault {
     Migrations,
     /// Holds for the whole run: partitions have one replica, and restart empty when that is lost.
     OneReplica,
+    /// Holds for the whole run: clients compute values under leases, and invalidate them.
+    Leases,
 }
 
 /// Restart faults, which run only on request. In runs with any of them, the seed draws the persistence mode.
@@ -169,6 +171,7 @@ impl Fault {
             Self::UnfinishedUpgrade => "unfinished-upgrade",
             Self::Migrations => "migrations",
             Self::OneReplica => "one-replica",
+            Self::Leases => "leases",
         }
     }
 }
@@ -282,7 +285,7 @@ async fn inject(cluster: &Arc<Cluster>, fault: Fault, plan: &Plan) {
         Fault::MajorityOutage => outages::of_a_majority(cluster).await,
         Fault::PlannedOutage => outages::planned(cluster).await,
         Fault::TotalOutage => outages::total(cluster, index).await,
-        Fault::UnfinishedUpgrade | Fault::Migrations | Fault::OneReplica => {}
+        Fault::UnfinishedUpgrade | Fault::Migrations | Fault::OneReplica | Fault::Leases => {}
         Fault::Storm => storm(cluster, plan),
     }
 }

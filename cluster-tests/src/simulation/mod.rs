@@ -21,6 +21,7 @@ mod groups;
 mod invariants;
 mod judge;
 mod lasting;
+mod leases;
 mod line;
 mod link;
 mod lists;

@@ -282,6 +282,7 @@ pub fn simulate(seed: u64, kind: Kind<'_>, trace: bool) -> Run {
         let is_upgrading = focus.extract_if(.., |kind| *kind == Fault::UnfinishedUpgrade).count() > 0;
         let migrates = focus.extract_if(.., |kind| *kind == Fault::Migrations).count() > 0;
         let tolerates_loss = focus.extract_if(.., |kind| *kind == Fault::OneReplica).count() > 0;
+        let has_leases = focus.extract_if(.., |kind| *kind == Fault::Leases).count() > 0;
         let zoned = if let Kind::Zones(machines) = kind { Some(machines) } else { None };
         executor::block_on(seed, async move {
             let shape = match zoned {
@@ -291,7 +292,7 @@ pub fn simulate(seed: u64, kind: Kind<'_>, trace: bool) -> Run {
                 _ if tolerates_loss => draw(&focus).with_one_replica(),
                 _ => Shape { migrates, ..draw(&focus) },
             };
-            run(seed, run_judge, counted, shape, is_upgrading).await;
+            run(seed, run_judge, counted, shape, (is_upgrading, has_leases)).await;
             current().digest()
         })
     }));
@@ -305,9 +306,15 @@ pub fn simulate(seed: u64, kind: Kind<'_>, trace: bool) -> Run {
     Run { violation: judge.violation().or(panic), counters, trace: judge.take_trace(), digest }
 }
 
-async fn run(seed: u64, judge: Arc<Judge>, counters: Arc<Counters>, mut shape: Shape, is_upgrading: bool) {
+async fn run(
+    seed: u64,
+    judge: Arc<Judge>,
+    counters: Arc<Counters>,
+    mut shape: Shape,
+    (is_upgrading, has_leases): (bool, bool),
+) {
     let level = if is_upgrading { FeatureLevel::SECOND } else { FeatureLevel::NEWEST };
-    let extras = shape.draw_extras(seed);
+    let extras = shape.draw_extras(seed).with_leases(has_leases);
     // Version 0.2 has no distributed transactions.
     let extras = if is_upgrading { extras.without_transactions() } else { extras };
     shape.load.scripts = if is_upgrading { Scripts::DeclaredKeys } else { Scripts::AnyKeys };

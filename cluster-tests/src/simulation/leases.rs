@@ -1,0 +1,135 @@
+//! Look-aside clients that compute values under leases, and writers that invalidate them. No client may read a value
+//! that is older than an invalidation which was acknowledged before.
+//!
+//! Each row of an imagined database has a chain of keys in different partitions. A key is computed from the one before
+//! it, if that is cached, or else from the row. Its value is the version of the row.
+
+use super::cluster::Cluster;
+use super::extras::{Stream, TAGS, Words, ask_words};
+use super::node::Connection;
+use super::runtime::{Handle, Sim};
+use crate::process::Value;
+use openraft::AsyncRuntime;
+use parking_lot::Mutex;
+use std::sync::Arc;
+
+const INVARIANT: &str = "no value is older than an acknowledged invalidation";
+const ROWS: usize = 5;
+const CHAIN: usize = 3;
+const READERS: u64 = 5;
+const REPLY_TIMEOUT_MS: u64 = 8_000;
+
+#[derive(Default, Clone, Copy)]
+struct Row {
+    version: u64,
+    /// The latest version whose invalidation was acknowledged, and the latest such one without STALE.
+    invalidated: u64,
+    removed: u64,
+}
+
+struct Client {
+    cluster: Arc<Cluster>,
+    rows: Arc<Mutex<[Row; ROWS]>>,
+    stream: Stream,
+    line: Option<Connection>,
+}
+
+/// The checks that list a partition take it for a key of their kind `Mixed`, which they ignore.
+fn key(row: usize, link: usize) -> String {
+    format!("mixed{row}:{}", TAGS[(row + link * 3) % TAGS.len()])
+}
+
+pub fn start(cluster: &Arc<Cluster>, seed: u64) -> Vec<Handle<()>> {
+    let rows = Arc::default();
+    let start = |number| {
+        let stream = Stream::new(seed, 20 << 8 | number);
+        let mut client = Client { cluster: Arc::clone(cluster), rows: Arc::clone(&rows), stream, line: None };
+        Sim::spawn(async move {
+            while !client.cluster.load_is_over() {
+                let row = client.stream.below(ROWS as u64) as usize;
+                let _ = if number < READERS { client.read(row).await } else { client.write(row).await };
+                client.stream.pause(if number < READERS { 10 } else { 120 }).await;
+            }
+        })
+    };
+    (0..READERS + 2).map(start).collect()
+}
+
+impl Client {
+    /// `None` after an error.
+    async fn call(&mut self, words: Words) -> Option<Value> {
+        let kept = self.line.take().filter(|_| self.stream.below(30) > 0);
+        let mut line = kept.or_else(|| self.cluster.connect_by(|count| self.stream.below(count)))?;
+        let reply = ask_words(&self.cluster, &mut line, &[words], REPLY_TIMEOUT_MS).await.0?.pop();
+        self.line = Some(line);
+        reply.filter(|reply| !matches!(reply, Value::Error(_)))
+    }
+
+    async fn say(&mut self, line: String) -> Option<Value> {
+        self.call(line.split(' ').map(str::to_owned).collect()).await
+    }
+
+    async fn write(&mut self, row: usize) -> Option<()> {
+        let version = {
+            let mut rows = self.rows.lock();
+            rows[row].version += 1;
+            rows[row].version
+        };
+        let keys = (0..CHAIN).map(|link| key(row, link)).collect::<Vec<_>>().join(" ");
+        let (kind, keeps_stale) = (self.stream.below(8), self.stream.below(3) == 0);
+        let invalidate = if keeps_stale { "CACHE.INVALIDATE STALE" } else { "CACHE.INVALIDATE" };
+        let command = match kind {
+            0 => format!("{invalidate} PREFIX mixed{row}:"),
+            1 => format!("{invalidate} KEYS {CHAIN} {keys}"),
+            2 => format!("DEL {keys}"),
+            _ => format!("{invalidate} TAGS 1 tag{row}"),
+        };
+        self.say(command).await?;
+        let row = &mut self.rows.lock()[row];
+        row.invalidated = row.invalidated.max(version);
+        row.removed = row.removed.max(if keeps_stale { 0 } else { version });
+        Some(())
+    }
+
+    /// Returns the version at a key if it is fresh, and the token if there is one.
+    async fn get(&mut self, (row, link): (usize, usize), options: &str) -> Option<(Option<u64>, Option<String>)> {
+        let (before, key) = (self.rows.lock()[row], key(row, link));
+        let is_plain = options.is_empty() && self.stream.below(2) == 0;
+        let reply = self.say(if is_plain { format!("GET {key}") } else { format!("CACHE.GET {key}{options}") }).await?;
+        let (is_stale, value, token) = match reply.elements() {
+            [state, value, token] => (state.text() == "stale", value, Some(token.text()).filter(|it| !it.is_empty())),
+            _ => (false, &reply, None),
+        };
+        let version = value.text().parse::<u64>().ok();
+        self.cluster.network.counters.leased_hits.add(version.is_some().into());
+        let oldest = if is_stale { before.removed } else { before.invalidated };
+        if let Some(version) = version.filter(|version| *version < oldest) {
+            let reason = format!("{key} has version {version} after the invalidation for {oldest}: {reply:?}");
+            self.cluster.network.judge.report(INVARIANT, reason);
+        }
+        Some((version.filter(|_| !is_stale), token))
+    }
+
+    async fn read(&mut self, row: usize) -> Option<()> {
+        let link = self.stream.below(CHAIN as u64) as usize;
+        let options = ["", " LEASE 300", " LEASE 300 WAIT 100"][self.stream.below(3) as usize];
+        let (token, key) = (self.get((row, link), options).await?.1?, key(row, link));
+        let source = if link == 0 { None } else { self.get((row, link - 1), "").await?.0 };
+        let version = source.unwrap_or_else(|| self.rows.lock()[row].version);
+        let slowness = self.stream.below(4);
+        self.stream.pause(slowness * slowness * 40).await;
+        let expiry = ["", " PX 400", " PX 400 STALE 500", " STALE 500"][self.stream.below(4) as usize];
+        let set = format!("{key} {version} TOKEN {token}{expiry} TAGS 2 other tag{row}");
+        let reply = match self.stream.below(12) {
+            0 => return self.say(format!("CACHE.RELEASE {key} {token}")).await.map(drop),
+            // The other key makes it a distributed transaction.
+            1 => {
+                self.say(format!("EVAL redis.call('get','{{a}}');return(redis.call('cache.set',unpack(ARGV))) 0 {set}"))
+            }
+            _ => self.say(format!("CACHE.SET {set}")),
+        };
+        let is_void = reply.await? == Value::Bulk(None);
+        self.cluster.network.counters.void_tokens.add(is_void.into());
+        Some(())
+    }
+}

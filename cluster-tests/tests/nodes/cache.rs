@@ -1,0 +1,246 @@
+//! Leases, tags and stale values on real nodes.
+
+use cluster_tests::process::{Client, Cluster, Node, Value, run_larder, wait_until};
+use larder_client::{Caching, Error, Larder};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+const LIMIT: Duration = Duration::from_secs(60);
+const KEYS: usize = 300;
+
+/// A reply as text: the elements of an array with spaces between them, and `nil` for null.
+fn show(value: &Value) -> String {
+    match value {
+        Value::Error(error) => error.clone(),
+        Value::Bulk(None) | Value::Array(None) => "nil".into(),
+        Value::Array(Some(elements)) => elements.iter().map(show).collect::<Vec<_>>().join(" "),
+        Value::Integer(number) => number.to_string(),
+        value => value.text(),
+    }
+}
+
+fn say(client: &mut Client, command: &str) -> String {
+    show(&client.words(command).unwrap())
+}
+
+/// Repeats a command until it has the expected reply.
+fn until(node: &Node, command: &str, expected: &str) {
+    wait_until(command, LIMIT, || {
+        let reply = say(&mut node.connect().map_err(|error| error.to_string())?, command);
+        (reply == expected).then_some(()).ok_or(reply)
+    });
+}
+
+fn lease(client: &mut Client, key: &str) -> String {
+    let reply = say(client, &format!("CACHE.GET {key} LEASE 60000"));
+    reply.rsplit(' ').next().filter(|token| token.len() > 16).unwrap_or_else(|| panic!("{reply}")).to_owned()
+}
+
+fn metric(node: &Node, name: &str) -> f64 {
+    let page = node.http("/metrics").unwrap().1;
+    page.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).unwrap_or_else(|| panic!("no {name}"))
+}
+
+fn start_waiting(node: &Node, key: &str) -> Client {
+    let mut client = node.connect().unwrap();
+    client.queue(&[b"CACHE.GET", key.as_bytes(), b"LEASE", b"60000", b"WAIT", b"60000"]);
+    client.flush().unwrap();
+    client
+}
+
+fn until_waiting(node: &Node, count: usize) {
+    wait_until("the clients wait", LIMIT, || {
+        let waiting = metric(node, "larder_cache_waiters");
+        (waiting == count as f64).then_some(()).ok_or(waiting.to_string())
+    });
+}
+
+/// Stores keys with the tags `even` and `odd`.
+fn fill(client: &mut Client) {
+    (0..KEYS).for_each(|key| {
+        assert_eq!(say(client, &format!("CACHE.SET k{key} v TAGS 1 {}", ["even", "odd"][key % 2])), "OK")
+    });
+}
+
+fn count(node: &Node) -> usize {
+    let command = format!("EXISTS {}", (0..KEYS).map(|key| format!("k{key}")).collect::<Vec<_>>().join(" "));
+    wait_until("the keys are served", LIMIT, || say(&mut node.connect().unwrap(), &command).parse::<usize>()).0
+}
+
+#[test]
+fn waiting_clients_get_the_value_or_the_lease_also_after_a_failover() {
+    let mut cluster = Cluster::start(3, &["--partitions", "1", "--cache-max-waiters", "200"]);
+    let (leader, follower) = (cluster.foremost_leader(), (cluster.foremost_leader() + 1) % 3);
+    let mut client = cluster[follower].connect().unwrap();
+    let first = lease(&mut client, "k");
+    assert_eq!(say(&mut client, "CACHE.GET k LEASE 100 WAIT 30"), "miss nil nil");
+    let mut next = start_waiting(&cluster[follower], "k");
+    until_waiting(&cluster[follower], 1);
+    assert_eq!(say(&mut client, &format!("CACHE.RELEASE k {first}")), "1");
+    let token = next.read().unwrap().elements()[2].text();
+    let mut others: Vec<_> = (0..200).map(|_| start_waiting(&cluster[follower], "k")).collect();
+    until_waiting(&cluster[follower], 200);
+    assert!(say(&mut client, "CACHE.GET k WAIT 9").contains("cache-max-waiters is 200"));
+    cluster[leader].kill();
+    assert_eq!(say(&mut client, &format!("CACHE.SET k v TOKEN {token}")), "OK");
+    others.iter_mut().for_each(|other| assert_eq!(show(&other.read().unwrap()), "hit v nil"));
+    assert_eq!(metric(&cluster[follower], "larder_cache_computations_saved_total"), 200.0);
+    // A holder that fails silently.
+    assert_ne!(say(&mut client, "CACHE.GET other LEASE 200"), "miss nil nil");
+    assert_ne!(show(&start_waiting(&cluster[follower], "other").read().unwrap()), "miss nil nil");
+}
+
+#[test]
+fn invalidations_reach_all_partitions_and_free_their_keys() {
+    for (nodes, keys) in [(1, "auto"), (3, "together"), (4, "spread")] {
+        let cluster = Cluster::start(nodes, &["--keys", keys, "--notify-keyspace-events", "Ex"]);
+        let (mut client, mut subscriber) = (cluster[nodes - 1].connect().unwrap(), cluster[0].connect().unwrap());
+        say(&mut subscriber, "SUBSCRIBE __keyevent@0__:expired");
+        fill(&mut client);
+        let (slow, other) = (lease(&mut client, "slow"), lease(&mut client, "other"));
+        assert_eq!(say(&mut client, "CACHE.INVALIDATE TAGS 2 odd unused"), "OK");
+        (0..nodes).for_each(|node| assert_eq!(count(&cluster[node]), KEYS / 2));
+        assert_eq!(say(&mut client, &format!("CACHE.SET slow v TOKEN {slow} TAGS 1 odd")), "nil");
+        let script = "EVAL redis.call('get','a');redis.call('get','b');return(redis.call('cache.set',unpack(ARGV))) 0";
+        assert_eq!(say(&mut client, &format!("{script} other v TOKEN {other} TAGS 1 even")), "OK");
+        (0..KEYS / 2).for_each(|_| assert!(show(&subscriber.read().unwrap()).ends_with(['1', '3', '5', '7', '9'])));
+        until(&cluster[0], "DBSIZE", &(KEYS / 2 + 1).to_string());
+        say(&mut client, "RENAME k0 moved");
+        say(&mut client, "HSET k:hash f v");
+        assert_eq!(say(&mut client, "CACHE.INVALIDATE STALE KEYS 2 k2 k4"), "OK");
+        assert_eq!(say(&mut client, "CACHE.MGET 4 k2 k6 k:hash k1"), "stale v nil hit v nil miss nil nil miss nil nil");
+        let transaction = ["MULTI", "CACHE.SET a v", "RENAME a b", "CACHE.MGET 2 k2 k:hash", "DEL b", "EXEC"];
+        assert_eq!(transaction.map(|it| say(&mut client, it))[5], "OK OK stale v nil miss nil nil 1");
+        let leased = client.words("CACHE.MGET 3 k4 k6 k1 LEASE 100").unwrap();
+        assert_eq!(
+            Vec::from_iter(leased.elements().iter().map(|one| show(one).ends_with("nil"))),
+            [false, true, false]
+        );
+        assert_eq!(say(&mut client, "CACHE.INVALIDATE PREFIX k"), "OK");
+        assert_eq!(say(&mut client, "CACHE.MGET 3 k2 k6 moved"), "miss nil nil miss nil nil hit v nil");
+        assert_eq!(say(&mut client, "CACHE.INVALIDATE TAGS 1 even"), "OK");
+        assert_eq!(say(&mut client, "KEYS *"), "");
+    }
+}
+
+#[test]
+fn tags_survive_restarts_and_joins_but_no_loss_or_backup() {
+    let mut cluster = Cluster::start(1, &["--save", "3600 1"]);
+    let mut client = cluster[0].connect().unwrap();
+    fill(&mut client);
+    let token = lease(&mut client, "leased");
+    say(&mut client, "SET plain v");
+    cluster[0].stop(LIMIT);
+    cluster[0].start_again();
+    cluster.wait_ready();
+    until(&cluster[0], &format!("CACHE.SET leased v TOKEN {token}"), "OK");
+    assert_eq!(count(&cluster[0]), KEYS);
+    until(&cluster[0], "CACHE.INVALIDATE TAGS 1 odd", "OK");
+    // The checkpoint has the keys, but not their invalidation.
+    cluster[0].kill();
+    cluster[0].start_again();
+    cluster.wait_ready();
+    assert_eq!(count(&cluster[0]), 0);
+    until(&cluster[0], "GET plain", "v");
+    fill(&mut cluster[0].connect().unwrap());
+    (0..3).for_each(|_| _ = cluster.add());
+    cluster.wait_ready();
+    cluster.wait_even();
+    until(&cluster[3], "CACHE.INVALIDATE TAGS 1 odd", "OK");
+    assert_eq!(count(&cluster[2]), KEYS / 2);
+    let (file, node) = (cluster[0].data_dir().join("backup").display().to_string(), cluster[1].address().to_string());
+    for command in [&["backup"][..], &["restore", "--flush"]] {
+        let output = run_larder(&[command, &[&file, "--node", &node]].concat()).unwrap();
+        assert!(output.status.success(), "{output:?}");
+    }
+    assert_eq!(count(&cluster[0]), 0);
+    until(&cluster[0], "GET plain", "v");
+}
+
+#[test]
+fn permissions_and_feeds_apply_at_every_node() {
+    let cluster = Cluster::start(3, &[]);
+    let (mut admin, mut user) = (cluster[0].connect().unwrap(), cluster[1].connect().unwrap());
+    say(&mut admin, "ACL SETUSER shop on >secret ~shop:* %R~public:* +@all");
+    until(&cluster[1], "AUTH shop secret", "OK");
+    say(&mut user, "AUTH shop secret");
+    for words in ["TAGS 1 shop:a", "STALE PREFIX shop:", "KEYS 1 shop:a"] {
+        assert_eq!(say(&mut user, &format!("CACHE.INVALIDATE {words}")), "OK");
+    }
+    for words in ["TAGS 2 shop:a other", "PREFIX sho", "STALE KEYS 1 public:a", "TAGGED"] {
+        assert!(say(&mut user, &format!("CACHE.INVALIDATE {words}")).starts_with("NOPERM"), "{words}");
+    }
+    assert_eq!(say(&mut user, "CACHE.GET public:a"), "miss nil nil");
+    ["CACHE.GET public:a LEASE 9", "CACHE.FEED f OFF"]
+        .iter()
+        .for_each(|it| assert!(say(&mut user, it).starts_with("NOPERM")));
+    fill(&mut admin);
+    assert_eq!(say(&mut admin, "CACHE.FEED f AT 1000 MAXLAG 60000"), "OK");
+    (0..3).for_each(|node| assert_eq!(count(&cluster[node]), 0));
+    assert!(metric(&cluster[2], "larder_cache_feed_lag_seconds{database=\"0\",feed=\"f\"}") > 60.0);
+    let now = admin.words("TIME").unwrap().elements()[0].text();
+    assert_eq!(say(&mut admin, &format!("CACHE.FEED f AT {now}000 MAXLAG 60000")), "OK");
+    assert_eq!(count(&cluster[1]), KEYS);
+}
+
+#[test]
+fn invalidations_and_feeds_tear_no_distributed_transaction() {
+    let cluster = Cluster::start(3, &["--keys", "spread"]);
+    let (mut client, mut other) = (cluster[0].connect().unwrap(), cluster[1].connect().unwrap());
+    assert_eq!([say(&mut client, "SADD a 1 2"), say(&mut client, "SADD b 3")], ["2", "1"]);
+    let mut run = |commands: &[&str]| commands.iter().fold(String::new(), |_, command| say(&mut client, command));
+    std::thread::scope(|scope| {
+        let disturber = scope.spawn(move || {
+            for _ in 0..150 {
+                let commands = ["INVALIDATE PREFIX p:", "FEED f AT 1 MAXLAG 1", "INVALIDATE PREFIX p:", "FEED f OFF"];
+                commands.iter().for_each(|it| assert_eq!(say(&mut other, &format!("CACHE.{it}")), "OK"));
+            }
+        });
+        while !disturber.is_finished() {
+            let members = run(&["MULTI", "SUNIONSTORE p:all a b", "SADD p:all x", "EXEC", "SCARD p:all"]);
+            assert!(["0", "4"].contains(&&*members), "{members}");
+            if run(&["CACHE.SET k old TAGS 1 t", "MULTI", "SET k new NX", "SET c 1", "SET d 1", "EXEC"]) == "OK OK OK" {
+                assert_eq!(run(&["GET k"]), "new");
+            }
+        }
+    });
+}
+
+#[test]
+fn new_partitions_hide_tagged_keys_while_a_feed_is_down() {
+    let mut cluster = Cluster::start(3, &["--partitions", "1"]);
+    until(&cluster[0], "CACHE.FEED f AT 1 MAXLAG 1", "OK");
+    cluster.add();
+    cluster.wait_ready();
+    wait_until("the partition has split", LIMIT, || {
+        let ranges = cluster.slots(0).map_err(|error| error.to_string())?;
+        (ranges.len() > 1).then_some(()).ok_or(format!("{ranges:?}"))
+    });
+    fill(&mut cluster[3].connect().unwrap());
+    assert_eq!(count(&cluster[1]), 0);
+    until(&cluster[2], "CACHE.FEED f OFF", "OK");
+    assert_eq!(count(&cluster[1]), KEYS);
+}
+
+#[test]
+fn a_thousand_tasks_of_the_rust_client_compute_once() {
+    let (cluster, computed) = (Cluster::start(3, &[]), Arc::new(AtomicU64::new(0)));
+    let (caching, node) = (Caching::ttl(LIMIT).tags(["t", "u"]).lease(LIMIT).wait(LIMIT), cluster[1].address());
+    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
+        let cache = Larder::connect([node.to_string()]).await.unwrap();
+        let fail = || async { Err::<u64, _>(Error::Invalid("the database is down".into())) };
+        assert!(cache.get_or_compute("k", &caching, fail).await.is_err());
+        let task = |_| {
+            let (cache, caching, computed) = (cache.clone(), caching.clone(), Arc::clone(&computed));
+            let compute = move || async move { Ok::<_, Error>(computed.fetch_add(1, Ordering::Relaxed) + 7) };
+            tokio::spawn(async move { cache.get_or_compute("k", &caching, compute).await })
+        };
+        for task in Vec::from_iter((0..1000).map(task)) {
+            assert_eq!(task.await.unwrap().unwrap(), 7);
+        }
+        let slow = || async { cache.run(("CACHE.INVALIDATE", "TAGS", 1, "u")).await.map(|()| "old".to_owned()) };
+        assert_eq!(cache.get_or_compute("slow", &caching, slow).await.unwrap(), "old");
+        assert_eq!(cache.call::<u64>(("EXISTS", "k", "slow")).await.unwrap(), 0);
+    });
+}
