@@ -33,6 +33,7 @@ mod min_replicas;
 mod one_replica;
 mod one_server;
 mod pipelines;
+mod postgres;
 mod process;
 mod quorum;
 mod redis_files;

@@ -1,7 +1,7 @@
 //! The command line.
 
 use super::dev;
-use super::operator::address;
+use super::operator::{address, postgres};
 use clap::builder::PossibleValue;
 use clap::{Arg, ArgAction, Command, value_parser};
 use larder_config::{parse_bytes, serve_flags};
@@ -64,6 +64,7 @@ pub(super) fn command() -> Command {
         .subcommand(export())
         .subcommand(backup())
         .subcommand(restore())
+        .subcommand(follow())
         .subcommand(upgrade())
         .subcommand(remove())
         .subcommand(unlock())
@@ -211,6 +212,10 @@ fn export() -> Command {
         .about("Write all data to an RDB file, which redis-server and valkey-server load")
         .arg(Arg::new("FILE").required(true).help("The file to write; an existing file is replaced at the end"))
         .arg(flag("valkey", "Write Valkey 9's format, which Valkey needs if hash fields have TTLs"))
+}
+
+fn follow() -> Command {
+    postgres::arguments(operator("follow")).about("Invalidate the tags of the rows that change in a Postgres database")
 }
 
 fn upgrade() -> Command {

@@ -1,5 +1,6 @@
 //! `larder status`, `top`, `health`, `plan`, `drain`, `keys`, `remove` and `upgrade`: they call subcommands of LARDER
-//! and show progress. `events`, `import`, `export`, `backup` and `restore` have files of their own.
+//! and show progress. `events`, `import`, `export`, `backup`, `restore` and `follow` (in `postgres`) have files of
+//! their own.
 
 pub(super) mod address;
 mod affinity;
@@ -9,6 +10,7 @@ mod events;
 mod export;
 mod follow;
 mod import;
+pub(super) mod postgres;
 mod remote_keys;
 mod restore;
 mod screen;
@@ -60,6 +62,7 @@ pub(super) fn run(name: &str, matches: &ArgMatches) -> Outcome {
             "plan" => plan(&mut remote, matches).await,
             "keys" => keys(&mut remote, matches.get_one::<String>("PLACE").map_or("", String::as_str)).await,
             "import" => import::run(&remote, matches).await,
+            "follow" => postgres::run(&remote, matches).await,
             "export" => export::run(&remote, matches).await,
             "backup" => backup::run(&mut remote, matches).await,
             "restore" => restore::run(&mut remote, matches).await,
