@@ -74,6 +74,8 @@ pub enum Command {
     Reconnect(Reconnect),
     /// Prints what an operation costs as connections, keys, partitions and nodes grow
     Scale(Scale),
+    /// Prints the queries and stale values of a look-aside cache on Postgres, with and without leases and the feed
+    Stampede(benches::stampede::Options),
 }
 
 #[derive(Args)]

@@ -7,7 +7,8 @@
 //! ratios at equal memory. [`load`] measures how long clients wait during heavy work, [`scale`] what growth costs, and
 //! [`cores`] what more cores bring. [`types`] measures commands on collections, and the memory of these, [`together`]
 //! scripts and transactions, [`messages`] PUBLISH, and [`near`] what a near cache saves. [`operate`] measures cluster
-//! operations under load, and [`reconnect`] a TLS reconnect storm. [`plot`] draws a comparison.
+//! operations under load, and [`reconnect`] a TLS reconnect storm. [`stampede`] runs a look-aside application on
+//! Postgres. [`plot`] draws a comparison.
 //!
 //! Throughput on a shared machine depends on its other users. CPU time per operation, over a fixed number of
 //! operations, is stable: it is the number to trust.
@@ -32,6 +33,7 @@ pub mod plot;
 pub mod reconnect;
 pub mod scale;
 pub mod security;
+pub mod stampede;
 pub mod stream;
 pub mod target;
 pub mod together;

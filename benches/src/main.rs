@@ -63,6 +63,9 @@ fn main() -> ExitCode {
             reconnect::measure(size).map_err(Into::into).and_then(|report| show(&report, json.as_deref()))
         }
         Command::Scale(arguments) => scale(arguments),
+        Command::Stampede(options) => benches::stampede::measure(&options)
+            .map_err(|error| error as Box<dyn Error>)
+            .and_then(|report| show(&report, options.json.as_deref())),
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
