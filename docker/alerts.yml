@@ -49,6 +49,14 @@ groups:
           summary: "A partition recovered from a replica that may lack acknowledged writes"
           description: "Most of its replicas lost their state at the same time."
 
+      - alert: LarderFeedLags
+        expr: larder_cache_feed_lag_seconds > larder_cache_feed_max_lag_seconds
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Tagged keys are misses, since a change feed lags or is down"
+          description: "Check larder follow. Its replication slot retains WAL on the disk of Postgres meanwhile."
+
       - alert: LarderWritesRefused
         expr: rate(larder_error_replies_total{prefix="OOM"}[5m]) > 0
         for: 2m

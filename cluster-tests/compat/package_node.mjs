@@ -83,6 +83,7 @@ const functions = {
       waiter = getOrCompute(clients[1], key, () => 2, LONG);
       return clients[1].ping().then(fail);
     };
+    await assert.rejects(getOrCompute(clients[0], key, compute, { ttl: 5 }), /unknown option ttl/);
     await assert.rejects(getOrCompute(clients[0], key, compute, LONG), /database/);
     assert.deepEqual([await waiter, await other.get(key)], [2, '2']);
   },

@@ -20,6 +20,8 @@ const AS_JSON = {
   deserialize: (data) => (data.length === 0 ? undefined : JSON.parse(data.toString())),
 };
 
+const OPTIONS = ['ttlMs', 'staleMs', 'tags', 'leaseMs', 'waitMs', 'staleIfError', 'serializer', 'signal', 'onError'];
+
 /** @type {WeakMap<api.Client, Connection>} */
 const connections = new WeakMap();
 
@@ -43,6 +45,8 @@ function checkedTags(given) {
 /** @type {typeof api.getOrCompute} */
 export async function getOrCompute(client, key, compute, options = {}) {
   const { tags = [], staleIfError = true, serializer = AS_JSON, signal, onError = warn } = options;
+  const unknown = Object.keys(options).find((option) => !OPTIONS.includes(option));
+  if (unknown) throw new TypeError(`unknown option ${unknown}; the options are ${OPTIONS.join(', ')}`);
   if (typeof key !== 'string') throw new TypeError('key must be a string');
   if (typeof compute !== 'function') throw new TypeError('compute must be a function');
   const ttlMs = options.ttlMs === undefined ? undefined : milliseconds('ttlMs', options.ttlMs, 1);

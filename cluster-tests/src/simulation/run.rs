@@ -79,6 +79,8 @@ pub struct Shape {
     pub zones: u16,
     /// See [`Fault::OneReplica`].
     pub tolerates_loss: bool,
+    /// See [`Fault::Leases`].
+    pub has_leases: bool,
 }
 
 impl Shape {
@@ -135,6 +137,7 @@ impl Shape {
             migrates: false,
             zones: 0,
             tolerates_loss: false,
+            has_leases: false,
         }
     }
 
@@ -188,6 +191,7 @@ impl Shape {
             migrates: false,
             zones: 0,
             tolerates_loss: false,
+            has_leases: false,
         }
     }
 
@@ -292,7 +296,7 @@ pub fn simulate(seed: u64, kind: Kind<'_>, trace: bool) -> Run {
                 _ if tolerates_loss => draw(&focus).with_one_replica(),
                 _ => Shape { migrates, ..draw(&focus) },
             };
-            run(seed, run_judge, counted, shape, (is_upgrading, has_leases)).await;
+            run(seed, run_judge, counted, Shape { has_leases, ..shape }, is_upgrading).await;
             current().digest()
         })
     }));
@@ -306,15 +310,9 @@ pub fn simulate(seed: u64, kind: Kind<'_>, trace: bool) -> Run {
     Run { violation: judge.violation().or(panic), counters, trace: judge.take_trace(), digest }
 }
 
-async fn run(
-    seed: u64,
-    judge: Arc<Judge>,
-    counters: Arc<Counters>,
-    mut shape: Shape,
-    (is_upgrading, has_leases): (bool, bool),
-) {
+async fn run(seed: u64, judge: Arc<Judge>, counters: Arc<Counters>, mut shape: Shape, is_upgrading: bool) {
     let level = if is_upgrading { FeatureLevel::SECOND } else { FeatureLevel::NEWEST };
-    let extras = shape.draw_extras(seed).with_leases(has_leases);
+    let extras = shape.draw_extras(seed).with_leases(shape.has_leases);
     // Version 0.2 has no distributed transactions.
     let extras = if is_upgrading { extras.without_transactions() } else { extras };
     shape.load.scripts = if is_upgrading { Scripts::DeclaredKeys } else { Scripts::AnyKeys };

@@ -179,6 +179,9 @@ fn permissions_and_feeds_apply_at_every_node() {
     assert_eq!(say(&mut admin, "CACHE.FEED f AT 1000 MAXLAG 60000"), "OK");
     (0..3).for_each(|node| assert_eq!(count(&cluster[node]), 0));
     assert!(metric(&cluster[2], "larder_cache_feed_lag_seconds{database=\"0\",feed=\"f\"}") > 60.0);
+    assert!(say(&mut admin, "LARDER STATUS").contains("the feed f lags or is down"));
+    // No client waits for a value that would be hidden.
+    (0..2).for_each(|_| drop(lease(&mut admin, "k1")));
     let now = admin.words("TIME").unwrap().elements()[0].text();
     assert_eq!(say(&mut admin, &format!("CACHE.FEED f AT {now}000 MAXLAG 60000")), "OK");
     assert_eq!(count(&cluster[1]), KEYS);

@@ -7,6 +7,7 @@ mod affinity;
 mod answers;
 mod backups;
 mod blocking;
+mod cache;
 mod changes;
 mod chart_scripts;
 mod client_handoff;

@@ -84,7 +84,10 @@ impl Cache {
                 Ok(Err(error)) => match advice(&error) {
                     Some(advice) => {
                         self.move_on();
-                        return Err(Error::Refused(format!("Larder: {error}. {advice}")));
+                        return Err(Error::Refused(format!(
+                            "Larder: {}. {advice}",
+                            error.to_string().trim_end_matches('.')
+                        )));
                     }
                     None => error.to_string(),
                 },

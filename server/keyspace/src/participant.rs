@@ -91,7 +91,8 @@ impl Keyspace {
         }
     }
 
-    /// Encodes the value, the deadline and the annotation at `key`, for [`Keyspace::import`]. `None` if there is no item.
+    /// Encodes the value, the deadline and the annotation at `key`, for [`Keyspace::import`]. `None` if there is no
+    /// item.
     pub fn export(&self, key: &[u8]) -> Option<Vec<u8>> {
         self.export_prefix(key, usize::MAX)
     }

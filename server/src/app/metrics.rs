@@ -2,6 +2,7 @@
 //! (<https://prometheus.io/docs/instrumenting/exposition_formats/#text-based-format>).
 
 use super::node::Node;
+use super::node::feeds::FeedLag;
 use super::overview;
 use larder_base::clock;
 use larder_cluster::admin::rebalancing::moves;
@@ -246,22 +247,15 @@ fn cache(page: &mut Page, node: &Node) {
     page.counter("cache_void_tokens_total", help, &larder_telemetry::VOID_TOKENS);
     page.counter("cache_invalidations_total", "Calls of CACHE.INVALIDATE that succeeded.", &stats.cache_invalidations);
     page.gauge("cache_waiters", "Clients that wait in CACHE.GET.", stats.cache_waiters.load(Ordering::Relaxed));
-    let (mut feeds, now) = (BTreeMap::new(), clock::ms_of(clock::tick()));
-    for state in node.cluster.routes().partitions().iter().filter_map(|partition| partition.enter()) {
-        for (database, name, feed) in state.keyspace.feeds() {
-            let name = (database.0.to_string(), String::from_utf8_lossy(name).into_owned());
-            let (lag_ms, _) = feeds.entry(name).or_insert((0, feed.lag_max_ms));
-            *lag_ms = now.saturating_sub(feed.position).max(*lag_ms);
-        }
-    }
-    let mut each_feed = |metric: &str, help: &str, ms: fn(&(u64, u64)) -> u64| {
+    let feeds = node.feed_lags();
+    let mut each_feed = |metric: &str, help: &str, ms: fn(&FeedLag) -> u64| {
         page.about(metric, "gauge", help);
-        for ((database, name), feed) in &feeds {
-            page.sample(metric, &[("database", database), ("feed", name)], ms(feed) as f64 / 1000.0);
+        for ((database, name), lag) in &feeds {
+            page.sample(metric, &[("database", &database.0.to_string()), ("feed", name)], ms(lag) as f64 / 1000.0);
         }
     };
-    each_feed("cache_feed_lag_seconds", "Age of the last moment up to which a feed has invalidated.", |feed| feed.0);
-    each_feed("cache_feed_max_lag_seconds", "The lag of a feed from which tagged keys are misses.", |feed| feed.1);
+    each_feed("cache_feed_lag_seconds", "Age of the last moment up to which a feed has invalidated.", |lag| lag.ms);
+    each_feed("cache_feed_max_lag_seconds", "The lag of a feed from which tagged keys are misses.", |lag| lag.max_ms);
 }
 
 fn data(page: &mut Page, node: &Node) {

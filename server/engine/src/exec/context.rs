@@ -324,8 +324,8 @@ impl Context<'_> {
         }
     }
 
-    /// Copies the item at `from`, deadline and tags included, to `to`, and replaces what is there. Does nothing if `from` is
-    /// absent.
+    /// Copies the item at `from`, deadline and tags included, to `to`, and replaces what is there. Does nothing if
+    /// `from` is absent.
     pub fn copy_item(&mut self, from: &[u8], to: &[u8]) {
         let Some(item) = self.keyspace.get(from, self.now, None) else { return };
         let deadline = item.deadline.map_or(Deadline::Clear, Deadline::At);

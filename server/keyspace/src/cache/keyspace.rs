@@ -63,10 +63,13 @@ impl Keyspace {
 
 /// Leases.
 impl Keyspace {
-    /// The end of a key's lease, if one is held at `now`.
+    /// The end of a key's lease, if one is held at `now`. None counts while a feed hides the key: the holder's value
+    /// would be hidden, too, so the other clients would compute one after the other.
     pub fn leased_until(&self, key: &[u8], now: UnixMs) -> Option<UnixMs> {
-        let leases = &self.of(key).leases;
-        (!leases.is_empty()).then(|| leases.held_until((self.database(), self.hash(key)), now))?
+        let Region { leases, items, .. } = self.of(key);
+        let hash = (!leases.is_empty()).then(|| self.hash(key))?;
+        let is_hidden = || items.find(hash, key).is_some_and(|(_, at)| items.heap.is_unconfirmed(at, now));
+        leases.held_until((self.database(), hash), now).filter(|_| !is_hidden())
     }
 
     /// Grants the lease of a key for `ms`. It must not be held.

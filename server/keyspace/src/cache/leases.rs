@@ -1,7 +1,7 @@
 //! The leases of a region, and the invalidations that void their tokens. Only log entries change them.
 //!
-//! A token is valid while the record that it names exists. Any write to the key removes that record. The tags of a value
-//! are known only when it is stored, so the last invalidation of each tag is kept while there are leases.
+//! A token is valid while the record that it names exists. Any write to the key removes that record. The tags of a
+//! value are known only when it is stored, so the last invalidation of each tag is kept while there are leases.
 
 use super::{Annotation, Invalidation, Tag, Target};
 use larder_base::byte_reader::ByteReader;

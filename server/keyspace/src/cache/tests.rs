@@ -338,6 +338,8 @@ fn a_lagging_feed_hides_the_tagged_items_of_its_database() {
     let visible = |keyspace: &Keyspace, now| [&b"tagged"[..], b"plain"].map(|key| keyspace.peek(key, now).is_some());
     assert_eq!([149, 150].map(|now| visible(&keyspace, now)), [[true, true], [false, true]]);
     assert_eq!(keyspace.freshness(b"tagged", 150), Freshness::Absent);
+    keyspace.grant_lease(b"tagged", 140, 60, 1).unwrap();
+    assert_eq!([149, 150].map(|now| keyspace.leased_until(b"tagged", now)), [Some(200), None]);
     keyspace.set_feed(b"feed", Some(Feed { position: 140, lag_max_ms: 50 }));
     assert_eq!(visible(&keyspace, 150), [true, true]);
     keyspace.swap_databases(DatabaseNo::FIRST, DatabaseNo(1));

@@ -2,6 +2,7 @@
 
 mod admin;
 mod bus;
+pub(super) mod feeds;
 mod metadata;
 mod persistence;
 mod probe;

@@ -76,6 +76,7 @@ impl Node {
             .or_else(|| replicaof::abandoned_ttls(self))
             .or_else(|| self.migration_trouble())
             .or_else(|| self.loss_trouble())
+            .or_else(|| self.feed_trouble())
     }
 
     /// Updates the status that this node reports to its peers.

@@ -56,7 +56,9 @@ pub(super) async fn run(remote: &Remote, matches: &ArgMatches) -> Outcome {
         match (remote.json, existed) {
             (true, _) => say(json!({ "slot": slot, "dropped": existed })),
             (false, true) => say(format_args!("the slot {slot} is dropped, and the feed is removed")),
-            (false, false) => say(format_args!("there is no slot {slot}; the feed is removed")),
+            (false, false) => say(format_args!(
+                "there is no slot {slot}; if Larder had a feed of that name, it is removed. Any other needs its own --slot"
+            )),
         }
         return Ok(());
     }

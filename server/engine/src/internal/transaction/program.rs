@@ -88,8 +88,8 @@ pub(super) fn apply(context: &mut Context<'_>, conditions: Conditions, program: 
     context.keyspace.set_limits(limits);
 }
 
-/// If programs have stored a value from another partition, applies the open invalidations to all that they have written.
-/// That follows their last step, so the transaction stays whole.
+/// If programs have stored a value from another partition, applies the open invalidations to all that they have
+/// written. That follows their last step, so the transaction stays whole.
 pub(super) fn invalidate_arrivals(context: &mut Context<'_>, programs: [&[u8]; 2]) {
     if !context.keyspace.has_open_invalidations()
         || !programs.iter().any(|program| any_step(program, |step, _| step.spec.id == super::store::STORE.id))

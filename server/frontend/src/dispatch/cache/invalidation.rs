@@ -51,8 +51,8 @@ impl Dispatcher {
         }
     }
 
-    /// Runs a step in some partitions, and returns their replies, which are numbers. That of a partition whose keys have
-    /// been merged or split is 0.
+    /// Runs a step in some partitions, and returns their replies, which are numbers. That of a partition whose keys
+    /// have been merged or split is 0.
     async fn ask_partitions<'a, W: IntoIterator<Item = &'a [u8], IntoIter: Clone>>(
         &self,
         (sender, scope): (Sender, Scope),

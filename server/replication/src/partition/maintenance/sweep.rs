@@ -1,14 +1,14 @@
-//! Paces the sweep that writes invalidations into the items. Every replica sweeps by itself, since clients see no change.
+//! Paces the sweep that writes invalidations into the items. Every replica sweeps by itself.
 
 use super::Maintenance;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-/// The items that a node visits in a period: about a twentieth of a core.
-const ITEMS: usize = 4096;
-const PERIOD: Duration = Duration::from_millis(10);
+/// The items that a node visits in a period: about a twentieth of a core. Clients of that core wait meanwhile.
+const ITEMS: usize = 1024;
+const PERIOD: Duration = Duration::from_millis(2);
 /// The period while at least one item in [`DENSE`] is invalid, so that the memory comes back sooner.
-const EAGER_PERIOD: Duration = Duration::from_millis(2);
+const EAGER_PERIOD: Duration = Duration::from_millis(1);
 const DENSE: usize = 8;
 
 impl Maintenance {
