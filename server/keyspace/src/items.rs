@@ -320,7 +320,8 @@ impl Items {
             if self.heap.compression.is_some() { self.before_write((place, at), &content, touch) } else { (at, false) };
         self.move_window(deadline);
         let is_resized = matches!(content, Content::Resized(_));
-        let annotation_bytes = annotation.unwrap_or_else(|| self.heap.annotation(at)).0.len();
+        let kept = || (self.heap.annotated > 0).then(|| self.heap.annotation(at));
+        let annotation_bytes = annotation.or_else(kept).map_or(0, |it| it.0.len());
         let shape = match content {
             Content::Kept => self.heap.shape_wanted(at, deadline, annotation_bytes),
             _ => content.shape(key.len(), self.heap.window.bytes_of(deadline), annotation_bytes),

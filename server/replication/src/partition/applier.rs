@@ -107,6 +107,15 @@ fn reply_limit(bytes: usize, writes: bool, cost_max: Cost) -> ReplyLimit {
     }
 }
 
+/// A partition without keys must not advance its clock: the clock moves with the keys, at a different entry on each
+/// replica.
+#[inline]
+fn advance_clock(state: &mut PartitionState, mutations: &Mutations) {
+    if !state.keyspace.extent().is_elsewhere() {
+        state.clock = state.clock.max(mutations.clock());
+    }
+}
+
 /// Why a sub-batch must be skipped, if it must.
 #[inline]
 fn obstacle(state: &PartitionState, batch: &[u8]) -> Option<Ineffective> {
@@ -158,7 +167,7 @@ impl EntryApplier {
     /// If memory `is_full`, scripts must not call commands that allocate.
     pub fn begin_speculation(state: &mut PartitionState, mutations: Arc<Mutations>, is_full: bool) -> Self {
         let effects = Effects::new(mutations.seed);
-        state.clock = state.clock.max(mutations.clock());
+        advance_clock(state, &mutations);
         let mut applier = Self::of(state, None, mutations, true);
         (applier.progress.effects, applier.progress.is_full) = (Some(effects), is_full);
         applier
@@ -202,11 +211,7 @@ impl EntryApplier {
                 return Err(Applied::default());
             }
         };
-        // A partition without keys must not advance its clock: the clock moves with the keys, at a different entry on
-        // each replica.
-        if !state.keyspace.extent().is_elsewhere() {
-            state.clock = state.clock.max(mutations.clock());
-        }
+        advance_clock(state, mutations);
         if mutations.expects.is_some() && mutations.expects != before {
             state.applied = Some(entry.log_id);
             return Err(Applied(mutations.batches.iter().map(|_| Err(Ineffective::Unexpected)).collect()));

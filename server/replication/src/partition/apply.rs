@@ -190,6 +190,18 @@ mod tests {
         }
     }
 
+    /// A merge passes this clock to the first partition, which applies its entries by it.
+    #[test]
+    fn a_closed_partition_keeps_its_clock_also_at_a_leader_that_speculates() {
+        let (partition, entry) = (partition(Role::Leader), entry(id(1, 1), None, &["set", "k", "v"]));
+        let Payload::Normal(mutations) = entry.payload else { unreachable!() };
+        let mut state = partition.lock();
+        state.keyspace.close(larder_base::map_epoch::PartitionMapEpoch(1));
+        let mutations = Arc::new(Mutations { tick: 50_000_000, batches: Vec::new(), limits: None, ..*mutations });
+        EntryApplier::begin_speculation(&mut state, mutations, false).end(&mut state);
+        assert_eq!(state.clock, 0);
+    }
+
     /// EXEC records the entry that was last applied when the watched keys were checked. If any other entry comes in
     /// between, from any leader, EXEC replies nil on every replica.
     #[test]
