@@ -2,6 +2,10 @@
 
 use crate::registration::{BAD_NAME, is_name};
 
+/// With this flag, Upstash locks a script's keys instead of the database. Scripts are atomic either way, so it has no
+/// effect here. Functions cannot have it: their libraries are stored, and older versions could not load them.
+const KEY_LOCKING: &[u8] = b"allow-key-locking";
+
 /// What a script may do, as its first line says.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ScriptFlags {
@@ -65,7 +69,8 @@ pub fn split(text: &[u8]) -> Result<(ScriptFlags, &[u8]), Vec<u8>> {
         let Some(names) = word.strip_prefix(b"flags=") else {
             return Err([b"ERR Unknown lua shebang option: ", word].concat());
         };
-        if let Some(unknown) = names.split(|byte| *byte == b',').find(|name| !name.is_empty() && !flags.set(name)) {
+        let mut names = names.split(|byte| *byte == b',').filter(|name| !name.is_empty() && *name != KEY_LOCKING);
+        if let Some(unknown) = names.find(|name| !flags.set(name)) {
             return Err([b"ERR Unexpected flag in script shebang: ", unknown].concat());
         }
     }
@@ -116,6 +121,7 @@ mod tests {
         let (flags, code) = split(b"#!lua flags=no-writes,allow-oom\nreturn 1").unwrap();
         assert!(flags.declared && flags.no_writes && flags.allow_oom && !flags.allow_stale);
         assert_eq!(code, b"\nreturn 1");
+        assert_eq!(split(b"#!lua flags=allow-key-locking,no-writes\n"), split(b"#!lua flags=no-writes\n"));
         for (text, error) in [
             (&b"#!lua"[..], "ERR Invalid script shebang"),
             (b"#!js x\n", "ERR Unexpected engine in script shebang: #!js"),

@@ -11,6 +11,7 @@ use super::certificates::CertificateFiles;
 use super::console;
 use super::exposure::Exposure;
 use super::node::Node;
+use super::rest;
 use super::signals::StopSignals;
 use super::stop::StopSwitch;
 use super::waiting::{self, WaitingNode};
@@ -39,7 +40,10 @@ use larder_metadata::MetadataGroup;
 use larder_peer::{ClusterSecret, PeerCertificates};
 use larder_persist::checkpoint::FILE_NAME as SAVED_ITEMS;
 use larder_persist::wal::SyncMode;
-use larder_telemetry::{ClusterPage, CommandRequest, Probe, Refusal, Stats, init_logs, serve_http};
+use larder_telemetry::{
+    ClusterPage, CommandRequest, HttpConnection, HttpRequest, HttpResponse, Probe, Refusal, Stats, init_logs,
+    serve_http,
+};
 use rustls::ServerConfig;
 use std::net::TcpListener as StdListener;
 use std::path::Path;
@@ -394,6 +398,21 @@ impl Probe for StartingProbe {
             Some((node, dispatcher)) => Box::pin(console::run(Arc::clone(node) as _, Arc::clone(dispatcher), request)),
             None => Box::pin(std::future::ready(Err(Refusal::new(503, self.waiting.waiting.reason())))),
         }
+    }
+
+    fn serves_rest(&self) -> bool {
+        self.waiting.settings.get(setting!("http-rest")) == "yes"
+    }
+
+    fn rest(&self, request: HttpRequest, connection: HttpConnection) -> BoxFuture<'static, HttpResponse> {
+        let origins = self.waiting.settings.words(setting!("http-rest-origins"));
+        let started = self.node.get().cloned().zip(self.dispatcher.get().cloned());
+        let started = started.ok_or_else(|| Refusal::new(503, self.waiting.waiting.reason()));
+        let run = move |request| async move {
+            let (node, dispatcher) = started?;
+            rest::run(node, dispatcher, connection, request).await
+        };
+        Box::pin(async move { larder_rest::answer(request, connection, &origins, run).await })
     }
 
     fn ready(&self) -> Result<(), String> {

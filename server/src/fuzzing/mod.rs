@@ -17,6 +17,7 @@ mod pieces;
 mod replay;
 mod reply;
 mod requests;
+mod rest;
 mod scripts;
 mod settings;
 mod shapes;
@@ -36,6 +37,7 @@ pub struct Target {
 /// All targets.
 pub static TARGETS: &[Target] = &[
     Target { name: "requests", run: requests::run, rounds: 20_000 },
+    Target { name: "rest", run: rest::run, rounds: 20_000 },
     Target { name: "frames", run: frames::run, rounds: 20_000 },
     Target { name: "pieces", run: pieces::run, rounds: 3_000 },
     Target { name: "payloads", run: payloads::run, rounds: 3_000 },

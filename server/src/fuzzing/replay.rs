@@ -83,6 +83,11 @@ fn requests_do_no_harm() {
 }
 
 #[test]
+fn rest_requests_do_no_harm() {
+    replay("rest");
+}
+
+#[test]
 fn frames_do_no_harm() {
     replay("frames");
 }

@@ -15,7 +15,10 @@ mod warning_limiter;
 
 pub use durations::Durations;
 pub use example::{Example, LatestExample};
-pub use http::{ClusterPage, CommandRequest, HttpConnection, Probe, Refusal, serve_http};
+pub use http::{
+    ClusterPage, CommandRequest, HttpConnection, HttpRequest, HttpResponse, Probe, REST_TIMEOUT, Refusal, bearer_token,
+    decode_base64, is_local_request, read_body, serve_http,
+};
 pub use keys::{
     BigKey, BigSlot, CommandSampler, HotKey, KeyName, KeyReport, KeyUse, PrefixStats, ScannedItem, SizeScan,
 };

@@ -116,6 +116,22 @@ pub(super) const SETTINGS: &[Setting] = &[
          without, at localhost, which is unsafe behind a proxy on the same machine",
     ),
     setting(
+        "http-rest",
+        Kind::YesNo,
+        "no",
+        Runtime,
+        "YES|NO",
+        "Whether the HTTP port serves the REST API that Upstash's clients use, to users who have a password",
+    ),
+    setting(
+        "http-rest-origins",
+        Kind::Words,
+        "",
+        Runtime,
+        "ORIGIN",
+        "Origins whose web pages may call the REST API, such as https://app.example; there are no wildcards",
+    ),
+    setting(
         "protected-mode",
         Kind::YesNo,
         "yes",

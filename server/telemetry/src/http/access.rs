@@ -12,17 +12,25 @@ pub(super) fn admits(token: &str, headers: &HeaderMap) -> bool {
     if token.is_empty() {
         return true;
     }
-    let Some(given) = headers.get(AUTHORIZATION).map(HeaderValue::as_bytes) else { return false };
-    let Some(space) = given.iter().position(|byte| *byte == b' ') else { return false };
-    let (scheme, given) = (&given[..space], given[space..].trim_ascii());
-    if scheme.eq_ignore_ascii_case(b"Bearer") {
+    if let Some(given) = bearer_token(headers) {
         return constant_time_eq(given, token.as_bytes());
     }
-    scheme.eq_ignore_ascii_case(b"Basic")
-        && decode_base64(given).is_some_and(|pair| {
-            let password = pair.iter().position(|byte| *byte == b':').map_or(&[][..], |at| &pair[at + 1..]);
-            constant_time_eq(password, token.as_bytes())
-        })
+    credentials(headers, b"Basic").and_then(decode_base64).is_some_and(|pair| {
+        let password = pair.iter().position(|byte| *byte == b':').map_or(&[][..], |at| &pair[at + 1..]);
+        constant_time_eq(password, token.as_bytes())
+    })
+}
+
+/// The token in `Authorization: Bearer TOKEN`.
+pub fn bearer_token(headers: &HeaderMap) -> Option<&[u8]> {
+    credentials(headers, b"Bearer")
+}
+
+/// What follows the scheme in `Authorization`, if the header has this scheme.
+fn credentials<'a>(headers: &'a HeaderMap, scheme: &[u8]) -> Option<&'a [u8]> {
+    let value = headers.get(AUTHORIZATION).map(HeaderValue::as_bytes)?;
+    let (given, rest) = value.split_at(value.iter().position(|byte| *byte == b' ')?);
+    given.eq_ignore_ascii_case(scheme).then(|| rest.trim_ascii())
 }
 
 /// Compares in constant time. It compares digests, since `ct_eq` returns early if the lengths differ.
@@ -31,7 +39,7 @@ fn constant_time_eq(given: &[u8], token: &[u8]) -> bool {
 }
 
 /// Decodes base64 (RFC 4648) with any amount of padding. Bits that do not fill a byte are ignored.
-pub(super) fn decode_base64(text: &[u8]) -> Option<Vec<u8>> {
+pub fn decode_base64(text: &[u8]) -> Option<Vec<u8>> {
     const LENIENT: GeneralPurpose = GeneralPurpose::new(&STANDARD, NO_PAD.with_decode_allow_trailing_bits(true));
     let digits = match str::from_utf8(text).ok()?.trim_end_matches('=') {
         // The decoder refuses a last group of a single digit.

@@ -97,20 +97,36 @@ fn read(request: Request<Incoming>, connection: HttpConnection, token: &str) -> 
     if headers.get(header::CONTENT_TYPE).is_none_or(|given| given != RESP) {
         return Err(Refusal::new(415, format!("the content type must be {RESP}")));
     }
-    let too_long = || Refusal::new(413, format!("the commands are incomplete, or longer than {BODY_BYTES_MAX} bytes"));
-    if body.size_hint().lower() > BODY_BYTES_MAX as u64 {
-        return Err(too_long());
-    }
+    let body = read_body(body, BODY_BYTES_MAX)?;
     Ok(CommandRequest {
         connection,
         is_local: origin::is_local(connection.peer.ip(), headers),
         login: parse(headers, "larder-login", login)?,
         database: parse(headers, "larder-database", number)?.unwrap_or(0),
         string_bytes_max: parse(headers, "larder-string-bytes", number)?,
-        body: Box::pin(async move {
-            Ok(Limited::new(body, BODY_BYTES_MAX).collect().await.map_err(|_| too_long())?.to_bytes())
-        }),
+        body,
     })
+}
+
+/// A future that reads a request's body. Memory is taken only while it is polled, and as the bytes arrive.
+///
+/// # Errors
+/// If the announced length exceeds `bytes_max`. The future fails if more bytes arrive, or the body is incomplete.
+pub fn read_body(body: Incoming, bytes_max: usize) -> Result<BoxFuture<'static, Result<Bytes, Refusal>>, Refusal> {
+    let too_long = move || Refusal::new(413, format!("the commands are incomplete, or longer than {bytes_max} bytes"));
+    if body.size_hint().lower() > bytes_max as u64 {
+        return Err(too_long());
+    }
+    Ok(Box::pin(async move {
+        // Chunks are copied at once. A list of them could take many times their length.
+        let (mut body, mut bytes) = (Limited::new(body, bytes_max), Vec::new());
+        while let Some(frame) = body.frame().await {
+            if let Some(data) = frame.map_err(|_| too_long())?.data_ref() {
+                bytes.extend_from_slice(data);
+            }
+        }
+        Ok(bytes.into())
+    }))
 }
 
 /// The value of an optional header.

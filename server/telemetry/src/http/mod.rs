@@ -6,6 +6,8 @@
 //! If `http-token` is set, `/metrics` and the dashboard's data require it, as `Authorization: Bearer TOKEN` or as the
 //! password of HTTP's basic authentication. The health and readiness endpoints do not.
 //!
+//! With `http-rest`, the requests that are for none of these pages go to the REST API ([`Probe::rest`]).
+//!
 //! Requests are parsed by hyper, which tokio's ecosystem maintains and fuzzes. With only its http1 and server parts it
 //! adds a handful of small crates. A hand-written parser would need the same care with untrusted bytes, and gain
 //! nothing.
@@ -16,13 +18,16 @@ mod dashboard;
 mod origin;
 mod routes;
 
-pub use commands::{CommandRequest, HttpConnection, Refusal};
+pub use access::{bearer_token, decode_base64};
+pub use commands::{CommandRequest, HttpConnection, Refusal, read_body};
+pub use origin::is_local as is_local_request;
 pub use routes::{ClusterPage, Probe};
 
 use super::WarningLimiter;
 use futures::future::Either;
 use http_body_util::Full;
 use hyper::body::{Bytes, Incoming};
+use hyper::header::{CONNECTION, HeaderValue};
 use hyper::service::{HttpService, service_fn};
 use hyper::{Request, Response};
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -46,18 +51,31 @@ const HANDSHAKE_RECORD: u8 = 0x16;
 const CONNECTIONS_MAX: usize = 256;
 /// The limit per client address, so that one client cannot use up all connections and lock out an orchestrator.
 const CONNECTIONS_OF_ADDRESS_MAX: usize = 64;
+/// The same with the REST API, whose clients often share the address of a proxy.
+const REST_CONNECTIONS_OF_ADDRESS_MAX: usize = 192;
+/// Beyond this number of connections, one that has served the REST API is closed instead of kept alive. Each instance
+/// of a serverless function has its own, and idle ones would soon hold all permits.
+const KEPT_ALIVE_MAX: usize = 128;
 /// The header of a request must have arrived within this time.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// A connection is closed after this time, so that a client that does not read cannot hold its permit forever.
 const LIFETIME: Duration = Duration::from_secs(60);
+/// The time limit of a request to the REST API. One that begins late in a connection's lifetime gets all of it, too.
+pub const REST_TIMEOUT: Duration = Duration::from_secs(30);
+
+pub type HttpRequest = Request<Incoming>;
+pub type HttpResponse = Response<Full<Bytes>>;
 
 /// Answers requests on `listener` until the future is dropped.
 pub async fn serve_http(listener: TcpListener, probe: Arc<dyn Probe>) {
     static FAILED: WarningLimiter = WarningLimiter::new();
     let places = ConnectionLimiter::default();
     loop {
-        let (stream, peer, place) = match listener.accept().await {
-            Ok((stream, address)) => match places.take(address.ip()) {
+        let accepted = listener.accept().await;
+        let of_address_max =
+            if probe.serves_rest() { REST_CONNECTIONS_OF_ADDRESS_MAX } else { CONNECTIONS_OF_ADDRESS_MAX };
+        let (stream, peer, place) = match accepted {
+            Ok((stream, address)) => match places.take(address.ip(), of_address_max) {
                 Some(place) => (stream, address, place),
                 None => continue,
             },
@@ -74,14 +92,15 @@ pub async fn serve_http(listener: TcpListener, probe: Arc<dyn Probe>) {
         tokio::spawn(async move {
             let Ok(local) = stream.local_addr() else { return };
             let service = |is_tls| {
-                let connection = HttpConnection { peer, local, is_tls };
-                service_fn(move |request| respond(request, connection, Arc::clone(&probe)))
+                let (connection, probe) = (HttpConnection { peer, local, is_tls }, Arc::clone(&probe));
+                let places = place.0.clone();
+                service_fn(move |request| respond(request, connection, Arc::clone(&probe), places.clone()))
             };
             match https {
-                None => answer(stream, service(false)).await,
+                None => answer(stream, service(false), &*probe).await,
                 Some(config) => match tokio::time::timeout(HEADER_TIMEOUT, accept_tls(stream, config)).await {
-                    Ok(Ok(Either::Left(stream))) => answer(stream, service(false)).await,
-                    Ok(Ok(Either::Right(stream))) => answer(stream, service(true)).await,
+                    Ok(Ok(Either::Left(stream))) => answer(stream, service(false), &*probe).await,
+                    Ok(Ok(Either::Right(stream))) => answer(stream, service(true), &*probe).await,
                     Ok(Err(error)) => larder_base::debug!(%error, "HTTPS connection ended"),
                     Err(_) => {}
                 },
@@ -92,10 +111,18 @@ pub async fn serve_http(listener: TcpListener, probe: Arc<dyn Probe>) {
 }
 
 async fn respond(
-    request: Request<Incoming>,
+    request: HttpRequest,
     connection: HttpConnection,
     probe: Arc<dyn Probe>,
-) -> Result<Response<Full<Bytes>>, Infallible> {
+    places: ConnectionLimiter,
+) -> Result<HttpResponse, Infallible> {
+    if routes::is_for_rest(request.method(), request.uri().path(), request.headers()) && probe.serves_rest() {
+        let mut response = probe.rest(request, connection).await;
+        if places.open() > KEPT_ALIVE_MAX {
+            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+        }
+        return Ok(response);
+    }
     if request.uri().path() == commands::PATH {
         return Ok(commands::answer(request, connection, &*probe).await);
     }
@@ -116,7 +143,7 @@ async fn accept_tls(
 }
 
 /// Answers the requests of one connection.
-async fn answer<S>(stream: impl AsyncRead + AsyncWrite + Unpin, service: S)
+async fn answer<S>(stream: impl AsyncRead + AsyncWrite + Unpin, service: S, probe: &dyn Probe)
 where
     S: HttpService<Incoming, ResBody = Full<Bytes>, Error = Infallible>,
 {
@@ -127,7 +154,8 @@ where
         ended = connection.as_mut() => ended,
         () = tokio::time::sleep(LIFETIME) => {
             connection.as_mut().graceful_shutdown();
-            tokio::time::timeout(HEADER_TIMEOUT, connection).await.unwrap_or(Ok(()))
+            let grace = if probe.serves_rest() { HEADER_TIMEOUT + REST_TIMEOUT } else { HEADER_TIMEOUT };
+            tokio::time::timeout(grace, connection).await.unwrap_or(Ok(()))
         }
     };
     if let Err(error) = ended {
@@ -143,10 +171,14 @@ struct ConnectionLimiter(Arc<Mutex<HashMap<IpAddr, usize>>>);
 struct ConnectionPermit(ConnectionLimiter, IpAddr);
 
 impl ConnectionLimiter {
-    fn take(&self, address: IpAddr) -> Option<ConnectionPermit> {
+    fn open(&self) -> usize {
+        self.0.lock().values().sum()
+    }
+
+    fn take(&self, address: IpAddr, of_address_max: usize) -> Option<ConnectionPermit> {
         let mut taken = self.0.lock();
         let of_address = taken.get(&address).copied().unwrap_or(0);
-        if of_address == CONNECTIONS_OF_ADDRESS_MAX || taken.values().sum::<usize>() == CONNECTIONS_MAX {
+        if of_address >= of_address_max || taken.values().sum::<usize>() == CONNECTIONS_MAX {
             return None;
         }
         taken.insert(address, of_address + 1);
@@ -260,18 +292,17 @@ mod tests {
     #[test]
     fn connections_are_limited_by_address() {
         let places = ConnectionLimiter::default();
-        let address = |last| IpAddr::from([10, 0, 0, last]);
-        let mut held: Vec<_> =
-            (0..CONNECTIONS_OF_ADDRESS_MAX).map(|_| places.take(address(1)).expect("a place")).collect();
-        assert!(places.take(address(1)).is_none());
+        let take = |last| places.take(IpAddr::from([10, 0, 0, last]), CONNECTIONS_OF_ADDRESS_MAX);
+        let mut held: Vec<_> = (0..CONNECTIONS_OF_ADDRESS_MAX).map(|_| take(1).expect("a place")).collect();
+        assert!(take(1).is_none());
         held.extend(
             (2..5)
                 .flat_map(|last| (0..CONNECTIONS_OF_ADDRESS_MAX).map(move |_| last))
-                .map(|last| places.take(address(last)).expect("a place")),
+                .map(|last| take(last).expect("a place")),
         );
-        assert!(places.take(address(9)).is_none(), "all are taken");
+        assert!(take(9).is_none(), "all are taken");
         drop(held);
-        assert!(places.0.lock().is_empty() && places.take(address(9)).is_some());
+        assert!(places.0.lock().is_empty() && take(9).is_some());
     }
 
     #[tokio::test]

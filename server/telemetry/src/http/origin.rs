@@ -28,7 +28,7 @@ pub(super) fn is_foreign(headers: &HeaderMap) -> bool {
 ///
 /// A loopback peer alone does not prove it: the peer may be a reverse proxy, or a browser that shows a foreign page
 /// whose DNS name now resolves to loopback (DNS rebinding). Such a page cannot change the name in `Host`.
-pub(super) fn is_local(peer: IpAddr, headers: &HeaderMap) -> bool {
+pub fn is_local(peer: IpAddr, headers: &HeaderMap) -> bool {
     let is_loopback = |address: IpAddr| address.to_canonical().is_loopback();
     let names_this_machine = |authority: Authority| {
         let host = authority.host();

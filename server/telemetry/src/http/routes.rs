@@ -1,8 +1,8 @@
 //! The routes of the HTTP port.
 
 use super::access::admits;
-use super::commands::{CommandRequest, Refusal};
-use super::{dashboard, origin};
+use super::commands::{self, CommandRequest, HttpConnection, Refusal};
+use super::{HttpRequest, HttpResponse, dashboard, origin};
 use futures::future::{BoxFuture, OptionFuture};
 use http_body_util::Full;
 use hyper::body::Bytes;
@@ -41,6 +41,16 @@ pub trait Probe: Send + Sync + 'static {
     /// Runs the commands of the dashboard's key browser or console, and returns their replies.
     fn commands(&self, _request: CommandRequest) -> BoxFuture<'static, Result<Vec<u8>, Refusal>> {
         Box::pin(async { Err(Refusal::new(503, "this node runs no commands")) })
+    }
+
+    /// Whether the REST API is on.
+    fn serves_rest(&self) -> bool {
+        false
+    }
+
+    /// Answers a request to the REST API, within [`REST_TIMEOUT`](super::REST_TIMEOUT).
+    fn rest(&self, _request: HttpRequest, _connection: HttpConnection) -> BoxFuture<'static, HttpResponse> {
+        Box::pin(async { Answer::text(503, "this node runs no commands\n").into() })
     }
 
     /// Whether new clients should be sent to this node. The error says why not.
@@ -113,6 +123,18 @@ impl From<Answer> for Response<Full<Bytes>> {
     }
 }
 
+/// Whether a request is for the REST API, if that is on. The port's own pages keep their paths, none of which names a
+/// command. At `/`, health checks and browsers keep their methods, and the API gets commands and CORS preflights.
+pub(super) fn is_for_rest(method: &Method, path: &str, headers: &HeaderMap) -> bool {
+    match path {
+        "/" if method == Method::OPTIONS => headers.contains_key(header::ACCESS_CONTROL_REQUEST_METHOD),
+        "/" => !matches!(*method, Method::GET | Method::HEAD),
+        "*" | "/healthz" | "/readyz" | "/status" | "/metrics" | commands::PATH => false,
+        // The dashboard's data.
+        _ => !(path.ends_with(".json") && path.rfind('/') == Some(0)),
+    }
+}
+
 pub(super) async fn answer(method: &Method, path: &str, headers: &HeaderMap, probe: &dyn Probe) -> Answer {
     if !matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS) {
         return Answer::text(405, format!("{method} is not allowed here, only {ALLOWED}\n"));
@@ -180,6 +202,21 @@ mod tests {
         assert_eq!(get("/other", &[], &Unready).status, 404);
         let posted = answer(&Method::POST, "/metrics", &HeaderMap::new(), &Unready).now_or_never();
         assert_eq!(posted.expect("an answer at once").status, 405);
+    }
+
+    #[test]
+    fn the_rest_api_takes_no_request_from_a_page() {
+        let is_rest = |method, path| is_for_rest(&method, path, &HeaderMap::new());
+        for path in ["/", "*", "/healthz", "/readyz", "/status", "/metrics", "/commands", "/status.json", "/keys.json"]
+        {
+            assert!([Method::GET, Method::HEAD, Method::OPTIONS].into_iter().all(|method| !is_rest(method, path)));
+            assert_eq!(is_rest(Method::POST, path), path == "/", "{path}");
+        }
+        for path in ["/ping", "/command", "/pipeline", "/get/status.json", "/get/metrics"] {
+            assert!(is_rest(Method::GET, path), "{path}");
+        }
+        let preflight = [(header::ACCESS_CONTROL_REQUEST_METHOD, HeaderValue::from_static("POST"))];
+        assert!(is_for_rest(&Method::OPTIONS, "/", &preflight.into_iter().collect()));
     }
 
     #[test]

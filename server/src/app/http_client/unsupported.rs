@@ -6,18 +6,42 @@ use larder_engine::spec::lookup::{CommandEntry, Lookup};
 use larder_protocol::Args;
 use larder_telemetry::Refusal;
 
-/// Refuses a request unless all of its commands can work. Unknown and malformed commands are left to the executor.
-pub(super) fn check<'a>(commands: impl Iterator<Item = Args<'a>>) -> Result<(), Refusal> {
+const NEEDS_CONNECTION: &str = "it needs a connection that lasts, and each request here has its own. Use redis-cli";
+
+/// Refuses a request of the dashboard unless all of its commands can work. Unknown and malformed commands are left to
+/// the executor.
+pub fn check<'a>(commands: impl Iterator<Item = Args<'a>>) -> Result<(), Refusal> {
     let mut in_multi = false;
     for args in commands {
         let Ok(entry) = Lookup::for_clients().find(args) else { continue };
         if let Some(reason) = reason(entry, args, in_multi) {
-            let name = entry.name.replace('|', " ").to_uppercase();
-            return Err(Refusal::new(422, format!("{name} is not available in the dashboard: {reason}.")));
+            return Err(Refusal::new(422, format!("{} is not available in the dashboard: {reason}.", name(entry))));
         }
         in_multi = entry.controls(Control::Multi) || in_multi && !matches!(entry.name, "exec" | "discard");
     }
     if in_multi { Err(Refusal::new(422, "MULTI needs its EXEC in the same request.")) } else { Ok(()) }
+}
+
+/// The same for the REST API. There commands may block, each has exactly one reply, and none changes the connection.
+pub fn check_rest<'a>(commands: impl Iterator<Item = Args<'a>>) -> Result<(), Refusal> {
+    for entry in commands.filter_map(|args| Lookup::for_clients().find(args).ok()) {
+        let reason = match entry.name {
+            "multi" | "exec" | "discard" => Some("post the commands of a transaction to /multi-exec"),
+            "auth" | "hello" | "reset" | "quit" => Some("each request logs in with its token"),
+            "select" | "unwatch" | "unsubscribe" | "punsubscribe" | "sunsubscribe" | "client|pipeline-order" => {
+                Some(NEEDS_CONNECTION)
+            }
+            _ => common_reason(entry),
+        };
+        if let Some(reason) = reason {
+            return Err(Refusal::new(400, format!("ERR {} is not available over HTTP: {reason}.", name(entry))));
+        }
+    }
+    Ok(())
+}
+
+fn name(entry: &CommandEntry) -> String {
+    entry.name.replace('|', " ").to_uppercase()
 }
 
 fn reason(entry: &CommandEntry, args: Args<'_>, in_multi: bool) -> Option<&'static str> {
@@ -28,10 +52,16 @@ fn reason(entry: &CommandEntry, args: Args<'_>, in_multi: bool) -> Option<&'stat
         _ if matches!(timeout, Some(Ok(WaitFor::Ever | WaitFor::Ms(_)))) => {
             Some("it blocks. Use its non-blocking form, or redis-cli")
         }
+        "auth" | "hello" | "reset" | "quit" => Some("use Log out to change the user"),
+        _ => common_reason(entry),
+    }
+}
+
+fn common_reason(entry: &CommandEntry) -> Option<&'static str> {
+    match entry.name {
         "subscribe" | "psubscribe" | "ssubscribe" | "monitor" | "sync" | "psync" => {
             Some("it keeps sending messages. Use redis-cli")
         }
-        "auth" | "hello" | "reset" | "quit" => Some("use Log out to change the user"),
         "watch"
         | "wait"
         | "waitaof"
@@ -47,9 +77,7 @@ fn reason(entry: &CommandEntry, args: Args<'_>, in_multi: bool) -> Option<&'stat
         | "client|setinfo"
         | "client|no-evict"
         | "client|no-touch"
-        | "client|maint_notifications" => {
-            Some("it needs a connection that lasts, and each command here has its own. Use redis-cli")
-        }
+        | "client|maint_notifications" => Some(NEEDS_CONNECTION),
         _ => None,
     }
 }
@@ -62,6 +90,18 @@ mod tests {
         let input = format!("{}\r\n", lines.replace(';', "\r\n"));
         let batch = super::super::decode(input.as_bytes()).unwrap();
         check(batch.iter(input.as_bytes())).err().map(|refusal| refusal.reason)
+    }
+
+    #[test]
+    fn the_rest_api_refuses_connection_state_but_may_block() {
+        let is_refused = |line: &str| {
+            let input = format!("PING\r\n{line}\r\n");
+            check_rest(super::super::decode(input.as_bytes()).unwrap().iter(input.as_bytes())).is_err()
+        };
+        for line in ["multi", "EXEC", "SELECT 1", "HELLO 3", "UNSUBSCRIBE a b", "MONITOR", "CLIENT REPLY OFF"] {
+            assert!(is_refused(line), "{line}");
+        }
+        assert!(!["BLPOP k 0", "NOSUCH", "CLIENT LIST", "PUBLISH c m"].into_iter().any(is_refused));
     }
 
     #[test]

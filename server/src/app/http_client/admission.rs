@@ -2,17 +2,17 @@
 //!
 //! Operators open the HTTP port to scrapers and load balancers, and any web page can make a browser connect to it. So
 //! reaching it is not enough: a request must also present a password. The `http-token` does not count as one, since
-//! scrapers have it. Local requests are exempt only with `http-commands yes`, because a proxy on this machine can make
-//! any request look local: by default, nginx rewrites `Host` and adds no header.
+//! scrapers have it. Local requests of the dashboard are exempt only with `http-commands yes`, because a proxy on this
+//! machine can make any request look local: by default, nginx rewrites `Host` and adds no header.
 
 use larder_config::{Networks, setting};
 use larder_engine::node::NodePort;
 use larder_frontend::net;
-use larder_telemetry::{CommandRequest, Refusal};
+use larder_telemetry::{HttpConnection, Refusal};
 
 /// What is known of a request before its login.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Source {
+pub struct Source {
     is_local: bool,
     is_tls: bool,
     /// Whether it may log in as a user who has no password.
@@ -20,14 +20,14 @@ pub(super) struct Source {
 }
 
 impl Source {
-    pub fn of(node: &dyn NodePort, request: &CommandRequest) -> Self {
+    pub fn of(node: &dyn NodePort, connection: HttpConnection, is_local: bool) -> Self {
         let proxies = Networks::parse(&node.settings().get(setting!("proxy-protocol-from"))).unwrap_or_default();
-        let is_local = request.is_local && !proxies.contain(request.connection.peer.ip());
+        let is_local = is_local && !proxies.contain(connection.peer.ip());
         let is_trusted = is_local && node.settings().get(setting!("http-commands")) == "yes";
-        Self { is_local, is_tls: request.connection.is_tls, is_trusted }
+        Self { is_local, is_tls: connection.is_tls, is_trusted }
     }
 
-    /// Checks the user that the request has logged in as.
+    /// Checks the user that a request of the dashboard has logged in as.
     pub fn admit_user(self, has_password: bool) -> Result<(), Refusal> {
         if has_password || self.is_trusted {
             return Ok(());
@@ -42,8 +42,7 @@ impl Source {
 
 /// The node's conditions for a new client.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Rules {
-    is_off: bool,
+pub struct Rules {
     is_socket_only: bool,
     is_full: bool,
     is_protected: bool,
@@ -55,7 +54,6 @@ impl Rules {
     pub fn of(node: &dyn NodePort) -> Self {
         let is_yes = |name| node.settings().get(name) == "yes";
         Self {
-            is_off: node.settings().get(setting!("http-commands")) == "no",
             is_socket_only: node.settings().is_socket_only(),
             is_full: net::is_full(node),
             is_protected: net::is_protected(node),
@@ -66,9 +64,7 @@ impl Rules {
 
     pub fn admit(self, source: Source) -> Result<(), Refusal> {
         let denied = |reason: &str| Err(Refusal::new(403, format!("DENIED {reason}")));
-        if self.is_off {
-            denied("the key browser and the console are off at this node (http-commands).")
-        } else if self.is_socket_only {
+        if self.is_socket_only {
             denied("this node accepts commands only on its Unix socket (port 0).")
         } else if self.is_full {
             Err(Refusal::new(503, "ERR max number of clients reached"))
@@ -80,11 +76,11 @@ impl Rules {
             )
         } else if self.requires_tls && self.requires_certificate {
             denied(
-                "clients on other machines need a certificate (tls-required, tls-auth-clients), which the dashboard \
-                 cannot present. Open it on the node's machine, at localhost.",
+                "clients on other machines need a certificate (tls-required, tls-auth-clients), which the HTTP port \
+                 does not check. Use it on the node's machine, at localhost.",
             )
         } else if self.requires_tls && !source.is_tls {
-            denied("this node requires TLS (tls-required). Open the dashboard with https://.")
+            denied("this node requires TLS (tls-required). Use https://.")
         } else {
             Ok(())
         }
@@ -104,7 +100,6 @@ mod tests {
         let admitted = |rules: Rules| [REMOTE, SECURE, LOCAL].map(|source| rules.admit(source).is_ok());
         let open = Rules::default();
         assert_eq!(admitted(open), [true; 3]);
-        assert_eq!(admitted(Rules { is_off: true, ..open }), [false; 3]);
         assert_eq!(admitted(Rules { is_socket_only: true, ..open }), [false; 3]);
         assert_eq!(admitted(Rules { is_full: true, ..open }), [false; 3]);
         assert_eq!(admitted(Rules { is_protected: true, ..open }), [false, false, true]);
