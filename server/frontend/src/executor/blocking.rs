@@ -159,8 +159,11 @@ impl ClientExecutor {
                 Some(Unblock::Error) if is_null(replies.get(0)) => Err(Rejection::Unblocked),
                 Some(Unblock::Denied) if is_null(replies.get(0)) => Err(Rejection::DeniedNow),
                 // The node is shutting down. The connection closes without a reply, as in Redis, and the client
-                // reconnects.
-                Some(Unblock::Forced) if is_null(replies.get(0)) => Ok(()),
+                // reconnects. It would take the reply to a later command for this one's.
+                Some(Unblock::Forced) if is_null(replies.get(0)) => {
+                    self.closing = true;
+                    Ok(())
+                }
                 _ => {
                     out.raw(replies.get(0));
                     Ok(())
