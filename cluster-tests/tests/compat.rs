@@ -55,7 +55,8 @@ fn node(directory: &Path) -> Result<PathBuf, String> {
     fs::create_dir_all(directory).map_err(|error| error.to_string())?;
     let wanted = fs::read(Path::new(SCRIPTS).join("package.json")).map_err(|error| error.to_string())?;
     let installed = directory.join("installed.json");
-    for script in ["package.json", "ioredis.mjs", "node_redis.mjs", "package_node.mjs", "sentinel_node.mjs"] {
+    let scripts = ["ioredis.mjs", "node_redis.mjs", "package_node.mjs", "sentinel_node.mjs", "upstash_node.mjs"];
+    for script in std::iter::once("package.json").chain(scripts) {
         fs::copy(Path::new(SCRIPTS).join(script), directory.join(script)).map_err(|error| error.to_string())?;
     }
     if fs::read(&installed).ok().as_ref() != Some(&wanted) {
@@ -227,6 +228,21 @@ fn the_cache_packages_work_with_three_nodes() {
     let (mut failed, mut missing) = (String::new(), String::new());
     for script in ["package_python.py", "package_node.mjs"] {
         run_script(script, &ports.each_ref().map(String::as_str), None, &mut failed, &mut missing);
+    }
+    conclude(&failed, &missing);
+}
+
+/// Upstash's clients and rate limiters, at the HTTP port of a follower.
+#[test]
+fn upstash_clients_work_with_three_nodes() {
+    let cluster = Cluster::start(3, &["--http-rest=yes"]);
+    let follower = &cluster[(cluster.foremost_leader() + 1) % 3];
+    let reply = follower.connect().and_then(|mut client| client.words("ACL SETUSER app on >sesame ~* +@all"));
+    assert_eq!(reply.expect("a node").text(), "OK");
+    let url = format!("http://{}:{}", follower.address().ip(), follower.ports().http);
+    let (mut failed, mut missing) = (String::new(), String::new());
+    for script in ["upstash_node.mjs", "upstash_python.py"] {
+        run_script(script, &[&url, "app:sesame"], None, &mut failed, &mut missing);
     }
     conclude(&failed, &missing);
 }

@@ -22,6 +22,7 @@ mod follower_reads;
 mod functions;
 mod guide;
 mod hosts;
+mod http;
 mod importing;
 mod keys;
 mod limits;

@@ -6,6 +6,7 @@ use larder_base::ids::UserNo;
 use larder_base::limits::BATCH_COMMANDS_MAX;
 use larder_engine::acl;
 use larder_engine::acl::denials::{Denial, Origin, Reason};
+use larder_engine::acl::user::User;
 use larder_engine::client::client_memory::ClientMemoryKind;
 use larder_engine::client::session::Session;
 use larder_engine::node::NodePort;
@@ -14,6 +15,10 @@ use larder_protocol::{CommandBatch, Limits, ReplyBuffer, RequestDecoder, scan};
 use larder_rest::{Endpoint, Login, Replies, Request};
 use larder_telemetry::{HttpConnection, REST_TIMEOUT, Refusal};
 use std::sync::Arc;
+use tokio::sync::Semaphore;
+
+/// More requests would take the connections that health checks need.
+static RUNNING: Semaphore = Semaphore::const_new(160);
 
 /// Commands, and the bytes that hold their arguments.
 type Batch<'a> = (&'a [u8], CommandBatch);
@@ -25,6 +30,8 @@ pub(super) async fn run(
     request: Request,
 ) -> Result<Replies, Refusal> {
     Rules::of(&*node).admit(Source::of(&*node, connection, request.is_local))?;
+    let _running =
+        RUNNING.try_acquire().map_err(|_| Refusal::new(503, "ERR too many requests at this node; none ran"))?;
     let mut session = Visit::session(&*node, connection, false);
     let logged_in = log_in(&*node, &mut session, request.login.as_ref());
     // The visit also unregisters a client whose login has failed.
@@ -33,12 +40,19 @@ pub(super) async fn run(
     visit.run(REST_TIMEOUT, |visit| serve(visit, request)).await
 }
 
-/// Logs in as AUTH does, except that a user without a password is refused, who would accept any token.
+/// As for AUTH, except that a user without a password is refused, who would accept any token.
+fn accepts(user: &User, login: &Login) -> bool {
+    user.accepts(&login.password) && !user.needs_no_password
+}
+
+fn wrong_token() -> Refusal {
+    Refusal::new(401, "WRONGPASS the token must be USER:PASSWORD of an enabled user who has a password")
+}
+
 fn log_in(node: &dyn NodePort, session: &mut Session, login: Option<&Login>) -> Result<(), Refusal> {
     let user = login.and_then(|login| acl::named(node, &login.name));
     if let Some((user, login)) = user.as_ref().zip(login)
-        && user.accepts(&login.password)
-        && !user.needs_no_password
+        && accepts(user, login)
     {
         session.log_in((user.no != UserNo::default()).then(|| Arc::clone(user)));
         return Ok(());
@@ -47,12 +61,17 @@ fn log_in(node: &dyn NodePort, session: &mut Session, login: Option<&Login>) -> 
     let user = user.map_or_else(|| b"(unknown)".to_vec(), |user| user.name.clone());
     let denial = Denial { reason: Reason::Auth, origin: Origin::TopLevel, object: b"AUTH".to_vec(), user };
     acl::note(node, denial, Some(&session.client));
-    Err(Refusal::new(401, "WRONGPASS the token must be USER:PASSWORD of an enabled user who has a password"))
+    Err(wrong_token())
 }
 
-async fn serve(mut visit: Visit, request: Request) -> Result<Replies, Refusal> {
+async fn serve(mut visit: Visit, mut request: Request) -> Result<Replies, Refusal> {
     let (endpoint, mut replies) = (request.endpoint, Replies::new(request.endpoint, request.encoding));
+    let login = request.login.take();
     let commands = visit.unless_abandoned(request.commands()).await?;
+    // The token may have been revoked while the body arrived.
+    if !login.is_some_and(|login| acl::named(&*visit.node, &login.name).is_some_and(|user| accepts(&user, &login))) {
+        return Err(wrong_token());
+    }
     let batches = decode(commands.as_resp(), visit.node.settings().live().bulk_bytes_max())?;
     unsupported::check_rest(batches.iter().flat_map(|(input, batch)| batch.iter(input)))?;
     let bytes: usize = batches.iter().map(|(input, batch)| input.len() + batch.memory_bytes()).sum();
