@@ -287,7 +287,7 @@ fn scripts_may_ask_about_commands_and_the_node() {
         // The first run of a script is on a thread of its own, the second on a core.
         for _ in 0..2 {
             let info = eval(&mut client, script, &["0"]).unwrap().text();
-            assert!(info.contains("\r\nredis_version:7.4") && info.contains("\r\ndb0:keys=2,expires=1,"), "{info}");
+            assert!(info.contains("\r\nredis_version:8.8") && info.contains("\r\ndb0:keys=2,expires=1,"), "{info}");
             assert!(!info.contains("\r\nused_memory:0\r\n"), "{info}");
         }
         for call in ["redis.call('LASTSAVE')", "redis.call('MEMORY', 'STATS')[2]", "redis.call('SLOWLOG', 'LEN') + 1"] {

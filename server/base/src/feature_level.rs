@@ -100,6 +100,14 @@ impl FeatureLevel {
     pub const NODE_LEASES: Self = Self(3);
     /// The CACHE commands are available, and snapshots may have annotations and leases.
     pub const CACHE_COMMANDS: Self = Self(3);
+    /// CL.THROTTLE and CLUSTERSCAN are available.
+    pub const THROTTLE_AND_CLUSTER_SCAN: Self = Self(3);
+    /// Writes take options behind FIELDS, HSETEX NX and XX, and BYPOLYGON; ENTRIESREAD is capped.
+    pub const LATER_OPTIONS: Self = Self(3);
+    /// Nodes understand Valkey's filters of CLIENT LIST and CLIENT KILL.
+    pub const CLIENT_FILTERS: Self = Self(3);
+    /// Keyspace notifications may name the fields of a hash.
+    pub const FIELD_EVENTS: Self = Self(3);
     /// The highest level that this program supports.
     pub const NEWEST: Self = Self(3);
 

@@ -10,7 +10,27 @@ use larder_engine::CommandError;
 use larder_engine::exec::number;
 use larder_protocol::{Args, ReplyBuffer};
 
-const NOVALUES: CommandError = CommandError::text("ERR NOVALUES option can only be used in HSCAN");
+/// The option that leaves out the second half of each element.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum NamesOnly {
+    NoValues,
+    NoScores,
+}
+
+impl NamesOnly {
+    pub(super) fn parse(word: &[u8]) -> Option<Self> {
+        let is = |name: &[u8]| word.eq_ignore_ascii_case(name);
+        is(b"NOVALUES").then_some(Self::NoValues).or(is(b"NOSCORES").then_some(Self::NoScores))
+    }
+
+    /// The error of the commands that do not have this option.
+    pub(super) fn refusal(self) -> CommandError {
+        CommandError::text(match self {
+            Self::NoValues => "ERR NOVALUES option can only be used in HSCAN",
+            Self::NoScores => "ERR NOSCORES option can only be used in ZSCAN",
+        })
+    }
+}
 
 /// Options after the cursor.
 pub(super) struct ScanOptions<'a> {
@@ -18,21 +38,21 @@ pub(super) struct ScanOptions<'a> {
     pub(super) filter: KeyFilter<'a>,
     /// How many elements a step visits.
     pub(super) count: usize,
-    /// HSCAN NOVALUES: fields are returned without their values.
-    pub(super) no_values: bool,
+    /// NOVALUES or NOSCORES was given.
+    pub(super) names_only: bool,
 }
 
 impl<'a> ScanOptions<'a> {
-    /// Reads the options of a command; NOVALUES is accepted only for a `hash`.
-    pub(super) fn parse(args: Args<'a>, hash: bool) -> Result<Self, CommandError> {
-        let mut options = Self { filter: KeyFilter::all(), count: COUNT_DEFAULT, no_values: false };
+    /// Reads the options of a command, which may have one that leaves out values.
+    pub(super) fn parse(args: Args<'a>, accepted: Option<NamesOnly>) -> Result<Self, CommandError> {
+        let mut options = Self { filter: KeyFilter::all(), count: COUNT_DEFAULT, names_only: false };
         let mut words = args.iter();
         while let Some(word) = words.next() {
-            if word.eq_ignore_ascii_case(b"NOVALUES") {
-                if !hash {
-                    return Err(NOVALUES);
+            if let Some(option) = NamesOnly::parse(word) {
+                if accepted != Some(option) {
+                    return Err(option.refusal());
                 }
-                options.no_values = true;
+                options.names_only = true;
                 continue;
             }
             let Some(value) = words.next() else { return Err(CommandError::Syntax) };

@@ -30,7 +30,7 @@ fn page() -> String {
     let mut page = String::from(
         "# Commands\n\n\
          Written from the command table (`UPDATE_DOCS=1 cargo test --workspace docs`). Options, replies and errors are those of \
-         Redis 7.4, except where a difference is given. In the syntax, `[..]` may be left out, `<..>` groups, `|` separates \
+         Redis, except where a difference is given. In the syntax, `[..]` may be left out, `<..>` groups, `|` separates \
          alternatives, and `...` means that the part before it may be repeated. `O(N)` says how the time of a command grows.\n",
     );
     for family in FAMILIES {

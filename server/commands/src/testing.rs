@@ -2,10 +2,12 @@
 
 use bytes::{Bytes, BytesMut};
 use larder_base::clock::{UnixMs, tick_of};
+use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::DatabaseNo;
 use larder_base::limits::REPLY_BYTES_MAX;
 use larder_engine::Context;
 use larder_engine::exec::encoded_batch::{self, CommandOptions};
+use larder_engine::exec::events::KeyEvent;
 use larder_engine::exec::run::run_one;
 use larder_engine::scripting::scripts::Scripts;
 use larder_engine::spec::{CommandSpec, DataFn, table};
@@ -19,6 +21,7 @@ pub struct Bench {
     pub version: ProtocolVersion,
     pub database: DatabaseNo,
     scripts: Option<Scripts>,
+    level: FeatureLevel,
 }
 
 impl Default for Bench {
@@ -36,7 +39,13 @@ impl Bench {
             version: ProtocolVersion::Resp2,
             database: DatabaseNo::FIRST,
             scripts: None,
+            level: FeatureLevel::NEWEST,
         }
+    }
+
+    /// A bench in a cluster that is being upgraded.
+    pub fn at_level(level: FeatureLevel) -> Self {
+        Self { level, ..Self::new() }
     }
 
     /// A bench on which scripts may run.
@@ -47,7 +56,13 @@ impl Bench {
     pub fn context(&mut self) -> Context<'_> {
         let touch = Some(tick_of(self.now));
         self.keyspace.select(self.database);
-        Context { touch, seed: 7, scripts: self.scripts.as_ref(), ..Context::new(&mut self.keyspace, self.now) }
+        Context {
+            touch,
+            seed: 7,
+            level: self.level,
+            scripts: self.scripts.as_ref(),
+            ..Context::new(&mut self.keyspace, self.now)
+        }
     }
 
     /// Runs a handler on arguments of any bytes and returns its reply unchanged.
@@ -94,6 +109,16 @@ impl Bench {
 
     /// The keyspace notifications of a line: `set k, expire k`.
     pub fn events(&mut self, line: &str) -> String {
+        self.shown_events(line, |event| &event.key)
+    }
+
+    /// The same with the fields in place of the key: `hset 1:a,1:b, hexpire 1:a,1:b`.
+    pub fn field_events(&mut self, line: &str) -> String {
+        larder_keyspace::changes::enable_fields();
+        self.shown_events(line, |event| &event.fields)
+    }
+
+    fn shown_events(&mut self, line: &str, detail: fn(&KeyEvent) -> &[u8]) -> String {
         let words: Vec<&str> = line.split(' ').collect();
         let spec = table::all().find(|spec| spec.name.eq_ignore_ascii_case(words[0])).expect("a known command");
         let (mut buffer, mut ranges) = (Vec::new(), Vec::new());
@@ -108,7 +133,7 @@ impl Bench {
         let shown = events
             .iter()
             .filter(|event| !event.name.is_empty())
-            .map(|event| format!("{} {}", event.name, String::from_utf8_lossy(&event.key)));
+            .map(|event| format!("{} {}", event.name, String::from_utf8_lossy(detail(event))));
         shown.collect::<Vec<_>>().join(", ")
     }
 

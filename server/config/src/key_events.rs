@@ -41,11 +41,22 @@ classes! {
     BY_EVENT = 12, 'E';
     /// Keys that a read has not found.
     MISSED = 13, 'm';
+    /// The changed fields of a hash are published on the channel of the key.
+    FIELDS_BY_KEY = 16, 'S';
+    /// They are published on the channel of the event.
+    FIELDS_BY_EVENT = 17, 'T';
+    /// The event is published on the channel of each changed field.
+    BY_FIELD = 18, 'I';
+    /// The changed fields are published on the channel of the event and the key.
+    FIELDS_BY_EVENT_AND_KEY = 19, 'V';
 }
 
 /// The classes that the letter `A` selects.
 const ALL: Classes = Classes((1 << 10) - 1);
-const CHANNELS: Classes = Classes(Classes::BY_KEY.0 | Classes::BY_EVENT.0);
+const FIELD_CHANNELS: Classes = Classes(
+    Classes::FIELDS_BY_KEY.0 | Classes::FIELDS_BY_EVENT.0 | Classes::BY_FIELD.0 | Classes::FIELDS_BY_EVENT_AND_KEY.0,
+);
+const CHANNELS: Classes = Classes(Classes::BY_KEY.0 | Classes::BY_EVENT.0 | FIELD_CHANNELS.0);
 
 impl Classes {
     /// Reads letters; `None` if one is unknown.
@@ -64,6 +75,11 @@ impl Classes {
     /// Whether the set has any event class, as opposed to channel kinds only.
     pub fn has_events(self) -> bool {
         self.has(Self(!CHANNELS.0))
+    }
+
+    /// Whether the set has a kind of channel that names the fields of hashes.
+    pub fn names_fields(self) -> bool {
+        self.has(FIELD_CHANNELS)
     }
 
     /// Whether there are events to publish, and a channel to publish them on.
@@ -96,6 +112,8 @@ mod tests {
         {
             assert_eq!(Classes::parse(given).unwrap().to_string(), shown, "{given}");
         }
+        assert_eq!(Classes::parse("VITSmKEA").unwrap().to_string(), "AKEmSTIV");
+        assert!(Classes::parse("Sh").unwrap().are_wanted() && !Classes::parse("STIV").unwrap().are_wanted());
         assert_eq!(Classes::parse("KEb"), None);
         assert!(Classes::parse("Kx").unwrap().are_wanted());
         assert!(!Classes::parse("KE").unwrap().are_wanted() && !Classes::parse("A").unwrap().are_wanted());

@@ -60,7 +60,7 @@ pub(super) fn parse(setting: &Setting, text: &str) -> Result<String, String> {
         },
         Kind::KeyEvents => match Classes::parse(text) {
             Some(classes) => Ok(classes.to_string()),
-            None => Err("Invalid event class character. Use 'Ag$lshzxeKEtmdnoc'.".into()),
+            None => Err("Invalid event class character. Use 'Ag$lshzxeKEtmdnocSTIV'.".into()),
         },
         Kind::OutputLimits => output_limits(text).map(|limits| format_output_limits(&limits)),
     }

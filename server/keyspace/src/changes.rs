@@ -5,6 +5,8 @@
 
 use larder_base::ids::DatabaseNo;
 use std::cell::{Cell, RefCell};
+use std::io::Write;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 /// The kind of a key change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,6 +34,8 @@ pub struct Change {
     pub database: DatabaseNo,
     pub key: Vec<u8>,
     pub how: ChangeKind,
+    /// The changed fields of a hash, as notifications list them: `4:name,3:age`.
+    pub fields: Vec<u8>,
 }
 
 impl Change {
@@ -43,6 +47,63 @@ impl Change {
 thread_local! {
     static RECORDING: Cell<bool> = const { Cell::new(false) };
     static CHANGES: RefCell<Vec<Change>> = const { RefCell::new(Vec::new()) };
+    /// The fields of the next change.
+    static FIELDS: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
+}
+
+/// Whether any node of this process has ever published fields. Until then, recordings save the work of listing them.
+static ARE_FIELDS_ENABLED: AtomicBool = AtomicBool::new(false);
+
+/// Makes all later recordings include the changed fields of hashes.
+pub fn enable_fields() {
+    ARE_FIELDS_ENABLED.store(true, Relaxed);
+}
+
+/// Whether [`note_field`] has an effect.
+#[inline]
+pub fn records_fields() -> bool {
+    ARE_FIELDS_ENABLED.load(Relaxed) && RECORDING.get()
+}
+
+/// Adds a field to the change that is recorded next.
+#[inline]
+pub fn note_field(field: &[u8]) {
+    if records_fields() {
+        write_field(field);
+    }
+}
+
+/// Records an event that a command names itself, with the fields that it concerns. Does nothing if there are none.
+pub fn note_fields<'a>(
+    database: DatabaseNo,
+    key: &[u8],
+    event: &'static str,
+    fields: impl IntoIterator<Item = &'a [u8]>,
+) {
+    if RECORDING.get() && fields.into_iter().inspect(|field| note_field(field)).count() > 0 {
+        write(database, key, ChangeKind::Named(event));
+    }
+}
+
+#[cold]
+fn write_field(field: &[u8]) {
+    FIELDS.with_borrow_mut(|list| {
+        let separator = if list.is_empty() { "" } else { "," };
+        // Writing to a vector does not fail.
+        let _ = write!(list, "{separator}{}:", field.len());
+        list.extend_from_slice(field);
+    });
+}
+
+/// The names in [`Change::fields`].
+pub fn each_field(mut list: &[u8]) -> impl Iterator<Item = &[u8]> {
+    std::iter::from_fn(move || {
+        let colon = list.iter().position(|byte| *byte == b':')?;
+        let length = std::str::from_utf8(&list[..colon]).ok()?.parse().ok()?;
+        let (field, rest) = list[colon + 1..].split_at_checked(length)?;
+        list = rest.get(1..).unwrap_or_default();
+        Some(field)
+    })
 }
 
 /// A guard: changes on this thread are recorded until it is dropped.
@@ -65,6 +126,7 @@ impl Drop for Recording {
     fn drop(&mut self) {
         RECORDING.set(false);
         CHANGES.with_borrow_mut(Vec::clear);
+        FIELDS.with_borrow_mut(Vec::clear);
     }
 }
 
@@ -92,13 +154,14 @@ pub fn count() -> usize {
 /// Like [`note`], but inserts the change at index `place`, an earlier result of [`count`].
 pub fn insert(place: usize, database: DatabaseNo, key: &[u8], how: ChangeKind) {
     if RECORDING.get() {
-        CHANGES.with_borrow_mut(|changes| changes.insert(place, Change { database, key: key.to_vec(), how }));
+        let change = Change { database, key: key.to_vec(), how, fields: Vec::new() };
+        CHANGES.with_borrow_mut(|changes| changes.insert(place, change));
     }
 }
 
 #[cold]
 fn write(database: DatabaseNo, key: &[u8], how: ChangeKind) {
-    CHANGES.with_borrow_mut(|changes| changes.push(Change { database, key: key.to_vec(), how }));
+    CHANGES.with_borrow_mut(|changes| changes.push(Change { database, key: key.to_vec(), how, fields: FIELDS.take() }));
 }
 
 #[cfg(test)]

@@ -303,6 +303,12 @@ impl Region {
     pub fn expire(&mut self, key: &[u8], now: UnixMs) {
         self.remove_as(self.hash(key), key, |heap, at| {
             let is_by_fields = heap.parts(at).1.is_collection() && !is_expired(heap.deadline(at), now);
+            if is_by_fields
+                && changes::records_fields()
+                && let Some(ValueRef::Hash(hash)) = heap.item(at).plain()
+            {
+                hash.pairs().for_each(|(field, _)| changes::note_field(field.bytes(&mut Default::default())));
+            }
             if is_by_fields { ChangeKind::FieldsExpired } else { ChangeKind::Expired }
         });
     }

@@ -128,6 +128,9 @@ const DIFFERENT: &[(&str, &[&str])] = &[
     ("zrevrank", &["arity", "tokens"]),
     // Options of later versions.
     ("client|kill", &["tokens"]),
+    ("client|list", &["tokens"]),
+    ("geosearch", &["tokens"]),
+    ("geosearchstore", &["tokens"]),
     ("hscan", &["tokens"]),
     ("set", &["tokens"]),
     ("xadd", &["tokens"]),
@@ -135,6 +138,7 @@ const DIFFERENT: &[(&str, &[&str])] = &[
     ("xtrim", &["tokens"]),
     ("zinter", &["tokens"]),
     ("zinterstore", &["tokens"]),
+    ("zscan", &["tokens"]),
     ("zunion", &["tokens"]),
     ("zunionstore", &["tokens"]),
     // Redis calls it internal. Here it is only for `redis-cli --rdb`.

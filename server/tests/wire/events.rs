@@ -189,3 +189,21 @@ fn large_commands_and_replies_are_logged_on_any_thread() {
         b"-ERR type should be one of the following: slow, large-request, large-reply\r\n",
     );
 }
+
+#[test]
+fn fields_are_published_on_four_kinds_of_channel() {
+    let node = Node::alone(&[("notify-keyspace-events", "hSTIV")]);
+    let (mut subscriber, mut wire) = (node.connect(), node.connect());
+    larder_keyspace::changes::enable_fields();
+    subscriber.say("psubscribe __subkey*");
+    wire.ask(b"hset k a 1 b,c 2\r\n", b":2\r\n");
+    for (channel, payload) in [
+        ("__subkeyspace@0__:k", "hset|1:a,3:b,c"),
+        ("__subkeyevent@0__:hset", "1:k|1:a,3:b,c"),
+        ("__subkeyspaceitem@0__:k\na", "hset"),
+        ("__subkeyspaceitem@0__:k\nb,c", "hset"),
+        ("__subkeyspaceevent@0__:hset|k", "1:a,3:b,c"),
+    ] {
+        subscriber.expect(&array(&[b"pmessage", b"__subkey*", channel.as_bytes(), payload.as_bytes()]));
+    }
+}

@@ -145,7 +145,7 @@ const LEFT_OUT: [&str; 29] = [
     "monitor", "multi", "quit", "reset", "select", "shutdown", "swapdb", "wait", "waitaof", "replicaof",
 ];
 /// These show the names of keys to any user that may run them, as in Redis; the operator's guide says so.
-const NAMERS: [&str; 5] = ["cluster|getkeysinslot", "hotkeys|get", "keys", "randomkey", "scan"];
+const NAMERS: [&str; 6] = ["cluster|getkeysinslot", "clusterscan", "hotkeys|get", "keys", "randomkey", "scan"];
 
 /// Commands that take no key show no values, and no names but those that are known for it.
 #[test]

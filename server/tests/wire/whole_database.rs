@@ -37,6 +37,39 @@ fn cursors_are_the_same_everywhere() {
     scan_in_all_ways(Node::spread(&[]).connect());
 }
 
+#[test]
+fn a_cluster_scan_finds_all_keys_or_those_of_a_slot() {
+    let (together, spread) = (Node::alone(&[]), Node::spread(&[]));
+    for mut wire in [merged(&together), spread.connect()] {
+        for n in 0..60 {
+            wire.ask(format!("set {{{}}}{n} v\r\n", n % 20).as_bytes(), b"+OK\r\n");
+        }
+        let slot = format!("slot {}", larder_protocol::slot_of(b"7"));
+        for (options, expected) in [("type string", 60), (&*slot, 3), ("match {7}*", 3)] {
+            let (mut cursor, mut keys) = (String::from("0"), BTreeSet::new());
+            for way in (0..3).cycle() {
+                let scan = format!("clusterscan {cursor} count 2 {options}");
+                if way == 0 {
+                    wire.send(format!("{scan}\r\n").as_bytes());
+                } else if way == 1 {
+                    exec(&mut wire, &[&scan]);
+                    assert_eq!(wire.line(), "*1");
+                } else {
+                    let script = format!("return redis.call('{}')", scan.replace(' ', "','"));
+                    wire.send(&array(&[b"eval", script.as_bytes(), b"0"]));
+                }
+                let (next, found) = page(&mut wire);
+                keys.extend(found);
+                cursor = next;
+                if cursor == "0" {
+                    break;
+                }
+            }
+            assert_eq!(keys.len(), expected, "{options}");
+        }
+    }
+}
+
 fn scan_in_all_ways(mut wire: Wire) {
     const FORMS: [&str; 3] = ["ARGV[1]", "tonumber(ARGV[1])", "tostring(tonumber(ARGV[1]))"];
     for n in 0..100 {

@@ -42,13 +42,13 @@ pub static ASKING: CommandSpec = CommandSpec {
 };
 
 fn readonly(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
-    context.session.readonly = true;
+    context.session.set_readonly(true);
     reply.ok();
     Ok(Flow::Done)
 }
 
 fn readwrite(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
-    context.session.readonly = false;
+    context.session.set_readonly(false);
     reply.ok();
     Ok(Flow::Done)
 }

@@ -41,7 +41,7 @@ fn reset(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuff
     session.authenticated &= !acl::wants_login(&**context.node);
     session.has_sentinel_login = false;
     session.select(DatabaseNo::FIRST);
-    session.readonly = false;
+    session.set_readonly(false);
     session.asking = false;
     session.no_touch = false;
     session.pipeline_order = None;

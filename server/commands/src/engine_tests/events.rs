@@ -87,3 +87,28 @@ fn events_are_called_as_in_redis() {
     check("HSETEX h EX 5 FIELDS 1 f v", "new h, hset h, hexpire h");
     check("HEXPIRE h 0 FIELDS 1 f", "hdel h, del h");
 }
+
+#[test]
+fn events_of_hashes_name_their_fields() {
+    let mut bench = Bench::new();
+    for (line, events) in [
+        ("HSET k a 1 bb 2 a 3", "new , hset 1:a,2:bb,1:a"),
+        ("HSETNX k a 1", ""),
+        ("HSETNX k c 1", "hset 1:c"),
+        ("HINCRBY k a 1", "hincrby 1:a"),
+        ("HINCRBYFLOAT k a 1", "hincrbyfloat 1:a"),
+        ("HDEL k c x c", "hdel 1:c"),
+        ("HEXPIRE k 100 FIELDS 2 a x", "hexpire 1:a"),
+        ("HPERSIST k FIELDS 2 a bb", "hpersist 1:a"),
+        ("HGETEX k EX 100 FIELDS 2 a x", "hexpire 1:a"),
+        ("HGETEX k EX 100 FIELDS 2 a a", "hexpire 1:a,1:a"),
+        ("HSETEX k EXAT 1 FIELDS 2 a 1 z 1", "hset 1:a,1:z, hdel 1:a,1:z"),
+        ("HGETDEL k FIELDS 2 bb x", "hdel 2:bb, del "),
+        ("HSETEX k EXAT 1 FIELDS 1 a 1", "new , hset 1:a, hdel 1:a, del "),
+        ("HSETEX k PX 5 FIELDS 2 e 1 f 1", "new , hset 1:e,1:f, hexpire 1:e,1:f"),
+    ] {
+        assert_eq!(bench.field_events(line), events, "{line}");
+    }
+    bench.now += 5;
+    assert_eq!(bench.field_events("HSET k g 1"), "hexpired 1:e,1:f, del , new , hset 1:g");
+}

@@ -16,7 +16,7 @@ use larder_protocol::{ReplyBuffer, slot_of};
 use std::sync::Arc;
 
 fn event(name: &'static str, class: Classes) -> KeyEvent {
-    KeyEvent { class, name, database: DatabaseNo(2), key: b"k".to_vec(), client: ClientId::NONE }
+    KeyEvent { class, name, database: DatabaseNo(2), key: b"k".to_vec(), client: ClientId::NONE, fields: Vec::new() }
 }
 
 #[test]

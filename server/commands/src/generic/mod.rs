@@ -2,6 +2,7 @@
 
 use larder_engine::CommandSpec;
 
+pub mod cluster_scan;
 pub mod copy;
 pub mod dbsize;
 pub mod del;
@@ -39,6 +40,7 @@ pub use payload_compare::is_same_value;
 
 /// The family's commands, and those of Redis's `server` group that work on data. Ids 64 to 127 are reserved for them.
 pub static COMMANDS: &[&CommandSpec] = &[
+    &cluster_scan::CLUSTERSCAN,
     &copy::COPY,
     &dbsize::DBSIZE,
     &del::DEL,

@@ -8,6 +8,7 @@
 
 use super::keys::KeyFilter;
 use super::scan_cursor::ScanCursor;
+use crate::collection_scan::NamesOnly;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::PartitionId;
 use larder_base::limits::SCAN_COUNT_MAX;
@@ -46,7 +47,6 @@ pub static ATOMIC_SCAN: CommandSpec = CommandSpec {
 
 /// Items visited in one step unless COUNT says otherwise.
 pub const COUNT_DEFAULT: usize = 10;
-const NOVALUES: CommandError = CommandError::text("ERR NOVALUES option can only be used in HSCAN");
 
 /// Reads a cursor as Redis does: a number below 2^64.
 ///
@@ -68,8 +68,8 @@ impl<'a> Options<'a> {
         let mut options = Self { filter: KeyFilter::all(), pattern: None, count: COUNT_DEFAULT, kind: None };
         let mut words = args.iter();
         while let Some(word) = words.next() {
-            if word.eq_ignore_ascii_case(b"NOVALUES") {
-                return Err(NOVALUES);
+            if let Some(option) = NamesOnly::parse(word) {
+                return Err(option.refusal());
             }
             let Some(value) = words.next() else { return Err(CommandError::Syntax) };
             if word.eq_ignore_ascii_case(b"COUNT") {
@@ -130,7 +130,11 @@ fn step(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> R
     Ok(())
 }
 
-fn step_from_cursor(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
+pub(super) fn step_from_cursor(
+    context: &mut Context<'_>,
+    args: Args<'_>,
+    reply: &mut ReplyBuffer,
+) -> Result<(), CommandError> {
     let cursor = ScanCursor::parse(&args[1]).ok_or(CommandError::InvalidCursor)?;
     let mut page = Page::new(args, reply)?;
     // With merged keys, each partition's keys are in a region of the same number. Otherwise there is one region.

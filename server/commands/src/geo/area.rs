@@ -1,10 +1,13 @@
 //! The area of a geo search, and the cells of the grid that may contain its members.
 
-use super::hash::{Cell, Coordinates, EARTH_RADIUS_M, degrees, distance, distance_north, radians};
+use super::hash::{
+    Cell, Coordinates, DegreeRange, EARTH_RADIUS_M, LATITUDES, LONGITUDES, degrees, distance, distance_north, radians,
+};
+use super::polygon::Polygon;
 use smallvec::SmallVec;
 
 /// The shape of an area, in metres.
-#[derive(Debug, Clone, Copy, PartialEq)]
+#[derive(Debug, Clone, PartialEq)]
 pub(super) enum AreaShape {
     Circle {
         radius: f64,
@@ -15,10 +18,11 @@ pub(super) enum AreaShape {
         /// From south to north.
         height: f64,
     },
+    Polygon(Polygon),
 }
 
 /// A shape around a place.
-#[derive(Debug, Clone, Copy, PartialEq)]
+#[derive(Debug, Clone, PartialEq)]
 pub(super) struct Area {
     pub(super) centre: Coordinates,
     pub(super) shape: AreaShape,
@@ -40,6 +44,7 @@ impl Area {
                 distance_north(place.latitude, self.centre.latitude) <= height / 2.0
                     && distance(place, across) <= width / 2.0
             }
+            AreaShape::Polygon(ref polygon) => polygon.contains(place),
         };
         inside.then(|| distance(self.centre, place))
     }
@@ -51,6 +56,7 @@ impl Area {
             AreaShape::Rectangle { width, height } => {
                 ((width / 2.0) * (width / 2.0) + (height / 2.0) * (height / 2.0)).sqrt()
             }
+            AreaShape::Polygon(ref polygon) => polygon.reach(self.centre),
         }
     }
 
@@ -59,6 +65,7 @@ impl Area {
         let (half_width, half_height) = match self.shape {
             AreaShape::Circle { radius } => (radius, radius),
             AreaShape::Rectangle { width, height } => (width / 2.0, height / 2.0),
+            AreaShape::Polygon(ref polygon) => return (polygon.low, polygon.high),
         };
         let Coordinates { longitude, latitude } = self.centre;
         let north = degrees(half_height / EARTH_RADIUS_M);
@@ -86,18 +93,43 @@ impl Area {
         steps.clamp(1, super::hash::STEPS_MAX as i32) as u32
     }
 
+    /// The cell around the centre, in a grid of so many steps.
+    fn middle_cell(&self, steps: u32) -> Cell {
+        let AreaShape::Polygon(_) = self.shape else { return Cell::of(self.centre, steps) };
+        // The centre of a polygon may lie outside of the grid.
+        let within = |degrees: f64, range: DegreeRange| degrees.clamp(range.min, range.max - 1e-9);
+        let centre = Coordinates {
+            longitude: within(self.centre.longitude, LONGITUDES),
+            latitude: within(self.centre.latitude, LATITUDES),
+        };
+        Cell::of(centre, steps)
+    }
+
+    /// Whether a cell and its neighbours cover the box around the area.
+    fn is_covered_by(&self, cell: Cell) -> bool {
+        let (low, high) = self.corners();
+        let covers = |range: DegreeRange, low: f64, high: f64| {
+            2.0 * range.min - range.max <= low && high <= 2.0 * range.max - range.min
+        };
+        covers(cell.longitudes(), low.longitude, high.longitude)
+            && covers(cell.latitudes(), low.latitude, high.latitude)
+    }
+
     /// The cells to search, in Redis's order.
     pub(super) fn cells(&self) -> SmallVec<[Cell; 9]> {
         /// The middle cell and its neighbours, as columns to the east and rows to the north.
         const AROUND: [(i64, i64); 9] = [(0, 0), (0, 1), (0, -1), (1, 0), (-1, 0), (1, 1), (-1, 1), (1, -1), (-1, -1)];
         let (low, high) = self.corners();
-        let mut centre = Cell::of(self.centre, self.steps());
+        let mut centre = self.middle_cell(self.steps());
         let too_small = centre.moved(0, 1).latitudes().max < high.latitude
             || centre.moved(0, -1).latitudes().min > low.latitude
             || centre.moved(1, 0).longitudes().max < high.longitude
             || centre.moved(-1, 0).longitudes().min > low.longitude;
         if too_small && centre.steps > 1 {
-            centre = Cell::of(self.centre, centre.steps - 1);
+            centre = self.middle_cell(centre.steps - 1);
+        }
+        while matches!(self.shape, AreaShape::Polygon(_)) && centre.steps > 1 && !self.is_covered_by(centre) {
+            centre = self.middle_cell(centre.steps - 1);
         }
         // Neighbours are not needed on a side where the middle cell reaches beyond the area already. This does not hold
         // in a grid of two columns and rows (one step), in which every neighbour lies on both sides.

@@ -2,6 +2,7 @@
 
 use super::query::Query;
 use super::search;
+use larder_base::feature_level::FeatureLevel;
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, KeyAccess, Work};
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 
@@ -13,8 +14,9 @@ pub static GEOSEARCH: CommandSpec = CommandSpec {
     keys: KeySpec::at(1),
     family: Family::Geo,
     since: "6.2.0",
-    usage: "key <FROMMEMBER member | FROMLONLAT longitude latitude> <BYRADIUS radius <M | KM | FT | MI> | BYBOX width height <M | KM | FT | MI>> [ASC | DESC] [COUNT count [ANY]] [WITHCOORD] [WITHDIST] [WITHHASH]",
-    summary: "Find the members within a circle or a box.",
+    usage: "key [FROMMEMBER member | FROMLONLAT longitude latitude] <BYRADIUS radius <M | KM | FT | MI> | BYBOX width height <M | KM | FT | MI> | BYPOLYGON num-vertices <longitude latitude> ...> [ASC | DESC] [COUNT count [ANY]] [WITHCOORD] [WITHDIST] [WITHHASH]",
+    summary: "Find the members within a circle, a box or a polygon.",
+    differs: "BYPOLYGON is from Valkey. It takes no centre, and gives distances in metres from the mean of the vertices. Edges do not cross the 180th meridian.",
     complexity: "O(N + log M), N members nearby, M stored",
     work: Work::Part,
     handler: Handler::Read(read),
@@ -30,8 +32,8 @@ pub static GEOSEARCHSTORE: CommandSpec = CommandSpec {
     access: &[KeyAccess::OVERWRITE, KeyAccess::READ],
     family: Family::Geo,
     since: "6.2.0",
-    usage: "destination source <FROMMEMBER member | FROMLONLAT longitude latitude> <BYRADIUS radius <M | KM | FT | MI> | BYBOX width height <M | KM | FT | MI>> [ASC | DESC] [COUNT count [ANY]] [STOREDIST]",
-    summary: "Find the members within a circle or a box, and store them.",
+    usage: "destination source [FROMMEMBER member | FROMLONLAT longitude latitude] <BYRADIUS radius <M | KM | FT | MI> | BYBOX width height <M | KM | FT | MI> | BYPOLYGON num-vertices <longitude latitude> ...> [ASC | DESC] [COUNT count [ANY]] [STOREDIST]",
+    summary: "Find the members within a circle, a box or a polygon, and store them.",
     complexity: "O(N + log M), N members nearby, M stored",
     differs: "STOREDIST stores the same digits on every machine; in Redis the last one depends on the C library.",
     work: Work::Part,
@@ -41,15 +43,16 @@ pub static GEOSEARCHSTORE: CommandSpec = CommandSpec {
 
 fn read(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     let set = context.read_sorted_set(&args[1])?;
-    let query = Query::search(set, args, None, args.from(2))?;
+    let query = Query::search(set, args, None, args.from(2), true)?;
     let found = set.map(|set| search::find(set, &query)).unwrap_or_default();
     search::show(&found, &query, reply);
     Ok(())
 }
 
 fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
+    let takes_polygon = context.level >= FeatureLevel::LATER_OPTIONS;
     let set = context.peek_sorted_set(&args[2])?;
-    let query = Query::search(set, args, Some(&args[1]), args.from(3))?;
+    let query = Query::search(set, args, Some(&args[1]), args.from(3), takes_polygon)?;
     let found = set.map(|set| search::find(set, &query)).unwrap_or_default();
     search::store(context, &args[1], &found, &query, reply);
     Ok(())
@@ -57,6 +60,7 @@ fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
 
 #[cfg(test)]
 mod tests {
+    use super::FeatureLevel;
     use crate::testing::Bench;
 
     #[test]
@@ -91,5 +95,22 @@ mod tests {
                 "-ERR GEOSEARCHSTORE is not compatible with WITHDIST, WITHHASH and WITHCOORD options|",
             ),
         ]);
+    }
+
+    #[test]
+    fn polygons_are_searched() {
+        let store = "GEOSEARCHSTORE d g BYPOLYGON 3 0 0 4 0 3 4";
+        Bench::new().expect(&[
+            ("GEOADD g 1 1 a 2 2 b 5 5 c", ":3|"),
+            ("GEOSEARCH g BYPOLYGON 3 0 0 4 0 3 4 WITHDIST ASC", "*2|*2|$1|b|$10|82841.1454|*2|$1|a|$11|152801.0033|"),
+            ("GEOSEARCH g BYPOLYGON 5 0 0 6 0 6 6 4 6 3 1", "*1|$1|c|"),
+            ("GEOSEARCH g BYPOLYGON 4 -180 0 180 0 180 1.5 -180 1.5", "*1|$1|a|"),
+            (store, ":2|"),
+            ("GEOSEARCH g BYPOLYGON 4 0 0 4 0 3 4", "-ERR GEOSEARCH BYPOLYGON must have at least 3 vertices|"),
+            ("GEOSEARCH g BYPOLYGON x 0 0 4 0 3 4", "-ERR invalid number of vertices|"),
+            ("GEOSEARCH g FROMMEMBER a BYPOLYGON 3 0 0 4 0 3 4", "-ERR syntax error|"),
+            ("GEOSEARCH g BYPOLYGON 3 0 0 4 0 3 4 BYRADIUS 1 m", "-ERR syntax error|"),
+        ]);
+        Bench::at_level(FeatureLevel::SECOND).expect(&[(store, "-ERR syntax error|")]);
     }
 }

@@ -10,6 +10,7 @@ pub mod geopos;
 pub mod georadius;
 pub mod geosearch;
 mod hash;
+mod polygon;
 mod query;
 mod search;
 

@@ -3,6 +3,7 @@
 use super::area::{Area, AreaShape};
 use super::arguments::{number, place, unit};
 use super::hash::{Coordinates, place_of};
+use super::polygon::Polygon;
 use larder_base::text::until_nul;
 use larder_engine::CommandError;
 use larder_engine::exec::number as integers;
@@ -53,6 +54,8 @@ pub(super) struct Query<'a> {
     /// Whether distances are stored rather than hashes.
     pub(super) store_distance: bool,
     from_member: bool,
+    /// Whether BYPOLYGON is an option.
+    takes_polygon: bool,
 }
 
 const UNDECODED: CommandError = CommandError::text("ERR could not decode requested zset member");
@@ -97,6 +100,7 @@ impl<'a> Query<'a> {
             destination: None,
             store_distance: false,
             from_member: false,
+            takes_polygon: false,
         }
     }
 
@@ -130,9 +134,10 @@ impl<'a> Query<'a> {
         args: Args<'a>,
         destination: Option<&'a [u8]>,
         options: Args<'a>,
+        takes_polygon: bool,
     ) -> Result<Self, CommandError> {
         let form = if destination.is_some() { Form::SearchStore } else { Form::Search };
-        let mut query = Self { destination, ..Self::new() };
+        let mut query = Self { destination, takes_polygon, ..Self::new() };
         query.options(form, set, options)?;
         query.checked(form, &args[0])
     }
@@ -141,12 +146,22 @@ impl<'a> Query<'a> {
         (self.shape, self.metres) = (Some(shape), metres);
     }
 
+    /// Returns the number of the polygon's arguments.
+    fn set_polygon(&mut self, polygon: Polygon) -> usize {
+        let count = polygon.argument_count();
+        (self.centre, self.shape) = (Some(polygon.centre()), Some(AreaShape::Polygon(polygon)));
+        count
+    }
+
     fn options(&mut self, form: Form, set: Option<SortedSetRef<'_>>, args: Args<'a>) -> Result<(), CommandError> {
-        let searches = !matches!(form, Form::Radius { .. });
         let mut at = 0;
         // Each arm returns how many arguments its option takes; `follow` says how many are left.
         while let Some(word) = args.get(at) {
             let follow = args.len() - at - 1;
+            // A polygon has its own centre, and excludes the other shapes.
+            let is_polygon = matches!(self.shape, Some(AreaShape::Polygon(_)));
+            let searches = !matches!(form, Form::Radius { .. }) && !is_polygon;
+            let is_open = self.shape.is_none() && self.centre.is_none() && !self.from_member;
             at += 1 + match word.to_ascii_uppercase().as_slice() {
                 b"WITHDIST" => set_flag(&mut self.with_distance),
                 b"WITHHASH" => set_flag(&mut self.with_hash),
@@ -188,6 +203,9 @@ impl<'a> Query<'a> {
                     self.set_shape(rectangle(&args[at + 1], &args[at + 2], &args[at + 3])?);
                     3
                 }
+                b"BYPOLYGON" if self.takes_polygon && follow >= 2 && (is_open || is_polygon) => {
+                    self.set_polygon(Polygon::parse(args.from(at + 1))?)
+                }
                 b"STOREDIST" if form == Form::SearchStore => set_flag(&mut self.store_distance),
                 _ => return Err(CommandError::Syntax),
             };
@@ -223,7 +241,7 @@ impl<'a> Query<'a> {
 
     /// The area to search; `None` if the source key does not exist.
     pub(super) fn area(&self) -> Option<Area> {
-        Some(Area { centre: self.centre?, shape: self.shape? })
+        Some(Area { centre: self.centre?, shape: self.shape.clone()? })
     }
 }
 

@@ -1,6 +1,7 @@
 //! HDEL: <https://redis.io/docs/latest/commands/hdel/>
 
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, KeyAccess, OrCreate};
+use larder_keyspace::changes;
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 
 pub static HDEL: CommandSpec = CommandSpec {
@@ -20,8 +21,10 @@ pub static HDEL: CommandSpec = CommandSpec {
 };
 
 fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
-    let removed = context
-        .edit_hash(&args[1], OrCreate::No, |hash| Ok(args.iter().skip(2).filter(|field| hash.remove(field)).count()))?;
+    let removed = context.edit_hash(&args[1], OrCreate::No, |hash| {
+        let removed = args.iter().skip(2).filter(|field| hash.remove(field));
+        Ok(removed.inspect(|field| changes::note_field(field)).count())
+    })?;
     reply.integer(removed.unwrap_or(0) as i64);
     Ok(())
 }

@@ -1,12 +1,13 @@
 //! HEXPIRE, HPEXPIRE, HEXPIREAT and HPEXPIREAT: <https://redis.io/docs/latest/commands/hexpire/>
 
-use super::field_deadlines::{self, TimeForm};
+use super::field_deadlines::{FIELDS_TWICE, NO_FIELDS, NOT_YET, TimeForm, counted, unknown, words};
 use larder_base::clock::UnixMs;
+use larder_base::feature_level::FeatureLevel;
 use larder_engine::exec::events::Event;
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, KeyAccess, OrCreate};
 use larder_keyspace::changes;
-use larder_keyspace::changes::ChangeKind;
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
+use std::ops::Range;
 
 /// The fields common to the specs below.
 const ROW: CommandSpec = CommandSpec {
@@ -98,6 +99,36 @@ impl Condition {
     }
 }
 
+/// The condition, which may stand before or behind the fields, and the positions of the fields.
+fn parse(args: Args<'_>, level: FeatureLevel) -> Result<(Condition, Range<usize>), CommandError> {
+    let (mut condition, mut is_ambiguous, mut fields, mut at) = (Condition::Always, false, None, 3);
+    while let Some(word) = args.get(at) {
+        at += 1;
+        if !word.eq_ignore_ascii_case(b"FIELDS") {
+            let given = Some(Condition::parse(word))
+                .filter(|given| *given != Condition::Always)
+                .ok_or_else(|| unknown(word))?;
+            is_ambiguous |= condition != Condition::Always && condition != given;
+            condition = given;
+        } else if fields.is_some() {
+            return Err(FIELDS_TWICE);
+        } else if at + 2 > args.len() {
+            return Err(CommandError::text("ERR FIELDS requires at least numfields and one field argument"));
+        } else {
+            at = fields.insert(counted(args, at, 1, "ERR Parameter `numFields` should be greater than 0")?).end;
+        }
+    }
+    let fields = fields.ok_or(NO_FIELDS)?;
+    if is_ambiguous {
+        return Err(CommandError::text("ERR Multiple condition flags specified"));
+    }
+    // Older replicas take one condition, before the fields.
+    if level < FeatureLevel::LATER_OPTIONS && (fields.start > 6 || fields.end < args.len()) {
+        return Err(NOT_YET);
+    }
+    Ok((condition, fields))
+}
+
 const NO_FIELD: i64 = -2;
 const NOT_ALLOWED: i64 = 0;
 const SET: i64 = 1;
@@ -113,9 +144,7 @@ fn apply(
     context.peek_hash(&args[1])?;
     let now = context.now;
     let deadline = form.deadline(&args[2], now, name)?;
-    let condition = Condition::parse(&args[3]);
-    let at = if condition == Condition::Always { 3 } else { 4 };
-    let fields = field_deadlines::fields(args, at, "ERR Parameter `numFields` should be greater than 0")?;
+    let (condition, fields) = parse(args, context.level)?;
     let database = context.keyspace.database();
     let results = context.edit_hash(&args[1], OrCreate::No, |hash| {
         let expire = |field| {
@@ -130,19 +159,18 @@ fn apply(
             hash.set_deadline(field, Some(deadline));
             SET
         };
-        let results: Vec<i64> = fields.iter().map(expire).collect();
+        let results: Vec<i64> = words(args, &fields).map(expire).collect();
         // Record these events before the change of the hash itself, so that `del` comes last.
         for (event, result) in [("hdel", DELETED), ("hexpire", SET)] {
-            if results.contains(&result) {
-                changes::note(database, &args[1], ChangeKind::Named(event));
-            }
+            let changed = words(args, &fields).zip(&results).filter(|(_, got)| **got == result);
+            changes::note_fields(database, &args[1], event, changed.map(|(field, _)| field));
         }
         Ok(results)
     })?;
     reply.array_header(fields.len());
     match results {
         Some(results) => results.into_iter().for_each(|result| reply.integer(result)),
-        None => fields.iter().for_each(|_| reply.integer(NO_FIELD)),
+        None => fields.for_each(|_| reply.integer(NO_FIELD)),
     }
     Ok(())
 }
@@ -212,12 +240,12 @@ mod tests {
             ("HPEXPIREAT h 70368744177664 FIELDS 1 a", "-ERR invalid expire time in 'hpexpireat' command|"),
             ("HPEXPIREAT h 70368744177663 FIELDS 1 a", "*1|:-2|"),
             ("HEXPIRE h 9223372036854775807 FIELDS 1 a", "-ERR invalid expire time in 'hexpire' command|"),
-            ("HEXPIRE h 1 FIELD 1 a", "-ERR Mandatory argument FIELDS is missing or not at the right position|"),
-            ("HEXPIRE h 1 NX XX FIELDS 1 a", "-ERR Mandatory argument FIELDS is missing or not at the right position|"),
+            ("HEXPIRE h 1 FIELD 1 a", "-ERR unknown argument: FIELD|"),
+            ("HEXPIRE h 1 NX XX FIELDS 1 a", "-ERR Multiple condition flags specified|"),
             ("HEXPIRE h 1 FIELDS 0 a", "-ERR Parameter `numFields` should be greater than 0|"),
             ("HEXPIRE h 1 FIELDS x a", "-ERR Parameter `numFields` should be greater than 0|"),
-            ("HEXPIRE h 1 FIELDS 2 a", "-ERR The `numfields` parameter must match the number of arguments|"),
-            ("HEXPIRE h 1 NX FIELDS 1", "-ERR The `numfields` parameter must match the number of arguments|"),
+            ("HEXPIRE h 1 FIELDS 2 a", "-ERR wrong number of arguments|"),
+            ("HEXPIRE h 1 NX FIELDS 1", "-ERR FIELDS requires at least numfields and one field argument|"),
         ]);
     }
 

@@ -3,6 +3,7 @@
 use super::field_deadlines::{self, NOT_POSITIVE};
 use larder_engine::exec::events::Event;
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, KeyAccess, OrCreate};
+use larder_keyspace::changes;
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 
 pub static HGETDEL: CommandSpec = CommandSpec {
@@ -17,7 +18,6 @@ pub static HGETDEL: CommandSpec = CommandSpec {
     usage: "key FIELDS numfields field ...",
     summary: "Get the values of fields and delete the fields.",
     complexity: "O(N), N fields given",
-    differs: "As in Redis 8.0.",
     event: Event::Named("hdel"),
     handler: Handler::Write(apply),
     ..CommandSpec::BASE
@@ -31,7 +31,9 @@ fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
     let taken = context.edit_hash(&args[1], OrCreate::No, |hash| {
         for field in fields.iter() {
             reply.bulk_or_null(hash.read().get(field).as_ref().map(|value| value.bytes(&mut text)));
-            hash.remove(field);
+            if hash.remove(field) {
+                changes::note_field(field);
+            }
         }
         Ok(())
     })?;

@@ -1,6 +1,7 @@
 //! HGETEX: <https://redis.io/docs/latest/commands/hgetex/>
 
-use super::field_deadlines::{self, NOT_POSITIVE, TimeForm};
+use super::field_deadlines::{Expiry, Syntax, unknown, words};
+use larder_base::feature_level::FeatureLevel;
 use larder_engine::exec::events::Event;
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, OrCreate};
 use larder_keyspace::changes;
@@ -18,39 +19,40 @@ pub static HGETEX: CommandSpec = CommandSpec {
     usage: "key [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | PERSIST] FIELDS numfields field ...",
     summary: "Get the values of fields and set or remove their TTL.",
     complexity: "O(N), N fields given",
-    differs: "As in Redis 8.0.",
     event: Event::Silent,
     handler: Handler::Write(apply),
     ..CommandSpec::BASE
 };
 
+const SYNTAX: Syntax = Syntax { name: "hgetex", width: 1, keyword: ("PERSIST", Expiry::Remove) };
+
 fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     context.peek_hash(&args[1])?;
     let now = context.now;
+    // As in Redis, setting the same deadline again is an event. Older replicas would not store it.
+    let reports_repeats = context.level >= FeatureLevel::FIELD_EVENTS;
+    let (expiry, fields) = SYNTAX.parse(args, (now, context.level), |word| Err(unknown(word)))?;
     // `None` keeps the deadlines, `Some(None)` removes them, `Some(Some(_))` replaces them.
-    let (change, at) = match TimeForm::of_option(&args[2]) {
-        Some(form) => (Some(Some(form.deadline(&args[3], now, "hgetex")?)), 4),
-        None if args[2].eq_ignore_ascii_case(b"PERSIST") => (Some(None), 3),
-        None => (None, 2),
-    };
-    let fields = field_deadlines::fields(args, at, NOT_POSITIVE)?;
+    let change = expiry.map(|expiry| if let Expiry::At(deadline) = expiry { Some(deadline) } else { None });
     reply.array_header(fields.len());
     let mut text = Default::default();
     let (database, mut event) = (context.keyspace.database(), None);
     let done = context.edit_hash(&args[1], OrCreate::No, |hash| {
-        for field in fields.iter() {
+        for field in words(args, &fields) {
             reply.bulk_or_null(hash.read().get(field).as_ref().map(|value| value.bytes(&mut text)));
-            match change {
-                Some(Some(deadline)) if deadline <= now => {
-                    event = event.or(hash.remove(field).then_some("hdel"));
-                }
+            let happened = match change {
+                Some(Some(deadline)) if deadline <= now => hash.remove(field).then_some("hdel"),
                 Some(deadline) => {
                     let old = hash.read().get_timed(field).map(|(_, old)| old);
-                    if hash.set_deadline(field, deadline) && old != Some(deadline) {
-                        event = event.or(Some(if deadline.is_some() { "hexpire" } else { "hpersist" }));
-                    }
+                    let is_event = old != Some(deadline) || old.is_some() && deadline.is_some() && reports_repeats;
+                    let is_changed = hash.set_deadline(field, deadline) && is_event;
+                    is_changed.then_some(if deadline.is_some() { "hexpire" } else { "hpersist" })
                 }
-                None => {}
+                None => None,
+            };
+            if happened.is_some() {
+                changes::note_field(field);
+                event = happened;
             }
         }
         if let Some(event) = event {
@@ -59,7 +61,7 @@ fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
         Ok(())
     })?;
     if done.is_none() {
-        fields.iter().for_each(|_| reply.null());
+        fields.for_each(|_| reply.null());
     }
     Ok(())
 }
@@ -82,8 +84,8 @@ mod tests {
             ("HGETEX h FIELDS 1 a", "*1|$-1|"),
             ("HGETEX h EX -1 FIELDS 1 a", "-ERR invalid expire time, must be >= 0|"),
             ("HGETEX h EX 99999999999 FIELDS 1 a", "-ERR invalid expire time in 'hgetex' command|"),
-            ("HGETEX h EX 10 FIELDS", "-ERR Number of fields must be a positive integer|"),
-            ("HGETEX h FOO FIELDS 1 a", "-ERR Mandatory argument FIELDS is missing or not at the right position|"),
+            ("HGETEX h EX 10 FIELDS", "-ERR wrong number of arguments for 'hgetex' command|"),
+            ("HGETEX h FOO FIELDS 1 a", "-ERR unknown argument: FOO|"),
         ]);
     }
 }

@@ -2,6 +2,7 @@
 
 use larder_engine::exec::number;
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, OrCreate};
+use larder_keyspace::changes;
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 
 pub static HINCRBY: CommandSpec = CommandSpec {
@@ -29,6 +30,7 @@ fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
         };
         let sum = old.checked_add(increment).ok_or(CommandError::Overflow)?;
         hash.set_keeping(&args[2], itoa::Buffer::new().format(sum).as_bytes());
+        changes::note_field(&args[2]);
         Ok(sum)
     })?;
     reply.integer(sum.unwrap_or(0));

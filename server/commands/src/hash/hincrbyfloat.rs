@@ -2,6 +2,7 @@
 
 use larder_engine::exec::extended::Extended;
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, OrCreate};
+use larder_keyspace::changes;
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 
 pub static HINCRBYFLOAT: CommandSpec = CommandSpec {
@@ -34,6 +35,7 @@ fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
         };
         let sum = old.checked_add(increment).ok_or(CommandError::NotFinite)?.to_text();
         hash.set_keeping(&args[2], &sum);
+        changes::note_field(&args[2]);
         Ok(sum)
     })?;
     reply.bulk(&sum.unwrap_or_default());

@@ -2,6 +2,7 @@
 
 use super::field_deadlines::{self, NOT_POSITIVE};
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, KeyAccess, OrCreate};
+use larder_keyspace::changes;
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 
 pub static HPERSIST: CommandSpec = CommandSpec {
@@ -33,6 +34,7 @@ fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
             Some((_, None)) => NO_DEADLINE,
             Some(_) => {
                 hash.set_deadline(field, None);
+                changes::note_field(field);
                 TAKEN
             }
         };

@@ -1,6 +1,6 @@
 //! HSCAN: <https://redis.io/docs/latest/commands/hscan/>
 
-use crate::collection_scan::{ScanOptions, reply_nothing, reply_step};
+use crate::collection_scan::{NamesOnly, ScanOptions, reply_nothing, reply_step};
 use crate::generic::scan::parse_cursor;
 use crate::tips;
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, Work};
@@ -31,7 +31,7 @@ fn read(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> R
         reply_nothing(reply);
         return Ok(());
     };
-    let options = ScanOptions::parse(args.from(3), true)?;
+    let options = ScanOptions::parse(args.from(3), Some(NamesOnly::NoValues))?;
     reply_step(reply, |reply| {
         let (mut shown, mut text) = (0, Default::default());
         let next = hash.scan(from, options.count, &mut |field, value| {
@@ -39,7 +39,7 @@ fn read(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> R
             if options.filter.allows(field) {
                 reply.bulk(field);
                 shown += 1;
-                if !options.no_values {
+                if !options.names_only {
                     reply.bulk(value.bytes(&mut text));
                     shown += 1;
                 }

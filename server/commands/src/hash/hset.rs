@@ -2,6 +2,7 @@
 
 use larder_engine::exec::events::Event;
 use larder_engine::{CommandError, CommandSpec, Context, Deprecated, Family, Handler, KeyAccess, OrCreate};
+use larder_keyspace::changes;
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 
 pub static HSET: CommandSpec = CommandSpec {
@@ -56,6 +57,9 @@ fn set_all(context: &mut Context<'_>, args: Args<'_>, name: &'static str) -> Res
         return Err(CommandError::Arity(name.into()));
     }
     let added = context.edit_hash(&args[1], OrCreate::Yes, |hash| {
+        if changes::records_fields() {
+            args.from(2).iter().step_by(2).for_each(changes::note_field);
+        }
         let mut words = args.from(2).iter();
         let mut added = 0;
         while let (Some(field), Some(value)) = (words.next(), words.next()) {

@@ -2,6 +2,7 @@
 
 use larder_engine::exec::events::Event;
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, KeyAccess, OrCreate};
+use larder_keyspace::changes;
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 
 pub static HSETNX: CommandSpec = CommandSpec {
@@ -22,7 +23,11 @@ pub static HSETNX: CommandSpec = CommandSpec {
 
 fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     let set = context.edit_hash(&args[1], OrCreate::Yes, |hash| {
-        Ok(hash.read().get(&args[2]).is_none() && hash.set(&args[2], &args[3]))
+        let is_set = hash.read().get(&args[2]).is_none() && hash.set(&args[2], &args[3]);
+        if is_set {
+            changes::note_field(&args[2]);
+        }
+        Ok(is_set)
     })?;
     reply.integer(i64::from(set == Some(true)));
     Ok(())

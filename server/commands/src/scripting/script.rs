@@ -21,6 +21,7 @@ pub static SCRIPT: CommandSpec = CommandSpec {
         &CommandSpec::help(Family::Scripting, "5.0.0"),
         &KILL,
         &LOAD,
+        &SHOW,
     ]),
     ..BASE
 };
@@ -83,6 +84,18 @@ static LOAD: CommandSpec = CommandSpec {
     ..BASE
 };
 
+static SHOW: CommandSpec = CommandSpec {
+    name: "show",
+    arity: Arity::Exactly(3),
+    flags: Flags::NOSCRIPT.union(Flags::STALE),
+    since: "8.0.0",
+    usage: "sha1",
+    summary: "Get the text of a cached script.",
+    differs: "From Valkey.",
+    handler: Handler::Connection(show),
+    ..BASE
+};
+
 fn debug(_: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
     let is = |word: &[u8]| args[2].eq_ignore_ascii_case(word);
     if is(b"no") {
@@ -103,6 +116,18 @@ fn exists(context: &mut ConnectionContext<'_>, args: Args<'_>, _: &mut ReplyBuff
         reply.array_header(digests.len());
         for digest in digests {
             reply.integer(i64::from(propagation::find(&node, &digest).await.is_some()));
+        }
+        reply.take()
+    })))
+}
+
+fn show(context: &mut ConnectionContext<'_>, args: Args<'_>, _: &mut ReplyBuffer) -> Result<Flow, CommandError> {
+    let (node, digest) = (Arc::clone(context.node), args[2].to_vec());
+    Ok(Flow::Wait(Box::pin(async move {
+        let mut reply = ReplyBuffer::default();
+        match propagation::find(&node, &digest).await {
+            Some(script) => reply.bulk(script.text()),
+            None => reply.error("NOSCRIPT No matching script."),
         }
         reply.take()
     })))
@@ -139,4 +164,20 @@ fn load(context: &mut ConnectionContext<'_>, args: Args<'_>, _: &mut ReplyBuffer
         reply.bulk(&script.digest);
         reply.take()
     })))
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::stub_node::StubNode;
+    use larder_engine::client::session::PortKind;
+
+    #[test]
+    fn a_cached_script_is_shown() {
+        let node = StubNode::new();
+        let mut session = node.connect(PortKind::Client);
+        let show = "SCRIPT SHOW E0E1F9FABFC9D4800C877A703B823AC0578FF8DB";
+        assert_eq!(node.run(&mut session, show), "-NOSCRIPT No matching script.\r\n");
+        node.run_words(&mut session, &[b"SCRIPT", b"LOAD", b"return 1"]);
+        assert_eq!(node.run(&mut session, show), "$8\r\nreturn 1\r\n");
+    }
 }

@@ -30,7 +30,7 @@ fn read(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> R
         reply_nothing(reply);
         return Ok(());
     };
-    let options = ScanOptions::parse(args.from(3), false)?;
+    let options = ScanOptions::parse(args.from(3), None)?;
     reply_step(reply, |reply| {
         let (mut shown, mut text) = (0, Default::default());
         let next = set.scan(from, options.count, &mut |member| {

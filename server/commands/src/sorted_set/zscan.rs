@@ -1,6 +1,6 @@
 //! ZSCAN: <https://redis.io/docs/latest/commands/zscan/>
 
-use crate::collection_scan::{ScanOptions, reply_nothing, reply_step};
+use crate::collection_scan::{NamesOnly, ScanOptions, reply_nothing, reply_step};
 use crate::generic::scan::parse_cursor;
 use crate::tips;
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, Work};
@@ -15,10 +15,10 @@ pub static ZSCAN: CommandSpec = CommandSpec {
     keys: KeySpec::at(1),
     family: Family::SortedSet,
     since: "2.8.0",
-    usage: "key cursor [MATCH pattern] [COUNT count]",
+    usage: "key cursor [MATCH pattern] [COUNT count] [NOSCORES]",
     summary: "Iterate over the members of a sorted set with a cursor.",
     complexity: "O(COUNT) per call",
-    differs: "As HSCAN.",
+    differs: "The cursor is as in HSCAN. NOSCORES is from Valkey.",
     tips: Some(&[tips::VARIES]),
     work: Work::Step,
     handler: Handler::Read(read),
@@ -31,16 +31,19 @@ fn read(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> R
         reply_nothing(reply);
         return Ok(());
     };
-    let options = ScanOptions::parse(args.from(3), false)?;
+    let options = ScanOptions::parse(args.from(3), Some(NamesOnly::NoScores))?;
     reply_step(reply, |reply| {
         let (mut shown, mut text) = (0, Default::default());
         let next = set.scan(from, options.count, &mut |member, score| {
             let member = member.bytes(&mut text);
             if options.filter.allows(member) {
                 reply.bulk(member);
-                // Scores are bulk strings here, even in RESP3.
-                reply.bulk(DoubleText::new(score).as_bytes());
-                shown += 2;
+                shown += 1;
+                if !options.names_only {
+                    // Scores are bulk strings here, even in RESP3.
+                    reply.bulk(DoubleText::new(score).as_bytes());
+                    shown += 1;
+                }
             }
         });
         (next, shown)
@@ -58,6 +61,9 @@ mod tests {
             ("ZADD z 1.5 a 2 b", ":2|"),
             ("ZSCAN z 0", "*2|$1|0|*4|$1|a|$3|1.5|$1|b|$1|2|"),
             ("ZSCAN z 0 MATCH b", "*2|$1|0|*2|$1|b|$1|2|"),
+            ("ZSCAN z 0 noscores", "*2|$1|0|*2|$1|a|$1|b|"),
+            ("ZSCAN z 0 NOVALUES", "-ERR NOVALUES option can only be used in HSCAN|"),
+            ("SCAN 0 NOSCORES", "-ERR NOSCORES option can only be used in ZSCAN|"),
             ("ZSCAN x 0", "*2|$1|0|*0|"),
         ]);
     }

@@ -2,6 +2,7 @@
 
 use super::ids;
 use super::shapes::{bad_subcommand, no_group};
+use larder_base::feature_level::FeatureLevel;
 use larder_engine::exec::events::Event;
 use larder_engine::exec::number;
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, KeyAccess, OrCreate};
@@ -128,6 +129,12 @@ impl Options {
         }
         Ok(options)
     }
+
+    /// ENTRIESREAD, but no more than the entries that were ever `added` to the stream.
+    fn entries_read(&self, added: u64, level: FeatureLevel) -> Option<i64> {
+        let most = i64::try_from(added).ok().filter(|_| level >= FeatureLevel::LATER_OPTIONS).unwrap_or(i64::MAX);
+        self.entries_read.map(|count| count.min(most))
+    }
 }
 
 fn create(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
@@ -149,9 +156,11 @@ fn create(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) ->
         // The key has not changed, so WATCH is not triggered.
         return Err(BUSY);
     }
+    let level = context.level;
     context.edit_stream(&args[2], OrCreate::Yes, |stream| {
         stream.create();
-        stream.create_group(&args[3], last_id, options.entries_read);
+        let entries_read = options.entries_read(stream.read().entries_added(), level);
+        stream.create_group(&args[3], last_id, entries_read);
         Ok(())
     })?;
     reply.ok();
@@ -175,9 +184,11 @@ fn set_id(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) ->
         b"$" => last_id,
         id => ids::any(id, 0)?,
     };
+    let level = context.level;
     context.edit_stream(&args[2], OrCreate::No, |stream| {
+        let entries_read = options.entries_read(stream.read().entries_added(), level);
         stream.edit_group(&args[3], |group, _| {
-            (group.last_id, group.entries_read) = (last_id, options.entries_read);
+            (group.last_id, group.entries_read) = (last_id, entries_read);
         });
         Ok(())
     })?;
@@ -265,5 +276,21 @@ mod tests {
         assert_eq!(bench.call(&DESTROY, "XGROUP DESTROY s g"), ":1|");
         assert_eq!(bench.call(&DESTROY, "XGROUP DESTROY s g"), ":0|");
         bench.keyspace.check_invariants();
+    }
+
+    #[test]
+    fn entries_read_are_capped_after_the_upgrade() {
+        for (level, read) in [(FeatureLevel::NEWEST, 2), (FeatureLevel::SECOND, 9)] {
+            let mut bench = Bench::at_level(level);
+            bench.expect(&[("XADD s 1 a 1", "$3|1-0|"), ("XADD s 2 a 1", "$3|2-0|"), ("XDEL s 1", ":1|")]);
+            for (spec, line) in
+                [(&CREATE, "XGROUP CREATE s g 0 ENTRIESREAD 9"), (&SETID, "XGROUP SETID s g 1 ENTRIESREAD 9")]
+            {
+                assert_eq!(bench.call(spec, line), "+OK|");
+                let mut context = bench.context();
+                let stream = context.peek_stream(b"s").unwrap().unwrap();
+                assert_eq!(stream.group(b"g").unwrap().entries_read, Some(read), "{line}");
+            }
+        }
     }
 }

@@ -24,11 +24,13 @@ pub mod setex;
 pub mod setnx;
 pub mod setrange;
 pub mod strlen;
+pub mod throttle;
 
 /// The family's commands. Ids 1 to 63 are reserved for them, except 28 to 39, which belong to the CACHE
 /// commands, and 40 to 55, which belong to bitmaps and HyperLogLogs.
 pub static COMMANDS: &[&CommandSpec] = &[
     &append::APPEND,
+    &throttle::CL_THROTTLE,
     &incr::DECR,
     &incr::DECRBY,
     &delex::DELEX,

@@ -60,6 +60,8 @@ pub struct Client {
     pub handoff_mode: AtomicHandoffMode,
     /// Whether CLIENT NO-TOUCH is on.
     pub no_touch: AtomicBool,
+    /// Whether it has sent READONLY.
+    pub readonly: AtomicBool,
     /// Its [`PortKind`].
     port: AtomicU8,
     activity: AtomicU8,
@@ -147,6 +149,8 @@ pub struct Labels {
     pub library_name: Vec<u8>,
     /// CLIENT SETINFO LIB-VER.
     pub library_version: Vec<u8>,
+    /// CLIENT CAPA REDIRECT.
+    pub follows_redirects: bool,
     /// The last command's full name, `client|list`.
     pub last_command: &'static str,
 }
@@ -175,6 +179,7 @@ impl Client {
             no_evict: AtomicBool::new(false),
             handoff_mode: AtomicHandoffMode::default(),
             no_touch: AtomicBool::new(false),
+            readonly: AtomicBool::new(false),
             port: AtomicU8::new(PortKind::Client as u8),
             activity: AtomicU8::new(Activity::Reading as u8),
             closing: AtomicBool::new(false),

@@ -93,6 +93,12 @@ pub struct Session {
 }
 
 impl Session {
+    /// READONLY and READWRITE.
+    pub fn set_readonly(&mut self, readonly: bool) {
+        self.readonly = readonly;
+        self.client.readonly.store(readonly, Ordering::Relaxed);
+    }
+
     /// Selects a database.
     pub fn select(&mut self, database: DatabaseNo) {
         self.database = database;

@@ -5,7 +5,7 @@
 //! almost free. For the others, the estimate is based on the arguments and on the size of the keys.
 
 use super::number::parse_i64;
-use crate::spec::CommandSpec;
+use crate::spec::{CommandSpec, Family};
 use larder_keyspace::{Keyspace, ValueRef};
 use larder_protocol::{Args, KeySpec, stream_keys};
 
@@ -91,6 +91,9 @@ pub fn of(spec: &CommandSpec, args: Args<'_>, keyspace: &Keyspace) -> Cost {
     };
     let unsorted: u64 = if sorts { keys(spec, args).map(|key| unsorted(keyspace, key)).sum() } else { 0 };
     let cost = count.saturating_mul(each).saturating_add(unsorted.saturating_mul(SORTED_ENTRY));
+    // A search by polygon may test every member against every edge.
+    let polygon = (spec.family == Family::Geo).then(|| after(args, b"bypolygon", 1)).flatten();
+    let cost = polygon.map_or(cost, |(_, edges)| cost.saturating_add(edges.saturating_mul(2 * sizes().sum::<u64>())));
     cost.saturating_add(COMMAND + args.len() as u64 * ARGUMENT)
 }
 

@@ -5,7 +5,7 @@
 //! acknowledged change, and for no other.
 
 use super::events::KeyEvent;
-use larder_base::ids::{ClientId, DatabaseNo};
+use larder_base::ids::DatabaseNo;
 use larder_config::key_events::Classes;
 use larder_config::{Settings, setting};
 
@@ -34,7 +34,7 @@ impl EventStream {
 
     /// The event for a change of the stream itself. It has no name and only invalidates client-side caches.
     pub fn change(&self, database: DatabaseNo) -> KeyEvent {
-        KeyEvent { class: Classes::default(), name: "", database, key: self.key.clone(), client: ClientId::NONE }
+        KeyEvent { name: "", database, key: self.key.clone(), ..KeyEvent::cleared() }
     }
 
     /// The arguments of the XADD that stores an event: their bytes, and where each of them is.
@@ -78,7 +78,7 @@ mod tests {
             name: "set",
             database: DatabaseNo(0),
             key: key.into(),
-            client: ClientId::NONE,
+            ..KeyEvent::cleared()
         };
         assert!(stream.takes(&event("k", Classes::STRING)));
         for other in [event("log", Classes::STRING), event("k", Classes::LIST), event("k", Classes::MISSED)] {

@@ -24,6 +24,8 @@ pub struct KeyEvent {
     pub key: Vec<u8>,
     /// The client that caused it.
     pub client: ClientId,
+    /// See [`Change::fields`].
+    pub fields: Vec<u8>,
 }
 
 /// The event of FLUSHALL and similar commands. It is not published and only invalidates client-side caches.
@@ -38,6 +40,7 @@ impl KeyEvent {
             database: DatabaseNo::FIRST,
             key: Vec::new(),
             client: ClientId::NONE,
+            fields: Vec::new(),
         }
     }
 }
@@ -92,7 +95,8 @@ pub fn name(
         }
         ordered.extend(names.into_iter().map(|name| {
             let class = class_of(name, spec.family);
-            (order, KeyEvent { class, name, database: change.database, key: change.key.clone(), client })
+            let fields = if class == Classes::HASH { change.fields.clone() } else { Vec::new() };
+            (order, KeyEvent { class, name, database: change.database, key: change.key.clone(), client, fields })
         }));
     }
     ordered.sort_by_key(|(order, _)| *order);

@@ -130,5 +130,5 @@ pub struct ShutdownMode {
     pub save: Option<bool>,
 }
 
-/// The Redis version that clients see: the one whose behaviour Larder's commands follow.
-pub const REDIS_VERSION: &str = "7.4.0";
+/// The Redis version that clients see: the newest whose core commands Larder has.
+pub const REDIS_VERSION: &str = "8.8.0";

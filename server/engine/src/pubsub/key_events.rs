@@ -3,10 +3,12 @@
 //! ```text
 //! __keyspace@0__:KEY   <- the event's name
 //! __keyevent@0__:EVENT <- the key
+//! __subkey...          <- the same for the changed fields of a hash
 //! ```
 //! At the commit, the replica that answers a command notifies this node's subscribers, and the other nodes through
 //! their send queues, in order with published messages. An event is encoded as `database: u16, client: u64, length: u8,
-//! name, length: u32, key`. The name is empty if the event is not to be published.
+//! name, length: u32, key`. The name is empty if the event is not to be published. The changed fields of a hash
+//! precede their event, as the key of an event with the name [`FIELDS`].
 //!
 //! The same events drive the invalidations of client-side caching ([`crate::tracking`]).
 
@@ -20,8 +22,11 @@ use larder_base::ids::ClientId;
 use larder_base::planted::{Bug, planted};
 use larder_config::key_events::Classes;
 use larder_config::{SettingName, Settings, setting};
+use larder_keyspace::changes::each_field;
 use larder_protocol::slot_of;
 use smallvec::SmallVec;
+
+const FIELDS: &str = "fields";
 
 /// Publishes events of commands that this node has answered. `level` is the cluster's feature level.
 pub fn notify(node: &dyn NodePort, level: FeatureLevel, events: &[KeyEvent]) {
@@ -32,6 +37,7 @@ pub fn notify(node: &dyn NodePort, level: FeatureLevel, events: &[KeyEvent]) {
     let (others, here) = (clients.other_nodes.want_key_events(), clients.subscriptions.want_key_events());
     let (is_tracked_elsewhere, is_tracked_here) = (clients.interest.holds(node.env()), clients.tracking.any());
     let is_published = |event: &KeyEvent| classes.are_wanted() && classes.has(event.class);
+    let sends_fields = classes.names_fields() && level >= FeatureLevel::FIELD_EVENTS;
     let (mut encoded, mut changes) = (Vec::new(), Changes::new());
     let mut last: Option<(&[u8], ClientId)> = None;
     for event in events {
@@ -49,6 +55,9 @@ pub fn notify(node: &dyn NodePort, level: FeatureLevel, events: &[KeyEvent]) {
         }
         if others && is_published(event) || is_new && is_tracked_elsewhere {
             let name = if is_published(event) || event.name == CLEARED { event.name } else { "" };
+            if sends_fields && others && is_published(event) && !event.fields.is_empty() {
+                encode(&mut encoded, (event.database.0, client), FIELDS, &event.fields);
+            }
             encode(&mut encoded, (event.database.0, client), name, &event.key);
         }
         if is_change || planted(Bug::MissHidesWrite) {
@@ -62,7 +71,7 @@ pub fn notify(node: &dyn NodePort, level: FeatureLevel, events: &[KeyEvent]) {
     for event in events.iter().filter(|event| here && is_published(event)) {
         // On the cluster port, the events of a grouped key come from the master of its slot alone.
         let slot = node.is_grouped(&event.key).then(|| slot_of(&event.key));
-        deliver(node, classes, event.database.0, event.name.as_bytes(), &event.key, slot);
+        deliver(node, classes, event.database.0, event.name.as_bytes(), (&event.key, &event.fields), slot);
     }
 }
 
@@ -104,7 +113,7 @@ fn deliver(
     classes: Classes,
     database: u16,
     name: &[u8],
-    key: &[u8],
+    (key, fields): (&[u8], &[u8]),
     remote_slot: Option<larder_protocol::Slot>,
 ) {
     let publish = |kind: &[u8], name: &[u8], payload: &[u8]| {
@@ -121,6 +130,23 @@ fn deliver(
     if classes.has(Classes::BY_EVENT) {
         publish(b"__keyevent@", name, key);
     }
+    if fields.is_empty() {
+        return;
+    }
+    if classes.has(Classes::FIELDS_BY_KEY) {
+        publish(b"__subkeyspace@", key, &[name, b"|", fields].concat());
+    }
+    if classes.has(Classes::FIELDS_BY_EVENT) {
+        let mut digits = itoa::Buffer::new();
+        publish(b"__subkeyevent@", name, &[digits.format(key.len()).as_bytes(), b":", key, b"|", fields].concat());
+    }
+    // A newline in the key would make the channel ambiguous.
+    if classes.has(Classes::BY_FIELD) && !key.contains(&b'\n') {
+        each_field(fields).for_each(|field| publish(b"__subkeyspaceitem@", &[key, b"\n", field].concat(), name));
+    }
+    if classes.has(Classes::FIELDS_BY_EVENT_AND_KEY) {
+        publish(b"__subkeyspaceevent@", &[name, b"|", key].concat(), fields);
+    }
 }
 
 /// Publishes the events of another node to the subscribers of this one.
@@ -128,15 +154,23 @@ pub fn receive(node: &dyn NodePort, events: &[u8]) {
     let (classes, clients) = (node.settings().live().key_events(), node.clients());
     if clients.tracking.any() {
         let mut changes = Changes::new();
-        for (_, client, name, key) in decode(events).filter(|(_, _, name, _)| *name != b"keymiss") {
+        for (_, client, name, key) in
+            decode(events).filter(|(_, _, name, _)| *name != b"keymiss" && *name != FIELDS.as_bytes())
+        {
             note_change(node, &mut changes, name, (key, client));
         }
         clients.tracking.changed(clients, &changes);
     }
     if clients.subscriptions.want_key_events() {
+        let mut next_fields: &[u8] = &[];
         for (database, _, name, key) in decode(events) {
+            if name == FIELDS.as_bytes() {
+                next_fields = key;
+                continue;
+            }
+            let fields = std::mem::take(&mut next_fields);
             if !name.is_empty() && name != CLEARED.as_bytes() {
-                deliver(node, classes, database, name, key, Some(slot_of(key)));
+                deliver(node, classes, database, name, (key, fields), Some(slot_of(key)));
             }
         }
     }

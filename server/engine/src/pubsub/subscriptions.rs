@@ -34,12 +34,12 @@ impl Topic {
 
     /// Whether a name can match the channels of keyspace notifications.
     pub fn may_get_key_events(self, name: &[u8]) -> bool {
-        const BEGINNING: &[u8] = b"__key";
+        const BEGINNINGS: [&[u8]; 2] = [b"__key", b"__subkey"];
         match self {
-            Self::Channel => name.starts_with(BEGINNING),
+            Self::Channel => BEGINNINGS.iter().any(|beginning| name.starts_with(beginning)),
             Self::Pattern => {
                 let literal = name.iter().take_while(|byte| !b"*?[\\".contains(byte));
-                literal.zip(BEGINNING).all(|(one, other)| one == other)
+                BEGINNINGS.iter().any(|beginning| literal.clone().zip(*beginning).all(|(one, other)| one == other))
             }
             Self::ShardChannel => false,
         }

@@ -52,7 +52,7 @@ pub struct CommandSpec {
     pub summary: &'static str,
     /// How its running time grows.
     pub complexity: &'static str,
-    /// Where it differs from Redis 7.4, for the manual.
+    /// Where it differs from Redis, for the manual.
     pub differs: &'static str,
     /// Set if other commands have taken its place.
     pub deprecated: Option<Deprecated>,
@@ -100,6 +100,8 @@ pub struct CommandSpec {
     /// Whether it only lists keys by a pattern, so that `dispatch::keys` may do that in slices where it would take
     /// long.
     pub lists_keys: bool,
+    /// Whether it is a scan of all nodes, also from the cluster port, with the cursors of CLUSTERSCAN.
+    pub scans_cluster: bool,
     /// Whether it reports the access time or frequency of a key, which only the leader knows.
     pub reports_accesses: bool,
     /// Whether its reply is one stored value, which may be longer than other replies
@@ -263,6 +265,7 @@ impl CommandSpec {
         once_everywhere: false,
         stores_pairs: false,
         lists_keys: false,
+        scans_cluster: false,
         reports_accesses: false,
         returns_value: false,
         pads_to: None,

@@ -9,11 +9,13 @@ use crate::dispatch::route::Failure;
 use crate::dispatch::scan_step::{parse_step, scan_count, scan_step};
 use bytes::Bytes;
 use larder_base::ids::PartitionId;
+use larder_commands::generic::cluster_scan::ClusterScan;
+use larder_commands::generic::scan::SCAN;
 use larder_commands::generic::scan_cursor::ScanCursor;
 use larder_engine::client::session::PortKind;
 use larder_engine::spec::DataFn;
 use larder_engine::spec::blocking::is_null;
-use larder_engine::spec::lookup::CommandEntry;
+use larder_engine::spec::lookup::{CommandEntry, Lookup};
 use larder_engine::{Fanout, Handler};
 use larder_keyspace::Keyspace;
 use larder_keyspace::key_map::KeyMap;
@@ -101,7 +103,8 @@ impl ClientExecutor {
                 }
                 self.dispatcher.merge((fanout, entry.is_write()), pieces, results, out).await
             }
-            Handler::Scan(run) => self.scan(entry, run, args, out).await,
+            Handler::Scan(_) if entry.spec.scans_cluster => self.scan_cluster(entry, args, out).await,
+            Handler::Scan(_) => self.scan((entry, None), args, out).await,
             _ => Err(Rejection::BadKeys),
         }
     }
@@ -177,10 +180,10 @@ impl ClientExecutor {
     }
 
     /// The cursor for a scan that has reached `end`, behind the known partitions: 0, unless keys have migrated past it.
-    async fn last_cursor(&mut self, cursor: ScanCursor, end: PartitionId) -> Result<u64, Rejection> {
+    async fn last_cursor(&mut self, port: PortKind, cursor: ScanCursor, end: PartitionId) -> Result<u64, Rejection> {
         /// Keeps a client from spinning while it waits for the end of a migration.
         const PAUSE: std::time::Duration = std::time::Duration::from_millis(50);
-        let map = match self.session.port {
+        let map = match port {
             // The scan of a node does not depend on partitions elsewhere.
             PortKind::Cluster => self.dispatcher.routes.key_map(),
             _ => self.current_key_map().await?,
@@ -199,34 +202,50 @@ impl ClientExecutor {
         Ok(cursor.with_epoch(initial).at(end, initial, 0))
     }
 
-    /// SCAN: steps through the partitions in order.
-    async fn scan(
+    /// CLUSTERSCAN: a SCAN of all partitions that may have the keys.
+    async fn scan_cluster(
         &mut self,
         entry: &'static CommandEntry,
-        run: DataFn,
         args: Args<'_>,
         out: &mut ReplyBuffer,
     ) -> Result<(), Rejection> {
+        let Some(call) = ClusterScan::begin(args, out) else { return Ok(()) };
+        // Once keys have migrated, those of a slot may be in any partition.
+        let slot = call.slot.filter(|_| self.cached.map.version == 0);
+        let only = slot.map(|slot| PartitionId::of_slot(slot, self.cached.map.layout.slots.initial));
+        let mut scanned = ReplyBuffer::default();
+        self.scan((entry, only), call.scan(), &mut scanned).await?;
+        call.finish(scanned.as_slice(), out);
+        Ok(())
+    }
+
+    /// SCAN: steps through the partitions in the scope of `caller` in order, or `only` through one of them.
+    async fn scan(
+        &mut self,
+        (caller, only): (&'static CommandEntry, Option<PartitionId>),
+        args: Args<'_>,
+        out: &mut ReplyBuffer,
+    ) -> Result<(), Rejection> {
+        let scan = Lookup::global().named(SCAN.name).zip(SCAN.handler.data());
+        let (entry, (run, _)) = scan.ok_or(Rejection::UnknownCommand)?;
         let cursor = args.get(1).and_then(ScanCursor::parse).ok_or(Rejection::InvalidCursor)?;
         let (cursor, initial) = (cursor.under(&self.cached.map), self.cached.map.layout.slots.initial);
         let partitions = if self.cached.merged { initial } else { self.cached.map.partition_count() };
         let (mut id, mut from) = (cursor.partition(initial), cursor.position);
-        let mut scope = self.scope(entry);
+        let mut scope = self.scope(caller);
         if cursor.position != 0 {
             // The scan started before this node restarted.
             scope.push(if self.cached.merged { PartitionId(0) } else { id });
         }
         let count = scan_count(args);
-        let mut found = 0;
-        let mut keys: Vec<u8> = Vec::new();
-        let mut position = from;
+        let (mut found, mut keys, mut position) = (0, Vec::new(), from);
         // If the cursor cannot express the new position, the scan goes on at once.
         while id.0 < partitions && (found < count || position != from || !cursor.may_stop_between_partitions()) {
             // With merged keys, the first partition holds this one's keys, and the upper bits of a position select the
             // region.
             let holder = if self.cached.merged { PartitionId(0) } else { id };
             let among = |id: PartitionId| if self.cached.merged { u64::from(id.0) << Keyspace::SCAN_BITS } else { 0 };
-            if scope.contains(&holder) {
+            if scope.contains(&holder) && only.is_none_or(|only| only == id) {
                 let left = (found > 0).then(|| count.saturating_sub(found).max(1));
                 let command = scan_step(args, among(id) | position, left);
                 let piece = Piece { command, ..self.piece(holder, Args::new(&[], &[])) };
@@ -261,17 +280,26 @@ impl ClientExecutor {
             id.0 += 1;
             (from, position) = (0, 0);
         }
-        let next =
-            if id.0 < partitions { cursor.at(id, initial, position) } else { self.last_cursor(cursor, id).await? };
-        out.array_header(2);
-        out.bulk(next.to_string().as_bytes());
-        out.array_header(found);
-        out.raw(&keys);
+        let port = port_of(caller, self.session.port);
+        let next = if id.0 < partitions {
+            cursor.at(id, initial, position)
+        } else {
+            self.last_cursor(port, cursor, id).await?
+        };
+        write_page(next, found, &keys, out);
         Ok(())
     }
 }
 
+/// The reply of SCAN, with so many encoded keys.
+fn write_page(cursor: u64, count: usize, keys: &[u8], out: &mut ReplyBuffer) {
+    out.array_header(2);
+    out.bulk(cursor.to_string().as_bytes());
+    out.array_header(count);
+    out.raw(keys);
+}
+
 /// The port whose routing rules apply to a command.
 pub(super) fn port_of(entry: &CommandEntry, port: PortKind) -> PortKind {
-    if entry.spec.once_everywhere { PortKind::Client } else { port }
+    if entry.spec.once_everywhere || entry.spec.scans_cluster { PortKind::Client } else { port }
 }

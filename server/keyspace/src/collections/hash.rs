@@ -400,7 +400,10 @@ impl<'a> HashMut<'a, '_> {
     pub fn drop_expired(&mut self, limit: usize) -> usize {
         let now = self.0.now;
         let dropped = match &mut *self.0.stored {
-            StoredCollection::Compact(bytes) if form::of(bytes) == form::TIMED_HASH => timed::drop_expired(bytes, now),
+            StoredCollection::Compact(bytes) if form::of(bytes) == form::TIMED_HASH => {
+                timed::note_expired(bytes, now);
+                timed::drop_expired(bytes, now)
+            }
             StoredCollection::Compact(_) => 0,
             StoredCollection::Large(large) => match &mut **large {
                 Large::Hash(hash) => hash.drop_expired(now, limit, &mut self.0.recorder),

@@ -76,6 +76,9 @@ impl Node {
 
     /// Configures what the partitions record about commands.
     pub fn apply_observers(&self) {
+        if self.settings.live().key_events().names_fields() {
+            larder_keyspace::changes::enable_fields();
+        }
         let observers = Observers::wanted(self);
         self.cluster.routes().partitions().configure("observers", move |state| state.observers = observers.clone());
         let live = self.settings.live();

@@ -1,10 +1,10 @@
-//! CLIENT SETNAME, GETNAME and SETINFO: what a client says about itself.
+//! CLIENT SETNAME, GETNAME, SETINFO and CAPA: what a client says about itself.
 
 use super::super::arguments::is;
 use super::{CLIENT_ROW, COMMON};
 use larder_engine::node::{ConnectionContext, Flow};
 use larder_engine::{CommandError, CommandSpec, Handler};
-use larder_protocol::{Args, Arity, ReplyBuffer};
+use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
 
 pub(super) static GETNAME: CommandSpec = CommandSpec {
     name: "getname",
@@ -39,6 +39,26 @@ pub(super) static SETINFO: CommandSpec = CommandSpec {
     handler: Handler::Connection(set_info),
     ..CLIENT_ROW
 };
+
+pub(super) static CAPA: CommandSpec = CommandSpec {
+    name: "capa",
+    arity: Arity::AtLeast(3),
+    flags: COMMON.union(Flags::ALLOW_BUSY),
+    since: "8.0.0",
+    usage: "capability ...",
+    summary: "Declare what the client can handle.",
+    differs: "From Valkey. `redirect` only adds `capa=r` to the line in CLIENT LIST: a node forwards commands, and never replies with REDIRECT.",
+    beyond_maxclients: true,
+    handler: Handler::Connection(declare),
+    ..CLIENT_ROW
+};
+
+/// Unknown capabilities are ignored.
+fn declare(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
+    context.session.client.labels.lock().follows_redirects |= args.from(2).iter().any(|word| is(word, "REDIRECT"));
+    reply.ok();
+    Ok(Flow::Done)
+}
 
 fn printable(label: &[u8]) -> bool {
     label.iter().all(|byte| (b'!'..=b'~').contains(byte))

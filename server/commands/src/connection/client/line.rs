@@ -1,6 +1,7 @@
 //! CLIENT INFO and CLIENT LIST: one line for each connection.
 
 use super::super::arguments::is;
+use super::filter::{self, Filter, Purpose};
 use super::{ADMIN, CLIENT_ROW, COMMON, remote};
 use crate::tips;
 use bytes::Bytes;
@@ -27,10 +28,10 @@ pub(super) static LIST: CommandSpec = CommandSpec {
     arity: Arity::AtLeast(2),
     flags: ADMIN,
     since: "2.4.0",
-    usage: "[TYPE <NORMAL | MASTER | REPLICA | PUBSUB>] [ID client-id ...]",
+    usage: "[ID client-id ...] [TYPE <NORMAL | MASTER | PRIMARY | REPLICA | PUBSUB>] [USER username] [ADDR ip:port] [LADDR ip:port] [SKIPME <YES | NO>] [MAXAGE maxage] [IDLE seconds] [NAME name] [FLAGS flags] [LIB-NAME libname] [LIB-VER libver] [DB db] [CAPA capabilities] [IP ip] [NOT-ID client-id ...] [NOT-TYPE type] [NOT-USER username] [NOT-ADDR ip:port] [NOT-LADDR ip:port] [NOT-NAME name] [NOT-FLAGS flags] [NOT-LIB-NAME libname] [NOT-LIB-VER libver] [NOT-DB db] [NOT-CAPA capabilities] [NOT-IP ip]",
     summary: "Describe the connections, one per line.",
     complexity: "O(N), N connections",
-    differs: "On the client port it lists those of all nodes. Fields that do not apply are -1 (`fd`) or 0.",
+    differs: "On the client port it lists those of all nodes. It has the filters of Valkey. Fields that do not apply are -1 (`fd`) or 0.",
     tips: Some(&[tips::VARIES]),
     handler: Handler::Connection(list),
     ..CLIENT_ROW
@@ -38,13 +39,13 @@ pub(super) static LIST: CommandSpec = CommandSpec {
 
 fn info(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
     let mut line = String::new();
-    write_line(&mut line, context.node.clients(), &context.session.client, context.session.readonly);
+    write_line(&mut line, context.node.clients(), &context.session.client);
     reply.verbatim(line.as_bytes());
     Ok(Flow::Done)
 }
 
 fn list(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
-    let here = lines(&**context.node, args, context.session.readonly.then_some(context.session.client.id))?;
+    let here = lines(&**context.node, args, Some(context.session.client.id))?;
     Ok(remote::ask(context, args, reply, move |others, reply| {
         let mut nodes = vec![here.into()];
         nodes.extend(others);
@@ -60,29 +61,27 @@ fn number_in(lines: &[u8]) -> u64 {
     digits.fold(0, |number, digit| number * 10 + u64::from(digit - b'0'))
 }
 
-/// The lines of the clients of this node that CLIENT LIST asks for. `readonly` is the id of one that has sent READONLY.
-pub(super) fn lines(node: &dyn NodePort, args: Args<'_>, readonly: Option<u64>) -> Result<String, CommandError> {
-    let clients = match (args.len(), args.get(2)) {
-        (2, _) => node.clients().list(),
-        (4, Some(word)) if is(word, "TYPE") => {
-            let wanted = client_type(&args[3])?;
-            let mut clients = node.clients().list();
-            clients.retain(|client| ClientType::of(client) == wanted);
-            clients
+/// The lines of the clients of this node that CLIENT LIST asks for. `me` is the id of the one that asks, if it is here.
+pub(super) fn lines(node: &dyn NodePort, args: Args<'_>, me: Option<u64>) -> Result<String, CommandError> {
+    let clients = if args.len() > 3 && is(&args[2], "ID") && !args.from(3).iter().any(filter::is_name) {
+        // Redis's form, which keeps the order of the ids.
+        let mut clients = Vec::new();
+        for id in args.from(3).iter() {
+            let id = integer(id).map_err(|_| CommandError::text("ERR Invalid client ID"))?;
+            clients.extend(u64::try_from(id).ok().and_then(|number| node.clients().numbered(number)));
         }
-        (4.., Some(word)) if is(word, "ID") => {
-            let mut clients = Vec::new();
-            for id in args.from(3).iter() {
-                let id = integer(id).map_err(|_| CommandError::text("ERR Invalid client ID"))?;
-                clients.extend(u64::try_from(id).ok().and_then(|number| node.clients().numbered(number)));
-            }
-            clients
+        clients
+    } else {
+        let filter = Filter::parse(node, args.from(2), Purpose::List)?;
+        // A peer has checked this already, and may have learnt of a new level first.
+        if me.is_some() {
+            filter.check_level(node.level())?;
         }
-        _ => return Err(CommandError::Syntax),
+        filter.select(node.clients(), me)
     };
     let mut lines = String::with_capacity(clients.len() * 320);
     for client in clients {
-        write_line(&mut lines, node.clients(), &client, readonly == Some(client.id));
+        write_line(&mut lines, node.clients(), &client);
     }
     Ok(lines)
 }
@@ -110,7 +109,7 @@ pub(super) fn client_type(word: &[u8]) -> Result<ClientType, CommandError> {
     if is(word, "PUBSUB") {
         return Ok(ClientType::PubSub);
     }
-    if ["MASTER", "SLAVE", "REPLICA"].iter().any(|other| is(word, other)) {
+    if ["MASTER", "PRIMARY", "SLAVE", "REPLICA"].iter().any(|other| is(word, other)) {
         return Ok(ClientType::Replication);
     }
     Err(CommandError::repeating(&[b"ERR Unknown client type '", word, b"'"]))

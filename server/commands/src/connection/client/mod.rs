@@ -1,5 +1,6 @@
 //! CLIENT: <https://redis.io/docs/latest/commands/client/>
 
+mod filter;
 mod handoff;
 mod kill;
 mod labels;
@@ -29,6 +30,7 @@ pub static CLIENT: CommandSpec = CommandSpec {
     summary: "Inspect and control connections.",
     handler: Handler::Container(&[
         &tracking::CACHING,
+        &labels::CAPA,
         &labels::GETNAME,
         &tracking::GETREDIR,
         &HELP,

@@ -5,6 +5,7 @@ use crate::server::acl;
 use bytes::Bytes;
 use futures::FutureExt;
 use larder_base::feature_level::FeatureLevel;
+use larder_config::key_events::Classes;
 use larder_config::{SetError, Setting, ValidatedSettings, was_cluster_wide_in_0_2};
 use larder_engine::CommandError;
 use larder_engine::bus::request::PeerRequest;
@@ -19,7 +20,17 @@ pub(super) fn set(
     args: Args<'_>,
     reply: &mut ReplyBuffer,
 ) -> Result<Flow, CommandError> {
-    let checked = context.node.settings().check(&pairs(args)?).map_err(refusal)?;
+    let pairs = pairs(args)?;
+    let checked = context.node.settings().check(&pairs).map_err(refusal)?;
+    let names_fields = |(name, value): &&(String, String)| {
+        name.eq_ignore_ascii_case("notify-keyspace-events") && Classes::parse(value).is_some_and(Classes::names_fields)
+    };
+    if let Some((name, _)) = pairs.iter().find(names_fields)
+        && context.node.level() < FeatureLevel::FIELD_EVENTS
+    {
+        let reason = "the classes S, T, I and V are not available until the upgrade is finished".into();
+        return Err(refusal(SetError::Invalid { name: name.clone(), reason }));
+    }
     let mut changing = change(Arc::clone(context.node), checked, ReplyBuffer::new(reply.version())).boxed();
     Ok(match (&mut changing).now_or_never() {
         Some(answer) => {

@@ -92,7 +92,7 @@ mod tests {
         let mut session = node.connect(PortKind::Client);
         let info = node.run(&mut session, "INFO");
         for part in [
-            "# Server\r\nredis_version:7.4.0\r\n",
+            "# Server\r\nredis_version:8.8.0\r\n",
             "larder_version:",
             "redis_mode:standalone\r\n",
             "# Clients\r\nconnected_clients:1\r\n",

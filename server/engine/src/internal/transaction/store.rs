@@ -37,7 +37,7 @@ fn store(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
         events.extend(args.from(3).iter().filter_map(|event| {
             let (class, name) = event.split_first_chunk()?;
             let (class, name) = (Classes(u32::from_le_bytes(*class)), intern(name)?);
-            Some(KeyEvent { class, name, database, key: key.to_vec(), client })
+            Some(KeyEvent { class, name, database, key: key.to_vec(), client, fields: Vec::new() })
         }));
     }
     context.changes = Some(1);

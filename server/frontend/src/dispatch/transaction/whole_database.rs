@@ -9,7 +9,8 @@ use bytes::Bytes;
 use larder_base::ids::PartitionId;
 use larder_base::limits::SCAN_COUNT_MAX;
 use larder_base::random::mix;
-use larder_commands::generic::scan::SCAN;
+use larder_commands::generic::cluster_scan::ClusterScan;
+use larder_commands::generic::scan::{ATOMIC_SCAN, SCAN};
 use larder_commands::generic::scan_cursor::ScanCursor;
 use larder_engine::exec::encoded_batch::CommandOptions;
 use larder_engine::internal::transaction::reads::string_of;
@@ -37,7 +38,7 @@ pub(super) struct ScanPage {
 impl Workspace {
     pub(super) fn call_everywhere(&mut self, context: &mut Context<'_>, call: Call<'_>) -> Bytes {
         let is_write = matches!(call.spec.handler, Handler::WriteAll(..));
-        if is_write && self.setup.is_node_wide {
+        if (is_write || call.spec.scans_cluster) && self.setup.is_node_wide {
             return error(NON_LOCAL);
         }
         if !self.setup.is_exclusive {
@@ -54,6 +55,7 @@ impl Workspace {
         }
         match call.spec.handler {
             Handler::ReadAll(_, fanout) => self.read_all(context, call, fanout),
+            _ if call.spec.scans_cluster => self.scan_cluster(context, call),
             _ => self.scan(context, call),
         }
     }
@@ -115,6 +117,15 @@ impl Workspace {
             self.complete = self.run.needs.is_empty().then_some(database);
         }
         self.complete.is_some()
+    }
+
+    fn scan_cluster(&mut self, context: &Context<'_>, call: Call<'_>) -> Bytes {
+        let mut out = ReplyBuffer::default();
+        if let Some(cluster_scan) = ClusterScan::begin(call.args, &mut out) {
+            let scanned = self.scan(context, Call { spec: &ATOMIC_SCAN, args: cluster_scan.scan(), ..call });
+            cluster_scan.finish(&scanned, &mut out);
+        }
+        out.take()
     }
 
     fn scan(&mut self, context: &Context<'_>, call: Call<'_>) -> Bytes {

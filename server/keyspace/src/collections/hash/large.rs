@@ -2,6 +2,7 @@
 
 use super::deadlines::FieldDeadlines;
 use crate::HashSeed;
+use crate::changes;
 use crate::collections::dense::{Dense, NamedElement};
 use crate::collections::inverse::Recorder;
 use crate::collections::listpack::Element;
@@ -192,6 +193,7 @@ impl LargeHash {
             && let Some((deadline, place)) = self.deadlines.as_ref().and_then(|deadlines| deadlines.first())
             && deadline <= now
         {
+            changes::note_field(self.fields.at(place).name());
             self.remove_at(place, recorder);
             dropped += 1;
         }

@@ -7,6 +7,7 @@
 //! Fields are sorted by deadline; those without one come last. So expired fields come first, and the soonest deadline
 //! is found at once.
 
+use crate::changes;
 use crate::collections::listpack::{Element, Elements, Needle};
 use crate::collections::{compact, form, listpack};
 use larder_base::clock::UnixMs;
@@ -84,6 +85,14 @@ pub(super) fn insert(bytes: &mut Vec<u8>, field: &[u8], value: &[u8], deadline: 
 /// Removes the field that begins at `at`.
 pub(super) fn remove(bytes: &mut Vec<u8>, at: usize) {
     compact::remove(bytes, at, STEP);
+}
+
+/// Records the fields that have expired at `now`, for notifications.
+pub(super) fn note_expired(bytes: &[u8], now: UnixMs) {
+    if changes::records_fields() {
+        let fields = compact::elements(bytes).step_by(STEP).take(expired_count(bytes, now));
+        fields.for_each(|field| changes::note_field(field.bytes(&mut Default::default())));
+    }
 }
 
 /// Removes the fields that have expired at `now`; returns how many.
