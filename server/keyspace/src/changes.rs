@@ -54,6 +54,9 @@ thread_local! {
 /// Whether any node of this process has ever published fields. Until then, recordings save the work of listing them.
 static ARE_FIELDS_ENABLED: AtomicBool = AtomicBool::new(false);
 
+/// The event of a larger hash that expires as a whole names no fields.
+pub const EXPIRED_FIELDS_LISTED_MAX: usize = 65_536;
+
 /// Makes all later recordings include the changed fields of hashes.
 pub fn enable_fields() {
     ARE_FIELDS_ENABLED.store(true, Relaxed);

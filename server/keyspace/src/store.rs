@@ -306,6 +306,7 @@ impl Region {
             if is_by_fields
                 && changes::records_fields()
                 && let Some(ValueRef::Hash(hash)) = heap.item(at).plain()
+                && hash.len() <= changes::EXPIRED_FIELDS_LISTED_MAX
             {
                 hash.pairs().for_each(|(field, _)| changes::note_field(field.bytes(&mut Default::default())));
             }

@@ -91,9 +91,10 @@ pub fn of(spec: &CommandSpec, args: Args<'_>, keyspace: &Keyspace) -> Cost {
     };
     let unsorted: u64 = if sorts { keys(spec, args).map(|key| unsorted(keyspace, key)).sum() } else { 0 };
     let cost = count.saturating_mul(each).saturating_add(unsorted.saturating_mul(SORTED_ENTRY));
-    // A search by polygon may test every member against every edge.
-    let polygon = (spec.family == Family::Geo).then(|| after(args, b"bypolygon", 1)).flatten();
-    let cost = polygon.map_or(cost, |(_, edges)| cost.saturating_add(edges.saturating_mul(2 * sizes().sum::<u64>())));
+    // A search by polygon may test every member against every edge. Each edge takes two arguments.
+    let is_by_polygon = spec.family == Family::Geo && args.iter().any(|word| word.eq_ignore_ascii_case(b"bypolygon"));
+    let cost =
+        if is_by_polygon { cost.saturating_add((args.len() as u64).saturating_mul(sizes().sum())) } else { cost };
     cost.saturating_add(COMMAND + args.len() as u64 * ARGUMENT)
 }
 

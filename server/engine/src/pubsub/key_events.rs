@@ -141,7 +141,8 @@ fn deliver(
         publish(b"__subkeyevent@", name, &[digits.format(key.len()).as_bytes(), b":", key, b"|", fields].concat());
     }
     // A newline in the key would make the channel ambiguous.
-    if classes.has(Classes::BY_FIELD) && !key.contains(&b'\n') {
+    let is_affordable = || key.len().saturating_mul(each_field(fields).count()) <= FIELD_CHANNEL_BYTES_MAX;
+    if classes.has(Classes::BY_FIELD) && !key.contains(&b'\n') && is_affordable() {
         each_field(fields).for_each(|field| publish(b"__subkeyspaceitem@", &[key, b"\n", field].concat(), name));
     }
     if classes.has(Classes::FIELDS_BY_EVENT_AND_KEY) {
@@ -175,6 +176,9 @@ pub fn receive(node: &dyn NodePort, events: &[u8]) {
         }
     }
 }
+
+/// The limit for the copies of a key in the channels of one event's fields.
+const FIELD_CHANNEL_BYTES_MAX: usize = 64 << 20;
 
 /// The settings that are cluster-wide, because a subscriber on any node receives the events of all nodes.
 const SHARED: [SettingName; 3] = [
