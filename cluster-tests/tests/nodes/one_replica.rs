@@ -134,6 +134,7 @@ fn the_mode_excludes_more_replicas_and_migrations() {
         let status = say(&replicated[0], "LARDER STATUS");
         status.contains("on-partition-loss miss has no effect").then_some(()).ok_or(status)
     });
+    drop(replicated);
     let cluster = filled();
     assert!(say(&cluster[1], "LARDER AFFINITY ADD jobs job:*").contains("keys do not migrate"));
     assert_eq!(say(&cluster[1], "CONFIG SET on-partition-loss wait"), "OK");
