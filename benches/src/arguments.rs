@@ -51,6 +51,14 @@ pub enum Command {
         #[arg(long, default_value_t = 3)]
         rounds: usize,
     },
+    /// Prints the CPU time per key in memcached's protocol, beside memcached
+    Memcached {
+        /// Rounds
+        #[arg(long, default_value_t = 5)]
+        rounds: usize,
+    },
+    /// Prints the CPU time and memory of JSON documents, and the error rate of Bloom filters
+    Documents,
     /// Prints client latency while a node evicts, expires, deletes large values, and sends snapshots to a new node
     Load(LoadArguments),
     /// Fills servers side by side and prints resident bytes per key, with and without TTL

@@ -45,6 +45,10 @@ fn main() -> ExitCode {
         Command::Compression { rounds } => {
             benches::compression::report(rounds.max(1)).map_err(Into::into).and_then(|table| show(&table, None))
         }
+        Command::Memcached { rounds } => {
+            benches::memcached::report(rounds.max(1)).map_err(Into::into).and_then(|table| show(&table, None))
+        }
+        Command::Documents => benches::documents::report().map_err(Into::into).and_then(|table| show(&table, None)),
         Command::Load(arguments) => load(&arguments),
         Command::Memory(arguments) => memory(&arguments),
         Command::Operate(arguments) => operate(&arguments),

@@ -8,7 +8,7 @@ mod redis_rs;
 #[path = "../compat/sentinel.rs"]
 mod sentinel;
 
-use cluster_tests::process::{Authority, Cluster, NodeSite, Ports, RedisServer, free_ports, miss, wait_until};
+use cluster_tests::process::{Authority, Cluster, NodeSite, Ports, RedisServer, Value, free_ports, miss, wait_until};
 use redis::{ClientTlsConfig, TlsCertificates};
 use std::fmt::Write;
 use std::fs::{self, File};
@@ -27,6 +27,8 @@ struct Tools {
     shell: Result<(), String>,
     python: Result<PathBuf, String>,
     node: Result<PathBuf, String>,
+    php: Result<(), String>,
+    ruby: Result<(), String>,
 }
 
 static TOOLS: LazyLock<Tools> = LazyLock::new(|| {
@@ -36,6 +38,8 @@ static TOOLS: LazyLock<Tools> = LazyLock::new(|| {
         shell: run(Command::new("redis-cli").arg("--version")),
         python: python(&target.join("venv")),
         node: node(&target.join("node")),
+        php: run(Command::new("php").args(["--ri", "memcached"])),
+        ruby: run(Command::new("ruby").args(["-rdalli", "-e", ""])),
     }
 });
 
@@ -55,7 +59,14 @@ fn node(directory: &Path) -> Result<PathBuf, String> {
     fs::create_dir_all(directory).map_err(|error| error.to_string())?;
     let wanted = fs::read(Path::new(SCRIPTS).join("package.json")).map_err(|error| error.to_string())?;
     let installed = directory.join("installed.json");
-    let scripts = ["ioredis.mjs", "node_redis.mjs", "package_node.mjs", "sentinel_node.mjs", "upstash_node.mjs"];
+    let scripts = [
+        "ioredis.mjs",
+        "memcached_node.mjs",
+        "node_redis.mjs",
+        "package_node.mjs",
+        "sentinel_node.mjs",
+        "upstash_node.mjs",
+    ];
     for script in std::iter::once("package.json").chain(scripts) {
         fs::copy(Path::new(SCRIPTS).join(script), directory.join(script)).map_err(|error| error.to_string())?;
     }
@@ -127,6 +138,8 @@ fn run_script_within(
             command.arg(script).args(args).current_dir(directory);
             command
         }),
+        Some("php") => TOOLS.php.as_ref().map(|()| in_scripts(Path::new("php"))),
+        Some("rb") => TOOLS.ruby.as_ref().map(|()| in_scripts(Path::new("ruby"))),
         _ => TOOLS.shell.as_ref().map(|()| in_scripts(Path::new("/bin/sh"))),
     };
     let name = format!("{script} {}", args.join(" "));
@@ -244,6 +257,28 @@ fn upstash_clients_work_with_three_nodes() {
     for script in ["upstash_node.mjs", "upstash_python.py"] {
         run_script(script, &[&url, "app:sesame"], None, &mut failed, &mut missing);
     }
+    conclude(&failed, &missing);
+}
+
+#[test]
+fn memcached_json_and_bloom_clients_work_with_five_nodes_of_which_one_is_killed() {
+    let (ports, port) = (Some(Ports::pick()), free_ports(1)[0]);
+    let sites = (1..=5).map(|last| NodeSite { host: [127, 0, 0, last].into(), ports, ..NodeSite::default() });
+    let mut cluster = Cluster::start_at(sites.collect(), &["--memcached-port", &port.to_string()]);
+    let mut observer = cluster[0].connect().expect("a node");
+    assert_eq!(observer.words("ACL SETUSER app on >sesame ~* +@all").expect("a node").text(), "OK");
+    cluster[4].kill();
+    // These clients do not retry, and have short timeouts.
+    wait_until("every partition has a leader", SCRIPT_LIMIT, || match observer.words("FLUSHALL") {
+        Ok(Value::Error(error)) => Err(error),
+        reply => reply.map_err(|error| error.to_string()),
+    });
+    let (mut failed, mut missing) = (String::new(), String::new());
+    let addresses = [1, 2, 3, 4].map(|last| format!("127.0.0.{last}:{port}"));
+    for script in ["memcached_python.py", "memcached_node.mjs", "memcached.php", "memcached.rb"] {
+        run_script(script, &addresses.each_ref().map(String::as_str), None, &mut failed, &mut missing);
+    }
+    run_script("documents_python.py", &[&cluster[1].address().to_string()], None, &mut failed, &mut missing);
     conclude(&failed, &missing);
 }
 

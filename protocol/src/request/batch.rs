@@ -147,6 +147,20 @@ impl CommandBatch {
             + self.unescaped.capacity()
     }
 
+    /// Adds a command that was not decoded from the buffer. Its arguments are copied.
+    ///
+    /// # Panics
+    /// If the copied arguments of the batch exceed 4 GiB.
+    #[inline]
+    pub fn push(&mut self, args: &[&[u8]]) {
+        for argument in args {
+            let start = self.unescaped.len() as u32;
+            self.unescaped.extend_from_slice(argument);
+            self.ranges.push((start, u32::try_from(self.unescaped.len()).expect("a batch is below 4 GiB")));
+        }
+        self.end_command(true);
+    }
+
     /// Adds a command, whose arguments are the ranges pushed since the previous one.
     pub(super) fn end_command(&mut self, unescaped: bool) {
         self.commands.push(Command { ranges_end: self.ranges.len() as u32, unescaped });

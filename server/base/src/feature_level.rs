@@ -108,6 +108,10 @@ impl FeatureLevel {
     pub const CLIENT_FILTERS: Self = Self(3);
     /// Keyspace notifications may name the fields of a hash.
     pub const FIELD_EVENTS: Self = Self(3);
+    /// Keys may hold JSON documents and Bloom filters.
+    pub const JSON_AND_BLOOM: Self = Self(3);
+    /// The MC commands are available, and annotations may have memcached's flags and versions.
+    pub const MEMCACHED: Self = Self(3);
     /// The highest level that this program supports.
     pub const NEWEST: Self = Self(3);
 

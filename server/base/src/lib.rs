@@ -1,5 +1,6 @@
 //! Ids, clocks, limits and other types that all crates of the server share.
 
+pub mod allocation;
 pub mod byte_reader;
 pub mod clock;
 pub mod cpus;

@@ -18,6 +18,8 @@ const FAMILIES: &[Family] = &[
     Family::Set,
     Family::SortedSet,
     Family::Stream,
+    Family::Json,
+    Family::Bloom,
     Family::Connection,
     Family::Server,
     Family::Cluster,

@@ -1,8 +1,8 @@
 //! Every command that clients can call, by family.
 
 use super::{
-    bitmap, cache, cluster, connection, generic, geo, hash, hyperloglog, list, pubsub, scripting, server, set,
-    sorted_set, stream, string, transactions,
+    bitmap, bloom, cache, cluster, connection, generic, geo, hash, hyperloglog, json, list, memcached, pubsub,
+    scripting, server, set, sorted_set, stream, string, transactions,
 };
 use crate::generic::{migrated, scan};
 use larder_engine::CommandSpec;
@@ -16,6 +16,7 @@ pub static FAMILIES: &[&[&CommandSpec]] = &[
     generic::COMMANDS,
     string::COMMANDS,
     cache::COMMANDS,
+    memcached::COMMANDS,
     bitmap::COMMANDS,
     hyperloglog::COMMANDS,
     geo::COMMANDS,
@@ -24,6 +25,8 @@ pub static FAMILIES: &[&[&CommandSpec]] = &[
     set::COMMANDS,
     sorted_set::COMMANDS,
     stream::COMMANDS,
+    json::COMMANDS,
+    bloom::COMMANDS,
     connection::COMMANDS,
     server::COMMANDS,
     cluster::COMMANDS,
@@ -149,7 +152,8 @@ mod tests {
             .map(|line| line.split(' ').collect::<Vec<_>>())
             .map(|fields| (fields[0], fields[1..].to_vec()))
             .collect();
-        let ours = |name: &str| name.split('|').next() == Some("larder") || name.starts_with("cache.");
+        // The commands with a dot are Larder's own, or those of modules, which redis-server does not come with.
+        let ours = |name: &str| name.split('|').next() == Some("larder") || name.contains('.');
         for (name, spec) in everything().into_iter().filter(|(name, _)| !ours(name)) {
             let Some(theirs) = redis.get(name.as_str()) else { panic!("{name} is no command of Redis") };
             let (first, last, step) = spec.keys.wire();

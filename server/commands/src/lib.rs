@@ -8,6 +8,7 @@
 
 pub mod bitmap;
 mod blocking_pop;
+pub mod bloom;
 pub mod cache;
 pub mod cluster;
 mod collection_scan;
@@ -21,7 +22,9 @@ pub mod generic;
 pub mod geo;
 pub mod hash;
 pub mod hyperloglog;
+pub mod json;
 pub mod list;
+pub mod memcached;
 mod partial_sort;
 mod peer_requests;
 pub mod pubsub;

@@ -27,7 +27,7 @@ classes! {
     EXPIRED = 6, 'x';
     EVICTED = 7, 'e';
     STREAM = 8, 't';
-    /// Module events; Larder has no modules.
+    /// Events of JSON documents and Bloom filters, which are modules in Redis.
     MODULE = 9, 'd';
     /// Newly created keys.
     NEW = 10, 'n';

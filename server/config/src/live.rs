@@ -53,6 +53,7 @@ pub struct Live {
     pub(super) tcp_keepalive: AtomicU64,
     pub(super) protected: AtomicBool,
     pub(super) bulk_bytes_max: AtomicU64,
+    pub(super) item_bytes_max: AtomicU64,
     /// `client-output-buffer-limit` for subscribers, and for all others.
     pub(super) output: [[AtomicU64; 3]; 2],
     pub(super) shutdown_grace: AtomicU64,
@@ -125,6 +126,12 @@ impl Live {
     #[inline]
     pub fn bulk_bytes_max(&self) -> u64 {
         self.bulk_bytes_max.load(Ordering::Relaxed)
+    }
+
+    /// Longest value that memcached's clients may store.
+    #[inline]
+    pub fn item_bytes_max(&self) -> u64 {
+        self.item_bytes_max.load(Ordering::Relaxed)
     }
 
     /// The output buffer limit of normal clients, or of pub/sub clients if `subscriber` is set.

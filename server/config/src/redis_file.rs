@@ -129,6 +129,7 @@ impl Directives {
             }
             ("rename-command", [from, to]) => self.renames.push(Rename { from: from.clone(), to: to.clone(), place }),
             ("rename-command", _) => return Err(syntax("rename-command takes a command and its new name, or \"\"")),
+            ("loadmodule", [path]) if is_built_in(path) => {}
             ("loadmodule", _) => return Err(syntax("modules cannot be loaded")),
             _ => self.put(name, values, place)?,
         }
@@ -276,6 +277,11 @@ pub(super) fn quoted(value: &str) -> String {
         })
         .collect();
     format!("\"{escaped}\"")
+}
+
+/// Whether a module's file is that of JSON or Bloom filters, in Redis or Valkey.
+fn is_built_in(path: &str) -> bool {
+    matches!(path.rsplit('/').next(), Some("rejson.so" | "libjson.so" | "redisbloom.so" | "libvalkey_bloom.so"))
 }
 
 #[cfg(test)]

@@ -387,6 +387,7 @@ impl Settings {
         live.tcp_keepalive.store(self.number(setting!("tcp-keepalive")), Ordering::Relaxed);
         live.protected.store(self.get(setting!("protected-mode")) == "yes", Ordering::Relaxed);
         live.bulk_bytes_max.store(self.number(setting!("proto-max-bulk-len")), Ordering::Relaxed);
+        live.item_bytes_max.store(self.number(setting!("memcached-item-size-max")), Ordering::Relaxed);
         let key_events = Classes::parse(&self.get(setting!("notify-keyspace-events"))).unwrap_or_default();
         live.key_events.store(key_events.0, Ordering::Relaxed);
         let stores_notifications = key_events.has_events() && !self.get(setting!("notify-keyspace-stream")).is_empty();

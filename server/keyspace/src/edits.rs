@@ -358,6 +358,9 @@ impl ValueRef<'_> {
             ValueRef::Set(SetRef::Large(set)) => set.check(),
             ValueRef::SortedSet(SortedSetRef::Large(set)) => set.check(),
             ValueRef::Stream(stream) => stream.check(),
+            ValueRef::Json(_) | ValueRef::Bloom(_) => {
+                assert!(decoding::decode(&self.encoded(), Default::default()).is_some());
+            }
             _ => assert!(decoding::is_valid(&self.encoded())),
         }
     }

@@ -14,7 +14,9 @@
 //! regions). `store` is one region, and `items` keeps its structures consistent. Each other module is one structure
 //! that does not depend on the others. `model` is a naive keyspace with the same contract, for tests.
 
+use collections::bloom::BloomRef;
 use collections::hash::HashRef;
+use collections::json::JsonRef;
 use collections::list::ListRef;
 use collections::set::SetRef;
 use collections::sorted_set::SortedSetRef;
@@ -46,6 +48,8 @@ pub enum ValueRef<'a> {
     Set(SetRef<'a>),
     SortedSet(SortedSetRef<'a>),
     Stream(StreamRef<'a>),
+    Json(JsonRef<'a>),
+    Bloom(BloomRef<'a>),
 }
 
 impl ValueRef<'_> {
@@ -73,6 +77,8 @@ impl std::fmt::Debug for ValueRef<'_> {
             Self::Set(_) => "Set",
             Self::SortedSet(_) => "SortedSet",
             Self::Stream(_) => "Stream",
+            Self::Json(_) => "Json",
+            Self::Bloom(_) => "Bloom",
         };
         write!(formatter, "{kind}({})", self.encoded().escape_ascii())
     }

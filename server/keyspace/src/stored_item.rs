@@ -50,10 +50,17 @@ impl<'a> StoredItem<'a> {
             StoredValue::Plain(ValueRef::Set(_)) => "set",
             StoredValue::Plain(ValueRef::SortedSet(_)) => "zset",
             StoredValue::Plain(ValueRef::Stream(_)) => "stream",
+            StoredValue::Plain(ValueRef::Json(_)) => "ReJSON-RL",
+            StoredValue::Plain(ValueRef::Bloom(_)) => "MBbloom--",
         }
     }
 
-    /// The bytes of a string, or the elements of a collection.
+    /// Whether [`StoredItem::length`] counts bytes.
+    pub fn is_measured_in_bytes(self) -> bool {
+        matches!(self.plain(), Some(ValueRef::Json(_) | ValueRef::Bloom(_))) || self.type_name() == "string"
+    }
+
+    /// The bytes of a string, a document or a Bloom filter, or the elements of a collection.
     pub fn length(self) -> usize {
         match self.value {
             // The length of a hash is in its head, which is not compressed.
@@ -65,6 +72,8 @@ impl<'a> StoredItem<'a> {
             StoredValue::Plain(ValueRef::Set(set)) => set.len(),
             StoredValue::Plain(ValueRef::SortedSet(set)) => set.len(),
             StoredValue::Plain(ValueRef::Stream(stream)) => stream.len(),
+            StoredValue::Plain(ValueRef::Json(root)) => root.text_bytes(),
+            StoredValue::Plain(ValueRef::Bloom(filter)) => filter.bit_bytes(),
         }
     }
 

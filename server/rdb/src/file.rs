@@ -6,6 +6,7 @@
 //! record:  a byte below 128: the type of an item, then its key and value; or an opcode and what belongs to it
 //! ```
 
+use super::module::{self, TypeId};
 use super::payload::VERSION_OF_VALKEY_9;
 use super::skip::{skip_array, skip_key_metadata, skip_lengths, skip_module, skip_value};
 use super::templates::{self, Template, Templates};
@@ -26,13 +27,13 @@ const IDLE: u8 = 248;
 const FREQUENCY: u8 = 249;
 /// An auxiliary field: a name and a value, which readers skip unless they know the name.
 pub(super) const AUX: u8 = 250;
+/// The auxiliary field with the memcached flags of the next item.
+pub(super) const FLAGS_FIELD: &[u8] = b"larder-flags";
 const SIZES: u8 = 251;
 pub(super) const DEADLINE_MS: u8 = 252;
 const DEADLINE_SECONDS: u8 = 253;
 pub(super) const DATABASE: u8 = 254;
 pub(super) const END: u8 = 255;
-/// The type of a value that only a module can read.
-const MODULE_2: u8 = 7;
 /// The type of an array (Redis 8.8): the number of elements, the optional insert position, and then for each element
 /// its index, a type tag and its value.
 const ARRAY: u8 = 28;
@@ -52,6 +53,8 @@ pub struct FileItem {
     pub idle_seconds: Option<u64>,
     /// The LFU counter.
     pub frequency: Option<u8>,
+    /// The flags that a memcached client has stored with it.
+    pub flags: u32,
     pub value: FileValue,
 }
 
@@ -286,11 +289,15 @@ fn next(reader: &mut Reader<'_>, version: u16, templates: &Templates) -> Result<
             NO_EVICTION if !is_valkey => has_metadata = true,
             HASH_TEMPLATE if !is_valkey => return Template::read(reader).map(Next::Template),
             AUX => {
-                if *reader.string()? != *b"repl-stream-db" {
+                let name = reader.string()?;
+                if *name != *b"repl-stream-db" && *name != *FLAGS_FIELD {
                     return reader.skip_string().map(|()| Next::Nothing);
                 }
-                let number = std::str::from_utf8(&reader.string()?).ok().and_then(|text| text.parse().ok());
-                return Ok(number.map_or(Next::Nothing, Next::StreamDatabase));
+                let number: Option<u64> = std::str::from_utf8(&reader.string()?).ok().and_then(|it| it.parse().ok());
+                if *name != *FLAGS_FIELD {
+                    return Ok(number.map_or(Next::Nothing, Next::StreamDatabase));
+                }
+                item.flags = number.and_then(|flags| flags.try_into().ok()).ok_or(Malformed)?;
             }
             SIZES => return skip_lengths(reader, 2).map(|()| Next::Nothing),
             SLOT_INFO => return skip_lengths(reader, 3).map(|()| Next::Nothing),
@@ -311,8 +318,8 @@ fn next(reader: &mut Reader<'_>, version: u16, templates: &Templates) -> Result<
 /// Reads the value of an item.
 fn value(reader: &mut Reader<'_>, type_byte: u8, version: u16, templates: &Templates) -> Result<FileValue, Malformed> {
     let payload = match type_byte {
-        MODULE_2 => {
-            let name = module_name(reader.length()?);
+        module::TYPE if !TypeId(reader.clone().length()?).is_known() => {
+            let name = TypeId(reader.length()?).name();
             return skip_module(reader).map(|()| FileValue::Foreign(name));
         }
         ARRAY => return skip_array(reader).map(|()| FileValue::Foreign("array".into())),
@@ -329,12 +336,6 @@ fn value(reader: &mut Reader<'_>, type_byte: u8, version: u16, templates: &Templ
         }
     };
     Ok(FileValue::Payload(super::payload::with_footer(version, payload)))
-}
-
-/// The name of a module's type: nine characters of six bits, before a version of ten bits.
-fn module_name(id: u64) -> String {
-    const CHARACTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
-    (0..9).rev().map(|at| char::from(CHARACTERS[(id >> (10 + 6 * at)) as usize & 63])).collect()
 }
 
 #[cfg(test)]

@@ -63,7 +63,7 @@ fn items_come_as_payloads() {
         deadline_ms: Some(10_000),
         idle_seconds: Some(5),
         value: number(b"\x01\x02\x01x\x01y"),
-        frequency: None,
+        ..FileItem::default()
     };
     let expected = [
         Record::Database(0),
@@ -131,7 +131,7 @@ fn types_that_only_the_server_has_are_named() {
     let foreign = FileItem { key: b"a".to_vec(), value: FileValue::Foreign("array".into()), ..FileItem::default() };
     let records = records(&bytes).unwrap();
     assert_eq!((&records[0], records.len()), (&Record::Item(foreign), 2));
-    assert_eq!(module_name(0xbde7_2da2_bb1e_b400), "vectorset");
+    assert_eq!(TypeId(0xbde7_2da2_bb1e_b400).name(), "vectorset");
 }
 
 /// A file of Redis 8.10 without a checksum.

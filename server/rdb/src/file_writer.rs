@@ -125,6 +125,11 @@ impl FileWriter {
         self.write(FUNCTION, |writer| writer.string(code))
     }
 
+    /// Gives the next item memcached flags, unless they are 0. Other servers skip them.
+    pub fn flags(&mut self, flags: u32) -> io::Result<()> {
+        if flags == 0 { Ok(()) } else { self.aux_field(super::file::FLAGS_FIELD, flags.to_string().as_bytes()) }
+    }
+
     /// Adds an item, given its DUMP payload.
     pub fn item(&mut self, key: &[u8], deadline_ms: Option<u64>, payload: &[u8]) -> io::Result<()> {
         let malformed = || io::Error::new(io::ErrorKind::InvalidData, "invalid DUMP payload");

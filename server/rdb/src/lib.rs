@@ -12,6 +12,7 @@ mod crc64;
 pub mod file;
 pub mod file_writer;
 pub mod lzf;
+pub mod module;
 pub mod packed;
 mod payload;
 mod read;

@@ -61,6 +61,7 @@ pub(super) fn skip_value(reader: &mut Reader<'_>, type_byte: u8, version: u16) -
         | super::TYPE_SORTED_SET_LISTPACK
         | super::TYPE_SET_LISTPACK
         | super::TYPE_HASH_LISTPACK_EX_PRE_GA => reader.skip_string(),
+        super::module::TYPE => reader.length().and_then(|_| skip_module(reader)),
         super::TYPE_LIST | super::TYPE_SET | super::TYPE_LIST_QUICKLIST_ZIPLIST => {
             let count = reader.length()?;
             skip_strings(reader, count)

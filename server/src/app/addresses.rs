@@ -21,13 +21,14 @@ pub(super) struct Bind {
     optional: bool,
 }
 
-/// The four ports and the sockets bound to them.
+/// The ports and the sockets bound to them.
 #[derive(Default)]
 pub(super) struct BoundSockets {
     pub addresses: Vec<IpAddr>,
     pub client: Vec<TcpListener>,
     /// Listeners of `tls-port`.
     pub secure: Vec<TcpListener>,
+    pub memcached: Vec<TcpListener>,
     pub cluster: Vec<TcpListener>,
     pub peer: Vec<TcpListener>,
     pub http: Vec<TcpListener>,
@@ -144,12 +145,13 @@ pub(super) fn bind(settings: &Settings) -> Result<BoundSockets, (Failure, String
         note(settings, name, &sockets).map_err(failed)?;
         others.push(sockets);
     }
-    let secure = match settings.number(setting!("tls-port")) as u16 {
-        0 => Vec::new(),
-        port => bind_port(&binds, setting!("tls-port"), port).map_err(failed)?.1,
+    let optional = |name| match settings.number(name) as u16 {
+        0 => Ok(Vec::new()),
+        port => bind_port(&binds, name, port).map(|(_, sockets)| sockets).map_err(failed),
     };
+    let (secure, memcached) = (optional(setting!("tls-port"))?, optional(setting!("memcached-port"))?);
     let [cluster, peer, http] = others.try_into().map_err(|_| failed("three other ports"))?;
-    Ok(BoundSockets { addresses, client, secure, cluster, peer, http, unix: None })
+    Ok(BoundSockets { addresses, client, secure, memcached, cluster, peer, http, unix: None })
 }
 
 pub(super) fn note(settings: &Settings, name: SettingName, sockets: &[TcpListener]) -> Result<(), String> {

@@ -149,8 +149,8 @@ async fn serve(
     let unreachable = Unreachable::default();
     core.spawn(unreachable.clone().check(advertised.clone()));
     core.spawn(resources::watch_memory(Arc::clone(&settings)));
-    let mut listeners = client_listeners(bound.client, bound.cluster, bound.secure, certificates.as_ref());
-    listeners.extend(bound.unix);
+    let ports = [bound.client, bound.cluster, bound.secure, bound.memcached];
+    let mut listeners: Vec<_> = client_listeners(ports, certificates.as_ref()).into_iter().chain(bound.unix).collect();
     listeners.extend(sentinel::listen(&settings, &bound.addresses, certificates.as_ref())?);
     let identity = data_dir.identity();
     let unloaded = UnloadedData::find(&settings, identity.membership.is_none(), &advertised.client);
@@ -212,11 +212,9 @@ fn load_certificates(settings: &Settings, bound: &BoundSockets) -> Result<Option
     with_tls.then(|| Certificates::load(settings).map(Arc::new)).transpose()
 }
 
-/// The listeners of the client, cluster and TLS ports.
+/// The listeners of the client, cluster, TLS and memcached ports.
 fn client_listeners(
-    client: Vec<StdListener>,
-    cluster: Vec<StdListener>,
-    secure: Vec<StdListener>,
+    [client, cluster, secure, memcached]: [Vec<StdListener>; 4],
     certificates: Option<&Arc<Certificates>>,
 ) -> Vec<Listener> {
     let either = |kind| {
@@ -229,6 +227,7 @@ fn client_listeners(
         let tls_only = |socket| Listener::secure(socket, PortKind::Client, Arc::clone(certificates));
         listeners.extend(secure.into_iter().map(tls_only));
     }
+    listeners.extend(memcached.into_iter().map(either(PortKind::Client)).map(Listener::for_memcached));
     listeners
 }
 
@@ -285,6 +284,7 @@ fn announce(settings: &Settings, bound: &BoundSockets) {
         peer,
         http,
         unixsocket = settings.text(setting!("unixsocket")),
+        memcached = settings.text(setting!("memcached-port")).filter(|port| port != "0"),
         "larder starts"
     );
     let maxmemory = settings.live().maxmemory();

@@ -7,8 +7,16 @@ use larder_config::{Settings, default_of, setting};
 use std::net::Ipv4Addr;
 
 /// Settings that make sense only if clients and other nodes can connect over TCP.
-const NEED_TCP: [&str; 7] =
-    ["join", "cluster-port", "peer-port", "sentinel-port", "advertise-client", "advertise-cluster", "advertise-peer"];
+const NEED_TCP: [&str; 8] = [
+    "join",
+    "cluster-port",
+    "peer-port",
+    "sentinel-port",
+    "memcached-port",
+    "advertise-client",
+    "advertise-cluster",
+    "advertise-peer",
+];
 
 /// Binds the HTTP port, if `http-port` is set.
 pub(super) fn bind(settings: &Settings) -> Result<BoundSockets, (Failure, String)> {

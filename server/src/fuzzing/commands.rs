@@ -46,6 +46,13 @@ const BOUNDS: &[&[u8]] = &[
     b"-", b"+", b"[a", b"(b", b"[", b"(", b"-inf", b"+inf", b"(1", b"2", b"0", b"-1", b"(inf", b"nan", b"x", b"*", b"a*", b"*a*a*a*b", b"[a-", b"(-inf",
 ];
 
+#[rustfmt::skip]
+const DOCUMENTS: &[&[u8]] = &[
+    b"1", b"-2.5", b"true", b"null", br#""s""#, b"[]", b"{}", b"[1,[2,[]],3]", br#"{"a":{"a":[0,true],"b":"x"},"b":[{"a":1}]}"#, br#"{"a":null}"#, b"{",
+];
+#[rustfmt::skip]
+const PATHS: &[&[u8]] = &[b"$", b".", b"a", b"$.a.a", b"$.c", b"$..a", b"$..*", b"$[0]", b"[-1]", b"$[*]", b"$[1:]", b"$[0,0]", b"$..[?(@>1)]", b"$["];
+
 pub(super) fn run(input: &[u8]) {
     let mut source = Source(input);
     let version = if source.byte() & 1 == 0 { ProtocolVersion::Resp2 } else { ProtocolVersion::Resp3 };
@@ -202,6 +209,11 @@ fn word(token: &str, source: &mut Source<'_>) -> Vec<u8> {
         "S" => source.pick(IDS).to_vec(),
         "R" => source.pick(BOUNDS).to_vec(),
         "D" => payload(source),
+        "P" => source.pick(PATHS).to_vec(),
+        "J" if source.one_in(8) => {
+            [b"[", &vec![source.pick(DOCUMENTS); source.below(80)].join(&b',')[..], b"]"].concat()
+        }
+        "J" => source.pick(DOCUMENTS).to_vec(),
         "V" => match source.below(4) {
             0 => source.pick(FIELDS).to_vec(),
             1 => source.pick(BOUNDS).to_vec(),

@@ -11,6 +11,8 @@
 
 mod commands;
 mod frames;
+mod json;
+mod memcached;
 mod payloads;
 mod pieces;
 #[cfg(test)]
@@ -38,6 +40,8 @@ pub struct Target {
 pub static TARGETS: &[Target] = &[
     Target { name: "requests", run: requests::run, rounds: 20_000 },
     Target { name: "rest", run: rest::run, rounds: 20_000 },
+    Target { name: "memcached", run: memcached::run, rounds: 5_000 },
+    Target { name: "json", run: json::run, rounds: 3_000 },
     Target { name: "frames", run: frames::run, rounds: 20_000 },
     Target { name: "pieces", run: pieces::run, rounds: 3_000 },
     Target { name: "payloads", run: payloads::run, rounds: 3_000 },

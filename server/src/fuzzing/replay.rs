@@ -88,6 +88,16 @@ fn rest_requests_do_no_harm() {
 }
 
 #[test]
+fn memcached_requests_do_no_harm() {
+    replay("memcached");
+}
+
+#[test]
+fn documents_and_paths_do_no_harm() {
+    replay("json");
+}
+
+#[test]
 fn frames_do_no_harm() {
     replay("frames");
 }

@@ -1,6 +1,6 @@
 //! The syntax of commands for the fuzzer, which sometimes departs from it. `K` is a key, `F` a field or member, `V` a
 //! value, `I` an integer, `N` a floating point number, `S` the id of a stream's entry, `R` the bound of a range, `D` a
-//! DUMP payload. `[a|b c]` is one of these or none. Anything else stands for itself.
+//! DUMP payload, `J` a JSON text, `P` a JSONPath. `[a|b c]` is one of these or none. Anything else stands for itself.
 
 /// Each string is one form of a command. Commands that are missing here are never called.
 #[rustfmt::skip]
@@ -34,4 +34,12 @@ pub(super) const SHAPES: &[&str] = &[
     "DEL K [K]", "UNLINK K", "EXISTS K K", "TOUCH K", "TYPE K", "EXPIRE K I [NX|XX|GT|LT]", "PEXPIREAT K I", "PERSIST K", "PTTL K", "RENAME K K", "RENAMENX K K",
     "COPY K K [REPLACE]", "DUMP K", "RESTORE K I D [REPLACE] [ABSTTL] [IDLETIME I|FREQ I]", "OBJECT ENCODING K", "OBJECT FREQ K", "OBJECT IDLETIME K", "MEMORY USAGE K [SAMPLES I]",
     "SORT K [BY V] [LIMIT I I] [GET V] [ASC|DESC] [ALPHA] [STORE K]", "SORT_RO K [ALPHA]", "KEYS V", "SCAN I [MATCH V] [COUNT I] [TYPE V]", "RANDOMKEY", "DBSIZE", "FLUSHDB",
+    "JSON.SET K $ J", "JSON.SET K . J", "JSON.SET K P J [NX|XX] [FPHA FP16]", "JSON.MSET K P J K P J", "JSON.MERGE K P J", "JSON.DEL K [P]", "JSON.CLEAR K [P]",
+    "JSON.GET K [INDENT F] [P] [P]", "JSON.MGET K K P", "JSON.RESP K [P]", "JSON.TYPE K [P]", "JSON.STRLEN K [P]", "JSON.OBJKEYS K [P]", "JSON.ARRLEN K [P]",
+    "JSON.ARRINDEX K P J [I] [I]", "JSON.ARRAPPEND K P J [J]", "JSON.ARRINSERT K P I J", "JSON.ARRPOP K [P] [I]", "JSON.ARRTRIM K P I I", "JSON.TOGGLE K P",
+    "JSON.NUMINCRBY K P [I|N]", "JSON.NUMPOWBY K P [I|N]", "JSON.STRAPPEND K [P] J", "JSON.DEBUG MEMORY K [P]",
+    "BF.RESERVE K [0.5|1e-320|N] I [EXPANSION 2|NONSCALING]", "BF.MADD K F [F F F]", "BF.INSERT K [CAPACITY 1] [ERROR N] [NONSCALING] ITEMS F F F", "BF.MEXISTS K F F",
+    "BF.INFO K [SIZE]", "BF.SCANDUMP K I", "BF.LOADCHUNK K I V",
+    "MC.SET K V I I [ADD|APPEND] [CAS I] [STALE]", "MC.GET K [WITHCAS]", "MC.TOUCH K I", "MC.INCR K I [DECR] [INITIAL I I]", "MC.DEL K [STALE] [TTL I]",
+    "MC.LOOKUP K [LEASE I] [REFRESH I] [TTL I]",
 ];

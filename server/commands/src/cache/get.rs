@@ -145,7 +145,7 @@ pub fn answer_other_type(reply: &mut ReplyBuffer) {
 }
 
 /// Grants the lease of a key, unless it is held.
-pub(super) fn claim(context: &mut Context<'_>, key: &[u8], ms: u64) -> Result<Option<Token>, CommandError> {
+pub(crate) fn claim(context: &mut Context<'_>, key: &[u8], ms: u64) -> Result<Option<Token>, CommandError> {
     if context.keyspace.leased_until(key, context.now).is_some() {
         return Ok(None);
     }

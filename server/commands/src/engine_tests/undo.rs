@@ -11,8 +11,9 @@ use larder_keyspace::{EvictionPolicy, Extent, HashSeed, Keyspace, KeyspaceShape,
 use std::sync::atomic::Ordering;
 
 /// Commands by type, separated by commas. `K` is a key that usually has that type, `A` any key, `M` a member, `V` a
-/// value, `L` a long value, `N` a small number, `O` an offset, `I` a recent stream id, `G` a group, `C` a consumer.
-const FAMILIES: [&str; 6] = [
+/// value, `L` a long value, `N` a small number, `O` an offset, `I` a recent stream id, `G` a group, `C` a consumer,
+/// `J` a JSON text.
+const FAMILIES: [&str; 9] = [
     "set K L, set K V px O, append K V, append K L, setrange K O V, setbit K O 1, bitfield K incrby u8 O N, incr K, \
      getdel K, getex K px O, pfadd K M, bitop or K A A, mset K V A V",
     "hset K M V M V M V M V, hset K M V M L, hincrby K M N, hdel K M M, hpexpire K O fields 2 M M, hrandfield K 3, \
@@ -29,6 +30,12 @@ const FAMILIES: [&str; 6] = [
      xreadgroup group G C streams K 0, xgroup delconsumer K G C, xgroup createconsumer K G C, xgroup destroy K G, \
      xgroup setid K G I, xautoclaim K G C 0 0 count 2, xclaim K G C 0 I force, xnack K G fail ids 1 I, \
      xackdel K G delref ids 1 I, xsetid K I, xcfgset K idmp-maxsize N, xinfo stream K full",
+    "json.merge K $ J, json.set K M J, json.set K $ J, json.arrappend K $..l J N, json.arrinsert K l 0 J, json.del K M, \
+     json.del K $..l[0], json.arrtrim K $..l 1 N, json.arrpop K $..l, json.numincrby K $..n N, json.clear K $.*, \
+     json.get K",
+    "bf.insert K capacity 2 items M M M, bf.madd K V V V, bf.reserve K 0.1 N, bf.loadchunk K 9 abcd, bf.info K",
+    "mc.set K V N 0, mc.set K L N N, mc.set K V 0 0 append, mc.incr K N initial 0 N, mc.del K stale, mc.touch K N, \
+     mc.lookup K lease N, mc.get K withcas, append K V",
 ];
 const GENERIC: &str = "del K, rename K A, rename K K, copy K K replace, copy K K db 1 replace, move K 1, move K 0, \
                        pexpire K O, pexpire K 900000, persist K, object encoding K, sort K alpha store A, \
@@ -58,6 +65,9 @@ impl Commands {
             "L" => below(10).to_string().repeat([70, 300, 600, 9000][below(13) / 4]),
             "N" => below(8).to_string(),
             "-N" => format!("-{}", 1 + below(8)),
+            "J" => {
+                format!(r#"{{"m{}":"{}","l":[{{"n":1}}],"m{}":null}}"#, below(70), "s".repeat(below(900)), below(70))
+            }
             "O" => (1 + below(700)).to_string(),
             "I" => format!("{}-{}", self.now - 50 * below(3) as u64, below(5)),
             "G" => format!("g{}", below(5) / 4),
@@ -152,7 +162,7 @@ fn round(tested: &mut Bench, replica: &mut Bench, commands: &mut Commands) {
 
 #[test]
 fn a_rollback_leaves_no_trace_and_a_release_changes_nothing() {
-    let seeds = std::env::var("LARDER_UNDO_SEEDS").map_or(48, |seeds| seeds.parse().expect("a number"));
+    let seeds = std::env::var("LARDER_UNDO_SEEDS").map_or(54, |seeds| seeds.parse().expect("a number"));
     for seed in 0..seeds {
         let outcome = std::panic::catch_unwind(|| {
             let (mut tested, mut replica) = (bench(seed), bench(seed));

@@ -27,7 +27,7 @@ pub static CLUSTERSCAN: CommandSpec = CommandSpec {
 };
 
 const INVALID_CURSOR: CommandError = CommandError::text("ERR Invalid cursor");
-const TYPES: [&str; 6] = ["string", "list", "set", "zset", "hash", "stream"];
+const TYPES: [&str; 8] = ["string", "list", "set", "zset", "hash", "stream", "ReJSON-RL", "MBbloom--"];
 
 /// A call of CLUSTERSCAN that has to visit keys.
 pub struct ClusterScan<'a> {

@@ -1,6 +1,6 @@
 //! DUMP: <https://redis.io/docs/latest/commands/dump/>
 
-use super::stream_payload;
+use super::{module_payload, stream_payload};
 use crate::tips;
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, Work};
 use larder_keyspace::collections::hash::HashRef;
@@ -61,6 +61,8 @@ pub fn payload(value: ValueRef<'_>) -> Vec<u8> {
             });
             writer
         }
+        ValueRef::Json(root) => module_payload::write_json(root),
+        ValueRef::Bloom(filter) => module_payload::write_bloom(filter),
         ValueRef::Stream(stream) => {
             let mut writer = Writer::new(larder_rdb::TYPE_STREAM_2);
             stream_payload::record(stream).write(&mut writer, elements_of);

@@ -14,6 +14,7 @@ pub mod keys;
 pub mod memory_usage;
 pub mod migrate;
 pub mod migrated;
+mod module_payload;
 pub mod move_;
 pub mod object;
 mod payload;

@@ -91,6 +91,7 @@ fn encoding_of(value: ValueRef<'_>) -> &'static str {
         ValueRef::Set(set) => set.encoding(),
         ValueRef::SortedSet(set) => set.encoding(),
         ValueRef::Stream(_) => "stream",
+        ValueRef::Json(_) | ValueRef::Bloom(_) => "raw",
     }
 }
 

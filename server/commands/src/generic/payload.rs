@@ -1,8 +1,9 @@
 //! Decodes payloads of RESTORE: values of any type, in every encoding of Redis up to 8.10 and of Valkey up to 9.
 
-use super::{payload_hashes as hashes, stream_payload};
+use super::{module_payload, payload_hashes as hashes, stream_payload};
 use larder_engine::Context;
 use larder_keyspace::DetachedCollection;
+use larder_keyspace::collections::bloom::Bloom;
 use larder_keyspace::collections::list::End;
 use larder_keyspace::collections::stream::LargeStream;
 use larder_rdb::{Malformed, PayloadVersions, Reader, VerifiedPayload, packed, ziplist};
@@ -26,6 +27,8 @@ pub(super) enum Value<'a> {
     /// Members, all different, and their scores, which are numbers.
     SortedSet(Vec<(Cow<'a, [u8]>, f64)>),
     Stream(Box<LargeStream>),
+    Json(larder_json::Parsed),
+    Bloom(Bloom),
 }
 
 /// Why a payload cannot be decoded.
@@ -60,6 +63,7 @@ impl<'a> Value<'a> {
         }
         let value = match type_byte {
             larder_rdb::TYPE_VALKEY_TIMED_HASH if payload.is_from_valkey() => hashes::valkey_timed(&mut reader),
+            larder_rdb::module::TYPE => return module_payload::read(&mut reader),
             larder_rdb::TYPE_STRING => reader.string().map(Self::String),
             larder_rdb::TYPE_LIST => plain(&mut reader, 1).map(Self::List),
             larder_rdb::TYPE_LIST_QUICKLIST => quicklist(&mut reader).map(Self::List),
@@ -142,6 +146,8 @@ impl<'a> Value<'a> {
                     hash.set_deadline(field, *deadline);
                 }
             }),
+            Self::Json(value) => context.build_json(|built| built.fill(&value)),
+            Self::Bloom(filter) => context.build_bloom(|built| built.fill(filter)),
             Self::Stream(stream) => context.build_stream(|built| built.replace(*stream)),
             Self::SortedSet(pairs) => context.build_sorted_set(|set| {
                 // In reverse order, since Redis writes the highest score first.

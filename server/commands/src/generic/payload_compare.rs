@@ -16,6 +16,8 @@ pub fn is_same_value(one: &[u8], other: Option<&[u8]>, now: UnixMs) -> bool {
         }
         (Some(Value::TimedHash(one)), Some(Value::TimedHash(other))) => one == other,
         (Some(Value::SortedSet(one)), Some(Value::SortedSet(other))) => one == other,
+        (Some(Value::Json(one)), Some(Value::Json(other))) => one.text == other.text,
+        (Some(Value::Bloom(one)), Some(Value::Bloom(other))) => one == other,
         (Some(Value::Stream(one)), Some(Value::Stream(other))) => {
             let [one, other] = [&one, &other].map(|stream| {
                 // DUMP writes the format of Redis 7.0, which knows less about consumers than later ones.

@@ -1,14 +1,16 @@
 //! RESTORE: <https://redis.io/docs/latest/commands/restore/>
 
 use super::payload::{DecodeError, Value};
+use crate::memcached::item::new_version;
 use larder_base::clock;
 use larder_base::feature_level::FeatureLevel;
 use larder_engine::exec::events::Event;
 use larder_engine::exec::number;
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, KeyAccess};
 use larder_keyspace::Deadline;
+use larder_keyspace::cache::Annotation;
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
-use larder_rdb::PayloadVersions;
+use larder_rdb::{PayloadVersions, module};
 
 pub static RESTORE: CommandSpec = CommandSpec {
     name: "restore",
@@ -19,7 +21,7 @@ pub static RESTORE: CommandSpec = CommandSpec {
     usage: "key ttl serialized-value [REPLACE] [ABSTTL] [IDLETIME seconds] [FREQ frequency]",
     summary: "Store a value that DUMP has written, here or on another server.",
     complexity: "O(N), N bytes; O(N log N) for sorted sets",
-    differs: "Reads payloads of Redis up to 8.10 and Valkey up to 9.1; an unknown type is an error that names it.",
+    differs: "Reads payloads of Redis up to 8.10 and Valkey up to 9.1; an unknown type is an error that names it. The option `FLAGS number` gives a string memcached flags.",
     categories: &["@dangerous"],
     ..BASE
 };
@@ -63,9 +65,10 @@ struct Options {
     absolute: bool,
     idle_s: Option<u64>,
     frequency: Option<u8>,
+    flags: Option<u32>,
 }
 
-fn parse(args: Args<'_>) -> Result<Options, CommandError> {
+fn parse(args: Args<'_>, level: FeatureLevel) -> Result<Options, CommandError> {
     let mut options = Options::default();
     let mut words = args.iter();
     while let Some(word) = words.next() {
@@ -83,6 +86,11 @@ fn parse(args: Args<'_>) -> Result<Options, CommandError> {
             && let Some(frequency) = words.next()
         {
             options.frequency = Some(u8::try_from(number::integer(frequency)?).map_err(|_| BAD_FREQUENCY)?);
+        } else if word.eq_ignore_ascii_case(b"FLAGS")
+            && level >= FeatureLevel::MEMCACHED
+            && let Some(flags) = words.next()
+        {
+            options.flags = Some(u32::try_from(number::integer(flags)?).map_err(|_| CommandError::OutOfRange)?);
         } else {
             return Err(CommandError::Syntax);
         }
@@ -98,12 +106,15 @@ fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
         false => PayloadVersions::UpToRedis74,
     };
     let key = &args[1];
-    let options = parse(args.from(4))?;
+    let options = parse(args.from(4), context.level)?;
     if context.exists_for_write(key) && !options.replace {
         return Err(BUSY_KEY);
     }
     let ttl = u64::try_from(number::integer(&args[2])?).map_err(|_| BAD_TTL)?;
     let payload = larder_rdb::open(&args[3], accepted).ok_or(BAD_FOOTER)?;
+    if payload.body.first() == Some(&module::TYPE) && context.level < FeatureLevel::JSON_AND_BLOOM {
+        return Err(refusal(DecodeError::Type(module::TYPE)));
+    }
     let value = Value::read(payload, accepted).map_err(refusal)?;
     let deadline = match ttl {
         0 => Deadline::Clear,
@@ -117,7 +128,14 @@ fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
                 context.store_deadline(key, at);
             }
         }
-        Err(string) => context.store_string(key, &string, deadline),
+        Err(string) => {
+            let annotation = options.flags.map(|flags| Annotation::default().with_client(new_version(context, flags)));
+            context.store_annotated(
+                key,
+                (&string, annotation.as_ref().map(Annotation::of).unwrap_or_default()),
+                deadline,
+            );
+        }
     }
     if let Some(idle_s) = options.idle_s {
         context.keyspace.set_last_access(key, clock::tick_of(context.now.saturating_sub(idle_s.saturating_mul(1000))));
@@ -193,7 +211,7 @@ mod tests {
         for payload in [&b""[..], b"123456789", &PAYLOAD[..12], &newer(13), &newer(11)] {
             assert_eq!(restore(&mut bench, payload, "0", ""), wrong);
         }
-        for (type_byte, named) in [(99, "99"), (7, "7 (a module's)"), (28, "28 (an array)")] {
+        for (type_byte, named) in [(99, "99"), (6, "6 (a module's)"), (28, "28 (an array)")] {
             let error = format!("-ERR Bad data format: there are no values of type {named} here|");
             assert_eq!(restore(&mut bench, &larder_rdb::seal(larder_rdb::Writer::new(type_byte)), "0", ""), error);
         }

@@ -24,7 +24,7 @@ impl Observation {
 }
 
 /// Austin Appleby's MurmurHash2 for 64 bits, little-endian on every machine.
-fn murmur_hash_64a(bytes: &[u8], seed: u64) -> u64 {
+pub(crate) fn murmur_hash_64a(bytes: &[u8], seed: u64) -> u64 {
     const M: u64 = 0xc6a4_a793_5bd1_e995;
     const R: u32 = 47;
     let mut hash = seed ^ (bytes.len() as u64).wrapping_mul(M);

@@ -11,7 +11,7 @@
 use larder_engine::CommandSpec;
 
 mod dense;
-mod element;
+pub(crate) mod element;
 mod estimate;
 pub mod pfadd;
 pub mod pfcount;

@@ -1,6 +1,7 @@
 //! MODULE: <https://redis.io/docs/latest/commands/module-list/>
 //!
-//! There are no modules. Frameworks ask for the list to see whether there are some that they can use.
+//! No module can be loaded. Frameworks ask for the list to see whether they can use JSON and Bloom filters, so it has
+//! the two modules that provide these in Redis.
 
 use super::SERVER;
 use crate::tips;
@@ -12,7 +13,7 @@ pub static MODULE: CommandSpec = CommandSpec {
     name: "module",
     arity: Arity::AtLeast(2),
     since: "4.0.0",
-    summary: "Inspect modules. Larder does not support any.",
+    summary: "Inspect modules. None can be loaded.",
     handler: Handler::Container(&[&HELP, &LIST]),
     ..SERVER
 };
@@ -24,13 +25,27 @@ static LIST: CommandSpec = CommandSpec {
     arity: Arity::Exactly(2),
     flags: Flags::ADMIN.union(Flags::NOSCRIPT),
     since: "4.0.0",
-    summary: "List the modules that are loaded: none, since none can be.",
+    summary: "List the modules whose commands are built in.",
     tips: Some(&[tips::UNORDERED]),
     handler: Handler::Connection(list),
     ..SERVER
 };
 
+/// The version of the modules in Redis 8.8.0.
+pub(super) const VERSION: i64 = 80_800;
+
+pub(super) fn built_in() -> impl Iterator<Item = &'static str> {
+    [Family::Json, Family::Bloom].into_iter().filter_map(Family::module)
+}
+
 fn list(_: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
-    reply.array_header(0);
+    reply.array_header(built_in().count());
+    for name in built_in() {
+        reply.map_header(4);
+        ["name", name, "ver"].iter().for_each(|word| reply.bulk(word.as_bytes()));
+        reply.integer(VERSION);
+        ["path", "", "args"].iter().for_each(|word| reply.bulk(word.as_bytes()));
+        reply.array_header(0);
+    }
     Ok(Flow::Done)
 }

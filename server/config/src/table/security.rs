@@ -131,6 +131,15 @@ pub(super) const SETTINGS: &[Setting] = &[
         "ORIGIN",
         "Origins whose web pages may call the REST API, such as https://app.example; there are no wildcards",
     ),
+    setting("memcached-port", Kind::Port, "0", Start, "PORT", "Port for memcached's clients, usually 11211; 0: none"),
+    setting(
+        "memcached-item-size-max",
+        Kind::Bytes(1024, 512 * 1024 * 1024),
+        "1048576",
+        Runtime,
+        "BYTES",
+        "Longest value that memcached's clients may store",
+    ),
     setting(
         "protected-mode",
         Kind::YesNo,

@@ -15,10 +15,8 @@ const GREETINGS: [&str; 2] = ["client|setinfo", "client|maint_notifications"];
 /// also commands of modules, which have a dot in their names.
 const ABSENT: &[&str] = &[
     "@array",
-    "@bloom",
     "@cms",
     "@cuckoo",
-    "@json",
     "@search",
     "@tdigest",
     "@timeseries",

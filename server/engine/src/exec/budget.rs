@@ -74,7 +74,8 @@ impl ReplyBudget {
 /// Limits for values that are longer than the command that creates them. The log entry carries the limits, so all
 /// replicas decide alike.
 impl Context<'_> {
-    fn maxmemory(&self) -> Option<u64> {
+    /// The memory limit that the command is applied with.
+    pub fn maxmemory(&self) -> Option<u64> {
         let bytes = self.keyspace.limits().memory_bytes;
         (bytes != 0 && self.level >= FeatureLevel::EARLY_LIMITS).then_some(u64::from(bytes))
     }

@@ -15,7 +15,9 @@ use larder_base::limits::DATABASES_DEFAULT;
 use larder_keyspace::StoredItem;
 use larder_keyspace::cache::Annotation;
 use larder_keyspace::changes::ChangeKind;
+use larder_keyspace::collections::bloom::{BloomMut, BloomRef};
 use larder_keyspace::collections::hash::{HashMut, HashRef};
+use larder_keyspace::collections::json::{JsonMut, JsonRef};
 use larder_keyspace::collections::list::{ListMut, ListRef};
 use larder_keyspace::collections::set::{SetMut, SetRef};
 use larder_keyspace::collections::sorted_set::{SortedSetMut, SortedSetRef};
@@ -149,8 +151,9 @@ impl Context<'_> {
         self.messages.is_some()
     }
 
+    /// The hash of a key of the command.
     #[inline]
-    fn hash(&self, key: &[u8]) -> u64 {
+    pub fn hash(&self, key: &[u8]) -> u64 {
         debug_assert!(self.key_hash.is_none_or(|hash| hash == self.keyspace.hash(key)), "one key, one hash");
         self.key_hash.unwrap_or_else(|| self.keyspace.hash(key))
     }
@@ -295,13 +298,24 @@ impl Context<'_> {
     /// Redis.
     #[inline]
     pub fn store_string(&mut self, key: &[u8], value: &[u8], deadline: Deadline) {
-        self.replace(key, |context| context.write_string(key, (value, Some(Annotation::default())), deadline));
+        self.store_annotated(key, (value, Annotation::default()), deadline);
+    }
+
+    /// [`Context::store_string`] with an annotation.
+    #[inline]
+    pub fn store_annotated(&mut self, key: &[u8], (value, annotation): (&[u8], Annotation<'_>), deadline: Deadline) {
+        self.replace(key, |context| context.write_string(key, (value, Some(annotation)), deadline));
     }
 
     /// [`Context::store_string`] for a string that was made from the one at `key`, whose tags it keeps.
     #[inline]
     pub fn update_string(&mut self, key: &[u8], value: &[u8], deadline: Deadline) {
         self.write_string(key, (value, None), deadline);
+    }
+
+    /// [`Context::update_string`] with a new annotation.
+    pub fn update_annotated(&mut self, key: &[u8], (value, annotation): (&[u8], Annotation<'_>), deadline: Deadline) {
+        self.write_string(key, (value, Some(annotation)), deadline);
     }
 
     #[inline]
@@ -484,6 +498,8 @@ collection!(
 );
 
 collection!(Stream, "stream", read_stream, peek_stream, edit_stream, build_stream, StreamRef, StreamMut);
+collection!(Json, "document", read_json, peek_json, edit_json, build_json, JsonRef, JsonMut);
+collection!(Bloom, "Bloom filter", read_bloom, peek_bloom, edit_bloom, build_bloom, BloomRef, BloomMut);
 
 /// Whether to create a collection that does not exist.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

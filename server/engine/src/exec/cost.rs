@@ -54,7 +54,20 @@ pub enum Work {
     Transaction,
     /// The items that a step of a key migration visits.
     Migration,
+    /// What this function estimates.
+    Own(Estimator),
 }
+
+#[derive(Debug, Clone, Copy)]
+pub struct Estimator(pub fn(Args<'_>, &Keyspace) -> Cost);
+
+impl PartialEq for Estimator {
+    fn eq(&self, other: &Self) -> bool {
+        std::ptr::fn_addr_eq(self.0, other.0)
+    }
+}
+
+impl Eq for Estimator {}
 
 /// Whether the cost of a command may depend on what its keys hold, or on a count among its arguments.
 #[inline]
@@ -67,6 +80,7 @@ pub fn of(spec: &CommandSpec, args: Args<'_>, keyspace: &Keyspace) -> Cost {
     let sizes = || keys(spec, args).map(|key| elements(keyspace, key));
     let (count, each) = match spec.work {
         Work::Little | Work::Script => (0, 0),
+        Work::Own(Estimator(estimate)) => (estimate(args, keyspace), 1),
         Work::Migration => (crate::internal::migration::estimate_cost(spec, args, keyspace), 1),
         Work::Transaction => (crate::internal::transaction::estimate_cost(spec, args, keyspace), 1),
         Work::Positions => match (number(args, 2), number(args, 3)) {
@@ -112,14 +126,14 @@ fn unsorted(keyspace: &Keyspace, key: &[u8]) -> u64 {
 /// COUNT of the SCAN family, if it is not given.
 const SCAN_COUNT: u64 = 10;
 
-/// Bytes of a string that count as one element.
+/// Bytes that count as one element.
 const BYTES_AS_ELEMENT: u64 = 64;
 
 /// Number of elements that a key holds.
 fn elements(keyspace: &Keyspace, key: &[u8]) -> u64 {
     // At time 0 nothing has expired, so expired items that are still stored count, too.
     match keyspace.peek(key, 0) {
-        Some(item) if item.type_name() == "string" => (item.length() as u64).div_ceil(BYTES_AS_ELEMENT),
+        Some(item) if item.is_measured_in_bytes() => (item.length() as u64).div_ceil(BYTES_AS_ELEMENT),
         item => item.map_or(0, |item| item.length() as u64),
     }
 }

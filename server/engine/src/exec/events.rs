@@ -143,6 +143,7 @@ fn class_of(name: &str, family: Family) -> Classes {
             Family::Hash => Classes::HASH,
             Family::SortedSet | Family::Geo => Classes::SORTED_SET,
             Family::Stream => Classes::STREAM,
+            Family::Json | Family::Bloom => Classes::MODULE,
             _ => Classes::GENERIC,
         },
     }

@@ -4,7 +4,7 @@ use crate::{CommandSpec, Family, Handler};
 use larder_protocol::{Flags, KeySpec};
 
 /// The names of all categories.
-pub const NAMES: [&str; 21] = [
+pub const NAMES: [&str; 23] = [
     "@keyspace",
     "@read",
     "@write",
@@ -26,6 +26,8 @@ pub const NAMES: [&str; 21] = [
     "@connection",
     "@transaction",
     "@scripting",
+    "@json",
+    "@bloom",
 ];
 
 /// The categories of a command, by the rules of Redis's `setImplicitACLCategories`, the group of its family, and those
@@ -51,6 +53,8 @@ pub fn categories(spec: &CommandSpec) -> Vec<&'static str> {
         (spec.family == Family::Set, "@set"),
         (spec.family == Family::SortedSet, "@sortedset"),
         (spec.family == Family::Stream && !container, "@stream"),
+        (spec.family == Family::Json && !container, "@json"),
+        (spec.family == Family::Bloom, "@bloom"),
         (has(Flags::PUBSUB), "@pubsub"),
         (has(Flags::ADMIN), "@admin"),
         (has(Flags::FAST), "@fast"),

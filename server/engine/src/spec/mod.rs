@@ -376,6 +376,8 @@ pub enum Family {
     Set,
     SortedSet,
     Stream,
+    Json,
+    Bloom,
     Connection,
     Server,
     Cluster,
@@ -385,6 +387,15 @@ pub enum Family {
 }
 
 impl Family {
+    /// The module that has its commands in Redis.
+    pub const fn module(self) -> Option<&'static str> {
+        match self {
+            Self::Json => Some("ReJSON"),
+            Self::Bloom => Some("bf"),
+            _ => None,
+        }
+    }
+
     /// The name in COMMAND DOCS.
     pub const fn wire(self) -> &'static str {
         match self {
@@ -398,6 +409,8 @@ impl Family {
             Self::Set => "set",
             Self::SortedSet => "sorted-set",
             Self::Stream => "stream",
+            Self::Json => "json",
+            Self::Bloom => "bf",
             Self::Connection => "connection",
             Self::Server => "server",
             Self::Cluster => "cluster",

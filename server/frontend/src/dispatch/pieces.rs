@@ -66,8 +66,19 @@ pub(crate) fn pieces(map: &KeyMap, spec: &'static CommandSpec, args: Args<'_>) -
         piece.keys.push(number);
         (position..position + step).for_each(|position| piece.command.push_argument(&args[position]));
     }
-    pieces.iter_mut().for_each(|piece| piece.command.end());
+    for piece in &mut pieces {
+        after_keys(spec, args).iter().for_each(|argument| piece.command.push_argument(argument));
+        piece.command.end();
+    }
     Ok(pieces)
+}
+
+/// The arguments after the keys, which every piece has: the path of JSON.MGET.
+pub(crate) fn after_keys<'a>(spec: &CommandSpec, args: Args<'a>) -> Args<'a> {
+    match spec.keys {
+        KeySpec::Range { last: last @ ..-1, .. } => args.from(args.len().saturating_add_signed(isize::from(last) + 1)),
+        _ => args.from(args.len()),
+    }
 }
 
 impl Dispatcher {

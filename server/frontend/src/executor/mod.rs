@@ -70,7 +70,7 @@ use larder_engine::spec::Prepares;
 use larder_engine::spec::blocking::{Blocking, WaitFor};
 use larder_engine::spec::lookup::{CommandEntry, Lookup};
 use larder_engine::tracking::OwnChanges;
-use larder_engine::{Control, Handler, acl};
+use larder_engine::{Control, Family, Handler, acl};
 use larder_keyspace::Scope;
 use larder_keyspace::key_map::KeyMap;
 use larder_protocol::{Args, CommandBatch, ReplyBuffer};
@@ -422,7 +422,9 @@ impl ClientExecutor {
                 self.keyed(&candidate, place, (*run, writes), rest, out)
             }
             (handler, Keys::SeveralPartitions)
-                if (entry.spec.stores_pairs || matches!(handler, Handler::ReadFanout(_, Fanout::PerKey)))
+                if (entry.spec.stores_pairs
+                    || matches!(handler, Handler::ReadFanout(_, Fanout::PerKey))
+                        && entry.spec.family == Family::String)
                     && self.outstanding.pending.is_empty()
                     && self.fan_out_locally(&candidate, out) =>
             {

@@ -7,6 +7,9 @@ use crate::dispatch::rejection::Rejection;
 use larder_engine::acl::Call;
 use larder_engine::acl::denials::Origin;
 use larder_engine::acl::user::DEFAULT;
+use larder_engine::client::session::Session;
+use larder_protocol::Args;
+use std::sync::Arc;
 
 impl ClientExecutor {
     /// Reloads the connection's user. A deleted user is logged out; `acl::install` closes its connections.
@@ -29,6 +32,20 @@ impl ClientExecutor {
         } else {
             self.session.log_in(known);
         }
+    }
+
+    /// An executor that runs a command later for this client's user, also after the client has gone.
+    ///
+    /// # Errors
+    /// If the user may not run it now.
+    pub(crate) fn delegate(&self, args: Args<'_>) -> Result<Self, Rejection> {
+        let (own, entry) = (&self.session, self.lookup.find(args).map_err(|_| Rejection::UnknownCommand)?);
+        if let Some(user) = own.user().filter(|_| own.is_limited) {
+            check(&self.dispatcher, own, user, &Call { entry, args, database: own.database }, Origin::TopLevel)?;
+        }
+        let mut session = Session::new(Arc::clone(&own.client), own.port, own.authenticated);
+        session.log_in(self.dispatcher.node.clients().access.find(own.user_name()));
+        Ok(Self::new(Arc::clone(&self.dispatcher), session))
     }
 
     /// Checks the queued commands of a transaction again if the result may differ from when they were queued: the

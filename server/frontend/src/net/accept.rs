@@ -35,9 +35,30 @@ const PROTECTED: &[u8] =
     b"-DENIED protected mode: without a password only clients on this machine are let in. Set requirepass, or \
         protected-mode no if every host that can reach this port may use the data.\r\n";
 
+/// What a port serves.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Service {
+    pub kind: PortKind,
+    /// Whether its clients speak memcached's protocols instead of RESP.
+    pub is_memcached: bool,
+}
+
+impl From<PortKind> for Service {
+    fn from(kind: PortKind) -> Self {
+        Self { kind, is_memcached: false }
+    }
+}
+
+impl Service {
+    /// A RESP error in the port's protocol.
+    fn refusal(self, error: &[u8]) -> Vec<u8> {
+        if self.is_memcached { [b"SERVER_ERROR ", &error[1..]].concat() } else { error.to_vec() }
+    }
+}
+
 /// A bound socket, and which kind of clients it is for.
 pub struct Listener {
-    pub(super) kind: PortKind,
+    pub(super) service: Service,
     pub(super) socket: ListeningSocket,
     /// Set if the listener accepts TLS.
     pub(super) certificates: Option<Arc<Certificates>>,
@@ -48,30 +69,40 @@ pub struct Listener {
 impl Listener {
     /// A plaintext listener on a socket from [`bind`].
     pub fn new(socket: std::net::TcpListener, kind: PortKind) -> Self {
-        Self { kind, socket: ListeningSocket::Tcp(socket), certificates: None, is_plain: true }
+        Self { service: kind.into(), socket: ListeningSocket::Tcp(socket), certificates: None, is_plain: true }
     }
 
     /// A listener for both plaintext and TLS clients.
     pub fn either(socket: std::net::TcpListener, kind: PortKind, certificates: Option<Arc<Certificates>>) -> Self {
-        Self { kind, socket: ListeningSocket::Tcp(socket), certificates, is_plain: true }
+        Self { service: kind.into(), socket: ListeningSocket::Tcp(socket), certificates, is_plain: true }
     }
 
     /// A listener for TLS clients only.
     pub fn secure(socket: std::net::TcpListener, kind: PortKind, certificates: Arc<Certificates>) -> Self {
-        Self { kind, socket: ListeningSocket::Tcp(socket), certificates: Some(certificates), is_plain: false }
+        Self {
+            service: kind.into(),
+            socket: ListeningSocket::Tcp(socket),
+            certificates: Some(certificates),
+            is_plain: false,
+        }
     }
 
     /// A listener on a non-blocking Unix socket, which is bound to `path`. Its clients are those of the client port.
     /// As in Redis, they do not use TLS.
     pub fn unix(socket: StdUnixListener, path: &str) -> Self {
         let socket = ListeningSocket::Unix(socket, path.into());
-        Self { kind: PortKind::Client, socket, certificates: None, is_plain: true }
+        Self { service: PortKind::Client.into(), socket, certificates: None, is_plain: true }
+    }
+
+    /// The same listener for memcached's clients.
+    pub fn for_memcached(self) -> Self {
+        Self { service: Service { is_memcached: true, ..self.service }, ..self }
     }
 
     /// Duplicates the listener's file descriptor. Fails if the process has none left.
     pub fn try_clone(&self) -> io::Result<Self> {
         let certificates = self.certificates.clone();
-        Ok(Self { kind: self.kind, socket: self.socket.try_clone()?, certificates, is_plain: self.is_plain })
+        Ok(Self { service: self.service, socket: self.socket.try_clone()?, certificates, is_plain: self.is_plain })
     }
 
     /// Its TCP address, if it has one.
@@ -148,7 +179,7 @@ pub fn listen(address: SocketAddr, kind: PortKind) -> io::Result<Listener> {
 pub(super) async fn accept(
     shared: Arc<ServerState>,
     listener: Acceptor,
-    kind: PortKind,
+    service: Service,
     certificates: Option<Arc<Certificates>>,
     is_plain: bool,
 ) {
@@ -159,7 +190,7 @@ pub(super) async fn accept(
         }
         match listener.accept().await {
             Ok((stream, peer)) => {
-                let way = ConnectionSetup { kind, certificates: certificates.clone(), is_plain };
+                let way = ConnectionSetup { service, certificates: certificates.clone(), is_plain };
                 if let Address::Tcp(proxy) = peer
                     && shared.proxies.contain(proxy.ip())
                 {
@@ -180,7 +211,7 @@ pub(super) async fn accept(
 
 /// The listener's parameters for setting up a new connection.
 struct ConnectionSetup {
-    kind: PortKind,
+    service: Service,
     certificates: Option<Arc<Certificates>>,
     is_plain: bool,
 }
@@ -188,8 +219,8 @@ struct ConnectionSetup {
 impl ConnectionSetup {
     fn begin(self, shared: &Arc<ServerState>, stream: TcpStream, peer: Address) {
         let done = match self.certificates {
-            Some(certificates) if !self.is_plain => secure(shared, stream, peer.clone(), self.kind, certificates),
-            certificates => admit(shared, Socket::new(stream, None), &peer, self.kind, certificates),
+            Some(certificates) if !self.is_plain => secure(shared, stream, peer.clone(), self.service, certificates),
+            certificates => admit(shared, Socket::new(stream, None), &peer, self.service, certificates),
         };
         if let Err(error) = done {
             larder_base::debug!(%peer, %error, "a connection was lost while it was accepted");
@@ -218,7 +249,7 @@ fn secure(
     shared: &Arc<ServerState>,
     stream: TcpStream,
     peer: Address,
-    kind: PortKind,
+    service: Service,
     certificates: Arc<Certificates>,
 ) -> io::Result<()> {
     let node = &shared.dispatcher.node;
@@ -235,7 +266,7 @@ fn secure(
         let secured = handshakes.handshake(&stream, Vec::new(), &certificates, &peer, stats).await;
         // `handshake` has already reported a failure.
         let Ok(tls) = secured else { return };
-        if let Err(error) = admit(&shared, Socket::new(stream, Some(tls)), &peer, kind, None) {
+        if let Err(error) = admit(&shared, Socket::new(stream, Some(tls)), &peer, service, None) {
             larder_base::debug!(%peer, %error, "a connection was lost while it was accepted");
         }
     });
@@ -247,30 +278,32 @@ fn admit(
     shared: &Arc<ServerState>,
     mut stream: Socket,
     peer: &Address,
-    kind: PortKind,
+    service: Service,
     certificates: Option<Arc<Certificates>>,
 ) -> io::Result<()> {
     let node = &shared.dispatcher.node;
     let stats = node.stats();
     stats.connections_received.fetch_add(1, Ordering::Relaxed);
     if entry_rules::is_full(&**node) {
-        if let Some(place) = shared.operators.take(peer) {
-            tokio::spawn(operators::serve(Arc::clone(shared), stream, peer.clone(), kind, place));
+        if !service.is_memcached
+            && let Some(place) = shared.operators.take(peer)
+        {
+            tokio::spawn(operators::serve(Arc::clone(shared), stream, peer.clone(), service.kind, place));
             return Ok(());
         }
         stats.connections_rejected.fetch_add(1, Ordering::Relaxed);
-        let _ = stream.try_write(TOO_MANY);
+        let _ = stream.try_write(&service.refusal(TOO_MANY));
         return Ok(());
     }
     if entry_rules::is_protected(&**node) && !peer.is_local() {
         stats.connections_rejected.fetch_add(1, Ordering::Relaxed);
-        let _ = stream.try_write(PROTECTED);
+        let _ = stream.try_write(&service.refusal(PROTECTED));
         return Ok(());
     }
     let local = prepare(shared, stream.tcp(), peer)?;
     let tls_detection =
         certificates.map(|certificates| TlsDetector { certificates, handshakes: Arc::clone(&shared.handshakes) });
-    shared.open(stream, peer.clone(), local, kind, (false, tls_detection))?;
+    shared.open(stream, peer.clone(), local, service, (false, tls_detection))?;
     Ok(())
 }
 

@@ -4,6 +4,7 @@ use super::buffers::Buffers;
 use super::buffers::KEPT_BYTES_MAX;
 use super::connection_io::ConnectionIo;
 use super::core_balancer::CoreAssignment;
+use super::memcached::Memcached;
 use super::peer_probe;
 use super::reply_batching::yield_to_ready_tasks;
 use super::socket::Socket;
@@ -45,18 +46,22 @@ const GATHERING_TIME: Duration = Duration::from_millis(1);
 /// sending while one of its commands was blocked.
 const LONG_INPUT_BYTES: usize = 256 * 1024;
 /// The replies to a longer batch are sent at once, while its buffers are in the CPU cache.
-const BATCHED_BYTES_MAX: usize = 8 * 1024;
+pub(super) const BATCHED_BYTES_MAX: usize = 8 * 1024;
 /// A longer batch of more commands than this yields after its replies are written.
 const STREAMED_COMMANDS_MIN: usize = 16;
 
 /// The state of a connection's task.
 pub(super) struct Connection {
-    node: Arc<dyn NodePort>,
-    client: Arc<Client>,
-    executor: ClientExecutor,
+    pub node: Arc<dyn NodePort>,
+    pub client: Arc<Client>,
+    pub executor: ClientExecutor,
     decoder: RequestDecoder,
+    /// Set on `memcached-port`, except while it is in use. It takes the place of the decoder.
+    pub memcached: Option<Box<Memcached>>,
+    /// What the value that is arriving there still lacks.
+    pub missing_bytes: usize,
     arriving: PartialCommand,
-    connection_io: ConnectionIo,
+    pub connection_io: ConnectionIo,
     /// Held while an incomplete command of an unauthenticated client is kept.
     unauthenticated_permit: Option<UnauthenticatedInput>,
     /// TLS detection, until the first byte has arrived, on a port that also accepts TLS.
@@ -95,7 +100,9 @@ impl Connection {
         Self {
             node,
             client,
-            executor: executor.sharing_values(),
+            executor,
+            memcached: None,
+            missing_bytes: 0,
             decoder: RequestDecoder::default(),
             arriving: PartialCommand::NONE,
             connection_io,
@@ -139,9 +146,16 @@ impl Connection {
             {
                 return end;
             }
-            match self.handle_input(stream).await {
-                Ok(()) => {}
-                Err(end) => return end,
+            let handled = match self.memcached.take() {
+                None => self.handle_input(stream).await,
+                Some(mut memcached) => {
+                    let handled = self.handle_memcached(&mut memcached, stream).await;
+                    self.memcached = Some(memcached);
+                    handled
+                }
+            };
+            if let Err(end) = handled {
+                return end;
             }
             if !self.connection_io.is_behind() {
                 self.client.set_activity(Activity::Reading);
@@ -155,7 +169,7 @@ impl Connection {
             if let Some(better) = place.better() {
                 return End::Moves(better);
             }
-            let missing = self.decoder.missing_bytes();
+            let missing = self.decoder.missing_bytes() + self.missing_bytes;
             if self.connection_io.is_behind() {
                 match Box::pin(self.connection_io.read_on(stream, missing)).await {
                     Ok(()) => {}
@@ -257,7 +271,7 @@ impl Connection {
     /// Accounts for the incomplete command that stays in the buffer. False: the client is not authenticated, and the
     /// node already keeps as many incomplete commands of such clients as it allows.
     fn keep_rest(&mut self) -> bool {
-        let (missing, read_size) = (self.decoder.missing_bytes(), self.connection_io.read_size);
+        let (missing, read_size) = (self.decoder.missing_bytes() + self.missing_bytes, self.connection_io.read_size);
         let rest = self.connection_io.buffers.as_mut().map_or(0, |buffers| {
             buffers.account(missing, read_size, &self.client, &*self.node);
             buffers.input.len()
@@ -425,7 +439,7 @@ impl Connection {
     }
 
     /// Waits until the parked command is answered, and sends the reply.
-    async fn wait(&mut self, stream: &mut Socket) -> Result<(), End> {
+    pub async fn wait(&mut self, stream: &mut Socket) -> Result<(), End> {
         let mut output = ReplyBuffer::default();
         let missing = self.decoder.missing_bytes();
         let (client, version) = (Arc::clone(&self.client), self.executor.session().version);
@@ -475,7 +489,7 @@ impl Drop for Connection {
 
 /// Waits for a batch of commands, and sends earlier replies whenever it is pending; `has_waited` is set then.
 #[inline]
-fn send_while_pending(
+pub(super) fn send_while_pending(
     mut batch: Pin<&mut impl Future<Output = usize>>,
     connection_io: &mut ConnectionIo,
     stream: &mut Socket,

@@ -21,6 +21,7 @@ mod core_balancer;
 mod cores;
 mod entry_rules;
 mod handshakes;
+mod memcached;
 mod operators;
 mod peer_probe;
 mod proxy_protocol;

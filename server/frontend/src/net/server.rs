@@ -1,10 +1,11 @@
 //! The listeners of a node and the connections that came through them.
 
-use super::accept::{Listener, accept};
+use super::accept::{Listener, Service, accept};
 use super::connection::Connection;
 use super::core_balancer::CoreAssignment;
 use super::cores::Cores;
 use super::handshakes::Handshakes;
+use super::memcached::{FlushTimer, Memcached};
 use super::operators;
 use super::socket::{DetachedSocket, Socket};
 use super::sweep::sweep;
@@ -32,7 +33,7 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Limits how many connections close before other clients get a turn: a close takes as long as several commands.
 static CLOSING: Semaphore = Semaphore::const_new(32);
 
-/// Serves the client port, the cluster port and the Unix socket.
+/// Serves the client port, the cluster port, memcached's port and the Unix socket.
 ///
 /// It stops in two steps. First the listeners close, and so does each connection when it has finished its current
 /// batch. What is left after the grace period is killed.
@@ -51,6 +52,7 @@ pub(super) struct ServerState {
     pub operators: operators::OperatorSlots,
     /// Networks of trusted proxies, which send a PROXY protocol header.
     pub proxies: Networks,
+    flush_timer: Arc<FlushTimer>,
 }
 
 impl ServerState {
@@ -61,7 +63,7 @@ impl ServerState {
         stream: Socket,
         peer: Address,
         local: Address,
-        kind: PortKind,
+        Service { kind, is_memcached }: Service,
         (operator_commands_only, tls_detection): (bool, Option<TlsDetector>),
     ) -> io::Result<Arc<Client>> {
         let node = &self.dispatcher.node;
@@ -72,7 +74,12 @@ impl ServerState {
         session.operator_commands_only = operator_commands_only;
         let mut executor = ClientExecutor::new(Arc::clone(&self.dispatcher), session);
         executor.take_certificate(name);
-        let connection = Connection::new(Arc::clone(node), executor, tls_detection);
+        // Replies that are translated must be in one piece.
+        let executor = if is_memcached { executor } else { executor.sharing_values() };
+        let mut connection = Connection::new(Arc::clone(node), executor, tls_detection);
+        connection.memcached = is_memcached.then(|| {
+            Box::new(Memcached { translator: Default::default(), flush_timer: Arc::clone(&self.flush_timer) })
+        });
         spawn_on_core(connection, stream, self.cores.core_balancer().place());
         Ok(client)
     }
@@ -104,7 +111,8 @@ impl Server {
         let operators = operators::OperatorSlots::default();
         let proxies =
             Networks::parse(&dispatcher.node.settings().get(setting!("proxy-protocol-from"))).unwrap_or_default();
-        let shared = Arc::new(ServerState { dispatcher, cores, handshakes, operators, proxies });
+        let shared =
+            Arc::new(ServerState { dispatcher, cores, handshakes, operators, proxies, flush_timer: Arc::default() });
         let core = shared.cores.handle(0).clone();
         let _entered = core.enter();
         let mut addresses = Vec::new();
@@ -115,10 +123,10 @@ impl Server {
             core.spawn(Arc::clone(shared.cores.core_balancer()).watch(lock_waits)),
         ];
         for listener in listeners {
-            addresses.extend(listener.local_addr().map(|address| (listener.kind, address)));
-            let Listener { kind, socket, certificates, is_plain } = listener;
+            addresses.extend(listener.local_addr().map(|address| (listener.service.kind, address)));
+            let Listener { service, socket, certificates, is_plain } = listener;
             let socket = socket.attach()?;
-            tasks.push(core.spawn(accept(Arc::clone(&shared), socket, kind, certificates, is_plain)));
+            tasks.push(core.spawn(accept(Arc::clone(&shared), socket, service, certificates, is_plain)));
         }
         Ok(Self { shared, addresses, tasks: Mutex::new(tasks) })
     }

@@ -1,8 +1,10 @@
-//! What CACHE.SET stores with a string: a list of six-byte words.
+//! What CACHE.SET and MC.SET store with a string: a list of six-byte words.
 //!
 //! ```text
 //! stale word, first if any:   1, is stale (1 bit), stale period in milliseconds (46 bits)
 //! tag:                        0, hash of the tag's name (47 bits)
+//! memcached's version:        1110, a random number (44 bits)
+//! memcached's flags, if any:  1111, the flags (44 bits)
 //! ```
 //! An item is fresh until its deadline, and stale for the stale period after that. When the leader expires it, it gets
 //! the flag and the end of that period as its deadline.
@@ -22,6 +24,17 @@ const LONG_AGO: UnixMs = 1;
 
 const STALE_WORD: u64 = 1 << 47;
 const IS_STALE: u64 = 1 << 46;
+const CLIENT_BITS: u32 = 44;
+const VERSION_WORD: u64 = 0b1110 << CLIENT_BITS;
+const FLAGS_WORD: u64 = 0b1111 << CLIENT_BITS;
+
+/// What memcached's clients store with a value. Both are 0 for a value from another client.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ClientData {
+    /// Changes with each write; its lower 44 bits are kept.
+    pub version: u64,
+    pub flags: u32,
+}
 
 /// The hash of a tag's name. A collision invalidates too much, never too little.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -44,17 +57,55 @@ impl<'a> Annotation<'a> {
 
     /// `None` if the bytes cannot be stored in a chunk.
     pub(crate) fn checked(bytes: &'a [u8]) -> Option<Self> {
-        (bytes.len().is_multiple_of(Self::WORD_BYTES) && bytes.len() <= (TAGS_MAX + 1) * Self::WORD_BYTES)
+        (bytes.len().is_multiple_of(Self::WORD_BYTES) && bytes.len() <= (TAGS_MAX + 3) * Self::WORD_BYTES)
             .then_some(Self(bytes))
     }
 
+    pub fn of(bytes: &'a AnnotationBuf) -> Self {
+        Self(bytes)
+    }
+
     /// Encodes at most [`TAGS_MAX`] tags.
-    pub(super) fn encode(tags: impl Iterator<Item = Tag>, stale_ms: u64, is_stale: bool) -> AnnotationBuf {
-        let stale = if is_stale { IS_STALE } else { stale_ms.min(IS_STALE - 1) };
-        let words = (stale != 0).then_some(STALE_WORD | stale).into_iter().chain(tags.take(TAGS_MAX).map(|tag| tag.0));
+    pub(super) fn encode(tags: impl Iterator<Item = Tag>, stale_ms: u64) -> AnnotationBuf {
+        Self::from_words(stale_ms.min(IS_STALE - 1), tags.take(TAGS_MAX).map(|tag| tag.0))
+    }
+
+    fn from_words(stale: u64, others: impl Iterator<Item = u64>) -> AnnotationBuf {
         let mut bytes = AnnotationBuf::new();
+        let words = (stale != 0).then_some(STALE_WORD | stale).into_iter().chain(others);
         words.for_each(|word| bytes.extend_from_slice(&word.to_le_bytes()[..Self::WORD_BYTES]));
         bytes
+    }
+
+    /// The same with another stale word.
+    fn with_stale(self, stale_ms: u64, is_stale: bool) -> AnnotationBuf {
+        let others = self.words().skip(usize::from(self.stale_word() != 0));
+        Self::from_words(if is_stale { IS_STALE } else { stale_ms.min(IS_STALE - 1) }, others)
+    }
+
+    /// The same for a value that is stale from now until `end`, and the deadline that it must be stored with.
+    pub fn stale_until(self, end: UnixMs) -> (AnnotationBuf, UnixMs) {
+        (self.with_stale(end.saturating_sub(LONG_AGO), false), LONG_AGO)
+    }
+
+    /// The same with other client data.
+    #[inline]
+    pub fn with_client(self, ClientData { version, flags }: ClientData) -> AnnotationBuf {
+        let mut bytes = Self::from_words(0, self.words().filter(|word| *word < VERSION_WORD));
+        let words = [VERSION_WORD | (version % (1 << CLIENT_BITS)), FLAGS_WORD | u64::from(flags)];
+        for word in &words[..1 + usize::from(flags != 0)] {
+            bytes.extend_from_slice(&word.to_le_bytes()[..Self::WORD_BYTES]);
+        }
+        bytes
+    }
+
+    #[inline]
+    pub fn client(self) -> ClientData {
+        self.words().fold(ClientData::default(), |data, word| match word {
+            FLAGS_WORD.. => ClientData { flags: word as u32, ..data },
+            VERSION_WORD.. => ClientData { version: word - VERSION_WORD, ..data },
+            _ => data,
+        })
     }
 
     fn words(self) -> impl Iterator<Item = u64> + Clone + 'a {
@@ -75,7 +126,7 @@ impl<'a> Annotation<'a> {
     }
 
     fn stale_word(self) -> u64 {
-        self.words().next().filter(|word| word & STALE_WORD != 0).unwrap_or(0)
+        self.words().next().filter(|word| (STALE_WORD..VERSION_WORD).contains(word)).unwrap_or(0)
     }
 
     /// Whether the item has expired, and is kept for CACHE.GET alone.
@@ -119,12 +170,12 @@ impl Metadata {
             Some(from) => deadline.min(from).saturating_add(old.stale_ms()),
             None => LONG_AGO,
         };
-        let bytes = Annotation::encode(old.tags(), end.saturating_sub(LONG_AGO), old.is_stale());
+        let bytes = old.with_stale(end.saturating_sub(LONG_AGO), old.is_stale());
         Self { deadline: Some(LONG_AGO), bytes }
     }
 
     /// The metadata of an expired item during its stale period.
     pub fn into_stale(self) -> Self {
-        Self { deadline: Some(self.end()), bytes: Annotation::encode(self.annotation().tags(), 0, true) }
+        Self { deadline: Some(self.end()), bytes: self.annotation().with_stale(0, true) }
     }
 }

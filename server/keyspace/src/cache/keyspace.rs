@@ -1,6 +1,8 @@
 //! The methods of a keyspace for the CACHE commands. They work on the selected database.
 
-use super::{Annotation, AnnotationBuf, FEEDS_MAX, Feed, Feeds, Invalidation, Leases, LeasesFull, Tag, Target, Token};
+use super::{
+    Annotation, AnnotationBuf, ClientData, FEEDS_MAX, Feed, Feeds, Invalidation, Leases, LeasesFull, Tag, Target, Token,
+};
 use crate::changes::{self, ChangeKind};
 use crate::store::Region;
 use crate::{Deadline, Keyspace};
@@ -45,7 +47,7 @@ impl Keyspace {
         let mut tags: smallvec::SmallVec<[Tag; 8]> = tags.map(|name| Tag::of(self.seed(), name)).collect();
         tags.sort_unstable();
         tags.dedup();
-        Annotation::encode(tags.into_iter(), stale_ms, false)
+        Annotation::encode(tags.into_iter(), stale_ms)
     }
 
     /// The encoded annotation of the item at `key`; empty if there is none.
@@ -53,6 +55,20 @@ impl Keyspace {
         let items = &self.of(key).items;
         let found = (items.heap.annotated > 0).then(|| items.find(self.hash(key), key)).flatten();
         found.map(|(_, at)| items.heap.annotation(at).0.into()).unwrap_or_default()
+    }
+
+    /// The client data of the item at `key`, which has this hash.
+    #[inline]
+    pub fn client_data(&self, hash: u64, key: &[u8]) -> ClientData {
+        let items = &self.of(key).items;
+        let found = (items.heap.annotated > 0).then(|| items.find(hash, key)).flatten();
+        found.map(|(_, at)| items.heap.annotation(at).client()).unwrap_or_default()
+    }
+
+    /// When the item at `key` stops being even stale.
+    pub fn stale_end(&self, key: &[u8]) -> Option<UnixMs> {
+        let items = &self.of(key).items;
+        items.find(self.hash(key), key).map(|(_, at)| items.heap.metadata(at).end())
     }
 
     /// [`Keyspace::set_string`] with the result of [`Keyspace::annotate`] or [`Keyspace::annotation`].
@@ -70,6 +86,12 @@ impl Keyspace {
         let hash = (!leases.is_empty()).then(|| self.hash(key))?;
         let is_hidden = || items.find(hash, key).is_some_and(|(_, at)| items.heap.is_unconfirmed(at, now));
         leases.held_until((self.database(), hash), now).filter(|_| !is_hidden())
+    }
+
+    /// The token of a key's last lease, unless it is void.
+    pub fn last_token(&self, key: &[u8]) -> Option<Token> {
+        let leases = &self.of(key).leases;
+        (!leases.is_empty()).then(|| leases.last_token((self.database(), self.hash(key)))).flatten()
     }
 
     /// Grants the lease of a key for `ms`. It must not be held.

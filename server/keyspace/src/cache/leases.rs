@@ -41,6 +41,11 @@ impl Token {
         numbers.next().is_none().then_some(token)
     }
 
+    /// What all tokens for a key have in common, until a write voids them.
+    pub fn record(self) -> u64 {
+        self.record
+    }
+
     pub(super) fn granted(self) -> UnixMs {
         self.granted
     }
@@ -160,6 +165,10 @@ impl Leases {
         let token = Token { record, sequence: self.sequence, granted: now };
         self.put(name, Some(Lease { key: key.into(), token, until }));
         Ok(token)
+    }
+
+    pub(super) fn last_token(&self, name: Name) -> Option<Token> {
+        self.records.get(&name).map(|lease| lease.token)
     }
 
     pub(super) fn is_holder(&self, name: Name, token: Token) -> bool {

@@ -2,7 +2,7 @@
 //!
 //! | Module | Holds | Replicated |
 //! |-|-|-|
-//! | `annotation` | an item's tags and stale period, in its chunk | yes |
+//! | `annotation` | an item's tags, stale period and memcached flags, in its chunk | yes |
 //! | `pending` | invalidations that are not yet written into the items | no, only their effect |
 //! | `leases` | leases, and what voids their tokens | yes |
 //! | `feeds` | how far each change feed has got | yes |
@@ -20,7 +20,7 @@ mod target;
 mod tests;
 
 pub(crate) use annotation::Metadata;
-pub use annotation::{Annotation, AnnotationBuf, STALE_MS_MAX, TAGS_MAX, Tag};
+pub use annotation::{Annotation, AnnotationBuf, ClientData, STALE_MS_MAX, TAGS_MAX, Tag};
 pub(crate) use feeds::Feeds;
 pub use feeds::{FEEDS_MAX, Feed};
 pub use keyspace::{Freshness, Sweep};

@@ -1,11 +1,12 @@
 //! Incrementally decodes the output of `encoding`.
 
+use super::bloom::Bloom;
 use super::hash::{LargeHash, timed};
 use super::list::LargeList;
 use super::set::{LargeSet, integers};
 use super::sorted_set::{self, LargeSortedSet, Scoring};
 use super::stream::encoding::StreamDecoder;
-use super::{Large, StoredCollection, compact, form, listpack};
+use super::{Large, StoredCollection, compact, form, json, listpack};
 use crate::HashSeed;
 use larder_base::byte_reader::ByteReader;
 
@@ -20,7 +21,7 @@ pub(crate) fn decode(bytes: &[u8], seed: HashSeed) -> Option<StoredCollection> {
 /// An incremental decoder for one collection.
 pub(crate) struct Decoder {
     seed: HashSeed,
-    /// The bytes of an element that is not complete yet. For a small collection, all bytes so far.
+    /// The bytes of an element that is not complete yet. For [`Body::Whole`], all bytes so far.
     rest: Vec<u8>,
     body: Body,
 }
@@ -28,7 +29,8 @@ pub(crate) struct Decoder {
 enum Body {
     /// No bytes have arrived yet.
     Unknown,
-    Small,
+    /// It is decoded when all of it is there: a small collection, a document or a Bloom filter.
+    Whole,
     Large {
         large: Box<PartialCollection>,
         /// How many elements are still to come.
@@ -70,8 +72,7 @@ impl Decoder {
         let mut read = 0;
         while !reader.is_empty() {
             match self.element(&mut reader) {
-                // A small collection is decoded when all of it is there.
-                _ if matches!(self.body, Body::Small) => return Some(0),
+                _ if matches!(self.body, Body::Whole) => return Some(0),
                 Some(()) => read = bytes.len() - reader.rest().len(),
                 None if reader.is_short() => break,
                 None => return None,
@@ -86,7 +87,7 @@ impl Decoder {
                 self.body = begin(reader, self.seed)?;
                 return Some(());
             }
-            Body::Small => return None,
+            Body::Whole => return None,
             Body::Large { large, left } => (large, left),
         };
         if let PartialCollection::Stream(stream) = &mut **large {
@@ -120,7 +121,14 @@ impl Decoder {
     pub(crate) fn finish(self) -> Option<StoredCollection> {
         let (large, left) = match self.body {
             Body::Unknown => return None,
-            Body::Small => return is_valid(&self.rest).then_some(StoredCollection::Compact(self.rest)),
+            Body::Whole => {
+                return match self.rest[0] {
+                    form::JSON => json::decode(&self.rest, self.seed),
+                    form::BLOOM => Bloom::decode(&self.rest[1..])
+                        .map(|filter| StoredCollection::Large(Box::new(Large::Bloom(Box::new(filter))))),
+                    _ => is_valid(&self.rest).then_some(StoredCollection::Compact(self.rest)),
+                };
+            }
             Body::Large { large, left } => (large, left),
         };
         let large = match *large {
@@ -138,7 +146,7 @@ impl Decoder {
 fn begin(reader: &mut ByteReader<'_>, seed: HashSeed) -> Option<Body> {
     let form = reader.take(1)?[0];
     if form & form::LARGE == 0 {
-        return Some(Body::Small);
+        return Some(Body::Whole);
     }
     let count = reader.length()?;
     let mut left = count;

@@ -9,6 +9,8 @@
 //!   sorted set   member, score (f64)
 //!   list         per node: count of entries (varint), entries (length, bytes); the count above is that of the nodes
 //!   stream       see `stream::encoding`; the count above is that of the blocks
+//! JSON:          as a small one is held
+//! Bloom filter:  form (1 byte), then see `bloom`
 //! ```
 //! The encoding preserves the order of elements and whether the collection is small. So random choices and iterations
 //! give the same results on the replica that loads it as on the one that wrote it.
@@ -16,13 +18,15 @@
 //! A long value can be encoded in fragments of bounded size. A [`Position`] says where the next fragment starts; it is
 //! valid until the value changes. The concatenated fragments are the whole encoding.
 
+use super::bloom::Bloom;
 use super::hash::Body;
 use super::list::ListRef;
 use super::set::SetRef;
 use super::sorted_set::SortedSetRef;
-use super::{form, stream};
+use super::{form, json, stream};
 use crate::ValueRef;
 use larder_base::varint;
+use std::ops::ControlFlow;
 
 /// How many elements ahead are prefetched, so that encoding a large collection does not wait for memory at each
 /// element: a change of the collection may have to encode all of it, under the lock.
@@ -207,6 +211,25 @@ fn write(value: ValueRef<'_>, step: Step, sink: &mut Sink<'_>) -> Option<Step> {
             Some(Step::Stream(stream::encoding::Step::first(stream)))
         }
         (ValueRef::Stream(stream), Step::Stream(step)) => stream::encoding::write(stream, step, sink).map(Step::Stream),
+        (ValueRef::Json(root), _) => write_json(root, sink),
+        (ValueRef::Bloom(filter), _) => write_bloom(filter, sink),
         _ => None,
     }
+}
+
+/// A document is one step. Skipping what earlier fragments have takes time for each page, not for each byte.
+fn write_json(root: json::JsonRef<'_>, sink: &mut Sink<'_>) -> Option<Step> {
+    sink.raw(&json::HEAD);
+    let _ = root.pieces(&mut |piece| {
+        sink.raw(piece);
+        if sink.is_cut { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    });
+    None
+}
+
+fn write_bloom(filter: &Bloom, sink: &mut Sink<'_>) -> Option<Step> {
+    sink.raw(&[form::BLOOM]);
+    sink.raw(&filter.header());
+    filter.layers.iter().for_each(|layer| sink.raw(&layer.bits));
+    None
 }

@@ -4,7 +4,7 @@
 //! random choices and approximate trims depend on them.
 
 use super::small::SmallBytes;
-use super::{Edit, Large, StoredCollection, decoding, hash, large_ref, list, set, sorted_set, stream};
+use super::{Edit, Large, StoredCollection, bloom, decoding, hash, json, large_ref, list, set, sorted_set, stream};
 use crate::HashSeed;
 
 /// How many inverses a cleared list has room for at most.
@@ -19,6 +19,8 @@ pub(super) enum Inverse {
     Set(set::Inverse),
     SortedSet(sorted_set::Inverse),
     Stream(stream::Inverse),
+    Json(Box<json::Inverse>),
+    Bloom(bloom::Inverse),
 }
 
 impl Inverse {
@@ -29,6 +31,8 @@ impl Inverse {
             Self::Set(inverse) => inverse.heap_bytes(),
             Self::SortedSet(inverse) => inverse.heap_bytes(),
             Self::Stream(inverse) => inverse.heap_bytes(),
+            Self::Json(inverse) => inverse.memory_bytes(),
+            Self::Bloom(inverse) => inverse.heap_bytes(),
         }
     }
 }
@@ -63,6 +67,8 @@ impl Inverses {
                 (Inverse::Set(inverse), Large::Set(set)) => set.undo(inverse),
                 (Inverse::SortedSet(inverse), Large::SortedSet(set)) => set.undo(inverse),
                 (Inverse::Stream(inverse), Large::Stream(stream)) => stream.undo(inverse),
+                (Inverse::Json(inverse), Large::Json(document)) => document.apply(&inverse),
+                (Inverse::Bloom(inverse), Large::Bloom(filter)) => filter.undo(inverse),
                 _ => unreachable!("a collection keeps its kind"),
             }
         }
@@ -142,7 +148,12 @@ impl Large {
     /// Replaces a collection that is not empty by a copy, and returns the original. O(n). Commands cannot tell the two
     /// apart, but earlier inverses fit only the original: a copy numbers a stream's consumers anew.
     pub(crate) fn replace_by_copy(self: &mut Box<Self>, seed: HashSeed) -> Box<Self> {
-        match decoding::decode(&large_ref(self).encoded(), seed) {
+        let copy = match &**self {
+            // Decoding would make a short document small.
+            Self::Json(document) => Some(json::large(&document.root().text(), seed)),
+            _ => decoding::decode(&large_ref(self).encoded(), seed),
+        };
+        match copy {
             Some(StoredCollection::Large(copy)) => std::mem::replace(self, copy),
             _ => unreachable!("it was encoded here"),
         }
@@ -193,4 +204,10 @@ macro_rules! inverse_from {
     )*};
 }
 
-inverse_from!(Hash: hash, List: list, Set: set, SortedSet: sorted_set, Stream: stream);
+inverse_from!(Hash: hash, List: list, Set: set, SortedSet: sorted_set, Stream: stream, Bloom: bloom);
+
+impl From<json::Inverse> for Inverse {
+    fn from(inverse: json::Inverse) -> Self {
+        Self::Json(Box::new(inverse))
+    }
+}

@@ -1,4 +1,4 @@
-//! Collections: hashes, lists, sets, sorted sets and streams.
+//! Collections: hashes, lists, sets, sorted sets and streams; also JSON documents and Bloom filters.
 //!
 //! A small collection is one buffer, stored where a string would be (in the item's chunk, or outside if it is too long
 //! for that), so it takes little more memory than its bytes. A large one is a structure of its own outside of the
@@ -14,12 +14,14 @@
 //! Whether a collection is small or large, and the order of its elements, depend only on its history. So replicas that
 //! applied the same entries agree on both, and snapshots preserve both.
 
+pub mod bloom;
 mod compact;
 pub mod decoding;
 pub mod dense;
 pub mod encoding;
 pub mod hash;
 pub(crate) mod inverse;
+pub mod json;
 pub mod limits;
 pub mod list;
 pub mod listpack;
@@ -42,7 +44,7 @@ use set::{LargeSet, SetRef};
 use sorted_set::{LargeSortedSet, SortedSetRef};
 use stream::{LargeStream, StreamRef};
 
-pub(crate) use small::allocated_bytes;
+pub(crate) use larder_base::allocation::allocated_bytes;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CollectionKind {
@@ -51,6 +53,8 @@ pub enum CollectionKind {
     Set,
     SortedSet,
     Stream,
+    Json,
+    Bloom,
 }
 
 /// The first byte of a small collection, and of the encoding of a large one.
@@ -63,6 +67,8 @@ pub(crate) mod form {
     /// A small hash with room for deadlines of its fields, or a large one in which some field has a deadline.
     pub(crate) const TIMED_HASH: u8 = 6;
     pub(crate) const STREAM: u8 = 7;
+    pub(crate) const JSON: u8 = 8;
+    pub(crate) const BLOOM: u8 = 9;
     /// Flag of small hashes, sets and sorted sets that Redis would store as a hash table, and that report that
     /// encoding. It is never cleared.
     pub(crate) const WIDE: u8 = 0x40;
@@ -96,6 +102,8 @@ pub(crate) enum Large {
     Set(LargeSet),
     SortedSet(LargeSortedSet),
     Stream(Box<LargeStream>),
+    Json(Box<larder_json::Document>),
+    Bloom(Box<bloom::Bloom>),
 }
 
 /// A collection with more elements than this is dropped on another thread (Redis: `LAZYFREE_THRESHOLD`).
@@ -111,6 +119,8 @@ impl Large {
             Self::Set(set) => set.bytes(),
             Self::SortedSet(set) => set.bytes(),
             Self::Stream(stream) => stream.bytes(),
+            Self::Json(document) => document.memory_bytes(),
+            Self::Bloom(filter) => filter.bytes(),
         }
     }
 
@@ -122,6 +132,8 @@ impl Large {
     pub(crate) fn len(&self) -> usize {
         match self {
             Self::Stream(stream) => stream.len(),
+            // What dropping costs: about one allocation for each KiB.
+            Self::Json(_) | Self::Bloom(_) => self.bytes().div_ceil(1024),
             Self::Hash(hash) => hash.len(),
             Self::List(list) => list.len(),
             Self::Set(set) => set.len(),
@@ -136,6 +148,8 @@ impl Large {
             Self::Set(_) => CollectionKind::Set,
             Self::SortedSet(_) => CollectionKind::SortedSet,
             Self::Stream(_) => CollectionKind::Stream,
+            Self::Json(_) => CollectionKind::Json,
+            Self::Bloom(_) => CollectionKind::Bloom,
         }
     }
 
@@ -145,7 +159,7 @@ impl Large {
             Self::Hash(hash) => hash.prefetch_all(names),
             Self::Set(set) => set.prefetch_all(names),
             Self::SortedSet(set) => set.prefetch_all(names),
-            Self::List(_) | Self::Stream(_) => {}
+            Self::List(_) | Self::Stream(_) | Self::Json(_) | Self::Bloom(_) => {}
         }
     }
 
@@ -166,9 +180,10 @@ impl StoredCollection {
             CollectionKind::List => form::LIST,
             CollectionKind::Set => form::INTEGERS,
             CollectionKind::SortedSet => form::SORTED_SET,
-            // Streams are never small. This is a placeholder for one that has not been changed yet, and is never
-            // stored.
+            // These are placeholders until the first change, and are never stored.
             CollectionKind::Stream => form::STREAM,
+            CollectionKind::Json => form::JSON,
+            CollectionKind::Bloom => form::BLOOM,
         }))
     }
 
@@ -208,6 +223,7 @@ pub(crate) fn kind_of(bytes: &[u8]) -> CollectionKind {
         form::LIST => CollectionKind::List,
         form::SORTED_SET => CollectionKind::SortedSet,
         form::STREAM => CollectionKind::Stream,
+        form::JSON => CollectionKind::Json,
         _ => CollectionKind::Set,
     }
 }
@@ -219,7 +235,8 @@ pub(crate) fn compact_ref(bytes: &[u8]) -> super::ValueRef<'_> {
         CollectionKind::List => ValueRef::List(ListRef::Compact(bytes)),
         CollectionKind::Set => ValueRef::Set(SetRef::Compact(bytes)),
         CollectionKind::SortedSet => ValueRef::SortedSet(SortedSetRef::Compact(bytes)),
-        CollectionKind::Stream => unreachable!("streams are never small"),
+        CollectionKind::Json => ValueRef::Json(json::compact_ref(bytes)),
+        CollectionKind::Stream | CollectionKind::Bloom => unreachable!("they are never small"),
     }
 }
 
@@ -239,6 +256,8 @@ pub(crate) fn large_ref(large: &Large) -> super::ValueRef<'_> {
         Large::Set(set) => ValueRef::Set(SetRef::Large(set)),
         Large::SortedSet(set) => ValueRef::SortedSet(SortedSetRef::Large(set)),
         Large::Stream(stream) => ValueRef::Stream(StreamRef(stream)),
+        Large::Json(document) => ValueRef::Json(document.root()),
+        Large::Bloom(filter) => ValueRef::Bloom(filter),
     }
 }
 

@@ -18,6 +18,8 @@ pub(super) struct ArchivedKey {
     pub name: Vec<u8>,
     pub expiry_ms: Option<u64>,
     pub payload: Vec<u8>,
+    /// memcached's flags.
+    pub flags: u32,
     /// Its partition in a checkpoint.
     pub partition: Option<PartitionId>,
 }
@@ -140,12 +142,13 @@ fn backup_entries(mut file: &File) -> Result<ArchiveRecords<'_>, String> {
             None
         }
         Ok(Record::Library(code)) => Some(Ok(ArchiveRecord::Library(code))),
-        Ok(Record::Item(FileItem { key, deadline_ms, value: FileValue::Payload(payload), .. })) => {
+        Ok(Record::Item(FileItem { key, deadline_ms, flags, value: FileValue::Payload(payload), .. })) => {
             Some(Ok(ArchiveRecord::ArchivedKey(ArchivedKey {
                 database,
                 name: key,
                 expiry_ms: deadline_ms,
                 payload,
+                flags,
                 partition: None,
             })))
         }

@@ -48,9 +48,13 @@ pub(in crate::app) async fn load(
         client.select(first.database).await?;
         let count = batch.len();
         batch.retain(|key| key.expiry_ms.is_none_or(|expiry_ms| expiry_ms > now_ms));
-        let expiries: Vec<String> = batch.iter().map(|key| key.expiry_ms.unwrap_or(0).to_string()).collect();
-        let commands: Vec<[&[u8]; 6]> = (batch.iter().zip(&expiries))
-            .map(|(key, expiry)| [&b"RESTORE"[..], &key.name, expiry.as_bytes(), &key.payload, b"ABSTTL", b"REPLACE"])
+        let numbers = |key: &ArchivedKey| [key.expiry_ms.unwrap_or(0).to_string(), key.flags.to_string()];
+        let numbers: Vec<_> = batch.iter().map(numbers).collect();
+        let commands: Vec<Vec<&[u8]>> = (batch.iter().zip(&numbers))
+            .map(|(key, [expiry, flags])| {
+                let words = [&b"RESTORE"[..], &key.name, expiry.as_bytes(), &key.payload, b"ABSTTL", b"REPLACE"];
+                [&words[..], &[b"FLAGS", flags.as_bytes()][..if key.flags == 0 { 0 } else { 2 }]].concat()
+            })
             .collect();
         for (key, reply) in batch.iter().zip(client.pipeline(&commands).await?) {
             reply.map_err(|reason| failed(format!("key {} cannot be stored: {reason}", key.name.escape_ascii())))?;

@@ -111,6 +111,7 @@ async fn read(
             if selected.replace(key.database) != Some(key.database) {
                 file.database(key.database).map_err(unwritten)?;
             }
+            file.flags(key.flags).map_err(unwritten)?;
             file.item(&key.name, key.expiry_ms, &key.payload).map_err(unwritten)?;
             written += 1;
         }

@@ -11,7 +11,7 @@ use std::path::Path;
 /// others would wait in vain.
 const GRACE_SECONDS: &str = "1";
 /// Ports that are closed unless they are set.
-const OPTIONAL_PORTS: [&str; 2] = ["tls-port", "sentinel-port"];
+const OPTIONAL_PORTS: [&str; 3] = ["tls-port", "sentinel-port", "memcached-port"];
 
 pub(in crate::app) fn command() -> Command {
     let nodes = Arg::new("nodes").long("nodes").value_name("N").default_value("3").help("Nodes");
@@ -20,7 +20,7 @@ pub(in crate::app) fn command() -> Command {
         "data-dir" => {
             flag.help("Keep the nodes' data directories and logs here [default: a temporary one, removed at the end]")
         }
-        "replicas" | "maxmemory" | "persist" | "requirepass" => flag,
+        "replicas" | "maxmemory" | "persist" | "requirepass" | "memcached-port" => flag,
         _ => flag.hide(true),
     });
     Command::new("dev")

@@ -226,7 +226,9 @@ async fn value(connection: &mut Connection, key: &[u8]) -> Result<Option<KeyCont
         "set" => (b"SCARD", &[b"SMEMBERS", key]),
         "zset" => (b"ZCARD", &[b"ZRANGE", key, b"0", b"999", b"WITHSCORES"]),
         "stream" => (b"XLEN", &[b"XRANGE", key, b"-", b"+", b"COUNT", b"1000"]),
-        // The key is gone, or has a module type.
+        "ReJSON-RL" => (b"EXISTS", &[b"JSON.GET", key]),
+        "MBbloom--" => (b"BF.CARD", &[b"BF.INFO", key, b"CAPACITY"]),
+        // The key is gone, or has the type of another module.
         _ => return Ok(None),
     };
     let mut length = connection.call(&[length, key]).await.map_err(failed)?.as_i64().unwrap_or_default();

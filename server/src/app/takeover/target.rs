@@ -231,6 +231,9 @@ impl Target {
         } else if let Some(frequency) = item.frequency {
             command.extend([b"FREQ".to_vec(), frequency.to_string().into_bytes()]);
         }
+        if item.flags != 0 {
+            command.extend([b"FLAGS".to_vec(), item.flags.to_string().into_bytes()]);
+        }
         self.batch.push(command);
         if self.batch.len() >= self.batch_items || self.bytes >= BATCH_BYTES {
             self.send().await?;

@@ -29,7 +29,7 @@ fn list(_: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBuffer) 
         (2, ..) => all.collect(),
         (5, Some(filter), Some(kind), Some(value)) if is(filter, "FILTERBY") => {
             if is(kind, "MODULE") {
-                Vec::new()
+                all.filter(|entry| entry.spec.family.module().is_some_and(|name| name.as_bytes() == value)).collect()
             } else if is(kind, "ACLCAT") {
                 let category = [&b"@"[..], value].concat().to_ascii_lowercase();
                 all.filter(|entry| categories(entry.spec).iter().any(|known| known.as_bytes() == category)).collect()

@@ -1,5 +1,6 @@
 //! The sections of INFO, in Redis's order.
 
+use crate::server::module;
 use larder_base::clock;
 use larder_config::setting;
 use larder_engine::acl::denials::Reason;
@@ -33,7 +34,7 @@ pub(super) static SECTIONS: &[Section] = &[
     section("stats", stats),
     section("replication", replication),
     section("cpu", cpu),
-    section("modules", |_, _| {}),
+    section("modules", modules),
     Section { on_request: true, ..section("commandstats", command_stats) },
     section("errorstats", error_stats),
     Section { on_request: true, ..section("latencystats", latency_stats) },
@@ -332,6 +333,13 @@ fn cpu(_: &ConnectionContext<'_>, out: &mut String) {
         ] {
             field(out, name, format_args!("{}.{:02}0000", time / 100, time % 100));
         }
+    }
+}
+
+fn modules(_: &ConnectionContext<'_>, out: &mut String) {
+    for name in module::built_in() {
+        let rest = "api=1,filters=0,usedby=[],using=[],options=[]";
+        field(out, "module", format_args!("name={name},ver={},{rest}", module::VERSION));
     }
 }
 

@@ -4,6 +4,7 @@ use super::workspace::{Call, Workspace};
 use crate::dispatch::arguments::Commands;
 use crate::dispatch::key_positions;
 use crate::dispatch::merge::{PartitionReply, merge};
+use crate::dispatch::pieces::after_keys;
 use bytes::Bytes;
 use larder_commands::cache::get::answer_other_type;
 use larder_engine::internal::transaction::reads::string_of;
@@ -120,8 +121,10 @@ impl Workspace {
         if !(call.args.len() - 1).is_multiple_of(step) {
             return self.rehearse(context, call);
         }
-        let pieces = (1..call.args.len()).step_by(step).enumerate().map(|(number, at)| {
-            let piece = Commands::one([&[][..]].into_iter().chain(call.args.between(at, at + step).iter()));
+        let shared = after_keys(call.spec, call.args);
+        let pieces = (1..call.args.len() - shared.len()).step_by(step).enumerate().map(|(number, at)| {
+            let own = call.args.between(at, at + step);
+            let piece = Commands::one([&[][..]].into_iter().chain(own.iter()).chain(shared.iter()));
             PartitionReply { keys: vec![number], reply: self.call(context, Call { args: piece.get(0), ..call }) }
         });
         merged(fanout, &pieces.collect::<Vec<_>>(), call)

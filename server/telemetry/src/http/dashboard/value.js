@@ -9,8 +9,8 @@ const ELEMENT_BYTES = 4096;
 /** @typedef {(...words: (Bytes | number)[]) => Promise<Reply>} Call Runs a command; the key is its first argument. */
 /** @typedef {{ rows: string[][], next: Bytes | null }} Page `next` is where the next page starts, if there is one. */
 /**
- * How to read a type: the command for its length, what that counts, the columns, and the page that starts at `from`.
- * @typedef {{ count: string, unit: [string, string?], columns: string[], page: (call: Call, from: Bytes, length: number) => Promise<Page> }} Reader
+ * How to read a type: the command for its length, if it has one, what that counts, the columns, and the page that starts at `from`.
+ * @typedef {{ count: string | null, unit: [string, string?], columns: string[], page: (call: Call, from: Bytes, length: number) => Promise<Page> }} Reader
  */
 
 /** The open key, and the starts of its pages up to the one that is shown. @type {(ListedKey & { starts: Bytes[] }) | null} */
@@ -83,6 +83,17 @@ async function streamPage(call, from) {
   return { rows, next: isCut ? `(${rows[0][0]}` : null };
 }
 
+/** @type {Reader['page']} */
+async function documentPage(call) {
+  return { rows: [[elementText(await call('JSON.GET', 'INDENT', '  ', 'NEWLINE', '\n', 'SPACE', ' '))]], next: null };
+}
+
+/** @type {Reader['page']} */
+async function filterPage(call) {
+  const { items } = await call('BF.INFO');
+  return { rows: rowsOf(items, 2), next: null };
+}
+
 /** @type {Record<string, Reader | undefined>} */
 const READERS = {
   string: { count: 'STRLEN', unit: ['byte'], columns: ['Value'], page: stringPage },
@@ -91,6 +102,8 @@ const READERS = {
   set: { count: 'SCARD', unit: ['member'], columns: ['Member'], page: scanned('SSCAN', 1) },
   zset: { count: 'ZCARD', unit: ['member'], columns: ['Rank', 'Member', 'Score'], page: ranged('ZRANGE', 'WITHSCORES') },
   stream: { count: 'XLEN', unit: ['entry', 'entries'], columns: ['ID', 'Fields'], page: streamPage },
+  'ReJSON-RL': { count: null, unit: ['document'], columns: ['Value'], page: documentPage },
+  'MBbloom--': { count: 'BF.CARD', unit: ['item'], columns: ['Property', 'Value'], page: filterPage },
 };
 
 function closeKey() {
@@ -133,7 +146,7 @@ async function turnTo(listed, starts) {
     const stringBytes = type.text === 'string' ? undefined : ELEMENT_BYTES;
     /** @type {Call} */
     const call = async (name, ...words) => checked((await send([[name, key, ...words].map(String)], { database, stringBytes }))[0]);
-    const length = Number((await call(reader.count)).text);
+    const length = reader.count === null ? 1 : Number((await call(reader.count)).text);
     const page = await reader.page(call, starts[starts.length - 1], length);
     if (opened === mine) {
       const facts = [plural(length, ...reader.unit), `${sizeText(size)} in memory`, ttl.text === '-1' ? 'no TTL' : `TTL ${ttlText(ttl)}`];

@@ -1,0 +1,73 @@
+//! JSON documents and Bloom filters on real nodes.
+
+use cluster_tests::process::{Cluster, Node, Value, run_larder, wait_until};
+use std::time::Duration;
+
+fn show(value: &Value) -> String {
+    match value {
+        Value::Error(error) => error.clone(),
+        Value::Bulk(None) => "nil".into(),
+        Value::Array(Some(elements)) => elements.iter().map(show).collect::<Vec<_>>().join(" "),
+        Value::Integer(number) => number.to_string(),
+        value => value.text(),
+    }
+}
+
+fn until(node: &Node, command: &str, expected: &str) {
+    wait_until(command, Duration::from_secs(60), || {
+        let reply = node.connect().and_then(|mut client| client.words(command)).map_err(|error| error.to_string())?;
+        (show(&reply) == expected).then_some(()).ok_or(show(&reply))
+    });
+}
+
+/// Four nodes keep the keys spread, so the commands on several keys are distributed transactions.
+#[test]
+fn they_work_across_partitions_and_survive_a_kill_and_a_backup() {
+    let mut cluster = Cluster::start(4, &[]);
+    let records: Vec<_> = (0..20_000).map(|at| format!(r#""u{at}":{{"n":{at}}}"#)).collect();
+    let script = "redis.call('json.numincrby',KEYS[1],'u7.n',1);return(redis.call('bf.add',KEYS[2],'script'))";
+    let mut client = cluster[1].connect().unwrap();
+    for (command, expected) in [
+        (&format!("JSON.SET large $ {{{}}}", records.join(","))[..], "OK"),
+        (r#"JSON.MSET a $ {"u7":{"n":1}} b $ [] large $.u8.n 0"#, "OK"),
+        ("JSON.MGET a none large b $.u7.n", "[1] nil [7] []"),
+        ("BF.INSERT seen CAPACITY 2 ITEMS x y z", "1 1 1"),
+        (&format!("EVAL {script} 2 large seen"), "1"),
+        ("EVAL return(redis.call('json.mget',KEYS[1],KEYS[2],'u7.n')) 2 a large", "1 8"),
+        ("MULTI", "OK"),
+        ("JSON.ARRAPPEND b $ 1 2", "QUEUED"),
+        ("JSON.DEL large $.u9", "QUEUED"),
+        ("BF.ADD seen multi", "QUEUED"),
+        ("JSON.MGET b large $[1]", "QUEUED"),
+        ("EXEC", "2 1 1 [2] []"),
+        ("RENAME large renamed", "OK"),
+        ("COPY seen copied", "1"),
+    ] {
+        assert_eq!(show(&client.words(command).unwrap()), expected, "{}", &command[..command.len().min(80)]);
+    }
+    let check = |node: &Node| {
+        until(node, "JSON.GET renamed $['u7','u8','u9','u19999'].n", "[8,0,19999]");
+        until(node, "JSON.GET b", "[1,2]");
+        until(node, "BF.MEXISTS copied x z script multi other", "1 1 1 1 0");
+    };
+    let leader = cluster.foremost_leader();
+    cluster[leader].kill();
+    check(&cluster[(leader + 1) % 4]);
+    cluster[leader].start_again();
+    cluster.wait_ready();
+    check(&cluster[leader]);
+
+    let directory = tempfile::tempdir().unwrap();
+    let (file, node) = (directory.path().join("dump.rdb"), cluster[0].address().to_string());
+    for (write, read) in [("backup", "restore"), ("export", "import")] {
+        let run = |command| {
+            let output = run_larder(&[command, file.to_str().unwrap(), "--node", &node]).unwrap();
+            assert!(output.status.success(), "{output:?}");
+        };
+        run(write);
+        until(&cluster[0], "FLUSHALL", "OK");
+        run(read);
+        check(&cluster[2]);
+        std::fs::remove_file(&file).unwrap();
+    }
+}
