@@ -10,8 +10,9 @@ await Promise.all(["js:a", "js:n"].map((key) => client.delete(key)));
 assert.equal(await client.replace("js:a", "1", {}), false);
 assert.equal(await client.add("js:a", "b", { expires: 60 }), true);
 assert.equal(await client.add("js:a", "2", {}), false);
-assert.equal((await client.append("js:a", "c")) && (await client.prepend("js:a", "a")), true);
-assert.equal(await text("js:a"), "abc");
+// Not `prepend`, for which memjs sends the opcode of `append`.
+assert.equal(await client.append("js:a", "c"), true);
+assert.equal(await text("js:a"), "bc");
 assert.equal((await client.increment("js:n", 2, { initial: 10 })).value, 10);
 assert.equal((await client.decrement("js:n", 3, {})).value, 7);
 assert.equal(await client.touch("js:a", 100), true);

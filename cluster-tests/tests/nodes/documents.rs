@@ -63,6 +63,7 @@ fn they_work_across_partitions_and_survive_a_kill_and_a_backup() {
         let run = |command| {
             let output = run_larder(&[command, file.to_str().unwrap(), "--node", &node]).unwrap();
             assert!(output.status.success(), "{output:?}");
+            assert_eq!(String::from_utf8_lossy(&output.stderr).contains("Bloom module"), command == "export");
         };
         run(write);
         until(&cluster[0], "FLUSHALL", "OK");

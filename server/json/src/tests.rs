@@ -313,6 +313,12 @@ fn limits_end_hostile_texts_and_paths() {
     for path in ["..*".repeat(30) + ".x", format!("[?{}@]", "!".repeat(1000)), "[0,0]".repeat(60) + ".x"] {
         assert_eq!(select(&nested(128), &format!("${path}")), Err(Error::TooComplex), "{path}");
     }
+    let (long, wide) = (format!("[\"{}\"]", "a".repeat(20_000)), format!("[[{}]]", ["0"; 50_000].join(",")));
+    for (text, path) in [(&long, "$[?@ =~ '(?:a?){400}b']"), (&long, "$[?!(@ =~ '(.{1000}){1000}')]")] {
+        assert_eq!(select(text, path), Err(Error::TooComplex), "{path}");
+    }
+    assert_eq!(select(&wide, &format!("$[{}]", ["0"; 500].join(","))), Err(Error::TooComplex));
+    assert_eq!(select(r#"["abc"]"#, "$[?@ =~ '^[a-z]{1,1000}$']").as_deref(), Ok(r#""abc""#));
     assert_eq!(select("1", &format!("${}", "[?@]".repeat(10_000))), Err(Error::TooComplex));
 }
 

@@ -35,7 +35,8 @@ pub(crate) enum Answer {
     /// This line if the command succeeds; nothing at all if it is empty.
     Outcome(&'static str),
     Number,
-    Login,
+    /// This line if the login succeeds.
+    Login(&'static str),
     Version,
     Stats(stats::Group),
 }
@@ -242,7 +243,7 @@ impl<'a> Decoder<'a> {
             return self.line("CLIENT_ERROR bad authentication token format");
         };
         self.batch.push(&[b"AUTH", &value[..space], &value[space + 1..]]);
-        self.answer(Answer::Login.into())
+        self.answer(Answer::Login(request.unless_quiet("STORED")).into())
     }
 
     fn without_value(&mut self, name: &[u8], request: &Request<'_>) -> Result<Flow, &'static str> {
@@ -333,8 +334,8 @@ impl Answer {
             }
             (Self::Value { .. } | Self::Outcome(""), _) => {}
             (Self::Version, _) => put([b"VERSION ", VERSION.as_bytes(), b"\r\n"], out),
-            (Self::Login, Reply::Error(_)) => write_line(b"CLIENT_ERROR authentication failure", out),
-            (Self::Login, _) => write_line(b"STORED", out),
+            (Self::Login(_), Reply::Error(_)) => write_line(b"CLIENT_ERROR authentication failure", out),
+            (Self::Login(line), _) => write_line(line.as_bytes(), out),
             (_, Reply::Error(error)) => write_error(error, out),
             (_, Reply::Null) => write_line(b"NOT_FOUND", out),
             (_, Reply::Status(b"NON_NUMERIC")) => write_line(NON_NUMERIC.as_bytes(), out),

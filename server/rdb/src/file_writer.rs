@@ -1,7 +1,9 @@
 //! Writes RDB files, item by item.
 
 use super::file::{AUX, DATABASE, DEADLINE_MS, END, FUNCTION, READ_BYTES};
+use super::module::{self, TypeId};
 use super::{Reader, Writer, crc64, valkey};
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::FileExt;
@@ -48,6 +50,8 @@ pub struct FileWriter {
     out: BufWriter<File>,
     reads: TargetServer,
     version: u16,
+    /// The names of the module types among its items.
+    module_types: BTreeSet<String>,
     is_complete: bool,
 }
 
@@ -87,7 +91,15 @@ impl FileWriter {
             TargetServer::Redis => b"REDIS0000",
             TargetServer::Valkey => b"VALKEY080",
         })?;
-        Ok(Self { path: path.to_owned(), part, out, reads, version: super::VERSION_WRITTEN, is_complete: false })
+        Ok(Self {
+            path: path.to_owned(),
+            part,
+            out,
+            reads,
+            version: super::VERSION_WRITTEN,
+            module_types: BTreeSet::new(),
+            is_complete: false,
+        })
     }
 
     fn write(&mut self, opcode: u8, write: impl FnOnce(&mut Writer)) -> io::Result<()> {
@@ -125,6 +137,11 @@ impl FileWriter {
         self.write(FUNCTION, |writer| writer.string(code))
     }
 
+    /// Whether it has a value of this module type, so that only a server with that module loads it.
+    pub fn has_module_type(&self, name: &str) -> bool {
+        self.module_types.contains(name)
+    }
+
     /// Gives the next item memcached flags, unless they are 0. Other servers skip them.
     pub fn flags(&mut self, flags: u32) -> io::Result<()> {
         if flags == 0 { Ok(()) } else { self.aux_field(super::file::FLAGS_FIELD, flags.to_string().as_bytes()) }
@@ -141,6 +158,9 @@ impl FileWriter {
         };
         let value = translated.as_deref().unwrap_or(value);
         let (type_byte, value) = value.split_first().ok_or_else(malformed)?;
+        if *type_byte == module::TYPE {
+            self.module_types.insert(TypeId(Reader::new(value).length().map_err(|_| malformed())?).name());
+        }
         self.version = self.version.max(u16::from_le_bytes(*version));
         if let Some(deadline_ms) = deadline_ms {
             self.write(DEADLINE_MS, |writer| writer.raw(&deadline_ms.to_le_bytes()))?;

@@ -151,7 +151,7 @@ fn responses_are_those_of_memcached() {
         assert_eq!(ours.text(request, key), theirs.text(request, key), "GOLDEN_SEED={seed}: {recent:?}");
     }
     // A lease and a stale value, as memcached's documentation shows them.
-    let requests = "md a q|mg a v t N10000|mg a v N10000|ms a 1 F3|x|md a I T10000|mg a f v t|mg a s|ms a 1|y|mg a v|";
+    let requests = "md a q|mg a v N3000 t|mg a v N3000|ms a 1 F3|x|md a I T10000|mg a f v t|mg a s|ms a 1|y|mg a v|";
     assert_eq!(ours.text(&requests.replace('|', "\r\n"), "a"), theirs.text(&requests.replace('|', "\r\n"), "a"));
     assert_eq!(ours.text("flush_all\r\nget a\r\n", "a"), theirs.text("flush_all\r\nget a\r\n", "a"));
     let [mut ours, mut theirs] = addresses.map(Side::new);

@@ -61,7 +61,7 @@ fn scaling_keeps_the_error_rate_and_every_item() {
         ones(&mut bench, "BF.MADD", "in", 20_000);
         assert_eq!(ones(&mut bench, "BF.MEXISTS", "in", 20_000), 20_000);
         let wrong = ones(&mut bench, "BF.MEXISTS", "out", 200_000) as f64 / 200_000.0;
-        assert!(wrong <= 1.05 * rate && wrong > rate / 4.0, "{wrong} for {rate} {options}");
+        assert!(wrong <= rate && wrong > rate / 4.0, "{wrong} for {rate} {options}");
     }
 }
 

@@ -105,7 +105,11 @@ fn greet(context: &ConnectionContext<'_>, reply: &mut ReplyBuffer) {
         reply.bulk(if sentinel::reported_master(&**context.node).is_some() { b"replica" } else { b"master" });
     }
     reply.bulk(b"modules");
-    reply.array_header(0);
+    if has_role {
+        crate::server::module::write_list(reply)
+    } else {
+        reply.array_header(0)
+    }
     if let Some(zone) = zone {
         reply.bulk(b"availability_zone");
         reply.bulk(zone.as_bytes());

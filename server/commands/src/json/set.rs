@@ -28,7 +28,7 @@ pub static MSET: CommandSpec = CommandSpec {
     keys: KeySpec::from(1, 3),
     usage: "<key path value> ...",
     summary: "Set values in several documents at once.",
-    differs: "A path sees what the command has set before in the same key.",
+    differs: "Replies null if a value has no place. A key may be created and then changed by one command.",
     work: Work::Own(Estimator(cost::of_mset)),
     handler: Handler::Write(mset),
     ..GROW

@@ -86,10 +86,16 @@ fn get(context: &mut Context<'_>, key: &[u8], (with_cas, no_value): (bool, bool)
     true
 }
 
+/// Like any write, this voids the key's tokens. Its lease goes on, or each client that renews the TTL would win it.
 fn set_expiry(context: &mut Context<'_>, key: &[u8], exptime: Exptime) {
+    let (now, leased_until) = (context.now, context.keyspace.leased_until(key, context.now));
     match exptime.deadline(context.now) {
         Deadline::At(at) => context.store_deadline(key, at),
         _ => _ = context.clear_deadline(key),
+    }
+    if let Some(until) = leased_until.filter(|_| exptime.end(now) > now) {
+        // There is room for it, since it has just been removed.
+        let _ = claim(context, key, until - now);
     }
     context.changes = Some(1);
 }

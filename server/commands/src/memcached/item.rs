@@ -5,6 +5,7 @@
 //! that whatever voids the lease also fails the comparison.
 
 use larder_base::clock::UnixMs;
+use larder_base::limits::HELD_EXPIRY_MS;
 use larder_base::random::mix;
 use larder_engine::Context;
 use larder_keyspace::cache::{Annotation, ClientData, Freshness, Token};
@@ -15,8 +16,9 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 pub(super) const NOT_FOUND: &str = "NOT_FOUND";
 pub(super) const EXISTS: &str = "EXISTS";
 
-/// An end of 2^45 ms or later, beyond the year 3000, stands for never.
-const NEVER: UnixMs = 1 << 45;
+/// From this end on, beyond the year 3000, a value never expires. Earlier ones would count as held by an import.
+const NEVER: UnixMs = HELD_EXPIRY_MS.end;
+const _: () = assert!(NEVER < 1 << 46, "an annotation has 46 bits for it");
 
 /// Tokens are positive and exact in a double, which is how some clients keep them.
 fn narrow(hash: u64) -> u64 {

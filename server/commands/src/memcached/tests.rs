@@ -1,6 +1,7 @@
 //! What the MC commands share with other commands. `cluster-tests` compares the rest with memcached.
 
 use crate::testing::Bench;
+use larder_base::limits::HELD_EXPIRY_MS;
 
 /// The fields of an item: flags, CAS token, value, TTL, size, idle time and state.
 fn item(bench: &mut Bench, line: &str) -> Vec<String> {
@@ -87,7 +88,10 @@ fn leases_and_stale_values_are_those_of_cache_get() {
     let won = item(&mut bench, "MC.LOOKUP k");
     assert_eq!(item(&mut bench, "MC.LOOKUP_RO k")[6], "ZX");
     bench.expect(&[(&format!("MC.SET k two 0 10 CAS {}", won[1]), ":0|"), ("GET k", "$3|two|")]);
-    let states =
-        ["REFRESH 5", "REFRESH 30", ""].map(|more| item(&mut bench, format!("MC.LOOKUP k {more}").trim()).remove(6));
-    assert_eq!(states, ["", "W", "Z"]);
+    let states = ["REFRESH 5", "REFRESH 30", "", "REFRESH 30 TTL 20"]
+        .map(|more| item(&mut bench, format!("MC.LOOKUP k {more}").trim()).remove(6));
+    assert_eq!(states, ["", "W", "Z", "Z"]);
+    bench.expect(&[("MC.SET k v 0 0", ":0|"), ("MC.DEL k STALE", "+OK|")]);
+    assert_eq!(item(&mut bench, "MC.LOOKUP k")[3], "-1");
+    assert!(!HELD_EXPIRY_MS.contains(&bench.keyspace.stale_end(b"k").unwrap()));
 }

@@ -39,6 +39,11 @@ pub(super) fn built_in() -> impl Iterator<Item = &'static str> {
 }
 
 fn list(_: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
+    write_list(reply);
+    Ok(Flow::Done)
+}
+
+pub(crate) fn write_list(reply: &mut ReplyBuffer) {
     reply.array_header(built_in().count());
     for name in built_in() {
         reply.map_header(4);
@@ -47,5 +52,4 @@ fn list(_: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuffer) -> 
         ["path", "", "args"].iter().for_each(|word| reply.bulk(word.as_bytes()));
         reply.array_header(0);
     }
-    Ok(Flow::Done)
 }

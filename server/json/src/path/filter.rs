@@ -3,13 +3,34 @@
 use super::Segment;
 use super::select::Evaluator;
 use crate::{Error, Kind, Location, Value};
-use regex_lite::RegexBuilder;
+use regex_lite::{Regex, RegexBuilder};
 use std::cmp::Ordering;
 
-/// The size of a compiled regular expression, which bounds the time for each byte that it searches.
-const PATTERN_BYTES_MAX: usize = 64 << 10;
+/// Classes of the size of a compiled regular expression, which bounds the time for each byte that it searches.
+const PATTERN_BYTES: [usize; 5] = [1 << 10, 4 << 10, 16 << 10, 64 << 10, 256 << 10];
+const PATTERN_BYTES_PER_STEP: usize = 256;
 const PATTERNS_KEPT: usize = 8;
-const COMPILING_STEPS: usize = 1000;
+
+pub(super) struct Pattern {
+    text: String,
+    /// With the steps for each byte that it searches. An invalid one matches nothing.
+    regex: Option<(Regex, usize)>,
+}
+
+impl Pattern {
+    fn new(text: &str) -> Result<Self, Error> {
+        let compile = |bytes| match RegexBuilder::new(text).size_limit(bytes).build() {
+            Ok(regex) => Some(Some((regex, bytes / PATTERN_BYTES_PER_STEP))),
+            Err(error) => (!error.to_string().contains("size limit")).then_some(None),
+        };
+        let mut classes = PATTERN_BYTES.into_iter().filter(|bytes| text.len() <= *bytes);
+        Ok(Self { text: text.into(), regex: classes.find_map(compile).ok_or(Error::TooComplex)? })
+    }
+
+    fn steps_per_byte(&self) -> usize {
+        self.regex.as_ref().map_or(1, |(_, steps)| *steps)
+    }
+}
 
 #[derive(Debug, Clone)]
 pub(super) enum Filter {
@@ -118,14 +139,17 @@ impl<'a> Evaluator<'a> {
     }
 
     fn is_match(&mut self, string: &str, pattern: &str) -> Result<bool, Error> {
-        self.spend(string.len())?;
-        if !self.patterns.iter().any(|(known, _)| known == pattern) {
-            self.spend(COMPILING_STEPS + pattern.len())?;
-            let compile = || RegexBuilder::new(pattern).size_limit(PATTERN_BYTES_MAX).build().ok();
-            self.patterns.truncate(PATTERNS_KEPT - 1);
-            self.patterns.insert(0, (pattern.into(), (pattern.len() <= PATTERN_BYTES_MAX).then(compile).flatten()));
-        }
-        let regex = self.patterns.iter().find(|(known, _)| known == pattern).and_then(|(_, regex)| regex.as_ref());
-        Ok(regex.is_some_and(|regex| regex.is_match(string)))
+        let at = match self.patterns.iter().position(|known| known.text == pattern) {
+            Some(at) => at,
+            None => {
+                let new = Pattern::new(pattern)?;
+                self.spend(pattern.len() + 32 * new.steps_per_byte())?;
+                self.patterns.truncate(PATTERNS_KEPT - 1);
+                self.patterns.insert(0, new);
+                0
+            }
+        };
+        self.spend((1 + string.len()) * self.patterns[at].steps_per_byte())?;
+        Ok(self.patterns[at].regex.as_ref().is_some_and(|(regex, _)| regex.is_match(string)))
     }
 }

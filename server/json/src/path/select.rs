@@ -1,9 +1,9 @@
 //! Evaluates paths, within a budget of steps. The steps do not depend on pages, so all replicas give up alike.
 
+use super::filter::Pattern;
 use super::{Match, Segment, Selector};
 use crate::location::Step;
-use crate::{Error, Kind, Location, MATCHES_MAX, Value};
-use regex_lite::Regex;
+use crate::{Error, INLINE_BYTES_MAX, Kind, Location, MATCHES_MAX, Value};
 
 /// The steps that any path may take, and those for each byte of the document.
 const STEPS_MIN: usize = 1 << 18;
@@ -19,8 +19,8 @@ pub(super) struct Evaluator<'a> {
     pub root: Value<'a>,
     steps_left: usize,
     recursion: usize,
-    /// The latest regular expressions, by their text. An invalid one matches nothing.
-    pub patterns: Vec<(String, Option<Regex>)>,
+    /// The latest regular expressions.
+    pub patterns: Vec<Pattern>,
 }
 
 pub(super) fn select<'a>(segments: &[Segment], root: Value<'a>) -> Result<Vec<Match<'a>>, Error> {
@@ -36,6 +36,8 @@ pub(super) fn select<'a>(segments: &[Segment], root: Value<'a>) -> Result<Vec<Ma
     };
     let mut evaluator = Evaluator { root, steps_left, recursion: 0, patterns: Vec::new() };
     evaluator.walk(segments, root, &mut Location::default(), &mut found)?;
+    // Commands work on the matches, which may repeat and contain each other.
+    evaluator.spend(matches.iter().map(|found| found.value.text_bytes() / 8).sum())?;
     Ok(matches)
 }
 
@@ -43,6 +45,11 @@ pub(super) fn select<'a>(segments: &[Segment], root: Value<'a>) -> Result<Vec<Ma
 fn children(value: Value<'_>) -> impl Iterator<Item = (Step<'_>, Value<'_>)> {
     let members = value.members().enumerate();
     members.map(|(index, (key, value))| (if key.is_empty() { Step::Index(index) } else { Step::Key(key) }, value))
+}
+
+/// The cost of finding or counting members, which scans about one page.
+fn scan_steps(container: Value<'_>) -> usize {
+    1 + container.text_bytes().min(INLINE_BYTES_MAX) / 64
 }
 
 /// An index that may count from the end, as one from the beginning, which may be out of range.
@@ -100,7 +107,7 @@ impl<'a> Evaluator<'a> {
         at: &mut Location,
         found: Found<'_, 'a>,
     ) -> Result<(), Error> {
-        self.spend(1)?;
+        self.spend(scan_steps(container))?;
         container.get(step).map_or(Ok(()), |child| self.enter(segments, (step, child), at, found))
     }
 
@@ -121,6 +128,7 @@ impl<'a> Evaluator<'a> {
                 self.look_up(rest, (Step::Index(index), value), at, found)
             }),
             (&Selector::Slice { start, end, step }, Kind::Array) => {
+                self.spend(scan_steps(value))?;
                 let [start, end] = [start, end].map(|index| from_start(index, value).max(0) as usize);
                 (start..end).zip(value.elements(start)).try_for_each(|(index, child)| match (index - start) % step {
                     0 => self.enter(rest, (Step::Index(index), child), at, found),

@@ -1,6 +1,6 @@
-//! Scaling Bloom filters: a chain of layers, each with a larger capacity and half the error rate of the one before.
+//! Scaling Bloom filters: a chain of layers, each with a larger capacity and a lower error rate than the one before.
 //!
-//! Sizes and bit positions are those of Redis, so that its filters can be imported and exported. A filter is encoded as
+//! Bit positions are those of Redis, so that its filters can be imported and exported. A filter is encoded as
 //! BF.SCANDUMP returns it, little-endian:
 //! ```text
 //! header:     items (u64), layers (u32), options (u32), expansion (u32), then for each layer:
@@ -15,7 +15,7 @@ use std::f64::consts::LN_2;
 
 /// The most bytes of all layers. A DUMP payload must stay below 512 MiB.
 pub const BYTES_MAX: usize = 500 << 20;
-/// The error rate is halved with each layer, and a double has no smaller number.
+/// The error rate is at least halved with each layer, and a double has no smaller number.
 const LAYERS_MAX: usize = 1075;
 
 /// Options: the number of bits is not rounded to a power of two; hashes have 64 bits; there is only one layer.
@@ -128,10 +128,12 @@ impl Bloom {
     /// If there can be none.
     pub fn growth(&self) -> Result<Option<Shape>, Full> {
         let Layer { shape, items, .. } = self.layers.last().expect("a filter has a layer");
+        // With halves alone, as in Redis, the rates would add up to the filter's, which small layers slightly exceed.
+        let error_rate = shape.error_rate / if self.layers.len() == 1 { 4.0 } else { 2.0 };
         match self.scales() {
             _ if *items < shape.capacity => Ok(None),
             false => Err(Full::NonScaling),
-            true => Shape::new(shape.capacity.saturating_mul(self.expansion.into()), shape.error_rate / 2.0)
+            true => Shape::new(shape.capacity.saturating_mul(self.expansion.into()), error_rate)
                 .filter(|next| self.bit_bytes() + next.bytes <= BYTES_MAX && self.layers.len() < LAYERS_MAX)
                 .map(Some)
                 .ok_or(Full::TooLarge),

@@ -7,6 +7,7 @@ use super::remote_keys::{DumpedKey, Source};
 use super::{Progress, Remote};
 use clap::ArgMatches;
 use larder_rdb::file_writer::{FileWriter, TargetServer};
+use larder_rdb::module;
 use serde_json::json;
 use std::path::Path;
 
@@ -19,14 +20,10 @@ pub(super) async fn run(remote: &Remote, matches: &ArgMatches) -> Outcome {
     let on_progress = |count, total| progress.show_bar("writing", (count, total), format_args!("{count} keys"));
     let mut client =
         ClusterClient::connect(&remote.server()).await.map_err(|error| (Failure::Unreachable, error.to_string()))?;
-    let ExportSummary { keys, has_timed_fields } =
+    let ExportSummary { keys, warnings } =
         write_file(&mut source, &mut client, Path::new(path), reads, on_progress).await?;
     progress.end();
-    if has_timed_fields {
-        report_warning(
-            "hash fields have TTLs: only Redis from version 7.4 on loads the file. For Valkey 9 give --valkey".into(),
-        );
-    }
+    warnings.into_iter().for_each(|warning| report_warning(warning.into()));
     match remote.json {
         true => say(json!({ "exported": keys, "file": path })),
         false => say(format_args!("keys written to {path}: {keys}")),
@@ -37,8 +34,8 @@ pub(super) async fn run(remote: &Remote, matches: &ArgMatches) -> Outcome {
 /// Summary of an exported file.
 struct ExportSummary {
     keys: u64,
-    /// Whether hash fields have TTLs, which older servers cannot read.
-    has_timed_fields: bool,
+    /// Which servers cannot load it.
+    warnings: Vec<&'static str>,
 }
 
 /// Writes all data of `source` to a file, from a snapshot if `client` gets one. `on_progress` is called with the keys
@@ -79,7 +76,21 @@ async fn write_file(
             on_progress(keys, total);
         }
     }
-    let has_timed_fields = writer.has_timed_fields();
+    let warnings = [
+        (
+            writer.has_timed_fields(),
+            "hash fields have TTLs: only Redis from version 7.4 on loads the file. For Valkey 9 give --valkey",
+        ),
+        (
+            writer.has_module_type(module::JSON),
+            "there are JSON documents: only a server with the JSON module loads the file",
+        ),
+        (
+            writer.has_module_type(module::BLOOM),
+            "there are Bloom filters: only Redis with its Bloom module loads the file, Valkey does not",
+        ),
+    ];
+    let warnings = warnings.into_iter().filter_map(|(applies, warning)| applies.then_some(warning)).collect();
     writer.finish().map_err(explained)?;
-    Ok(ExportSummary { keys, has_timed_fields })
+    Ok(ExportSummary { keys, warnings })
 }
