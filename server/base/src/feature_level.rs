@@ -112,8 +112,10 @@ impl FeatureLevel {
     pub const JSON_AND_BLOOM: Self = Self(3);
     /// The MC commands are available, and annotations may have memcached's flags and versions.
     pub const MEMCACHED: Self = Self(3);
+    /// What version 0.3 understands.
+    pub const THIRD: Self = Self(3);
     /// The highest level that this program supports.
-    pub const NEWEST: Self = Self(3);
+    pub const NEWEST: Self = Self(4);
 
     /// The highest level that a program of `version` understands, as far as this program knows. A later version
     /// understands everything that this one does.
@@ -122,6 +124,7 @@ impl FeatureLevel {
         match (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)) {
             (0, 0 | 1) => Self::FIRST,
             (0, 2) => Self::SECOND,
+            (0, 3) => Self::THIRD,
             _ => Self::NEWEST,
         }
     }
@@ -154,8 +157,9 @@ mod tests {
         for (version, level) in [
             ("0.1.0", FeatureLevel::FIRST),
             ("0.2.0", FeatureLevel(2)),
-            ("0.10.3-rc.1", FeatureLevel(3)),
-            ("1.0.0", FeatureLevel(3)),
+            ("0.3.0", FeatureLevel(3)),
+            ("0.10.3-rc.1", FeatureLevel(4)),
+            ("1.0.0", FeatureLevel(4)),
         ] {
             assert_eq!(FeatureLevel::of_version(version), level, "{version}");
         }
