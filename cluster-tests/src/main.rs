@@ -76,14 +76,7 @@ fn fault(name: &str) -> Result<Fault, String> {
         &DISK_FAULTS,
         &RESTART_FAULTS,
         &OUTAGES,
-        &[
-            Fault::Merge,
-            Fault::FullMemory,
-            Fault::UnfinishedUpgrade,
-            Fault::Migrations,
-            Fault::OneReplica,
-            Fault::Leases,
-        ],
+        &[Fault::Merge, Fault::FullMemory, Fault::Migrations, Fault::OneReplica, Fault::Leases],
     ]
     .concat();
     let names = || all.iter().map(|fault| fault.name()).collect::<Vec<_>>().join(", ");

@@ -4,7 +4,7 @@
 use cluster_tests::simulation::Fault::{
     self, BadDisk, ClockJump, Crash, CrashTwo, CutOff, CutOneWay, CutPair, FullDisk, FullMemory, FullStop, Join, Kill,
     KillBesideScript, MajorityOutage, NodeOutage, Pause, PlannedOutage, PowerCut, Reboot, Rollback, Slow, Stop,
-    SuddenPowerCut, Suspend, TotalOutage, Transfer, UnfinishedUpgrade,
+    SuddenPowerCut, Suspend, TotalOutage, Transfer,
 };
 use cluster_tests::simulation::{Kind, runner};
 use larder_base::planted::Bug;
@@ -67,10 +67,10 @@ const TABLE: &[(Bug, &[Fault], u64)] = &[
     (Bug::AwayAtOnce, &[CutOff, Crash], 2),
     (Bug::PlanIsForgotten, &[Crash, CrashTwo, Join], 0),
     (Bug::LogCountsTooEarly, &[PowerCut], 29),
-    (Bug::DisksAreNotAsked, &[PowerCut, CrashTwo, CutOff, UnfinishedUpgrade], 47),
-    (Bug::LateDiskIsMissed, &[SuddenPowerCut, UnfinishedUpgrade], 428),
-    (Bug::OlderDiskWins, &[BadDisk, UnfinishedUpgrade], 0),
-    (Bug::SavedItemsAreTrusted, &[Crash, CutOff, FullDisk, UnfinishedUpgrade], 9),
+    (Bug::DisksAreNotAsked, &[PowerCut, CrashTwo, CutOff], 47),
+    (Bug::LateDiskIsMissed, &[SuddenPowerCut], 428),
+    (Bug::OlderDiskWins, &[BadDisk], 0),
+    (Bug::SavedItemsAreTrusted, &[Crash, CutOff, FullDisk], 9),
     (Bug::SoleSurvivorAcknowledges, &[CrashTwo], 0),
     (Bug::ShutdownMarkerStays, &[FullStop, Reboot], 547),
     (Bug::TailIsNotStored, &[FullStop], 0),
@@ -122,7 +122,7 @@ const RARE_TABLE: &[(Bug, &[Fault], u64)] = &[
     (Bug::EmptiedAnswers, &[Pause], 0),
     (Bug::OldItemsAreTaken, &[CutOff, Pause], 4252),
     (Bug::DivergedSurvivorGoesOn, &[KillBesideScript], 0),
-    (Bug::UnsavedReplicasVote, &[SuddenPowerCut, FullDisk, UnfinishedUpgrade], 0),
+    (Bug::UnsavedReplicasVote, &[SuddenPowerCut, FullDisk], 0),
 ];
 
 /// Bugs that only long histories show, and the seed at which each search begins.

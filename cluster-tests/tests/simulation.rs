@@ -164,15 +164,6 @@ fn a_majority_of_states_is_enough() {
 }
 
 #[test]
-fn restarts_lose_nothing_uncounted_while_an_upgrade_is_unfinished() {
-    let faults = [Fault::PowerCut, Fault::FullStop, Fault::Kill, Fault::UnfinishedUpgrade];
-    let option = " --faults power-cut,full-stop,kill,unfinished-upgrade";
-    let report = run(seeds("LARDER_RESTART_SEEDS", 0..20), Kind::Short(&faults), option);
-    assert!(counted(&report, "new generations") > 20);
-    assert_eq!(counted(&report, "starts in which replicas kept their ids"), 0);
-}
-
-#[test]
 fn a_disk_that_was_rolled_back_is_found_out() {
     let report = run(seeds("LARDER_RESTART_SEEDS", 0..20), Kind::Short(&[Fault::Rollback]), " --faults rollback");
     assert!(counted(&report, "disks rolled back") > 10);

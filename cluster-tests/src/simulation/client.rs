@@ -109,7 +109,6 @@ pub struct Load {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scripts {
     None,
-    DeclaredKeys,
     AnyKeys,
 }
 

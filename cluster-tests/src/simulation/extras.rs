@@ -104,11 +104,6 @@ impl Extras {
         Self { lists: some(0b001), string_groups: some(0b010), queue_groups: some(0b100), ..self }
     }
 
-    /// Removes the clients that need keys of several partitions together.
-    pub fn without_transactions(self) -> Self {
-        Self { transactions: 0, lists: 0, string_groups: 0, queue_groups: 0, ..self }
-    }
-
     pub fn with_leases(self, leases: bool) -> Self {
         Self { leases, ..self }
     }

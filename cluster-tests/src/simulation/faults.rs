@@ -85,8 +85,6 @@ pub enum Fault {
     PlannedOutage,
     /// All nodes write a coordinated checkpoint, and then crash without a write-ahead log.
     TotalOutage,
-    /// Holds for the whole run: the cluster stays at the feature level of version 0.2, so no replica keeps its id.
-    UnfinishedUpgrade,
     /// Holds for the whole run: partitions split and merge with the nodes, and affinity rules come and go.
     Migrations,
     /// Holds for the whole run: partitions have one replica, and restart empty when that is lost.
@@ -168,7 +166,6 @@ impl Fault {
             Self::MajorityOutage => "majority-outage",
             Self::PlannedOutage => "planned-outage",
             Self::TotalOutage => "total-outage",
-            Self::UnfinishedUpgrade => "unfinished-upgrade",
             Self::Migrations => "migrations",
             Self::OneReplica => "one-replica",
             Self::Leases => "leases",
@@ -285,7 +282,7 @@ async fn inject(cluster: &Arc<Cluster>, fault: Fault, plan: &Plan) {
         Fault::MajorityOutage => outages::of_a_majority(cluster).await,
         Fault::PlannedOutage => outages::planned(cluster).await,
         Fault::TotalOutage => outages::total(cluster, index).await,
-        Fault::UnfinishedUpgrade | Fault::Migrations | Fault::OneReplica | Fault::Leases => {}
+        Fault::Migrations | Fault::OneReplica | Fault::Leases => {}
         Fault::Storm => storm(cluster, plan),
     }
 }

@@ -283,7 +283,6 @@ pub fn simulate(seed: u64, kind: Kind<'_>, trace: bool) -> Run {
             Kind::Spread(focus) => (Shape::draw_spread, focus.to_vec()),
             Kind::Long | Kind::Zones(_) => (|_| Shape::draw_long(), Vec::new()),
         };
-        let is_upgrading = focus.extract_if(.., |kind| *kind == Fault::UnfinishedUpgrade).count() > 0;
         let migrates = focus.extract_if(.., |kind| *kind == Fault::Migrations).count() > 0;
         let tolerates_loss = focus.extract_if(.., |kind| *kind == Fault::OneReplica).count() > 0;
         let has_leases = focus.extract_if(.., |kind| *kind == Fault::Leases).count() > 0;
@@ -296,7 +295,7 @@ pub fn simulate(seed: u64, kind: Kind<'_>, trace: bool) -> Run {
                 _ if tolerates_loss => draw(&focus).with_one_replica(),
                 _ => Shape { migrates, ..draw(&focus) },
             };
-            run(seed, run_judge, counted, Shape { has_leases, ..shape }, is_upgrading).await;
+            run(seed, run_judge, counted, Shape { has_leases, ..shape }).await;
             current().digest()
         })
     }));
@@ -310,12 +309,9 @@ pub fn simulate(seed: u64, kind: Kind<'_>, trace: bool) -> Run {
     Run { violation: judge.violation().or(panic), counters, trace: judge.take_trace(), digest }
 }
 
-async fn run(seed: u64, judge: Arc<Judge>, counters: Arc<Counters>, mut shape: Shape, is_upgrading: bool) {
-    let level = if is_upgrading { FeatureLevel::SECOND } else { FeatureLevel::NEWEST };
+async fn run(seed: u64, judge: Arc<Judge>, counters: Arc<Counters>, shape: Shape) {
+    let level = FeatureLevel::NEWEST;
     let extras = shape.draw_extras(seed).with_leases(shape.has_leases);
-    // Version 0.2 has no distributed transactions.
-    let extras = if is_upgrading { extras.without_transactions() } else { extras };
-    shape.load.scripts = if is_upgrading { Scripts::DeclaredKeys } else { Scripts::AnyKeys };
     judge.note(|| format!("{shape:?} {extras:?}"));
     let network = Network::new(NetworkConditions::FAIR, Arc::clone(&counters), Arc::clone(&judge));
     let replicas = if shape.tolerates_loss { 1 } else { 3 };
