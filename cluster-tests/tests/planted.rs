@@ -119,6 +119,7 @@ const RARE_TABLE: &[(Bug, &[Fault], u64)] = &[
     (Bug::LeaseByCachedClock, &[Pause], 0),
     (Bug::DecisionIsTrusted, &[Fault::OneReplica, CutOff, Pause], 0),
     (Bug::LeaseBeforeOwnEntry, &[Transfer, CutOff, Crash], 0),
+    (Bug::RemovedVoterKeepsReadLease, &[Join, Fault::Drain, Kill], 0),
     (Bug::EmptiedAnswers, &[Pause], 0),
     (Bug::OldItemsAreTaken, &[CutOff, Pause], 4252),
     (Bug::DivergedSurvivorGoesOn, &[KillBesideScript], 0),

@@ -225,6 +225,8 @@ bugs! {
     DecisionIsTrusted: "decision-is-trusted",
     /// A new leader does not wait for the read leases of its predecessor.
     NewLeaderIgnoresReadLeases: "new-leader-ignores-read-leases",
+    /// A membership change does not wait for the read lease of a voter that it removes.
+    RemovedVoterKeepsReadLease: "removed-voter-keeps-read-lease",
     /// A follower reads before it has applied the read index.
     ReadIndexIsNotAwaited: "read-index-is-not-awaited",
     /// Reads at followers do not count for the LRU order.

@@ -87,7 +87,7 @@ impl<RT: AsyncRuntime> Group<RT> {
     /// Stops granting leases until the result is dropped, and waits until only the replicas that stay hold any.
     pub(super) async fn retire_holders(&self, staying: &BTreeSet<ReplicaId>) -> Arc<()> {
         let pause = Arc::clone(&self.grants.pause);
-        while self.holders().iter().any(|id| !staying.contains(id)) {
+        while self.holders().iter().any(|id| !staying.contains(id)) && !planted(Bug::RemovedVoterKeepsReadLease) {
             RT::sleep(POLL_PERIOD).await;
         }
         pause
@@ -105,7 +105,7 @@ impl<RT: AsyncRuntime> Group<RT> {
         holders.iter().for_each(|id| out.put_u64_le(id.pack()));
     }
 
-    /// Reads what [`Group::write_holders`] has written. Version 0.2 sends nothing.
+    /// Reads what [`Group::write_holders`] has written.
     pub(super) fn read_holders(&self, from: LeaderId, body: &mut Reader) {
         let holders = body.count(8).and_then(|count| (0..count).map(|_| body.u64().map(ReplicaId::unpack)).collect());
         *self.grants.transferred.lock() = holders.ok().map(|holders| (from, holders));
