@@ -18,6 +18,7 @@ use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::NodeNo;
 use larder_base::topology::NodeState;
 use larder_base::users::Users;
+use larder_replication::raft::messages::{AppendRange, AppendResponse, authorize_transfer};
 use openraft::async_runtime::WatchReceiver;
 use openraft::error::{ClientWriteError, InitializeError, RaftError};
 use openraft::{ChangeMembers, Config, Precondition, RaftMetrics, ReadPolicy, SnapshotPolicy};
@@ -268,7 +269,7 @@ impl MetadataGroup {
     pub fn members(&self) -> (BTreeSet<NodeNo>, BTreeSet<NodeNo>) {
         self.metrics(|metrics| {
             let membership = metrics.membership_config.membership();
-            let learners = membership.learner_ids().filter_map(node_no).collect();
+            let learners = membership.non_write_voter_ids().filter_map(node_no).collect();
             (membership.voter_ids().filter_map(node_no).collect(), learners)
         })
     }
@@ -383,10 +384,13 @@ impl MetadataGroup {
         match kind {
             Kind::Append => {
                 let request = get_append(body).map_err(|e| text(&e))?;
-                put_append_response(&mut out, &raft.append_entries(request).await.map_err(|e| text(&e))?);
+                let range = AppendRange::of(&request);
+                let result = raft.append_entries(request).await.map_err(|e| text(&e))?;
+                put_append_response(&mut out, &AppendResponse::of(result, range));
             }
             Kind::Vote => {
                 let request = get_vote_request(body).map_err(|e| text(&e))?;
+                let request = authorize_transfer(request, raft.server_metrics().borrow_watched().vote);
                 put_vote_response(&mut out, &raft.vote(request).await.map_err(|e| text(&e))?);
             }
             Kind::PreVote => {

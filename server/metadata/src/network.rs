@@ -15,11 +15,12 @@ use bytes::{Buf, BufMut, Bytes};
 use futures::future::BoxFuture;
 use larder_base::ids::NodeNo;
 use larder_replication::raft::PeerUnreachable;
+use larder_replication::raft::messages::{AppendRange, AppendResponse, vote_request};
 use openraft::alias::VoteOf;
 use openraft::error::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderError, TransferLeaderRequest,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderError, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, RaftNetworkV2};
@@ -172,8 +173,9 @@ impl RaftNetworkV2<C> for Peer {
         &mut self,
         rpc: AppendEntriesRequest<C>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<C>, RPCError<C>> {
-        self.call(Kind::Append, option.hard_ttl(), |out| put_append(out, &rpc), get_append_response).await
+    ) -> Result<AppendResult<C>, RPCError<C>> {
+        let response = self.call(Kind::Append, option.hard_ttl(), |out| put_append(out, &rpc), get_append_response);
+        response.await?.into_result(AppendRange::of(&rpc))
     }
 
     async fn vote(&mut self, rpc: VoteRequest<C>, option: RPCOption) -> Result<VoteResponse<C>, RPCError<C>> {
@@ -229,27 +231,27 @@ pub(super) fn get_append(from: &mut Bytes) -> Decoded<AppendEntriesRequest<C>> {
     Ok(AppendEntriesRequest { vote, prev_log_id, entries, leader_commit })
 }
 
-pub(super) fn put_append_response(out: &mut Vec<u8>, response: &AppendEntriesResponse<C>) {
+pub(super) fn put_append_response(out: &mut Vec<u8>, response: &AppendResponse) {
     match response {
-        AppendEntriesResponse::Success => out.put_u8(0),
-        AppendEntriesResponse::PartialSuccess(matching) => {
+        AppendResponse::Success => out.put_u8(0),
+        AppendResponse::PartialSuccess(matching) => {
             out.put_u8(1);
             put_log_id(out, matching.as_ref());
         }
-        AppendEntriesResponse::Conflict => out.put_u8(2),
-        AppendEntriesResponse::HigherVote(vote) => {
+        AppendResponse::Conflict => out.put_u8(2),
+        AppendResponse::HigherVote(vote) => {
             out.put_u8(3);
             put_vote(out, vote);
         }
     }
 }
 
-fn get_append_response(from: &mut Bytes) -> Decoded<AppendEntriesResponse<C>> {
+fn get_append_response(from: &mut Bytes) -> Decoded<AppendResponse> {
     Ok(match from.try_get_u8()? {
-        0 => AppendEntriesResponse::Success,
-        1 => AppendEntriesResponse::PartialSuccess(get_log_id(from)?),
-        2 => AppendEntriesResponse::Conflict,
-        3 => AppendEntriesResponse::HigherVote(get_vote(from)?),
+        0 => AppendResponse::Success,
+        1 => AppendResponse::PartialSuccess(get_log_id(from)?),
+        2 => AppendResponse::Conflict,
+        3 => AppendResponse::HigherVote(get_vote(from)?),
         _ => return Err(Malformed),
     })
 }
@@ -257,13 +259,11 @@ fn get_append_response(from: &mut Bytes) -> Decoded<AppendEntriesResponse<C>> {
 fn put_vote_request(out: &mut Vec<u8>, rpc: &VoteRequest<C>) {
     put_vote(out, &rpc.vote);
     put_log_id(out, rpc.last_log_id.as_ref());
-    out.put_u8(u8::from(rpc.leadership_transfer));
+    out.put_u8(u8::from(rpc.leadership_transfer_from.is_some()));
 }
 
 pub(super) fn get_vote_request(from: &mut Bytes) -> Decoded<VoteRequest<C>> {
-    let mut request = VoteRequest::new(get_vote(from)?, get_log_id(from)?);
-    request.leadership_transfer = get_bool(from)?;
-    Ok(request)
+    Ok(vote_request(get_vote(from)?, get_log_id(from)?, get_bool(from)?))
 }
 
 pub(super) fn put_vote_response(out: &mut Vec<u8>, response: &VoteResponse<C>) {

@@ -24,7 +24,9 @@ impl RaftTypeConfig for MetadataTypes {
     type Term = u64;
     type LeaderId = LeaderId<u64, u64>;
     type Vote = openraft::impls::Vote<Self::LeaderId>;
-    type Payload = EntryPayload<EncodedCommand, u64, ()>;
+    type Membership = Membership<u64, ()>;
+    type MembershipEdit = openraft::ChangeMembers<u64, ()>;
+    type Payload = EntryPayload<EncodedCommand, Self::Membership>;
     type Entry = openraft::impls::Entry<Self::LeaderId, Self::Payload>;
     type AsyncRuntime = larder_replication::raft::AlignedTickRuntime;
     type Responder<T>

@@ -23,7 +23,7 @@ pub(super) fn run(input: &[u8]) {
 fn messages(body: &Bytes) {
     let reader = || Reader(body.clone());
     let _ = reader().append_request::<TokioRuntime>();
-    let _ = reader().append_response::<TokioRuntime>();
+    let _ = reader().append_response();
     let _ = reader().vote_request::<TokioRuntime>();
     let _ = reader().vote_response::<TokioRuntime>();
     let _ = reader().snapshot_meta();

@@ -136,6 +136,14 @@ impl openraft::Instant for SimInstant {
     fn now() -> Self {
         Self(super::executor::current().monotonic_ns())
     }
+
+    fn checked_add(&self, time: Duration) -> Option<Self> {
+        self.0.checked_add(time.as_nanos().try_into().ok()?).map(Self)
+    }
+
+    fn checked_sub(&self, time: Duration) -> Option<Self> {
+        self.0.checked_sub(time.as_nanos().try_into().ok()?).map(Self)
+    }
 }
 
 #[cfg(test)]

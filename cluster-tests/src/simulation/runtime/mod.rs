@@ -1,7 +1,6 @@
 //! The runtime of the simulated cluster: openraft's traits, implemented with [`executor`].
 //!
-//! openraft-rt-sim has a single clock and cannot pause or kill some of the tasks. Here every task belongs to a process,
-//! every process has the clock of its machine, and a crash drops the process's tasks.
+//! Every task belongs to a process, every process has the clock of its machine, and a crash drops the process's tasks.
 
 mod clock;
 pub mod executor;
@@ -10,8 +9,8 @@ pub use clock::{MachineClock, SimInstant};
 pub use executor::{ENV, Pid, current};
 
 use larder_base::env::Env;
+use larder_replication::raft::AlignedTickRuntime;
 use openraft::{AsyncRuntime, OptionalSend};
-use openraft_rt_sim::SimRuntime;
 use rand::rngs::SmallRng;
 use std::future::Future;
 use std::pin::Pin;
@@ -170,11 +169,11 @@ impl AsyncRuntime for Sim {
     type TimeoutError = Elapsed;
     type Timeout<R, T: Future<Output = R> + OptionalSend> = Timeout<T>;
     type ThreadLocalRng = SmallRng;
-    // These need no particular runtime and wake waiters in order; so does the watch of openraft-rt-sim.
-    type Mpsc = <SimRuntime as AsyncRuntime>::Mpsc;
-    type Watch = <SimRuntime as AsyncRuntime>::Watch;
-    type Oneshot = <SimRuntime as AsyncRuntime>::Oneshot;
-    type Mutex<T: OptionalSend + 'static> = <SimRuntime as AsyncRuntime>::Mutex<T>;
+    // The server's own. They need no particular runtime, and wake waiters in order.
+    type Mpsc = <AlignedTickRuntime as AsyncRuntime>::Mpsc;
+    type Watch = <AlignedTickRuntime as AsyncRuntime>::Watch;
+    type Oneshot = <AlignedTickRuntime as AsyncRuntime>::Oneshot;
+    type Mutex<T: OptionalSend + 'static> = <AlignedTickRuntime as AsyncRuntime>::Mutex<T>;
 
     #[track_caller]
     fn spawn<T>(future: T) -> Handle<T::Output>

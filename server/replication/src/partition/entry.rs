@@ -18,11 +18,11 @@ pub type LogId = openraft::LogId<LeaderId>;
 /// The members of a group: packed [`ReplicaId`]s.
 pub type Membership = openraft::Membership<u64, ()>;
 /// A membership and the log id of its entry.
-pub type StoredMembership = openraft::StoredMembership<LeaderId, u64, ()>;
-pub type Payload = EntryPayload<Arc<Mutations>, u64, ()>;
+pub type StoredMembership = openraft::StoredMembership<LeaderId, Membership>;
+pub type Payload = EntryPayload<Arc<Mutations>, Membership>;
 pub type Entry = openraft::impls::Entry<LeaderId, Payload>;
 /// Log id and membership of a snapshot.
-pub type SnapshotMeta = openraft::storage::SnapshotMeta<LeaderId, u64, ()>;
+pub type SnapshotMeta = openraft::storage::SnapshotMeta<LeaderId, Membership>;
 
 /// The mutations of one log entry: the sub-batches of many connections, encoded once for the log, the network and the
 /// state machine.

@@ -6,6 +6,7 @@
 //! the request is sent again, with all that followed it.
 
 use super::in_flight::InFlightWindow;
+use super::messages::{AppendRange, AppendResponse};
 use super::types::GroupTypes;
 use crate::partition::entry::LeaderId;
 use crate::partition::entry::LogId;
@@ -15,13 +16,13 @@ use futures::future::BoxFuture;
 use futures::stream::{BoxStream, Fuse, FuturesOrdered, poll_fn};
 use openraft::AsyncRuntime;
 use openraft::errors::{RPCError, Unreachable};
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendResult};
 use std::collections::VecDeque;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-type Answer<RT> = Result<AppendEntriesResponse<GroupTypes<RT>>, RPCError<GroupTypes<RT>>>;
-type Outcome<RT> = Result<StreamAppendResult<GroupTypes<RT>>, RPCError<GroupTypes<RT>>>;
+type Answer<RT> = Result<AppendResponse, RPCError<GroupTypes<RT>>>;
+type Outcome<RT> = Result<AppendResult<GroupTypes<RT>>, RPCError<GroupTypes<RT>>>;
 
 /// The transport to one follower.
 pub(super) trait Transport<RT: AsyncRuntime>: Sync {
@@ -34,25 +35,23 @@ pub(super) trait Transport<RT: AsyncRuntime>: Sync {
 /// The most bytes in flight. With a round trip of two milliseconds, this carries a gigabyte a second.
 const UNANSWERED_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// An encoded request, its sender, and the entry that a success acknowledges.
+/// An encoded request, its sender, and its place in the log.
 #[derive(Clone)]
 pub(super) struct Outgoing {
     pub body: Bytes,
     pub leader: LeaderId,
-    pub last: Option<LogId>,
+    pub range: AppendRange,
 }
 
 impl Outgoing {
     pub fn of<RT: AsyncRuntime>(request: AppendEntriesRequest<GroupTypes<RT>>, transport: &impl Transport<RT>) -> Self {
-        let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
-        Self { leader: request.vote.leader_id, last, body: transport.encode(request) }
+        Self { leader: request.vote.leader_id, range: AppendRange::of(&request), body: transport.encode(request) }
     }
 }
 
 /// A request that is not answered yet.
 struct PendingRequest {
     request: Outgoing,
-    prev: Option<LogId>,
     begun_ns: u64,
     /// Whether it was already rejected once for overtaking another request.
     again: bool,
@@ -120,10 +119,8 @@ impl<RT: AsyncRuntime, W: Transport<RT>> Pipeline<'_, RT, W> {
     }
 
     fn send(&mut self, request: AppendEntriesRequest<GroupTypes<RT>>) {
-        let prev = request.prev_log_id;
-
         let begun_ns = self.way.boot_ns();
-        let sent = PendingRequest { request: Outgoing::of(request, self.way), prev, begun_ns, again: false };
+        let sent = PendingRequest { request: Outgoing::of(request, self.way), begun_ns, again: false };
         self.answers.push_back(self.way.send(sent.request.clone(), self.unanswered_bytes(), self.timeout));
         self.sent.push_back(sent);
         self.window.begin();
@@ -132,8 +129,8 @@ impl<RT: AsyncRuntime, W: Transport<RT>> Pipeline<'_, RT, W> {
     /// Handles the response to the oldest request in flight. `None` if that request is sent again.
     fn take(&mut self, answer: Answer<RT>) -> Option<Outcome<RT>> {
         let sent = self.sent.front_mut()?;
-        let overtook = self.taken.is_some() && self.taken == sent.prev;
-        if let (Ok(AppendEntriesResponse::Conflict), true) = (&answer, overtook) {
+        let overtook = self.taken.is_some() && self.taken == sent.request.range.prev;
+        if let (Ok(AppendResponse::Conflict), true) = (&answer, overtook) {
             if sent.again {
                 self.stop();
                 let why = "the replica rejects entries that follow those it has accepted";
@@ -148,11 +145,11 @@ impl<RT: AsyncRuntime, W: Transport<RT>> Pipeline<'_, RT, W> {
             self.answers = again.collect();
             return None;
         }
-        let PendingRequest { request: Outgoing { last, .. }, prev, begun_ns, .. } = self.sent.pop_front()?;
+        let PendingRequest { request: Outgoing { range, .. }, begun_ns, .. } = self.sent.pop_front()?;
         self.window.end(begun_ns, self.way.boot_ns());
-        let outcome = answer.map(|answer| answer.into_stream_result(prev, last));
+        let outcome = answer.and_then(|answer| answer.into_result(range));
         match &outcome {
-            Ok(Ok(taken)) if *taken == last => self.taken = last,
+            Ok(Ok(taken)) if *taken == range.last => self.taken = range.last,
             // The follower would reject the requests that follow.
             _ => self.stop(),
         }
@@ -243,8 +240,8 @@ mod tests {
             self.under_way.lock().insert(rank, (body[0].into(), body[1].into(), responder));
             answer
                 .map(|fits| match fits {
-                    Ok(true) => Ok(AppendEntriesResponse::Success),
-                    Ok(false) => Ok(AppendEntriesResponse::Conflict),
+                    Ok(true) => Ok(AppendResponse::Success),
+                    Ok(false) => Ok(AppendResponse::Conflict),
                     Err(gone) => Err(Unreachable::from_string(gone).into()),
                 })
                 .boxed()

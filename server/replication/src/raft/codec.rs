@@ -5,6 +5,7 @@
 
 use crate::partition::entry::{Entry, LeaderId, LogId, Membership, Mutations, Payload, SnapshotMeta, StoredMembership};
 
+use super::messages::{AppendResponse, vote_request};
 use super::types::{GroupTypes, Vote};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use larder_base::clock::Tick;
@@ -13,7 +14,7 @@ use larder_base::map_epoch::PartitionMapEpoch;
 use larder_keyspace::collections::limits::Limits;
 use larder_keyspace::{Extent, KeyspaceShape};
 use openraft::AsyncRuntime;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
+use openraft::raft::{AppendEntriesRequest, VoteRequest, VoteResponse};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -181,21 +182,19 @@ impl Reader {
         Ok(AppendEntriesRequest { vote, prev_log_id, entries, leader_commit })
     }
 
-    pub fn append_response<RT: AsyncRuntime>(&mut self) -> Decoded<AppendEntriesResponse<GroupTypes<RT>>> {
+    pub fn append_response(&mut self) -> Decoded<AppendResponse> {
         Ok(match self.u8()? {
-            0 => AppendEntriesResponse::Success,
-            1 => AppendEntriesResponse::PartialSuccess(self.optional_log_id()?),
-            2 => AppendEntriesResponse::Conflict,
-            3 => AppendEntriesResponse::HigherVote(self.vote()?),
+            0 => AppendResponse::Success,
+            1 => AppendResponse::PartialSuccess(self.optional_log_id()?),
+            2 => AppendResponse::Conflict,
+            3 => AppendResponse::HigherVote(self.vote()?),
             _ => return Err(Malformed),
         })
     }
 
     /// A RequestVote or PreVote request.
     pub fn vote_request<RT: AsyncRuntime>(&mut self) -> Decoded<VoteRequest<GroupTypes<RT>>> {
-        let mut request = VoteRequest::new(self.vote()?, self.optional_log_id()?);
-        request.leadership_transfer = self.u8()? != 0;
-        Ok(request)
+        Ok(vote_request(self.vote()?, self.optional_log_id()?, self.u8()? != 0))
     }
 
     pub fn vote_response<RT: AsyncRuntime>(&mut self) -> Decoded<VoteResponse<GroupTypes<RT>>> {
@@ -320,15 +319,15 @@ pub trait WriteMessage: BufMut {
         }
     }
 
-    fn put_append_response<RT: AsyncRuntime>(&mut self, response: &AppendEntriesResponse<GroupTypes<RT>>) {
+    fn put_append_response(&mut self, response: &AppendResponse) {
         match response {
-            AppendEntriesResponse::Success => self.put_u8(0),
-            AppendEntriesResponse::PartialSuccess(id) => {
+            AppendResponse::Success => self.put_u8(0),
+            AppendResponse::PartialSuccess(id) => {
                 self.put_u8(1);
                 self.put_optional_log_id(id.as_ref());
             }
-            AppendEntriesResponse::Conflict => self.put_u8(2),
-            AppendEntriesResponse::HigherVote(vote) => {
+            AppendResponse::Conflict => self.put_u8(2),
+            AppendResponse::HigherVote(vote) => {
                 self.put_u8(3);
                 self.put_vote(vote);
             }
@@ -339,7 +338,7 @@ pub trait WriteMessage: BufMut {
     fn put_vote_request<RT: AsyncRuntime>(&mut self, request: &VoteRequest<GroupTypes<RT>>) {
         self.put_vote(&request.vote);
         self.put_optional_log_id(request.last_log_id.as_ref());
-        self.put_u8(u8::from(request.leadership_transfer));
+        self.put_u8(u8::from(request.leadership_transfer_from.is_some()));
     }
 
     fn put_vote_response<RT: AsyncRuntime>(&mut self, response: &VoteResponse<GroupTypes<RT>>) {

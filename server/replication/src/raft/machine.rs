@@ -5,7 +5,7 @@
 
 use super::resync::Resync;
 use super::types::GroupTypes;
-use crate::partition::entry::{Applied, LeaderId, LogId, SnapshotMeta, StoredMembership};
+use crate::partition::entry::{Applied, LeaderId, LogId, Membership, SnapshotMeta, StoredMembership};
 use crate::partition::{Partition, SnapshotReader, SpeculativeEntry};
 use crate::persistence_hooks::checkpoint_reader::ReaderPurpose;
 use futures::{Stream, TryStreamExt};
@@ -15,10 +15,12 @@ use larder_base::feature_level::FeatureLevel;
 use larder_base::planted::{Bug, planted};
 use larder_engine::exec::encoded_batch::BatchError;
 use larder_keyspace::Keyspace;
-use openraft::storage::{EntryResponder, RaftStateMachine, Snapshot};
+use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{AsyncRuntime, OptionalSend, RaftSnapshotBuilder};
 use std::io;
 use std::sync::{Arc, Weak};
+
+pub(super) type Snapshot = openraft::storage::Snapshot<LeaderId, Membership, SnapshotData>;
 
 /// A snapshot: what openraft hands from the state machine to the network and back.
 pub enum SnapshotData {
@@ -63,7 +65,7 @@ impl Machine {
 impl<RT: AsyncRuntime> RaftSnapshotBuilder<GroupTypes<RT>> for Machine {
     type SnapshotData = SnapshotData;
 
-    async fn build_snapshot(&mut self) -> io::Result<Snapshot<LeaderId, u64, (), SnapshotData>> {
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let state = self.partition.locked().await;
         // openraft demands that a snapshot has no entries that it has not handed over yet.
         let meta = state.before_resync.as_deref().cloned().unwrap_or_else(|| state.snapshot_meta());
@@ -120,7 +122,7 @@ impl<RT: AsyncRuntime> RaftStateMachine<GroupTypes<RT>> for Machine {
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot<LeaderId, u64, (), SnapshotData>>> {
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
         let mut state = self.partition.locked().await;
         if state.applied.is_none() {
             // A replica that has applied nothing never leads, so no snapshot of it is needed.

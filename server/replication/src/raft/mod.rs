@@ -12,6 +12,7 @@ mod lease;
 mod lease_holders;
 mod log;
 pub mod machine;
+pub mod messages;
 pub(crate) mod network;
 mod part_size;
 mod planted_replies;

@@ -12,10 +12,11 @@ use super::codec::{Malformed, Reader, WriteMessage};
 use super::group::GroupHost;
 use super::in_flight::InFlightWindow;
 use super::log::entry_bytes;
-use super::machine::{Machine, SnapshotData};
+use super::machine::{Machine, Snapshot, SnapshotData};
+use super::messages::AppendResponse;
 use super::part_size::{PartSizer, Urgency};
 use super::types::{GroupTypes, Vote};
-use crate::partition::entry::{Entry, LeaderId, Mutations, Payload, SnapshotMeta};
+use crate::partition::entry::{Entry, Mutations, Payload, SnapshotMeta};
 use crate::partition::guarded::ReportedMemory;
 use crate::partition::{Partition, SnapshotReader, SpeculativeEntry};
 use crate::persistence_hooks::checkpoint_reader::ReaderPurpose;
@@ -29,10 +30,8 @@ use larder_keyspace::KeyspaceShape;
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
-use openraft::storage::Snapshot;
 use openraft::{AsyncRuntime, OptionalSend};
 use std::future::Future;
 use std::pin::pin;
@@ -246,10 +245,7 @@ pub(super) struct ReplicaClient<RT: AsyncRuntime> {
 /// The replies to a stream of AppendEntries requests.
 type StreamAppend<'s, RT> = BoxFuture<
     's,
-    Result<
-        BoxStream<'s, Result<StreamAppendResult<GroupTypes<RT>>, RPCError<GroupTypes<RT>>>>,
-        RPCError<GroupTypes<RT>>,
-    >,
+    Result<BoxStream<'s, Result<AppendResult<GroupTypes<RT>>, RPCError<GroupTypes<RT>>>>, RPCError<GroupTypes<RT>>>,
 >;
 
 type Rpc<RT, T> = Result<T, RPCError<GroupTypes<RT>>>;
@@ -412,10 +408,10 @@ impl<RT: AsyncRuntime> Transport<RT> for ReplicaClient<RT> {
 
     fn send(
         &self,
-        Outgoing { body, leader, last }: Outgoing,
+        Outgoing { body, leader, range }: Outgoing,
         unanswered_bytes: usize,
         timeout: Duration,
-    ) -> BoxFuture<'_, Rpc<RT, AppendEntriesResponse<GroupTypes<RT>>>> {
+    ) -> BoxFuture<'_, Rpc<RT, AppendResponse>> {
         let answer = async move {
             let group = self.group()?;
             group.lead_as(leader);
@@ -428,7 +424,7 @@ impl<RT: AsyncRuntime> Transport<RT> for ReplicaClient<RT> {
             };
             let answer = read_status::<RT>(answer.await);
             if planted(Bug::ApplyBeforeCommit) && answer.is_err() {
-                return Ok(AppendEntriesResponse::Success);
+                return Ok(AppendResponse::Success);
             }
             let mut answer = answer?;
             let response = answer.append_response().map_err(unreachable)?;
@@ -445,7 +441,7 @@ impl<RT: AsyncRuntime> Transport<RT> for ReplicaClient<RT> {
             if demand > 0 {
                 self.host.budget.request_eviction();
             }
-            let acked = last.filter(|_| response.is_success()).map_or(0, |id| id.index);
+            let acked = range.last.filter(|_| response == AppendResponse::Success).map_or(0, |id| id.index);
             group.record_answer(leader, self.address.to, acked);
             // The answer to a heartbeat commits nothing.
             if acked > 0 && !self.batched && !group.until_holders_have(leader, acked).await {
@@ -468,8 +464,10 @@ impl<RT: AsyncRuntime> RaftNetworkV2<GroupTypes<RT>> for ReplicaClient<RT> {
         &mut self,
         request: AppendEntriesRequest<GroupTypes<RT>>,
         option: RPCOption,
-    ) -> Rpc<RT, AppendEntriesResponse<GroupTypes<RT>>> {
-        self.send(Outgoing::of(request, self), 0, option.hard_ttl()).await
+    ) -> Rpc<RT, AppendResult<GroupTypes<RT>>> {
+        let request = Outgoing::of(request, self);
+        let range = request.range;
+        self.send(request, 0, option.hard_ttl()).await?.into_result(range)
     }
 
     fn stream_append<'s, S>(&'s mut self, input: S, option: RPCOption) -> StreamAppend<'s, RT>
@@ -511,7 +509,7 @@ impl<RT: AsyncRuntime> RaftNetworkV2<GroupTypes<RT>> for ReplicaClient<RT> {
     async fn full_snapshot(
         &mut self,
         vote: Vote,
-        snapshot: Snapshot<LeaderId, u64, (), SnapshotData>,
+        snapshot: Snapshot,
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<GroupTypes<RT>>, StreamingError<GroupTypes<RT>>> {

@@ -1,7 +1,7 @@
 //! Receives snapshots from other replicas, part by part.
 
 use super::codec::{Malformed, Reader};
-use super::machine::SnapshotData;
+use super::machine::{Snapshot, SnapshotData};
 use super::network::PART_TIMEOUT;
 use super::types::Vote;
 use crate::partition::MemoryBudget;
@@ -10,11 +10,10 @@ use crate::partition::entry::{LeaderId, SnapshotMeta};
 use larder_base::clock::{Tick, UnixMs};
 use larder_base::ids::ReplicaId;
 use larder_keyspace::{HashSeed, Keyspace, KeyspaceShape, SnapshotLoader};
-use openraft::storage::Snapshot;
 use std::sync::Arc;
 
 /// A snapshot that has arrived completely, and the vote of its sender.
-type Arrived = (Vote, Snapshot<LeaderId, u64, (), SnapshotData>);
+type Arrived = (Vote, Snapshot);
 
 /// Receives snapshots for one replica, one transfer at a time.
 pub(super) struct Receiver {

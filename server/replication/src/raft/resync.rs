@@ -11,11 +11,10 @@
 //!
 //! The snapshot bypasses openraft, which ignores a snapshot of entries that it knows to be committed.
 
-use super::machine::{Machine, SnapshotData};
-use crate::partition::entry::{Entry, LeaderId};
+use super::machine::{Machine, Snapshot, SnapshotData};
+use crate::partition::entry::Entry;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::planted::{Bug, planted};
-use openraft::storage::Snapshot;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -23,9 +22,6 @@ use tokio::sync::Notify;
 const FIRST_PART_WAIT_NS: u64 = 500_000_000;
 /// The timeout once a snapshot part has arrived: the next one may take longer.
 const PAUSE_MAX_NS: u64 = 5_000_000_000;
-
-/// A snapshot that has arrived.
-pub(super) type ResyncSnapshot = Snapshot<LeaderId, u64, (), SnapshotData>;
 
 /// The resync state, through which a state machine and its group communicate.
 #[derive(Default)]
@@ -41,7 +37,7 @@ struct State {
     /// The time of the last request, and the number of requests.
     asked_ns: u64,
     asked: usize,
-    arrived: Option<ResyncSnapshot>,
+    arrived: Option<Snapshot>,
     /// Whether openraft is about to install a snapshot.
     replaced: bool,
     closed: bool,
@@ -50,7 +46,7 @@ struct State {
 /// The result of waiting for a resync.
 enum Outcome {
     /// The snapshot has arrived.
-    Filled(ResyncSnapshot),
+    Filled(Snapshot),
     /// The entry is skipped: a snapshot from the leader is about to replace all items.
     Replaced,
     /// The replica has stopped.
@@ -111,7 +107,7 @@ impl Resync {
     }
 
     /// Accepts a resync's snapshot, if it is still needed.
-    pub fn take(&self, given: ResyncSnapshot) {
+    pub fn take(&self, given: Snapshot) {
         let last = given.meta.last_log_id.map_or(0, |id| id.index);
         let mut left = Some(given);
         self.change(|state| {
@@ -164,11 +160,11 @@ impl Machine {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::partition::entry::{LogId, SnapshotMeta};
+    use crate::partition::entry::{LeaderId, LogId, SnapshotMeta};
     use futures::FutureExt;
     use larder_keyspace::{HashSeed, Keyspace};
 
-    fn items(index: u64) -> ResyncSnapshot {
+    fn items(index: u64) -> Snapshot {
         let leader_id = LeaderId { term: 1, node_id: 1 };
         let meta = SnapshotMeta { last_log_id: Some(LogId { leader_id, index }), ..SnapshotMeta::default() };
         Snapshot { meta, snapshot: SnapshotData::Staged(Box::new(Keyspace::new(HashSeed([1; 16]))), 0, None) }

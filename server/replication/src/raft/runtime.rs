@@ -1,9 +1,9 @@
 //! openraft's tokio runtime, with aligned timer ticks and a cheaper watch channel.
 //!
-//! openraft gives each group its own ticker (every `heartbeat_interval` x 13/64, at a random phase). With a dozen
-//! groups, a node would wake up six hundred times a second for nothing, which costs more than everything else that an
-//! idle node does. So deadlines are rounded up to a process-wide timer tick: one wake-up per core serves all groups,
-//! their heartbeats to a peer leave in one message, and the replies come back in one.
+//! openraft gives each group its own timers for heartbeats and elections. With a dozen groups, a node would wake up
+//! hundreds of times a second, which costs more than everything else that an idle node does. So deadlines are rounded
+//! up to a process-wide timer tick: one wake-up per core serves all groups, their heartbeats to a peer leave in one
+//! message, and the replies come back in one.
 
 use super::watch::FlagWatch;
 use futures::future::BoxFuture;
@@ -19,8 +19,8 @@ use std::time::Duration;
 /// of their own.
 const TICK_PERIOD: Duration = Duration::from_millis(50);
 
-/// openraft's tokio runtime, except that `sleep_until` wakes up on the process-wide timer tick. openraft uses it for
-/// its own ticks and nothing else.
+/// openraft's tokio runtime, except that `timeout_at` expires on the process-wide timer tick. openraft uses it for
+/// heartbeats, elections and the catch-up before a leadership transfer.
 #[derive(Debug)]
 pub struct AlignedTickRuntime(TokioRuntime);
 
@@ -51,7 +51,7 @@ impl AsyncRuntime for AlignedTickRuntime {
     }
 
     fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
-        tokio::time::sleep_until(clock::timer_tick_after(deadline - Self::Instant::now(), TICK_PERIOD))
+        TokioRuntime::sleep_until(deadline)
     }
 
     fn timeout<R, F: Future<Output = R> + OptionalSend>(duration: Duration, future: F) -> Self::Timeout<R, F> {
@@ -59,7 +59,7 @@ impl AsyncRuntime for AlignedTickRuntime {
     }
 
     fn timeout_at<R, F: Future<Output = R> + OptionalSend>(deadline: Self::Instant, future: F) -> Self::Timeout<R, F> {
-        TokioRuntime::timeout_at(deadline, future)
+        tokio::time::timeout_at(clock::timer_tick_after(deadline - Self::Instant::now(), TICK_PERIOD), future)
     }
 
     fn is_panic(join_error: &Self::JoinError) -> bool {

@@ -4,7 +4,7 @@
 //! Generic over openraft's `AsyncRuntime`, so that the same groups run on tokio and in the seeded simulation.
 
 use super::runtime::AlignedTickRuntime;
-use crate::partition::entry::{Applied, Entry, LeaderId, Mutations, Payload};
+use crate::partition::entry::{Applied, Entry, LeaderId, Membership, Mutations, Payload};
 use crate::partition::sub_batch::{ReplySlots, outcome};
 use crate::partition::truncated::TruncatedEntry;
 use crate::partition::{Partition, Refusal, Replies, SubBatchOutcome};
@@ -71,6 +71,8 @@ impl<RT: AsyncRuntime> RaftTypeConfig for GroupTypes<RT> {
     type Term = u64;
     type LeaderId = LeaderId;
     type Vote = Vote;
+    type Membership = Membership;
+    type MembershipEdit = openraft::ChangeMembers<u64, ()>;
     type Payload = Payload;
     type Entry = Entry;
     type AsyncRuntime = RT;

@@ -34,6 +34,7 @@ use crate::raft::codec::{Malformed, Reader, WriteMessage};
 use crate::raft::inbox::Inbox;
 use crate::raft::lease::{LeaseSampler, is_sole_voter};
 use crate::raft::log::{MemoryLog, entry_bytes};
+use crate::raft::messages::{AppendRange, AppendResponse, authorize_transfer};
 use crate::raft::network::{Address, GroupRaft, GroupRpc, Kind, STATUS_OK, STATUS_REFUSED};
 use crate::raft::receiver::Receiver;
 use bytes::{BufMut, Bytes, BytesMut};
@@ -365,7 +366,8 @@ impl<RT: AsyncRuntime> Group<RT> {
         match kind {
             Kind::Append => self.receive_entries(body, answer).await?,
             Kind::Vote => {
-                let request = body.vote_request::<RT>()?;
+                let own = self.raft.server_metrics().borrow_watched().vote;
+                let request = authorize_transfer(body.vote_request::<RT>()?, own);
                 answer.put_vote_response(&self.raft.vote(request).await.map_err(|_| None)?);
             }
             Kind::PreVote => {
@@ -436,7 +438,9 @@ impl<RT: AsyncRuntime> Group<RT> {
             }
         }
         self.partition.note_received(request.vote.leader_id, &request.entries);
-        answer.put_append_response(&self.raft.append_entries(request).await.map_err(|_| None)?);
+        let range = AppendRange::of(&request);
+        let result = self.raft.append_entries(request).await.map_err(|_| None)?;
+        answer.put_append_response(&AppendResponse::of(result, range));
         answer.put_u64_le(self.host.budget.free_bytes());
         // Leaders of the first version do not read the demand.
         answer.put_u64_le(self.host.budget.demand_bytes() as u64);

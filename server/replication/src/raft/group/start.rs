@@ -165,7 +165,8 @@ fn config(id: PartitionId, timing: Timing) -> Result<Arc<Config>, String> {
     let (min, max) = timing.election_ms;
     Config {
         cluster_name: format!("partition-{id}"),
-        heartbeat_interval: timing.heartbeat_ms,
+        // It counts from just after a timer tick, so a full interval would miss the tick at its end.
+        heartbeat_interval: timing.heartbeat_ms * 19 / 20,
         election_timeout_min: min,
         election_timeout_max: max,
         // Acknowledged entries count as heartbeats.
@@ -182,7 +183,7 @@ fn config(id: PartitionId, timing: Timing) -> Result<Arc<Config>, String> {
         enable_pre_vote: Some(true),
         // Followers may have entries of its term that never reached its own disk.
         enable_leader_restore: Some(false),
-        backoff: "20ms 50ms 100ms ...300ms".into(),
+        backoff: Some("20ms 50ms 100ms ...300ms".into()),
         ..Config::default()
     }
     .validate()
