@@ -32,18 +32,12 @@ impl FeatureLevel {
     pub const LIBRARIES: Self = Self(2);
     /// The metadata group keeps users.
     pub const USERS: Self = Self(2);
-    /// A snapshot may hold the changes of a script whose entry is not committed.
-    pub const SPECULATIVE_SNAPSHOTS: Self = Self(2);
-    /// Replicas serve resync requests.
-    pub const RESYNC: Self = Self(2);
     /// Nodes report their checkpoints, and a partition without any replica starts from the latest.
     pub const SAVED_ITEMS: Self = Self(2);
     /// The metadata group keeps cluster-wide settings.
     pub const SHARED_SETTINGS: Self = Self(2);
     /// The replicas of a node that is away for long are rebuilt on other nodes.
     pub const REPAIRS: Self = Self(2);
-    /// A sub-batch may begin with a request id.
-    pub const REQUEST_IDS: Self = Self(2);
     /// SET may compare the current value, and the commands of Redis 8 and Valkey 9 that were added after version 0.1
     /// are available.
     pub const LATER_COMMANDS: Self = Self(2);
@@ -54,10 +48,6 @@ impl FeatureLevel {
     /// A replica whose Raft state is on disk keeps its id over a restart, and a new generation takes no writes until a
     /// majority of its replicas can acknowledge them.
     pub const RESUMED_REPLICAS: Self = Self(3);
-    /// A leader may report to another node that it refused a write for lack of disk space.
-    pub const FULL_DISK_REFUSAL: Self = Self(3);
-    /// A leader may report to another node that it refused a write because of `min-replicas-to-write`.
-    pub const MIN_REPLICAS: Self = Self(3);
     /// The metadata group keeps every setting that is visible to clients.
     pub const CLUSTER_SETTINGS: Self = Self(3);
     /// The metadata group takes changes to single users, and keeps the password of the cluster.
@@ -68,34 +58,14 @@ impl FeatureLevel {
     pub const TRANSACTIONAL_MESSAGES: Self = Self(3);
     /// SCAN in a script or a sub-batch takes and returns the cursors of clients.
     pub const ATOMIC_SCAN: Self = Self(3);
-    /// Nodes poll each other for their workload and events.
-    pub const ACTIVITY: Self = Self(3);
-    /// CLIENT PAUSE holds all nodes.
-    pub const CLUSTER_PAUSE: Self = Self(3);
-    /// Nodes notify each other of busy scripts.
-    pub const BUSY_SCRIPTS: Self = Self(3);
-    /// The replies to forwarded commands carry their hits and misses, and the calls of scripts for MONITOR.
-    pub const FORWARDED_STATS: Self = Self(3);
     /// A command that would pass a memory limit is refused before it takes the memory.
     pub const EARLY_LIMITS: Self = Self(3);
-    /// Nodes exchange reports to agree on the node that Sentinel clients are given.
-    pub const SENTINEL_REPORTS: Self = Self(3);
-    /// Every replica records the outcomes of shared request ids, and leaders answer queries for them.
-    pub const SHARED_OUTCOMES: Self = Self(3);
     /// A running node may change the addresses that it advertises.
     pub const ADDRESS_CHANGES: Self = Self(3);
-    /// A script may run tentatively while keys are not merged, and is rolled back if it leaves its slot.
-    pub const TENTATIVE_SCRIPTS: Self = Self(3);
     /// Commands on keys of several partitions run as distributed transactions.
     pub const DISTRIBUTED_TRANSACTIONS: Self = Self(3);
     /// Partitions may be added, and keys migrate between partitions.
     pub const KEY_MAP: Self = Self(3);
-    /// Writes for several partitions may be forwarded in one message.
-    pub const COMBINED_WRITES: Self = Self(3);
-    /// Followers serve reads, under a read lease or by the read index.
-    pub const FOLLOWER_READS: Self = Self(3);
-    /// Values are compressed, so that snapshots and checkpoints may exceed the memory limit.
-    pub const COMPRESSION: Self = Self(3);
     /// Nodes may serve under node leases, and forfeit their replicas when these end.
     pub const NODE_LEASES: Self = Self(3);
     /// The CACHE commands are available, and snapshots may have annotations and leases.
@@ -104,8 +74,6 @@ impl FeatureLevel {
     pub const THROTTLE_AND_CLUSTER_SCAN: Self = Self(3);
     /// Writes take options behind FIELDS, HSETEX NX and XX, and BYPOLYGON; ENTRIESREAD is capped.
     pub const LATER_OPTIONS: Self = Self(3);
-    /// Nodes understand Valkey's filters of CLIENT LIST and CLIENT KILL.
-    pub const CLIENT_FILTERS: Self = Self(3);
     /// Keyspace notifications may name the fields of a hash.
     pub const FIELD_EVENTS: Self = Self(3);
     /// Keys may hold JSON documents and Bloom filters.
@@ -114,6 +82,10 @@ impl FeatureLevel {
     pub const MEMCACHED: Self = Self(3);
     /// What version 0.3 understands.
     pub const THIRD: Self = Self(3);
+    /// The lowest level at which a cluster runs. Lower ones occur only in files and in logged entries.
+    pub const OLDEST_LIVE: Self = Self::THIRD;
+    /// The metadata group can raise its level without absent members.
+    pub const FORCED_LEVEL: Self = Self(4);
     /// The highest level that this program supports.
     pub const NEWEST: Self = Self(4);
 

@@ -162,6 +162,7 @@ pub struct ClusterNode {
     /// Whether the node has been ready since it started.
     pub(super) was_ready: AtomicBool,
     pub(super) data_dir: PathBuf,
+    pub(super) has_older_files: bool,
     /// The metadata revision whose settings, users and libraries this node has applied.
     pub(super) in_force: tokio::sync::watch::Sender<u64>,
 }

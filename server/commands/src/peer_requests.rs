@@ -8,7 +8,6 @@ use larder_base::clock;
 use larder_engine::bus::request::PeerRequest;
 use larder_engine::client::{busy, pause};
 use larder_engine::node::NodePort;
-use larder_engine::pubsub::key_events;
 use larder_engine::scripting::propagation;
 use larder_engine::tracking::redirect;
 use serde::Serialize;
@@ -20,9 +19,6 @@ pub fn answer(node: &dyn NodePort, request: PeerRequest) -> Bytes {
     match request {
         // These need the state of the sender's link, so the transport executes them.
         PeerRequest::Batch(_) | PeerRequest::WatchdogPoll => Bytes::new(),
-        PeerRequest::KeyEvents(events) => silently(|| key_events::receive(node, &events)),
-        PeerRequest::GetNotificationSettings => key_events::encode_settings(node.settings()),
-        PeerRequest::SetNotificationSettings(settings) => silently(|| key_events::adopt_settings(node, &settings)),
         PeerRequest::GetCommandLog(log) => clients.command_logs.to_json(log),
         PeerRequest::ResetCommandLog(log) => confirmed(|| clients.command_logs.clear(log)),
         PeerRequest::RegisterRedirect { client, from } => match redirect::register_target(clients, client, from) {
@@ -42,7 +38,6 @@ pub fn answer(node: &dyn NodePort, request: PeerRequest) -> Bytes {
         PeerRequest::ResetHotKeys => silently(|| hot_keys.reset()),
         PeerRequest::GetHotKeys => hot_keys.report().map_or_else(Bytes::new, |report| json(&report)),
         PeerRequest::UpdateUsers(update) => json(&acl::propagation::apply_update(node, *update)),
-        PeerRequest::LegacySetUsers(users) => acl::propagation::apply_legacy_update(node, &users),
         PeerRequest::GetAclLog => json(&clients.access.denials.entries()),
         PeerRequest::ResetAclLog => confirmed(|| clients.access.denials.clear()),
         PeerRequest::AddScript { text, is_loaded } => silently(|| drop(propagation::add(scripts, &text, is_loaded))),
@@ -50,7 +45,6 @@ pub fn answer(node: &dyn NodePort, request: PeerRequest) -> Bytes {
         PeerRequest::GetScripts => propagation::encode_all(scripts),
         PeerRequest::FlushScripts => confirmed(|| scripts.flush()),
         PeerRequest::KillScript { functions } => Bytes::copy_from_slice(&[scripts.running.kill(functions) as u8]),
-        PeerRequest::SetLibraries(libraries) => confirmed(|| scripts.install(&libraries)),
         PeerRequest::AnnounceBusyScript => silently(|| busy::note_announcement(node)),
         PeerRequest::HasBusyScript => flag(busy::is_busy_here(node)),
         PeerRequest::GetTopKeys => json(&node.stats().key_use.report(clock::boot_ns())),
@@ -115,7 +109,6 @@ mod tests {
             (&[9, 1], &[1]),
             (&[11, 1], &[0]),
             (&[11, 3], b""),
-            (b"\x0d{\"version\":0,\"last\":0,\"all\":{}}", &[1]),
             (
                 b"\x0d{\"All\":{\"version\":0,\"last\":0,\"all\":{}}}",
                 b"{\"node\":1,\"version\":0,\"is_denying\":false}",

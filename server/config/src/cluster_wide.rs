@@ -13,11 +13,6 @@ pub fn default_of(name: &str) -> &'static str {
     find(name).map_or("", |(_, setting)| setting.default)
 }
 
-/// Whether the metadata group keeps this setting in a cluster that has not finished its upgrade from 0.2.
-pub fn was_cluster_wide_in_0_2(name: &str) -> bool {
-    matches!(name, "repair-after" | "move-rate")
-}
-
 /// The cluster-wide settings among `rows`, which has a value or none for each row of the table.
 pub(super) fn cluster_wide(rows: &[Option<String>]) -> Values {
     let rows = SETTINGS.iter().zip(rows).filter(|(setting, _)| setting.change.is_cluster_wide());
@@ -30,8 +25,7 @@ impl Settings {
         self.configured.read().clone()
     }
 
-    /// The values other than defaults that this node uses while the cluster has none. During an upgrade from 0.2, they
-    /// include what CONFIG SET has changed here.
+    /// The values other than defaults that this node uses while the cluster has none.
     pub fn own(&self) -> Values {
         let mut own = cluster_wide(&self.values.read());
         own.retain(|name, value| value != default_of(name));

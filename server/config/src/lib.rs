@@ -26,7 +26,7 @@ mod table;
 mod text_file;
 mod value;
 
-pub use cluster_wide::{Values, default_of, was_cluster_wide_in_0_2};
+pub use cluster_wide::{Values, default_of};
 pub use command_line::normalized;
 pub use database_limits::DatabaseLimit;
 pub use directives::{Rename, UserLine};

@@ -82,6 +82,7 @@ impl MetadataState {
             C::ReleaseStop { no, incarnation } => self.release_stop(no, incarnation),
             C::ChangeSettings { replicas } => self.change_settings(replicas),
             C::RaiseLevel { to } => self.raise_level(to),
+            C::ForceLevel { to } => Ok(self.force_level(to)),
             C::Keys(order) => self.change_keys(order),
             C::SetAffinity(affinity) => self.set_affinity(affinity),
             C::PlanLayout(plan) => self.plan_layout(plan),
@@ -299,18 +300,22 @@ impl MetadataState {
     }
 
     fn raise_level(&mut self, to: FeatureLevel) -> MetadataResponse {
-        if to <= self.level {
-            return Ok(Applied::Done);
+        match self.too_old_for(to).filter(|_| to > self.level) {
+            Some(old) => Err(Refused::NodeTooOld { no: old.no, version: old.version.clone(), level: to }),
+            None => Ok(self.force_level(to)),
         }
-        if let Some(old) = self.too_old_for(to) {
-            return Err(Refused::NodeTooOld { no: old.no, version: old.version.clone(), level: to });
+    }
+
+    fn force_level(&mut self, to: FeatureLevel) -> Applied {
+        if to <= self.level {
+            return Applied::Done;
         }
         if self.level < FeatureLevel::CLUSTER_SETTINGS && to >= FeatureLevel::CLUSTER_SETTINGS {
             self.declarations.upgraded_through = self.last_node;
         }
         self.level = to;
         self.epoch += 1;
-        Ok(Applied::Done)
+        Applied::Done
     }
 
     fn set_libraries(&mut self, libraries: Libraries) -> MetadataResponse {

@@ -575,6 +575,20 @@ fn a_replica_that_the_others_need_is_not_given_up() {
 }
 
 #[test]
+fn a_forced_level_shuts_absent_members_out_until_they_are_upgraded() {
+    let old = |incarnation| Registration { version: "0.2.0".to_owned(), ..registration(3, incarnation) };
+    let mut state = running(2);
+    state.apply(Command::RegisterNode(old(1))).unwrap();
+    let force = Command::ForceLevel { to: FeatureLevel::THIRD };
+    assert!(force.encode()[0] > FeatureLevel::THIRD.0, "version 0.3 stops at it");
+    assert_eq!((state.apply(force), state.level), (Ok(Applied::Done), FeatureLevel::THIRD));
+    assert!(matches!(state.apply(Command::RegisterNode(old(2))), Err(Refused::ProgramTooOld { .. })));
+    assert_eq!(state.apply(Command::RegisterNode(registration(3, 3))), Ok(Applied::Registered { no: NodeNo(3) }));
+    state.apply(Command::ForceLevel { to: FeatureLevel::SECOND }).unwrap();
+    assert_eq!(state.level, FeatureLevel::THIRD, "it never falls");
+}
+
+#[test]
 fn the_level_rises_once_all_nodes_know_it_and_shuts_older_programs_out() {
     let old = |name, incarnation| Registration { version: "0.1.0".to_owned(), ..registration(name, incarnation) };
     let mut state = running(2);

@@ -125,6 +125,9 @@ pub enum MetadataCommand {
     },
     /// Raises the cluster's feature level, which enables the features that require it.
     RaiseLevel { to: FeatureLevel },
+    /// Raises the feature level although absent members last ran a program that does not know it. They are refused
+    /// until they are upgraded.
+    ForceLevel { to: FeatureLevel },
     /// Merges, splits or co-locates keys.
     Keys(KeyOrder),
     /// Replaces the affinity rules. The previous version must be current.
@@ -302,6 +305,8 @@ impl MetadataCommand {
     fn level(&self) -> FeatureLevel {
         match self {
             Self::RaiseLevel { to } => *to,
+            // Proposed at a lower level, but only while no older program runs. One that finds it in the log stops.
+            Self::ForceLevel { .. } => FeatureLevel::FORCED_LEVEL,
             Self::SetAddresses { .. } => FeatureLevel::ADDRESS_CHANGES,
             Self::ChangeLease { .. } => FeatureLevel::NODE_LEASES,
             Self::Resumed { .. } => FeatureLevel::RESUMED_REPLICAS,

@@ -30,8 +30,8 @@ pub struct Marker {
     pub checkpoint: Option<u64>,
     /// Whether the replicas had stopped before that checkpoint, and have not run since.
     pub is_clean_shutdown: bool,
-    /// The last number allocated from the incarnation sequence, while a downgrade to 0.2 is possible. That version
-    /// ignores this file but allocates a number, which reveals that it ran.
+    /// The last number allocated from the incarnation sequence, if 0.3 has written this while a downgrade to 0.2
+    /// was possible. That version ignores this file but allocates a number, which reveals that it ran.
     pub last_number: Option<Incarnation>,
 }
 

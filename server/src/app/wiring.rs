@@ -106,8 +106,10 @@ pub(super) async fn start_acl(node: &Arc<Node>, is_restart: bool) -> Outcome {
     let port = Arc::clone(node) as Arc<dyn NodePort>;
     larder_engine::acl::install(&*port, &port.users());
     acl::file::begin(Arc::clone(&port)).await.map_err(misconfigured)?;
-    acl::user_lines::begin(Arc::clone(&port), is_restart).await.map_err(failed)?;
-    acl::password::begin(Arc::clone(&port), is_restart).await.map_err(failed)?;
+    let has_older_files = node.cluster.has_older_files();
+    acl::user_lines::begin(Arc::clone(&port), is_restart, has_older_files).await.map_err(failed)?;
+    // Below feature level 3 no start has recorded a password, so this one cannot have changed it.
+    acl::password::begin(Arc::clone(&port), is_restart && !has_older_files).await.map_err(failed)?;
     acl::administrators::warn_if_none(&*port);
     Ok(())
 }

@@ -309,14 +309,6 @@ impl Node {
         Self::alone(&[&[("keys", "spread")], settings].concat())
     }
 
-    /// The same at the feature level of 0.2, which has no distributed transactions.
-    pub fn spread_at_second_level() -> Self {
-        let node = Self::start(&[("keys", "spread")]);
-        *node.node.level.write() = FeatureLevel::SECOND;
-        node.routes.partitions().iter().for_each(|partition| partition.lock().level = FeatureLevel::SECOND);
-        node
-    }
-
     /// A node whose partitions have these roles; node 2 leads the partitions that this one follows.
     pub fn with_roles(settings: &[(&str, &str)], role: impl Fn(u16) -> Role) -> Self {
         let pairs: Vec<_> = settings.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect();

@@ -45,17 +45,16 @@ fn keys_of_many_partitions_are_split_on_the_client_port_alone() {
 
 #[test]
 fn keys_that_options_name_are_keys() {
-    let (node, old) = (Node::start(&[]), Node::spread_at_second_level());
-    for mut wire in [old.connect(), node.connect_cluster()] {
-        for line in ["sort key1 limit 0 1 store key2", "georadius key1 1 1 1 m count 5 storedist key2"] {
-            wire.ask(format!("{line}\r\n").as_bytes(), CROSSSLOT);
-        }
-        wire.ask(
-            b"rpush {t}l 2 1\r\nsort {t}l by store limit 0 1 store {t}d\r\nlrange {t}d 0 -1\r\n",
-            b":2\r\n:1\r\n*1\r\n$1\r\n2\r\n",
-        );
-        wire.ask(b"georadiusbymember {t}g m 1 m store {t}d\r\nexists {t}d\r\ndel {t}l\r\n", b":0\r\n:0\r\n:1\r\n");
+    let node = Node::start(&[]);
+    let mut wire = node.connect_cluster();
+    for line in ["sort key1 limit 0 1 store key2", "georadius key1 1 1 1 m count 5 storedist key2"] {
+        wire.ask(format!("{line}\r\n").as_bytes(), CROSSSLOT);
     }
+    wire.ask(
+        b"rpush {t}l 2 1\r\nsort {t}l by store limit 0 1 store {t}d\r\nlrange {t}d 0 -1\r\n",
+        b":2\r\n:1\r\n*1\r\n$1\r\n2\r\n",
+    );
+    wire.ask(b"georadiusbymember {t}g m 1 m store {t}d\r\nexists {t}d\r\ndel {t}l\r\n", b":0\r\n:0\r\n:1\r\n");
 }
 
 fn scan(wire: &mut Wire, options: &str) -> (Vec<String>, usize) {
@@ -115,10 +114,10 @@ fn randomkey_finds_the_only_key() {
 }
 
 #[test]
-fn a_flush_in_a_transaction_stands_before_or_after_its_slot_during_an_upgrade() {
-    let node = Node::spread_at_second_level();
-    let mut wire = node.connect();
-    wire.ask(b"mset a 1 b 2\r\n", b"+OK\r\n");
+fn a_flush_in_a_transaction_stands_before_or_after_its_slot_on_the_cluster_port() {
+    let node = Node::spread(&[]);
+    let mut wire = node.connect_cluster();
+    wire.ask(b"set a 1\r\nset b 2\r\n", b"+OK\r\n+OK\r\n");
     wire.ask(
         b"multi\r\nflushall\r\nset a 3\r\ndbsize\r\nping\r\nexec\r\nget b\r\n",
         b"+OK\r\n+QUEUED\r\n+QUEUED\r\n+QUEUED\r\n+QUEUED\r\n*4\r\n+OK\r\n+OK\r\n:1\r\n+PONG\r\n$-1\r\n",
@@ -130,27 +129,22 @@ fn a_flush_in_a_transaction_stands_before_or_after_its_slot_during_an_upgrade() 
 }
 
 #[test]
-fn collections_stay_within_a_slot_on_the_cluster_port_and_during_an_upgrade() {
-    let (node, old) = (Node::start(&[]), Node::spread_at_second_level());
-    for mut wire in [old.connect(), node.connect_cluster()] {
-        wire.ask(b"del {t}a {t}b {t}c\r\n", b":0\r\n");
-        wire.ask(
-            b"sadd {t}a 1 2\r\nzadd {t}b 1 2\r\nsinter {t}a {t}a\r\n",
-            b":2\r\n:1\r\n*2\r\n$1\r\n1\r\n$1\r\n2\r\n",
-        );
-        wire.ask(b"zunionstore {t}c 2 {t}a {t}b\r\n", b":2\r\n");
-        wire.ask(b"zunionstore c 2 {t}a {t}b\r\n", CROSSSLOT);
-        wire.ask(b"sunion a b\r\n", CROSSSLOT);
-        wire.ask(b"lmove a b left left\r\n", CROSSSLOT);
-        wire.ask(b"zinter 2 a b\r\n", CROSSSLOT);
-        // Each command has its own error text for a wrong number of keys.
-        wire.ask(b"zunion 0 {t}a\r\n", b"-ERR at least 1 input key is needed for 'zunion' command\r\n");
-        wire.ask(b"zunionstore {t}c 5 {t}a\r\n", b"-ERR syntax error\r\n");
-        wire.ask(b"sintercard x {t}a\r\n", b"-ERR numkeys should be greater than 0\r\n");
-        wire.ask(b"lmpop 0 {t}a left\r\n", b"-ERR numkeys should be greater than 0\r\n");
-        wire.ask(b"get {t}a\r\n", b"-WRONGTYPE Operation against a key holding the wrong kind of value\r\n");
-        wire.ask(b"del {t}a {t}b {t}c\r\n", b":3\r\n");
-    }
+fn collections_stay_within_a_slot_on_the_cluster_port() {
+    let node = Node::start(&[]);
+    let mut wire = node.connect_cluster();
+    wire.ask(b"sadd {t}a 1 2\r\nzadd {t}b 1 2\r\nsinter {t}a {t}a\r\n", b":2\r\n:1\r\n*2\r\n$1\r\n1\r\n$1\r\n2\r\n");
+    wire.ask(b"zunionstore {t}c 2 {t}a {t}b\r\n", b":2\r\n");
+    wire.ask(b"zunionstore c 2 {t}a {t}b\r\n", CROSSSLOT);
+    wire.ask(b"sunion a b\r\n", CROSSSLOT);
+    wire.ask(b"lmove a b left left\r\n", CROSSSLOT);
+    wire.ask(b"zinter 2 a b\r\n", CROSSSLOT);
+    // Each command has its own error text for a wrong number of keys.
+    wire.ask(b"zunion 0 {t}a\r\n", b"-ERR at least 1 input key is needed for 'zunion' command\r\n");
+    wire.ask(b"zunionstore {t}c 5 {t}a\r\n", b"-ERR syntax error\r\n");
+    wire.ask(b"sintercard x {t}a\r\n", b"-ERR numkeys should be greater than 0\r\n");
+    wire.ask(b"lmpop 0 {t}a left\r\n", b"-ERR numkeys should be greater than 0\r\n");
+    wire.ask(b"get {t}a\r\n", b"-WRONGTYPE Operation against a key holding the wrong kind of value\r\n");
+    wire.ask(b"del {t}a {t}b {t}c\r\n", b":3\r\n");
 }
 
 #[test]

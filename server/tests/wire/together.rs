@@ -116,18 +116,6 @@ fn merging_can_be_disabled() {
 }
 
 #[test]
-fn without_a_merge_several_slots_are_refused_during_an_upgrade() {
-    let node = Node::spread_at_second_level();
-    let mut wire = node.connect();
-    wire.ask(&words("RENAME a b"), CROSSSLOT);
-    wire.ask(b"multi\r\nset a 1\r\nset b 1\r\ndiscard\r\n", &[b"+OK\r\n+QUEUED\r\n", CROSSSLOT, b"+OK\r\n"].concat());
-    wire.ask(
-        &words("SORT l BY w_*"),
-        b"-ERR BY option of SORT denied in Cluster mode when keys formed by the pattern may be in different slots.\r\n",
-    );
-}
-
-#[test]
 fn scan_meets_every_joined_key_once() {
     let node = Node::alone(&[]);
     let mut wire = node.connect();

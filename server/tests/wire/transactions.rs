@@ -30,9 +30,9 @@ fn misuse_is_refused_in_redis_words() {
 }
 
 #[test]
-fn a_transaction_stays_in_its_slot_during_an_upgrade() {
-    let node = Node::spread_at_second_level();
-    let mut wire = node.connect();
+fn a_transaction_stays_in_its_slot_on_the_cluster_port() {
+    let node = Node::spread(&[]);
+    let mut wire = node.connect_cluster();
     let abort: &[u8] = b"-EXECABORT Transaction discarded because of previous errors.\r\n";
     let cross: &[u8] = b"-CROSSSLOT Keys in request don't hash to the same slot\r\n";
     wire.ask(b"multi\r\nset a 2\r\nset b 2\r\nexec\r\n", &[b"+OK\r\n+QUEUED\r\n", cross, abort].concat());

@@ -3,7 +3,6 @@
 use crate::health::stats::{AllStats, PeerStats, partition_bytes};
 use crate::placement::layout::{has_outgrown_one_partition, next_plan};
 use crate::reconciler::wanted_targets;
-use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{Incarnation, NodeName, NodeNo, PartitionId};
 use larder_base::map_epoch::KeyPlan;
 use larder_base::topology::{HostPort, NodeState};
@@ -115,7 +114,7 @@ fn state_after(
 
 /// Whether keys will migrate between partitions, besides the moves of replicas.
 fn changes_layout(then: &MetadataState) -> bool {
-    then.level >= FeatureLevel::KEY_MAP && !then.keys.is_bound() && next_plan(then, false).is_some()
+    !then.keys.is_bound() && next_plan(then, false).is_some()
 }
 
 /// Whether the others can take the replicas of a node without refusing writes.

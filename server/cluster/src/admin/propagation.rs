@@ -3,9 +3,8 @@
 use crate::node::ClusterNode;
 use crate::rpc::control::ControlRequest;
 use futures::future::{BoxFuture, join_all};
-use larder_base::feature_level::FeatureLevel;
 use larder_base::libraries::Libraries;
-use larder_config::{Settings, Values, default_of, was_cluster_wide_in_0_2};
+use larder_config::{Settings, Values, default_of};
 use larder_engine::node::UpdateError;
 use larder_metadata::{Applied, Declaration, Edits, MetadataCommand, MetadataError, MetadataState, Refused};
 use std::sync::Arc;
@@ -56,45 +55,21 @@ impl ClusterNode {
     pub fn set_libraries(&self, libraries: Libraries) -> BoxFuture<'_, Result<(), UpdateError>> {
         Box::pin(async move {
             let state = self.state();
-            let command = match state.level >= FeatureLevel::LIBRARY_CHANGES {
-                true if libraries.version != state.libraries.version + 1 => return Err(UpdateError::Outdated),
-                true => MetadataCommand::ChangeLibraries(libraries.change_from(&state.libraries)),
-                false => MetadataCommand::SetLibraries(libraries),
-            };
-            self.propose_and_propagate(command).await
+            if libraries.version != state.libraries.version + 1 {
+                return Err(UpdateError::Outdated);
+            }
+            self.propose_and_propagate(MetadataCommand::ChangeLibraries(libraries.change_from(&state.libraries))).await
         })
     }
 
     /// Gives cluster-wide settings new values, as CONFIG SET does.
     pub fn set_cluster_settings(&self, settings: Values) -> BoxFuture<'_, Result<(), UpdateError>> {
-        Box::pin(async move {
-            if self.state().level < FeatureLevel::SHARED_SETTINGS {
-                return Err(UpdateError::Refused("this needs the upgrade to be finished: see larder upgrade".into()));
-            }
-            let mut states = self.metadata.subscribe();
-            self.propose_and_propagate(MetadataCommand::SetClusterSettings {
-                settings: settings.clone(),
-                only_new: false,
-            })
-            .await?;
-            if self.state().level < FeatureLevel::CLUSTER_SETTINGS {
-                let has_them = |state: &Arc<MetadataState>| {
-                    settings.iter().all(|(name, value)| state.shared_settings.get(name) == Some(value))
-                };
-                let _ = timeout(APPLY_TIMEOUT, states.wait_for(has_them)).await;
-            }
-            Ok(())
-        })
+        Box::pin(self.propose_and_propagate(MetadataCommand::SetClusterSettings { settings, only_new: false }))
     }
 
     /// The command that declares this node's configuration file and flags; `None` if they are recorded already.
     fn declaration(&self, settings: &Settings, state: &MetadataState) -> Option<MetadataCommand> {
-        let mut configured = settings.configured();
-        if state.level < FeatureLevel::CLUSTER_SETTINGS {
-            configured.retain(|name, _| was_cluster_wide_in_0_2(name) && !state.shared_settings.contains_key(name));
-            let is_needed = state.level >= FeatureLevel::SHARED_SETTINGS && !configured.is_empty();
-            return is_needed.then_some(MetadataCommand::SetClusterSettings { settings: configured, only_new: true });
-        }
+        let configured = settings.configured();
         let (node, before) = (self.member.me, state.declarations.by_node.get(&self.no()));
         // CONFIG REWRITE stores this node's effective values. That is not an edit, and may be stale by now.
         let edited = before.filter(|_| !settings.is_rewritten());
@@ -125,7 +100,7 @@ impl ClusterNode {
         })
     }
 
-    /// Declares again whenever that is needed: after a failure, or at the end of an upgrade.
+    /// Declares again whenever that is needed, as after a failure.
     pub fn keep_settings_declared(self: Arc<Self>, settings: Arc<Settings>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let mut states = self.metadata.subscribe();

@@ -3,7 +3,6 @@
 use super::operations::LOCAL_APPLY_TIMEOUT;
 use crate::node::ClusterNode;
 use futures::future::BoxFuture;
-use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::NodeNo;
 use larder_base::users::Users;
 use larder_engine::node::UpdateError;
@@ -18,14 +17,10 @@ impl ClusterNode {
     pub fn set_users(&self, users: Users) -> BoxFuture<'_, Result<(), UpdateError>> {
         Box::pin(async move {
             let (version, mut states, state) = (users.version, self.metadata.subscribe(), self.state());
-            let command = match state.level >= FeatureLevel::ACCESS_CHANGES {
-                true if version != state.users.version + 1 && users != state.users => {
-                    return Err(UpdateError::Outdated);
-                }
-                true => MetadataCommand::ChangeUsers(users.change_from(&state.users)),
-                false => MetadataCommand::SetUsers(users),
-            };
-            self.propose_and_propagate(command).await?;
+            if version != state.users.version + 1 && users != state.users {
+                return Err(UpdateError::Outdated);
+            }
+            self.propose_and_propagate(MetadataCommand::ChangeUsers(users.change_from(&state.users))).await?;
             // The next change must be based on these users.
             let _ = timeout(LOCAL_APPLY_TIMEOUT, states.wait_for(|state| state.users.version >= version)).await;
             Ok(())

@@ -238,11 +238,7 @@ impl<RT: AsyncRuntime> Member<RT> {
         if holds {
             self.change_lease(me, || Some(LeaseChange::Hold { grantors: wanted }));
         } else if rejoins {
-            self.change_lease(me, || {
-                let number = take_number().ok()?;
-                *self.replicas.last_number.lock() = number;
-                Some(LeaseChange::Rejoin { number })
-            });
+            self.change_lease(me, || Some(LeaseChange::Rejoin { number: take_number().ok()? }));
         }
     }
 }

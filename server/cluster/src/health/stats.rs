@@ -6,7 +6,6 @@ use crate::node::ClusterNode;
 use crate::rpc::control::{ControlReply, ControlRequest};
 use futures::future::join_all;
 use larder_base::clock;
-use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_engine::node::load::LoadReport;
 use larder_engine::node::{Load, NodeReport};
@@ -130,7 +129,7 @@ impl ClusterNode {
     /// Fetches the stats of the other nodes.
     pub async fn poll_stats(&self) {
         let state = self.metadata.state();
-        let others = if state.level < FeatureLevel::REPAIRS { AllStats::new() } else { ask(self, &state).await };
+        let others = ask(self, &state).await;
         *self.member.others.lock() = others;
     }
 }

@@ -4,7 +4,6 @@
 
 use super::ROUND;
 use crate::placement::layout::{self, LOAD_SPLITS_MAX, has_outgrown_one_partition};
-use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::PartitionId;
 use larder_engine::node::load::{Cause, HotSpot, LoadReports, Obstacle};
 use larder_metadata::{LayoutPlan, MetadataState};
@@ -71,7 +70,7 @@ pub fn hot_spots(state: &MetadataState, reports: &LoadReports, split_seconds: u6
             ),
             (load.is_cpu_bound && 2 * report.traffic.client_port > traffic.commands(), Obstacle::Connections),
             (state.keys_stay_merged(), Obstacle::KeysStayMerged),
-            (split_seconds == 0 || state.level < FeatureLevel::KEY_MAP, Obstacle::Disabled),
+            (split_seconds == 0, Obstacle::Disabled),
             (needs_merged_keys && !matches!(cause, Cause::Groups(_)), Obstacle::CrossSlotCommands),
             (
                 state.plan.as_ref().is_some_and(|plan| plan.load_splits.len() >= LOAD_SPLITS_MAX),

@@ -1,6 +1,7 @@
 //! Joining and registration: a new node joins a cluster, a known node registers its new incarnation.
 
 use super::bootstrap::{ClusterlessService, may_found};
+use super::compatibility::ask_to_join;
 use super::identity::ClusterMembership;
 use super::own_address::{Listening, check_reachable, is_loopback};
 use super::seeds;
@@ -147,7 +148,7 @@ impl Applicant<'_> {
                 *peer = found;
                 self.listening.adopt(route.local, [client, cluster_address, own]);
                 check_reachable(own, route).map_err(ClusterError::Unreachable)?;
-                ask(self.peers, peer, &ControlRequest::Register(self.registration.clone()), JOIN_TIMEOUT).await
+                ask_to_join(self.peers, peer, self.registration).await
             }
             Err(error) => {
                 seed.clone_into(peer);
@@ -220,7 +221,7 @@ pub(crate) async fn register(
 }
 
 /// The peer addresses of all other nodes that are known.
-fn others(metadata: &MetadataGroup, registration: &Registration, seeds: &[HostPort]) -> BTreeSet<HostPort> {
+pub(super) fn others(metadata: &MetadataGroup, registration: &Registration, seeds: &[HostPort]) -> BTreeSet<HostPort> {
     let state = metadata.state();
     let known = state.nodes.values().filter(|node| node.name != registration.name).map(|node| node.peer.clone());
     known.chain(seeds.iter().filter(|seed| **seed != registration.peer).cloned()).collect()
@@ -300,6 +301,11 @@ async fn later_generation(
         Some(hopeless) if !reached => Err(hopeless),
         _ => Ok(latest),
     }
+}
+
+/// Whether `state` has this registration, or a later one of the same node.
+pub(super) fn is_registered(state: &MetadataState, registration: &Registration) -> bool {
+    state.node_named(registration.name).is_some_and(|node| node.incarnation >= registration.incarnation)
 }
 
 /// Waits until the local metadata state satisfies `is_wanted`.

@@ -1,16 +1,17 @@
 //! Node startup: a node founds a cluster, joins one, or rejoins its own.
 //!
 //! ```text
-//! member:   open metadata -> discover peers -> answer peers -> register -> follow
+//! member:   open metadata -> discover peers -> answer peers -> register -> raise an old level -> follow
 //! new node: join, or found a cluster -> open metadata -> answer peers -> follow
 //! ```
 //! The node serves nothing before the last step.
 
 use super::addresses::{MemberAddress, MemberAddresses, PeerLinks};
 use super::bootstrap::ClusterlessService;
+use super::compatibility::MemberStart;
 use super::discovery::Discovery;
 use super::identity::{ClusterMembership, DataDir};
-use super::join::{Applicant, confirmed, ensure_one_cluster, register, until_state};
+use super::join::{Applicant, confirmed, ensure_one_cluster, is_registered, others, register, until_state};
 use super::link_keys::link_keys;
 use super::startup_status::Stage;
 use super::{late_network, seeds};
@@ -20,12 +21,15 @@ use crate::node::{ClusterConfig, ClusterError, ClusterNode, GroupLink, MetadataL
 use crate::persistence::inspection::{Inspection, OpenParams};
 use crate::replicas::manager::Spawn;
 use crate::rpc::dispatcher::PeerDispatcher;
+use futures::TryFutureExt;
 use futures::future::BoxFuture;
 use larder_base::env::Env;
+use larder_base::feature_level::FeatureLevel;
 use larder_base::hex;
 use larder_base::ids::{NodeNo, ReplicaId};
 use larder_base::libraries::Libraries;
 use larder_base::random::secure_bytes;
+use larder_base::topology::HostPort;
 use larder_base::users::Users;
 use larder_config::database_limits;
 use larder_keyspace::compression::Compressor;
@@ -56,6 +60,8 @@ struct Startup {
     config: ClusterConfig,
     registration: Registration,
     peers: Arc<Peers>,
+    /// See [`ClusterNode::has_older_files`].
+    has_older_files: bool,
 }
 
 impl ClusterNode {
@@ -76,6 +82,11 @@ impl ClusterNode {
                 () = waiting.log_status() => unreachable!("the status is logged until the node has started"),
             }
         })
+    }
+
+    /// Whether this node has started from files of a feature level below [`FeatureLevel::OLDEST_LIVE`].
+    pub fn has_older_files(&self) -> bool {
+        self.has_older_files
     }
 }
 
@@ -112,12 +123,13 @@ impl Startup {
         for listener in listeners {
             tokio::spawn(Arc::clone(&peers).listen(listener));
         }
-        let mut starting = Self { config, registration, peers };
+        let mut starting = Self { config, registration, peers, has_older_files: false };
         let (origin, membership) = starting.find_cluster(identity.membership).await?;
         who.cluster = hex::encode(&membership.cluster);
         who.no = membership.no;
         starting.peers.set_me(who);
         let metadata = starting.open_metadata(origin, membership.no).await?;
+        starting.has_older_files = origin == StartKind::Member && metadata.state().level < FeatureLevel::OLDEST_LIVE;
         if starting.config.peer.port == 0
             && metadata.state().nodes.values().any(|node| node.no != membership.no && !node.state.is_gone())
         {
@@ -177,7 +189,7 @@ impl Startup {
         membership: ClusterMembership,
         metadata: &MetadataGroup,
     ) -> Result<(Arc<PeerDispatcher>, Arc<Discovery>), ClusterError> {
-        let Self { config, registration, peers } = self;
+        let Self { config, registration, peers, .. } = self;
         let addresses = Arc::new(MemberAddresses::new(peers, metadata, config.listening.clone()));
         let (state, mut seeds) = (metadata.state(), Vec::new());
         if origin == StartKind::Member {
@@ -195,22 +207,12 @@ impl Startup {
             // without that file is refused.
             StartKind::Joined => config.data_dir.set_membership(Some(membership))?,
             StartKind::Founder => {}
-            // Check for a rolled-back disk before this node answers any peer.
-            StartKind::Member => {
-                let confirmed = async {
-                    seeds = seeds::peer_addresses(&config.join, &config.listening, &state).await;
-                    confirmed(peers, metadata, registration, &seeds, membership.no).await
-                };
-                let (confirmed, asked) = futures::join!(confirmed, discovery.discover());
-                asked?;
-                let last = metadata.opened_at();
-                if last < confirmed {
-                    // The answer may concern a node with the same number in another cluster.
-                    ensure_one_cluster(peers, metadata, registration, &seeds).await?;
-                    let path = config.data_dir.path().to_owned();
-                    return Err(DataDirError::MetadataOutdated { path, last, confirmed }.into());
-                }
-            }
+            StartKind::Member => seeds = self.check_disk(membership.no, metadata, &discovery).await?,
+        }
+        let Self { config, registration, peers, .. } = self;
+        let start = MemberStart { peers, metadata, registration, others: others(metadata, registration, &seeds) };
+        if origin == StartKind::Member {
+            start.check_others().await?;
         }
         config.waiting.set_member(registration.client.clone(), &discovery);
         let dispatcher = Arc::new(PeerDispatcher {
@@ -231,12 +233,37 @@ impl Startup {
         if origin == StartKind::Member {
             config.waiting.enter(Stage::Registering);
             tokio::select! {
-                registered = register(peers, metadata, registration, &seeds) => registered?,
+                done = register(peers, metadata, registration, &seeds).and_then(|()| start.raise_level()) => done?,
+                error = start.until_refused() => return Err(error),
                 // The others have to learn where this node is now, or there may be no majority that could register it.
                 error = discovery.discover_until_refused() => return Err(error),
             }
         }
         Ok((dispatcher, discovery))
+    }
+
+    /// Checks for a rolled-back disk, before this node answers any peer. Returns the peer addresses of the seeds.
+    async fn check_disk(
+        &self,
+        me: NodeNo,
+        metadata: &MetadataGroup,
+        discovery: &Discovery,
+    ) -> Result<Vec<HostPort>, ClusterError> {
+        let Self { config, registration, peers, .. } = self;
+        let confirmed = async {
+            let seeds = seeds::peer_addresses(&config.join, &config.listening, &metadata.state()).await;
+            (confirmed(peers, metadata, registration, &seeds, me).await, seeds)
+        };
+        let ((confirmed, seeds), asked) = futures::join!(confirmed, discovery.discover());
+        asked?;
+        let last = metadata.opened_at();
+        if last < confirmed {
+            // The answer may concern a node with the same number in another cluster.
+            ensure_one_cluster(peers, metadata, registration, &seeds).await?;
+            let path = config.data_dir.path().to_owned();
+            return Err(DataDirError::MetadataOutdated { path, last, confirmed }.into());
+        }
+        Ok(seeds)
     }
 
     /// Builds the complete node as soon as the cluster's settings are known.
@@ -248,14 +275,11 @@ impl Startup {
         dispatcher: &PeerDispatcher,
         discovery: Arc<Discovery>,
     ) -> Result<Arc<ClusterNode>, ClusterError> {
-        let Self { config, registration, peers } = self;
+        let Self { config, registration, peers, has_older_files } = self;
         let me = ReplicaId { node: membership.no, incarnation: registration.incarnation };
         // Once it has this registration, the local metadata state has everything committed during the node's absence,
         // such as user changes.
-        let is_registered = |state: &MetadataState| {
-            state.node_named(registration.name).is_some_and(|node| node.incarnation >= registration.incarnation)
-        };
-        let state = until_state(&metadata, is_registered).await;
+        let state = until_state(&metadata, |state| is_registered(state, &registration)).await;
         let (is_alone, compressor) = (state.is_alone(me.node), Compressor::new(config.compression));
         let (stored, wal) = open_disk(disk, (state, me), &config, Arc::clone(&compressor)).await?;
         if let Some(adopted) = stored.adopted_metadata() {
@@ -294,6 +318,7 @@ impl Startup {
             is_new: AtomicBool::new(origin == StartKind::Joined),
             was_ready: AtomicBool::new(false),
             in_force: Default::default(),
+            has_older_files,
             data_dir: config.data_dir.path().to_owned(),
         });
         let _ = dispatcher.node.set(Arc::clone(&node));

@@ -3,7 +3,6 @@
 use super::cut::Cut;
 use crate::replicas::manager::ReplicaManager;
 use bytes::BytesMut;
-use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{PartitionId, ReplicaId};
 use larder_base::planted::{Bug, planted};
 use larder_keyspace::KeyspaceShape;
@@ -175,10 +174,8 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
                 std::thread::sleep(POLL_PERIOD * 10);
                 continue;
             };
-            // Version 0.2 needs the write-ahead log for entries that are not applied.
-            let has_tails = state.level >= FeatureLevel::RESUMED_REPLICAS;
             let reach = |section: &Section| {
-                let last = section.raft.filter(|_| has_tails).map_or(section.position.applied, |raft| raft.usable);
+                let last = section.raft.map_or(section.position.applied, |raft| raft.usable);
                 (section.partition, (section.position.generation, last.2))
             };
             let saved = writer.sections().iter().map(reach).collect();
@@ -201,8 +198,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
             if urgency == CheckpointUrgency::Last {
                 let checkpoint = CheckpointFile::open(&path)?.map(|file| file.checksum());
                 let marker = Marker::read(data_dir)?.unwrap_or_default();
-                let last_number = (state.level < FeatureLevel::RESUMED_REPLICAS).then(|| *self.last_number.lock());
-                Marker { checkpoint, is_clean_shutdown: true, last_number, ..marker }.write(data_dir)?;
+                Marker { checkpoint, is_clean_shutdown: true, ..marker }.write(data_dir)?;
             }
             return Ok(WrittenCheckpoint { bytes, is_coordinated });
         }

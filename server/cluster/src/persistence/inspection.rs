@@ -105,8 +105,7 @@ impl Inspection {
     /// If a single node cannot recover its items, or if the disk fails.
     pub fn open(self, opening: OpenParams<'_>) -> Result<(StartupCheckpoint, Option<Arc<Wal>>), CheckpointError> {
         let OpenParams { state, me, is_alone, log, env, progress, compressor, limit_bytes } = opening;
-        let compresses = state.level >= larder_base::feature_level::FeatureLevel::COMPRESSION
-            && compressor.is_needed_for(self.stored_bytes(), limit_bytes);
+        let compresses = compressor.is_needed_for(self.stored_bytes(), limit_bytes);
         let compressor = compresses.then_some(compressor);
         let cluster = state.cluster.as_ref().expect("a registered node has a cluster");
         let (data_dir, path) = (&self.data_dir, self.data_dir.join(FILE_NAME));

@@ -11,7 +11,6 @@ use crate::member::Member;
 use crate::replicas::assignment::Assignment;
 use crate::replicas::manager::ReplicaManager;
 use futures::future::join_all;
-use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{PartitionId, ReplicaId};
 use larder_base::planted::{Bug, planted};
 use larder_keyspace::{Keyspace, KeyspaceShape, reclaim};
@@ -174,10 +173,8 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
     pub(crate) fn resume(self: &Arc<Self>, id: PartitionId, assignment: &Assignment) -> bool {
         let slot = &self.slots[id.index()];
         let is_former = |voter: &ReplicaId| voter.node == self.me.node && *voter < assignment.replica;
-        let is_promising = assignment.level >= FeatureLevel::SAVED_ITEMS
-            && !assignment.is_lost
-            && assignment.voters.iter().any(is_former)
-            && slot.begun.lock().is_none();
+        let is_promising =
+            !assignment.is_lost && assignment.voters.iter().any(is_former) && slot.begun.lock().is_none();
         let mut resuming = slot.resuming.lock();
         match std::mem::replace(&mut *resuming, ResumeState::Over) {
             ResumeState::Untried

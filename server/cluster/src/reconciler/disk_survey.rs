@@ -8,7 +8,6 @@
 use super::{ReconcilerNode, current_replica, is_here};
 use crate::replicas::orders::{Order, OrderKind, OrderReply};
 use futures::future::{Either, join_all, select};
-use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{NodeNo, PartitionId, ReplicaId};
 use larder_base::planted::{Bug, planted};
 use larder_metadata::{MetadataError, MetadataState, PartitionRecord};
@@ -77,7 +76,7 @@ impl DiskSurvey {
     pub(super) async fn query<N: ReconcilerNode>(node: &Arc<N>, state: &MetadataState) -> Result<Self, MetadataError> {
         let mut homes = Self { is_complete: true, ..Self::default() };
         let concerned = |record: &&PartitionRecord| had_replicas(record) || needs_disks(&**node, state, record);
-        if state.level < FeatureLevel::SAVED_ITEMS || !state.partitions.iter().any(|record| concerned(&record)) {
+        if !state.partitions.iter().any(|record| concerned(&record)) {
             return Ok(homes);
         }
         let awaited =
@@ -146,7 +145,7 @@ impl DiskSurvey {
         partition: u16,
         record: &PartitionRecord,
     ) -> Option<bool> {
-        if state.level < FeatureLevel::SAVED_ITEMS || !needs_disks(node, state, record) {
+        if !needs_disks(node, state, record) {
             return Some(false);
         }
         self.is_complete.then(|| has_majority(node, state, (partition, record), &self.logs))
@@ -162,8 +161,7 @@ impl DiskSurvey {
         partition: u16,
         record: &PartitionRecord,
     ) -> Option<NodeNo> {
-        let may_lack = state.level >= FeatureLevel::SAVED_ITEMS
-            && node.has_wal()
+        let may_lack = node.has_wal()
             && needs_disks(node, state, record)
             && !planted(Bug::LateDiskIsMissed)
             && !(self.is_complete && has_majority(node, state, (partition, record), &self.unbroken));

@@ -11,7 +11,6 @@ use super::disk_survey::{DiskSurvey, needs_disks};
 use super::{ReconcilerNode, is_here};
 use crate::replicas::orders::{Order, OrderKind, OrderReply};
 use futures::future::{Either, join_all, select};
-use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{PartitionId, ReplicaId};
 use larder_base::planted::{Bug, planted};
 use larder_metadata::{Applied, MetadataCommand, MetadataError, MetadataState, PartitionRecord};
@@ -57,10 +56,9 @@ pub(super) async fn start_new_generation<N: ReconcilerNode>(
     if survivor.is_none() {
         abandoned.extend(statuses.iter().map(|(replica, _)| *replica));
     }
-    let is_known = state.level >= FeatureLevel::RESUMED_REPLICAS;
     let start =
         |replica: &ReplicaId| Some(ReplicaId { incarnation: state.nodes.get(&replica.node)?.incarnation, ..*replica });
-    let starts = sealed.iter().filter(|_| is_known).filter_map(start).collect();
+    let starts = sealed.iter().filter_map(start).collect();
     let generation = record.generation + 1;
     let command = MetadataCommand::StartGeneration {
         partition,
@@ -71,7 +69,7 @@ pub(super) async fn start_new_generation<N: ReconcilerNode>(
         abandoned: abandoned.into_iter().collect(),
         saved,
         starts,
-        lossy: is_known && loses_entries,
+        lossy: loses_entries,
     };
     let applied = match node.propose(command).await {
         Ok(applied) => applied,
@@ -109,8 +107,7 @@ async fn collect_reports<N: ReconcilerNode>(
     let is_out = |replica: &ReplicaId| planted(Bug::UnreachableIsDead) && !is_here(&**node, replica.node);
     let living = record.replicas().filter(|replica| !state.is_dead(record, *replica) && !is_out(replica));
     // A replica that could not form a quorum even if it came back is not waited for indefinitely.
-    let is_powerless = state.level >= FeatureLevel::ABANDONED_REPLICAS
-        && state.has_lost_quorum(record, &record.voters)
+    let is_powerless = state.has_lost_quorum(record, &record.voters)
         && record.planned.as_ref().is_none_or(|planned| state.has_lost_quorum(record, planned));
     let (abandoned, living): (BTreeSet<ReplicaId>, BTreeSet<ReplicaId>) =
         living.partition(|replica| is_powerless && node.away().is_long_absent(&**node, replica.node));

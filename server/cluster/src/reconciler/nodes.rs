@@ -1,7 +1,6 @@
 //! Nodes that join, leave, or replace each other.
 
 use super::{ReconcilerNode, desired, is_here};
-use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::NodeNo;
 use larder_base::topology::NodeState;
 use larder_metadata::{MetadataCommand, MetadataError, MetadataState, NodeRecord, PartitionRecord};
@@ -98,11 +97,7 @@ pub(super) async fn replace_nodes<N: ReconcilerNode>(
         };
         let Some(new) = state.nodes.values().find(came_after) else { continue };
         let (no, by) = (old.no, new.no);
-        node.propose(match state.level >= FeatureLevel::REPLACED_NODES {
-            true => MetadataCommand::ReplaceNode { no, by },
-            false => MetadataCommand::SetNodeState { no, state: NodeState::Draining },
-        })
-        .await?;
+        node.propose(MetadataCommand::ReplaceNode { no, by }).await?;
         tracing::info!(node = no.0, by = by.0, address = %old.peer, "a new node takes the place of one at its address");
     }
     Ok(())

@@ -7,7 +7,6 @@
 
 use super::absences::is_reached;
 use super::{ReconcilerNode, is_here};
-use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::NodeNo;
 use larder_base::topology::NodeState;
 use larder_config::setting;
@@ -26,7 +25,7 @@ pub fn repair_status<N: ReconcilerNode>(node: &N, state: &MetadataState, no: Nod
         return None;
     }
     let after = Duration::from_secs(state.shared_number(setting!("repair-after")));
-    if after.is_zero() || state.level < FeatureLevel::REPAIRS {
+    if after.is_zero() {
         return Some(Repair::Never);
     }
     let is_host = |other: &&NodeRecord| {

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use larder_base::clock::UnixMs;
 use larder_base::feature_level::FeatureLevel;
-use larder_base::ids::{Incarnation, NodeNo, PartitionId, ReplicaId};
+use larder_base::ids::{NodeNo, PartitionId, ReplicaId};
 use larder_base::planted::{Bug, planted};
 use larder_keyspace::{Keyspace, KeyspaceShape};
 use larder_persist::checkpoint::StartupCheckpoint;
@@ -22,7 +22,6 @@ use larder_replication::raft::codec::Reader;
 use larder_replication::raft::{AlignedTickRuntime, Group, GroupHost, Start, read_address, refusal};
 use openraft::{AsyncRuntime, Instant};
 use parking_lot::{Mutex, RwLock};
-use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{self, AtomicBool, AtomicU8, AtomicU64};
 use std::sync::{Arc, OnceLock};
@@ -78,8 +77,6 @@ pub struct ReplicaManager<RT: AsyncRuntime = AlignedTickRuntime> {
     /// restart.
     over: Mutex<BTreeMap<PartitionId, ReplicaId>>,
     ended_changed: Notify,
-    /// The last number allocated from this node's incarnation sequence.
-    pub(crate) last_number: Mutex<Incarnation>,
     /// Whether the node is stopping, so that no replica may start.
     is_stopped: AtomicBool,
 }
@@ -117,7 +114,6 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
             metadata_term,
             over,
             ended_changed,
-            last_number: Mutex::new(me.incarnation),
             is_stopped: AtomicBool::new(false),
         })
     }
@@ -351,23 +347,9 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
     /// the new replica could vote twice in one term, for a candidate that lacks entries the predecessor had
     /// acknowledged.
     pub(crate) async fn begin_empty(&self, id: PartitionId, assignment: &Assignment) {
-        let renewable = assignment.level >= FeatureLevel::RENEWED_REPLICAS;
-        let before = *self.slots[id.index()].begun.lock();
-        // Below that feature level a node has no other id. A different generation then suffices, since messages of
-        // other generations are refused.
-        let was_here = before.is_some_and(|(generation, replica)| match assignment.replica.cmp(&replica) {
-            Ordering::Less => true,
-            Ordering::Equal => generation == assignment.generation || renewable,
-            Ordering::Greater => false,
-        });
+        let was_here = self.slots[id.index()].begun.lock().is_some_and(|(_, replica)| assignment.replica <= replica);
         if was_here && !planted(Bug::ReplicaBeginsUnderItsOldId) {
-            if self.over.lock().insert(id, assignment.replica).is_none() && !renewable {
-                tracing::warn!(
-                    partition = id.0,
-                    "this node dropped its replica of the partition earlier: it can hold a new one after a restart, \
-                     or once the cluster's upgrade is finished"
-                );
-            }
+            self.over.lock().insert(id, assignment.replica);
             self.ended_changed.notify_one();
             return;
         }

@@ -6,7 +6,6 @@
 //! group records which replicas use that number.
 
 use crate::member::Member;
-use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{Incarnation, PartitionId, ReplicaId};
 use larder_metadata::{MetadataCommand, MetadataError};
 use openraft::AsyncRuntime;
@@ -22,17 +21,12 @@ pub(crate) async fn run<RT: AsyncRuntime>(
     member: Arc<Member<RT>>,
     take_number: impl Fn() -> Result<Incarnation, String> + Send + Sync + 'static,
 ) {
-    let Member { replicas, metadata, env, .. } = &*member;
+    let Member { replicas, env, .. } = &*member;
     loop {
         replicas.until_ended().await;
         let mut pause = PAUSE.0;
         // Repeat until the metadata group's next state has reached all of these replicas.
         while !replicas.over().is_empty() && !replicas.is_stopped() {
-            let state = metadata.state();
-            if state.level < FeatureLevel::RENEWED_REPLICAS {
-                env.timeout(PAUSE.1, metadata.changed(&state)).await;
-                continue;
-            }
             renew(&member, &take_number).await;
             (env.sleep)(pause).await;
             pause = (pause * 2).min(PAUSE.1);
@@ -50,7 +44,6 @@ async fn renew<RT: AsyncRuntime>(member: &Member<RT>, take_number: &(impl Fn() -
             );
         }
     };
-    *member.replicas.last_number.lock() = number;
     let over: Vec<_> = member.replicas.over().into_iter().map(|(id, replica)| (id.0, replica)).collect();
     let partitions = over.len();
     let is_lost =

@@ -1,6 +1,5 @@
 //! The cluster's topology as clients see it, derived from the metadata state.
 
-use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_base::layout::SlotMap;
 use larder_base::text::printable;
@@ -51,6 +50,12 @@ pub fn topology(
         Owners { leader: leader(PartitionId(index as u16)), replicas }
     });
     let owners = owners.collect();
-    let is_single_log = merged && state.level >= FeatureLevel::KEY_MAP;
-    Topology { epoch: state.epoch, me, nodes, owners, slots: SlotMap::new(state.initial_partitions()), is_single_log }
+    Topology {
+        epoch: state.epoch,
+        me,
+        nodes,
+        owners,
+        slots: SlotMap::new(state.initial_partitions()),
+        is_single_log: merged,
+    }
 }

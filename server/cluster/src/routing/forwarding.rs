@@ -43,7 +43,6 @@ fn put_request(out: &mut BytesMut, request: &Forward) {
     let (kind, session) = match request.kind {
         ForwardKind::Outcome(query) => (11, query.request_id.client.0),
         ForwardKind::FencedOutcome(request_id) => (17, request_id.client.0),
-        // Version 0.1 does not know these four.
         ForwardKind::Fence { last, .. } => (10, last),
         ForwardKind::Run if request.request_id.is_some() => (7, request.client.0),
         ForwardKind::Exec { session } if request.request_id.is_some() => (8, session),

@@ -26,12 +26,12 @@ pub enum ControlRequest {
     Returned(MemberAddress),
     /// Asks a member to write a checkpoint. With `wait`, the reply comes when it is complete.
     Save { wait: bool },
-    /// A step of a coordinated checkpoint. Requires feature level 3.
+    /// A step of a coordinated checkpoint.
     Checkpoint(CheckpointStep),
     /// Asks a member for its stats. Known from [`Level::REPAIRS`](larder_base::feature_level::Level::REPAIRS) on.
     #[serde(rename = "Figures")]
     PeerStats,
-    /// Asks a member to reply once it has applied this metadata revision. Requires feature level 3.
+    /// Asks a member to reply once it has applied this metadata revision.
     AwaitRevision(u64),
     /// Asks a member whether it is shutting down.
     #[serde(rename = "DoYouStop")]

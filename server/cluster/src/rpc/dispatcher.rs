@@ -92,8 +92,9 @@ impl PeerService for PeerDispatcher {
             return Err(format!("this is a node of cluster {}, not of {}", me.cluster, other.cluster));
         }
         let state = self.metadata.state();
-        if FeatureLevel::of_version(&other.version) < state.level {
-            return Err(Refused::ProgramTooOld { version: other.version.clone(), level: state.level }.to_string());
+        let level = state.level.max(FeatureLevel::OLDEST_LIVE);
+        if FeatureLevel::of_version(&other.version) < level {
+            return Err(Refused::ProgramTooOld { version: other.version.clone(), level }.to_string());
         }
         match state.nodes.get(&other.no) {
             Some(record) if record.name != other.name => {
@@ -193,6 +194,9 @@ impl ControlHandler {
             ControlRequest::Register(registration) if registration.cluster.is_none() && is_being_founded() => {
                 ControlReply::Later("this node is founding the cluster".into())
             }
+            ControlRequest::Register(new) if new.cluster.is_none() && state.level < FeatureLevel::OLDEST_LIVE => {
+                ControlReply::Later("this node is starting from files of an older version".into())
+            }
             ControlRequest::Register(registration) => self.register(registration, &cluster).await,
             ControlRequest::Describe => ControlReply::Description {
                 cluster: cluster.id,
@@ -281,7 +285,7 @@ impl ControlHandler {
         let NodeRecord { mut client, mut cluster, mut peer, .. } = record.clone();
         self.addresses.listening.adopt(host, [&mut client, &mut cluster, &mut peer]);
         let is_same = [&client, &cluster, &peer] == [&record.client, &record.cluster, &record.peer];
-        if is_same || state.level < FeatureLevel::ADDRESS_CHANGES || !is_on_one_machine(&state, me.no) {
+        if is_same || !is_on_one_machine(&state, me.no) {
             return Ok(());
         }
         tracing::info!(%host, "advertising the address at which a new node has reached this one");

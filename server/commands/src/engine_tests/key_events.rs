@@ -2,11 +2,10 @@
 
 use crate::stub_node::StubNode;
 use futures::FutureExt;
-use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{ClientId, DatabaseNo, NodeNo};
 use larder_config::key_events::Classes;
+use larder_engine::bus::message::BusMessage;
 use larder_engine::bus::receiver;
-use larder_engine::bus::request::PeerRequest;
 use larder_engine::client::session::PortKind;
 use larder_engine::exec::events::KeyEvent;
 use larder_engine::node::NodePort;
@@ -24,21 +23,20 @@ fn a_polling_node_is_notified_of_the_next_change() {
     let node = StubNode::new();
     let peer = receiver::link_made(node.clients(), NodeNo(2));
     peer.send_queue.take().unwrap();
-    notify(&*node, FeatureLevel::NEWEST, &[event("set", Classes::STRING)]);
+    notify(&*node, &[event("set", Classes::STRING)]);
     assert!(peer.send_queue.take().is_none());
     watchdog::answer(&*node, &peer);
-    notify(&*node, FeatureLevel::SECOND, &[event("keymiss", Classes::MISSED), event("set", Classes::STRING)]);
+    notify(&*node, &[event("keymiss", Classes::MISSED), event("set", Classes::STRING)]);
     let (request, _) = peer.send_queue.take().unwrap();
-    let Some(PeerRequest::KeyEvents(events)) = PeerRequest::decode(request) else { panic!("not the legacy request") };
-    assert_eq!(decode(&events).collect::<Vec<_>>(), [(2, ClientId::NONE, &b""[..], &b"k"[..])]);
+    let Some(BusMessage::KeyEvents(events)) = BusMessage::read(&mut &request[1..]) else { panic!("{request:?}") };
+    assert_eq!(decode(events).collect::<Vec<_>>(), [(2, ClientId::NONE, &b""[..], &b"k"[..])]);
 }
 
 #[test]
 fn events_reach_subscribers_here_and_elsewhere() {
     let (here, there) = (StubNode::new(), StubNode::new());
     for node in [&here, &there] {
-        adopt_settings(&**node, br#"[["notify-keyspace-events","KE$"],["maxmemory","1"]]"#);
-        assert_eq!(node.settings.live().maxmemory(), 0, "only these settings are shared");
+        node.settings.set(&[("notify-keyspace-events".to_owned(), "KE$".to_owned())]).unwrap();
     }
     let events = [event("set", Classes::STRING), event("del", Classes::GENERIC)];
     let messages = |node: &Arc<StubNode>, port| {
@@ -49,7 +47,7 @@ fn events_reach_subscribers_here_and_elsewhere() {
     let subscriber = messages(&here, PortKind::Client);
     let distant = [PortKind::Client, PortKind::Cluster].map(|port| messages(&there, port));
     let peer = receiver::link_made(here.clients(), NodeNo(2));
-    notify(&*here, FeatureLevel::NEWEST, &events);
+    notify(&*here, &events);
     receiver::receive(&*there, (NodeNo(1), &Default::default()), &peer.send_queue.take().unwrap().0.slice(1..))
         .now_or_never()
         .unwrap();

@@ -1,6 +1,5 @@
 //! How FUNCTION LOAD, RESTORE, DELETE and FLUSH change the libraries of the cluster.
 
-use larder_base::feature_level::FeatureLevel;
 use larder_base::libraries::{BYTES_MAX, Libraries};
 use larder_base::shared_map::SharedMap;
 use larder_base::text::Text;
@@ -9,7 +8,6 @@ use larder_engine::client::session::PortKind;
 use larder_engine::node::metadata_update::agree;
 use larder_engine::node::{ConnectionContext, Flow, NodePort};
 use larder_engine::scripting::functions::{Functions, Library};
-use larder_engine::scripting::propagation;
 use larder_protocol::ReplyBuffer;
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -60,9 +58,6 @@ impl Edit {
             Self::Reset(_) => None,
         };
         scripts.functions().repeats.acknowledged(names.as_deref());
-        if node.level() < FeatureLevel::LIBRARY_CHANGES {
-            propagation::send_libraries(node, &libraries).await;
-        }
         Ok(())
     }
 

@@ -17,7 +17,6 @@
 //! notifications  10, events as `key_events` encodes them
 //! ```
 
-use super::request::{BATCH, KEY_EVENTS};
 use crate::pubsub::subscriptions::Topic;
 use bytes::{Buf, BufMut, BytesMut};
 
@@ -44,18 +43,11 @@ pub enum BusMessage<'a> {
     Gone { client: u64 },
     /// Encoded keyspace notifications.
     KeyEvents(&'a [u8]),
-    /// The same for a cluster below feature level 3, where keyspace notifications are a request of their own.
-    LegacyKeyEvents(&'a [u8]),
     /// Encodes to nothing: the batch only checks whether the peer responds.
     Probe,
 }
 
 impl<'a> BusMessage<'a> {
-    /// The opcode of the request that carries it.
-    pub(super) fn opcode(self) -> u8 {
-        if matches!(self, Self::LegacyKeyEvents(_)) { KEY_EVENTS } else { BATCH }
-    }
-
     /// Appends it to a batch.
     pub fn write(self, out: &mut BytesMut) {
         let put = |out: &mut BytesMut, bytes: &[u8]| {
@@ -98,7 +90,6 @@ impl<'a> BusMessage<'a> {
                 out.put_u8(10);
                 put(out, events);
             }
-            Self::LegacyKeyEvents(events) => out.put_slice(events),
             Self::Probe => {}
         }
     }

@@ -10,7 +10,6 @@ use super::send_queue::{Backpressure, BatchAck, EnqueueResult, SendQueue};
 use crate::node::Flow;
 use crate::pubsub::subscriptions::{Message, Topic};
 use futures::FutureExt;
-use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::NodeNo;
 use larder_protocol::ReplyBuffer;
 use larder_telemetry::WarningLimiter;
@@ -158,15 +157,10 @@ impl BusPeers {
     }
 
     /// Passes encoded keyspace notifications on to the nodes that have subscribers for them, or `to_all`.
-    pub(crate) fn send_key_events(&self, events: &[u8], to_all: bool, level: FeatureLevel) {
-        let bus_message = if level >= FeatureLevel::TRANSACTIONAL_MESSAGES {
-            BusMessage::KeyEvents(events)
-        } else {
-            BusMessage::LegacyKeyEvents(events)
-        };
+    pub(crate) fn send_key_events(&self, events: &[u8], to_all: bool) {
         for (node, peer) in &*self.all.read() {
             if to_all || peer.remote_subscriptions.read().wants_key_events() {
-                self.add((*node, peer), bus_message, Backpressure::Lossy);
+                self.add((*node, peer), BusMessage::KeyEvents(events), Backpressure::Lossy);
             }
         }
     }

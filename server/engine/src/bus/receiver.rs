@@ -84,7 +84,7 @@ pub async fn receive(node: &dyn NodePort, (from, peer): (NodeNo, &BusPeer), batc
                 }
             }
             BusMessage::Gone { client } => clients.tracking.lose_target(client),
-            BusMessage::KeyEvents(events) | BusMessage::LegacyKeyEvents(events) => key_events::receive(node, events),
+            BusMessage::KeyEvents(events) => key_events::receive(node, events),
             BusMessage::Probe => {}
         }
         if receivers > RECEIVERS_AT_ONCE {

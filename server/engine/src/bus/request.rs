@@ -8,13 +8,10 @@ use crate::client::pause::ClusterPause;
 use crate::exec::key_costs::HotKeysOptions;
 use bytes::{Buf, BufMut, Bytes};
 use larder_base::ids::NodeNo;
-use larder_base::libraries::Libraries;
 use larder_base::users::{Users, UsersChange};
 use serde::{Deserialize, Serialize};
 
-pub(super) const KEY_EVENTS: u8 = 5;
-const GET_NOTIFICATION_SETTINGS: u8 = 6;
-const SET_NOTIFICATION_SETTINGS: u8 = 7;
+// The opcodes 5 to 7 and 20 are retired.
 const GET_COMMAND_LOG: u8 = 8;
 const RESET_COMMAND_LOG: u8 = 9;
 const WATCHDOG_POLL: u8 = 10;
@@ -27,7 +24,6 @@ const ADD_SCRIPT: u8 = 16;
 const FIND_SCRIPT: u8 = 17;
 const FLUSH_SCRIPTS: u8 = 18;
 const KILL_SCRIPT: u8 = 19;
-const SET_LIBRARIES: u8 = 20;
 const GET_SCRIPTS: u8 = 21;
 const GET_TOP_KEYS: u8 = 32;
 const GET_CROSS_SLOT_STATS: u8 = 33;
@@ -44,12 +40,6 @@ const STOP_REPLICATING: u8 = 100;
 pub enum PeerRequest {
     /// Encoded [bus messages](super::message). The send queue builds this request in place. Reply: 1.
     Batch(Bytes),
-    /// Encoded keyspace notifications, in a cluster whose feature level does not allow them in a batch.
-    KeyEvents(Bytes),
-    /// During an upgrade from 0.2. Reply: the settings for keyspace notifications that were set explicitly.
-    GetNotificationSettings,
-    /// Makes the peer adopt such settings.
-    SetNotificationSettings(Bytes),
     /// Reply: the entries of a log of SLOWLOG or COMMANDLOG, as JSON.
     GetCommandLog(Reason),
     /// Reply: 1.
@@ -69,8 +59,6 @@ pub enum PeerRequest {
     GetHotKeys,
     /// Puts a committed change of the ACL users in force. Reply: a confirmation as JSON.
     UpdateUsers(Box<UsersUpdate>),
-    /// The same below the feature level `ACCESS_CHANGES`. Reply: 1, or 2 while blocked commands are being denied.
-    LegacySetUsers(Box<Users>),
     /// Reply: the entries of ACL LOG as JSON.
     GetAclLog,
     /// Reply: 1.
@@ -85,8 +73,6 @@ pub enum PeerRequest {
     FlushScripts,
     /// FUNCTION KILL or SCRIPT KILL. Reply: a [`Kill`](crate::scripting::limits::Kill) as one byte.
     KillScript { functions: bool },
-    /// Installs committed function libraries. Reply: 1.
-    SetLibraries(Libraries),
     /// Announces that the sender has a busy script.
     AnnounceBusyScript,
     /// Reply: 1 if the peer has a busy script, else 0.
@@ -120,10 +106,7 @@ impl PeerRequest {
     pub fn encode(&self) -> Bytes {
         let encoded = match self {
             Self::Batch(messages) => [&[BATCH], &messages[..]].concat(),
-            Self::KeyEvents(events) => [&[KEY_EVENTS], &events[..]].concat(),
-            Self::GetNotificationSettings => vec![GET_NOTIFICATION_SETTINGS],
-            Self::SetNotificationSettings(settings) => [&[SET_NOTIFICATION_SETTINGS], &settings[..]].concat(),
-            // Earlier versions have only the slow log, which therefore goes without a number.
+            // The slow log goes without a number.
             Self::GetCommandLog(Reason::Slow) => vec![GET_COMMAND_LOG],
             Self::GetCommandLog(log) => vec![GET_COMMAND_LOG, *log as u8],
             Self::ResetCommandLog(Reason::Slow) => vec![RESET_COMMAND_LOG],
@@ -137,7 +120,6 @@ impl PeerRequest {
             Self::ResetHotKeys => vec![HOT_KEYS, 2],
             Self::GetHotKeys => vec![HOT_KEYS, 3],
             Self::UpdateUsers(update) => with_json(&[USERS], update),
-            Self::LegacySetUsers(users) => with_json(&[USERS], users),
             Self::GetAclLog => vec![GET_ACL_LOG],
             Self::ResetAclLog => vec![RESET_ACL_LOG],
             Self::AddScript { text, is_loaded } => [&[ADD_SCRIPT, u8::from(*is_loaded)], &text[..]].concat(),
@@ -145,7 +127,6 @@ impl PeerRequest {
             Self::GetScripts => vec![GET_SCRIPTS],
             Self::FlushScripts => vec![FLUSH_SCRIPTS],
             Self::KillScript { functions } => vec![KILL_SCRIPT, u8::from(*functions)],
-            Self::SetLibraries(libraries) => with_json(&[SET_LIBRARIES], libraries),
             Self::AnnounceBusyScript => vec![BUSY_SCRIPT, 1],
             Self::HasBusyScript => vec![BUSY_SCRIPT, 0],
             Self::GetTopKeys => vec![GET_TOP_KEYS],
@@ -174,9 +155,6 @@ impl PeerRequest {
     pub fn decode(mut body: Bytes) -> Option<Self> {
         Some(match body.try_get_u8().ok()? {
             BATCH => Self::Batch(body),
-            KEY_EVENTS => Self::KeyEvents(body),
-            GET_NOTIFICATION_SETTINGS => Self::GetNotificationSettings,
-            SET_NOTIFICATION_SETTINGS => Self::SetNotificationSettings(body),
             GET_COMMAND_LOG => Self::GetCommandLog(command_log(&body)?),
             RESET_COMMAND_LOG => Self::ResetCommandLog(command_log(&body)?),
             WATCHDOG_POLL => Self::WatchdogPoll,
@@ -191,10 +169,7 @@ impl PeerRequest {
                 3 => Self::GetHotKeys,
                 _ => return None,
             },
-            USERS => match serde_json::from_slice(&body) {
-                Ok(update) => Self::UpdateUsers(update),
-                Err(_) => Self::LegacySetUsers(serde_json::from_slice(&body).ok()?),
-            },
+            USERS => Self::UpdateUsers(serde_json::from_slice(&body).ok()?),
             GET_ACL_LOG if body.is_empty() => Self::GetAclLog,
             RESET_ACL_LOG if body.is_empty() => Self::ResetAclLog,
             ADD_SCRIPT => Self::AddScript { is_loaded: body.try_get_u8().ok()? == 1, text: body },
@@ -202,7 +177,6 @@ impl PeerRequest {
             GET_SCRIPTS => Self::GetScripts,
             FLUSH_SCRIPTS => Self::FlushScripts,
             KILL_SCRIPT => Self::KillScript { functions: body[..] == [1] },
-            SET_LIBRARIES => Self::SetLibraries(serde_json::from_slice(&body).ok()?),
             BUSY_SCRIPT if body[..] == [1] => Self::AnnounceBusyScript,
             BUSY_SCRIPT if body[..] == [0] => Self::HasBusyScript,
             GET_TOP_KEYS if body.is_empty() => Self::GetTopKeys,
@@ -237,7 +211,6 @@ fn take_word(from: &mut Bytes) -> Option<Bytes> {
 mod tests {
     use super::PeerRequest::*;
     use super::*;
-    use larder_base::text::Text;
 
     fn bytes(text: &'static str) -> Bytes {
         Bytes::from_static(text.as_bytes())
@@ -254,9 +227,6 @@ mod tests {
     fn requests_keep_their_bytes() {
         let pause = b"\x3c\x01\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x04\0\0\0\0\0\0\0";
         let pinned: &[(PeerRequest, &'static [u8])] = &[
-            (KeyEvents(bytes("events")), b"\x05events"),
-            (GetNotificationSettings, &[6]),
-            (SetNotificationSettings(bytes("[]")), b"\x07[]"),
             (GetCommandLog(Reason::Slow), &[8]),
             (GetCommandLog(Reason::LargeRequest), &[8, 1]),
             (ResetCommandLog(Reason::Slow), &[9]),
@@ -298,7 +268,6 @@ mod tests {
             b"\x0b\x00{\"time\":true,\"traffic\":false,\"count\":10,\"ratio\":1,\"slots\":[5],\"seconds\":null}",
         );
         let users = Users { version: 2, ..Users::default() };
-        assert_encoding(&LegacySetUsers(Box::new(users.clone())), b"\x0d{\"version\":2,\"last\":0,\"all\":{}}");
         assert_encoding(
             &UpdateUsers(Box::new(UsersUpdate::Change(users.change_from(&Users::default())))),
             b"\x0d{\"Change\":{\"version\":2,\"last\":0,\"records\":[]}}",
@@ -307,15 +276,12 @@ mod tests {
             &UpdateUsers(Box::new(UsersUpdate::All(users))),
             b"\x0d{\"All\":{\"version\":2,\"last\":0,\"all\":{}}}",
         );
-        let mut libraries = Libraries { version: 3, ..Libraries::default() };
-        libraries.texts.insert(Text(b"shop".to_vec()), Text(b"code".to_vec()));
-        assert_encoding(&SetLibraries(libraries), b"\x14{\"version\":3,\"texts\":{\"shop\":\"code\"}}");
     }
 
     #[test]
     fn unknown_and_malformed_requests_are_not_decoded() {
-        let truncated: &[&[u8]] = &[&[], &[11], &[11, 0], &[13], &[16], &[20, b'{'], &[35; 12], &[60; 32], &[61]];
-        let unknown: &[&[u8]] = &[&[0], &[77, 1, 2], &[8, 3], &[9, 3], &[11, 4], &[61, 2]];
+        let truncated: &[&[u8]] = &[&[], &[11], &[11, 0], &[13], &[16], &[35; 12], &[60; 32], &[61]];
+        let unknown: &[&[u8]] = &[&[0], &[5], &[6], &[7], &[20], &[77, 1, 2], &[8, 3], &[9, 3], &[11, 4], &[61, 2]];
         let too_long: &[&[u8]] = &[&[14, 0], &[15, 0], &[32, 0], &[33, 0], &[61, 1, 0], &[100, 0]];
         for encoded in [truncated, unknown, too_long].concat() {
             assert_eq!(PeerRequest::decode(Bytes::copy_from_slice(encoded)), None, "{encoded:?}");
@@ -325,7 +291,6 @@ mod tests {
     #[test]
     fn some_requests_tolerate_surplus_bytes() {
         let tolerated: &[(&[u8], PeerRequest)] = &[
-            (&[6, 9], GetNotificationSettings),
             (&[8, 0, 9], GetCommandLog(Reason::Slow)),
             (&[10, 9], WatchdogPoll),
             (&[11, 1, 9], StopHotKeys),

@@ -4,6 +4,7 @@
 //! length, and a busy node sends few requests. `larder_cluster::rpc::bus` transmits the batches.
 
 use super::message::BusMessage;
+use super::request::BATCH;
 use bytes::{BufMut, Bytes, BytesMut};
 use futures::FutureExt;
 use futures::channel::oneshot;
@@ -91,7 +92,7 @@ impl SendQueue {
             return EnqueueResult::Dropped;
         }
         // Long messages and the lines of MONITOR must not crowd out keyspace notifications while the node answers.
-        let is_event = matches!(bus_message, BusMessage::KeyEvents(_) | BusMessage::LegacyKeyEvents(_));
+        let is_event = matches!(bus_message, BusMessage::KeyEvents(_));
         let backlog = if is_event && !state.is_unresponsive { state.event_bytes } else { state.bytes };
         if backlog > BACKLOG_BYTES_MAX && (state.is_unresponsive || sender == Backpressure::Lossy) {
             state.lacks_table |= !is_event
@@ -107,10 +108,10 @@ impl SendQueue {
         }
         let State { batches, bytes, event_bytes, is_unresponsive, commit_ack, created, .. } = &mut *state;
         let batch = match batches.back_mut() {
-            Some(batch) if batch.bytes.len() < BATCH_BYTES && batch.bytes[0] == bus_message.opcode() => batch,
+            Some(batch) if batch.bytes.len() < BATCH_BYTES => batch,
             _ => {
                 let mut first = BytesMut::with_capacity(1024);
-                first.put_u8(bus_message.opcode());
+                first.put_u8(BATCH);
                 *created += 1;
                 *bytes += first.len();
                 batches.push_back_mut(Batch { bytes: first, event_bytes: 0, awaited: None })
@@ -243,22 +244,6 @@ mod tests {
         assert_eq!(acks.map(FutureExt::now_or_never), [Some(Ok(())), Some(Ok(())), None]);
         assert_eq!(BusMessage::read(&mut &send_queue.take().unwrap().0[1..]), Some(sent[2]));
         assert!(send_queue.take().is_none() && send_queue.bytes() == 0);
-    }
-
-    #[test]
-    fn key_events_for_an_older_node_keep_their_place_among_messages() {
-        let send_queue = SendQueue::default();
-        for bus_message in [
-            BusMessage::LegacyKeyEvents(b"a"),
-            BusMessage::LegacyKeyEvents(b"b"),
-            message(b"1"),
-            BusMessage::LegacyKeyEvents(b"c"),
-        ] {
-            send_queue.add(bus_message, Backpressure::NoWait);
-        }
-        let [first, second, third] = [(); 3].map(|()| send_queue.take().unwrap().0);
-        assert_eq!((&first[..], &third[..]), (&b"\x05ab"[..], &b"\x05c"[..]));
-        assert_eq!(BusMessage::read(&mut &second[1..]), Some(message(b"1")));
     }
 
     #[test]

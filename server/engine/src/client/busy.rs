@@ -5,7 +5,6 @@
 
 use crate::bus::request::PeerRequest;
 use crate::node::NodePort;
-use larder_base::feature_level::FeatureLevel;
 use larder_config::setting;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -56,9 +55,7 @@ pub async fn announce(node: Weak<dyn NodePort>) {
         let Some(node) = node.upgrade() else { return };
         if !is_busy_here(&*node) {
             notified_at = None;
-        } else if node.level() >= FeatureLevel::BUSY_SCRIPTS
-            && notified_at.is_none_or(|notified_at| notified_at.elapsed() > NOTIFY_PERIOD)
-        {
+        } else if notified_at.is_none_or(|notified_at| notified_at.elapsed() > NOTIFY_PERIOD) {
             notified_at = Some(Instant::now());
             scripts.outbox.push(PeerRequest::AnnounceBusyScript);
         }

@@ -10,7 +10,6 @@ use crate::node::NodePort;
 use bytes::{Buf, BufMut, Bytes};
 use larder_base::clock;
 use larder_base::clock::UnixMs;
-use larder_base::feature_level::FeatureLevel;
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -195,15 +194,12 @@ impl Pause {
 }
 
 /// Whether a pause that is requested at this port holds the whole cluster.
-fn is_everywhere(node: &dyn NodePort, port: PortKind) -> bool {
-    port == PortKind::Client && node.level() >= FeatureLevel::CLUSTER_PAUSE
+fn is_everywhere(port: PortKind) -> bool {
+    port == PortKind::Client
 }
 
 /// Exchanges the state with the nodes that can be reached. Returns how many writes they have in flight.
 pub async fn synchronize(node: &dyn NodePort) -> u64 {
-    if node.level() < FeatureLevel::CLUSTER_PAUSE {
-        return 0;
-    }
     let pause = &node.clients().pause;
     let Some(replies) = node.ask_other_nodes(&PeerRequest::Pause(pause.cluster_state())) else { return 0 };
     let in_flight = |mut reply: Bytes| {
@@ -224,7 +220,7 @@ pub fn merge_and_report(node: &dyn NodePort, theirs: ClusterPause) -> Bytes {
 
 /// CLIENT PAUSE, first part: no more commands of this kind are admitted.
 pub async fn begin(node: &dyn NodePort, port: PortKind, kind: PauseKind, ms: u64) {
-    let (pause, everywhere) = (&node.clients().pause, is_everywhere(node, port));
+    let (pause, everywhere) = (&node.clients().pause, is_everywhere(port));
     let epoch = pause.state.lock().epoch;
     pause.hold(everywhere, kind, ms);
     if !everywhere {
@@ -241,7 +237,7 @@ pub async fn begin(node: &dyn NodePort, port: PortKind, kind: PauseKind, ms: u64
 /// CLIENT PAUSE, second part: waits for the writes that were admitted before. Returns false if some are still in
 /// flight.
 pub async fn drain(node: &dyn NodePort, port: PortKind) -> bool {
-    let (pause, everywhere, begun) = (&node.clients().pause, is_everywhere(node, port), Instant::now());
+    let (pause, everywhere, begun) = (&node.clients().pause, is_everywhere(port), Instant::now());
     while pause.holds(true) {
         let elsewhere = if everywhere { synchronize(node).await } else { 0 };
         if elsewhere == 0 && pause.in_flight.load(Ordering::SeqCst) == 0 {

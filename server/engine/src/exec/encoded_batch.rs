@@ -28,7 +28,7 @@ const ALL_KEYS: u8 = 16;
 const OWN_KEYS_ONLY: u8 = 32;
 /// The memory limit is reached ([`CommandOptions::full`]).
 const FULL: u8 = 64;
-/// The same bit for commands other than scripts: see [`BatchCommand::continues`]. Version 0.2 ignores it there.
+/// The same bit for commands other than scripts: see [`BatchCommand::continues`].
 const CONTINUES: u8 = FULL;
 /// The command runs a script for a user with restricted permissions; the user's number follows.
 const USER: u8 = 128;

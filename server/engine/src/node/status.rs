@@ -75,7 +75,7 @@ pub struct NodeReport {
     /// The highest database beyond its setting `databases` that has keys.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hidden_database: Option<u16>,
-    /// Its setting `maxmemory`. Version 0.2 does not report it.
+    /// Its setting `maxmemory`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub maxmemory: Option<u64>,
     /// The forecast for the keys that it leads.

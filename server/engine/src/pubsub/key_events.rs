@@ -16,20 +16,18 @@ use super::delivery;
 use super::subscriptions::{Message, Topic};
 use crate::exec::events::{CLEARED, KeyEvent};
 use crate::node::NodePort;
-use bytes::{Buf, BufMut, Bytes};
-use larder_base::feature_level::FeatureLevel;
+use bytes::{Buf, BufMut};
 use larder_base::ids::ClientId;
 use larder_base::planted::{Bug, planted};
 use larder_config::key_events::Classes;
-use larder_config::{SettingName, Settings, setting};
 use larder_keyspace::changes::each_field;
 use larder_protocol::slot_of;
 use smallvec::SmallVec;
 
 const FIELDS: &str = "fields";
 
-/// Publishes events of commands that this node has answered. `level` is the cluster's feature level.
-pub fn notify(node: &dyn NodePort, level: FeatureLevel, events: &[KeyEvent]) {
+/// Publishes events of commands that this node has answered.
+pub fn notify(node: &dyn NodePort, events: &[KeyEvent]) {
     if events.is_empty() {
         return;
     }
@@ -37,7 +35,7 @@ pub fn notify(node: &dyn NodePort, level: FeatureLevel, events: &[KeyEvent]) {
     let (others, here) = (clients.other_nodes.want_key_events(), clients.subscriptions.want_key_events());
     let (is_tracked_elsewhere, is_tracked_here) = (clients.interest.holds(node.env()), clients.tracking.any());
     let is_published = |event: &KeyEvent| classes.are_wanted() && classes.has(event.class);
-    let sends_fields = classes.names_fields() && level >= FeatureLevel::FIELD_EVENTS;
+    let sends_fields = classes.names_fields();
     let (mut encoded, mut changes) = (Vec::new(), Changes::new());
     let mut last: Option<(&[u8], ClientId)> = None;
     for event in events {
@@ -66,7 +64,7 @@ pub fn notify(node: &dyn NodePort, level: FeatureLevel, events: &[KeyEvent]) {
     }
     clients.tracking.changed(clients, &changes);
     if !encoded.is_empty() {
-        clients.other_nodes.send_key_events(&encoded, is_tracked_elsewhere, level);
+        clients.other_nodes.send_key_events(&encoded, is_tracked_elsewhere);
     }
     for event in events.iter().filter(|event| here && is_published(event)) {
         // On the cluster port, the events of a grouped key come from the master of its slot alone.
@@ -179,31 +177,3 @@ pub fn receive(node: &dyn NodePort, events: &[u8]) {
 
 /// The limit for the copies of a key in the channels of one event's fields.
 const FIELD_CHANNEL_BYTES_MAX: usize = 64 << 20;
-
-/// The settings that are cluster-wide, because a subscriber on any node receives the events of all nodes.
-const SHARED: [SettingName; 3] = [
-    setting!("notify-keyspace-events"),
-    setting!("notify-keyspace-stream"),
-    setting!("notify-keyspace-stream-max-len"),
-];
-
-/// Whether all nodes share the setting that is called `name`.
-pub fn is_shared(name: &str) -> bool {
-    SHARED.iter().any(|setting| setting.to_string().eq_ignore_ascii_case(name))
-}
-
-/// Encodes those of the cluster-wide settings that were set explicitly on this node; empty if there are none.
-pub fn encode_settings(settings: &Settings) -> Bytes {
-    let given = SHARED.into_iter().filter(|setting| settings.is_given(*setting));
-    let pairs: Vec<(String, String)> = given.map(|setting| (setting.to_string(), settings.get(setting))).collect();
-    if pairs.is_empty() { Bytes::new() } else { serde_json::to_vec(&pairs).unwrap_or_default().into() }
-}
-
-/// Adopts the settings that another node has sent.
-pub fn adopt_settings(node: &dyn NodePort, pairs: &[u8]) {
-    let pairs: Vec<(String, String)> = serde_json::from_slice(pairs).unwrap_or_default();
-    let pairs: Vec<_> = pairs.into_iter().filter(|(name, _)| is_shared(name)).collect();
-    if !pairs.is_empty() && node.settings().set(&pairs).is_ok() {
-        node.settings_changed();
-    }
-}

@@ -117,13 +117,13 @@ pub fn record(context: &mut Context<'_>, (topic, channel, payload): (Topic, &[u8
 }
 
 /// Sends the keyspace notifications and messages of committed commands, in the order in which they were recorded.
-pub fn send(node: &dyn NodePort, level: FeatureLevel, events: &[KeyEvent], messages: &[PendingMessage]) {
+pub fn send(node: &dyn NodePort, events: &[KeyEvent], messages: &[PendingMessage]) {
     let mut sent = 0;
     for PendingMessage { topic, channel, payload, events_before } in messages {
         let end = (*events_before).clamp(sent, events.len());
-        key_events::notify(node, level, &events[sent..end]);
+        key_events::notify(node, &events[sent..end]);
         sent = end;
         drop(delivery::send(node, (*topic, channel, payload), Backpressure::Commit));
     }
-    key_events::notify(node, level, &events[sent..]);
+    key_events::notify(node, &events[sent..]);
 }

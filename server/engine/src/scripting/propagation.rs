@@ -4,12 +4,9 @@ use super::limits::Kill;
 use super::scripts::{Script, Scripts};
 use crate::bus::request::PeerRequest;
 use crate::node::NodePort;
-use crate::pubsub::key_events;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use crossbeam::queue::SegQueue;
 use futures::FutureExt;
-use larder_base::feature_level::FeatureLevel;
-use larder_base::libraries::Libraries;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -69,7 +66,6 @@ pub async fn learn(node: Weak<dyn NodePort>) {
             if scripts.flushes.load(Relaxed) == flushes {
                 replies.into_iter().for_each(|reply| add_all(scripts, reply));
             }
-            learn_key_events(&node).await;
         }
         connected = now;
         let clients = node.clients();
@@ -78,19 +74,6 @@ pub async fn learn(node: Weak<dyn NodePort>) {
             // No client uses client-side caching any more.
             node.settings_changed();
         }
-    }
-}
-
-/// During an upgrade from 0.2: adopts the other nodes' settings for keyspace notifications, unless this node has its
-/// own.
-async fn learn_key_events(node: &Arc<dyn NodePort>) {
-    if node.level() >= FeatureLevel::CLUSTER_SETTINGS || !key_events::encode_settings(node.settings()).is_empty() {
-        return;
-    }
-    if let Some(replies) = node.ask_other_nodes(&PeerRequest::GetNotificationSettings)
-        && let Some(settings) = replies.await.into_iter().find(|settings| !settings.is_empty())
-    {
-        key_events::adopt_settings(&**node, &settings);
     }
 }
 
@@ -155,14 +138,6 @@ pub async fn find(node: &Arc<dyn NodePort>, digest: &[u8]) -> Option<Arc<Script>
 /// Flushes the script caches of all other nodes.
 pub async fn flush(node: &Arc<dyn NodePort>) {
     if let Some(replies) = node.ask_other_nodes(&PeerRequest::FlushScripts) {
-        replies.await;
-    }
-}
-
-/// Pushes the committed libraries to all other nodes, which would otherwise get them from the metadata group slightly
-/// later.
-pub async fn send_libraries(node: &Arc<dyn NodePort>, libraries: &Libraries) {
-    if let Some(replies) = node.ask_other_nodes(&PeerRequest::SetLibraries(libraries.clone())) {
         replies.await;
     }
 }

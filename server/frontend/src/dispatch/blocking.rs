@@ -169,7 +169,7 @@ impl Dispatcher {
         let routed = RoutedBatch { partition: Arc::clone(&wait.partition), batch, port: wait.port, whole: true };
         match self.deliver(&routed, self.now()).await {
             Delivery::Applied(replies) => wait.wanted.answered(replies.get(0), self.now().wall()),
-            Delivery::Failed(Failure::KeysMoved) if self.can_transact() => return Err(Failure::KeysSpread),
+            Delivery::Failed(Failure::KeysMoved) => return Err(Failure::KeysSpread),
             Delivery::Failed(failure) => return Err(failure),
             Delivery::Dirty => {}
         }

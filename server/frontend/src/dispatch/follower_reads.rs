@@ -3,7 +3,6 @@
 use super::route::RoutedBatch;
 use super::run::EncodedBatch;
 use super::{ClockReading, Dispatcher};
-use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::NodeNo;
 use larder_engine::CommandSpec;
 use larder_engine::exec::encoded_batch::BatchReader;
@@ -75,7 +74,6 @@ impl Dispatcher {
         let follower = topology.owners.get(routed.partition.id().index())?.replicas.iter().copied().find(is_near)?;
         let is_better = !is_near(&leader)
             && !routed.partition.read_hints.avoids_followers(now.boot_ns)
-            && self.node.level() >= FeatureLevel::FOLLOWER_READS
             && routed.batch.is_for_followers();
         is_better.then_some(follower)
     }

@@ -63,9 +63,7 @@ impl Dispatcher {
     /// The key map as of now. Asks no partition where keys cannot have migrated.
     pub(crate) async fn current_key_map(&self) -> Result<Arc<KeyMap>, Failure> {
         match self.routes.metadata().map(|metadata| metadata.state()) {
-            Some(state) if self.can_transact() && (state.plan.is_some() || state.nodes.len() > 1) => {
-                self.refresh_key_map(PartitionId(0)).await
-            }
+            Some(state) if state.plan.is_some() || state.nodes.len() > 1 => self.refresh_key_map(PartitionId(0)).await,
             _ => Ok(self.routes.key_map()),
         }
     }
@@ -128,8 +126,7 @@ impl Dispatcher {
 
     /// The metadata state, if this node is the one that decides on the key map.
     pub(super) fn state_if_in_charge(&self) -> Option<Arc<MetadataState>> {
-        (self.has_lease(self.partition(PartitionId(0))) && self.can_transact())
-            .then_some(self.routes.metadata()?.state())
+        self.has_lease(self.partition(PartitionId(0))).then_some(self.routes.metadata()?.state())
     }
 
     pub fn migration_lacks_memory(&self) -> bool {

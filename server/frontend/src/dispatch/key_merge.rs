@@ -7,7 +7,6 @@ use super::{ClockReading, Dispatcher, Rejection};
 use bytes::BytesMut;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use larder_base::feature_level::FeatureLevel;
 use larder_base::map_epoch::{KeyOrder, KeyPlan, PartitionMapEpoch};
 use larder_cluster::placement::layout::has_outgrown_one_partition;
 use larder_config::setting;
@@ -20,7 +19,6 @@ use larder_keyspace::Scope;
 use larder_metadata::MetadataState;
 use larder_protocol::{Args, ReplyBuffer};
 use larder_replication::partition::{MergeOutcome, Partition};
-use larder_telemetry::WarningLimiter;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -41,9 +39,6 @@ const COLOCATION_PERIOD: Duration = Duration::from_millis(500);
 /// How long keyspace notifications are not stored after a failed merge.
 const EVENTS_RETRY_NS: u64 = 10_000_000_000;
 
-/// The reason why keys cannot be merged or split before an upgrade is finished.
-const TOO_OLD: &str = "some nodes run a version that cannot do this: finish the upgrade first";
-
 enum Attempt {
     Done,
     /// The partitions are not co-located yet, or the keys have just moved.
@@ -60,23 +55,8 @@ impl Dispatcher {
         if !self.routes.is_merged() && self.keys_stay_spread() {
             return Err(Rejection::CrossSlot);
         }
-        self.merge_or_split_keys(true).await.map_err(|unmoved| {
-            if !unmoved.refused {
-                return Rejection::Down;
-            }
-            static REFUSED: WarningLimiter = WarningLimiter::new();
-            if !self.can_transact()
-                && let Some(silent) = REFUSED.may_repeat()
-            {
-                tracing::warn!(
-                    silent,
-                    "a command that needs keys of several slots is answered CROSSSLOT until the upgrade is finished: \
-                     {}. See larder keys together",
-                    unmoved.reason
-                );
-            }
-            Rejection::CrossSlot
-        })
+        let merged = self.merge_or_split_keys(true).await;
+        merged.map_err(|unmoved| if unmoved.refused { Rejection::CrossSlot } else { Rejection::Down })
     }
 
     pub(super) fn keys_stay_spread(&self) -> bool {
@@ -158,12 +138,9 @@ impl Dispatcher {
             _ if is("together") => (false, Some(true)),
             _ => return out.error("ERR syntax error"),
         };
-        if self.routes.partitions()[0].locked().await.level < FeatureLevel::MERGED_KEYS {
-            return out.error(&format!("ERR keys stay where they are: {TOO_OLD}"));
-        }
         let KeyPlan { stay_spread: before, colocating, stay_merged, .. } = self.node.key_plan();
         let mut result = self.node.request_key_plan(KeyOrder::StaySpread(stay_spread)).await.map(drop);
-        let is_repinned = self.can_transact() && result.is_ok();
+        let is_repinned = result.is_ok();
         if is_repinned {
             result = self.node.request_key_plan(KeyOrder::StayMerged(merged == Some(true))).await.map(drop);
         }
@@ -229,12 +206,6 @@ impl Dispatcher {
                 MergeOutcome::Busy(partition) => drop(partition.turn().await),
                 MergeOutcome::NotReady | MergeOutcome::Lost => break,
             }
-        }
-        if partitions[0].locked().await.level < FeatureLevel::MERGED_KEYS {
-            let unmoved = MergeError { refused: true, reason: TOO_OLD.to_owned() };
-            // A node that has just started has not passed the feature level to its partitions yet.
-            let is_known = self.node.level() < FeatureLevel::MERGED_KEYS;
-            return if is_known { Attempt::Failed(unmoved) } else { Attempt::NotYet(unmoved) };
         }
         if !self.routes.map_epoch().is_first() && self.now().boot_ns < self.routes.map_epoch_since_ns() + REST_NS {
             return Attempt::NotYet(MergeError { refused: true, reason: "they have just moved".to_owned() });

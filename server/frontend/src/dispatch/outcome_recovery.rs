@@ -7,7 +7,6 @@
 
 use super::Dispatcher;
 use super::route::RoutedBatch;
-use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::ClientId;
 use larder_base::planted::{Bug, planted};
 use larder_engine::internal::request_id::RequestId;
@@ -47,7 +46,7 @@ impl Dispatcher {
         let request_id = RequestId { client, number: self.tracked_requests.fetch_add(1, Ordering::Relaxed) };
         let term = self.routes.term(partition.id());
         // A solo partition has term 0, and records no outcomes.
-        match term > 0 && self.node.level() >= FeatureLevel::SHARED_OUTCOMES && !planted(Bug::OutcomesNeedReplica) {
+        match term > 0 && !planted(Bug::OutcomesNeedReplica) {
             true => Some(partition.track_or_share(request_id, term, sharing, self.env.boot_ns)),
             false => partition.track_outcome(request_id, term),
         }

@@ -24,7 +24,7 @@ impl LeaderPosition {
         Self::At { term: state.term, index: state.applied().map_or(0, |id| id.index) }
     }
 
-    /// Encodes it as a reply to another node. Version 0.1 answers OK to WATCH.
+    /// Encodes it as a reply to another node.
     pub fn reply(self) -> Replies {
         let line = match self {
             Self::At { term, index } => format!("+{term} {index}\r\n"),
@@ -55,6 +55,6 @@ mod tests {
             assert_eq!(LeaderPosition::read(&progress.reply()), Some(progress));
         }
         let ok = Replies { bytes: Bytes::from_static(b"+OK\r\n"), ends: smallvec::smallvec![5], ..Replies::default() };
-        assert_eq!(LeaderPosition::read(&ok), None, "version 0.1 does not say how far it is");
+        assert_eq!(LeaderPosition::read(&ok), None, "it is no position");
     }
 }

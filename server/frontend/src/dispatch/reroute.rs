@@ -90,7 +90,7 @@ impl Dispatcher {
     async fn reroute_batch(&self, routed: &RoutedBatch) -> Delivery {
         let Some(mut parts) = self.parts(&routed.batch) else { return Delivery::Failed(Failure::Uncertain) };
         let spans = parts.len() > 1 || parts.iter().any(|part| part.place.is_none()) || routed.batch.scripts;
-        if spans && routed.port == PortKind::Client && !self.routes.is_merged() && self.can_transact() {
+        if spans && routed.port == PortKind::Client && !self.routes.is_merged() {
             return self.reroute_as_transactions(routed).await;
         }
         if let [part] = &mut parts[..] {

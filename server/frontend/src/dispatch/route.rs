@@ -10,7 +10,6 @@ use super::run::{EncodedBatch, Submission};
 use super::{ClockReading, Dispatcher};
 use bytes::BytesMut;
 use futures::future::join_all;
-use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_base::planted::{Bug, planted};
 use larder_base::topology::Owners;
@@ -332,7 +331,7 @@ impl Dispatcher {
             let sent = self.send(routed, None, now);
             return vec![self.await_independent(routed, sent, now).await];
         }
-        let sent = self.send_all(routed_batches, self.node.level() >= FeatureLevel::COMBINED_WRITES, now);
+        let sent = self.send_all(routed_batches, true, now);
         join_all(routed_batches.iter().zip(sent).map(|(routed, sent)| self.await_independent(routed, sent, now))).await
     }
 

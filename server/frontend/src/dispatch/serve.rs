@@ -6,7 +6,6 @@ use super::watch::{EXPIRY_PAUSE, EXPIRY_PAUSES_MAX, WatchRefusal, WatchedKeys};
 use super::{ClockReading, Dispatcher, fencing, outcome_query};
 use futures::future::BoxFuture;
 use futures::future::join_all;
-use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{ClientId, NodeNo};
 use larder_base::limits;
 use larder_cluster::routing::routes::{Forward, ForwardKind};
@@ -17,9 +16,7 @@ use larder_engine::pubsub::transactional::has_message;
 use larder_engine::scripting::propagation;
 use larder_engine::spec::read_only_scripts;
 use larder_keyspace::PrefetchStep;
-use larder_replication::partition::{
-    Fence, Lookups, Partition, Refusal, Replies, Role, SubBatchOutcome, growing_databases,
-};
+use larder_replication::partition::{Fence, Partition, Refusal, Replies, Role, SubBatchOutcome, growing_databases};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -149,7 +146,7 @@ impl Dispatcher {
         if !batch.writes && batch.needs_sync(&partition, now) {
             Box::pin(partition.sync_with_leader()).await;
         }
-        let mut outcome = match kind {
+        let outcome = match kind {
             ForwardKind::Run => self.admit_and_run(&partition, &batch, None, now).await,
             // Boxed, so that the future of the common request stays small.
             _ => Box::pin(self.serve_other(&partition, kind, &batch, from, now)).await,
@@ -158,15 +155,6 @@ impl Dispatcher {
             // The client's next PUBLISH leaves from its own node, and could overtake the messages published for it
             // here.
             Box::pin(self.node.clients().other_nodes.committed_messages().arrived()).await;
-        }
-        if let SubBatchOutcome::Applied(replies) = &mut outcome
-            && (replies.lookups != Lookups::default() || replies.calls.is_some())
-            && self.node.level() < FeatureLevel::FORWARDED_STATS
-        {
-            // A node below this feature level cannot decode these stats.
-            std::mem::take(&mut replies.lookups).count_into(&self.stats);
-            let calls = replies.calls.take().unwrap_or_default();
-            calls.iter().for_each(|(_, call)| self.node.clients().monitors.show(&*self.node, call));
         }
         outcome
     }

@@ -78,7 +78,6 @@ impl Dispatcher {
                     SubBatchOutcome::Dirty
                 }
                 Some(LeaderPosition::Unsettled) => refused,
-                // That node has version 0.1.
                 None => SubBatchOutcome::Dirty,
             },
             _ => refused,

@@ -16,7 +16,6 @@ use super::gates::{self, Candidate, GateState, Keys};
 use super::{ClientExecutor, Next, Prerequisite};
 use crate::dispatch::rejection::Rejection;
 use crate::dispatch::route::Failure;
-use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::PartitionId;
 use larder_base::limits;
 use larder_engine::client::session::PortKind;
@@ -119,10 +118,8 @@ impl ClientExecutor {
             && !self.is_at_replica(candidate)
         {
             Confinement::Tentative
-        } else if self.dispatcher.node.level() >= FeatureLevel::TENTATIVE_SCRIPTS {
-            Confinement::Final
         } else {
-            Confinement::ClusterPort
+            Confinement::Final
         }
     }
 
@@ -187,11 +184,7 @@ impl ClientExecutor {
     /// Whether the client is sent to the leader of a partition. Otherwise its commands are forwarded.
     #[inline]
     pub(super) fn redirects(&self, partition: PartitionId) -> bool {
-        self.session.port == PortKind::Cluster
-            && match self.cached.merged {
-                true => !self.dispatcher.can_transact(),
-                false => self.cached.map.may_redirect(partition),
-            }
+        self.session.port == PortKind::Cluster && !self.cached.merged && self.cached.map.may_redirect(partition)
     }
 
     /// MOVED, if the client is on the cluster port and another node is known to lead the partition. After READONLY, a

@@ -31,8 +31,7 @@ impl ClientExecutor {
         out: &mut ReplyBuffer,
     ) -> Result<(), Rejection> {
         let is_cluster_wide = port_of(entry, self.session.port) == PortKind::Client;
-        if entry.is_write() && is_cluster_wide && !self.dispatcher.routes.is_merged() && self.dispatcher.can_transact()
-        {
+        if entry.is_write() && is_cluster_wide && !self.dispatcher.routes.is_merged() {
             return self.transact(entry, args, false, out).await;
         }
         if !is_cluster_wide && (entry.is_scan() || entry.is_write()) {

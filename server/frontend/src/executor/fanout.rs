@@ -4,11 +4,10 @@
 use super::ClientExecutor;
 use super::all_partitions::port_of;
 use super::gates::Candidate;
-use crate::dispatch::arguments::Commands;
 use crate::dispatch::pieces::pieces;
 use crate::dispatch::pieces::{Piece, PieceResult};
 use crate::dispatch::rejection::Rejection;
-use crate::dispatch::route::{Failure, RoutedBatch};
+use crate::dispatch::route::RoutedBatch;
 use crate::dispatch::run::{self, EncodedBatch, answers_locally};
 use bytes::{Bytes, BytesMut};
 use larder_base::ids::PartitionId;
@@ -44,7 +43,7 @@ fn too_long(pieces: &[Piece]) -> Vec<PieceResult> {
 }
 
 impl ClientExecutor {
-    /// Runs a command with keys in several partitions.
+    /// Runs a command of the client port with keys in several partitions, atomically.
     pub(super) async fn split(
         &mut self,
         candidate: &Candidate<'_>,
@@ -56,29 +55,12 @@ impl ClientExecutor {
         if candidate.entry.is_write() {
             pieces.iter().for_each(|piece| self.written.mark(piece.partition));
         }
-        if self.session.port == PortKind::Client && self.dispatcher.can_transact() {
-            return match self.run_together(candidate.entry, run, &mut pieces) {
-                Ok(results) => self.dispatcher.merge((fanout, candidate.entry.is_write()), pieces, results, out).await,
-                Err(why) => {
-                    self.transact(candidate.entry, candidate.args, matches!(why, DeferReason::Expensive), out).await
-                }
-            };
-        }
-        // During an upgrade from 0.2 the pieces run independently.
-        let mut results = self.run_pieces(candidate.entry, run, &pieces).await;
-        if !candidate.entry.is_write() && self.dispatcher.routes.is_merged() {
-            // This node has only just learned that the keys are merged, where a read must be atomic. The pieces were
-            // read one by one, so read again.
-            self.read_clocks();
-            self.cached.merged = true;
-            let (keys, command) = ((0..candidate.args.len() - 1).collect(), Commands::one(candidate.args.iter()));
-            let whole = vec![Piece { partition: PartitionId(0), slot: pieces[0].slot, keys, command }];
-            let again = self.run_pieces(candidate.entry, run, &whole).await;
-            if !matches!(again[..], [Err(Failure::KeysSpread)]) {
-                (pieces, results) = (whole, again);
+        match self.run_together(candidate.entry, run, &mut pieces) {
+            Ok(results) => self.dispatcher.merge((fanout, candidate.entry.is_write()), pieces, results, out).await,
+            Err(why) => {
+                self.transact(candidate.entry, candidate.args, matches!(why, DeferReason::Expensive), out).await
             }
         }
-        self.dispatcher.merge((fanout, candidate.entry.is_write()), pieces, results, out).await
     }
 
     /// Runs all pieces atomically under the locks of their partitions, if this node may answer locally for all of them.

@@ -79,7 +79,7 @@ impl GateState<'_> {
 
     /// Whether a command on several slots may run as a distributed transaction.
     pub fn may_distribute(&self) -> bool {
-        self.session.port == PortKind::Client && !self.merged && self.dispatcher.can_transact()
+        self.session.port == PortKind::Client && !self.merged
     }
 }
 
@@ -135,7 +135,8 @@ fn max_clients(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(
 /// Refuses commands above the cluster's feature level: during an upgrade, older nodes do not know them.
 fn feature_level(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Rejection> {
     let level = candidate.entry.spec.level;
-    if level.is_first() || state.dispatcher.node.level() >= level { Ok(()) } else { Err(Rejection::UnknownCommand) }
+    let is_known = level <= FeatureLevel::OLDEST_LIVE || state.dispatcher.node.level() >= level;
+    if is_known { Ok(()) } else { Err(Rejection::UnknownCommand) }
 }
 
 fn arity(_: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Rejection> {
@@ -295,7 +296,7 @@ fn place_anywhere(state: &GateState<'_>, candidate: &mut Candidate<'_>) {
     candidate.spans = places.chain(bound).any(|place| place.partition != first.partition)
         || spec.reaches.is_some_and(|reaches| reaches(args))
         || candidate.entry.is_everywhere()
-        || state.transaction.is_some_and(|transaction| transaction.last_left_out().is_some());
+        || state.transaction.is_some_and(|transaction| transaction.has_left_out());
     candidate.needs_several = candidate.spans;
 }
 
@@ -306,14 +307,13 @@ fn whole_database(
     transaction: &Transaction,
     candidate: &mut Candidate<'_>,
 ) -> Result<(), Rejection> {
-    let joins = |entry: &CommandEntry| Transaction::takes_whole_database(entry, state.dispatcher.node.level());
-    let needs_merge = if candidate.entry.is_everywhere() && joins(candidate.entry) {
+    let needs_merge = if candidate.entry.is_everywhere() {
         if state.merged {
             candidate.keys = Keys::OnePartition(Place::FIRST);
         }
         transaction.place.or(state.watched).is_some()
     } else {
-        candidate.keys != Keys::None && transaction.place.is_none() && transaction.last_left_out().is_some_and(joins)
+        candidate.keys != Keys::None && transaction.place.is_none() && transaction.has_left_out()
     };
     if needs_merge && !state.merged && (state.may_merge || state.may_distribute()) {
         Err(Rejection::CrossSlot)
@@ -324,10 +324,7 @@ fn whole_database(
 
 /// Whether a command is a script that runs in the partition of its keys, and is rolled back if it needs more.
 pub(super) fn is_tentative(state: &GateState<'_>, entry: &CommandEntry) -> bool {
-    entry.spec.runs_scripts
-        && !state.merged
-        && state.transaction.is_none()
-        && state.dispatcher.node.level() >= FeatureLevel::TENTATIVE_SCRIPTS
+    entry.spec.runs_scripts && !state.merged && state.transaction.is_none()
 }
 
 fn where_keys_are(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<Keys, Rejection> {

@@ -23,7 +23,6 @@ use crate::dispatch::run::{EncodedBatch, answers_locally};
 use crate::dispatch::transaction::Request;
 use crate::dispatch::watch::{Watch, WatchLocation};
 use bytes::BytesMut;
-use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::DatabaseNo;
 use larder_base::planted::{Bug, planted};
 use larder_engine::client::client_memory::{ClientMemoryKind, LONG_BYTES};
@@ -57,8 +56,8 @@ impl ClientExecutor {
             }
             None => {
                 let spans_all = candidate.spans || self.cached.merged && self.session.port == PortKind::Client;
-                if spans_all && candidate.keys != Keys::None && transaction.last_left_out().is_some() {
-                    transaction.add_left_out_to_sub_batch(self.dispatcher.node.level());
+                if spans_all && candidate.keys != Keys::None && transaction.has_left_out() {
+                    transaction.add_left_out_to_sub_batch();
                 }
                 transaction.push(candidate, self.cached.merged);
                 self.session.client.memory.set(ClientMemoryKind::Queued, transaction.commands.memory_bytes() as u64);
@@ -129,9 +128,9 @@ impl ClientExecutor {
 
     /// Marks a transaction as distributed for the reasons that its single commands do not show.
     fn decide_on_distribution(&mut self, transaction: &mut Transaction) {
-        let may_span = transaction.last_left_out().is_some() || transaction.merged || self.watches.len() > 1;
+        let may_span = transaction.has_left_out() || transaction.merged || self.watches.len() > 1;
         if may_span && self.gate_state(false).may_distribute() {
-            transaction.add_left_out_to_sub_batch(self.dispatcher.node.level());
+            transaction.add_left_out_to_sub_batch();
             // If it was queued while keys were merged, they have been split again.
             transaction.spans = true;
         }
@@ -145,10 +144,7 @@ impl ClientExecutor {
         let Some(mut transaction) = self.transaction.take() else { return Err(Rejection::ExecWithoutMulti) };
         self.decide_on_distribution(&mut transaction);
         // After READONLY a transaction without writes runs at a replica, which cannot append to the log.
-        if transaction.uses_pubsub
-            && (transaction.writes || !self.session.readonly)
-            && self.dispatcher.node.level() >= FeatureLevel::TRANSACTIONAL_MESSAGES
-        {
+        if transaction.uses_pubsub && (transaction.writes || !self.session.readonly) {
             transaction.add_messages_to_sub_batch(self.session.port);
         }
         // From now on the values that the commands store are counted, not the queue.

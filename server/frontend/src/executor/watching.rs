@@ -179,12 +179,7 @@ impl ClientExecutor {
             },
             Some(WatchLocation::Remote(node, watched)) => {
                 let watched = watched.and_then(along);
-                let kind = if self.dispatcher.can_transact() {
-                    ForwardKind::WatchMore { session }
-                } else {
-                    ForwardKind::Watch { session }
-                };
-                match self.watch_there(node, args, place, kind).await {
+                match self.watch_there(node, args, place, ForwardKind::WatchMore { session }).await {
                     SubBatchOutcome::Applied(_) => WatchLocation::Remote(node, watched),
                     _ => {
                         self.dispatcher.unwatch_there(node, partition.id(), session);

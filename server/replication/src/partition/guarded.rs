@@ -169,7 +169,7 @@ impl Partition {
             term: 0,
             read_lease: Default::default(),
             clock: 0,
-            level: FeatureLevel::FIRST,
+            level: FeatureLevel::OLDEST_LIVE,
             applied: None,
             membership: StoredMembership::default(),
             before_resync: None,

@@ -13,7 +13,6 @@ use super::entry::{Entry, Payload};
 use super::guarded::{Partition, PartitionGuard};
 use super::role::Role;
 use super::sub_batch::Refusal;
-use larder_base::feature_level::FeatureLevel;
 use larder_base::map_epoch::PartitionMapEpoch;
 use larder_engine::exec::encoded_batch::BatchReader;
 use larder_engine::internal::merge::map_epoch_of;
@@ -67,11 +66,8 @@ impl Partition {
             Ok(guards) => guards,
             Err(busy) => return busy,
         };
-        let is_alone = |guard: &PartitionGuard<'_>| {
-            guard.role == Role::Solo
-                && guard.level >= FeatureLevel::MERGED_KEYS
-                && !guard.keyspace.transactions().has_locks()
-        };
+        let is_alone =
+            |guard: &PartitionGuard<'_>| guard.role == Role::Solo && !guard.keyspace.transactions().has_locks();
         if !guards.iter().all(is_alone) || guards.iter().any(|guard| guard.keyspace.extent().is_in_transit()) {
             return MergeOutcome::NotReady;
         }

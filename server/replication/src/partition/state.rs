@@ -154,7 +154,7 @@ impl PartitionState {
     #[cold]
     fn send_outbox(&mut self) {
         if let Some(node) = self.scripts.as_ref().and_then(|scripts| scripts.node()) {
-            transactional::send(&*node, self.level, &self.events, &self.messages);
+            transactional::send(&*node, &self.events, &self.messages);
         }
         self.events.clear();
         self.messages = Vec::new();

@@ -15,7 +15,6 @@ use super::state::PartitionState;
 use super::sub_batch::{Replies, SubBatchOutcome};
 use super::truncated::TruncatedEntry;
 use bytes::{Bytes, BytesMut};
-use larder_base::feature_level::FeatureLevel;
 use larder_engine::exec::encoded_batch;
 use larder_engine::exec::encoded_batch::BatchReader;
 use larder_engine::internal::request_id::{Answer, RequestId};
@@ -207,7 +206,7 @@ impl Drop for OutcomeTracker {
 impl PartitionState {
     /// Whether this replica can learn the outcome of a sub-batch that is appended in `term` at the latest.
     fn can_track(&self, term: u32) -> bool {
-        let follows = matches!(self.role, Role::Follower(_)) && self.level >= FeatureLevel::REQUEST_IDS;
+        let follows = matches!(self.role, Role::Follower(_));
         // Terms restart in a new generation. Entries of the old one would wrongly show the sub-batch as lost.
         follows && self.applied().is_none_or(|id| id.leader_id.term <= u64::from(term))
     }
@@ -296,6 +295,7 @@ mod tests {
     use crate::partition::entry::{Entry, LeaderId, LogId, Mutations, Payload};
     use crate::partition::testing::{encode, partition};
     use futures::FutureExt;
+    use larder_base::feature_level::FeatureLevel;
     use larder_base::ids::ClientId;
     use larder_engine::exec::cost::Cost;
     use larder_keyspace::Scope;

@@ -7,7 +7,6 @@ use crate::raft::network::{Address, Kind, STATUS_OK};
 use crate::raft::{Group, MembershipError};
 use bytes::{BufMut, BytesMut};
 use futures::future::join_all;
-use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::ReplicaId;
 use larder_base::planted::{Bug, planted};
 use openraft::{AsyncRuntime, Instant};
@@ -27,10 +26,7 @@ impl<RT: AsyncRuntime> Group<RT> {
         timeout: Duration,
         is_outdated: impl Fn() -> bool,
     ) -> Result<(), MembershipError> {
-        if self.host.wal.get().is_none()
-            || self.partition.locked().await.level < FeatureLevel::SAVED_ITEMS
-            || planted(Bug::UnsavedReplicasVote)
-        {
+        if self.host.wal.get().is_none() || planted(Bug::UnsavedReplicasVote) {
             return Ok(());
         }
         let (begun, mut is_awaited) = (RT::Instant::now(), false);

@@ -7,7 +7,6 @@ use crate::partition::min_replicas::Verdict;
 use crate::partition::{Partition, Refusal};
 use crate::raft::GroupHost;
 use crate::raft::network::GroupRaft;
-use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{NodeNo, ReplicaId};
 use larder_base::planted::{Bug, planted};
 use larder_engine::exec::encoded_batch::BatchReader;
@@ -64,7 +63,7 @@ impl GroupHost {
 }
 
 /// The reason, if any, why `bytes` of writes must not enter the log now.
-pub(crate) async fn refusal<RT: AsyncRuntime>(
+pub(crate) fn refusal<RT: AsyncRuntime>(
     host: &GroupHost,
     raft: &GroupRaft<RT>,
     partition: &Partition,
@@ -72,8 +71,7 @@ pub(crate) async fn refusal<RT: AsyncRuntime>(
 ) -> Option<Refusal> {
     let is_full = host.lacks_disk_space(bytes);
     if host.lacks_disks::<RT>(raft, is_full) || is_full && host.wal.get().is_some_and(|log| !log.is_full()) {
-        let is_known = partition.locked().await.level >= FeatureLevel::FULL_DISK_REFUSAL;
-        return Some(if is_known { Refusal::DiskFull } else { Refusal::NotLeader(None) });
+        return Some(Refusal::DiskFull);
     }
     // A leader whose own disk is full is about to hand over.
     (is_full || partition.is_rebuilding() && !planted(Bug::SoleSurvivorAcknowledges))
@@ -81,10 +79,9 @@ pub(crate) async fn refusal<RT: AsyncRuntime>(
 }
 
 /// The reason, if any, why `min-replicas-to-write` forbids clients to write now. This term was first checked `led` ago.
-pub(crate) async fn too_few_followers<RT: AsyncRuntime>(
+pub(crate) fn too_few_followers<RT: AsyncRuntime>(
     host: &GroupHost,
     raft: &GroupRaft<RT>,
-    partition: &Partition,
     led: Duration,
 ) -> Option<Refusal> {
     let lags: Vec<Option<Duration>> = {
@@ -95,10 +92,8 @@ pub(crate) async fn too_few_followers<RT: AsyncRuntime>(
     };
     match host.budget.min_replicas.verdict(&lags, led) {
         Verdict::Enough => None,
-        Verdict::TooFew if partition.locked().await.level >= FeatureLevel::MIN_REPLICAS => {
-            Some(Refusal::TooFewReplicas)
-        }
-        Verdict::TooFew | Verdict::Undecided => Some(Refusal::NotLeader(None)),
+        Verdict::TooFew => Some(Refusal::TooFewReplicas),
+        Verdict::Undecided => Some(Refusal::NotLeader(None)),
     }
 }
 

@@ -265,7 +265,7 @@ pub trait WriteMessage: BufMut {
         (tick, seed): (Tick, u64),
         expects: Option<&LogId>,
     ) {
-        // Nodes of an earlier feature level cannot decode the memory limit, and it is not in force there.
+        // An entry of an earlier feature level has no memory limit.
         let known = |limits: &Limits| match level >= FeatureLevel::EARLY_LIMITS {
             true => *limits,
             false => Limits { memory_bytes: 0, ..*limits },

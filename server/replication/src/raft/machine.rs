@@ -11,7 +11,6 @@ use crate::persistence_hooks::checkpoint_reader::ReaderPurpose;
 use futures::{Stream, TryStreamExt};
 use larder_base::clock;
 use larder_base::clock::{Tick, UnixMs};
-use larder_base::feature_level::FeatureLevel;
 use larder_base::planted::{Bug, planted};
 use larder_engine::exec::encoded_batch::BatchError;
 use larder_keyspace::Keyspace;
@@ -130,10 +129,8 @@ impl<RT: AsyncRuntime> RaftStateMachine<GroupTypes<RT>> for Machine {
         }
         state.close_export();
         let meta = state.snapshot_meta();
-        // Waiting for a script's entry to commit could take forever: the commit may need the snapshot's receiver.
-        if state.reader_index.is_some()
-            || (state.has_uncommitted() && state.level < FeatureLevel::SPECULATIVE_SNAPSHOTS)
-        {
+        // A script's uncommitted entry is no reason to wait: its commit may need the snapshot's receiver.
+        if state.reader_index.is_some() {
             self.partition.request_reader(ReaderPurpose::Sending);
             return Ok(Some(Snapshot { meta, snapshot: SnapshotData::Busy }));
         }

@@ -385,7 +385,7 @@ fn put_snapshot_begin(out: &mut BytesMut, transfer: u64, vote: &Vote, meta: &Sna
     out.put_vote(vote);
     out.put_snapshot_meta(meta);
     out.put_u64_le(items.clock());
-    // Nodes of the first feature level expect a partition's own keys, and no further bytes.
+    // Without further bytes, the snapshot has the partition's own keys.
     if items.shape() != KeyspaceShape::FIRST || items.speculative().is_some() {
         out.put_shape(items.shape());
     }

@@ -113,7 +113,7 @@ impl Receiver {
         &mut self,
         from: ReplicaId,
         reader: &mut Reader,
-        (budget, may_compress): (&MemoryBudget, bool),
+        budget: &MemoryBudget,
         tick: Tick,
         now_ns: u64,
     ) -> Result<bool, Malformed> {
@@ -134,7 +134,7 @@ impl Receiver {
         if loaded.is_err() {
             self.incoming = None;
         } else {
-            incoming.compresses |= may_compress && budget.must_compress_load(incoming.bytes());
+            incoming.compresses |= budget.must_compress_load(incoming.bytes());
             if incoming.compresses {
                 incoming.keyspace.compress(&budget.compressor, part.len(), tick);
             }

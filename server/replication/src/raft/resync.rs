@@ -13,7 +13,6 @@
 
 use super::machine::{Machine, Snapshot, SnapshotData};
 use crate::partition::entry::Entry;
-use larder_base::feature_level::FeatureLevel;
 use larder_base::planted::{Bug, planted};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -126,7 +125,7 @@ impl Machine {
         let (partition, index) = (self.partition(), entry.log_id.index);
         {
             let mut state = partition.locked().await;
-            if state.is_sole_replica() || state.level < FeatureLevel::RESYNC {
+            if state.is_sole_replica() {
                 return false;
             }
             state.lose_track();

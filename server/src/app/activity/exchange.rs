@@ -7,7 +7,6 @@ use super::{Node, State, observer};
 use bytes::Bytes;
 use futures::future::join_all;
 use larder_base::clock;
-use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::NodeNo;
 use larder_base::topology::HostPort;
 use larder_cluster::rpc::service;
@@ -169,7 +168,7 @@ pub fn answer(node: &Node, question: &[u8]) -> Bytes {
 fn reachable(node: &Node) -> Vec<NodeNo> {
     let metadata = node.cluster.state();
     let is_asked = |no: &NodeNo| *no != node.cluster.no() && node.cluster.is_responsive(*no);
-    metadata.nodes.keys().copied().filter(|no| metadata.level >= FeatureLevel::ACTIVITY && is_asked(no)).collect()
+    metadata.nodes.keys().copied().filter(is_asked).collect()
 }
 
 /// Polls the reachable nodes, without waiting for them. One that knows more of the history is asked for all of it.

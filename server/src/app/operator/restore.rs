@@ -58,9 +58,6 @@ async fn restore(remote: &mut Remote, matches: &ArgMatches, progress: &Progress)
     if !users.kept.is_empty() {
         note(&format!("these users are not in the backup, and stay: {}", users.kept.join(", ")));
     }
-    if manifest.keys_merged && !status.merged && !status.has_transactions() {
-        note("keys were together when the backup was made. `larder keys together` merges them here");
-    }
     let (keys, libraries) = (archive.keys - expired, archive.libraries.len());
     let (user_count, settings) = (manifest.users.len(), manifest.settings.len());
     match remote.json {

@@ -83,7 +83,7 @@ impl Poll {
     }
 
     /// The fittest node that may be named; of equals, the one with the lowest number.
-    pub fn fittest(&self) -> Option<(Fitness, NodeNo)> {
+    fn fittest(&self) -> Option<(Fitness, NodeNo)> {
         let all = self.reports.keys().filter_map(|no| Some((self.fitness(*no)?, *no)));
         all.filter(|(fitness, _)| *fitness > Fitness::Unfit).max_by_key(|(fitness, no)| (*fitness, Reverse(*no)))
     }
@@ -122,7 +122,7 @@ impl Election {
     }
 
     /// Names `node`, unless it is named already.
-    pub fn choose(&mut self, node: NodeNo) {
+    fn choose(&mut self, node: NodeNo) {
         if self.choice.is_none_or(|choice| choice.node != node) {
             let epoch = self.choice.map_or(0, |choice| choice.epoch).saturating_add(1);
             *self = Self { choice: Some(Choice { epoch, node }), outranked_since_ms: None };

@@ -4,7 +4,6 @@ use super::election::{Election, Fitness, Poll, Report};
 use super::events;
 use crate::app::node::Node;
 use larder_base::clock;
-use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::NodeNo;
 use larder_base::topology::{HostPort, NodeState};
 use larder_cluster::rpc::service;
@@ -120,17 +119,8 @@ impl Monitor {
 
     fn step(&mut self, now_ms: u64) {
         let state = self.node.cluster.state();
-        let exchanges = state.level >= FeatureLevel::SENTINEL_REPORTS;
-        if !exchanges {
-            self.assume_reports(&state);
-        }
         let mut poll = self.poll(&state, now_ms);
-        if exchanges {
-            self.election.update(&poll, now_ms);
-        } else if let Some((_, fittest)) = poll.fittest() {
-            // Without reports, nodes agree only on a choice that does not depend on the past.
-            self.election.choose(fittest);
-        }
+        self.election.update(&poll, now_ms);
         let own = poll.reports.entry(poll.me).or_default();
         own.choice = self.election.choice;
         let is_due = now_ms.saturating_sub(self.sent_boot_ms) >= PERIOD.as_millis() as u64 / 2 + own.delay_ms;
@@ -145,27 +135,9 @@ impl Monitor {
     }
 
     fn send(&mut self) {
-        if self.node.cluster.state().level >= FeatureLevel::SENTINEL_REPORTS {
-            let body = serde_json::to_vec(&self.report).unwrap_or_default();
-            self.node.cluster.peers().broadcast(service::SENTINEL, &body.into());
-        }
+        let body = serde_json::to_vec(&self.report).unwrap_or_default();
+        self.node.cluster.peers().broadcast(service::SENTINEL, &body.into());
         self.sent_boot_ms = clock::boot_ms();
-    }
-
-    /// Stands in for the other nodes' reports during an upgrade from 0.2, with what the metadata says about them.
-    fn assume_reports(&self, state: &MetadataState) {
-        let cluster = &self.node.cluster;
-        let reached = |node: &&NodeRecord| node.no == cluster.no() || cluster.is_responsive(node.no);
-        let hears: BTreeSet<NodeNo> = state.nodes.values().filter(reached).map(|node| node.no).collect();
-        for node in state.nodes.values().filter(reached).filter(|node| node.no != cluster.no()) {
-            let stops = state.stop_permit.is_some_and(|permit| permit.node == node.no);
-            let fitness = match node.state {
-                NodeState::Joining | NodeState::Down => Fitness::Unfit,
-                NodeState::Up if !stops => Fitness::Ready,
-                NodeState::Up | NodeState::Draining | NodeState::Left => Fitness::Leaving,
-            };
-            self.mailbox.put(node.no, Report { fitness, hears: hears.clone(), ..Report::default() });
-        }
     }
 
     /// Collects the recent reports, and makes this node's.

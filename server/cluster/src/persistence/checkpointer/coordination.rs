@@ -15,7 +15,6 @@ use crate::rpc::control::{CheckpointStep, ControlReply, ControlRequest};
 use futures::FutureExt;
 use futures::future::join_all;
 use larder_base::clock;
-use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::NodeNo;
 use larder_engine::node::CheckpointRequest;
 use larder_keyspace::transactions::TransactionId;
@@ -186,10 +185,7 @@ impl Checkpointer {
     /// Whether checkpoints that the nodes write on their own could have parts of transactions.
     fn may_tear(&self) -> bool {
         let cluster = &self.cluster;
-        !cluster.is_alone()
-            && !cluster.routes().is_merged()
-            && cluster.replicas().wal().is_none()
-            && cluster.state().level >= FeatureLevel::DISTRIBUTED_TRANSACTIONS
+        !cluster.is_alone() && !cluster.routes().is_merged() && cluster.replicas().wal().is_none()
     }
 
     /// Has all nodes write their cuts. With `wait`, resolves when these are on disk.

@@ -39,10 +39,7 @@ impl Status {
 
     /// What spread keys mean for applications.
     pub fn cost_of_spreading(&self) -> &'static str {
-        match self.has_transactions() {
-            true => "all commands keep working, but those on several partitions are slower",
-            false => "commands that need keys of several slots are refused until the upgrade to 0.3 is finished",
-        }
+        "all commands keep working, but those on several partitions are slower"
     }
 
     pub(super) fn spreading_advice(&self) -> String {
@@ -51,27 +48,13 @@ impl Status {
             false => String::new(),
         }
     }
-
-    /// Advice on merging keys, for which each of `replicas` nodes has to hold all keys.
-    pub(super) fn joining_advice(&self, replicas: usize) -> String {
-        let bytes: u64 = self.partitions.iter().map(|partition| partition.bytes).sum();
-        let has_memory =
-            |node: &&NodeStatus| node.load.as_ref().is_none_or(|load| !(1..bytes).contains(&load.budget_bytes));
-        match () {
-            () if !self.is_steady() => String::new(),
-            () if self.members().filter(has_memory).count() < replicas => {
-                ". Too few nodes have room for all keys to bring them together".to_owned()
-            }
-            () => format!(". {} brings them together", self.command("keys together")),
-        }
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::stub_node::topology;
-    use larder_engine::node::{ClusterStatus, Load};
+    use larder_engine::node::ClusterStatus;
 
     /// The status of three nodes, of which `away` are unreachable.
     fn status(away: usize, cluster: ClusterStatus) -> Status {
@@ -91,10 +74,7 @@ mod tests {
     #[test]
     fn keys_are_moved_only_where_that_can_be_done() {
         let (whole, broken) = (status(0, ClusterStatus::default()), status(1, ClusterStatus::default()));
-        assert!(whole.spreading_advice().contains("keys spread") && whole.joining_advice(3).contains("keys together"));
-        assert_eq!(broken.spreading_advice() + &broken.joining_advice(3), "");
-        let loads = [(2, Load { budget_bytes: 150, ..Load::default() })].into();
-        let tight = status(0, ClusterStatus { loads, partition_bytes: vec![100, 100], ..ClusterStatus::default() });
-        assert!(tight.joining_advice(3).contains("Too few nodes have room"));
+        assert!(whole.spreading_advice().contains("keys spread"));
+        assert_eq!(broken.spreading_advice(), "");
     }
 }

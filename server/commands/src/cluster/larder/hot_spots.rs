@@ -76,10 +76,8 @@ fn advice(spot: &HotSpot) -> Option<&'static str> {
         Cause::Command(_) => "No split can help, since they declare no key: see SLOWLOG GET",
         Cause::Internal => "Give keys that are used together an affinity rule, or raise maxmemory if many are evicted",
         Cause::Slots(_) | Cause::Groups(_) => match spot.obstacle? {
-            Obstacle::Disabled => "A split needs a finished upgrade, and split-after above 0",
-            Obstacle::KeysStayMerged => {
-                "A split needs a finished upgrade, larder keys auto, and no notify-keyspace-stream"
-            }
+            Obstacle::Disabled => "A split needs split-after above 0",
+            Obstacle::KeysStayMerged => "A split needs larder keys auto, and no notify-keyspace-stream",
             Obstacle::CrossSlotCommands => {
                 "A split would make many commands distributed transactions: use hash tags or affinity rules"
             }

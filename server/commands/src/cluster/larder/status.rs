@@ -333,11 +333,7 @@ impl fmt::Display for Status {
             writeln!(f, "affinity groups: {groups}; see larder affinity")?;
         }
         // While keys are merged, even a count of zero tells what spreading them would cost.
-        let is_verbose = f.alternate();
-        let is_of_interest = |several: &&SeveralSlots| {
-            self.merged && (is_verbose || !self.has_transactions()) || several.commands > 0 && !self.has_transactions()
-        };
-        if let Some(several) = self.several_slots.as_ref().filter(is_of_interest) {
+        if let Some(several) = self.several_slots.as_ref().filter(|_| self.merged && f.alternate()) {
             writeln!(f, "{several}")?;
         }
         self.transactions.iter().try_for_each(|transactions| write!(f, "{transactions}"))?;
@@ -349,7 +345,6 @@ impl fmt::Display for Status {
 mod tests {
     use super::*;
     use crate::stub_node::topology;
-    use larder_base::feature_level::FeatureLevel;
     use larder_base::topology::NodeState;
     use larder_engine::node::NodeReport;
     use larder_engine::node::{FollowState, ReplicationSource};
@@ -387,18 +382,6 @@ mod tests {
             format!("7 commands {needed}, such as RENAME with a\\nb and a long n... (11 bytes)")
         );
         assert_eq!(shown(report(1, Some((5, example))), |_| false), format!("1 command {needed}: RENAME"));
-    }
-
-    #[test]
-    fn crossslot_is_announced_only_before_distributed_transactions() {
-        let shown = |level| {
-            let cluster = ClusterStatus { level: Some(level), stay_spread: true, ..ClusterStatus::default() };
-            let several_slots = Some(SeveralSlots { commands: 3, example: None });
-            let status = Status { several_slots, ..Status::new(&topology(3, &[1, 1]), cluster) };
-            (status.to_string().contains("CROSSSLOT"), status.spreading_advice().contains("refused"))
-        };
-        assert_eq!(shown(FeatureLevel::MERGED_KEYS), (true, true));
-        assert_eq!(shown(FeatureLevel::DISTRIBUTED_TRANSACTIONS), (false, false));
     }
 
     #[test]

@@ -68,7 +68,7 @@ impl Status {
         let Health { state, summary } = self.assess();
         let rebalancing = if self.moves.is_empty() && self.migration_percent.is_none() { "" } else { ", rebalancing" };
         let keys = match () {
-            () if self.has_transactions() && !f.alternate() => "",
+            () if !f.alternate() => "",
             () if self.merged => ", keys together",
             () if self.colocating => ", keys are being brought together",
             () if self.stay_spread => ", keys stay spread",

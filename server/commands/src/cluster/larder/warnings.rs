@@ -9,13 +9,13 @@ impl Status {
     /// Describes the progress of an upgrade, if one is in progress.
     pub fn upgrade(&self) -> Option<String> {
         let members = || self.nodes.iter().filter(|node| !node.is_gone());
-        let old: Vec<&str> = members()
-            .filter(|node| FeatureLevel::of_version(&node.version) < FeatureLevel::NEWEST)
-            .map(|node| &*node.client)
-            .collect();
-        if self.level == 0 || self.level >= FeatureLevel::NEWEST.0 {
+        let level_of = |node: &NodeStatus| FeatureLevel::of_version(&node.version);
+        // The program that shows this may be newer than all nodes.
+        let target = members().map(level_of).max()?;
+        if self.level == 0 || self.level >= target.0 {
             return None;
         }
+        let old: Vec<&str> = members().filter(|node| level_of(node) < target).map(|node| &*node.client).collect();
         Some(match old.is_empty() {
             true => {
                 format!("all nodes are upgraded, and the version before may still come back{}", self.finishing_advice())
@@ -111,7 +111,6 @@ impl Status {
             ));
         }
         let members = self.nodes.iter().filter(|node| node.state == "up").count();
-        warnings.extend(self.cross_slot_warning(members));
         if members == 2 {
             warnings.push("two nodes need each other for writes; add a third to survive the loss of one".into());
         }
@@ -148,30 +147,5 @@ impl Status {
         };
         let (client, peer) = (&node.client, &node.peer);
         format!("node {id} ({client}) cannot be reached at its peer address {peer}{repair}")
-    }
-
-    /// Whether commands on several partitions run as distributed transactions. Otherwise they need merged keys.
-    pub fn has_transactions(&self) -> bool {
-        self.level >= FeatureLevel::DISTRIBUTED_TRANSACTIONS.0
-    }
-
-    /// Says why cross-slot commands are refused before an upgrade is finished, if clients have sent any. `members`
-    /// counts the nodes that are up.
-    fn cross_slot_warning(&self, members: usize) -> Option<String> {
-        let are_sent = self.several_slots.as_ref().is_some_and(|several| several.commands > 0);
-        if self.has_transactions() || self.merged || self.colocating || !are_sent {
-            return None;
-        }
-        let replicas = self.partitions.iter().map(|partition| partition.replicas.len()).max().unwrap_or(0);
-        let reason = match self.stay_spread {
-            true => "an operator has spread them",
-            false if members > replicas => "there are more nodes than replicas",
-            false => return None,
-        };
-        Some(format!(
-            "until the upgrade to 0.3 is finished, commands that need keys of several slots are answered CROSSSLOT, \
-             since keys are spread: {reason}{}",
-            self.joining_advice(replicas)
-        ))
     }
 }

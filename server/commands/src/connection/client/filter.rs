@@ -3,7 +3,6 @@
 use super::super::arguments::is;
 use super::line::{ClientType, client_type};
 use larder_base::clock;
-use larder_base::feature_level::FeatureLevel;
 use larder_engine::CommandError;
 use larder_engine::acl::user::DEFAULT;
 use larder_engine::client::client_line;
@@ -20,8 +19,6 @@ use std::sync::atomic::Ordering::Relaxed;
 const NEGATABLE: [&str; 12] =
     ["ID", "TYPE", "ADDR", "LADDR", "USER", "NAME", "FLAGS", "LIB-NAME", "LIB-VER", "DB", "CAPA", "IP"];
 const OTHERS: [&str; 3] = ["MAXAGE", "IDLE", "SKIPME"];
-/// The filters of CLIENT KILL that all versions know.
-const OF_REDIS: [&str; 7] = ["ID", "TYPE", "ADDR", "LADDR", "USER", "MAXAGE", "SKIPME"];
 /// The letters that Valkey accepts for FLAGS.
 const FLAGS: &[u8] = b"ABEIMNOPRSTUbcdeirtux";
 const BAD_ID: CommandError = CommandError::text("ERR client-id should be greater than 0");
@@ -137,8 +134,6 @@ pub(super) struct Filter<'a> {
     /// Each with whether it is negated.
     tests: Vec<(Test<'a>, bool)>,
     skips_me: bool,
-    /// Whether nodes below [`FeatureLevel::CLIENT_FILTERS`] would refuse it.
-    is_of_valkey: bool,
 }
 
 impl<'a> Filter<'a> {
@@ -150,11 +145,10 @@ impl<'a> Filter<'a> {
     /// Parses the arguments after the subcommand.
     pub(super) fn parse(node: &dyn NodePort, args: Args<'a>, purpose: Purpose) -> Result<Self, CommandError> {
         let is_kill = purpose == Purpose::Kill;
-        let mut filter = Self { skips_me: is_kill, is_of_valkey: !is_kill && args.len() > 2, ..Self::default() };
+        let mut filter = Self { skips_me: is_kill, ..Self::default() };
         let mut at = 0;
         while let Some(word) = args.get(at) {
             let ((name, is_negated), value) = name_of(word).zip(args.get(at + 1)).ok_or(CommandError::Syntax)?;
-            filter.is_of_valkey |= is_negated || if is_kill { !OF_REDIS.contains(&name) } else { name != "TYPE" };
             let mut values = 1;
             match name {
                 "SKIPME" if is(value, "YES") || is(value, "NO") => filter.skips_me = is(value, "YES"),
@@ -165,7 +159,6 @@ impl<'a> Filter<'a> {
                         return Err(BAD_ID);
                     }
                     values = ids.len();
-                    filter.is_of_valkey |= values != 1;
                     // In Redis, the last ID of CLIENT KILL wins. Elsewhere the lists add up, as in Valkey.
                     let adds_up = is_negated || !is_kill;
                     let mut all = match filter.take(&Test::Ids(BTreeSet::new()), is_negated) {
@@ -195,14 +188,6 @@ impl<'a> Filter<'a> {
         Some(self.tests.remove(at).0)
     }
 
-    /// Refuses a filter that older nodes would answer as if none of their clients matched.
-    pub(super) fn check_level(&self, level: FeatureLevel) -> Result<(), CommandError> {
-        if self.is_of_valkey && level < FeatureLevel::CLIENT_FILTERS {
-            return Err(CommandError::text("ERR these filters are not available until the upgrade is finished"));
-        }
-        Ok(())
-    }
-
     /// The clients of this node that match. `me` is the id of the one that asks.
     pub(super) fn select(&self, clients: &Clients, me: Option<u64>) -> Vec<Arc<Client>> {
         let (mut selected, now_boot_ms) = (clients.list(), clock::boot_ms());
@@ -216,7 +201,6 @@ impl<'a> Filter<'a> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use crate::stub_node::StubNode;
     use larder_engine::client::session::PortKind;
 
@@ -258,29 +242,5 @@ mod tests {
         assert!(node.run(&mut other, "CLIENT INFO").contains(" capa=r\n"));
         assert_eq!(node.run(&mut me, "CLIENT KILL ID 1 2 NAME worker"), ":1\r\n");
         assert!(other.client.is_killed());
-    }
-
-    #[test]
-    fn older_nodes_get_only_the_filters_that_they_know() {
-        let node = StubNode::new();
-        for (purpose, line, is_known) in [
-            (Purpose::Kill, "ID 1 TYPE normal SKIPME no", true),
-            (Purpose::Kill, "ID 1 2", false),
-            (Purpose::Kill, "NAME a", false),
-            (Purpose::Kill, "NOT-TYPE pubsub", false),
-            (Purpose::List, "TYPE normal", true),
-            (Purpose::List, "TYPE normal TYPE pubsub", false),
-            (Purpose::List, "USER default", false),
-        ] {
-            let mut start = 0;
-            let range = |word: &str| {
-                let range = (start, start + word.len() as u32);
-                start = range.1 + 1;
-                range
-            };
-            let ranges: Vec<_> = line.split(' ').map(range).collect();
-            let filter = Filter::parse(&*node, Args::new(line.as_bytes(), &ranges), purpose).unwrap();
-            assert_eq!(filter.check_level(FeatureLevel::SECOND).is_ok(), is_known, "{line}");
-        }
     }
 }

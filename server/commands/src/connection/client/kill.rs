@@ -43,7 +43,6 @@ pub(super) fn close(node: &dyn NodePort, filter: &Filter<'_>, me: Option<u64>) -
 
 fn kill(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
     let (is_old_form, filter) = (args.len() == 3, parse(&**context.node, args)?);
-    filter.check_level(context.node.level())?;
     let (here, closes_me) = close(&**context.node, &filter, Some(context.session.client.id));
     let write = move |closed: u64, reply: &mut ReplyBuffer| match (is_old_form, closed) {
         (true, 0) => reply.error("ERR No such client"),

@@ -72,12 +72,7 @@ pub(super) fn lines(node: &dyn NodePort, args: Args<'_>, me: Option<u64>) -> Res
         }
         clients
     } else {
-        let filter = Filter::parse(node, args.from(2), Purpose::List)?;
-        // A peer has checked this already, and may have learnt of a new level first.
-        if me.is_some() {
-            filter.check_level(node.level())?;
-        }
-        filter.select(node.clients(), me)
+        Filter::parse(node, args.from(2), Purpose::List)?.select(node.clients(), me)
     };
     let mut lines = String::with_capacity(clients.len() * 320);
     for client in clients {

@@ -101,7 +101,7 @@ pub async fn begin(node: Arc<dyn NodePort>) -> Result<(), String> {
             let password = acl::first(&*node, &users).passwords().first().cloned();
             replace(&*node, &mut users, &text)?;
             if let Some(password) = password {
-                close(&mut users, &password, node.level());
+                close(&mut users, &password);
             }
             users.version += u64::from(users != before);
         }

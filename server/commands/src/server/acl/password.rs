@@ -1,11 +1,9 @@
 //! `requirepass`, the password of the user `default` on all nodes: how CONFIG SET and the start of a node change it.
 
-use super::change::{UsersEdit, apply, existing, record, store};
+use super::change::{UsersEdit, apply, record, store};
 use super::propagation::propagate;
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use larder_base::clock;
-use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::NodeNo;
 use larder_base::users::{DEFAULT, Users};
 use larder_config::setting;
@@ -15,10 +13,6 @@ use larder_engine::node::NodePort;
 use larder_engine::{CommandError, acl};
 use larder_protocol::{ProtocolVersion, ReplyBuffer};
 use std::sync::Arc;
-use std::time::Duration;
-
-/// Interval at which a node checks whether the upgrade is finished.
-const LEVEL_PERIOD: Duration = Duration::from_millis(500);
 
 /// `default`, if it has a record.
 fn recorded(users: &Users) -> Option<User> {
@@ -26,10 +20,8 @@ fn recorded(users: &Users) -> Option<User> {
 }
 
 /// Makes `password` the only password of `default`; `None` sets `nopass`.
-fn set(users: &mut Users, password: Option<&str>, level: FeatureLevel) {
-    if level >= FeatureLevel::ACCESS_CHANGES {
-        users.password.chosen = Some(password.unwrap_or_default().to_owned());
-    }
+fn set(users: &mut Users, password: Option<&str>) {
+    users.password.chosen = Some(password.unwrap_or_default().to_owned());
     if let Some(mut user) = recorded(users) {
         user.set_password(password);
         store(users, &user);
@@ -37,9 +29,9 @@ fn set(users: &mut Users, password: Option<&str>, level: FeatureLevel) {
 }
 
 /// Gives `default` this password if a node configured with it would otherwise require none.
-pub fn close(users: &mut Users, password: &str, level: FeatureLevel) {
+pub fn close(users: &mut Users, password: &str) {
     if recorded(users).map_or(users.password.in_force(Some(password)).is_none(), |user| user.needs_no_password) {
-        set(users, Some(password), level);
+        set(users, Some(password));
     }
 }
 
@@ -55,7 +47,7 @@ struct Start {
 impl Start {
     /// Records the node's password. One that differs from that of its last start acts as CONFIG SET. `is_member` says
     /// which nodes still belong to the cluster.
-    fn apply(&self, users: &mut Users, level: FeatureLevel, is_member: impl Fn(NodeNo) -> bool) {
+    fn apply(&self, users: &mut Users, is_member: impl Fn(NodeNo) -> bool) {
         let rewritten = users.password.rewritten.remove(&self.node);
         let Some(password) = &self.password else {
             // The password is removed with the last node that was configured with it. A record of `default` stays as it
@@ -69,10 +61,7 @@ impl Start {
             }
             return;
         };
-        close(users, password, level);
-        if level < FeatureLevel::ACCESS_CHANGES {
-            return;
-        }
+        close(users, password);
         let (default, in_force) = (recorded(users), users.password.in_force(None).map(str::to_owned));
         let is_changed = match rewritten.or(users.password.configured.insert(self.node, password.clone())) {
             Some(before) => before != *password,
@@ -82,7 +71,7 @@ impl Start {
             _ if !is_changed => {}
             // An operator has added it beside the old one, so that clients can change over.
             Some(user) if user.passwords().contains(password) => users.password.chosen = Some(password.clone()),
-            _ => set(users, Some(password), level),
+            _ => set(users, Some(password)),
         }
     }
 
@@ -90,7 +79,7 @@ impl Start {
     async fn publish(self, node: &Arc<dyn NodePort>) -> Result<(), CommandError> {
         let edit = move |node: &dyn NodePort, users: &mut Users| {
             let topology = node.topology();
-            self.apply(users, node.level(), |no| topology.node(no).is_some());
+            self.apply(users, |no| topology.node(no).is_some());
         };
         let mut users = node.users();
         let before = users.clone();
@@ -115,7 +104,7 @@ impl Start {
 /// # Errors
 /// If the cluster cannot decide.
 pub async fn begin(node: Arc<dyn NodePort>, is_restart: bool) -> Result<(), String> {
-    let (me, password, level) = (node.topology().me, own_password(&*node), node.level());
+    let (me, password) = (node.topology().me, own_password(&*node));
     Start { node: me, password: password.clone(), is_restart }.publish(&node).await.map_err(|error| {
         format!("requirepass cannot be put into force: {}", error.to_string().trim_start_matches("ERR "))
     })?;
@@ -126,14 +115,6 @@ pub async fn begin(node: Arc<dyn NodePort>, is_restart: bool) -> Result<(), Stri
             "other nodes were started with another requirepass, and each accepts only its own, so clients cannot fail \
              over between them. CONFIG SET requirepass sets one password for all nodes"
         );
-    }
-    if level < FeatureLevel::ACCESS_CHANGES && password.is_some() {
-        tokio::spawn(async move {
-            let start = || Start { node: me, password: password.clone(), is_restart: false };
-            while node.level() < FeatureLevel::ACCESS_CHANGES || start().publish(&node).await.is_err() {
-                clock::next_timer_tick(LEVEL_PERIOD).await;
-            }
-        });
     }
     Ok(())
 }
@@ -151,7 +132,7 @@ pub async fn rewritten(node: &Arc<dyn NodePort>) {
     let (me, known) = (node.topology().me, node.users().password);
     let password = if text.is_empty() { text } else { digest(text.as_bytes()) };
     let is_known = known.rewritten.get(&me).or(known.configured.get(&me)).map_or("", String::as_str) == password;
-    if is_known || node.is_waiting() || node.level() < FeatureLevel::ACCESS_CHANGES {
+    if is_known || node.is_waiting() {
         return;
     }
     let change: UsersEdit = Box::new(move |_, users, _| {
@@ -167,7 +148,7 @@ pub async fn rewritten(node: &Arc<dyn NodePort>) {
 pub fn begin_waiting(node: &dyn NodePort, mut users: Users) {
     super::user_lines::assume(node, &mut users);
     if let Some(password) = own_password(node) {
-        close(&mut users, &password, FeatureLevel::NEWEST);
+        close(&mut users, &password);
     }
     acl::install(node, &users);
     accept_setting(node);
@@ -181,20 +162,14 @@ fn accept_setting(node: &dyn NodePort) {
 /// setting alone decides. If the cluster does not record the change, the setting gets its former value back.
 pub fn password_changed(node: &Arc<dyn NodePort>, reply: &ReplyBuffer) -> Option<BoxFuture<'static, Bytes>> {
     let users = node.clients().access.users();
-    let is_local = node.is_waiting() || node.level() < FeatureLevel::USERS && node.serving_peers().is_empty();
-    if is_local && users.all.get(DEFAULT).is_none() && users.password.is_empty() {
+    if node.is_waiting() && users.all.get(DEFAULT).is_none() && users.password.is_empty() {
         accept_setting(&**node);
         return None;
     }
     let text = node.settings().get(setting!("requirepass"));
     let password = (!text.is_empty()).then(|| digest(text.as_bytes()));
-    let change: UsersEdit = Box::new(move |node, users, reply| {
-        if node.level() < FeatureLevel::ACCESS_CHANGES {
-            // Nodes of the earlier version learn of a password only from a record.
-            let user = existing(node, users, DEFAULT);
-            store(users, &user);
-        }
-        set(users, password.as_deref(), node.level());
+    let change: UsersEdit = Box::new(move |_, users, reply| {
+        set(users, password.as_deref());
         reply.ok();
         Ok(())
     });
@@ -218,7 +193,7 @@ mod tests {
 
     fn start(users: &mut Users, node: u32, password: Option<&str>, is_restart: bool) {
         let password = password.map(|password| digest(password.as_bytes()));
-        Start { node: NodeNo(node), password, is_restart }.apply(users, FeatureLevel::NEWEST, |_| true);
+        Start { node: NodeNo(node), password, is_restart }.apply(users, |_| true);
     }
 
     fn passwords(texts: &[&str]) -> Option<Vec<String>> {
@@ -234,7 +209,7 @@ mod tests {
     #[test]
     fn a_configured_password_closes_an_open_cluster() {
         let mut opened = Users::default();
-        set(&mut opened, None, FeatureLevel::NEWEST);
+        set(&mut opened, None);
         for mut users in [Users::default(), opened, with_default("on nopass +get")] {
             start(&mut users, 1, Some("a"), false);
             start(&mut users, 2, None, false);
@@ -246,7 +221,7 @@ mod tests {
     fn only_a_password_that_has_changed_replaces_that_of_the_cluster() {
         let mut users = Users::default();
         start(&mut users, 1, Some("a"), false);
-        set(&mut users, Some(&digest(b"b")), FeatureLevel::NEWEST);
+        set(&mut users, Some(&digest(b"b")));
         start(&mut users, 1, Some("a"), true);
         start(&mut users, 2, Some("a"), false);
         assert_eq!(users.default_passwords(), passwords(&["b"]));
@@ -266,7 +241,7 @@ mod tests {
         assert!(!is_one_of_several(&users, &own));
         start(&mut users, 3, Some("b"), false);
         assert!(is_one_of_several(&users, &own));
-        set(&mut users, Some(&own), FeatureLevel::NEWEST);
+        set(&mut users, Some(&own));
         assert!(!is_one_of_several(&users, &own));
     }
 

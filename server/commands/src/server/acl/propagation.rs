@@ -4,9 +4,7 @@
 //! serving by the users that it has. It cannot stop doing so, or no operator could log in after the loss of a majority.
 //! So the node that made the change sends it to all others and waits for their confirmations.
 
-use bytes::Bytes;
 use futures::future::OptionFuture;
-use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::NodeNo;
 use larder_base::users::{Users, UsersChange};
 use larder_engine::acl;
@@ -16,11 +14,6 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
-
-/// The replies below [`FeatureLevel::ACCESS_CHANGES`]: the users are in force, or blocked commands that they forbid are
-/// still being ended.
-const DONE: &[u8] = &[1];
-const DENYING: &[u8] = &[2];
 
 /// Timeout for the confirmations.
 const LIMIT: Duration = Duration::from_secs(5);
@@ -51,12 +44,6 @@ pub(crate) fn apply_update(node: &dyn NodePort, update: UsersUpdate) -> Confirma
     Confirmation { node: node.topology().me, version: access.version(), is_denying: is_denying(node) }
 }
 
-/// The same below [`FeatureLevel::ACCESS_CHANGES`]. Returns the reply.
-pub(crate) fn apply_legacy_update(node: &dyn NodePort, users: &Users) -> Bytes {
-    acl::install(node, users);
-    Bytes::from_static(if is_denying(node) { DENYING } else { DONE })
-}
-
 fn is_denying(node: &dyn NodePort) -> bool {
     node.clients().list().iter().any(|client| client.is_being_denied())
 }
@@ -71,10 +58,7 @@ pub(super) async fn propagate(
     change: UsersChange,
     needs_all: bool,
 ) -> Result<(), String> {
-    let usual = match node.level() >= FeatureLevel::ACCESS_CHANGES {
-        true => PeerRequest::UpdateUsers(Box::new(UsersUpdate::Change(change))),
-        false => PeerRequest::LegacySetUsers(Box::new(users.clone())),
-    };
+    let usual = PeerRequest::UpdateUsers(Box::new(UsersUpdate::Change(change)));
     let (deadline, mut pause) = (Instant::now() + LIMIT, PAUSE.0);
     let (mut confirmed, mut is_behind) = (BTreeSet::new(), false);
     loop {
@@ -83,7 +67,7 @@ pub(super) async fn propagate(
             false => node.ask_other_nodes(&usual),
         };
         let replies = OptionFuture::from(replies).await.unwrap_or_default();
-        let mut is_busy = is_denying(node) || replies.iter().any(|reply| reply == DENYING);
+        let mut is_busy = is_denying(node);
         for reply in replies.iter().filter_map(|reply| serde_json::from_slice::<Confirmation>(reply).ok()) {
             is_busy |= reply.is_denying;
             match reply.version >= users.version {
@@ -93,15 +77,8 @@ pub(super) async fn propagate(
         }
         let mut missing = if needs_all { node.serving_peers() } else { Vec::new() };
         missing.retain(|no| !confirmed.contains(no));
-        // Replies in the earlier format do not identify their sender.
-        let unnamed = replies.iter().filter(|reply| *reply == DONE || *reply == DENYING).count();
-        let is_confirmed = unnamed >= missing.len();
-        if is_confirmed && !is_busy && !is_behind || Instant::now() >= deadline {
-            return match (is_confirmed, unnamed) {
-                (true, _) => Ok(()),
-                (false, 0) => Err(names(node, &missing).join(" and ")),
-                (false, _) => Err(names(node, &missing).join(" or ")),
-            };
+        if missing.is_empty() && !is_busy && !is_behind || Instant::now() >= deadline {
+            return if missing.is_empty() { Ok(()) } else { Err(names(node, &missing).join(" and ")) };
         }
         sleep(pause).await;
         pause = (pause * 2).min(PAUSE.1);

@@ -4,7 +4,6 @@
 use super::change::{UsersEdit, check_name, may_use_channels, parse, record, store};
 use super::password::close;
 use super::propagation::propagate;
-use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::UserNo;
 use larder_base::users::{DEFAULT, Users};
 use larder_config::{Settings, UserLine, read_lines, replace_file, setting};
@@ -93,12 +92,12 @@ impl Start {
 
     /// Applies new and edited lines, and deletes the unchanged users of deleted lines. `default` is never reset, since
     /// that would give it all permissions. `password` is the digest that `default` keeps if its line has `nopass`.
-    fn apply(&self, users: &mut Users, password: Option<&str>, level: FeatureLevel) {
+    fn apply(&self, users: &mut Users, password: Option<&str>) {
         if self.before.is_none() && !users.is_pristine() {
             // Like `requirepass`, the line's password must not be ignored where that would leave this node open.
             let default = self.declared.iter().find(|user| user.name == DEFAULT);
             if let Some(password) = default.and_then(|user| user.passwords().first()) {
-                close(users, password, level);
+                close(users, password);
             }
             return;
         }
@@ -116,7 +115,7 @@ impl Start {
             user.no = no;
             store(users, &user);
             if let Some(password) = password.filter(|_| user.name == DEFAULT) {
-                close(users, password, level);
+                close(users, password);
             }
         }
         for (name, fingerprint) in &before {
@@ -139,7 +138,7 @@ impl Start {
             Some(_) => own_password(node),
             None => first(node, users).passwords().first().cloned(),
         };
-        self.apply(users, password.as_deref(), node.level());
+        self.apply(users, password.as_deref());
     }
 }
 
@@ -164,17 +163,18 @@ pub(super) fn assume(node: &dyn NodePort, users: &mut Users) {
 }
 
 /// Puts this node's lines into force, before it serves clients. `is_restart`: the node was a member before.
+/// `has_older_files`: its last start was below feature level 3.
 ///
 /// # Errors
 /// If the cluster cannot decide, or the data directory fails.
-pub async fn begin(node: Arc<dyn NodePort>, is_restart: bool) -> Result<(), String> {
+pub async fn begin(node: Arc<dyn NodePort>, is_restart: bool, has_older_files: bool) -> Result<(), String> {
     let path = PathBuf::from(node.settings().get(setting!("data-dir"))).join(RECORD);
     let unusable = |error| format!("{}: {error}", path.display());
     let recorded = read_record(&path).map_err(unusable)?;
     // Lines that were moved into an ACL file are not deleted.
     let has_moved = node.settings().text(setting!("aclfile")).is_some();
     let mut start = Start::of(&*node, (is_restart && !has_moved).then(|| recorded.clone()))?;
-    if node.level() < FeatureLevel::ACCESS_CHANGES && node.settings().user_lines().iter().any(|line| line.was_ignored) {
+    if has_older_files && node.settings().user_lines().iter().any(|line| line.was_ignored) {
         start.keep_default();
     }
     let mut users = node.users();
@@ -216,7 +216,7 @@ mod tests {
     fn start(users: &mut Users, lines: &[(&str, &str)], before: Option<&Start>) -> Start {
         let user = |(name, rules): &(&str, &str)| parse(name, UserNo::default(), rules.split(' '), false).unwrap();
         let start = Start { declared: lines.iter().map(user).collect(), before: before.map(Start::fingerprints) };
-        start.apply(users, None, FeatureLevel::NEWEST);
+        start.apply(users, None);
         start
     }
 

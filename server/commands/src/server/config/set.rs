@@ -4,14 +4,10 @@ use crate::connection::arguments::text;
 use crate::server::acl;
 use bytes::Bytes;
 use futures::FutureExt;
-use larder_base::feature_level::FeatureLevel;
-use larder_config::key_events::Classes;
-use larder_config::{SetError, Setting, ValidatedSettings, was_cluster_wide_in_0_2};
+use larder_config::{SetError, ValidatedSettings};
 use larder_engine::CommandError;
-use larder_engine::bus::request::PeerRequest;
 use larder_engine::node::metadata_update::unchanged;
 use larder_engine::node::{ConnectionContext, Flow, NodePort};
-use larder_engine::pubsub::key_events;
 use larder_protocol::{Args, ReplyBuffer};
 use std::sync::Arc;
 
@@ -22,15 +18,6 @@ pub(super) fn set(
 ) -> Result<Flow, CommandError> {
     let pairs = pairs(args)?;
     let checked = context.node.settings().check(&pairs).map_err(refusal)?;
-    let names_fields = |(name, value): &&(String, String)| {
-        name.eq_ignore_ascii_case("notify-keyspace-events") && Classes::parse(value).is_some_and(Classes::names_fields)
-    };
-    if let Some((name, _)) = pairs.iter().find(names_fields)
-        && context.node.level() < FeatureLevel::FIELD_EVENTS
-    {
-        let reason = "the classes S, T, I and V are not available until the upgrade is finished".into();
-        return Err(refusal(SetError::Invalid { name: name.clone(), reason }));
-    }
     let mut changing = change(Arc::clone(context.node), checked, ReplyBuffer::new(reply.version())).boxed();
     Ok(match (&mut changing).now_or_never() {
         Some(answer) => {
@@ -78,15 +65,8 @@ async fn change(node: Arc<dyn NodePort>, mut local: ValidatedSettings, mut reply
         return reply.take();
     }
     let is_password = local.has(|setting| setting.name == "requirepass");
-    // Only during an upgrade from 0.2, which passes these on from node to node.
-    let is_relayed = local.has(|setting| key_events::is_shared(setting.name));
     node.settings().store(local);
     node.settings_changed();
-    let request =
-        is_relayed.then(|| PeerRequest::SetNotificationSettings(key_events::encode_settings(node.settings())));
-    if let Some(relayed) = request.and_then(|request| node.ask_other_nodes(&request)) {
-        relayed.await;
-    }
     if let Some(changed) = is_password.then(|| acl::password::password_changed(&node, &reply)).flatten() {
         return changed.await;
     }
@@ -99,9 +79,7 @@ async fn change_fallible(node: &dyn NodePort, checked: &mut ValidatedSettings) -
     let settings = node.settings();
     let certificates = checked.extract(|setting| setting.name.starts_with("tls-"));
     let before = (!certificates.is_empty()).then(|| settings.store(certificates));
-    let is_upgraded = node.level() >= FeatureLevel::CLUSTER_SETTINGS;
-    let is_shared = |one: &Setting| one.change.is_cluster_wide() && (is_upgraded || was_cluster_wide_in_0_2(one.name));
-    let shared = checked.extract(is_shared);
+    let shared = checked.extract(|setting| setting.change.is_cluster_wide());
 
     let outcome = match before.as_ref().map_or(Ok(()), |_| node.reload_certificates()) {
         Err(reason) => Err(CommandError::Other(format!("ERR CONFIG SET failed - {reason}").into())),

@@ -53,8 +53,8 @@ impl Dispatcher {
         if session.user().is_some_and(|user| !user.reads_prefix(b"") || user.is_bound_to_databases()) {
             return out.error("NOPERM affinity rules name keys, and need the permission to read all keys");
         }
-        let Some(metadata) = self.routes.metadata().filter(|_| self.can_transact()) else {
-            return out.error("ERR affinity rules need a finished upgrade: see larder upgrade");
+        let Some(metadata) = self.routes.metadata() else {
+            return out.error("ERR affinity rules need a cluster");
         };
         let is = |at: usize, word: &str| args[at].eq_ignore_ascii_case(word.as_bytes());
         let drop_all = |affinity: &mut Affinity| {

@@ -82,8 +82,7 @@ impl Dispatcher {
         loop {
             if !spans {
                 match self.run_waiting(&mut wait).await {
-                    (Delivery::Failed(Failure::KeysSpread), _)
-                        if wait.port == PortKind::Client && self.can_transact() => {}
+                    (Delivery::Failed(Failure::KeysSpread), _) if wait.port == PortKind::Client => {}
                     result => return result,
                 }
             }

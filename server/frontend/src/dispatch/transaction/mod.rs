@@ -38,7 +38,6 @@ use super::watch::Watch;
 use bytes::{Bytes, BytesMut};
 use futures::future::BoxFuture;
 use larder_base::env::Env;
-use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{ClientId, DatabaseNo, NodeNo, PartitionId};
 use larder_engine::client::session::PortKind;
 use larder_engine::exec::encoded_batch::{self, BatchReader, CommandOptions};
@@ -235,11 +234,6 @@ fn reply_at(replies: &Replies, at: usize) -> Bytes {
 }
 
 impl Dispatcher {
-    /// Whether all nodes understand distributed transactions.
-    pub(crate) fn can_transact(&self) -> bool {
-        self.node.level() >= FeatureLevel::DISTRIBUTED_TRANSACTIONS
-    }
-
     /// Runs commands atomically, wherever their keys are. The caller may drop this at any time.
     pub(crate) fn transact<'a>(&'a self, request: Request<'a>) -> BoxFuture<'a, Delivery> {
         Box::pin(async move {

@@ -65,9 +65,6 @@ impl Dispatcher {
         if session.port != PortKind::Client {
             return out.error("ERR a snapshot needs the client port");
         }
-        if !self.can_transact() {
-            return out.error("ERR a snapshot needs a finished upgrade: see larder upgrade");
-        }
         let is = |name: &str, count: usize| args[2].eq_ignore_ascii_case(name.as_bytes()) && args.len() == count;
         let part = args.get(4).and_then(|part| std::str::from_utf8(part).ok()?.parse().ok());
         match (args.get(3).and_then(Handle::from_bytes), part) {

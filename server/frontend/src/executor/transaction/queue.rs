@@ -3,7 +3,6 @@
 use crate::dispatch::arguments::Commands;
 use crate::dispatch::{key_positions, run};
 use crate::executor::gates::{Candidate, Keys};
-use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::DatabaseNo;
 use larder_commands::generic::flush::is_flushall;
 use larder_commands::generic::scan::ATOMIC_SCAN;
@@ -64,8 +63,8 @@ pub(in crate::executor) struct Transaction {
     pub(super) data: usize,
     /// Whether a command on all partitions came after one on the slot.
     pub(super) closed: bool,
-    /// The last command on all partitions that is not in the sub-batch.
-    pub(super) left_out: Option<&'static CommandEntry>,
+    /// Whether a command on the whole database is not in the sub-batch.
+    pub(super) left_out: bool,
     /// Whether keys were merged when one of its commands was queued, so that it may span several slots.
     pub(super) merged: bool,
     /// Whether it needs keys of several slots, watched ones included.
@@ -83,21 +82,16 @@ impl Transaction {
         self.closed
     }
 
-    /// Whether this command on the whole database is part of the sub-batch when keys are merged.
-    pub fn takes_whole_database(entry: &CommandEntry, level: FeatureLevel) -> bool {
-        !entry.is_scan() || level >= ATOMIC_SCAN.level
-    }
-
-    /// The last command on the whole database that is not in the sub-batch.
-    pub fn last_left_out(&self) -> Option<&'static CommandEntry> {
+    /// Whether a command on the whole database is not in the sub-batch.
+    pub fn has_left_out(&self) -> bool {
         self.left_out
     }
 
     /// Moves the commands on the whole database that were queued before the keys were merged into the sub-batch.
-    pub(super) fn add_left_out_to_sub_batch(&mut self, level: FeatureLevel) {
-        self.left_out = None;
+    pub(super) fn add_left_out_to_sub_batch(&mut self) {
+        self.left_out = false;
         let left_out = self.entries.iter_mut().rev().filter(|queued| !queued.shared && queued.entry.is_everywhere());
-        for queued in left_out.take_while(|queued| Self::takes_whole_database(queued.entry, level)) {
+        for queued in left_out {
             queued.shared = true;
             self.place.get_or_insert(Place::FIRST);
             self.data += 1;
@@ -120,7 +114,7 @@ impl Transaction {
             self.denyoom |= entry.has(Flags::DENYOOM);
         }
         if !shared && entry.is_everywhere() {
-            self.left_out = Some(entry);
+            self.left_out = true;
             self.closed |= self.data > 0;
         }
         self.entries.push(Queued { entry, shared });

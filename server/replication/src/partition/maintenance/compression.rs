@@ -1,9 +1,7 @@
 //! Runs the node's compressor in the background, and tells it how short memory is.
 
 use super::Maintenance;
-use crate::partition::Partition;
 use crate::partition::PartitionTable;
-use larder_base::feature_level::FeatureLevel;
 use larder_keyspace::Keyspace;
 use larder_keyspace::compression::PassOutcome;
 use larder_keyspace::compression::{CompressionMode, Keyspaces, Pressure};
@@ -39,7 +37,6 @@ impl Keyspaces for &PartitionTable {
 #[derive(Default)]
 pub(super) struct CompressionPlan {
     pressure: Pressure,
-    is_upgraded: bool,
 }
 
 impl CompressionPlan {
@@ -107,14 +104,10 @@ impl Maintenance {
 
     /// Updates the pressure. Returns whether a pass has anything to do.
     fn plan_compression(&self, state: &mut CompressionPlan) -> bool {
-        let has_level = |partition: &Arc<Partition>| {
-            partition.enter().is_some_and(|state| state.level >= FeatureLevel::COMPRESSION)
-        };
-        state.is_upgraded = state.is_upgraded || self.partitions.iter().any(has_level);
         let (compressor, limit) = (&self.budget.compressor, self.limit_bytes() as u64);
         let stats = compressor.stats();
         let saved_bytes_max = limit.saturating_mul(SAVED_LIMITS_MAX).min(self.saved_bytes_max.load(Relaxed));
-        let is_allowed = state.is_upgraded && (limit == 0 || stats.saved_bytes < saved_bytes_max);
+        let is_allowed = limit == 0 || stats.saved_bytes < saved_bytes_max;
         let mode = if is_allowed { compressor.mode() } else { CompressionMode::No };
         state.pressure = self.pressure(mode, &state.pressure);
         if !state.is_short() {

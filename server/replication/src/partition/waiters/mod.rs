@@ -197,8 +197,8 @@ impl BlockedCommand {
         Some(out.freeze())
     }
 
-    /// Applies the leader's reply to [`BlockedCommand::question`]. A leader of an earlier version does not know that
-    /// command; each leader then resolves the arguments again.
+    /// Applies the leader's reply to [`BlockedCommand::question`]. After an error, each leader resolves the
+    /// arguments again.
     pub fn answered(&mut self, reply: &[u8], now: clock::UnixMs) {
         self.unsettled = false;
         let Ok(elements) = scan::elements(reply) else { return };

@@ -327,7 +327,7 @@ fn dollar_is_resolved_once() {
     };
     let reply = String::from_utf8_lossy(replies.get(0)).into_owned();
     assert!(reply.contains("6-1") && !reply.contains("5-1"), "{reply}");
-    // A node of an earlier version does not know the question.
+    // The leader answers with an error.
     let mut other = self::wanted(&["xread", "block", "0", "streams", "s", "$"]);
     other.answered(b"-ERR the node that leads the partition cannot read the request\r\n", 0);
     assert_eq!((other.question(), other.batch()), (None, &encode(&["xread", "block", "0", "streams", "s", "$"])));

@@ -394,12 +394,10 @@ impl<RT: AsyncRuntime> Group<RT> {
             }
             Kind::SnapshotPart => {
                 let tick = (self.host.env.tick)();
-                let may_compress =
-                    self.partition.locked().await.level >= larder_base::feature_level::FeatureLevel::COMPRESSION;
                 let taken = self.receiver.lock().receive_part(
                     from,
                     body,
-                    (&self.host.budget, may_compress),
+                    &self.host.budget,
                     tick,
                     (self.host.env.boot_ns)(),
                 )?;

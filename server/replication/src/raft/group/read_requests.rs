@@ -7,7 +7,6 @@ use crate::raft::network::{Address, Kind, STATUS_OK};
 use crate::raft::read_messages::{LeaseAction, ReadRequest, ReadResponse};
 use bytes::BytesMut;
 use larder_base::clock::ms_of;
-use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::ReplicaId;
 use larder_base::planted::{Bug, planted};
 use larder_keyspace::{Access, Horizon};
@@ -80,7 +79,7 @@ impl<RT: AsyncRuntime> Group<RT> {
             return;
         }
         let Ok(in_flight) = Arc::clone(&self.requests.in_flight).try_lock_owned() else { return };
-        let Some(mut state) = self.partition.enter().filter(|state| state.level >= FeatureLevel::FOLLOWER_READS) else {
+        let Some(mut state) = self.partition.enter() else {
             return;
         };
         renewal.is_active = is_wanted;

@@ -124,17 +124,14 @@ impl<RT: AsyncRuntime> Proposer<RT> {
         }
         let Some(mut builder) = state.admission.next_entry(leader.term) else { return Flow::EndRound };
         if leader.node_id == *self.raft.node_id()
-            && let Some(refusal) =
-                write_gate::refusal::<RT>(&self.host, &self.raft, &self.partition, builder.bytes).await
+            && let Some(refusal) = write_gate::refusal::<RT>(&self.host, &self.raft, &self.partition, builder.bytes)
         {
             builder.refuse_writes(refusal);
         }
         if self.host.budget.min_replicas.followers() > 0 && leader.node_id == *self.raft.node_id() {
             state.checked_term.take_if(|(term, _)| *term != leader.term);
             let led = state.checked_term.get_or_insert_with(|| (leader.term, RT::Instant::now())).1.elapsed();
-            if let Some(refusal) =
-                write_gate::too_few_followers::<RT>(&self.host, &self.raft, &self.partition, led).await
-            {
+            if let Some(refusal) = write_gate::too_few_followers::<RT>(&self.host, &self.raft, led) {
                 builder.refuse_client_writes(refusal);
             }
         }
