@@ -2,12 +2,13 @@
 
 #![allow(clippy::print_stdout)]
 
-use clap::{Parser, Subcommand};
-use cluster_tests::simulation::{DISK_FAULTS, FAULTS, Fault, Kind, OUTAGES, RESTART_FAULTS, Run, runner, simulate};
+use clap::{Args, Parser, Subcommand};
+use cluster_tests::simulation::{self, Fault, Feature, Focus, Search, planted, simulate};
 use cluster_tests::soak;
-use larder_base::planted::Bug;
+use larder_base::planted::{Bug, plant};
 use std::ops::Range;
 use std::process::ExitCode;
+use std::time::{Duration, SystemTime};
 
 #[derive(Parser)]
 #[command(about = "Tests of many nodes")]
@@ -19,34 +20,18 @@ struct Arguments {
 #[derive(Subcommand)]
 enum Command {
     /// Run simulated clusters, one per seed, and report invariant violations
-    Simulate {
-        /// Seeds, as A..B, or one
-        #[arg(long, default_value = "0..1000", value_parser = seeds)]
-        seeds: Range<u64>,
+    Simulate(Simulate),
+    /// Simulate fresh seeds and search for the rare planted bugs, for a given time
+    SimulateFor {
+        /// Such as 90s, 30m or 2h
+        #[arg(value_parser = duration)]
+        time: Duration,
+        /// The first seed; taken from the clock unless given
+        #[arg(long)]
+        first_seed: Option<u64>,
         /// Threads; all cores unless given
         #[arg(long)]
         threads: Option<usize>,
-        /// Stop after this many failed seeds
-        #[arg(long, default_value_t = 1)]
-        failures: usize,
-        /// Print what happens in the first seed of the range, or in the first that fails
-        #[arg(long)]
-        trace: bool,
-        /// Only faults of these kinds, and more of them
-        #[arg(long, value_delimiter = ',', value_parser = fault)]
-        faults: Vec<Fault>,
-        /// Long histories: nodes that are away while others come and go
-        #[arg(long, conflicts_with = "faults")]
-        long: bool,
-        /// Three to seven nodes whose keys stay spread, with clients of distributed transactions
-        #[arg(long, conflicts_with = "long")]
-        spread: bool,
-        /// This many nodes in five zones, one of which fails and comes back
-        #[arg(long, value_name = "NODES", conflicts_with_all = ["long", "spread", "faults"], value_parser = clap::value_parser!(u16).range(10..))]
-        zones: Option<u16>,
-        /// Plant a bug; `bugs` lists them
-        #[arg(long, value_parser = bug)]
-        bug: Option<Bug>,
     },
     /// Load a real cluster through kills, restarts and drains, and check for leaks and lost writes
     Soak {
@@ -58,6 +43,34 @@ enum Command {
     Bugs,
 }
 
+#[derive(Args)]
+struct Simulate {
+    /// Seeds, as A..B, or one
+    #[arg(long, default_value = "0..1000", value_parser = seeds)]
+    seeds: Range<u64>,
+    /// Threads; all cores unless given
+    #[arg(long)]
+    threads: Option<usize>,
+    /// Stop after this many failed seeds
+    #[arg(long, default_value_t = 1)]
+    failures: usize,
+    /// Print what happens in the only seed, or in the first that fails
+    #[arg(long)]
+    trace: bool,
+    /// Only these features, and those that are needed; none if no name follows
+    #[arg(long, num_args = 0..=1, value_delimiter = ',', value_parser = feature)]
+    features: Option<Vec<Feature>>,
+    /// Only faults of these kinds, and more of them; none if no name follows
+    #[arg(long, num_args = 0..=1, value_delimiter = ',', value_parser = fault)]
+    faults: Option<Vec<Fault>>,
+    /// This many nodes in five zones, one of which fails and comes back
+    #[arg(long, value_name = "NODES", conflicts_with_all = ["features", "faults"], value_parser = clap::value_parser!(u16).range(10..))]
+    zones: Option<u16>,
+    /// Plant a bug, with the features and faults that provoke it unless others are given; `bugs` lists them
+    #[arg(long, value_parser = bug)]
+    bug: Option<Bug>,
+}
+
 fn seeds(text: &str) -> Result<Range<u64>, String> {
     let number = |text: &str| text.trim().parse::<u64>().map_err(|error| format!("{text}: {error}"));
     match text.split_once("..") {
@@ -67,20 +80,30 @@ fn seeds(text: &str) -> Result<Range<u64>, String> {
 }
 
 fn bug(name: &str) -> Result<Bug, String> {
-    Bug::ALL.iter().copied().find(|bug| bug.name() == name).ok_or_else(|| "no such fault: `bugs` lists them".into())
+    Bug::ALL.iter().copied().find(|bug| bug.name() == name).ok_or_else(|| "no such bug: `bugs` lists them".into())
+}
+
+fn named<T: Copy>(all: &[T], name_of: fn(T) -> &'static str, name: &str) -> Result<T, String> {
+    let names = || all.iter().map(|one| name_of(*one)).collect::<Vec<_>>().join(", ");
+    all.iter().copied().find(|one| name_of(*one) == name).ok_or_else(|| format!("one of {}", names()))
+}
+
+fn feature(name: &str) -> Result<Feature, String> {
+    named(Feature::ALL, Feature::name, name)
 }
 
 fn fault(name: &str) -> Result<Fault, String> {
-    let all = [
-        &FAULTS[..],
-        &DISK_FAULTS,
-        &RESTART_FAULTS,
-        &OUTAGES,
-        &[Fault::Merge, Fault::FullMemory, Fault::Migrations, Fault::OneReplica, Fault::Leases],
-    ]
-    .concat();
-    let names = || all.iter().map(|fault| fault.name()).collect::<Vec<_>>().join(", ");
-    all.iter().copied().find(|fault| fault.name() == name).ok_or_else(|| format!("one of {}", names()))
+    named(Fault::ALL, Fault::name, name)
+}
+
+fn duration(text: &str) -> Result<Duration, String> {
+    let read = |(unit, seconds): (char, u64)| Some(u64::from(text.strip_suffix(unit)?.parse::<u32>().ok()?) * seconds);
+    let seconds = [('s', 1), ('m', 60), ('h', 3600)].into_iter().find_map(read).filter(|seconds| *seconds > 0);
+    seconds.map(Duration::from_secs).ok_or_else(|| "a positive number with the unit s, m or h".into())
+}
+
+fn cores() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from)
 }
 
 fn main() -> ExitCode {
@@ -105,48 +128,64 @@ fn main() -> ExitCode {
                 }
             }
         }
-        Command::Simulate { seeds, threads, failures, trace, faults, long, spread, zones, bug } => {
-            let kind = match zones {
-                Some(nodes) => Kind::Zones(nodes.into()),
-                None if long => Kind::Long,
-                None if spread => Kind::Spread(&faults),
-                _ => Kind::Short(&faults),
-            };
-            let threads = threads.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, usize::from));
-            if trace && seeds.end == seeds.start + 1 {
-                return replay(seeds.start, kind, bug);
-            }
-            let report = runner::run(seeds, kind, threads, bug, failures);
-            print!("{}", report.counters);
-            println!(
-                "{} seeds in {:.1} s on {threads} threads: {:.1} a second",
-                report.seeds,
-                report.took.as_secs_f64(),
-                report.seeds_per_second()
-            );
-            for (seed, run) in &report.failed {
-                say(*seed, run);
-            }
-            match report.failed.first() {
-                Some((seed, _)) if trace => replay(*seed, kind, bug),
-                Some(_) => ExitCode::FAILURE,
-                None => ExitCode::SUCCESS,
-            }
+        Command::Simulate(arguments) => arguments.run(),
+        Command::SimulateFor { time, first_seed, threads } => {
+            let now = || SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs() * 1_000_000;
+            let (first_seed, threads) = (first_seed.unwrap_or_else(now), threads.unwrap_or_else(cores));
+            let is_ok = simulation::soak::run(time, first_seed, threads, |line| println!("{line}"));
+            if is_ok { ExitCode::SUCCESS } else { ExitCode::FAILURE }
         }
     }
 }
 
-fn replay(seed: u64, kind: Kind<'_>, bug: Option<Bug>) -> ExitCode {
-    runner::plant(bug);
-    let run = simulate(seed, kind, true);
-    run.trace.iter().for_each(|line| println!("{line}"));
-    say(seed, &run);
-    if run.violation.is_some() { ExitCode::FAILURE } else { ExitCode::SUCCESS }
-}
+impl Simulate {
+    fn focus(&self) -> Focus<'_> {
+        if let Some(nodes) = self.zones {
+            return Focus::zones(nodes.into());
+        }
+        let usual = self.bug.and_then(planted::focus).unwrap_or_default();
+        Focus {
+            features: self.features.as_deref().or(usual.features),
+            faults: self.faults.as_deref().or(usual.faults),
+            ..usual
+        }
+    }
 
-fn say(seed: u64, run: &Run) {
-    match &run.violation {
-        Some(violation) => println!("seed {seed}: {violation}"),
-        None => println!("seed {seed}: all invariants hold"),
+    fn run(&self) -> ExitCode {
+        let (focus, threads) = (self.focus(), self.threads.unwrap_or_else(cores));
+        if let Some(reason) = focus.chosen().obstacle() {
+            eprintln!("{:?} cannot go together, because {reason}", focus.chosen());
+            return ExitCode::FAILURE;
+        }
+        if self.trace && self.seeds.end == self.seeds.start + 1 {
+            return self.replay(self.seeds.start);
+        }
+        let search = Search::new(self.seeds.clone(), focus);
+        let report = Search { threads, bug: self.bug, failures_max: self.failures, ..search }.run();
+        print!("{}", report.counters);
+        if focus.features.is_none() || focus.faults.is_none() {
+            print!("{}", report.coverage);
+        }
+        for (seed, violation) in &report.failed {
+            println!("seed {seed} ({:?}): {violation}", focus.draw(*seed));
+        }
+        let (failed, seconds) = (report.failed.len(), report.took.as_secs_f64());
+        println!("{} seeds in {seconds:.1} s on {threads} threads: {failed} failed", report.seeds);
+        match report.failed.first() {
+            Some((seed, _)) if self.trace => self.replay(*seed),
+            Some(_) => ExitCode::FAILURE,
+            None => ExitCode::SUCCESS,
+        }
+    }
+
+    fn replay(&self, seed: u64) -> ExitCode {
+        plant(self.bug);
+        let run = simulate(seed, self.focus(), true);
+        run.trace.iter().for_each(|line| println!("{line}"));
+        match &run.violation {
+            Some(violation) => println!("seed {seed}: {violation}"),
+            None => println!("seed {seed}: all invariants hold"),
+        }
+        if run.violation.is_some() { ExitCode::FAILURE } else { ExitCode::SUCCESS }
     }
 }

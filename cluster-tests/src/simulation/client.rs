@@ -1,11 +1,13 @@
 //! Clients: connections that send pipelines of commands and record the outcomes.
 
 use super::cluster::Cluster;
+use super::commands::{PRESENT, encode, outcome};
 use super::judge::Event;
 use super::network::below;
 use super::node::Connection;
 use super::runtime::{Sim, current, ms, sleep};
 use crate::linearizability::{Outcome, StringInput, StringOutput};
+use crate::process::read_value;
 use bytes::Bytes;
 use larder_engine::client::session::PortKind;
 use openraft::AsyncRuntime;
@@ -27,10 +29,25 @@ pub enum KeyKind {
     Expiring,
     /// Large values with a long TTL, which may be evicted, and GET.
     Bulky,
+    /// JSON documents that are stored, merged into, appended to, read and deleted.
+    Json,
+    /// Members of Bloom filters. The name of one is its filter's key, which has a hash tag, `#` and a number.
+    Bloom,
+    /// Memcached items that are stored, added, read, touched and deleted.
+    Memcached,
 }
 
-pub const KINDS: [KeyKind; 6] =
-    [KeyKind::Mixed, KeyKind::Register, KeyKind::Log, KeyKind::Counter, KeyKind::Expiring, KeyKind::Bulky];
+pub const KINDS: [KeyKind; 9] = [
+    KeyKind::Mixed,
+    KeyKind::Register,
+    KeyKind::Log,
+    KeyKind::Counter,
+    KeyKind::Expiring,
+    KeyKind::Bulky,
+    KeyKind::Json,
+    KeyKind::Bloom,
+    KeyKind::Memcached,
+];
 
 impl KeyKind {
     fn prefix(self) -> &'static str {
@@ -41,6 +58,9 @@ impl KeyKind {
             Self::Counter => "sum",
             Self::Expiring => "ttl",
             Self::Bulky => "big",
+            Self::Json => "doc",
+            Self::Bloom => "{bloom",
+            Self::Memcached => "item",
         }
     }
 
@@ -90,6 +110,8 @@ impl fmt::Display for Command {
 
 /// Number of bulky keys: more than fit into memory in runs with a limit.
 const BULKY_KEYS: u64 = 120;
+/// Number of possible members of a Bloom filter.
+const MEMBERS: u64 = 48;
 
 #[derive(Debug, Clone, Copy)]
 pub struct Load {
@@ -101,21 +123,14 @@ pub struct Load {
     pub pause_ms_max: u64,
     /// Which of [`KINDS`] are used.
     pub kinds: [bool; KINDS.len()],
-    /// What scripts may do, in the runs that have any.
     pub scripts: Scripts,
 }
 
-/// Whether every fourth command is called by a script, and whether that may leave its key undeclared.
+/// Whether every fourth command is called by a script, which may leave its key undeclared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scripts {
     None,
     AnyKeys,
-}
-
-impl Load {
-    fn scripts(&self) -> Scripts {
-        if self.keys.is_multiple_of(3) { self.scripts } else { Scripts::None }
-    }
 }
 
 /// Runs one client until the workload ends.
@@ -142,7 +157,7 @@ impl Client {
         let Some((id, count, mut connection)) = self.connection.take() else { return };
         let length = 1 + below(self.load.pipeline_max);
         let mut commands: Vec<Command> = (0..length).map(|offset| self.choose(id, count + offset)).collect();
-        if exchange(&self.cluster, &mut connection, &mut commands, self.load.scripts()).await {
+        if exchange(&self.cluster, &mut connection, &mut commands, self.load.scripts).await {
             self.connection = Some((id, count + length, connection));
         }
         self.cluster.record(commands);
@@ -152,7 +167,11 @@ impl Client {
         let kinds: Vec<KeyKind> =
             KINDS.into_iter().zip(self.load.kinds).filter(|(_, used)| *used).map(|(kind, _)| kind).collect();
         let kind = kinds[below(kinds.len() as u64) as usize];
-        let key = kind.key(below(if kind == KeyKind::Bulky { BULKY_KEYS } else { self.load.keys }));
+        let mut key = kind.key(below(if kind == KeyKind::Bulky { BULKY_KEYS } else { self.load.keys }));
+        if kind == KeyKind::Bloom {
+            // A member changes only once, so new ones come into use over time.
+            key += &format!("}}#{}", (current().now_ns() / 300_000_000 + below(3)) % MEMBERS);
+        }
         let token = Bytes::from(format!("{connection}.{number};"));
         let mut ttl_ms = None;
         let input = match (kind, below(12)) {
@@ -162,13 +181,14 @@ impl Client {
             (KeyKind::Mixed, 8) => StringInput::SetIfAbsent(token),
             (KeyKind::Mixed, 9..=10) => StringInput::Increment(1 + below(100) as i64),
             (KeyKind::Mixed, _) => StringInput::Delete,
-            (KeyKind::Register | KeyKind::Log | KeyKind::Counter | KeyKind::Expiring | KeyKind::Bulky, 0..=4) => {
-                StringInput::Get
-            }
-            (KeyKind::Register, 5) => StringInput::Delete,
+            (_, roll) if roll < 5 => StringInput::Get,
+            (KeyKind::Register | KeyKind::Json | KeyKind::Memcached, 5) => StringInput::Delete,
+            (KeyKind::Json | KeyKind::Memcached, 6) => StringInput::SetIfAbsent(token),
+            (KeyKind::Json, 7..=8) => StringInput::Append(token),
+            (KeyKind::Bloom, _) => StringInput::SetIfAbsent(PRESENT),
             (KeyKind::Log, _) => StringInput::Append(token),
             (KeyKind::Counter, _) => StringInput::Increment(1 + below(100) as i64),
-            (KeyKind::Register, _) => StringInput::Set(token),
+            (KeyKind::Register | KeyKind::Json | KeyKind::Memcached, _) => StringInput::Set(token),
             (KeyKind::Expiring, _) => {
                 ttl_ms = Some(50 + below(1500));
                 StringInput::Set(token)
@@ -192,7 +212,8 @@ pub async fn exchange(
     commands: &mut [Command],
     scripts: Scripts,
 ) -> bool {
-    let request: Vec<u8> = commands.iter().flat_map(|command| encode(command, scripts)).collect();
+    let mut request = Vec::new();
+    commands.iter().for_each(|command| encode(command, scripts, &mut request));
     let invoked_ns = current().now_ns();
     commands.iter_mut().for_each(|command| command.invoked_ns = invoked_ns);
     sleep(cluster.network.delay()).await;
@@ -212,15 +233,19 @@ pub async fn exchange(
         command.outcome = match () {
             () if !sent => Outcome::Failed,
             () if reply.is_none() => Outcome::Unknown,
-            () => {
-                let (one, more) = cut(rest);
-                rest = more;
-                parse(&command.input, one)
-            }
+            () => outcome(command, &read_value(&mut rest).expect("a reply to every command")),
         };
         let counters = &cluster.network.counters;
         match command.outcome {
-            Outcome::Ok(_) => counters.answered.add(1),
+            Outcome::Ok(_) => {
+                counters.answered.add(1);
+                match KeyKind::of(&command.key) {
+                    KeyKind::Json => counters.json.add(1),
+                    KeyKind::Bloom => counters.bloom.add(1),
+                    KeyKind::Memcached => counters.memcached.add(1),
+                    _ => {}
+                }
+            }
             Outcome::Failed => counters.refused.add(1),
             Outcome::Unknown => counters.uncertain.add(1),
         }
@@ -232,77 +257,3 @@ pub async fn exchange(
 
 /// The port that clients connect to.
 pub const PORT: PortKind = PortKind::Client;
-
-const WITHIN_SLOT: &str = "return redis.call(unpack(ARGV))";
-/// Is rolled back after its command, unless keys are merged. Then it merges them, or runs as a distributed transaction.
-const LEAVES_SLOT: &str = "local reply = redis.call(unpack(ARGV)) redis.pcall('EXISTS', 'elsewhere') return reply";
-
-fn encode(command: &Command, scripts: Scripts) -> Vec<u8> {
-    let key = command.key.as_bytes().to_vec();
-    let mut words: Vec<Vec<u8>> = match &command.input {
-        StringInput::Get => vec![b"GET".to_vec(), key],
-        StringInput::Set(value) => vec![b"SET".to_vec(), key, value.to_vec()],
-        StringInput::SetIfAbsent(value) => vec![b"SETNX".to_vec(), key, value.to_vec()],
-        StringInput::Delete => vec![b"DEL".to_vec(), key],
-        StringInput::Append(value) => vec![b"APPEND".to_vec(), key, value.to_vec()],
-        StringInput::Increment(by) => vec![b"INCRBY".to_vec(), key, by.to_string().into_bytes()],
-    };
-    if let Some(ttl_ms) = command.ttl_ms {
-        words.extend([b"PX".to_vec(), ttl_ms.to_string().into_bytes()]);
-    }
-    if scripts != Scripts::None && command.number % 4 == 3 {
-        let script = if command.number % 8 == 3 { WITHIN_SLOT } else { LEAVES_SLOT };
-        // A key that is not declared is usually outside of the commit partition, where it expires or is evicted.
-        let is_undeclared = scripts == Scripts::AnyKeys && script == LEAVES_SLOT && command.connection % 2 == 1;
-        let declared = if is_undeclared { "elsewhere" } else { &command.key };
-        let eval = ["EVAL", script, "1", declared].map(|word| word.as_bytes().to_vec());
-        words = eval.into_iter().chain(words).collect();
-    }
-    let mut out = format!("*{}\r\n", words.len()).into_bytes();
-    for word in words {
-        out.extend_from_slice(format!("${}\r\n", word.len()).as_bytes());
-        out.extend_from_slice(&word);
-        out.extend_from_slice(b"\r\n");
-    }
-    out
-}
-
-/// Splits off the first reply.
-fn cut(replies: &[u8]) -> (&[u8], &[u8]) {
-    let line = replies.windows(2).position(|pair| pair == b"\r\n").expect("a reply begins with a line") + 2;
-    let end = match replies[0] {
-        b'$' if &replies[..line] != b"$-1\r\n" => {
-            let length = std::str::from_utf8(&replies[1..line - 2]).ok().and_then(|text| text.parse::<usize>().ok());
-            line + length.expect("a bulk string has a length") + 2
-        }
-        _ => line,
-    };
-    replies.split_at(end)
-}
-
-fn parse(input: &StringInput, reply: &[u8]) -> Outcome<StringOutput> {
-    let line = std::str::from_utf8(&reply[1..reply.len() - 2]).unwrap_or_default();
-    let integer = || line.parse().expect("an integer reply");
-    Outcome::Ok(match (input, reply[0]) {
-        (StringInput::Increment(_), b'-') if line.starts_with("ERR value is not an integer") => {
-            StringOutput::NotInteger
-        }
-        (StringInput::Increment(_), b'-') if line.starts_with("ERR increment or decrement") => StringOutput::NotInteger,
-        (_, b'-') if line.starts_with("UNCERTAIN") => return Outcome::Unknown,
-        (_, b'-') => {
-            let known = ["CLUSTERDOWN", "MOVED", "OOM", "TRYAGAIN", "LOADING", "MISCONF"];
-            assert!(known.iter().any(|prefix| line.starts_with(prefix)), "{input:?} is answered {line}");
-            return Outcome::Failed;
-        }
-        (StringInput::Get, b'$') if reply == b"$-1\r\n" => StringOutput::Value(None),
-        (StringInput::Get, b'$') => {
-            let start = reply.iter().position(|byte| *byte == b'\n').expect("a length line") + 1;
-            StringOutput::Value(Some(Bytes::copy_from_slice(&reply[start..reply.len() - 2])))
-        }
-        (StringInput::Set(_), b'+') => StringOutput::Done,
-        (StringInput::SetIfAbsent(_), b':') if integer() == 1 => StringOutput::Done,
-        (StringInput::SetIfAbsent(_), b':') => StringOutput::Refused,
-        (_, b':') => StringOutput::Integer(integer()),
-        _ => panic!("{input:?} is answered {:?}", String::from_utf8_lossy(reply)),
-    })
-}

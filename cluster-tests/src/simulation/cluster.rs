@@ -200,7 +200,7 @@ impl Cluster {
     }
 
     fn new_disk(&self) -> Option<Arc<Disk>> {
-        self.persistence.map(|persistence| Arc::new(Disk::new(persistence)))
+        self.persistence.map(|persistence| Arc::new(Disk::new(persistence, self.settings.loses_markers)))
     }
 
     pub fn disk(&self, index: usize) -> Option<Arc<Disk>> {
@@ -313,8 +313,10 @@ impl Cluster {
     /// Records a command on a queue and its outcome.
     pub fn record_queue(&self, key: &str, operation: Operation<QueueInput, QueueOutput>) {
         self.network.judge.note(|| format!("client {key} {operation:?}"));
-        if let Outcome::Ok(QueueOutput::Popped(Some(_))) = operation.outcome {
-            self.network.counters.pop.add(1);
+        match operation.outcome {
+            Outcome::Ok(QueueOutput::Popped(Some(_))) => self.network.counters.pop.add(1),
+            Outcome::Unknown => self.network.counters.queue_unknown.add(1),
+            _ => {}
         }
         self.queues.lock().push(key, operation);
     }

@@ -27,6 +27,8 @@ use tempfile::TempDir;
 pub struct Disk {
     metadata: TempDir,
     pub persistence: Persistence,
+    /// Whether the restart marker is lost whenever a process ends.
+    loses_marker: bool,
     is_full: AtomicBool,
     /// Whether a clean shutdown has written the checkpoint, and no node has used the disk since.
     is_clean: AtomicBool,
@@ -42,6 +44,7 @@ pub enum Persistence {
     SyncedLog,
 }
 
+const MARKER_FILE: &str = "restart.json";
 /// Position of the kernel's boot id in a segment header.
 const BOOT_ID: std::ops::Range<usize> = 9..25;
 
@@ -75,11 +78,12 @@ impl DiskDamage {
 }
 
 impl Disk {
-    pub fn new(persistence: Persistence) -> Self {
+    pub fn new(persistence: Persistence, loses_marker: bool) -> Self {
         // Prefer a tmpfs, because each WAL is synced when it is created.
         let memory = Path::new("/dev/shm");
         let metadata = if memory.is_dir() { tempfile::tempdir_in(memory) } else { tempfile::tempdir() };
-        Self { metadata: metadata.expect("a directory"), persistence, is_full: false.into(), is_clean: false.into() }
+        let metadata = metadata.expect("a directory");
+        Self { metadata, persistence, loses_marker, is_full: false.into(), is_clean: false.into() }
     }
 
     pub fn path(&self) -> &Path {
@@ -151,6 +155,10 @@ impl Disk {
     /// Reports to the judge which replica states are on this disk now that its process has ended. There is no `node` if
     /// it was still starting.
     pub fn note_end(&self, no: NodeNo, node: Option<&Node>, judge: &Judge) {
+        if self.loses_marker {
+            let _ = fs::remove_file(self.path().join(MARKER_FILE));
+            return judge.on_event(&Event::StateLost(no));
+        }
         let Some(Member { replicas, routes, metadata, .. }) = node.map(|node| &*node.member) else { return };
         let is_clean = self.is_clean.load(Ordering::Relaxed);
         if self.persistence == Persistence::Checkpoints && !is_clean {

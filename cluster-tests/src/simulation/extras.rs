@@ -1,13 +1,14 @@
 //! Additional workloads: transactions, blocking commands, keys that must survive a clock jump, client-side caching and
 //! pub/sub.
 //!
-//! Each kind runs in only some of the seeds, and its clients draw from random streams of their own. So the runs of the
-//! other seeds stay as they were before the kind was added.
+//! Each kind is a feature that only some seeds draw. Its clients have random streams of their own.
 
 use super::cluster::Cluster;
+use super::faults::Fault;
 use super::groups::{self, Family};
 use super::judge::Event;
 use super::runtime::{Handle, Sim, current, ms, sleep};
+use super::swarm::{Factors, Feature};
 use super::{caches, lasting, leases, line, lists, pubsub, queues, transactions};
 use crate::process::{Value, encode, read_value};
 use openraft::AsyncRuntime;
@@ -38,6 +39,11 @@ impl Stream {
         Self(SmallRng::seed_from_u64(seed.wrapping_mul(STREAM) ^ number.rotate_left(32)))
     }
 
+    /// The stream with this name.
+    pub fn named(seed: u64, name: &str) -> Self {
+        Self::new(seed, name.bytes().fold(0, |hash: u64, byte| hash.wrapping_mul(STREAM).wrapping_add(byte.into())))
+    }
+
     pub fn below(&mut self, end: u64) -> u64 {
         self.0.random_range(0..end.max(1))
     }
@@ -60,7 +66,7 @@ pub struct Extras {
     seed: u64,
     /// Clients that use MULTI, EXEC and WATCH.
     transactions: u64,
-    pub queues: u64,
+    queues: u64,
     /// Clients of lists in different partitions.
     lists: u64,
     /// Clients of groups of strings, and of groups of queues.
@@ -77,55 +83,22 @@ pub struct Extras {
 }
 
 impl Extras {
-    /// Drawn by the seed. Transactions and queues store values without a deadline, which do not fit runs with a memory
-    /// limit. Distant deadlines are in danger only where clocks jump far.
-    pub fn draw(seed: u64, limited: bool, jumps: bool) -> Self {
+    pub fn draw(seed: u64, factors: Factors) -> Self {
         let mut stream = Stream::new(seed, 0);
-        let mut some = |wanted: bool| if stream.below(4) == 0 && wanted { 2 + stream.below(2) } else { 0 };
+        let mut some = |feature, least: u64| if factors.has(feature) { least + stream.below(2) } else { 0 };
         Self {
             seed,
-            transactions: some(!limited),
-            queues: some(!limited),
-            lists: some(!limited),
-            lasting: u64::from(jumps) * 2,
-            caches: some(true),
-            evicts: limited,
-            ..Self::none(seed)
+            transactions: some(Feature::Pairs, 2),
+            queues: some(Feature::Queues, 2),
+            lists: some(Feature::Lists, 3),
+            string_groups: some(Feature::StringGroups, 3),
+            queue_groups: some(Feature::QueueGroups, 3),
+            // Distant deadlines are in danger only where clocks jump far.
+            lasting: if factors.has_any(&[Fault::ClockJump]) { 2 } else { 0 },
+            caches: some(Feature::ClientCaches, 2),
+            leases: factors.has(Feature::Tags),
+            evicts: factors.has(Feature::MemoryLimit),
         }
-    }
-
-    /// Adds the clients of a run with spread keys: at least one kind that needs distributed transactions. Only groups
-    /// of strings stay small enough for a memory limit.
-    pub fn with_spread_keys(self) -> Self {
-        let mut stream = Stream::new(self.seed, 10 << 8);
-        let kinds =
-            if self.evicts { 0b010 } else { [0b001, 0b001, 0b010, 0b100, 0b011, 0b111][stream.below(6) as usize] };
-        let mut some = |kind: u8| if kinds & kind == 0 { 0 } else { 3 + stream.below(2) };
-        Self { lists: some(0b001), string_groups: some(0b010), queue_groups: some(0b100), ..self }
-    }
-
-    pub fn with_leases(self, leases: bool) -> Self {
-        Self { leases, ..self }
-    }
-
-    pub fn none(seed: u64) -> Self {
-        Self {
-            seed,
-            transactions: 0,
-            queues: 0,
-            lists: 0,
-            string_groups: 0,
-            queue_groups: 0,
-            lasting: 0,
-            caches: 0,
-            leases: false,
-            evicts: false,
-        }
-    }
-
-    /// Whether nodes must send invalidations.
-    pub fn has_caches(self) -> bool {
-        self.caches > 0
     }
 
     /// Starts the clients.
@@ -147,7 +120,7 @@ impl Extras {
                 Sim::spawn(caches::keep(Arc::clone(cluster), keeps)),
             ]
         });
-        let chat = self.has_caches().then(|| Sim::spawn(pubsub::run(Arc::clone(cluster), stream(9, 0))));
+        let chat = (self.caches > 0).then(|| Sim::spawn(pubsub::run(Arc::clone(cluster), stream(9, 0))));
         let leases = if self.leases { leases::start(cluster, self.seed) } else { Vec::new() };
         let all = transactions.chain(queues).chain(lists).chain(groups).chain(lasting).chain(caches).chain(chat);
         all.chain(leases).collect()

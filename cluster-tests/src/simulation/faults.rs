@@ -1,184 +1,128 @@
-//! The faults of a run, one after another, drawn by the seed from the kinds that the run allows.
+//! The faults of a run, one after another, as its plan lists them.
 
 use super::cluster::Cluster;
 use super::judge::Event;
 use super::network::{NetworkConditions, below, chance};
+use super::node::Node;
 use super::runtime::{ENV, MachineClock, Pid, Sim, current, ms, sleep, spawn_on};
-use super::{operator, outages, power, restarts};
+use super::swarm::{Factors, factors};
+use super::{absences, operator, outages, power, restarts};
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_base::topology::NodeState;
 use larder_metadata::MetadataCommand;
 use openraft::AsyncRuntime;
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fault {
-    /// A node is killed, and started again after a while.
-    Crash,
-    /// Two nodes are killed at once.
-    CrashTwo,
-    /// A process is stopped for a while; its clocks go on.
-    Pause,
-    /// A machine is suspended: monotonic time stands still, boot time goes on.
-    Suspend,
-    /// A process is paused repeatedly, briefly each time.
-    Slow,
-    /// Messages from one node to another are dropped.
-    CutOneWay,
-    /// Messages between two nodes are dropped in both directions.
-    CutPair,
-    /// A node is cut off from all others, one way or both.
-    CutOff,
-    /// A wall clock jumps.
-    ClockJump,
-    /// A machine's clocks run at another rate.
-    ClockDrift,
-    /// Leaders transfer their leadership.
-    Transfer,
-    /// Another node joins.
-    Join,
-    /// A node is drained.
-    Drain,
-    /// Two nodes ask the metadata group for permission to stop, and are started again once they have stopped.
-    Stop,
-    /// The metadata group gets another leader.
-    MetadataElection,
-    /// Messages are delayed, lost and duplicated.
-    Storm,
-    /// A node is killed and comes back at its address with an empty disk.
-    LoseDisk,
-    /// Nodes are killed and come back at other addresses: one, or all at once.
-    Move,
-    /// The disk of a node that is off is copied, and both machines are started.
-    CopyDisk,
-    /// All nodes are killed at once, when the cluster is at rest.
-    PowerCut,
-    /// All nodes are killed at once, at any moment. One may come back so late that the others would continue without
-    /// it.
-    SuddenPowerCut,
-    /// A power cut, after which the files of one node are torn, damaged, missing or old.
-    BadDisk,
-    /// A node's disk is full for a while.
-    FullDisk,
-    /// A node shuts down cleanly, whatever the others do, and is started again.
-    Shutdown,
-    /// All nodes shut down cleanly, at about the same time.
-    FullStop,
-    /// A node is killed, whatever the others do.
-    Kill,
-    /// One machine or all lose power, and with it what was not synced.
-    Reboot,
-    /// A node is killed, and its files are rolled back to a recent state.
-    Rollback,
-    /// All nodes are killed but one that has the effects of a script whose entry was lost.
-    KillBesideScript,
-    /// An operator merges the keys of all partitions, and splits them again.
-    Merge,
-    /// Values that cannot be evicted fill the memory for a while.
-    FullMemory,
-    /// One node of a settled cluster is killed, paused or cut off for long.
-    NodeOutage,
-    /// Two nodes are paused for long, so that some partitions have no majority.
-    MajorityOutage,
-    /// All nodes shut down cleanly, without a write-ahead log.
-    PlannedOutage,
-    /// All nodes write a coordinated checkpoint, and then crash without a write-ahead log.
-    TotalOutage,
-    /// Holds for the whole run: partitions split and merge with the nodes, and affinity rules come and go.
-    Migrations,
-    /// Holds for the whole run: partitions have one replica, and restart empty when that is lost.
-    OneReplica,
-    /// Holds for the whole run: clients compute values under leases, and invalidate them.
-    Leases,
-}
-
-/// Restart faults, which run only on request. In runs with any of them, the seed draws the persistence mode.
-pub const RESTART_FAULTS: [Fault; 6] =
-    [Fault::Shutdown, Fault::FullStop, Fault::Kill, Fault::Reboot, Fault::Rollback, Fault::KillBesideScript];
-
-/// Disk faults, which run only on request. In runs with any of them, nodes write checkpoints and a WAL.
-pub const DISK_FAULTS: [Fault; 4] = [Fault::PowerCut, Fault::SuddenPowerCut, Fault::BadDisk, Fault::FullDisk];
-
-/// Faults that bring their own workload of contended transfers. They run only on request, with spread keys and without
-/// other kinds.
-pub const OUTAGES: [Fault; 4] = [Fault::NodeOutage, Fault::MajorityOutage, Fault::PlannedOutage, Fault::TotalOutage];
-
-/// The kinds that a seed may draw.
-pub const FAULTS: [Fault; 19] = [
-    Fault::Crash,
-    Fault::CrashTwo,
-    Fault::Pause,
-    Fault::Suspend,
-    Fault::Slow,
-    Fault::CutOneWay,
-    Fault::CutPair,
-    Fault::CutOff,
-    Fault::ClockJump,
-    Fault::ClockDrift,
-    Fault::Transfer,
-    Fault::Join,
-    Fault::Drain,
-    Fault::Stop,
-    Fault::MetadataElection,
-    Fault::Storm,
-    Fault::LoseDisk,
-    Fault::Move,
-    Fault::CopyDisk,
-];
-
-impl Fault {
-    /// Its name on a command line.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Crash => "crash",
-            Self::CrashTwo => "crash-two",
-            Self::Pause => "pause",
-            Self::Suspend => "suspend",
-            Self::Slow => "slow",
-            Self::CutOneWay => "cut-one-way",
-            Self::CutPair => "cut-pair",
-            Self::CutOff => "cut-off",
-            Self::ClockJump => "clock-jump",
-            Self::ClockDrift => "clock-drift",
-            Self::Transfer => "transfer",
-            Self::Join => "join",
-            Self::Drain => "drain",
-            Self::Stop => "stop",
-            Self::MetadataElection => "directory-election",
-            Self::Storm => "storm",
-            Self::LoseDisk => "lose-disk",
-            Self::Move => "move",
-            Self::CopyDisk => "copy-disk",
-            Self::PowerCut => "power-cut",
-            Self::SuddenPowerCut => "sudden-power-cut",
-            Self::BadDisk => "bad-disk",
-            Self::FullDisk => "full-disk",
-            Self::Shutdown => "shutdown",
-            Self::FullStop => "full-stop",
-            Self::Kill => "kill",
-            Self::Reboot => "reboot",
-            Self::Rollback => "rollback",
-            Self::KillBesideScript => "kill-beside-script",
-            Self::Merge => "merge",
-            Self::FullMemory => "full-memory",
-            Self::NodeOutage => "node-outage",
-            Self::MajorityOutage => "majority-outage",
-            Self::PlannedOutage => "planned-outage",
-            Self::TotalOutage => "total-outage",
-            Self::Migrations => "migrations",
-            Self::OneReplica => "one-replica",
-            Self::Leases => "leases",
-        }
+factors! {
+    /// A kind of fault. `swarm` says which features it needs, and what it cannot go with.
+    Fault {
+        /// A node is killed, and started again after a while.
+        Crash: "crash", 65;
+        /// Two nodes are killed at once.
+        CrashTwo: "crash-two", 65;
+        /// A process is stopped for a while; its clocks go on.
+        Pause: "pause", 65;
+        /// A machine is suspended: monotonic time stands still, boot time goes on.
+        Suspend: "suspend", 65;
+        /// A process is paused repeatedly, briefly each time.
+        Slow: "slow", 65;
+        /// Messages from one node to another are dropped.
+        CutOneWay: "cut-one-way", 65;
+        /// Messages between two nodes are dropped in both directions.
+        CutPair: "cut-pair", 65;
+        /// A node is cut off from all others, one way or both.
+        CutOff: "cut-off", 65;
+        /// A leader is cut off while it has an entry in flight.
+        CutLeader: "cut-leader", 65;
+        /// A wall clock jumps.
+        ClockJump: "clock-jump", 65;
+        /// A machine's clocks run at another rate.
+        ClockDrift: "clock-drift", 65;
+        /// Leaders transfer their leadership.
+        Transfer: "transfer", 65;
+        /// Another node joins.
+        Join: "join", 90;
+        /// A node is drained.
+        Drain: "drain", 90;
+        /// Two nodes ask the metadata group for permission to stop, and are started again once they have stopped.
+        Stop: "stop", 65;
+        /// The metadata group gets another leader.
+        MetadataElection: "directory-election", 65;
+        /// Messages are delayed, lost and duplicated.
+        Storm: "storm", 65;
+        /// A node is killed and comes back at its address with an empty disk.
+        LoseDisk: "lose-disk", 65;
+        /// Nodes are killed and come back at other addresses: one, or all at once.
+        Move: "move", 65;
+        /// The disk of a node that is off is copied, and both machines are started.
+        CopyDisk: "copy-disk", 65;
+        /// All nodes are killed at once, when the cluster is at rest.
+        PowerCut: "power-cut", 45;
+        /// All nodes are killed at once, at any moment. One may come back so late that the others would continue
+        /// without it.
+        SuddenPowerCut: "sudden-power-cut", 35;
+        /// A power cut, after which the files of one node are torn, damaged, missing or old.
+        BadDisk: "bad-disk", 35;
+        /// A node's disk is full for a while.
+        FullDisk: "full-disk", 65;
+        /// A node shuts down cleanly, whatever the others do, and is started again.
+        Shutdown: "shutdown", 65;
+        /// All nodes shut down cleanly, at about the same time.
+        FullStop: "full-stop", 65;
+        /// A node is killed, whatever the others do.
+        Kill: "kill", 65;
+        /// One machine or all lose power, and with it what was not synced.
+        Reboot: "reboot", 65;
+        /// A node is killed, and its files are rolled back to a recent state.
+        Rollback: "rollback", 20;
+        /// All nodes are killed but one that has the effects of a script whose entry was lost.
+        KillBesideScript: "kill-beside-script", 35;
+        /// An operator merges the keys of all partitions, and splits them again.
+        Merge: "merge", 70;
+        /// Values that cannot be evicted fill the memory for a while.
+        FullMemory: "full-memory", 90;
+        /// One node of a settled cluster is killed, paused or cut off for long.
+        NodeOutage: "node-outage", 14;
+        /// Two nodes are paused for long, so that some partitions have no majority.
+        MajorityOutage: "majority-outage", 10;
+        /// All nodes of a settled cluster shut down cleanly.
+        PlannedOutage: "planned-outage", 10;
+        /// All nodes write a coordinated checkpoint, and then crash without a write-ahead log.
+        TotalOutage: "total-outage", 10;
+        /// One node of three is killed, and every partition must soon take writes again.
+        Failover: "failover", 12;
+        /// Nodes are away for a long time while others come and go.
+        Absence: "absence", 35;
     }
 }
 
-/// The faults that a run allows.
+/// Restarts that ignore majorities.
+pub const RESTART_FAULTS: &[Fault] =
+    &[Fault::Shutdown, Fault::FullStop, Fault::Kill, Fault::Reboot, Fault::Rollback, Fault::KillBesideScript];
+
+/// Faults that only a WAL lets a cluster survive.
+pub const DISK_FAULTS: &[Fault] = &[Fault::PowerCut, Fault::SuddenPowerCut, Fault::BadDisk, Fault::FullDisk];
+
+/// Scenarios that bring their own workload of contended transfers.
+pub const OUTAGES: &[Fault] = &[Fault::NodeOutage, Fault::MajorityOutage, Fault::PlannedOutage, Fault::TotalOutage];
+
+/// Kinds that are the only one of their run.
+pub const SCENARIOS: &[Fault] = &[
+    Fault::NodeOutage,
+    Fault::MajorityOutage,
+    Fault::PlannedOutage,
+    Fault::TotalOutage,
+    Fault::Failover,
+    Fault::Absence,
+];
+
+/// The faults of a run.
 #[derive(Debug, Clone)]
 pub struct Plan {
-    /// The kinds; all are equally likely.
-    pub kinds: Vec<Fault>,
-    pub count: u32,
+    /// In the order in which they are injected.
+    pub faults: Vec<Fault>,
     /// Longest pause between two faults.
     pub pause_ms_max: u64,
     /// Maximum number of machines: [`Fault::Join`] adds none beyond.
@@ -187,35 +131,44 @@ pub struct Plan {
     pub conditions: NetworkConditions,
 }
 
-pub async fn run(cluster: Arc<Cluster>, plan: Plan) {
-    for _ in 0..plan.count {
+/// Injects the faults, and returns the kinds that have struck. One does not if the cluster could not survive it.
+pub async fn run(cluster: &Arc<Cluster>, plan: &Plan) -> Factors {
+    let (mut struck, recorded) = (Factors::default(), &cluster.network.counters.fault);
+    for fault in &plan.faults {
         sleep(ms(below(plan.pause_ms_max + 1))).await;
-        if plan.kinds.is_empty() || cluster.network.judge.is_broken() {
-            continue;
+        if cluster.network.judge.is_broken() {
+            break;
         }
-        let fault = plan.kinds[below(plan.kinds.len() as u64) as usize];
-        inject(&cluster, fault, &plan).await;
+        let before = recorded.get();
+        inject(cluster, *fault, plan).await;
+        if recorded.get() > before {
+            struck = struck.union(Factors::of(&[], &[*fault]));
+        }
     }
+    struck
 }
 
+/// Notes that a fault strikes. Every kind must call it.
 pub(super) fn record_fault(cluster: &Cluster, what: impl AsRef<str>) {
+    cluster.network.counters.fault.add(1);
     cluster.network.judge.on_event(&Event::Fault(what.as_ref()));
 }
 
 /// Whether every partition keeps a running majority if this node dies as well. The loss of a majority is left to
-/// [`Fault::CrashTwo`].
+/// [`Fault::CrashTwo`], unless losses are tolerated.
 fn tolerates_crash(cluster: &Cluster, no: NodeNo) -> bool {
     let state = cluster.metadata.latest_state();
     let nodes = cluster.network.nodes();
-    state.partitions.iter().zip(0..).all(|(record, id)| {
-        let others = nodes.iter().filter(|node| node.member.me.node != no);
-        let runs: BTreeSet<_> = others.map(|node| node.member.replicas.replica(PartitionId(id))).collect();
-        [Some(&record.voters), record.planned.as_ref()].into_iter().flatten().all(|voters| {
-            let left =
-                voters.iter().filter(|replica| runs.contains(replica) && !state.is_dead(record, **replica)).count();
-            voters.len() >= 3 && left > voters.len() / 2
+    state.tolerates_loss()
+        || state.partitions.iter().zip(0..).all(|(record, id)| {
+            let others = nodes.iter().filter(|node| node.member.me.node != no);
+            let runs: BTreeSet<_> = others.map(|node| node.member.replicas.replica(PartitionId(id))).collect();
+            [Some(&record.voters), record.planned.as_ref()].into_iter().flatten().all(|voters| {
+                let left =
+                    voters.iter().filter(|replica| runs.contains(replica) && !state.is_dead(record, **replica)).count();
+                voters.len() >= 3 && left > voters.len() / 2
+            })
         })
-    })
 }
 
 /// Whether the metadata group lists a node that does not run. One more loss could then cost the metadata group its
@@ -249,12 +202,14 @@ async fn inject(cluster: &Arc<Cluster>, fault: Fault, plan: &Plan) {
         Fault::Suspend => suspend(cluster, no, pid),
         Fault::Slow => slow_down(cluster, no, pid),
         Fault::CutOneWay | Fault::CutPair | Fault::CutOff => cut(cluster, fault, no),
+        Fault::CutLeader => cut_leader(cluster).await,
         Fault::ClockJump => jump_clock(cluster, no, pid),
         Fault::ClockDrift => drift_clock(cluster, no, pid),
         Fault::Transfer => transfer(cluster),
         Fault::Join => join(cluster, plan),
         Fault::Drain => drain(cluster, no),
         Fault::Stop => {
+            record_fault(cluster, "two nodes ask for the stop permit");
             for (index, no) in cluster.running().into_iter().take(2) {
                 spawn_on(ENV, stop(Arc::clone(cluster), index, no));
             }
@@ -276,13 +231,14 @@ async fn inject(cluster: &Arc<Cluster>, fault: Fault, plan: &Plan) {
         Fault::Reboot => restarts::reboot(cluster, index),
         Fault::Rollback => restarts::roll_back(cluster, index, no).await,
         Fault::KillBesideScript => restarts::kill_beside_script(cluster).await,
-        Fault::Merge => spawn_on(ENV, operator::merge_and_split(Arc::clone(cluster))),
+        Fault::Merge => operator::merge_and_split(cluster),
         Fault::FullMemory => operator::fill_memory(cluster).await,
         Fault::NodeOutage => outages::of_one_node(cluster, (index, no, pid)).await,
         Fault::MajorityOutage => outages::of_a_majority(cluster).await,
         Fault::PlannedOutage => outages::planned(cluster).await,
         Fault::TotalOutage => outages::total(cluster, index).await,
-        Fault::Migrations | Fault::OneReplica | Fault::Leases => {}
+        Fault::Failover => outages::failover(cluster, index, no).await,
+        Fault::Absence => absences::run(Arc::clone(cluster)).await,
         Fault::Storm => storm(cluster, plan),
     }
 }
@@ -418,7 +374,7 @@ fn storm(cluster: &Cluster, plan: &Plan) {
     });
 }
 
-pub(super) fn crash(cluster: &Arc<Cluster>, index: usize, no: NodeNo, off: std::time::Duration) {
+pub(super) fn crash(cluster: &Arc<Cluster>, index: usize, no: NodeNo, off: Duration) {
     record_fault(cluster, format!("node {no} is killed, and comes back after {off:?}"));
     cluster.kill(index);
     let cluster = Arc::clone(cluster);
@@ -444,7 +400,34 @@ fn cut(cluster: &Arc<Cluster>, fault: Fault, no: NodeNo) {
         }
     };
     counter.add(1);
-    let time = ms(50 + below(3000));
+    cut_for(cluster, ways, ms(50 + below(3000)));
+}
+
+/// Cuts a leader off for so long that the others replace it, and with it the entry that it has just appended.
+async fn cut_leader(cluster: &Cluster) {
+    let is_proposing = |node: &&Arc<Node>| {
+        node.member.replicas.groups().iter().any(|group| {
+            group.leads() && group.partition().last_applied().is_some_and(|id| id.index < group.standing().last.2)
+        })
+    };
+    for _ in 0..4000 {
+        let nodes = cluster.network.nodes();
+        let is_linked = |no| nodes.iter().all(|other| cluster.network.reaches(no, other.member.me.node));
+        if let Some(no) = nodes.iter().filter(is_proposing).map(|node| node.member.me.node).find(|no| is_linked(*no)) {
+            let others = nodes.iter().map(|node| node.member.me.node).filter(|other| *other != no);
+            cluster.network.counters.cut_off.add(1);
+            return cut_for(
+                cluster,
+                others.flat_map(|other| [(no, other), (other, no)]).collect(),
+                ms(900 + below(900)),
+            );
+        }
+        drop(nodes);
+        sleep(Duration::from_micros(below(1000))).await;
+    }
+}
+
+fn cut_for(cluster: &Cluster, ways: Vec<(NodeNo, NodeNo)>, time: Duration) {
     record_fault(cluster, format!("cut for {time:?}: {ways:?}"));
     ways.iter().for_each(|(from, to)| cluster.network.cut(*from, *to));
     let network = Arc::clone(&cluster.network);

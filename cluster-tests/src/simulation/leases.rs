@@ -103,11 +103,17 @@ impl Client {
         let version = value.text().parse::<u64>().ok();
         self.cluster.network.counters.leased_hits.add(version.is_some().into());
         let oldest = if is_stale { before.removed } else { before.invalidated };
-        if let Some(version) = version.filter(|version| *version < oldest) {
+        if let Some(version) = version.filter(|version| *version < oldest && !self.may_have_lost_writes()) {
             let reason = format!("{key} has version {version} after the invalidation for {oldest}: {reply:?}");
             self.cluster.network.judge.report(INVARIANT, reason);
         }
         Some((version.filter(|_| !is_stale), token))
+    }
+
+    /// Whether a partition has restarted from an older state, which may lack an invalidation like any other write.
+    fn may_have_lost_writes(&self) -> bool {
+        let state = self.cluster.metadata.latest_state();
+        !state.tolerates_loss() && state.partitions.iter().any(|record| record.losses > 0)
     }
 
     async fn read(&mut self, row: usize) -> Option<()> {

@@ -81,6 +81,10 @@ pub struct NodeSettings {
     pub zones: u16,
     /// Whether nodes compress their values in two starts of three.
     pub compresses: bool,
+    /// Whether all nodes read by the read index, and not only one in four.
+    pub uses_read_index: bool,
+    /// Whether a node's restart marker is lost when its process ends.
+    pub loses_markers: bool,
 }
 
 impl NodeSettings {
@@ -198,8 +202,7 @@ async fn register(
 impl Node {
     fn new(pid: Pid, member: Arc<Member<Sim>>, settings: NodeSettings) -> Self {
         let Member { routes, budget, .. } = &*member;
-        // One node in four reads by the read index.
-        let is_far = (env().random)().is_multiple_of(4);
+        let is_far = settings.uses_read_index || (env().random)().is_multiple_of(4);
         member.replicas.follower_reads().set(true, Duration::from_millis(if is_far { 0 } else { 5 }));
         let stats = Arc::new(Stats::new(table::named().len()));
         let maintenance =

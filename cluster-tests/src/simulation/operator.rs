@@ -4,7 +4,7 @@ use super::cluster::Cluster;
 use super::extras::{ask, ask_words};
 use super::faults::record_fault;
 use super::network::below;
-use super::runtime::{ms, sleep};
+use super::runtime::{ENV, ms, sleep, spawn_on};
 use crate::process::Value;
 use larder_base::map_epoch::KeyOrder;
 use larder_metadata::MetadataCommand;
@@ -14,8 +14,8 @@ use std::sync::Arc;
 const REPLY_TIMEOUT_MS: u64 = 8_000;
 const TRIES_MAX: u32 = 20;
 /// The most values of each length that fill the memory, and for how long they stay: longer than any lock may.
-const FILLERS_MAX: u32 = 100;
-const FULL_MS: u64 = 4_000;
+const FILLERS_MAX: usize = 100;
+pub(super) const FULL_MS: u64 = 4_000;
 
 /// Keeps the keys spread on a cluster of any size, as `larder keys spread` does.
 pub(super) async fn keep_spread(cluster: &Cluster) {
@@ -24,8 +24,12 @@ pub(super) async fn keep_spread(cluster: &Cluster) {
     }
 }
 
-pub(super) async fn merge_and_split(cluster: Arc<Cluster>) {
-    record_fault(&cluster, "an operator merges the keys");
+pub(super) fn merge_and_split(cluster: &Arc<Cluster>) {
+    record_fault(cluster, "an operator merges the keys");
+    spawn_on(ENV, order_merge_and_split(Arc::clone(cluster)));
+}
+
+async fn order_merge_and_split(cluster: Arc<Cluster>) {
     // A simulated node cannot plan the co-location itself.
     let homes = cluster.metadata.latest_state().partitions[0].target.clone();
     order(&cluster, KeyOrder::StaySpread(false)).await;
@@ -52,29 +56,52 @@ async fn place_keys(cluster: &Cluster, word: &[u8]) {
     }
 }
 
-/// Stores values that cannot be evicted until not even short ones fit, and deletes them after a while.
-pub(super) async fn fill_memory(cluster: &Cluster) {
+/// Stores values that cannot be evicted until not even short ones fit. They stay while the next faults strike.
+pub(super) async fn fill_memory(cluster: &Arc<Cluster>) {
     let Some(mut open) = cluster.connect() else { return };
-    record_fault(cluster, "memory is filled");
-    let mut delete = vec!["DEL".to_owned()];
-    for bytes in [16_000, 1_000] {
-        for _ in 0..FILLERS_MAX {
-            let key = format!("filler{}", delete.len());
-            delete.push(key.clone());
+    let mut keys = fillers();
+    'lengths: for bytes in [16_000, 1_000] {
+        for key in keys.by_ref().take(FILLERS_MAX) {
             let set = vec!["SET".into(), key, "x".repeat(bytes)];
             match ask_words(cluster, &mut open, &[set], REPLY_TIMEOUT_MS).await.0.as_deref() {
-                None => return,
+                Some([Value::Simple(_)]) => {}
                 Some([Value::Error(error)]) if error.starts_with("OOM") => {
-                    cluster.network.counters.memory_full.add(u64::from(bytes == 1_000));
+                    if bytes == 1_000 {
+                        record_fault(cluster, "memory is full");
+                        cluster.network.counters.memory_full.add(1);
+                    }
                     break;
                 }
-                Some(_) => {}
+                _ => break 'lengths,
             }
         }
     }
-    sleep(ms(FULL_MS)).await;
-    record_fault(cluster, "memory is freed");
-    ask_words(cluster, &mut open, &[delete], REPLY_TIMEOUT_MS).await;
+    let cluster = Arc::clone(cluster);
+    spawn_on(ENV, async move {
+        sleep(ms(FULL_MS)).await;
+        if !cluster.load_is_over() {
+            free_memory(&cluster).await;
+        }
+    });
+}
+
+fn fillers() -> impl Iterator<Item = String> {
+    (0..2 * FILLERS_MAX).map(|number| format!("filler{number}"))
+}
+
+/// Deletes the values of [`fill_memory`].
+pub(super) async fn free_memory(cluster: &Cluster) {
+    cluster.network.judge.note(|| "memory is freed".into());
+    let delete = [["DEL".to_owned()].into_iter().chain(fillers()).collect()];
+    for _ in 0..TRIES_MAX {
+        if let Some(mut open) = cluster.connect()
+            && let Some([Value::Integer(_)]) =
+                ask_words(cluster, &mut open, &delete, REPLY_TIMEOUT_MS).await.0.as_deref()
+        {
+            return;
+        }
+        sleep(ms(500)).await;
+    }
 }
 
 pub(super) async fn tolerate_loss(cluster: &Cluster) {

@@ -1,25 +1,60 @@
-//! Outages under contended transfers. Each strikes a settled cluster and overlaps no other fault, so more is
-//! promised than under arbitrary faults.
+//! Failovers, and outages under contended transfers. Each strikes a settled cluster and overlaps no other fault, so
+//! more is promised than under arbitrary faults.
 
 use super::bank::Bank;
+use super::client::PORT;
 use super::cluster::Cluster;
+use super::extras::ask_words;
 use super::faults::{crash, record_fault};
+use super::invariants::partition_of;
 use super::network::below;
 use super::restarts::shut_down;
 use super::runtime::{Pid, current, ms, sleep, spawn_on};
+use crate::process::Value;
 use futures::FutureExt;
 use futures::future::join_all;
 use larder_base::ids::NodeNo;
 use larder_cluster::persistence::checkpoint::CheckpointUrgency;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
 /// How long the failure of one node may hold up a client of another.
 const LATENCY_MS_MAX: u64 = 3_000;
-/// Clients go on for this long after a failure.
+/// The promised failover time. Clients of transfers go on for this long after a failure.
 const FAILOVER_MS: u64 = 1_500;
 /// Longer than any lock may be held.
 const OUTAGE_MS: u64 = 6_000;
+
+/// Kills one node of three. A write to any partition, sent to either of the others at that moment, must be acknowledged
+/// within the failover time.
+pub(super) async fn failover(cluster: &Arc<Cluster>, index: usize, no: NodeNo) {
+    let (state, killed_ns) = (cluster.metadata.latest_state(), current().now_ns());
+    let keys = (0..200).map(|number| format!("failover{number}"));
+    let keys: BTreeMap<_, _> = keys.map(|key| (partition_of(&key, &state), key)).collect();
+    record_fault(cluster, format!("node {no} is killed"));
+    cluster.kill(index);
+    let lines: Vec<_> =
+        cluster.network.nodes().iter().flat_map(|node| keys.values().map(|key| (node.connect(PORT), key))).collect();
+    let writes = lines.into_iter().map(|(mut line, key)| async move {
+        let set = vec!["SET".into(), key.clone(), "1".into()];
+        let (reply, _, returned_ns) = ask_words(cluster, &mut line, &[set], OUTAGE_MS).await;
+        let took_ms = (returned_ns - killed_ns).div_ceil(1_000_000);
+        if took_ms > FAILOVER_MS || !matches!(reply.as_deref(), Some([Value::Simple(_)])) {
+            let what = format!("{took_ms} ms after node {no} was killed, SET {key} is answered {reply:?}");
+            cluster.network.judge.report("a failover takes at most 1.5 s", what);
+        }
+        took_ms
+    });
+    let took_ms = join_all(writes).await.into_iter().max().unwrap_or(0);
+    cluster.network.judge.note(|| format!("the failover took {took_ms} ms"));
+    cluster.network.counters.failover.add(1);
+    cluster.network.counters.failover_ms.add(took_ms);
+    cluster.boot(index);
+    if !cluster.until_up(3).await {
+        cluster.network.judge.report("rebalancing terminates", format!("node {no} has not caught up"));
+    }
+}
 
 /// Clients of the other nodes get every reply, and soon.
 pub(super) async fn of_one_node(cluster: &Arc<Cluster>, (index, no, pid): (usize, NodeNo, Pid)) {

@@ -8,6 +8,8 @@ use bytes::Bytes;
 use std::sync::Arc;
 
 const QUEUES: u64 = 2;
+/// After this many unknown outcomes, clients go on with new queues: each one may double the checker's work.
+const UNKNOWN_PER_ROUND: u64 = 8;
 /// The longest wait for a reply, in addition to the timeout of the command itself.
 const REPLY_TIMEOUT_MS: u64 = 8_000;
 /// The longest timeout of a BLPOP.
@@ -17,6 +19,11 @@ const TRIES_MAX: u32 = 20;
 
 fn queue(number: u64) -> String {
     format!("queue{number}")
+}
+
+/// The number of the first queue that is in use.
+fn first_queue(cluster: &Cluster) -> u64 {
+    cluster.network.counters.queue_unknown.get() / UNKNOWN_PER_ROUND * QUEUES
 }
 
 /// Runs one client until the workload ends.
@@ -36,7 +43,7 @@ pub async fn run(cluster: Arc<Cluster>, mut stream: Stream) {
                 }
             },
         };
-        let key = queue(stream.below(QUEUES));
+        let key = queue(first_queue(&cluster) + stream.below(QUEUES));
         sequence += 1;
         let token = Bytes::from(format!("{client}.{sequence}"));
         let wait_ms = 1 + stream.below(WAIT_MS_MAX);
@@ -76,7 +83,7 @@ fn outcome(input: &QueueInput, reply: &Value) -> Outcome<QueueOutput> {
 /// Pops the remaining elements, so that the checker detects lost ones.
 pub async fn empty_all(cluster: &Cluster) -> Result<(), String> {
     let client = cluster.next_connection() as u32;
-    for key in (0..QUEUES).map(queue) {
+    for key in (0..first_queue(cluster) + QUEUES).map(queue) {
         let mut tries = 0;
         loop {
             let mut open = cluster.connect().ok_or("no node runs at rest")?;

@@ -1,61 +1,77 @@
 //! Runs many seeds on several threads.
 
-use super::{Counters, Kind, Run, simulate};
-use larder_base::planted::Bug;
+use super::{Counters, Coverage, Focus, Violation, simulate};
+use larder_base::planted::{Bug, plant};
+use parking_lot::Mutex;
 use std::ops::Range;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 /// The result of many runs.
+#[derive(Default)]
 pub struct Report {
     pub seeds: u64,
     /// Sums over all runs.
     pub counters: Counters,
-    /// Runs that violated an invariant, with their seeds.
-    pub failed: Vec<(u64, Run)>,
+    pub coverage: Coverage,
+    /// The seeds that violated an invariant.
+    pub failed: Vec<(u64, Violation)>,
     /// How long it took.
     pub took: Duration,
 }
 
 impl Report {
-    pub fn seeds_per_second(&self) -> f64 {
-        self.seeds as f64 / self.took.as_secs_f64()
+    /// Adds the runs of another report.
+    pub fn take(&mut self, other: Self) {
+        self.seeds += other.seeds;
+        self.counters.take(&other.counters);
+        self.coverage.take(other.coverage);
+        self.failed.extend(other.failed);
+        self.took += other.took;
     }
 }
 
-/// Runs seeds on `threads` threads, optionally with a planted bug, until all are done or `failures_max` have failed.
-pub fn run(seeds: Range<u64>, kind: Kind<'_>, threads: usize, bug: Option<Bug>, failures_max: usize) -> Report {
-    let begun = Instant::now();
-    let next = AtomicU64::new(seeds.start);
-    let done = AtomicU64::new(0);
-    let counters = Counters::default();
-    let failed = parking_lot::Mutex::new(Vec::new());
-    std::thread::scope(|scope| {
-        for _ in 0..threads.max(1) {
-            scope.spawn(|| {
-                plant(bug);
-                while failed.lock().len() < failures_max {
-                    let seed = next.fetch_add(1, Ordering::Relaxed);
-                    if seed >= seeds.end {
-                        return;
-                    }
-                    let run = simulate(seed, kind, false);
-                    done.fetch_add(1, Ordering::Relaxed);
-                    counters.take(&run.counters);
-                    if run.violation.is_some() {
-                        failed.lock().push((seed, Run { counters: Arc::default(), ..run }));
-                    }
-                }
-            });
-        }
-    });
-    let mut failed = failed.into_inner();
-    failed.sort_by_key(|(seed, _)| *seed);
-    Report { seeds: done.into_inner(), counters, failed, took: begun.elapsed() }
+/// Which seeds are run, and how.
+#[derive(Clone)]
+pub struct Search<'a> {
+    pub seeds: Range<u64>,
+    pub focus: Focus<'a>,
+    pub threads: usize,
+    pub bug: Option<Bug>,
+    /// No further seed begins once this many have failed, or after the deadline.
+    pub failures_max: usize,
+    pub deadline: Option<Instant>,
 }
 
-/// Plants a bug on this thread, or none.
-pub fn plant(bug: Option<Bug>) {
-    larder_base::planted::plant(bug);
+impl<'a> Search<'a> {
+    /// A search on all cores, without a planted bug, that ends at the first failure.
+    pub fn new(seeds: Range<u64>, focus: Focus<'a>) -> Self {
+        let threads = std::thread::available_parallelism().map_or(1, usize::from);
+        Self { seeds, focus, threads, bug: None, failures_max: 1, deadline: None }
+    }
+
+    pub fn run(&self) -> Report {
+        let (begun, seeds, report) = (Instant::now(), Mutex::new(self.seeds.clone()), Mutex::new(Report::default()));
+        let next = || {
+            let is_late = self.deadline.is_some_and(|deadline| Instant::now() >= deadline);
+            if is_late || report.lock().failed.len() >= self.failures_max { None } else { seeds.lock().next() }
+        };
+        std::thread::scope(|scope| {
+            for _ in 0..self.threads.max(1) {
+                scope.spawn(|| {
+                    plant(self.bug);
+                    while let Some(seed) = next() {
+                        let run = simulate(seed, self.focus, false);
+                        let mut report = report.lock();
+                        report.seeds += 1;
+                        report.counters.take(&run.counters);
+                        report.coverage.add(run.met);
+                        report.failed.extend(run.violation.map(|violation| (seed, violation)));
+                    }
+                });
+            }
+        });
+        let mut report = report.into_inner();
+        report.failed.sort_by_key(|(seed, _)| *seed);
+        Report { took: begun.elapsed(), ..report }
+    }
 }

@@ -61,6 +61,10 @@ counters! {
     balanced: "completed rebalancings of zones",
     /// Elements popped from queues.
     pop: "elements popped",
+    queue_unknown: "commands on queues of unknown outcome",
+    json: "JSON commands answered",
+    bloom: "commands on Bloom filters answered",
+    memcached: "commands on memcached items answered",
     cache_hits: "uses of values that clients keep",
     leased_hits: "reads of values that were computed under a lease",
     void_tokens: "void tokens",
@@ -70,6 +74,8 @@ counters! {
     line: "clients in line",
     bank_transfer: "transfers between accounts",
     coordinated_checkpoint: "coordinated checkpoints",
+    failover: "failovers",
+    failover_ms: "milliseconds that they took",
     messages: "messages",
     message_lost: "messages lost",
     message_cut: "messages into a cut",
@@ -77,6 +83,7 @@ counters! {
     message_doubled: "messages doubled",
     /// Messages that took much longer than others, so they arrived out of order.
     message_late: "messages late, so out of order",
+    fault: "faults",
     crash: "crashes, memory lost",
     /// Nodes killed and started again while others were down, too.
     crash_double: "crashes of two at once",

@@ -100,7 +100,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
     ]
 }
 
-fn partition_of(key: &str, state: &MetadataState) -> PartitionId {
+pub fn partition_of(key: &str, state: &MetadataState) -> PartitionId {
     let (tag, slot) = (larder_protocol::hash_tag(key.as_bytes()), slot_of(key.as_bytes()));
     state
         .plan

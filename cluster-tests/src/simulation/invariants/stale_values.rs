@@ -15,7 +15,8 @@ impl Invariant for StaleValues {
         for read in evidence.commands.iter().filter(|_| evidence.metadata.tolerates_loss()) {
             let Outcome::Ok(StringOutput::Value(Some(value))) = &read.outcome else { continue };
             let mut writes = evidence.commands.iter().filter(|write| {
-                write.key == read.key && write.input != StringInput::Get && matches!(write.outcome, Outcome::Ok(_))
+                write.key == read.key
+                    && matches!(write.outcome, Outcome::Ok(StringOutput::Done | StringOutput::Integer(_)))
             });
             // A write whose outcome is unknown may have taken effect at any time.
             let Some(source) = writes.clone().find(|write| write.input == StringInput::Set(value.clone())) else {

@@ -1,0 +1,146 @@
+//! The searches for planted bugs: for each, the features and faults that provoke the situation in which it shows.
+
+use super::{Fault, Feature, Focus, Search, Violation};
+use larder_base::planted::Bug;
+use std::time::Instant;
+use {Fault::*, Feature::*};
+
+/// A search gives up after this many seeds. A bug that needs more lacks a fault that provokes its situation.
+pub const SEEDS_MAX: u64 = 4_500;
+
+pub type Row = (Bug, &'static [Feature], &'static [Fault]);
+
+/// Bugs that show within seconds. The suite `planted` searches for them.
+pub const COMMON: &[Row] = &[
+    (Bug::LeaseIgnoresSuspension, &[], &[Suspend]),
+    (Bug::LeaseDuringTransfer, &[], &[Transfer, CutOneWay, CutOff]),
+    (Bug::LeaseTooLong, &[], &[CutOff]),
+    (Bug::LeaseByCachedClock, &[Contention], &[Pause]),
+    (Bug::LeaseBeforeOwnEntry, &[Contention], &[Transfer, CutOff, Crash]),
+    (Bug::FollowerReads, &[Contention], &[]),
+    (Bug::CommitIgnoresReadLeases, &[], &[Pause]),
+    (Bug::UnappliedWritesAreIgnored, &[Contention], &[]),
+    (Bug::ReadLeaseBeforeCatchUp, &[], &[Pause, Slow, CutOff]),
+    (Bug::ReadLeaseCountsFromGrant, &[], &[Pause, Slow, CutOff]),
+    (Bug::NewLeaderIgnoresReadLeases, &[], &[Transfer, CutOff, CutOneWay]),
+    (Bug::RemovedVoterKeepsReadLease, &[], &[Join, Drain]),
+    (Bug::ReadIndexIsNotAwaited, &[ReadIndex, Contention], &[]),
+    (Bug::FollowerAccessesAreLost, &[MemoryLimit], &[]),
+    (Bug::NodeLeaseIsIgnored, &[OneReplica], &[CutOff, Pause]),
+    (Bug::LostPartitionIsLoaded, &[OneReplica], &[Reboot]),
+    (Bug::DecisionIsTrusted, &[OneReplica, Scripts], &[CutOff, Pause]),
+    (Bug::ApplyBeforeCommit, &[], &[CutOff, CutOneWay]),
+    (Bug::AnswerBeforeQuorum, &[], &[CutLeader]),
+    (Bug::LostIsAnsweredOk, &[], &[CutLeader]),
+    (Bug::UncertainIsSentAgain, &[], &[CutOneWay, Storm]),
+    (Bug::OutcomeIsGuessed, &[], &[Crash, CutOff]),
+    (Bug::FenceIsForgotten, &[], &[CutPair, Storm]),
+    (Bug::ReroutedOvertakes, &[Contention], &[Transfer]),
+    (Bug::PopBeforeQuorum, &[Queues], &[CutLeader]),
+    (Bug::WatchIsCheckedTooEarly, &[Pairs], &[]),
+    (Bug::WatchesDoNotFollow, &[Pairs], &[Transfer]),
+    (Bug::ExecInParts, &[Pairs], &[]),
+    (Bug::ReadsGoAhead, &[Pairs], &[]),
+    (Bug::LastWaiterFirst, &[Queues], &[]),
+    (Bug::TimedOutWaiterIsServed, &[Queues], &[]),
+    (Bug::NullOvertakesAttempt, &[Queues], &[Slow]),
+    (Bug::EntryDiffersByReplica, &[Contention], &[]),
+    (Bug::RefusedVoteCounts, &[], &[CutOff, CutPair]),
+    (Bug::RestartReusesId, &[], &[Crash]),
+    (Bug::ReplicaBeginsUnderItsOldId, &[], &[Absence]),
+    (Bug::EndedReplicaBeginsAgain, &[], &[Absence]),
+    (Bug::SnapshotMissesPreImage, &[], &[Crash]),
+    (Bug::SnapshotOfAnotherInstant, &[], &[Crash]),
+    (Bug::SnapshotWithoutClock, &[Expiry], &[Crash, ClockJump]),
+    (Bug::FollowerEvicts, &[MemoryLimit, Contention], &[]),
+    (Bug::DeadlineByOwnClock, &[Expiry, ClockSkew], &[]),
+    (Bug::ExpiredIsVisible, &[Expiry], &[]),
+    (Bug::FastClockIsFollowed, &[], &[ClockJump]),
+    (Bug::ReservedMemoryLeaks, &[MemoryLimit], &[]),
+    (Bug::RefusedIsRetriedAtOnce, &[Expiry], &[Pause, CutOff]),
+    (Bug::ReadDoesNotTouch, &[MemoryLimit], &[]),
+    (Bug::UnreachableIsDead, &[], &[CutOff, CutPair]),
+    (Bug::SealIsForgotten, &[], &[Crash, CrashTwo, Join]),
+    (Bug::LaggardSurvives, &[], &[Crash, CrashTwo, Join]),
+    (Bug::EpochStandsStill, &[], &[]),
+    (Bug::EmptiedAnswers, &[Scripts, Contention], &[Pause]),
+    (Bug::LostScriptStays, &[Scripts], &[CutLeader]),
+    (Bug::OldItemsAreTaken, &[Scripts], &[CutLeader, Pause]),
+    (Bug::RollbackKeepsChanges, &[Scripts], &[]),
+    (Bug::ScriptIsOvertaken, &[Scripts, Contention, Sharded], &[]),
+    (Bug::SecondStopPermit, &[], &[Stop]),
+    (Bug::AwayAtOnce, &[], &[CutOff, Crash]),
+    (Bug::PlanIsForgotten, &[], &[Crash, CrashTwo, Join]),
+    (Bug::LogCountsTooEarly, &[], &[PowerCut]),
+    (Bug::UnsavedReplicasVote, &[LostMarkers], &[SuddenPowerCut, FullDisk]),
+    (Bug::DisksAreNotAsked, &[LostMarkers], &[PowerCut, CrashTwo, CutOff]),
+    (Bug::LateDiskIsMissed, &[LostMarkers], &[SuddenPowerCut]),
+    (Bug::OlderDiskWins, &[LostMarkers], &[BadDisk]),
+    (Bug::SavedItemsAreTrusted, &[LostMarkers], &[Crash, CutOff, FullDisk]),
+    (Bug::SoleSurvivorAcknowledges, &[], &[CrashTwo]),
+    (Bug::DivergedSurvivorGoesOn, &[Scripts, Checkpoints], &[KillBesideScript]),
+    (Bug::ShutdownMarkerStays, &[Checkpoints], &[FullStop, Reboot]),
+    (Bug::TailIsNotStored, &[], &[FullStop]),
+    (Bug::TailIsApplied, &[Wal], &[Kill, CutLeader]),
+    (Bug::UnsyncedLogIsTrusted, &[Wal], &[Reboot]),
+    (Bug::WitnessesAreIgnored, &[], &[Rollback]),
+    (Bug::MissedChangesAreIgnored, &[ClientCaches], &[CutOff]),
+    (Bug::LostLinkIsIgnored, &[ClientCaches], &[]),
+    (Bug::ExpiryInvalidatesNothing, &[ClientCaches], &[]),
+    (Bug::EvictionInvalidatesNothing, &[ClientCaches, MemoryLimit], &[]),
+    (Bug::MissHidesWrite, &[ClientCaches], &[]),
+    (Bug::OwnChangeHidesTheNext, &[ClientCaches], &[]),
+    (Bug::SubscriptionsAreNotSent, &[ClientCaches], &[]),
+    (Bug::ResolveSetsNoFence, &[Sharded, Lists], &[Pause]),
+    (Bug::LocksTimeOut, &[Sharded, Lists], &[Pause]),
+    (Bug::DecisionIsForgottenEarly, &[], &[NodeOutage]),
+    (Bug::OnlyLeaderKnowsOutcomes, &[], &[NodeOutage]),
+    (Bug::ReadSetIsNotValidated, &[Sharded, Lists], &[]),
+    (Bug::UnansweredCommitIsAborted, &[], &[NodeOutage]),
+    (Bug::OutcomesNeedReplica, &[], &[NodeOutage]),
+    (Bug::CommitPartitionIsNotProbed, &[], &[MajorityOutage]),
+    (Bug::LocksAwaitLeader, &[], &[MajorityOutage]),
+    (Bug::RestartDropsTransactions, &[Checkpoints], &[PlannedOutage]),
+    (Bug::CheckpointsIgnoreTransactions, &[], &[TotalOutage]),
+    (Bug::TokenIgnoresTags, &[Tags], &[]),
+    (Bug::WriteKeepsLease, &[Tags], &[]),
+    (Bug::SweepMissesItems, &[Tags], &[]),
+    (Bug::InvalidationHasOnePhase, &[Sharded, Tags], &[Pause, Slow, Transfer]),
+    (Bug::ReadsPassLocks, &[Sharded, Lists], &[]),
+    (Bug::MgetIsOnlyFannedOut, &[Sharded, StringGroups], &[]),
+    (Bug::SnapshotDropsTransactions, &[Sharded, Lists], &[]),
+    (Bug::WatchIgnoresLocks, &[Sharded, Lists], &[]),
+    (Bug::ApplyNeedsMemory, &[Sharded, StringGroups], &[FullMemory]),
+    (Bug::MigrationPassesLocks, &[Migrations, Lists], &[]),
+    (Bug::FormerOwnerAnswers, &[Migrations], &[]),
+    (Bug::ScriptIgnoresKeyMap, &[Migrations, Lists], &[]),
+    (Bug::ScanNeverRestarts, &[Migrations], &[]),
+];
+
+/// Bugs that take longer. The soak test searches for them.
+pub const RARE: &[Row] = &[];
+
+/// The runs in which a bug is searched for.
+pub fn focus(bug: Bug) -> Option<Focus<'static>> {
+    COMMON.iter().chain(RARE).find(|row| row.0 == bug).map(|(_, features, faults)| Focus::on(features, faults))
+}
+
+/// Searches for a bug on this thread. Returns the first seed that shows it, or `None` at the deadline.
+///
+/// # Errors
+/// If no seed within the limit shows it, or if the one that fails also fails without it.
+pub fn find(bug: Bug, first_seed: u64, deadline: Option<Instant>) -> Result<Option<(u64, Violation)>, String> {
+    let (name, seeds) = (bug.name(), first_seed..first_seed + SEEDS_MAX);
+    let focus = focus(bug).ok_or_else(|| format!("{name} has no row"))?;
+    let mut report = Search { bug: Some(bug), threads: 1, deadline, ..Search::new(seeds.clone(), focus) }.run();
+    match report.failed.pop() {
+        None if report.seeds < SEEDS_MAX => Ok(None),
+        None => Err(format!("{name} is not found in the seeds {seeds:?}")),
+        Some((seed, violation)) => match Search::new(seed..seed + 1, focus).run().failed.pop() {
+            None => Ok(Some((seed, violation))),
+            Some((_, violation)) => {
+                Err(format!("seed {seed} fails without {name}: {violation}\nreplay: {}", focus.replay_command(seed)))
+            }
+        },
+    }
+}
