@@ -25,6 +25,10 @@ test crate="":
 test-long *args:
     cargo test-long {{args}}
 
+# Simulate fresh seeds and search for the rare planted bugs, for a time such as 30m or 2h
+soak duration *args:
+    cargo run --locked --profile test -p cluster-tests -- simulate-for {{quote(duration)}} {{args}}
+
 # The files of a release, in target/dist; `just dist x86_64 aarch64` for both architectures
 dist *architectures:
     server/package/dist {{architectures}}
