@@ -237,6 +237,7 @@ impl Dispatcher {
             read_clock: self.env.tick,
             hash_seed: all[0].seed(),
             seed: self.next_seed(),
+            level: self.node.level(),
             map: Arc::clone(&history.map),
 
             partitions: in_scope.map(|partition| partition.id()).collect(),

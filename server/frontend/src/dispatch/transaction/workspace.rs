@@ -11,6 +11,7 @@ use crate::dispatch::key_positions;
 use bytes::{Bytes, BytesMut};
 use larder_base::byte_reader::ByteReader;
 use larder_base::clock::{self, Tick, UnixMs};
+use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{ClientId, DatabaseNo, PartitionId};
 use larder_base::limits::{REPLY_BYTES_MAX, TRANSACTION_KEYS_MAX};
 use larder_base::random::mix;
@@ -62,6 +63,8 @@ pub(super) struct Setup {
     pub read_clock: fn() -> Tick,
     pub hash_seed: HashSeed,
     pub seed: u64,
+    /// The cluster's feature level, at which the commands run.
+    pub level: FeatureLevel,
     pub map: Arc<KeyMap>,
     /// The partitions that the commands may use.
     pub partitions: Vec<PartitionId>,
@@ -334,6 +337,7 @@ impl Workspace {
                 user: options.user,
                 confinement: if self.setup.is_node_wide { Confinement::ClusterPort } else { Confinement::Final },
                 is_full: self.setup.is_full,
+                level: self.setup.level,
                 ..Context::new(scratch, clock::ms_of(tick))
             };
             match command.spec.handler.data() {
@@ -512,7 +516,8 @@ impl Workspace {
     pub fn rehearse(&self, context: &Context<'_>, Call { spec, options, args }: Call<'_>) -> Bytes {
         let (mut empty, mut out) = (Keyspace::new(self.setup.hash_seed), ReplyBuffer::new(options.version));
         if let Some(handler) = spec.handler.data() {
-            let context = Context { databases: options.databases, ..Context::new(&mut empty, context.now) };
+            let context =
+                Context { databases: options.databases, level: context.level, ..Context::new(&mut empty, context.now) };
             run_one(spec, handler, context, args, &mut out, REPLY_BYTES_MAX);
         }
         out.take()
