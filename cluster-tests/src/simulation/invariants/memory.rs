@@ -1,14 +1,24 @@
 //! Memory is accounted for. At rest, no memory is reserved for entries that no longer exist, and what a node reports
-//! equals the recomputed sum over the structures of its partitions. At no time does a node exceed its limit.
+//! equals the recomputed sum over the structures of its partitions. A node exceeds its limit only
+//! while it catches up: leaders do not wait for memory on a node that they cannot reach, and a follower can neither
+//! refuse committed entries nor evict on its own.
 
 use super::{Evidence, Invariant, Scene};
+use crate::simulation::runtime::{Pid, current};
+use std::collections::BTreeMap;
 
 /// How far a node may exceed its limit for a moment: eviction, expiry and snapshots do not wait for the memory budget.
 const SLACK_BYTES: usize = 128 * 1024;
 /// No log is compacted below this size, not even that of a partition which was added to a full node.
 const ADDED_LOG_BYTES: usize = 36 * 1024;
+/// How long a node may take to catch up, to compact its logs, and to have the leaders evict.
+const CATCH_UP_NS: u64 = 1_000_000_000;
 
-pub struct Memory;
+#[derive(Default)]
+pub struct Memory {
+    /// When each process was last paused or cut off from a running node, or else first seen.
+    out_of_touch_ns: BTreeMap<Pid, u64>,
+}
 
 impl Invariant for Memory {
     fn name(&self) -> &'static str {
@@ -16,12 +26,17 @@ impl Invariant for Memory {
     }
 
     fn inspect(&mut self, scene: &Scene<'_>) -> Result<(), String> {
-        for node in scene.nodes {
+        for node in scene.nodes.iter().filter(|node| node.member.budget.limit_bytes() > 0) {
+            let (me, now_ns) = (node.member.me.node, current().now_ns());
+            let out_of_touch_ns = self.out_of_touch_ns.entry(node.pid).or_insert(now_ns);
+            if scene.nodes.iter().any(|other| !scene.network.reaches(other.member.me.node, me)) {
+                *out_of_touch_ns = now_ns;
+            }
             let (limit, used) = (node.member.budget.limit_bytes(), node.member.budget.used_bytes());
             let logs = node.member.routes.partitions().iter().map(|partition| partition.log_bytes());
             let added = logs.clone().skip(node.member.metadata.state().initial_partitions().into());
             let slack = SLACK_BYTES + added.map(|bytes| bytes.min(ADDED_LOG_BYTES)).sum::<usize>();
-            if limit > 0 && used > limit + slack {
+            if used > limit + slack && now_ns > *out_of_touch_ns + CATCH_UP_NS {
                 let logs: usize = logs.sum();
                 return Err(format!(
                     "node {} uses {used} of {limit} bytes, {logs} of them for logs",

@@ -81,7 +81,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(durability::Durability::default()),
         Box::new(stops::Stops::default()),
         Box::new(repairs::Repairs::default()),
-        Box::new(memory::Memory),
+        Box::new(memory::Memory::default()),
         Box::new(moves::Moves),
         Box::new(locks::Locks::default()),
         Box::new(lost_writes::LostWrites),
