@@ -120,6 +120,16 @@ impl Bank {
         }));
     }
 
+    /// Starts a client that increments a counter of its own, once.
+    pub fn add_single_write(&mut self, node: &Arc<Node>) {
+        let (cluster, mut line) = (Arc::clone(&self.cluster), node.connect(PORT));
+        let mut ledger = Ledger::new(node, format!("single{}", cluster.next_connection()));
+        self.clients.push(Sim::spawn(async move {
+            ledger.ask(&cluster, &mut line, &[vec!["INCR".into(), ledger.counter.clone()]]).await;
+            ledger
+        }));
+    }
+
     /// Lets each client finish its current request, and send no other.
     pub fn stop(&self) {
         self.is_closed.store(true, Ordering::Relaxed);

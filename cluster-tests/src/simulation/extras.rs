@@ -88,7 +88,7 @@ impl Extras {
         let mut some = |feature, least: u64| if factors.has(feature) { least + stream.below(2) } else { 0 };
         Self {
             seed,
-            transactions: some(Feature::Pairs, 2),
+            transactions: some(Feature::Pairs, 3),
             queues: some(Feature::Queues, 2),
             lists: some(Feature::Lists, 3),
             string_groups: some(Feature::StringGroups, 3),

@@ -3,10 +3,9 @@
 use super::cluster::Cluster;
 use super::judge::Event;
 use super::network::{NetworkConditions, below, chance};
-use super::node::Node;
 use super::runtime::{ENV, MachineClock, Pid, Sim, current, ms, sleep, spawn_on};
 use super::swarm::{Factors, factors};
-use super::{absences, operator, outages, power, restarts};
+use super::{absences, leaders, operator, outages, power, restarts};
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_base::topology::NodeState;
 use larder_metadata::MetadataCommand;
@@ -42,6 +41,8 @@ factors! {
         ClockDrift: "clock-drift", 65;
         /// Leaders transfer their leadership.
         Transfer: "transfer", 65;
+        /// A node hears nothing while it transfers its leaderships, so it does not learn that it has succeeded.
+        DeafTransfer: "deaf-transfer", 65;
         /// Another node joins.
         Join: "join", 90;
         /// A node is drained.
@@ -82,7 +83,7 @@ factors! {
         /// An operator merges the keys of all partitions, and splits them again.
         Merge: "merge", 70;
         /// Values that cannot be evicted fill the memory for a while.
-        FullMemory: "full-memory", 90;
+        FullMemory: "full-memory", 100;
         /// One node of a settled cluster is killed, paused or cut off for long.
         NodeOutage: "node-outage", 14;
         /// Two nodes are paused for long, so that some partitions have no majority.
@@ -202,10 +203,11 @@ async fn inject(cluster: &Arc<Cluster>, fault: Fault, plan: &Plan) {
         Fault::Suspend => suspend(cluster, no, pid),
         Fault::Slow => slow_down(cluster, no, pid),
         Fault::CutOneWay | Fault::CutPair | Fault::CutOff => cut(cluster, fault, no),
-        Fault::CutLeader => cut_leader(cluster).await,
+        Fault::CutLeader => leaders::cut_off(cluster).await,
         Fault::ClockJump => jump_clock(cluster, no, pid),
         Fault::ClockDrift => drift_clock(cluster, no, pid),
         Fault::Transfer => transfer(cluster),
+        Fault::DeafTransfer => leaders::transfer_deafly(cluster).await,
         Fault::Join => join(cluster, plan),
         Fault::Drain => drain(cluster, no),
         Fault::Stop => {
@@ -403,31 +405,7 @@ fn cut(cluster: &Arc<Cluster>, fault: Fault, no: NodeNo) {
     cut_for(cluster, ways, ms(50 + below(3000)));
 }
 
-/// Cuts a leader off for so long that the others replace it, and with it the entry that it has just appended.
-async fn cut_leader(cluster: &Cluster) {
-    let is_proposing = |node: &&Arc<Node>| {
-        node.member.replicas.groups().iter().any(|group| {
-            group.leads() && group.partition().last_applied().is_some_and(|id| id.index < group.standing().last.2)
-        })
-    };
-    for _ in 0..4000 {
-        let nodes = cluster.network.nodes();
-        let is_linked = |no| nodes.iter().all(|other| cluster.network.reaches(no, other.member.me.node));
-        if let Some(no) = nodes.iter().filter(is_proposing).map(|node| node.member.me.node).find(|no| is_linked(*no)) {
-            let others = nodes.iter().map(|node| node.member.me.node).filter(|other| *other != no);
-            cluster.network.counters.cut_off.add(1);
-            return cut_for(
-                cluster,
-                others.flat_map(|other| [(no, other), (other, no)]).collect(),
-                ms(900 + below(900)),
-            );
-        }
-        drop(nodes);
-        sleep(Duration::from_micros(below(1000))).await;
-    }
-}
-
-fn cut_for(cluster: &Cluster, ways: Vec<(NodeNo, NodeNo)>, time: Duration) {
+pub(super) fn cut_for(cluster: &Cluster, ways: Vec<(NodeNo, NodeNo)>, time: Duration) {
     record_fault(cluster, format!("cut for {time:?}: {ways:?}"));
     ways.iter().for_each(|(from, to)| cluster.network.cut(*from, *to));
     let network = Arc::clone(&cluster.network);

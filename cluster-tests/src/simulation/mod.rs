@@ -23,6 +23,7 @@ mod groups;
 mod invariants;
 mod judge;
 mod lasting;
+mod leaders;
 mod leases;
 mod line;
 mod link;

@@ -66,9 +66,14 @@ pub(super) async fn of_one_node(cluster: &Arc<Cluster>, (index, no, pid): (usize
     };
     // Contended transfers mostly wait. These are in every phase when their coordinator or a participant fails.
     for _ in 0..8 {
-        cluster.network.nodes().iter().for_each(|node| bank.add_uncontended(node, "early", 4));
+        for node in cluster.network.nodes() {
+            let count = if node.member.me.node == no { 4 } else { 1 };
+            (0..count).for_each(|_| bank.add_uncontended(&node, "early", 4));
+        }
         sleep(ms(1)).await;
     }
+    // These are on their way to the failing node, from nodes with and without a replica.
+    cluster.network.nodes().iter().for_each(|node| (0..8).for_each(|_| bank.add_single_write(node)));
     let kind = below(3);
     match kind {
         0 => cluster.kill(index),

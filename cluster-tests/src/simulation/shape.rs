@@ -153,7 +153,7 @@ fn draw_faults(factors: Factors, are_chosen: bool) -> Vec<Fault> {
         [Fault::FullMemory] => 1,
         _ if factors.has_any(SCENARIOS) => 1,
         _ if are_chosen => 8,
-        _ => kinds.len() + 1 + below(3) as usize,
+        _ => kinds.len() + 1 + below(4) as usize,
     };
     let mut faults = kinds.clone();
     faults.extend((kinds.len()..count).map(|_| kinds[below(kinds.len() as u64) as usize]));
@@ -166,6 +166,7 @@ fn draw_faults(factors: Factors, are_chosen: bool) -> Vec<Fault> {
 /// The ordinary clients. They send less in a run that `is_long`, and leave most of the time to those of transactions.
 fn draw_load(factors: Factors, is_long: bool) -> Load {
     let is_contended = factors.has(Feature::Contention);
+    let has_long_pipelines = factors.has(Feature::LongPipelines);
     let one = below(4) as usize;
     let is_used = |kind| match kind {
         KeyKind::Expiring => factors.has(Feature::Expiry),
@@ -174,10 +175,12 @@ fn draw_load(factors: Factors, is_long: bool) -> Load {
         KeyKind::Memcached => factors.has(Feature::Memcached),
         KeyKind::Bulky => factors.has(Feature::MemoryLimit) || factors.has(Feature::Compression) || chance(300),
         KeyKind::Register if factors.has(Feature::OneReplica) => true,
+        KeyKind::Log if has_long_pipelines => true,
         _ => kind == KINDS[one] || chance(500),
     };
     let (clients, pause_ms_max) = match () {
-        () if is_contended => (6, if is_long { 40 } else { 5 + below(15) }),
+        () if is_contended => (4, if is_long { 60 } else { 10 + below(15) }),
+        () if factors.has(Feature::LowLoad) => (2, 400),
         () if is_long => (3, 150),
         () if factors.has(Feature::Sharded) => (2 + below(2), 10 + below(60)),
         () => (2 + below(4), 10 + below(60)),
@@ -191,8 +194,8 @@ fn draw_load(factors: Factors, is_long: bool) -> Load {
         scripts: if factors.has(Feature::Scripts) { Scripts::AnyKeys } else { Scripts::None },
         clients: clients as u32,
         keys,
-        pipeline_max: 1 + below(if is_contended { 3 } else { 5 }),
-        pause_ms_max,
+        pipeline_max: if has_long_pipelines { 16 } else { 1 + below(if is_contended { 3 } else { 5 }) },
+        pause_ms_max: if has_long_pipelines { 3 * pause_ms_max } else { pause_ms_max },
         kinds: KINDS.map(is_used),
     }
 }

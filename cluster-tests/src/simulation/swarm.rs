@@ -42,7 +42,7 @@ factors! {
         /// Three to seven nodes that stay in sharded mode, unless an operator ends it.
         Sharded: "sharded", 150;
         /// Partitions split and merge with the nodes, and affinity rules come and go.
-        Migrations: "migrations", 220;
+        Migrations: "migrations", 250;
         /// Partitions have one replica, and restart empty when that is lost.
         OneReplica: "one-replica", 150;
         /// Memory is so limited that keys are evicted.
@@ -62,8 +62,12 @@ factors! {
         EarlyRepair: "early-repair", 330;
         /// All followers read by the read index. Otherwise one in four does.
         ReadIndex: "read-index", 150;
-        /// More clients use fewer keys, with shorter pauses.
-        Contention: "contention", 100;
+        /// The ordinary clients use one key of each kind, with short pauses.
+        Contention: "contention", 120;
+        /// They send so little that leaders are often idle.
+        LowLoad: "low-load", 250;
+        /// They send pipelines of up to 16 commands.
+        LongPipelines: "long-pipelines", 150;
         /// Scripts call every fourth command of the ordinary clients.
         Scripts: "scripts", 330;
         /// Keys with short TTLs.
@@ -224,6 +228,7 @@ const GENTLE: &[Fault] = &[
 /// No run has a factor of the first set together with another one of the second.
 pub const CONFLICTS: &[(Factors, Factors, &str)] = &[
     (features(PERSISTENCE), features(PERSISTENCE), "a node has one persistence mode"),
+    (features(&[Feature::Contention]), features(&[Feature::LowLoad]), "the load is either high or low"),
     (faults(SCENARIOS), Factors::ALL_FAULTS, "a scenario checks what is promised only if nothing else fails"),
     (features(&[Feature::OneReplica]), features(&[Feature::Migrations]), "with one replica, keys never migrate"),
     (features(&[Feature::OneReplica]), faults(SCENARIOS), "a scenario checks that other replicas take over"),
@@ -271,13 +276,14 @@ impl<'a> Focus<'a> {
     /// The factors of a seed. Each is drawn from a stream of its own, so a new one changes few runs.
     pub fn draw(self, seed: u64) -> Factors {
         let mut stream = Stream::new(seed, 30 << 8);
-        // A quarter of the seeds has three times as many kinds of faults.
-        let (density, first) = (if stream.below(4) == 0 { 3 } else { 1 }, stream.below(6) as usize);
+        // Some seeds have two or three times as many kinds of faults.
+        let (times, first) = ([1, 1, 2, 3][stream.below(4) as usize], stream.below(6) as usize);
+        let density = |fault: &Fault| if SCENARIOS.contains(fault) { 1 } else { times };
         let features = Feature::ALL.iter().filter(|_| self.features.is_none());
         let faults = Fault::ALL.iter().filter(|_| self.faults.is_none());
         let all = features
             .map(|feature| (feature.name(), feature.permille(), Factors::of(&[*feature], &[])))
-            .chain(faults.map(|fault| (fault.name(), density * fault.permille(), Factors::of(&[], &[*fault]))));
+            .chain(faults.map(|fault| (fault.name(), density(fault) * fault.permille(), Factors::of(&[], &[*fault]))));
         let mut drawn: Vec<(u64, Factors)> = Vec::new();
         for (name, permille, factor) in all {
             let mut own = Stream::named(seed, name);

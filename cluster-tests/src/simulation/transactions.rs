@@ -3,6 +3,7 @@
 use super::cluster::Cluster;
 use super::extras::{Stream, ask, is_refusal};
 use super::node::Connection;
+use super::runtime::current;
 use crate::linearizability::{Operation, Outcome, PairInput, PairOutput};
 use crate::process::Value;
 use bytes::Bytes;
@@ -37,7 +38,7 @@ pub async fn run(cluster: Arc<Cluster>, stream: Stream) {
     let mut client = Client { cluster, stream, number, connection: None, sequence: 0 };
     while !client.cluster.load_is_over() {
         client.turn().await;
-        client.stream.pause(60).await;
+        client.stream.pause(30).await;
     }
 }
 
@@ -52,7 +53,9 @@ impl Client {
             let spread: [&[&[u8]]; 2] = [&[b"LARDER", b"KEYS", b"SPREAD"], &[b"LARDER", b"KEYS", b"AUTO"]];
             self.ask(&spread).await;
         }
-        let pair = format!("pair{}", self.stream.below(PAIRS));
+        // Most of the time, all clients use the same pair.
+        let number = if self.stream.below(4) == 0 { self.stream.below(PAIRS) } else { current().now_ns() >> 29 };
+        let pair = format!("pair{}", number % PAIRS);
         let (first, second) = keys(&pair);
         self.sequence += 1;
         let token = Bytes::from(format!("{}.{};", self.number, self.sequence));
@@ -68,6 +71,7 @@ impl Client {
                 self.exec(&pair, PairInput::AppendBoth(token.clone()), &set).await;
             }
             3..=4 => {
+                self.stream.until_burst().await;
                 let get: [&[&[u8]]; 4] =
                     [&[b"MULTI"], &[b"GET", first.as_bytes()], &[b"GET", second.as_bytes()], &[b"EXEC"]];
                 self.exec(&pair, PairInput::ReadBoth, &get).await;
