@@ -133,6 +133,12 @@ pub enum Scripts {
     AnyKeys,
 }
 
+impl Scripts {
+    pub fn calls(self, command: &Command) -> bool {
+        self == Self::AnyKeys && command.number % 4 == 3
+    }
+}
+
 /// Runs one client until the workload ends.
 pub async fn run(cluster: Arc<Cluster>, load: Load) {
     let mut client = Client { cluster, load, connection: None };
@@ -239,6 +245,7 @@ pub async fn exchange(
         match command.outcome {
             Outcome::Ok(_) => {
                 counters.answered.add(1);
+                counters.script.add(scripts.calls(command).into());
                 match KeyKind::of(&command.key) {
                     KeyKind::Json => counters.json.add(1),
                     KeyKind::Bloom => counters.bloom.add(1),

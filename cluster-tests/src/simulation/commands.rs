@@ -21,7 +21,7 @@ pub fn encode(command: &Command, scripts: Scripts, out: &mut Vec<u8>) {
     if let Some(ttl_ms) = command.ttl_ms {
         words.extend(["PX".into(), ttl_ms.to_string()]);
     }
-    if scripts == Scripts::AnyKeys && command.number % 4 == 3 {
+    if scripts.calls(command) {
         let script = if command.number % 8 == 3 { WITHIN_SLOT } else { LEAVES_SLOT };
         // A key that is not declared is usually outside of the commit partition, where it expires or is evicted.
         let is_undeclared = script == LEAVES_SLOT && command.connection % 2 == 1;

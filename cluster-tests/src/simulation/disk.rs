@@ -30,6 +30,8 @@ pub struct Disk {
     /// Whether the restart marker is lost whenever a process ends.
     loses_marker: bool,
     is_full: AtomicBool,
+    /// Whether periodic checkpoints do not finish.
+    is_stalled: AtomicBool,
     /// Whether a clean shutdown has written the checkpoint, and no node has used the disk since.
     is_clean: AtomicBool,
 }
@@ -83,7 +85,14 @@ impl Disk {
         let memory = Path::new("/dev/shm");
         let metadata = if memory.is_dir() { tempfile::tempdir_in(memory) } else { tempfile::tempdir() };
         let metadata = metadata.expect("a directory");
-        Self { metadata, persistence, loses_marker, is_full: false.into(), is_clean: false.into() }
+        Self {
+            metadata,
+            persistence,
+            loses_marker,
+            is_full: false.into(),
+            is_stalled: false.into(),
+            is_clean: false.into(),
+        }
     }
 
     pub fn path(&self) -> &Path {
@@ -97,6 +106,10 @@ impl Disk {
 
     pub fn set_full(&self, is_full: bool) {
         self.is_full.store(is_full, Ordering::Relaxed);
+    }
+
+    pub fn stall_checkpoints(&self, is_stalled: bool) {
+        self.is_stalled.store(is_stalled, Ordering::Relaxed);
     }
 
     /// The files that a node reads when it starts.
@@ -261,7 +274,8 @@ async fn save(member: Arc<Member<Sim>>, disk: Arc<Disk>) {
     loop {
         sleep(ms(20 + below(pause_ms_max))).await;
         let has_gaps = member.replicas.wal().is_some_and(|log| log.has_gaps());
-        if disk.is_full() || member.replicas.is_stopped() || !has_gaps && boot_ns() < next_ns {
+        let is_blocked = disk.is_full() || disk.is_stalled.load(Ordering::Relaxed);
+        if is_blocked || member.replicas.is_stopped() || !has_gaps && boot_ns() < next_ns {
             continue;
         }
         next_ns = boot_ns() + below(3_000_000_000);

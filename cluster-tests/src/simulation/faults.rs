@@ -66,6 +66,10 @@ factors! {
         SuddenPowerCut: "sudden-power-cut", 35;
         /// A power cut, after which the files of one node are torn, damaged, missing or old.
         BadDisk: "bad-disk", 35;
+        /// A power cut, after which the only intact disk with the last writes comes back late.
+        LateDisk: "late-disk", 20;
+        /// Two power cuts, of which the second strikes before replicas have saved the snapshots that they got.
+        SecondPowerCut: "second-power-cut", 30;
         /// A node's disk is full for a while.
         FullDisk: "full-disk", 65;
         /// A node shuts down cleanly, whatever the others do, and is started again.
@@ -74,6 +78,10 @@ factors! {
         FullStop: "full-stop", 65;
         /// A node is killed, whatever the others do.
         Kill: "kill", 65;
+        /// A leader is killed while it has an entry in flight.
+        KillLeader: "kill-leader", 40;
+        /// All nodes are killed but one that has missed the last writes.
+        KillBesideLaggard: "kill-beside-laggard", 35;
         /// One machine or all lose power, and with it what was not synced.
         Reboot: "reboot", 65;
         /// A node is killed, and its files are rolled back to a recent state.
@@ -100,11 +108,20 @@ factors! {
 }
 
 /// Restarts that ignore majorities.
-pub const RESTART_FAULTS: &[Fault] =
-    &[Fault::Shutdown, Fault::FullStop, Fault::Kill, Fault::Reboot, Fault::Rollback, Fault::KillBesideScript];
+pub const RESTART_FAULTS: &[Fault] = &[
+    Fault::Shutdown,
+    Fault::FullStop,
+    Fault::Kill,
+    Fault::KillLeader,
+    Fault::KillBesideLaggard,
+    Fault::Reboot,
+    Fault::Rollback,
+    Fault::KillBesideScript,
+];
 
 /// Faults that only a WAL lets a cluster survive.
-pub const DISK_FAULTS: &[Fault] = &[Fault::PowerCut, Fault::SuddenPowerCut, Fault::BadDisk, Fault::FullDisk];
+pub const DISK_FAULTS: &[Fault] =
+    &[Fault::PowerCut, Fault::SuddenPowerCut, Fault::SecondPowerCut, Fault::BadDisk, Fault::LateDisk, Fault::FullDisk];
 
 /// Scenarios that bring their own workload of contended transfers.
 pub const OUTAGES: &[Fault] = &[Fault::NodeOutage, Fault::MajorityOutage, Fault::PlannedOutage, Fault::TotalOutage];
@@ -226,10 +243,14 @@ async fn inject(cluster: &Arc<Cluster>, fault: Fault, plan: &Plan) {
         Fault::PowerCut => power::cut_at_rest(cluster).await,
         Fault::SuddenPowerCut => power::cut_suddenly(cluster).await,
         Fault::BadDisk => power::spoil_disk(cluster, index, no).await,
+        Fault::LateDisk => power::delay_last_disk(cluster).await,
+        Fault::SecondPowerCut => power::cut_twice(cluster).await,
         Fault::FullDisk => power::fill_disk(cluster, index, no),
         Fault::Shutdown => restarts::restart(cluster, index, no, ms(0)),
         Fault::FullStop => restarts::restart_all(cluster),
         Fault::Kill => restarts::kill(cluster, index, no),
+        Fault::KillLeader => leaders::kill(cluster).await,
+        Fault::KillBesideLaggard => restarts::kill_beside_laggard(cluster, no).await,
         Fault::Reboot => restarts::reboot(cluster, index),
         Fault::Rollback => restarts::roll_back(cluster, index, no).await,
         Fault::KillBesideScript => restarts::kill_beside_script(cluster).await,
@@ -387,8 +408,7 @@ pub(super) fn crash(cluster: &Arc<Cluster>, index: usize, no: NodeNo, off: Durat
 }
 
 fn cut(cluster: &Arc<Cluster>, fault: Fault, no: NodeNo) {
-    let others: Vec<NodeNo> =
-        cluster.running().into_iter().map(|(_, other)| other).filter(|other| *other != no).collect();
+    let others: Vec<NodeNo> = others(cluster, no).collect();
     let Some(other) = others.get(below(others.len() as u64) as usize).copied() else { return };
     let counters = &cluster.network.counters;
     let (counter, ways): (_, Vec<(NodeNo, NodeNo)>) = match fault {
@@ -403,6 +423,15 @@ fn cut(cluster: &Arc<Cluster>, fault: Fault, no: NodeNo) {
     };
     counter.add(1);
     cut_for(cluster, ways, ms(50 + below(3000)));
+}
+
+/// The running nodes except one.
+pub(super) fn others(cluster: &Cluster, no: NodeNo) -> impl Iterator<Item = NodeNo> + use<> {
+    cluster.running().into_iter().map(|(_, other)| other).filter(move |other| *other != no)
+}
+
+pub(super) fn both_ways(no: NodeNo, others: impl Iterator<Item = NodeNo>) -> Vec<(NodeNo, NodeNo)> {
+    others.flat_map(|other| [(no, other), (other, no)]).collect()
 }
 
 pub(super) fn cut_for(cluster: &Cluster, ways: Vec<(NodeNo, NodeNo)>, time: Duration) {

@@ -2,12 +2,14 @@
 //! write.
 
 use super::cluster::Cluster;
-use super::disk::DiskDamage;
-use super::faults::{crash, record_fault};
+use super::disk::{DiskDamage, Victim};
+use super::faults::{both_ways, crash, cut_for, others, record_fault};
 use super::judge::Event;
 use super::network::{below, chance};
+use super::node::Node;
 use super::runtime::{ENV, ms, sleep, spawn_on};
 use larder_base::ids::NodeNo;
+use larder_replication::partition::Role;
 use std::sync::Arc;
 
 /// Longer than the other nodes wait for a node that they do not need for a quorum.
@@ -55,6 +57,57 @@ pub(super) async fn spoil_disk(cluster: &Arc<Cluster>, index: usize, no: NodeNo)
     disk.suffer(harm, &backup);
     cluster.network.judge.on_event(&Event::StateLost(no));
     cluster.until_logged().await;
+}
+
+/// One voter of a partition misses writes, and the disk of another is damaged. The third must be waited for.
+pub(super) async fn delay_last_disk(cluster: &Arc<Cluster>) {
+    if !cluster.until_logged().await {
+        return;
+    }
+    let mut voters = cluster.metadata.latest_state().partitions[0].voters.clone();
+    let first = below(voters.len() as u64) as usize;
+    voters.rotate_left(first);
+    let machine = |no: NodeNo| cluster.running().into_iter().find(|(_, other)| *other == no);
+    let machines: Vec<_> = voters.iter().filter_map(|voter| machine(voter.node)).collect();
+    let [(_, laggard), (spoiled, no), (late, _)] = machines[..] else { return };
+    cut_for(cluster, both_ways(laggard, others(cluster, laggard)), ms(1200));
+    sleep(ms(1200)).await;
+    cut(cluster, Some(late));
+    cluster.network.counters.late.add(1);
+    cluster.network.counters.disk_spoiled.add(1);
+    record_fault(cluster, format!("node {no} loses its checkpoint"));
+    cluster.disk(spoiled).inspect(|disk| disk.suffer(DiskDamage::Missing(Victim::Items), &disk.backup()));
+    cluster.network.judge.on_event(&Event::StateLost(no));
+    sleep(ms(LATE_MS)).await;
+    cluster.until_logged().await;
+}
+
+/// After the first cut, checkpoints stall as soon as a voter lacks one. Its leader is cut off, so that it must
+/// acknowledge writes.
+pub(super) async fn cut_twice(cluster: &Arc<Cluster>) {
+    cut_at_rest(cluster).await;
+    let leader_of_unsaved = |node: &Arc<Node>| {
+        let replicas = &node.member.replicas;
+        replicas.groups().iter().find_map(|group| {
+            let (id, (voters, is_changing)) = (group.partition().id(), group.voters());
+            let is_voter = !is_changing && voters.len() > 1 && voters.contains(&group.replica());
+            match group.partition().role() {
+                Role::Follower(leader) if is_voter && replicas.wal()?.has_gap(id) => leader,
+                _ => None,
+            }
+        })
+    };
+    for _ in 0..1500 {
+        if let Some(leader) = cluster.network.nodes().iter().find_map(leader_of_unsaved) {
+            let disks: Vec<_> = cluster.running().into_iter().filter_map(|(index, _)| cluster.disk(index)).collect();
+            disks.iter().for_each(|disk| disk.stall_checkpoints(true));
+            cut_for(cluster, both_ways(leader, others(cluster, leader)), ms(1200));
+            sleep(ms(1200)).await;
+            cut(cluster, None);
+            return disks.iter().for_each(|disk| disk.stall_checkpoints(false));
+        }
+        sleep(ms(2)).await;
+    }
 }
 
 pub(super) fn fill_disk(cluster: &Arc<Cluster>, index: usize, no: NodeNo) {

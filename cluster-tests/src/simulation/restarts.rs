@@ -3,7 +3,7 @@
 
 use super::cluster::Cluster;
 use super::disk::Persistence;
-use super::faults::{crash, record_fault};
+use super::faults::{both_ways, crash, cut_for, others, record_fault};
 use super::judge::Event;
 use super::network::{below, chance};
 use super::node::Node;
@@ -61,6 +61,15 @@ pub(super) fn restart_all(cluster: &Arc<Cluster>) {
 pub(super) fn kill(cluster: &Arc<Cluster>, index: usize, no: NodeNo) {
     cluster.network.counters.crash.add(1);
     crash(cluster, index, no, downtime());
+}
+
+/// Cuts a node off, and kills the others when they have gone on without it.
+pub(super) async fn kill_beside_laggard(cluster: &Arc<Cluster>, laggard: NodeNo) {
+    let time = ms(500 + below(800));
+    cluster.until_served().await;
+    cut_for(cluster, both_ways(laggard, others(cluster, laggard)), time);
+    sleep(time).await;
+    cluster.running().into_iter().filter(|(_, no)| *no != laggard).for_each(|(index, no)| kill(cluster, index, no));
 }
 
 /// Cuts the power of one machine or of all. What was not synced may be lost.

@@ -149,8 +149,8 @@ fn draw_faults(factors: Factors, are_chosen: bool) -> Vec<Fault> {
     let count = match kinds[..] {
         [] => 0,
         // Each takes seconds.
-        [Fault::Failover | Fault::BadDisk | Fault::Rollback] => 3,
-        [Fault::FullMemory] => 1,
+        [Fault::Failover | Fault::BadDisk | Fault::Rollback | Fault::SecondPowerCut] => 3,
+        [Fault::FullMemory | Fault::LateDisk] => 1,
         _ if factors.has_any(SCENARIOS) => 1,
         _ if are_chosen => 8,
         _ => kinds.len() + 1 + below(4) as usize,

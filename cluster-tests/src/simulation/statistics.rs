@@ -62,6 +62,7 @@ counters! {
     /// Elements popped from queues.
     pop: "elements popped",
     queue_unknown: "commands on queues of unknown outcome",
+    script: "commands that scripts called",
     json: "JSON commands answered",
     bloom: "commands on Bloom filters answered",
     memcached: "commands on memcached items answered",

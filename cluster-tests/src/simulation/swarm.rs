@@ -234,7 +234,7 @@ pub const CONFLICTS: &[(Factors, Factors, &str)] = &[
     (features(&[Feature::OneReplica]), faults(SCENARIOS), "a scenario checks that other replicas take over"),
     (
         features(&[Feature::OneReplica]),
-        faults(&[Fault::BadDisk, Fault::Rollback]),
+        faults(&[Fault::BadDisk, Fault::LateDisk, Fault::Rollback]),
         "only another replica can reveal that a disk is outdated",
     ),
     (
