@@ -1,11 +1,12 @@
 //! The faults of a run, one after another, as its plan lists them.
 
+use super::bank::Bank;
 use super::cluster::Cluster;
 use super::judge::Event;
 use super::network::{NetworkConditions, below, chance};
 use super::runtime::{ENV, MachineClock, Pid, Sim, current, ms, sleep, spawn_on};
 use super::swarm::{Factors, factors};
-use super::{absences, leaders, operator, outages, power, restarts};
+use super::{absences, operator, outages, power, restarts, timed};
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_base::topology::NodeState;
 use larder_metadata::MetadataCommand;
@@ -21,8 +22,14 @@ factors! {
         Crash: "crash", 65;
         /// Two nodes are killed at once.
         CrashTwo: "crash-two", 65;
+        /// The coordinator of a transaction is killed between the commit and the release of the locks.
+        CrashCoordinator: "crash-coordinator", 50;
         /// A process is stopped for a while; its clocks go on.
         Pause: "pause", 65;
+        /// The coordinator of a transaction is paused while that holds locks. With migrations, keys then begin to move.
+        PauseCoordinator: "pause-coordinator", 50;
+        /// A node is paused between a request to its Raft group and the reply, and misses what follows the reply.
+        PauseSender: "pause-sender", 50;
         /// A machine is suspended: monotonic time stands still, boot time goes on.
         Suspend: "suspend", 65;
         /// A process is paused repeatedly, briefly each time.
@@ -41,7 +48,7 @@ factors! {
         ClockDrift: "clock-drift", 65;
         /// Leaders transfer their leadership.
         Transfer: "transfer", 65;
-        /// A node hears nothing while it transfers its leaderships, so it does not learn that it has succeeded.
+        /// A node transfers its leaderships, while it or another node hears nothing.
         DeafTransfer: "deaf-transfer", 65;
         /// Another node joins.
         Join: "join", 90;
@@ -93,7 +100,9 @@ factors! {
         /// Values that cannot be evicted fill the memory for a while.
         FullMemory: "full-memory", 100;
         /// One node of a settled cluster is killed, paused or cut off for long.
-        NodeOutage: "node-outage", 14;
+        NodeOutage: "node-outage", 10;
+        /// The same, just after a replica that may succeed it has restarted.
+        OutageAfterRestart: "outage-after-restart", 10;
         /// Two nodes are paused for long, so that some partitions have no majority.
         MajorityOutage: "majority-outage", 10;
         /// All nodes of a settled cluster shut down cleanly.
@@ -124,11 +133,13 @@ pub const DISK_FAULTS: &[Fault] =
     &[Fault::PowerCut, Fault::SuddenPowerCut, Fault::SecondPowerCut, Fault::BadDisk, Fault::LateDisk, Fault::FullDisk];
 
 /// Scenarios that bring their own workload of contended transfers.
-pub const OUTAGES: &[Fault] = &[Fault::NodeOutage, Fault::MajorityOutage, Fault::PlannedOutage, Fault::TotalOutage];
+pub const OUTAGES: &[Fault] =
+    &[Fault::NodeOutage, Fault::OutageAfterRestart, Fault::MajorityOutage, Fault::PlannedOutage, Fault::TotalOutage];
 
 /// Kinds that are the only one of their run.
 pub const SCENARIOS: &[Fault] = &[
     Fault::NodeOutage,
+    Fault::OutageAfterRestart,
     Fault::MajorityOutage,
     Fault::PlannedOutage,
     Fault::TotalOutage,
@@ -145,6 +156,8 @@ pub struct Plan {
     pub pause_ms_max: u64,
     /// Maximum number of machines: [`Fault::Join`] adds none beyond.
     pub machines_max: usize,
+    /// Whether keys may migrate.
+    pub migrates: bool,
     /// How the network behaves while there is no storm.
     pub conditions: NetworkConditions,
 }
@@ -215,16 +228,19 @@ async fn inject(cluster: &Arc<Cluster>, fault: Fault, plan: &Plan) {
         Fault::Crash => crash_one(cluster, index, no),
         Fault::CrashTwo => crash_two(cluster, index, no).await,
         Fault::Pause => pause(cluster, no, pid),
+        Fault::PauseCoordinator => timed::pause_coordinator(cluster, plan.migrates).await,
+        Fault::PauseSender => timed::pause_sender(cluster).await,
+        Fault::CrashCoordinator => timed::crash_coordinator(cluster).await,
         // A machine that is suspended already cannot be suspended again.
         Fault::Suspend if current().clock_of(pid, |clock, _| clock.suspended_at_ns.is_some()) => {}
         Fault::Suspend => suspend(cluster, no, pid),
         Fault::Slow => slow_down(cluster, no, pid),
         Fault::CutOneWay | Fault::CutPair | Fault::CutOff => cut(cluster, fault, no),
-        Fault::CutLeader => leaders::cut_off(cluster).await,
+        Fault::CutLeader => timed::cut_off(cluster).await,
         Fault::ClockJump => jump_clock(cluster, no, pid),
         Fault::ClockDrift => drift_clock(cluster, no, pid),
         Fault::Transfer => transfer(cluster),
-        Fault::DeafTransfer => leaders::transfer_deafly(cluster).await,
+        Fault::DeafTransfer => timed::transfer_deafly(cluster).await,
         Fault::Join => join(cluster, plan),
         Fault::Drain => drain(cluster, no),
         Fault::Stop => {
@@ -246,17 +262,19 @@ async fn inject(cluster: &Arc<Cluster>, fault: Fault, plan: &Plan) {
         Fault::LateDisk => power::delay_last_disk(cluster).await,
         Fault::SecondPowerCut => power::cut_twice(cluster).await,
         Fault::FullDisk => power::fill_disk(cluster, index, no),
-        Fault::Shutdown => restarts::restart(cluster, index, no, ms(0)),
+        Fault::Shutdown => restarts::restart(cluster, index, no, ms(0), restarts::downtime()),
+        Fault::FullStop if chance(300) => timed::stop_all(cluster).await,
         Fault::FullStop => restarts::restart_all(cluster),
         Fault::Kill => restarts::kill(cluster, index, no),
-        Fault::KillLeader => leaders::kill(cluster).await,
+        Fault::KillLeader => timed::kill(cluster).await,
         Fault::KillBesideLaggard => restarts::kill_beside_laggard(cluster, no).await,
         Fault::Reboot => restarts::reboot(cluster, index),
         Fault::Rollback => restarts::roll_back(cluster, index, no).await,
         Fault::KillBesideScript => restarts::kill_beside_script(cluster).await,
         Fault::Merge => operator::merge_and_split(cluster),
         Fault::FullMemory => operator::fill_memory(cluster).await,
-        Fault::NodeOutage => outages::of_one_node(cluster, (index, no, pid)).await,
+        Fault::NodeOutage => outages::of_one_node(cluster, Bank::open(cluster).await, index, no).await,
+        Fault::OutageAfterRestart => outages::after_restart(cluster, index, no).await,
         Fault::MajorityOutage => outages::of_a_majority(cluster).await,
         Fault::PlannedOutage => outages::planned(cluster).await,
         Fault::TotalOutage => outages::total(cluster, index).await,
@@ -266,7 +284,7 @@ async fn inject(cluster: &Arc<Cluster>, fault: Fault, plan: &Plan) {
     }
 }
 
-fn crash_one(cluster: &Arc<Cluster>, index: usize, no: NodeNo) {
+pub(super) fn crash_one(cluster: &Arc<Cluster>, index: usize, no: NodeNo) {
     if tolerates_crash(cluster, no) {
         cluster.network.counters.crash.add(1);
         crash(cluster, index, no, ms(below(1500)));
@@ -281,7 +299,7 @@ async fn crash_two(cluster: &Arc<Cluster>, index: usize, no: NodeNo) {
     crash(cluster, other, other_no, ms(below(1500)));
 }
 
-fn pause(cluster: &Cluster, no: NodeNo, pid: Pid) {
+pub(super) fn pause(cluster: &Cluster, no: NodeNo, pid: Pid) {
     cluster.network.counters.pause.add(1);
     let time = ms(50 + below(2500));
     record_fault(cluster, format!("node {no} is paused for {time:?}"));

@@ -1,4 +1,4 @@
-//! Clients of a run with migrations: one changes affinity rules, one splits and merges, and one lists all keys.
+//! Clients of a run with migrations: one changes affinity rules, one splits and merges, and three list all keys.
 
 use super::cluster::Cluster;
 use super::extras::{Words, ask_words};
@@ -20,17 +20,16 @@ const LISTED: &str = "KEYS and SCAN miss no key that migrates";
 /// Starts the clients, and lets the first migration begin.
 pub(super) async fn start(cluster: &Arc<Cluster>) -> [Handle<()>; 3] {
     // Learning needs seconds in which the operator leaves the rules alone.
-    let permille = [0, 400, 400, 400, 900][below(5) as usize];
+    let permille = [0, 400, 400, 400, 400, 400, 900, 900][below(8) as usize];
     let clients = [
         Sim::spawn(change_rules(Arc::clone(cluster), permille)),
         Sim::spawn(list_keys(Arc::clone(cluster))),
         Sim::spawn(vary_load(Arc::clone(cluster))),
     ];
-    sleep(ms(below(2000) + if permille == 0 { 7000 } else { 1000 })).await;
+    sleep(ms(below(1000) + if permille == 0 { 7500 } else { 500 })).await;
     clients
 }
 
-/// Each rule takes the keys that begin with one character.
 async fn change_rules(cluster: Arc<Cluster>, permille: u32) {
     while !cluster.load_is_over() {
         let state = cluster.metadata.latest_state();
@@ -40,21 +39,26 @@ async fn change_rules(cluster: Arc<Cluster>, permille: u32) {
             sleep(ms(1500)).await;
             continue;
         }
-        let (mut affinity, groups) =
-            (Affinity { version: state.affinity.version + 1, ..Affinity::default() }, 1 + below(2));
-        for first in (b'0'..=b'z').filter(|_| chance(permille)) {
-            affinity.insert(Pattern::prefix(&[first]), Rule { group: below(groups).to_string(), evidence: None });
-        }
-        let _ = cluster.metadata.propose(None, MetadataCommand::SetAffinity(affinity)).await;
-        // The planner would wait for a second without changes, and so miss most faults.
-        let state = cluster.metadata.latest_state();
-        if let Some(plan) = next_plan(&state, false)
-            .filter(|plan| permille > 0 && plan.layout.partitions().all(|id| state.partition(id).is_some()))
-        {
-            let _ = cluster.metadata.propose(None, MetadataCommand::PlanLayout(plan)).await;
-        }
+        set_rules(&cluster, permille).await;
         let is_planned = cluster.metadata.latest_state().plan.as_ref().is_some_and(|plan| !plan.groups.is_empty());
         sleep(ms(below(1000) + if is_planned && chance(800) { 0 } else { 1500 })).await;
+    }
+}
+
+/// Replaces the rules. Each takes the keys that begin with one character, of which `permille` get one.
+pub(super) async fn set_rules(cluster: &Cluster, permille: u32) {
+    let version = cluster.metadata.latest_state().affinity.version + 1;
+    let (mut affinity, groups) = (Affinity { version, ..Affinity::default() }, 1 + below(2));
+    for first in (b'0'..=b'z').filter(|_| chance(permille)) {
+        affinity.insert(Pattern::prefix(&[first]), Rule { group: below(groups).to_string(), evidence: None });
+    }
+    let _ = cluster.metadata.propose(None, MetadataCommand::SetAffinity(affinity)).await;
+    // The planner would wait for a second without changes, and so miss most faults.
+    let state = cluster.metadata.latest_state();
+    if let Some(plan) = next_plan(&state, false)
+        .filter(|plan| permille > 0 && plan.layout.partitions().all(|id| state.partition(id).is_some()))
+    {
+        let _ = cluster.metadata.propose(None, MetadataCommand::PlanLayout(plan)).await;
     }
 }
 
@@ -88,9 +92,10 @@ async fn ask(cluster: &Cluster, words: &[&str]) -> Option<Value> {
     reply.filter(|reply| !matches!(reply, Value::Error(_)))
 }
 
-async fn scan(cluster: &Cluster) -> Option<Vec<String>> {
+async fn scan(cluster: &Cluster, pause_ms_max: u64) -> Option<Vec<String>> {
     let (mut cursor, mut found) = ("0".to_owned(), BTreeSet::new());
     while !cluster.load_is_over() {
+        sleep(ms(below(pause_ms_max))).await;
         let Some(reply) = ask(cluster, &["SCAN", &cursor, "MATCH", "?-listed", "COUNT", "3"]).await else { continue };
         let [next, keys] = reply.elements() else { return Some(Vec::new()) };
         found.extend(keys.elements().iter().map(Value::text));
@@ -106,11 +111,17 @@ async fn list_keys(cluster: Arc<Cluster>) {
     let stored: Vec<String> = ('a'..='z').map(|first| format!("{first}-listed")).collect();
     let mset: Vec<&str> = ["MSET"].into_iter().chain(stored.iter().flat_map(|key| [key, ""])).collect();
     while !cluster.load_is_over() && ask(&cluster, &mset).await.is_none() {}
+    // A slow scan spans whole migrations.
+    futures::future::join_all([0, 30, 100].map(|pause_ms_max| keep_listing(&cluster, &stored, pause_ms_max))).await;
+}
+
+async fn keep_listing(cluster: &Cluster, stored: &[String], pause_ms_max: u64) {
     while !cluster.load_is_over() {
-        let found = match chance(500) {
-            true => scan(&cluster).await,
+        sleep(ms(below(200))).await;
+        let found = match pause_ms_max > 0 || chance(300) {
+            true => scan(cluster, pause_ms_max).await,
             false => {
-                ask(&cluster, &["KEYS", "?-listed"]).await.map(|keys| keys.elements().iter().map(Value::text).collect())
+                ask(cluster, &["KEYS", "?-listed"]).await.map(|keys| keys.elements().iter().map(Value::text).collect())
             }
         };
         let has_lost = cluster.metadata.latest_state().partitions.iter().any(|record| record.losses > 0);

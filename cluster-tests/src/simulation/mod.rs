@@ -23,7 +23,6 @@ mod groups;
 mod invariants;
 mod judge;
 mod lasting;
-mod leaders;
 mod leases;
 mod line;
 mod link;
@@ -48,6 +47,7 @@ pub mod soak;
 mod statistics;
 mod streams;
 mod swarm;
+mod timed;
 mod transactions;
 mod zones;
 

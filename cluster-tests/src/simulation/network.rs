@@ -17,6 +17,8 @@ use larder_cluster::routing::forwarding;
 use larder_cluster::rpc::service;
 use larder_metadata::MetadataState;
 use larder_peer::CallError;
+use larder_replication::raft::codec::Reader;
+use larder_replication::raft::read_address;
 use openraft::AsyncRuntime;
 use parking_lot::Mutex;
 use rand::RngExt;
@@ -25,6 +27,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
+/// The kind of message that carries entries; heartbeats are of this kind, too.
+pub const APPEND: u8 = 1;
 /// Commands lost with a link that are delivered after all, per thousand.
 const RETRANSMITTED_PERMILLE: u32 = 500;
 
@@ -88,6 +92,8 @@ pub struct Network {
     pub(super) counters: Arc<Counters>,
     pub(super) judge: Arc<Judge>,
     pub(super) streams: Streams,
+    /// See [`Network::next_requester`].
+    requester: Mutex<Option<oneshot::Sender<NodeNo>>>,
 }
 
 impl Network {
@@ -103,7 +109,13 @@ impl Network {
             sought: BTreeMap::new(),
             announced: BTreeMap::new(),
         };
-        Arc::new(Self { state: Mutex::new(state), counters, judge, streams: Streams::default() })
+        Arc::new(Self {
+            state: Mutex::new(state),
+            counters,
+            judge,
+            streams: Streams::default(),
+            requester: Mutex::default(),
+        })
     }
 
     /// Registers the process of a node at an address. False if another process already runs as the same node; a real
@@ -273,6 +285,13 @@ impl Network {
         !lost
     }
 
+    /// The next node that sends its Raft group something other than entries, at the moment at which it does.
+    pub fn next_requester(&self) -> oneshot::Receiver<NodeNo> {
+        let (waiting, requester) = oneshot::channel();
+        *self.requester.lock() = Some(waiting);
+        requester
+    }
+
     /// The delay of the next message.
     pub fn delay(&self) -> Duration {
         let conditions = self.state.lock().conditions;
@@ -321,6 +340,10 @@ impl Network {
         }
         if service == service::GROUP {
             self.judge.on_event(&Event::GroupMessage { body: &body });
+            let is_request = || read_address(&mut Reader(body.clone())).is_ok_and(|(.., kind)| kind != APPEND);
+            if let Some(waiting) = self.requester.lock().take_if(|_| is_request()) {
+                let _ = waiting.send(from);
+            }
         }
         sleep(self.delay()).await;
         // Messages for a suspended machine are retransmitted some time after it resumes.

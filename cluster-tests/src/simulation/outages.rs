@@ -15,8 +15,10 @@ use futures::FutureExt;
 use futures::future::join_all;
 use larder_base::ids::NodeNo;
 use larder_cluster::persistence::checkpoint::CheckpointUrgency;
+use larder_replication::partition::Role;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::oneshot;
 
 /// How long the failure of one node may hold up a client of another.
@@ -57,13 +59,8 @@ pub(super) async fn failover(cluster: &Arc<Cluster>, index: usize, no: NodeNo) {
 }
 
 /// Clients of the other nodes get every reply, and soon.
-pub(super) async fn of_one_node(cluster: &Arc<Cluster>, (index, no, pid): (usize, NodeNo, Pid)) {
-    let mut bank = if below(2) == 0 {
-        restart_another(cluster, index).await;
-        Bank::start(cluster)
-    } else {
-        Bank::open(cluster).await
-    };
+pub(super) async fn of_one_node(cluster: &Arc<Cluster>, mut bank: Bank, index: usize, no: NodeNo) {
+    let Some(pid) = cluster.pid(index) else { return };
     // Contended transfers mostly wait. These are in every phase when their coordinator or a participant fails.
     for _ in 0..8 {
         for node in cluster.network.nodes() {
@@ -74,6 +71,7 @@ pub(super) async fn of_one_node(cluster: &Arc<Cluster>, (index, no, pid): (usize
     }
     // These are on their way to the failing node, from nodes with and without a replica.
     cluster.network.nodes().iter().for_each(|node| (0..8).for_each(|_| bank.add_single_write(node)));
+    sleep(Duration::from_micros(400)).await;
     let kind = below(3);
     match kind {
         0 => cluster.kill(index),
@@ -94,9 +92,8 @@ pub(super) async fn of_one_node(cluster: &Arc<Cluster>, (index, no, pid): (usize
     }
 }
 
-/// Leaves the cluster with replicas that have no record of earlier requests, as in a rolling restart.
-async fn restart_another(cluster: &Arc<Cluster>, spared: usize) {
-    let Some((index, no)) = cluster.running().into_iter().find(|(index, _)| *index != spared) else { return };
+/// Restarts a node, whose replicas then have no record of earlier requests. Then the node fails that leads most of them.
+pub(super) async fn after_restart(cluster: &Arc<Cluster>, index: usize, no: NodeNo) {
     let count = cluster.running().len();
     // The second time it leads little, so no election lets its replicas age.
     for _ in 0..2 {
@@ -105,6 +102,13 @@ async fn restart_another(cluster: &Arc<Cluster>, spared: usize) {
         if !cluster.until_up(count).await {
             cluster.network.judge.report("rebalancing terminates", format!("node {no} has not caught up"));
         }
+    }
+    let Some(restarted) = cluster.node(index) else { return };
+    let roles: Vec<Role> = restarted.member.routes.partitions().iter().map(|partition| partition.role()).collect();
+    let led = |leader: NodeNo| roles.iter().filter(|role| **role == Role::Follower(Some(leader))).count();
+    let others = cluster.running().into_iter().filter(|(_, other)| *other != no);
+    if let Some((index, no)) = others.max_by_key(|(_, other)| led(*other)) {
+        of_one_node(cluster, Bank::start(cluster), index, no).await;
     }
 }
 

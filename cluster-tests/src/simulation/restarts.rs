@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// How long a node stays off: mostly a moment, at times while several other faults happen.
-fn downtime() -> Duration {
+pub(super) fn downtime() -> Duration {
     ms(below(if chance(200) { 6000 } else { 1200 }))
 }
 
@@ -37,8 +37,8 @@ pub(super) async fn shut_down(cluster: &Cluster, index: usize) {
 }
 
 /// A clean shutdown without permission, as after the grace period.
-pub(super) fn restart(cluster: &Arc<Cluster>, index: usize, no: NodeNo, after: Duration) {
-    let (cluster, off) = (Arc::clone(cluster), downtime());
+pub(super) fn restart(cluster: &Arc<Cluster>, index: usize, no: NodeNo, after: Duration, off: Duration) {
+    let cluster = Arc::clone(cluster);
     cluster.network.counters.shutdown.add(1);
     record_fault(&cluster, format!("node {no} shuts down in {after:?}, and comes back after {off:?}"));
     spawn_on(ENV, async move {
@@ -55,7 +55,7 @@ pub(super) fn restart(cluster: &Arc<Cluster>, index: usize, no: NodeNo, after: D
 
 pub(super) fn restart_all(cluster: &Arc<Cluster>) {
     let spread_ms = [1, 10, 400][below(3) as usize];
-    cluster.running().into_iter().for_each(|(index, no)| restart(cluster, index, no, ms(below(spread_ms))));
+    cluster.running().into_iter().for_each(|(index, no)| restart(cluster, index, no, ms(below(spread_ms)), downtime()));
 }
 
 pub(super) fn kill(cluster: &Arc<Cluster>, index: usize, no: NodeNo) {

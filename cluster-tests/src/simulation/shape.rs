@@ -50,6 +50,7 @@ impl Shape {
             faults: draw_faults(factors, are_faults_chosen),
             pause_ms_max: if is_slow { 3000 } else { 900 },
             machines_max: MACHINES_MAX.min(machines + 2),
+            migrates: factors.has(Feature::Migrations),
             conditions,
         };
         let zones = if zoned_nodes.is_some() { 5 } else { 0 };
@@ -131,10 +132,12 @@ fn draw_size(factors: Factors) -> (usize, u16) {
     let (machines, partitions) = match () {
         () if factors.has_any(&[Fault::Failover]) => (3, 12),
         () if factors.has_any(&[Fault::Absence]) => (3 + u64::from(chance(300)), 3 + below(2)),
-        () if factors.has_any(OUTAGES) => (3 + below(5), 4 + below(5)),
+        () if factors.has_any(OUTAGES) => ([3, 4, 4, 5, 5, 7][below(6) as usize], 4 + below(5)),
         () if factors.has(Feature::OneReplica) => (3 + below(2), 4),
         // A single node writes its WAL without a Raft group.
         () if !is_sharded && factors.faults().eq([Fault::PowerCut]) && chance(300) => (1, 1 + below(3)),
+        // Partitions split with the nodes, and each costs CPU time.
+        () if factors.has(Feature::Migrations) => (3 + below(2) + below(2) * below(3), 2 + below(2)),
         () if is_sharded => (3 + below(5), 2 + below(3)),
         () => (3 + below(2), 1 + below(3)),
     };

@@ -199,11 +199,14 @@ const fn faults(faults: &[Fault]) -> Factors {
     Factors::of(&[], faults)
 }
 
+const COORDINATOR_FAULTS: Factors = faults(&[Fault::PauseCoordinator, Fault::CrashCoordinator]);
 const PERSISTENCE: &[Feature] = &[Feature::Checkpoints, Feature::Wal, Feature::SyncedWal];
 
 /// Factors, and the features of which each of them needs one.
 const NEEDS: &[(Factors, &[Feature])] = &[
     (Factors::of(&[Feature::Migrations, Feature::OneReplica], &[Fault::Merge]), &[Feature::Sharded]),
+    (COORDINATOR_FAULTS, &[Feature::Sharded]),
+    (COORDINATOR_FAULTS, &[Feature::Lists, Feature::StringGroups, Feature::Scripts]),
     (faults(OUTAGES), &[Feature::Sharded]),
     (faults(&[Fault::TotalOutage]), &[Feature::Checkpoints]),
     (Factors::of(&[Feature::LostMarkers], DISK_FAULTS), &[Feature::Wal, Feature::SyncedWal]),
@@ -244,7 +247,7 @@ pub const CONFLICTS: &[(Factors, Factors, &str)] = &[
     ),
     (
         features(&[Feature::MemoryLimit]),
-        faults(&[Fault::Failover, Fault::NodeOutage]),
+        faults(&[Fault::Failover, Fault::NodeOutage, Fault::OutageAfterRestart]),
         "these scenarios allow no error, and a full node answers OOM",
     ),
 ];

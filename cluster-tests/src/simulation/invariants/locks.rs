@@ -1,5 +1,6 @@
 //! Distributed transactions end. A lock is released within seconds if its leader reaches that of its commit partition,
-//! whatever has happened to the coordinator or to other partitions. At rest, no lock and no decision is left.
+//! whatever has happened to the coordinator or to other partitions. At rest, no lock and no decision is left. A
+//! locked key does not migrate.
 
 use super::leases::holds_lease;
 use super::{Evidence, Invariant, Scene};
@@ -46,6 +47,9 @@ impl Invariant for Locks {
             let locks: Vec<_> = {
                 let state = partition.lock();
                 let all = state.keyspace.transactions();
+                if let Some(key) = all.locked_keys().find(|key| !state.keyspace.owns(key)) {
+                    return Err(format!("{} has left partition {} under a lock", key.escape_ascii(), partition.id()));
+                }
                 all.lock_ids().filter_map(|id| Some((id, all.lock_of(id)?.commit_partition))).collect()
             };
             let (here, at) = (node.member.me.node, partition.id());

@@ -12,15 +12,13 @@
 //!   safety).
 
 use super::{Event, Invariant};
+use crate::simulation::network::APPEND;
 use crate::simulation::runtime::Sim;
 use larder_base::ids::{PartitionId, ReplicaId};
 use larder_replication::partition::entry::{LeaderId, LogId, Payload};
 use larder_replication::raft::codec::Reader;
 use larder_replication::raft::read_address;
 use std::collections::BTreeMap;
-
-/// The kind of message that carries entries; heartbeats are of this kind, too.
-const APPEND: u8 = 1;
 
 /// A group: a partition and its generation.
 type GroupId = (PartitionId, u32);

@@ -1,11 +1,14 @@
-//! Faults that strike a leader at the moment at which they are most dangerous. Random times seldom hit it.
+//! Faults that wait for the moment at which they are most dangerous. Random times seldom hit it.
 
 use super::cluster::Cluster;
-use super::faults::{both_ways, crash, cut_for, others, record_fault};
+use super::faults::{both_ways, crash, crash_one, cut_for, others, pause, record_fault};
+use super::migrations::set_rules;
 use super::network::{below, chance};
 use super::node::Node;
-use super::runtime::{MachineClock, current, ms, sleep, spawn_on};
-use larder_base::ids::PartitionId;
+use super::restarts::restart;
+use super::runtime::{MachineClock, Sim, current, ms, sleep, spawn_on};
+use larder_base::ids::{NodeNo, PartitionId};
+use openraft::AsyncRuntime;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -83,6 +86,18 @@ pub(super) async fn kill(cluster: &Arc<Cluster>) {
     }
 }
 
+/// Shuts all nodes down while only a leader knows that its last entry is committed. It comes back last.
+pub(super) async fn stop_all(cluster: &Arc<Cluster>) {
+    let knows_more = |leader: &Node, id| {
+        let applied = |node: &Node| node.member.replicas.group(id).and_then(|group| group.partition().last_applied());
+        cluster.network.nodes().iter().all(|node| node.pid == leader.pid || applied(node) < applied(leader))
+    };
+    let leader = until_leader(cluster, knows_more).await.map(|node| node.member.me.node);
+    for (index, no) in cluster.running() {
+        restart(cluster, index, no, ms(0), ms(if Some(no) == leader { 1800 } else { below(300) }));
+    }
+}
+
 pub(super) async fn transfer_deafly(cluster: &Cluster) {
     let Some(node) = until_leader(cluster, |_, _| true).await else { return };
     let no = node.member.me.node;
@@ -90,5 +105,65 @@ pub(super) async fn transfer_deafly(cluster: &Cluster) {
     record_fault(cluster, format!("node {no} hands its leaderships over"));
     spawn_on(node.pid, async move { _ = node.member.replicas.hand_over().await });
     sleep(Duration::from_micros(below(1000))).await;
-    cut_for(cluster, others(cluster, no).map(|other| (other, no)).collect(), ms(50 + below(600)));
+    // The old leader does not learn that it has a successor, or a follower that its read lease is void.
+    let deaf = others(cluster, no).nth(below(4) as usize).unwrap_or(no);
+    deafen(cluster, deaf, ms(50 + below(600)));
+}
+
+fn deafen(cluster: &Cluster, no: NodeNo, time: Duration) {
+    cut_for(cluster, others(cluster, no).map(|other| (other, no)).collect(), time);
+}
+
+pub(super) async fn pause_sender(cluster: &Cluster) {
+    let Ok(Ok(no)) = Sim::timeout(ms(1000), cluster.network.next_requester()).await else { return };
+    let Some(pid) = cluster.network.node(no).map(|node| node.pid) else { return };
+    let time = ms(50 + below(600));
+    cluster.network.counters.pause.add(1);
+    record_fault(cluster, format!("node {no} is paused for {time:?}"));
+    current().pause(pid);
+    // The reply arrives meanwhile.
+    sleep(ms(7)).await;
+    deafen(cluster, no, time + ms(300));
+    sleep(time).await;
+    current().resume(pid);
+}
+
+/// Waits for a running coordinator whose transaction holds a lock, and has committed if it `must_be_committed`.
+async fn until_coordinator(cluster: &Cluster, must_be_committed: bool) -> Option<Arc<Node>> {
+    for _ in 0..POLLS.0 / 4 {
+        let (mut locked, mut committed) = (Vec::new(), Vec::new());
+        for node in cluster.network.nodes() {
+            for partition in node.member.routes.partitions().iter().filter(|partition| partition.leads()) {
+                let state = partition.lock();
+                locked.extend(state.keyspace.transactions().lock_ids());
+                committed.extend(state.keyspace.transactions().decision_ids());
+            }
+        }
+        locked.retain(|id| !must_be_committed || committed.contains(id));
+        let mut coordinators = locked.into_iter().filter_map(|id| cluster.network.node(id.node));
+        if let Some(node) = coordinators.find(|node| !current().is_paused(node.pid)) {
+            return Some(node);
+        }
+        sleep(Duration::from_micros(below(2 * POLLS.1))).await;
+    }
+    None
+}
+
+pub(super) async fn pause_coordinator(cluster: &Cluster, migrates: bool) {
+    let Some(node) = until_coordinator(cluster, chance(500)).await else { return };
+    pause(cluster, node.member.me.node, node.pid);
+    drop(node);
+    if migrates {
+        set_rules(cluster, 500).await;
+    }
+}
+
+pub(super) async fn crash_coordinator(cluster: &Arc<Cluster>) {
+    let Some(no) = until_coordinator(cluster, true).await.map(|node| node.member.me.node) else { return };
+    // It may still answer its client, but its messages are lost.
+    cut_for(cluster, others(cluster, no).map(|other| (no, other)).collect(), ms(5));
+    sleep(ms(below(4))).await;
+    if let Some((index, _)) = cluster.running().into_iter().find(|(_, other)| *other == no) {
+        crash_one(cluster, index, no);
+    }
 }
