@@ -63,15 +63,15 @@ pub fn plan(state: &MetadataState, stats: &AllStats, change: &Change, drained: O
         node.budget_bytes = budget_bytes;
     }
     nodes.retain(|_, node| node.replicas != node.replicas_then);
-    let is_too_small = newcomer.is_some()
+    let is_too_small = newcomer.is_some_and(|(no, _)| !has_share_after_splits(&then, no))
         && nodes.is_empty()
         && !then.keys.is_bound()
-        && !changes_layout(&then)
         && state.hosts().len() >= state.replicas();
     plan.has_memory = !is_too_small && nodes.values().all(PlannedNode::has_memory);
     plan.notes = notes(state, &then, stats, &nodes, newcomer.map(|(no, _)| no));
     if is_too_small {
-        plan.notes.push("beside the others' memory, that of the new node is too small for a single replica".to_owned());
+        plan.notes
+            .insert(0, "beside the others' memory, that of the new node is too small for a single replica".to_owned());
     }
     plan.nodes = nodes.into_values().collect();
     Ok(plan)
@@ -115,6 +115,14 @@ fn state_after(
 /// Whether keys will migrate between partitions, besides the moves of replicas.
 fn changes_layout(then: &MetadataState) -> bool {
     !then.keys.is_bound() && next_plan(then, false).is_some()
+}
+
+/// Whether the layout will change, and a node's share of the replicas is then at least one.
+fn has_share_after_splits(then: &MetadataState, no: NodeNo) -> bool {
+    let Some((plan, node)) = next_plan(then, false).zip(then.nodes.get(&no)) else { return false };
+    let replicas = BTreeSet::from_iter(plan.layout.partitions()).len() * then.replicas();
+    let total: u128 = then.hosts().iter().map(|host| u128::from(host.weight)).sum();
+    u128::from(node.weight) * replicas as u128 >= total
 }
 
 /// Whether the others can take the replicas of a node without refusing writes.

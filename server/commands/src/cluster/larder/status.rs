@@ -455,9 +455,9 @@ mod tests {
         let cluster = |merged| ClusterStatus { merged, ..ClusterStatus::default() };
         let mut topology = topology(2, &[1, 1]);
         topology.owners.iter_mut().for_each(|owners| owners.replicas.truncate(1));
-        let shown = Status::new(&topology, cluster(true)).to_string();
+        let shown = format!("{:#}", Status::new(&topology, cluster(true)));
         assert!(shown.contains("keys together") && shown.contains("6380 holds no keys"), "{shown}");
-        assert!(!Status::new(&topology, cluster(false)).to_string().contains("together"));
+        assert!(!format!("{:#}", Status::new(&topology, cluster(false))).contains("together"));
         // While replicas are moved, it may get some yet.
         let moves = vec![Move { partition: 0, from: Some(1), to: Some(2), bytes: 0, arrived: 0 }];
         let shown = Status::new(&topology, ClusterStatus { moves, ..cluster(true) }).to_string();
