@@ -2,10 +2,12 @@
 //!
 //! `tests/released/VERSION` has, for each version: `frames.bin`, frames as they went over a cluster's peer links, one
 //! or two of each kind and size; `directory.redb` and `identity` of a member that was stopped. From 0.2.0 on it has a
-//! checkpoint and a write-ahead log as well, on which a test in `cluster-tests/tests/nodes/resuming.rs` starts a node.
+//! checkpoint and a write-ahead log as well, and from 0.3.0 on a backup. `cluster-tests/tests/nodes/released.rs`
+//! opens these.
 
 use crate::health::clock_skew;
 use crate::membership::addresses::MemberAddress;
+use crate::membership::compatibility::raise_command;
 use crate::membership::identity::DataDir;
 use crate::membership::join::until_state;
 use crate::replicas::orders::{Order, OrderReply};
@@ -15,16 +17,18 @@ use crate::rpc::service;
 use bytes::{Bytes, BytesMut};
 use futures::future::BoxFuture;
 use larder_base::feature_level::FeatureLevel;
-use larder_base::ids::{Incarnation, NodeNo};
+use larder_base::ids::{DatabaseNo, Incarnation, NodeNo};
 use larder_base::topology::HostPort;
+use larder_engine::bus::message::BusMessage;
+use larder_engine::bus::request::PeerRequest;
 use larder_engine::exec::encoded_batch::BatchReader;
 use larder_metadata::{MetadataGroup, MetadataTiming, PeerRpc, Refused};
-use larder_peer::released::{Frame, frames};
+use larder_peer::released::{Frame, frames, frames_of_last_release};
 use larder_replication::partition::SubBatchOutcome;
 use larder_replication::partition::entry::{Entry, Payload};
 use larder_replication::raft::codec::{Reader, WriteMessage};
 use larder_replication::raft::{AlignedTickRuntime, PeerUnreachable};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -72,7 +76,7 @@ fn messages_of_groups() {
     }
     assert_eq!(
         seen.keys().copied().collect::<Vec<_>>(),
-        [1, 2, 3, 4, 5, 6, 7, 8, 11, 12],
+        [1, 2, 3, 4, 5, 6, 7, 8, 11, 12, 13, 14],
         "the kinds that were recorded"
     );
     assert!(found > 10, "{found}");
@@ -96,6 +100,54 @@ fn snapshot_parts() {
     assert!(items > 15, "{items}");
 }
 
+/// The frames of the last release have a whole snapshot of each partition of a cluster.
+#[test]
+fn snapshots_of_the_last_release_load_whole() {
+    let mut arriving = BTreeMap::new();
+    for frame in frames_of_last_release().into_iter().filter(|it| it.service == service::GROUP && it.is_request) {
+        let mut reader = Reader(frame.body);
+        if let (partition, .., 6) = larder_replication::raft::read_address(&mut reader).unwrap() {
+            let (_transfer, _number, part) = (reader.u64().unwrap(), reader.u32().unwrap(), reader.bytes().unwrap());
+            let new = || larder_keyspace::SnapshotLoader::new(larder_keyspace::HashSeed([1; 16]));
+            arriving.entry(partition).or_insert_with(new).load(&part, 1000).unwrap();
+        }
+    }
+    let (mut items, mut annotated) = (0, Vec::new());
+    for loader in arriving.into_values() {
+        let mut keyspace = loader.finish().unwrap();
+        keyspace.check_invariants();
+        items += keyspace.total_len();
+        keyspace.select(DatabaseNo(0));
+        let keys = ["saved:flagged", "saved:page"].into_iter();
+        annotated.extend(keys.filter(|key| !keyspace.annotation(key.as_bytes()).is_empty()));
+    }
+    annotated.sort_unstable();
+    assert_eq!((items, annotated), (22, vec!["saved:flagged", "saved:page"]));
+}
+
+#[test]
+fn bus_requests_of_the_last_release() {
+    let mut kinds = BTreeSet::new();
+    for frame in frames_of_last_release().into_iter().filter(|it| it.service == service::MESSAGES && it.is_request) {
+        let request = PeerRequest::decode(frame.body.clone()).unwrap();
+        assert_eq!(request.encode(), frame.body);
+        if let PeerRequest::Batch(batch) = request {
+            let (mut rest, mut again) = (&batch[..], BytesMut::new());
+            std::iter::from_fn(|| BusMessage::read(&mut rest)).for_each(|message| message.write(&mut again));
+            assert_eq!(again, batch);
+        }
+        kinds.insert(frame.body[0]);
+    }
+    assert!(kinds.len() > 5, "{kinds:?}");
+}
+
+/// A request id stays in the encoded batch when it is read, so the request is written as one without.
+fn drop_request_id(request: &mut [u8]) {
+    if let 7..=9 = request[2] {
+        request[2] = [0, 3, 4][usize::from(request[2] - 7)];
+    }
+}
+
 #[test]
 fn forwarded_commands_and_their_outcomes() {
     let (mut asked, mut answered) = (0, 0);
@@ -104,10 +156,7 @@ fn forwarded_commands_and_their_outcomes() {
             (service::FORWARD | service::WAIT, true) => {
                 let request = forwarding::decode_request(frame.body.clone()).unwrap();
                 let mut expected = frame.body.to_vec();
-                // A request id stays in the encoded batch when it is read, so the request is written as one without.
-                if let 7..=9 = expected[2] {
-                    expected[2] = [0, 3, 4][usize::from(expected[2] - 7)];
-                }
+                drop_request_id(&mut expected);
                 assert_eq!(forwarding::encode_request(&request), expected);
                 asked += 1;
             }
@@ -119,7 +168,12 @@ fn forwarded_commands_and_their_outcomes() {
             }
             (service::COMBINED, true) => {
                 let requests = forwarding::decode_requests(frame.body.clone()).unwrap();
-                assert_eq!(forwarding::encode_requests(requests.iter()), frame.body);
+                let (mut expected, mut at) = (frame.body.to_vec(), size_of::<u32>());
+                for request in &requests {
+                    drop_request_id(&mut expected[at..]);
+                    at += forwarding::encode_request(request).len();
+                }
+                assert_eq!(forwarding::encode_requests(requests.iter()), expected);
             }
             (service::COMBINED, false) => {
                 let outcomes = forwarding::decode_outcomes(frame.body.clone()).unwrap();
@@ -203,5 +257,9 @@ async fn a_data_directory() {
     assert_eq!(state.nodes.values().map(|node| node.version.as_str()).collect::<Vec<_>>(), ["0.1.0"; 3]);
     assert_eq!(state.encode()[0], 1, "nodes of that version read it");
     assert!(!String::from_utf8_lossy(&state.encode()).contains("level"));
+    // All of its members are absent.
+    let mut raised = (*state).clone();
+    raised.apply(raise_command(&state)).unwrap();
+    assert_eq!(raised.level, FeatureLevel::THIRD);
     directory.shutdown().await.unwrap();
 }

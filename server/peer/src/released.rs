@@ -12,13 +12,20 @@ pub struct Frame {
 
 /// The frames of all released versions.
 pub fn frames() -> Vec<Frame> {
-    let mut wire = Bytes::from(
-        [
-            &include_bytes!("../../tests/released/0.1.0/frames.bin")[..],
-            include_bytes!("../../tests/released/0.2.0/frames.bin"),
-        ]
-        .concat(),
-    );
+    let older = [
+        &include_bytes!("../../tests/released/0.1.0/frames.bin")[..],
+        include_bytes!("../../tests/released/0.2.0/frames.bin"),
+    ];
+    older.into_iter().flat_map(parse).chain(frames_of_last_release()).collect()
+}
+
+/// The frames of the version that may run beside this one.
+pub fn frames_of_last_release() -> Vec<Frame> {
+    parse(include_bytes!("../../tests/released/0.3.0/frames.bin"))
+}
+
+fn parse(wire: &'static [u8]) -> Vec<Frame> {
+    let mut wire = Bytes::from_static(wire);
     let mut frames = Vec::new();
     while wire.has_remaining() {
         let mut frame = {

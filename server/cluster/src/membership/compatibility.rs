@@ -160,7 +160,7 @@ impl MemberStart<'_> {
 }
 
 /// Prefers the command that version 0.3 can read, so that a cluster of that version can still be rolled back.
-fn raise_command(state: &MetadataState) -> MetadataCommand {
+pub(crate) fn raise_command(state: &MetadataState) -> MetadataCommand {
     let to = FeatureLevel::OLDEST_LIVE;
     if state.all_know(to) { MetadataCommand::RaiseLevel { to } } else { MetadataCommand::ForceLevel { to } }
 }

@@ -2,7 +2,7 @@
 
 pub mod addresses;
 pub(crate) mod bootstrap;
-mod compatibility;
+pub(crate) mod compatibility;
 pub(crate) mod discovery;
 pub mod identity;
 pub(crate) mod join;
