@@ -1,19 +1,41 @@
-//! A cluster of an earlier version is upgraded node by node, under load.
+//! A cluster of the last release is upgraded node by node, under load, and rolled back.
 //!
-//! `LARDER_EARLIER` names the earlier program; `cluster-tests/upgrade-from COMMIT` builds one and sets it.
+//! `LARDER_EARLIER` names its program; `cluster-tests/upgrade-from COMMIT` builds one and sets it.
 
-use cluster_tests::process::{Client, Cluster, Load, NodeSite, leave_out, run_larder, wait_until};
+#[path = "upgrade/low_level.rs"]
+mod low_level;
+#[path = "upgrade/transfers.rs"]
+mod transfers;
+
+use cluster_tests::process::{Client, Cluster, Load, Node, NodeSite, miss, run_larder, wait_until};
 use rustix::process::Signal;
+use serde_json::Value as Json;
 use std::path::PathBuf;
 use std::time::Duration;
+use transfers::Transfers;
 
 /// The longest wait for a node to end or to become a full member.
 const LIMIT: Duration = Duration::from_secs(60);
 /// Number of clients, and acknowledged operations in each phase of the test.
 const CLIENTS: u32 = 4;
-const PHASE: u64 = 2_000;
+const PHASE: u64 = 500;
+const NODES: usize = 5;
+/// One tag is invalidated after each restart, and one never.
+const TAGS: usize = 3 * NODES + 1;
 const CHECKPOINTS: &[&str] = &["--save", "86400 1"];
 const LOG: &[&str] = &["--persist", "log"];
+
+fn earlier() -> Option<PathBuf> {
+    let program = std::env::var_os("LARDER_EARLIER").map(PathBuf::from);
+    if program.is_none() {
+        miss("the earlier program in LARDER_EARLIER (cluster-tests/upgrade-from COMMIT builds one)");
+    }
+    program
+}
+
+fn status(node: &Node) -> Json {
+    serde_json::from_str(&node.connect().unwrap().words("LARDER STATUS JSON").unwrap().text()).unwrap()
+}
 
 fn words(client: &mut Client, line: &str) -> String {
     let words: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
@@ -44,6 +66,8 @@ fn fill(client: &mut Client) {
             "XGROUP CREATE stream group 0".to_owned(),
             "XREADGROUP GROUP group consumer COUNT 1 STREAMS stream >".to_owned(),
             "PFADD visitors a b c".to_owned(),
+            r#"JSON.SET document $ {"name":"Ada","scores":[1,2.5]}"#.to_owned(),
+            "BF.MADD filter a b c".to_owned(),
         ];
         for line in lines {
             let reply = words(client, &line);
@@ -76,7 +100,8 @@ fn contents(client: &mut Client) -> Vec<String> {
         "XINFO GROUPS stream",
         "XPENDING stream group",
         "PFCOUNT visitors",
-        // The first call merges the partitions.
+        "JSON.GET document",
+        "BF.MEXISTS filter a b c d",
         "FCALL hello 0",
         "ACL GETUSER reader",
     ];
@@ -88,21 +113,67 @@ fn contents(client: &mut Client) -> Vec<String> {
     seen
 }
 
-fn upgrade(cluster: &Cluster, flags: &[&str]) -> (bool, String) {
-    let node = cluster[0].address().to_string();
+fn upgrade_at(node: &Node, flags: &[&str]) -> (bool, String) {
+    let node = node.address().to_string();
     let output = run_larder(&[&["upgrade", "--node", &node], flags].concat()).unwrap();
     let text = [output.stdout, output.stderr].concat();
     (output.status.success(), String::from_utf8_lossy(&text).into_owned())
 }
 
-/// The first node runs this version, and the others the earlier one, which reports no commands.
-fn status_works_at_both_versions(cluster: &Cluster) {
-    for (node, expected) in [(0, "(without the commands of 2 of the nodes)"), (1, " VERSION")] {
-        wait_until("status shows a healthy cluster", LIMIT, || {
+/// The first node runs this version, and the others the earlier one.
+fn check_mixed_versions(cluster: &Cluster) {
+    let (done, text) = upgrade_at(&cluster[0], &["--finish"]);
+    assert!(!done && text.contains("upgrade it first"), "{text}");
+    for node in [0, 1] {
+        wait_until("status shows a healthy cluster and the upgrade", LIMIT, || {
             let output = run_larder(&["status", "--verbose", "--node", &cluster[node].address().to_string()]).unwrap();
             let text = String::from_utf8_lossy(&output.stdout).into_owned();
-            if text.starts_with("healthy: 3 of 3 nodes up") && text.contains(expected) { Ok(()) } else { Err(text) }
+            let is_shown = text.contains("5 of 5 nodes up, ") && text.contains("an upgrade is under way");
+            if is_shown && text.starts_with("healthy") { Ok(()) } else { Err(text) }
         });
+    }
+    for (node, seconds) in [(0, "900"), (1, "800")] {
+        assert!(words(&mut cluster[node].connect().unwrap(), &format!("CONFIG SET timeout {seconds}")).contains("OK"));
+        let other = cluster[1 - node].connect().unwrap().words("CONFIG GET timeout").unwrap();
+        assert_eq!(other.elements()[1].text(), seconds);
+    }
+}
+
+/// Adds the affinity rules of the accounts, and waits until their groups have partitions of their own.
+fn add_groups(node: &Node) {
+    let mut client = node.connect().unwrap();
+    for rule in transfers::RULES {
+        assert_eq!(client.words(&format!("LARDER AFFINITY ADD {rule}")).unwrap().text(), "OK");
+    }
+    wait_until("the groups are active, and nothing moves", LIMIT * 2, || {
+        let status = status(node);
+        let is_calm = status["migration_percent"].is_null() && status["moves"][0].is_null();
+        if is_calm && has_groups(node) { Ok(()) } else { Err(status) }
+    });
+}
+
+fn has_groups(node: &Node) -> bool {
+    let list = node.connect().unwrap().words("LARDER AFFINITY LIST JSON").unwrap().text();
+    let list: Json = serde_json::from_str(&list).unwrap();
+    let is_active = |pattern| {
+        list["rules"].as_array().unwrap().iter().any(|rule| rule["pattern"] == pattern && rule["state"] == "active")
+    };
+    is_active("savings:*") && is_active("loans:*")
+}
+
+/// Two keys with a tag, of which one is in an affinity group.
+fn tagged_keys(tag: usize) -> [String; 2] {
+    [format!("page:{tag}"), format!("savings:page:{tag}")]
+}
+
+/// Checks at every node that exactly the first `invalidated` tags are.
+fn check_tags(cluster: &Cluster, invalidated: usize) {
+    for node in 0..cluster.len() {
+        let mut client = cluster[node].connect().unwrap();
+        for (tag, key) in (0..TAGS).flat_map(|tag| tagged_keys(tag).map(|key| (tag, key))) {
+            let state = client.words(&format!("CACHE.GET {key}")).unwrap().elements()[0].text();
+            assert_eq!(state, if tag < invalidated { "miss" } else { "hit" }, "{key} at node {node}");
+        }
     }
 }
 
@@ -124,9 +195,7 @@ fn restart_all(cluster: &mut Cluster, signal: Signal, program: Option<&PathBuf>)
 /// Until the upgrade is finished, each version opens the files of the other one.
 #[test]
 fn files_open_after_a_full_stop() {
-    let Some(earlier) = std::env::var_os("LARDER_EARLIER").map(PathBuf::from) else {
-        return leave_out("no earlier program (cluster-tests/upgrade-from COMMIT builds one)");
-    };
+    let Some(earlier) = earlier() else { return };
     let (stop, kill) = (Signal::TERM, Signal::KILL);
     for (mode, signals) in [(CHECKPOINTS, [stop; 3]), (LOG, [stop, stop, kill]), (LOG, [kill, kill, stop])] {
         let old = NodeSite { program: Some(earlier.clone()), ..NodeSite::default() };
@@ -143,81 +212,55 @@ fn files_open_after_a_full_stop() {
 }
 
 #[test]
-fn a_user_line_that_the_earlier_version_ignored_locks_nobody_out() {
-    let Some(earlier) = std::env::var_os("LARDER_EARLIER").map(PathBuf::from) else {
-        return leave_out("no earlier program (cluster-tests/upgrade-from COMMIT builds one)");
-    };
-    if !std::process::Command::new(&earlier).arg("--version").output().unwrap().stdout.starts_with(b"larder 0.2.") {
-        return;
-    }
-    let file = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(&file, "user default on nopass +@all\n").unwrap();
-    let old = NodeSite { program: Some(earlier), ..NodeSite::default() };
-    let mut cluster = Cluster::start_at(vec![old], &["--config", file.path().to_str().unwrap()]);
-    for _ in 0..2 {
-        restart_all(&mut cluster, Signal::TERM, None);
-        assert_eq!(cluster[0].connect().unwrap().words("SET k v").unwrap().text(), "OK");
-    }
-}
-
-#[test]
-fn a_cluster_is_upgraded_node_by_node_while_clients_work() {
-    let Some(earlier) = std::env::var_os("LARDER_EARLIER").map(PathBuf::from) else {
-        return leave_out("no earlier program (cluster-tests/upgrade-from COMMIT builds one)");
-    };
+fn five_nodes_are_upgraded_and_rolled_back_one_by_one_under_transactions() {
+    let Some(earlier) = earlier() else { return };
     let old = NodeSite { program: Some(earlier.clone()), ..NodeSite::default() };
-    let mut cluster = Cluster::start_at(vec![old; 3], LOG);
-    fill(&mut cluster[0].connect().unwrap());
+    let mut cluster = Cluster::start_at(vec![old; NODES], LOG);
+    let mut client = cluster[0].connect().unwrap();
+    fill(&mut client);
+    add_groups(&cluster[0]);
+    words(&mut client, "SELECT 0");
+    for (tag, key) in (0..TAGS).flat_map(|tag| tagged_keys(tag).map(|key| (tag, key))) {
+        assert!(words(&mut client, &format!("CACHE.SET {key} value TAGS 1 tag:{tag}")).contains("OK"));
+    }
     let before = contents(&mut cluster[1].connect().unwrap());
-    let load = Load::start(cluster.addresses(), CLIENTS);
-    load.progress(PHASE);
-    // One node is rolled back to the earlier program, as after a failed upgrade.
-    let steps = [(0, None), (1, None), (2, None), (1, Some(earlier.clone())), (1, None)];
-    let mut stopped = Vec::new();
-    for (node, program) in steps {
-        let others = cluster.addresses().into_iter().filter(|at| *at != cluster[node].address()).collect();
-        load.set_addresses(others);
-        load.progress(PHASE / 4);
-        stopped.push(cluster[node].address());
+    let (load, transfers) = (Load::start(cluster.addresses(), CLIENTS), Transfers::start(cluster.addresses()));
+    let work_at = |addresses: Vec<_>| {
+        load.set_addresses(addresses.clone());
+        transfers.set_addresses(addresses);
+        load.progress(PHASE);
+        transfers.progress();
+    };
+    // All nodes are upgraded, rolled back, and upgraded again.
+    let steps =
+        [None, Some(&earlier), None].into_iter().flat_map(|program| (0..NODES).map(move |node| (node, program)));
+    for (step, (node, program)) in steps.enumerate() {
+        work_at(cluster.addresses().into_iter().filter(|at| *at != cluster[node].address()).collect());
         cluster[node].stop(LIMIT);
-        cluster[node].set_program(program);
+        cluster[node].set_program(program.cloned());
         cluster[node].start_again();
         cluster[node].wait_ready(LIMIT);
-        load.set_addresses(cluster.addresses());
-        load.progress(PHASE / 4);
-        if node == 0 {
-            let (done, text) = upgrade(&cluster, &["--finish"]);
-            assert!(!done && text.contains("upgrade it first"), "{text}");
-            let refusal = format!("{:?}", cluster[0].connect().unwrap().words("LARDER UPGRADE FINISH"));
-            assert!(refusal.contains("ERR node"), "{refusal}");
-            status_works_at_both_versions(&cluster);
+        work_at(cluster.addresses());
+        if step == 0 {
+            check_mixed_versions(&cluster);
         }
-        let seen = contents(&mut cluster[node].connect().unwrap());
-        assert_eq!(seen, before, "after node {node} was started anew");
+        let mut client = cluster[node].connect().unwrap();
+        assert!(words(&mut client, &format!("CACHE.INVALIDATE TAGS 1 tag:{step}")).contains("OK"));
+        check_tags(&cluster, step + 1);
+        assert_eq!(contents(&mut client), before, "after step {step}");
+        assert!(has_groups(&cluster[node]) && status(&cluster[node])["level"] == 3, "after step {step}");
     }
-    let (done, text) = upgrade(&cluster, &[]);
+    assert!(status(&cluster[0])["transactions"]["committed"].as_u64() > Some(0), "transfers span partitions");
+    let (done, text) = upgrade_at(&cluster[0], &[]);
     assert!(done && text.contains("all nodes are upgraded"), "{text}");
-    let ask = |node: usize, line: &str| cluster[node].connect().unwrap().words(line).unwrap();
-    let at_all = |name: &str| [0, 1, 2].map(|node| ask(node, &format!("CONFIG GET {name}")).elements()[1].text());
-    // Until the upgrade is finished, these settings behave as in the earlier version.
-    assert_eq!(ask(1, "CONFIG SET timeout 900 notify-keyspace-events Ex").text(), "OK");
-    let (done, text) = upgrade(&cluster, &["--finish"]);
-    assert!(done && text.contains("no upgrade is under way"), "{text}");
-    wait_until("the cluster has the value on which all nodes agree", LIMIT, || {
-        let status = ask(0, "LARDER STATUS JSON").text();
-        if status.contains(r#""values":{"notify-keyspace-events":"xE","split-after":"0"}"#) {
-            Ok(())
-        } else {
-            Err(status)
-        }
-    });
-    assert_eq!(at_all("timeout"), ["0", "900", "0"], "nodes that disagree keep their values");
-    assert_eq!(ask(2, "CONFIG SET timeout 800").text(), "OK");
-    assert_eq!(at_all("timeout"), ["800"; 3]);
-    load.progress(PHASE);
+    let (done, text) = upgrade_at(&cluster[0], &["--finish"]);
+    assert!(done && text.contains("level 4: no upgrade is under way"), "{text}");
+    work_at(cluster.addresses());
+    transfers.verify(&mut cluster[3].connect().unwrap());
+    check_tags(&cluster, TAGS - 1);
     let report = load.stop();
     eprintln!("{report}");
-    let problems = report.problems_besides(&stopped);
+    let problems = report.problems_besides(&cluster.addresses());
     assert!(problems.is_empty(), "clients saw {} problems, first {:?}", problems.len(), problems[0]);
     report.verify(cluster[0].address());
     assert_eq!(contents(&mut cluster[2].connect().unwrap()), before);
@@ -235,21 +278,19 @@ fn a_cluster_is_upgraded_node_by_node_while_clients_work() {
 
 #[test]
 fn merged_keys_of_the_earlier_version_spread_over_new_nodes() {
-    let Some(earlier) = std::env::var_os("LARDER_EARLIER").map(PathBuf::from) else {
-        return leave_out("no earlier program (cluster-tests/upgrade-from COMMIT builds one)");
-    };
+    let Some(earlier) = earlier() else { return };
     let mut cluster =
         Cluster::start_at(vec![NodeSite { program: Some(earlier), ..NodeSite::default() }; 3], CHECKPOINTS);
     let mut client = cluster[0].connect().unwrap();
     fill(&mut client);
-    if client.words("LARDER KEYS TOGETHER").unwrap().text().contains("unknown") {
-        // Version 0.1 cannot merge keys.
-        return;
+    // AUTO leaves them merged, but not for good.
+    for line in ["LARDER KEYS TOGETHER", "LARDER KEYS AUTO"] {
+        assert_eq!(client.words(line).unwrap().text(), "OK");
     }
-    assert!(words(&mut client, "LARDER STATUS").contains("keys together"));
+    assert!(words(&mut client, "LARDER STATUS VERBOSE").contains("keys together"));
     let before = contents(&mut client);
     restart_all(&mut cluster, Signal::TERM, None);
-    assert!(upgrade(&cluster, &["--finish"]).0);
+    assert!(upgrade_at(&cluster[0], &["--finish"]).0);
     for node in [cluster.add(), cluster.add()] {
         wait_until("the new node leads slots", LIMIT, || match cluster.slots(0).unwrap() {
             ranges if ranges.iter().any(|range| range.ports[0] == cluster[node].ports().cluster) => Ok(()),
