@@ -42,6 +42,7 @@ mod process;
 mod quorum;
 mod redis_files;
 mod rejoining;
+mod released;
 mod repairs;
 mod restarts;
 mod resuming;

@@ -179,27 +179,3 @@ fn a_checkpoint_founds_a_cluster_with_its_functions_and_users_and_is_kept_by_a_n
             .any(|it| fs::read(it.unwrap().path()).is_ok_and(|bytes| bytes == original))
     );
 }
-
-/// The directory is that of a killed node: a checkpoint, a write-ahead log after it, merged partitions, a function and
-/// a user.
-#[test]
-fn a_data_directory_of_version_0_2_opens() {
-    let released = Path::new(env!("CARGO_MANIFEST_DIR")).join("../server/tests/released/0.2.0");
-    let directory = tempfile::tempdir().unwrap();
-    let files = fs::read_dir(released).unwrap().map(|entry| entry.unwrap().path());
-    let flags = ["--persist", "log"].map(str::to_owned).to_vec();
-    let mut node = start_with(directory.path(), files, NodeOptions { flags, ..NodeOptions::default() });
-    for _ in 0..2 {
-        assert_eq!(served(&node, "GET text"), "hello world");
-        assert_eq!(served(&node, "LINDEX moved 0"), "a");
-        assert_function_and_user(&node);
-        let mut client = node.connect().unwrap();
-        assert_eq!(client.words("DBSIZE").unwrap().integer(), 49);
-        assert_eq!(client.words("PEXPIRETIME due").unwrap().integer(), 4_102_444_800_000);
-        client.words("SELECT 3").unwrap();
-        assert_eq!(client.words("GET third").unwrap().text(), "database");
-        node.kill();
-        node.start_again();
-        node.wait_ready(LIMIT);
-    }
-}
