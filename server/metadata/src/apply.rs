@@ -25,14 +25,9 @@ impl MetadataState {
 
     fn execute(&mut self, command: MetadataCommand) -> MetadataResponse {
         use MetadataCommand as C;
-        if let C::CreateCluster { id, settings } = command {
-            return self.create(id, settings);
-        }
-        if self.cluster.is_none() {
-            return Err(Refused::NoCluster);
-        }
         match command {
-            C::CreateCluster { .. } => unreachable!("handled above"),
+            C::CreateCluster { id, settings } => self.create(id, settings),
+            _ if self.cluster.is_none() => Err(Refused::NoCluster),
             C::RegisterNode(registration) => self.register(registration),
             C::SetAddresses { node, client, cluster, peer } => self.set_addresses(node, [client, cluster, peer]),
             C::SetNodeState { no, state } => self.set_node_state(no, state),

@@ -63,7 +63,6 @@ pub(super) struct Setup {
     pub read_clock: fn() -> Tick,
     pub hash_seed: HashSeed,
     pub seed: u64,
-    /// The cluster's feature level, at which the commands run.
     pub level: FeatureLevel,
     pub map: Arc<KeyMap>,
     /// The partitions that the commands may use.
@@ -514,12 +513,11 @@ impl Workspace {
 
     /// The reply to a call if none of its keys exists.
     pub fn rehearse(&self, context: &Context<'_>, Call { spec, options, args }: Call<'_>) -> Bytes {
+        let Some(handler) = spec.handler.data() else { return Bytes::new() };
         let (mut empty, mut out) = (Keyspace::new(self.setup.hash_seed), ReplyBuffer::new(options.version));
-        if let Some(handler) = spec.handler.data() {
-            let context =
-                Context { databases: options.databases, level: context.level, ..Context::new(&mut empty, context.now) };
-            run_one(spec, handler, context, args, &mut out, REPLY_BYTES_MAX);
-        }
+        let base = Context::new(&mut empty, context.now);
+        let context = Context { databases: options.databases, level: context.level, ..base };
+        run_one(spec, handler, context, args, &mut out, REPLY_BYTES_MAX);
         out.take()
     }
 
