@@ -49,6 +49,28 @@ groups:
           summary: "A partition recovered from a replica that may lack acknowledged writes"
           description: "Most of its replicas lost their state at the same time."
 
+      - alert: LarderCommandPanicked
+        expr: increase(larder_command_panics_total[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "A command has failed on {{ $labels.instance }} because of a bug in Larder"
+          description: "larder events names it, and says whether keys were dropped. The node's log has the place."
+
+      - alert: LarderNodePanicked
+        expr: time() - larder_fatal_panic_timestamp_seconds < 3600
+        labels: {severity: critical}
+        annotations:
+          summary: "A panic has ended {{ $labels.instance }}, which has restarted"
+          description: "Its log has the place. larder check compares its replicas with the others."
+
+      - alert: LarderReplicaQuarantined
+        expr: larder_replicas_quarantined > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} replicas on {{ $labels.instance }} serve nothing, since they may differ from the others"
+          description: "They wait for a resync, or for a majority of their replicas. larder status names missing nodes."
+
       - alert: LarderFeedLags
         expr: larder_cache_feed_lag_seconds > larder_cache_feed_max_lag_seconds
         for: 1m

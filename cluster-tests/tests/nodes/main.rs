@@ -1,5 +1,5 @@
-//! Nodes as real processes. One program for all of these tests, so that two clusters can be at work at a time: mostly
-//! they wait.
+//! Nodes as real processes. One program for all of these tests, so that several clusters can be at work at a time:
+//! mostly they wait.
 
 mod access;
 mod activity;
@@ -10,6 +10,7 @@ mod blocking;
 mod cache;
 mod changes;
 mod chart_scripts;
+mod check;
 mod client_handoff;
 mod compression;
 mod containers;
@@ -36,6 +37,7 @@ mod migrate;
 mod min_replicas;
 mod one_replica;
 mod one_server;
+mod panics;
 mod pipelines;
 mod postgres;
 mod process;

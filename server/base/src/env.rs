@@ -4,6 +4,7 @@
 //! the same result for the same seed.
 
 use crate::clock::{self, SkewCorrection, Tick, UnixMs};
+use crate::panics::{self, LogEntry};
 use futures::future::BoxFuture;
 use std::time::Duration;
 
@@ -29,6 +30,8 @@ pub struct Env {
     /// Offloads expensive work to a thread that serves no connections.
     pub work: fn(Box<dyn FnOnce() + Send>),
     pub random: fn() -> u64,
+    /// The positions of the commands in a log entry that are skipped, since they have ended this node twice.
+    pub fatal_commands: fn(LogEntry) -> Vec<u64>,
 }
 
 impl Default for Env {
@@ -45,6 +48,7 @@ impl Default for Env {
             spawn: |task| drop(tokio::spawn(task)),
             work: |work| drop(tokio::task::spawn_blocking(work)),
             random: || clock::boot_ns() ^ u64::from(std::process::id()) << 40,
+            fatal_commands: panics::fatal_commands,
         }
     }
 }

@@ -86,6 +86,8 @@ impl FeatureLevel {
     pub const OLDEST_LIVE: Self = Self::THIRD;
     /// The metadata group can raise its level without absent members.
     pub const FORCED_LEVEL: Self = Self(4);
+    /// The replicas of a partition can be compared.
+    pub const REPLICA_CHECK: Self = Self(4);
     /// The highest level that this program supports.
     pub const NEWEST: Self = Self(4);
 

@@ -15,6 +15,7 @@ pub mod limits;
 pub mod logging;
 pub mod map_epoch;
 pub mod os;
+pub mod panics;
 pub mod planted;
 pub mod random;
 pub mod shared_map;

@@ -231,6 +231,12 @@ bugs! {
     ReadIndexIsNotAwaited: "read-index-is-not-awaited",
     /// Reads at followers do not count for the LRU order.
     FollowerAccessesAreLost: "follower-accesses-are-lost",
+    /// A replica in which a command has panicked goes on as if the others had, too.
+    PanicIsNotQuarantined: "panic-is-not-quarantined",
+    /// A leader that gives up its state after a panic sends the replies that came from it.
+    QuarantinedRepliesAreSent: "quarantined-replies-are-sent",
+    /// A leader in which a command has panicked makes its state win over replicas that have applied the command.
+    VerdictIgnoresSoundReplicas: "verdict-ignores-sound-replicas",
 }
 
 #[cfg(feature = "planted-bugs")]

@@ -74,6 +74,7 @@ pub static MUTATIONS: &[&CommandSpec] = &[
     &cache::steps::INVALIDATE,
     &cache::steps::CLOSE,
     &cache::steps::SET_FEED,
+    &larder_engine::internal::digest::CHECK_DIGEST,
 ];
 
 #[cfg(test)]

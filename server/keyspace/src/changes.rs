@@ -1,7 +1,7 @@
 //! Records the key changes of a command, for keyspace notifications and client-side caching (`exec::events`).
 //!
 //! A command runs on one thread under its partition's lock, so the record is thread-local. Unless [`record`] is active,
-//! a change costs one flag check.
+//! a change only sets one flag and checks another.
 
 use larder_base::ids::DatabaseNo;
 use std::cell::{Cell, RefCell};
@@ -46,6 +46,8 @@ impl Change {
 
 thread_local! {
     static RECORDING: Cell<bool> = const { Cell::new(false) };
+    /// See [`has_command_changed`].
+    static HAS_CHANGED: Cell<bool> = const { Cell::new(false) };
     static CHANGES: RefCell<Vec<Change>> = const { RefCell::new(Vec::new()) };
     /// The fields of the next change.
     static FIELDS: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
@@ -133,9 +135,23 @@ impl Drop for Recording {
     }
 }
 
+/// To be called before a command that may write.
+#[inline]
+pub fn begin_command() {
+    HAS_CHANGED.set(false);
+}
+
+/// Whether a key has changed since [`begin_command`], recorded or not.
+pub fn has_command_changed() -> bool {
+    HAS_CHANGED.get()
+}
+
 /// Records a change of a key.
 #[inline]
 pub fn note(database: DatabaseNo, key: &[u8], how: ChangeKind) {
+    if !matches!(how, ChangeKind::Missed) {
+        HAS_CHANGED.set(true);
+    }
     if RECORDING.get() {
         write(database, key, how);
     }
@@ -144,6 +160,7 @@ pub fn note(database: DatabaseNo, key: &[u8], how: ChangeKind) {
 /// Like [`note`], for an in-place edit. Creating an item and then editing it counts as one change.
 #[inline]
 pub fn note_edit(database: DatabaseNo, key: &[u8]) {
+    HAS_CHANGED.set(true);
     if RECORDING.get() && !CHANGES.with_borrow(|all| all.last().is_some_and(|last| last.is_of(database, key))) {
         write(database, key, ChangeKind::Changed);
     }

@@ -9,8 +9,11 @@ use super::items::{Content, Items, SCRATCH_BYTES_MAX};
 use super::store::{Region, is_expired};
 use super::table::TablePosition;
 use super::{Deadline, StoredItem, ValueRef};
+use crate::containment::AbandonedEdit;
 use crate::overflow::Body;
 use larder_base::clock::{Tick, UnixMs};
+use larder_base::panics::injection::{self, Stage};
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
 /// The key holds a value of another type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -85,17 +88,7 @@ impl Region {
         }
         let seed = self.seed();
         let Some((place, at)) = found else {
-            if !create {
-                return Ok(None);
-            }
-            let mut stored = StoredCollection::empty(kind);
-            let result = edit(&mut Edit::new(&mut stored, seed, &self.limits, now));
-            if !stored.all_fields_expired(now) {
-                changes::note(self.database, key, ChangeKind::Added);
-                self.signal(hash, key);
-                self.insert_collection(hash, key, stored, None, touch);
-            }
-            return Ok(Some(result));
+            return Ok(create.then(|| self.create_collection((hash, key), now, kind, touch, edit)));
         };
         if self.items.kind(at) != Some(kind) {
             return Err(WrongKind);
@@ -109,7 +102,19 @@ impl Region {
         let recorder = self.undo.as_mut().map_or(Recorder::NONE, |log| log.before_edit(target, &stored, deadline));
         let mut edited = Edit { recorder, ..Edit::new(&mut stored, seed, &self.limits, now) };
         edited.limit_inverses();
-        let result = edit(&mut edited);
+        let result = catch_unwind(AssertUnwindSafe(|| {
+            let result = edit(&mut edited);
+            injection::reach(Stage::Edit);
+            result
+        }));
+        let result = match result {
+            Ok(result) => result,
+            Err(panic) => {
+                let is_changed = edited.changed;
+                self.abandon_edit(AbandonedEdit { key, hash, found: (place, at), kind, stored, is_changed });
+                resume_unwind(panic)
+            }
+        };
         let touch = touch.filter(|_| edited.changed || !self.items.ignores_reads);
         if edited.changed {
             changes::note(self.database, key, ChangeKind::Changed);
@@ -135,6 +140,25 @@ impl Region {
             self.items.write_back((place, at), key, stored, deadline, touch);
         }
         Ok(Some(result))
+    }
+
+    #[inline]
+    fn create_collection<R>(
+        &mut self,
+        (hash, key): (u64, &[u8]),
+        now: UnixMs,
+        kind: CollectionKind,
+        touch: Option<Tick>,
+        edit: impl FnOnce(&mut Edit<'_>) -> R,
+    ) -> R {
+        let mut stored = StoredCollection::empty(kind);
+        let result = edit(&mut Edit::new(&mut stored, self.seed(), &self.limits, now));
+        if !stored.all_fields_expired(now) {
+            changes::note(self.database, key, ChangeKind::Added);
+            self.signal(hash, key);
+            self.insert_collection(hash, key, stored, None, touch);
+        }
+        result
     }
 
     /// Looks `key` up without side effects, so that several items can be borrowed at once. An item that has expired at

@@ -106,6 +106,8 @@ impl Keyspace {
             access_log: Default::default(),
             tap: Default::default(),
             located: None,
+            panic_mark: 0,
+            digest_scan: None,
         }
     }
 

@@ -221,8 +221,10 @@ pub mod changes;
 mod chunk;
 pub mod collections;
 pub mod compression;
+pub mod containment;
 mod databases;
 mod deadlines;
+mod digest_scan;
 mod edits;
 #[cfg(test)]
 mod example_tests;
@@ -270,6 +272,7 @@ mod watch;
 pub use access_log::{Access, Horizon};
 pub use change_times::Age;
 pub use databases::DatabaseStats;
+pub use digest_scan::DigestScan;
 pub use edits::{DetachedCollection, ExpiryOutcome, WrongKind};
 pub use extent::{Extent, KeyspaceShape, Scope};
 pub use frequency::LfuParameters;

@@ -65,6 +65,10 @@ impl Keyspace {
         self.all_mut().for_each(|region| region.is_dry_run = true);
     }
 
+    pub fn is_dry_run(&self) -> bool {
+        self.own.is_dry_run
+    }
+
     pub fn end_dry_run(&mut self) {
         self.rollback();
         self.all_mut().for_each(|region| region.is_dry_run = false);

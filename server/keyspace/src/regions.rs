@@ -22,6 +22,7 @@ use crate::transactions::Transactions;
 use larder_base::clock::{Tick, UnixMs};
 use larder_base::ids::{DatabaseNo, PartitionId};
 use larder_base::map_epoch::PartitionMapEpoch;
+use larder_base::panics::injection::{self, Stage};
 use larder_protocol::{Slot, slot_of};
 use std::ops::Range;
 use std::sync::Arc;
@@ -45,6 +46,8 @@ pub struct Keyspace {
     pub(super) tap: Tap,
     /// The hash and slot of the key that the running command has.
     pub(super) located: Option<(u64, Slot)>,
+    pub(super) panic_mark: u64,
+    pub(super) digest_scan: Option<Box<crate::DigestScan>>,
 }
 
 impl Keyspace {
@@ -302,6 +305,7 @@ impl Keyspace {
         deadline: Deadline,
         touch: Option<Tick>,
     ) {
+        injection::reach_here(Stage::Store);
         self.of_hashed_mut(hash, key).store_string((hash, key), value, deadline, touch);
         self.trace(Event::Write, hash, key);
     }

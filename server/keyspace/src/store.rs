@@ -27,6 +27,7 @@ use siphasher::sip::SipHasher13;
 use smallvec::SmallVec;
 use std::hash::Hasher;
 use std::ops::Range;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 
 /// The items of one partition, in several databases. Methods work on the selected database unless they say otherwise.
@@ -262,7 +263,11 @@ impl Region {
         if let Some(log) = &mut self.undo {
             log.before_patch((self.database, hash, key), &self.items, at, (length, range));
         }
+        // The write is completed even if `edit` panics.
+        let mut edited = Ok(());
+        let edit = |bytes: &mut [u8]| edited = catch_unwind(AssertUnwindSafe(|| edit(bytes)));
         self.items.write((place, at), key, Content::Resized(length), deadline, touch, edit);
+        edited.unwrap_or_else(|panic| resume_unwind(panic));
     }
 
     /// [`Region::edit_string_range`] for the whole string.

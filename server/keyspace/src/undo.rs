@@ -45,7 +45,11 @@ impl Keyspace {
 
     /// Undoes the changes since the savepoint. Only recency, memory usage and touches of awaited keys may differ from
     /// those of a keyspace that never had these changes. The selected database stays selected.
+    ///
+    /// A large collection whose edit has panicked stays absent, which adds to the [panic mark](Keyspace::panic_mark).
     pub fn rollback(&mut self) {
+        let marks = self.all().filter_map(|region| Some(region.undo.as_ref()?.panic_mark));
+        self.add_panic_mark(marks.fold(0, u64::wrapping_add));
         self.all_mut().for_each(Region::rollback);
     }
 }
@@ -59,6 +63,8 @@ pub(super) struct UndoLog {
     index: HashMap<(DatabaseNo, u64), usize>,
     /// The tokens of watched keys that changed.
     tokens: Vec<(DatabaseNo, Vec<u8>, Vec<WatchToken>)>,
+    /// Stands for the keys whose values cannot be restored.
+    panic_mark: u64,
 }
 
 /// How to restore one key.
@@ -208,6 +214,15 @@ impl UndoLog {
         }
     }
 
+    /// Notes that a collection was removed in the middle of an edit, so that its inverses are useless.
+    pub(super) fn note_lost(&mut self, target: Target<'_>) {
+        if let Some(record) = self.open(target, None) {
+            record.base = Base::Absent;
+            record.inverses.clear();
+            self.panic_mark = self.panic_mark.wrapping_add((target.1 ^ u64::from(target.0.0) << 1) | 1);
+        }
+    }
+
     /// Must be called before a collection that was taken out of its item is handed to a command.
     pub(super) fn keep_copy(
         &mut self,
@@ -235,7 +250,7 @@ impl UndoLog {
             self.records.shrink_to_fit();
             self.index.shrink_to(SPARE_RECORDS_MAX);
         }
-        self.tokens = Vec::new();
+        (self.tokens, self.panic_mark) = (Vec::new(), 0);
     }
 }
 

@@ -5,6 +5,7 @@
 
 use super::disk_thread::{Job, Obstacle, Reopen, Worker, rewrite_file};
 use crate::DataDirError;
+use larder_base::panics;
 use larder_telemetry::WarningLimiter;
 use redb::{Database, DatabaseError, Durability, ReadableDatabase, ReadableTable, StorageError, TableDefinition};
 use std::io;
@@ -232,7 +233,9 @@ fn open_database(
     path: &Path,
     create: impl FnOnce(&redb::Builder) -> Result<Database, DatabaseError>,
 ) -> Result<Database, DataDirError> {
-    catch_unwind(AssertUnwindSafe(|| open_and_check(path, create))).unwrap_or_else(|panic| {
+    // The inner call keeps a node's hook from ending the process; the outer one catches where there is no such hook.
+    let opened = catch_unwind(AssertUnwindSafe(|| panics::catch(|| open_and_check(path, create))));
+    opened.and_then(|caught| caught.map_err(|_| Box::new(()) as _)).unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().map(String::as_str).or_else(|| panic.downcast_ref::<&str>().copied());
         Err(DataDirError::Damaged { path: path.to_owned(), reason: text.unwrap_or("it cannot be read").to_owned() })
     })

@@ -76,7 +76,8 @@ mod tests {
     /// Starts a node with its incarnation as the token.
     fn start(state: &mut MetadataState, node: u8, incarnation: u32, resumes: &[u64]) {
         let (token, resumes) = (incarnation.into(), resumes.to_vec());
-        let new = Registration { token, resumes, version: "0.3.0".into(), ..registration(node, incarnation) };
+        let version = env!("CARGO_PKG_VERSION").into();
+        let new = Registration { token, resumes, version, ..registration(node, incarnation) };
         state.apply(Command::RegisterNode(new)).unwrap();
     }
 

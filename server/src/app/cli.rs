@@ -12,7 +12,9 @@ const EXIT_CODES: &str = "Exit codes:
   2  wrong command line or configuration
   3  the node cannot be reached
   4  status: the cluster is unhealthy (a partition without a leader, a node that is not ready, unreachable or in trouble)
-     plan: the nodes lack the memory for the change";
+     plan: the nodes lack the memory for the change
+     check: a replica differs, or could not be checked
+  5  serve: a panic has ended the node";
 
 const REMOVAL: &str = "A node that still answers is not removed: drain it, or stop it first.
 
@@ -56,6 +58,7 @@ pub(super) fn command() -> Command {
                 .arg(address::positional())
                 .about("Check that one node answers, regardless of the others: for liveness probes"),
         )
+        .subcommand(check())
         .subcommand(drain())
         .subcommand(plan())
         .subcommand(affinity())
@@ -112,6 +115,13 @@ fn events() -> Command {
         .arg(address::positional())
         .about("Show a cluster's latest events: joins, failovers, rebalancing, checkpoints and changed settings")
         .arg(flag("follow", "Print new events until Ctrl-C; with --json, one event a line").short('f'))
+}
+
+fn check() -> Command {
+    operator("check")
+        .arg(address::positional())
+        .about("Compare the replicas of every partition while clients work, and name those that differ")
+        .arg(flag("repair", "Resync the replicas that differ from the majority"))
 }
 
 fn drain() -> Command {

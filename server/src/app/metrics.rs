@@ -438,6 +438,23 @@ fn cluster(page: &mut Page, node: &Node) {
     }
     let resynced = &node.stats.replicas_resynced;
     page.counter("copies_refilled_total", "Replicas that were resynced from another replica.", resynced);
+    let panics = larder_base::panics::tally();
+    page.about("command_panics_total", "counter", "Commands that failed on this node because their handler panicked.");
+    page.sample("command_panics_total", &[], panics.commands);
+    page.about(
+        "panic_dropped_keys_total",
+        "counter",
+        "Keys dropped on this node because a command panicked while changing them.",
+    );
+    page.sample("panic_dropped_keys_total", &[], panics.dropped_keys);
+    let quarantined = node.cluster.routes().partitions().iter().filter(|it| it.is_quarantined()).count();
+    page.gauge(
+        "replicas_quarantined",
+        "Replicas on this node that serve nothing, since they may differ from the others.",
+        quarantined,
+    );
+    let help = "Unix time of the panic that ended the previous process of this node; 0 if none did.";
+    page.gauge("fatal_panic_timestamp_seconds", help, super::panics::previous().map_or(0, |it| it.time_ms / 1000));
     page.gauge("cluster_epoch", "Version of the placement.", topology.epoch);
     let losses: u64 = state.partitions.iter().map(|record| u64::from(record.losses)).sum();
     page.about(

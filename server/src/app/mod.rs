@@ -22,6 +22,7 @@ mod node_client;
 mod operator;
 mod overview;
 mod pages;
+mod panics;
 mod replicaof;
 mod replies;
 mod resources;
@@ -60,6 +61,8 @@ enum Failure {
     Unreachable = 3,
     /// The cluster is unhealthy (`larder status`).
     Unhealthy = 4,
+    /// A panic has ended the node.
+    Panicked = 5,
 }
 
 impl From<Failure> for ExitCode {

@@ -35,6 +35,7 @@ pub(super) async fn watch_resident(node: Arc<Node>) {
             forecast_ns = clock::boot_ns();
             node.maintenance.update_forecast();
         }
+        budget.headroom.measure();
         let limit = budget.limit_bytes();
         let near = limit != 0 && budget.used_bytes() > limit / 4 * 3;
         let resident = if near { system::own_resident_bytes().unwrap_or(0) } else { 0 };

@@ -16,7 +16,7 @@ use super::signals::StopSignals;
 use super::stop::StopSwitch;
 use super::waiting::{self, WaitingNode};
 use super::{
-    Outcome, descriptors, failed, huge_pages, misconfigured, overview, resources, secret, sentinel, shutdown,
+    Outcome, descriptors, failed, huge_pages, misconfigured, overview, panics, resources, secret, sentinel, shutdown,
     start_settings, system, unix_socket, wiring,
 };
 use clap::ArgMatches;
@@ -72,6 +72,7 @@ pub(super) fn run(matches: &ArgMatches) -> Outcome {
     configure_allocator();
     let settings = start_settings::load(matches)?;
     init_logs(settings.get(setting!("log-format")) == "json", &settings.get(setting!("loglevel")));
+    panics::install_hook();
     if !settings.left_out().is_empty() {
         tracing::info!(settings = settings.left_out().join(" "), "settings that have no effect here");
     }
@@ -92,6 +93,7 @@ pub(super) fn run(matches: &ArgMatches) -> Outcome {
     exposure.restrict(&settings, &mut bound, &mut advertised)?;
     let data_dir = data_dir(&settings).map_err(failed)?;
     exposure.remember(data_dir.path())?;
+    panics::load_history(data_dir.path());
     let _socket_file;
     (bound.unix, _socket_file) = unix_socket::listen(&settings)?.unzip();
     let cores = Cores::start(0).map_err(failed)?;

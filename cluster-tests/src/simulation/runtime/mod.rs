@@ -36,6 +36,7 @@ pub fn env() -> Env {
         spawn: |task| spawn(task),
         work: |work| work(),
         random: || current().draw(rand::Rng::next_u64),
+        fatal_commands: |_| Vec::new(),
     }
 }
 

@@ -2,9 +2,10 @@
 //!
 //! Renamed requests keep their old names on the wire, for compatibility between versions.
 
+use crate::admin::check::{CheckAnswer, CheckStep};
 use crate::health::stats::PeerStats;
 use crate::membership::addresses::MemberAddress;
-use larder_base::ids::NodeNo;
+use larder_base::ids::{NodeNo, PartitionId};
 use larder_metadata::{ClusterId, Generation, Registration, Settings};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -39,6 +40,8 @@ pub enum ControlRequest {
     /// Asks whether the receiver, too, has no cluster yet.
     #[serde(rename = "HaveYouNone")]
     HasNoCluster,
+    /// A step of the comparison of a partition's replicas. Requires feature level 4.
+    Check(PartitionId, CheckStep),
 }
 
 /// A barrier is named by the id of its transaction. A checkpoint is urgent if a client has asked for it.
@@ -109,6 +112,8 @@ pub enum ControlReply {
         /// Whether the node has coordinated a distributed transaction since its start.
         has_transacted: bool,
     },
+    /// Answers `Check`.
+    Checked(CheckAnswer),
     /// The request was accepted.
     Accepted,
     /// Permanent failure: do not retry.

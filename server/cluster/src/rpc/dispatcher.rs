@@ -3,6 +3,7 @@
 
 use super::control::{ControlReply, ControlRequest};
 use super::service;
+use crate::admin::check::CheckStep;
 use crate::health::clock_skew::ClockReading;
 use crate::membership::addresses::{MemberAddress, MemberAddresses};
 use crate::membership::own_address::{check_newcomer, is_on_one_machine};
@@ -14,7 +15,7 @@ use futures::future::BoxFuture;
 use larder_base::env::Env;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::hex;
-use larder_base::ids::{NodeNo, ReplicaId};
+use larder_base::ids::{NodeNo, PartitionId, ReplicaId};
 use larder_base::topology::NodeState;
 use larder_engine::exec::cost::REPLY_BYTES_MAX;
 use larder_metadata::{
@@ -217,15 +218,14 @@ impl ControlHandler {
             | ControlRequest::Checkpoint(_)
             | ControlRequest::IsStopping
             | ControlRequest::PeerStats
+            | ControlRequest::Check(..)
             | ControlRequest::AwaitRevision(_)
                 if self.from.is_guest() =>
             {
                 ControlReply::Refused("only members may ask for that".into())
             }
-            ControlRequest::Save { wait } => match self.checkpointer() {
-                Some(it) => it.serve_peer(wait).await.map_or_else(ControlReply::Later, |()| ControlReply::Accepted),
-                None => ControlReply::Later("this node is starting".into()),
-            },
+            ControlRequest::Check(partition, step) => self.check(partition, step).await,
+            ControlRequest::Save { wait } => self.save(wait).await,
             ControlRequest::Checkpoint(step) => match self.checkpointer() {
                 Some(it) => it.serve_step(step).await,
                 None => ControlReply::Later("this node is starting".into()),
@@ -245,13 +245,23 @@ impl ControlHandler {
             },
             ControlRequest::HasNoCluster => ControlReply::Later("this node has a cluster".into()),
             ControlRequest::Join(other) => match &self.node {
-                Some(node) if state.nodes.len() == 1 && !node.has_data() => match node.rejoin_at(other) {
-                    Ok(()) => ControlReply::Accepted,
-                    Err(reason) => ControlReply::Refused(reason),
-                },
+                Some(node) if state.nodes.len() == 1 && !node.has_data() => {
+                    node.rejoin_at(other).map_or_else(ControlReply::Refused, |()| ControlReply::Accepted)
+                }
                 _ => ControlReply::Refused("the node holds data or is in a cluster".into()),
             },
         }
+    }
+
+    async fn save(&self, wait: bool) -> ControlReply {
+        let Some(it) = self.checkpointer() else { return ControlReply::Later("this node is starting".into()) };
+        it.serve_peer(wait).await.map_or_else(ControlReply::Later, |()| ControlReply::Accepted)
+    }
+
+    async fn check(&self, partition: PartitionId, step: CheckStep) -> ControlReply {
+        let Some(node) = &self.node else { return ControlReply::Later("this node is starting".into()) };
+        let answer = node.serve_check(partition, step).await;
+        answer.map_or_else(|| ControlReply::Later("this node lacks the partition".into()), ControlReply::Checked)
     }
 
     async fn register(&self, registration: Registration, cluster: &Cluster) -> ControlReply {

@@ -1,6 +1,7 @@
 //! BF.RESERVE, BF.ADD, BF.MADD and BF.INSERT: <https://redis.io/docs/latest/commands/bf.insert/>
 
 use super::{NOT_FOUND, WRITE, hash};
+use larder_base::panics::require_memory;
 use larder_engine::exec::context::OrCreate;
 use larder_engine::exec::events::Event;
 use larder_engine::exec::number::parse_i64;
@@ -179,11 +180,18 @@ fn add(
     (parameters, items, is_array): (Option<Parameters>, Args<'_>, bool),
     reply: &mut ReplyBuffer,
 ) -> Result<(), CommandError> {
+    let maxmemory = context.maxmemory();
     let new = match context.peek_bloom(&args[1])? {
-        Some(_) => None,
+        Some(filter) => {
+            let growth = filter.growth_for(items.len() as u64).ok().flatten().map(|layer| layer.bytes);
+            let fits = |bytes: &usize| maxmemory.is_none_or(|most| (filter.bit_bytes() + bytes) as u64 <= most);
+            // A failure in the middle of the edit would cost the filter.
+            require_memory(growth.filter(fits).unwrap_or(0));
+            None
+        }
         None => Some(parameters.ok_or(NOT_FOUND)?.create(context)?),
     };
-    let (maxmemory, mut added, mut failure) = (context.maxmemory(), smallvec::SmallVec::<[bool; 16]>::new(), None);
+    let (mut added, mut failure) = (smallvec::SmallVec::<[bool; 16]>::new(), None);
     context.edit_bloom(&args[1], OrCreate::Yes, |filter| {
         new.into_iter().for_each(|new| filter.fill(new));
         failure = items.iter().try_for_each(|item| add_one(filter, item, maxmemory).map(|it| added.push(it))).err();

@@ -7,6 +7,7 @@
 use crate::{CommandError, CommandSpec, Context};
 use larder_base::feature_level::FeatureLevel;
 use larder_base::limits::REPLY_BYTES_MAX;
+use larder_base::panics::require_memory;
 use larder_config::Live;
 
 /// Lower bound of the budget, however small `maxmemory` is.
@@ -80,14 +81,18 @@ impl Context<'_> {
         (bytes != 0 && self.level >= FeatureLevel::EARLY_LIMITS).then_some(u64::from(bytes))
     }
 
-    /// Checks that a string may grow from `old` to `new` bytes.
+    /// Checks that a string may grow from `old` to `new` bytes. Abandons the command if this process cannot allocate
+    /// them, so it must not be called in the middle of a change.
     ///
     /// # Errors
     /// OOM if the string would not fit even after evicting all other keys.
     pub fn admit_growth(&self, old: Option<usize>, new: usize) -> Result<(), CommandError> {
         match self.maxmemory() {
             Some(most) if new > old.unwrap_or(0) && new as u64 > most => Err(CommandError::OutOfMemory),
-            _ => Ok(()),
+            _ => {
+                require_memory(new.saturating_sub(old.unwrap_or(0)));
+                Ok(())
+            }
         }
     }
 

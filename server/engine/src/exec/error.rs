@@ -73,6 +73,9 @@ pub enum CommandError {
     /// is skipped. The reply is empty, and never sent to clients.
     #[error("ERR the script needs keys of another slot")]
     RolledBack,
+    /// The handler of the command with this name has panicked.
+    #[error("ERR internal error in '{0}': the command failed, and keys that it had begun to change were dropped")]
+    Panicked(&'static str),
     /// Any other error: its whole text, prefix included.
     #[error("{0}")]
     Other(Cow<'static, str>),

@@ -2,6 +2,7 @@
 
 pub mod budget;
 pub mod change_count;
+pub mod containment;
 pub mod context;
 pub mod cost;
 pub mod encoded_batch;

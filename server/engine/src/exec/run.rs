@@ -1,9 +1,12 @@
 //! Calls a data handler in a given context, and records its changes, notifications and key statistics. The callers are
 //! a partition's command executor, which builds the context, and scripts.
 
+use super::containment::{self, Aftermath};
 use super::{change_count, events};
+use crate::internal::evict::EVICT;
 use crate::spec::{DataFn, Handler};
 use crate::{CommandError, CommandSpec, Context};
+use larder_base::panics::{self, injection};
 use larder_keyspace::changes;
 use larder_keyspace::changes::Recording;
 use larder_protocol::{Args, ReplyBuffer};
@@ -37,6 +40,8 @@ pub struct RunOutcome {
     pub again: bool,
     /// Whether the command is a tentative script that was rolled back, or the COMMIT of a fenced transaction.
     pub rolled_back: bool,
+    /// Set if the handler was abandoned, as after a panic. Other replicas may have completed the command.
+    pub aftermath: Option<Aftermath>,
     /// Lookups of read commands that found a key.
     pub hits: u64,
     /// Lookups of read commands that found none.
@@ -114,9 +119,15 @@ pub fn run_one(
     let counting =
         context.hot_keys.filter(|_| !spec.runs_scripts).map(|hot_keys| (hot_keys, Instant::now(), out.total_len()));
     let sample = context.sample.filter(|_| !spec.runs_scripts);
-    let mut result = run(&mut context, args, out);
+    let (selected, mut aftermath) = (context.keyspace.database(), None);
+    changes::begin_command();
+    let result = panics::catch(|| injection::around(spec.name, args, || run(&mut context, args, out)));
+    let mut result = result.unwrap_or_else(|caught| {
+        aftermath = Some(containment::recover(spec, &mut context, args, selected, caught));
+        Err(containment::error_of(caught, spec.name))
+    });
     if let Some(recording) = recording {
-        record_events(spec, &mut context, args, recording);
+        record_events(if aftermath.is_some() { &EVICT } else { spec }, &mut context, args, recording);
     }
     let cut = out.unbound() && result.is_ok();
     let changes = match context.changes {
@@ -133,7 +144,10 @@ pub fn run_one(
     let rolled_back = matches!(result, Err(CommandError::RolledBack));
     // A script records its own calls.
     if let Some(effects) = context.effects.as_deref_mut().filter(|_| writes && !spec.runs_scripts && !rolled_back) {
-        effects.note_prepared(spec, args);
+        match aftermath {
+            None => effects.note_prepared(spec, args),
+            Some(aftermath) => aftermath.record(effects, spec, effects.options(), args),
+        }
     }
     if let Err(error) = result {
         out.truncate(mark);
@@ -145,7 +159,7 @@ pub fn run_one(
     if let Some((hot_keys, begun, before)) = counting {
         hot_keys.count(spec, args, begun, out.total_len() - before);
     }
-    RunOutcome { failed, cut, again, rolled_back, hits: context.hits, misses: context.misses, changes }
+    RunOutcome { failed, cut, again, rolled_back, aftermath, hits: context.hits, misses: context.misses, changes }
 }
 
 #[cold]

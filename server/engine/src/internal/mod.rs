@@ -5,6 +5,7 @@
 //! them by name. SETTLE and ATOMICSCAN only read, a request id does nothing, and MESSAGE and its variants publish for a
 //! transaction. [`transaction`] has the steps of distributed transactions.
 
+pub mod digest;
 pub mod evict;
 pub mod expire;
 pub mod merge;

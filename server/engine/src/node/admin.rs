@@ -1,11 +1,12 @@
 //! The operator's commands on the cluster: status, adding and removing nodes, and upgrades.
 
 use super::activity::{ClusterWorkload, Events};
+use super::check::PartitionCheck;
 use super::plan::{Change, Plan};
 use super::status::ClusterStatus;
 use bytes::Bytes;
 use futures::future::{BoxFuture, ready};
-use larder_base::ids::NodeName;
+use larder_base::ids::{NodeName, PartitionId};
 use larder_base::topology::{HostPort, NoSuchNode, NodeState, Topology, find_node};
 
 /// Inspects and changes the cluster's membership.
@@ -22,6 +23,11 @@ pub trait ClusterAdmin {
 
     /// Removes a dead node; with `force_quorum`, even if the metadata group has lost its majority.
     fn remove(&self, node: String, force_quorum: bool) -> BoxFuture<'static, Result<(), String>>;
+
+    /// Compares the replicas of a partition; with `repair`, resyncs those that differ.
+    fn check(&self, _partition: PartitionId, _repair: bool) -> BoxFuture<'static, Result<PartitionCheck, String>> {
+        Box::pin(ready(Err("ERR this node has not joined a cluster yet".into())))
+    }
 
     /// The workload of all nodes. Nothing is known until this node has joined a cluster.
     fn workload(&self) -> BoxFuture<'static, ClusterWorkload> {

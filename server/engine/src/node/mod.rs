@@ -5,6 +5,7 @@ mod activity;
 mod admin;
 mod bus;
 pub mod cached_stats;
+pub mod check;
 pub mod cpu_time;
 mod hit_forecast;
 pub mod load;

@@ -71,6 +71,11 @@ impl Effects {
         }
     }
 
+    /// The options that were [prepared](Effects::prepare).
+    pub fn options(&self) -> CommandOptions {
+        self.options
+    }
+
     /// Records a request id, which takes a position in the entry and so counts for the seeds. One that `is_first` in
     /// its sub-batch precedes the effects; the others follow them.
     pub fn note_request_id(&mut self, is_first: bool) {

@@ -300,7 +300,10 @@ impl<'c, 'k> Runner<'c, 'k> {
                     ..CommandOptions::default()
                 };
                 let before = effects.batch().len();
-                effects.note(entry.spec, options, args);
+                match ran.aftermath {
+                    None => effects.note(entry.spec, options, args),
+                    Some(aftermath) => aftermath.record(effects, entry.spec, options, args),
+                }
                 self.logged_bytes += effects.batch().len() - before;
             }
         }

@@ -88,7 +88,7 @@ impl ClientExecutor {
         match candidate.entry.spec.handler {
             Handler::Connection(handler) => {
                 let begun = self.dispatcher.stats.timing.begin(!candidate.entry.has(Flags::FAST));
-                let flow = self.call_connection(handler, candidate.args, out);
+                let flow = self.call_connection(candidate.entry.spec, handler, candidate.args, out);
                 self.show(candidate.entry, candidate.args);
                 self.log_command(begun, candidate.entry, candidate.args, 0);
                 self.finish(flow, out).await;

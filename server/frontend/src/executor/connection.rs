@@ -1,6 +1,8 @@
 //! Commands that work on the connection or its node, not on items.
 
 use super::{ClientExecutor, Next};
+use larder_engine::CommandSpec;
+use larder_engine::exec::containment;
 use larder_engine::node::{ConnectionContext, Flow};
 use larder_engine::spec::ConnectionFn;
 use larder_engine::spec::lookup::CommandEntry;
@@ -17,7 +19,7 @@ impl ClientExecutor {
     ) -> Next<'a> {
         let mark = out.len();
         let begun = self.dispatcher.stats.timing.begin(!entry.has(Flags::FAST));
-        let flow = self.call_connection(handler, args, out);
+        let flow = self.call_connection(entry.spec, handler, args, out);
         self.show(entry, args);
         self.log_command(begun, entry, args, out.len() - mark);
         match flow {
@@ -33,12 +35,18 @@ impl ClientExecutor {
         }
     }
 
-    pub(super) fn call_connection(&mut self, handler: ConnectionFn, args: Args<'_>, out: &mut ReplyBuffer) -> Flow {
+    pub(super) fn call_connection(
+        &mut self,
+        spec: &'static CommandSpec,
+        handler: ConnectionFn,
+        args: Args<'_>,
+        out: &mut ReplyBuffer,
+    ) -> Flow {
         let mark = out.len();
         // INFO and SAVE see what the commands before them in the batch have done.
         self.meter.publish();
         let mut context = ConnectionContext { session: &mut self.session, node: &self.dispatcher.node };
-        let result = handler(&mut context, args, out);
+        let result = containment::run_connection_handler(spec, handler, &mut context, args, out);
         if std::mem::take(&mut self.session.reset) {
             self.end_transaction();
         }

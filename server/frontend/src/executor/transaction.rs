@@ -450,7 +450,7 @@ impl ClientExecutor {
             Handler::Connection(handler) => {
                 self.session.in_exec = true;
                 let begun = self.dispatcher.stats.timing.begin(!entry.has(Flags::FAST));
-                let flow = self.call_connection(handler, args, out);
+                let flow = self.call_connection(entry.spec, handler, args, out);
                 self.log_command(begun, entry, args, out.len() - mark);
                 self.session.in_exec = false;
                 self.finish(flow, out).await;

@@ -127,11 +127,19 @@ impl Bloom {
     /// # Errors
     /// If there can be none.
     pub fn growth(&self) -> Result<Option<Shape>, Full> {
+        self.growth_for(1)
+    }
+
+    /// The first layer that must be added for `count` new items.
+    ///
+    /// # Errors
+    /// If there can be no such layer.
+    pub fn growth_for(&self, count: u64) -> Result<Option<Shape>, Full> {
         let Layer { shape, items, .. } = self.layers.last().expect("a filter has a layer");
         // With halves alone, as in Redis, the rates would add up to the filter's, which small layers slightly exceed.
         let error_rate = shape.error_rate / if self.layers.len() == 1 { 4.0 } else { 2.0 };
         match self.scales() {
-            _ if *items < shape.capacity => Ok(None),
+            _ if items.saturating_add(count) <= shape.capacity => Ok(None),
             false => Err(Full::NonScaling),
             true => Shape::new(shape.capacity.saturating_mul(self.expansion.into()), error_rate)
                 .filter(|next| self.bit_bytes() + next.bytes <= BYTES_MAX && self.layers.len() < LAYERS_MAX)

@@ -11,8 +11,11 @@ use super::tracked_requests;
 use bytes::Bytes;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::ClientId;
+use larder_base::panics::{Applying, LogEntry};
 use larder_base::planted::{Bug, planted};
+use larder_engine::CommandError;
 use larder_engine::exec::budget::ReplyBudget;
+use larder_engine::exec::containment::{self, Aftermath};
 use larder_engine::exec::cost::Cost;
 use larder_engine::exec::encoded_batch::{BatchCommand, BatchError, BatchReader};
 use larder_engine::exec::invocation::{Caller, DataCommand, Invocation, ReplyLimit};
@@ -66,6 +69,8 @@ struct Progress {
     skips_rest: bool,
     /// The current sub-batch, if this replica keeps its outcome.
     tracked: Option<TrackedReplies>,
+    /// The keyspace's panic mark before the current sub-batch.
+    panic_mark: u64,
 }
 
 /// One uninterrupted run over the commands of an entry.
@@ -75,6 +80,8 @@ struct Pass<'a> {
     is_in_log: bool,
     /// Set if this replica times the commands.
     timing: Option<&'a Timing>,
+    /// The positions of the commands that have ended this process twice.
+    fatal: Vec<u64>,
     prefetcher: Prefetcher,
     /// The estimated cost of the commands so far; the pass ends before it would exceed `cost_max`.
     spent: Cost,
@@ -149,6 +156,7 @@ impl TrackedReplies {
     /// Keeps the replies, and removes them from the output unless they are to be sent.
     fn end(self, reply: bool, out: &mut ReplyBuffer, state: &mut PartitionState) {
         let replies = match &self.given {
+            _ if state.keyspace.panic_mark() != 0 || state.panic_mark().is_some() => None,
             Some(given) => given.as_ref().map(|given| (&given.bytes[..], &given.ends[..])),
             None if self.incomplete => None,
             None => Some((&out.as_slice()[self.start..], &self.ends[..])),
@@ -192,6 +200,7 @@ impl EntryApplier {
             is_full: false,
             skips_rest: false,
             tracked: None,
+            panic_mark: state.keyspace.panic_mark(),
         };
         Self { id, mutations, own, progress }
     }
@@ -213,6 +222,7 @@ impl EntryApplier {
         };
         advance_clock(state, mutations);
         if mutations.expects.is_some() && mutations.expects != before {
+            state.add_panic_mark(mutations.accepted_mark().unwrap_or(0).wrapping_neg());
             state.applied = Some(entry.log_id);
             return Err(Applied(mutations.batches.iter().map(|_| Err(Ineffective::Unexpected)).collect()));
         }
@@ -236,7 +246,11 @@ impl EntryApplier {
         let (mutations, progress) = (&*self.mutations, &mut self.progress);
         let stats = state.stats().filter(|_| progress.reply);
         let (is_in_log, timing) = (self.id.is_some(), stats.as_ref().map(|stats| &stats.timing));
-        let mut pass = Pass { mutations, is_in_log, timing, prefetcher: Prefetcher::default(), spent: 0, cost_max };
+        let entry = self.id.map(|id| LogEntry { partition: state.id.0, index: id.index, seed: mutations.seed });
+        let (_applying, fatal) =
+            (entry.map(Applying::begin), entry.map_or_else(Vec::new, state.waiters.env.fatal_commands));
+        let prefetcher = Prefetcher::default();
+        let mut pass = Pass { mutations, is_in_log, timing, fatal, prefetcher, spent: 0, cost_max };
         let senders = state.senders.iter().position(|(seed, _)| *seed == mutations.seed);
         while let Some(batch) = mutations.batches.get(progress.next.0) {
             let (index, offset) = progress.next;
@@ -255,7 +269,7 @@ impl EntryApplier {
             if !progress.apply_sub_batch(state, &mut pass, batch, client)? {
                 return Ok(false);
             }
-            progress.end_sub_batch(state);
+            progress.end_sub_batch(state, batch);
         }
         Ok(true)
     }
@@ -345,8 +359,12 @@ impl Progress {
     }
 
     #[inline]
-    fn end_sub_batch(&mut self, state: &mut PartitionState) {
+    fn end_sub_batch(&mut self, state: &mut PartitionState, batch: &Bytes) {
         self.end_request(state);
+        let before = std::mem::replace(&mut self.panic_mark, state.keyspace.panic_mark());
+        if before != self.panic_mark && self.reply {
+            state.quarantine.panicked.push((batch.clone(), self.panic_mark.wrapping_sub(before)));
+        }
         (self.next, self.skips_rest) = ((self.next.0 + 1, 0), false);
         self.budget = ReplyBudget::new(state.reply_bytes_max());
         self.changes.extend(self.effects.as_mut().map(Effects::take));
@@ -374,12 +392,16 @@ impl Progress {
             }
             return true;
         }
-        if !pass.charge(state, command) {
+        Applying::reach(self.number);
+        let is_fatal = !pass.fatal.is_empty() && pass.fatal.contains(&self.number);
+        if !is_fatal && !pass.charge(state, command) {
             return false;
         }
         self.out.set_version(command.options.version);
         let mark = self.out.len();
-        if let Some(handler) = handler {
+        if is_fatal {
+            self.skip_fatal(state, pass, command, writes);
+        } else if let Some(handler) = handler {
             if !self.skips_rest && !self.execute(state, pass, command, handler, key_hash, client) {
                 return false;
             }
@@ -395,6 +417,17 @@ impl Progress {
             None => self.out.truncate(mark),
         }
         true
+    }
+
+    /// Fails a command without executing it, as if it had panicked at once.
+    #[cold]
+    fn skip_fatal(&mut self, state: &mut PartitionState, pass: &Pass<'_>, command: &BatchCommand<'_>, writes: bool) {
+        let error = containment::skip(command.spec, &mut state.keyspace, command.args);
+        error.write(&mut self.out);
+        self.skips_rest = error == CommandError::RolledBack;
+        if writes {
+            state.add_panic_mark(Aftermath::Unchanged.mark(seed_of(pass.mutations.seed, self.number)));
+        }
     }
 
     /// Executes a command, and records its effects and stats. Returns false if it was abandoned for its long reply.
@@ -424,6 +457,10 @@ impl Progress {
             return false;
         }
         self.budget.spend(self.out.len() - mark);
+        // Recorded effects include what a panic has left, so the other replicas will have just that.
+        if let Some(aftermath) = execution.outcome.aftermath.filter(|_| handler.1 && self.effects.is_none()) {
+            state.add_panic_mark(aftermath.mark(seed));
+        }
         if let Some(effects) = &mut self.effects {
             if state.messages.len() > messages {
                 effects.note_published();

@@ -137,6 +137,7 @@ impl Partition {
             if !planted(Bug::SnapshotWithoutClock) {
                 state.clock = clock;
             }
+            state.abandon_withheld_replies();
             state.set_speculative_entry(speculative);
             state.keyspace.abandon_watches();
             state.tracked_requests.lose_track();

@@ -65,7 +65,7 @@ impl fmt::Display for Mutations {
 #[derive(Debug, Default, Clone)]
 pub struct Applied(pub Vec<Result<Replies, Ineffective>>);
 
-/// Why an entry had no effect.
+/// Why a sub-batch has no replies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ineffective {
     /// [`Mutations::expects`] was not met.
@@ -76,4 +76,6 @@ pub enum Ineffective {
     Locked,
     /// Keys of the sub-batch have migrated to another partition.
     Misrouted,
+    /// It was applied, but to a quarantined replica whose state is given up.
+    Unknown,
 }

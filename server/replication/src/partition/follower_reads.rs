@@ -72,6 +72,9 @@ impl ReadLease {
             self.received = self.received.max(index);
             let (Payload::Normal(mutations), false) = (&entry.payload, self.changed.is_empty()) else { continue };
             self.grant.horizon.expiry = self.grant.horizon.expiry.max(mutations.clock());
+            if mutations.accepted_mark().is_some() {
+                self.all_changed = self.all_changed.max(index);
+            }
             for batch in &mutations.batches {
                 let mut reader = BatchReader::new(batch);
                 while let Ok(Some(command)) = reader.next_command() {

@@ -6,9 +6,11 @@ use super::fences::Fences;
 use super::follower_reads::ReadHints;
 use super::lock_check::LockRecord;
 use super::maintenance::rank;
+use super::memory::address_space::ReplicaHeadroom;
 use super::memory::quota;
 use super::offload::OffloadState;
 use super::proposals::{Followers, Proposals};
+use super::quarantine::QuarantineSignal;
 use super::role::Role;
 use super::state::PartitionState;
 use super::sub_batch::{Refusal, SubBatch, SubBatchOutcome};
@@ -62,6 +64,9 @@ pub struct Partition {
     pub(crate) announced_index: AtomicU64,
     pub(crate) applied_index: AtomicU64,
     pub read_hints: ReadHints,
+    pub(crate) quarantine: Arc<QuarantineSignal>,
+    /// The longest value that each other replica's node can allocate, for those that have a limit.
+    pub(crate) replica_headroom: Box<ReplicaHeadroom>,
     /// The end of the last lease that this replica had; 0 if it had none.
     led_until_ns: AtomicU64,
     /// Boot time of the last failed search for the leader; 0 if it has been found since.
@@ -96,7 +101,7 @@ pub struct Partition {
     lock_use: LockUse,
     crossings: Crossings,
     offload_state: OffloadState,
-    env: Env,
+    env: Box<Env>,
 }
 
 // The allocator would align a larger one to 4 KiB. The same fields of all partitions would then compete for one set of
@@ -142,6 +147,9 @@ impl PartitionGuard<'_> {
 
 impl Drop for PartitionGuard<'_> {
     fn drop(&mut self) {
+        if self.state.keyspace.panic_mark() != 0 {
+            self.state.update_quarantine();
+        }
         self.state.serve_waiters_and_store_events();
         self.state.give_turns();
         self.state.log_changes();
@@ -162,6 +170,7 @@ impl Partition {
     /// A partition whose clocks, timers and tasks come from the given env.
     pub fn within(env: Env, id: PartitionId, seed: HashSeed, role: Role) -> Self {
         let state = PartitionState {
+            id,
             keyspace: Keyspace::new(seed),
             database_quotas: None,
             role,
@@ -177,6 +186,7 @@ impl Partition {
             export: None,
             solo_log: None,
             uncommitted: None,
+            quarantine: Box::default(),
             tracked_requests: Box::new(TrackedRequests::new(env.boot_ns)),
             waiters: Waiters::within(env),
             lock_queue: Default::default(),
@@ -194,6 +204,8 @@ impl Partition {
         Self {
             id,
             seed,
+            quarantine: Arc::clone(&state.quarantine.signal),
+            replica_headroom: Box::default(),
             state: Mutex::new(state),
             lease_until_ns: AtomicU64::new(0),
             node_lease_until_ns: Arc::new(AtomicU64::new(u64::MAX)),
@@ -219,7 +231,7 @@ impl Partition {
             lock_use: LockUse::default(),
             crossings: Crossings::default(),
             offload_state: OffloadState::default(),
-            env,
+            env: Box::new(env),
         }
     }
 
@@ -227,7 +239,7 @@ impl Partition {
     pub fn another(&self, id: PartitionId) -> Self {
         Self {
             node_lease_until_ns: Arc::clone(&self.node_lease_until_ns),
-            ..Self::within(self.env, id, self.seed, Role::Absent)
+            ..Self::within(*self.env, id, self.seed, Role::Absent)
         }
     }
 

@@ -6,6 +6,7 @@
 
 mod applier;
 mod apply;
+pub mod check;
 mod contention;
 pub mod entry;
 mod event_stream;
@@ -24,6 +25,7 @@ mod offload;
 mod prefetch;
 pub mod profile;
 pub(crate) mod proposals;
+pub(crate) mod quarantine;
 mod recent_outcomes;
 mod role;
 pub mod snapshot_reader;

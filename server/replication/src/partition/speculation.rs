@@ -13,8 +13,10 @@
 //! replica has then diverged, and resyncs from another one (`raft::resync`).
 
 use super::applier::EntryApplier;
+use super::apply::is_next;
 use super::entry::{Applied, Entry, LeaderId, LogId, Mutations, Payload, StoredMembership};
 use super::guarded::{Partition, PartitionGuard};
+use super::merge;
 use super::role::Role;
 use super::state::{Outbox, PartitionState};
 use super::tracked_requests;
@@ -83,6 +85,15 @@ impl PartitionState {
         }
         self.tracked_requests.pass(entry);
         let Some(uncommitted) = &self.uncommitted else { return Reconciliation::Other };
+        if uncommitted.entry.panic_mark().is_some() {
+            // Its keys must not get into a sibling partition.
+            let moves_keys = merge::ordered_epoch(entry).is_some() && is_next(self, entry);
+            return if moves_keys && !self.is_sole_replica() {
+                Reconciliation::Diverged
+            } else {
+                Reconciliation::Other
+            };
+        }
         let is_own = entry.log_id.leader_id == uncommitted.entry.leader_id;
         match &entry.payload {
             Payload::Normal(mutations) if is_own && mutations.seed == uncommitted.entry.seed => {
@@ -116,6 +127,9 @@ impl PartitionState {
 
     /// Records that the items come from a snapshot with the speculative effects of this entry.
     pub fn set_speculative_entry(&mut self, entry: Option<SpeculativeEntry>) {
+        if entry.and_then(SpeculativeEntry::panic_mark).is_some() && self.panic_mark().is_none() {
+            self.begin_quarantine();
+        }
         self.committed_stats = None;
         self.uncommitted = entry.map(|entry| SpeculativeResults { entry, ..SpeculativeResults::UNKNOWN });
     }
@@ -124,6 +138,11 @@ impl PartitionState {
     pub(crate) fn lose_track(&mut self) {
         self.committed_stats = None;
         self.uncommitted = Some(SpeculativeResults::UNKNOWN);
+    }
+
+    /// Whether the items have diverged from the log.
+    pub(crate) fn has_lost_track(&self) -> bool {
+        self.speculative_entry() == Some(SpeculativeResults::UNKNOWN.entry)
     }
 
     /// Whether the items already contain this entry, as they may after a resync.

@@ -10,7 +10,7 @@ use super::waiters::Waiters;
 use crate::persistence_hooks::solo_log::SoloLog;
 use larder_base::clock::{Tick, UnixMs};
 use larder_base::feature_level::FeatureLevel;
-use larder_base::ids::{ClientId, DatabaseNo};
+use larder_base::ids::{ClientId, DatabaseNo, PartitionId};
 use larder_engine::exec::encoded_batch::CommandOptions;
 use larder_engine::exec::events;
 use larder_engine::exec::events::KeyEvent;
@@ -30,6 +30,7 @@ use std::sync::atomic::Ordering;
 
 /// Everything that a partition's mutex guards.
 pub struct PartitionState {
+    pub(super) id: PartitionId,
     /// The items.
     pub keyspace: Keyspace,
     /// Per-database quotas, if any are set.
@@ -61,6 +62,7 @@ pub struct PartitionState {
     pub solo_log: Option<Box<SoloLog>>,
     /// Speculative effects, executed here or received in a snapshot, whose entry is not committed yet.
     pub(crate) uncommitted: Option<SpeculativeResults>,
+    pub(crate) quarantine: Box<super::quarantine::Quarantine>,
     /// The sub-batches that this node has sent to leaders elsewhere.
     pub(crate) tracked_requests: Box<TrackedRequests>,
     /// Blocked commands, such as BLPOP.
@@ -267,7 +269,8 @@ impl PartitionState {
         old
     }
 
-    /// Whether there are speculative effects that may never be committed. Clients must not read them.
+    /// Whether there are effects that may never be committed, of speculative execution or of a panic. Clients must not
+    /// read them.
     #[inline]
     pub fn has_uncommitted(&self) -> bool {
         self.uncommitted.is_some()

@@ -203,6 +203,7 @@ pub fn answer(sub_batches: Vec<SubBatch>, applied: &Applied) {
 pub fn outcome(result: &Result<Replies, Ineffective>) -> SubBatchOutcome {
     match result {
         Ok(replies) => SubBatchOutcome::Applied(replies.clone()),
+        Err(Ineffective::Unknown) => SubBatchOutcome::Uncertain,
         Err(Ineffective::Unexpected) => SubBatchOutcome::Dirty,
         Err(Ineffective::Locked) => SubBatchOutcome::Refused(Refusal::Locked),
         Err(Ineffective::Misrouted) => SubBatchOutcome::Refused(Refusal::Misrouted),

@@ -94,7 +94,7 @@ impl Partition {
         match state.speculative_entry() {
             None => {}
             // The items have diverged from the log.
-            Some(speculative) if is_last && speculative.leader_id.term == 0 && !state.is_sole_replica() => {
+            Some(_) if is_last && state.has_lost_track() && !state.is_sole_replica() => {
                 return Err(CheckpointObstacle::NotHere);
             }
             Some(_) if is_last => {}

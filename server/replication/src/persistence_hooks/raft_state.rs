@@ -25,7 +25,8 @@ pub struct RaftState {
 /// The number of `tail` entries that can be applied to items with the speculative effects of `speculative`. `None` if
 /// all can.
 pub(crate) fn divergence(speculative: Option<SpeculativeEntry>, tail: &[Entry]) -> Option<usize> {
-    let speculative = speculative?;
+    // A quarantined replica applies any entry.
+    let speculative = speculative.filter(|entry| entry.panic_mark().is_none())?;
     let is_own = |entry: &Entry| entry.log_id.leader_id == speculative.leader_id;
     let at = tail.iter().position(|entry| !is_own(entry) || matches!(entry.payload, Payload::Normal(_)))?;
     let is_it = matches!(&tail[at].payload, Payload::Normal(mutations) if mutations.seed == speculative.seed);

@@ -5,7 +5,8 @@
 
 use super::resync::Resync;
 use super::types::GroupTypes;
-use crate::partition::entry::{Applied, LeaderId, LogId, Membership, SnapshotMeta, StoredMembership};
+use crate::partition::entry::{Applied, Entry, LeaderId, LogId, Membership, Payload, SnapshotMeta, StoredMembership};
+use crate::partition::quarantine::{Respond, WithheldReplies};
 use crate::partition::{Partition, SnapshotReader, SpeculativeEntry};
 use crate::persistence_hooks::checkpoint_reader::ReaderPurpose;
 use futures::{Stream, TryStreamExt};
@@ -17,6 +18,7 @@ use larder_keyspace::Keyspace;
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{AsyncRuntime, OptionalSend, RaftSnapshotBuilder};
 use std::io;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
 pub(super) type Snapshot = openraft::storage::Snapshot<LeaderId, Membership, SnapshotData>;
@@ -55,6 +57,17 @@ impl Machine {
         &self.partition
     }
 
+    /// Withholds the replies to an entry if the replica is quarantined.
+    async fn respond_after_quarantine(&self, entry: Entry, applied: Applied, respond: Respond) {
+        let mut state = self.partition.locked().await;
+        match entry.payload {
+            Payload::Normal(mutations) if state.panic_mark().is_some() && !applied.0.is_empty() => {
+                state.quarantine.withheld.push(WithheldReplies { mutations, applied, respond });
+            }
+            _ => respond(applied),
+        }
+    }
+
     /// A handle that stops upgrading once all clones are dropped, after which nothing more is applied.
     pub(super) fn life(&self) -> Weak<()> {
         Arc::downgrade(&self.alive)
@@ -85,23 +98,28 @@ impl<RT: AsyncRuntime> RaftStateMachine<GroupTypes<RT>> for Machine {
     where
         S: Stream<Item = io::Result<EntryResponder<GroupTypes<RT>>>> + Unpin + OptionalSend,
     {
+        let _applying = self.resync.applying.lock().await;
         while let Some((entry, responder)) = entries.try_next().await? {
             if planted(Bug::DeadlineByOwnClock) {
                 let mut state = self.partition.lock();
                 state.clock = state.clock.max(clock::ms_of((self.tick)()));
             }
             let applied = match self.partition.apply_in_order(&entry, responder.is_some()).await {
-                // The replies are unknown.
-                Err(BatchError::OtherItems) if self.resync(&entry).await => Applied::default(),
-                applied => applied.map_err(|error| {
-                    let (partition, index) = (self.partition.id().0, entry.log_id.index);
-                    tracing::error!(partition, index, %error, "entry cannot be applied");
-                    io::Error::new(io::ErrorKind::InvalidData, error)
-                })?,
+                Err(BatchError::OtherItems) => Box::pin(self.resync(&entry)).await,
+                applied => applied,
             };
-            self.partition.applied_index.store(entry.log_id.index, std::sync::atomic::Ordering::Release);
-            if let Some(responder) = responder {
-                responder.send(applied);
+            let applied = applied.map_err(|error| {
+                let (partition, index) = (self.partition.id().0, entry.log_id.index);
+                tracing::error!(partition, index, %error, "entry cannot be applied");
+                io::Error::new(io::ErrorKind::InvalidData, error)
+            })?;
+            self.partition.applied_index.store(entry.log_id.index, Ordering::Release);
+            match responder {
+                Some(responder) if self.partition.quarantine.is_raised.load(Ordering::Acquire) => {
+                    self.respond_after_quarantine(entry, applied, Box::new(|applied| responder.send(applied))).await;
+                }
+                Some(responder) => responder.send(applied),
+                None => {}
             }
         }
         Ok(())
@@ -115,6 +133,7 @@ impl<RT: AsyncRuntime> RaftStateMachine<GroupTypes<RT>> for Machine {
         let SnapshotData::Staged(keyspace, clock, speculative) = snapshot else {
             return Err(io::Error::other("only a received snapshot can be installed"));
         };
+        let _applying = self.resync.applying.lock().await;
         let old = self.partition.install(meta, *keyspace, clock, speculative).await;
         // Dropping a large keyspace takes long, so it is not done on this core.
         std::thread::spawn(move || drop(old));

@@ -429,15 +429,13 @@ impl<RT: AsyncRuntime> Transport<RT> for ReplicaClient<RT> {
             let mut answer = answer?;
             let response = answer.append_response().map_err(unreachable)?;
             let free = answer.u64().map_err(unreachable)?;
-            // Replicas of the first version do not send a demand.
-            let demand = answer.u64().unwrap_or(0) as usize;
-            self.partition.note_reported_memory(
-                self.address.to.node,
-                ReportedMemory { free, demand },
-                (self.host.env.boot_ns)(),
-            );
-            // Version 0.2 does not send this flag.
-            self.host.full_disks.note(self.address.to.node, answer.u8().is_ok_and(|is_full| is_full != 0));
+            let demand = answer.u64().map_err(unreachable)? as usize;
+            let now_ns = (self.host.env.boot_ns)();
+            self.partition.note_reported_memory(self.address.to.node, ReportedMemory { free, demand }, now_ns);
+            self.host.full_disks.note(self.address.to.node, answer.u8().map_err(unreachable)? != 0);
+            // Version 0.3 does not send this.
+            let headroom = answer.u32().unwrap_or(0);
+            self.partition.replica_headroom.note(self.address.to.node, headroom, now_ns);
             if demand > 0 {
                 self.host.budget.request_eviction();
             }

@@ -5,15 +5,18 @@
 //! group:                                               ask another replica       ^
 //! the other replica:                                   send a snapshot ----------+
 //! ```
-//! This happens when a script's entry was lost (`partition::speculation`), and when a sibling partition no longer has
-//! the keys of a merge or split (`partition::merge`). If the replica stopped instead, its vote would be missing, and an
-//! acknowledged write held only by it and one other replica would be lost with that other replica.
+//! This happens when a script's entry was lost (`partition::speculation`), when a sibling partition no longer has the
+//! keys of a merge or split (`partition::merge`), and to end a quarantine (`group::quarantine`). If the replica stopped
+//! instead, its vote would be missing, and an acknowledged write held only by it and one other replica would be lost
+//! with that other replica.
 //!
 //! The snapshot bypasses openraft, which ignores a snapshot of entries that it knows to be committed.
 
 use super::machine::{Machine, Snapshot, SnapshotData};
-use crate::partition::entry::Entry;
+use crate::partition::Partition;
+use crate::partition::entry::{Applied, Entry};
 use larder_base::planted::{Bug, planted};
+use larder_engine::exec::encoded_batch::BatchError;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -27,6 +30,8 @@ const PAUSE_MAX_NS: u64 = 5_000_000_000;
 pub(crate) struct Resync {
     state: Mutex<State>,
     changed: Notify,
+    /// Held while entries are applied or a snapshot is installed, and by a resync that no entry has triggered.
+    pub(super) applying: tokio::sync::Mutex<()>,
 }
 
 #[derive(Default)]
@@ -39,6 +44,7 @@ struct State {
     arrived: Option<Snapshot>,
     /// Whether openraft is about to install a snapshot.
     replaced: bool,
+    cancelled: bool,
     closed: bool,
 }
 
@@ -48,11 +54,56 @@ enum Outcome {
     Filled(Snapshot),
     /// The entry is skipped: a snapshot from the leader is about to replace all items.
     Replaced,
+    Cancelled,
     /// The replica has stopped.
     Stopped,
 }
 
+/// How a resync has ended.
+pub(super) enum End {
+    Installed,
+    /// A snapshot from the leader is about to replace all items.
+    Replaced,
+    /// The items are usable after all.
+    Cancelled,
+    GivenUp,
+}
+
 impl Resync {
+    /// Waits for items that contain the entry with this index, the last that openraft has handed over, and installs
+    /// them. The caller holds [`Resync::applying`].
+    pub(super) async fn run(&self, partition: &Partition, index: u64, give_up: impl Future<Output = ()>) -> End {
+        let id = partition.id().0;
+        tracing::warn!(partition = id, index, "resync started: this replica needs the items of another one");
+        let outcome = tokio::select! {
+            biased;
+            outcome = self.wait(index) => outcome,
+            () = give_up => Outcome::Stopped,
+        };
+        self.change(|state| (state.wanted, state.arrived, state.cancelled) = (None, None, false));
+        let (meta, keyspace, clock, speculative) = match outcome {
+            Outcome::Filled(Snapshot { meta, snapshot: SnapshotData::Staged(keyspace, clock, speculative) }) => {
+                (meta, keyspace, clock, speculative)
+            }
+            Outcome::Replaced => return End::Replaced,
+            Outcome::Cancelled => return End::Cancelled,
+            Outcome::Filled(_) | Outcome::Stopped => return End::GivenUp,
+        };
+        let (before, is_ahead) = {
+            let mut state = partition.locked().await;
+            let is_ahead = state.before_resync.is_some() || meta.last_log_id.is_some_and(|last| last.index > index);
+            (state.before_resync.take().unwrap_or_else(|| Box::new(state.snapshot_meta())), is_ahead)
+        };
+        let old = partition.install(&meta, *keyspace, clock, speculative).await;
+        std::thread::spawn(move || drop(old));
+        let mut state = partition.locked().await;
+        state.before_resync = is_ahead.then_some(before);
+        state.count_resync();
+        drop(state);
+        tracing::info!(partition = id, "resync finished: this replica has got its items");
+        End::Installed
+    }
+
     async fn wait(&self, index: u64) -> Outcome {
         loop {
             {
@@ -61,6 +112,7 @@ impl Resync {
                 let outcome = match state.arrived.take() {
                     _ if state.closed => Some(Outcome::Stopped),
                     Some(given) => Some(Outcome::Filled(given)),
+                    None if state.cancelled && !state.replaced => Some(Outcome::Cancelled),
                     None => state.replaced.then_some(Outcome::Replaced),
                 };
                 if let Some(outcome) = outcome {
@@ -75,6 +127,17 @@ impl Resync {
     fn change(&self, change: impl FnOnce(&mut State)) {
         change(&mut self.state.lock());
         self.changed.notify_one();
+    }
+
+    pub fn is_waiting(&self) -> bool {
+        self.state.lock().wanted.is_some()
+    }
+
+    /// Ends the wait without a snapshot. Returns false if there is no wait.
+    pub fn cancel(&self) -> bool {
+        let mut is_cancelled = false;
+        self.change(|state| (state.cancelled, is_cancelled) = (state.wanted.is_some(), state.wanted.is_some()));
+        is_cancelled
     }
 
     /// Ends the wait: the replica stops.
@@ -120,38 +183,34 @@ impl Resync {
 }
 
 impl Machine {
-    /// Waits for items that contain `entry`. Returns false if there will be none.
-    pub(super) async fn resync(&self, entry: &Entry) -> bool {
+    /// Waits for items that contain `entry`, which does not fit the present ones. Its replies are unknown.
+    pub(super) async fn resync(&self, entry: &Entry) -> Result<Applied, BatchError> {
         let (partition, index) = (self.partition(), entry.log_id.index);
-        {
-            let mut state = partition.locked().await;
-            if state.is_sole_replica() {
-                return false;
-            }
-            state.lose_track();
-        }
-        tracing::warn!(
-            partition = partition.id().0,
-            index,
-            "resync started: this replica needs the items of another one"
-        );
-        match self.resync.wait(index).await {
-            Outcome::Filled(Snapshot { meta, snapshot: SnapshotData::Staged(keyspace, clock, speculative) }) => {
-                let before = partition.locked().await.snapshot_meta();
-                let old = partition.install(&meta, *keyspace, clock, speculative).await;
-                std::thread::spawn(move || drop(old));
+        loop {
+            {
                 let mut state = partition.locked().await;
-                state.before_resync = (meta.last_log_id != Some(entry.log_id)).then(|| Box::new(before));
-                state.count_resync();
-                drop(state);
-                tracing::info!(partition = partition.id().0, "resync finished: this replica has got its items");
-                true
+                if state.is_sole_replica() {
+                    return Err(BatchError::OtherItems);
+                }
+                // A quarantined replica keeps its mark: its state may be the best that is left.
+                if state.panic_mark().is_none() {
+                    state.lose_track();
+                }
             }
-            Outcome::Replaced => {
-                partition.locked().await.pass_over(entry);
-                true
+            match self.resync.run(partition, index, std::future::pending()).await {
+                End::Installed => {}
+                End::Replaced => {
+                    let mut state = partition.locked().await;
+                    state.lose_track();
+                    state.pass_over(entry);
+                }
+                End::Cancelled => match partition.apply_in_order(entry, false).await {
+                    Err(BatchError::OtherItems) => continue,
+                    applied => return applied,
+                },
+                End::GivenUp => return Err(BatchError::OtherItems),
             }
-            Outcome::Filled(_) | Outcome::Stopped => false,
+            return Ok(Applied::default());
         }
     }
 }
@@ -201,6 +260,7 @@ mod tests {
         resync.set_replaced(true);
         assert!(matches!(resync.wait(7).now_or_never(), Some(Outcome::Replaced)));
         resync.set_replaced(false);
+        assert!(!resync.cancel());
         let mut wait = Box::pin(resync.wait(7));
         assert!((&mut wait).now_or_never().is_none());
         resync.close();

@@ -10,9 +10,9 @@ use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 use std::collections::BTreeMap;
 
-/// The entries that are kept of checkpoints, of settings, and of all other kinds. With one limit for all, routine
-/// events would displace the rare ones.
-const ENTRIES_MAX: [usize; 3] = [200, 200, 600];
+/// The entries that are kept of checkpoints, of settings, of panics, and of all other kinds. With one limit for all,
+/// frequent events would displace the rare ones.
+const ENTRIES_MAX: [usize; 4] = [200, 200, 200, 600];
 
 /// A change that this node has seen.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -58,7 +58,7 @@ impl Entry {
     }
 
     fn class(&self) -> usize {
-        ["checkpoint", "setting"].iter().position(|kind| *kind == self.event.kind).unwrap_or(2)
+        ["checkpoint", "setting", "panic"].iter().position(|kind| *kind == self.event.kind).unwrap_or(3)
     }
 }
 

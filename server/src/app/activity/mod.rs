@@ -61,6 +61,7 @@ pub(super) fn start(node: Arc<Node>, is_restart: bool) -> impl Future<Output = (
         for tick in 0u64.. {
             measure(&node);
             observer::look_at_checkpoints(&node);
+            observer::look_at_panics(&node);
             observer::look_at_links(&node);
             observer::look_at_leaders(&node);
             if tick % (POLL_PERIODS * u64::from(node.cluster.routes().topology().broadcast_slowdown().min(2))) == 0 {
@@ -102,5 +103,6 @@ pub(super) async fn current_events(node: Arc<Node>) -> Events {
 
 fn events(node: &Node) -> Events {
     observer::look_at_checkpoints(node);
+    observer::look_at_panics(node);
     Events { now_ms: clock::unix_ms(), events: node.activity.0.lock().log.events() }
 }

@@ -1,12 +1,14 @@
-//! Watches a running node for events: changes of the metadata and of its settings, checkpoints, unreachable nodes and
-//! failovers.
+//! Watches a running node for events: changes of the metadata and of its settings, checkpoints, panics, unreachable
+//! nodes and failovers.
 
 use super::changes::{self, name};
 use super::event_log::Observation;
 use super::{Node, State};
+use crate::app::panics::FatalPanic;
 use bytes::Bytes;
 use larder_base::clock;
 use larder_base::ids::NodeNo;
+use larder_base::panics::{self, Tally};
 use larder_base::topology::NodeState;
 use larder_cluster::rpc::service;
 use larder_config::{Change, SETTINGS, Settings};
@@ -29,6 +31,7 @@ pub(super) struct Seen {
     settings: Vec<Option<String>>,
     /// The number of checkpoints written, and whether the last attempt has failed.
     checkpoints: (u64, bool),
+    panics: Tally,
     unreachable: BTreeSet<NodeNo>,
     /// By partition: the last known leader, and the token of its process.
     leaders: BTreeMap<usize, (NodeNo, u64)>,
@@ -62,6 +65,12 @@ pub(super) fn begin(node: &Node, is_restart: bool) {
     let metadata = node.cluster.state();
     if let Some(me) = metadata.nodes.get(&node.cluster.no()) {
         state.log.record(changes::start(me, is_restart), changes::version(&metadata), clock::unix_ms());
+    }
+    if let Some(FatalPanic { time_ms, location, .. }) = crate::app::panics::previous() {
+        let me = node.cluster.no();
+        let message = format!("node {me} was ended by a panic at {location}");
+        let seen = Observation::new("panic", own_subject(node, "fatal"), time_ms, message);
+        state.log.record(seen.about(me.0).warning_if(true), 0, time_ms);
     }
     state.seen = Seen { metadata: Some(metadata), settings: own_settings(&node.settings), ..Seen::default() };
 }
@@ -110,6 +119,22 @@ pub(super) fn look_at_checkpoints(node: &Node) {
         };
         let seen = Observation::new("checkpoint", own_subject(node, "checkpoint"), format!("{now:?}"), message);
         state.log.record(seen.about(me.0).warning_if(stats.has_failed), 0, time_ms);
+    }
+}
+
+/// Records the commands that have panicked since the last call.
+pub(super) fn look_at_panics(node: &Node) {
+    let (mut state, me) = (node.activity.0.lock(), node.cluster.no());
+    let now = panics::tally();
+    let before = std::mem::replace(&mut state.seen.panics, now);
+    if now != before {
+        let (commands, keys) = (now.commands - before.commands, now.dropped_keys - before.dropped_keys);
+        let message = format!(
+            "the command {} panicked on node {me} (panics: {commands}, keys dropped: {keys}); its log has the place",
+            now.latest.to_uppercase()
+        );
+        let seen = Observation::new("panic", own_subject(node, "panic"), now.commands, message);
+        state.record(seen.about(me.0).warning_if(true));
     }
 }
 

@@ -7,9 +7,10 @@ use crate::app::node_client::{Access, peer_address};
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::{BoxFuture, ready};
-use larder_base::ids::NodeNo;
+use larder_base::ids::{NodeNo, PartitionId};
 use larder_base::topology::HostPort;
 use larder_cluster::admin::planning::plan;
+use larder_engine::node::check::PartitionCheck;
 use larder_engine::node::plan::{Change, Plan};
 use larder_engine::node::{ClusterAdmin, ClusterStatus, ClusterWorkload, Events, NodePort, resolve_node};
 use std::sync::Arc;
@@ -65,6 +66,11 @@ impl ClusterAdmin for Node {
             }
             cluster.remove(no, force_quorum).await
         })
+    }
+
+    fn check(&self, partition: PartitionId, repair: bool) -> BoxFuture<'static, Result<PartitionCheck, String>> {
+        let cluster = Arc::clone(&self.cluster);
+        self.on_core(async move { cluster.check(partition, repair).await })
     }
 
     fn workload(&self) -> BoxFuture<'static, ClusterWorkload> {

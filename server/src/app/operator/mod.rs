@@ -1,10 +1,11 @@
 //! `larder status`, `top`, `health`, `plan`, `drain`, `keys`, `remove` and `upgrade`: they call subcommands of LARDER
-//! and show progress. `events`, `import`, `export`, `backup`, `restore` and `follow` (in `postgres`) have files of
-//! their own.
+//! and show progress. `events`, `check`, `import`, `export`, `backup`, `restore` and `follow` (in `postgres`) have
+//! files of their own.
 
 pub(super) mod address;
 mod affinity;
 mod backup;
+mod check;
 mod compare;
 mod events;
 mod export;
@@ -55,6 +56,7 @@ pub(super) fn run(name: &str, matches: &ArgMatches) -> Outcome {
             "events" if matches.get_flag("follow") => events::follow(&mut remote).await,
             "events" => events::print(&mut remote).await,
             "affinity" => affinity::run(&mut remote, matches).await,
+            "check" => check::run(&mut remote, matches.get_flag("repair")).await,
             "top" => top(&mut remote).await,
             "health" => health(&remote).await,
             "drain" if matches.get_flag("cancel") => cancel_drain(&mut remote, &node_of(matches)).await,

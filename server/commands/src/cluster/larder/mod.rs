@@ -1,8 +1,9 @@
-//! LARDER: the command behind `larder status`, `events`, `top`, `plan`, `drain`, `keys`, `remove` and `upgrade`. Redis
-//! does not have it.
+//! LARDER: the command behind `larder status`, `events`, `top`, `check`, `plan`, `drain`, `keys`, `remove` and
+//! `upgrade`. Redis does not have it.
 
 mod advice;
 pub mod affinity;
+mod check;
 pub mod events;
 mod hot_spots;
 mod settings;
@@ -39,6 +40,7 @@ pub static LARDER: CommandSpec = CommandSpec {
     summary: "Operate the cluster; `larder status` and the other subcommands of the program send these.",
     handler: Handler::Container(&[
         &affinity::AFFINITY,
+        &check::CHECK,
         &DRAIN,
         &events::EVENTS,
         &HELP,

@@ -4,6 +4,7 @@ use super::{ABORT, APPLY, COMMIT, Intent, READ_KEYS_AT, is_prepare, program, rea
 use super::{FORGET, RESOLVE};
 use crate::exec::encoded_batch::BatchReader;
 use crate::exec::encoded_batch::Confinement;
+use crate::internal::digest::CHECK_DIGEST;
 use crate::internal::merge::MERGE_OR_SPLIT;
 use crate::internal::migration::REPAIR_MAP;
 use crate::internal::settle;
@@ -58,7 +59,7 @@ pub fn each_changed(spec: &CommandSpec, args: Args<'_>, mut visit: impl FnMut(Cl
         _ if spec.keys != KeySpec::None && !spec.runs_scripts => {
             key_positions(spec.keys, args).filter_map(|at| args.get(at)).for_each(|key| visit(Claim::Key(key)));
         }
-        id if [REQUEST_ID.id, APPLY.id, ABORT.id, RESOLVE.id, FORGET.id].contains(&id) => {}
+        id if [REQUEST_ID.id, APPLY.id, ABORT.id, RESOLVE.id, FORGET.id, CHECK_DIGEST.id].contains(&id) => {}
         id if is_prepare(spec) || id == COMMIT.id || id == SETTLE.id => {
             any(spec, args, &mut |claim| {
                 visit(claim);

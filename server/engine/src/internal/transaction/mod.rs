@@ -179,7 +179,7 @@ pub fn only_applies(batch: &[u8]) -> bool {
     std::iter::from_fn(|| Some(reader.next_command().ok()??.spec)).all(|spec| spec.id == APPLY.id)
 }
 
-pub(super) fn id_of(args: Args<'_>) -> Result<TransactionId, CommandError> {
+pub(crate) fn id_of(args: Args<'_>) -> Result<TransactionId, CommandError> {
     TransactionId::from_bytes(&args[1]).ok_or(MALFORMED)
 }
 

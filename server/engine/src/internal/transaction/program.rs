@@ -81,6 +81,9 @@ pub(super) fn apply(context: &mut Context<'_>, conditions: Conditions, program: 
             let inner = context_for(context, step, conditions, &mut unused);
             let ran = run_one(step.spec, handler, inner, args, &mut unused, REPLY_BYTES_MAX);
             *context.changes.get_or_insert(0) += ran.changes;
+            if let Some(aftermath) = ran.aftermath {
+                context.keyspace.add_panic_mark(aftermath.mark(step.seed));
+            }
         }
         false
     });

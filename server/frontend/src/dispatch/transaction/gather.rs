@@ -4,8 +4,9 @@
 //! more, it gets that and starts again, so Lua never waits for the network. The writes of the last run are committed.
 
 use super::attempt::Attempt;
+use super::needs::Needs;
 use super::validated_read::Read;
-use super::workspace::{Needs, Setup, Workspace};
+use super::workspace::{Setup, Workspace};
 use super::{History, Name, Request, STEP_BYTES, Setback, own_keys, reply_at};
 use crate::dispatch::route::Failure;
 use crate::dispatch::{Dispatcher, key_positions};

@@ -17,6 +17,7 @@ mod blocking;
 mod decompose;
 mod gather;
 mod migration;
+mod needs;
 mod optimistic;
 mod outbox;
 mod probes;

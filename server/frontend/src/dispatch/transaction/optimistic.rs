@@ -5,7 +5,8 @@
 //! the transaction begins again with locks, and so do the next ones of its kind.
 
 use super::attempt::Attempt;
-use super::workspace::{Needs, Workspace};
+use super::needs::Needs;
+use super::workspace::Workspace;
 use super::{History, Request, Setback};
 use crate::dispatch::Dispatcher;
 use larder_base::ids::PartitionId;

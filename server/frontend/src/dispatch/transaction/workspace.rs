@@ -4,6 +4,7 @@
 //! dry run there. Each write becomes a step of its partition's program. Where a value or a reply is not known yet, the
 //! run goes on with a guess, so that one round can fetch all that it lacks; only a run that lacks nothing counts.
 
+use super::needs::Needs;
 use super::scratch::ScratchPool;
 use super::whole_database::ScanPage;
 use super::{Name, replies_of};
@@ -16,6 +17,7 @@ use larder_base::ids::{ClientId, DatabaseNo, PartitionId};
 use larder_base::limits::{REPLY_BYTES_MAX, TRANSACTION_KEYS_MAX};
 use larder_base::random::mix;
 use larder_engine::client::monitors;
+use larder_engine::exec::containment::{Aftermath, with_dropped_keys};
 use larder_engine::exec::cost::{self, Cost, OFFLOAD_COST};
 use larder_engine::exec::encoded_batch::{BatchReader, CommandOptions, Confinement};
 use larder_engine::exec::events::KeyEvent;
@@ -76,42 +78,6 @@ pub(super) struct Setup {
     pub bytes_max: usize,
 }
 
-/// What a run has lacked.
-#[derive(Default)]
-pub(super) struct Needs {
-    pub keys: BTreeSet<Name>,
-    /// Keys whose values are needed even if they are large.
-    pub whole: BTreeSet<Name>,
-    /// The calls whose replies each partition's [preview](Workspace::preview) yields.
-    pub calls: BTreeMap<PartitionId, Vec<u64>>,
-    /// Locks of whole partitions.
-    pub exclusive: bool,
-    /// Just another run.
-    pub rerun: bool,
-    pub is_too_large: bool,
-}
-
-impl Needs {
-    pub fn is_empty(&self) -> bool {
-        self.keys.is_empty() && self.whole.is_empty() && self.calls.is_empty() && !self.ends_run()
-    }
-
-    /// Drops the costly needs if they followed a guess. The next run shows whether they are real.
-    fn certain(mut self) -> Self {
-        if !self.keys.is_empty() || !self.calls.is_empty() {
-            self.exclusive = false;
-            if std::mem::take(&mut self.is_too_large) {
-                self.whole.clear();
-            }
-        }
-        self
-    }
-
-    fn ends_run(&self) -> bool {
-        self.exclusive || self.rerun || self.is_too_large
-    }
-}
-
 /// A locked key as it was before the transaction.
 enum Item {
     Absent,
@@ -165,6 +131,8 @@ pub(super) struct Run {
     messages: Vec<PendingMessage>,
     replies: Replies,
     lookups: RunOutcome,
+    /// Set if the latest call on the scratch keyspace has panicked.
+    aftermath: Option<Aftermath>,
     bytes: usize,
     cost: Cost,
     is_offloaded: bool,
@@ -473,10 +441,17 @@ impl Workspace {
             }
             (Some(partition), []) if partitions.len() == 1 && is_closed && !spec.names_databases() => {
                 let seed = mix(self.setup.seed ^ self.run.calls);
-                if call.writes() {
-                    self.record(*partition, call, seed, self.setup.is_exclusive.then_some(false));
+                let reply = self.execute(context, call, (&partitions, seed), None);
+                let preview = self.setup.is_exclusive.then_some(false);
+                match self.run.aftermath {
+                    None if call.writes() => self.record(*partition, call, seed, preview),
+                    Some(Aftermath::KeysDropped) => with_dropped_keys(spec, args, |args| {
+                        let spec = &larder_commands::generic::del::DEL;
+                        self.record(*partition, Call { spec, options, args }, seed, preview);
+                    }),
+                    _ => {}
                 }
-                self.execute(context, call, (&partitions, seed), None)
+                reply
             }
             _ => self.decompose(context, call).unwrap_or_else(|| {
                 large.into_iter().for_each(|name| self.need_whole(name));
@@ -497,6 +472,7 @@ impl Workspace {
         (partitions, seed): (&BTreeSet<PartitionId>, u64),
         events: Option<&mut Vec<KeyEvent>>,
     ) -> Bytes {
+        self.run.aftermath = None;
         let (Some(handler), true) = (spec.handler.data(), self.spend(cost::of(spec, args, context.keyspace))) else {
             return error("ERR the transaction starts again");
         };
@@ -507,6 +483,7 @@ impl Workspace {
         }
         let mut out = ReplyBuffer::new(options.version);
         let ran = run_one(spec, handler, inner, args, &mut out, self.setup.bytes_max);
+        self.run.aftermath = ran.aftermath;
         self.run.lookups += RunOutcome { changes: 0, ..ran };
         out.take()
     }

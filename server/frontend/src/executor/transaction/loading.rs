@@ -15,7 +15,7 @@ impl ClientExecutor {
         for (entry, args) in transaction.commands().take(last_call.unwrap_or(0)).skip(from) {
             if let ("script|load", Handler::Connection(load)) = (entry.name, &entry.spec.handler) {
                 let mut unused = ReplyBuffer::default();
-                let flow = self.call_connection(*load, args, &mut unused);
+                let flow = self.call_connection(entry.spec, *load, args, &mut unused);
                 self.finish(flow, &mut unused).await;
                 self.read_clocks();
             }

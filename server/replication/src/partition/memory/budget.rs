@@ -86,6 +86,7 @@ pub struct MemoryBudget {
     logs_alone: AtomicBool,
     /// The followers that writes require.
     pub min_replicas: MinReplicas,
+    pub headroom: super::address_space::Headroom,
 }
 
 /// Cost of the entries proposed in this window and the one before.

@@ -1,5 +1,6 @@
 //! Memory accounting for a node's partitions: limits, quotas, and entries that wait for memory.
 
+pub mod address_space;
 pub(crate) mod budget;
 pub(crate) mod ceiling;
 pub(crate) mod demand;

@@ -359,9 +359,10 @@ impl Partition {
             Role::Solo | Role::Leader => {}
         }
         let now = now.max(state.clock);
-        let alone = state.role == Role::Solo || self.lease_holds(boot_ns);
+        let has_lease = state.role == Role::Solo || self.lease_holds(boot_ns);
+        let alone = has_lease && !state.has_uncommitted();
         if wanted.blocking.settle.is_some() {
-            if !alone {
+            if !has_lease || state.panic_mark().is_some() {
                 // Only a leader with a lease knows what `$` means now.
                 return WaitStart::Refused(Refusal::NotLeader(None));
             }

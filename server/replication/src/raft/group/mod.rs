@@ -9,6 +9,7 @@
 
 mod compaction;
 mod members;
+mod quarantine;
 mod read_grants;
 mod read_requests;
 mod recency;
@@ -181,6 +182,7 @@ impl<RT: AsyncRuntime> Group<RT> {
     pub async fn stop(&self) {
         self.stopped.store(true, Ordering::SeqCst);
         self.resync.close();
+        self.partition.quarantine.changed.notify_waiters();
         self.log.close();
         self.partition.set_lease(0);
         self.partition.set_proposals(None);
@@ -409,7 +411,7 @@ impl<RT: AsyncRuntime> Group<RT> {
             Kind::Unsaved => answer.put_u8(self.is_unsaved(body.u8()? != 0).into()),
             Kind::RejoinQuery => answer.put_u8(self.answer_rejoin(from, body).await?.ok_or(None)?.into()),
             Kind::Witness => self.testify(from, answer),
-            Kind::Items => self.serve_resync(from, body).await?,
+            Kind::Items => self.serve_resync(from, body, answer).await?,
             Kind::ItemsEnd => {
                 let (_, given) = self.receiver.lock().end(from, body)?.ok_or(None)?;
                 self.log.skip_to(given.meta.last_log_id);
@@ -443,6 +445,7 @@ impl<RT: AsyncRuntime> Group<RT> {
         // Leaders of the first version do not read the demand.
         answer.put_u64_le(self.host.budget.demand_bytes() as u64);
         answer.put_u8(self.host.lacks_disk_space(0).into());
+        answer.put_u32_le(self.host.budget.headroom.get());
         Ok(())
     }
 

@@ -45,9 +45,19 @@ impl<RT: AsyncRuntime> Group<RT> {
         }));
     }
 
-    /// Starts sending a snapshot to a replica that requested a resync. `Err(None)` if it has to ask another one.
-    pub(super) async fn serve_resync(&self, to: ReplicaId, body: &mut Reader) -> Result<(), Option<Malformed>> {
+    /// Starts sending a snapshot to a replica that requested a resync, or only answers whether this one could.
+    /// `Err(None)` if it has to ask another one.
+    pub(super) async fn serve_resync(
+        &self,
+        to: ReplicaId,
+        body: &mut Reader,
+        answer: &mut BytesMut,
+    ) -> Result<(), Option<Malformed>> {
         let index = body.u64()?;
+        if body.u8().is_ok() {
+            answer.put_u8(self.standing_at(index).await.ok_or(None)? as u8);
+            return Ok(());
+        }
         let (meta, reader) = self.partition.open_resync_reader(index).await.ok_or(None)?;
         let network = Network::<RT>::new(Arc::clone(&self.host), Arc::clone(&self.partition), self.generation, self.me);
         drop(RT::spawn(network.serve_resync(to, meta, reader)));

@@ -98,6 +98,7 @@ impl<RT: AsyncRuntime> Group<RT> {
         };
         drop(RT::spawn(proposer::run(proposer)));
         drop(RT::spawn(Arc::clone(&group).observe()));
+        drop(RT::spawn(Arc::clone(&group).end_quarantines()));
         if is_alone {
             // The only voter: no reason to wait for an election timeout.
             let _ = group.raft.trigger().elect(false).await;

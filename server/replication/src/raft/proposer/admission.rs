@@ -7,6 +7,7 @@
 use super::decisions::{Flow, MemoryAction, Pause, SpeculationEnd, SpeculativeProposal};
 use crate::partition::Refusal;
 use crate::partition::entry::{LeaderId, LogId, Mutations};
+use crate::partition::memory::address_space::lower_limit;
 use crate::partition::memory::wait::MemoryWait;
 use crate::partition::speculation::SpeculationOutcome;
 use crate::partition::{Partition, SubBatchOutcome, sub_batch};
@@ -142,8 +143,9 @@ impl Admission {
         {
             // Everything before it is applied, since no entry is in flight.
             let state = self.partition.locked().await;
-            let is_locked = state.keyspace.transactions().has_locks()
-                && (builder.is_order() || state.keyspace.is_watched_key_locked(&token));
+            let is_locked = state.panic_mark().is_some()
+                || state.keyspace.transactions().has_locks()
+                    && (builder.is_order() || state.keyspace.is_watched_key_locked(&token));
             let is_dirty = token.load(Ordering::Acquire);
             if is_dirty || is_locked {
                 drop(state);
@@ -204,7 +206,7 @@ impl Admission {
         self.admitted += 1;
         let (seed, begun_ns) = (self.seed ^ self.admitted, self.now_ns());
         self.inbox.window.begin();
-        let (applied_clock, limits, level, stores_events) = {
+        let (applied_clock, mut limits, level, stores_events) = {
             let mut state = self.partition.locked().await;
             if state.observers.events {
                 state.senders.truncate(ENTRIES_MAX as usize - 1);
@@ -216,6 +218,8 @@ impl Admission {
         };
         // Keyspace notifications are stored in the same entry, so the commands have to run before it is proposed.
         let is_speculative = has_scripts || stores_events && !builder.is_order();
+        let headroom = lower_limit(self.host.budget.headroom.get(), self.partition.replica_headroom.get());
+        limits.memory_bytes = lower_limit(limits.memory_bytes, headroom);
         let limits = (limits != Limits::DEFAULT).then(|| Box::new(limits));
         Proposal {
             builder,

@@ -188,7 +188,8 @@ impl<RT: AsyncRuntime> Proposer<RT> {
     async fn is_committed(&self, speculated: &mut SpeculativeProposal) -> bool {
         let (is_committed, applied) = {
             let state = self.partition.locked().await;
-            (!state.has_uncommitted(), state.applied)
+            // A quarantine begins only once the speculative entry is committed.
+            (!state.has_uncommitted() || state.panic_mark().is_some(), state.applied)
         };
         if !is_committed {
             let last = self.raft.data_metrics().borrow_watched().last_log;

@@ -1,0 +1,50 @@
+//! `larder check`.
+
+use super::Remote;
+use crate::app::{Failure, Outcome, failed, say};
+use larder_engine::node::check::{PartitionCheck, ReplicaState};
+use serde_json::json;
+
+/// Compares the replicas of each partition in turn. One that cannot be compared does not keep the others from it.
+pub(super) async fn run(remote: &mut Remote, repair: bool) -> Outcome {
+    let status = remote.status().await?;
+    if let Some(upgrade) = status.upgrade() {
+        return Err(failed(format!("replicas can be compared once the upgrade is finished; {upgrade}")));
+    }
+    if status.partitions.is_empty() {
+        return Err(failed(format!("{} has not joined a cluster yet", remote.address)));
+    }
+    // The reply takes as long as the partition's scan.
+    (remote.options.reply_timeout, remote.connection) = (None, None);
+    let (mut checks, mut errors) = (Vec::new(), Vec::new());
+    for partition in 0..status.partitions.len() {
+        let words = ["LARDER", "CHECK", &partition.to_string(), "JSON", "REPAIR"];
+        let line = match remote.call(&words[..4 + usize::from(repair)]).await {
+            Ok(text) => {
+                let check: PartitionCheck = serde_json::from_str(&text).map_err(failed)?;
+                let line = check.to_string();
+                checks.push(check);
+                line
+            }
+            Err((Failure::Failed, reason)) if reason.contains("partition") => {
+                errors.push(json!({ "partition": partition, "error": reason }));
+                reason
+            }
+            Err(error) => return Err(error),
+        };
+        if !remote.json {
+            say(line);
+        }
+    }
+    let has_passed = errors.is_empty() && checks.iter().all(PartitionCheck::has_passed);
+    let count = |state| checks.iter().map(|check| check.count(state)).sum::<usize>();
+    match (count(ReplicaState::Differs), count(ReplicaState::Repaired)) {
+        _ if remote.json => say(json!({ "passed": has_passed, "partitions": checks, "errors": errors })),
+        (0, 0) if has_passed => say("all replicas are equal"),
+        (0, repaired) if has_passed => say(format_args!("all replicas are equal; resynced: {repaired}")),
+        (0, _) => say("no difference was found, but not all replicas could be checked"),
+        (differing, _) if repair => say(format_args!("replicas that still differ: {differing}")),
+        (differing, _) => say(format_args!("replicas that differ: {differing}; larder check --repair resyncs them")),
+    }
+    if has_passed { Ok(()) } else { Err((Failure::Unhealthy, String::new())) }
+}
