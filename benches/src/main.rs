@@ -22,7 +22,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 fn main() -> ExitCode {
-    cluster_harness::process::Node::use_default_settings();
+    cluster_harness::process::Node::measure_without_checkpoints();
     let result = match Arguments::parse().command {
         Command::Plain(options) => {
             plain::compare(&options).map_err(Into::into).and_then(|report| show(&report, options.json.as_deref()))

@@ -8,7 +8,9 @@ mod redis_rs;
 #[path = "../compat/sentinel.rs"]
 mod sentinel;
 
-use cluster_tests::process::{Authority, Cluster, NodeSite, Ports, RedisServer, Value, free_ports, miss, wait_until};
+use cluster_tests::process::{
+    Authority, Cluster, NodeSite, Ports, RedisServer, Value, free_ports, leave_out, wait_until,
+};
 use redis::{ClientTlsConfig, TlsCertificates};
 use std::fmt::Write;
 use std::fs::{self, File};
@@ -181,7 +183,7 @@ fn output_of(command: &mut Command, limit: Duration) -> Result<(), String> {
 fn conclude(failed: &str, missing: &str) {
     assert!(failed.is_empty(), "{failed}");
     if !missing.is_empty() {
-        miss(missing);
+        leave_out(missing);
     }
 }
 

@@ -5,7 +5,7 @@
 //! with `LARDER_COMPAT=required`, as in `.ci/run`, it fails if only a package is missing.
 
 use cluster_tests::process::{
-    Client, Cluster, Load, Network, Node, NodeSite, SmallDisk, Value, WallClock, Windows, leave_out, miss, run_larder,
+    Client, Cluster, Load, Network, Node, NodeSite, SmallDisk, Value, WallClock, Windows, leave_out, run_larder,
     wait_until,
 };
 use rustix::process::Signal;
@@ -218,7 +218,7 @@ fn clock_jumps_do_not_change_expiry() {
     for (number, place) in places.iter_mut().enumerate() {
         match WallClock::attach(place, directory.path(), number) {
             Ok(clock) => clocks.push(clock),
-            Err(reason) => return miss(&reason),
+            Err(reason) => return leave_out(&reason),
         }
     }
     let mut field = Testbed::new(places);

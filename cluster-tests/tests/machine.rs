@@ -3,7 +3,7 @@
 
 use cluster_tests::process::{
     Client, Cluster, Node, NodeOptions, NodeSite, SmallDisk, Value, WallClock, free_ports, larder_binary, leave_out,
-    miss, run_larder, wait_until,
+    run_larder, wait_until,
 };
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::{BufRead, BufReader, Read, Write};
@@ -161,7 +161,7 @@ fn a_clock_that_is_set_forward_makes_no_client_idle() {
     let mut place = NodeSite::default();
     let clock = match WallClock::attach(&mut place, directory.path(), 0) {
         Ok(clock) => clock,
-        Err(reason) => return miss(&reason),
+        Err(reason) => return leave_out(&reason),
     };
     let node = start("alone", &directory, place, &["--timeout", "600"]);
     let (mut quiet, mut client) = (node.connect().unwrap(), node.connect().unwrap());

@@ -7,7 +7,7 @@ mod low_level;
 #[path = "upgrade/transfers.rs"]
 mod transfers;
 
-use cluster_tests::process::{Client, Cluster, Load, Node, NodeSite, miss, run_larder, wait_until};
+use cluster_tests::process::{Client, Cluster, Load, Node, NodeSite, leave_out, run_larder, wait_until};
 use rustix::process::Signal;
 use serde_json::Value as Json;
 use std::path::PathBuf;
@@ -28,7 +28,7 @@ const LOG: &[&str] = &["--persist", "log"];
 fn earlier() -> Option<PathBuf> {
     let program = std::env::var_os("LARDER_EARLIER").map(PathBuf::from);
     if program.is_none() {
-        miss("the earlier program in LARDER_EARLIER (cluster-tests/upgrade-from COMMIT builds one)");
+        leave_out("the earlier program in LARDER_EARLIER (cluster-tests/upgrade-from COMMIT builds one)");
     }
     program
 }

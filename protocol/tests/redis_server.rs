@@ -31,6 +31,7 @@ impl Redis {
         let process = match spawned {
             Ok(process) => process,
             Err(error) if error.kind() == ErrorKind::NotFound => {
+                assert!(std::env::var("LARDER_COMPAT").as_deref() != Ok("required"), "redis-server is not installed");
                 eprintln!("skipped: redis-server is not installed");
                 return None;
             }

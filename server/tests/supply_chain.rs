@@ -1,6 +1,9 @@
 //! Checks the licences of everything that is linked, and where `unsafe` may be used. The tests read files, cargo's own
 //! metadata and git's list of files, and need no network. The rules are in `deny.toml`; cargo-deny checks more of them.
 
+#[path = "../../cluster-tests/harness/src/process/left_out.rs"]
+mod left_out;
+
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -121,7 +124,7 @@ fn everything_here_is_under_our_licence() {
     let output = Command::new("git").args(["ls-files"]).current_dir(root()).output();
     let files = match output {
         Ok(output) if output.status.success() => String::from_utf8(output.stdout).expect("names are text"),
-        _ => return eprintln!("left out: this is no checkout of git"),
+        _ => return left_out::leave_out("this is no checkout of git"),
     };
     for file in files.lines().filter(|file| root().join(file).exists()) {
         let (folder, name) = file.rsplit_once('/').unwrap_or(("", file));

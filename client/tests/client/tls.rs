@@ -18,6 +18,7 @@ fn certify(directory: &Path, name: &str) -> bool {
     );
     let made = Command::new("sh").args(["-c", &script]).current_dir(directory).output().unwrap();
     if !made.status.success() {
+        assert!(std::env::var("LARDER_COMPAT").as_deref() != Ok("required"), "openssl fails: {made:?}");
         eprintln!("skipped: {}", String::from_utf8_lossy(&made.stderr));
     }
     made.status.success()

@@ -1,6 +1,6 @@
 //! Runs the `sh` blocks of the tutorial, the migration guide and `docs/operating`, exactly as they are written.
 
-use cluster_tests::process::{larder_binary, leave_out, miss};
+use cluster_tests::process::{larder_binary, leave_out};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
@@ -66,7 +66,7 @@ fn apart(directory: &Path, program: &[&str]) -> Output {
 /// Whether these tools are installed, and namespaces can be created.
 pub(super) fn has_tools(tools: &[&str]) -> bool {
     if let Some(tool) = tools.iter().find(|tool| Command::new(tool).arg("--version").output().is_err()) {
-        miss(tool);
+        leave_out(tool);
         return false;
     }
     let output = apart(tempfile::tempdir().unwrap().path(), &["true"]);
@@ -97,7 +97,7 @@ fn the_commands_of_the_operators_guide_work() {
         return;
     }
     if !Path::new("/etc/redis/redis.conf").exists() {
-        return miss("/etc/redis/redis.conf, of Debian's package redis-server");
+        return leave_out("/etc/redis/redis.conf, of Debian's package redis-server");
     }
     for (section, commands) in &scripts {
         run_apart("guide.sh", &[section], section, commands);

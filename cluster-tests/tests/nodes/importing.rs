@@ -6,7 +6,7 @@ mod files;
 mod topologies;
 mod ttls;
 
-use cluster_tests::process::{Client, Cluster, RedisServer, Value, encode, larder_binary, miss, wait_until};
+use cluster_tests::process::{Client, Cluster, RedisServer, Value, encode, larder_binary, leave_out, wait_until};
 use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::io::{BufRead, BufReader, Lines, Read, Write};
@@ -160,7 +160,7 @@ fn rdb(records: &[u8]) -> Vec<u8> {
 
 #[test]
 fn a_redis_server_is_followed_until_its_clients_have_gone() {
-    let Ok(redis) = RedisServer::start(false) else { return miss("redis-server") };
+    let Ok(redis) = RedisServer::start(false) else { return leave_out("redis-server") };
     let mut cluster = Cluster::start(3, &[]);
     let (source, node) = (redis.address(), cluster.addresses()[1]);
     let (written, is_over) = (AtomicU64::new(0), AtomicBool::new(false));
@@ -222,12 +222,12 @@ fn a_redis_server_is_followed_until_its_clients_have_gone() {
 
 #[test]
 fn a_switch_over_fails_if_functions_differ() {
-    let Ok(redis) = RedisServer::start(false) else { return miss("redis-server") };
+    let Ok(redis) = RedisServer::start(false) else { return leave_out("redis-server") };
     let cluster = Cluster::start(1, &[]);
     let library = b"#!lua name=one\nredis.register_function('one', function() return 1 end)";
     // Before Redis 7 there are no functions.
     if redis.connect().unwrap().command(&[b"FUNCTION", b"LOAD", library]).unwrap().text() != "one" {
-        return miss("redis-server 7");
+        return leave_out("redis-server 7");
     }
     let following = ImportProcess::start(redis.address(), cluster[0].address(), &[]);
     assert_eq!(cluster[0].connect().unwrap().words("FUNCTION DELETE one").unwrap().text(), "OK");
@@ -236,7 +236,7 @@ fn a_switch_over_fails_if_functions_differ() {
 
 #[test]
 fn a_cluster_without_flushall_is_emptied_for_a_full_sync() {
-    let Ok(redis) = RedisServer::start(false) else { return miss("redis-server") };
+    let Ok(redis) = RedisServer::start(false) else { return leave_out("redis-server") };
     let cluster = Cluster::start(1, &["--rename-command", "FLUSHALL", ""]);
     let (mut here, source) = (cluster[0].connect().unwrap(), redis.address());
     redis.connect().unwrap().words("SET new 7").unwrap();
@@ -253,7 +253,7 @@ fn a_cluster_without_flushall_is_emptied_for_a_full_sync() {
 
 #[test]
 fn a_cluster_is_made_a_replica_as_redis_is() {
-    let Ok(redis) = RedisServer::start(false) else { return miss("redis-server") };
+    let Ok(redis) = RedisServer::start(false) else { return leave_out("redis-server") };
     let cluster = Cluster::start(2, &["--requirepass", "secret"]);
     let mut nodes: Vec<Client> =
         cluster.addresses().into_iter().map(|address| Client::connect(address, TIMEOUT).unwrap()).collect();

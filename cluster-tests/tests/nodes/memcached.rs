@@ -2,7 +2,7 @@
 
 mod differential;
 
-use cluster_tests::process::{Cluster, NodeSite, Ports, free_ports, miss, run_larder, wait_until};
+use cluster_tests::process::{Cluster, NodeSite, Ports, free_ports, leave_out, run_larder, wait_until};
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
@@ -114,6 +114,6 @@ fn memccapable_passes_at_a_follower() {
     let args = ["-h", &address.ip().to_string(), "-p", &address.port().to_string(), "-t", "60"];
     match Command::new("memccapable").args(args).output() {
         Ok(output) => assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout)),
-        Err(error) => miss(&format!("memccapable: {error}")),
+        Err(error) => leave_out(&format!("memccapable: {error}")),
     }
 }

@@ -1,7 +1,7 @@
 //! MIGRATE from a cluster: keys of all partitions go to a redis-server and to another Larder node, through any node of
 //! the cluster.
 
-use cluster_tests::process::{Client, Cluster, Node, NodeOptions, RedisServer, Value, miss};
+use cluster_tests::process::{Client, Cluster, Node, NodeOptions, RedisServer, Value, leave_out};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -80,7 +80,7 @@ fn keys_of_a_cluster_go_to_other_servers() {
     moved(&cluster, other.address());
     match RedisServer::start(false) {
         Ok(redis) => moved(&cluster, redis.address()),
-        Err(error) => miss(&format!("redis-server: {error}")),
+        Err(error) => leave_out(&format!("redis-server: {error}")),
     }
     // Thresholds are set on every node: replicas agree on the encoding of their values, whichever node leads.
     let mut clients: Vec<Client> = cluster.addresses().into_iter().map(connect).collect();

@@ -1,6 +1,6 @@
 //! `larder follow` between PostgreSQL and Larder.
 
-use cluster_harness::process::{Authority, Cluster, Follow, Postgres, Value, free_ports, miss, wait_until};
+use cluster_harness::process::{Authority, Cluster, Follow, Postgres, Value, free_ports, leave_out, wait_until};
 use std::io::Write;
 use std::process::{Child, Stdio};
 use std::time::Duration;
@@ -23,7 +23,7 @@ impl Site {
         let cluster = Cluster::start(nodes, &[]);
         let postgres = match Postgres::start() {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-                miss("PostgreSQL");
+                leave_out("PostgreSQL");
                 return None;
             }
             started => started.unwrap(),

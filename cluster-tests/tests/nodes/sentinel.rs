@@ -1,6 +1,6 @@
 //! Nodes as Sentinels: which node they name, their events, and what the Sentinel port allows.
 
-use cluster_tests::process::{Client, Cluster, RedisServer, Value, free_ports, miss, run_larder, wait_until};
+use cluster_tests::process::{Client, Cluster, RedisServer, Value, free_ports, leave_out, run_larder, wait_until};
 use rustix::process::Signal;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -207,7 +207,7 @@ fn the_sentinel_port_has_its_own_password() {
 
 #[test]
 fn a_master_is_described_with_the_fields_of_redis_sentinel() {
-    let Ok(sentinel) = RedisServer::sentinel() else { return miss("redis-server") };
+    let Ok(sentinel) = RedisServer::sentinel() else { return leave_out("redis-server") };
     let (cluster, address) = with_sentinel_port(&[]);
     let (mut theirs, mut ours) = (sentinel.connect().unwrap(), Client::connect(address, LIMIT).unwrap());
     assert_eq!(say(&mut theirs, &format!("SENTINEL MONITOR mymaster {} 1", at(&cluster, 0))), "OK");

@@ -1,11 +1,11 @@
 //! Checks the load and its checker with redis-server, if it is installed. It is a single correct server, so nothing may
 //! be found; and when the test deletes data behind the clients' backs, the loss must be found.
 
-use cluster_tests::process::{Load, RedisServer, miss};
+use cluster_tests::process::{Load, RedisServer, leave_out};
 
 fn redis() -> Option<RedisServer> {
     let started = RedisServer::start(false);
-    started.inspect_err(|error| miss(&format!("redis-server: {error}"))).ok()
+    started.inspect_err(|error| leave_out(&format!("redis-server: {error}"))).ok()
 }
 
 #[test]

@@ -151,7 +151,7 @@ const EDGES: &[&str] = &[
 #[test]
 fn numbers_at_the_edges_are_answered_as_redis_does() {
     let Some(redis) = Redis::start() else {
-        return crate::left_out::miss("redis-server");
+        return crate::left_out::leave_out("redis-server");
     };
     let node = Node::start(&[]);
     let mut wires = [redis.address, node.address(PortKind::Client)].map(Wire::connect);
@@ -193,7 +193,7 @@ fn differs(line: &str) -> bool {
 #[test]
 fn replies_are_those_of_redis() {
     let Some(redis) = Redis::start() else {
-        return crate::left_out::miss("redis-server");
+        return crate::left_out::leave_out("redis-server");
     };
     let node = Node::start(&[]);
     let mut different = Vec::new();
@@ -217,7 +217,7 @@ fn replies_are_those_of_redis() {
 #[test]
 fn settings_without_effect_are_checked_as_redis_checks_them() {
     let Some(redis) = Redis::start() else {
-        return crate::left_out::miss("redis-server");
+        return crate::left_out::leave_out("redis-server");
     };
     let node = Node::start(&[]);
     let (mut compared, mut different) = (0, Vec::new());

@@ -36,7 +36,7 @@ pub use cluster::Cluster;
 pub use disk::SmallDisk;
 pub use failover::every_slot_writable;
 pub use late::late;
-pub use left_out::{leave_out, miss};
+pub use left_out::leave_out;
 pub use load::{Load, Problem, Report};
 pub use netns::{Network, NoNetwork};
 pub use node::{Node, NodeOptions, NodeSite, run_larder};

@@ -9,7 +9,7 @@
 //! traffic between nodes. What a killed test left behind is removed when the next one begins.
 
 use super::late::late;
-use super::left_out::{leave_out, miss};
+use super::left_out::leave_out;
 use super::node::NodeSite;
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -69,7 +69,7 @@ impl Network {
         match Self::new(nodes) {
             Ok(network) => Some(network),
             Err(NoNetwork::Missing(tool)) => {
-                miss(&tool);
+                leave_out(&tool);
                 None
             }
             Err(NoNetwork::NotAllowed(reason)) => {

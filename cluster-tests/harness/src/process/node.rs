@@ -19,8 +19,8 @@ const LOG_LINES_SHOWN: usize = 200;
 /// The longest wait for a reply on a test's own connections.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// See [`Node::use_default_settings`].
-static USES_DEFAULTS: AtomicBool = AtomicBool::new(false);
+/// See [`Node::measure_without_checkpoints`].
+static HAS_NO_SAVE_POINTS: AtomicBool = AtomicBool::new(false);
 
 /// How a node is started, besides its ports and directory.
 #[derive(Clone, Debug, Default)]
@@ -46,11 +46,13 @@ pub struct NodeSite {
     pub program: Option<PathBuf>,
     /// Its ports; the default is free ones.
     pub ports: Option<Ports>,
+    /// The commands that panic, as rules of `larder_base::panics::injection`. Without any, a panic fails the test.
+    pub panics: &'static str,
 }
 
 impl Default for NodeSite {
     fn default() -> Self {
-        Self { host: Ipv4Addr::LOCALHOST, launcher: Vec::new(), data: None, program: None, ports: None }
+        Self { host: Ipv4Addr::LOCALHOST, launcher: Vec::new(), data: None, program: None, ports: None, panics: "" }
     }
 }
 
@@ -61,6 +63,7 @@ impl NodeSite {
         words.push(self.program.as_deref().unwrap_or_else(|| larder_binary()).into());
         let mut command = Command::new(&words[0]);
         command.args(&words[1..]).args(["serve", "--bind", &self.host.to_string()]);
+        command.env("LARDER_PANIC", self.panics);
         if !self.host.is_loopback() {
             // Clients and other nodes connect from other addresses.
             command.args(["--protected-mode", "no"]).env("LARDER_CLUSTER_SECRET", "correct horse");
@@ -79,10 +82,10 @@ pub struct Node {
 }
 
 impl Node {
-    /// Leaves `split-after` and `compression` at their defaults in all nodes that this process starts. Otherwise they
-    /// are off, so that a test's partitions do not depend on the speed of the machine, and filler values fill memory.
-    pub fn use_default_settings() {
-        USES_DEFAULTS.store(true, Relaxed);
+    /// For benchmarks: the nodes that this process starts have no save points unless their flags give some, since a
+    /// checkpoint would disturb whichever measurement it falls into.
+    pub fn measure_without_checkpoints() {
+        HAS_NO_SAVE_POINTS.store(true, Relaxed);
     }
 
     /// Starts a node called `name`, with a directory of its own in `directory` and free ports unless its place has
@@ -111,15 +114,8 @@ impl Node {
         if !self.options.flags.iter().any(|flag| flag == "--loglevel") {
             command.args(["--loglevel", "verbose"]);
         }
-        // Most tests are about what is in memory. The first release has no such flag.
-        if self.options.place.program.is_none() && !self.options.flags.iter().any(|flag| flag == "--save") {
+        if HAS_NO_SAVE_POINTS.load(Relaxed) && !self.options.flags.iter().any(|flag| flag == "--save") {
             command.args(["--save", ""]);
-        }
-        for pair in [["--split-after", "0"], ["--compression", "no"]] {
-            let is_chosen = USES_DEFAULTS.load(Relaxed) || self.options.flags.iter().any(|flag| flag == pair[0]);
-            if self.options.place.program.is_none() && !is_chosen {
-                command.args(pair);
-            }
         }
         let ports = self.ports;
         for (flag, port) in [
@@ -301,13 +297,16 @@ impl Node {
 impl Drop for Node {
     fn drop(&mut self) {
         self.kill();
-        if std::thread::panicking() {
-            let log = self.log();
+        let log = self.log();
+        let is_panic = |line: &&str| ["a panic ends", "a panic was contained"].iter().any(|text| line.contains(text));
+        let panic = log.lines().find(is_panic).filter(|_| self.options.place.panics.is_empty());
+        if std::thread::panicking() || panic.is_some() {
             let lines: Vec<&str> = log.lines().collect();
             let shown = &lines[lines.len().saturating_sub(LOG_LINES_SHOWN)..];
             eprintln!("\n--- log of {}, last {} of {} lines", self.name, shown.len(), lines.len());
             shown.iter().for_each(|line| eprintln!("{line}"));
         }
+        assert!(panic.is_none() || std::thread::panicking(), "{} has panicked: {panic:?}", self.name);
     }
 }
 

@@ -1,12 +1,13 @@
 //! Free TCP ports.
 
-use std::collections::HashSet;
 use std::net::{Ipv4Addr, TcpListener};
-use std::sync::{LazyLock, Mutex};
+use std::ops::Range;
+use std::sync::{LazyLock, Mutex, PoisonError};
 
 /// The range of picked ports. It is below the ports that Linux uses for outgoing connections, so a port stays free
 /// while its node is down.
-const PORTS: std::ops::Range<u16> = 12_000..32_000;
+const PORTS: Range<u16> = 12_000..32_000;
+const BLOCK_PORTS: u16 = 200;
 
 /// The four ports of a node.
 #[derive(Clone, Copy, Debug)]
@@ -32,23 +33,33 @@ impl Ports {
     }
 }
 
-/// Ports of 127.0.0.1 on which nothing listens; a process never gets the same one twice. The search begins at a place
-/// that depends on the process, so test binaries that run at the same time rarely collide.
+/// The blocks of ports that this process has reserved, and what is left of the last.
+#[derive(Default)]
+struct Reserved {
+    /// A process holds a block for as long as it listens on its first port.
+    guards: Vec<TcpListener>,
+    left: Range<u16>,
+}
+
+/// Ports of 127.0.0.1 on which nothing listens. Neither this process nor another that calls this function while it runs
+/// gets them again, so test programs can run side by side.
+///
+/// # Panics
+/// If no port is left.
 pub fn free_ports(count: usize) -> Vec<u16> {
-    static GIVEN: LazyLock<Mutex<(u16, HashSet<u16>)>> = LazyLock::new(|| {
-        let length = u32::from(PORTS.end - PORTS.start);
-        let start = PORTS.start + (std::process::id().wrapping_mul(7919) % length) as u16;
-        Mutex::new((start, HashSet::new()))
-    });
-    let mut guard = GIVEN.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
-    let (next, given) = &mut *guard;
+    static RESERVED: LazyLock<Mutex<Reserved>> = LazyLock::new(Mutex::default);
+    let listen = |port: u16| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).ok();
+    let mut reserved = RESERVED.lock().unwrap_or_else(PoisonError::into_inner);
     let mut ports = Vec::new();
     while ports.len() < count {
-        assert!(given.len() < usize::from(PORTS.end - PORTS.start), "no free ports are left");
-        let port = *next;
-        *next = if port + 1 == PORTS.end { PORTS.start } else { port + 1 };
-        if given.insert(port) && TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok() {
-            ports.push(port);
+        match reserved.left.next() {
+            Some(port) => ports.extend(listen(port).map(|_| port)),
+            None => {
+                let block = PORTS.step_by(BLOCK_PORTS.into()).find_map(|first| Some((first, listen(first)?)));
+                let (first, guard) = block.expect("no free ports are left");
+                reserved.guards.push(guard);
+                reserved.left = first + 1..first + BLOCK_PORTS;
+            }
         }
     }
     ports

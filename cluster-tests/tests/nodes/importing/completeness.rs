@@ -4,7 +4,7 @@ use super::*;
 
 #[test]
 fn evicted_keys_are_a_failure_although_they_have_a_ttl() {
-    let Ok(redis) = RedisServer::start(false) else { return miss("redis-server") };
+    let Ok(redis) = RedisServer::start(false) else { return leave_out("redis-server") };
     let cluster = Cluster::start(1, &["--maxmemory", "12mb"]);
     let (mut there, value) = (redis.connect().unwrap(), "v".repeat(10_000));
     (0..2000).for_each(|number| drop(there.words(&format!("SET key:{number} {value} EX 86400")).unwrap()));
@@ -15,7 +15,7 @@ fn evicted_keys_are_a_failure_although_they_have_a_ttl() {
 
 #[test]
 fn ttls_and_functions_that_cannot_be_read_are_a_failure() {
-    let Ok(redis) = RedisServer::start(false) else { return miss("redis-server") };
+    let Ok(redis) = RedisServer::start(false) else { return leave_out("redis-server") };
     let cluster = Cluster::start(1, &[]);
     let (node, url) = (cluster[0].address(), format!("redis://reader:secret@{}", redis.address()));
     let mut there = redis.connect().unwrap();
@@ -32,7 +32,7 @@ fn ttls_and_functions_that_cannot_be_read_are_a_failure() {
 
 #[test]
 fn a_count_that_the_source_has_cached_is_no_difference() {
-    let Ok(redis) = RedisServer::start(false) else { return miss("redis-server") };
+    let Ok(redis) = RedisServer::start(false) else { return leave_out("redis-server") };
     let cluster = Cluster::start(1, &[]);
     let mut there = redis.connect().unwrap();
     let following = ImportProcess::start(redis.address(), cluster[0].address(), &[]);

@@ -15,7 +15,9 @@ fn an_appendonlydir_is_read_by_its_manifest() {
     let (node, mut here) = (cluster[0].address(), cluster[0].connect().unwrap());
     for preamble in ["yes", "no"] {
         let flags = ["--appendonly", "yes", "--aof-timestamp-enabled", "yes", "--aof-use-rdb-preamble", preamble];
-        let Ok(redis) = RedisServer::start_with(false, &flags.map(String::from)) else { return miss("redis-server") };
+        let Ok(redis) = RedisServer::start_with(false, &flags.map(String::from)) else {
+            return leave_out("redis-server");
+        };
         let mut there = redis.connect().unwrap();
         (0..50).for_each(|number| write(&mut there, number));
         there.words("BGREWRITEAOF").unwrap();

@@ -12,7 +12,7 @@ fn on_all(nodes: &[RedisServer], commands: impl Iterator<Item = String> + Clone)
 
 #[test]
 fn all_primaries_of_a_redis_cluster_are_taken() {
-    let Ok(redis) = RedisServer::cluster_with(3, &[]) else { return miss("redis-server") };
+    let Ok(redis) = RedisServer::cluster_with(3, &[]) else { return leave_out("redis-server") };
     let cluster = Cluster::start(1, &[]);
     let (source, node, mut here) = (redis[1].address(), cluster[0].address(), cluster[0].connect().unwrap());
     let load = |name: &str| {
@@ -48,7 +48,7 @@ fn all_primaries_of_a_redis_cluster_are_taken() {
 
 #[test]
 fn a_sentinel_is_asked_for_the_primary() {
-    let Ok(redis) = RedisServer::start(false) else { return miss("redis-server") };
+    let Ok(redis) = RedisServer::start(false) else { return leave_out("redis-server") };
     let (sentinel, cluster) = (RedisServer::sentinel().unwrap(), Cluster::start(1, &[]));
     let (node, port) = (cluster[0].address(), redis.address().port());
     let monitor = |name: &str| {

@@ -7,7 +7,7 @@ const LATER_MS: i64 = 4_102_444_800_000;
 
 #[test]
 fn keys_that_are_renewed_while_the_follower_stalls_arrive() {
-    let Ok(redis) = RedisServer::start(false) else { return miss("redis-server") };
+    let Ok(redis) = RedisServer::start(false) else { return leave_out("redis-server") };
     let cluster = Cluster::start(3, &[]);
     let (mut there, mut here) = (redis.connect().unwrap(), cluster[2].connect().unwrap());
     there.words(&format!("SET copied v PXAT {LATER_MS}")).unwrap();
@@ -71,7 +71,7 @@ fn a_node_that_was_stopped_while_it_followed_restores_the_ttls() {
 
 #[test]
 fn ttls_are_restored_when_the_source_is_gone() {
-    let Ok(redis) = RedisServer::start(false) else { return miss("redis-server") };
+    let Ok(redis) = RedisServer::start(false) else { return leave_out("redis-server") };
     let cluster = Cluster::start(1, &[]);
     redis.connect().unwrap().words(&format!("SET login v PXAT {LATER_MS}")).unwrap();
     let following = ImportProcess::start(redis.address(), cluster[0].address(), &[]);
@@ -82,7 +82,7 @@ fn ttls_are_restored_when_the_source_is_gone() {
 
 #[test]
 fn a_killed_import_is_shown_until_it_is_finished() {
-    let Ok(redis) = RedisServer::start(false) else { return miss("redis-server") };
+    let Ok(redis) = RedisServer::start(false) else { return leave_out("redis-server") };
     let cluster = Cluster::start(1, &[]);
     let node = cluster[0].address();
     redis.connect().unwrap().words(&format!("SET login v PXAT {LATER_MS}")).unwrap();
@@ -100,7 +100,7 @@ fn a_killed_import_is_shown_until_it_is_finished() {
 
 #[test]
 fn a_user_who_may_not_subscribe_restores_ttls_too() {
-    let Ok(redis) = RedisServer::start(false) else { return miss("redis-server") };
+    let Ok(redis) = RedisServer::start(false) else { return leave_out("redis-server") };
     let cluster = Cluster::start(1, &[]);
     let mut here = cluster[0].connect().unwrap();
     assert_eq!(here.words("ACL SETUSER mover on >secret ~* +@all -@pubsub").unwrap().text(), "OK");

@@ -2,7 +2,7 @@
 //! in which they appear, and TTLs in thousands of seconds. `GOLDEN_SEED` replays a run.
 
 use super::{connect, exchange, start};
-use cluster_tests::process::{free_ports, miss};
+use cluster_tests::process::{free_ports, leave_out};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
@@ -138,7 +138,7 @@ fn responses_are_those_of_memcached() {
     let args = ["-l", "127.0.0.1", "-p", &port.to_string(), "-u", "nobody"];
     let _memcached = match Command::new("memcached").args(args).stdin(Stdio::null()).spawn() {
         Ok(child) => Memcached(child),
-        Err(error) => return miss(&format!("memcached: {error}")),
+        Err(error) => return leave_out(&format!("memcached: {error}")),
     };
     let (_cluster, addresses) = start(1, &[]);
     let seed = std::env::var("GOLDEN_SEED").map_or_else(|_| rand::random(), |seed| seed.parse().unwrap());
