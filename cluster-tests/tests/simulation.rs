@@ -63,6 +63,11 @@ fn invariants_hold_under_drawn_features_and_faults() {
         ("nodes whose replicas were rebuilt", 1),
         ("starts in which replicas kept their ids", 50),
         ("new generations", 20),
+        ("panics at leaders", 10),
+        ("panics at followers", 10),
+        ("panics at all replicas", 30),
+        ("panics in replay", 1),
+        ("processes ended by a panic", 5),
         ("partitions that may lack writes", 5),
     ] {
         assert!(counted(&report, event) >= least, "fewer than {least} {event}");

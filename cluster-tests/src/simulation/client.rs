@@ -5,6 +5,7 @@ use super::commands::{PRESENT, encode, outcome};
 use super::judge::Event;
 use super::network::below;
 use super::node::Connection;
+use super::panics;
 use super::runtime::{Sim, current, ms, sleep};
 use crate::linearizability::{Outcome, StringInput, StringOutput};
 use crate::process::read_value;
@@ -163,9 +164,11 @@ impl Client {
         let Some((id, count, mut connection)) = self.connection.take() else { return };
         let length = 1 + below(self.load.pipeline_max);
         let mut commands: Vec<Command> = (0..length).map(|offset| self.choose(id, count + offset)).collect();
+        commands.iter_mut().for_each(|command| panics::poison(&self.cluster, command));
         if exchange(&self.cluster, &mut connection, &mut commands, self.load.scripts).await {
             self.connection = Some((id, count + length, connection));
         }
+        self.cluster.record(commands.iter().filter_map(panics::possible_deletion).collect());
         self.cluster.record(commands);
     }
 

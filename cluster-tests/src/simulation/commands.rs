@@ -4,6 +4,7 @@
 //! memcached item for its value, and each member of a Bloom filter for a string that is absent or [`PRESENT`].
 
 use super::client::{Command, KeyKind, Scripts};
+use super::panics::is_poisoned;
 use crate::linearizability::{Outcome, StringInput, StringOutput};
 use crate::process::Value;
 use bytes::Bytes;
@@ -95,6 +96,7 @@ pub fn outcome(command: &Command, reply: &Value) -> Outcome<StringOutput> {
                 StringInput::Append(_) if is(&["ERR could not perform this operation on a key that doesn't"]) => {
                     return Outcome::Failed;
                 }
+                _ if is(&["ERR internal error in"]) && is_poisoned(command) => return Outcome::Failed,
                 _ if is(&["UNCERTAIN"]) => return Outcome::Unknown,
                 _ if is(&["CLUSTERDOWN", "MOVED", "OOM", "TRYAGAIN", "LOADING", "MISCONF"]) => return Outcome::Failed,
                 _ => unexpected(),

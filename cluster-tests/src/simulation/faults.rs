@@ -6,7 +6,7 @@ use super::judge::Event;
 use super::network::{NetworkConditions, below, chance};
 use super::runtime::{ENV, MachineClock, Pid, Sim, current, ms, sleep, spawn_on};
 use super::swarm::{Factors, factors};
-use super::{absences, operator, outages, power, restarts, timed};
+use super::{absences, operator, outages, panics, power, restarts, timed};
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_base::topology::NodeState;
 use larder_metadata::MetadataCommand;
@@ -95,6 +95,14 @@ factors! {
         Rollback: "rollback", 20;
         /// All nodes are killed but one that has the effects of a script whose entry was lost.
         KillBesideScript: "kill-beside-script", 35;
+        /// Handlers panic at a leader, a follower or all replicas: before, in the middle of or after their change.
+        Panic: "panic", 110;
+        /// A handler panics at all followers, and one of them takes over.
+        FollowersPanic: "followers-panic", 25;
+        /// A handler panics only when a restarted node executes its command again.
+        ReplayPanic: "replay-panic", 35;
+        /// A command panics inside the keyspace, which ends each process that executes it.
+        FatalPanic: "fatal-panic", 35;
         /// An operator merges the keys of all partitions, and splits them again.
         Merge: "merge", 70;
         /// Values that cannot be evicted fill the memory for a while.
@@ -131,6 +139,8 @@ pub const RESTART_FAULTS: &[Fault] = &[
 /// Faults that only a WAL lets a cluster survive.
 pub const DISK_FAULTS: &[Fault] =
     &[Fault::PowerCut, Fault::SuddenPowerCut, Fault::SecondPowerCut, Fault::BadDisk, Fault::LateDisk, Fault::FullDisk];
+
+pub const PANICS: &[Fault] = &[Fault::Panic, Fault::FollowersPanic, Fault::ReplayPanic, Fault::FatalPanic];
 
 /// Scenarios that bring their own workload of contended transfers.
 pub const OUTAGES: &[Fault] =
@@ -271,6 +281,9 @@ async fn inject(cluster: &Arc<Cluster>, fault: Fault, plan: &Plan) {
         Fault::Reboot => restarts::reboot(cluster, index),
         Fault::Rollback => restarts::roll_back(cluster, index, no).await,
         Fault::KillBesideScript => restarts::kill_beside_script(cluster).await,
+        Fault::Panic | Fault::FollowersPanic | Fault::ReplayPanic | Fault::FatalPanic => {
+            panics::inject(cluster, fault).await;
+        }
         Fault::Merge => operator::merge_and_split(cluster),
         Fault::FullMemory => operator::fill_memory(cluster).await,
         Fault::NodeOutage => outages::of_one_node(cluster, Bank::open(cluster).await, index, no).await,

@@ -33,6 +33,7 @@ mod network;
 mod node;
 mod operator;
 mod outages;
+mod panics;
 pub mod planted;
 mod port;
 mod power;

@@ -114,6 +114,9 @@ pub const COMMON: &[Row] = &[
     (Bug::MigrationPassesLocks, &[Migrations, Lists, LowLoad], &[PauseCoordinator]),
     (Bug::FormerOwnerAnswers, &[Migrations], &[]),
     (Bug::ScriptIgnoresKeyMap, &[Migrations, Lists, LowLoad], &[]),
+    (Bug::PanicIsNotQuarantined, &[], &[Panic]),
+    (Bug::QuarantinedRepliesAreSent, &[], &[Panic]),
+    (Bug::VerdictIgnoresSoundReplicas, &[], &[FollowersPanic]),
     (Bug::ScanNeverRestarts, &[Migrations, LowLoad], &[MetadataElection]),
 ];
 

@@ -130,7 +130,7 @@ pub(super) async fn kill_beside_script(cluster: &Arc<Cluster>) {
     sleep(ms(1500)).await;
     others.iter().for_each(|(_, other)| cluster.network.mend(no, *other));
     current().resume(pid);
-    if find(|speculative| speculative.leader_id.term == 0).await.is_some() {
+    if find(|speculative| speculative.leader_id.term == 0 && speculative.panic_mark().is_none()).await.is_some() {
         cluster.network.counters.diverged_survivor.add(1);
         others.into_iter().for_each(|(index, other)| kill(cluster, index, other));
     }

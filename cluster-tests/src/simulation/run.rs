@@ -10,7 +10,7 @@ use super::runtime::{Handle, Sim, current, executor, ms, sleep};
 use super::shape::Shape;
 use super::statistics::Counters;
 use super::swarm::{Factors, Feature, Focus};
-use super::{migrations, operator, zones};
+use super::{migrations, operator, panics, zones};
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_base::map_epoch::PartitionMapEpoch;
 use larder_metadata::{MetadataCommand, Settings};
@@ -67,6 +67,7 @@ async fn run(seed: u64, judge: Arc<Judge>, counters: Arc<Counters>, shape: Shape
     let create = (MetadataCommand::CreateCluster { id: [9; 20], settings }, shape.level());
     let cluster =
         Cluster::new(Arc::clone(&network), create, shape.node_settings(), shape.repair_after(), shape.persistence());
+    panics::reset(&cluster);
     let (formed, struck) = run_load(&cluster, &shape, extras).await;
     let settled = if formed { cluster.settle().await } else { Err("the cluster did not form".into()) };
     let before = leaders(&cluster);
@@ -189,7 +190,8 @@ fn leaders(cluster: &Cluster) -> BTreeMap<PartitionId, (NodeNo, u64)> {
 
 /// Catches the message and location of a run's panic instead of printing it.
 mod panic_hook {
-    use super::executor;
+    use super::{executor, panics};
+    use larder_base::panics::injection::Injected;
     use std::cell::RefCell;
     use std::sync::Once;
 
@@ -203,6 +205,7 @@ mod panic_hook {
         ONCE.call_once(|| {
             let otherwise = std::panic::take_hook();
             std::panic::set_hook(Box::new(move |info| match executor::is_running() {
+                true if info.payload().is::<Injected>() => panics::on_panic(info.location().map_or("", |at| at.file())),
                 true => LAST.with(|last| *last.borrow_mut() = info.to_string().replace('\n', " ")),
                 false => otherwise(info),
             }));

@@ -2,7 +2,7 @@
 
 use super::client::{KINDS, KeyKind, Load, Scripts};
 use super::disk::Persistence;
-use super::faults::{Fault, OUTAGES, Plan, RESTART_FAULTS, SCENARIOS};
+use super::faults::{Fault, OUTAGES, PANICS, Plan, RESTART_FAULTS, SCENARIOS};
 use super::network::{NetworkConditions, below, chance};
 use super::node::NodeSettings;
 use super::runtime::MachineClock;
@@ -177,7 +177,7 @@ fn draw_load(factors: Factors, is_long: bool) -> Load {
         KeyKind::Bloom => factors.has(Feature::Bloom),
         KeyKind::Memcached => factors.has(Feature::Memcached),
         KeyKind::Bulky => factors.has(Feature::MemoryLimit) || factors.has(Feature::Compression) || chance(300),
-        KeyKind::Register if factors.has(Feature::OneReplica) => true,
+        KeyKind::Register if factors.has(Feature::OneReplica) || factors.has_any(PANICS) => true,
         KeyKind::Log if has_long_pipelines => true,
         _ => kind == KINDS[one] || chance(500),
     };

@@ -99,6 +99,11 @@ counters! {
     /// Nodes cut off for long, while others came and went.
     absence: "long absences",
     removal: "nodes removed",
+    panic_at_leader: "panics at leaders",
+    panic_at_follower: "panics at followers",
+    panic_everywhere: "panics at all replicas",
+    panic_in_replay: "panics in replay",
+    panic_fatal: "processes ended by a panic",
     /// Replicas whose Raft core ended.
     replica_fault: "replicas stopped by a fault",
     /// Replica resyncs, on nodes that lived to the end.

@@ -210,7 +210,7 @@ const NEEDS: &[(Factors, &[Feature])] = &[
     (faults(OUTAGES), &[Feature::Sharded]),
     (faults(&[Fault::TotalOutage]), &[Feature::Checkpoints]),
     (Factors::of(&[Feature::LostMarkers], DISK_FAULTS), &[Feature::Wal, Feature::SyncedWal]),
-    (faults(&[Fault::Rollback]), &[Feature::Wal, Feature::SyncedWal]),
+    (faults(&[Fault::Rollback, Fault::ReplayPanic, Fault::FatalPanic]), &[Feature::Wal, Feature::SyncedWal]),
     (faults(RESTART_FAULTS).union(faults(&[Fault::PlannedOutage])), PERSISTENCE),
     (faults(&[Fault::FullMemory]), &[Feature::MemoryLimit]),
     (faults(&[Fault::ClockJump, Fault::ClockDrift]), &[Feature::ClockSkew]),
@@ -244,6 +244,16 @@ pub const CONFLICTS: &[(Factors, Factors, &str)] = &[
         faults(&[Fault::Rollback]),
         Factors::ALL_FAULTS.without(faults(GENTLE)),
         "a rollback is detected only while a witness is reachable",
+    ),
+    (
+        features(&[Feature::OneReplica]),
+        faults(&[Fault::FollowersPanic, Fault::ReplayPanic]),
+        "only another replica can reveal that a panic is accidental",
+    ),
+    (
+        faults(&[Fault::FollowersPanic]),
+        Factors::ALL_FAULTS.without(faults(GENTLE)),
+        "a majority that has panicked is repaired only while the sound replica is reachable",
     ),
     (
         features(&[Feature::MemoryLimit]),
@@ -292,7 +302,8 @@ impl<'a> Focus<'a> {
             let mut own = Stream::named(seed, name);
             if own.below(1000) < permille {
                 // Of two factors in conflict, the first stays. Those that exclude many would hardly ever stay.
-                let is_exclusive = factor.has_any(SCENARIOS) || factor.has_any(&[Fault::Rollback]);
+                let is_exclusive =
+                    factor.has_any(SCENARIOS) || factor.has_any(&[Fault::Rollback, Fault::FollowersPanic]);
                 drawn.push((if is_exclusive { 0 } else { 1000 } + own.below(1000), factor));
             }
         }

@@ -204,6 +204,9 @@ fn unsettled_reason_of(state: &MetadataState, nodes: &[Arc<Node>], id: Partition
         let state = partition.lock();
         leaders += usize::from(matches!(state.role, Role::Leader | Role::Solo));
         applied.insert(node.member.me, state.applied());
+        if state.panic_mark().is_some() {
+            return Some(format!("partition {id}: the replica of {:?} is quarantined", node.member.me));
+        }
         let solo = state.role == Role::Solo;
         drop(state);
         if !solo && !node.member.replicas.group(id).is_some_and(|group| group.is_caught_up_voter()) {

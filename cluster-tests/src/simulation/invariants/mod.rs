@@ -109,7 +109,7 @@ pub fn partition_of(key: &str, state: &MetadataState) -> PartitionId {
 }
 
 /// The partition that holds a key now: the first one, if partitions were merged.
-fn holder_of(key: &str, state: &MetadataState) -> PartitionId {
+pub fn holder_of(key: &str, state: &MetadataState) -> PartitionId {
     if state.keys.map_epoch.is_merged() { PartitionId(0) } else { partition_of(key, state) }
 }
 

@@ -13,7 +13,7 @@ use rand::{RngExt, SeedableRng};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::Future;
-use std::panic::Location;
+use std::panic::{AssertUnwindSafe, Location, catch_unwind, resume_unwind};
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -89,6 +89,7 @@ pub struct Executor {
     digest: Cell<u64>,
     /// Tasks that seem to run endlessly, each with its process.
     restless: RefCell<BTreeSet<(Pid, String)>>,
+    after_unwinding: Cell<Option<Box<dyn FnOnce()>>>,
 }
 
 thread_local! {
@@ -151,6 +152,7 @@ pub fn block_on<T: Send + 'static>(seed: u64, main: impl Future<Output = T> + Se
         polls_at_instant: Cell::new(0),
         digest: Cell::new(0),
         restless: RefCell::default(),
+        after_unwinding: Cell::new(None),
     });
     let _installed = ExecutorGuard::new(&executor);
     let result: Arc<Mutex<Option<T>>> = Arc::default();
@@ -284,6 +286,11 @@ impl Executor {
         self.drop_tasks(|task| task == pid);
     }
 
+    /// Lets the panic that is about to unwind end only its task. `then` runs before any other task does.
+    pub fn after_unwinding(&self, then: Box<dyn FnOnce()>) {
+        self.after_unwinding.set(Some(then));
+    }
+
     /// Whether it was killed.
     pub fn is_dead(&self, pid: Pid) -> bool {
         self.processes.borrow()[pid.0].dead
@@ -405,8 +412,12 @@ impl Executor {
         let step =
             (self.now_ns.get() ^ (index as u64) << 48 ^ u64::from(generation)).wrapping_mul(0x9E37_79B9_7F4A_7C15);
         self.digest.set(self.digest.get().rotate_left(7) ^ step);
-        let polled = future.as_mut().poll(&mut Context::from_waker(&waker));
+        let polled = catch_unwind(AssertUnwindSafe(|| future.as_mut().poll(&mut Context::from_waker(&waker))));
         self.current.set(ENV);
+        let polled = polled.unwrap_or_else(|payload| {
+            self.after_unwinding.take().unwrap_or_else(|| resume_unwind(payload))();
+            Poll::Ready(())
+        });
         let mut tasks = self.tasks.borrow_mut();
         let (known, slot) = &mut tasks[index];
         let here = *known == generation;

@@ -36,7 +36,7 @@ pub fn env() -> Env {
         spawn: |task| spawn(task),
         work: |work| work(),
         random: || current().draw(rand::Rng::next_u64),
-        fatal_commands: |_| Vec::new(),
+        fatal_commands: super::panics::fatal_commands,
     }
 }
 

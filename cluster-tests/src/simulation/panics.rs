@@ -1,0 +1,215 @@
+//! Commands whose handlers panic (decision 0049).
+//!
+//! A fault gives a [`Poison`] to some of the clients' next writes. It is part of the written value, so it reaches every
+//! process that executes the command: a coordinator, a leader, its followers, and a node that replays its WAL.
+//!
+//! A write that is acknowledged must keep its effect. One that fails by its panic may delete its key.
+
+use super::client::{Command, KeyKind};
+use super::cluster::Cluster;
+use super::faults::{Fault, crash, record_fault};
+use super::invariants::holder_of;
+use super::network::{below, chance};
+use super::runtime::{ENV, Pid, current, ms, sleep, spawn_on};
+use crate::linearizability::{Outcome, StringInput};
+use larder_base::ids::NodeNo;
+use larder_base::panics::injection::{self, Stage};
+use larder_base::panics::{self, Applying, LogCommand, LogEntry};
+use larder_protocol::Args;
+use larder_replication::partition::Role;
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+
+/// The commands that a poison acts on. Others may carry the value too, as when its key migrates.
+const WRITES: &[&str] = &["set", "setnx", "append", "json.set", "json.merge", "json.strappend", "mc.set"];
+
+/// Which replicas of the key's partition panic.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Victims {
+    Leader,
+    Follower,
+    /// All followers. One of them then takes over from the sound leader.
+    Followers,
+    All,
+    /// One replica, but only once its node has restarted.
+    Replay,
+}
+
+#[derive(Debug)]
+struct Poison {
+    stage: Stage,
+    victims: Victims,
+    /// The nodes that the victims were on when the command was sent.
+    nodes: Vec<(NodeNo, Pid)>,
+}
+
+/// The state of this thread's run.
+#[derive(Default)]
+struct State {
+    cluster: Weak<Cluster>,
+    waiting: Vec<(Stage, Victims)>,
+    /// A value has `!` and its poison's position.
+    given: Vec<Poison>,
+    /// The commands at which the processes of each node have ended: its `panics.json`.
+    ended: BTreeMap<NodeNo, Vec<LogCommand>>,
+}
+
+thread_local! {
+    static STATE: RefCell<State> = RefCell::default();
+}
+
+/// Must be called at the start of each run.
+pub fn reset(cluster: &Arc<Cluster>) {
+    STATE.set(State { cluster: Arc::downgrade(cluster), ..State::default() });
+    injection::set_injector(stage_of);
+}
+
+/// Poisons some of the next writes, and waits for them to be sent.
+pub async fn inject(cluster: &Cluster, fault: Fault) {
+    // A sole replica cannot be repaired from another one.
+    let is_replicated = !cluster.metadata.latest_state().tolerates_loss();
+    let draw = |_| {
+        let stage = [Stage::Before, Stage::Edit, Stage::After, Stage::After][below(4) as usize];
+        let any = [Victims::All, Victims::Leader, Victims::Follower][below(if is_replicated { 3 } else { 1 }) as usize];
+        match fault {
+            Fault::FatalPanic => (Stage::Store, any),
+            Fault::FollowersPanic => (stage, Victims::Followers),
+            Fault::ReplayPanic => (stage, Victims::Replay),
+            _ => (stage, any),
+        }
+    };
+    let waiting = (0..if fault == Fault::Panic { 1 + below(6) } else { 1 }).map(draw).collect();
+    STATE.with_borrow_mut(|state| state.waiting = waiting);
+    for _ in 0..100 {
+        if STATE.with_borrow(|state| !state.waiting.is_empty()) {
+            sleep(ms(10)).await;
+        }
+    }
+    STATE.with_borrow_mut(|state| state.waiting.clear());
+}
+
+/// Gives a write the next poison, if one is waiting.
+pub fn poison(cluster: &Arc<Cluster>, command: &mut Command) {
+    use KeyKind::{Json, Memcached, Mixed, Register};
+    let (StringInput::Set(value) | StringInput::SetIfAbsent(value) | StringInput::Append(value)) = &mut command.input
+    else {
+        return;
+    };
+    // The checks of other kinds of keys expect no deletions.
+    let is_deletable = matches!(KeyKind::of(&command.key), Mixed | Register | Json | Memcached);
+    let Some((stage, victims)) = STATE.with_borrow_mut(|state| state.waiting.pop_if(|_| is_deletable)) else { return };
+    let nodes = choose_nodes(cluster, &command.key, victims);
+    let poison = Poison { stage, victims, nodes };
+    record_fault(cluster, format!("command {}.{} gets {poison:?}", command.connection, command.number));
+    if let Some((no, _)) = poison.nodes.first() {
+        spawn_on(ENV, follow_up(Arc::clone(cluster), victims, *no, command.key.clone()));
+    }
+    STATE.with_borrow_mut(|state| {
+        *value = [format!("!{}!", state.given.len()).as_bytes(), value].concat().into();
+        state.given.push(poison);
+    });
+}
+
+fn choose_nodes(cluster: &Cluster, key: &str, victims: Victims) -> Vec<(NodeNo, Pid)> {
+    let id = holder_of(key, &cluster.metadata.latest_state());
+    let wants_leader = victims == Victims::Leader || victims == Victims::Replay && chance(300);
+    let mut nodes = cluster.network.nodes();
+    nodes.retain(|node| {
+        let leads = node.member.replicas.group(id).map(|group| group.partition().role() == Role::Leader);
+        leads == Some(wants_leader)
+    });
+    if victims != Victims::Followers && !nodes.is_empty() {
+        nodes = vec![nodes.swap_remove(below(nodes.len() as u64) as usize)];
+    }
+    nodes.iter().map(|node| (node.member.me.node, node.pid)).collect()
+}
+
+/// Provokes the situation that the poison is for.
+async fn follow_up(cluster: Arc<Cluster>, victims: Victims, no: NodeNo, key: String) {
+    sleep(ms(20 + below(300))).await;
+    let Some((index, _)) = cluster.running().into_iter().find(|(_, other)| *other == no) else { return };
+    if victims == Victims::Replay && !cluster.load_is_over() {
+        crash(&cluster, index, no, ms(below(500)));
+    } else if victims == Victims::Followers {
+        let (id, nodes) = (holder_of(&key, &cluster.metadata.latest_state()), cluster.network.nodes());
+        let Some(successor) = cluster.node(index).map(|node| node.member.replicas.replica(id)) else { return };
+        for node in nodes {
+            if let Some(group) = node.member.replicas.group(id).filter(|group| group.leads()) {
+                spawn_on(node.pid, async move { _ = group.transfer(successor).await });
+            }
+        }
+    }
+}
+
+fn number_of(value: &[u8]) -> Option<usize> {
+    std::str::from_utf8(value.split(|byte| *byte == b'!').nth(1)?).ok()?.parse().ok()
+}
+
+/// The current process's cluster, machine and node.
+fn current_node() -> Option<(Arc<Cluster>, usize, NodeNo)> {
+    let cluster = STATE.with_borrow(|state| state.cluster.upgrade())?;
+    let is_current = |(index, _): &(usize, NodeNo)| cluster.pid(*index) == Some(current().process());
+    let (index, no) = cluster.running().into_iter().find(is_current)?;
+    Some((cluster, index, no))
+}
+
+fn stage_of(name: &str, args: Args<'_>) -> Option<Stage> {
+    if STATE.with_borrow(|state| state.given.is_empty()) || !WRITES.contains(&name) {
+        return None;
+    }
+    let (number, (cluster, _, no)) = (args.iter().find_map(number_of)?, current_node()?);
+    STATE.with_borrow(|state| {
+        let Poison { stage, victims, nodes } = &state.given[number];
+        let pid = nodes.iter().find(|(other, _)| *other == no).map(|(_, pid)| *pid);
+        let counters = &cluster.network.counters;
+        let counter = match victims {
+            Victims::All => &counters.panic_everywhere,
+            Victims::Replay if pid? == current().process() => return None,
+            Victims::Replay => &counters.panic_in_replay,
+            Victims::Leader => pid.map(|_| &counters.panic_at_leader)?,
+            Victims::Follower | Victims::Followers => pid.map(|_| &counters.panic_at_follower)?,
+        };
+        counter.add(1);
+        Some(*stage)
+    })
+}
+
+/// Whether a command has a poison, so that it may fail by a panic.
+pub fn is_poisoned(command: &Command) -> bool {
+    poison_of(command).is_some()
+}
+
+fn poison_of(command: &Command) -> Option<usize> {
+    match &command.input {
+        StringInput::Set(value) | StringInput::SetIfAbsent(value) | StringInput::Append(value) => number_of(value),
+        _ => None,
+    }
+}
+
+/// The deletion that a command's panic may have caused.
+pub fn possible_deletion(command: &Command) -> Option<Command> {
+    let stage = STATE.with_borrow(|state| Some(state.given[poison_of(command)?].stage))?;
+    let may_delete = matches!(stage, Stage::Edit | Stage::After) && !matches!(command.outcome, Outcome::Ok(_));
+    may_delete.then(|| Command { input: StringInput::Delete, outcome: Outcome::Unknown, ..command.clone() })
+}
+
+/// What a node's panic hook does with an injected panic from this source file.
+pub fn on_panic(file: &str) {
+    let Some((cluster, index, no)) = current_node() else { return };
+    if panics::contain(larder_keyspace::containment::origin_of(file)) {
+        return;
+    }
+    STATE.with_borrow_mut(|state| state.ended.entry(no).or_default().extend(Applying::command()));
+    cluster.network.counters.panic_fatal.add(1);
+    current().after_unwinding(Box::new(move || crash(&cluster, index, no, ms(below(300)))));
+}
+
+/// The commands of an entry that have ended the current node twice.
+pub fn fatal_commands(entry: LogEntry) -> Vec<u64> {
+    if STATE.with_borrow(|state| state.ended.is_empty()) {
+        return Vec::new();
+    }
+    let ended = current_node().and_then(|(.., no)| STATE.with_borrow(|state| state.ended.get(&no).cloned()));
+    panics::commands_to_skip(&ended.unwrap_or_default(), entry)
+}
