@@ -454,6 +454,7 @@ impl Cluster {
                 }
                 tries += 1;
                 if tries > 20 {
+                    self.network.judge.note(|| self.describe());
                     return Err(format!("{key} cannot be read at rest: {:?}", command.outcome));
                 }
             }

@@ -223,6 +223,8 @@ impl Node {
         spawn(Dispatcher::recover_transactions(Arc::downgrade(&dispatcher)));
         if settings.migrates {
             Dispatcher::key_map_tasks(&dispatcher).into_iter().for_each(spawn);
+        } else {
+            spawn(Dispatcher::complete_abandoned_merges(Arc::downgrade(&dispatcher)));
         }
         Self { pid, member, dispatcher, port }
     }

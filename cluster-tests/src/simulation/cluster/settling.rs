@@ -7,7 +7,7 @@ use crate::simulation::runtime::{Sim, current, ms, sleep};
 use larder_base::ids::{NodeNo, PartitionId, ReplicaId};
 use larder_base::topology::NodeState;
 use larder_metadata::{MetadataCommand, MetadataState};
-use larder_replication::partition::Role;
+use larder_replication::partition::{Partition, Role};
 use openraft::AsyncRuntime;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -94,8 +94,8 @@ impl Cluster {
         }
     }
 
-    /// The leaders, the missing links, and the metadata group's records: for the trace of a run that does not settle.
-    fn describe(&self) -> String {
+    /// The replicas, the missing links, and the metadata group's records: for the trace of a run that does not settle.
+    pub fn describe(&self) -> String {
         let nodes = self.network.nodes();
         let cut_off = |node: &Arc<Node>| {
             let others = nodes.iter().map(|other| other.member.me.node);
@@ -103,8 +103,11 @@ impl Cluster {
         };
         let mut text = format!("metadata: {:?} leads, members {:?}", self.metadata.leader(), self.metadata.members());
         for node in &nodes {
-            let roles: Vec<Role> =
-                node.member.routes.partitions().iter().map(|partition| partition.lock().role).collect();
+            let describe = |partition: &Arc<Partition>| {
+                let state = partition.lock();
+                (state.role, state.keyspace.shape(), state.applied().map(|id| id.index))
+            };
+            let roles: Vec<_> = node.member.routes.partitions().iter().map(describe).collect();
             text += &format!("\n    {:?} {roles:?}, without a link to {:?}", node.member.me, cut_off(node));
         }
         for record in &self.metadata.latest_state().partitions {
@@ -167,6 +170,9 @@ impl Cluster {
                 NodeState::Up if runs && !node.away => {}
                 state => return Some(format!("node {} is {state:?}, running: {runs}", node.no)),
             }
+        }
+        if state.keys.under_way {
+            return Some(format!("a merge or split is under way: {:?}", state.keys));
         }
         if let Some(plan) = state.plan.as_ref().filter(|plan| !plan.is_reached) {
             return Some(format!("keys have not migrated to {plan:?}"));

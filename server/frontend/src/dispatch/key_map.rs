@@ -33,14 +33,15 @@ const POLL_TIMEOUT: Duration = Duration::from_millis(750);
 const STABLE_PERIODS: u32 = 4;
 
 impl Dispatcher {
-    /// The background tasks that learn rules, balance load, plan layouts and migrate keys.
-    pub fn key_map_tasks(&self) -> [BoxFuture<'static, ()>; 4] {
+    /// The background tasks that learn rules, balance load, plan layouts, migrate keys and complete merges.
+    pub fn key_map_tasks(&self) -> [BoxFuture<'static, ()>; 5] {
         let this = || self.this.clone();
         [
             Box::pin(Self::learn_affinity(this())),
             Box::pin(Self::balance_load(this())),
             Box::pin(Self::plan_layouts(this())),
             Box::pin(Self::maintain_key_map(this())),
+            Box::pin(Self::complete_abandoned_merges(this())),
         ]
     }
 
@@ -198,10 +199,14 @@ impl Dispatcher {
         }
     }
 
+    pub(super) fn reaches_all_hosts(&self, state: &MetadataState) -> bool {
+        let topology = self.routes.topology();
+        state.hosts().iter().all(|host| topology.node(host.no).is_some_and(|node| node.connected))
+    }
+
     async fn plan_layout(&self, state: &MetadataState) {
-        let (topology, is_to_merge) = (self.routes.topology(), self.wants_one_partition(state));
         // A split needs all replicas, and a new partition must not begin on a node that has just failed.
-        let is_complete = state.hosts().iter().all(|host| topology.node(host.no).is_some_and(|node| node.connected));
+        let (is_complete, is_to_merge) = (self.reaches_all_hosts(state), self.wants_one_partition(state));
         if state.keys.is_bound() && !is_to_merge {
             if is_complete
                 && self.has_learned.load(Relaxed)

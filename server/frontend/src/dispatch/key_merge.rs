@@ -19,8 +19,8 @@ use larder_keyspace::Scope;
 use larder_metadata::MetadataState;
 use larder_protocol::{Args, ReplyBuffer};
 use larder_replication::partition::{MergeOutcome, Partition};
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 /// Attempts per step; a step fails if another log entry comes in between.
@@ -35,6 +35,9 @@ const REST_NS: u64 = 1_000_000_000;
 
 /// Poll interval while partitions are being co-located.
 const COLOCATION_PERIOD: Duration = Duration::from_millis(500);
+
+/// A merge or split that is still under way after this long counts as abandoned.
+const ABANDONED_AFTER: Duration = Duration::from_secs(1);
 
 /// How long keyspace notifications are not stored after a failed merge.
 const EVENTS_RETRY_NS: u64 = 10_000_000_000;
@@ -241,6 +244,21 @@ impl Dispatcher {
                 self.reach_epoch(plan.map_epoch).await;
             }
         })
+    }
+
+    /// Completes merges and splits whose node has stopped, while this node is in charge, until it shuts down. Commands
+    /// do so only if they find a partition between two steps, and not before the first or after the last.
+    pub async fn complete_abandoned_merges(this: Weak<Self>) {
+        let mut seen = None;
+        while let Some(env) = this.upgrade().map(|this| this.env) {
+            env.next_timer_tick(ABANDONED_AFTER).await;
+            let Some(this) = this.upgrade() else { return };
+            let state = this.state_if_in_charge().filter(|state| state.keys.under_way && this.reaches_all_hosts(state));
+            let under_way = state.map(|state| state.keys.map_epoch);
+            if std::mem::replace(&mut seen, under_way) == under_way && under_way.is_some() {
+                this.complete_merge_or_split().await;
+            }
+        }
     }
 
     /// Brings the logs of all partitions to a partition map epoch that the metadata group has recorded. Completed steps
