@@ -224,9 +224,18 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
     /// Starts a new generation from the items and the log of a stopped replica.
     async fn begin_from_survivor(self: &Arc<Self>, id: PartitionId, assignment: &Assignment, survivor: &Group<RT>) {
         survivor.apply_rest().await;
-        let last = self.partition(id).last_applied();
-        let origin = match self.partition(id).locked().await.has_uncommitted() {
-            // The script's effects are not in any log entry.
+        let (partition, map_epoch) = (self.partition(id), assignment.map_epoch);
+        let (last, own_epoch) = (partition.last_applied(), partition.map_epoch());
+        // The entries of a merge or split were lost with the majority, and no node will order them again.
+        let has_missed_epoch =
+            assignment.last_loss == Some(assignment.generation) && id.0 < self.initial_count() && own_epoch < map_epoch;
+        if has_missed_epoch && !(own_epoch == map_epoch.before() && partition.merge_or_split_now(None, map_epoch)) {
+            tracing::warn!(partition = id.0, "the surviving replica has missed a merge or split, and is discarded");
+            self.stop(id, true).await;
+            return self.begin_group_from_disk(id, assignment).await;
+        }
+        let origin = match has_missed_epoch || partition.locked().await.has_uncommitted() {
+            // That step, or the script's effects, are not in any log entry.
             true => Origin::Elsewhere,
             // The group's own generation: that of the slot may have risen before the first replica was chosen.
             false => Origin::earlier(survivor.generation(), last),
