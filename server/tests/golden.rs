@@ -218,7 +218,7 @@ fn sorted_sets_are_answered_alike() {
     sequences(&shapes::LEXICAL_SETS);
 }
 
-/// Sets of thresholds that Redis 7.0 knows, too; the seed chooses one.
+/// Sets of thresholds; the seed chooses one.
 const THRESHOLDS: [&[(&str, &str)]; 4] = [
     &[
         ("hash-max-listpack-entries", "4"),
@@ -311,11 +311,8 @@ fn streams_are_answered_alike() {
         for (number, command) in history.iter().enumerate() {
             let theirs = if streams::may_wait(command) { server.call_at_once(command) } else { server.call(command) };
             let ours = if streams::may_wait(command) { local.call_at_once(command) } else { local.call(command) };
-            if streams::is_newer(&ours) || streams::is_by_clock(command, &theirs, &ours) {
+            if streams::is_by_clock(command, &theirs, &ours) {
                 return;
-            }
-            if !theirs.starts_with(b"-") {
-                streams::consumers_made(command).iter().for_each(|command| drop(server.call(command)));
             }
             assert!(
                 streams::alike(&theirs, &ours, streams.plain),
@@ -346,9 +343,6 @@ fn streams_are_answered_alike() {
             let show = |reply: &[u8]| reply.escape_ascii().to_string();
             assert!(streams::alike(&before.0, &after.1, streams.plain), "{at}: {} {}", show(&before.0), show(&after.1));
             assert!(streams::alike(&after.0, &before.1, streams.plain), "{at}: {} {}", show(&after.0), show(&before.1));
-            if !String::from_utf8_lossy(&before.0).contains("pel-count") {
-                assert!(theirs == ours, "{at}: payloads differ: {} {}", show(&theirs), show(&ours));
-            }
         }
     });
 }

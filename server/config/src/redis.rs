@@ -124,7 +124,7 @@ pub(super) const SETTINGS: &[Setting] = &[
     ignored("repl-backlog-size", Bytes(1, i64::MAX as u64), "1048576"),
     ignored("repl-backlog-ttl", Integer(0, LONG), "3600"),
     ignored("repl-disable-tcp-nodelay", YesNo, "no"),
-    ignored("repl-diskless-load", OneOf(&["disabled", "on-empty-db", "swapdb"]), "disabled"),
+    ignored("repl-diskless-load", OneOf(&["disabled", "on-empty-db", "swapdb", "flushdb"]), "disabled"),
     ignored("repl-diskless-sync", YesNo, "yes"),
     ignored("repl-diskless-sync-delay", Integer(0, INT), "5"),
     ignored("repl-diskless-sync-max-replicas", Integer(0, INT), "0"),

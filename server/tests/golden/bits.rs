@@ -371,6 +371,12 @@ fn dumpable(generator: &mut Generator) -> Vec<u8> {
     }
 }
 
+/// Whether two payloads are equal up to their footers. Larder writes an older RDB version, which more servers accept.
+pub fn is_same_value(theirs: &[u8], ours: &[u8]) -> bool {
+    const FOOTER_BYTES: usize = 10;
+    theirs[..theirs.len() - FOOTER_BYTES] == ours[..ours.len() - FOOTER_BYTES]
+}
+
 /// Both sides return the same DUMP and can RESTORE it.
 #[test]
 pub fn payloads_go_both_ways() {
@@ -382,7 +388,7 @@ pub fn payloads_go_both_ways() {
             local.call(&set);
             let dump = words("DUMP k");
             let (theirs, ours) = (bulk(&server.call(&dump)), bulk(&local.call(&dump)));
-            assert!(theirs == ours, "GOLDEN_SEED={seed}: DUMP of {}", set[2].escape_ascii());
+            assert!(is_same_value(&theirs, &ours), "GOLDEN_SEED={seed}: DUMP of {}", set[2].escape_ascii());
             for payload in [theirs, ours] {
                 let restore = vec![text("RESTORE"), text("k"), text("0"), payload, text("REPLACE")];
                 for side in [server.call(&restore), local.call(&restore)] {

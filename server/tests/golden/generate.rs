@@ -373,9 +373,11 @@ impl Generator {
             let word = self.word('v');
             command.push(word);
         }
-        // Redis 7.0 negates the smallest integer as a rank, which overflows.
-        let negated = name == "LPOS" && command.iter().any(|word| word == b"-9223372036854775808");
-        if negated || command.is_empty() || name == "MEMORY USAGE" && command.len() < 2 {
+        // Redis 8.8 cuts the index of LSET to 32 bits, and refuses the smallest integer as the count of LREM.
+        let number = command.get(2).and_then(|word| std::str::from_utf8(word).ok()?.parse::<i64>().ok());
+        let is_cut = name == "LSET" && number.is_some_and(|index| i32::try_from(index).is_err());
+        let differs = is_cut || name == "LREM" && number == Some(i64::MIN);
+        if differs || command.is_empty() || name == "MEMORY USAGE" && command.len() < 2 {
             return Vec::new();
         }
         if name == "SPOP" && command.len() > 1 {

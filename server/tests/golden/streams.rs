@@ -36,7 +36,10 @@ fn normal(value: Value, counters: bool) -> Value {
     let mut normalized = Vec::new();
     let mut elements = elements.into_iter().peekable();
     while let Some(element) = elements.next() {
-        if is_name(&element, &["inactive", "active-time"]) {
+        // Larder reports these only for a stream that has idempotent producers.
+        let idempotence =
+            ["idmp-duration", "idmp-maxsize", "pids-tracked", "iids-tracked", "iids-added", "iids-duplicates"];
+        if is_name(&element, &idempotence) || is_name(&element, &["inactive", "active-time"]) {
             elements.next();
             continue;
         }
@@ -70,23 +73,11 @@ fn near(one: &Value, other: &Value) -> bool {
 
 /// Whether both sides replied alike.
 pub fn alike(theirs: &[u8], ours: &[u8], counters: bool) -> bool {
-    // Redis 7.4 names the command in the first error. For an XADD with `ms-*` after the last possible id of `ms`, 7.0
-    // reports another reason.
-    let both = |begin: &[u8]| theirs.starts_with(begin) && ours.starts_with(begin);
-    let forgotten = theirs == b"-ERR Elements are too large to be stored\r\n";
-    if says_the_same(theirs, ours)
-        || both(b"-ERR Unbalanced ")
-        || forgotten && ours.starts_with(b"-ERR The ID specified in XADD is equal or smaller")
-    {
+    if says_the_same(theirs, ours) {
         return true;
     }
     let [theirs, ours] = [theirs, ours].map(|reply| normal(parse(reply), counters));
     near(&theirs, &ours)
-}
-
-/// Whether this is an error that Redis 7.0 does not have: after it the contents of the two sides differ.
-pub fn is_newer(ours: &[u8]) -> bool {
-    ours == b"-ERR The ID specified in XSETID is smaller than current max_deleted_entry_id\r\n"
 }
 
 /// Whether both sides generated an id from their clocks at slightly different times: after that their contents differ.
@@ -98,23 +89,6 @@ pub fn is_by_clock(command: &Command, theirs: &[u8], ours: &[u8]) -> bool {
 /// Whether a command has the option BLOCK.
 pub fn may_wait(command: &Command) -> bool {
     command.iter().any(|word| word.eq_ignore_ascii_case(b"BLOCK"))
-}
-
-/// Commands that create on Redis 7.0 the consumers that 7.4 has after `command`: 7.4 creates a consumer even if there
-/// is nothing to read or claim.
-pub fn consumers_made(command: &Command) -> Vec<Command> {
-    let is = |at: usize, word: &str| command.get(at).is_some_and(|given| given.eq_ignore_ascii_case(word.as_bytes()));
-    let create = |key: &Vec<u8>, group: usize| {
-        let mut create = crate::words("XGROUP CREATECONSUMER");
-        create.extend([key.clone(), command[group].clone(), command[group + 1].clone()]);
-        create
-    };
-    if is(0, "XCLAIM") || is(0, "XAUTOCLAIM") {
-        return vec![create(&command[1], 2)];
-    }
-    let streams = (0..command.len()).find(|at| is(*at, "streams")).filter(|_| is(0, "XREADGROUP"));
-    let keys = streams.map_or(&[][..], |at| &command[at + 1..]);
-    keys[..keys.len() / 2].iter().map(|key| create(key, 2)).collect()
 }
 
 /// Generates random commands.

@@ -121,44 +121,31 @@ fn add_docs(commands: &Value, facts: &mut Facts) {
     }
 }
 
-/// Facts in which Redis 7.4 or Larder differs from Redis 7.0, and why.
+/// Facts in which Larder differs from Redis 8.8, and why.
 const DIFFERENT: &[(&str, &[&str])] = &[
-    // 7.2: WITHSCORE.
-    ("zrank", &["arity", "tokens"]),
-    ("zrevrank", &["arity", "tokens"]),
-    // Options of later versions.
+    // Other options.
     ("client|kill", &["tokens"]),
     ("client|list", &["tokens"]),
     ("geosearch", &["tokens"]),
     ("geosearchstore", &["tokens"]),
-    ("hscan", &["tokens"]),
-    ("set", &["tokens"]),
-    ("xadd", &["tokens"]),
-    ("xreadgroup", &["tokens"]),
-    ("xtrim", &["tokens"]),
-    ("zinter", &["tokens"]),
-    ("zinterstore", &["tokens"]),
+    ("hsetex", &["tokens"]),
+    ("pfdebug", &["tokens"]),
     ("zscan", &["tokens"]),
-    ("zunion", &["tokens"]),
-    ("zunionstore", &["tokens"]),
     // Redis calls it internal. Here it is only for `redis-cli --rdb`.
     ("replconf", &["doc_flags", "tokens"]),
-    // Redis 7.0 does not name their words, or has no arguments here.
-    ("bitop", &["tokens"]),
-    ("command|getkeys", &["tokens"]),
-    ("command|getkeysandflags", &["tokens"]),
-    ("pfdebug", &["tokens"]),
-    // 7.2: deprecated.
-    ("psetex", &["doc_flags", "deprecated_since"]),
-    ("quit", &["doc_flags", "deprecated_since"]),
-    ("setex", &["doc_flags", "deprecated_since"]),
-    ("setnx", &["doc_flags", "deprecated_since"]),
-    // 7.2: how clients combine the replies of several nodes.
-    ("randomkey", &["tips"]),
-    ("scan", &["tips"]),
-    // MSETNX is atomic or refused, so a client must not split it; newer versions of Redis no longer suggest that
-    // either.
-    ("msetnx", &["tips"]),
+    // Users are cluster-wide, so one node is enough.
+    ("acl|deluser", &["tips"]),
+    ("acl|save", &["tips"]),
+    ("acl|setuser", &["tips"]),
+    // Each node tracks its own commands.
+    ("hotkeys|get", &["tips"]),
+    ("hotkeys|reset", &["tips"]),
+    ("hotkeys|start", &["tips"]),
+    ("hotkeys|stop", &["tips"]),
+    // It is atomic, so a client must not split it.
+    ("msetex", &["tips"]),
+    // It never blocks: an acknowledged write is replicated already.
+    ("wait", &["categories"]),
     // The key after STORE can be determined, and the keys of BY and GET are in the slot of the sorted key.
     ("sort", &["keys"]),
     ("sort_ro", &["keys"]),

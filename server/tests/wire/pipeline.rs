@@ -72,7 +72,7 @@ fn gates_refuse_in_redis_words() {
     let node = Node::start(&[]);
     let mut wire = node.connect();
     wire.ask(b"nosuch a b\r\n", b"-ERR unknown command 'nosuch', with args beginning with: 'a' 'b' \r\n");
-    wire.ask(b"nosuch\r\n", b"-ERR unknown command 'nosuch', with args beginning with: \r\n");
+    wire.ask(b"nosuch\r\n", b"-ERR unknown command 'nosuch'\r\n");
     wire.ask(b"get\r\n", b"-ERR wrong number of arguments for 'get' command\r\n");
     wire.ask(b"GET a b\r\n", b"-ERR wrong number of arguments for 'get' command\r\n");
     node.memory.full.store(true, Ordering::Relaxed);

@@ -162,6 +162,10 @@ fn numbers_at_the_edges_are_answered_as_redis_does() {
         for shape in AT_THE_EDGES {
             let words: Vec<String> = shape.split(' ').map(|word| word.replace('~', edge).replace('^', "")).collect();
             let line = words.join(" ");
+            // Redis 8.8 cuts this index to 32 bits, and then changes another element.
+            if words[0] == "lset" && edge.parse::<i64>().is_ok_and(|index| i32::try_from(index).is_err()) {
+                continue;
+            }
             let words: Vec<&[u8]> = words.iter().map(String::as_bytes).collect();
             let [expected, got] = wires.each_mut().map(|wire| {
                 wire.send(&[&array(&words)[..], b"ping end-of-it\r\n"].concat());
@@ -185,9 +189,9 @@ fn same_clause(expected: &str, got: &str) -> bool {
     clause.starts_with("-ERR ") && clause.len() >= 20 && expected.starts_with(clause)
 }
 
-/// Where Redis has changed since 7.0: it no longer negates the smallest integer.
+/// Where Larder accepts what Redis 8.8 refuses: see `docs/migrating/differences.md`.
 fn differs(line: &str) -> bool {
-    line.starts_with("lpos") && line.contains("-9223372036854775808")
+    line.starts_with("lrem l -9223372036854775808")
 }
 
 #[test]
@@ -201,7 +205,11 @@ fn replies_are_those_of_redis() {
         let replies = [redis.address, node.address(PortKind::Client)].map(|address| {
             let mut wire = Wire::connect(address);
             wire.send(script);
-            wire.socket.shutdown(std::net::Shutdown::Write).unwrap();
+            // Redis frees the keys in the background, and drops a client that closes its side meanwhile.
+            match script.windows(5).any(|word| word == b"flush") {
+                true => wire.send(b"quit\r\n"),
+                false => wire.socket.shutdown(std::net::Shutdown::Write).unwrap(),
+            }
             wire.rest().escape_ascii().to_string()
         });
         let [expected, got] = replies;
@@ -223,7 +231,11 @@ fn settings_without_effect_are_checked_as_redis_checks_them() {
     let (mut compared, mut different) = (0, Vec::new());
     // Redis can defragment only if it was built with its own allocator, and its backlog has at least 16 KiB.
     let ignored = SETTINGS.iter().filter(|one| one.placeholder.is_none() && one.change == Change::Runtime);
-    for setting in ignored.filter(|one| !["activedefrag", "repl-backlog-size"].contains(&one.name)) {
+    let unlike = ["activedefrag", "repl-backlog-size"];
+    // Larder's releases have accepted more values of these.
+    let lenient =
+        ["maxmemory-samples", "key-memory-histograms", "array-slice-size", "array-sparse-kmax", "locale-collate"];
+    for setting in ignored.filter(|one| !unlike.contains(&one.name) && !lenient.contains(&one.name)) {
         let mut script = Vec::new();
         for value in ["nonsense", "-99999999999999", "0", "1", "7", "600", "YES", setting.default] {
             script.extend_from_slice(&array(&[b"CONFIG", b"SET", setting.name.as_bytes(), value.as_bytes()]));

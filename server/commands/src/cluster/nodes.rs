@@ -41,6 +41,7 @@ pub(super) static MYSHARDID: CommandSpec = CommandSpec {
     summary: "Get the id of this node's shard.",
     differs: "Each node is a shard of its own: its id is the node's.",
     in_scripts: InScripts::AsOnConnection,
+    tips: Some(&[tips::VARIES]),
     handler: Handler::Connection(my_id),
     ..CLUSTER_ROW
 };

@@ -45,18 +45,10 @@ pub(super) fn write_distance(distance: f64, reply: &mut ReplyBuffer) {
     }
 }
 
-/// Writes longitude and latitude with 17 decimals, without trailing zeros.
 pub(super) fn write_place(place: Coordinates, reply: &mut ReplyBuffer) {
     reply.array_header(2);
-    for coordinate in [place.longitude, place.latitude] {
-        let text = format!("{coordinate:.17}");
-        let text = text.trim_end_matches('0').trim_end_matches('.');
-        let text = if text == "-0" { "0" } else { text };
-        match reply.version() {
-            ProtocolVersion::Resp2 => reply.bulk(text.as_bytes()),
-            ProtocolVersion::Resp3 => reply.raw(format!(",{text}\r\n").as_bytes()),
-        }
-    }
+    reply.double(place.longitude);
+    reply.double(place.latitude);
 }
 
 #[cfg(test)]

@@ -84,10 +84,10 @@ mod tests {
             ("GEOHASH g Palermo x", "*2|$11|sqc8b49rny0|$-1|"),
             ("GEOHASH x Palermo", "*1|$-1|"),
             ("GEOHASH g", "*0|"),
-            ("GEOPOS g Palermo x", "*2|*2|$20|13.36138933897018433|$20|38.11555639549629859|*-1|"),
+            ("GEOPOS g Palermo x", "*2|*2|$18|13.361389338970184|$16|38.1155563954963|*-1|"),
             ("GEOPOS x a", "*1|*-1|"),
         ]);
         bench.version = ProtocolVersion::Resp3;
-        bench.expect(&[("GEOPOS g Palermo x", "*2|*2|,13.36138933897018433|,38.11555639549629859|_|")]);
+        bench.expect(&[("GEOPOS g Palermo x", "*2|*2|,13.361389338970184|,38.1155563954963|_|")]);
     }
 }

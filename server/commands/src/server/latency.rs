@@ -87,7 +87,7 @@ static RESET: CommandSpec = CommandSpec {
     arity: Arity::AtLeast(2),
     usage: "[event ...]",
     summary: "Reset the latency spikes of some kinds, or of all.",
-    tips: Some(&[tips::ALL_NODES, tips::ALL_SUCCEED]),
+    tips: Some(&[tips::ALL_NODES, "response_policy:agg_sum"]),
     handler: Handler::Connection(reset),
     ..ROW
 };

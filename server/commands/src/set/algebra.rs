@@ -80,7 +80,7 @@ pub static SINTERSTORE: CommandSpec = CommandSpec {
     arity: Arity::AtLeast(3),
     flags: Flags::WRITE.union(Flags::DENYOOM),
     keys: KeySpec::from(1, 1),
-    access: &[KeyAccess::UPDATE, KeyAccess::READ],
+    access: &[KeyAccess::OVERWRITE, KeyAccess::READ],
     family: Family::Set,
     since: "1.0.0",
     usage: "destination key ...",

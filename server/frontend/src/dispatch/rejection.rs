@@ -163,7 +163,7 @@ fn unknown_command(args: Args<'_>) -> Vec<u8> {
     }
     let mut line = b"-ERR unknown command '".to_vec();
     line.extend_from_slice(repeated(args.get(0).unwrap_or_default(), REPEATED_BYTES_MAX));
-    line.extend_from_slice(b"', with args beginning with: ");
+    line.extend_from_slice(if shown.is_empty() { b"'" } else { b"', with args beginning with: " });
     line.extend_from_slice(&shown);
     one_line(line)
 }

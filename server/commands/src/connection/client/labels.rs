@@ -2,6 +2,7 @@
 
 use super::super::arguments::is;
 use super::{CLIENT_ROW, COMMON};
+use crate::tips;
 use larder_engine::node::{ConnectionContext, Flow};
 use larder_engine::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
@@ -24,6 +25,7 @@ pub(super) static SETNAME: CommandSpec = CommandSpec {
     usage: "connection-name",
     summary: "Give this connection a name, for CLIENT LIST.",
     beyond_maxclients: true,
+    tips: Some(&[tips::ALL_NODES, tips::ALL_SUCCEED]),
     handler: Handler::Connection(set_name),
     ..CLIENT_ROW
 };
@@ -36,6 +38,7 @@ pub(super) static SETINFO: CommandSpec = CommandSpec {
     usage: "<LIB-NAME libname | LIB-VER libver>",
     summary: "Set the name and version of the client library, for CLIENT LIST.",
     beyond_maxclients: true,
+    tips: Some(&[tips::ALL_NODES, tips::ALL_SUCCEED]),
     handler: Handler::Connection(set_info),
     ..CLIENT_ROW
 };

@@ -9,7 +9,7 @@ use larder_protocol::{Args, Arity, KeySpec, ReplyBuffer, migrate_keys, stream_ke
 
 pub(super) static GETKEYS: CommandSpec = CommandSpec {
     name: "getkeys",
-    arity: Arity::AtLeast(4),
+    arity: Arity::AtLeast(3),
     usage: "command [arg ...]",
     summary: "Find the keys in a command.",
     complexity: "O(N), N arguments",
@@ -20,7 +20,7 @@ pub(super) static GETKEYS: CommandSpec = CommandSpec {
 
 pub(super) static GETKEYSANDFLAGS: CommandSpec = CommandSpec {
     name: "getkeysandflags",
-    arity: Arity::AtLeast(4),
+    arity: Arity::AtLeast(3),
     since: "7.0.0",
     usage: "command [arg ...]",
     summary: "Find the keys in a command, and what it does to each.",

@@ -58,6 +58,7 @@ static RESETSTAT: CommandSpec = CommandSpec {
     flags: ADMIN,
     since: "2.0.0",
     summary: "Set the counters of INFO to zero.",
+    tips: Some(&[tips::ALL_NODES, tips::ALL_SUCCEED]),
     handler: Handler::Connection(reset_stat),
     ..SERVER
 };
@@ -69,6 +70,7 @@ static REWRITE: CommandSpec = CommandSpec {
     since: "2.8.0",
     summary: "Write changed settings to the configuration file.",
     differs: "Only the file of the node that is asked, which may also be TOML. Comments are kept.",
+    tips: Some(&[tips::ALL_NODES, tips::ALL_SUCCEED]),
     handler: Handler::Connection(rewrite),
     ..SERVER
 };
