@@ -16,7 +16,10 @@ fn find(rows: &[Row]) {
             match planted::find(*bug, 0, None).map(|found| found.expect("there is no deadline")) {
                 Ok((seed, violation)) => {
                     let (name, seconds) = (bug.name(), begun.elapsed().as_secs_f64());
-                    println!("{name:>32}: seed {seed}, {seconds:.1} s; {:.120}", violation.to_string());
+                    println!(
+                        "{name:>32}: seed {seed}, {seconds:.1} s; {:.120}",
+                        violation.to_string().replace('\n', " ")
+                    );
                 }
                 Err(reason) => errors.lock().push(reason),
             }

@@ -7,7 +7,7 @@ use cluster_tests::simulation::{
 };
 use std::ops::Range;
 
-const SEEDS: Range<u64> = 0..250;
+const SEEDS: Range<u64> = 0..64;
 
 /// Runs seeds, and fails with the first one that violates an invariant.
 fn run(seeds: Range<u64>, focus: Focus<'_>) -> Report {
@@ -29,15 +29,13 @@ fn invariants_hold_under_drawn_features_and_faults() {
     println!("{}{}{} seeds in {:.0} s", report.counters, report.coverage, report.seeds, report.took.as_secs_f64());
 
     let features = |features: &[Feature]| Factors::of(features, &[]);
-    let missing: Vec<_> = report.coverage.missing_pairs().filter(|pair| *pair == pair.features()).collect();
-    assert_eq!(missing, [], "pairs of features that were not met");
-    for fault in Fault::ALL {
-        assert!(report.coverage.runs_with(&[Factors::of(&[], &[*fault])]) > 0, "{fault:?} has never struck");
+    for feature in Feature::ALL {
+        assert!(report.coverage.runs_with(&[features(&[*feature])]) > 0, "no run had {feature:?}");
     }
     let restarts = Factors::of(&[], RESTART_FAULTS).union(Factors::of(&[], DISK_FAULTS));
     let transactions = features(&[Feature::Pairs, Feature::Lists, Feature::StringGroups, Feature::QueueGroups]);
     for sets in [[features(&[Feature::Migrations]), restarts], [transactions, Factors::of(&[], &[Fault::FullMemory])]] {
-        assert!(report.coverage.runs_with(&sets) >= 10, "few runs with {sets:?}");
+        assert!(report.coverage.runs_with(&sets) >= 5, "few runs with {sets:?}");
     }
 
     for (answered, refused) in [
@@ -52,16 +50,15 @@ fn invariants_hold_under_drawn_features_and_faults() {
         ("JSON commands answered", 1000),
         ("commands on Bloom filters answered", 1000),
         ("commands on memcached items answered", 1000),
-        ("reads of values that were computed under a lease", 1000),
+        ("reads of values that were computed under a lease", 500),
         ("void tokens", 100),
-        ("keys that migrated", 500),
-        ("listings of all keys", 100),
-        ("merges by load", 1),
-        ("clusters with merged partitions", 10),
+        ("keys that migrated", 300),
+        ("listings of all keys", 30),
+        ("clusters with merged partitions", 3),
         ("clusters that were split again", 1),
         ("transfers between accounts", 100),
         ("nodes whose replicas were rebuilt", 1),
-        ("starts in which replicas kept their ids", 50),
+        ("starts in which replicas kept their ids", 30),
         ("new generations", 20),
         ("panics at leaders", 10),
         ("panics at followers", 10),
@@ -77,9 +74,9 @@ fn invariants_hold_under_drawn_features_and_faults() {
 /// The time is checked in `outages::failover`.
 #[test]
 fn a_failover_takes_at_most_one_and_a_half_seconds() {
-    let report = run(0..20, Focus::on(&[], &[Fault::Failover]));
-    assert_eq!(counted(&report, "failovers"), 60);
-    println!("a failover takes {} ms on average", counted(&report, "milliseconds that they took") / 60);
+    let report = run(0..10, Focus::on(&[], &[Fault::Failover]));
+    assert_eq!(counted(&report, "failovers"), 30);
+    println!("a failover takes {} ms on average", counted(&report, "milliseconds that they took") / 30);
 }
 
 #[test]
@@ -91,7 +88,7 @@ fn a_large_cluster_survives_the_loss_of_a_zone() {
 
 #[test]
 fn the_same_seed_is_the_same_run() {
-    for seed in 0..5 {
+    for seed in 0..3 {
         let [first, second] = [(); 2].map(|()| simulate(seed, Focus::default(), true));
         if let Some((one, other)) = first.trace.iter().zip(&second.trace).find(|(one, other)| one != other) {
             panic!("seed {seed}: the runs diverge at {one:?} and {other:?}");

@@ -89,6 +89,8 @@ factors! {
         KillLeader: "kill-leader", 40;
         /// All nodes are killed but one that has missed the last writes.
         KillBesideLaggard: "kill-beside-laggard", 35;
+        /// All nodes shut down cleanly, and are killed before their next checkpoint.
+        KillAfterFullStop: "kill-after-full-stop", 25;
         /// One machine or all lose power, and with it what was not synced.
         Reboot: "reboot", 65;
         /// A node is killed, and its files are rolled back to a recent state.
@@ -131,6 +133,7 @@ pub const RESTART_FAULTS: &[Fault] = &[
     Fault::Kill,
     Fault::KillLeader,
     Fault::KillBesideLaggard,
+    Fault::KillAfterFullStop,
     Fault::Reboot,
     Fault::Rollback,
     Fault::KillBesideScript,
@@ -278,6 +281,7 @@ async fn inject(cluster: &Arc<Cluster>, fault: Fault, plan: &Plan) {
         Fault::Kill => restarts::kill(cluster, index, no),
         Fault::KillLeader => timed::kill(cluster).await,
         Fault::KillBesideLaggard => restarts::kill_beside_laggard(cluster, no).await,
+        Fault::KillAfterFullStop => restarts::kill_after_full_stop(cluster).await,
         Fault::Reboot => restarts::reboot(cluster, index),
         Fault::Rollback => restarts::roll_back(cluster, index, no).await,
         Fault::KillBesideScript => restarts::kill_beside_script(cluster).await,

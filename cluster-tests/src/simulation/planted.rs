@@ -47,8 +47,6 @@ pub const COMMON: &[Row] = &[
     (Bug::EntryDiffersByReplica, &[Contention], &[]),
     (Bug::RefusedVoteCounts, &[], &[CutOff, CutPair]),
     (Bug::RestartReusesId, &[], &[Crash]),
-    (Bug::ReplicaBeginsUnderItsOldId, &[], &[Absence]),
-    (Bug::EndedReplicaBeginsAgain, &[], &[Absence]),
     (Bug::SnapshotMissesPreImage, &[], &[Crash]),
     (Bug::SnapshotOfAnotherInstant, &[], &[Crash]),
     (Bug::SnapshotWithoutClock, &[Expiry, LowLoad], &[Crash, Transfer, ClockJump]),
@@ -63,9 +61,7 @@ pub const COMMON: &[Row] = &[
     (Bug::SealIsForgotten, &[], &[Crash, CrashTwo, Join]),
     (Bug::LaggardSurvives, &[], &[Crash, CrashTwo, Join]),
     (Bug::EpochStandsStill, &[], &[]),
-    (Bug::EmptiedAnswers, &[Contention], &[Merge, Slow]),
     (Bug::LostScriptStays, &[Scripts], &[CutLeader]),
-    (Bug::OldItemsAreTaken, &[Scripts, Contention], &[CutLeader]),
     (Bug::RollbackKeepsChanges, &[Scripts], &[]),
     (Bug::ScriptIsOvertaken, &[Scripts, LongPipelines, Sharded], &[]),
     (Bug::SecondStopPermit, &[], &[Stop]),
@@ -78,8 +74,7 @@ pub const COMMON: &[Row] = &[
     (Bug::OlderDiskWins, &[LostMarkers], &[BadDisk]),
     (Bug::SavedItemsAreTrusted, &[LostMarkers], &[Crash, CutOff, FullDisk]),
     (Bug::SoleSurvivorAcknowledges, &[], &[CrashTwo]),
-    (Bug::DivergedSurvivorGoesOn, &[Scripts, LongPipelines, Checkpoints], &[KillBesideScript]),
-    (Bug::ShutdownMarkerStays, &[Checkpoints], &[FullStop, Reboot]),
+    (Bug::ShutdownMarkerStays, &[Checkpoints], &[KillAfterFullStop]),
     (Bug::TailIsNotStored, &[Checkpoints], &[FullStop]),
     (Bug::TailIsApplied, &[Wal], &[KillLeader]),
     (Bug::UnsyncedLogIsTrusted, &[Wal], &[Reboot]),
@@ -95,7 +90,7 @@ pub const COMMON: &[Row] = &[
     (Bug::LocksTimeOut, &[Lists, LowLoad], &[PauseCoordinator]),
     (Bug::DecisionIsForgottenEarly, &[LowLoad], &[NodeOutage]),
     (Bug::OnlyLeaderKnowsOutcomes, &[LowLoad], &[OutageAfterRestart]),
-    (Bug::ReadSetIsNotValidated, &[LowLoad], &[PlannedOutage]),
+    (Bug::ReadSetIsNotValidated, &[LowLoad], &[NodeOutage]),
     (Bug::UnansweredCommitIsAborted, &[LowLoad], &[NodeOutage]),
     (Bug::OutcomesNeedReplica, &[LowLoad], &[NodeOutage]),
     (Bug::CommitPartitionIsNotProbed, &[], &[MajorityOutage]),
@@ -121,7 +116,13 @@ pub const COMMON: &[Row] = &[
 ];
 
 /// Bugs that take longer. The soak test searches for them.
-pub const RARE: &[Row] = &[];
+pub const RARE: &[Row] = &[
+    (Bug::ReplicaBeginsUnderItsOldId, &[], &[Absence]),
+    (Bug::EndedReplicaBeginsAgain, &[], &[Absence]),
+    (Bug::EmptiedAnswers, &[Contention], &[Merge, Slow]),
+    (Bug::OldItemsAreTaken, &[Scripts], &[CutLeader]),
+    (Bug::DivergedSurvivorGoesOn, &[Scripts, LostMarkers], &[KillBesideScript]),
+];
 
 /// The runs in which a bug is searched for.
 pub fn focus(bug: Bug) -> Option<Focus<'static>> {

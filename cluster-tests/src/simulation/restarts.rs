@@ -6,10 +6,10 @@ use super::disk::Persistence;
 use super::faults::{both_ways, crash, cut_for, others, record_fault};
 use super::judge::Event;
 use super::network::{below, chance};
-use super::node::Node;
 use super::runtime::{ENV, Sim, current, ms, sleep, spawn_on};
+use super::timed::until_leader_is_ahead;
 use larder_base::ids::NodeNo;
-use larder_replication::partition::SpeculativeEntry;
+use larder_replication::partition::Partition;
 use openraft::AsyncRuntime;
 use std::sync::Arc;
 use std::time::Duration;
@@ -72,6 +72,19 @@ pub(super) async fn kill_beside_laggard(cluster: &Arc<Cluster>, laggard: NodeNo)
     cluster.running().into_iter().filter(|(_, no)| *no != laggard).for_each(|(index, no)| kill(cluster, index, no));
 }
 
+/// When the nodes are killed, the checkpoints of their clean shutdown are still the latest, but outdated.
+pub(super) async fn kill_after_full_stop(cluster: &Arc<Cluster>) {
+    let running = cluster.running();
+    let disks: Vec<_> = running.iter().filter_map(|(index, _)| cluster.disk(*index)).collect();
+    disks.iter().for_each(|disk| disk.stall_checkpoints(true));
+    running.into_iter().for_each(|(index, no)| restart(cluster, index, no, ms(0), ms(below(100))));
+    sleep(ms(200)).await;
+    cluster.until_served().await;
+    sleep(ms(below(800))).await;
+    cluster.running().into_iter().for_each(|(index, no)| kill(cluster, index, no));
+    disks.iter().for_each(|disk| disk.stall_checkpoints(false));
+}
+
 /// Cuts the power of one machine or of all. What was not synced may be lost.
 pub(super) fn reboot(cluster: &Arc<Cluster>, one: usize) {
     let all = chance(300);
@@ -106,23 +119,9 @@ pub(super) async fn roll_back(cluster: &Arc<Cluster>, index: usize, no: NodeNo) 
 /// Pauses a leader that has executed a script speculatively. If the entry is lost, the other nodes are killed before it
 /// has resynced.
 pub(super) async fn kill_beside_script(cluster: &Arc<Cluster>) {
-    let find = async |is_meant: fn(SpeculativeEntry) -> bool| {
-        let has = |node: &Arc<Node>| {
-            node.member
-                .routes
-                .partitions()
-                .iter()
-                .any(|partition| partition.lock().speculative_entry().is_some_and(is_meant))
-        };
-        for _ in 0..4000 {
-            if let Some(node) = cluster.network.nodes().into_iter().find(has) {
-                return Some((node.member.me.node, node.pid));
-            }
-            sleep(Duration::from_micros(250)).await;
-        }
-        None
+    let Some((no, pid)) = until_leader_is_ahead(cluster, true).await.map(|node| (node.member.me.node, node.pid)) else {
+        return;
     };
-    let Some((no, pid)) = find(|_| true).await else { return };
     record_fault(cluster, format!("node {no} is paused and cut off during a script"));
     let others: Vec<_> = cluster.running().into_iter().filter(|(_, other)| *other != no).collect();
     others.iter().for_each(|(_, other)| cluster.network.cut(no, *other));
@@ -130,8 +129,14 @@ pub(super) async fn kill_beside_script(cluster: &Arc<Cluster>) {
     sleep(ms(1500)).await;
     others.iter().for_each(|(_, other)| cluster.network.mend(no, *other));
     current().resume(pid);
-    if find(|speculative| speculative.leader_id.term == 0 && speculative.panic_mark().is_none()).await.is_some() {
-        cluster.network.counters.diverged_survivor.add(1);
-        others.into_iter().for_each(|(index, other)| kill(cluster, index, other));
+    let has_diverged = |partition: &Arc<Partition>| {
+        partition.lock().speculative_entry().is_some_and(|speculative| speculative.leader_id.term == 0)
+    };
+    for _ in 0..4000 {
+        if cluster.network.node(no).is_some_and(|node| node.member.routes.partitions().iter().any(has_diverged)) {
+            cluster.network.counters.diverged_survivor.add(1);
+            return others.into_iter().for_each(|(index, other)| kill(cluster, index, other));
+        }
+        sleep(Duration::from_micros(250)).await;
     }
 }

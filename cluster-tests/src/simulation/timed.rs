@@ -34,9 +34,13 @@ async fn until_leader(cluster: &Cluster, is_due: impl Fn(&Node, PartitionId) -> 
     None
 }
 
-/// Waits for a leader with an entry that no other replica has yet. It is often that of a speculative script.
-async fn until_leader_is_ahead(cluster: &Cluster) -> Option<Arc<Node>> {
-    let wants_script = cluster.network.counters.script.get() > 0 && chance(600);
+/// Whether the next fault should wait for a script: mostly, if there are any.
+fn wants_script(cluster: &Cluster) -> bool {
+    cluster.network.counters.script.get() > 0 && chance(700)
+}
+
+/// Waits for a leader with an entry that no other replica has yet: that of a speculative script, if it `wants_script`.
+pub(super) async fn until_leader_is_ahead(cluster: &Cluster, wants_script: bool) -> Option<Arc<Node>> {
     let is_ahead = |leader: &Node, id| {
         let partition = leader.member.routes.partitions().by_id(id);
         let last = |node: &Node| node.member.replicas.group(id).map(|group| group.standing().last);
@@ -48,17 +52,24 @@ async fn until_leader_is_ahead(cluster: &Cluster) -> Option<Arc<Node>> {
     until_leader(cluster, is_ahead).await
 }
 
-/// Cuts a leader off for so long that the others replace it, and with it its last entry. At times the successor is cut
-/// off from the others just as it is elected, and must commit with the old leader.
+/// Cuts a leader off for so long that the others replace it, and with it its last entry. At times a follower has missed
+/// earlier entries, and the successor is cut off from it just as it is elected. It must then commit with the old leader.
 pub(super) async fn cut_off(cluster: &Cluster) {
-    let Some(node) = until_leader_is_ahead(cluster).await else { return };
+    let running = cluster.running();
+    let laggard = running.get(below(running.len() as u64) as usize).filter(|_| chance(400)).map(|(_, no)| *no);
+    let ways = laggard.map(|no| both_ways(no, others(cluster, no))).unwrap_or_default();
+    ways.iter().for_each(|(from, to)| cluster.network.cut(*from, *to));
+    sleep(ms(if laggard.is_some() { 600 } else { 0 })).await;
+    let node = until_leader_is_ahead(cluster, wants_script(cluster)).await;
+    ways.iter().for_each(|(from, to)| cluster.network.mend(*from, *to));
+    let Some(node) = node else { return };
     let (no, groups) = (node.member.me.node, node.member.replicas.groups());
     let led: Vec<_> = groups.iter().filter(|it| it.leads()).map(|it| (it.partition().id(), it.term())).collect();
     drop((node, groups));
     let time = ms(800 + below(700));
     cluster.network.counters.cut_off.add(1);
     cut_for(cluster, both_ways(no, others(cluster, no)), time);
-    if chance(600) {
+    if laggard.is_none() {
         return sleep(time).await;
     }
     let has_succeeded = |node: &Arc<Node>| {
@@ -76,7 +87,9 @@ pub(super) async fn cut_off(cluster: &Cluster) {
 
 /// Kills a leader whose disk has an entry that the others will replace.
 pub(super) async fn kill(cluster: &Arc<Cluster>) {
-    let Some(no) = until_leader_is_ahead(cluster).await.map(|node| node.member.me.node) else { return };
+    let Some(no) = until_leader_is_ahead(cluster, wants_script(cluster)).await.map(|node| node.member.me.node) else {
+        return;
+    };
     cut_for(cluster, both_ways(no, others(cluster, no)), ms(100));
     // Meanwhile it writes its WAL.
     sleep(ms(below(30))).await;
