@@ -95,6 +95,11 @@ struct Waiter {
 }
 
 impl Waiter {
+    /// Whether the proposer refuses it during a quarantine, as if it had met a lock.
+    fn awaits_quarantine(&self) -> bool {
+        self.watch.is_some() || super::merge::map_epoch_in(&self.batch).is_some()
+    }
+
     fn is_free(&self, keyspace: &Keyspace, ahead: &Footprint) -> bool {
         match self.access {
             Access::Lists => self.earlier_locks.iter().all(|id| keyspace.transactions().lock_of(*id).is_none()),
@@ -199,14 +204,18 @@ impl PartitionState {
 
     #[inline(never)]
     fn wake_lock_waiters(&mut self) {
-        let (queue, releases) = (&mut self.lock_queue, Some(self.keyspace.transactions().releases()));
+        let is_quarantined = self.panic_mark().is_some();
+        // The end of a quarantine releases no lock, so the waiters are checked every time until then.
+        let releases = (!is_quarantined).then(|| self.keyspace.transactions().releases());
+        let queue = &mut self.lock_queue;
         let leads = matches!(self.role, Role::Solo | Role::Leader);
-        if std::mem::replace(&mut queue.checked_at, releases) == releases && leads {
+        if std::mem::replace(&mut queue.checked_at, releases) == releases && leads && !is_quarantined {
             return;
         }
         let mut ahead = Footprint::default();
         for waiter in &mut queue.waiters {
-            if waiter.wake.is_some() && (!leads || waiter.is_free(&self.keyspace, &ahead)) {
+            let is_held = is_quarantined && waiter.awaits_quarantine();
+            if waiter.wake.is_some() && (!leads || !is_held && waiter.is_free(&self.keyspace, &ahead)) {
                 waiter.wake.take().into_iter().for_each(|wake| _ = wake.send(()));
             }
             ahead.extend(&waiter.footprint);
