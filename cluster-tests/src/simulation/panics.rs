@@ -69,9 +69,14 @@ pub fn reset(cluster: &Arc<Cluster>) {
 pub async fn inject(cluster: &Cluster, fault: Fault) {
     // A sole replica cannot be repaired from another one.
     let is_replicated = !cluster.metadata.latest_state().tolerates_loss();
-    let draw = |_| {
+    // Accidental panics must not overlap so that no replica is sound. A resync is durable only after a checkpoint.
+    if STATE.with_borrow(|state| !state.given.is_empty()) && !cluster.until_logged().await {
+        return;
+    }
+    let draw = |at| {
         let stage = [Stage::Before, Stage::Edit, Stage::After, Stage::After][below(4) as usize];
-        let any = [Victims::All, Victims::Leader, Victims::Follower][below(if is_replicated { 3 } else { 1 }) as usize];
+        let any = [Victims::All, Victims::Leader, Victims::Follower]
+            [below(if is_replicated && at == 0 { 3 } else { 1 }) as usize];
         match fault {
             Fault::FatalPanic => (Stage::Store, any),
             Fault::FollowersPanic => (stage, Victims::Followers),
@@ -79,7 +84,7 @@ pub async fn inject(cluster: &Cluster, fault: Fault) {
             _ => (stage, any),
         }
     };
-    let waiting = (0..if fault == Fault::Panic { 1 + below(6) } else { 1 }).map(draw).collect();
+    let waiting = (0..if fault == Fault::Panic { 1 + below(3) } else { 1 }).map(draw).collect();
     STATE.with_borrow_mut(|state| state.waiting = waiting);
     for _ in 0..100 {
         if STATE.with_borrow(|state| !state.waiting.is_empty()) {

@@ -3,7 +3,7 @@
 use super::hash::{Coordinates, LATITUDES, LONGITUDES};
 use crate::sorted_set::score;
 use larder_engine::CommandError;
-use larder_protocol::{ProtocolVersion, ReplyBuffer};
+use larder_protocol::ReplyBuffer;
 
 /// Parses a longitude and a latitude.
 ///
@@ -54,6 +54,7 @@ pub(super) fn write_place(place: Coordinates, reply: &mut ReplyBuffer) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use larder_protocol::ProtocolVersion;
 
     #[test]
     fn distances_have_four_digits() {

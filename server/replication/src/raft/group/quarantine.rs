@@ -1,7 +1,8 @@
 //! Ends a replica's [quarantine](crate::partition::quarantine).
 //!
 //! The state of a replica that has not panicked always wins, since it may have acknowledged the command. The leader
-//! appends a verdict only if it finds none, and a majority of the voters is quarantined.
+//! appends a verdict only if it finds none, and a majority of the voters has panicked alike or all replicas have
+//! answered.
 
 use super::Group;
 use crate::partition::entry::Mutations;
@@ -15,6 +16,7 @@ use larder_base::ids::ReplicaId;
 use larder_base::planted::{Bug, planted};
 use openraft::AsyncRuntime;
 use openraft::async_runtime::watch::WatchReceiver;
+use std::cmp::Reverse;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -34,33 +36,54 @@ const SOURCE_CHECK_PERIOD: Duration = Duration::from_secs(2);
 /// A replica's answer to whether it could serve a resync.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Standing {
-    Sound = 0,
-    Quarantined = 1,
+    Sound,
+    /// Holds its panic mark.
+    Quarantined(u64),
     /// Its items have diverged from the log for another reason, and it waits for a resync.
-    Diverged = 2,
+    Diverged,
 }
+
+impl Standing {
+    pub(super) fn write(self, out: &mut BytesMut) {
+        match self {
+            Self::Sound => {}
+            Self::Quarantined(mark) => out.put_u64_le(mark),
+            Self::Diverged => out.put_u64_le(0),
+        }
+    }
+
+    fn read(answer: &mut Reader) -> Self {
+        answer.u64().map_or(Self::Sound, |mark| if mark == 0 { Self::Diverged } else { Self::Quarantined(mark) })
+    }
+}
+
+/// A replica, whether it votes, and its standing.
+type Answer = (ReplicaId, bool, Standing);
 
 /// The result of asking the other replicas.
 #[derive(Debug, PartialEq, Eq)]
 enum Finding {
     Source(ReplicaId),
-    /// No replica is sound, and a majority of the voters is not.
-    SuspectMajority,
-    /// All replicas have answered, and none is sound. Holds the first of the other quarantined ones.
-    AllSuspect(Option<ReplicaId>),
+    /// No replica that has answered is sound, and a majority of the voters has this mark.
+    Majority(u64),
+    /// All replicas have answered, and none is sound. Holds the most common mark, and the first replica that has it.
+    AllSuspect(u64, ReplicaId),
     Inconclusive,
 }
 
-/// What a quarantined replica concludes from the answers of the others, each with whether it votes.
-fn judge(answers: &[(ReplicaId, bool, Standing)], others: usize, voters: usize) -> Finding {
+/// What a quarantined replica concludes from the answers, which include its own.
+fn judge(answers: &[Answer], members: usize, voters: usize) -> Finding {
     let sound = answers.iter().filter(|(.., standing)| *standing == Standing::Sound);
-    match sound.max_by_key(|(_, votes, _)| *votes) {
-        Some((source, ..)) if !planted(Bug::VerdictIgnoresSoundReplicas) => Finding::Source(*source),
-        _ if answers.len() == others => {
-            let quarantined = answers.iter().filter(|(.., standing)| *standing == Standing::Quarantined);
-            Finding::AllSuspect(quarantined.map(|(replica, ..)| *replica).min())
-        }
-        _ if 2 * (1 + answers.iter().filter(|(_, votes, _)| *votes).count()) > voters => Finding::SuspectMajority,
+    let support = |mark| answers.iter().filter(|(_, votes, it)| *votes && *it == Standing::Quarantined(mark)).count();
+    let marks = answers.iter().filter_map(|(replica, _, standing)| match standing {
+        Standing::Quarantined(mark) => Some((*mark, *replica)),
+        _ => None,
+    });
+    let common = marks.max_by_key(|(mark, replica)| (support(*mark), Reverse(*replica)));
+    match (sound.max_by_key(|(_, votes, _)| *votes), common) {
+        (Some((source, ..)), _) if !planted(Bug::VerdictIgnoresSoundReplicas) => Finding::Source(*source),
+        (_, Some((mark, first))) if answers.len() == members => Finding::AllSuspect(mark, first),
+        (_, Some((mark, _))) if 2 * support(mark) > voters => Finding::Majority(mark),
         _ => Finding::Inconclusive,
     }
 }
@@ -96,19 +119,21 @@ impl<RT: AsyncRuntime> Group<RT> {
         };
         let is_due = self.leads() || (self.host.env.boot_ns)().saturating_sub(since_ns) >= FOLLOWER_PATIENCE_NS;
         if is_due && !self.is_receiving() {
-            match self.survey(index).await {
+            match self.survey(index, mark).await {
                 // The state machine has begun a resync of its own.
                 Finding::Source(_) if self.resync.is_waiting() => RT::sleep(SOURCE_CHECK_PERIOD).await,
                 Finding::Source(source) => self.resync_from(source).await,
                 // No verdict can pass the entry at which this replica waits. So one replica trusts its own state.
-                Finding::AllSuspect(first) if self.resync.is_waiting() => {
-                    if first.is_none_or(|first| self.me < first) {
+                Finding::AllSuspect(_, first) if self.resync.is_waiting() => {
+                    if self.me == first {
                         self.trust_own_state(mark).await;
                     }
                 }
                 // A replica that has not answered may run version 0.3, and would ignore the verdict.
-                Finding::SuspectMajority if level < FeatureLevel::REPLICA_CHECK => {}
-                Finding::SuspectMajority | Finding::AllSuspect(_) => self.append_verdict(mark).await,
+                Finding::Majority(_) if level < FeatureLevel::REPLICA_CHECK => {}
+                Finding::Majority(accepted) | Finding::AllSuspect(accepted, _) => {
+                    self.append_verdict(mark, accepted).await
+                }
                 Finding::Inconclusive => {}
             }
         }
@@ -123,7 +148,7 @@ impl<RT: AsyncRuntime> Group<RT> {
 
     /// Asks the other replicas for their standing, once they have applied the entry with this index. A leader does not
     /// wait for those that have not answered it lately.
-    async fn survey(&self, index: u64) -> Finding {
+    async fn survey(&self, index: u64, mark: u64) -> Finding {
         let (voters, leads) = (self.voters().0, self.leads());
         let ask = async |to: ReplicaId| {
             let mut body = BytesMut::with_capacity(64);
@@ -134,17 +159,13 @@ impl<RT: AsyncRuntime> Group<RT> {
             body.put_u8(1);
             let mut answer = Reader(self.host.rpc.call(to.node, body.freeze(), ANSWER_TIMEOUT).await.ok()?);
             answer.u8().ok().filter(|status| *status == STATUS_OK)?;
-            let standing = match answer.u8() {
-                Err(_) | Ok(0) => Standing::Sound,
-                Ok(1) => Standing::Quarantined,
-                Ok(_) => Standing::Diverged,
-            };
-            Some((to, voters.contains(&to), standing))
+            Some((to, voters.contains(&to), Standing::read(&mut answer)))
         };
         let others = self.others();
         let asked = others.iter().copied().filter(|other| !leads || self.acknowledged(*other));
-        let answers: Vec<_> = join_all(asked.map(ask)).await.into_iter().flatten().collect();
-        judge(&answers, others.len(), voters.len())
+        let mut answers: Vec<Answer> = join_all(asked.map(ask)).await.into_iter().flatten().collect();
+        answers.push((self.me, voters.contains(&self.me), Standing::Quarantined(mark)));
+        judge(&answers, others.len() + 1, voters.len())
     }
 
     /// Answers a [survey](Self::survey). `None` if this replica has not applied the entry in time.
@@ -154,7 +175,7 @@ impl<RT: AsyncRuntime> Group<RT> {
                 let state = self.partition.locked().await;
                 match (state.applied.is_some_and(|id| id.index >= index), state.panic_mark()) {
                     _ if state.has_lost_track() => return Some(Standing::Diverged),
-                    (true, Some(_)) => return Some(Standing::Quarantined),
+                    (true, Some(mark)) => return Some(Standing::Quarantined(mark)),
                     (true, None) if state.keyspace.panic_mark() == 0 => return Some(Standing::Sound),
                     _ => {}
                 }
@@ -164,8 +185,8 @@ impl<RT: AsyncRuntime> Group<RT> {
         None
     }
 
-    /// Appends the verdict for `mark` if this replica leads, and waits for it.
-    async fn append_verdict(&self, mark: u64) {
+    /// Appends the verdict for the mark `accepted` if this replica leads and still has `mark`, and waits for it.
+    async fn append_verdict(&self, mark: u64, accepted: u64) {
         let leader = self.raft.server_metrics().borrow_watched().vote.leader_id;
         let verdict = {
             let state = self.partition.locked().await;
@@ -173,7 +194,7 @@ impl<RT: AsyncRuntime> Group<RT> {
             if !self.leads() || state.panic_mark() != Some(mark) || self.log.ends().1 != state.applied {
                 return;
             }
-            Arc::new(Mutations::verdict(mark, state.level))
+            Arc::new(Mutations::verdict(accepted, state.level))
         };
         let (done, finished) = oneshot::channel::<()>();
         let responder = SubBatchResponder::new(Vec::new(), Box::new(move || drop(done)));
@@ -196,18 +217,16 @@ impl<RT: AsyncRuntime> Group<RT> {
             let _ = self.transfer(source).await;
         }
         let _applying = self.resync.applying.lock().await;
-        let index = {
+        let (index, mark) = {
             let mut state = self.partition.locked().await;
-            if state.panic_mark().is_none() || self.stopped.load(Ordering::SeqCst) {
-                return;
-            }
+            let Some(mark) = state.panic_mark().filter(|_| !self.stopped.load(Ordering::SeqCst)) else { return };
             state.abandon_withheld_replies();
-            state.applied.map_or(0, |id| id.index)
+            (state.applied.map_or(0, |id| id.index), mark)
         };
         let has_no_source = async {
             loop {
                 RT::sleep(SOURCE_CHECK_PERIOD).await;
-                if !self.is_receiving() && !matches!(self.survey(index).await, Finding::Source(_)) {
+                if !self.is_receiving() && !matches!(self.survey(index, mark).await, Finding::Source(_)) {
                     break;
                 }
             }
@@ -222,19 +241,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_verdict_needs_a_suspect_majority_and_no_sound_replica() {
-        let [one, two] = [1, 2].map(ReplicaId::unpack);
-        for (answers, others, voters, finding) in [
-            (&[(two, true, Quarantined), (one, true, Diverged)][..], 2, 3, Finding::AllSuspect(Some(two))),
-            (&[(one, true, Quarantined)], 2, 3, Finding::SuspectMajority),
-            (&[(one, true, Quarantined)], 3, 4, Finding::Inconclusive),
-            (&[(one, false, Quarantined)], 3, 3, Finding::Inconclusive),
-            (&[], 2, 3, Finding::Inconclusive),
-            (&[], 0, 1, Finding::AllSuspect(None)),
-            (&[(one, true, Quarantined), (two, false, Sound)], 3, 3, Finding::Source(two)),
-            (&[(one, true, Sound), (two, false, Sound)], 3, 3, Finding::Source(one)),
+    fn a_verdict_needs_no_sound_replica_and_a_majority_that_has_panicked_alike() {
+        let [me, one, two] = [3, 1, 2].map(ReplicaId::unpack);
+        for (others, members, voters, finding) in [
+            (&[(two, true, Quarantined(5)), (one, true, Diverged)][..], 3, 3, Finding::AllSuspect(5, two)),
+            (&[(one, true, Quarantined(7)), (two, true, Quarantined(7))], 3, 3, Finding::AllSuspect(7, one)),
+            (&[(one, true, Quarantined(5))], 3, 3, Finding::Majority(5)),
+            (&[(one, true, Quarantined(7))], 3, 3, Finding::Inconclusive),
+            (&[(one, true, Quarantined(5))], 4, 4, Finding::Inconclusive),
+            (&[(one, false, Quarantined(5))], 4, 3, Finding::Inconclusive),
+            (&[], 3, 3, Finding::Inconclusive),
+            (&[], 1, 1, Finding::AllSuspect(5, me)),
+            (&[(one, true, Quarantined(5)), (two, false, Sound)], 4, 3, Finding::Source(two)),
+            (&[(one, true, Sound), (two, false, Sound)], 4, 3, Finding::Source(one)),
         ] {
-            assert_eq!(judge(answers, others, voters), finding, "{answers:?} of {voters}");
+            let answers = [others, &[(me, true, Quarantined(5))]].concat();
+            assert_eq!(judge(&answers, members, voters), finding, "{answers:?} of {voters}");
         }
     }
 }

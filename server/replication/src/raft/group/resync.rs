@@ -55,7 +55,7 @@ impl<RT: AsyncRuntime> Group<RT> {
     ) -> Result<(), Option<Malformed>> {
         let index = body.u64()?;
         if body.u8().is_ok() {
-            answer.put_u8(self.standing_at(index).await.ok_or(None)? as u8);
+            self.standing_at(index).await.ok_or(None)?.write(answer);
             return Ok(());
         }
         let (meta, reader) = self.partition.open_resync_reader(index).await.ok_or(None)?;
