@@ -94,7 +94,7 @@ pub struct Evidence<'a> {
     pub counters: &'a Counters,
     /// The connection that read every key at the end.
     pub last_connection: u64,
-    /// Partitions whose leader did not change during those reads.
+    /// Partitions whose leader did not change during those reads; none if keys have begun to migrate since.
     pub stable: &'a BTreeSet<PartitionId>,
 }
 

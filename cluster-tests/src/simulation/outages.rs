@@ -92,7 +92,7 @@ pub(super) async fn of_one_node(cluster: &Arc<Cluster>, mut bank: Bank, index: u
     }
 }
 
-/// Restarts a node, whose replicas then have no record of earlier requests. Then the node fails that leads most of them.
+/// Restarts a node, whose replicas then have no record of earlier requests. Then the leader of most of them fails.
 pub(super) async fn after_restart(cluster: &Arc<Cluster>, index: usize, no: NodeNo) {
     let count = cluster.running().len();
     // The second time it leads little, so no election lets its replicas age.

@@ -121,7 +121,7 @@ pub const RARE: &[Row] = &[
     (Bug::EndedReplicaBeginsAgain, &[], &[Absence]),
     (Bug::EmptiedAnswers, &[Contention], &[Merge, Slow]),
     (Bug::OldItemsAreTaken, &[Scripts], &[CutLeader]),
-    (Bug::DivergedSurvivorGoesOn, &[Scripts, LostMarkers], &[KillBesideScript]),
+    (Bug::DivergedSurvivorGoesOn, &[Scripts, LongPipelines, Checkpoints], &[KillBesideScript]),
 ];
 
 /// The runs in which a bug is searched for.

@@ -70,7 +70,7 @@ async fn run(seed: u64, judge: Arc<Judge>, counters: Arc<Counters>, shape: Shape
     panics::reset(&cluster);
     let (formed, struck) = run_load(&cluster, &shape, extras).await;
     let settled = if formed { cluster.settle().await } else { Err("the cluster did not form".into()) };
-    let before = leaders(&cluster);
+    let (before, plan_before) = (leaders(&cluster), cluster.metadata.latest_state().plan.clone());
     let read = match &settled {
         Ok(()) if !judge.is_broken() => read_all(&cluster, extras, shape.skew_ms()).await,
         _ => Ok(0),
@@ -78,7 +78,7 @@ async fn run(seed: u64, judge: Arc<Judge>, counters: Arc<Counters>, shape: Shape
     // Messages on their way to followers arrive meanwhile.
     sleep(ms(300)).await;
     let after = leaders(&cluster);
-    let stable: BTreeSet<PartitionId> =
+    let mut stable: BTreeSet<PartitionId> =
         before.iter().filter(|(id, leader)| after.get(id) == Some(leader)).map(|(id, _)| *id).collect();
     let line = match &read {
         Ok(_) if settled.is_ok() && !judge.is_broken() => extras.wait_in_line(&cluster).await,
@@ -92,6 +92,8 @@ async fn run(seed: u64, judge: Arc<Judge>, counters: Arc<Counters>, shape: Shape
     let (pairs, queues) = cluster.take_histories();
     let transactions = cluster.take_transactions();
     let metadata = cluster.metadata.latest_state();
+    // The planner may begin a migration at rest, too. Its keys are then not where the plan says.
+    stable.retain(|_| metadata.plan == plan_before);
     let nodes = network.nodes();
     judge.finish(&Evidence {
         commands: &commands,

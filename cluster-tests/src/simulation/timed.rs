@@ -53,7 +53,7 @@ pub(super) async fn until_leader_is_ahead(cluster: &Cluster, wants_script: bool)
 }
 
 /// Cuts a leader off for so long that the others replace it, and with it its last entry. At times a follower has missed
-/// earlier entries, and the successor is cut off from it just as it is elected. It must then commit with the old leader.
+/// earlier entries, and the successor is cut off from it just as it is elected. It must commit with the old leader.
 pub(super) async fn cut_off(cluster: &Cluster) {
     let running = cluster.running();
     let laggard = running.get(below(running.len() as u64) as usize).filter(|_| chance(400)).map(|(_, no)| *no);
