@@ -5,8 +5,8 @@
 //! with `LARDER_COMPAT=required`, as in `.ci/run`, it fails if only a package is missing.
 
 use cluster_tests::process::{
-    Client, Cluster, Load, Network, Node, NodeSite, SmallDisk, Value, WallClock, Windows, leave_out, run_larder,
-    wait_until,
+    Client, Cluster, Load, NO_MERGES_BY_LOAD, Network, Node, NodeSite, SmallDisk, Value, WallClock, Windows, leave_out,
+    run_larder, wait_until,
 };
 use rustix::process::Signal;
 use std::net::SocketAddr;
@@ -95,7 +95,7 @@ impl Testbed {
 
 #[test]
 fn crashes_and_stops_hold_writes_up_for_a_moment() {
-    let mut field = Testbed::new(vec![NodeSite::default(); 3]);
+    let mut field = Testbed::with(vec![NodeSite::default(); 3], &[NO_MERGES_BY_LOAD]);
     for stopped in [false, true, false] {
         field.cluster.wait_even();
         let victim = field.cluster.foremost_leader();
@@ -127,7 +127,7 @@ type Cuts = Vec<(usize, usize)>;
 #[test]
 fn a_network_that_is_cut_holds_writes_up_for_a_moment() {
     let Some(network) = Network::or_leave_out(3) else { return };
-    let mut field = Testbed::new(network.places());
+    let mut field = Testbed::with(network.places(), &[NO_MERGES_BY_LOAD]);
     let to = |node: usize| (0..3).filter(move |other| *other != node).map(move |other| (other, node));
     let from = |node: usize| to(node).map(|(other, node)| (node, other));
     for round in 0..5 {

@@ -1,6 +1,6 @@
 //! The memory limit of one and of three nodes, under loads that would exceed it many times over.
 
-use cluster_tests::process::{Client, Cluster, Value};
+use cluster_tests::process::{Client, Cluster, NO_COMPRESSION, Value};
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::{io, thread};
@@ -72,7 +72,7 @@ fn write_through_all(cluster: &Cluster) -> (Vec<u64>, Vec<String>) {
 #[test]
 fn a_node_evicts_in_the_order_of_use_over_all_partitions() {
     const KEYS: usize = 3000;
-    let cluster = Cluster::start(1, &[]);
+    let cluster = Cluster::start(1, &[NO_COMPRESSION]);
     let mut clients: Vec<Client> = (0..4).map(|_| cluster[0].connect().unwrap()).collect();
     let mut uses: Vec<usize> = Vec::new();
     let call = |client: &mut Client, commands: &[String]| {
@@ -125,7 +125,7 @@ fn a_node_evicts_in_the_order_of_use_over_all_partitions() {
 /// policy.
 #[test]
 fn the_smallest_limit_of_three_is_kept_by_all() {
-    let cluster = Cluster::start(3, &[]);
+    let cluster = Cluster::start(3, &[NO_COMPRESSION]);
     // While leaderships still move, some writes may be refused.
     cluster.wait_even();
     let mut small = cluster[1].connect().unwrap();
@@ -152,7 +152,7 @@ fn each_database_keeps_to_its_own_limit() {
     const JOBS_BYTES: u64 = 1 << 20;
     for nodes in [1, 3] {
         let limits = format!("1 {CACHE_BYTES} allkeys-lru 2 {JOBS_BYTES} noeviction");
-        let cluster = Cluster::start(nodes, &["--maxmemory-databases", &limits]);
+        let cluster = Cluster::start(nodes, &[NO_COMPRESSION, "--maxmemory-databases", &limits]);
         cluster.wait_even();
         let connect = |node: usize, database: u32| {
             let mut client = cluster[node % nodes].connect().unwrap();
@@ -202,7 +202,7 @@ fn each_database_keeps_to_its_own_limit() {
 #[test]
 fn three_nodes_stay_under_their_limit_and_refuse_nothing() {
     let limit = LIMIT_BYTES.to_string();
-    let cluster = Cluster::start(3, &["--maxmemory", &limit, "--maxmemory-policy", "allkeys-lru"]);
+    let cluster = Cluster::start(3, &[NO_COMPRESSION, "--maxmemory", &limit, "--maxmemory-policy", "allkeys-lru"]);
     // A node that leads everything at first would evict what was written then.
     cluster.wait_even();
     let (peaks, errors) = write_through_all(&cluster);
@@ -221,7 +221,7 @@ fn three_nodes_stay_under_their_limit_and_refuse_nothing() {
 fn quick_writes_in_a_row_evict_on_a_full_node() {
     const ROUNDS: u64 = 300;
     let limit = LIMIT_BYTES.to_string();
-    let cluster = Cluster::start(1, &["--maxmemory", &limit]);
+    let cluster = Cluster::start(1, &[NO_COMPRESSION, "--maxmemory", &limit]);
     let write = |number: u64| {
         let mut client = cluster[0].connect().unwrap();
         let value = vec![b'x'; VALUE_BYTES];
@@ -243,7 +243,7 @@ fn quick_writes_in_a_row_evict_on_a_full_node() {
 
 /// A single node with 100 small keys.
 fn small_node(policy: &str) -> (Cluster, Client) {
-    let cluster = Cluster::start(1, &["--maxmemory", "64mb", "--maxmemory-policy", policy]);
+    let cluster = Cluster::start(1, &[NO_COMPRESSION, "--maxmemory", "64mb", "--maxmemory-policy", policy]);
     let mut client = cluster[0].connect().unwrap();
     (0..100).for_each(|key| assert_eq!(client.words(&format!("SET small:{key} 1")).unwrap().text(), "OK"));
     (cluster, client)
@@ -288,7 +288,7 @@ fn a_long_value_needs_room_once() {
 #[test]
 fn an_oversized_value_evicts_nothing() {
     const LIMIT: usize = 40 * 1024 * 1024;
-    let cluster = Cluster::start(1, &["--maxmemory", "40mb"]);
+    let cluster = Cluster::start(1, &[NO_COMPRESSION, "--maxmemory", "40mb"]);
     let mut client = cluster[0].connect().unwrap();
     let value = vec![b'x'; VALUE_BYTES];
     for batch in 0..LIMIT / VALUE_BYTES / 100 {
@@ -348,7 +348,7 @@ fn others_are_served_while_a_surplus_leaves() {
     const KEYS: usize = 30_000;
     const LIMIT: usize = 5 * MIB;
     for nodes in [1, 3] {
-        let cluster = Cluster::start(nodes, &[]);
+        let cluster = Cluster::start(nodes, &[NO_COMPRESSION]);
         let mut client = cluster[0].connect().unwrap();
         fill(&mut client, 0..KEYS);
         for node in 0..nodes {
@@ -375,7 +375,8 @@ fn others_are_served_while_a_surplus_leaves() {
 fn long_values_find_room_where_keys_may_go() {
     const LIMIT: usize = 32 * MIB;
     for nodes in [1, 3] {
-        let cluster = Cluster::start(nodes, &["--maxmemory", "32mb", "--maxmemory-policy", "allkeys-lru"]);
+        let cluster =
+            Cluster::start(nodes, &[NO_COMPRESSION, "--maxmemory", "32mb", "--maxmemory-policy", "allkeys-lru"]);
         if nodes > 1 {
             cluster.wait_even();
         }

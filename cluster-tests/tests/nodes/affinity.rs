@@ -1,6 +1,6 @@
 //! Affinity rules and splits: keys migrate between partitions, and no client notices.
 
-use cluster_tests::process::{Client, Cluster, Value, run_larder, wait_until};
+use cluster_tests::process::{Client, Cluster, NO_COMPRESSION, Value, run_larder, wait_until};
 use rustix::process::Signal;
 use serde_json::Value as Json;
 use std::net::SocketAddr;
@@ -216,7 +216,10 @@ fn the_write_ahead_log_of_a_single_node_replays_a_migration() {
 fn a_group_that_does_not_fit_is_refused_or_reported_and_can_be_dropped() {
     const ITEMS: usize = 10_000;
     const FREED: usize = 1000;
-    let cluster = Cluster::start(3, &["--replicas", "2", "--maxmemory", "40mb", "--maxmemory-policy", "noeviction"]);
+    let cluster = Cluster::start(
+        3,
+        &[NO_COMPRESSION, "--replicas", "2", "--maxmemory", "40mb", "--maxmemory-policy", "noeviction"],
+    );
     let client = &mut connect(&cluster, 0);
     until_layout(client, (12, 0), |_| {});
     for key in 0..ITEMS {

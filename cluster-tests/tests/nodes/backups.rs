@@ -1,7 +1,7 @@
 //! `larder backup`, `larder restore` and `redis-cli --cluster backup`.
 
 use cluster_tests::process::{
-    Client, Cluster, Node, NodeOptions, RedisServer, Value, larder_binary, run_larder, wait_until,
+    Client, Cluster, NO_COMPRESSION, Node, NodeOptions, RedisServer, Value, larder_binary, run_larder, wait_until,
 };
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs;
@@ -114,7 +114,7 @@ fn a_restore_fails_unless_everything_arrives() {
     let refused = run_larder(&["backup", file.to_str().unwrap(), "--node", &cluster_port]).unwrap();
     assert!(String::from_utf8_lossy(&refused.stderr).contains("is a cluster port"), "{refused:?}");
 
-    let mut target = lone("target", directory.path(), &["--databases", "2"]);
+    let mut target = lone("target", directory.path(), &["--databases", "2", NO_COMPRESSION]);
     expect(larder("restore", &file, &target, &[]), 1, "--databases 6");
     target.kill();
     target.set_flags(&[]);

@@ -1,7 +1,7 @@
 //! Blocking commands on real nodes: each element goes to exactly one waiting client, whichever node the client waits
 //! at.
 
-use cluster_tests::process::{Client, Cluster, Value, every_slot_writable, wait_until};
+use cluster_tests::process::{Client, Cluster, NO_MERGES_BY_LOAD, Value, every_slot_writable, wait_until};
 use rustix::process::Signal;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -251,7 +251,7 @@ fn ids(entries: &Value) -> Vec<String> {
 
 #[test]
 fn xread_from_the_end_misses_nothing_across_failover() {
-    let mut cluster = Cluster::start(3, &[]);
+    let mut cluster = Cluster::start(3, &[NO_MERGES_BY_LOAD]);
     let addresses = cluster.addresses();
     let slot = connect(addresses[0]).words("CLUSTER KEYSLOT events").unwrap().integer() as u16;
     for round in 0..4 {

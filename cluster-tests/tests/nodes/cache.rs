@@ -1,6 +1,6 @@
 //! Leases, tags and stale values on real nodes.
 
-use cluster_tests::process::{Client, Cluster, Node, Value, run_larder, wait_until};
+use cluster_tests::process::{Client, Cluster, NO_MERGES_BY_LOAD, Node, Value, run_larder, wait_until};
 use larder_client::{Caching, Error, Larder};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -126,7 +126,7 @@ fn invalidations_reach_all_partitions_and_free_their_keys() {
 
 #[test]
 fn tags_survive_restarts_and_joins_but_no_loss_or_backup() {
-    let mut cluster = Cluster::start(1, &["--save", "3600 1"]);
+    let mut cluster = Cluster::start(1, &[NO_MERGES_BY_LOAD, "--save", "3600 1"]);
     let mut client = cluster[0].connect().unwrap();
     fill(&mut client);
     let token = lease(&mut client, "leased");

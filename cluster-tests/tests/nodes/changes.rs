@@ -1,6 +1,6 @@
 //! Keyspace notifications and client-side caching invalidations for changes on other nodes.
 
-use cluster_tests::process::{Client, Cluster, Value, wait_until};
+use cluster_tests::process::{Client, Cluster, NO_COMPRESSION, Value, wait_until};
 use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(60);
@@ -48,7 +48,7 @@ fn keyspace_notifications_arrive_once_on_every_node() {
 /// A single node expires and evicts keys without log entries.
 #[test]
 fn a_single_node_notifies_of_expiry_and_eviction() {
-    let cluster = Cluster::start(1, &["--notify-keyspace-events", "Exe"]);
+    let cluster = Cluster::start(1, &[NO_COMPRESSION, "--notify-keyspace-events", "Exe"]);
     let mut keeper = CachingClient::connect(&cluster, 0);
     let (mut client, mut subscriber) = (cluster[0].connect().unwrap(), cluster[0].connect().unwrap());
     subscriber.words("PSUBSCRIBE __keyevent@0__:*").unwrap();

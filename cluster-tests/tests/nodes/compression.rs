@@ -1,6 +1,6 @@
 //! Full nodes compress their values, restart and resync with all of them, and forecast their hits.
 
-use cluster_tests::process::{Cluster, Node, Value, wait_until};
+use cluster_tests::process::{Cluster, NO_MERGES_BY_LOAD, Node, Value, wait_until};
 use cluster_tests::values::Shape;
 use std::time::Duration;
 
@@ -101,8 +101,10 @@ fn a_database_keeps_more_than_its_quota_over_a_restart() {
 
 #[test]
 fn a_new_replica_compresses_its_snapshots() {
-    let mut cluster =
-        Cluster::start(1, &["--maxmemory", "32mb", "--maxmemory-policy", "noeviction", "--compression", "auto"]);
+    let mut cluster = Cluster::start(
+        1,
+        &[NO_MERGES_BY_LOAD, "--maxmemory", "32mb", "--maxmemory-policy", "noeviction", "--compression", "auto"],
+    );
     each_record(&cluster[0], KEYS, true);
     let added = [cluster.add(), cluster.add()];
     cluster.wait_ready();

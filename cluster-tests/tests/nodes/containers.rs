@@ -1,6 +1,6 @@
 //! A node within the limits of a container. The control group is a tree of ordinary files, which only the node sees.
 
-use cluster_tests::process::{Client, Cluster, Node, NodeOptions, NodeSite, leave_out, wait_until};
+use cluster_tests::process::{Client, Cluster, NO_COMPRESSION, Node, NodeOptions, NodeSite, leave_out, wait_until};
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -49,7 +49,11 @@ fn a_node_follows_the_limits_of_its_control_group() {
     limit_to(400);
     fs::write(root.join("slice/node/cpu.max"), "150000 100000").unwrap();
     let place = NodeSite { launcher, ..NodeSite::default() };
-    let mut node = Node::start("confined", root, NodeOptions { place, ..NodeOptions::default() });
+    let mut node = Node::start(
+        "confined",
+        root,
+        NodeOptions { place, flags: vec![NO_COMPRESSION.into()], ..NodeOptions::default() },
+    );
     node.wait_ready(LIMIT);
     let mut client = node.connect().unwrap();
     assert_eq!(setting(&mut client, "threads"), 1);

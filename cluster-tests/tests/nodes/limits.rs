@@ -1,6 +1,6 @@
 //! Requests that would take too much memory or time are refused before they take it.
 
-use cluster_tests::process::{Client, Cluster, Node, Value, run_larder, wait_until};
+use cluster_tests::process::{Client, Cluster, NO_COMPRESSION, Node, Value, run_larder, wait_until};
 use std::time::Duration;
 
 const MIB: usize = 1 << 20;
@@ -31,7 +31,7 @@ fn set(client: &mut Client, key: &str, bytes: usize) {
 #[test]
 fn no_value_grows_beyond_maxmemory() {
     for nodes in [1, 3] {
-        let cluster = Cluster::start(nodes, &["--maxmemory", "32mb"]);
+        let cluster = Cluster::start(nodes, &[NO_COMPRESSION, "--maxmemory", "32mb"]);
         cluster.wait_even();
         let mut client = cluster[nodes - 1].connect().unwrap();
         (0..100).for_each(|key| set(&mut client, &format!("key:{key}"), 10));
@@ -54,7 +54,7 @@ fn no_value_grows_beyond_maxmemory() {
 
 #[test]
 fn no_string_is_padded_beyond_the_limit_of_its_database() {
-    let cluster = Cluster::start(1, &["--maxmemory-databases", "0 4mb allkeys-lru"]);
+    let cluster = Cluster::start(1, &[NO_COMPRESSION, "--maxmemory-databases", "0 4mb allkeys-lru"]);
     let mut client = cluster[0].connect().unwrap();
     set(&mut client, "key", 10);
     for command in ["SETBIT long 40000000 1", "SETRANGE long 5000000 x", "BITFIELD long SET u8 40000000 1"] {
@@ -66,7 +66,7 @@ fn no_string_is_padded_beyond_the_limit_of_its_database() {
 
 #[test]
 fn resident_memory_follows_the_limit_with_values_of_all_sizes() {
-    let cluster = Cluster::start(1, &["--maxmemory", "64mb", "--save", "", "--compression", "no"]);
+    let cluster = Cluster::start(1, &["--maxmemory", "64mb", "--save", "", NO_COMPRESSION]);
     let mut client = cluster[0].connect().unwrap();
     let Some(idle) = status_bytes(&cluster[0], "RssAnon:") else { return };
     let mut samples: Vec<usize> = (0..1000)
@@ -84,7 +84,7 @@ fn resident_memory_follows_the_limit_with_values_of_all_sizes() {
 
 #[test]
 fn a_full_node_stays_within_the_advised_container() {
-    let cluster = Cluster::start(1, &["--maxmemory", "64mb", "--save", ""]);
+    let cluster = Cluster::start(1, &[NO_COMPRESSION, "--maxmemory", "64mb", "--save", ""]);
     let mut client = cluster[0].connect().unwrap();
     (0..700).for_each(|key| set(&mut client, &format!("filler:{key}"), 100_000));
     let value = vec![b'x'; MIB];
@@ -143,7 +143,8 @@ fn a_full_node_stays_within_the_advised_container() {
 #[test]
 fn what_was_stored_can_be_read() {
     // Unread replies count as memory, so the value could be evicted for its own reply.
-    let cluster = Cluster::start(1, &["--maxmemory", "100mb", "--maxmemory-policy", "noeviction", "--save", ""]);
+    let cluster =
+        Cluster::start(1, &[NO_COMPRESSION, "--maxmemory", "100mb", "--maxmemory-policy", "noeviction", "--save", ""]);
     let mut client = cluster[0].connect().unwrap();
     // More than a request may take besides one value.
     set(&mut client, "long", 70 * MIB);
@@ -168,7 +169,7 @@ fn a_long_reply_is_held_once() {
 
 #[test]
 fn fields_get_a_ttl_at_full_memory() {
-    let cluster = Cluster::start(1, &["--maxmemory-policy", "noeviction"]);
+    let cluster = Cluster::start(1, &[NO_COMPRESSION, "--maxmemory-policy", "noeviction"]);
     let mut client = cluster[0].connect().unwrap();
     client.words("HSET hash field 1").unwrap();
     set(&mut client, "filler", 12 * MIB);

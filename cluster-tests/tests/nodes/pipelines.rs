@@ -1,6 +1,6 @@
 //! Commands that are sent without waiting for replies, transactions among them.
 
-use cluster_tests::process::{Client, Cluster, RedisServer, Value, leave_out, wait_until};
+use cluster_tests::process::{Client, Cluster, NO_COMPRESSION, RedisServer, Value, leave_out, wait_until};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use std::time::{Duration, Instant};
@@ -126,7 +126,7 @@ fn a_transaction_without_memory_takes_no_others_along() {
 fn long_replies_behind_short_ones_arrive_at_every_node() {
     const SHORT: usize = 3000;
     const LONG: usize = 60;
-    let cluster = Cluster::start(3, &["--maxmemory", "32mb"]);
+    let cluster = Cluster::start(3, &[NO_COMPRESSION, "--maxmemory", "32mb"]);
     let value = vec![b'x'; 1 << 20];
     assert_eq!(cluster[0].connect().unwrap().command(&[b"SET", b"{t}long", &value]).unwrap().text(), "OK");
     for node in 0..3 {

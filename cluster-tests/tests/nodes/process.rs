@@ -2,7 +2,7 @@
 //! checked.
 
 use cluster_tests::process::{
-    Cluster, Load, Node, Report, SlotRange, Value, every_slot_writable, run_larder, wait_until,
+    Cluster, Load, NO_MERGES_BY_LOAD, Node, Report, SlotRange, Value, every_slot_writable, run_larder, wait_until,
 };
 use rustix::process::Signal;
 use std::collections::BTreeSet;
@@ -47,7 +47,7 @@ pub fn replicas_held(cluster: &Cluster, asked: usize) -> Vec<u64> {
 
 #[test]
 fn three_nodes_serve_any_key_at_any_node() {
-    let cluster = Cluster::start(3, &[]);
+    let cluster = Cluster::start(3, &[NO_MERGES_BY_LOAD]);
     for node in 0..3 {
         for key in 0..100 {
             let (key, value) = (format!("key:{key}"), format!("value of {node}"));

@@ -2,7 +2,7 @@
 //! clusters whose nodes all start with the same list of nodes.
 
 use cluster_tests::process::{
-    Client, Cluster, Load, Node, NodeOptions, NodeSite, Ports, leave_out, run_larder, wait_until,
+    Client, Cluster, Load, NO_MERGES_BY_LOAD, Node, NodeOptions, NodeSite, Ports, leave_out, run_larder, wait_until,
 };
 use std::net::SocketAddr;
 use std::path::Path;
@@ -134,7 +134,7 @@ fn copy(from: &Path, to: &Path) {
 
 #[test]
 fn a_copied_data_directory_is_refused_and_does_no_harm() {
-    let mut cluster = Cluster::start(3, &[]);
+    let mut cluster = Cluster::start(3, &[NO_MERGES_BY_LOAD]);
     // Replicas still move for a moment after the third node has joined.
     cluster.wait_even();
     cluster.wait_ready();

@@ -1,6 +1,6 @@
 //! Distributed transactions on five nodes: under failures, contention, a drain and eviction.
 
-use cluster_tests::process::{Client, Cluster, Value, run_larder, wait_until};
+use cluster_tests::process::{Client, Cluster, NO_COMPRESSION, Value, run_larder, wait_until};
 use rustix::process::Signal;
 use std::io;
 use std::net::SocketAddr;
@@ -260,7 +260,7 @@ fn write_pairs(mut client: Client, name: usize) -> io::Result<()> {
 
 #[test]
 fn transactions_go_on_while_memory_is_full() {
-    let cluster = five_nodes(&["--maxmemory", "24mb", "--maxmemory-policy", "allkeys-lru"]);
+    let cluster = five_nodes(&[NO_COMPRESSION, "--maxmemory", "24mb", "--maxmemory-policy", "allkeys-lru"]);
     let clients = (0..5).map(|node| (Client::connect(cluster[node].address(), LIMIT).unwrap(), node));
     let writers: Vec<_> = clients.map(|(client, name)| thread::spawn(move || write_pairs(client, name))).collect();
     writers.into_iter().for_each(|writer| writer.join().unwrap().unwrap());

@@ -117,6 +117,7 @@ fn log(info: &PanicHookInfo<'_>, what: &str) {
 }
 
 /// Nothing unwinds, so no other thread sees what this one has left half done, and no checkpoint is written of it.
+#[expect(clippy::disallowed_methods, reason = "the state of the node must not be used any more")]
 fn end_process(info: &PanicHookInfo<'_>) -> ! {
     // Held to the end, so that another thread that panics meanwhile records nothing.
     let mut history = HISTORY.lock();

@@ -24,6 +24,11 @@ pub struct Cluster {
     _turn: Turn,
 }
 
+/// The flag for a test that fills memory with filler values, which would compress to almost nothing.
+pub const NO_COMPRESSION: &str = "--compression=no";
+/// The flag for a test that needs leaders on all nodes after many writes, for which a small cluster merges its keys.
+pub const NO_MERGES_BY_LOAD: &str = "--split-after=0";
+
 /// Number of clusters running in this process.
 static AT_WORK: Mutex<usize> = Mutex::new(0);
 static CHANGED: Condvar = Condvar::new();

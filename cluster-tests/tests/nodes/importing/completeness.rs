@@ -1,11 +1,12 @@
 //! The exit code is 0 if everything has arrived, and only then.
 
 use super::*;
+use cluster_tests::process::NO_COMPRESSION;
 
 #[test]
 fn evicted_keys_are_a_failure_although_they_have_a_ttl() {
     let Ok(redis) = RedisServer::start(false) else { return leave_out("redis-server") };
-    let cluster = Cluster::start(1, &["--maxmemory", "12mb"]);
+    let cluster = Cluster::start(1, &[NO_COMPRESSION, "--maxmemory", "12mb"]);
     let (mut there, value) = (redis.connect().unwrap(), "v".repeat(10_000));
     (0..2000).for_each(|number| drop(there.words(&format!("SET key:{number} {value} EX 86400")).unwrap()));
     let node = cluster[0].address();

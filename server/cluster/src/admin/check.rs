@@ -89,7 +89,7 @@ impl ClusterNode {
 
     /// Executes a step on this node's replica. `None` if there is no such partition.
     pub(crate) async fn serve_check(&self, id: PartitionId, step: CheckStep) -> Option<CheckAnswer> {
-        let (partition, begun) = (self.routes().partitions().iter().nth(id.index())?, Instant::now());
+        let (partition, begun) = (self.routes().partitions().get(id.index())?, Instant::now());
         Some(match step {
             CheckStep::Scan { id, mut begins } => loop {
                 let progress = timeout(WORK_MAX, partition.scan_digests(id, std::mem::take(&mut begins))).await;
