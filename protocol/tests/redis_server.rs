@@ -127,7 +127,7 @@ fn errors_are_those_of_redis() {
         b"*0\r\n*-1\r\n*-5\r\n\r\n\n \r\n\"ping\"\r\n\"p\\x69ng\"\r\n\x0bping\t\r\n*x\r\n",
         &digits,
         &[b"*", &digits[..]].concat(),
-        &[b"*1\r\n$", &digits[..]].concat(),
+        // Redis 8.8 does not refuse an endless bulk length, so that case is only in the decoder's own tests.
     ];
     for case in cases {
         let (theirs, ours) = (redis.answer(case), ours(case, true));

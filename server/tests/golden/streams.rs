@@ -1,7 +1,7 @@
 //! Random commands on streams, and the comparison of their replies.
 //!
-//! After entries were deleted, Redis 7.4 counts the entries read by a group differently from 7.0; these counters are
-//! compared only in rounds without deletions. 7.4 also reports more about consumers, which is left out.
+//! The counters of the entries that a group has read are compared only in rounds without deletions. The times of
+//! consumers are left out, and so is `nacked-count`, which Larder does not report.
 
 use crate::compare::{STALL_MS, says_the_same};
 use crate::generate::Generator;
@@ -39,7 +39,7 @@ fn normal(value: Value, counters: bool) -> Value {
         // Larder reports these only for a stream that has idempotent producers.
         let idempotence =
             ["idmp-duration", "idmp-maxsize", "pids-tracked", "iids-tracked", "iids-added", "iids-duplicates"];
-        if is_name(&element, &idempotence) || is_name(&element, &["inactive", "active-time"]) {
+        if is_name(&element, &idempotence) || is_name(&element, &["inactive", "active-time", "nacked-count"]) {
             elements.next();
             continue;
         }
