@@ -39,8 +39,8 @@ impl DigestScan {
         self.next.is_none()
     }
 
-    /// The digest of the steps so far. Replicas with more items than their leader have not ended with its last step, and
-    /// may still be the ones that are right.
+    /// The digest of the steps so far. Replicas with more items than their leader have not ended with its last step,
+    /// and may still be the ones that are right.
     pub fn digest(&self) -> u64 {
         self.hasher.finish() ^ u64::from(self.has_ended())
     }

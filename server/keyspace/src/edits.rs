@@ -102,13 +102,8 @@ impl Region {
         let recorder = self.undo.as_mut().map_or(Recorder::NONE, |log| log.before_edit(target, &stored, deadline));
         let mut edited = Edit { recorder, ..Edit::new(&mut stored, seed, &self.limits, now) };
         edited.limit_inverses();
-        let result = catch_unwind(AssertUnwindSafe(|| {
-            let result = edit(&mut edited);
-            injection::reach(Stage::Edit);
-            result
-        }));
-        let result = match result {
-            Ok(result) => result,
+        let result = match catch_unwind(AssertUnwindSafe(|| (edit(&mut edited), injection::reach(Stage::Edit)))) {
+            Ok((result, ())) => result,
             Err(panic) => {
                 let is_changed = edited.changed;
                 self.abandon_edit(AbandonedEdit { key, hash, found: (place, at), kind, stored, is_changed });

@@ -5,8 +5,8 @@
 //! quarantine ends in one of two ways, which `raft::group::quarantine` chooses:
 //!
 //! - A resync replaces the items by those of a replica that is not quarantined.
-//! - The leader appends a *verdict*, an entry that subtracts the most common mark from that of every replica. Those that
-//!   have it are released, and all others are quarantined.
+//! - The leader appends a *verdict*, an entry that subtracts the most common mark from that of every replica. Those
+//!   that have it are released, and all others are quarantined.
 //!
 //! The mark is stored as a [`SpeculativeEntry`] of a leader that cannot exist. So it is part of snapshots and
 //! checkpoints, and whatever must not see speculative effects does not see a quarantined replica's items either.
