@@ -1,6 +1,6 @@
 //! The memory limit of one and of three nodes, under loads that would exceed it many times over.
 
-use cluster_tests::process::{Client, Cluster, NO_COMPRESSION, Value};
+use cluster_tests::process::{Client, Cluster, NO_COMPRESSION, NO_MERGES_BY_LOAD, Value};
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::{io, thread};
@@ -125,7 +125,7 @@ fn a_node_evicts_in_the_order_of_use_over_all_partitions() {
 /// policy.
 #[test]
 fn the_smallest_limit_of_three_is_kept_by_all() {
-    let cluster = Cluster::start(3, &[NO_COMPRESSION]);
+    let cluster = Cluster::start(3, &[NO_COMPRESSION, NO_MERGES_BY_LOAD]);
     // While leaderships still move, some writes may be refused.
     cluster.wait_even();
     let mut small = cluster[1].connect().unwrap();
@@ -152,7 +152,7 @@ fn each_database_keeps_to_its_own_limit() {
     const JOBS_BYTES: u64 = 1 << 20;
     for nodes in [1, 3] {
         let limits = format!("1 {CACHE_BYTES} allkeys-lru 2 {JOBS_BYTES} noeviction");
-        let cluster = Cluster::start(nodes, &[NO_COMPRESSION, "--maxmemory-databases", &limits]);
+        let cluster = Cluster::start(nodes, &[NO_COMPRESSION, NO_MERGES_BY_LOAD, "--maxmemory-databases", &limits]);
         cluster.wait_even();
         let connect = |node: usize, database: u32| {
             let mut client = cluster[node % nodes].connect().unwrap();
@@ -202,7 +202,10 @@ fn each_database_keeps_to_its_own_limit() {
 #[test]
 fn three_nodes_stay_under_their_limit_and_refuse_nothing() {
     let limit = LIMIT_BYTES.to_string();
-    let cluster = Cluster::start(3, &[NO_COMPRESSION, "--maxmemory", &limit, "--maxmemory-policy", "allkeys-lru"]);
+    let cluster = Cluster::start(
+        3,
+        &[NO_COMPRESSION, NO_MERGES_BY_LOAD, "--maxmemory", &limit, "--maxmemory-policy", "allkeys-lru"],
+    );
     // A node that leads everything at first would evict what was written then.
     cluster.wait_even();
     let (peaks, errors) = write_through_all(&cluster);
@@ -348,7 +351,7 @@ fn others_are_served_while_a_surplus_leaves() {
     const KEYS: usize = 30_000;
     const LIMIT: usize = 5 * MIB;
     for nodes in [1, 3] {
-        let cluster = Cluster::start(nodes, &[NO_COMPRESSION]);
+        let cluster = Cluster::start(nodes, &[NO_COMPRESSION, NO_MERGES_BY_LOAD]);
         let mut client = cluster[0].connect().unwrap();
         fill(&mut client, 0..KEYS);
         for node in 0..nodes {
@@ -375,8 +378,10 @@ fn others_are_served_while_a_surplus_leaves() {
 fn long_values_find_room_where_keys_may_go() {
     const LIMIT: usize = 32 * MIB;
     for nodes in [1, 3] {
-        let cluster =
-            Cluster::start(nodes, &[NO_COMPRESSION, "--maxmemory", "32mb", "--maxmemory-policy", "allkeys-lru"]);
+        let cluster = Cluster::start(
+            nodes,
+            &[NO_COMPRESSION, NO_MERGES_BY_LOAD, "--maxmemory", "32mb", "--maxmemory-policy", "allkeys-lru"],
+        );
         if nodes > 1 {
             cluster.wait_even();
         }

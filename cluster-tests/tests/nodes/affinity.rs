@@ -191,7 +191,12 @@ fn checkpoints_from_before_and_after_a_migration_have_all_keys() {
         client = restart_all(&mut cluster, signal);
     }
     until_active(&mut client, check);
-    call(&mut client, "LARDER KEYS TOGETHER");
+    wait_until("the restarted nodes have reported their memory", LIMIT, || {
+        match client.words("LARDER KEYS TOGETHER").unwrap() {
+            Value::Error(error) if error.contains("does not answer") => Err(error),
+            reply => Ok(reply.text()),
+        }
+    });
     wait_until("the merge", LIMIT, || {
         (json(&mut client, "LARDER STATUS JSON")["together"] == true).then_some(()).ok_or("not yet")
     });

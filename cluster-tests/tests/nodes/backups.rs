@@ -76,8 +76,7 @@ fn a_backup_brings_everything_to_a_cluster_of_another_size() {
         assert!(!matches!(client.words(command).unwrap(), Value::Error(_)), "{command}");
     }
     let (file, root) = (directory.path().join("all.backup"), ["--user", "root", "--password", "secret"]);
-    // The other setting is the `split-after` of all test nodes.
-    expect(larder("backup", &file, &cluster[1], &root), 0, "keys: 1001, function libraries: 1, users: 3, settings: 2");
+    expect(larder("backup", &file, &cluster[1], &root), 0, "keys: 1001, function libraries: 1, users: 3, settings: 1");
     assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
     assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
     assert_eq!(keys_for_redis(&file), 1000);
@@ -114,10 +113,10 @@ fn a_restore_fails_unless_everything_arrives() {
     let refused = run_larder(&["backup", file.to_str().unwrap(), "--node", &cluster_port]).unwrap();
     assert!(String::from_utf8_lossy(&refused.stderr).contains("is a cluster port"), "{refused:?}");
 
-    let mut target = lone("target", directory.path(), &["--databases", "2", NO_COMPRESSION]);
+    let mut target = lone("target", directory.path(), &["--databases", "2"]);
     expect(larder("restore", &file, &target, &[]), 1, "--databases 6");
     target.kill();
-    target.set_flags(&[]);
+    target.set_flags(&[NO_COMPRESSION]);
     target.start_again();
     target.wait_ready(LIMIT);
     ask(&target, "SET mine 1");

@@ -71,9 +71,8 @@ fn each_element_goes_to_one_and_in_order_of_arrival() {
             client.flush().unwrap();
             waiting.push(client);
             until_blocked(&cluster, 3, number + 1);
-            // The command may still be on its way to the leader. Another command that takes the same way arrives after
-            // it.
-            let there = connect(cluster[number % 3].address()).words(&format!("EXISTS {key}")).unwrap();
+            // The command may still be on its way to the leader. A write takes the same way, and arrives after it.
+            let there = connect(cluster[number % 3].address()).words(&format!("DEL {key}")).unwrap();
             assert_eq!(there, Value::Integer(0));
         }
         let mut pusher = connect(cluster[0].address());

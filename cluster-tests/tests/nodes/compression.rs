@@ -1,6 +1,6 @@
 //! Full nodes compress their values, restart and resync with all of them, and forecast their hits.
 
-use cluster_tests::process::{Cluster, NO_MERGES_BY_LOAD, Node, Value, wait_until};
+use cluster_tests::process::{Cluster, NO_COMPRESSION, NO_MERGES_BY_LOAD, Node, Value, wait_until};
 use cluster_tests::values::Shape;
 use std::time::Duration;
 
@@ -118,7 +118,7 @@ fn a_new_replica_compresses_its_snapshots() {
 
 #[test]
 fn status_says_what_more_memory_would_bring() {
-    let cluster = Cluster::start(3, &["--maxmemory", "32mb"]);
+    let cluster = Cluster::start(3, &[NO_COMPRESSION, "--maxmemory", "32mb"]);
     cluster.wait_even();
     let (mut client, value) = (cluster[1].connect().unwrap(), [b'v'; 4000]);
     // A loop over slightly more keys than fit: LRU misses all of them.

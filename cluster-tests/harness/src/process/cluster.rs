@@ -34,14 +34,14 @@ static AT_WORK: Mutex<usize> = Mutex::new(0);
 static CHANGED: Condvar = Condvar::new();
 
 /// A permit to run a cluster. Test machines have few cores, and a node that gets no CPU time looks dead to the others.
-/// So clusters run one after another, but in `tests/nodes`, where they mostly wait, three at a time.
+/// So clusters run one after another, but in `tests/nodes`, where they mostly wait, two at a time.
 struct Turn;
 
 impl Turn {
     fn wait() -> Self {
         let program = std::env::args().next().unwrap_or_default();
         let name = Path::new(&program).file_name().unwrap_or_default().to_string_lossy();
-        let most = if name.starts_with("nodes-") { 3 } else { 1 };
+        let most = if name.starts_with("nodes-") { 2 } else { 1 };
         let mut at_work = AT_WORK.lock();
         while *at_work >= most {
             CHANGED.wait(&mut at_work);
