@@ -221,7 +221,7 @@ fn clock_jumps_do_not_change_expiry() {
             Err(reason) => return leave_out(&reason),
         }
     }
-    let mut field = Testbed::new(places);
+    let mut field = Testbed::with(places, &[NO_MERGES_BY_LOAD]);
     for (ahead_seconds, jumping) in [(60, 0), (-3600, 1), (3600, 2)] {
         let keys = ExpiringKeys::begin(&field.cluster);
         let asked = &field.cluster[(jumping + 1) % 3];

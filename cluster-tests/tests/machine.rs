@@ -57,7 +57,8 @@ fn a_full_disk_is_waited_for() {
     };
     let directory = tempfile::tempdir().unwrap();
     let place = NodeSite { data: Some(disk.path().join("data")), ..NodeSite::default() };
-    let mut alone = start("alone", &directory, place, &["--shutdown-grace", "0"]);
+    // A node whose final checkpoint fails keeps running.
+    let mut alone = start("alone", &directory, place, &["--shutdown-grace", "0", "--save", ""]);
     let mut client = alone.connect().unwrap();
     assert_eq!(say(&mut client, "SET k v"), "OK");
     let mut second = disk.while_full(|| {

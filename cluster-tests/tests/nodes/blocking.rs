@@ -61,6 +61,8 @@ fn without_a_majority_waits_end_with_an_error() {
 #[test]
 fn each_element_goes_to_one_and_in_order_of_arrival() {
     let cluster = Cluster::start(3, &[]);
+    // A new leader does not know the order.
+    cluster.wait_even();
     let keys: Vec<String> = (0..6).map(|key| format!("queue:{key}")).collect();
     for key in &keys {
         let mut waiting: Vec<Client> = Vec::new();

@@ -1,8 +1,9 @@
 //! `larder check` finds a replica that differs while clients work, and repairs it.
 
 use crate::panics::{metric, say, start};
-use cluster_tests::process::{Cluster, Load, run_larder};
+use cluster_tests::process::{Cluster, Load, run_larder, wait_until};
 use serde_json::Value as Json;
+use std::time::Duration;
 
 /// The exit code and the output of `larder check` with these flags.
 fn check(cluster: &Cluster, flags: &[&str]) -> (i32, String) {
@@ -61,4 +62,18 @@ fn a_replica_that_cannot_be_checked_fails_the_check() {
     cluster[2].kill();
     let (code, report) = check(&cluster, &["--json", "--repair"]);
     assert_eq!((code, replicas(&report, "unchecked").len(), replicas(&report, "equal").len()), (4, 12, 24), "{report}");
+}
+
+#[test]
+fn partitions_that_a_merge_has_emptied_are_checked_at_their_own_leaders() {
+    let cluster = Cluster::start(3, &[]);
+    cluster.wait_even();
+    let client = &mut cluster[0].connect().unwrap();
+    wait_until("the keys are merged", Duration::from_secs(60), || {
+        client.words("RENAME a b").unwrap();
+        let status = say(client, "LARDER STATUS JSON");
+        (serde_json::from_str::<Json>(&status).unwrap()["together"] == true).then_some(()).ok_or(status)
+    });
+    let (code, report) = check(&cluster, &[]);
+    assert_eq!(code, 0, "{report}");
 }

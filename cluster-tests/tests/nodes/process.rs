@@ -246,7 +246,8 @@ fn solo_grows_to_three_nodes_while_clients_work() {
 /// Nodes of these tests save nothing (`--save ""`), so a single one begins empty. It serves again all the same.
 #[test]
 fn a_solo_node_that_was_killed_or_stopped_serves_again() {
-    let mut cluster = Cluster::start(1, &[]);
+    // Without checkpoints, it starts empty each time.
+    let mut cluster = Cluster::start(1, &["--save", ""]);
     for killed in [true, false, true, true] {
         let mut client = cluster[0].connect().unwrap();
         for key in 0..200 {

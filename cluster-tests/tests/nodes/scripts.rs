@@ -218,8 +218,9 @@ fn a_script_without_end_is_stopped_and_costs_no_leadership() {
 /// The script holds the lock of all keys, and cannot be killed because it has written.
 #[test]
 fn a_script_that_has_changed_data_and_never_ends_goes_with_its_node() {
-    let mut cluster =
-        Cluster::start(3, &["--shutdown-grace", "2", "--busy-reply-threshold", "300", "--keys", "together"]);
+    // A final checkpoint would wait for the script.
+    let flags = ["--save", "", "--shutdown-grace", "2", "--busy-reply-threshold", "300", "--keys", "together"];
+    let mut cluster = Cluster::start(3, &flags);
     let mut client = cluster[0].connect().unwrap();
     eval(&mut client, "return redis.call('SET', 'kept', 1)", &["0"]).unwrap();
     let leader = cluster.foremost_leader();

@@ -132,7 +132,7 @@ impl Check<'_> {
     }
 
     fn leader(&self) -> Option<NodeNo> {
-        self.node.routes().topology().owners.get(self.partition.index())?.leader
+        self.node.routes().leader(self.partition)
     }
 
     /// The nodes of the voters.
@@ -144,6 +144,7 @@ impl Check<'_> {
 
     async fn compare(&self) -> Result<PartitionCheck, String> {
         let topology = self.node.routes().topology();
+        self.node.routes().partitions().get(self.partition.index()).ok_or("ERR there is no such partition")?;
         let replica = |no: NodeNo, state, scan: Option<ReplicaDigest>| ReplicaCheck {
             node: no.0,
             client: topology.node(no).map(|node| node.client.to_string()).unwrap_or_default(),
