@@ -31,6 +31,7 @@ fn invariants_hold_under_drawn_features_and_faults() {
     report.take(run(0..6, Focus::on(&[Feature::Migrations, Feature::StringGroups, Feature::LowLoad], &stops)));
     report.take(run(0..12, Focus::on(&[], &[Fault::Absence])));
     report.take(run(0..8, Focus::on(&[Feature::Sharded, Feature::Lists, Feature::StringGroups], &[Fault::FullMemory])));
+    report.take(run(0..4, Focus::on(&[Feature::Scripts, Feature::Json], &[Fault::Panic])));
     println!("{}{}{} seeds in {:.0} s", report.counters, report.coverage, report.seeds, report.took.as_secs_f64());
 
     let features = |features: &[Feature]| Factors::of(features, &[]);
@@ -65,7 +66,7 @@ fn invariants_hold_under_drawn_features_and_faults() {
         ("nodes whose replicas were rebuilt", 1),
         ("starts in which replicas kept their ids", 30),
         ("new generations", 20),
-        ("panics at leaders", 3),
+        ("panics at leaders", 10),
         ("panics at followers", 10),
         ("panics at all replicas", 10),
         ("panics in replay", 1),
