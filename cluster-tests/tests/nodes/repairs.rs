@@ -1,7 +1,7 @@
 //! Rebalancing after a node stays away, and during drains that complete or are cancelled.
 
 use super::process::{members, replicas_held};
-use cluster_tests::process::{Cluster, Load, every_slot_writable, run_larder, wait_until};
+use cluster_tests::process::{Cluster, Load, NO_COMPRESSION, Value, every_slot_writable, run_larder, wait_until};
 use std::time::{Duration, Instant};
 
 const LIMIT: Duration = Duration::from_secs(60);
@@ -55,6 +55,38 @@ fn replicas_of_a_node_that_stays_away_are_rebuilt_on_others() {
     load.set_addresses(cluster.addresses());
     load.progress(PHASE);
     load.stop().verify(cluster[3].address());
+}
+
+#[test]
+fn repair_waits_until_the_others_can_evict_enough() {
+    let mut cluster = Cluster::start(4, &["--maxmemory", "24mb", "--maxmemory-policy", "volatile-lru", NO_COMPRESSION]);
+    until_replicas(&cluster, 0, [9; 4]);
+    let (mut client, value) = (cluster[0].connect().unwrap(), "x".repeat(20_000));
+    let mut refused = (0..2_000).filter(|key| client.words(&format!("SET k{key} {value}")).unwrap().text() != "OK");
+    let keys = refused.next().expect("the cluster becomes full");
+
+    cluster[3].kill();
+    let mut ok = |command: &str| {
+        wait_until(command, LIMIT, || match client.words(command).unwrap() {
+            Value::Error(error) => Err(error),
+            _ => Ok(()),
+        });
+    };
+    let drained = cluster[3].address().to_string();
+    for node in 0..3 {
+        // Each node fetches the stats of the others for this, so the metadata leader has them, too.
+        let plan = json(&cluster, node, &["plan", "drain", &drained]);
+        assert!(plan["notes"][0].as_str().unwrap().contains("refuses writes"), "{plan}");
+    }
+    ok("CONFIG SET repair-after 1");
+    wait_until("status says why nothing is rebuilt", LIMIT, || match &members(&cluster, 0)[3]["repair"] {
+        repair if repair["state"] == "no-room" => Ok(()),
+        other => Err(other.clone()),
+    });
+    assert_eq!(replicas_held(&cluster, 0), [9; 4]);
+
+    (0..keys).for_each(|key| ok(&format!("EXPIRE k{key} 3600")));
+    until_replicas(&cluster, 0, [12, 12, 12, 0]);
 }
 
 #[test]

@@ -267,6 +267,7 @@ mod table;
 mod tests;
 pub mod transactions;
 mod undo;
+mod unevictable;
 mod victims;
 mod watch;
 pub use access_log::{Access, Horizon};

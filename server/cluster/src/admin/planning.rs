@@ -1,6 +1,6 @@
 //! Dry run of adding or draining a node: estimates how much data would move, and how long that would take.
 
-use crate::health::stats::{AllStats, PeerStats, partition_bytes};
+use crate::health::stats::{AllStats, PeerStats, partition_bytes, unevictable_bytes};
 use crate::placement::layout::{has_outgrown_one_partition, next_plan};
 use crate::reconciler::wanted_targets;
 use larder_base::ids::{Incarnation, NodeName, NodeNo, PartitionId};
@@ -32,12 +32,15 @@ pub fn plan(state: &MetadataState, stats: &AllStats, change: &Change, drained: O
     let mut plan = Plan::default();
     let mut nodes: BTreeMap<NodeNo, PlannedNode> = BTreeMap::new();
     let mut coming: BTreeMap<NodeNo, IncomingBytes> = BTreeMap::new();
+    let mut unevictable_then: BTreeMap<NodeNo, u64> = BTreeMap::new();
     let replicas_then = then.replicas().min(then.hosts().len());
     for (index, (record, target)) in state.partitions.iter().zip(&targets).enumerate() {
-        let bytes = match state.keys.is_bound() && !then.keys.is_bound() && index < state.initial_partitions().into() {
-            true => partition_bytes(stats, PartitionId(0)) / u64::from(state.initial_partitions()),
-            false => partition_bytes(stats, PartitionId(index as u16)),
-        };
+        let spreads = state.keys.is_bound() && !then.keys.is_bound() && index < state.initial_partitions().into();
+        let [bytes, unevictable] = [partition_bytes, unevictable_bytes].map(|size| match spreads {
+            true => size(stats, PartitionId(0)) / u64::from(state.initial_partitions()),
+            false => size(stats, PartitionId(index as u16)),
+        });
+        target.iter().for_each(|no| *unevictable_then.entry(*no).or_default() += unevictable);
         let (now, then): (BTreeSet<_>, BTreeSet<_>) = (record.target.iter().collect(), target.iter().collect());
         for no in now.union(&then) {
             let (holds, will) = (now.contains(*no), then.contains(*no));
@@ -54,6 +57,9 @@ pub fn plan(state: &MetadataState, stats: &AllStats, change: &Change, drained: O
                 _ => {}
             }
         }
+    }
+    for (no, node) in &mut nodes {
+        node.evicts &= unevictable_then.get(no).is_none_or(|bytes| *bytes <= node.budget_bytes);
     }
     plan.bytes = coming.values().map(IncomingBytes::bytes).sum();
     plan.seconds = seconds(state, stats, &coming);
@@ -319,6 +325,20 @@ pub(crate) mod tests {
         stats.get_mut(&NodeNo(2)).unwrap().budget_bytes = 1000;
         let plan = drain(&state, &stats, 4);
         assert!(!plan.has_memory && plan.notes[0].contains("refuses writes"), "{plan}");
+    }
+
+    #[test]
+    fn a_node_is_spared_only_if_the_others_can_evict_enough() {
+        let (state, mut stats) = cluster(4);
+        // Each of the three that stay would hold 1,200 bytes.
+        for (unevictable, can) in [(0, true), (80, true), (90, false)] {
+            for one in stats.values_mut() {
+                (one.budget_bytes, one.evicts) = (1000, true);
+                one.unevictable = one.held.keys().map(|partition| (*partition, unevictable)).collect();
+            }
+            assert_eq!(can_spare(&state, &stats, NodeNo(4)), can, "{unevictable}");
+            assert_eq!(drain(&state, &stats, 4).notes[0].contains("evicts keys"), can);
+        }
     }
 
     #[test]

@@ -40,6 +40,10 @@ pub struct PeerStats {
     pub busy_percent: u64,
     /// Size of each partition that the node holds.
     pub held: BTreeMap<u16, u64>,
+    /// The part of `held` that cannot be evicted, such as keys without a TTL under a `volatile` policy. Only a node
+    /// that evicts reports it.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub unevictable: BTreeMap<u16, u64>,
     /// Bytes received so far of each incoming snapshot.
     pub arriving: BTreeMap<u16, u64>,
     /// Rate of incoming snapshots in bytes per second; 0 if the node has not received a large one recently.
@@ -79,6 +83,8 @@ impl<RT: AsyncRuntime> Member<RT> {
         };
         for partition in self.routes.partitions().iter().filter(|one| !one.is_absent() && one.role() != Role::Absent) {
             stats.held.insert(partition.id().0, partition.memory_bytes() as u64);
+            let unevictable = stats.evicts.then(|| partition.unevictable_bytes()).flatten().filter(|bytes| *bytes > 0);
+            stats.unevictable.extend(unevictable.map(|bytes| (partition.id().0, bytes as u64)));
         }
         for group in self.replicas.groups() {
             let (bytes, speed) = group.arrivals();
@@ -154,4 +160,9 @@ pub(crate) fn cpu_ns() -> u64 {
 /// The size of a partition: the largest that any node reports.
 pub fn partition_bytes(all: &AllStats, partition: PartitionId) -> u64 {
     all.values().filter_map(|stats| stats.held.get(&partition.0).copied()).max().unwrap_or(0)
+}
+
+/// The part of a partition's size that cannot be evicted.
+pub fn unevictable_bytes(all: &AllStats, partition: PartitionId) -> u64 {
+    all.values().filter_map(|stats| stats.unevictable.get(&partition.0).copied()).max().unwrap_or(0)
 }

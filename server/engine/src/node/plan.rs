@@ -48,7 +48,7 @@ pub struct PlannedNode {
     /// Its memory limit, or the memory of its machine; 0 if that is not known.
     #[serde(rename = "room_bytes")]
     pub budget_bytes: u64,
-    /// Whether it evicts when full, rather than refuse writes.
+    /// Whether it evicts when full and enough can be evicted. If not, it refuses writes.
     pub evicts: bool,
 }
 

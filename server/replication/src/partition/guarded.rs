@@ -394,6 +394,11 @@ impl Partition {
         self.enter().and_then(|mut state| rank::unused(&mut state, now))
     }
 
+    /// The memory that no eviction can free. `None` while the partition is busy.
+    pub fn unevictable_bytes(&self) -> Option<usize> {
+        self.enter().map(|state| state.keyspace.unevictable_bytes())
+    }
+
     /// Bytes of the keyspace, as of the last release of the lock.
     pub fn memory_bytes(&self) -> usize {
         self.memory_bytes.load(Ordering::Relaxed)
