@@ -49,6 +49,7 @@ pub struct Node {
     pub member: Arc<Member<Sim>>,
     pub dispatcher: Arc<Dispatcher>,
     port: Arc<dyn NodePort>,
+    maintenance: Arc<Maintenance>,
 }
 
 /// What a machine's disk stores about its node.
@@ -218,7 +219,7 @@ impl Node {
             spawn(watchdog::run(Arc::downgrade(&port)));
             spawn(propagation::learn(Arc::downgrade(&port)));
         }
-        let gate = maintenance as Arc<dyn MemoryGate>;
+        let gate = Arc::clone(&maintenance) as Arc<dyn MemoryGate>;
         let dispatcher = Dispatcher::within(env(), Arc::clone(routes), Arc::clone(&port), gate, stats);
         spawn(Dispatcher::recover_transactions(Arc::downgrade(&dispatcher)));
         if settings.migrates {
@@ -226,7 +227,13 @@ impl Node {
         } else {
             spawn(Dispatcher::complete_abandoned_merges(Arc::downgrade(&dispatcher)));
         }
-        Self { pid, member, dispatcher, port }
+        Self { pid, member, dispatcher, port, maintenance }
+    }
+
+    /// Like CONFIG SET maxmemory; runs in this node's process.
+    pub fn double_memory_limit(&self) {
+        let limit_bytes = 2 * self.member.budget.limit_bytes();
+        self.maintenance.configure(limit_bytes, EvictionPolicy::VolatileLru, LfuParameters::default());
     }
 
     pub fn keys_migrated(&self) -> u64 {

@@ -1,4 +1,4 @@
-//! Faults that are made with commands: merges and splits of the keys, and full memory.
+//! What an operator does with commands: merges and splits of the keys, filling memory and raising its limit.
 
 use super::cluster::Cluster;
 use super::extras::{ask, ask_words};
@@ -8,6 +8,7 @@ use super::runtime::{ENV, ms, sleep, spawn_on};
 use crate::process::Value;
 use larder_base::map_epoch::KeyOrder;
 use larder_metadata::MetadataCommand;
+use larder_replication::partition::Partition;
 use std::sync::Arc;
 
 /// Longer than a node waits for partitions to be co-located.
@@ -16,6 +17,8 @@ const TRIES_MAX: u32 = 20;
 /// The most values of each length that fill the memory, and for how long they stay: longer than any lock may.
 const FILLERS_MAX: usize = 100;
 pub(super) const FULL_MS: u64 = 4_000;
+/// The largest migration step that may pass a full node.
+const PASSING_BYTES_MAX: usize = 32 * 1024;
 
 /// Keeps the keys spread on a cluster of any size, as `larder keys spread` does.
 pub(super) async fn keep_spread(cluster: &Cluster) {
@@ -110,4 +113,24 @@ pub(super) async fn tolerate_loss(cluster: &Cluster) {
     while cluster.metadata.propose(None, command.clone()).await.is_err() {
         sleep(ms(20)).await;
     }
+}
+
+/// Raises the memory limits if a migration has stalled at an item that is too large to pass a full node, as the warning
+/// in `larder status` advises. Returns whether it did.
+pub(super) fn relieve_stalled_migration(cluster: &Cluster) -> bool {
+    let has_large_item = |partition: &Arc<Partition>| {
+        let mut largest = 0;
+        partition.lock().keyspace.survey(0, usize::MAX, 0, &mut |_, _, bytes| largest = largest.max(bytes));
+        largest > PASSING_BYTES_MAX
+    };
+    let nodes = cluster.network.nodes();
+    let is_due = nodes.iter().any(|node| node.dispatcher.migration_lacks_memory())
+        && nodes.iter().any(|node| node.member.routes.partitions().iter().any(has_large_item));
+    if is_due {
+        cluster.network.judge.note(|| "an operator doubles the memory limits".into());
+        for node in nodes {
+            spawn_on(node.pid, async move { node.double_memory_limit() });
+        }
+    }
+    is_due
 }

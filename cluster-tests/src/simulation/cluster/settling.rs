@@ -3,6 +3,7 @@
 use super::Cluster;
 use crate::simulation::invariants::locks;
 use crate::simulation::node::{Identity, Node};
+use crate::simulation::operator;
 use crate::simulation::runtime::{Sim, current, ms, sleep};
 use larder_base::ids::{NodeNo, PartitionId, ReplicaId};
 use larder_base::topology::NodeState;
@@ -49,8 +50,10 @@ impl Cluster {
     pub async fn settle(&self) -> Result<(), String> {
         self.remove_the_lost().await;
         let deadline_ns = current().now_ns() + SETTLE_MS_MAX * 1_000_000;
+        let mut has_raised_limits = false;
         loop {
             sleep(ms(50)).await;
+            has_raised_limits = has_raised_limits || operator::relieve_stalled_migration(self);
             let reason = match self.unsettled_reason() {
                 None => return Ok(()),
                 Some(reason) => reason,
@@ -103,12 +106,10 @@ impl Cluster {
         };
         let mut text = format!("metadata: {:?} leads, members {:?}", self.metadata.leader(), self.metadata.members());
         for node in &nodes {
-            let describe = |partition: &Arc<Partition>| {
-                let state = partition.lock();
-                (state.role, state.keyspace.shape(), state.applied().map(|id| id.index))
-            };
-            let roles: Vec<_> = node.member.routes.partitions().iter().map(describe).collect();
-            text += &format!("\n    {:?} {roles:?}, without a link to {:?}", node.member.me, cut_off(node));
+            let (budget, map) = (&node.member.budget, node.member.routes.key_map());
+            text += &format!("\n    {:?}, without a link to {:?}, ", node.member.me, cut_off(node));
+            text += &format!("{} of {} bytes, key map {}", budget.used_bytes(), budget.limit_bytes(), map.version);
+            text.extend(node.member.routes.partitions().iter().filter_map(|partition| describe_replica(partition)));
         }
         for record in &self.metadata.latest_state().partitions {
             text += &format!("\n    {record:?}");
@@ -194,6 +195,21 @@ impl Cluster {
         };
         Sim::timeout(ms(60_000), done).await.is_ok()
     }
+}
+
+fn describe_replica(partition: &Partition) -> Option<String> {
+    let state = Some(partition.lock()).filter(|state| state.role != Role::Absent)?;
+    let (keyspace, applied) = (&state.keyspace, state.applied().map(|id| id.index));
+    let locks: Vec<_> = keyspace.transactions().lock_ids().collect();
+    Some(format!(
+        "\n        partition {}: {:?}, applied {applied:?}, {:?}, {} + {} bytes, key map {:?}, locks {locks:?}",
+        partition.id(),
+        state.role,
+        keyspace.shape(),
+        keyspace.memory_bytes(),
+        partition.log_bytes(),
+        keyspace.ownership().map(|own| (own.map.version, own.last_change())),
+    ))
 }
 
 fn unsettled_reason_of(state: &MetadataState, nodes: &[Arc<Node>], id: PartitionId) -> Option<String> {
