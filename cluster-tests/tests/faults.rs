@@ -63,7 +63,7 @@ impl Testbed {
         let port = self.cluster[node].ports().cluster;
         wait_until("others lead what it led", LIMIT, || {
             let asked = (node + 1) % self.cluster.len();
-            let ranges = self.cluster.slots(asked).map_err(|error| error.to_string())?;
+            let ranges = self.cluster.leaders(asked).map_err(|error| error.to_string())?;
             let led = ranges.iter().filter(|range| range.ports.first() == Some(&port)).count();
             if led == 0 { Ok(()) } else { Err(format!("it leads {led} partitions")) }
         });
@@ -221,7 +221,7 @@ fn clock_jumps_do_not_change_expiry() {
             Err(reason) => return leave_out(&reason),
         }
     }
-    let mut field = Testbed::with(places, &[NO_MERGES_BY_LOAD]);
+    let mut field = Testbed::new(places);
     for (ahead_seconds, jumping) in [(60, 0), (-3600, 1), (3600, 2)] {
         let keys = ExpiringKeys::begin(&field.cluster);
         let asked = &field.cluster[(jumping + 1) % 3];
