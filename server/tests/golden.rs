@@ -28,6 +28,8 @@ mod nodes;
 mod ports;
 #[path = "golden/redis.rs"]
 mod redis;
+#[path = "golden/redis_version.rs"]
+mod redis_version;
 #[path = "golden/reply.rs"]
 mod reply;
 #[path = "golden/scripts.rs"]
@@ -118,7 +120,7 @@ fn compare_at(port: u16) {
 /// Runs `round` for every seed with empty keyspaces; the seeds use RESP2 and RESP3 in turn.
 fn rounds(count: u64, mut round: impl FnMut(&mut RedisServer, &mut Subject, u64)) {
     let Some(mut server) = RedisServer::start() else {
-        return left_out::leave_out("redis-server");
+        return left_out::leave_out(crate::redis_version::REFERENCE);
     };
     let variable = |name| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     let count = if NODE.get().is_some() { NODE_SEEDS } else { count };

@@ -45,6 +45,8 @@ mod pipeline;
 mod ports;
 #[path = "wire/redis.rs"]
 mod redis;
+#[path = "golden/redis_version.rs"]
+mod redis_version;
 #[path = "wire/rollback.rs"]
 mod rollback;
 #[path = "wire/secrecy.rs"]

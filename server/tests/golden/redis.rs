@@ -15,8 +15,9 @@ pub struct RedisServer {
 }
 
 impl RedisServer {
-    /// Starts a server; `None` if redis-server is not installed.
+    /// Starts a server; `None` if the reference version is not installed.
     pub fn start() -> Option<Self> {
+        crate::redis_version::check()?;
         let directory = tempfile::tempdir().expect("a temporary directory");
         let socket = directory.path().join("redis.sock");
         let mut process = Command::new("redis-server")

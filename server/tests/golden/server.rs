@@ -25,7 +25,7 @@ const SCENARIOS: [(&str, Scenario); 10] = [
 ];
 
 fn compare(port: u16) {
-    let Some(redis) = RedisServer::start() else { return left_out::leave_out("redis-server") };
+    let Some(redis) = RedisServer::start() else { return left_out::leave_out(crate::redis_version::REFERENCE) };
     let run = |scenario: Scenario, connect: Connect<'_>| {
         let mut client = connect();
         assert_eq!(client.ask("FLUSHALL"), "+OK\r\n");

@@ -65,7 +65,7 @@ fn shown(wire: &mut Wire) -> Vec<String> {
 #[test]
 fn rules_and_refusals_are_those_of_redis() {
     let Some(redis) = Redis::start() else {
-        return crate::left_out::leave_out("redis-server");
+        return crate::left_out::leave_out(crate::redis_version::REFERENCE);
     };
     let node = Node::alone(&[]);
     let mut wires = [redis.address, node.address(PortKind::Client)].map(Wire::connect);

@@ -154,7 +154,7 @@ const DIFFERENT: &[(&str, &[&str])] = &[
 #[test]
 fn commands_are_described_as_redis_describes_them() {
     let Some(redis) = Redis::start() else {
-        return crate::left_out::leave_out("redis-server");
+        return crate::left_out::leave_out(crate::redis_version::REFERENCE);
     };
     let node = Node::start(&[]);
     let [theirs, ours] =

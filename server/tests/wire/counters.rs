@@ -75,7 +75,7 @@ fn errors_are_counted_as_redis_counts_them() {
     assert!(got.contains(&"lpush calls 5 rejected 0 failed 5".to_string()), "{got:#?}");
     assert!(got.contains(&"memory calls 0 rejected 1 failed 0".to_string()), "{got:#?}");
     let Some(redis) = Redis::start() else {
-        return crate::left_out::leave_out("redis-server");
+        return crate::left_out::leave_out(crate::redis_version::REFERENCE);
     };
     let expected = errors_after(&mut Wire::connect(redis.address), LINES);
     assert_eq!(got, expected);

@@ -70,7 +70,7 @@ fn key_events_of_distributed_transactions_are_those_of_redis_for_each_key() {
 fn compare_events(start: fn(&[(&str, &str)]) -> Node, arrange: fn(&str) -> String) {
     let settings = ["--notify-keyspace-events", "KEA"];
     let Some(redis) = Redis::start_with(&settings) else {
-        return crate::left_out::leave_out("redis-server");
+        return crate::left_out::leave_out(crate::redis_version::REFERENCE);
     };
     let node = start(&[("notify-keyspace-events", "KEA")]);
     let addresses = [redis.address, node.address(PortKind::Client)];

@@ -61,7 +61,7 @@ fn moves(from: &mut Wire, to: &mut Wire, address: SocketAddr, stays: bool) {
 #[test]
 fn keys_go_to_redis_and_come_back() {
     let Some(redis) = Redis::start() else {
-        return crate::left_out::leave_out("redis-server");
+        return crate::left_out::leave_out(crate::redis_version::REFERENCE);
     };
     let (node, other) = (Node::start(&[]), Node::start(&[]));
     let (here, there) = (node.address(PortKind::Client), other.address(PortKind::Client));
@@ -92,7 +92,7 @@ fn keys_go_to_redis_and_come_back() {
 #[test]
 fn what_the_target_refuses_stays() {
     let Some(redis) = Redis::start_with(&["--requirepass", "secret"]) else {
-        return crate::left_out::leave_out("redis-server");
+        return crate::left_out::leave_out(crate::redis_version::REFERENCE);
     };
     let node = Node::start(&[]);
     let (mut ours, mut theirs) = (node.connect(), Wire::connect(redis.address));

@@ -18,6 +18,7 @@ impl Redis {
     }
 
     pub(super) fn start_with(more: &[&str]) -> Option<Self> {
+        crate::redis_version::check()?;
         let address = SocketAddr::from(([127, 0, 0, 1], free_ports(1)[0]));
         let port = address.port().to_string();
         let args = ["--port", &port, "--bind", "127.0.0.1", "--save", "", "--dir", "/tmp"];
@@ -151,7 +152,7 @@ const EDGES: &[&str] = &[
 #[test]
 fn numbers_at_the_edges_are_answered_as_redis_does() {
     let Some(redis) = Redis::start() else {
-        return crate::left_out::leave_out("redis-server");
+        return crate::left_out::leave_out(crate::redis_version::REFERENCE);
     };
     let node = Node::start(&[]);
     let mut wires = [redis.address, node.address(PortKind::Client)].map(Wire::connect);
@@ -197,7 +198,7 @@ fn differs(line: &str) -> bool {
 #[test]
 fn replies_are_those_of_redis() {
     let Some(redis) = Redis::start() else {
-        return crate::left_out::leave_out("redis-server");
+        return crate::left_out::leave_out(crate::redis_version::REFERENCE);
     };
     let node = Node::start(&[]);
     let mut different = Vec::new();
@@ -225,7 +226,7 @@ fn replies_are_those_of_redis() {
 #[test]
 fn settings_without_effect_are_checked_as_redis_checks_them() {
     let Some(redis) = Redis::start() else {
-        return crate::left_out::leave_out("redis-server");
+        return crate::left_out::leave_out(crate::redis_version::REFERENCE);
     };
     let node = Node::start(&[]);
     let (mut compared, mut different) = (0, Vec::new());
