@@ -51,7 +51,12 @@ impl ClientExecutor {
                 suspension = dispatcher.suspend_migration().await;
                 self.cached.map = self.current_key_map().await?;
             }
-            match self.ask_all(entry, args, out).await {
+            let result = tokio::select! {
+                biased;
+                result = self.ask_all(entry, args, out) => result,
+                never = dispatcher.lift_if_held_up(&mut suspension) => match never {},
+            };
+            match result {
                 // Another node has merged the keys or split them again meanwhile.
                 Err(Rejection::KeysMoved) if self.cached.merged != dispatcher.routes.is_merged() => {
                     self.cached.merged = !self.cached.merged

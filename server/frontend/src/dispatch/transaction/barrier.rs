@@ -6,12 +6,15 @@
 use super::Setback;
 use super::attempt::Attempt;
 use crate::dispatch::Dispatcher;
+use futures::FutureExt;
+use futures::future::select_all;
 use larder_base::ids::{ClientId, PartitionId};
 use larder_base::planted::{Bug, planted};
 use larder_cluster::persistence::cut::OpenAll;
 use larder_engine::internal::transaction::Intent;
 use larder_keyspace::transactions::LockMode;
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 
 impl Dispatcher {
     /// Calls `open` while the barrier holds. Returns false if it could not be set, or was lifted early.
@@ -31,6 +34,17 @@ impl Dispatcher {
         let intent = Intent { commit_partition: PartitionId(0), waits: true, mode: LockMode::Barrier, writes: false };
         let mut attempt = Attempt::begin(self, intent);
         attempt.lock_partitions(&[PartitionId(0)], None).await.ok().map(|()| attempt)
+    }
+
+    /// Ends a suspension as soon as a partition has no leader: its holder waits for that one, and with it every
+    /// transaction in the first partition.
+    pub(crate) async fn lift_if_held_up(&self, suspension: &mut Option<impl Send>) -> Infallible {
+        if suspension.is_some() {
+            let partitions = self.routes.key_map().partitions().into_iter();
+            select_all(partitions.map(|id| self.until_leaderless(self.partition(id)).boxed())).await;
+            *suspension = None;
+        }
+        std::future::pending().await
     }
 
     async fn set_barrier(&self, waits: bool) -> Result<Attempt<'_>, Setback> {
