@@ -29,7 +29,6 @@ const REST_MS: u64 = 350;
 
 /// Drives a cluster through one or two absences.
 pub async fn run(cluster: Arc<Cluster>) {
-    spawn_on(ENV, restart_failed_replicas(Arc::clone(&cluster)));
     for _ in 0..1 + below(2) {
         let away = leave(&cluster);
         if chance(500) {
@@ -133,7 +132,7 @@ fn change(cluster: &Arc<Cluster>) {
             counters.crash.add(1);
             faults::crash(cluster, index, no, ms(below(2_000)));
         }
-        8 if chance(500) && tolerates_loss_of(cluster, no) => end_a_replica(cluster, index),
+        8 if tolerates_loss_of(cluster, no) => end_a_replica(cluster, index),
         _ => faults::transfer(cluster),
     }
 }
@@ -227,25 +226,4 @@ fn end_a_replica(cluster: &Cluster, index: usize) {
         format!("the replica of partition {} on node {} stops on a fault", group.partition().id(), node.member.me.node),
     );
     spawn_on(node.pid, async move { drop(group.raft().shutdown().await) });
-}
-
-/// Plays the operator: restarts nodes whose replicas have ended, one at a time, and only where this costs no majority.
-async fn restart_failed_replicas(cluster: Arc<Cluster>) {
-    while !cluster.network.judge.is_broken() {
-        sleep(ms(100 + below(600))).await;
-        let Some((index, no)) = cluster.running().into_iter().find(|(index, _)| needs_restart(&cluster, *index)) else {
-            continue;
-        };
-        if tolerates_loss_of(&cluster, no) {
-            record_fault(&cluster, format!("node {no} is restarted to recover its replicas"));
-            cluster.kill(index);
-            cluster.boot(index);
-        }
-    }
-}
-
-fn needs_restart(cluster: &Cluster, index: usize) -> bool {
-    cluster
-        .node(index)
-        .is_some_and(|node| node.member.replicas.groups().iter().any(|group| !group.is_running() && !group.is_sealed()))
 }

@@ -105,6 +105,8 @@ factors! {
         ReplayPanic: "replay-panic", 35;
         /// A command panics inside the keyspace, which ends each process that executes it.
         FatalPanic: "fatal-panic", 35;
+        /// Handlers panic at all replicas, or at all but one, while the keys are merged and split again.
+        MergePanic: "merge-panic", 25;
         /// An operator merges the keys of all partitions, and splits them again.
         Merge: "merge", 70;
         /// Values that cannot be evicted fill the memory for a while.
@@ -288,6 +290,7 @@ async fn inject(cluster: &Arc<Cluster>, fault: Fault, plan: &Plan) {
         Fault::Panic | Fault::FollowersPanic | Fault::ReplayPanic | Fault::FatalPanic => {
             panics::inject(cluster, fault).await;
         }
+        Fault::MergePanic => panics::during_merge(cluster).await,
         Fault::Merge => operator::merge_and_split(cluster),
         Fault::FullMemory => operator::fill_memory(cluster).await,
         Fault::NodeOutage => outages::of_one_node(cluster, Bank::open(cluster).await, index, no).await,

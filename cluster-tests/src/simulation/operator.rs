@@ -32,7 +32,7 @@ pub(super) fn merge_and_split(cluster: &Arc<Cluster>) {
     spawn_on(ENV, order_merge_and_split(Arc::clone(cluster)));
 }
 
-async fn order_merge_and_split(cluster: Arc<Cluster>) {
+pub(super) async fn order_merge_and_split(cluster: Arc<Cluster>) {
     // A simulated node cannot plan the co-location itself.
     let homes = cluster.metadata.latest_state().partitions[0].target.clone();
     order(&cluster, KeyOrder::StaySpread(false)).await;

@@ -7,22 +7,30 @@
 
 use super::client::{Command, KeyKind};
 use super::cluster::Cluster;
-use super::faults::{Fault, crash, record_fault};
+use super::extras::ask_words;
+use super::faults::{Fault, crash, crash_one, record_fault};
 use super::invariants::holder_of;
 use super::network::{below, chance};
+use super::node::Node;
+use super::operator;
 use super::runtime::{ENV, Pid, current, ms, sleep, spawn_on};
 use crate::linearizability::{Outcome, StringInput};
-use larder_base::ids::NodeNo;
+use futures::future::{join, select};
+use larder_base::ids::{NodeNo, PartitionId};
 use larder_base::panics::injection::{self, Stage};
 use larder_base::panics::{self, Applying, LogCommand, LogEntry};
 use larder_protocol::Args;
-use larder_replication::partition::Role;
+use larder_replication::partition::{Partition, Role};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::mem::replace;
+use std::pin::pin;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 /// The commands that a poison acts on. Others may carry the value too, as when its key migrates.
 const WRITES: &[&str] = &["set", "setnx", "append", "json.set", "json.merge", "json.strappend", "mc.set"];
+const POISON_TIMEOUT_MS: u64 = 500;
 
 /// Which replicas of the key's partition panic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -92,6 +100,61 @@ pub async fn inject(cluster: &Cluster, fault: Fault) {
         }
     }
     STATE.with_borrow_mut(|state| state.waiting.clear());
+}
+
+/// Merges and splits the keys while writes panic without a pause: at all replicas, or at all but one, which may crash
+/// as soon as it has applied the merge or split. These writes are in no history.
+pub async fn during_merge(cluster: &Arc<Cluster>) {
+    if STATE.with_borrow(|state| !state.given.is_empty()) && !cluster.until_logged().await {
+        return;
+    }
+    let homes = cluster.metadata.latest_state().partitions[0].target.clone();
+    let sound = Some(homes[below(homes.len() as u64) as usize]).filter(|_| homes.len() >= 3 && chance(850));
+    let nodes = cluster.network.nodes().into_iter().map(|node| (node.member.me.node, node.pid));
+    let nodes = nodes.filter(|(no, _)| Some(*no) != sound).collect();
+    let value = STATE.with_borrow_mut(|state| {
+        let victims = if sound.is_some() { Victims::Followers } else { Victims::All };
+        state.given.push(Poison { stage: Stage::Before, victims, nodes });
+        format!("!{}!", state.given.len() - 1)
+    });
+    record_fault(cluster, format!("an operator merges the keys while writes panic, except at node {sound:?}"));
+    let crashing = sound.filter(|_| chance(700));
+    let disturb = join(send_poison(cluster, &value), crash_beside_quarantined(cluster, crashing));
+    select(pin!(operator::order_merge_and_split(Arc::clone(cluster))), pin!(disturb)).await;
+}
+
+/// Writes the value again and again, whenever a merge or split is in progress.
+async fn send_poison(cluster: &Cluster, value: &str) {
+    let is_under_way = || cluster.metadata.latest_state().keys.under_way;
+    loop {
+        sleep(ms(1)).await;
+        let mut open = is_under_way().then(|| cluster.connect()).flatten();
+        while let Some(connection) = open.as_mut().filter(|_| is_under_way()) {
+            let set = vec!["SET".into(), format!("poisoned{}", below(8)), value.into()];
+            if ask_words(cluster, connection, &[set], POISON_TIMEOUT_MS).await.0.is_none() {
+                open = None;
+            }
+            sleep(ms(below(2))).await;
+        }
+    }
+}
+
+/// Crashes a node just after it has applied a merge or split, while two other nodes have quarantined replicas.
+async fn crash_beside_quarantined(cluster: &Arc<Cluster>, no: Option<NodeNo>) {
+    let Some(no) = no else { return };
+    let epoch =
+        || cluster.network.node(no).map(|node| node.member.routes.partitions().by_id(PartitionId(0)).map_epoch());
+    let is_quarantined = |it: &Arc<Partition>| it.lock().panic_mark().is_some();
+    let has_quarantined = |node: &Arc<Node>| node.member.routes.partitions().iter().any(is_quarantined);
+    let mut known = epoch();
+    while replace(&mut known, epoch()) == known
+        || cluster.network.nodes().into_iter().filter(has_quarantined).count() < 2
+    {
+        sleep(Duration::from_micros(if cluster.metadata.latest_state().keys.under_way { 100 } else { 1_000 })).await;
+    }
+    if let Some((index, _)) = cluster.running().into_iter().find(|(_, other)| *other == no) {
+        crash_one(cluster, index, no);
+    }
 }
 
 /// Gives a write the next poison, if one is waiting.

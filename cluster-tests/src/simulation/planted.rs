@@ -47,6 +47,7 @@ pub const COMMON: &[Row] = &[
     (Bug::EntryDiffersByReplica, &[Contention], &[]),
     (Bug::RefusedVoteCounts, &[], &[CutOff, CutPair]),
     (Bug::RestartReusesId, &[], &[Crash]),
+    (Bug::EndedReplicaBeginsAgain, &[], &[Absence]),
     (Bug::SnapshotMissesPreImage, &[], &[Crash]),
     (Bug::SnapshotOfAnotherInstant, &[], &[Crash]),
     (Bug::SnapshotWithoutClock, &[Expiry, LowLoad], &[Crash, Transfer, ClockJump]),
@@ -112,13 +113,13 @@ pub const COMMON: &[Row] = &[
     (Bug::PanicIsNotQuarantined, &[], &[Panic]),
     (Bug::QuarantinedRepliesAreSent, &[], &[Panic]),
     (Bug::VerdictIgnoresSoundReplicas, &[], &[FollowersPanic]),
+    (Bug::MergeDropsPanicMark, &[LowLoad], &[MergePanic]),
     (Bug::ScanNeverRestarts, &[Migrations, LowLoad], &[MetadataElection]),
 ];
 
 /// Bugs that take longer. The soak test searches for them.
 pub const RARE: &[Row] = &[
     (Bug::ReplicaBeginsUnderItsOldId, &[], &[Absence]),
-    (Bug::EndedReplicaBeginsAgain, &[], &[Absence]),
     (Bug::EmptiedAnswers, &[Contention], &[Merge, Slow]),
     (Bug::OldItemsAreTaken, &[Scripts], &[CutLeader]),
     (Bug::DivergedSurvivorGoesOn, &[Scripts, LongPipelines, Checkpoints], &[KillBesideScript]),

@@ -153,7 +153,7 @@ fn draw_faults(factors: Factors, are_chosen: bool) -> Vec<Fault> {
         [] => 0,
         // Each takes seconds.
         [Fault::Failover | Fault::BadDisk | Fault::Rollback | Fault::SecondPowerCut] => 3,
-        [Fault::FullMemory | Fault::LateDisk] => 1,
+        [Fault::FullMemory | Fault::LateDisk | Fault::MergePanic] => 1,
         _ if factors.has_any(SCENARIOS) => 1,
         _ if are_chosen => 8,
         _ => kinds.len() + 1 + below(4) as usize,

@@ -204,7 +204,7 @@ const PERSISTENCE: &[Feature] = &[Feature::Checkpoints, Feature::Wal, Feature::S
 
 /// Factors, and the features of which each of them needs one.
 const NEEDS: &[(Factors, &[Feature])] = &[
-    (Factors::of(&[Feature::Migrations, Feature::OneReplica], &[Fault::Merge]), &[Feature::Sharded]),
+    (Factors::of(&[Feature::Migrations, Feature::OneReplica], &[Fault::Merge, Fault::MergePanic]), &[Feature::Sharded]),
     (COORDINATOR_FAULTS, &[Feature::Sharded]),
     (COORDINATOR_FAULTS, &[Feature::Lists, Feature::StringGroups, Feature::Scripts]),
     (faults(OUTAGES), &[Feature::Sharded]),

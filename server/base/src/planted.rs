@@ -237,6 +237,8 @@ bugs! {
     QuarantinedRepliesAreSent: "quarantined-replies-are-sent",
     /// A leader in which a command has panicked makes its state win over replicas that have applied the command.
     VerdictIgnoresSoundReplicas: "verdict-ignores-sound-replicas",
+    /// A partition that takes the keys of a quarantined one is not quarantined.
+    MergeDropsPanicMark: "merge-drops-panic-mark",
 }
 
 #[cfg(feature = "planted-bugs")]

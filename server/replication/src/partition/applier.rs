@@ -222,7 +222,7 @@ impl EntryApplier {
         };
         advance_clock(state, mutations);
         if mutations.expects.is_some() && mutations.expects != before {
-            state.add_panic_mark(mutations.accepted_mark().unwrap_or(0).wrapping_neg());
+            state.apply_verdict(mutations);
             state.applied = Some(entry.log_id);
             return Err(Applied(mutations.batches.iter().map(|_| Err(Ineffective::Unexpected)).collect()));
         }

@@ -72,7 +72,7 @@ impl ReadLease {
             self.received = self.received.max(index);
             let (Payload::Normal(mutations), false) = (&entry.payload, self.changed.is_empty()) else { continue };
             self.grant.horizon.expiry = self.grant.horizon.expiry.max(mutations.clock());
-            if mutations.accepted_mark().is_some() {
+            if mutations.is_verdict() {
                 self.all_changed = self.all_changed.max(index);
             }
             for batch in &mutations.batches {

@@ -94,6 +94,8 @@ pub struct Partition {
     rebuilding: AtomicBool,
     /// Whether it was just added, and has no keys yet.
     pub is_new: AtomicBool,
+    /// Whether the metadata group wants no replica of it on this node.
+    pub is_unassigned: AtomicBool,
     /// For each [`Purpose`], whether a task waits for the open snapshot reader to close.
     pub(crate) reader_requested: [AtomicBool; 2],
     /// All partitions of this node, in order.
@@ -226,6 +228,7 @@ impl Partition {
             loading: AtomicBool::new(false),
             rebuilding: AtomicBool::new(false),
             is_new: AtomicBool::new(false),
+            is_unassigned: AtomicBool::new(false),
             reader_requested: Default::default(),
             siblings: OnceLock::new(),
             lock_use: LockUse::default(),

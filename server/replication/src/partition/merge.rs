@@ -18,6 +18,7 @@ use larder_engine::exec::encoded_batch::BatchReader;
 use larder_engine::internal::merge::map_epoch_of;
 use larder_keyspace::{Extent, Keyspace, reclaim};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// Interval at which sibling partitions are polled.
@@ -157,11 +158,14 @@ impl Partition {
     /// ready. Returns false if their keys are gone, or if this replica has stopped.
     pub(crate) async fn merge_or_split(self: &Arc<Self>, entry: &Entry, map_epoch: PartitionMapEpoch) -> bool {
         let Some(all) = self.siblings() else { return false };
+        let has_left = |sibling: &Arc<Self>| sibling.is_unassigned.load(Ordering::Relaxed);
         while !self.is_alone() {
             match self.try_merge_or_split(&all, Some(entry), map_epoch) {
                 MergeOutcome::Done => return true,
                 MergeOutcome::Lost => return false,
                 MergeOutcome::Busy(partition) => drop(partition.turn().await),
+                // This replica has lagged until the keys were split again, and a sibling has left the node.
+                MergeOutcome::NotReady if self.is_first() && map_epoch.is_merged() && all.iter().any(has_left) => break,
                 MergeOutcome::NotReady => self.sleep(PAUSE).await,
             }
         }
@@ -207,6 +211,7 @@ fn drop_if_taken(first: &PartitionGuard<'_>, closed: &mut PartitionGuard<'_>) {
     let (taken, waits) = (first.keyspace.shape(), closed.keyspace.shape());
     if taken.extent == Extent::All && waits.extent == Extent::Closed && waits.map_epoch <= taken.map_epoch {
         reclaim::later(closed.keyspace.detach_closed());
+        closed.give_up_panic_mark();
     }
 }
 
@@ -239,6 +244,7 @@ fn merge(first: &mut PartitionGuard<'_>, others: &mut [PartitionGuard<'_>], map_
     }
     let mut keyspaces: Vec<&mut Keyspace> = others.iter_mut().map(|other| &mut other.keyspace).collect();
     first.keyspace.merge(&mut keyspaces, map_epoch);
+    others.iter_mut().for_each(|other| first.inherit_panic_mark(other.give_up_panic_mark()));
     tracing::info!("keys are merged into one partition, where commands on several keys are cheapest");
 }
 
@@ -261,12 +267,16 @@ fn split(first: &mut PartitionGuard<'_>, others: &mut [PartitionGuard<'_>], map_
     let state = &mut **first;
     state.waiters.dismiss(Refusal::NotLeader(None), &mut state.keyspace);
     let given = if alone { (Extent::Own, map_epoch) } else { (Extent::Returned, map_epoch.before()) };
-    let keyspaces = others.iter_mut().map(|other| {
+    // A replica that is already at this epoch received its keys in a snapshot.
+    let takes = |other: &PartitionGuard<'_>| other.role != Role::Absent && other.keyspace.map_epoch() < map_epoch;
+    let takers: Vec<bool> = others.iter().map(takes).collect();
+    let keyspaces = others.iter_mut().zip(&takers).map(|(other, takes)| {
         other.clock = other.clock.max(state.clock);
-        // A replica that is already at this epoch received its keys in a snapshot.
-        let takes = other.role != Role::Absent && other.keyspace.map_epoch() < map_epoch;
         takes.then_some(&mut other.keyspace)
     });
     state.keyspace.split(keyspaces.collect(), map_epoch, given);
+    for (other, _) in others.iter_mut().zip(takers).filter(|(_, takes)| *takes) {
+        other.inherit_panic_mark(state.panic_mark());
+    }
     tracing::info!("keys are split over the partitions again");
 }

@@ -8,6 +8,9 @@
 //! - The leader appends a *verdict*, an entry that subtracts the most common mark from that of every replica. Those
 //!   that have it are released, and all others are quarantined.
 //!
+//! In a merge or split, the mark goes with the keys. No verdict counts for a partition whose keys are elsewhere or in
+//! transit, since its replicas hand them over at different times.
+//!
 //! The mark is stored as a [`SpeculativeEntry`] of a leader that cannot exist. So it is part of snapshots and
 //! checkpoints, and whatever must not see speculative effects does not see a quarantined replica's items either.
 
@@ -43,10 +46,9 @@ impl Mutations {
         Self { tick: 0, seed: mark, expects: Some(VERDICT), limits: None, level, batches: Vec::new() }
     }
 
-    /// The mark that this entry accepts, if it is a verdict.
     #[inline]
-    pub(crate) fn accepted_mark(&self) -> Option<u64> {
-        (self.expects == Some(VERDICT)).then_some(self.seed)
+    pub(crate) fn is_verdict(&self) -> bool {
+        self.expects == Some(VERDICT)
     }
 }
 
@@ -88,6 +90,26 @@ impl PartitionState {
     /// Adds to the panic mark. It takes effect when the lock is released, or behind uncommitted speculative effects.
     pub fn add_panic_mark(&mut self, mark: u64) {
         self.keyspace.add_panic_mark(mark);
+    }
+
+    /// Adds the mark of a sibling partition whose keys this one has taken.
+    pub(super) fn inherit_panic_mark(&mut self, mark: Option<u64>) {
+        self.add_panic_mark(mark.filter(|_| !planted(Bug::MergeDropsPanicMark)).unwrap_or(0));
+    }
+
+    /// Ends the quarantine of a replica whose keys have left it, and returns their mark.
+    pub(super) fn give_up_panic_mark(&mut self) -> Option<u64> {
+        let mark = self.panic_mark()?;
+        self.abandon_withheld_replies();
+        self.add_panic_mark(mark.wrapping_neg());
+        Some(mark)
+    }
+
+    /// Applies an entry if it is a verdict.
+    pub(super) fn apply_verdict(&mut self, mutations: &Mutations) {
+        if mutations.is_verdict() && !self.keyspace.extent().is_elsewhere() {
+            self.add_panic_mark(mutations.seed.wrapping_neg());
+        }
     }
 
     /// Takes over the keyspace's mark, which begins or ends a quarantine.

@@ -13,10 +13,8 @@
 //! replica has then diverged, and resyncs from another one (`raft::resync`).
 
 use super::applier::EntryApplier;
-use super::apply::is_next;
 use super::entry::{Applied, Entry, LeaderId, LogId, Mutations, Payload, StoredMembership};
 use super::guarded::{Partition, PartitionGuard};
-use super::merge;
 use super::role::Role;
 use super::state::{Outbox, PartitionState};
 use super::tracked_requests;
@@ -86,13 +84,7 @@ impl PartitionState {
         self.tracked_requests.pass(entry);
         let Some(uncommitted) = &self.uncommitted else { return Reconciliation::Other };
         if uncommitted.entry.panic_mark().is_some() {
-            // Its keys must not get into a sibling partition.
-            let moves_keys = merge::ordered_epoch(entry).is_some() && is_next(self, entry);
-            return if moves_keys && !self.is_sole_replica() {
-                Reconciliation::Diverged
-            } else {
-                Reconciliation::Other
-            };
+            return Reconciliation::Other;
         }
         let is_own = entry.log_id.leader_id == uncommitted.entry.leader_id;
         match &entry.payload {

@@ -7,7 +7,7 @@ use super::resync::Resync;
 use super::types::GroupTypes;
 use crate::partition::entry::{Applied, Entry, LeaderId, LogId, Membership, Payload, SnapshotMeta, StoredMembership};
 use crate::partition::quarantine::{Respond, WithheldReplies};
-use crate::partition::{Partition, SnapshotReader, SpeculativeEntry};
+use crate::partition::{Partition, SnapshotReader, SpeculativeEntry, merge};
 use crate::persistence_hooks::checkpoint_reader::ReaderPurpose;
 use futures::{Stream, TryStreamExt};
 use larder_base::clock;
@@ -59,9 +59,11 @@ impl Machine {
 
     /// Withholds the replies to an entry if the replica is quarantined.
     async fn respond_after_quarantine(&self, entry: Entry, applied: Applied, respond: Respond) {
+        // The reply to a merge or split depends on no key, and the quarantine may last until that is complete.
+        let depends_on_keys = !applied.0.is_empty() && merge::ordered_epoch(&entry).is_none();
         let mut state = self.partition.locked().await;
         match entry.payload {
-            Payload::Normal(mutations) if state.panic_mark().is_some() && !applied.0.is_empty() => {
+            Payload::Normal(mutations) if state.panic_mark().is_some() && depends_on_keys => {
                 state.quarantine.withheld.push(WithheldReplies { mutations, applied, respond });
             }
             _ => respond(applied),

@@ -44,7 +44,6 @@ struct State {
     arrived: Option<Snapshot>,
     /// Whether openraft is about to install a snapshot.
     replaced: bool,
-    cancelled: bool,
     closed: bool,
 }
 
@@ -54,7 +53,6 @@ enum Outcome {
     Filled(Snapshot),
     /// The entry is skipped: a snapshot from the leader is about to replace all items.
     Replaced,
-    Cancelled,
     /// The replica has stopped.
     Stopped,
 }
@@ -64,8 +62,6 @@ pub(super) enum End {
     Installed,
     /// A snapshot from the leader is about to replace all items.
     Replaced,
-    /// The items are usable after all.
-    Cancelled,
     GivenUp,
 }
 
@@ -80,13 +76,12 @@ impl Resync {
             outcome = self.wait(index) => outcome,
             () = give_up => Outcome::Stopped,
         };
-        self.change(|state| (state.wanted, state.arrived, state.cancelled) = (None, None, false));
+        self.change(|state| (state.wanted, state.arrived) = (None, None));
         let (meta, keyspace, clock, speculative) = match outcome {
             Outcome::Filled(Snapshot { meta, snapshot: SnapshotData::Staged(keyspace, clock, speculative) }) => {
                 (meta, keyspace, clock, speculative)
             }
             Outcome::Replaced => return End::Replaced,
-            Outcome::Cancelled => return End::Cancelled,
             Outcome::Filled(_) | Outcome::Stopped => return End::GivenUp,
         };
         let (before, is_ahead) = {
@@ -112,7 +107,6 @@ impl Resync {
                 let outcome = match state.arrived.take() {
                     _ if state.closed => Some(Outcome::Stopped),
                     Some(given) => Some(Outcome::Filled(given)),
-                    None if state.cancelled && !state.replaced => Some(Outcome::Cancelled),
                     None => state.replaced.then_some(Outcome::Replaced),
                 };
                 if let Some(outcome) = outcome {
@@ -127,17 +121,6 @@ impl Resync {
     fn change(&self, change: impl FnOnce(&mut State)) {
         change(&mut self.state.lock());
         self.changed.notify_one();
-    }
-
-    pub fn is_waiting(&self) -> bool {
-        self.state.lock().wanted.is_some()
-    }
-
-    /// Ends the wait without a snapshot. Returns false if there is no wait.
-    pub fn cancel(&self) -> bool {
-        let mut is_cancelled = false;
-        self.change(|state| (state.cancelled, is_cancelled) = (state.wanted.is_some(), state.wanted.is_some()));
-        is_cancelled
     }
 
     /// Ends the wait: the replica stops.
@@ -186,32 +169,23 @@ impl Machine {
     /// Waits for items that contain `entry`, which does not fit the present ones. Its replies are unknown.
     pub(super) async fn resync(&self, entry: &Entry) -> Result<Applied, BatchError> {
         let (partition, index) = (self.partition(), entry.log_id.index);
-        loop {
-            {
-                let mut state = partition.locked().await;
-                if state.is_sole_replica() {
-                    return Err(BatchError::OtherItems);
-                }
-                // A quarantined replica keeps its mark: its state may be the best that is left.
-                if state.panic_mark().is_none() {
-                    state.lose_track();
-                }
+        {
+            let mut state = partition.locked().await;
+            if state.is_sole_replica() {
+                return Err(BatchError::OtherItems);
             }
-            match self.resync.run(partition, index, std::future::pending()).await {
-                End::Installed => {}
-                End::Replaced => {
-                    let mut state = partition.locked().await;
-                    state.lose_track();
-                    state.pass_over(entry);
-                }
-                End::Cancelled => match partition.apply_in_order(entry, false).await {
-                    Err(BatchError::OtherItems) => continue,
-                    applied => return applied,
-                },
-                End::GivenUp => return Err(BatchError::OtherItems),
-            }
-            return Ok(Applied::default());
+            state.lose_track();
         }
+        match self.resync.run(partition, index, std::future::pending()).await {
+            End::Installed => {}
+            End::Replaced => {
+                let mut state = partition.locked().await;
+                state.lose_track();
+                state.pass_over(entry);
+            }
+            End::GivenUp => return Err(BatchError::OtherItems),
+        }
+        Ok(Applied::default())
     }
 }
 
@@ -260,7 +234,6 @@ mod tests {
         resync.set_replaced(true);
         assert!(matches!(resync.wait(7).now_or_never(), Some(Outcome::Replaced)));
         resync.set_replaced(false);
-        assert!(!resync.cancel());
         let mut wait = Box::pin(resync.wait(7));
         assert!((&mut wait).now_or_never().is_none());
         resync.close();

@@ -1,8 +1,8 @@
 //! Ends a replica's [quarantine](crate::partition::quarantine).
 //!
 //! The state of a replica that has not panicked always wins, since it may have acknowledged the command. The leader
-//! appends a verdict only if it finds none, and a majority of the voters has panicked alike or all replicas have
-//! answered.
+//! appends a verdict only if it finds none, and a majority of the voters has panicked alike or needs a resync anyway,
+//! or all replicas have answered.
 
 use super::Group;
 use crate::partition::entry::Mutations;
@@ -64,17 +64,18 @@ type Answer = (ReplicaId, bool, Standing);
 #[derive(Debug, PartialEq, Eq)]
 enum Finding {
     Source(ReplicaId),
-    /// No replica that has answered is sound, and a majority of the voters has this mark.
+    /// No replica that has answered is sound, and a majority of the voters has this mark or no usable items.
     Majority(u64),
-    /// All replicas have answered, and none is sound. Holds the most common mark, and the first replica that has it.
-    AllSuspect(u64, ReplicaId),
+    /// All replicas have answered, and none is sound. Holds the most common mark.
+    AllSuspect(u64),
     Inconclusive,
 }
 
 /// What a quarantined replica concludes from the answers, which include its own.
 fn judge(answers: &[Answer], members: usize, voters: usize) -> Finding {
     let sound = answers.iter().filter(|(.., standing)| *standing == Standing::Sound);
-    let support = |mark| answers.iter().filter(|(_, votes, it)| *votes && *it == Standing::Quarantined(mark)).count();
+    let votes_with = |standing| answers.iter().filter(|(_, votes, it)| *votes && *it == standing).count();
+    let support = |mark| votes_with(Standing::Quarantined(mark));
     let marks = answers.iter().filter_map(|(replica, _, standing)| match standing {
         Standing::Quarantined(mark) => Some((*mark, *replica)),
         _ => None,
@@ -82,8 +83,10 @@ fn judge(answers: &[Answer], members: usize, voters: usize) -> Finding {
     let common = marks.max_by_key(|(mark, replica)| (support(*mark), Reverse(*replica)));
     match (sound.max_by_key(|(_, votes, _)| *votes), common) {
         (Some((source, ..)), _) if !planted(Bug::VerdictIgnoresSoundReplicas) => Finding::Source(*source),
-        (_, Some((mark, first))) if answers.len() == members => Finding::AllSuspect(mark, first),
-        (_, Some((mark, _))) if 2 * support(mark) > voters => Finding::Majority(mark),
+        (_, Some((mark, _))) if answers.len() == members => Finding::AllSuspect(mark),
+        (_, Some((mark, _))) if 2 * (support(mark) + votes_with(Standing::Diverged)) > voters => {
+            Finding::Majority(mark)
+        }
         _ => Finding::Inconclusive,
     }
 }
@@ -115,23 +118,18 @@ impl<RT: AsyncRuntime> Group<RT> {
                 self.partition.quarantine.is_raised.store(false, Ordering::Release);
                 return true;
             };
+            if state.keyspace.extent().is_in_transit() {
+                return false;
+            }
             (mark, state.quarantine.since_ns, state.applied.map_or(0, |id| id.index), state.level)
         };
         let is_due = self.leads() || (self.host.env.boot_ns)().saturating_sub(since_ns) >= FOLLOWER_PATIENCE_NS;
         if is_due && !self.is_receiving() {
             match self.survey(index, mark).await {
-                // The state machine has begun a resync of its own.
-                Finding::Source(_) if self.resync.is_waiting() => RT::sleep(SOURCE_CHECK_PERIOD).await,
                 Finding::Source(source) => self.resync_from(source).await,
-                // No verdict can pass the entry at which this replica waits. So one replica trusts its own state.
-                Finding::AllSuspect(_, first) if self.resync.is_waiting() => {
-                    if self.me == first {
-                        self.trust_own_state(mark).await;
-                    }
-                }
                 // A replica that has not answered may run version 0.3, and would ignore the verdict.
                 Finding::Majority(_) if level < FeatureLevel::REPLICA_CHECK => {}
-                Finding::Majority(accepted) | Finding::AllSuspect(accepted, _) => {
+                Finding::Majority(accepted) | Finding::AllSuspect(accepted) => {
                     self.append_verdict(mark, accepted).await
                 }
                 Finding::Inconclusive => {}
@@ -202,15 +200,6 @@ impl<RT: AsyncRuntime> Group<RT> {
         let _ = RT::timeout(SOURCE_CHECK_PERIOD, finished).await;
     }
 
-    /// Ends the quarantine without the log, so that the others can resync from this replica.
-    async fn trust_own_state(&self, mark: u64) {
-        let mut state = self.partition.locked().await;
-        if state.panic_mark() == Some(mark) && self.resync.cancel() {
-            tracing::warn!(partition = self.partition.id().0, "all replicas are quarantined; this one is the source");
-            state.add_panic_mark(mark.wrapping_neg());
-        }
-    }
-
     /// Replaces the items by those of a sound replica. Gives up, and stays quarantined, if none is left.
     async fn resync_from(&self, source: ReplicaId) {
         if self.leads() && self.voters().0.contains(&source) {
@@ -219,7 +208,8 @@ impl<RT: AsyncRuntime> Group<RT> {
         let _applying = self.resync.applying.lock().await;
         let (index, mark) = {
             let mut state = self.partition.locked().await;
-            let Some(mark) = state.panic_mark().filter(|_| !self.stopped.load(Ordering::SeqCst)) else { return };
+            let is_due = !self.stopped.load(Ordering::SeqCst) && !state.keyspace.extent().is_in_transit();
+            let Some(mark) = state.panic_mark().filter(|_| is_due) else { return };
             state.abandon_withheld_replies();
             (state.applied.map_or(0, |id| id.index), mark)
         };
@@ -244,14 +234,15 @@ mod tests {
     fn a_verdict_needs_no_sound_replica_and_a_majority_that_has_panicked_alike() {
         let [me, one, two] = [3, 1, 2].map(ReplicaId::unpack);
         for (others, members, voters, finding) in [
-            (&[(two, true, Quarantined(5)), (one, true, Diverged)][..], 3, 3, Finding::AllSuspect(5, two)),
-            (&[(one, true, Quarantined(7)), (two, true, Quarantined(7))], 3, 3, Finding::AllSuspect(7, one)),
+            (&[(two, true, Quarantined(5)), (one, true, Diverged)][..], 3, 3, Finding::AllSuspect(5)),
+            (&[(one, true, Quarantined(7)), (two, true, Quarantined(7))], 3, 3, Finding::AllSuspect(7)),
             (&[(one, true, Quarantined(5))], 3, 3, Finding::Majority(5)),
+            (&[(one, true, Diverged)], 3, 3, Finding::Majority(5)),
             (&[(one, true, Quarantined(7))], 3, 3, Finding::Inconclusive),
             (&[(one, true, Quarantined(5))], 4, 4, Finding::Inconclusive),
             (&[(one, false, Quarantined(5))], 4, 3, Finding::Inconclusive),
             (&[], 3, 3, Finding::Inconclusive),
-            (&[], 1, 1, Finding::AllSuspect(5, me)),
+            (&[], 1, 1, Finding::AllSuspect(5)),
             (&[(one, true, Quarantined(5)), (two, false, Sound)], 4, 3, Finding::Source(two)),
             (&[(one, true, Sound), (two, false, Sound)], 4, 3, Finding::Source(one)),
         ] {

@@ -143,7 +143,7 @@ impl Admission {
         {
             // Everything before it is applied, since no entry is in flight.
             let state = self.partition.locked().await;
-            let is_locked = state.panic_mark().is_some()
+            let is_locked = state.panic_mark().is_some() && !builder.is_order()
                 || state.keyspace.transactions().has_locks()
                     && (builder.is_order() || state.keyspace.is_watched_key_locked(&token));
             let is_dirty = token.load(Ordering::Acquire);
