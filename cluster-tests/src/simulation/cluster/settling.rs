@@ -54,10 +54,7 @@ impl Cluster {
         loop {
             sleep(ms(50)).await;
             has_raised_limits = has_raised_limits || operator::relieve_stalled_migration(self);
-            let reason = match self.unsettled_reason() {
-                None => return Ok(()),
-                Some(reason) => reason,
-            };
+            let Some(reason) = self.unsettled_reason().or_else(|| self.unfinished_migration()) else { return Ok(()) };
             if self.network.judge.is_broken() {
                 return Ok(());
             }
@@ -153,7 +150,12 @@ impl Cluster {
         }
     }
 
-    /// Why the cluster has not settled yet.
+    fn unfinished_migration(&self) -> Option<String> {
+        let state = self.metadata.latest_state();
+        state.plan.as_ref().filter(|plan| !plan.is_reached).map(|plan| format!("keys have not migrated to {plan:?}"))
+    }
+
+    /// Why nodes and replicas have not settled yet. Migrations do not count: the workload begins one after another.
     fn unsettled_reason(&self) -> Option<String> {
         let state = self.metadata.latest_state();
         let nodes = self.network.nodes();
@@ -174,9 +176,6 @@ impl Cluster {
         }
         if state.keys.under_way {
             return Some(format!("a merge or split is under way: {:?}", state.keys));
-        }
-        if let Some(plan) = state.plan.as_ref().filter(|plan| !plan.is_reached) {
-            return Some(format!("keys have not migrated to {plan:?}"));
         }
         (0..state.partitions.len()).find_map(|index| unsettled_reason_of(&state, &nodes, PartitionId(index as u16)))
     }
