@@ -111,7 +111,8 @@ impl Partition {
             }
             if let Some(map_epoch) = merge::ordered_epoch(entry) {
                 // A merge or split entry never comes from a script.
-                if self.lock().has_uncommitted() || !self.merge_or_split_now(Some(entry), map_epoch) {
+                let has_diverged = self.lock().speculative_entry().is_some_and(|entry| entry.panic_mark().is_none());
+                if has_diverged || !self.merge_or_split_now(Some(entry), map_epoch) {
                     return Ok(false);
                 }
             }

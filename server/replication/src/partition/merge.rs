@@ -276,6 +276,7 @@ fn split(first: &mut PartitionGuard<'_>, others: &mut [PartitionGuard<'_>], map_
     });
     state.keyspace.split(keyspaces.collect(), map_epoch, given);
     for (other, _) in others.iter_mut().zip(takers).filter(|(_, takes)| *takes) {
+        other.give_up_panic_mark();
         other.inherit_panic_mark(state.panic_mark());
     }
     tracing::info!("keys are split over the partitions again");

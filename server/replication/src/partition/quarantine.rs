@@ -198,27 +198,63 @@ mod tests {
     use super::*;
     use crate::partition::entry::{Entry, Membership, Payload, StoredMembership};
     use crate::partition::testing::{encode, partition};
-    use crate::partition::{Partition, Replies, Role};
+    use crate::partition::{Partition, PartitionTable, Replies, Role};
+    use bytes::BytesMut;
+    use larder_base::ids::PartitionId;
+    use larder_engine::exec::encoded_batch::{CommandOptions, encode_words};
+    use larder_engine::internal::merge::MERGE_OR_SPLIT;
+    use larder_keyspace::HashSeed;
     use std::collections::BTreeSet;
 
-    fn replica_of_three() -> Arc<Partition> {
-        let replica = partition(Role::Follower(None));
+    fn follower(id: u16) -> Arc<Partition> {
+        let replica = Arc::new(Partition::new(PartitionId(id), HashSeed([1; 16]), Role::Follower(None)));
         let members = Membership::new_with_defaults(vec![BTreeSet::from([1, 2, 3])], []);
         replica.lock().membership = StoredMembership::new(None, members);
         replica
     }
 
-    fn apply_verdict(replica: &Arc<Partition>, mark: u64) {
+    fn apply(replica: &Arc<Partition>, mutations: Mutations) {
         let index = replica.last_applied().map_or(0, |id| id.index + 1);
         let log_id = LogId { leader_id: LeaderId { term: 1, node_id: 1 }, index };
-        let payload = Payload::Normal(Arc::new(Mutations::verdict(mark, FeatureLevel::NEWEST)));
-        assert!(replica.apply_rest(&[Entry { log_id, payload }]).unwrap());
+        assert!(replica.apply_rest(&[Entry { log_id, payload: Payload::Normal(Arc::new(mutations)) }]).unwrap());
+    }
+
+    fn apply_verdict(replica: &Arc<Partition>, mark: u64) {
+        apply(replica, Mutations::verdict(mark, FeatureLevel::NEWEST));
+    }
+
+    fn apply_epoch(replica: &Arc<Partition>, epoch: &str) {
+        let mut batch = BytesMut::new();
+        encode_words(&mut batch, &MERGE_OR_SPLIT, CommandOptions::default(), [epoch.as_bytes()]);
+        let (expects, batches) = (replica.last_applied(), vec![batch.freeze()]);
+        apply(replica, Mutations { expects, batches, ..Mutations::verdict(0, FeatureLevel::NEWEST) });
+    }
+
+    #[test]
+    fn the_mark_goes_with_the_keys_of_a_merge_or_split() {
+        let (first, second) = (follower(0), follower(1));
+        let table = PartitionTable::new([Arc::clone(&first), Arc::clone(&second)]);
+        table.iter().for_each(|replica| apply_verdict(replica, 0));
+        let marks = || [&first, &second].map(|replica| replica.lock().panic_mark());
+        second.lock().add_panic_mark(5);
+        apply_epoch(&second, "1");
+        apply_verdict(&second, 5);
+        assert_eq!(marks(), [None, Some(5)], "another replica may have handed its keys over already");
+        apply_epoch(&first, "1");
+        assert_eq!(marks(), [Some(5), None]);
+        // As from a snapshot of keys that the split replaces.
+        second.lock().add_panic_mark(7);
+        apply_epoch(&first, "2");
+        apply_epoch(&second, "2");
+        assert_eq!(marks(), [Some(5), Some(5)]);
+        apply_verdict(&second, 5);
+        assert_eq!(marks(), [Some(5), None]);
     }
 
     #[test]
     fn a_verdict_releases_the_replicas_with_its_mark_and_quarantines_the_others() {
         for own in [0, 5, 7] {
-            let replica = replica_of_three();
+            let replica = follower(0);
             replica.lock().add_panic_mark(own);
             assert_eq!(replica.lock().has_uncommitted(), own != 0);
             apply_verdict(&replica, 5);
@@ -242,7 +278,7 @@ mod tests {
         let commands: [&[&str]; 5] =
             [&["getdel", "a"], &["incr", "b"], &["rename", "a", "c"], &["get", "c"], &["dbsize"]];
         let batches: Vec<Bytes> = commands.into_iter().map(encode).collect();
-        let (replica, (sender, sent)) = (replica_of_three(), std::sync::mpsc::channel());
+        let (replica, (sender, sent)) = (follower(0), std::sync::mpsc::channel());
         replica.lock().add_panic_mark(5);
         let mut state = replica.lock();
         state.quarantine.panicked.push((batches[0].clone(), 5));

@@ -7,14 +7,15 @@ use super::resync::Resync;
 use super::types::GroupTypes;
 use crate::partition::entry::{Applied, Entry, LeaderId, LogId, Membership, Payload, SnapshotMeta, StoredMembership};
 use crate::partition::quarantine::{Respond, WithheldReplies};
-use crate::partition::{Partition, SnapshotReader, SpeculativeEntry, merge};
+use crate::partition::{Partition, SnapshotReader, SpeculativeEntry};
 use crate::persistence_hooks::checkpoint_reader::ReaderPurpose;
 use futures::{Stream, TryStreamExt};
 use larder_base::clock;
 use larder_base::clock::{Tick, UnixMs};
+use larder_base::feature_level::FeatureLevel;
 use larder_base::planted::{Bug, planted};
 use larder_engine::exec::encoded_batch::BatchError;
-use larder_keyspace::Keyspace;
+use larder_keyspace::{Extent, Keyspace};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{AsyncRuntime, OptionalSend, RaftSnapshotBuilder};
 use std::io;
@@ -59,9 +60,9 @@ impl Machine {
 
     /// Withholds the replies to an entry if the replica is quarantined.
     async fn respond_after_quarantine(&self, entry: Entry, applied: Applied, respond: Respond) {
-        // The reply to a merge or split depends on no key, and the quarantine may last until that is complete.
-        let depends_on_keys = !applied.0.is_empty() && merge::ordered_epoch(&entry).is_none();
         let mut state = self.partition.locked().await;
+        // While the keys are elsewhere no reply depends on them, and the quarantine lasts until more entries have passed.
+        let depends_on_keys = !applied.0.is_empty() && !state.keyspace.extent().is_elsewhere();
         match entry.payload {
             Payload::Normal(mutations) if state.panic_mark().is_some() && depends_on_keys => {
                 state.quarantine.withheld.push(WithheldReplies { mutations, applied, respond });
@@ -150,6 +151,11 @@ impl<RT: AsyncRuntime> RaftStateMachine<GroupTypes<RT>> for Machine {
         }
         state.close_export();
         let meta = state.snapshot_meta();
+        // A node of version 0.3 would merge these keys without their panic mark.
+        let is_marked = state.keyspace.extent() == Extent::Closed && state.panic_mark().is_some();
+        if is_marked && state.level < FeatureLevel::REPLICA_CHECK {
+            return Ok(Some(Snapshot { meta, snapshot: SnapshotData::Busy }));
+        }
         // A script's uncommitted entry is no reason to wait: its commit may need the snapshot's receiver.
         if state.reader_index.is_some() {
             self.partition.request_reader(ReaderPurpose::Sending);
