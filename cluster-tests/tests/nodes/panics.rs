@@ -74,9 +74,10 @@ fn panics_everywhere(nodes: usize) {
     assert_replicas_become_equal(&cluster);
     let sum = |name| (0..nodes).map(|node| metric(&cluster[node], name)).sum::<u64>();
     assert!(sum("command_panics_total") >= 9 && sum("panic_dropped_keys_total") >= 4);
-    wait_until("the event is shown", LIMIT, || {
+    wait_until("each command has its event", LIMIT, || {
         let events = say(client, "LARDER EVENTS");
-        events.contains("panicked on node").then_some(()).ok_or(events)
+        let names = |command: &&str| events.contains(&format!("the command {command} panicked on node"));
+        ["GETDEL", "STRLEN", "ECHO", "APPEND", "LPUSH"].iter().all(names).then_some(()).ok_or(events)
     });
 
     // The log is replayed with the same panics.

@@ -10,7 +10,7 @@
 pub mod injection;
 mod tally;
 
-pub use tally::{Tally, count, tally};
+pub use tally::{Tally, count, tallies, tally};
 
 use serde::{Deserialize, Serialize};
 use std::any::Any;

@@ -1,5 +1,6 @@
 //! Counts the commands that have panicked in this process.
 
+use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -7,27 +8,39 @@ pub struct Tally {
     pub commands: u64,
     /// Keys that were dropped because such a command had begun to change them.
     pub dropped_keys: u64,
-    /// The name of the latest command.
-    pub latest: &'static str,
 }
 
-static TALLY: Mutex<Tally> = Mutex::new(Tally { commands: 0, dropped_keys: 0, latest: "" });
+static TALLIES: Mutex<BTreeMap<&'static str, Tally>> = Mutex::new(BTreeMap::new());
 
 /// Counts and logs a command that has failed by a panic. A client may repeat it without end, so the log gets the first
 /// hundred, and then one in a thousand.
 pub fn count(command: &'static str, dropped_keys: u64) {
-    let mut tally = TALLY.lock().unwrap_or_else(PoisonError::into_inner);
-    *tally = Tally { commands: tally.commands + 1, dropped_keys: tally.dropped_keys + dropped_keys, latest: command };
-    if tally.is_logged() {
-        tracing::error!(command, dropped_keys, total = tally.commands, "a command has panicked and failed");
+    {
+        let mut tallies = TALLIES.lock().unwrap_or_else(PoisonError::into_inner);
+        let own = tallies.entry(command).or_default();
+        *own = own.plus(Tally { commands: 1, dropped_keys });
+    }
+    let total = tally();
+    if total.is_logged() {
+        tracing::error!(command, dropped_keys, total = total.commands, "a command has panicked and failed");
     }
 }
 
+/// The tally of each command that has panicked, by its name.
+pub fn tallies() -> BTreeMap<&'static str, Tally> {
+    TALLIES.lock().unwrap_or_else(PoisonError::into_inner).clone()
+}
+
+/// The sum over all commands.
 pub fn tally() -> Tally {
-    *TALLY.lock().unwrap_or_else(PoisonError::into_inner)
+    tallies().into_values().fold(Tally::default(), Tally::plus)
 }
 
 impl Tally {
+    fn plus(self, other: Self) -> Self {
+        Self { commands: self.commands + other.commands, dropped_keys: self.dropped_keys + other.dropped_keys }
+    }
+
     fn is_logged(&self) -> bool {
         self.commands <= 100 || self.commands.is_multiple_of(1000)
     }

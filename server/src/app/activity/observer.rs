@@ -31,7 +31,8 @@ pub(super) struct Seen {
     settings: Vec<Option<String>>,
     /// The number of checkpoints written, and whether the last attempt has failed.
     checkpoints: (u64, bool),
-    panics: Tally,
+    /// By the name of the command.
+    panics: BTreeMap<&'static str, Tally>,
     unreachable: BTreeSet<NodeNo>,
     /// By partition: the last known leader, and the token of its process.
     leaders: BTreeMap<usize, (NodeNo, u64)>,
@@ -125,15 +126,17 @@ pub(super) fn look_at_checkpoints(node: &Node) {
 /// Records the commands that have panicked since the last call.
 pub(super) fn look_at_panics(node: &Node) {
     let (mut state, me) = (node.activity.0.lock(), node.cluster.no());
-    let now = panics::tally();
-    let before = std::mem::replace(&mut state.seen.panics, now);
-    if now != before {
+    for (name, now) in panics::tallies() {
+        let before = state.seen.panics.insert(name, now).unwrap_or_default();
+        if now == before {
+            continue;
+        }
         let (commands, keys) = (now.commands - before.commands, now.dropped_keys - before.dropped_keys);
         let message = format!(
             "the command {} panicked on node {me} (panics: {commands}, keys dropped: {keys}); its log has the place",
-            now.latest.to_uppercase()
+            name.to_uppercase()
         );
-        let seen = Observation::new("panic", own_subject(node, "panic"), now.commands, message);
+        let seen = Observation::new("panic", own_subject(node, &format!("panic-{name}")), now.commands, message);
         state.record(seen.about(me.0).warning_if(true));
     }
 }
