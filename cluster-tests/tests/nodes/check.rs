@@ -62,6 +62,23 @@ fn a_replica_that_cannot_be_checked_fails_the_check() {
     cluster[2].kill();
     let (code, report) = check(&cluster, &["--json", "--repair"]);
     assert_eq!((code, replicas(&report, "unchecked").len(), replicas(&report, "equal").len()), (4, 12, 24), "{report}");
+
+    cluster[1].kill();
+    let (code, report) = check(&cluster, &[]);
+    assert!(code == 4 && report.ends_with("no partition could be checked\n"), "{report}");
+    assert!(report.contains("partition 11 has no leader"), "{report}");
+}
+
+#[test]
+fn nothing_is_repaired_while_the_replica_that_decides_is_down() {
+    let mut cluster = start(&["", "hdel:ignore", ""], &[]);
+    let client = &mut cluster[0].connect().unwrap();
+    assert_eq!(say(client, "HSET hash a 1 b 2"), "2");
+    client.command(&[b"EVAL", b"redis.call('hdel', KEYS[1], 'a')", b"1", b"hash"]).unwrap();
+    cluster[2].kill();
+    let (code, report) = check(&cluster, &["--repair"]);
+    assert!(code == 4 && report.contains("too few could be checked to tell which is right"), "{report}");
+    assert_eq!([0, 1].map(|node| metric(&cluster[node], "copies_refilled_total")), [0, 0]);
 }
 
 #[test]

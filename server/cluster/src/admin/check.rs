@@ -51,6 +51,12 @@ fn judge(digests: &[(Option<ReplicaDigest>, bool)]) -> Vec<ReplicaState> {
     let finished = || digests.iter().filter_map(|(scan, leads)| Some((scan.as_ref()?.digest, *leads)));
     let support = |digest: u64| finished().filter(move |(other, _)| *other == digest).count();
     let reference = finished().max_by_key(|(digest, leads)| (support(*digest), *leads)).map(|(digest, _)| digest);
+    // The replicas that were not checked might outvote it.
+    let unchecked = digests.len() - finished().count();
+    let is_certain = |digest: &u64| {
+        unchecked == 0 || finished().all(|(other, _)| other == *digest || support(other) + unchecked < support(*digest))
+    };
+    let reference = reference.filter(is_certain);
     let state = |(scan, _): &(Option<ReplicaDigest>, bool)| match scan {
         None => ReplicaState::Unchecked,
         Some(scan) if Some(scan.digest) == reference => ReplicaState::Equal,
@@ -73,7 +79,7 @@ impl ClusterNode {
             let found = check.compare().await?;
             let differing = found.replicas.iter().filter(|replica| replica.state == ReplicaState::Differs);
             let differing: Vec<NodeNo> = differing.map(|replica| NodeNo(replica.node)).collect();
-            if !repair || differing.is_empty() {
+            if !repair || differing.is_empty() || found.count(ReplicaState::Equal) == 0 {
                 return Ok(found);
             }
             check.resync(differing.clone()).await;
@@ -217,12 +223,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_most_common_digest_is_the_reference_and_the_leader_breaks_a_tie() {
+    fn the_most_common_digest_is_the_reference_and_the_leader_breaks_a_tie_of_all() {
         let of = |digest| Some(ReplicaDigest { digest, keys: 1 });
         for (digests, states) in [
             ([(of(1), true), (of(1), false), (of(1), false)], [Equal, Equal, Equal]),
             ([(of(2), true), (of(1), false), (of(1), false)], [Differs, Equal, Equal]),
-            ([(of(2), true), (of(1), false), (None, false)], [Equal, Differs, Unchecked]),
+            ([(of(2), true), (of(1), false), (None, false)], [Differs, Differs, Unchecked]),
+            ([(of(1), true), (of(1), false), (None, false)], [Equal, Equal, Unchecked]),
+            ([(of(1), false), (of(2), true), (of(3), false)], [Differs, Equal, Differs]),
             ([(None, true), (None, false), (None, false)], [Unchecked, Unchecked, Unchecked]),
         ] {
             assert_eq!(judge(&digests), states, "{digests:?}");

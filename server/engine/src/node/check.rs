@@ -26,8 +26,9 @@ pub struct ReplicaCheck {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ReplicaState {
-    /// It has the digest that most replicas have, or in a tie the leader's.
+    /// It has the digest that most replicas have, or in a tie of all replicas the leader's.
     Equal,
+    /// It has another digest, or too few replicas were checked to tell which one is right.
     Differs,
     /// It differed, and is equal after a resync.
     Repaired,
@@ -56,6 +57,9 @@ impl fmt::Display for PartitionCheck {
                 write!(f, "{equal} of {all} replicas are equal at index {index} (keys: {keys}, digest {digest})")?;
             }
             Some(_) => write!(f, "one replica, so nothing to compare")?,
+            None if self.count(ReplicaState::Differs) > 0 => {
+                write!(f, "the replicas differ, and too few could be checked to tell which is right")?;
+            }
             None => write!(f, "no replica could be checked")?,
         }
         for ReplicaCheck { node, client, state, digest, keys } in &self.replicas {

@@ -19,7 +19,14 @@ pub(super) async fn run(remote: &mut Remote, repair: bool) -> Outcome {
     let (mut checks, mut errors) = (Vec::new(), Vec::new());
     for partition in 0..status.partitions.len() {
         let words = ["LARDER", "CHECK", &partition.to_string(), "JSON", "REPAIR"];
-        let line = match remote.call(&words[..4 + usize::from(repair)]).await {
+        // A node waits ten seconds for a leader. Once is enough.
+        let is_leaderless = !errors.is_empty()
+            && remote.status().await?.partitions.get(partition).is_some_and(|it| it.leader.is_none());
+        let reply = match is_leaderless {
+            true => Err(failed(format!("partition {partition} has no leader: see larder status"))),
+            false => remote.call(&words[..4 + usize::from(repair)]).await,
+        };
+        let line = match reply {
             Ok(text) => {
                 let check: PartitionCheck = serde_json::from_str(&text).map_err(failed)?;
                 let line = check.to_string();
@@ -38,11 +45,18 @@ pub(super) async fn run(remote: &mut Remote, repair: bool) -> Outcome {
     }
     let has_passed = errors.is_empty() && checks.iter().all(PartitionCheck::has_passed);
     let count = |state| checks.iter().map(|check| check.count(state)).sum::<usize>();
+    let is_undecided =
+        |check: &PartitionCheck| check.count(ReplicaState::Differs) > 0 && check.count(ReplicaState::Equal) == 0;
     match (count(ReplicaState::Differs), count(ReplicaState::Repaired)) {
         _ if remote.json => say(json!({ "passed": has_passed, "partitions": checks, "errors": errors })),
         (0, 0) if has_passed => say("all replicas are equal"),
         (0, repaired) if has_passed => say(format_args!("all replicas are equal; resynced: {repaired}")),
-        (0, _) => say("no difference was found, but not all replicas could be checked"),
+        (0, 0) if checks.is_empty() => say("no partition could be checked"),
+        (0, 0) => say("no difference was found, but not all replicas could be checked"),
+        (0, repaired) => say(format_args!("not all replicas could be checked; resynced: {repaired}")),
+        (differing, _) if checks.iter().any(is_undecided) => {
+            say(format_args!("replicas that differ: {differing}; a repair needs the replicas that were not checked"));
+        }
         (differing, _) if repair => say(format_args!("replicas that still differ: {differing}")),
         (differing, _) => say(format_args!("replicas that differ: {differing}; larder check --repair resyncs them")),
     }
