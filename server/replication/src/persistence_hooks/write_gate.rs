@@ -63,18 +63,22 @@ impl GroupHost {
 }
 
 /// The reason, if any, why `bytes` of writes must not enter the log now.
+///
+/// A merge or split (`is_order`) passes while the group is rebuilt: its new voters need a checkpoint, which their nodes
+/// cannot write in the middle of one.
 pub(crate) fn refusal<RT: AsyncRuntime>(
     host: &GroupHost,
     raft: &GroupRaft<RT>,
     partition: &Partition,
     bytes: usize,
+    is_order: bool,
 ) -> Option<Refusal> {
     let is_full = host.lacks_disk_space(bytes);
     if host.lacks_disks::<RT>(raft, is_full) || is_full && host.wal.get().is_some_and(|log| !log.is_full()) {
         return Some(Refusal::DiskFull);
     }
     // A leader whose own disk is full is about to hand over.
-    (is_full || partition.is_rebuilding() && !planted(Bug::SoleSurvivorAcknowledges))
+    (is_full || partition.is_rebuilding() && !is_order && !planted(Bug::SoleSurvivorAcknowledges))
         .then_some(Refusal::NotLeader(None))
 }
 

@@ -124,7 +124,8 @@ impl<RT: AsyncRuntime> Proposer<RT> {
         }
         let Some(mut builder) = state.admission.next_entry(leader.term) else { return Flow::EndRound };
         if leader.node_id == *self.raft.node_id()
-            && let Some(refusal) = write_gate::refusal::<RT>(&self.host, &self.raft, &self.partition, builder.bytes)
+            && let Some(refusal) =
+                write_gate::refusal::<RT>(&self.host, &self.raft, &self.partition, builder.bytes, builder.is_order())
         {
             builder.refuse_writes(refusal);
         }
