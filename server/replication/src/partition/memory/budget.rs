@@ -74,6 +74,8 @@ pub struct MemoryBudget {
     evicts: AtomicBool,
     /// Boot time at which there was last nothing to evict.
     nothing_ns: AtomicU64,
+    /// The boot time until which waits for memory are short, since one has just ended in vain.
+    pub(super) futile_until_ns: AtomicU64,
     /// Wakes maintenance to evict.
     eviction_requested: Notify,
     pub compressor: Arc<Compressor>,

@@ -4,6 +4,7 @@
 use super::budget::MemoryBudget;
 use super::demand::Demand;
 use crate::partition::Partition;
+use std::sync::atomic::Ordering;
 
 /// How long an entry waits while evictions make no progress.
 const PROGRESS_TIMEOUT_NS: u64 = 1_000_000_000;
@@ -66,11 +67,14 @@ impl MemoryBudget {
         if free >= waits.most_free + (cost as u64 / PROGRESS_DIVISOR).max(1) {
             (waits.most_free, waits.since_ns) = (free, now_ns);
         }
-        let is_hopeless = here == free && self.found_nothing_since(waits.since_ns);
+        // A leader does not learn that another replica's node has nothing to evict, but an earlier wait shows it.
+        let is_hopeless = here == free && self.found_nothing_since(waits.since_ns)
+            || waits.since_ns < self.futile_until_ns.load(Ordering::Relaxed);
         if now_ns.saturating_sub(waits.since_ns) < if is_hopeless { HOPELESS_NS } else { PROGRESS_TIMEOUT_NS } {
             return Verdict::Waits;
         }
         *memory_wait = None;
+        self.futile_until_ns.store(now_ns + PROGRESS_TIMEOUT_NS, Ordering::Relaxed);
         // `cost` includes the log's part, which compaction frees again. So it is enough if the items fit.
         if free >= bytes as u64 {
             self.take_anyway(cost);
@@ -129,12 +133,16 @@ mod tests {
         budget.found_nothing(2);
         assert_eq!(judge(MIB, HOPELESS_NS), Verdict::Waits, "a log may be compacted");
         assert_eq!(judge(MIB, 1 + HOPELESS_NS), Verdict::Refused);
-        assert_eq!(judge(MIB, 5), Verdict::Waits);
-        assert_eq!(judge(MIB, 5 + PROGRESS_TIMEOUT_NS), Verdict::Refused);
+        let later_ns = 10 * PROGRESS_TIMEOUT_NS;
+        assert_eq!(judge(MIB, later_ns), Verdict::Waits);
+        assert_eq!(judge(MIB, later_ns + HOPELESS_NS), Verdict::Waits);
+        assert_eq!(judge(MIB, later_ns + PROGRESS_TIMEOUT_NS), Verdict::Refused);
+        assert_eq!(judge(MIB, later_ns + PROGRESS_TIMEOUT_NS), Verdict::Waits);
+        assert_eq!(judge(MIB, later_ns + PROGRESS_TIMEOUT_NS + HOPELESS_NS), Verdict::Refused, "the next one is quick");
         // The item fits; the log will be compacted.
         budget.set_overhead_bytes(39 * MIB);
-        assert_eq!(judge(60 * MIB, 6), Verdict::Waits);
-        assert!(matches!(judge(60 * MIB, 6 + PROGRESS_TIMEOUT_NS), Verdict::Goes(_)));
+        assert_eq!(judge(60 * MIB, 2 * later_ns), Verdict::Waits);
+        assert!(matches!(judge(60 * MIB, 2 * later_ns + PROGRESS_TIMEOUT_NS), Verdict::Goes(_)));
         let (partition, budget) = full(false);
         assert_eq!(budget.judge(&partition, (MIB, 1), &mut None, 0), Verdict::Refused);
     }
