@@ -75,7 +75,7 @@ pub(crate) struct WithheldReplies {
 pub(crate) struct Quarantine {
     pub signal: Arc<QuarantineSignal>,
     /// The boot time at which it began.
-    pub since_ns: u64,
+    since_ns: u64,
     /// The sub-batches in which commands have panicked, each with its share of the mark.
     pub panicked: Vec<(Bytes, u64)>,
     pub withheld: Vec<WithheldReplies>,
@@ -85,6 +85,11 @@ impl PartitionState {
     /// The panic mark, if this replica is quarantined.
     pub fn panic_mark(&self) -> Option<u64> {
         self.speculative_entry()?.panic_mark()
+    }
+
+    /// For how long this replica has been quarantined, if it is.
+    pub(crate) fn quarantined_ns(&self) -> Option<u64> {
+        self.panic_mark().map(|_| (self.waiters.env.boot_ns)().saturating_sub(self.quarantine.since_ns))
     }
 
     /// Adds to the panic mark. It takes effect when the lock is released, or behind uncommitted speculative effects.

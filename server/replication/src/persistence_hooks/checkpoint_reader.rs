@@ -6,6 +6,9 @@ use larder_keyspace::transactions::TransactionId;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+/// How long a checkpoint waits for the end of a quarantine, before it stores the replica with its panic mark.
+const QUARANTINE_WAIT_NS: u64 = 3_000_000_000;
+
 /// Why a replica cannot be checkpointed now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CheckpointObstacle {
@@ -98,6 +101,8 @@ impl Partition {
                 return Err(CheckpointObstacle::NotHere);
             }
             Some(_) if is_last => {}
+            // It may wait for a dead replica to be replaced, and that needs checkpoints.
+            Some(_) if state.quarantined_ns().is_some_and(|ns| ns > QUARANTINE_WAIT_NS) => {}
             Some(_) => return Err(CheckpointObstacle::Busy),
         }
         let logs = !matches!(state.role, Role::Solo | Role::Absent) || state.logs_alone();

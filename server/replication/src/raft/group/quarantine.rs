@@ -111,7 +111,7 @@ impl<RT: AsyncRuntime> Group<RT> {
 
     /// Returns true if there is no quarantine.
     async fn try_to_end_quarantine(&self) -> bool {
-        let (mark, since_ns, index, level) = {
+        let (mark, lasted_ns, index, level) = {
             let mut state = self.partition.locked().await;
             let Some(mark) = state.panic_mark() else {
                 state.abandon_withheld_replies();
@@ -121,9 +121,9 @@ impl<RT: AsyncRuntime> Group<RT> {
             if state.keyspace.extent().is_in_transit() {
                 return false;
             }
-            (mark, state.quarantine.since_ns, state.applied.map_or(0, |id| id.index), state.level)
+            (mark, state.quarantined_ns(), state.applied.map_or(0, |id| id.index), state.level)
         };
-        let is_due = self.leads() || (self.host.env.boot_ns)().saturating_sub(since_ns) >= FOLLOWER_PATIENCE_NS;
+        let is_due = self.leads() || lasted_ns >= Some(FOLLOWER_PATIENCE_NS);
         if is_due && !self.is_receiving() {
             match self.survey(index, mark).await {
                 Finding::Source(source) => self.resync_from(source).await,
