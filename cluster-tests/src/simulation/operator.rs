@@ -1,4 +1,4 @@
-//! What an operator does with commands: merges and splits of the keys, filling memory and raising its limit.
+//! What an operator does: merges and splits of the keys, filling the memory and raising its limit.
 
 use super::cluster::Cluster;
 use super::extras::{ask, ask_words};

@@ -201,13 +201,15 @@ fn describe_replica(partition: &Partition) -> Option<String> {
     let (keyspace, applied) = (&state.keyspace, state.applied().map(|id| id.index));
     let locks: Vec<_> = keyspace.transactions().lock_ids().collect();
     Some(format!(
-        "\n        partition {}: {:?}, applied {applied:?}, {:?}, {} + {} bytes, key map {:?}, locks {locks:?}",
+        "\n        partition {}: {:?}, applied {applied:?}, {:?}, {} + {} bytes, key map {:?}, locks {locks:?}, \
+         panic mark {:?}",
         partition.id(),
         state.role,
         keyspace.shape(),
         keyspace.memory_bytes(),
         partition.log_bytes(),
         keyspace.ownership().map(|own| (own.map.version, own.last_change())),
+        state.panic_mark(),
     ))
 }
 

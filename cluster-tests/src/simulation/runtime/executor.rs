@@ -414,10 +414,15 @@ impl Executor {
         self.digest.set(self.digest.get().rotate_left(7) ^ step);
         let polled = catch_unwind(AssertUnwindSafe(|| future.as_mut().poll(&mut Context::from_waker(&waker))));
         self.current.set(ENV);
-        let polled = polled.unwrap_or_else(|payload| {
-            self.after_unwinding.take().unwrap_or_else(|| resume_unwind(payload))();
-            Poll::Ready(())
-        });
+        let polled = match (polled, self.after_unwinding.take()) {
+            (Ok(polled), None) => polled,
+            (Err(payload), None) => resume_unwind(payload),
+            // Also if the panic has not got here: Lua catches one in a script's command.
+            (_, Some(then)) => {
+                then();
+                Poll::Ready(())
+            }
+        };
         let mut tasks = self.tasks.borrow_mut();
         let (known, slot) = &mut tasks[index];
         let here = *known == generation;
