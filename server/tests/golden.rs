@@ -120,7 +120,7 @@ fn compare_at(port: u16) {
 /// Runs `round` for every seed with empty keyspaces; the seeds use RESP2 and RESP3 in turn.
 fn rounds(count: u64, mut round: impl FnMut(&mut RedisServer, &mut Subject, u64)) {
     let Some(mut server) = RedisServer::start() else {
-        return left_out::leave_out(crate::redis_version::REFERENCE);
+        return left_out::leave_out(redis_version::REFERENCE);
     };
     let variable = |name| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     let count = if NODE.get().is_some() { NODE_SEEDS } else { count };

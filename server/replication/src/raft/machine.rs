@@ -61,7 +61,7 @@ impl Machine {
     /// Withholds the replies to an entry if the replica is quarantined.
     async fn respond_after_quarantine(&self, entry: Entry, applied: Applied, respond: Respond) {
         let mut state = self.partition.locked().await;
-        // While the keys are elsewhere no reply depends on them, and the quarantine lasts until more entries have passed.
+        // While the keys are elsewhere no reply depends on them, and only further entries can end the quarantine.
         let depends_on_keys = !applied.0.is_empty() && !state.keyspace.extent().is_elsewhere();
         match entry.payload {
             Payload::Normal(mutations) if state.panic_mark().is_some() && depends_on_keys => {
