@@ -88,6 +88,8 @@ impl FeatureLevel {
     pub const FORCED_LEVEL: Self = Self(4);
     /// The replicas of a partition can be compared.
     pub const REPLICA_CHECK: Self = Self(4);
+    /// The metadata group begins no merge or split while another is in progress.
+    pub const SERIAL_MERGES: Self = Self(4);
     /// The highest level that this program supports.
     pub const NEWEST: Self = Self(4);
 

@@ -66,7 +66,9 @@ impl MetadataState {
         if map_epoch == self.keys.map_epoch {
             return Ok(Applied::MovingToEpoch(map_epoch));
         }
-        if !merged && self.keys.stay_merged {
+        // Partitions can skip no epoch, and a node completes only the one before its own.
+        let is_early = self.keys.under_way && self.level >= FeatureLevel::SERIAL_MERGES;
+        if is_early || !merged && self.keys.stay_merged {
             return Err(Refused::Outdated);
         }
         if merged && !self.has_initial_layout() {

@@ -22,6 +22,10 @@ fn keys_are_joined_only_where_all_partitions_are_on_the_same_nodes() {
         Ok(Applied::MovingToEpoch(PartitionMapEpoch(1))),
         "it may come twice"
     );
+    state.level = FeatureLevel::SERIAL_MERGES;
+    assert_eq!(state.apply(merge_or_split(false)), Err(Refused::Outdated), "the merge is not complete");
+    state.apply(Command::Keys(KeyOrder::EpochReached(PartitionMapEpoch(1)))).unwrap();
+    assert_eq!(state.apply(merge_or_split(false)), Ok(Applied::MovingToEpoch(PartitionMapEpoch(2))));
 }
 
 #[test]

@@ -49,6 +49,12 @@ enum Attempt {
     Failed(MergeError),
 }
 
+impl Attempt {
+    fn unanswered() -> Self {
+        Self::Failed(MergeError { refused: false, reason: "too few nodes answer".to_owned() })
+    }
+}
+
 impl Dispatcher {
     /// Merges the keys for a command that needs several slots.
     ///
@@ -210,7 +216,12 @@ impl Dispatcher {
                 MergeOutcome::NotReady | MergeOutcome::Lost => break,
             }
         }
-        if !self.routes.map_epoch().is_first() && self.now().boot_ns < self.routes.map_epoch_since_ns() + REST_NS {
+        let is_early = plan.under_way && map_epoch != plan.map_epoch;
+        if is_early && !self.reach_epoch(plan.map_epoch).await {
+            return Attempt::unanswered();
+        }
+        let rests = self.now().boot_ns < self.routes.map_epoch_since_ns() + REST_NS;
+        if is_early || rests && !self.routes.map_epoch().is_first() {
             return Attempt::NotYet(MergeError { refused: true, reason: "they have just moved".to_owned() });
         }
         let map_epoch = match self.node.request_key_plan(KeyOrder::MergeOrSplit { merged, from }).await {
@@ -221,13 +232,7 @@ impl Dispatcher {
             }
             Err(unmoved) => return Attempt::Failed(unmoved),
         };
-        match self.reach_epoch(map_epoch).await {
-            true => Attempt::Done,
-            false => {
-                let reason = "too few nodes answer".to_owned();
-                Attempt::Failed(MergeError { refused: false, reason })
-            }
-        }
+        if self.reach_epoch(map_epoch).await { Attempt::Done } else { Attempt::unanswered() }
     }
 
     /// Whether every node holds a replica of every partition.

@@ -220,16 +220,16 @@ fn try_merge(
     others: &mut [PartitionGuard<'_>],
     map_epoch: PartitionMapEpoch,
 ) -> MergeOutcome {
-    if first.keyspace.extent() == Extent::Own {
-        if others
-            .iter()
-            .any(|other| other.keyspace.map_epoch() >= map_epoch && other.keyspace.extent() != Extent::Closed)
-        {
-            return MergeOutcome::Lost;
-        }
-        if others.iter().any(|other| other.keyspace.map_epoch() < map_epoch) {
-            return MergeOutcome::NotReady;
-        }
+    if first.keyspace.extent() == Extent::All {
+        // The split before was skipped, so it has all keys and only takes the epoch.
+        first.keyspace.close(map_epoch);
+        return MergeOutcome::Done;
+    }
+    if others.iter().any(|other| other.keyspace.map_epoch() >= map_epoch && other.keyspace.extent() != Extent::Closed) {
+        return MergeOutcome::Lost;
+    }
+    if others.iter().any(|other| other.keyspace.map_epoch() < map_epoch) {
+        return MergeOutcome::NotReady;
     }
     merge(first, others, map_epoch);
     MergeOutcome::Done
