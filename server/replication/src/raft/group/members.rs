@@ -137,10 +137,12 @@ impl<RT: AsyncRuntime> Group<RT> {
         let ids: BTreeSet<u64> = target.iter().map(|replica| replica.pack()).collect();
         let membership_id = *self.raft.server_metrics().borrow_watched().membership_config.log_id();
         let precondition = Precondition::LastMembershipLogId { last_membership_log_id: membership_id };
-        self.raft
-            .change_membership_if(ChangeMembers::ReplaceAllVoters(ids), false, [precondition])
-            .await
-            .map_err(|error| other(&error))?;
+        // Changes that were given up have left their learners behind.
+        let is_stale = |replica: &ReplicaId| !voters.contains(replica) && !target.contains(replica);
+        let stale = self.others().into_iter().filter(is_stale).map(ReplicaId::pack).collect();
+        let changes =
+            ChangeMembers::Batch(vec![ChangeMembers::RemoveNodes(stale), ChangeMembers::ReplaceAllVoters(ids)]);
+        self.raft.change_membership_if(changes, false, [precondition]).await.map_err(|error| other(&error))?;
         Ok(())
     }
 
@@ -188,6 +190,9 @@ impl<RT: AsyncRuntime> Group<RT> {
     pub async fn transfer(&self, to: ReplicaId) -> Result<(), MembershipError> {
         if !self.leads() {
             return Err(MembershipError::NotLeader);
+        }
+        if !self.voters().0.contains(&to) {
+            return Err(MembershipError::Other(format!("the replica on node {} does not vote", to.node)));
         }
         // A transfer cannot be cancelled: writes are refused until the target takes over. So it goes only to a replica
         // that has responded just now.

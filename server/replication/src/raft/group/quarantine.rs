@@ -2,7 +2,7 @@
 //!
 //! The state of a replica that has not panicked always wins, since it may have acknowledged the command. The leader
 //! appends a verdict only if it finds none, and a majority of the voters has panicked alike or needs a resync anyway,
-//! or all replicas have answered.
+//! or all voters have answered.
 
 use super::Group;
 use crate::partition::entry::Mutations;
@@ -66,13 +66,13 @@ enum Finding {
     Source(ReplicaId),
     /// No replica that has answered is sound, and a majority of the voters has this mark or no usable items.
     Majority(u64),
-    /// All replicas have answered, and none is sound. Holds the most common mark.
+    /// All voters have answered, and no replica is sound. Holds the most common mark.
     AllSuspect(u64),
     Inconclusive,
 }
 
 /// What a quarantined replica concludes from the answers, which include its own.
-fn judge(answers: &[Answer], members: usize, voters: usize) -> Finding {
+fn judge(answers: &[Answer], voters: usize) -> Finding {
     let sound = answers.iter().filter(|(.., standing)| *standing == Standing::Sound);
     let votes_with = |standing| answers.iter().filter(|(_, votes, it)| *votes && *it == standing).count();
     let support = |mark| votes_with(Standing::Quarantined(mark));
@@ -81,9 +81,10 @@ fn judge(answers: &[Answer], members: usize, voters: usize) -> Finding {
         _ => None,
     });
     let common = marks.max_by_key(|(mark, replica)| (support(*mark), Reverse(*replica)));
+    let have_all_answered = answers.iter().filter(|(_, votes, _)| *votes).count() == voters;
     match (sound.max_by_key(|(_, votes, _)| *votes), common) {
         (Some((source, ..)), _) if !planted(Bug::VerdictIgnoresSoundReplicas) => Finding::Source(*source),
-        (_, Some((mark, _))) if answers.len() == members => Finding::AllSuspect(mark),
+        (_, Some((mark, _))) if have_all_answered => Finding::AllSuspect(mark),
         (_, Some((mark, _))) if 2 * (support(mark) + votes_with(Standing::Diverged)) > voters => {
             Finding::Majority(mark)
         }
@@ -163,7 +164,7 @@ impl<RT: AsyncRuntime> Group<RT> {
         let asked = others.iter().copied().filter(|other| !leads || self.acknowledged(*other));
         let mut answers: Vec<Answer> = join_all(asked.map(ask)).await.into_iter().flatten().collect();
         answers.push((self.me, voters.contains(&self.me), Standing::Quarantined(mark)));
-        judge(&answers, others.len() + 1, voters.len())
+        judge(&answers, voters.len())
     }
 
     /// Answers a [survey](Self::survey). `None` if this replica has not applied the entry in time.
@@ -202,9 +203,8 @@ impl<RT: AsyncRuntime> Group<RT> {
 
     /// Replaces the items by those of a sound replica. Gives up, and stays quarantined, if none is left.
     async fn resync_from(&self, source: ReplicaId) {
-        if self.leads() && self.voters().0.contains(&source) {
-            let _ = self.transfer(source).await;
-        }
+        // It does nothing unless this replica leads and the source votes.
+        let _ = self.transfer(source).await;
         let _applying = self.resync.applying.lock().await;
         let (index, mark) = {
             let mut state = self.partition.locked().await;
@@ -233,21 +233,21 @@ mod tests {
     #[test]
     fn a_verdict_needs_no_sound_replica_and_a_majority_that_has_panicked_alike() {
         let [me, one, two] = [3, 1, 2].map(ReplicaId::unpack);
-        for (others, members, voters, finding) in [
-            (&[(two, true, Quarantined(5)), (one, true, Diverged)][..], 3, 3, Finding::AllSuspect(5)),
-            (&[(one, true, Quarantined(7)), (two, true, Quarantined(7))], 3, 3, Finding::AllSuspect(7)),
-            (&[(one, true, Quarantined(5))], 3, 3, Finding::Majority(5)),
-            (&[(one, true, Diverged)], 3, 3, Finding::Majority(5)),
-            (&[(one, true, Quarantined(7))], 3, 3, Finding::Inconclusive),
-            (&[(one, true, Quarantined(5))], 4, 4, Finding::Inconclusive),
-            (&[(one, false, Quarantined(5))], 4, 3, Finding::Inconclusive),
-            (&[], 3, 3, Finding::Inconclusive),
-            (&[], 1, 1, Finding::AllSuspect(5)),
-            (&[(one, true, Quarantined(5)), (two, false, Sound)], 4, 3, Finding::Source(two)),
-            (&[(one, true, Sound), (two, false, Sound)], 4, 3, Finding::Source(one)),
+        for (others, voters, finding) in [
+            (&[(two, true, Quarantined(5)), (one, true, Diverged)][..], 3, Finding::AllSuspect(5)),
+            (&[(one, true, Quarantined(7)), (two, true, Quarantined(7))], 3, Finding::AllSuspect(7)),
+            (&[(one, true, Quarantined(5))], 3, Finding::Majority(5)),
+            (&[(one, true, Diverged)], 3, Finding::Majority(5)),
+            (&[(one, true, Quarantined(7))], 3, Finding::Inconclusive),
+            (&[(one, true, Quarantined(5))], 4, Finding::Inconclusive),
+            (&[(one, false, Quarantined(5))], 3, Finding::Inconclusive),
+            (&[], 3, Finding::Inconclusive),
+            (&[], 1, Finding::AllSuspect(5)),
+            (&[(one, true, Quarantined(5)), (two, false, Sound)], 3, Finding::Source(two)),
+            (&[(one, true, Sound), (two, false, Sound)], 3, Finding::Source(one)),
         ] {
             let answers = [others, &[(me, true, Quarantined(5))]].concat();
-            assert_eq!(judge(&answers, members, voters), finding, "{answers:?} of {voters}");
+            assert_eq!(judge(&answers, voters), finding, "{answers:?} of {voters}");
         }
     }
 }
