@@ -18,12 +18,27 @@ const CATCH_UP_NS: u64 = 1_000_000_000;
 
 #[derive(Default)]
 pub struct Memory {
-    /// For each process: its replicas, and the last time at which it had an excuse for exceeding its limit.
-    nodes: BTreeMap<Pid, (BTreeSet<PartitionId>, u64)>,
+    nodes: BTreeMap<Pid, Excuse>,
 }
 
-fn can_evict(node: &Node) -> bool {
-    node.member.routes.partitions().iter().any(|partition| partition.lock().keyspace.next_deadline().is_some())
+/// Why a process may exceed its limit.
+#[derive(Default)]
+struct Excuse {
+    replicas: BTreeSet<PartitionId>,
+    /// When it last got a replica or was out of touch.
+    since_ns: u64,
+    /// What no eviction could free when it had caught up, if it was above its limit then.
+    unevictable_bytes: usize,
+}
+
+/// The old values that are kept for snapshots which are being sent.
+fn old_value_bytes(node: &Node) -> usize {
+    node.member.routes.partitions().iter().map(|partition| partition.lock().keyspace.snapshot_reader_bytes()).sum()
+}
+
+fn unevictable_bytes(node: &Node) -> usize {
+    let partitions = node.member.routes.partitions().iter();
+    partitions.map(|partition| partition.log_bytes() + partition.lock().keyspace.unevictable_bytes()).sum()
 }
 
 impl Invariant for Memory {
@@ -34,27 +49,25 @@ impl Invariant for Memory {
     fn inspect(&mut self, scene: &Scene<'_>) -> Result<(), String> {
         for node in scene.nodes.iter().filter(|node| node.member.budget.limit_bytes() > 0) {
             let (me, now_ns) = (node.member.me.node, current().now_ns());
-            let (held, excused_ns) = self.nodes.entry(node.pid).or_insert((BTreeSet::new(), now_ns));
+            let excuse = self.nodes.entry(node.pid).or_insert_with(|| Excuse { since_ns: now_ns, ..Excuse::default() });
             let partitions = node.member.routes.partitions().iter();
             let has_items = partitions.filter(|partition| partition.last_applied().is_some());
-            let before = std::mem::replace(held, has_items.map(|partition| partition.id()).collect());
+            let before = std::mem::replace(&mut excuse.replicas, has_items.map(|partition| partition.id()).collect());
             let is_out_of_touch = scene.nodes.iter().any(|other| !scene.network.reaches(other.member.me.node, me));
-            if is_out_of_touch || !held.is_subset(&before) {
-                *excused_ns = now_ns;
+            if is_out_of_touch || !excuse.replicas.is_subset(&before) {
+                excuse.since_ns = now_ns;
             }
             let (limit, used) = (node.member.budget.limit_bytes(), node.member.budget.used_bytes());
             let logs = node.member.routes.partitions().iter().map(|partition| partition.log_bytes());
             let added = logs.clone().skip(node.member.metadata.state().initial_partitions().into());
             let slack = SLACK_BYTES + added.map(|bytes| bytes.min(ADDED_LOG_BYTES)).sum::<usize>();
-            let is_excused = now_ns <= *excused_ns + CATCH_UP_NS;
-            if used > limit + slack && is_excused && !can_evict(node) {
-                *excused_ns = now_ns;
-            }
-            if used > limit + slack && !is_excused {
+            if now_ns <= excuse.since_ns + CATCH_UP_NS {
+                excuse.unevictable_bytes = if used > limit { unevictable_bytes(node) } else { 0 };
+            } else if used > limit && used > limit.max(excuse.unevictable_bytes) + slack + old_value_bytes(node) {
                 let logs: usize = logs.sum();
+                let items: Vec<_> = node.member.routes.partitions().iter().map(|it| it.memory_bytes()).collect();
                 return Err(format!(
-                    "node {} uses {used} of {limit} bytes, {logs} of them for logs",
-                    node.member.me.node
+                    "node {me} uses {used} of {limit} bytes: {logs} for logs, {items:?} in partitions"
                 ));
             }
         }
