@@ -2,8 +2,9 @@
 
 use crate::connection::Connection;
 use crate::local::Local;
-use crate::nodes;
+use crate::{nodes, reply};
 use larder_protocol::ProtocolVersion;
+use std::collections::BTreeSet;
 
 pub enum Subject {
     /// The command handlers in this process.
@@ -25,6 +26,7 @@ impl Subject {
     pub fn call(&mut self, command: &[Vec<u8>]) -> Vec<u8> {
         match self {
             Self::Handlers(local) => local.call(command),
+            Self::Node(node) if command[0].eq_ignore_ascii_case(b"SCAN") => scan_to_end(node, command),
             Self::Node(node) => node.call(command),
         }
     }
@@ -54,4 +56,22 @@ impl Subject {
             }
         }
     }
+}
+
+/// Follows a SCAN's cursor, and returns all its keys as one last step. A scan starts over while keys migrate.
+fn scan_to_end(node: &mut Connection, command: &[Vec<u8>]) -> Vec<u8> {
+    let (mut command, mut found) = (command.to_vec(), BTreeSet::new());
+    for step in 0.. {
+        let answer = node.call(&command);
+        let [cursor, keys] = reply::elements(&answer)[..] else { return answer };
+        command[1] = cursor.split(|byte| *byte == b'\n').nth(1).expect("a cursor").trim_ascii_end().to_vec();
+        found.extend(reply::elements(keys).into_iter().map(<[u8]>::to_vec));
+        match (&command[1][..], step) {
+            (b"0", 0) => return answer,
+            (b"0", _) => break,
+            _ => {}
+        }
+    }
+    let head = format!("*2\r\n$1\r\n0\r\n*{}\r\n", found.len()).into_bytes();
+    std::iter::once(head).chain(found).flatten().collect()
 }
