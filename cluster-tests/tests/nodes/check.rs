@@ -66,7 +66,7 @@ fn a_replica_that_cannot_be_checked_fails_the_check() {
     cluster[1].kill();
     let (code, report) = check(&cluster, &[]);
     assert!(code == 4 && report.ends_with("no partition could be checked\n"), "{report}");
-    assert!(report.contains("partition 11 has no leader"), "{report}");
+    assert!(report.contains("partition 11 has no majority"), "{report}");
 }
 
 #[test]

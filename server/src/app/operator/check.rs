@@ -1,9 +1,15 @@
 //! `larder check`.
 
-use super::Remote;
+use super::{Remote, Status};
 use crate::app::{Failure, Outcome, failed, say};
 use larder_engine::node::check::{PartitionCheck, ReplicaState};
 use serde_json::json;
+
+fn lacks_majority(status: &Status, partition: usize) -> bool {
+    let is_reached = |no: &&u32| status.nodes.iter().any(|node| node.no == **no && node.connected);
+    let replicas = status.partitions.get(partition).map(|partition| &partition.replicas);
+    replicas.is_some_and(|replicas| 2 * replicas.iter().filter(is_reached).count() <= replicas.len())
+}
 
 /// Compares the replicas of each partition in turn. One that cannot be compared does not keep the others from it.
 pub(super) async fn run(remote: &mut Remote, repair: bool) -> Outcome {
@@ -20,10 +26,8 @@ pub(super) async fn run(remote: &mut Remote, repair: bool) -> Outcome {
     for partition in 0..status.partitions.len() {
         let words = ["LARDER", "CHECK", &partition.to_string(), "JSON", "REPAIR"];
         // A node waits ten seconds for a leader. Once is enough.
-        let is_leaderless = !errors.is_empty()
-            && remote.status().await?.partitions.get(partition).is_some_and(|it| it.leader.is_none());
-        let reply = match is_leaderless {
-            true => Err(failed(format!("partition {partition} has no leader: see larder status"))),
+        let reply = match !errors.is_empty() && lacks_majority(&remote.status().await?, partition) {
+            true => Err(failed(format!("partition {partition} has no majority: see larder status"))),
             false => remote.call(&words[..4 + usize::from(repair)]).await,
         };
         let line = match reply {
