@@ -73,13 +73,16 @@ pub(crate) fn refusal<RT: AsyncRuntime>(
     bytes: usize,
     is_order: bool,
 ) -> Option<Refusal> {
+    // This comes first, because a full disk still lets transactions end.
+    if partition.is_rebuilding() && !is_order && !planted(Bug::SoleSurvivorAcknowledges) {
+        return Some(Refusal::NotLeader(None));
+    }
     let is_full = host.lacks_disk_space(bytes);
     if host.lacks_disks::<RT>(raft, is_full) || is_full && host.wal.get().is_some_and(|log| !log.is_full()) {
         return Some(Refusal::DiskFull);
     }
     // A leader whose own disk is full is about to hand over.
-    (is_full || partition.is_rebuilding() && !is_order && !planted(Bug::SoleSurvivorAcknowledges))
-        .then_some(Refusal::NotLeader(None))
+    is_full.then_some(Refusal::NotLeader(None))
 }
 
 /// The reason, if any, why `min-replicas-to-write` forbids clients to write now. This term was first checked `led` ago.
