@@ -227,11 +227,15 @@ impl<RT: AsyncRuntime> Group<RT> {
 
     /// Whether a replica has acknowledged this leader within the last three heartbeat intervals.
     pub(super) fn acknowledged(&self, replica: ReplicaId) -> bool {
+        self.is_acknowledgement_recent(replica) == Some(true)
+    }
+
+    /// `None` if the replica has not acknowledged this leader at all, as just after an election.
+    pub(super) fn is_acknowledgement_recent(&self, replica: ReplicaId) -> Option<bool> {
         let recent = Duration::from_millis(3 * self.host.timing.heartbeat_ms);
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
-        let heartbeats = metrics.heartbeat.as_ref();
-        heartbeats.and_then(|all| all.get(&replica.pack()).copied().flatten()).is_some_and(|at| at.elapsed() < recent)
+        Some(metrics.heartbeat.as_ref()?.get(&replica.pack()).copied().flatten()?.elapsed() < recent)
     }
 
     /// Whether a follower has acknowledged recently and lacks few entries.

@@ -25,6 +25,8 @@ use tokio::sync::oneshot;
 
 /// How long a follower waits for a verdict before it looks for a replica to resync from.
 const FOLLOWER_PATIENCE_NS: u64 = 1_000_000_000;
+/// How long a leader waits for the answer of a voter that it reaches.
+const LAGGARD_PATIENCE_NS: u64 = 3_000_000_000;
 /// The pause between two attempts.
 const PAUSE: Duration = Duration::from_millis(20);
 /// How long another replica may take to answer, and how many milliseconds of that it waits for the entry in question.
@@ -146,9 +148,9 @@ impl<RT: AsyncRuntime> Group<RT> {
     }
 
     /// Asks the other replicas for their standing, once they have applied the entry with this index. A leader does not
-    /// wait for those that have not answered it lately.
+    /// wait for those that have stopped answering it.
     async fn survey(&self, index: u64, mark: u64) -> Finding {
-        let (voters, leads) = (self.voters().0, self.leads());
+        let voters = self.voters().0;
         let ask = async |to: ReplicaId| {
             let mut body = BytesMut::with_capacity(64);
             let address = Address { partition: self.partition.id(), generation: self.generation, from: self.me, to };
@@ -161,10 +163,16 @@ impl<RT: AsyncRuntime> Group<RT> {
             Some((to, voters.contains(&to), Standing::read(&mut answer)))
         };
         let others = self.others();
-        let asked = others.iter().copied().filter(|other| !leads || self.acknowledged(*other));
+        let asked = others.iter().copied().filter(|other| self.is_acknowledgement_recent(*other) != Some(false));
         let mut answers: Vec<Answer> = join_all(asked.map(ask)).await.into_iter().flatten().collect();
         answers.push((self.me, voters.contains(&self.me), Standing::Quarantined(mark)));
-        judge(&answers, voters.len())
+        // A voter that takes entries may be sound, and has only missed the question or lags.
+        let is_awaited = |voter: &ReplicaId| answers.iter().all(|(it, ..)| it != voter) && self.acknowledged(*voter);
+        let is_early = self.partition.locked().await.quarantined_ns() < Some(LAGGARD_PATIENCE_NS);
+        match judge(&answers, voters.len()) {
+            Finding::Majority(_) if is_early && voters.iter().any(is_awaited) => Finding::Inconclusive,
+            finding => finding,
+        }
     }
 
     /// Answers a [survey](Self::survey). `None` if this replica has not applied the entry in time.
