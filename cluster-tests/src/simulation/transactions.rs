@@ -159,10 +159,13 @@ pub async fn read_all(cluster: &Cluster) -> Result<(), String> {
     for pair in (0..PAIRS).map(|number| format!("pair{number}")) {
         let (first, second) = keys(&pair);
         let get: [&[&[u8]]; 4] = [&[b"MULTI"], &[b"GET", first.as_bytes()], &[b"GET", second.as_bytes()], &[b"EXEC"]];
+        // Like Redis, a full node queues no command.
+        let mget: [&[&[u8]]; 1] = [&[b"MGET", first.as_bytes(), second.as_bytes()]];
         let mut tries = 0;
         loop {
             let mut connection = cluster.connect().ok_or("no node runs at rest")?;
-            let (replies, invoked_ns, returned_ns) = ask(cluster, &mut connection, &get, REPLY_TIMEOUT_MS).await;
+            let read = if tries % 2 == 0 { &get[..] } else { &mget };
+            let (replies, invoked_ns, returned_ns) = ask(cluster, &mut connection, read, REPLY_TIMEOUT_MS).await;
             let input = PairInput::ReadBoth;
             let outcome = replies.map_or(Outcome::Unknown, |replies| outcome(&input, replies.last()));
             if matches!(outcome, Outcome::Ok(_)) {

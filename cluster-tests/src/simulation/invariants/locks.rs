@@ -23,6 +23,22 @@ pub struct Locks {
     checks: u64,
     /// Since when each lock could have been released, with the leaders of its partition and of its commit partition.
     since_ns: BTreeMap<(PartitionId, TransactionId, [NodeNo; 2]), u64>,
+    /// The applied index of each partition's leader at the last examination, if it had further entries then.
+    pending: BTreeMap<PartitionId, u64>,
+}
+
+impl Locks {
+    /// The partitions whose leaders have committed none of their entries since the last call. A follower that answers
+    /// heartbeats may still lack the checkpoint that it needs to acknowledge entries.
+    fn stalled(&mut self, scene: &Scene<'_>) -> Vec<PartitionId> {
+        let groups = scene.nodes.iter().flat_map(|node| node.member.replicas.groups()).filter(|group| group.leads());
+        let pending = groups.filter_map(|group| {
+            let applied = group.partition().last_applied()?.index;
+            (group.standing().last.2 > applied).then(|| (group.partition().id(), applied))
+        });
+        let before = std::mem::replace(&mut self.pending, pending.collect());
+        before.into_iter().filter(|(id, applied)| self.pending.get(id) == Some(applied)).map(|(id, _)| id).collect()
+    }
 }
 
 impl Invariant for Locks {
@@ -36,9 +52,13 @@ impl Invariant for Locks {
             return Ok(());
         }
         let (before, now_ns) = (std::mem::take(&mut self.since_ns), current().now_ns());
+        let stalled = self.stalled(scene);
         let leader_of = |id: PartitionId| {
-            // A new generation takes no writes until it has enough replicas.
-            let writes = |node: &&Arc<Node>| !node.member.routes.partitions().by_id(id).is_rebuilding();
+            // A new generation takes no writes until it has enough replicas, and a quarantined leader answers none.
+            let writes = |node: &&Arc<Node>| {
+                let partition = node.member.routes.partitions().by_id(id);
+                !partition.is_rebuilding() && !stalled.contains(&id) && partition.lock().panic_mark().is_none()
+            };
             scene.nodes.iter().find(|node| holds_lease(node, id.index())).filter(writes).map(|node| node.member.me.node)
         };
         for (node, partition) in
