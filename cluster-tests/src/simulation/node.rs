@@ -265,7 +265,7 @@ impl Node {
                 }
                 Some(request) => exchange::answer(&*self.port, request),
             },
-            service::LEADERS => {
+            service::LEADERS | service::STALLS => {
                 self.member.on_message(from, number, body);
                 Bytes::new()
             }

@@ -90,6 +90,8 @@ impl FeatureLevel {
     pub const REPLICA_CHECK: Self = Self(4);
     /// The metadata group begins no merge or split while another is in progress.
     pub const SERIAL_MERGES: Self = Self(4);
+    /// A partition whose replicas have all diverged from its log starts a new generation.
+    pub const STALL_REPORTS: Self = Self(4);
     /// The highest level that this program supports.
     pub const NEWEST: Self = Self(4);
 

@@ -86,6 +86,8 @@ pub struct Member<RT: AsyncRuntime = AlignedTickRuntime> {
     pub(super) env: Env,
     /// Partitions whose voters are being changed on this node's orders.
     pub(super) work: Mutex<BTreeSet<PartitionId>>,
+    /// Partitions that other nodes have reported as stalled, since the reconciler last looked.
+    stalls: Mutex<BTreeSet<PartitionId>>,
     /// Tracks how long nodes have been unreachable.
     pub(super) away: AbsenceTracker,
     /// What is known of the peers' clocks.
@@ -146,6 +148,7 @@ impl<RT: AsyncRuntime> Member<RT> {
             messages: Messages::new(Arc::clone(&links), env),
             links,
             work: Mutex::default(),
+            stalls: Mutex::default(),
             away: AbsenceTracker::default(),
             skew: Mutex::default(),
             reach: Mutex::default(),
@@ -269,13 +272,26 @@ impl<RT: AsyncRuntime> Member<RT> {
         }
     }
 
-    /// Handles a one-way message of another member: LEADERS or SENTINEL.
+    /// Handles a one-way message of another member: LEADERS, STALLS or SENTINEL.
     pub fn on_message(&self, from: NodeNo, number: u8, body: Bytes) {
         if number == service::LEADERS {
             self.replicas.on_message(from, body);
+        } else if number == service::STALLS {
+            self.stalls.lock().extend(body.as_chunks().0.iter().map(|id| PartitionId(u16::from_le_bytes(*id))));
         } else if let Some(receive) = self.sentinel_receiver.get().filter(|_| number == service::SENTINEL) {
             receive(from, &body);
         }
+    }
+
+    /// Reports this node's stalled replicas to the others. Returns their partitions, and those that others have
+    /// reported since the last call.
+    pub(super) fn exchange_stalls(&self) -> BTreeSet<PartitionId> {
+        let groups = self.replicas.groups().into_iter().filter(|group| group.has_stalled());
+        let own: Vec<PartitionId> = groups.map(|group| group.partition().id()).collect();
+        if !own.is_empty() {
+            self.links.broadcast(service::STALLS, &own.iter().flat_map(|id| id.0.to_le_bytes()).collect());
+        }
+        std::mem::take(&mut *self.stalls.lock()).into_iter().chain(own).collect()
     }
 
     /// Sets the function that receives SENTINEL messages.

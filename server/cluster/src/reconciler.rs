@@ -99,6 +99,9 @@ pub trait ReconcilerNode: Send + Sync + 'static {
     /// Whether the others can take the replicas of a node without refusing writes.
     fn can_spare(&self, state: &MetadataState, no: NodeNo) -> bool;
 
+    /// Reports this node's stalled replicas, and returns the partitions that have any.
+    fn exchange_stalls(&self) -> BTreeSet<PartitionId>;
+
     /// Partitions whose voters are being changed on this node's orders.
     fn work(&self) -> &Mutex<BTreeSet<PartitionId>>;
 
@@ -153,6 +156,10 @@ impl<RT: AsyncRuntime> ReconcilerNode for Member<RT> {
         planning::can_spare(state, &self.all_stats(), no)
     }
 
+    fn exchange_stalls(&self) -> BTreeSet<PartitionId> {
+        self.exchange_stalls()
+    }
+
     fn work(&self) -> &Mutex<BTreeSet<PartitionId>> {
         &self.work
     }
@@ -177,9 +184,10 @@ pub async fn run<N: ReconcilerNode>(node: Arc<N>) {
         let known = node.state();
         node.away().observe(&*node, &known);
         leaderships.observe(&*node, &known);
+        let stalls = if known.level >= FeatureLevel::STALL_REPORTS { node.exchange_stalls() } else { BTreeSet::new() };
         if node.leads() {
             match raise_level(&node, &known, &mut upgraded_ns)
-                .and_then(|()| step(&node, &mut leaderships, &mut placed))
+                .and_then(|()| step(&node, &mut leaderships, &mut placed, &stalls))
                 .await
             {
                 Ok(()) | Err(MetadataError::NotLeader(_) | MetadataError::Refused(_)) => {}
@@ -221,6 +229,7 @@ async fn step<N: ReconcilerNode>(
     node: &Arc<N>,
     leaderships: &mut Leaderships,
     placed: &mut Arc<MetadataState>,
+    stalls: &BTreeSet<PartitionId>,
 ) -> Result<(), MetadataError> {
     let state = node.state();
     if state.cluster.is_none() {
@@ -235,7 +244,7 @@ async fn step<N: ReconcilerNode>(
         *placed = state;
     }
     let state = node.state();
-    begin_partitions(node, &state).await?;
+    begin_partitions(node, &state, stalls).await?;
     let state = node.state();
     start_moves(node, &state).await?;
     leaderships.balance(node, &state).await?;
@@ -280,8 +289,12 @@ async fn set_targets<N: ReconcilerNode>(node: &Arc<N>, state: &MetadataState) ->
 }
 
 /// Assigns a first replica to partitions that have none, and starts a new generation of those that have permanently
-/// lost their quorum.
-async fn begin_partitions<N: ReconcilerNode>(node: &Arc<N>, state: &MetadataState) -> Result<(), MetadataError> {
+/// lost their quorum. The partitions in `stalls` may need one, too.
+async fn begin_partitions<N: ReconcilerNode>(
+    node: &Arc<N>,
+    state: &MetadataState,
+    stalls: &BTreeSet<PartitionId>,
+) -> Result<(), MetadataError> {
     let homes = DiskSurvey::query(node, state).await?;
     let (mut first, mut new_generations) = (Vec::new(), Vec::new());
     for (index, record) in state.partitions.iter().enumerate() {
@@ -302,7 +315,7 @@ async fn begin_partitions<N: ReconcilerNode>(node: &Arc<N>, state: &MetadataStat
                 membership: FIRST_MEMBERSHIP,
                 voters: record.voters.clone(),
             }));
-        } else if state.may_be_stuck(record) || generations::seems_lost(node, record) {
+        } else if generations::may_be_stuck(node, state, record) || stalls.contains(&PartitionId(partition)) {
             new_generations.push(generations::start_new_generation(node, state, partition, &homes));
         }
     }

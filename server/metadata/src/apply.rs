@@ -206,7 +206,7 @@ impl MetadataState {
         let living: BTreeSet<ReplicaId> = record.replicas().filter(|replica| !self.is_dead(record, *replica)).collect();
         // Once every live replica is sealed, nothing can be committed, whichever majorities are alive (decision 0019).
         let is_over = !sealed.is_empty()
-            && self.may_be_stuck(record)
+            && (self.may_be_stuck(record) || self.level >= FeatureLevel::STALL_REPORTS)
             && (living.iter().all(|replica| sealed.contains(replica)) || planted(Bug::UnreachableIsDead));
         if record.voters.is_empty() || !(is_over || lost && !planned_may_decide) {
             return Err(Refused::QuorumLives(partition));

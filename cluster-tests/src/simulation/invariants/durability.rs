@@ -71,11 +71,16 @@ impl Invariant for Durability {
                         self.on_disk.retain(|(id, _, replica)| !ended(*id, *replica));
                     }
                     (
-                        MetadataCommand::StartGeneration { partition, generation, .. },
+                        MetadataCommand::StartGeneration { partition, generation, sealed, .. },
                         Ok(Applied::GenerationStarted { loss_possible }),
                         Some(before),
                     ) if state.level >= FeatureLevel::RESUMED_REPLICAS && !state.tolerates_loss() => {
-                        self.check_generation(&before, PartitionId(*partition), *loss_possible)?;
+                        // Then all replicas have diverged from the log, which `generations` checks.
+                        let has_stalled =
+                            !sealed.is_empty() && !before.may_be_stuck(&before.partitions[usize::from(*partition)]);
+                        if !has_stalled {
+                            self.check_generation(&before, PartitionId(*partition), *loss_possible)?;
+                        }
                         self.rebuilt.insert((PartitionId(*partition), *generation), None);
                     }
                     _ => {}

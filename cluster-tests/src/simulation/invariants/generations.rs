@@ -1,7 +1,7 @@
 //! A partition gets a new generation only after a proven loss: a replica that is merely unreachable is not lost. Either
 //! a majority of the voters is proven dead, by a later incarnation of their nodes or by an operator; or a change of
 //! voters is under way and a majority of the planned voters is dead. During such a change every living replica must
-//! have been sealed first.
+//! have been sealed first. So must those of a partition whose living replicas have all diverged from the log.
 //!
 //! No surviving data is discarded: no living replica has applied more than the survivor from which the generation
 //! starts. And while a majority of the voters lives, the survivor has all that a leader committed with them.
@@ -49,11 +49,6 @@ impl Generations {
     fn check(&self, before: &MetadataState, id: PartitionId, survivor: Option<ReplicaId>) -> Result<(), String> {
         let record = &before.partitions[id.index()];
         let voters_live = has_majority(before, record, &record.voters);
-        if voters_live && record.planned.as_ref().is_none_or(|planned| has_majority(before, record, planned)) {
-            let voters = &record.voters;
-            let living: Vec<_> = voters.iter().filter(|replica| !is_proven_dead(before, record, **replica)).collect();
-            return Err(format!("partition {id} gets a new generation while {living:?} of {voters:?} may live"));
-        }
         let nodes: Vec<Arc<Node>> = self.nodes.iter().filter_map(Weak::upgrade).collect();
         let may_act = |replica: ReplicaId| {
             record.replicas().any(|one| one == replica) && !is_proven_dead(before, record, replica)
@@ -61,7 +56,16 @@ impl Generations {
         let living = || nodes.iter().filter(|node| may_act(node.member.replicas.replica(id)));
         let group =
             |node: &Node| node.member.replicas.group(id).filter(|group| group.generation() == record.generation);
-        if record.planned.is_some()
+        let has_quorum =
+            voters_live && record.planned.as_ref().is_none_or(|planned| has_majority(before, record, planned));
+        let has_diverged = |node: &Arc<Node>| node.member.routes.partitions().by_id(id).lock().has_uncommitted();
+        let is_empty = |node: &Node| applied(node, id, record.generation) == EntryId::default();
+        if has_quorum && !(living().any(has_diverged) && living().all(|it| has_diverged(it) || is_empty(it))) {
+            let voters = &record.voters;
+            let living: Vec<_> = voters.iter().filter(|replica| !is_proven_dead(before, record, **replica)).collect();
+            return Err(format!("partition {id} gets a new generation while {living:?} of {voters:?} may live"));
+        }
+        if (has_quorum || record.planned.is_some())
             && let Some(node) = living().find(|node| group(node).is_some_and(|it| it.is_running()))
         {
             return Err(format!(

@@ -6,11 +6,15 @@
 //! majorities count. Even if no replica can be elected under one of the memberships now, a delayed message might still
 //! commit under it. So the replicas are asked first. If none can make progress, each is sealed, after which nothing can
 //! be committed, and only their reports after sealing determine the survivor.
+//!
+//! A group whose replicas have all diverged from its log still commits, but applies nothing: none can resync from
+//! another. Its replicas are sealed in the same way.
 
 use super::disk_survey::{DiskSurvey, needs_disks};
 use super::{ReconcilerNode, is_here};
 use crate::replicas::orders::{Order, OrderKind, OrderReply};
 use futures::future::{Either, join_all, select};
+use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{PartitionId, ReplicaId};
 use larder_base::planted::{Bug, planted};
 use larder_metadata::{Applied, MetadataCommand, MetadataError, MetadataState, PartitionRecord};
@@ -113,10 +117,12 @@ async fn collect_reports<N: ReconcilerNode>(
         living.partition(|replica| is_powerless && node.away().is_long_absent(&**node, replica.node));
     // Every other live replica must be asked: one that is unreachable is not dead.
     let Some(statuses) = ask(node, partition, record, &living, &OrderKind::Report).await? else { return Ok(None) };
-    if record.planned.is_none() {
+    let is_stuck = may_be_stuck(node, state, record);
+    if is_stuck && record.planned.is_none() {
         return Ok(Some(Reports { statuses, sealed: Vec::new(), abandoned }));
     }
-    if !is_powerless && can_make_progress(&statuses) {
+    let has_stalled = state.level >= FeatureLevel::STALL_REPORTS && has_stalled(&statuses);
+    if !has_stalled && (!is_stuck || !is_powerless && can_make_progress(&statuses)) {
         return Ok(None);
     }
     let statuses = ask(node, partition, record, &living, &OrderKind::Seal).await?;
@@ -170,10 +176,17 @@ fn is_single_node_restart<N: ReconcilerNode>(node: &Arc<N>, state: &MetadataStat
     state.nodes.len() == 1 && record.voters.iter().all(|replica| replica.node == node.no())
 }
 
-/// Only for [`Bug::UnreachableIsDead`]: whether a majority cannot be reached now.
-pub(super) fn seems_lost<N: ReconcilerNode>(node: &Arc<N>, record: &PartitionRecord) -> bool {
+/// Whether a majority of the voters or of the planned voters is dead.
+pub(super) fn may_be_stuck<N: ReconcilerNode>(node: &Arc<N>, state: &MetadataState, record: &PartitionRecord) -> bool {
     let here = || record.voters.iter().filter(|replica| is_here(&**node, replica.node)).count();
-    planted(Bug::UnreachableIsDead) && here() <= record.voters.len() / 2
+    state.may_be_stuck(record) || planted(Bug::UnreachableIsDead) && here() <= record.voters.len() / 2
+}
+
+/// Whether every live replica that has items waits for a resync, or sealing them has begun.
+fn has_stalled(living: &[(ReplicaId, ReplicaStatus)]) -> bool {
+    let mut with_items = living.iter().filter(|(_, one)| one.last != Default::default()).peekable();
+    living.iter().any(|(_, one)| one.sealed)
+        || with_items.peek().is_some() && with_items.all(|(_, one)| one.diverged_at.is_some())
 }
 
 /// Sends an order to all replicas. Returns the report of each, or `None` if one does not give any.

@@ -139,6 +139,10 @@ impl ReconcilerNode for Leader {
         true
     }
 
+    fn exchange_stalls(&self) -> BTreeSet<PartitionId> {
+        BTreeSet::new()
+    }
+
     fn work(&self) -> &Mutex<BTreeSet<PartitionId>> {
         &self.work
     }
@@ -219,6 +223,31 @@ fn leader(state: MetadataState, standings: impl Into<BTreeMap<NodeNo, ReplicaSta
         saved: Mutex::default(),
         has_wal: false,
     })
+}
+
+async fn begin_partitions(leader: &Arc<Leader>, state: &MetadataState) -> Result<(), MetadataError> {
+    super::begin_partitions(leader, state, &BTreeSet::new()).await
+}
+
+#[tokio::test]
+async fn a_stalled_partition_starts_a_generation_only_if_every_replica_has_diverged() {
+    let voters = vec![replica(1, 1), replica(2, 1), replica(3, 1)];
+    let mut state = running(4, &[1, 2, 3]);
+    state.apply(Command::RaiseLevel { to: FeatureLevel::NEWEST }).unwrap();
+    let settle = Command::SettlePartition { partition: 0, generation: 1, membership: FIRST_MEMBERSHIP, voters };
+    state.apply(settle).unwrap();
+    for (first, expected) in [(None, (1, 3)), (Some(367), (2, 1))] {
+        let report = |(no, at): (u32, Option<u64>)| {
+            let diverged_at = at.map(|index| (1, 1, index));
+            (NodeNo(no), ReplicaStatus { diverged_at, ..standing(500, &[&state.partitions[0].voters]) })
+        };
+        let leader = leader(state.clone(), [(1, first), (2, Some(267)), (3, Some(404))].map(report));
+        super::begin_partitions(&leader, &state, &[PartitionId(0)].into()).await.unwrap();
+        let record = leader.state().partitions[0].clone();
+        assert_eq!((record.generation, record.voters.len()), expected);
+        assert_eq!(record.voters.last(), Some(&replica(3, 1)));
+        assert_eq!(sealed(&leader), [first.is_some(); 3]);
+    }
 }
 
 /// The voters of partition 0 have lost their majority, but the planned ones have taken over. So it gets no new

@@ -22,5 +22,7 @@ pub const MESSAGES: u8 = 10;
 pub const SENTINEL: u8 = 11;
 /// Renewals of node leases, and reports of nodes that do not renew.
 pub const NODE_LEASE: u8 = 12;
+/// One-way reports of partitions whose replicas have stalled.
+pub const STALLS: u8 = 13;
 /// Joining, and other requests of nodes that are not members yet.
 pub const CONTROL: u8 = 6;

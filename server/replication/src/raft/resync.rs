@@ -24,6 +24,8 @@ use tokio::sync::Notify;
 const FIRST_PART_WAIT_NS: u64 = 500_000_000;
 /// The timeout once a snapshot part has arrived: the next one may take longer.
 const PAUSE_MAX_NS: u64 = 5_000_000_000;
+/// After this many requests a resync has stalled: perhaps no replica has usable items.
+const STALLED_REQUESTS: usize = 6;
 
 /// The resync state, through which a state machine and its group communicate.
 #[derive(Default)]
@@ -41,6 +43,8 @@ struct State {
     /// The time of the last request, and the number of requests.
     asked_ns: u64,
     asked: usize,
+    /// The number of requests when the last resync ended.
+    asked_before: usize,
     arrived: Option<Snapshot>,
     /// Whether openraft is about to install a snapshot.
     replaced: bool,
@@ -76,7 +80,7 @@ impl Resync {
             outcome = self.wait(index) => outcome,
             () = give_up => Outcome::Stopped,
         };
-        self.change(|state| (state.wanted, state.arrived) = (None, None));
+        self.change(|state| (state.wanted, state.arrived, state.asked_before) = (None, None, state.asked));
         let (meta, keyspace, clock, speculative) = match outcome {
             Outcome::Filled(Snapshot { meta, snapshot: SnapshotData::Staged(keyspace, clock, speculative) }) => {
                 (meta, keyspace, clock, speculative)
@@ -135,6 +139,11 @@ impl Resync {
 
     pub fn is_replaced(&self) -> bool {
         self.state.lock().replaced
+    }
+
+    pub fn has_stalled(&self) -> bool {
+        let state = self.state.lock();
+        state.asked - state.asked_before > STALLED_REQUESTS
     }
 
     /// If it is time to ask another replica: the index that its snapshot must contain, and the number of earlier

@@ -80,6 +80,11 @@ impl<RT: AsyncRuntime> Group<RT> {
         if self.is_sealed() && purged > applied { applied } else { last.max(applied) }
     }
 
+    /// Whether this replica may need a new generation to go on: it is sealed, or finds no replica to resync from.
+    pub fn has_stalled(&self) -> bool {
+        self.is_sealed() || self.resync.has_stalled()
+    }
+
     pub fn is_sealed(&self) -> bool {
         self.sealed.load(Ordering::SeqCst)
     }
