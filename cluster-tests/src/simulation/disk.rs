@@ -282,7 +282,7 @@ async fn save(member: Arc<Member<Sim>>, disk: Arc<Disk>) {
         // A checkpoint waits for busy replicas, and nothing else runs meanwhile.
         let is_busy = |unsaved| unsaved == CheckpointObstacle::Busy;
         let partitions = member.routes.partitions();
-        if partitions.iter().any(|partition| partition.open_checkpoint_reader(false).err().is_some_and(is_busy)) {
+        if partitions.iter().any(|it| it.is_loading() || it.open_checkpoint_reader(false).err().is_some_and(is_busy)) {
             continue;
         }
         let held = partitions.initial().iter().filter(|partition| partition.open_checkpoint_reader(false).is_ok());

@@ -3,8 +3,26 @@
 use super::{Counters, Coverage, Focus, Violation, simulate};
 use larder_base::planted::{Bug, plant};
 use parking_lot::Mutex;
+use std::io::Write;
 use std::ops::Range;
+use std::sync::mpsc;
 use std::time::{Duration, Instant};
+
+/// A seed takes a few seconds. One that runs for this long is in an endless loop, which virtual time cannot detect.
+const SEED_TIME_MAX: Duration = Duration::from_secs(600);
+
+/// Ends the process unless the returned sender is dropped in time.
+fn watch(replay_command: String) -> mpsc::Sender<()> {
+    let (running, ended) = mpsc::channel();
+    std::thread::spawn(move || {
+        if ended.recv_timeout(SEED_TIME_MAX) == Err(mpsc::RecvTimeoutError::Timeout) {
+            // The test harness would capture `eprintln!`.
+            let _ = writeln!(std::io::stderr(), "a seed has not ended in {SEED_TIME_MAX:?}\nreplay: {replay_command}");
+            std::process::abort();
+        }
+    });
+    running
+}
 
 /// The result of many runs.
 #[derive(Default)]
@@ -60,6 +78,7 @@ impl<'a> Search<'a> {
                 scope.spawn(|| {
                     plant(self.bug);
                     while let Some(seed) = next() {
+                        let _running = watch(self.focus.replay_command(seed));
                         let run = simulate(seed, self.focus, false);
                         let mut report = report.lock();
                         report.seeds += 1;

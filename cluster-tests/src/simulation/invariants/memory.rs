@@ -7,7 +7,9 @@ use super::{Evidence, Invariant, Scene};
 use crate::simulation::node::Node;
 use crate::simulation::runtime::{Pid, current};
 use larder_base::ids::PartitionId;
+use larder_replication::partition::Partition;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 /// How far a node may exceed its limit for a moment: eviction, expiry and snapshots do not wait for the memory budget.
 const SLACK_BYTES: usize = 128 * 1024;
@@ -38,7 +40,13 @@ fn old_value_bytes(node: &Node) -> usize {
 
 fn unevictable_bytes(node: &Node) -> usize {
     let partitions = node.member.routes.partitions().iter();
-    partitions.map(|partition| partition.log_bytes() + partition.lock().keyspace.unevictable_bytes()).sum()
+    let of_partition = |partition: &Arc<Partition>| {
+        let keyspace = &partition.lock().keyspace;
+        let items: usize = keyspace.stats(0).iter().map(|(database, _)| keyspace.bytes_of(*database)).sum();
+        // A keyspace without items has memory, too.
+        partition.log_bytes() + keyspace.unevictable_bytes() + keyspace.memory_bytes().saturating_sub(items)
+    };
+    partitions.map(of_partition).sum()
 }
 
 impl Invariant for Memory {

@@ -279,12 +279,9 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
                 begun_at = Instant::now();
             }
             let begun = *self.slots[id.index()].begun.lock();
-            match self.partition(id).open_checkpoint_reader(urgency == CheckpointUrgency::Last) {
-                Ok(reader) => {
-                    if let Some(opened) = self.describe(id, begun, reader, urgency) {
-                        return Ok(Some(opened));
-                    }
-                }
+            let reader = self.partition(id).open_checkpoint_reader(urgency == CheckpointUrgency::Last);
+            match reader.and_then(|reader| self.describe(id, begun, reader, urgency).ok_or(CheckpointObstacle::Busy)) {
+                Ok(opened) => return Ok(Some(opened)),
                 Err(why)
                     if (why == CheckpointObstacle::Busy || self.is_beginning(id)) && begun_at.elapsed() < busy_max =>
                 {
