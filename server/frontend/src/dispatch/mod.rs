@@ -79,6 +79,8 @@ pub struct Dispatcher {
     seeds: AtomicU64,
     /// The next request id.
     tracked_requests: AtomicU64,
+    /// Has a further reference for each request whose outcome is being recovered.
+    recoveries: Arc<()>,
     fencing: fencing::Fencing,
     coordinator: transaction::Coordinator,
     this: std::sync::Weak<Self>,
@@ -127,6 +129,7 @@ impl Dispatcher {
             waits: AtomicU64::new(0),
             seeds: AtomicU64::new(seed),
             tracked_requests: AtomicU64::new(request_ids_from),
+            recoveries: Arc::default(),
             env,
         })
     }

@@ -38,7 +38,7 @@ impl Dispatcher {
                 Some(Some(outcome)) => return outcome,
                 Some(None) if planted(Bug::OnlyLeaderKnowsOutcomes) => break,
                 Some(None) => return self.query_replicas(trace, sent_ns).await.unwrap_or(RecoveredOutcome::Unknown),
-                None => (self.env.sleep)(PAUSE).await,
+                None => self.pause_recovery(PAUSE).await,
             }
         }
         RecoveredOutcome::Unknown
@@ -68,7 +68,7 @@ impl Dispatcher {
                 if let SubBatchOutcome::Applied(replies) = answer {
                     return decode(replies).and_then(|recorded| self.conclude(recorded, sent_ns)).ok_or(());
                 }
-                (self.env.sleep)(PAUSE).await;
+                self.pause_recovery(PAUSE).await;
             }
         };
         let answers: Vec<_> =

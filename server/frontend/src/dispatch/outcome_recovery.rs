@@ -19,6 +19,8 @@ use std::time::Duration;
 const WAIT_NS: u64 = 3_000_000_000;
 /// Interval at which the local replica is polled.
 const POLL_PAUSE: Duration = Duration::from_millis(2);
+/// The least time between two polls of any requests of this node, on average.
+const POLL_SPACING: Duration = Duration::from_micros(50);
 
 impl Dispatcher {
     /// Assigns a request id to a batch that is about to be forwarded, if this node can recover its outcome.
@@ -63,7 +65,7 @@ impl Dispatcher {
         if planted(Bug::OutcomeIsGuessed) {
             return RecoveredOutcome::Lost;
         }
-        let until_ns = self.now().boot_ns + WAIT_NS;
+        let (until_ns, _recovering) = (self.now().boot_ns + WAIT_NS, Arc::clone(&self.recoveries));
         let local = match trace.is_local() {
             true => self.recover_locally(&trace, &counts, until_ns).await,
             false => RecoveredOutcome::Unknown,
@@ -92,7 +94,13 @@ impl Dispatcher {
             if self.now().boot_ns >= until_ns {
                 return RecoveredOutcome::Unknown;
             }
-            (self.env.sleep)(POLL_PAUSE).await;
+            self.pause_recovery(POLL_PAUSE).await;
         }
+    }
+
+    /// Sleeps for at least `pause`. Thousands of blocked clients lose their leader at once, and their polls would take
+    /// the CPU time that the election needs.
+    pub(super) async fn pause_recovery(&self, pause: Duration) {
+        (self.env.sleep)(pause.max(POLL_SPACING * Arc::strong_count(&self.recoveries) as u32)).await;
     }
 }

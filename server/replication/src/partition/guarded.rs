@@ -7,6 +7,7 @@ use super::follower_reads::ReadHints;
 use super::lock_check::LockRecord;
 use super::maintenance::rank;
 use super::memory::address_space::ReplicaHeadroom;
+use super::memory::peers::PeerMemory;
 use super::memory::quota;
 use super::offload::OffloadState;
 use super::proposals::{Followers, Proposals};
@@ -19,7 +20,7 @@ use super::waiters::Waiters;
 use larder_base::clock::Tick;
 use larder_base::env::Env;
 use larder_base::feature_level::FeatureLevel;
-use larder_base::ids::{NodeNo, PartitionId};
+use larder_base::ids::PartitionId;
 use larder_base::map_epoch::PartitionMapEpoch;
 use larder_base::planted::{Bug, planted};
 use larder_engine::exec::observers::Observers;
@@ -33,22 +34,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
-/// How long a replica's report of its free memory is valid: ten heartbeats. An unresponsive replica thus blocks no
-/// writes.
-const REPLICA_FRESH_NS: u64 = 1_000_000_000;
 /// See [`Partition::has_led_lately`]. A scan of the keys of all nodes may take this long.
 const RECENT_LEADERSHIP_NS: u64 = 60_000_000_000;
 /// After a failed search for the leader, further searches fail at once for this long.
 const FAILED_SEARCH_COUNTS_NS: u64 = 2_000_000_000;
-
-/// Free memory of a peer replica's node, as reported with its last acknowledgement.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct ReportedMemory {
-    /// Free bytes; `u64::MAX` without a limit.
-    pub free: u64,
-    /// Bytes needed by the largest entry that waits for memory there.
-    pub demand: usize,
-}
 
 /// One partition on this node. Every node has one of these for every partition, with a replica of it or not.
 pub struct Partition {
@@ -78,12 +67,11 @@ pub struct Partition {
     memory_bytes: AtomicUsize,
     /// The part of that which the snapshot reader of a solo partition holds.
     pub(super) solo_reader_bytes: AtomicUsize,
+    /// The same for a replica in a group.
+    pub(super) group_reader_bytes: AtomicUsize,
     /// Bytes of the group's log, which updates this counter.
     log_bytes: Arc<AtomicUsize>,
-    /// Memory of the other replicas' nodes, and when it was reported (boot time).
-    replica_memory: Mutex<Vec<(NodeNo, ReportedMemory, u64)>>,
-    /// Whether `replica_memory` has any entries, which saves taking its lock.
-    has_replica_memory: AtomicBool,
+    pub(crate) peer_memory: PeerMemory,
     /// The group, for [`Partition::followers`].
     replicas: RwLock<Option<Weak<dyn Followers>>>,
     /// Whether this node has a group for the partition.
@@ -137,9 +125,11 @@ impl PartitionGuard<'_> {
     /// Publishes the memory account now. Without this, others see it when the lock is released.
     #[inline]
     pub fn publish_memory(&mut self) {
-        let has_reader = self.state.keyspace.has_open_snapshot() && self.state.role == Role::Solo;
+        let has_reader = self.state.keyspace.has_open_snapshot();
         let reader_bytes = if has_reader { self.state.keyspace.snapshot_reader_bytes() } else { 0 };
-        self.partition.solo_reader_bytes.store(reader_bytes, Ordering::Relaxed);
+        let solo_bytes = if self.state.role == Role::Solo { reader_bytes } else { 0 };
+        self.partition.solo_reader_bytes.store(solo_bytes, Ordering::Relaxed);
+        self.partition.group_reader_bytes.store(reader_bytes - solo_bytes, Ordering::Relaxed);
         self.partition.memory_bytes.store(self.state.keyspace.measure(), Ordering::Relaxed);
         if let Some(all) = &self.state.database_quotas {
             quota::publish(all, self.partition.id, &self.state.keyspace);
@@ -220,9 +210,9 @@ impl Partition {
             proposals: RwLock::new(None),
             memory_bytes: AtomicUsize::new(0),
             solo_reader_bytes: AtomicUsize::new(0),
+            group_reader_bytes: AtomicUsize::new(0),
             log_bytes: Arc::default(),
-            replica_memory: Mutex::default(),
-            has_replica_memory: AtomicBool::new(false),
+            peer_memory: PeerMemory::default(),
             replicas: RwLock::new(None),
             grouped: AtomicBool::new(false),
             loading: AtomicBool::new(false),
@@ -451,38 +441,6 @@ impl Partition {
 
     pub fn set_rebuilding(&self, rebuilding: bool) {
         self.rebuilding.store(rebuilding, Ordering::Release);
-    }
-
-    /// Records the memory that a peer replica's node has reported.
-    pub(crate) fn note_reported_memory(&self, node: NodeNo, reported: ReportedMemory, now_ns: u64) {
-        let mut all = self.replica_memory.lock();
-        match all.iter_mut().find(|(no, ..)| *no == node) {
-            Some(one) => (one.1, one.2) = (reported, now_ns),
-            // A node without a limit need not be remembered.
-            None if reported.free == u64::MAX => {}
-            None => {
-                all.push((node, reported, now_ns));
-                self.has_replica_memory.store(true, Ordering::Release);
-            }
-        }
-    }
-
-    /// The least free memory of the other replicas' nodes that have a limit and reported recently; `None` if there are
-    /// none.
-    pub(super) fn replicas_free_bytes(&self, now_ns: u64) -> Option<u64> {
-        let mut least = u64::MAX;
-        self.each_replica(now_ns, |(_, reported, _)| least = least.min(reported.free));
-        (least < u64::MAX).then_some(least)
-    }
-
-    /// Calls `visit` with each peer replica's node that has a limit, its recent report, and the time of that.
-    pub(super) fn each_replica(&self, now_ns: u64, mut visit: impl FnMut((NodeNo, ReportedMemory, u64))) {
-        if !self.has_replica_memory.load(Ordering::Acquire) {
-            return;
-        }
-        let all = self.replica_memory.lock();
-        let fresh = all.iter().filter(|(_, _, at)| now_ns.saturating_sub(*at) < REPLICA_FRESH_NS);
-        fresh.filter(|(_, reported, _)| reported.free < u64::MAX).for_each(|report| visit(*report));
     }
 
     /// Notes that a search for the leader failed at boot time `now_ns`.

@@ -2,7 +2,8 @@
 //! records them, so that any later leader can answer the origin node. This is not replicated state.
 //!
 //! A connection waits for one sub-batch per partition, so its next request replaces the outcome of the previous one.
-//! Outcomes are evicted a half at a time: when the newer half is full, the older one is dropped.
+//! Outcomes are evicted a half at a time: when the newer half is full, the older one is dropped. A half grows for as
+//! long as its outcomes may still be asked for, so that a replica has those of all connections at once.
 
 use super::sub_batch::Replies;
 use bytes::Bytes;
@@ -11,8 +12,11 @@ use larder_engine::internal::request_id::RequestId;
 use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
-/// The memory of each half.
-const HALF_BYTES_MAX: usize = 512 * 1024;
+/// The memory of each half: as a rule, and until it is `YOUNG_NS` old.
+const HALF_BYTES: usize = 512 * 1024;
+const HALF_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// Longer than outcome recovery takes, and than the period in which blocked commands are recorded again.
+const YOUNG_NS: u64 = 8_000_000_000;
 /// The replies to a sub-batch are not recorded if they take more.
 const REPLIES_BYTES_MAX: usize = 256 * 1024;
 /// The memory of an outcome with short replies, including its share of the table's free slots.
@@ -47,6 +51,8 @@ impl Outcome {
 pub(crate) struct RecentOutcomes {
     newer: FxHashMap<ClientId, Outcome>,
     newer_bytes: usize,
+    /// The boot time at which `newer` was empty.
+    newer_since_ns: u64,
     older: FxHashMap<ClientId, Outcome>,
     /// The highest request number of each node whose outcome was evicted.
     evicted: FxHashMap<NodeNo, u64>,
@@ -58,7 +64,8 @@ pub(crate) struct RecentOutcomes {
 impl RecentOutcomes {
     pub fn new(boot_ns: fn() -> u64) -> Self {
         let (newer, older, evicted) = Default::default();
-        Self { newer, newer_bytes: 0, older, evicted, complete_since_ns: boot_ns(), boot_ns }
+        let now_ns = boot_ns();
+        Self { newer, newer_bytes: 0, newer_since_ns: now_ns, older, evicted, complete_since_ns: now_ns, boot_ns }
     }
 
     /// Forgets everything, because the items have changed other than by applying an entry.
@@ -83,19 +90,19 @@ impl RecentOutcomes {
                 self.newer.insert(request_id.client, outcome);
             }
         }
-        if self.newer_bytes > HALF_BYTES_MAX {
+        let is_old = || (self.boot_ns)() > self.newer_since_ns + YOUNG_NS;
+        if self.newer_bytes > HALF_BYTES && (self.newer_bytes > HALF_BYTES_MAX || is_old()) {
             self.evict_older();
         }
     }
 
     #[cold]
     fn evict_older(&mut self) {
-        for (client, outcome) in self.older.drain() {
+        for (client, outcome) in std::mem::replace(&mut self.older, std::mem::take(&mut self.newer)) {
             let highest = self.evicted.entry(client.node()).or_default();
             *highest = outcome.number.max(*highest);
         }
-        std::mem::swap(&mut self.newer, &mut self.older);
-        self.newer_bytes = 0;
+        (self.newer_bytes, self.newer_since_ns) = (0, (self.boot_ns)());
     }
 
     pub fn find(&self, request_id: RequestId) -> RecordedOutcome {
@@ -121,9 +128,10 @@ mod tests {
     use proptest::prelude::*;
     use std::cell::Cell;
 
+    thread_local!(static NOW: Cell<u64> = const { Cell::new(0) });
+
     /// A clock that advances by one with each reading.
     fn boot_ns() -> u64 {
-        thread_local!(static NOW: Cell<u64> = const { Cell::new(0) });
         NOW.replace(NOW.get() + 1)
     }
 
@@ -167,6 +175,16 @@ mod tests {
     }
 
     #[test]
+    fn the_outcomes_of_all_clients_stay_until_they_are_old() {
+        let mut outcomes = RecentOutcomes::new(boot_ns);
+        for (node, expected) in [(1, "job"), (2, "job"), (3, "unknown")] {
+            (1..=10_000).for_each(|number| record(&mut outcomes, request_id(node, number, number), b"job"));
+            assert_eq!(found(&outcomes, request_id(1, 1, 1)), expected, "after those of node {node}");
+            NOW.set(NOW.get() + YOUNG_NS);
+        }
+    }
+
+    #[test]
     fn absence_is_known_only_since_the_last_gap() {
         let mut outcomes = RecentOutcomes::new(boot_ns);
         record(&mut outcomes, request_id(1, 1, 1), b"ok");
@@ -182,13 +200,13 @@ mod tests {
         fn an_applied_request_is_never_absent_and_never_has_other_replies(
             requests in prop::collection::vec((1..3u32, 1..9u64, 1..30u64, 1..REPLIES_BYTES_MAX + 9999), 1..40),
         ) {
-            let mut outcomes = RecentOutcomes::new(boot_ns);
+            let mut outcomes = RecentOutcomes::new(|| NOW.replace(NOW.get() + 2 * YOUNG_NS));
             let mut applied = FxHashMap::default();
             for (node, client, number, length) in requests {
                 record(&mut outcomes, request_id(node, client, number), &vec![0; length]);
                 applied.insert(request_id(node, client, number), length);
                 let bytes: usize = outcomes.newer.values().chain(outcomes.older.values()).map(Outcome::memory_bytes).sum();
-                prop_assert!(bytes <= 2 * HALF_BYTES_MAX + REPLIES_BYTES_MAX + OUTCOME_BYTES);
+                prop_assert!(bytes <= 2 * HALF_BYTES + REPLIES_BYTES_MAX + OUTCOME_BYTES);
             }
             for (request_id, length) in applied {
                 match outcomes.find(request_id) {

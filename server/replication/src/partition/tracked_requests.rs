@@ -276,6 +276,8 @@ impl OutcomeTracker {
         let is_settled = state.applied().is_some_and(|id| {
             // Terms never decrease along a log.
             id.leader_id.term > u64::from(self.term)
+                // It went to the previous leader just as this node took over, which has no other to ask for a fence.
+                || state.role == Role::Leader && id.leader_id.term == state.term && state.term == u64::from(self.term)
                 || fence.is_some_and(|(term, index)| state.term == term && id.index >= index)
         });
         let outcome = match state.tracked_requests.sent.get(&self.request_id) {
@@ -343,6 +345,19 @@ mod tests {
         let Ok(mut applying) = EntryApplier::begin(&mut state, entry, reply) else { panic!("it has commands") };
         assert_eq!(applying.run(&mut state, Cost::MAX), Ok(true));
         applying.end(&mut state)
+    }
+
+    #[test]
+    fn a_new_leader_knows_that_what_it_sent_to_the_old_one_is_lost() {
+        let own = follower();
+        let trace = own.track_outcome(request_id(1), 2).expect("it follows");
+        let outcome = || trace.recovered_outcome(None).now_or_never().expect("it is not locked");
+        apply(&own, &entry(1, 1, vec![sub_batch(request_id(7), &[0])]), false);
+        own.lock().role = Role::Leader;
+        own.lock().term = 2;
+        assert!(matches!(outcome(), (false, RecoveredOutcome::Open)), "the old leader's entries may still come");
+        apply(&own, &entry(2, 2, vec![sub_batch(request_id(8), &[0])]), false);
+        assert!(matches!(outcome(), (true, RecoveredOutcome::Lost)));
     }
 
     proptest! {

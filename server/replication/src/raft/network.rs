@@ -17,7 +17,7 @@ use super::messages::AppendResponse;
 use super::part_size::{PartSizer, Urgency};
 use super::types::{GroupTypes, Vote};
 use crate::partition::entry::{Entry, Mutations, Payload, SnapshotMeta};
-use crate::partition::guarded::ReportedMemory;
+use crate::partition::memory::peers::ReportedMemory;
 use crate::partition::{Partition, SnapshotReader, SpeculativeEntry};
 use crate::persistence_hooks::checkpoint_reader::ReaderPurpose;
 use bytes::{BufMut, Bytes, BytesMut};
@@ -431,10 +431,12 @@ impl<RT: AsyncRuntime> Transport<RT> for ReplicaClient<RT> {
             let free = answer.u64().map_err(unreachable)?;
             let demand = answer.u64().map_err(unreachable)? as usize;
             let now_ns = (self.host.env.boot_ns)();
-            self.partition.note_reported_memory(self.address.to.node, ReportedMemory { free, demand }, now_ns);
             self.host.full_disks.note(self.address.to.node, answer.u8().map_err(unreachable)? != 0);
-            // Version 0.3 does not send this.
+            // Version 0.3 does not send these.
             let headroom = answer.u32().unwrap_or(0);
+            let (applied, expects_memory) = (answer.u64().unwrap_or(u64::MAX), answer.u8().is_ok_and(|it| it != 0));
+            let memory = ReportedMemory { free, demand, applied, expects_memory };
+            self.partition.peer_memory.note_report(self.address.to.node, memory, now_ns);
             self.partition.replica_headroom.note(self.address.to.node, headroom, now_ns);
             if demand > 0 {
                 self.host.budget.request_eviction();

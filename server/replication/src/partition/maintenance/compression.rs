@@ -20,6 +20,9 @@ const SAVED_LIMITS_MAX: u64 = 7;
 const PRODUCTIVE_BYTES: usize = 16;
 /// How long a writer compresses before it evicts.
 const HELP_NS_MAX: u64 = 50_000_000;
+/// How long it does so before it is refused, and for how long at least others are then refused at once.
+const LAST_HELP_NS_MAX: u64 = 250_000_000;
+const FUTILE_NS: u64 = 20_000_000;
 const POLL_PERIOD: Duration = Duration::from_millis(100);
 /// The pause while writes keep coming.
 const BUSY_PERIOD: Duration = Duration::from_millis(2);
@@ -84,6 +87,25 @@ impl Maintenance {
             let now_ns = (self.env.boot_ns)();
             if now_ns > *until_ns.get_or_insert(now_ns + HELP_NS_MAX) || self.compress(bytes).swept_bytes == 0 {
                 break;
+            }
+        }
+    }
+
+    /// Compresses until a write `fits` that would otherwise be refused, or nothing is left to compress. Returns whether
+    /// it fits.
+    pub(super) fn compress_until(&self, fits: impl Fn() -> bool) -> bool {
+        let begun_ns = (self.env.boot_ns)();
+        if self.budget.compressor.mode() == CompressionMode::No || begun_ns < self.futile_until_ns.load(Relaxed) {
+            return false;
+        }
+        loop {
+            let (outcome, now_ns) = (self.compress(0), (self.env.boot_ns)());
+            if fits() {
+                return true;
+            }
+            if outcome.saved_bytes == 0 && !outcome.has_more || now_ns > begun_ns + LAST_HELP_NS_MAX {
+                self.futile_until_ns.store(now_ns + FUTILE_NS + 10 * (now_ns - begun_ns), Relaxed);
+                return false;
             }
         }
     }

@@ -300,7 +300,7 @@ impl Maintenance {
             return Evicted::default();
         }
         let evicted = Evicted { keys: keys.len(), in_flight: bytes };
-        self.propose(index, &internal::evict::EVICT, keys, next);
+        self.propose(index, &internal::evict::EVICT, keys, (bytes, next));
         evicted
     }
 }

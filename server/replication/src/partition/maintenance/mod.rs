@@ -65,6 +65,8 @@ pub struct Maintenance {
     compression: Mutex<compression::CompressionPlan>,
     /// The most memory that compression may save, so that the files with the plain values still fit on the disk.
     saved_bytes_max: AtomicU64,
+    /// The boot time until which no writer tries to compress before it is refused.
+    futile_until_ns: AtomicU64,
     forecaster: Mutex<Option<forecast::Forecaster>>,
     /// Boot time before which no invalidations are swept.
     sweep_due_ns: AtomicU64,
@@ -109,6 +111,7 @@ impl Maintenance {
             rng_seed: AtomicU64::new(0),
             compression: Mutex::default(),
             saved_bytes_max: AtomicU64::new(u64::MAX),
+            futile_until_ns: AtomicU64::new(0),
             forecaster: Mutex::default(),
             sweep_due_ns: AtomicU64::new(0),
             pause: OnceLock::new(),
@@ -217,6 +220,7 @@ impl Maintenance {
             EvictionProgress::Done => Admission::Admitted,
             _ if self.budget.has(bytes) => Admission::Admitted,
             EvictionProgress::Pending => Admission::Wait,
+            EvictionProgress::Nothing if self.compress_until(|| self.budget.has(bytes)) => Admission::Admitted,
             EvictionProgress::Nothing => Admission::Refused,
         }
     }
@@ -242,6 +246,7 @@ impl Maintenance {
             EvictionProgress::Done => Admission::Admitted,
             _ if own.has(bytes) => Admission::Admitted,
             EvictionProgress::Pending => Admission::Wait,
+            EvictionProgress::Nothing if self.compress_until(|| own.has(bytes)) => Admission::Admitted,
             EvictionProgress::Nothing => Admission::Refused,
         }
     }
@@ -304,13 +309,14 @@ impl Maintenance {
     }
 
     /// Proposes the internal command `spec` for `keys`, one command per database. The partition counts as busy until
-    /// the outcome is known. `next` is the rank of the item that will be evicted first after them.
+    /// the outcome is known. `next` is the rank of the item that will be evicted first after them, and
+    /// `bytes` is what an eviction frees.
     fn propose(
         &self,
         index: usize,
         spec: &'static CommandSpec,
         mut keys: Vec<(DatabaseNo, Vec<u8>)>,
-        next: Option<Rank>,
+        (bytes, next): (usize, Option<Rank>),
     ) {
         let (mut out, mut count) = (BytesMut::new(), 0);
         each_database(&mut keys, |options, args| {
@@ -348,6 +354,9 @@ impl Maintenance {
                         count(&this.stats.expired_fields);
                     }
                 }
+            }
+            if let Some(last) = (applied && bytes > 0).then(|| this.partitions[index].last_applied()).flatten() {
+                this.partitions[index].peer_memory.note_eviction(last.index, bytes);
             }
             if !applied && !planted(Bug::RefusedIsRetriedAtOnce) {
                 // A leader that is partitioned, or is handing over, refuses at once: without a pause, this would be
@@ -480,7 +489,7 @@ impl Maintenance {
                 more |= !state.keyspace.expired_keys(now, 1).is_empty();
             } else {
                 drop(state);
-                self.propose(index, &internal::expire::REMOVE_EXPIRED, expired, None);
+                self.propose(index, &internal::expire::REMOVE_EXPIRED, expired, (0, None));
             }
         }
         more

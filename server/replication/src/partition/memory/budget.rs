@@ -16,13 +16,12 @@
 
 use super::ceiling::{Ceiling, next_step};
 use super::demand::{Demand, Demands};
+use super::peers::{PeerReport, ReportedMemory};
 use super::quota::DatabaseQuotas;
 use crate::partition::Partition;
 use crate::partition::PartitionTable;
-use crate::partition::guarded::ReportedMemory;
 use crate::partition::maintenance::compression::SHORT_FROM;
 use crate::partition::min_replicas::MinReplicas;
-use larder_base::ids::NodeNo;
 use larder_keyspace::compression::Compressor;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
@@ -76,6 +75,8 @@ pub struct MemoryBudget {
     nothing_ns: AtomicU64,
     /// The boot time until which waits for memory are short, since one has just ended in vain.
     pub(super) futile_until_ns: AtomicU64,
+    /// The boot time until which keys are evicted even for followers that lag, since a write has waited too long.
+    pub(super) impatient_until_ns: AtomicU64,
     /// Wakes maintenance to evict.
     eviction_requested: Notify,
     pub compressor: Arc<Compressor>,
@@ -134,7 +135,7 @@ impl MemoryBudget {
     }
 
     /// Whether compression is about to free memory on this node, so that an entry should wait even without eviction.
-    pub(super) fn awaits_compression(&self) -> bool {
+    fn awaits_compression(&self) -> bool {
         self.expects_compression()
             && self.limit_bytes() > 0
             && self.used_bytes() as f64 > SHORT_FROM * self.limit_bytes() as f64
@@ -225,7 +226,7 @@ impl MemoryBudget {
         let held = self.held_bytes.load(Ordering::Relaxed);
         // Client memory that does not count must not cause evictions here either.
         let uncounted = self.clients_bytes.load(Ordering::Relaxed).saturating_sub(self.clients_counted());
-        let resident = resident.saturating_sub(uncounted + self.solo_reader_bytes());
+        let resident = resident.saturating_sub(uncounted + self.solo_reader_bytes() + self.group_reader_bytes());
         let slack = (limit / SLACK_DIVISOR).max(SLACK_BYTES_MIN);
         // Hysteresis: nothing changes between the two bounds. Eviction frees a page only when it empties it, so
         // resident memory follows late and not in proportion. A single bound caused repeated bursts of useless
@@ -262,6 +263,16 @@ impl MemoryBudget {
 
     fn solo_reader_bytes(&self) -> usize {
         self.partitions.iter().map(|partition| partition.solo_reader_bytes.load(Ordering::Relaxed)).sum()
+    }
+
+    /// What the snapshot readers of replicas in groups hold. Writers wait until that is sent or saved.
+    pub(super) fn group_reader_bytes(&self) -> usize {
+        self.partitions.iter().map(|partition| partition.group_reader_bytes.load(Ordering::Relaxed)).sum()
+    }
+
+    /// Whether memory is about to become free here without eviction. Replicas report this to their leaders.
+    pub(crate) fn expects_memory(&self) -> bool {
+        self.limit_bytes() > 0 && (self.awaits_compression() || self.group_reader_bytes() > self.reserve_bytes() / 2)
     }
 
     /// Whether a replica that is being loaded, and has `bytes` so far, must compress its values. They may all belong
@@ -368,21 +379,37 @@ impl MemoryBudget {
     }
 
     fn replicas_free_bytes(&self, now_ns: u64) -> Option<u64> {
-        self.partitions.iter().filter_map(|partition| partition.replicas_free_bytes(now_ns)).min()
+        self.partitions.iter().filter_map(|partition| partition.peer_memory.free_bytes(now_ns)).min()
     }
 
     /// The latest report of each other node. That of an idle partition may show a shortfall which evictions have made
     /// up for already, and would cause more of them until its next heartbeat.
-    fn latest_reports(&self, now_ns: u64) -> SmallVec<[(NodeNo, ReportedMemory, u64); 8]> {
-        let mut latest: SmallVec<[(NodeNo, ReportedMemory, u64); 8]> = SmallVec::new();
+    fn latest_reports(&self, now_ns: u64) -> SmallVec<[PeerReport; 8]> {
+        let mut latest: SmallVec<[PeerReport; 8]> = SmallVec::new();
         for partition in self.partitions.iter() {
-            partition.each_replica(now_ns, |report| match latest.iter_mut().find(|known| known.0 == report.0) {
-                Some(known) if known.2 < report.2 => *known = report,
-                Some(_) => {}
+            partition.peer_memory.each(now_ns, |report| match latest.iter_mut().find(|it| it.node == report.node) {
+                Some(known) => {
+                    let evicted_bytes = known.evicted_bytes + report.evicted_bytes;
+                    *known = PeerReport { evicted_bytes, ..if known.at_ns < report.at_ns { report } else { *known } };
+                }
                 None => latest.push(report),
             });
         }
         latest
+    }
+
+    fn backlog_bytes(&self, now_ns: u64) -> usize {
+        self.partitions.iter().map(|it| it.peer_memory.backlog_bytes(it.log_bytes(), now_ns)).sum()
+    }
+
+    pub(super) fn is_patient(&self, now_ns: u64) -> bool {
+        now_ns >= self.impatient_until_ns.load(Ordering::Relaxed)
+    }
+
+    /// Whether memory will become free once a follower has caught up.
+    pub(super) fn awaits_followers(&self, now_ns: u64) -> bool {
+        let is_behind = |it: &PeerReport| it.memory.expects_memory || it.evicted_bytes > 0;
+        self.backlog_bytes(now_ns) > 0 || self.latest_reports(now_ns).iter().any(is_behind)
     }
 
     fn short_of(&self, reserve: usize, demand: usize, theirs: impl Fn(ReportedMemory) -> usize, now_ns: u64) -> usize {
@@ -394,10 +421,17 @@ impl MemoryBudget {
         };
         if short > 0 && self.may_be_freed() {
             // A victim's memory moves to an open snapshot reader. Evicting for that would empty the cache.
-            short = short.saturating_sub(self.solo_reader_bytes());
+            short = short.saturating_sub(self.solo_reader_bytes() + self.group_reader_bytes());
         }
-        for (_, replica, _) in self.latest_reports(now_ns) {
-            short = short.max(wanted(demand.max(theirs(replica))).saturating_sub(replica.free as usize));
+        let is_patient = self.is_patient(now_ns);
+        if short > 0 && is_patient {
+            short = short.saturating_sub(self.backlog_bytes(now_ns));
+        }
+        for PeerReport { memory, evicted_bytes, .. } in self.latest_reports(now_ns) {
+            if !(memory.expects_memory && is_patient) {
+                let free = memory.free as usize + evicted_bytes;
+                short = short.max(wanted(demand.max(theirs(memory))).saturating_sub(free));
+            }
         }
         short
     }
@@ -420,7 +454,7 @@ impl MemoryBudget {
 
     /// Whether entries wait for memory, here or at another replica of a partition that this node leads.
     pub(in crate::partition) fn is_waited_for(&self, now_ns: u64) -> bool {
-        self.demand_bytes() > 0 || self.latest_reports(now_ns).iter().any(|(_, replica, _)| replica.demand > 0)
+        self.demand_bytes() > 0 || self.latest_reports(now_ns).iter().any(|it| it.memory.demand > 0)
     }
 
     /// Registers an entry that needs `cost` bytes, until the demand is dropped.
@@ -444,7 +478,7 @@ impl MemoryBudget {
         if self.free_bytes() < cost as u64 {
             return false;
         }
-        if let Some(free) = partition.replicas_free_bytes(now_ns) {
+        if let Some(free) = partition.peer_memory.free_bytes(now_ns) {
             let mut recent = self.recent.lock();
             recent.turn(now_ns);
             if free < (recent.this + recent.before + cost) as u64 {
@@ -477,144 +511,5 @@ pub(in crate::partition) fn reserve_of(limit: usize, is_alone: bool) -> usize {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::partition::Role;
-    use larder_base::ids::{NodeNo, PartitionId};
-    use larder_keyspace::HashSeed;
-
-    #[test]
-    fn entries_in_flight_count_against_the_smallest_budget() {
-        let partition = Arc::new(Partition::new(PartitionId(0), HashSeed([1; 16]), Role::Leader));
-        let budget = MemoryBudget::new(&PartitionTable::new([Arc::clone(&partition)]));
-        assert!(budget.take(&partition, usize::MAX / 4, 0), "no limit");
-        budget.give_back(usize::MAX / 4);
-        budget.set_limit_bytes(budget.used_bytes() + 1000);
-        assert!(budget.take(&partition, 600, 0));
-        assert!(!budget.take(&partition, 600, 0));
-        budget.give_back(600);
-        assert!(budget.take(&partition, 600, 0));
-        budget.give_back(600);
-        // Another replica has less, and counts what it is sent only later.
-        partition.note_reported_memory(NodeNo(2), ReportedMemory { free: 900, demand: 0 }, WINDOW_NS);
-        partition.note_reported_memory(NodeNo(3), ReportedMemory { free: 300, demand: 0 }, WINDOW_NS);
-        assert!(!budget.take(&partition, 301, WINDOW_NS));
-        assert!(budget.take(&partition, 200, WINDOW_NS));
-        budget.give_back(200);
-        assert!(!budget.take(&partition, 200, 2 * WINDOW_NS));
-        assert!(budget.take(&partition, 200, 3 * WINDOW_NS));
-        // An unresponsive replica blocks no writes.
-        assert!(budget.take(&partition, 500, 1_000 * WINDOW_NS));
-    }
-
-    #[test]
-    fn an_outdated_report_causes_no_eviction() {
-        let [idle, busy] = [0, 1].map(|id| Arc::new(Partition::new(PartitionId(id), HashSeed([1; 16]), Role::Leader)));
-        let budget = MemoryBudget::new(&PartitionTable::new([Arc::clone(&idle), Arc::clone(&busy)]));
-        budget.set_limit_bytes(1 << 30);
-        idle.note_reported_memory(NodeNo(2), ReportedMemory { free: 0, demand: 0 }, 1);
-        assert_eq!(budget.shortfall_bytes(1), budget.reserve_bytes());
-        busy.note_reported_memory(NodeNo(2), ReportedMemory { free: 1 << 29, demand: 0 }, 2);
-        assert_eq!(budget.shortfall_bytes(2), 0);
-    }
-
-    #[test]
-    fn a_lowered_limit_holds_once_the_surplus_has_left() {
-        let budget = MemoryBudget::new(&PartitionTable::new([]));
-        let limit = 256 << 20;
-        budget.set_overhead_bytes(2 * limit);
-        budget.set_evicts(true);
-        budget.set_limit_bytes(limit);
-        let reserve = budget.reserve_bytes();
-        assert!(budget.has(reserve) && !budget.has(reserve + 1), "writes go on");
-        assert_eq!(budget.shortfall_bytes(0), 0);
-        for used in (0..=2 * limit).rev().step_by(reserve / 4) {
-            budget.set_overhead_bytes(used);
-            let is_above = budget.lower_ceiling();
-            assert_eq!(is_above, used + reserve - reserve / 4 > limit, "{used}");
-            assert_eq!(
-                budget.shortfall_bytes(0),
-                if is_above { reserve / 4 } else { (used + reserve).saturating_sub(limit) }
-            );
-            assert!(budget.free_bytes() >= (reserve / 4 * 3) as u64);
-            if !is_above {
-                break;
-            }
-        }
-        // The same limit again changes nothing, and without eviction it holds at once.
-        budget.set_overhead_bytes(2 * limit);
-        budget.set_limit_bytes(limit);
-        assert_eq!(budget.free_bytes(), 0);
-        budget.set_evicts(false);
-        budget.set_limit_bytes(limit / 2);
-        assert!(!budget.has(0) && !budget.lower_ceiling());
-    }
-
-    #[test]
-    fn a_waiting_entry_needs_memory_on_all_replicas() {
-        const KIB: usize = 1024;
-        let partition = Arc::new(Partition::new(PartitionId(0), HashSeed([1; 16]), Role::Leader));
-        let budget = MemoryBudget::new(&PartitionTable::new([Arc::clone(&partition)]));
-        budget.set_overhead_bytes(100 * KIB * KIB);
-        budget.set_limit_bytes(budget.used_bytes() + 10 * KIB * KIB);
-        let reserve = budget.reserve_bytes();
-        assert!(reserve < KIB * KIB);
-        assert_eq!(budget.shortfall_bytes(0), 0);
-        let demand = budget.demand(20 * KIB * KIB, 0);
-        assert_eq!(budget.shortfall_bytes(0), 10 * KIB * KIB + reserve / 2);
-        assert_eq!(budget.urgent_bytes(0), 0, "others may have older items");
-        assert_eq!(budget.urgent_bytes(u64::MAX), 10 * KIB * KIB + reserve / 4);
-        drop(demand);
-        // At another node an entry waits for more memory than is free there.
-        partition.note_reported_memory(
-            NodeNo(2),
-            ReportedMemory { free: 3 * KIB as u64 * KIB as u64, demand: 5 * KIB * KIB },
-            0,
-        );
-        assert_eq!(budget.shortfall_bytes(0), 2 * KIB * KIB + reserve / 2);
-        assert_eq!(budget.urgent_bytes(0), 0);
-    }
-
-    #[test]
-    fn client_buffers_evict_a_fraction_at_most() {
-        let budget = MemoryBudget::new(&PartitionTable::new([]));
-        let limit = 64 << 20;
-        budget.set_limit_bytes(limit);
-        budget.clients().store(2 * limit, Ordering::Relaxed);
-        assert_eq!(budget.used_bytes(), 2 * limit, "nothing can be evicted for it");
-        budget.set_evicts(true);
-        assert_eq!(budget.used_bytes(), limit / CLIENTS_MAX_DIVISOR);
-        assert!(budget.is_full_of_clients());
-        budget.record_resident_bytes(limit / 4 * 3 + 2 * limit);
-        assert_eq!(budget.used_bytes(), limit / CLIENTS_MAX_DIVISOR, "nor is it held");
-        budget.clients().store(1000, Ordering::Relaxed);
-        assert_eq!(budget.used_bytes(), 1000);
-        assert!(!budget.is_full_of_clients());
-    }
-
-    #[test]
-    fn what_the_allocator_holds_counts_until_it_is_given_back() {
-        let budget = MemoryBudget::new(&PartitionTable::new([]));
-        let limit = 256 << 20;
-        budget.set_limit_bytes(limit);
-        budget.record_resident_bytes(2 * limit);
-        assert_eq!(budget.used_bytes(), 0, "nothing may be evicted");
-        budget.set_evicts(true);
-        budget.record_resident_bytes(limit + limit / SLACK_DIVISOR);
-        assert_eq!(budget.used_bytes(), 0, "that much is allowed");
-        (0..TOO_LARGE_MAX).for_each(|_| assert!(budget.record_resident_bytes(2 * limit)));
-        assert_eq!(budget.used_bytes(), 0, "it may be given back in a moment");
-        budget.record_resident_bytes(2 * limit);
-        assert_eq!(budget.used_bytes(), limit / HELD_STEP_DIVISOR);
-        (0..100).for_each(|_| assert!(budget.record_resident_bytes(2 * limit)));
-        assert_eq!(budget.used_bytes(), limit / HELD_MAX_DIVISOR);
-        (0..100).for_each(|_| assert!(!budget.record_resident_bytes(limit + limit / SLACK_DIVISOR / 2)));
-        assert_eq!(
-            budget.used_bytes(),
-            limit / HELD_MAX_DIVISOR,
-            "nothing changes between half of what is allowed and all"
-        );
-        (0..100).for_each(|_| assert!(!budget.record_resident_bytes(limit)));
-        assert_eq!(budget.used_bytes(), 0);
-    }
-}
+#[path = "budget_tests.rs"]
+mod tests;

@@ -5,6 +5,7 @@ pub(crate) mod budget;
 pub(crate) mod ceiling;
 pub(crate) mod demand;
 mod log_limits;
+pub(crate) mod peers;
 pub(crate) mod quota;
 pub(crate) mod wait;
 

@@ -10,6 +10,8 @@ use std::sync::atomic::Ordering;
 const PROGRESS_TIMEOUT_NS: u64 = 1_000_000_000;
 /// The timeout if nothing is left to evict: log compaction may still free memory.
 const HOPELESS_NS: u64 = PROGRESS_TIMEOUT_NS / 4;
+/// How long an entry waits for followers that lag before keys are evicted for it, and before its timeout begins.
+const PATIENCE_NS: u64 = 2_000_000_000;
 /// Progress means that free memory has grown by at least 1/16 of what the entry needs.
 const PROGRESS_DIVISOR: u64 = 16;
 
@@ -21,6 +23,7 @@ pub(crate) struct MemoryWait {
     /// The most memory that was free so far, and the boot time of the last progress.
     most_free: u64,
     since_ns: u64,
+    begun_ns: u64,
 }
 
 /// The decision on an entry that needs memory.
@@ -49,23 +52,37 @@ impl MemoryBudget {
             *memory_wait = None;
             return Verdict::Goes(cost);
         }
-        if !(self.may_be_freed() || self.awaits_compression()) || self.is_beyond_limit(bytes) {
+        let may_get_memory = self.may_be_freed() || self.expects_memory() || self.awaits_followers(now_ns);
+        if !may_get_memory || self.is_beyond_limit(bytes) {
             *memory_wait = None;
             return Verdict::Refused;
         }
         let here = self.free_bytes();
-        let free = partition.replicas_free_bytes(now_ns).map_or(here, |replicas| replicas.min(here));
+        let free = partition.peer_memory.free_bytes(now_ns).map_or(here, |replicas| replicas.min(here));
         let waits = match memory_wait {
             Some(waits) if waits.cost == cost => waits,
             // Sub-batches have joined the entry or left it since the last call.
             _ => {
-                let (most_free, since_ns) =
-                    memory_wait.as_ref().map_or((free, now_ns), |it| (it.most_free, it.since_ns));
-                memory_wait.insert(MemoryWait { _demand: self.demand(cost, now_ns), cost, most_free, since_ns })
+                let (most_free, since_ns, begun_ns) =
+                    memory_wait.as_ref().map_or((free, now_ns, now_ns), |it| (it.most_free, it.since_ns, it.begun_ns));
+                let _demand = self.demand(cost, now_ns);
+                memory_wait.insert(MemoryWait { _demand, cost, most_free, since_ns, begun_ns })
             }
         };
         if free >= waits.most_free + (cost as u64 / PROGRESS_DIVISOR).max(1) {
             (waits.most_free, waits.since_ns) = (free, now_ns);
+        }
+        let reader_bytes = self.group_reader_bytes();
+        if now_ns >= waits.begun_ns + PATIENCE_NS {
+            self.impatient_until_ns.store(now_ns + PROGRESS_TIMEOUT_NS, Ordering::Relaxed);
+        } else if reader_bytes > 0 || self.awaits_followers(now_ns) {
+            waits.since_ns = now_ns;
+        }
+        // No eviction makes up for a snapshot reader that is stuck.
+        if !self.is_patient(now_ns) && here == free && reader_bytes >= cost {
+            *memory_wait = None;
+            self.take_anyway(cost);
+            return Verdict::Goes(cost);
         }
         // A leader does not learn that another replica's node has nothing to evict, but an earlier wait shows it.
         let is_hopeless = here == free && self.found_nothing_since(waits.since_ns)
@@ -88,7 +105,8 @@ impl MemoryBudget {
 mod tests {
     use super::*;
     use crate::partition::Role;
-    use larder_base::ids::PartitionId;
+    use crate::partition::memory::peers::ReportedMemory;
+    use larder_base::ids::{NodeNo, PartitionId};
     use larder_keyspace::HashSeed;
     use std::sync::Arc;
 
@@ -119,6 +137,33 @@ mod tests {
         assert_eq!(judge(100 * PROGRESS_TIMEOUT_NS), Verdict::Goes(cost));
         assert_eq!(budget.free_bytes() as usize, 21 * MIB - cost);
         assert!(memory_wait.is_none() && budget.demand_bytes() == 0);
+    }
+
+    #[test]
+    fn an_entry_waits_for_a_follower_that_lags_before_its_timeout_begins() {
+        let (partition, budget) = full(true);
+        budget.set_overhead_bytes(0);
+        let mut memory_wait = None;
+        let mut judge = |now_ns| {
+            let memory = ReportedMemory { free: 0, demand: 0, applied: 0, expects_memory: true };
+            partition.peer_memory.note_report(NodeNo(2), memory, now_ns);
+            (budget.judge(&partition, (MIB, 1), &mut memory_wait, now_ns), budget.shortfall_bytes(now_ns) > 0)
+        };
+        assert_eq!(judge(0), (Verdict::Waits, false));
+        assert_eq!(judge(PATIENCE_NS - 1), (Verdict::Waits, false));
+        assert_eq!(judge(PATIENCE_NS), (Verdict::Waits, true), "keys are evicted after all");
+        assert_eq!(judge(PATIENCE_NS + PROGRESS_TIMEOUT_NS).0, Verdict::Refused);
+    }
+
+    #[test]
+    fn a_snapshot_reader_slows_writers_down_and_evicts_nothing() {
+        let (partition, budget) = full(true);
+        partition.group_reader_bytes.store(20 * MIB, Ordering::Relaxed);
+        let mut memory_wait = None;
+        let mut judge = |now_ns| budget.judge(&partition, (MIB, 1), &mut memory_wait, now_ns);
+        assert_eq!([judge(0), judge(PATIENCE_NS - 1)], [Verdict::Waits; 2]);
+        assert_eq!(budget.shortfall_bytes(0), 0);
+        assert!(matches!(judge(PATIENCE_NS), Verdict::Goes(_)));
     }
 
     #[test]

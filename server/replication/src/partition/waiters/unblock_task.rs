@@ -26,8 +26,9 @@ const ROUND_COMMANDS_MAX: usize = 256;
 /// leader.
 const REFUSED_PAUSE: Duration = Duration::from_millis(10);
 
-/// Interval at which the log gets the shared request ids of the commands that are still blocked, and how many at most.
+/// Interval at which the log gets the shared request ids of the commands that are still blocked.
 const RENEWAL_PERIOD: Duration = Duration::from_secs(5);
+/// Most request ids in a sub-batch.
 const RENEWAL_COMMANDS_MAX: usize = 2048;
 
 /// How long a node may take to answer before its clients are skipped, and the pause before it is asked again.
@@ -103,32 +104,31 @@ async fn run(partition: Arc<Partition>, wake: Arc<Notify>, env: Env) {
 /// yet. A command may wait for days, longer than a replica exists or remembers (`partition::recent_outcomes`). No round
 /// may overtake this, so the unblock task waits for it.
 async fn renew_request_ids(partition: &Partition) {
-    let (encoded, term_max) = {
+    let (request_ids, term_max): (Vec<RequestId>, _) = {
         let state = partition.locked().await;
-        let mut request_ids = state.waiters.shared_request_ids().take(RENEWAL_COMMANDS_MAX).peekable();
-        if state.role != Role::Leader || request_ids.peek().is_none() {
-            return;
-        }
+        (state.waiters.shared_request_ids().filter(|_| state.role == Role::Leader).collect(), state.term)
+    };
+    let propose = |request_ids: &[RequestId]| {
         // Speculative execution leaves out a leading request id that has no effects.
         let mut encoded = BytesMut::new();
-        for request_id in [RequestId::UNTRACKED].into_iter().chain(request_ids) {
+        for request_id in [RequestId::UNTRACKED].iter().chain(request_ids) {
             request_id.encode(&mut encoded, Scope::Nothing, Answer::Follows);
         }
-        (encoded, state.term)
+        let (done, outcome) = oneshot::channel();
+        let (encoded, client) = (encoded.freeze(), ClientId::NONE);
+        partition.propose(SubBatch {
+            encoded,
+            count: 0,
+            grows: false,
+            scripts: false,
+            watch: None,
+            client,
+            term_max,
+            done,
+        });
+        outcome
     };
-    let (done, outcome) = oneshot::channel();
-    let (encoded, client) = (encoded.freeze(), ClientId::NONE);
-    partition.propose(SubBatch {
-        encoded,
-        count: 0,
-        grows: false,
-        scripts: false,
-        watch: None,
-        client,
-        term_max,
-        done,
-    });
-    drop(outcome.await);
+    join_all(request_ids.chunks(RENEWAL_COMMANDS_MAX).map(propose)).await;
 }
 
 /// Probes the origin nodes of a round. Cancels the round if a node does not answer, or has reported that a client is

@@ -36,18 +36,26 @@ impl<RT: AsyncRuntime> Group<RT> {
             );
             (applied.map_or(0, |id| id.index), reader_index)
         };
+        // A little at a time, so that the log can reuse the memory that this frees.
+        let surplus = self.log.surplus(bytes_max / 8 * 7);
+        // openraft puts a purge off while those entries are being sent to a follower.
+        let (mut upto, mut is_backlog) = (applied, self.indexes().0 < self.purge_requested.load(Ordering::Relaxed));
         // Entries that other replicas still need are retained, with a separate budget.
-        let upto = match bytes < self.host.budget.log_bytes_for_replicas_max(self.partition.memory_bytes()) {
-            true => self.needed_after(reader_index).map_or(applied, |needed| needed.min(applied)),
-            false => applied,
-        };
+        if bytes < self.host.budget.log_bytes_for_replicas_max(self.partition.memory_bytes()) {
+            let (sent, matched) = (self.needed_by_receiver(reader_index), self.needed_by_followers());
+            upto = sent.into_iter().chain(matched).fold(applied, u64::min);
+            is_backlog |= sent.is_none() && upto < surplus.min(applied);
+        }
+        if is_backlog {
+            self.partition.peer_memory.note_backlog(bytes_max, (self.host.env.boot_ns)());
+        }
         let snapshot = self.raft.metrics().borrow_watched().snapshot.map_or(0, |id| id.index);
         if snapshot < upto {
             let _ = self.raft.trigger().snapshot().await;
         }
-        // A little at a time, so that the log can reuse the memory that this frees.
-        let surplus = self.log.surplus(bytes_max / 8 * 7);
-        let _ = self.raft.trigger().purge_log(snapshot.min(upto).min(surplus)).await;
+        let index = snapshot.min(upto).min(surplus);
+        self.purge_requested.fetch_max(index, Ordering::Relaxed);
+        let _ = self.raft.trigger().purge_log(index).await;
     }
 
     /// Whether the log is retained for an unresponsive voter, although it is `surplus` bytes over budget. Once it is
@@ -80,21 +88,20 @@ impl<RT: AsyncRuntime> Group<RT> {
         (purged.map_or(0, |id| id.index), last.map_or(0, |id| id.index))
     }
 
-    /// The index after which other replicas need the log: the receiver of the snapshot given by `reader_index`, and
-    /// followers that respond but lag.
-    fn needed_after(&self, reader_index: Option<u64>) -> Option<u64> {
-        let now_ns = (self.host.env.boot_ns)();
-        let sent = {
-            let mut last = self.last_reader.lock();
-            *last = reader_index.map(|index| (index, now_ns)).or(*last).filter(|(_, at)| now_ns - at < READER_GRACE_NS);
-            last.map(|(index, _)| index)
-        };
+    /// The index after which the receiver of the snapshot given by `reader_index` needs the log.
+    fn needed_by_receiver(&self, reader_index: Option<u64>) -> Option<u64> {
+        let (now_ns, mut last) = ((self.host.env.boot_ns)(), self.last_reader.lock());
+        *last = reader_index.map(|index| (index, now_ns)).or(*last).filter(|(_, at)| now_ns - at < READER_GRACE_NS);
+        last.map(|(index, _)| index)
+    }
+
+    /// The index after which the followers that respond need the log.
+    fn needed_by_followers(&self) -> Option<u64> {
         let ((purged, _), last) = (self.log.ends(), self.raft.data_metrics().borrow_watched().last_log);
         let (purged, last) = (purged.map_or(0, |id| id.index), last.map_or(0, |id| id.index));
         let followers = self.progress().into_iter().filter(|one| self.acknowledged(one.replica));
         // A follower that needs purged entries gets a snapshot anyway.
-        let matched = followers.map(|one| last.saturating_sub(one.behind)).filter(|index| *index >= purged);
-        matched.chain(sent).min()
+        followers.map(|one| last.saturating_sub(one.behind)).filter(|index| *index >= purged).min()
     }
 }
 

@@ -134,6 +134,8 @@ pub struct Group<RT: AsyncRuntime> {
     machine: Weak<()>,
     pub(crate) resync: Arc<Resync>,
     last_reader: Mutex<compaction::LastReader>,
+    /// The highest index up to which a purge of the log was requested.
+    purge_requested: AtomicU64,
     absentee: Mutex<compaction::Absentee>,
 }
 
@@ -441,11 +443,15 @@ impl<RT: AsyncRuntime> Group<RT> {
         let range = AppendRange::of(&request);
         let result = self.raft.append_entries(request).await.map_err(|_| None)?;
         answer.put_append_response(&AppendResponse::of(result, range));
+        // Read first, so that the free memory is not from before that entry.
+        let applied = self.raft.data_metrics().borrow_watched().last_applied.map_or(0, |id| id.index);
         answer.put_u64_le(self.host.budget.free_bytes());
         // Leaders of the first version do not read the demand.
         answer.put_u64_le(self.host.budget.demand_bytes() as u64);
         answer.put_u8(self.host.lacks_disk_space(0).into());
         answer.put_u32_le(self.host.budget.headroom.get());
+        answer.put_u64_le(applied);
+        answer.put_u8(self.host.budget.expects_memory().into());
         Ok(())
     }
 

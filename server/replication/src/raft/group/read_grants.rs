@@ -42,6 +42,7 @@ impl<RT: AsyncRuntime> Group<RT> {
         if holders.leader >= Some(leader) {
             return;
         }
+        self.partition.peer_memory.forget_evictions();
         let now_ns = (self.host.env.boot_ns)();
         // A leader grants leases only after it has committed an entry, so none since this one has granted any.
         let predecessor = self.log.leader_before(leader);

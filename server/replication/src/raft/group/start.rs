@@ -82,6 +82,7 @@ impl<RT: AsyncRuntime> Group<RT> {
             machine: life,
             resync,
             last_reader: Mutex::default(),
+            purge_requested: 0.into(),
             absentee: Mutex::default(),
         });
         let _ = own.set(Arc::downgrade(&group));
