@@ -1,4 +1,7 @@
 # Prometheus alerting rules: list this file under `rule_files`. See docs/operating/monitoring.md.
+#
+# A node that comes back at another address begins new series. So a condition of the whole cluster is aggregated over
+# its nodes, and a counter counts from its first sample.
 groups:
   - name: larder
     rules:
@@ -19,19 +22,19 @@ groups:
           description: "All are down, or their addresses cannot be found. Start them again: they load their persisted data."
 
       - alert: LarderPartitionsWithoutWrites
-        expr: larder_partitions_without_writes > 0
+        expr: max without (instance, pod) (larder_partitions_without_writes) > 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value }} partitions accept no writes, as seen from {{ $labels.instance }}"
+          summary: "{{ $value }} partitions accept no writes"
           description: "Their leader or most of their replicas are unreachable. larder status names the missing nodes."
 
       - alert: LarderNodesApart
-        expr: larder_cluster_nodes_connected < larder_cluster_nodes
+        expr: min without (instance, pod) (larder_cluster_nodes_connected < larder_cluster_nodes)
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} reaches only {{ $value }} nodes of its cluster"
+          summary: "A node reaches only {{ $value }} nodes of its cluster"
           description: "A node is down, or the network between their peer ports is cut. larder status names the nodes."
 
       - alert: LarderNotReady
@@ -43,21 +46,23 @@ groups:
           description: "Some of its replicas have not caught up. larder status says why."
 
       - alert: LarderWritesLost
-        expr: increase(larder_partition_losses_total[1h]) > 0
+        expr: max without (instance, pod) (larder_partition_losses_unacknowledged) > 0
         labels: {severity: critical}
         annotations:
           summary: "A partition recovered from a replica that may lack acknowledged writes"
-          description: "Most of its replicas lost their state at the same time."
+          description: "Most of its replicas lost their state at the same time. larder acknowledge ends this alert."
 
       - alert: LarderCommandPanicked
-        expr: increase(larder_command_panics_total[1h]) > 0
+        expr: >-
+          increase(larder_command_panics_total[1h]) > 0
+          or max_over_time(larder_command_panics_total[1h]) > 0 unless larder_command_panics_total offset 1h
         labels: {severity: warning}
         annotations:
           summary: "A command has failed on {{ $labels.instance }} because of a bug in Larder"
           description: "larder events names it, and says whether keys were dropped. The node's log has the place."
 
       - alert: LarderNodePanicked
-        expr: time() - larder_fatal_panic_timestamp_seconds < 3600
+        expr: time() - max_over_time(larder_fatal_panic_timestamp_seconds[1h]) < 3600
         labels: {severity: critical}
         annotations:
           summary: "A panic has ended {{ $labels.instance }}, which has restarted"
@@ -72,7 +77,7 @@ groups:
           description: "They wait for a resync, or for a majority of their replicas. larder status names missing nodes."
 
       - alert: LarderFeedLags
-        expr: larder_cache_feed_lag_seconds > larder_cache_feed_max_lag_seconds
+        expr: max without (instance, pod) (larder_cache_feed_lag_seconds > larder_cache_feed_max_lag_seconds)
         for: 1m
         labels: {severity: warning}
         annotations:

@@ -7,7 +7,7 @@ mod low_level;
 #[path = "upgrade/transfers.rs"]
 mod transfers;
 
-use cluster_tests::process::{Client, Cluster, Load, Node, NodeSite, leave_out, run_larder, wait_until};
+use cluster_tests::process::{Client, Cluster, Load, Node, NodeSite, Value, leave_out, run_larder, wait_until};
 use rustix::process::Signal;
 use serde_json::Value as Json;
 use std::path::PathBuf;
@@ -190,6 +190,37 @@ fn restart_all(cluster: &mut Cluster, signal: Signal, program: Option<&PathBuf>)
         cluster[node].start_again();
     }
     cluster.wait_ready();
+}
+
+#[test]
+fn files_open_after_a_crash_in_the_middle_of_a_migration() {
+    const KEYS: i64 = 30_000;
+    let Some(earlier) = earlier() else { return };
+    for mode in [&["--save", ""], LOG] {
+        let old = NodeSite { program: Some(earlier.clone()), ..NodeSite::default() };
+        let mut cluster = Cluster::start_at(vec![old; 3], &[mode, &["--keys", "spread"]].concat());
+        let mut client = cluster[0].connect().unwrap();
+        let keys =
+            |first: i64, value: &str| (first..first + 1000).map(|key| format!(" key:{key}{value}")).collect::<String>();
+        (0..KEYS).step_by(1000).for_each(|first| _ = client.words(&format!("MSET{}", keys(first, " value"))).unwrap());
+        assert_eq!(client.words("LARDER AFFINITY ADD g key:1*").unwrap().text(), "OK");
+        wait_until("keys have moved", LIMIT, || {
+            let percent = status(&cluster[0])["migration_percent"].take();
+            let list = client.words("LARDER AFFINITY LIST JSON").unwrap().text();
+            (percent.as_f64() > Some(10.0) || list.contains("\"active\"")).then_some(()).ok_or(percent)
+        });
+        if mode != LOG {
+            assert_eq!(client.words("SAVE").unwrap().text(), "OK");
+        }
+        restart_all(&mut cluster, Signal::KILL, None);
+        for first in (0..KEYS).step_by(1000) {
+            let count = || match cluster[1].connect().unwrap().words(&format!("EXISTS{}", keys(first, ""))).unwrap() {
+                Value::Integer(count) => Ok(count),
+                reply => Err(format!("{reply:?}")),
+            };
+            assert_eq!(wait_until("the keys are served", LIMIT, count).0, 1000, "{mode:?}");
+        }
+    }
 }
 
 /// Until the upgrade is finished, each version opens the files of the other one.

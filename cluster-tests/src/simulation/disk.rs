@@ -12,7 +12,7 @@ use larder_cluster::persistence::inspection::{Inspection, OpenParams};
 use larder_metadata::MetadataState;
 use larder_persist::checkpoint::FILE_NAME;
 use larder_persist::wal::{SyncMode, segments};
-use larder_replication::partition::Role;
+use larder_replication::partition::{Partition, Role};
 use larder_replication::persistence_hooks::checkpoint_reader::CheckpointObstacle;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -32,6 +32,8 @@ pub struct Disk {
     is_full: AtomicBool,
     /// Whether periodic checkpoints do not finish.
     is_stalled: AtomicBool,
+    /// Whether the node reaches no save point, and writes only the checkpoints that it is asked for.
+    is_resting: AtomicBool,
     /// Whether a clean shutdown has written the checkpoint, and no node has used the disk since.
     is_clean: AtomicBool,
 }
@@ -91,6 +93,7 @@ impl Disk {
             loses_marker,
             is_full: false.into(),
             is_stalled: false.into(),
+            is_resting: false.into(),
             is_clean: false.into(),
         }
     }
@@ -110,6 +113,18 @@ impl Disk {
 
     pub fn stall_checkpoints(&self, is_stalled: bool) {
         self.is_stalled.store(is_stalled, Ordering::Relaxed);
+    }
+
+    pub fn end_save_points(&self) {
+        self.is_resting.store(true, Ordering::Relaxed);
+    }
+
+    /// Writes a checkpoint of a node that [`can_save`].
+    pub fn save(&self, member: &Member<Sim>) {
+        member
+            .replicas
+            .save(self.path(), &member.metadata.state(), CheckpointUrgency::Fast, None)
+            .expect("the disk works");
     }
 
     /// The files that a node reads when it starts.
@@ -251,7 +266,7 @@ pub fn attach(member: &Arc<Member<Sim>>, state: &MetadataState, disk: &Arc<Disk>
     };
     let (stored, wal) = inspection.open(opening).expect("the disk works");
     disk.is_clean.store(false, Ordering::Relaxed);
-    member.replicas.set_persistence(Arc::new(stored), wal.clone());
+    member.replicas.set_persistence(disk.path(), Arc::new(stored), wal.clone());
     member.replicas.set_checkpoints_at_stop(true);
     spawn(save(Arc::clone(member), Arc::clone(disk)));
     let Some(log) = wal else { return };
@@ -275,23 +290,24 @@ async fn save(member: Arc<Member<Sim>>, disk: Arc<Disk>) {
         sleep(ms(20 + below(pause_ms_max))).await;
         let has_gaps = member.replicas.wal().is_some_and(|log| log.has_gaps());
         let is_blocked = disk.is_full() || disk.is_stalled.load(Ordering::Relaxed);
-        if is_blocked || member.replicas.is_stopped() || !has_gaps && boot_ns() < next_ns {
+        let is_due = !disk.is_resting.load(Ordering::Relaxed) && boot_ns() >= next_ns;
+        if is_blocked || !(has_gaps || is_due || member.replicas.retention.request().is_some()) {
             continue;
         }
         next_ns = boot_ns() + below(3_000_000_000);
-        // A checkpoint waits for busy replicas, and nothing else runs meanwhile.
-        let is_busy = |unsaved| unsaved == CheckpointObstacle::Busy;
-        let partitions = member.routes.partitions();
-        if partitions.iter().any(|it| it.is_loading() || it.open_checkpoint_reader(false).err().is_some_and(is_busy)) {
-            continue;
-        }
-        let held = partitions.initial().iter().filter(|partition| partition.open_checkpoint_reader(false).is_ok());
-        let map_epochs: BTreeSet<_> = held.map(|partition| partition.lock().keyspace.map_epoch()).collect();
-        if map_epochs.len() <= 1 {
-            member
-                .replicas
-                .save(disk.path(), &member.metadata.state(), CheckpointUrgency::Fast, None)
-                .expect("the disk works");
+        if can_save(&member) {
+            disk.save(&member);
         }
     }
+}
+
+/// Whether a checkpoint would not have to wait for a replica. Nothing else could run meanwhile.
+pub fn can_save(member: &Member<Sim>) -> bool {
+    let partitions = member.routes.partitions();
+    let is_busy = |partition: &Arc<Partition>| {
+        partition.is_loading() || partition.open_checkpoint_reader(false).err() == Some(CheckpointObstacle::Busy)
+    };
+    let held = partitions.initial().iter().filter(|partition| partition.open_checkpoint_reader(false).is_ok());
+    let map_epochs: BTreeSet<_> = held.map(|partition| partition.lock().keyspace.map_epoch()).collect();
+    !member.replicas.is_stopped() && !partitions.iter().any(is_busy) && map_epochs.len() <= 1
 }

@@ -6,7 +6,7 @@ use super::judge::Event;
 use super::network::{NetworkConditions, below, chance};
 use super::runtime::{ENV, MachineClock, Pid, Sim, current, ms, sleep, spawn_on};
 use super::swarm::{Factors, factors};
-use super::{absences, operator, outages, panics, power, restarts, timed};
+use super::{absences, operator, outages, panics, power, restarts, saved_keys, timed};
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_base::topology::NodeState;
 use larder_metadata::MetadataCommand;
@@ -121,6 +121,8 @@ factors! {
         PlannedOutage: "planned-outage", 10;
         /// All nodes write a coordinated checkpoint, and then crash without a write-ahead log.
         TotalOutage: "total-outage", 10;
+        /// Saved keys move with their replicas and between partitions, while nodes save, restart and crash.
+        SavedKeys: "saved-keys", 25;
         /// One node of three is killed, and every partition must soon take writes again.
         Failover: "failover", 12;
         /// Nodes are away for a long time while others come and go.
@@ -158,6 +160,7 @@ pub const SCENARIOS: &[Fault] = &[
     Fault::MajorityOutage,
     Fault::PlannedOutage,
     Fault::TotalOutage,
+    Fault::SavedKeys,
     Fault::Failover,
     Fault::Absence,
 ];
@@ -298,6 +301,7 @@ async fn inject(cluster: &Arc<Cluster>, fault: Fault, plan: &Plan) {
         Fault::MajorityOutage => outages::of_a_majority(cluster).await,
         Fault::PlannedOutage => outages::planned(cluster).await,
         Fault::TotalOutage => outages::total(cluster, index).await,
+        Fault::SavedKeys => saved_keys::run(cluster, plan).await,
         Fault::Failover => outages::failover(cluster, index, no).await,
         Fault::Absence => absences::run(Arc::clone(cluster)).await,
         Fault::Storm => storm(cluster, plan),

@@ -43,6 +43,7 @@ mod restarts;
 mod run;
 mod runner;
 mod runtime;
+mod saved_keys;
 mod shape;
 pub mod soak;
 mod statistics;

@@ -207,8 +207,8 @@ const NEEDS: &[(Factors, &[Feature])] = &[
     (Factors::of(&[Feature::Migrations, Feature::OneReplica], &[Fault::Merge, Fault::MergePanic]), &[Feature::Sharded]),
     (COORDINATOR_FAULTS, &[Feature::Sharded]),
     (COORDINATOR_FAULTS, &[Feature::Lists, Feature::StringGroups, Feature::Scripts]),
-    (faults(OUTAGES), &[Feature::Sharded]),
-    (faults(&[Fault::TotalOutage]), &[Feature::Checkpoints]),
+    (faults(OUTAGES).union(faults(&[Fault::SavedKeys])), &[Feature::Sharded]),
+    (faults(&[Fault::TotalOutage, Fault::SavedKeys]), &[Feature::Checkpoints]),
     (Factors::of(&[Feature::LostMarkers], DISK_FAULTS), &[Feature::Wal, Feature::SyncedWal]),
     (faults(&[Fault::Rollback, Fault::ReplayPanic, Fault::FatalPanic]), &[Feature::Wal, Feature::SyncedWal]),
     (faults(RESTART_FAULTS).union(faults(&[Fault::PlannedOutage])), PERSISTENCE),
@@ -234,6 +234,7 @@ pub const CONFLICTS: &[(Factors, Factors, &str)] = &[
     (features(&[Feature::Contention]), features(&[Feature::LowLoad]), "the load is either high or low"),
     (faults(SCENARIOS), Factors::ALL_FAULTS, "a scenario checks what is promised only if nothing else fails"),
     (features(&[Feature::OneReplica]), features(&[Feature::Migrations]), "with one replica, keys never migrate"),
+    (features(&[Feature::PreviousLevel]), faults(&[Fault::SavedKeys]), "the last release retains no saved keys"),
     (features(&[Feature::OneReplica]), faults(SCENARIOS), "a scenario checks that other replicas take over"),
     (
         features(&[Feature::OneReplica]),

@@ -253,3 +253,34 @@ fn redis_cli_gets_each_key_in_the_file_of_one_node() {
     assert!(Command::new("redis-cli").args(["-p", &port, "--rdb"]).arg(&file).output().unwrap().status.success());
     assert_eq!(keys_for_redis(&file), 300);
 }
+
+#[test]
+fn a_backup_goes_through_pipes_and_is_verified_without_a_cluster() {
+    let directory = tempfile::tempdir().unwrap();
+    let [from, to] = ["from", "to"].map(|name| lone(name, directory.path(), &[]));
+    fill(&mut from.connect().unwrap(), 3000, 100);
+    let piped = run_larder(&["backup", "-", "--node", &from.address().to_string()]).unwrap();
+    assert!(piped.status.success() && piped.stdout.starts_with(b"REDIS"), "{:?}", piped.stderr);
+    let feed = |words: &[&str], bytes: &[u8]| {
+        let mut command = Command::new(larder_binary());
+        let mut child = command.args(words).stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
+        std::io::Write::write_all(&mut child.stdin.take().unwrap(), bytes).unwrap();
+        child.wait().unwrap().success()
+    };
+    let (restore, cut) = (["restore", "-", "--node", &to.address().to_string()], piped.stdout.len() - 100);
+    assert!(!feed(&restore, &piped.stdout[..cut]), "it is truncated");
+    assert_eq!(ask(&to, "DBSIZE").integer(), 0);
+    assert!(feed(&restore, &piped.stdout));
+    assert_eq!(ask(&to, "DBSIZE").integer(), 3000);
+
+    let (file, mut bytes) = (directory.path().join("backup"), piped.stdout);
+    let verify = |bytes: &[u8]| {
+        fs::write(&file, bytes).unwrap();
+        let output = run_larder(&["backup", "--verify", file.to_str().unwrap()]).unwrap();
+        (output.status.success(), String::from_utf8_lossy(&output.stdout).contains("intact (keys: 3000"))
+    };
+    assert_eq!(verify(&bytes), (true, true));
+    assert_eq!(verify(&bytes[..cut]), (false, false));
+    bytes[cut / 2] ^= 1;
+    assert_eq!(verify(&bytes), (false, false));
+}

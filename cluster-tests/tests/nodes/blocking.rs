@@ -139,6 +139,32 @@ fn leader_of(cluster: &Cluster, key: &str) -> usize {
     (0..3).find(|node| cluster[*node].ports().cluster == leader).unwrap()
 }
 
+/// More than the outcome recovery renews at a time.
+#[test]
+fn thousands_of_workers_wait_through_a_failover() {
+    const WORKERS: usize = 2500;
+    let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile);
+    let raised = rustix::process::Rlimit { current: limit.maximum, ..limit };
+    rustix::process::setrlimit(rustix::process::Resource::Nofile, raised).unwrap();
+    let mut cluster = Cluster::start(3, &[]);
+    let leader = leader_of(&cluster, "jobs");
+    let address = cluster[(leader + 1) % 3].address();
+    let mut workers: Vec<Client> = (0..WORKERS).map(|_| connect(address)).collect();
+    for worker in &mut workers {
+        worker.queue(&[b"BLPOP", b"jobs", b"0"]);
+        worker.flush().unwrap();
+    }
+    until_blocked(&cluster, 3, WORKERS);
+    cluster[leader].kill();
+    let push = (0..WORKERS).fold("RPUSH jobs".to_owned(), |words, job| format!("{words} {job}"));
+    assert_eq!(connect(address).words(&push).unwrap(), Value::Integer(WORKERS as i64));
+    let job = |worker: &mut Client| match worker.read().unwrap() {
+        Value::Array(Some(reply)) => reply[1].text(),
+        reply => panic!("{reply:?}"),
+    };
+    assert_eq!(workers.iter_mut().map(job).collect::<std::collections::BTreeSet<_>>().len(), WORKERS);
+}
+
 /// A worker waits at a node that hangs, and then dies. Elements pushed meanwhile go to other workers.
 #[test]
 fn no_element_is_taken_for_clients_of_a_dead_node() {

@@ -2,6 +2,7 @@
 
 use cluster_tests::process::{Cluster, NO_COMPRESSION, NO_MERGES_BY_LOAD, Node, Value, wait_until};
 use cluster_tests::values::Shape;
+use rustix::process::Signal;
 use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(60);
@@ -139,4 +140,31 @@ fn status_says_what_more_memory_would_bring() {
         matches!(percents[..], [now, twice] if now < 30.0 && twice > 60.0).then_some(()).ok_or(status)
     });
     assert!(cluster[0].http("/metrics").unwrap().1.contains("larder_forecast_hit_ratio{policy=\"allkeys-auto\""));
+}
+
+#[test]
+fn a_write_waits_while_compression_can_make_room() {
+    let limit = MAXMEMORY.to_string();
+    let cluster = Cluster::start(1, &["--maxmemory", &limit, "--maxmemory-policy", "noeviction"]);
+    assert_eq!(each_record(&cluster[0], KEYS, true), KEYS);
+}
+
+/// The follower runs a fifth of the time. Its backlog slows the writer down, and does not empty the cache.
+#[test]
+fn a_slow_follower_costs_few_keys() {
+    let limit = (2 * MAXMEMORY).to_string();
+    let cluster = Cluster::start(3, &["--maxmemory", &limit, "--keys", "together"]);
+    let leader = cluster.foremost_leader();
+    let (writing, slow) = (&cluster[leader], &cluster[(leader + 1) % 3]);
+    std::thread::scope(|scope| {
+        let writer = scope.spawn(|| each_record(writing, 2 * KEYS, true));
+        while !writer.is_finished() {
+            for (signal, ms) in [(Signal::STOP, 200), (Signal::CONT, 50)] {
+                slow.signal(signal);
+                std::thread::sleep(Duration::from_millis(ms));
+            }
+        }
+    });
+    let kept = each_record(writing, 2 * KEYS, false);
+    assert!(kept > 2 * KEYS * 2 / 3, "{kept}");
 }

@@ -48,6 +48,7 @@ mod released;
 mod repairs;
 mod restarts;
 mod resuming;
+mod saved_keys;
 mod saving;
 mod scripts;
 mod sentinel;

@@ -1,6 +1,6 @@
 //! What still works, and what an operator sees, while `min-replicas-to-write` refuses writes.
 
-use cluster_tests::process::{Cluster, Value, wait_until};
+use cluster_tests::process::{Cluster, Value, run_larder, wait_until};
 use std::time::Duration;
 
 #[test]
@@ -21,5 +21,16 @@ fn reads_pass_a_refused_script_and_the_status_names_the_cause() {
         let replies = [(); 2].map(|()| client.read().unwrap());
         assert!(matches!(&replies[0], Value::Error(error) if error.starts_with("NOREPLICAS")), "{replies:?}");
         assert_eq!(replies[1].text(), "1");
+    }
+}
+
+#[test]
+fn a_drain_warns_if_it_leaves_too_few_replicas() {
+    let cluster = Cluster::start(3, &["--partitions", "1"]);
+    let (node, mut client) = (cluster[2].address().to_string(), cluster[0].connect().unwrap());
+    for (setting, warns) in [(1, false), (2, true)] {
+        assert_eq!(client.words(&format!("CONFIG SET min-replicas-to-write {setting}")).unwrap().text(), "OK");
+        let output = run_larder(&["plan", "drain", &node, "--node", &cluster[0].address().to_string()]).unwrap();
+        assert_eq!(String::from_utf8_lossy(&output.stdout).contains("writes get NOREPLICAS"), warns, "{output:?}");
     }
 }

@@ -60,9 +60,9 @@ fn nodes_that_were_killed_go_on_from_their_logs() {
     restart_all(&["--appendonly", "yes", "--save", ""], false);
 }
 
-/// Without a write-ahead log, a killed node has lost its votes. Its items are still of use.
+/// Without a write-ahead log, a killed node has lost its votes.
 #[test]
-fn a_replica_with_a_new_id_begins_with_the_checkpoint() {
+fn a_killed_node_without_a_log_gets_new_replicas() {
     let mut cluster = Cluster::start(3, &["--save", "86400 1"]);
     for line in ["SET key saved", "SAVE", "SET key later"] {
         assert_eq!(cluster[0].connect().unwrap().words(line).unwrap().text(), "OK");
@@ -71,7 +71,7 @@ fn a_replica_with_a_new_id_begins_with_the_checkpoint() {
     cluster[2].start_again();
     cluster.wait_ready();
     let log = cluster[2].log();
-    assert!(log.contains("the replica continues from the checkpoint") && !log.contains(GOES_ON), "{log}");
+    assert!(!log.contains(GOES_ON), "{log}");
     assert_eq!(cluster[2].connect().unwrap().words("GET key").unwrap().text(), "later");
 }
 

@@ -60,3 +60,19 @@ fn a_node_that_stays_gives_its_permit_back() {
     }
     cluster.wait_even();
 }
+
+#[test]
+fn a_shutdown_of_all_nodes_logs_no_warning() {
+    let mut cluster = Cluster::start(3, &[]);
+    assert_eq!(ask(&cluster[0], "SET key value").text(), "OK");
+    let before = [0, 1, 2].map(|node| cluster[node].log().len());
+    (0..3).for_each(|node| cluster[node].signal(Signal::TERM));
+    for (node, before) in before.into_iter().enumerate() {
+        cluster[node].wait_exit(LIMIT);
+        let log = cluster[node].log().split_off(before);
+        // A slow machine may take long enough for that one.
+        let is_warning =
+            |line: &str| (line.contains("WARN") || line.contains("ERROR")) && !line.contains("still waiting");
+        assert!(!log.lines().any(is_warning), "{log}");
+    }
+}

@@ -106,6 +106,8 @@ fn an_unadmitted_node_refuses_what_needs_the_cluster() {
         let reply = say(&mut client, line);
         assert!(reply.starts_with(error), "{line}: {reply}");
     }
+    let loaded = client.command(&[b"SCRIPT", b"LOAD", b"return 1"]).unwrap();
+    assert!(matches!(loaded, Value::Error(_)), "{loaded:?}");
     assert!(client.words("FUNCTION LIST").unwrap().elements().is_empty());
     assert_eq!(client.words("ACL USERS").unwrap().elements().len(), 1);
     assert_eq!(client.words("CONFIG GET notify-keyspace-events").unwrap().elements()[1].text(), "");

@@ -100,3 +100,16 @@ fn dashboard_and_alerts_use_metrics_that_exist() {
         Err(error) => leave_out(&format!("promtool: {error}")),
     }
 }
+
+#[test]
+fn every_alert_holds_when_nodes_get_new_addresses() {
+    let (tests, read) = (file("cluster-tests/tests/quick/alerts.yml"), |path| std::fs::read_to_string(path).unwrap());
+    let (rules, cases) = (read(file("docker/alerts.yml")), read(tests.clone()));
+    for name in rules.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")) {
+        assert!(cases.contains(&format!("\"{name}\"")), "{name} has no test");
+    }
+    match Command::new("promtool").args(["test", "rules"]).arg(tests).output() {
+        Ok(output) => assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr)),
+        Err(error) => leave_out(&format!("promtool: {error}")),
+    }
+}

@@ -73,6 +73,13 @@ impl Env {
         }
     }
 
+    /// Runs blocking work on a thread that serves no connections. `None` if it has not finished.
+    pub async fn off_core<T: Send + 'static>(self, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+        let (done, result) = tokio::sync::oneshot::channel();
+        (self.work)(Box::new(move || drop(done.send(work()))));
+        result.await.ok()
+    }
+
     /// Waits until this boot time, or forever if there is none.
     pub async fn until(self, deadline_ns: Option<u64>) {
         let Some(deadline_ns) = deadline_ns else { return std::future::pending().await };

@@ -92,6 +92,10 @@ impl FeatureLevel {
     pub const SERIAL_MERGES: Self = Self(4);
     /// A partition whose replicas have all diverged from its log starts a new generation.
     pub const STALL_REPORTS: Self = Self(4);
+    /// Nodes retain saved keys that have moved, hand them over, and restore them after a loss.
+    pub const SAVED_KEYS: Self = Self(4);
+    /// The metadata group records which losses an operator has acknowledged.
+    pub const ACKNOWLEDGED_LOSSES: Self = Self(4);
     /// The highest level that this program supports.
     pub const NEWEST: Self = Self(4);
 

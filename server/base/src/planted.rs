@@ -163,8 +163,12 @@ bugs! {
     LateDiskIsMissed: "late-disk-is-missed",
     /// A partition starts from any node's checkpoint, not from the latest.
     OlderDiskWins: "older-disk-wins",
-    /// A replica goes on from its saved items although they end with an entry that the leader has replaced.
-    SavedItemsAreTrusted: "saved-items-are-trusted",
+    /// A checkpoint does not retain the saved keys that have moved away.
+    MovedKeysAreDropped: "moved-keys-are-dropped",
+    /// A partition that has lost a migration adopts the later key map without its saved keys.
+    MovedKeysAreNotRestored: "moved-keys-are-not-restored",
+    /// Saved keys are released before they are on the disks of their new nodes.
+    SavedKeysAreReleasedEarly: "saved-keys-are-released-early",
     /// The only replica of a new generation acknowledges writes.
     SoleSurvivorAcknowledges: "sole-survivor-acknowledges",
     /// A replica with the effects of a lost script begins a generation, and applies the rest of its log to them.

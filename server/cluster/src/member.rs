@@ -21,6 +21,7 @@ use crate::health::connectivity::Connectivity;
 use crate::health::node_lease::{self, Leases, TakeNumber};
 use crate::health::stats::AllStats;
 use crate::membership::addresses::PeerLinks;
+use crate::persistence::retention::Disks;
 use crate::replicas::assignment::Assignment;
 use crate::replicas::manager::{ReplicaManager, Spawn};
 use crate::replicas::orders::{Order, OrderReply};
@@ -84,6 +85,9 @@ pub struct Member<RT: AsyncRuntime = AlignedTickRuntime> {
     pub links: Arc<dyn PeerLinks>,
     pub messages: Arc<Messages>,
     pub(super) env: Env,
+    pub(super) disks: Arc<Disks>,
+    /// The drained nodes whose saved keys are on other disks, and the target epoch for which that is known.
+    pub(super) handed_over: Mutex<(u64, BTreeSet<NodeNo>)>,
     /// Partitions whose voters are being changed on this node's orders.
     pub(super) work: Mutex<BTreeSet<PartitionId>>,
     /// Partitions that other nodes have reported as stalled, since the reconciler last looked.
@@ -119,8 +123,9 @@ impl<RT: AsyncRuntime> Member<RT> {
         let partitions = PartitionTable::new((0..settings.partitions).map(partition).collect::<Vec<_>>());
         partitions.grow_to(state.partitions.len());
         let topology = topology(&state, me.node, &|_| None, &|_| false, false);
-        let routes =
-            Arc::new(Routes::new(partitions, topology).with_forwarder(forwarder).with_metadata(Arc::clone(&metadata)));
+        let disks = Arc::new(Disks { me: me.node, env, links: Arc::clone(&links), local: Arc::default() });
+        let routes = Routes::new(partitions, topology).with_forwarder(forwarder).with_metadata(Arc::clone(&metadata));
+        let routes = Arc::new(routes.with_disks(Arc::clone(&disks)));
         // Otherwise the node would split commands on merged keys until a leader has announced itself.
         routes.observe_map_epoch(state.keys.settled(), (env.boot_ns)());
         let budget = MemoryBudget::with_compressor(routes.partitions(), compressor);
@@ -145,6 +150,8 @@ impl<RT: AsyncRuntime> Member<RT> {
             budget,
             metadata,
             env,
+            disks,
+            handed_over: Mutex::default(),
             messages: Messages::new(Arc::clone(&links), env),
             links,
             work: Mutex::default(),
@@ -176,6 +183,7 @@ impl<RT: AsyncRuntime> Member<RT> {
         spawn(Box::pin(Arc::clone(self).report_resumed()));
         spawn(Box::pin(Arc::clone(self).refresh_topology()));
         spawn(Box::pin(reconciler::run(Arc::clone(self))));
+        spawn(Box::pin(Arc::clone(self).hand_over_saved_keys()));
         spawn(Box::pin(clock_skew::run(Arc::clone(self))));
         spawn(Box::pin(rebalancing::update_throttle(Arc::clone(self))));
         spawn(Box::pin(renewal::run(Arc::clone(self), move || take_number())));
@@ -254,7 +262,7 @@ impl<RT: AsyncRuntime> Member<RT> {
         }
     }
 
-    /// Answers a request of another member: GROUP, ORDER, NODE_LEASE or CLOCK.
+    /// Answers a request of another member: GROUP, ORDER, CHECKPOINT, NODE_LEASE or CLOCK.
     pub fn answer(self: &Arc<Self>, number: u8, body: Bytes) -> BoxFuture<'static, Bytes> {
         let member = Arc::clone(self);
         match number {
@@ -266,6 +274,7 @@ impl<RT: AsyncRuntime> Member<RT> {
                 };
                 serde_json::to_vec(&reply).unwrap_or_default().into()
             }),
+            service::CHECKPOINT => Box::pin(async move { member.disks.serve(&body).await }),
             service::NODE_LEASE => Box::pin(async move { member.answer_node_lease(&body) }),
             service::CLOCK => Box::pin(async move { member.reading().encode() }),
             _ => Box::pin(async { Bytes::new() }),

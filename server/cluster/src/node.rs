@@ -84,6 +84,7 @@ fn advice(error: &CheckpointError) -> &'static str {
         CheckpointError::Io { .. }
         | CheckpointError::NoSpace { .. }
         | CheckpointError::Missing { .. }
+        | CheckpointError::Newer { .. }
         | CheckpointError::Superseded => "",
     }
 }

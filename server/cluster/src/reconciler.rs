@@ -99,6 +99,12 @@ pub trait ReconcilerNode: Send + Sync + 'static {
     /// Whether the others can take the replicas of a node without refusing writes.
     fn can_spare(&self, state: &MetadataState, no: NodeNo) -> bool;
 
+    /// Whether this node writes checkpoints.
+    fn saves(&self) -> bool;
+
+    /// Whether the saved keys of a drained node are on the disks of others.
+    fn has_handed_over(&self, state: &MetadataState, no: NodeNo) -> bool;
+
     /// Reports this node's stalled replicas, and returns the partitions that have any.
     fn exchange_stalls(&self) -> BTreeSet<PartitionId>;
 
@@ -154,6 +160,14 @@ impl<RT: AsyncRuntime> ReconcilerNode for Member<RT> {
 
     fn can_spare(&self, state: &MetadataState, no: NodeNo) -> bool {
         planning::can_spare(state, &self.all_stats(), no)
+    }
+
+    fn saves(&self) -> bool {
+        self.replicas.host.checkpoints_at_stop.load(std::sync::atomic::Ordering::Relaxed)
+    }
+
+    fn has_handed_over(&self, state: &MetadataState, no: NodeNo) -> bool {
+        self.has_handed_over(state, no)
     }
 
     fn exchange_stalls(&self) -> BTreeSet<PartitionId> {

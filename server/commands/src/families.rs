@@ -75,6 +75,7 @@ pub static MUTATIONS: &[&CommandSpec] = &[
     &cache::steps::CLOSE,
     &cache::steps::SET_FEED,
     &larder_engine::internal::digest::CHECK_DIGEST,
+    &migration::RESTORE_MOVED,
 ];
 
 #[cfg(test)]

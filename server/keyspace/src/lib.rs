@@ -286,4 +286,5 @@ pub use prefetching::PrefetchStep;
 use recency::AccessTracking;
 pub use regions::Keyspace;
 pub use snapshot_loader::{MalformedPart, SnapshotLoader};
+pub use snapshot_part::{SnapshotHead, filter_items};
 pub use stored_item::{StoredItem, StoredValue};

@@ -11,9 +11,8 @@ use crate::snapshot_part::{CACHE, TRANSACTIONS};
 use crate::snapshot_part::{PartItem, PartReader};
 use crate::transactions::Transactions;
 use larder_base::clock::{Tick, UnixMs};
-use larder_base::ids::{DatabaseNo, PartitionId};
+use larder_base::ids::DatabaseNo;
 use larder_base::planted::{Bug, planted};
-use larder_protocol::slot_of;
 use std::collections::HashMap;
 
 /// A snapshot part cannot be decoded, or is inconsistent with the preceding parts.
@@ -25,8 +24,6 @@ pub struct MalformedPart;
 /// arrived.
 pub struct SnapshotLoader {
     keyspace: Keyspace,
-    /// If set, only the keys of this partition are stored. The second element is the number of partitions.
-    only: Option<(PartitionId, u16)>,
     begun: HashMap<(DatabaseNo, Vec<u8>), PartialItem>,
     /// The encoded state of transactions, as far as it has arrived. `None` if it is skipped.
     transactions: Option<Vec<u8>>,
@@ -72,19 +69,7 @@ impl SnapshotLoader {
 
     /// Creates a loader that fills an empty `keyspace`, which may have any extent.
     pub fn into(keyspace: Keyspace) -> Self {
-        Self {
-            keyspace,
-            only: None,
-            begun: HashMap::new(),
-            transactions: Some(Vec::new()),
-            cache: Vec::new(),
-            omitted: 0,
-        }
-    }
-
-    /// Creates a loader that keeps only the keys of `partition`, from a snapshot with the keys of all `partitions`.
-    pub fn only(keyspace: Keyspace, partition: PartitionId, partitions: u16) -> Self {
-        Self { only: Some((partition, partitions)), ..Self::of_items(keyspace) }
+        Self { keyspace, begun: HashMap::new(), transactions: Some(Vec::new()), cache: Vec::new(), omitted: 0 }
     }
 
     /// Creates a loader that skips the state of transactions, which is valid only in the partition that it is from. It
@@ -133,21 +118,11 @@ impl SnapshotLoader {
             self.cache.extend(fragment.iter().filter(|_| self.transactions.is_some()));
             return Ok(());
         }
-        let reader = PartReader::new(snapshot_part)?;
+        let mut reader = PartReader::new(snapshot_part)?;
         let database = reader.database;
         self.keyspace.select(database);
         self.keyspace.advance_tick(tick);
-        let only = self.only;
-        let is_wanted = |item: &PartItem<'_>| {
-            only.is_none_or(|(wanted, partitions)| PartitionId::of_slot(slot_of(item.key), partitions) == wanted)
-        };
-        for item in reader {
-            let item = item?;
-            if is_wanted(&item) {
-                self.take(database, &item, tick)?;
-            }
-        }
-        Ok(())
+        reader.try_for_each(|item| self.take(database, &item?, tick))
     }
 
     /// Compresses values to make up for a part of `bytes` that was just loaded.

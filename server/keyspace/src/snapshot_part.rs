@@ -15,6 +15,8 @@
 use super::collections::encoding::{self, Position};
 use super::{ItemRef, MalformedPart, ValueRef};
 use crate::cache::{Annotation, Metadata};
+use crate::key_map::KeyMap;
+use crate::transactions::Transactions;
 use bytes::BufMut;
 use larder_base::byte_reader::ByteReader;
 use larder_base::clock::{Tick, UnixMs};
@@ -145,6 +147,53 @@ impl<'a> PartReader<'a> {
         let (key, value) = (usize::try_from(items.varint()?).ok()?, usize::try_from(items.varint()?).ok()?);
         let (key, value) = (items.take(key)?, items.take(value)?);
         Some(PartItem { key, value, collection, continued, unfinished, deadline, annotation, last_access })
+    }
+}
+
+/// The part with only the items whose keys are `wanted`. `None` if no item is left.
+///
+/// # Errors
+/// If the bytes are not a valid snapshot part.
+pub fn filter_items(part: &[u8], wanted: impl Fn(&[u8]) -> bool) -> Result<Option<Vec<u8>>, MalformedPart> {
+    if let [TRANSACTIONS | CACHE, ..] = part {
+        return Ok(None);
+    }
+    let mut reader = PartReader::new(part)?;
+    let header = part.len() - reader.items.rest().len();
+    let (mut kept, mut rest) = (part[..header].to_vec(), reader.items.rest());
+    while let Some(item) = reader.next() {
+        let encoded;
+        (encoded, rest) = rest.split_at(rest.len() - reader.items.rest().len());
+        if wanted(item?.key) {
+            kept.extend_from_slice(encoded);
+        }
+    }
+    Ok((kept.len() > header).then_some(kept))
+}
+
+/// The first parts of a snapshot, which have its key map.
+#[derive(Debug, Clone, Default)]
+pub struct SnapshotHead(Vec<Vec<u8>>);
+
+impl SnapshotHead {
+    /// Takes the next part, and returns whether it belongs to the head.
+    pub fn add(&mut self, part: &[u8]) -> bool {
+        let belongs = part.first() == Some(&TRANSACTIONS);
+        self.0.extend(belongs.then(|| part.to_vec()));
+        belongs
+    }
+
+    pub fn parts(&self) -> &[Vec<u8>] {
+        &self.0
+    }
+
+    /// `None` if the partition has not taken part in a migration.
+    ///
+    /// # Errors
+    /// If the parts do not decode.
+    pub fn key_map(&self) -> Result<Option<KeyMap>, MalformedPart> {
+        let state: Vec<u8> = self.0.iter().flat_map(|part| &part[1..]).copied().collect();
+        Ok(Transactions::decode(&state).ok_or(MalformedPart)?.ownership().map(|own| KeyMap::clone(&own.map)))
     }
 }
 

@@ -161,6 +161,8 @@ pub enum MetadataCommand {
     Resumed { no: NodeNo, incarnation: Incarnation },
     /// Changes a node's lease, whose version must be `expected`.
     ChangeLease { no: NodeNo, expected: u64, change: super::LeaseChange },
+    /// Records that an operator knows of the first `count` [losses](super::MetadataState::losses).
+    AcknowledgeLosses { count: u64 },
     /// Replaces the addresses that this incarnation of a node advertises.
     SetAddresses { node: ReplicaId, client: HostPort, cluster: HostPort, peer: HostPort },
 }
@@ -307,6 +309,7 @@ impl MetadataCommand {
             Self::RaiseLevel { to } => *to,
             // Proposed at a lower level, but only while no older program runs. One that finds it in the log stops.
             Self::ForceLevel { .. } => FeatureLevel::FORCED_LEVEL,
+            Self::AcknowledgeLosses { .. } => FeatureLevel::ACKNOWLEDGED_LOSSES,
             Self::SetAddresses { .. } => FeatureLevel::ADDRESS_CHANGES,
             Self::ChangeLease { .. } => FeatureLevel::NODE_LEASES,
             Self::Resumed { .. } => FeatureLevel::RESUMED_REPLICAS,

@@ -76,6 +76,11 @@ impl MetadataState {
         self.loss_obstacle().is_none() && wants_misses(&self.shared_settings)
     }
 
+    /// Whether a partition that has lost a migration gets the saved keys back from the checkpoints of their sources.
+    pub fn restores_moved_keys(&self) -> bool {
+        self.level >= FeatureLevel::SAVED_KEYS && !self.tolerates_loss()
+    }
+
     /// Why `on-partition-loss miss` cannot take effect in this cluster, if it cannot.
     ///
     /// A partition that restarts empty has lost its key map, and would accept keys that have migrated away. So this

@@ -36,6 +36,21 @@ impl MetadataState {
         Ok(Applied::Done)
     }
 
+    /// How often a partition has begun a generation that may lack acknowledged writes.
+    pub fn losses(&self) -> u64 {
+        self.partitions.iter().map(|record| u64::from(record.losses)).sum()
+    }
+
+    pub fn unacknowledged_losses(&self) -> u64 {
+        self.losses().saturating_sub(self.acknowledged_losses)
+    }
+
+    pub(super) fn acknowledge_losses(&mut self, count: u64) -> MetadataResponse {
+        self.require(FeatureLevel::ACKNOWLEDGED_LOSSES)?;
+        self.acknowledged_losses = self.acknowledged_losses.max(count.min(self.losses()));
+        Ok(Applied::Done)
+    }
+
     /// Fails if one of these nodes has restarted since. A seal is in memory, so its replica may have resumed without
     /// it.
     pub(super) fn check_starts(&self, starts: &[ReplicaId]) -> Result<(), Refused> {

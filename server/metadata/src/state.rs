@@ -59,6 +59,14 @@ pub struct MetadataState {
     pub declarations: Declarations,
     #[serde(default, skip_serializing_if = "LastChanges::is_default")]
     pub last_changes: LastChanges,
+    /// How many of the [losses](MetadataState::losses) an operator knows of.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub acknowledged_losses: u64,
+}
+
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes the field")]
+fn is_zero(count: &u64) -> bool {
+    *count == 0
 }
 
 /// The number of entries in the last change of the libraries and of the users. It distinguishes a retry of that change

@@ -41,12 +41,17 @@ pub enum TargetServer {
     Valkey,
 }
 
+enum Target {
+    /// `part` is the path of the temporary file.
+    File { path: PathBuf, part: PathBuf },
+    /// The length and the checksum of what was written.
+    Stream { bytes: u64, sum: u64 },
+}
+
 /// Writes an RDB file from DUMP payloads. The data goes to a temporary file next to the target, which is renamed when
-/// complete and removed otherwise.
+/// complete and removed otherwise; or to a stream, which lacks its checksum until it is complete.
 pub struct FileWriter {
-    path: PathBuf,
-    /// The path of the temporary file.
-    part: PathBuf,
+    target: Target,
     out: BufWriter<File>,
     reads: TargetServer,
     version: u16,
@@ -57,8 +62,8 @@ pub struct FileWriter {
 
 impl Drop for FileWriter {
     fn drop(&mut self) {
-        if !self.is_complete {
-            let _ = fs::remove_file(&self.part);
+        if let (Target::File { part, .. }, false) = (&self.target, self.is_complete) {
+            let _ = fs::remove_file(part);
         }
     }
 }
@@ -67,7 +72,7 @@ impl FileWriter {
     pub fn create(path: &Path, reads: TargetServer) -> io::Result<Self> {
         let path = &target_of(path);
         let part = path.with_added_extension("part");
-        Self::begin(path, File::create(&part)?, part, reads)
+        Self::begin(File::create(&part)?, Target::File { path: path.clone(), part }, reads)
     }
 
     /// Creates a file for Redis that only its owner may read. Its temporary name is unique, so two writers do not mix
@@ -81,42 +86,55 @@ impl FileWriter {
         prefix.push(".");
         let (file, part) =
             tempfile::Builder::new().prefix(&prefix).suffix(".part").tempfile_in(parent_dir(path))?.keep()?;
-        Self::begin(path, file, part, TargetServer::Redis)
+        Self::begin(file, Target::File { path: path.clone(), part }, TargetServer::Redis)
     }
 
-    fn begin(path: &Path, file: File, part: PathBuf, reads: TargetServer) -> io::Result<Self> {
-        let mut out = BufWriter::with_capacity(READ_BYTES, file);
-        out.write_all(match reads {
+    /// Writes a file for Redis to a pipe. Its header has the highest version that an item may need.
+    pub fn stream(out: File) -> io::Result<Self> {
+        Self::begin(out, Target::Stream { bytes: 0, sum: 0 }, TargetServer::Redis)
+    }
+
+    fn begin(file: File, target: Target, reads: TargetServer) -> io::Result<Self> {
+        let head = match (reads, &target) {
             // The version is known at the end.
-            TargetServer::Redis => b"REDIS0000",
-            TargetServer::Valkey => b"VALKEY080",
-        })?;
-        Ok(Self {
-            path: path.to_owned(),
-            part,
-            out,
-            reads,
-            version: super::VERSION_WRITTEN,
-            module_types: BTreeSet::new(),
-            is_complete: false,
-        })
+            (TargetServer::Redis, Target::File { .. }) => "REDIS0000".to_owned(),
+            (TargetServer::Redis, Target::Stream { .. }) => format!("REDIS{:04}", super::VERSION_OF_TIMED_HASHES),
+            (TargetServer::Valkey, _) => "VALKEY080".to_owned(),
+        };
+        let (out, version) = (BufWriter::with_capacity(READ_BYTES, file), super::VERSION_WRITTEN);
+        let mut writer = Self { target, out, reads, version, module_types: BTreeSet::new(), is_complete: false };
+        writer.put(head.as_bytes())?;
+        Ok(writer)
+    }
+
+    fn put(&mut self, data: &[u8]) -> io::Result<()> {
+        if let Target::Stream { bytes, sum } = &mut self.target {
+            (*bytes, *sum) = (*bytes + data.len() as u64, crc64::continued(*sum, data));
+        }
+        self.out.write_all(data)
     }
 
     fn write(&mut self, opcode: u8, write: impl FnOnce(&mut Writer)) -> io::Result<()> {
         let mut writer = Writer::new(opcode);
         write(&mut writer);
-        self.out.write_all(&writer.into_bytes())
+        self.put(&writer.into_bytes())
     }
 
     /// The number of bytes written so far.
     pub fn position(&mut self) -> io::Result<u64> {
-        self.out.stream_position()
+        match self.target {
+            Target::File { .. } => self.out.stream_position(),
+            Target::Stream { bytes, .. } => Ok(bytes),
+        }
     }
 
-    /// Drops what was written after a [position](FileWriter::position).
-    pub fn truncate(&mut self, position: u64) -> io::Result<()> {
+    /// Drops what was written after a [position](FileWriter::position). Returns false if that has gone to a stream.
+    pub fn truncate(&mut self, position: u64) -> io::Result<bool> {
+        if let Target::Stream { bytes, .. } = self.target {
+            return Ok(bytes == position);
+        }
         self.out.seek(SeekFrom::Start(position))?;
-        self.out.get_ref().set_len(position)
+        self.out.get_ref().set_len(position).map(|()| true)
     }
 
     /// Adds an auxiliary field.
@@ -166,7 +184,7 @@ impl FileWriter {
             self.write(DEADLINE_MS, |writer| writer.raw(&deadline_ms.to_le_bytes()))?;
         }
         self.write(*type_byte, |writer| writer.string(key))?;
-        self.out.write_all(value)
+        self.put(value)
     }
 
     /// Whether only Redis from version 7.4 on can read it, because fields of hashes expire.
@@ -176,12 +194,18 @@ impl FileWriter {
 
     /// Completes the file and renames it to the target. The data and the rename are synced when this returns.
     pub fn finish(mut self) -> io::Result<()> {
-        self.out.write_all(&[END])?;
+        self.put(&[END])?;
+        let (path, part) = match &self.target {
+            Target::File { path, part } => (path, part),
+            Target::Stream { sum, .. } => {
+                return self.out.write_all(&sum.to_le_bytes()).and_then(|()| self.out.flush());
+            }
+        };
         self.out.flush()?;
         if self.reads == TargetServer::Redis {
             self.out.get_ref().write_all_at(format!("{:04}", self.version).as_bytes(), 5)?;
         }
-        let (mut sum, mut written, mut buffer) = (0, File::open(&self.part)?, vec![0; READ_BYTES]);
+        let (mut sum, mut written, mut buffer) = (0, File::open(part)?, vec![0; READ_BYTES]);
         loop {
             let read = written.read(&mut buffer)?;
             if read == 0 {
@@ -192,8 +216,8 @@ impl FileWriter {
         self.out.write_all(&sum.to_le_bytes())?;
         self.out.flush()?;
         self.out.get_ref().sync_all()?;
-        fs::rename(&self.part, &self.path)?;
+        fs::rename(part, path)?;
         self.is_complete = true;
-        File::open(parent_dir(&self.path))?.sync_all()
+        File::open(parent_dir(path))?.sync_all()
     }
 }

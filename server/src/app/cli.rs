@@ -49,6 +49,9 @@ pub(super) fn command() -> Command {
         .subcommand(status())
         .subcommand(events())
         .subcommand(
+            operator("acknowledge").about("Acknowledge possible losses of writes, which ends their warning and alert"),
+        )
+        .subcommand(
             operator("top")
                 .arg(address::positional())
                 .about("Show the cluster's hot keys, big keys, and memory use by key prefix"),
@@ -249,13 +252,22 @@ fn remove() -> Command {
 fn backup() -> Command {
     operator("backup")
         .about("Back up all keys, functions, users and cluster settings to one file, while the cluster serves clients")
-        .arg(Arg::new("FILE").required(true).help("The file to write; an existing file is replaced at the end"))
+        .arg(
+            Arg::new("FILE")
+                .required(true)
+                .help("The file to write, or - for standard output; an existing file is replaced at the end"),
+        )
+        .arg(flag("verify", "Read and check FILE (- for standard input) instead of writing it; needs no cluster"))
 }
 
 fn restore() -> Command {
     operator("restore")
         .about("Load a backup, or the checkpoint of a node, into an empty cluster of any size")
-        .arg(Arg::new("FILE").required(true).help("A file of larder backup, or a node's items.saved"))
+        .arg(
+            Arg::new("FILE")
+                .required(true)
+                .help("A file of larder backup, or a node's items.saved; - for standard input"),
+        )
         .arg(flag("flush", "Delete all keys and functions of the cluster first").conflicts_with("merge"))
         .arg(flag("merge", "Keep the cluster's keys and functions, except those that the file has, too"))
         .arg(flag("skip-users", "Leave the cluster's users as they are"))

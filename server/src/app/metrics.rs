@@ -456,13 +456,14 @@ fn cluster(page: &mut Page, node: &Node) {
     let help = "Unix time of the panic that ended the previous process of this node; 0 if none did.";
     page.gauge("fatal_panic_timestamp_seconds", help, super::panics::previous().map_or(0, |it| it.time_ms / 1000));
     page.gauge("cluster_epoch", "Version of the placement.", topology.epoch);
-    let losses: u64 = state.partitions.iter().map(|record| u64::from(record.losses)).sum();
     page.about(
         "partition_losses_total",
         "counter",
         "Partitions restarted in a new generation from a replica that may lack acknowledged writes.",
     );
-    page.sample("partition_losses_total", &[], losses);
+    page.sample("partition_losses_total", &[], state.losses());
+    let help = "Those of the possible losses that `larder acknowledge` has not covered yet.";
+    page.gauge("partition_losses_unacknowledged", help, state.unacknowledged_losses());
 }
 
 #[cfg(test)]

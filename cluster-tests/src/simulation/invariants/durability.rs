@@ -85,7 +85,7 @@ impl Invariant for Durability {
                     }
                     _ => {}
                 }
-                self.rebuilt.retain(|_, _| up > 1);
+                self.rebuilt.retain(|_, _| up > 1 && state.replicas() > 1);
             }
             _ => {}
         }

@@ -1,7 +1,7 @@
 //! Operator commands: drain or remove a node, finish an upgrade, join two nodes into one cluster.
 
 use crate::membership::addresses::MemberAddresses;
-use crate::membership::join::{JOIN_TIMEOUT, ask};
+use crate::membership::join::{JOIN_TIMEOUT, ask, until_state};
 use crate::node::ClusterNode;
 use crate::routing::client_topology::label;
 use crate::rpc::control::{ControlReply, ControlRequest};
@@ -103,6 +103,22 @@ impl ClusterNode {
             }
             self.propose(MetadataCommand::RaiseLevel { to: FeatureLevel::NEWEST }).await
         })
+    }
+
+    /// Records that an operator knows of all losses so far, and waits until this node shows that.
+    ///
+    /// # Errors
+    /// If an upgrade is under way, or the metadata group cannot commit.
+    pub async fn acknowledge_losses(&self) -> Result<(), String> {
+        let state = self.state();
+        if state.level < FeatureLevel::ACKNOWLEDGED_LOSSES {
+            return Err("ERR losses can be acknowledged once the upgrade is finished: larder upgrade --finish".into());
+        }
+        let count = state.losses();
+        self.propose(MetadataCommand::AcknowledgeLosses { count }).await?;
+        let applied = until_state(&self.metadata, |state| state.acknowledged_losses >= count);
+        let _ = tokio::time::timeout(LOCAL_APPLY_TIMEOUT, applied).await;
+        Ok(())
     }
 
     /// Proposes a merge, split or co-location of keys. Returns the partition map epoch that the partitions have or must

@@ -243,6 +243,13 @@ fn notes(
     if up(then) < up(state) && up(then) < state.replicas() {
         notes.push(format!("each partition has {} replicas then, not {}", up(then), state.replicas()));
     }
+    let (followers, wanted) =
+        (up(then).min(state.replicas()).saturating_sub(1), state.shared_number(setting!("min-replicas-to-write")));
+    if up(then) < up(state) && (followers as u64) < wanted {
+        notes.push(format!(
+            "writes get NOREPLICAS then: min-replicas-to-write is {wanted}, and a leader has {followers} other replicas"
+        ));
+    }
     if changes_layout(then) {
         notes.push("partitions also split or merge, so keys migrate besides these moves".to_owned());
     }

@@ -8,7 +8,7 @@ use futures::future::join_all;
 use larder_base::clock;
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_engine::node::load::LoadReport;
-use larder_engine::node::{Load, NodeReport};
+use larder_engine::node::{Load, NodeReport, RecoveryPoint};
 use larder_metadata::MetadataState;
 use larder_replication::partition::Role;
 use openraft::AsyncRuntime;
@@ -48,6 +48,9 @@ pub struct PeerStats {
     pub arriving: BTreeMap<u16, u64>,
     /// Rate of incoming snapshots in bytes per second; 0 if the node has not received a large one recently.
     pub speed: u64,
+    /// When each partition in the node's checkpoint was saved. Version 0.3 does not report it.
+    #[serde(default)]
+    pub saved_ms: Option<BTreeMap<u16, u64>>,
     #[serde(default)]
     #[serde(rename = "news")]
     pub report: NodeReport,
@@ -77,6 +80,7 @@ impl<RT: AsyncRuntime> Member<RT> {
             },
             evicts: self.budget.limit_bytes() > 0 && self.budget.may_be_freed(),
             busy_percent: self.busy_average.load(Ordering::Relaxed) / 100,
+            saved_ms: Some(self.replicas.retention.saved_ms()),
             report: self.report.lock().clone(),
             load_report: self.load.lock().clone(),
             ..PeerStats::default()
@@ -165,4 +169,17 @@ pub fn partition_bytes(all: &AllStats, partition: PartitionId) -> u64 {
 /// The part of a partition's size that cannot be evicted.
 pub fn unevictable_bytes(all: &AllStats, partition: PartitionId) -> u64 {
     all.values().filter_map(|stats| stats.unevictable.get(&partition.0).copied()).max().unwrap_or(0)
+}
+
+/// What a crash of all nodes without a write-ahead log would return to. `None` unless all members report their
+/// checkpoints. A partition that is in none is new: its keys are in the sections of those that they came from.
+pub fn recovery_point(state: &MetadataState, all: &AllStats, now_ms: u64) -> Option<RecoveryPoint> {
+    let mut latest = BTreeMap::new();
+    for node in state.nodes.values().filter(|node| !node.state.is_gone()) {
+        for (partition, saved_ms) in all.get(&node.no)?.saved_ms.as_ref()? {
+            let known: &mut u64 = latest.entry(*partition).or_default();
+            *known = (*known).max(*saved_ms);
+        }
+    }
+    Some(RecoveryPoint { age_seconds: latest.values().min().map(|saved_ms| now_ms.saturating_sub(*saved_ms) / 1000) })
 }

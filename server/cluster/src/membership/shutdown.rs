@@ -12,6 +12,8 @@ use std::time::{Duration, Instant};
 
 /// Minimum time allowed for each step of a shutdown, even past the grace period.
 const ASK_MIN: Duration = Duration::from_secs(1);
+/// Nodes that are stopped together or in turn wait for each other this long without a warning.
+const PERMIT_WAIT_USUAL: Duration = Duration::from_secs(5);
 
 /// How the wait for the stop permit has ended.
 enum PermitWait {
@@ -50,7 +52,7 @@ impl ClusterNode {
     }
 
     async fn await_stop_permit(&self, deadline: Instant, checkpoints: bool) -> PermitWait {
-        let mut logged = String::new();
+        let (began, mut logged) = (Instant::now(), (String::new(), false));
         loop {
             let state = self.metadata.state();
             let left = state.nodes.get(&self.no()).is_none_or(|node| node.state == NodeState::Left);
@@ -81,11 +83,16 @@ impl ClusterNode {
             };
             match asked {
                 Some(Ok(_)) => return PermitWait::Over,
-                Some(Err(reason)) if reason != logged => {
-                    tracing::warn!(reason, "waiting for the stop permit");
-                    logged = reason;
+                Some(Err(reason)) => {
+                    let now = (reason, began.elapsed() >= PERMIT_WAIT_USUAL);
+                    match &now {
+                        _ if now == logged => {}
+                        (reason, true) => tracing::warn!(reason, "still waiting for the stop permit"),
+                        (reason, false) => tracing::info!(reason, "waiting for the stop permit"),
+                    }
+                    logged = now;
                 }
-                Some(Err(_)) | None => {}
+                None => {}
             }
             if self.is_cluster_stopping(checkpoints).await {
                 tracing::info!("the whole cluster is being stopped: not waiting for the stop permit");

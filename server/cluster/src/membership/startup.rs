@@ -12,6 +12,7 @@ use super::compatibility::MemberStart;
 use super::discovery::Discovery;
 use super::identity::{ClusterMembership, DataDir};
 use super::join::{Applicant, confirmed, ensure_one_cluster, is_registered, others, register, until_state};
+use super::late_network::MissingAddress;
 use super::link_keys::link_keys;
 use super::startup_status::Stage;
 use super::{late_network, seeds};
@@ -22,7 +23,7 @@ use crate::persistence::inspection::{Inspection, OpenParams};
 use crate::replicas::manager::Spawn;
 use crate::rpc::dispatcher::PeerDispatcher;
 use futures::TryFutureExt;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, OptionFuture};
 use larder_base::env::Env;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::hex;
@@ -40,6 +41,7 @@ use larder_persist::checkpoint::Metadata;
 use larder_persist::checkpoint::StartupCheckpoint;
 use larder_persist::wal::Wal;
 use parking_lot::Mutex;
+use std::net::IpAddr;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use tokio::net::TcpListener;
@@ -138,9 +140,19 @@ impl Startup {
         let states = metadata.subscribe();
         starting.peers.set_cluster_keys(Box::new(move |own| link_keys(&states.borrow(), membership.no, own)));
         starting.config.waiting.set_metadata(&metadata);
-        let (dispatcher, discovery) = starting.connect_and_register(origin, membership, &metadata).await?;
-        starting.config.waiting.enter(Stage::Following);
-        starting.complete((origin, disk), membership, metadata, &dispatcher, discovery).await
+        let ClusterConfig { join, listening, .. } = &starting.config;
+        let missing = late_network::wait(&starting.peers, join, listening, &metadata.state(), membership.no).await;
+        let missing_host = missing.as_ref().map(|missing| missing.host);
+        let started = async move {
+            let (dispatcher, discovery) =
+                starting.connect_and_register(origin, membership, &metadata, missing_host).await?;
+            starting.config.waiting.enter(Stage::Following);
+            starting.complete((origin, disk), membership, metadata, &dispatcher, discovery).await
+        };
+        tokio::select! {
+            started = started => started,
+            Some(error) = OptionFuture::from(missing.as_ref().map(MissingAddress::until_replaced)) => Err(error),
+        }
     }
 
     /// The cluster that the node belongs to: its own, one that admits it, or a new one.
@@ -182,19 +194,20 @@ impl Startup {
         Ok(MetadataGroup::open(path, me, link, MetadataTiming::default()).await?)
     }
 
-    /// Starts to answer other nodes, and registers this start.
+    /// Starts to answer other nodes, and registers this start. `missing_host` is advertised although the machine lacks it.
     async fn connect_and_register(
         &mut self,
         origin: StartKind,
         membership: ClusterMembership,
         metadata: &MetadataGroup,
+        missing_host: Option<IpAddr>,
     ) -> Result<(Arc<PeerDispatcher>, Arc<Discovery>), ClusterError> {
         let Self { config, registration, peers, .. } = self;
         let addresses = Arc::new(MemberAddresses::new(peers, metadata, config.listening.clone()));
         let (state, mut seeds) = (metadata.state(), Vec::new());
         if origin == StartKind::Member {
-            late_network::wait(peers, &config.join, &config.listening, &state, membership.no).await;
-            if let Some(host) = seeds::own_host(&config.join, &config.listening, &state, membership.no).await {
+            let detected = seeds::own_host(&config.join, &config.listening, &state, membership.no).await;
+            if let Some(host) = missing_host.or(detected) {
                 let Registration { client, cluster_address, peer, .. } = registration;
                 config.listening.adopt(host, [client, cluster_address, peer]);
             }
@@ -305,7 +318,7 @@ impl Startup {
             member.budget.watch_disk(wal.full_flag());
             member.budget.set_logs_alone(is_alone);
         }
-        member.replicas.set_persistence(Arc::new(stored), wal);
+        member.replicas.set_persistence(config.data_dir.path(), Arc::new(stored), wal);
         let node = Arc::new(ClusterNode {
             member: Arc::clone(&member),
             peers,

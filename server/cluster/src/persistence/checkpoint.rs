@@ -1,8 +1,10 @@
 //! Writes the checkpoint of this node's replicas.
 
 use super::cut::Cut;
+use super::retention::own_checkpoint;
 use crate::replicas::manager::ReplicaManager;
 use bytes::BytesMut;
+use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{PartitionId, ReplicaId};
 use larder_base::planted::{Bug, planted};
 use larder_keyspace::KeyspaceShape;
@@ -13,7 +15,7 @@ use larder_persist::checkpoint::{
 };
 use larder_persist::restart_marker::Marker;
 use larder_persist::wal::{Wal, remove, segments};
-use larder_replication::partition::{Partition, SnapshotReader};
+use larder_replication::partition::{Partition, Role, SnapshotReader};
 use larder_replication::persistence_hooks::checkpoint_reader::{
     CheckpointObstacle, CheckpointReader, ReaderPurpose, open_solo_readers,
 };
@@ -71,18 +73,6 @@ pub struct WrittenCheckpoint {
     pub is_coordinated: bool,
 }
 
-/// The result of checkpointing one partition.
-enum SectionOutcome {
-    /// Written, with this shape.
-    Written(KeyspaceShape),
-    /// Carried over from the previous checkpoint.
-    CarriedOver,
-    /// This node has no data for the partition.
-    Nothing,
-    /// Keys were merged or split meanwhile.
-    Interrupted,
-}
-
 /// A replica whose snapshot reader is open.
 pub(super) struct OpenReplica {
     pub id: PartitionId,
@@ -101,8 +91,11 @@ fn waits_for_backup(partition: &Partition, urgency: CheckpointUrgency) -> bool {
 }
 
 impl<RT: AsyncRuntime> ReplicaManager<RT> {
-    /// Sets the state found on disk at startup, and the write-ahead log for new changes.
-    pub fn set_persistence(&self, stored: Arc<StartupCheckpoint>, wal: Option<Arc<Wal>>) {
+    /// Sets the state found in `data_dir` at startup, and the write-ahead log for new changes.
+    pub fn set_persistence(&self, data_dir: &Path, stored: Arc<StartupCheckpoint>, wal: Option<Arc<Wal>>) {
+        if let Some(cluster) = self.routes.metadata().and_then(|metadata| metadata.state().cluster.clone()) {
+            self.retention.open(data_dir, &cluster);
+        }
         let _ = self.startup_checkpoint.set(stored);
         if let Some(wal) = wal {
             self.routes.set_wal(&wal);
@@ -128,6 +121,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
     /// misses.
     pub fn set_checkpoints_at_stop(&self, checkpoints: bool) {
         self.host.checkpoints_at_stop.store(checkpoints, Ordering::Relaxed);
+        self.retention.set_saves(checkpoints);
     }
 
     /// Sets whether a background checkpoint must abort with [`CheckpointError::Superseded`].
@@ -150,10 +144,21 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         data_dir: &Path,
         state: &MetadataState,
         urgency: CheckpointUrgency,
+        cut: Option<Cut>,
+    ) -> Result<WrittenCheckpoint, CheckpointError> {
+        self.retention.while_saving(|| self.write_checkpoint(data_dir, state, urgency, cut))
+    }
+
+    fn write_checkpoint(
+        &self,
+        data_dir: &Path,
+        state: &MetadataState,
+        urgency: CheckpointUrgency,
         mut cut: Option<Cut>,
     ) -> Result<WrittenCheckpoint, CheckpointError> {
         let path = data_dir.join(FILE_NAME);
         let cluster = state.cluster.as_ref().map(|cluster| cluster.id).unwrap_or_default();
+        let previous = own_checkpoint(data_dir, cluster).filter(|_| state.level >= FeatureLevel::SAVED_KEYS);
         for attempt in 0..ATTEMPTS {
             let mut writer = CheckpointWriter::create(&path, cluster)?;
             let changes = self.host.wal.get().map(|wal| WalPrefix::begin(wal, self.cells().len())).transpose();
@@ -170,20 +175,23 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
                 None if urgency == CheckpointUrgency::Last || attempt >= ATTEMPTS_TOGETHER => Vec::new(),
                 None => self.open_together(urgency)?,
             };
-            let Some(is_carried_over) = self.save_all(&mut writer, state, urgency, opened.into())? else {
+            if !self.save_all(&mut writer, state, previous.as_ref(), urgency, opened.into())? {
                 std::thread::sleep(POLL_PERIOD * 10);
                 continue;
-            };
+            }
+            if let Some(file) = previous.as_ref().filter(|_| !planted(Bug::MovedKeysAreDropped)) {
+                writer.retain(file, self.initial_count(), |section| self.retention.is_released(file, section))?;
+            }
             let reach = |section: &Section| {
                 let last = section.raft.map_or(section.position.applied, |raft| raft.usable);
                 (section.partition, (section.position.generation, last.2))
             };
             let saved = writer.sections().iter().map(reach).collect();
-            let (mut bytes, is_coordinated) = (0, cut_replicas == Some(writer.sections().len()));
+            let held = writer.sections().iter().filter(|it| self.partition(it.partition).role() != Role::Absent);
+            let (mut bytes, is_coordinated) = (0, cut_replicas == Some(held.count()));
             let finish = || {
                 bytes = writer.finish()?;
-                // Partitions that are not loaded yet must be read from the new file from now on.
-                if is_carried_over { CheckpointFile::open(&path) } else { Ok(None) }
+                CheckpointFile::open(&path)
             };
             match self.startup_checkpoint.get() {
                 Some(stored) => stored.replace(finish)?,
@@ -206,42 +214,52 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         Err(CheckpointError::Io { path, source })
     }
 
-    /// Writes all partitions. Returns whether any was carried over from the previous checkpoint; `None` if keys were
-    /// merged or split meanwhile, so that a key could be missing or duplicated.
+    /// Writes all partitions. Returns false if keys were merged or split meanwhile, so that a key could be missing or
+    /// duplicated.
     fn save_all(
         &self,
         writer: &mut CheckpointWriter,
         state: &MetadataState,
+        previous: Option<&CheckpointFile>,
         urgency: CheckpointUrgency,
         mut together: VecDeque<OpenReplica>,
-    ) -> Result<Option<bool>, CheckpointError> {
-        let (mut shapes, mut is_carried_over) = (Vec::<(PartitionId, KeyspaceShape)>::new(), false);
+    ) -> Result<bool, CheckpointError> {
+        let mut shapes = Vec::<(PartitionId, KeyspaceShape)>::new();
         for id in (0..self.cells().len() as u16).map(PartitionId) {
             let opened = match together.pop_front_if(|opened| opened.id == id) {
                 None => self.open_one(id, urgency)?,
                 opened => opened,
             };
-            let outcome = match opened {
+            let earlier = previous.and_then(|file| Some((file, file.section(id)?)));
+            // A new replica may not have caught up with its predecessor yet. One that can resume needs its own section.
+            let is_behind = |opened: &OpenReplica| {
+                let Position { is_final, is_logged, has_gap, .. } = opened.position;
+                !(is_final || is_logged || has_gap)
+                    && earlier.is_some_and(|(_, section)| section.position.progress() > opened.position.progress())
+            };
+            let outcome = match opened.filter(|opened| !is_behind(opened)) {
                 Some(opened) => self.save_one(writer, opened, &together, urgency)?,
-                None => self.carry_over_section(writer, state, id)?,
+                None => {
+                    let is_retained = earlier.is_some_and(|(file, section)| !self.retention.is_released(file, section));
+                    self.carry_over_section(writer, state, id, is_retained && !planted(Bug::MovedKeysAreDropped))?;
+                    continue;
+                }
             };
             match outcome {
-                SectionOutcome::Written(_) if id.0 >= self.initial_count() => {}
+                Some(_) if id.0 >= self.initial_count() => {}
                 // Replicas that stopped in the middle of a merge or split resume from that point.
-                SectionOutcome::Written(shape)
+                Some(shape)
                     if urgency == CheckpointUrgency::Last
                         || shapes.iter().all(|(_, it)| it.map_epoch == shape.map_epoch) =>
                 {
                     shapes.push((id, shape));
                 }
-                SectionOutcome::Written(_) | SectionOutcome::Interrupted => return Ok(None),
-                SectionOutcome::CarriedOver => is_carried_over = true,
-                SectionOutcome::Nothing => {}
+                _ => return Ok(false),
             }
         }
         let has_changed =
             |(id, shape): &(PartitionId, KeyspaceShape)| self.partition(*id).lock().keyspace.shape() != *shape;
-        Ok((urgency != CheckpointUrgency::Last || !shapes.iter().any(has_changed)).then_some(is_carried_over))
+        Ok(urgency != CheckpointUrgency::Last || !shapes.iter().any(has_changed))
     }
 
     /// Opens all replicas of a single node at one instant. Returns none on other nodes: followers lag by different
@@ -330,14 +348,15 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         Some(OpenReplica { id, position, raft, reader })
     }
 
-    /// Writes a replica, while the readers of the `waiting` ones are open, too.
+    /// Writes a replica, while the readers of the `waiting` ones are open, too. Returns its shape; `None` if keys were
+    /// merged or split meanwhile.
     fn save_one(
         &self,
         writer: &mut CheckpointWriter,
         OpenReplica { id, position, raft, mut reader }: OpenReplica,
         waiting: &VecDeque<OpenReplica>,
         urgency: CheckpointUrgency,
-    ) -> Result<SectionOutcome, CheckpointError> {
+    ) -> Result<Option<KeyspaceShape>, CheckpointError> {
         let open = || waiting.iter().map(|it| it.id).chain([id]).map(|id| self.partition(id));
         let replica = SectionHeader { id, position, raft: raft.as_ref() };
         let is_whole = write_replica(writer, replica, &mut reader, |work, waited| {
@@ -354,7 +373,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
             }
             self.check_not_aborted(urgency)
         })?;
-        Ok(if is_whole { SectionOutcome::Written(reader.shape()) } else { SectionOutcome::Interrupted })
+        Ok(is_whole.then(|| reader.shape()))
     }
 
     /// Whether a partition is about to start with items that exist nowhere else.
@@ -362,14 +381,15 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         self.startup_checkpoint.get().is_some_and(|stored| stored.is_lent(id))
     }
 
-    /// Carries over the previous checkpoint's section of a partition that is assigned to this node but has no data in
-    /// memory: it may not be loaded yet.
+    /// Carries over the previous checkpoint's section of a partition that has no data in memory, if it `is_retained`, or
+    /// if it is assigned to this node: it may not be loaded yet.
     fn carry_over_section(
         &self,
         writer: &mut CheckpointWriter,
         state: &MetadataState,
         id: PartitionId,
-    ) -> Result<SectionOutcome, CheckpointError> {
+        is_retained: bool,
+    ) -> Result<(), CheckpointError> {
         let me = self.me.node;
         if self.partition(id).last_applied().is_some() {
             self.startup_checkpoint().inspect(|stored| stored.outlive(id));
@@ -380,17 +400,14 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
                 || record.replicas().any(|replica| replica.node == me)
         };
         // Reading the stored state may require replaying a long WAL.
-        let stored = self.startup_checkpoint.get().filter(|_| state.partition(id).is_some_and(should_be_here));
+        let stored =
+            self.startup_checkpoint.get().filter(|_| is_retained || state.partition(id).is_some_and(should_be_here));
         let earlier = stored.map(|stored| stored.section(id)).transpose()?.flatten();
-        let Some((file, section)) = earlier else { return Ok(SectionOutcome::Nothing) };
-        match writer.copy(&file, &section) {
-            Ok(()) => Ok(SectionOutcome::CarriedOver),
-            Err(CheckpointError::Damaged { .. }) => {
-                writer.take_back();
-                Ok(SectionOutcome::Nothing)
-            }
-            Err(error) => Err(error),
+        match earlier.map(|(file, section)| writer.copy(&file, &section)) {
+            Some(Err(CheckpointError::Damaged { .. })) => drop(writer.take_back()),
+            copied => copied.transpose().map(drop)?,
         }
+        Ok(())
     }
 }
 

@@ -1,4 +1,5 @@
-//! Schedules checkpoints: at the save points of `save`, on client request, after FLUSHALL, and at shutdown.
+//! Schedules checkpoints: at the save points of `save`, on client request, after FLUSHALL, for a handover, and at
+//! shutdown.
 
 mod coordination;
 
@@ -313,10 +314,12 @@ impl Checkpointer {
 
     /// Starts a checkpoint whenever a save point is reached, until the task is dropped.
     pub async fn run(self: Arc<Self>) {
+        let retention = &self.cluster.replicas().retention;
         loop {
             let is_awaited = tokio::select! {
                 () = clock::next_timer_tick(PERIOD) => false,
                 () = self.until_awaited() => true,
+                () = retention.until_requested() => false,
                 () = until_flushed() => {
                     tokio::time::sleep(FLUSH_DELAY).await;
                     false
@@ -327,15 +330,18 @@ impl Checkpointer {
             let may_try = !stats.has_failed || seconds(self.state.lock().tried_ms) >= PAUSE_AFTER_FAILURE_SECONDS;
             let is_flushed = !points.is_empty() && self.lacks_flush();
             let is_due = points.is_due(seconds(stats.last_ms), stats.changes.max(self.has_unsaved_entries().into()));
-            if !may_try || !(is_flushed || is_due || self.wal_needs_checkpoint(&stats, is_awaited)) {
+            let request = retention.request();
+            if !may_try || !(is_flushed || is_due || request.is_some() || self.wal_needs_checkpoint(&stats, is_awaited))
+            {
                 continue;
             }
+            let is_urgent = is_awaited || request == Some(CheckpointUrgency::Fast);
             if is_awaited || is_flushed {
                 self.abort_throttled().await;
-            } else if stats.since_ms.is_some() || !self.saves_alone().await {
+            } else if stats.since_ms.is_some() || !self.saves_alone(is_urgent).await {
                 continue;
             }
-            let _ = self.begin(if is_awaited { CheckpointUrgency::Fast } else { CheckpointUrgency::Gentle }, None);
+            let _ = self.begin(if is_urgent { CheckpointUrgency::Fast } else { CheckpointUrgency::Gentle }, None);
         }
     }
 

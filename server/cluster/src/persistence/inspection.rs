@@ -8,7 +8,8 @@ use larder_keyspace::HashSeed;
 use larder_keyspace::compression::Compressor;
 use larder_metadata::{ClusterId, MetadataState};
 use larder_persist::checkpoint::{
-    Adoption, CheckpointError, CheckpointFile, CheckpointLoadProgress, FILE_NAME, StartupCheckpoint, put_aside,
+    Adoption, CheckpointError, CheckpointFile, CheckpointLoadProgress, FILE_NAME, Loader, Section, StartupCheckpoint,
+    put_aside,
 };
 use larder_persist::restart_marker::Marker;
 use larder_persist::wal::{Segment, SyncMode, Wal, WalSurvey, remove_bounds, segments};
@@ -106,23 +107,27 @@ impl Inspection {
     pub fn open(self, opening: OpenParams<'_>) -> Result<(StartupCheckpoint, Option<Arc<Wal>>), CheckpointError> {
         let OpenParams { state, me, is_alone, log, env, progress, compressor, limit_bytes } = opening;
         let compresses = compressor.is_needed_for(self.stored_bytes(), limit_bytes);
-        let compressor = compresses.then_some(compressor);
         let cluster = state.cluster.as_ref().expect("a registered node has a cluster");
+        let (partitions, seed) = (cluster.settings.partitions, HashSeed(cluster.settings.hash_seed));
+        let loader = Loader { partitions, seed, compressor: compresses.then_some(compressor), progress };
         let (data_dir, path) = (&self.data_dir, self.data_dir.join(FILE_NAME));
         for problem in &self.log.problems {
             tracing::warn!(problem, "the write-ahead log is incomplete: this disk may lack acknowledged writes");
         }
         let wal = log.map(|(mode, has_threads)| Wal::open_after(&self.log, mode, has_threads)).transpose()?;
-        let is_foreign = |file: CheckpointFile| file.cluster() != cluster.id || !self.is_member;
-        if !is_alone && CheckpointFile::open(&path).is_ok_and(|file| file.is_some_and(is_foreign)) {
-            let file = put_aside(&path);
-            tracing::warn!(file, "a checkpoint of another node is not loaded: `larder restore FILE` loads it");
+        match CheckpointFile::open(&path) {
+            _ if is_alone => {}
+            Ok(Some(file)) if file.cluster() != cluster.id || !self.is_member => {
+                let file = put_aside(&path);
+                tracing::warn!(file, "a checkpoint of another node is not loaded: `larder restore FILE` loads it");
+            }
+            Ok(Some(file)) if is_newer(&file, state) => return Err(CheckpointError::Newer { path }),
+            _ => {}
         }
         let recovery = Recovery {
             data_dir: data_dir.clone(),
             cluster: cluster.id,
-            partitions: cluster.settings.partitions,
-            seed: HashSeed(cluster.settings.hash_seed),
+            loader: loader.clone(),
             log: if self.is_covered { Vec::new() } else { self.log.segments.clone() },
             is_log_complete: self.log.is_complete,
             is_log_missing: !self.log.problems.is_empty(),
@@ -130,24 +135,18 @@ impl Inspection {
             is_clean_shutdown: self.is_clean_shutdown,
             resumes: state.partitions.iter().any(|record| state.replica_on(record, me.node) < Some(me)),
             is_alone,
+            may_stay_in_memory: is_alone,
             wal: wal.clone(),
             env,
-            progress,
-            compressor: compressor.clone(),
         };
         let stored = match is_alone {
-            true => self.load_alone(recovery)?,
+            true => self.load_alone(recovery, state)?,
             false => {
-                let has_files = path.exists() || !recovery.log.is_empty();
-                let stored = StartupCheckpoint::find(
-                    data_dir,
-                    cluster.id,
-                    has_files,
-                    Box::new(move || recovery.run_or_put_aside()),
-                );
+                let stored =
+                    StartupCheckpoint::find(data_dir, cluster.id, Box::new(move || recovery.run_or_put_aside()));
                 if CheckpointFile::open(&path).is_err() {
                     // Sets the unreadable file aside before a new checkpoint replaces it.
-                    let _ = stored.position(PartitionId(0));
+                    let _ = stored.section(PartitionId(0));
                 }
                 stored
             }
@@ -165,7 +164,7 @@ impl Inspection {
             }
             Some(_) => {}
         }
-        Ok((stored.with_compressor(compressor), wal))
+        Ok((stored.with_loader(loader), wal))
     }
 
     /// The size of the files that are to be loaded.
@@ -174,20 +173,34 @@ impl Inspection {
         log.chain([self.data_dir.join(FILE_NAME)]).filter_map(|path| Some(path.metadata().ok()?.len())).sum()
     }
 
-    fn load_alone(&self, recovery: Recovery) -> Result<StartupCheckpoint, CheckpointError> {
-        let (file, cluster) = (recovery.run()?, recovery.cluster);
-        if let Some(other) =
-            file.as_ref().map(CheckpointFile::cluster).filter(|other| !self.is_member && *other != cluster)
-        {
-            let noted = Adoption::of(&self.data_dir).note(other);
+    fn load_alone(&self, recovery: Recovery, state: &MetadataState) -> Result<StartupCheckpoint, CheckpointError> {
+        let (mut file, cluster) = (recovery.run()?, recovery.cluster);
+        let on_disk = Recovery { may_stay_in_memory: false, ..recovery };
+        let is_newer = file.as_ref().is_some_and(|file| file.cluster() == cluster && is_newer(file, state));
+        if is_newer {
+            tracing::warn!("the checkpoint is newer than the rest of the data directory: it is loaded as a backup");
+            if file.take_if(|file| file.is_in_memory()).is_some() {
+                file = on_disk.run()?;
+            }
+            on_disk.remove_log();
+        }
+        if let Some(backup) = file.as_ref().filter(|file| is_newer || !self.is_member && file.cluster() != cluster) {
+            let noted = Adoption::of(&self.data_dir).note(backup, cluster);
             noted.map_err(|source| CheckpointError::Io { path: self.data_dir.clone(), source })?;
         }
         match file {
             Some(replicas) if replicas.is_in_memory() => {
-                let again = Recovery { is_alone: false, ..recovery };
+                let again = Recovery { is_alone: false, ..on_disk };
                 Ok(StartupCheckpoint::of_replayed(replicas, &self.data_dir, Box::new(move || again.run_or_put_aside())))
             }
-            file => StartupCheckpoint::of_single_node(file, cluster, !self.is_member),
+            file => StartupCheckpoint::of_single_node(file, cluster, is_newer || !self.is_member),
         }
     }
+}
+
+/// Whether a checkpoint has partitions or generations that the metadata does not know: that is from an older backup.
+fn is_newer(file: &CheckpointFile, state: &MetadataState) -> bool {
+    let is_unknown =
+        |it: &Section| state.partition(it.partition).is_none_or(|own| it.position.generation > own.generation);
+    !file.is_adopted() && file.sections().iter().any(is_unknown)
 }

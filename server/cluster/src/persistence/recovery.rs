@@ -2,13 +2,12 @@
 
 use super::checkpoint::{SectionHeader, raft_state, write_replica};
 use super::replay::{Replay, ReplayedReplica};
+use super::retention::own_checkpoint;
 use larder_base::env::Env;
 use larder_base::ids::PartitionId;
-use larder_keyspace::compression::Compressor;
-use larder_keyspace::{HashSeed, KeyspaceShape};
+use larder_keyspace::KeyspaceShape;
 use larder_persist::checkpoint::{
-    Adoption, CheckpointError, CheckpointFile, CheckpointLoadProgress, CheckpointWriter, FILE_NAME, Position, Section,
-    StartupCheckpoint,
+    Adoption, CheckpointError, CheckpointFile, CheckpointWriter, FILE_NAME, Loader, Position, Section,
 };
 use larder_persist::wal::{Ending, Record, Segment, Wal, remove};
 use larder_replication::partition::Role;
@@ -29,8 +28,7 @@ const COMPRESSION_STEP_BYTES: usize = 256 * 1024;
 pub(crate) struct Recovery {
     pub data_dir: PathBuf,
     pub cluster: [u8; 20],
-    pub partitions: u16,
-    pub seed: HashSeed,
+    pub loader: Loader,
     pub log: Vec<Segment>,
     /// Whether the WAL has every acknowledged record, as far as is known before it is read.
     pub is_log_complete: bool,
@@ -43,12 +41,11 @@ pub(crate) struct Recovery {
     pub resumes: bool,
     /// Whether no other node has the same items.
     pub is_alone: bool,
+    /// Whether the replayed replicas may stay in memory, without a new checkpoint.
+    pub may_stay_in_memory: bool,
     /// The WAL of this start.
     pub wal: Option<Arc<Wal>>,
     pub env: Env,
-    pub progress: Arc<CheckpointLoadProgress>,
-    /// Set if the items must be compressed while they are loaded.
-    pub compressor: Option<Arc<Compressor>>,
 }
 
 /// The result of the first pass over the WAL.
@@ -83,14 +80,13 @@ impl Recovery {
     pub fn run(&self) -> Result<Option<CheckpointFile>, CheckpointError> {
         let path = self.data_dir.join(FILE_NAME);
         let mut file = CheckpointFile::open(&path)?;
-        if let Some(other) = file.as_mut().filter(|file| file.cluster() != self.cluster) {
-            if !self.is_alone || !Adoption::of(&self.data_dir).is_of(other.cluster()) {
-                return Ok(file);
-            }
-            other.adopt();
+        match file.as_mut() {
+            Some(backup) if self.is_alone && Adoption::of(&self.data_dir).is_of(backup, self.cluster) => backup.adopt(),
+            Some(other) if other.cluster() != self.cluster => return Ok(file),
+            _ => {}
         }
         file.iter_mut().filter(|_| !self.is_clean_shutdown).for_each(CheckpointFile::mark_outlived);
-        let mut replay = Replay::new(self.env, self.seed, self.partitions, self.resumes);
+        let mut replay = Replay::new(self.env, self.loader.seed, self.loader.partitions, self.resumes);
         let scan = self.scan(file.as_ref(), &mut replay)?;
         file.iter_mut().for_each(|file| file.mark_logged(scan.is_whole, scan.is_damaged || self.is_log_missing));
         if !scan.is_beyond {
@@ -101,20 +97,16 @@ impl Recovery {
         }
         let begun = Instant::now();
         // Held until the end, so that progress shows a single load.
-        let _whole = self.progress.begin(0);
+        let _whole = self.loader.progress.begin(0);
         let (has_file, is_adopted) = (file.is_some(), file.as_ref().is_some_and(CheckpointFile::is_adopted));
-        match file {
-            Some(file) if is_adopted => self.load_adopted(file, &mut replay)?,
-            Some(file) => self.load(&file, &mut replay)?,
-            None => {}
-        }
+        file.map_or(Ok(()), |file| self.load(&file, &mut replay))?;
         self.replay(&mut replay)?;
         let has_gap = replay.has_gap();
         if has_gap && self.is_alone && !has_file && self.needs_checkpoint {
             return Err(CheckpointError::Missing { path });
         }
         // No new checkpoint is needed: replaying the files on disk gives the same state again.
-        let stays_in_memory = self.is_alone && !is_adopted && replay.is_settled();
+        let stays_in_memory = self.may_stay_in_memory && !is_adopted && replay.is_settled();
         let replicas = replay.end().map_err(|error| self.damage(&error))?;
         let file = match stays_in_memory {
             true => Some(self.take(replicas, &scan)),
@@ -122,10 +114,7 @@ impl Recovery {
                 if !self.write(replicas, &scan)? || scan.is_damaged || has_gap && self.is_alone {
                     self.log().try_for_each(Segment::put_aside)?;
                 }
-                match &self.wal {
-                    Some(wal) => wal.forget(wal.first(), |_, _, _| false),
-                    None => remove(self.log().cloned()),
-                }
+                self.remove_log();
                 CheckpointFile::open(&path)?
             }
         };
@@ -141,6 +130,14 @@ impl Recovery {
         Ok(file)
     }
 
+    /// Removes the segments of earlier starts.
+    pub fn remove_log(&self) {
+        match &self.wal {
+            Some(wal) => wal.forget(wal.first(), |_, _, _| false),
+            None => remove(self.log().cloned()),
+        }
+    }
+
     fn damage(&self, reason: &impl ToString) -> CheckpointError {
         CheckpointError::Damaged { path: self.data_dir.join("changes.log"), reason: reason.to_string() }
     }
@@ -149,13 +146,15 @@ impl Recovery {
     fn replay(&self, replay: &mut Replay) -> Result<(), CheckpointError> {
         replay.begin_again().map_err(|error| self.damage(&error))?;
         let bytes = self.log().filter_map(|segment| fs::metadata(&segment.path).ok()).map(|file| file.len()).sum();
-        let (progress, mut plain_bytes) = (self.progress.begin(bytes), 0);
+        let (progress, mut plain_bytes) = (self.loader.progress.begin(bytes), 0);
         for segment in self.log() {
             for record in segment.records()? {
                 let record = record?;
                 progress.add(record.body.len() as u64);
                 plain_bytes += record.body.len();
-                if let Some(compressor) = self.compressor.as_ref().filter(|_| plain_bytes > COMPRESSION_STEP_BYTES) {
+                if let Some(compressor) =
+                    self.loader.compressor.as_ref().filter(|_| plain_bytes > COMPRESSION_STEP_BYTES)
+                {
                     compressor.follow_load(
                         &mut replay.partitions(),
                         std::mem::take(&mut plain_bytes),
@@ -171,17 +170,21 @@ impl Recovery {
         Ok(())
     }
 
-    /// Loads the file, on all cores.
+    /// Loads the file, on all cores. A backup is loaded in the same way as when the node was restored from it.
     fn load(&self, file: &CheckpointFile, replay: &mut Replay) -> Result<(), CheckpointError> {
+        let initial = |id| Section::new(PartitionId(id), Position::default(), 0, KeyspaceShape::FIRST);
+        let sections = match file.is_adopted() {
+            true => (0..self.loader.partitions).map(initial).collect(),
+            false => file.sections().to_vec(),
+        };
         // In a simulation only this thread can read the clock.
         let tick = (self.env.tick)();
-        let (sections, loaded) = (Mutex::new(file.sections().iter()), Mutex::new(Vec::new()));
+        let (sections, loaded) = (Mutex::new(sections.iter()), Mutex::new(Vec::new()));
         let next = || sections.lock().next();
         let work = || {
             while let Some(section) = next() {
-                let progress = self.progress.begin(section.bytes);
-                let items =
-                    file.load(section, self.seed, tick, self.compressor.as_deref(), |bytes| progress.add(bytes));
+                let shape = section.shape().ok_or_else(|| self.damage(&"a shape is unknown"));
+                let items = shape.and_then(|shape| self.loader.load(file, section.partition, shape, tick));
                 loaded.lock().push((section, items));
             }
         };
@@ -191,19 +194,8 @@ impl Recovery {
             work();
         });
         for (section, items) in loaded.into_inner() {
-            replay.begin(section, raft_state(file, section)?, (items?, section.clock));
-        }
-        Ok(())
-    }
-
-    /// Loads the backup that this node was bootstrapped from, in the same way as then.
-    fn load_adopted(&self, file: CheckpointFile, replay: &mut Replay) -> Result<(), CheckpointError> {
-        let stored = StartupCheckpoint::of_single_node(Some(file), self.cluster, false)?
-            .with_compressor(self.compressor.clone());
-        for id in (0..self.partitions).map(PartitionId) {
-            if let Some(items) = stored.load(id, self.partitions, KeyspaceShape::FIRST, self.seed, (self.env.tick)())? {
-                replay.begin(&Section::new(id, Position::default(), items.1, KeyspaceShape::FIRST), None, items);
-            }
+            let raft = raft_state(file, section)?;
+            items?.into_iter().zip([raft]).for_each(|(items, raft)| replay.begin(section, raft, items));
         }
         Ok(())
     }
@@ -260,6 +252,9 @@ impl Recovery {
             let position = self.position(&replica, reader.shape(), scan);
             let written = SectionHeader { id: partition.id(), position, raft: replica.raft.as_ref() };
             write_replica(&mut writer, written, &mut reader, |_, _| Ok(()))?;
+        }
+        if let Some(previous) = own_checkpoint(&self.data_dir, self.cluster) {
+            writer.retain(&previous, self.loader.partitions, |_| false)?;
         }
         writer.finish()?;
         // The WAL is removed next, so the rename must be durable first.

@@ -3,7 +3,7 @@
 //!
 //! An older state must not win over a newer one, so every node that should hold a replica is asked, unless it has long
 //! been unreachable. With a write-ahead log, the node is waited for even then if it may have writes that the other
-//! disks lack.
+//! disks lack. If no disk has a partition, all other nodes are waited for, too: one may retain it after a move.
 
 use super::{ReconcilerNode, current_replica, is_here};
 use crate::replicas::orders::{Order, OrderKind, OrderReply};
@@ -25,7 +25,8 @@ const ASK_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) struct DiskSurvey {
     /// Whether all required nodes have answered.
     is_complete: bool,
-    latest: BTreeMap<PartitionId, (Position, NodeNo)>,
+    /// The best state of each partition: whether its file has all of the partition's keys, its position and its node.
+    latest: BTreeMap<PartitionId, (bool, Position, NodeNo)>,
     /// Replicas whose disks have all that they have acknowledged.
     logs: BTreeSet<(PartitionId, NodeNo, u32)>,
     /// Replicas whose state on disk has no gap up to their end, or up to their last sync.
@@ -81,14 +82,13 @@ impl DiskSurvey {
         }
         let awaited =
             |no: &NodeNo| is_member(state, *no) && !is_here(&**node, *no) && !node.away().is_long_absent(&**node, *no);
-        let concerned = state.partitions.iter().filter(concerned);
         // A node that has been away for long is no target any more, but may have held a replica until the others
         // stopped. Where misses are preferred to stale values, only the disks of voters are of use.
         let holders = |record: &PartitionRecord| {
             let targets = record.target.iter().copied().filter(|_| !state.prefers_empty(record));
             targets.chain(record.replicas().map(|replica| replica.node)).collect::<Vec<_>>()
         };
-        if concerned.flat_map(holders).any(|no| awaited(&no)) {
+        if state.partitions.iter().filter(concerned).flat_map(holders).any(|no| awaited(&no)) {
             homes.is_complete = false;
             return Ok(homes);
         }
@@ -126,13 +126,21 @@ impl DiskSurvey {
                 homes.logs.extend((position.is_final || position.is_logged).then_some(replica));
                 homes.unbroken.extend((!position.has_gap).then_some(replica));
             }
+            // The first partition takes merged keys from one file, which may be from before the merge.
+            let has_all = (0..state.initial_partitions()).all(|id| positions.iter().any(|(it, _)| it.0 == id));
             for (partition, position) in positions.into_iter().filter(is_earlier) {
-                let latest = homes.latest.entry(partition).or_insert((position, no));
+                let is_whole = has_all || position.map_epoch.is_merged() || !state.keys.settled().is_merged();
+                let latest = homes.latest.entry(partition).or_insert((is_whole, position, no));
                 if !planted(Bug::OlderDiskWins) {
-                    *latest = (*latest).max((position, no));
+                    *latest = (*latest).max((is_whole, position, no));
                 }
             }
         }
+        let is_nowhere = |(id, record): (u16, &PartitionRecord)| {
+            concerned(&record) && !state.prefers_empty(record) && !homes.latest.contains_key(&PartitionId(id))
+        };
+        let may_be_retained = node.saves() && (0..).zip(&state.partitions).any(is_nowhere);
+        homes.is_complete &= !(may_be_retained && state.nodes.keys().any(awaited));
         Ok(homes)
     }
 
@@ -176,7 +184,7 @@ impl DiskSurvey {
 
     /// The last entry of the partition's current generation that any disk has.
     pub(super) fn furthest(&self, partition: u16, record: &PartitionRecord) -> Option<(u64, u64, u64)> {
-        let (position, _) = self.latest.get(&PartitionId(partition))?;
+        let (_, position, _) = self.latest.get(&PartitionId(partition))?;
         (position.generation >= record.generation).then_some(position.applied)
     }
 
@@ -191,7 +199,7 @@ impl DiskSurvey {
         if had_replicas(record) && !self.is_complete {
             return None;
         }
-        let latest = self.latest.get(&PartitionId(partition)).filter(|_| had_replicas(record)).map(|(_, no)| *no);
+        let latest = self.latest.get(&PartitionId(partition)).filter(|_| had_replicas(record)).map(|(.., no)| *no);
         let mut holders = record.holders.iter().copied().filter(|no| is_member(state, *no)).peekable();
         if holders.peek().is_some() {
             // The generation waits for a holder, until those have forfeited or were removed.

@@ -47,7 +47,8 @@ pub(super) async fn advance_lifecycles<N: ReconcilerNode>(
                     }
                     node.metadata().balance(Some(no)).await?;
                 }
-                if is_drained(&**node, state, no) {
+                let is_disk_gone = record.replaced || node.away().is_long_absent(&**node, no);
+                if is_drained(&**node, state, no) && (is_disk_gone || node.has_handed_over(state, no)) {
                     node.propose(MetadataCommand::SetNodeState { no, state: NodeState::Left }).await?;
                     tracing::info!(node = no.0, "node is drained");
                 }

@@ -139,6 +139,14 @@ impl ReconcilerNode for Leader {
         true
     }
 
+    fn saves(&self) -> bool {
+        true
+    }
+
+    fn has_handed_over(&self, _: &MetadataState, _: NodeNo) -> bool {
+        true
+    }
+
     fn exchange_stalls(&self) -> BTreeSet<PartitionId> {
         BTreeSet::new()
     }

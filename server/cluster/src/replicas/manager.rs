@@ -6,18 +6,16 @@
 //! until it has more voters is a group from the start.
 
 use super::assignment::Assignment;
-use crate::persistence::resume::ResumeState;
+use crate::persistence::plan::{MemoryState, Plan, Source, plan};
+use crate::persistence::retention::Retention;
 use crate::routing::routes::Routes;
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use larder_base::clock::UnixMs;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{NodeNo, PartitionId, ReplicaId};
 use larder_base::planted::{Bug, planted};
-use larder_keyspace::{Keyspace, KeyspaceShape};
 use larder_persist::checkpoint::StartupCheckpoint;
 use larder_replication::partition::{Partition, Role};
-use larder_replication::persistence_hooks::recorder::{Origin, Recorder};
 use larder_replication::raft::codec::Reader;
 use larder_replication::raft::{AlignedTickRuntime, Group, GroupHost, Start, read_address, refusal};
 use openraft::{AsyncRuntime, Instant};
@@ -47,15 +45,12 @@ pub(crate) struct ReplicaCell<RT: AsyncRuntime> {
     /// Serializes starting, stopping and sealing the replica.
     pub(crate) turn: tokio::sync::Mutex<()>,
     pub(super) generation: AtomicU64,
-    /// See [`Assignment::last_loss`]; 0 for none.
-    last_loss: AtomicU64,
     /// The feature level last applied to the partition.
     level: AtomicU8,
     /// The generation and id of the last replica that this node started.
     pub(crate) begun: Mutex<Option<(u32, ReplicaId)>>,
     /// The generation and id of the replica that is being loaded from disk.
     pub(crate) loading: Mutex<Option<(u32, ReplicaId)>>,
-    pub(crate) resuming: Mutex<ResumeState>,
 }
 
 /// All replicas that this node holds.
@@ -67,6 +62,7 @@ pub struct ReplicaManager<RT: AsyncRuntime = AlignedTickRuntime> {
     pub(crate) cores: Vec<Spawn>,
     /// The state that this node found on disk at startup.
     pub(crate) startup_checkpoint: OnceLock<Arc<StartupCheckpoint>>,
+    pub retention: Arc<Retention>,
     /// Whether a background checkpoint must abort.
     pub(crate) aborts_checkpoint: AtomicBool,
     /// Limits the number of partitions that load concurrently.
@@ -88,15 +84,14 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
     /// Creates the manager with no replicas. `me` is this node's incarnation; groups are assigned to `cores`
     /// round-robin.
     pub fn new(me: ReplicaId, host: Arc<GroupHost>, routes: Arc<Routes>, cores: Vec<Spawn>) -> Arc<Self> {
+        let retention = routes.disks().map_or_else(Arc::default, |disks| Arc::clone(&disks.local));
         let slots = (0..routes.partitions().capacity()).map(|_| ReplicaCell {
             group: RwLock::new(None),
             turn: tokio::sync::Mutex::new(()),
             generation: AtomicU64::new(0),
-            last_loss: AtomicU64::new(0),
             level: AtomicU8::new(FeatureLevel::FIRST.0),
             begun: Mutex::default(),
             loading: Mutex::default(),
-            resuming: Mutex::default(),
         });
         let slots = slots.collect();
         let (metadata_term, over, ended_changed) = (AtomicU64::new(0), Mutex::default(), Notify::new());
@@ -109,6 +104,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
             slots,
             cores,
             startup_checkpoint,
+            retention,
             aborts_checkpoint,
             loads,
             metadata_term,
@@ -171,11 +167,10 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
             slot.generation.store(known, atomic::Ordering::Release);
             return;
         }
-        slot.last_loss.store(assignment.last_loss.unwrap_or(0).into(), atomic::Ordering::Release);
         let is_new_generation = known != 0 && known < u64::from(assignment.generation);
         if is_new_generation {
             self.routes.forget_leader(id, assignment.emptied == Some(assignment.generation));
-            self.cancel_loading(id);
+            *slot.loading.lock() = None;
         }
         if assignment.voters.is_empty() && !assignment.is_forfeited {
             // The partition's first replica has not been chosen yet.
@@ -184,98 +179,38 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         self.configure(id, assignment);
         let replica = assignment.replica;
         self.over.lock().retain(|over, old| *over != id || *old == replica);
-        let group = self.group(id);
-        if !assignment.is_wanted() {
-            self.cancel_loading(id);
-            self.over.lock().remove(&id);
-            if group.is_some() || self.partition(id).role() == Role::Solo {
-                larder_base::debug!(partition = id.0, "replica is no longer assigned to this node");
-                self.stop(id, true).await;
+        let plan = plan(assignment, self.me, self.memory_state(id), || self.disk_state(id));
+        let old = self.group(id);
+        if plan != Plan::Keep && (old.is_some() || self.partition(id).role() == Role::Solo) {
+            larder_base::debug!(partition = id.0, ?plan, "replica stops");
+            self.stop(id, plan != Plan::NewGeneration(Source::Survivor)).await;
+        }
+        match (plan, old) {
+            // The next call tries again.
+            (Plan::Keep | Plan::AwaitDisk | Plan::Resume, _) => {}
+            (Plan::Discard, _) => {
+                *slot.loading.lock() = None;
+                self.over.lock().remove(&id);
             }
-            return;
-        }
-        match group {
-            // Nothing to do, even if the group has ended by a fault or because the node is stopping.
-            Some(group)
-                if group.generation() == assignment.generation
-                    && group.replica() == replica
-                    && (!planted(Bug::EndedReplicaBeginsAgain) || group.is_running() || group.is_sealed()) => {}
-            Some(old) => self.replace_group(id, assignment, old).await,
-            None => self.begin_if_missing(id, assignment).await,
+            (Plan::NewGeneration(Source::Survivor), Some(old)) => self.begin_from_survivor(id, assignment, &old).await,
+            (Plan::NewGeneration(source), _) => self.begin_without_survivor(id, assignment, source).await,
+            (Plan::Empty, _) => self.start(id, assignment.generation, replica, Start::Empty).await,
+            (Plan::NewId, _) => self.request_new_id(id, replica),
         }
     }
 
-    /// Stops the replica `old` and starts its successor. Either the partition has a new generation, whose sole survivor
-    /// keeps its items, or this replica was replaced.
-    async fn replace_group(self: &Arc<Self>, id: PartitionId, assignment: &Assignment, old: Arc<Group<RT>>) {
-        let is_usable = old.replica() == assignment.replica && Some(old.generation()) >= assignment.emptied;
-        let survivor = (assignment.is_sole_voter() && is_usable).then_some(old);
-        self.stop(id, survivor.is_none()).await;
-        match survivor {
-            Some(survivor) => self.begin_from_survivor(id, assignment, &survivor).await,
-            None if assignment.is_sole_voter() => self.begin_group_from_disk(id, assignment).await,
-            None if planted(Bug::EndedReplicaBeginsAgain) => {
-                self.start(id, assignment.generation, assignment.replica, Start::Empty).await;
+    /// A group counts even if it has ended by a fault, or because the node is stopping.
+    fn memory_state(&self, id: PartitionId) -> MemoryState {
+        let slot = &self.slots[id.index()];
+        let loading = *slot.loading.lock();
+        match (self.group(id), loading) {
+            (Some(group), _) if planted(Bug::EndedReplicaBeginsAgain) && !group.is_running() && !group.is_sealed() => {
+                MemoryState::Group { generation: 0, replica: group.replica() }
             }
-            None => self.begin_empty(id, assignment).await,
-        }
-    }
-
-    /// Starts a new generation from the items and the log of a stopped replica.
-    async fn begin_from_survivor(self: &Arc<Self>, id: PartitionId, assignment: &Assignment, survivor: &Group<RT>) {
-        survivor.apply_rest().await;
-        let (partition, map_epoch) = (self.partition(id), assignment.map_epoch);
-        let (last, own_epoch) = (partition.last_applied(), partition.map_epoch());
-        // The entries of a merge or split were lost with the majority, and no node will order them again.
-        let has_missed_epoch =
-            assignment.last_loss == Some(assignment.generation) && id.0 < self.initial_count() && own_epoch < map_epoch;
-        if has_missed_epoch && !(own_epoch == map_epoch.before() && partition.merge_or_split_now(None, map_epoch)) {
-            tracing::warn!(partition = id.0, "the surviving replica has missed a merge or split, and is discarded");
-            self.stop(id, true).await;
-            return self.begin_group_from_disk(id, assignment).await;
-        }
-        let origin = match has_missed_epoch || partition.locked().await.has_uncommitted() {
-            // That step, or the script's effects, are not in any log entry.
-            true => Origin::Elsewhere,
-            // The group's own generation: that of the slot may have risen before the first replica was chosen.
-            false => Origin::earlier(survivor.generation(), last),
-        };
-        match last {
-            Some(_) => self.begin_group(id, assignment.generation, assignment.replica, origin).await,
-            None => self.begin_group_from_disk(id, assignment).await,
-        }
-    }
-
-    /// Starts a new generation from the items on disk, or empty if there are none.
-    async fn begin_group_from_disk(self: &Arc<Self>, id: PartitionId, assignment: &Assignment) {
-        let shape = self.shape(id, assignment);
-        if !self.load(id, assignment, shape) {
-            self.partition(id).locked().await.begin_with(shape);
-            self.begin_group(id, assignment.generation, assignment.replica, Origin::Empty(shape)).await;
-        }
-    }
-
-    /// Starts the assigned replica of a partition that has no group here, unless it is solo.
-    async fn begin_if_missing(self: &Arc<Self>, id: PartitionId, assignment: &Assignment) {
-        if self.partition(id).role() == Role::Solo {
-            return;
-        }
-        let (slot, replica) = (&self.slots[id.index()], assignment.replica);
-        if replica < self.me {
-            // A replica with the id of an earlier incarnation either resumes or does not run at all.
-            self.request_new_id(id, replica);
-        } else if assignment.is_sole_voter() {
-            *slot.begun.lock() = Some((assignment.generation, replica));
-            let shape = self.shape(id, assignment);
-            if !self.load(id, assignment, shape) {
-                self.begin_first(id, (assignment.generation, replica), shape, None).await;
-            }
-        } else if assignment.is_lost && !assignment.may_vote() {
-            // This generation is about to end, and the next one creates its own replicas. A replica started now would
-            // be replaced immediately.
-            *slot.resuming.lock() = ResumeState::Over;
-        } else if !self.resume(id, assignment) {
-            self.begin_empty(id, assignment).await;
+            (Some(group), _) => MemoryState::Group { generation: group.generation(), replica: group.replica() },
+            _ if self.partition(id).role() == Role::Solo => MemoryState::Solo,
+            (None, Some((generation, replica))) => MemoryState::Loading { generation, replica },
+            (None, None) => MemoryState::Nothing { last: slot.begun.lock().map(|(_, replica)| replica) },
         }
     }
 
@@ -294,78 +229,6 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         }
     }
 
-    /// Starts a partition with this node as its only replica. `items` is the initial keyspace with its clock and
-    /// origin.
-    pub(crate) async fn begin_first(
-        &self,
-        id: PartitionId,
-        (generation, replica): (u32, ReplicaId),
-        shape: KeyspaceShape,
-        items: Option<(Keyspace, UnixMs, Origin)>,
-    ) {
-        // Only a group can hold writes back until it has more voters.
-        let is_group = self.partition(id).is_rebuilding();
-        {
-            let mut state = self.partition(id).locked().await;
-            let origin = match items {
-                Some((keyspace, clock, origin)) => {
-                    state.begin_with_items(keyspace, clock);
-                    self.drop_tagged_after_loss(id, &mut state.keyspace, origin)
-                }
-                None => {
-                    state.begin_with(shape);
-                    Origin::Empty(shape)
-                }
-            };
-            state.role = if is_group { Role::Follower(None) } else { Role::Solo };
-            if let Some(wal) = self.host.wal.get() {
-                let (first, log) = Recorder::new(Arc::clone(wal), id, generation, replica).begin_solo(origin);
-                (state.applied, state.solo_log) = (Some(first), Some(log));
-            }
-        }
-        if is_group {
-            return self.start(id, generation, replica, Start::Alone).await;
-        }
-        self.startup_checkpoint().inspect(|stored| stored.outlive(id));
-        self.routes.observe_leader(id, 0, Some(self.me.node));
-        larder_base::debug!(partition = id.0, generation, "solo");
-    }
-
-    /// Drops the tagged items that a generation begins with, if they may have missed invalidations.
-    fn drop_tagged_after_loss(&self, id: PartitionId, keyspace: &mut Keyspace, origin: Origin) -> Origin {
-        let last_loss = self.slots[id.index()].last_loss.load(atomic::Ordering::Acquire);
-        match origin {
-            Origin::Earlier(progress) if u64::from(progress.0) < last_loss && keyspace.drop_tagged() => {
-                return Origin::AfterLoss(progress);
-            }
-            Origin::Elsewhere if last_loss > 0 => _ = keyspace.drop_tagged(),
-            _ => {}
-        }
-        origin
-    }
-
-    /// The key range of a partition that starts empty.
-    fn shape(&self, id: PartitionId, assignment: &Assignment) -> KeyspaceShape {
-        let map_epoch = assignment.map_epoch.max(self.routes.map_epoch());
-        match id.0 < self.initial_count() {
-            true => KeyspaceShape::of(map_epoch, id == PartitionId(0), self.initial_count()),
-            false => KeyspaceShape::FIRST,
-        }
-    }
-
-    /// Starts an empty replica, unless this node has used the same id before. Without its predecessor's vote and log,
-    /// the new replica could vote twice in one term, for a candidate that lacks entries the predecessor had
-    /// acknowledged.
-    pub(crate) async fn begin_empty(&self, id: PartitionId, assignment: &Assignment) {
-        let was_here = self.slots[id.index()].begun.lock().is_some_and(|(_, replica)| assignment.replica <= replica);
-        if was_here && !planted(Bug::ReplicaBeginsUnderItsOldId) {
-            self.over.lock().insert(id, assignment.replica);
-            self.ended_changed.notify_one();
-            return;
-        }
-        self.start(id, assignment.generation, assignment.replica, Start::Empty).await;
-    }
-
     /// The id of this node's replica of a partition, or of the last replica that it had.
     pub fn replica(&self, id: PartitionId) -> ReplicaId {
         self.slots[id.index()].begun.lock().map_or(self.me, |(_, replica)| replica)
@@ -376,7 +239,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         self.over.lock().iter().map(|(id, replica)| (*id, *replica)).collect()
     }
 
-    /// Requests a new id for a replica whose id the metadata group has kept, but whose state is not on this disk.
+    /// Requests a new id for a replica whose state is lost.
     pub(crate) fn request_new_id(&self, id: PartitionId, replica: ReplicaId) {
         self.over.lock().insert(id, replica);
         self.ended_changed.notify_one();
@@ -398,15 +261,6 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
                 self.ended_changed.notify_one();
             }
         }
-    }
-
-    /// Starts a new generation from the current contents of this node's replica, whose provenance is `origin`.
-    async fn begin_group(&self, id: PartitionId, generation: u32, replica: ReplicaId, origin: Origin) {
-        let origin = self.drop_tagged_after_loss(id, &mut self.partition(id).locked().await.keyspace, origin);
-        if let Some(wal) = self.host.wal.get() {
-            Recorder::new(Arc::clone(wal), id, generation, replica).begin(origin);
-        }
-        self.start(id, generation, replica, Start::Alone).await;
     }
 
     pub(crate) async fn start(&self, id: PartitionId, generation: u32, replica: ReplicaId, start: Start) {
@@ -457,7 +311,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         &self.host.diverged
     }
 
-    async fn stop(&self, id: PartitionId, clear: bool) {
+    pub(crate) async fn stop(&self, id: PartitionId, clear: bool) {
         let group = self.slots[id.index()].group.write().take();
         if let Some(group) = group {
             group.stop().await;

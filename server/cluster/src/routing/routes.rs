@@ -2,6 +2,7 @@
 
 use super::forwarding;
 use super::hang_detector::HungNodes;
+use crate::persistence::retention::Disks;
 use bytes::Bytes;
 use larder_base::ids::{ClientId, NodeNo, PartitionId};
 use larder_base::map_epoch::PartitionMapEpoch;
@@ -218,6 +219,7 @@ pub struct Routes {
     map_epoch: AtomicU32,
     map_epoch_since_ns: AtomicU64,
     forwarder: Option<Arc<dyn Forwarder>>,
+    disks: Option<Arc<Disks>>,
     silent: Arc<HungNodes>,
     /// The write-ahead log, if this node has one.
     wal: OnceLock<Arc<Wal>>,
@@ -281,6 +283,7 @@ impl Routes {
             map_epoch: AtomicU32::new(0),
             map_epoch_since_ns: AtomicU64::new(0),
             forwarder: None,
+            disks: None,
             silent: Arc::default(),
             wal: OnceLock::new(),
         }
@@ -297,6 +300,16 @@ impl Routes {
     pub fn with_metadata(mut self, metadata: Arc<dyn MetadataPort>) -> Self {
         self.metadata = Some(metadata);
         self
+    }
+
+    #[must_use]
+    pub(crate) fn with_disks(self, disks: Arc<Disks>) -> Self {
+        Self { disks: Some(disks), ..self }
+    }
+
+    /// The checkpoints of the cluster's nodes, if this node is a member.
+    pub fn disks(&self) -> Option<&Arc<Disks>> {
+        self.disks.as_ref()
     }
 
     /// The metadata group; `None` until the node has joined a cluster.

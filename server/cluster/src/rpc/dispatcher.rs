@@ -44,9 +44,10 @@ impl PeerService for PeerDispatcher {
     fn call(&self, from: &Arc<PeerIdentity>, number: u8, body: Bytes) -> BoxFuture<'static, Bytes> {
         let guest = from.is_guest();
         match (number, self.node.get()) {
-            (service::GROUP | service::ORDER | service::CLOCK | service::NODE_LEASE, Some(node)) if !guest => {
-                node.member.answer(number, body)
-            }
+            (
+                service::GROUP | service::ORDER | service::CHECKPOINT | service::CLOCK | service::NODE_LEASE,
+                Some(node),
+            ) if !guest => node.member.answer(number, body),
             (service::GROUP, None) if !guest => Box::pin(async { larder_replication::raft::refusal() }),
             (service::METADATA, _) if !guest => {
                 let metadata = self.metadata.clone();

@@ -24,5 +24,7 @@ pub const SENTINEL: u8 = 11;
 pub const NODE_LEASE: u8 = 12;
 /// One-way reports of partitions whose replicas have stalled.
 pub const STALLS: u8 = 13;
+/// Reports, releases and reads the sections of a node's checkpoint.
+pub const CHECKPOINT: u8 = 14;
 /// Joining, and other requests of nodes that are not members yet.
 pub const CONTROL: u8 = 6;

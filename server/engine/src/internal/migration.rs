@@ -8,8 +8,10 @@
 
 use super::transaction::{MALFORMED, UNLOCKED, id_of};
 use crate::exec::cost::{Cost, Work};
+use crate::exec::encoded_batch::{CommandOptions, encode_words};
 use crate::exec::events::Event;
 use crate::{CommandError, CommandSpec, Context, Family, Handler};
+use bytes::BytesMut;
 use larder_base::byte_reader::ByteReader;
 use larder_base::clock;
 use larder_base::feature_level::FeatureLevel;
@@ -18,7 +20,7 @@ use larder_base::layout::{Pattern, find_rule};
 use larder_base::planted::{Bug, planted};
 use larder_base::varint::{put_bytes, put_number};
 use larder_keyspace::key_map::{END, Ownership};
-use larder_keyspace::{Extent, Keyspace};
+use larder_keyspace::{Extent, Keyspace, Scope};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer, hash_tag};
 
 /// How many items LISTRANGE visits, in all databases together, and RULESIZES in each.
@@ -76,6 +78,18 @@ pub static IMPORT: CommandSpec = CommandSpec {
     arity: Arity::Exactly(3),
     summary: "Store an item that has migrated.",
     handler: Handler::Write(import),
+    ..WRITE
+};
+
+/// RESTOREMOVED key item last-change. Fails unless the partition's last change is the expected one, so that it cannot
+/// replace what a client has written since REPAIRMAP.
+pub static RESTORE_MOVED: CommandSpec = CommandSpec {
+    name: "restoremoved",
+    id: 0xFF26,
+    level: FeatureLevel::SAVED_KEYS,
+    arity: Arity::Exactly(4),
+    summary: "Store a saved item whose migration the partition has lost.",
+    handler: Handler::Write(restore_moved),
     ..WRITE
 };
 
@@ -178,6 +192,17 @@ fn each_database(keyspace: &mut Keyspace, mut visit: impl FnMut(&mut Keyspace, u
     keyspace.select(selected);
 }
 
+/// Visits the keys of the selected database, which `visit` may remove.
+fn each_key(keyspace: &mut Keyspace, mut visit: impl FnMut(&mut Keyspace, &[u8])) {
+    let mut position = Some(0);
+    while let Some(from) = position {
+        let mut keys = Vec::new();
+        let next = keyspace.scan(from, LISTED_ITEMS, 0, &mut |key, _| keys.push(key.to_vec()));
+        keys.iter().for_each(|key| visit(keyspace, key));
+        position = (next != 0).then_some(next);
+    }
+}
+
 fn lock_range(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     let (next, locks) = (Ownership::decode(&args[3]).ok_or(MALFORMED)?, context.keyspace.transactions_mut());
     if locks.ownership().map_or(0, Ownership::last_change) != number(&args[2])? || !locks.lock_range(id_of(args)?, next)
@@ -211,13 +236,40 @@ fn list_range(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer
     Ok(())
 }
 
-fn export(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
-    let (key, keyspace) = (&args[1], &*context.keyspace);
-    let (item, mut encoded) = keyspace.peek(key, 0).zip(keyspace.export(key)).ok_or(CommandError::text(UNLOCKED))?;
+/// The argument for IMPORT.
+fn encode_item(keyspace: &Keyspace, key: &[u8]) -> Option<Vec<u8>> {
+    let (item, mut encoded) = keyspace.peek(key, 0).zip(keyspace.export(key))?;
     encoded.extend_from_slice(&item.last_access.to_le_bytes());
     encoded.push(keyspace.frequency(key, item.last_access).unwrap_or(0));
-    reply.bulk(&encoded);
+    Some(encoded)
+}
+
+fn export(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
+    reply.bulk(&encode_item(context.keyspace, &args[1]).ok_or(CommandError::text(UNLOCKED))?);
     Ok(())
+}
+
+/// A RESTOREMOVED for each of `items`.
+pub fn encode_restore(items: &mut Keyspace, last_change: u64) -> BytesMut {
+    let mut batch = BytesMut::new();
+    each_database(items, |items, _| {
+        let options = CommandOptions { database: items.database(), scope: Scope::OwnOnly, ..CommandOptions::default() };
+        each_key(items, |items, key| {
+            if let Some(item) = encode_item(items, key) {
+                encode_words(&mut batch, &RESTORE_MOVED, options, [key, &item, &last_change.to_le_bytes()]);
+            }
+        });
+    });
+    batch
+}
+
+fn restore_moved(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
+    let locks = context.keyspace.transactions();
+    let is_unrepaired = locks.ownership().map_or(0, Ownership::last_change) == number(&args[3])?;
+    if !is_unrepaired || locks.range_holder().is_some() || context.keyspace.extent() != Extent::Own {
+        return Err(CommandError::text(UNLOCKED));
+    }
+    import(context, args, reply)
 }
 
 fn import(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
@@ -257,15 +309,7 @@ fn repair_map(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer
     if needs_repair(context.keyspace, &later) {
         // Their owners may have changed or deleted them since.
         each_database(context.keyspace, |keyspace, _| {
-            let mut position = Some(0);
-            while let Some(from) = position {
-                let mut stale = Vec::new();
-                let next = keyspace.scan(from, LISTED_ITEMS, 0, &mut |key, _| {
-                    stale.extend((!later.owns(key)).then(|| key.to_vec()));
-                });
-                removed += stale.iter().filter(|key| keyspace.remove(key)).count() as u64;
-                position = (next != 0).then_some(next);
-            }
+            each_key(keyspace, |keyspace, key| removed += u64::from(!later.owns(key) && keyspace.remove(key)));
         });
         context.keyspace.set_ownership(later);
     }

@@ -29,6 +29,11 @@ pub trait ClusterAdmin {
         Box::pin(ready(Err("ERR this node has not joined a cluster yet".into())))
     }
 
+    /// Records that an operator knows of all possible losses of writes so far.
+    fn acknowledge_losses(&self) -> BoxFuture<'static, Result<(), String>> {
+        Box::pin(ready(Err("ERR this node has not joined a cluster yet".into())))
+    }
+
     /// The workload of all nodes. Nothing is known until this node has joined a cluster.
     fn workload(&self) -> BoxFuture<'static, ClusterWorkload> {
         Box::pin(ready(ClusterWorkload::default()))

@@ -25,7 +25,9 @@ pub use metadata::{MergeError, Metadata, UpdateError};
 pub use persistence::{CheckpointRequest, Persistence, PersistenceStats, WalStats};
 pub use replication::{ExternalReplication, FollowState, ReplicationSource, SentKeys};
 pub use stats::{DatabaseMemory, KeyspaceStats, MemoryStats, NodeStats, SlotKeys, SlotSize};
-pub use status::{ClusterStatus, Load, Move, NodeReport, RebalanceProgress, Repair, Scaling, SettingsStatus};
+pub use status::{
+    ClusterStatus, Load, Move, NodeReport, RebalanceProgress, RecoveryPoint, Repair, Scaling, SettingsStatus,
+};
 
 use crate::client::session::{Clients, Session};
 use bytes::Bytes;

@@ -45,6 +45,17 @@ pub struct ClusterStatus {
     /// Partitions with a majority of dead or unreachable replicas, and the nodes of their replicas.
     pub stalled: BTreeMap<u16, Vec<u32>>,
     pub settings: SettingsStatus,
+    /// Possible losses of writes that no operator has acknowledged.
+    pub losses: u64,
+    /// `None` with a write-ahead log, and while a node does not report its checkpoint.
+    pub recovery_point: Option<RecoveryPoint>,
+}
+
+/// The state that a crash of all nodes would return to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecoveryPoint {
+    /// The age of the partition whose latest checkpoint is the oldest. `None` if nothing is saved.
+    pub age_seconds: Option<u64>,
 }
 
 /// A node's resource usage and status report.
@@ -69,6 +80,9 @@ pub struct NodeReport {
     /// A problem with its disk.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trouble: Option<String>,
+    /// Why its last checkpoint has failed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub checkpoint_failure: Option<String>,
     /// Data on its disk that is not loaded, each with instructions for loading it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unloaded: Vec<String>,

@@ -11,10 +11,11 @@ use super::transaction::Migrator;
 use bytes::BytesMut;
 use futures::future::{BoxFuture, join_all};
 use larder_base::ids::{ClientId, DatabaseNo, PartitionId};
+use larder_base::planted::{Bug, planted};
 use larder_cluster::placement::layout;
 use larder_commands::generic::scan::SCAN;
 use larder_engine::exec::encoded_batch::{self, CommandOptions};
-use larder_engine::internal::migration::{GET_MAP, REPAIR_MAP, needs_repair};
+use larder_engine::internal::migration::{GET_MAP, REPAIR_MAP, encode_restore, needs_repair};
 use larder_engine::internal::transaction::claims;
 use larder_engine::internal::transaction::reads::string_of;
 use larder_keyspace::Scope;
@@ -22,6 +23,8 @@ use larder_keyspace::key_map::{KeyMap, Ownership};
 use larder_metadata::{MetadataCommand, MetadataState};
 use larder_protocol::{Slot, slot_of};
 use larder_replication::partition::Role;
+use std::collections::BTreeMap;
+use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -29,6 +32,8 @@ use std::time::Duration;
 const PERIOD: Duration = Duration::from_millis(250);
 /// How long a background task waits for the key map of a partition.
 const POLL_TIMEOUT: Duration = Duration::from_millis(750);
+/// How long the repair of a partition waits for nodes whose checkpoints may have its keys.
+const REPAIR_WAIT_NS: u64 = 30_000_000_000;
 /// Nodes and rules must be unchanged for this many periods before a new layout is planned.
 const STABLE_PERIODS: u32 = 4;
 
@@ -136,12 +141,12 @@ impl Dispatcher {
 
     /// Follows the key map, and migrates keys while this node is in charge. Runs until the node shuts down.
     async fn maintain_key_map(this: Weak<Self>) {
-        let (mut migrator, mut needs_survey) = (Migrator::default(), true);
+        let (mut migrator, mut needs_survey, mut waits) = (Migrator::default(), true, BTreeMap::new());
         while let Some(this) = this.upgrade() {
             let (env, begun_ns, mut has_advanced) = (this.env, this.now().boot_ns, false);
             if let Some(planned) = this.routes.metadata().and_then(|it| Some(it.state().plan.as_ref()?.version)) {
                 needs_survey = needs_survey && !this.survey_key_maps().await;
-                this.follow_key_map(planned).await;
+                this.follow_key_map(planned, &mut waits).await;
                 if let Some(state) = this.state_if_in_charge() {
                     let advanced = migrator.advance(&this, &state).await;
                     (has_advanced, needs_survey) = (advanced == Some(true), advanced.is_none());
@@ -164,24 +169,61 @@ impl Dispatcher {
         join_all((0..self.routes.partitions().len() as u16).map(ask)).await.iter().all(|map| matches!(map, Some(Ok(_))))
     }
 
-    /// Learns of later maps, and repairs the partitions led here that have lost theirs.
-    async fn follow_key_map(&self, planned: u64) {
+    /// Learns of later maps, and repairs the partitions led here that have lost theirs. `waits` has the boot time
+    /// since which each repair has waited.
+    async fn follow_key_map(&self, planned: u64, waits: &mut BTreeMap<PartitionId, u64>) {
         let known = self.routes.key_map();
         if known.plan_version < planned || !known.is_settled() || known.is_moving_back() {
             self.env.timeout(POLL_TIMEOUT, self.refresh_key_map(PartitionId(0))).await;
         }
-        let mut repairs = Vec::new();
+        let mut behind = Vec::new();
         for partition in self.routes.partitions().iter() {
             let Some(state) = partition.enter().filter(|state| !state.has_uncommitted()) else { continue };
             state.keyspace.transactions().ownership().inspect(|own| self.routes.observe_key_map(&own.map));
             let later = Ownership { partition: partition.id(), map: self.routes.key_map() };
             if matches!(state.role, Role::Solo | Role::Leader) && needs_repair(&state.keyspace, &later) {
-                repairs.push(self.keyless_step(partition.id(), &REPAIR_MAP, &[&later.encode()], ClientId::NONE));
+                behind.push((state.keyspace.ownership().map(|own| Arc::clone(&own.map)), later));
+            }
+        }
+        waits.retain(|id, _| behind.iter().any(|(_, later)| later.partition == *id));
+        let mut repairs = Vec::new();
+        for (own, later) in behind {
+            let now_ns = self.now().boot_ns;
+            let insists = now_ns < *waits.entry(later.partition).or_insert(now_ns) + REPAIR_WAIT_NS;
+            if self.restore_moved_keys(own, &later, insists).await {
+                repairs.push(self.keyless_step(later.partition, &REPAIR_MAP, &[&later.encode()], ClientId::NONE));
             }
         }
         if !repairs.is_empty() {
             self.deliver_all(&repairs, self.now()).await;
         }
+    }
+
+    /// Gives a partition the saved keys that have migrated to it since its `own` map. It refuses commands on them until
+    /// its repair. Returns whether that may follow.
+    async fn restore_moved_keys(&self, own: Option<Arc<KeyMap>>, later: &Ownership, insists: bool) -> bool {
+        let Some((disks, state)) = self.routes.disks().zip(self.routes.metadata().map(|it| it.state())) else {
+            return true;
+        };
+        if !state.restores_moved_keys() || planted(Bug::MovedKeysAreNotRestored) {
+            return true;
+        }
+        let own = own.unwrap_or_else(|| Arc::new(KeyMap::initial(state.initial_partitions(), later.map.seed)));
+        let (id, restored) = (later.partition, &AtomicUsize::new(0));
+        let restore = |mut items| {
+            let batch = self.step(id, encode_restore(&mut items, own.last_change_of(id)), ClientId::NONE);
+            restored.fetch_add(items.total_len(), Relaxed);
+            async move {
+                let delivery = self.deliver(&batch, self.now()).await;
+                // All commands of the batch check the same state.
+                matches!(delivery, Delivery::Applied(replies) if replies.bytes.starts_with(b"+"))
+            }
+        };
+        let is_done = disks.read_moved_keys(&state, &own, later, insists, restore).await.is_ok();
+        if let (true, keys @ 1..) = (is_done, restored.load(Relaxed)) {
+            tracing::info!(partition = id.0, keys, "restored migrated keys from the checkpoints of their sources");
+        }
+        is_done
     }
 
     /// Adapts the planned layout to the nodes and the rules while this node is in charge, until it shuts down.

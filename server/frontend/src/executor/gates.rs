@@ -478,7 +478,8 @@ fn subscriber(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<()
 /// was running. LOADING promises that the state ends by itself.
 fn membership(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Rejection> {
     let spec = candidate.entry.spec;
-    let needs_none = matches!(spec.handler, Handler::Connection(_))
+    // A script that is loaded now would be gone when the node has joined.
+    let needs_none = matches!(spec.handler, Handler::Connection(_)) && spec.family != Family::Scripting
         || spec.family == Family::Transactions && spec.keys == KeySpec::None;
     if needs_none || !state.dispatcher.node.is_waiting() {
         return Ok(());

@@ -1,13 +1,14 @@
-//! Records which other cluster's backup a node was restored from. Until its next checkpoint, the node restores the same
-//! backup after a crash.
+//! Records the backup that a node was restored from: a checkpoint of another cluster, or one that is newer than the rest
+//! of the data directory. Until its next checkpoint, the node restores the same backup after a crash.
 
+use super::CheckpointFile;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 const NAME: &str = "items.adopted";
 
-/// The marker file in a data directory, which holds the id of the other cluster.
+/// The marker file in a data directory, which holds the id of the other cluster, or the checksum of the file.
 pub struct Adoption(PathBuf);
 
 impl Adoption {
@@ -15,24 +16,28 @@ impl Adoption {
         Self(data_dir.join(NAME))
     }
 
-    /// Records that the checkpoint comes from this cluster.
+    /// Records that `backup` is adopted by the cluster `by`.
     ///
     /// # Errors
     /// If the disk fails.
-    pub fn note(&self, cluster: [u8; 20]) -> io::Result<()> {
+    pub fn note(&self, backup: &CheckpointFile, by: [u8; 20]) -> io::Result<()> {
         let mut file = File::create(&self.0)?;
-        file.write_all(&cluster)?;
+        file.write_all(&mark(backup, by))?;
         file.sync_all()?;
         self.0.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
     }
 
-    /// Whether the node was restored from a backup of this cluster.
-    pub fn is_of(&self, cluster: [u8; 20]) -> bool {
-        fs::read(&self.0).is_ok_and(|noted| noted == cluster)
+    /// Whether the cluster `by` was restored from `backup`.
+    pub fn is_of(&self, backup: &CheckpointFile, by: [u8; 20]) -> bool {
+        fs::read(&self.0).is_ok_and(|noted| noted == mark(backup, by))
     }
 
     /// Removes the marker, since there is a newer checkpoint.
     pub fn end(&self) {
         let _ = fs::remove_file(&self.0);
     }
+}
+
+fn mark(backup: &CheckpointFile, by: [u8; 20]) -> Vec<u8> {
+    if backup.cluster() == by { backup.checksum().to_le_bytes().into() } else { backup.cluster().into() }
 }

@@ -1,4 +1,4 @@
-//! The checkpoint file format, with its writer and reader.
+//! The checkpoint file format, and its reader.
 //!
 //! ```text
 //! file:   "LARDER", format (u16), frames, index (a frame with JSON), offset of the index (u64), "THE END."
@@ -9,6 +9,7 @@
 //! which are still read.
 //!
 //! The frames of a replica's items are followed by those of its Raft state (`RaftState`), which version 0.2 skips.
+//! Version 0.3 skips the retained sections.
 
 use super::CheckpointError;
 use super::replayed::ReplayedReplicas;
@@ -18,29 +19,19 @@ use larder_base::libraries::Libraries;
 use larder_base::map_epoch::PartitionMapEpoch;
 use larder_base::users::Users;
 use larder_keyspace::{Extent, Keyspace, KeyspaceShape};
-use rustix::fs::fstatvfs;
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
-use std::fs::{self, File};
-use std::io::{self, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
+use std::fs::File;
+use std::io::{self, BufReader, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
 use xxhash_rust::xxh3::xxh3_64;
 
-const MAGIC: &[u8; 6] = b"LARDER";
-const FORMAT: u16 = 2;
-const END: &[u8; 8] = b"THE END.";
-const FRAME_HEAD_BYTES: u64 = 12;
+pub(super) const MAGIC: &[u8; 6] = b"LARDER";
+pub(super) const FORMAT: u16 = 2;
+pub(super) const END: &[u8; 8] = b"THE END.";
+pub(super) const FRAME_HEAD_BYTES: u64 = 12;
 /// A longer frame is damage. A frame holds a snapshot part, which is not much longer than 64 KiB, or the index.
-const FRAME_BYTES_MAX: u32 = 256 * 1024 * 1024;
-/// Bytes between syncs, so that the final sync is short.
-const SYNC_BYTES: u64 = 32 * 1024 * 1024;
-/// Bytes between syncs while clients are served: smaller bursts hurt their latency less.
-const SYNC_BYTES_GENTLE: u64 = 8 * 1024 * 1024;
-/// Bytes per write call, which takes the kernel a few tenths of a millisecond.
-const WRITE_BYTES: usize = 256 * 1024;
-/// Disk space that a checkpoint leaves free: the metadata group has to write to this disk, too.
-const SPACE_LEFT_BYTES: u64 = 64 * 1024 * 1024;
+pub(super) const FRAME_BYTES_MAX: u32 = 256 * 1024 * 1024;
 
 /// The position of a checkpointed replica. Of two positions, the greater one has every write that was acknowledged
 /// before the other was saved.
@@ -65,6 +56,13 @@ pub struct Position {
     pub has_gap: bool,
 }
 
+impl Position {
+    /// How far the replica had come in the history of its partition.
+    pub fn progress(&self) -> (u32, (u64, u64, u64)) {
+        (self.generation, self.applied)
+    }
+}
+
 /// One partition's part of a file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Section {
@@ -80,10 +78,10 @@ pub struct Section {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub raft: Option<RaftPart>,
     /// [`Extent`] as a number.
-    extent: u8,
-    regions: u16,
+    pub(super) extent: u8,
+    pub(super) regions: u16,
     /// Where its frames begin, and how long they are together.
-    offset: u64,
+    pub(super) offset: u64,
     pub bytes: u64,
 }
 
@@ -123,9 +121,10 @@ impl Section {
         }
     }
 
-    #[cfg(test)]
-    pub(super) fn offset(&self) -> u64 {
-        self.offset
+    /// Leaves out its first frame, which has `length` bytes.
+    pub fn skip_frame(&mut self, length: usize) {
+        let bytes = self.bytes.min(FRAME_HEAD_BYTES + length as u64);
+        (self.offset, self.bytes) = (self.offset + bytes, self.bytes - bytes);
     }
 
     /// The shape of the partition's keyspace.
@@ -140,211 +139,22 @@ impl Section {
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Index {
+pub(super) struct Index {
     /// The cluster's id.
-    cluster: [u8; 20],
-    sections: Vec<Section>,
+    pub cluster: [u8; 20],
+    pub sections: Vec<Section>,
+    /// See [`CheckpointFile::retained`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub retained: Vec<Section>,
     /// See [`CheckpointFile::log_from`].
     #[serde(default)]
-    log_from: Option<u64>,
+    pub log_from: Option<u64>,
     #[serde(default)]
-    metadata: Metadata,
+    pub metadata: Metadata,
 }
 
-fn checksum(format: u16, bytes: &[u8]) -> u64 {
+pub(super) fn checksum(format: u16, bytes: &[u8]) -> u64 {
     if format == 1 { SipHasher13::new().hash(bytes) } else { xxh3_64(bytes) }
-}
-
-/// Writes a checkpoint, section by section, to a temporary file beside the one that it replaces.
-pub struct CheckpointWriter {
-    path: PathBuf,
-    out: BufWriter<File>,
-    at: u64,
-    synced: u64,
-    index: Index,
-    space_left: u64,
-    is_gentle: bool,
-    /// See [`CheckpointWriter::take_waited`].
-    waited: Duration,
-}
-
-impl CheckpointWriter {
-    /// Begins a file that will replace `path`.
-    pub fn create(path: &Path, cluster: [u8; 20]) -> Result<Self, CheckpointError> {
-        Self::create_with(path, cluster, SPACE_LEFT_BYTES)
-    }
-
-    /// [`CheckpointWriter::create`] with the disk space that must stay free.
-    pub fn create_with(path: &Path, cluster: [u8; 20], space_left: u64) -> Result<Self, CheckpointError> {
-        let beside = beside(path);
-        let create = || -> io::Result<BufWriter<File>> {
-            let mut out = BufWriter::with_capacity(WRITE_BYTES, File::create(&beside)?);
-            out.write_all(MAGIC)?;
-            out.write_all(&FORMAT.to_le_bytes())?;
-            Ok(out)
-        };
-        let out = create().map_err(|source| CheckpointError::Io { path: beside.clone(), source })?;
-        let index = Index { cluster, log_from: Some(0), ..Index::default() };
-        let writer = Self {
-            path: path.to_owned(),
-            out,
-            at: 8,
-            synced: 0,
-            index,
-            space_left,
-            is_gentle: false,
-            waited: Duration::ZERO,
-        };
-        writer.check_space(0)?;
-        Ok(writer)
-    }
-
-    /// Syncs in small portions, and keeps the file out of the page cache. It is as large as the node's data and will
-    /// not be read soon, and finding fresh memory for it takes the kernel as long as all other work of a checkpoint.
-    pub fn be_gentle(&mut self) {
-        self.is_gentle = true;
-    }
-
-    /// The time spent waiting for the disk since the last call.
-    pub fn take_waited(&mut self) -> Duration {
-        std::mem::take(&mut self.waited)
-    }
-
-    /// Fails unless the disk has space for `bytes` more.
-    pub fn check_space(&self, bytes: u64) -> Result<(), CheckpointError> {
-        let Ok(disk) = fstatvfs(self.out.get_ref()) else { return Ok(()) };
-        if disk.f_bavail.saturating_mul(disk.f_frsize) < self.space_left + bytes {
-            return Err(CheckpointError::NoSpace { path: self.path.clone(), left_mib: self.space_left >> 20 });
-        }
-        Ok(())
-    }
-
-    fn io<T>(&self, result: io::Result<T>) -> Result<T, CheckpointError> {
-        result.map_err(|source| CheckpointError::Io { path: beside(&self.path), source })
-    }
-
-    /// See [`CheckpointFile::log_from`].
-    pub fn set_log_from(&mut self, segment: u64) {
-        self.index.log_from = Some(segment);
-    }
-
-    pub fn set_metadata(&mut self, metadata: Metadata) {
-        self.index.metadata = metadata;
-    }
-
-    /// Begins a section. Frames go to it from now on.
-    pub fn begin(&mut self, section: Section) {
-        self.index.sections.push(Section { offset: self.at, bytes: 0, raft: None, ..section });
-    }
-
-    /// Appends a frame to the present section.
-    pub fn frame(&mut self, bytes: &[u8]) -> Result<(), CheckpointError> {
-        let written = self.write_frame(bytes);
-        self.io(written)?;
-        if let Some(section) = self.index.sections.last_mut() {
-            section.bytes = self.at - section.offset;
-        }
-        if self.at - self.synced >= if self.is_gentle { SYNC_BYTES_GENTLE } else { SYNC_BYTES } {
-            self.check_space(0)?;
-            let synced = self.sync();
-            self.io(synced)?;
-            self.synced = self.at;
-        }
-        Ok(())
-    }
-
-    /// Ends the present section with a Raft state, whose encoding comes in `parts`.
-    pub fn raft(
-        &mut self,
-        raft: RaftPart,
-        parts: impl Iterator<Item = impl AsRef<[u8]>>,
-    ) -> Result<(), CheckpointError> {
-        let begun = self.at;
-        for part in parts {
-            let written = part.as_ref().chunks(WRITE_BYTES).try_for_each(|frame| self.write_frame(frame));
-            self.io(written)?;
-        }
-        if let Some(section) = self.index.sections.last_mut() {
-            section.raft = Some(RaftPart { bytes: self.at - begun, ..raft });
-        }
-        Ok(())
-    }
-
-    fn sync(&mut self) -> io::Result<()> {
-        self.out.flush()?;
-        let begun = Instant::now();
-        self.out.get_ref().sync_data()?;
-        self.waited += begun.elapsed();
-        if self.is_gentle {
-            // Only advice: the file is all right without it.
-            #[cfg(target_os = "linux")]
-            let _ = rustix::fs::fadvise(self.out.get_ref(), 0, None, rustix::fs::Advice::DontNeed);
-        }
-        Ok(())
-    }
-
-    fn write_frame(&mut self, bytes: &[u8]) -> io::Result<()> {
-        let length = u32::try_from(bytes.len()).ok().filter(|length| *length <= FRAME_BYTES_MAX);
-        let length = length.ok_or_else(|| io::Error::other("a snapshot part is too long"))?;
-        self.out.write_all(&length.to_le_bytes())?;
-        self.out.write_all(&checksum(FORMAT, bytes).to_le_bytes())?;
-        self.out.write_all(bytes)?;
-        self.at += FRAME_HEAD_BYTES + u64::from(length);
-        Ok(())
-    }
-
-    /// Appends a section of an earlier checkpoint unchanged.
-    pub fn copy(&mut self, file: &CheckpointFile, section: &Section) -> Result<(), CheckpointError> {
-        self.begin(section.clone());
-        for frame in file.frames(section)? {
-            self.frame(&frame?)?;
-        }
-        section.raft.map_or(Ok(()), |raft| self.raft(raft, file.raft_bytes(section)?.into_iter()))
-    }
-
-    /// Removes the current section from the index.
-    pub fn take_back(&mut self) {
-        self.index.sections.pop();
-    }
-
-    /// The sections so far.
-    pub fn sections(&self) -> &[Section] {
-        &self.index.sections
-    }
-
-    /// Ends the file, and puts it in the place of the old one. It is on disk when this returns. Returns its length.
-    pub fn finish(mut self) -> Result<u64, CheckpointError> {
-        let finished = self.write_end();
-        self.io(finished)?;
-        Ok(self.at)
-    }
-
-    fn write_end(&mut self) -> io::Result<()> {
-        let offset = self.at;
-        let index = serde_json::to_vec(&self.index).map_err(io::Error::other)?;
-        self.write_frame(&index)?;
-        self.out.write_all(&offset.to_le_bytes())?;
-        self.out.write_all(END)?;
-        self.out.flush()?;
-        self.out.get_ref().sync_all()?;
-        fs::rename(beside(&self.path), &self.path)?;
-        match self.path.parent() {
-            Some(directory) => File::open(directory)?.sync_all(),
-            None => Ok(()),
-        }
-    }
-}
-
-impl Drop for CheckpointWriter {
-    /// Leaves nothing of a file that was not finished. After [`CheckpointWriter::finish`] there is nothing under this
-    /// name.
-    fn drop(&mut self) {
-        let _ = fs::remove_file(beside(&self.path));
-    }
-}
-
-fn beside(path: &Path) -> PathBuf {
-    path.with_added_extension("new")
 }
 
 /// A complete checkpoint: a file, or replicas in memory that stand in for one.
@@ -431,7 +241,9 @@ impl CheckpointFile {
     /// Marks it as the backup that a new cluster is restored from: older than any state of that cluster.
     pub fn adopt(&mut self) {
         self.is_adopted = true;
-        self.index.sections.iter_mut().for_each(|section| (section.position, section.raft) = Default::default());
+        for section in self.index.sections.iter_mut().chain(&mut self.index.retained) {
+            (section.position, section.raft) = Default::default();
+        }
     }
 
     /// Notes that replicas have run since it was written.
@@ -489,6 +301,16 @@ impl CheckpointFile {
 
     pub fn sections(&self) -> &[Section] {
         &self.index.sections
+    }
+
+    /// What is left of sections of earlier checkpoints: keys that have moved to other partitions, and may not be saved
+    /// there yet.
+    pub fn retained(&self) -> &[Section] {
+        &self.index.retained
+    }
+
+    pub(super) fn damage(&self, reason: &impl ToString) -> CheckpointError {
+        CheckpointError::Damaged { path: self.path.clone(), reason: reason.to_string() }
     }
 
     pub fn section(&self, partition: PartitionId) -> Option<&Section> {

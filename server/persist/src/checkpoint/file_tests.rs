@@ -1,6 +1,8 @@
 //! Checkpoints read back, and damage in them is found.
 
+use super::super::writer::{CheckpointWriter, SYNC_BYTES_GENTLE};
 use super::*;
+use std::fs;
 
 pub(in crate::checkpoint) fn section(partition: u16, generation: u32) -> Section {
     let position = Position { generation, applied: (1, 1, u64::from(generation)), saved_ms: 7, ..Position::default() };

@@ -12,14 +12,20 @@
 
 mod adoption;
 mod file;
+mod holding;
+mod load;
 mod progress;
 mod replayed;
 mod startup;
+mod writer;
 
 pub use adoption::Adoption;
-pub use file::{CheckpointFile, CheckpointWriter, Metadata, Position, RaftPart, Section};
+pub use file::{CheckpointFile, Metadata, Position, RaftPart, Section};
+pub use holding::Holding;
+pub use load::{Items, Loader};
 pub use progress::{CheckpointLoadProgress, Loading};
 pub use startup::{StartupCheckpoint, put_aside};
+pub use writer::CheckpointWriter;
 
 use crate::wal::WalError;
 use std::fs::File;
@@ -58,6 +64,11 @@ pub enum CheckpointError {
     Missing { path: PathBuf },
     #[error("{} was written by a later version of Larder (format {format})", path.display())]
     Later { path: PathBuf, format: u16 },
+    #[error(
+        "{} is newer than directory.redb beside it: restore both from one backup, or move it away and load it with `larder restore`",
+        path.display()
+    )]
+    Newer { path: PathBuf },
     /// The metadata group has to be able to write, too.
     #[error("{}: saving would leave less than {left_mib} MiB on this disk", path.display())]
     NoSpace { path: PathBuf, left_mib: u64 },

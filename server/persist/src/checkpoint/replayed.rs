@@ -89,7 +89,7 @@ impl fmt::Debug for ReplayedReplicas {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{CheckpointFile, Position, Section, StartupCheckpoint};
+    use super::super::{CheckpointFile, Loader, Position, Section, StartupCheckpoint};
     use super::*;
     use larder_keyspace::{Deadline, HashSeed, KeyspaceShape};
     use std::path::Path;
@@ -108,8 +108,13 @@ mod tests {
         (0..count).map(replica).collect()
     }
 
+    fn replayed(file: CheckpointFile, data_dir: &Path, open: super::super::startup::Open) -> StartupCheckpoint {
+        let loader = Loader { partitions: 2, seed: SEED, ..Loader::default() };
+        StartupCheckpoint::of_replayed(file, data_dir, open).with_loader(loader)
+    }
+
     fn len(checkpoint: &StartupCheckpoint, id: u16, shape: KeyspaceShape) -> usize {
-        checkpoint.load(PartitionId(id), 2, shape, SEED, 9).unwrap().map_or(0, |(keyspace, _)| keyspace.total_len())
+        checkpoint.load(PartitionId(id), shape, 9).unwrap().map_or(0, |(keyspace, _)| keyspace.total_len())
     }
 
     /// After that, the WAL is replayed on demand, as for any member.
@@ -123,9 +128,9 @@ mod tests {
             again.fetch_add(1, Ordering::Relaxed);
             Ok(None)
         };
-        let checkpoint = Arc::new(StartupCheckpoint::of_replayed(file, dir.path(), Box::new(open)));
+        let checkpoint = Arc::new(replayed(file, dir.path(), Box::new(open)));
         let (first, second) = (PartitionId(0), PartitionId(1));
-        let (keyspace, clock) = checkpoint.load(first, 2, KeyspaceShape::FIRST, SEED, 9).unwrap().unwrap();
+        let (keyspace, clock) = checkpoint.load(first, KeyspaceShape::FIRST, 9).unwrap().unwrap();
         assert_eq!(
             (keyspace.total_len(), clock, checkpoint.is_lent(first), checkpoint.is_lent(second)),
             (1, 7, true, false)
@@ -151,7 +156,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = || CheckpointFile::of_replicas(dir.path(), [1; 20], replicas(2));
         let merged = KeyspaceShape::of(larder_base::map_epoch::PartitionMapEpoch(1), true, 2);
-        let checkpoint = StartupCheckpoint::of_replayed(file(), dir.path(), Box::new(|| unreachable!("they are here")));
+        let checkpoint = replayed(file(), dir.path(), Box::new(|| unreachable!("they are here")));
         assert_eq!((len(&checkpoint, 0, merged), len(&checkpoint, 0, merged)), (2, 2));
         // Partitions that begin with parts of a replica leave it to the others.
         checkpoint.end(PartitionId(0));
@@ -169,7 +174,7 @@ mod tests {
             let dir = tempfile::tempdir().unwrap();
             let file = CheckpointFile::of_replicas(dir.path(), [1; 20], replicas(2));
             let again = || Ok(Some(CheckpointFile::of_replicas(Path::new("again"), [1; 20], replicas(2))));
-            let checkpoint = StartupCheckpoint::of_replayed(file, dir.path(), Box::new(again));
+            let checkpoint = replayed(file, dir.path(), Box::new(again));
             assert_eq!(len(&checkpoint, 1, KeyspaceShape::FIRST), 1);
             if is_over {
                 checkpoint.end(PartitionId(1));

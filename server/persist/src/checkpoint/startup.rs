@@ -1,12 +1,11 @@
-//! The checkpoint that a node found at startup, held until no partition can need it any more.
+//! The checkpoint that a node found at startup, or has written since: the state that it can offer after a loss.
 
 use super::replayed::ReplayedReplicas;
-use super::{CheckpointError, CheckpointFile, CheckpointLoadProgress, FILE_NAME, Loading, Metadata, Position, Section};
+use super::{CheckpointError, CheckpointFile, FILE_NAME, Items, Loader, Loading, Metadata, Position, Section};
 use larder_base::clock;
 use larder_base::clock::{Tick, UnixMs};
 use larder_base::ids::PartitionId;
-use larder_keyspace::compression::Compressor;
-use larder_keyspace::{Extent, HashSeed, Keyspace, KeyspaceShape, SnapshotLoader};
+use larder_keyspace::{Extent, Keyspace, KeyspaceShape};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -14,22 +13,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fs, io};
 
-/// The checkpoint from before this run of the node, as far as it can be read.
+/// The checkpoint of a node, as far as it can be read.
 #[derive(Default)]
 pub struct StartupCheckpoint {
     found: Mutex<CheckpointState>,
     unopened: Mutex<Option<LazyCheckpoint>>,
     is_unopened: AtomicBool,
-    /// See [`StartupCheckpoint::may_have_items`].
-    has_files: bool,
     /// Replaces `unopened` once the replayed replicas in memory are used up.
     later: Mutex<Option<LazyCheckpoint>>,
     is_being_read: AtomicBool,
     /// Whether a damaged file was given a second name.
     is_preserved: AtomicBool,
-    progress: CheckpointLoadProgress,
-    /// Set if the items must be compressed while they are loaded.
-    compressor: Option<Arc<Compressor>>,
+    loader: Loader,
     /// Why the files cannot be read for now.
     failure: Mutex<Option<String>>,
     /// Partitions whose replicas have run since, so that the file lacks what they have acknowledged.
@@ -97,18 +92,13 @@ impl StartupCheckpoint {
     }
 
     /// Prepares to open a cluster member's checkpoint lazily: `open` replays the WAL and opens the result.
-    pub fn find(data_dir: &Path, cluster: [u8; 20], has_files: bool, open: Open) -> Self {
+    pub fn find(data_dir: &Path, cluster: [u8; 20], open: Open) -> Self {
         let unopened = Some(LazyCheckpoint { path: data_dir.join(FILE_NAME), cluster, open, failed_ms: None });
-        Self { is_unopened: AtomicBool::new(true), unopened: Mutex::new(unopened), has_files, ..Self::default() }
+        Self { is_unopened: AtomicBool::new(true), unopened: Mutex::new(unopened), ..Self::default() }
     }
 
-    pub fn with_compressor(self, compressor: Option<Arc<Compressor>>) -> Self {
-        Self { compressor, ..self }
-    }
-
-    /// Whether this member of a cluster has found any files when it started.
-    pub fn may_have_items(&self) -> bool {
-        self.has_files
+    pub fn with_loader(self, loader: Loader) -> Self {
+        Self { loader, ..self }
     }
 
     /// Opens the checkpoint, unless it is open. A damaged file is renamed and logged: other nodes have the same items.
@@ -176,12 +166,16 @@ impl StartupCheckpoint {
             match &*self.found.lock() {
                 CheckpointState::Nothing => return Some(Vec::new()),
                 CheckpointState::Read(file, damaged) => {
-                    let intact = |section: &&Section| !damaged.contains(&file.source(section.partition));
+                    let intact = |section: &&Section| {
+                        let is_emptied = section.extent() == Some(Extent::Nothing);
+                        !damaged.contains(&if is_emptied { PartitionId(0) } else { section.partition })
+                    };
                     let offered = |section: &Section| {
                         let is_all = section.raft.is_none_or(|raft| raft.is_all_usable);
                         let position = self.position_now(section, is_all);
                         let applied = section.raft.map_or(position.applied, |raft| raft.usable);
-                        (section.partition, Position { applied, ..position })
+                        let has_gap = position.has_gap || self.outlived.lock().contains(&section.partition);
+                        (section.partition, Position { applied, has_gap, ..position })
                     };
                     return Some(file.sections().iter().filter(intact).map(offered).collect());
                 }
@@ -206,16 +200,9 @@ impl StartupCheckpoint {
         Position { is_final: position.is_final && is_last, is_logged: position.is_logged && is_last, ..position }
     }
 
-    /// Loads a section in the shape in which it was saved, and reports the progress.
-    pub fn load_section(
-        &self,
-        file: &CheckpointFile,
-        section: &Section,
-        seed: HashSeed,
-        tick: Tick,
-    ) -> Result<Keyspace, CheckpointError> {
-        let progress = self.progress.begin(section.bytes);
-        file.load(section, seed, tick, self.compressor.as_deref(), |bytes| progress.add(bytes))
+    /// Whether the cluster has begun with this checkpoint as its backup.
+    pub fn is_adopted(&self) -> bool {
+        self.adopted_metadata().is_some()
     }
 
     /// The functions and users of the backup that the cluster has begun with.
@@ -241,68 +228,22 @@ impl StartupCheckpoint {
         *self.found.lock() = CheckpointState::Read(unread, damaged);
     }
 
-    /// Loads the items that a partition of this shape begins with. `None` if none were saved.
+    /// See [`Loader::load`].
     pub fn load(
         &self,
         partition: PartitionId,
-        partitions: u16,
         shape: KeyspaceShape,
-        seed: HashSeed,
         tick: Tick,
-    ) -> Result<Option<(Keyspace, UnixMs)>, CheckpointError> {
+    ) -> Result<Option<Items>, CheckpointError> {
         let Some(file) = self.file()? else { return Ok(None) };
-        let wanted = (partition, partitions, shape);
-        match self.load_from(&file, wanted, seed, tick) {
+        match self.loader.load(&file, partition, shape, tick) {
             // Another partition has already taken the replica that this one needs. Replaying the files yields it again.
             Err(_) if file.is_in_memory() => {
                 self.release_replicas(|_| true);
-                self.file()?.map_or(Ok(None), |file| self.load_from(&file, wanted, seed, tick))
+                self.file()?.map_or(Ok(None), |file| self.loader.load(&file, partition, shape, tick))
             }
             loaded => loaded,
         }
-    }
-
-    fn load_from(
-        &self,
-        file: &CheckpointFile,
-        (partition, partitions, shape): (PartitionId, u16, KeyspaceShape),
-        seed: HashSeed,
-        tick: Tick,
-    ) -> Result<Option<(Keyspace, UnixMs)>, CheckpointError> {
-        let sections = file.sections_for(partition, partitions, shape);
-        if sections.is_empty() {
-            return Ok(None);
-        }
-        if let (Some(replicas), [section]) = (file.replayed(), &sections[..])
-            && section.partition == partition
-            && section.shape() == Some(shape)
-        {
-            let keyspace =
-                replicas.lend(partition).ok_or_else(|| file.damage(&"a partition has begun with its items"))?;
-            return Ok(Some((keyspace, section.clock)));
-        }
-        let progress = self.progress.begin(sections.iter().map(|section| section.bytes).sum());
-        let empty = Keyspace::of_shape(seed, shape);
-        // The file may have the keys of all partitions together, or of others than there are now, and this one needs
-        // its own.
-        let is_merged = sections[0].extent() == Some(Extent::All);
-        let is_part = shape.extent == Extent::Own && (is_merged || file.is_adopted());
-        let mut arriving = match () {
-            () if is_part => SnapshotLoader::only(empty, partition, partitions),
-            () if sections.len() > 1 || file.is_adopted() => SnapshotLoader::of_items(empty),
-            () => SnapshotLoader::into(empty),
-        };
-        for section in &sections {
-            for frame in file.frames(section)? {
-                let frame = frame?;
-                arriving.load(&frame, tick).map_err(|error| file.damage(&error))?;
-                self.compressor.iter().for_each(|compressor| arriving.compress(compressor, frame.len(), tick));
-                progress.add(frame.len() as u64);
-            }
-        }
-        let keyspace = arriving.finish().map_err(|error| file.damage(&error))?;
-        let clock = sections.iter().map(|section| section.clock).max().unwrap_or_default();
-        Ok(Some((keyspace, clock)))
     }
 
     /// Takes back the items loaded for a partition that has started from another source.
@@ -344,28 +285,7 @@ impl StartupCheckpoint {
 
     /// The progress of loading, if any is running.
     pub fn loading(&self) -> Option<Loading> {
-        self.progress.now()
-    }
-
-    /// The position of the items that could be loaded for a partition.
-    ///
-    /// # Errors
-    /// If that is not known yet.
-    pub fn position(&self, partition: PartitionId) -> Result<Option<Position>, CheckpointError> {
-        let Some(file) = self.file()? else { return Ok(None) };
-        let section = file.section(partition).or(file.sections().first().filter(|_| file.is_adopted()));
-        Ok(section.map(|section| section.position))
-    }
-
-    /// The position of a partition's saved items, if they were saved in exactly this shape.
-    pub fn position_as(&self, partition: PartitionId, shape: KeyspaceShape) -> Option<Position> {
-        let file = self.file().ok()??;
-        if file.is_adopted() {
-            // Where keys were never merged, a later start finds the same items in it.
-            return (shape == KeyspaceShape::FIRST).then(Position::default);
-        }
-        let section = file.section(partition).filter(|section| section.shape() == Some(shape))?;
-        Some(section.position)
+        self.loader.progress.now()
     }
 
     /// Hard-links an unreadable checkpoint under a second name, since the next checkpoint will replace it.
@@ -377,7 +297,7 @@ impl StartupCheckpoint {
         }
     }
 
-    /// The saved items of a partition, to be copied into a newer file because the node has nothing newer.
+    /// The section of a partition, and its file.
     ///
     /// # Errors
     /// If it is not known whether there are any.
@@ -410,50 +330,6 @@ impl StartupCheckpoint {
 }
 
 impl CheckpointFile {
-    /// Loads a section in the shape in which it was saved. Calls `loaded` with the size of each part.
-    pub fn load(
-        &self,
-        section: &Section,
-        seed: HashSeed,
-        tick: Tick,
-        compressor: Option<&Compressor>,
-        loaded: impl Fn(u64),
-    ) -> Result<Keyspace, CheckpointError> {
-        let shape = section.shape().ok_or_else(|| self.damage(&"a shape is unknown"))?;
-        let mut arriving = SnapshotLoader::into(Keyspace::of_shape(seed, shape));
-        for frame in self.frames(section)? {
-            let frame = frame?;
-            arriving.load(&frame, tick).map_err(|error| self.damage(&error))?;
-            compressor.into_iter().for_each(|compressor| arriving.compress(compressor, frame.len(), tick));
-            loaded(frame.len() as u64);
-        }
-        arriving.finish().map_err(|error| self.damage(&error))
-    }
-
-    /// The partition in whose section the items of `partition` are.
-    fn source(&self, partition: PartitionId) -> PartitionId {
-        let is_merged = |section: &Section| section.extent() == Some(Extent::All);
-        self.sections().iter().find(|section| is_merged(section)).map_or(partition, |section| section.partition)
-    }
-
-    /// The sections that have the items of a partition of this shape.
-    fn sections_for(&self, partition: PartitionId, partitions: u16, shape: KeyspaceShape) -> Vec<Section> {
-        if partition.0 >= partitions {
-            // An added partition takes no part in merges, and the initial ones load all keys of a backup.
-            return self.section(partition).filter(|_| !self.is_adopted()).into_iter().cloned().collect();
-        }
-        let source = self.source(partition);
-        let is_merged = self.section(source).is_some_and(|section| section.extent() == Some(Extent::All));
-        let is_of_others = self.sections().len() != usize::from(partitions);
-        let needed = |section: &&Section| match shape.extent {
-            Extent::All if !is_merged => true,
-            Extent::Own if !is_merged && is_of_others && self.is_adopted() => true,
-            Extent::All | Extent::Own => section.partition == source,
-            Extent::Nothing | Extent::Closed | Extent::Returned => false,
-        };
-        self.sections().iter().filter(needed).cloned().collect()
-    }
-
     /// Verifies all checksums. Returns the partitions that cannot be read; their file is kept under a second name.
     fn damaged(&self) -> BTreeSet<PartitionId> {
         let read = |section: &Section| {
@@ -479,10 +355,6 @@ impl CheckpointFile {
             Ok(()) => tracing::warn!(copy = %beside.display(), "the damaged file is kept under another name"),
             Err(error) => tracing::warn!(%error, "the damaged file will be replaced by the next checkpoint"),
         }
-    }
-
-    fn damage(&self, reason: &impl ToString) -> CheckpointError {
-        CheckpointError::Damaged { path: self.path().to_owned(), reason: reason.to_string() }
     }
 }
 

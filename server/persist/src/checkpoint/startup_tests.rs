@@ -4,15 +4,20 @@ use super::super::CheckpointWriter;
 use super::*;
 use bytes::BytesMut;
 use larder_base::map_epoch::PartitionMapEpoch;
-use larder_keyspace::Deadline;
+use larder_keyspace::{Deadline, HashSeed};
 use larder_protocol::slot_of;
 
 const SEED: HashSeed = HashSeed([4; 16]);
 const PARTITIONS: u16 = 3;
 
+fn loader(partitions: u16) -> Loader {
+    Loader { partitions, seed: SEED, ..Loader::default() }
+}
+
 fn find(directory: &Path, cluster: [u8; 20]) -> StartupCheckpoint {
     let path = directory.join(FILE_NAME);
-    StartupCheckpoint::find(directory, cluster, true, Box::new(move || CheckpointFile::open(&path)))
+    StartupCheckpoint::find(directory, cluster, Box::new(move || CheckpointFile::open(&path)))
+        .with_loader(loader(PARTITIONS))
 }
 
 fn key(number: u32) -> Vec<u8> {
@@ -56,7 +61,7 @@ fn items_are_found_however_keys_were_spread() {
         let mut found = 0;
         for partition in (0..PARTITIONS).map(PartitionId) {
             let shape = KeyspaceShape::of(PartitionMapEpoch(2 + u32::from(is_merged)), partition.0 == 0, PARTITIONS);
-            let Some((mut keyspace, clock)) = checkpoint.load(partition, PARTITIONS, shape, SEED, 9).unwrap() else {
+            let Some((mut keyspace, clock)) = checkpoint.load(partition, shape, 9).unwrap() else {
                 assert_eq!(shape.extent, Extent::Nothing);
                 continue;
             };
@@ -79,7 +84,7 @@ fn damaged_partitions_are_not_offered_and_the_file_is_kept() {
     drop(saved(dir.path(), false));
     let section = CheckpointFile::open(&path).unwrap().unwrap().sections()[1].clone();
     let mut bytes = fs::read(&path).unwrap();
-    bytes[section.offset() as usize + 40] ^= 1;
+    bytes[section.offset as usize + 40] ^= 1;
     fs::write(&path, bytes).unwrap();
     let checkpoint = Arc::new(find(dir.path(), [1; 20]));
     assert_eq!(checkpoint.positions(|work| work()), None, "they are looked at first");
@@ -99,9 +104,9 @@ fn a_disk_that_fails_is_tried_again_and_nothing_is_put_aside() {
         true => CheckpointFile::open(&file),
         false => Err(CheckpointError::NoSpace { path: file.clone(), left_mib: 1 }),
     };
-    let checkpoint = Arc::new(StartupCheckpoint::find(dir.path(), [1; 20], true, Box::new(open)));
+    let checkpoint = Arc::new(StartupCheckpoint::find(dir.path(), [1; 20], Box::new(open)));
     assert_eq!(checkpoint.positions(|work| work()), None);
-    assert!(checkpoint.section(PartitionId(0)).is_err() && checkpoint.position(PartitionId(0)).is_err());
+    assert!(checkpoint.section(PartitionId(0)).is_err());
     is_healthy.store(true, Ordering::Relaxed);
     assert!(checkpoint.section(PartitionId(0)).is_err(), "not again at once");
     checkpoint.unopened.lock().as_mut().unwrap().failed_ms = Some(1);
@@ -113,7 +118,7 @@ fn a_disk_that_fails_is_tried_again_and_nothing_is_put_aside() {
 #[test]
 fn a_newer_checkpoint_cancels_the_replay_of_the_older() {
     let dir = tempfile::tempdir().unwrap();
-    let checkpoint = StartupCheckpoint::find(dir.path(), [1; 20], true, Box::new(|| unreachable!("nobody needs it")));
+    let checkpoint = StartupCheckpoint::find(dir.path(), [1; 20], Box::new(|| unreachable!("nobody needs it")));
     let failed = checkpoint.replace(|| Err(CheckpointError::NoSpace { path: PathBuf::new(), left_mib: 1 }));
     assert!(failed.is_err() && checkpoint.is_unopened.load(Ordering::Relaxed));
     checkpoint.replace(|| Ok(None)).unwrap();
@@ -127,15 +132,11 @@ fn a_backup_begins_a_new_cluster_of_any_shape() {
         drop(saved(dir.path(), was_merged));
         let file = || CheckpointFile::open(&dir.path().join(FILE_NAME)).unwrap();
         assert!(StartupCheckpoint::of_single_node(file(), [2; 20], false).is_err());
-        let checkpoint = StartupCheckpoint::of_single_node(file(), [2; 20], true).unwrap();
-        let load = |partition| {
-            checkpoint.load(PartitionId(partition), partitions, KeyspaceShape::FIRST, SEED, 9).unwrap().unwrap().0
-        };
+        let checkpoint =
+            StartupCheckpoint::of_single_node(file(), [2; 20], true).unwrap().with_loader(loader(partitions));
+        let load = |partition| checkpoint.load(PartitionId(partition), KeyspaceShape::FIRST, 9).unwrap().unwrap().0;
         assert_eq!((0..partitions).map(|partition| load(partition).len()).sum::<usize>(), 300);
-        assert_eq!(
-            checkpoint.position(PartitionId(partitions - 1)).unwrap().map(|position| position.generation),
-            Some(0)
-        );
+        assert!(checkpoint.is_adopted());
     }
 }
 

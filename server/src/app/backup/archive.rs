@@ -6,10 +6,12 @@ use super::{BackupError, checkpoint};
 use larder_base::ids::PartitionId;
 use larder_persist::checkpoint::{CheckpointFile, is_checkpoint};
 use larder_rdb::file::{FileItem, FileReader, FileValue, Record};
+use std::env::temp_dir;
 use std::fmt::Display;
 use std::fs::{self, File};
-use std::io::Seek;
-use std::os::unix::fs::FileExt;
+use std::io::{self, Seek};
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{FileExt, FileTypeExt};
 use std::path::{Path, PathBuf};
 
 /// One key with its value as DUMP encodes it.
@@ -94,12 +96,30 @@ impl Archive {
 
 fn unreadable(path: &Path, reason: impl Display) -> BackupError {
     // Checkpoint errors already include the path.
-    let (path, reason) = (path.display().to_string(), reason.to_string());
+    let path = if path == Path::new("-") { "standard input".to_owned() } else { path.display().to_string() };
+    let reason = reason.to_string();
     let text = if reason.starts_with(&path) { reason } else { format!("{path}: {reason}") };
     failed(text.replace(char::is_control, "?"))
 }
 
+/// Copies a pipe or standard input to a temporary file without a name. A restore reads its file three times, and changes
+/// nothing before it has verified all of it.
+fn spool(path: &Path) -> io::Result<File> {
+    let mut copy = tempfile::tempfile()?;
+    match path == Path::new("-") {
+        true => io::copy(&mut io::stdin().lock(), &mut copy)?,
+        false => io::copy(&mut File::open(path)?, &mut copy)?,
+    };
+    copy.rewind().map(|()| copy)
+}
+
 fn open(path: &Path) -> Result<(ArchiveFile, Manifest), String> {
+    let is_pipe = fs::metadata(path).is_ok_and(|found| found.file_type().is_fifo());
+    if path == Path::new("-") || is_pipe {
+        let copy = spool(path).map_err(|error| format!("it cannot be copied to {}: {error}", temp_dir().display()))?;
+        let name = format!("/dev/fd/{}", copy.as_raw_fd());
+        return open(Path::new(&name)).map_err(|reason| reason.replace(&name, "it"));
+    }
     let metadata = fs::metadata(path).map_err(|error| error.to_string())?;
     if !metadata.is_file() {
         return Err("it is not a regular file".to_owned());

@@ -4,17 +4,25 @@ use super::archive::{ArchiveRecord, ArchiveRecords, ArchivedKey};
 use larder_base::clock;
 use larder_base::ids::{DatabaseNo, PartitionId};
 use larder_commands::generic::dump::payload;
-use larder_keyspace::{Extent, HashSeed, Keyspace};
-use larder_persist::checkpoint::CheckpointFile;
+use larder_keyspace::{Extent, Keyspace, KeyspaceShape};
+use larder_persist::checkpoint::{CheckpointFile, Loader};
 use larder_protocol::{SLOTS, slot_of};
 use std::collections::BTreeMap;
 
-/// All keys, also those that have expired.
+/// All keys in their latest state, also those that have expired.
 pub(super) fn entries(file: &CheckpointFile) -> ArchiveRecords<'_> {
-    Box::new(file.sections().iter().flat_map(|section| -> ArchiveRecords<'static> {
-        match file.load(section, HashSeed::default(), clock::tick(), None, |_| {}) {
-            Ok(keyspace) => {
-                Box::new(keys(keyspace, Some(section.partition)).map(|key| Ok(ArchiveRecord::ArchivedKey(key))))
+    let holdings = match file.verified_holdings() {
+        Ok(holdings) => holdings,
+        Err(error) => return Box::new(std::iter::once(Err(error.to_string()))),
+    };
+    Box::new((0..holdings.len()).flat_map(move |at| -> ArchiveRecords<'static> {
+        let (holding, later) = (holdings[at].clone(), holdings[..at].to_vec());
+        let shape = holding.section.shape().unwrap_or(KeyspaceShape::FIRST);
+        match Loader::default().load_whole(file, &holding.section, shape, clock::tick()) {
+            Ok((keyspace, _)) => {
+                let all = keys(keyspace, Some(holding.partition()).filter(|_| !holding.is_retained));
+                let latest = all.filter(move |key| holding.is_latest(&key.name, &later));
+                Box::new(latest.map(|key| Ok(ArchiveRecord::ArchivedKey(key))))
             }
             Err(error) => Box::new(std::iter::once(Err(error.to_string()))),
         }
@@ -71,10 +79,9 @@ impl Coverage {
         let fits = |(partition, (lowest, highest)): (&PartitionId, &(u16, u16))| {
             [*lowest, *highest].into_iter().all(|slot| PartitionId::of_slot(slot, count) == *partition)
         };
-        let first =
-            file.section(PartitionId(0)).and_then(|it| file.load(it, HashSeed::default(), 0, None, |_| {}).ok());
-        let is_complete = match first.as_ref().and_then(Keyspace::ownership) {
-            Some(own) => own.map.partitions().iter().all(|id| partitions.contains(&id.0)),
+        let first = file.holdings(None).into_iter().find(|it| it.partition() == PartitionId(0));
+        let is_complete = match first.and_then(|it| it.map) {
+            Some(map) => map.partitions().iter().all(|id| partitions.contains(&id.0)),
             None => count > 0 && partitions.iter().copied().eq(0..count) && self.slots.iter().all(fits),
         };
         (!is_complete).then_some(partitions)

@@ -47,7 +47,11 @@ pub(in crate::app) async fn dump_snapshot(
         let closes: Vec<[&[u8]; 4]> =
             snapshot.handles.iter().map(|handle| [&b"LARDER"[..], b"SNAPSHOT", b"CLOSE", handle]).collect();
         client.pipeline(&closes).await?;
-        file.truncate(start).map_err(unwritten)?;
+        if !file.truncate(start).map_err(unwritten)? {
+            return Err(failed(
+                "the snapshot was interrupted, and a pipe cannot be rewound: discard its output, and try again",
+            ));
+        }
     }
     Err(failed(format!("the snapshot was interrupted {ATTEMPTS_MAX} times: try again when the cluster is stable")))
 }

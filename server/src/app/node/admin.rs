@@ -73,6 +73,11 @@ impl ClusterAdmin for Node {
         self.on_core(async move { cluster.check(partition, repair).await })
     }
 
+    fn acknowledge_losses(&self) -> BoxFuture<'static, Result<(), String>> {
+        let cluster = Arc::clone(&self.cluster);
+        self.on_core(async move { cluster.acknowledge_losses().await })
+    }
+
     fn workload(&self) -> BoxFuture<'static, ClusterWorkload> {
         match self.me.upgrade() {
             Some(node) => activity::current_workload(node).boxed(),

@@ -5,7 +5,7 @@ use crate::app::replicaof;
 use larder_base::ids::{NodeNo, PartitionId, ReplicaId};
 use larder_cluster::admin::rebalancing::moves;
 use larder_cluster::admin::scaling::advise;
-use larder_cluster::health::stats::{PeerStats, partition_bytes};
+use larder_cluster::health::stats::{PeerStats, partition_bytes, recovery_point};
 use larder_cluster::load::hot_spots;
 use larder_cluster::reconciler::repair_status;
 use larder_config::setting;
@@ -36,8 +36,7 @@ impl Node {
                     .to_owned(),
             );
         }
-        let has_failed = self.checkpointer.stats().has_failed;
-        has_failed.then(|| "its last checkpoint could not be saved; its log says why".to_owned())
+        replicas.retention.failure().map(|reason| format!("its last checkpoint could not be saved: {reason}"))
     }
 
     /// Why `min-replicas-to-write` makes this node refuse writes, if it does.
@@ -93,6 +92,7 @@ impl Node {
         self.cluster.member().set_report(NodeReport {
             follows,
             trouble,
+            checkpoint_failure: self.cluster.replicas().retention.failure(),
             unloaded,
             hidden_database,
             maxmemory,
@@ -131,6 +131,7 @@ impl Node {
         let (mut groups, map) = (BTreeMap::new(), self.cluster.routes().key_map());
         state.plan.iter().flat_map(|plan| plan.groups.values()).for_each(|id| *groups.entry(id.0).or_default() += 1);
         let is_pending = state.plan.as_ref().is_some_and(|plan| !plan.is_reached && map.plan_version < plan.version);
+        let recovery_point = recovery_point(&state, &stats, larder_base::clock::unix_ms());
         let load_reports = stats.into_iter().map(|(no, stats)| (no, stats.load_report)).collect();
         ClusterStatus {
             hot_spots: hot_spots(&state, &load_reports, self.settings.number(setting!("split-after"))),
@@ -152,6 +153,8 @@ impl Node {
             partition_bytes,
             stalled,
             settings,
+            losses: state.unacknowledged_losses(),
+            recovery_point: recovery_point.filter(|_| self.cluster.replicas().wal().is_none()),
         }
     }
 }

@@ -1,6 +1,6 @@
-//! `larder status`, `top`, `health`, `plan`, `drain`, `keys`, `remove` and `upgrade`: they call subcommands of LARDER
-//! and show progress. `events`, `check`, `import`, `export`, `backup`, `restore` and `follow` (in `postgres`) have
-//! files of their own.
+//! `larder status`, `top`, `health`, `plan`, `drain`, `keys`, `remove`, `upgrade` and `acknowledge`: they call
+//! subcommands of LARDER and show progress. `events`, `check`, `import`, `export`, `backup`, `restore` and `follow` (in
+//! `postgres`) have files of their own.
 
 pub(super) mod address;
 mod affinity;
@@ -43,6 +43,9 @@ const SERVED_WAIT: Duration = Duration::from_secs(5);
 /// Consecutive polls that show the node `up` before the drain counts as cancelled.
 const CANCELLED_POLLS_MIN: u32 = 4;
 
+/// How long a drain waits for a node whose checkpoints fail. It tries again every five seconds.
+const CHECKPOINT_WAIT: Duration = Duration::from_secs(8);
+
 const UNLOCK: &str = "If no password is known: larder unlock";
 
 /// Runs the command called `name`.
@@ -57,6 +60,7 @@ pub(super) fn run(name: &str, matches: &ArgMatches) -> Outcome {
             "events" => events::print(&mut remote).await,
             "affinity" => affinity::run(&mut remote, matches).await,
             "check" => check::run(&mut remote, matches.get_flag("repair")).await,
+            "acknowledge" => acknowledge(&mut remote).await,
             "top" => top(&mut remote).await,
             "health" => health(&remote).await,
             "drain" if matches.get_flag("cancel") => cancel_drain(&mut remote, &node_of(matches)).await,
@@ -302,6 +306,17 @@ async fn upgrade(remote: &mut Remote, finish: bool) -> Outcome {
     Ok(())
 }
 
+/// Acknowledges the possible losses of writes so far.
+async fn acknowledge(remote: &mut Remote) -> Outcome {
+    let losses = remote.status().await?.losses;
+    remote.call(&["LARDER", "ACKNOWLEDGE"]).await?;
+    match remote.json {
+        true => say(json!({ "acknowledged": losses })),
+        false => say(format_args!("possible losses acknowledged: {losses}")),
+    }
+    Ok(())
+}
+
 /// Previews the rebalancing for a join or drain. The exit code reports whether the data would fit.
 async fn plan(remote: &mut Remote, matches: &ArgMatches) -> Outcome {
     let given = |name: &str| matches.get_one::<String>(name).cloned();
@@ -339,7 +354,7 @@ async fn drain(remote: &mut Remote, name: &str) -> Outcome {
     planned.notes.iter().for_each(|note| drop(writeln!(std::io::stderr(), "note: {note}")));
     remote.call(&["LARDER", "DRAIN", &node.id]).await?;
     let progress = Progress::new(remote.json);
-    let (mut failures, mut kept) = (0, 0);
+    let (mut failures, mut kept, mut unblocked) = (0, 0, Instant::now());
     loop {
         match remote.status().await {
             Ok(status) => {
@@ -359,10 +374,21 @@ async fn drain(remote: &mut Remote, name: &str) -> Outcome {
                     return done(remote.json, "drained", &node, "holds nothing any more and may be stopped");
                 }
                 let now = now.unwrap_or(&node);
+                match checkpoint_failure(&status).filter(|_| now.replicas == 0) {
+                    Some(reason) if unblocked.elapsed() > CHECKPOINT_WAIT => {
+                        progress.end();
+                        return Err(failed(format!("{} must keep running for its saved keys: {reason}", short(&node))));
+                    }
+                    Some(_) => {}
+                    None => unblocked = Instant::now(),
+                }
                 let rest = status.moving.filter(|moving| moving.bytes_left > 0).map_or_else(String::new, |moving| {
                     format!(", {} to move {}", size(moving.bytes_left), when(moving.seconds_left))
                 });
-                progress.show(&format!("{} left, {} led{rest}", replicas(now.replicas), now.leads));
+                progress.show(&match now.replicas {
+                    0 => "waiting for the checkpoints of the other nodes".to_owned(),
+                    count => format!("{} left, {} led{rest}", replicas(count), now.leads),
+                });
             }
             Err((failure, reason)) => {
                 failures += 1;
@@ -373,6 +399,14 @@ async fn drain(remote: &mut Remote, name: &str) -> Outcome {
         }
         tokio::time::sleep(PERIOD).await;
     }
+}
+
+/// Why a node that stays cannot take over the saved keys of a drained one.
+fn checkpoint_failure(status: &Status) -> Option<String> {
+    status.nodes.iter().filter(|node| node.state == "up").find_map(|node| {
+        let reason = node.load.as_ref()?.report.checkpoint_failure.as_ref()?;
+        Some(format!("{} cannot write a checkpoint ({reason}). The drain ends when it can", short(node)))
+    })
 }
 
 async fn cancel_drain(remote: &mut Remote, name: &str) -> Outcome {

@@ -65,7 +65,7 @@ enum Coordination {
 
 impl Checkpointer {
     /// Tries to coordinate the checkpoint of a save point. Returns whether this node has to write it on its own.
-    pub(super) async fn saves_alone(self: &Arc<Self>) -> bool {
+    pub(super) async fn saves_alone(self: &Arc<Self>, is_urgent: bool) -> bool {
         if !self.may_tear() {
             return true;
         }
@@ -82,10 +82,10 @@ impl Checkpointer {
         if is_served() {
             return false;
         }
-        let postponements_max = match self.coordinate(false).await {
+        let postponements_max = match self.coordinate(is_urgent).await {
             Coordination::Prepared(barrier) => {
                 // Each node reports its own failure.
-                let _ = self.write_cuts(barrier, false, false).await;
+                let _ = self.write_cuts(barrier, is_urgent, false).await;
                 return false;
             }
             _ if is_served() => return false,
@@ -237,7 +237,9 @@ impl Checkpointer {
         ControlReply::CheckpointState {
             is_saving,
             is_busy: self.cluster.routes().partitions().iter().any(|it| it.has_open_reader()),
-            has_transacted: self.node_stats.transactions_committed.load(Ordering::Relaxed) > 0,
+            has_transacted: [&self.node_stats.transactions_committed, &self.node_stats.migrated_keys]
+                .iter()
+                .any(|count| count.load(Ordering::Relaxed) > 0),
         }
     }
 

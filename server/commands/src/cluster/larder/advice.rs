@@ -6,7 +6,7 @@ use larder_base::limits::METADATA_VOTERS_MAX;
 
 impl Status {
     /// A command line addressed to the responding node.
-    fn command(&self, words: &str) -> String {
+    pub(super) fn command(&self, words: &str) -> String {
         let me = self.nodes.iter().find(|node| node.id == self.me).map_or("", |node| &node.client);
         format!("`larder {words} --node {me}`")
     }

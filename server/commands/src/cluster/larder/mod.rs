@@ -1,5 +1,5 @@
-//! LARDER: the command behind `larder status`, `events`, `top`, `check`, `plan`, `drain`, `keys`, `remove` and
-//! `upgrade`. Redis does not have it.
+//! LARDER: the command behind `larder status`, `events`, `top`, `check`, `plan`, `drain`, `keys`, `remove`,
+//! `upgrade` and `acknowledge`. Redis does not have it.
 
 mod advice;
 pub mod affinity;
@@ -39,6 +39,7 @@ pub static LARDER: CommandSpec = CommandSpec {
     arity: Arity::AtLeast(2),
     summary: "Operate the cluster; `larder status` and the other subcommands of the program send these.",
     handler: Handler::Container(&[
+        &ACKNOWLEDGE,
         &affinity::AFFINITY,
         &check::CHECK,
         &DRAIN,
@@ -123,6 +124,15 @@ static UPGRADE: CommandSpec = CommandSpec {
     usage: "FINISH",
     summary: "Finish an upgrade: raise the cluster's feature level, and refuse nodes of older versions from then on.",
     handler: Handler::Connection(finish_upgrade),
+    ..LARDER_ROW
+};
+
+static ACKNOWLEDGE: CommandSpec = CommandSpec {
+    name: "acknowledge",
+    arity: Arity::Exactly(2),
+    since: "0.4.0",
+    summary: "Acknowledge the possible losses of writes so far, which ends their warning in STATUS and their alert.",
+    handler: Handler::Connection(acknowledge),
     ..LARDER_ROW
 };
 
@@ -221,6 +231,14 @@ fn remove(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut Reply
     };
     let work = context.node.remove(text(&args[2]).into_owned(), force_quorum);
     Ok(ok_or_error(reply.version(), work))
+}
+
+fn acknowledge(
+    context: &mut ConnectionContext<'_>,
+    _: Args<'_>,
+    reply: &mut ReplyBuffer,
+) -> Result<Flow, CommandError> {
+    Ok(ok_or_error(reply.version(), context.node.acknowledge_losses()))
 }
 
 fn finish_upgrade(

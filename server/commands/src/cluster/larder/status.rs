@@ -9,7 +9,8 @@ use larder_base::topology::{NoSuchNode, Topology, find_node};
 use larder_engine::node::HitForecast;
 use larder_engine::node::plan::{replicas as counted, size, when};
 use larder_engine::node::{
-    ClusterStatus, DatabaseMemory, Load, Move, RebalanceProgress, Repair, Scaling, SettingsStatus, Workload, state_word,
+    ClusterStatus, DatabaseMemory, Load, Move, RebalanceProgress, RecoveryPoint, Repair, Scaling, SettingsStatus,
+    Workload, state_word,
 };
 use larder_protocol::SLOTS;
 use larder_telemetry::{KeyName, SeveralSlotsReport};
@@ -87,6 +88,12 @@ pub struct Status {
     pub hit_forecast: Option<HitForecast>,
     #[serde(default)]
     pub settings: SettingsStatus,
+    /// How often a partition may have lost writes since `larder acknowledge`.
+    #[serde(default)]
+    pub losses: u64,
+    /// Missing with a write-ahead log, and while a node does not report its checkpoint.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recovery_point: Option<RecoveryPoint>,
 }
 
 /// The commands of the last day that needed keys of several slots.
@@ -247,6 +254,8 @@ impl Status {
             scaling: cluster.scaling,
             hit_forecast: HitForecast::sum(cluster.loads.values().filter_map(|load| load.report.hit_forecast.as_ref())),
             settings: cluster.settings,
+            losses: cluster.losses,
+            recovery_point: cluster.recovery_point,
         }
     }
 

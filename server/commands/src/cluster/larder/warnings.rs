@@ -66,6 +66,10 @@ impl Status {
             .map(note)
             .chain(self.setting_notes())
             .chain(self.loss_note())
+            .chain(self.recovery_point.map(|point| match point.age_seconds {
+                Some(seconds) => format!("a crash of all nodes would return to the state of {} ago", time(seconds)),
+                None => "nothing is saved: a crash of all nodes would lose all keys".to_owned(),
+            }))
             .chain(self.migration_percent.map(|percent| format!("keys are migrating between partitions: {percent} %")))
             .collect()
     }
@@ -83,6 +87,13 @@ impl Status {
             let partitions = unserved.join(", ");
             warnings
                 .push(format!("no writes: the leader or most replicas cannot be reached of partition {partitions}"));
+        }
+        if self.losses > 0 {
+            let (losses, advice) = (self.losses, self.command("acknowledge"));
+            warnings.push(format!(
+                "acknowledged writes may be lost: partitions have restarted from an older state ({losses} in all). \
+                 {advice} ends this warning"
+            ));
         }
         warnings.extend(self.upgrade());
         warnings.extend(self.troubles());

@@ -12,7 +12,6 @@ use crate::raft::network::{Address, Kind, STATUS_OK};
 use bytes::{BufMut, BytesMut};
 use futures::future::select_ok;
 use larder_base::ids::{PartitionId, ReplicaId};
-use larder_base::planted::{Bug, planted};
 use larder_keyspace::KeyspaceShape;
 use openraft::{AsyncRuntime, Instant};
 use std::time::Duration;
@@ -85,6 +84,6 @@ impl<RT: AsyncRuntime> Group<RT> {
             // It will be committed in a moment.
             return Ok(None);
         }
-        Ok(Some((own == last || planted(Bug::SavedItemsAreTrusted)) && is_alike && !has_epoch_change))
+        Ok(Some(own == last && is_alike && !has_epoch_change))
     }
 }

@@ -1,0 +1,90 @@
+# Tests of docker/alerts.yml, for `promtool test rules`. Node "old" is replaced by "new", which has another address.
+rule_files: [../../../docker/alerts.yml]
+evaluation_interval: 1m
+tests:
+  - name: counters whose first sample is their last value
+    interval: 1m
+    input_series:
+      - {series: 'up{job="larder", instance="old"}', values: 1x9 stale}
+      - {series: 'up{job="larder", instance="new"}', values: _x10 1x200}
+      - {series: 'larder_partition_losses_unacknowledged{instance="old"}', values: 0x9 stale}
+      - {series: 'larder_partition_losses_unacknowledged{instance="new"}', values: _x10 3x100 0x100}
+      - {series: 'larder_command_panics_total{instance="old"}', values: 0x9 stale}
+      - {series: 'larder_command_panics_total{instance="new"}', values: _x10 1x200}
+      - {series: 'larder_fatal_panic_timestamp_seconds{instance="new"}', values: _x10 590x200}
+    promql_expr_test:
+      - {expr: ALERTS, eval_time: 5m, exp_samples: []}
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 12m
+        exp_samples:
+          - {labels: '{alertname="LarderWritesLost"}', value: 1}
+          - {labels: '{alertname="LarderCommandPanicked"}', value: 1}
+          - {labels: '{alertname="LarderNodePanicked"}', value: 1}
+      - expr: count by (alertname) (ALERTS)
+        eval_time: 100m
+        exp_samples: [{labels: '{alertname="LarderWritesLost"}', value: 1}]
+      - {expr: ALERTS, eval_time: 120m, exp_samples: []}
+
+  - name: conditions of the cluster stay in force
+    interval: 1m
+    input_series:
+      - {series: 'up{job="larder", instance="old"}', values: 1x9 stale}
+      - {series: 'up{job="larder", instance="new"}', values: _x10 1x20}
+      - {series: 'larder_partitions_without_writes{instance="old"}', values: 2x9 stale}
+      - {series: 'larder_partitions_without_writes{instance="new"}', values: _x10 2x20}
+      - {series: 'larder_cluster_nodes{instance="old"}', values: 3x9 stale}
+      - {series: 'larder_cluster_nodes{instance="new"}', values: _x10 3x20}
+      - {series: 'larder_cluster_nodes_connected{instance="old"}', values: 2x9 stale}
+      - {series: 'larder_cluster_nodes_connected{instance="new"}', values: _x10 2x20}
+      - {series: 'larder_cache_feed_lag_seconds{instance="old"}', values: 60x9 stale}
+      - {series: 'larder_cache_feed_lag_seconds{instance="new"}', values: _x10 60x20}
+      - {series: 'larder_cache_feed_max_lag_seconds{instance="old"}', values: 5x9 stale}
+      - {series: 'larder_cache_feed_max_lag_seconds{instance="new"}', values: _x10 5x20}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="LarderPartitionsWithoutWrites"}', value: 1}
+          - {labels: '{alertname="LarderNodesApart"}', value: 1}
+          - {labels: '{alertname="LarderFeedLags"}', value: 1}
+
+  - name: conditions of a node follow it to its new address
+    interval: 1m
+    input_series:
+      - {series: 'up{job="larder", instance="old"}', values: 1x9 stale}
+      - {series: 'up{job="larder", instance="new"}', values: _x10 1x60}
+      - {series: 'larder_ready{instance="old"}', values: 0x9 stale}
+      - {series: 'larder_ready{instance="new"}', values: _x10 0x60}
+      - {series: 'larder_replicas_quarantined{instance="new"}', values: _x10 1x60}
+      - {series: 'larder_error_replies_total{instance="new", prefix="OOM"}', values: _x10 500+10x60}
+      - {series: 'larder_last_save_failed{instance="old"}', values: 1x9 stale}
+      - {series: 'larder_last_save_failed{instance="new"}', values: _x10 1x60}
+      - {series: 'larder_log_waits_for_disk{instance="new"}', values: _x10 1x60}
+      - {series: 'larder_source_in_step{instance="new"}', values: _x10 0x60}
+      - {series: 'larder_connected_clients{instance="new"}', values: _x10 95x60}
+      - {series: 'larder_maxclients{instance="new"}', values: _x10 100x60}
+      - {series: 'larder_certificate_end_timestamp_seconds{instance="new"}', values: _x10 86400x60}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 45m
+        exp_samples:
+          - {labels: '{alertname="LarderNotReady", instance="new"}', value: 1}
+          - {labels: '{alertname="LarderReplicaQuarantined", instance="new"}', value: 1}
+          - {labels: '{alertname="LarderWritesRefused", instance="new"}', value: 1}
+          - {labels: '{alertname="LarderSaveFailed", instance="new"}', value: 1}
+          - {labels: '{alertname="LarderLogWaits", instance="new"}', value: 1}
+          - {labels: '{alertname="LarderSourceNotInStep", instance="new"}', value: 1}
+          - {labels: '{alertname="LarderClientsNearLimit", instance="new"}', value: 1}
+          - {labels: '{alertname="LarderCertificateEnds", instance="new"}', value: 1}
+
+  - name: nodes that do not come back
+    interval: 1m
+    input_series:
+      - {series: 'up{job="larder", instance="old"}', values: 1x9 stale}
+      - {series: 'up{job="larder", instance="new"}', values: _x10 0x20}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="LarderNodeDown"}', value: 1}
+          - {labels: '{alertname="LarderGone"}', value: 1}
