@@ -141,3 +141,27 @@ fn the_mode_excludes_more_replicas_and_migrations() {
     assert_eq!(say(&cluster[1], "LARDER AFFINITY ADD jobs job:*"), "OK");
     assert!(say(&cluster[2], "CONFIG SET on-partition-loss miss").contains("without affinity rules"));
 }
+
+#[test]
+fn invalidations_and_feeds_go_on_while_a_node_is_stopped() {
+    let mut cluster = filled();
+    let tagged = |node: &Node, tag: &str| each_key(node, |key| format!("GET {tag}{key}")).len();
+    for tag in ["kept", "changed"] {
+        each_key(&cluster[1], |key| format!("CACHE.SET {tag}{key} value TAGS 1 {tag}"));
+    }
+    let heartbeat = "CACHE.FEED feed AT 4102444800000 MAXLAG 1000";
+    for invalidates in [false, true] {
+        cluster[0].stop(LIMIT);
+        assert_eq!(say(&cluster[1], heartbeat), "OK");
+        if invalidates {
+            assert_eq!(say(&cluster[1], "CACHE.INVALIDATE TAGS 1 changed"), "OK");
+        }
+        cluster[0].start_again();
+        cluster.wait_ready();
+        assert_eq!(tagged(&cluster[2], "changed"), if invalidates { 0 } else { KEYS });
+        // The stopped node cannot know which tags it has missed.
+        let kept = tagged(&cluster[2], "kept");
+        assert!(kept > KEYS / 3 && (kept < KEYS) == invalidates, "{kept}");
+        assert_eq!(values(&cluster[2]), ["old"; KEYS]);
+    }
+}

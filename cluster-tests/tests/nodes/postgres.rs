@@ -20,7 +20,10 @@ struct Site {
 
 impl Site {
     fn start(nodes: usize, schema: &str) -> Option<Self> {
-        let cluster = Cluster::start(nodes, &[]);
+        Self::with(Cluster::start(nodes, &[]), schema)
+    }
+
+    fn with(cluster: Cluster, schema: &str) -> Option<Self> {
         let postgres = match Postgres::start() {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
                 leave_out("PostgreSQL");
@@ -257,6 +260,29 @@ fn a_feed_survives_restarts_of_postgres_and_the_loss_of_its_node() {
     site.postgres.start_again();
     site.expect_flushed(&["unrelated"]);
     site.change("DELETE FROM users WHERE id = 4", &["users:4"], &["users:9"]);
+}
+
+/// One of the nodes has the key with the feed's progress.
+#[test]
+fn with_one_replica_a_feed_goes_on_while_a_node_is_stopped() {
+    let cluster = Cluster::start(3, &["--replicas", "1", "--on-partition-loss", "miss"]);
+    let Some(mut site) = Site::with(cluster, USERS) else { return };
+    site.cluster.wait_even();
+    let _follow = site.follow("");
+    for stopped in 0..3 {
+        site.node = (stopped + 1) % 3;
+        let (ranges, port) = (site.cluster.leaders(site.node).unwrap(), site.cluster[stopped].ports().cluster);
+        let is_served = |key: &String| {
+            let slot = site.call(&["CLUSTER", "KEYSLOT", key]).integer() as u16;
+            ranges.iter().any(|range| (range.start..=range.end).contains(&slot) && range.ports[0] != port)
+        };
+        let keys: Vec<String> = (1..=9).map(|id| format!("users:{id}")).filter(is_served).collect();
+        site.cluster[stopped].stop(LIMIT);
+        let id = keys[0].strip_prefix("users:").unwrap();
+        site.change(&format!("UPDATE users SET name = 'n{stopped}' WHERE id = {id}"), &[&keys[0]], &[&keys[1]]);
+        site.cluster[stopped].start_again();
+        site.cluster.wait_ready();
+    }
 }
 
 #[test]

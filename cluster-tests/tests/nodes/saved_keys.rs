@@ -104,6 +104,46 @@ fn one_node_stops_during_a_migration_and_the_others_crash() {
 }
 
 #[test]
+fn keys_are_merged_only_when_one_checkpoint_has_all_of_them() {
+    let mut cluster = Cluster::start(5, &["--keys", "spread"]);
+    fill_and_save(&cluster[0], 10 * KEYS);
+    let merged = run_larder(&["keys", "together", "--node", &cluster[0].address().to_string()]).unwrap();
+    assert!(merged.status.success(), "{merged:?}");
+    (0..5).for_each(|node| cluster[node].kill());
+    start_all(&mut cluster, &[0, 1, 2, 3, 4]);
+    check(&cluster[0], 10 * KEYS);
+}
+
+#[test]
+fn a_flush_is_not_undone_by_the_restore_of_moved_keys() {
+    let mut cluster = Cluster::start(5, &["--keys", "spread"]);
+    fill_and_save(&cluster[0], KEYS);
+    let in_the_way: Vec<_> = (0..5).map(|node| cluster[node].data_dir().join("items.saved.new")).collect();
+    let block = |path| wait_until("no checkpoint", LIMIT, || fs::create_dir(path).map_err(|error| error.to_string()));
+    in_the_way.iter().for_each(|path| _ = block(path));
+    assert_eq!(ask(&cluster[0], "LARDER AFFINITY ADD g key:1*").text(), "OK");
+    wait_until("the keys have moved", LIMIT, || {
+        let list = ask(&cluster[0], "LARDER AFFINITY LIST JSON").text();
+        if list.contains("\"active\"") { Ok(()) } else { Err(list) }
+    });
+    fs::remove_dir(&in_the_way[0]).unwrap();
+    cluster[0].stop(LIMIT);
+    (1..5).for_each(|node| cluster[node].kill());
+    in_the_way[1..].iter().for_each(|path| fs::remove_dir(path).unwrap());
+    (0..5).for_each(|node| cluster[node].start_again());
+    let until_served = |command: &str| {
+        let answer = || match cluster[1].connect().and_then(|mut client| client.words(command)) {
+            Ok(Value::Error(error)) => Err(error),
+            reply => reply.map_err(|error| error.to_string()),
+        };
+        wait_until(command, LIMIT, answer).0
+    };
+    until_served("FLUSHALL");
+    let exists = (0..KEYS).fold("EXISTS".to_owned(), |words, key| format!("{words} key:{key}"));
+    assert_eq!(until_served(&exists), Value::Integer(0));
+}
+
+#[test]
 fn a_checkpoint_that_is_newer_than_its_directory_is_loaded() {
     let mut cluster = Cluster::start(1, &[]);
     cluster[0].stop(LIMIT);

@@ -96,6 +96,8 @@ impl FeatureLevel {
     pub const SAVED_KEYS: Self = Self(4);
     /// The metadata group records which losses an operator has acknowledged.
     pub const ACKNOWLEDGED_LOSSES: Self = Self(4);
+    /// Invalidations skip the partitions of a node that has shut down.
+    pub const SKIPPED_INVALIDATIONS: Self = Self(4);
     /// The highest level that this program supports.
     pub const NEWEST: Self = Self(4);
 

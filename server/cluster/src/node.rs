@@ -296,7 +296,7 @@ impl ClusterNode {
     /// Stops the groups and the metadata group. The process ends after this.
     pub fn stop(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            self.member.replicas.stop_all().await;
+            self.member.stop_replicas().await;
             if let Err(error) = self.metadata.shutdown().await {
                 tracing::warn!(%error, "the metadata group did not shut down cleanly");
             }

@@ -105,6 +105,17 @@ impl Cache {
         }
     }
 
+    /// Makes one attempt, and returns whether it has succeeded within `limit`.
+    pub async fn try_call(&mut self, command: impl ToArgs, limit: Duration) -> bool {
+        let command = Command::new(command);
+        let words: Vec<&[u8]> = command.words().collect();
+        let reply = timeout(limit, self.attempt(&words)).await;
+        if reply.is_err() {
+            self.connection = None;
+        }
+        matches!(reply, Ok(Ok(_)))
+    }
+
     fn move_on(&mut self) {
         (self.connection, self.turn) = (None, self.turn + 1);
     }

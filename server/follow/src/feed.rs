@@ -23,6 +23,8 @@ const VISIBILITY_PAUSE_MIN: Duration = Duration::from_millis(1);
 const VISIBILITY_PAUSE_MAX: Duration = Duration::from_millis(20);
 /// The silence after which the stream counts as lost. Each heartbeat asks for a keepalive.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
+/// How long the feed goes on without recording its position: longer than a stopped node is waited for.
+const UNRECORDED_MAX: Duration = Duration::from_secs(75);
 
 /// The end of the log. It is the insert position, because an asynchronous commit is visible before it is flushed.
 /// Postgres streams only what is flushed, and may leave the rest for many seconds, so an empty message flushes it.
@@ -44,12 +46,15 @@ pub(crate) struct Feed<'a, 'b> {
     collector: Collector,
     heartbeats: VecDeque<Heartbeat>,
     heard: Instant,
+    /// The last position that Larder has recorded, and when.
+    recorded: (Lsn, Instant),
 }
 
 impl<'a, 'b> Feed<'a, 'b> {
     pub fn new(slot: &'a mut Slot<'b>, cache: &'a mut Cache, mut session: Session) -> Self {
         let collector = Collector::new(std::mem::take(&mut session.rules));
-        Self { slot, cache, session, collector, heartbeats: VecDeque::new(), heard: Instant::now() }
+        let recorded = (session.progress.position, Instant::now());
+        Self { slot, cache, session, collector, heartbeats: VecDeque::new(), heard: Instant::now(), recorded }
     }
 
     pub async fn run(mut self) -> Error {
@@ -146,8 +151,16 @@ impl<'a, 'b> Feed<'a, 'b> {
     /// Records the position in Larder, and then lets Postgres discard the log before it.
     async fn confirm(&mut self) -> Result<(), Error> {
         let Session { stream, progress, .. } = &mut self.session;
-        self.cache.call(("SET", progress::key(&self.slot.settings.slot), progress.encode())).await?;
-        stream.send_copy(&pgoutput::status(progress.position, true)).await
+        let (key, record) = (progress::key(&self.slot.settings.slot), progress.encode());
+        // The key's partition may be restarting, while the others need their invalidations.
+        let limit = self.slot.settings.lag_max / HEARTBEATS_PER_LAG;
+        if self.recorded.1.elapsed() > UNRECORDED_MAX {
+            self.cache.call(("SET", key, record)).await?;
+            self.recorded = (progress.position, Instant::now());
+        } else if self.cache.try_call(("SET", key, record), limit).await {
+            self.recorded = (progress.position, Instant::now());
+        }
+        stream.send_copy(&pgoutput::status(self.recorded.0, true)).await
     }
 
     /// Sends Larder the newest heartbeat that the invalidations have passed.

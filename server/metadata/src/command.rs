@@ -159,6 +159,10 @@ pub enum MetadataCommand {
     },
     /// Records that the replicas which kept their ids across this restart have caught up.
     Resumed { no: NodeNo, incarnation: Incarnation },
+    /// Records that the replicas of this start of a node have stopped for good.
+    Stopped { node: ReplicaId },
+    /// Records that these partitions miss an invalidation. Fails unless all of them are still stopped.
+    SkipInvalidation { partitions: Vec<u16> },
     /// Changes a node's lease, whose version must be `expected`.
     ChangeLease { no: NodeNo, expected: u64, change: super::LeaseChange },
     /// Records that an operator knows of the first `count` [losses](super::MetadataState::losses).
@@ -309,6 +313,7 @@ impl MetadataCommand {
             Self::RaiseLevel { to } => *to,
             // Proposed at a lower level, but only while no older program runs. One that finds it in the log stops.
             Self::ForceLevel { .. } => FeatureLevel::FORCED_LEVEL,
+            Self::Stopped { .. } | Self::SkipInvalidation { .. } => FeatureLevel::SKIPPED_INVALIDATIONS,
             Self::AcknowledgeLosses { .. } => FeatureLevel::ACKNOWLEDGED_LOSSES,
             Self::SetAddresses { .. } => FeatureLevel::ADDRESS_CHANGES,
             Self::ChangeLease { .. } => FeatureLevel::NODE_LEASES,

@@ -69,6 +69,7 @@ impl MetadataState {
             replaced: false,
             away,
             resuming: resumed.iter().any(Option::is_some),
+            stopped: false,
             lease,
         };
         self.nodes.insert(no, record);

@@ -36,6 +36,38 @@ impl MetadataState {
         Ok(Applied::Done)
     }
 
+    pub(super) fn note_stopped(&mut self, start: ReplicaId) -> MetadataResponse {
+        self.require(FeatureLevel::SKIPPED_INVALIDATIONS)?;
+        self.check_starts(&[start])?;
+        self.nodes.get_mut(&start.node).ok_or(Refused::UnknownNode(start.node))?.stopped = true;
+        self.epoch += 1;
+        Ok(Applied::Done)
+    }
+
+    /// With `on-partition-loss miss`, the partitions whose only replica has shut down. They serve again only in a new
+    /// generation, and no keys migrate to or from them.
+    pub fn stopped_partitions(&self) -> Vec<u16> {
+        let is_stopped = |record: &PartitionRecord| match (&record.voters[..], &record.planned) {
+            ([only], None) => self.nodes.get(&only.node).is_some_and(|node| node.stopped),
+            _ => false,
+        };
+        let all = (0..).zip(&self.partitions).filter(|(_, record)| is_stopped(record) && self.tolerates_loss());
+        all.map(|(id, _)| id).collect()
+    }
+
+    pub(super) fn skip_invalidation(&mut self, partitions: &[u16]) -> MetadataResponse {
+        self.require(FeatureLevel::SKIPPED_INVALIDATIONS)?;
+        let stopped = self.stopped_partitions();
+        if !partitions.iter().all(|id| stopped.contains(id)) {
+            return Err(stale(format!("the stopped partitions {partitions:?}"), format!("{stopped:?}")));
+        }
+        for id in partitions {
+            let record = &mut self.partitions[usize::from(*id)];
+            record.last_loss = Some(record.generation + 1);
+        }
+        Ok(Applied::Done)
+    }
+
     /// How often a partition has begun a generation that may lack acknowledged writes.
     pub fn losses(&self) -> u64 {
         self.partitions.iter().map(|record| u64::from(record.losses)).sum()
@@ -110,6 +142,21 @@ mod tests {
 
     fn is_dead(state: &MetadataState, replica: ReplicaId) -> bool {
         state.is_dead(&state.partitions[0], replica)
+    }
+
+    #[test]
+    fn a_partition_may_miss_invalidations_only_while_its_node_is_stopped() {
+        let mut state = three(FeatureLevel::NEWEST);
+        settle(&mut state, 2, &[replica(1, 1)]);
+        state.apply(Command::ChangeSettings { replicas: 1 }).unwrap();
+        state.shared_settings.insert("on-partition-loss".into(), "miss".into());
+        let skip = Command::SkipInvalidation { partitions: vec![0] };
+        assert!(state.apply(skip.clone()).is_err());
+        state.apply(Command::Stopped { node: replica(1, 1) }).unwrap();
+        state.apply(skip.clone()).unwrap();
+        assert_eq!((state.partitions[0].last_loss, state.losses()), (Some(state.partitions[0].generation + 1), 0));
+        start(&mut state, 1, 2, &[1]);
+        assert!(state.apply(Command::Stopped { node: replica(1, 1) }).is_err() && state.apply(skip).is_err());
     }
 
     #[test]

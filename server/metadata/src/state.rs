@@ -131,6 +131,9 @@ pub struct NodeRecord {
     /// Replicas of the node have kept their ids over its last start, and have not all caught up yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub resuming: bool,
+    /// The node is shutting down, and its replicas serve nothing until its next start.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stopped: bool,
     #[serde(default, skip_serializing_if = "NodeLease::is_default")]
     pub lease: NodeLease,
 }
@@ -157,7 +160,7 @@ pub struct PartitionRecord {
     pub target: Vec<NodeNo>,
     /// How often a new generation began that may lack acknowledged writes.
     pub losses: u32,
-    /// The last such generation. It may lack invalidations, so tagged items of earlier ones are dropped.
+    /// The last such generation, or the one after skipped invalidations. Tagged items of earlier ones are dropped.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_loss: Option<u32>,
     /// Replica ids that differ from their node's incarnation: later ones if the node had held the partition before,

@@ -456,6 +456,10 @@ fn cluster(page: &mut Page, node: &Node) {
     let help = "Unix time of the panic that ended the previous process of this node; 0 if none did.";
     page.gauge("fatal_panic_timestamp_seconds", help, super::panics::previous().map_or(0, |it| it.time_ms / 1000));
     page.gauge("cluster_epoch", "Version of the placement.", topology.epoch);
+    losses(page, &state);
+}
+
+fn losses(page: &mut Page, state: &larder_metadata::MetadataState) {
     page.about(
         "partition_losses_total",
         "counter",

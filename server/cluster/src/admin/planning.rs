@@ -209,6 +209,7 @@ pub(crate) fn record(no: NodeNo, weight: u64, zone: Option<String>) -> NodeRecor
         replaced: false,
         away: false,
         resuming: false,
+        stopped: false,
         lease: Default::default(),
     }
 }

@@ -6,6 +6,7 @@ use crate::member::Member;
 use crate::rpc::service;
 use bytes::Bytes;
 use futures::future::join_all;
+use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{Incarnation, NodeNo};
 use larder_base::topology::NodeState;
 use larder_metadata::{LeaseChange, LeaseState, MetadataCommand, MetadataState, NodeLease, NodeRecord};
@@ -161,6 +162,16 @@ impl<RT: AsyncRuntime> Member<RT> {
             (Bytes::from(serde_json::to_vec(&renewal).unwrap_or_default()), Duration::from_nanos(REPORT_NS));
         let grantors = state.nodes.get(&self.me.node).into_iter().flat_map(|me| &me.lease.grantors);
         join_all(grantors.map(|to| self.links.call(*to, service::NODE_LEASE, body.clone(), timeout))).await;
+    }
+
+    /// Stops the replicas for good. With `on-partition-loss miss`, invalidations then go on without them.
+    pub async fn stop_replicas(&self) {
+        self.replicas.stop_all().await;
+        let state = self.metadata.state();
+        if state.tolerates_loss() && state.level >= FeatureLevel::SKIPPED_INVALIDATIONS && state.nodes.len() > 1 {
+            let stopped = self.metadata.propose(MetadataCommand::Stopped { node: self.me });
+            self.env.timeout(Duration::from_nanos(REPORT_NS), stopped).await;
+        }
     }
 
     /// The members that follow this one by number, reachable ones first. None in a cluster of fewer than three.

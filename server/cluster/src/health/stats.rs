@@ -49,7 +49,7 @@ pub struct PeerStats {
     /// Rate of incoming snapshots in bytes per second; 0 if the node has not received a large one recently.
     pub speed: u64,
     /// When each partition in the node's checkpoint was saved. Version 0.3 does not report it.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub saved_ms: Option<BTreeMap<u16, u64>>,
     #[serde(default)]
     #[serde(rename = "news")]

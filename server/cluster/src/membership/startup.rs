@@ -194,7 +194,7 @@ impl Startup {
         Ok(MetadataGroup::open(path, me, link, MetadataTiming::default()).await?)
     }
 
-    /// Starts to answer other nodes, and registers this start. `missing_host` is advertised although the machine lacks it.
+    /// Starts to answer other nodes, and registers this start. `missing_host` is advertised, if there is one.
     async fn connect_and_register(
         &mut self,
         origin: StartKind,

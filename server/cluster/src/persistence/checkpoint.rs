@@ -158,7 +158,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
     ) -> Result<WrittenCheckpoint, CheckpointError> {
         let path = data_dir.join(FILE_NAME);
         let cluster = state.cluster.as_ref().map(|cluster| cluster.id).unwrap_or_default();
-        let previous = own_checkpoint(data_dir, cluster).filter(|_| state.level >= FeatureLevel::SAVED_KEYS);
+        let previous = own_checkpoint(data_dir, cluster)?.filter(|_| state.level >= FeatureLevel::SAVED_KEYS);
         for attempt in 0..ATTEMPTS {
             let mut writer = CheckpointWriter::create(&path, cluster)?;
             let changes = self.host.wal.get().map(|wal| WalPrefix::begin(wal, self.cells().len())).transpose();
@@ -381,8 +381,8 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         self.startup_checkpoint.get().is_some_and(|stored| stored.is_lent(id))
     }
 
-    /// Carries over the previous checkpoint's section of a partition that has no data in memory, if it `is_retained`, or
-    /// if it is assigned to this node: it may not be loaded yet.
+    /// Carries over the previous checkpoint's section of a partition that has no data in memory, if it `is_retained`,
+    /// or if it is assigned to this node: it may not be loaded yet.
     fn carry_over_section(
         &self,
         writer: &mut CheckpointWriter,

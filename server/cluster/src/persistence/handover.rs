@@ -4,7 +4,7 @@
 //! [retains](super::retention) is released once the checkpoints of voters supersede it. A drained node leaves only when
 //! it retains nothing.
 
-use super::retention::{CheckpointReport, Request};
+use super::retention::{CheckpointReport, Disks, Request};
 use crate::member::Member;
 use futures::future::join_all;
 use larder_base::feature_level::FeatureLevel;
@@ -22,6 +22,9 @@ use std::time::Duration;
 /// The pause between two reviews while something changes or is awaited, and otherwise.
 const PERIOD: Duration = Duration::from_millis(250);
 const IDLE_PERIOD_NS: u64 = 10_000_000_000;
+/// The pause after a drain's first round of checkpoints, and how often it doubles.
+const ROUND_PAUSE_NS: u64 = 250_000_000;
+const ROUND_DOUBLINGS_MAX: u32 = 10;
 
 type Reports = BTreeMap<NodeNo, CheckpointReport>;
 
@@ -108,10 +111,36 @@ fn is_in_cut(holding: &Holding, first: &Holding, state: &MetadataState) -> bool 
         && (id.0 >= state.initial_partitions() || epoch == first.section.position.map_epoch)
 }
 
+impl Disks {
+    /// Whether keys may be merged: the first partition then loads them from one file, which must have all saved keys.
+    /// If no voter has such a file, they are asked for one. `last_change` is that of the first partition's key map.
+    pub async fn prepare_merge(&self, state: &MetadataState, last_change: u64) -> bool {
+        let members = || state.nodes.values().filter(|node| !node.state.is_gone()).map(|node| node.no);
+        if state.level < FeatureLevel::SAVED_KEYS || members().count() <= state.replicas() {
+            return true;
+        }
+        let reports = self.survey(members()).await;
+        let has_all_replicas = |no: &NodeNo| state.partitions.iter().all(|record| votes(record, *no));
+        let hosts = || reports.iter().filter(|(no, _)| has_all_replicas(no));
+        let has_all_keys = |report: &CheckpointReport| {
+            let sections: Vec<&Holding> = report.holdings.iter().filter(|it| !it.is_retained).collect();
+            has_cut(&sections, state, |first| first.is_merged() || first.last_change() == last_change)
+        };
+        if reports.values().all(|it| it.holdings.is_empty() || !it.saves) || hosts().any(|(_, it)| has_all_keys(it)) {
+            return true;
+        }
+        let idle = hosts().filter(|(_, report)| report.saves && !report.is_saving);
+        join_all(idle.map(|(no, _)| self.ask(*no, &Request::Save { is_urgent: true }))).await;
+        false
+    }
+}
+
 /// The checkpoints that a drain has asked all nodes for.
 #[derive(Default)]
 struct Rounds {
     count: u32,
+    /// The boot time before which there is no further round. Rounds that do not help become rare.
+    due_ns: u64,
     /// The version of the key map at the last review.
     map_version: u64,
 }
@@ -158,9 +187,15 @@ impl<RT: AsyncRuntime> Member<RT> {
         // While keys migrate, only a coordinated checkpoint has one key map, and another round would be no better.
         let map_version = self.routes.key_map_version();
         let is_still = std::mem::replace(&mut rounds.map_version, map_version) == map_version;
-        if waiting.is_disjoint(&retaining) {
-            rounds.count = 0;
-        } else if savers.is_empty() && (rounds.count == 0 || is_still) && !reports.values().any(|it| it.is_saving) {
+        let now_ns = (self.env.boot_ns)();
+        let is_due = rounds.count == 0 || is_still && now_ns >= rounds.due_ns;
+        if members().any(|node| !reports.contains_key(&node.no) && !leaving.contains(&node.no)) && rounds.count > 0 {
+            // No round can help until that node is back, and then one will.
+            rounds.count = 1;
+        } else if waiting.is_disjoint(&retaining) {
+            (rounds.count, rounds.due_ns) = (0, 0);
+        } else if savers.is_empty() && is_due && !reports.values().any(|it| it.is_saving) {
+            rounds.due_ns = now_ns + (ROUND_PAUSE_NS << rounds.count.min(ROUND_DOUBLINGS_MAX));
             rounds.count += 1;
             savers.extend(reports.iter().filter(|(no, it)| it.saves && !leaving.contains(no)).map(|(no, _)| *no));
         }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! running:  checkpointer (when) --> checkpoint (what) --> items.saved, and the WAL before it is removed
-//! start:    inspection --> recovery (checkpoint + WAL, by replay) --> plan --+--> resume: the replica rejoins its group
+//! start:    inspection --> recovery (checkpoint + WAL, by replay) --> plan --+--> resume
 //!                                                                            +--> new_generation
 //! moves:    retention (what this node keeps) <-- handover (until it is saved elsewhere); moved_keys (restores it)
 //! ```

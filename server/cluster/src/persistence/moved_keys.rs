@@ -10,6 +10,11 @@ use larder_keyspace::key_map::{KeyMap, Ownership};
 use larder_keyspace::{Keyspace, SnapshotLoader, filter_items};
 use larder_metadata::MetadataState;
 use larder_persist::checkpoint::Holding;
+use std::time::Duration;
+
+/// How long a repair waits for nodes, and for the checkpoints of those that answer.
+const NODES_WAIT: Duration = Duration::from_secs(30);
+const FILES_WAIT: Duration = Duration::from_secs(60);
 
 /// A node has not answered, or cannot read its checkpoint.
 #[derive(Debug)]
@@ -25,7 +30,7 @@ fn may_have_moved(earlier: &KeyMap, from: impl Fn(PartitionId) -> bool, later: &
 
 impl Disks {
     /// Passes the keys that the partition owns under `later`, but not under its `own` map, to `restore`, a few at a
-    /// time. Tagged items are left out. Unless it `insists`, it does without nodes and files that are unavailable.
+    /// time. Tagged items are left out. Once it has `waited` long, it does without unavailable nodes and files.
     ///
     /// # Errors
     /// If it has to be repeated, also because `restore` has returned false.
@@ -34,7 +39,7 @@ impl Disks {
         state: &MetadataState,
         own: &KeyMap,
         later: &Ownership,
-        insists: bool,
+        waited: Duration,
         restore: impl Fn(Keyspace) -> F,
     ) -> Result<(), Unavailable> {
         if !may_have_moved(own, |_| true, later) {
@@ -43,7 +48,7 @@ impl Disks {
         let members = || state.nodes.values().filter(|node| !node.state.is_gone()).map(|node| node.no);
         let reports = self.survey(members()).await;
         let has_checkpoints = reports.values().any(|report| report.saves || !report.holdings.is_empty());
-        if insists && has_checkpoints && reports.len() < members().count() {
+        if waited < NODES_WAIT && has_checkpoints && reports.len() < members().count() {
             return Err(Unavailable);
         }
         let is_source = |it: &Holding| {
@@ -57,17 +62,23 @@ impl Disks {
             sources.extend(report.holdings.iter().filter(|it| is_source(it)).map(|it| (*no, report.checksum, it)));
         }
         sources.sort_by_key(|(no, _, it)| std::cmp::Reverse((it.rank(), *no == self.me)));
-        let mut read: Vec<Holding> = Vec::new();
+        let (mut read, mut unread) = (Vec::<Holding>::new(), Vec::<&Holding>::new());
         for (no, checksum, holding) in sources {
             if read.iter().any(|it| it.has_keys_of(holding)) {
                 continue;
             }
+            // A section that cannot be read may have deleted a key. Another copy of it will do.
+            let hiding = unread.iter().filter(|it| !holding.has_keys_of(it)).copied();
+            let hiding: Vec<Holding> = read.iter().chain(hiding).cloned().collect();
             let is_wanted = |key: &[u8]| {
-                later.owns(key) && own.partition_of(key) != later.partition && holding.is_latest(key, &read)
+                later.owns(key) && own.partition_of(key) != later.partition && holding.is_latest(key, &hiding)
             };
             match self.read_section(no, checksum, holding, is_wanted, &restore).await {
                 Some(true) => read.push(holding.clone()),
-                None if !insists => tracing::warn!(peer = no.0, "a checkpoint cannot be read: it may have lost keys"),
+                None if waited >= FILES_WAIT => {
+                    tracing::warn!(peer = no.0, "a checkpoint cannot be read: it may have lost keys");
+                    unread.push(holding);
+                }
                 _ => return Err(Unavailable),
             }
         }

@@ -253,7 +253,7 @@ impl Recovery {
             let written = SectionHeader { id: partition.id(), position, raft: replica.raft.as_ref() };
             write_replica(&mut writer, written, &mut reader, |_, _| Ok(()))?;
         }
-        if let Some(previous) = own_checkpoint(&self.data_dir, self.cluster) {
+        if let Some(previous) = own_checkpoint(&self.data_dir, self.cluster)? {
             writer.retain(&previous, self.loader.partitions, |_| false)?;
         }
         writer.finish()?;

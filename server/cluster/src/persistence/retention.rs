@@ -68,10 +68,13 @@ struct State {
     read: Option<(Arc<CheckpointFile>, u32)>,
 }
 
-/// The checkpoint in `data_dir`, if it can be read and has the history of this cluster.
-pub(super) fn own_checkpoint(data_dir: &Path, cluster: [u8; 20]) -> Option<CheckpointFile> {
-    let file = CheckpointFile::open(&data_dir.join(FILE_NAME)).ok()??;
-    (file.cluster() == cluster && !Adoption::of(data_dir).is_of(&file, cluster)).then_some(file)
+/// The checkpoint in `data_dir`, if it is intact and has the history of this cluster. Fails if a retry may tell.
+pub(super) fn own_checkpoint(data_dir: &Path, cluster: [u8; 20]) -> Result<Option<CheckpointFile>, CheckpointError> {
+    let is_own = |file: &CheckpointFile| file.cluster() == cluster && !Adoption::of(data_dir).is_of(file, cluster);
+    match CheckpointFile::open(&data_dir.join(FILE_NAME)) {
+        Err(error) if error.is_transient() => Err(error),
+        opened => Ok(opened.ok().flatten().filter(is_own)),
+    }
 }
 
 impl Retention {
@@ -80,13 +83,14 @@ impl Retention {
         self.refresh();
     }
 
-    fn file(&self) -> Option<CheckpointFile> {
-        self.place.get().and_then(|(data_dir, cluster)| own_checkpoint(data_dir, cluster.id))
+    fn file(&self) -> Result<Option<CheckpointFile>, CheckpointError> {
+        self.place.get().map_or(Ok(None), |(data_dir, cluster)| own_checkpoint(data_dir, cluster.id))
     }
 
     /// Reads the index of the checkpoint, if that was replaced.
     fn refresh(&self) {
-        let (_opening, file) = (self.opening.lock(), self.file());
+        let _opening = self.opening.lock();
+        let Ok(file) = self.file() else { return };
         let checksum = file.as_ref().map_or(0, CheckpointFile::checksum);
         if self.state.lock().report.checksum != checksum {
             let initial = self.place.get().map(|(_, cluster)| cluster.settings.partitions);
@@ -171,7 +175,7 @@ impl Retention {
 
     fn read(&self, checksum: u64, section: &Section) -> Option<Vec<u8>> {
         let open = self.state.lock().read.clone().map(|(file, _)| file).filter(|file| file.checksum() == checksum);
-        let file = open.or_else(|| self.file().filter(|file| file.checksum() == checksum).map(Arc::new))?;
+        let file = open.or_else(|| self.file().ok()?.filter(|file| file.checksum() == checksum).map(Arc::new))?;
         self.state.lock().read = Some((Arc::clone(&file), 0));
         let (mut frames, mut answer) = (file.frames(section).ok()?, Vec::new());
         while answer.len() < READ_BYTES

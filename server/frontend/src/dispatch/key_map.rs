@@ -9,7 +9,7 @@ use super::route::{Delivery, Failure};
 use super::scan_step::parse_step;
 use super::transaction::Migrator;
 use bytes::BytesMut;
-use futures::future::{BoxFuture, join_all};
+use futures::future::{BoxFuture, join_all, try_join_all};
 use larder_base::ids::{ClientId, DatabaseNo, PartitionId};
 use larder_base::planted::{Bug, planted};
 use larder_cluster::placement::layout;
@@ -32,8 +32,9 @@ use std::time::Duration;
 const PERIOD: Duration = Duration::from_millis(250);
 /// How long a background task waits for the key map of a partition.
 const POLL_TIMEOUT: Duration = Duration::from_millis(750);
-/// How long the repair of a partition waits for nodes whose checkpoints may have its keys.
-const REPAIR_WAIT_NS: u64 = 30_000_000_000;
+/// How often, and at what interval, a write to whole databases checks whether all partitions are repaired.
+const REPAIR_POLLS_MAX: u32 = 100;
+const REPAIR_POLL_PAUSE: Duration = Duration::from_millis(50);
 /// Nodes and rules must be unchanged for this many periods before a new layout is planned.
 const STABLE_PERIODS: u32 = 4;
 
@@ -53,17 +54,46 @@ impl Dispatcher {
     /// Adopts the key map of a partition, if that is later. The first partition always has the latest.
     pub(crate) fn refresh_key_map(&self, from: PartitionId) -> BoxFuture<'_, Result<Arc<KeyMap>, Failure>> {
         Box::pin(async move {
-            let known = self.routes.key_map_version().to_le_bytes();
-            let replies =
-                match self.deliver(&self.keyless_step(from, &GET_MAP, &[&known], ClientId::NONE), self.now()).await {
-                    Delivery::Applied(replies) if !replies.bytes.starts_with(b"-") => replies,
-                    _ => return Err(Failure::Down),
-                };
-            if let Some(map) = string_of(replies.get(0)).and_then(KeyMap::decode) {
-                self.routes.observe_key_map(&Arc::new(map));
-            }
+            self.key_map_of(from, self.routes.key_map_version()).await?;
             Ok(self.routes.key_map())
         })
+    }
+
+    /// The key map of a partition, if that is later than the version `known`. This node adopts it if it is the latest.
+    async fn key_map_of(&self, id: PartitionId, known: u64) -> Result<Option<Arc<KeyMap>>, Failure> {
+        let step = self.keyless_step(id, &GET_MAP, &[&known.to_le_bytes()], ClientId::NONE);
+        match self.deliver(&step, self.now()).await {
+            Delivery::Applied(replies) if !replies.bytes.starts_with(b"-") => {
+                let map = string_of(replies.get(0)).and_then(KeyMap::decode).map(Arc::new);
+                Ok(map.inspect(|map| self.routes.observe_key_map(map)))
+            }
+            _ => Err(Failure::Down),
+        }
+    }
+
+    /// Waits until no partition may still get saved keys back, which would undo a flush.
+    pub(crate) async fn until_repaired(&self) -> Result<(), Failure> {
+        let may_restore = |state: &Arc<MetadataState>| {
+            let had_loss = state.partitions.iter().any(|record| record.last_loss.is_some());
+            had_loss && state.plan.is_some() && state.restores_moved_keys() && !self.routes.is_merged()
+        };
+        if !self.routes.metadata().map(|it| it.state()).as_ref().is_some_and(may_restore) {
+            return Ok(());
+        }
+        self.survey_key_maps().await;
+        for _ in 0..REPAIR_POLLS_MAX {
+            let latest = self.routes.key_map();
+            let has_all = async |id| {
+                let own = self.key_map_of(id, 0).await?;
+                Ok(own.map_or(0, |map| map.last_change_of(id)) >= latest.last_change_of(id))
+            };
+            let all: Result<Vec<bool>, Failure> = try_join_all(latest.partitions().into_iter().map(has_all)).await;
+            if !all?.contains(&false) {
+                return Ok(());
+            }
+            (self.env.sleep)(REPAIR_POLL_PAUSE).await;
+        }
+        Err(Failure::Down)
     }
 
     /// The key map as of now. Asks no partition where keys cannot have migrated.
@@ -189,8 +219,8 @@ impl Dispatcher {
         let mut repairs = Vec::new();
         for (own, later) in behind {
             let now_ns = self.now().boot_ns;
-            let insists = now_ns < *waits.entry(later.partition).or_insert(now_ns) + REPAIR_WAIT_NS;
-            if self.restore_moved_keys(own, &later, insists).await {
+            let waited = Duration::from_nanos(now_ns.saturating_sub(*waits.entry(later.partition).or_insert(now_ns)));
+            if self.restore_moved_keys(own, &later, waited).await {
                 repairs.push(self.keyless_step(later.partition, &REPAIR_MAP, &[&later.encode()], ClientId::NONE));
             }
         }
@@ -201,7 +231,7 @@ impl Dispatcher {
 
     /// Gives a partition the saved keys that have migrated to it since its `own` map. It refuses commands on them until
     /// its repair. Returns whether that may follow.
-    async fn restore_moved_keys(&self, own: Option<Arc<KeyMap>>, later: &Ownership, insists: bool) -> bool {
+    async fn restore_moved_keys(&self, own: Option<Arc<KeyMap>>, later: &Ownership, waited: Duration) -> bool {
         let Some((disks, state)) = self.routes.disks().zip(self.routes.metadata().map(|it| it.state())) else {
             return true;
         };
@@ -219,7 +249,7 @@ impl Dispatcher {
                 matches!(delivery, Delivery::Applied(replies) if replies.bytes.starts_with(b"+"))
             }
         };
-        let is_done = disks.read_moved_keys(&state, &own, later, insists, restore).await.is_ok();
+        let is_done = disks.read_moved_keys(&state, &own, later, waited, restore).await.is_ok();
         if let (true, keys @ 1..) = (is_done, restored.load(Relaxed)) {
             tracing::info!(partition = id.0, keys, "restored migrated keys from the checkpoints of their sources");
         }

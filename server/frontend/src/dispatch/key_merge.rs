@@ -7,6 +7,7 @@ use super::{ClockReading, Dispatcher, Rejection};
 use bytes::BytesMut;
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use larder_base::ids::PartitionId;
 use larder_base::map_epoch::{KeyOrder, KeyPlan, PartitionMapEpoch};
 use larder_cluster::placement::layout::has_outgrown_one_partition;
 use larder_config::setting;
@@ -223,6 +224,16 @@ impl Dispatcher {
         let rests = self.now().boot_ns < self.routes.map_epoch_since_ns() + REST_NS;
         if is_early || rests && !self.routes.map_epoch().is_first() {
             return Attempt::NotYet(MergeError { refused: true, reason: "they have just moved".to_owned() });
+        }
+        if let Some((disks, metadata)) = self.routes.disks().zip(self.routes.metadata())
+            && merged
+            && !(plan.under_way || plan.stay_spread)
+            && !disks.prepare_merge(&metadata.state(), self.routes.key_map().last_change_of(PartitionId(0))).await
+        {
+            return Attempt::Failed(MergeError {
+                refused: true,
+                reason: "no node has saved all of them yet".to_owned(),
+            });
         }
         let map_epoch = match self.node.request_key_plan(KeyOrder::MergeOrSplit { merged, from }).await {
             Ok(map_epoch) => map_epoch,

@@ -38,6 +38,9 @@ impl ClientExecutor {
             self.dispatcher.stats.traffic.lock().node_by_node += 1;
         }
         let dispatcher = Arc::clone(&self.dispatcher);
+        if entry.is_write() {
+            Box::pin(dispatcher.until_repaired()).await.map_err(|failure| dispatcher.rejection(failure, 0))?;
+        }
         let _none_moves = dispatcher.merge_lock.read().await;
         self.cached.merged = dispatcher.routes.is_merged();
         let (mark, mut suspension) = (out.len(), None);

@@ -53,8 +53,7 @@ impl ClientExecutor {
         args: Args<'_>,
     ) -> Result<Result<(), Setback>, CommandError> {
         if is_feed {
-            feed::parse(args)?;
-            return Ok(self.dispatcher.set_feed(sender, args).await);
+            return Ok(self.dispatcher.set_feed(sender, args, feed::parse(args)?).await);
         }
         let invalidation = invalidate::parse(args, self.dispatcher.partition(PartitionId(0)).seed())?;
         Ok(self.dispatcher.invalidate(sender, &invalidation).await)

@@ -1,5 +1,5 @@
-//! Records the backup that a node was restored from: a checkpoint of another cluster, or one that is newer than the rest
-//! of the data directory. Until its next checkpoint, the node restores the same backup after a crash.
+//! Records the backup that a node was restored from: a checkpoint of another cluster, or one that is newer than the
+//! rest of the data directory. Until its next checkpoint, the node restores the same backup after a crash.
 
 use super::CheckpointFile;
 use std::fs::{self, File};

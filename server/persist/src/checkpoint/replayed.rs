@@ -102,7 +102,9 @@ mod tests {
     fn replicas(count: u16) -> Vec<(Section, Keyspace)> {
         let replica = |id| {
             let mut keyspace = Keyspace::of_shape(SEED, KeyspaceShape::FIRST);
-            keyspace.set_string(format!("key:{id}").as_bytes(), b"value", Deadline::Clear, None);
+            let map = larder_keyspace::key_map::KeyMap::initial(count, SEED);
+            let key = (0..=u8::MAX).find(|key| map.partition_of(&[*key]).0 == id).unwrap();
+            keyspace.set_string(&[key], b"value", Deadline::Clear, None);
             (Section::new(PartitionId(id), Position::default(), 7, KeyspaceShape::FIRST), keyspace)
         };
         (0..count).map(replica).collect()

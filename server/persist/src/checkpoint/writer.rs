@@ -178,7 +178,7 @@ impl CheckpointWriter {
 
     /// Appends the items of the `previous` checkpoint that no later section owns: their keys have moved, and may be in
     /// no other file. To be called after the last section. Sections that are `released` are left out, and so is what
-    /// cannot be read. `initial` is the number of partitions that the cluster was founded with.
+    /// is damaged. `initial` is the number of partitions that the cluster was founded with.
     pub fn retain(
         &mut self,
         previous: &CheckpointFile,
@@ -188,6 +188,8 @@ impl CheckpointWriter {
         let holding =
             |(section, head): (_, &SnapshotHead)| Some(Holding::new(section, head.key_map().ok()?, Some(initial)));
         let current: Vec<Holding> = self.index.sections.iter().zip(&self.heads).filter_map(holding).collect();
+        let count = current.iter().filter_map(|it| Some(it.map.as_ref()?.partition_count())).max();
+        let has_all = current.iter().any(Holding::is_merged) || Some(current.len()) >= count.map(usize::from);
         for old in previous.holdings(Some(initial)) {
             let later: Vec<Holding> = current.iter().filter(|it| it.rank() >= old.rank()).cloned().collect();
             if old.is_emptied() || is_released(&old.section) || later.iter().any(|it| it.has_keys_of(&old)) {
@@ -197,7 +199,9 @@ impl CheckpointWriter {
             let copied = self.copy_items(previous, &old.section, |key| old.is_latest(key, &later))?;
             let section = self.take_back();
             match copied {
-                Ok(has_items) => self.index.retained.extend(section.filter(|_| has_items)),
+                // Even without items it shows that keys were deleted, which an older section elsewhere may still have.
+                Ok(has_items) => self.index.retained.extend(section.filter(|_| has_items || !has_all)),
+                Err(error) if error.is_transient() => return Err(error),
                 Err(error) => tracing::warn!(%error, "saved keys that have moved cannot be retained"),
             }
         }
@@ -216,18 +220,19 @@ impl CheckpointWriter {
             Ok(opened) => opened,
             Err(error) => return Ok(Err(error)),
         };
-        let mut head = Some(head);
+        head.parts().iter().try_for_each(|part| self.frame(part))?;
+        let mut has_items = false;
         for frame in frames {
             match frame.and_then(|frame| file.filter(&frame, &wanted)) {
                 Ok(Some(part)) => {
-                    head.take().iter().flat_map(SnapshotHead::parts).try_for_each(|part| self.frame(part))?;
+                    has_items = true;
                     self.frame(&part)?;
                 }
                 Ok(None) => {}
                 Err(error) => return Ok(Err(error)),
             }
         }
-        Ok(Ok(head.is_none()))
+        Ok(Ok(has_items))
     }
 
     /// The sections so far.

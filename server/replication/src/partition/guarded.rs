@@ -67,8 +67,6 @@ pub struct Partition {
     memory_bytes: AtomicUsize,
     /// The part of that which the snapshot reader of a solo partition holds.
     pub(super) solo_reader_bytes: AtomicUsize,
-    /// The same for a replica in a group.
-    pub(super) group_reader_bytes: AtomicUsize,
     /// Bytes of the group's log, which updates this counter.
     log_bytes: Arc<AtomicUsize>,
     pub(crate) peer_memory: PeerMemory,
@@ -125,11 +123,9 @@ impl PartitionGuard<'_> {
     /// Publishes the memory account now. Without this, others see it when the lock is released.
     #[inline]
     pub fn publish_memory(&mut self) {
-        let has_reader = self.state.keyspace.has_open_snapshot();
+        let has_reader = self.state.keyspace.has_open_snapshot() && self.state.role == Role::Solo;
         let reader_bytes = if has_reader { self.state.keyspace.snapshot_reader_bytes() } else { 0 };
-        let solo_bytes = if self.state.role == Role::Solo { reader_bytes } else { 0 };
-        self.partition.solo_reader_bytes.store(solo_bytes, Ordering::Relaxed);
-        self.partition.group_reader_bytes.store(reader_bytes - solo_bytes, Ordering::Relaxed);
+        self.partition.solo_reader_bytes.store(reader_bytes, Ordering::Relaxed);
         self.partition.memory_bytes.store(self.state.keyspace.measure(), Ordering::Relaxed);
         if let Some(all) = &self.state.database_quotas {
             quota::publish(all, self.partition.id, &self.state.keyspace);
@@ -210,7 +206,6 @@ impl Partition {
             proposals: RwLock::new(None),
             memory_bytes: AtomicUsize::new(0),
             solo_reader_bytes: AtomicUsize::new(0),
-            group_reader_bytes: AtomicUsize::new(0),
             log_bytes: Arc::default(),
             peer_memory: PeerMemory::default(),
             replicas: RwLock::new(None),

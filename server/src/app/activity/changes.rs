@@ -153,6 +153,7 @@ mod tests {
             replaced: false,
             away: false,
             resuming: false,
+            stopped: false,
             lease: Default::default(),
         };
         MetadataState {

@@ -102,8 +102,8 @@ fn unreadable(path: &Path, reason: impl Display) -> BackupError {
     failed(text.replace(char::is_control, "?"))
 }
 
-/// Copies a pipe or standard input to a temporary file without a name. A restore reads its file three times, and changes
-/// nothing before it has verified all of it.
+/// Copies a pipe or standard input to a temporary file without a name. A restore reads its file three times, and
+/// changes nothing before it has verified all of it.
 fn spool(path: &Path) -> io::Result<File> {
     let mut copy = tempfile::tempfile()?;
     match path == Path::new("-") {

@@ -160,6 +160,9 @@ impl Dispatcher {
         let (growing, known_keys) = (grows.then(|| workspace.first_database()), history.keys.len());
         if history.is_exclusive {
             self.until_free(&partitions, None).await.map_err(Setback::Failed)?;
+            if writes {
+                Box::pin(self.until_repaired()).await.map_err(Setback::Failed)?;
+            }
             attempt.lock_partitions(&partitions, growing).await?;
             // No key can migrate now, but some may have done so.
             if request.port == PortKind::Client {

@@ -135,7 +135,7 @@ impl MemoryBudget {
     }
 
     /// Whether compression is about to free memory on this node, so that an entry should wait even without eviction.
-    fn awaits_compression(&self) -> bool {
+    pub(crate) fn awaits_compression(&self) -> bool {
         self.expects_compression()
             && self.limit_bytes() > 0
             && self.used_bytes() as f64 > SHORT_FROM * self.limit_bytes() as f64
@@ -226,7 +226,7 @@ impl MemoryBudget {
         let held = self.held_bytes.load(Ordering::Relaxed);
         // Client memory that does not count must not cause evictions here either.
         let uncounted = self.clients_bytes.load(Ordering::Relaxed).saturating_sub(self.clients_counted());
-        let resident = resident.saturating_sub(uncounted + self.solo_reader_bytes() + self.group_reader_bytes());
+        let resident = resident.saturating_sub(uncounted + self.solo_reader_bytes());
         let slack = (limit / SLACK_DIVISOR).max(SLACK_BYTES_MIN);
         // Hysteresis: nothing changes between the two bounds. Eviction frees a page only when it empties it, so
         // resident memory follows late and not in proportion. A single bound caused repeated bursts of useless
@@ -263,16 +263,6 @@ impl MemoryBudget {
 
     fn solo_reader_bytes(&self) -> usize {
         self.partitions.iter().map(|partition| partition.solo_reader_bytes.load(Ordering::Relaxed)).sum()
-    }
-
-    /// What the snapshot readers of replicas in groups hold. Writers wait until that is sent or saved.
-    pub(super) fn group_reader_bytes(&self) -> usize {
-        self.partitions.iter().map(|partition| partition.group_reader_bytes.load(Ordering::Relaxed)).sum()
-    }
-
-    /// Whether memory is about to become free here without eviction. Replicas report this to their leaders.
-    pub(crate) fn expects_memory(&self) -> bool {
-        self.limit_bytes() > 0 && (self.awaits_compression() || self.group_reader_bytes() > self.reserve_bytes() / 2)
     }
 
     /// Whether a replica that is being loaded, and has `bytes` so far, must compress its values. They may all belong
@@ -402,13 +392,13 @@ impl MemoryBudget {
         self.partitions.iter().map(|it| it.peer_memory.backlog_bytes(it.log_bytes(), now_ns)).sum()
     }
 
-    pub(super) fn is_patient(&self, now_ns: u64) -> bool {
+    fn is_patient(&self, now_ns: u64) -> bool {
         now_ns >= self.impatient_until_ns.load(Ordering::Relaxed)
     }
 
     /// Whether memory will become free once a follower has caught up.
     pub(super) fn awaits_followers(&self, now_ns: u64) -> bool {
-        let is_behind = |it: &PeerReport| it.memory.expects_memory || it.evicted_bytes > 0;
+        let is_behind = |it: &PeerReport| it.memory.is_compressing || it.evicted_bytes > 0;
         self.backlog_bytes(now_ns) > 0 || self.latest_reports(now_ns).iter().any(is_behind)
     }
 
@@ -421,14 +411,14 @@ impl MemoryBudget {
         };
         if short > 0 && self.may_be_freed() {
             // A victim's memory moves to an open snapshot reader. Evicting for that would empty the cache.
-            short = short.saturating_sub(self.solo_reader_bytes() + self.group_reader_bytes());
+            short = short.saturating_sub(self.solo_reader_bytes());
         }
         let is_patient = self.is_patient(now_ns);
         if short > 0 && is_patient {
             short = short.saturating_sub(self.backlog_bytes(now_ns));
         }
         for PeerReport { memory, evicted_bytes, .. } in self.latest_reports(now_ns) {
-            if !(memory.expects_memory && is_patient) {
+            if !(memory.is_compressing && is_patient) {
                 let free = memory.free as usize + evicted_bytes;
                 short = short.max(wanted(demand.max(theirs(memory))).saturating_sub(free));
             }

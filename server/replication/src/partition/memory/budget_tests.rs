@@ -6,7 +6,7 @@ use larder_base::ids::{NodeNo, PartitionId};
 use larder_keyspace::HashSeed;
 
 fn reported(free: u64, demand: usize) -> ReportedMemory {
-    ReportedMemory { free, demand, applied: 0, expects_memory: false }
+    ReportedMemory { free, demand, applied: 0, is_compressing: false }
 }
 
 #[test]
@@ -17,8 +17,8 @@ fn a_follower_that_lags_causes_no_further_evictions() {
     budget.set_evicts(true);
     budget.set_limit_bytes(100 * MIB);
     let reserve = budget.reserve_bytes();
-    let report = |applied, expects_memory| {
-        peers.note_report(NodeNo(2), ReportedMemory { applied, expects_memory, ..reported(0, 0) }, 0);
+    let report = |applied, is_compressing| {
+        peers.note_report(NodeNo(2), ReportedMemory { applied, is_compressing, ..reported(0, 0) }, 0);
     };
     report(5, false);
     assert_eq!((budget.shortfall_bytes(0), budget.awaits_followers(0)), (reserve, false));

@@ -24,8 +24,8 @@ pub(crate) struct ReportedMemory {
     pub demand: usize,
     /// The index of the replica's last applied entry; `u64::MAX` if it does not say.
     pub applied: u64,
-    /// Whether memory is about to become free there without eviction.
-    pub expects_memory: bool,
+    /// Whether compression is about to free memory there.
+    pub is_compressing: bool,
 }
 
 #[derive(Debug, Clone, Copy)]

@@ -52,7 +52,7 @@ impl MemoryBudget {
             *memory_wait = None;
             return Verdict::Goes(cost);
         }
-        let may_get_memory = self.may_be_freed() || self.expects_memory() || self.awaits_followers(now_ns);
+        let may_get_memory = self.may_be_freed() || self.awaits_compression() || self.awaits_followers(now_ns);
         if !may_get_memory || self.is_beyond_limit(bytes) {
             *memory_wait = None;
             return Verdict::Refused;
@@ -72,17 +72,10 @@ impl MemoryBudget {
         if free >= waits.most_free + (cost as u64 / PROGRESS_DIVISOR).max(1) {
             (waits.most_free, waits.since_ns) = (free, now_ns);
         }
-        let reader_bytes = self.group_reader_bytes();
         if now_ns >= waits.begun_ns + PATIENCE_NS {
             self.impatient_until_ns.store(now_ns + PROGRESS_TIMEOUT_NS, Ordering::Relaxed);
-        } else if reader_bytes > 0 || self.awaits_followers(now_ns) {
+        } else if self.awaits_followers(now_ns) {
             waits.since_ns = now_ns;
-        }
-        // No eviction makes up for a snapshot reader that is stuck.
-        if !self.is_patient(now_ns) && here == free && reader_bytes >= cost {
-            *memory_wait = None;
-            self.take_anyway(cost);
-            return Verdict::Goes(cost);
         }
         // A leader does not learn that another replica's node has nothing to evict, but an earlier wait shows it.
         let is_hopeless = here == free && self.found_nothing_since(waits.since_ns)
@@ -145,7 +138,7 @@ mod tests {
         budget.set_overhead_bytes(0);
         let mut memory_wait = None;
         let mut judge = |now_ns| {
-            let memory = ReportedMemory { free: 0, demand: 0, applied: 0, expects_memory: true };
+            let memory = ReportedMemory { free: 0, demand: 0, applied: 0, is_compressing: true };
             partition.peer_memory.note_report(NodeNo(2), memory, now_ns);
             (budget.judge(&partition, (MIB, 1), &mut memory_wait, now_ns), budget.shortfall_bytes(now_ns) > 0)
         };
@@ -153,17 +146,6 @@ mod tests {
         assert_eq!(judge(PATIENCE_NS - 1), (Verdict::Waits, false));
         assert_eq!(judge(PATIENCE_NS), (Verdict::Waits, true), "keys are evicted after all");
         assert_eq!(judge(PATIENCE_NS + PROGRESS_TIMEOUT_NS).0, Verdict::Refused);
-    }
-
-    #[test]
-    fn a_snapshot_reader_slows_writers_down_and_evicts_nothing() {
-        let (partition, budget) = full(true);
-        partition.group_reader_bytes.store(20 * MIB, Ordering::Relaxed);
-        let mut memory_wait = None;
-        let mut judge = |now_ns| budget.judge(&partition, (MIB, 1), &mut memory_wait, now_ns);
-        assert_eq!([judge(0), judge(PATIENCE_NS - 1)], [Verdict::Waits; 2]);
-        assert_eq!(budget.shortfall_bytes(0), 0);
-        assert!(matches!(judge(PATIENCE_NS), Verdict::Goes(_)));
     }
 
     #[test]

@@ -451,7 +451,7 @@ impl<RT: AsyncRuntime> Group<RT> {
         answer.put_u8(self.host.lacks_disk_space(0).into());
         answer.put_u32_le(self.host.budget.headroom.get());
         answer.put_u64_le(applied);
-        answer.put_u8(self.host.budget.expects_memory().into());
+        answer.put_u8(self.host.budget.awaits_compression().into());
         Ok(())
     }
 

@@ -1,8 +1,7 @@
-//! Lets a restarted node's replica start from its checkpoint, so that it needs only the later entries.
+//! Tells a restarted replica whether it will catch up from the leader's log, or needs a snapshot.
 //!
-//! A disk may be stale, or hold entries that were never committed, so the replica asks the leader. If the leader's log
-//! has the checkpoint's last entry, and that entry is committed, the checkpoint equals the state of every replica at
-//! that entry.
+//! It catches up if the leader's log has its last applied entry, and that entry is committed. A large replica that needs
+//! a snapshot would hold two sets of items, so it rather starts empty.
 
 use super::{Group, GroupHost};
 use crate::partition::entry::LogId;
