@@ -8,11 +8,12 @@ use super::disk::can_save;
 use super::extras::{Words, ask_words};
 use super::faults::{Plan, crash, record_fault};
 use super::network::{below, chance};
-use super::runtime::{MachineClock, ms, sleep};
+use super::runtime::{MachineClock, Sim, ms, sleep};
 use super::{migrations, operator, restarts};
 use crate::process::Value;
 use larder_base::topology::NodeState;
 use larder_metadata::MetadataCommand;
+use larder_replication::raft::Group;
 use std::sync::Arc;
 
 const INVARIANT: &str = "saved keys stay saved";
@@ -70,12 +71,19 @@ async fn ask(cluster: &Cluster, commands: &[Words]) -> Option<Vec<Value>> {
     None
 }
 
-/// SAVE, at an instant at which all nodes run and can.
+/// SAVE, at an instant at which all nodes run and can. As a real node does, each lets its followers catch up first.
 async fn save_all(cluster: &Cluster) -> bool {
+    let nodes = || cluster.running().into_iter().filter_map(|(index, _)| cluster.node(index));
+    let replicas = || nodes().flat_map(|node| node.member.replicas.groups());
+    let position = |group: &Group<Sim>| (group.generation(), group.partition().last_applied());
+    let wanted: Vec<_> = replicas().map(|group| (group.partition().id(), position(&group))).collect();
+    let has_caught_up =
+        |group: &Group<Sim>| wanted.iter().all(|(id, at)| *id != group.partition().id() || position(group) >= *at);
     for _ in 0..25 * TRIES_MAX {
         let machines = cluster.running().into_iter().map(|(index, _)| cluster.node(index).zip(cluster.disk(index)));
         if let Some(all) = machines.collect::<Option<Vec<_>>>().filter(|_| cluster.off().is_empty())
             && all.iter().all(|(node, _)| can_save(&node.member))
+            && replicas().all(|group| has_caught_up(&group))
         {
             cluster.network.judge.note(|| "all nodes save".into());
             all.iter().for_each(|(node, disk)| disk.save(&node.member));

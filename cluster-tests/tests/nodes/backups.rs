@@ -214,7 +214,6 @@ fn a_restore_or_import_that_is_interrupted_says_so() {
     let node = lone("node", directory.path(), &[]);
     let file = directory.path().join("backup");
     fill(&mut node.connect().unwrap(), 10, 1);
-    expect(larder("backup", Path::new("-"), &node, &[]), 1, "standard output");
     expect(larder("backup", &file, &node, &[]), 0, "keys: 10");
     assert_eq!(ask(&node, "CLIENT PAUSE 600000 WRITE").text(), "OK");
     for (command, flag) in [("restore", "--merge"), ("import", "--replace")] {
@@ -281,6 +280,7 @@ fn a_backup_goes_through_pipes_and_is_verified_without_a_cluster() {
     };
     assert_eq!(verify(&bytes), (true, true));
     assert_eq!(verify(&bytes[..cut]), (false, false));
+    assert_eq!(verify(&bytes.repeat(2)), (false, false));
     bytes[cut / 2] ^= 1;
     assert_eq!(verify(&bytes), (false, false));
 }

@@ -107,8 +107,10 @@ fn one_node_stops_during_a_migration_and_the_others_crash() {
 fn keys_are_merged_only_when_one_checkpoint_has_all_of_them() {
     let mut cluster = Cluster::start(5, &["--keys", "spread"]);
     fill_and_save(&cluster[0], 10 * KEYS);
-    let merged = run_larder(&["keys", "together", "--node", &cluster[0].address().to_string()]).unwrap();
-    assert!(merged.status.success(), "{merged:?}");
+    wait_until("all nodes have reported their memory", LIMIT, || {
+        let merged = run_larder(&["keys", "together", "--node", &cluster[0].address().to_string()]).unwrap();
+        if merged.status.success() { Ok(()) } else { Err(format!("{merged:?}")) }
+    });
     (0..5).for_each(|node| cluster[node].kill());
     start_all(&mut cluster, &[0, 1, 2, 3, 4]);
     check(&cluster[0], 10 * KEYS);

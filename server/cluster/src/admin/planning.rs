@@ -248,7 +248,7 @@ fn notes(
         (up(then).min(state.replicas()).saturating_sub(1), state.shared_number(setting!("min-replicas-to-write")));
     if up(then) < up(state) && (followers as u64) < wanted {
         notes.push(format!(
-            "writes get NOREPLICAS then: min-replicas-to-write is {wanted}, and a leader has {followers} other replicas"
+            "writes get NOREPLICAS then: min-replicas-to-write is {wanted}, and the number of followers is {followers}"
         ));
     }
     if changes_layout(then) {

@@ -171,15 +171,22 @@ pub fn unevictable_bytes(all: &AllStats, partition: PartitionId) -> u64 {
     all.values().filter_map(|stats| stats.unevictable.get(&partition.0).copied()).max().unwrap_or(0)
 }
 
-/// What a crash of all nodes without a write-ahead log would return to. `None` unless all members report their
-/// checkpoints. A partition that is in none is new: its keys are in the sections of those that they came from.
+/// What a crash of all nodes without a write-ahead log would return to. `None` if that depends on a member that does
+/// not report. A partition that is in no checkpoint is new: its keys are in the sections of those that they came from.
 pub fn recovery_point(state: &MetadataState, all: &AllStats, now_ms: u64) -> Option<RecoveryPoint> {
-    let mut latest = BTreeMap::new();
-    for node in state.nodes.values().filter(|node| !node.state.is_gone()) {
-        for (partition, saved_ms) in all.get(&node.no)?.saved_ms.as_ref()? {
+    let members = || state.nodes.values().filter(|node| !node.state.is_gone());
+    if state.tolerates_loss() && members().count() > 1 {
+        return Some(RecoveryPoint { age_seconds: None });
+    }
+    let (mut latest, mut is_known) = (BTreeMap::new(), true);
+    for node in members() {
+        let saved = all.get(&node.no).and_then(|stats| stats.saved_ms.as_ref());
+        is_known &= saved.is_some();
+        for (partition, saved_ms) in saved.into_iter().flatten() {
             let known: &mut u64 = latest.entry(*partition).or_default();
             *known = (*known).max(*saved_ms);
         }
     }
-    Some(RecoveryPoint { age_seconds: latest.values().min().map(|saved_ms| now_ms.saturating_sub(*saved_ms) / 1000) })
+    let age_seconds = latest.values().min().map(|saved_ms| now_ms.saturating_sub(*saved_ms) / 1000);
+    (is_known || latest.len() >= state.partitions.len()).then_some(RecoveryPoint { age_seconds })
 }

@@ -27,6 +27,8 @@ use tokio::sync::oneshot;
 
 /// How often the save points are checked.
 const PERIOD: Duration = Duration::from_secs(1);
+/// How long a checkpoint waits for the followers on this node to catch up.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
 /// Poll interval while waiting for a running checkpoint.
 const POLL_PERIOD: Duration = Duration::from_millis(5);
 const IN_PROGRESS: &str = "ERR Background save already in progress";
@@ -183,7 +185,9 @@ impl Checkpointer {
         };
         let (done, result) = oneshot::channel();
         let saving = Arc::clone(self);
+        let caught_up = (cut.is_none() && urgency != CheckpointUrgency::Last).then(|| self.catch_up()).flatten();
         let work = move || {
+            caught_up.inspect(|it| _ = it.recv_timeout(CATCH_UP_TIMEOUT));
             let _ = done.send(saving.save(before, urgency, cut));
             if std::mem::take(&mut saving.state.lock().again) {
                 // A failure has been logged and counted.
@@ -196,6 +200,19 @@ impl Checkpointer {
             return Err("ERR cannot start a thread for the checkpoint");
         }
         Ok(result)
+    }
+
+    /// Has the followers here apply all acknowledged writes. After a merge or split, a partition gets its keys from the
+    /// sections of other partitions in the same file, which must not lack what their leaders have saved.
+    fn catch_up(&self) -> Option<std::sync::mpsc::Receiver<()>> {
+        let is_needed = !self.cluster.is_alone() && self.cluster.replicas().wal().is_none();
+        let runtime = tokio::runtime::Handle::try_current().ok().filter(|_| is_needed)?;
+        let (cluster, (done, caught_up)) = (Arc::clone(&self.cluster), std::sync::mpsc::channel());
+        runtime.spawn(async move {
+            join_all(cluster.replicas().groups().iter().map(|group| group.catch_up())).await;
+            let _ = done.send(());
+        });
+        Some(caught_up)
     }
 
     /// Starts a checkpoint, or queues one behind the running one.

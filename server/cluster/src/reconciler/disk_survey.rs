@@ -182,10 +182,11 @@ impl DiskSurvey {
         self.is_complete
     }
 
-    /// The last entry of the partition's current generation that any disk has.
+    /// The last entry of the partition's current generation that any disk has. A state of an earlier generation counts
+    /// as more than an empty replica, and less than any other.
     pub(super) fn furthest(&self, partition: u16, record: &PartitionRecord) -> Option<(u64, u64, u64)> {
         let (_, position, _) = self.latest.get(&PartitionId(partition))?;
-        (position.generation >= record.generation).then_some(position.applied)
+        Some(if position.generation >= record.generation { position.applied } else { (0, 0, 1) })
     }
 
     /// The first replica for a partition without voters. `None` if not known yet.

@@ -331,6 +331,11 @@ mod tests {
         assert_eq!(survivor(10, true), Some(replica(3)));
         assert_eq!(survivor(11, true), None);
         assert_eq!(survivor(11, false), Some(replica(3)), "the replicas have every acknowledged write");
+        let earlier = |status| choose(&[status], Some((0, 0, 1)), true).survivor;
+        assert_eq!(
+            [earlier((replica(2), ReplicaStatus::default())), earlier(one(2, (1, 1), &[]))],
+            [None, Some(replica(2))]
+        );
         assert_eq!(choose(&[], None, true), Choice { survivor: None, loses_entries: false });
     }
 

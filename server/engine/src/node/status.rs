@@ -54,7 +54,7 @@ pub struct ClusterStatus {
 /// The state that a crash of all nodes would return to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecoveryPoint {
-    /// The age of the partition whose latest checkpoint is the oldest. `None` if nothing is saved.
+    /// The age of the partition whose latest checkpoint is the oldest. `None` if no checkpoint would be loaded.
     pub age_seconds: Option<u64>,
 }
 

@@ -479,7 +479,7 @@ fn subscriber(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<()
 fn membership(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Rejection> {
     let spec = candidate.entry.spec;
     // A script that is loaded now would be gone when the node has joined.
-    let needs_none = matches!(spec.handler, Handler::Connection(_)) && spec.family != Family::Scripting
+    let needs_none = matches!(spec.handler, Handler::Connection(_)) && candidate.entry.name != "script|load"
         || spec.family == Family::Transactions && spec.keys == KeySpec::None;
     if needs_none || !state.dispatcher.node.is_waiting() {
         return Ok(());

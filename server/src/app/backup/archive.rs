@@ -124,6 +124,9 @@ fn open(path: &Path) -> Result<(ArchiveFile, Manifest), String> {
     if !metadata.is_file() {
         return Err("it is not a regular file".to_owned());
     }
+    if metadata.len() == 0 {
+        return Err("it is empty".to_owned());
+    }
     if is_checkpoint(path) {
         let file = CheckpointFile::open(path).map_err(|error| error.to_string())?.ok_or("it does not exist")?;
         let mut manifest = Manifest::default();
@@ -132,6 +135,10 @@ fn open(path: &Path) -> Result<(ArchiveFile, Manifest), String> {
         return Ok((ArchiveFile::Checkpoint(Box::new(file)), manifest));
     }
     let file = File::open(path).map_err(|error| error.to_string())?;
+    let mut magic = [0; 2];
+    if file.read_exact_at(&mut magic, 0).is_ok() && magic == [0x1f, 0x8b] {
+        return Err("it is compressed with gzip: pass it through `gzip -dc`".to_owned());
+    }
     let manifest = Manifest::read(&file)?
         .ok_or("it is neither a backup nor a checkpoint of Larder. `larder import` loads the files of Redis")?;
     // An RDB file may have zeros instead of a checksum. A backup never has.
@@ -155,7 +162,12 @@ impl ArchiveFile {
 fn backup_entries(mut file: &File) -> Result<ArchiveRecords<'_>, String> {
     file.rewind().map_err(|error| error.to_string())?;
     let mut database = 0;
-    let records = FileReader::new(file).map_err(|error| error.to_string())?;
+    let mut length = Some(file.metadata().map_err(|error| error.to_string())?.len());
+    let mut reader = FileReader::new(file).map_err(|error| error.to_string())?;
+    let records = std::iter::from_fn(move || match reader.next() {
+        Some(record) => Some(record.map_err(|error| error.to_string())),
+        None => (length.take()? > reader.bytes_read()).then(|| Err("it has more data after its end".to_owned())),
+    });
     Ok(Box::new(records.filter_map(move |record| match record {
         Ok(Record::Database(number)) => {
             database = number;
@@ -173,6 +185,6 @@ fn backup_entries(mut file: &File) -> Result<ArchiveRecords<'_>, String> {
             })))
         }
         Ok(_) => Some(Err("it is damaged: it has a record that no backup has".to_owned())),
-        Err(error) => Some(Err(error.to_string())),
+        Err(error) => Some(Err(error)),
     })))
 }

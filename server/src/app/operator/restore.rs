@@ -68,7 +68,7 @@ async fn restore(remote: &mut Remote, matches: &ArgMatches, progress: &Progress)
         false => say(format_args!(
             "restored {} (keys: {keys}, expired and left out: {expired}, function libraries: {libraries}, users: {user_count}, \
              settings: {settings})",
-            shown(path)
+            if path == Path::new("-") { "the backup".to_owned() } else { shown(path) }
         )),
     }
     Ok(())

@@ -68,7 +68,7 @@ impl Status {
             .chain(self.loss_note())
             .chain(self.recovery_point.map(|point| match point.age_seconds {
                 Some(seconds) => format!("a crash of all nodes would return to the state of {} ago", time(seconds)),
-                None => "nothing is saved: a crash of all nodes would lose all keys".to_owned(),
+                None => "a crash of all nodes would lose all keys".to_owned(),
             }))
             .chain(self.migration_percent.map(|percent| format!("keys are migrating between partitions: {percent} %")))
             .collect()
@@ -91,7 +91,7 @@ impl Status {
         if self.losses > 0 {
             let (losses, advice) = (self.losses, self.command("acknowledge"));
             warnings.push(format!(
-                "acknowledged writes may be lost: partitions have restarted from an older state ({losses} in all). \
+                "acknowledged writes may be lost: partitions have restarted empty or from an older state ({losses} in all). \
                  {advice} ends this warning"
             ));
         }

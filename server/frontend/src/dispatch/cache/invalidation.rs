@@ -164,8 +164,8 @@ impl Dispatcher {
         Err(Setback::Failed(Failure::Down))
     }
 
-    /// Runs CACHE.FEED, whose arguments are valid. A partition that misses `progress` only lags further. One that missed
-    /// the end of a feed would lag for ever.
+    /// Runs CACHE.FEED, whose arguments are valid. A partition that misses `progress` only lags further. One that
+    /// missed the end of a feed would lag for ever.
     pub(crate) async fn set_feed(&self, sender: Sender, args: Args<'_>, progress: Option<Feed>) -> Result<(), Setback> {
         let words: Vec<&[u8]> = args.iter().skip(1).collect();
         for _ in 0..ATTEMPTS_MAX {

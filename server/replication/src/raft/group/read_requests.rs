@@ -149,6 +149,17 @@ impl<RT: AsyncRuntime> Group<RT> {
         hints.uses_read_index.store(false, Ordering::Relaxed);
     }
 
+    /// Waits briefly until this follower has applied every write that is acknowledged by now.
+    pub async fn catch_up(&self) {
+        let Some((response, _)) = self.ask_leader(LeaseAction::None, Vec::new(), TIMEOUT).await else { return };
+        let applied = async {
+            while self.partition.last_applied().is_none_or(|id| id.index < response.read_index) {
+                RT::sleep(Duration::from_millis(1)).await;
+            }
+        };
+        self.host.env.timeout(TIMEOUT, applied).await;
+    }
+
     /// Ends the lease of a replica that has stopped, so that no write waits for it.
     pub(super) async fn release_read_lease(&self) {
         self.partition.run_or_defer(|state| state.read_lease.give_up());
