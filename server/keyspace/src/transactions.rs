@@ -191,6 +191,13 @@ impl Transactions {
         is_free
     }
 
+    /// Releases a range lock that has no prepared items, and returns whether there was one. After a loss they may have
+    /// been prepared later, and the step's decision would make the partition the owner of keys that it does not have.
+    pub fn unlock_unprepared_range(&mut self) -> bool {
+        let holder = self.range_holder().filter(|id| self.locks.get(id).is_some_and(|lock| lock.program.is_empty()));
+        holder.and_then(|id| self.unlock(id)).is_some()
+    }
+
     /// The ownership as last recorded, even if partitions are merged.
     pub fn ownership(&self) -> Option<&Ownership> {
         self.ownership.as_ref()
@@ -435,6 +442,21 @@ mod tests {
 
     fn id(number: u64) -> TransactionId {
         TransactionId { node: NodeNo(1), incarnation: 5, number }
+    }
+
+    #[test]
+    fn only_a_range_lock_without_items_is_released_after_a_loss() {
+        for program in [&b""[..], b"imports"] {
+            let mut all = Transactions::default();
+            let map = Arc::new(crate::key_map::KeyMap::initial(2, HashSeed::default()));
+            [1, 2].into_iter().for_each(|number| _ = all.begin(id(number), PartitionId(0), CONDITIONS));
+            assert!(!all.unlock_unprepared_range());
+            assert!(all.lock_range(id(1), Ownership { partition: PartitionId(1), map }));
+            all.set_program(id(1), program);
+            assert_eq!(all.unlock_unprepared_range(), program.is_empty());
+            assert_eq!(all.range_holder().is_none(), program.is_empty());
+            assert!(all.lock_of(id(2)).is_some());
+        }
     }
 
     #[test]

@@ -145,6 +145,13 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
     /// Adapts the items that a generation begins with to what they may have missed, and returns their origin then.
     fn prepare_items(&self, id: PartitionId, assignment: &Assignment, items: &mut Keyspace, origin: Origin) -> Origin {
         let mut origin = origin;
+        let is_before_loss = match origin {
+            Origin::Earlier((generation, _)) => Some(generation) < assignment.last_loss,
+            _ => assignment.last_loss == Some(assignment.generation),
+        };
+        if assignment.may_lack_moved_keys && is_before_loss && items.transactions_mut().unlock_unprepared_range() {
+            origin = Origin::Elsewhere;
+        }
         if assignment.may_lack_moved_keys && items.extent() == Extent::Own && items.ownership().is_none() {
             // Without a key map, it would serve the keys that have migrated to it before they are restored.
             let map = Arc::new(KeyMap::initial(self.initial_count(), self.routes.key_map().seed));
@@ -153,7 +160,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         }
         // Tagged items may have missed invalidations.
         match origin {
-            Origin::Earlier(progress) if Some(progress.0) < assignment.last_loss && items.drop_tagged() => {
+            Origin::Earlier(progress) if is_before_loss && items.drop_tagged() => {
                 return Origin::AfterLoss(progress);
             }
             Origin::Elsewhere if assignment.last_loss.is_some() => _ = items.drop_tagged(),

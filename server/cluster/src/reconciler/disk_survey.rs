@@ -182,11 +182,12 @@ impl DiskSurvey {
         self.is_complete
     }
 
-    /// The last entry of the partition's current generation that any disk has. A state of an earlier generation counts
-    /// as more than an empty replica, and less than any other.
+    /// The last entry of the partition's current generation that any disk has. A state of an earlier generation, or
+    /// of a solo partition without a log, counts as more than an empty replica, and less than any other.
     pub(super) fn furthest(&self, partition: u16, record: &PartitionRecord) -> Option<(u64, u64, u64)> {
         let (_, position, _) = self.latest.get(&PartitionId(partition))?;
-        Some(if position.generation >= record.generation { position.applied } else { (0, 0, 1) })
+        let applied = if position.generation >= record.generation { position.applied } else { Default::default() };
+        Some(applied.max((0, 0, 1)))
     }
 
     /// The first replica for a partition without voters. `None` if not known yet.
