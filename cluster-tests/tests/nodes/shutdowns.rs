@@ -63,7 +63,8 @@ fn a_node_that_stays_gives_its_permit_back() {
 
 #[test]
 fn a_shutdown_of_all_nodes_logs_no_warning() {
-    let mut cluster = Cluster::start(3, &[]);
+    // The default level. At `verbose`, openraft reports each request to a replica that has stopped.
+    let mut cluster = Cluster::start(3, &["--loglevel", "notice"]);
     assert_eq!(ask(&cluster[0], "SET key value").text(), "OK");
     let before = [0, 1, 2].map(|node| cluster[node].log().len());
     (0..3).for_each(|node| cluster[node].signal(Signal::TERM));
