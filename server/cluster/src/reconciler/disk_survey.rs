@@ -3,7 +3,8 @@
 //!
 //! An older state must not win over a newer one, so every node that should hold a replica is asked, unless it has long
 //! been unreachable. With a write-ahead log, the node is waited for even then if it may have writes that the other
-//! disks lack. If no disk has a partition, all other nodes are waited for, too: one may retain it after a move.
+//! disks lack. If no disk has saved a partition since its voters last changed, all other nodes are waited for, too:
+//! one may retain a later state from before the move.
 
 use super::{ReconcilerNode, current_replica, is_here};
 use crate::replicas::orders::{Order, OrderKind, OrderReply};
@@ -66,6 +67,13 @@ fn has_majority<N: ReconcilerNode>(
     };
     let has_most = |voters: &Vec<ReplicaId>| voters.iter().filter(has_all).count() > voters.len() / 2;
     has_most(&record.voters) && record.planned.as_ref().is_none_or(has_most)
+}
+
+/// Whether a state on disk is from after the last change of the partition's voters.
+fn follows_moves(position: &Position, record: &PartitionRecord) -> bool {
+    // The first entry of a generation is its first membership, and a solo partition has no log.
+    let is_late = position.applied.2.max(1) >= record.membership.index;
+    record.voters.is_empty() || position.generation >= record.generation && is_late
 }
 
 fn is_member(state: &MetadataState, no: NodeNo) -> bool {
@@ -136,10 +144,11 @@ impl DiskSurvey {
                 }
             }
         }
-        let is_nowhere = |(id, record): (u16, &PartitionRecord)| {
-            concerned(&record) && !state.prefers_empty(record) && !homes.latest.contains_key(&PartitionId(id))
+        let may_be_elsewhere = |(id, record): (u16, &PartitionRecord)| {
+            let latest = homes.latest.get(&PartitionId(id)).filter(|(_, position, _)| follows_moves(position, record));
+            concerned(&record) && !state.prefers_empty(record) && latest.is_none()
         };
-        let may_be_retained = node.saves() && (0..).zip(&state.partitions).any(is_nowhere);
+        let may_be_retained = node.saves() && (0..).zip(&state.partitions).any(may_be_elsewhere);
         homes.is_complete &= !(may_be_retained && state.nodes.keys().any(awaited));
         Ok(homes)
     }

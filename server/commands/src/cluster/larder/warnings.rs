@@ -86,7 +86,7 @@ impl Status {
         if !unserved.is_empty() {
             let partitions = unserved.join(", ");
             warnings
-                .push(format!("no writes: the leader or most replicas cannot be reached of partition {partitions}"));
+                .push(format!("no writes to partition {partitions}: the leader or most replicas cannot be reached"));
         }
         if self.losses > 0 {
             let (losses, advice) = (self.losses, self.command("acknowledge"));
