@@ -1,4 +1,4 @@
-//! Finds where encoded replies end, without decoding them.
+//! Reads encoded replies in place: where they end, their elements, and their tokens.
 //!
 //! A command that was split over several partitions or nodes has several encoded replies. They are merged by taking
 //! arrays apart and copying their elements. The bytes may come from another node, so they are not trusted: the code
@@ -82,6 +82,38 @@ impl<'a> Iterator for Elements<'a> {
     }
 }
 
+/// A reply without its elements, which are the tokens after it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Token<'a> {
+    /// The type byte, such as `+` or `$`.
+    pub kind: u8,
+    /// The bytes of a string that has a length; for other replies, the rest of the first line.
+    pub text: &'a [u8],
+    /// What the first line announces. A null string or array of RESP2 has [`Body::None`].
+    pub body: Body,
+}
+
+impl<'a> Token<'a> {
+    /// Removes the first token from `bytes`. An incomplete token is malformed.
+    #[inline(always)]
+    pub fn take(bytes: &mut &'a [u8]) -> Result<Self, Malformed> {
+        let Header { length, body } = header(bytes)?.ok_or(Malformed)?;
+        let (kind, mut text, mut rest) = (bytes[0], &bytes[1..length - 2], &bytes[length..]);
+        if let Body::Bytes(length) = body {
+            (text, rest) = rest.split_at_checked(length).ok_or(Malformed)?;
+            rest = rest.strip_prefix(b"\r\n").ok_or(Malformed)?;
+        }
+        *bytes = rest;
+        Ok(Self { kind, text, body })
+    }
+
+    /// The text as an integer.
+    #[inline]
+    pub fn integer(&self) -> Result<i64, Malformed> {
+        crate::request::integer(self.text).ok_or(Malformed)
+    }
+}
+
 /// The first line of a reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
@@ -108,6 +140,7 @@ pub enum Body {
 const COUNT_LENGTH_MAX: usize = 24;
 
 /// Reads the first line of a reply, or returns `None` if its end has not arrived.
+#[inline(always)]
 pub fn header(bytes: &[u8]) -> Result<Option<Header>, Malformed> {
     let Some(&kind) = bytes.first() else { return Ok(None) };
     let counted = match kind {
@@ -116,7 +149,8 @@ pub fn header(bytes: &[u8]) -> Result<Option<Header>, Malformed> {
         _ => return Err(Malformed),
     };
     let searched = if counted { &bytes[..bytes.len().min(COUNT_LENGTH_MAX)] } else { bytes };
-    let Some(end) = memchr::memchr(b'\r', searched) else {
+    // Most lines have a few bytes, for which a loop is cheaper than `memchr`.
+    let Some(end) = searched.iter().position(|byte| *byte == b'\r') else {
         return if searched.len() < bytes.len() { Err(Malformed) } else { Ok(None) };
     };
     match bytes.get(end + 1) {
@@ -193,6 +227,20 @@ mod tests {
     }
 
     #[test]
+    fn tokens_are_taken_in_order() {
+        let mut bytes = &b"%1\r\n$4\r\na\r\nb\r\n:-7\r\n$-1\r\n$2\r\nab\r"[..];
+        let expected = [
+            Token { kind: b'%', text: b"1", body: Body::Replies(2) },
+            Token { kind: b'$', text: b"a\r\nb", body: Body::Bytes(4) },
+            Token { kind: b':', text: b"-7", body: Body::None },
+            Token { kind: b'$', text: b"-1", body: Body::None },
+        ];
+        assert_eq!(std::iter::from_fn(|| Token::take(&mut bytes).ok()).collect::<Vec<_>>(), expected);
+        assert_eq!((expected[1].integer(), expected[2].integer()), (Err(Malformed), Ok(-7)));
+        assert_eq!(bytes, b"$2\r\nab\r");
+    }
+
+    #[test]
     fn depth_costs_no_stack() {
         let deep = [&b"*1\r\n".repeat(1_000_000)[..], b":1\r\n"].concat();
         assert_eq!(reply_len(&deep), Ok(Some(deep.len())));
@@ -221,6 +269,8 @@ mod tests {
                 prop_assert!(length <= bytes.len());
                 prop_assert_eq!(reply_len(&bytes[..length]), Ok(Some(length)));
             }
+            let mut rest = &bytes[..];
+            while Token::take(&mut rest).is_ok() {}
             if let Ok(elements) = elements(&bytes) {
                 for element in elements.flatten() {
                     prop_assert_eq!(reply_len(element), Ok(Some(element.len())));

@@ -5,10 +5,11 @@
 
 use crate::stack::{Slot, Stack};
 use larder_protocol::ProtocolVersion;
+use larder_protocol::scan::{Body, Token};
 
 /// The text of a reply that is an error, without the leading `-`.
-pub fn error_line(reply: &[u8]) -> Option<&[u8]> {
-    Reader { bytes: reply.strip_prefix(b"-")?, has_nil: false }.line().ok()
+pub fn error_line(mut reply: &[u8]) -> Option<&[u8]> {
+    if reply.starts_with(b"-") { Token::take(&mut reply).ok().map(|token| token.text) } else { None }
 }
 
 /// Pushes one reply in a version of the protocol.
@@ -47,33 +48,24 @@ fn wrapped(stack: &mut Stack<'_>, name: &str, value: Slot<'_>) -> mlua::Result<(
     })
 }
 
-impl<'a> Reader<'a> {
+impl Reader<'_> {
     /// Pushes the next value, for which there is room.
     fn value(&mut self, stack: &mut Stack<'_>) -> mlua::Result<()> {
-        let (kind, rest) = self.bytes.split_first().ok_or_else(malformed)?;
-        self.bytes = rest;
-        let value = match kind {
-            b'$' => match self.length()? {
-                Some(length) => Slot::Text(self.take(length)?),
-                None => Slot::Boolean(false),
-            },
-            b':' => Slot::Number(self.number()? as f64),
-            b'*' | b'>' => match self.length()? {
-                Some(length) => return self.array(stack, length),
-                None => Slot::Boolean(false),
-            },
-            b'+' => return wrapped(stack, "ok", Slot::Text(self.line()?)),
-            b'-' => return wrapped(stack, "err", Slot::Text(self.line()?)),
-            b'(' => return wrapped(stack, "big_number", Slot::Text(self.line()?)),
-            b'_' => self.line().map(|_| Slot::Nil)?,
-            b'#' => Slot::Boolean(self.line()? == b"t"),
-            b',' => {
-                let text = std::str::from_utf8(self.line()?).map_err(|_| malformed())?;
-                return wrapped(stack, "double", Slot::Number(text.parse().map_err(|_| malformed())?));
-            }
-            b'%' => return tagged(stack, "map", |stack| self.pairs(stack, true)),
-            b'~' => return tagged(stack, "set", |stack| self.pairs(stack, false)),
-            b'=' => return tagged(stack, "verbatim_string", |stack| self.verbatim(stack)),
+        let token @ Token { kind, text, body } = Token::take(&mut self.bytes).map_err(|_| malformed())?;
+        let value = match (kind, body) {
+            (b'$' | b'*', Body::None) => Slot::Boolean(false),
+            (b'$', _) => Slot::Text(text),
+            (b':', _) => Slot::Number(token.integer().map_err(|_| malformed())? as f64),
+            (b'*' | b'>', Body::Replies(count)) => return self.array(stack, count as usize),
+            (b'+', _) => return wrapped(stack, "ok", Slot::Text(text)),
+            (b'-', _) => return wrapped(stack, "err", Slot::Text(text)),
+            (b'(', _) => return wrapped(stack, "big_number", Slot::Text(text)),
+            (b'_', _) => Slot::Nil,
+            (b'#', _) => Slot::Boolean(text == b"t"),
+            (b',', _) => return wrapped(stack, "double", Slot::Number(double(text)?)),
+            (b'%', Body::Replies(count)) => return tagged(stack, "map", |stack| self.pairs(stack, count / 2, true)),
+            (b'~', Body::Replies(count)) => return tagged(stack, "set", |stack| self.pairs(stack, count, false)),
+            (b'=', _) => return tagged(stack, "verbatim_string", |stack| verbatim(stack, text)),
             _ => return Err(malformed()),
         };
         stack.push(value);
@@ -90,9 +82,8 @@ impl<'a> Reader<'a> {
     }
 
     /// A map, or a set, whose members are keys with the value true.
-    fn pairs(&mut self, stack: &mut Stack<'_>, has_values: bool) -> mlua::Result<()> {
-        let length = self.length()?.unwrap_or(0);
-        stack.push_table(0, length);
+    fn pairs(&mut self, stack: &mut Stack<'_>, length: u64, has_values: bool) -> mlua::Result<()> {
+        stack.push_table(0, length as usize);
         (0..length).try_for_each(|_| {
             self.value(stack)?;
             match has_values {
@@ -102,43 +93,20 @@ impl<'a> Reader<'a> {
             stack.set_pair()
         })
     }
+}
 
-    fn verbatim(&mut self, stack: &mut Stack<'_>) -> mlua::Result<()> {
-        let length = self.length()?.ok_or_else(malformed)?;
-        let (format, string) = self.take(length)?.split_at_checked(4).ok_or_else(malformed)?;
-        stack.push_table(0, 2);
-        [(&b"format"[..], &format[..3]), (b"string", string)].into_iter().try_for_each(|(name, text)| {
-            stack.push(Slot::Text(name));
-            stack.push(Slot::Text(text));
-            stack.set_pair()
-        })
-    }
+fn verbatim(stack: &mut Stack<'_>, text: &[u8]) -> mlua::Result<()> {
+    let (format, string) = text.split_at_checked(4).ok_or_else(malformed)?;
+    stack.push_table(0, 2);
+    [(&b"format"[..], &format[..3]), (b"string", string)].into_iter().try_for_each(|(name, text)| {
+        stack.push(Slot::Text(name));
+        stack.push(Slot::Text(text));
+        stack.set_pair()
+    })
+}
 
-    fn line(&mut self) -> mlua::Result<&'a [u8]> {
-        let end = self.bytes.iter().position(|byte| *byte == b'\r').ok_or_else(malformed)?;
-        let line = &self.bytes[..end];
-        self.bytes = self.bytes.get(end + 2..).ok_or_else(malformed)?;
-        Ok(line)
-    }
-
-    fn number(&mut self) -> mlua::Result<i64> {
-        let line = self.line()?;
-        let (negative, digits) = line.strip_prefix(b"-").map_or((false, line), |digits| (true, digits));
-        let value = digits
-            .iter()
-            .fold(0i64, |value, digit| value.wrapping_mul(10).wrapping_add(i64::from(digit.wrapping_sub(b'0'))));
-        Ok(if negative { value.wrapping_neg() } else { value })
-    }
-
-    fn length(&mut self) -> mlua::Result<Option<usize>> {
-        Ok(usize::try_from(self.number()?).ok())
-    }
-
-    fn take(&mut self, length: usize) -> mlua::Result<&'a [u8]> {
-        let taken = self.bytes.get(..length).ok_or_else(malformed)?;
-        self.bytes = self.bytes.get(length + 2..).ok_or_else(malformed)?;
-        Ok(taken)
-    }
+fn double(text: &[u8]) -> mlua::Result<f64> {
+    str::from_utf8(text).ok().and_then(|text| text.parse().ok()).ok_or_else(malformed)
 }
 
 fn malformed() -> mlua::Error {

@@ -1,6 +1,7 @@
 //! Reads the RESP2 replies of the commands.
 
 use bytes::BytesMut;
+use larder_protocol::scan::{Body, Token};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Reply<'a> {
@@ -33,49 +34,25 @@ pub(crate) fn unsigned(digits: &[u8]) -> Option<u64> {
     digits.iter().try_fold(0u64, |number, byte| number.checked_mul(10)?.checked_add(digit(byte)?))
 }
 
-/// The type byte and the text of the next line.
-#[inline]
-fn take_line<'a>(replies: &mut &'a [u8]) -> Option<(u8, &'a [u8])> {
-    let end = replies.iter().position(|byte| *byte == b'\r')?;
-    let (&kind, text) = replies[..end].split_first()?;
-    *replies = replies.get(end + 2..)?;
-    Some((kind, text))
-}
-
-#[inline]
-fn take_bulk<'a>(replies: &mut &'a [u8], length: &[u8]) -> Option<&'a [u8]> {
-    let (bytes, rest) = replies.split_at_checked(usize::try_from(unsigned(length)?).ok()?)?;
-    *replies = rest.get(2..)?;
-    Some(bytes)
-}
-
-/// The digits of an integer, or the bytes of a string.
-#[inline]
-fn take_field<'a>(replies: &mut &'a [u8]) -> Option<&'a [u8]> {
-    match take_line(replies)? {
-        (b'$', length) => take_bulk(replies, length),
-        (_, digits) => Some(digits),
-    }
-}
-
 impl<'a> Reply<'a> {
     /// Removes the first reply. `None` if no command has such a reply.
     #[inline]
     pub fn take(replies: &mut &'a [u8]) -> Option<Self> {
-        Some(match take_line(replies)? {
-            (b'*', count @ (b"3" | b"7")) => {
-                let mut field = || take_field(replies);
+        let Token { kind, text, body } = Token::take(replies).ok()?;
+        Some(match (kind, body) {
+            (b'*', Body::Replies(count @ (3 | 7))) => {
+                let mut field = || Token::take(replies).ok().map(|token| token.text);
                 let mut item = Item { flags: field()?, cas: field()?, value: field()?, ..Item::default() };
-                if count == b"7" {
+                if count == 7 {
                     (item.ttl, item.size, item.idle, item.state) = (field()?, field()?, field()?, field()?);
                 }
                 Self::Item(item)
             }
-            (b'$', b"-1") => Self::Null,
-            (b'$', length) => Self::Bulk(take_bulk(replies, length)?),
-            (b':', digits) => Self::Integer(digits),
-            (b'+', text) => Self::Status(text),
-            (b'-', text) => Self::Error(text),
+            (b'$', Body::None) => Self::Null,
+            (b'$', _) => Self::Bulk(text),
+            (b':', _) => Self::Integer(text),
+            (b'+', _) => Self::Status(text),
+            (b'-', _) => Self::Error(text),
             _ => return None,
         })
     }

@@ -4,7 +4,7 @@ use crate::{Endpoint, JSON, respond};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hyper::header::{HeaderMap, HeaderValue};
-use larder_protocol::scan::{self, Body};
+use larder_protocol::scan::{Body, Token};
 use larder_telemetry::{HttpResponse, Refusal};
 use std::io::{self, ErrorKind, Write};
 
@@ -112,28 +112,21 @@ fn write_value(out: &mut Bounded, mut rest: &[u8], encoding: Encoding) -> io::Re
     // For each open array, the number of its elements that are incomplete.
     let mut open = Vec::new();
     loop {
-        let header = scan::header(rest).ok().flatten().ok_or(ErrorKind::InvalidData)?;
-        let (kind, line) = (rest[0], &rest[1..header.length - 2]);
-        rest = &rest[header.length..];
-        match (kind, header.body) {
+        let Token { kind, text, body } = Token::take(&mut rest).map_err(|_| ErrorKind::InvalidData)?;
+        match (kind, body) {
             (_, Body::Replies(0)) => out.write_all(b"[]")?,
             (_, Body::Replies(count)) => {
                 out.write_all(b"[")?;
                 open.push(count);
                 continue;
             }
-            (_, Body::Bytes(length)) => {
-                let (string, after) = rest.split_at_checked(length + 2).ok_or(ErrorKind::InvalidData)?;
-                write_string(out, &string[..length], encoding)?;
-                rest = after;
-            }
             (b':', _) => {
-                let integer = str::from_utf8(line).ok().and_then(|digits| digits.parse::<i128>().ok());
+                let integer = str::from_utf8(text).ok().and_then(|digits| digits.parse::<i128>().ok());
                 write!(out, "{}", integer.ok_or(ErrorKind::InvalidData)?)?;
             }
-            (b'$' | b'*', _) => out.write_all(b"null")?,
+            (b'$' | b'*', Body::None) => out.write_all(b"null")?,
             // Within an array, the clients decode every string, even OK.
-            _ => write_string(out, line, encoding)?,
+            _ => write_string(out, text, encoding)?,
         }
         while open.pop_if(|incomplete| *incomplete == 1).is_some() {
             out.write_all(b"]")?;
