@@ -44,11 +44,11 @@ upgrade-from commit:
 
 # Larder and redis-server side by side
 compare *args:
-    cargo run --release -p benches -- compare {{args}}
+    cargo run --release -p benches -- plain --suite strings --details {{args}}
 
-# Three nodes, one node, and redis-server with two replicas
+# The leaders of three nodes, and redis-server with two replicas
 bench-cluster *args:
-    cargo run --release -p benches -- cluster {{args}}
+    cargo run --release -p benches -- plain --nodes 3 --route leaders --details {{args}}
 
 # Micro-benchmarks
 micro *args:

@@ -56,7 +56,7 @@ pub struct Report {
 /// # Errors
 /// If the cluster cannot be measured.
 pub fn compare(rounds: usize) -> io::Result<Report> {
-    let target = Target::spawn_cluster_with(NODES, KEYS, &["--keys", "spread"])?;
+    let target = Target::spawn_cluster(NODES, &["--keys", "spread"])?;
     let repeats = || {
         let counters = target.counters()?;
         let names = ["larder_distributed_transactions_retried_total", "larder_distributed_reads_repeated_total"];

@@ -2,6 +2,7 @@
 
 use crate::cpu::cpu_time;
 use crate::generator::{self, Plan};
+use crate::target::Target;
 use std::io;
 
 /// Results of one run.
@@ -49,6 +50,30 @@ pub fn measure_on(threads: usize, plan: &Plan, pids: &[u32]) -> io::Result<Run> 
         server_cpu_us: (!pids.is_empty()).then(|| each_us(server_after - server_before)),
         client_cpu_us: each_us(client_after - client_before),
     })
+}
+
+/// Calls `run` for each of `rows` on each target, `rounds` times. Another target goes first in each round. Returns the
+/// figures of each row, with one for each target.
+///
+/// # Errors
+/// If a run fails.
+pub fn in_turns(
+    rounds: usize,
+    rows: usize,
+    targets: &[Target],
+    mut run: impl FnMut(usize, &Target) -> io::Result<Run>,
+) -> io::Result<Vec<Vec<Figures>>> {
+    let mut runs = vec![vec![Vec::new(); targets.len()]; rows];
+    for round in 0..rounds {
+        eprintln!("round {} of {rounds}", round + 1);
+        for (row, runs) in runs.iter_mut().enumerate() {
+            for index in (0..targets.len()).map(|turn| (turn + round) % targets.len()) {
+                let named = |error| io::Error::other(format!("{}: {error}", targets[index].name));
+                runs[index].push(run(row, &targets[index]).map_err(named)?);
+            }
+        }
+    }
+    Ok(runs.into_iter().map(|runs| runs.into_iter().map(Figures::of).collect()).collect())
 }
 
 /// The results of several runs of one plan.

@@ -1,21 +1,16 @@
 //! Measures what an operation costs and how long it takes, in comparison with redis-server.
 //!
 //! [`generator`] keeps a fixed number of connections busy for a fixed number of operations, from one thread that needs
-//! little CPU. [`target`] starts servers, or connects to running ones, and knows their processes. [`compare`] runs them
-//! in turns, so that a machine that slows down slows all of them: one node beside redis-server, or a cluster, in which
-//! each key is sent to its leader ([`leaders`]), beside a redis-server with as many replicas. [`hitratio`] compares hit
-//! ratios at equal memory. [`load`] measures how long clients wait during heavy work, [`scale`] what growth costs, and
-//! [`cores`] what more cores bring. [`types`] measures commands on collections, and the memory of these, [`together`]
-//! scripts and transactions, [`messages`] PUBLISH, and [`near`] what a near cache saves. [`operate`] measures cluster
-//! operations under load, and [`reconnect`] a TLS reconnect storm. [`stampede`] runs a look-aside application on
-//! Postgres. [`plot`] draws a comparison.
+//! little CPU. [`target`] starts servers, or connects to running ones, and knows their processes. [`plain`] compares
+//! the cost of commands on one node or a cluster with that on Valkey and Redis, and [`plot`] draws the comparison.
+//! [`hitratio`] compares hit ratios at equal memory. [`load`] measures how long clients wait during heavy work,
+//! [`messages`] PUBLISH, and [`near`] what a near cache saves. [`operate`] measures cluster operations under load, and
+//! [`reconnect`] a TLS reconnect storm. [`stampede`] runs a look-aside application on Postgres.
 //!
 //! Throughput on a shared machine depends on its other users. CPU time per operation, over a fixed number of
 //! operations, is stable: it is the number to trust.
 
-pub mod compare;
 pub mod compression;
-pub mod cores;
 pub mod cpu;
 pub mod distributed;
 pub mod documents;
@@ -30,13 +25,11 @@ pub mod memory;
 pub mod messages;
 pub mod near;
 pub mod operate;
+pub mod parsers;
 pub mod plain;
 pub mod plot;
 pub mod reconnect;
-pub mod scale;
 pub mod security;
 pub mod stampede;
 pub mod stream;
 pub mod target;
-pub mod together;
-pub mod types;

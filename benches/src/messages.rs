@@ -2,7 +2,7 @@
 //! beside a redis-server with as many replicas. The subscribers are spread over the nodes, and every message has to
 //! reach each of them.
 
-use crate::figures::{Figures, Run, measure};
+use crate::figures::{Figures, in_turns, measure};
 use crate::generator::{Plan, Requests};
 use crate::load::raise_descriptors;
 use crate::machine::Machine;
@@ -126,17 +126,13 @@ pub fn compare(rounds: usize) -> io::Result<Report> {
     let targets = [
         Target::spawn_larder()?,
         Target::spawn_redis()?,
-        Target::spawn_cluster(3, 1)?,
-        Target::spawn_redis_with_replicas(2, None)?,
+        Target::spawn_cluster(3, &[])?,
+        Target::spawn_peer("redis-server".as_ref(), &[], 2, None)?,
     ];
     let mut rows = Vec::new();
     for (subscribers, pipeline, operations) in ROWS {
         eprintln!("{subscribers} subscribers, pipeline {pipeline}");
-        let mut runs: Vec<Vec<Run>> = vec![Vec::new(); targets.len()];
-        for turn in 0..rounds * targets.len() {
-            // Another target goes first in each round.
-            let index = (turn + turn / targets.len()) % targets.len();
-            let target = &targets[index];
+        let mut figures = in_turns(rounds, 1, &targets, |_, target| {
             let plan = Plan {
                 shards: vec![(target.address, None)],
                 connections: CONNECTIONS,
@@ -146,11 +142,11 @@ pub fn compare(rounds: usize) -> io::Result<Report> {
                 security: None,
             };
             let readers = Subscribers::of(&target.addresses(), "news", subscribers)?;
-            let run = measure(&plan, &target.pids);
-            runs[index].push(run.map_err(|error| io::Error::other(format!("{}: {error}", target.name)))?);
+            let run = measure(&plan, &target.pids)?;
             readers.wait(operations * (subscribers * MESSAGE) as u64)?;
-        }
-        rows.push((subscribers, pipeline, runs.into_iter().map(Figures::of).collect()));
+            Ok(run)
+        })?;
+        rows.push((subscribers, pipeline, figures.remove(0)));
     }
     let targets = targets.iter().map(|target| (target.name.clone(), target.version.clone())).collect();
     Ok(Report { machine: Machine::here(), rounds, targets, rows })

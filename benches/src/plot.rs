@@ -25,7 +25,7 @@ const HEADROOM: f64 = 1.4;
 /// The contents of a chart.
 pub struct Chart {
     /// Its title, with the unit.
-    pub title: &'static str,
+    pub title: String,
     /// The groups of bars, each with its label and a value for each server.
     pub groups: Vec<(String, Vec<f64>)>,
 }
@@ -52,7 +52,7 @@ fn draw_chart<'a>(
     let highest = chart.groups.iter().flat_map(|(_, values)| values).copied().fold(f64::MIN_POSITIVE, f64::max);
     let groups = chart.groups.len() as f64;
     let mut context = ChartBuilder::on(area)
-        .caption(chart.title, ("sans-serif", 16))
+        .caption(&chart.title, ("sans-serif", 16))
         .margin(8)
         .x_label_area_size(28)
         .y_label_area_size(56)
@@ -88,7 +88,7 @@ mod tests {
         let path = directory.path().join("plot.svg");
         let servers = ["one".to_owned(), "other".to_owned()];
         let groups = vec![("GET 1".to_owned(), vec![1.0, 2.0]), ("GET 16".to_owned(), vec![0.5, 0.25])];
-        draw(&path, &servers, &[Chart { title: "CPU, us", groups }]).unwrap();
+        draw(&path, &servers, &[Chart { title: "CPU, us".into(), groups }]).unwrap();
         let svg = std::fs::read_to_string(path).unwrap();
         assert!(svg.starts_with("<svg") && svg.contains("CPU, us") && svg.contains("GET 16") && svg.contains("other"));
         let bars = |color: &str| svg.matches(color).count();

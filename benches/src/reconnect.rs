@@ -8,6 +8,7 @@ use crate::generator::{Mix, Pace, Paced, PacedStats, Requests};
 use crate::load::raise_descriptors;
 use crate::machine::Machine;
 use crate::memory::fill;
+use crate::parsers::positive;
 use crate::security::Certificates;
 use crate::target::Target;
 use cluster_harness::process::Security;
@@ -31,17 +32,22 @@ const NICENESS: i32 = 10;
 const LIMIT: Duration = Duration::from_secs(120);
 
 /// The parameters of the storm.
-#[derive(Clone, Copy, Debug, serde::Serialize)]
+#[derive(Clone, Copy, Debug, serde::Serialize, clap::Args)]
 pub struct Size {
-    /// Number of clients that come back.
+    /// Clients that reconnect
+    #[arg(long, default_value_t = 10_000)]
     pub clients: usize,
-    /// Number of clients that stay connected.
+    /// Clients that stay connected
+    #[arg(long, default_value_t = 100, value_parser = positive::<usize>)]
     pub staying: usize,
-    /// Commands per second of these.
+    /// Commands per second of the clients that stay connected
+    #[arg(long, default_value_t = 2000)]
     pub rate: u64,
-    /// Whether clients show certificates.
+    /// Clients present certificates
+    #[arg(long)]
     pub certificates: bool,
-    /// Whether clients resume their TLS sessions.
+    /// Clients resume their TLS sessions, as few real ones do
+    #[arg(long)]
     pub resume: bool,
 }
 

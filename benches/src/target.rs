@@ -1,13 +1,13 @@
 //! The servers that are measured.
 
 use crate::leaders::{Shards, leaders, settled};
-use crate::security::Certificates;
 use cluster_harness::process::{
-    Client, Cluster, Network, Node, NodeOptions, NodeSite, Ports, RedisServer, Security, free_ports, late,
+    Client, Cluster, Network, Node, NodeOptions, NodeSite, Ports, RedisServer, Security, late,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
+use std::path::Path;
 use std::time::Duration;
 use tempfile::TempDir;
 
@@ -15,9 +15,6 @@ use tempfile::TempDir;
 const START_LIMIT: Duration = Duration::from_secs(30);
 /// The longest wait for a reply to an administrative command.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Flags of either server for a write-ahead log.
-const LOGGING: &[&str] = &["--appendonly", "yes", "--appendfsync", "everysec", "--save", ""];
 
 /// Metrics by name and labels. Those that exist once for each core are summed under their name.
 pub type Counters = BTreeMap<String, f64>;
@@ -69,19 +66,6 @@ impl Target {
         Self::spawn_larder_at(NodeSite::default(), flags)
     }
 
-    /// Starts a Larder node that may only use the first `CPUs` CPUs; other programs may use them, too.
-    ///
-    /// # Errors
-    /// If it does not answer INFO.
-    ///
-    /// # Panics
-    /// If it does not start.
-    pub fn spawn_larder_on(cpus: usize) -> io::Result<Self> {
-        let first_to_last = format!("0-{}", cpus.saturating_sub(1));
-        let launcher = vec!["taskset".to_owned(), "--cpu-list".to_owned(), first_to_last];
-        Self::spawn_larder_at(NodeSite { launcher, ..NodeSite::default() }, &[])
-    }
-
     pub(crate) fn spawn_larder_at(place: NodeSite, flags: &[&str]) -> io::Result<Self> {
         let directory = tempfile::tempdir()?;
         let flags = ["--loglevel", "warning"].iter().chain(flags).map(|flag| (*flag).to_owned()).collect();
@@ -91,124 +75,28 @@ impl Target {
         Self::new("larder", address, Keeper::Larder { node: Box::new(node), _directory: directory })
     }
 
-    /// Starts a Larder node that gets its load over TLS.
-    ///
-    /// # Errors
-    /// If it does not answer INFO.
-    ///
-    /// # Panics
-    /// If it does not start.
-    pub fn spawn_secure_larder() -> io::Result<Self> {
-        Self::spawn_secure_larder_with(&[])
-    }
-
-    /// Like [`Target::spawn_secure_larder`], with additional flags of `larder serve`.
-    ///
-    /// # Errors
-    /// If it does not answer INFO.
-    ///
-    /// # Panics
-    /// If it does not start.
-    pub fn spawn_secure_larder_with(flags: &[&str]) -> io::Result<Self> {
-        let certificates = Certificates::make()?;
-        let own = certificates.flags();
-        let flags: Vec<&str> = own.iter().map(String::as_str).chain(flags.iter().copied()).collect();
-        let target = Self::spawn_larder_with(&flags)?;
-        Ok(Self { security: Some(certificates.client()), ..target })
-    }
-
-    /// Starts a Larder node with a WAL that is synced every second.
-    ///
-    /// # Errors
-    /// If it does not answer INFO.
-    ///
-    /// # Panics
-    /// If it does not start.
-    pub fn spawn_logging_larder() -> io::Result<Self> {
-        Self::spawn_larder_with(LOGGING)
-    }
-
-    /// Starts a redis-server that does the same.
-    ///
-    /// # Errors
-    /// If it is not installed.
-    pub fn spawn_logging_redis() -> io::Result<Self> {
-        let server = RedisServer::start_with(false, &LOGGING.iter().map(|&flag| flag.to_owned()).collect::<Vec<_>>())?;
-        Self::new("redis-server", server.address(), Keeper::Redis { servers: vec![server] })
-    }
-
-    /// Starts a redis-server that gets its load over TLS.
-    ///
-    /// # Errors
-    /// If it is not installed, or was built without TLS.
-    pub fn spawn_secure_redis() -> io::Result<Self> {
-        let (certificates, port) = (Certificates::make()?, free_ports(1)[0]);
-        let flags = [certificates.flags(), vec!["--tls-port".to_owned(), port.to_string()]].concat();
-        let server = RedisServer::start_with(false, &flags)?;
-        let address = server.address();
-        let target = Self::new("redis-server", address, Keeper::Redis { servers: vec![server] })?;
-        let shards = vec![(SocketAddr::new(address.ip(), port), None)];
-        Ok(Self { shards, security: Some(certificates.client()), ..target })
-    }
-
-    /// Starts a Larder node with a memory limit that is never reached. Because of the limit it maintains the exact
-    /// eviction order, which a node without a limit does not.
-    ///
-    /// # Errors
-    /// If it does not answer INFO.
-    ///
-    /// # Panics
-    /// If it does not start.
-    pub fn spawn_limited_larder() -> io::Result<Self> {
-        let target = Self::spawn_larder_with(&["--maxmemory", "1000gb"])?;
-        Ok(Self { name: "larder, limited".into(), ..target })
-    }
-
-    /// Starts a Larder node and connects to its cluster port, like cluster-aware clients.
-    ///
-    /// # Errors
-    /// If it does not answer INFO.
-    ///
-    /// # Panics
-    /// If it does not start.
-    pub fn spawn_larder_by_cluster_port() -> io::Result<Self> {
-        let Self { address, keeper, .. } = Self::spawn_larder()?;
-        let Keeper::Larder { node, .. } = &keeper else { return Err(io::Error::other("no node of its own")) };
-        let address = SocketAddr::new(address.ip(), node.ports().cluster);
-        Self::new("larder, cluster port", address, keeper)
-    }
-
     /// Starts redis-server.
     ///
     /// # Errors
     /// If it is not installed.
     pub fn spawn_redis() -> io::Result<Self> {
-        let server = RedisServer::start(false)?;
-        Self::new("redis-server", server.address(), Keeper::Redis { servers: vec![server] })
+        Self::spawn_peer("redis-server".as_ref(), &[], 0, None)
     }
 
-    /// Starts redis-server with `count` replicas; replication is asynchronous, and late by `delay`.
-    ///
-    /// # Errors
-    /// If it is not installed.
-    pub fn spawn_redis_with_replicas(count: usize, delay: Option<Duration>) -> io::Result<Self> {
-        Self::spawn_peer("redis-server".as_ref(), count, delay)
-    }
-
-    /// The same for any program that takes the flags of redis-server.
+    /// Starts a program like redis-server with `flags`, and `count` replicas whose replication is late by `delay`.
     ///
     /// # Errors
     /// If it cannot be run.
-    pub fn spawn_peer(program: &std::path::Path, count: usize, delay: Option<Duration>) -> io::Result<Self> {
-        let mut servers = vec![RedisServer::start_program(program)?];
+    pub fn spawn_peer(program: &Path, flags: &[String], count: usize, delay: Option<Duration>) -> io::Result<Self> {
+        let mut servers = vec![RedisServer::start_program(program, flags)?];
         for _ in 0..count {
-            let replica = RedisServer::start_program(program)?;
+            let replica = RedisServer::start_program(program, &[])?;
             let primary = servers[0].address();
             replica.replicate_from(delay.map_or(Ok(primary), |delay| late(primary.ip(), primary, delay))?)?;
             servers.push(replica);
         }
         let addresses: Vec<SocketAddr> = servers.iter().map(RedisServer::address).collect();
-        let name = format!("redis-server, {count} replicas");
+        let name = if count == 0 { "redis-server".into() } else { format!("redis-server, {count} replicas") };
         let mut target = Self::new(&name, addresses[0], Keeper::Redis { servers })?;
         for replica in &addresses[1..] {
             target.pids.extend(identify(*replica)?.1);
@@ -216,28 +104,24 @@ impl Target {
         Ok(target)
     }
 
-    /// Starts a cluster of `nodes` nodes. Load on `keys` keys goes to the cluster ports of their leaders.
+    /// Starts a cluster of `nodes` nodes, with additional flags of `larder serve`.
     ///
     /// # Errors
     /// If it does not report its leaders.
     ///
     /// # Panics
     /// If it does not start.
-    pub fn spawn_cluster(nodes: usize, keys: u32) -> io::Result<Self> {
-        Self::spawn_cluster_with(nodes, keys, &[])
+    pub fn spawn_cluster(nodes: usize, flags: &[&str]) -> io::Result<Self> {
+        Self::spawn_cluster_at(vec![NodeSite::default(); nodes], flags)
     }
 
-    /// Like [`Target::spawn_cluster`], with additional flags of `larder serve`.
-    ///
-    /// # Errors
-    /// If it does not report its leaders.
-    ///
-    /// # Panics
-    /// If it does not start.
-    pub fn spawn_cluster_with(nodes: usize, keys: u32, flags: &[&str]) -> io::Result<Self> {
-        let nodes = Cluster::start(nodes, &[&["--loglevel", "warning"], flags].concat());
-        let seed = nodes.addresses()[0];
-        Self::cluster(seed, keys, Keeper::Cluster { nodes, _network: None })
+    pub(crate) fn spawn_cluster_at(places: Vec<NodeSite>, flags: &[&str]) -> io::Result<Self> {
+        Self::spawn_cluster_in(None, places, flags)
+    }
+
+    fn spawn_cluster_in(network: Option<Network>, places: Vec<NodeSite>, flags: &[&str]) -> io::Result<Self> {
+        let nodes = Cluster::start_at(places, &[&["--loglevel", "warning"], flags].concat());
+        Self::cluster(nodes.addresses()[0], Keeper::Cluster { nodes, _network: network })
     }
 
     /// Like [`Target::spawn_cluster`], but what nodes send to each other arrives after `delay`. Clients are near to all
@@ -248,7 +132,7 @@ impl Target {
     ///
     /// # Panics
     /// If it does not start.
-    pub fn spawn_cluster_apart(nodes: usize, keys: u32, delay: Duration) -> io::Result<Self> {
+    pub fn spawn_cluster_apart(nodes: usize, delay: Duration, flags: &[&str]) -> io::Result<Self> {
         let network = Network::new(nodes).map_err(|error| io::Error::other(format!("{error:?}")))?;
         let place = |(node, place)| {
             // The slot map names nodes by their ports, so these differ.
@@ -257,27 +141,23 @@ impl Target {
             NodeSite { ports: Some(ports), ..place }
         };
         let places = network.places().into_iter().enumerate().map(place).collect();
-        let nodes = Cluster::start_at(places, &["--loglevel", "warning"]);
-        let seed = nodes.addresses()[0];
-        Self::cluster(seed, keys, Keeper::Cluster { nodes, _network: Some(network) })
+        Self::spawn_cluster_in(Some(network), places, flags)
     }
 
     /// A running cluster, given by the address of any of its nodes' client ports.
     ///
     /// # Errors
     /// If a node does not answer, or a slot has no leader.
-    pub fn running_cluster(seed: SocketAddr, keys: u32) -> io::Result<Self> {
-        Self::cluster(seed, keys, Keeper::Nobody)
+    pub fn running_cluster(seed: SocketAddr) -> io::Result<Self> {
+        Self::cluster(seed, Keeper::Nobody)
     }
 
-    fn cluster(seed: SocketAddr, keys: u32, keeper: Keeper) -> io::Result<Self> {
+    fn cluster(seed: SocketAddr, keeper: Keeper) -> io::Result<Self> {
         let ranges = settled(seed)?;
         let address = |port| node_at(&keeper, seed, port);
         let nodes: BTreeSet<SocketAddr> =
             ranges.iter().flat_map(|range| &range.ports).map(|port| address(*port)).collect();
-        let shards = leaders(address, &ranges, keys)?;
         let mut target = Self::new(&format!("larder, {} nodes", nodes.len()), seed, keeper)?;
-        target.shards = shards;
         target.pids.clear();
         if let Keeper::Cluster { nodes, .. } = &target.keeper {
             target.pids.extend((0..nodes.len()).filter_map(|node| nodes[node].pid()));
@@ -289,12 +169,27 @@ impl Target {
         Ok(target)
     }
 
-    /// Two targets for the keys that one node of this cluster leads: another node, which forwards the commands, and the
-    /// leader itself. Both are used through their client ports, and CPU time is that of both nodes.
+    /// Sends all load to one address.
+    pub fn send_to(&mut self, address: SocketAddr) {
+        (self.address, self.shards) = (address, vec![(address, None)]);
+    }
+
+    /// Sends the load on `keys` keys to the cluster ports of their leaders.
+    ///
+    /// # Errors
+    /// If a slot has no leader.
+    pub fn send_to_leaders(&mut self, keys: u32) -> io::Result<()> {
+        self.shards = leaders(|port| node_at(&self.keeper, self.address, port), &settled(self.address)?, keys)?;
+        Ok(())
+    }
+
+    /// After [`Target::send_to_leaders`], two targets for the keys that one node leads: another node, which forwards
+    /// the commands, and the leader itself. Both are used through their client ports, and CPU time is that of both
+    /// nodes. The first target keeps the cluster running.
     ///
     /// # Errors
     /// If a node does not report its client port, or if there is only one leader.
-    pub fn forwarding(&self) -> io::Result<[Self; 2]> {
+    pub fn forwarding(self) -> io::Result<[Self; 2]> {
         let [(leader, keys), (other, _), ..] = &self.shards[..] else {
             return Err(io::Error::other("one node leads everything: nothing is forwarded"));
         };
@@ -304,11 +199,12 @@ impl Target {
         };
         let by = |name: &str, node: SocketAddr| -> io::Result<Self> {
             let address = client_port(node)?;
-            let (name, version, pids) = (name.to_owned(), self.version.clone(), pids.clone());
+            let (name, version, pids) = (name.to_owned(), name.to_owned(), pids.clone());
             let shards = vec![(address, keys.clone())];
             Ok(Self { name, version, address, shards, pids, security: None, keeper: Keeper::Nobody })
         };
-        Ok([by("forwarded", *other)?, by("local", *leader)?])
+        let (forwarded, local) = (by("forwarded", *other)?, by("local", *leader)?);
+        Ok([Self { keeper: self.keeper, ..forwarded }, local])
     }
 
     /// The addresses of all its nodes or servers that were started here, or else the one that it is known by.
@@ -320,20 +216,17 @@ impl Target {
         }
     }
 
-    /// Merges all partitions, as a command on keys of several slots does, and then sends all load to the leader of the
-    /// merged partition.
+    /// Enters single-partition mode, as a command on keys of several slots does, and then sends all load to the client
+    /// port of the leader.
     ///
     /// # Errors
     /// If a node does not answer.
     pub fn join_keys(&mut self) -> io::Result<()> {
         Client::connect(self.address, REPLY_TIMEOUT)?.words("SINTER together:1 together:2 together:3")?;
-        if !self.shards.is_empty() && self.shards[0].1.is_some() {
-            let ranges = settled(self.address)?;
-            let leader = ranges.first().and_then(|range| range.ports.first());
-            let leader = leader.ok_or_else(|| io::Error::other("the merged partition has no leader"))?;
-            self.address = client_port(node_at(&self.keeper, self.address, *leader))?;
-            self.shards = vec![(self.address, None)];
-        }
+        let ranges = settled(self.address)?;
+        let leader = ranges.first().and_then(|range| range.ports.first());
+        let leader = leader.ok_or_else(|| io::Error::other("the partition has no leader"))?;
+        self.send_to(client_port(node_at(&self.keeper, self.address, *leader))?);
         Ok(())
     }
 

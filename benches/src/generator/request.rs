@@ -12,33 +12,18 @@ const TTL_MS: std::ops::Range<u32> = 10_000_000..100_000_000;
 const TTL_DIGITS: usize = 8;
 
 /// Which commands are sent.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, clap::ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
 pub enum Mix {
     /// GET of random keys.
     Get,
     /// SET of random keys.
     Set,
     /// Nine GET to one SET, of random keys.
-    #[value(name = "90:10")]
     NineToOne,
     /// SET of every key once, in order.
-    #[value(skip)]
     Fill,
     /// The command of [`Requests::of`].
     Template,
-}
-
-impl Mix {
-    /// The name in tables.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Get => "GET",
-            Self::Set => "SET",
-            Self::NineToOne => "90:10",
-            Self::Fill => "fill",
-            Self::Template => "template",
-        }
-    }
 }
 
 /// The commands of a run, from which those of each connection are made.

@@ -125,7 +125,7 @@ fn attempt(trace: &Trace, values: &Values, contestant: &Contestant, limit_bytes:
     let target = match &contestant.server {
         Server::Larder => Target::spawn_larder()?,
         Server::Peer(program) => {
-            let mut target = Target::spawn_peer(program, 0, None)?;
+            let mut target = Target::spawn_peer(program, &[], 0, None)?;
             target.name = program.file_name().unwrap_or_default().to_string_lossy().into();
             target
         }

@@ -9,6 +9,7 @@ mod trouble;
 use crate::generator::{Mix, Pace, Paced, PacedStats, Requests};
 use crate::machine::Machine;
 use crate::memory::fill;
+use crate::parsers::{positive, seconds};
 use crate::target::Target;
 use std::net::TcpStream;
 use std::time::Duration;
@@ -23,22 +24,31 @@ const KEYS: u32 = 100_000;
 const DESCRIPTORS_BESIDE: u64 = 200;
 
 /// The size of the load and of the work.
-#[derive(Clone, Copy, Debug, serde::Serialize)]
+#[derive(Clone, Copy, Debug, serde::Serialize, clap::Args)]
 pub struct Size {
-    /// Number of idle connections.
+    /// Connections that do nothing
+    #[arg(long, default_value_t = 10_000)]
     pub idle: usize,
-    /// Number of busy connections, which take turns.
+    /// Connections that are busy
+    #[arg(long, default_value_t = 1_000, value_parser = positive::<usize>)]
     pub busy: usize,
-    /// Commands per second over all busy connections; a tenth are SET, the others GET.
+    /// Commands per second over all busy connections; a tenth are SET, the others GET
+    #[arg(long, default_value_t = 10_000)]
     pub rate: u64,
-    /// Keys that expire in the same second.
+    /// Keys that expire in the same second
+    #[arg(long, default_value_t = 1_000_000)]
     pub expiring: u64,
-    pub value_bytes: usize,
-    /// Members of the set that is deleted.
+    /// MiB of the value that is deleted; at most 512
+    #[arg(long, default_value_t = 512)]
+    pub value_mib: usize,
+    /// Members of the set that is deleted
+    #[arg(long, default_value_t = 10_000_000)]
     pub members: u64,
-    /// Keys of 1,000 bytes that are written to a full node.
+    /// Keys of 1,000 bytes that are written at a full node
+    #[arg(long, default_value_t = 200_000)]
     pub evicting: u64,
-    /// For how long the quiet server is measured.
+    /// Seconds for which the quiet node is measured
+    #[arg(long, default_value = "10", value_parser = seconds)]
     pub quiet: Duration,
 }
 

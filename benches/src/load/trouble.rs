@@ -71,7 +71,7 @@ impl HeavyWork {
                 })?;
             }
             Self::LargeValue => {
-                expect_ok(&client.command(&[b"SET", b"large", &vec![b'x'; size.value_bytes]])?)?;
+                expect_ok(&client.command(&[b"SET", b"large", &vec![b'x'; size.value_mib.min(512) << 20]])?)?;
             }
             Self::LargeSet => {
                 pipelined(&mut client, size.members.div_ceil(MEMBERS_PER_COMMAND), |client, number| {

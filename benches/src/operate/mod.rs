@@ -9,6 +9,7 @@ pub use full_restart::{FullRestart, full_restart};
 
 use crate::figures::median;
 use crate::machine::Machine;
+use crate::parsers::{positive, seconds};
 use clients::{ClientStats, Clients};
 use cluster_harness::process::{Client, Cluster, RedisServer, run_larder};
 use std::net::SocketAddr;
@@ -26,21 +27,32 @@ const SAVE: &str = "3600 1 300 100 60 10000";
 const BATCH: u64 = 1000;
 
 /// The size of the cluster's data and of its load.
-#[derive(Clone, Copy, Debug, serde::Serialize)]
+#[derive(Clone, Copy, Debug, serde::Serialize, clap::Args)]
 pub struct Size {
+    /// Keys
+    #[arg(long, default_value_t = 1_000_000, value_parser = positive::<u64>)]
     pub keys: u64,
+    /// Bytes of every value
+    #[arg(long = "value", value_name = "BYTES", default_value_t = 500)]
     pub value_bytes: usize,
-    /// Connections, each with one command at a time; a tenth are SET, the others GET.
+    /// Connections, each with one command at a time; a tenth are SET, the others GET
+    #[arg(long, default_value_t = 50, value_parser = positive::<u32>)]
     pub clients: u32,
-    /// Commands per second of all of them.
+    /// Commands per second over all connections
+    #[arg(long, default_value_t = 5000)]
     pub rate: u32,
-    /// For how long clients are watched before and after.
+    /// Seconds of measurement before and after each step; 90 include a checkpoint of each node
+    #[arg(long, default_value = "5", value_parser = seconds)]
     pub quiet: Duration,
-    /// Whether it ends after the join and the drain.
+    /// Only the join and the drain
+    #[arg(long = "moves")]
     pub moves_only: bool,
-    /// Whether nodes are only restarted in turn.
+    /// Only the rolling restart
+    #[arg(long = "restarts", conflicts_with = "moves_only")]
     pub restarts_only: bool,
-    /// Instead of the other steps, the cluster grows from one node to this many, and shrinks again.
+    /// Instead, grow from one node to this many and drain back to three, beside a job queue
+    #[arg(long = "grow", value_name = "NODES", conflicts_with_all = ["moves_only", "restarts_only"])]
+    #[arg(num_args = 0..=1, default_missing_value = "9")]
     pub grow_to: Option<usize>,
 }
 

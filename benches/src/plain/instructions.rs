@@ -1,7 +1,7 @@
 //! Counts the instructions of the common commands on one node with callgrind. Unlike CPU time, the counts hardly
 //! depend on the machine's load, so they show the cost of a small change.
 
-use super::workloads::Workload;
+use super::workloads::{Size, Suite};
 use crate::generator;
 use crate::memory::fill;
 use crate::target::Target;
@@ -11,8 +11,7 @@ use std::io;
 use std::path::PathBuf;
 use std::process::Command;
 
-const DATA: (u32, usize) = (10_000, 64);
-const GETS: u64 = 64_000;
+const SIZE: Size = Size { keys: 10_000, value_bytes: 64, connections: 50, gets: 64_000 };
 
 #[derive(clap::Args)]
 pub struct Options {
@@ -29,7 +28,7 @@ pub struct Options {
 /// # Errors
 /// If valgrind is not installed.
 pub fn count(options: &Options) -> io::Result<String> {
-    let workloads = Workload::of(&options.commands)?;
+    let workloads = Suite::Common.workloads(&options.commands)?;
     control(&["--version"])?;
     let temporary = tempfile::tempdir()?;
     let directory = std::path::absolute(options.profiles.as_deref().unwrap_or(temporary.path()))?;
@@ -42,16 +41,15 @@ pub fn count(options: &Options) -> io::Result<String> {
     let node =
         Target::spawn_larder_at(NodeSite { launcher, ..NodeSite::default() }, &["--save", "", "--split-after", "0"])?;
     let pid = node.pids.first().map(u32::to_string).unwrap_or_default();
-    fill(&node, DATA.0, DATA.1)?;
+    fill(&node, SIZE.keys, SIZE.value_bytes)?;
     let mut table = format!("{:<10}{:>9}{:>14}", "command", "pipeline", "instructions");
     for (workload, number) in workloads.into_iter().zip(1..) {
-        let plan = workload.plan(node.address, DATA, GETS);
         control(&["--zero", &pid])?;
-        generator::run(&plan)?;
+        let operations = workload.run(&node, SIZE, |plan| generator::run(plan).map(|_| plan.operations))?;
         control(&["--dump", &pid])?;
         let profile = std::fs::read_to_string(format!("{file}.{number}"))?;
         let total = profile.lines().find_map(|line| line.strip_prefix("totals: ")?.parse::<u64>().ok());
-        let each = total.ok_or_else(|| io::Error::other("the profile has no total"))? / plan.operations;
+        let each = total.ok_or_else(|| io::Error::other("the profile has no total"))? / operations;
         let _ = write!(table, "\n{:<10}{:>9}{each:>14}", workload.name, workload.pipeline);
     }
     Ok(table)

@@ -1,133 +1,144 @@
-//! Measures a plain client, which sends everything to the client port of one node, beside Valkey and Redis.
+//! Measures commands on Larder beside Valkey and Redis. The servers take turns, so that a machine that slows down slows
+//! all of them. By default the client is a plain one, which sends everything to the client port of one node.
 
+mod contention;
 pub mod instructions;
+mod report;
+mod setup;
 mod workloads;
 
-use crate::compare::Effort;
-use crate::figures::{Figures, Run, measure, median};
-use crate::generator;
+use crate::figures::{in_turns, measure_on};
+use crate::load::raise_descriptors;
 use crate::machine::Machine;
-use crate::memory::fill;
-use crate::target::Target;
-use cluster_harness::process::Client;
-use std::net::SocketAddr;
+use crate::parsers::positive;
+use crate::stream;
+use contention::Contention;
+use report::{Report, Row, Table};
+use setup::{Route, Setup};
+use std::io;
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
-use std::{fmt, io};
-use workloads::Workload;
-
-/// How long a cluster gets writes before it is measured. A small one merges its logs in that time.
-const WARM_UP: Duration = Duration::from_secs(15);
+use std::time::Duration;
+use workloads::{Size, Suite, Workload};
 
 #[derive(clap::Args)]
 pub struct Options {
-    /// Nodes; with more than one, the client uses a node that leads the fewest keys, and each peer has two replicas
-    #[arg(long, default_value_t = 1)]
-    nodes: usize,
-    /// A server to compare with, such as valkey-server; may be repeated
-    #[arg(long = "peer", value_name = "PROGRAM", default_value = "redis-server")]
-    peers: Vec<PathBuf>,
-    /// Only these commands
+    /// The workloads
+    #[arg(long, value_enum, default_value = "common")]
+    #[arg(default_value_ifs = [("route", "leaders", "strings"), ("route", "forwarded", "strings")])]
+    suite: Suite,
+    /// Only the workloads whose names begin with these words
     #[arg(long, value_delimiter = ',')]
     commands: Vec<String>,
+    /// Only these pipeline depths
+    #[arg(long, value_delimiter = ',')]
+    pipeline: Vec<usize>,
+    /// Connections; a row for each number
+    #[arg(long, value_delimiter = ',', default_value = "50", value_parser = positive::<usize>)]
+    connections: Vec<usize>,
     /// Bytes of every string
-    #[arg(long, value_name = "BYTES")]
-    value: Option<usize>,
+    #[arg(long, value_name = "BYTES", default_value_t = 64)]
+    value: usize,
+    /// Keys, by default as many as the suite uses, up to 1 GiB of values; a table for each number
+    #[arg(long, value_delimiter = ',', value_parser = positive::<u32>)]
+    keys: Vec<u32>,
+    /// Nodes; a table for each number. With more than one, each peer has two replicas
+    #[arg(long, value_delimiter = ',', default_value = "1", value_parser = positive::<usize>)]
+    nodes: Vec<usize>,
+    /// Partitions; a table for each number
+    #[arg(long, value_delimiter = ',')]
+    partitions: Vec<usize>,
+    /// Cores of a node, each with a load generator; a table for each number, with the lock contention
+    #[arg(long, value_delimiter = ',', value_parser = positive::<usize>)]
+    cores: Vec<usize>,
+    /// Where the client sends its commands
+    #[arg(long, value_enum, default_value = "plain")]
+    route: Route,
+    /// One-way latency between nodes in milliseconds; needs root
+    #[arg(long, value_name = "MS", requires = "nodes", conflicts_with = "cores")]
+    delay: Option<u64>,
+    /// Over TLS
+    #[arg(long, conflicts_with_all = ["nodes", "route"])]
+    tls: bool,
+    /// With a write-ahead log (appendonly) that is synced every second
+    #[arg(long, conflicts_with = "nodes")]
+    log: bool,
+    /// A running node or cluster instead of a new one; it is filled and overwritten
+    #[arg(long, value_name = "ADDR", conflicts_with_all = ["nodes", "partitions", "cores", "tls", "log", "flags"])]
+    larder: Option<String>,
+    /// A server to compare with, such as valkey-server, or a running one, which is overwritten; may be repeated
+    #[arg(long = "peer", value_name = "PROGRAM|IP:PORT", default_value = "redis-server")]
+    peers: Vec<String>,
+    /// Without peers
+    #[arg(long, conflicts_with = "peers")]
+    alone: bool,
     /// Rounds
-    #[arg(long, default_value_t = 5)]
+    #[arg(long, default_value_t = 5, value_parser = positive::<usize>)]
     rounds: usize,
-    /// Also write all measurements to FILE
+    /// The length of a run, in pipelined GETs; 500,000 for the common commands, else a million
+    #[arg(long)]
+    operations: Option<u64>,
+    /// Also print the throughput and latency of each server
+    #[arg(long)]
+    details: bool,
+    /// Also draw CPU and latency into FILE, an SVG
     #[arg(long, value_name = "FILE")]
-    pub json: Option<PathBuf>,
+    plot: Option<PathBuf>,
     /// Flags for Larder's nodes
     #[arg(last = true)]
     flags: Vec<String>,
 }
 
-#[derive(serde::Serialize)]
-pub struct Report {
-    machine: Machine,
-    /// Larder, then the peers.
-    versions: Vec<String>,
-    rows: Vec<(Workload, Vec<Figures>)>,
-}
-
-/// Runs every workload on every server, in turns.
+/// Runs every workload on every server, in each setup.
 ///
 /// # Errors
 /// If a server cannot be measured.
 pub fn compare(options: &Options) -> io::Result<Report> {
-    let (workloads, effort) = (Workload::of(&options.commands)?, Effort::FULL.with(options.value, None));
-    let (data, is_cluster) = ((effort.keys, effort.value_bytes), options.nodes > 1);
-    let flags: Vec<&str> = ["--save", ""].into_iter().chain(options.flags.iter().map(String::as_str)).collect();
-    let larder = if is_cluster {
-        Target::spawn_cluster_with(options.nodes, effort.keys, &flags)
-    } else {
-        Target::spawn_larder_with(&flags)
+    let mut workloads = options.suite.workloads(&options.commands)?;
+    workloads.retain(|workload| options.pipeline.is_empty() || options.pipeline.contains(&workload.pipeline));
+    if workloads.is_empty() {
+        return Err(io::Error::other("no workload has this pipeline depth"));
+    }
+    if options.route != Route::Plain && options.suite != Suite::Strings {
+        return Err(io::Error::other("--route needs the suite strings"));
+    }
+    let generators = options.cores.iter().max().unwrap_or(&1);
+    raise_descriptors(generators * options.connections.iter().max().unwrap_or(&0))?;
+    let tables = Setup::all(options).into_iter().map(|setup| measure(options, setup, &workloads));
+    let report = Report {
+        machine: Machine::here(),
+        tables: tables.collect::<io::Result<_>>()?,
+        stream: options.delay.map(Duration::from_millis).map(stream::megabytes_a_second).transpose()?,
+        has_details: options.details,
     };
-    let mut targets = vec![larder?];
-    for peer in &options.peers {
-        let target = Target::spawn_peer(peer, if is_cluster { 2 } else { 0 }, None);
-        targets.push(target.map_err(|error| io::Error::other(format!("{}: {error}", peer.display())))?);
-    }
-    targets.iter().try_for_each(|target| fill(target, data.0, data.1).map(drop))?;
-    if is_cluster {
-        let (begun, set) = (Instant::now(), Workload::of(&["SET".into()])?[1]);
-        while begun.elapsed() < WARM_UP {
-            generator::run(&set.plan(targets[0].address, data, 100_000))?;
-        }
-        targets[0].address = least_leading(&targets[0])?;
-    }
-    let mut runs = vec![vec![Vec::new(); targets.len()]; workloads.len()];
-    for round in 0..options.rounds.max(1) {
-        eprintln!("round {}", round + 1);
-        for (workload, runs) in workloads.iter().zip(&mut runs) {
-            for index in (0..targets.len()).map(|turn| (turn + round) % targets.len()) {
-                let Target { address, pids, version, .. } = &targets[index];
-                let run = measure(&workload.plan(*address, data, 500_000), pids);
-                runs[index]
-                    .push(run.map_err(|error| io::Error::other(format!("{version}, {}: {error}", workload.name)))?);
-            }
-        }
-    }
-    let figures = runs.into_iter().map(|runs| runs.into_iter().map(Figures::of).collect());
-    let versions = targets.iter().map(|target| target.version.clone()).collect();
-    Ok(Report { machine: Machine::here(), versions, rows: workloads.into_iter().zip(figures).collect() })
+    options.plot.iter().try_for_each(|path| report.draw(path))?;
+    Ok(report)
 }
 
-/// The client port of the node that leads the fewest bytes.
-fn least_leading(cluster: &Target) -> io::Result<SocketAddr> {
-    let status = Client::connect(cluster.address, Duration::from_secs(30))?.words("LARDER STATUS JSON")?.text();
-    let status: serde_json::Value = serde_json::from_str(&status)?;
-    let all = |name: &str| status[name].as_array().into_iter().flatten();
-    let led = |node: &&serde_json::Value| -> u64 {
-        all("partitions").filter(|one| one["leader"] == node["no"]).filter_map(|one| one["bytes"].as_u64()).sum()
+fn measure(options: &Options, setup: Setup, workloads: &[Workload]) -> io::Result<Table> {
+    eprintln!("{setup}");
+    let targets = setup.start(options)?;
+    let gets = options.operations.unwrap_or(if options.suite == Suite::Common { 500_000 } else { 1_000_000 });
+    // Keys are new only once.
+    let rounds = if options.suite == Suite::Growth { 1 } else { options.rounds };
+    let threads = setup.cores.unwrap_or(1);
+    let rows_of = |workload: &Workload| {
+        let workload = *workload;
+        options.connections.iter().map(move |&connections| Row::new(workload, connections))
     };
-    let address = all("nodes").min_by_key(led).and_then(|node| node["client"].as_str());
-    crate::target::resolve(address.ok_or_else(|| io::Error::other("the status names no node"))?)
-}
-
-/// Larder's figure relative to that of the best peer: for each peer the median ratio of the rounds, and of those the
-/// highest.
-fn ratio(figures: &[Figures], of: fn(&Run) -> f64) -> f64 {
-    let against = |peer: &Figures| median(figures[0].runs.iter().zip(&peer.runs).map(|(a, b)| of(a) / of(b)).collect());
-    figures[1..].iter().map(against).fold(0.0, f64::max)
-}
-
-impl fmt::Display for Report {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "{}\nserver CPU in us per operation, its spread, and ratios to the best peer\n", self.machine)?;
-        write!(f, "{:<10}{:>9}", "", "pipeline")?;
-        self.versions.iter().try_for_each(|version| write!(f, "{version:>16}"))?;
-        writeln!(f, "{:>8}{:>8}", "CPU", "p99.9")?;
-        let cpu: fn(&Run) -> f64 = |run| run.server_cpu_us.unwrap_or(f64::NAN);
-        for (Workload { name, pipeline, .. }, figures) in &self.rows {
-            write!(f, "{name:<10}{pipeline:>9}")?;
-            for one in figures {
-                write!(f, "{:>10.2} {:>4.0}%", cpu(&one.median), 100.0 * one.cpu_spread.unwrap_or(f64::NAN))?;
+    let mut rows: Vec<Row> = workloads.iter().flat_map(rows_of).collect();
+    let figures = in_turns(rounds, rows.len(), &targets, |row, target| {
+        let Row { workload, connections, contention, .. } = &mut rows[row];
+        let size = Size { keys: setup.keys, value_bytes: setup.value_bytes, connections: *connections, gets };
+        let run = workload.run(target, size, |plan| {
+            let before = setup.cores.map(|_| target.counters()).transpose()?;
+            let run = measure_on(threads, plan, &target.pids)?;
+            if let Some(before) = before.filter(|before| !before.is_empty()) {
+                *contention = Some(Contention::of(&before, &target.counters()?, plan.operations * threads as u64));
             }
-            writeln!(f, "{:>6.2} x{:>6.2} x", ratio(figures, cpu), ratio(figures, |run| run.p999_us))?;
-        }
-        Ok(())
-    }
+            Ok(run)
+        });
+        run.map_err(|error| io::Error::other(format!("{}: {error}", workload.name)))
+    })?;
+    rows.iter_mut().zip(figures).for_each(|(row, figures)| row.figures = figures);
+    Ok(Table { setup, versions: targets.iter().map(|target| target.version.clone()).collect(), rows })
 }

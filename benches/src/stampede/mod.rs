@@ -28,9 +28,6 @@ pub struct Options {
     /// Keys for the latency of CACHE.INVALIDATE; 0 leaves that out
     #[arg(long, default_value_t = 1_000_000)]
     keys: usize,
-    /// Write the results to this file, too
-    #[arg(long)]
-    pub json: Option<PathBuf>,
 }
 
 #[derive(serde::Serialize)]
@@ -75,7 +72,7 @@ pub fn measure(options: &Options) -> Result<Report> {
 fn run(options: &Options, way: Way, has_faults: bool) -> Result<Row> {
     let mut postgres = Postgres::start()?;
     postgres.sql(&application::schema());
-    let peer = (way == Way::Plain).then(|| RedisServer::start_program(&options.peer)).transpose();
+    let peer = (way == Way::Plain).then(|| RedisServer::start_program(&options.peer, &[])).transpose();
     let peer = peer.map_err(|error| format!("{}: {error}", options.peer.display()))?;
     let mut cluster = peer.is_none().then(|| Cluster::start(NODES, &[]));
     cluster.iter().for_each(Cluster::wait_even);

@@ -49,8 +49,8 @@ impl RedisServer {
     ///
     /// # Errors
     /// If it cannot be run.
-    pub fn start_program(program: &Path) -> io::Result<Self> {
-        Self::launch(program, None, &[])
+    pub fn start_program(program: &Path, flags: &[String]) -> io::Result<Self> {
+        Self::launch(program, None, flags)
     }
 
     /// Starts a Redis Cluster of `count` primaries, which own equal ranges of slots in their order.
