@@ -1,7 +1,5 @@
-//! The path of a client's request: sockets (`net`), the client executor of each connection (`executor`), and routing to
-//! partitions and peers (`dispatch`).
+//! Client connections: sockets (`net`), and the client executor that runs the commands of each (`executor`).
 
-pub mod dispatch;
 pub mod executor;
 pub mod net;
 pub mod resp;

@@ -8,16 +8,14 @@
 
 use super::addresses::{self, AdvertisedAddresses, BoundSockets, Unreachable};
 use super::certificates::CertificateFiles;
-use super::console;
 use super::exposure::Exposure;
 use super::node::Node;
-use super::rest;
 use super::signals::StopSignals;
 use super::stop::StopSwitch;
 use super::waiting::{self, WaitingNode};
 use super::{
-    Outcome, descriptors, failed, huge_pages, misconfigured, overview, panics, resources, secret, sentinel, shutdown,
-    start_settings, system, unix_socket, wiring,
+    Outcome, console, descriptors, failed, huge_pages, misconfigured, overview, panics, resources, rest, secret,
+    sentinel, shutdown, start_settings, system, unix_socket, wiring,
 };
 use clap::ArgMatches;
 use futures::future::BoxFuture;
@@ -27,13 +25,12 @@ use larder_base::topology::HostPort;
 use larder_cluster::Waiting;
 use larder_cluster::membership::identity::DataDir;
 use larder_cluster::node::{ClusterConfig, ClusterNode};
-use larder_cluster::persistence::unloaded;
-use larder_cluster::persistence::unloaded::{DEFAULT_DIRECTORY, UnloadedData};
+use larder_cluster::persistence::unloaded::{self, DEFAULT_DIRECTORY, UnloadedData};
 use larder_config::{SettingName, Settings, parse_node_address, setting};
+use larder_dispatch::Dispatcher;
 use larder_engine::client::session::{Clients, PortKind};
 use larder_engine::node::{NodeFacts, NodePort};
 use larder_engine::spec::table;
-use larder_frontend::dispatch::Dispatcher;
 use larder_frontend::net::{Certificates, Cores, Listener, Server};
 use larder_keyspace::configure_allocator;
 use larder_metadata::MetadataGroup;

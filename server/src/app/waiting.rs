@@ -9,8 +9,8 @@ use super::certificates::CertificateFiles;
 use super::liveness::ensure_not_serving;
 use super::node_client::Access;
 use super::shutdown::CONNECTIONS_GRACE;
-use super::stop::StopSwitch;
-use super::{stop, system};
+use super::stop::{self, StopSwitch};
+use super::system;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::{BoxFuture, ready};
@@ -26,6 +26,7 @@ use larder_cluster::Waiting;
 use larder_cluster::routing::routes::Routes;
 use larder_commands::server::acl;
 use larder_config::{Settings, setting};
+use larder_dispatch::{Dispatcher, Unlimited};
 use larder_engine::bus::request::PeerRequest;
 use larder_engine::client::session::{Client, Clients};
 use larder_engine::node::plan::{Change, Plan};
@@ -34,11 +35,9 @@ use larder_engine::node::{
     MergeError, Metadata, NodeFacts, NodePort, NodeStats, Persistence, PersistenceStats, ReplicationSource, SentKeys,
     ShutdownMode, SlotKeys, UpdateError, resolve_node,
 };
-use larder_frontend::dispatch::{Dispatcher, Unlimited};
 use larder_frontend::net::{Cores, Listener, Server};
 use larder_keyspace::HashSeed;
-use larder_replication::partition::PartitionTable;
-use larder_replication::partition::{Partition, Role};
+use larder_replication::partition::{Partition, PartitionTable, Role};
 use larder_telemetry::{Stats, set_level};
 use std::collections::BTreeMap;
 use std::io;

@@ -12,6 +12,7 @@ use larder_base::topology::{HostPort, NodeInfo, NodeState, Owners, Topology};
 use larder_base::users::Users;
 use larder_cluster::routing::routes::Routes;
 use larder_config::{Settings, setting};
+use larder_dispatch::{Dispatcher, MemoryGate};
 use larder_engine::bus::request::PeerRequest;
 use larder_engine::client::session::{Client, Clients, PortKind};
 use larder_engine::exec::observers::Observers;
@@ -22,11 +23,9 @@ use larder_engine::node::{
     ShutdownMode, SlotKeys, UpdateError,
 };
 use larder_engine::spec::table;
-use larder_frontend::dispatch::{Dispatcher, MemoryGate};
 use larder_frontend::net::{Certificates, Cores, Listener, Server, bind};
 use larder_keyspace::HashSeed;
-use larder_replication::partition::PartitionTable;
-use larder_replication::partition::{Partition, Role};
+use larder_replication::partition::{Partition, PartitionTable, Role};
 use larder_telemetry::Stats;
 use parking_lot::RwLock;
 use std::collections::BTreeMap;

@@ -14,10 +14,10 @@
 
 use super::gates::{self, Candidate, GateState, Keys};
 use super::{ClientExecutor, Next, Prerequisite};
-use crate::dispatch::rejection::Rejection;
-use crate::dispatch::route::Failure;
 use larder_base::ids::PartitionId;
 use larder_base::limits;
+use larder_dispatch::rejection::Rejection;
+use larder_dispatch::router::delivery::Failure;
 use larder_engine::client::session::PortKind;
 use larder_engine::exec::budget;
 use larder_engine::exec::encoded_batch::Confinement;

@@ -2,16 +2,16 @@
 //! port it is what this node leads, as clients of Redis Cluster expect.
 
 use super::ClientExecutor;
-use crate::dispatch::arguments::Commands;
-use crate::dispatch::pieces::Piece;
-use crate::dispatch::rejection::Rejection;
-use crate::dispatch::route::Failure;
-use crate::dispatch::scan_step::{parse_step, scan_count, scan_step};
 use bytes::Bytes;
 use larder_base::ids::PartitionId;
 use larder_commands::generic::cluster_scan::ClusterScan;
 use larder_commands::generic::scan::SCAN;
 use larder_commands::generic::scan_cursor::ScanCursor;
+use larder_dispatch::arguments::Commands;
+use larder_dispatch::fragments::Piece;
+use larder_dispatch::rejection::Rejection;
+use larder_dispatch::router::delivery::Failure;
+use larder_dispatch::scan_step::{parse_step, scan_count, scan_step};
 use larder_engine::client::session::PortKind;
 use larder_engine::spec::DataFn;
 use larder_engine::spec::blocking::is_null;

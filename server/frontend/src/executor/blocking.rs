@@ -2,13 +2,13 @@
 
 use super::ClientExecutor;
 use super::gates::Candidate;
-use crate::dispatch::arguments::Commands;
-use crate::dispatch::blocking::{Wait, WaitResult};
-use crate::dispatch::rejection::Rejection;
-use crate::dispatch::route::Delivery;
 use bytes::BytesMut;
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use larder_dispatch::arguments::Commands;
+use larder_dispatch::rejection::Rejection;
+use larder_dispatch::router::delivery::Delivery;
+use larder_dispatch::waits::{Wait, WaitResult};
 use larder_engine::client::logged_commands::Reason;
 use larder_engine::client::session::{Client, Unblock};
 use larder_engine::exec::encoded_batch;

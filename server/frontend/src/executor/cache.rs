@@ -2,14 +2,14 @@
 
 use super::ClientExecutor;
 use super::gates::{Candidate, Keys};
-use crate::dispatch::Dispatcher;
-use crate::dispatch::cache::{Answer, Sender, Setback};
-use crate::dispatch::rejection::Rejection;
 use larder_base::ids::PartitionId;
 use larder_commands::cache::get::{Lookup, answer_other_type};
 use larder_commands::cache::steps::Advice;
 use larder_commands::cache::{feed, invalidate};
 use larder_config::setting;
+use larder_dispatch::Dispatcher;
+use larder_dispatch::cache::{Answer, Sender, Setback};
+use larder_dispatch::rejection::Rejection;
 use larder_engine::CommandError;
 use larder_engine::client::session::PortKind;
 use larder_engine::exec::budget;

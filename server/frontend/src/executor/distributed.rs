@@ -1,13 +1,13 @@
 //! Commands whose keys may be in several partitions: they go to the coordinator of distributed transactions.
 
 use super::ClientExecutor;
-use crate::dispatch::key_positions;
-use crate::dispatch::rejection::Rejection;
-use crate::dispatch::route::Delivery;
-use crate::dispatch::run::EncodedBatch;
-use crate::dispatch::transaction::Request;
 use bytes::BytesMut;
 use larder_base::ids::PartitionId;
+use larder_dispatch::coordinator::Request;
+use larder_dispatch::key_positions;
+use larder_dispatch::rejection::Rejection;
+use larder_dispatch::router::delivery::Delivery;
+use larder_dispatch::router::local::EncodedBatch;
 use larder_engine::exec::encoded_batch;
 use larder_engine::spec::lookup::CommandEntry;
 use larder_protocol::{Args, Flags, ReplyBuffer, slot_of};

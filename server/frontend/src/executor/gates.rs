@@ -6,16 +6,15 @@
 
 use super::runs_inside_multi;
 use super::transaction::Transaction;
-use crate::dispatch::Durability;
-use crate::dispatch::rejection::Rejection;
-use crate::dispatch::{Dispatcher, key_positions};
 use larder_base::feature_level::FeatureLevel;
+use larder_dispatch::rejection::Rejection;
+use larder_dispatch::{Dispatcher, Durability, key_positions};
 use larder_engine::acl::denials::Origin;
-use larder_engine::acl::{Call, Refused, User};
+use larder_engine::acl::{self, Call, Refused, User};
 use larder_engine::client::client_memory::LARGE_BYTES;
 use larder_engine::client::session::{PortKind, Session};
 use larder_engine::spec::lookup::CommandEntry;
-use larder_engine::{Control, Family, Handler, acl, sentinel};
+use larder_engine::{Control, Family, Handler, sentinel};
 use larder_keyspace::key_map::{KeyMap, Place};
 use larder_protocol::{Args, Flags, KeySpec};
 use larder_replication::partition::{Partition, Role};

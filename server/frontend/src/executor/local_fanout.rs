@@ -6,16 +6,15 @@
 
 use super::ClientExecutor;
 use super::gates::Candidate;
-use crate::dispatch::Dispatcher;
-use crate::dispatch::run::answers_locally;
 use larder_base::ids::PartitionId;
+use larder_dispatch::Dispatcher;
+use larder_dispatch::router::local::answers_locally;
 use larder_engine::exec::context::Context;
 use larder_engine::exec::cost;
 use larder_engine::exec::error::CommandError;
 use larder_engine::exec::invocation::{Caller, DataCommand, ReplyLimit};
 use larder_engine::exec::run::RunOutcome;
-use larder_keyspace::PrefetchStep;
-use larder_keyspace::Scope;
+use larder_keyspace::{PrefetchStep, Scope};
 use larder_protocol::{Args, ReplyBuffer};
 use larder_replication::partition::{PartitionGuard, Role};
 use smallvec::SmallVec;

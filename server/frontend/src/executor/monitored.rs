@@ -3,9 +3,9 @@
 
 use super::ClientExecutor;
 use super::pending::ReplyPlaceholder;
-use crate::dispatch::busy::is_busy_reply;
-use crate::dispatch::route::Delivery;
 use bytes::Bytes;
+use larder_dispatch::busy::is_busy_reply;
+use larder_dispatch::router::delivery::Delivery;
 use larder_engine::client::monitors;
 use larder_engine::spec::lookup::CommandEntry;
 use larder_protocol::Args;

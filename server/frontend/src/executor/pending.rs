@@ -1,11 +1,10 @@
 //! The commands of a batch that could not be answered at once: a sub-batch per partition, and placeholders for their
 //! replies in the output.
 
-use crate::dispatch::run::EncodedBatch;
 use bytes::BytesMut;
 use larder_base::ids::{ClientId, PartitionId};
-use larder_engine::exec::encoded_batch;
-use larder_engine::exec::encoded_batch::{CommandOptions, Confinement};
+use larder_dispatch::router::local::EncodedBatch;
+use larder_engine::exec::encoded_batch::{self, CommandOptions, Confinement};
 use larder_engine::spec::lookup::CommandEntry;
 use larder_protocol::{Args, Flags, ReplyBuffer, Slot};
 

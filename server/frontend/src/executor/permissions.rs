@@ -3,7 +3,7 @@
 use super::ClientExecutor;
 use super::gates::check;
 use super::transaction::{Transaction, selected_after};
-use crate::dispatch::rejection::Rejection;
+use larder_dispatch::rejection::Rejection;
 use larder_engine::acl::Call;
 use larder_engine::acl::denials::Origin;
 use larder_engine::acl::user::DEFAULT;

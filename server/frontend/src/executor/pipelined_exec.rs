@@ -9,9 +9,9 @@
 use super::ClientExecutor;
 use super::pending::{Piece, ReplyPart, ReplyPlaceholder};
 use super::transaction::Transaction;
-use crate::dispatch::Dispatcher;
-use crate::dispatch::route::{Delivery, Failure, RoutedBatch};
-use crate::dispatch::run::EncodedBatch;
+use larder_dispatch::Dispatcher;
+use larder_dispatch::router::delivery::{Delivery, Failure, RoutedBatch};
+use larder_dispatch::router::local::EncodedBatch;
 use larder_engine::client::client_memory::ClientMemoryKind;
 use larder_protocol::ReplyBuffer;
 use std::sync::Arc;

@@ -2,17 +2,16 @@
 
 use super::ClientExecutor;
 use super::gates::{Candidate, Keys};
-use crate::dispatch::Dispatcher;
-use crate::dispatch::rejection::Rejection;
-use crate::dispatch::route::Failure;
+use larder_dispatch::Dispatcher;
+use larder_dispatch::rejection::Rejection;
+use larder_dispatch::router::delivery::Failure;
 use larder_engine::client::session::PortKind;
 use larder_engine::exec::encoded_batch::CommandOptions;
 use larder_engine::exec::invocation::DataCommand;
 use larder_engine::spec::lookup::CommandEntry;
 use larder_engine::spec::{read_only_scripts, table};
 use larder_protocol::{Flags, Slot};
-use larder_replication::partition::PartitionState;
-use larder_replication::partition::{Partition, Role};
+use larder_replication::partition::{Partition, PartitionState, Role};
 
 impl ClientExecutor {
     /// Whether the locked replica is a follower that may serve a read to this client.

@@ -1,7 +1,7 @@
 //! Completes commands: writes and counts their errors, and applies CLIENT REPLY.
 
 use super::ClientExecutor;
-use crate::dispatch::rejection::Rejection;
+use larder_dispatch::rejection::Rejection;
 use larder_engine::spec::Prepares;
 use larder_engine::spec::lookup::CommandEntry;
 use larder_protocol::{Args, ReplyBuffer};

@@ -2,9 +2,9 @@
 
 use super::ClientExecutor;
 use super::gates::{Candidate, Keys};
-use crate::dispatch::CommandEntry;
-use crate::dispatch::affinity::sampling::{describe, may_need_group};
 use larder_base::random::mix;
+use larder_dispatch::CommandEntry;
+use larder_dispatch::sampling::{describe, may_need_group};
 use larder_engine::client::session::PortKind;
 use larder_engine::{Control, Handler};
 use larder_protocol::{Args, CommandBatch};

@@ -1,13 +1,13 @@
 //! WAIT and WAITAOF: tracks the partitions that the connection has written to, and queries their leaders.
 
 use super::ClientExecutor;
-use crate::dispatch::blocking::WaitResult;
-use crate::dispatch::followers::FollowerQuery;
-use crate::dispatch::rejection::Rejection;
-use crate::dispatch::route::Delivery;
 use futures::future::BoxFuture;
 use larder_base::ids::PartitionId;
 use larder_commands::generic::wait::{read_wait, read_waitaof};
+use larder_dispatch::rejection::Rejection;
+use larder_dispatch::router::delivery::Delivery;
+use larder_dispatch::waits::WaitResult;
+use larder_dispatch::waits::followers::FollowerQuery;
 use larder_engine::client::session::Unblock;
 use larder_engine::{CommandError, Control};
 use larder_protocol::{Args, ReplyBuffer};

@@ -2,18 +2,17 @@
 
 use super::ClientExecutor;
 use super::gates::{Candidate, Keys};
-use crate::dispatch::Dispatcher;
-use crate::dispatch::pieces::pieces;
-use crate::dispatch::rejection::Rejection;
-use crate::dispatch::route::{Delivery, Failure, LeaderSearch};
-use crate::dispatch::run::{EncodedBatch, Submission};
-use crate::dispatch::transaction::Request;
-use crate::dispatch::watch::{EXPIRY_PAUSE, EXPIRY_PAUSES_MAX, Watch, WatchLocation, WatchRefusal, WatchedKeys};
-use bytes::Bytes;
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_cluster::routing::routes::{Forward, ForwardKind};
 use larder_commands::transactions::WATCH;
+use larder_dispatch::Dispatcher;
+use larder_dispatch::coordinator::Request;
+use larder_dispatch::fragments::pieces;
+use larder_dispatch::rejection::Rejection;
+use larder_dispatch::router::delivery::{Delivery, Failure, LeaderSearch};
+use larder_dispatch::router::local::{EncodedBatch, Submission};
+use larder_dispatch::watches::{EXPIRY_PAUSE, EXPIRY_PAUSES_MAX, Watch, WatchLocation, WatchRefusal, WatchedKeys};
 use larder_engine::client::session::PortKind;
 use larder_engine::exec::encoded_batch;
 use larder_keyspace::key_map::Place;

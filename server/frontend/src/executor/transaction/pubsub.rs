@@ -1,8 +1,8 @@
 //! Transactions that publish or subscribe.
 
 use super::{ClientExecutor, Queued, Transaction};
-use crate::dispatch::rejection::Rejection;
-use crate::dispatch::watch::Watch;
+use larder_dispatch::rejection::Rejection;
+use larder_dispatch::watches::Watch;
 use larder_engine::client::session::PortKind;
 use larder_engine::pubsub::reservation::Reservation;
 use larder_engine::pubsub::transactional;

@@ -1,15 +1,16 @@
 //! The queue of commands between MULTI and EXEC, and its summary flags.
 
-use crate::dispatch::arguments::Commands;
-use crate::dispatch::{key_positions, run};
 use crate::executor::gates::{Candidate, Keys};
 use larder_base::ids::DatabaseNo;
 use larder_commands::generic::flush::is_flushall;
 use larder_commands::generic::scan::ATOMIC_SCAN;
+use larder_dispatch::arguments::Commands;
+use larder_dispatch::key_positions;
+use larder_dispatch::router::local as run;
 use larder_engine::client::session::PortKind;
-use larder_engine::exec::cost::Cost;
+use larder_engine::exec::cost::{self, Cost};
 use larder_engine::exec::encoded_batch::CommandOptions;
-use larder_engine::exec::{cost, number};
+use larder_engine::exec::number;
 use larder_engine::pubsub::transactional;
 use larder_engine::spec::Prepares;
 use larder_engine::spec::lookup::CommandEntry;

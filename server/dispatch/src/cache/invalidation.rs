@@ -1,0 +1,187 @@
+//! CACHE.INVALIDATE and CACHE.FEED: steps for all partitions.
+//!
+//! The first phase of an invalidation hides the values and refuses their tokens. The second, once all partitions have
+//! the first, accepts new tokens again. With one phase, a new token of one partition could store what was computed from
+//! an old value of another.
+//!
+//! Invalidations of tags skip a partition whose only replica has shut down. The metadata group records that between the
+//! phases, and the partition drops its tagged items when it starts again.
+
+use super::Sender;
+use crate::Dispatcher;
+use crate::fragment_replies::integer;
+use crate::router::delivery::Failure;
+use bytes::{Bytes, BytesMut};
+use futures::future::{Either, select};
+use larder_base::ids::PartitionId;
+use larder_base::planted::{Bug, planted};
+use larder_commands::cache::steps::{CLOSE, INVALIDATE, SET_FEED};
+use larder_engine::CommandSpec;
+use larder_engine::exec::encoded_batch::{self, CommandOptions};
+use larder_keyspace::Scope;
+use larder_keyspace::cache::{Feed, Invalidation, Target};
+use larder_metadata::{MetadataCommand, MetadataError};
+use larder_protocol::Args;
+use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+/// How often a command starts again because keys have moved, or its first phase has taken too long.
+const ATTEMPTS_MAX: usize = 16;
+/// The time that this node gets to learn that a stopped partition has started again.
+const RESTART_PAUSE: Duration = Duration::from_millis(50);
+
+/// Why not all partitions have run a step.
+pub enum Setback {
+    Failed(Failure),
+    /// A partition's error reply.
+    Refused(Bytes),
+}
+
+/// The partitions that hold keys, as this node knows them.
+struct Holders {
+    count: u16,
+    scope: Scope,
+    /// Those whose only replica has shut down.
+    stopped: Vec<u16>,
+}
+
+impl Holders {
+    /// Whether a partition's reply to a step confirms them. One that knows of more may have sent keys there.
+    fn are_all(&self, known: i64) -> bool {
+        (1..=self.count.into()).contains(&known)
+    }
+}
+
+impl Dispatcher {
+    fn holders(&self) -> Holders {
+        match self.routes.is_merged() {
+            true => Holders { count: 1, scope: Scope::All, stopped: Vec::new() },
+            false => {
+                let stopped = self.routes.metadata().map(|it| it.state().stopped_partitions()).unwrap_or_default();
+                Holders { count: self.routes.key_map().partition_count(), scope: Scope::OwnOnly, stopped }
+            }
+        }
+    }
+
+    /// `None` if a node shuts down or comes back first, since `work` may wait for it in vain.
+    async fn unless_stops_change<T>(&self, holders: &Holders, work: impl Future<Output = T>) -> Option<T> {
+        let changed = async {
+            let Some(metadata) = self.routes.metadata() else { return std::future::pending().await };
+            let mut state = metadata.state();
+            while holders.count == 1 || state.stopped_partitions() == holders.stopped {
+                metadata.changed(&state).await;
+                state = metadata.state();
+            }
+        };
+        match select(pin!(work), pin!(changed)).await {
+            Either::Left((result, _)) => Some(result),
+            Either::Right(_) => None,
+        }
+    }
+
+    /// Records that partitions miss a step. Returns false if one of them has started again.
+    async fn skip(&self, partitions: &[u16]) -> Result<bool, Setback> {
+        let Some(metadata) = self.routes.metadata().filter(|_| !partitions.is_empty()) else { return Ok(true) };
+        match metadata.propose(MetadataCommand::SkipInvalidation { partitions: partitions.into() }).await {
+            Ok(_) => Ok(true),
+            Err(MetadataError::Refused(_)) => {
+                (self.env.sleep)(RESTART_PAUSE).await;
+                Ok(false)
+            }
+            Err(_) => Err(Setback::Failed(Failure::Down)),
+        }
+    }
+
+    /// Runs a step in some partitions, and returns their replies, which are numbers. That of a partition whose keys
+    /// have been merged or split is 0.
+    async fn ask_partitions<'a, W: IntoIterator<Item = &'a [u8], IntoIter: Clone>>(
+        &self,
+        (sender, scope): (Sender, Scope),
+        spec: &CommandSpec,
+        steps: impl Iterator<Item = (PartitionId, W)>,
+    ) -> Result<Vec<i64>, Setback> {
+        let encode = |(id, words)| {
+            let mut bytes = BytesMut::new();
+            encoded_batch::encode_words(&mut bytes, spec, CommandOptions { scope, ..sender.options }, words);
+            (id, bytes)
+        };
+        let number = |result: Result<larder_replication::partition::Replies, Failure>| match result {
+            Ok(replies) => integer(&replies.bytes).ok_or(Setback::Refused(replies.bytes)),
+            Err(Failure::KeysMoved) => Ok(0),
+            Err(failure) => Err(Setback::Failed(failure)),
+        };
+        self.run_steps(sender, steps.map(encode).collect()).await.into_iter().map(number).collect()
+    }
+
+    /// The encoded invalidation for each partition that it concerns.
+    fn divide(&self, invalidation: &Invalidation, holders: &Holders) -> Vec<(PartitionId, Bytes)> {
+        let encode = |invalidation: &Invalidation| {
+            let mut bytes = Vec::new();
+            invalidation.encode(&mut bytes);
+            Bytes::from(bytes)
+        };
+        let (Target::Keys(keys), true) = (&invalidation.target, holders.count > 1) else {
+            return (0..holders.count).map(PartitionId).zip(std::iter::repeat(encode(invalidation))).collect();
+        };
+        let (map, mut owners) = (self.routes.key_map(), BTreeMap::<PartitionId, BTreeSet<Vec<u8>>>::new());
+        keys.iter().for_each(|key| _ = owners.entry(map.partition_of(key)).or_default().insert(key.clone()));
+        let part = |keys| encode(&Invalidation { target: Target::Keys(keys), ..*invalidation });
+        owners.into_iter().map(|(id, keys)| (id, part(keys))).collect()
+    }
+
+    pub async fn invalidate(&self, sender: Sender, invalidation: &Invalidation) -> Result<(), Setback> {
+        let mut id = 0;
+        for _ in 0..ATTEMPTS_MAX {
+            let holders = self.holders();
+            let (mut parts, from) = (self.divide(invalidation, &holders), (sender, holders.scope));
+            if id == 0 && parts.len() > 1 && !planted(Bug::InvalidationHasOnePhase) {
+                id = self.next_seed().max(1);
+            }
+            let of_tags = matches!(invalidation.target, Target::Tags(_) | Target::Tagged);
+            let (word, skipped) = (id.to_le_bytes(), if of_tags { &holders.stopped[..] } else { &[] });
+            parts.retain(|(to, _)| !skipped.contains(&to.0));
+            let first: Vec<_> = parts.iter().map(|(to, part)| (*to, [&word[..], &part[..]])).collect();
+            let known = self.ask_partitions(from, &INVALIDATE, first.into_iter());
+            let Some(known) = self.unless_stops_change(&holders, known).await else { continue };
+            let is_skipped = self.skip(skipped).await;
+            // Also after a failure, so that the other partitions accept tokens again.
+            let second: Vec<_> = parts.iter().filter(|_| id != 0).map(|(to, _)| (*to, [&word[..]])).collect();
+            let closed = self.ask_partitions(from, &CLOSE, second.into_iter());
+            let (Some(closed), true) = (self.unless_stops_change(&holders, closed).await, is_skipped?) else {
+                continue;
+            };
+            let mut replies = parts.iter().zip(known?).chain(parts.iter().zip(closed?));
+            match replies.find(|(_, known)| !holders.are_all(*known)) {
+                Some(((partition, _), _)) => _ = self.refresh_key_map(*partition).await,
+                None => {
+                    self.stats.cache_invalidations.fetch_add(1, Relaxed);
+                    return Ok(());
+                }
+            }
+        }
+        Err(Setback::Failed(Failure::Down))
+    }
+
+    /// Runs CACHE.FEED, whose arguments are valid. A partition that misses `progress` only lags further. One that
+    /// missed the end of a feed would lag for ever.
+    pub async fn set_feed(&self, sender: Sender, args: Args<'_>, progress: Option<Feed>) -> Result<(), Setback> {
+        let words: Vec<&[u8]> = args.iter().skip(1).collect();
+        for _ in 0..ATTEMPTS_MAX {
+            let holders = self.holders();
+            let skipped = if progress.is_some() { &holders.stopped[..] } else { &[] };
+            let ids: Vec<_> = (0..holders.count).filter(|id| !skipped.contains(id)).map(PartitionId).collect();
+            let steps: Vec<_> = ids.iter().map(|id| (*id, words.clone())).collect();
+            let known = self.ask_partitions((sender, holders.scope), &SET_FEED, steps.into_iter());
+            let Some(known) = self.unless_stops_change(&holders, known).await else { continue };
+            match known?.into_iter().position(|known| !holders.are_all(known)) {
+                Some(at) => _ = self.refresh_key_map(ids[at]).await,
+                // Position 0 says that values may be stale.
+                None if progress.is_some_and(|it| it.position > 0) || self.skip(skipped).await? => return Ok(()),
+                None => {}
+            }
+        }
+        Err(Setback::Failed(Failure::Down))
+    }
+}

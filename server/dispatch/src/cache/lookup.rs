@@ -1,0 +1,150 @@
+//! CACHE.GET with a lease: a read, a claim if the lease is free, and a wait while another client holds it.
+
+use super::Sender;
+use crate::Dispatcher;
+use crate::router::delivery::{Delivery, Failure};
+use crate::waits::{Wait, WaitResult};
+use bytes::{Bytes, BytesMut};
+use larder_base::ids::PartitionId;
+use larder_commands::cache::steps::{AWAIT_LEASE, Advice, CLAIM, PROBE};
+use larder_engine::CommandSpec;
+use larder_engine::client::session::{Client, Unblock};
+use larder_engine::exec::encoded_batch::{self, CommandOptions};
+use larder_engine::spec::blocking::WaitFor;
+use larder_keyspace::Scope;
+use larder_replication::partition::{BlockedCommand, Replies};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+/// The reply for one key. It has no advice if it is an error.
+pub struct Answer {
+    pub advice: Option<Advice>,
+    pub reply: Bytes,
+}
+
+/// A step on one key, with its numbers.
+type Step<'a> = (&'a [u8], smallvec::SmallVec<[u64; 2]>);
+
+/// Counts a waiting client until it is dropped.
+pub struct Waiter(Arc<Dispatcher>);
+
+impl Drop for Waiter {
+    fn drop(&mut self) {
+        self.0.stats.cache_waiters.fetch_sub(1, Relaxed);
+    }
+}
+
+impl Dispatcher {
+    /// Encodes steps for the partitions of their keys. Also returns the positions of the steps in each.
+    fn encode_by_key(
+        &self,
+        spec: &CommandSpec,
+        options: CommandOptions,
+        steps: &[Step<'_>],
+    ) -> BTreeMap<PartitionId, (BytesMut, Vec<usize>)> {
+        let (map, is_merged) = (self.routes.key_map(), self.routes.is_merged());
+        let options = CommandOptions { scope: if is_merged { Scope::All } else { Scope::Own }, ..options };
+        let mut batches = BTreeMap::<_, (BytesMut, Vec<usize>)>::new();
+        for (at, (key, numbers)) in steps.iter().enumerate() {
+            let (bytes, positions) =
+                batches.entry(if is_merged { PartitionId(0) } else { map.partition_of(key) }).or_default();
+            let numbers: smallvec::SmallVec<[[u8; 8]; 2]> = numbers.iter().map(|it| it.to_le_bytes()).collect();
+            encoded_batch::encode_words(
+                bytes,
+                spec,
+                options,
+                [*key].into_iter().chain(numbers.iter().map(|it| &it[..])),
+            );
+            positions.push(at);
+        }
+        batches
+    }
+
+    async fn ask_keys(&self, sender: Sender, spec: &CommandSpec, steps: &[Step<'_>]) -> Result<Vec<Answer>, Failure> {
+        let batches = self.encode_by_key(spec, sender.options, steps).into_iter();
+        let (batches, positions): (Vec<_>, Vec<_>) = batches.map(|(id, (bytes, all))| ((id, bytes), all)).unzip();
+        let mut answers: Vec<_> = steps.iter().map(|_| Answer { advice: None, reply: Bytes::new() }).collect();
+        for (replies, positions) in self.run_steps(sender, batches).await.into_iter().zip(positions) {
+            let replies = replies?;
+            for (number, at) in positions.into_iter().enumerate() {
+                let whole = replies.get(number);
+                let (advice, reply) = Advice::read(whole).map_or((None, whole), |(advice, rest)| (Some(advice), rest));
+                answers[at] = Answer { advice, reply: replies.bytes.slice_ref(reply) };
+            }
+        }
+        Ok(answers)
+    }
+
+    /// Reads keys, and claims the leases of those that need to be computed.
+    pub async fn look_up(&self, sender: Sender, keys: &[&[u8]], lease_ms: Option<u64>) -> Result<Vec<Answer>, Failure> {
+        let probes: Vec<Step<'_>> = keys.iter().map(|key| (*key, Default::default())).collect();
+        let mut answers = self.ask_keys(sender, &PROBE, &probes).await?;
+        let Some(lease_ms) = lease_ms else { return Ok(answers) };
+        let claim = |(at, answer): (usize, &Answer)| match answer.advice {
+            Some(Advice::Claim(deadline)) => Some(((at, deadline), (keys[at], [lease_ms, deadline].into()))),
+            _ => None,
+        };
+        let (claimed, claims): (Vec<_>, Vec<Step<'_>>) = answers.iter().enumerate().filter_map(claim).unzip();
+        if !claims.is_empty() {
+            let granted = match self.ask_keys(sender, &CLAIM, &claims).await {
+                // A value that is still fresh is worth more than an error.
+                Err(_) if claimed.iter().all(|(_, deadline)| *deadline != 0) => Vec::new(),
+                granted => granted?,
+            };
+            for ((at, deadline), answer) in claimed.into_iter().zip(granted) {
+                let is_granted = answer.advice == Some(Advice::Granted);
+                self.stats.cache_leases.fetch_add(is_granted.into(), Relaxed);
+                self.stats.cache_early_refreshes.fetch_add((is_granted && deadline != 0).into(), Relaxed);
+                if answer.advice.is_some() || deadline == 0 {
+                    answers[at] = answer;
+                }
+            }
+        }
+        let stale = answers.iter().filter(|answer| answer.advice == Some(Advice::Stale)).count();
+        if stale > 0 {
+            self.stats.cache_computations_saved.fetch_add(stale as u64, Relaxed);
+        }
+        Ok(answers)
+    }
+
+    /// Counts a client as waiting, unless `max` wait already.
+    pub fn admit_waiter(self: &Arc<Self>, max: u64) -> Option<Waiter> {
+        let (before, waiter) = (self.stats.cache_waiters.fetch_add(1, Relaxed), Waiter(Arc::clone(self)));
+        (before < max).then_some(waiter)
+    }
+
+    /// Waits until a key has a value, the client has its lease, or the time is over.
+    pub async fn wait_for_value(
+        Waiter(this): &Waiter,
+        (sender, client): (Sender, Arc<Client>),
+        key: &[u8],
+        (lease_ms, wait_ms): (Option<u64>, u64),
+    ) -> WaitResult {
+        let deadline_ns = this.deadline_ns(WaitFor::Ms(wait_ms));
+        loop {
+            let step =
+                this.encode_by_key(&AWAIT_LEASE, sender.options, &[(key, [wait_ms].into_iter().collect())]).pop_first();
+            let (id, (bytes, _)) = step.expect("there is a step");
+            let wanted = BlockedCommand::read(bytes.freeze()).ok().flatten().expect("it was encoded here");
+            let (partition, client) = (Arc::clone(this.partition(id)), Arc::clone(&client));
+            let why =
+                match this.run_waiting(&mut Wait { partition, wanted, port: sender.port, deadline_ns, client }).await {
+                    (
+                        Delivery::Applied(_) | Delivery::Failed(Failure::KeysSpread),
+                        why @ (None | Some(Unblock::Timeout)),
+                    ) => why,
+                    ended => return ended,
+                };
+            let is_over = why.is_some() || deadline_ns.is_some_and(|ns| this.now().boot_ns >= ns);
+            match this.look_up(sender, &[key], lease_ms).await.map(|mut answers| answers.remove(0)) {
+                Ok(Answer { advice: Some(Advice::Wait), .. }) if !is_over => {}
+                Ok(Answer { advice, reply }) => {
+                    this.stats.cache_computations_saved.fetch_add((advice == Some(Advice::Hit)).into(), Relaxed);
+                    return (Delivery::Applied(Replies::one(reply)), None);
+                }
+                Err(failure) => return (Delivery::Failed(failure), None),
+            }
+        }
+    }
+}

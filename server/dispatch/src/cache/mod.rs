@@ -1,0 +1,48 @@
+//! Runs the CACHE commands in steps (`commands::cache::steps`), from the client's node.
+
+pub mod invalidation;
+pub mod lookup;
+
+pub use invalidation::Setback;
+pub use lookup::Answer;
+
+use crate::Dispatcher;
+use crate::router::delivery::{Delivery, Failure, RoutedBatch};
+use crate::router::local::EncodedBatch;
+use bytes::BytesMut;
+use larder_base::ids::{ClientId, PartitionId};
+use larder_engine::client::session::PortKind;
+use larder_engine::exec::encoded_batch::CommandOptions;
+use larder_replication::partition::Replies;
+use std::sync::Arc;
+
+/// The connection on whose behalf steps run.
+#[derive(Clone, Copy)]
+pub struct Sender {
+    pub options: CommandOptions,
+    pub client: ClientId,
+    pub port: PortKind,
+}
+
+impl Dispatcher {
+    /// Sends encoded steps to their partitions, concurrently.
+    async fn run_steps(&self, sender: Sender, steps: Vec<(PartitionId, BytesMut)>) -> Vec<Result<Replies, Failure>> {
+        let route = |(id, bytes): (PartitionId, BytesMut)| {
+            let partition = Arc::clone(self.partition(id));
+            let batch = EncodedBatch::inspect(bytes.freeze(), partition.seed()).expect("it was encoded here");
+            RoutedBatch {
+                partition,
+                batch: EncodedBatch { client: sender.client, ..batch },
+                port: sender.port,
+                whole: false,
+            }
+        };
+        let routed: Vec<RoutedBatch> = steps.into_iter().map(route).collect();
+        let result = |delivery| match delivery {
+            Delivery::Applied(replies) => Ok(replies),
+            Delivery::Dirty => Err(Failure::Uncertain),
+            Delivery::Failed(failure) => Err(failure),
+        };
+        self.deliver_all(&routed, self.now()).await.into_iter().map(result).collect()
+    }
+}

@@ -1,0 +1,398 @@
+//! The coordinator of distributed transactions: runs commands on keys of several partitions atomically (decision 0039).
+//!
+//! ```text
+//! each command divides by partition?  --yes-->  split:   only reads? validated reads, without locks
+//!            |                                           else PREPARE with dry runs, COMMIT, APPLY
+//!            no
+//!            +-------------------------------> gather:  lock and fetch, run here, repeat until no key is missing,
+//!                                                        COMMIT, APPLY
+//! ```
+//! An [`Attempt`](attempt::Attempt) asks all partitions in parallel and never waits for a lock. After conflicts it asks
+//! them in the order of their numbers, and may wait. It thus waits only at a partition above all those where it holds
+//! locks, so there are no deadlocks. [`recovery`] releases the locks of coordinators that are gone.
+
+pub mod decompose;
+pub mod gather;
+pub mod missing_inputs;
+pub mod optimistic;
+pub mod partitioned;
+pub mod reroute;
+pub mod scratch;
+pub mod skipped;
+pub mod stats;
+pub mod validated_read;
+pub mod whole_database;
+pub mod workspace;
+
+use crate::Dispatcher;
+use crate::busy::busy;
+use crate::commit::outbox;
+use crate::router::delivery::{Delivery, Failure, RoutedBatch};
+use crate::router::local::EncodedBatch;
+use crate::watches::Watch;
+use bytes::{Bytes, BytesMut};
+use futures::future::BoxFuture;
+use larder_base::env::Env;
+use larder_base::ids::{ClientId, DatabaseNo, NodeNo, PartitionId};
+use larder_engine::client::session::PortKind;
+use larder_engine::exec::encoded_batch::{self, BatchReader, CommandOptions};
+use larder_engine::internal::transaction::reads::AGE;
+use larder_engine::spec::table;
+use larder_keyspace::key_map::KeyMap;
+use larder_keyspace::transactions::TransactionId;
+use larder_keyspace::{HashSeed, Scope};
+use larder_protocol::{Args, ReplyBuffer};
+use larder_replication::partition::{PartitionTable, Replies};
+use parking_lot::Mutex;
+use partitioned::Split;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+pub use crate::placement::migration::Migrator;
+
+/// How long a transaction is tried again after it was first held up by anything but a conflict.
+const PATIENCE_NS: u64 = 5_000_000_000;
+const RETRY_PAUSE: Duration = Duration::from_millis(5);
+/// For how long a conflict marks keys as contended, and the size of the table of marks.
+const CONTENDED_NS: u64 = 1_000_000_000;
+const CONTENDED_BUCKETS: usize = 2048;
+/// Of a transaction's keys in a partition, only the first few are marked or looked up.
+const CONTENDED_KEYS: usize = 4;
+
+/// The capacity for a sub-batch of steps on a few short keys.
+pub const STEP_BYTES: usize = 256;
+
+/// A key with its database.
+pub type Name = (DatabaseNo, Bytes);
+
+/// Commands to run atomically.
+#[derive(Clone, Copy)]
+pub struct Request<'a> {
+    pub batch: &'a EncodedBatch,
+    /// The commands run only if these keys are unchanged.
+    pub watches: &'a [Watch],
+    /// On the cluster port, a script may use only the keys that this node leads.
+    pub port: PortKind,
+    /// Whether the replies may be long, so that partitions are read one after the other.
+    pub is_expensive: bool,
+}
+
+impl<'a> Request<'a> {
+    pub fn new(batch: &'a EncodedBatch) -> Self {
+        Self { batch, watches: &[], port: PortKind::Client, is_expensive: false }
+    }
+}
+
+/// Why an attempt has ended without committing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Setback {
+    /// A key of this partition is locked.
+    Conflict(PartitionId),
+    /// This partition has no leader, or a lock there is not being released.
+    HeldUp(PartitionId),
+    /// It was taken for abandoned, a key has expired under its locks, or keys have moved.
+    Aborted,
+    /// It has to begin again with more locks.
+    Restart,
+    /// A key that it has read without a lock has changed.
+    Outdated,
+    /// A watched key has changed.
+    Dirty,
+    /// A script keeps a partition busy.
+    Busy,
+    Failed(Failure),
+}
+
+/// What the attempts of a transaction have learned.
+pub struct History {
+    /// The key map of the current attempt.
+    map: Arc<KeyMap>,
+    conflicts: u32,
+    aborts: u32,
+    /// Whether partitions are locked one after the other.
+    is_ordered: bool,
+    /// Whether whole partitions are locked.
+    is_exclusive: bool,
+    /// Whether all keys of the database are fetched in advance.
+    prefetches: bool,
+    /// Whether a read without locks was tried.
+    has_read: bool,
+    /// Whether memory is full, so that scripts must not store more.
+    is_full: bool,
+    /// Whether the commands take too long for a thread that serves connections.
+    is_offloaded: bool,
+    /// The keys that the commands may use, and those whose values they need even if they are large.
+    keys: BTreeSet<Name>,
+    whole: BTreeSet<Name>,
+}
+
+impl History {
+    fn new(map: Arc<KeyMap>) -> Self {
+        Self {
+            map,
+            conflicts: 0,
+            aborts: 0,
+            is_ordered: false,
+            is_exclusive: false,
+            prefetches: false,
+            has_read: false,
+            is_full: false,
+            is_offloaded: false,
+            keys: BTreeSet::new(),
+            whole: BTreeSet::new(),
+        }
+    }
+
+    /// Whether the next attempt is aborted if a key expires under its locks. With skewed clocks, a key whose short TTL
+    /// is always renewed would abort every one, so later attempts go by the clock of each partition.
+    fn checks_expiry(&self) -> bool {
+        self.aborts < 3
+    }
+
+    /// Whether the next attempt needs memory.
+    fn grows(&self, Request { batch, .. }: Request<'_>) -> bool {
+        batch.denyoom || batch.scripts && batch.writes && !self.is_full
+    }
+}
+
+/// The state that the transactions of a node share.
+pub struct Coordinator {
+    pub incarnation: u64,
+    pub last_number: AtomicU64,
+    /// The numbers of the attempts in progress, each with the boot time until which others leave its locks alone.
+    pub active: Mutex<BTreeMap<u64, u64>>,
+    /// For each partition, the decisions that all participants have applied.
+    pub applied: Vec<Mutex<Vec<TransactionId>>>,
+    /// By the hash of a key, the boot time until which a conflict counts.
+    contended: Vec<AtomicU64>,
+    /// For each partition, the boot time until which it counts as [responsive](Dispatcher::is_responsive).
+    pub responsive: Vec<AtomicU64>,
+    /// For each partition, the APPLY steps that are about to be sent.
+    pub outboxes: Vec<Mutex<outbox::Outbox>>,
+    /// By the hash of a script or command.
+    backoffs: Vec<optimistic::Backoff>,
+    scratch_pool: Arc<scratch::ScratchPool>,
+    hash_seed: HashSeed,
+    /// The nodes with an overdue [probe](probes).
+    pub silent: Mutex<BTreeSet<NodeNo>>,
+}
+
+impl Coordinator {
+    pub fn new(env: Env, seed: u64, partitions: &PartitionTable) -> Self {
+        Self {
+            incarnation: env.unix_ms() << 20 | larder_base::random::mix(seed) >> 44,
+            last_number: AtomicU64::new(0),
+            active: Mutex::default(),
+            applied: partitions.side_table(),
+            contended: (0..CONTENDED_BUCKETS).map(|_| AtomicU64::new(0)).collect(),
+            responsive: partitions.side_table(),
+            outboxes: partitions.side_table(),
+            backoffs: std::iter::repeat_with(Default::default).take(optimistic::KINDS).collect(),
+            scratch_pool: Arc::default(),
+            hash_seed: partitions[0].seed(),
+            silent: Mutex::default(),
+        }
+    }
+
+    fn marks<'a>(&'a self, keys: impl IntoIterator<Item = &'a Bytes>) -> impl Iterator<Item = &'a AtomicU64> {
+        keys.into_iter()
+            .take(CONTENDED_KEYS)
+            .map(|key| &self.contended[self.hash_seed.hash(key) as usize % CONTENDED_BUCKETS])
+    }
+
+    /// Whether a transaction on some of these keys has lately met a lock.
+    fn is_contended<'a>(&'a self, keys: impl IntoIterator<Item = &'a Bytes>, now_ns: u64) -> bool {
+        self.marks(keys).any(|until_ns| now_ns < until_ns.load(Relaxed))
+    }
+}
+
+/// The options of a step that a merge refuses.
+pub fn own_keys(database: DatabaseNo) -> CommandOptions {
+    CommandOptions { database, scope: Scope::OwnOnly, ..CommandOptions::default() }
+}
+
+/// Joins encoded replies.
+pub fn replies_of<T: AsRef<[u8]>>(all: impl IntoIterator<Item = T>) -> Replies {
+    let (mut out, mut replies) = (ReplyBuffer::default(), Replies::default());
+    for reply in all {
+        out.raw(reply.as_ref());
+        replies.ends.push(out.len() as u32);
+    }
+    Replies { bytes: out.take(), ..replies }
+}
+
+/// One of several replies.
+pub fn reply_at(replies: &Replies, at: usize) -> Bytes {
+    replies.bytes.slice_ref(replies.get(at))
+}
+
+impl Dispatcher {
+    /// Runs commands atomically, wherever their keys are. The caller may drop this at any time.
+    pub fn transact<'a>(&'a self, request: Request<'a>) -> BoxFuture<'a, Delivery> {
+        Box::pin(async move {
+            let mut history = History::new(self.routes.key_map());
+            let mut split = Split::of(&history.map, request);
+            let (begun_ns, mut give_up_ns, mut is_retried) = (self.now().boot_ns, None, false);
+            loop {
+                if history.map.version != self.routes.key_map_version() {
+                    history.map = self.routes.key_map();
+                    split = Split::of(&history.map, request);
+                }
+                if let Some(delivery) = self.deliver_to_one(request, split.as_ref()).await {
+                    return delivery;
+                }
+                if request.watches.iter().any(|watch| watch.has_moved(&history.map)) {
+                    return Delivery::Dirty;
+                }
+                let result = match &split {
+                    Some(split) => self.run_split(split, request, &mut history).await,
+                    None => Box::pin(self.run_gathered(request, &mut history)).await,
+                };
+                let setback = match result {
+                    Ok((replies, has_locked)) => {
+                        match has_locked {
+                            true => self.count_commit(request, &history, is_retried, begun_ns),
+                            false => _ = self.stats.distributed_reads.fetch_add(1, Relaxed),
+                        }
+                        let watched = request.watches.iter().flat_map(|watch| &watch.names);
+                        self.sample_distributed(
+                            &request.batch.bytes,
+                            watched.chain(&history.keys).map(|(_, key)| &key[..]),
+                        );
+                        return Delivery::Applied(replies);
+                    }
+                    Err(Setback::Dirty) => return Delivery::Dirty,
+                    Err(Setback::Busy) => return Delivery::Applied(busy(request.batch.count)),
+                    Err(Setback::Failed(failure)) => return Delivery::Failed(failure),
+                    Err(setback) => setback,
+                };
+                let is_same_map = history.map.version == self.routes.key_map_version();
+                history.aborts += u32::from(setback == Setback::Aborted && is_same_map);
+                is_retried |= setback != Setback::Restart;
+                if matches!(setback, Setback::HeldUp(_) | Setback::Aborted) {
+                    let now_ns = self.now().boot_ns;
+                    if now_ns >= *give_up_ns.get_or_insert(now_ns + PATIENCE_NS) {
+                        return Delivery::Failed(Failure::Down);
+                    }
+                    (self.env.sleep)(RETRY_PAUSE).await;
+                }
+                if let Err(failure) = self.recover_from(setback, split.as_ref(), &mut history).await {
+                    return Delivery::Failed(failure);
+                }
+            }
+        })
+    }
+
+    /// Delivers the commands as one sub-batch, if one partition has all their keys.
+    async fn deliver_to_one(&self, request: Request<'_>, split: Option<&Split>) -> Option<Delivery> {
+        let (id, scope) = match self.routes.is_merged() {
+            // The keys were merged since they were watched in several partitions.
+            true if !request.watches.is_empty() => return Some(Delivery::Dirty),
+            true => (PartitionId(0), Scope::All),
+            false => (split.filter(|_| request.watches.is_empty())?.only_partition()?, Scope::Own),
+        };
+        let batch = EncodedBatch {
+            bytes: encoded_batch::with_scope(&request.batch.bytes, scope).ok()?,
+            keyed: true,
+            ..request.batch.clone()
+        };
+        let routed =
+            RoutedBatch { partition: Arc::clone(self.partition(id)), batch, port: PortKind::Client, whole: true };
+        Some(self.deliver(&routed, self.now()).await)
+    }
+
+    /// Prepares the next attempt. Holds no lock meanwhile, so a partition that is down stops no other keys.
+    async fn recover_from(
+        &self,
+        setback: Setback,
+        split: Option<&Split>,
+        history: &mut History,
+    ) -> Result<(), Failure> {
+        let (Setback::Conflict(id) | Setback::HeldUp(id)) = setback else { return Ok(()) };
+        let keys: Vec<Bytes> = match split {
+            Some(split) => split.keys_in(id).to_vec(),
+            None => history
+                .keys
+                .iter()
+                .filter(|(_, key)| history.map.partition_of(key) == id)
+                .map(|(_, key)| key.clone())
+                .collect(),
+        };
+        if let Setback::Conflict(_) = setback {
+            self.stats.transaction_conflicts.fetch_add(1, Relaxed);
+            let until_ns = self.now().boot_ns + CONTENDED_NS;
+            self.coordinator.marks(&keys).for_each(|mark| mark.store(until_ns, Relaxed));
+            history.conflicts += 1;
+            // A split transaction first tries to commit where the contended key is, which then needs no lock.
+            history.is_ordered |= split.is_none() || history.conflicts > 1;
+            history.is_exclusive |= history.conflicts > gather::CONFLICTS_MAX;
+            if history.is_ordered {
+                return Ok(());
+            }
+        }
+        self.until_free(&[id], Some(&keys)).await
+    }
+
+    /// Waits, without taking a lock, until partitions have leaders and have released their present locks on `keys`, or
+    /// on any key. An attempt that needs whole partitions begins with this, so that it does not hold the healthy ones
+    /// while it waits for another.
+    pub async fn until_free(&self, partitions: &[PartitionId], keys: Option<&[Bytes]>) -> Result<(), Failure> {
+        if partitions.iter().any(|id| self.partition(*id).extent().is_in_transit()) {
+            self.complete_merge_or_split().await;
+        }
+        let (mut read, spec) = (BytesMut::new(), if keys.is_some() { &AGE } else { table::by_name("dbsize") });
+        let words = keys.unwrap_or_default().iter().map(|key| &key[..]);
+        encoded_batch::encode_words(&mut read, spec, own_keys(DatabaseNo::FIRST), words);
+        let reads: Vec<_> = partitions.iter().map(|id| self.step(*id, read.clone(), ClientId::NONE)).collect();
+        self.deliver_all(&reads, self.now()).await.into_iter().try_for_each(|delivery| match delivery {
+            Delivery::Failed(failure @ (Failure::Down | Failure::Locked)) => Err(failure),
+            _ => Ok(()),
+        })
+    }
+
+    /// Addresses steps of a transaction to a partition. A merge refuses them instead of rerouting them.
+    pub fn step(&self, id: PartitionId, bytes: BytesMut, client: ClientId) -> RoutedBatch {
+        let partition = Arc::clone(self.partition(id));
+        let batch = EncodedBatch::inspect(bytes.freeze(), partition.seed()).expect("it was encoded here");
+        RoutedBatch {
+            partition,
+            batch: EncodedBatch { client, keyed: false, ..batch },
+            port: PortKind::Client,
+            whole: true,
+        }
+    }
+
+    /// Runs the independent commands of a batch from position `first` on, each as a transaction.
+    pub async fn transact_each(&self, routed: &RoutedBatch, first: usize) -> Replies {
+        let (mut reader, mut lengths) = (BatchReader::new(&routed.batch.bytes), Vec::new());
+        while let Ok(Some(command)) = reader.next_command() {
+            lengths.push(command.bytes);
+        }
+        let (mut start, mut all, mut calls) = (lengths.iter().take(first).sum::<usize>(), Vec::new(), Vec::new());
+        for (at, length) in lengths.into_iter().skip(first).enumerate() {
+            let bytes = routed.batch.bytes.slice(start..start + length);
+            start += length;
+            let delivery = match self.batch_from_same_client(routed, routed.partition.id(), bytes) {
+                Some(one) => self.transact(Request { port: routed.port, ..Request::new(&one.batch) }).await,
+                None => Delivery::Failed(Failure::Uncertain),
+            };
+            let failure = match delivery {
+                Delivery::Applied(replies) => {
+                    calls.extend(replies.calls_of(0).map(|call| (at as u32, call.clone())));
+                    all.push(replies.bytes);
+                    continue;
+                }
+                Delivery::Failed(failure) => failure,
+                Delivery::Dirty => Failure::Uncertain,
+            };
+            let mut error = ReplyBuffer::default();
+            self.rejection(failure, self.routes.key_map().first_slot(routed.partition.id()))
+                .write(Args::new(&[], &[]), &mut error);
+            all.push(error.take());
+        }
+        Replies { calls: (!calls.is_empty()).then(|| Box::new(calls)), ..replies_of(all) }
+    }
+}

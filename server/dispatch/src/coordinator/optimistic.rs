@@ -1,0 +1,140 @@
+//! Optimistic attempts: a gathered transaction reads the keys of its commit partition from the local replica, and
+//! locks only the others. That saves a sub-batch, if the COMMIT finds the [`ReadSet`] unchanged.
+//!
+//! Until then the values may be stale, so the commands get one short run. If that lacks anything, or the COMMIT fails,
+//! the transaction begins again with locks, and so do the next ones of its kind.
+
+use super::missing_inputs::Needs;
+use super::workspace::Workspace;
+use super::{History, Request, Setback};
+use crate::Dispatcher;
+use crate::commit::attempt::Attempt;
+use larder_base::ids::PartitionId;
+use larder_engine::exec::encoded_batch::BatchReader;
+use larder_engine::internal::transaction::Intent;
+use larder_engine::internal::transaction::read_set::ReadSet;
+use larder_keyspace::Scope;
+use larder_keyspace::transactions::LockMode;
+use larder_replication::partition::{Replies, Role};
+use std::sync::atomic::AtomicU8;
+use std::sync::atomic::Ordering::Relaxed;
+
+/// With more keys, one sub-batch is a small part of the cost.
+const KEYS_MAX: usize = 16;
+/// The size of the table of [`Backoff`]s.
+pub const KINDS: usize = 256;
+
+/// Exponential backoff for one kind of transaction: a script, or a command. If all optimistic attempts fail, one
+/// transaction in 256 makes one. Updates may race, which only shifts the next attempt.
+#[derive(Default)]
+pub struct Backoff {
+    penalty: AtomicU8,
+    skips_left: AtomicU8,
+}
+
+impl Backoff {
+    fn allows(&self) -> bool {
+        self.skips_left.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_err()
+    }
+
+    fn note(&self, has_succeeded: bool) {
+        let penalty = self.penalty.load(Relaxed);
+        if !has_succeeded {
+            self.penalty.store(penalty.saturating_mul(2) | 1, Relaxed);
+            self.skips_left.store(self.penalty.load(Relaxed), Relaxed);
+        } else if penalty > 0 {
+            self.penalty.store(penalty - 1, Relaxed);
+        }
+    }
+}
+
+impl Dispatcher {
+    /// Makes an optimistic attempt, if the transaction is suited to one.
+    pub async fn try_optimistic(&self, request: Request<'_>, history: &History) -> Option<Result<Replies, Setback>> {
+        if history.is_exclusive || !(2..=KEYS_MAX).contains(&history.keys.len()) || self.has_contended_key(history) {
+            return None;
+        }
+        let backoff = self.backoff_of(request).filter(|backoff| backoff.allows())?;
+        let (partition, read_set) = self.read_locally(history)?;
+        let result = self.run_optimistic(request, history, partition, read_set).await;
+        backoff.note(result.is_ok());
+        Some(result)
+    }
+
+    fn backoff_of(&self, request: Request<'_>) -> Option<&Backoff> {
+        let mut reader = BatchReader::new(&request.batch.bytes);
+        let command = reader.next_command().ok()??;
+        let script = command.args.get(1).filter(|_| command.spec.runs_scripts);
+        let kind = script.map_or(command.spec.id.into(), |script| self.coordinator.hash_seed.hash(script));
+        Some(&self.coordinator.backoffs[kind as usize % KINDS])
+    }
+
+    /// Reads the keys of one of several partitions. A leader is preferred, since a follower applies writes later.
+    fn read_locally(&self, history: &History) -> Option<(PartitionId, ReadSet)> {
+        let (database, _) = history.keys.first().filter(|(first, _)| history.keys.iter().all(|(it, _)| it == first))?;
+        let located = || history.keys.iter().map(|(_, key)| (history.map.partition_of(key), key));
+        let now = self.now();
+        let replicas = located().filter(|(id, _)| self.is_responsive(*id, now.boot_ns)).filter_map(|(id, _)| {
+            match self.partition(id).role() {
+                role @ (Role::Leader | Role::Follower(_)) => Some((role == Role::Leader, id)),
+                // A local PREPARE of a solo partition is a plain call.
+                Role::Solo | Role::Absent => None,
+            }
+        });
+        let (leads, chosen) = replicas.max()?;
+        let keys: Vec<_> = located().filter(|(id, _)| *id == chosen).map(|(_, key)| key.clone()).collect();
+        if keys.len() == history.keys.len() {
+            return None;
+        }
+        let mut state = self.partition(chosen).enter().filter(|state| state.keyspace.serves(Scope::OwnOnly))?;
+        let clock = if leads { state.clock.max(now.wall()) } else { state.clock };
+        let read_set = ReadSet::read(&mut state.keyspace, clock, *database, keys)?;
+        (read_set.deadline > now.wall()).then_some((chosen, read_set))
+    }
+
+    async fn run_optimistic(
+        &self,
+        request: Request<'_>,
+        history: &History,
+        commit_partition: PartitionId,
+        read_set: ReadSet,
+    ) -> Result<Replies, Setback> {
+        let intent = Intent { commit_partition, waits: false, mode: LockMode::Keys, writes: true };
+        let (mut attempt, mut workspace) = (Attempt::begin(self, intent), Workspace::new(self.setup(request, history)));
+        let others = history.keys.iter().filter(|(_, key)| !read_set.keys.contains(key));
+        let (needs, grows) = (Needs { keys: others.cloned().collect(), ..Needs::default() }, history.grows(request));
+        attempt.deadline = read_set.deadline;
+        self.supply(&mut attempt, &mut workspace, &needs, grows).await?;
+        workspace.absorb_read_set(commit_partition, &read_set);
+        if workspace.fix_time() >= Some(attempt.deadline)
+            || !workspace.run(self.now().tick, false).is_some_and(|needs| needs.is_empty())
+        {
+            return Err(Setback::Restart);
+        }
+        let (programs, messages) = (workspace.take_programs(), workspace.messages());
+        if programs.values().any(|program| program.len() > super::gather::DECIDED_BYTES_MAX) {
+            return Err(Setback::Restart);
+        }
+        attempt.read_set = Some((read_set, grows));
+        match attempt.commit(programs, &messages, request.batch.client).await {
+            Ok(_) => Ok(workspace.finish(&self.stats)),
+            Err(Setback::Aborted) => Err(Setback::Outdated),
+            Err(setback) => Err(setback),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn attempts_become_rare_while_they_fail_and_resume_afterwards() {
+        let backoff = Backoff::default();
+        let attempts = |succeed| (0..10_000).filter(|_| backoff.allows()).inspect(|_| backoff.note(succeed)).count();
+        assert!((1..50).contains(&attempts(false)));
+        assert!(attempts(true) > 9_700);
+        backoff.note(false);
+        assert_eq!(attempts(true), 9_999);
+    }
+}

@@ -1,0 +1,260 @@
+//! Split transactions: those whose commands divide by partition, so that no value has to travel.
+//!
+//! Each participant prepares its commands and answers them from a dry run. The commit partition runs its own at the
+//! commit, without locks, so a hot key there delays no other client.
+
+use super::decompose::{self, KeyList};
+use super::validated_read::Read;
+use super::{History, Request, Setback, reply_at};
+use crate::commit::attempt::Attempt;
+use crate::fragment_replies::{PartitionReply, merge};
+use crate::fragments::pieces;
+use crate::router::delivery::Failure;
+use crate::{Dispatcher, key_positions};
+use bytes::{Bytes, BytesMut};
+use larder_base::clock::UnixMs;
+use larder_base::ids::{DatabaseNo, PartitionId};
+use larder_base::planted::{Bug, planted};
+use larder_base::random::SplitMix;
+use larder_engine::exec::encoded_batch::{self, BatchCommand, BatchReader, CommandOptions};
+use larder_engine::internal::transaction::program::Step;
+use larder_engine::internal::transaction::reads::string_of;
+use larder_engine::internal::transaction::{Intent, claims};
+use larder_engine::pubsub::transactional::is_message;
+use larder_engine::{CommandSpec, Fanout, Handler};
+use larder_keyspace::Scope;
+use larder_keyspace::key_map::KeyMap;
+use larder_keyspace::transactions::LockMode;
+use larder_protocol::{Args, Flags, KeySpec, ProtocolVersion, ReplyBuffer, scan};
+use larder_replication::partition::Replies;
+use std::collections::BTreeMap;
+
+/// The commands of a transaction for one partition.
+#[derive(Default)]
+struct Part {
+    commands: BytesMut,
+    count: usize,
+    grows: bool,
+    database: DatabaseNo,
+    keys: Vec<Bytes>,
+    watched: BTreeMap<DatabaseNo, Vec<Bytes>>,
+}
+
+/// A command of a [`Part`].
+type Position = (PartitionId, usize);
+
+/// Where the reply to a command comes from.
+enum Source {
+    One(Position),
+    /// Each piece has the positions of its keys among those of the command.
+    Pieces(Fanout, Vec<(Position, Vec<usize>)>),
+    /// An XREAD for each stream.
+    Streams(Vec<Position>),
+    Message(usize),
+}
+
+#[derive(Default)]
+pub struct Split {
+    parts: BTreeMap<PartitionId, Part>,
+    sources: Vec<(Source, ProtocolVersion)>,
+    /// The commands that publish. They run at the commit.
+    messages: Part,
+}
+
+/// Whether a command needs no dry run, since its reply is always OK.
+fn always_succeeds(spec: &CommandSpec, args: Args<'_>) -> bool {
+    matches!(spec.handler, Handler::WriteFanout(_, Fanout::AllOk)) && !args.len().is_multiple_of(2)
+}
+
+impl Part {
+    fn push(&mut self, spec: &CommandSpec, options: CommandOptions, args: Args<'_>) -> usize {
+        if self.count == 0 || spec.flags.contains(Flags::DENYOOM) && !self.grows {
+            (self.database, self.grows) = (options.database, spec.flags.contains(Flags::DENYOOM));
+        }
+        encoded_batch::encode_continued(
+            &mut self.commands,
+            spec,
+            CommandOptions { scope: Scope::OwnOnly, ..options },
+            args,
+        );
+        self.count += 1;
+        self.count - 1
+    }
+
+    fn program(&self, rng: &mut SplitMix) -> BytesMut {
+        let (mut program, mut reader) = (BytesMut::new(), BatchReader::new(&self.commands));
+        while let Ok(Some(BatchCommand { spec, options, args, .. })) = reader.next_command() {
+            Step { spec, options, seed: rng.next_u64(), now: None, wants_reply: !always_succeeds(spec, args) }
+                .encode(&mut program, args);
+        }
+        program
+    }
+
+    /// The replies to its commands, from the reply to its PREPARE.
+    fn prepared_replies(&self, prepared: &Bytes) -> Option<Vec<Bytes>> {
+        let (mut given, mut reader) = (scan::elements(prepared).ok()?, BatchReader::new(&self.commands));
+        let mut replies = Vec::with_capacity(self.count);
+        while let Some(command) = reader.next_command().ok()? {
+            replies.push(match always_succeeds(command.spec, command.args) {
+                true => Bytes::from_static(b"+OK\r\n"),
+                false => prepared.slice_ref(string_of(given.next()?.ok()?)?),
+            });
+        }
+        Some(replies)
+    }
+}
+
+impl Split {
+    /// Divides the commands by partition. `None` if one of them needs values of several, or has unknown keys.
+    pub fn of(map: &KeyMap, request: Request<'_>) -> Option<Self> {
+        let (mut split, batch) = (Self::default(), &request.batch.bytes);
+        let mut reader = BatchReader::new(batch);
+        while let Some(command) = reader.next_command().ok()? {
+            let source = split.add(map, batch, &command)?;
+            split.sources.push((source, command.options.version));
+        }
+        for (database, key) in request.watches.iter().flat_map(|watch| &watch.names) {
+            let part = split.parts.entry(map.partition_of(key)).or_default();
+            part.watched.entry(*database).or_default().push(key.clone());
+        }
+        (!split.parts.is_empty()).then_some(split)
+    }
+
+    fn add(&mut self, map: &KeyMap, batch: &Bytes, command: &BatchCommand<'_>) -> Option<Source> {
+        let BatchCommand { spec, options, args, .. } = *command;
+        if is_message(spec) {
+            return Some(Source::Message(self.messages.push(spec, options, args)));
+        }
+        if spec.runs_scripts || claims::is_everywhere(spec) || spec.reads_by_pattern.is_some_and(|reads| reads(args)) {
+            return None;
+        }
+        let mut partitions = Vec::new();
+        for key in key_positions(spec.keys, args).filter_map(|at| args.get(at)) {
+            let partition = map.partition_of(key);
+            self.parts.entry(partition).or_default().keys.push(batch.slice_ref(key));
+            partitions.push(partition);
+        }
+        let mut push =
+            |id: PartitionId, args: Args<'_>| (id, self.parts.entry(id).or_default().push(spec, options, args));
+        let first = *partitions.first()?;
+        Some(match spec.handler {
+            _ if partitions.iter().all(|other| *other == first) => Source::One(push(first, args)),
+            Handler::ReadFanout(_, fanout) | Handler::WriteFanout(_, fanout) => {
+                let pieces = pieces(map, spec, args).ok()?.into_iter();
+                Source::Pieces(
+                    fanout,
+                    pieces.map(|piece| (push(piece.partition, piece.command.get(0)), piece.keys)).collect(),
+                )
+            }
+            Handler::Read(_) if spec.keys == KeySpec::Streams => {
+                let keys = KeyList::of(spec, args);
+                Source::Streams(
+                    partitions.iter().enumerate().map(|(at, id)| push(*id, keys.only([at]).get(0))).collect(),
+                )
+            }
+            _ => return None,
+        })
+    }
+
+    pub fn only_partition(&self) -> Option<PartitionId> {
+        self.parts.keys().next().copied().filter(|_| self.parts.len() == 1)
+    }
+
+    pub fn keys_in(&self, partition: PartitionId) -> &[Bytes] {
+        self.parts.get(&partition).map_or(&[], |part| &part.keys)
+    }
+
+    /// Joins the replies of the parts.
+    fn answer(&self, parts: &BTreeMap<PartitionId, Vec<Bytes>>, messages: &[Bytes]) -> Option<Replies> {
+        let (mut out, mut all) = (ReplyBuffer::default(), Replies::default());
+        let reply = |(partition, at): &Position| parts.get(partition)?.get(*at).cloned();
+        for (source, version) in &self.sources {
+            out.set_version(*version);
+            match source {
+                Source::One(position) => out.raw(&reply(position)?),
+                Source::Message(at) => out.raw(messages.get(*at)?),
+                Source::Streams(all) => {
+                    decompose::join_streams(&all.iter().map(reply).collect::<Option<Vec<_>>>()?, &mut out)
+                }
+                Source::Pieces(fanout, pieces) => {
+                    let piece = |(position, keys): &(_, Vec<_>)| {
+                        Some(PartitionReply { keys: keys.clone(), reply: reply(position)? })
+                    };
+                    merge(*fanout, &pieces.iter().map(piece).collect::<Option<Vec<_>>>()?, &mut out).ok()?;
+                }
+            }
+            all.ends.push(out.len().try_into().ok()?);
+        }
+        Some(Replies { bytes: out.take(), ..all })
+    }
+}
+
+impl Dispatcher {
+    /// Makes one attempt. Also returns whether it has taken locks.
+    pub async fn run_split(
+        &self,
+        split: &Split,
+        request: Request<'_>,
+        history: &mut History,
+    ) -> Result<(Replies, bool), Setback> {
+        if !request.batch.writes && request.watches.is_empty() && !std::mem::replace(&mut history.has_read, true) {
+            let reads = split.parts.iter().map(|(partition, part)| Read {
+                partition: *partition,
+                commands: part.commands.clone(),
+                database: part.database,
+                keys: &part.keys,
+            });
+            if let Some(all) = self.read_validated(reads.collect(), request.is_expensive).await? {
+                let parts = split.parts.keys().copied().zip(all).collect();
+                return Ok((split.answer(&parts, &[]).ok_or(Setback::Failed(Failure::TooLarge))?, false));
+            }
+        }
+        let commit_partition = self.choose_commit_partition(split, history);
+        let intent =
+            Intent { commit_partition, waits: history.is_ordered, mode: LockMode::Keys, writes: request.batch.writes };
+        let (mut attempt, mut rng) = (Attempt::begin(self, intent), SplitMix::new(self.next_seed()));
+        // Watched keys are checked under their locks, so the commit partition needs one, too.
+        let prepares_all = !request.watches.is_empty() || !self.is_responsive(commit_partition, self.now().boot_ns);
+        let is_prepared = |partition: PartitionId| partition != commit_partition || prepares_all;
+        let prepared = || split.parts.iter().filter(|(partition, _)| is_prepared(**partition));
+        let requests = prepared().map(|(partition, part)| {
+            let mut bytes = BytesMut::new();
+            attempt.encode_prepare(&mut bytes, (part.database, part.grows), &part.program(&mut rng), &[]);
+            for (database, keys) in part.watched.iter().filter(|_| !planted(Bug::WatchIgnoresLocks)) {
+                attempt.encode_prepare(&mut bytes, (*database, false), b"", keys);
+            }
+            (*partition, bytes)
+        });
+        let requests = requests.collect();
+        let mut parts = BTreeMap::new();
+        for ((partition, part), replies) in prepared().zip(attempt.ask(requests).await?) {
+            let own = attempt.note_prepared(&reply_at(&replies, 0))?;
+            (1..replies.len()).try_for_each(|at| attempt.note_prepared(&reply_at(&replies, at)).map(drop))?;
+            parts.insert(*partition, part.prepared_replies(&own).ok_or(Setback::Aborted)?);
+        }
+        if !history.checks_expiry() {
+            attempt.deadline = UnixMs::MAX;
+        }
+        self.check_watches(request.watches, attempt.id).await?;
+        let own = split.parts.get(&commit_partition).filter(|_| !is_prepared(commit_partition));
+        let commands = [own.map_or(&[][..], |part| &part.commands), &split.messages.commands].concat();
+        let mut replies = attempt.commit(BTreeMap::new(), &commands, request.batch.client).await?.unwrap_or_default();
+        let messages = replies.split_off(own.map_or(0, |part| part.count).min(replies.len()));
+        parts.entry(commit_partition).or_insert(replies);
+        // It has committed. If replies were lost, the client must not take the error for a refusal.
+        Ok((split.answer(&parts, &messages).ok_or(Setback::Failed(Failure::Uncertain))?, true))
+    }
+
+    /// The partition of a contended key, else the one with most keys, preferably led here. If locks are taken in
+    /// order, it is the last.
+    fn choose_commit_partition(&self, split: &Split, history: &mut History) -> PartitionId {
+        let now_ns = self.now().boot_ns;
+        let is_contended = |part: &Part| self.coordinator.is_contended(&part.keys, now_ns);
+        history.is_ordered |= split.parts.values().filter(|part| is_contended(part)).count() > 1;
+        let chosen = split.parts.iter().max_by_key(|(id, part)| {
+            (!history.is_ordered)
+                .then(|| (is_contended(part), part.keys.len(), self.partition(**id).lease_holds(now_ns)))
+        });
+        chosen.map_or(PartitionId(0), |(id, _)| *id)
+    }
+}

@@ -1,0 +1,48 @@
+//! Counts the transactions that a coordinator has completed.
+
+use super::{History, Name, Request};
+use crate::{Dispatcher, key_positions};
+use larder_engine::exec::encoded_batch::BatchReader;
+use larder_engine::spec::key_positions::can_find_keys;
+use larder_telemetry::Example;
+use std::sync::atomic::Ordering::Relaxed;
+
+/// How many keys of a command are searched for an example.
+const KEYS_MAX: usize = 64;
+
+impl Dispatcher {
+    pub fn count_commit(&self, request: Request<'_>, history: &History, is_retried: bool, begun_ns: u64) {
+        let (stats, now_ns) = (&self.stats, self.now().boot_ns);
+        let elapsed_ns = now_ns.saturating_sub(begun_ns);
+        stats.transactions_committed.fetch_add(1, Relaxed);
+        stats.transactions_retried.fetch_add(is_retried.into(), Relaxed);
+        stats.transaction_microseconds.fetch_add(elapsed_ns / 1000, Relaxed);
+        stats.transaction_latency.add(elapsed_ns, 1);
+        stats.transaction_example.offer(now_ns, || self.example(request, history));
+    }
+
+    /// The command with its first key and one of another partition, which a script need not have declared.
+    fn example(&self, request: Request<'_>, history: &History) -> Example {
+        let mut chosen: Vec<Name> = Vec::new();
+        let mut offer = |name: Name| match &chosen[..] {
+            [] => chosen.push(name),
+            [(_, first)] if history.map.partition_of(first) != history.map.partition_of(&name.1) => chosen.push(name),
+            _ => {}
+        };
+        let (batch, mut name) = (&request.batch.bytes, "exec");
+        let mut reader = BatchReader::new(batch);
+        while let Ok(Some(command)) = reader.next_command() {
+            let (spec, args) = (command.spec, command.args);
+            if request.batch.count == 1 && request.watches.is_empty() {
+                name = spec.name;
+            }
+            if can_find_keys(spec.keys, args) {
+                let keys = key_positions(spec.keys, args).filter_map(|at| args.get(at));
+                keys.take(KEYS_MAX).for_each(|key| offer((command.options.database, batch.slice_ref(key))));
+            }
+        }
+        let watched = request.watches.iter().flat_map(|watch| &watch.names);
+        watched.chain(&history.keys).take(KEYS_MAX).cloned().for_each(offer);
+        Example::new(name, chosen.into_iter().map(|(database, key)| (database.0, key)))
+    }
+}

@@ -1,0 +1,138 @@
+//! Admission of commands by memory and disk space.
+
+use larder_base::ids::DatabaseNo;
+use larder_replication::partition::maintenance::{Admission, Maintenance};
+use larder_replication::partition::{Partition, Role};
+
+/// What decides whether a write can be made as durable as configured.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Durability {
+    /// Whether the disk lacks the space for a write-ahead log that is needed.
+    pub is_disk_full: bool,
+    /// The followers that `min-replicas-to-write` requires.
+    pub followers: usize,
+}
+
+/// Decides whether there is memory for a command.
+pub trait MemoryGate: Send + Sync + 'static {
+    /// Whether there is room for a write to `partition`, after evicting what may be evicted. The caller must not hold
+    /// the partition's lock. True for a partition that is led elsewhere: its leader decides.
+    fn admit(&self, partition: &Partition) -> bool;
+
+    /// [`MemoryGate::admit`] for a long command, of [`LARGE_BYTES`](larder_engine::client::client_memory::LARGE_BYTES)
+    /// or more: there must be room for these bytes, too.
+    fn admit_long(&self, partition: &Partition, _bytes: usize) -> bool {
+        self.admit(partition)
+    }
+
+    /// What writes need apart from memory.
+    fn durability(&self) -> Durability {
+        Durability::default()
+    }
+
+    /// Whether this many bytes fit within the limit at all. If not, the command is refused and nothing is evicted for
+    /// it.
+    fn may_ever_hold(&self, _bytes: usize) -> bool {
+        true
+    }
+
+    /// Whether there is room to queue a command for EXEC, after evicting what may be evicted. The queue takes memory of
+    /// this node, wherever the partition is led.
+    fn admit_queued(&self) -> bool {
+        true
+    }
+
+    /// Whether there is known to be room for a write to any partition. Evicts nothing and takes no partition's lock, so
+    /// the caller may hold one.
+    fn has_memory(&self) -> bool {
+        false
+    }
+
+    /// Whether any database has a limit of its own. Without one, the next three need not be called.
+    fn limits_databases(&self) -> bool {
+        false
+    }
+
+    /// Whether a database may take `bytes` more, after evicting what may be evicted from it. The caller must hold no
+    /// partition's lock.
+    fn may_grow(&self, _database: DatabaseNo, _bytes: usize) -> bool {
+        true
+    }
+
+    /// [`MemoryGate::may_ever_hold`] for a single database's own limit.
+    fn may_ever_hold_in(&self, _database: DatabaseNo, _bytes: usize) -> bool {
+        true
+    }
+
+    /// [`MemoryGate::has_memory`] for a single database's own limit.
+    fn has_memory_in(&self, _database: DatabaseNo) -> bool {
+        true
+    }
+}
+
+impl dyn MemoryGate {
+    /// [`MemoryGate::may_grow`] for each database that a transaction or a forwarded batch writes to.
+    pub fn may_grow_all(&self, mut databases: impl Iterator<Item = DatabaseNo>) -> bool {
+        !self.limits_databases() || databases.all(|database| self.may_grow(database, 0))
+    }
+}
+
+/// A [`MemoryGate`] without a limit.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Unlimited;
+
+impl MemoryGate for Unlimited {
+    fn admit(&self, _partition: &Partition) -> bool {
+        true
+    }
+
+    fn has_memory(&self) -> bool {
+        true
+    }
+}
+
+impl MemoryGate for Maintenance {
+    fn admit(&self, partition: &Partition) -> bool {
+        // While evictions are under way the write is admitted; it waits for them before it enters the log. Where
+        // another node leads the partition, that node decides.
+        Self::admit(self) != Admission::Refused || !matches!(partition.role(), Role::Solo | Role::Leader)
+    }
+
+    fn admit_long(&self, partition: &Partition, bytes: usize) -> bool {
+        // In a Raft group, the proposer makes room for what enters the log.
+        let is_solo = partition.role() == Role::Solo;
+        if is_solo { Self::admit_long(self, bytes) != Admission::Refused } else { MemoryGate::admit(self, partition) }
+    }
+
+    fn durability(&self) -> Durability {
+        Durability { is_disk_full: self.budget().is_disk_full(), followers: self.budget().min_replicas.followers() }
+    }
+
+    fn may_ever_hold(&self, bytes: usize) -> bool {
+        !Self::is_beyond_limit(self, bytes)
+    }
+
+    fn admit_queued(&self) -> bool {
+        Self::admit_queued(self) != Admission::Refused
+    }
+
+    fn has_memory(&self) -> bool {
+        Self::has_memory(self)
+    }
+
+    fn limits_databases(&self) -> bool {
+        self.budget().limits_databases()
+    }
+
+    fn may_grow(&self, database: DatabaseNo, bytes: usize) -> bool {
+        !Self::is_beyond_limit_of(self, database, bytes) && Self::admit_to(self, database, bytes) != Admission::Refused
+    }
+
+    fn may_ever_hold_in(&self, database: DatabaseNo, bytes: usize) -> bool {
+        !Self::is_beyond_limit_of(self, database, bytes)
+    }
+
+    fn has_memory_in(&self, database: DatabaseNo) -> bool {
+        Self::has_memory_in(self, database)
+    }
+}

@@ -1,0 +1,358 @@
+//! Migrates keys to the planned layout (decision 0040).
+//!
+//! Every change of the key map is a distributed transaction that moves the keys concerned with it. It commits in the
+//! first partition, and fails if a participant has had another change since. So a migrator has no state that must
+//! survive, and two of them do no harm.
+
+use crate::Dispatcher;
+use crate::arguments::Commands;
+use crate::commit::attempt::Attempt;
+use crate::coordinator::{Setback, own_keys, reply_at};
+use crate::router::delivery::Failure;
+use bytes::{Bytes, BytesMut};
+use futures::FutureExt;
+use larder_base::ids::{ClientId, DatabaseNo, NodeNo, PartitionId};
+use larder_config::setting;
+use larder_engine::CommandSpec;
+use larder_engine::exec::budget::request_bytes_max;
+use larder_engine::exec::encoded_batch;
+use larder_engine::internal::migration::{
+    EXPORT, IMPORT, LIST_RANGE, LOCK_RANGE, ListedItem, Listing, REMOVE_MOVED, SET_MAP,
+};
+use larder_engine::internal::transaction::Intent;
+use larder_engine::internal::transaction::program::Step;
+use larder_engine::internal::transaction::reads::string_of;
+use larder_engine::node::CheckpointRequest;
+use larder_keyspace::key_map::{END, KeyMap, Migration, Ownership};
+use larder_keyspace::transactions::LockMode;
+use larder_metadata::{LayoutPlan, MetadataCommand, MetadataState};
+use larder_telemetry::WarningLimiter;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+use tokio::task::yield_now;
+
+/// A step moves items of about this much memory.
+const STEP_BYTES: usize = 128 * 1024;
+/// A step that may pass a full node's limit for a moment is kept this small, and cannot move an item of twice the size.
+const EXEMPT_STEP_BYTES: usize = 16 * 1024;
+/// While a step has found only few items, it lists further ones, which costs no log entry.
+const LISTINGS_MAX: usize = 16;
+const FEW_ITEMS: usize = 64;
+/// A larger item would be locked for too long. It is pinned to its partition until it has shrunk.
+const ITEM_BYTES_MAX: usize = 64 << 20;
+const PINS_MAX: usize = 256;
+const UNPIN_PERIOD_NS: u64 = 2_000_000_000;
+/// A new plan supersedes a migration only so often, or more often if that has stalled.
+const MIGRATIONS_MAX: usize = 3;
+const STALLED_MIGRATIONS_MAX: usize = 16;
+/// A migration has stalled after this many failed steps. It is then tried again only once in so many calls.
+const STALLED_FAILURES: u32 = 8;
+const STALLED_SKIPS: u32 = 8;
+/// How long a step waits for earlier transactions on its keys.
+const POLLS_MAX: u32 = 50;
+const POLL_PAUSE: Duration = Duration::from_millis(1);
+
+/// A change of the key map whose participants are locked.
+struct Change<'a> {
+    dispatcher: &'a Dispatcher,
+    attempt: Attempt<'a>,
+    /// What each participant runs before it sets its map.
+    programs: BTreeMap<PartitionId, BytesMut>,
+    /// The targets that may import although a replica is full.
+    exempt: BTreeSet<PartitionId>,
+    /// The number of partitions before the change.
+    partitions: u16,
+}
+
+fn push(program: &mut BytesMut, spec: &'static CommandSpec, database: DatabaseNo, words: &[&[u8]]) {
+    let step = Step { spec, options: own_keys(database), seed: 0, now: None, wants_reply: false };
+    step.encode(program, Commands::one([&[][..]].into_iter().chain(words.iter().copied())).get(0));
+}
+
+impl<'a> Change<'a> {
+    /// Locks the keys whose owners differ between two maps, in the first partition and `others`.
+    async fn begin(
+        dispatcher: &'a Dispatcher,
+        (map, next): (&KeyMap, &KeyMap),
+        mut others: BTreeSet<PartitionId>,
+    ) -> Result<Self, Setback> {
+        let intent = Intent { commit_partition: PartitionId(0), waits: false, mode: LockMode::Keys, writes: true };
+        let (mut attempt, next) = (Attempt::begin(dispatcher, intent), Arc::new(next.clone()));
+        attempt.awaits_apply = true;
+        others.insert(intent.commit_partition);
+        // No key is locked for a step that a partition without a majority would hold up.
+        let now_ns = dispatcher.now().boot_ns;
+        let doubtful: Vec<_> = others.iter().copied().filter(|id| !dispatcher.is_responsive(*id, now_ns)).collect();
+        dispatcher.until_free(&doubtful, Some(&[])).await.map_err(Setback::Failed)?;
+        let requests = others.iter().map(|&partition| {
+            let (mut bytes, next) = (BytesMut::new(), Ownership { partition, map: Arc::clone(&next) }.encode());
+            attempt.encode_prepare(&mut bytes, (DatabaseNo::FIRST, false), b"", &[]);
+            let (id, last_change) = (attempt.id.to_bytes(), map.last_change_of(partition).to_le_bytes());
+            encoded_batch::encode_words(
+                &mut bytes,
+                &LOCK_RANGE,
+                own_keys(DatabaseNo::FIRST),
+                [&id[..], &last_change, &next],
+            );
+            (partition, bytes)
+        });
+        let requests = requests.collect();
+        attempt.ask(requests).await?;
+        let programs = others.into_iter().map(|id| (id, BytesMut::new())).collect();
+        Ok(Self { dispatcher, attempt, programs, partitions: map.partition_count(), exempt: BTreeSet::new() })
+    }
+
+    /// The first locked items from a scan position on, once earlier transactions have released them.
+    async fn list(&mut self, source: PartitionId, from: u64) -> Result<Listing, Setback> {
+        let (mut bytes, id) = (BytesMut::new(), self.attempt.id.to_bytes());
+        encoded_batch::encode_words(
+            &mut bytes,
+            &LIST_RANGE,
+            own_keys(DatabaseNo::FIRST),
+            [&id[..], &from.to_le_bytes()],
+        );
+        for _ in 0..POLLS_MAX {
+            if let Some(listing) = string_of(self.attempt.ask(vec![(source, bytes.clone())]).await?[0].get(0)) {
+                return Listing::decode(listing).ok_or(Setback::Aborted);
+            }
+            (self.dispatcher.env.sleep)(POLL_PAUSE).await;
+        }
+        Err(Setback::HeldUp(source))
+    }
+
+    /// Moves items to their owners under `next`, and commits that map.
+    async fn transfer(mut self, source: PartitionId, items: &[ListedItem], mut next: KeyMap) -> Result<(), Setback> {
+        let (mut exports, mut imports) = (BytesMut::new(), BTreeMap::<_, BytesMut>::new());
+        for item in items {
+            encoded_batch::encode_words(&mut exports, &EXPORT, own_keys(item.database), [&item.key[..]]);
+            push(self.programs.entry(source).or_default(), &REMOVE_MOVED, item.database, &[&item.key]);
+        }
+        let Some(first) = items.first() else { return self.commit(next).await };
+        let replies = self.attempt.ask(vec![(source, exports)]).await?.remove(0);
+        for (at, item) in items.iter().enumerate() {
+            let (exported, program) =
+                (reply_at(&replies, at), imports.entry(next.partition_of(&item.key)).or_default());
+            push(program, &IMPORT, item.database, &[&item.key, string_of(&exported).ok_or(Setback::Aborted)?]);
+        }
+        drop(replies);
+        next.scan_epoch |= u64::from(imports.keys().any(|target| *target < source));
+        let imports: Vec<(_, Bytes)> = imports.into_iter().map(|(id, program)| (id, program.freeze())).collect();
+        let grows = imports.iter().any(|(target, _)| !self.exempt.contains(target));
+        self.attempt.prepare_programs(imports, grows.then_some(first.database)).await?;
+        let stats = &self.dispatcher.stats;
+        self.commit(next).await?;
+        stats.migrated_keys.fetch_add(items.len() as u64, Relaxed);
+        stats.migrated_bytes.fetch_add(items.iter().map(|item| item.bytes as u64).sum(), Relaxed);
+        Ok(())
+    }
+
+    async fn commit(self, mut next: KeyMap) -> Result<(), Setback> {
+        next.version = self.dispatcher.now().tick.max(next.version + 1);
+        next.changed_at.extend(self.programs.keys().map(|partition| (*partition, next.version)));
+        let next = Arc::new(next);
+        // They cannot change while the first partition has this step's lock.
+        let feeds = self.dispatcher.partition(PartitionId(0)).locked().await.keyspace.export_feeds();
+        let programs = self.programs.into_iter().map(|(partition, mut program)| {
+            let words: [&[u8]; 2] = [&Ownership { partition, map: Arc::clone(&next) }.encode(), &feeds];
+            push(&mut program, &SET_MAP, DatabaseNo::FIRST, &words[..1 + usize::from(partition.0 >= self.partitions)]);
+            (partition, program.freeze())
+        });
+        let programs = programs.collect();
+        self.attempt.commit(programs, &[], ClientId::NONE).await?;
+        self.dispatcher.routes.observe_key_map(&next);
+        Ok(())
+    }
+}
+
+#[derive(Default)]
+pub struct Migrator {
+    /// The scan positions that the last step has covered. The next one locks twice as many.
+    width: Option<u64>,
+    failures: u32,
+    was_out_of_memory: bool,
+    skips_left: u32,
+    unpin_due_ns: u64,
+    unpin_turn: usize,
+}
+
+impl Migrator {
+    pub fn lacks_memory(&self) -> bool {
+        self.was_out_of_memory && self.failures >= STALLED_FAILURES
+    }
+
+    /// Takes the next step, and returns whether there was one. `None` if it has failed.
+    pub async fn advance(&mut self, dispatcher: &Dispatcher, state: &MetadataState) -> Option<bool> {
+        if let Some(left) = self.skips_left.checked_sub(1) {
+            self.skips_left = left;
+            return Some(false);
+        }
+        let Some(plan) = state.plan.as_ref().filter(|_| !dispatcher.routes.is_merged()) else { return Some(false) };
+        let result = self.step(dispatcher, state, plan).await;
+        self.failures = if result.is_ok() { 0 } else { self.failures + 1 };
+        self.was_out_of_memory = matches!(result, Err(Setback::Failed(Failure::OutOfMemory)));
+        if let (Err(setback), STALLED_FAILURES..) = (result, self.failures) {
+            static STALLED: WarningLimiter = WarningLimiter::new();
+            if let Some(silent) = STALLED.may_repeat() {
+                let reason = match setback {
+                    Setback::Failed(Failure::OutOfMemory) => "their new partition has no memory for them",
+                    Setback::Failed(Failure::TooLarge) => "too many of them are too large",
+                    _ => "a partition takes no writes, or is locked",
+                };
+                tracing::warn!(silent, "keys cannot migrate, and are served where they are: {reason}");
+            }
+            self.skips_left = STALLED_SKIPS;
+            let _ = release_scans(dispatcher, &dispatcher.routes.key_map()).await;
+        }
+        result.ok()
+    }
+
+    async fn step(
+        &mut self,
+        dispatcher: &Dispatcher,
+        state: &MetadataState,
+        plan: &LayoutPlan,
+    ) -> Result<bool, Setback> {
+        let map = &*dispatcher.routes.key_map();
+        let migrations_max = if self.failures < STALLED_FAILURES { MIGRATIONS_MAX } else { STALLED_MIGRATIONS_MAX };
+        if map.plan_version < plan.version && map.migrations.len() < migrations_max && are_replicated(state, plan, map)
+        {
+            let mut next = KeyMap { plan_version: plan.version, ..map.clone() };
+            next.migrations.push(Migration { layout: plan.layout.clone(), cursor: (PartitionId(0), 0) });
+            Change::begin(dispatcher, (map, &next), next.partitions()).await?.commit(next).await?;
+        } else if let Some(last) = map.migrations.last() {
+            match map.transfers().first() {
+                Some(&(source, _)) => self.move_range(dispatcher, state, map, last.cursor.max((source, 0))).await?,
+                None => {
+                    let (layout, scan_epoch) = (last.layout.clone(), map.scan_epoch.next_multiple_of(2));
+                    let next = KeyMap { layout, scan_epoch, migrations: Vec::new(), ..map.clone() };
+                    Change::begin(dispatcher, (map, &next), map.partitions()).await?.commit(next).await?;
+                    tracing::info!(too_large = map.pins.len(), "keys have migrated");
+                    request_checkpoint(dispatcher);
+                }
+            }
+        } else if map.is_moving_back() {
+            release_scans(dispatcher, map).await?;
+        } else if !map.pins.is_empty() {
+            // An operator who wants merged keys would otherwise wait for ever.
+            let bytes_max = if state.keys.stay_merged { usize::MAX } else { item_bytes_max(dispatcher) };
+            return self.unpin(dispatcher, map, bytes_max).await;
+        } else {
+            if let Some(metadata) =
+                dispatcher.routes.metadata().filter(|_| !plan.is_reached && map.plan_version == plan.version)
+            {
+                // After a failure, the next call reports it again.
+                let _ = metadata.propose(MetadataCommand::LayoutReached(plan.version)).await;
+            }
+            return Ok(false);
+        }
+        Ok(true)
+    }
+
+    async fn move_range(
+        &mut self,
+        dispatcher: &Dispatcher,
+        state: &MetadataState,
+        map: &KeyMap,
+        (source, from): (PartitionId, u64),
+    ) -> Result<(), Setback> {
+        let locked = self.width.filter(|_| from > 0).map_or(END / 4, |width| 2 * width).min(END - from) + from;
+        let others = map.transfers().into_iter().filter(|(from, _)| *from == source).flat_map(<[_; 2]>::from).collect();
+        let mut change = Change::begin(dispatcher, (map, &map.advanced((source, locked))), others).await?;
+        let (mut end, mut items) = (from, Vec::new());
+        for _ in 0..LISTINGS_MAX {
+            let listing = change.list(source, end).await?;
+            end = listing.end;
+            items.extend(listing.items.into_iter().filter(|item| map.position(&item.key) < end));
+            if end >= locked || items.len() > FEW_ITEMS {
+                break;
+            }
+            // A local leader answers at once, and has other clients, too.
+            yield_now().await;
+        }
+        items.sort_by_cached_key(|item| map.position(&item.key));
+        let (mut bytes, step_bytes) = (0, if self.was_out_of_memory { EXEMPT_STEP_BYTES } else { STEP_BYTES });
+        let last = items.iter().find(|item| {
+            bytes += item.bytes;
+            bytes >= step_bytes.min(item_bytes_max(dispatcher))
+        });
+        let end = last.map_or(END, |item| map.position(&item.key) + 1).min(end).min(locked);
+        items.truncate(items.partition_point(|item| map.position(&item.key) < end));
+        let mut next = map.advanced((source, end));
+        let too_large =
+            items.iter().filter(|item| item.bytes > item_bytes_max(dispatcher) && map.pins.len() < PINS_MAX);
+        next.pins.extend(too_large.map(|item| (item.key.clone(), source)));
+        items.retain(|item| !next.pins.contains_key(&item.key));
+        // A large item ends a step early, which says little about the next.
+        self.width = Some((end - from).max(self.width.unwrap_or(0) / 2));
+        let bytes: usize = items.iter().map(|item| item.bytes).sum();
+        if self.was_out_of_memory && bytes <= 2 * EXEMPT_STEP_BYTES {
+            change.exempt = targets_with_memory(dispatcher, state, source, bytes as u64).await;
+        }
+        change.transfer(source, &items, next).await
+    }
+
+    /// Moves one of the pinned keys, if it has shrunk or is in its place.
+    async fn unpin(&mut self, dispatcher: &Dispatcher, map: &KeyMap, bytes_max: usize) -> Result<bool, Setback> {
+        let now_ns = dispatcher.now().boot_ns;
+        let due = map.pins.iter().nth(self.unpin_turn % map.pins.len()).filter(|_| now_ns >= self.unpin_due_ns);
+        let Some((key, &source)) = due else { return Ok(false) };
+        let mut next = map.clone();
+        next.pins.remove(key);
+        // Partitions know that no hash tag is divided only if they learn of the end of the last pin.
+        let others = if next.pins.is_empty() { map.partitions() } else { [source, next.partition_of(key)].into() };
+        let mut change = Change::begin(dispatcher, (map, &next), others).await?;
+        let items = change.list(source, map.position(key)).await?.items;
+        if items.iter().any(|item| item.bytes > bytes_max) {
+            (self.unpin_due_ns, self.unpin_turn) = (now_ns + UNPIN_PERIOD_NS, self.unpin_turn + 1);
+            return Ok(false);
+        }
+        change.transfer(source, &items, next).await.map(|()| true)
+    }
+}
+
+/// The partitions whose nodes have memory for `bytes` more, or hold `source` too and so gain nothing. Otherwise a full
+/// node would block the migration that relieves it.
+async fn targets_with_memory(
+    dispatcher: &Dispatcher,
+    state: &MetadataState,
+    source: PartitionId,
+    bytes: u64,
+) -> BTreeSet<PartitionId> {
+    let loads = dispatcher.node.status().await.loads;
+    let nodes = |id| state.partition(id).into_iter().flat_map(|record| record.replicas()).map(|replica| replica.node);
+    // The margin covers the age of the reports.
+    let is_fine = |no: NodeNo| {
+        nodes(source).any(|other| other == no)
+            || loads.get(&no.0).is_some_and(|load| load.used_bytes + bytes < load.budget_bytes / 16 * 15)
+    };
+    (0..state.partitions.len() as u16).map(PartitionId).filter(|id| nodes(*id).all(is_fine)).collect()
+}
+
+fn item_bytes_max(dispatcher: &Dispatcher) -> usize {
+    ITEM_BYTES_MAX.min(request_bytes_max(dispatcher.node.settings().live()) / 4)
+}
+
+/// Without a write-ahead log, the keys that have moved are in no checkpoint of their new partitions.
+fn request_checkpoint(dispatcher: &Dispatcher) {
+    if !dispatcher.routes.has_wal() && !dispatcher.node.settings().get(setting!("save")).is_empty() {
+        (dispatcher.env.spawn)(dispatcher.node.save(CheckpointRequest::Queue, true).map(drop).boxed());
+    }
+}
+
+/// Records that keys no longer move behind the cursors of scans, which wait for that.
+async fn release_scans(dispatcher: &Dispatcher, map: &KeyMap) -> Result<(), Setback> {
+    if !map.is_moving_back() {
+        return Ok(());
+    }
+    let next = KeyMap { scan_epoch: map.scan_epoch + 1, ..map.clone() };
+    Change::begin(dispatcher, (map, &next), BTreeSet::new()).await?.commit(next).await
+}
+
+/// Whether the partitions that a plan adds have all their replicas. A new one begins with a single replica.
+fn are_replicated(state: &MetadataState, plan: &LayoutPlan, map: &KeyMap) -> bool {
+    let (known, wanted) = (map.partitions(), state.replicas().min(state.hosts().len()).max(1));
+    let mut added = plan.layout.partitions().filter(|id| !known.contains(id));
+    added.all(|id| state.partition(id).is_some_and(|record| record.voters.len() >= wanted))
+}

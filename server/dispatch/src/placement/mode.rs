@@ -1,0 +1,350 @@
+//! Merges the keys of all partitions into the first, where no command needs a distributed transaction, and
+//! splits them again.
+
+use crate::router::delivery::{Delivery, RoutedBatch};
+use crate::router::local::EncodedBatch;
+use crate::{ClockReading, Dispatcher, Rejection};
+use bytes::BytesMut;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use larder_base::ids::PartitionId;
+use larder_base::map_epoch::{KeyOrder, KeyPlan, PartitionMapEpoch};
+use larder_cluster::placement::layout::has_outgrown_one_partition;
+use larder_config::setting;
+use larder_engine::client::session::PortKind;
+use larder_engine::exec::encoded_batch::{self, CommandOptions};
+use larder_engine::internal::merge::MERGE_OR_SPLIT;
+use larder_engine::node::MergeError;
+use larder_keyspace::Scope;
+use larder_metadata::MetadataState;
+use larder_protocol::{Args, ReplyBuffer};
+use larder_replication::partition::{MergeOutcome, Partition};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+/// Attempts per step; a step fails if another log entry comes in between.
+const TRIES: usize = 20;
+
+/// How long a command waits for all partitions to be co-located.
+const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(5);
+const PLACEMENT_PAUSE: Duration = Duration::from_millis(10);
+/// Minimum time between a merge and a split of replicated partitions. Replicas that could not follow are replaced
+/// meanwhile; if keys moved again sooner, a partition could lose the majority of its replicas.
+const REST_NS: u64 = 1_000_000_000;
+
+/// Poll interval while partitions are being co-located.
+const COLOCATION_PERIOD: Duration = Duration::from_millis(500);
+
+/// A merge or split that is still under way after this long counts as abandoned.
+const ABANDONED_AFTER: Duration = Duration::from_secs(1);
+
+/// How long keyspace notifications are not stored after a failed merge.
+const EVENTS_RETRY_NS: u64 = 10_000_000_000;
+
+enum Attempt {
+    Done,
+    /// The partitions are not co-located yet, or the keys have just moved.
+    NotYet(MergeError),
+    Failed(MergeError),
+}
+
+impl Attempt {
+    fn unanswered() -> Self {
+        Self::Failed(MergeError { refused: false, reason: "too few nodes answer".to_owned() })
+    }
+}
+
+impl Dispatcher {
+    /// Merges the keys for a command that needs several slots.
+    ///
+    /// # Errors
+    /// The command's error reply, if the keys cannot be merged.
+    pub async fn merge_keys(&self) -> Result<(), Rejection> {
+        if !self.routes.is_merged() && self.keys_stay_spread() {
+            return Err(Rejection::CrossSlot);
+        }
+        let merged = self.merge_or_split_keys(true).await;
+        merged.map_err(|unmoved| if unmoved.refused { Rejection::CrossSlot } else { Rejection::Down })
+    }
+
+    pub fn keys_stay_spread(&self) -> bool {
+        self.node.key_plan().stay_spread || self.node.settings().text(setting!("keys")).as_deref() == Some("spread")
+    }
+
+    /// Whether a command on several slots merges the keys, rather than run as a distributed transaction. That is
+    /// cheaper, and costs no capacity while every node holds all keys anyway.
+    pub fn prefers_merge(&self) -> bool {
+        let plan = self.node.key_plan();
+        self.routes.is_merged()
+            || (self.is_small() && !plan.is_busy || plan.is_bound())
+                && !self.keys_stay_spread()
+                && self.has_initial_layout()
+    }
+
+    /// Whether all keys are in the partitions that a merge covers.
+    fn has_initial_layout(&self) -> bool {
+        let map = self.routes.key_map();
+        // After a crash, the partitions may have loaded checkpoints from before they reached the plan.
+        let is_reached = |state: Arc<MetadataState>| {
+            state.has_initial_layout() && state.plan.as_ref().is_none_or(|plan| plan.version == map.plan_version)
+        };
+        map.is_settled() && map.layout.is_initial() && self.routes.metadata().is_none_or(|it| is_reached(it.state()))
+    }
+
+    /// Whether the keys should stay merged, or be ready for a merge.
+    pub fn wants_one_partition(&self, state: &MetadataState) -> bool {
+        state.keys.stay_merged
+            || !self.keys_stay_spread()
+                && (state.keys_stay_merged() || !state.keys.is_busy && !has_outgrown_one_partition(state))
+    }
+
+    /// Whether keyspace notifications are stored in a stream, for which writes need merged keys.
+    pub fn stores_notifications(&self, now: ClockReading) -> bool {
+        self.node.settings().live().stores_notifications()
+            && self.notifications_suspended_until_ns.load(Ordering::Relaxed) <= now.boot_ns
+    }
+
+    /// Suspends storing keyspace notifications after a failed merge, so that writes do not need merged keys.
+    pub fn suspend_notification_stream(&self, now: ClockReading) {
+        if self.stores_notifications(now) {
+            self.notifications_suspended_until_ns.store(now.boot_ns + EVENTS_RETRY_NS, Ordering::Relaxed);
+            tracing::warn!(
+                "keyspace notifications are not stored in notify-keyspace-stream: keys are spread, and cannot be \
+                 merged"
+            );
+        }
+    }
+
+    /// Merges the keys of all partitions, or splits them again.
+    ///
+    /// Only concurrent commands wait for this, for a few round trips at most, however much data there is.
+    ///
+    /// # Errors
+    /// If the partitions are not on the same nodes, or too few nodes can be reached.
+    pub fn merge_or_split_keys(&self, merged: bool) -> BoxFuture<'_, Result<(), MergeError>> {
+        Box::pin(async move {
+            let give_up_ns = self.now().boot_ns + PLACEMENT_TIMEOUT.as_nanos() as u64;
+            loop {
+                match self.try_merge_or_split(merged).await {
+                    Attempt::Done => return Ok(()),
+                    // While a node joins, its replicas arrive one after the other.
+                    Attempt::NotYet(_) if self.now().boot_ns < give_up_ns => {
+                        (self.env.sleep)(PLACEMENT_PAUSE).await;
+                    }
+                    Attempt::NotYet(unmoved) | Attempt::Failed(unmoved) => return Err(unmoved),
+                }
+            }
+        })
+    }
+
+    /// Executes LARDER KEYS.
+    pub async fn place_keys(self: &Arc<Self>, word: &[u8], out: &mut ReplyBuffer) {
+        let is = |name: &str| word.eq_ignore_ascii_case(name.as_bytes());
+        let (stay_spread, merged) = match word {
+            _ if is("auto") => (false, None),
+            _ if is("spread") => (true, Some(false)),
+            _ if is("together") => (false, Some(true)),
+            _ => return out.error("ERR syntax error"),
+        };
+        let KeyPlan { stay_spread: before, colocating, stay_merged, .. } = self.node.key_plan();
+        let mut result = self.node.request_key_plan(KeyOrder::StaySpread(stay_spread)).await.map(drop);
+        let is_repinned = result.is_ok();
+        if is_repinned {
+            result = self.node.request_key_plan(KeyOrder::StayMerged(merged == Some(true))).await.map(drop);
+        }
+        if colocating && merged.is_none() && result.is_ok() {
+            result = self.node.request_key_plan(KeyOrder::Colocate(Vec::new())).await.map(drop);
+        }
+        if let (Ok(()), Some(merged)) = (&result, merged) {
+            result = self.merge_or_split_keys(merged).await;
+            if merged
+                && result.as_ref().is_err_and(|unmoved| unmoved.refused)
+                && !(self.is_small() && self.has_initial_layout())
+            {
+                result = self.colocate_and_merge().await;
+            }
+            if result.is_err() {
+                // The decision did not take effect, so it must not take effect later.
+                let _ = self.node.request_key_plan(KeyOrder::StaySpread(before)).await;
+                if is_repinned {
+                    let _ = self.node.request_key_plan(KeyOrder::StayMerged(stay_merged)).await;
+                }
+            }
+        }
+        match result {
+            Ok(()) => out.ok(),
+            Err(unmoved) => out.error(&format!("ERR keys stay where they are: {}", unmoved.reason)),
+        }
+    }
+
+    /// Co-locates all partitions, then merges their keys. Returns once the moves are decided.
+    async fn colocate_and_merge(self: &Arc<Self>) -> Result<(), MergeError> {
+        self.node.colocate_partitions().await?;
+        let this = Arc::clone(self);
+        // If this node stops before that, the next command that needs several slots merges them.
+        (self.env.spawn)(Box::pin(async move {
+            while this.node.key_plan().colocating && this.merge_or_split_keys(true).await.is_err() {
+                (this.env.sleep)(COLOCATION_PERIOD).await;
+            }
+        }));
+        Ok(())
+    }
+
+    async fn try_merge_or_split(&self, merged: bool) -> Attempt {
+        // A command on all partitions must not see a partial merge.
+        let _alone = self.merge_lock.write().await;
+        let partitions = self.routes.partitions().initial();
+        let plan = self.node.key_plan();
+        if self.routes.is_merged() == merged && !plan.under_way {
+            return Attempt::Done;
+        }
+        if merged && !plan.under_way && !self.has_initial_layout() {
+            return Attempt::Failed(MergeError { refused: true, reason: "they are still migrating".to_owned() });
+        }
+        let from = partitions[0].map_epoch();
+        let map_epoch = plan.map_epoch.max(from).towards(merged);
+        loop {
+            match Partition::merge_or_split_alone(partitions, map_epoch, || {
+                self.routes.observe_map_epoch(map_epoch, self.now().boot_ns)
+            }) {
+                MergeOutcome::Done => {
+                    self.report_epoch_reached(map_epoch);
+                    return Attempt::Done;
+                }
+                MergeOutcome::Busy(partition) => drop(partition.turn().await),
+                MergeOutcome::NotReady | MergeOutcome::Lost => break,
+            }
+        }
+        let is_early = plan.under_way && map_epoch != plan.map_epoch;
+        if is_early && !self.reach_epoch(plan.map_epoch).await {
+            return Attempt::unanswered();
+        }
+        let rests = self.now().boot_ns < self.routes.map_epoch_since_ns() + REST_NS;
+        if is_early || rests && !self.routes.map_epoch().is_first() {
+            return Attempt::NotYet(MergeError { refused: true, reason: "they have just moved".to_owned() });
+        }
+        if let Some((disks, metadata)) = self.routes.disks().zip(self.routes.metadata())
+            && merged
+            && !(plan.under_way || plan.stay_spread)
+            && !disks.prepare_merge(&metadata.state(), self.routes.key_map().last_change_of(PartitionId(0))).await
+        {
+            return Attempt::Failed(MergeError {
+                refused: true,
+                reason: "no node has saved all of them yet".to_owned(),
+            });
+        }
+        let map_epoch = match self.node.request_key_plan(KeyOrder::MergeOrSplit { merged, from }).await {
+            Ok(map_epoch) => map_epoch,
+            // With few nodes, each will hold a replica of every partition.
+            Err(unmoved) if unmoved.refused && self.is_small() && !self.node.key_plan().stay_spread => {
+                return Attempt::NotYet(unmoved);
+            }
+            Err(unmoved) => return Attempt::Failed(unmoved),
+        };
+        if self.reach_epoch(map_epoch).await { Attempt::Done } else { Attempt::unanswered() }
+    }
+
+    /// Whether every node holds a replica of every partition.
+    pub fn is_small(&self) -> bool {
+        self.routes.topology().nodes.len() <= self.node.settings().number(setting!("replicas")) as usize
+    }
+
+    /// Completes a merge or split that another task or node started and may have abandoned.
+    pub fn complete_merge_or_split(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {
+            let _alone = self.merge_lock.write().await;
+            let plan = self.node.key_plan();
+            if plan.under_way || self.routes.partitions().iter().any(|partition| partition.extent().is_in_transit()) {
+                self.reach_epoch(plan.map_epoch).await;
+            }
+        })
+    }
+
+    /// Completes merges and splits whose node has stopped, while this node is in charge, until it shuts down. Commands
+    /// do so only if they find a partition between two steps, and not before the first or after the last.
+    pub async fn complete_abandoned_merges(this: Weak<Self>) {
+        let mut seen = None;
+        while let Some(env) = this.upgrade().map(|this| this.env) {
+            env.next_timer_tick(ABANDONED_AFTER).await;
+            let Some(this) = this.upgrade() else { return };
+            let state = this.state_if_in_charge().filter(|state| state.keys.under_way && this.reaches_all_hosts(state));
+            let under_way = state.map(|state| state.keys.map_epoch);
+            if std::mem::replace(&mut seen, under_way) == under_way && under_way.is_some() {
+                this.complete_merge_or_split().await;
+            }
+        }
+    }
+
+    /// Brings the logs of all partitions to a partition map epoch that the metadata group has recorded. Completed steps
+    /// are skipped, so any node may repeat this.
+    async fn reach_epoch(&self, map_epoch: PartitionMapEpoch) -> bool {
+        let Some((first, others)) = self.routes.partitions().initial().split_first() else { return false };
+        let first = std::slice::from_ref(first);
+        let before = map_epoch.before();
+        let done = if map_epoch.is_merged() {
+            self.order_split(first, others, before).await && self.order_merge(first, others, map_epoch).await
+        } else {
+            self.order_merge(first, others, before).await && self.order_split(first, others, map_epoch).await
+        };
+        if done {
+            self.routes.observe_map_epoch(map_epoch, self.now().boot_ns);
+            self.report_epoch_reached(map_epoch);
+        }
+        done
+    }
+
+    async fn order_merge(
+        &self,
+        first: &[Arc<Partition>],
+        others: &[Arc<Partition>],
+        map_epoch: PartitionMapEpoch,
+    ) -> bool {
+        self.order(others, map_epoch).await && self.order(first, map_epoch).await
+    }
+
+    async fn order_split(
+        &self,
+        first: &[Arc<Partition>],
+        others: &[Arc<Partition>],
+        map_epoch: PartitionMapEpoch,
+    ) -> bool {
+        map_epoch.is_first() || self.order(first, map_epoch).await && self.order(others, map_epoch).await
+    }
+
+    /// Reports completion to the metadata group without waiting, since the partitions have reached the epoch either
+    /// way.
+    fn report_epoch_reached(&self, map_epoch: PartitionMapEpoch) {
+        (self.env.spawn)(self.node.request_key_plan(KeyOrder::EpochReached(map_epoch)).map(drop).boxed());
+    }
+
+    /// Asks the leaders of `partitions` to bring them to a partition map epoch, each independently.
+    async fn order(&self, partitions: &[Arc<Partition>], map_epoch: PartitionMapEpoch) -> bool {
+        let digits = map_epoch.0.to_string();
+        let options = CommandOptions { scope: Scope::Nothing, ..CommandOptions::default() };
+        let mut bytes = BytesMut::new();
+        encoded_batch::encode(
+            &mut bytes,
+            &MERGE_OR_SPLIT,
+            options,
+            Args::new(digits.as_bytes(), &[(0, 0), (0, digits.len() as u32)]),
+        );
+        let bytes = bytes.freeze();
+        let mut left: Vec<RoutedBatch> = partitions
+            .iter()
+            .filter_map(|partition| {
+                let batch = EncodedBatch::inspect(bytes.clone(), partition.seed()).ok()?;
+                Some(RoutedBatch { partition: Arc::clone(partition), batch, port: PortKind::Client, whole: true })
+            })
+            .collect();
+        for _ in 0..TRIES {
+            let settled = self.deliver_all(&left, self.now()).await;
+            let mut done = settled.into_iter().map(|settled| matches!(settled, Delivery::Applied(_)));
+            left.retain(|_| !done.next().unwrap_or(false));
+            if left.is_empty() {
+                return true;
+            }
+        }
+        false
+    }
+}
