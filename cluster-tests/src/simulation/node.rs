@@ -17,6 +17,7 @@ use larder_cluster::membership::addresses::MemberAddress;
 use larder_cluster::persistence::inspection::Inspection;
 use larder_cluster::routing::forwarding;
 use larder_cluster::rpc::service;
+use larder_dispatch::placement::KeyPlacement;
 use larder_dispatch::{Dispatcher, MemoryGate};
 use larder_engine::bus::exchange;
 use larder_engine::bus::request::PeerRequest;
@@ -221,11 +222,11 @@ impl Node {
         }
         let gate = Arc::clone(&maintenance) as Arc<dyn MemoryGate>;
         let dispatcher = Dispatcher::within(env(), Arc::clone(routes), Arc::clone(&port), gate, stats);
-        spawn(Dispatcher::recover_transactions(Arc::downgrade(&dispatcher)));
+        spawn(dispatcher.recover_transactions());
         if settings.migrates {
-            Dispatcher::key_map_tasks(&dispatcher).into_iter().for_each(spawn);
+            dispatcher.placement.tasks().into_iter().for_each(spawn);
         } else {
-            spawn(Dispatcher::complete_abandoned_merges(Arc::downgrade(&dispatcher)));
+            spawn(KeyPlacement::complete_abandoned_merges(Arc::downgrade(&dispatcher.placement)));
         }
         Self { pid, member, dispatcher, port, maintenance }
     }

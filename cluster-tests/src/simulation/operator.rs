@@ -124,7 +124,7 @@ pub(super) fn relieve_stalled_migration(cluster: &Cluster) -> bool {
         largest > PASSING_BYTES_MAX
     };
     let nodes = cluster.network.nodes();
-    let is_due = nodes.iter().any(|node| node.dispatcher.migration_lacks_memory())
+    let is_due = nodes.iter().any(|node| node.dispatcher.placement.migration_lacks_memory())
         && nodes.iter().any(|node| node.member.routes.partitions().iter().any(has_large_item));
     if is_due {
         cluster.network.judge.note(|| "an operator doubles the memory limits".into());

@@ -159,7 +159,9 @@ pub(super) async fn total(cluster: &Arc<Cluster>, coordinator: usize) {
         cuts.map(|cuts| drop(done.send(cuts))).boxed()
     };
     let has_held =
-        on(node.pid, async move { node.dispatcher.with_barrier(Box::new(open)).await.then_some(()) }).await.is_some();
+        on(node.pid, async move { node.dispatcher.snapshots.with_barrier(Box::new(open)).await.then_some(()) })
+            .await
+            .is_some();
     let cuts = opened.await.ok().and_then(|cuts| cuts.into_iter().collect::<Option<Vec<_>>>());
     sleep(ms(below(100))).await;
     if let Some(cuts) = cuts.filter(|_| has_held) {

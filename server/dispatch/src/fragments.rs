@@ -1,14 +1,13 @@
 //! Splits a command with keys in several partitions, such as MGET, and merges the replies of its pieces.
 
 use crate::arguments::Commands;
-use crate::fragment_replies::{PartitionReply, merge};
-use crate::router::delivery::{Delivery, Failure};
-use crate::{Dispatcher, Rejection, key_positions};
+use crate::batch::{Delivery, Failure};
+use crate::{Rejection, key_positions};
 use bytes::Bytes;
 use larder_base::ids::PartitionId;
-use larder_engine::{CommandSpec, Fanout};
+use larder_engine::CommandSpec;
 use larder_keyspace::key_map::{KeyMap, Place};
-use larder_protocol::{Args, KeySpec, ReplyBuffer, Slot};
+use larder_protocol::{Args, KeySpec, Slot};
 
 /// The part of a command for one partition.
 #[derive(Debug)]
@@ -78,35 +77,5 @@ pub fn after_keys<'a>(spec: &CommandSpec, args: Args<'a>) -> Args<'a> {
     match spec.keys {
         KeySpec::Range { last: last @ ..-1, .. } => args.from(args.len().saturating_add_signed(isize::from(last) + 1)),
         _ => args.from(args.len()),
-    }
-}
-
-impl Dispatcher {
-    /// Merges the replies to the pieces.
-    ///
-    /// If some pieces failed, a read is answered with the first failure, and so is a write that certainly did nothing
-    /// anywhere. A write that may have been applied in part must not look as if it had not been: its error names the
-    /// partitions in doubt.
-    pub async fn merge(
-        &self,
-        (fanout, writes): (Fanout, bool),
-        pieces: Vec<Piece>,
-        results: Vec<PieceResult>,
-        out: &mut ReplyBuffer,
-    ) -> Result<(), Rejection> {
-        let failed: Vec<(usize, Failure)> =
-            results.iter().enumerate().filter_map(|(at, result)| Some((at, *result.as_ref().err()?))).collect();
-        if let Some((at, failure)) = failed.first() {
-            let certain = failed.iter().all(|(_, failure)| *failure != Failure::Uncertain);
-            if !writes || (certain && failed.len() == results.len()) {
-                return Err(self.rejection(*failure, pieces[*at].slot));
-            }
-            return Err(Rejection::UncertainIn(failed.iter().map(|(at, _)| pieces[*at].partition.0).collect()));
-        }
-        let replies = results.into_iter().flatten();
-        let parts: Vec<PartitionReply> =
-            pieces.into_iter().zip(replies).map(|(piece, reply)| PartitionReply { keys: piece.keys, reply }).collect();
-        let bytes = parts.iter().map(|part| part.reply.len()).sum();
-        self.write_off_core(bytes, out, move |out| merge(fanout, &parts, out)).await
     }
 }

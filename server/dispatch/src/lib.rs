@@ -1,16 +1,22 @@
-//! The part of command execution that all connections of a node share: it finds commands, knows where partitions are
-//! led, runs encoded batches here or forwards them, and serves those that other nodes forward.
+//! The part of command execution that all connections of a node share. It knows no socket.
 //!
 //! ```text
-//! client executor --------encoded batch--> route: run here -> partition, or an entry of its Raft group
-//!                                                 forward  -> the leader's node, which serves it here
+//! Dispatcher     serves what other nodes forward, and holds the types below
+//! CacheSteps     CACHE commands             Waits        blocking commands
+//! Coordinator    follows keys that have moved, and runs distributed transactions
+//! KeyPlacement   mode, layout, migrations   Watches      WATCH            Snapshots   backups, checkpoint barrier
+//! Resolver       the commit protocol
+//! Router         runs a sub-batch here or forwards it, and retries
+//! Outcomes       lost replies               Liveness     probes
 //! ```
 //!
-//! A *sub-batch* is the commands of one connection's batch for one partition; it is applied atomically.
+//! Each type uses only those in the rows below it. A *sub-batch* is the commands of one connection's batch for one
+//! partition; it is applied atomically.
 
 pub mod arguments;
-pub mod busy;
+pub mod batch;
 pub mod cache;
+pub mod clock;
 pub mod commit;
 pub mod coordinator;
 pub mod fragment_replies;
@@ -21,12 +27,14 @@ pub mod memory_gate;
 pub mod outcomes;
 pub mod placement;
 pub mod rejection;
+pub mod replies;
 pub mod router;
 pub mod sampling;
 pub mod scan_step;
 pub mod serve;
 pub mod snapshots;
 pub mod waits;
+pub mod watched_keys;
 pub mod watches;
 
 pub use larder_engine::spec::key_positions::key_positions;
@@ -34,20 +42,23 @@ pub use larder_engine::spec::lookup::{CommandEntry, Lookup, Unknown};
 pub use memory_gate::{Durability, MemoryGate, Unlimited};
 pub use rejection::Rejection;
 
-use larder_base::clock::{self, Tick, UnixMs};
+use cache::CacheSteps;
+use clock::ClockReading;
+use commit::Resolver;
+use coordinator::Coordinator;
+use futures::future::BoxFuture;
 use larder_base::env::Env;
-use larder_base::random;
+use larder_base::ids::PartitionId;
 use larder_cluster::routing::routes::Routes;
-use larder_engine::exec::cost;
 use larder_engine::node::NodePort;
-use larder_protocol::ReplyBuffer;
+use larder_replication::partition::Partition;
 use larder_telemetry::Stats;
-use outcomes::fencing;
-use serve::RemoteWatches;
+use placement::KeyPlacement;
+use router::Router;
+use snapshots::Snapshots;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use tokio::sync::oneshot;
-use waits::RemoteWaits;
+use waits::Waits;
+use watches::Watches;
 
 /// The part of dispatch that all connections of a node share.
 pub struct Dispatcher {
@@ -55,29 +66,14 @@ pub struct Dispatcher {
     pub node: Arc<dyn NodePort>,
     pub memory: Arc<dyn MemoryGate>,
     pub stats: Arc<Stats>,
-    remote_watches: RemoteWatches,
-    remote_waits: RemoteWaits,
-    /// Held for reading by a command on all partitions, and for writing while their keys are merged or split again.
-    pub merge_lock: tokio::sync::RwLock<()>,
-    /// Boot time until which keys are not merged just to store keyspace notifications.
-    notifications_suspended_until_ns: AtomicU64,
-    /// Whether the learner has had the time to find the rules that merged keys need once they are spread.
-    has_learned: AtomicBool,
-    /// Whether the migration that this node is in charge of has stalled for lack of memory.
-    migration_lacks_memory: AtomicBool,
-    /// Whether a partition is saturated, so that even merged keys may need affinity rules soon.
-    is_saturated: AtomicBool,
-    /// Number of the next wait at another node.
-    waits: AtomicU64,
-    seeds: AtomicU64,
-    /// The next request id.
-    tracked_requests: AtomicU64,
-    /// Has a further reference for each request whose outcome is being recovered.
-    recoveries: Arc<()>,
-    fencing: fencing::Fencing,
-    coordinator: coordinator::Coordinator,
-    this: std::sync::Weak<Self>,
     pub env: Env,
+    pub router: Arc<Router>,
+    pub coordinator: Arc<Coordinator>,
+    pub placement: Arc<KeyPlacement>,
+    pub watches: Arc<Watches>,
+    pub waits: Arc<Waits>,
+    pub cache: Arc<CacheSteps>,
+    pub snapshots: Snapshots,
 }
 
 impl Dispatcher {
@@ -101,111 +97,42 @@ impl Dispatcher {
         let scripts = &node.clients().scripts;
         scripts.connect(&node, &stats);
         routes.partitions().connect(Arc::clone(&stats), Arc::clone(scripts));
-        // Greater than any request id that this node used before its restart, unless its clock was set back.
-        let request_ids_from = clock::ms_of((env.tick)()) << 20;
-        let seed = (env.random)();
-        Arc::new_cyclic(|this| Self {
-            this: this.clone(),
-            coordinator: coordinator::Coordinator::new(env, seed, routes.partitions()),
-            fencing: fencing::Fencing::new(request_ids_from, routes.partitions().capacity()),
+        let router = Arc::new(Router::new(env, routes.clone(), node.clone(), memory.clone(), stats.clone()));
+        let (resolver, watches) = (Arc::new(Resolver::new(&router)), Arc::new(Watches::new(&router)));
+        let placement = Arc::new(KeyPlacement::new(&router, &resolver));
+        let coordinator = Arc::new(Coordinator::new(&router, &resolver, &placement, &watches));
+        let waits = Arc::new(Waits::new(&router, &coordinator));
+        let cache =
+            CacheSteps { router: router.clone(), coordinator: coordinator.clone(), waits: waits.clone() }.into();
+        let snapshots = Snapshots { router: router.clone(), resolver };
+        Arc::new(Self {
             routes,
             node,
             memory,
             stats,
-            remote_watches: RemoteWatches::default(),
-            remote_waits: RemoteWaits::default(),
-            merge_lock: tokio::sync::RwLock::default(),
-            notifications_suspended_until_ns: AtomicU64::new(0),
-            has_learned: AtomicBool::new(false),
-            migration_lacks_memory: false.into(),
-            is_saturated: false.into(),
-            waits: AtomicU64::new(0),
-            seeds: AtomicU64::new(seed),
-            tracked_requests: AtomicU64::new(request_ids_from),
-            recoveries: Arc::default(),
             env,
+            router,
+            coordinator,
+            placement,
+            watches,
+            waits,
+            cache,
+            snapshots,
         })
     }
 
-    pub fn node(&self) -> &Arc<dyn NodePort> {
-        &self.node
+    /// The background task that resolves abandoned transactions, until the node shuts down.
+    pub fn recover_transactions(&self) -> BoxFuture<'static, ()> {
+        Box::pin(Resolver::recover_transactions(Arc::downgrade(&self.snapshots.resolver)))
     }
 
-    pub fn stats(&self) -> &Arc<Stats> {
-        &self.stats
-    }
-
-    /// Calls `write`, which appends about `bytes` bytes of replies: on another thread if that takes long.
-    pub async fn write_off_core<T: Send + 'static>(
-        &self,
-        bytes: usize,
-        out: &mut ReplyBuffer,
-        write: impl FnOnce(&mut ReplyBuffer) -> T + Send + 'static,
-    ) -> T {
-        let Some(partition) = self.routes.partitions().first().filter(|_| bytes > cost::REPLY_BYTES_MAX) else {
-            return write(out);
-        };
-        let (done, written) = oneshot::channel();
-        let mut taken = std::mem::take(out);
-        partition.offload(move || {
-            let result = write(&mut taken);
-            let _ = done.send((taken, result));
-        });
-        match written.await {
-            Ok((taken, result)) => {
-                *out = taken;
-                result
-            }
-            // The other thread only drops the sender when the process ends.
-            Err(_) => std::future::pending().await,
-        }
-    }
-
-    /// A number for a wait or a watch at another node, which no connection has as its id.
-    pub fn next_session(&self) -> u64 {
-        1 << 62 | self.waits.fetch_add(1, Ordering::Relaxed)
-    }
-
-    /// A seed for a sequence of random numbers, different for every caller.
-    pub fn next_seed(&self) -> u64 {
-        random::finalize(self.seeds.fetch_add(random::GAMMA, Ordering::Relaxed))
-    }
-}
-
-/// The clocks as read for one batch, after all of its bytes had arrived.
-#[derive(Debug, Clone, Copy)]
-pub struct ClockReading {
-    /// Wall clock, for the deadlines of items.
-    pub wall: UnixMs,
-    /// For recency. Each command advances it by a lower bound of its running time, so that the commands of a batch have
-    /// different times.
-    pub tick: Tick,
-    /// Boot time, for leases and durations.
-    pub boot_ns: u64,
-}
-
-impl Dispatcher {
-    /// Reads the clocks.
+    #[inline]
     pub fn now(&self) -> ClockReading {
-        let boot_ns = (self.env.boot_ns)();
-        let tick = (self.env.tick_at)(boot_ns);
-        ClockReading { wall: clock::ms_of(tick), tick, boot_ns }
-    }
-}
-
-impl ClockReading {
-    /// The wall clock, for deadlines. [`ClockReading::pass`] does not advance it, so nothing expires early in a long
-    /// batch.
-    pub fn wall(&self) -> UnixMs {
-        self.wall
+        ClockReading::read(&self.env)
     }
 
-    pub fn boot_ms(&self) -> u64 {
-        self.boot_ns / 1_000_000
-    }
-
-    /// Advances the recency clock after a command with this many arguments.
-    pub fn pass(&mut self, arguments: usize) {
-        self.tick += arguments as u64;
+    #[inline]
+    pub fn partition(&self, id: PartitionId) -> &Arc<Partition> {
+        self.routes.partitions().by_id(id)
     }
 }

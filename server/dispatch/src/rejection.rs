@@ -1,6 +1,6 @@
 //! The errors that dispatch itself answers, in Redis's words.
 
-use crate::busy::BUSY;
+use crate::replies::BUSY;
 use larder_protocol::{Args, ReplyBuffer, Slot};
 use std::io::Write;
 

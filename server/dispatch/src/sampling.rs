@@ -1,6 +1,6 @@
 //! Describes commands for the learner.
 
-use crate::Dispatcher;
+use crate::router::Router;
 use larder_engine::exec::encoded_batch::BatchReader;
 use larder_engine::spec::key_positions::{can_find_keys, key_positions};
 use larder_engine::{CommandSpec, Family};
@@ -25,23 +25,18 @@ pub fn describe(operation: &mut Operation, spec: &CommandSpec, args: Args<'_>) {
     }
 }
 
-impl Dispatcher {
-    /// Offers a distributed transaction to the learner. `others` has the keys that it used without declaring them.
-    pub fn sample_distributed<'a>(&self, batch: &[u8], others: impl Iterator<Item = &'a [u8]>) {
-        let mut reader = BatchReader::new(batch);
-        if !std::iter::from_fn(|| Some(reader.next_command().ok()??.spec)).any(may_need_group) {
-            return;
-        }
-        self.stats.operations.distributed.offer((self.env.boot_ns)(), || {
-            let (mut operation, mut reader) =
-                (Operation { weight: 1, ..Operation::default() }, BatchReader::new(batch));
-            while let Ok(Some(command)) = reader.next_command() {
-                describe(&mut operation, command.spec, command.args);
-            }
-            others
-                .map(hash_tag)
-                .all(|tag| operation.keys.iter().any(|(key, _)| key == tag) || operation.push(tag, false));
-            operation
-        });
+/// Offers a distributed transaction to the learner. `others` has the keys that it used without declaring them.
+pub fn sample_distributed<'a>(router: &Router, batch: &[u8], others: impl Iterator<Item = &'a [u8]>) {
+    let mut reader = BatchReader::new(batch);
+    if !std::iter::from_fn(|| Some(reader.next_command().ok()??.spec)).any(may_need_group) {
+        return;
     }
+    router.stats.operations.distributed.offer((router.env.boot_ns)(), || {
+        let (mut operation, mut reader) = (Operation { weight: 1, ..Operation::default() }, BatchReader::new(batch));
+        while let Ok(Some(command)) = reader.next_command() {
+            describe(&mut operation, command.spec, command.args);
+        }
+        others.map(hash_tag).all(|tag| operation.keys.iter().any(|(key, _)| key == tag) || operation.push(tag, false));
+        operation
+    });
 }

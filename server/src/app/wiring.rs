@@ -146,14 +146,14 @@ pub(super) async fn start_dispatcher(
     let dispatcher = Dispatcher::new(routes, Arc::clone(&port), maintenance, Arc::clone(&node.stats));
     let _ = node.dispatcher.set(Arc::downgrade(&dispatcher));
     core.spawn(cluster.member().messages.serve(&port));
-    core.spawn(Dispatcher::recover_transactions(Arc::downgrade(&dispatcher)));
+    core.spawn(dispatcher.recover_transactions());
     core.spawn(Meter::default().run(Arc::clone(&node.cluster), Arc::clone(&node.stats)));
-    dispatcher.key_map_tasks().into_iter().for_each(|task| drop(core.spawn(task)));
+    dispatcher.placement.tasks().into_iter().for_each(|task| drop(core.spawn(task)));
     // From here on the node is notified of pauses; it may have missed one so far.
     pause::synchronize(&*port).await;
     cluster.set_forward_server(Arc::new(ForwardHandler(Arc::clone(&dispatcher), Arc::clone(node))));
     if cluster.state().plan.is_some() {
-        dispatcher.survey_key_maps().await;
+        dispatcher.router.survey_key_maps().await;
     }
     super::sentinel::start(node, core);
     cluster.set_rejoin(Box::new(move |other| drop(rejoin.send(Some(other)))));
@@ -176,7 +176,7 @@ pub(super) fn start_background_tasks(node: &Arc<Node>, cores: &Cores) {
 
 /// Implements `keys = "together"`: merges the keys as soon as possible, unless an operator has split them again.
 async fn merge_keys(node: Arc<Node>, dispatcher: Arc<Dispatcher>) {
-    while !node.key_plan().stay_spread && dispatcher.merge_or_split_keys(true).await.is_err() {
+    while !node.key_plan().stay_spread && dispatcher.placement.merge_or_split_keys(true).await.is_err() {
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
 }
@@ -200,11 +200,11 @@ impl ForwardServer for ForwardHandler {
     }
 
     fn with_barrier(&self, open: OpenAll) -> BoxFuture<'_, bool> {
-        Box::pin(self.0.with_barrier(open))
+        Box::pin(self.0.snapshots.with_barrier(open))
     }
 
     fn link_lost(&self, node: NodeNo) {
-        self.0.drop_watches_of(node);
-        self.0.drop_waits_of(node);
+        self.0.watches.drop_watches_of(node);
+        self.0.waits.drop_waits_of(node);
     }
 }

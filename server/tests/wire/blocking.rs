@@ -288,7 +288,7 @@ fn connections_of_other_nodes_wait_in_the_same_line() {
             while waiting(&node) > 2 {
                 tokio::task::yield_now().await;
             }
-            node.dispatcher.drop_waits_of(NodeNo(3));
+            node.dispatcher.waits.drop_waits_of(NodeNo(3));
             while waiting(&node) > 1 {
                 tokio::task::yield_now().await;
             }

@@ -84,7 +84,7 @@ fn what_other_nodes_watch_is_kept_until_exec_or_loss() {
     assert_eq!(replies(serve(&node, watch(5), "watch a", 3)), HELD);
     assert_eq!(replies(serve(&node, exec(5), "", 3)), "");
     assert_eq!(replies(serve(&node, watch(6), "watch a", 3)), HELD);
-    node.dispatcher.drop_watches_of(NodeNo(3));
+    node.dispatcher.watches.drop_watches_of(NodeNo(3));
     assert!(matches!(serve(&node, exec(6), "set a 5", 3), SubBatchOutcome::Dirty));
 }
 

@@ -208,13 +208,13 @@ fn new_certificates_are_used_when_their_files_change() {
     let mut old = authority.connect(address, None);
     old.ask(b"ping\r\n", b"+PONG\r\n");
     let certificates = node.certificates.as_ref().expect("certificates");
-    assert_eq!(certificates.renew(node.dispatcher.node().settings()), Ok(false));
+    assert_eq!(certificates.renew(node.dispatcher.node.settings()), Ok(false));
     std::fs::write(authority.path("node.pem"), "half a file").expect("a file");
-    let error = certificates.renew(node.dispatcher.node().settings()).unwrap_err();
+    let error = certificates.renew(node.dispatcher.node.settings()).unwrap_err();
     assert!(error.starts_with("tls-cert-file ") && error.contains("node.pem"), "{error}");
     authority.connect(address, None).ask(b"ping\r\n", b"+PONG\r\n");
     authority.sign("node");
-    assert_eq!(certificates.renew(node.dispatcher.node().settings()), Ok(true));
+    assert_eq!(certificates.renew(node.dispatcher.node.settings()), Ok(true));
     let mut new = authority.connect(address, None);
     new.ask(b"ping\r\n", b"+PONG\r\n");
     assert_ne!(certificate(&old), certificate(&new));

@@ -12,8 +12,7 @@ use larder_keyspace::key_map::{KeyMap, Place};
 use larder_keyspace::transactions::TransactionId;
 use larder_metadata::MetadataPort;
 use larder_persist::wal::Wal;
-use larder_replication::partition::PartitionTable;
-use larder_replication::partition::{Partition, Refusal, SubBatchOutcome};
+use larder_replication::partition::{OutcomeTracker, Partition, PartitionTable, Refusal, Role, SubBatchOutcome};
 use openraft::AsyncRuntime;
 use parking_lot::RwLock;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -53,6 +52,13 @@ impl Forward {
     /// Creates a request that is for the current term.
     pub fn new(partition: PartitionId, kind: ForwardKind, batch: Bytes, count: u32) -> Self {
         Self { partition, kind, batch, count, client: ClientId::NONE, term_max: u32::MAX, request_id: None }
+    }
+
+    /// Adds the request id and the term by which its outcome can be recovered.
+    #[must_use]
+    pub fn traced(self, trace: Option<&OutcomeTracker>) -> Self {
+        let Some(trace) = trace else { return self };
+        Self { request_id: Some(trace.request_id), term_max: trace.term, ..self }
     }
 }
 
@@ -420,6 +426,16 @@ impl Routes {
     /// The term in which that node leads.
     pub fn term(&self, partition: PartitionId) -> u32 {
         self.leaders[partition.index()].read().0
+    }
+
+    /// The other node that is thought to lead a partition, if one is known.
+    pub fn leader_elsewhere(&self, partition: &Partition, role: Role) -> Option<NodeNo> {
+        let topology = self.topology();
+        let known = match role {
+            Role::Follower(Some(leader)) => Some(leader),
+            _ => self.leader(partition.id()).or_else(|| topology.owners.get(partition.id().index())?.leader),
+        };
+        known.filter(|leader| *leader != topology.me)
     }
 
     /// Records the leader of a partition, unless the term is stale. Returns whether anything changed.

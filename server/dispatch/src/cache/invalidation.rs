@@ -7,10 +7,9 @@
 //! Invalidations of tags skip a partition whose only replica has shut down. The metadata group records that between the
 //! phases, and the partition drops its tagged items when it starts again.
 
-use super::Sender;
-use crate::Dispatcher;
+use super::{CacheSteps, Sender};
+use crate::batch::Failure;
 use crate::fragment_replies::integer;
-use crate::router::delivery::Failure;
 use bytes::{Bytes, BytesMut};
 use futures::future::{Either, select};
 use larder_base::ids::PartitionId;
@@ -33,7 +32,7 @@ const ATTEMPTS_MAX: usize = 16;
 const RESTART_PAUSE: Duration = Duration::from_millis(50);
 
 /// Why not all partitions have run a step.
-pub enum Setback {
+pub enum StepFailure {
     Failed(Failure),
     /// A partition's error reply.
     Refused(Bytes),
@@ -54,13 +53,14 @@ impl Holders {
     }
 }
 
-impl Dispatcher {
+impl CacheSteps {
     fn holders(&self) -> Holders {
-        match self.routes.is_merged() {
+        match self.router.routes.is_merged() {
             true => Holders { count: 1, scope: Scope::All, stopped: Vec::new() },
             false => {
-                let stopped = self.routes.metadata().map(|it| it.state().stopped_partitions()).unwrap_or_default();
-                Holders { count: self.routes.key_map().partition_count(), scope: Scope::OwnOnly, stopped }
+                let stopped =
+                    self.router.routes.metadata().map(|it| it.state().stopped_partitions()).unwrap_or_default();
+                Holders { count: self.router.routes.key_map().partition_count(), scope: Scope::OwnOnly, stopped }
             }
         }
     }
@@ -68,7 +68,7 @@ impl Dispatcher {
     /// `None` if a node shuts down or comes back first, since `work` may wait for it in vain.
     async fn unless_stops_change<T>(&self, holders: &Holders, work: impl Future<Output = T>) -> Option<T> {
         let changed = async {
-            let Some(metadata) = self.routes.metadata() else { return std::future::pending().await };
+            let Some(metadata) = self.router.routes.metadata() else { return std::future::pending().await };
             let mut state = metadata.state();
             while holders.count == 1 || state.stopped_partitions() == holders.stopped {
                 metadata.changed(&state).await;
@@ -82,15 +82,15 @@ impl Dispatcher {
     }
 
     /// Records that partitions miss a step. Returns false if one of them has started again.
-    async fn skip(&self, partitions: &[u16]) -> Result<bool, Setback> {
-        let Some(metadata) = self.routes.metadata().filter(|_| !partitions.is_empty()) else { return Ok(true) };
+    async fn skip(&self, partitions: &[u16]) -> Result<bool, StepFailure> {
+        let Some(metadata) = self.router.routes.metadata().filter(|_| !partitions.is_empty()) else { return Ok(true) };
         match metadata.propose(MetadataCommand::SkipInvalidation { partitions: partitions.into() }).await {
             Ok(_) => Ok(true),
             Err(MetadataError::Refused(_)) => {
-                (self.env.sleep)(RESTART_PAUSE).await;
+                (self.router.env.sleep)(RESTART_PAUSE).await;
                 Ok(false)
             }
-            Err(_) => Err(Setback::Failed(Failure::Down)),
+            Err(_) => Err(StepFailure::Failed(Failure::Down)),
         }
     }
 
@@ -101,16 +101,16 @@ impl Dispatcher {
         (sender, scope): (Sender, Scope),
         spec: &CommandSpec,
         steps: impl Iterator<Item = (PartitionId, W)>,
-    ) -> Result<Vec<i64>, Setback> {
+    ) -> Result<Vec<i64>, StepFailure> {
         let encode = |(id, words)| {
             let mut bytes = BytesMut::new();
             encoded_batch::encode_words(&mut bytes, spec, CommandOptions { scope, ..sender.options }, words);
             (id, bytes)
         };
         let number = |result: Result<larder_replication::partition::Replies, Failure>| match result {
-            Ok(replies) => integer(&replies.bytes).ok_or(Setback::Refused(replies.bytes)),
+            Ok(replies) => integer(&replies.bytes).ok_or(StepFailure::Refused(replies.bytes)),
             Err(Failure::KeysMoved) => Ok(0),
-            Err(failure) => Err(Setback::Failed(failure)),
+            Err(failure) => Err(StepFailure::Failed(failure)),
         };
         self.run_steps(sender, steps.map(encode).collect()).await.into_iter().map(number).collect()
     }
@@ -125,19 +125,19 @@ impl Dispatcher {
         let (Target::Keys(keys), true) = (&invalidation.target, holders.count > 1) else {
             return (0..holders.count).map(PartitionId).zip(std::iter::repeat(encode(invalidation))).collect();
         };
-        let (map, mut owners) = (self.routes.key_map(), BTreeMap::<PartitionId, BTreeSet<Vec<u8>>>::new());
+        let (map, mut owners) = (self.router.routes.key_map(), BTreeMap::<PartitionId, BTreeSet<Vec<u8>>>::new());
         keys.iter().for_each(|key| _ = owners.entry(map.partition_of(key)).or_default().insert(key.clone()));
         let part = |keys| encode(&Invalidation { target: Target::Keys(keys), ..*invalidation });
         owners.into_iter().map(|(id, keys)| (id, part(keys))).collect()
     }
 
-    pub async fn invalidate(&self, sender: Sender, invalidation: &Invalidation) -> Result<(), Setback> {
+    pub async fn invalidate(&self, sender: Sender, invalidation: &Invalidation) -> Result<(), StepFailure> {
         let mut id = 0;
         for _ in 0..ATTEMPTS_MAX {
             let holders = self.holders();
             let (mut parts, from) = (self.divide(invalidation, &holders), (sender, holders.scope));
             if id == 0 && parts.len() > 1 && !planted(Bug::InvalidationHasOnePhase) {
-                id = self.next_seed().max(1);
+                id = self.router.next_seed().max(1);
             }
             let of_tags = matches!(invalidation.target, Target::Tags(_) | Target::Tagged);
             let (word, skipped) = (id.to_le_bytes(), if of_tags { &holders.stopped[..] } else { &[] });
@@ -154,19 +154,19 @@ impl Dispatcher {
             };
             let mut replies = parts.iter().zip(known?).chain(parts.iter().zip(closed?));
             match replies.find(|(_, known)| !holders.are_all(*known)) {
-                Some(((partition, _), _)) => _ = self.refresh_key_map(*partition).await,
+                Some(((partition, _), _)) => _ = self.router.refresh_key_map(*partition).await,
                 None => {
-                    self.stats.cache_invalidations.fetch_add(1, Relaxed);
+                    self.router.stats.cache_invalidations.fetch_add(1, Relaxed);
                     return Ok(());
                 }
             }
         }
-        Err(Setback::Failed(Failure::Down))
+        Err(StepFailure::Failed(Failure::Down))
     }
 
     /// Runs CACHE.FEED, whose arguments are valid. A partition that misses `progress` only lags further. One that
     /// missed the end of a feed would lag for ever.
-    pub async fn set_feed(&self, sender: Sender, args: Args<'_>, progress: Option<Feed>) -> Result<(), Setback> {
+    pub async fn set_feed(&self, sender: Sender, args: Args<'_>, progress: Option<Feed>) -> Result<(), StepFailure> {
         let words: Vec<&[u8]> = args.iter().skip(1).collect();
         for _ in 0..ATTEMPTS_MAX {
             let holders = self.holders();
@@ -176,12 +176,12 @@ impl Dispatcher {
             let known = self.ask_partitions((sender, holders.scope), &SET_FEED, steps.into_iter());
             let Some(known) = self.unless_stops_change(&holders, known).await else { continue };
             match known?.into_iter().position(|known| !holders.are_all(known)) {
-                Some(at) => _ = self.refresh_key_map(ids[at]).await,
+                Some(at) => _ = self.router.refresh_key_map(ids[at]).await,
                 // Position 0 says that values may be stale.
                 None if progress.is_some_and(|it| it.position > 0) || self.skip(skipped).await? => return Ok(()),
                 None => {}
             }
         }
-        Err(Setback::Failed(Failure::Down))
+        Err(StepFailure::Failed(Failure::Down))
     }
 }

@@ -1,8 +1,7 @@
 //! CACHE.GET with a lease: a read, a claim if the lease is free, and a wait while another client holds it.
 
-use super::Sender;
-use crate::Dispatcher;
-use crate::router::delivery::{Delivery, Failure};
+use super::{CacheSteps, Sender};
+use crate::batch::{Delivery, Failure};
 use crate::waits::{Wait, WaitResult};
 use bytes::{Bytes, BytesMut};
 use larder_base::ids::PartitionId;
@@ -27,15 +26,15 @@ pub struct Answer {
 type Step<'a> = (&'a [u8], smallvec::SmallVec<[u64; 2]>);
 
 /// Counts a waiting client until it is dropped.
-pub struct Waiter(Arc<Dispatcher>);
+pub struct Waiter(Arc<CacheSteps>);
 
 impl Drop for Waiter {
     fn drop(&mut self) {
-        self.0.stats.cache_waiters.fetch_sub(1, Relaxed);
+        self.0.router.stats.cache_waiters.fetch_sub(1, Relaxed);
     }
 }
 
-impl Dispatcher {
+impl CacheSteps {
     /// Encodes steps for the partitions of their keys. Also returns the positions of the steps in each.
     fn encode_by_key(
         &self,
@@ -43,7 +42,7 @@ impl Dispatcher {
         options: CommandOptions,
         steps: &[Step<'_>],
     ) -> BTreeMap<PartitionId, (BytesMut, Vec<usize>)> {
-        let (map, is_merged) = (self.routes.key_map(), self.routes.is_merged());
+        let (map, is_merged) = (self.router.routes.key_map(), self.router.routes.is_merged());
         let options = CommandOptions { scope: if is_merged { Scope::All } else { Scope::Own }, ..options };
         let mut batches = BTreeMap::<_, (BytesMut, Vec<usize>)>::new();
         for (at, (key, numbers)) in steps.iter().enumerate() {
@@ -94,8 +93,8 @@ impl Dispatcher {
             };
             for ((at, deadline), answer) in claimed.into_iter().zip(granted) {
                 let is_granted = answer.advice == Some(Advice::Granted);
-                self.stats.cache_leases.fetch_add(is_granted.into(), Relaxed);
-                self.stats.cache_early_refreshes.fetch_add((is_granted && deadline != 0).into(), Relaxed);
+                self.router.stats.cache_leases.fetch_add(is_granted.into(), Relaxed);
+                self.router.stats.cache_early_refreshes.fetch_add((is_granted && deadline != 0).into(), Relaxed);
                 if answer.advice.is_some() || deadline == 0 {
                     answers[at] = answer;
                 }
@@ -103,14 +102,14 @@ impl Dispatcher {
         }
         let stale = answers.iter().filter(|answer| answer.advice == Some(Advice::Stale)).count();
         if stale > 0 {
-            self.stats.cache_computations_saved.fetch_add(stale as u64, Relaxed);
+            self.router.stats.cache_computations_saved.fetch_add(stale as u64, Relaxed);
         }
         Ok(answers)
     }
 
     /// Counts a client as waiting, unless `max` wait already.
     pub fn admit_waiter(self: &Arc<Self>, max: u64) -> Option<Waiter> {
-        let (before, waiter) = (self.stats.cache_waiters.fetch_add(1, Relaxed), Waiter(Arc::clone(self)));
+        let (before, waiter) = (self.router.stats.cache_waiters.fetch_add(1, Relaxed), Waiter(Arc::clone(self)));
         (before < max).then_some(waiter)
     }
 
@@ -121,26 +120,29 @@ impl Dispatcher {
         key: &[u8],
         (lease_ms, wait_ms): (Option<u64>, u64),
     ) -> WaitResult {
-        let deadline_ns = this.deadline_ns(WaitFor::Ms(wait_ms));
+        let deadline_ns = this.router.deadline_ns(WaitFor::Ms(wait_ms));
         loop {
             let step =
                 this.encode_by_key(&AWAIT_LEASE, sender.options, &[(key, [wait_ms].into_iter().collect())]).pop_first();
             let (id, (bytes, _)) = step.expect("there is a step");
             let wanted = BlockedCommand::read(bytes.freeze()).ok().flatten().expect("it was encoded here");
-            let (partition, client) = (Arc::clone(this.partition(id)), Arc::clone(&client));
-            let why =
-                match this.run_waiting(&mut Wait { partition, wanted, port: sender.port, deadline_ns, client }).await {
-                    (
-                        Delivery::Applied(_) | Delivery::Failed(Failure::KeysSpread),
-                        why @ (None | Some(Unblock::Timeout)),
-                    ) => why,
-                    ended => return ended,
-                };
-            let is_over = why.is_some() || deadline_ns.is_some_and(|ns| this.now().boot_ns >= ns);
+            let (partition, client) = (Arc::clone(this.router.partition(id)), Arc::clone(&client));
+            let why = match this
+                .waits
+                .run_waiting(&mut Wait { partition, wanted, port: sender.port, deadline_ns, client })
+                .await
+            {
+                (
+                    Delivery::Applied(_) | Delivery::Failed(Failure::KeysSpread),
+                    why @ (None | Some(Unblock::Timeout)),
+                ) => why,
+                ended => return ended,
+            };
+            let is_over = why.is_some() || deadline_ns.is_some_and(|ns| this.router.now().boot_ns >= ns);
             match this.look_up(sender, &[key], lease_ms).await.map(|mut answers| answers.remove(0)) {
                 Ok(Answer { advice: Some(Advice::Wait), .. }) if !is_over => {}
                 Ok(Answer { advice, reply }) => {
-                    this.stats.cache_computations_saved.fetch_add((advice == Some(Advice::Hit)).into(), Relaxed);
+                    this.router.stats.cache_computations_saved.fetch_add((advice == Some(Advice::Hit)).into(), Relaxed);
                     return (Delivery::Applied(Replies::one(reply)), None);
                 }
                 Err(failure) => return (Delivery::Failed(failure), None),

@@ -3,12 +3,13 @@
 pub mod invalidation;
 pub mod lookup;
 
-pub use invalidation::Setback;
+pub use invalidation::StepFailure;
 pub use lookup::Answer;
 
-use crate::Dispatcher;
-use crate::router::delivery::{Delivery, Failure, RoutedBatch};
-use crate::router::local::EncodedBatch;
+use crate::batch::{Delivery, EncodedBatch, Failure, RoutedBatch};
+use crate::coordinator::Coordinator;
+use crate::router::Router;
+use crate::waits::Waits;
 use bytes::BytesMut;
 use larder_base::ids::{ClientId, PartitionId};
 use larder_engine::client::session::PortKind;
@@ -24,11 +25,18 @@ pub struct Sender {
     pub port: PortKind,
 }
 
-impl Dispatcher {
+/// Runs the steps of CACHE commands.
+pub struct CacheSteps {
+    pub(crate) router: Arc<Router>,
+    pub(crate) coordinator: Arc<Coordinator>,
+    pub(crate) waits: Arc<Waits>,
+}
+
+impl CacheSteps {
     /// Sends encoded steps to their partitions, concurrently.
     async fn run_steps(&self, sender: Sender, steps: Vec<(PartitionId, BytesMut)>) -> Vec<Result<Replies, Failure>> {
         let route = |(id, bytes): (PartitionId, BytesMut)| {
-            let partition = Arc::clone(self.partition(id));
+            let partition = Arc::clone(self.router.partition(id));
             let batch = EncodedBatch::inspect(bytes.freeze(), partition.seed()).expect("it was encoded here");
             RoutedBatch {
                 partition,
@@ -43,6 +51,6 @@ impl Dispatcher {
             Delivery::Dirty => Err(Failure::Uncertain),
             Delivery::Failed(failure) => Err(failure),
         };
-        self.deliver_all(&routed, self.now()).await.into_iter().map(result).collect()
+        self.coordinator.deliver_all(&routed, self.router.now()).await.into_iter().map(result).collect()
     }
 }

@@ -3,8 +3,8 @@
 //! Transactions that commit in one log entry are answered together. Their steps wait only until the tasks that are
 //! ready have run, so there is no timer.
 
-use super::attempt::no_keys;
-use crate::Dispatcher;
+use super::Resolver;
+use crate::batch::no_keys;
 use bytes::BytesMut;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -33,23 +33,24 @@ pub struct Outbox {
     transactions: Vec<Arc<Committed>>,
 }
 
-impl Dispatcher {
+impl Resolver {
     /// Has the participants apply a transaction in the background. Once all have, its decision may be forgotten.
-    pub fn apply_soon(&self, id: TransactionId, commit_partition: PartitionId, decision: Decision) {
+    pub fn apply_soon(self: &Arc<Self>, id: TransactionId, commit_partition: PartitionId, decision: Decision) {
         if decision.is_empty() {
-            return self.coordinator.applied[commit_partition.index()].lock().push(id);
+            return self.applied[commit_partition.index()].lock().push(id);
         }
         let committed = Arc::new(Committed { id, commit_partition, unconfirmed: decision.len().into() });
         for (partition, program) in decision {
-            let mut outbox = self.coordinator.outboxes[partition.index()].lock();
+            let mut outbox = self.outboxes[partition.index()].lock();
             encoded_batch::encode_words(&mut outbox.steps, &APPLY, no_keys(), [&id.to_bytes()[..], &program]);
             outbox.transactions.push(Arc::clone(&committed));
             let (is_first, is_full) = (outbox.transactions.len() == 1, outbox.steps.len() >= BYTES_MAX);
             drop(outbox);
-            if is_full || is_first && self.partition(partition).role() == Role::Solo {
+            if is_full || is_first && self.router.partition(partition).role() == Role::Solo {
                 self.flush_outbox(partition);
-            } else if is_first && let Some(this) = self.this.upgrade() {
-                (self.env.spawn)(Box::pin(async move {
+            } else if is_first {
+                let this = Arc::clone(self);
+                (self.router.env.spawn)(Box::pin(async move {
                     if let Some(confirming) = this.send_outbox(partition) {
                         confirming.await;
                     }
@@ -59,25 +60,26 @@ impl Dispatcher {
     }
 
     /// Sends the waiting steps, ahead of what this task sends next.
-    pub fn flush_outbox(&self, partition: PartitionId) {
+    pub fn flush_outbox(self: &Arc<Self>, partition: PartitionId) {
         if let Some(confirming) = self.send_outbox(partition) {
-            self.detach(confirming);
+            self.router.detach(confirming);
         }
     }
 
-    fn send_outbox(&self, partition: PartitionId) -> Option<BoxFuture<'static, ()>> {
-        let Outbox { steps, transactions } = std::mem::take(&mut *self.coordinator.outboxes[partition.index()].lock());
+    fn send_outbox(self: &Arc<Self>, partition: PartitionId) -> Option<BoxFuture<'static, ()>> {
+        let Outbox { steps, transactions } = std::mem::take(&mut *self.outboxes[partition.index()].lock());
         if transactions.is_empty() {
             return None;
         }
-        let this = self.this.upgrade()?;
-        let confirming = self.insist(vec![self.step(partition, steps, ClientId::NONE)]).map(move |replies| {
-            for committed in transactions.iter().filter(|_| replies.iter().all(Option::is_some)) {
-                if committed.unconfirmed.fetch_sub(1, Relaxed) == 1 {
-                    this.coordinator.applied[committed.commit_partition.index()].lock().push(committed.id);
+        let this = Arc::clone(self);
+        let confirming =
+            self.router.insist(vec![self.router.step(partition, steps, ClientId::NONE)]).map(move |replies| {
+                for committed in transactions.iter().filter(|_| replies.iter().all(Option::is_some)) {
+                    if committed.unconfirmed.fetch_sub(1, Relaxed) == 1 {
+                        this.applied[committed.commit_partition.index()].lock().push(committed.id);
+                    }
                 }
-            }
-        });
+            });
         Some(confirming.boxed())
     }
 }

@@ -3,21 +3,17 @@
 //! A timer never releases a lock. It only makes the partition's leader ask the coordinator, and then the commit
 //! partition, whose log decides.
 
-use super::attempt::{Applied, Fate};
-use crate::Dispatcher;
+use super::{Applied, Fate, Resolver};
+use crate::liveness::CHECK_PERIOD;
 use futures::FutureExt;
 use larder_base::ids::{ClientId, PartitionId};
 use larder_base::planted::{Bug, planted};
-use larder_cluster::routing::routes::ForwardKind;
-use larder_engine::internal::transaction::claims::Access;
 use larder_keyspace::transactions::TransactionId;
-use larder_replication::partition::{Partition, Role};
+use larder_replication::partition::Role;
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
-const CHECK_PERIOD: Duration = Duration::from_millis(250);
 /// The age from which a lock's coordinator is asked.
 const LOCK_AGE_NS: u64 = 450_000_000;
 /// The age from which a decision is dropped without its coordinator. That one needs it only after a lost reply.
@@ -35,21 +31,23 @@ enum Record {
 /// The boot time at which each record of a replica is due.
 type Schedule = BTreeMap<(TransactionId, Record), u64>;
 
-impl Dispatcher {
+impl Resolver {
     /// Resolves abandoned transactions in the partitions that this node leads, until the node shuts down.
     pub async fn recover_transactions(this: Weak<Self>) {
-        let Some(env) = this.upgrade().map(|this| this.env) else { return };
+        let Some(env) = this.upgrade().map(|this| this.router.env) else { return };
         let mut schedules = Vec::new();
         loop {
             env.next_timer_tick(CHECK_PERIOD).await;
             let Some(this) = this.upgrade() else { return };
-            schedules.resize(this.routes.partitions().len(), Schedule::new());
+            schedules.resize(this.router.routes.partitions().len(), Schedule::new());
             for (index, schedule) in schedules.iter_mut().enumerate() {
                 let partition = PartitionId(index as u16);
                 this.check_records(partition, schedule);
-                let applied = std::mem::take(&mut *this.coordinator.applied[index].lock());
+                let applied = std::mem::take(&mut *this.applied[index].lock());
                 if !applied.is_empty() {
-                    this.detach(this.insist(vec![this.forget_step(partition, &applied, true)]).map(drop).boxed());
+                    this.router.detach(
+                        this.router.insist(vec![this.forget_step(partition, &applied, true)]).map(drop).boxed(),
+                    );
                 }
             }
         }
@@ -57,8 +55,8 @@ impl Dispatcher {
 
     /// Followers keep a schedule too, so that a new leader need not wait again.
     fn check_records(self: &Arc<Self>, partition: PartitionId, schedule: &mut Schedule) {
-        let Some(state) = self.partition(partition).enter() else { return };
-        let (all, now_ns) = (state.keyspace.transactions(), (self.env.boot_ns)());
+        let Some(state) = self.router.partition(partition).enter() else { return };
+        let (all, now_ns) = (state.keyspace.transactions(), (self.router.env.boot_ns)());
         let locks = all.lock_ids().filter_map(|id| {
             Some(((id, Record::Lock { commit_partition: all.lock_of(id)?.commit_partition }), LOCK_AGE_NS))
         });
@@ -71,7 +69,7 @@ impl Dispatcher {
         for (&(id, record), due_ns) in schedule.iter_mut().filter(|(_, due_ns)| leads && **due_ns <= now_ns) {
             *due_ns = now_ns + REPEAT_NS;
             let this = Arc::clone(self);
-            (self.env.spawn)(Box::pin(async move {
+            (self.router.env.spawn)(Box::pin(async move {
                 match record {
                     Record::Lock { commit_partition } => this.resolve_lock(partition, commit_partition, id).await,
                     Record::Decision => this.complete_decision(partition, id).await,
@@ -80,59 +78,10 @@ impl Dispatcher {
         }
     }
 
-    /// Whether this node is the coordinator of a transaction, and is still working on it.
-    pub fn is_active(&self, id: TransactionId) -> bool {
-        let until_ns = self.coordinator.active.lock().get(&id.number).copied();
-        id.incarnation == self.coordinator.incarnation
-            && until_ns.is_some_and(|until_ns| (self.env.boot_ns)() < until_ns)
-    }
-
-    /// Asks the coordinator of a transaction whether it is still working on it.
-    async fn is_coordinated(&self, partition: PartitionId, id: TransactionId) -> bool {
-        if id.node == self.routes.topology().me {
-            self.is_active(id)
-        } else {
-            self.agrees(id.node, partition, ForwardKind::IsActive { id }).await
-        }
-    }
-
-    /// Resolves once a sub-batch in the lock queue is a PREPARE whose coordinator is gone. Otherwise each of that
-    /// node's transactions would get the lock in turn, and hold it until it is resolved.
-    pub async fn until_abandoned(&self, partition: PartitionId, batch: &[u8]) {
-        let Access::Acquires(id) = Access::of(batch) else { return std::future::pending().await };
-        loop {
-            (self.env.sleep)(CHECK_PERIOD).await;
-            if !self.is_coordinated(partition, id).await {
-                return;
-            }
-        }
-    }
-
-    /// Whether the local replica leads, with a majority if it needs one.
-    pub fn has_lease(&self, partition: &Partition) -> bool {
-        partition.leads() && partition.may_answer_alone((self.env.boot_ns)())
-    }
-
-    /// Resolves once a partition has twice in a row had no leader that answers and has a majority. A coordinator must
-    /// not keep locks elsewhere while it waits for that one.
-    pub async fn until_leaderless(&self, partition: &Partition) -> PartitionId {
-        let mut failures = 0;
-        while failures < 2 {
-            (self.env.sleep)(CHECK_PERIOD).await;
-            let is_led = self.has_lease(partition)
-                || match self.leader_elsewhere(partition, partition.role()) {
-                    Some(leader) => self.agrees(leader, partition.id(), ForwardKind::HasLease).await,
-                    None => false,
-                };
-            failures = if is_led { 0 } else { failures + 1 };
-        }
-        partition.id()
-    }
-
     async fn resolve_lock(&self, partition: PartitionId, commit_partition: PartitionId, id: TransactionId) {
-        if !self.is_coordinated(partition, id).await {
+        if !self.router.liveness.is_coordinated(partition, id).await {
             let is_done = self.release(&[partition], commit_partition, id).await;
-            self.stats.transactions_resolved.fetch_add(is_done.into(), Relaxed);
+            self.router.stats.transactions_resolved.fetch_add(is_done.into(), Relaxed);
         }
     }
 
@@ -147,7 +96,7 @@ impl Dispatcher {
             }
             Some(Fate::Aborted | Fate::Forgotten) => {
                 let aborts = partitions.iter().map(|partition| self.abort_step(*partition, id));
-                self.insist(aborts.collect()).await.iter().all(Option::is_some)
+                self.router.insist(aborts.collect()).await.iter().all(Option::is_some)
             }
             None => false,
         }
@@ -158,7 +107,7 @@ impl Dispatcher {
         if let Some(Fate::Committed(decision)) = self.resolve(partition, id).await
             && self.apply_everywhere(id, decision, ClientId::NONE).await != Applied::NotEverywhere
         {
-            self.insist(vec![self.forget_step(partition, &[id], planted(Bug::DecisionIsForgottenEarly))]).await;
+            self.router.insist(vec![self.forget_step(partition, &[id], planted(Bug::DecisionIsForgottenEarly))]).await;
         }
     }
 }

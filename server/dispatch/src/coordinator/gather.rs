@@ -6,10 +6,13 @@
 use super::missing_inputs::Needs;
 use super::validated_read::Read;
 use super::workspace::{Setup, Workspace};
-use super::{History, Name, Request, STEP_BYTES, Setback, own_keys, reply_at};
+use super::{Coordinator, History, Request};
+use crate::batch::{Failure, own_keys};
 use crate::commit::attempt::Attempt;
-use crate::router::delivery::Failure;
-use crate::{Dispatcher, key_positions};
+use crate::commit::{AbortReason, STEP_BYTES};
+use crate::key_positions;
+use crate::replies::reply_at;
+use crate::watched_keys::Name;
 use bytes::{Bytes, BytesMut};
 use larder_base::clock::UnixMs;
 use larder_base::ids::{DatabaseNo, PartitionId};
@@ -39,7 +42,7 @@ const PREFETCH_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Longer programs are prepared, which reserves their memory, and not copied into the decision.
 pub const DECIDED_BYTES_MAX: usize = 64 * 1024;
 
-const TOO_LARGE: Setback = Setback::Failed(Failure::TooLarge);
+const TOO_LARGE: AbortReason = AbortReason::Failed(Failure::TooLarge);
 
 /// The keys to fetch from one partition, by database and by whether their values are needed whole.
 type Fetches = BTreeMap<(DatabaseNo, bool), Vec<Bytes>>;
@@ -48,7 +51,7 @@ fn fetches(
     map: &KeyMap,
     keys: &BTreeSet<Name>,
     whole: &BTreeSet<Name>,
-) -> Result<BTreeMap<PartitionId, Fetches>, Setback> {
+) -> Result<BTreeMap<PartitionId, Fetches>, AbortReason> {
     if keys.len() + whole.len() > TRANSACTION_KEYS_MAX {
         return Err(TOO_LARGE);
     }
@@ -73,29 +76,33 @@ fn absorb(
     partition: PartitionId,
     fetches: Fetches,
     replies: &mut impl Iterator<Item = Bytes>,
-) -> Result<(), Setback> {
+) -> Result<(), AbortReason> {
     fetches.into_iter().try_for_each(|((database, _), keys)| {
         replies.next().and_then(|reply| workspace.absorb_items(partition, database, keys, &reply)).ok_or(TOO_LARGE)
     })
 }
 
-impl Dispatcher {
+impl Coordinator {
     /// Makes one attempt. Also returns whether it has taken locks.
-    pub async fn run_gathered(&self, request: Request<'_>, history: &mut History) -> Result<(Replies, bool), Setback> {
+    pub async fn run_gathered(
+        &self,
+        request: Request<'_>,
+        history: &mut History,
+    ) -> Result<(Replies, bool), AbortReason> {
         match self.gather(request, history).await {
             // A script runs all the same, since it may be one that frees memory.
-            Err(Setback::Failed(Failure::OutOfMemory)) if !request.batch.denyoom && !history.is_full => {
+            Err(AbortReason::Failed(Failure::OutOfMemory)) if !request.batch.denyoom && !history.is_full => {
                 history.is_full = true;
-                Err(Setback::Restart)
+                Err(AbortReason::Restart)
             }
             result => result,
         }
     }
 
-    async fn gather(&self, request: Request<'_>, history: &mut History) -> Result<(Replies, bool), Setback> {
+    async fn gather(&self, request: Request<'_>, history: &mut History) -> Result<(Replies, bool), AbortReason> {
         if !std::mem::replace(&mut history.has_read, true) {
             declare(request, history);
-            self.fetch_scripts(request.batch).await;
+            self.router.fetch_scripts(request.batch).await;
             let unlocked = match request.batch.writes {
                 _ if !request.watches.is_empty() => None,
                 true => self.try_optimistic(request, history).await.transpose()?,
@@ -109,12 +116,16 @@ impl Dispatcher {
     }
 
     pub fn has_contended_key(&self, history: &History) -> bool {
-        let now_ns = self.now().boot_ns;
-        history.keys.iter().take(16).any(|(_, key)| self.coordinator.is_contended([key], now_ns))
+        let now_ns = self.router.now().boot_ns;
+        history.keys.iter().take(16).any(|(_, key)| self.is_contended([key], now_ns))
     }
 
     /// Answers commands that only read from validated reads, if those suffice.
-    async fn gather_unlocked(&self, request: Request<'_>, history: &mut History) -> Result<Option<Replies>, Setback> {
+    async fn gather_unlocked(
+        &self,
+        request: Request<'_>,
+        history: &mut History,
+    ) -> Result<Option<Replies>, AbortReason> {
         for _ in 0..UNLOCKED_ROUNDS_MAX {
             if history.is_exclusive {
                 break;
@@ -134,7 +145,7 @@ impl Dispatcher {
             }
             let (mut workspace, needs) = self.run_workspace(workspace, history).await?;
             if needs.is_empty() && workspace.messages().is_empty() {
-                return Ok(Some(workspace.finish(&self.stats)));
+                return Ok(Some(workspace.finish(&self.router.stats)));
             }
             if needs.keys.is_empty() && needs.whole.is_empty() {
                 break;
@@ -143,7 +154,7 @@ impl Dispatcher {
         Ok(None)
     }
 
-    async fn gather_locked(&self, request: Request<'_>, history: &mut History) -> Result<(Replies, bool), Setback> {
+    async fn gather_locked(&self, request: Request<'_>, history: &mut History) -> Result<(Replies, bool), AbortReason> {
         let setup = self.setup(request, history);
         let (writes, partitions, grows) = (request.batch.writes, setup.partitions.clone(), history.grows(request));
         let first = history.keys.first().map(|(_, key)| history.map.partition_of(key));
@@ -151,22 +162,22 @@ impl Dispatcher {
         let waits = history.is_ordered || self.has_contended_key(history);
         let mode = if history.is_exclusive { LockMode::Exclusive } else { LockMode::Keys };
         let intent = Intent { commit_partition, waits, mode, writes };
-        let (mut attempt, mut workspace) = (Attempt::begin(self, intent), Workspace::new(setup));
+        let (mut attempt, mut workspace) = (Attempt::begin(&self.resolver, intent), Workspace::new(setup));
         let mut needs = Needs { keys: history.keys.clone(), whole: history.whole.clone(), ..Needs::default() };
         let (growing, known_keys) = (grows.then(|| workspace.first_database()), history.keys.len());
         if history.is_exclusive {
-            self.until_free(&partitions, None).await.map_err(Setback::Failed)?;
+            self.router.until_free(&partitions, None).await.map_err(AbortReason::Failed)?;
             if writes {
-                Box::pin(self.until_repaired()).await.map_err(Setback::Failed)?;
+                Box::pin(self.placement.until_repaired()).await.map_err(AbortReason::Failed)?;
             }
             attempt.lock_partitions(&partitions, growing).await?;
             // No key can migrate now, but some may have done so.
             if request.port == PortKind::Client {
-                history.map = self.current_key_map().await.map_err(|_| Setback::Aborted)?;
+                history.map = self.router.current_key_map().await.map_err(|_| AbortReason::Aborted)?;
                 if usize::from(history.map.partition_count()) > partitions.len()
                     || request.watches.iter().any(|watch| watch.has_moved(&history.map))
                 {
-                    return Err(Setback::Restart);
+                    return Err(AbortReason::Restart);
                 }
                 workspace.setup.map = Arc::clone(&history.map);
             }
@@ -176,20 +187,20 @@ impl Dispatcher {
             self.supply(&mut attempt, &mut workspace, &needs, grows).await?;
             attempt.intent.waits = false;
             if round == 0 {
-                self.check_watches(request.watches, attempt.id).await?;
+                self.watches.check_watches(request.watches, attempt.id).await?;
                 // Only its own partition may find that a key has expired: its clock may be behind, or the key watched.
                 if history.checks_expiry() && workspace.fix_time() >= Some(attempt.deadline) {
-                    return Err(Setback::Aborted);
+                    return Err(AbortReason::Aborted);
                 }
             }
             (workspace, needs) = self.run_workspace(workspace, history).await?;
             if round == PREFETCH_ROUNDS && !history.prefetches && self.is_prefetch_small(workspace.first_database()) {
                 (history.is_exclusive, history.prefetches) = (true, true);
-                return Err(Setback::Restart);
+                return Err(AbortReason::Restart);
             }
             match () {
                 () if needs.is_empty() => break,
-                () if needs.exclusive => return Err(Setback::Restart),
+                () if needs.exclusive => return Err(AbortReason::Restart),
                 () if round == TRANSACTION_ROUNDS_MAX => return Err(TOO_LARGE),
                 () => {}
             }
@@ -207,12 +218,12 @@ impl Dispatcher {
             // Even without writes: the commit proves that no lock was released in between.
             attempt.commit(programs, &messages, request.batch.client).await?;
         }
-        Ok((workspace.finish(&self.stats), has_locked))
+        Ok((workspace.finish(&self.router.stats), has_locked))
     }
 
     /// Judged by the replicas of this node.
     fn is_prefetch_small(&self, database: DatabaseNo) -> bool {
-        let partitions = self.routes.partitions();
+        let partitions = self.router.routes.partitions();
         let held = partitions.iter().filter_map(|partition| partition.enter()).filter(|it| it.role != Role::Absent);
         let (count, keys, bytes) = held.fold((0, 0, 0), |(count, keys, bytes), state| {
             (count + 1, keys + state.keyspace.len_of(database), bytes + state.keyspace.plain_bytes_of(database))
@@ -221,7 +232,7 @@ impl Dispatcher {
     }
 
     pub fn setup(&self, request: Request<'_>, history: &History) -> Setup {
-        let all = &self.routes.partitions()[..history.map.partition_count().into()];
+        let all = &self.router.routes.partitions()[..history.map.partition_count().into()];
         let is_node_wide = request.port == PortKind::Cluster;
         let own = first_key(&request.batch.bytes);
         let in_scope = all.iter().filter(|partition| {
@@ -231,13 +242,13 @@ impl Dispatcher {
         });
         Setup {
             commands: request.batch.bytes.clone(),
-            scripts: Arc::clone(&self.node.clients().scripts),
-            scratch_pool: Arc::clone(&self.coordinator.scratch_pool),
+            scripts: Arc::clone(&self.router.node.clients().scripts),
+            scratch_pool: Arc::clone(&self.scratch_pool),
             client: request.batch.client,
-            read_clock: self.env.tick,
+            read_clock: self.router.env.tick,
             hash_seed: all[0].seed(),
-            seed: self.next_seed(),
-            level: self.node.level(),
+            seed: self.router.next_seed(),
+            level: self.router.node.level(),
             map: Arc::clone(&history.map),
 
             partitions: in_scope.map(|partition| partition.id()).collect(),
@@ -245,7 +256,7 @@ impl Dispatcher {
             is_exclusive: history.is_exclusive,
             prefetches: history.prefetches,
             is_full: history.is_full,
-            bytes_max: request_bytes_max(self.node.settings().live()),
+            bytes_max: request_bytes_max(self.router.node.settings().live()),
         }
     }
 
@@ -256,7 +267,7 @@ impl Dispatcher {
         workspace: &mut Workspace,
         needs: &Needs,
         grows: bool,
-    ) -> Result<(), Setback> {
+    ) -> Result<(), AbortReason> {
         let mut all = fetches(&workspace.setup.map, &needs.keys, &needs.whole)?;
         // Under whole locks only the first keys are prepared, among which are the watched ones.
         let prepares_keys = !workspace.setup.is_exclusive || workspace.is_new();
@@ -302,17 +313,17 @@ impl Dispatcher {
         &self,
         mut workspace: Workspace,
         history: &mut History,
-    ) -> Result<(Workspace, Needs), Setback> {
-        let tick = self.now().tick;
+    ) -> Result<(Workspace, Needs), AbortReason> {
+        let tick = self.router.now().tick;
         let mut needs = if history.is_offloaded { None } else { workspace.run(tick, false) };
         if needs.is_none() {
             history.is_offloaded = true;
             let (done, ran) = oneshot::channel();
-            (self.env.work)(Box::new(move || {
+            (self.router.env.work)(Box::new(move || {
                 let needs = workspace.run(tick, true);
                 let _ = done.send((workspace, needs));
             }));
-            (workspace, needs) = ran.await.map_err(|_| Setback::Failed(Failure::Down))?;
+            (workspace, needs) = ran.await.map_err(|_| AbortReason::Failed(Failure::Down))?;
         }
         let needs = needs.filter(|needs| !needs.is_too_large).ok_or(TOO_LARGE)?;
         history.is_exclusive |= needs.exclusive;

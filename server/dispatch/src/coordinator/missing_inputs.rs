@@ -1,6 +1,6 @@
 //! What a run of a gathered transaction has lacked, and must be fetched before the next.
 
-use super::Name;
+use crate::watched_keys::Name;
 use larder_base::ids::PartitionId;
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -12,46 +12,41 @@
 //! locks, so there are no deadlocks. [`recovery`] releases the locks of coordinators that are gone.
 
 pub mod decompose;
+pub mod delivery;
 pub mod gather;
 pub mod missing_inputs;
 pub mod optimistic;
 pub mod partitioned;
 pub mod reroute;
 pub mod scratch;
-pub mod skipped;
 pub mod stats;
 pub mod validated_read;
 pub mod whole_database;
 pub mod workspace;
 
-use crate::Dispatcher;
-use crate::busy::busy;
-use crate::commit::outbox;
-use crate::router::delivery::{Delivery, Failure, RoutedBatch};
-use crate::router::local::EncodedBatch;
-use crate::watches::Watch;
-use bytes::{Bytes, BytesMut};
+use crate::batch::{Delivery, EncodedBatch, Failure, RoutedBatch};
+use crate::commit::{AbortReason, Resolver};
+use crate::placement::KeyPlacement;
+use crate::replies::{busy, replies_of};
+use crate::router::Router;
+use crate::sampling::sample_distributed;
+use crate::watched_keys::{Name, Watch};
+use crate::watches::Watches;
+use bytes::Bytes;
 use futures::future::BoxFuture;
-use larder_base::env::Env;
-use larder_base::ids::{ClientId, DatabaseNo, NodeNo, PartitionId};
+use larder_base::ids::PartitionId;
 use larder_engine::client::session::PortKind;
-use larder_engine::exec::encoded_batch::{self, BatchReader, CommandOptions};
-use larder_engine::internal::transaction::reads::AGE;
-use larder_engine::spec::table;
+use larder_engine::exec::encoded_batch::{self, BatchReader};
 use larder_keyspace::key_map::KeyMap;
-use larder_keyspace::transactions::TransactionId;
 use larder_keyspace::{HashSeed, Scope};
 use larder_protocol::{Args, ReplyBuffer};
-use larder_replication::partition::{PartitionTable, Replies};
-use parking_lot::Mutex;
+use larder_replication::partition::Replies;
 use partitioned::Split;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
-
-pub use crate::placement::migration::Migrator;
 
 /// How long a transaction is tried again after it was first held up by anything but a conflict.
 const PATIENCE_NS: u64 = 5_000_000_000;
@@ -61,12 +56,6 @@ const CONTENDED_NS: u64 = 1_000_000_000;
 const CONTENDED_BUCKETS: usize = 2048;
 /// Of a transaction's keys in a partition, only the first few are marked or looked up.
 const CONTENDED_KEYS: usize = 4;
-
-/// The capacity for a sub-batch of steps on a few short keys.
-pub const STEP_BYTES: usize = 256;
-
-/// A key with its database.
-pub type Name = (DatabaseNo, Bytes);
 
 /// Commands to run atomically.
 #[derive(Clone, Copy)]
@@ -84,26 +73,6 @@ impl<'a> Request<'a> {
     pub fn new(batch: &'a EncodedBatch) -> Self {
         Self { batch, watches: &[], port: PortKind::Client, is_expensive: false }
     }
-}
-
-/// Why an attempt has ended without committing.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Setback {
-    /// A key of this partition is locked.
-    Conflict(PartitionId),
-    /// This partition has no leader, or a lock there is not being released.
-    HeldUp(PartitionId),
-    /// It was taken for abandoned, a key has expired under its locks, or keys have moved.
-    Aborted,
-    /// It has to begin again with more locks.
-    Restart,
-    /// A key that it has read without a lock has changed.
-    Outdated,
-    /// A watched key has changed.
-    Dirty,
-    /// A script keeps a partition busy.
-    Busy,
-    Failed(Failure),
 }
 
 /// What the attempts of a transaction have learned.
@@ -158,42 +127,36 @@ impl History {
     }
 }
 
-/// The state that the transactions of a node share.
+/// Runs commands wherever their keys are.
 pub struct Coordinator {
-    pub incarnation: u64,
-    pub last_number: AtomicU64,
-    /// The numbers of the attempts in progress, each with the boot time until which others leave its locks alone.
-    pub active: Mutex<BTreeMap<u64, u64>>,
-    /// For each partition, the decisions that all participants have applied.
-    pub applied: Vec<Mutex<Vec<TransactionId>>>,
+    router: Arc<Router>,
+    resolver: Arc<Resolver>,
+    placement: Arc<KeyPlacement>,
+    watches: Arc<Watches>,
     /// By the hash of a key, the boot time until which a conflict counts.
     contended: Vec<AtomicU64>,
-    /// For each partition, the boot time until which it counts as [responsive](Dispatcher::is_responsive).
-    pub responsive: Vec<AtomicU64>,
-    /// For each partition, the APPLY steps that are about to be sent.
-    pub outboxes: Vec<Mutex<outbox::Outbox>>,
     /// By the hash of a script or command.
     backoffs: Vec<optimistic::Backoff>,
     scratch_pool: Arc<scratch::ScratchPool>,
     hash_seed: HashSeed,
-    /// The nodes with an overdue [probe](probes).
-    pub silent: Mutex<BTreeSet<NodeNo>>,
 }
 
 impl Coordinator {
-    pub fn new(env: Env, seed: u64, partitions: &PartitionTable) -> Self {
+    pub(crate) fn new(
+        router: &Arc<Router>,
+        resolver: &Arc<Resolver>,
+        placement: &Arc<KeyPlacement>,
+        watches: &Arc<Watches>,
+    ) -> Self {
         Self {
-            incarnation: env.unix_ms() << 20 | larder_base::random::mix(seed) >> 44,
-            last_number: AtomicU64::new(0),
-            active: Mutex::default(),
-            applied: partitions.side_table(),
+            router: Arc::clone(router),
+            resolver: Arc::clone(resolver),
+            placement: Arc::clone(placement),
+            watches: Arc::clone(watches),
             contended: (0..CONTENDED_BUCKETS).map(|_| AtomicU64::new(0)).collect(),
-            responsive: partitions.side_table(),
-            outboxes: partitions.side_table(),
             backoffs: std::iter::repeat_with(Default::default).take(optimistic::KINDS).collect(),
             scratch_pool: Arc::default(),
-            hash_seed: partitions[0].seed(),
-            silent: Mutex::default(),
+            hash_seed: router.routes.partitions()[0].seed(),
         }
     }
 
@@ -207,38 +170,16 @@ impl Coordinator {
     fn is_contended<'a>(&'a self, keys: impl IntoIterator<Item = &'a Bytes>, now_ns: u64) -> bool {
         self.marks(keys).any(|until_ns| now_ns < until_ns.load(Relaxed))
     }
-}
 
-/// The options of a step that a merge refuses.
-pub fn own_keys(database: DatabaseNo) -> CommandOptions {
-    CommandOptions { database, scope: Scope::OwnOnly, ..CommandOptions::default() }
-}
-
-/// Joins encoded replies.
-pub fn replies_of<T: AsRef<[u8]>>(all: impl IntoIterator<Item = T>) -> Replies {
-    let (mut out, mut replies) = (ReplyBuffer::default(), Replies::default());
-    for reply in all {
-        out.raw(reply.as_ref());
-        replies.ends.push(out.len() as u32);
-    }
-    Replies { bytes: out.take(), ..replies }
-}
-
-/// One of several replies.
-pub fn reply_at(replies: &Replies, at: usize) -> Bytes {
-    replies.bytes.slice_ref(replies.get(at))
-}
-
-impl Dispatcher {
     /// Runs commands atomically, wherever their keys are. The caller may drop this at any time.
     pub fn transact<'a>(&'a self, request: Request<'a>) -> BoxFuture<'a, Delivery> {
         Box::pin(async move {
-            let mut history = History::new(self.routes.key_map());
+            let mut history = History::new(self.router.routes.key_map());
             let mut split = Split::of(&history.map, request);
-            let (begun_ns, mut give_up_ns, mut is_retried) = (self.now().boot_ns, None, false);
+            let (begun_ns, mut give_up_ns, mut is_retried) = (self.router.now().boot_ns, None, false);
             loop {
-                if history.map.version != self.routes.key_map_version() {
-                    history.map = self.routes.key_map();
+                if history.map.version != self.router.routes.key_map_version() {
+                    history.map = self.router.routes.key_map();
                     split = Split::of(&history.map, request);
                 }
                 if let Some(delivery) = self.deliver_to_one(request, split.as_ref()).await {
@@ -251,35 +192,36 @@ impl Dispatcher {
                     Some(split) => self.run_split(split, request, &mut history).await,
                     None => Box::pin(self.run_gathered(request, &mut history)).await,
                 };
-                let setback = match result {
+                let reason = match result {
                     Ok((replies, has_locked)) => {
                         match has_locked {
                             true => self.count_commit(request, &history, is_retried, begun_ns),
-                            false => _ = self.stats.distributed_reads.fetch_add(1, Relaxed),
+                            false => _ = self.router.stats.distributed_reads.fetch_add(1, Relaxed),
                         }
                         let watched = request.watches.iter().flat_map(|watch| &watch.names);
-                        self.sample_distributed(
+                        sample_distributed(
+                            &self.router,
                             &request.batch.bytes,
                             watched.chain(&history.keys).map(|(_, key)| &key[..]),
                         );
                         return Delivery::Applied(replies);
                     }
-                    Err(Setback::Dirty) => return Delivery::Dirty,
-                    Err(Setback::Busy) => return Delivery::Applied(busy(request.batch.count)),
-                    Err(Setback::Failed(failure)) => return Delivery::Failed(failure),
-                    Err(setback) => setback,
+                    Err(AbortReason::Dirty) => return Delivery::Dirty,
+                    Err(AbortReason::Busy) => return Delivery::Applied(busy(request.batch.count)),
+                    Err(AbortReason::Failed(failure)) => return Delivery::Failed(failure),
+                    Err(reason) => reason,
                 };
-                let is_same_map = history.map.version == self.routes.key_map_version();
-                history.aborts += u32::from(setback == Setback::Aborted && is_same_map);
-                is_retried |= setback != Setback::Restart;
-                if matches!(setback, Setback::HeldUp(_) | Setback::Aborted) {
-                    let now_ns = self.now().boot_ns;
+                let is_same_map = history.map.version == self.router.routes.key_map_version();
+                history.aborts += u32::from(reason == AbortReason::Aborted && is_same_map);
+                is_retried |= reason != AbortReason::Restart;
+                if matches!(reason, AbortReason::HeldUp(_) | AbortReason::Aborted) {
+                    let now_ns = self.router.now().boot_ns;
                     if now_ns >= *give_up_ns.get_or_insert(now_ns + PATIENCE_NS) {
                         return Delivery::Failed(Failure::Down);
                     }
-                    (self.env.sleep)(RETRY_PAUSE).await;
+                    (self.router.env.sleep)(RETRY_PAUSE).await;
                 }
-                if let Err(failure) = self.recover_from(setback, split.as_ref(), &mut history).await {
+                if let Err(failure) = self.recover_from(reason, split.as_ref(), &mut history).await {
                     return Delivery::Failed(failure);
                 }
             }
@@ -288,7 +230,7 @@ impl Dispatcher {
 
     /// Delivers the commands as one sub-batch, if one partition has all their keys.
     async fn deliver_to_one(&self, request: Request<'_>, split: Option<&Split>) -> Option<Delivery> {
-        let (id, scope) = match self.routes.is_merged() {
+        let (id, scope) = match self.router.routes.is_merged() {
             // The keys were merged since they were watched in several partitions.
             true if !request.watches.is_empty() => return Some(Delivery::Dirty),
             true => (PartitionId(0), Scope::All),
@@ -299,19 +241,23 @@ impl Dispatcher {
             keyed: true,
             ..request.batch.clone()
         };
-        let routed =
-            RoutedBatch { partition: Arc::clone(self.partition(id)), batch, port: PortKind::Client, whole: true };
-        Some(self.deliver(&routed, self.now()).await)
+        let routed = RoutedBatch {
+            partition: Arc::clone(self.router.partition(id)),
+            batch,
+            port: PortKind::Client,
+            whole: true,
+        };
+        Some(self.deliver(&routed, self.router.now()).await)
     }
 
     /// Prepares the next attempt. Holds no lock meanwhile, so a partition that is down stops no other keys.
     async fn recover_from(
         &self,
-        setback: Setback,
+        reason: AbortReason,
         split: Option<&Split>,
         history: &mut History,
     ) -> Result<(), Failure> {
-        let (Setback::Conflict(id) | Setback::HeldUp(id)) = setback else { return Ok(()) };
+        let (AbortReason::Conflict(id) | AbortReason::HeldUp(id)) = reason else { return Ok(()) };
         let keys: Vec<Bytes> = match split {
             Some(split) => split.keys_in(id).to_vec(),
             None => history
@@ -321,10 +267,10 @@ impl Dispatcher {
                 .map(|(_, key)| key.clone())
                 .collect(),
         };
-        if let Setback::Conflict(_) = setback {
-            self.stats.transaction_conflicts.fetch_add(1, Relaxed);
-            let until_ns = self.now().boot_ns + CONTENDED_NS;
-            self.coordinator.marks(&keys).for_each(|mark| mark.store(until_ns, Relaxed));
+        if let AbortReason::Conflict(_) = reason {
+            self.router.stats.transaction_conflicts.fetch_add(1, Relaxed);
+            let until_ns = self.router.now().boot_ns + CONTENDED_NS;
+            self.marks(&keys).for_each(|mark| mark.store(until_ns, Relaxed));
             history.conflicts += 1;
             // A split transaction first tries to commit where the contended key is, which then needs no lock.
             history.is_ordered |= split.is_none() || history.conflicts > 1;
@@ -333,36 +279,7 @@ impl Dispatcher {
                 return Ok(());
             }
         }
-        self.until_free(&[id], Some(&keys)).await
-    }
-
-    /// Waits, without taking a lock, until partitions have leaders and have released their present locks on `keys`, or
-    /// on any key. An attempt that needs whole partitions begins with this, so that it does not hold the healthy ones
-    /// while it waits for another.
-    pub async fn until_free(&self, partitions: &[PartitionId], keys: Option<&[Bytes]>) -> Result<(), Failure> {
-        if partitions.iter().any(|id| self.partition(*id).extent().is_in_transit()) {
-            self.complete_merge_or_split().await;
-        }
-        let (mut read, spec) = (BytesMut::new(), if keys.is_some() { &AGE } else { table::by_name("dbsize") });
-        let words = keys.unwrap_or_default().iter().map(|key| &key[..]);
-        encoded_batch::encode_words(&mut read, spec, own_keys(DatabaseNo::FIRST), words);
-        let reads: Vec<_> = partitions.iter().map(|id| self.step(*id, read.clone(), ClientId::NONE)).collect();
-        self.deliver_all(&reads, self.now()).await.into_iter().try_for_each(|delivery| match delivery {
-            Delivery::Failed(failure @ (Failure::Down | Failure::Locked)) => Err(failure),
-            _ => Ok(()),
-        })
-    }
-
-    /// Addresses steps of a transaction to a partition. A merge refuses them instead of rerouting them.
-    pub fn step(&self, id: PartitionId, bytes: BytesMut, client: ClientId) -> RoutedBatch {
-        let partition = Arc::clone(self.partition(id));
-        let batch = EncodedBatch::inspect(bytes.freeze(), partition.seed()).expect("it was encoded here");
-        RoutedBatch {
-            partition,
-            batch: EncodedBatch { client, keyed: false, ..batch },
-            port: PortKind::Client,
-            whole: true,
-        }
+        self.router.until_free(&[id], Some(&keys)).await
     }
 
     /// Runs the independent commands of a batch from position `first` on, each as a transaction.
@@ -389,7 +306,8 @@ impl Dispatcher {
                 Delivery::Dirty => Failure::Uncertain,
             };
             let mut error = ReplyBuffer::default();
-            self.rejection(failure, self.routes.key_map().first_slot(routed.partition.id()))
+            self.router
+                .rejection(failure, self.router.routes.key_map().first_slot(routed.partition.id()))
                 .write(Args::new(&[], &[]), &mut error);
             all.push(error.take());
         }

@@ -6,8 +6,8 @@
 
 use super::missing_inputs::Needs;
 use super::workspace::Workspace;
-use super::{History, Request, Setback};
-use crate::Dispatcher;
+use super::{Coordinator, History, Request};
+use crate::commit::AbortReason;
 use crate::commit::attempt::Attempt;
 use larder_base::ids::PartitionId;
 use larder_engine::exec::encoded_batch::BatchReader;
@@ -48,9 +48,13 @@ impl Backoff {
     }
 }
 
-impl Dispatcher {
+impl Coordinator {
     /// Makes an optimistic attempt, if the transaction is suited to one.
-    pub async fn try_optimistic(&self, request: Request<'_>, history: &History) -> Option<Result<Replies, Setback>> {
+    pub async fn try_optimistic(
+        &self,
+        request: Request<'_>,
+        history: &History,
+    ) -> Option<Result<Replies, AbortReason>> {
         if history.is_exclusive || !(2..=KEYS_MAX).contains(&history.keys.len()) || self.has_contended_key(history) {
             return None;
         }
@@ -65,28 +69,29 @@ impl Dispatcher {
         let mut reader = BatchReader::new(&request.batch.bytes);
         let command = reader.next_command().ok()??;
         let script = command.args.get(1).filter(|_| command.spec.runs_scripts);
-        let kind = script.map_or(command.spec.id.into(), |script| self.coordinator.hash_seed.hash(script));
-        Some(&self.coordinator.backoffs[kind as usize % KINDS])
+        let kind = script.map_or(command.spec.id.into(), |script| self.hash_seed.hash(script));
+        Some(&self.backoffs[kind as usize % KINDS])
     }
 
     /// Reads the keys of one of several partitions. A leader is preferred, since a follower applies writes later.
     fn read_locally(&self, history: &History) -> Option<(PartitionId, ReadSet)> {
         let (database, _) = history.keys.first().filter(|(first, _)| history.keys.iter().all(|(it, _)| it == first))?;
         let located = || history.keys.iter().map(|(_, key)| (history.map.partition_of(key), key));
-        let now = self.now();
-        let replicas = located().filter(|(id, _)| self.is_responsive(*id, now.boot_ns)).filter_map(|(id, _)| {
-            match self.partition(id).role() {
-                role @ (Role::Leader | Role::Follower(_)) => Some((role == Role::Leader, id)),
-                // A local PREPARE of a solo partition is a plain call.
-                Role::Solo | Role::Absent => None,
-            }
-        });
+        let now = self.router.now();
+        let replicas =
+            located().filter(|(id, _)| self.router.liveness.is_responsive(*id, now.boot_ns)).filter_map(|(id, _)| {
+                match self.router.partition(id).role() {
+                    role @ (Role::Leader | Role::Follower(_)) => Some((role == Role::Leader, id)),
+                    // A local PREPARE of a solo partition is a plain call.
+                    Role::Solo | Role::Absent => None,
+                }
+            });
         let (leads, chosen) = replicas.max()?;
         let keys: Vec<_> = located().filter(|(id, _)| *id == chosen).map(|(_, key)| key.clone()).collect();
         if keys.len() == history.keys.len() {
             return None;
         }
-        let mut state = self.partition(chosen).enter().filter(|state| state.keyspace.serves(Scope::OwnOnly))?;
+        let mut state = self.router.partition(chosen).enter().filter(|state| state.keyspace.serves(Scope::OwnOnly))?;
         let clock = if leads { state.clock.max(now.wall()) } else { state.clock };
         let read_set = ReadSet::read(&mut state.keyspace, clock, *database, keys)?;
         (read_set.deadline > now.wall()).then_some((chosen, read_set))
@@ -98,28 +103,29 @@ impl Dispatcher {
         history: &History,
         commit_partition: PartitionId,
         read_set: ReadSet,
-    ) -> Result<Replies, Setback> {
+    ) -> Result<Replies, AbortReason> {
         let intent = Intent { commit_partition, waits: false, mode: LockMode::Keys, writes: true };
-        let (mut attempt, mut workspace) = (Attempt::begin(self, intent), Workspace::new(self.setup(request, history)));
+        let (mut attempt, mut workspace) =
+            (Attempt::begin(&self.resolver, intent), Workspace::new(self.setup(request, history)));
         let others = history.keys.iter().filter(|(_, key)| !read_set.keys.contains(key));
         let (needs, grows) = (Needs { keys: others.cloned().collect(), ..Needs::default() }, history.grows(request));
         attempt.deadline = read_set.deadline;
         self.supply(&mut attempt, &mut workspace, &needs, grows).await?;
         workspace.absorb_read_set(commit_partition, &read_set);
         if workspace.fix_time() >= Some(attempt.deadline)
-            || !workspace.run(self.now().tick, false).is_some_and(|needs| needs.is_empty())
+            || !workspace.run(self.router.now().tick, false).is_some_and(|needs| needs.is_empty())
         {
-            return Err(Setback::Restart);
+            return Err(AbortReason::Restart);
         }
         let (programs, messages) = (workspace.take_programs(), workspace.messages());
         if programs.values().any(|program| program.len() > super::gather::DECIDED_BYTES_MAX) {
-            return Err(Setback::Restart);
+            return Err(AbortReason::Restart);
         }
         attempt.read_set = Some((read_set, grows));
         match attempt.commit(programs, &messages, request.batch.client).await {
-            Ok(_) => Ok(workspace.finish(&self.stats)),
-            Err(Setback::Aborted) => Err(Setback::Outdated),
-            Err(setback) => Err(setback),
+            Ok(_) => Ok(workspace.finish(&self.router.stats)),
+            Err(AbortReason::Aborted) => Err(AbortReason::Outdated),
+            Err(reason) => Err(reason),
         }
     }
 }

@@ -5,12 +5,14 @@
 
 use super::decompose::{self, KeyList};
 use super::validated_read::Read;
-use super::{History, Request, Setback, reply_at};
+use super::{Coordinator, History, Request};
+use crate::batch::Failure;
+use crate::commit::AbortReason;
 use crate::commit::attempt::Attempt;
 use crate::fragment_replies::{PartitionReply, merge};
 use crate::fragments::pieces;
-use crate::router::delivery::Failure;
-use crate::{Dispatcher, key_positions};
+use crate::key_positions;
+use crate::replies::reply_at;
 use bytes::{Bytes, BytesMut};
 use larder_base::clock::UnixMs;
 use larder_base::ids::{DatabaseNo, PartitionId};
@@ -189,14 +191,14 @@ impl Split {
     }
 }
 
-impl Dispatcher {
+impl Coordinator {
     /// Makes one attempt. Also returns whether it has taken locks.
     pub async fn run_split(
         &self,
         split: &Split,
         request: Request<'_>,
         history: &mut History,
-    ) -> Result<(Replies, bool), Setback> {
+    ) -> Result<(Replies, bool), AbortReason> {
         if !request.batch.writes && request.watches.is_empty() && !std::mem::replace(&mut history.has_read, true) {
             let reads = split.parts.iter().map(|(partition, part)| Read {
                 partition: *partition,
@@ -206,15 +208,16 @@ impl Dispatcher {
             });
             if let Some(all) = self.read_validated(reads.collect(), request.is_expensive).await? {
                 let parts = split.parts.keys().copied().zip(all).collect();
-                return Ok((split.answer(&parts, &[]).ok_or(Setback::Failed(Failure::TooLarge))?, false));
+                return Ok((split.answer(&parts, &[]).ok_or(AbortReason::Failed(Failure::TooLarge))?, false));
             }
         }
         let commit_partition = self.choose_commit_partition(split, history);
         let intent =
             Intent { commit_partition, waits: history.is_ordered, mode: LockMode::Keys, writes: request.batch.writes };
-        let (mut attempt, mut rng) = (Attempt::begin(self, intent), SplitMix::new(self.next_seed()));
+        let (mut attempt, mut rng) = (Attempt::begin(&self.resolver, intent), SplitMix::new(self.router.next_seed()));
         // Watched keys are checked under their locks, so the commit partition needs one, too.
-        let prepares_all = !request.watches.is_empty() || !self.is_responsive(commit_partition, self.now().boot_ns);
+        let prepares_all = !request.watches.is_empty()
+            || !self.router.liveness.is_responsive(commit_partition, self.router.now().boot_ns);
         let is_prepared = |partition: PartitionId| partition != commit_partition || prepares_all;
         let prepared = || split.parts.iter().filter(|(partition, _)| is_prepared(**partition));
         let requests = prepared().map(|(partition, part)| {
@@ -230,30 +233,30 @@ impl Dispatcher {
         for ((partition, part), replies) in prepared().zip(attempt.ask(requests).await?) {
             let own = attempt.note_prepared(&reply_at(&replies, 0))?;
             (1..replies.len()).try_for_each(|at| attempt.note_prepared(&reply_at(&replies, at)).map(drop))?;
-            parts.insert(*partition, part.prepared_replies(&own).ok_or(Setback::Aborted)?);
+            parts.insert(*partition, part.prepared_replies(&own).ok_or(AbortReason::Aborted)?);
         }
         if !history.checks_expiry() {
             attempt.deadline = UnixMs::MAX;
         }
-        self.check_watches(request.watches, attempt.id).await?;
+        self.watches.check_watches(request.watches, attempt.id).await?;
         let own = split.parts.get(&commit_partition).filter(|_| !is_prepared(commit_partition));
         let commands = [own.map_or(&[][..], |part| &part.commands), &split.messages.commands].concat();
         let mut replies = attempt.commit(BTreeMap::new(), &commands, request.batch.client).await?.unwrap_or_default();
         let messages = replies.split_off(own.map_or(0, |part| part.count).min(replies.len()));
         parts.entry(commit_partition).or_insert(replies);
         // It has committed. If replies were lost, the client must not take the error for a refusal.
-        Ok((split.answer(&parts, &messages).ok_or(Setback::Failed(Failure::Uncertain))?, true))
+        Ok((split.answer(&parts, &messages).ok_or(AbortReason::Failed(Failure::Uncertain))?, true))
     }
 
     /// The partition of a contended key, else the one with most keys, preferably led here. If locks are taken in
     /// order, it is the last.
     fn choose_commit_partition(&self, split: &Split, history: &mut History) -> PartitionId {
-        let now_ns = self.now().boot_ns;
-        let is_contended = |part: &Part| self.coordinator.is_contended(&part.keys, now_ns);
+        let now_ns = self.router.now().boot_ns;
+        let is_contended = |part: &Part| self.is_contended(&part.keys, now_ns);
         history.is_ordered |= split.parts.values().filter(|part| is_contended(part)).count() > 1;
         let chosen = split.parts.iter().max_by_key(|(id, part)| {
             (!history.is_ordered)
-                .then(|| (is_contended(part), part.keys.len(), self.partition(**id).lease_holds(now_ns)))
+                .then(|| (is_contended(part), part.keys.len(), self.router.partition(**id).lease_holds(now_ns)))
         });
         chosen.map_or(PartitionId(0), |(id, _)| *id)
     }

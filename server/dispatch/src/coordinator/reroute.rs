@@ -1,10 +1,8 @@
 //! Reroutes commands that were in flight while keys were merged, split again, or migrated.
 
-use super::Request;
-use crate::Dispatcher;
+use super::{Coordinator, Request};
+use crate::batch::{Delivery, EncodedBatch, Failure, RoutedBatch};
 use crate::fragments::{Piece, pieces};
-use crate::router::delivery::{Delivery, Failure, RoutedBatch};
-use crate::router::local::EncodedBatch;
 use bytes::{Bytes, BytesMut};
 use larder_base::ids::PartitionId;
 use larder_engine::client::session::PortKind;
@@ -14,7 +12,7 @@ use larder_engine::spec::key_positions::key_positions;
 use larder_engine::{CommandSpec, Handler};
 use larder_keyspace::Scope;
 use larder_protocol::{Args, ReplyBuffer, Slot};
-use larder_replication::partition::{Partition, Refusal, Replies};
+use larder_replication::partition::{Partition, Replies};
 use std::sync::Arc;
 
 /// Consecutive commands of an encoded batch that have the same destination.
@@ -26,21 +24,10 @@ struct ReroutedRun {
     count: u32,
 }
 
-impl Dispatcher {
-    /// Whether a batch was encoded for an earlier partition map epoch, so that its keys have moved.
-    pub fn is_outdated(&self, partition: &Partition, scope: Scope) -> bool {
-        let merged = self.routes.is_merged();
-        match scope {
-            Scope::Own => merged && !partition.is_first(),
-            Scope::All => !merged,
-            Scope::OwnOnly => merged,
-            Scope::Nothing => false,
-        }
-    }
-
+impl Coordinator {
     /// The partition and first slot of a command's keys while keys are not merged, if they are in one partition.
     fn place(&self, spec: &CommandSpec, args: Args<'_>) -> Option<(PartitionId, Slot)> {
-        let map = self.routes.key_map();
+        let map = self.router.routes.key_map();
         let mut places = key_positions(spec.keys, args).filter_map(|at| args.get(at)).map(|key| map.place(key));
         let first = places.next()?;
         places.all(|place| place.partition == first.partition).then_some((first.partition, first.slot))
@@ -60,34 +47,22 @@ impl Dispatcher {
     /// Where a single command belongs now, with the command as it has to be sent there. `None` if its keys are in
     /// several partitions.
     pub fn destination(&self, batch: &Bytes) -> Option<(Arc<Partition>, Bytes)> {
-        let (id, scope) = if self.routes.is_merged() {
+        let (id, scope) = if self.router.routes.is_merged() {
             (PartitionId(0), Scope::All)
         } else {
             let mut reader = BatchReader::new(batch);
             let command = reader.next_command().ok()??;
             (self.place(command.spec, command.args)?.0, Scope::Own)
         };
-        Some((Arc::clone(self.partition(id)), encoded_batch::with_scope(batch, scope).ok()?))
-    }
-
-    /// Reroutes a refused batch, if its keys have moved.
-    pub async fn follow_keys(&self, routed: &RoutedBatch, refusal: Refusal) -> Option<Delivery> {
-        let is_outdated = self.is_outdated(&routed.partition, routed.batch.scope());
-        let has_moved = is_outdated
-            || refusal == Refusal::Misrouted && self.has_migrated(routed.partition.id(), &routed.batch.bytes).await;
-        Some(match has_moved.then_some(routed.batch.keyed)? {
-            true if is_outdated => self.reroute_batch(routed).await,
-            true => self.reroute_as_transactions(routed).await,
-            false => Delivery::Failed(Failure::KeysMoved),
-        })
+        Some((Arc::clone(self.router.partition(id)), encoded_batch::with_scope(batch, scope).ok()?))
     }
 
     /// Reroutes an outdated batch, none of which was executed. If keys are not merged, its commands may go to several
     /// partitions: one after the other, in order, unless they must be atomic.
-    async fn reroute_batch(&self, routed: &RoutedBatch) -> Delivery {
+    pub(super) async fn reroute_batch(&self, routed: &RoutedBatch) -> Delivery {
         let Some(mut parts) = self.parts(&routed.batch) else { return Delivery::Failed(Failure::Uncertain) };
         let spans = parts.len() > 1 || parts.iter().any(|part| part.place.is_none()) || routed.batch.scripts;
-        if spans && routed.port == PortKind::Client && !self.routes.is_merged() {
+        if spans && routed.port == PortKind::Client && !self.router.routes.is_merged() {
             return self.reroute_as_transactions(routed).await;
         }
         if let [part] = &mut parts[..] {
@@ -105,7 +80,9 @@ impl Dispatcher {
                 match &settled {
                     Delivery::Applied(replies) => out.raw(replies.get(at)),
                     Delivery::Dirty => out.null_array(),
-                    Delivery::Failed(failure) => self.rejection(*failure, slot).write(Args::new(&[], &[]), &mut out),
+                    Delivery::Failed(failure) => {
+                        self.router.rejection(*failure, slot).write(Args::new(&[], &[]), &mut out)
+                    }
                 }
                 all.ends.push(out.len() as u32);
             }
@@ -115,7 +92,7 @@ impl Dispatcher {
     }
 
     /// Runs the commands of a batch in order, wherever their keys are.
-    async fn reroute_as_transactions(&self, routed: &RoutedBatch) -> Delivery {
+    pub(super) async fn reroute_as_transactions(&self, routed: &RoutedBatch) -> Delivery {
         match routed.whole {
             true => self.transact(Request::new(&routed.batch)).await,
             false => Delivery::Applied(self.transact_each(routed, 0).await),
@@ -128,7 +105,7 @@ impl Dispatcher {
             return self.deliver_split(&bytes, routed).await.unwrap_or(Delivery::Failed(Failure::KeysSpread));
         };
         match self.batch_from_same_client(routed, id, bytes) {
-            Some(routed) => self.deliver(&routed, self.now()).await,
+            Some(routed) => self.deliver(&routed, self.router.now()).await,
             None => Delivery::Failed(Failure::Uncertain),
         }
     }
@@ -145,7 +122,7 @@ impl Dispatcher {
             _ => return None,
         };
         let mut out = ReplyBuffer::new(command.options.version);
-        let merged = match pieces(&self.routes.key_map(), command.spec, command.args) {
+        let merged = match pieces(&self.router.routes.key_map(), command.spec, command.args) {
             Ok(pieces) => {
                 let route = |piece: &Piece| {
                     let mut bytes = BytesMut::new();
@@ -153,8 +130,9 @@ impl Dispatcher {
                     self.batch_from_same_client(routed, piece.partition, bytes.freeze())
                 };
                 let routed_batches: Vec<RoutedBatch> = pieces.iter().map(route).collect::<Option<_>>()?;
-                let results = self.deliver_all(&routed_batches, self.now()).await.into_iter().map(Into::into).collect();
-                self.merge(how, pieces, results, &mut out).await
+                let results =
+                    self.deliver_all(&routed_batches, self.router.now()).await.into_iter().map(Into::into).collect();
+                self.router.merge(how, pieces, results, &mut out).await
             }
             Err(rejection) => Err(rejection),
         };
@@ -170,7 +148,7 @@ impl Dispatcher {
 
     /// A batch of other commands for another partition, from the same client as `routed`.
     pub fn batch_from_same_client(&self, routed: &RoutedBatch, id: PartitionId, bytes: Bytes) -> Option<RoutedBatch> {
-        let partition = Arc::clone(self.partition(id));
+        let partition = Arc::clone(self.router.partition(id));
         let batch =
             EncodedBatch { client: routed.batch.client, ..EncodedBatch::inspect(bytes, partition.seed()).ok()? };
         Some(RoutedBatch { partition, batch, port: routed.port, whole: routed.whole })
@@ -178,7 +156,7 @@ impl Dispatcher {
 
     /// Divides an encoded batch by the current destinations of its commands.
     fn parts(&self, batch: &EncodedBatch) -> Option<Vec<ReroutedRun>> {
-        if self.routes.is_merged() {
+        if self.router.routes.is_merged() {
             let bytes = encoded_batch::with_scope(&batch.bytes, Scope::All).ok()?;
             return Some(vec![ReroutedRun {
                 place: Some((PartitionId(0), 0)),

@@ -1,6 +1,6 @@
 //! A pool of empty scratch keyspaces. Building one costs more than a short script.
 
-use super::Name;
+use crate::watched_keys::Name;
 use larder_keyspace::collections::limits::Limits;
 use larder_keyspace::{Extent, HashSeed, Keyspace, KeyspaceShape};
 use parking_lot::Mutex;

@@ -1,7 +1,8 @@
 //! Counts the transactions that a coordinator has completed.
 
-use super::{History, Name, Request};
-use crate::{Dispatcher, key_positions};
+use super::{Coordinator, History, Request};
+use crate::key_positions;
+use crate::watched_keys::Name;
 use larder_engine::exec::encoded_batch::BatchReader;
 use larder_engine::spec::key_positions::can_find_keys;
 use larder_telemetry::Example;
@@ -10,9 +11,9 @@ use std::sync::atomic::Ordering::Relaxed;
 /// How many keys of a command are searched for an example.
 const KEYS_MAX: usize = 64;
 
-impl Dispatcher {
+impl Coordinator {
     pub fn count_commit(&self, request: Request<'_>, history: &History, is_retried: bool, begun_ns: u64) {
-        let (stats, now_ns) = (&self.stats, self.now().boot_ns);
+        let (stats, now_ns) = (&self.router.stats, self.router.now().boot_ns);
         let elapsed_ns = now_ns.saturating_sub(begun_ns);
         stats.transactions_committed.fetch_add(1, Relaxed);
         stats.transactions_retried.fetch_add(is_retried.into(), Relaxed);

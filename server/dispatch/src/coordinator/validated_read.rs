@@ -4,10 +4,10 @@
 //! values existed together when it began. Like leases, this depends only on the rates of clocks. Otherwise a second
 //! round checks that the keys are still unchanged.
 
-use super::{Setback, own_keys, reply_at};
-use crate::Dispatcher;
-use crate::busy::is_busy;
-use crate::router::delivery::{Delivery, Failure, RoutedBatch};
+use super::Coordinator;
+use crate::batch::{Delivery, Failure, RoutedBatch, own_keys};
+use crate::commit::AbortReason;
+use crate::replies::{is_busy, reply_at};
 use bytes::{Bytes, BytesMut};
 use larder_base::ids::{ClientId, DatabaseNo, PartitionId};
 use larder_base::planted::{Bug, planted};
@@ -29,14 +29,14 @@ pub struct Read<'a> {
     pub keys: &'a [Bytes],
 }
 
-impl Dispatcher {
+impl Coordinator {
     /// The replies to each read, all as of one instant. `None` if keys keep changing. Expensive reads are made one
     /// after the other, so that they can stop once their replies are too long.
     pub async fn read_validated(
         &self,
         mut reads: Vec<Read<'_>>,
         is_expensive: bool,
-    ) -> Result<Option<Vec<Vec<Bytes>>>, Setback> {
+    ) -> Result<Option<Vec<Vec<Bytes>>>, AbortReason> {
         let with_age = |read: &Read<'_>, mut bytes: BytesMut| {
             encoded_batch::encode_words(
                 &mut bytes,
@@ -44,7 +44,7 @@ impl Dispatcher {
                 own_keys(read.database),
                 read.keys.iter().map(|key| &key[..]),
             );
-            self.step(read.partition, bytes, ClientId::NONE)
+            self.router.step(read.partition, bytes, ClientId::NONE)
         };
         let steps = reads.iter_mut().map(|read| {
             let commands = std::mem::take(&mut read.commands);
@@ -52,14 +52,14 @@ impl Dispatcher {
         });
         let steps: Vec<_> = steps.collect();
         for round in 0..READS_MAX {
-            let begun_ns = self.now().boot_ns;
+            let begun_ns = self.router.now().boot_ns;
             let all = self.read_round(&steps, is_expensive).await?;
-            let elapsed_ns = self.now().boot_ns.saturating_sub(begun_ns);
+            let elapsed_ns = self.router.now().boot_ns.saturating_sub(begun_ns);
             let is_old: Vec<bool> = all.iter().map(|(_, age)| age.ns > elapsed_ns + elapsed_ns / 5).collect();
             let mut is_valid =
                 all.len() == 1 || is_old.iter().all(|is_old| *is_old) || planted(Bug::MgetIsOnlyFannedOut);
             if !is_valid {
-                self.stats.distributed_reads_repeated.fetch_add((round == 0).into(), Relaxed);
+                self.router.stats.distributed_reads_repeated.fetch_add((round == 0).into(), Relaxed);
                 let checks: Vec<_> = reads.iter().map(|read| with_age(read, BytesMut::new())).collect();
                 let again = self.read_round(&checks, false).await?;
                 let is_same: Vec<bool> =
@@ -78,17 +78,17 @@ impl Dispatcher {
     }
 
     /// Delivers sub-batches that end with AGE.
-    async fn read_round(&self, steps: &[RoutedBatch], one_by_one: bool) -> Result<Vec<(Replies, Age)>, Setback> {
+    async fn read_round(&self, steps: &[RoutedBatch], one_by_one: bool) -> Result<Vec<(Replies, Age)>, AbortReason> {
         let (mut all, mut bytes) = (Vec::with_capacity(steps.len()), 0);
         for together in steps.chunks(if one_by_one { 1 } else { steps.len().max(1) }) {
-            let now = self.now();
-            self.sync_followers(together, now).await;
-            for delivery in self.deliver_all(together, now).await {
+            let now = self.router.now();
+            self.router.sync_followers(together, now).await;
+            for delivery in self.router.deliver_all(together, now).await {
                 let replies = match delivery {
-                    Delivery::Applied(replies) if is_busy(&replies) => return Err(Setback::Busy),
+                    Delivery::Applied(replies) if is_busy(&replies) => return Err(AbortReason::Busy),
                     Delivery::Applied(replies) => replies,
-                    Delivery::Failed(Failure::KeysMoved) | Delivery::Dirty => return Err(Setback::Aborted),
-                    Delivery::Failed(failure) => return Err(Setback::Failed(failure)),
+                    Delivery::Failed(Failure::KeysMoved) | Delivery::Dirty => return Err(AbortReason::Aborted),
+                    Delivery::Failed(failure) => return Err(AbortReason::Failed(failure)),
                 };
                 // A reply that was too long still holds its memory.
                 bytes = if one_by_one && replies.bytes.starts_with(b"-") {
@@ -97,9 +97,10 @@ impl Dispatcher {
                     bytes + replies.bytes.len()
                 };
                 let age = read_age(replies.get(replies.len() - 1));
-                match age.filter(|_| steps.len() == 1 || bytes <= request_bytes_max(self.node.settings().live())) {
+                match age.filter(|_| steps.len() == 1 || bytes <= request_bytes_max(self.router.node.settings().live()))
+                {
                     Some(age) => all.push((replies, age)),
-                    None => return Err(Setback::Failed(Failure::ReplyTooLong)),
+                    None => return Err(AbortReason::Failed(Failure::ReplyTooLong)),
                 }
             }
         }

@@ -7,8 +7,9 @@
 use super::missing_inputs::Needs;
 use super::scratch::ScratchPool;
 use super::whole_database::ScanPage;
-use super::{Name, replies_of};
 use crate::key_positions;
+use crate::replies::replies_of;
+use crate::watched_keys::Name;
 use bytes::{Bytes, BytesMut};
 use larder_base::byte_reader::ByteReader;
 use larder_base::clock::{self, Tick, UnixMs};

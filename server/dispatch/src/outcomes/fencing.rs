@@ -7,7 +7,7 @@
 //! Once the local replica has applied that entry, it knows whether the sub-batch took effect. Clients that lose their
 //! replies at the same time need only one fence request per partition.
 
-use crate::Dispatcher;
+use super::Outcomes;
 use crate::leader_position::LeaderPosition;
 use bytes::{Bytes, BytesMut};
 use larder_base::ids::ClientId;
@@ -53,7 +53,7 @@ impl Fencing {
     }
 }
 
-impl Dispatcher {
+impl Outcomes {
     /// The first and last number of a fence that covers the traced sub-batch, and all that were lost before.
     pub fn abandon(&self, trace: &OutcomeTracker) -> (u64, u64) {
         let mut question = self.fencing.questions[trace.partition().id().index()].lock();
@@ -77,7 +77,7 @@ impl Dispatcher {
         if question.is_under_way {
             return None;
         }
-        let leader = self.leader_elsewhere(partition, partition.role())?;
+        let leader = self.routes.leader_elsewhere(partition, partition.role())?;
         question.is_under_way = true;
         let last = question.last_lost;
         let kind = ForwardKind::Fence { first: self.fencing.first, last };

@@ -8,14 +8,18 @@
 pub mod fencing;
 pub mod query;
 
-use crate::Dispatcher;
-use crate::router::delivery::RoutedBatch;
+use crate::batch::RoutedBatch;
+use fencing::Fencing;
+use larder_base::env::Env;
 use larder_base::ids::ClientId;
 use larder_base::planted::{Bug, planted};
+use larder_cluster::routing::routes::Routes;
 use larder_engine::internal::request_id::RequestId;
-use larder_replication::partition::{OutcomeTracker, Partition, RecoveredOutcome, Replies, Sharing};
+use larder_replication::partition::{
+    OutcomeTracker, Partition, RecoveredOutcome, Refusal, Replies, Sharing, SubBatchOutcome,
+};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 /// How long outcome recovery waits for the leader, or for a new one.
@@ -25,7 +29,24 @@ const POLL_PAUSE: Duration = Duration::from_millis(2);
 /// The least time between two polls of any requests of this node, on average.
 const POLL_SPACING: Duration = Duration::from_micros(50);
 
-impl Dispatcher {
+/// The requests that this node has forwarded, and whose outcomes it can recover.
+pub(crate) struct Outcomes {
+    routes: Arc<Routes>,
+    env: Env,
+    next_request_id: AtomicU64,
+    /// Has a further reference for each request whose outcome is being recovered.
+    recoveries: Arc<()>,
+    fencing: Fencing,
+}
+
+impl Outcomes {
+    pub fn new(env: Env, routes: Arc<Routes>) -> Self {
+        // Greater than any request id that this node used before its restart, unless its clock was set back.
+        let first = env.unix_ms() << 20;
+        let fencing = Fencing::new(first, routes.partitions().capacity());
+        Self { routes, env, next_request_id: first.into(), recoveries: Arc::default(), fencing }
+    }
+
     /// Assigns a request id to a batch that is about to be forwarded, if this node can recover its outcome.
     pub fn trace(&self, routed: &RoutedBatch) -> Option<OutcomeTracker> {
         let batch = &routed.batch;
@@ -48,7 +69,7 @@ impl Dispatcher {
         if client == ClientId::NONE {
             return None;
         }
-        let request_id = RequestId { client, number: self.tracked_requests.fetch_add(1, Ordering::Relaxed) };
+        let request_id = RequestId { client, number: self.next_request_id.fetch_add(1, Ordering::Relaxed) };
         let term = self.routes.term(partition.id());
         // A solo partition has term 0, and records no outcomes.
         match term > 0 && !planted(Bug::OutcomesNeedReplica) {
@@ -57,18 +78,22 @@ impl Dispatcher {
         }
     }
 
-    /// Recovers the outcome of a sub-batch whose reply was lost. Replies for which `counts` is false are not final
-    /// while the leader stays the same.
-    pub async fn recover_outcome(
-        &self,
-        trace: Option<OutcomeTracker>,
-        counts: impl Fn(&Replies) -> bool,
-    ) -> RecoveredOutcome {
+    /// Recovers the outcome of a sub-batch whose reply was lost: one that never ran counts as refused. Replies for which
+    /// `counts` is false are not final while the leader stays the same.
+    pub async fn recover(&self, trace: Option<OutcomeTracker>, counts: impl Fn(&Replies) -> bool) -> SubBatchOutcome {
+        match self.find(trace, counts).await {
+            RecoveredOutcome::Applied(replies) => SubBatchOutcome::Applied(replies),
+            RecoveredOutcome::Lost => SubBatchOutcome::Refused(Refusal::Unreachable),
+            RecoveredOutcome::Open | RecoveredOutcome::Unknown => SubBatchOutcome::Uncertain,
+        }
+    }
+
+    async fn find(&self, trace: Option<OutcomeTracker>, counts: impl Fn(&Replies) -> bool) -> RecoveredOutcome {
         let Some(trace) = trace else { return RecoveredOutcome::Unknown };
         if planted(Bug::OutcomeIsGuessed) {
             return RecoveredOutcome::Lost;
         }
-        let (until_ns, _recovering) = (self.now().boot_ns + WAIT_NS, Arc::clone(&self.recoveries));
+        let (until_ns, _recovering) = ((self.env.boot_ns)() + WAIT_NS, Arc::clone(&self.recoveries));
         let local = match trace.is_local() {
             true => self.recover_locally(&trace, &counts, until_ns).await,
             false => RecoveredOutcome::Unknown,
@@ -94,7 +119,7 @@ impl Dispatcher {
                 (_, RecoveredOutcome::Open) => {}
                 (_, outcome) => return outcome,
             }
-            if self.now().boot_ns >= until_ns {
+            if (self.env.boot_ns)() >= until_ns {
                 return RecoveredOutcome::Unknown;
             }
             self.pause_recovery(POLL_PAUSE).await;

@@ -6,9 +6,8 @@
 //! this node --outcome of 7?--> followers, if the leader's record is too young, as after a restart or a snapshot
 //! ```
 
-use super::fencing;
-use crate::Dispatcher;
-use crate::router::local::Submission;
+use super::{Outcomes, fencing};
+use crate::batch::Submission;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::select_ok;
@@ -28,12 +27,12 @@ const EXTRA_WAIT_NS: u64 = 1_000_000_000;
 /// How long followers get to apply the fence. They learn of its commit with the next heartbeat.
 const FOLLOWERS_TIMEOUT: Duration = Duration::from_secs(1);
 
-impl Dispatcher {
+impl Outcomes {
     /// Asks the leader for the final outcome of a shared request, which was sent at boot time `sent_ns`. Gives up a
     /// little after `until_ns`.
     pub async fn query_outcome(&self, trace: &OutcomeTracker, sent_ns: u64, until_ns: u64) -> RecoveredOutcome {
-        let until_ns = until_ns.max(self.now().boot_ns) + EXTRA_WAIT_NS;
-        while let Some(left_ns) = until_ns.checked_sub(self.now().boot_ns) {
+        let until_ns = until_ns.max((self.env.boot_ns)()) + EXTRA_WAIT_NS;
+        while let Some(left_ns) = until_ns.checked_sub((self.env.boot_ns)()) {
             let answer = self.env.timeout(Duration::from_nanos(left_ns), self.send_outcome_query(trace)).await;
             match answer.flatten().map(|recorded| self.conclude(recorded, sent_ns)) {
                 Some(Some(outcome)) => return outcome,
@@ -50,7 +49,7 @@ impl Dispatcher {
         match recorded {
             RecordedOutcome::Applied(replies) => Some(RecoveredOutcome::Applied(replies)),
             RecordedOutcome::AbsentFor(ns) => {
-                spans(ns, self.now().boot_ns.saturating_sub(sent_ns)).then_some(RecoveredOutcome::Lost)
+                spans(ns, (self.env.boot_ns)().saturating_sub(sent_ns)).then_some(RecoveredOutcome::Lost)
             }
         }
     }
@@ -85,7 +84,7 @@ impl Dispatcher {
         let partition = trace.partition();
         let (first, last) = self.abandon(trace);
         let query = OutcomeQuery { request_id: trace.request_id, term: trace.term, first, last };
-        let outcome = match self.leader_elsewhere(partition, partition.role()) {
+        let outcome = match self.routes.leader_elsewhere(partition, partition.role()) {
             Some(leader) => {
                 let request = Forward::new(partition.id(), ForwardKind::Outcome(query), Bytes::new(), 0);
                 Submission::Later(self.routes.forward(leader, request)).outcome().await

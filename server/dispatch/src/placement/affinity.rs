@@ -1,6 +1,6 @@
 //! LARDER AFFINITY.
 
-use crate::Dispatcher;
+use super::KeyPlacement;
 use larder_base::layout::{Layout, Pattern, RULES_MAX};
 use larder_commands::cluster::larder::affinity::{RuleList, RuleStatus};
 use larder_engine::client::session::Session;
@@ -48,12 +48,12 @@ fn reason(pattern: &Pattern, evidence: Option<&Evidence>) -> String {
     format!("learned from {transactions} distributed {kind}{with}")
 }
 
-impl Dispatcher {
+impl KeyPlacement {
     pub async fn affinity(&self, session: &Session, args: Args<'_>, out: &mut ReplyBuffer) {
         if session.user().is_some_and(|user| !user.reads_prefix(b"") || user.is_bound_to_databases()) {
             return out.error("NOPERM affinity rules name keys, and need the permission to read all keys");
         }
-        let Some(metadata) = self.routes.metadata() else {
+        let Some(metadata) = self.router.routes.metadata() else {
             return out.error("ERR affinity rules need a cluster");
         };
         let is = |at: usize, word: &str| args[at].eq_ignore_ascii_case(word.as_bytes());
@@ -63,7 +63,7 @@ impl Dispatcher {
             {
                 return Err(format!("no rule has the pattern {unknown}; see larder affinity list"));
             }
-            all.iter().for_each(|pattern| affinity.ban(pattern, self.env.unix_ms()));
+            all.iter().for_each(|pattern| affinity.ban(pattern, self.router.env.unix_ms()));
             Ok(())
         };
         let changed = match args.len() {
@@ -116,7 +116,7 @@ impl Dispatcher {
                 Err(error) => return Err(format!("the change is not confirmed, and may still take effect: {error}")),
             };
             while state.affinity.version < version
-                && self.env.timeout(APPLY_TIMEOUT, metadata.changed(&state)).await.is_some()
+                && self.router.env.timeout(APPLY_TIMEOUT, metadata.changed(&state)).await.is_some()
             {
                 state = metadata.state();
             }
@@ -130,7 +130,7 @@ impl Dispatcher {
     pub async fn list_rules(&self, state: &MetadataState) -> RuleList {
         let (sizes, map, is_unused) = (
             self.rule_sizes(&state.affinity).await.unwrap_or_default(),
-            self.routes.key_map(),
+            self.router.routes.key_map(),
             self.wants_one_partition(state),
         );
         let rules = state.affinity.rules.iter().map(|(pattern, Rule { group, evidence })| {
@@ -147,7 +147,7 @@ impl Dispatcher {
                 pattern: pattern.to_string(),
                 state: state.to_owned(),
                 partition: partition.map(|id| id.0),
-                leader: partition.and_then(|id| self.routes.leader(id)).map(|no| no.0),
+                leader: partition.and_then(|id| self.router.routes.leader(id)).map(|no| no.0),
                 keys: sizes.get(pattern).map(|(keys, _)| *keys),
                 bytes: sizes.get(pattern).map(|(_, bytes)| *bytes),
                 learned: evidence.is_some(),
@@ -168,7 +168,7 @@ impl Dispatcher {
             .affinity
             .bans
             .iter()
-            .filter_map(|(pattern, until)| Some((pattern, until.checked_sub(self.env.unix_ms())?)));
+            .filter_map(|(pattern, until)| Some((pattern, until.checked_sub(self.router.env.unix_ms())?)));
         list.notes.extend(bans.map(|(pattern, ms)| {
             format!("{pattern} was dropped or is too large, and is not learned for {}", time(ms / 1000))
         }));

@@ -1,7 +1,7 @@
 //! Affinity rules: feeds the learner with the samples of all nodes, and executes LARDER AFFINITY.
 
-use crate::Dispatcher;
-use crate::router::delivery::Delivery;
+use super::KeyPlacement;
+use crate::batch::Delivery;
 use larder_base::byte_reader::ByteReader;
 use larder_base::ids::{ClientId, PartitionId};
 use larder_base::layout::Pattern;
@@ -21,14 +21,15 @@ use tokio::sync::oneshot;
 /// How long the partitions may take to measure the rules.
 const SIZES_TIMEOUT: Duration = Duration::from_secs(3);
 
-impl Dispatcher {
+impl KeyPlacement {
     /// Learns and drops rules while this node is in charge of the key map, until it shuts down.
     pub async fn learn_affinity(this: Weak<Self>) {
         let mut learner = None;
-        while let Some(env) = this.upgrade().map(|this| this.env) {
+        while let Some(env) = this.upgrade().map(|this| this.router.env) {
             env.next_timer_tick(ROUND).await;
             let Some(this) = this.upgrade() else { return };
-            let is_wanted = this.node.settings().get(setting!("affinity-learning")) == "yes" && !this.tolerates_loss();
+            let is_wanted = this.router.node.settings().get(setting!("affinity-learning")) == "yes"
+                && !this.router.tolerates_loss();
             let needs_rules = |state: &MetadataState| {
                 state.keys.is_busy
                     || this.is_saturated.load(Relaxed)
@@ -51,8 +52,8 @@ impl Dispatcher {
     }
 
     async fn collect_samples(&self) -> Samples {
-        let mut all = vec![self.stats.operations.take()];
-        if let Some(replies) = self.node.ask_other_nodes(&PeerRequest::TakeSamples) {
+        let mut all = vec![self.router.stats.operations.take()];
+        if let Some(replies) = self.router.node.ask_other_nodes(&PeerRequest::TakeSamples) {
             all.extend(replies.await.iter().filter_map(|reply| Samples::decode(reply)));
         }
         Samples::join(&all)
@@ -61,7 +62,7 @@ impl Dispatcher {
     async fn learn(&self, mut learner: Learner, samples: Samples, state: &MetadataState) -> Option<Learner> {
         let Some(facts) = self.facts(&state.affinity).await else { return Some(learner) };
         let ((done, learned), mut affinity) = (oneshot::channel(), state.affinity.clone());
-        (self.env.work)(Box::new(move || {
+        (self.router.env.work)(Box::new(move || {
             let dropped = learner.observe(samples, &mut affinity, &facts);
             let _ = done.send((learner, affinity, dropped));
         }));
@@ -71,7 +72,7 @@ impl Dispatcher {
             affinity = facts.admit(&state.affinity, affinity);
             affinity.version += 1;
             // If this fails, the next round comes to the same result.
-            if self.routes.metadata()?.propose(MetadataCommand::SetAffinity(affinity.clone())).await.is_ok() {
+            if self.router.routes.metadata()?.propose(MetadataCommand::SetAffinity(affinity.clone())).await.is_ok() {
                 for (pattern, rule) in affinity.rules.iter().filter(|rule| !state.affinity.rules.contains(rule)) {
                     tracing::info!(%pattern, group = rule.group, "learned an affinity rule");
                 }
@@ -85,11 +86,12 @@ impl Dispatcher {
 
     /// `None` if the rules cannot be measured.
     pub(super) async fn facts(&self, affinity: &Affinity) -> Option<Facts> {
-        let (mut facts, map) = (Facts { now: self.env.unix_ms(), ..Facts::default() }, self.routes.key_map());
+        let (mut facts, map) =
+            (Facts { now: self.router.env.unix_ms(), ..Facts::default() }, self.router.routes.key_map());
         if !affinity.rules.is_empty() {
             facts.rule_bytes =
                 self.rule_sizes(affinity).await?.into_iter().map(|(it, (_, bytes))| (it, bytes)).collect();
-            let budgets = self.node.status().await.loads.into_values().map(|load| load.budget_bytes);
+            let budgets = self.router.node.status().await.loads.into_values().map(|load| load.budget_bytes);
             facts.node_bytes = budgets.filter(|bytes| *bytes > 0).min().unwrap_or(u64::MAX);
         }
         if let Some(last) = map.migrations.last().filter(|_| self.migration_lacks_memory()) {
@@ -101,10 +103,10 @@ impl Dispatcher {
 
     /// The keys and bytes of each rule, wherever they are now. `None` if a partition does not answer.
     pub(super) async fn rule_sizes(&self, affinity: &Affinity) -> Option<BTreeMap<Pattern, (u64, u64)>> {
-        let (map, patterns) = (self.routes.key_map(), || affinity.rules.iter().map(|(pattern, _)| pattern));
+        let (map, patterns) = (self.router.routes.key_map(), || affinity.rules.iter().map(|(pattern, _)| pattern));
         let partitions = match () {
             () if affinity.rules.is_empty() => BTreeSet::new(),
-            () if self.routes.is_merged() => [PartitionId(0)].into(),
+            () if self.router.routes.is_merged() => [PartitionId(0)].into(),
             () if map.is_settled() && patterns().eq(map.layout.rules.iter().map(|(pattern, _)| pattern)) => {
                 map.layout.rules.iter().map(|(_, partition)| *partition).collect()
             }
@@ -112,10 +114,14 @@ impl Dispatcher {
         };
         let words: Vec<Vec<u8>> = patterns().map(|it| [&[it.is_prefix.into()], &it.bytes[..]].concat()).collect();
         let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
-        let steps: Vec<_> =
-            partitions.into_iter().map(|id| self.keyless_step(id, &RULE_SIZES, &words, ClientId::NONE)).collect();
+        let steps: Vec<_> = partitions
+            .into_iter()
+            .map(|id| self.router.keyless_step(id, &RULE_SIZES, &words, ClientId::NONE))
+            .collect();
         let mut sizes: BTreeMap<_, _> = patterns().map(|pattern| (pattern.clone(), (0, 0))).collect();
-        for delivery in self.env.timeout(SIZES_TIMEOUT, self.deliver_all(&steps, self.now())).await? {
+        for delivery in
+            self.router.env.timeout(SIZES_TIMEOUT, self.router.deliver_all(&steps, self.router.now())).await?
+        {
             let Delivery::Applied(replies) = delivery else { return None };
             let mut reader = ByteReader::new(string_of(replies.get(0))?);
             for (keys, bytes) in sizes.values_mut() {

@@ -1,6 +1,6 @@
 //! Executes the decisions of the load balancer.
 
-use crate::Dispatcher;
+use super::KeyPlacement;
 use larder_base::ids::PartitionId;
 use larder_base::map_epoch::KeyOrder;
 use larder_cluster::load::{Action, Balancer, Facts, ROUND};
@@ -9,20 +9,20 @@ use larder_metadata::MetadataCommand;
 use std::sync::Weak;
 use std::sync::atomic::Ordering::Relaxed;
 
-impl Dispatcher {
+impl KeyPlacement {
     /// Splits and merges partitions by their load while this node is in charge of the key map, until it shuts down.
     pub async fn balance_load(this: Weak<Self>) {
         let mut balancer = Balancer::default();
-        while let Some(env) = this.upgrade().map(|this| this.env) {
+        while let Some(env) = this.upgrade().map(|this| this.router.env) {
             env.next_timer_tick(ROUND).await;
             let Some(this) = this.upgrade() else { return };
-            if !this.partition(PartitionId(0)).leads() {
+            if !this.router.partition(PartitionId(0)).leads() {
                 balancer.skip();
             }
             let Some(state) = this.state_if_in_charge() else { continue };
             let (status, split_seconds) =
-                (this.node.status().await, this.node.settings().number(setting!("split-after")));
-            let map = this.routes.key_map();
+                (this.router.node.status().await, this.router.node.settings().number(setting!("split-after")));
+            let map = this.router.routes.key_map();
             let is_migrating =
                 !map.migrations.is_empty() || state.plan.as_ref().is_some_and(|plan| plan.version > map.plan_version);
             let facts = Facts {
@@ -41,7 +41,7 @@ impl Dispatcher {
     }
 
     async fn execute_action(&self, action: Action) -> Option<()> {
-        let metadata = self.routes.metadata()?;
+        let metadata = self.router.routes.metadata()?;
         match action {
             Action::Split(partition, plan) => {
                 metadata.propose(MetadataCommand::PlanLayout(plan)).await.ok()?;

@@ -4,11 +4,12 @@
 //! first partition, and fails if a participant has had another change since. So a migrator has no state that must
 //! survive, and two of them do no harm.
 
-use crate::Dispatcher;
+use super::KeyPlacement;
 use crate::arguments::Commands;
+use crate::batch::{Failure, own_keys};
+use crate::commit::AbortReason;
 use crate::commit::attempt::Attempt;
-use crate::coordinator::{Setback, own_keys, reply_at};
-use crate::router::delivery::Failure;
+use crate::replies::reply_at;
 use bytes::{Bytes, BytesMut};
 use futures::FutureExt;
 use larder_base::ids::{ClientId, DatabaseNo, NodeNo, PartitionId};
@@ -56,7 +57,7 @@ const POLL_PAUSE: Duration = Duration::from_millis(1);
 
 /// A change of the key map whose participants are locked.
 struct Change<'a> {
-    dispatcher: &'a Dispatcher,
+    placement: &'a KeyPlacement,
     attempt: Attempt<'a>,
     /// What each participant runs before it sets its map.
     programs: BTreeMap<PartitionId, BytesMut>,
@@ -74,18 +75,19 @@ fn push(program: &mut BytesMut, spec: &'static CommandSpec, database: DatabaseNo
 impl<'a> Change<'a> {
     /// Locks the keys whose owners differ between two maps, in the first partition and `others`.
     async fn begin(
-        dispatcher: &'a Dispatcher,
+        placement: &'a KeyPlacement,
         (map, next): (&KeyMap, &KeyMap),
         mut others: BTreeSet<PartitionId>,
-    ) -> Result<Self, Setback> {
+    ) -> Result<Self, AbortReason> {
         let intent = Intent { commit_partition: PartitionId(0), waits: false, mode: LockMode::Keys, writes: true };
-        let (mut attempt, next) = (Attempt::begin(dispatcher, intent), Arc::new(next.clone()));
+        let (mut attempt, next) = (Attempt::begin(&placement.resolver, intent), Arc::new(next.clone()));
         attempt.awaits_apply = true;
         others.insert(intent.commit_partition);
         // No key is locked for a step that a partition without a majority would hold up.
-        let now_ns = dispatcher.now().boot_ns;
-        let doubtful: Vec<_> = others.iter().copied().filter(|id| !dispatcher.is_responsive(*id, now_ns)).collect();
-        dispatcher.until_free(&doubtful, Some(&[])).await.map_err(Setback::Failed)?;
+        let now_ns = placement.router.now().boot_ns;
+        let doubtful: Vec<_> =
+            others.iter().copied().filter(|id| !placement.router.liveness.is_responsive(*id, now_ns)).collect();
+        placement.router.until_free(&doubtful, Some(&[])).await.map_err(AbortReason::Failed)?;
         let requests = others.iter().map(|&partition| {
             let (mut bytes, next) = (BytesMut::new(), Ownership { partition, map: Arc::clone(&next) }.encode());
             attempt.encode_prepare(&mut bytes, (DatabaseNo::FIRST, false), b"", &[]);
@@ -101,11 +103,11 @@ impl<'a> Change<'a> {
         let requests = requests.collect();
         attempt.ask(requests).await?;
         let programs = others.into_iter().map(|id| (id, BytesMut::new())).collect();
-        Ok(Self { dispatcher, attempt, programs, partitions: map.partition_count(), exempt: BTreeSet::new() })
+        Ok(Self { placement, attempt, programs, partitions: map.partition_count(), exempt: BTreeSet::new() })
     }
 
     /// The first locked items from a scan position on, once earlier transactions have released them.
-    async fn list(&mut self, source: PartitionId, from: u64) -> Result<Listing, Setback> {
+    async fn list(&mut self, source: PartitionId, from: u64) -> Result<Listing, AbortReason> {
         let (mut bytes, id) = (BytesMut::new(), self.attempt.id.to_bytes());
         encoded_batch::encode_words(
             &mut bytes,
@@ -115,15 +117,20 @@ impl<'a> Change<'a> {
         );
         for _ in 0..POLLS_MAX {
             if let Some(listing) = string_of(self.attempt.ask(vec![(source, bytes.clone())]).await?[0].get(0)) {
-                return Listing::decode(listing).ok_or(Setback::Aborted);
+                return Listing::decode(listing).ok_or(AbortReason::Aborted);
             }
-            (self.dispatcher.env.sleep)(POLL_PAUSE).await;
+            (self.placement.router.env.sleep)(POLL_PAUSE).await;
         }
-        Err(Setback::HeldUp(source))
+        Err(AbortReason::HeldUp(source))
     }
 
     /// Moves items to their owners under `next`, and commits that map.
-    async fn transfer(mut self, source: PartitionId, items: &[ListedItem], mut next: KeyMap) -> Result<(), Setback> {
+    async fn transfer(
+        mut self,
+        source: PartitionId,
+        items: &[ListedItem],
+        mut next: KeyMap,
+    ) -> Result<(), AbortReason> {
         let (mut exports, mut imports) = (BytesMut::new(), BTreeMap::<_, BytesMut>::new());
         for item in items {
             encoded_batch::encode_words(&mut exports, &EXPORT, own_keys(item.database), [&item.key[..]]);
@@ -134,26 +141,26 @@ impl<'a> Change<'a> {
         for (at, item) in items.iter().enumerate() {
             let (exported, program) =
                 (reply_at(&replies, at), imports.entry(next.partition_of(&item.key)).or_default());
-            push(program, &IMPORT, item.database, &[&item.key, string_of(&exported).ok_or(Setback::Aborted)?]);
+            push(program, &IMPORT, item.database, &[&item.key, string_of(&exported).ok_or(AbortReason::Aborted)?]);
         }
         drop(replies);
         next.scan_epoch |= u64::from(imports.keys().any(|target| *target < source));
         let imports: Vec<(_, Bytes)> = imports.into_iter().map(|(id, program)| (id, program.freeze())).collect();
         let grows = imports.iter().any(|(target, _)| !self.exempt.contains(target));
         self.attempt.prepare_programs(imports, grows.then_some(first.database)).await?;
-        let stats = &self.dispatcher.stats;
+        let stats = &self.placement.router.stats;
         self.commit(next).await?;
         stats.migrated_keys.fetch_add(items.len() as u64, Relaxed);
         stats.migrated_bytes.fetch_add(items.iter().map(|item| item.bytes as u64).sum(), Relaxed);
         Ok(())
     }
 
-    async fn commit(self, mut next: KeyMap) -> Result<(), Setback> {
-        next.version = self.dispatcher.now().tick.max(next.version + 1);
+    async fn commit(self, mut next: KeyMap) -> Result<(), AbortReason> {
+        next.version = self.placement.router.now().tick.max(next.version + 1);
         next.changed_at.extend(self.programs.keys().map(|partition| (*partition, next.version)));
         let next = Arc::new(next);
         // They cannot change while the first partition has this step's lock.
-        let feeds = self.dispatcher.partition(PartitionId(0)).locked().await.keyspace.export_feeds();
+        let feeds = self.placement.router.partition(PartitionId(0)).locked().await.keyspace.export_feeds();
         let programs = self.programs.into_iter().map(|(partition, mut program)| {
             let words: [&[u8]; 2] = [&Ownership { partition, map: Arc::clone(&next) }.encode(), &feeds];
             push(&mut program, &SET_MAP, DatabaseNo::FIRST, &words[..1 + usize::from(partition.0 >= self.partitions)]);
@@ -161,7 +168,7 @@ impl<'a> Change<'a> {
         });
         let programs = programs.collect();
         self.attempt.commit(programs, &[], ClientId::NONE).await?;
-        self.dispatcher.routes.observe_key_map(&next);
+        self.placement.router.routes.observe_key_map(&next);
         Ok(())
     }
 }
@@ -183,64 +190,66 @@ impl Migrator {
     }
 
     /// Takes the next step, and returns whether there was one. `None` if it has failed.
-    pub async fn advance(&mut self, dispatcher: &Dispatcher, state: &MetadataState) -> Option<bool> {
+    pub async fn advance(&mut self, placement: &KeyPlacement, state: &MetadataState) -> Option<bool> {
         if let Some(left) = self.skips_left.checked_sub(1) {
             self.skips_left = left;
             return Some(false);
         }
-        let Some(plan) = state.plan.as_ref().filter(|_| !dispatcher.routes.is_merged()) else { return Some(false) };
-        let result = self.step(dispatcher, state, plan).await;
+        let Some(plan) = state.plan.as_ref().filter(|_| !placement.router.routes.is_merged()) else {
+            return Some(false);
+        };
+        let result = self.step(placement, state, plan).await;
         self.failures = if result.is_ok() { 0 } else { self.failures + 1 };
-        self.was_out_of_memory = matches!(result, Err(Setback::Failed(Failure::OutOfMemory)));
-        if let (Err(setback), STALLED_FAILURES..) = (result, self.failures) {
+        self.was_out_of_memory = matches!(result, Err(AbortReason::Failed(Failure::OutOfMemory)));
+        if let (Err(reason), STALLED_FAILURES..) = (result, self.failures) {
             static STALLED: WarningLimiter = WarningLimiter::new();
             if let Some(silent) = STALLED.may_repeat() {
-                let reason = match setback {
-                    Setback::Failed(Failure::OutOfMemory) => "their new partition has no memory for them",
-                    Setback::Failed(Failure::TooLarge) => "too many of them are too large",
+                let reason = match reason {
+                    AbortReason::Failed(Failure::OutOfMemory) => "their new partition has no memory for them",
+                    AbortReason::Failed(Failure::TooLarge) => "too many of them are too large",
                     _ => "a partition takes no writes, or is locked",
                 };
                 tracing::warn!(silent, "keys cannot migrate, and are served where they are: {reason}");
             }
             self.skips_left = STALLED_SKIPS;
-            let _ = release_scans(dispatcher, &dispatcher.routes.key_map()).await;
+            let _ = release_scans(placement, &placement.router.routes.key_map()).await;
         }
         result.ok()
     }
 
     async fn step(
         &mut self,
-        dispatcher: &Dispatcher,
+        placement: &KeyPlacement,
         state: &MetadataState,
         plan: &LayoutPlan,
-    ) -> Result<bool, Setback> {
-        let map = &*dispatcher.routes.key_map();
+    ) -> Result<bool, AbortReason> {
+        let map = &*placement.router.routes.key_map();
         let migrations_max = if self.failures < STALLED_FAILURES { MIGRATIONS_MAX } else { STALLED_MIGRATIONS_MAX };
         if map.plan_version < plan.version && map.migrations.len() < migrations_max && are_replicated(state, plan, map)
         {
             let mut next = KeyMap { plan_version: plan.version, ..map.clone() };
             next.migrations.push(Migration { layout: plan.layout.clone(), cursor: (PartitionId(0), 0) });
-            Change::begin(dispatcher, (map, &next), next.partitions()).await?.commit(next).await?;
+            Change::begin(placement, (map, &next), next.partitions()).await?.commit(next).await?;
         } else if let Some(last) = map.migrations.last() {
             match map.transfers().first() {
-                Some(&(source, _)) => self.move_range(dispatcher, state, map, last.cursor.max((source, 0))).await?,
+                Some(&(source, _)) => self.move_range(placement, state, map, last.cursor.max((source, 0))).await?,
                 None => {
                     let (layout, scan_epoch) = (last.layout.clone(), map.scan_epoch.next_multiple_of(2));
                     let next = KeyMap { layout, scan_epoch, migrations: Vec::new(), ..map.clone() };
-                    Change::begin(dispatcher, (map, &next), map.partitions()).await?.commit(next).await?;
+                    Change::begin(placement, (map, &next), map.partitions()).await?.commit(next).await?;
                     tracing::info!(too_large = map.pins.len(), "keys have migrated");
-                    request_checkpoint(dispatcher);
+                    request_checkpoint(placement);
                 }
             }
         } else if map.is_moving_back() {
-            release_scans(dispatcher, map).await?;
+            release_scans(placement, map).await?;
         } else if !map.pins.is_empty() {
             // An operator who wants merged keys would otherwise wait for ever.
-            let bytes_max = if state.keys.stay_merged { usize::MAX } else { item_bytes_max(dispatcher) };
-            return self.unpin(dispatcher, map, bytes_max).await;
+            let bytes_max = if state.keys.stay_merged { usize::MAX } else { item_bytes_max(placement) };
+            return self.unpin(placement, map, bytes_max).await;
         } else {
             if let Some(metadata) =
-                dispatcher.routes.metadata().filter(|_| !plan.is_reached && map.plan_version == plan.version)
+                placement.router.routes.metadata().filter(|_| !plan.is_reached && map.plan_version == plan.version)
             {
                 // After a failure, the next call reports it again.
                 let _ = metadata.propose(MetadataCommand::LayoutReached(plan.version)).await;
@@ -252,14 +261,14 @@ impl Migrator {
 
     async fn move_range(
         &mut self,
-        dispatcher: &Dispatcher,
+        placement: &KeyPlacement,
         state: &MetadataState,
         map: &KeyMap,
         (source, from): (PartitionId, u64),
-    ) -> Result<(), Setback> {
+    ) -> Result<(), AbortReason> {
         let locked = self.width.filter(|_| from > 0).map_or(END / 4, |width| 2 * width).min(END - from) + from;
         let others = map.transfers().into_iter().filter(|(from, _)| *from == source).flat_map(<[_; 2]>::from).collect();
-        let mut change = Change::begin(dispatcher, (map, &map.advanced((source, locked))), others).await?;
+        let mut change = Change::begin(placement, (map, &map.advanced((source, locked))), others).await?;
         let (mut end, mut items) = (from, Vec::new());
         for _ in 0..LISTINGS_MAX {
             let listing = change.list(source, end).await?;
@@ -275,34 +284,33 @@ impl Migrator {
         let (mut bytes, step_bytes) = (0, if self.was_out_of_memory { EXEMPT_STEP_BYTES } else { STEP_BYTES });
         let last = items.iter().find(|item| {
             bytes += item.bytes;
-            bytes >= step_bytes.min(item_bytes_max(dispatcher))
+            bytes >= step_bytes.min(item_bytes_max(placement))
         });
         let end = last.map_or(END, |item| map.position(&item.key) + 1).min(end).min(locked);
         items.truncate(items.partition_point(|item| map.position(&item.key) < end));
         let mut next = map.advanced((source, end));
-        let too_large =
-            items.iter().filter(|item| item.bytes > item_bytes_max(dispatcher) && map.pins.len() < PINS_MAX);
+        let too_large = items.iter().filter(|item| item.bytes > item_bytes_max(placement) && map.pins.len() < PINS_MAX);
         next.pins.extend(too_large.map(|item| (item.key.clone(), source)));
         items.retain(|item| !next.pins.contains_key(&item.key));
         // A large item ends a step early, which says little about the next.
         self.width = Some((end - from).max(self.width.unwrap_or(0) / 2));
         let bytes: usize = items.iter().map(|item| item.bytes).sum();
         if self.was_out_of_memory && bytes <= 2 * EXEMPT_STEP_BYTES {
-            change.exempt = targets_with_memory(dispatcher, state, source, bytes as u64).await;
+            change.exempt = targets_with_memory(placement, state, source, bytes as u64).await;
         }
         change.transfer(source, &items, next).await
     }
 
     /// Moves one of the pinned keys, if it has shrunk or is in its place.
-    async fn unpin(&mut self, dispatcher: &Dispatcher, map: &KeyMap, bytes_max: usize) -> Result<bool, Setback> {
-        let now_ns = dispatcher.now().boot_ns;
+    async fn unpin(&mut self, placement: &KeyPlacement, map: &KeyMap, bytes_max: usize) -> Result<bool, AbortReason> {
+        let now_ns = placement.router.now().boot_ns;
         let due = map.pins.iter().nth(self.unpin_turn % map.pins.len()).filter(|_| now_ns >= self.unpin_due_ns);
         let Some((key, &source)) = due else { return Ok(false) };
         let mut next = map.clone();
         next.pins.remove(key);
         // Partitions know that no hash tag is divided only if they learn of the end of the last pin.
         let others = if next.pins.is_empty() { map.partitions() } else { [source, next.partition_of(key)].into() };
-        let mut change = Change::begin(dispatcher, (map, &next), others).await?;
+        let mut change = Change::begin(placement, (map, &next), others).await?;
         let items = change.list(source, map.position(key)).await?.items;
         if items.iter().any(|item| item.bytes > bytes_max) {
             (self.unpin_due_ns, self.unpin_turn) = (now_ns + UNPIN_PERIOD_NS, self.unpin_turn + 1);
@@ -315,12 +323,12 @@ impl Migrator {
 /// The partitions whose nodes have memory for `bytes` more, or hold `source` too and so gain nothing. Otherwise a full
 /// node would block the migration that relieves it.
 async fn targets_with_memory(
-    dispatcher: &Dispatcher,
+    placement: &KeyPlacement,
     state: &MetadataState,
     source: PartitionId,
     bytes: u64,
 ) -> BTreeSet<PartitionId> {
-    let loads = dispatcher.node.status().await.loads;
+    let loads = placement.router.node.status().await.loads;
     let nodes = |id| state.partition(id).into_iter().flat_map(|record| record.replicas()).map(|replica| replica.node);
     // The margin covers the age of the reports.
     let is_fine = |no: NodeNo| {
@@ -330,24 +338,24 @@ async fn targets_with_memory(
     (0..state.partitions.len() as u16).map(PartitionId).filter(|id| nodes(*id).all(is_fine)).collect()
 }
 
-fn item_bytes_max(dispatcher: &Dispatcher) -> usize {
-    ITEM_BYTES_MAX.min(request_bytes_max(dispatcher.node.settings().live()) / 4)
+fn item_bytes_max(placement: &KeyPlacement) -> usize {
+    ITEM_BYTES_MAX.min(request_bytes_max(placement.router.node.settings().live()) / 4)
 }
 
 /// Without a write-ahead log, the keys that have moved are in no checkpoint of their new partitions.
-fn request_checkpoint(dispatcher: &Dispatcher) {
-    if !dispatcher.routes.has_wal() && !dispatcher.node.settings().get(setting!("save")).is_empty() {
-        (dispatcher.env.spawn)(dispatcher.node.save(CheckpointRequest::Queue, true).map(drop).boxed());
+fn request_checkpoint(placement: &KeyPlacement) {
+    if !placement.router.routes.has_wal() && !placement.router.node.settings().get(setting!("save")).is_empty() {
+        (placement.router.env.spawn)(placement.router.node.save(CheckpointRequest::Queue, true).map(drop).boxed());
     }
 }
 
 /// Records that keys no longer move behind the cursors of scans, which wait for that.
-async fn release_scans(dispatcher: &Dispatcher, map: &KeyMap) -> Result<(), Setback> {
+async fn release_scans(placement: &KeyPlacement, map: &KeyMap) -> Result<(), AbortReason> {
     if !map.is_moving_back() {
         return Ok(());
     }
     let next = KeyMap { scan_epoch: map.scan_epoch + 1, ..map.clone() };
-    Change::begin(dispatcher, (map, &next), BTreeSet::new()).await?.commit(next).await
+    Change::begin(placement, (map, &next), BTreeSet::new()).await?.commit(next).await
 }
 
 /// Whether the partitions that a plan adds have all their replicas. A new one begins with a single replica.

@@ -10,44 +10,91 @@ pub mod load;
 pub mod migration;
 pub mod mode;
 
-use crate::Dispatcher;
-use crate::coordinator::Migrator;
-use crate::router::delivery::{Delivery, Failure};
+use crate::batch::{Delivery, Failure};
+use crate::commit::Resolver;
+use crate::commit::attempt::Attempt;
+use crate::router::Router;
+use crate::router::key_map::POLL_TIMEOUT;
 use crate::scan_step::parse_step;
 use bytes::BytesMut;
-use futures::future::{BoxFuture, join_all, try_join_all};
+use futures::FutureExt;
+use futures::future::{BoxFuture, select_all, try_join_all};
 use larder_base::ids::{ClientId, DatabaseNo, PartitionId};
 use larder_base::planted::{Bug, planted};
 use larder_cluster::placement::layout;
 use larder_commands::generic::scan::SCAN;
 use larder_engine::exec::encoded_batch::{self, CommandOptions};
-use larder_engine::internal::migration::{GET_MAP, REPAIR_MAP, encode_restore, needs_repair};
-use larder_engine::internal::transaction::claims;
-use larder_engine::internal::transaction::reads::string_of;
+use larder_engine::internal::migration::{REPAIR_MAP, encode_restore, needs_repair};
+use larder_engine::internal::transaction::Intent;
 use larder_keyspace::Scope;
 use larder_keyspace::key_map::{KeyMap, Ownership};
+use larder_keyspace::transactions::LockMode;
 use larder_metadata::{MetadataCommand, MetadataState};
 use larder_protocol::{Slot, slot_of};
 use larder_replication::partition::Role;
+use migration::Migrator;
 use std::collections::BTreeMap;
-use std::sync::atomic::AtomicUsize;
+use std::convert::Infallible;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 const PERIOD: Duration = Duration::from_millis(250);
-/// How long a background task waits for the key map of a partition.
-const POLL_TIMEOUT: Duration = Duration::from_millis(750);
 /// How often, and at what interval, a write to whole databases checks whether all partitions are repaired.
 const REPAIR_POLLS_MAX: u32 = 100;
 const REPAIR_POLL_PAUSE: Duration = Duration::from_millis(50);
 /// Nodes and rules must be unchanged for this many periods before a new layout is planned.
 const STABLE_PERIODS: u32 = 4;
 
-impl Dispatcher {
+/// Decides where keys are: the mode, the layout and the affinity rules.
+pub struct KeyPlacement {
+    router: Arc<Router>,
+    resolver: Arc<Resolver>,
+    /// Boot time until which keys are not merged just to store keyspace notifications.
+    notifications_suspended_until_ns: AtomicU64,
+    /// Whether the learner has had the time to find the rules that sharded mode needs.
+    has_learned: AtomicBool,
+    /// Whether the migration that this node is in charge of has stalled for lack of memory.
+    migration_lacks_memory: AtomicBool,
+    /// Whether a partition is saturated, so that even single-partition mode may need affinity rules soon.
+    is_saturated: AtomicBool,
+}
+
+impl KeyPlacement {
+    pub(crate) fn new(router: &Arc<Router>, resolver: &Arc<Resolver>) -> Self {
+        Self {
+            router: Arc::clone(router),
+            resolver: Arc::clone(resolver),
+            notifications_suspended_until_ns: AtomicU64::new(0),
+            has_learned: false.into(),
+            migration_lacks_memory: false.into(),
+            is_saturated: false.into(),
+        }
+    }
+
+    /// Keeps keys from migrating until the result is dropped, by a barrier in the first partition alone.
+    pub async fn suspend_migration(&self) -> Option<impl Send + Sync + use<'_>> {
+        let intent = Intent { commit_partition: PartitionId(0), waits: true, mode: LockMode::Barrier, writes: false };
+        let mut attempt = Attempt::begin(&self.resolver, intent);
+        attempt.lock_partitions(&[PartitionId(0)], None).await.ok().map(|()| attempt)
+    }
+
+    /// Ends a suspension as soon as a partition has no leader: its holder waits for that one, and with it every
+    /// transaction in the first partition.
+    pub async fn lift_if_held_up(&self, suspension: &mut Option<impl Send>) -> Infallible {
+        if suspension.is_some() {
+            let partitions = self.router.routes.key_map().partitions().into_iter();
+            select_all(partitions.map(|id| self.router.liveness.until_leaderless(self.router.partition(id)).boxed()))
+                .await;
+            *suspension = None;
+        }
+        std::future::pending().await
+    }
+
     /// The background tasks that learn rules, balance load, plan layouts, migrate keys and complete merges.
-    pub fn key_map_tasks(&self) -> [BoxFuture<'static, ()>; 5] {
-        let this = || self.this.clone();
+    pub fn tasks(self: &Arc<Self>) -> [BoxFuture<'static, ()>; 5] {
+        let this = || Arc::downgrade(self);
         [
             Box::pin(Self::learn_affinity(this())),
             Box::pin(Self::balance_load(this())),
@@ -57,64 +104,29 @@ impl Dispatcher {
         ]
     }
 
-    /// Adopts the key map of a partition, if that is later. The first partition always has the latest.
-    pub fn refresh_key_map(&self, from: PartitionId) -> BoxFuture<'_, Result<Arc<KeyMap>, Failure>> {
-        Box::pin(async move {
-            self.key_map_of(from, self.routes.key_map_version()).await?;
-            Ok(self.routes.key_map())
-        })
-    }
-
-    /// The key map of a partition, if that is later than the version `known`. This node adopts it if it is the latest.
-    async fn key_map_of(&self, id: PartitionId, known: u64) -> Result<Option<Arc<KeyMap>>, Failure> {
-        let step = self.keyless_step(id, &GET_MAP, &[&known.to_le_bytes()], ClientId::NONE);
-        match self.deliver(&step, self.now()).await {
-            Delivery::Applied(replies) if !replies.bytes.starts_with(b"-") => {
-                let map = string_of(replies.get(0)).and_then(KeyMap::decode).map(Arc::new);
-                Ok(map.inspect(|map| self.routes.observe_key_map(map)))
-            }
-            _ => Err(Failure::Down),
-        }
-    }
-
     /// Waits until no partition may still get saved keys back, which would undo a flush.
     pub async fn until_repaired(&self) -> Result<(), Failure> {
         let may_restore = |state: &Arc<MetadataState>| {
             let had_loss = state.partitions.iter().any(|record| record.last_loss.is_some());
-            had_loss && state.plan.is_some() && state.restores_moved_keys() && !self.routes.is_merged()
+            had_loss && state.plan.is_some() && state.restores_moved_keys() && !self.router.routes.is_merged()
         };
-        if !self.routes.metadata().map(|it| it.state()).as_ref().is_some_and(may_restore) {
+        if !self.router.routes.metadata().map(|it| it.state()).as_ref().is_some_and(may_restore) {
             return Ok(());
         }
-        self.survey_key_maps().await;
+        self.router.survey_key_maps().await;
         for _ in 0..REPAIR_POLLS_MAX {
-            let latest = self.routes.key_map();
+            let latest = self.router.routes.key_map();
             let has_all = async |id| {
-                let own = self.key_map_of(id, 0).await?;
+                let own = self.router.key_map_of(id, 0).await?;
                 Ok(own.map_or(0, |map| map.last_change_of(id)) >= latest.last_change_of(id))
             };
             let all: Result<Vec<bool>, Failure> = try_join_all(latest.partitions().into_iter().map(has_all)).await;
             if !all?.contains(&false) {
                 return Ok(());
             }
-            (self.env.sleep)(REPAIR_POLL_PAUSE).await;
+            (self.router.env.sleep)(REPAIR_POLL_PAUSE).await;
         }
         Err(Failure::Down)
-    }
-
-    /// The key map as of now. Asks no partition where keys cannot have migrated.
-    pub async fn current_key_map(&self) -> Result<Arc<KeyMap>, Failure> {
-        match self.routes.metadata().map(|metadata| metadata.state()) {
-            Some(state) if state.plan.is_some() || state.nodes.len() > 1 => self.refresh_key_map(PartitionId(0)).await,
-            _ => Ok(self.routes.key_map()),
-        }
-    }
-
-    /// After a partition has refused a batch as misrouted: whether this node knows another way for it. If not, the
-    /// partition has lost data and awaits its repair.
-    pub async fn has_migrated(&self, partition: PartitionId, batch: &[u8]) -> bool {
-        let is_elsewhere = |map| claims::is_misrouted(Some(&Ownership { partition, map }), batch);
-        is_elsewhere(self.routes.key_map()) || self.refresh_key_map(partition).await.is_ok_and(is_elsewhere)
     }
 
     /// Visits the keys of a slot that rules or a migration have put outside of its partition. `None` if a partition
@@ -125,8 +137,10 @@ impl Dispatcher {
         slot: Slot,
         mut visit: impl FnMut(&[u8]),
     ) -> Option<()> {
-        let (map, options) =
-            (self.routes.key_map(), CommandOptions { database, scope: Scope::OwnOnly, ..CommandOptions::default() });
+        let (map, options) = (
+            self.router.routes.key_map(),
+            CommandOptions { database, scope: Scope::OwnOnly, ..CommandOptions::default() },
+        );
         let may_have = |id: &PartitionId| {
             map.holds_groups(*id)
                 || map.layouts().any(|it| it.slots.partition_of(slot) == *id)
@@ -148,7 +162,8 @@ impl Dispatcher {
                     options,
                     [position.to_string().as_bytes(), b"COUNT", b"1000"],
                 );
-                let Delivery::Applied(replies) = self.deliver(&self.step(id, bytes, ClientId::NONE), self.now()).await
+                let Delivery::Applied(replies) =
+                    self.router.deliver(&self.router.step(id, bytes, ClientId::NONE), self.router.now()).await
                 else {
                     return None;
                 };
@@ -161,14 +176,12 @@ impl Dispatcher {
         Some(())
     }
 
-    /// Whether lost partitions restart empty (`on-partition-loss miss`).
-    pub fn tolerates_loss(&self) -> bool {
-        self.routes.metadata().is_some_and(|metadata| metadata.state().tolerates_loss())
-    }
-
     /// The metadata state, if this node is the one that decides on the key map.
     pub fn state_if_in_charge(&self) -> Option<Arc<MetadataState>> {
-        self.has_lease(self.partition(PartitionId(0))).then_some(self.routes.metadata()?.state())
+        self.router
+            .liveness
+            .has_lease(self.router.partition(PartitionId(0)))
+            .then_some(self.router.routes.metadata()?.state())
     }
 
     pub fn migration_lacks_memory(&self) -> bool {
@@ -179,9 +192,10 @@ impl Dispatcher {
     async fn maintain_key_map(this: Weak<Self>) {
         let (mut migrator, mut needs_survey, mut waits) = (Migrator::default(), true, BTreeMap::new());
         while let Some(this) = this.upgrade() {
-            let (env, begun_ns, mut has_advanced) = (this.env, this.now().boot_ns, false);
-            if let Some(planned) = this.routes.metadata().and_then(|it| Some(it.state().plan.as_ref()?.version)) {
-                needs_survey = needs_survey && !this.survey_key_maps().await;
+            let (env, begun_ns, mut has_advanced) = (this.router.env, this.router.now().boot_ns, false);
+            if let Some(planned) = this.router.routes.metadata().and_then(|it| Some(it.state().plan.as_ref()?.version))
+            {
+                needs_survey = needs_survey && !this.router.survey_key_maps().await;
                 this.follow_key_map(planned, &mut waits).await;
                 if let Some(state) = this.state_if_in_charge() {
                     let advanced = migrator.advance(&this, &state).await;
@@ -192,31 +206,24 @@ impl Dispatcher {
                 this.migration_lacks_memory.store(migrator.lacks_memory(), Relaxed);
             }
             // A migration takes a third of the time.
-            let pause = 2 * Duration::from_nanos(this.now().boot_ns.saturating_sub(begun_ns));
+            let pause = 2 * Duration::from_nanos(this.router.now().boot_ns.saturating_sub(begun_ns));
             drop(this);
             if has_advanced { (env.sleep)(pause.min(PERIOD)).await } else { env.next_timer_tick(PERIOD).await }
         }
     }
 
-    /// Asks all partitions for their maps, since the first may have lost its own. Returns whether all have answered.
-    /// A node does this before it serves clients: a partition that has lost data accepts what an outdated map sends it.
-    pub async fn survey_key_maps(&self) -> bool {
-        let ask = |id| self.env.timeout(POLL_TIMEOUT, self.refresh_key_map(PartitionId(id)));
-        join_all((0..self.routes.partitions().len() as u16).map(ask)).await.iter().all(|map| matches!(map, Some(Ok(_))))
-    }
-
     /// Learns of later maps, and repairs the partitions led here that have lost theirs. `waits` has the boot time
     /// since which each repair has waited.
     async fn follow_key_map(&self, planned: u64, waits: &mut BTreeMap<PartitionId, u64>) {
-        let known = self.routes.key_map();
+        let known = self.router.routes.key_map();
         if known.plan_version < planned || !known.is_settled() || known.is_moving_back() {
-            self.env.timeout(POLL_TIMEOUT, self.refresh_key_map(PartitionId(0))).await;
+            self.router.env.timeout(POLL_TIMEOUT, self.router.refresh_key_map(PartitionId(0))).await;
         }
         let mut behind = Vec::new();
-        for partition in self.routes.partitions().iter() {
+        for partition in self.router.routes.partitions().iter() {
             let Some(state) = partition.enter().filter(|state| !state.has_uncommitted()) else { continue };
-            state.keyspace.transactions().ownership().inspect(|own| self.routes.observe_key_map(&own.map));
-            let later = Ownership { partition: partition.id(), map: self.routes.key_map() };
+            state.keyspace.transactions().ownership().inspect(|own| self.router.routes.observe_key_map(&own.map));
+            let later = Ownership { partition: partition.id(), map: self.router.routes.key_map() };
             if matches!(state.role, Role::Solo | Role::Leader) && needs_repair(&state.keyspace, &later) {
                 behind.push((state.keyspace.ownership().map(|own| Arc::clone(&own.map)), later));
             }
@@ -224,21 +231,27 @@ impl Dispatcher {
         waits.retain(|id, _| behind.iter().any(|(_, later)| later.partition == *id));
         let mut repairs = Vec::new();
         for (own, later) in behind {
-            let now_ns = self.now().boot_ns;
+            let now_ns = self.router.now().boot_ns;
             let waited = Duration::from_nanos(now_ns.saturating_sub(*waits.entry(later.partition).or_insert(now_ns)));
             if self.restore_moved_keys(own, &later, waited).await {
-                repairs.push(self.keyless_step(later.partition, &REPAIR_MAP, &[&later.encode()], ClientId::NONE));
+                repairs.push(self.router.keyless_step(
+                    later.partition,
+                    &REPAIR_MAP,
+                    &[&later.encode()],
+                    ClientId::NONE,
+                ));
             }
         }
         if !repairs.is_empty() {
-            self.deliver_all(&repairs, self.now()).await;
+            self.router.deliver_all(&repairs, self.router.now()).await;
         }
     }
 
     /// Gives a partition the saved keys that have migrated to it since its `own` map. It refuses commands on them until
     /// its repair. Returns whether that may follow.
     async fn restore_moved_keys(&self, own: Option<Arc<KeyMap>>, later: &Ownership, waited: Duration) -> bool {
-        let Some((disks, state)) = self.routes.disks().zip(self.routes.metadata().map(|it| it.state())) else {
+        let Some((disks, state)) = self.router.routes.disks().zip(self.router.routes.metadata().map(|it| it.state()))
+        else {
             return true;
         };
         if !state.restores_moved_keys() || planted(Bug::MovedKeysAreNotRestored) {
@@ -247,10 +260,10 @@ impl Dispatcher {
         let own = own.unwrap_or_else(|| Arc::new(KeyMap::initial(state.initial_partitions(), later.map.seed)));
         let (id, restored) = (later.partition, &AtomicUsize::new(0));
         let restore = |mut items| {
-            let batch = self.step(id, encode_restore(&mut items, own.last_change_of(id)), ClientId::NONE);
+            let batch = self.router.step(id, encode_restore(&mut items, own.last_change_of(id)), ClientId::NONE);
             restored.fetch_add(items.total_len(), Relaxed);
             async move {
-                let delivery = self.deliver(&batch, self.now()).await;
+                let delivery = self.router.deliver(&batch, self.router.now()).await;
                 // All commands of the batch check the same state.
                 matches!(delivery, Delivery::Applied(replies) if replies.bytes.starts_with(b"+"))
             }
@@ -265,7 +278,7 @@ impl Dispatcher {
     /// Adapts the planned layout to the nodes and the rules while this node is in charge, until it shuts down.
     async fn plan_layouts(this: Weak<Self>) {
         let (mut seen, mut stable) = (None, 0u32);
-        while let Some(env) = this.upgrade().map(|this| this.env) {
+        while let Some(env) = this.upgrade().map(|this| this.router.env) {
             env.next_timer_tick(PERIOD).await;
             let Some(this) = this.upgrade() else { return };
             let Some(state) = this.state_if_in_charge() else { continue };
@@ -278,7 +291,7 @@ impl Dispatcher {
     }
 
     pub fn reaches_all_hosts(&self, state: &MetadataState) -> bool {
-        let topology = self.routes.topology();
+        let topology = self.router.routes.topology();
         state.hosts().iter().all(|host| topology.node(host.no).is_some_and(|node| node.connected))
     }
 
@@ -294,7 +307,9 @@ impl Dispatcher {
             }
             return;
         }
-        let Some((plan, metadata)) = layout::next_plan(state, is_to_merge).zip(self.routes.metadata()) else { return };
+        let Some((plan, metadata)) = layout::next_plan(state, is_to_merge).zip(self.router.routes.metadata()) else {
+            return;
+        };
         let (ranges, rules) = (plan.layout.slots.partitions().count(), plan.layout.rules.len());
         let may_begin = is_complete || plan.layout.partitions().all(|id| state.partition(id).is_some());
         if may_begin && metadata.propose(MetadataCommand::PlanLayout(plan)).await.is_ok() {

@@ -1,30 +1,21 @@
 //! Merges the keys of all partitions into the first, where no command needs a distributed transaction, and
 //! splits them again.
 
-use crate::router::delivery::{Delivery, RoutedBatch};
-use crate::router::local::EncodedBatch;
-use crate::{ClockReading, Dispatcher, Rejection};
-use bytes::BytesMut;
-use futures::FutureExt;
+use super::KeyPlacement;
+use crate::Rejection;
+use crate::clock::ClockReading;
 use futures::future::BoxFuture;
 use larder_base::ids::PartitionId;
-use larder_base::map_epoch::{KeyOrder, KeyPlan, PartitionMapEpoch};
+use larder_base::map_epoch::{KeyOrder, KeyPlan};
 use larder_cluster::placement::layout::has_outgrown_one_partition;
 use larder_config::setting;
-use larder_engine::client::session::PortKind;
-use larder_engine::exec::encoded_batch::{self, CommandOptions};
-use larder_engine::internal::merge::MERGE_OR_SPLIT;
 use larder_engine::node::MergeError;
-use larder_keyspace::Scope;
 use larder_metadata::MetadataState;
-use larder_protocol::{Args, ReplyBuffer};
+use larder_protocol::ReplyBuffer;
 use larder_replication::partition::{MergeOutcome, Partition};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-
-/// Attempts per step; a step fails if another log entry comes in between.
-const TRIES: usize = 20;
 
 /// How long a command waits for all partitions to be co-located.
 const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -42,26 +33,26 @@ const ABANDONED_AFTER: Duration = Duration::from_secs(1);
 /// How long keyspace notifications are not stored after a failed merge.
 const EVENTS_RETRY_NS: u64 = 10_000_000_000;
 
-enum Attempt {
+pub(super) enum Progress {
     Done,
     /// The partitions are not co-located yet, or the keys have just moved.
     NotYet(MergeError),
     Failed(MergeError),
 }
 
-impl Attempt {
+impl Progress {
     fn unanswered() -> Self {
         Self::Failed(MergeError { refused: false, reason: "too few nodes answer".to_owned() })
     }
 }
 
-impl Dispatcher {
+impl KeyPlacement {
     /// Merges the keys for a command that needs several slots.
     ///
     /// # Errors
     /// The command's error reply, if the keys cannot be merged.
     pub async fn merge_keys(&self) -> Result<(), Rejection> {
-        if !self.routes.is_merged() && self.keys_stay_spread() {
+        if !self.router.routes.is_merged() && self.keys_stay_spread() {
             return Err(Rejection::CrossSlot);
         }
         let merged = self.merge_or_split_keys(true).await;
@@ -69,14 +60,15 @@ impl Dispatcher {
     }
 
     pub fn keys_stay_spread(&self) -> bool {
-        self.node.key_plan().stay_spread || self.node.settings().text(setting!("keys")).as_deref() == Some("spread")
+        self.router.node.key_plan().stay_spread
+            || self.router.node.settings().text(setting!("keys")).as_deref() == Some("spread")
     }
 
     /// Whether a command on several slots merges the keys, rather than run as a distributed transaction. That is
     /// cheaper, and costs no capacity while every node holds all keys anyway.
     pub fn prefers_merge(&self) -> bool {
-        let plan = self.node.key_plan();
-        self.routes.is_merged()
+        let plan = self.router.node.key_plan();
+        self.router.routes.is_merged()
             || (self.is_small() && !plan.is_busy || plan.is_bound())
                 && !self.keys_stay_spread()
                 && self.has_initial_layout()
@@ -84,12 +76,14 @@ impl Dispatcher {
 
     /// Whether all keys are in the partitions that a merge covers.
     fn has_initial_layout(&self) -> bool {
-        let map = self.routes.key_map();
+        let map = self.router.routes.key_map();
         // After a crash, the partitions may have loaded checkpoints from before they reached the plan.
         let is_reached = |state: Arc<MetadataState>| {
             state.has_initial_layout() && state.plan.as_ref().is_none_or(|plan| plan.version == map.plan_version)
         };
-        map.is_settled() && map.layout.is_initial() && self.routes.metadata().is_none_or(|it| is_reached(it.state()))
+        map.is_settled()
+            && map.layout.is_initial()
+            && self.router.routes.metadata().is_none_or(|it| is_reached(it.state()))
     }
 
     /// Whether the keys should stay merged, or be ready for a merge.
@@ -101,7 +95,7 @@ impl Dispatcher {
 
     /// Whether keyspace notifications are stored in a stream, for which writes need merged keys.
     pub fn stores_notifications(&self, now: ClockReading) -> bool {
-        self.node.settings().live().stores_notifications()
+        self.router.node.settings().live().stores_notifications()
             && self.notifications_suspended_until_ns.load(Ordering::Relaxed) <= now.boot_ns
     }
 
@@ -124,15 +118,15 @@ impl Dispatcher {
     /// If the partitions are not on the same nodes, or too few nodes can be reached.
     pub fn merge_or_split_keys(&self, merged: bool) -> BoxFuture<'_, Result<(), MergeError>> {
         Box::pin(async move {
-            let give_up_ns = self.now().boot_ns + PLACEMENT_TIMEOUT.as_nanos() as u64;
+            let give_up_ns = self.router.now().boot_ns + PLACEMENT_TIMEOUT.as_nanos() as u64;
             loop {
                 match self.try_merge_or_split(merged).await {
-                    Attempt::Done => return Ok(()),
+                    Progress::Done => return Ok(()),
                     // While a node joins, its replicas arrive one after the other.
-                    Attempt::NotYet(_) if self.now().boot_ns < give_up_ns => {
-                        (self.env.sleep)(PLACEMENT_PAUSE).await;
+                    Progress::NotYet(_) if self.router.now().boot_ns < give_up_ns => {
+                        (self.router.env.sleep)(PLACEMENT_PAUSE).await;
                     }
-                    Attempt::NotYet(unmoved) | Attempt::Failed(unmoved) => return Err(unmoved),
+                    Progress::NotYet(unmoved) | Progress::Failed(unmoved) => return Err(unmoved),
                 }
             }
         })
@@ -147,14 +141,14 @@ impl Dispatcher {
             _ if is("together") => (false, Some(true)),
             _ => return out.error("ERR syntax error"),
         };
-        let KeyPlan { stay_spread: before, colocating, stay_merged, .. } = self.node.key_plan();
-        let mut result = self.node.request_key_plan(KeyOrder::StaySpread(stay_spread)).await.map(drop);
+        let KeyPlan { stay_spread: before, colocating, stay_merged, .. } = self.router.node.key_plan();
+        let mut result = self.router.node.request_key_plan(KeyOrder::StaySpread(stay_spread)).await.map(drop);
         let is_repinned = result.is_ok();
         if is_repinned {
-            result = self.node.request_key_plan(KeyOrder::StayMerged(merged == Some(true))).await.map(drop);
+            result = self.router.node.request_key_plan(KeyOrder::StayMerged(merged == Some(true))).await.map(drop);
         }
         if colocating && merged.is_none() && result.is_ok() {
-            result = self.node.request_key_plan(KeyOrder::Colocate(Vec::new())).await.map(drop);
+            result = self.router.node.request_key_plan(KeyOrder::Colocate(Vec::new())).await.map(drop);
         }
         if let (Ok(()), Some(merged)) = (&result, merged) {
             result = self.merge_or_split_keys(merged).await;
@@ -166,9 +160,9 @@ impl Dispatcher {
             }
             if result.is_err() {
                 // The decision did not take effect, so it must not take effect later.
-                let _ = self.node.request_key_plan(KeyOrder::StaySpread(before)).await;
+                let _ = self.router.node.request_key_plan(KeyOrder::StaySpread(before)).await;
                 if is_repinned {
-                    let _ = self.node.request_key_plan(KeyOrder::StayMerged(stay_merged)).await;
+                    let _ = self.router.node.request_key_plan(KeyOrder::StayMerged(stay_merged)).await;
                 }
             }
         }
@@ -180,171 +174,90 @@ impl Dispatcher {
 
     /// Co-locates all partitions, then merges their keys. Returns once the moves are decided.
     async fn colocate_and_merge(self: &Arc<Self>) -> Result<(), MergeError> {
-        self.node.colocate_partitions().await?;
+        self.router.node.colocate_partitions().await?;
         let this = Arc::clone(self);
         // If this node stops before that, the next command that needs several slots merges them.
-        (self.env.spawn)(Box::pin(async move {
-            while this.node.key_plan().colocating && this.merge_or_split_keys(true).await.is_err() {
-                (this.env.sleep)(COLOCATION_PERIOD).await;
+        (self.router.env.spawn)(Box::pin(async move {
+            while this.router.node.key_plan().colocating && this.merge_or_split_keys(true).await.is_err() {
+                (this.router.env.sleep)(COLOCATION_PERIOD).await;
             }
         }));
         Ok(())
     }
 
-    async fn try_merge_or_split(&self, merged: bool) -> Attempt {
+    async fn try_merge_or_split(&self, merged: bool) -> Progress {
         // A command on all partitions must not see a partial merge.
-        let _alone = self.merge_lock.write().await;
-        let partitions = self.routes.partitions().initial();
-        let plan = self.node.key_plan();
-        if self.routes.is_merged() == merged && !plan.under_way {
-            return Attempt::Done;
+        let _alone = self.router.mode_lock.write().await;
+        let partitions = self.router.routes.partitions().initial();
+        let plan = self.router.node.key_plan();
+        if self.router.routes.is_merged() == merged && !plan.under_way {
+            return Progress::Done;
         }
         if merged && !plan.under_way && !self.has_initial_layout() {
-            return Attempt::Failed(MergeError { refused: true, reason: "they are still migrating".to_owned() });
+            return Progress::Failed(MergeError { refused: true, reason: "they are still migrating".to_owned() });
         }
         let from = partitions[0].map_epoch();
         let map_epoch = plan.map_epoch.max(from).towards(merged);
         loop {
             match Partition::merge_or_split_alone(partitions, map_epoch, || {
-                self.routes.observe_map_epoch(map_epoch, self.now().boot_ns)
+                self.router.routes.observe_map_epoch(map_epoch, self.router.now().boot_ns)
             }) {
                 MergeOutcome::Done => {
-                    self.report_epoch_reached(map_epoch);
-                    return Attempt::Done;
+                    self.router.report_epoch_reached(map_epoch);
+                    return Progress::Done;
                 }
                 MergeOutcome::Busy(partition) => drop(partition.turn().await),
                 MergeOutcome::NotReady | MergeOutcome::Lost => break,
             }
         }
         let is_early = plan.under_way && map_epoch != plan.map_epoch;
-        if is_early && !self.reach_epoch(plan.map_epoch).await {
-            return Attempt::unanswered();
+        if is_early && !self.router.reach_epoch(plan.map_epoch).await {
+            return Progress::unanswered();
         }
-        let rests = self.now().boot_ns < self.routes.map_epoch_since_ns() + REST_NS;
-        if is_early || rests && !self.routes.map_epoch().is_first() {
-            return Attempt::NotYet(MergeError { refused: true, reason: "they have just moved".to_owned() });
+        let rests = self.router.now().boot_ns < self.router.routes.map_epoch_since_ns() + REST_NS;
+        if is_early || rests && !self.router.routes.map_epoch().is_first() {
+            return Progress::NotYet(MergeError { refused: true, reason: "they have just moved".to_owned() });
         }
-        if let Some((disks, metadata)) = self.routes.disks().zip(self.routes.metadata())
+        if let Some((disks, metadata)) = self.router.routes.disks().zip(self.router.routes.metadata())
             && merged
             && !(plan.under_way || plan.stay_spread)
-            && !disks.prepare_merge(&metadata.state(), self.routes.key_map().last_change_of(PartitionId(0))).await
+            && !disks
+                .prepare_merge(&metadata.state(), self.router.routes.key_map().last_change_of(PartitionId(0)))
+                .await
         {
-            return Attempt::Failed(MergeError {
+            return Progress::Failed(MergeError {
                 refused: true,
                 reason: "no node has saved all of them yet".to_owned(),
             });
         }
-        let map_epoch = match self.node.request_key_plan(KeyOrder::MergeOrSplit { merged, from }).await {
+        let map_epoch = match self.router.node.request_key_plan(KeyOrder::MergeOrSplit { merged, from }).await {
             Ok(map_epoch) => map_epoch,
             // With few nodes, each will hold a replica of every partition.
-            Err(unmoved) if unmoved.refused && self.is_small() && !self.node.key_plan().stay_spread => {
-                return Attempt::NotYet(unmoved);
+            Err(unmoved) if unmoved.refused && self.is_small() && !self.router.node.key_plan().stay_spread => {
+                return Progress::NotYet(unmoved);
             }
-            Err(unmoved) => return Attempt::Failed(unmoved),
+            Err(unmoved) => return Progress::Failed(unmoved),
         };
-        if self.reach_epoch(map_epoch).await { Attempt::Done } else { Attempt::unanswered() }
+        if self.router.reach_epoch(map_epoch).await { Progress::Done } else { Progress::unanswered() }
     }
 
     /// Whether every node holds a replica of every partition.
     pub fn is_small(&self) -> bool {
-        self.routes.topology().nodes.len() <= self.node.settings().number(setting!("replicas")) as usize
-    }
-
-    /// Completes a merge or split that another task or node started and may have abandoned.
-    pub fn complete_merge_or_split(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async {
-            let _alone = self.merge_lock.write().await;
-            let plan = self.node.key_plan();
-            if plan.under_way || self.routes.partitions().iter().any(|partition| partition.extent().is_in_transit()) {
-                self.reach_epoch(plan.map_epoch).await;
-            }
-        })
+        self.router.routes.topology().nodes.len() <= self.router.node.settings().number(setting!("replicas")) as usize
     }
 
     /// Completes merges and splits whose node has stopped, while this node is in charge, until it shuts down. Commands
     /// do so only if they find a partition between two steps, and not before the first or after the last.
     pub async fn complete_abandoned_merges(this: Weak<Self>) {
         let mut seen = None;
-        while let Some(env) = this.upgrade().map(|this| this.env) {
+        while let Some(env) = this.upgrade().map(|this| this.router.env) {
             env.next_timer_tick(ABANDONED_AFTER).await;
             let Some(this) = this.upgrade() else { return };
             let state = this.state_if_in_charge().filter(|state| state.keys.under_way && this.reaches_all_hosts(state));
             let under_way = state.map(|state| state.keys.map_epoch);
             if std::mem::replace(&mut seen, under_way) == under_way && under_way.is_some() {
-                this.complete_merge_or_split().await;
+                this.router.complete_merge_or_split().await;
             }
         }
-    }
-
-    /// Brings the logs of all partitions to a partition map epoch that the metadata group has recorded. Completed steps
-    /// are skipped, so any node may repeat this.
-    async fn reach_epoch(&self, map_epoch: PartitionMapEpoch) -> bool {
-        let Some((first, others)) = self.routes.partitions().initial().split_first() else { return false };
-        let first = std::slice::from_ref(first);
-        let before = map_epoch.before();
-        let done = if map_epoch.is_merged() {
-            self.order_split(first, others, before).await && self.order_merge(first, others, map_epoch).await
-        } else {
-            self.order_merge(first, others, before).await && self.order_split(first, others, map_epoch).await
-        };
-        if done {
-            self.routes.observe_map_epoch(map_epoch, self.now().boot_ns);
-            self.report_epoch_reached(map_epoch);
-        }
-        done
-    }
-
-    async fn order_merge(
-        &self,
-        first: &[Arc<Partition>],
-        others: &[Arc<Partition>],
-        map_epoch: PartitionMapEpoch,
-    ) -> bool {
-        self.order(others, map_epoch).await && self.order(first, map_epoch).await
-    }
-
-    async fn order_split(
-        &self,
-        first: &[Arc<Partition>],
-        others: &[Arc<Partition>],
-        map_epoch: PartitionMapEpoch,
-    ) -> bool {
-        map_epoch.is_first() || self.order(first, map_epoch).await && self.order(others, map_epoch).await
-    }
-
-    /// Reports completion to the metadata group without waiting, since the partitions have reached the epoch either
-    /// way.
-    fn report_epoch_reached(&self, map_epoch: PartitionMapEpoch) {
-        (self.env.spawn)(self.node.request_key_plan(KeyOrder::EpochReached(map_epoch)).map(drop).boxed());
-    }
-
-    /// Asks the leaders of `partitions` to bring them to a partition map epoch, each independently.
-    async fn order(&self, partitions: &[Arc<Partition>], map_epoch: PartitionMapEpoch) -> bool {
-        let digits = map_epoch.0.to_string();
-        let options = CommandOptions { scope: Scope::Nothing, ..CommandOptions::default() };
-        let mut bytes = BytesMut::new();
-        encoded_batch::encode(
-            &mut bytes,
-            &MERGE_OR_SPLIT,
-            options,
-            Args::new(digits.as_bytes(), &[(0, 0), (0, digits.len() as u32)]),
-        );
-        let bytes = bytes.freeze();
-        let mut left: Vec<RoutedBatch> = partitions
-            .iter()
-            .filter_map(|partition| {
-                let batch = EncodedBatch::inspect(bytes.clone(), partition.seed()).ok()?;
-                Some(RoutedBatch { partition: Arc::clone(partition), batch, port: PortKind::Client, whole: true })
-            })
-            .collect();
-        for _ in 0..TRIES {
-            let settled = self.deliver_all(&left, self.now()).await;
-            let mut done = settled.into_iter().map(|settled| matches!(settled, Delivery::Applied(_)));
-            left.retain(|_| !done.next().unwrap_or(false));
-            if left.is_empty() {
-                return true;
-            }
-        }
-        false
     }
 }

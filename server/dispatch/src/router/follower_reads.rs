@@ -1,8 +1,8 @@
 //! Routes read-only batches to followers: to this node's replica, or to one in its zone.
 
-use super::delivery::RoutedBatch;
-use super::local::EncodedBatch;
-use crate::{ClockReading, Dispatcher};
+use super::Router;
+use crate::batch::{EncodedBatch, RoutedBatch};
+use crate::clock::ClockReading;
 use larder_base::ids::NodeNo;
 use larder_engine::CommandSpec;
 use larder_engine::exec::encoded_batch::BatchReader;
@@ -44,7 +44,7 @@ impl EncodedBatch {
     }
 }
 
-impl Dispatcher {
+impl Router {
     /// Prepares the local followers for the batches of a client, which have arrived by `now`.
     pub async fn sync_followers(&self, batches: &[RoutedBatch], now: ClockReading) {
         let due = batches.iter().filter(|routed| routed.batch.needs_sync(&routed.partition, now));

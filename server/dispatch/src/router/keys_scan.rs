@@ -3,7 +3,7 @@
 //! As with SCAN, keys that exist from beginning to end are found, here exactly once. Keys that come or go meanwhile may
 //! be found.
 
-use crate::ClockReading;
+use crate::clock::ClockReading;
 use larder_commands::generic::keys::KeyFilter;
 use larder_engine::CommandError;
 use larder_engine::exec::encoded_batch::CommandOptions;

@@ -1,164 +1,35 @@
 //! Runs commands on the local replica of a partition: at once under its lock, or through its proposer.
 
+use super::Router;
 use super::keys_scan::KeysScan;
-use crate::busy::{ScriptBusy, busy};
-use crate::watches::WatchedKeys;
-use crate::{ClockReading, Dispatcher};
-use bytes::{Bytes, BytesMut};
-use larder_base::ids::{ClientId, NodeNo};
+use crate::batch::{EncodedBatch, Submission};
+use crate::clock::ClockReading;
+use crate::replies::busy;
+use crate::watched_keys::WatchedKeys;
+use bytes::Bytes;
 use larder_base::limits::REPLY_BYTES_MAX;
-use larder_base::map_epoch::PartitionMapEpoch;
 use larder_base::planted::{Bug, planted};
 use larder_base::random;
+use larder_config::setting;
 use larder_engine::CommandSpec;
 use larder_engine::exec::budget::ReplyBudget;
 use larder_engine::exec::cost::{self, Cost, OFFLOAD_COST};
-use larder_engine::exec::encoded_batch::{self, BatchError, BatchReader, CommandOptions};
-use larder_engine::exec::invocation::{Caller, DataCommand, Invocation, ReplyLimit};
+use larder_engine::exec::encoded_batch::{BatchReader, CommandOptions};
+use larder_engine::exec::invocation::{Caller, DataCommand, ReplyLimit};
 use larder_engine::exec::run::RunOutcome;
-use larder_engine::internal::merge::map_epoch_of;
 use larder_engine::internal::request_id::RequestId;
-use larder_engine::internal::transaction::{APPLY, Intent, claims};
-use larder_keyspace::{HashSeed, Scope};
-use larder_protocol::{Args, Flags, KeySpec, ReplyBuffer, Slot, slot_of};
+use larder_engine::internal::transaction::claims;
+use larder_keyspace::Scope;
+use larder_protocol::{Args, ReplyBuffer};
 use larder_replication::partition::{
-    ANY_TERM, LockCheck, OutcomeTracker, Partition, PartitionGuard, PartitionState, Refusal, Replies, Role, SubBatch,
-    SubBatchOutcome,
+    LockCheck, Partition, PartitionGuard, PartitionState, Refusal, Replies, Role, SubBatch, SubBatchOutcome,
 };
 use larder_telemetry::Timing;
-use smallvec::SmallVec;
 use std::sync::Arc;
-use tokio::sync::oneshot;
-
-/// The outcome of an encoded batch that was sent to a replica, or a channel for it.
-pub enum Submission {
-    Now(SubBatchOutcome),
-    /// The outcome will arrive here. If the sender is dropped, it is unknown.
-    Later(oneshot::Receiver<SubBatchOutcome>),
-    /// The outcome will arrive from another node. If it is lost, this node can recover it
-    /// ([`Dispatcher::recover_outcome`]).
-    Traced(oneshot::Receiver<SubBatchOutcome>, OutcomeTracker),
-    /// Nothing was done, since offloaded work holds the partition. The caller waits for its turn and sends the batch
-    /// again.
-    Busy,
-}
-
-impl Submission {
-    pub fn refused(refusal: Refusal) -> Self {
-        Self::Now(SubBatchOutcome::Refused(refusal))
-    }
-
-    pub fn forwarded(outcome: oneshot::Receiver<SubBatchOutcome>, trace: Option<OutcomeTracker>) -> Self {
-        match trace {
-            Some(trace) => Self::Traced(outcome, trace),
-            None => Self::Later(outcome),
-        }
-    }
-
-    pub async fn outcome(self) -> SubBatchOutcome {
-        self.traced_outcome().await.0
-    }
-
-    /// The outcome, and the trace for recovering it if it is unknown.
-    pub async fn traced_outcome(self) -> (SubBatchOutcome, Option<OutcomeTracker>) {
-        match self {
-            Self::Now(outcome) => (outcome, None),
-            Self::Later(outcome) => (outcome.await.unwrap_or(SubBatchOutcome::Uncertain), None),
-            Self::Traced(outcome, trace) => (outcome.await.unwrap_or(SubBatchOutcome::Uncertain), Some(trace)),
-            Self::Busy => (SubBatchOutcome::Refused(Refusal::Unreachable), None),
-        }
-    }
-}
-
-/// An encoded batch of commands for one partition, with a summary of their properties.
-#[derive(Debug, Clone)]
-pub struct EncodedBatch {
-    pub bytes: Bytes,
-    pub count: u32,
-    /// Whether one of them may change data.
-    pub writes: bool,
-    /// Whether one of them may need memory.
-    pub denyoom: bool,
-    /// Whether one of them runs scripts.
-    pub scripts: bool,
-    /// Whether scripts must not take more memory.
-    pub is_full: bool,
-    /// Whether their cost has to be estimated before they run.
-    pub needs_estimate: bool,
-    /// The client that has sent them.
-    pub client: ClientId,
-    /// The last term in which they may be appended to the log ([`SubBatch::term_max`]).
-    pub term_max: u64,
-    /// Whether its commands name their keys, so that the partition must hold those. Other commands apply to whichever
-    /// keys the partition has.
-    pub keyed: bool,
-    /// The partition map epoch that it brings its partition to, if it is a merge or split command.
-    pub ordered_epoch: Option<PartitionMapEpoch>,
-    /// Whether it is refused at once if its keys are locked.
-    pub never_waits: bool,
-    /// Whether its sender holds locks, and so looks for the leader only briefly.
-    pub is_brief: bool,
-    /// Whether the lock queue has given it its turn.
-    pub has_turn: bool,
-    /// Slot and hash of the key of each command that has exactly one. Empty unless [`EncodedBatch::inspect`] built the
-    /// batch.
-    pub keys: SmallVec<[Option<(Slot, u64)>; 4]>,
-}
+use std::time::Duration;
+use tokio::sync::{SemaphorePermit, oneshot};
 
 impl EncodedBatch {
-    /// A batch for commands with keys, as the base for struct update syntax.
-    #[inline]
-    pub fn empty(client: ClientId) -> Self {
-        Self {
-            bytes: Bytes::new(),
-            count: 0,
-            writes: false,
-            denyoom: false,
-            scripts: false,
-            is_full: false,
-            needs_estimate: false,
-            client,
-            term_max: ANY_TERM,
-            keyed: true,
-            ordered_epoch: None,
-            never_waits: false,
-            is_brief: false,
-            has_turn: false,
-            keys: SmallVec::new(),
-        }
-    }
-
-    /// Builds a batch by inspecting each of the encoded commands. `seed` is the seed of the key hash.
-    pub fn inspect(bytes: Bytes, seed: HashSeed) -> Result<Self, BatchError> {
-        let mut batch = Self { bytes: bytes.clone(), keyed: false, ..Self::empty(ClientId::NONE) };
-        let mut reader = BatchReader::new(&bytes);
-        while let Some(command) = reader.next_command()? {
-            if RequestId::read(command.spec, command.args).is_some() {
-                continue;
-            }
-            let key_at = command.spec.keys.single();
-            let key = command.args.get(key_at).filter(|_| key_at != 0);
-            batch.keys.push(key.map(|key| (slot_of(key), seed.hash(key))));
-            batch.keyed |= command.spec.keys != KeySpec::None;
-            batch.ordered_epoch = map_epoch_of(command.spec, command.args);
-            batch.never_waits |= Intent::of(command.spec, command.args).is_some_and(|intent| !intent.waits);
-            batch.count += 1;
-            batch.writes |= command.spec.handler.data().is_some_and(|(_, writes)| writes);
-            batch.scripts |= command.spec.runs_scripts;
-            batch.denyoom |= command.spec.flags.contains(Flags::DENYOOM)
-                || planted(Bug::ApplyNeedsMemory) && command.spec.id == APPLY.id;
-            batch.needs_estimate |= cost::depends_on_keys(command.spec) || command.args.len() > cost::ARGUMENTS_MANY;
-        }
-        Ok(batch)
-    }
-}
-
-impl EncodedBatch {
-    /// The scope of keys that it needs in its partition.
-    pub fn scope(&self) -> Scope {
-        encoded_batch::scope(&self.bytes)
-    }
-
     /// Estimates the cost of its commands. Stops once that exceeds [`OFFLOAD_COST`].
     fn estimate_cost(&self, state: &mut PartitionState) -> Cost {
         let mut sum = Cost::from(self.count) * cost::COMMAND;
@@ -230,39 +101,6 @@ impl EncodedBatch {
         let command = reader.next_command().ok()??;
         (self.count == 1 && command.spec.lists_keys).then(|| KeysScan::new(command.options, &command.args[1]))
     }
-
-    /// The batch without the commands that are refused, and for each command whether it was left out.
-    pub fn without(&self, is_refused: fn(&CommandSpec) -> bool) -> Result<(Self, Vec<bool>), BatchError> {
-        let (mut bytes, mut refused) = (BytesMut::new(), Vec::new());
-        let mut rest =
-            Self { bytes: Bytes::new(), count: 0, writes: false, denyoom: false, keys: SmallVec::new(), ..*self };
-        let mut reader = BatchReader::new(&self.bytes);
-        while let Some(command) = reader.next_command()? {
-            let needs = is_refused(command.spec);
-            refused.push(needs);
-            if !needs {
-                encoded_batch::encode(&mut bytes, command.spec, command.options, command.args);
-                rest.count += 1;
-                rest.writes |= command.spec.handler.data().is_some_and(|(_, writes)| writes);
-            }
-        }
-        rest.bytes = bytes.freeze();
-        Ok((rest, refused))
-    }
-}
-
-impl ClockReading {
-    /// The invocation of a command at this time.
-    #[inline]
-    pub fn invocation(
-        self,
-        caller: Caller<'_>,
-        client: ClientId,
-        options: CommandOptions,
-        seed: u64,
-    ) -> Invocation<'_> {
-        Invocation { caller, client, options, now: self.wall(), tick: self.tick, seed }
-    }
 }
 
 /// Whether the local replica, whose state the caller has locked, may answer locally, without a log entry. Keys may have
@@ -295,7 +133,14 @@ pub fn estimate_cost(state: &mut PartitionState, spec: &CommandSpec, options: Co
     cost::of(spec, args, &state.keyspace)
 }
 
-impl Dispatcher {
+/// How often waiting commands check the script's running time.
+const CHECK_PERIOD: Duration = Duration::from_millis(100);
+
+/// A script has been running for longer than `busy-reply-threshold`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ScriptBusy;
+
+impl Router {
     /// Runs an encoded batch on the local replica: at once if it may answer locally, else through a log entry. Refuses
     /// what it cannot serve as a follower. Expensive work is offloaded to another thread, during which the partition
     /// appears locked. KEYS is the exception: it scans in slices.
@@ -409,7 +254,7 @@ impl Dispatcher {
         Box::pin(async move {
             if !batch.never_waits {
                 let ticket = partition.join_lock_queue(&batch.bytes, watched.map(|watched| &watched.token)).await;
-                let mut abandoned = std::pin::pin!(self.until_abandoned(partition.id(), &batch.bytes));
+                let mut abandoned = std::pin::pin!(self.liveness.until_abandoned(partition.id(), &batch.bytes));
                 loop {
                     let has_turn = tokio::select! {
                         biased;
@@ -482,36 +327,22 @@ impl Dispatcher {
         Submission::Later(outcome)
     }
 
-    /// The other node that is thought to lead a partition, if one is known.
-    pub fn leader_elsewhere(&self, partition: &Partition, role: Role) -> Option<NodeNo> {
-        let topology = self.routes.topology();
-        let known = match role {
-            Role::Follower(Some(leader)) => Some(leader),
-            _ => self.routes.leader(partition.id()).or_else(|| topology.owners.get(partition.id().index())?.leader),
-        };
-        known.filter(|leader| *leader != topology.me)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use larder_commands::string;
-    use larder_engine::exec::encoded_batch::CommandOptions;
-
-    #[test]
-    fn commands_that_need_no_memory_are_separated() {
-        let mut bytes = BytesMut::new();
-        let ranges = [(0, 3), (3, 4), (4, 5)];
-        for argc in [2, 3, 2] {
-            let spec = if argc == 3 { &string::set::SET } else { &string::get::GET };
-            encoded_batch::encode(&mut bytes, spec, CommandOptions::default(), Args::new(b"SETkv", &ranges[..argc]));
+    /// [`Partition::turn`], but fails once a script has exceeded `busy-reply-threshold`.
+    pub async fn turn<'a>(&self, partition: &'a Partition) -> Result<Option<SemaphorePermit<'a>>, ScriptBusy> {
+        let mut turn = Box::pin(partition.turn());
+        loop {
+            let next_check = (self.env.sleep)(CHECK_PERIOD);
+            match futures::future::select(&mut turn, next_check).await {
+                futures::future::Either::Left((permit, _)) => return Ok(permit),
+                futures::future::Either::Right(_) if self.is_busy(partition) => return Err(ScriptBusy),
+                futures::future::Either::Right(_) => {}
+            }
         }
-        let all = EncodedBatch::inspect(bytes.freeze(), HashSeed::default()).unwrap();
-        assert_eq!((all.count, all.writes, all.denyoom), (3, true, true));
-        let (rest, refused) = all.without(|spec| spec.flags.contains(Flags::DENYOOM)).unwrap();
-        assert_eq!(refused, [false, true, false]);
-        let rest = EncodedBatch::inspect(rest.bytes, HashSeed::default()).unwrap();
-        assert_eq!((rest.count, rest.writes, rest.denyoom), (2, false, false));
+    }
+
+    fn is_busy(&self, partition: &Partition) -> bool {
+        let threshold = Duration::from_millis(self.node.settings().number(setting!("busy-reply-threshold")));
+        let running = partition.worker().and_then(|thread| self.node.clients().scripts.running.on(thread));
+        !threshold.is_zero() && running.is_some_and(|time| time > threshold)
     }
 }

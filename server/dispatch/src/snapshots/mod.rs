@@ -11,10 +11,12 @@
 
 pub mod barrier;
 
-use crate::Dispatcher;
+use crate::batch::Submission;
 use crate::commit::attempt::Attempt;
-use crate::coordinator::{Setback, replies_of};
-use crate::router::local::{Submission, answers_locally};
+use crate::commit::{AbortReason, Resolver};
+use crate::replies::replies_of;
+use crate::router::Router;
+use crate::router::local::answers_locally;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::join_all;
@@ -28,6 +30,7 @@ use larder_keyspace::transactions::{LockMode, TransactionId};
 use larder_protocol::{Args, ReplyBuffer};
 use larder_replication::partition::{Refusal, Replies, Role, SubBatchOutcome};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// How often, and at which interval, a leader checks whether its speculative effects are committed.
@@ -58,7 +61,14 @@ impl Handle {
     }
 }
 
-impl Dispatcher {
+/// Opens all partitions at one instant, for a backup or a checkpoint.
+#[derive(Clone)]
+pub struct Snapshots {
+    pub(crate) router: Arc<Router>,
+    pub(crate) resolver: Arc<Resolver>,
+}
+
+impl Snapshots {
     /// Executes LARDER SNAPSHOT.
     pub async fn snapshot(&self, session: &Session, args: Args<'_>, out: &mut ReplyBuffer) {
         if session.user().is_some_and(|user| !user.reads_prefix(b"") || user.is_bound_to_databases()) {
@@ -87,30 +97,30 @@ impl Dispatcher {
 
     async fn reply_to_open(&self, out: &mut ReplyBuffer) {
         let opened = match self.open_exports(false).await {
-            Err(Setback::Conflict(_)) => self.open_exports(true).await,
+            Err(AbortReason::Conflict(_)) => self.open_exports(true).await,
             opened => opened,
         };
         match opened {
             Ok(handles) => {
                 out.array_header(1 + handles.len());
-                out.integer(self.now().wall() as i64);
+                out.integer(self.router.now().wall() as i64);
                 handles.into_iter().for_each(|handle| out.bulk(&handle.to_bytes()));
             }
-            Err(Setback::Busy) => out.null_array(),
+            Err(AbortReason::Busy) => out.null_array(),
             Err(_) => out.error("TRYAGAIN not all partitions can be locked"),
         }
     }
 
     /// Makes one attempt. If it `waits` for other transactions, it locks one partition after the other.
-    async fn open_exports(&self, waits: bool) -> Result<Vec<Handle>, Setback> {
+    async fn open_exports(&self, waits: bool) -> Result<Vec<Handle>, AbortReason> {
         let intent = Intent { commit_partition: PartitionId(0), waits, mode: LockMode::Exclusive, writes: false };
-        let (mut attempt, is_merged) = (Attempt::begin(self, intent), self.routes.is_merged());
-        let (partitions, me, id) = (self.routes.partitions(), self.routes.topology().me, attempt.id);
+        let (mut attempt, is_merged) = (Attempt::begin(&self.resolver, intent), self.router.routes.is_merged());
+        let (partitions, me, id) = (self.router.routes.partitions(), self.router.routes.topology().me, attempt.id);
         let handles: Vec<Handle> =
-            (partitions.iter().take(if is_merged { 1 } else { self.routes.key_map().partition_count().into() }))
+            (partitions.iter().take(if is_merged { 1 } else { self.router.routes.key_map().partition_count().into() }))
                 .map(|partition| {
                     let role = partition.role();
-                    let elsewhere = self.leader_elsewhere(partition, role).filter(|_| !partition.leads());
+                    let elsewhere = self.router.routes.leader_elsewhere(partition, role).filter(|_| !partition.leads());
                     Handle { partition: partition.id(), node: elsewhere.unwrap_or(me), id }
                 })
                 .collect();
@@ -120,11 +130,13 @@ impl Dispatcher {
             }
             // No client waits for an attempt that is bound to fail.
             let all: Vec<_> = handles.iter().map(|handle| handle.partition).collect();
-            self.until_free(&all, None).await.map_err(Setback::Failed)?;
+            self.router.until_free(&all, None).await.map_err(AbortReason::Failed)?;
             self.ask_exports(&handles, SnapshotStep::Probe).await?;
             attempt.lock_partitions(&all, None).await?;
-            if usize::from(self.current_key_map().await.map_err(Setback::Failed)?.partition_count()) > all.len() {
-                return Err(Setback::Conflict(PartitionId(0)));
+            if usize::from(self.router.current_key_map().await.map_err(AbortReason::Failed)?.partition_count())
+                > all.len()
+            {
+                return Err(AbortReason::Conflict(PartitionId(0)));
             }
             self.ask_exports(&handles, SnapshotStep::OpenLocked).await?;
             // The commit proves that no lock was released in between.
@@ -132,40 +144,40 @@ impl Dispatcher {
         };
         match opened.await {
             Ok(()) => Ok(handles),
-            Err(setback) => {
+            Err(reason) => {
                 self.close_exports(handles);
-                Err(setback)
+                Err(reason)
             }
         }
     }
 
-    async fn ask_exports(&self, handles: &[Handle], step: SnapshotStep) -> Result<(), Setback> {
+    async fn ask_exports(&self, handles: &[Handle], step: SnapshotStep) -> Result<(), AbortReason> {
         let outcomes = join_all(handles.iter().map(|handle| self.ask_export(*handle, step))).await;
         handles.iter().zip(outcomes).try_for_each(|(handle, outcome)| match outcome {
             SubBatchOutcome::Applied(_) => Ok(()),
-            SubBatchOutcome::Refused(Refusal::Locked) => Err(Setback::Busy),
-            _ => Err(Setback::HeldUp(handle.partition)),
+            SubBatchOutcome::Refused(Refusal::Locked) => Err(AbortReason::Busy),
+            _ => Err(AbortReason::HeldUp(handle.partition)),
         })
     }
 
     async fn ask_export(&self, Handle { partition, node, id }: Handle, step: SnapshotStep) -> SubBatchOutcome {
-        if node == self.routes.topology().me {
+        if node == self.router.routes.topology().me {
             return self.serve_snapshot(partition, id, step).await;
         }
         // The handle may come from a client.
-        if partition.index() >= self.routes.partitions().len()
-            || self.routes.topology().nodes.iter().all(|it| it.no != node)
+        if partition.index() >= self.router.routes.partitions().len()
+            || self.router.routes.topology().nodes.iter().all(|it| it.no != node)
         {
             return UNAVAILABLE;
         }
         let request = Forward::new(partition, ForwardKind::Snapshot { id, step }, Bytes::new(), 0);
-        Submission::Later(self.routes.forward(node, request)).outcome().await
+        Submission::Later(self.router.routes.forward(node, request)).outcome().await
     }
 
     fn close_exports(&self, handles: impl IntoIterator<Item = Handle>) {
         for handle in handles {
-            let Some(this) = self.this.upgrade() else { return };
-            self.detach(async move { drop(this.ask_export(handle, SnapshotStep::Read(NO_PART)).await) }.boxed());
+            let this = self.clone();
+            self.router.detach(async move { drop(this.ask_export(handle, SnapshotStep::Read(NO_PART)).await) }.boxed());
         }
     }
 
@@ -176,7 +188,7 @@ impl Dispatcher {
         id: TransactionId,
         step: SnapshotStep,
     ) -> SubBatchOutcome {
-        let Some(partition) = self.routes.partitions().get(partition.index()) else { return UNAVAILABLE };
+        let Some(partition) = self.router.routes.partitions().get(partition.index()) else { return UNAVAILABLE };
         if let SnapshotStep::Read(part) = step {
             let Some((bytes, more)) = partition.locked().await.read_export(id, part) else { return UNAVAILABLE };
             let mut reply = ReplyBuffer::default();
@@ -195,7 +207,9 @@ impl Dispatcher {
                     return SubBatchOutcome::Refused(Refusal::Locked);
                 }
                 let is_ready = match step {
-                    SnapshotStep::OpenMerged => answers_locally(&state, partition, (Scope::All, false), self.now()),
+                    SnapshotStep::OpenMerged => {
+                        answers_locally(&state, partition, (Scope::All, false), self.router.now())
+                    }
                     SnapshotStep::OpenLocked if state.keyspace.transactions().lock_of(id).is_none() => break,
                     SnapshotStep::OpenLocked => !state.has_uncommitted(),
                     SnapshotStep::Probe | SnapshotStep::Read(_) => return SubBatchOutcome::Applied(Replies::default()),
@@ -205,7 +219,7 @@ impl Dispatcher {
                     return SubBatchOutcome::Applied(Replies::default());
                 }
             }
-            (self.env.sleep)(POLL_PAUSE).await;
+            (self.router.env.sleep)(POLL_PAUSE).await;
         }
         UNAVAILABLE
     }

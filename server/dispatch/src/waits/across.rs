@@ -3,14 +3,14 @@
 //! The command waits as an AWAIT in the ordinary queue of each key. When its turn comes, the coordinator attempts it as
 //! a transaction. If the turn is not used, it passes to the next in the queue.
 
-use super::{Wait, WaitResult};
-use crate::Dispatcher;
+use super::{Wait, WaitResult, Waits};
 use crate::arguments::Commands;
+use crate::batch::{Delivery, EncodedBatch, Failure, own_keys};
+use crate::commit::AbortReason;
+use crate::coordinator::Request;
 use crate::coordinator::decompose::{KeyList, Shape};
 use crate::coordinator::validated_read::Read;
-use crate::coordinator::{Request, Setback, own_keys};
-use crate::router::delivery::{Delivery, Failure};
-use crate::router::local::EncodedBatch;
+use crate::sampling::sample_distributed;
 use bytes::{Bytes, BytesMut};
 use futures::future::select_all;
 use larder_base::ids::{ClientId, PartitionId};
@@ -76,7 +76,7 @@ impl Command {
     }
 }
 
-impl Dispatcher {
+impl Waits {
     /// Runs a blocking command of the client port, wherever its keys are now or while it waits.
     pub async fn wait_anywhere(self: Arc<Self>, mut wait: Wait, mut spans: bool) -> WaitResult {
         loop {
@@ -96,27 +96,27 @@ impl Dispatcher {
                 return (Delivery::Failed(Failure::Down), None);
             };
             wait.wanted.set_batch(batch);
-            (wait.partition, spans) = (Arc::clone(self.partition(PartitionId(0))), false);
+            (wait.partition, spans) = (Arc::clone(self.router.partition(PartitionId(0))), false);
         }
     }
 
     /// `None`, with nothing done, once the keys are merged.
-    async fn wait_across(self: &Arc<Self>, wait: &mut Wait) -> Result<Option<WaitResult>, Failure> {
+    async fn wait_across(&self, wait: &mut Wait) -> Result<Option<WaitResult>, Failure> {
         while let Err(failure) = self.resolve_each_argument(wait).await {
             match failure {
-                Failure::KeysSpread if self.routes.is_merged() => return Ok(None),
+                Failure::KeysSpread if self.router.routes.is_merged() => return Ok(None),
                 Failure::KeysSpread => {}
                 failure => return Err(failure),
             }
         }
-        self.sample_distributed(wait.wanted.batch(), std::iter::empty());
+        sample_distributed(&self.router, wait.wanted.batch(), std::iter::empty());
         let command = Command::read(wait.wanted.batch()).ok_or(Failure::Down)?;
         let stand_in = command.stand_in();
         let keys = stand_in.keys();
         // XREADGROUP creates its consumer even if it finds nothing, and XREAD is as cheap as asking.
         let probes = Shape::of(command.spec) != Shape::Streams;
-        while !self.routes.is_merged() {
-            let (map, mut partitions) = (self.routes.key_map(), BTreeMap::<PartitionId, Vec<usize>>::new());
+        while !self.router.routes.is_merged() {
+            let (map, mut partitions) = (self.router.routes.key_map(), BTreeMap::<PartitionId, Vec<usize>>::new());
             (0..keys.len())
                 .for_each(|number| partitions.entry(map.partition_of(keys.key(number))).or_default().push(number));
             let ready = if probes { self.first_ready(&stand_in, &partitions).await } else { Ok(Some(keys.len() - 1)) };
@@ -126,7 +126,8 @@ impl Dispatcher {
                 match self.attempt(&command, last, wait).await {
                     Delivery::Applied(replies) if is_null(replies.get(0)) && last + 1 < keys.len() => continue,
                     Delivery::Applied(replies) if is_null(replies.get(0)) => {}
-                    Delivery::Failed(Failure::Locked) if wait.deadline_ns.is_none_or(|ns| self.now().boot_ns < ns) => {}
+                    Delivery::Failed(Failure::Locked)
+                        if wait.deadline_ns.is_none_or(|ns| self.router.now().boot_ns < ns) => {}
                     delivery => return Ok(Some((delivery, None))),
                 }
             }
@@ -151,7 +152,7 @@ impl Dispatcher {
         for number in 0..keys.len() {
             let wanted = BlockedCommand::read(command.encode(keys.only([number]).get(0))).ok().flatten();
             let mut one = wait.part(
-                self.partition(self.routes.key_map().partition_of(keys.key(number))),
+                self.router.partition(self.router.routes.key_map().partition_of(keys.key(number))),
                 wanted.ok_or(Failure::Down)?,
             );
             self.resolve_arguments(&mut one).await?;
@@ -178,12 +179,12 @@ impl Dispatcher {
             numbers.iter().for_each(|number| command.encode_await(&mut commands, &keys, &[*number], Scope::OwnOnly));
             Read { partition: *partition, commands, database: command.options.database, keys: names }
         });
-        match self.read_validated(reads.collect(), false).await {
+        match self.coordinator.read_validated(reads.collect(), false).await {
             Ok(Some(all)) => {
                 let replies = partitions.values().flatten().zip(all.into_iter().flatten());
                 Ok(replies.filter(|(_, reply)| !is_null(reply)).map(|(number, _)| *number).min())
             }
-            Err(Setback::Failed(failure)) => Err(failure),
+            Err(AbortReason::Failed(failure)) => Err(failure),
             // The transaction decides.
             Ok(None) | Err(_) => Ok(Some(keys.len() - 1)),
         }
@@ -198,14 +199,14 @@ impl Dispatcher {
         let Ok(batch) = EncodedBatch::inspect(bytes, wait.partition.seed()) else {
             return Delivery::Failed(Failure::Down);
         };
-        let batch = EncodedBatch { client: ClientId::new(self.routes.topology().me, wait.client.id), ..batch };
-        let _in_flight = self.node.clients().pause.admit(|| batch.writes).await;
-        self.transact(Request::new(&batch)).await
+        let batch = EncodedBatch { client: ClientId::new(self.router.routes.topology().me, wait.client.id), ..batch };
+        let _in_flight = self.router.node.clients().pause.admit(|| batch.writes).await;
+        self.coordinator.transact(Request::new(&batch)).await
     }
 
     /// Waits in the queues of all keys, until one of these waits ends.
     async fn await_turn(
-        self: &Arc<Self>,
+        &self,
         command: &Command,
         partitions: &BTreeMap<PartitionId, Vec<usize>>,
         wait: &Wait,
@@ -215,7 +216,7 @@ impl Dispatcher {
             let mut bytes = BytesMut::new();
             command.encode_await(&mut bytes, &keys, numbers, Scope::Own);
             let wanted = BlockedCommand::read(bytes.freeze()).ok().flatten();
-            let one = wanted.map(|wanted| wait.part(self.partition(*partition), wanted));
+            let one = wanted.map(|wanted| wait.part(self.router.partition(*partition), wanted));
             Box::pin(async move {
                 let Some(mut one) = one else { return (Delivery::Failed(Failure::Down), None) };
                 self.run_waiting(&mut one).await

@@ -1,96 +1,32 @@
-//! WATCH: the keys that a connection watches, at this node or at another.
+//! WATCH at the leader of the keys, on this node or another, and the EXEC that follows it.
 
+pub mod exec;
 pub mod failover;
+pub mod remote;
 pub mod validation;
 
-use crate::Dispatcher;
-use bytes::Bytes;
-use larder_base::clock::UnixMs;
-use larder_base::ids::{DatabaseNo, NodeNo, PartitionId};
+use crate::batch::{Failure, RemoteSession};
+use crate::router::Router;
+use crate::router::retry::{LeaderRequest, LeaderSearch};
+use crate::watched_keys::{Watch, WatchLocation, WatchedKeys};
+use bytes::{Bytes, BytesMut};
+use larder_base::ids::{NodeNo, PartitionId};
 use larder_cluster::routing::routes::{Forward, ForwardKind};
+use larder_commands::transactions::WATCH;
+use larder_engine::client::session::PortKind;
 use larder_engine::exec::encoded_batch::{self, CommandOptions};
 use larder_engine::internal::expire::REMOVE_EXPIRED;
 use larder_engine::internal::transaction::reads::AGE;
-use larder_keyspace::key_map::{KeyMap, Place};
-use larder_keyspace::{Keyspace, WatchToken};
+use larder_keyspace::{Scope, WatchToken};
 use larder_protocol::Args;
-use larder_replication::partition::{Partition, PartitionGuard, Role};
-use std::collections::BTreeSet;
-use std::sync::atomic::Ordering;
+use larder_replication::partition::{Partition, Refusal, Role, SubBatchOutcome};
+use parking_lot::Mutex;
+use remote::RemoteWatch;
+use std::collections::HashMap;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-
-/// Keys watched on the local replica of their partition.
-#[derive(Debug, Default)]
-pub struct WatchedKeys {
-    /// Set once one of the keys has changed, or the replica's items were replaced, so that changes may have been
-    /// missed.
-    pub token: WatchToken,
-    keys: BTreeSet<(DatabaseNo, Box<[u8]>)>,
-}
-
-impl WatchedKeys {
-    /// Whether EXEC must be nil: a key has changed or expired.
-    pub fn is_dirty(&self, guard: &PartitionGuard<'_>, wall: UnixMs) -> bool {
-        let now = wall.max(guard.clock);
-        self.token.load(Ordering::Acquire)
-            || self.keys.iter().any(|(database, key)| guard.keyspace.is_expired_in(*database, key, now))
-    }
-
-    fn add(&mut self, keyspace: &mut Keyspace, database: DatabaseNo, keys: Args<'_>) {
-        keyspace.select(database);
-        for key in keys.iter() {
-            if self.keys.insert((database, key.into())) {
-                keyspace.watch(key, &self.token);
-            }
-            // Changes of a key that has migrated would not be seen here.
-            self.token.fetch_or(!keyspace.owns(key), Ordering::Release);
-        }
-    }
-
-    pub fn keys(&self) -> impl Iterator<Item = (DatabaseNo, &[u8])> {
-        self.keys.iter().map(|(database, key)| (*database, &**key))
-    }
-
-    /// Removes the token from the keyspace.
-    pub fn forget(self, partition: &Partition) {
-        partition.run_or_defer(move |state| {
-            for (database, key) in &self.keys {
-                state.keyspace.select(*database);
-                state.keyspace.unwatch(key, &self.token);
-            }
-        });
-    }
-}
-
-/// Where a connection's keys are watched.
-#[derive(Debug)]
-pub enum WatchLocation {
-    /// On the local replica.
-    Local(WatchedKeys),
-    /// On the replica of another node, and also on the local one, if any, as a fallback if that node is lost.
-    Remote(NodeNo, Option<WatchedKeys>),
-    /// Nowhere any more. EXEC is nil.
-    Lost,
-}
-
-/// A connection's watches in one partition.
-#[derive(Debug)]
-pub struct Watch {
-    /// The place of its first key.
-    pub place: Place,
-    pub partition: PartitionId,
-    pub location: WatchLocation,
-    /// Identifies it at another node.
-    pub session: u64,
-    pub names: BTreeSet<crate::coordinator::Name>,
-}
-
-impl Watch {
-    /// Whether one of its keys has left the partition in which it is watched.
-    pub fn has_moved(&self, map: &KeyMap) -> bool {
-        self.names.iter().any(|(_, key)| map.partition_of(key) != self.partition)
-    }
-}
 
 /// Why keys cannot be watched on the local replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -110,24 +46,129 @@ pub const EXPIRY_PAUSE: Duration = Duration::from_millis(5);
 /// Number of pauses after which expired keys are watched as they are. Their removal may then make EXEC nil.
 pub const EXPIRY_PAUSES_MAX: u32 = 100;
 
-impl Dispatcher {
+/// Watches keys for the connections of this node and of others.
+pub struct Watches {
+    router: Arc<Router>,
+    /// The watches of other nodes' connections.
+    remote: Mutex<HashMap<RemoteSession, RemoteWatch>>,
+    next_session: AtomicU64,
+}
+
+/// A WATCH whose keys are all in one partition.
+#[derive(Clone, Copy)]
+pub struct WatchCommand<'a> {
+    pub partition: &'a Arc<Partition>,
+    pub options: CommandOptions,
+    pub args: Args<'a>,
+}
+
+impl Watches {
+    pub(crate) fn new(router: &Arc<Router>) -> Self {
+        Self { router: Arc::clone(router), remote: Mutex::default(), next_session: AtomicU64::new(0) }
+    }
+
+    /// A number for a connection's watch in a further partition, which no connection has as its id.
+    pub fn next_session(&self) -> u64 {
+        1 << 62 | self.next_session.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// Runs a connection's first WATCH in a partition, on whichever node leads that. The client came by `port`, and is
+    /// sent to the leader if it `redirects`.
+    pub async fn begin(
+        &self,
+        command: WatchCommand<'_>,
+        session: u64,
+        port: PortKind,
+        redirects: bool,
+    ) -> Result<WatchLocation, Failure> {
+        let search = LeaderSearch::new(command.partition, port, self.router.now().boot_ns);
+        search.run(&self.router, WatchRequest { watches: self, command, session, redirects }).await
+    }
+
+    /// Adds keys to a watch.
+    pub async fn extend(&self, command: WatchCommand<'_>, session: u64, before: WatchLocation) -> WatchLocation {
+        let command = WatchCommand { partition: self.router.home(command.partition), ..command };
+        let along = |watched| self.watch_on_follower(command, watched);
+        let along = match before {
+            WatchLocation::Local(watched) => match self.watch_after_expiry(command, Some(watched)).await {
+                Ok(watched) => Some(watched),
+                Err((_, watched)) => watched.and_then(along),
+            },
+            WatchLocation::Remote(node, watched) => {
+                let watched = watched.and_then(along);
+                if self.watch_there(node, command, ForwardKind::WatchMore { session }).await {
+                    return WatchLocation::Remote(node, watched);
+                }
+                self.unwatch_there(node, command.partition.id(), session);
+                watched
+            }
+            WatchLocation::Lost => None,
+        };
+        along.map_or(WatchLocation::Lost, WatchLocation::Local)
+    }
+
+    /// Watches keys on the local replica, once expired ones are removed. On error, returns the role of the replica,
+    /// which does not lead, and the earlier watches.
+    async fn watch_after_expiry(
+        &self,
+        command: WatchCommand<'_>,
+        mut watched: Option<WatchedKeys>,
+    ) -> Result<WatchedKeys, (Role, Option<WatchedKeys>)> {
+        let mut pauses = 0;
+        loop {
+            match self.watch_here(command, &mut watched, pauses >= EXPIRY_PAUSES_MAX) {
+                Ok(token) => {
+                    self.settle_watch(command.partition, &token).await;
+                    return Ok(watched.unwrap_or_default());
+                }
+                Err(why) => match self.wait_out(why, command, &mut pauses).await {
+                    Ok(()) => {}
+                    Err(role) => return Err((role, watched)),
+                },
+            }
+        }
+    }
+
+    /// Waits until a refused watch may be tried again. Fails with the role of a replica that does not lead.
+    async fn wait_out(&self, why: WatchRefusal, command: WatchCommand<'_>, pauses: &mut u32) -> Result<(), Role> {
+        match why {
+            WatchRefusal::Role(role) => return Err(role),
+            WatchRefusal::Busy => drop(command.partition.turn().await),
+            WatchRefusal::Locked => {
+                *pauses = self.until_unlocked(command.partition, command.args.from(1), *pauses).await
+            }
+            WatchRefusal::Expired => {
+                *pauses += 1;
+                (self.router.env.sleep)(EXPIRY_PAUSE).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether the other node watches the keys now.
+    async fn watch_there(&self, node: NodeNo, command: WatchCommand<'_>, kind: ForwardKind) -> bool {
+        let mut bytes = BytesMut::new();
+        encoded_batch::encode(&mut bytes, &WATCH, command.options, command.args);
+        let request = Forward::new(command.partition.id(), kind, bytes.freeze(), 1);
+        matches!(self.router.routes.forward(node, request).await, Ok(SubBatchOutcome::Applied(_)))
+    }
+
     /// Watches `keys` of a database on the local replica, which must lead. `watched` is what the connection watches
     /// already. With `even_if_expired`, expired and locked keys are watched, too.
     pub fn watch_here(
         &self,
-        partition: &Partition,
-        (options, keys): (CommandOptions, Args<'_>),
-        watched: Option<WatchedKeys>,
-        wall: UnixMs,
+        WatchCommand { partition, options, args }: WatchCommand<'_>,
+        watched: &mut Option<WatchedKeys>,
         even_if_expired: bool,
-    ) -> Result<WatchedKeys, (WatchRefusal, Option<WatchedKeys>)> {
-        let Some(mut guard) = partition.enter() else { return Err((WatchRefusal::Busy, watched)) };
+    ) -> Result<WatchToken, WatchRefusal> {
+        let (keys, wall) = (args.from(1), self.router.now().wall());
+        let Some(mut guard) = partition.enter() else { return Err(WatchRefusal::Busy) };
         let role = guard.role;
         if !matches!(role, Role::Solo | Role::Leader) {
-            return Err((WatchRefusal::Role(role), watched));
+            return Err(WatchRefusal::Role(role));
         }
         if !guard.keyspace.serves(options.scope) {
-            return Err((WatchRefusal::Role(Role::Absent), watched));
+            return Err(WatchRefusal::Role(Role::Absent));
         }
         let now = wall.max(guard.clock);
         let database = options.database;
@@ -135,7 +176,7 @@ impl Dispatcher {
         for key in keys.iter() {
             let is_locked = guard.keyspace.transactions().is_locked(key, None);
             if is_locked && !even_if_expired {
-                return Err((WatchRefusal::Locked, watched));
+                return Err(WatchRefusal::Locked);
             }
             if is_locked || !guard.keyspace.is_expired(key, now) {
                 continue;
@@ -144,12 +185,12 @@ impl Dispatcher {
                 guard.keyspace.remove(key);
                 guard.note_maintenance(&REMOVE_EXPIRED, now, vec![(database, key.to_vec())]);
             } else if !even_if_expired {
-                return Err((WatchRefusal::Expired, watched));
+                return Err(WatchRefusal::Expired);
             }
         }
-        let mut watched = watched.unwrap_or_default();
+        let watched = watched.get_or_insert_default();
         watched.add(&mut guard.keyspace, database, keys);
-        Ok(watched)
+        Ok(Arc::clone(&watched.token))
     }
 
     /// Delays the reply to WATCH while a script's effects are not committed. The watch has missed those changes, and a
@@ -157,7 +198,7 @@ impl Dispatcher {
     pub async fn settle_watch(&self, partition: &Partition, token: &WatchToken) {
         const TIMEOUT: Duration = Duration::from_secs(3);
         let is_settled = partition.enter().is_some_and(|state| !state.has_uncommitted());
-        if !is_settled && self.env.timeout(TIMEOUT, partition.until_speculation_ends()).await.is_none() {
+        if !is_settled && self.router.env.timeout(TIMEOUT, partition.until_speculation_ends()).await.is_none() {
             token.store(true, Ordering::Release);
         }
     }
@@ -175,15 +216,14 @@ impl Dispatcher {
     /// misses none from now on.
     pub fn watch_on_follower(
         &self,
-        partition: &Partition,
-        (options, keys): (CommandOptions, Args<'_>),
+        WatchCommand { partition, options, args }: WatchCommand<'_>,
         mut watched: WatchedKeys,
     ) -> Option<WatchedKeys> {
         if let Some(mut guard) = partition.enter()
             && guard.role != Role::Absent
             && guard.keyspace.serves(options.scope)
         {
-            watched.add(&mut guard.keyspace, options.database, keys);
+            watched.add(&mut guard.keyspace, options.database, args.from(1));
             return Some(watched);
         }
         watched.forget(partition);
@@ -193,20 +233,56 @@ impl Dispatcher {
     /// Ends the watches of the connection `session` at another node.
     pub fn unwatch_there(&self, node: NodeNo, partition: PartitionId, session: u64) {
         let request = Forward::new(partition, ForwardKind::Unwatch { session }, Bytes::new(), 0);
-        drop(self.routes.forward(node, request));
+        drop(self.router.routes.forward(node, request));
     }
 
     /// Ends a connection's watches.
     pub fn unwatch(&self, watch: Watch) {
         match watch.location {
-            WatchLocation::Local(watched) => watched.forget(self.home(self.partition(watch.partition))),
+            WatchLocation::Local(watched) => watched.forget(self.router.home(self.router.partition(watch.partition))),
             WatchLocation::Remote(node, along) => {
                 self.unwatch_there(node, watch.partition, watch.session);
                 if let Some(watched) = along {
-                    watched.forget(self.home(self.partition(watch.partition)));
+                    watched.forget(self.router.home(self.router.partition(watch.partition)));
                 }
             }
             WatchLocation::Lost => {}
+        }
+    }
+}
+
+struct WatchRequest<'a> {
+    watches: &'a Watches,
+    command: WatchCommand<'a>,
+    session: u64,
+    redirects: bool,
+}
+
+impl LeaderRequest for WatchRequest<'_> {
+    type Reply = WatchLocation;
+
+    async fn send(&mut self, search: &mut LeaderSearch) -> Result<ControlFlow<WatchLocation, Refusal>, Failure> {
+        let (watches, router) = (self.watches, &self.watches.router);
+        if self.command.options.scope == Scope::All && !router.routes.is_merged() {
+            // As if the mode had changed just after this command.
+            return Ok(ControlFlow::Break(WatchLocation::Lost));
+        }
+        // The mode may change meanwhile.
+        let command = WatchCommand { partition: router.home(self.command.partition), ..self.command };
+        search.partition = Arc::clone(command.partition);
+        let role = match watches.watch_after_expiry(command, None).await {
+            Ok(watched) => return Ok(ControlFlow::Break(WatchLocation::Local(watched))),
+            Err((role, _)) => role,
+        };
+        match search.leader(&router.routes, role) {
+            Some(leader) if self.redirects => Err(Failure::Elsewhere(leader)),
+            Some(leader)
+                if watches.watch_there(leader, command, ForwardKind::Watch { session: self.session }).await =>
+            {
+                let along = watches.watch_on_follower(command, WatchedKeys::default());
+                Ok(ControlFlow::Break(WatchLocation::Remote(leader, along)))
+            }
+            _ => Ok(ControlFlow::Continue(Refusal::NotLeader(None))),
         }
     }
 }

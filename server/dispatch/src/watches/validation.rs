@@ -1,8 +1,8 @@
 //! WATCH in a distributed transaction: the watched keys are locked, and then checked where they are watched.
 
-use super::{Watch, WatchLocation};
-use crate::Dispatcher;
-use crate::coordinator::Setback;
+use super::Watches;
+use crate::commit::AbortReason;
+use crate::watched_keys::{Watch, WatchLocation};
 use futures::future::join_all;
 use larder_cluster::routing::routes::ForwardKind;
 use larder_keyspace::WatchToken;
@@ -17,19 +17,22 @@ const POLL_PAUSE: Duration = Duration::from_millis(1);
 /// A node that no longer leads has probably failed. If not, it learns of the lock with the next heartbeat.
 const DEPOSED_TIMEOUT: Duration = Duration::from_millis(150);
 
-impl Dispatcher {
+impl Watches {
     /// Checks that the watched keys, which the transaction `id` has locked, are unchanged. Locking removes the expired
     /// ones, which counts as a change. The watches stay, for the next attempt.
-    pub async fn check_watches(&self, watches: &[Watch], id: TransactionId) -> Result<(), Setback> {
+    pub async fn check_watches(&self, watches: &[Watch], id: TransactionId) -> Result<(), AbortReason> {
         let checks = watches.iter().map(|watch| async move {
             let here = match &watch.location {
                 WatchLocation::Local(watched) => Some(watched),
                 WatchLocation::Remote(node, along) => {
                     let question = ForwardKind::CheckWatch { session: watch.session, id };
-                    let leads = self.routes.leader(watch.partition) == Some(*node);
-                    let probe = self.probe(*node, watch.partition, question);
-                    let answer =
-                        if leads { probe.await } else { self.env.timeout(DEPOSED_TIMEOUT, probe).await.flatten() };
+                    let leads = self.router.routes.leader(watch.partition) == Some(*node);
+                    let probe = self.router.liveness.probe(*node, watch.partition, question);
+                    let answer = if leads {
+                        probe.await
+                    } else {
+                        self.router.env.timeout(DEPOSED_TIMEOUT, probe).await.flatten()
+                    };
                     match answer {
                         Some(outcome @ (SubBatchOutcome::Applied(_) | SubBatchOutcome::Dirty)) => return outcome,
                         // A leader that is only slow must not make EXEC fail.
@@ -42,12 +45,12 @@ impl Dispatcher {
                 WatchLocation::Lost => None,
             };
             let Some(watched) = here else { return SubBatchOutcome::Dirty };
-            self.check_watch(self.partition(watch.partition), &watched.token, id).await
+            self.check_watch(self.router.partition(watch.partition), &watched.token, id).await
         });
         join_all(checks).await.into_iter().zip(watches).try_for_each(|(outcome, watch)| match outcome {
             SubBatchOutcome::Applied(_) => Ok(()),
-            SubBatchOutcome::Dirty => Err(Setback::Dirty),
-            _ => Err(Setback::HeldUp(watch.partition)),
+            SubBatchOutcome::Dirty => Err(AbortReason::Dirty),
+            _ => Err(AbortReason::HeldUp(watch.partition)),
         })
     }
 
@@ -63,7 +66,7 @@ impl Dispatcher {
                     return SubBatchOutcome::Applied(Replies::default());
                 }
             }
-            (self.env.sleep)(POLL_PAUSE).await;
+            (self.router.env.sleep)(POLL_PAUSE).await;
         }
         SubBatchOutcome::Dirty
     }

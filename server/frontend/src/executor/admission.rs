@@ -16,8 +16,8 @@ use super::gates::{self, Candidate, GateState, Keys};
 use super::{ClientExecutor, Next, Prerequisite};
 use larder_base::ids::PartitionId;
 use larder_base::limits;
+use larder_dispatch::batch::Failure;
 use larder_dispatch::rejection::Rejection;
-use larder_dispatch::router::delivery::Failure;
 use larder_engine::client::session::PortKind;
 use larder_engine::exec::budget;
 use larder_engine::exec::encoded_batch::Confinement;
@@ -107,7 +107,7 @@ impl ClientExecutor {
     #[cold]
     fn distributes(&self, entry: &CommandEntry, may_merge: bool) -> bool {
         let has_begun = self.watches.len() > 1 || self.transaction.as_ref().is_some_and(|queued| queued.spans);
-        let merges = || self.cached.stores_events && entry.is_write() || self.dispatcher.prefers_merge();
+        let merges = || self.cached.stores_events && entry.is_write() || self.dispatcher.placement.prefers_merge();
         self.gate_state(may_merge).may_distribute() && (!may_merge || has_begun || !merges())
     }
 
@@ -205,8 +205,8 @@ impl ClientExecutor {
         if is_served || !self.redirects(partition.id()) {
             return None;
         }
-        let leader = self.dispatcher.leader_elsewhere(partition, role)?;
-        Some(self.dispatcher.rejection(Failure::Elsewhere(leader), place.slot))
+        let leader = self.dispatcher.routes.leader_elsewhere(partition, role)?;
+        Some(self.dispatcher.router.rejection(Failure::Elsewhere(leader), place.slot))
     }
 }
 

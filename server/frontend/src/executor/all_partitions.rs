@@ -8,9 +8,9 @@ use larder_commands::generic::cluster_scan::ClusterScan;
 use larder_commands::generic::scan::SCAN;
 use larder_commands::generic::scan_cursor::ScanCursor;
 use larder_dispatch::arguments::Commands;
+use larder_dispatch::batch::Failure;
 use larder_dispatch::fragments::Piece;
 use larder_dispatch::rejection::Rejection;
-use larder_dispatch::router::delivery::Failure;
 use larder_dispatch::scan_step::{parse_step, scan_count, scan_step};
 use larder_engine::client::session::PortKind;
 use larder_engine::spec::DataFn;
@@ -39,9 +39,11 @@ impl ClientExecutor {
         }
         let dispatcher = Arc::clone(&self.dispatcher);
         if entry.is_write() {
-            Box::pin(dispatcher.until_repaired()).await.map_err(|failure| dispatcher.rejection(failure, 0))?;
+            Box::pin(dispatcher.placement.until_repaired())
+                .await
+                .map_err(|failure| dispatcher.router.rejection(failure, 0))?;
         }
-        let _none_moves = dispatcher.merge_lock.read().await;
+        let _none_moves = dispatcher.router.mode_lock.read().await;
         self.cached.merged = dispatcher.routes.is_merged();
         let (mark, mut suspension) = (out.len(), None);
         let needs_still_keys = is_cluster_wide && matches!(entry.spec.handler, Handler::ReadAll(..));
@@ -51,13 +53,13 @@ impl ClientExecutor {
             self.cached.map = dispatcher.routes.key_map();
             if needs_still_keys && (has_migrated || !self.cached.map.migrations.is_empty()) {
                 drop(suspension.take());
-                suspension = dispatcher.suspend_migration().await;
+                suspension = dispatcher.placement.suspend_migration().await;
                 self.cached.map = self.current_key_map().await?;
             }
             let result = tokio::select! {
                 biased;
                 result = self.ask_all(entry, args, out) => result,
-                never = dispatcher.lift_if_held_up(&mut suspension) => match never {},
+                never = dispatcher.placement.lift_if_held_up(&mut suspension) => match never {},
             };
             match result {
                 // Another node has merged the keys or split them again meanwhile.
@@ -78,9 +80,9 @@ impl ClientExecutor {
         if self.cached.merged {
             return Ok(self.dispatcher.routes.key_map());
         }
-        let map = self.dispatcher.current_key_map().await;
+        let map = self.dispatcher.router.current_key_map().await;
         self.read_clocks();
-        map.map_err(|failure| self.dispatcher.rejection(failure, 0))
+        map.map_err(|failure| self.dispatcher.router.rejection(failure, 0))
     }
 
     /// Holds the reply to a FLUSHALL back until a crash would not bring the keys back.
@@ -108,7 +110,7 @@ impl ClientExecutor {
                 {
                     return Err(Rejection::KeysMoved);
                 }
-                self.dispatcher.merge((fanout, entry.is_write()), pieces, results, out).await
+                self.dispatcher.router.merge((fanout, entry.is_write()), pieces, results, out).await
             }
             Handler::Scan(_) if entry.spec.scans_cluster => self.scan_cluster(entry, args, out).await,
             Handler::Scan(_) => self.scan((entry, None), args, out).await,
@@ -149,7 +151,7 @@ impl ClientExecutor {
         for id in self.weighted_order(entry) {
             let pieces = [self.piece(id, args)];
             let result = self.run_pieces(entry, run, &pieces).await.pop().unwrap_or(Ok(Bytes::new()));
-            let reply = result.map_err(|failure| self.dispatcher.rejection(failure, pieces[0].slot))?;
+            let reply = result.map_err(|failure| self.dispatcher.router.rejection(failure, pieces[0].slot))?;
             if !is_null(&reply) {
                 out.raw(&reply);
                 return Ok(());
@@ -258,7 +260,7 @@ impl ClientExecutor {
                 let piece = Piece { command, ..self.piece(holder, Args::new(&[], &[])) };
                 let result = self.run_pieces(entry, run, std::slice::from_ref(&piece)).await.pop();
                 let reply = result.unwrap_or(Ok(Bytes::new()));
-                let reply = reply.map_err(|failure| self.dispatcher.rejection(failure, piece.slot))?;
+                let reply = reply.map_err(|failure| self.dispatcher.router.rejection(failure, piece.slot))?;
                 if reply.first() == Some(&b'-') {
                     out.raw(&reply);
                     return Ok(());

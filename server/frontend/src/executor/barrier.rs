@@ -3,8 +3,8 @@
 use super::ClientExecutor;
 use super::gates::{Candidate, Keys};
 use larder_commands::generic::flush::is_flushall;
-use larder_dispatch::busy::is_busy_reply;
 use larder_dispatch::rejection::Rejection;
+use larder_dispatch::replies::is_busy_reply;
 use larder_engine::client::pause;
 use larder_engine::{Control, Handler};
 use larder_protocol::{Flags, ReplyBuffer};

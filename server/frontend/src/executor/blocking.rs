@@ -6,8 +6,8 @@ use bytes::BytesMut;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use larder_dispatch::arguments::Commands;
+use larder_dispatch::batch::Delivery;
 use larder_dispatch::rejection::Rejection;
-use larder_dispatch::router::delivery::Delivery;
 use larder_dispatch::waits::{Wait, WaitResult};
 use larder_engine::client::logged_commands::Reason;
 use larder_engine::client::session::{Client, Unblock};
@@ -68,7 +68,7 @@ impl ClientExecutor {
         let batch = bytes.freeze();
         let Ok(Some(wanted)) = BlockedCommand::read(batch.clone()) else { return Err(Rejection::Malformed) };
         let dispatcher = Arc::clone(&self.dispatcher);
-        let deadline_ns = dispatcher.deadline_ns(wanted.wait());
+        let deadline_ns = dispatcher.router.deadline_ns(wanted.wait());
         let (partition, client) = (dispatcher.routes.partition_for(place, self.cached.merged), &self.session.client);
         let wait = Wait {
             partition: Arc::clone(partition),
@@ -83,7 +83,7 @@ impl ClientExecutor {
         if candidate.spans {
             self.mark_written(candidate.entry, candidate.args);
         }
-        self.park(Box::pin(dispatcher.wait_anywhere(wait, candidate.spans)), place.slot, out)?;
+        self.park(Box::pin(Arc::clone(&dispatcher.waits).wait_anywhere(wait, candidate.spans)), place.slot, out)?;
         if self.parked.is_some() {
             self.session.client.set_waits_for(Some(batch));
         }
@@ -170,7 +170,7 @@ impl ClientExecutor {
                 }
             },
             Delivery::Dirty => Err(Rejection::Uncertain),
-            Delivery::Failed(failure) => Err(self.dispatcher.rejection(failure, slot)),
+            Delivery::Failed(failure) => Err(self.dispatcher.router.rejection(failure, slot)),
         }
     }
 }

@@ -7,8 +7,9 @@ use larder_commands::cache::get::{Lookup, answer_other_type};
 use larder_commands::cache::steps::Advice;
 use larder_commands::cache::{feed, invalidate};
 use larder_config::setting;
-use larder_dispatch::Dispatcher;
-use larder_dispatch::cache::{Answer, Sender, Setback};
+use larder_dispatch::cache::invalidation::StepFailure;
+use larder_dispatch::cache::lookup::Answer;
+use larder_dispatch::cache::{CacheSteps, Sender};
 use larder_dispatch::rejection::Rejection;
 use larder_engine::CommandError;
 use larder_engine::client::session::PortKind;
@@ -39,8 +40,8 @@ impl ClientExecutor {
         };
         match done {
             Ok(Ok(())) => out.ok(),
-            Ok(Err(Setback::Failed(failure))) => return Err(self.dispatcher.rejection(failure, 0)),
-            Ok(Err(Setback::Refused(reply))) => out.raw(&reply),
+            Ok(Err(StepFailure::Failed(failure))) => return Err(self.dispatcher.router.rejection(failure, 0)),
+            Ok(Err(StepFailure::Refused(reply))) => out.raw(&reply),
             Err(error) => error.write(out),
         }
         Ok(())
@@ -51,12 +52,12 @@ impl ClientExecutor {
         sender: Sender,
         is_feed: bool,
         args: Args<'_>,
-    ) -> Result<Result<(), Setback>, CommandError> {
+    ) -> Result<Result<(), StepFailure>, CommandError> {
         if is_feed {
-            return Ok(self.dispatcher.set_feed(sender, args, feed::parse(args)?).await);
+            return Ok(self.dispatcher.cache.set_feed(sender, args, feed::parse(args)?).await);
         }
         let invalidation = invalidate::parse(args, self.dispatcher.partition(PartitionId(0)).seed())?;
-        Ok(self.dispatcher.invalidate(sender, &invalidation).await)
+        Ok(self.dispatcher.cache.invalidate(sender, &invalidation).await)
     }
 
     async fn look_up(
@@ -67,13 +68,13 @@ impl ClientExecutor {
         out: &mut ReplyBuffer,
     ) -> Result<(), Rejection> {
         let keys: Vec<&[u8]> = lookup.keys.iter().collect();
-        let answers = self.dispatcher.look_up(sender, &keys, lookup.lease_ms).await;
-        let answers = answers.map_err(|failure| self.dispatcher.rejection(failure, slot))?;
+        let answers = self.dispatcher.cache.look_up(sender, &keys, lookup.lease_ms).await;
+        let answers = answers.map_err(|failure| self.dispatcher.router.rejection(failure, slot))?;
         match &answers[..] {
             _ if lookup.is_batch => self.write_batch(&answers, out),
             [Answer { advice: Some(Advice::Wait), .. }] if lookup.wait_ms > 0 => {
                 let max = self.dispatcher.node.settings().number(setting!("cache-max-waiters"));
-                let Some(waiter) = self.dispatcher.admit_waiter(max) else {
+                let Some(waiter) = self.dispatcher.cache.admit_waiter(max) else {
                     out.error(&format!(
                         "ERR too many clients wait for leases at this node: cache-max-waiters is {max}"
                     ));
@@ -81,7 +82,7 @@ impl ClientExecutor {
                 };
                 let (client, key) = (Arc::clone(&self.session.client), keys[0].to_vec());
                 let times = (lookup.lease_ms, lookup.wait_ms);
-                let wait = async move { Dispatcher::wait_for_value(&waiter, (sender, client), &key, times).await };
+                let wait = async move { CacheSteps::wait_for_value(&waiter, (sender, client), &key, times).await };
                 return self.park(Box::pin(wait), slot, out);
             }
             _ => out.raw(&answers[0].reply),

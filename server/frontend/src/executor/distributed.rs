@@ -3,11 +3,10 @@
 use super::ClientExecutor;
 use bytes::BytesMut;
 use larder_base::ids::PartitionId;
+use larder_dispatch::batch::{Delivery, EncodedBatch};
 use larder_dispatch::coordinator::Request;
 use larder_dispatch::key_positions;
 use larder_dispatch::rejection::Rejection;
-use larder_dispatch::router::delivery::Delivery;
-use larder_dispatch::router::local::EncodedBatch;
 use larder_engine::exec::encoded_batch;
 use larder_engine::spec::lookup::CommandEntry;
 use larder_protocol::{Args, Flags, ReplyBuffer, slot_of};
@@ -34,16 +33,19 @@ impl ClientExecutor {
             needs_estimate: entry.needs_estimate(args),
             ..EncodedBatch::empty(self.client_id)
         };
-        match self.dispatcher.transact(Request { is_expensive, ..Request::new(&batch) }).await {
+        match self.dispatcher.coordinator.transact(Request { is_expensive, ..Request::new(&batch) }).await {
             Delivery::Applied(replies) => {
                 self.script_calls.extend(replies.calls_of(0).cloned());
-                self.dispatcher.write_off_core(replies.bytes.len(), out, |out| out.raw_owned(replies.bytes)).await;
+                self.dispatcher
+                    .router
+                    .write_off_core(replies.bytes.len(), out, |out| out.raw_owned(replies.bytes))
+                    .await;
                 Ok(())
             }
             Delivery::Dirty => Err(Rejection::Uncertain),
             Delivery::Failed(failure) => {
                 let first = key_positions(entry.spec.keys, args).find_map(|at| args.get(at));
-                Err(self.dispatcher.rejection(failure, first.map_or(0, slot_of)))
+                Err(self.dispatcher.router.rejection(failure, first.map_or(0, slot_of)))
             }
         }
     }

@@ -6,11 +6,11 @@ use super::all_partitions::port_of;
 use super::gates::Candidate;
 use bytes::{Bytes, BytesMut};
 use larder_base::ids::PartitionId;
+use larder_dispatch::batch::{EncodedBatch, RoutedBatch};
 use larder_dispatch::fragments::{Piece, PieceResult, pieces};
 use larder_dispatch::rejection::Rejection;
-use larder_dispatch::router::delivery::RoutedBatch;
 use larder_dispatch::router::local as run;
-use larder_dispatch::router::local::{EncodedBatch, answers_locally};
+use larder_dispatch::router::local::answers_locally;
 use larder_engine::client::session::PortKind;
 use larder_engine::exec::budget;
 use larder_engine::exec::cost::{self, OFFLOAD_COST};
@@ -55,7 +55,9 @@ impl ClientExecutor {
             pieces.iter().for_each(|piece| self.written.mark(piece.partition));
         }
         match self.run_together(candidate.entry, run, &mut pieces) {
-            Ok(results) => self.dispatcher.merge((fanout, candidate.entry.is_write()), pieces, results, out).await,
+            Ok(results) => {
+                self.dispatcher.router.merge((fanout, candidate.entry.is_write()), pieces, results, out).await
+            }
             Err(why) => {
                 self.transact(candidate.entry, candidate.args, matches!(why, DeferReason::Expensive), out).await
             }
@@ -113,7 +115,8 @@ impl ClientExecutor {
                 Ok(reply) => Some(Ok(reply)),
                 Err(DeferReason::Expensive) if !entry.is_write() => {
                     self.meter.stop();
-                    let delivered = self.dispatcher.deliver(&self.routed(entry, piece), self.cached.now).await;
+                    let delivered =
+                        self.dispatcher.coordinator.deliver(&self.routed(entry, piece), self.cached.now).await;
                     self.read_clocks();
                     Some(delivered.into())
                 }
@@ -137,7 +140,7 @@ impl ClientExecutor {
             self.meter.stop();
             let waiting: Vec<usize> = (0..pieces.len()).filter(|at| results[*at].is_none()).collect();
             let routed_batches: Vec<RoutedBatch> = waiting.iter().map(|at| self.routed(entry, &pieces[*at])).collect();
-            let delivered = self.dispatcher.deliver_all(&routed_batches, self.cached.now).await;
+            let delivered = self.dispatcher.coordinator.deliver_all(&routed_batches, self.cached.now).await;
             for (at, delivered) in waiting.into_iter().zip(delivered) {
                 results[at] = Some(delivered.into());
             }

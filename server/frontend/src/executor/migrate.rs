@@ -18,9 +18,8 @@ use larder_commands::generic::dump::{self, DUMP};
 use larder_commands::generic::migrate::Order;
 use larder_commands::generic::migrated::MIGRATED;
 use larder_commands::generic::ttl::PEXPIRETIME;
+use larder_dispatch::batch::{Delivery, EncodedBatch, RoutedBatch};
 use larder_dispatch::rejection::Rejection;
-use larder_dispatch::router::delivery::{Delivery, RoutedBatch};
-use larder_dispatch::router::local::EncodedBatch;
 use larder_engine::client::session::PortKind;
 use larder_engine::exec::encoded_batch::{self, CommandOptions};
 use larder_engine::exec::number::parse_i64;
@@ -230,10 +229,10 @@ impl ClientExecutor {
         let partition = Arc::clone(self.dispatcher.routes.partition_for(place, self.cached.merged));
         let batch = EncodedBatch::inspect(bytes.freeze(), partition.seed()).map_err(|_| Rejection::Malformed)?;
         let routed = RoutedBatch { port: self.port_for(&partition, true), partition, batch, whole: true };
-        match self.dispatcher.deliver(&routed, self.dispatcher.now()).await {
+        match self.dispatcher.coordinator.deliver(&routed, self.dispatcher.now()).await {
             Delivery::Applied(replies) => Ok(replies),
             Delivery::Dirty => Err(Rejection::Uncertain),
-            Delivery::Failed(failure) => Err(self.dispatcher.rejection(failure, place.slot)),
+            Delivery::Failed(failure) => Err(self.dispatcher.router.rejection(failure, place.slot)),
         }
     }
 }

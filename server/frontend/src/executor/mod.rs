@@ -57,10 +57,11 @@ use larder_base::planted::{Bug, planted};
 use larder_base::random::SplitMix;
 use larder_commands::scripting::eval::unknown_digest;
 use larder_config::PipelineOrder;
+use larder_dispatch::Dispatcher;
 use larder_dispatch::arguments::Commands;
+use larder_dispatch::clock::ClockReading;
 use larder_dispatch::rejection::Rejection;
-use larder_dispatch::watches::Watch;
-use larder_dispatch::{ClockReading, Dispatcher};
+use larder_dispatch::watched_keys::Watch;
 use larder_engine::client::session::Session;
 use larder_engine::exec::encoded_batch::{CommandOptions, Confinement};
 use larder_engine::exec::invocation::{Caller, Invocation};
@@ -180,7 +181,7 @@ enum Prerequisite {
 
 impl ClientExecutor {
     pub fn new(dispatcher: Arc<Dispatcher>, session: Session) -> Self {
-        let seed = dispatcher.next_seed();
+        let seed = dispatcher.router.next_seed();
         let meter = Meter::new(Arc::clone(&dispatcher.stats), dispatcher.env.boot_ns);
         let cached = NodeView {
             now: dispatcher.now(),
@@ -309,7 +310,7 @@ impl ClientExecutor {
         }
         self.meter.set_time(self.cached.now.boot_ns);
         self.read_routes();
-        self.cached.stores_events = self.dispatcher.stores_notifications(self.cached.now);
+        self.cached.stores_events = self.dispatcher.placement.stores_notifications(self.cached.now);
         let live = self.dispatcher.node.settings().live();
         (self.session.databases, self.cached.pipeline_order) = (live.databases(), live.pipeline_order());
         self.retry = RetryState::default();
@@ -335,9 +336,9 @@ impl ClientExecutor {
         match prerequisite {
             Prerequisite::Order => {}
             Prerequisite::MergedKeys => {
-                let merged = Box::pin(self.dispatcher.merge_keys()).await;
+                let merged = Box::pin(self.dispatcher.placement.merge_keys()).await;
                 if merged.is_err() {
-                    self.dispatcher.suspend_notification_stream(self.cached.now);
+                    self.dispatcher.placement.suspend_notification_stream(self.cached.now);
                 }
                 self.retry.merge_failure = merged.err().map(|rejection| (rest.at, rejection));
             }

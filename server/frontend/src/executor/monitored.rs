@@ -4,8 +4,8 @@
 use super::ClientExecutor;
 use super::pending::ReplyPlaceholder;
 use bytes::Bytes;
-use larder_dispatch::busy::is_busy_reply;
-use larder_dispatch::router::delivery::Delivery;
+use larder_dispatch::batch::Delivery;
+use larder_dispatch::replies::is_busy_reply;
 use larder_engine::client::monitors;
 use larder_engine::spec::lookup::CommandEntry;
 use larder_protocol::Args;

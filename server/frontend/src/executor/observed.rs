@@ -4,8 +4,8 @@
 use super::ClientExecutor;
 use super::pending::ReplyPlaceholder;
 use larder_dispatch::arguments::Commands;
+use larder_dispatch::batch::EncodedBatch;
 use larder_dispatch::key_positions;
-use larder_dispatch::router::local::EncodedBatch;
 use larder_engine::client::logged_commands::{Reason, request_bytes};
 use larder_engine::client::session::Clients;
 use larder_engine::exec::encoded_batch::BatchReader;

@@ -24,7 +24,8 @@ impl ClientExecutor {
         let has_script = self.outstanding.pending.has_tentative_script;
         self.retry.script_waits += u32::from(has_script);
         let is_replicated = || self.dispatcher.routes.topology().nodes.len() > 1;
-        let may_merge = || self.session.port == PortKind::Client && is_replicated() && self.dispatcher.prefers_merge();
+        let may_merge =
+            || self.session.port == PortKind::Client && is_replicated() && self.dispatcher.placement.prefers_merge();
         if has_script && self.retry.script_waits == SCRIPT_WAITS_MAX && may_merge() {
             return Prerequisite::MergedKeys;
         }

@@ -10,9 +10,9 @@ use super::{ClientExecutor, meter};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use larder_dispatch::Dispatcher;
-use larder_dispatch::busy::is_busy_reply;
+use larder_dispatch::batch::{Delivery, RoutedBatch};
 use larder_dispatch::rejection::Rejection;
-use larder_dispatch::router::delivery::{Delivery, RoutedBatch};
+use larder_dispatch::replies::is_busy_reply;
 use larder_engine::client::session::PortKind;
 use larder_engine::node::Flow;
 use larder_engine::spec::lookup::CommandEntry;
@@ -99,13 +99,13 @@ impl ClientExecutor {
             .map(|(sub_batch, pieces)| self.route(sub_batch, !pieces.is_empty()))
             .collect();
         let writes = routed_batches.iter().any(|routed| routed.batch.writes);
-        let is_held = || routed_batches.iter().any(|routed| dispatcher.is_held_by_pause(&routed.batch));
+        let is_held = || routed_batches.iter().any(|routed| dispatcher.router.is_held_by_pause(&routed.batch));
         let in_flight = if writes { Some(dispatcher.node.clients().pause.admit(is_held).await) } else { None };
         if let Some((_, true)) = in_flight {
             self.read_clocks();
         }
-        dispatcher.sync_followers(&routed_batches, self.cached.now).await;
-        let mut delivered = dispatcher.deliver_independent(&routed_batches, self.cached.now).await;
+        dispatcher.router.sync_followers(&routed_batches, self.cached.now).await;
+        let mut delivered = dispatcher.coordinator.deliver_independent(&routed_batches, self.cached.now).await;
         for (sub_batch, pieces) in pieces.iter().enumerate().filter(|(_, pieces)| !pieces.is_empty()) {
             if is_divisible(&delivered[sub_batch]) {
                 let refused = (sub_batch, &routed_batches[sub_batch]);
@@ -127,7 +127,7 @@ impl ClientExecutor {
         let fill = move |out: &mut ReplyBuffer| {
             fill_placeholders(&writer, &placeholders, &mut delivered, is_replica_reader, out)
         };
-        dispatcher.write_off_core(reply_bytes, out, fill).await;
+        dispatcher.router.write_off_core(reply_bytes, out, fill).await;
         self.resume();
     }
 
@@ -216,7 +216,7 @@ fn write(dispatcher: &Dispatcher, placeholder: &ReplyPlaceholder, delivered: &De
         }
         Delivery::Dirty => return out.null_array(),
         Delivery::Failed(failure) => {
-            let rejection = dispatcher.rejection(*failure, placeholder.slot);
+            let rejection = dispatcher.router.rejection(*failure, placeholder.slot);
             match (placeholder.part, failure) {
                 (ReplyPart::First(_), failure) if failure.discards_transaction() => {
                     Rejection::ExecRefused(Box::new(rejection))

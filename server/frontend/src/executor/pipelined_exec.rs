@@ -10,8 +10,7 @@ use super::ClientExecutor;
 use super::pending::{Piece, ReplyPart, ReplyPlaceholder};
 use super::transaction::Transaction;
 use larder_dispatch::Dispatcher;
-use larder_dispatch::router::delivery::{Delivery, Failure, RoutedBatch};
-use larder_dispatch::router::local::EncodedBatch;
+use larder_dispatch::batch::{Delivery, EncodedBatch, Failure, RoutedBatch};
 use larder_engine::client::client_memory::ClientMemoryKind;
 use larder_protocol::ReplyBuffer;
 use std::sync::Arc;
@@ -99,6 +98,6 @@ pub(super) async fn deliver_pieces(
         let batch = EncodedBatch { client: routed.batch.client, ..batch };
         let partition = Arc::clone(&routed.partition);
         let piece = RoutedBatch { partition, batch, port: routed.port, whole: piece.whole };
-        delivered.extend(dispatcher.deliver_independent(&[piece], dispatcher.now()).await);
+        delivered.extend(dispatcher.coordinator.deliver_independent(&[piece], dispatcher.now()).await);
     }
 }

@@ -3,8 +3,8 @@
 use super::ClientExecutor;
 use super::gates::{Candidate, Keys};
 use larder_dispatch::Dispatcher;
+use larder_dispatch::batch::Failure;
 use larder_dispatch::rejection::Rejection;
-use larder_dispatch::router::delivery::Failure;
 use larder_engine::client::session::PortKind;
 use larder_engine::exec::encoded_batch::CommandOptions;
 use larder_engine::exec::invocation::DataCommand;
@@ -61,5 +61,5 @@ pub(super) fn redirection(dispatcher: &Dispatcher, command: usize, slot: Slot, r
     }
     let partition = dispatcher.routes.partition_of_slot(slot);
     let role @ Role::Follower(_) = partition.role() else { return None };
-    Some(dispatcher.rejection(Failure::Elsewhere(dispatcher.leader_elsewhere(partition, role)?), slot))
+    Some(dispatcher.router.rejection(Failure::Elsewhere(dispatcher.routes.leader_elsewhere(partition, role)?), slot))
 }

@@ -19,12 +19,12 @@ use super::replica_reads::redirection;
 use bytes::BytesMut;
 use larder_base::ids::DatabaseNo;
 use larder_base::planted::{Bug, planted};
-use larder_dispatch::busy::is_busy;
+use larder_dispatch::batch::{Delivery, EncodedBatch, RoutedBatch};
 use larder_dispatch::coordinator::Request;
 use larder_dispatch::rejection::Rejection;
-use larder_dispatch::router::delivery::{Delivery, RoutedBatch};
-use larder_dispatch::router::local::{EncodedBatch, answers_locally};
-use larder_dispatch::watches::{Watch, WatchLocation};
+use larder_dispatch::replies::is_busy;
+use larder_dispatch::router::local::answers_locally;
+use larder_dispatch::watched_keys::{Watch, WatchLocation};
 use larder_engine::client::client_memory::{ClientMemoryKind, LONG_BYTES};
 use larder_engine::client::monitors;
 use larder_engine::client::session::PortKind;
@@ -110,15 +110,15 @@ impl ClientExecutor {
             Control::Migrate => return self.migrate(candidate, out).await,
             Control::Cache => return self.run_in_steps(candidate, out).await,
             Control::Snapshot => {
-                self.dispatcher.snapshot(&self.session, candidate.args, out).await;
+                self.dispatcher.snapshots.snapshot(&self.session, candidate.args, out).await;
                 return Ok(());
             }
             Control::Affinity => {
-                self.dispatcher.affinity(&self.session, candidate.args, out).await;
+                self.dispatcher.placement.affinity(&self.session, candidate.args, out).await;
                 return Ok(());
             }
             Control::Keys => {
-                self.dispatcher.place_keys(&candidate.args[2], out).await;
+                self.dispatcher.placement.place_keys(&candidate.args[2], out).await;
                 return Ok(());
             }
         }
@@ -197,7 +197,7 @@ impl ClientExecutor {
         if !self.cached.merged && !transaction.spans && transaction.needs_merged_keys() {
             // The keys were split again while it was queued.
             self.meter.stop();
-            let merge_result = self.dispatcher.merge_keys().await;
+            let merge_result = self.dispatcher.placement.merge_keys().await;
             merge_result.map_err(|rejection| Rejection::ExecRefused(Box::new(rejection)))?;
             self.read_clocks();
             self.cached.merged = true;
@@ -233,7 +233,7 @@ impl ClientExecutor {
             }
             out.array_header(transaction.entries.len());
             let bytes = replies.bytes;
-            self.dispatcher.write_off_core(bytes.len(), out, move |out| out.raw_owned(bytes)).await;
+            self.dispatcher.router.write_off_core(bytes.len(), out, move |out| out.raw_owned(bytes)).await;
             self.drop_silenced_reply(mark, out);
             return Ok(());
         }
@@ -363,9 +363,12 @@ impl ClientExecutor {
         let partition = Arc::clone(self.dispatcher.routes.partition_for(place, self.cached.merged));
         let delivered = match watch {
             _ if transaction.spans => {
-                self.dispatcher.transact(Request { watches: watch, ..Request::new(&batch) }).await
+                self.dispatcher.coordinator.transact(Request { watches: watch, ..Request::new(&batch) }).await
             }
-            [watch] => self.exec_watched(place, watch, &batch).await,
+            [watch] => {
+                let routed = RoutedBatch { partition, batch, port: self.session.port, whole: true };
+                self.dispatcher.coordinator.exec_watched(&routed, watch, self.cached.now).await
+            }
             // The keys were merged since they were watched.
             [_, ..] => Delivery::Dirty,
             [] => {
@@ -373,11 +376,11 @@ impl ClientExecutor {
                 let routed = RoutedBatch { partition, batch, port, whole: true };
                 // Earlier commands of the transaction may have written, or had their keys tracked.
                 self.read_clocks();
-                self.dispatcher.sync_followers(std::slice::from_ref(&routed), self.cached.now).await;
+                self.dispatcher.router.sync_followers(std::slice::from_ref(&routed), self.cached.now).await;
                 match () {
-                    () if planted(Bug::ExecInParts) => self.dispatcher.deliver_one_by_one(&routed, false).await,
-                    () if planted(Bug::ReadsGoAhead) => self.dispatcher.deliver_reads_first(&routed).await,
-                    () => self.dispatcher.deliver(&routed, self.cached.now).await,
+                    () if planted(Bug::ExecInParts) => self.dispatcher.router.deliver_one_by_one(&routed, false).await,
+                    () if planted(Bug::ReadsGoAhead) => self.dispatcher.router.deliver_reads_first(&routed).await,
+                    () => self.dispatcher.coordinator.deliver(&routed, self.cached.now).await,
                 }
             }
         };
@@ -397,9 +400,9 @@ impl ClientExecutor {
             }
             Delivery::Dirty => Ok(None),
             Delivery::Failed(failure) if failure.discards_transaction() => {
-                Err(Rejection::ExecRefused(Box::new(self.dispatcher.rejection(failure, place.slot))))
+                Err(Rejection::ExecRefused(Box::new(self.dispatcher.router.rejection(failure, place.slot))))
             }
-            Delivery::Failed(failure) => Err(self.dispatcher.rejection(failure, place.slot)),
+            Delivery::Failed(failure) => Err(self.dispatcher.router.rejection(failure, place.slot)),
         }
     }
 

@@ -4,8 +4,8 @@ use super::ClientExecutor;
 use futures::future::BoxFuture;
 use larder_base::ids::PartitionId;
 use larder_commands::generic::wait::{read_wait, read_waitaof};
+use larder_dispatch::batch::Delivery;
 use larder_dispatch::rejection::Rejection;
-use larder_dispatch::router::delivery::Delivery;
 use larder_dispatch::waits::WaitResult;
 use larder_dispatch::waits::followers::FollowerQuery;
 use larder_engine::client::session::Unblock;
@@ -65,7 +65,7 @@ impl ClientExecutor {
         let are_synced = log.is_some_and(|log| log.is_synced);
         let deadline_ns = match wait {
             _ if !may_wait || replicas == 0 => Some(0),
-            wait => self.dispatcher.deadline_ns(wait),
+            wait => self.dispatcher.router.deadline_ns(wait),
         };
         let query = FollowerQuery { replicas: replicas.clamp(0, i64::from(u32::MAX)) as u32, deadline_ns };
         let (dispatcher, client) = (Arc::clone(&self.dispatcher), Arc::clone(&self.session.client));
@@ -74,8 +74,8 @@ impl ClientExecutor {
             return Ok(Box::pin(async move {
                 let (counted, why) = tokio::select! {
                     biased;
-                    counted = dispatcher.count(&written, query) => (counted, None),
-                    why = client.until_unblocked() => (dispatcher.count(&written, query.now()).await, Some(why)),
+                    counted = dispatcher.waits.count(&written, query) => (counted, None),
+                    why = client.until_unblocked() => (dispatcher.waits.count(&written, query.now()).await, Some(why)),
                 };
                 match counted {
                     Ok(count) if are_synced => (ended(why, |out| on_disks(out, 1, count)), None),

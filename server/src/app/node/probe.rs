@@ -26,7 +26,7 @@ impl Probe for Node {
         let (node, names_keys) = (self.me.upgrade()?, overview::names_keys(&self.settings));
         Some(Box::pin(async move {
             let affinity = match node.dispatcher().filter(|_| names_keys) {
-                Some(dispatcher) => dispatcher.list_rules(&node.cluster.state()).await,
+                Some(dispatcher) => dispatcher.placement.list_rules(&node.cluster.state()).await,
                 None => Default::default(),
             };
             top::of_all_nodes(&*node, names_keys, affinity).await

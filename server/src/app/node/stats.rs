@@ -107,7 +107,7 @@ impl NodeStats for Node {
         Box::pin(async move {
             let mut found = slot_sizes::keys(partition, database, slot, limit).await;
             let Some(dispatcher) = dispatcher else { return found };
-            let is_complete = dispatcher.visit_displaced_keys(database, slot, |key| {
+            let is_complete = dispatcher.placement.visit_displaced_keys(database, slot, |key| {
                 found.count += 1;
                 found.keys.extend(limit.is_some_and(|limit| found.keys.len() < limit).then(|| key.to_vec()));
             });

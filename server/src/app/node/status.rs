@@ -54,7 +54,7 @@ impl Node {
     }
 
     fn migration_trouble(&self) -> Option<String> {
-        self.dispatcher()?.migration_lacks_memory().then(|| {
+        self.dispatcher()?.placement.migration_lacks_memory().then(|| {
             "its key migration has stalled, because a receiving node is full: raise maxmemory, delete keys, or drop a \
              migrating rule (see larder affinity list)"
                 .to_owned()

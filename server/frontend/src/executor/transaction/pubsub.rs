@@ -2,7 +2,7 @@
 
 use super::{ClientExecutor, Queued, Transaction};
 use larder_dispatch::rejection::Rejection;
-use larder_dispatch::watches::Watch;
+use larder_dispatch::watched_keys::Watch;
 use larder_engine::client::session::PortKind;
 use larder_engine::pubsub::reservation::Reservation;
 use larder_engine::pubsub::transactional;

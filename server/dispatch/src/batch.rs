@@ -1,0 +1,271 @@
+//! Encoded batches on their way to a partition, and their outcomes.
+
+use bytes::{Bytes, BytesMut};
+use larder_base::ids::{ClientId, DatabaseNo, NodeNo};
+use larder_base::map_epoch::PartitionMapEpoch;
+use larder_base::planted::{Bug, planted};
+use larder_engine::CommandSpec;
+use larder_engine::client::session::PortKind;
+use larder_engine::exec::cost;
+use larder_engine::exec::encoded_batch::{self, BatchError, BatchReader, CommandOptions};
+use larder_engine::internal::merge::map_epoch_of;
+use larder_engine::internal::request_id::RequestId;
+use larder_engine::internal::transaction::{APPLY, Intent};
+use larder_keyspace::{HashSeed, Scope};
+use larder_protocol::{Flags, KeySpec, Slot, slot_of};
+use larder_replication::partition::{ANY_TERM, OutcomeTracker, Partition, Refusal, Replies, SubBatchOutcome};
+use smallvec::SmallVec;
+use std::sync::Arc;
+use tokio::sync::oneshot;
+
+/// An encoded batch of commands for one partition, with a summary of their properties.
+#[derive(Debug, Clone)]
+pub struct EncodedBatch {
+    pub bytes: Bytes,
+    pub count: u32,
+    /// Whether one of them may change data.
+    pub writes: bool,
+    /// Whether one of them may need memory.
+    pub denyoom: bool,
+    /// Whether one of them runs scripts.
+    pub scripts: bool,
+    /// Whether scripts must not take more memory.
+    pub is_full: bool,
+    /// Whether their cost has to be estimated before they run.
+    pub needs_estimate: bool,
+    /// The client that has sent them.
+    pub client: ClientId,
+    /// The last term in which they may be appended to the log ([`SubBatch::term_max`]).
+    pub term_max: u64,
+    /// Whether its commands name their keys, so that the partition must hold those. Other commands apply to whichever
+    /// keys the partition has.
+    pub keyed: bool,
+    /// The partition map epoch that it brings its partition to, if it is a merge or split command.
+    pub ordered_epoch: Option<PartitionMapEpoch>,
+    /// Whether it is refused at once if its keys are locked.
+    pub never_waits: bool,
+    /// Whether its sender holds locks, and so looks for the leader only briefly.
+    pub is_brief: bool,
+    /// Whether the lock queue has given it its turn.
+    pub has_turn: bool,
+    /// Slot and hash of the key of each command that has exactly one. Empty unless [`EncodedBatch::inspect`] built the
+    /// batch.
+    pub keys: SmallVec<[Option<(Slot, u64)>; 4]>,
+}
+
+impl EncodedBatch {
+    /// A batch for commands with keys, as the base for struct update syntax.
+    #[inline]
+    pub fn empty(client: ClientId) -> Self {
+        Self {
+            bytes: Bytes::new(),
+            count: 0,
+            writes: false,
+            denyoom: false,
+            scripts: false,
+            is_full: false,
+            needs_estimate: false,
+            client,
+            term_max: ANY_TERM,
+            keyed: true,
+            ordered_epoch: None,
+            never_waits: false,
+            is_brief: false,
+            has_turn: false,
+            keys: SmallVec::new(),
+        }
+    }
+
+    /// Builds a batch by inspecting each of the encoded commands. `seed` is the seed of the key hash.
+    pub fn inspect(bytes: Bytes, seed: HashSeed) -> Result<Self, BatchError> {
+        let mut batch = Self { bytes: bytes.clone(), keyed: false, ..Self::empty(ClientId::NONE) };
+        let mut reader = BatchReader::new(&bytes);
+        while let Some(command) = reader.next_command()? {
+            if RequestId::read(command.spec, command.args).is_some() {
+                continue;
+            }
+            let key_at = command.spec.keys.single();
+            let key = command.args.get(key_at).filter(|_| key_at != 0);
+            batch.keys.push(key.map(|key| (slot_of(key), seed.hash(key))));
+            batch.keyed |= command.spec.keys != KeySpec::None;
+            batch.ordered_epoch = map_epoch_of(command.spec, command.args);
+            batch.never_waits |= Intent::of(command.spec, command.args).is_some_and(|intent| !intent.waits);
+            batch.count += 1;
+            batch.writes |= command.spec.handler.data().is_some_and(|(_, writes)| writes);
+            batch.scripts |= command.spec.runs_scripts;
+            batch.denyoom |= command.spec.flags.contains(Flags::DENYOOM)
+                || planted(Bug::ApplyNeedsMemory) && command.spec.id == APPLY.id;
+            batch.needs_estimate |= cost::depends_on_keys(command.spec) || command.args.len() > cost::ARGUMENTS_MANY;
+        }
+        Ok(batch)
+    }
+
+    /// The scope of keys that it needs in its partition.
+    pub fn scope(&self) -> Scope {
+        encoded_batch::scope(&self.bytes)
+    }
+
+    /// The batch without the commands that are refused, and for each command whether it was left out.
+    pub fn without(&self, is_refused: fn(&CommandSpec) -> bool) -> Result<(Self, Vec<bool>), BatchError> {
+        let (mut bytes, mut refused) = (BytesMut::new(), Vec::new());
+        let mut rest =
+            Self { bytes: Bytes::new(), count: 0, writes: false, denyoom: false, keys: SmallVec::new(), ..*self };
+        let mut reader = BatchReader::new(&self.bytes);
+        while let Some(command) = reader.next_command()? {
+            let needs = is_refused(command.spec);
+            refused.push(needs);
+            if !needs {
+                encoded_batch::encode(&mut bytes, command.spec, command.options, command.args);
+                rest.count += 1;
+                rest.writes |= command.spec.handler.data().is_some_and(|(_, writes)| writes);
+            }
+        }
+        rest.bytes = bytes.freeze();
+        Ok((rest, refused))
+    }
+}
+
+/// An encoded batch, its partition, and the port on which its commands arrived.
+pub struct RoutedBatch {
+    pub partition: Arc<Partition>,
+    pub batch: EncodedBatch,
+    pub port: PortKind,
+    /// Whether its commands are atomic, so that they must not be divided among partitions.
+    pub whole: bool,
+}
+
+/// The outcome of an encoded batch that was sent to a replica, or a channel for it.
+pub enum Submission {
+    Now(SubBatchOutcome),
+    /// The outcome will arrive here. If the sender is dropped, it is unknown.
+    Later(oneshot::Receiver<SubBatchOutcome>),
+    /// The outcome will arrive from another node. If it is lost, this node can recover it
+    /// ([`Dispatcher::recover_outcome`]).
+    Traced(oneshot::Receiver<SubBatchOutcome>, OutcomeTracker),
+    /// Nothing was done, since offloaded work holds the partition. The caller waits for its turn and sends the batch
+    /// again.
+    Busy,
+}
+
+impl Submission {
+    pub fn refused(refusal: Refusal) -> Self {
+        Self::Now(SubBatchOutcome::Refused(refusal))
+    }
+
+    pub fn forwarded(outcome: oneshot::Receiver<SubBatchOutcome>, trace: Option<OutcomeTracker>) -> Self {
+        match trace {
+            Some(trace) => Self::Traced(outcome, trace),
+            None => Self::Later(outcome),
+        }
+    }
+
+    pub async fn outcome(self) -> SubBatchOutcome {
+        self.traced_outcome().await.0
+    }
+
+    /// The outcome, and the trace for recovering it if it is unknown.
+    pub async fn traced_outcome(self) -> (SubBatchOutcome, Option<OutcomeTracker>) {
+        match self {
+            Self::Now(outcome) => (outcome, None),
+            Self::Later(outcome) => (outcome.await.unwrap_or(SubBatchOutcome::Uncertain), None),
+            Self::Traced(outcome, trace) => (outcome.await.unwrap_or(SubBatchOutcome::Uncertain), Some(trace)),
+            Self::Busy => (SubBatchOutcome::Refused(Refusal::Unreachable), None),
+        }
+    }
+}
+
+/// A wait or a watch of another node's connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct RemoteSession {
+    pub node: NodeNo,
+    pub number: u64,
+}
+
+/// The final result of an encoded batch.
+#[derive(Debug)]
+pub enum Delivery {
+    /// One reply for each command.
+    Applied(Replies),
+    /// A watched key had changed.
+    Dirty,
+    /// Not executed, or the outcome is unknown.
+    Failed(Failure),
+}
+
+/// Why there are no replies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Failure {
+    /// This other node leads the partition; the client must go there.
+    Elsewhere(NodeNo),
+    /// No leader was found in time.
+    Down,
+    /// The command was for a given partition, whose keys have moved meanwhile.
+    KeysMoved,
+    /// The keys are in several partitions.
+    KeysSpread,
+    /// The leader has no memory for it.
+    OutOfMemory,
+    /// The disk is too full for the write-ahead log.
+    DiskFull,
+    /// Fewer followers answer than `min-replicas-to-write` requires.
+    TooFewReplicas,
+    /// A distributed transaction has locked its keys.
+    Locked,
+    /// It is past a limit of distributed transactions.
+    TooLarge,
+    /// It only reads, and the replies of its partitions together are too long.
+    ReplyTooLong,
+    /// Appended or sent; the outcome is unknown.
+    Uncertain,
+}
+
+impl Failure {
+    /// The failure for a refusal that another leader would give, too.
+    pub fn of(refusal: Refusal) -> Option<Self> {
+        match refusal {
+            Refusal::OutOfMemory => Some(Self::OutOfMemory),
+            Refusal::DiskFull => Some(Self::DiskFull),
+            Refusal::TooFewReplicas => Some(Self::TooFewReplicas),
+            Refusal::Locked => Some(Self::Locked),
+            Refusal::NotLeader(_) | Refusal::NoReplica | Refusal::Unreachable | Refusal::Misrouted => None,
+        }
+    }
+
+    /// Whether it makes EXEC answer that the transaction was discarded.
+    pub fn discards_transaction(self) -> bool {
+        matches!(self, Self::OutOfMemory | Self::DiskFull | Self::TooFewReplicas | Self::KeysSpread | Self::TooLarge)
+    }
+}
+
+/// The options of a step that a merge refuses.
+pub fn own_keys(database: DatabaseNo) -> CommandOptions {
+    CommandOptions { database, scope: Scope::OwnOnly, ..CommandOptions::default() }
+}
+
+/// The options of a step that a partition executes wherever its keys are.
+pub fn no_keys() -> CommandOptions {
+    CommandOptions { scope: Scope::Nothing, ..CommandOptions::default() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use larder_commands::string;
+    use larder_engine::exec::encoded_batch::CommandOptions;
+
+    #[test]
+    fn commands_that_need_no_memory_are_separated() {
+        let mut bytes = BytesMut::new();
+        let ranges = [(0, 3), (3, 4), (4, 5)];
+        for argc in [2, 3, 2] {
+            let spec = if argc == 3 { &string::set::SET } else { &string::get::GET };
+            encoded_batch::encode(&mut bytes, spec, CommandOptions::default(), Args::new(b"SETkv", &ranges[..argc]));
+        }
+        let all = EncodedBatch::inspect(bytes.freeze(), HashSeed::default()).unwrap();
+        assert_eq!((all.count, all.writes, all.denyoom), (3, true, true));
+        let (rest, refused) = all.without(|spec| spec.flags.contains(Flags::DENYOOM)).unwrap();
+        assert_eq!(refused, [false, true, false]);
+        let rest = EncodedBatch::inspect(rest.bytes, HashSeed::default()).unwrap();
+        assert_eq!((rest.count, rest.writes, rest.denyoom), (2, false, false));
+    }
+}

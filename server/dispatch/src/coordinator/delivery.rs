@@ -1,0 +1,173 @@
+//! Delivers the sub-batches of clients, and follows their keys if these have moved meanwhile.
+//!
+//! A tentative script that leaves its slot is rolled back, and the rest of its sub-batch skipped (decision 0027):
+//!
+//! ```text
+//! partition:                              SET a | EVAL, rolled back | GET a, skipped
+//! then in single-partition mode:          EVAL | GET a
+//! or, one after the other:                EVAL as a distributed transaction, GET a
+//! ```
+
+use super::{Coordinator, Request};
+use crate::batch::{Delivery, Failure, RoutedBatch, Submission};
+use crate::clock::ClockReading;
+use crate::rejection::Rejection;
+use crate::replies::every_reply;
+use crate::watched_keys::Watch;
+use futures::future::{BoxFuture, join_all};
+use larder_base::ids::PartitionId;
+use larder_engine::CommandSpec;
+use larder_engine::client::session::PortKind;
+use larder_engine::exec::encoded_batch::{self, BatchReader};
+use larder_keyspace::Scope;
+use larder_protocol::{Args, Flags, ReplyBuffer};
+use larder_replication::partition::Replies;
+use std::sync::Arc;
+
+impl Coordinator {
+    /// Sends an encoded batch, and retries until there is a final result.
+    pub async fn deliver(&self, routed: &RoutedBatch, now: ClockReading) -> Delivery {
+        self.await_keyed(routed, self.router.send(routed, None, now), now).await
+    }
+
+    /// [`Self::deliver`] for several batches concurrently.
+    pub async fn deliver_all(&self, routed_batches: &[RoutedBatch], now: ClockReading) -> Vec<Delivery> {
+        if let [routed] = routed_batches {
+            return vec![self.deliver(routed, now).await];
+        }
+        let sent = self.router.send_all(routed_batches, false, now);
+        join_all(routed_batches.iter().zip(sent).map(|(routed, sent)| self.await_keyed(routed, sent, now))).await
+    }
+
+    /// Runs a transaction in one partition unless a key of its watch there has changed.
+    pub async fn exec_watched(&self, routed: &RoutedBatch, watch: &Watch, now: ClockReading) -> Delivery {
+        match self.watches.exec(routed, watch, now).await {
+            Delivery::Failed(Failure::KeysMoved) => {
+                self.transact(Request { watches: std::slice::from_ref(watch), ..Request::new(&routed.batch) }).await
+            }
+            delivery => delivery,
+        }
+    }
+
+    async fn await_keyed(&self, routed: &RoutedBatch, sent: Submission, now: ClockReading) -> Delivery {
+        match self.router.await_delivery(routed, sent, now).await {
+            Delivery::Failed(Failure::KeysMoved) if routed.batch.keyed => self.reroute(routed).await,
+            delivery => delivery,
+        }
+    }
+
+    fn reroute<'a>(&'a self, routed: &'a RoutedBatch) -> BoxFuture<'a, Delivery> {
+        Box::pin(async move {
+            match self.router.is_outdated(&routed.partition, routed.batch.scope()) {
+                true => self.reroute_batch(routed).await,
+                false => self.reroute_as_transactions(routed).await,
+            }
+        })
+    }
+
+    /// [`Dispatcher::deliver_all`] for batches of independent commands: if a leader has no memory, the commands that
+    /// need none are run all the same.
+    pub async fn deliver_independent(&self, routed_batches: &[RoutedBatch], now: ClockReading) -> Vec<Delivery> {
+        if let [routed] = routed_batches {
+            let sent = self.router.send(routed, None, now);
+            return vec![self.await_independent(routed, sent, now).await];
+        }
+        let sent = self.router.send_all(routed_batches, true, now);
+        join_all(routed_batches.iter().zip(sent).map(|(routed, sent)| self.await_independent(routed, sent, now))).await
+    }
+
+    async fn await_independent(&self, routed: &RoutedBatch, sent: Submission, now: ClockReading) -> Delivery {
+        let settled = match self.await_keyed(routed, sent, now).await {
+            Delivery::Applied(replies) if !routed.batch.scripts => return Delivery::Applied(replies),
+            settled @ Delivery::Applied(_) => settled,
+            failed => Box::pin(self.deliver_unrefused(routed, failed)).await,
+        };
+        match settled {
+            Delivery::Applied(replies) if routed.batch.scripts && replies.first_skipped().is_some() => {
+                Delivery::Applied(self.deliver_skipped(routed, replies).await)
+            }
+            settled => settled,
+        }
+    }
+
+    /// If a batch of independent commands was refused for some of them, delivers the others.
+    async fn deliver_unrefused(&self, routed: &RoutedBatch, settled: Delivery) -> Delivery {
+        let grows: fn(&CommandSpec) -> bool = |spec| spec.flags.contains(Flags::DENYOOM);
+        let writes: fn(&CommandSpec) -> bool = CommandSpec::needs_durability;
+        let (is_refused, rejection) = match settled {
+            Delivery::Failed(Failure::OutOfMemory) if !routed.whole => (grows, Rejection::OutOfMemory),
+            Delivery::Failed(Failure::DiskFull) if !routed.whole => (writes, Rejection::DiskFull),
+            Delivery::Failed(Failure::TooFewReplicas) if !routed.whole => (writes, Rejection::TooFewReplicas),
+            settled => return settled,
+        };
+        let Ok((rest, refused)) = routed.batch.without(is_refused) else { return settled };
+        if rest.count == 0 {
+            return settled;
+        }
+        let partition = Arc::clone(&routed.partition);
+        match self
+            .deliver(&RoutedBatch { partition, batch: rest, port: routed.port, whole: routed.whole }, self.router.now())
+            .await
+        {
+            Delivery::Applied(replies) => Delivery::Applied(fill_in(&replies, &refused, &rejection)),
+            settled => settled,
+        }
+    }
+
+    /// Delivers the commands that have an empty reply, and returns the replies to the whole batch.
+    pub fn deliver_skipped<'a>(&'a self, routed: &'a RoutedBatch, mut replies: Replies) -> BoxFuture<'a, Replies> {
+        Box::pin(async move {
+            let Some(first) = replies.first_skipped() else { return replies };
+            let rest = match self.deliver_from(routed, first).await {
+                Ok(rest) => rest,
+                Err(failure) => {
+                    let slot = self.router.routes.key_map().first_slot(routed.partition.id());
+                    let mut error = ReplyBuffer::default();
+                    self.router.rejection(failure, slot).write(Args::new(&[], &[]), &mut error);
+                    every_reply(routed.batch.count - first as u32, &String::from_utf8_lossy(error.as_slice()))
+                }
+            };
+            replies.replace_from(first, &rest);
+            replies
+        })
+    }
+
+    /// Delivers the commands from position `first` on.
+    async fn deliver_from(&self, routed: &RoutedBatch, first: usize) -> Result<Replies, Failure> {
+        if routed.port != PortKind::Client
+            || !self.placement.prefers_merge()
+            || self.placement.merge_keys().await.is_err()
+        {
+            return Ok(self.transact_each(routed, first).await);
+        }
+        let mut reader = BatchReader::new(&routed.batch.bytes);
+        let start: usize = (0..first).filter_map(|_| Some(reader.next_command().ok()??.bytes)).sum();
+        let bytes = encoded_batch::with_scope(&routed.batch.bytes[start..], Scope::All).map_err(|_| Failure::Down)?;
+        let rest = self.batch_from_same_client(routed, PartitionId(0), bytes).ok_or(Failure::Down)?;
+        // No transaction is pipelined behind a tentative script.
+        match self.deliver_independent(&[RoutedBatch { whole: false, ..rest }], self.router.now()).await.pop() {
+            Some(Delivery::Applied(replies)) => Ok(replies),
+            Some(Delivery::Failed(failure)) => Err(failure),
+            Some(Delivery::Dirty) | None => Err(Failure::Uncertain),
+        }
+    }
+}
+
+/// Merges the replies of a batch from which some commands were left out: those that were `refused` get `rejection`.
+fn fill_in(replies: &Replies, refused: &[bool], rejection: &Rejection) -> Replies {
+    let mut all = Replies::default();
+    let mut out = ReplyBuffer::default();
+    let mut next = 0;
+    for refused in refused {
+        // A refused command behind a skipped one is skipped, too, so that both are sent again.
+        if *refused && (next == 0 || !replies.get(next - 1).is_empty()) {
+            rejection.write(Args::new(&[], &[]), &mut out);
+        } else if !*refused {
+            out.raw(replies.get(next));
+            next += 1;
+        }
+        all.ends.push(out.len() as u32);
+    }
+    all.bytes = out.take();
+    all
+}

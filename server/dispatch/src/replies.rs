@@ -1,0 +1,57 @@
+//! Replies that dispatch makes itself, such as the BUSY error while a script runs too long.
+
+use bytes::Bytes;
+use larder_base::limits;
+use larder_protocol::ReplyBuffer;
+use larder_replication::partition::{Replies, SubBatchOutcome};
+
+/// The error for commands that stop waiting for a script.
+pub const BUSY: &str =
+    "BUSY a script has been running for long on these keys. SCRIPT KILL stops it if it has changed nothing";
+
+pub fn busy(count: u32) -> Replies {
+    every_reply(count, &format!("-{BUSY}\r\n"))
+}
+
+/// Whether a reply is the BUSY error.
+pub fn is_busy_reply(reply: &[u8]) -> bool {
+    reply.strip_prefix(b"-").and_then(|error| error.strip_suffix(b"\r\n")) == Some(BUSY.as_bytes())
+}
+
+/// Whether all replies are the BUSY error, in which case nothing was executed.
+pub fn is_busy(replies: &Replies) -> bool {
+    replies.bytes.starts_with(b"-BUSY ") && replies.bytes == busy(replies.len() as u32).bytes
+}
+
+/// The same reply to each of `count` commands.
+pub fn every_reply(count: u32, line: &str) -> Replies {
+    let mut replies = Replies::default();
+    let mut bytes = Vec::new();
+    for _ in 0..(count as usize).min(limits::BATCH_COMMANDS_MAX) {
+        bytes.extend_from_slice(line.as_bytes());
+        replies.ends.push(bytes.len() as u32);
+    }
+    replies.bytes = bytes.into();
+    replies
+}
+
+/// Answers every command of an encoded batch that this node cannot read with an error. Nothing was done.
+pub fn unreadable(count: u32, why: &str) -> SubBatchOutcome {
+    let line = format!("-ERR the node that leads the partition cannot read the request: {why}\r\n");
+    SubBatchOutcome::Applied(every_reply(count, &line))
+}
+
+/// Joins encoded replies.
+pub fn replies_of<T: AsRef<[u8]>>(all: impl IntoIterator<Item = T>) -> Replies {
+    let (mut out, mut replies) = (ReplyBuffer::default(), Replies::default());
+    for reply in all {
+        out.raw(reply.as_ref());
+        replies.ends.push(out.len() as u32);
+    }
+    Replies { bytes: out.take(), ..replies }
+}
+
+/// One of several replies.
+pub fn reply_at(replies: &Replies, at: usize) -> Bytes {
+    replies.bytes.slice_ref(replies.get(at))
+}
