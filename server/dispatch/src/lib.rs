@@ -23,6 +23,7 @@ pub mod fragment_replies;
 pub mod fragments;
 pub mod leader_position;
 pub mod liveness;
+pub mod local_check;
 pub mod memory_gate;
 pub mod outcomes;
 pub mod placement;

@@ -6,9 +6,8 @@ use crate::clock::ClockReading;
 use larder_base::ids::NodeNo;
 use larder_engine::CommandSpec;
 use larder_engine::exec::encoded_batch::BatchReader;
-use larder_engine::internal::transaction::claims;
+use larder_replication::partition::Partition;
 use larder_replication::partition::follower_reads::is_follower_read;
-use larder_replication::partition::{Partition, PartitionState};
 
 impl EncodedBatch {
     fn has_command(&self, is_sought: impl Fn(&CommandSpec) -> bool) -> bool {
@@ -18,21 +17,6 @@ impl EncodedBatch {
 
     fn is_for_followers(&self) -> bool {
         !self.writes && self.count > 0 && !self.has_command(|spec| !is_follower_read(spec))
-    }
-
-    /// Whether the local replica is a follower that may serve all of its commands now.
-    pub fn is_served_by_follower(&self, state: &mut PartitionState, partition: &Partition, now: ClockReading) -> bool {
-        if self.writes || self.count == 0 {
-            return false;
-        }
-        let mut reader = BatchReader::new(&self.bytes);
-        while let Ok(Some(command)) = reader.next_command() {
-            if !state.serves_as_follower(partition, (command.spec, command.args, None), command.options, now.boot_ns) {
-                return false;
-            }
-        }
-        !claims::conflicts(state.keyspace.transactions(), &self.bytes)
-            && !claims::is_misrouted(state.keyspace.ownership(), &self.bytes)
     }
 
     /// Whether the local follower should sync with its leader first: to serve this batch by the read index, or because

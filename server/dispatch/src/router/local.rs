@@ -4,23 +4,22 @@ use super::Router;
 use super::keys_scan::KeysScan;
 use crate::batch::{EncodedBatch, Submission};
 use crate::clock::ClockReading;
+use crate::local_check::{LocalWork, NotLocal, check_local, estimate_cost};
 use crate::replies::busy;
 use crate::watched_keys::WatchedKeys;
 use bytes::Bytes;
 use larder_base::limits::REPLY_BYTES_MAX;
-use larder_base::planted::{Bug, planted};
 use larder_base::random;
 use larder_config::setting;
-use larder_engine::CommandSpec;
 use larder_engine::exec::budget::ReplyBudget;
 use larder_engine::exec::cost::{self, Cost, OFFLOAD_COST};
-use larder_engine::exec::encoded_batch::{BatchReader, CommandOptions};
+use larder_engine::exec::encoded_batch::BatchReader;
 use larder_engine::exec::invocation::{Caller, DataCommand, ReplyLimit};
 use larder_engine::exec::run::RunOutcome;
 use larder_engine::internal::request_id::RequestId;
 use larder_engine::internal::transaction::claims;
 use larder_keyspace::Scope;
-use larder_protocol::{Args, ReplyBuffer};
+use larder_protocol::ReplyBuffer;
 use larder_replication::partition::{
     LockCheck, Partition, PartitionGuard, PartitionState, Refusal, Replies, Role, SubBatch, SubBatchOutcome,
 };
@@ -29,18 +28,65 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{SemaphorePermit, oneshot};
 
-impl EncodedBatch {
-    /// Estimates the cost of its commands. Stops once that exceeds [`OFFLOAD_COST`].
-    fn estimate_cost(&self, state: &mut PartitionState) -> Cost {
-        let mut sum = Cost::from(self.count) * cost::COMMAND;
-        let mut reader = BatchReader::new(&self.bytes);
-        while self.needs_estimate && sum <= OFFLOAD_COST {
+/// A sub-batch, with the keys that its transaction watches.
+struct BatchWork<'a> {
+    batch: &'a EncodedBatch,
+    watched: Option<&'a WatchedKeys>,
+}
+
+impl BatchWork<'_> {
+    /// Whether locks, or those who wait for them, keep it from running `is_local`ly or from being proposed.
+    #[inline]
+    fn is_blocked(&self, state: &PartitionState, is_local: bool) -> bool {
+        let check = LockCheck { is_local, waits: !self.batch.never_waits, has_turn: self.batch.has_turn };
+        state.is_blocked_by_locks(&self.batch.bytes, self.watched.map(|watched| &watched.token), check)
+    }
+}
+
+impl LocalWork for BatchWork<'_> {
+    fn scope(&self) -> Scope {
+        self.batch.scope()
+    }
+
+    fn writes(&self) -> bool {
+        self.batch.writes
+    }
+
+    fn is_served_by_follower(&self, state: &mut PartitionState, partition: &Partition, now_ns: u64) -> bool {
+        let mut reader = BatchReader::new(&self.batch.bytes);
+        let mut is_served = self.watched.is_none() && self.batch.count > 0;
+        while is_served && let Ok(Some(command)) = reader.next_command() {
+            is_served =
+                state.serves_as_follower(partition, (command.spec, command.args, None), command.options, now_ns);
+        }
+        is_served
+    }
+
+    fn obstacle(&self, state: &PartitionState) -> Option<Refusal> {
+        let is_locked = match state.role {
+            // A follower has no lock queue.
+            Role::Follower(_) => claims::conflicts(state.keyspace.transactions(), &self.batch.bytes),
+            _ => self.is_blocked(state, true),
+        };
+        match is_locked {
+            true => Some(Refusal::Locked),
+            false => claims::is_misrouted(state.keyspace.ownership(), &self.batch.bytes).then_some(Refusal::Misrouted),
+        }
+    }
+
+    /// Stops once the sum exceeds [`OFFLOAD_COST`].
+    fn cost(&self, state: &mut PartitionState) -> Cost {
+        let mut sum = Cost::from(self.batch.count) * cost::COMMAND;
+        let mut reader = BatchReader::new(&self.batch.bytes);
+        while self.batch.needs_estimate && sum <= OFFLOAD_COST {
             let Ok(Some(command)) = reader.next_command() else { break };
             sum = sum.saturating_add(estimate_cost(state, command.spec, command.options, command.args));
         }
         sum
     }
+}
 
+impl EncodedBatch {
     /// Runs its commands, which were inspected before, under the lock of their partition.
     ///
     /// Returns `None` if the replies grow longer than `reply_max`. If that is [`REPLY_BYTES_MAX`], the limit of any
@@ -103,36 +149,6 @@ impl EncodedBatch {
     }
 }
 
-/// Whether the local replica, whose state the caller has locked, may answer locally, without a log entry. Keys may have
-/// moved since the caller chose the partition.
-#[inline]
-pub fn answers_locally(
-    state: &PartitionState,
-    partition: &Partition,
-    (scope, writes): (Scope, bool),
-    now: ClockReading,
-) -> bool {
-    match state.role {
-        _ if !state.keyspace.serves(scope) && !planted(Bug::EmptiedAnswers) => false,
-        Role::Solo => partition.has_node_lease(now.boot_ns),
-        Role::Leader => {
-            let is_settled = !state.has_uncommitted();
-            !writes && partition.lease_holds(now.boot_ns) && is_settled
-        }
-        Role::Follower(_) => planted(Bug::FollowerReads) && !writes,
-        Role::Absent => false,
-    }
-}
-
-/// Estimates the cost of a command.
-pub fn estimate_cost(state: &mut PartitionState, spec: &CommandSpec, options: CommandOptions, args: Args<'_>) -> Cost {
-    if spec.runs_scripts {
-        return if state.is_slow_script(args) { Cost::MAX } else { cost::COMMAND };
-    }
-    state.keyspace.select(options.database);
-    cost::of(spec, args, &state.keyspace)
-}
-
 /// How often waiting commands check the script's running time.
 const CHECK_PERIOD: Duration = Duration::from_millis(100);
 
@@ -156,23 +172,20 @@ impl Router {
         if watched.is_some_and(|watched| watched.is_dirty(&guard, now.wall())) {
             return Submission::Now(SubBatchOutcome::Dirty);
         }
-        let role = guard.role;
-        match role {
-            Role::Absent => return Submission::refused(Refusal::NoReplica),
-            Role::Follower(_) if watched.is_none() && batch.is_served_by_follower(&mut guard, partition, now) => {
-                return self.run_locally(partition, guard, batch, now);
-            }
-            Role::Follower(leader) => return Submission::refused(Refusal::NotLeader(leader)),
-            Role::Solo | Role::Leader if !partition.has_node_lease(now.boot_ns) => {
-                return Submission::refused(Refusal::NotLeader(None));
-            }
-            Role::Solo | Role::Leader => {}
+        if matches!(guard.role, Role::Solo | Role::Leader) && !partition.has_node_lease(now.boot_ns) {
+            return Submission::refused(Refusal::NotLeader(None));
         }
-        let is_local = answers_locally(&guard, partition, (batch.scope(), batch.writes), now);
-        let check = LockCheck { is_local, waits: !batch.never_waits, has_turn: batch.has_turn };
-        if guard.is_blocked_by_locks(&batch.bytes, watched.map(|watched| &watched.token), check) {
-            return Submission::refused(Refusal::Locked);
-        }
+        let work = BatchWork { batch, watched };
+        let local_cost = match (check_local(&mut guard, partition, &work, now.boot_ns), guard.role) {
+            (Ok(cost), _) => Some(cost),
+            (Err(_), Role::Absent) => return Submission::refused(Refusal::NoReplica),
+            (Err(_), Role::Follower(leader)) => return Submission::refused(Refusal::NotLeader(leader)),
+            (Err(NotLocal::Refused(refusal)), _) => return Submission::refused(refusal),
+            (Err(NotLocal::NeedsLog), _) if work.is_blocked(&guard, false) => {
+                return Submission::refused(Refusal::Locked);
+            }
+            (Err(NotLocal::NeedsLog), _) => None,
+        };
         if batch.count == 0 {
             return Submission::Now(SubBatchOutcome::Applied(Replies::default()));
         }
@@ -191,11 +204,8 @@ impl Router {
         if !guard.keyspace.serves(batch.scope()) {
             return Submission::refused(Refusal::NotLeader(None));
         }
-        if is_local {
-            if claims::is_misrouted(guard.keyspace.ownership(), &batch.bytes) {
-                return Submission::refused(Refusal::Misrouted);
-            }
-            return self.run_locally(partition, guard, batch, now);
+        if let Some(cost) = local_cost {
+            return self.run_locally(partition, guard, batch, cost, now);
         }
         let propose = if guard.may_apply_lazily(&batch.bytes) { Partition::propose_lazily } else { Partition::propose };
         drop(guard);
@@ -216,10 +226,11 @@ impl Router {
         partition: &Arc<Partition>,
         mut guard: PartitionGuard<'_>,
         batch: &EncodedBatch,
+        cost: Cost,
         now: ClockReading,
     ) -> Submission {
         let seed = self.next_seed();
-        if batch.estimate_cost(&mut guard) <= OFFLOAD_COST {
+        if cost <= OFFLOAD_COST {
             let reply_max = if batch.writes { REPLY_BYTES_MAX } else { cost::REPLY_BYTES_MAX };
             if let Some((replies, ran)) = batch.run(&mut guard, now, seed, (reply_max, &self.stats.timing)) {
                 ran.count_changes(&self.stats);

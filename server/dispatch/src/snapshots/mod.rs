@@ -14,9 +14,9 @@ pub mod barrier;
 use crate::batch::Submission;
 use crate::commit::attempt::Attempt;
 use crate::commit::{AbortReason, Resolver};
+use crate::local_check::{WholePartition, check_local};
 use crate::replies::replies_of;
 use crate::router::Router;
-use crate::router::local::answers_locally;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::join_all;
@@ -208,7 +208,8 @@ impl Snapshots {
                 }
                 let is_ready = match step {
                     SnapshotStep::OpenMerged => {
-                        answers_locally(&state, partition, (Scope::All, false), self.router.now())
+                        let work = WholePartition { scope: Scope::All, writes: false };
+                        check_local(&mut state, partition, &work, self.router.now().boot_ns).is_ok()
                     }
                     SnapshotStep::OpenLocked if state.keyspace.transactions().lock_of(id).is_none() => break,
                     SnapshotStep::OpenLocked => !state.has_uncommitted(),

@@ -205,8 +205,8 @@ impl Watches {
 
     /// Waits until `keys` of the local replica are not locked. Returns the new number of `pauses`: the limit if the
     /// wait took too long.
-    pub async fn until_unlocked(&self, partition: &std::sync::Arc<Partition>, keys: Args<'_>, pauses: u32) -> u32 {
-        let mut batch = bytes::BytesMut::new();
+    pub async fn until_unlocked(&self, partition: &Arc<Partition>, keys: Args<'_>, pauses: u32) -> u32 {
+        let mut batch = BytesMut::new();
         encoded_batch::encode_words(&mut batch, &AGE, CommandOptions::default(), (0..keys.len()).map(|at| &keys[at]));
         let is_unlocked = partition.join_lock_queue(&batch.freeze(), None).await.turn().await;
         if is_unlocked { pauses + 1 } else { EXPIRY_PAUSES_MAX }

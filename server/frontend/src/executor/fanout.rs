@@ -8,9 +8,8 @@ use bytes::{Bytes, BytesMut};
 use larder_base::ids::PartitionId;
 use larder_dispatch::batch::{EncodedBatch, RoutedBatch};
 use larder_dispatch::fragments::{Piece, PieceResult, pieces};
+use larder_dispatch::local_check::{ClientCommand, check_local};
 use larder_dispatch::rejection::Rejection;
-use larder_dispatch::router::local as run;
-use larder_dispatch::router::local::answers_locally;
 use larder_engine::client::session::PortKind;
 use larder_engine::exec::budget;
 use larder_engine::exec::cost::{self, OFFLOAD_COST};
@@ -80,7 +79,7 @@ impl ClientExecutor {
         pieces.sort_unstable_by_key(|piece| piece.partition);
         let mut guards: SmallVec<[PartitionGuard<'_>; 12]> = SmallVec::new();
         for piece in pieces.iter() {
-            let guard = self.enter_locally(entry, dispatcher.partition(piece.partition), piece.command.get(0))?;
+            let guard = self.enter_locally(entry, run, dispatcher.partition(piece.partition), piece.command.get(0))?;
             if entry.is_write() && guard.logs_alone() {
                 return Err(DeferReason::NotLocal);
             }
@@ -160,7 +159,7 @@ impl ClientExecutor {
         args: Args<'_>,
     ) -> Result<Bytes, DeferReason> {
         let partition = Arc::clone(self.dispatcher.partition(partition));
-        let mut guard = self.enter_locally(entry, &partition, args)?;
+        let mut guard = self.enter_locally(entry, run, &partition, args)?;
         let (reply, ran) = self.run_piece(entry, run, &mut guard, args)?;
         drop(guard);
         self.meter.add(ran);
@@ -171,19 +170,19 @@ impl ClientExecutor {
     fn enter_locally<'p>(
         &self,
         entry: &CommandEntry,
+        run: DataFn,
         partition: &'p Partition,
         args: Args<'_>,
     ) -> Result<PartitionGuard<'p>, DeferReason> {
         let (mut guard, options) = (partition.enter().ok_or(DeferReason::NotLocal)?, self.options_for(entry));
-        if !answers_locally(&guard, partition, (options.scope, entry.is_write()), self.cached.now)
-            || guard.is_unavailable_for(&self.cached.map, entry.spec, args)
-        {
-            return Err(DeferReason::NotLocal);
+        let command = DataCommand { spec: entry.spec, handler: (run, entry.is_write()), args, key_hash: None };
+        let (map, needs_estimate) = (&self.cached.map, entry.needs_estimate(args));
+        let work = ClientCommand { command, options, map, reads_at_followers: false, needs_estimate };
+        match check_local(&mut guard, partition, &work, self.cached.now.boot_ns) {
+            Ok(..=OFFLOAD_COST) => Ok(guard),
+            Ok(_) => Err(DeferReason::Expensive),
+            Err(_) => Err(DeferReason::NotLocal),
         }
-        if entry.needs_estimate(args) && run::estimate_cost(&mut guard, entry.spec, options, args) > OFFLOAD_COST {
-            return Err(DeferReason::Expensive);
-        }
-        Ok(guard)
     }
 
     fn run_piece(

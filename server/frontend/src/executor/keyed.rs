@@ -7,8 +7,7 @@ use super::{ClientExecutor, Next, Prerequisite};
 use bytes::Bytes;
 use larder_base::ids::PartitionId;
 use larder_base::limits;
-use larder_dispatch::router::local as run;
-use larder_dispatch::router::local::answers_locally;
+use larder_dispatch::local_check::{ClientCommand, check_local};
 use larder_engine::client::monitors;
 use larder_engine::exec::cost::OFFLOAD_COST;
 use larder_engine::exec::encoded_batch::CommandOptions;
@@ -128,16 +127,11 @@ impl ClientExecutor {
             if let Some(hash) = command.data.key_hash {
                 guard.keyspace.note_located((command.place.slot, hash));
             }
-            let is_local = answers_locally(&guard, partition, (options.scope, writes), self.cached.now)
-                || !writes && self.reads_at_follower(&mut guard, partition, command.data, options);
-            if !is_local || guard.is_unavailable_for(&self.cached.map, entry.spec, args) {
-                break;
-            }
             let is_estimated = entry.needs_estimate(args) && !entry.spec.runs_scripts;
-            let cost = if is_estimated { run::estimate_cost(&mut guard, entry.spec, options, args) } else { 0 };
-            if cost > OFFLOAD_COST {
+            let work = ClientCommand { needs_estimate: is_estimated, ..self.local_work(command.data, id, options) };
+            let Ok(cost @ ..=OFFLOAD_COST) = check_local(&mut guard, partition, &work, self.cached.now.boot_ns) else {
                 break;
-            }
+            };
             let timing = &self.dispatcher.stats.timing;
             let timing = (!is_estimated || cost > UNTIMED_COST || timing.times_all()).then_some(timing);
             let (mark, total, seed) = (out.len(), out.total_len(), self.rng.next_u64());

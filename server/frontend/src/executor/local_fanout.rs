@@ -8,9 +8,10 @@ use super::ClientExecutor;
 use super::gates::Candidate;
 use larder_base::ids::PartitionId;
 use larder_dispatch::Dispatcher;
-use larder_dispatch::router::local::answers_locally;
+use larder_dispatch::local_check::{WholePartition, check_local};
 use larder_engine::exec::context::Context;
 use larder_engine::exec::cost;
+use larder_engine::exec::encoded_batch::CommandOptions;
 use larder_engine::exec::error::CommandError;
 use larder_engine::exec::invocation::{Caller, DataCommand, ReplyLimit};
 use larder_engine::exec::run::RunOutcome;
@@ -124,11 +125,8 @@ impl ClientExecutor {
         };
         for (at, key) in keys.iter().enumerate() {
             let (guard, partition) = (&mut guards[key.guard], self.dispatcher.partition(key.partition));
-            let is_local = answers_locally(guard, partition, (Scope::OwnOnly, false), self.cached.now)
-                || self.reads_at_follower(guard, partition, command(at), options);
-            if !is_local || guard.is_unavailable_for(&self.cached.map, entry.spec, command(at).args) {
-                return None;
-            }
+            let work = self.local_work(command(at), key.partition, CommandOptions { scope: Scope::OwnOnly, ..options });
+            check_local(guard, partition, &work, self.cached.now.boot_ns).ok()?;
         }
         let mut all = RunOutcome::default();
         out.array_header(keys.len());
@@ -152,14 +150,13 @@ impl ClientExecutor {
         seed: u64,
         out: &mut ReplyBuffer,
     ) -> Option<RunOutcome> {
-        let may_store = |key: &Key| {
-            let (guard, partition) = (&guards[key.guard], self.dispatcher.partition(key.partition));
-            answers_locally(guard, partition, (Scope::OwnOnly, true), self.cached.now)
-                && guard.may_store_directly()
-                && guard.agrees_with(&self.cached.map)
-        };
-        if !keys.iter().all(may_store) {
-            return None;
+        let work = WholePartition { scope: Scope::OwnOnly, writes: true };
+        for key in keys {
+            let (guard, partition) = (&mut guards[key.guard], self.dispatcher.partition(key.partition));
+            check_local(guard, partition, &work, self.cached.now.boot_ns).ok()?;
+            if !guard.may_store_directly() || !guard.agrees_with(&self.cached.map) {
+                return None;
+            }
         }
         let options = self.options();
         for (key, at) in keys.iter().zip((1..).step_by(2)) {

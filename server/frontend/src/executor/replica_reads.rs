@@ -2,8 +2,10 @@
 
 use super::ClientExecutor;
 use super::gates::{Candidate, Keys};
+use larder_base::ids::PartitionId;
 use larder_dispatch::Dispatcher;
 use larder_dispatch::batch::Failure;
+use larder_dispatch::local_check::ClientCommand;
 use larder_dispatch::rejection::Rejection;
 use larder_engine::client::session::PortKind;
 use larder_engine::exec::encoded_batch::CommandOptions;
@@ -11,21 +13,19 @@ use larder_engine::exec::invocation::DataCommand;
 use larder_engine::spec::lookup::CommandEntry;
 use larder_engine::spec::{read_only_scripts, table};
 use larder_protocol::{Flags, Slot};
-use larder_replication::partition::{Partition, PartitionState, Role};
+use larder_replication::partition::{Partition, Role};
 
 impl ClientExecutor {
-    /// Whether the locked replica is a follower that may serve a read to this client.
-    #[inline]
-    pub(super) fn reads_at_follower(
-        &self,
-        state: &mut PartitionState,
-        partition: &Partition,
-        command: DataCommand<'_>,
+    /// A cheap command for the local replica of a partition, which may be a follower.
+    #[inline(always)]
+    pub(super) fn local_work<'a>(
+        &'a self,
+        command: DataCommand<'a>,
+        partition: PartitionId,
         options: CommandOptions,
-    ) -> bool {
-        let command = (command.spec, command.args, command.key_hash);
-        (self.session.readonly || !self.redirects(partition.id()))
-            && state.serves_as_follower(partition, command, options, self.cached.now.boot_ns)
+    ) -> ClientCommand<'a> {
+        let reads_at_followers = self.session.readonly || !self.redirects(partition);
+        ClientCommand { command, options, map: &self.cached.map, reads_at_followers, needs_estimate: false }
     }
 
     /// The port whose routing rules apply to commands for a partition.

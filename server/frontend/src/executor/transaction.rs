@@ -21,9 +21,9 @@ use larder_base::ids::DatabaseNo;
 use larder_base::planted::{Bug, planted};
 use larder_dispatch::batch::{Delivery, EncodedBatch, RoutedBatch};
 use larder_dispatch::coordinator::Request;
+use larder_dispatch::local_check::check_local;
 use larder_dispatch::rejection::Rejection;
 use larder_dispatch::replies::is_busy;
-use larder_dispatch::router::local::answers_locally;
 use larder_dispatch::watched_keys::{Watch, WatchLocation};
 use larder_engine::client::client_memory::{ClientMemoryKind, LONG_BYTES};
 use larder_engine::client::monitors;
@@ -39,7 +39,7 @@ use larder_engine::{Control, Handler};
 use larder_keyspace::reclaim;
 use larder_protocol::{Args, Flags, ReplyBuffer};
 use larder_replication::partition::Replies;
-use queue::Queued;
+use queue::{Queued, QueuedWork};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -298,7 +298,8 @@ impl ClientExecutor {
         let Some(place) = transaction.place.filter(|_| !transaction.spans && watch.len() <= 1) else { return false };
         let partition = Arc::clone(self.dispatcher.routes.partition_for(place, self.cached.merged));
         let Some(mut guard) = partition.enter() else { return false };
-        if guard.keyspace.transactions().has_locks() || !guard.agrees_with(&self.cached.map) {
+        let work = QueuedWork { transaction, options: self.options(), map: &self.cached.map };
+        if !matches!(check_local(&mut guard, &partition, &work, self.cached.now.boot_ns), Ok(..=OFFLOAD_COST)) {
             return false;
         }
         match watch.first().map(|watch| &watch.location) {
@@ -309,12 +310,6 @@ impl ClientExecutor {
                 out.null_array();
                 return true;
             }
-        }
-        if !answers_locally(&guard, &partition, (self.options().scope, transaction.writes), self.cached.now) {
-            return false;
-        }
-        if transaction.estimate_cost(&mut guard, self.options()) > OFFLOAD_COST {
-            return false;
         }
         let start = out.len();
         out.array_header(transaction.entries.len());

@@ -6,7 +6,7 @@ use larder_commands::generic::flush::is_flushall;
 use larder_commands::generic::scan::ATOMIC_SCAN;
 use larder_dispatch::arguments::Commands;
 use larder_dispatch::key_positions;
-use larder_dispatch::router::local as run;
+use larder_dispatch::local_check::{LocalWork, estimate_cost};
 use larder_engine::client::session::PortKind;
 use larder_engine::exec::cost::{self, Cost};
 use larder_engine::exec::encoded_batch::CommandOptions;
@@ -15,9 +15,10 @@ use larder_engine::pubsub::transactional;
 use larder_engine::spec::Prepares;
 use larder_engine::spec::lookup::CommandEntry;
 use larder_engine::{CommandSpec, Family};
-use larder_keyspace::key_map::Place;
+use larder_keyspace::Scope;
+use larder_keyspace::key_map::{KeyMap, Place};
 use larder_protocol::{Args, Flags, slot_of};
-use larder_replication::partition::PartitionState;
+use larder_replication::partition::{PartitionState, Refusal};
 
 /// A queued command.
 #[derive(Clone, Copy)]
@@ -160,15 +161,6 @@ impl Transaction {
         self.merged && slots.next().is_some_and(|first| first.is_none() || slots.any(|slot| slot != first))
     }
 
-    /// Estimates its cost.
-    pub(super) fn estimate_cost(&self, state: &mut PartitionState, options: CommandOptions) -> Cost {
-        let commands = self.entries.len() as Cost * cost::COMMAND;
-        let needs_estimate = self.iter().filter(|(queued, args)| queued.entry.needs_estimate(*args));
-        needs_estimate.fold(commands, |sum, (Queued { entry, .. }, args)| {
-            sum.saturating_add(run::estimate_cost(state, entry.spec, options, args))
-        })
-    }
-
     /// The databases for which its commands may need memory, one for each such command. `selected` is the database at
     /// its start.
     pub fn growing_databases(&self, mut selected: DatabaseNo) -> impl Iterator<Item = DatabaseNo> {
@@ -187,5 +179,34 @@ impl Transaction {
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (Queued, Args<'_>)> {
         self.entries.iter().enumerate().map(|(at, queued)| (*queued, self.commands.get(at)))
+    }
+}
+
+/// A transaction that is to run under one lock hold.
+pub(super) struct QueuedWork<'a> {
+    pub transaction: &'a Transaction,
+    pub options: CommandOptions,
+    pub map: &'a KeyMap,
+}
+
+impl LocalWork for QueuedWork<'_> {
+    fn scope(&self) -> Scope {
+        self.options.scope
+    }
+
+    fn writes(&self) -> bool {
+        self.transaction.writes
+    }
+
+    /// Its sub-batch finds out whether its own keys are concerned.
+    fn obstacle(&self, state: &PartitionState) -> Option<Refusal> {
+        (state.keyspace.transactions().has_locks() || !state.agrees_with(self.map)).then_some(Refusal::Locked)
+    }
+
+    fn cost(&self, state: &mut PartitionState) -> Cost {
+        let needs_estimate = self.transaction.commands().filter(|(entry, args)| entry.needs_estimate(*args));
+        needs_estimate.fold(self.transaction.len() as Cost * cost::COMMAND, |sum, (entry, args)| {
+            sum.saturating_add(estimate_cost(state, entry.spec, self.options, args))
+        })
     }
 }
