@@ -66,7 +66,7 @@ impl QueueLeader {
     fn find(cluster: &Cluster, queue: &[u8]) -> Option<Self> {
         cluster.network.nodes().into_iter().find_map(|node| {
             let routes = &node.member.routes;
-            let partition = Arc::clone(routes.partition_of(routes.key_map().place(queue)));
+            let partition = Arc::clone(routes.partitions().by_id(routes.key_map().partition_of(queue)));
             let (role, term) = {
                 let state = partition.lock();
                 (state.role, state.term)

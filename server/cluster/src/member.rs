@@ -240,7 +240,7 @@ impl<RT: AsyncRuntime> Member<RT> {
     async fn refresh_topology(self: Arc<Self>) {
         let mut seen = None;
         loop {
-            let (state, map, merged) = (self.metadata.state(), self.routes.key_map(), self.routes.is_merged());
+            let (state, map, merged) = (self.metadata.state(), self.routes.sharded_map(), self.routes.is_merged());
             let silent: Vec<NodeNo> = state.nodes.keys().copied().filter(|no| !self.is_responsive(*no)).collect();
             let inputs = (silent, map.version, merged, self.routes.leader_fingerprint());
             if !seen.as_ref().is_some_and(|(known, others)| Arc::ptr_eq(known, &state) && *others == inputs) {

@@ -134,6 +134,14 @@ pub struct RoutedBatch {
     pub whole: bool,
 }
 
+impl RoutedBatch {
+    /// Other commands of the same client, for `partition`.
+    pub fn with_commands(&self, partition: &Arc<Partition>, bytes: Bytes) -> Option<Self> {
+        let batch = EncodedBatch { client: self.batch.client, ..EncodedBatch::inspect(bytes, partition.seed()).ok()? };
+        Some(Self { partition: Arc::clone(partition), batch, ..*self })
+    }
+}
+
 /// The outcome of an encoded batch that was sent to a replica, or a channel for it.
 pub enum Submission {
     Now(SubBatchOutcome),

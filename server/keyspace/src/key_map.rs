@@ -4,7 +4,7 @@
 //! SCAN, so one cursor tells which have moved, and every key has exactly one owner, whether it exists or not.
 
 use crate::transactions::read_partition;
-use crate::{HashSeed, Keyspace};
+use crate::{HashSeed, Keyspace, Scope};
 use larder_base::byte_reader::ByteReader;
 use larder_base::ids::PartitionId;
 use larder_base::layout::{Layout, Pattern, SlotMap};
@@ -16,7 +16,7 @@ use std::sync::Arc;
 /// The scan position behind all keys of a partition.
 pub const END: u64 = 1 << Keyspace::SCAN_BITS;
 
-/// Where a key is, unless partitions are merged.
+/// Where a key is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Place {
     pub slot: Slot,
@@ -50,6 +50,9 @@ pub struct KeyMap {
     pub pins: BTreeMap<Vec<u8>, PartitionId>,
     /// For each partition, the version of the last change in which it took part.
     pub changed_at: BTreeMap<PartitionId, u64>,
+    /// Single-partition mode: all keys are in the first partition, whatever the layout (decision 0027). It is not
+    /// encoded, since partitions record the mode as their extent.
+    pub is_single: bool,
 }
 
 impl KeyMap {
@@ -64,6 +67,7 @@ impl KeyMap {
             migrations: Vec::new(),
             pins: BTreeMap::new(),
             changed_at: BTreeMap::new(),
+            is_single: false,
         }
     }
 
@@ -71,6 +75,7 @@ impl KeyMap {
     pub fn place(&self, key: &[u8]) -> Place {
         let slot = slot_of(key);
         let partition = match self.version {
+            _ if self.is_single => PartitionId(0),
             0 => PartitionId::of_slot(slot, self.layout.slots.initial),
             _ => self.look_up(key, slot),
         };
@@ -80,6 +85,19 @@ impl KeyMap {
     #[inline]
     pub fn partition_of(&self, key: &[u8]) -> PartitionId {
         self.place(key).partition
+    }
+
+    /// The partition that has the keys which are in `partition` in sharded mode.
+    #[inline]
+    pub fn holder(&self, partition: PartitionId) -> PartitionId {
+        if self.is_single { PartitionId(0) } else { partition }
+    }
+
+    /// The keys that a partition must have for a command that was routed by this map. It refuses the command if the
+    /// mode has changed since.
+    #[inline]
+    pub fn scope(&self) -> Scope {
+        if self.is_single { Scope::All } else { Scope::Own }
     }
 
     fn look_up(&self, key: &[u8], slot: Slot) -> PartitionId {
@@ -152,11 +170,12 @@ impl KeyMap {
     /// Whether all keys of a partition are in the slots that cluster clients know it by, so that MOVED may name it.
     #[inline]
     pub fn may_redirect(&self, partition: PartitionId) -> bool {
-        self.version == 0
-            || self.layout.slots.range_of(partition).is_some_and(|range| {
-                self.layouts().skip(1).all(|layout| layout.slots.range_of(partition).as_ref() == Some(&range))
-                    && self.pins.iter().all(|(key, id)| *id != partition || range.contains(&slot_of(key)))
-            })
+        !self.is_single
+            && (self.version == 0
+                || self.layout.slots.range_of(partition).is_some_and(|range| {
+                    self.layouts().skip(1).all(|layout| layout.slots.range_of(partition).as_ref() == Some(&range))
+                        && self.pins.iter().all(|(key, id)| *id != partition || range.contains(&slot_of(key)))
+                }))
     }
 
     /// A slot by which errors can name a partition.
@@ -224,6 +243,7 @@ impl KeyMap {
                 .list(|it| Some(Migration { layout: read_layout(it)?, cursor: (read_partition(it)?, it.varint()?) }))?,
             pins: reader.list(|it| Some((it.bytes()?.to_vec(), read_partition(it)?)))?,
             changed_at: reader.list(|it| Some((read_partition(it)?, it.varint()?)))?,
+            is_single: false,
         };
         reader.is_empty().then_some(map)
     }
@@ -297,6 +317,18 @@ mod tests {
         let matching = layout.rules.iter().filter(|(pattern, _)| pattern.matches(hash_tag(key)));
         let best = matching.max_by_key(|(pattern, _)| (!pattern.is_prefix, pattern.bytes.len()));
         best.map_or(layout.slots.partition_of(slot_of(key)), |(_, id)| *id)
+    }
+
+    #[test]
+    fn single_partition_mode_overrides_the_layout_and_keeps_the_slots() {
+        let sharded = KeyMap::initial(12, HashSeed::default());
+        let single = KeyMap { is_single: true, ..sharded.clone() };
+        let place = sharded.place(b"a");
+        assert_ne!(place.partition, PartitionId(0));
+        assert_eq!(single.place(b"a"), Place { partition: PartitionId(0), ..place });
+        assert_eq!((single.holder(place.partition), single.scope()), (PartitionId(0), Scope::All));
+        assert!(sharded.may_redirect(place.partition) && !single.may_redirect(PartitionId(0)));
+        assert_eq!(KeyMap::decode(&single.encode()), Some(sharded));
     }
 
     proptest! {

@@ -103,7 +103,7 @@ impl Cluster {
         };
         let mut text = format!("metadata: {:?} leads, members {:?}", self.metadata.leader(), self.metadata.members());
         for node in &nodes {
-            let (budget, map) = (&node.member.budget, node.member.routes.key_map());
+            let (budget, map) = (&node.member.budget, node.member.routes.sharded_map());
             text += &format!("\n    {:?}, without a link to {:?}, ", node.member.me, cut_off(node));
             text += &format!("{} of {} bytes, key map {}", budget.used_bytes(), budget.limit_bytes(), map.version);
             text.extend(node.member.routes.partitions().iter().filter_map(|partition| describe_replica(partition)));

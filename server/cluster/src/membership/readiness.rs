@@ -102,7 +102,7 @@ impl ClusterNode {
         }
         let topology = self.member.routes.topology();
         // Partitions that are being added have no keys yet.
-        let in_use = usize::from(self.member.routes.key_map().partition_count());
+        let in_use = usize::from(self.member.routes.sharded_map().partition_count());
         let mut mine = topology.owners.iter().enumerate().filter(|(_, owners)| owners.replicas.contains(&self.no()));
         if let Some((index, _)) = mine.find(|(index, owners)| *index < in_use && !topology.is_served(owners)) {
             return Err(format!(

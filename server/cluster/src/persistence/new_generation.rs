@@ -154,7 +154,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         }
         if assignment.may_lack_moved_keys && items.extent() == Extent::Own && items.ownership().is_none() {
             // Without a key map, it would serve the keys that have migrated to it before they are restored.
-            let map = Arc::new(KeyMap::initial(self.initial_count(), self.routes.key_map().seed));
+            let map = Arc::new(KeyMap::initial(self.initial_count(), self.routes.sharded_map().seed));
             items.set_ownership(Ownership { partition: id, map });
             origin = Origin::Elsewhere;
         }

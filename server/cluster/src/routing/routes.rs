@@ -8,7 +8,7 @@ use larder_base::ids::{ClientId, NodeNo, PartitionId};
 use larder_base::map_epoch::PartitionMapEpoch;
 use larder_base::topology::Topology;
 use larder_engine::internal::request_id::RequestId;
-use larder_keyspace::key_map::{KeyMap, Place};
+use larder_keyspace::key_map::KeyMap;
 use larder_keyspace::transactions::TransactionId;
 use larder_metadata::MetadataPort;
 use larder_persist::wal::Wal;
@@ -216,7 +216,7 @@ impl LeaderChange {
 pub struct Routes {
     partitions: Arc<PartitionTable>,
     /// The latest key map known to this node, and its version.
-    key_map: RwLock<Arc<KeyMap>>,
+    key_maps: RwLock<KeyMaps>,
     key_map_version: AtomicU64,
     metadata: Option<Arc<dyn MetadataPort>>,
     leaders: Arc<[Leader]>,
@@ -229,6 +229,20 @@ pub struct Routes {
     silent: Arc<HungNodes>,
     /// The write-ahead log, if this node has one.
     wal: OnceLock<Arc<Wal>>,
+}
+
+struct KeyMaps {
+    sharded: Arc<KeyMap>,
+    /// The same with the current mode.
+    current: Arc<KeyMap>,
+}
+
+impl KeyMaps {
+    fn new(sharded: Arc<KeyMap>, is_single: bool) -> Self {
+        let current =
+            if is_single { Arc::new(KeyMap { is_single, ..KeyMap::clone(&sharded) }) } else { Arc::clone(&sharded) };
+        Self { sharded, current }
+    }
 }
 
 /// Carries requests to other nodes' replicas.
@@ -278,9 +292,10 @@ impl Routes {
     /// If the topology has another number of partitions.
     pub fn new(partitions: Arc<PartitionTable>, topology: Topology) -> Self {
         assert_eq!(partitions.len(), topology.owners.len(), "one partition an owner");
+        let initial = KeyMap::initial(partitions.initial().len() as u16, partitions[0].seed());
         let leaders = partitions.side_table().into();
         Self {
-            key_map: RwLock::new(Arc::new(KeyMap::initial(partitions.initial().len() as u16, partitions[0].seed()))),
+            key_maps: RwLock::new(KeyMaps::new(Arc::new(initial), false)),
             key_map_version: AtomicU64::new(0),
             metadata: None,
             partitions,
@@ -346,26 +361,26 @@ impl Routes {
         &self.partitions
     }
 
-    /// The partition that holds the keys of a place, as far as this node knows.
-    #[inline]
-    pub fn partition_of(&self, place: Place) -> &Arc<Partition> {
-        self.partition_for(place, self.is_merged())
-    }
-
-    /// Like [`Routes::partition_of`], for a caller that already knows whether keys are merged.
-    #[inline]
-    pub fn partition_for(&self, place: Place, merged: bool) -> &Arc<Partition> {
-        self.partitions.by_id(if merged { PartitionId(0) } else { place.partition })
-    }
-
     /// The partition that cluster clients know a slot by.
     pub fn partition_of_slot(&self, slot: u16) -> &Arc<Partition> {
-        self.partition_of(Place { slot, partition: self.key_map.read().layout.slots.partition_of(slot) })
+        let map = &self.key_maps.read().current;
+        self.partitions.by_id(map.holder(map.layout.slots.partition_of(slot)))
     }
 
-    /// The latest key map known to this node. Partitions refuse the commands that an outdated one sends them.
+    /// Where keys are, as far as this node knows. Partitions refuse the commands that an outdated map sends them.
     pub fn key_map(&self) -> Arc<KeyMap> {
-        Arc::clone(&self.key_map.read())
+        Arc::clone(&self.key_maps.read().current)
+    }
+
+    /// The key map as the partitions store it, which is what migrations change: without single-partition mode.
+    pub fn sharded_map(&self) -> Arc<KeyMap> {
+        Arc::clone(&self.key_maps.read().sharded)
+    }
+
+    /// Whether [`Routes::key_map`] would still return this map.
+    #[inline]
+    pub fn is_current(&self, map: &KeyMap) -> bool {
+        map.version == self.key_map_version() && map.is_single == self.is_merged()
     }
 
     #[inline]
@@ -375,10 +390,10 @@ impl Routes {
 
     /// Records a committed key map, unless a later one is known.
     pub fn observe_key_map(&self, map: &Arc<KeyMap>) {
-        let mut known = self.key_map.write();
-        if map.version > known.version {
+        let mut known = self.key_maps.write();
+        if map.version > known.sharded.version {
             self.partitions.grow_to(map.partition_count().into());
-            *known = Arc::clone(map);
+            *known = KeyMaps::new(Arc::clone(map), known.current.is_single);
             self.key_map_version.store(map.version, Ordering::Release);
         }
     }
@@ -405,7 +420,9 @@ impl Routes {
         if map_epoch > self.map_epoch() {
             // Store the time first, so that no reader sees a new epoch with an old timestamp.
             self.map_epoch_since_ns.fetch_max(now_ns, Ordering::AcqRel);
+            let mut known = self.key_maps.write();
             self.map_epoch.fetch_max(map_epoch.0, Ordering::AcqRel);
+            *known = KeyMaps::new(Arc::clone(&known.sharded), self.is_merged());
         }
     }
 

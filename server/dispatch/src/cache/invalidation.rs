@@ -60,7 +60,7 @@ impl CacheSteps {
             false => {
                 let stopped =
                     self.router.routes.metadata().map(|it| it.state().stopped_partitions()).unwrap_or_default();
-                Holders { count: self.router.routes.key_map().partition_count(), scope: Scope::OwnOnly, stopped }
+                Holders { count: self.router.routes.sharded_map().partition_count(), scope: Scope::OwnOnly, stopped }
             }
         }
     }
@@ -125,7 +125,7 @@ impl CacheSteps {
         let (Target::Keys(keys), true) = (&invalidation.target, holders.count > 1) else {
             return (0..holders.count).map(PartitionId).zip(std::iter::repeat(encode(invalidation))).collect();
         };
-        let (map, mut owners) = (self.router.routes.key_map(), BTreeMap::<PartitionId, BTreeSet<Vec<u8>>>::new());
+        let (map, mut owners) = (self.router.routes.sharded_map(), BTreeMap::<PartitionId, BTreeSet<Vec<u8>>>::new());
         keys.iter().for_each(|key| _ = owners.entry(map.partition_of(key)).or_default().insert(key.clone()));
         let part = |keys| encode(&Invalidation { target: Target::Keys(keys), ..*invalidation });
         owners.into_iter().map(|(id, keys)| (id, part(keys))).collect()

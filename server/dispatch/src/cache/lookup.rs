@@ -10,7 +10,6 @@ use larder_engine::CommandSpec;
 use larder_engine::client::session::{Client, Unblock};
 use larder_engine::exec::encoded_batch::{self, CommandOptions};
 use larder_engine::spec::blocking::WaitFor;
-use larder_keyspace::Scope;
 use larder_replication::partition::{BlockedCommand, Replies};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -42,12 +41,11 @@ impl CacheSteps {
         options: CommandOptions,
         steps: &[Step<'_>],
     ) -> BTreeMap<PartitionId, (BytesMut, Vec<usize>)> {
-        let (map, is_merged) = (self.router.routes.key_map(), self.router.routes.is_merged());
-        let options = CommandOptions { scope: if is_merged { Scope::All } else { Scope::Own }, ..options };
+        let map = self.router.routes.key_map();
+        let options = CommandOptions { scope: map.scope(), ..options };
         let mut batches = BTreeMap::<_, (BytesMut, Vec<usize>)>::new();
         for (at, (key, numbers)) in steps.iter().enumerate() {
-            let (bytes, positions) =
-                batches.entry(if is_merged { PartitionId(0) } else { map.partition_of(key) }).or_default();
+            let (bytes, positions) = batches.entry(map.partition_of(key)).or_default();
             let numbers: smallvec::SmallVec<[[u8; 8]; 2]> = numbers.iter().map(|it| it.to_le_bytes()).collect();
             encoded_batch::encode_words(
                 bytes,

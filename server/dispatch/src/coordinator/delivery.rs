@@ -12,7 +12,7 @@ use super::{Coordinator, Request};
 use crate::batch::{Delivery, Failure, RoutedBatch, Submission};
 use crate::clock::ClockReading;
 use crate::rejection::Rejection;
-use crate::replies::every_reply;
+use crate::replies::{every_reply, replies_of};
 use crate::watched_keys::Watch;
 use futures::future::{BoxFuture, join_all};
 use larder_base::ids::PartitionId;
@@ -51,18 +51,49 @@ impl Coordinator {
 
     async fn await_keyed(&self, routed: &RoutedBatch, sent: Submission, now: ClockReading) -> Delivery {
         match self.router.await_delivery(routed, sent, now).await {
-            Delivery::Failed(Failure::KeysMoved) if routed.batch.keyed => self.reroute(routed).await,
+            Delivery::Failed(Failure::KeysMoved) if routed.batch.keyed => Box::pin(self.reroute(routed)).await,
             delivery => delivery,
         }
     }
 
-    fn reroute<'a>(&'a self, routed: &'a RoutedBatch) -> BoxFuture<'a, Delivery> {
-        Box::pin(async move {
-            match self.router.is_outdated(&routed.partition, routed.batch.scope()) {
-                true => self.reroute_batch(routed).await,
-                false => self.reroute_as_transactions(routed).await,
-            }
-        })
+    /// Runs the commands of a refused batch in order, wherever their keys are now.
+    async fn reroute(&self, routed: &RoutedBatch) -> Delivery {
+        match routed.whole || self.router.routes.is_merged() {
+            true => self.transact(Request::new(&routed.batch)).await,
+            false => Delivery::Applied(self.transact_each(routed, 0).await),
+        }
+    }
+
+    /// Runs the independent commands of a batch from position `first` on, each as a transaction.
+    async fn transact_each(&self, routed: &RoutedBatch, first: usize) -> Replies {
+        let (mut reader, mut lengths) = (BatchReader::new(&routed.batch.bytes), Vec::new());
+        while let Ok(Some(command)) = reader.next_command() {
+            lengths.push(command.bytes);
+        }
+        let (mut start, mut all, mut calls) = (lengths.iter().take(first).sum::<usize>(), Vec::new(), Vec::new());
+        for (at, length) in lengths.into_iter().skip(first).enumerate() {
+            let bytes = routed.batch.bytes.slice(start..start + length);
+            start += length;
+            let delivery = match routed.with_commands(&routed.partition, bytes) {
+                Some(one) => self.transact(Request { port: routed.port, ..Request::new(&one.batch) }).await,
+                None => Delivery::Failed(Failure::Uncertain),
+            };
+            let failure = match delivery {
+                Delivery::Applied(replies) => {
+                    calls.extend(replies.calls_of(0).map(|call| (at as u32, call.clone())));
+                    all.push(replies.bytes);
+                    continue;
+                }
+                Delivery::Failed(failure) => failure,
+                Delivery::Dirty => Failure::Uncertain,
+            };
+            let mut error = ReplyBuffer::default();
+            self.router
+                .rejection(failure, self.router.routes.sharded_map().first_slot(routed.partition.id()))
+                .write(Args::new(&[], &[]), &mut error);
+            all.push(error.take());
+        }
+        Replies { calls: (!calls.is_empty()).then(|| Box::new(calls)), ..replies_of(all) }
     }
 
     /// [`Dispatcher::deliver_all`] for batches of independent commands: if a leader has no memory, the commands that
@@ -121,7 +152,7 @@ impl Coordinator {
             let rest = match self.deliver_from(routed, first).await {
                 Ok(rest) => rest,
                 Err(failure) => {
-                    let slot = self.router.routes.key_map().first_slot(routed.partition.id());
+                    let slot = self.router.routes.sharded_map().first_slot(routed.partition.id());
                     let mut error = ReplyBuffer::default();
                     self.router.rejection(failure, slot).write(Args::new(&[], &[]), &mut error);
                     every_reply(routed.batch.count - first as u32, &String::from_utf8_lossy(error.as_slice()))
@@ -134,16 +165,13 @@ impl Coordinator {
 
     /// Delivers the commands from position `first` on.
     async fn deliver_from(&self, routed: &RoutedBatch, first: usize) -> Result<Replies, Failure> {
-        if routed.port != PortKind::Client
-            || !self.placement.prefers_merge()
-            || self.placement.merge_keys().await.is_err()
-        {
+        if routed.port != PortKind::Client || !self.choose_single_partition().await {
             return Ok(self.transact_each(routed, first).await);
         }
         let mut reader = BatchReader::new(&routed.batch.bytes);
         let start: usize = (0..first).filter_map(|_| Some(reader.next_command().ok()??.bytes)).sum();
         let bytes = encoded_batch::with_scope(&routed.batch.bytes[start..], Scope::All).map_err(|_| Failure::Down)?;
-        let rest = self.batch_from_same_client(routed, PartitionId(0), bytes).ok_or(Failure::Down)?;
+        let rest = routed.with_commands(self.router.partition(PartitionId(0)), bytes).ok_or(Failure::Down)?;
         // No transaction is pipelined behind a tentative script.
         match self.deliver_independent(&[RoutedBatch { whole: false, ..rest }], self.router.now()).await.pop() {
             Some(Delivery::Applied(replies)) => Ok(replies),

@@ -17,7 +17,6 @@ pub mod gather;
 pub mod missing_inputs;
 pub mod optimistic;
 pub mod partitioned;
-pub mod reroute;
 pub mod scratch;
 pub mod stats;
 pub mod validated_read;
@@ -27,7 +26,7 @@ pub mod workspace;
 use crate::batch::{Delivery, EncodedBatch, Failure, RoutedBatch};
 use crate::commit::{AbortReason, Resolver};
 use crate::placement::KeyPlacement;
-use crate::replies::{busy, replies_of};
+use crate::replies::busy;
 use crate::router::Router;
 use crate::sampling::sample_distributed;
 use crate::watched_keys::{Name, Watch};
@@ -36,11 +35,9 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use larder_base::ids::PartitionId;
 use larder_engine::client::session::PortKind;
-use larder_engine::exec::encoded_batch::{self, BatchReader};
+use larder_engine::exec::encoded_batch;
+use larder_keyspace::HashSeed;
 use larder_keyspace::key_map::KeyMap;
-use larder_keyspace::{HashSeed, Scope};
-use larder_protocol::{Args, ReplyBuffer};
-use larder_replication::partition::Replies;
 use partitioned::Split;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -67,11 +64,13 @@ pub struct Request<'a> {
     pub port: PortKind,
     /// Whether the replies may be long, so that partitions are read one after the other.
     pub is_expensive: bool,
+    /// Whether the commands use keys of several slots together, for which a small cluster changes its mode.
+    pub needs_several_slots: bool,
 }
 
 impl<'a> Request<'a> {
     pub fn new(batch: &'a EncodedBatch) -> Self {
-        Self { batch, watches: &[], port: PortKind::Client, is_expensive: false }
+        Self { batch, watches: &[], port: PortKind::Client, is_expensive: false, needs_several_slots: false }
     }
 }
 
@@ -174,15 +173,19 @@ impl Coordinator {
     /// Runs commands atomically, wherever their keys are. The caller may drop this at any time.
     pub fn transact<'a>(&'a self, request: Request<'a>) -> BoxFuture<'a, Delivery> {
         Box::pin(async move {
+            // A change of mode would end watches in several partitions.
+            if request.needs_several_slots && request.watches.len() <= 1 && self.choose_single_partition().await {
+                self.router.fetch_scripts(request.batch).await;
+            }
             let mut history = History::new(self.router.routes.key_map());
             let mut split = Split::of(&history.map, request);
             let (begun_ns, mut give_up_ns, mut is_retried) = (self.router.now().boot_ns, None, false);
             loop {
-                if history.map.version != self.router.routes.key_map_version() {
+                if !self.router.routes.is_current(&history.map) {
                     history.map = self.router.routes.key_map();
                     split = Split::of(&history.map, request);
                 }
-                if let Some(delivery) = self.deliver_to_one(request, split.as_ref()).await {
+                if let Some(delivery) = self.deliver_to_one(request, &history.map, split.as_ref()).await {
                     return delivery;
                 }
                 if request.watches.iter().any(|watch| watch.has_moved(&history.map)) {
@@ -211,7 +214,7 @@ impl Coordinator {
                     Err(AbortReason::Failed(failure)) => return Delivery::Failed(failure),
                     Err(reason) => reason,
                 };
-                let is_same_map = history.map.version == self.router.routes.key_map_version();
+                let is_same_map = self.router.routes.is_current(&history.map);
                 history.aborts += u32::from(reason == AbortReason::Aborted && is_same_map);
                 is_retried |= reason != AbortReason::Restart;
                 if matches!(reason, AbortReason::HeldUp(_) | AbortReason::Aborted) {
@@ -228,26 +231,30 @@ impl Coordinator {
         })
     }
 
+    /// Chooses how commands on several slots run. Returns true if the cluster is in single-partition mode now, and false
+    /// if they need distributed transactions.
+    pub async fn choose_single_partition(&self) -> bool {
+        self.placement.prefers_merge() && Box::pin(self.placement.merge_keys()).await
+    }
+
     /// Delivers the commands as one sub-batch, if one partition has all their keys.
-    async fn deliver_to_one(&self, request: Request<'_>, split: Option<&Split>) -> Option<Delivery> {
-        let (id, scope) = match self.router.routes.is_merged() {
-            // The keys were merged since they were watched in several partitions.
-            true if !request.watches.is_empty() => return Some(Delivery::Dirty),
-            true => (PartitionId(0), Scope::All),
-            false => (split.filter(|_| request.watches.is_empty())?.only_partition()?, Scope::Own),
+    async fn deliver_to_one(&self, request: Request<'_>, map: &KeyMap, split: Option<&Split>) -> Option<Delivery> {
+        let id = match map.is_single {
+            true => PartitionId(0),
+            false => split.filter(|_| request.watches.is_empty())?.only_partition()?,
         };
-        let batch = EncodedBatch {
-            bytes: encoded_batch::with_scope(&request.batch.bytes, scope).ok()?,
-            keyed: true,
-            ..request.batch.clone()
+        let Ok(bytes) = encoded_batch::with_scope(&request.batch.bytes, map.scope()) else {
+            return Some(Delivery::Failed(Failure::Down));
         };
-        let routed = RoutedBatch {
-            partition: Arc::clone(self.router.partition(id)),
-            batch,
-            port: PortKind::Client,
-            whole: true,
-        };
-        Some(self.deliver(&routed, self.router.now()).await)
+        let (partition, batch) =
+            (Arc::clone(self.router.partition(id)), EncodedBatch { bytes, keyed: true, ..request.batch.clone() });
+        let (routed, now) = (RoutedBatch { partition, batch, port: PortKind::Client, whole: true }, self.router.now());
+        Some(match request.watches {
+            [] => self.deliver(&routed, now).await,
+            [watch] => self.exec_watched(&routed, watch, now).await,
+            // The mode has changed since the keys were watched in several partitions.
+            _ => Delivery::Dirty,
+        })
     }
 
     /// Prepares the next attempt. Holds no lock meanwhile, so a partition that is down stops no other keys.
@@ -280,37 +287,5 @@ impl Coordinator {
             }
         }
         self.router.until_free(&[id], Some(&keys)).await
-    }
-
-    /// Runs the independent commands of a batch from position `first` on, each as a transaction.
-    pub async fn transact_each(&self, routed: &RoutedBatch, first: usize) -> Replies {
-        let (mut reader, mut lengths) = (BatchReader::new(&routed.batch.bytes), Vec::new());
-        while let Ok(Some(command)) = reader.next_command() {
-            lengths.push(command.bytes);
-        }
-        let (mut start, mut all, mut calls) = (lengths.iter().take(first).sum::<usize>(), Vec::new(), Vec::new());
-        for (at, length) in lengths.into_iter().skip(first).enumerate() {
-            let bytes = routed.batch.bytes.slice(start..start + length);
-            start += length;
-            let delivery = match self.batch_from_same_client(routed, routed.partition.id(), bytes) {
-                Some(one) => self.transact(Request { port: routed.port, ..Request::new(&one.batch) }).await,
-                None => Delivery::Failed(Failure::Uncertain),
-            };
-            let failure = match delivery {
-                Delivery::Applied(replies) => {
-                    calls.extend(replies.calls_of(0).map(|call| (at as u32, call.clone())));
-                    all.push(replies.bytes);
-                    continue;
-                }
-                Delivery::Failed(failure) => failure,
-                Delivery::Dirty => Failure::Uncertain,
-            };
-            let mut error = ReplyBuffer::default();
-            self.router
-                .rejection(failure, self.router.routes.key_map().first_slot(routed.partition.id()))
-                .write(Args::new(&[], &[]), &mut error);
-            all.push(error.take());
-        }
-        Replies { calls: (!calls.is_empty()).then(|| Box::new(calls)), ..replies_of(all) }
     }
 }

@@ -130,7 +130,7 @@ impl KeyPlacement {
     pub async fn list_rules(&self, state: &MetadataState) -> RuleList {
         let (sizes, map, is_unused) = (
             self.rule_sizes(&state.affinity).await.unwrap_or_default(),
-            self.router.routes.key_map(),
+            self.router.routes.sharded_map(),
             self.wants_one_partition(state),
         );
         let rules = state.affinity.rules.iter().map(|(pattern, Rule { group, evidence })| {

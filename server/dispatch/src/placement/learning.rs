@@ -87,7 +87,7 @@ impl KeyPlacement {
     /// `None` if the rules cannot be measured.
     pub(super) async fn facts(&self, affinity: &Affinity) -> Option<Facts> {
         let (mut facts, map) =
-            (Facts { now: self.router.env.unix_ms(), ..Facts::default() }, self.router.routes.key_map());
+            (Facts { now: self.router.env.unix_ms(), ..Facts::default() }, self.router.routes.sharded_map());
         if !affinity.rules.is_empty() {
             facts.rule_bytes =
                 self.rule_sizes(affinity).await?.into_iter().map(|(it, (_, bytes))| (it, bytes)).collect();
@@ -103,7 +103,7 @@ impl KeyPlacement {
 
     /// The keys and bytes of each rule, wherever they are now. `None` if a partition does not answer.
     pub(super) async fn rule_sizes(&self, affinity: &Affinity) -> Option<BTreeMap<Pattern, (u64, u64)>> {
-        let (map, patterns) = (self.router.routes.key_map(), || affinity.rules.iter().map(|(pattern, _)| pattern));
+        let (map, patterns) = (self.router.routes.sharded_map(), || affinity.rules.iter().map(|(pattern, _)| pattern));
         let partitions = match () {
             () if affinity.rules.is_empty() => BTreeSet::new(),
             () if self.router.routes.is_merged() => [PartitionId(0)].into(),

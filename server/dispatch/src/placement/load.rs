@@ -22,7 +22,7 @@ impl KeyPlacement {
             let Some(state) = this.state_if_in_charge() else { continue };
             let (status, split_seconds) =
                 (this.router.node.status().await, this.router.node.settings().number(setting!("split-after")));
-            let map = this.router.routes.key_map();
+            let map = this.router.routes.sharded_map();
             let is_migrating =
                 !map.migrations.is_empty() || state.plan.as_ref().is_some_and(|plan| plan.version > map.plan_version);
             let facts = Facts {

@@ -212,7 +212,7 @@ impl Migrator {
                 tracing::warn!(silent, "keys cannot migrate, and are served where they are: {reason}");
             }
             self.skips_left = STALLED_SKIPS;
-            let _ = release_scans(placement, &placement.router.routes.key_map()).await;
+            let _ = release_scans(placement, &placement.router.routes.sharded_map()).await;
         }
         result.ok()
     }
@@ -223,7 +223,7 @@ impl Migrator {
         state: &MetadataState,
         plan: &LayoutPlan,
     ) -> Result<bool, AbortReason> {
-        let map = &*placement.router.routes.key_map();
+        let map = &*placement.router.routes.sharded_map();
         let migrations_max = if self.failures < STALLED_FAILURES { MIGRATIONS_MAX } else { STALLED_MIGRATIONS_MAX };
         if map.plan_version < plan.version && map.migrations.len() < migrations_max && are_replicated(state, plan, map)
         {

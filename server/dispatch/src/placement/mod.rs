@@ -84,7 +84,7 @@ impl KeyPlacement {
     /// transaction in the first partition.
     pub async fn lift_if_held_up(&self, suspension: &mut Option<impl Send>) -> Infallible {
         if suspension.is_some() {
-            let partitions = self.router.routes.key_map().partitions().into_iter();
+            let partitions = self.router.routes.sharded_map().partitions().into_iter();
             select_all(partitions.map(|id| self.router.liveness.until_leaderless(self.router.partition(id)).boxed()))
                 .await;
             *suspension = None;
@@ -115,7 +115,7 @@ impl KeyPlacement {
         }
         self.router.survey_key_maps().await;
         for _ in 0..REPAIR_POLLS_MAX {
-            let latest = self.router.routes.key_map();
+            let latest = self.router.routes.sharded_map();
             let has_all = async |id| {
                 let own = self.router.key_map_of(id, 0).await?;
                 Ok(own.map_or(0, |map| map.last_change_of(id)) >= latest.last_change_of(id))
@@ -138,7 +138,7 @@ impl KeyPlacement {
         mut visit: impl FnMut(&[u8]),
     ) -> Option<()> {
         let (map, options) = (
-            self.router.routes.key_map(),
+            self.router.routes.sharded_map(),
             CommandOptions { database, scope: Scope::OwnOnly, ..CommandOptions::default() },
         );
         let may_have = |id: &PartitionId| {
@@ -215,7 +215,7 @@ impl KeyPlacement {
     /// Learns of later maps, and repairs the partitions led here that have lost theirs. `waits` has the boot time
     /// since which each repair has waited.
     async fn follow_key_map(&self, planned: u64, waits: &mut BTreeMap<PartitionId, u64>) {
-        let known = self.router.routes.key_map();
+        let known = self.router.routes.sharded_map();
         if known.plan_version < planned || !known.is_settled() || known.is_moving_back() {
             self.router.env.timeout(POLL_TIMEOUT, self.router.refresh_key_map(PartitionId(0))).await;
         }
@@ -223,7 +223,7 @@ impl KeyPlacement {
         for partition in self.router.routes.partitions().iter() {
             let Some(state) = partition.enter().filter(|state| !state.has_uncommitted()) else { continue };
             state.keyspace.transactions().ownership().inspect(|own| self.router.routes.observe_key_map(&own.map));
-            let later = Ownership { partition: partition.id(), map: self.router.routes.key_map() };
+            let later = Ownership { partition: partition.id(), map: self.router.routes.sharded_map() };
             if matches!(state.role, Role::Solo | Role::Leader) && needs_repair(&state.keyspace, &later) {
                 behind.push((state.keyspace.ownership().map(|own| Arc::clone(&own.map)), later));
             }

@@ -2,7 +2,6 @@
 //! splits them again.
 
 use super::KeyPlacement;
-use crate::Rejection;
 use crate::clock::ClockReading;
 use futures::future::BoxFuture;
 use larder_base::ids::PartitionId;
@@ -47,16 +46,10 @@ impl Progress {
 }
 
 impl KeyPlacement {
-    /// Merges the keys for a command that needs several slots.
-    ///
-    /// # Errors
-    /// The command's error reply, if the keys cannot be merged.
-    pub async fn merge_keys(&self) -> Result<(), Rejection> {
-        if !self.router.routes.is_merged() && self.keys_stay_spread() {
-            return Err(Rejection::CrossSlot);
-        }
-        let merged = self.merge_or_split_keys(true).await;
-        merged.map_err(|unmoved| if unmoved.refused { Rejection::CrossSlot } else { Rejection::Down })
+    /// Changes to single-partition mode for a command, unless an operator has ruled that out. Returns whether the cluster
+    /// is in that mode now.
+    pub async fn merge_keys(&self) -> bool {
+        (self.router.routes.is_merged() || !self.keys_stay_spread()) && self.merge_or_split_keys(true).await.is_ok()
     }
 
     pub fn keys_stay_spread(&self) -> bool {
@@ -76,7 +69,7 @@ impl KeyPlacement {
 
     /// Whether all keys are in the partitions that a merge covers.
     fn has_initial_layout(&self) -> bool {
-        let map = self.router.routes.key_map();
+        let map = self.router.routes.sharded_map();
         // After a crash, the partitions may have loaded checkpoints from before they reached the plan.
         let is_reached = |state: Arc<MetadataState>| {
             state.has_initial_layout() && state.plan.as_ref().is_none_or(|plan| plan.version == map.plan_version)
@@ -222,7 +215,7 @@ impl KeyPlacement {
             && merged
             && !(plan.under_way || plan.stay_spread)
             && !disks
-                .prepare_merge(&metadata.state(), self.router.routes.key_map().last_change_of(PartitionId(0)))
+                .prepare_merge(&metadata.state(), self.router.routes.sharded_map().last_change_of(PartitionId(0)))
                 .await
         {
             return Progress::Failed(MergeError {

@@ -31,7 +31,7 @@ impl Router {
     pub fn refresh_key_map(&self, from: PartitionId) -> BoxFuture<'_, Result<Arc<KeyMap>, Failure>> {
         Box::pin(async move {
             self.key_map_of(from, self.routes.key_map_version()).await?;
-            Ok(self.routes.key_map())
+            Ok(self.routes.sharded_map())
         })
     }
 
@@ -51,7 +51,7 @@ impl Router {
     pub async fn current_key_map(&self) -> Result<Arc<KeyMap>, Failure> {
         match self.routes.metadata().map(|metadata| metadata.state()) {
             Some(state) if state.plan.is_some() || state.nodes.len() > 1 => self.refresh_key_map(PartitionId(0)).await,
-            _ => Ok(self.routes.key_map()),
+            _ => Ok(self.routes.sharded_map()),
         }
     }
 
@@ -66,7 +66,7 @@ impl Router {
     /// partition has lost data and awaits its repair.
     pub async fn has_migrated(&self, partition: PartitionId, batch: &[u8]) -> bool {
         let is_elsewhere = |map| claims::is_misrouted(Some(&Ownership { partition, map }), batch);
-        is_elsewhere(self.routes.key_map()) || self.refresh_key_map(partition).await.is_ok_and(is_elsewhere)
+        is_elsewhere(self.routes.sharded_map()) || self.refresh_key_map(partition).await.is_ok_and(is_elsewhere)
     }
 
     /// Whether a batch was encoded for an earlier partition map epoch, so that its keys have moved.

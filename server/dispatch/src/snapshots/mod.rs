@@ -116,14 +116,17 @@ impl Snapshots {
         let intent = Intent { commit_partition: PartitionId(0), waits, mode: LockMode::Exclusive, writes: false };
         let (mut attempt, is_merged) = (Attempt::begin(&self.resolver, intent), self.router.routes.is_merged());
         let (partitions, me, id) = (self.router.routes.partitions(), self.router.routes.topology().me, attempt.id);
-        let handles: Vec<Handle> =
-            (partitions.iter().take(if is_merged { 1 } else { self.router.routes.key_map().partition_count().into() }))
-                .map(|partition| {
-                    let role = partition.role();
-                    let elsewhere = self.router.routes.leader_elsewhere(partition, role).filter(|_| !partition.leads());
-                    Handle { partition: partition.id(), node: elsewhere.unwrap_or(me), id }
-                })
-                .collect();
+        let handles: Vec<Handle> = (partitions.iter().take(if is_merged {
+            1
+        } else {
+            self.router.routes.sharded_map().partition_count().into()
+        }))
+        .map(|partition| {
+            let role = partition.role();
+            let elsewhere = self.router.routes.leader_elsewhere(partition, role).filter(|_| !partition.leads());
+            Handle { partition: partition.id(), node: elsewhere.unwrap_or(me), id }
+        })
+        .collect();
         let opened = async {
             if is_merged {
                 return self.ask_exports(&handles, SnapshotStep::OpenMerged).await;

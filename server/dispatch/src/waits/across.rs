@@ -78,7 +78,7 @@ impl Command {
 
 impl Waits {
     /// Runs a blocking command of the client port, wherever its keys are now or while it waits.
-    pub async fn wait_anywhere(self: Arc<Self>, mut wait: Wait, mut spans: bool) -> WaitResult {
+    pub async fn wait_anywhere(&self, mut wait: Wait, mut spans: bool) -> WaitResult {
         loop {
             if !spans {
                 match self.run_waiting(&mut wait).await {
@@ -116,7 +116,7 @@ impl Waits {
         // XREADGROUP creates its consumer even if it finds nothing, and XREAD is as cheap as asking.
         let probes = Shape::of(command.spec) != Shape::Streams;
         while !self.router.routes.is_merged() {
-            let (map, mut partitions) = (self.router.routes.key_map(), BTreeMap::<PartitionId, Vec<usize>>::new());
+            let (map, mut partitions) = (self.router.routes.sharded_map(), BTreeMap::<PartitionId, Vec<usize>>::new());
             (0..keys.len())
                 .for_each(|number| partitions.entry(map.partition_of(keys.key(number))).or_default().push(number));
             let ready = if probes { self.first_ready(&stand_in, &partitions).await } else { Ok(Some(keys.len() - 1)) };
@@ -152,7 +152,7 @@ impl Waits {
         for number in 0..keys.len() {
             let wanted = BlockedCommand::read(command.encode(keys.only([number]).get(0))).ok().flatten();
             let mut one = wait.part(
-                self.router.partition(self.router.routes.key_map().partition_of(keys.key(number))),
+                self.router.partition(self.router.routes.sharded_map().partition_of(keys.key(number))),
                 wanted.ok_or(Failure::Down)?,
             );
             self.resolve_arguments(&mut one).await?;

@@ -19,8 +19,9 @@ use larder_base::clock::UnixMs;
 use larder_base::ids::{ClientId, NodeNo, PartitionId};
 use larder_cluster::routing::routes::{Forward, ForwardKind, Routes};
 use larder_engine::client::session::{Client, PortKind, Unblock};
-use larder_engine::exec::encoded_batch;
+use larder_engine::exec::encoded_batch::{self, BatchCommand, BatchReader};
 use larder_engine::spec::blocking;
+use larder_engine::spec::key_positions::key_positions;
 use larder_replication::partition::{
     BlockedCommand, OutcomeTracker, Partition, Refusal, Replies, Role, SubBatchOutcome, WaitStart,
 };
@@ -78,8 +79,7 @@ impl LeaderRequest for WaitRequest<'_> {
         let (waits, router, wait) = (self.waits, &self.waits.router, &mut *self.wait);
         loop {
             if router.is_outdated(&wait.partition, encoded_batch::scope(wait.wanted.batch())) {
-                let (partition, batch) =
-                    waits.coordinator.destination(wait.wanted.batch()).ok_or(Failure::KeysSpread)?;
+                let (partition, batch) = destination(router, wait.wanted.batch()).ok_or(Failure::KeysSpread)?;
                 (search.partition, wait.partition) = (Arc::clone(&partition), partition);
                 wait.wanted.set_batch(batch);
             }
@@ -276,4 +276,14 @@ impl Drop for RemoteWaitHandle {
             self.end();
         }
     }
+}
+
+/// The partition that a blocking command belongs to now, with the command as it has to be sent there. `None` if its
+/// keys are in several partitions.
+fn destination(router: &Router, batch: &[u8]) -> Option<(Arc<Partition>, Bytes)> {
+    let (map, mut reader) = (router.routes.key_map(), BatchReader::new(batch));
+    let BatchCommand { spec, args, .. } = reader.next_command().ok()??;
+    let mut ids = key_positions(spec.keys, args).filter_map(|at| args.get(at)).map(|key| map.partition_of(key));
+    let first = if map.is_single { PartitionId(0) } else { ids.next().filter(|first| ids.all(|id| id == *first))? };
+    Some((Arc::clone(router.partition(first)), encoded_batch::with_scope(batch, map.scope()).ok()?))
 }

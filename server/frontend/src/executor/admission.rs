@@ -60,13 +60,7 @@ impl ClientExecutor {
         out: &mut ReplyBuffer,
     ) -> Option<Next<'a>> {
         let (entry, args) = (candidate.entry, candidate.args);
-        let merge_failure =
-            self.retry.merge_failure.take_if(|(failed, _)| *failed == at).map(|(_, rejection)| rejection);
-        let may_merge = self.session.port == PortKind::Client && !self.cached.merged && merge_failure.is_none();
-        let mut admitted = gates::admit(&self.gate_state(may_merge), candidate);
-        if matches!(admitted, Err(Rejection::CrossSlot)) && self.distributes(entry, may_merge) {
-            admitted = gates::admit(&GateState { distributes: true, ..self.gate_state(false) }, candidate);
-        }
+        let mut admitted = gates::admit(&self.gate_state(), candidate);
         if self.cached.scripts_run && admitted.is_ok() && self.yields_to_scripts(candidate) {
             match self.retry.busy.filter(|(checked, _)| *checked == at) {
                 None => return Some(Next::Retry(Prerequisite::BusyCheck)),
@@ -74,22 +68,19 @@ impl ClientExecutor {
                 Some((_, false)) => {}
             }
         }
-        if let Err(mut rejection) = admitted {
-            if rejection == Rejection::CrossSlot {
-                if may_merge {
-                    return Some(Next::Retry(Prerequisite::MergedKeys));
-                }
-                if self.session.port == PortKind::Client {
-                    self.note_several_slots(entry, std::iter::once((entry, args)));
-                }
-                rejection = merge_failure.unwrap_or(rejection);
-            }
+        if let Err(rejection) = admitted {
             self.reject(entry, rejection, args, out);
             return Some(Next::Done);
         }
+        if self.cached.stores_events && self.stores_events_elsewhere(entry) {
+            return Some(Next::Retry(Prerequisite::SinglePartition));
+        }
         if entry.spec.runs_scripts {
             self.is_full = candidate.is_full;
-            self.confinement = self.confinement_of(candidate, may_merge);
+            let is_tentative = !self.cached.map.is_single
+                && gates::is_tentative(&self.gate_state(), entry)
+                && !self.is_at_replica(candidate);
+            self.confinement = if is_tentative { Confinement::Tentative } else { Confinement::Final };
             if self.transaction.is_some() && self.lacks_script(entry, args, at) {
                 return Some(Next::Retry(Prerequisite::Script));
             }
@@ -103,24 +94,12 @@ impl ClientExecutor {
         None
     }
 
-    /// Whether a command that needs several slots runs without a merge.
+    /// Whether a write, or a transaction that begins, may cause notifications whose stream is in another partition.
     #[cold]
-    fn distributes(&self, entry: &CommandEntry, may_merge: bool) -> bool {
-        let has_begun = self.watches.len() > 1 || self.transaction.as_ref().is_some_and(|queued| queued.spans);
-        let merges = || self.cached.stores_events && entry.is_write() || self.dispatcher.placement.prefers_merge();
-        self.gate_state(may_merge).may_distribute() && (!may_merge || has_begun || !merges())
-    }
-
-    /// What happens if the script that was just admitted leaves its slot.
-    fn confinement_of(&self, candidate: &Candidate<'_>, may_merge: bool) -> Confinement {
-        if !self.cached.merged
-            && gates::is_tentative(&self.gate_state(may_merge), candidate.entry)
-            && !self.is_at_replica(candidate)
-        {
-            Confinement::Tentative
-        } else {
-            Confinement::Final
-        }
+    fn stores_events_elsewhere(&self, entry: &CommandEntry) -> bool {
+        let may_write = entry.is_write() || entry.controls(Control::Multi);
+        // A change of mode would end watches in several partitions.
+        may_write && self.gate_state().may_distribute() && self.transaction.is_none() && self.watches.len() <= 1
     }
 
     /// Counts and answers a command that was not admitted.
@@ -140,17 +119,17 @@ impl ClientExecutor {
     }
 
     #[inline]
-    pub(super) fn gate_state(&self, may_merge: bool) -> GateState<'_> {
+    pub(super) fn gate_state(&self) -> GateState<'_> {
         GateState {
             dispatcher: &self.dispatcher,
             session: &self.session,
             transaction: self.transaction.as_deref(),
-            watched: self.watches.first().map(|watch| watch.place),
-            distributes: false,
+            watched: self
+                .watches
+                .first()
+                .map(|watch| Place { partition: self.cached.map.holder(watch.place.partition), ..watch.place }),
             map: &self.cached.map,
-            merged: self.cached.merged && self.session.port == PortKind::Client,
-            may_merge,
-            stores_events: self.cached.stores_events,
+            merged: self.cached.map.is_single && self.session.port == PortKind::Client,
         }
     }
 
@@ -174,7 +153,7 @@ impl ClientExecutor {
                 Err(Rejection::NotInTransaction)
             }
             Keys::OnePartition(place) if self.session.port == PortKind::Cluster => {
-                let partition = self.dispatcher.routes.partition_for(place, self.cached.merged);
+                let partition = self.dispatcher.partition(place.partition);
                 self.moved(entry, partition, partition.role(), place).map_or(Ok(()), Err)
             }
             _ => Ok(()),
@@ -184,7 +163,7 @@ impl ClientExecutor {
     /// Whether the client is sent to the leader of a partition. Otherwise its commands are forwarded.
     #[inline]
     pub(super) fn redirects(&self, partition: PartitionId) -> bool {
-        self.session.port == PortKind::Cluster && !self.cached.merged && self.cached.map.may_redirect(partition)
+        self.session.port == PortKind::Cluster && self.cached.map.may_redirect(partition)
     }
 
     /// MOVED, if the client is on the cluster port and another node is known to lead the partition. After READONLY, a

@@ -2,6 +2,7 @@
 //! port it is what this node leads, as clients of Redis Cluster expect.
 
 use super::ClientExecutor;
+use super::distributed::Occasion;
 use bytes::Bytes;
 use larder_base::ids::PartitionId;
 use larder_commands::generic::cluster_scan::ClusterScan;
@@ -32,7 +33,7 @@ impl ClientExecutor {
     ) -> Result<(), Rejection> {
         let is_cluster_wide = port_of(entry, self.session.port) == PortKind::Client;
         if entry.is_write() && is_cluster_wide && !self.dispatcher.routes.is_merged() {
-            return self.transact(entry, args, false, out).await;
+            return self.transact(entry, args, Occasion::Fragments, out).await;
         }
         if !is_cluster_wide && (entry.is_scan() || entry.is_write()) {
             self.dispatcher.stats.traffic.lock().node_by_node += 1;
@@ -44,7 +45,6 @@ impl ClientExecutor {
                 .map_err(|failure| dispatcher.router.rejection(failure, 0))?;
         }
         let _none_moves = dispatcher.router.mode_lock.read().await;
-        self.cached.merged = dispatcher.routes.is_merged();
         let (mark, mut suspension) = (out.len(), None);
         let needs_still_keys = is_cluster_wide && matches!(entry.spec.handler, Handler::ReadAll(..));
         let mut has_migrated = false;
@@ -62,10 +62,8 @@ impl ClientExecutor {
                 never = dispatcher.placement.lift_if_held_up(&mut suspension) => match never {},
             };
             match result {
-                // Another node has merged the keys or split them again meanwhile.
-                Err(Rejection::KeysMoved) if self.cached.merged != dispatcher.routes.is_merged() => {
-                    self.cached.merged = !self.cached.merged
-                }
+                // Another node has changed the mode meanwhile.
+                Err(Rejection::KeysMoved) if self.cached.map.is_single != dispatcher.routes.is_merged() => {}
                 // A key that migrates between the answers of two partitions is missed, or counted twice.
                 Ok(()) if needs_still_keys && self.current_key_map().await?.version != self.cached.map.version => {
                     has_migrated = true
@@ -77,7 +75,7 @@ impl ClientExecutor {
     }
 
     async fn current_key_map(&mut self) -> Result<Arc<KeyMap>, Rejection> {
-        if self.cached.merged {
+        if self.cached.map.is_single {
             return Ok(self.dispatcher.routes.key_map());
         }
         let map = self.dispatcher.router.current_key_map().await;
@@ -123,7 +121,7 @@ impl ClientExecutor {
         let partitions = self.dispatcher.routes.partitions().iter();
         let everything = port_of(entry, self.session.port) == PortKind::Client;
         let count = if everything { self.cached.map.partition_count().into() } else { usize::MAX };
-        let partitions = partitions.take(if self.cached.merged { 1 } else { count });
+        let partitions = partitions.take(if self.cached.map.is_single { 1 } else { count });
         // A client that scans node by node would otherwise miss partitions whose leader changes meanwhile.
         let scans = entry.is_scan();
         let is_ours = |partition: &Partition| {
@@ -198,7 +196,7 @@ impl ClientExecutor {
             _ => self.current_key_map().await?,
         };
         let initial = map.layout.slots.initial;
-        if end.0 < map.partition_count() && !self.cached.merged {
+        if end.0 < map.partition_count() && !self.cached.map.is_single {
             return Ok(cursor.with_epoch(initial).at(end, initial, 0));
         }
         if !cursor.may_have_missed(&map) {
@@ -239,12 +237,12 @@ impl ClientExecutor {
         let (entry, (run, _)) = scan.ok_or(Rejection::UnknownCommand)?;
         let cursor = args.get(1).and_then(ScanCursor::parse).ok_or(Rejection::InvalidCursor)?;
         let (cursor, initial) = (cursor.under(&self.cached.map), self.cached.map.layout.slots.initial);
-        let partitions = if self.cached.merged { initial } else { self.cached.map.partition_count() };
+        let partitions = if self.cached.map.is_single { initial } else { self.cached.map.partition_count() };
         let (mut id, mut from) = (cursor.partition(initial), cursor.position);
         let mut scope = self.scope(caller);
         if cursor.position != 0 {
             // The scan started before this node restarted.
-            scope.push(if self.cached.merged { PartitionId(0) } else { id });
+            scope.push(self.cached.map.holder(id));
         }
         let count = scan_count(args);
         let (mut found, mut keys, mut position) = (0, Vec::new(), from);
@@ -252,8 +250,9 @@ impl ClientExecutor {
         while id.0 < partitions && (found < count || position != from || !cursor.may_stop_between_partitions()) {
             // With merged keys, the first partition holds this one's keys, and the upper bits of a position select the
             // region.
-            let holder = if self.cached.merged { PartitionId(0) } else { id };
-            let among = |id: PartitionId| if self.cached.merged { u64::from(id.0) << Keyspace::SCAN_BITS } else { 0 };
+            let holder = self.cached.map.holder(id);
+            let among =
+                |id: PartitionId| if self.cached.map.is_single { u64::from(id.0) << Keyspace::SCAN_BITS } else { 0 };
             if scope.contains(&holder) && only.is_none_or(|only| only == id) {
                 let left = (found > 0).then(|| count.saturating_sub(found).max(1));
                 let command = scan_step(args, among(id) | position, left);
@@ -269,7 +268,7 @@ impl ClientExecutor {
                 found += step.count;
                 keys.extend_from_slice(step.keys);
                 position = step.position & ((1 << Keyspace::SCAN_BITS) - 1);
-                if self.cached.merged {
+                if self.cached.map.is_single {
                     let next = PartitionId((step.position >> Keyspace::SCAN_BITS) as u16);
                     let next = if step.position == 0 { PartitionId(partitions) } else { next };
                     if next != id {

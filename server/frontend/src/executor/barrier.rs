@@ -1,6 +1,7 @@
 //! Barrier commands, which run only after all earlier commands of the batch are answered.
 
 use super::ClientExecutor;
+use super::distributed::Occasion;
 use super::gates::{Candidate, Keys};
 use larder_commands::generic::flush::is_flushall;
 use larder_dispatch::rejection::Rejection;
@@ -13,9 +14,9 @@ use std::sync::Arc;
 impl ClientExecutor {
     /// Flushes the pending commands, then runs a barrier command, which may itself have to wait.
     pub(super) async fn barrier(&mut self, candidate: Candidate<'_>, out: &mut ReplyBuffer) {
-        let routed_by = (self.cached.merged, Arc::clone(&self.cached.map));
+        let routed_by = Arc::clone(&self.cached.map);
         self.flush(out).await;
-        (self.cached.merged, self.cached.map) = routed_by;
+        self.cached.map = routed_by;
         let writer = self.writes(candidate.entry, candidate.args).then(|| Arc::clone(&self.dispatcher));
         let in_flight = match &writer {
             Some(dispatcher) => Some(dispatcher.node.clients().pause.admit(|| true).await),
@@ -83,7 +84,14 @@ impl ClientExecutor {
             return self.begin_wait(candidate, place, out);
         }
         if candidate.spans && candidate.entry.is_data() {
-            return self.transact(candidate.entry, candidate.args, false, out).await;
+            return self
+                .transact(
+                    candidate.entry,
+                    candidate.args,
+                    if candidate.needs_several { Occasion::SeveralSlots } else { Occasion::Fragments },
+                    out,
+                )
+                .await;
         }
         match candidate.entry.spec.handler {
             Handler::Connection(handler) => {

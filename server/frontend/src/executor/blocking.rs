@@ -69,7 +69,7 @@ impl ClientExecutor {
         let Ok(Some(wanted)) = BlockedCommand::read(batch.clone()) else { return Err(Rejection::Malformed) };
         let dispatcher = Arc::clone(&self.dispatcher);
         let deadline_ns = dispatcher.router.deadline_ns(wanted.wait());
-        let (partition, client) = (dispatcher.routes.partition_for(place, self.cached.merged), &self.session.client);
+        let (partition, client) = (dispatcher.partition(place.partition), &self.session.client);
         let wait = Wait {
             partition: Arc::clone(partition),
             wanted,
@@ -83,7 +83,14 @@ impl ClientExecutor {
         if candidate.spans {
             self.mark_written(candidate.entry, candidate.args);
         }
-        self.park(Box::pin(Arc::clone(&dispatcher.waits).wait_anywhere(wait, candidate.spans)), place.slot, out)?;
+        let Candidate { spans, needs_several, .. } = *candidate;
+        let wait = async move {
+            if spans && needs_several {
+                dispatcher.coordinator.choose_single_partition().await;
+            }
+            dispatcher.waits.wait_anywhere(wait, spans).await
+        };
+        self.park(Box::pin(wait), place.slot, out)?;
         if self.parked.is_some() {
             self.session.client.set_waits_for(Some(batch));
         }

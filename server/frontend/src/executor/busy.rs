@@ -24,11 +24,11 @@ impl ClientExecutor {
             return true;
         }
         // While keys are not merged, the script may hold a different partition than the transaction's.
-        self.transaction.is_some() && self.cached.merged
+        self.transaction.is_some() && self.cached.map.is_single
     }
 
     /// Whether a script is busy on this node, or on the merged partition that holds all keys of this connection.
     pub(super) async fn is_script_busy(&self) -> bool {
-        busy::is_busy(&*self.dispatcher.node, self.cached.merged && self.session.port == PortKind::Client).await
+        busy::is_busy(&*self.dispatcher.node, self.cached.map.is_single && self.session.port == PortKind::Client).await
     }
 }

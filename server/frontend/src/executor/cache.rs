@@ -28,7 +28,7 @@ impl ClientExecutor {
         self.meter.stop();
         let done = if candidate.entry.is_data() {
             let Keys::OnePartition(place) = candidate.keys else { return Err(Rejection::BadKeys) };
-            let partition = self.dispatcher.routes.partition_for(place, self.cached.merged);
+            let partition = self.dispatcher.partition(place.partition);
             sender.port = self.port_for(partition, candidate.entry.is_write());
             match Lookup::parse(spec, args) {
                 Ok(lookup) => return self.look_up(sender, &lookup, place.slot, out).await,

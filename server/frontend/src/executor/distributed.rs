@@ -11,13 +11,24 @@ use larder_engine::exec::encoded_batch;
 use larder_engine::spec::lookup::CommandEntry;
 use larder_protocol::{Args, Flags, ReplyBuffer, slot_of};
 
+/// Why a command goes to the coordinator.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Occasion {
+    /// It uses keys of several slots together.
+    SeveralSlots,
+    /// It divides by partition, or a migration has divided its keys.
+    Fragments,
+    /// The same, and it is known to have a long reply.
+    ExpensiveFragments,
+}
+
 impl ClientExecutor {
-    /// Runs one command as a distributed transaction. It `is_expensive` if it is known to have a long reply.
+    /// Has the coordinator run one command.
     pub(super) async fn transact(
         &mut self,
         entry: &CommandEntry,
         args: Args<'_>,
-        is_expensive: bool,
+        occasion: Occasion,
         out: &mut ReplyBuffer,
     ) -> Result<(), Rejection> {
         self.meter.stop();
@@ -33,7 +44,14 @@ impl ClientExecutor {
             needs_estimate: entry.needs_estimate(args),
             ..EncodedBatch::empty(self.client_id)
         };
-        match self.dispatcher.coordinator.transact(Request { is_expensive, ..Request::new(&batch) }).await {
+        let (is_expensive, needs_several_slots) =
+            (occasion == Occasion::ExpensiveFragments, occasion == Occasion::SeveralSlots);
+        match self
+            .dispatcher
+            .coordinator
+            .transact(Request { is_expensive, needs_several_slots, ..Request::new(&batch) })
+            .await
+        {
             Delivery::Applied(replies) => {
                 self.script_calls.extend(replies.calls_of(0).cloned());
                 self.dispatcher

@@ -3,6 +3,7 @@
 
 use super::ClientExecutor;
 use super::all_partitions::port_of;
+use super::distributed::Occasion;
 use super::gates::Candidate;
 use bytes::{Bytes, BytesMut};
 use larder_base::ids::PartitionId;
@@ -57,8 +58,11 @@ impl ClientExecutor {
             Ok(results) => {
                 self.dispatcher.router.merge((fanout, candidate.entry.is_write()), pieces, results, out).await
             }
-            Err(why) => {
-                self.transact(candidate.entry, candidate.args, matches!(why, DeferReason::Expensive), out).await
+            Err(DeferReason::Expensive) => {
+                self.transact(candidate.entry, candidate.args, Occasion::ExpensiveFragments, out).await
+            }
+            Err(DeferReason::NotLocal) => {
+                self.transact(candidate.entry, candidate.args, Occasion::Fragments, out).await
             }
         }
     }
@@ -204,7 +208,7 @@ impl ClientExecutor {
     /// The options of a piece. A command for all partitions must see only each partition's own keys.
     fn options_for(&self, entry: &CommandEntry) -> CommandOptions {
         let options = self.options();
-        let each = entry.is_everywhere() && !self.cached.merged;
+        let each = entry.is_everywhere() && !self.cached.map.is_single;
         CommandOptions { scope: if each { Scope::OwnOnly } else { options.scope }, ..options }
     }
 

@@ -28,7 +28,7 @@ pub(super) struct Candidate<'a> {
     pub key: Option<(Place, u64)>,
     pub keys: Keys,
     /// Whether it needs keys of several slots, counting the commands of its transaction and the watched keys. Not set
-    /// for scripts, nor while keys are not merged, where such a command is refused.
+    /// for a script in single-partition mode, nor for keys of one partition in sharded mode.
     pub needs_several: bool,
     /// Whether it needs a distributed transaction: its keys, with those of its transaction and the watched ones, may be
     /// in several partitions.
@@ -58,12 +58,6 @@ pub(super) struct GateState<'a> {
     pub watched: Option<Place>,
     /// Whether the keys are merged, so that a command may use any of them together.
     pub merged: bool,
-    /// Whether the keys could be merged; [`Rejection::CrossSlot`] then requests the merge.
-    pub may_merge: bool,
-    /// Whether the command has asked for a merge in vain, and runs wherever its keys are.
-    pub distributes: bool,
-    /// Whether keyspace notifications are stored in a stream, which makes every write span several slots.
-    pub stores_events: bool,
 }
 
 impl GateState<'_> {
@@ -221,11 +215,18 @@ pub(super) fn check(
 
 #[inline]
 fn slots(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Rejection> {
-    let entry = candidate.entry;
-    if state.distributes {
+    let placed = place_together(state, candidate);
+    if matches!(placed, Err(Rejection::CrossSlot)) && state.may_distribute() {
         place_anywhere(state, candidate);
         return Ok(());
     }
+    placed
+}
+
+/// Finds the keys of a command. Fails if it cannot use them together without the coordinator.
+#[inline]
+fn place_together(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Rejection> {
+    let entry = candidate.entry;
     if let Some((place, _)) = candidate.key {
         candidate.keys = Keys::OnePartition(place);
     } else if entry.single_key != 0 {
@@ -245,8 +246,10 @@ fn slots(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Rej
         let led = |partition: &&Arc<Partition>| matches!(partition.role(), Role::Solo | Role::Leader);
         let partitions = state.dispatcher.routes.partitions();
         if let Some(partition) = partitions.iter().find(led) {
-            candidate.keys =
-                Keys::OnePartition(Place { slot: state.map.first_slot(partition.id()), partition: partition.id() });
+            candidate.keys = Keys::OnePartition(Place {
+                slot: state.map.first_slot(partition.id()),
+                partition: state.map.holder(partition.id()),
+            });
         }
     }
     // All keys of a transaction, and those it watches, are in one slot unless keys are merged.
@@ -272,15 +275,13 @@ fn slots(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Rej
         return Err(Rejection::CrossSlot);
     }
     candidate.spans |= is_divided;
-    if state.may_merge && state.stores_events && entry.is_write()
-        || reaches() && !is_tentative(state, entry) && (state.may_merge || state.may_distribute())
-    {
+    if reaches() && !is_tentative(state, entry) && state.may_distribute() {
         return Err(Rejection::CrossSlot);
     }
     Ok(())
 }
 
-/// [`slots`] for a command that needs several slots while keys stay spread.
+/// Places a command that needs several slots in sharded mode.
 #[cold]
 fn place_anywhere(state: &GateState<'_>, candidate: &mut Candidate<'_>) {
     let (spec, args) = (candidate.entry.spec, candidate.args);
@@ -299,14 +300,14 @@ fn place_anywhere(state: &GateState<'_>, candidate: &mut Candidate<'_>) {
     candidate.needs_several = candidate.spans;
 }
 
-/// With merged keys, a command on the whole database is part of its transaction's sub-batch. Requests the merge when a
-/// transaction has both such a command and keys, watched ones included.
+/// In single-partition mode, a command on the whole database is part of its transaction's sub-batch. Otherwise this
+/// fails when a transaction has both such a command and keys, watched ones included.
 fn whole_database(
     state: &GateState<'_>,
     transaction: &Transaction,
     candidate: &mut Candidate<'_>,
 ) -> Result<(), Rejection> {
-    let needs_merge = if candidate.entry.is_everywhere() {
+    let needs_several = if candidate.entry.is_everywhere() {
         if state.merged {
             candidate.keys = Keys::OnePartition(Place::FIRST);
         }
@@ -314,11 +315,7 @@ fn whole_database(
     } else {
         candidate.keys != Keys::None && transaction.place.is_none() && transaction.has_left_out()
     };
-    if needs_merge && !state.merged && (state.may_merge || state.may_distribute()) {
-        Err(Rejection::CrossSlot)
-    } else {
-        Ok(())
-    }
+    if needs_several && state.may_distribute() { Err(Rejection::CrossSlot) } else { Ok(()) }
 }
 
 /// Whether a command is a script that runs in the partition of its keys, and is rolled back if it needs more.
@@ -383,7 +380,7 @@ fn lacks_followers(state: &GateState<'_>, keys: Keys, wanted: usize) -> bool {
         }
     };
     match keys {
-        Keys::OnePartition(place) => lacks(routes.partition_for(place, state.merged)),
+        Keys::OnePartition(place) => lacks(state.dispatcher.partition(place.partition)),
         Keys::None | Keys::SeveralPartitions => {
             routes.partitions()[..state.map.partition_count().into()].iter().any(|partition| lacks(partition))
         }
@@ -411,7 +408,7 @@ fn memory(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Re
         && let Keys::OnePartition(place) = candidate.keys
     {
         // The script runs all the same, since it may be one that frees memory.
-        candidate.is_full = !dispatcher.memory.admit(dispatcher.routes.partition_for(place, state.merged))
+        candidate.is_full = !dispatcher.memory.admit(dispatcher.partition(place.partition))
             || !dispatcher.memory.may_grow(state.session.database, 0);
     }
     if !grows || fits_database(state, candidate, bytes) && fits_partitions(state, candidate, bytes) {
@@ -423,9 +420,9 @@ fn memory(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Re
 /// Whether there is memory for the commands that were queued.
 fn has_memory_for_exec(state: &GateState<'_>) -> bool {
     let Some(queued) = state.transaction.filter(|queued| queued.denyoom) else { return true };
-    let Dispatcher { memory, routes, .. } = state.dispatcher;
+    let memory = &state.dispatcher.memory;
     memory.may_grow_all(queued.growing_databases(state.session.database))
-        && queued.place.is_none_or(|place| memory.admit(routes.partition_of(place)))
+        && queued.place.is_none_or(|place| memory.admit(state.dispatcher.partition(place.partition)))
 }
 
 /// Whether a command of `bytes` fits the quota of the database that it writes to. In a transaction, EXEC checks that.
@@ -445,11 +442,11 @@ fn fits_database(state: &GateState<'_>, candidate: &Candidate<'_>, bytes: usize)
 /// Whether a command of `bytes` fits into `maxmemory`, in each partition that it writes to.
 #[inline]
 fn fits_partitions(state: &GateState<'_>, candidate: &Candidate<'_>, bytes: usize) -> bool {
-    let Dispatcher { memory, routes, .. } = state.dispatcher;
+    let memory = &state.dispatcher.memory;
     let is_long = bytes >= LARGE_BYTES as usize;
-    let admit = |place, is_long| match is_long {
-        true => memory.admit_long(routes.partition_of(place), bytes),
-        false => memory.admit(routes.partition_of(place)),
+    let admit = |place: Place, is_long| match is_long {
+        true => memory.admit_long(state.dispatcher.partition(place.partition), bytes),
+        false => memory.admit(state.dispatcher.partition(place.partition)),
     };
     match candidate.keys {
         Keys::None => true,

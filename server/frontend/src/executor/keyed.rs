@@ -113,7 +113,7 @@ impl ClientExecutor {
         out: &mut ReplyBuffer,
     ) -> HoldEnd {
         let (entry, writes) = (command.entry, command.data.handler.1);
-        let partition = self.dispatcher.routes.partition_for(command.place, self.cached.merged);
+        let partition = self.dispatcher.partition(command.place.partition);
         let id = partition.id();
         if writes {
             self.written.mark(id);
@@ -174,7 +174,7 @@ impl ClientExecutor {
     #[inline]
     fn stays_in(&self, id: PartitionId, rest: &Cursor<'_>) -> bool {
         let next = self.prefetcher.of(rest.at).and_then(|next| next.key);
-        next.is_some_and(|(place, _)| self.cached.merged || place.partition == id)
+        next.is_some_and(|(place, _)| place.partition == id)
     }
 
     #[inline]
@@ -200,7 +200,7 @@ impl ClientExecutor {
             && self.session.reply_mode.is_on()
             && !self.session.asking
             && out.total_len() < limits::OUTPUT_BATCH_BYTES_MAX
-            && gates::admits_again(&self.gate_state(false), entry, args, writes);
+            && gates::admits_again(&self.gate_state(), entry, args, writes);
         if may_follow {
             rest.at += 1;
             (command.data.args, command.place, command.data.key_hash) = (args, place, Some(hash));

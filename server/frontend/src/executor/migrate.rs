@@ -195,10 +195,10 @@ impl ClientExecutor {
     /// Removes the keys that arrived, unless they have changed. Returns how many had changed.
     async fn remove_sent_keys(&mut self, arrived: &[&SerializedKey<'_>]) -> Result<usize, Rejection> {
         for parcel in arrived {
-            self.written.mark(self.dispatcher.routes.partition_for(parcel.place, self.cached.merged).id());
+            self.written.mark(parcel.place.partition);
         }
         let removed = arrived.iter().map(|parcel| async {
-            let seed = self.dispatcher.routes.partition_for(parcel.place, self.cached.merged).seed();
+            let seed = self.dispatcher.partition(parcel.place.partition).seed();
             let fingerprint = dump::fingerprint(seed, &parcel.payload);
             let deadline = parcel.deadline.map_or_else(|| "-1".to_string(), |deadline| deadline.to_string());
             let words: [&[u8]; 4] = [b"", parcel.key, &fingerprint, deadline.as_bytes()];
@@ -226,7 +226,7 @@ impl ClientExecutor {
             let ranges: Vec<(u32, u32)> = words.iter().map(range).collect();
             encoded_batch::encode(&mut bytes, spec, options, Args::new(&words.concat(), &ranges));
         }
-        let partition = Arc::clone(self.dispatcher.routes.partition_for(place, self.cached.merged));
+        let partition = Arc::clone(self.dispatcher.partition(place.partition));
         let batch = EncodedBatch::inspect(bytes.freeze(), partition.seed()).map_err(|_| Rejection::Malformed)?;
         let routed = RoutedBatch { port: self.port_for(&partition, true), partition, batch, whole: true };
         match self.dispatcher.coordinator.deliver(&routed, self.dispatcher.now()).await {

@@ -60,7 +60,6 @@ use larder_config::PipelineOrder;
 use larder_dispatch::Dispatcher;
 use larder_dispatch::arguments::Commands;
 use larder_dispatch::clock::ClockReading;
-use larder_dispatch::rejection::Rejection;
 use larder_dispatch::watched_keys::Watch;
 use larder_engine::client::session::Session;
 use larder_engine::exec::encoded_batch::{CommandOptions, Confinement};
@@ -71,7 +70,6 @@ use larder_engine::spec::lookup::{CommandEntry, Lookup};
 use larder_engine::spec::{Fanout, Prepares};
 use larder_engine::tracking::OwnChanges;
 use larder_engine::{Control, Family, Handler, acl};
-use larder_keyspace::Scope;
 use larder_keyspace::key_map::KeyMap;
 use larder_protocol::{Args, CommandBatch, ReplyBuffer};
 use meter::Meter;
@@ -125,13 +123,10 @@ pub struct ClientExecutor {
 /// The node's state as of the start of the batch, or of the end of the last wait.
 struct NodeView {
     now: ClockReading,
-    /// Whether keys are merged. A command must be sent with the value that the gates used for it, even if that is
-    /// outdated: it is then refused and rerouted. With a newer value it would look for its keys in the wrong
-    /// partitions.
-    merged: bool,
-    /// The key map. It changes only while no command is pending or queued, so commands on one key stay in order.
+    /// The key map. It changes only while no command is pending or queued, so commands on one key stay in order. Those
+    /// that an outdated one has routed are refused and rerouted.
     map: Arc<KeyMap>,
-    /// Whether keyspace notifications are stored in a stream, which requires merged keys. Read at the start of the
+    /// Whether keyspace notifications are stored in a stream, which requires single-partition mode. Read at the start of the
     /// batch.
     stores_events: bool,
     /// Whether a script may be busy.
@@ -142,8 +137,6 @@ struct NodeView {
 /// Results of the steps taken before retrying a command, by its position in the batch.
 #[derive(Default)]
 struct RetryState {
-    /// The command whose keys could not be merged, and the reason.
-    merge_failure: Option<(usize, Rejection)>,
     /// The command whose script was requested from the other nodes.
     sought: Option<usize>,
     /// The command for which the busy-script check ran, and its result.
@@ -169,8 +162,8 @@ enum Next<'a> {
 enum Prerequisite {
     /// Nothing else: it must not overtake the earlier commands.
     Order,
-    /// The keys are merged, or the merge has failed.
-    MergedKeys,
+    /// The cluster has changed to single-partition mode, or failed to.
+    SinglePartition,
     /// The other nodes were asked for the script that it names.
     Script,
     /// It is known whether a script is busy.
@@ -185,7 +178,6 @@ impl ClientExecutor {
         let meter = Meter::new(Arc::clone(&dispatcher.stats), dispatcher.env.boot_ns);
         let cached = NodeView {
             now: dispatcher.now(),
-            merged: false,
             map: dispatcher.routes.key_map(),
             stores_events: false,
             scripts_run: false,
@@ -335,12 +327,11 @@ impl ClientExecutor {
         self.flush(out).await;
         match prerequisite {
             Prerequisite::Order => {}
-            Prerequisite::MergedKeys => {
-                let merged = Box::pin(self.dispatcher.placement.merge_keys()).await;
-                if merged.is_err() {
+            Prerequisite::SinglePartition => {
+                if !Box::pin(self.dispatcher.placement.merge_keys()).await {
                     self.dispatcher.placement.suspend_notification_stream(self.cached.now);
+                    self.cached.stores_events = false;
                 }
-                self.retry.merge_failure = merged.err().map(|rejection| (rest.at, rejection));
             }
             Prerequisite::Script => {
                 let digest = rest.batch.args(rest.input, rest.at).get(1).unwrap_or_default();
@@ -376,7 +367,7 @@ impl ClientExecutor {
         if let Some(next) = self.admit(&mut candidate, rest.at - 1, out) {
             return next;
         }
-        if !self.outstanding.pending.is_empty() && !self.cached.merged && self.would_overtake(&candidate) {
+        if !self.outstanding.pending.is_empty() && !self.cached.map.is_single && self.would_overtake(&candidate) {
             return Next::Retry(self.prerequisite_for_order());
         }
         let entry = candidate.entry;
@@ -391,7 +382,7 @@ impl ClientExecutor {
         if candidate.needs_several {
             self.note_several_slots(entry, std::iter::once((entry, args)));
         }
-        if entry.single_key == 0 && (self.cached.merged || self.cached.map.version != 0) {
+        if entry.single_key == 0 && (self.cached.map.is_single || self.cached.map.version != 0) {
             self.sample_grouped(&candidate);
         }
         if self.session.tracked.is_some() {
@@ -466,7 +457,7 @@ impl ClientExecutor {
 
     fn options(&self) -> CommandOptions {
         let Session { version, no_touch, database, databases, .. } = self.session;
-        let scope = if self.cached.merged { Scope::All } else { Scope::Own };
+        let scope = self.cached.map.scope();
         let user = self.session.user().filter(|_| self.session.is_limited).map(|user| user.no).unwrap_or_default();
         CommandOptions {
             version,
@@ -486,7 +477,7 @@ impl ClientExecutor {
         self.cached.now.invocation(caller, self.client_id, options, seed)
     }
 
-    /// Refreshes the clocks, against which leases are checked, and the merge state after a wait. No command may be
+    /// Refreshes the clocks, against which leases are checked, and the key map after a wait. No command may be
     /// pending.
     fn resume(&mut self) {
         self.read_clocks();
@@ -496,8 +487,7 @@ impl ClientExecutor {
     #[inline]
     fn read_routes(&mut self) {
         let routes = &self.dispatcher.routes;
-        self.cached.merged = routes.is_merged();
-        if routes.key_map_version() != self.cached.map.version && self.transaction.is_none() {
+        if !routes.is_current(&self.cached.map) && self.transaction.is_none() {
             self.cached.map = routes.key_map();
             self.prefetcher.clear();
         }

@@ -27,7 +27,7 @@ impl ClientExecutor {
         let may_merge =
             || self.session.port == PortKind::Client && is_replicated() && self.dispatcher.placement.prefers_merge();
         if has_script && self.retry.script_waits == SCRIPT_WAITS_MAX && may_merge() {
-            return Prerequisite::MergedKeys;
+            return Prerequisite::SinglePartition;
         }
         Prerequisite::Order
     }

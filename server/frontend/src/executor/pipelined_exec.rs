@@ -10,10 +10,9 @@ use super::ClientExecutor;
 use super::pending::{Piece, ReplyPart, ReplyPlaceholder};
 use super::transaction::Transaction;
 use larder_dispatch::Dispatcher;
-use larder_dispatch::batch::{Delivery, EncodedBatch, Failure, RoutedBatch};
+use larder_dispatch::batch::{Delivery, Failure, RoutedBatch};
 use larder_engine::client::client_memory::ClientMemoryKind;
 use larder_protocol::ReplyBuffer;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 /// Longer transactions are sent by themselves.
@@ -23,7 +22,7 @@ const BYTES_MAX: usize = 16 * 1024;
 impl ClientExecutor {
     /// Whether the queued transaction can join a sub-batch with other commands.
     fn may_pipeline(&self, transaction: &Transaction) -> bool {
-        transaction.is_plain(self.cached.merged)
+        transaction.is_plain()
             && transaction.len() <= COMMANDS_MAX
             && transaction.bytes() <= BYTES_MAX
             && self.watches.is_empty()
@@ -42,7 +41,7 @@ impl ClientExecutor {
             self.transaction = Some(transaction);
             return false;
         };
-        let partition = self.dispatcher.routes.partition_for(place, self.cached.merged).id();
+        let partition = place.partition;
         if transaction.writes {
             self.written.mark(partition);
         }
@@ -90,14 +89,11 @@ pub(super) async fn deliver_pieces(
     }
     let ends = pieces.iter().skip(1).map(|next| next.byte).chain([routed.batch.bytes.len()]);
     for (piece, end) in pieces.iter().zip(ends) {
-        let batch = EncodedBatch::inspect(routed.batch.bytes.slice(piece.byte..end), routed.partition.seed());
-        let Ok(batch) = batch else {
+        let Some(part) = routed.with_commands(&routed.partition, routed.batch.bytes.slice(piece.byte..end)) else {
             delivered.push(Delivery::Failed(Failure::Uncertain));
             continue;
         };
-        let batch = EncodedBatch { client: routed.batch.client, ..batch };
-        let partition = Arc::clone(&routed.partition);
-        let piece = RoutedBatch { partition, batch, port: routed.port, whole: piece.whole };
+        let piece = RoutedBatch { whole: piece.whole, ..part };
         delivered.extend(dispatcher.coordinator.deliver_independent(&[piece], dispatcher.now()).await);
     }
 }

@@ -76,7 +76,7 @@ impl ClientExecutor {
         let routes = &self.dispatcher.routes;
         // All partitions have the same seed.
         let Some(first_partition) = routes.partitions().first().map(|partition| &**partition) else { return };
-        let (boot_ns, merged) = (self.cached.now.boot_ns, self.cached.merged);
+        let boot_ns = self.cached.now.boot_ns;
         let (mut keys, mut count, mut has_rows) = ([(first_partition, 0, 0); GROUP], 0, false);
         let mut previous: Option<(&[u8], &CommandEntry)> = None;
         for index in at..batch.len().min(at + GROUP) {
@@ -93,7 +93,7 @@ impl ClientExecutor {
             };
             let (place, hash) = (self.cached.map.place(key), first_partition.seed().hash(key));
             prefetched.push(Some(PrefetchedCommand { entry, key: (only != 0).then_some((place, hash)) }));
-            let partition = routes.partition_for(place, merged);
+            let partition = self.dispatcher.partition(place.partition);
             // For commands in a row on one key, its memory is prefetched once.
             if count > 0 && keys[count - 1].2 == hash {
                 has_rows = true;
@@ -127,7 +127,7 @@ impl ClientExecutor {
                 continue;
             };
             let Some(member_at) = member_position(entry) else { continue };
-            let partition = self.dispatcher.routes.partition_for(place, self.cached.merged);
+            let partition = self.dispatcher.partition(place.partition);
             if partition.is_likely_local(entry.is_write(), self.cached.now.boot_ns) {
                 let members = positions.filter_map(|at| batch.args(input, at).get(member_at));
                 partition.prefetch(|keyspace| keyspace.prefetch_members(place.slot, hash, members));

@@ -37,7 +37,7 @@ impl ClientExecutor {
     /// Whether this node is a follower for the command's keys, and accepts only reads of them.
     pub(super) fn is_at_replica(&self, candidate: &Candidate<'_>) -> bool {
         let (Keys::OnePartition(place), true) = (candidate.keys, self.session.readonly) else { return false };
-        let partition = self.dispatcher.routes.partition_for(place, self.cached.merged);
+        let partition = self.dispatcher.partition(place.partition);
         self.redirects(partition.id()) && matches!(partition.role(), Role::Follower(_))
     }
 

@@ -59,8 +59,8 @@ impl ClientExecutor {
     /// keys it counts as one, so that rules can be learned before the keys are spread.
     pub(super) fn sample_grouped(&self, Candidate { entry, args, keys, spans, .. }: &Candidate<'_>) {
         let (all, salt) = (&self.dispatcher.stats.operations, self.cached.now.tick);
-        let samples = if self.cached.merged { &all.distributed } else { &all.grouped };
-        let is_grouped = |partition| self.cached.merged || self.cached.map.holds_groups(partition);
+        let samples = if self.cached.map.is_single { &all.distributed } else { &all.grouped };
+        let is_grouped = |partition| self.cached.map.is_single || self.cached.map.holds_groups(partition);
         match (&self.transaction, keys) {
             (None, Keys::OnePartition(place))
                 if !spans && may_need_group(entry.spec) && is_grouped(place.partition) =>

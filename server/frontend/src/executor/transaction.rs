@@ -55,11 +55,11 @@ impl ClientExecutor {
                 self.refuse(&rejection, candidate.args, out);
             }
             None => {
-                let spans_all = candidate.spans || self.cached.merged && self.session.port == PortKind::Client;
+                let spans_all = candidate.spans || self.cached.map.is_single && self.session.port == PortKind::Client;
                 if spans_all && candidate.keys != Keys::None && transaction.has_left_out() {
                     transaction.add_left_out_to_sub_batch();
                 }
-                transaction.push(candidate, self.cached.merged);
+                transaction.push(candidate);
                 self.session.client.memory.set(ClientMemoryKind::Queued, transaction.commands.memory_bytes() as u64);
                 self.session.client.multi.store(transaction.entries.len() as u64 + 1, Ordering::Relaxed);
                 out.simple("QUEUED");
@@ -128,13 +128,11 @@ impl ClientExecutor {
 
     /// Marks a transaction as distributed for the reasons that its single commands do not show.
     fn decide_on_distribution(&mut self, transaction: &mut Transaction) {
-        let may_span = transaction.has_left_out() || transaction.merged || self.watches.len() > 1;
-        if may_span && self.gate_state(false).may_distribute() {
+        let may_span = transaction.has_left_out() || self.watches.len() > 1;
+        if may_span && self.gate_state().may_distribute() {
             transaction.add_left_out_to_sub_batch();
-            // If it was queued while keys were merged, they have been split again.
             transaction.spans = true;
         }
-        transaction.spans &= !self.cached.merged;
         if transaction.spans {
             transaction.commands().for_each(|(entry, args)| self.mark_written(entry, args));
         }
@@ -166,7 +164,7 @@ impl ClientExecutor {
         let watched = self.take_watch();
         let watch = &watched.watches[..];
         if let (true, Some(place)) = (transaction.writes, transaction.place) {
-            self.written.mark(self.dispatcher.routes.partition_for(place, self.cached.merged).id());
+            self.written.mark(place.partition);
         }
         let result = if transaction.aborted {
             Err(Rejection::ExecAbort)
@@ -194,14 +192,6 @@ impl ClientExecutor {
         watch: &[Watch],
         out: &mut ReplyBuffer,
     ) -> Result<(), Rejection> {
-        if !self.cached.merged && !transaction.spans && transaction.needs_merged_keys() {
-            // The keys were split again while it was queued.
-            self.meter.stop();
-            let merge_result = self.dispatcher.placement.merge_keys().await;
-            merge_result.map_err(|rejection| Rejection::ExecRefused(Box::new(rejection)))?;
-            self.read_clocks();
-            self.cached.merged = true;
-        }
         let mark = out.len();
         // MONITOR is shown the commands one by one, as their replies are written below.
         let is_plain = transaction.is_all_data() && !self.logging.monitored;
@@ -296,7 +286,7 @@ impl ClientExecutor {
     /// done, if this node may not answer locally or it would take long.
     pub(super) fn exec_now(&mut self, transaction: &Transaction, watch: &[Watch], out: &mut ReplyBuffer) -> bool {
         let Some(place) = transaction.place.filter(|_| !transaction.spans && watch.len() <= 1) else { return false };
-        let partition = Arc::clone(self.dispatcher.routes.partition_for(place, self.cached.merged));
+        let partition = Arc::clone(self.dispatcher.partition(place.partition));
         let Some(mut guard) = partition.enter() else { return false };
         let work = QueuedWork { transaction, options: self.options(), map: &self.cached.map };
         if !matches!(check_local(&mut guard, &partition, &work, self.cached.now.boot_ns), Ok(..=OFFLOAD_COST)) {
@@ -355,16 +345,20 @@ impl ClientExecutor {
         };
         self.meter.stop();
         let batch = self.encode(transaction);
-        let partition = Arc::clone(self.dispatcher.routes.partition_for(place, self.cached.merged));
+        let partition = Arc::clone(self.dispatcher.partition(place.partition));
         let delivered = match watch {
             _ if transaction.spans => {
-                self.dispatcher.coordinator.transact(Request { watches: watch, ..Request::new(&batch) }).await
+                let needs_several_slots = transaction.needs_several;
+                self.dispatcher
+                    .coordinator
+                    .transact(Request { watches: watch, needs_several_slots, ..Request::new(&batch) })
+                    .await
             }
             [watch] => {
                 let routed = RoutedBatch { partition, batch, port: self.session.port, whole: true };
                 self.dispatcher.coordinator.exec_watched(&routed, watch, self.cached.now).await
             }
-            // The keys were merged since they were watched.
+            // The mode has changed since the keys were watched.
             [_, ..] => Delivery::Dirty,
             [] => {
                 let port = self.port_for(&partition, batch.writes);
@@ -456,9 +450,9 @@ impl ClientExecutor {
             }
             _ if entry.is_everywhere() => {
                 // The sub-batch may be still to come.
-                let merged = self.cached.merged;
+                let map = Arc::clone(&self.cached.map);
                 let result = self.everywhere(entry, args, out).await;
-                self.cached.merged = merged;
+                self.cached.map = map;
                 result
             }
             Handler::Control(control @ (Control::Wait | Control::WaitAof)) => {

@@ -43,6 +43,13 @@ impl ClientExecutor {
         if !candidate.spans {
             return self.watch_in_partition(place, candidate.args).await;
         }
+        // A change of mode would end watches in several partitions.
+        if candidate.needs_several
+            && self.watches.len() <= 1
+            && self.dispatcher.coordinator.choose_single_partition().await
+        {
+            self.resume();
+        }
         for piece in pieces(&self.cached.map, candidate.entry.spec, candidate.args)? {
             self.watch_in_partition(Place { slot: piece.slot, partition: piece.partition }, piece.command.get(0))
                 .await?;
@@ -52,15 +59,15 @@ impl ClientExecutor {
 
     /// Runs a WATCH whose keys are all in the partition of `slot`.
     async fn watch_in_partition(&mut self, place: Place, args: Args<'_>) -> Result<(), Rejection> {
-        let partition_of = |place| self.dispatcher.routes.partition_for(place, self.cached.merged).id();
-        let known = self.watches.iter().position(|watch| partition_of(watch.place) == partition_of(place));
+        let known =
+            self.watches.iter().position(|watch| self.cached.map.holder(watch.place.partition) == place.partition);
         let (before, session, mut names) = match known.map(|at| self.watches.remove(at)) {
             Some(watch) => (Some(watch.location), watch.session, watch.names),
             None if self.watches.is_empty() => (None, self.session.client.id, BTreeSet::new()),
             None => (None, self.dispatcher.watches.next_session(), BTreeSet::new()),
         };
         let (keys, watches) = (args.from(1), &self.dispatcher.watches);
-        let partition = self.dispatcher.routes.partition_of(place);
+        let partition = self.dispatcher.router.home(self.dispatcher.partition(place.partition));
         let command = WatchCommand { partition, options: self.options(), args };
         let location = match before {
             Some(before) => watches.extend(command, session, before).await,

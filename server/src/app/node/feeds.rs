@@ -16,7 +16,7 @@ impl Node {
     /// By database and name.
     pub(in crate::app) fn feed_lags(&self) -> BTreeMap<(DatabaseNo, String), FeedLag> {
         let (routes, now, mut lags) = (self.cluster.routes(), clock::ms_of(clock::tick()), BTreeMap::new());
-        let in_use = routes.partitions().iter().take(routes.key_map().partition_count().into());
+        let in_use = routes.partitions().iter().take(routes.sharded_map().partition_count().into());
         for state in in_use.filter(|partition| !partition.is_absent()).filter_map(|partition| partition.enter()) {
             for (database, name, feed) in state.keyspace.feeds() {
                 let name = (database, String::from_utf8_lossy(name).into_owned());

@@ -109,7 +109,7 @@ impl NodePort for Node {
     fn is_grouped(&self, key: &[u8]) -> bool {
         let routes = self.cluster.routes();
         (routes.key_map_version() != 0)
-            .then(|| routes.key_map())
+            .then(|| routes.sharded_map())
             .is_some_and(|map| map.holds_groups(map.partition_of(key)))
     }
 

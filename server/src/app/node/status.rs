@@ -128,7 +128,7 @@ impl Node {
         let (stay_spread, colocating) = (state.keys.stay_spread, state.keys.colocating);
         let (level, databases) = (Some(state.level), self.database_memory());
         let settings = SettingsStatus { values: state.shared_settings.clone(), disagreements: state.disagreements() };
-        let (mut groups, map) = (BTreeMap::new(), self.cluster.routes().key_map());
+        let (mut groups, map) = (BTreeMap::new(), self.cluster.routes().sharded_map());
         state.plan.iter().flat_map(|plan| plan.groups.values()).for_each(|id| *groups.entry(id.0).or_default() += 1);
         let is_pending = state.plan.as_ref().is_some_and(|plan| !plan.is_reached && map.plan_version < plan.version);
         let recovery_point = recovery_point(&state, &stats, larder_base::clock::unix_ms());

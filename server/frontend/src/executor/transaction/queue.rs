@@ -5,7 +5,6 @@ use larder_base::ids::DatabaseNo;
 use larder_commands::generic::flush::is_flushall;
 use larder_commands::generic::scan::ATOMIC_SCAN;
 use larder_dispatch::arguments::Commands;
-use larder_dispatch::key_positions;
 use larder_dispatch::local_check::{LocalWork, estimate_cost};
 use larder_engine::client::session::PortKind;
 use larder_engine::exec::cost::{self, Cost};
@@ -17,7 +16,7 @@ use larder_engine::spec::lookup::CommandEntry;
 use larder_engine::{CommandSpec, Family};
 use larder_keyspace::Scope;
 use larder_keyspace::key_map::{KeyMap, Place};
-use larder_protocol::{Args, Flags, slot_of};
+use larder_protocol::{Args, Flags};
 use larder_replication::partition::{PartitionState, Refusal};
 
 /// A queued command.
@@ -67,11 +66,9 @@ pub(in crate::executor) struct Transaction {
     pub(super) closed: bool,
     /// Whether a command on the whole database is not in the sub-batch.
     pub(super) left_out: bool,
-    /// Whether keys were merged when one of its commands was queued, so that it may span several slots.
-    pub(super) merged: bool,
     /// Whether it needs keys of several slots, watched ones included.
     pub(super) needs_several: bool,
-    /// Whether its keys may be in several partitions, so that it is a distributed transaction unless they are merged.
+    /// Whether its keys may be in several partitions, so that it goes to the coordinator.
     pub spans: bool,
     /// The version of the users when it began.
     pub users_version: u64,
@@ -89,7 +86,7 @@ impl Transaction {
         self.left_out
     }
 
-    /// Moves the commands on the whole database that were queued before the keys were merged into the sub-batch.
+    /// Moves the commands on the whole database that were queued before its first key into the sub-batch.
     pub(super) fn add_left_out_to_sub_batch(&mut self) {
         self.left_out = false;
         let left_out = self.entries.iter_mut().rev().filter(|queued| !queued.shared && queued.entry.is_everywhere());
@@ -101,8 +98,7 @@ impl Transaction {
         }
     }
 
-    pub(super) fn push(&mut self, candidate: &Candidate<'_>, merged: bool) {
-        self.merged |= merged;
+    pub(super) fn push(&mut self, candidate: &Candidate<'_>) {
         self.needs_several |= candidate.needs_several;
         self.spans |= candidate.spans;
         let entry = candidate.entry;
@@ -130,14 +126,13 @@ impl Transaction {
     }
 
     /// Whether it consists only of data commands whose keys are, as far as is known, in one partition.
-    pub fn is_plain(&self, merged: bool) -> bool {
+    pub fn is_plain(&self) -> bool {
         !self.aborted
             && !self.flushes
             && !self.entries.is_empty()
             && self.is_all_data()
             && !self.needs_several
             && !self.spans
-            && (merged || !self.merged)
             && !self.entries.iter().any(|queued| queued.entry.spec.runs_scripts || queued.entry.is_scan())
     }
 
@@ -147,18 +142,6 @@ impl Transaction {
 
     pub fn bytes(&self) -> usize {
         self.commands.memory_bytes()
-    }
-
-    /// Whether its sub-batch needs keys of several slots, and was queued while keys were merged.
-    pub(super) fn needs_merged_keys(&self) -> bool {
-        let mut slots = self
-            .iter()
-            .filter(|(queued, _)| queued.shared && queued.entry.spec.family != Family::PubSub)
-            .flat_map(|(Queued { entry, .. }, args)| {
-                let keys = key_positions(entry.spec.keys, args).filter_map(move |at| args.get(at)).map(slot_of);
-                keys.map(Some).chain(entry.is_everywhere().then_some(None))
-            });
-        self.merged && slots.next().is_some_and(|first| first.is_none() || slots.any(|slot| slot != first))
     }
 
     /// The databases for which its commands may need memory, one for each such command. `selected` is the database at
