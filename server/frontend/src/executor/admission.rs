@@ -8,26 +8,40 @@
 //! 6. On the cluster port, this node serves its slot ([`ClientExecutor::moved`]). That is checked last, with the role
 //!    that was read under the lock in which the command would run.
 //!
+//! An admitted command may still have to wait for the pending ones (`pipeline-order`): sub-batches are delivered
+//! concurrently, and a command that can be answered locally runs before all of them.
+//!
 //! What can change after a command was admitted is checked again where it runs: permissions at EXEC, and memory and
 //! CLIENT PAUSE at the leader that it is forwarded to. The commands that a script calls have their own checks and error
 //! texts, as in Redis (`scripting::runner`).
 
-use super::gates::{self, Candidate, GateState, Keys};
-use super::{ClientExecutor, Next, Prerequisite};
-use larder_base::ids::PartitionId;
+use super::blocking::{BlockedGuard, Parked};
+use super::gates::{self, Candidate, GateState, Keys, check};
+use super::transaction::queue::Transaction;
+use super::transaction::selected_after;
+use super::{ClientExecutor, Next, Prerequisite, runs_inside_multi};
 use larder_base::limits;
-use larder_dispatch::batch::Failure;
+use larder_config::PipelineOrder;
 use larder_dispatch::rejection::Rejection;
-use larder_engine::client::session::PortKind;
+use larder_engine::acl::Call;
+use larder_engine::acl::denials::Origin;
+use larder_engine::acl::user::DEFAULT;
+use larder_engine::client::busy;
+use larder_engine::client::session::{PortKind, Session};
 use larder_engine::exec::budget;
 use larder_engine::exec::encoded_batch::Confinement;
 use larder_engine::spec::lookup::{CommandEntry, Unknown};
+use larder_engine::spec::{Family, read_only_scripts};
 use larder_engine::{Control, Handler};
 use larder_keyspace::key_map::Place;
-use larder_protocol::{Args, ReplyBuffer};
-use larder_replication::partition::{Partition, Role};
+use larder_protocol::{Args, Flags, KeySpec, ReplyBuffer};
 use larder_telemetry::WarningLimiter;
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
+
+/// After this many waits of one batch's scripts, a small cluster merges its keys.
+const SCRIPT_WAITS_MAX: u32 = 8;
 
 impl ClientExecutor {
     /// Answers a command that is not in the table, or closes the connection if it speaks HTTP.
@@ -39,7 +53,7 @@ impl ClientExecutor {
             Unknown::Command if is_http(args) => {
                 static HTTP: WarningLimiter = WarningLimiter::new();
                 if let Some(silent) = HTTP.may_repeat() {
-                    tracing::warn!(client = self.session.client.id, address = %self.session.client.address, silent,
+                    tracing::warn!(client = self.runner.session.client.id, address = %self.runner.session.client.address, silent,
                         "closing a connection that speaks HTTP: either a cross-protocol attack, or a health check \
                          that belongs on the HTTP port");
                 }
@@ -61,7 +75,7 @@ impl ClientExecutor {
     ) -> Option<Next<'a>> {
         let (entry, args) = (candidate.entry, candidate.args);
         let mut admitted = gates::admit(&self.gate_state(), candidate);
-        if self.cached.scripts_run && admitted.is_ok() && self.yields_to_scripts(candidate) {
+        if self.runner.cached.scripts_run && admitted.is_ok() && self.yields_to_scripts(candidate) {
             match self.retry.busy.filter(|(checked, _)| *checked == at) {
                 None => return Some(Next::Retry(Prerequisite::BusyCheck)),
                 Some((_, true)) => admitted = Err(Rejection::Busy),
@@ -72,20 +86,20 @@ impl ClientExecutor {
             self.reject(entry, rejection, args, out);
             return Some(Next::Done);
         }
-        if self.cached.stores_events && self.stores_events_elsewhere(entry) {
+        if self.runner.cached.stores_events && self.stores_events_elsewhere(entry) {
             return Some(Next::Retry(Prerequisite::SinglePartition));
         }
         if entry.spec.runs_scripts {
-            self.is_full = candidate.is_full;
-            let is_tentative = !self.cached.map.is_single
+            self.runner.is_full = candidate.is_full;
+            let is_tentative = !self.runner.cached.map.is_single
                 && gates::is_tentative(&self.gate_state(), entry)
-                && !self.is_at_replica(candidate);
-            self.confinement = if is_tentative { Confinement::Tentative } else { Confinement::Final };
+                && !self.runner.is_at_replica(candidate);
+            self.runner.confinement = if is_tentative { Confinement::Tentative } else { Confinement::Final };
             if self.transaction.is_some() && self.lacks_script(entry, args, at) {
                 return Some(Next::Retry(Prerequisite::Script));
             }
-            if self.session.readonly {
-                candidate.entry = self.script_at_replica(candidate);
+            if self.runner.session.readonly {
+                candidate.entry = self.runner.script_at_replica(candidate);
             }
         }
         if self.is_paused(candidate.entry, args) {
@@ -99,20 +113,20 @@ impl ClientExecutor {
     fn stores_events_elsewhere(&self, entry: &CommandEntry) -> bool {
         let may_write = entry.is_write() || entry.controls(Control::Multi);
         // A change of mode would end watches in several partitions.
-        may_write && self.gate_state().may_distribute() && self.transaction.is_none() && self.watches.len() <= 1
+        may_write && self.gate_state().may_distribute() && self.transaction.is_none() && self.watches.all.len() <= 1
     }
 
     /// Counts and answers a command that was not admitted.
     #[cold]
     fn reject(&mut self, entry: &CommandEntry, rejection: Rejection, args: Args<'_>, out: &mut ReplyBuffer) {
-        self.meter.reject(entry);
+        self.runner.meter.reject(entry);
         if rejection == Rejection::TooManyClients {
-            self.dispatcher.node.stats().connections_rejected.fetch_add(1, Ordering::Relaxed);
+            self.runner.dispatcher.node.stats().connections_rejected.fetch_add(1, Ordering::Relaxed);
             self.closing = true;
         }
         if entry.controls(Control::Exec) {
             self.end_transaction();
-            self.write_error(&Rejection::ExecRefused(Box::new(rejection)), args, out);
+            self.runner.write_error(&Rejection::ExecRefused(Box::new(rejection)), args, out);
         } else {
             self.refuse(&rejection, args, out);
         }
@@ -121,15 +135,16 @@ impl ClientExecutor {
     #[inline]
     pub(super) fn gate_state(&self) -> GateState<'_> {
         GateState {
-            dispatcher: &self.dispatcher,
-            session: &self.session,
+            dispatcher: &self.runner.dispatcher,
+            session: &self.runner.session,
             transaction: self.transaction.as_deref(),
             watched: self
                 .watches
+                .all
                 .first()
-                .map(|watch| Place { partition: self.cached.map.holder(watch.place.partition), ..watch.place }),
-            map: &self.cached.map,
-            merged: self.cached.map.is_single && self.session.port == PortKind::Client,
+                .map(|watch| Place { partition: self.runner.cached.map.holder(watch.place.partition), ..watch.place }),
+            map: &self.runner.cached.map,
+            merged: self.runner.cached.map.is_single && self.runner.session.port == PortKind::Client,
         }
     }
 
@@ -143,53 +158,197 @@ impl ClientExecutor {
             return Err(Rejection::TransactionTooLong);
         }
         let counted_bytes = all_bytes.saturating_sub(transaction.longest_bytes.max(args.span_bytes()));
-        if counted_bytes > budget::request_bytes_max(self.dispatcher.node.settings().live()) {
+        if counted_bytes > budget::request_bytes_max(self.runner.dispatcher.node.settings().live()) {
             return Err(Rejection::OutOfMemory);
         }
         match candidate.keys {
             Keys::None if entry.is_data() => Err(Rejection::BadKeys),
             // Watched keys are checked when the sub-batch is applied. This command might have to run before that.
-            Keys::None if matches!(entry.spec.handler, Handler::WriteAll(..)) && !self.watches.is_empty() => {
+            Keys::None if matches!(entry.spec.handler, Handler::WriteAll(..)) && !self.watches.all.is_empty() => {
                 Err(Rejection::NotInTransaction)
             }
-            Keys::OnePartition(place) if self.session.port == PortKind::Cluster => {
-                let partition = self.dispatcher.partition(place.partition);
-                self.moved(entry, partition, partition.role(), place).map_or(Ok(()), Err)
+            Keys::OnePartition(place) if self.runner.session.port == PortKind::Cluster => {
+                let partition = self.runner.dispatcher.partition(place.partition);
+                self.runner.moved(entry, partition, partition.role(), place).map_or(Ok(()), Err)
             }
             _ => Ok(()),
         }
     }
 
-    /// Whether the client is sent to the leader of a partition. Otherwise its commands are forwarded.
-    #[inline]
-    pub(super) fn redirects(&self, partition: PartitionId) -> bool {
-        self.session.port == PortKind::Cluster && self.cached.map.may_redirect(partition)
+    /// Whether a command is refused while a script is busy.
+    pub(super) fn yields_to_scripts(&self, candidate: &Candidate<'_>) -> bool {
+        let (entry, spec) = (candidate.entry, candidate.entry.spec);
+        // Operators have to find the script's node, and cluster clients the other nodes.
+        let is_exempt = entry.has(Flags::ALLOW_BUSY)
+            || spec.beyond_maxclients
+            || spec.passes_pause
+            || spec.family == Family::Cluster
+            || self.runner.session.port == PortKind::Sentinel;
+        if is_exempt {
+            return false;
+        }
+        if candidate.keys == Keys::None && !entry.controls(Control::Exec) {
+            return true;
+        }
+        // While keys are not merged, the script may hold a different partition than the transaction's.
+        self.transaction.is_some() && self.runner.cached.map.is_single
     }
 
-    /// MOVED, if the client is on the cluster port and another node is known to lead the partition. After READONLY, a
-    /// follower accepts reads instead.
+    /// Whether a script is busy on this node, or on the merged partition that holds all keys of this connection.
+    pub(super) async fn is_script_busy(&self) -> bool {
+        busy::is_busy(
+            &*self.runner.dispatcher.node,
+            self.runner.cached.map.is_single && self.runner.session.port == PortKind::Client,
+        )
+        .await
+    }
+
+    /// Whether CLIENT PAUSE holds a command back.
     #[inline]
-    pub(super) fn moved(
-        &self,
-        entry: &CommandEntry,
-        partition: &Partition,
-        role: Role,
-        place: Place,
-    ) -> Option<Rejection> {
-        let is_served = match role {
-            Role::Solo | Role::Leader => true,
-            Role::Follower(_) => self.session.readonly && !entry.is_write(),
-            Role::Absent => false,
-        };
-        if is_served || !self.redirects(partition.id()) {
-            return None;
+    pub(super) fn is_paused(&self, entry: &CommandEntry, args: Args<'_>) -> bool {
+        let pause = &self.runner.dispatcher.node.clients().pause;
+        let is_queued = || self.transaction.is_some() && !runs_inside_multi(entry);
+        let is_exempt = || entry.spec.passes_pause || self.runner.session.port == PortKind::Sentinel;
+        pause.is_set() && !is_exempt() && !is_queued() && pause.holds(self.writes(entry, args))
+    }
+
+    /// Whether CLIENT PAUSE counts a command as a write.
+    pub(super) fn writes(&self, entry: &CommandEntry, args: Args<'_>) -> bool {
+        if entry.controls(Control::Exec) {
+            let queued = self.transaction.iter().filter(|transaction| !transaction.aborted);
+            return queued.flat_map(|transaction| transaction.commands()).any(|(entry, args)| self.writes(entry, args));
         }
-        let leader = self.dispatcher.routes.leader_elsewhere(partition, role)?;
-        Some(self.dispatcher.router.rejection(Failure::Elsewhere(leader), place.slot))
+        if entry.spec.runs_scripts {
+            return entry.is_write()
+                && !read_only_scripts::is_declared(&self.runner.dispatcher.node.clients().scripts, entry.spec, args);
+        }
+        entry.is_write() || entry.has(Flags::WRITE) || entry.spec.paused_as_write || entry.spec.keys == KeySpec::Migrate
+    }
+
+    /// Parks the connection until CLIENT PAUSE is over, for writes or for all commands. The next command has not begun.
+    pub(super) fn park_paused(&mut self, writes: bool) {
+        let dispatcher = Arc::clone(&self.runner.dispatcher);
+        let over = Box::pin(async move { dispatcher.node.clients().pause.until_over(writes).await });
+        self.parked =
+            Some(Parked::Pause { over: Mutex::new(over), mark: BlockedGuard::paused(&self.runner.session.client) });
+    }
+
+    /// Reloads the connection's user. A deleted user is logged out; `acl::install` closes its connections.
+    #[cold]
+    pub(super) fn renew_user(&mut self) {
+        let access = &self.runner.dispatcher.node.clients().access;
+        self.runner.session.users_version = access.version();
+        if !self.runner.session.authenticated {
+            return;
+        }
+        let known = access.find(self.runner.session.user_name());
+        let is_gone = match (&known, self.runner.session.user()) {
+            (Some(user), Some(before)) => user.no != before.no,
+            (None, Some(before)) => before.name != DEFAULT,
+            (_, None) => false,
+        };
+        if is_gone {
+            self.runner.session.authenticated = false;
+            self.runner.session.client.close_when_idle();
+        } else {
+            self.runner.session.log_in(known);
+        }
+    }
+
+    /// An executor that runs a command later for this client's user, also after the client has gone.
+    ///
+    /// # Errors
+    /// If the user may not run it now.
+    pub(crate) fn delegate(&self, args: Args<'_>) -> Result<Self, Rejection> {
+        let (own, entry) = (&self.runner.session, self.lookup.find(args).map_err(|_| Rejection::UnknownCommand)?);
+        if let Some(user) = own.user().filter(|_| own.is_limited) {
+            check(&self.runner.dispatcher, own, user, &Call { entry, args, database: own.database }, Origin::TopLevel)?;
+        }
+        let mut session = Session::new(Arc::clone(&own.client), own.port, own.authenticated);
+        session.log_in(self.runner.dispatcher.node.clients().access.find(own.user_name()));
+        Ok(Self::new(Arc::clone(&self.runner.dispatcher), session))
+    }
+
+    /// Checks the queued commands of a transaction again if the result may differ from when they were queued: the
+    /// user's permissions have changed, or a SELECT among them switches the database.
+    pub(super) fn check_queued(&self, transaction: &Transaction) -> Result<(), Rejection> {
+        let session = &self.runner.session;
+        let Some(user) = session.user().filter(|_| session.is_limited) else { return Ok(()) };
+        if transaction.users_version == session.users_version && !user.is_bound_to_databases() {
+            return Ok(());
+        }
+        let mut options = self.runner.options();
+        for (entry, args) in transaction.commands() {
+            let call = Call { entry, args, database: options.database };
+            check(&self.runner.dispatcher, session, user, &call, Origin::Multi)?;
+            options.database = selected_after(entry, args, options);
+        }
+        Ok(())
+    }
+
+    /// What a command needs that would overtake others. Tentative scripts on different partitions take one replication
+    /// round each, so a long pipeline of them is far cheaper on merged keys. That costs no capacity while every node
+    /// holds all keys anyway.
+    #[cold]
+    pub(super) fn prerequisite_for_order(&mut self) -> Prerequisite {
+        let has_script = self.outstanding.pending.has_tentative_script;
+        self.retry.script_waits += u32::from(has_script);
+        let is_replicated = || self.runner.dispatcher.routes.topology().nodes.len() > 1;
+        let may_merge = || {
+            self.runner.session.port == PortKind::Client
+                && is_replicated()
+                && self.runner.dispatcher.placement.prefers_merge()
+        };
+        if has_script && self.retry.script_waits == SCRIPT_WAITS_MAX && may_merge() {
+            return Prerequisite::SinglePartition;
+        }
+        Prerequisite::Order
+    }
+
+    /// Whether the pending commands have to be answered before this one starts. Barrier commands, PUBLISH among them,
+    /// wait in any case.
+    pub(super) fn would_overtake(&self, candidate: &Candidate<'_>) -> bool {
+        let (entry, pending) = (candidate.entry, &self.outstanding.pending);
+        let place = match (&self.transaction, candidate.keys) {
+            (None, Keys::OnePartition(place)) => place,
+            // The script may merge the keys, and the gates must then see this command again.
+            _ if pending.has_tentative_script => return true,
+            (Some(transaction), _) if entry.controls(Control::Exec) => match transaction.place {
+                Some(place) => place,
+                None => return false,
+            },
+            _ => return false,
+        };
+        // A tentative script may turn out to use any key.
+        let may_share_keys = pending.has_tentative_script
+            || entry.spec.runs_scripts && self.runner.confinement == Confinement::Tentative;
+        let follows_reads = match self.runner.session.pipeline_order.unwrap_or(self.runner.cached.pipeline_order) {
+            _ if may_share_keys
+                && (self.runner.session.port == PortKind::Client || !self.runner.cached.map.is_settled()) =>
+            {
+                true
+            }
+            PipelineOrder::Strict => true,
+            // Cluster clients divide their pipelines among nodes, and so cannot rely on any order between slots.
+            PipelineOrder::Queues if can_announce(entry) && self.runner.session.port == PortKind::Client => false,
+            PipelineOrder::Queues | PipelineOrder::PerKey => return false,
+        };
+
+        pending.sub_batches.iter().any(|other| other.partition != place.partition && (follows_reads || other.writes))
     }
 }
 
 /// Whether a command is the beginning of an HTTP request, or its `Host` header.
 fn is_http(args: Args<'_>) -> bool {
     args.get(0).is_some_and(|name| name.eq_ignore_ascii_case(b"post") || name.eq_ignore_ascii_case(b"host:"))
+}
+
+/// Whether other clients may learn from a command that the writes before it were made, as from a push to a queue.
+#[inline]
+fn can_announce(entry: &CommandEntry) -> bool {
+    match entry.spec.family {
+        Family::List | Family::Stream | Family::Set | Family::SortedSet | Family::Geo => entry.is_write(),
+        Family::Scripting | Family::Transactions => true,
+        _ => false,
+    }
 }

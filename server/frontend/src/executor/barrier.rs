@@ -1,29 +1,43 @@
-//! Barrier commands, which run only after all earlier commands of the batch are answered.
+//! Commands that join no sub-batch: those on the connection, and barrier commands, which run only after all earlier
+//! commands of the batch are answered.
 
-use super::ClientExecutor;
-use super::distributed::Occasion;
 use super::gates::{Candidate, Keys};
+use super::runner::distributed::Occasion;
+use super::{ClientExecutor, Next};
+use larder_base::ids::PartitionId;
+use larder_commands::cache::get::{Lookup, answer_other_type};
+use larder_commands::cache::steps::Advice;
+use larder_commands::cache::{feed, invalidate};
 use larder_commands::generic::flush::is_flushall;
+use larder_config::setting;
+use larder_dispatch::cache::invalidation::StepFailure;
+use larder_dispatch::cache::lookup::Answer;
+use larder_dispatch::cache::{CacheSteps, Sender};
 use larder_dispatch::rejection::Rejection;
 use larder_dispatch::replies::is_busy_reply;
 use larder_engine::client::pause;
-use larder_engine::{Control, Handler};
-use larder_protocol::{Flags, ReplyBuffer};
+use larder_engine::client::session::PortKind;
+use larder_engine::exec::{budget, containment};
+use larder_engine::node::{ConnectionContext, Flow};
+use larder_engine::spec::ConnectionFn;
+use larder_engine::spec::lookup::CommandEntry;
+use larder_engine::{CommandError, CommandSpec, Control, Handler};
+use larder_protocol::{Args, Flags, ReplyBuffer, Slot};
 use std::sync::Arc;
 
 impl ClientExecutor {
     /// Flushes the pending commands, then runs a barrier command, which may itself have to wait.
     pub(super) async fn barrier(&mut self, candidate: Candidate<'_>, out: &mut ReplyBuffer) {
-        let routed_by = Arc::clone(&self.cached.map);
+        let routed_by = Arc::clone(&self.runner.cached.map);
         self.flush(out).await;
-        self.cached.map = routed_by;
-        let writer = self.writes(candidate.entry, candidate.args).then(|| Arc::clone(&self.dispatcher));
+        self.runner.cached.map = Arc::clone(&routed_by);
+        let writer = self.writes(candidate.entry, candidate.args).then(|| Arc::clone(&self.runner.dispatcher));
         let in_flight = match &writer {
             Some(dispatcher) => Some(dispatcher.node.clients().pause.admit(|| true).await),
             None => None,
         };
         if let Some((_, true)) = in_flight {
-            self.read_clocks();
+            self.runner.read_clocks();
         }
         let mark = out.len();
         let (entry, args) = (candidate.entry, candidate.args);
@@ -33,39 +47,42 @@ impl ClientExecutor {
             && ![Control::Exec, Control::Migrate, Control::Keys, Control::Snapshot, Control::Affinity]
                 .into_iter()
                 .any(|it| entry.controls(it));
-        let begun = self.dispatcher.stats.timing.begin(true).filter(|_| is_timed);
+        let begun = self.runner.dispatcher.stats.timing.begin(true).filter(|_| is_timed);
         let result = self.execute_barrier(&candidate, out).await;
         match self.parked {
             Some(_) => self.log_when_unparked(begun, entry, args),
-            None => self.log_remote_command(begun, entry, args, out.len() - mark),
+            None => self.runner.log_remote_command(begun, entry, args, out.len() - mark),
         }
         let is_refused = || result.is_err() || is_busy_reply(&out.as_slice()[mark..]);
-        if self.logging.monitored
+        if self.runner.logging.monitored
             && !is_connection
             && (matches!(entry.spec.handler, Handler::Control(_)) || !is_refused())
         {
-            self.show(entry, args);
+            self.runner.show(entry, args);
         }
-        let calls = std::mem::take(&mut self.script_calls);
+        let calls = std::mem::take(&mut self.runner.script_calls);
         if !calls.is_empty() {
-            self.show_all(calls);
+            self.runner.show_all(calls);
         }
         drop(in_flight);
-        if std::mem::take(&mut self.session.paused_in_exec) {
+        if std::mem::take(&mut self.runner.session.paused_in_exec) {
             // The reply is written, and the pause is in force regardless of the outcome of other clients' writes.
-            pause::drain(&*self.dispatcher.node, self.session.port).await;
+            pause::drain(&*self.runner.dispatcher.node, self.runner.session.port).await;
         }
         // EXEC applies CLIENT REPLY to its own reply, since that may be one of its commands.
         let tidied = result.is_ok() && candidate.entry.controls(Control::Exec);
         match result {
-            Ok(()) => self.meter.answered(candidate.entry.index, &out.as_slice()[mark..]),
+            Ok(()) => self.runner.meter.answered(candidate.entry.index, &out.as_slice()[mark..]),
             Err(rejection) => {
                 out.truncate(mark);
-                self.fail(candidate.entry, &rejection, candidate.args, out);
+                self.runner.fail(candidate.entry, &rejection, candidate.args, out);
             }
         }
         if self.parked.is_none() {
             self.end_command(if tidied { out.len() } else { mark }, out);
+        }
+        if !Arc::ptr_eq(&routed_by, &self.runner.cached.map) {
+            self.prefetcher.clear();
         }
         self.resume();
     }
@@ -85,6 +102,7 @@ impl ClientExecutor {
         }
         if candidate.spans && candidate.entry.is_data() {
             return self
+                .runner
                 .transact(
                     candidate.entry,
                     candidate.args,
@@ -95,24 +113,24 @@ impl ClientExecutor {
         }
         match candidate.entry.spec.handler {
             Handler::Connection(handler) => {
-                let begun = self.dispatcher.stats.timing.begin(!candidate.entry.has(Flags::FAST));
+                let begun = self.runner.dispatcher.stats.timing.begin(!candidate.entry.has(Flags::FAST));
                 let flow = self.call_connection(candidate.entry.spec, handler, candidate.args, out);
-                self.show(candidate.entry, candidate.args);
-                self.log_command(begun, candidate.entry, candidate.args, 0);
+                self.runner.show(candidate.entry, candidate.args);
+                self.runner.log_command(begun, candidate.entry, candidate.args, 0);
                 self.finish(flow, out).await;
                 Ok(())
             }
             Handler::ReadFanout(run, fanout) | Handler::WriteFanout(run, fanout)
                 if candidate.keys == Keys::SeveralPartitions =>
             {
-                let node = &self.dispatcher.node;
-                let _scope = node.clients().tracking.broadcast_scope(node, self.session.client.id);
-                self.split(candidate, run, fanout, out).await
+                let node = &self.runner.dispatcher.node;
+                let _scope = node.clients().tracking.broadcast_scope(node, self.runner.session.client.id);
+                self.runner.split(candidate, run, fanout, out).await
             }
             Handler::ReadAll(..) | Handler::WriteAll(..) | Handler::Scan(_) => {
-                let result = self.everywhere(candidate.entry, candidate.args, out).await;
+                let result = self.runner.everywhere(candidate.entry, candidate.args, out).await;
                 if is_flushall(candidate.entry.spec) && result.is_ok() {
-                    self.persist_flush().await;
+                    self.runner.persist_flush().await;
                 }
                 result
             }
@@ -122,6 +140,158 @@ impl ClientExecutor {
                 Err(Rejection::BadKeys)
             }
             Handler::Container(_) => Err(Rejection::Arity(candidate.entry.name)),
+        }
+    }
+
+    /// Runs a connection command.
+    pub(super) fn connection<'a>(
+        &mut self,
+        entry: &CommandEntry,
+        handler: ConnectionFn,
+        args: Args<'a>,
+        out: &mut ReplyBuffer,
+    ) -> Next<'a> {
+        let mark = out.len();
+        let begun = self.runner.dispatcher.stats.timing.begin(!entry.has(Flags::FAST));
+        let flow = self.call_connection(entry.spec, handler, args, out);
+        self.runner.show(entry, args);
+        self.runner.log_command(begun, entry, args, out.len() - mark);
+        match flow {
+            Flow::Done => {
+                self.runner.meter.answered(entry.index, &out.as_slice()[mark..]);
+                Next::Done
+            }
+            Flow::Wait(reply) => Next::Reply(reply),
+            Flow::Close => {
+                self.closing = true;
+                Next::Done
+            }
+        }
+    }
+
+    pub(super) fn call_connection(
+        &mut self,
+        spec: &'static CommandSpec,
+        handler: ConnectionFn,
+        args: Args<'_>,
+        out: &mut ReplyBuffer,
+    ) -> Flow {
+        let mark = out.len();
+        // INFO and SAVE see what the commands before them in the batch have done.
+        self.runner.meter.publish();
+        let mut context = ConnectionContext { session: &mut self.runner.session, node: &self.runner.dispatcher.node };
+        let result = containment::run_connection_handler(spec, handler, &mut context, args, out);
+        if std::mem::take(&mut self.runner.session.reset) {
+            self.end_transaction();
+        }
+        result.unwrap_or_else(|error| {
+            out.truncate(mark);
+            error.write(out);
+            Flow::Done
+        })
+    }
+
+    pub(super) async fn finish(&mut self, flow: Flow, out: &mut ReplyBuffer) {
+        match flow {
+            Flow::Done => {}
+            Flow::Wait(reply) => {
+                self.runner.meter.stop();
+                out.raw(&reply.await);
+                if self.runner.session.tracked.is_some() {
+                    // CLIENT TRACKING may have been refused only now.
+                    self.runner.session.tracked =
+                        self.runner.dispatcher.node.clients().tracking.reads_of(&self.runner.session.client);
+                }
+            }
+            Flow::Close => self.closing = true,
+        }
+    }
+
+    pub(super) async fn run_in_steps(
+        &mut self,
+        candidate: &Candidate<'_>,
+        out: &mut ReplyBuffer,
+    ) -> Result<(), Rejection> {
+        let (spec, args) = (candidate.entry.spec, candidate.args);
+        let mut sender =
+            Sender { options: self.runner.options(), client: self.runner.client_id, port: PortKind::Client };
+        self.runner.meter.stop();
+        let done = if candidate.entry.is_data() {
+            let Keys::OnePartition(place) = candidate.keys else { return Err(Rejection::BadKeys) };
+            let partition = self.runner.dispatcher.partition(place.partition);
+            sender.port = self.runner.port_for(partition, candidate.entry.is_write());
+            match Lookup::parse(spec, args) {
+                Ok(lookup) => return self.look_up(sender, &lookup, place.slot, out).await,
+                Err(error) => Err(error),
+            }
+        } else {
+            (0..self.runner.cached.map.partition_count()).for_each(|id| self.runner.written.mark(PartitionId(id)));
+            self.run_everywhere(sender, std::ptr::eq(spec, &feed::FEED), args).await
+        };
+        match done {
+            Ok(Ok(())) => out.ok(),
+            Ok(Err(StepFailure::Failed(failure))) => return Err(self.runner.dispatcher.router.rejection(failure, 0)),
+            Ok(Err(StepFailure::Refused(reply))) => out.raw(&reply),
+            Err(error) => error.write(out),
+        }
+        Ok(())
+    }
+
+    async fn run_everywhere(
+        &self,
+        sender: Sender,
+        is_feed: bool,
+        args: Args<'_>,
+    ) -> Result<Result<(), StepFailure>, CommandError> {
+        if is_feed {
+            return Ok(self.runner.dispatcher.cache.set_feed(sender, args, feed::parse(args)?).await);
+        }
+        let invalidation = invalidate::parse(args, self.runner.dispatcher.partition(PartitionId(0)).seed())?;
+        Ok(self.runner.dispatcher.cache.invalidate(sender, &invalidation).await)
+    }
+
+    async fn look_up(
+        &mut self,
+        sender: Sender,
+        lookup: &Lookup<'_>,
+        slot: Slot,
+        out: &mut ReplyBuffer,
+    ) -> Result<(), Rejection> {
+        let keys: Vec<&[u8]> = lookup.keys.iter().collect();
+        let answers = self.runner.dispatcher.cache.look_up(sender, &keys, lookup.lease_ms).await;
+        let answers = answers.map_err(|failure| self.runner.dispatcher.router.rejection(failure, slot))?;
+        match &answers[..] {
+            _ if lookup.is_batch => self.write_batch(&answers, out),
+            [Answer { advice: Some(Advice::Wait), .. }] if lookup.wait_ms > 0 => {
+                let max = self.runner.dispatcher.node.settings().number(setting!("cache-max-waiters"));
+                let Some(waiter) = self.runner.dispatcher.cache.admit_waiter(max) else {
+                    out.error(&format!(
+                        "ERR too many clients wait for leases at this node: cache-max-waiters is {max}"
+                    ));
+                    return Ok(());
+                };
+                let (client, key) = (Arc::clone(&self.runner.session.client), keys[0].to_vec());
+                let times = (lookup.lease_ms, lookup.wait_ms);
+                let wait = async move { CacheSteps::wait_for_value(&waiter, (sender, client), &key, times).await };
+                return self.park(Box::pin(wait), slot, out);
+            }
+            _ => out.raw(&answers[0].reply),
+        }
+        Ok(())
+    }
+
+    fn write_batch(&self, answers: &[Answer], out: &mut ReplyBuffer) {
+        let is_other_type = |answer: &Answer| answer.reply.starts_with(b"-WRONGTYPE");
+        if let Some(error) = answers.iter().find(|answer| answer.advice.is_none() && !is_other_type(answer)) {
+            return out.raw(&error.reply);
+        }
+        let bytes: usize = answers.iter().map(|answer| answer.reply.len()).sum();
+        if bytes > budget::request_bytes_max(self.runner.dispatcher.node.settings().live()) {
+            return CommandError::ReplyTooLong.write(out);
+        }
+        out.array_header(answers.len());
+        for answer in answers {
+            if is_other_type(answer) { answer_other_type(out) } else { out.raw(&answer.reply) }
         }
     }
 }

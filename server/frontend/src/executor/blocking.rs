@@ -62,26 +62,26 @@ impl ClientExecutor {
         place: Place,
         out: &mut ReplyBuffer,
     ) -> Result<(), Rejection> {
-        self.read_clocks();
+        self.runner.read_clocks();
         let mut bytes = BytesMut::new();
-        encoded_batch::encode(&mut bytes, candidate.entry.spec, self.options(), candidate.args);
+        encoded_batch::encode(&mut bytes, candidate.entry.spec, self.runner.options(), candidate.args);
         let batch = bytes.freeze();
         let Ok(Some(wanted)) = BlockedCommand::read(batch.clone()) else { return Err(Rejection::Malformed) };
-        let dispatcher = Arc::clone(&self.dispatcher);
+        let dispatcher = Arc::clone(&self.runner.dispatcher);
         let deadline_ns = dispatcher.router.deadline_ns(wanted.wait());
-        let (partition, client) = (dispatcher.partition(place.partition), &self.session.client);
+        let (partition, client) = (dispatcher.partition(place.partition), &self.runner.session.client);
         let wait = Wait {
             partition: Arc::clone(partition),
             wanted,
-            port: self.port_for(partition, candidate.entry.is_write()),
+            port: self.runner.port_for(partition, candidate.entry.is_write()),
             deadline_ns,
             client: Arc::clone(client),
         };
         if candidate.entry.is_write() {
-            self.written.mark(partition.id());
+            self.runner.written.mark(partition.id());
         }
         if candidate.spans {
-            self.mark_written(candidate.entry, candidate.args);
+            self.runner.mark_written(candidate.entry, candidate.args);
         }
         let Candidate { spans, needs_several, .. } = *candidate;
         let wait = async move {
@@ -92,7 +92,7 @@ impl ClientExecutor {
         };
         self.park(Box::pin(wait), place.slot, out)?;
         if self.parked.is_some() {
-            self.session.client.set_waits_for(Some(batch));
+            self.runner.session.client.set_waits_for(Some(batch));
         }
         Ok(())
     }
@@ -107,8 +107,8 @@ impl ClientExecutor {
         match (&mut wait).now_or_never() {
             Some(waited) => self.end_wait(waited, slot, out),
             None => {
-                self.meter.stop();
-                let mark = BlockedGuard::new(&self.session.client);
+                self.runner.meter.stop();
+                let mark = BlockedGuard::new(&self.runner.session.client);
                 self.parked = Some(Parked::Command { wait: Mutex::new(wait), slot, mark });
                 Ok(())
             }
@@ -118,7 +118,7 @@ impl ClientExecutor {
     /// Arranges for the parked command to enter the slow log when it ends, if its first attempt was slow. Blocked time
     /// does not count.
     pub(super) fn log_when_unparked(&mut self, begun: Option<Instant>, entry: &CommandEntry, args: Args<'_>) {
-        let timing = &self.dispatcher.stats.timing;
+        let timing = &self.runner.dispatcher.stats.timing;
         let us = begun.and_then(|begun| timing.end(begun, entry.has(Flags::FAST))).filter(|us| timing.is_slow(*us));
         self.parked_slow = us.map(|us| Box::new((Commands::one(args.iter()), us)));
     }
@@ -136,22 +136,22 @@ impl ClientExecutor {
             Some(Parked::Command { wait, slot, mark }) => {
                 let waited = wait.into_inner().await;
                 drop(mark);
-                self.session.client.set_waits_for(None);
+                self.runner.session.client.set_waits_for(None);
                 (waited, slot)
             }
         };
         self.resume();
-        out.set_version(self.session.version);
+        out.set_version(self.runner.session.version);
         let mark = out.len();
         if let Err(rejection) = self.end_wait(waited, slot, out) {
             rejection.write(Args::new(&[], &[]), out);
         }
         if let (Some(slow), Some(entry)) = (self.parked_slow.take(), self.last) {
-            self.remember_for(Reason::Slow, entry, slow.0.get(0), slow.1);
+            self.runner.remember_for(Reason::Slow, entry, slow.0.get(0), slow.1);
         }
         self.answered_late(mark, out);
         self.end_command(mark, out);
-        self.session.client.last_active_boot_ms.store(self.cached.now.boot_ms(), Ordering::Relaxed);
+        self.runner.session.client.last_active_boot_ms.store(self.runner.cached.now.boot_ms(), Ordering::Relaxed);
     }
 
     /// Appends the reply of a wait that is over.
@@ -177,7 +177,7 @@ impl ClientExecutor {
                 }
             },
             Delivery::Dirty => Err(Rejection::Uncertain),
-            Delivery::Failed(failure) => Err(self.dispatcher.router.rejection(failure, slot)),
+            Delivery::Failed(failure) => Err(self.runner.dispatcher.router.rejection(failure, slot)),
         }
     }
 }

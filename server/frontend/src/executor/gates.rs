@@ -5,7 +5,7 @@
 //! memory, the cluster's state. [`admission`](super::admission) has the steps before and after the gates.
 
 use super::runs_inside_multi;
-use super::transaction::Transaction;
+use super::transaction::queue::Transaction;
 use larder_base::feature_level::FeatureLevel;
 use larder_dispatch::rejection::Rejection;
 use larder_dispatch::{Dispatcher, Durability, key_positions};

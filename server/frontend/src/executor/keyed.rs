@@ -63,7 +63,7 @@ impl ClientExecutor {
     ) -> Next<'a> {
         let (entry, key_hash) = (candidate.entry, candidate.key.map(|(_, hash)| hash));
         let data = DataCommand { spec: entry.spec, handler, args: candidate.args, key_hash };
-        let (mut command, options) = (KeyedCommand { entry, place, data }, self.options());
+        let (mut command, options) = (KeyedCommand { entry, place, data }, self.runner.options());
         // Replies behind a placeholder are moved when it is filled, so they must be whole.
         out.allow_sharing(self.shares_values && self.outstanding.pending.is_empty());
         let end = loop {
@@ -76,23 +76,23 @@ impl ClientExecutor {
         match end {
             HoldEnd::Answered | HoldEnd::Continues => {}
             HoldEnd::Monitored(calls) => {
-                self.show(entry, command.data.args);
-                self.show_all(calls);
+                self.runner.show(entry, command.data.args);
+                self.runner.show_all(calls);
             }
             HoldEnd::NotRun(partition, role) => {
                 let (place, args) = (command.place, command.data.args);
-                if let Some(moved) =
-                    role.and_then(|role| self.moved(entry, self.dispatcher.partition(partition), role, place))
+                if let Some(moved) = role
+                    .and_then(|role| self.runner.moved(entry, self.runner.dispatcher.partition(partition), role, place))
                 {
-                    self.fail(entry, &moved, args, out);
+                    self.runner.fail(entry, &moved, args, out);
                 } else if self.lacks_script(entry, args, rest.at - 1) {
-                    self.meter.take_back();
+                    self.runner.meter.take_back();
                     return Next::Retry(Prerequisite::Script);
                 } else {
-                    let part = ReplyPart::Alone { silent: self.session.reply_mode.is_silent() };
+                    let part = ReplyPart::Alone { silent: self.runner.session.reply_mode.is_silent() };
                     self.outstanding.pending.push(partition, (place.slot, entry, args), options, out, part);
-                    if self.logging.monitored {
-                        self.show_later(entry, args);
+                    if self.runner.logging.monitored {
+                        self.runner.show_later(entry, args, &self.outstanding.pending);
                     }
                 }
             }
@@ -113,10 +113,10 @@ impl ClientExecutor {
         out: &mut ReplyBuffer,
     ) -> HoldEnd {
         let (entry, writes) = (command.entry, command.data.handler.1);
-        let partition = self.dispatcher.partition(command.place.partition);
+        let partition = self.runner.dispatcher.partition(command.place.partition);
         let id = partition.id();
         if writes {
-            self.written.mark(id);
+            self.runner.written.mark(id);
         }
         // Once the partition has a sub-batch, later commands join it, which keeps their order.
         let joins = !self.outstanding.pending.is_empty() && self.outstanding.pending.has(id);
@@ -128,30 +128,32 @@ impl ClientExecutor {
                 guard.keyspace.note_located((command.place.slot, hash));
             }
             let is_estimated = entry.needs_estimate(args) && !entry.spec.runs_scripts;
-            let work = ClientCommand { needs_estimate: is_estimated, ..self.local_work(command.data, id, options) };
-            let Ok(cost @ ..=OFFLOAD_COST) = check_local(&mut guard, partition, &work, self.cached.now.boot_ns) else {
+            let work =
+                ClientCommand { needs_estimate: is_estimated, ..self.runner.local_work(command.data, id, options) };
+            let Ok(cost @ ..=OFFLOAD_COST) = check_local(&mut guard, partition, &work, self.runner.cached.now.boot_ns)
+            else {
                 break;
             };
-            let timing = &self.dispatcher.stats.timing;
+            let timing = &self.runner.dispatcher.stats.timing;
             let timing = (!is_estimated || cost > UNTIMED_COST || timing.times_all()).then_some(timing);
-            let (mark, total, seed) = (out.len(), out.total_len(), self.rng.next_u64());
-            let invocation = self.invocation(Caller::Connection { may_restart_offloaded: true }, options, seed);
+            let (mark, total, seed) = (out.len(), out.total_len(), self.runner.rng.next_u64());
+            let invocation = self.runner.invocation(Caller::Connection { may_restart_offloaded: true }, options, seed);
             let execution = guard.execute(command.data, invocation, limit, timing, out);
             let calls = entry.spec.runs_scripts.then(monitors::take_calls);
             if execution.is_abandoned {
                 self.outstanding.abandoned(execution.outcome.cut, limit.bytes());
                 break;
             }
-            self.log_timed_command(execution.slow_us, entry, args, out.total_len() - total);
-            self.cached.now.pass(args.len());
-            self.meter.add_reply(entry.index, execution.outcome, &out.as_slice()[mark..]);
+            self.runner.log_timed_command(execution.slow_us, entry, args, out.total_len() - total);
+            self.runner.cached.now.pass(args.len());
+            self.runner.meter.add_reply(entry.index, execution.outcome, &out.as_slice()[mark..]);
             arguments_left = arguments_left.saturating_sub(args.len());
             if !entry.has(Flags::FAST) || !self.stays_in(id, rest) {
                 drop(guard);
                 if !self.take_repeated(command, rest, out) {
                     return self.answered(calls);
                 }
-                self.meter.begin(entry);
+                self.runner.meter.begin(entry);
                 return HoldEnd::Continues;
             }
             // The memory that it took counts when the next command is admitted. Releasing the lock publishes it, too.
@@ -161,7 +163,7 @@ impl ClientExecutor {
             if !self.take_repeated(command, rest, out) {
                 return self.answered(calls);
             }
-            self.meter.begin(entry);
+            self.runner.meter.begin(entry);
             if command.data.args.len() > arguments_left {
                 return HoldEnd::Continues;
             }
@@ -179,7 +181,7 @@ impl ClientExecutor {
 
     #[inline]
     fn answered(&self, calls: Option<Vec<Bytes>>) -> HoldEnd {
-        if self.logging.monitored { HoldEnd::Monitored(calls.unwrap_or_default()) } else { HoldEnd::Answered }
+        if self.runner.logging.monitored { HoldEnd::Monitored(calls.unwrap_or_default()) } else { HoldEnd::Answered }
     }
 
     /// Replaces `command` by the next one of the batch, if that has the same name. It has to need nothing of what
@@ -190,15 +192,15 @@ impl ClientExecutor {
         let Some(PrefetchedCommand { entry: next, key: Some((place, hash)) }) = self.prefetcher.of(rest.at) else {
             return false;
         };
-        if !std::ptr::eq(next, entry) || !self.outstanding.pending.is_empty() || self.cached.scripts_run {
+        if !std::ptr::eq(next, entry) || !self.outstanding.pending.is_empty() || self.runner.cached.scripts_run {
             return false;
         }
         let args = rest.batch.args(rest.input, rest.at);
         let may_follow = entry.blocking.is_none()
-            && !self.logging.each
-            && self.session.tracked.is_none()
-            && self.session.reply_mode.is_on()
-            && !self.session.asking
+            && !self.runner.logging.each
+            && self.runner.session.tracked.is_none()
+            && self.runner.session.reply_mode.is_on()
+            && !self.runner.session.asking
             && out.total_len() < limits::OUTPUT_BATCH_BYTES_MAX
             && gates::admits_again(&self.gate_state(), entry, args, writes);
         if may_follow {

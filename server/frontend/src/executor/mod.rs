@@ -15,33 +15,17 @@
 //! still to come.
 
 mod admission;
-mod all_partitions;
 mod barrier;
 mod blocking;
-mod busy;
-mod cache;
-mod connection;
-mod distributed;
-mod fanout;
 mod gates;
 mod keyed;
-mod local_fanout;
 mod meter;
-mod migrate;
-mod monitored;
-mod observed;
-mod ordering;
 mod outstanding;
-mod pause;
 mod pending;
-mod permissions;
 mod pipeline_limit;
-mod pipelined_exec;
 mod prefetch;
-mod replica_reads;
-mod replies;
+mod runner;
 mod sampling;
-mod target;
 mod transaction;
 mod wait;
 mod watching;
@@ -51,87 +35,47 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use gates::{Candidate, Keys};
 use keyed::Cursor;
-use larder_base::ids::ClientId;
 use larder_base::limits;
 use larder_base::planted::{Bug, planted};
-use larder_base::random::SplitMix;
 use larder_commands::scripting::eval::unknown_digest;
-use larder_config::PipelineOrder;
 use larder_dispatch::Dispatcher;
 use larder_dispatch::arguments::Commands;
-use larder_dispatch::clock::ClockReading;
-use larder_dispatch::watched_keys::Watch;
 use larder_engine::client::session::Session;
-use larder_engine::exec::encoded_batch::{CommandOptions, Confinement};
-use larder_engine::exec::invocation::{Caller, Invocation};
 use larder_engine::scripting::propagation;
 use larder_engine::spec::blocking::{Blocking, WaitFor};
 use larder_engine::spec::lookup::{CommandEntry, Lookup};
 use larder_engine::spec::{Fanout, Prepares};
-use larder_engine::tracking::OwnChanges;
 use larder_engine::{Control, Family, Handler, acl};
-use larder_keyspace::key_map::KeyMap;
 use larder_protocol::{Args, CommandBatch, ReplyBuffer};
-use meter::Meter;
-use observed::Logging;
 use outstanding::Outstanding;
 use parking_lot::Mutex;
 use prefetch::Prefetcher;
+use runner::Runner;
+use runner::observed::Logging;
+use sampling::Sampler;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use transaction::Transaction;
-use wait::WrittenPartitions;
+use transaction::queue::Transaction;
+use watching::ConnectionWatches;
 
 /// The command executor of one connection. Only the connection's own task uses it.
 pub struct ClientExecutor {
-    dispatcher: Arc<Dispatcher>,
-    session: Session,
+    runner: Runner,
     lookup: &'static Lookup,
     /// Set between MULTI and EXEC.
     transaction: Option<Box<Transaction>>,
-    /// The keys that WATCH named, by partition.
-    watches: Vec<Watch>,
-    /// For MONITOR: the calls of the script that has just run as a distributed transaction.
-    script_calls: Vec<Bytes>,
+    watches: ConnectionWatches,
     /// A blocking command that waits, or the end of CLIENT PAUSE.
     parked: Option<Parked>,
     /// The parked command and the microseconds of its first attempt, if it enters the slow log when it ends.
     parked_slow: Option<Box<(Commands, u64)>>,
-    cached: NodeView,
     prefetcher: Prefetcher,
+    sampler: Sampler,
     retry: RetryState,
     outstanding: Outstanding,
-    logging: Logging,
-    meter: Meter,
     last: Option<&'static CommandEntry>,
-    /// Keys this client wrote, for CLIENT TRACKING invalidations.
-    own_changes: OwnChanges,
-    /// Partitions that it has written to, for WAIT.
-    written: WrittenPartitions,
-    /// Whether memory was full when its last script came.
-    is_full: bool,
-    /// What happens if its last script leaves its slot.
-    confinement: Confinement,
-    rng: SplitMix,
-    /// The number of commands before the next one that is sampled.
-    next_sample: usize,
-    client_id: ClientId,
     closing: bool,
     shares_values: bool,
-}
-
-/// The node's state as of the start of the batch, or of the end of the last wait.
-struct NodeView {
-    now: ClockReading,
-    /// The key map. It changes only while no command is pending or queued, so commands on one key stay in order. Those
-    /// that an outdated one has routed are refused and rerouted.
-    map: Arc<KeyMap>,
-    /// Whether keyspace notifications are stored in a stream, which requires single-partition mode. Read at the start of the
-    /// batch.
-    stores_events: bool,
-    /// Whether a script may be busy.
-    scripts_run: bool,
-    pipeline_order: PipelineOrder,
 }
 
 /// Results of the steps taken before retrying a command, by its position in the batch.
@@ -175,38 +119,18 @@ enum Prerequisite {
 impl ClientExecutor {
     pub fn new(dispatcher: Arc<Dispatcher>, session: Session) -> Self {
         let seed = dispatcher.router.next_seed();
-        let meter = Meter::new(Arc::clone(&dispatcher.stats), dispatcher.env.boot_ns);
-        let cached = NodeView {
-            now: dispatcher.now(),
-            map: dispatcher.routes.key_map(),
-            stores_events: false,
-            scripts_run: false,
-            pipeline_order: PipelineOrder::default(),
-        };
-        let client_id = ClientId::new(dispatcher.routes.topology().me, session.client.id);
         Self {
-            dispatcher,
-            session,
+            runner: Runner::new(dispatcher, session, seed),
             lookup: Lookup::for_clients(),
             transaction: None,
-            watches: Vec::new(),
-            script_calls: Vec::new(),
+            watches: ConnectionWatches::default(),
             parked: None,
             parked_slow: None,
-            cached,
             prefetcher: Prefetcher::default(),
+            sampler: Sampler::new(seed),
             retry: RetryState::default(),
             outstanding: Outstanding::default(),
-            logging: Logging::default(),
-            meter,
             last: None,
-            own_changes: OwnChanges::default(),
-            written: WrittenPartitions::default(),
-            is_full: false,
-            confinement: Confinement::default(),
-            rng: SplitMix::new(seed),
-            next_sample: (seed % sampling::GAP) as usize,
-            client_id,
             closing: false,
             shares_values: false,
         }
@@ -220,15 +144,28 @@ impl ClientExecutor {
     }
 
     pub fn session(&self) -> &Session {
-        &self.session
+        &self.runner.session
     }
 
     /// Authenticates the client as the user that its certificate names, if there is one.
     pub fn take_certificate(&mut self, name: Option<Vec<u8>>) {
-        let client = &self.session.client;
-        if let Some(user) = name.and_then(|name| acl::certified(&*self.dispatcher.node, name, client)) {
-            self.session.log_in(user);
+        let client = &self.runner.session.client;
+        if let Some(user) = name.and_then(|name| acl::certified(&*self.runner.dispatcher.node, name, client)) {
+            self.runner.session.log_in(user);
         }
+    }
+
+    /// Resolves when the replies may be sent: once the changes that they reflect are in the write-ahead log, if there
+    /// is one.
+    pub async fn until_logged(&mut self) {
+        let has_written = std::mem::take(&mut self.runner.written.lately);
+        self.runner.dispatcher.routes.until_logged(has_written).await;
+    }
+
+    /// Queues invalidations for the keys that the client has written itself. Must be called before its replies are
+    /// sent.
+    pub fn invalidate_own_writes(&mut self) {
+        self.runner.invalidate_own_writes();
     }
 
     /// Whether a command waits; then [`ClientExecutor::finish_wait`] is next.
@@ -256,7 +193,7 @@ impl ClientExecutor {
             && self.parked.is_none()
             && out.total_len() < limits::OUTPUT_BATCH_BYTES_MAX
         {
-            self.prefetch_if_needed(&rest);
+            self.prefetcher.prefetch_if_needed(&self.runner, &rest);
             if !self.outstanding.deferred.is_empty() && !self.next_joins_deferred(&rest) {
                 Box::pin(self.flush(out)).await;
             }
@@ -289,7 +226,7 @@ impl ClientExecutor {
         if commands > 1 {
             self.prefetcher.learn(input.len() * commands / batch.len() + out.len(), commands);
         }
-        self.sample_commands(input, batch, from..rest.at);
+        self.sampler.sample_commands(&self.runner, input, batch, from..rest.at);
         self.end_batch(commands);
         rest.at
     }
@@ -298,28 +235,29 @@ impl ClientExecutor {
     #[inline]
     fn begin_batch(&mut self, bytes: usize) {
         if !planted(Bug::LeaseByCachedClock) {
-            self.cached.now = self.dispatcher.now();
+            self.runner.cached.now = self.runner.dispatcher.now();
         }
-        self.meter.set_time(self.cached.now.boot_ns);
+        self.runner.meter.set_time(self.runner.cached.now.boot_ns);
         self.read_routes();
-        self.cached.stores_events = self.dispatcher.placement.stores_notifications(self.cached.now);
-        let live = self.dispatcher.node.settings().live();
-        (self.session.databases, self.cached.pipeline_order) = (live.databases(), live.pipeline_order());
+        self.runner.cached.stores_events =
+            self.runner.dispatcher.placement.stores_notifications(self.runner.cached.now);
+        let live = self.runner.dispatcher.node.settings().live();
+        (self.runner.session.databases, self.runner.cached.pipeline_order) = (live.databases(), live.pipeline_order());
         self.retry = RetryState::default();
-        let clients = self.dispatcher.node.clients();
-        self.cached.scripts_run = clients.scripts.running.may_be_busy();
-        self.logging = Logging::wanted(clients, bytes);
-        if clients.access.version() != self.session.users_version {
+        let clients = self.runner.dispatcher.node.clients();
+        self.runner.cached.scripts_run = clients.scripts.running.may_be_busy();
+        self.runner.logging = Logging::wanted(clients, bytes);
+        if clients.access.version() != self.runner.session.users_version {
             self.renew_user();
         }
         self.prefetcher.clear();
     }
 
     fn end_batch(&mut self, commands: usize) {
-        self.meter.stop();
-        let client = &self.session.client;
+        self.runner.meter.stop();
+        let client = &self.runner.session.client;
         client.commands.fetch_add(commands as u64, Ordering::Relaxed);
-        client.last_active_boot_ms.store(self.cached.now.boot_ms(), Ordering::Relaxed);
+        client.last_active_boot_ms.store(self.runner.cached.now.boot_ms(), Ordering::Relaxed);
     }
 
     /// Answers everything before the next command, and obtains what that command needs.
@@ -328,14 +266,14 @@ impl ClientExecutor {
         match prerequisite {
             Prerequisite::Order => {}
             Prerequisite::SinglePartition => {
-                if !Box::pin(self.dispatcher.placement.merge_keys()).await {
-                    self.dispatcher.placement.suspend_notification_stream(self.cached.now);
-                    self.cached.stores_events = false;
+                if !Box::pin(self.runner.dispatcher.placement.merge_keys()).await {
+                    self.runner.dispatcher.placement.suspend_notification_stream(self.runner.cached.now);
+                    self.runner.cached.stores_events = false;
                 }
             }
             Prerequisite::Script => {
                 let digest = rest.batch.args(rest.input, rest.at).get(1).unwrap_or_default();
-                Box::pin(propagation::find(&self.dispatcher.node, digest)).await;
+                Box::pin(propagation::find(&self.runner.dispatcher.node, digest)).await;
                 self.retry.sought = Some(rest.at);
             }
             Prerequisite::BusyCheck => self.retry.busy = Some((rest.at, Box::pin(self.is_script_busy()).await)),
@@ -350,8 +288,8 @@ impl ClientExecutor {
         let args = rest.batch.args(rest.input, rest.at);
         let prefetched = self.prefetcher.of(rest.at);
         rest.at += 1;
-        if out.version() != self.session.version {
-            out.set_version(self.session.version);
+        if out.version() != self.runner.session.version {
+            out.set_version(self.runner.session.version);
         }
         let found = prefetched.map_or_else(|| self.lookup.find(args), |prefetched| Ok(prefetched.entry));
         let entry = match found {
@@ -367,30 +305,31 @@ impl ClientExecutor {
         if let Some(next) = self.admit(&mut candidate, rest.at - 1, out) {
             return next;
         }
-        if !self.outstanding.pending.is_empty() && !self.cached.map.is_single && self.would_overtake(&candidate) {
+        if !self.outstanding.pending.is_empty() && !self.runner.cached.map.is_single && self.would_overtake(&candidate)
+        {
             return Next::Retry(self.prerequisite_for_order());
         }
         let entry = candidate.entry;
         self.note(entry);
-        if self.logging.each {
-            self.note_large(entry, args);
+        if self.runner.logging.each {
+            self.runner.note_large(entry, args);
         }
         if self.transaction.is_some() && !runs_inside_multi(entry) {
             self.queue(&candidate, out);
             return Next::Done;
         }
         if candidate.needs_several {
-            self.note_several_slots(entry, std::iter::once((entry, args)));
+            self.runner.note_several_slots(entry, std::iter::once((entry, args)));
         }
-        if entry.single_key == 0 && (self.cached.map.is_single || self.cached.map.version != 0) {
-            self.sample_grouped(&candidate);
+        if entry.single_key == 0 && (self.runner.cached.map.is_single || self.runner.cached.map.version != 0) {
+            sampling::sample_grouped(&self.runner, self.transaction.as_deref(), &candidate);
         }
-        if self.session.tracked.is_some() {
-            self.track(entry, args);
+        if self.runner.session.tracked.is_some() {
+            self.runner.track(entry, args);
             // A lease must hold after the keys are tracked, or their invalidation may have passed already.
-            self.cached.now.boot_ns = (self.dispatcher.env.boot_ns)();
+            self.runner.cached.now.boot_ns = (self.runner.dispatcher.env.boot_ns)();
         }
-        self.meter.begin(entry);
+        self.runner.meter.begin(entry);
         self.start(candidate, rest, out)
     }
 
@@ -417,17 +356,17 @@ impl ClientExecutor {
                     || matches!(handler, Handler::ReadFanout(_, Fanout::PerKey))
                         && entry.spec.family == Family::String)
                     && self.outstanding.pending.is_empty()
-                    && self.fan_out_locally(&candidate, out) =>
+                    && self.runner.fan_out_locally(&candidate, out) =>
             {
-                self.show(entry, args);
+                self.runner.show(entry, args);
                 Next::Done
             }
             (Handler::Control(Control::Multi), _) if self.transaction.is_none() => {
-                let begun = self.dispatcher.stats.timing.begin(false);
+                let begun = self.runner.dispatcher.stats.timing.begin(false);
                 self.begin_transaction();
                 out.ok();
-                self.log_command(begun, entry, args, 0);
-                self.show(entry, args);
+                self.runner.log_command(begun, entry, args, 0);
+                self.runner.show(entry, args);
                 Next::Done
             }
             // An EXEC without other commands around it is sent on its own.
@@ -452,57 +391,30 @@ impl ClientExecutor {
     fn lacks_script(&self, entry: &CommandEntry, args: Args<'_>, at: usize) -> bool {
         entry.spec.runs_scripts
             && self.retry.sought != Some(at)
-            && unknown_digest(&self.dispatcher.node.clients().scripts, entry.spec, args).is_some()
-    }
-
-    fn options(&self) -> CommandOptions {
-        let Session { version, no_touch, database, databases, .. } = self.session;
-        let scope = self.cached.map.scope();
-        let user = self.session.user().filter(|_| self.session.is_limited).map(|user| user.no).unwrap_or_default();
-        CommandOptions {
-            version,
-            no_touch,
-            database,
-            databases,
-            scope,
-            full: self.is_full,
-            user,
-            confinement: self.confinement,
-        }
-    }
-
-    /// The invocation of a command that this connection runs now.
-    #[inline]
-    fn invocation(&self, caller: Caller<'static>, options: CommandOptions, seed: u64) -> Invocation<'static> {
-        self.cached.now.invocation(caller, self.client_id, options, seed)
+            && unknown_digest(&self.runner.dispatcher.node.clients().scripts, entry.spec, args).is_some()
     }
 
     /// Refreshes the clocks, against which leases are checked, and the key map after a wait. No command may be
     /// pending.
     fn resume(&mut self) {
-        self.read_clocks();
+        self.runner.read_clocks();
         self.read_routes();
     }
 
     #[inline]
     fn read_routes(&mut self) {
-        let routes = &self.dispatcher.routes;
-        if !routes.is_current(&self.cached.map) && self.transaction.is_none() {
-            self.cached.map = routes.key_map();
+        let routes = &self.runner.dispatcher.routes;
+        if !routes.is_current(&self.runner.cached.map) && self.transaction.is_none() {
+            self.runner.cached.map = routes.key_map();
             self.prefetcher.clear();
         }
-    }
-
-    fn read_clocks(&mut self) {
-        self.cached.now = self.dispatcher.now();
-        self.meter.set_time(self.cached.now.boot_ns);
     }
 
     /// For CLIENT LIST: the name of the last command.
     fn note(&mut self, entry: &'static CommandEntry) {
         if !self.last.is_some_and(|last| std::ptr::eq(last, entry)) {
             self.last = Some(entry);
-            self.session.client.labels.lock().last_command = entry.name;
+            self.runner.session.client.labels.lock().last_command = entry.name;
         }
     }
 }

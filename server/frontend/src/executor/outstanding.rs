@@ -1,11 +1,10 @@
-//! The outstanding replies of a batch, which complete after those of later commands.
+//! Completes the replies of a batch: those that are outstanding behind later commands, errors, and CLIENT REPLY.
 
 use super::keyed::Cursor;
-use super::monitored::PendingMonitorLine;
 use super::pending::{Pending, PendingSubBatch, Piece, ReplyPart, ReplyPlaceholder, splice};
 use super::pipeline_limit::PipelineLimit;
-use super::pipelined_exec::{deliver_pieces, is_divisible};
-use super::replica_reads::redirection;
+use super::runner::redirection;
+use super::transaction::local::{deliver_pieces, is_divisible};
 use super::{ClientExecutor, meter};
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -15,6 +14,7 @@ use larder_dispatch::rejection::Rejection;
 use larder_dispatch::replies::is_busy_reply;
 use larder_engine::client::session::PortKind;
 use larder_engine::node::Flow;
+use larder_engine::spec::Prepares;
 use larder_engine::spec::lookup::CommandEntry;
 use larder_protocol::{Args, ReplyBuffer};
 use parking_lot::Mutex;
@@ -32,8 +32,6 @@ pub(super) struct Outstanding {
     /// Deferred replies of consecutive commands with the same name. Later output waits for them. As for
     /// [`Parked`](super::blocking::Parked), the mutexes are never contended.
     pub deferred: Vec<Mutex<BoxFuture<'static, Bytes>>>,
-    /// Commands for MONITOR, from the first pending one on.
-    pub unshown: Vec<PendingMonitorLine>,
     /// The pipeline limit.
     pub pipeline_limit: PipelineLimit,
 }
@@ -55,7 +53,7 @@ impl Outstanding {
 impl ClientExecutor {
     /// Whether this command's reply may be deferred, so that the next command can start.
     pub(super) fn may_defer_reply(&self) -> bool {
-        self.last.is_some_and(|last| last.spec.has_deferred_reply) && self.session.reply_mode.is_on()
+        self.last.is_some_and(|last| last.spec.has_deferred_reply) && self.runner.session.reply_mode.is_on()
     }
 
     /// Whether the next command has the same name as those with deferred replies, and may join them.
@@ -79,7 +77,7 @@ impl ClientExecutor {
     /// placeholders.
     pub(super) async fn flush(&mut self, out: &mut ReplyBuffer) {
         if !self.outstanding.deferred.is_empty() {
-            self.meter.stop();
+            self.runner.meter.stop();
             for reply in std::mem::take(&mut self.outstanding.deferred) {
                 out.raw(&reply.into_inner().await);
             }
@@ -88,11 +86,11 @@ impl ClientExecutor {
         if self.outstanding.pending.is_empty() {
             return;
         }
-        self.meter.stop();
+        self.runner.meter.stop();
         let Pending { mut sub_batches, mut placeholders, .. } = std::mem::take(&mut self.outstanding.pending);
         let pieces: SmallVec<[Vec<Piece>; 4]> =
             sub_batches.iter_mut().map(|sub_batch| std::mem::take(&mut sub_batch.pieces)).collect();
-        let dispatcher = Arc::clone(&self.dispatcher);
+        let dispatcher = Arc::clone(&self.runner.dispatcher);
         let routed_batches: Vec<RoutedBatch> = sub_batches
             .into_iter()
             .zip(&pieces)
@@ -102,10 +100,10 @@ impl ClientExecutor {
         let is_held = || routed_batches.iter().any(|routed| dispatcher.router.is_held_by_pause(&routed.batch));
         let in_flight = if writes { Some(dispatcher.node.clients().pause.admit(is_held).await) } else { None };
         if let Some((_, true)) = in_flight {
-            self.read_clocks();
+            self.runner.read_clocks();
         }
-        dispatcher.router.sync_followers(&routed_batches, self.cached.now).await;
-        let mut delivered = dispatcher.coordinator.deliver_independent(&routed_batches, self.cached.now).await;
+        dispatcher.router.sync_followers(&routed_batches, self.runner.cached.now).await;
+        let mut delivered = dispatcher.coordinator.deliver_independent(&routed_batches, self.runner.cached.now).await;
         for (sub_batch, pieces) in pieces.iter().enumerate().filter(|(_, pieces)| !pieces.is_empty()) {
             if is_divisible(&delivered[sub_batch]) {
                 let refused = (sub_batch, &routed_batches[sub_batch]);
@@ -113,8 +111,8 @@ impl ClientExecutor {
             }
         }
         self.log_delivered(&routed_batches, &delivered, &placeholders);
-        if !self.outstanding.unshown.is_empty() {
-            self.show_delivered(&placeholders, &delivered);
+        if !self.runner.unshown.is_empty() {
+            self.runner.show_delivered(&placeholders, &delivered);
         }
         let reply_bytes = delivered.iter().map(|delivered| match delivered {
             Delivery::Applied(replies) => replies.bytes.len(),
@@ -122,7 +120,7 @@ impl ClientExecutor {
         });
         let reply_bytes = reply_bytes.sum();
         self.outstanding.pipeline_limit.learn(placeholders.len(), reply_bytes);
-        let is_replica_reader = self.session.readonly && self.session.port == PortKind::Cluster;
+        let is_replica_reader = self.runner.session.readonly && self.runner.session.port == PortKind::Cluster;
         let writer = Arc::clone(&dispatcher);
         let fill = move |out: &mut ReplyBuffer| {
             fill_placeholders(&writer, &placeholders, &mut delivered, is_replica_reader, out)
@@ -134,13 +132,13 @@ impl ClientExecutor {
     /// Addresses a sub-batch to its partition. It must be applied `whole` if it contains transactions.
     #[inline]
     fn route(&self, sub_batch: PendingSubBatch, whole: bool) -> RoutedBatch {
-        let partition = Arc::clone(self.dispatcher.partition(sub_batch.partition));
-        let batch = sub_batch.into_batch(self.client_id);
+        let partition = Arc::clone(self.runner.dispatcher.partition(sub_batch.partition));
+        let batch = sub_batch.into_batch(self.runner.client_id);
         // After READONLY, reads are forwarded to the leader instead of being redirected.
-        let port = if self.session.readonly && !batch.writes || !self.redirects(partition.id()) {
+        let port = if self.runner.session.readonly && !batch.writes || !self.runner.redirects(partition.id()) {
             PortKind::Client
         } else {
-            self.session.port
+            self.runner.session.port
         };
         RoutedBatch { partition, batch, port, whole }
     }
@@ -150,15 +148,54 @@ impl ClientExecutor {
     fn log_delivered(&self, routed_batches: &[RoutedBatch], delivered: &[Delivery], placeholders: &[ReplyPlaceholder]) {
         for (sub_batch, (routed, delivered)) in routed_batches.iter().zip(delivered).enumerate() {
             if let Delivery::Applied(replies) = delivered
-                && (replies.slow.is_some() || replies.bytes.len() >= self.logging.large_from[1])
+                && (replies.slow.is_some() || replies.bytes.len() >= self.runner.logging.large_from[1])
             {
                 let placeholder = |at: usize| {
                     placeholders
                         .iter()
                         .find(|placeholder| placeholder.sub_batch == sub_batch && placeholder.index == at)
                 };
-                self.log_batch_commands(&routed.batch, replies, placeholder);
+                self.runner.log_batch_commands(&routed.batch, replies, placeholder);
             }
+        }
+    }
+
+    /// Answers a command that was refused before anything was done. In a transaction, EXEC will fail, too.
+    pub(super) fn refuse(&mut self, rejection: &Rejection, args: Args<'_>, out: &mut ReplyBuffer) {
+        if let Some(transaction) = &mut self.transaction {
+            transaction.aborted = true;
+        }
+        self.runner.write_error(rejection, args, out);
+    }
+
+    /// Answers a command that was discarded as it arrived, since there is no memory for it.
+    pub fn refuse_discarded(&mut self, out: &mut ReplyBuffer) {
+        let mark = out.len();
+        self.refuse(&Rejection::OutOfMemory, Args::new(&[], &[]), out);
+        self.end_command(mark, out);
+    }
+
+    /// Counts the reply of the last command, which begins at `mark`.
+    pub(super) fn answered_late(&self, mark: usize, out: &ReplyBuffer) {
+        if let Some(entry) = self.last {
+            self.runner.meter.answered(entry.index, &out.as_slice()[mark..]);
+        }
+    }
+
+    /// Ends a command. Removes its reply, which begins at `mark`, if CLIENT REPLY says so, and ends SKIP and ASKING,
+    /// which hold for one command.
+    pub(super) fn end_command(&mut self, mark: usize, out: &mut ReplyBuffer) {
+        if !self.runner.session.reply_mode.is_on() {
+            if !std::mem::take(&mut self.runner.session.pushes) {
+                self.runner.drop_silenced_reply(mark, out);
+            }
+            self.runner.session.reply_mode.end_command();
+        }
+        if self.runner.session.asking
+            && self.transaction.is_none()
+            && self.last.is_none_or(|last| last.spec.prepares != Prepares::Asking)
+        {
+            self.runner.session.asking = false;
         }
     }
 }

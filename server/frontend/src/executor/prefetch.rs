@@ -4,8 +4,8 @@
 //! for all keys, then the records of the pages that hold the items, then the items. A lookup among a million keys waits
 //! for memory twice, among more keys three times, and twice more if the value is long. The waits of a group overlap.
 
-use super::ClientExecutor;
 use super::keyed::Cursor;
+use super::runner::Runner;
 use larder_engine::Family;
 use larder_engine::spec::lookup::{CommandEntry, Lookup};
 use larder_keyspace::key_map::Place;
@@ -57,31 +57,29 @@ impl Prefetcher {
     pub fn of(&self, index: usize) -> Option<PrefetchedCommand> {
         *self.prefetched.get(index.checked_sub(self.begin)?)?
     }
-}
 
-impl ClientExecutor {
     /// Prefetches for the group of commands that starts at `rest`, unless that was done already or only one command is
     /// left.
     #[inline]
-    pub(super) fn prefetch_if_needed(&mut self, rest: &Cursor<'_>) {
-        if rest.at >= self.prefetcher.begin + self.prefetcher.prefetched.len() && rest.batch.len() - rest.at > 1 {
-            self.prefetch_group(rest.input, rest.batch, rest.at);
+    pub(super) fn prefetch_if_needed(&mut self, runner: &Runner, rest: &Cursor<'_>) {
+        if rest.at >= self.begin + self.prefetched.len() && rest.batch.len() - rest.at > 1 {
+            self.prefetch_group(runner, rest.input, rest.batch, rest.at);
         }
     }
 
-    fn prefetch_group(&mut self, input: &[u8], batch: &CommandBatch, at: usize) {
-        let Prefetcher { begin, prefetched, values_are_long } = &mut self.prefetcher;
+    fn prefetch_group(&mut self, runner: &Runner, input: &[u8], batch: &CommandBatch, at: usize) {
+        let Prefetcher { begin, prefetched, values_are_long } = self;
         *begin = at;
         prefetched.clear();
-        let routes = &self.dispatcher.routes;
+        let (routes, lookup) = (&runner.dispatcher.routes, Lookup::for_clients());
         // All partitions have the same seed.
         let Some(first_partition) = routes.partitions().first().map(|partition| &**partition) else { return };
-        let boot_ns = self.cached.now.boot_ns;
+        let boot_ns = runner.cached.now.boot_ns;
         let (mut keys, mut count, mut has_rows) = ([(first_partition, 0, 0); GROUP], 0, false);
         let mut previous: Option<(&[u8], &CommandEntry)> = None;
         for index in at..batch.len().min(at + GROUP) {
             let args = batch.args(input, index);
-            let Some(entry) = find_entry(self.lookup, args, &mut previous) else {
+            let Some(entry) = find_entry(lookup, args, &mut previous) else {
                 prefetched.push(None);
                 continue;
             };
@@ -91,9 +89,9 @@ impl ClientExecutor {
                 prefetched.push(Some(PrefetchedCommand { entry, key: None }));
                 continue;
             };
-            let (place, hash) = (self.cached.map.place(key), first_partition.seed().hash(key));
+            let (place, hash) = (runner.cached.map.place(key), first_partition.seed().hash(key));
             prefetched.push(Some(PrefetchedCommand { entry, key: (only != 0).then_some((place, hash)) }));
-            let partition = self.dispatcher.partition(place.partition);
+            let partition = runner.dispatcher.partition(place.partition);
             // For commands in a row on one key, its memory is prefetched once.
             if count > 0 && keys[count - 1].2 == hash {
                 has_rows = true;
@@ -111,13 +109,13 @@ impl ClientExecutor {
             prefetch_step(keys, PrefetchStep::Value);
         }
         if has_rows {
-            self.prefetch_collection_members(input, batch);
+            self.prefetch_collection_members(runner, input, batch);
         }
     }
 
     /// Several commands in a row on one key are likely to work on members of one collection: prefetches those members.
-    fn prefetch_collection_members(&self, input: &[u8], batch: &CommandBatch) {
-        let Prefetcher { begin, prefetched, .. } = &self.prefetcher;
+    fn prefetch_collection_members(&self, runner: &Runner, input: &[u8], batch: &CommandBatch) {
+        let Prefetcher { begin, prefetched, .. } = self;
         let key = |prefetched: &Option<PrefetchedCommand>| prefetched.and_then(|prefetched| prefetched.key);
         let mut end = *begin;
         for row in prefetched.chunk_by(|one, next| key(one).is_some() && key(one) == key(next)) {
@@ -127,8 +125,8 @@ impl ClientExecutor {
                 continue;
             };
             let Some(member_at) = member_position(entry) else { continue };
-            let partition = self.dispatcher.partition(place.partition);
-            if partition.is_likely_local(entry.is_write(), self.cached.now.boot_ns) {
+            let partition = runner.dispatcher.partition(place.partition);
+            if partition.is_likely_local(entry.is_write(), runner.cached.now.boot_ns) {
                 let members = positions.filter_map(|at| batch.args(input, at).get(member_at));
                 partition.prefetch(|keyspace| keyspace.prefetch_members(place.slot, hash, members));
             }

@@ -5,41 +5,37 @@
 //! (PING and the like) run here, each in its place. Commands on the whole database are part of the sub-batch where one
 //! partition holds all keys; otherwise they run before or after it, never in the middle. PUBLISH and SPUBLISH are part
 //! of it, too (`pubsub::transactional`). SUBSCRIBE (`pubsub::reservation`) and the commands that load what the
-//! sub-batch calls ([`loading`]) take effect before it.
+//! sub-batch calls take effect before it.
 
-mod loading;
-mod pubsub;
-mod queue;
+pub(super) mod local;
+pub(super) mod queue;
 
 pub(super) use queue::Transaction;
 
 use super::ClientExecutor;
 use super::gates::{Candidate, Keys};
-use super::replica_reads::redirection;
-use bytes::BytesMut;
+use super::runner::redirection;
+use super::wait::count_replicas;
+use bytes::{Bytes, BytesMut};
 use larder_base::ids::DatabaseNo;
 use larder_base::planted::{Bug, planted};
 use larder_dispatch::batch::{Delivery, EncodedBatch, RoutedBatch};
 use larder_dispatch::coordinator::Request;
-use larder_dispatch::local_check::check_local;
 use larder_dispatch::rejection::Rejection;
 use larder_dispatch::replies::is_busy;
-use larder_dispatch::watched_keys::{Watch, WatchLocation};
+use larder_dispatch::watched_keys::Watch;
 use larder_engine::client::client_memory::{ClientMemoryKind, LONG_BYTES};
-use larder_engine::client::monitors;
 use larder_engine::client::session::PortKind;
-use larder_engine::exec::budget::ReplyBudget;
-use larder_engine::exec::cost::{self, OFFLOAD_COST};
 use larder_engine::exec::encoded_batch::{self, CommandOptions};
-use larder_engine::exec::invocation::{Caller, DataCommand, ReplyLimit};
-use larder_engine::exec::number;
+use larder_engine::exec::{cost, number};
+use larder_engine::pubsub::reservation::Reservation;
 use larder_engine::spec::Prepares;
 use larder_engine::spec::lookup::CommandEntry;
 use larder_engine::{Control, Handler};
 use larder_keyspace::reclaim;
 use larder_protocol::{Args, Flags, ReplyBuffer};
 use larder_replication::partition::Replies;
-use queue::{Queued, QueuedWork};
+use queue::Queued;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -51,17 +47,22 @@ impl ClientExecutor {
         let Some(transaction) = &mut self.transaction else { return };
         match refusal {
             Some(rejection) => {
-                self.meter.reject(candidate.entry);
+                self.runner.meter.reject(candidate.entry);
                 self.refuse(&rejection, candidate.args, out);
             }
             None => {
-                let spans_all = candidate.spans || self.cached.map.is_single && self.session.port == PortKind::Client;
+                let spans_all =
+                    candidate.spans || self.runner.cached.map.is_single && self.runner.session.port == PortKind::Client;
                 if spans_all && candidate.keys != Keys::None && transaction.has_left_out() {
                     transaction.add_left_out_to_sub_batch();
                 }
                 transaction.push(candidate);
-                self.session.client.memory.set(ClientMemoryKind::Queued, transaction.commands.memory_bytes() as u64);
-                self.session.client.multi.store(transaction.entries.len() as u64 + 1, Ordering::Relaxed);
+                self.runner
+                    .session
+                    .client
+                    .memory
+                    .set(ClientMemoryKind::Queued, transaction.commands.memory_bytes() as u64);
+                self.runner.session.client.multi.store(transaction.entries.len() as u64 + 1, Ordering::Relaxed);
                 out.simple("QUEUED");
             }
         }
@@ -70,16 +71,16 @@ impl ClientExecutor {
     /// Drops the transaction and the watches.
     pub(super) fn end_transaction(&mut self) {
         if self.transaction.take().is_some() {
-            self.session.client.memory.set(ClientMemoryKind::Queued, 0);
-            self.session.client.multi.store(0, Ordering::Relaxed);
+            self.runner.session.client.memory.set(ClientMemoryKind::Queued, 0);
+            self.runner.session.client.multi.store(0, Ordering::Relaxed);
         }
-        drop(self.take_watch());
+        drop(self.watches.take(&self.runner));
     }
 
     pub(super) fn begin_transaction(&mut self) {
-        let users_version = self.session.users_version;
+        let users_version = self.runner.session.users_version;
         self.transaction = Some(Box::new(Transaction { users_version, ..Transaction::default() }));
-        self.session.client.multi.store(1, Ordering::Relaxed);
+        self.runner.session.client.multi.store(1, Ordering::Relaxed);
     }
 
     /// Runs the commands of [`Handler::Control`].
@@ -94,12 +95,12 @@ impl ClientExecutor {
             Control::Multi => self.begin_transaction(),
             Control::Discard if self.transaction.is_none() => return Err(Rejection::DiscardWithoutMulti),
             Control::Discard => self.end_transaction(),
-            Control::Unwatch => drop(self.take_watch()),
+            Control::Unwatch => drop(self.watches.take(&self.runner)),
             Control::Watch if self.transaction.is_some() => return Err(Rejection::WatchInMulti),
-            Control::Watch => self.watch_keys(candidate).await?,
+            Control::Watch => self.watches.watch_keys(&mut self.runner, candidate).await?,
             Control::Exec => return self.exec(out).await,
             Control::Wait | Control::WaitAof => {
-                return match self.count_replicas(control, candidate.args, true) {
+                return match count_replicas(&self.runner, control, candidate.args, true) {
                     Ok(wait) => self.park(wait, 0, out),
                     Err(error) => {
                         error.write(out);
@@ -107,18 +108,18 @@ impl ClientExecutor {
                     }
                 };
             }
-            Control::Migrate => return self.migrate(candidate, out).await,
+            Control::Migrate => return self.runner.migrate(candidate, out).await,
             Control::Cache => return self.run_in_steps(candidate, out).await,
             Control::Snapshot => {
-                self.dispatcher.snapshots.snapshot(&self.session, candidate.args, out).await;
+                self.runner.dispatcher.snapshots.snapshot(&self.runner.session, candidate.args, out).await;
                 return Ok(());
             }
             Control::Affinity => {
-                self.dispatcher.placement.affinity(&self.session, candidate.args, out).await;
+                self.runner.dispatcher.placement.affinity(&self.runner.session, candidate.args, out).await;
                 return Ok(());
             }
             Control::Keys => {
-                self.dispatcher.placement.place_keys(&candidate.args[2], out).await;
+                self.runner.dispatcher.placement.place_keys(&candidate.args[2], out).await;
                 return Ok(());
             }
         }
@@ -128,13 +129,13 @@ impl ClientExecutor {
 
     /// Marks a transaction as distributed for the reasons that its single commands do not show.
     fn decide_on_distribution(&mut self, transaction: &mut Transaction) {
-        let may_span = transaction.has_left_out() || self.watches.len() > 1;
+        let may_span = transaction.has_left_out() || self.watches.all.len() > 1;
         if may_span && self.gate_state().may_distribute() {
             transaction.add_left_out_to_sub_batch();
             transaction.spans = true;
         }
         if transaction.spans {
-            transaction.commands().for_each(|(entry, args)| self.mark_written(entry, args));
+            transaction.commands().for_each(|(entry, args)| self.runner.mark_written(entry, args));
         }
     }
 
@@ -142,29 +143,30 @@ impl ClientExecutor {
         let Some(mut transaction) = self.transaction.take() else { return Err(Rejection::ExecWithoutMulti) };
         self.decide_on_distribution(&mut transaction);
         // After READONLY a transaction without writes runs at a replica, which cannot append to the log.
-        if transaction.uses_pubsub && (transaction.writes || !self.session.readonly) {
-            transaction.add_messages_to_sub_batch(self.session.port);
+        if transaction.uses_pubsub && (transaction.writes || !self.runner.session.readonly) {
+            transaction.add_messages_to_sub_batch(self.runner.session.port);
         }
         // From now on the values that the commands store are counted, not the queue.
         let queued = transaction.commands.memory_bytes();
-        let passing = (queued >= LONG_BYTES).then(|| self.dispatcher.node.clients().account_running_command(queued));
-        self.session.client.memory.set(ClientMemoryKind::Queued, 0);
-        self.session.client.multi.store(0, Ordering::Relaxed);
-        if self.session.tracked.is_some() {
+        let passing =
+            (queued >= LONG_BYTES).then(|| self.runner.dispatcher.node.clients().account_running_command(queued));
+        self.runner.session.client.memory.set(ClientMemoryKind::Queued, 0);
+        self.runner.session.client.multi.store(0, Ordering::Relaxed);
+        if self.runner.session.tracked.is_some() {
             for (queued, args) in transaction.iter() {
                 if queued.entry.spec.prepares == Prepares::Caching {
-                    self.session.caching = args.get(2).map(|choice| choice.eq_ignore_ascii_case(b"yes"));
+                    self.runner.session.caching = args.get(2).map(|choice| choice.eq_ignore_ascii_case(b"yes"));
                 }
-                self.remember(queued.entry, args);
+                self.runner.remember(queued.entry, args);
             }
         }
         if let (true, Some(exec)) = (transaction.needs_several, self.last) {
-            self.note_several_slots(exec, transaction.commands());
+            self.runner.note_several_slots(exec, transaction.commands());
         }
-        let watched = self.take_watch();
+        let watched = self.watches.take(&self.runner);
         let watch = &watched.watches[..];
         if let (true, Some(place)) = (transaction.writes, transaction.place) {
-            self.written.mark(place.partition);
+            self.runner.written.mark(place.partition);
         }
         let result = if transaction.aborted {
             Err(Rejection::ExecAbort)
@@ -177,9 +179,9 @@ impl ClientExecutor {
         };
         drop(watched);
         if transaction.flushes && result.is_ok() {
-            self.persist_flush().await;
+            self.runner.persist_flush().await;
         }
-        self.session.caching = None;
+        self.runner.session.caching = None;
         if passing.is_some() {
             reclaim::later_with_guard(transaction, passing);
         }
@@ -194,9 +196,9 @@ impl ClientExecutor {
     ) -> Result<(), Rejection> {
         let mark = out.len();
         // MONITOR is shown the commands one by one, as their replies are written below.
-        let is_plain = transaction.is_all_data() && !self.logging.monitored;
+        let is_plain = transaction.is_all_data() && !self.runner.logging.monitored;
         if is_plain && self.exec_now(transaction, watch, out) {
-            self.drop_silenced_reply(mark, out);
+            self.runner.drop_silenced_reply(mark, out);
             return Ok(());
         }
         let mut replies = None;
@@ -208,7 +210,7 @@ impl ClientExecutor {
                 Some(done) => replies = Some(done),
                 None => {
                     out.null_array();
-                    self.drop_silenced_reply(mark, out);
+                    self.runner.drop_silenced_reply(mark, out);
                     return Ok(());
                 }
             }
@@ -218,13 +220,13 @@ impl ClientExecutor {
                 replies.take_if(|all| all.len() == transaction.entries.len() && all.bytes.len() > cost::REPLY_BYTES_MAX)
         {
             for (at, (Queued { entry, .. }, _)) in transaction.iter().enumerate() {
-                self.meter.begin(entry);
-                self.meter.answered(entry.index, replies.get(at));
+                self.runner.meter.begin(entry);
+                self.runner.meter.answered(entry.index, replies.get(at));
             }
             out.array_header(transaction.entries.len());
             let bytes = replies.bytes;
-            self.dispatcher.router.write_off_core(bytes.len(), out, move |out| out.raw_owned(bytes)).await;
-            self.drop_silenced_reply(mark, out);
+            self.runner.dispatcher.router.write_off_core(bytes.len(), out, move |out| out.raw_owned(bytes)).await;
+            self.runner.drop_silenced_reply(mark, out);
             return Ok(());
         }
         self.answer_in_order(transaction, replies, out).await
@@ -241,7 +243,7 @@ impl ClientExecutor {
         let mark = out.len();
         // As in Redis, a CLIENT REPLY in the transaction affects the replies behind it.
         out.array_header(transaction.entries.len());
-        self.drop_silenced_reply(mark, out);
+        self.runner.drop_silenced_reply(mark, out);
         let mut next = 0;
         let mut wrote_everywhere = false;
         let mut ran_ahead = VecDeque::new();
@@ -253,8 +255,8 @@ impl ClientExecutor {
                     Some((_, reply)) => out.raw_owned(reply),
                     None => self.exec_other(entry, args, out).await,
                 }
-                self.show(entry, args);
-                self.drop_silenced_reply(mark, out);
+                self.runner.show(entry, args);
+                self.runner.drop_silenced_reply(mark, out);
                 continue;
             }
             if replies.is_none() {
@@ -269,69 +271,17 @@ impl ClientExecutor {
                 });
             }
             let reply = replies.as_ref().filter(|replies| next < replies.len()).ok_or(Rejection::Malformed)?;
-            self.meter.begin(entry);
-            self.meter.answered(entry.index, reply.get(next));
-            if self.logging.monitored {
-                self.show(entry, args);
-                self.show_all(reply.calls_of(next).cloned());
+            self.runner.meter.begin(entry);
+            self.runner.meter.answered(entry.index, reply.get(next));
+            if self.runner.logging.monitored {
+                self.runner.show(entry, args);
+                self.runner.show_all(reply.calls_of(next).cloned());
             }
             out.raw(reply.get(next));
-            self.drop_silenced_reply(mark, out);
+            self.runner.drop_silenced_reply(mark, out);
             next += 1;
         }
         Ok(())
-    }
-
-    /// Runs the whole transaction under one lock hold and writes its reply to the output. Returns false, with nothing
-    /// done, if this node may not answer locally or it would take long.
-    pub(super) fn exec_now(&mut self, transaction: &Transaction, watch: &[Watch], out: &mut ReplyBuffer) -> bool {
-        let Some(place) = transaction.place.filter(|_| !transaction.spans && watch.len() <= 1) else { return false };
-        let partition = Arc::clone(self.dispatcher.partition(place.partition));
-        let Some(mut guard) = partition.enter() else { return false };
-        let work = QueuedWork { transaction, options: self.options(), map: &self.cached.map };
-        if !matches!(check_local(&mut guard, &partition, &work, self.cached.now.boot_ns), Ok(..=OFFLOAD_COST)) {
-            return false;
-        }
-        match watch.first().map(|watch| &watch.location) {
-            None => {}
-            Some(WatchLocation::Local(watched)) if !watched.is_dirty(&guard, self.cached.now.wall()) => {}
-            Some(WatchLocation::Remote(..)) => return false,
-            Some(WatchLocation::Local(_) | WatchLocation::Lost) => {
-                out.null_array();
-                return true;
-            }
-        }
-        let start = out.len();
-        out.array_header(transaction.entries.len());
-        let mut budget = ReplyBudget::new(guard.reply_bytes_max());
-        for (queued, args) in transaction.iter() {
-            let (entry, spec, seed) = (queued.entry, queued.spec(self.session.port), self.rng.next_u64());
-            self.meter.begin(entry);
-            let Some(handler) = spec.handler.data() else { continue };
-            let mark = out.len();
-            let limit = match transaction.writes {
-                true => ReplyLimit::Fail(budget.bytes_for(spec, handler.1)),
-                false => ReplyLimit::Abandon(cost::REPLY_BYTES_MAX.saturating_sub(mark - start)),
-            };
-            let command = DataCommand { spec, handler, args, key_hash: None };
-            let invocation = self.invocation(Caller::Connection { may_restart_offloaded: false }, self.options(), seed);
-            let execution = guard.execute(command, invocation, limit, Some(&self.dispatcher.stats.timing), out);
-            budget.spend(out.len() - mark);
-            if entry.spec.runs_scripts {
-                // No client ran MONITOR when the batch began.
-                drop(monitors::take_calls());
-            }
-            if execution.is_abandoned {
-                out.truncate(start);
-                return false;
-            }
-            self.log_timed_command(execution.slow_us, entry, args, out.len() - mark);
-            self.meter.add(execution.outcome);
-            if execution.outcome.failed {
-                self.meter.answered(entry.index, &out.as_slice()[mark..]);
-            }
-        }
-        true
     }
 
     /// Runs the commands on the slot as one sub-batch. Returns `None` if a watched key has changed.
@@ -343,33 +293,42 @@ impl ClientExecutor {
         let Some(place) = transaction.place.or(watch.first().map(|watch| watch.place)) else {
             return Ok(Some(Replies::default()));
         };
-        self.meter.stop();
+        self.runner.meter.stop();
         let batch = self.encode(transaction);
-        let partition = Arc::clone(self.dispatcher.partition(place.partition));
+        let partition = Arc::clone(self.runner.dispatcher.partition(place.partition));
         let delivered = match watch {
             _ if transaction.spans => {
                 let needs_several_slots = transaction.needs_several;
-                self.dispatcher
+                self.runner
+                    .dispatcher
                     .coordinator
                     .transact(Request { watches: watch, needs_several_slots, ..Request::new(&batch) })
                     .await
             }
             [watch] => {
-                let routed = RoutedBatch { partition, batch, port: self.session.port, whole: true };
-                self.dispatcher.coordinator.exec_watched(&routed, watch, self.cached.now).await
+                let routed = RoutedBatch { partition, batch, port: self.runner.session.port, whole: true };
+                self.runner.dispatcher.coordinator.exec_watched(&routed, watch, self.runner.cached.now).await
             }
             // The mode has changed since the keys were watched.
             [_, ..] => Delivery::Dirty,
             [] => {
-                let port = self.port_for(&partition, batch.writes);
+                let port = self.runner.port_for(&partition, batch.writes);
                 let routed = RoutedBatch { partition, batch, port, whole: true };
                 // Earlier commands of the transaction may have written, or had their keys tracked.
-                self.read_clocks();
-                self.dispatcher.router.sync_followers(std::slice::from_ref(&routed), self.cached.now).await;
+                self.runner.read_clocks();
+                self.runner
+                    .dispatcher
+                    .router
+                    .sync_followers(std::slice::from_ref(&routed), self.runner.cached.now)
+                    .await;
                 match () {
-                    () if planted(Bug::ExecInParts) => self.dispatcher.router.deliver_one_by_one(&routed, false).await,
-                    () if planted(Bug::ReadsGoAhead) => self.dispatcher.router.deliver_reads_first(&routed).await,
-                    () => self.dispatcher.coordinator.deliver(&routed, self.cached.now).await,
+                    () if planted(Bug::ExecInParts) => {
+                        self.runner.dispatcher.router.deliver_one_by_one(&routed, false).await
+                    }
+                    () if planted(Bug::ReadsGoAhead) => {
+                        self.runner.dispatcher.router.deliver_reads_first(&routed).await
+                    }
+                    () => self.runner.dispatcher.coordinator.deliver(&routed, self.runner.cached.now).await,
                 }
             }
         };
@@ -378,10 +337,11 @@ impl ClientExecutor {
             Delivery::Applied(replies) if is_busy(&replies) => Err(Rejection::ExecRefused(Box::new(Rejection::Busy))),
             Delivery::Applied(replies) => {
                 self.log_queued_commands(transaction, &replies);
-                if self.session.readonly && self.session.port == PortKind::Cluster && !transaction.writes {
+                if self.runner.session.readonly && self.runner.session.port == PortKind::Cluster && !transaction.writes
+                {
                     let shared = transaction.iter().filter(|(queued, _)| queued.shared).zip(0..replies.len());
                     let moved = shared.filter_map(|((queued, _), at)| {
-                        redirection(&self.dispatcher, queued.entry.index, place.slot, replies.get(at))
+                        redirection(&self.runner.dispatcher, queued.entry.index, place.slot, replies.get(at))
                     });
                     moved.take(1).try_for_each(Err)?;
                 }
@@ -389,34 +349,34 @@ impl ClientExecutor {
             }
             Delivery::Dirty => Ok(None),
             Delivery::Failed(failure) if failure.discards_transaction() => {
-                Err(Rejection::ExecRefused(Box::new(self.dispatcher.router.rejection(failure, place.slot))))
+                Err(Rejection::ExecRefused(Box::new(self.runner.dispatcher.router.rejection(failure, place.slot))))
             }
-            Delivery::Failed(failure) => Err(self.dispatcher.router.rejection(failure, place.slot)),
+            Delivery::Failed(failure) => Err(self.runner.dispatcher.router.rejection(failure, place.slot)),
         }
     }
 
     /// [`ClientExecutor::log_command`] for the commands of a transaction's sub-batch.
     fn log_queued_commands(&self, transaction: &Transaction, replies: &Replies) {
-        if replies.slow.is_none() && replies.bytes.len() < self.logging.large_from[1] {
+        if replies.slow.is_none() && replies.bytes.len() < self.runner.logging.large_from[1] {
             return;
         }
         let slow = replies.slow.as_ref().map_or(&[][..], |slow| slow);
         let shared = transaction.iter().filter(|(queued, _)| queued.shared);
         for (number, (queued, args)) in shared.enumerate() {
             if let Some((_, us)) = slow.iter().find(|(at, _)| *at as usize == number) {
-                self.note_late(queued.entry, args, *us);
+                self.runner.note_late(queued.entry, args, *us);
             }
-            self.log_command(None, queued.entry, args, replies.get(number).len());
+            self.runner.log_command(None, queued.entry, args, replies.get(number).len());
         }
     }
 
     fn encode(&self, transaction: &Transaction) -> EncodedBatch {
         let mut bytes = BytesMut::new();
         let mut count = 0;
-        let mut options = self.options();
+        let mut options = self.runner.options();
         for (queued, args) in transaction.iter() {
             if queued.shared {
-                encoded_batch::encode_continued(&mut bytes, queued.spec(self.session.port), options, args);
+                encoded_batch::encode_continued(&mut bytes, queued.spec(self.runner.session.port), options, args);
                 count += 1;
             } else {
                 options.database = selected_after(queued.entry, args, options);
@@ -429,34 +389,34 @@ impl ClientExecutor {
             denyoom: transaction.denyoom,
             scripts: transaction.iter().any(|(queued, _)| queued.entry.spec.runs_scripts),
             needs_estimate: transaction.iter().any(|(queued, args)| queued.entry.needs_estimate(args)),
-            ..EncodedBatch::empty(self.client_id)
+            ..EncodedBatch::empty(self.runner.client_id)
         }
     }
 
     /// Runs a queued command that does not work on the slot.
     async fn exec_other(&mut self, entry: &'static CommandEntry, args: Args<'_>, out: &mut ReplyBuffer) {
-        out.set_version(self.session.version);
-        self.meter.begin(entry);
+        out.set_version(self.runner.session.version);
+        self.runner.meter.begin(entry);
         let mark = out.len();
         let result = match entry.spec.handler {
             Handler::Connection(handler) => {
-                self.session.in_exec = true;
-                let begun = self.dispatcher.stats.timing.begin(!entry.has(Flags::FAST));
+                self.runner.session.in_exec = true;
+                let begun = self.runner.dispatcher.stats.timing.begin(!entry.has(Flags::FAST));
                 let flow = self.call_connection(entry.spec, handler, args, out);
-                self.log_command(begun, entry, args, out.len() - mark);
-                self.session.in_exec = false;
+                self.runner.log_command(begun, entry, args, out.len() - mark);
+                self.runner.session.in_exec = false;
                 self.finish(flow, out).await;
                 Ok(())
             }
             _ if entry.is_everywhere() => {
                 // The sub-batch may be still to come.
-                let map = Arc::clone(&self.cached.map);
-                let result = self.everywhere(entry, args, out).await;
-                self.cached.map = map;
+                let map = Arc::clone(&self.runner.cached.map);
+                let result = self.runner.everywhere(entry, args, out).await;
+                self.runner.cached.map = map;
                 result
             }
             Handler::Control(control @ (Control::Wait | Control::WaitAof)) => {
-                match self.count_replicas(control, args, false) {
+                match count_replicas(&self.runner, control, args, false) {
                     Ok(count) => {
                         let counted = count.await;
                         self.end_wait(counted, 0, out)
@@ -477,7 +437,62 @@ impl ClientExecutor {
             out.truncate(mark);
             rejection.write(args, out);
         }
-        self.meter.answered(entry.index, &out.as_slice()[mark..]);
+        self.runner.meter.answered(entry.index, &out.as_slice()[mark..]);
+    }
+
+    /// The sub-batch runs in the place of its first command, or before everything if keys are watched. So what it calls
+    /// has to be loaded ahead. This caches the scripts that are loaded between position `from` and the last EVALSHA. Each SCRIPT LOAD runs again in
+    /// its place, for its reply.
+    pub(super) async fn load_scripts_ahead(&mut self, transaction: &Transaction, from: usize) {
+        let last_call = transaction.entries.iter().rposition(|queued| queued.entry.name.starts_with("evalsha"));
+        for (entry, args) in transaction.commands().take(last_call.unwrap_or(0)).skip(from) {
+            if let ("script|load", Handler::Connection(load)) = (entry.name, &entry.spec.handler) {
+                let mut unused = ReplyBuffer::default();
+                let flow = self.call_connection(entry.spec, *load, args, &mut unused);
+                self.finish(flow, &mut unused).await;
+                self.runner.read_clocks();
+            }
+        }
+    }
+
+    /// Runs the FUNCTION commands between position `from` and the first FCALL, and returns their positions and replies.
+    /// Not for a transaction that watches keys: a library must not change if that is aborted.
+    pub(super) async fn run_function_commands_ahead(
+        &mut self,
+        transaction: &Transaction,
+        from: usize,
+    ) -> VecDeque<(usize, Bytes)> {
+        let first_call = transaction.entries.iter().position(|queued| queued.entry.name.starts_with("fcall"));
+        let mut replies = VecDeque::new();
+        for (at, (entry, args)) in transaction.commands().enumerate().take(first_call.unwrap_or(0)).skip(from) {
+            if entry.name.starts_with("function|") {
+                let mut reply = ReplyBuffer::default();
+                self.exec_other(entry, args, &mut reply).await;
+                replies.push_back((at, reply.take()));
+                self.runner.read_clocks();
+            }
+        }
+        replies
+    }
+
+    /// [`ClientExecutor::exec_queued`] for a transaction that works on keys and may publish or subscribe.
+    pub(super) async fn exec_with_pubsub(
+        &mut self,
+        transaction: &Transaction,
+        watch: &[Watch],
+        out: &mut ReplyBuffer,
+    ) -> Result<(), Rejection> {
+        let commands = transaction.commands().map(|(entry, args)| (entry.spec, args));
+        let reservation = Reservation::new(&self.runner.dispatcher.node, &self.runner.session.client, commands);
+        if let Some(reservation) = &reservation {
+            self.runner.meter.stop();
+            reservation.attach().arrived().await;
+            self.runner.read_clocks();
+        }
+        self.exec_queued(transaction, watch, out).await?;
+        // As for PUBLISH, the reply implies that the messages have reached the other nodes.
+        self.runner.dispatcher.node.clients().other_nodes.committed_messages().arrived().await;
+        Ok(())
     }
 }
 

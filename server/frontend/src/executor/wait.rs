@@ -1,6 +1,6 @@
 //! WAIT and WAITAOF: tracks the partitions that the connection has written to, and queries their leaders.
 
-use super::ClientExecutor;
+use super::runner::Runner;
 use futures::future::BoxFuture;
 use larder_base::ids::PartitionId;
 use larder_commands::generic::wait::{read_wait, read_waitaof};
@@ -20,7 +20,7 @@ use std::sync::Arc;
 pub(super) struct WrittenPartitions {
     all: SmallVec<[u64; 1]>,
     /// Whether it has written since its last replies were sent.
-    lately: bool,
+    pub(super) lately: bool,
 }
 
 impl WrittenPartitions {
@@ -44,57 +44,6 @@ impl WrittenPartitions {
     }
 }
 
-impl ClientExecutor {
-    /// Resolves when the replies may be sent: once the changes that they reflect are in the write-ahead log, if there
-    /// is one.
-    pub async fn until_logged(&mut self) {
-        let has_written = std::mem::take(&mut self.written.lately);
-        self.dispatcher.routes.until_logged(has_written).await;
-    }
-
-    /// WAIT and WAITAOF. They `may_wait` outside of a transaction only; in one they answer at once.
-    pub(super) fn count_replicas(
-        &self,
-        control: Control,
-        args: Args<'_>,
-        may_wait: bool,
-    ) -> Result<BoxFuture<'static, WaitResult>, CommandError> {
-        let log = (control == Control::WaitAof).then(|| self.dispatcher.node.persistence_stats().log).flatten();
-        let (replicas, wait) = if control == Control::Wait { read_wait(args) } else { read_waitaof(args, log) }?;
-        // In this mode replicas acknowledge a change only after syncing it, so every acknowledgement counts as on disk.
-        let are_synced = log.is_some_and(|log| log.is_synced);
-        let deadline_ns = match wait {
-            _ if !may_wait || replicas == 0 => Some(0),
-            wait => self.dispatcher.router.deadline_ns(wait),
-        };
-        let query = FollowerQuery { replicas: replicas.clamp(0, i64::from(u32::MAX)) as u32, deadline_ns };
-        let (dispatcher, client) = (Arc::clone(&self.dispatcher), Arc::clone(&self.session.client));
-        if control == Control::Wait || are_synced {
-            let written: Vec<_> = self.written.iter().collect();
-            return Ok(Box::pin(async move {
-                let (counted, why) = tokio::select! {
-                    biased;
-                    counted = dispatcher.waits.count(&written, query) => (counted, None),
-                    why = client.until_unblocked() => (dispatcher.waits.count(&written, query.now()).await, Some(why)),
-                };
-                match counted {
-                    Ok(count) if are_synced => (ended(why, |out| on_disks(out, 1, count)), None),
-                    Ok(count) => (ended(why, |out| out.integer(count)), None),
-                    Err(failure) => (Delivery::Failed(failure), None),
-                }
-            }));
-        }
-        Ok(Box::pin(async move {
-            let why = tokio::select! {
-                biased;
-                why = client.until_unblocked() => Some(why),
-                () = dispatcher.env.until(query.deadline_ns) => None,
-            };
-            (ended(why, |out| on_disks(out, 0, 0)), None)
-        }))
-    }
-}
-
 /// Writes WAITAOF's reply: the number of local and of remote replicas that have the writes on disk.
 fn on_disks(out: &mut ReplyBuffer, here: i64, elsewhere: i64) {
     out.array_header(2);
@@ -113,6 +62,48 @@ fn ended(why: Option<Unblock>, write: impl FnOnce(&mut ReplyBuffer)) -> Delivery
         Some(Unblock::Timeout) | None => write(&mut out),
     }
     Delivery::Applied(Replies::one(out.take()))
+}
+
+/// WAIT and WAITAOF. They `may_wait` outside of a transaction only; in one they answer at once.
+pub(super) fn count_replicas(
+    runner: &Runner,
+    control: Control,
+    args: Args<'_>,
+    may_wait: bool,
+) -> Result<BoxFuture<'static, WaitResult>, CommandError> {
+    let log = (control == Control::WaitAof).then(|| runner.dispatcher.node.persistence_stats().log).flatten();
+    let (replicas, wait) = if control == Control::Wait { read_wait(args) } else { read_waitaof(args, log) }?;
+    // In this mode replicas acknowledge a change only after syncing it, so every acknowledgement counts as on disk.
+    let are_synced = log.is_some_and(|log| log.is_synced);
+    let deadline_ns = match wait {
+        _ if !may_wait || replicas == 0 => Some(0),
+        wait => runner.dispatcher.router.deadline_ns(wait),
+    };
+    let query = FollowerQuery { replicas: replicas.clamp(0, i64::from(u32::MAX)) as u32, deadline_ns };
+    let (dispatcher, client) = (Arc::clone(&runner.dispatcher), Arc::clone(&runner.session.client));
+    if control == Control::Wait || are_synced {
+        let written: Vec<_> = runner.written.iter().collect();
+        return Ok(Box::pin(async move {
+            let (counted, why) = tokio::select! {
+                biased;
+                counted = dispatcher.waits.count(&written, query) => (counted, None),
+                why = client.until_unblocked() => (dispatcher.waits.count(&written, query.now()).await, Some(why)),
+            };
+            match counted {
+                Ok(count) if are_synced => (ended(why, |out| on_disks(out, 1, count)), None),
+                Ok(count) => (ended(why, |out| out.integer(count)), None),
+                Err(failure) => (Delivery::Failed(failure), None),
+            }
+        }));
+    }
+    Ok(Box::pin(async move {
+        let why = tokio::select! {
+            biased;
+            why = client.until_unblocked() => Some(why),
+            () = dispatcher.env.until(query.deadline_ns) => None,
+        };
+        (ended(why, |out| on_disks(out, 0, 0)), None)
+    }))
 }
 
 #[cfg(test)]

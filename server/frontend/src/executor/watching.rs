@@ -1,7 +1,7 @@
 //! WATCH on the connection's side: its watches, by partition.
 
-use super::ClientExecutor;
 use super::gates::{Candidate, Keys};
+use super::runner::Runner;
 use bytes::Bytes;
 use larder_dispatch::Dispatcher;
 use larder_dispatch::fragments::pieces;
@@ -27,63 +27,74 @@ impl Drop for WatchGuard {
     }
 }
 
-impl ClientExecutor {
+/// The keys that WATCH has named, by partition.
+#[derive(Default)]
+pub(super) struct ConnectionWatches {
+    pub all: Vec<Watch>,
+}
+
+impl ConnectionWatches {
     /// Takes the connection's watches.
-    pub(super) fn take_watch(&mut self) -> WatchGuard {
-        let watches = std::mem::take(&mut self.watches);
+    pub(super) fn take(&mut self, runner: &Runner) -> WatchGuard {
+        let watches = std::mem::take(&mut self.all);
         if !watches.is_empty() {
-            self.session.client.watching.store(0, Ordering::Relaxed);
+            runner.session.client.watching.store(0, Ordering::Relaxed);
         }
-        WatchGuard { watches, dispatcher: Arc::clone(&self.dispatcher) }
+        WatchGuard { watches, dispatcher: Arc::clone(&runner.dispatcher) }
     }
 
-    pub(super) async fn watch_keys(&mut self, candidate: &Candidate<'_>) -> Result<(), Rejection> {
+    pub(super) async fn watch_keys(&mut self, runner: &mut Runner, candidate: &Candidate<'_>) -> Result<(), Rejection> {
         let Keys::OnePartition(place) = candidate.keys else { return Err(Rejection::CrossSlot) };
-        self.meter.stop();
+        runner.meter.stop();
         if !candidate.spans {
-            return self.watch_in_partition(place, candidate.args).await;
+            return self.watch_in_partition(runner, place, candidate.args).await;
         }
         // A change of mode would end watches in several partitions.
         if candidate.needs_several
-            && self.watches.len() <= 1
-            && self.dispatcher.coordinator.choose_single_partition().await
+            && self.all.len() <= 1
+            && runner.dispatcher.coordinator.choose_single_partition().await
         {
-            self.resume();
+            runner.read_clocks();
+            runner.cached.map = runner.dispatcher.routes.key_map();
         }
-        for piece in pieces(&self.cached.map, candidate.entry.spec, candidate.args)? {
-            self.watch_in_partition(Place { slot: piece.slot, partition: piece.partition }, piece.command.get(0))
-                .await?;
+        for piece in pieces(&runner.cached.map, candidate.entry.spec, candidate.args)? {
+            self.watch_in_partition(
+                runner,
+                Place { slot: piece.slot, partition: piece.partition },
+                piece.command.get(0),
+            )
+            .await?;
         }
         Ok(())
     }
 
     /// Runs a WATCH whose keys are all in the partition of `slot`.
-    async fn watch_in_partition(&mut self, place: Place, args: Args<'_>) -> Result<(), Rejection> {
+    async fn watch_in_partition(&mut self, runner: &Runner, place: Place, args: Args<'_>) -> Result<(), Rejection> {
         let known =
-            self.watches.iter().position(|watch| self.cached.map.holder(watch.place.partition) == place.partition);
-        let (before, session, mut names) = match known.map(|at| self.watches.remove(at)) {
+            self.all.iter().position(|watch| runner.cached.map.holder(watch.place.partition) == place.partition);
+        let (before, session, mut names) = match known.map(|at| self.all.remove(at)) {
             Some(watch) => (Some(watch.location), watch.session, watch.names),
-            None if self.watches.is_empty() => (None, self.session.client.id, BTreeSet::new()),
-            None => (None, self.dispatcher.watches.next_session(), BTreeSet::new()),
+            None if self.all.is_empty() => (None, runner.session.client.id, BTreeSet::new()),
+            None => (None, runner.dispatcher.watches.next_session(), BTreeSet::new()),
         };
-        let (keys, watches) = (args.from(1), &self.dispatcher.watches);
-        let partition = self.dispatcher.router.home(self.dispatcher.partition(place.partition));
-        let command = WatchCommand { partition, options: self.options(), args };
+        let (keys, watches) = (args.from(1), &runner.dispatcher.watches);
+        let partition = runner.dispatcher.router.home(runner.dispatcher.partition(place.partition));
+        let command = WatchCommand { partition, options: runner.options(), args };
         let location = match before {
             Some(before) => watches.extend(command, session, before).await,
             None => {
-                let redirects = self.port_for(partition, false) == PortKind::Cluster;
-                let begun = watches.begin(command, session, self.session.port, redirects).await;
-                begun.map_err(|failure| self.dispatcher.router.rejection(failure, place.slot))?
+                let redirects = runner.port_for(partition, false) == PortKind::Cluster;
+                let begun = watches.begin(command, session, runner.session.port, redirects).await;
+                begun.map_err(|failure| runner.dispatcher.router.rejection(failure, place.slot))?
             }
         };
-        names.extend(keys.iter().map(|key| (self.session.database, Bytes::copy_from_slice(key))));
-        self.watches.insert(
-            known.unwrap_or(self.watches.len()),
+        names.extend(keys.iter().map(|key| (runner.session.database, Bytes::copy_from_slice(key))));
+        self.all.insert(
+            known.unwrap_or(self.all.len()),
             Watch { place, partition: partition.id(), location, session, names },
         );
-        let count: usize = self.watches.iter().map(|watch| watch.names.len()).sum();
-        self.session.client.watching.store(count as u64, Ordering::Relaxed);
+        let count: usize = self.all.iter().map(|watch| watch.names.len()).sum();
+        runner.session.client.watching.store(count as u64, Ordering::Relaxed);
         Ok(())
     }
 }

@@ -98,6 +98,21 @@ impl Transaction {
         }
     }
 
+    /// Moves the commands that publish into the sub-batch, if there is one, but not past a command that has to run
+    /// before or after it.
+    pub(super) fn add_messages_to_sub_batch(&mut self, port: PortKind) {
+        let Some(first) = self.entries.iter().position(|queued| queued.shared) else { return };
+        let last = self.entries.iter().rposition(|queued| queued.shared).unwrap_or(first);
+        let start = self.entries[..first].iter().rposition(Queued::comes_first).unwrap_or(0);
+        let end = self.entries[last..].iter().position(Queued::comes_first).map_or(self.entries.len(), |at| last + at);
+        for queued in &mut self.entries[start..end] {
+            if transactional::command_for(queued.entry.spec, port).is_some() {
+                (queued.shared, self.writes) = (true, true);
+                self.data += 1;
+            }
+        }
+    }
+
     pub(super) fn push(&mut self, candidate: &Candidate<'_>) {
         self.needs_several |= candidate.needs_several;
         self.spans |= candidate.spans;

@@ -1,6 +1,6 @@
 //! Commands whose keys may be in several partitions: they go to the coordinator of distributed transactions.
 
-use super::ClientExecutor;
+use super::Runner;
 use bytes::BytesMut;
 use larder_base::ids::PartitionId;
 use larder_dispatch::batch::{Delivery, EncodedBatch};
@@ -13,7 +13,7 @@ use larder_protocol::{Args, Flags, ReplyBuffer, slot_of};
 
 /// Why a command goes to the coordinator.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Occasion {
+pub enum Occasion {
     /// It uses keys of several slots together.
     SeveralSlots,
     /// It divides by partition, or a migration has divided its keys.
@@ -22,9 +22,9 @@ pub(super) enum Occasion {
     ExpensiveFragments,
 }
 
-impl ClientExecutor {
+impl Runner {
     /// Has the coordinator run one command.
-    pub(super) async fn transact(
+    pub async fn transact(
         &mut self,
         entry: &CommandEntry,
         args: Args<'_>,
@@ -69,7 +69,7 @@ impl ClientExecutor {
     }
 
     /// Notes the partitions that a command of a distributed transaction may write to, for WAIT.
-    pub(super) fn mark_written(&mut self, entry: &CommandEntry, args: Args<'_>) {
+    pub fn mark_written(&mut self, entry: &CommandEntry, args: Args<'_>) {
         if !entry.is_write() {
             return;
         }

@@ -1,7 +1,7 @@
 //! Commands on all partitions in the connection's scope. On the client port that is the whole cluster; on the cluster
 //! port it is what this node leads, as clients of Redis Cluster expect.
 
-use super::ClientExecutor;
+use super::Runner;
 use super::distributed::Occasion;
 use bytes::Bytes;
 use larder_base::ids::PartitionId;
@@ -24,8 +24,8 @@ use larder_protocol::{Args, ReplyBuffer};
 use larder_replication::partition::{Partition, Role};
 use std::sync::Arc;
 
-impl ClientExecutor {
-    pub(super) async fn everywhere(
+impl Runner {
+    pub async fn everywhere(
         &mut self,
         entry: &'static CommandEntry,
         args: Args<'_>,
@@ -49,7 +49,6 @@ impl ClientExecutor {
         let needs_still_keys = is_cluster_wide && matches!(entry.spec.handler, Handler::ReadAll(..));
         let mut has_migrated = false;
         loop {
-            self.prefetcher.clear();
             self.cached.map = dispatcher.routes.key_map();
             if needs_still_keys && (has_migrated || !self.cached.map.migrations.is_empty()) {
                 drop(suspension.take());
@@ -84,7 +83,7 @@ impl ClientExecutor {
     }
 
     /// Holds the reply to a FLUSHALL back until a crash would not bring the keys back.
-    pub(super) async fn persist_flush(&mut self) {
+    pub async fn persist_flush(&mut self) {
         self.meter.stop();
         self.dispatcher.node.persist_flush(self.session.port == PortKind::Client).await;
         self.read_clocks();
@@ -308,6 +307,6 @@ fn write_page(cursor: u64, count: usize, keys: &[u8], out: &mut ReplyBuffer) {
 }
 
 /// The port whose routing rules apply to a command.
-pub(super) fn port_of(entry: &CommandEntry, port: PortKind) -> PortKind {
+pub fn port_of(entry: &CommandEntry, port: PortKind) -> PortKind {
     if entry.spec.once_everywhere || entry.spec.scans_cluster { PortKind::Client } else { port }
 }

@@ -12,7 +12,7 @@ const PIECE_BYTES: usize = 64 * 1024;
 
 /// A failure of the connection, in Redis's words.
 #[derive(Debug, thiserror::Error, PartialEq, Eq, Clone, Copy)]
-pub(super) enum TargetError {
+pub enum TargetError {
     #[error("IOERR error or timeout connecting to the client")]
     Connecting,
     #[error("IOERR error or timeout writing to target instance")]
@@ -22,7 +22,7 @@ pub(super) enum TargetError {
     Reading,
 }
 
-pub(super) struct MigrateTarget {
+pub struct MigrateTarget {
     stream: TcpStream,
     input: BytesMut,
     decoder: ReplyDecoder,

@@ -4,8 +4,8 @@
 //! lookups. Here all locks are held at once, so that the commands are as atomic as in Redis. The locks are taken in the
 //! order of their partitions, as everywhere, so there is no deadlock.
 
-use super::ClientExecutor;
-use super::gates::Candidate;
+use super::Runner;
+use crate::executor::gates::Candidate;
 use larder_base::ids::PartitionId;
 use larder_dispatch::Dispatcher;
 use larder_dispatch::local_check::{WholePartition, check_local};
@@ -25,14 +25,14 @@ const KEYS_MAX: usize = 128;
 
 /// A key of the command.
 #[derive(Clone, Copy)]
-struct Key {
+pub(super) struct Key {
     hash: u64,
     partition: PartitionId,
     /// The position of its partition's guard.
     guard: usize,
 }
 
-type Keys = SmallVec<[Key; 16]>;
+pub(super) type Keys = SmallVec<[Key; 16]>;
 type Guards<'a> = SmallVec<[PartitionGuard<'a>; 12]>;
 
 /// One element of MGET's reply. A key of another type reads as null.
@@ -68,10 +68,10 @@ fn lock_all<'a>(dispatcher: &'a Dispatcher, keys: &mut [Key], guards: &mut Guard
     Some(())
 }
 
-impl ClientExecutor {
+impl Runner {
     /// Runs MGET or MSET, or does nothing and returns false.
     #[inline(never)]
-    pub(super) fn fan_out_locally(&mut self, candidate: &Candidate<'_>, out: &mut ReplyBuffer) -> bool {
+    pub fn fan_out_locally(&mut self, candidate: &Candidate<'_>, out: &mut ReplyBuffer) -> bool {
         let (entry, args, mark) = (candidate.entry, candidate.args, out.len());
         let (writes, step) = if entry.spec.stores_pairs { (true, 2) } else { (false, 1) };
         if !(args.len() - 1).is_multiple_of(step) || args.len() > 1 + KEYS_MAX {

@@ -1,8 +1,8 @@
 //! MONITOR output for this connection: each executed command once, in the order in which the client sent them, and
 //! after a script the commands that it called.
 
-use super::ClientExecutor;
-use super::pending::ReplyPlaceholder;
+use super::Runner;
+use crate::executor::pending::{Pending, ReplyPlaceholder};
 use bytes::Bytes;
 use larder_dispatch::batch::Delivery;
 use larder_dispatch::replies::is_busy_reply;
@@ -11,20 +11,20 @@ use larder_engine::spec::lookup::CommandEntry;
 use larder_protocol::Args;
 
 /// A command that is shown when the pending commands of its batch are answered.
-pub(super) struct PendingMonitorLine {
+pub struct PendingMonitorLine {
     command: Bytes,
     /// The position of its reply among the pending ones; `None` if it has run.
     placeholder: Option<usize>,
 }
 
-impl ClientExecutor {
+impl Runner {
     fn describe(&self, entry: &CommandEntry, args: Args<'_>) -> Option<Bytes> {
         monitors::describe(self.session.client.address.monitored(), self.session.database, entry, args)
     }
 
     /// Shows a command that has run.
     #[inline]
-    pub(super) fn show(&mut self, entry: &CommandEntry, args: Args<'_>) {
+    pub fn show(&mut self, entry: &CommandEntry, args: Args<'_>) {
         if self.logging.monitored {
             self.show_all(self.describe(entry, args));
         }
@@ -32,28 +32,27 @@ impl ClientExecutor {
 
     /// Shows commands that have run, behind those that are pending.
     #[cold]
-    pub(super) fn show_all(&mut self, commands: impl IntoIterator<Item = Bytes>) {
+    pub fn show_all(&mut self, commands: impl IntoIterator<Item = Bytes>) {
         let node = &self.dispatcher.node;
         for command in commands {
-            match self.outstanding.unshown.is_empty() {
+            match self.unshown.is_empty() {
                 true => node.clients().monitors.show(&**node, &command),
-                false => self.outstanding.unshown.push(PendingMonitorLine { command, placeholder: None }),
+                false => self.unshown.push(PendingMonitorLine { command, placeholder: None }),
             }
         }
     }
 
-    /// Shows the command that became pending last, once it has run.
+    /// Shows the command that became pending last of these, once it has run.
     #[cold]
-    pub(super) fn show_later(&mut self, entry: &CommandEntry, args: Args<'_>) {
-        let (command, placeholder) =
-            (self.describe(entry, args), self.outstanding.pending.placeholders.len().checked_sub(1));
-        self.outstanding.unshown.extend(command.map(|command| PendingMonitorLine { command, placeholder }));
+    pub fn show_later(&mut self, entry: &CommandEntry, args: Args<'_>, pending: &Pending) {
+        let (command, placeholder) = (self.describe(entry, args), pending.placeholders.len().checked_sub(1));
+        self.unshown.extend(command.map(|command| PendingMonitorLine { command, placeholder }));
     }
 
     /// Shows the commands that were waiting for these outcomes.
     #[cold]
-    pub(super) fn show_delivered(&mut self, placeholders: &[ReplyPlaceholder], delivered: &[Delivery]) {
-        for PendingMonitorLine { command, placeholder } in std::mem::take(&mut self.outstanding.unshown) {
+    pub fn show_delivered(&mut self, placeholders: &[ReplyPlaceholder], delivered: &[Delivery]) {
+        for PendingMonitorLine { command, placeholder } in std::mem::take(&mut self.unshown) {
             let Some(placeholder) = placeholder.map(|placeholder| &placeholders[placeholder]) else {
                 self.show_all([command]);
                 continue;

@@ -1,8 +1,8 @@
 //! Records a connection's commands: slow and large ones for SLOWLOG and COMMANDLOG, and the keys that it reads for
 //! client-side caching (CLIENT TRACKING).
 
-use super::ClientExecutor;
-use super::pending::ReplyPlaceholder;
+use super::Runner;
+use crate::executor::pending::ReplyPlaceholder;
 use larder_dispatch::arguments::Commands;
 use larder_dispatch::batch::EncodedBatch;
 use larder_dispatch::key_positions;
@@ -19,7 +19,7 @@ use larder_replication::partition::Replies;
 use std::time::Instant;
 
 /// Which commands of a batch must be logged or monitored.
-pub(super) struct Logging {
+pub struct Logging {
     /// Whether any client runs MONITOR.
     pub monitored: bool,
     /// The sizes in bytes from which a request and a reply count as large (COMMANDLOG).
@@ -42,9 +42,9 @@ impl Logging {
     }
 }
 
-impl ClientExecutor {
+impl Runner {
     /// Tracks the keys that the client is about to read and cache.
-    pub(super) fn track(&mut self, entry: &CommandEntry, args: Args<'_>) {
+    pub fn track(&mut self, entry: &CommandEntry, args: Args<'_>) {
         self.remember(entry, args);
         // CLIENT CACHING applies to the next command or transaction. CLIENT subcommands do not consume it.
         let is_apart = matches!(entry.spec.handler, Handler::Control(Control::Multi | Control::Exec));
@@ -54,7 +54,7 @@ impl ClientExecutor {
     }
 
     /// Like `track`, but does not consume CLIENT CACHING.
-    pub(super) fn remember(&mut self, entry: &CommandEntry, args: Args<'_>) {
+    pub fn remember(&mut self, entry: &CommandEntry, args: Args<'_>) {
         // The placeholder key of a script without keys must not be tracked.
         if !can_find_keys(entry.spec.keys, args) {
             return;
@@ -80,8 +80,6 @@ impl ClientExecutor {
         }
     }
 
-    /// Queues invalidations for the keys that the client has written itself. Must be called before its replies are
-    /// sent.
     pub fn invalidate_own_writes(&mut self) {
         if !self.own_changes.is_empty() {
             let (changes, clients) = (std::mem::take(&mut self.own_changes), self.dispatcher.node.clients());
@@ -91,7 +89,7 @@ impl ClientExecutor {
 
     /// Counts a command, or the transaction that `entry` executes, as one that needs keys of several slots.
     #[cold]
-    pub(super) fn note_several_slots<'a>(
+    pub fn note_several_slots<'a>(
         &self,
         entry: &CommandEntry,
         commands: impl Iterator<Item = (&'static CommandEntry, Args<'a>)>,
@@ -108,7 +106,7 @@ impl ClientExecutor {
 
     /// Adds the command to COMMANDLOG if it is large.
     #[cold]
-    pub(super) fn note_large(&self, entry: &CommandEntry, args: Args<'_>) {
+    pub fn note_large(&self, entry: &CommandEntry, args: Args<'_>) {
         let bytes = request_bytes(args);
         if bytes >= self.logging.large_from[0] {
             self.remember_for(Reason::LargeRequest, entry, args, bytes as u64);
@@ -118,20 +116,14 @@ impl ClientExecutor {
     /// Ends the measurement that [`Timing::begin`](larder_telemetry::Timing::begin) started, and logs the command if it
     /// was slow or has a large reply.
     #[inline]
-    pub(super) fn log_command(&self, begun: Option<Instant>, entry: &CommandEntry, args: Args<'_>, reply_bytes: usize) {
+    pub fn log_command(&self, begun: Option<Instant>, entry: &CommandEntry, args: Args<'_>, reply_bytes: usize) {
         let slow_us = begun.and_then(|begun| self.dispatcher.stats.timing.end(begun, entry.has(Flags::FAST)));
         self.log_timed_command(slow_us, entry, args, reply_bytes);
     }
 
-    /// [`ClientExecutor::log_command`] for a command that the partition's executor has timed.
+    /// [`Runner::log_command`] for a command that the partition's executor has timed.
     #[inline]
-    pub(super) fn log_timed_command(
-        &self,
-        slow_us: Option<u64>,
-        entry: &CommandEntry,
-        args: Args<'_>,
-        reply_bytes: usize,
-    ) {
+    pub fn log_timed_command(&self, slow_us: Option<u64>, entry: &CommandEntry, args: Args<'_>, reply_bytes: usize) {
         if let Some(us) = slow_us
             && self.dispatcher.stats.timing.is_slow(us)
         {
@@ -142,23 +134,23 @@ impl ClientExecutor {
         }
     }
 
-    pub(super) fn remember_for(&self, reason: Reason, entry: &CommandEntry, args: Args<'_>, amount: u64) {
+    pub fn remember_for(&self, reason: Reason, entry: &CommandEntry, args: Args<'_>, amount: u64) {
         let node = &self.dispatcher.node;
         node.clients().command_logs.add(reason, &**node, &self.session.client, (entry, args), amount);
     }
 
     /// Records the time of a command that another task or node executed, and logs it if it was slow.
-    pub(super) fn note_late(&self, entry: &CommandEntry, args: Args<'_>, us: u64) {
+    pub fn note_late(&self, entry: &CommandEntry, args: Args<'_>, us: u64) {
         self.meter.took(entry.index, us);
         if self.dispatcher.stats.timing.is_slow(us) {
             self.remember_for(Reason::Slow, entry, args, us);
         }
     }
 
-    /// [`ClientExecutor::log_command`] for the commands of an encoded batch. `placeholder_at` returns the reply
+    /// [`Runner::log_command`] for the commands of an encoded batch. `placeholder_at` returns the reply
     /// placeholder at a position.
     #[cold]
-    pub(super) fn log_batch_commands<'h>(
+    pub fn log_batch_commands<'h>(
         &self,
         batch: &EncodedBatch,
         replies: &Replies,
@@ -188,14 +180,8 @@ impl ClientExecutor {
         }
     }
 
-    /// [`ClientExecutor::log_command`] for a command that other tasks or nodes executed.
-    pub(super) fn log_remote_command(
-        &self,
-        begun: Option<Instant>,
-        entry: &CommandEntry,
-        args: Args<'_>,
-        reply_bytes: usize,
-    ) {
+    /// [`Runner::log_command`] for a command that other tasks or nodes executed.
+    pub fn log_remote_command(&self, begun: Option<Instant>, entry: &CommandEntry, args: Args<'_>, reply_bytes: usize) {
         if let Some(begun) = begun
             && let Some(us) = self.dispatcher.stats.timing.end(begun, entry.has(Flags::FAST))
         {

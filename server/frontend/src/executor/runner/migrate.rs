@@ -8,9 +8,9 @@
 //! Redis blocks its whole server meanwhile; Larder goes on serving the keys. So a key that changes after it was read
 //! stays here, and the reply says so. See `docs/internals/decisions/0013-migrate.md`.
 
-use super::ClientExecutor;
-use super::gates::Candidate;
-use super::target::{MigrateTarget, TargetError};
+use super::Runner;
+use super::migrate_target::{MigrateTarget, TargetError};
+use crate::executor::gates::Candidate;
 use bytes::{Bytes, BytesMut};
 use futures::future::join_all;
 use larder_base::clock::UnixMs;
@@ -71,9 +71,9 @@ impl From<Rejection> for MigrateError {
     }
 }
 
-impl ClientExecutor {
+impl Runner {
     /// Runs MIGRATE. Everything before it in the batch is answered.
-    pub(super) async fn migrate(&mut self, candidate: &Candidate<'_>, out: &mut ReplyBuffer) -> Result<(), Rejection> {
+    pub async fn migrate(&mut self, candidate: &Candidate<'_>, out: &mut ReplyBuffer) -> Result<(), Rejection> {
         let order = match Order::parse(candidate.args) {
             Ok(order) => order,
             Err(error) => {

@@ -1,10 +1,10 @@
 //! Fan-out of commands with keys in several partitions: each partition's piece runs separately, then the replies are
 //! merged.
 
-use super::ClientExecutor;
+use super::Runner;
 use super::all_partitions::port_of;
 use super::distributed::Occasion;
-use super::gates::Candidate;
+use crate::executor::gates::Candidate;
 use bytes::{Bytes, BytesMut};
 use larder_base::ids::PartitionId;
 use larder_dispatch::batch::{EncodedBatch, RoutedBatch};
@@ -41,9 +41,9 @@ fn too_long(pieces: &[Piece]) -> Vec<PieceResult> {
     vec![Ok(error.take()); pieces.len()]
 }
 
-impl ClientExecutor {
+impl Runner {
     /// Runs a command of the client port with keys in several partitions, atomically.
-    pub(super) async fn split(
+    pub async fn split(
         &mut self,
         candidate: &Candidate<'_>,
         run: DataFn,
@@ -108,7 +108,7 @@ impl ClientExecutor {
 
     /// Runs every piece: inline if this node may answer locally, the others concurrently. Expensive reads run one after
     /// the other, so that they can stop once their combined replies are too long.
-    pub(super) async fn run_pieces(&mut self, entry: &CommandEntry, run: DataFn, pieces: &[Piece]) -> Vec<PieceResult> {
+    pub async fn run_pieces(&mut self, entry: &CommandEntry, run: DataFn, pieces: &[Piece]) -> Vec<PieceResult> {
         let mut results: Vec<Option<PieceResult>> = Vec::with_capacity(pieces.len());
         let bytes_max = budget::request_bytes_max(self.dispatcher.node.settings().live());
         let bytes_of = |result: &Option<PieceResult>| result.iter().flatten().map(Bytes::len).sum::<usize>();

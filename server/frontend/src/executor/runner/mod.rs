@@ -1,0 +1,215 @@
+//! Runs single commands for one connection, and records them. It knows nothing of pipelines and transactions.
+
+mod all_partitions;
+pub mod distributed;
+mod fanout;
+mod local_fanout;
+mod migrate;
+mod migrate_target;
+mod monitored;
+pub(super) mod observed;
+
+use super::gates::{Candidate, Keys};
+use super::meter::Meter;
+use super::wait::WrittenPartitions;
+use bytes::Bytes;
+use larder_base::ids::{ClientId, PartitionId};
+use larder_base::random::SplitMix;
+use larder_config::PipelineOrder;
+use larder_dispatch::Dispatcher;
+use larder_dispatch::batch::Failure;
+use larder_dispatch::clock::ClockReading;
+use larder_dispatch::local_check::ClientCommand;
+use larder_dispatch::rejection::Rejection;
+use larder_engine::client::session::{PortKind, Session};
+use larder_engine::exec::encoded_batch::{CommandOptions, Confinement};
+use larder_engine::exec::invocation::{Caller, DataCommand, Invocation};
+use larder_engine::spec::lookup::CommandEntry;
+use larder_engine::spec::{read_only_scripts, table};
+use larder_engine::tracking::OwnChanges;
+use larder_keyspace::key_map::{KeyMap, Place};
+use larder_protocol::{Args, Flags, ReplyBuffer, Slot};
+use larder_replication::partition::{Partition, Role};
+use monitored::PendingMonitorLine;
+use observed::Logging;
+use std::sync::Arc;
+
+/// What every command of a connection runs with.
+pub struct Runner {
+    pub dispatcher: Arc<Dispatcher>,
+    pub session: Session,
+    pub cached: NodeView,
+    pub meter: Meter,
+    pub logging: Logging,
+    /// Commands for MONITOR, from the first pending one on.
+    pub unshown: Vec<PendingMonitorLine>,
+    /// For MONITOR: the calls of the script that has just run as a distributed transaction.
+    pub script_calls: Vec<Bytes>,
+    /// Keys this client wrote, for CLIENT TRACKING invalidations.
+    own_changes: OwnChanges,
+    /// Partitions that it has written to, for WAIT.
+    pub written: WrittenPartitions,
+    /// Whether memory was full when its last script came.
+    pub is_full: bool,
+    /// What happens if its last script leaves its slot.
+    pub confinement: Confinement,
+    pub rng: SplitMix,
+    pub client_id: ClientId,
+}
+
+/// The node's state as of the start of the batch, or of the end of the last wait.
+pub struct NodeView {
+    pub now: ClockReading,
+    /// The key map. It changes only while no command is pending or queued, so commands on one key stay in order. Those
+    /// that an outdated one has routed are refused and rerouted.
+    pub map: Arc<KeyMap>,
+    /// Whether keyspace notifications are stored in a stream, which requires single-partition mode. Read at the start of the
+    /// batch.
+    pub stores_events: bool,
+    /// Whether a script may be busy.
+    pub scripts_run: bool,
+    pub pipeline_order: PipelineOrder,
+}
+
+impl Runner {
+    pub fn new(dispatcher: Arc<Dispatcher>, session: Session, seed: u64) -> Self {
+        Self {
+            cached: NodeView {
+                now: dispatcher.now(),
+                map: dispatcher.routes.key_map(),
+                stores_events: false,
+                scripts_run: false,
+                pipeline_order: PipelineOrder::default(),
+            },
+            meter: Meter::new(Arc::clone(&dispatcher.stats), dispatcher.env.boot_ns),
+            logging: Logging::default(),
+            unshown: Vec::new(),
+            script_calls: Vec::new(),
+            own_changes: OwnChanges::default(),
+            written: WrittenPartitions::default(),
+            is_full: false,
+            confinement: Confinement::default(),
+            rng: SplitMix::new(seed),
+            client_id: ClientId::new(dispatcher.routes.topology().me, session.client.id),
+            dispatcher,
+            session,
+        }
+    }
+
+    pub fn options(&self) -> CommandOptions {
+        let Session { version, no_touch, database, databases, .. } = self.session;
+        let scope = self.cached.map.scope();
+        let user = self.session.user().filter(|_| self.session.is_limited).map(|user| user.no).unwrap_or_default();
+        CommandOptions {
+            version,
+            no_touch,
+            database,
+            databases,
+            scope,
+            full: self.is_full,
+            user,
+            confinement: self.confinement,
+        }
+    }
+
+    /// The invocation of a command that this connection runs now.
+    #[inline]
+    pub fn invocation(&self, caller: Caller<'static>, options: CommandOptions, seed: u64) -> Invocation<'static> {
+        self.cached.now.invocation(caller, self.client_id, options, seed)
+    }
+
+    pub fn read_clocks(&mut self) {
+        self.cached.now = self.dispatcher.now();
+        self.meter.set_time(self.cached.now.boot_ns);
+    }
+
+    /// Whether the client is sent to the leader of a partition. Otherwise its commands are forwarded.
+    #[inline]
+    pub fn redirects(&self, partition: PartitionId) -> bool {
+        self.session.port == PortKind::Cluster && self.cached.map.may_redirect(partition)
+    }
+
+    /// MOVED, if the client is on the cluster port and another node is known to lead the partition. After READONLY, a
+    /// follower accepts reads instead.
+    #[inline]
+    pub fn moved(&self, entry: &CommandEntry, partition: &Partition, role: Role, place: Place) -> Option<Rejection> {
+        let is_served = match role {
+            Role::Solo | Role::Leader => true,
+            Role::Follower(_) => self.session.readonly && !entry.is_write(),
+            Role::Absent => false,
+        };
+        if is_served || !self.redirects(partition.id()) {
+            return None;
+        }
+        let leader = self.dispatcher.routes.leader_elsewhere(partition, role)?;
+        Some(self.dispatcher.router.rejection(Failure::Elsewhere(leader), place.slot))
+    }
+
+    /// Writes and counts the error of a command that had begun.
+    pub fn fail(&self, entry: &CommandEntry, rejection: &Rejection, args: Args<'_>, out: &mut ReplyBuffer) {
+        let mark = out.len();
+        rejection.write(args, out);
+        self.meter.answered(entry.index, &out.as_slice()[mark..]);
+    }
+
+    /// Writes and counts an error that dispatch itself found, before the command began.
+    pub fn write_error(&self, rejection: &Rejection, args: Args<'_>, out: &mut ReplyBuffer) {
+        let mark = out.len();
+        rejection.write(args, out);
+        self.meter.error(&out.as_slice()[mark + 1..]);
+    }
+
+    /// Removes the output from `mark` on if CLIENT REPLY turned replies off.
+    pub fn drop_silenced_reply(&self, mark: usize, out: &mut ReplyBuffer) {
+        if self.session.reply_mode.is_silent() {
+            out.truncate(mark);
+        }
+    }
+
+    /// A cheap command for the local replica of a partition, which may be a follower.
+    #[inline(always)]
+    pub fn local_work<'a>(
+        &'a self,
+        command: DataCommand<'a>,
+        partition: PartitionId,
+        options: CommandOptions,
+    ) -> ClientCommand<'a> {
+        let reads_at_followers = self.session.readonly || !self.redirects(partition);
+        ClientCommand { command, options, map: &self.cached.map, reads_at_followers, needs_estimate: false }
+    }
+
+    /// The port whose routing rules apply to commands for a partition.
+    pub fn port_for(&self, partition: &Partition, writes: bool) -> PortKind {
+        let is_passed_on = self.session.readonly && !writes && matches!(partition.role(), Role::Follower(_));
+        if is_passed_on || !self.redirects(partition.id()) { PortKind::Client } else { PortKind::Cluster }
+    }
+
+    /// Whether this node is a follower for the command's keys, and accepts only reads of them.
+    pub fn is_at_replica(&self, candidate: &Candidate<'_>) -> bool {
+        let (Keys::OnePartition(place), true) = (candidate.keys, self.session.readonly) else { return false };
+        let partition = self.dispatcher.partition(place.partition);
+        self.redirects(partition.id()) && matches!(partition.role(), Role::Follower(_))
+    }
+
+    /// The row by which a script runs. At a replica that is the read-only form, unless the script declares that it
+    /// writes.
+    pub fn script_at_replica(&self, candidate: &Candidate<'_>) -> &'static CommandEntry {
+        let (entry, dispatcher) = (candidate.entry, &self.dispatcher);
+        if !self.is_at_replica(candidate) {
+            return entry;
+        }
+        let flags = read_only_scripts::flags(&dispatcher.node.clients().scripts, entry.spec, candidate.args);
+        if flags.is_some_and(|flags| flags.no_writes || !flags.declared) { entry.read_only_script() } else { entry }
+    }
+}
+
+/// MOVED, if `reply` says that a script has tried to write at a replica. It has changed nothing then. `command` is the
+/// number of the command that the client has sent.
+pub fn redirection(dispatcher: &Dispatcher, command: usize, slot: Slot, reply: &[u8]) -> Option<Rejection> {
+    if !read_only_scripts::has_tried_to_write(reply) || table::named()[command].1.flags.contains(Flags::READONLY) {
+        return None;
+    }
+    let partition = dispatcher.routes.partition_of_slot(slot);
+    let role @ Role::Follower(_) = partition.role() else { return None };
+    Some(dispatcher.router.rejection(Failure::Elsewhere(dispatcher.routes.leader_elsewhere(partition, role)?), slot))
+}

@@ -1,0 +1,163 @@
+//! Transactions that need no round trip of their own: they run under one lock hold, or join the sub-batch of the
+//! commands around them.
+//!
+//! ```text
+//! GET a, MULTI, INCR b, INCR c, EXEC, GET b --> one sub-batch: GET | INCR INCR | GET --> one entry of the log
+//! ```
+//! In a pipeline, each EXEC would otherwise wait for its own replication round. The sub-batch is applied atomically, so
+//! no transaction in it is torn apart. If it is refused as a whole, its pieces are delivered one after the other.
+
+use super::queue::{QueuedWork, Transaction};
+use crate::executor::ClientExecutor;
+use crate::executor::pending::{Piece, ReplyPart, ReplyPlaceholder};
+use larder_dispatch::Dispatcher;
+use larder_dispatch::batch::{Delivery, Failure, RoutedBatch};
+use larder_dispatch::local_check::check_local;
+use larder_dispatch::watched_keys::{Watch, WatchLocation};
+use larder_engine::client::client_memory::ClientMemoryKind;
+use larder_engine::client::monitors;
+use larder_engine::exec::budget::ReplyBudget;
+use larder_engine::exec::cost::{self, OFFLOAD_COST};
+use larder_engine::exec::invocation::{Caller, DataCommand, ReplyLimit};
+use larder_protocol::ReplyBuffer;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+/// Longer transactions are sent by themselves.
+const COMMANDS_MAX: usize = 64;
+const BYTES_MAX: usize = 16 * 1024;
+
+impl ClientExecutor {
+    /// Runs the whole transaction under one lock hold and writes its reply to the output. Returns false, with nothing
+    /// done, if this node may not answer locally or it would take long.
+    pub(super) fn exec_now(&mut self, transaction: &Transaction, watch: &[Watch], out: &mut ReplyBuffer) -> bool {
+        let Some(place) = transaction.place.filter(|_| !transaction.spans && watch.len() <= 1) else { return false };
+        let partition = Arc::clone(self.runner.dispatcher.partition(place.partition));
+        let Some(mut guard) = partition.enter() else { return false };
+        let work = QueuedWork { transaction, options: self.runner.options(), map: &self.runner.cached.map };
+        if !matches!(check_local(&mut guard, &partition, &work, self.runner.cached.now.boot_ns), Ok(..=OFFLOAD_COST)) {
+            return false;
+        }
+        match watch.first().map(|watch| &watch.location) {
+            None => {}
+            Some(WatchLocation::Local(watched)) if !watched.is_dirty(&guard, self.runner.cached.now.wall()) => {}
+            Some(WatchLocation::Remote(..)) => return false,
+            Some(WatchLocation::Local(_) | WatchLocation::Lost) => {
+                out.null_array();
+                return true;
+            }
+        }
+        let start = out.len();
+        out.array_header(transaction.entries.len());
+        let mut budget = ReplyBudget::new(guard.reply_bytes_max());
+        for (queued, args) in transaction.iter() {
+            let (entry, spec, seed) = (queued.entry, queued.spec(self.runner.session.port), self.runner.rng.next_u64());
+            self.runner.meter.begin(entry);
+            let Some(handler) = spec.handler.data() else { continue };
+            let mark = out.len();
+            let limit = match transaction.writes {
+                true => ReplyLimit::Fail(budget.bytes_for(spec, handler.1)),
+                false => ReplyLimit::Abandon(cost::REPLY_BYTES_MAX.saturating_sub(mark - start)),
+            };
+            let command = DataCommand { spec, handler, args, key_hash: None };
+            let invocation = self.runner.invocation(
+                Caller::Connection { may_restart_offloaded: false },
+                self.runner.options(),
+                seed,
+            );
+            let execution = guard.execute(command, invocation, limit, Some(&self.runner.dispatcher.stats.timing), out);
+            budget.spend(out.len() - mark);
+            if entry.spec.runs_scripts {
+                // No client ran MONITOR when the batch began.
+                drop(monitors::take_calls());
+            }
+            if execution.is_abandoned {
+                out.truncate(start);
+                return false;
+            }
+            self.runner.log_timed_command(execution.slow_us, entry, args, out.len() - mark);
+            self.runner.meter.add(execution.outcome);
+            if execution.outcome.failed {
+                self.runner.meter.answered(entry.index, &out.as_slice()[mark..]);
+            }
+        }
+        true
+    }
+
+    /// Whether the queued transaction can join a sub-batch with other commands.
+    fn may_pipeline(&self, transaction: &Transaction) -> bool {
+        transaction.is_plain()
+            && transaction.len() <= COMMANDS_MAX
+            && transaction.bytes() <= BYTES_MAX
+            && self.watches.all.is_empty()
+            && self.runner.session.tracked.is_none()
+            && self.runner.session.reply_mode.is_on()
+            && !self.runner.logging.each
+            && self.check_queued(transaction).is_ok()
+    }
+
+    /// EXEC: runs the transaction at once if this node may answer locally, or else adds it to the sub-batch. Returns
+    /// false, with nothing done, if it must be sent on its own.
+    pub(crate) fn exec_pipelined(&mut self, out: &mut ReplyBuffer) -> bool {
+        let Some(transaction) = self.transaction.take() else { return false };
+        let place = transaction.place.filter(|_| self.may_pipeline(&transaction));
+        let Some(place) = place else {
+            self.transaction = Some(transaction);
+            return false;
+        };
+        let partition = place.partition;
+        if transaction.writes {
+            self.runner.written.mark(partition);
+        }
+        if self.outstanding.pending.has(partition) || !self.exec_now(&transaction, &[], out) {
+            let options = self.runner.options();
+            let mut part = ReplyPart::First(transaction.len());
+            for (entry, args) in transaction.commands() {
+                self.outstanding.pending.push(partition, (place.slot, entry, args), options, out, part);
+                part = ReplyPart::Next;
+            }
+        }
+        self.runner.session.client.memory.set(ClientMemoryKind::Queued, 0);
+        self.runner.session.client.multi.store(0, Ordering::Relaxed);
+        self.runner.session.caching = None;
+        true
+    }
+}
+
+/// Whether a sub-batch with transactions was refused because not all of it could be executed.
+pub(crate) fn is_divisible(delivered: &Delivery) -> bool {
+    matches!(
+        delivered,
+        Delivery::Failed(
+            Failure::OutOfMemory
+                | Failure::DiskFull
+                | Failure::TooFewReplicas
+                | Failure::KeysSpread
+                | Failure::KeysMoved
+        )
+    )
+}
+
+/// Delivers the pieces of a refused sub-batch one by one, and points its reply placeholders at their outcomes.
+pub(crate) async fn deliver_pieces(
+    dispatcher: &Dispatcher,
+    (sub_batch, routed): (usize, &RoutedBatch),
+    pieces: &[Piece],
+    placeholders: &mut [ReplyPlaceholder],
+    delivered: &mut Vec<Delivery>,
+) {
+    let first = delivered.len();
+    for placeholder in placeholders.iter_mut().filter(|placeholder| placeholder.sub_batch == sub_batch) {
+        let at = pieces.partition_point(|piece| piece.index <= placeholder.index) - 1;
+        (placeholder.sub_batch, placeholder.index) = (first + at, placeholder.index - pieces[at].index);
+    }
+    let ends = pieces.iter().skip(1).map(|next| next.byte).chain([routed.batch.bytes.len()]);
+    for (piece, end) in pieces.iter().zip(ends) {
+        let Some(part) = routed.with_commands(&routed.partition, routed.batch.bytes.slice(piece.byte..end)) else {
+            delivered.push(Delivery::Failed(Failure::Uncertain));
+            continue;
+        };
+        let piece = RoutedBatch { whole: piece.whole, ..part };
+        delivered.extend(dispatcher.coordinator.deliver_independent(&[piece], dispatcher.now()).await);
+    }
+}
