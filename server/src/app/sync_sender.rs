@@ -84,7 +84,8 @@ async fn make(server: Server, path: &Path, databases: u64, keys: &SentKeys) -> R
             SentKeys::All | SentKeys::None => true,
         };
         let warn = |warning| tracing::warn!("SYNC: {warning}");
-        dump_keys(&mut client, &mut file, databases, wanted, |_, _| {}, warn).await.map_err(|(_, reason)| reason)?;
+        let sizes = client.sizes(databases).await.map_err(|(_, reason)| reason)?;
+        dump_keys(&mut client, &mut file, sizes, wanted, |_, _| {}, warn).await.map_err(|(_, reason)| reason)?;
     }
     file.finish().map_err(|error| error.to_string())
 }

@@ -140,7 +140,7 @@ impl ClusterClient {
 
     /// The non-empty databases among the first `databases`, with their key counts. INFO would omit partitions whose
     /// leaders are slow to answer.
-    pub(super) async fn sizes(&mut self, databases: u64) -> Result<Vec<(u64, u64)>, BackupError> {
+    pub async fn sizes(&mut self, databases: u64) -> Result<Vec<(u64, u64)>, BackupError> {
         let mut sizes = Vec::new();
         for database in 0..databases {
             self.select(database).await?;

@@ -45,18 +45,17 @@ pub(in crate::app) fn check_databases(hidden: impl Iterator<Item = u16>, databas
     }
 }
 
-/// Writes the `wanted` keys of the first `databases` databases, each once, and returns their number. `progress` is
+/// Writes the `wanted` keys of the databases in `sizes`, each once, and returns their number. `progress` is
 /// called with the keys written and the keys that there were at the beginning. `warn` is called if they are not read
 /// from a snapshot, or if some are omitted.
 pub(in crate::app) async fn dump_keys(
     client: &mut ClusterClient,
     file: &mut FileWriter,
-    databases: u64,
+    sizes: Vec<(u64, u64)>,
     wanted: impl Fn(&[u8]) -> bool,
     progress: impl Fn(u64, u64),
     warn: impl FnOnce(String),
 ) -> Result<u64, BackupError> {
-    let sizes = client.sizes(databases).await?;
     let total = sizes.iter().map(|(_, keys)| keys).sum();
     match dump_snapshot(client, file, &wanted, |written| progress(written, total)).await? {
         Ok((written, warning)) => {
@@ -92,7 +91,7 @@ pub(in crate::app) async fn dump_keys(
 }
 
 /// The warning that a server has refused a snapshot.
-pub(in crate::app) fn no_snapshot(reason: &str) -> String {
+fn no_snapshot(reason: &str) -> String {
     format!("keys are read one by one, so the file may have parts of concurrent transactions ({reason})")
 }
 

@@ -17,11 +17,10 @@ mod snapshot;
 
 pub(super) use archive::Archive;
 pub(super) use client::ClusterClient;
-pub(super) use dump::{check_databases, dump_keys, dump_libraries, no_snapshot};
+pub(super) use dump::{check_databases, dump_keys, dump_libraries};
 pub(super) use load::{count_missing, load};
 pub(super) use manifest::Manifest;
 pub(super) use preflight::{Existing, check_target};
-pub(super) use snapshot::dump_snapshot;
 
 /// An exit code and an error message.
 type BackupError = (super::Failure, String);

@@ -64,7 +64,8 @@ async fn write(remote: &mut Remote, path: &Path, progress: &Progress) -> Outcome
     manifest.write(&mut file).map_err(unwritten)?;
     let libraries = dump_libraries(&mut client, &mut file).await?;
     let show = |keys, total| progress.show_bar("backing up", (keys, total), format_args!("{keys} keys"));
-    let keys = dump_keys(&mut client, &mut file, databases, |_| true, show, report_warning).await?;
+    let sizes = client.sizes(databases).await?;
+    let keys = dump_keys(&mut client, &mut file, sizes, |_| true, show, report_warning).await?;
     file.finish().map_err(unwritten)?;
     progress.end();
     let (users, settings) = (manifest.users.len(), manifest.settings.len());

@@ -1,10 +1,10 @@
 //! `larder export`: writes all items to a file that redis-server loads.
 
-use super::super::backup::{ClusterClient, dump_snapshot, no_snapshot};
-use super::super::{Failure, Outcome, failed, say};
 use super::import::report_warning;
-use super::remote_keys::{DumpedKey, Source};
+use super::remote_keys::Source;
 use super::{Progress, Remote};
+use crate::app::backup::{ClusterClient, dump_keys};
+use crate::app::{Failure, Outcome, failed, say};
 use clap::ArgMatches;
 use larder_rdb::file_writer::{FileWriter, TargetServer};
 use larder_rdb::module;
@@ -38,7 +38,7 @@ struct ExportSummary {
     warnings: Vec<&'static str>,
 }
 
-/// Writes all data of `source` to a file, from a snapshot if `client` gets one. `on_progress` is called with the keys
+/// Writes all data of `source` to a file. `on_progress` is called with the keys
 /// written and the total.
 async fn write_file(
     source: &mut Source,
@@ -52,30 +52,7 @@ async fn write_file(
     for code in source.libraries().await {
         writer.library(&code).map_err(explained)?;
     }
-    let mut databases = source.databases().await?;
-    let total: u64 = databases.iter().map(|(_, keys)| keys).sum();
-    let mut keys = 0;
-    match dump_snapshot(client, &mut writer, |_| true, |keys| on_progress(keys, total)).await? {
-        Ok((written, warning)) => {
-            (keys, databases) = (written, Vec::new());
-            warning.into_iter().for_each(report_warning);
-        }
-        Err(reason) => report_warning(no_snapshot(&reason)),
-    }
-    for (database, _) in databases {
-        source.select(database).await?;
-        writer.database(database).map_err(explained)?;
-        let mut more = true;
-        while more {
-            let items;
-            (items, more) = source.next().await?;
-            for DumpedKey { key, deadline_ms, payload } in items {
-                writer.item(&key, deadline_ms, &payload).map_err(explained)?;
-                keys += 1;
-            }
-            on_progress(keys, total);
-        }
-    }
+    let keys = dump_keys(client, &mut writer, source.databases().await?, |_| true, on_progress, report_warning).await?;
     let warnings = [
         (
             writer.has_timed_fields(),

@@ -1,4 +1,4 @@
-//! Reads the keys of a running server, for `larder import` and `larder export`.
+//! Reads the keys of a running server, for `larder import`.
 
 use super::super::replies::{SCAN_COUNT, scan_page};
 use super::super::takeover::{Server, info};
