@@ -104,6 +104,15 @@ fn escaped(text: &str, is_kept: fn(char) -> bool) -> Cow<'_, str> {
     Cow::Owned(shown)
 }
 
+/// A path as text without control characters, quoted for a shell where it needs that.
+pub fn shown(path: &std::path::Path) -> String {
+    let bytes = path.as_os_str().as_encoded_bytes();
+    match bytes.iter().all(|byte| byte.is_ascii_alphanumeric() || b"/._-+:@,".contains(byte)) {
+        true => bytes.escape_ascii().to_string(),
+        false => format!("$'{}'", bytes.escape_ascii()),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,10 +1,11 @@
 //! The addresses where a node listens, and those that it advertises.
 
-use super::{Failure, failed, misconfigured, socket_only};
+use super::socket_only;
 use larder_base::topology::{HostPort, PEER_PORT_OFFSET};
 use larder_cluster::membership::own_address::Listening;
 use larder_config::{SettingName, Settings, parse_host_port, setting};
 use larder_frontend::net;
+use larder_tools::{Failure, failed, misconfigured};
 use parking_lot::Mutex;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs};

@@ -1,30 +1,9 @@
 //! The command line.
 
 use super::dev;
-use super::operator::{address, postgres};
-use clap::builder::PossibleValue;
-use clap::{Arg, ArgAction, Command, value_parser};
-use larder_config::{parse_bytes, serve_flags};
-
-const EXIT_CODES: &str = "Exit codes:
-  0  done
-  1  refused, or failed; the reason is on standard error
-  2  wrong command line or configuration
-  3  the node cannot be reached
-  4  status: the cluster is unhealthy (a partition without a leader, a node that is not ready, unreachable or in trouble)
-     plan: the nodes lack the memory for the change
-     check: a replica differs, or could not be checked
-  5  serve: a panic has ended the node";
-
-const REMOVAL: &str = "A node that still answers is not removed: drain it, or stop it first.
-
-If a majority of the nodes is lost for good, the others have no quorum and can decide nothing, removals included.
-Check the lost machines first: nodes that are merely unreachable from here would be shut out for ever,
-along with any data that only they hold. Then run, against a surviving node:
-  larder remove --force-quorum LOST --node SURVIVOR
-and remove each further lost node without --force-quorum.
-
-";
+use clap::{Arg, Command, value_parser};
+use larder_config::serve_flags;
+use larder_tools::cli::EXIT_CODES;
 
 const STARTING: &str = "To try it out:
   larder dev                                   three nodes on this machine
@@ -46,33 +25,7 @@ pub(super) fn command() -> Command {
         .after_help(format!("{STARTING}\n\n{EXIT_CODES}"))
         .subcommand(serve())
         .subcommand(dev::command())
-        .subcommand(status())
-        .subcommand(events())
-        .subcommand(
-            operator("acknowledge").about("Acknowledge possible losses of writes, which ends their warning and alert"),
-        )
-        .subcommand(
-            operator("top")
-                .arg(address::positional())
-                .about("Show the cluster's hot keys, big keys, and memory use by key prefix"),
-        )
-        .subcommand(
-            operator("health")
-                .arg(address::positional())
-                .about("Check that one node answers, regardless of the others: for liveness probes"),
-        )
-        .subcommand(check())
-        .subcommand(drain())
-        .subcommand(plan())
-        .subcommand(affinity())
-        .subcommand(keys())
-        .subcommand(import())
-        .subcommand(export())
-        .subcommand(backup())
-        .subcommand(restore())
-        .subcommand(follow())
-        .subcommand(upgrade())
-        .subcommand(remove())
+        .subcommands(larder_tools::cli::subcommands())
         .subcommand(unlock())
         .subcommand(
             Command::new("completions")
@@ -105,174 +58,6 @@ fn serve() -> Command {
         .args(serve_flags())
 }
 
-fn status() -> Command {
-    operator("status")
-        .arg(address::positional())
-        .about("Show a cluster's health, its keys, memory and load by node, and rebalancing progress")
-        .arg(flag("verbose", "Also show the epoch, the feature level, versions and all addresses").short('v'))
-        .arg(flag("watch", "Refresh each second until Ctrl-C; with --json, print one line each time"))
-}
-
-fn events() -> Command {
-    operator("events")
-        .arg(address::positional())
-        .about("Show a cluster's latest events: joins, failovers, rebalancing, checkpoints and changed settings")
-        .arg(flag("follow", "Print new events until Ctrl-C; with --json, one event a line").short('f'))
-}
-
-fn check() -> Command {
-    operator("check")
-        .arg(address::positional())
-        .about("Compare the replicas of every partition while clients work, and name those that differ")
-        .arg(flag("repair", "Resync the replicas that differ from the majority"))
-}
-
-fn drain() -> Command {
-    operator("drain")
-        .about("Move all replicas off a node, and wait until it may be stopped")
-        .after_help("Ctrl-C only ends the wait. --cancel keeps the node, and data is rebalanced back to it.")
-        .arg(node_argument())
-        .arg(flag("cancel", "Cancel a drain in progress"))
-}
-
-fn plan() -> Command {
-    operator("plan")
-        .about("Preview the rebalancing for a join or drain: data moved, duration, and whether it fits in memory")
-        .arg(Arg::new("CHANGE").required(true).value_parser([
-            PossibleValue::new("join").help("A node joins, described by --maxmemory and --zone"),
-            PossibleValue::new("drain").help("The NODE is drained"),
-        ]))
-        .arg(node_argument().required(false).required_if_eq("CHANGE", "drain"))
-        .arg(
-            Arg::new("maxmemory")
-                .long("maxmemory")
-                .value_name("BYTES")
-                .value_parser(|text: &str| match parse_bytes(text) {
-                    Some(_) => Ok(text.to_owned()),
-                    None => Err("give a number of bytes, such as 800mb or 8gb"),
-                })
-                .help("Memory limit of the node that joins [default: that of the last one]"),
-        )
-        .arg(Arg::new("zone").long("zone").value_name("NAME").help("Zone of the node that joins"))
-}
-
-fn affinity() -> Command {
-    operator("affinity")
-        .about("List, add or drop the rules that keep related keys in one partition")
-        .arg(Arg::new("ACTION").default_value("list").value_parser([
-            PossibleValue::new("list").help("Show each rule with its keys, its memory and its reason"),
-            PossibleValue::new("add").help("Put the keys of the patterns into a group"),
-            PossibleValue::new("drop").help("Drop the rules with these patterns; they are not learned again for a day"),
-        ]))
-        .arg(
-            Arg::new("PATTERN")
-                .num_args(1..)
-                .required_if_eq_any([("ACTION", "add"), ("ACTION", "drop")])
-                .help("A key, or a prefix followed by *, such as 'bull:mail:*'"),
-        )
-        .arg(
-            Arg::new("group")
-                .long("group")
-                .value_name("NAME")
-                .help("The group to add to; by default it is named after the first pattern"),
-        )
-}
-
-fn keys() -> Command {
-    operator("keys").about("Merge all keys into one partition, or split them again over all nodes").arg(
-        Arg::new("PLACE").required(true).value_parser([
-            PossibleValue::new("auto")
-                .help("Merge them when commands or load call for it, if there are no more nodes than replicas"),
-            PossibleValue::new("together").help("Merge them now"),
-            PossibleValue::new("spread")
-                .help("Spread them over all nodes; commands on several partitions work, but are slower"),
-        ]),
-    )
-}
-
-fn import() -> Command {
-    operator("import")
-        .about("Import data from Redis or Valkey: an RDB file, an AOF, or a running server")
-        .arg(
-            Arg::new("SOURCE").required_unless_present("finish").help(
-                "The file, an appendonlydir, or redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE]; rediss:// for TLS",
-            ),
-        )
-        .arg(flag("replace", "Replace keys that exist; otherwise they stay as they are"))
-        .arg(flag(
-            "fast",
-            "Import in half the time at the cost of other clients' latency, for a cluster that is not in use yet",
-        ))
-        .arg(flag(
-            "follow",
-            "Then replicate the server's writes until Ctrl-C. With --replace, all data in the cluster is \
-             deleted first",
-        ))
-        .arg(
-            Arg::new("master-name")
-                .long("master-name")
-                .value_name("NAME")
-                .help("Which primary to take, if SOURCE is a Sentinel that monitors several"),
-        )
-        .arg(
-            flag("finish", "Import nothing, but restore the TTLs that a killed import has left on hold")
-                .conflicts_with_all(["SOURCE", "follow", "replace"]),
-        )
-}
-
-fn export() -> Command {
-    operator("export")
-        .about("Write all data to an RDB file, which redis-server and valkey-server load")
-        .arg(Arg::new("FILE").required(true).help("The file to write; an existing file is replaced at the end"))
-        .arg(flag("valkey", "Write Valkey 9's format, which Valkey needs if hash fields have TTLs"))
-}
-
-fn follow() -> Command {
-    postgres::arguments(operator("follow")).about("Invalidate the tags of the rows that change in a Postgres database")
-}
-
-fn upgrade() -> Command {
-    operator("upgrade")
-        .arg(address::positional())
-        .about("Show the progress of a rolling upgrade, or finish it")
-        .arg(flag("finish", "Enable this version's new features; nodes of older versions are refused from then on"))
-}
-
-fn remove() -> Command {
-    operator("remove")
-        .about("Remove a node that is dead and will stay stopped")
-        .after_help(format!("{REMOVAL}{EXIT_CODES}"))
-        .arg(node_argument())
-        .arg(flag(
-            "force-quorum",
-            "Remove even if the metadata group has lost its quorum; state that only the lost nodes had is gone",
-        ))
-}
-
-fn backup() -> Command {
-    operator("backup")
-        .about("Back up all keys, functions, users and cluster settings to one file, while the cluster serves clients")
-        .arg(
-            Arg::new("FILE")
-                .required(true)
-                .help("The file to write, or - for standard output; an existing file is replaced at the end"),
-        )
-        .arg(flag("verify", "Read and check FILE (- for standard input) instead of writing it; needs no cluster"))
-}
-
-fn restore() -> Command {
-    operator("restore")
-        .about("Load a backup, or the checkpoint of a node, into an empty cluster of any size")
-        .arg(
-            Arg::new("FILE")
-                .required(true)
-                .help("A file of larder backup, or a node's items.saved; - for standard input"),
-        )
-        .arg(flag("flush", "Delete all keys and functions of the cluster first").conflicts_with("merge"))
-        .arg(flag("merge", "Keep the cluster's keys and functions, except those that the file has, too"))
-        .arg(flag("skip-users", "Leave the cluster's users as they are"))
-}
-
 fn unlock() -> Command {
     Command::new("unlock")
         .about("Create a user with all permissions, when no administrator can log in")
@@ -288,36 +73,7 @@ fn unlock() -> Command {
                 .value_parser(value_parser!(std::path::PathBuf))
                 .help("The node's data directory"),
         )
-        .arg(flag("json", "Print JSON"))
-}
-
-fn operator(name: &'static str) -> Command {
-    Command::new(name)
-        .after_help(EXIT_CODES)
-        .disable_help_flag(true)
-        .args(address::flags())
-        .args([
-            flag("tls", "Connect over TLS"),
-            file("cacert", "CA certificates that verify the server (PEM), without checking host names; implies --tls"),
-            file("cert", "Client certificate (PEM)").requires("key"),
-            file("key", "Its private key (PEM)").requires("cert"),
-        ])
-        .arg(flag("json", "Print JSON"))
-        .arg(Arg::new("help").long("help").action(ArgAction::Help).help("Print help; so does -h without a host"))
-}
-
-fn flag(name: &'static str, help: &'static str) -> Arg {
-    Arg::new(name).long(name).action(ArgAction::SetTrue).help(help)
-}
-
-fn file(name: &'static str, help: &'static str) -> Arg {
-    Arg::new(name).long(name).value_name("FILE").value_parser(value_parser!(std::path::PathBuf)).help(help)
-}
-
-fn node_argument() -> Arg {
-    Arg::new("NODE")
-        .required(true)
-        .help("The number of the node in larder status, its id, a unique prefix of the id, its address (HOST:PORT), or its host or port alone")
+        .arg(larder_tools::cli::flag("json", "Print JSON"))
 }
 
 #[cfg(test)]

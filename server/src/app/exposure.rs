@@ -5,10 +5,10 @@
 //! port follows protected mode.
 
 use super::addresses::{self, AdvertisedAddresses, BoundSockets};
-use super::{Outcome, failed};
 use larder_cluster::persistence::unloaded::DEFAULT_DIRECTORY;
 use larder_commands::server::acl::user_lines;
 use larder_config::{SettingName, Settings, replace_file, setting};
+use larder_tools::{Outcome, failed};
 use std::net::TcpListener;
 use std::path::Path;
 

@@ -1,10 +1,11 @@
 //! `larder completions` and `larder manual`: shell completions and man pages, generated from the command line's
 //! definition.
 
-use super::{Outcome, cli, failed, say};
+use super::cli;
 use clap::{ArgMatches, Command};
 use clap_complete::Shell;
 use clap_mangen::Man;
+use larder_tools::{Outcome, failed, say};
 use std::path::{Path, PathBuf};
 
 /// Prints the completions for a shell.

@@ -1,9 +1,9 @@
 //! The panic hook of a node, and its record of the panics that have ended it (decision 0049).
 
-use super::Failure;
 use larder_base::clock::{self, UnixMs};
 use larder_base::panics::{self, Applying, LogCommand};
 use larder_keyspace::containment::origin_of;
+use larder_tools::Failure;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::backtrace::Backtrace;

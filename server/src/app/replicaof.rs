@@ -5,13 +5,15 @@
 //! start performs it.
 
 use super::node::Node;
-use super::takeover::{ADVICE, Evictions, HOLDING, Hold, Origin, Phase, RELEASING, Server, SourceFollower, Status};
 use larder_base::random::secure_hex;
 use larder_client::{Address, Options, Tls};
 use larder_config::{Settings, setting};
 use larder_engine::node::{FollowState, NodePort, ReplicationSource};
 use larder_engine::pubsub::subscriptions::Topic;
 use larder_telemetry::Stats;
+use larder_tools::import::{
+    ADVICE, Evictions, HOLDING, Hold, Origin, Phase, RELEASING, Server, SourceFollower, Status,
+};
 use parking_lot::Mutex;
 use std::fs;
 use std::path::PathBuf;

@@ -14,8 +14,8 @@ use super::signals::StopSignals;
 use super::stop::StopSwitch;
 use super::waiting::{self, WaitingNode};
 use super::{
-    Outcome, console, descriptors, failed, huge_pages, misconfigured, overview, panics, resources, rest, secret,
-    sentinel, shutdown, start_settings, system, unix_socket, wiring,
+    console, descriptors, huge_pages, overview, panics, resources, rest, secret, sentinel, shutdown, start_settings,
+    system, unix_socket, wiring,
 };
 use clap::ArgMatches;
 use futures::future::BoxFuture;
@@ -41,6 +41,7 @@ use larder_telemetry::{
     ClusterPage, CommandRequest, HttpConnection, HttpRequest, HttpResponse, Probe, Refusal, Stats, init_logs,
     serve_http,
 };
+use larder_tools::{Outcome, failed, misconfigured};
 use rustls::ServerConfig;
 use std::net::TcpListener as StdListener;
 use std::path::Path;
@@ -291,7 +292,9 @@ fn announce(settings: &Settings, bound: &BoundSockets) {
         tracing::warn!(bytes = maxmemory, "maxmemory is less than a megabyte: without a unit it counts bytes");
     }
     if PORTS.iter().any(|name| settings.was_picked(*name)) {
-        super::say(format_args!("client port {client}, cluster port {cluster}, peer port {peer}, HTTP port {http}"));
+        larder_tools::say(format_args!(
+            "client port {client}, cluster port {cluster}, peer port {peer}, HTTP port {http}"
+        ));
     }
 }
 

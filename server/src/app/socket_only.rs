@@ -2,8 +2,8 @@
 //! node opens no TCP port that was not asked for. Without a peer port, it is a cluster of one.
 
 use super::addresses::{self, BoundSockets};
-use super::{Failure, failed, misconfigured};
 use larder_config::{Settings, default_of, setting};
+use larder_tools::{Failure, failed, misconfigured};
 use std::net::Ipv4Addr;
 
 /// Settings that make sense only if clients and other nodes can connect over TCP.

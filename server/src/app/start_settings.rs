@@ -1,10 +1,10 @@
 //! Reads the settings of `larder serve` from its flags, its file and standard input.
 
-use super::{Failure, misconfigured};
 use clap::ArgMatches;
 use larder_commands::server::acl::user_lines;
 use larder_config::{INPUT, Settings, decode_text, explicit, setting};
 use larder_engine::spec::renames;
+use larder_tools::{Failure, misconfigured};
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};

@@ -1,9 +1,7 @@
 //! SYNC: writes an RDB file of the whole cluster, or of some slots, and sends it to a client.
 
-use super::backup::{ClusterClient, check_databases, dump_keys, dump_libraries};
 use super::node::Node;
 use super::replicaof::own_server;
-use super::takeover::Server;
 use bytes::Bytes;
 use larder_base::random::secure_hex;
 use larder_config::setting;
@@ -11,6 +9,8 @@ use larder_engine::client::session::Client;
 use larder_engine::node::SentKeys;
 use larder_protocol::slot_of;
 use larder_rdb::file_writer::{FileWriter, TargetServer};
+use larder_tools::backup::{ClusterClient, check_databases, dump_keys, dump_libraries};
+use larder_tools::import::Server;
 use std::fs::{self, File};
 use std::io::Read;
 use std::path::{Path, PathBuf};

@@ -1,8 +1,8 @@
 //! The file of the Unix socket: its place, its permissions, and its removal.
 
-use super::{Failure, failed, misconfigured};
 use larder_config::{Settings, setting};
 use larder_frontend::net::{BACKLOG, Listener};
+use larder_tools::{Failure, failed, misconfigured};
 use socket2::{Domain, SockAddr, Socket, Type};
 use std::fs::{self, File, Permissions, TryLockError};
 use std::io::{self, ErrorKind};

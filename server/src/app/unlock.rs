@@ -8,7 +8,6 @@
 //! secret: the request holds only the password's digest, and only the terminal shows the password.
 
 use super::node::Node;
-use super::{Failure, Outcome, failed, say};
 use clap::ArgMatches;
 use larder_base::clock;
 use larder_commands::server::acl::administrators;
@@ -16,6 +15,7 @@ use larder_commands::server::acl::genpass::random;
 use larder_config::setting;
 use larder_engine::acl::user::digest;
 use larder_engine::node::NodePort;
+use larder_tools::{Failure, Outcome, failed, say};
 use rustix::fs::{FlockOperation, OFlags, flock};
 use serde::{Deserialize, Serialize};
 use serde_json::json;

@@ -2,6 +2,7 @@
 //! log and in `larder status`, with the command that loads it.
 
 use larder_base::clock;
+use larder_base::text::shown;
 use larder_base::topology::HostPort;
 use larder_config::{Settings, setting};
 use larder_persist::checkpoint::{FILE_NAME, is_checkpoint};
@@ -147,15 +148,6 @@ impl UnloadedData {
 /// Whether a data directory has a checkpoint or a write-ahead log.
 pub fn has_data(data_dir: &Path) -> bool {
     data_dir.join(FILE_NAME).exists() || segments(data_dir).is_ok_and(|log| !log.is_empty())
-}
-
-/// A path as text without control characters, quoted for a shell where it needs that.
-pub fn shown(path: &Path) -> String {
-    let bytes = path.as_os_str().as_encoded_bytes();
-    match bytes.iter().all(|byte| byte.is_ascii_alphanumeric() || b"/._-+:@,".contains(byte)) {
-        true => bytes.escape_ascii().to_string(),
-        false => format!("$'{}'", bytes.escape_ascii()),
-    }
 }
 
 fn name_of(path: &Path) -> String {

@@ -4,10 +4,11 @@ mod layout;
 
 pub(super) use self::layout::command;
 
-use self::layout::{Layout, Ports};
-use super::{Failure, Outcome, failed, misconfigured, say, serve};
+use super::serve;
 use clap::ArgMatches;
 use larder_config::setting;
+use larder_tools::{Failure, Outcome, failed, misconfigured, say};
+use layout::{Layout, Ports};
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpStream};

@@ -8,12 +8,12 @@ mod monitor;
 pub(super) use monitor::start;
 
 use super::node::Node;
-use super::{Failure, failed, misconfigured};
 use larder_base::clock;
 use larder_config::{Settings, setting};
 use larder_engine::client::session::{Client, HandoffMode, PortKind};
 use larder_engine::sentinel::HANDOFF_MS_MAX;
 use larder_frontend::net::{self, Certificates, Listener};
+use larder_tools::{Failure, failed, misconfigured};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;

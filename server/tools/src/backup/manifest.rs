@@ -1,0 +1,148 @@
+//! The manifest of a backup: users and cluster settings. It is JSON in the first auxiliary field of the RDB file, which
+//! Redis skips.
+
+use super::BackupError;
+use super::client::ClusterClient;
+use crate::failed;
+use larder_base::clock;
+use larder_base::text::Text;
+use larder_commands::cluster::larder::Status;
+use larder_config::{Change, SETTINGS, Setting};
+use larder_rdb::file_writer::{FileWriter, first_aux_field};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::io::{self, Read};
+
+const FIELD: &[u8] = b"larder-backup";
+/// Incremented when an older version would restore a backup incorrectly.
+const FORMAT: u32 = 1;
+/// The rules of all users take 4 MiB at most, and JSON needs up to six bytes for one.
+const BYTES_MAX: u64 = 32 << 20;
+/// The user `default` that has never been changed. It is left out, so that a restore does not remove a cluster's
+/// password.
+const UNCHANGED_DEFAULT: (&[u8], &[u8]) = (b"default", b"on nopass sanitize-payload ~* &* +@all");
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Manifest {
+    format: u32,
+    /// The version of the program that wrote it, and when that began.
+    version: String,
+    created_ms: u64,
+    /// The rules of each user, as ACL LIST shows them.
+    pub users: BTreeMap<Text, Text>,
+    /// The cluster-wide settings that differ from their defaults.
+    pub settings: BTreeMap<String, String>,
+    /// Whether an operator had run `larder keys spread`.
+    pub keys_stay_spread: bool,
+    #[serde(rename = "keys_together")]
+    pub keys_merged: bool,
+}
+
+/// The names of the users that a restore has changed or kept, escaped.
+#[derive(Debug, Default)]
+pub struct RestoredUsers {
+    /// They existed with other rules or passwords.
+    pub replaced: Vec<String>,
+    /// The backup does not have them.
+    pub kept: Vec<String>,
+}
+
+fn is_cluster_wide(setting: &Setting) -> bool {
+    setting.change == Change::Shared
+}
+
+impl Manifest {
+    /// Reads the manifest from the cluster that reported `status`.
+    pub async fn of_cluster(client: &mut ClusterClient, status: &Status) -> Result<Self, BackupError> {
+        let mut settings = BTreeMap::new();
+        for setting in SETTINGS.iter().filter(|setting| is_cluster_wide(setting)) {
+            // CONFIG GET shows a policy even if none was chosen.
+            let value = match setting.name {
+                name @ "maxmemory-policy" => status.settings.values.get(name).cloned().unwrap_or_default(),
+                name => client.setting(name).await?,
+            };
+            if value != setting.default {
+                settings.insert(setting.name.to_owned(), value);
+            }
+        }
+        Ok(Self {
+            format: FORMAT,
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            created_ms: clock::unix_ms(),
+            users: users(client).await?,
+            settings,
+            keys_stay_spread: status.stay_spread,
+            keys_merged: status.merged,
+        })
+    }
+
+    /// Must be the first thing that is written to `file`.
+    pub fn write(&self, file: &mut FileWriter) -> io::Result<()> {
+        file.aux_field(FIELD, &serde_json::to_vec(self)?)
+    }
+
+    /// Reads it from the beginning of an RDB file. `None` if the file is no backup.
+    pub fn read(file: impl Read) -> Result<Option<Self>, String> {
+        let mut head = Vec::new();
+        file.take(BYTES_MAX).read_to_end(&mut head).map_err(|error| error.to_string())?;
+        let Some(json) = first_aux_field(&head, FIELD) else { return Ok(None) };
+        let manifest: Self = serde_json::from_slice(&json).map_err(|error| format!("it is damaged: {error}"))?;
+        let is_known = |name: &String| SETTINGS.iter().any(|setting| setting.name == name && is_cluster_wide(setting));
+        if manifest.format != FORMAT || !manifest.settings.keys().all(is_known) {
+            let version = manifest.version.escape_debug();
+            return Err(format!("it was written by Larder {version}, and needs that version or a later one"));
+        }
+        Ok(Some(manifest))
+    }
+
+    pub async fn restore_settings(&self, client: &mut ClusterClient) -> Result<(), BackupError> {
+        for (name, value) in &self.settings {
+            client.call(&[b"CONFIG", b"SET", name.as_bytes(), value.as_bytes()]).await?;
+        }
+        if self.keys_stay_spread {
+            client.call(&[b"LARDER", b"KEYS", b"SPREAD"]).await?;
+        }
+        Ok(())
+    }
+
+    /// The last step of a restore. The connection's own user comes last of all, since it may lose its permissions.
+    pub async fn restore_users(&self, client: &mut ClusterClient) -> Result<RestoredUsers, BackupError> {
+        if self.users.is_empty() {
+            return Ok(RestoredUsers::default());
+        }
+        let (existing, me) = (users(client).await?, own_user(client).await?);
+        let shown = |name: &Text| name.0.escape_ascii().to_string();
+        let kept = existing.keys().filter(|name| !self.users.contains_key(name)).map(shown).collect();
+        let mut changed: Vec<_> = self.users.iter().filter(|(name, rules)| existing.get(name) != Some(rules)).collect();
+        changed.sort_by_key(|(name, _)| name.0 == me);
+        let mut replaced = Vec::new();
+        for (name, rules) in changed {
+            let mut command = vec![&b"ACL"[..], b"SETUSER", &name.0, b"reset"];
+            command.extend(rules.0.split(|byte| *byte == b' ').filter(|rule| !rule.is_empty()));
+            let reply = client.try_call(&command).await?;
+            reply.map_err(|reason| failed(format!("user {}: {reason}", shown(name))))?;
+            replaced.extend((existing.contains_key(name) || name.0 == UNCHANGED_DEFAULT.0).then(|| shown(name)));
+        }
+        Ok(RestoredUsers { replaced, kept })
+    }
+}
+
+pub(super) async fn own_user(client: &mut ClusterClient) -> Result<Vec<u8>, BackupError> {
+    Ok(client.call(&[b"ACL", b"WHOAMI"]).await?.as_bytes().map(|name| name.to_vec()).unwrap_or_default())
+}
+
+async fn users(client: &mut ClusterClient) -> Result<BTreeMap<Text, Text>, BackupError> {
+    let list = client.call(&[b"ACL", b"LIST"]).await?;
+    let mut users = BTreeMap::new();
+    for line in list.as_slice().unwrap_or_default() {
+        let mut words = line.as_bytes().map_or(&[][..], |line| line).splitn(3, |byte| *byte == b' ');
+        let (Some(b"user"), Some(name), Some(rules)) = (words.next(), words.next(), words.next()) else {
+            return Err(failed("ACL LIST: a line describes no user"));
+        };
+        if (name, rules) != UNCHANGED_DEFAULT {
+            users.insert(Text(name.to_vec()), Text(rules.to_vec()));
+        }
+    }
+    Ok(users)
+}

@@ -1,0 +1,254 @@
+//! Replicates a running server, or all primaries of a Redis Cluster: a full sync, then the stream of writes.
+
+use super::feed::WriteStream;
+use super::link::LinkError;
+use super::origin::{Origin, Primaries, Primary, RESHARDED};
+use super::status::{Phase, Status, Stream};
+use super::{Hold, LoadProgress, Server, Target};
+use crate::{Failure, Outcome, failed};
+use bytes::Bytes;
+use futures::future::try_join_all;
+use larder_rdb::file::{FileError, FileReader, Record};
+use std::cell::Cell;
+use std::convert::Infallible;
+use std::fs::File;
+use std::io::Seek;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+/// Pause before a server that is not ready is asked again.
+const PAUSE: Duration = Duration::from_secs(1);
+/// How often a Redis Cluster is asked whether slots have moved.
+const SLOTS_PERIOD: Duration = Duration::from_secs(2);
+
+/// Replicates a source server into a cluster. The owner must release `hold` afterwards, however replication has ended.
+pub struct SourceFollower {
+    pub origin: Origin,
+    /// A node of the cluster.
+    pub target: Server,
+    pub hold: Arc<Hold>,
+    /// Directory for received data that is not stored yet.
+    pub directory: PathBuf,
+    /// Whether the cluster may be flushed for another full sync if the server cannot resume its stream.
+    pub may_begin_again: bool,
+    /// Callback for warnings.
+    pub report_warning: fn(String),
+    pub status: Arc<Status>,
+}
+
+/// Why replication stopped.
+pub(super) enum StopReason {
+    /// Writes are missing, so a full sync is needed.
+    Gap(String),
+    Failed((Failure, String)),
+}
+
+impl From<(Failure, String)> for StopReason {
+    fn from(failure: (Failure, String)) -> Self {
+        Self::Failed(failure)
+    }
+}
+
+/// A primary's RDB snapshot, and the stream of writes that follows it.
+struct Snapshot {
+    file: File,
+    feed: WriteStream,
+    stream: Arc<Stream>,
+}
+
+impl SourceFollower {
+    /// Empties the cluster, fills it, and applies writes for ever.
+    ///
+    /// # Errors
+    /// If the server sends nothing, or the cluster takes nothing.
+    pub async fn run(&self) -> Result<Infallible, (Failure, String)> {
+        loop {
+            match self.sync_and_replicate().await {
+                Ok(never) => match never {},
+                Err(StopReason::Failed(failure)) => return Err(failure),
+                Err(StopReason::Gap(reason)) if self.may_begin_again => {
+                    (self.report_warning)(format!("{reason}. Starting a new full sync"));
+                    self.status.begin_again(reason);
+                    tokio::time::sleep(PAUSE).await;
+                }
+                Err(StopReason::Gap(reason)) => {
+                    return Err(failed(format!("{reason}. Begin again with --replace: it deletes what was copied")));
+                }
+            }
+        }
+    }
+
+    async fn sync_and_replicate(&self) -> Result<Infallible, StopReason> {
+        let primaries = self.find_primaries().await?;
+        let snapshots = self.receive_all(&primaries).await?;
+        // A source that restarted empty must not wipe the data here.
+        if self.status.has_items() && are_empty(&snapshots).map_err(failed)? {
+            let name = &self.origin.server.address;
+            return Err(failed(format!("{name} has no keys any more: what was copied before stays")).into());
+        }
+        self.status.begin_full_sync(primaries.clone(), snapshots.iter().map(|one| Arc::clone(&one.stream)).collect());
+        let shards = self.store_all(snapshots).await?;
+        let is_sharded = shards.len() > 1;
+        let repeating = shards.into_iter().map(|(target, feed, stream)| self.repeat(target, feed, stream, is_sharded));
+        tokio::select! {
+            Err(stopped) = try_join_all(repeating) => Err(stopped),
+            stopped = until_resharded(&primaries) => Err(stopped),
+        }
+    }
+
+    async fn connect(&self) -> Result<Target, (Failure, String)> {
+        let target = Target::connect(self.target.clone(), true, self.report_warning).await;
+        let mut target = target.map_err(|error| (Failure::Unreachable, error.to_string()))?;
+        target.hold = Some(Arc::clone(&self.hold));
+        Ok(target)
+    }
+
+    /// Replaces the cluster's data with the snapshots. Each primary gets a connection of its own, since its stream
+    /// selects databases and opens transactions.
+    async fn store_all(
+        &self,
+        snapshots: Vec<Snapshot>,
+    ) -> Result<Vec<(Target, WriteStream, Arc<Stream>)>, (Failure, String)> {
+        let length = |snapshot: &Snapshot| snapshot.file.metadata().map_or(0, |metadata| metadata.len());
+        let mut done = LoadProgress { bytes: 0, total_bytes: snapshots.iter().map(length).sum(), keys: 0 };
+        let (mut shards, mut uncopied) = (Vec::new(), 0);
+        for snapshot in snapshots {
+            let mut target = self.connect().await?;
+            if shards.is_empty() {
+                self.hold.begin(&mut target.connection).await;
+                // Keys that the server does not have must not stay.
+                target.empty().await?;
+            }
+            let (bytes, name) = (length(&snapshot), snapshot.stream.primary.server().address.to_string());
+            let on_progress = |loaded| self.status.set_phase(Phase::Storing(done.and(loaded)));
+            target.load(&name, snapshot.file, on_progress).await?;
+            target.select(target.stream_database).await?;
+            target.register_for_handoff().await;
+            target.stats.notes().for_each(self.report_warning);
+            done = done.and(LoadProgress { bytes, total_bytes: bytes, keys: target.stats.stored });
+            uncopied += target.stats.failed + target.stats.libraries_failed;
+            shards.push((target, snapshot.feed, snapshot.stream));
+        }
+        self.status.end_full_sync(uncopied);
+        Ok(shards)
+    }
+
+    async fn repeat(
+        &self,
+        mut target: Target,
+        mut feed: WriteStream,
+        stream: Arc<Stream>,
+        is_sharded: bool,
+    ) -> Result<Infallible, StopReason> {
+        target.is_one_of_many_shards = is_sharded;
+        loop {
+            let writes = feed.next().await.map_err(StopReason::Gap)?;
+            if is_sharded && let Some(reason) = writes.commands.iter().find_map(|write| beyond_shard(write)) {
+                return Err(StopReason::Gap(reason.to_owned()));
+            }
+            self.status.note_refused(target.repeat(&writes.commands).await?);
+            stream.repeated.fetch_add(writes.bytes, Ordering::Relaxed);
+        }
+    }
+
+    /// Waits for a server that is not ready.
+    async fn find_primaries(&self) -> Result<Primaries, (Failure, String)> {
+        loop {
+            self.status.set_phase(Phase::Waiting);
+            match self.origin.find().await {
+                Err(LinkError::NotNow(reason)) => self.status.set_trouble(Some(reason)),
+                found => return found.map_err(|error| error.explain(&self.origin.server)),
+            }
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+
+    async fn receive_all(&self, primaries: &Primaries) -> Result<Vec<Snapshot>, (Failure, String)> {
+        let sizes = vec![Cell::new((0u64, None::<u64>)); primaries.all.len()];
+        let sizes = sizes.as_slice();
+        try_join_all(primaries.all.iter().zip(sizes).map(|(primary, size)| {
+            self.receive(primary, move |read, total| {
+                size.set((read, total));
+                let read = sizes.iter().map(|size| size.get().0).sum();
+                self.status.set_phase(Phase::Receiving(read, sizes.iter().map(|size| size.get().1).sum()));
+            })
+        }))
+        .await
+    }
+
+    /// Receives the items of a primary. Waits for one that is not ready.
+    async fn receive(
+        &self,
+        primary: &Arc<Primary>,
+        on_progress: impl Fn(u64, Option<u64>),
+    ) -> Result<Snapshot, (Failure, String)> {
+        let source = primary.server();
+        loop {
+            let mut file = tempfile::tempfile_in(&self.directory)
+                .map_err(|error| failed(format!("{}: {error}", self.directory.display())))?;
+            let received = async {
+                let mut link = source.link(None).await?;
+                self.status.set_trouble(None);
+                link.items(&file, &on_progress).await?;
+                file.rewind()?;
+                Ok::<_, LinkError>(link)
+            };
+            match received.await {
+                Ok(link) => {
+                    let stream = Arc::new(Stream::new(Arc::clone(primary), link.place.offset));
+                    return Ok(Snapshot {
+                        file,
+                        feed: WriteStream::begin(link, &self.directory, Arc::clone(&stream)),
+                        stream,
+                    });
+                }
+                Err(LinkError::NotNow(reason)) => self.status.set_trouble(Some(reason)),
+                Err(error) => return Err(error.explain(&source)),
+            }
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+}
+
+/// Why a write of one primary of a Redis Cluster cannot be applied: its effect depends on the streams of the others.
+fn beyond_shard(write: &[Bytes]) -> Option<&'static str> {
+    match write.first()?.to_ascii_uppercase().as_slice() {
+        b"FLUSHALL" | b"FLUSHDB" => Some("a primary of the Redis Cluster was flushed"),
+        b"RESTORE-ASKING" => Some(RESHARDED),
+        _ => None,
+    }
+}
+
+async fn until_resharded(primaries: &Primaries) -> StopReason {
+    loop {
+        tokio::time::sleep(SLOTS_PERIOD).await;
+        if primaries.have_resharded().await == Some(true) {
+            return StopReason::Gap(RESHARDED.to_owned());
+        }
+    }
+}
+
+/// Whether none of the RDB files has an item.
+fn are_empty(snapshots: &[Snapshot]) -> Result<bool, FileError> {
+    for snapshot in snapshots {
+        if FileReader::new(&snapshot.file)?.any(|record| matches!(record, Ok(Record::Item(_)))) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+impl Target {
+    /// Deletes all that the cluster has.
+    async fn empty(&mut self) -> Outcome {
+        let emptied = match self.connection.call(&[b"FLUSHALL"]).await {
+            Err(larder_client::Error::Reply(reason)) if reason.starts_with("ERR unknown command") => {
+                super::release::delete_all(&mut self.connection, self.database).await
+            }
+            reply => reply.map(drop),
+        };
+        emptied.map_err(|error| failed(format!("the cluster cannot be emptied: {error}")))
+    }
+}

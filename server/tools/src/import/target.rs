@@ -1,0 +1,398 @@
+//! The target of an import: the node that receives the items and writes.
+
+use super::evictions::ExpiryTimes;
+use super::expiry::{held, hold_write};
+use super::follower::StopReason;
+use super::handoff::Handoff;
+use super::sample::Sample;
+use super::writes::{is_about_producers, is_duplicate, translated};
+use super::{Hold, Server};
+use crate::{Failure, Outcome, failed};
+use bytes::Bytes;
+use larder_base::clock;
+use larder_client::{Connection, Error, Value};
+use larder_rdb::file::{FileItem, FileValue};
+use larder_rdb::rewrite;
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// Maximum items and bytes per batch. Other clients wait while a batch is stored, so small batches protect their
+/// latency and large ones speed up the import.
+const BATCH_ITEMS: usize = 64;
+const FAST_BATCH_ITEMS: usize = 512;
+const BATCH_BYTES: usize = 4 << 20;
+/// How long the cluster may take to answer again after it has lost a node, and the pause before it is asked again.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+const PAUSE: Duration = Duration::from_millis(200);
+/// Maximum number of failed keys that are named.
+const NAMED_MAX: u64 = 10;
+
+/// Import stats.
+#[derive(Default)]
+pub struct ImportStats {
+    pub stored: u64,
+    /// The expiry times of the stored items that have a TTL.
+    pub expiry_times: ExpiryTimes,
+    /// How many of them had key metadata at the source.
+    pub with_metadata: u64,
+    pub expired: u64,
+    /// Keys skipped because they already existed.
+    pub existed: u64,
+    /// Function libraries skipped because they already existed.
+    pub libraries_existed: u64,
+    pub libraries_failed: u64,
+    pub failed: u64,
+    /// Commands of an AOF that the cluster has refused.
+    pub refused: u64,
+}
+
+impl ImportStats {
+    /// Warnings for the operator that do not involve missing keys.
+    pub fn notes(&self) -> impl Iterator<Item = String> + use<> {
+        let count = self.with_metadata;
+        (count > 0)
+            .then(|| format!("keys that come without their metadata, which only Redis uses: {count}"))
+            .into_iter()
+    }
+}
+
+/// Progress of loading a file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LoadProgress {
+    pub bytes: u64,
+    pub total_bytes: u64,
+    pub keys: u64,
+}
+
+impl LoadProgress {
+    /// This, and the progress in the next file.
+    pub(super) fn and(self, next: Self) -> Self {
+        Self { bytes: self.bytes + next.bytes, keys: self.keys + next.keys, ..self }
+    }
+
+    pub fn percent(&self) -> u64 {
+        self.bytes * 100 / self.total_bytes.max(1)
+    }
+}
+
+/// A connection to the target node.
+pub struct Target {
+    pub(super) server: Server,
+    pub connection: Connection,
+    pub(super) database: u64,
+    pub(super) handoff: Handoff,
+    pub replace: bool,
+    /// If there is one, expiry times are stored as held ones.
+    pub hold: Option<Arc<Hold>>,
+    /// Whether other connections apply the same changes of functions.
+    pub(super) is_one_of_many_shards: bool,
+    /// The database in which the replication stream behind the last RDB file begins.
+    pub(super) stream_database: u64,
+    /// How many keys and writes were named as refused.
+    named: u64,
+    batch_items: usize,
+    batch: Vec<Vec<Vec<u8>>>,
+    bytes: usize,
+    /// Keys that came a second time, as SCAN may give them.
+    pub again: HashSet<Vec<u8>>,
+    /// Keys whose RESTORE had an unknown outcome.
+    unsure: HashSet<Vec<u8>>,
+    pub stats: ImportStats,
+    /// A sample of the stored items, if the caller wants to verify them.
+    pub sample: Option<Sample>,
+    /// The target's command names in upper case, fetched on first use. Empty if it does not list them.
+    commands: Option<HashSet<Vec<u8>>>,
+    /// Callback for items that cannot be stored.
+    pub(super) report_warning: fn(String),
+}
+
+/// Whether a retry may succeed. Unlike a backup, an import also waits for a full disk to get space (MISCONF).
+pub(super) fn is_transient(reason: &str) -> bool {
+    crate::replies::is_transient(reason) || reason.starts_with("MISCONF")
+}
+
+/// Connects for a bulk load. With the default `pipeline-order`, a source that writes to many queues would outrun it.
+pub(super) async fn connect(server: &Server) -> Result<Connection, Error> {
+    let mut connection = server.connect().await?;
+    match connection.call(&[&b"CLIENT"[..], b"PIPELINE-ORDER", b"PER-KEY"]).await {
+        // Earlier versions do not know the command, and keep only this order anyway.
+        Ok(_) | Err(Error::Reply(_)) => Ok(connection),
+        Err(error) => Err(error),
+    }
+}
+
+impl Target {
+    /// Connects. With `replace`, items take the place of others that have their names.
+    ///
+    /// # Errors
+    /// If the node cannot be reached, or refuses the password.
+    pub async fn connect(server: Server, replace: bool, report_warning: fn(String)) -> Result<Self, Error> {
+        let connection = connect(&server).await?;
+        Ok(Self {
+            server,
+            connection,
+            database: 0,
+            handoff: Handoff::default(),
+            replace,
+            hold: None,
+            is_one_of_many_shards: false,
+            stream_database: 0,
+            named: 0,
+            batch_items: BATCH_ITEMS,
+            batch: Vec::new(),
+            bytes: 0,
+            again: HashSet::new(),
+            unsure: HashSet::new(),
+            stats: ImportStats::default(),
+            sample: None,
+            commands: None,
+            report_warning,
+        })
+    }
+
+    /// Switches to large batches, at the cost of other clients' latency.
+    pub fn use_large_batches(&mut self) {
+        self.batch_items = FAST_BATCH_ITEMS;
+    }
+
+    /// Selects the database for the next items.
+    pub async fn select(&mut self, database: u64) -> Outcome {
+        self.send().await?;
+        self.database = database;
+        let selected = self.connection.call(&[b"SELECT", database.to_string().as_bytes()]).await;
+        selected.map(drop).map_err(|error| match &error {
+            Error::Reply(reason) if reason.contains("out of range") => failed(format!(
+                "database {database} does not exist here: start the nodes with --databases {}",
+                database + 1
+            )),
+            error => failed(format!("database {database}: {error}")),
+        })
+    }
+
+    /// Reconnects if the connection is lost.
+    async fn reconnect(&mut self) -> Result<(), Error> {
+        if self.connection.has_failed() {
+            self.connection = connect(&self.server).await?;
+            self.connection.call(&[b"SELECT", self.database.to_string().as_bytes()]).await?;
+        }
+        Ok(())
+    }
+
+    /// Loads a function library.
+    pub async fn add_library(&mut self, code: &[u8]) -> Outcome {
+        let command: &[&[u8]] =
+            if self.replace { &[b"FUNCTION", b"LOAD", b"REPLACE", code] } else { &[b"FUNCTION", b"LOAD", code] };
+        match self.connection.call(command).await {
+            Err(Error::Reply(reason)) if reason.contains("already exists") => {
+                (self.report_warning)(format!("a function library stays as it is: {reason}"));
+                self.stats.libraries_existed += 1;
+                Ok(())
+            }
+            Err(Error::Reply(reason)) if !is_transient(&reason) => {
+                let name = code.split(|byte| *byte == b'\n').next().unwrap_or_default().escape_ascii();
+                (self.report_warning)(format!("a function library does not load here ({name}): {reason}"));
+                self.stats.libraries_failed += 1;
+                Ok(())
+            }
+            loaded => loaded.map(drop).map_err(|error| failed(format!("a function library: {error}"))),
+        }
+    }
+
+    /// Adds an item to the batch, and sends the batch when it is full.
+    pub async fn store(&mut self, item: FileItem) -> Outcome {
+        let mut payload = match item.value {
+            FileValue::Payload(payload) => payload,
+            FileValue::Foreign(name) => {
+                self.refuse(&item.key, &format!("its type, {name}, is unknown here"));
+                return Ok(());
+            }
+        };
+        let mut deadline_ms = item.deadline_ms;
+        if let Some(hold) = &self.hold {
+            deadline_ms = deadline_ms.map(held);
+            if let Some(with_held_fields) = rewrite::with_field_expiry(&payload, held) {
+                hold.note_fields();
+                payload = with_held_fields;
+            }
+        }
+        if deadline_ms.is_some_and(|deadline_ms| deadline_ms <= clock::unix_ms()) {
+            self.stats.expired += 1;
+            return Ok(());
+        }
+        self.bytes += item.key.len() + payload.len();
+        let deadline = deadline_ms.unwrap_or(0).to_string().into_bytes();
+        let mut command = vec![b"RESTORE".to_vec(), item.key, deadline, payload, b"ABSTTL".to_vec()];
+        if self.replace {
+            command.push(b"REPLACE".to_vec());
+        }
+        if let Some(seconds) = item.idle_seconds {
+            command.extend([b"IDLETIME".to_vec(), seconds.to_string().into_bytes()]);
+        } else if let Some(frequency) = item.frequency {
+            command.extend([b"FREQ".to_vec(), frequency.to_string().into_bytes()]);
+        }
+        if item.flags != 0 {
+            command.extend([b"FLAGS".to_vec(), item.flags.to_string().into_bytes()]);
+        }
+        self.batch.push(command);
+        if self.batch.len() >= self.batch_items || self.bytes >= BATCH_BYTES {
+            self.send().await?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn is_all_sent(&self) -> bool {
+        self.batch.is_empty()
+    }
+
+    /// Stores the items of the batch, and retries during a failover.
+    pub async fn send(&mut self) -> Outcome {
+        let mut batch = std::mem::take(&mut self.batch);
+        self.bytes = 0;
+        let begun = Instant::now();
+        while !batch.is_empty() {
+            let replies = self.connection.pipeline(&batch).await;
+            let mut last = None;
+            let mut left = Vec::new();
+            for (command, reply) in batch.into_iter().zip(replies) {
+                match reply {
+                    Err(Error::Reply(reason)) if !is_transient(&reason) => self.note(&command, Err(reason))?,
+                    Err(error) => {
+                        self.unsure.insert(command[1].clone());
+                        left.push(command);
+                        last = Some(error);
+                    }
+                    Ok(_) => self.note(&command, Ok(()))?,
+                }
+            }
+            batch = left;
+            while let Some(error) = last.take() {
+                if begun.elapsed() > RETRY_TIMEOUT {
+                    return Err((Failure::Unreachable, error.to_string()));
+                }
+                tokio::time::sleep(PAUSE).await;
+                last = self.reconnect().await.err();
+            }
+        }
+        Ok(())
+    }
+
+    /// Records the outcome of one RESTORE.
+    fn note(&mut self, command: &[Vec<u8>], stored: Result<(), String>) -> Outcome {
+        let key = &command[1];
+        let was_unsure = self.unsure.remove(key);
+        match stored {
+            Ok(()) if self.again.remove(key) => {}
+            Ok(()) => self.count(command),
+            Err(reason) if reason.starts_with("BUSYKEY") && was_unsure => self.count(command),
+            Err(reason) if reason.starts_with("BUSYKEY") => {
+                self.stats.existed += u64::from(!self.again.remove(key));
+            }
+            Err(reason) if reason.starts_with("OOM") => {
+                let stored = self.stats.stored;
+                return Err(failed(format!("the memory is full. Keys imported before: {stored}. {reason}")));
+            }
+            Err(reason) => self.refuse(key, &reason),
+        }
+        Ok(())
+    }
+
+    /// Counts an item that this RESTORE has stored.
+    fn count(&mut self, command: &[Vec<u8>]) {
+        let deadline_ms = std::str::from_utf8(&command[2]).ok().and_then(|text| text.parse().ok()).filter(|ms| *ms > 0);
+        self.stats.stored += 1;
+        if let Some(deadline_ms) = deadline_ms {
+            self.stats.expiry_times.add(deadline_ms, clock::unix_ms());
+        }
+        if let Some(sample) = &mut self.sample {
+            sample.offer(self.database, &command[1], deadline_ms, &command[3]);
+        }
+    }
+
+    fn refuse(&mut self, key: &[u8], reason: &str) {
+        self.stats.failed += 1;
+        self.name(format!("{}: {reason}", key.escape_ascii()));
+    }
+
+    fn name(&mut self, refused: String) {
+        self.named += 1;
+        if self.named <= NAMED_MAX {
+            (self.report_warning)(refused);
+        }
+    }
+
+    /// Fetches the cluster's command names, if the user has the permission.
+    async fn fetch_command_names(&mut self) -> Result<(), StopReason> {
+        if self.commands.is_none() {
+            let list = match self.connection.call(&[b"COMMAND", b"LIST"]).await {
+                Err(Error::Reply(_)) => Value::Null,
+                list => list.map_err(|error| StopReason::Gap(format!("writes may be missing here: {error}")))?,
+            };
+            let names = list.as_slice().unwrap_or_default().iter().filter_map(Value::as_bytes);
+            self.commands = Some(names.map(|name| name.to_ascii_uppercase()).collect());
+        }
+        Ok(())
+    }
+
+    /// Applies a source's writes in order. Returns descriptions of those that were refused permanently.
+    pub(super) async fn repeat(&mut self, writes: &[Vec<Bytes>]) -> Result<Vec<String>, StopReason> {
+        self.switch_node_if_needed().await?;
+        self.fetch_command_names().await?;
+        let commands = self.commands.as_ref().filter(|commands| !commands.is_empty());
+        // One unknown command would void a whole transaction.
+        let writes = writes.iter().flat_map(|write| translated(write));
+        let (mut writes, unknown): (Vec<_>, Vec<_>) =
+            writes.partition(|write| commands.is_none_or(|known| known.contains(&write[0].to_ascii_uppercase())));
+        let mut refused = Vec::new();
+        for write in unknown.into_iter().filter(|write| !is_about_producers(write)) {
+            refused.push(self.refuse_write(&write, "the cluster has no such command"));
+        }
+        if let Some(hold) = &self.hold {
+            let now_ms = clock::unix_ms();
+            for write in &mut writes {
+                if hold_write(write, now_ms) {
+                    hold.note_fields();
+                }
+            }
+        }
+        let replies = self.connection.pipeline(&writes).await;
+        writes.iter().for_each(|write| self.handoff.note(write, &mut self.database));
+        for (write, reply) in writes.iter().zip(replies) {
+            let errors = match reply {
+                // The replies inside EXEC.
+                Ok(Value::Array(replies)) => replies.into_iter().filter_map(error_of).collect(),
+                Ok(_) => continue,
+                Err(error) => vec![error],
+            };
+            for error in errors {
+                match error {
+                    Error::Reply(reason) if reason.starts_with("OOM") => {
+                        return Err(failed(format!("the memory is full: {reason}")).into());
+                    }
+                    Error::Reply(reason) if self.is_one_of_many_shards && is_duplicate(write, &reason) => {}
+                    Error::Reply(reason) if !is_transient(&reason) => {
+                        refused.push(self.refuse_write(write, &reason));
+                    }
+                    error => return Err(StopReason::Gap(format!("writes may be missing here: {error}"))),
+                }
+            }
+        }
+        Ok(refused)
+    }
+}
+
+impl Target {
+    fn refuse_write(&mut self, write: &[Bytes], reason: &str) -> String {
+        let words: Vec<_> = write.iter().take(2).map(|word| word.escape_ascii().to_string()).collect();
+        let refused = format!("{}: {reason}", words.join(" "));
+        self.name(refused.clone());
+        refused
+    }
+}
+
+fn error_of(reply: Value) -> Option<Error> {
+    match reply {
+        Value::Error(text) => Some(Error::Reply(String::from_utf8_lossy(&text).into_owned())),
+        _ => None,
+    }
+}

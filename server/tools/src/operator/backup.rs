@@ -1,0 +1,88 @@
+//! `larder backup`: writes the keys, functions, users and settings of a cluster to one file, or verifies one.
+
+use super::import::report_warning;
+use super::signals::Signals;
+use super::{Progress, Remote};
+use crate::backup::{Archive, ClusterClient, Manifest, check_databases, dump_keys, dump_libraries};
+use crate::{Outcome, failed, say};
+use clap::ArgMatches;
+use larder_base::text::shown;
+use larder_persist::checkpoint::is_checkpoint;
+use larder_rdb::file_writer::FileWriter;
+use serde_json::json;
+use std::io::{self, IsTerminal, Write};
+use std::os::fd::AsFd;
+use std::path::Path;
+
+/// Runs the command. After a failure or a signal, no new file is left and an earlier one is untouched.
+pub(super) async fn run(remote: &mut Remote, matches: &ArgMatches) -> Outcome {
+    let path = Path::new(matches.get_one::<String>("FILE").map_or("", String::as_str));
+    let progress = Progress::new(remote.json);
+    if matches.get_flag("verify") {
+        return verify(path, remote.json, &progress);
+    }
+    let outcome = Signals::new()?.interrupt(write(remote, path, &progress), "interrupted").await;
+    progress.end();
+    outcome.map_err(|(failure, reason)| (failure, format!("no backup was written: {reason}")))
+}
+
+fn verify(path: &Path, json: bool, progress: &Progress) -> Outcome {
+    let verified = Archive::verify(path, |keys| progress.show_often(&format!("verifying the file, {keys} keys")));
+    progress.end();
+    let Archive { keys, libraries, manifest, only_partitions, .. } = verified?;
+    let (libraries, users, settings) = (libraries.len(), manifest.users.len(), manifest.settings.len());
+    let part = only_partitions.as_ref().map(|ids| format!(". It holds only some partitions of its cluster: {ids:?}"));
+    match json {
+        true => say(json!({
+            "keys": keys, "libraries": libraries, "users": users, "settings": settings, "only_partitions": only_partitions,
+        })),
+        false => say(format_args!(
+            "the file is intact (keys: {keys}, function libraries: {libraries}, users: {users}, settings: {settings}){}",
+            part.unwrap_or_default()
+        )),
+    }
+    Ok(())
+}
+
+async fn write(remote: &mut Remote, path: &Path, progress: &Progress) -> Outcome {
+    let unwritten = |error: io::Error| failed(format!("{}: {error}", shown(path)));
+    let is_piped = path == Path::new("-");
+    if is_piped && io::stdout().is_terminal() {
+        return Err(failed("standard output is a terminal: name a file, or use a pipe"));
+    }
+    if !is_piped && is_checkpoint(path) {
+        return Err(failed(format!("{} is a node's checkpoint: choose another name", shown(path))));
+    }
+    let status = remote.status().await?;
+    let mut client = ClusterClient::connect_to_cluster(&remote.server(), &status).await?;
+    let databases = client.number_setting("databases").await?;
+    check_databases(status.nodes.iter().filter_map(|node| node.load.as_ref()?.report.hidden_database), databases)
+        .map_err(failed)?;
+    let pipe = || FileWriter::stream(io::stdout().as_fd().try_clone_to_owned()?.into());
+    let mut file = if is_piped { pipe() } else { FileWriter::create_private(path) }.map_err(unwritten)?;
+    let manifest = Manifest::of_cluster(&mut client, &status).await?;
+    manifest.write(&mut file).map_err(unwritten)?;
+    let libraries = dump_libraries(&mut client, &mut file).await?;
+    let show = |keys, total| progress.show_bar("backing up", (keys, total), format_args!("{keys} keys"));
+    let sizes = client.sizes(databases).await?;
+    let keys = dump_keys(&mut client, &mut file, sizes, |_| true, show, report_warning).await?;
+    file.finish().map_err(unwritten)?;
+    progress.end();
+    let (users, settings) = (manifest.users.len(), manifest.settings.len());
+    let summary = match remote.json {
+        true => {
+            let file = path.to_string_lossy();
+            json!({ "file": file, "keys": keys, "libraries": libraries, "users": users, "settings": settings })
+                .to_string()
+        }
+        false => format!(
+            "wrote {} (keys: {keys}, function libraries: {libraries}, users: {users}, settings: {settings})",
+            if is_piped { "the backup".to_owned() } else { shown(path) }
+        ),
+    };
+    match is_piped {
+        true => drop(writeln!(io::stderr(), "{summary}")),
+        false => say(summary),
+    }
+    Ok(())
+}

@@ -1,0 +1,73 @@
+//! `larder export`: writes all items to a file that redis-server loads.
+
+use super::import::report_warning;
+use super::remote_keys::Source;
+use super::{Progress, Remote};
+use crate::backup::{ClusterClient, dump_keys};
+use crate::{Failure, Outcome, failed, say};
+use clap::ArgMatches;
+use larder_rdb::file_writer::{FileWriter, TargetServer};
+use larder_rdb::module;
+use serde_json::json;
+use std::path::Path;
+
+/// Runs the command.
+pub(super) async fn run(remote: &Remote, matches: &ArgMatches) -> Outcome {
+    let path = matches.get_one::<String>("FILE").map_or("", String::as_str);
+    let mut source = Source::connect(remote.server(), "--password").await?;
+    let progress = Progress::new(remote.json);
+    let reads = if matches.get_flag("valkey") { TargetServer::Valkey } else { TargetServer::Redis };
+    let on_progress = |count, total| progress.show_bar("writing", (count, total), format_args!("{count} keys"));
+    let mut client =
+        ClusterClient::connect(&remote.server()).await.map_err(|error| (Failure::Unreachable, error.to_string()))?;
+    let ExportSummary { keys, warnings } =
+        write_file(&mut source, &mut client, Path::new(path), reads, on_progress).await?;
+    progress.end();
+    warnings.into_iter().for_each(|warning| report_warning(warning.into()));
+    match remote.json {
+        true => say(json!({ "exported": keys, "file": path })),
+        false => say(format_args!("keys written to {path}: {keys}")),
+    }
+    Ok(())
+}
+
+/// Summary of an exported file.
+struct ExportSummary {
+    keys: u64,
+    /// Which servers cannot load it.
+    warnings: Vec<&'static str>,
+}
+
+/// Writes all data of `source` to a file. `on_progress` is called with the keys
+/// written and the total.
+async fn write_file(
+    source: &mut Source,
+    client: &mut ClusterClient,
+    path: &Path,
+    reads: TargetServer,
+    on_progress: impl Fn(u64, u64),
+) -> Result<ExportSummary, (Failure, String)> {
+    let explained = |error: std::io::Error| failed(format!("{}: {error}", path.display()));
+    let mut writer = FileWriter::create(path, reads).map_err(explained)?;
+    for code in source.libraries().await {
+        writer.library(&code).map_err(explained)?;
+    }
+    let keys = dump_keys(client, &mut writer, source.databases().await?, |_| true, on_progress, report_warning).await?;
+    let warnings = [
+        (
+            writer.has_timed_fields(),
+            "hash fields have TTLs: only Redis from version 7.4 on loads the file. For Valkey 9 give --valkey",
+        ),
+        (
+            writer.has_module_type(module::JSON),
+            "there are JSON documents: only a server with the JSON module loads the file",
+        ),
+        (
+            writer.has_module_type(module::BLOOM),
+            "there are Bloom filters: only Redis with its Bloom module loads the file, Valkey does not",
+        ),
+    ];
+    let warnings = warnings.into_iter().filter_map(|(applies, warning)| applies.then_some(warning)).collect();
+    writer.finish().map_err(explained)?;
+    Ok(ExportSummary { keys, warnings })
+}

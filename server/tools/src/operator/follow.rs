@@ -1,0 +1,162 @@
+//! `larder import --follow`: copies a running server, then replicates its writes until the operator has switched the
+//! clients over.
+
+use super::import::{release, report_warning, show_loaded};
+use super::signals::Signals;
+use super::{Progress, Remote, compare};
+use crate::import::{Evictions, Hold, Origin, Phase, Server, SourceFollower, Status, Target};
+use crate::{Outcome, failed, say};
+use serde_json::json;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+/// How often progress is shown.
+const PERIOD: Duration = Duration::from_millis(200);
+/// Timeout for the final catch-up if the offset stalls behind the source's.
+const END_MAX: Duration = Duration::from_secs(30);
+
+/// Follows `origin` until a signal comes, and compares both then.
+pub(super) async fn run(
+    remote: &Remote,
+    origin: Origin,
+    mut target: Target,
+    evictions: &Evictions,
+    progress: &Progress,
+) -> Outcome {
+    let has_keys = compare::databases(&mut target.connection).await?.iter().any(|database| database.keys > 0);
+    if has_keys && !target.replace {
+        return Err(failed(format!("{} has keys. --replace deletes them all first", remote.address)));
+    }
+    let may_begin_again = target.replace;
+    drop(target);
+    let follower = SourceFollower {
+        origin,
+        target: remote.server(),
+        hold: Arc::new(Hold::new(remote.server())),
+        directory: std::env::temp_dir(),
+        may_begin_again,
+        report_warning,
+        status: Arc::default(),
+    };
+    let mut signals = Signals::new()?;
+    let followed = follow_until_signal(&follower, remote.json, &mut signals, progress).await;
+    release(followed, &follower.hold, &mut signals, progress).await?;
+    progress.show("comparing");
+    let primaries = follower.status.primaries().ok_or_else(|| failed("nothing was copied"))?;
+    primaries.check_slots().await?;
+    let compared = compare::run(&primaries.servers(), &follower.target, None).await?;
+    let evicted = evictions.count().await;
+    progress.end();
+    let refused = follower.status.refused();
+    let keys: u64 = compared.counts.iter().map(|count| count.here).sum();
+    if remote.json {
+        say(json!({
+            "keys": keys,
+            "compared": compared.values,
+            "different": compared.different.len(),
+            "refused": refused,
+            "evicted": evicted,
+        }));
+    } else {
+        say(format_args!("keys: {keys}; values compared: {}", compared.values));
+    }
+    compared.benign_differences().for_each(report_warning);
+    let mut wrong = compared.reasons();
+    wrong.extend(follower.status.missing());
+    wrong.extend(Evictions::reason(evicted));
+    if wrong.is_empty() { Ok(()) } else { Err(failed(wrong.join("; "))) }
+}
+
+/// Follows until a signal comes, and then until the writes up to that moment are applied.
+async fn follow_until_signal(
+    follower: &SourceFollower,
+    json: bool,
+    signals: &mut Signals,
+    progress: &Progress,
+) -> Outcome {
+    let status = &follower.status;
+    let mut work = pin!(follower.run());
+    let (mut shown, mut before, mut is_announced) = (tokio::time::interval(PERIOD), u64::MAX, !json);
+    loop {
+        tokio::select! {
+            ended = &mut work => return ended.map(|never| match never {}),
+            () = signals.next() => break,
+            _ = shown.tick() => {
+                let is_in_step = is_in_step(status, before);
+                before = status.received();
+                show(&follower.origin.server, status, is_in_step, progress);
+                if is_in_step && !std::mem::replace(&mut is_announced, true) {
+                    say(json!({ "in_step": true }));
+                }
+            }
+        }
+    }
+    if status.phase() != Phase::Following {
+        return Err(failed(
+            "interrupted before everything was copied. What has been copied is there: begin again with --replace",
+        ));
+    }
+    progress.show("applying the last writes");
+    tokio::select! {
+        ended = &mut work => ended.map(|never| match never {}),
+        () = signals.next() => Err(failed("interrupted before the last writes were applied")),
+        caught_up = catch_up(status) => caught_up,
+    }
+}
+
+/// Waits until the primaries' current offsets are applied; for a primary that does not answer, the received offset.
+async fn catch_up(status: &Status) -> Outcome {
+    let mut outcome = Ok(());
+    for stream in status.streams() {
+        let source = stream.primary.locate().await;
+        let missing = |why: String| failed(format!("{}: {why}. Its last writes may be missing here", source.address));
+        let goal = compare::offset(&source).await.unwrap_or_else(|(failure, why)| {
+            outcome = Err((failure, missing(why).1));
+            stream.received.load(Ordering::Relaxed)
+        });
+        let (mut last, mut moved) = (0, Instant::now());
+        loop {
+            if status.phase() != Phase::Following || !status.streams().iter().any(|one| Arc::ptr_eq(one, &stream)) {
+                return Err(missing("a new full sync has started".into()));
+            }
+            let now = stream.repeated.load(Ordering::Relaxed);
+            if now >= goal {
+                break;
+            } else if now != last {
+                (last, moved) = (now, Instant::now());
+            } else if moved.elapsed() > END_MAX {
+                return Err(missing(status.trouble().unwrap_or_else(|| "it sends nothing".into())));
+            }
+            tokio::time::sleep(PERIOD / 10).await;
+        }
+    }
+    outcome
+}
+
+/// Whether everything up to the received offset `before` has been applied.
+fn is_in_step(status: &Status, before: u64) -> bool {
+    status.phase() == Phase::Following && status.trouble().is_none() && status.repeated() >= before
+}
+
+fn show(source: &Server, status: &Status, is_in_step: bool, progress: &Progress) {
+    let name = &source.address;
+    match (status.phase(), status.trouble()) {
+        (Phase::Waiting, None) => progress.show(&format!("{name} is preparing its snapshot")),
+        (Phase::Waiting, Some(trouble)) => progress.show(&format!("{name} is not ready: {trouble}")),
+        (Phase::Receiving(read, Some(total)), _) => {
+            progress.show_bar("receiving", (read, total), format_args!("{} MiB", read >> 20));
+        }
+        (Phase::Receiving(read, None), _) => progress.show_often(&format!("receiving, {} MiB", read >> 20)),
+        (Phase::Storing(loaded), _) => show_loaded(progress, loaded),
+        (Phase::Following, Some(trouble)) => progress.show(&format!("following; the connection is lost: {trouble}")),
+        (Phase::Following, None) if is_in_step => {
+            progress.show("following, in step. Ctrl-C when no client writes any more");
+        }
+        (Phase::Following, None) => {
+            let behind = status.received().saturating_sub(status.repeated());
+            progress.show_often(&format!("following, {} KiB behind", behind.div_ceil(1024)));
+        }
+    }
+}

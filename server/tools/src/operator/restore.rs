@@ -1,0 +1,111 @@
+//! `larder restore`: loads a backup or a node's checkpoint into a running cluster.
+
+use super::signals::Signals;
+use super::{Progress, Remote};
+use crate::backup::{Archive, ClusterClient, Existing, check_target, count_missing, load};
+use crate::{Failure, Outcome, failed, say};
+use clap::ArgMatches;
+use larder_base::text::shown;
+use serde_json::json;
+use std::io::Write;
+use std::path::Path;
+
+/// Runs the command.
+pub(super) async fn run(remote: &mut Remote, matches: &ArgMatches) -> Outcome {
+    let progress = Progress::new(remote.json);
+    let outcome = restore(remote, matches, &progress).await;
+    progress.end();
+    outcome
+}
+
+async fn restore(remote: &mut Remote, matches: &ArgMatches, progress: &Progress) -> Outcome {
+    let path = Path::new(matches.get_one::<String>("FILE").map_or("", String::as_str));
+    let existing = match (matches.get_flag("flush"), matches.get_flag("merge")) {
+        (true, _) => Existing::Flush,
+        (_, true) => Existing::Merge,
+        _ => Existing::Refuse,
+    };
+    let unchanged = |(failure, reason): (Failure, String)| (failure, format!("nothing was changed: {reason}"));
+    let incomplete = |(failure, reason): (Failure, String)| (failure, format!("the restore is incomplete: {reason}"));
+
+    let show = |keys| progress.show_often(&format!("verifying the file, {keys} keys"));
+    let mut archive = Archive::verify(path, show).map_err(unchanged)?;
+    if matches.get_flag("skip-users") {
+        archive.manifest.users.clear();
+    }
+    let manifest = &archive.manifest;
+    let status = remote.status().await.map_err(unchanged)?;
+    let mut client = ClusterClient::connect_to_cluster(&remote.server(), &status).await.map_err(unchanged)?;
+    check_target(&mut client, &archive, existing).await.map_err(unchanged)?;
+
+    let restoring = async {
+        let expired = restore_data(&mut client, &archive, existing, progress).await?;
+        manifest.restore_settings(&mut client).await?;
+        Ok((expired, manifest.restore_users(&mut client).await?))
+    };
+    let (expired, users) = Signals::new()?.interrupt(restoring, "interrupted").await.map_err(incomplete)?;
+    progress.end();
+
+    if let Some(partitions) = &archive.only_partitions {
+        note(&format!(
+            "this checkpoint holds only some partitions of its cluster: {partitions:?}. Restore the checkpoints of the other \
+             nodes with --merge"
+        ));
+    }
+    if !users.replaced.is_empty() {
+        note(&format!("these users now have the passwords and rules of the backup: {}", users.replaced.join(", ")));
+    }
+    if !users.kept.is_empty() {
+        note(&format!("these users are not in the backup, and stay: {}", users.kept.join(", ")));
+    }
+    let (keys, libraries) = (archive.keys - expired, archive.libraries.len());
+    let (user_count, settings) = (manifest.users.len(), manifest.settings.len());
+    match remote.json {
+        true => say(json!({
+            "keys": keys, "expired": expired, "libraries": libraries, "users": user_count, "settings": settings,
+            "users_replaced": users.replaced, "users_kept": users.kept, "only_partitions": archive.only_partitions,
+        })),
+        false => say(format_args!(
+            "restored {} (keys: {keys}, expired and left out: {expired}, function libraries: {libraries}, users: {user_count}, \
+             settings: {settings})",
+            if path == Path::new("-") { "the backup".to_owned() } else { shown(path) }
+        )),
+    }
+    Ok(())
+}
+
+/// Stores functions and keys, and checks that all have stayed. Returns how many keys had expired.
+async fn restore_data(
+    client: &mut ClusterClient,
+    archive: &Archive,
+    existing: Existing,
+    progress: &Progress,
+) -> Result<u64, (Failure, String)> {
+    if existing == Existing::Flush {
+        client.call(&[b"FLUSHALL"]).await?;
+        client.call(&[b"FUNCTION", b"FLUSH"]).await?;
+    }
+    // Keys that were there before are not looked for afterwards, so only the nodes can say whether some were evicted.
+    let evictions = if existing == Existing::Merge { Some(client.evictions().await) } else { None };
+    let bar = |title| move |keys| progress.show_bar(title, (keys, archive.keys), format_args!("{keys} keys"));
+    let expired = load(client, archive, bar("restoring")).await?;
+    let missing = count_missing(client, archive, bar("checking")).await?;
+    if missing > 0 {
+        return Err(failed(format!(
+            "{missing} of {} keys are gone again. Unless clients deleted them, they were evicted: raise maxmemory",
+            archive.keys
+        )));
+    }
+    if let Some(before) = evictions {
+        let after = client.evictions().await;
+        let evicted: u64 = after.iter().filter_map(|(node, count)| count.checked_sub(*before.get(node)?)).sum();
+        if evicted > 0 {
+            return Err(failed(format!("{evicted} other keys were evicted meanwhile: raise maxmemory")));
+        }
+    }
+    Ok(expired)
+}
+
+fn note(text: &str) {
+    let _ = writeln!(std::io::stderr(), "note: {text}");
+}

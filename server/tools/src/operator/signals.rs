@@ -1,0 +1,33 @@
+//! SIGINT and SIGTERM for commands that must clean up, or report partial work, before they exit.
+
+use crate::{Failure, failed};
+use tokio::signal::unix::{Signal, SignalKind, signal};
+
+/// Once this is created, neither signal ends the process by itself, even after it is dropped.
+pub(super) struct Signals([Signal; 2]);
+
+impl Signals {
+    pub fn new() -> Result<Self, (Failure, String)> {
+        Ok(Self([signal(SignalKind::interrupt()).map_err(failed)?, signal(SignalKind::terminate()).map_err(failed)?]))
+    }
+
+    pub async fn next(&mut self) {
+        let [interrupt, terminate] = &mut self.0;
+        tokio::select! {
+            _ = interrupt.recv() => {}
+            _ = terminate.recv() => {}
+        }
+    }
+
+    /// Runs `work`. A signal cancels it, and the error is then `reason`.
+    pub async fn interrupt<T>(
+        &mut self,
+        work: impl Future<Output = Result<T, (Failure, String)>>,
+        reason: &str,
+    ) -> Result<T, (Failure, String)> {
+        tokio::select! {
+            outcome = work => outcome,
+            () = self.next() => Err(failed(reason)),
+        }
+    }
+}
