@@ -4,11 +4,11 @@
 //! all keys share are intact, unless the panic comes from their own code.
 
 use crate::Keyspace;
-use crate::arena::Ref;
 use crate::changes::{self, ChangeKind};
 use crate::collections::{CollectionKind, StoredCollection};
+use crate::storage::arena::Ref;
+use crate::storage::table::TablePosition;
 use crate::store::Region;
-use crate::table::TablePosition;
 use larder_base::panics::{self, Origin};
 
 /// The origin of a panic in this source file.

@@ -5,14 +5,14 @@
 //! command on it costs only a check of the selection. Swapping, flushing and counting a database take O(1). A database
 //! with no items, watches or snapshot reader takes no memory.
 
-use super::arena::{Mark, Ref};
-use super::changes::{self, ChangeKind};
-use super::items::Items;
-use super::order::{Ranked, Walk};
-use super::store::{Region, item_digest, mark_of, victim};
-use super::watch::Watches;
-use super::{EvictionGroup, EvictionOrder, ItemRef, Victim};
-use crate::snapshot_reader::DatabaseSnapshotReader;
+use crate::changes::{self, ChangeKind};
+use crate::snapshot::reader::DatabaseSnapshotReader;
+use crate::storage::arena::{Mark, Ref};
+use crate::storage::items::Items;
+use crate::storage::order::{Ranked, Walk};
+use crate::store::{Region, item_digest, mark_of, victim};
+use crate::watch::Watches;
+use crate::{EvictionGroup, EvictionOrder, ItemRef, Victim};
 use larder_base::clock::UnixMs;
 use larder_base::ids::DatabaseNo;
 use larder_base::random::mix;

@@ -1,16 +1,16 @@
 //! Changing collections in place, and storing whole ones.
 
-use super::arena::Ref;
-use super::changes::{self, ChangeKind};
-use super::collections::hash::HashMut;
-use super::collections::inverse::Recorder;
-use super::collections::{CollectionKind, Edit, StoredCollection, compact_ref, decoding, kind_of, large_ref};
-use super::items::{Content, Items, SCRATCH_BYTES_MAX};
-use super::store::{Region, is_expired};
-use super::table::TablePosition;
-use super::{Deadline, StoredItem, ValueRef};
+use crate::changes::{self, ChangeKind};
+use crate::collections::hash::HashMut;
+use crate::collections::inverse::Recorder;
+use crate::collections::{CollectionKind, Edit, StoredCollection, compact_ref, decoding, kind_of, large_ref};
 use crate::containment::AbandonedEdit;
-use crate::overflow::Body;
+use crate::storage::arena::Ref;
+use crate::storage::items::{Content, Items, SCRATCH_BYTES_MAX};
+use crate::storage::overflow::Body;
+use crate::storage::table::TablePosition;
+use crate::store::{Region, is_expired};
+use crate::{Deadline, StoredItem, ValueRef};
 use larder_base::clock::{Tick, UnixMs};
 use larder_base::panics::injection::{self, Stage};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};

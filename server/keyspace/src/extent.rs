@@ -8,10 +8,10 @@
 //! The partition map epoch ([`PartitionMapEpoch`]) counts merges and splits. A step from an earlier epoch has no
 //! effect.
 
-use super::sizes::RegionSizes;
-use super::store::Region;
-use super::{HashSeed, Keyspace, reclaim};
+use crate::storage::sizes::RegionSizes;
+use crate::store::Region;
 use crate::transactions::Transactions;
+use crate::{HashSeed, Keyspace, reclaim};
 use larder_base::map_epoch::PartitionMapEpoch;
 
 /// Which keys a partition holds.

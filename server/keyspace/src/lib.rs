@@ -11,8 +11,9 @@
 //! ```
 //! Each database has its own set of these structures (`databases`); commands work on the selected one. While partitions
 //! are merged, one keyspace holds the regions of all partitions (`regions` is the public interface; `extent` moves
-//! regions). `store` is one region, and `items` keeps its structures consistent. Each other module is one structure
-//! that does not depend on the others. `model` is a naive keyspace with the same contract, for tests.
+//! regions). `store` is one region. `storage` has its structures, `eviction` the policies, `snapshot` the images
+//! for other nodes and for checkpoints, and `transactions` locks and undo. `testing` compares all that with a naive
+//! model.
 
 use collections::bloom::BloomRef;
 use collections::hash::HashRef;
@@ -21,6 +22,7 @@ use collections::list::ListRef;
 use collections::set::SetRef;
 use collections::sorted_set::SortedSetRef;
 use collections::stream::StreamRef;
+use eviction::recency::AccessTracking;
 use larder_base::clock::{Tick, UnixMs};
 use larder_base::ids::DatabaseNo;
 use siphasher::sip::SipHasher13;
@@ -211,80 +213,42 @@ pub struct Victim<'a> {
 /// Set once a watched key has changed.
 pub type WatchToken = Arc<AtomicBool>;
 
-mod access_log;
-mod arena;
-mod bucket;
-mod byte_sampler;
 pub mod cache;
-mod change_times;
 pub mod changes;
-mod chunk;
 pub mod collections;
 pub mod compression;
 pub mod containment;
 mod databases;
-mod deadlines;
-mod digest_scan;
 mod edits;
-#[cfg(test)]
-mod example_tests;
+mod eviction;
 mod extent;
-mod frames;
-mod frequency;
-mod heap;
-mod hit_density;
-mod item_deadlines;
-mod items;
 pub mod key_map;
-#[cfg(test)]
-mod look_aside;
-#[cfg(test)]
-mod measure;
 mod memory;
 pub mod miss_ratio;
-#[cfg(test)]
-mod model;
-mod order;
-mod overflow;
-mod participant;
-mod policies;
-mod prefetching;
-mod recency;
 pub mod reclaim;
 mod regions;
 mod scanning;
-mod sizes;
-mod snapshot_loader;
-mod snapshot_part;
-mod snapshot_reader;
-mod snapshots;
-mod spare_areas;
+mod snapshot;
+mod storage;
 mod store;
-mod stored_item;
-mod survey;
-mod table;
 #[cfg(test)]
-mod tests;
+mod testing;
 pub mod transactions;
-mod undo;
-mod unevictable;
-mod victims;
 mod watch;
-pub use access_log::{Access, Horizon};
-pub use change_times::Age;
 pub use databases::DatabaseStats;
-pub use digest_scan::DigestScan;
 pub use edits::{DetachedCollection, ExpiryOutcome, WrongKind};
+pub use eviction::access_log::{Access, Horizon};
+pub use eviction::frequency::LfuParameters;
+pub use eviction::policies::{EvictionGroup, Policies};
 pub use extent::{Extent, KeyspaceShape, Scope};
-pub use frequency::LfuParameters;
 pub use memory::{
     Allocator, PrefetchQueue, ThreadCache, configure_allocator, limit_freed_memory, release_freed_memory,
     release_program_pages,
 };
-pub use policies::{EvictionGroup, Policies};
-pub use prefetching::PrefetchStep;
-use recency::AccessTracking;
 pub use regions::Keyspace;
-pub use snapshot_loader::{MalformedPart, SnapshotLoader};
-pub use snapshot_part::{SnapshotHead, filter_items};
-pub use stored_item::{StoredItem, StoredValue};
+pub use snapshot::digest_scan::DigestScan;
+pub use snapshot::loader::{MalformedPart, SnapshotLoader};
+pub use snapshot::part::{SnapshotHead, filter_items};
+pub use storage::prefetching::PrefetchStep;
+pub use storage::stored_item::{StoredItem, StoredValue};
+pub use transactions::change_times::Age;

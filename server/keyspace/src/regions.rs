@@ -3,22 +3,20 @@
 //! A *region* holds the items of one partition's slots; `extent` moves regions. A key's slot determines its region.
 //! With a single region, the slot is not computed.
 
-use super::access_log::{Access, AccessLog};
-use super::collections::limits::Limits;
-use super::collections::{CollectionKind, Edit};
-use super::databases::DatabaseStats;
-use super::extent::Extent;
-use super::sizes::RegionSizes;
-use super::store::Region;
-use super::{
-    Deadline, DetachedCollection, EvictionPolicy, ExpiryOutcome, HashSeed, ItemRef, LfuParameters, Policies,
-    WatchToken, WrongKind,
-};
-use crate::StoredItem;
 use crate::cache::Annotation;
+use crate::collections::limits::Limits;
+use crate::collections::{CollectionKind, Edit};
+use crate::databases::DatabaseStats;
+use crate::eviction::access_log::{Access, AccessLog};
+use crate::extent::Extent;
 use crate::miss_ratio::{Event, Tap};
-
+use crate::storage::sizes::RegionSizes;
+use crate::store::Region;
 use crate::transactions::Transactions;
+use crate::{
+    Deadline, DetachedCollection, EvictionPolicy, ExpiryOutcome, HashSeed, ItemRef, LfuParameters, Policies,
+    StoredItem, WatchToken, WrongKind,
+};
 use larder_base::clock::{Tick, UnixMs};
 use larder_base::ids::{DatabaseNo, PartitionId};
 use larder_base::map_epoch::PartitionMapEpoch;

@@ -1,24 +1,24 @@
 //! A region: the items of one partition's slots, with their watches, snapshot reader and eviction policies.
 
-use super::arena::{Mark, Ref};
-use super::changes::{self, ChangeKind};
-use super::collections::limits::Limits;
-use super::databases::Others;
-use super::deadlines::Deadlines;
-use super::heap::Heap;
-use super::items::{Content, Items};
-use super::recency::AccessTracking;
-use super::table::Table;
-use super::undo::UndoLog;
-use super::watch::Watches;
-use super::{
-    Deadline, EvictionOrder, EvictionPolicy, HashSeed, ItemRef, LfuParameters, Policies, ValueRef, Victim, WatchToken,
-};
-use crate::StoredItem;
 use crate::cache::{Annotation, Feeds, Leases};
-use crate::change_times::ChangeTimes;
+use crate::changes::{self, ChangeKind};
+use crate::collections::limits::Limits;
+use crate::databases::Others;
+use crate::eviction::recency::AccessTracking;
 use crate::miss_ratio::Lookups;
-use crate::snapshot_reader::DatabaseSnapshotReader;
+use crate::snapshot::reader::DatabaseSnapshotReader;
+use crate::storage::arena::{Mark, Ref};
+use crate::storage::deadlines::Deadlines;
+use crate::storage::heap::Heap;
+use crate::storage::items::{Content, Items};
+use crate::storage::table::Table;
+use crate::transactions::change_times::ChangeTimes;
+use crate::transactions::undo::UndoLog;
+use crate::watch::Watches;
+use crate::{
+    Deadline, EvictionOrder, EvictionPolicy, HashSeed, ItemRef, LfuParameters, Policies, StoredItem, ValueRef, Victim,
+    WatchToken,
+};
 use larder_base::clock::{Tick, UnixMs};
 use larder_base::ids::DatabaseNo;
 use larder_base::planted::{Bug, planted};

@@ -2,12 +2,12 @@
 
 use super::{Annotation, Invalidation, Metadata, PendingInvalidations, Sweep, Target};
 use crate::ExpiryOutcome;
-use crate::arena::Ref;
 use crate::changes::{self, ChangeKind};
-use crate::heap::Heap;
-use crate::items::Content;
+use crate::storage::arena::Ref;
+use crate::storage::heap::Heap;
+use crate::storage::items::Content;
+use crate::storage::table::TablePosition;
 use crate::store::Region;
-use crate::table::TablePosition;
 use larder_base::clock::UnixMs;
 use larder_base::planted::{Bug, planted};
 

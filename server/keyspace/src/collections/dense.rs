@@ -11,7 +11,7 @@
 
 use crate::HashSeed;
 use crate::memory::prefetch::prefetch_line;
-use crate::table::{Hashes, Table};
+use crate::storage::table::{Hashes, Table};
 use siphasher::sip::SipHasher13;
 use smallvec::SmallVec;
 

@@ -3,13 +3,14 @@
 use super::codec::Encoder;
 use super::training::{DATABASE_BYTES_MIN, Sample, Trainer};
 use crate::Keyspace;
-use crate::items::{Items, SCRATCH_BYTES_MAX};
+use crate::storage::items::{Items, SCRATCH_BYTES_MAX};
 use larder_base::clock::Tick;
 use larder_base::ids::DatabaseNo;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 
 /// A sweep finds values that no queue has. It is repeated when this many times the items' memory has been written.
 const SWEEP_TURNOVER: usize = 16;

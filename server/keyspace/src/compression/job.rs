@@ -3,7 +3,7 @@
 use super::PassOutcome;
 use super::codec::{Encoder, looks_random};
 use super::tiers::HOT_TICKS;
-use crate::items::Items;
+use crate::storage::items::Items;
 use larder_base::clock::Tick;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;

@@ -3,11 +3,11 @@
 use super::codec::{Dictionary, VALUE_BYTES, slot_offset};
 use super::state::CompressionState;
 use crate::ValueRef;
-use crate::arena::Ref;
-use crate::chunk::ChunkShape;
 use crate::collections::{self, form};
-use crate::items::{Content, Items};
-use crate::table::TablePosition;
+use crate::storage::arena::Ref;
+use crate::storage::chunk::ChunkShape;
+use crate::storage::items::{Content, Items};
+use crate::storage::table::TablePosition;
 use larder_base::clock::{TICKS_PER_MS, Tick};
 use smallvec::SmallVec;
 use std::sync::Arc;

@@ -3,12 +3,13 @@
 use super::codec::{Dictionary, Encoder, LEVEL, looks_random};
 use super::fast_cover;
 use super::state::Intake;
-use crate::arena::Ref;
-use crate::byte_sampler::ByteSampler;
-use crate::items::Items;
+use crate::eviction::byte_sampler::ByteSampler;
+use crate::storage::arena::Ref;
+use crate::storage::items::Items;
 use larder_base::clock::{TICKS_PER_MS, Tick};
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 
 const DICTIONARY_BYTES: usize = 64 * 1024;

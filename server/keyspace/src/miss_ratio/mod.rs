@@ -10,7 +10,7 @@ mod tests;
 pub use shadow::{Curve, SCALES, ShadowCaches};
 
 use crate::Keyspace;
-use crate::arena::Ref;
+use crate::storage::arena::Ref;
 use crate::store::Region;
 use larder_base::clock::UnixMs;
 use parking_lot::Mutex;

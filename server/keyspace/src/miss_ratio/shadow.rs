@@ -2,7 +2,7 @@
 
 use super::Lookups;
 use crate::EvictionPolicy;
-use crate::hit_density::HitModel;
+use crate::eviction::hit_density::HitModel;
 use larder_base::clock::UnixMs;
 use larder_base::ids::DatabaseNo;
 

@@ -1,6 +1,6 @@
 use super::*;
 use crate::EvictionPolicy::{AllKeysAuto, AllKeysLru};
-use crate::look_aside::{LookAside, zipf};
+use crate::eviction::look_aside::{LookAside, zipf};
 use crate::{Access, Deadline};
 use larder_base::ids::DatabaseNo;
 use larder_base::random::mix;

@@ -1,7 +1,7 @@
 //! The deadlines of a large hash's fields, by index and in the order of deadlines.
 
 use crate::collections::allocated_bytes;
-use crate::deadlines::Deadlines;
+use crate::storage::deadlines::Deadlines;
 use larder_base::clock::UnixMs;
 
 /// Fields per page. A page only exists if one of its fields has a deadline.

@@ -1,0 +1,12 @@
+//! Tracks the uses of items, and selects the victims of each eviction policy.
+
+pub(crate) mod access_log;
+pub(crate) mod byte_sampler;
+pub(crate) mod frequency;
+pub(crate) mod hit_density;
+#[cfg(test)]
+pub(crate) mod look_aside;
+pub(crate) mod policies;
+pub(crate) mod recency;
+pub(crate) mod unevictable;
+pub(crate) mod victims;

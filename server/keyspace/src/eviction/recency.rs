@@ -1,0 +1,236 @@
+//! Access tracking: the format of the access record in chunks, and the LRU order.
+
+use crate::storage::arena::{Arena, Mark, NO_MARK, Ref};
+use crate::storage::chunk::{self, Parts, USE_BITS};
+use crate::storage::order::{Order, Rank, Ranked, Walk};
+use larder_base::clock::{TICKS_PER_MS, Tick};
+
+/// The access tracking mode, which determines the format of a chunk's [`Use`](chunk::Use).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum AccessTracking {
+    /// The tick of the last access. Items are also ordered by it.
+    Order,
+    /// The last access to 10 ms (32 bits), and the LFU counter.
+    Counter,
+    /// The last access to 10 ms (32 bits), and the number of uses (16 bits).
+    Hits,
+    /// The last access to 26 µs (40 bits), and the number of uses (8 bits).
+    Density,
+    /// The tick of the last access, without an order.
+    Nothing,
+}
+
+impl AccessTracking {
+    /// Whether uses are counted, so that fewer bits are left for the last access.
+    pub(crate) fn counts(self) -> bool {
+        matches!(self, Self::Counter | Self::Hits | Self::Density)
+    }
+}
+
+/// The unit of the last access while uses are counted, in ticks.
+pub(crate) const COARSE: Tick = 10 * TICKS_PER_MS;
+/// The lower bits of the time, in whose place [`AccessTracking::Density`] has the count.
+const DENSITY_COUNT_MASK: u64 = 0xff;
+const USE_MASK: u64 = (1 << USE_BITS) - 1;
+
+/// Reads and writes the access records in chunks.
+pub(crate) struct AccessRecords {
+    tracking: AccessTracking,
+    /// Upper bound of all access times. Chunks hold only the low bits of a time; it is read as the latest time up to
+    /// this one that has them.
+    newest: Tick,
+}
+
+impl AccessRecords {
+    pub(crate) fn new() -> Self {
+        Self { tracking: AccessTracking::Nothing, newest: 0 }
+    }
+
+    #[inline]
+    pub(crate) fn tracking(&self) -> AccessTracking {
+        self.tracking
+    }
+
+    /// When an item was used last. The range is 10 months, or 16 if uses are counted; if an item is idle for longer,
+    /// only the remainder of its idle time is seen.
+    #[inline(always)]
+    pub(crate) fn last_access(&self, chunk: &[u8]) -> Tick {
+        let said = chunk::use_of(chunk);
+        let latest_with = |bits: u64| self.newest.saturating_sub(self.newest.wrapping_sub(bits) & USE_MASK);
+        if !self.tracking.counts() {
+            latest_with(said)
+        } else if self.tracking == AccessTracking::Density {
+            latest_with(said & !DENSITY_COUNT_MASK)
+        } else {
+            let units = ((self.newest / COARSE) as u32).wrapping_sub(said as u32);
+            (self.newest / COARSE).saturating_sub(u64::from(units)) * COARSE
+        }
+    }
+
+    /// How often an item was used; 0 if uses are not counted.
+    pub(crate) fn count(&self, chunk: &[u8]) -> u16 {
+        match self.tracking {
+            AccessTracking::Counter | AccessTracking::Hits => (chunk::use_of(chunk) >> 32) as u16,
+            AccessTracking::Density => (chunk::use_of(chunk) & DENSITY_COUNT_MASK) as u16,
+            AccessTracking::Order | AccessTracking::Nothing => 0,
+        }
+    }
+
+    /// Records when an item was used last, and how often, if uses are counted.
+    #[inline]
+    pub(crate) fn write(&mut self, chunk: &mut [u8], tick: Tick, count: u16) {
+        self.newest = self.newest.max(tick);
+        let record = if !self.tracking.counts() {
+            self.oldest_representable(USE_BITS, 1).max(tick) & USE_MASK
+        } else if self.tracking == AccessTracking::Density {
+            self.oldest_representable(40, DENSITY_COUNT_MASK + 1).max(tick) & USE_MASK & !DENSITY_COUNT_MASK
+                | u64::from(count)
+        } else {
+            u64::from((self.oldest_representable(32, COARSE).max(tick) / COARSE) as u32) | u64::from(count) << 32
+        };
+        chunk::write_use(chunk, record);
+    }
+
+    /// The earliest time that can be stored in this many bits, in units of `unit` ticks.
+    fn oldest_representable(&self, bits: u32, unit: u64) -> Tick {
+        self.newest.saturating_sub(((1 << bits) - 1) * unit)
+    }
+}
+
+/// The LRU order of items, if the policy needs it, and the reads that have not been reported to followers yet.
+pub(crate) struct Recency {
+    order: Order,
+    /// Whether the order contains only items with a deadline.
+    volatile: bool,
+    unreported: Option<UnreportedReads>,
+}
+
+/// Reads that must be reported to followers, which see only writes and their own reads.
+struct UnreportedReads {
+    /// A read is reported if the item's previous use was before this tick. Otherwise that use was a write or a reported
+    /// read, and the followers' access time is recent enough.
+    since: Tick,
+    /// The hashes of the keys read since then, in the order of their first reads.
+    read: Vec<u64>,
+    /// The hashes of the previous round, which are being reported, the next one last.
+    reporting: Vec<u64>,
+}
+
+/// The most reads that wait to be reported. Further ones are never reported.
+const UNREPORTED_READS_MAX: usize = 1 << 15;
+
+impl Recency {
+    pub(crate) fn new() -> Self {
+        Self { order: Order::new(Mark::Use), volatile: false, unreported: None }
+    }
+
+    #[inline]
+    pub(crate) fn bytes(&self) -> usize {
+        let unreported = self
+            .unreported
+            .as_ref()
+            .map_or(0, |unreported| unreported.read.capacity() + unreported.reporting.capacity());
+        self.order.bytes() + unreported * size_of::<u64>()
+    }
+
+    fn rank_of(uses: &AccessRecords, volatile: bool) -> impl Fn(&[u8]) -> Option<Rank> {
+        move |chunk| (!volatile || Parts::of(chunk).has_deadline()).then(|| uses.last_access(chunk))
+    }
+
+    /// Must be called when the item at `at` has moved there, was used, or has a new deadline.
+    #[inline]
+    pub(crate) fn note(&mut self, arena: &mut Arena, uses: &AccessRecords, at: Ref) {
+        if uses.tracking == AccessTracking::Order
+            && let Some(rank) = Self::rank_of(uses, self.volatile)(arena.chunk(at))
+        {
+            self.order.note(arena, at, rank);
+        }
+    }
+
+    /// Switches the access tracking mode. Last access times are kept. If the kind of count changes, all counts are
+    /// reset to `count`.
+    pub(crate) fn keep(
+        &mut self,
+        arena: &mut Arena,
+        uses: &mut AccessRecords,
+        tracking: AccessTracking,
+        volatile: bool,
+        count: u16,
+    ) {
+        if uses.tracking == tracking && self.volatile == volatile {
+            return;
+        }
+        if uses.tracking.counts() != tracking.counts() || (tracking.counts() && uses.tracking != tracking) {
+            let mut after = AccessRecords { tracking, newest: uses.newest };
+            let chunks: Vec<Ref> = arena.pages().collect();
+            for page in chunks {
+                arena.change_page(page, |chunk| after.write(chunk, uses.last_access(chunk), count));
+            }
+        }
+        uses.tracking = tracking;
+        *self = Self { volatile, unreported: self.unreported.take(), ..Self::new() };
+        match tracking {
+            AccessTracking::Order => self.order.rebuild(arena, Self::rank_of(uses, volatile)),
+            _ => self.order.clear(arena),
+        }
+    }
+
+    /// Must be called after items were removed.
+    #[inline]
+    pub(crate) fn tidy(&mut self, arena: &Arena) {
+        self.order.tidy(arena);
+    }
+
+    /// The next item of a walk, least recently used first. A walk ends with [`Recency::end`].
+    pub(crate) fn next(&mut self, walk: &mut Walk, arena: &mut Arena, uses: &AccessRecords) -> Option<Ranked> {
+        self.order.next(walk, NO_MARK, arena, Self::rank_of(uses, self.volatile))
+    }
+
+    pub(crate) fn end(&mut self, walk: Walk) {
+        self.order.end(walk);
+    }
+
+    /// Notes that an item whose key has this hash was read; its previous use was at `before`.
+    #[inline]
+    pub(crate) fn read(&mut self, hash: u64, before: Tick) {
+        if let Some(unreported) = &mut self.unreported
+            && before < unreported.since
+            && unreported.read.len() < UNREPORTED_READS_MAX
+        {
+            unreported.read.push(hash);
+        }
+    }
+
+    /// Assumes that the followers know the present order; reads from now on are noted.
+    pub(super) fn assume_followers_current(&mut self, uses: &AccessRecords) {
+        self.unreported = Some(UnreportedReads { since: uses.newest + 1, read: Vec::new(), reporting: Vec::new() });
+    }
+
+    /// Passes the hashes of items that were read and not reported yet to `take`, until that returns false (which leaves
+    /// that item for the next call) or none is left.
+    pub(super) fn report_reads(&mut self, uses: &AccessRecords, mut take: impl FnMut(u64) -> bool) {
+        let Some(unreported) = &mut self.unreported else { return self.assume_followers_current(uses) };
+        if unreported.reporting.is_empty() {
+            unreported.since = uses.newest + 1;
+            std::mem::swap(&mut unreported.read, &mut unreported.reporting);
+            unreported.reporting.reverse();
+        }
+        while let Some(hash) = unreported.reporting.last() {
+            if !take(*hash) {
+                return;
+            }
+            unreported.reporting.pop();
+        }
+        unreported.reporting.shrink_to(unreported.read.capacity());
+    }
+}
+
+#[cfg(any(test, feature = "testing"))]
+impl Recency {
+    /// Checks that no item is missing in the order.
+    pub(crate) fn check(&self, arena: &Arena, uses: &AccessRecords) {
+        if uses.tracking == AccessTracking::Order {
+            self.order.check(arena, Self::rank_of(uses, self.volatile));
+        }
+    }
+}

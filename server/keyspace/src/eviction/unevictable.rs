@@ -1,0 +1,75 @@
+//! Estimates the memory that no eviction can free.
+
+use super::byte_sampler::ByteSampler;
+use crate::storage::items::Items;
+use crate::{EvictionPolicy, Keyspace};
+use larder_base::random::mix;
+
+/// The size of the sample for a whole keyspace. Each database gets a part in proportion to its memory.
+const DRAWS: usize = 256;
+
+impl Keyspace {
+    /// The memory of the items that their database's policy does not evict. Under a `volatile` policy those are the
+    /// items without a TTL, whose share is estimated from a sample.
+    pub fn unevictable_bytes(&self) -> usize {
+        let (policies, total) = (self.policies(), self.memory_bytes().max(1));
+        let databases = self.all().flat_map(|region| region.all_items());
+        databases
+            .map(|(database, items)| match policies.of(database) {
+                EvictionPolicy::NoEviction => items.bytes(),
+                policy if policy.is_volatile() => bytes_without_ttl(items, (DRAWS * items.bytes()).div_ceil(total)),
+                _ => 0,
+            })
+            .sum()
+    }
+}
+
+fn bytes_without_ttl(items: &Items, draws: usize) -> usize {
+    if items.deadlines.len() == items.table.len() {
+        return 0;
+    }
+    if items.deadlines.len() == 0 {
+        return items.bytes();
+    }
+    let mut sampler = ByteSampler::default();
+    let sample = (1..=draws as u64).filter_map(|draw| sampler.draw(&items.heap, mix(draw)));
+    let with_ttl = sample.filter(|at| items.heap.deadline(*at).is_some()).count();
+    items.bytes() - items.bytes() * with_ttl / draws.max(1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Deadline, HashSeed};
+
+    /// The unevictable share in percent, with so many items of so many bytes without a TTL and with one.
+    fn percent(policy: EvictionPolicy, without_ttl: (usize, usize), with_ttl: (usize, usize)) -> usize {
+        let mut keyspace = Keyspace::new(HashSeed([7; 16]));
+        keyspace.set_policy(policy);
+        for (name, (count, length), deadline) in [("a", without_ttl, Deadline::Clear), ("b", with_ttl, Deadline::At(9))]
+        {
+            for number in 0..count {
+                keyspace.set_string(format!("{name}{number}").as_bytes(), &vec![b'x'; length], deadline, None);
+            }
+        }
+        100 * keyspace.unevictable_bytes() / keyspace.memory_bytes()
+    }
+
+    #[test]
+    fn the_policy_decides_what_cannot_be_evicted() {
+        let some = (5_000, 200);
+        assert_eq!(percent(EvictionPolicy::AllKeysLru, some, some), 0);
+        assert!(percent(EvictionPolicy::NoEviction, some, some) >= 98);
+        assert_eq!(percent(EvictionPolicy::VolatileLru, (0, 0), some), 0);
+        assert!(percent(EvictionPolicy::VolatileLru, some, (0, 0)) >= 98);
+    }
+
+    #[test]
+    fn items_count_by_their_size() {
+        let (large, small) = ((30, 100_000), (5_000, 180));
+        for (without_ttl, with_ttl, expected) in [(small, small, 50), (large, small, 75), (small, large, 25)] {
+            let estimate = percent(EvictionPolicy::VolatileLru, without_ttl, with_ttl);
+            assert!(estimate.abs_diff(expected) <= 8, "{estimate} % of {without_ttl:?} and {with_ttl:?}");
+        }
+    }
+}

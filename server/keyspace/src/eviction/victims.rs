@@ -1,0 +1,249 @@
+//! Selects eviction victims, and reports reads to followers so that their LRU order matches the leader's.
+
+use super::frequency::{self, SAMPLES};
+use crate::storage::arena::{Mark, Ref};
+use crate::storage::heap::Heap;
+use crate::storage::items::Items;
+use crate::storage::order::Walk;
+use crate::store::{Region, mark_of, victim};
+use crate::{EvictionGroup, EvictionOrder, Keyspace, Victim, databases};
+use larder_base::clock::Tick;
+use larder_base::ids::DatabaseNo;
+use smallvec::SmallVec;
+
+impl Keyspace {
+    /// Offers victims from all databases of an eviction group to `take`, in the order of its policy, until `take`
+    /// returns false or none is left. Locked keys are not offered.
+    pub fn victims_of(&mut self, group: EvictionGroup, take: &mut dyn FnMut(Victim<'_>) -> bool) {
+        if self.transactions.has_locks() {
+            return self.unlocked_victims(take, |keyspace, take| keyspace.victims_of(group, take));
+        }
+        if self.others.is_empty() {
+            return self.own.victims_of(group, take);
+        }
+        match self.policies().of_group(group).order() {
+            None => {}
+            Some(order @ (EvictionOrder::Recency | EvictionOrder::Deadline)) => {
+                databases::victims_in_order(self.all_mut(), group, order, take);
+                self.all_mut().for_each(Region::update_memory_accounting);
+            }
+            Some(_) => self.victims_of_samples(group, take),
+        }
+    }
+
+    /// Keys are distributed over the regions by slot, so a sample of one region is as good as a sample of all.
+    pub(super) fn victims_of_samples(&mut self, group: EvictionGroup, take: &mut dyn FnMut(Victim<'_>) -> bool) {
+        let tick = self.region(self.latest).tick;
+        let mut go_on = true;
+        let mut left: Vec<usize> = self.all().map(Region::total_len).collect();
+        while go_on && left.iter().any(|len| *len > 0) {
+            let mut chosen = self.own.random_below(left.iter().sum());
+            let place = left.iter().position(|len| {
+                let here = chosen < *len;
+                chosen = chosen.saturating_sub(*len);
+                here
+            });
+            let place = place.expect("it is below the sum");
+            let region = self.region_mut(place);
+            region.tick = region.tick.max(tick);
+            // Stay in this region until it is exhausted, because a region only avoids duplicate victims within one
+            // call.
+            region.victims_of(group, &mut |victim| {
+                go_on = take(victim);
+                go_on
+            });
+            left[place] = 0;
+        }
+    }
+
+    /// [`Keyspace::victims_of`] where all databases have the same policy.
+    #[cfg(any(test, feature = "testing"))]
+    pub fn victims(&mut self, take: &mut dyn FnMut(Victim<'_>) -> bool) {
+        self.victims_of(EvictionGroup::Under(self.policies().common), take);
+    }
+
+    /// Removes the victims that [`Keyspace::victims_of`] offers, until `take` returns false; that one stays. Returns
+    /// how many were removed.
+    pub fn remove_victims(&mut self, group: EvictionGroup, take: &mut dyn FnMut(Victim<'_>) -> bool) -> usize {
+        if self.others.is_empty() && !self.transactions.has_locks() {
+            return self.own.remove_victims(group, take);
+        }
+        let mut keys: Vec<(DatabaseNo, Vec<u8>)> = Vec::new();
+        self.victims_of(group, &mut |victim| {
+            let key = (victim.database, victim.key.to_vec());
+            let taken = take(victim);
+            keys.extend(taken.then_some(key));
+            taken
+        });
+        for (database, key) in &keys {
+            self.select(*database);
+            self.remove(key);
+        }
+        keys.len()
+    }
+
+    /// Follower: applies the leader's report that `key` was read at `tick`, unless the item was used later.
+    pub fn touch(&mut self, database: DatabaseNo, key: &[u8], tick: Tick) {
+        self.select(database);
+        self.of_mut(key).touch(database, key, tick);
+    }
+
+    /// Assumes that the followers know the present order of recency; [`Keyspace::unreported_reads`] reports reads from
+    /// now on.
+    pub fn assume_followers_current(&mut self) {
+        self.all_mut().for_each(Region::assume_followers_current);
+    }
+
+    /// Leader: passes the items that were read since the last report, with their last access, to `take`. Followers
+    /// apply the report with [`Keyspace::touch`]. They learn of writes by applying them; reads soon after a write are
+    /// not reported. Stops when `take` returns false, and resumes with that item on the next call. Reads are only
+    /// tracked after the first call. If more than a few tens of thousands of items are read between two calls, the rest
+    /// are never reported.
+    pub fn unreported_reads(&mut self, mut take: impl FnMut(DatabaseNo, &[u8], Tick) -> bool) {
+        self.all_mut().for_each(|region| region.unreported_reads(&mut take));
+    }
+}
+
+impl Region {
+    /// Offers victims from all databases of an eviction group to `take`, in the order of its policy, until `take`
+    /// returns false or none is left.
+    pub fn victims_of(&mut self, group: EvictionGroup, take: &mut dyn FnMut(Victim<'_>) -> bool) {
+        let policy = self.policies.of_group(group);
+        let Some(order) = policy.order() else { return };
+        let volatile = policy.is_volatile();
+        if !self.others.is_empty() {
+            self.victims_of_several(group, order, volatile, take);
+            return;
+        }
+        let database = self.database;
+        if !self.policies.has(group, database) {
+            return;
+        }
+        if !matches!(order, EvictionOrder::Recency | EvictionOrder::Deadline) {
+            let mut offered = SmallVec::<[Ref; 64]>::new();
+            while let Some(at) = self.worst_of_a_sample(order, volatile, &offered) {
+                offered.push(at);
+                if !take(victim(database, &self.items.heap, at)) {
+                    return;
+                }
+            }
+            return;
+        }
+        self.items.walk(mark_of(order), |heap, (_, at)| take(victim(database, heap, at)));
+    }
+
+    /// Removes the victims that [`Region::victims_of`] offers, until `take` returns false; that one stays. Returns how
+    /// many were removed.
+    pub fn remove_victims(&mut self, group: EvictionGroup, take: &mut dyn FnMut(Victim<'_>) -> bool) -> usize {
+        let mut keys: Vec<(DatabaseNo, Vec<u8>)> = Vec::new();
+        let mut note = |victim: Victim<'_>| {
+            let key = (victim.database, victim.key.to_vec());
+            let taken = take(victim);
+            keys.extend(taken.then_some(key));
+            taken
+        };
+        match self.policies.of_group(group).order() {
+            Some(order @ (EvictionOrder::Recency | EvictionOrder::Deadline))
+                if self.others.is_empty() && self.policies.has(group, self.database) =>
+            {
+                let (mark, database) = (mark_of(order), self.database);
+                let mut walk = Walk::default();
+                while let Some(item) = self.items.next(mark, &mut walk) {
+                    if !note(victim(database, &self.items.heap, item.1)) {
+                        // Those visited before are about to be removed, so only this one must be found again.
+                        self.items.put_back(mark, item);
+                        break;
+                    }
+                }
+            }
+            _ => self.victims_of(group, &mut note),
+        }
+        for (database, key) in &keys {
+            self.select(*database);
+            self.remove(key);
+        }
+        keys.len()
+    }
+
+    /// Draws a sample without the items in `offered`, and returns the one to be evicted first. If there are few items,
+    /// the sample is all of them.
+    pub(crate) fn worst_of_a_sample(&mut self, order: EvictionOrder, volatile: bool, offered: &[Ref]) -> Option<Ref> {
+        if order == EvictionOrder::HitDensity {
+            return self.items.least_dense(self.tick, offered);
+        }
+        let wanted = if order == EvictionOrder::Random { 1 } else { SAMPLES };
+        let mut sample = SmallVec::<[Ref; SAMPLES]>::new();
+        let population = if volatile { self.expires() } else { self.len() };
+        if population > 2 * (offered.len() + wanted) {
+            /// Draws for each item of the sample; many fail if few items have a deadline.
+            const TRIES: usize = 16;
+            for _ in 0..TRIES * wanted {
+                let random = self.items.next_random();
+                let at = if volatile { self.items.sample_volatile(random) } else { self.items.table.sample(random) };
+                sample.extend(at.filter(|at| !offered.contains(at) && !sample.contains(at)));
+                if sample.len() == wanted {
+                    break;
+                }
+            }
+        }
+        if sample.is_empty() && volatile {
+            self.items.walk(Mark::Deadline, |_, (_, at)| {
+                sample.extend(Some(at).filter(|at| !offered.contains(at)));
+                population <= 2 * (offered.len() + wanted) || sample.len() < wanted
+            });
+        } else if sample.is_empty() {
+            sample.extend(self.items.table.items().filter(|at| !offered.contains(at)));
+        }
+        let items = &self.items;
+        let eviction_score = |at: Ref| {
+            let Heap { arena, uses, .. } = &items.heap;
+            let (last_access, count) = (uses.last_access(arena.chunk(at)), uses.count(arena.chunk(at)));
+            let idle = self.tick.saturating_sub(last_access);
+            match order {
+                EvictionOrder::Frequency => items.lfu.eviction_score(count, idle),
+                EvictionOrder::SizeAndFrequency => {
+                    frequency::gdsf(count, idle, self.bytes_at(at) - items.heap.item(at).saved_bytes())
+                }
+                _ => 0.0,
+            }
+        };
+        if order == EvictionOrder::Random && sample.len() > 1 {
+            let chosen = self.items.random_below(sample.len());
+            return Some(sample[chosen]);
+        }
+        sample.into_iter().max_by(|left, right| eviction_score(*left).total_cmp(&eviction_score(*right)))
+    }
+
+    /// Follower: applies the leader's report that `key` was read at `tick`, unless the item was used later.
+    pub fn touch(&mut self, database: DatabaseNo, key: &[u8], tick: Tick) {
+        self.select(database);
+        if let Some((_, at)) = self.items.find(self.hash(key), key)
+            && tick >= self.items.heap.last_access(at)
+        {
+            self.tick = self.tick.max(tick);
+            self.items.touch(at, tick);
+        }
+    }
+
+    /// Assumes that the followers know the present order of recency; [`Region::unreported_reads`] reports reads from
+    /// now on.
+    pub fn assume_followers_current(&mut self) {
+        self.each_database(|keyspace| keyspace.items.recency.assume_followers_current(&keyspace.items.heap.uses));
+    }
+
+    /// Leader: passes the items that were read since the last report, with their last access, to `take`. Followers
+    /// apply the report with [`Region::touch`]. They learn of writes by applying them; reads soon after a write are not
+    /// reported. Stops when `take` returns false, and resumes with that item on the next call. Reads are only tracked
+    /// after the first call. If more than a few tens of thousands of items are read between two calls, the rest are
+    /// never reported.
+    pub fn unreported_reads(&mut self, mut take: impl FnMut(DatabaseNo, &[u8], Tick) -> bool) {
+        self.each_database(|keyspace| {
+            let database = keyspace.database;
+            let Items { heap, recency, table, .. } = &mut keyspace.items;
+            recency.report_reads(&heap.uses, |hash| {
+                let found = table.find(hash, |at| heap.hash_at(at) == hash);
+                found.is_none_or(|(_, at)| take(database, heap.key(at), heap.last_access(at)))
+            });
+        });
+    }
+}

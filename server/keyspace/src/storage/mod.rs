@@ -1,0 +1,18 @@
+//! How items lie in memory: the hash table, the chunks and their allocators, and the orders of their pages.
+
+pub(crate) mod arena;
+pub(crate) mod bucket;
+pub(crate) mod chunk;
+pub(crate) mod deadlines;
+pub(crate) mod frames;
+pub(crate) mod heap;
+pub(crate) mod item_deadlines;
+pub(crate) mod items;
+pub(crate) mod order;
+pub(crate) mod overflow;
+pub(crate) mod prefetching;
+pub(crate) mod sizes;
+pub(crate) mod spare_areas;
+pub(crate) mod stored_item;
+pub(crate) mod survey;
+pub(crate) mod table;

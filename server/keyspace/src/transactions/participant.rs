@@ -1,0 +1,156 @@
+//! What distributed transactions need of a keyspace: locks, dry runs, the ages of keys, and values in transit.
+
+use super::Transactions;
+use super::change_times::{Age, ChangeTimes};
+use crate::cache::Annotation;
+use crate::collections::{decoding, encoding};
+use crate::key_map::Ownership;
+use crate::{Deadline, DetachedCollection, Extent, Keyspace, ValueRef, Victim, WatchToken};
+use larder_base::byte_reader::ByteReader;
+use larder_base::clock::{Tick, UnixMs};
+use larder_base::planted::{Bug, planted};
+use larder_base::random::mix;
+use larder_base::varint::put_bytes;
+
+/// The first byte of an exported item.
+const STRING: u8 = 0;
+const COLLECTION: u8 = 1;
+const ANNOTATED: u8 = 2;
+
+impl Keyspace {
+    #[inline]
+    pub fn transactions(&self) -> &Transactions {
+        &self.transactions
+    }
+
+    pub fn transactions_mut(&mut self) -> &mut Transactions {
+        &mut self.transactions
+    }
+
+    /// The keys that this partition owns. `None` if that need not be checked.
+    #[inline]
+    pub fn ownership(&self) -> Option<&Ownership> {
+        self.transactions.ownership.as_ref().filter(|_| self.extent == Extent::Own)
+    }
+
+    #[inline]
+    pub fn owns(&self, key: &[u8]) -> bool {
+        self.ownership().is_none_or(|ownership| ownership.owns(key))
+    }
+
+    /// Replaces the ownership. Watched keys that have left count as changed, since their changes are not seen here.
+    pub fn set_ownership(&mut self, ownership: Ownership) {
+        self.own.each_database(|region| region.watches.signal_all(|key| !ownership.owns(key)));
+        self.void_leases_of(|key| !ownership.owns(key));
+        self.transactions.ownership = Some(ownership);
+    }
+
+    /// Whether a transaction has locked a key that is watched with `token`. It may have committed already.
+    pub fn is_watched_key_locked(&self, token: &WatchToken) -> bool {
+        if planted(Bug::WatchIgnoresLocks) {
+            return false;
+        }
+        let is_migrating = |key: &[u8]| self.transactions.is_in_locked_range(key);
+        self.transactions.is_exclusive()
+            || self.transactions.range_holder().is_some()
+                && self.own.all_watches().any(|all| all.keys_of(token).any(is_migrating))
+            || self.transactions.locked_keys().any(|key| self.own.all_watches().any(|all| all.has_token(key, token)))
+    }
+
+    /// Sets a savepoint whose changes will be undone by [`Keyspace::end_dry_run`]. Watched and awaited keys do not
+    /// notice them.
+    pub fn begin_dry_run(&mut self) {
+        self.savepoint();
+        self.all_mut().for_each(|region| region.is_dry_run = true);
+    }
+
+    pub fn is_dry_run(&self) -> bool {
+        self.own.is_dry_run
+    }
+
+    pub fn end_dry_run(&mut self) {
+        self.rollback();
+        self.all_mut().for_each(|region| region.is_dry_run = false);
+    }
+
+    /// How long keys of the selected database have been unchanged, at boot time `now_ns`. Expiry is a change. Changes
+    /// are tracked from the first call on; `seed` must be random.
+    pub fn age<'a>(
+        &mut self,
+        keys: impl Iterator<Item = &'a [u8]> + Clone,
+        (now, now_ns): (UnixMs, u64),
+        seed: u64,
+    ) -> Age {
+        let (hash_seed, expired) = (self.seed(), keys.clone().filter(|key| self.is_expired(key, now)).count());
+        let times = self.own.change_times.get_or_insert_with(|| ChangeTimes::new(mix(seed ^ now_ns)));
+        let age = times.age(keys.map(|key| hash_seed.hash(key)), now_ns);
+        if expired == 0 { age } else { Age { ns: 0, version: mix(age.version ^ expired as u64) } }
+    }
+
+    /// Notes that all changes so far lie before boot time `now_ns`, so that keys age although nobody asks.
+    pub fn date_changes(&mut self, now_ns: impl FnOnce() -> u64) {
+        if let Some(times) = &mut self.own.change_times {
+            times.end_epoch(now_ns());
+        }
+    }
+
+    /// Encodes the value, the deadline and the annotation at `key`, for [`Keyspace::import`]. `None` if there is no
+    /// item.
+    pub fn export(&self, key: &[u8]) -> Option<Vec<u8>> {
+        self.export_prefix(key, usize::MAX)
+    }
+
+    /// [`Keyspace::export`], but a longer value is cut off after `value_bytes_max`. Equal on all replicas.
+    pub fn export_prefix(&self, key: &[u8], value_bytes_max: usize) -> Option<Vec<u8>> {
+        let (items, mut buffer, mut out) = (&self.of(key).items, Vec::new(), Vec::with_capacity(64));
+        let (_, at) = items.find(self.hash(key), key)?;
+        let (item, metadata) = (items.heap.item_at(at, 0).read(&mut buffer), items.heap.metadata(at));
+        out.push(match item.value {
+            ValueRef::String(_) if metadata.bytes.is_empty() => STRING,
+            ValueRef::String(_) => ANNOTATED,
+            _ => COLLECTION,
+        });
+        out.extend_from_slice(&metadata.deadline.unwrap_or(0).to_le_bytes());
+        if !metadata.bytes.is_empty() {
+            put_bytes(&mut out, &metadata.bytes);
+        }
+        encoding::encode_part(item.value, &mut encoding::Position::default(), value_bytes_max, &mut out);
+        Some(out)
+    }
+
+    /// When the item at `key`, or the first of its hash fields, expires or has expired.
+    pub fn first_deadline_of(&self, key: &[u8]) -> Option<UnixMs> {
+        let items = &self.of(key).items;
+        let (_, at) = items.find(self.hash(key), key)?;
+        items.heap.metadata(at).deadline.into_iter().chain(items.heap.field_deadline(at)).min()
+    }
+
+    /// Stores an exported item in place of what is at `key`. `None`, with nothing done, if the bytes are malformed.
+    pub fn import(&mut self, key: &[u8], exported: &[u8], touch: Option<Tick>) -> Option<()> {
+        let mut reader = ByteReader::new(exported);
+        let (kind, deadline) = (reader.byte()?, reader.u64()?);
+        let deadline = if deadline == 0 { Deadline::Clear } else { Deadline::At(deadline) };
+        if kind == COLLECTION {
+            let stored = decoding::decode(reader.rest(), self.seed())?;
+            self.store_collection(key, DetachedCollection(stored), deadline, touch);
+        } else {
+            let annotation = if kind == ANNOTATED { Annotation::checked(reader.bytes()?)?.0 } else { &[] };
+            self.set_annotated(key, (reader.rest(), annotation), deadline, touch);
+        }
+        Some(())
+    }
+
+    /// Lets `offer` choose victims, and passes on those that are not locked.
+    pub(crate) fn unlocked_victims(
+        &mut self,
+        take: &mut dyn FnMut(Victim<'_>) -> bool,
+        offer: impl FnOnce(&mut Self, &mut dyn FnMut(Victim<'_>) -> bool),
+    ) {
+        if self.transactions.is_exclusive() {
+            return;
+        }
+        let transactions = std::mem::take(&mut self.transactions);
+        offer(self, &mut |victim| transactions.is_locked(victim.key, None) || take(victim));
+        self.transactions = transactions;
+    }
+}
