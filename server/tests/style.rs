@@ -1,6 +1,6 @@
 //! The rules of the source tree that neither rustfmt nor clippy checks: sizes, vocabulary, links and layering.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -8,6 +8,12 @@ const FUNCTION_LINES_MAX: usize = 70;
 const FILE_LINES_MAX: usize = 650;
 const COMMENT_COLUMNS_MAX: usize = 120;
 const PAGE_WORDS_MAX: usize = 1200;
+const IMPL_FILES_MAX: usize = 8;
+
+/// Types whose methods are in more files than that, with the number that they may not exceed.
+const LARGE_TYPES: &[(&str, usize)] = &[("Partition", 14), ("PartitionState", 14), ("Group", 13)];
+/// The crates in `server/` whose modules import each other without cycles.
+const LAYERED_CRATES: &[&str] = &["cluster", "dispatch", "frontend", "tools"];
 
 /// Retired words and phrases, each with what to write instead. Code in backticks may contain them.
 const RETIRED: &[(&[&str], &str)] = &[
@@ -253,6 +259,77 @@ fn dependencies(name: &str) -> BTreeSet<String> {
         }
     }
     found
+}
+
+/// The leading identifier of `text`.
+fn identifier(text: &str) -> &str {
+    text.split(|character: char| !character.is_alphanumeric() && character != '_').next().unwrap_or_default()
+}
+
+/// The types that have an inherent `impl` block at the top level of `code`.
+fn inherent_impls(code: &str) -> BTreeSet<&str> {
+    let heads = code.lines().filter(|line| line.starts_with("impl ") || line.starts_with("impl<"));
+    let name = |line| {
+        let mut depth = 0;
+        let is_end = |character| {
+            depth += i32::from(character == '<') - i32::from(character == '>');
+            depth == 0 && character == ' '
+        };
+        Some(identifier(str::split_once(line, is_end)?.1))
+    };
+    heads.filter(|line| !line.contains(" for ")).filter_map(name).collect()
+}
+
+/// For each top-level module of a crate, the others that it names outside its tests.
+fn module_imports(name: &str) -> BTreeMap<String, BTreeSet<String>> {
+    let (source, mut imports) = (format!("server/{name}/src/"), BTreeMap::<_, BTreeSet<_>>::new());
+    for File { path, text } in files("rs") {
+        let Some(path) = path.strip_prefix(&source).filter(|path| !path.ends_with("tests.rs")) else { continue };
+        let (module, code) = (identifier(path), Source::new(&text).code);
+        let code = code.split("#[cfg(test)]\nmod tests {").next().unwrap();
+        let root = "super::".repeat(path.matches('/').count() + usize::from(!path.ends_with("/mod.rs")));
+        let named = ["crate::", &root].into_iter().flat_map(|prefix| code.split(prefix).skip(1)).map(identifier);
+        imports.entry(module.to_owned()).or_default().extend(named.filter(|it| *it != module).map(str::to_owned));
+    }
+    imports
+}
+
+/// The modules that are part of a cycle, or import one.
+fn cyclic(mut imports: BTreeMap<String, BTreeSet<String>>) -> Vec<String> {
+    while let Some((leaf, _)) = imports.iter().find(|(_, others)| others.iter().all(|it| !imports.contains_key(it))) {
+        imports.remove(&leaf.clone());
+    }
+    imports.into_keys().collect()
+}
+
+#[test]
+fn modules_have_no_import_cycles() {
+    for name in LAYERED_CRATES {
+        assert_none(&format!("these modules of {name} are in or above a cycle"), &cyclic(module_imports(name)));
+    }
+    let imports = [("a", "b"), ("b", "a"), ("c", "d")].map(|(from, to)| (from.to_owned(), [to.to_owned()].into()));
+    assert_eq!(cyclic(imports.into()), ["a", "b"]);
+    assert!(module_imports("dispatch")["coordinator"].contains("router"));
+}
+
+/// Spreading `impl` blocks does not divide a subject: each of them sees all the fields.
+#[test]
+fn the_methods_of_a_type_are_in_few_files() {
+    let mut counts = BTreeMap::<(String, String), usize>::new();
+    for File { path, text } in files("rs") {
+        let (code, package) = (Source::new(&text).code, path.split("/src/").next().unwrap());
+        for name in inherent_impls(&code) {
+            // Many files have a private type of their own under one name.
+            let is_own = code.contains(&format!("\nstruct {name}"));
+            *counts.entry((if is_own { &path } else { package }.to_owned(), name.to_owned())).or_default() += 1;
+        }
+    }
+    let limit = |name: &str| LARGE_TYPES.iter().find(|it| it.0 == name).map_or(IMPL_FILES_MAX, |it| it.1);
+    let large = counts.iter().filter(|((_, name), count)| **count > limit(name));
+    let violations: Vec<_> = large.map(|((package, name), count)| format!("{package}: {name} in {count}")).collect();
+    assert_none(&format!("split types with methods in more than {IMPL_FILES_MAX} files"), &violations);
+    let code = "impl<T: A<u8>> B<T> {}\nimpl C for D {}\nimpl E<'_> {}";
+    assert_eq!(Vec::from_iter(inherent_impls(code)), ["B", "E"]);
 }
 
 #[test]

@@ -14,7 +14,7 @@ use crate::process::Value;
 use futures::FutureExt;
 use futures::future::join_all;
 use larder_base::ids::NodeNo;
-use larder_cluster::persistence::checkpoint::CheckpointUrgency;
+use larder_cluster::disks::CheckpointUrgency;
 use larder_replication::partition::Role;
 use std::collections::BTreeMap;
 use std::sync::Arc;

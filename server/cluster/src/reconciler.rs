@@ -4,11 +4,9 @@
 //! It keeps no essential state: a new leader starts from the metadata state and the groups' replies. So every step is
 //! idempotent, and is recorded before it is ordered (`PlanVoters`) and after it is done (`SettlePartition`).
 
-use super::member::Member;
-use super::placement::PlacementNode;
-use crate::admin::planning;
-use crate::placement::Sizes;
+use crate::placement::{PlacementNode, Sizes};
 use crate::replicas::orders::{Order, OrderKind, OrderReply};
+use disk_survey::DiskSurvey;
 use futures::TryFutureExt;
 use futures::future::{BoxFuture, Either, select};
 use larder_base::env::Env;
@@ -18,14 +16,14 @@ use larder_base::planted::{Bug, planted};
 use larder_metadata::{
     Applied, MembershipId, MetadataCommand, MetadataError, MetadataPort, MetadataState, PartitionRecord,
 };
-use openraft::AsyncRuntime;
+use leaderships::Leaderships;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-mod absences;
+pub(crate) mod absences;
 mod disk_survey;
 mod generations;
 mod leaderships;
@@ -35,8 +33,6 @@ mod repair;
 mod tests;
 
 pub use absences::AbsenceTracker;
-use disk_survey::DiskSurvey;
-use leaderships::Leaderships;
 pub use repair::repair_status;
 
 /// Interval between reconciliation passes if the metadata state does not change.
@@ -121,72 +117,6 @@ pub trait ReconcilerNode: Send + Sync + 'static {
     }
 }
 
-impl<RT: AsyncRuntime> ReconcilerNode for Member<RT> {
-    fn no(&self) -> NodeNo {
-        self.me.node
-    }
-
-    fn metadata(&self) -> &dyn MetadataPort {
-        &*self.metadata
-    }
-
-    fn send_order(&self, to: NodeNo, order: Order) -> BoxFuture<'_, OrderReply> {
-        Box::pin(self.send_order(to, order))
-    }
-
-    fn has_wal(&self) -> bool {
-        self.replicas.wal().is_some()
-    }
-
-    fn is_connected(&self, no: NodeNo) -> bool {
-        self.links.is_connected(no)
-    }
-
-    fn leader_of(&self, partition: PartitionId) -> Option<NodeNo> {
-        self.routes.leader(partition)
-    }
-
-    fn term_of(&self, partition: PartitionId) -> u32 {
-        self.routes.term(partition)
-    }
-
-    fn must_not_lead(&self, no: NodeNo) -> bool {
-        if no == self.me.node { (self.env.held_back_ms)() > 0 } else { self.skew.lock().must_not_lead(no) }
-    }
-
-    fn is_cut_off(&self, no: NodeNo) -> bool {
-        self.reach.lock().cut_off().contains(&no)
-    }
-
-    fn can_spare(&self, state: &MetadataState, no: NodeNo) -> bool {
-        planning::can_spare(state, &self.all_stats(), no)
-    }
-
-    fn saves(&self) -> bool {
-        self.replicas.host.checkpoints_at_stop.load(std::sync::atomic::Ordering::Relaxed)
-    }
-
-    fn has_handed_over(&self, state: &MetadataState, no: NodeNo) -> bool {
-        self.has_handed_over(state, no)
-    }
-
-    fn exchange_stalls(&self) -> BTreeSet<PartitionId> {
-        self.exchange_stalls()
-    }
-
-    fn work(&self) -> &Mutex<BTreeSet<PartitionId>> {
-        &self.work
-    }
-
-    fn away(&self) -> &AbsenceTracker {
-        &self.away
-    }
-
-    fn env(&self) -> Env {
-        self.env
-    }
-}
-
 /// How long all nodes must have supported the newest feature level before it is raised automatically. Older versions
 /// cannot rejoin afterwards.
 const UPGRADE_ENDS_AFTER: Duration = Duration::from_secs(3600);
@@ -267,7 +197,7 @@ async fn step<N: ReconcilerNode>(
 
 /// For each partition the nodes that should hold it, as placement computes them from the current state. `None` if no
 /// node may hold any.
-pub(super) fn wanted_targets(state: &MetadataState) -> Option<Vec<Vec<NodeNo>>> {
+pub(crate) fn wanted_targets(state: &MetadataState) -> Option<Vec<Vec<NodeNo>>> {
     let cluster = state.cluster.as_ref()?;
     let up: Vec<PlacementNode> = state
         .hosts()

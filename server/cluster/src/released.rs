@@ -5,13 +5,13 @@
 //! checkpoint and a write-ahead log as well, and from 0.3.0 on a backup. `cluster-tests/tests/nodes/released.rs`
 //! opens these.
 
-use crate::health::clock_skew;
-use crate::membership::addresses::MemberAddress;
+use crate::member::clock_skew;
 use crate::membership::compatibility::raise_command;
 use crate::membership::identity::DataDir;
 use crate::membership::join::until_state;
 use crate::replicas::orders::{Order, OrderReply};
 use crate::routing::forwarding;
+use crate::rpc::addresses::MemberAddress;
 use crate::rpc::control::{ControlReply, ControlRequest};
 use crate::rpc::service;
 use bytes::{Bytes, BytesMut};

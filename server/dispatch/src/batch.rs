@@ -148,7 +148,7 @@ pub enum Submission {
     /// The outcome will arrive here. If the sender is dropped, it is unknown.
     Later(oneshot::Receiver<SubBatchOutcome>),
     /// The outcome will arrive from another node. If it is lost, this node can recover it
-    /// ([`Dispatcher::recover_outcome`]).
+    /// ([`Outcomes::recover`]).
     Traced(oneshot::Receiver<SubBatchOutcome>, OutcomeTracker),
     /// Nothing was done, since offloaded work holds the partition. The caller waits for its turn and sends the batch
     /// again.

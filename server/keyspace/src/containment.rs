@@ -3,13 +3,10 @@
 //! A handler runs between the keyspace's own changes, except while it edits a value in place. So the structures that
 //! all keys share are intact, unless the panic comes from their own code.
 
-use crate::Keyspace;
-use crate::changes::{self, ChangeKind};
 use crate::collections::{CollectionKind, StoredCollection};
 use crate::storage::arena::Ref;
 use crate::storage::table::TablePosition;
-use crate::store::Region;
-use larder_base::panics::{self, Origin};
+use larder_base::panics::Origin;
 
 /// The origin of a panic in this source file.
 pub fn origin_of(file: &str) -> Origin {
@@ -30,46 +27,8 @@ pub(super) struct AbandonedEdit<'a> {
     pub is_changed: bool,
 }
 
-impl Region {
-    /// Restores the item if its collection is known to be as it was, and removes it otherwise.
-    #[cold]
-    pub(super) fn abandon_edit(&mut self, edit: AbandonedEdit<'_>) {
-        let AbandonedEdit { key, hash, found: (place, at), kind, stored, is_changed } = edit;
-        if self.items.heap.overflow(at).is_none() {
-            // The handler had a copy.
-            return self.items.end_edit(at, None);
-        }
-        // Consumer groups and documents may change before the edit says so.
-        let reports_changes = !matches!(kind, CollectionKind::Stream | CollectionKind::Json);
-        if reports_changes && !is_changed && panics::unwinding_origin() == Some(Origin::Handler) {
-            self.items.give_back(at, stored);
-            return self.items.end_edit(at, None);
-        }
-        changes::note(self.database, key, ChangeKind::Removed);
-        self.signal(hash, key);
-        self.items.remove(hash, (place, at));
-        if let Some(log) = &mut self.undo {
-            log.note_lost((self.database, hash, key));
-        }
-    }
-}
-
 /// The *panic mark* sums up the panics by which a keyspace may differ from those of other replicas. Replicas in which
 /// the same commands have panicked get the same mark. The partition takes it over.
-impl Keyspace {
-    #[inline]
-    pub fn panic_mark(&self) -> u64 {
-        self.panic_mark
-    }
-
-    pub fn add_panic_mark(&mut self, mark: u64) {
-        self.panic_mark = self.panic_mark.wrapping_add(mark);
-    }
-
-    pub fn take_panic_mark(&mut self) -> u64 {
-        std::mem::take(&mut self.panic_mark)
-    }
-}
 
 #[cfg(test)]
 mod tests {

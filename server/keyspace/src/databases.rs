@@ -10,6 +10,7 @@ use crate::snapshot::reader::DatabaseSnapshotReader;
 use crate::storage::arena::{Mark, Ref};
 use crate::storage::items::Items;
 use crate::storage::order::{Ranked, Walk};
+use crate::storage::survey::Visit;
 use crate::store::{Region, item_digest, mark_of, victim};
 use crate::watch::Watches;
 use crate::{EvictionGroup, EvictionOrder, ItemRef, Victim};
@@ -437,6 +438,24 @@ impl Region {
             };
             items.table.items().fold(sum, |sum: u64, at| sum.wrapping_add(of_item(at)))
         })
+    }
+
+    pub(crate) fn survey(&self, mut from: Ref, count: usize, now: UnixMs, visit: &mut Visit<'_>) -> Option<Ref> {
+        let heap = &self.items.heap;
+        let mut seen = 0;
+        while let Some(page) = heap.arena.page_from(from) {
+            if seen >= count {
+                return Some(page);
+            }
+            for (at, _) in heap.arena.page(page) {
+                seen += 1;
+                if !heap.is_expired(at, now) {
+                    visit(heap.key(at), heap.item_at(at, now), self.bytes_at(at));
+                }
+            }
+            from = page + 1;
+        }
+        None
     }
 }
 

@@ -13,6 +13,7 @@ use crate::store::{Region, is_expired};
 use crate::{Deadline, StoredItem, ValueRef};
 use larder_base::clock::{Tick, UnixMs};
 use larder_base::panics::injection::{self, Stage};
+use larder_base::panics::{self, Origin};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
 /// The key holds a value of another type.
@@ -286,6 +287,28 @@ impl Region {
         match stored {
             StoredCollection::Compact(bytes) => self.items.insert(hash, key, Content::Compact(&bytes), deadline, tick),
             StoredCollection::Large(large) => self.items.insert(hash, key, Content::Large(large), deadline, tick),
+        }
+    }
+
+    /// Restores the item if its collection is known to be as it was, and removes it otherwise.
+    #[cold]
+    pub(super) fn abandon_edit(&mut self, edit: AbandonedEdit<'_>) {
+        let AbandonedEdit { key, hash, found: (place, at), kind, stored, is_changed } = edit;
+        if self.items.heap.overflow(at).is_none() {
+            // The handler had a copy.
+            return self.items.end_edit(at, None);
+        }
+        // Consumer groups and documents may change before the edit says so.
+        let reports_changes = !matches!(kind, CollectionKind::Stream | CollectionKind::Json);
+        if reports_changes && !is_changed && panics::unwinding_origin() == Some(Origin::Handler) {
+            self.items.give_back(at, stored);
+            return self.items.end_edit(at, None);
+        }
+        changes::note(self.database, key, ChangeKind::Removed);
+        self.signal(hash, key);
+        self.items.remove(hash, (place, at));
+        if let Some(log) = &mut self.undo {
+            log.note_lost((self.database, hash, key));
         }
     }
 }

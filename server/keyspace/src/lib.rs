@@ -12,7 +12,7 @@
 //! Each database has its own set of these structures (`databases`); commands work on the selected one. While partitions
 //! are merged, one keyspace holds the regions of all partitions (`regions` is the public interface; `extent` moves
 //! regions). `store` is one region. `storage` has its structures, `eviction` the policies, `snapshot` the images
-//! for other nodes and for checkpoints, and `transactions` locks and undo. `testing` compares all that with a naive
+//! for other nodes and for checkpoints, and `transactions` locks and undo. `tests` compares all that with a naive
 //! model.
 
 use collections::bloom::BloomRef;
@@ -232,7 +232,7 @@ mod snapshot;
 mod storage;
 mod store;
 #[cfg(test)]
-mod testing;
+mod tests;
 pub mod transactions;
 mod watch;
 pub use databases::DatabaseStats;

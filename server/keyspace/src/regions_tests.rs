@@ -1,7 +1,7 @@
 //! A merged keyspace must behave like an unpartitioned one, and merging must not change the data.
 
 use super::*;
-use crate::testing::SEED;
+use crate::tests::SEED;
 use crate::{EvictionGroup, EvictionOrder, KeyspaceShape, Scope, SnapshotLoader};
 use bytes::BytesMut;
 use proptest::prelude::*;

@@ -1,5 +1,7 @@
 //! Walks over the keys of all regions: for SCAN, KEYS and RANDOMKEY.
 
+use crate::storage::arena::Ref;
+use crate::storage::survey::Visit;
 use crate::store::Region;
 use crate::{Keyspace, StoredItem};
 use larder_base::clock::UnixMs;
@@ -59,4 +61,18 @@ impl Keyspace {
 
     /// The bits of a scan position within a region.
     pub const SCAN_BITS: u32 = Region::SCAN_BITS;
+
+    /// Visits about `count` items of the database from a position on, 0 being the beginning, without those that have
+    /// expired at `now`. Returns the position from which to continue; `None` at the end.
+    pub fn survey(&self, from: u64, count: usize, now: UnixMs, visit: &mut Visit<'_>) -> Option<u64> {
+        let (place, at) = ((from >> 32) as usize, from as Ref);
+        if place > self.others.len() {
+            return None;
+        }
+        let next = self.region(place).survey(at, count, now, visit);
+        match next {
+            Some(next) => Some((place as u64) << 32 | u64::from(next)),
+            None => (place < self.others.len()).then_some((place as u64 + 1) << 32),
+        }
+    }
 }

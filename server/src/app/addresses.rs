@@ -2,7 +2,7 @@
 
 use super::socket_only;
 use larder_base::topology::{HostPort, PEER_PORT_OFFSET};
-use larder_cluster::membership::own_address::Listening;
+use larder_cluster::rpc::own_address::Listening;
 use larder_config::{SettingName, Settings, parse_host_port, setting};
 use larder_frontend::net;
 use larder_tools::{Failure, failed, misconfigured};

@@ -5,7 +5,7 @@
 //! port follows protected mode.
 
 use super::addresses::{self, AdvertisedAddresses, BoundSockets};
-use larder_cluster::persistence::unloaded::DEFAULT_DIRECTORY;
+use larder_cluster::disks::unloaded::DEFAULT_DIRECTORY;
 use larder_commands::server::acl::user_lines;
 use larder_config::{SettingName, Settings, replace_file, setting};
 use larder_tools::{Outcome, failed};

@@ -5,8 +5,8 @@ use super::node::Node;
 use super::node::feeds::FeedLag;
 use super::overview;
 use larder_base::clock;
-use larder_cluster::admin::rebalancing::moves;
-use larder_cluster::admin::scaling::advise;
+use larder_cluster::member::rebalancing::moves;
+use larder_cluster::node::admin::scaling::advise;
 use larder_commands::cluster::larder::top;
 use larder_engine::node::{
     DatabaseMemory, ExternalReplication, FollowState, NodePort, NodeStats, Persistence, ReplicationSource,

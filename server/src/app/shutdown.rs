@@ -6,7 +6,7 @@ use super::signals::StopSignals;
 use super::stop::{self, Stage};
 use super::{client_handoff, sentinel, system};
 use larder_base::topology::HostPort;
-use larder_cluster::persistence::checkpoint::CheckpointUrgency;
+use larder_cluster::disks::CheckpointUrgency;
 use larder_config::setting;
 use larder_engine::node::{ExternalReplication, NodeStats, ShutdownMode};
 use larder_frontend::net::{Cores, Server};

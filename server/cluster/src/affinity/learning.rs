@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// A prefix ends with one of these.
 const DELIMITERS: &[u8] = b":-_.|/";
 /// What is frequent occurs in this many rounds, unlike a burst or the keys of one job.
-pub(super) const ROUNDS_MIN: u32 = 3;
+pub(crate) const ROUNDS_MIN: u32 = 3;
 /// This many frequent patterns below a prefix are replaced by it.
 const SIBLINGS_MIN: usize = 8;
 
@@ -122,7 +122,7 @@ fn frequent_patterns(uses: &[Use<'_>], affinity: &Affinity) -> Tallies {
 }
 
 impl Learner {
-    pub(super) fn learn(&self, affinity: &mut Affinity, now: UnixMs) {
+    pub(crate) fn learn(&self, affinity: &mut Affinity, now: UnixMs) {
         for uses in self.uses_by_hot_key(affinity).values() {
             let mut patterns = frequent_patterns(uses, affinity);
             let has_rule = |pattern: &Pattern| affinity.rules.iter().any(|(other, _)| other == pattern);

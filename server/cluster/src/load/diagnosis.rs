@@ -19,7 +19,7 @@ enum Unit<'a> {
     Keyless,
 }
 
-pub(super) fn diagnose(samples: &[Work], rules: &[(Pattern, Rule)]) -> Option<Cause> {
+pub(crate) fn diagnose(samples: &[Work], rules: &[(Pattern, Rule)]) -> Option<Cause> {
     if samples.len() < SAMPLES_MIN {
         return None;
     }

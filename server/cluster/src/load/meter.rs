@@ -5,8 +5,8 @@
 
 use super::ROUND;
 use super::diagnosis::diagnose;
-use crate::health::stats::cpu_ns;
 use crate::node::ClusterNode;
+use crate::stats::cpu_ns;
 use larder_base::{clock, cpus};
 use larder_engine::node::load::{LoadReport, PartitionLoad};
 use larder_metadata::Affinity;
@@ -29,7 +29,7 @@ const BUSY_PERCENT: u64 = 60;
 const CARRIED_ROUNDS: u64 = 2;
 
 #[derive(Default)]
-pub(super) struct Gauge {
+pub(crate) struct Gauge {
     /// The lock time that earlier rounds have accounted for.
     counted_ns: u64,
     /// A moving average.
@@ -40,14 +40,14 @@ pub(super) struct Gauge {
 }
 
 impl Gauge {
-    pub(super) fn count(&mut self, held_ns: u64, round_ns: u64) {
+    pub(crate) fn count(&mut self, held_ns: u64, round_ns: u64) {
         let ns = held_ns.saturating_sub(self.counted_ns).min(round_ns);
         self.counted_ns = (self.counted_ns + ns).max(held_ns.saturating_sub(CARRIED_ROUNDS * round_ns));
         self.locked_percent = self.locked_percent.midpoint(100 * ns / round_ns);
     }
 
     /// `all_locked` is the sum of `locked_percent` over the node's replicas.
-    pub(super) fn assess(&mut self, cpu_percent: u64, all_locked: u64) -> PartitionLoad {
+    pub(crate) fn assess(&mut self, cpu_percent: u64, all_locked: u64) -> PartitionLoad {
         let of_lock = 100 * self.locked_percent / LOCKED_PERCENT_MAX;
         let of_cpu = if all_locked < LOCKED_PERCENT_MIN { 0 } else { cpu_percent * self.locked_percent / all_locked };
         let percent = of_lock.max(of_cpu).min(100);

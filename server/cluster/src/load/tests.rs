@@ -1,9 +1,9 @@
 use super::diagnosis::diagnose;
 use super::meter::Gauge;
 use super::*;
-use crate::admin::planning::tests::cluster;
 use crate::placement::Sizes;
 use crate::placement::layout::{LOAD_SPLITS_MAX, next_plan};
+use crate::planning::tests::cluster;
 use crate::reconciler::wanted_targets;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{NodeNo, PartitionId};

@@ -4,7 +4,7 @@
 //! program still runs. Beside such a program a node refuses to start, if possible before it registers.
 
 use super::join::{JOIN_TIMEOUT, ask, until_state};
-use crate::node::ClusterError;
+use crate::error::ClusterError;
 use crate::rpc::control::{ControlReply, ControlRequest};
 use futures::future::join_all;
 use larder_base::feature_level::FeatureLevel;
@@ -62,7 +62,7 @@ async fn level_at(peers: &Peers, at: &HostPort, node: &PeerIdentity, cluster: Cl
 }
 
 /// Asks the node at `at` to register a new node, unless its cluster runs at too low a level.
-pub(super) async fn ask_to_join(
+pub(crate) async fn ask_to_join(
     peers: &Peers,
     at: &HostPort,
     own: &Registration,
@@ -79,7 +79,7 @@ pub(super) async fn ask_to_join(
 }
 
 /// The start of a member, whose files may be of too low a level.
-pub(super) struct MemberStart<'a> {
+pub(crate) struct MemberStart<'a> {
     pub peers: &'a Peers,
     pub metadata: &'a MetadataGroup,
     pub registration: &'a Registration,

@@ -5,12 +5,12 @@
 //! the other members and say whether this node is still one; or that this node is already running, in which case its
 //! data directory is a clone.
 
-use super::addresses::{MemberAddress, MemberAddresses};
 use super::join::ask;
-use super::own_address::check_reachable;
 use super::seeds;
-use crate::node::ClusterError;
+use crate::error::ClusterError;
+use crate::rpc::addresses::{MemberAddress, MemberAddresses};
 use crate::rpc::control::{ControlReply, ControlRequest};
+use crate::rpc::own_address::check_reachable;
 use crate::rpc::service;
 use bytes::Bytes;
 use futures::future::join_all;

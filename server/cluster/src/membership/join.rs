@@ -3,11 +3,11 @@
 use super::bootstrap::{ClusterlessService, may_found};
 use super::compatibility::ask_to_join;
 use super::identity::ClusterMembership;
-use super::own_address::{Listening, check_reachable, is_loopback};
 use super::seeds;
 use super::startup_status::{Stage, Waiting};
-use crate::node::ClusterError;
+use crate::error::ClusterError;
 use crate::rpc::control::{ControlReply, ControlRequest};
+use crate::rpc::own_address::{Listening, check_reachable, is_loopback};
 use crate::rpc::service;
 use futures::future::join_all;
 use larder_base::hex;
@@ -221,7 +221,7 @@ pub(crate) async fn register(
 }
 
 /// The peer addresses of all other nodes that are known.
-pub(super) fn others(metadata: &MetadataGroup, registration: &Registration, seeds: &[HostPort]) -> BTreeSet<HostPort> {
+pub(crate) fn others(metadata: &MetadataGroup, registration: &Registration, seeds: &[HostPort]) -> BTreeSet<HostPort> {
     let state = metadata.state();
     let known = state.nodes.values().filter(|node| node.name != registration.name).map(|node| node.peer.clone());
     known.chain(seeds.iter().filter(|seed| **seed != registration.peer).cloned()).collect()
@@ -304,7 +304,7 @@ async fn later_generation(
 }
 
 /// Whether `state` has this registration, or a later one of the same node.
-pub(super) fn is_registered(state: &MetadataState, registration: &Registration) -> bool {
+pub(crate) fn is_registered(state: &MetadataState, registration: &Registration) -> bool {
     state.node_named(registration.name).is_some_and(|node| node.incarnation >= registration.incarnation)
 }
 

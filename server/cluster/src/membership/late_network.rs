@@ -4,8 +4,8 @@
 //! the address of another interface then, the other nodes could never open their links to it. So it
 //! keeps its recorded address until it has contact with another machine.
 
-use super::own_address::{Listening, is_local};
-use crate::node::ClusterError;
+use crate::error::ClusterError;
+use crate::rpc::own_address::{Listening, is_local};
 use futures::future::join_all;
 use larder_base::ids::NodeNo;
 use larder_base::topology::HostPort;

@@ -1,6 +1,6 @@
 //! The seeds, as the addresses of `join` are called. Each is a client port or a peer port, perhaps of this node.
 
-use super::own_address::{Listening, is_local, source_towards};
+use crate::rpc::own_address::{Listening, is_local, source_towards};
 use futures::future::join_all;
 use larder_base::ids::NodeNo;
 use larder_base::topology::HostPort;

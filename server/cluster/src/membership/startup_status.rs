@@ -5,7 +5,7 @@
 //! which starts a new generation of the metadata group.
 
 use super::discovery::{Discovery, PeerReachability};
-use crate::admin::operations::Removal;
+use super::removal::Removal;
 use crate::routing::client_topology::{label, topology};
 use futures::future::BoxFuture;
 use larder_base::clock;

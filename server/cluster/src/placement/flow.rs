@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 ///
 /// The flow is the cheapest of its size as long as every unit was sent along a cheapest path. Callers that push units
 /// themselves must choose such paths.
-pub(super) struct Flow {
+pub(crate) struct Flow {
     /// Edges and their reverses, in pairs: `e ^ 1` is the other direction of `e`.
     edges: Vec<Edge>,
     /// The edges that leave each vertex.
@@ -20,12 +20,12 @@ struct Edge {
 }
 
 impl Flow {
-    pub(super) fn new(vertices: usize) -> Self {
+    pub(crate) fn new(vertices: usize) -> Self {
         Self { edges: Vec::new(), leaving: vec![Vec::new(); vertices] }
     }
 
     /// Adds an edge and returns its number.
-    pub(super) fn edge(&mut self, from: usize, to: usize, room: u32, cost: i64) -> usize {
+    pub(crate) fn edge(&mut self, from: usize, to: usize, room: u32, cost: i64) -> usize {
         let number = self.edges.len();
         self.edges.push(Edge { to, room, cost });
         self.edges.push(Edge { to: from, room: 0, cost: -cost });
@@ -35,12 +35,12 @@ impl Flow {
     }
 
     /// The number of units that flow along an edge.
-    pub(super) fn used(&self, edge: usize) -> u32 {
+    pub(crate) fn used(&self, edge: usize) -> u32 {
         self.edges[edge ^ 1].room
     }
 
     /// Sends a unit along `path` if every edge of it has room.
-    pub(super) fn push(&mut self, path: &[usize]) -> bool {
+    pub(crate) fn push(&mut self, path: &[usize]) -> bool {
         let open = path.iter().all(|&edge| self.edges[edge].room > 0);
         if open {
             for &edge in path {
@@ -52,7 +52,7 @@ impl Flow {
     }
 
     /// Sends units along cheapest paths as long as there is one that costs at most `cost_max`.
-    pub(super) fn augment(&mut self, cost_max: i64) {
+    pub(crate) fn augment(&mut self, cost_max: i64) {
         while let Some((cost, path)) = self.cheapest_path() {
             if cost > cost_max {
                 return;

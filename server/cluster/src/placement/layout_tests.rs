@@ -1,8 +1,8 @@
 //! Layouts, replicas and leaders of clusters that grow and shrink.
 
 use super::*;
-use crate::admin::planning::record;
 use crate::placement::Sizes;
+use crate::planning::record;
 use crate::reconciler::wanted_targets;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::NodeNo;

@@ -5,7 +5,7 @@ use super::Nodes;
 /// The most replicas of one partition that each zone may hold. This is the lowest common limit that leaves room for all
 /// `replica_count`, but at most one replica for each node of the zone. It is 1 if there are at least as many zones as
 /// replicas.
-pub(super) fn zone_replicas_max(zone_sizes: &[usize], replica_count: usize) -> Vec<usize> {
+pub(crate) fn zone_replicas_max(zone_sizes: &[usize], replica_count: usize) -> Vec<usize> {
     let with = |limit: usize| zone_sizes.iter().map(move |&size| size.min(limit));
     let limit = (1..=replica_count).find(|&limit| with(limit).sum::<usize>() >= replica_count).unwrap_or(replica_count);
     with(limit).collect()
@@ -13,7 +13,7 @@ pub(super) fn zone_replicas_max(zone_sizes: &[usize], replica_count: usize) -> V
 
 /// A fair share in replicas, as a fraction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Quota {
+pub(crate) struct Quota {
     /// In units of `1 / unit` replicas.
     parts: u128,
     unit: u128,
@@ -21,26 +21,26 @@ pub(super) struct Quota {
 
 impl Quota {
     /// Rounded down.
-    pub(super) fn whole(self) -> u32 {
+    pub(crate) fn whole(self) -> u32 {
         (self.parts / self.unit) as u32
     }
 
     /// Whether rounding up gives one more than rounding down.
-    pub(super) fn has_fraction(self) -> bool {
+    pub(crate) fn has_fraction(self) -> bool {
         !self.parts.is_multiple_of(self.unit)
     }
 }
 
 /// The fair shares of all zones and, within them, of all nodes.
-pub(super) struct Quotas {
-    pub(super) zones: Vec<Quota>,
-    pub(super) nodes: Vec<Quota>,
+pub(crate) struct Quotas {
+    pub(crate) zones: Vec<Quota>,
+    pub(crate) nodes: Vec<Quota>,
 }
 
 impl Quotas {
     /// Zones get their shares first, since a zone's limit applies to all its nodes together. Each zone's share is then
     /// divided among its nodes.
-    pub(super) fn new(nodes: &Nodes, partitions: usize, replica_count: usize, zone_replicas_max: &[usize]) -> Self {
+    pub(crate) fn new(nodes: &Nodes, partitions: usize, replica_count: usize, zone_replicas_max: &[usize]) -> Self {
         let weights = scaled_weights(nodes);
         let zone_claims: Vec<Claim> = (0..nodes.zone_sizes.len())
             .map(|zone| Claim {

@@ -9,13 +9,13 @@ const POINTS_MEAN: u128 = 64;
 const POINTS_MAX: u128 = 1024;
 
 /// The points in order, each with the position of its node.
-pub(super) struct Ring {
+pub(crate) struct Ring {
     points: Vec<(u64, usize)>,
     nodes: usize,
 }
 
 impl Ring {
-    pub(super) fn new(nodes: &Nodes) -> Self {
+    pub(crate) fn new(nodes: &Nodes) -> Self {
         let count = nodes.list.len();
         let weight_sum: u128 = (0..count).map(|node| u128::from(nodes.weight(node))).sum();
         let mut points = Vec::new();
@@ -30,7 +30,7 @@ impl Ring {
     }
 
     /// All nodes, each once, in the order in which they follow the partition's place on the ring.
-    pub(super) fn walk(&self, partition: usize) -> impl Iterator<Item = usize> {
+    pub(crate) fn walk(&self, partition: usize) -> impl Iterator<Item = usize> {
         let place = position(b"part", partition as u32, 0);
         let start = self.points.partition_point(|&(position, _)| position < place);
         let mut seen = vec![false; self.nodes];

@@ -41,7 +41,7 @@ struct Absences {
 }
 
 impl AbsenceTracker {
-    pub(super) fn observe<N: ReconcilerNode>(&self, node: &N, state: &MetadataState) {
+    pub(crate) fn observe<N: ReconcilerNode>(&self, node: &N, state: &MetadataState) {
         let now = node.boot_ns();
         let mut absences = self.0.lock();
         let Absences { since, leads_since, steady_since, last_poll_ns } = &mut *absences;
@@ -63,14 +63,14 @@ impl AbsenceTracker {
     }
 
     /// Whether a node has been unreachable for so long that the metadata leader decides without it.
-    pub(super) fn is_long_absent<N: ReconcilerNode>(&self, node: &N, no: NodeNo) -> bool {
+    pub(crate) fn is_long_absent<N: ReconcilerNode>(&self, node: &N, no: NodeNo) -> bool {
         let absences = self.0.lock();
         let since = absences.since.get(&no).copied().zip(absences.leads_since);
         since.is_some_and(|(since, leads)| node.boot_ns().saturating_sub(since.max(leads)) >= WAIT.as_nanos() as u64)
     }
 
     /// How long a node has been unreachable while this one reached most others. `None` if it is not.
-    pub(super) fn time<N: ReconcilerNode>(&self, node: &N, no: NodeNo) -> Option<Duration> {
+    pub(crate) fn time<N: ReconcilerNode>(&self, node: &N, no: NodeNo) -> Option<Duration> {
         let absences = self.0.lock();
         let since = absences.since.get(&no).copied()?.max(absences.steady_since?);
         Some(if planted(Bug::AwayAtOnce) {
@@ -82,6 +82,6 @@ impl AbsenceTracker {
 }
 
 /// Whether this node or another one reaches a node.
-pub(super) fn is_reached<N: ReconcilerNode>(node: &N, no: NodeNo) -> bool {
+pub(crate) fn is_reached<N: ReconcilerNode>(node: &N, no: NodeNo) -> bool {
     is_here(node, no) || node.is_cut_off(no)
 }

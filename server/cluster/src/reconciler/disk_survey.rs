@@ -23,7 +23,7 @@ const ASK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The partition state on the nodes' disks.
 #[derive(Default)]
-pub(super) struct DiskSurvey {
+pub(crate) struct DiskSurvey {
     /// Whether all required nodes have answered.
     is_complete: bool,
     /// The best state of each partition: whether its file has all of the partition's keys, its position and its node.
@@ -41,7 +41,7 @@ fn had_replicas(record: &PartitionRecord) -> bool {
 
 /// Whether acknowledged writes of a partition may exist only on disk: a majority of its replicas is dead, or all others
 /// have long been unreachable.
-pub(super) fn needs_disks<N: ReconcilerNode>(node: &N, state: &MetadataState, record: &PartitionRecord) -> bool {
+pub(crate) fn needs_disks<N: ReconcilerNode>(node: &N, state: &MetadataState, record: &PartitionRecord) -> bool {
     let is_dead = |replica: &ReplicaId| state.is_dead(record, *replica);
     let most_are_dead =
         |voters: &Vec<ReplicaId>| voters.iter().filter(|replica| is_dead(replica)).count() > voters.len() / 2;
@@ -82,7 +82,7 @@ fn is_member(state: &MetadataState, no: NodeNo) -> bool {
 
 impl DiskSurvey {
     /// Queries the nodes' disks, if any partition requires it.
-    pub(super) async fn query<N: ReconcilerNode>(node: &Arc<N>, state: &MetadataState) -> Result<Self, MetadataError> {
+    pub(crate) async fn query<N: ReconcilerNode>(node: &Arc<N>, state: &MetadataState) -> Result<Self, MetadataError> {
         let mut homes = Self { is_complete: true, ..Self::default() };
         let concerned = |record: &&PartitionRecord| had_replicas(record) || needs_disks(&**node, state, record);
         if !state.partitions.iter().any(|record| concerned(&record)) {
@@ -155,7 +155,7 @@ impl DiskSurvey {
 
     /// Whether a partition that has lost its majority still has every acknowledged write: all its nodes shut down
     /// cleanly, or a majority is alive or has a complete WAL. `None` if not known yet.
-    pub(super) fn has_all<N: ReconcilerNode>(
+    pub(crate) fn has_all<N: ReconcilerNode>(
         &self,
         node: &N,
         state: &MetadataState,
@@ -171,7 +171,7 @@ impl DiskSurvey {
     /// An unreachable node whose disk may have acknowledged writes of a partition that no other disk has. A replica
     /// that has just received a snapshot may vote before it has checkpointed it, so a majority of the voters is not
     /// always a majority of the disks.
-    pub(super) fn awaited_node<N: ReconcilerNode>(
+    pub(crate) fn awaited_node<N: ReconcilerNode>(
         &self,
         node: &N,
         state: &MetadataState,
@@ -187,20 +187,20 @@ impl DiskSurvey {
     }
 
     /// Whether all required nodes have answered.
-    pub(super) fn is_complete(&self) -> bool {
+    pub(crate) fn is_complete(&self) -> bool {
         self.is_complete
     }
 
     /// The last entry of the partition's current generation that any disk has. A state of an earlier generation, or
     /// of a solo partition without a log, counts as more than an empty replica, and less than any other.
-    pub(super) fn furthest(&self, partition: u16, record: &PartitionRecord) -> Option<(u64, u64, u64)> {
+    pub(crate) fn furthest(&self, partition: u16, record: &PartitionRecord) -> Option<(u64, u64, u64)> {
         let (_, position, _) = self.latest.get(&PartitionId(partition))?;
         let applied = if position.generation >= record.generation { position.applied } else { Default::default() };
         Some(applied.max((0, 0, 1)))
     }
 
     /// The first replica for a partition without voters. `None` if not known yet.
-    pub(super) fn of<N: ReconcilerNode>(
+    pub(crate) fn of<N: ReconcilerNode>(
         &self,
         node: &Arc<N>,
         state: &MetadataState,

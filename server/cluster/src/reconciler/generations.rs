@@ -30,7 +30,7 @@ const ASK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Starts a new generation of a partition if it can never commit again and all its live replicas answer. Returns true
 /// for the normal restart of a single-node cluster. `disks` describes the nodes' disks.
-pub(super) async fn start_new_generation<N: ReconcilerNode>(
+pub(crate) async fn start_new_generation<N: ReconcilerNode>(
     node: &Arc<N>,
     state: &MetadataState,
     partition: u16,
@@ -177,7 +177,7 @@ fn is_single_node_restart<N: ReconcilerNode>(node: &Arc<N>, state: &MetadataStat
 }
 
 /// Whether a majority of the voters or of the planned voters is dead.
-pub(super) fn may_be_stuck<N: ReconcilerNode>(node: &Arc<N>, state: &MetadataState, record: &PartitionRecord) -> bool {
+pub(crate) fn may_be_stuck<N: ReconcilerNode>(node: &Arc<N>, state: &MetadataState, record: &PartitionRecord) -> bool {
     let here = || record.voters.iter().filter(|replica| is_here(&**node, replica.node)).count();
     state.may_be_stuck(record) || planted(Bug::UnreachableIsDead) && here() <= record.voters.len() / 2
 }

@@ -27,7 +27,7 @@ const RETURNED_NS: u64 = 6_000_000_000;
 
 /// The recent history of leaders. Every node tracks it, so that the next metadata leader has it.
 #[derive(Debug, Default)]
-pub(super) struct Leaderships {
+pub(crate) struct Leaderships {
     /// The last known leader and term of each partition.
     last_leaders: Vec<Option<(NodeNo, u32)>>,
     /// Boot time of the last unplanned election, if any.
@@ -55,7 +55,7 @@ struct Situation {
 
 impl Leaderships {
     /// Records the current leaders.
-    pub(super) fn observe<N: ReconcilerNode>(&mut self, node: &N, state: &MetadataState) {
+    pub(crate) fn observe<N: ReconcilerNode>(&mut self, node: &N, state: &MetadataState) {
         // Replica moves change leaders, too; those are not unplanned elections.
         let is_changing = !node.work().lock().is_empty();
         self.last_leaders.resize(state.partitions.len(), None);
@@ -102,7 +102,7 @@ impl Leaderships {
     }
 
     /// Moves one leadership, if any should move and no membership change is in progress.
-    pub(super) async fn balance<N: ReconcilerNode>(
+    pub(crate) async fn balance<N: ReconcilerNode>(
         &mut self,
         node: &Arc<N>,
         state: &MetadataState,

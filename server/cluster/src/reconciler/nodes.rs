@@ -7,7 +7,7 @@ use larder_metadata::{MetadataCommand, MetadataError, MetadataState, NodeRecord,
 use std::sync::Arc;
 
 /// Advances the lifecycle of nodes: joined nodes become members, drained nodes leave.
-pub(super) async fn advance_lifecycles<N: ReconcilerNode>(
+pub(crate) async fn advance_lifecycles<N: ReconcilerNode>(
     node: &Arc<N>,
     state: &MetadataState,
 ) -> Result<(), MetadataError> {
@@ -87,7 +87,7 @@ fn is_drained<N: ReconcilerNode>(node: &N, state: &MetadataState, no: NodeNo) ->
 
 /// Drains nodes that are unreachable and whose address a newer node has: a node that lost its data directory comes back
 /// as a new one.
-pub(super) async fn replace_nodes<N: ReconcilerNode>(
+pub(crate) async fn replace_nodes<N: ReconcilerNode>(
     node: &Arc<N>,
     state: &MetadataState,
 ) -> Result<(), MetadataError> {

@@ -42,7 +42,7 @@ pub fn repair_status<N: ReconcilerNode>(node: &N, state: &MetadataState, no: Nod
 }
 
 /// Records which nodes have become absent, and which have returned.
-pub(super) async fn record_absences<N: ReconcilerNode>(
+pub(crate) async fn record_absences<N: ReconcilerNode>(
     node: &Arc<N>,
     state: &MetadataState,
 ) -> Result<(), MetadataError> {

@@ -21,7 +21,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
     /// Announces the partitions that this node leads to all peers, and updates the local routes. Until a peer learns of
     /// a new leader, its forwarded requests carry a stale term and are refused. Changes are therefore announced
     /// immediately, and repeated periodically for peers that missed a message.
-    pub(super) async fn announce_leaders(self: Arc<Self>, hint: Broadcast) {
+    pub(crate) async fn announce_leaders(self: Arc<Self>, hint: Broadcast) {
         let mut last = Bytes::new();
         let mut announced_at = RT::Instant::now();
         let (mut topology, mut changed_at) = (self.routes.topology(), announced_at);

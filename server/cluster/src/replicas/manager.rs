@@ -6,8 +6,8 @@
 //! until it has more voters is a group from the start.
 
 use super::assignment::Assignment;
-use crate::persistence::plan::{MemoryState, Plan, Source, plan};
-use crate::persistence::retention::Retention;
+use super::recovery::plan::{MemoryState, Plan, Source, plan};
+use crate::disks::Retention;
 use crate::routing::routes::Routes;
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -36,15 +36,15 @@ const SAMPLE_PERIOD: Duration = Duration::from_millis(25);
 const RECENCY_ITEMS_MAX: usize = 3072;
 /// Period of the reports of recently used items. Logs are checked four times as often, and leaders are announced again
 /// after about five periods.
-pub(super) const MAINTENANCE_PERIOD: Duration = Duration::from_millis(100);
+pub(crate) const MAINTENANCE_PERIOD: Duration = Duration::from_millis(100);
 /// Difference between the boot clock and the monotonic clock, in nanoseconds, that reveals a suspension of the machine.
 const JUMP_NS: u64 = 5_000_000;
 
 pub(crate) struct ReplicaCell<RT: AsyncRuntime> {
-    pub(super) group: RwLock<Option<Arc<Group<RT>>>>,
+    pub(crate) group: RwLock<Option<Arc<Group<RT>>>>,
     /// Serializes starting, stopping and sealing the replica.
     pub(crate) turn: tokio::sync::Mutex<()>,
-    pub(super) generation: AtomicU64,
+    pub(crate) generation: AtomicU64,
     /// The feature level last applied to the partition.
     level: AtomicU8,
     /// The generation and id of the last replica that this node started.

@@ -2,7 +2,9 @@
 
 mod announcements;
 pub(crate) mod assignment;
+pub mod checkpoint;
+pub mod cut;
 pub mod manager;
 pub(crate) mod order_handling;
 pub mod orders;
-pub(crate) mod renewal;
+pub mod recovery;

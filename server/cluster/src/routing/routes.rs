@@ -2,7 +2,7 @@
 
 use super::forwarding;
 use super::hang_detector::HungNodes;
-use crate::persistence::retention::Disks;
+use crate::disks::Disks;
 use bytes::Bytes;
 use larder_base::ids::{ClientId, NodeNo, PartitionId};
 use larder_base::map_epoch::PartitionMapEpoch;
@@ -24,7 +24,7 @@ use tokio::sync::oneshot;
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval at which a pending request checks whether its target still leads the partition. A deposed leader has one to
 /// two intervals left to answer. A leader that transfers leadership answers its pending requests at once.
-pub(super) const LEADER_CHECK_PERIOD: Duration = Duration::from_millis(250);
+pub(crate) const LEADER_CHECK_PERIOD: Duration = Duration::from_millis(250);
 /// Longer than any node runs.
 const FOR_EVER: Duration = Duration::from_secs(20 * 365 * 86_400);
 

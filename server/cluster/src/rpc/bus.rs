@@ -1,7 +1,7 @@
 //! Transport of the cluster bus: carries bus messages and requests between nodes. `larder_engine::bus` defines them.
 
+use super::addresses::PeerLinks;
 use super::service;
-use crate::membership::addresses::PeerLinks;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::{BoxFuture, join_all, ready};

@@ -2,11 +2,11 @@
 //!
 //! Renamed requests keep their old names on the wire, for compatibility between versions.
 
-use crate::admin::check::{CheckAnswer, CheckStep};
-use crate::health::stats::PeerStats;
-use crate::membership::addresses::MemberAddress;
+use super::addresses::MemberAddress;
+use crate::stats::PeerStats;
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_metadata::{ClusterId, Generation, Registration, Settings};
+use larder_replication::partition::check::{ReplicaDigest, ScanProgress};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -120,4 +120,20 @@ pub enum ControlReply {
     Refused(String),
     /// Temporary failure: retry later.
     Later(String),
+}
+
+/// A request about a replica of one partition.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CheckStep {
+    Scan { id: u64, begins: bool },
+    Digest { id: u64, index: u64 },
+    Distrust,
+    IsQuarantined,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CheckAnswer {
+    Scanned(ScanProgress),
+    Digest(Option<ReplicaDigest>),
+    Quarantined(bool),
 }

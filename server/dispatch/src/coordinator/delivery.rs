@@ -96,7 +96,7 @@ impl Coordinator {
         Replies { calls: (!calls.is_empty()).then(|| Box::new(calls)), ..replies_of(all) }
     }
 
-    /// [`Dispatcher::deliver_all`] for batches of independent commands: if a leader has no memory, the commands that
+    /// [`Coordinator::deliver_all`] for batches of independent commands: if a leader has no memory, the commands that
     /// need none are run all the same.
     pub async fn deliver_independent(&self, routed_batches: &[RoutedBatch], now: ClockReading) -> Vec<Delivery> {
         if let [routed] = routed_batches {

@@ -231,8 +231,8 @@ impl Coordinator {
         })
     }
 
-    /// Chooses how commands on several slots run. Returns true if the cluster is in single-partition mode now, and false
-    /// if they need distributed transactions.
+    /// Chooses how commands on several slots run. Returns true if the cluster is in single-partition mode now, and
+    /// false if they need distributed transactions.
     pub async fn choose_single_partition(&self) -> bool {
         self.placement.prefers_merge() && Box::pin(self.placement.merge_keys()).await
     }

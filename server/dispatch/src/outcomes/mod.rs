@@ -1,8 +1,8 @@
 //! Outcome recovery: determines whether a write took effect after its reply was lost with the leader (decision 0033).
 //!
 //! The local replica knows the outcome as soon as another leader has committed an entry ([`OutcomeTracker`]), or the
-//! current leader has fenced the write ([`fencing`](crate::outcomes::fencing)). So the write is acknowledged or sent again, and
-//! the client sees neither an error nor a duplicate effect. A node without a replica asks the leader instead
+//! current leader has fenced the write ([`fencing`](crate::outcomes::fencing)). So the write is acknowledged or sent
+//! again, and the client sees neither an error nor a duplicate effect. A node without a replica asks the leader instead
 //! ([`outcome_query`](crate::outcomes::query)).
 
 pub mod fencing;
@@ -78,8 +78,8 @@ impl Outcomes {
         }
     }
 
-    /// Recovers the outcome of a sub-batch whose reply was lost: one that never ran counts as refused. Replies for which
-    /// `counts` is false are not final while the leader stays the same.
+    /// Recovers the outcome of a sub-batch whose reply was lost: one that never ran counts as refused. Replies for
+    /// which `counts` is false are not final while the leader stays the same.
     pub async fn recover(&self, trace: Option<OutcomeTracker>, counts: impl Fn(&Replies) -> bool) -> SubBatchOutcome {
         match self.find(trace, counts).await {
             RecoveredOutcome::Applied(replies) => SubBatchOutcome::Applied(replies),

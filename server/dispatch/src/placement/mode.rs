@@ -46,8 +46,8 @@ impl Progress {
 }
 
 impl KeyPlacement {
-    /// Changes to single-partition mode for a command, unless an operator has ruled that out. Returns whether the cluster
-    /// is in that mode now.
+    /// Changes to single-partition mode for a command, unless an operator has ruled that out. Returns whether the
+    /// cluster is in that mode now.
     pub async fn merge_keys(&self) -> bool {
         (self.router.routes.is_merged() || !self.keys_stay_spread()) && self.merge_or_split_keys(true).await.is_ok()
     }

@@ -240,7 +240,7 @@ impl Router {
         self.run_offloaded(partition, guard, batch, now, seed)
     }
 
-    /// [`Dispatcher::run_here`], which waits for offloaded work to end, for locks, and for the outcome.
+    /// [`Router::run_here`], which waits for offloaded work to end, for locks, and for the outcome.
     pub async fn run_in_turn(
         &self,
         partition: &Arc<Partition>,

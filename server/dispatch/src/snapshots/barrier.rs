@@ -8,7 +8,7 @@ use crate::commit::AbortReason;
 use crate::commit::attempt::Attempt;
 use larder_base::ids::{ClientId, PartitionId};
 use larder_base::planted::{Bug, planted};
-use larder_cluster::persistence::cut::OpenAll;
+use larder_cluster::replicas::cut::OpenAll;
 use larder_engine::internal::transaction::Intent;
 use larder_keyspace::transactions::LockMode;
 use std::collections::BTreeMap;

@@ -3,7 +3,7 @@
 //!
 //! A wait that ends with a refusal has certainly done nothing, so it begins again at the next leader with the time that
 //! is left. If the leader is lost, outcome recovery finds out whether the command was served
-//! ([`Dispatcher::recover_outcome`]). Where it cannot, the answer is `-UNCERTAIN`: an element may have been taken.
+//! ([`Outcomes::recover`]). Where it cannot, the answer is `-UNCERTAIN`: an element may have been taken.
 
 pub mod across;
 pub mod followers;

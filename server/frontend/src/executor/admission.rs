@@ -5,7 +5,7 @@
 //! 3. No script is busy.
 //! 4. CLIENT PAUSE does not hold it back.
 //! 5. After MULTI, it can be queued ([`ClientExecutor::admit_to_queue`]).
-//! 6. On the cluster port, this node serves its slot ([`ClientExecutor::moved`]). That is checked last, with the role
+//! 6. On the cluster port, this node serves its slot ([`Runner::moved`]). That is checked last, with the role
 //!    that was read under the lock in which the command would run.
 //!
 //! An admitted command may still have to wait for the pending ones (`pipeline-order`): sub-batches are delivered

@@ -355,7 +355,7 @@ impl ClientExecutor {
         }
     }
 
-    /// [`ClientExecutor::log_command`] for the commands of a transaction's sub-batch.
+    /// [`Runner::log_command`] for the commands of a transaction's sub-batch.
     fn log_queued_commands(&self, transaction: &Transaction, replies: &Replies) {
         if replies.slow.is_none() && replies.bytes.len() < self.runner.logging.large_from[1] {
             return;
@@ -441,8 +441,8 @@ impl ClientExecutor {
     }
 
     /// The sub-batch runs in the place of its first command, or before everything if keys are watched. So what it calls
-    /// has to be loaded ahead. This caches the scripts that are loaded between position `from` and the last EVALSHA. Each SCRIPT LOAD runs again in
-    /// its place, for its reply.
+    /// has to be loaded ahead. This caches the scripts that are loaded between position `from` and the last EVALSHA.
+    /// Each SCRIPT LOAD runs again in its place, for its reply.
     pub(super) async fn load_scripts_ahead(&mut self, transaction: &Transaction, from: usize) {
         let last_call = transaction.entries.iter().rposition(|queued| queued.entry.name.starts_with("evalsha"));
         for (entry, args) in transaction.commands().take(last_call.unwrap_or(0)).skip(from) {

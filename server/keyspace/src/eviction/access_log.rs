@@ -2,9 +2,7 @@
 //! which items to leave to the leader.
 
 use super::recency::AccessTracking;
-use crate::miss_ratio::Event;
-use crate::{Keyspace, PrefetchStep};
-use larder_base::clock::{TICKS_PER_MS, Tick, UnixMs, ms_of};
+use larder_base::clock::{TICKS_PER_MS, Tick, UnixMs};
 use larder_base::ids::DatabaseNo;
 
 /// The most accesses that wait to be reported. Further ones are dropped.
@@ -14,7 +12,7 @@ const ACCESSES_MAX: usize = 1 << 16;
 const BUSY_ACCESSES: usize = 256;
 const SECOND: Tick = 1000 * TICKS_PER_MS;
 /// The number of accesses whose items are prefetched together.
-const GROUP: usize = 32;
+pub(super) const GROUP: usize = 32;
 
 /// One read of an item.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,7 +28,7 @@ pub struct Access {
 #[derive(Default)]
 pub(crate) struct AccessLog {
     pub is_recording: bool,
-    accesses: Vec<Access>,
+    pub(super) accesses: Vec<Access>,
 }
 
 impl AccessLog {
@@ -53,70 +51,6 @@ pub struct Horizon {
     pub expiry: UnixMs,
     /// Those last accessed before this tick.
     pub eviction: Tick,
-}
-
-impl Keyspace {
-    /// Sets whether lookups that renew recency enter the access log.
-    #[inline]
-    pub fn record_accesses(&mut self, is_recording: bool) {
-        self.access_log.is_recording = is_recording;
-    }
-
-    /// Empties the access log.
-    pub fn take_accesses(&mut self) -> Vec<Access> {
-        std::mem::take(&mut self.access_log.accesses)
-    }
-
-    /// Counts the reads of another replica as if they had happened here.
-    pub fn apply_accesses(&mut self, accesses: &[Access]) {
-        let regions = self.regions();
-        for group in accesses.chunks(GROUP) {
-            let known = || group.iter().filter(|access| access.region < regions);
-            PrefetchStep::up_to_items(|step, queue| {
-                known().for_each(|access| self.region(access.region.into()).prefetch(step, access.hash, queue));
-            });
-            for access in known() {
-                self.select(access.database);
-                let region = self.region(access.region.into());
-                let found = region.items.find_by_hash(access.hash).map(|(_, at)| at);
-                if self.tap.samples(access.hash) {
-                    let event = if access.is_hit || found.is_none() {
-                        Event::Read(ms_of(access.tick))
-                    } else {
-                        Event::LateMiss
-                    };
-                    self.tap.send(event, access.hash, region, found);
-                }
-                let region = self.region_mut(access.region.into());
-                region.lookups.reads += 1;
-                region.lookups.hits += u64::from(access.is_hit);
-                let items = &mut region.items;
-                if let Some(at) = found.filter(|_| access.is_hit && !items.ignores_reads) {
-                    let before = items.heap.last_access(at);
-                    items.recency.read(access.hash, before);
-                    items.touch(at, access.tick.max(before));
-                }
-            }
-        }
-    }
-
-    /// Whether there is an item at `key` that is within the horizon.
-    #[inline]
-    pub fn is_within(&self, horizon: Horizon, hash: u64, key: &[u8]) -> bool {
-        let items = &self.of_hashed(hash, key).items;
-        let may_be = horizon.eviction > 0 || items.deadlines.len() > 0 || items.field_deadlines.len() > 0;
-        may_be
-            && items.find(hash, key).is_some_and(|(_, at)| {
-                let deadlines = [items.heap.deadline(at), items.heap.field_deadline(at)];
-                deadlines.into_iter().flatten().any(|deadline| deadline <= horizon.expiry)
-                    || items.heap.last_access(at) < horizon.eviction
-            })
-    }
-
-    /// Whether any item or field of any database has a deadline up to `time`.
-    pub fn has_deadline_by(&mut self, time: UnixMs) -> bool {
-        self.all_mut().any(|region| !region.expired_keys(time, 1).is_empty())
-    }
 }
 
 #[cfg(test)]

@@ -2,29 +2,12 @@
 
 use super::byte_sampler::ByteSampler;
 use crate::storage::items::Items;
-use crate::{EvictionPolicy, Keyspace};
 use larder_base::random::mix;
 
 /// The size of the sample for a whole keyspace. Each database gets a part in proportion to its memory.
-const DRAWS: usize = 256;
+pub(super) const DRAWS: usize = 256;
 
-impl Keyspace {
-    /// The memory of the items that their database's policy does not evict. Under a `volatile` policy those are the
-    /// items without a TTL, whose share is estimated from a sample.
-    pub fn unevictable_bytes(&self) -> usize {
-        let (policies, total) = (self.policies(), self.memory_bytes().max(1));
-        let databases = self.all().flat_map(|region| region.all_items());
-        databases
-            .map(|(database, items)| match policies.of(database) {
-                EvictionPolicy::NoEviction => items.bytes(),
-                policy if policy.is_volatile() => bytes_without_ttl(items, (DRAWS * items.bytes()).div_ceil(total)),
-                _ => 0,
-            })
-            .sum()
-    }
-}
-
-fn bytes_without_ttl(items: &Items, draws: usize) -> usize {
+pub(super) fn bytes_without_ttl(items: &Items, draws: usize) -> usize {
     if items.deadlines.len() == items.table.len() {
         return 0;
     }

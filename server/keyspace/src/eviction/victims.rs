@@ -1,15 +1,21 @@
 //! Selects eviction victims, and reports reads to followers so that their LRU order matches the leader's.
 
+use super::access_log::{Access, GROUP, Horizon};
 use super::frequency::{self, SAMPLES};
+use super::unevictable::{DRAWS, bytes_without_ttl};
+use crate::miss_ratio::shadow::ShadowCaches;
+use crate::miss_ratio::{Event, Tap};
 use crate::storage::arena::{Mark, Ref};
 use crate::storage::heap::Heap;
 use crate::storage::items::Items;
 use crate::storage::order::Walk;
 use crate::store::{Region, mark_of, victim};
-use crate::{EvictionGroup, EvictionOrder, Keyspace, Victim, databases};
-use larder_base::clock::Tick;
+use crate::{EvictionGroup, EvictionOrder, EvictionPolicy, Keyspace, PrefetchStep, Victim, databases};
+use larder_base::clock::{Tick, UnixMs, ms_of};
 use larder_base::ids::DatabaseNo;
+use parking_lot::Mutex;
 use smallvec::SmallVec;
+use std::sync::Arc;
 
 impl Keyspace {
     /// Offers victims from all databases of an eviction group to `take`, in the order of its policy, until `take`
@@ -101,6 +107,107 @@ impl Keyspace {
     /// are never reported.
     pub fn unreported_reads(&mut self, mut take: impl FnMut(DatabaseNo, &[u8], Tick) -> bool) {
         self.all_mut().for_each(|region| region.unreported_reads(&mut take));
+    }
+
+    /// Sets whether lookups that renew recency enter the access log.
+    #[inline]
+    pub fn record_accesses(&mut self, is_recording: bool) {
+        self.access_log.is_recording = is_recording;
+    }
+
+    /// Empties the access log.
+    pub fn take_accesses(&mut self) -> Vec<Access> {
+        std::mem::take(&mut self.access_log.accesses)
+    }
+
+    /// Counts the reads of another replica as if they had happened here.
+    pub fn apply_accesses(&mut self, accesses: &[Access]) {
+        let regions = self.regions();
+        for group in accesses.chunks(GROUP) {
+            let known = || group.iter().filter(|access| access.region < regions);
+            PrefetchStep::up_to_items(|step, queue| {
+                known().for_each(|access| self.region(access.region.into()).prefetch(step, access.hash, queue));
+            });
+            for access in known() {
+                self.select(access.database);
+                let region = self.region(access.region.into());
+                let found = region.items.find_by_hash(access.hash).map(|(_, at)| at);
+                if self.tap.samples(access.hash) {
+                    let event = if access.is_hit || found.is_none() {
+                        Event::Read(ms_of(access.tick))
+                    } else {
+                        Event::LateMiss
+                    };
+                    self.tap.send(event, access.hash, region, found);
+                }
+                let region = self.region_mut(access.region.into());
+                region.lookups.reads += 1;
+                region.lookups.hits += u64::from(access.is_hit);
+                let items = &mut region.items;
+                if let Some(at) = found.filter(|_| access.is_hit && !items.ignores_reads) {
+                    let before = items.heap.last_access(at);
+                    items.recency.read(access.hash, before);
+                    items.touch(at, access.tick.max(before));
+                }
+            }
+        }
+    }
+
+    /// Whether there is an item at `key` that is within the horizon.
+    #[inline]
+    pub fn is_within(&self, horizon: Horizon, hash: u64, key: &[u8]) -> bool {
+        let items = &self.of_hashed(hash, key).items;
+        let may_be = horizon.eviction > 0 || items.deadlines.len() > 0 || items.field_deadlines.len() > 0;
+        may_be
+            && items.find(hash, key).is_some_and(|(_, at)| {
+                let deadlines = [items.heap.deadline(at), items.heap.field_deadline(at)];
+                deadlines.into_iter().flatten().any(|deadline| deadline <= horizon.expiry)
+                    || items.heap.last_access(at) < horizon.eviction
+            })
+    }
+
+    /// Whether any item or field of any database has a deadline up to `time`.
+    pub fn has_deadline_by(&mut self, time: UnixMs) -> bool {
+        self.all_mut().any(|region| !region.expired_keys(time, 1).is_empty())
+    }
+
+    /// The memory of the items that their database's policy does not evict. Under a `volatile` policy those are the
+    /// items without a TTL, whose share is estimated from a sample.
+    pub fn unevictable_bytes(&self) -> usize {
+        let (policies, total) = (self.policies(), self.memory_bytes().max(1));
+        let databases = self.all().flat_map(|region| region.all_items());
+        databases
+            .map(|(database, items)| match policies.of(database) {
+                EvictionPolicy::NoEviction => items.bytes(),
+                policy if policy.is_volatile() => bytes_without_ttl(items, (DRAWS * items.bytes()).div_ceil(total)),
+                _ => 0,
+            })
+            .sum()
+    }
+
+    /// Passes the counts of reads since the last call to the shadow caches, and connects to `caches` from now on.
+    /// Returns the memory that the items would take without compression.
+    pub fn feed_shadow_caches(&mut self, caches: Option<&Arc<Mutex<ShadowCaches>>>) -> usize {
+        let before = self.tap.caches.take();
+        for lookups in self.all_mut().map(|region| std::mem::take(&mut region.lookups)) {
+            before.iter().for_each(|caches| caches.lock().count(lookups));
+        }
+        self.tap = Tap { threshold: caches.map_or(0, |caches| caches.lock().threshold()), caches: caches.cloned() };
+        self.all().flat_map(Region::all_items).map(|(_, items)| items.bytes() + items.saved_bytes()).sum()
+    }
+
+    /// Reports a read that is about to happen, or a change that has.
+    #[inline]
+    pub(crate) fn trace(&self, event: Event, hash: u64, key: &[u8]) {
+        if self.tap.samples(hash) {
+            self.trace_sampled(event, hash, key);
+        }
+    }
+
+    #[cold]
+    fn trace_sampled(&self, event: Event, hash: u64, key: &[u8]) {
+        let region = self.of(key);
+        self.tap.send(event, hash, region, region.items.find(hash, key).map(|(_, at)| at));
     }
 }
 

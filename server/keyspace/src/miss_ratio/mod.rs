@@ -3,13 +3,12 @@
 //! A keyspace that leads passes the events of a sample of keys, chosen by hash, to the node's shadow caches. These are
 //! as much smaller than the real cache as the sample is. Reads at followers arrive through the access log.
 
-mod shadow;
+pub(crate) mod shadow;
 #[cfg(test)]
 mod tests;
 
 pub use shadow::{Curve, SCALES, ShadowCaches};
 
-use crate::Keyspace;
 use crate::storage::arena::Ref;
 use crate::store::Region;
 use larder_base::clock::UnixMs;
@@ -37,8 +36,8 @@ pub(crate) enum Event {
 #[derive(Default)]
 pub(crate) struct Tap {
     /// Keys are sampled if the lower half of their hash is below this.
-    threshold: u32,
-    caches: Option<Arc<Mutex<ShadowCaches>>>,
+    pub(crate) threshold: u32,
+    pub(crate) caches: Option<Arc<Mutex<ShadowCaches>>>,
 }
 
 impl Tap {
@@ -64,32 +63,5 @@ impl Tap {
     /// Must be called when a database is flushed.
     pub fn clear(&self, database: Option<larder_base::ids::DatabaseNo>) {
         self.caches.iter().for_each(|caches| caches.lock().flush(database));
-    }
-}
-
-impl Keyspace {
-    /// Passes the counts of reads since the last call to the shadow caches, and connects to `caches` from now on.
-    /// Returns the memory that the items would take without compression.
-    pub fn feed_shadow_caches(&mut self, caches: Option<&Arc<Mutex<ShadowCaches>>>) -> usize {
-        let before = self.tap.caches.take();
-        for lookups in self.all_mut().map(|region| std::mem::take(&mut region.lookups)) {
-            before.iter().for_each(|caches| caches.lock().count(lookups));
-        }
-        self.tap = Tap { threshold: caches.map_or(0, |caches| caches.lock().threshold()), caches: caches.cloned() };
-        self.all().flat_map(Region::all_items).map(|(_, items)| items.bytes() + items.saved_bytes()).sum()
-    }
-
-    /// Reports a read that is about to happen, or a change that has.
-    #[inline]
-    pub(crate) fn trace(&self, event: Event, hash: u64, key: &[u8]) {
-        if self.tap.samples(hash) {
-            self.trace_sampled(event, hash, key);
-        }
-    }
-
-    #[cold]
-    fn trace_sampled(&self, event: Event, hash: u64, key: &[u8]) {
-        let region = self.of(key);
-        self.tap.send(event, hash, region, region.items.find(hash, key).map(|(_, at)| at));
     }
 }

@@ -136,7 +136,7 @@ impl ShadowCaches {
         })
     }
 
-    pub(super) fn threshold(&self) -> u32 {
+    pub(crate) fn threshold(&self) -> u32 {
         self.threshold
     }
 
@@ -144,7 +144,7 @@ impl ShadowCaches {
         f64::from(self.threshold) / f64::from(u32::MAX)
     }
 
-    pub(super) fn count(&mut self, lookups: Lookups) {
+    pub(crate) fn count(&mut self, lookups: Lookups) {
         (self.reads, self.hits) = (self.reads + lookups.reads as f64, self.hits + lookups.hits as f64);
     }
 

@@ -3,7 +3,6 @@
 //! Where a step ends depends on the items alone, not on how they are stored. So replicas that take each step at the
 //! same log position get the same digest exactly if each step has met the same items.
 
-use crate::Keyspace;
 use crate::collections::encoding::{self, Position};
 use crate::memory::prefetch::prefetch;
 use crate::storage::items::Items;
@@ -20,18 +19,18 @@ pub struct DigestScan {
     /// Tells scans apart.
     pub id: u64,
     pub keys: u64,
-    hasher: SipHasher13,
+    pub(super) hasher: SipHasher13,
     /// `None` at the end.
-    next: Option<Cursor>,
+    pub(super) next: Option<Cursor>,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
-struct Cursor {
-    region: usize,
-    database: DatabaseNo,
-    hash: u64,
+pub(super) struct Cursor {
+    pub(super) region: usize,
+    pub(super) database: DatabaseNo,
+    pub(super) hash: u64,
     /// How much was read of the item with this hash.
-    position: Position,
+    pub(super) position: Position,
 }
 
 impl DigestScan {
@@ -46,7 +45,7 @@ impl DigestScan {
     }
 
     /// Reads items until `budget` is spent. Returns true if it has reached the end of the database instead.
-    fn read(&mut self, items: &Items, cursor: &mut Cursor, budget: &mut usize) -> bool {
+    pub(super) fn read(&mut self, items: &Items, cursor: &mut Cursor, budget: &mut usize) -> bool {
         let (mut range, mut buffer, mut scratch) = (Vec::new(), Vec::new(), Vec::new());
         let mut from = Some(cursor.hash);
         while let Some(start) = from {
@@ -82,50 +81,6 @@ impl DigestScan {
             }
         }
         true
-    }
-}
-
-impl Keyspace {
-    /// Begins a scan, in place of an earlier one.
-    pub fn begin_digest_scan(&mut self, id: u64) {
-        let scan = DigestScan { id, keys: 0, hasher: SipHasher13::new(), next: Some(Cursor::default()) };
-        self.digest_scan = Some(Box::new(scan));
-    }
-
-    /// The scan `id`, unless another has begun or the keyspace was replaced.
-    pub fn digest_scan(&self, id: u64) -> Option<&DigestScan> {
-        self.digest_scan.as_deref().filter(|scan| scan.id == id)
-    }
-
-    /// Takes a step of the scan `id` that costs as much as hashing `budget` bytes. The last step adds the state of
-    /// transactions, leases and feeds.
-    pub fn advance_digest_scan(&mut self, id: u64, mut budget: usize) {
-        let Some(mut scan) = self.digest_scan.take_if(|scan| scan.id == id && scan.next.is_some()) else { return };
-        // Each node moves the keys of a merge at a moment of its own.
-        let regions = if self.extent.is_elsewhere() { 0 } else { usize::from(self.regions()) };
-        while let Some(mut cursor) = scan.next.take().filter(|cursor| cursor.region < regions) {
-            let ahead = self.region(cursor.region).all_items().filter(|(database, _)| *database >= cursor.database);
-            let Some((database, items)) = ahead.min_by_key(|(database, _)| *database) else {
-                scan.next = Some(Cursor { region: cursor.region + 1, ..Cursor::default() });
-                continue;
-            };
-            if database != cursor.database {
-                cursor = Cursor { region: cursor.region, database, ..Cursor::default() };
-            }
-            if !scan.read(items, &mut cursor, &mut budget) {
-                scan.next = Some(cursor);
-                break;
-            }
-            scan.next = Some(match database.0.checked_add(1) {
-                Some(next) => Cursor { region: cursor.region, database: DatabaseNo(next), ..Cursor::default() },
-                None => Cursor { region: cursor.region + 1, ..Cursor::default() },
-            });
-        }
-        if scan.next.is_none() && regions > 0 {
-            scan.hasher.write(&self.transactions.encode());
-            scan.hasher.write(&self.encode_cache_state());
-        }
-        self.digest_scan = Some(scan);
     }
 }
 

@@ -2,11 +2,8 @@
 
 use super::part::{CACHE, PartItem, PartReader, TRANSACTIONS};
 use crate::cache::{Annotation, AnnotationBuf};
-use crate::collections::StoredCollection;
 use crate::collections::decoding::{Decoder, decode};
-use crate::compression::{self, Compressor};
-use crate::storage::arena::CHUNK_BYTES_MAX;
-use crate::store::Region;
+use crate::compression::Compressor;
 use crate::transactions::Transactions;
 use crate::{Deadline, DetachedCollection, HashSeed, Keyspace};
 use larder_base::clock::{Tick, UnixMs};
@@ -182,24 +179,6 @@ impl SnapshotLoader {
             Transactions::decode(&self.transactions.unwrap_or_default()).ok_or(MalformedPart)?;
         self.keyspace.load_cache_state(&self.cache).ok_or(MalformedPart)?;
         if self.begun.is_empty() { Ok(self.keyspace) } else { Err(MalformedPart) }
-    }
-}
-
-impl Region {
-    /// Stores a string that was assembled from fragments, without copying a long one again.
-    fn set_owned(&mut self, key: &[u8], mut value: Vec<u8>, annotation: Annotation<'_>, deadline: Deadline) {
-        let hash = self.hash(key);
-        // A value of this length always overflows the chunk, so `value` can be moved into the overflow record.
-        let Some(beginning) =
-            value.get(..=CHUNK_BYTES_MAX).filter(|_| !compression::VALUE_BYTES.contains(&value.len()))
-        else {
-            return self.store_string((hash, key), (&value, Some(annotation)), deadline, None);
-        };
-        self.store_string((hash, key), (beginning, Some(annotation)), deadline, None);
-        if let Some((_, at)) = self.items.find(hash, key) {
-            value.shrink_to_fit();
-            self.items.give_back(at, StoredCollection::Compact(value));
-        }
     }
 }
 

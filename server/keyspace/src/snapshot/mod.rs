@@ -5,10 +5,16 @@ pub mod loader;
 pub mod part;
 pub mod reader;
 
-use crate::Keyspace;
+use crate::cache::Annotation;
+use crate::collections::StoredCollection;
+use crate::storage::arena::CHUNK_BYTES_MAX;
 use crate::store::Region;
+use crate::{Deadline, Keyspace, compression};
+use digest_scan::{Cursor, DigestScan};
 use larder_base::ids::DatabaseNo;
 use reader::DatabaseSnapshotReader;
+use siphasher::sip::SipHasher13;
+use std::hash::Hasher;
 
 /// Snapshots: point-in-time images of the items, read in parts while the keyspace keeps changing.
 ///
@@ -64,6 +70,22 @@ impl Region {
         let mut held: Vec<Box<DatabaseSnapshotReader>> = Vec::new();
         self.each_database(|keyspace| held.extend(keyspace.snapshot_reader.take()));
         held
+    }
+
+    /// Stores a string that was assembled from fragments, without copying a long one again.
+    fn set_owned(&mut self, key: &[u8], mut value: Vec<u8>, annotation: Annotation<'_>, deadline: Deadline) {
+        let hash = self.hash(key);
+        // A value of this length always overflows the chunk, so `value` can be moved into the overflow record.
+        let Some(beginning) =
+            value.get(..=CHUNK_BYTES_MAX).filter(|_| !compression::VALUE_BYTES.contains(&value.len()))
+        else {
+            return self.store_string((hash, key), (&value, Some(annotation)), deadline, None);
+        };
+        self.store_string((hash, key), (beginning, Some(annotation)), deadline, None);
+        if let Some((_, at)) = self.items.find(hash, key) {
+            value.shrink_to_fit();
+            self.items.give_back(at, StoredCollection::Compact(value));
+        }
     }
 }
 
@@ -126,5 +148,47 @@ impl Keyspace {
     pub fn close_snapshot(&mut self) -> impl Send + use<> {
         self.unread_state = Vec::new();
         self.all_mut().map(Region::close_snapshot).collect::<Vec<_>>()
+    }
+
+    /// Begins a scan, in place of an earlier one.
+    pub fn begin_digest_scan(&mut self, id: u64) {
+        let scan = DigestScan { id, keys: 0, hasher: SipHasher13::new(), next: Some(Cursor::default()) };
+        self.digest_scan = Some(Box::new(scan));
+    }
+
+    /// The scan `id`, unless another has begun or the keyspace was replaced.
+    pub fn digest_scan(&self, id: u64) -> Option<&DigestScan> {
+        self.digest_scan.as_deref().filter(|scan| scan.id == id)
+    }
+
+    /// Takes a step of the scan `id` that costs as much as hashing `budget` bytes. The last step adds the state of
+    /// transactions, leases and feeds.
+    pub fn advance_digest_scan(&mut self, id: u64, mut budget: usize) {
+        let Some(mut scan) = self.digest_scan.take_if(|scan| scan.id == id && scan.next.is_some()) else { return };
+        // Each node moves the keys of a merge at a moment of its own.
+        let regions = if self.extent.is_elsewhere() { 0 } else { usize::from(self.regions()) };
+        while let Some(mut cursor) = scan.next.take().filter(|cursor| cursor.region < regions) {
+            let ahead = self.region(cursor.region).all_items().filter(|(database, _)| *database >= cursor.database);
+            let Some((database, items)) = ahead.min_by_key(|(database, _)| *database) else {
+                scan.next = Some(Cursor { region: cursor.region + 1, ..Cursor::default() });
+                continue;
+            };
+            if database != cursor.database {
+                cursor = Cursor { region: cursor.region, database, ..Cursor::default() };
+            }
+            if !scan.read(items, &mut cursor, &mut budget) {
+                scan.next = Some(cursor);
+                break;
+            }
+            scan.next = Some(match database.0.checked_add(1) {
+                Some(next) => Cursor { region: cursor.region, database: DatabaseNo(next), ..Cursor::default() },
+                None => Cursor { region: cursor.region + 1, ..Cursor::default() },
+            });
+        }
+        if scan.next.is_none() && regions > 0 {
+            scan.hasher.write(&self.transactions.encode());
+            scan.hasher.write(&self.encode_cache_state());
+        }
+        self.digest_scan = Some(scan);
     }
 }

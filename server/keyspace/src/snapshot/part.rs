@@ -96,7 +96,7 @@ pub(super) fn write_item(
 
 /// An item, or a fragment of one, read from a snapshot part.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct PartItem<'a> {
+pub(crate) struct PartItem<'a> {
     pub(crate) key: &'a [u8],
     pub(super) value: &'a [u8],
     pub(super) collection: bool,

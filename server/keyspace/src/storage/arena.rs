@@ -410,7 +410,7 @@ impl Arena {
     }
 
     /// The first of these pages that is not before `from`.
-    pub(super) fn page_from(&self, from: Ref) -> Option<Ref> {
+    pub(crate) fn page_from(&self, from: Ref) -> Option<Ref> {
         let first = (from >> INDEX_BITS) as usize;
         self.classes.iter().enumerate().skip(first).find_map(|(number, class)| {
             let page = if number == first { (from & INDEX_MASK).div_ceil(1 << class.page_shift) } else { 0 };
@@ -425,7 +425,7 @@ impl Arena {
     }
 
     /// The chunks in use of a page, with their references.
-    pub(super) fn page(&self, page: Ref) -> impl Iterator<Item = (Ref, &[u8])> {
+    pub(crate) fn page(&self, page: Ref) -> impl Iterator<Item = (Ref, &[u8])> {
         let class = &self.classes[(page >> INDEX_BITS) as usize];
         let number = (page & INDEX_MASK) >> class.page_shift;
         let count = (class.count - number * class.per_page).min(class.per_page);

@@ -375,7 +375,8 @@ fn u32_at(chunk: &[u8], at: usize) -> u32 {
     u32::from_le_bytes([chunk[at], chunk[at + 1], chunk[at + 2], chunk[at + 3]])
 }
 
-/// A chunk's access record: 48 bits whose meaning depends on [`AccessTracking`](crate::eviction::recency::AccessTracking).
+/// A chunk's access record: 48 bits whose meaning depends on
+/// [`AccessTracking`](crate::eviction::recency::AccessTracking).
 pub(super) type Use = u64;
 
 pub(crate) const USE_BITS: u32 = 48;

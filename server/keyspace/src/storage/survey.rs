@@ -3,49 +3,10 @@
 //! Items move when others are removed, so one may be missed or visited twice while the keyspace changes. That is good
 //! enough for statistics.
 
-use super::arena::Ref;
-use crate::store::Region;
-use crate::{Keyspace, StoredItem};
-use larder_base::clock::UnixMs;
+use crate::StoredItem;
 
 /// A callback that receives each key, its item, and their memory usage.
 pub type Visit<'a> = dyn FnMut(&[u8], StoredItem<'_>, usize) + 'a;
-
-impl Region {
-    fn survey(&self, mut from: Ref, count: usize, now: UnixMs, visit: &mut Visit<'_>) -> Option<Ref> {
-        let heap = &self.items.heap;
-        let mut seen = 0;
-        while let Some(page) = heap.arena.page_from(from) {
-            if seen >= count {
-                return Some(page);
-            }
-            for (at, _) in heap.arena.page(page) {
-                seen += 1;
-                if !heap.is_expired(at, now) {
-                    visit(heap.key(at), heap.item_at(at, now), self.bytes_at(at));
-                }
-            }
-            from = page + 1;
-        }
-        None
-    }
-}
-
-impl Keyspace {
-    /// Visits about `count` items of the database from a position on, 0 being the beginning, without those that have
-    /// expired at `now`. Returns the position from which to continue; `None` at the end.
-    pub fn survey(&self, from: u64, count: usize, now: UnixMs, visit: &mut Visit<'_>) -> Option<u64> {
-        let (place, at) = ((from >> 32) as usize, from as Ref);
-        if place > self.others.len() {
-            return None;
-        }
-        let next = self.region(place).survey(at, count, now, visit);
-        match next {
-            Some(next) => Some((place as u64) << 32 | u64::from(next)),
-            None => (place < self.others.len()).then_some((place as u64 + 1) << 32),
-        }
-    }
-}
 
 #[cfg(test)]
 mod tests {

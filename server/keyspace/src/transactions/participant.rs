@@ -5,6 +5,7 @@ use super::change_times::{Age, ChangeTimes};
 use crate::cache::Annotation;
 use crate::collections::{decoding, encoding};
 use crate::key_map::Ownership;
+use crate::store::Region;
 use crate::{Deadline, DetachedCollection, Extent, Keyspace, ValueRef, Victim, WatchToken};
 use larder_base::byte_reader::ByteReader;
 use larder_base::clock::{Tick, UnixMs};
@@ -152,5 +153,46 @@ impl Keyspace {
         let transactions = std::mem::take(&mut self.transactions);
         offer(self, &mut |victim| transactions.is_locked(victim.key, None) || take(victim));
         self.transactions = transactions;
+    }
+
+    /// Begins to record changes, until [`Keyspace::release`] or [`Keyspace::rollback`]. The caller must hold the lock
+    /// until then, and must not clear or swap databases, move regions or read from a snapshot reader.
+    ///
+    /// # Panics
+    /// If there is a savepoint already.
+    pub fn savepoint(&mut self) {
+        for region in self.all_mut() {
+            assert!(region.undo.is_none(), "savepoints do not nest");
+            region.undo = Some(region.spare_undo.take().unwrap_or_default());
+            region.leases.savepoint();
+        }
+    }
+
+    /// Keeps the changes since the savepoint, and sets the tokens of the watched keys among them.
+    pub fn release(&mut self) {
+        self.all_mut().for_each(Region::release);
+    }
+
+    /// Undoes the changes since the savepoint. Only recency, memory usage and touches of awaited keys may differ from
+    /// those of a keyspace that never had these changes. The selected database stays selected.
+    ///
+    /// A large collection whose edit has panicked stays absent, which adds to the [panic mark](Keyspace::panic_mark).
+    pub fn rollback(&mut self) {
+        let marks = self.all().filter_map(|region| Some(region.undo.as_ref()?.panic_mark));
+        self.add_panic_mark(marks.fold(0, u64::wrapping_add));
+        self.all_mut().for_each(Region::rollback);
+    }
+
+    #[inline]
+    pub fn panic_mark(&self) -> u64 {
+        self.panic_mark
+    }
+
+    pub fn add_panic_mark(&mut self, mark: u64) {
+        self.panic_mark = self.panic_mark.wrapping_add(mark);
+    }
+
+    pub fn take_panic_mark(&mut self) -> u64 {
+        std::mem::take(&mut self.panic_mark)
     }
 }

@@ -12,7 +12,7 @@ use crate::collections::{Large, StoredCollection};
 use crate::storage::arena::Ref;
 use crate::storage::items::{Content, Items, SCRATCH_BYTES_MAX};
 use crate::store::Region;
-use crate::{HashSeed, Keyspace, ValueRef, WatchToken};
+use crate::{HashSeed, ValueRef, WatchToken};
 use larder_base::clock::UnixMs;
 use larder_base::ids::DatabaseNo;
 use std::collections::HashMap;
@@ -24,36 +24,6 @@ const SPARE_RECORDS_MAX: usize = 16;
 /// A string up to this length is saved whole.
 const SHORT_STRING_BYTES: usize = 256;
 
-impl Keyspace {
-    /// Begins to record changes, until [`Keyspace::release`] or [`Keyspace::rollback`]. The caller must hold the lock
-    /// until then, and must not clear or swap databases, move regions or read from a snapshot reader.
-    ///
-    /// # Panics
-    /// If there is a savepoint already.
-    pub fn savepoint(&mut self) {
-        for region in self.all_mut() {
-            assert!(region.undo.is_none(), "savepoints do not nest");
-            region.undo = Some(region.spare_undo.take().unwrap_or_default());
-            region.leases.savepoint();
-        }
-    }
-
-    /// Keeps the changes since the savepoint, and sets the tokens of the watched keys among them.
-    pub fn release(&mut self) {
-        self.all_mut().for_each(Region::release);
-    }
-
-    /// Undoes the changes since the savepoint. Only recency, memory usage and touches of awaited keys may differ from
-    /// those of a keyspace that never had these changes. The selected database stays selected.
-    ///
-    /// A large collection whose edit has panicked stays absent, which adds to the [panic mark](Keyspace::panic_mark).
-    pub fn rollback(&mut self) {
-        let marks = self.all().filter_map(|region| Some(region.undo.as_ref()?.panic_mark));
-        self.add_panic_mark(marks.fold(0, u64::wrapping_add));
-        self.all_mut().for_each(Region::rollback);
-    }
-}
-
 /// The undo log of a region.
 #[derive(Default)]
 pub(crate) struct UndoLog {
@@ -64,7 +34,7 @@ pub(crate) struct UndoLog {
     /// The tokens of watched keys that changed.
     tokens: Vec<(DatabaseNo, Vec<u8>, Vec<WatchToken>)>,
     /// Stands for the keys whose values cannot be restored.
-    panic_mark: u64,
+    pub(super) panic_mark: u64,
 }
 
 /// How to restore one key.
@@ -300,7 +270,7 @@ impl Region {
         }
     }
 
-    fn release(&mut self) {
+    pub(super) fn release(&mut self) {
         let Some(mut log) = self.undo.take() else { return };
         self.leases.release();
         log.tokens.iter().flat_map(|(.., tokens)| tokens).for_each(|token| token.store(true, Ordering::Release));
@@ -308,7 +278,7 @@ impl Region {
         self.spare_undo = Some(log);
     }
 
-    fn rollback(&mut self) {
+    pub(super) fn rollback(&mut self) {
         let Some(mut log) = self.undo.take() else { return };
         self.leases.rollback();
         let selected = self.database;

@@ -4,7 +4,7 @@
 //! snapshots of all replicas --[`CheckpointWriter`]--> items.saved.new --renamed--> items.saved
 //! next start: items.saved --[`StartupCheckpoint`]--> the partitions that the metadata leader lets start from it
 //! ```
-//! After a crash, the write-ahead log is replayed on top of the checkpoint (`larder_cluster::persistence`).
+//! After a crash, the write-ahead log is replayed on top of the checkpoint (`larder_cluster::replicas::recovery`).
 //!
 //! A checkpoint is a snapshot of all replicas on a node. It is complete or it does not exist: a new one replaces the
 //! old one atomically. The metadata leader decides from which node's checkpoint a partition starts, by their

@@ -1,7 +1,7 @@
 //! The points at which partitions and their Raft groups meet the disk.
 //!
 //! The files are those of `larder-persist`. When to write a checkpoint, and how to recover, is decided in
-//! `larder_cluster::persistence`. This module has only what must run inside a group or under a partition's lock:
+//! `larder_cluster::replicas::recovery`. This module has only what must run inside a group or under a partition's lock:
 //!
 //! | hook | called when | does |
 //! |-|-|-|

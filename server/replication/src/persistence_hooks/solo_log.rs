@@ -4,8 +4,8 @@
 //! lock taken -> commands run and record their effects -> lock released: one entry -> WAL -> replies are sent
 //! ```
 //! Its entries are those that a Raft group would have written. So WAL replay has a single path
-//! (`larder_cluster::persistence::replay`), and a group that the partition later becomes continues the same log. The
-//! changes of one lock hold form one entry, so a transaction is logged completely or not at all.
+//! (`larder_cluster::replicas::recovery::replay`), and a group that the partition later becomes continues the same log.
+//! The changes of one lock hold form one entry, so a transaction is logged completely or not at all.
 
 use crate::partition::PartitionState;
 use crate::partition::entry::LogId;

@@ -9,7 +9,7 @@ use futures::FutureExt;
 use futures::future::{BoxFuture, ready};
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_base::topology::HostPort;
-use larder_cluster::admin::planning::plan;
+use larder_cluster::planning::plan;
 use larder_engine::node::check::PartitionCheck;
 use larder_engine::node::plan::{Change, Plan};
 use larder_engine::node::{ClusterAdmin, ClusterStatus, ClusterWorkload, Events, NodePort, resolve_node};

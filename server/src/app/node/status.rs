@@ -3,11 +3,11 @@
 use super::Node;
 use crate::app::replicaof;
 use larder_base::ids::{NodeNo, PartitionId, ReplicaId};
-use larder_cluster::admin::rebalancing::moves;
-use larder_cluster::admin::scaling::advise;
-use larder_cluster::health::stats::{PeerStats, partition_bytes, recovery_point};
 use larder_cluster::load::hot_spots;
+use larder_cluster::member::rebalancing::moves;
+use larder_cluster::node::admin::scaling::advise;
 use larder_cluster::reconciler::repair_status;
+use larder_cluster::stats::{PeerStats, partition_bytes, recovery_point};
 use larder_config::setting;
 use larder_engine::node::{ClusterStatus, NodePort, NodeReport, NodeStats, SettingsStatus};
 use larder_metadata::PartitionRecord;

@@ -63,8 +63,8 @@ pub struct NodeView {
     /// The key map. It changes only while no command is pending or queued, so commands on one key stay in order. Those
     /// that an outdated one has routed are refused and rerouted.
     pub map: Arc<KeyMap>,
-    /// Whether keyspace notifications are stored in a stream, which requires single-partition mode. Read at the start of the
-    /// batch.
+    /// Whether keyspace notifications are stored in a stream, which requires single-partition mode. Read at the start
+    /// of the batch.
     pub stores_events: bool,
     /// Whether a script may be busy.
     pub scripts_run: bool,
