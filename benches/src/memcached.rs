@@ -34,7 +34,7 @@ impl Drop for Process {
 }
 
 /// Sends `count` keys in all, and returns the server's microseconds of CPU for each. Every key must be a hit.
-fn run((port, pid): (u16, u32), (stores, keys, depth): (bool, usize, usize), count: usize) -> io::Result<f64> {
+fn run((port, pid): (u16, u32), stores: bool, keys: usize, depth: usize, count: usize) -> io::Result<f64> {
     let connect =
         || wait_until("the port is open", Duration::from_secs(10), || TcpStream::connect(("127.0.0.1", port)));
     let mut streams: Vec<_> = (0..CONNECTIONS).map(|_| connect().0).collect();
@@ -77,12 +77,12 @@ pub fn report(rounds: usize) -> io::Result<String> {
     let memcached = Process(Command::new("memcached").args(args).spawn()?);
     let servers = [(ports[0], larder.pids[0]), (ports[1], memcached.0.id())];
     let mut table = format!("{machine}\n\n| µs of CPU per key | Larder | memcached | ratio |\n|-|-|-|-|\n");
-    servers.iter().try_for_each(|server| run(*server, (true, 1, 16), KEYS).map(drop))?;
+    servers.iter().try_for_each(|server| run(*server, true, 1, 16, KEYS).map(drop))?;
     for (name, stores, keys, depth) in WORKLOADS {
         let (mut runs, count) = ([Vec::new(), Vec::new()], if keys * depth == 1 { 3 * KEYS } else { 20 * KEYS });
         for _ in 0..rounds {
             for (server, runs) in servers.iter().zip(&mut runs) {
-                runs.push(run(*server, (stores, keys, depth), count)?);
+                runs.push(run(*server, stores, keys, depth, count)?);
             }
         }
         let [own, other] = runs.map(median);

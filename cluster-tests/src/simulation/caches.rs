@@ -108,7 +108,7 @@ pub async fn write(cluster: Arc<Cluster>, mut stream: Stream) {
             0 if ttl_ms.is_none() => StringInput::Delete,
             _ => StringInput::Set(Bytes::from(format!("{connection}.{number};"))),
         };
-        if send(&cluster, &mut open, (connection, number), &key, [(input, ttl_ms)]).await && stream.below(10) > 0 {
+        if send(&cluster, &mut open, connection, number, &key, [(input, ttl_ms)]).await && stream.below(10) > 0 {
             line = Some((connection, number + 1, open));
         }
         stream.pause(300).await;
@@ -119,7 +119,8 @@ pub async fn write(cluster: Arc<Cluster>, mut stream: Stream) {
 async fn send<const N: usize>(
     cluster: &Cluster,
     open: &mut Connection,
-    (connection, number): (u64, u64),
+    connection: u64,
+    number: u64,
     key: &str,
     inputs: [(StringInput, Option<u64>); N],
 ) -> bool {
@@ -199,7 +200,7 @@ async fn miss_and_store(cluster: &Cluster, caches: &mut [Cache]) {
         let Some(mut open) = cluster.connect() else { return };
         let connection = cluster.next_connection();
         let set = StringInput::Set(Bytes::from(format!("{connection}.1;")));
-        send(cluster, &mut open, (connection, 0), &key, [(StringInput::Get, None), (set, None)]).await;
+        send(cluster, &mut open, connection, 0, &key, [(StringInput::Get, None), (set, None)]).await;
     }
 }
 
@@ -238,7 +239,7 @@ async fn send_to(
     let connection = cluster.next_connection();
     for (number, key) in (0..).zip(keys) {
         let input = input(&key, Bytes::from(format!("{connection}.{number};")));
-        if !send(cluster, &mut open, (connection, number), &key, [input]).await {
+        if !send(cluster, &mut open, connection, number, &key, [input]).await {
             return;
         }
     }

@@ -92,7 +92,7 @@ impl Client {
     }
 
     /// Returns the version at a key if it is fresh, and the token if there is one.
-    async fn get(&mut self, (row, link): (usize, usize), options: &str) -> Option<(Option<u64>, Option<String>)> {
+    async fn get(&mut self, row: usize, link: usize, options: &str) -> Option<(Option<u64>, Option<String>)> {
         let (before, key) = (self.rows.lock()[row], key(row, link));
         let is_plain = options.is_empty() && self.stream.below(2) == 0;
         let reply = self.say(if is_plain { format!("GET {key}") } else { format!("CACHE.GET {key}{options}") }).await?;
@@ -119,8 +119,8 @@ impl Client {
     async fn read(&mut self, row: usize) -> Option<()> {
         let link = self.stream.below(CHAIN as u64) as usize;
         let options = ["", " LEASE 300", " LEASE 300 WAIT 100"][self.stream.below(3) as usize];
-        let (token, key) = (self.get((row, link), options).await?.1?, key(row, link));
-        let source = if link == 0 { None } else { self.get((row, link - 1), "").await?.0 };
+        let (token, key) = (self.get(row, link, options).await?.1?, key(row, link));
+        let source = if link == 0 { None } else { self.get(row, link - 1, "").await?.0 };
         let version = source.unwrap_or_else(|| self.rows.lock()[row].version);
         let slowness = self.stream.below(4);
         self.stream.pause(slowness * slowness * 40).await;

@@ -356,8 +356,8 @@ impl Network {
             sleep(ms(below(400))).await;
         }
         if !self.passes(from, to) {
-            self.retransmit((from, to), service, body);
-            return self.lose((from, to), service, done).await;
+            self.retransmit(from, to, service, body);
+            return self.lose(from, to, service, done).await;
         }
         let doubled = self.state.lock().conditions.doubled_permille;
         if service == service::GROUP && chance(doubled) {
@@ -380,7 +380,7 @@ impl Network {
         };
         sleep(self.delay()).await;
         if !self.passes(to, from) {
-            return self.lose((to, from), service, done).await;
+            return self.lose(to, from, service, done).await;
         }
         let _ = done.send(Ok(answer));
     }
@@ -388,7 +388,7 @@ impl Network {
     /// Delivers a request long after its connection was abandoned, as a TCP retransmission can. Only commands with a
     /// request id are delivered: the next connection closes the previous one, and other commands have no further
     /// protection.
-    fn retransmit(self: &Arc<Self>, (from, to): (NodeNo, NodeNo), service: u8, body: Bytes) {
+    fn retransmit(self: &Arc<Self>, from: NodeNo, to: NodeNo, service: u8, body: Bytes) {
         if forwarding::has_request_id(service, &body) && chance(RETRANSMITTED_PERMILLE) {
             let network = Arc::clone(self);
             // No connection reaches a later process of the node.
@@ -405,7 +405,7 @@ impl Network {
     }
 
     /// Reports a lost message, after the time that it takes to notice a dead link.
-    async fn lose(&self, (from, to): (NodeNo, NodeNo), service: u8, done: oneshot::Sender<Result<Bytes, CallError>>) {
+    async fn lose(&self, from: NodeNo, to: NodeNo, service: u8, done: oneshot::Sender<Result<Bytes, CallError>>) {
         if service != service::GROUP {
             self.lose_link(from, to);
         }

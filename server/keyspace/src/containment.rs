@@ -4,8 +4,7 @@
 //! all keys share are intact, unless the panic comes from their own code.
 
 use crate::collections::{CollectionKind, StoredCollection};
-use crate::storage::arena::Ref;
-use crate::storage::table::TablePosition;
+use crate::storage::table::Found;
 use larder_base::panics::Origin;
 
 /// The origin of a panic in this source file.
@@ -21,7 +20,7 @@ pub fn origin_of(file: &str) -> Origin {
 pub(super) struct AbandonedEdit<'a> {
     pub key: &'a [u8],
     pub hash: u64,
-    pub found: (TablePosition, Ref),
+    pub found: Found,
     pub kind: CollectionKind,
     pub stored: StoredCollection,
     pub is_changed: bool,

@@ -11,6 +11,7 @@ use crate::storage::arena::{Mark, Ref};
 use crate::storage::items::Items;
 use crate::storage::order::{Ranked, Walk};
 use crate::storage::survey::Visit;
+use crate::storage::table::Found;
 use crate::store::{Region, item_digest, mark_of, victim};
 use crate::watch::Watches;
 use crate::{EvictionGroup, EvictionOrder, ItemRef, Victim};
@@ -247,7 +248,7 @@ impl Region {
     /// Whether `key` of a database holds an item whose deadline has passed at `now`.
     pub fn is_expired_in(&self, database: DatabaseNo, key: &[u8], now: UnixMs) -> bool {
         self.items_of(database).is_some_and(|items| {
-            items.find(items.heap.hash(key), key).is_some_and(|(_, at)| items.heap.is_expired(at, now))
+            items.find(items.heap.hash(key), key).is_some_and(|Found { at, .. }| items.heap.is_expired(at, now))
         })
     }
 

@@ -8,7 +8,7 @@ use crate::containment::AbandonedEdit;
 use crate::storage::arena::Ref;
 use crate::storage::items::{Content, Items, SCRATCH_BYTES_MAX};
 use crate::storage::overflow::Body;
-use crate::storage::table::TablePosition;
+use crate::storage::table::Found;
 use crate::store::{Region, is_expired};
 use crate::{Deadline, StoredItem, ValueRef};
 use larder_base::clock::{Tick, UnixMs};
@@ -81,21 +81,21 @@ impl Region {
     ) -> Result<Option<R>, WrongKind> {
         self.before_write(hash, key);
         let mut found = self.items.find(hash, key);
-        if let Some((_, at)) = found
+        if let Some(Found { at, .. }) = found
             && self.items.heap.is_expired(at, now)
         {
             self.expire(key, now);
             found = None;
         }
         let seed = self.seed();
-        let Some((place, at)) = found else {
+        let Some(Found { place, at }) = found else {
             return Ok(create.then(|| self.create_collection((hash, key), now, kind, touch, edit)));
         };
         if self.items.kind(at) != Some(kind) {
             return Err(WrongKind);
         }
         self.save_pre_image(hash, at);
-        let at = self.items.make_editable((place, at));
+        let at = self.items.make_editable(Found { place, at });
         let deadline = self.items.heap.deadline(at);
         let mut stored = self.items.take(at);
         let was_large = matches!(stored, StoredCollection::Large(_));
@@ -107,7 +107,7 @@ impl Region {
             Ok((result, ())) => result,
             Err(panic) => {
                 let is_changed = edited.changed;
-                self.abandon_edit(AbandonedEdit { key, hash, found: (place, at), kind, stored, is_changed });
+                self.abandon_edit(AbandonedEdit { key, hash, found: Found { place, at }, kind, stored, is_changed });
                 resume_unwind(panic)
             }
         };
@@ -118,7 +118,7 @@ impl Region {
         }
         let touch = touch.map(|tick| self.use_at(Some(tick)));
         if stored.all_fields_expired(now) {
-            self.items.remove(hash, (place, at));
+            self.items.remove(hash, Found { place, at });
             if let StoredCollection::Large(large) = stored {
                 match &mut self.undo {
                     Some(log) => log.keep_emptied(target, large),
@@ -131,9 +131,9 @@ impl Region {
             self.items.end_edit(at, touch);
         } else if self.items.heap.overflow(at).is_some() {
             self.items.give_back(at, stored);
-            self.items.write((place, at), key, Content::Kept, deadline, touch, |_| {});
+            self.items.write(Found { place, at }, key, Content::Kept, deadline, touch, |_| {});
         } else {
-            self.items.write_back((place, at), key, stored, deadline, touch);
+            self.items.write_back(Found { place, at }, key, stored, deadline, touch);
         }
         Ok(Some(result))
     }
@@ -161,7 +161,7 @@ impl Region {
     /// `now` is not found.
     #[inline]
     pub fn peek_hashed(&self, hash: u64, key: &[u8], now: UnixMs) -> Option<StoredItem<'_>> {
-        let (_, at) = self.items.find(hash, key)?;
+        let Found { at, .. } = self.items.find(hash, key)?;
         (!self.items.heap.is_expired(at, now)).then(|| self.items.heap.item_at(at, now))
     }
 
@@ -173,8 +173,8 @@ impl Region {
         if self.items.heap.pending.is_some() {
             self.before_write(hash, key);
         }
-        let Some((place, at)) = self.items.find(hash, key) else { return ExpiryOutcome::Nothing };
-        if let Some(outcome) = self.keep_stale((hash, key), (place, at), now) {
+        let Some(Found { place, at }) = self.items.find(hash, key) else { return ExpiryOutcome::Nothing };
+        if let Some(outcome) = self.keep_stale(hash, key, Found { place, at }, now) {
             return outcome;
         }
         if self.items.heap.is_expired(at, now) {
@@ -212,7 +212,7 @@ impl Region {
         let hash = self.hash(key);
         self.before_write(hash, key);
         self.signal(hash, key);
-        let Some((place, at)) = self.items.find(hash, key) else {
+        let Some(Found { place, at }) = self.items.find(hash, key) else {
             changes::note(self.database, key, ChangeKind::Added);
             let deadline = if let Deadline::At(at) = deadline { Some(at) } else { None };
             self.insert_collection(hash, key, built.0, deadline, touch);
@@ -237,31 +237,31 @@ impl Region {
             }
             StoredCollection::Large(large) => Content::Large(large),
         };
-        self.items.write((place, at), key, content, deadline, touch, |_| {});
+        self.items.write(Found { place, at }, key, content, deadline, touch, |_| {});
     }
 
     /// Removes the collection at `key` and returns it with its deadline; `None` if there is no item, or a string.
     pub fn take_collection(&mut self, key: &[u8]) -> Option<(DetachedCollection, Option<UnixMs>)> {
         let hash = self.hash(key);
         self.before_write(hash, key);
-        let (place, at) = self.items.find(hash, key)?;
+        let Found { place, at } = self.items.find(hash, key)?;
         self.items.kind(at)?;
         changes::note(self.database, key, ChangeKind::Removed);
         self.signal(hash, key);
         self.save_pre_image(hash, at);
-        let at = self.items.make_editable((place, at));
+        let at = self.items.make_editable(Found { place, at });
         let deadline = self.items.heap.deadline(at);
         let (mut stored, seed) = (self.items.take(at), self.seed());
         if let Some(log) = &mut self.undo {
             log.keep_copy((self.database, hash, key), &mut stored, deadline, seed);
         }
-        self.items.remove(hash, (place, at));
+        self.items.remove(hash, Found { place, at });
         Some((DetachedCollection(stored), deadline))
     }
 
     /// A copy of the collection at `key`, with its deadline; `None` if there is no item, or a string. O(n).
     pub fn clone_collection(&self, key: &[u8]) -> Option<(DetachedCollection, Option<UnixMs>)> {
-        let (_, at) = self.items.find(self.hash(key), key)?;
+        let Found { at, .. } = self.items.find(self.hash(key), key)?;
         self.items.kind(at)?;
         let item = self.items.heap.item(at);
         let stored =
@@ -293,7 +293,7 @@ impl Region {
     /// Restores the item if its collection is known to be as it was, and removes it otherwise.
     #[cold]
     pub(super) fn abandon_edit(&mut self, edit: AbandonedEdit<'_>) {
-        let AbandonedEdit { key, hash, found: (place, at), kind, stored, is_changed } = edit;
+        let AbandonedEdit { key, hash, found: Found { place, at }, kind, stored, is_changed } = edit;
         if self.items.heap.overflow(at).is_none() {
             // The handler had a copy.
             return self.items.end_edit(at, None);
@@ -306,7 +306,7 @@ impl Region {
         }
         changes::note(self.database, key, ChangeKind::Removed);
         self.signal(hash, key);
-        self.items.remove(hash, (place, at));
+        self.items.remove(hash, Found { place, at });
         if let Some(log) = &mut self.undo {
             log.note_lost((self.database, hash, key));
         }
@@ -352,7 +352,7 @@ impl Items {
     #[inline]
     fn write_back(
         &mut self,
-        found: (TablePosition, Ref),
+        found: Found,
         key: &[u8],
         stored: StoredCollection,
         deadline: Option<UnixMs>,

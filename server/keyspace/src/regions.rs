@@ -11,6 +11,7 @@ use crate::eviction::access_log::{Access, AccessLog};
 use crate::extent::Extent;
 use crate::miss_ratio::{Event, Tap};
 use crate::storage::sizes::RegionSizes;
+use crate::storage::table::Found;
 use crate::store::Region;
 use crate::transactions::Transactions;
 use crate::{
@@ -247,7 +248,7 @@ impl Keyspace {
     /// change with the item, and may be read without the lock.
     pub fn lend_string(&mut self, hash: u64, key: &[u8]) -> Option<bytes::Bytes> {
         let items = &mut self.of_hashed_mut(hash, key).items;
-        let (_, at) = items.find(hash, key)?;
+        let Found { at, .. } = items.find(hash, key)?;
         items.heap.lend(at)
     }
 
@@ -286,25 +287,26 @@ impl Keyspace {
     #[inline]
     pub fn set_string(&mut self, key: &[u8], value: &[u8], deadline: Deadline, touch: Option<Tick>) {
         let annotation = (deadline != Deadline::Keep).then(Annotation::default);
-        self.store_string((self.hash(key), key), (value, annotation), deadline, touch);
+        self.store_string(self.hash(key), key, (value, annotation), deadline, touch);
     }
 
     /// [`Keyspace::set_string`] for callers that know the key's hash already. It always drops the annotation.
     #[inline]
     pub fn set_string_hashed(&mut self, hash: u64, key: &[u8], value: &[u8], deadline: Deadline, touch: Option<Tick>) {
-        self.store_string((hash, key), (value, Some(Annotation::default())), deadline, touch);
+        self.store_string(hash, key, (value, Some(Annotation::default())), deadline, touch);
     }
 
     /// [`Keyspace::set_string_hashed`] with the new annotation, or `None` to keep that of an existing string.
     pub fn store_string(
         &mut self,
-        (hash, key): (u64, &[u8]),
+        hash: u64,
+        key: &[u8],
         value: (&[u8], Option<Annotation<'_>>),
         deadline: Deadline,
         touch: Option<Tick>,
     ) {
         injection::reach_here(Stage::Store);
-        self.of_hashed_mut(hash, key).store_string((hash, key), value, deadline, touch);
+        self.of_hashed_mut(hash, key).store_string(hash, key, value, deadline, touch);
         self.trace(Event::Write, hash, key);
     }
 

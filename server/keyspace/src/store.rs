@@ -11,7 +11,7 @@ use crate::storage::arena::{Mark, Ref};
 use crate::storage::deadlines::Deadlines;
 use crate::storage::heap::Heap;
 use crate::storage::items::{Content, Items};
-use crate::storage::table::Table;
+use crate::storage::table::{Found, Table};
 use crate::transactions::change_times::ChangeTimes;
 use crate::transactions::undo::UndoLog;
 use crate::watch::Watches;
@@ -126,7 +126,7 @@ impl Region {
     /// The memory usage of one item, including its part of the hash table (MEMORY USAGE); `None` if there is no such
     /// item.
     pub fn item_bytes(&self, key: &[u8]) -> Option<usize> {
-        let (_, at) = self.items.find(self.hash(key), key)?;
+        let Found { at, .. } = self.items.find(self.hash(key), key)?;
         Some(self.bytes_at(at))
     }
 
@@ -173,7 +173,7 @@ impl Region {
         let value = if parts.is_compressed() {
             // If reads leave no access time, every one may be that of a hot value.
             let idle = touch.map(|tick| if self.items.ignores_reads { 0 } else { tick.saturating_sub(last_access) });
-            self.items.read_compressed(hash, (place, at), idle)
+            self.items.read_compressed(hash, Found { place, at }, idle)
         } else {
             self.items.heap.item_at(at, now).plain()?
         };
@@ -190,7 +190,7 @@ impl Region {
 
     /// Whether `key` holds an item that has expired at `now`, and so is hidden.
     pub fn is_expired(&self, key: &[u8], now: UnixMs) -> bool {
-        self.items.find(self.hash(key), key).is_some_and(|(_, at)| self.items.heap.is_expired(at, now))
+        self.items.find(self.hash(key), key).is_some_and(|Found { at, .. }| self.items.heap.is_expired(at, now))
     }
 
     /// Stores a string, replacing any existing item. The caller must have removed an expired item first, because
@@ -200,7 +200,8 @@ impl Region {
     /// With `None` for the annotation, that of an existing string stays.
     pub fn store_string(
         &mut self,
-        (hash, key): (u64, &[u8]),
+        hash: u64,
+        key: &[u8],
         (value, annotation): (&[u8], Option<Annotation<'_>>),
         deadline: Deadline,
         touch: Option<Tick>,
@@ -211,7 +212,7 @@ impl Region {
         }
         self.signal(hash, key);
         let tick = self.use_at(touch);
-        let Some((place, at)) = self.items.find(hash, key) else {
+        let Some(Found { place, at }) = self.items.find(hash, key) else {
             changes::note(self.database, key, ChangeKind::Added);
             let deadline = if let Deadline::At(at) = deadline { Some(at) } else { None };
             if let Some(snapshot_reader) = &mut self.snapshot_reader {
@@ -221,7 +222,7 @@ impl Region {
                 log.before_insert((self.database, hash, key));
             }
             let content = (Content::Value(value), annotation.unwrap_or_default());
-            self.items.insert_annotated((hash, key), content, deadline, tick);
+            self.items.insert_annotated(hash, key, content, deadline, tick);
             return;
         };
         changes::note(self.database, key, ChangeKind::Changed);
@@ -235,7 +236,7 @@ impl Region {
             log.before_discard((self.database, hash, key), &mut self.items, at);
         }
         let content = (Content::Value(value), annotation);
-        self.items.write_annotated((place, at), key, content, deadline, touch.map(|_| tick), |_| {});
+        self.items.write_annotated(Found { place, at }, key, content, deadline, touch.map(|_| tick), |_| {});
     }
 
     /// Changes the string at `key` in place: makes it `length` bytes long (cut, or padded with zeros), then passes it
@@ -253,12 +254,12 @@ impl Region {
     ) {
         let hash = self.hash(key);
         self.before_write(hash, key);
-        let (place, at) = self.items.find(hash, key).expect("the caller has looked the key up");
+        let Found { place, at } = self.items.find(hash, key).expect("the caller has looked the key up");
         changes::note_edit(self.database, key);
         self.signal(hash, key);
         let touch = touch.map(|tick| self.use_at(Some(tick)));
         self.save_pre_image(hash, at);
-        let at = self.items.make_editable((place, at));
+        let at = self.items.make_editable(Found { place, at });
         let deadline = self.items.heap.deadline(at);
         if let Some(log) = &mut self.undo {
             log.before_patch((self.database, hash, key), &self.items, at, (length, range));
@@ -266,7 +267,7 @@ impl Region {
         // The write is completed even if `edit` panics.
         let mut edited = Ok(());
         let edit = |bytes: &mut [u8]| edited = catch_unwind(AssertUnwindSafe(|| edit(bytes)));
-        self.items.write((place, at), key, Content::Resized(length), deadline, touch, edit);
+        self.items.write(Found { place, at }, key, Content::Resized(length), deadline, touch, edit);
         edited.unwrap_or_else(|panic| resume_unwind(panic));
     }
 
@@ -279,20 +280,20 @@ impl Region {
     pub fn set_deadline(&mut self, key: &[u8], deadline: Option<UnixMs>) -> bool {
         let hash = self.hash(key);
         self.before_write(hash, key);
-        let Some((place, at)) = self.items.find(hash, key) else { return false };
+        let Some(Found { place, at }) = self.items.find(hash, key) else { return false };
         changes::note(self.database, key, ChangeKind::Changed);
         self.signal(hash, key);
         self.save_pre_image(hash, at);
         if let Some(log) = &mut self.undo {
             log.before_deadline((self.database, hash, key), &self.items, at);
         }
-        self.items.write((place, at), key, Content::Kept, deadline, None, |_| {});
+        self.items.write(Found { place, at }, key, Content::Kept, deadline, None, |_| {});
         true
     }
 
     /// Sets the time of an item's last use, at most to that of the latest use of any item (RESTORE's IDLETIME).
     pub fn set_last_access(&mut self, key: &[u8], tick: Tick) {
-        if let Some((_, at)) = self.items.find(self.hash(key), key) {
+        if let Some(Found { at, .. }) = self.items.find(self.hash(key), key) {
             self.items.set_last_access(at, tick.min(self.tick));
         }
     }
@@ -333,7 +334,7 @@ impl Region {
         if self.items.heap.pending.is_some() {
             self.before_write(hash, key);
         }
-        let Some((place, at)) = self.items.find(hash, key) else { return false };
+        let Some(Found { place, at }) = self.items.find(hash, key) else { return false };
         if self.items.heap.annotated > 0 && self.items.heap.annotation(at).is_stale() {
             // Its expiry was published already. An event without a name only reaches client-side caches.
             changes::note(self.database, key, ChangeKind::Named(""));
@@ -345,7 +346,7 @@ impl Region {
         if let Some(log) = &mut self.undo {
             log.before_discard((self.database, hash, key), &mut self.items, at);
         }
-        self.items.remove(hash, (place, at));
+        self.items.remove(hash, Found { place, at });
         true
     }
 
@@ -508,7 +509,7 @@ impl Region {
     /// Sets an item's LFU counter, if the policy keeps one (RESTORE's FREQ).
     pub fn set_frequency(&mut self, key: &[u8], counter: u8) {
         if self.items.heap.uses.tracking() == AccessTracking::Counter
-            && let Some((_, at)) = self.items.find(self.hash(key), key)
+            && let Some(Found { at, .. }) = self.items.find(self.hash(key), key)
         {
             let last_access = self.items.heap.last_access(at);
             self.items.heap.write_use(at, last_access, u16::from(counter));
@@ -517,7 +518,7 @@ impl Region {
 
     /// An item's LFU counter at `now`, if the policy keeps one. Does not count as a use.
     pub fn frequency(&self, key: &[u8], now: Tick) -> Option<u8> {
-        let (_, at) = self.items.find(self.hash(key), key)?;
+        let Found { at, .. } = self.items.find(self.hash(key), key)?;
         let Heap { arena, uses, .. } = &self.items.heap;
         let chunk = arena.chunk(at);
         let idle = now.saturating_sub(uses.last_access(chunk));
@@ -590,7 +591,7 @@ pub(super) fn item_digest(key: &[u8], item: ItemRef<'_>, annotation: &[u8]) -> u
 impl Region {
     #[cfg(test)]
     pub fn set_string(&mut self, key: &[u8], value: &[u8], deadline: Deadline, touch: Option<Tick>) {
-        self.store_string((self.hash(key), key), (value, Some(Annotation::default())), deadline, touch);
+        self.store_string(self.hash(key), key, (value, Some(Annotation::default())), deadline, touch);
     }
 
     /// Checks that all structures agree, and that the memory accounting equals its recomputed value.

@@ -231,7 +231,7 @@ impl Answer {
         !matches!(self.kind, Kind::Fixed(_))
     }
 
-    fn respond(&self, (status, cas): (u16, &[u8]), [extras, key, value]: [&[u8]; 3], out: &mut BytesMut) {
+    fn respond(&self, status: u16, cas: &[u8], [extras, key, value]: [&[u8]; 3], out: &mut BytesMut) {
         let mut header = [0; HEADER_BYTES];
         let mut rest = &mut header[..];
         rest.put_slice(&[RESPONSE, self.opcode, 0, key.len() as u8, extras.len() as u8, 0]);
@@ -243,7 +243,7 @@ impl Answer {
     }
 
     fn status(&self, (status, text): Status, out: &mut BytesMut) {
-        self.respond((status, b""), [b"", b"", text.as_bytes()], out);
+        self.respond(status, b"", [b"", b"", text.as_bytes()], out);
     }
 
     pub fn write(&self, input: &[u8], reply: &Reply<'_>, out: &mut BytesMut) {
@@ -254,12 +254,11 @@ impl Answer {
             (_, Reply::Error(error)) => {
                 let is_denied = error.starts_with(b"NOPERM") || error.starts_with(b"NOAUTH");
                 let status = if is_denied { AUTH_FAILURE.0 } else { TEMPORARY_FAILURE };
-                return self.respond((status, b""), [b"", b"", error], out);
+                return self.respond(status, b"", [b"", b"", error], out);
             }
             (Kind::Stats(group), _) => {
                 let info = if let Reply::Bulk(info) = reply { *info } else { b"" };
-                group
-                    .each(info, |name, value| self.respond((OK.0, b""), [b"", name.as_bytes(), value.as_bytes()], out));
+                group.each(info, |name, value| self.respond(OK.0, b"", [b"", name.as_bytes(), value.as_bytes()], out));
                 return self.status(OK, out);
             }
             (Kind::Command(operation, is_quiet), _) => (operation, is_quiet),
@@ -269,10 +268,10 @@ impl Answer {
         match (operation, reply) {
             (Operation::Get { .. } | Operation::Touch, Reply::Item(item)) => {
                 let flags = (unsigned(item.flags).unwrap_or(0) as u32).to_be_bytes();
-                self.respond((OK.0, item.cas), [&flags, key, item.value], out);
+                self.respond(OK.0, item.cas, [&flags, key, item.value], out);
             }
             (_, Reply::Null) if is_quiet => {}
-            (_, Reply::Null) if !key.is_empty() => self.respond((NOT_FOUND.0, b""), [b"", key, b""], out),
+            (_, Reply::Null) if !key.is_empty() => self.respond(NOT_FOUND.0, b"", [b"", key, b""], out),
             (_, Reply::Null | Reply::Status(b"NOT_FOUND")) => self.status(NOT_FOUND, out),
             (Operation::Store(Mode::Replace), Reply::Status(b"NOT_STORED")) => self.status(NOT_FOUND, out),
             (Operation::Store(Mode::Add), Reply::Status(b"NOT_STORED")) | (_, Reply::Status(b"EXISTS")) => {
@@ -283,9 +282,9 @@ impl Answer {
             _ if is_quiet => {}
             (Operation::Login, _) => self.status((OK.0, "Authenticated"), out),
             (_, Reply::Item(item)) => {
-                self.respond((OK.0, item.cas), [b"", b"", &unsigned(item.value).unwrap_or(0).to_be_bytes()], out);
+                self.respond(OK.0, item.cas, [b"", b"", &unsigned(item.value).unwrap_or(0).to_be_bytes()], out);
             }
-            (_, Reply::Integer(cas)) => self.respond((OK.0, cas), [b""; 3].map(|none| &none[..]), out),
+            (_, Reply::Integer(cas)) => self.respond(OK.0, cas, [b""; 3].map(|none| &none[..]), out),
             _ => self.status(OK, out),
         }
     }

@@ -294,7 +294,7 @@ impl Startup {
         // such as user changes.
         let state = until_state(&metadata, |state| is_registered(state, &registration)).await;
         let (is_alone, compressor) = (state.is_alone(me.node), Compressor::new(config.compression));
-        let (stored, wal) = open_disk(disk, (state, me), &config, Arc::clone(&compressor)).await?;
+        let (stored, wal) = open_disk(disk, state, me, &config, Arc::clone(&compressor)).await?;
         if let Some(adopted) = stored.adopted_metadata() {
             adopt(&metadata, adopted).await?;
         }
@@ -378,7 +378,8 @@ fn random<const N: usize>() -> Result<[u8; N], ClusterError> {
 /// Opens the stored items and the write-ahead log, on a thread that may block.
 fn open_disk(
     disk: Inspection,
-    (state, me): (Arc<MetadataState>, ReplicaId),
+    state: Arc<MetadataState>,
+    me: ReplicaId,
     config: &ClusterConfig,
     compressor: Arc<Compressor>,
 ) -> impl Future<Output = Result<(StartupCheckpoint, Option<Arc<Wal>>), ClusterError>> + use<> {

@@ -58,7 +58,8 @@ pub(crate) fn needs_disks<N: ReconcilerNode>(node: &N, state: &MetadataState, re
 fn has_majority<N: ReconcilerNode>(
     node: &N,
     state: &MetadataState,
-    (partition, record): (u16, &PartitionRecord),
+    partition: u16,
+    record: &PartitionRecord,
     disks: &BTreeSet<(PartitionId, NodeNo, u32)>,
 ) -> bool {
     let has_all = |replica: &&ReplicaId| match state.is_dead(record, **replica) {
@@ -165,7 +166,7 @@ impl DiskSurvey {
         if !needs_disks(node, state, record) {
             return Some(false);
         }
-        self.is_complete.then(|| has_majority(node, state, (partition, record), &self.logs))
+        self.is_complete.then(|| has_majority(node, state, partition, record, &self.logs))
     }
 
     /// An unreachable node whose disk may have acknowledged writes of a partition that no other disk has. A replica
@@ -181,7 +182,7 @@ impl DiskSurvey {
         let may_lack = node.has_wal()
             && needs_disks(node, state, record)
             && !planted(Bug::LateDiskIsMissed)
-            && !(self.is_complete && has_majority(node, state, (partition, record), &self.unbroken));
+            && !(self.is_complete && has_majority(node, state, partition, record, &self.unbroken));
         let mut nodes = record.replicas().map(|replica| replica.node);
         nodes.find(|no| may_lack && is_member(state, *no) && !is_here(node, *no))
     }

@@ -30,7 +30,7 @@ pub static ADD: CommandSpec = CommandSpec {
     usage: "key item",
     summary: "Add an item to a Bloom filter, which is created if needed.",
     complexity: "O(K), K hash functions of all layers",
-    handler: Handler::Write(|context, args, reply| add(context, args, (Some(DEFAULTS), args.from(2), false), reply)),
+    handler: Handler::Write(|context, args, reply| add(context, args, Some(DEFAULTS), args.from(2), false, reply)),
     ..WRITE
 };
 
@@ -41,7 +41,7 @@ pub static MADD: CommandSpec = CommandSpec {
     usage: "key item ...",
     summary: "Add items to a Bloom filter, which is created if needed.",
     complexity: "O(K N), K hash functions of all layers, N items",
-    handler: Handler::Write(|context, args, reply| add(context, args, (Some(DEFAULTS), args.from(2), true), reply)),
+    handler: Handler::Write(|context, args, reply| add(context, args, Some(DEFAULTS), args.from(2), true, reply)),
     ..WRITE
 };
 
@@ -55,7 +55,7 @@ pub static INSERT: CommandSpec = CommandSpec {
     pads_to: Some(|args| Some(Parameters::of_insert(args).ok()?.0?.shape().ok()?.bytes)),
     handler: Handler::Write(|context, args, reply| {
         let (parameters, items) = Parameters::of_insert(args)?;
-        add(context, args, (parameters, items, true), reply)
+        add(context, args, parameters, items, true, reply)
     }),
     ..WRITE
 };
@@ -177,7 +177,9 @@ fn add_one(filter: &mut BloomMut<'_, '_>, item: &[u8], maxmemory: Option<u64>) -
 fn add(
     context: &mut Context<'_>,
     args: Args<'_>,
-    (parameters, items, is_array): (Option<Parameters>, Args<'_>, bool),
+    parameters: Option<Parameters>,
+    items: Args<'_>,
+    is_array: bool,
     reply: &mut ReplyBuffer,
 ) -> Result<(), CommandError> {
     let maxmemory = context.maxmemory();

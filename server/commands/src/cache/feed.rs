@@ -38,8 +38,8 @@ pub fn parse(args: Args<'_>) -> Result<Option<Feed>, CommandError> {
     match args.len() {
         3 if is(2, b"OFF") => Ok(None),
         6 if is(2, b"AT") && is(4, b"MAXLAG") => Ok(Some(Feed {
-            position: milliseconds("AT", args.get(3), (0, 1 << 46))?,
-            lag_max_ms: milliseconds("MAXLAG", args.get(5), (1, LAG_MS_MAX))?,
+            position: milliseconds("AT", args.get(3), 0, 1 << 46)?,
+            lag_max_ms: milliseconds("MAXLAG", args.get(5), 1, LAG_MS_MAX)?,
         })),
         _ => Err(CommandError::Syntax),
     }

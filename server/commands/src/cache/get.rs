@@ -91,9 +91,9 @@ impl<'a> Lookup<'a> {
         let mut words = options.iter();
         while let Some(word) = words.next() {
             if word.eq_ignore_ascii_case(b"LEASE") && writes {
-                lookup.lease_ms = Some(milliseconds("LEASE", words.next(), (1, MS_MAX))?);
+                lookup.lease_ms = Some(milliseconds("LEASE", words.next(), 1, MS_MAX)?);
             } else if word.eq_ignore_ascii_case(b"WAIT") && !is_batch {
-                lookup.wait_ms = milliseconds("WAIT", words.next(), (0, MS_MAX))?;
+                lookup.wait_ms = milliseconds("WAIT", words.next(), 0, MS_MAX)?;
             } else {
                 return Err(CommandError::Syntax);
             }

@@ -45,7 +45,7 @@ fn error(text: String) -> CommandError {
 }
 
 /// Reads the milliseconds of an option.
-fn milliseconds(option: &str, text: Option<&[u8]>, (min, max): (u64, u64)) -> Result<u64, CommandError> {
+fn milliseconds(option: &str, text: Option<&[u8]>, min: u64, max: u64) -> Result<u64, CommandError> {
     let ms = u64::try_from(number::integer(text.ok_or(CommandError::Syntax)?)?).ok();
     ms.filter(|ms| (min..=max).contains(ms)).ok_or_else(|| error(format!("{option} must be from {min} to {max} ms")))
 }

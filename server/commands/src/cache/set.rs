@@ -56,7 +56,7 @@ fn parse(args: Args<'_>) -> Result<Options<'_>, CommandError> {
         if word.eq_ignore_ascii_case(b"TOKEN") && options.token.is_none() {
             options.token = Some(next.ok_or(CommandError::Syntax)?);
         } else if word.eq_ignore_ascii_case(b"STALE") {
-            options.stale_ms = milliseconds("STALE", next, (0, STALE_MS_MAX))?;
+            options.stale_ms = milliseconds("STALE", next, 0, STALE_MS_MAX)?;
         } else if word.eq_ignore_ascii_case(b"TAGS") && options.tags.is_none() {
             at += options.tags.insert(tags(args, at + 1, TAGS_MAX)?).len();
         } else {

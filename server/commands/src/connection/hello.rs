@@ -24,7 +24,7 @@ pub static HELLO: CommandSpec = CommandSpec {
     usage: "[protover [AUTH username password] [SETNAME clientname]]",
     summary: "Choose RESP2 or RESP3, and authenticate.",
     beyond_maxclients: true,
-    secrets: Some(|args, at| secrets::follows(args, at, (2, "auth"), 2)),
+    secrets: Some(|args, at| secrets::follows(args, at, 2, "auth", 2)),
     handler: Handler::Connection(hello),
     ..CommandSpec::CONNECTION
 };

@@ -24,7 +24,7 @@ pub static MIGRATE: CommandSpec = CommandSpec {
     differs: "Keys are served during the transfer; a key that changes meanwhile is kept here, and the error says so. Not allowed in MULTI.",
     categories: &["@dangerous"],
     tips: Some(&[tips::VARIES]),
-    secrets: Some(|args, at| secrets::follows(args, at, (6, "auth"), 1) || secrets::follows(args, at, (6, "auth2"), 2)),
+    secrets: Some(|args, at| secrets::follows(args, at, 6, "auth", 1) || secrets::follows(args, at, 6, "auth2", 2)),
     handler: Handler::Control(Control::Migrate),
     ..CommandSpec::BASE
 };

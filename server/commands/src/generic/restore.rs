@@ -132,7 +132,8 @@ fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
             let annotation = options.flags.map(|flags| Annotation::default().with_client(new_version(context, flags)));
             context.store_annotated(
                 key,
-                (&string, annotation.as_ref().map(Annotation::of).unwrap_or_default()),
+                &string,
+                annotation.as_ref().map(Annotation::of).unwrap_or_default(),
                 deadline,
             );
         }

@@ -119,7 +119,8 @@ impl Syntax {
     pub(super) fn parse(
         &self,
         args: Args<'_>,
-        (now, level): (UnixMs, FeatureLevel),
+        now: UnixMs,
+        level: FeatureLevel,
         mut other: impl FnMut(&[u8]) -> Result<(), CommandError>,
     ) -> Result<(Option<Expiry>, Range<usize>), CommandError> {
         let (mut expiry, mut fields, mut at) = (None, None, 2);

@@ -31,7 +31,7 @@ fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
     let now = context.now;
     // As in Redis, setting the same deadline again is an event. Older replicas would not store it.
     let reports_repeats = context.level >= FeatureLevel::FIELD_EVENTS;
-    let (expiry, fields) = SYNTAX.parse(args, (now, context.level), |word| Err(unknown(word)))?;
+    let (expiry, fields) = SYNTAX.parse(args, now, context.level, |word| Err(unknown(word)))?;
     // `None` keeps the deadlines, `Some(None)` removes them, `Some(Some(_))` replaces them.
     let change = expiry.map(|expiry| if let Expiry::At(deadline) = expiry { Some(deadline) } else { None });
     reply.array_header(fields.len());

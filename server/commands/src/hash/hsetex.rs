@@ -57,7 +57,7 @@ impl Conditions {
 fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     let (now, level, database, key) = (context.now, context.level, context.keyspace.database(), &args[1]);
     let mut conditions = Conditions::default();
-    let (expiry, pairs) = SYNTAX.parse(args, (now, level), |word| conditions.add(word, level))?;
+    let (expiry, pairs) = SYNTAX.parse(args, now, level, |word| conditions.add(word, level))?;
     let expiry = expiry.unwrap_or(Expiry::Remove);
     let fields = || words(args, &pairs).step_by(2);
     let create = if [conditions.key, conditions.fields].contains(&Some(true)) { OrCreate::No } else { OrCreate::Yes };

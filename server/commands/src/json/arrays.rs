@@ -55,15 +55,17 @@ pub static ARRTRIM: CommandSpec = CommandSpec {
 
 /// Lets `change` plan for each array, given its length, and replies with the results.
 fn update_arrays<'a, T>(
-    (context, args, reply): (&mut Context<'_>, Args<'_>, &mut ReplyBuffer),
+    context: &mut Context<'_>,
+    args: Args<'_>,
+    reply: &mut ReplyBuffer,
     mut change: impl FnMut(&Match<'_>, i64, &mut Plan<'a>) -> Result<T, CommandError>,
     write: impl Fn(T, &mut ReplyBuffer),
 ) -> Result<(), CommandError> {
     let query = Query::new(args.get(2))?;
-    let results = update(context, (args, &query), |found, plan| {
+    let results = update(context, args, &query, |found, plan| {
         (found.value.kind() == Kind::Array).then(|| change(found, found.value.count() as i64, plan)).transpose()
     })?;
-    reply_with(results, (&query, " or not an array"), reply, write)
+    reply_with(results, &query, " or not an array", reply, write)
 }
 
 fn from_start(index: i64, length: i64) -> i64 {
@@ -95,7 +97,7 @@ fn insert(
         })?;
         Ok(length as usize + values.len())
     };
-    update_arrays((context, args, reply), change, write_count)
+    update_arrays(context, args, reply, change, write_count)
 }
 
 fn pop(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
@@ -107,7 +109,7 @@ fn pop(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Re
         plan.spend(element.text_bytes())?;
         plan.push(Change::remove(array.at.element(index), 1)).map(|()| Some(element.text().into_owned()))
     };
-    update_arrays((context, args, reply), change, |popped, reply| reply.bulk_or_null(popped.as_deref()))
+    update_arrays(context, args, reply, change, |popped, reply| reply.bulk_or_null(popped.as_deref()))
 }
 
 fn trim(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
@@ -120,5 +122,5 @@ fn trim(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> R
         }
         Ok(kept.len())
     };
-    update_arrays((context, args, reply), change, write_count)
+    update_arrays(context, args, reply, change, write_count)
 }

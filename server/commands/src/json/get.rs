@@ -185,7 +185,8 @@ fn resp(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> R
         return Ok(());
     };
     reply_for_each(
-        (&query, root),
+        &query,
+        root,
         reply,
         |_| Some(query.missing("")),
         |value, reply| {

@@ -89,7 +89,8 @@ static MEMORY: CommandSpec = CommandSpec {
 /// Lets `answer` reply for each match; it returns `None`, without a reply, for a value of another type. For a legacy
 /// path only the first match counts, and `failure` gives the error for its absence or its type, unless that is null.
 pub(super) fn reply_for_each(
-    (query, root): (&Query<'_>, Value<'_>),
+    query: &Query<'_>,
+    root: Value<'_>,
     reply: &mut ReplyBuffer,
     failure: impl FnOnce(Option<Value<'_>>) -> Option<CommandError>,
     answer: impl Fn(Value<'_>, &mut ReplyBuffer) -> Option<()>,
@@ -114,7 +115,9 @@ pub(super) fn reply_for_each(
 
 /// [`reply_for_each`] for `COMMAND key [path]`. A missing key is null for a legacy path, and otherwise an error.
 fn inspect(
-    (context, args, reply): (&mut Context<'_>, Args<'_>, &mut ReplyBuffer),
+    context: &mut Context<'_>,
+    args: Args<'_>,
+    reply: &mut ReplyBuffer,
     spec: &CommandSpec,
     failure: fn(&Query<'_>, Option<Value<'_>>) -> Option<CommandError>,
     answer: impl Fn(Value<'_>, &mut ReplyBuffer) -> Option<()>,
@@ -122,7 +125,7 @@ fn inspect(
     at_most(args, 3, spec)?;
     let query = Query::new(args.get(2))?;
     match context.read_json(&args[1])? {
-        Some(root) => return reply_for_each((&query, root), reply, |found| failure(&query, found), answer),
+        Some(root) => return reply_for_each(&query, root, reply, |found| failure(&query, found), answer),
         None if query.path.is_legacy || std::ptr::eq(spec, &TYPE) => reply.null(),
         None => return Err(NO_KEY),
     }
@@ -138,7 +141,9 @@ fn type_(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
         reply.array_header(1);
     }
     inspect(
-        (context, args, reply),
+        context,
+        args,
+        reply,
         &TYPE,
         |_, _| None,
         |value, reply| {
@@ -150,7 +155,9 @@ fn type_(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
 
 fn strlen(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     inspect(
-        (context, args, reply),
+        context,
+        args,
+        reply,
         &STRLEN,
         |query, found| Some(found.map_or_else(|| query.missing(""), |found| wrong_kind("string", found))),
         |value, reply| value.as_string().map(|string| reply.integer(string.len() as i64)),
@@ -159,7 +166,9 @@ fn strlen(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) ->
 
 fn arrlen(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     inspect(
-        (context, args, reply),
+        context,
+        args,
+        reply,
         &ARRLEN,
         |query, found| Some(query.missing(found.map_or("", |_| " or not an array"))),
         count_of(Kind::Array),
@@ -167,7 +176,7 @@ fn arrlen(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) ->
 }
 
 fn objlen(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
-    inspect((context, args, reply), &OBJLEN, |_, found| Some(wrong_kind("object", found?)), count_of(Kind::Object))
+    inspect(context, args, reply, &OBJLEN, |_, found| Some(wrong_kind("object", found?)), count_of(Kind::Object))
 }
 
 fn objkeys(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
@@ -177,7 +186,7 @@ fn objkeys(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -
             value.entries().for_each(|(key, _)| reply.bulk(key.as_string().unwrap_or_default().as_bytes()));
         })
     };
-    inspect((context, args, reply), &OBJKEYS, |query, found| found.map(|_| query.missing(" or not an object")), answer)
+    inspect(context, args, reply, &OBJKEYS, |query, found| found.map(|_| query.missing(" or not an object")), answer)
 }
 
 fn arrindex(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
@@ -187,7 +196,7 @@ fn arrindex(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) 
     let root = context.read_json(&args[1])?.ok_or_else(|| query.missing(""))?;
     let failure =
         |found: Option<Value<'_>>| Some(found.map_or_else(|| query.missing(""), |it| wrong_kind("array", it)));
-    reply_for_each((&query, root), reply, failure, |array, reply| {
+    reply_for_each(&query, root, reply, failure, |array, reply| {
         let length = (array.kind() == Kind::Array).then(|| array.count() as i64)?;
         let start = if start < 0 { start + length } else { start.min(length - 1) }.max(0);
         let mut elements = (start..if stop > 0 { stop } else { stop + length }).zip(array.elements(start as usize));
@@ -202,7 +211,8 @@ fn memory(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) ->
     match context.read_json(&args[2])? {
         Some(root) => {
             return reply_for_each(
-                (&query, root),
+                &query,
+                root,
                 reply,
                 |_| Some(query.missing("")),
                 |value, reply| {

@@ -83,7 +83,8 @@ impl<'a> Plan<'a> {
 /// Lets `change` plan for each distinct match, and applies the plan. Its result is `None` for a value of another type.
 pub(super) fn update<'a, T>(
     context: &mut Context<'_>,
-    (args, query): (Args<'_>, &Query<'_>),
+    args: Args<'_>,
+    query: &Query<'_>,
     mut change: impl FnMut(&Match<'_>, &mut Plan<'a>) -> Result<Option<T>, CommandError>,
 ) -> Result<Vec<Option<T>>, CommandError> {
     let mut plan = Plan::new(context, args);
@@ -98,7 +99,8 @@ pub(super) fn update<'a, T>(
 /// Replies with all results, or for a legacy path with the last one. `or` continues the error if there is none.
 pub(super) fn reply_with<T>(
     results: Vec<Option<T>>,
-    (query, or): (&Query<'_>, &str),
+    query: &Query<'_>,
+    or: &str,
     reply: &mut ReplyBuffer,
     write: impl Fn(T, &mut ReplyBuffer),
 ) -> Result<(), CommandError> {

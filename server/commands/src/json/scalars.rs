@@ -81,17 +81,17 @@ fn calculate(
 ) -> Result<(), CommandError> {
     let mut query = Query::new(args.get(2))?;
     let operand = parse(&args[3])?.value().as_number().ok_or(CommandError::text("ERR bad input number"))?;
-    let results = update(context, (args, &query), |found, plan| {
+    let results = update(context, args, &query, |found, plan| {
         let result = found.value.as_number().map(|old| result_of(old, operation, operand)).transpose()?;
         result.map(|result| plan.replace(found, text_of(result))).transpose().map(|_| result)
     })?;
     if reply.version() == ProtocolVersion::Resp3 {
         query.path.is_legacy = false;
-        return reply_with(results, (&query, ""), reply, write_number);
+        return reply_with(results, &query, "", reply, write_number);
     }
     if query.path.is_legacy {
         let or = " or does not contains a number";
-        return reply_with(results, (&query, or), reply, |number, reply| reply.bulk(&text_of(number)));
+        return reply_with(results, &query, or, reply, |number, reply| reply.bulk(&text_of(number)));
     }
     let texts: Vec<_> = results.into_iter().map(|result| result.map_or_else(|| b"null".to_vec(), text_of)).collect();
     reply.bulk(&[b"[", &texts.join(&b',')[..], b"]"].concat());
@@ -100,10 +100,10 @@ fn calculate(
 
 fn toggle(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     let (query, text) = (Query::new(args.get(2))?, |value| if value { &b"true"[..] } else { b"false" });
-    let results = update(context, (args, &query), |found, plan| {
+    let results = update(context, args, &query, |found, plan| {
         found.value.as_boolean().map(|old| plan.replace(found, text(!old)).map(|()| !old)).transpose()
     })?;
-    reply_with(results, (&query, " or not a bool"), reply, |new, reply| match query.path.is_legacy {
+    reply_with(results, &query, " or not a bool", reply, |new, reply| match query.path.is_legacy {
         true => reply.bulk(text(new)),
         false => reply.integer(new.into()),
     })
@@ -113,10 +113,10 @@ fn strappend(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer)
     at_most(args, 4, &STRAPPEND)?;
     let (query, suffix) = (Query::new(args.get(2).filter(|_| args.len() == 4))?, parse(&args[args.len() - 1])?);
     let suffix_bytes = suffix.value().as_string().map(|string| string.len());
-    let results = update(context, (args, &query), |found, plan| {
+    let results = update(context, args, &query, |found, plan| {
         let (Some(string), Some(text)) = (found.value.as_string(), found.value.as_text()) else { return Ok(None) };
         let length = string.len() + suffix_bytes.ok_or_else(|| wrong_kind("string", suffix.value()))?;
         plan.replace(found, [&text[..text.len() - 1], &suffix.text[1..]].concat()).map(|()| Some(length))
     })?;
-    reply_with(results, (&query, " or not a string"), reply, write_count)
+    reply_with(results, &query, " or not a string", reply, write_count)
 }

@@ -164,7 +164,7 @@ fn look_up(
     };
     let idle_ms = last_access.map_or(0, |tick| now.saturating_sub(clock::ms_of(tick)));
     let shown = if options.old_ttl { before } else { freshness };
-    describe(context, (key, shown), &options, Description { state, idle_ms, ..Description::default() }, reply);
+    describe(context, key, shown, &options, Description { state, idle_ms, ..Description::default() }, reply);
     ttl.filter(|exptime| exptime.end(now) <= now).into_iter().for_each(|exptime| set_expiry(context, key, exptime));
     Ok(())
 }
@@ -172,7 +172,8 @@ fn look_up(
 /// Completes a description, and replies with it. A leased key without a value has an empty one, as in memcached.
 fn describe(
     context: &mut Context<'_>,
-    (key, freshness): (&[u8], Freshness),
+    key: &[u8],
+    freshness: Freshness,
     options: &Options,
     begun: Description<'_>,
     reply: &mut ReplyBuffer,

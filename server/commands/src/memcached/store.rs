@@ -94,7 +94,7 @@ fn with_status(
 fn rewrite(context: &mut Context<'_>, key: &[u8], value: &[u8], deadline: Deadline) -> ClientData {
     let old = context.keyspace.annotation(key);
     let client = new_version(context, Annotation::of(&old).client().flags);
-    context.update_annotated(key, (value, Annotation::of(&Annotation::of(&old).with_client(client))), deadline);
+    context.update_annotated(key, value, Annotation::of(&Annotation::of(&old).with_client(client)), deadline);
     client
 }
 
@@ -125,7 +125,7 @@ fn set(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Re
         _ => {}
     }
     let deadline = exptime.deadline(context.now);
-    context.store_annotated(key, (value, Annotation::of(&annotation)), deadline);
+    context.store_annotated(key, value, Annotation::of(&annotation), deadline);
     if matches!(deadline, Deadline::At(at) if at > context.now) {
         context.also(key, "expire");
     }

@@ -118,7 +118,7 @@ fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
     let (key, group, consumer) = (&args[1], &args[2], &args[3]);
     let claim = Claim::parse(args)?;
     let now_ms = context.now.cast_signed();
-    notify_new_consumer(context, key, (group, consumer))?;
+    notify_new_consumer(context, key, group, consumer)?;
     let entries = ReplyBuffer::new(reply.version());
     let claimed = context.edit_stream(key, OrCreate::No, |stream| {
         Ok(stream.edit_group(group, |group, stream| claim.execute(group, stream, consumer, now_ms, entries)))

@@ -133,7 +133,7 @@ fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
         return Err(no_key_or_group(key, group, ""));
     }
     let claim = Claim::parse(args, now_ms)?;
-    notify_new_consumer(context, key, (group, consumer))?;
+    notify_new_consumer(context, key, group, consumer)?;
     context.edit_stream(key, OrCreate::No, |stream| {
         stream.edit_group(group, |group, stream| {
             reply_array(reply, |reply| claim.execute(group, stream, consumer, now_ms, reply));

@@ -77,12 +77,7 @@ fn parse(args: Args<'_>) -> Result<(Args<'_>, References), CommandError> {
 }
 
 /// Writes what `delete` returns for each id: [`DELETED`] and so on.
-fn answer(
-    context: &Context<'_>,
-    key: &[u8],
-    (count, results): (usize, Option<Vec<(i64, bool)>>),
-    reply: &mut ReplyBuffer,
-) {
+fn answer(context: &Context<'_>, key: &[u8], count: usize, results: Option<Vec<(i64, bool)>>, reply: &mut ReplyBuffer) {
     let results = results.unwrap_or_else(|| vec![(MISSING, false); count]);
     if results.iter().any(|(_, deleted)| *deleted) {
         context.also(key, "xdel");
@@ -107,7 +102,7 @@ fn xdelex(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) ->
         };
         Ok(parse_ids(texts)?.into_iter().map(delete).collect::<Vec<_>>())
     })?;
-    answer(context, &args[1], (texts.len(), results), reply);
+    answer(context, &args[1], texts.len(), results, reply);
     Ok(())
 }
 
@@ -132,7 +127,7 @@ fn xackdel(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -
             Ok(parse_ids(texts)?.into_iter().map(delete).collect::<Vec<_>>())
         })?;
     }
-    answer(context, key, (texts.len(), results), reply);
+    answer(context, key, texts.len(), results, reply);
     Ok(())
 }
 

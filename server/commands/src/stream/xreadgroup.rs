@@ -88,7 +88,8 @@ fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
 pub(super) fn notify_new_consumer(
     context: &mut Context<'_>,
     key: &[u8],
-    (group, consumer): (&[u8], &[u8]),
+    group: &[u8],
+    consumer: &[u8],
 ) -> Result<(), CommandError> {
     if context.events.is_some()
         && let Some(stream) = context.peek_stream(key)?
@@ -111,7 +112,7 @@ fn answer(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) ->
     let now_ms = context.now.cast_signed();
     let mut parts = Parts::new(reply);
     for (key, after) in options.keys.iter().zip(after) {
-        notify_new_consumer(context, key, (group, consumer))?;
+        notify_new_consumer(context, key, group, consumer)?;
         context.edit_stream(key, OrCreate::No, |stream| {
             stream.edit_group(group, |group, stream| {
                 let Options { count, no_ack, claim_ms, .. } = options;

@@ -114,7 +114,8 @@ impl CacheSteps {
     /// Waits until a key has a value, the client has its lease, or the time is over.
     pub async fn wait_for_value(
         Waiter(this): &Waiter,
-        (sender, client): (Sender, Arc<Client>),
+        sender: Sender,
+        client: Arc<Client>,
         key: &[u8],
         (lease_ms, wait_ms): (Option<u64>, u64),
     ) -> WaitResult {

@@ -74,7 +74,8 @@ impl<'a> Attempt<'a> {
     pub fn encode_prepare(
         &self,
         out: &mut BytesMut,
-        (database, grows): (DatabaseNo, bool),
+        database: DatabaseNo,
+        grows: bool,
         program: &[u8],
         keys: &[Bytes],
     ) {
@@ -107,7 +108,7 @@ impl<'a> Attempt<'a> {
     ) -> Result<(), AbortReason> {
         let requests = programs.into_iter().map(|(partition, program)| {
             let mut bytes = BytesMut::new();
-            self.encode_prepare(&mut bytes, (growing.unwrap_or_default(), growing.is_some()), &program, &[]);
+            self.encode_prepare(&mut bytes, growing.unwrap_or_default(), growing.is_some(), &program, &[]);
             (partition, bytes)
         });
         self.ask(requests.collect()).await.map(drop)
@@ -243,7 +244,7 @@ impl<'a> Attempt<'a> {
         );
         if grows {
             // APPLY never asks for memory, and no earlier PREPARE has done so here.
-            self.encode_prepare(&mut bytes, (options.database, true), b"", &[]);
+            self.encode_prepare(&mut bytes, options.database, true, b"", &[]);
         }
         if let Some(program) = own {
             encoded_batch::encode_words(&mut bytes, &APPLY, options, [&id[..], program]);

@@ -284,7 +284,7 @@ impl Coordinator {
             for ((database, _), keys) in fetches.iter().filter(|_| prepares_keys) {
                 let new: Vec<Bytes> = keys.iter().filter(|key| !workspace.has(*database, key)).cloned().collect();
                 if !new.is_empty() {
-                    attempt.encode_prepare(&mut bytes, (*database, grows), b"", &new);
+                    attempt.encode_prepare(&mut bytes, *database, grows, b"", &new);
                     count += 1;
                 }
             }

@@ -222,9 +222,9 @@ impl Coordinator {
         let prepared = || split.parts.iter().filter(|(partition, _)| is_prepared(**partition));
         let requests = prepared().map(|(partition, part)| {
             let mut bytes = BytesMut::new();
-            attempt.encode_prepare(&mut bytes, (part.database, part.grows), &part.program(&mut rng), &[]);
+            attempt.encode_prepare(&mut bytes, part.database, part.grows, &part.program(&mut rng), &[]);
             for (database, keys) in part.watched.iter().filter(|_| !planted(Bug::WatchIgnoresLocks)) {
-                attempt.encode_prepare(&mut bytes, (*database, false), b"", keys);
+                attempt.encode_prepare(&mut bytes, *database, false, b"", keys);
             }
             (*partition, bytes)
         });

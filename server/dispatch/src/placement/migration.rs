@@ -76,7 +76,8 @@ impl<'a> Change<'a> {
     /// Locks the keys whose owners differ between two maps, in the first partition and `others`.
     async fn begin(
         placement: &'a KeyPlacement,
-        (map, next): (&KeyMap, &KeyMap),
+        map: &KeyMap,
+        next: &KeyMap,
         mut others: BTreeSet<PartitionId>,
     ) -> Result<Self, AbortReason> {
         let intent = Intent { commit_partition: PartitionId(0), waits: false, mode: LockMode::Keys, writes: true };
@@ -90,7 +91,7 @@ impl<'a> Change<'a> {
         placement.router.until_free(&doubtful, Some(&[])).await.map_err(AbortReason::Failed)?;
         let requests = others.iter().map(|&partition| {
             let (mut bytes, next) = (BytesMut::new(), Ownership { partition, map: Arc::clone(&next) }.encode());
-            attempt.encode_prepare(&mut bytes, (DatabaseNo::FIRST, false), b"", &[]);
+            attempt.encode_prepare(&mut bytes, DatabaseNo::FIRST, false, b"", &[]);
             let (id, last_change) = (attempt.id.to_bytes(), map.last_change_of(partition).to_le_bytes());
             encoded_batch::encode_words(
                 &mut bytes,
@@ -229,14 +230,14 @@ impl Migrator {
         {
             let mut next = KeyMap { plan_version: plan.version, ..map.clone() };
             next.migrations.push(Migration { layout: plan.layout.clone(), cursor: (PartitionId(0), 0) });
-            Change::begin(placement, (map, &next), next.partitions()).await?.commit(next).await?;
+            Change::begin(placement, map, &next, next.partitions()).await?.commit(next).await?;
         } else if let Some(last) = map.migrations.last() {
             match map.transfers().first() {
                 Some(&(source, _)) => self.move_range(placement, state, map, last.cursor.max((source, 0))).await?,
                 None => {
                     let (layout, scan_epoch) = (last.layout.clone(), map.scan_epoch.next_multiple_of(2));
                     let next = KeyMap { layout, scan_epoch, migrations: Vec::new(), ..map.clone() };
-                    Change::begin(placement, (map, &next), map.partitions()).await?.commit(next).await?;
+                    Change::begin(placement, map, &next, map.partitions()).await?.commit(next).await?;
                     tracing::info!(too_large = map.pins.len(), "keys have migrated");
                     request_checkpoint(placement);
                 }
@@ -268,7 +269,7 @@ impl Migrator {
     ) -> Result<(), AbortReason> {
         let locked = self.width.filter(|_| from > 0).map_or(END / 4, |width| 2 * width).min(END - from) + from;
         let others = map.transfers().into_iter().filter(|(from, _)| *from == source).flat_map(<[_; 2]>::from).collect();
-        let mut change = Change::begin(placement, (map, &map.advanced((source, locked))), others).await?;
+        let mut change = Change::begin(placement, map, &map.advanced((source, locked)), others).await?;
         let (mut end, mut items) = (from, Vec::new());
         for _ in 0..LISTINGS_MAX {
             let listing = change.list(source, end).await?;
@@ -310,7 +311,7 @@ impl Migrator {
         next.pins.remove(key);
         // Partitions know that no hash tag is divided only if they learn of the end of the last pin.
         let others = if next.pins.is_empty() { map.partitions() } else { [source, next.partition_of(key)].into() };
-        let mut change = Change::begin(placement, (map, &next), others).await?;
+        let mut change = Change::begin(placement, map, &next, others).await?;
         let items = change.list(source, map.position(key)).await?.items;
         if items.iter().any(|item| item.bytes > bytes_max) {
             (self.unpin_due_ns, self.unpin_turn) = (now_ns + UNPIN_PERIOD_NS, self.unpin_turn + 1);
@@ -355,7 +356,7 @@ async fn release_scans(placement: &KeyPlacement, map: &KeyMap) -> Result<(), Abo
         return Ok(());
     }
     let next = KeyMap { scan_epoch: map.scan_epoch + 1, ..map.clone() };
-    Change::begin(placement, (map, &next), BTreeSet::new()).await?.commit(next).await
+    Change::begin(placement, map, &next, BTreeSet::new()).await?.commit(next).await
 }
 
 /// Whether the partitions that a plan adds have all their replicas. A new one begins with a single replica.

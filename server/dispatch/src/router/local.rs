@@ -96,7 +96,8 @@ impl EncodedBatch {
         state: &mut PartitionState,
         mut now: ClockReading,
         mut seed: u64,
-        (reply_max, timing): (usize, &Timing),
+        reply_max: usize,
+        timing: &Timing,
     ) -> Option<(Replies, RunOutcome)> {
         let (mut out, mut replies, mut ran) = (ReplyBuffer::default(), Replies::default(), RunOutcome::default());
         let mut reader = BatchReader::new(&self.bytes);
@@ -232,7 +233,7 @@ impl Router {
         let seed = self.next_seed();
         if cost <= OFFLOAD_COST {
             let reply_max = if batch.writes { REPLY_BYTES_MAX } else { cost::REPLY_BYTES_MAX };
-            if let Some((replies, ran)) = batch.run(&mut guard, now, seed, (reply_max, &self.stats.timing)) {
+            if let Some((replies, ran)) = batch.run(&mut guard, now, seed, reply_max, &self.stats.timing) {
                 ran.count_changes(&self.stats);
                 return Submission::Now(SubBatchOutcome::Applied(replies));
             }
@@ -329,7 +330,7 @@ impl Router {
         }
         let work = partition.begin_offload(guard);
         partition.offload(move || {
-            let ran = work.run(|state| batch.run(state, now, seed, (REPLY_BYTES_MAX, &stats.timing)));
+            let ran = work.run(|state| batch.run(state, now, seed, REPLY_BYTES_MAX, &stats.timing));
             drop(work);
             let (replies, ran) = ran.unwrap_or_default();
             ran.count_changes(&stats);

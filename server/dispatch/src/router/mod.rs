@@ -146,7 +146,8 @@ impl Router {
     /// partitions in doubt.
     pub async fn merge(
         &self,
-        (fanout, writes): (Fanout, bool),
+        fanout: Fanout,
+        writes: bool,
         pieces: Vec<Piece>,
         results: Vec<PieceResult>,
         out: &mut ReplyBuffer,

@@ -105,12 +105,7 @@ impl BusPeers {
     }
 
     /// Enqueues a bus message for one peer, and warns if it is dropped.
-    fn add(
-        &self,
-        (node, peer): (NodeNo, &BusPeer),
-        bus_message: BusMessage<'_>,
-        sender: Backpressure,
-    ) -> EnqueueResult {
+    fn add(&self, node: NodeNo, peer: &BusPeer, bus_message: BusMessage<'_>, sender: Backpressure) -> EnqueueResult {
         let added = peer.send_queue.add(bus_message, sender);
         if matches!(added, EnqueueResult::Dropped) {
             static DROPPED: WarningLimiter = WarningLimiter::new();
@@ -134,7 +129,7 @@ impl BusPeers {
                 let receivers = remote_subscriptions.receivers(topic, channel);
                 if receivers > 0 || !remote_subscriptions.is_complete {
                     pending.note(
-                        self.add((*node, peer), BusMessage::Message { topic, channel, payload }, sender),
+                        self.add(*node, peer, BusMessage::Message { topic, channel, payload }, sender),
                         receivers,
                     );
                 }
@@ -160,7 +155,7 @@ impl BusPeers {
     pub(crate) fn send_key_events(&self, events: &[u8], to_all: bool) {
         for (node, peer) in &*self.all.read() {
             if to_all || peer.remote_subscriptions.read().wants_key_events() {
-                self.add((*node, peer), BusMessage::KeyEvents(events), Backpressure::Lossy);
+                self.add(*node, peer, BusMessage::KeyEvents(events), Backpressure::Lossy);
             }
         }
     }
@@ -177,20 +172,20 @@ impl BusPeers {
     pub fn notify_all(&self, bus_message: BusMessage<'_>) -> PendingAcks {
         let mut pending = PendingAcks::default();
         for (node, peer) in &*self.all.read() {
-            pending.note(self.add((*node, peer), bus_message, Backpressure::Waits), 0);
+            pending.note(self.add(*node, peer, bus_message, Backpressure::Waits), 0);
         }
         pending
     }
 
     /// Sends a bus message to one peer without waiting for it. False if there is no link.
     pub fn notify(&self, node: NodeNo, bus_message: BusMessage<'_>) -> bool {
-        self.get(node).map(|peer| self.add((node, &peer), bus_message, Backpressure::NoWait)).is_some()
+        self.get(node).map(|peer| self.add(node, &peer, bus_message, Backpressure::NoWait)).is_some()
     }
 
     /// Passes a line on to the nodes that have clients in MONITOR.
     pub fn show(&self, line: &[u8]) {
         for (node, peer) in self.all.read().iter().filter(|(_, peer)| peer.remote_subscriptions.read().monitors > 0) {
-            self.add((*node, peer), BusMessage::Command(line), Backpressure::Lossy);
+            self.add(*node, peer, BusMessage::Command(line), Backpressure::Lossy);
         }
     }
 

@@ -166,14 +166,14 @@ impl Context<'_> {
     pub fn read(&mut self, key: &[u8]) -> Option<ItemRef<'_>> {
         let database = self.keyspace.database();
         let item = self.keyspace.get_hashed(self.hash(key), key, self.now, self.touch);
-        count_lookup(item.is_some(), (&mut self.hits, &mut self.misses), database, key);
+        count_lookup(item.is_some(), &mut self.hits, &mut self.misses, database, key);
         item
     }
 
     /// Like [`Context::read`], but leaves recency and compression alone (TTL, TYPE, EXISTS, OBJECT).
     pub fn peek(&mut self, key: &[u8]) -> Option<StoredItem<'_>> {
         let item = self.keyspace.peek_hashed(self.hash(key), key, self.now);
-        count_lookup(item.is_some(), (&mut self.hits, &mut self.misses), self.keyspace.database(), key);
+        count_lookup(item.is_some(), &mut self.hits, &mut self.misses, self.keyspace.database(), key);
         item
     }
 
@@ -298,12 +298,12 @@ impl Context<'_> {
     /// Redis.
     #[inline]
     pub fn store_string(&mut self, key: &[u8], value: &[u8], deadline: Deadline) {
-        self.store_annotated(key, (value, Annotation::default()), deadline);
+        self.store_annotated(key, value, Annotation::default(), deadline);
     }
 
     /// [`Context::store_string`] with an annotation.
     #[inline]
-    pub fn store_annotated(&mut self, key: &[u8], (value, annotation): (&[u8], Annotation<'_>), deadline: Deadline) {
+    pub fn store_annotated(&mut self, key: &[u8], value: &[u8], annotation: Annotation<'_>, deadline: Deadline) {
         self.replace(key, |context| context.write_string(key, (value, Some(annotation)), deadline));
     }
 
@@ -314,7 +314,7 @@ impl Context<'_> {
     }
 
     /// [`Context::update_string`] with a new annotation.
-    pub fn update_annotated(&mut self, key: &[u8], (value, annotation): (&[u8], Annotation<'_>), deadline: Deadline) {
+    pub fn update_annotated(&mut self, key: &[u8], value: &[u8], annotation: Annotation<'_>, deadline: Deadline) {
         self.write_string(key, (value, Some(annotation)), deadline);
     }
 
@@ -324,7 +324,7 @@ impl Context<'_> {
             Deadline::At(at) if at <= self.now => {
                 self.keyspace.remove(key);
             }
-            _ => self.keyspace.store_string((self.hash(key), key), value, deadline, self.touch),
+            _ => self.keyspace.store_string(self.hash(key), key, value, deadline, self.touch),
         }
     }
 
@@ -517,7 +517,7 @@ impl Context<'_> {
 }
 
 #[inline]
-fn count_lookup(is_hit: bool, (hits, misses): (&mut u64, &mut u64), database: DatabaseNo, key: &[u8]) {
+fn count_lookup(is_hit: bool, hits: &mut u64, misses: &mut u64, database: DatabaseNo, key: &[u8]) {
     if is_hit {
         *hits += 1;
     } else {

@@ -61,7 +61,8 @@ pub enum Event {
 /// Appends the events for the changes that a command of `client` made. `is_there` returns whether a key exists now.
 pub fn name(
     spec: &CommandSpec,
-    (args, client): (Args<'_>, ClientId),
+    args: Args<'_>,
+    client: ClientId,
     changes: &[Change],
     mut is_there: impl FnMut(DatabaseNo, &[u8]) -> bool,
     out: &mut Vec<KeyEvent>,
@@ -106,7 +107,8 @@ pub fn name(
 /// Runs `work` on `keyspace` at `now`, and passes its changes to [`name`].
 pub fn noting<R>(
     spec: &CommandSpec,
-    (args, client): (Args<'_>, ClientId),
+    args: Args<'_>,
+    client: ClientId,
     (keyspace, now): (&mut Keyspace, UnixMs),
     out: &mut Vec<KeyEvent>,
     work: impl FnOnce(&mut Keyspace) -> R,
@@ -118,7 +120,7 @@ pub fn noting<R>(
         keyspace.select(database);
         keyspace.peek(key, now).is_some()
     };
-    name(spec, (args, client), &changes, is_there, out);
+    name(spec, args, client, &changes, is_there, out);
     keyspace.select(selected);
     result
 }

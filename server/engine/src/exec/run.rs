@@ -170,7 +170,8 @@ fn record_events(spec: &CommandSpec, context: &mut Context<'_>, args: Args<'_>, 
     let keyspace = &mut *context.keyspace;
     events::name(
         spec,
-        (args, client),
+        args,
+        client,
         &changes,
         |database, key| {
             keyspace.select(database);

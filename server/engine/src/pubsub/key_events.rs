@@ -49,14 +49,14 @@ pub fn notify(node: &dyn NodePort, events: &[KeyEvent]) {
             .is_some_and(|(key, before)| key == event.key && (before == client || planted(Bug::OwnChangeHidesTheNext)));
         let is_new = event.name == CLEARED || is_change && !is_repeated;
         if is_new && is_tracked_here {
-            note_change(node, &mut changes, event.name.as_bytes(), (&event.key, client));
+            note_change(node, &mut changes, event.name.as_bytes(), &event.key, client);
         }
         if others && is_published(event) || is_new && is_tracked_elsewhere {
             let name = if is_published(event) || event.name == CLEARED { event.name } else { "" };
             if sends_fields && others && is_published(event) && !event.fields.is_empty() {
-                encode(&mut encoded, (event.database.0, client), FIELDS, &event.fields);
+                encode(&mut encoded, event.database.0, client, FIELDS, &event.fields);
             }
-            encode(&mut encoded, (event.database.0, client), name, &event.key);
+            encode(&mut encoded, event.database.0, client, name, &event.key);
         }
         if is_change || planted(Bug::MissHidesWrite) {
             last = Some((&event.key, client));
@@ -77,7 +77,7 @@ pub fn notify(node: &dyn NodePort, events: &[KeyEvent]) {
 type Changes<'a> = SmallVec<[(&'a [u8], u64); 4]>;
 
 /// Adds an event to the changes that invalidate client-side caches.
-fn note_change<'a>(node: &dyn NodePort, changes: &mut Changes<'a>, name: &[u8], (key, client): (&'a [u8], ClientId)) {
+fn note_change<'a>(node: &dyn NodePort, changes: &mut Changes<'a>, name: &[u8], key: &'a [u8], client: ClientId) {
     if name == CLEARED.as_bytes() {
         node.clients().tracking.forget_all(node.clients());
     } else {
@@ -85,7 +85,7 @@ fn note_change<'a>(node: &dyn NodePort, changes: &mut Changes<'a>, name: &[u8], 
     }
 }
 
-fn encode(out: &mut Vec<u8>, (database, client): (u16, ClientId), name: &str, key: &[u8]) {
+fn encode(out: &mut Vec<u8>, database: u16, client: ClientId, name: &str, key: &[u8]) {
     out.reserve(15 + name.len() + key.len());
     out.put_u16_le(database);
     out.put_u64_le(client.0);
@@ -156,7 +156,7 @@ pub fn receive(node: &dyn NodePort, events: &[u8]) {
         for (_, client, name, key) in
             decode(events).filter(|(_, _, name, _)| *name != b"keymiss" && *name != FIELDS.as_bytes())
         {
-            note_change(node, &mut changes, name, (key, client));
+            note_change(node, &mut changes, name, key, client);
         }
         clients.tracking.changed(clients, &changes);
     }

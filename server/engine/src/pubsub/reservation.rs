@@ -48,7 +48,7 @@ impl Drop for Reservation {
     fn drop(&mut self) {
         let (clients, inbox) = (self.node.clients(), self.client.open_inbox());
         for (topic, name) in self.names.iter().filter(|(topic, name)| !inbox.has(*topic, name)) {
-            drop(clients.subscriptions.detach((*topic, name), &self.client, &clients.other_nodes));
+            drop(clients.subscriptions.detach(*topic, name, &self.client, &clients.other_nodes));
         }
         // A RESP2 client without subscriptions would take a message for the reply to its next command.
         if !inbox.is_subscribed() {

@@ -136,7 +136,7 @@ impl Subscriptions {
     /// Ends a subscription, and notifies the other nodes. `None` if there was none.
     pub fn remove(&self, (topic, name): (Topic, &[u8]), client: &Client, others: &BusPeers) -> Option<PendingAcks> {
         client.inbox().filter(|inbox| inbox.remove(topic, name))?;
-        self.detach((topic, name), client, others)
+        self.detach(topic, name, client, others)
     }
 
     /// Starts delivering a name's messages to a client, and notifies the other nodes.
@@ -156,12 +156,7 @@ impl Subscriptions {
     }
 
     /// Undoes [`Subscriptions::attach`]. `None` if the client was not attached.
-    pub(super) fn detach(
-        &self,
-        (topic, name): (Topic, &[u8]),
-        client: &Client,
-        others: &BusPeers,
-    ) -> Option<PendingAcks> {
+    pub(super) fn detach(&self, topic: Topic, name: &[u8], client: &Client, others: &BusPeers) -> Option<PendingAcks> {
         let names = &mut self.names.write()[topic as usize];
         let subscribers = names.get_mut(name)?;
         subscribers.remove(&client.id)?;

@@ -32,7 +32,7 @@ pub static MESSAGE: CommandSpec = CommandSpec {
     family: Family::PubSub,
     since: "internal",
     summary: "Publish a message when the transaction commits.",
-    handler: Handler::Write(|context, args, reply| message(context, args, reply, (Topic::Channel, true))),
+    handler: Handler::Write(|context, args, reply| message(context, args, reply, Topic::Channel, true)),
     ..CommandSpec::BASE
 };
 
@@ -40,7 +40,7 @@ pub static MESSAGE: CommandSpec = CommandSpec {
 pub static NODE_MESSAGE: CommandSpec = CommandSpec {
     name: "nodemessage",
     id: 0xFF07,
-    handler: Handler::Write(|context, args, reply| message(context, args, reply, (Topic::Channel, false))),
+    handler: Handler::Write(|context, args, reply| message(context, args, reply, Topic::Channel, false)),
     ..MESSAGE
 };
 
@@ -48,7 +48,7 @@ pub static NODE_MESSAGE: CommandSpec = CommandSpec {
 pub static SHARD_MESSAGE: CommandSpec = CommandSpec {
     name: "shardmessage",
     id: 0xFF08,
-    handler: Handler::Write(|context, args, reply| message(context, args, reply, (Topic::ShardChannel, true))),
+    handler: Handler::Write(|context, args, reply| message(context, args, reply, Topic::ShardChannel, true)),
     ..MESSAGE
 };
 
@@ -96,7 +96,8 @@ fn message(
     context: &mut Context<'_>,
     args: Args<'_>,
     reply: &mut ReplyBuffer,
-    (topic, counts_all): (Topic, bool),
+    topic: Topic,
+    counts_all: bool,
 ) -> Result<(), CommandError> {
     let [here, elsewhere] = record(context, (topic, &args[1], &args[2])).unwrap_or_default();
     reply.integer((here + if counts_all { elsewhere } else { 0 }) as i64);

@@ -12,6 +12,6 @@ pub fn shown<'a>(entry: &CommandEntry, args: Args<'a>) -> Vec<&'a [u8]> {
 }
 
 /// Whether the argument `at` is one of `count` that follow an option. Options begin at `from`.
-pub fn follows(args: Args<'_>, at: usize, (from, option): (usize, &str), count: usize) -> bool {
+pub fn follows(args: Args<'_>, at: usize, from: usize, option: &str, count: usize) -> bool {
     (from.max(at.saturating_sub(count))..at).any(|before| args[before].eq_ignore_ascii_case(option.as_bytes()))
 }

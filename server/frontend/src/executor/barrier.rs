@@ -272,7 +272,7 @@ impl ClientExecutor {
                 };
                 let (client, key) = (Arc::clone(&self.runner.session.client), keys[0].to_vec());
                 let times = (lookup.lease_ms, lookup.wait_ms);
-                let wait = async move { CacheSteps::wait_for_value(&waiter, (sender, client), &key, times).await };
+                let wait = async move { CacheSteps::wait_for_value(&waiter, sender, client, &key, times).await };
                 return self.park(Box::pin(wait), slot, out);
             }
             _ => out.raw(&answers[0].reply),

@@ -149,7 +149,7 @@ impl CoreBalancer {
                 *last = used;
             }
             let before_ns = std::mem::replace(&mut lock_waits_ns, lock_waits().as_nanos() as u64);
-            let wanted = tuner.wanted(active, &load, (waiting, portion(lock_waits_ns, before_ns)));
+            let wanted = tuner.wanted(active, &load, waiting, portion(lock_waits_ns, before_ns));
             self.next_period(wanted, &load);
             period = if load.iter().sum::<f64>() < 0.05 { PERIOD_IDLE } else { PERIOD };
         }
@@ -209,7 +209,7 @@ struct Tuner {
 impl Tuner {
     /// The number of cores that should be active. `load` is each core's busy fraction. `waiting` and `locked` are the
     /// fractions of time that the active cores waited for a CPU and for partition locks, summed over the cores.
-    fn wanted(&mut self, active: usize, load: &[f64], (waiting, locked): (f64, f64)) -> usize {
+    fn wanted(&mut self, active: usize, load: &[f64], waiting: f64, locked: f64) -> usize {
         let sum: f64 = load[..active].iter().sum();
         self.held = self.held.saturating_sub(1);
         self.calm = if active > 1 && sum < CALM * (active - 1) as f64 { self.calm + 1 } else { 0 };
@@ -317,7 +317,7 @@ mod tests {
         assert_eq!(counts(&core_balancer), [40, 0, 0, 0]);
         let mut tuner = Tuner::default();
         let mut rebalance = |load: [f64; 4], places: &mut [CoreAssignment]| {
-            let wanted = tuner.wanted(core_balancer.active.load(Relaxed), &load, (0.0, 0.0));
+            let wanted = tuner.wanted(core_balancer.active.load(Relaxed), &load, 0.0, 0.0);
             core_balancer.next_period(wanted, &load);
             work(places);
             wanted
@@ -338,13 +338,13 @@ mod tests {
     #[test]
     fn threads_that_only_take_turns_are_given_up() {
         let mut tuner = Tuner::default();
-        assert_eq!(tuner.wanted(1, &[0.99, 0.0], (0.0, 0.0)), 2);
+        assert_eq!(tuner.wanted(1, &[0.99, 0.0], 0.0, 0.0), 2);
         let mut active = 2;
         for _ in 0..CALM_PERIODS {
-            active = tuner.wanted(active, &[0.6, 0.6], (0.5, 0.0));
+            active = tuner.wanted(active, &[0.6, 0.6], 0.5, 0.0);
         }
         assert_eq!(active, 1);
-        let held = (0..).find(|_| tuner.wanted(1, &[0.99, 0.0], (0.0, 0.0)) == 2).unwrap();
+        let held = (0..).find(|_| tuner.wanted(1, &[0.99, 0.0], 0.0, 0.0) == 2).unwrap();
         assert_eq!(held + 1, CROWDED_PERIODS.0);
     }
 
@@ -352,9 +352,9 @@ mod tests {
     fn threads_that_wait_for_one_lock_are_given_up() {
         for (active, locked, left) in [(2, 0.8, 1), (8, 3.2, 5), (8, 7.9, 1), (8, 1.5, 8)] {
             let (mut tuner, load) = (Tuner::default(), vec![0.99; active]);
-            let wanted = [(); 2].map(|()| tuner.wanted(active, &load, (0.0, locked)));
+            let wanted = [(); 2].map(|()| tuner.wanted(active, &load, 0.0, locked));
             assert_eq!(wanted, [active, left]);
-            assert_eq!(tuner.wanted(left, &load, (0.0, 0.0)), left, "more are not tried at once");
+            assert_eq!(tuner.wanted(left, &load, 0.0, 0.0), left, "more are not tried at once");
         }
     }
 

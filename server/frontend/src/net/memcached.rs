@@ -82,7 +82,7 @@ impl Connection {
             if decoded > KEPT_BYTES_MAX {
                 self.client.memory.set(ClientMemoryKind::Query, 0);
             }
-            let (mut buffers, answered) = self.answer_batch(memcached, (buffers, decoded), stream).await?;
+            let (mut buffers, answered) = self.answer_batch(memcached, buffers, decoded, stream).await?;
             buffers.input.advance(answered);
             let rest = buffers.input.len();
             match rest {
@@ -105,7 +105,8 @@ impl Connection {
     async fn answer_batch(
         &mut self,
         Memcached { translator, flush_timer }: &mut Memcached,
-        (mut buffers, decoded): (Box<Buffers>, usize),
+        mut buffers: Box<Buffers>,
+        decoded: usize,
         stream: &mut Socket,
     ) -> Result<(Box<Buffers>, usize), End> {
         let mut at = 0;

@@ -103,7 +103,8 @@ impl<'a> Evaluator<'a> {
     fn look_up(
         &mut self,
         segments: &[Segment],
-        (step, container): (Step<'_>, Value<'a>),
+        step: Step<'_>,
+        container: Value<'a>,
         at: &mut Location,
         found: Found<'_, 'a>,
     ) -> Result<(), Error> {
@@ -121,11 +122,11 @@ impl<'a> Evaluator<'a> {
     ) -> Result<(), Error> {
         match (selector, value.kind()) {
             (Selector::Keys(keys), Kind::Object) => {
-                keys.iter().try_for_each(|key| self.look_up(rest, (Step::Key(key), value), at, found))
+                keys.iter().try_for_each(|key| self.look_up(rest, Step::Key(key), value, at, found))
             }
             (Selector::Indexes(indexes), Kind::Array) => indexes.iter().try_for_each(|index| {
                 let index = usize::try_from(from_start(*index, value)).unwrap_or(usize::MAX);
-                self.look_up(rest, (Step::Index(index), value), at, found)
+                self.look_up(rest, Step::Index(index), value, at, found)
             }),
             (&Selector::Slice { start, end, step }, Kind::Array) => {
                 self.spend(scan_steps(value))?;

@@ -6,7 +6,7 @@ use crate::changes::{self, ChangeKind};
 use crate::storage::arena::Ref;
 use crate::storage::heap::Heap;
 use crate::storage::items::Content;
-use crate::storage::table::TablePosition;
+use crate::storage::table::Found;
 use crate::store::Region;
 use larder_base::clock::UnixMs;
 use larder_base::planted::{Bug, planted};
@@ -81,16 +81,16 @@ impl Region {
     }
 
     /// Stores an item's effective metadata, and returns it. Clients see no change.
-    fn write_effective(&mut self, hash: u64, key: &[u8], found: (TablePosition, Ref)) -> Metadata {
-        let metadata = self.items.heap.metadata(found.1);
-        if metadata != self.items.heap.stored_metadata(found.1) {
+    fn write_effective(&mut self, hash: u64, key: &[u8], found: Found) -> Metadata {
+        let metadata = self.items.heap.metadata(found.at);
+        if metadata != self.items.heap.stored_metadata(found.at) {
             self.write_metadata(hash, key, found, &metadata);
         }
         metadata
     }
 
-    fn write_metadata(&mut self, hash: u64, key: &[u8], found: (TablePosition, Ref), metadata: &Metadata) {
-        self.save_pre_image(hash, found.1);
+    fn write_metadata(&mut self, hash: u64, key: &[u8], found: Found, metadata: &Metadata) {
+        self.save_pre_image(hash, found.at);
         let content = (Content::Kept, Some(metadata.annotation()));
         self.items.write_annotated(found, key, content, metadata.deadline, None, |_| {});
     }
@@ -100,10 +100,10 @@ impl Region {
         let hash = self.hash(key);
         self.before_write(hash, key);
         match self.items.find(hash, key) {
-            Some(found) if stale_from.is_some() && !self.items.heap.parts(found.1).1.is_collection() => {
-                let metadata = self.items.heap.stored_metadata(found.1);
+            Some(found) if stale_from.is_some() && !self.items.heap.parts(found.at).1.is_collection() => {
+                let metadata = self.items.heap.stored_metadata(found.at);
                 if let Some(log) = &mut self.undo {
-                    log.before_deadline((self.database, hash, key), &self.items, found.1);
+                    log.before_deadline((self.database, hash, key), &self.items, found.at);
                 }
                 changes::note(self.database, key, ChangeKind::Changed);
                 self.signal(hash, key);
@@ -128,7 +128,8 @@ impl Region {
         self.change_times.iter_mut().for_each(|times| times.note_all());
         let all = &self.items;
         self.watches.signal_all(|key| {
-            all.find(all.heap.hash(key), key).is_some_and(|(_, at)| target.covers(key, all.heap.annotation(at)))
+            all.find(all.heap.hash(key), key)
+                .is_some_and(|Found { at, .. }| target.covers(key, all.heap.annotation(at)))
         });
         if before >= MARKS_MAX {
             self.sweep(added * (2 * items / MARKS_MAX + 1));
@@ -157,13 +158,8 @@ impl Region {
     }
 
     /// The first part of [`Region::remove_expired`]: keeps an item for its stale period. `None` if it has none left.
-    pub(crate) fn keep_stale(
-        &mut self,
-        (hash, key): (u64, &[u8]),
-        found: (TablePosition, Ref),
-        now: UnixMs,
-    ) -> Option<ExpiryOutcome> {
-        let metadata = self.items.heap.stored_metadata(found.1);
+    pub(crate) fn keep_stale(&mut self, hash: u64, key: &[u8], found: Found, now: UnixMs) -> Option<ExpiryOutcome> {
+        let metadata = self.items.heap.stored_metadata(found.at);
         if metadata.bytes.is_empty() || metadata.end() <= now {
             return None;
         }

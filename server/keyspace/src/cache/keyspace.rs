@@ -4,6 +4,7 @@ use super::{
     Annotation, AnnotationBuf, ClientData, FEEDS_MAX, Feed, Feeds, Invalidation, Leases, LeasesFull, Tag, Target, Token,
 };
 use crate::changes::{self, ChangeKind};
+use crate::storage::table::Found;
 use crate::store::Region;
 use crate::{Deadline, Keyspace};
 use larder_base::byte_reader::ByteReader;
@@ -33,11 +34,11 @@ impl Keyspace {
     pub fn freshness(&self, key: &[u8], now: UnixMs) -> Freshness {
         let items = &self.of(key).items;
         match items.find(self.hash(key), key) {
-            Some((_, at)) if !items.heap.is_expired(at, now) => Freshness::Fresh(items.heap.deadline(at)),
-            Some((_, at)) if items.heap.parts(at).1.is_collection() || items.heap.is_unconfirmed(at, now) => {
+            Some(Found { at, .. }) if !items.heap.is_expired(at, now) => Freshness::Fresh(items.heap.deadline(at)),
+            Some(Found { at, .. }) if items.heap.parts(at).1.is_collection() || items.heap.is_unconfirmed(at, now) => {
                 Freshness::Absent
             }
-            Some((_, at)) if now < items.heap.metadata(at).end() => Freshness::Stale,
+            Some(Found { at, .. }) if now < items.heap.metadata(at).end() => Freshness::Stale,
             _ => Freshness::Absent,
         }
     }
@@ -54,7 +55,7 @@ impl Keyspace {
     pub fn annotation(&self, key: &[u8]) -> AnnotationBuf {
         let items = &self.of(key).items;
         let found = (items.heap.annotated > 0).then(|| items.find(self.hash(key), key)).flatten();
-        found.map(|(_, at)| items.heap.annotation(at).0.into()).unwrap_or_default()
+        found.map(|Found { at, .. }| items.heap.annotation(at).0.into()).unwrap_or_default()
     }
 
     /// The client data of the item at `key`, which has this hash.
@@ -62,18 +63,18 @@ impl Keyspace {
     pub fn client_data(&self, hash: u64, key: &[u8]) -> ClientData {
         let items = &self.of(key).items;
         let found = (items.heap.annotated > 0).then(|| items.find(hash, key)).flatten();
-        found.map(|(_, at)| items.heap.annotation(at).client()).unwrap_or_default()
+        found.map(|Found { at, .. }| items.heap.annotation(at).client()).unwrap_or_default()
     }
 
     /// When the item at `key` stops being even stale.
     pub fn stale_end(&self, key: &[u8]) -> Option<UnixMs> {
         let items = &self.of(key).items;
-        items.find(self.hash(key), key).map(|(_, at)| items.heap.metadata(at).end())
+        items.find(self.hash(key), key).map(|Found { at, .. }| items.heap.metadata(at).end())
     }
 
     /// [`Keyspace::set_string`] with the result of [`Keyspace::annotate`] or [`Keyspace::annotation`].
     pub fn set_annotated(&mut self, key: &[u8], value: (&[u8], &[u8]), deadline: Deadline, touch: Option<Tick>) {
-        self.store_string((self.hash(key), key), (value.0, Some(Annotation(value.1))), deadline, touch);
+        self.store_string(self.hash(key), key, (value.0, Some(Annotation(value.1))), deadline, touch);
     }
 }
 
@@ -84,7 +85,7 @@ impl Keyspace {
     pub fn leased_until(&self, key: &[u8], now: UnixMs) -> Option<UnixMs> {
         let Region { leases, items, .. } = self.of(key);
         let hash = (!leases.is_empty()).then(|| self.hash(key))?;
-        let is_hidden = || items.find(hash, key).is_some_and(|(_, at)| items.heap.is_unconfirmed(at, now));
+        let is_hidden = || items.find(hash, key).is_some_and(|Found { at, .. }| items.heap.is_unconfirmed(at, now));
         leases.held_until((self.database(), hash), now).filter(|_| !is_hidden())
     }
 
@@ -101,7 +102,7 @@ impl Keyspace {
     pub fn grant_lease(&mut self, key: &[u8], now: UnixMs, ms: u64, seed: u64) -> Result<Token, LeasesFull> {
         let name = (self.database(), self.hash(key));
         let random = larder_base::random::mix(seed ^ name.1 ^ now.rotate_left(32));
-        self.of_mut(key).leases.grant((name, key), (now, now.saturating_add(ms)), random)
+        self.of_mut(key).leases.grant(name, key, now, now.saturating_add(ms), random)
     }
 
     /// Ends a lease if `token` is that of its last holder, and returns whether it is.
@@ -117,7 +118,7 @@ impl Keyspace {
     /// Whether a token may store a value with this annotation now. If not, its lease is released.
     pub fn redeem(&mut self, key: &[u8], token: Token, annotation: &[u8], now: UnixMs) -> bool {
         let (name, region) = ((self.database(), self.hash(key)), self.of_mut(key));
-        if !region.leases.is_valid((name, key), token, Annotation(annotation)) {
+        if !region.leases.is_valid(name, key, token, Annotation(annotation)) {
             self.release_lease(key, token);
             return false;
         }
@@ -183,7 +184,7 @@ impl Keyspace {
     /// Applies the open invalidations to an item from another partition, which they may not have reached yet.
     pub fn invalidate_arrival(&mut self, key: &[u8], now: UnixMs) {
         let (annotation, database) = (self.annotation(key), self.database());
-        let covering = self.of(key).leases.covering((database, key), Annotation(&annotation), now);
+        let covering = self.of(key).leases.covering(database, key, Annotation(&annotation), now);
         if let Some(keeps_stale) = covering.map(|invalidation| invalidation.keeps_stale).min() {
             self.of_mut(key).invalidate_key(key, keeps_stale.then_some(now));
         }

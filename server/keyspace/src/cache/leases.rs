@@ -153,8 +153,10 @@ impl Leases {
     /// Grants the lease of a key, which must not be held. The tokens of earlier holders stay valid.
     pub(super) fn grant(
         &mut self,
-        (name, key): (Name, &[u8]),
-        (now, until): (UnixMs, UnixMs),
+        name: Name,
+        key: &[u8],
+        now: UnixMs,
+        until: UnixMs,
         random: u64,
     ) -> Result<Token, LeasesFull> {
         let record = match self.records.get(&name) {
@@ -176,19 +178,20 @@ impl Leases {
     }
 
     /// Whether a token may store a value with this annotation.
-    pub(super) fn is_valid(&self, (name, key): (Name, &[u8]), token: Token, annotation: Annotation<'_>) -> bool {
+    pub(super) fn is_valid(&self, name: Name, key: &[u8], token: Token, annotation: Annotation<'_>) -> bool {
         let is_later = |tag: Tag| self.tags.get(&(name.0, tag)).is_some_and(|last| *last > token.sequence);
         let has_old_tag = annotation.has_tags()
             && (token.sequence < self.forgotten || is_later(ANY_TAG) || annotation.tags().any(is_later));
         self.records.get(&name).is_some_and(|lease| lease.token.record == token.record)
             && (!has_old_tag || planted(Bug::TokenIgnoresTags))
-            && self.covering((name.0, key), annotation, token.granted).next().is_none()
+            && self.covering(name.0, key, annotation, token.granted).next().is_none()
     }
 
     /// The invalidations of an item that were still open at `time`.
     pub(super) fn covering<'a>(
         &'a self,
-        (database, key): (DatabaseNo, &'a [u8]),
+        database: DatabaseNo,
+        key: &'a [u8],
         annotation: Annotation<'a>,
         time: UnixMs,
     ) -> impl Iterator<Item = &'a Invalidation> {

@@ -102,7 +102,7 @@ impl<E: NamedElement> Dense<E> {
     #[inline]
     pub(crate) fn find(&self, name: &[u8]) -> Option<u32> {
         let hash = spread(hash(self.seed, name));
-        self.table.find(hash, |place| element(&self.pages, place).name() == name).map(|(_, place)| place)
+        self.table.find(hash, |place| element(&self.pages, place).name() == name).map(|found| found.at)
     }
 
     #[inline]
@@ -172,12 +172,12 @@ impl<E: NamedElement> Dense<E> {
     pub(crate) fn remove(&mut self, place: u32) -> E {
         let last = self.len() as u32 - 1;
         let hash_of_removed = self.hashes.hash(place);
-        let (found, _) = self.table.find(hash_of_removed, |other| other == place).expect("elements are in the table");
+        let found = self.table.find(hash_of_removed, |other| other == place).expect("elements are in the table").place;
         self.table.remove(hash_of_removed, found, &self.hashes);
         if place != last {
             let hash_of_last = *self.hashes.at(last);
             let found = self.table.find(spread(hash_of_last), |other| other == last);
-            self.table.replace(found.expect("elements are in the table").0, place);
+            self.table.replace(found.expect("elements are in the table").place, place);
             self.hashes.set(place, hash_of_last);
         }
         let page = self.pages.last_mut().expect("there is an element");
@@ -206,7 +206,7 @@ impl<E: NamedElement> Dense<E> {
         }
         let [(one, hash_of_moved), (other, hash_of_restored)] = [place, last].map(|index| {
             let hash = *self.hashes.at(index);
-            (self.table.find(spread(hash), |found| found == index).expect("elements are in the table").0, hash)
+            (self.table.find(spread(hash), |found| found == index).expect("elements are in the table").place, hash)
         });
         self.table.replace(one, last);
         self.table.replace(other, place);

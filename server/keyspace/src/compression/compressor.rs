@@ -184,7 +184,7 @@ impl Compressor {
         locations.sort_by_key(|location| location.database);
         let (mut outcome, mut may_train) = (PassOutcome::default(), true);
         for database in locations.chunk_by(|one, other| one.database == other.database) {
-            let encoder = self.encoder_for(database, keyspaces, (pressure, now), &mut may_train);
+            let encoder = self.encoder_for(database, keyspaces, pressure, now, &mut may_train);
             for location in database {
                 let job = location.with(keyspaces, |items| {
                     self.configure(items, *location, encoder.as_ref(), pressure);
@@ -209,7 +209,8 @@ impl Compressor {
         &self,
         locations: &[Location],
         keyspaces: &mut dyn Keyspaces,
-        (pressure, now): (&Pressure, Tick),
+        pressure: &Pressure,
+        now: Tick,
         may_train: &mut bool,
     ) -> Option<Arc<Encoder>> {
         let (database, bytes) = (locations[0].database, locations.iter().map(|one| one.bytes).sum::<usize>());

@@ -4,6 +4,7 @@ use super::PassOutcome;
 use super::codec::{Encoder, looks_random};
 use super::tiers::HOT_TICKS;
 use crate::storage::items::Items;
+use crate::storage::table::Found;
 use larder_base::clock::Tick;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -76,7 +77,7 @@ impl Items {
     }
 
     fn is_used_within(&self, hash: u64, now: Tick, ticks: Tick) -> bool {
-        self.find_by_hash(hash).is_some_and(|(_, at)| now.abs_diff(self.heap.last_access(at)) < ticks)
+        self.find_by_hash(hash).is_some_and(|Found { at, .. }| now.abs_diff(self.heap.last_access(at)) < ticks)
     }
 
     fn add_cooled(&mut self, job: &mut Job, now: Tick) {
@@ -89,7 +90,7 @@ impl Items {
         let count = state.hot.hashes().len().min(JOB_VISITS / 2);
         for turn in 0..count {
             let Some(hash) = (!job.is_full()).then(|| self.compression().hot.pop()).flatten() else { break };
-            let bytes = self.find_by_hash(hash).and_then(|(_, at)| Some(self.candidate(at)?.0.len()));
+            let bytes = self.find_by_hash(hash).and_then(|Found { at, .. }| Some(self.candidate(at)?.0.len()));
             match bytes
                 .filter(|_| turn >= turnover && (self.ignores_reads || self.is_used_within(hash, now, 10 * HOT_TICKS)))
             {
@@ -122,12 +123,12 @@ impl Items {
 
     fn add_to_job(&mut self, job: &mut Job, hash: u64) {
         job.visits += 1;
-        let Some((place, mut at)) = self.find_by_hash(hash) else { return };
+        let Some(Found { place, mut at }) = self.find_by_hash(hash) else { return };
         if self.heap.compressed(at).is_some_and(|value| value.dictionary.is_obsolete.load(Relaxed))
             && self.compression().credit_bytes > 0
         {
             job.inflated_bytes += self.heap.item(at).saved_bytes();
-            at = self.inflate((place, at));
+            at = self.inflate(Found { place, at });
         }
         match self.candidate(at) {
             Some((plain, _)) if looks_random(plain) => self.count_attempt(plain.len(), None),
@@ -155,12 +156,12 @@ impl Items {
         for (number, Candidate { hash, is_hash, plain, stored }) in job.candidates.into_iter().enumerate() {
             self.count_attempt(plain.len(), stored.as_ref().map(Vec::len));
             let Some((mut stored, found)) = stored.zip(self.find_by_hash(hash)) else { continue };
-            if self.candidate(found.1) == Some((&plain, is_hash)) {
+            if self.candidate(found.at) == Some((&plain, is_hash)) {
                 outcome.saved_bytes += plain.len() - stored.len();
                 swept_bytes += (plain.len() - stored.len()) * usize::from(number >= job.first_swept);
                 self.store_compressed(found, &job.encoder.dictionary, &mut stored, plain.len());
             } else {
-                self.enqueue(found.1);
+                self.enqueue(found.at);
             }
         }
         outcome.swept_bytes += swept_bytes.saturating_sub(job.inflated_bytes);

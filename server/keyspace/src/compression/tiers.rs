@@ -7,7 +7,7 @@ use crate::collections::{self, form};
 use crate::storage::arena::Ref;
 use crate::storage::chunk::ChunkShape;
 use crate::storage::items::{Content, Items};
-use crate::storage::table::TablePosition;
+use crate::storage::table::Found;
 use larder_base::clock::{TICKS_PER_MS, Tick};
 use smallvec::SmallVec;
 use std::sync::Arc;
@@ -35,25 +35,25 @@ impl Items {
     /// Stores the compressed form of a candidate that has `plain_bytes`.
     pub(super) fn store_compressed(
         &mut self,
-        found: (TablePosition, Ref),
+        found: Found,
         dictionary: &Arc<Dictionary>,
         stored: &mut [u8],
         plain_bytes: usize,
     ) {
         if let Some(slot) = self.compression().acquire(dictionary, plain_bytes - stored.len()) {
-            stored[slot_offset(self.heap.parts(found.1).1.is_collection())] = slot;
+            stored[slot_offset(self.heap.parts(found.at).1.is_collection())] = slot;
             self.change_form(found, stored, true);
         }
     }
 
-    fn change_form(&mut self, (place, at): (TablePosition, Ref), bytes: &[u8], is_compressed: bool) -> Ref {
+    fn change_form(&mut self, Found { place, at }: Found, bytes: &[u8], is_compressed: bool) -> Ref {
         let key = SmallVec::<[u8; 128]>::from_slice(self.heap.key(at));
         let (deadline, is_hash) = (self.heap.deadline(at), self.heap.parts(at).1.is_collection());
         let annotation = self.heap.annotation(at).0.len();
         let shape = ChunkShape::annotated(key.len(), bytes.len(), self.heap.window.bytes_of(deadline), annotation);
         let content = if is_hash { Content::Compact(bytes) } else { Content::Value(bytes) };
         self.write_to_new_chunk(
-            (place, at),
+            Found { place, at },
             &key,
             &shape.collection(is_hash).compressed(is_compressed),
             content,
@@ -71,20 +71,20 @@ impl Items {
     }
 
     /// Decompresses a value in place, if it is compressed. Returns where the item is afterwards.
-    pub(super) fn inflate(&mut self, (place, at): (TablePosition, Ref)) -> Ref {
+    pub(super) fn inflate(&mut self, Found { place, at }: Found) -> Ref {
         let (Some(value), mut plain) = (self.heap.compressed(at), Vec::new()) else { return at };
         value.decompress(&mut plain);
         self.release_dictionary(at);
-        self.change_form((place, at), &plain, false)
+        self.change_form(Found { place, at }, &plain, false)
     }
 
     /// [`Items::inflate`] before an edit. The value will be compressed again.
     #[inline]
-    pub(crate) fn make_editable(&mut self, (place, at): (TablePosition, Ref)) -> Ref {
+    pub(crate) fn make_editable(&mut self, Found { place, at }: Found) -> Ref {
         if self.heap.compressed(at).is_none() {
             return at;
         }
-        let at = self.inflate((place, at));
+        let at = self.inflate(Found { place, at });
         let (hash, bytes) = (self.heap.hash_at(at), self.heap.item_bytes(at));
         let state = self.compression();
         if !state.admit_hot(hash, bytes) {
@@ -96,14 +96,14 @@ impl Items {
     /// Prepares a write. Returns where the item is now, and whether to [enqueue](Items::enqueue) it afterwards.
     pub(crate) fn before_write(
         &mut self,
-        (place, at): (TablePosition, Ref),
+        Found { place, at }: Found,
         content: &Content<'_>,
         touch: Option<Tick>,
     ) -> (Ref, bool) {
         match content {
             Content::Kept => return (at, false),
             Content::Resized(_) if self.heap.compressed(at).is_some() => {
-                return (self.make_editable((place, at)), false);
+                return (self.make_editable(Found { place, at }), false);
             }
             _ => {}
         }
@@ -147,7 +147,7 @@ impl Items {
     pub(crate) fn read_compressed(
         &mut self,
         hash: u64,
-        (place, at): (TablePosition, Ref),
+        Found { place, at }: Found,
         idle: Option<Tick>,
     ) -> ValueRef<'_> {
         let mut plain = std::mem::take(&mut self.compression().buffer);
@@ -157,7 +157,7 @@ impl Items {
         let is_hot = idle.is_some_and(|idle| idle < HOT_TICKS) && self.next_random().is_multiple_of(PROMOTION_ODDS);
         if is_hot && self.compression().admit_hot(hash, plain.len()) {
             self.release_dictionary(at);
-            self.change_form((place, at), &plain, false);
+            self.change_form(Found { place, at }, &plain, false);
         }
         let state = self.compression();
         state.buffer = plain;

@@ -6,6 +6,7 @@ use super::state::Intake;
 use crate::eviction::byte_sampler::ByteSampler;
 use crate::storage::arena::Ref;
 use crate::storage::items::Items;
+use crate::storage::table::Found;
 use larder_base::clock::{TICKS_PER_MS, Tick};
 use std::collections::BTreeSet;
 use std::sync::atomic::AtomicUsize;
@@ -54,7 +55,7 @@ impl Sample {
                 _ if self.bytes.len() >= end => break,
                 // While no value can be compressed, samples are frequent and must be cheap.
                 _ if self.is_empty() && (draws / 8..draws / 8 * 7).contains(&draw) => continue,
-                Some(hash) => items.find_by_hash(*hash).map(|(_, at)| at),
+                Some(hash) => items.find_by_hash(*hash).map(|Found { at, .. }| at),
                 // Finds long values among many keys that cannot be compressed.
                 None if draw > draws / 4 * 3 => by_bytes.draw(&items.heap, random[0]),
                 None => random

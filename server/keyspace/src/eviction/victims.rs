@@ -9,6 +9,7 @@ use crate::storage::arena::{Mark, Ref};
 use crate::storage::heap::Heap;
 use crate::storage::items::Items;
 use crate::storage::order::Walk;
+use crate::storage::table::Found;
 use crate::store::{Region, mark_of, victim};
 use crate::{EvictionGroup, EvictionOrder, EvictionPolicy, Keyspace, PrefetchStep, Victim, databases};
 use larder_base::clock::{Tick, UnixMs, ms_of};
@@ -131,7 +132,7 @@ impl Keyspace {
             for access in known() {
                 self.select(access.database);
                 let region = self.region(access.region.into());
-                let found = region.items.find_by_hash(access.hash).map(|(_, at)| at);
+                let found = region.items.find_by_hash(access.hash).map(|Found { at, .. }| at);
                 if self.tap.samples(access.hash) {
                     let event = if access.is_hit || found.is_none() {
                         Event::Read(ms_of(access.tick))
@@ -159,7 +160,7 @@ impl Keyspace {
         let items = &self.of_hashed(hash, key).items;
         let may_be = horizon.eviction > 0 || items.deadlines.len() > 0 || items.field_deadlines.len() > 0;
         may_be
-            && items.find(hash, key).is_some_and(|(_, at)| {
+            && items.find(hash, key).is_some_and(|Found { at, .. }| {
                 let deadlines = [items.heap.deadline(at), items.heap.field_deadline(at)];
                 deadlines.into_iter().flatten().any(|deadline| deadline <= horizon.expiry)
                     || items.heap.last_access(at) < horizon.eviction
@@ -207,7 +208,7 @@ impl Keyspace {
     #[cold]
     fn trace_sampled(&self, event: Event, hash: u64, key: &[u8]) {
         let region = self.of(key);
-        self.tap.send(event, hash, region, region.items.find(hash, key).map(|(_, at)| at));
+        self.tap.send(event, hash, region, region.items.find(hash, key).map(|Found { at, .. }| at));
     }
 }
 
@@ -324,7 +325,7 @@ impl Region {
     /// Follower: applies the leader's report that `key` was read at `tick`, unless the item was used later.
     pub fn touch(&mut self, database: DatabaseNo, key: &[u8], tick: Tick) {
         self.select(database);
-        if let Some((_, at)) = self.items.find(self.hash(key), key)
+        if let Some(Found { at, .. }) = self.items.find(self.hash(key), key)
             && tick >= self.items.heap.last_access(at)
         {
             self.tick = self.tick.max(tick);
@@ -349,7 +350,7 @@ impl Region {
             let Items { heap, recency, table, .. } = &mut keyspace.items;
             recency.report_reads(&heap.uses, |hash| {
                 let found = table.find(hash, |at| heap.hash_at(at) == hash);
-                found.is_none_or(|(_, at)| take(database, heap.key(at), heap.last_access(at)))
+                found.is_none_or(|Found { at, .. }| take(database, heap.key(at), heap.last_access(at)))
             });
         });
     }

@@ -8,6 +8,7 @@ pub mod reader;
 use crate::cache::Annotation;
 use crate::collections::StoredCollection;
 use crate::storage::arena::CHUNK_BYTES_MAX;
+use crate::storage::table::Found;
 use crate::store::Region;
 use crate::{Deadline, Keyspace, compression};
 use digest_scan::{Cursor, DigestScan};
@@ -79,10 +80,10 @@ impl Region {
         let Some(beginning) =
             value.get(..=CHUNK_BYTES_MAX).filter(|_| !compression::VALUE_BYTES.contains(&value.len()))
         else {
-            return self.store_string((hash, key), (&value, Some(annotation)), deadline, None);
+            return self.store_string(hash, key, (&value, Some(annotation)), deadline, None);
         };
-        self.store_string((hash, key), (beginning, Some(annotation)), deadline, None);
-        if let Some((_, at)) = self.items.find(hash, key) {
+        self.store_string(hash, key, (beginning, Some(annotation)), deadline, None);
+        if let Some(Found { at, .. }) = self.items.find(hash, key) {
             value.shrink_to_fit();
             self.items.give_back(at, StoredCollection::Compact(value));
         }

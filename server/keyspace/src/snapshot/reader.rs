@@ -23,6 +23,7 @@ use crate::compression::{CompressedValue, Dictionary};
 use crate::memory::prefetch::prefetch;
 use crate::storage::arena::Ref;
 use crate::storage::items::Items;
+use crate::storage::table::Found;
 use larder_base::clock::Tick;
 use larder_base::ids::DatabaseNo;
 use smallvec::SmallVec;
@@ -251,7 +252,7 @@ impl DatabaseSnapshotReader {
         let items = self.old.as_ref().unwrap_or(live);
         // The item still exists: before it is removed, the rest of it is written to the backlog, and `begun` is
         // cleared.
-        let Some((_, at)) = items.find(begun.hash, &begun.key) else { return };
+        let Some(Found { at, .. }) = items.find(begun.hash, &begun.key) else { return };
         let mut buffer = Vec::new();
         let item = (items.heap.item(at).read(&mut buffer), &items.heap.metadata_under(self.pending.as_deref(), at));
         if part::write_item(out, &begun.key, item, &mut begun.position, self.room(end, out)) {

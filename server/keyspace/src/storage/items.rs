@@ -10,7 +10,7 @@ use super::heap::Heap;
 use super::item_deadlines::ItemDeadlines;
 use super::order::{Ranked, Walk};
 use super::overflow::{Body, OverflowValues};
-use super::table::{Table, TablePosition};
+use super::table::{Found, Table, TablePosition};
 use crate::cache::{Annotation, AnnotationBuf};
 use crate::collections::Large;
 use crate::eviction::frequency::{self, LfuParameters};
@@ -102,8 +102,8 @@ impl Items {
     }
 
     #[inline]
-    pub(crate) fn find(&self, hash: u64, key: &[u8]) -> Option<(TablePosition, Ref)> {
-        self.find_chunk(hash, key).map(|(place, (at, ..))| (place, at))
+    pub(crate) fn find(&self, hash: u64, key: &[u8]) -> Option<Found> {
+        self.find_chunk(hash, key).map(|(place, (at, ..))| Found { place, at })
     }
 
     /// [`Items::find`], which also returns the item's chunk.
@@ -120,7 +120,7 @@ impl Items {
     }
 
     /// Finds an item whose key has this hash.
-    pub(crate) fn find_by_hash(&self, hash: u64) -> Option<(TablePosition, Ref)> {
+    pub(crate) fn find_by_hash(&self, hash: u64) -> Option<Found> {
         self.table.find(hash, |at| self.heap.hash_at(at) == hash)
     }
 
@@ -142,13 +142,14 @@ impl Items {
 
     /// Adds an item whose key must not exist yet, as the most recent one.
     pub(crate) fn insert(&mut self, hash: u64, key: &[u8], content: Content<'_>, deadline: Option<UnixMs>, tick: Tick) {
-        self.insert_annotated((hash, key), (content, Annotation::default()), deadline, tick);
+        self.insert_annotated(hash, key, (content, Annotation::default()), deadline, tick);
     }
 
     /// [`Items::insert`] with an annotation, which only a string may have.
     pub(crate) fn insert_annotated(
         &mut self,
-        (hash, key): (u64, &[u8]),
+        hash: u64,
+        key: &[u8],
         (content, Annotation(annotation)): (Content<'_>, Annotation<'_>),
         deadline: Option<UnixMs>,
         tick: Tick,
@@ -294,7 +295,7 @@ impl Items {
     #[inline]
     pub(crate) fn write(
         &mut self,
-        found: (TablePosition, Ref),
+        found: Found,
         key: &[u8],
         content: Content<'_>,
         deadline: Option<UnixMs>,
@@ -308,15 +309,18 @@ impl Items {
     /// [`Items::write`] with the new annotation, or `None` to keep it. Only a string may have one.
     pub(crate) fn write_annotated(
         &mut self,
-        (place, at): (TablePosition, Ref),
+        Found { place, at }: Found,
         key: &[u8],
         (content, annotation): (Content<'_>, Option<Annotation<'_>>),
         deadline: Option<UnixMs>,
         touch: Option<Tick>,
         edit: impl FnOnce(&mut [u8]),
     ) {
-        let (at, is_fresh) =
-            if self.heap.compression.is_some() { self.before_write((place, at), &content, touch) } else { (at, false) };
+        let (at, is_fresh) = if self.heap.compression.is_some() {
+            self.before_write(Found { place, at }, &content, touch)
+        } else {
+            (at, false)
+        };
         self.move_window(deadline);
         let is_resized = matches!(content, Content::Resized(_));
         let kept = || (self.heap.annotated > 0).then(|| self.heap.annotation(at));
@@ -332,10 +336,10 @@ impl Items {
         let room = chunk.len();
         self.deadlines.change(old_deadline, deadline);
         let at = if shape.same_but_value(&old_shape) && Arena::rounded(shape.bytes()) == room {
-            self.write_in_place((at, parts), &shape, content, deadline);
+            self.write_in_place(at, parts, &shape, content, deadline);
             at
         } else {
-            self.write_to_new_chunk((place, at), key, &shape, content, deadline)
+            self.write_to_new_chunk(Found { place, at }, key, &shape, content, deadline)
         };
         self.heap.write_annotation(at, annotation.unwrap_or_default().0);
         if is_resized {
@@ -365,7 +369,8 @@ impl Items {
     #[inline]
     fn write_in_place(
         &mut self,
-        (at, parts): (Ref, Parts),
+        at: Ref,
+        parts: Parts,
         shape: &ChunkShape,
         content: Content<'_>,
         deadline: Option<UnixMs>,
@@ -426,7 +431,7 @@ impl Items {
     /// Moves an item to a new chunk of another shape, and returns its new reference.
     pub(crate) fn write_to_new_chunk(
         &mut self,
-        (place, at): (TablePosition, Ref),
+        Found { place, at }: Found,
         key: &[u8],
         shape: &ChunkShape,
         content: Content<'_>,
@@ -441,7 +446,7 @@ impl Items {
                 if let Some(old) = old_overflow {
                     old.body.free(self.heap.arena.frames_mut());
                 }
-                return self.take_place((place, at), new, deadline);
+                return self.take_place(Found { place, at }, new, deadline);
             }
         };
         let new = match old_overflow.map(|overflow| overflow.body) {
@@ -475,11 +480,11 @@ impl Items {
                 }
             }
         };
-        self.take_place((place, at), new, deadline)
+        self.take_place(Found { place, at }, new, deadline)
     }
 
     /// Replaces the chunk `at` by the chunk `new` and frees it; returns where the item is afterwards.
-    fn take_place(&mut self, (place, at): (TablePosition, Ref), new: Ref, deadline: Option<UnixMs>) -> Ref {
+    fn take_place(&mut self, Found { place, at }: Found, new: Ref, deadline: Option<UnixMs>) -> Ref {
         let used = chunk::use_of(self.heap.arena.chunk(at));
         chunk::write_use(self.heap.arena.chunk_mut(new), used);
         if self.heap.annotated > 0 && self.heap.annotation(at).0.len() == self.heap.annotation(new).0.len() {
@@ -504,7 +509,7 @@ impl Items {
         if let Some(name) = overflow {
             self.heap.overflows.set_owner(name, at);
         }
-        let (place, _) =
+        let Found { place, .. } =
             self.table.find(self.heap.hash_at(at), |other| other == moved).expect("items are in the table");
         self.table.replace(place, at);
         self.note(at, deadline);
@@ -573,7 +578,7 @@ impl Items {
         self.end(by, walk);
     }
 
-    pub(crate) fn remove(&mut self, hash: u64, (place, at): (TablePosition, Ref)) {
+    pub(crate) fn remove(&mut self, hash: u64, Found { place, at }: Found) {
         self.unindex_fields(at);
         self.release_dictionary(at);
         if self.density.is_some() {

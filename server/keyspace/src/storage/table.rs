@@ -43,6 +43,13 @@ pub(crate) struct TablePosition {
     slot: u32,
 }
 
+/// An item that a lookup has found.
+#[derive(Clone, Copy)]
+pub(crate) struct Found {
+    pub place: TablePosition,
+    pub at: Ref,
+}
+
 struct Segment {
     buckets: Box<[Bucket]>,
     /// The lowest hash of the segment's range.
@@ -191,8 +198,8 @@ impl Table {
 
     /// Finds the item with this hash for which `is` returns true.
     #[inline(always)]
-    pub(crate) fn find(&self, hash: u64, is: impl Fn(Ref) -> bool) -> Option<(TablePosition, Ref)> {
-        self.find_map(hash, |at| is(at).then_some(at))
+    pub(crate) fn find(&self, hash: u64, is: impl Fn(Ref) -> bool) -> Option<Found> {
+        self.find_map(hash, |at| is(at).then_some(at)).map(|(place, at)| Found { place, at })
     }
 
     /// Finds the item with this hash for which `select` returns something.
@@ -455,7 +462,7 @@ mod tests {
                     }
                 } else if let Some((&hash, &at)) = model.range(rng()..).next().or(model.first_key_value()) {
                     model.remove(&hash);
-                    let (place, _) = table.find(hash, |other| other == at).expect("it is there");
+                    let Found { place, .. } = table.find(hash, |other| other == at).expect("it is there");
                     table.remove(hash, place, &|at: Ref| hashes[at as usize]);
                 }
                 if step % 5_000 == 0 {
@@ -472,7 +479,7 @@ mod tests {
                 }
             }
             while let Some((hash, at)) = model.pop_first() {
-                let (place, _) = table.find(hash, |other| other == at).expect("it is there");
+                let Found { place, .. } = table.find(hash, |other| other == at).expect("it is there");
                 table.remove(hash, place, &|at: Ref| hashes[at as usize]);
             }
             prop_assert!(table.bytes() < 1000, "{} bytes are left", table.bytes());

@@ -5,6 +5,7 @@ use super::change_times::{Age, ChangeTimes};
 use crate::cache::Annotation;
 use crate::collections::{decoding, encoding};
 use crate::key_map::Ownership;
+use crate::storage::table::Found;
 use crate::store::Region;
 use crate::{Deadline, DetachedCollection, Extent, Keyspace, ValueRef, Victim, WatchToken};
 use larder_base::byte_reader::ByteReader;
@@ -79,7 +80,8 @@ impl Keyspace {
     pub fn age<'a>(
         &mut self,
         keys: impl Iterator<Item = &'a [u8]> + Clone,
-        (now, now_ns): (UnixMs, u64),
+        now: UnixMs,
+        now_ns: u64,
         seed: u64,
     ) -> Age {
         let (hash_seed, expired) = (self.seed(), keys.clone().filter(|key| self.is_expired(key, now)).count());
@@ -104,7 +106,7 @@ impl Keyspace {
     /// [`Keyspace::export`], but a longer value is cut off after `value_bytes_max`. Equal on all replicas.
     pub fn export_prefix(&self, key: &[u8], value_bytes_max: usize) -> Option<Vec<u8>> {
         let (items, mut buffer, mut out) = (&self.of(key).items, Vec::new(), Vec::with_capacity(64));
-        let (_, at) = items.find(self.hash(key), key)?;
+        let Found { at, .. } = items.find(self.hash(key), key)?;
         let (item, metadata) = (items.heap.item_at(at, 0).read(&mut buffer), items.heap.metadata(at));
         out.push(match item.value {
             ValueRef::String(_) if metadata.bytes.is_empty() => STRING,
@@ -122,7 +124,7 @@ impl Keyspace {
     /// When the item at `key`, or the first of its hash fields, expires or has expired.
     pub fn first_deadline_of(&self, key: &[u8]) -> Option<UnixMs> {
         let items = &self.of(key).items;
-        let (_, at) = items.find(self.hash(key), key)?;
+        let Found { at, .. } = items.find(self.hash(key), key)?;
         items.heap.metadata(at).deadline.into_iter().chain(items.heap.field_deadline(at)).min()
     }
 

@@ -11,6 +11,7 @@ use crate::collections::inverse::{Inverses, Recorder};
 use crate::collections::{Large, StoredCollection};
 use crate::storage::arena::Ref;
 use crate::storage::items::{Content, Items, SCRATCH_BYTES_MAX};
+use crate::storage::table::Found;
 use crate::store::Region;
 use crate::{HashSeed, ValueRef, WatchToken};
 use larder_base::clock::UnixMs;
@@ -331,7 +332,7 @@ impl Region {
             let patch = |value: &mut [u8]| value[at..at + bytes.len()].copy_from_slice(&bytes);
             self.items.write(found, key, Content::Resized(length), deadline, None, patch);
         }
-        let Some((place, at)) = self.items.find(hash, key) else { return };
+        let Some(Found { place, at }) = self.items.find(hash, key) else { return };
         if !record.inverses.is_empty() {
             let mut stored = self.items.take(at);
             let StoredCollection::Large(large) = &mut stored else { unreachable!("only large ones have inverses") };
@@ -341,7 +342,14 @@ impl Region {
         }
         let annotation = Annotation(&record.annotation);
         if self.items.heap.deadline(at) != deadline || self.items.heap.annotation(at) != annotation {
-            self.items.write_annotated((place, at), key, (Content::Kept, Some(annotation)), deadline, None, |_| {});
+            self.items.write_annotated(
+                Found { place, at },
+                key,
+                (Content::Kept, Some(annotation)),
+                deadline,
+                None,
+                |_| {},
+            );
         }
     }
 }

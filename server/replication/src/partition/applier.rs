@@ -466,7 +466,7 @@ impl Progress {
                 effects.note_published();
             }
             if state.events.len() > events {
-                state.store_events(events, (state.clock, tick), options, Some(effects));
+                state.store_events(events, state.clock, tick, options, Some(effects));
             }
         }
         if let (Some(notes), Some((_, sub_batch))) = (self.notes.last_mut(), self.ends.last()) {

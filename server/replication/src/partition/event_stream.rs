@@ -27,7 +27,8 @@ impl PartitionState {
     pub(super) fn store_events(
         &mut self,
         from: usize,
-        (now, tick): (UnixMs, Tick),
+        now: UnixMs,
+        tick: Tick,
         options: CommandOptions,
         mut effects: Option<&mut Effects>,
     ) -> bool {
@@ -68,7 +69,7 @@ impl PartitionState {
             }
             let from = std::mem::replace(&mut kept, self.events.len());
             let now = self.waiters.env.unix_ms().max(self.clock);
-            if !self.store_events(from, (now, tick_of(now)), CommandOptions::default(), None) {
+            if !self.store_events(from, now, tick_of(now), CommandOptions::default(), None) {
                 return;
             }
         }

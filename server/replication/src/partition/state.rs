@@ -136,7 +136,7 @@ impl PartitionState {
             return work(&mut self.keyspace);
         }
         let now = self.clock;
-        events::noting(spec, (Args::new(&[], &[]), ClientId::NONE), (&mut self.keyspace, now), &mut self.events, work)
+        events::noting(spec, Args::new(&[], &[]), ClientId::NONE, (&mut self.keyspace, now), &mut self.events, work)
     }
 
     /// Whether keyspace notifications are wanted.

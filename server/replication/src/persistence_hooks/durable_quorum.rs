@@ -22,7 +22,8 @@ impl<RT: AsyncRuntime> Group<RT> {
     /// vote yet. Gives up when `is_outdated` returns true.
     pub(crate) async fn until_on_disks(
         &self,
-        (target, added): (&BTreeSet<ReplicaId>, &BTreeSet<ReplicaId>),
+        target: &BTreeSet<ReplicaId>,
+        added: &BTreeSet<ReplicaId>,
         timeout: Duration,
         is_outdated: impl Fn() -> bool,
     ) -> Result<(), MembershipError> {

@@ -262,7 +262,8 @@ pub trait WriteMessage: BufMut {
     fn put_commands_head(
         &mut self,
         (limits, level): (Option<&Limits>, FeatureLevel),
-        (tick, seed): (Tick, u64),
+        tick: Tick,
+        seed: u64,
         expects: Option<&LogId>,
     ) {
         // An entry of an earlier feature level has no memory limit.
@@ -308,7 +309,7 @@ pub trait WriteMessage: BufMut {
             Payload::Blank => self.put_u8(0),
             Payload::Normal(mutations) => {
                 let settings = (mutations.limits.as_deref(), mutations.level);
-                self.put_commands_head(settings, (mutations.tick, mutations.seed), mutations.expects.as_ref());
+                self.put_commands_head(settings, mutations.tick, mutations.seed, mutations.expects.as_ref());
                 self.put_u32_le(mutations.batches.len() as u32);
                 mutations.batches.iter().for_each(|batch| self.put_bytes_value(batch));
             }

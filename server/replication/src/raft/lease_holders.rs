@@ -90,13 +90,7 @@ impl LeaseHolders {
     }
 
     /// Grants or renews a lease if the follower keeps up. Returns the entry that it has to apply before it reads.
-    pub fn grant(
-        &mut self,
-        (to, session): (ReplicaId, u64),
-        last_index: u64,
-        now_ns: u64,
-        until_ns: u64,
-    ) -> Option<u64> {
+    pub fn grant(&mut self, to: ReplicaId, session: u64, last_index: u64, now_ns: u64, until_ns: u64) -> Option<u64> {
         let follower = self.followers.get_mut(&to)?;
         let lags = follower.lacks.is_some_and(|(_, since_ns)| now_ns > since_ns + LAG_NS_MAX);
         if lags || follower.acked == 0 || now_ns < follower.suspended_until_ns {
@@ -144,7 +138,7 @@ mod tests {
     fn one_holder() -> (LeaseHolders, ReplicaId, ReplicaId) {
         let (mut all, holder, other) = (LeaseHolders::new(LEADER, [], 0), replica(2, 1), replica(3, 1));
         [holder, other].into_iter().for_each(|id| all.record_answer(id, 5, MS, 0));
-        assert_eq!(all.grant((holder, 1), 5, 0, 400 * MS), Some(5));
+        assert_eq!(all.grant(holder, 1, 5, 0, 400 * MS), Some(5));
         (all, holder, other)
     }
 
@@ -153,35 +147,35 @@ mod tests {
         let (mut all, holder, other) = one_holder();
         all.record_answer(other, 6, MS, MS);
         assert_eq!((all.blocker(5, MS), all.blocker(6, MS)), (None, Some((holder, 400 * MS))));
-        assert_eq!(all.grant((holder, 1), 6, 100 * MS, 500 * MS), None);
+        assert_eq!(all.grant(holder, 1, 6, 100 * MS, 500 * MS), None);
         assert_eq!(all.blocker(6, 400 * MS), None);
         assert!(all.suspend(holder, 400 * MS));
         all.record_answer(holder, 6, MS, 500 * MS);
-        assert_eq!(all.grant((holder, 1), 6, 600 * MS, 900 * MS), None);
-        assert_eq!(all.grant((holder, 1), 6, 2 * SUSPENSION_NS, 3 * SUSPENSION_NS), Some(6));
+        assert_eq!(all.grant(holder, 1, 6, 600 * MS, 900 * MS), None);
+        assert_eq!(all.grant(holder, 1, 6, 2 * SUSPENSION_NS, 3 * SUSPENSION_NS), Some(6));
     }
 
     #[test]
     fn a_holder_that_delays_every_write_gets_no_renewal() {
         let (mut all, holder, other) = one_holder();
         for step in 1..=u64::from(SLOW_ACKS_MAX) {
-            assert_eq!(all.grant((holder, 1), 4 + step, step * 10 * MS, 400 * MS), Some(5));
+            assert_eq!(all.grant(holder, 1, 4 + step, step * 10 * MS, 400 * MS), Some(5));
             all.record_answer(other, 5 + step, MS, step * 10 * MS);
             all.record_answer(holder, 5 + step, MS, (step * 10 + 2) * MS);
         }
-        assert_eq!(all.grant((holder, 1), 99, 200 * MS, 500 * MS), None);
+        assert_eq!(all.grant(holder, 1, 99, 200 * MS, 500 * MS), None);
     }
 
     #[test]
     fn a_late_release_does_not_end_the_lease_of_a_restarted_replica() {
         let (mut all, holder, _) = one_holder();
-        assert_eq!(all.grant((holder, 2), 9, MS, 400 * MS), Some(9));
-        all.grant((holder, 1), 9, MS, 400 * MS);
+        assert_eq!(all.grant(holder, 2, 9, MS, 400 * MS), Some(9));
+        all.grant(holder, 1, 9, MS, 400 * MS);
         all.release((holder, 1));
         assert_eq!(all.holders(MS), [holder]);
         let (mut all, holder, _) = one_holder();
         all.release((holder, 1));
-        assert_eq!((all.grant((holder, 1), 9, MS, 400 * MS), all.holders(MS)), (None, vec![]));
+        assert_eq!((all.grant(holder, 1, 9, MS, 400 * MS), all.holders(MS)), (None, vec![]));
     }
 
     #[test]
@@ -190,7 +184,7 @@ mod tests {
         all.record_answer(holder, 6, MS, MS);
         all.record_answer(holder, 9000, MS, 900 * MS);
         all.record_answer(other, 200, MS, 900 * MS);
-        assert_eq!(all.grant((other, 1), 9000, 901 * MS, 1300 * MS), None);
+        assert_eq!(all.grant(other, 1, 9000, 901 * MS, 1300 * MS), None);
     }
 
     #[test]

@@ -209,7 +209,7 @@ impl<RT: AsyncRuntime> Network<RT> {
         let transfer = 1 << 63 | (self.host.env.boot_ns)();
         let Some(last) = meta.last_log_id else { return };
         let vote = Vote { leader_id: last.leader_id, committed: true };
-        if let Err(error) = client.send_snapshot((transfer, Kind::ItemsEnd), vote, meta, items).await {
+        if let Err(error) = client.send_snapshot(transfer, Kind::ItemsEnd, vote, meta, items).await {
             larder_base::debug!(partition = self.partition.id().0, to = %to.node, %error, "the snapshot for a resync was not sent");
         }
     }
@@ -300,7 +300,8 @@ impl<RT: AsyncRuntime> ReplicaClient<RT> {
     /// Sends a snapshot as the transfer with this number, and returns the answer to the message that ends it.
     async fn send_snapshot(
         &self,
-        (transfer, end): (u64, Kind),
+        transfer: u64,
+        end: Kind,
         vote: Vote,
         meta: SnapshotMeta,
         mut items: SnapshotReader,
@@ -344,7 +345,7 @@ impl<RT: AsyncRuntime> ReplicaClient<RT> {
             let sharers = if sizer.are_held_up() { self.host.throttle.sending() + receiving } else { 1 };
             let (urgency, pause) = match is_hurried {
                 true => (Urgency::Urgent, Duration::ZERO),
-                false => self.host.throttle.pause(self.partition.id(), sent, (begun_ns, now_ns), sharers),
+                false => self.host.throttle.pause(self.partition.id(), sent, begun_ns, now_ns, sharers),
             };
             sizer.sent(urgency, read_ns, now_ns - begun_ns);
             sent_bytes += sent;
@@ -517,7 +518,7 @@ impl<RT: AsyncRuntime> RaftNetworkV2<GroupTypes<RT>> for ReplicaClient<RT> {
             return Err(unreachable("another snapshot of this partition is being sent").into());
         };
         self.transfer += 1;
-        let transfer = pin!(self.send_snapshot((self.transfer, Kind::SnapshotEnd), vote, snapshot.meta, items));
+        let transfer = pin!(self.send_snapshot(self.transfer, Kind::SnapshotEnd, vote, snapshot.meta, items));
         match select(pin!(cancel), transfer).await {
             Either::Left((closed, _)) => Err(closed.into()),
             Either::Right((answer, _)) => Ok(SnapshotResponse::new(answer?.vote().map_err(unreachable)?)),

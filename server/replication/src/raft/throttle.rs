@@ -107,7 +107,8 @@ impl SnapshotThrottle {
         &self,
         partition: PartitionId,
         bytes: usize,
-        (begun_ns, now_ns): (u64, u64),
+        begun_ns: u64,
+        now_ns: u64,
         sharers: usize,
     ) -> (Urgency, Duration) {
         let rate = self.rate.load(Ordering::Relaxed);
@@ -143,7 +144,7 @@ mod tests {
         let throttle = SnapshotThrottle::default();
         let (moves, lacks) = (PartitionId(1), PartitionId(2));
         throttle.set(1000, [moves].into());
-        let pause = |partition, bytes, now_ns| throttle.pause(partition, bytes, (now_ns, now_ns), 1).1.as_millis();
+        let pause = |partition, bytes, now_ns| throttle.pause(partition, bytes, now_ns, now_ns, 1).1.as_millis();
         assert_eq!(pause(moves, 1000, 0), 1000);
         assert_eq!(pause(moves, 500, 0), 1500, "another one at the same time");
         assert_eq!(pause(lacks, 1000, 0), 250);
@@ -171,12 +172,11 @@ mod tests {
         let throttle = SnapshotThrottle::default();
         let (moves, lacks) = (PartitionId(1), PartitionId(2));
         throttle.set(0, [moves].into());
-        let pause =
-            |partition, took_ms: u64| throttle.pause(partition, 1000, (0, took_ms * 1_000_000), 1).1.as_millis();
+        let pause = |partition, took_ms: u64| throttle.pause(partition, 1000, 0, took_ms * 1_000_000, 1).1.as_millis();
         assert_eq!([1, 10, 1000].map(|took_ms| pause(moves, took_ms)), [3, 30, 50]);
         assert_eq!(pause(lacks, 1000), 0);
         assert_eq!(
-            throttle.pause(moves, 1000, (0, 1_000_000), 3).1.as_millis(),
+            throttle.pause(moves, 1000, 0, 1_000_000, 3).1.as_millis(),
             11,
             "a twelfth of the time for each of three"
         );

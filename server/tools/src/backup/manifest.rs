@@ -4,20 +4,18 @@
 use super::BackupError;
 use super::client::ClusterClient;
 use crate::failed;
+use crate::import::files::{MANIFEST_FIELD, manifest_of};
 use larder_base::clock;
 use larder_base::text::Text;
 use larder_commands::cluster::larder::Status;
 use larder_config::{Change, SETTINGS, Setting};
-use larder_rdb::file_writer::{FileWriter, first_aux_field};
+use larder_rdb::file_writer::FileWriter;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io::{self, Read};
 
-const FIELD: &[u8] = b"larder-backup";
 /// Incremented when an older version would restore a backup incorrectly.
 const FORMAT: u32 = 1;
-/// The rules of all users take 4 MiB at most, and JSON needs up to six bytes for one.
-const BYTES_MAX: u64 = 32 << 20;
 /// The user `default` that has never been changed. It is left out, so that a restore does not remove a cluster's
 /// password.
 const UNCHANGED_DEFAULT: (&[u8], &[u8]) = (b"default", b"on nopass sanitize-payload ~* &* +@all");
@@ -79,14 +77,12 @@ impl Manifest {
 
     /// Must be the first thing that is written to `file`.
     pub fn write(&self, file: &mut FileWriter) -> io::Result<()> {
-        file.aux_field(FIELD, &serde_json::to_vec(self)?)
+        file.aux_field(MANIFEST_FIELD, &serde_json::to_vec(self)?)
     }
 
     /// Reads it from the beginning of an RDB file. `None` if the file is no backup.
     pub fn read(file: impl Read) -> Result<Option<Self>, String> {
-        let mut head = Vec::new();
-        file.take(BYTES_MAX).read_to_end(&mut head).map_err(|error| error.to_string())?;
-        let Some(json) = first_aux_field(&head, FIELD) else { return Ok(None) };
+        let Some(json) = manifest_of(file).map_err(|error| error.to_string())? else { return Ok(None) };
         let manifest: Self = serde_json::from_slice(&json).map_err(|error| format!("it is damaged: {error}"))?;
         let is_known = |name: &String| SETTINGS.iter().any(|setting| setting.name == name && is_cluster_wide(setting));
         if manifest.format != FORMAT || !manifest.settings.keys().all(is_known) {

@@ -4,14 +4,14 @@
 use super::aof::{AofError, AofReader};
 use super::follower::StopReason;
 use super::{LoadProgress, Target, manifest};
-use crate::backup::Manifest;
 use crate::{Failure, Outcome, failed};
 use bytes::Bytes;
 use larder_persist::checkpoint::is_checkpoint;
 use larder_rdb::file::{FileError, FileReader, Record};
+use larder_rdb::file_writer::first_aux_field;
 use std::fmt::Display;
 use std::fs::File;
-use std::io::{BufReader, Seek, SeekFrom};
+use std::io::{BufReader, Read, Seek, SeekFrom};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
@@ -70,7 +70,7 @@ impl Files {
             if is_checkpoint(path) {
                 return Err(explained(&name, "it is a checkpoint of Larder, which `larder restore` loads"));
             }
-            if File::open(path).is_ok_and(|file| Manifest::read(file).is_ok_and(|found| found.is_some())) {
+            if File::open(path).is_ok_and(|file| manifest_of(file).is_ok_and(|found| found.is_some())) {
                 report_warning(format!(
                     "{name} is a backup of Larder. Only `larder restore` loads its users and settings"
                 ));
@@ -234,4 +234,16 @@ impl Target {
         self.stream_database = reader.stream_database();
         self.send().await
     }
+}
+
+pub(crate) const MANIFEST_FIELD: &[u8] = b"larder-backup";
+
+/// The rules of all users take 4 MiB at most, and JSON needs up to six bytes for one.
+const MANIFEST_BYTES_MAX: u64 = 32 << 20;
+
+/// The manifest in a file's first auxiliary field, if it is a backup.
+pub(crate) fn manifest_of(file: impl Read) -> std::io::Result<Option<Vec<u8>>> {
+    let mut head = Vec::new();
+    file.take(MANIFEST_BYTES_MAX).read_to_end(&mut head)?;
+    Ok(first_aux_field(&head, MANIFEST_FIELD))
 }

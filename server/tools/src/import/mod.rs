@@ -13,7 +13,7 @@ mod aof;
 mod evictions;
 mod expiry;
 mod feed;
-mod files;
+pub(crate) mod files;
 mod follower;
 mod handoff;
 mod hold;

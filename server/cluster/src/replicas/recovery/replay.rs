@@ -191,7 +191,7 @@ impl Replay {
         let leader_id = LeaderId { term, node_id };
         let is_current = replica.is_here && generation == replica.generation;
         match Change::read(record, leader_id).map_err(|_| BatchError::Malformed)? {
-            Change::Begin(first, origin) if !is_current => self.begin_generation(id, (generation, first), origin)?,
+            Change::Begin(first, origin) if !is_current => self.begin_generation(id, generation, first, origin)?,
             Change::Start { replica: writer, vote, membership, continues } if is_current => {
                 replica.note_vote(writer, vote);
                 if continues && replica.id == Some(writer) {
@@ -237,7 +237,8 @@ impl Replay {
     fn begin_generation(
         &mut self,
         id: PartitionId,
-        (generation, first): (u32, LogId),
+        generation: u32,
+        first: LogId,
         origin: Origin,
     ) -> Result<(), BatchError> {
         if let Origin::Earlier((_, (.., index))) | Origin::AfterLoss((_, (.., index))) = origin {

@@ -101,7 +101,7 @@ fn dry_run(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -
 fn age(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     let node = context.scripts.and_then(|scripts| scripts.node()).ok_or(MALFORMED)?;
     let keys = (1..args.len()).map(|at| &args[at]);
-    let age = context.keyspace.age(keys, (context.now, (node.env().boot_ns)()), context.seed);
+    let age = context.keyspace.age(keys, context.now, (node.env().boot_ns)(), context.seed);
     reply.bulk([age.ns.to_le_bytes(), age.version.to_le_bytes()].as_flattened());
     Ok(())
 }

@@ -107,10 +107,10 @@ impl Runner {
                 {
                     return Err(Rejection::KeysMoved);
                 }
-                self.dispatcher.router.merge((fanout, entry.is_write()), pieces, results, out).await
+                self.dispatcher.router.merge(fanout, entry.is_write(), pieces, results, out).await
             }
             Handler::Scan(_) if entry.spec.scans_cluster => self.scan_cluster(entry, args, out).await,
-            Handler::Scan(_) => self.scan((entry, None), args, out).await,
+            Handler::Scan(_) => self.scan(entry, None, args, out).await,
             _ => Err(Rejection::BadKeys),
         }
     }
@@ -220,7 +220,7 @@ impl Runner {
         let slot = call.slot.filter(|_| self.cached.map.version == 0);
         let only = slot.map(|slot| PartitionId::of_slot(slot, self.cached.map.layout.slots.initial));
         let mut scanned = ReplyBuffer::default();
-        self.scan((entry, only), call.scan(), &mut scanned).await?;
+        self.scan(entry, only, call.scan(), &mut scanned).await?;
         call.finish(scanned.as_slice(), out);
         Ok(())
     }
@@ -228,7 +228,8 @@ impl Runner {
     /// SCAN: steps through the partitions in the scope of `caller` in order, or `only` through one of them.
     async fn scan(
         &mut self,
-        (caller, only): (&'static CommandEntry, Option<PartitionId>),
+        caller: &'static CommandEntry,
+        only: Option<PartitionId>,
         args: Args<'_>,
         out: &mut ReplyBuffer,
     ) -> Result<(), Rejection> {

@@ -55,9 +55,7 @@ impl Runner {
             pieces.iter().for_each(|piece| self.written.mark(piece.partition));
         }
         match self.run_together(candidate.entry, run, &mut pieces) {
-            Ok(results) => {
-                self.dispatcher.router.merge((fanout, candidate.entry.is_write()), pieces, results, out).await
-            }
+            Ok(results) => self.dispatcher.router.merge(fanout, candidate.entry.is_write(), pieces, results, out).await,
             Err(DeferReason::Expensive) => {
                 self.transact(candidate.entry, candidate.args, Occasion::ExpensiveFragments, out).await
             }

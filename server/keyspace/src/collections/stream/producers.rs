@@ -95,7 +95,7 @@ impl Producers {
     /// Tracks a new entry.
     pub fn note(&mut self, (producer, name): (&[u8], &[u8]), id: StreamId, now_ms: u64) {
         self.added = self.added.wrapping_add(1);
-        self.put((producer, name), id);
+        self.put(producer, name, id);
         let is_old = Self::is_old(self.seconds, now_ms);
         if let Ok(place) = self.place_of(producer) {
             self.bytes -= self.all[place].tidy(self.size_max as usize, &is_old);
@@ -112,7 +112,7 @@ impl Producers {
         }
     }
 
-    fn put(&mut self, (producer, name): (&[u8], &[u8]), id: StreamId) {
+    fn put(&mut self, producer: &[u8], name: &[u8], id: StreamId) {
         let place = self.place_of(producer).unwrap_or_else(|place| {
             self.bytes += producer.len() + PRODUCER_BYTES;
             let new = Producer { name: producer.into(), ids: HashMap::new(), order: VecDeque::new() };
@@ -155,7 +155,7 @@ impl Producers {
 
     /// Adds a tracked entry from another replica or server.
     pub fn add(&mut self, producer: &[u8], (name, id): TrackedEntry<'_>) {
-        self.put((producer, name), id);
+        self.put(producer, name, id);
     }
 }
 

@@ -84,8 +84,8 @@ impl Maintenance {
         match policy.order() {
             None => EvictionProgress::Nothing,
             Some(_) if self.is_eviction_paused() => EvictionProgress::Pending,
-            Some(EvictionOrder::Recency | EvictionOrder::Deadline) => self.evict_in_order((lot, policy), short),
-            Some(_) => self.evict_samples((lot, policy), short),
+            Some(EvictionOrder::Recency | EvictionOrder::Deadline) => self.evict_in_order(lot, policy, short),
+            Some(_) => self.evict_samples(lot, policy, short),
         }
     }
 
@@ -123,7 +123,7 @@ impl Maintenance {
     /// Items are spread over partitions by their hash, so the worst item in a sample of one partition is as good a
     /// choice as that of all. If a partition is chosen that another node leads, eviction is left to its leader, unless
     /// it is urgent.
-    fn evict_samples(&self, (lot, policy): (EvictionGroup, EvictionPolicy), short: Shortage<'_>) -> EvictionProgress {
+    fn evict_samples(&self, lot: EvictionGroup, policy: EvictionPolicy, short: Shortage<'_>) -> EvictionProgress {
         let mut pending = (0..self.partitions.len()).any(|index| self.is_busy(index));
         // Bytes that entries in flight and other nodes are going to free.
         let mut expected = 0;
@@ -166,8 +166,7 @@ impl Maintenance {
                 }
                 Some(_) => weights[index] = 0,
                 None => {
-                    let Evicted { keys, in_flight } =
-                        self.evict_from(index, (lot, policy), (usize::MAX, missing), None);
+                    let Evicted { keys, in_flight } = self.evict_from(index, lot, policy, (usize::MAX, missing), None);
                     pending |= in_flight > 0;
                     expected += in_flight;
                     if keys == 0 {
@@ -181,7 +180,7 @@ impl Maintenance {
     /// Evicts the first items in order across all replicas on this node. Items in partitions that other nodes lead are
     /// left to their leaders, which learn this node's free memory from acknowledgements. If eviction is urgent, those
     /// items are skipped.
-    fn evict_in_order(&self, (lot, policy): (EvictionGroup, EvictionPolicy), short: Shortage<'_>) -> EvictionProgress {
+    fn evict_in_order(&self, lot: EvictionGroup, policy: EvictionPolicy, short: Shortage<'_>) -> EvictionProgress {
         // A proposed eviction frees memory only when it is applied.
         let (mut proposed, mut pending) = (0, false);
         loop {
@@ -207,7 +206,7 @@ impl Maintenance {
                     continue;
                 };
                 if evicts_here(state.role) {
-                    add_candidates(&mut survey, index, &mut state, (lot, policy), part);
+                    add_candidates(&mut survey, index, &mut state, lot, policy, part);
                 } else if !urgent {
                     survey.elsewhere(first_rank(&mut state, lot, policy));
                 }
@@ -218,7 +217,7 @@ impl Maintenance {
                 return if pending { EvictionProgress::Pending } else { self.progress_elsewhere(lot, policy) };
             }
             for EvictionBatch { index, keys, until } in turns {
-                let Evicted { in_flight, .. } = self.evict_from(index, (lot, policy), (keys, usize::MAX), Some(until));
+                let Evicted { in_flight, .. } = self.evict_from(index, lot, policy, (keys, usize::MAX), Some(until));
                 pending |= in_flight > 0;
                 proposed += in_flight;
             }
@@ -258,7 +257,8 @@ impl Maintenance {
     fn evict_from(
         &self,
         index: usize,
-        (lot, policy): (EvictionGroup, EvictionPolicy),
+        lot: EvictionGroup,
+        policy: EvictionPolicy,
         (keys_max, bytes_max): (usize, usize),
         until: Option<Rank>,
     ) -> Evicted {
@@ -300,7 +300,7 @@ impl Maintenance {
             return Evicted::default();
         }
         let evicted = Evicted { keys: keys.len(), in_flight: bytes };
-        self.propose(index, &internal::evict::EVICT, keys, (bytes, next));
+        self.propose(index, &internal::evict::EVICT, keys, bytes, next);
         evicted
     }
 }
@@ -330,7 +330,8 @@ fn add_candidates(
     survey: &mut EvictionCandidates,
     index: usize,
     state: &mut PartitionState,
-    (lot, policy): (EvictionGroup, EvictionPolicy),
+    lot: EvictionGroup,
+    policy: EvictionPolicy,
     wanted: usize,
 ) {
     let items_max = slice_items(state.role);

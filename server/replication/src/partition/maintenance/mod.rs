@@ -316,7 +316,8 @@ impl Maintenance {
         index: usize,
         spec: &'static CommandSpec,
         mut keys: Vec<(DatabaseNo, Vec<u8>)>,
-        (bytes, next): (usize, Option<Rank>),
+        bytes: usize,
+        next: Option<Rank>,
     ) {
         let (mut out, mut count) = (BytesMut::new(), 0);
         each_database(&mut keys, |options, args| {
@@ -489,7 +490,7 @@ impl Maintenance {
                 more |= !state.keyspace.expired_keys(now, 1).is_empty();
             } else {
                 drop(state);
-                self.propose(index, &internal::expire::REMOVE_EXPIRED, expired, (0, None));
+                self.propose(index, &internal::expire::REMOVE_EXPIRED, expired, 0, None);
             }
         }
         more

@@ -43,7 +43,8 @@ impl MemoryBudget {
     pub(crate) fn judge(
         &self,
         partition: &Partition,
-        (bytes, commands): (usize, u32),
+        bytes: usize,
+        commands: u32,
         memory_wait: &mut Option<MemoryWait>,
         now_ns: u64,
     ) -> Verdict {
@@ -118,7 +119,7 @@ mod tests {
     fn an_entry_waits_while_eviction_makes_progress() {
         let (partition, budget) = full(true);
         let mut memory_wait = None;
-        let mut judge = |now_ns| budget.judge(&partition, (10 * MIB, 1), &mut memory_wait, now_ns);
+        let mut judge = |now_ns| budget.judge(&partition, 10 * MIB, 1, &mut memory_wait, now_ns);
         assert_eq!(judge(0), Verdict::Waits);
         for step in 1..10 {
             // Each time it has almost waited too long.
@@ -140,7 +141,7 @@ mod tests {
         let mut judge = |now_ns| {
             let memory = ReportedMemory { free: 0, demand: 0, applied: 0, is_compressing: true };
             partition.peer_memory.note_report(NodeNo(2), memory, now_ns);
-            (budget.judge(&partition, (MIB, 1), &mut memory_wait, now_ns), budget.shortfall_bytes(now_ns) > 0)
+            (budget.judge(&partition, MIB, 1, &mut memory_wait, now_ns), budget.shortfall_bytes(now_ns) > 0)
         };
         assert_eq!(judge(0), (Verdict::Waits, false));
         assert_eq!(judge(PATIENCE_NS - 1), (Verdict::Waits, false));
@@ -152,7 +153,7 @@ mod tests {
     fn an_entry_is_refused_if_nothing_can_be_evicted() {
         let (partition, budget) = full(true);
         let mut memory_wait = None;
-        let mut judge = |bytes, now_ns| budget.judge(&partition, (bytes, 1), &mut memory_wait, now_ns);
+        let mut judge = |bytes, now_ns| budget.judge(&partition, bytes, 1, &mut memory_wait, now_ns);
         assert_eq!(judge(101 * MIB, 0), Verdict::Refused, "at once");
         assert_eq!(judge(MIB, 1), Verdict::Waits);
         budget.found_nothing(1);
@@ -171,6 +172,6 @@ mod tests {
         assert_eq!(judge(60 * MIB, 2 * later_ns), Verdict::Waits);
         assert!(matches!(judge(60 * MIB, 2 * later_ns + PROGRESS_TIMEOUT_NS), Verdict::Goes(_)));
         let (partition, budget) = full(false);
-        assert_eq!(budget.judge(&partition, (MIB, 1), &mut None, 0), Verdict::Refused);
+        assert_eq!(budget.judge(&partition, MIB, 1, &mut None, 0), Verdict::Refused);
     }
 }

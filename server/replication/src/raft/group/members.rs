@@ -123,7 +123,7 @@ impl<RT: AsyncRuntime> Group<RT> {
         self.until_caught_up(&added, timeout).await?;
         let is_replaced = || self.reshapes.load(Ordering::Acquire) != turn;
         if voters != *target {
-            self.until_on_disks((target, &added), timeout, is_replaced).await?;
+            self.until_on_disks(target, &added, timeout, is_replaced).await?;
         }
         let _no_grants = self.retire_holders(target).await;
         if is_replaced() {

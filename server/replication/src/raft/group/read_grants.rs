@@ -144,7 +144,7 @@ impl<RT: AsyncRuntime> Group<RT> {
         let (voters, is_changing) = self.voters();
         let may_grant = request.action == LeaseAction::Renew && !is_paused && !is_changing && voters.contains(&from);
         let last_index = self.log.ends().1.ok_or(None)?.index;
-        let since = may_grant.then(|| holders.grant((from, request.session), last_index, now_ns, until_ns)).flatten();
+        let since = may_grant.then(|| holders.grant(from, request.session, last_index, now_ns, until_ns)).flatten();
         Ok(ReadResponse {
             leader,
             read_index: applied.index.max(self.partition.announced_index.load(Ordering::Acquire)),

@@ -47,7 +47,7 @@ impl<RT: AsyncRuntime> Group<RT> {
         start: Start,
     ) -> Result<Arc<Self>, String> {
         let is_alone = matches!(start, Start::Alone);
-        let log = Self::open_log(&host, &partition, (me, generation), start).await;
+        let log = Self::open_log(&host, &partition, me, generation, start).await;
         partition.locked().await.read_lease = Default::default();
         partition.announced_index.store(0, Ordering::Release);
         partition.applied_index.store(0, Ordering::Release);
@@ -111,14 +111,15 @@ impl<RT: AsyncRuntime> Group<RT> {
     async fn open_log(
         host: &GroupHost,
         partition: &Partition,
-        (me, generation): (ReplicaId, u32),
+        me: ReplicaId,
+        generation: u32,
         start: Start,
     ) -> MemoryLog {
         let recorder = host.wal.get().map(|log| Recorder::new(Arc::clone(log), partition.id(), generation, me));
         let continues = !matches!(start, Start::Empty);
         let log = match start {
             Start::Empty => MemoryLog::new(partition.log_account(), recorder),
-            Start::Alone => Self::begin_alone(partition, (me, generation), recorder).await,
+            Start::Alone => Self::begin_alone(partition, me, generation, recorder).await,
             Start::Stored(mut stored) => {
                 let (budget, bytes) = (&host.budget, partition.memory_bytes());
                 let spare = budget.log_bytes_for_absent_max(bytes).min(budget.free_bytes() as usize / 2);
@@ -134,7 +135,8 @@ impl<RT: AsyncRuntime> Group<RT> {
     /// compacted at this point. From here on writes wait until the group has its leader.
     async fn begin_alone(
         partition: &Partition,
-        (me, generation): (ReplicaId, u32),
+        me: ReplicaId,
+        generation: u32,
         recorder: Option<Recorder>,
     ) -> MemoryLog {
         let first = first_log_id(me);

@@ -174,7 +174,7 @@ impl Admission {
         let (budget, grows) = (&self.host.budget, builder.grows());
         let verdict = (grows || has_scripts).then(|| {
             let wait = &mut self.memory_waits[usize::from(builder.is_long)];
-            budget.judge(&self.partition, (builder.bytes, builder.commands), wait, (self.host.env.boot_ns)())
+            budget.judge(&self.partition, builder.bytes, builder.commands, wait, (self.host.env.boot_ns)())
         });
         match MemoryAction::of(verdict, grows) {
             MemoryAction::UseReserved(bytes) => Some((builder, Reservation { bytes, is_overdrawn: false })),
