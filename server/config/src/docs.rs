@@ -38,7 +38,6 @@ also over restarts. `replicas` and `partitions` are read only by the node that f
 | A node restarts with another value than at its last start | As `CONFIG SET`. So editing the files and restarting node by node works |
 | A node restarts without the line or flag | The setting returns to its default if the cluster has the deleted value and no other node is configured with it |
 | A node starts for the first time | Its value counts only if the setting never had one |
-| The cluster starts from files of 0.1 or 0.2 | A value on which all nodes agree becomes that of the cluster. Otherwise each node keeps its own, until `CONFIG SET` or an edit |
 
 `larder status` names the nodes whose file or flags disagree with the cluster, and nodes with different `maxmemory`.
 

@@ -26,7 +26,7 @@ impl Commands {
     }
 
     /// Appends an argument to the command that [`Commands::end`] completes.
-    pub fn push_argument(&mut self, arg: &[u8]) {
+    pub(crate) fn push_argument(&mut self, arg: &[u8]) {
         let start = self.bytes.len() as u32;
         self.bytes.extend_from_slice(arg);
         self.ranges.push((start, self.bytes.len() as u32));

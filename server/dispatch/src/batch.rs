@@ -172,7 +172,7 @@ impl Submission {
     }
 
     /// The outcome, and the trace for recovering it if it is unknown.
-    pub async fn traced_outcome(self) -> (SubBatchOutcome, Option<OutcomeTracker>) {
+    pub(crate) async fn traced_outcome(self) -> (SubBatchOutcome, Option<OutcomeTracker>) {
         match self {
             Self::Now(outcome) => (outcome, None),
             Self::Later(outcome) => (outcome.await.unwrap_or(SubBatchOutcome::Uncertain), None),
@@ -184,7 +184,7 @@ impl Submission {
 
 /// A wait or a watch of another node's connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct RemoteSession {
+pub(crate) struct RemoteSession {
     pub node: NodeNo,
     pub number: u64,
 }
@@ -246,12 +246,12 @@ impl Failure {
 }
 
 /// The options of a step that a merge refuses.
-pub fn own_keys(database: DatabaseNo) -> CommandOptions {
+pub(crate) fn own_keys(database: DatabaseNo) -> CommandOptions {
     CommandOptions { database, scope: Scope::OwnOnly, ..CommandOptions::default() }
 }
 
 /// The options of a step that a partition executes wherever its keys are.
-pub fn no_keys() -> CommandOptions {
+pub(crate) fn no_keys() -> CommandOptions {
     CommandOptions { scope: Scope::Nothing, ..CommandOptions::default() }
 }
 
@@ -260,6 +260,7 @@ mod tests {
     use super::*;
     use larder_commands::string;
     use larder_engine::exec::encoded_batch::CommandOptions;
+    use larder_protocol::Args;
 
     #[test]
     fn commands_that_need_no_memory_are_separated() {

@@ -8,7 +8,7 @@ use larder_protocol::{ReplyBuffer, scan};
 
 /// The reply of one partition.
 #[derive(Debug)]
-pub struct PartitionReply {
+pub(crate) struct PartitionReply {
     /// Positions of its keys among all keys of the command.
     pub keys: Vec<usize>,
     /// The encoded reply.

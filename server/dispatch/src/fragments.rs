@@ -73,7 +73,7 @@ pub fn pieces(map: &KeyMap, spec: &'static CommandSpec, args: Args<'_>) -> Resul
 }
 
 /// The arguments after the keys, which every piece has: the path of JSON.MGET.
-pub fn after_keys<'a>(spec: &CommandSpec, args: Args<'a>) -> Args<'a> {
+pub(crate) fn after_keys<'a>(spec: &CommandSpec, args: Args<'a>) -> Args<'a> {
     match spec.keys {
         KeySpec::Range { last: last @ ..-1, .. } => args.from(args.len().saturating_add_signed(isize::from(last) + 1)),
         _ => args.from(args.len()),

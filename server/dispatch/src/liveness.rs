@@ -52,18 +52,18 @@ impl Liveness {
     }
 
     /// The id of a new attempt, which is active until [`Self::end_attempt`].
-    pub fn begin_attempt(&self) -> TransactionId {
+    pub(crate) fn begin_attempt(&self) -> TransactionId {
         let number = self.last_number.fetch_add(1, Relaxed) + 1;
         self.active.lock().insert(number, u64::MAX);
         TransactionId { node: self.routes.topology().me, incarnation: self.incarnation, number }
     }
 
     /// Lets an attempt count as active only until this boot time.
-    pub fn limit_attempt(&self, id: TransactionId, until_ns: u64) {
+    pub(crate) fn limit_attempt(&self, id: TransactionId, until_ns: u64) {
         self.active.lock().insert(id.number, until_ns);
     }
 
-    pub fn end_attempt(&self, id: TransactionId) {
+    pub(crate) fn end_attempt(&self, id: TransactionId) {
         self.active.lock().remove(&id.number);
     }
 
@@ -84,7 +84,7 @@ impl Liveness {
 
     /// Resolves once a sub-batch in the lock queue is a PREPARE whose coordinator is gone. Otherwise each of that
     /// node's transactions would get the lock in turn, and hold it until it is resolved.
-    pub async fn until_abandoned(&self, partition: PartitionId, batch: &[u8]) {
+    pub(crate) async fn until_abandoned(&self, partition: PartitionId, batch: &[u8]) {
         let Access::Acquires(id) = Access::of(batch) else { return std::future::pending().await };
         loop {
             (self.env.sleep)(CHECK_PERIOD).await;
@@ -95,13 +95,13 @@ impl Liveness {
     }
 
     /// Whether the local replica leads, with a majority if it needs one.
-    pub fn has_lease(&self, partition: &Partition) -> bool {
+    pub(crate) fn has_lease(&self, partition: &Partition) -> bool {
         partition.leads() && partition.may_answer_alone((self.env.boot_ns)())
     }
 
     /// Resolves once a partition has twice in a row had no leader that answers and has a majority. A coordinator must
     /// not keep locks elsewhere while it waits for that one.
-    pub async fn until_leaderless(&self, partition: &Partition) -> PartitionId {
+    pub(crate) async fn until_leaderless(&self, partition: &Partition) -> PartitionId {
         let mut failures = 0;
         while failures < 2 {
             (self.env.sleep)(CHECK_PERIOD).await;
@@ -125,7 +125,7 @@ impl Liveness {
     }
 
     /// Notes that a partition has executed a step that was sent at this boot time.
-    pub fn note_responsive(&self, id: PartitionId, sent_ns: u64) {
+    pub(crate) fn note_responsive(&self, id: PartitionId, sent_ns: u64) {
         self.responsive[id.index()].fetch_max(sent_ns + RESPONSIVE_NS, Relaxed);
     }
 
@@ -147,7 +147,7 @@ impl Liveness {
     }
 
     /// Whether a node answers a question with yes, and in time.
-    pub async fn agrees(&self, node: NodeNo, partition: PartitionId, question: ForwardKind) -> bool {
+    pub(crate) async fn agrees(&self, node: NodeNo, partition: PartitionId, question: ForwardKind) -> bool {
         matches!(self.probe(node, partition, question).await, Some(SubBatchOutcome::Applied(_)))
     }
 }

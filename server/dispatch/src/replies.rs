@@ -24,7 +24,7 @@ pub fn is_busy(replies: &Replies) -> bool {
 }
 
 /// The same reply to each of `count` commands.
-pub fn every_reply(count: u32, line: &str) -> Replies {
+pub(crate) fn every_reply(count: u32, line: &str) -> Replies {
     let mut replies = Replies::default();
     let mut bytes = Vec::new();
     for _ in 0..(count as usize).min(limits::BATCH_COMMANDS_MAX) {
@@ -42,7 +42,7 @@ pub fn unreadable(count: u32, why: &str) -> SubBatchOutcome {
 }
 
 /// Joins encoded replies.
-pub fn replies_of<T: AsRef<[u8]>>(all: impl IntoIterator<Item = T>) -> Replies {
+pub(crate) fn replies_of<T: AsRef<[u8]>>(all: impl IntoIterator<Item = T>) -> Replies {
     let (mut out, mut replies) = (ReplyBuffer::default(), Replies::default());
     for reply in all {
         out.raw(reply.as_ref());
@@ -52,6 +52,6 @@ pub fn replies_of<T: AsRef<[u8]>>(all: impl IntoIterator<Item = T>) -> Replies {
 }
 
 /// One of several replies.
-pub fn reply_at(replies: &Replies, at: usize) -> Bytes {
+pub(crate) fn reply_at(replies: &Replies, at: usize) -> Bytes {
     replies.bytes.slice_ref(replies.get(at))
 }

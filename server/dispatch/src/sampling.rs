@@ -26,7 +26,7 @@ pub fn describe(operation: &mut Operation, spec: &CommandSpec, args: Args<'_>) {
 }
 
 /// Offers a distributed transaction to the learner. `others` has the keys that it used without declaring them.
-pub fn sample_distributed<'a>(router: &Router, batch: &[u8], others: impl Iterator<Item = &'a [u8]>) {
+pub(crate) fn sample_distributed<'a>(router: &Router, batch: &[u8], others: impl Iterator<Item = &'a [u8]>) {
     let mut reader = BatchReader::new(batch);
     if !std::iter::from_fn(|| Some(reader.next_command().ok()??.spec)).any(may_need_group) {
         return;

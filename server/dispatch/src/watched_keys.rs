@@ -93,7 +93,7 @@ pub struct Watch {
 
 impl Watch {
     /// Whether one of its keys has left the partition in which it is watched.
-    pub fn has_moved(&self, map: &KeyMap) -> bool {
+    pub(crate) fn has_moved(&self, map: &KeyMap) -> bool {
         self.names.iter().any(|(_, key)| map.partition_of(key) != self.partition)
     }
 }

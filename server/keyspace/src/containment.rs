@@ -26,14 +26,13 @@ pub(super) struct AbandonedEdit<'a> {
     pub is_changed: bool,
 }
 
-/// The *panic mark* sums up the panics by which a keyspace may differ from those of other replicas. Replicas in which
-/// the same commands have panicked get the same mark. The partition takes it over.
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Keyspace;
     use crate::collections::list::{End, ListMut};
     use crate::{Deadline, HashSeed};
+    use larder_base::panics;
     use larder_base::panics::Caught;
 
     fn raise(origin: Origin) {

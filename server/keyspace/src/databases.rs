@@ -6,11 +6,11 @@
 //! with no items, watches or snapshot reader takes no memory.
 
 use crate::changes::{self, ChangeKind};
+use crate::scanning::Visit;
 use crate::snapshot::reader::DatabaseSnapshotReader;
 use crate::storage::arena::{Mark, Ref};
 use crate::storage::items::Items;
 use crate::storage::order::{Ranked, Walk};
-use crate::storage::survey::Visit;
 use crate::storage::table::Found;
 use crate::store::{Region, item_digest, mark_of, victim};
 use crate::watch::Watches;

@@ -33,7 +33,6 @@ mod generation;
 mod group;
 #[cfg(test)]
 mod group_tests;
-mod keys;
 #[cfg(test)]
 mod keys_tests;
 mod layout;

@@ -1,13 +1,12 @@
 //! The rules for the lifecycle of nodes: registration, changes of state, replacement and departure.
 
-use crate::absences::keep;
-use crate::apply::{NODES_MAX, stale};
-use crate::command::{Applied, MetadataResponse, Refused, Registration};
-use crate::state::{MetadataState, NodeRecord};
+use super::apply::NODES_MAX;
+use super::apply::stale;
+use super::command::{Applied, MetadataResponse, Refused, Registration};
+use super::state::{MetadataState, NodeRecord};
 use larder_base::feature_level::FeatureLevel;
-use larder_base::ids::{Incarnation, NodeNo, ReplicaId};
+use larder_base::ids::{NodeNo, ReplicaId};
 use larder_base::topology::{HostPort, NodeState};
-use larder_config::SettingName;
 
 impl MetadataState {
     pub(super) fn register(&mut self, new: Registration) -> MetadataResponse {
@@ -178,52 +177,5 @@ impl MetadataState {
 
     pub(super) fn drop_renewed(&mut self, no: NodeNo) {
         self.partitions.iter_mut().for_each(|record| record.renewed.retain(|replica| replica.node != no));
-    }
-
-    /// The nodes eligible for placement. Absent nodes are excluded, unless too few others remain: partitions would then
-    /// only lose replicas.
-    pub fn hosts(&self) -> Vec<&NodeRecord> {
-        let up = || self.nodes.values().filter(|node| node.state == NodeState::Up);
-        let present: Vec<&NodeRecord> = up().filter(|node| !node.away && !self.has_forfeited(node.no)).collect();
-        if present.len() >= self.replicas() { present } else { up().collect() }
-    }
-
-    /// The number of replicas that each partition should have.
-    pub fn replicas(&self) -> usize {
-        self.cluster.as_ref().map_or(1, |cluster| usize::from(cluster.settings.replicas))
-    }
-
-    /// The value of a setting that is a number and shared by all nodes.
-    pub fn shared_number(&self, name: SettingName) -> u64 {
-        let set = self.shared_settings.get(name.row().name).and_then(|value| value.parse().ok());
-        set.or_else(|| name.row().default.parse().ok()).unwrap_or(0)
-    }
-
-    pub(super) fn set_away(&mut self, no: NodeNo, incarnation: Incarnation, away: bool) -> MetadataResponse {
-        self.require(FeatureLevel::REPAIRS)?;
-        let replicas = self.replicas();
-        let present =
-            self.nodes.values().filter(|node| node.state == NodeState::Up && !node.away && node.no != no).count();
-        let node = self.nodes.get_mut(&no).ok_or(Refused::UnknownNode(no))?;
-        if node.incarnation != incarnation {
-            return Err(stale(incarnation.0, node.incarnation.0));
-        }
-        if node.away == away {
-            return Ok(Applied::Done);
-        }
-        if away && node.state != NodeState::Up {
-            return Err(Refused::BadTransition { no, from: node.state, to: node.state });
-        }
-        if away && present < replicas {
-            return Err(Refused::TooFewNodes(no));
-        }
-        node.away = away;
-        self.epoch += 1;
-        if !away {
-            // Invalidate any placement that was computed without the node.
-            self.target_epoch += 1;
-            self.partitions.iter_mut().for_each(|record| keep(record, no, replicas));
-        }
-        Ok(Applied::Done)
     }
 }

@@ -230,3 +230,22 @@ impl DiskSurvey {
         record.target.iter().filter(is_there).find_map(|no| current_replica(state, record, *no))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use larder_base::ids::Incarnation;
+    use larder_metadata::MembershipId;
+
+    #[test]
+    fn a_state_from_before_the_last_change_of_voters_may_have_a_later_one_elsewhere() {
+        let voters = vec![ReplicaId { node: NodeNo(1), incarnation: Incarnation(1) }];
+        let follows = |generation, applied, membership| {
+            let membership = MembershipId { term: 1, index: membership };
+            let record = PartitionRecord { generation: 2, voters: voters.clone(), membership, ..Default::default() };
+            follows_moves(&Position { generation, applied: (1, 1, applied), ..Default::default() }, &record)
+        };
+        assert!(follows(2, 7, 7) && follows(2, 0, 1));
+        assert!(!follows(2, 6, 7) && !follows(1, 9, 1));
+    }
+}

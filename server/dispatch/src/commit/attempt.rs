@@ -21,7 +21,7 @@ use std::sync::Arc;
 const COMMIT_GRACE_NS: u64 = 500_000_000;
 
 /// An attempt. Dropping it releases its locks.
-pub struct Attempt<'a> {
+pub(crate) struct Attempt<'a> {
     resolver: &'a Arc<Resolver>,
     pub id: TransactionId,
     pub intent: Intent,
@@ -71,7 +71,7 @@ impl<'a> Attempt<'a> {
     }
 
     /// Appends a PREPARE.
-    pub fn encode_prepare(
+    pub(crate) fn encode_prepare(
         &self,
         out: &mut BytesMut,
         database: DatabaseNo,
@@ -85,14 +85,14 @@ impl<'a> Attempt<'a> {
     }
 
     /// Notes the deadline in the reply to a PREPARE, and returns the replies of its program.
-    pub fn note_prepared(&mut self, reply: &Bytes) -> Result<Bytes, AbortReason> {
+    pub(crate) fn note_prepared(&mut self, reply: &Bytes) -> Result<Bytes, AbortReason> {
         let (deadline, replies) = read_prepared(reply).ok_or(AbortReason::Aborted)?;
         self.deadline = self.deadline.min(deadline);
         Ok(reply.slice_ref(replies))
     }
 
     /// Takes locks whose mode covers whole partitions.
-    pub async fn lock_partitions(
+    pub(crate) async fn lock_partitions(
         &mut self,
         partitions: &[PartitionId],
         growing: Option<DatabaseNo>,
@@ -101,7 +101,7 @@ impl<'a> Attempt<'a> {
     }
 
     /// Sends each partition a PREPARE with its program. `growing` is the database that needs memory for them.
-    pub async fn prepare_programs(
+    pub(crate) async fn prepare_programs(
         &mut self,
         programs: Vec<(PartitionId, Bytes)>,
         growing: Option<DatabaseNo>,

@@ -1,8 +1,8 @@
 //! The commit protocol of distributed transactions (decision 0039): attempts, and what follows their decisions.
 
-pub mod attempt;
-pub mod outbox;
-pub mod recovery;
+pub(crate) mod attempt;
+pub(crate) mod outbox;
+pub(crate) mod recovery;
 
 use crate::batch::{Failure, RoutedBatch, no_keys};
 use crate::router::Router;
@@ -21,11 +21,11 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 
 /// The capacity for a sub-batch of steps on a few short keys.
-pub const STEP_BYTES: usize = 256;
+pub(crate) const STEP_BYTES: usize = 256;
 
 /// Why an attempt has ended without committing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AbortReason {
+pub(crate) enum AbortReason {
     /// A key of this partition is locked.
     Conflict(PartitionId),
     /// This partition has no leader, or a lock there is not being released.
@@ -44,7 +44,7 @@ pub enum AbortReason {
 }
 
 /// The fate of a transaction, according to its commit partition.
-pub enum Fate {
+pub(crate) enum Fate {
     Committed(Decision),
     Aborted,
     /// If it has committed, every participant has applied it.
@@ -63,7 +63,7 @@ pub enum Applied {
 }
 
 /// Has the participants of decided transactions apply or abort them, and the commit partitions forget them.
-pub struct Resolver {
+pub(crate) struct Resolver {
     router: Arc<Router>,
     /// For each partition, the decisions that all participants have applied.
     applied: Vec<Mutex<Vec<TransactionId>>>,
@@ -77,18 +77,23 @@ impl Resolver {
         Self { router: Arc::clone(router), applied: partitions.side_table(), outboxes: partitions.side_table() }
     }
 
-    pub fn abort_step(&self, partition: PartitionId, id: TransactionId) -> RoutedBatch {
+    pub(crate) fn abort_step(&self, partition: PartitionId, id: TransactionId) -> RoutedBatch {
         self.router.keyless_step(partition, &ABORT, &[&id.to_bytes()], ClientId::NONE)
     }
 
-    pub fn forget_step(&self, partition: PartitionId, ids: &[TransactionId], coordinator_knows: bool) -> RoutedBatch {
+    pub(crate) fn forget_step(
+        &self,
+        partition: PartitionId,
+        ids: &[TransactionId],
+        coordinator_knows: bool,
+    ) -> RoutedBatch {
         let mut bytes = BytesMut::new();
         encode_forget(&mut bytes, no_keys(), ids, coordinator_knows);
         self.router.step(partition, bytes, ClientId::NONE)
     }
 
     /// Sends APPLY to the participants.
-    pub fn apply_everywhere(
+    pub(crate) fn apply_everywhere(
         &self,
         id: TransactionId,
         decision: Decision,

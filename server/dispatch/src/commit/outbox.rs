@@ -28,14 +28,14 @@ struct Committed {
 }
 
 #[derive(Default)]
-pub struct Outbox {
+pub(crate) struct Outbox {
     steps: BytesMut,
     transactions: Vec<Arc<Committed>>,
 }
 
 impl Resolver {
     /// Has the participants apply a transaction in the background. Once all have, its decision may be forgotten.
-    pub fn apply_soon(self: &Arc<Self>, id: TransactionId, commit_partition: PartitionId, decision: Decision) {
+    pub(crate) fn apply_soon(self: &Arc<Self>, id: TransactionId, commit_partition: PartitionId, decision: Decision) {
         if decision.is_empty() {
             return self.applied[commit_partition.index()].lock().push(id);
         }
@@ -60,7 +60,7 @@ impl Resolver {
     }
 
     /// Sends the waiting steps, ahead of what this task sends next.
-    pub fn flush_outbox(self: &Arc<Self>, partition: PartitionId) {
+    pub(crate) fn flush_outbox(self: &Arc<Self>, partition: PartitionId) {
         if let Some(confirming) = self.send_outbox(partition) {
             self.router.detach(confirming);
         }

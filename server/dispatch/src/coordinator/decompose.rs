@@ -40,7 +40,7 @@ impl Shape {
 }
 
 /// A command whose keys are consecutive arguments.
-pub struct KeyList<'a> {
+pub(crate) struct KeyList<'a> {
     spec: &'static CommandSpec,
     args: Args<'a>,
     keys: Range<usize>,
@@ -78,7 +78,7 @@ fn is_error(reply: &[u8]) -> bool {
 }
 
 /// Joins the replies of XREAD or XREADGROUP for one stream each.
-pub fn join_streams(replies: &[Bytes], out: &mut ReplyBuffer) {
+pub(crate) fn join_streams(replies: &[Bytes], out: &mut ReplyBuffer) {
     let found: Vec<&Bytes> = replies.iter().filter(|reply| !is_null(reply)).collect();
     match (found.iter().find(|reply| is_error(reply)), out.version()) {
         (Some(error), _) => return out.raw(error),
@@ -93,7 +93,7 @@ pub fn join_streams(replies: &[Bytes], out: &mut ReplyBuffer) {
 
 impl Workspace {
     /// Executes a call key by key. `None`, with nothing done, if it needs whole values.
-    pub fn decompose(&mut self, context: &mut Context<'_>, call: Call<'_>) -> Option<Bytes> {
+    pub(crate) fn decompose(&mut self, context: &mut Context<'_>, call: Call<'_>) -> Option<Bytes> {
         if let Handler::ReadFanout(_, fanout) | Handler::WriteFanout(_, fanout) = call.spec.handler {
             return Some(self.call_each(context, call, fanout));
         }
@@ -131,7 +131,7 @@ impl Workspace {
     }
 
     /// CACHE.MGET.
-    pub fn look_up_each(&mut self, context: &mut Context<'_>, call: Call<'_>) -> Bytes {
+    pub(crate) fn look_up_each(&mut self, context: &mut Context<'_>, call: Call<'_>) -> Bytes {
         let (if_empty, keys) = (self.rehearse(context, call), KeyList::of(call.spec, call.args));
         if is_error(&if_empty) {
             return if_empty;

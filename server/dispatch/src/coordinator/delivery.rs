@@ -146,7 +146,11 @@ impl Coordinator {
     }
 
     /// Delivers the commands that have an empty reply, and returns the replies to the whole batch.
-    pub fn deliver_skipped<'a>(&'a self, routed: &'a RoutedBatch, mut replies: Replies) -> BoxFuture<'a, Replies> {
+    pub(crate) fn deliver_skipped<'a>(
+        &'a self,
+        routed: &'a RoutedBatch,
+        mut replies: Replies,
+    ) -> BoxFuture<'a, Replies> {
         Box::pin(async move {
             let Some(first) = replies.first_skipped() else { return replies };
             let rest = match self.deliver_from(routed, first).await {

@@ -31,7 +31,7 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 
 /// After more conflicts than this, a transaction locks whole partitions, where it cannot meet another one.
-pub const CONFLICTS_MAX: u32 = 4;
+pub(crate) const CONFLICTS_MAX: u32 = 4;
 /// How often a transaction that only reads fetches its keys without locks.
 const UNLOCKED_ROUNDS_MAX: usize = 3;
 /// After this many rounds, a database is fetched whole if it has at most this many keys and bytes. All other
@@ -40,7 +40,7 @@ const PREFETCH_ROUNDS: usize = 128;
 const PREFETCH_KEYS_MAX: usize = 32 * 1024;
 const PREFETCH_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Longer programs are prepared, which reserves their memory, and not copied into the decision.
-pub const DECIDED_BYTES_MAX: usize = 64 * 1024;
+pub(crate) const DECIDED_BYTES_MAX: usize = 64 * 1024;
 
 const TOO_LARGE: AbortReason = AbortReason::Failed(Failure::TooLarge);
 
@@ -84,7 +84,7 @@ fn absorb(
 
 impl Coordinator {
     /// Makes one attempt. Also returns whether it has taken locks.
-    pub async fn run_gathered(
+    pub(crate) async fn run_gathered(
         &self,
         request: Request<'_>,
         history: &mut History,
@@ -115,7 +115,7 @@ impl Coordinator {
         Box::pin(self.gather_locked(request, history)).await
     }
 
-    pub fn has_contended_key(&self, history: &History) -> bool {
+    pub(crate) fn has_contended_key(&self, history: &History) -> bool {
         let now_ns = self.router.now().boot_ns;
         history.keys.iter().take(16).any(|(_, key)| self.is_contended([key], now_ns))
     }
@@ -261,7 +261,7 @@ impl Coordinator {
     }
 
     /// Locks and fetches keys, and makes dry runs, in one round.
-    pub async fn supply(
+    pub(crate) async fn supply(
         &self,
         attempt: &mut Attempt<'_>,
         workspace: &mut Workspace,

@@ -5,7 +5,7 @@ use larder_base::ids::PartitionId;
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Default)]
-pub struct Needs {
+pub(crate) struct Needs {
     pub keys: BTreeSet<Name>,
     /// Keys whose values are needed even if they are large.
     pub whole: BTreeSet<Name>,
@@ -34,7 +34,7 @@ impl Needs {
         self
     }
 
-    pub fn ends_run(&self) -> bool {
+    pub(crate) fn ends_run(&self) -> bool {
         self.exclusive || self.rerun || self.is_too_large
     }
 }

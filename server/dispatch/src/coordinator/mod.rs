@@ -11,17 +11,17 @@
 //! them in the order of their numbers, and may wait. It thus waits only at a partition above all those where it holds
 //! locks, so there are no deadlocks. [`recovery`] releases the locks of coordinators that are gone.
 
-pub mod decompose;
-pub mod delivery;
-pub mod gather;
-pub mod missing_inputs;
-pub mod optimistic;
-pub mod partitioned;
-pub mod scratch;
-pub mod stats;
-pub mod validated_read;
-pub mod whole_database;
-pub mod workspace;
+pub(crate) mod decompose;
+pub(crate) mod delivery;
+pub(crate) mod gather;
+pub(crate) mod missing_inputs;
+pub(crate) mod optimistic;
+pub(crate) mod partitioned;
+pub(crate) mod scratch;
+pub(crate) mod stats;
+pub(crate) mod validated_read;
+pub(crate) mod whole_database;
+pub(crate) mod workspace;
 
 use crate::batch::{Delivery, EncodedBatch, Failure, RoutedBatch};
 use crate::commit::{AbortReason, Resolver};

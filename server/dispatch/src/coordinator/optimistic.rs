@@ -50,7 +50,7 @@ impl Backoff {
 
 impl Coordinator {
     /// Makes an optimistic attempt, if the transaction is suited to one.
-    pub async fn try_optimistic(
+    pub(crate) async fn try_optimistic(
         &self,
         request: Request<'_>,
         history: &History,

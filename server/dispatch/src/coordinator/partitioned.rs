@@ -56,7 +56,7 @@ enum Source {
 }
 
 #[derive(Default)]
-pub struct Split {
+pub(crate) struct Split {
     parts: BTreeMap<PartitionId, Part>,
     sources: Vec<(Source, ProtocolVersion)>,
     /// The commands that publish. They run at the commit.
@@ -158,11 +158,11 @@ impl Split {
         })
     }
 
-    pub fn only_partition(&self) -> Option<PartitionId> {
+    pub(crate) fn only_partition(&self) -> Option<PartitionId> {
         self.parts.keys().next().copied().filter(|_| self.parts.len() == 1)
     }
 
-    pub fn keys_in(&self, partition: PartitionId) -> &[Bytes] {
+    pub(crate) fn keys_in(&self, partition: PartitionId) -> &[Bytes] {
         self.parts.get(&partition).map_or(&[], |part| &part.keys)
     }
 
@@ -193,7 +193,7 @@ impl Split {
 
 impl Coordinator {
     /// Makes one attempt. Also returns whether it has taken locks.
-    pub async fn run_split(
+    pub(crate) async fn run_split(
         &self,
         split: &Split,
         request: Request<'_>,

@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering::Relaxed;
 const KEYS_MAX: usize = 64;
 
 impl Coordinator {
-    pub fn count_commit(&self, request: Request<'_>, history: &History, is_retried: bool, begun_ns: u64) {
+    pub(crate) fn count_commit(&self, request: Request<'_>, history: &History, is_retried: bool, begun_ns: u64) {
         let (stats, now_ns) = (&self.router.stats, self.router.now().boot_ns);
         let elapsed_ns = now_ns.saturating_sub(begun_ns);
         stats.transactions_committed.fetch_add(1, Relaxed);

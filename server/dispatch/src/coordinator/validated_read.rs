@@ -32,7 +32,7 @@ pub struct Read<'a> {
 impl Coordinator {
     /// The replies to each read, all as of one instant. `None` if keys keep changing. Expensive reads are made one
     /// after the other, so that they can stop once their replies are too long.
-    pub async fn read_validated(
+    pub(crate) async fn read_validated(
         &self,
         mut reads: Vec<Read<'_>>,
         is_expensive: bool,

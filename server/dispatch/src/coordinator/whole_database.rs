@@ -24,7 +24,7 @@ use std::collections::BTreeSet;
 const FIRST_PAGE_ITEMS: usize = 1024;
 
 /// Keys that a scan has read ahead, since each step in a partition costs a round.
-pub struct ScanPage {
+pub(crate) struct ScanPage {
     partition: PartitionId,
     /// A hash of the database and the options.
     options: u64,
@@ -36,7 +36,7 @@ pub struct ScanPage {
 }
 
 impl Workspace {
-    pub fn call_everywhere(&mut self, context: &mut Context<'_>, call: Call<'_>) -> Bytes {
+    pub(crate) fn call_everywhere(&mut self, context: &mut Context<'_>, call: Call<'_>) -> Bytes {
         let is_write = matches!(call.spec.handler, Handler::WriteAll(..));
         if (is_write || call.spec.scans_cluster) && self.setup.is_node_wide {
             return error(NON_LOCAL);

@@ -144,7 +144,7 @@ pub struct Run {
     last_lack: (usize, Cost),
 }
 
-pub struct Workspace {
+pub(crate) struct Workspace {
     pub setup: Setup,
     pub run: Run,
     /// The time of the first run.
@@ -187,7 +187,7 @@ impl Workspace {
     }
 
     /// Makes the latest time of the partitions so far that of all calls, and returns it.
-    pub fn fix_time(&mut self) -> Option<UnixMs> {
+    pub(crate) fn fix_time(&mut self) -> Option<UnixMs> {
         self.now = self.conditions.values().map(|conditions| conditions.now).max();
         self.now
     }
@@ -197,13 +197,13 @@ impl Workspace {
         self.items.contains_key(&(database, key.clone()))
     }
 
-    pub fn first_database(&self) -> DatabaseNo {
+    pub(crate) fn first_database(&self) -> DatabaseNo {
         let mut reader = BatchReader::new(&self.setup.commands);
         reader.next_command().ok().flatten().map(|command| command.options.database).unwrap_or_default()
     }
 
     /// Takes the reply to a FETCH of `keys`. `None` if it is malformed or passes a limit.
-    pub fn absorb_items(
+    pub(crate) fn absorb_items(
         &mut self,
         partition: PartitionId,
         database: DatabaseNo,
@@ -227,7 +227,7 @@ impl Workspace {
     }
 
     /// Takes values that were read from the local replica.
-    pub fn absorb_read_set(&mut self, partition: PartitionId, read_set: &ReadSet) {
+    pub(crate) fn absorb_read_set(&mut self, partition: PartitionId, read_set: &ReadSet) {
         self.conditions.insert(partition, read_set.conditions);
         for (key, exported) in read_set.items() {
             self.items.insert((read_set.database, key.clone()), exported.map_or(Item::Absent, Item::Exported));
@@ -235,12 +235,12 @@ impl Workspace {
     }
 
     /// The program whose dry run answers the last run's [calls](Needs::calls) in a partition.
-    pub fn preview(&self, partition: PartitionId) -> &[u8] {
+    pub(crate) fn preview(&self, partition: PartitionId) -> &[u8] {
         self.run.previews.get(&partition).map_or(&[], |preview| preview)
     }
 
     /// Takes the reply to a DRYRUN.
-    pub fn absorb_replies(&mut self, calls: &[u64], reply: &Bytes) -> Option<()> {
+    pub(crate) fn absorb_replies(&mut self, calls: &[u64], reply: &Bytes) -> Option<()> {
         let mut elements = scan::elements(reply).ok()?;
         for call in calls {
             self.replies.insert(*call, reply.slice_ref(string_of(elements.next()?.ok()?)?));
@@ -249,7 +249,7 @@ impl Workspace {
         (self.bytes <= self.setup.bytes_max).then_some(())
     }
 
-    pub fn take_programs(&mut self) -> BTreeMap<PartitionId, Bytes> {
+    pub(crate) fn take_programs(&mut self) -> BTreeMap<PartitionId, Bytes> {
         std::mem::take(&mut self.run.programs)
             .into_iter()
             .map(|(partition, program)| (partition, program.freeze()))
@@ -350,7 +350,7 @@ impl Workspace {
     }
 
     /// Asks for the value of a key, whatever its size.
-    pub fn need_whole(&mut self, name: Name) {
+    pub(crate) fn need_whole(&mut self, name: Name) {
         let bytes = match self.items.get(&name) {
             Some(Item::Absent | Item::Exported(_)) => return,
             Some(Item::Large { bytes, .. }) => *bytes,
@@ -490,7 +490,7 @@ impl Workspace {
     }
 
     /// The reply to a call if none of its keys exists.
-    pub fn rehearse(&self, context: &Context<'_>, Call { spec, options, args }: Call<'_>) -> Bytes {
+    pub(crate) fn rehearse(&self, context: &Context<'_>, Call { spec, options, args }: Call<'_>) -> Bytes {
         let Some(handler) = spec.handler.data() else { return Bytes::new() };
         let (mut empty, mut out) = (Keyspace::new(self.setup.hash_seed), ReplyBuffer::new(options.version));
         let base = Context::new(&mut empty, context.now);
@@ -519,14 +519,14 @@ impl Workspace {
     }
 
     /// Identifies a call that follows the calls of `history`. The hash is keyed, so clients cannot make collisions.
-    pub fn hash_call(&self, history: u64, Call { spec, options, args }: Call<'_>) -> u64 {
+    pub(crate) fn hash_call(&self, history: u64, Call { spec, options, args }: Call<'_>) -> u64 {
         let origin = self.origin(options.database).unwrap_or_default();
         let head = u64::from(spec.id) << 32 | u64::from(origin.0) << 16 | options.version as u64;
         args.iter().skip(1).fold(mix(history) ^ head, |hash, arg| mix(hash) ^ self.setup.hash_seed.hash(arg))
     }
 
     /// The reply of a dry run to the call with this hash. If there was none yet, asks for it.
-    pub fn call_remotely(&mut self, partition: PartitionId, call: Call<'_>, hash: u64) -> Option<Bytes> {
+    pub(crate) fn call_remotely(&mut self, partition: PartitionId, call: Call<'_>, hash: u64) -> Option<Bytes> {
         let reply = self.replies.get(&hash).cloned();
         if reply.is_none() {
             self.run.needs.calls.entry(partition).or_default().push(hash);

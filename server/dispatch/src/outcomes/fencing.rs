@@ -24,7 +24,7 @@ use tokio::sync::oneshot;
 const PAUSE: Duration = Duration::from_millis(10);
 
 /// The fences that this node has requested from leaders.
-pub struct Fencing {
+pub(crate) struct Fencing {
     /// The first request id of this process.
     first: u64,
     /// One for each partition.
@@ -55,7 +55,7 @@ impl Fencing {
 
 impl Outcomes {
     /// The first and last number of a fence that covers the traced sub-batch, and all that were lost before.
-    pub fn abandon(&self, trace: &OutcomeTracker) -> (u64, u64) {
+    pub(crate) fn abandon(&self, trace: &OutcomeTracker) -> (u64, u64) {
         let mut question = self.fencing.questions[trace.partition().id().index()].lock();
         question.last_lost = question.last_lost.max(trace.request_id.sequence());
         (self.fencing.first, question.last_lost)

@@ -5,8 +5,8 @@
 //! again, and the client sees neither an error nor a duplicate effect. A node without a replica asks the leader instead
 //! ([`outcome_query`](crate::outcomes::query)).
 
-pub mod fencing;
-pub mod query;
+pub(crate) mod fencing;
+pub(crate) mod query;
 
 use crate::batch::RoutedBatch;
 use fencing::Fencing;
@@ -56,12 +56,12 @@ impl Outcomes {
     }
 
     /// Like `trace`, for a sub-batch of the connection `client`.
-    pub fn trace_for(&self, partition: &Arc<Partition>, client: ClientId) -> Option<OutcomeTracker> {
+    pub(crate) fn trace_for(&self, partition: &Arc<Partition>, client: ClientId) -> Option<OutcomeTracker> {
         self.track(partition, client, Sharing::IfNeeded)
     }
 
     /// Like `trace_for`, for a blocking command. Rebalancing may remove the local replica while it waits.
-    pub fn trace_wait(&self, partition: &Arc<Partition>, client: ClientId) -> Option<OutcomeTracker> {
+    pub(crate) fn trace_wait(&self, partition: &Arc<Partition>, client: ClientId) -> Option<OutcomeTracker> {
         self.track(partition, client, Sharing::Always)
     }
 
@@ -128,7 +128,7 @@ impl Outcomes {
 
     /// Sleeps for at least `pause`. Thousands of blocked clients lose their leader at once, and their polls would take
     /// the CPU time that the election needs.
-    pub async fn pause_recovery(&self, pause: Duration) {
+    pub(crate) async fn pause_recovery(&self, pause: Duration) {
         (self.env.sleep)(pause.max(POLL_SPACING * Arc::strong_count(&self.recoveries) as u32)).await;
     }
 }

@@ -30,7 +30,7 @@ const FOLLOWERS_TIMEOUT: Duration = Duration::from_secs(1);
 impl Outcomes {
     /// Asks the leader for the final outcome of a shared request, which was sent at boot time `sent_ns`. Gives up a
     /// little after `until_ns`.
-    pub async fn query_outcome(&self, trace: &OutcomeTracker, sent_ns: u64, until_ns: u64) -> RecoveredOutcome {
+    pub(crate) async fn query_outcome(&self, trace: &OutcomeTracker, sent_ns: u64, until_ns: u64) -> RecoveredOutcome {
         let until_ns = until_ns.max((self.env.boot_ns)()) + EXTRA_WAIT_NS;
         while let Some(left_ns) = until_ns.checked_sub((self.env.boot_ns)()) {
             let answer = self.env.timeout(Duration::from_nanos(left_ns), self.send_outcome_query(trace)).await;
@@ -119,7 +119,7 @@ pub async fn serve(partition: &Partition, from: NodeNo, query: OutcomeQuery, ter
 }
 
 /// Answers from the local replica, if it has applied the request's fence.
-pub async fn serve_fenced(partition: &Partition, request_id: RequestId) -> SubBatchOutcome {
+pub(crate) async fn serve_fenced(partition: &Partition, request_id: RequestId) -> SubBatchOutcome {
     match partition.fenced_outcome(request_id).await {
         Some(recorded) => SubBatchOutcome::Applied(encode(recorded)),
         None => SubBatchOutcome::Refused(Refusal::NoReplica),

@@ -23,7 +23,7 @@ const SIZES_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl KeyPlacement {
     /// Learns and drops rules while this node is in charge of the key map, until it shuts down.
-    pub async fn learn_affinity(this: Weak<Self>) {
+    pub(crate) async fn learn_affinity(this: Weak<Self>) {
         let mut learner = None;
         while let Some(env) = this.upgrade().map(|this| this.router.env) {
             env.next_timer_tick(ROUND).await;

@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 impl KeyPlacement {
     /// Splits and merges partitions by their load while this node is in charge of the key map, until it shuts down.
-    pub async fn balance_load(this: Weak<Self>) {
+    pub(crate) async fn balance_load(this: Weak<Self>) {
         let mut balancer = Balancer::default();
         while let Some(env) = this.upgrade().map(|this| this.router.env) {
             env.next_timer_tick(ROUND).await;

@@ -175,7 +175,7 @@ impl<'a> Change<'a> {
 }
 
 #[derive(Default)]
-pub struct Migrator {
+pub(crate) struct Migrator {
     /// The scan positions that the last step has covered. The next one locks twice as many.
     width: Option<u64>,
     failures: u32,
@@ -186,7 +186,7 @@ pub struct Migrator {
 }
 
 impl Migrator {
-    pub fn lacks_memory(&self) -> bool {
+    pub(crate) fn lacks_memory(&self) -> bool {
         self.was_out_of_memory && self.failures >= STALLED_FAILURES
     }
 

@@ -4,11 +4,11 @@
 //! nodes, affinity rules --plan_layouts--> plan (metadata group) --Migrator--> key map (partitions) --> Routes
 //! ```
 
-pub mod affinity;
-pub mod learning;
-pub mod load;
-pub mod migration;
-pub mod mode;
+pub(crate) mod affinity;
+pub(crate) mod learning;
+pub(crate) mod load;
+pub(crate) mod migration;
+pub(crate) mod mode;
 
 use crate::batch::{Delivery, Failure};
 use crate::commit::Resolver;
@@ -177,7 +177,7 @@ impl KeyPlacement {
     }
 
     /// The metadata state, if this node is the one that decides on the key map.
-    pub fn state_if_in_charge(&self) -> Option<Arc<MetadataState>> {
+    pub(crate) fn state_if_in_charge(&self) -> Option<Arc<MetadataState>> {
         self.router
             .liveness
             .has_lease(self.router.partition(PartitionId(0)))
@@ -290,7 +290,7 @@ impl KeyPlacement {
         }
     }
 
-    pub fn reaches_all_hosts(&self, state: &MetadataState) -> bool {
+    pub(crate) fn reaches_all_hosts(&self, state: &MetadataState) -> bool {
         let topology = self.router.routes.topology();
         state.hosts().iter().all(|host| topology.node(host.no).is_some_and(|node| node.connected))
     }

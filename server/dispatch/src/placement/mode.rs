@@ -52,7 +52,7 @@ impl KeyPlacement {
         (self.router.routes.is_merged() || !self.keys_stay_spread()) && self.merge_or_split_keys(true).await.is_ok()
     }
 
-    pub fn keys_stay_spread(&self) -> bool {
+    pub(crate) fn keys_stay_spread(&self) -> bool {
         self.router.node.key_plan().stay_spread
             || self.router.node.settings().text(setting!("keys")).as_deref() == Some("spread")
     }
@@ -80,7 +80,7 @@ impl KeyPlacement {
     }
 
     /// Whether the keys should stay merged, or be ready for a merge.
-    pub fn wants_one_partition(&self, state: &MetadataState) -> bool {
+    pub(crate) fn wants_one_partition(&self, state: &MetadataState) -> bool {
         state.keys.stay_merged
             || !self.keys_stay_spread()
                 && (state.keys_stay_merged() || !state.keys.is_busy && !has_outgrown_one_partition(state))
@@ -235,7 +235,7 @@ impl KeyPlacement {
     }
 
     /// Whether every node holds a replica of every partition.
-    pub fn is_small(&self) -> bool {
+    pub(crate) fn is_small(&self) -> bool {
         self.router.routes.topology().nodes.len() <= self.router.node.settings().number(setting!("replicas")) as usize
     }
 

@@ -52,12 +52,12 @@ impl Router {
     }
 
     /// Whether there is memory for the writes of an encoded batch.
-    pub fn has_memory_for(&self, partition: &Partition, batch: &EncodedBatch) -> bool {
+    pub(crate) fn has_memory_for(&self, partition: &Partition, batch: &EncodedBatch) -> bool {
         self.memory.admit(partition) && self.memory.may_grow_all(growing_databases(&batch.bytes))
     }
 
     /// Asks the other nodes for scripts that the batch names and this node does not know.
-    pub async fn fetch_scripts(&self, batch: &EncodedBatch) {
+    pub(crate) async fn fetch_scripts(&self, batch: &EncodedBatch) {
         let scripts = &self.node.clients().scripts;
         let mut digests = Vec::new();
         let mut reader = BatchReader::new(&batch.bytes);

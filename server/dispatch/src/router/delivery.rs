@@ -137,7 +137,7 @@ impl Router {
 
     /// Waits for the outcome of an encoded batch that was sent, and sends it again while it is refused. Fails with
     /// [`Failure::KeysMoved`] if its keys are no longer in its partition.
-    pub async fn await_delivery(&self, routed: &RoutedBatch, sent: Submission, now: ClockReading) -> Delivery {
+    pub(crate) async fn await_delivery(&self, routed: &RoutedBatch, sent: Submission, now: ClockReading) -> Delivery {
         let mut search = LeaderSearch::new(&routed.partition, routed.port, now.boot_ns);
         (search.is_brief, search.is_read, search.is_keyed) =
             (routed.batch.is_brief, !routed.batch.writes, routed.batch.keyed);

@@ -21,7 +21,7 @@ impl EncodedBatch {
 
     /// Whether the local follower should sync with its leader first: to serve this batch by the read index, or because
     /// the leader's reply has to include the reads that were served here.
-    pub fn needs_sync(&self, partition: &Partition, now: ClockReading) -> bool {
+    pub(crate) fn needs_sync(&self, partition: &Partition, now: ClockReading) -> bool {
         let hints = &partition.read_hints;
         hints.is_wanted(now.boot_ns)
             && (hints.uses_read_index() && self.is_for_followers() || self.has_command(|spec| spec.reports_accesses))
@@ -39,7 +39,7 @@ impl Router {
     }
 
     /// For a node without a replica: a follower in its zone that may serve a batch, unless the leader is there, too.
-    pub fn follower_in_zone(&self, routed: &RoutedBatch, leader: NodeNo, now: ClockReading) -> Option<NodeNo> {
+    pub(crate) fn follower_in_zone(&self, routed: &RoutedBatch, leader: NodeNo, now: ClockReading) -> Option<NodeNo> {
         if routed.batch.writes || !self.node.settings().live().follower_reads() {
             return None;
         }

@@ -28,7 +28,7 @@ pub(crate) const POLL_TIMEOUT: Duration = Duration::from_millis(750);
 
 impl Router {
     /// Adopts the key map of a partition, if that is later. The first partition always has the latest.
-    pub fn refresh_key_map(&self, from: PartitionId) -> BoxFuture<'_, Result<Arc<KeyMap>, Failure>> {
+    pub(crate) fn refresh_key_map(&self, from: PartitionId) -> BoxFuture<'_, Result<Arc<KeyMap>, Failure>> {
         Box::pin(async move {
             self.key_map_of(from, self.routes.key_map_version()).await?;
             Ok(self.routes.sharded_map())
@@ -70,7 +70,7 @@ impl Router {
     }
 
     /// Whether a batch was encoded for an earlier partition map epoch, so that its keys have moved.
-    pub fn is_outdated(&self, partition: &Partition, scope: Scope) -> bool {
+    pub(crate) fn is_outdated(&self, partition: &Partition, scope: Scope) -> bool {
         let merged = self.routes.is_merged();
         match scope {
             Scope::Own => merged && !partition.is_first(),
@@ -81,7 +81,7 @@ impl Router {
     }
 
     /// Completes a merge or split that another task or node started and may have abandoned.
-    pub fn complete_merge_or_split(&self) -> BoxFuture<'_, ()> {
+    pub(crate) fn complete_merge_or_split(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
             let _alone = self.mode_lock.write().await;
             let plan = self.node.key_plan();

@@ -15,7 +15,7 @@ use std::sync::Arc;
 const SLICE_ITEMS: usize = 256;
 
 /// The arguments of a KEYS command.
-pub struct KeysScan {
+pub(crate) struct KeysScan {
     options: CommandOptions,
     pattern: Vec<u8>,
 }

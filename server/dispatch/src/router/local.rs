@@ -161,7 +161,7 @@ impl Router {
     /// Runs an encoded batch on the local replica: at once if it may answer locally, else through a log entry. Refuses
     /// what it cannot serve as a follower. Expensive work is offloaded to another thread, during which the partition
     /// appears locked. KEYS is the exception: it scans in slices.
-    pub fn run_here(
+    pub(crate) fn run_here(
         &self,
         partition: &Arc<Partition>,
         batch: &EncodedBatch,
@@ -242,7 +242,7 @@ impl Router {
     }
 
     /// [`Router::run_here`], which waits for offloaded work to end, for locks, and for the outcome.
-    pub async fn run_in_turn(
+    pub(crate) async fn run_in_turn(
         &self,
         partition: &Arc<Partition>,
         batch: &EncodedBatch,
@@ -256,7 +256,7 @@ impl Router {
     }
 
     /// Lets a batch that has met a lock wait in the local replica's lock queue, for a limited time, and runs it.
-    pub fn run_behind_locks<'a>(
+    pub(crate) fn run_behind_locks<'a>(
         &'a self,
         partition: &'a Arc<Partition>,
         batch: &EncodedBatch,

@@ -1,14 +1,14 @@
 //! Delivers sub-batches to the replicas that can run them, here or at another node.
 
-pub mod admission;
-pub mod delivery;
-pub mod follower_reads;
-pub mod key_map;
-pub mod keys_scan;
-pub mod local;
-pub mod planted;
-pub mod retry;
-pub mod steps;
+pub(crate) mod admission;
+pub(crate) mod delivery;
+pub(crate) mod follower_reads;
+pub(crate) mod key_map;
+pub(crate) mod keys_scan;
+pub(crate) mod local;
+pub(crate) mod planted;
+pub(crate) mod retry;
+pub(crate) mod steps;
 
 use crate::batch::Failure;
 use crate::clock::ClockReading;

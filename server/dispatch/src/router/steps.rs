@@ -31,7 +31,7 @@ impl Router {
     }
 
     /// A command that a partition executes wherever its keys are.
-    pub fn keyless_step(
+    pub(crate) fn keyless_step(
         &self,
         partition: PartitionId,
         spec: &CommandSpec,
@@ -45,7 +45,7 @@ impl Router {
 
     /// Sends idempotent steps at once, ahead of what this task sends next. The future repeats those whose outcome is
     /// unknown, and yields the replies of each that has succeeded.
-    pub fn insist(self: &Arc<Self>, steps: Vec<RoutedBatch>) -> BoxFuture<'static, Vec<Option<Replies>>> {
+    pub(crate) fn insist(self: &Arc<Self>, steps: Vec<RoutedBatch>) -> BoxFuture<'static, Vec<Option<Replies>>> {
         let (now, this) = (self.now(), Arc::clone(self));
         let sent: Vec<_> = steps.iter().map(|step| self.send(step, None, now)).collect();
         Box::pin(async move {
@@ -86,7 +86,7 @@ impl Router {
     /// Waits, without taking a lock, until partitions have leaders and have released their present locks on `keys`, or
     /// on any key. An attempt that needs whole partitions begins with this, so that it does not hold the healthy ones
     /// while it waits for another.
-    pub async fn until_free(&self, partitions: &[PartitionId], keys: Option<&[Bytes]>) -> Result<(), Failure> {
+    pub(crate) async fn until_free(&self, partitions: &[PartitionId], keys: Option<&[Bytes]>) -> Result<(), Failure> {
         if partitions.iter().any(|id| self.partition(*id).extent().is_in_transit()) {
             self.complete_merge_or_split().await;
         }

@@ -9,7 +9,7 @@
 //! While one transaction has locked all partitions, no other has a lock, so each has been applied everywhere or
 //! nowhere. Merged keys are in one partition and need no lock. A handle names its node, so any node can serve it.
 
-pub mod barrier;
+pub(crate) mod barrier;
 
 use crate::batch::Submission;
 use crate::commit::attempt::Attempt;
@@ -185,7 +185,7 @@ impl Snapshots {
     }
 
     /// Runs a step on the local replica. It is refused as locked while the snapshot reader is busy.
-    pub async fn serve_snapshot(
+    pub(crate) async fn serve_snapshot(
         &self,
         partition: PartitionId,
         id: TransactionId,

@@ -68,7 +68,7 @@ impl Waits {
 
 impl Waits {
     /// Answers the question for a partition that this node leads.
-    pub async fn count_here(&self, partition: &Partition, query: FollowerQuery) -> SubBatchOutcome {
+    pub(crate) async fn count_here(&self, partition: &Partition, query: FollowerQuery) -> SubBatchOutcome {
         let mut pause = POLL_PAUSES.0;
         let mut target = None;
         loop {

@@ -5,9 +5,9 @@
 //! is left. If the leader is lost, outcome recovery finds out whether the command was served
 //! ([`Outcomes::recover`]). Where it cannot, the answer is `-UNCERTAIN`: an element may have been taken.
 
-pub mod across;
+pub(crate) mod across;
 pub mod followers;
-pub mod remote;
+pub(crate) mod remote;
 
 use crate::batch::{Delivery, EncodedBatch, Failure, RoutedBatch};
 use crate::coordinator::Coordinator;
@@ -133,7 +133,7 @@ impl Waits {
 
     /// Tries a command at the leader of its partition, lets it wait there, and moves on to the next leader when that
     /// changes.
-    pub async fn run_waiting(&self, wait: &mut Wait) -> WaitResult {
+    pub(crate) async fn run_waiting(&self, wait: &mut Wait) -> WaitResult {
         let now = self.router.now();
         wait.wanted.came_at(now.wall());
         let search = LeaderSearch::new(&wait.partition, wait.port, now.boot_ns);
@@ -173,7 +173,7 @@ impl Waits {
 
     /// Some arguments stand for the state at the moment when the command came, as `$` does in XREAD. Asks the leader
     /// for their values, once, so that they stay the same at later leaders.
-    pub async fn resolve_arguments(&self, wait: &mut Wait) -> Result<(), Failure> {
+    pub(crate) async fn resolve_arguments(&self, wait: &mut Wait) -> Result<(), Failure> {
         let Some(query) = wait.wanted.question() else { return Ok(()) };
         let Ok(batch) = EncodedBatch::inspect(query, wait.partition.seed()) else { return Ok(()) };
         let routed = RoutedBatch { partition: Arc::clone(&wait.partition), batch, port: wait.port, whole: true };
@@ -234,7 +234,7 @@ impl Waits {
 
     /// Sends a request that may take long to another node. Dropping the returned [`RemoteWaitHandle`] before the
     /// outcome has arrived ends it there. `request` gets the number of the wait and its timeout.
-    pub fn begin_remote_wait(
+    pub(crate) fn begin_remote_wait(
         &self,
         leader: NodeNo,
         deadline_ns: Option<u64>,
@@ -254,7 +254,7 @@ impl Waits {
 }
 
 /// A wait at another node. Dropping this before the outcome has arrived ends the wait.
-pub struct RemoteWaitHandle {
+pub(crate) struct RemoteWaitHandle {
     routes: Arc<Routes>,
     leader: NodeNo,
     partition: PartitionId,

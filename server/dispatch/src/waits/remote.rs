@@ -16,7 +16,7 @@ use tokio::sync::Notify;
 
 /// Waits of other nodes' connections at this node, with the signal that ends each.
 #[derive(Default)]
-pub struct RemoteWaits {
+pub(crate) struct RemoteWaits {
     open: Mutex<HashMap<RemoteSession, Arc<Notify>>>,
 }
 
@@ -44,7 +44,7 @@ impl Drop for RemoteWait<'_> {
 impl Waits {
     /// Tries a blocking command for another node's connection, and lets it wait here. The wait is registered before
     /// anything is awaited, so that a request to end it, which comes later, finds it.
-    pub async fn serve_wait(
+    pub(crate) async fn serve_wait(
         &self,
         partition: &Arc<Partition>,
         who: RemoteSession,
@@ -82,7 +82,7 @@ impl Waits {
     }
 
     /// Answers WAIT for a connection of another node.
-    pub async fn serve_replicas(
+    pub(crate) async fn serve_replicas(
         &self,
         partition: &Partition,
         who: RemoteSession,
@@ -100,7 +100,7 @@ impl Waits {
     }
 
     /// Ends a wait of another node's connection.
-    pub fn end_remote_wait(&self, who: RemoteSession) {
+    pub(crate) fn end_remote_wait(&self, who: RemoteSession) {
         if let Some(end) = self.remote.open.lock().get(&who) {
             end.notify_one();
         }

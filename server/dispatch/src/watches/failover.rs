@@ -44,7 +44,7 @@ impl Drop for RemoteWatchGuard<'_> {
 impl Watches {
     /// Runs a transaction whose keys are watched on the local replica, which does not lead. `session` identifies the
     /// client. A refusal may be retried.
-    pub async fn exec_at_leader(
+    pub(crate) async fn exec_at_leader(
         &self,
         partition: &Arc<Partition>,
         batch: &EncodedBatch,

@@ -1,9 +1,9 @@
 //! WATCH at the leader of the keys, on this node or another, and the EXEC that follows it.
 
-pub mod exec;
-pub mod failover;
-pub mod remote;
-pub mod validation;
+pub(crate) mod exec;
+pub(crate) mod failover;
+pub(crate) mod remote;
+pub(crate) mod validation;
 
 use crate::batch::{Failure, RemoteSession};
 use crate::router::Router;
@@ -30,7 +30,7 @@ use std::time::Duration;
 
 /// Why keys cannot be watched on the local replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum WatchRefusal {
+pub(crate) enum WatchRefusal {
     /// The replica does not lead; it has this role.
     Role(Role),
     /// Offloaded work holds the partition.
@@ -42,9 +42,9 @@ pub enum WatchRefusal {
 }
 
 /// Pause between checks whether expired keys were removed, before they are watched.
-pub const EXPIRY_PAUSE: Duration = Duration::from_millis(5);
+pub(crate) const EXPIRY_PAUSE: Duration = Duration::from_millis(5);
 /// Number of pauses after which expired keys are watched as they are. Their removal may then make EXEC nil.
-pub const EXPIRY_PAUSES_MAX: u32 = 100;
+pub(crate) const EXPIRY_PAUSES_MAX: u32 = 100;
 
 /// Watches keys for the connections of this node and of others.
 pub struct Watches {
@@ -155,7 +155,7 @@ impl Watches {
 
     /// Watches `keys` of a database on the local replica, which must lead. `watched` is what the connection watches
     /// already. With `even_if_expired`, expired and locked keys are watched, too.
-    pub fn watch_here(
+    pub(crate) fn watch_here(
         &self,
         WatchCommand { partition, options, args }: WatchCommand<'_>,
         watched: &mut Option<WatchedKeys>,
@@ -195,7 +195,7 @@ impl Watches {
 
     /// Delays the reply to WATCH while a script's effects are not committed. The watch has missed those changes, and a
     /// follower may still serve the values from before them.
-    pub async fn settle_watch(&self, partition: &Partition, token: &WatchToken) {
+    pub(crate) async fn settle_watch(&self, partition: &Partition, token: &WatchToken) {
         const TIMEOUT: Duration = Duration::from_secs(3);
         let is_settled = partition.enter().is_some_and(|state| !state.has_uncommitted());
         if !is_settled && self.router.env.timeout(TIMEOUT, partition.until_speculation_ends()).await.is_none() {
@@ -205,7 +205,7 @@ impl Watches {
 
     /// Waits until `keys` of the local replica are not locked. Returns the new number of `pauses`: the limit if the
     /// wait took too long.
-    pub async fn until_unlocked(&self, partition: &Arc<Partition>, keys: Args<'_>, pauses: u32) -> u32 {
+    pub(crate) async fn until_unlocked(&self, partition: &Arc<Partition>, keys: Args<'_>, pauses: u32) -> u32 {
         let mut batch = BytesMut::new();
         encoded_batch::encode_words(&mut batch, &AGE, CommandOptions::default(), (0..keys.len()).map(|at| &keys[at]));
         let is_unlocked = partition.join_lock_queue(&batch.freeze(), None).await.turn().await;
@@ -214,7 +214,7 @@ impl Watches {
 
     /// Watches `keys` on the local replica although it does not lead. It may notice a change from just before, but
     /// misses none from now on.
-    pub fn watch_on_follower(
+    pub(crate) fn watch_on_follower(
         &self,
         WatchCommand { partition, options, args }: WatchCommand<'_>,
         mut watched: WatchedKeys,
@@ -231,7 +231,7 @@ impl Watches {
     }
 
     /// Ends the watches of the connection `session` at another node.
-    pub fn unwatch_there(&self, node: NodeNo, partition: PartitionId, session: u64) {
+    pub(crate) fn unwatch_there(&self, node: NodeNo, partition: PartitionId, session: u64) {
         let request = Forward::new(partition, ForwardKind::Unwatch { session }, Bytes::new(), 0);
         drop(self.router.routes.forward(node, request));
     }

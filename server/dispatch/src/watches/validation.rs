@@ -20,7 +20,7 @@ const DEPOSED_TIMEOUT: Duration = Duration::from_millis(150);
 impl Watches {
     /// Checks that the watched keys, which the transaction `id` has locked, are unchanged. Locking removes the expired
     /// ones, which counts as a change. The watches stay, for the next attempt.
-    pub async fn check_watches(&self, watches: &[Watch], id: TransactionId) -> Result<(), AbortReason> {
+    pub(crate) async fn check_watches(&self, watches: &[Watch], id: TransactionId) -> Result<(), AbortReason> {
         let checks = watches.iter().map(|watch| async move {
             let here = match &watch.location {
                 WatchLocation::Local(watched) => Some(watched),
@@ -55,7 +55,12 @@ impl Watches {
     }
 
     /// Checks a token of the local replica once that has applied the lock, and so every earlier change.
-    pub async fn check_watch(&self, partition: &Partition, token: &WatchToken, id: TransactionId) -> SubBatchOutcome {
+    pub(crate) async fn check_watch(
+        &self,
+        partition: &Partition,
+        token: &WatchToken,
+        id: TransactionId,
+    ) -> SubBatchOutcome {
         for _ in 0..POLLS_MAX {
             {
                 let state = partition.locked().await;

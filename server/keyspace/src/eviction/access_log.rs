@@ -55,7 +55,7 @@ pub struct Horizon {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use crate::Keyspace;
     use crate::{Deadline, EvictionGroup, EvictionPolicy, HashSeed};
     use proptest::prelude::*;
 

@@ -22,7 +22,8 @@ pub(super) fn bytes_without_ttl(items: &Items, draws: usize) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use crate::EvictionPolicy;
+    use crate::Keyspace;
     use crate::{Deadline, HashSeed};
 
     /// The unevictable share in percent, with so many items of so many bytes without a TTL and with one.

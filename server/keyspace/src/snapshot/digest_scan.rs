@@ -87,6 +87,7 @@ impl DigestScan {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Keyspace;
     use crate::collections::CollectionKind;
     use crate::collections::list::{End, ListMut};
     use crate::{Deadline, HashSeed};

@@ -14,5 +14,4 @@ pub(crate) mod prefetching;
 pub(crate) mod sizes;
 pub(crate) mod spare_areas;
 pub(crate) mod stored_item;
-pub(crate) mod survey;
 pub(crate) mod table;

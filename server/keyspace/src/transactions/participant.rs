@@ -185,6 +185,8 @@ impl Keyspace {
         self.all_mut().for_each(Region::rollback);
     }
 
+    /// The *panic mark* sums up the panics by which a keyspace may differ from those of other replicas. Replicas in
+    /// which the same commands have panicked get the same mark. The partition takes it over.
     #[inline]
     pub fn panic_mark(&self) -> u64 {
         self.panic_mark

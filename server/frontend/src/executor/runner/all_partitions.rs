@@ -289,10 +289,9 @@ impl Runner {
             (from, position) = (0, 0);
         }
         let port = port_of(caller, self.session.port);
-        let next = if id.0 < partitions {
-            cursor.at(id, initial, position)
-        } else {
-            self.last_cursor(port, cursor, id).await?
+        let next = match id.0 < partitions {
+            true => cursor.at(id, initial, position),
+            false => self.last_cursor(port, cursor, id).await?,
         };
         write_page(next, found, &keys, out);
         Ok(())
