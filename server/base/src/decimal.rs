@@ -6,6 +6,7 @@ const TEXT_BYTES_MAX: usize = 20;
 /// Reads a 64-bit integer in the one form that Redis accepts and prints (`string2ll`): no leading `+`, zeros or
 /// spaces, and no `-0`. So a text that parses is exactly what the number prints as, which is why such a value may be
 /// called an `int` (OBJECT ENCODING), and why collections may hold the number instead.
+#[inline]
 pub fn parse_i64(text: &[u8]) -> Option<i64> {
     if text.is_empty() || text.len() > TEXT_BYTES_MAX {
         return None;

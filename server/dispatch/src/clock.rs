@@ -28,15 +28,18 @@ impl ClockReading {
 
     /// The wall clock, for deadlines. [`ClockReading::pass`] does not advance it, so nothing expires early in a long
     /// batch.
+    #[inline]
     pub fn wall(&self) -> UnixMs {
         self.wall
     }
 
+    #[inline]
     pub fn boot_ms(&self) -> u64 {
         self.boot_ns / 1_000_000
     }
 
     /// Advances the recency clock after a command with this many arguments.
+    #[inline]
     pub fn pass(&mut self, arguments: usize) {
         self.tick += arguments as u64;
     }

@@ -1,4 +1,4 @@
-//! Splits a command with keys in several partitions, such as MGET, and merges the replies of its pieces.
+//! Splits a command with keys in several partitions, such as MGET, and merges the replies of its fragments.
 
 use crate::arguments::Commands;
 use crate::batch::{Delivery, Failure};
@@ -11,19 +11,19 @@ use larder_protocol::{Args, KeySpec, Slot};
 
 /// The part of a command for one partition.
 #[derive(Debug)]
-pub struct Piece {
+pub struct Fragment {
     pub partition: PartitionId,
     pub slot: Slot,
     /// Positions of its keys among all keys of the command.
     pub keys: Vec<usize>,
-    /// The piece as a command of its own.
+    /// The fragment as a command of its own.
     pub command: Commands,
 }
 
-/// The encoded reply to a piece, or why there is none.
-pub type PieceResult = Result<Bytes, Failure>;
+/// The encoded reply to a fragment, or why there is none.
+pub type FragmentResult = Result<Bytes, Failure>;
 
-impl From<Delivery> for PieceResult {
+impl From<Delivery> for FragmentResult {
     fn from(settled: Delivery) -> Self {
         match settled {
             Delivery::Applied(replies) => Ok(replies.bytes),
@@ -34,7 +34,7 @@ impl From<Delivery> for PieceResult {
 }
 
 /// Groups the keys, with the arguments that belong to each, by partition.
-pub fn pieces(map: &KeyMap, spec: &'static CommandSpec, args: Args<'_>) -> Result<Vec<Piece>, Rejection> {
+pub fn fragments(map: &KeyMap, spec: &'static CommandSpec, args: Args<'_>) -> Result<Vec<Fragment>, Rejection> {
     let step = match spec.keys {
         KeySpec::Range { step, .. } => usize::from(step),
         KeySpec::None
@@ -50,29 +50,29 @@ pub fn pieces(map: &KeyMap, spec: &'static CommandSpec, args: Args<'_>) -> Resul
         return Err(Rejection::Arity(spec.name));
     }
 
-    let mut pieces: Vec<Piece> = Vec::new();
+    let mut fragments: Vec<Fragment> = Vec::new();
     let mut place = vec![usize::MAX; usize::from(map.partition_count())];
     for (number, position) in key_positions(spec.keys, args).enumerate() {
         let Place { slot, partition } = map.place(&args[position]);
         let at = &mut place[partition.index()];
         if *at == usize::MAX {
-            *at = pieces.len();
+            *at = fragments.len();
             let mut command = Commands::default();
             command.push_argument(&args[0]);
-            pieces.push(Piece { partition, slot, keys: Vec::new(), command });
+            fragments.push(Fragment { partition, slot, keys: Vec::new(), command });
         }
-        let piece = &mut pieces[*at];
-        piece.keys.push(number);
-        (position..position + step).for_each(|position| piece.command.push_argument(&args[position]));
+        let fragment = &mut fragments[*at];
+        fragment.keys.push(number);
+        (position..position + step).for_each(|position| fragment.command.push_argument(&args[position]));
     }
-    for piece in &mut pieces {
-        after_keys(spec, args).iter().for_each(|argument| piece.command.push_argument(argument));
-        piece.command.end();
+    for fragment in &mut fragments {
+        after_keys(spec, args).iter().for_each(|argument| fragment.command.push_argument(argument));
+        fragment.command.end();
     }
-    Ok(pieces)
+    Ok(fragments)
 }
 
-/// The arguments after the keys, which every piece has: the path of JSON.MGET.
+/// The arguments after the keys, which every fragment has: the path of JSON.MGET.
 pub(crate) fn after_keys<'a>(spec: &CommandSpec, args: Args<'a>) -> Args<'a> {
     match spec.keys {
         KeySpec::Range { last: last @ ..-1, .. } => args.from(args.len().saturating_add_signed(isize::from(last) + 1)),

@@ -86,6 +86,7 @@ impl Region {
     }
 
     /// The hash of `key`: SipHash-1-3 under the seed. SCAN goes in the order of these hashes.
+    #[inline]
     pub fn hash(&self, key: &[u8]) -> u64 {
         self.items.heap.hash(key)
     }

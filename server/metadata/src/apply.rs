@@ -101,7 +101,7 @@ impl MetadataState {
             return Err(Refused::BadSetting(format!("partitions {}", settings.partitions)));
         }
         check_replicas(settings.replicas)?;
-        self.partitions = vec![PartitionRecord::new(); usize::from(settings.partitions)];
+        self.partitions = vec![PartitionRecord::first(); usize::from(settings.partitions)];
         self.cluster = Some(Cluster { id, settings });
         self.epoch += 1;
         Ok(Applied::Done)

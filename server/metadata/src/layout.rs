@@ -129,7 +129,7 @@ impl MetadataState {
             return Err(Refused::Outdated);
         }
         let count = plan.layout.partitions().fold(self.partitions.len(), |count, id| count.max(id.index() + 1));
-        self.partitions.resize(count, PartitionRecord::new());
+        self.partitions.resize(count, PartitionRecord::first());
         self.plan = Some(plan);
         self.epoch += 1;
         Ok(Applied::Done)

@@ -179,7 +179,8 @@ pub struct PartitionRecord {
 }
 
 impl PartitionRecord {
-    pub(super) fn new() -> Self {
+    /// The record of a partition that has not begun.
+    pub fn first() -> Self {
         Self {
             generation: 1,
             voters: Vec::new(),

@@ -112,6 +112,7 @@ pub struct Histogram(OnceLock<Box<[AtomicU64; BUCKETS]>>);
 
 impl Histogram {
     /// Adds `calls` calls that took `ns` nanoseconds each.
+    #[inline]
     pub fn add(&self, ns: u64, calls: u64) {
         let ns = ns.max(STEPS as u64);
         let doublings = ns.ilog2() as usize;

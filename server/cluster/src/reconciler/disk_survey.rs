@@ -242,7 +242,8 @@ mod tests {
         let voters = vec![ReplicaId { node: NodeNo(1), incarnation: Incarnation(1) }];
         let follows = |generation, applied, membership| {
             let membership = MembershipId { term: 1, index: membership };
-            let record = PartitionRecord { generation: 2, voters: voters.clone(), membership, ..Default::default() };
+            let record =
+                PartitionRecord { generation: 2, voters: voters.clone(), membership, ..PartitionRecord::first() };
             follows_moves(&Position { generation, applied: (1, 1, applied), ..Default::default() }, &record)
         };
         assert!(follows(2, 7, 7) && follows(2, 0, 1));

@@ -122,12 +122,12 @@ impl Workspace {
             return self.rehearse(context, call);
         }
         let shared = after_keys(call.spec, call.args);
-        let pieces = (1..call.args.len() - shared.len()).step_by(step).enumerate().map(|(number, at)| {
+        let fragments = (1..call.args.len() - shared.len()).step_by(step).enumerate().map(|(number, at)| {
             let own = call.args.between(at, at + step);
-            let piece = Commands::one([&[][..]].into_iter().chain(own.iter()).chain(shared.iter()));
-            PartitionReply { keys: vec![number], reply: self.call(context, Call { args: piece.get(0), ..call }) }
+            let fragment = Commands::one([&[][..]].into_iter().chain(own.iter()).chain(shared.iter()));
+            PartitionReply { keys: vec![number], reply: self.call(context, Call { args: fragment.get(0), ..call }) }
         });
-        merged(fanout, &pieces.collect::<Vec<_>>(), call)
+        merged(fanout, &fragments.collect::<Vec<_>>(), call)
     }
 
     /// CACHE.MGET.
@@ -207,10 +207,10 @@ impl Workspace {
     }
 }
 
-/// Merges the replies to the pieces of a call.
-pub fn merged(fanout: Fanout, pieces: &[PartitionReply], call: Call<'_>) -> Bytes {
+/// Merges the replies to the fragments of a call.
+pub fn merged(fanout: Fanout, fragments: &[PartitionReply], call: Call<'_>) -> Bytes {
     let mut out = ReplyBuffer::new(call.options.version);
-    if let Err(rejection) = merge(fanout, pieces, &mut out) {
+    if let Err(rejection) = merge(fanout, fragments, &mut out) {
         out.truncate(0);
         rejection.write(call.args, &mut out);
     }

@@ -1,12 +1,12 @@
-//! Gathered transactions: scripts, and commands whose values flow between partitions.
+//! Coordinator-run transactions: scripts, and commands whose values flow between partitions.
 //!
 //! The coordinator locks the keys, fetches their values, and runs the commands in a [`Workspace`]. If that run needed
 //! more, it gets that and starts again, so Lua never waits for the network. The writes of the last run are committed.
 
-use super::missing_inputs::Needs;
+use super::missing_inputs::MissingInputs;
 use super::validated_read::Read;
 use super::workspace::{Setup, Workspace};
-use super::{Coordinator, History, Request};
+use super::{AttemptHistory, Coordinator, Request};
 use crate::batch::{Failure, own_keys};
 use crate::commit::attempt::Attempt;
 use crate::commit::{AbortReason, STEP_BYTES};
@@ -87,7 +87,7 @@ impl Coordinator {
     pub(crate) async fn run_gathered(
         &self,
         request: Request<'_>,
-        history: &mut History,
+        history: &mut AttemptHistory,
     ) -> Result<(Replies, bool), AbortReason> {
         match self.gather(request, history).await {
             // A script runs all the same, since it may be one that frees memory.
@@ -99,7 +99,7 @@ impl Coordinator {
         }
     }
 
-    async fn gather(&self, request: Request<'_>, history: &mut History) -> Result<(Replies, bool), AbortReason> {
+    async fn gather(&self, request: Request<'_>, history: &mut AttemptHistory) -> Result<(Replies, bool), AbortReason> {
         if !std::mem::replace(&mut history.has_read, true) {
             declare(request, history);
             self.router.fetch_scripts(request.batch).await;
@@ -115,7 +115,7 @@ impl Coordinator {
         Box::pin(self.gather_locked(request, history)).await
     }
 
-    pub(crate) fn has_contended_key(&self, history: &History) -> bool {
+    pub(crate) fn has_contended_key(&self, history: &AttemptHistory) -> bool {
         let now_ns = self.router.now().boot_ns;
         history.keys.iter().take(16).any(|(_, key)| self.is_contended([key], now_ns))
     }
@@ -124,7 +124,7 @@ impl Coordinator {
     async fn gather_unlocked(
         &self,
         request: Request<'_>,
-        history: &mut History,
+        history: &mut AttemptHistory,
     ) -> Result<Option<Replies>, AbortReason> {
         for _ in 0..UNLOCKED_ROUNDS_MAX {
             if history.is_exclusive {
@@ -154,7 +154,11 @@ impl Coordinator {
         Ok(None)
     }
 
-    async fn gather_locked(&self, request: Request<'_>, history: &mut History) -> Result<(Replies, bool), AbortReason> {
+    async fn gather_locked(
+        &self,
+        request: Request<'_>,
+        history: &mut AttemptHistory,
+    ) -> Result<(Replies, bool), AbortReason> {
         let setup = self.setup(request, history);
         let (writes, partitions, grows) = (request.batch.writes, setup.partitions.clone(), history.grows(request));
         let first = history.keys.first().map(|(_, key)| history.map.partition_of(key));
@@ -163,7 +167,8 @@ impl Coordinator {
         let mode = if history.is_exclusive { LockMode::Exclusive } else { LockMode::Keys };
         let intent = Intent { commit_partition, waits, mode, writes };
         let (mut attempt, mut workspace) = (Attempt::begin(&self.resolver, intent), Workspace::new(setup));
-        let mut needs = Needs { keys: history.keys.clone(), whole: history.whole.clone(), ..Needs::default() };
+        let mut needs =
+            MissingInputs { keys: history.keys.clone(), whole: history.whole.clone(), ..MissingInputs::default() };
         let (growing, known_keys) = (grows.then(|| workspace.first_database()), history.keys.len());
         if history.is_exclusive {
             self.router.until_free(&partitions, None).await.map_err(AbortReason::Failed)?;
@@ -198,11 +203,10 @@ impl Coordinator {
                 (history.is_exclusive, history.prefetches) = (true, true);
                 return Err(AbortReason::Restart);
             }
-            match () {
-                () if needs.is_empty() => break,
-                () if needs.exclusive => return Err(AbortReason::Restart),
-                () if round == TRANSACTION_ROUNDS_MAX => return Err(TOO_LARGE),
-                () => {}
+            if needs.is_empty() {
+                break;
+            } else if needs.exclusive || round == TRANSACTION_ROUNDS_MAX {
+                return Err(if needs.exclusive { AbortReason::Restart } else { TOO_LARGE });
             }
         }
         let (mut programs, messages) = (workspace.take_programs(), workspace.messages());
@@ -231,7 +235,7 @@ impl Coordinator {
         keys * partitions.len() < PREFETCH_KEYS_MAX * count && bytes * partitions.len() < PREFETCH_BYTES_MAX * count
     }
 
-    pub fn setup(&self, request: Request<'_>, history: &History) -> Setup {
+    pub fn setup(&self, request: Request<'_>, history: &AttemptHistory) -> Setup {
         let all = &self.router.routes.partitions()[..history.map.partition_count().into()];
         let is_node_wide = request.port == PortKind::Cluster;
         let own = first_key(&request.batch.bytes);
@@ -265,7 +269,7 @@ impl Coordinator {
         &self,
         attempt: &mut Attempt<'_>,
         workspace: &mut Workspace,
-        needs: &Needs,
+        needs: &MissingInputs,
         grows: bool,
     ) -> Result<(), AbortReason> {
         let mut all = fetches(&workspace.setup.map, &needs.keys, &needs.whole)?;
@@ -312,8 +316,8 @@ impl Coordinator {
     async fn run_workspace(
         &self,
         mut workspace: Workspace,
-        history: &mut History,
-    ) -> Result<(Workspace, Needs), AbortReason> {
+        history: &mut AttemptHistory,
+    ) -> Result<(Workspace, MissingInputs), AbortReason> {
         let tick = self.router.now().tick;
         let mut needs = if history.is_offloaded { None } else { workspace.run(tick, false) };
         if needs.is_none() {
@@ -345,7 +349,7 @@ fn first_key(batch: &Bytes) -> Option<Bytes> {
 }
 
 /// Notes the keys that are known before the commands run.
-fn declare(request: Request<'_>, history: &mut History) {
+fn declare(request: Request<'_>, history: &mut AttemptHistory) {
     let batch = &request.batch.bytes;
     let mut reader = BatchReader::new(batch);
     while let Ok(Some(command)) = reader.next_command() {

@@ -1,11 +1,11 @@
-//! What a run of a gathered transaction has lacked, and must be fetched before the next.
+//! What a run of a coordinator-run transaction has lacked, and must be fetched before the next.
 
 use crate::watched_keys::Name;
 use larder_base::ids::PartitionId;
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Default)]
-pub(crate) struct Needs {
+pub(crate) struct MissingInputs {
     pub keys: BTreeSet<Name>,
     /// Keys whose values are needed even if they are large.
     pub whole: BTreeSet<Name>,
@@ -18,7 +18,7 @@ pub(crate) struct Needs {
     pub is_too_large: bool,
 }
 
-impl Needs {
+impl MissingInputs {
     pub fn is_empty(&self) -> bool {
         self.keys.is_empty() && self.whole.is_empty() && self.calls.is_empty() && !self.ends_run()
     }

@@ -38,7 +38,7 @@ use larder_engine::client::session::PortKind;
 use larder_engine::exec::encoded_batch;
 use larder_keyspace::HashSeed;
 use larder_keyspace::key_map::KeyMap;
-use partitioned::Split;
+use partitioned::Partitioned;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -75,7 +75,7 @@ impl<'a> Request<'a> {
 }
 
 /// What the attempts of a transaction have learned.
-pub struct History {
+pub struct AttemptHistory {
     /// The key map of the current attempt.
     map: Arc<KeyMap>,
     conflicts: u32,
@@ -97,7 +97,7 @@ pub struct History {
     whole: BTreeSet<Name>,
 }
 
-impl History {
+impl AttemptHistory {
     fn new(map: Arc<KeyMap>) -> Self {
         Self {
             map,
@@ -177,13 +177,13 @@ impl Coordinator {
             if request.needs_several_slots && request.watches.len() <= 1 && self.choose_single_partition().await {
                 self.router.fetch_scripts(request.batch).await;
             }
-            let mut history = History::new(self.router.routes.key_map());
-            let mut split = Split::of(&history.map, request);
+            let mut history = AttemptHistory::new(self.router.routes.key_map());
+            let mut split = Partitioned::of(&history.map, request);
             let (begun_ns, mut give_up_ns, mut is_retried) = (self.router.now().boot_ns, None, false);
             loop {
                 if !self.router.routes.is_current(&history.map) {
                     history.map = self.router.routes.key_map();
-                    split = Split::of(&history.map, request);
+                    split = Partitioned::of(&history.map, request);
                 }
                 if let Some(delivery) = self.deliver_to_one(request, &history.map, split.as_ref()).await {
                     return delivery;
@@ -192,7 +192,7 @@ impl Coordinator {
                     return Delivery::Dirty;
                 }
                 let result = match &split {
-                    Some(split) => self.run_split(split, request, &mut history).await,
+                    Some(split) => self.run_partitioned(split, request, &mut history).await,
                     None => Box::pin(self.run_gathered(request, &mut history)).await,
                 };
                 let reason = match result {
@@ -238,7 +238,12 @@ impl Coordinator {
     }
 
     /// Delivers the commands as one sub-batch, if one partition has all their keys.
-    async fn deliver_to_one(&self, request: Request<'_>, map: &KeyMap, split: Option<&Split>) -> Option<Delivery> {
+    async fn deliver_to_one(
+        &self,
+        request: Request<'_>,
+        map: &KeyMap,
+        split: Option<&Partitioned>,
+    ) -> Option<Delivery> {
         let id = match map.is_single {
             true => PartitionId(0),
             false => split.filter(|_| request.watches.is_empty())?.only_partition()?,
@@ -261,8 +266,8 @@ impl Coordinator {
     async fn recover_from(
         &self,
         reason: AbortReason,
-        split: Option<&Split>,
-        history: &mut History,
+        split: Option<&Partitioned>,
+        history: &mut AttemptHistory,
     ) -> Result<(), Failure> {
         let (AbortReason::Conflict(id) | AbortReason::HeldUp(id)) = reason else { return Ok(()) };
         let keys: Vec<Bytes> = match split {
@@ -279,7 +284,7 @@ impl Coordinator {
             let until_ns = self.router.now().boot_ns + CONTENDED_NS;
             self.marks(&keys).for_each(|mark| mark.store(until_ns, Relaxed));
             history.conflicts += 1;
-            // A split transaction first tries to commit where the contended key is, which then needs no lock.
+            // A partitioned transaction first tries to commit where the contended key is, which then needs no lock.
             history.is_ordered |= split.is_none() || history.conflicts > 1;
             history.is_exclusive |= history.conflicts > gather::CONFLICTS_MAX;
             if history.is_ordered {

@@ -1,12 +1,12 @@
-//! Optimistic attempts: a gathered transaction reads the keys of its commit partition from the local replica, and
-//! locks only the others. That saves a sub-batch, if the COMMIT finds the [`ReadSet`] unchanged.
+//! Optimistic attempts: a coordinator-run transaction reads the keys of its commit partition from the local replica,
+//! and locks only the others. That saves a sub-batch, if the COMMIT finds the [`ReadSet`] unchanged.
 //!
 //! Until then the values may be stale, so the commands get one short run. If that lacks anything, or the COMMIT fails,
 //! the transaction begins again with locks, and so do the next ones of its kind.
 
-use super::missing_inputs::Needs;
+use super::missing_inputs::MissingInputs;
 use super::workspace::Workspace;
-use super::{Coordinator, History, Request};
+use super::{AttemptHistory, Coordinator, Request};
 use crate::commit::AbortReason;
 use crate::commit::attempt::Attempt;
 use larder_base::ids::PartitionId;
@@ -53,7 +53,7 @@ impl Coordinator {
     pub(crate) async fn try_optimistic(
         &self,
         request: Request<'_>,
-        history: &History,
+        history: &AttemptHistory,
     ) -> Option<Result<Replies, AbortReason>> {
         if history.is_exclusive || !(2..=KEYS_MAX).contains(&history.keys.len()) || self.has_contended_key(history) {
             return None;
@@ -74,7 +74,7 @@ impl Coordinator {
     }
 
     /// Reads the keys of one of several partitions. A leader is preferred, since a follower applies writes later.
-    fn read_locally(&self, history: &History) -> Option<(PartitionId, ReadSet)> {
+    fn read_locally(&self, history: &AttemptHistory) -> Option<(PartitionId, ReadSet)> {
         let (database, _) = history.keys.first().filter(|(first, _)| history.keys.iter().all(|(it, _)| it == first))?;
         let located = || history.keys.iter().map(|(_, key)| (history.map.partition_of(key), key));
         let now = self.router.now();
@@ -100,7 +100,7 @@ impl Coordinator {
     async fn run_optimistic(
         &self,
         request: Request<'_>,
-        history: &History,
+        history: &AttemptHistory,
         commit_partition: PartitionId,
         read_set: ReadSet,
     ) -> Result<Replies, AbortReason> {
@@ -108,7 +108,8 @@ impl Coordinator {
         let (mut attempt, mut workspace) =
             (Attempt::begin(&self.resolver, intent), Workspace::new(self.setup(request, history)));
         let others = history.keys.iter().filter(|(_, key)| !read_set.keys.contains(key));
-        let (needs, grows) = (Needs { keys: others.cloned().collect(), ..Needs::default() }, history.grows(request));
+        let (needs, grows) =
+            (MissingInputs { keys: others.cloned().collect(), ..MissingInputs::default() }, history.grows(request));
         attempt.deadline = read_set.deadline;
         self.supply(&mut attempt, &mut workspace, &needs, grows).await?;
         workspace.absorb_read_set(commit_partition, &read_set);

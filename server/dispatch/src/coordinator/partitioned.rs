@@ -1,16 +1,16 @@
-//! Split transactions: those whose commands divide by partition, so that no value has to travel.
+//! Partitioned transactions: those whose commands divide by partition, so that no value has to travel.
 //!
 //! Each participant prepares its commands and answers them from a dry run. The commit partition runs its own at the
 //! commit, without locks, so a hot key there delays no other client.
 
 use super::decompose::{self, KeyList};
 use super::validated_read::Read;
-use super::{Coordinator, History, Request};
+use super::{AttemptHistory, Coordinator, Request};
 use crate::batch::Failure;
 use crate::commit::AbortReason;
 use crate::commit::attempt::Attempt;
 use crate::fragment_replies::{PartitionReply, merge};
-use crate::fragments::pieces;
+use crate::fragments::fragments;
 use crate::key_positions;
 use crate::replies::reply_at;
 use bytes::{Bytes, BytesMut};
@@ -48,15 +48,15 @@ type Position = (PartitionId, usize);
 /// Where the reply to a command comes from.
 enum Source {
     One(Position),
-    /// Each piece has the positions of its keys among those of the command.
-    Pieces(Fanout, Vec<(Position, Vec<usize>)>),
+    /// Each fragment has the positions of its keys among those of the command.
+    Fragments(Fanout, Vec<(Position, Vec<usize>)>),
     /// An XREAD for each stream.
     Streams(Vec<Position>),
     Message(usize),
 }
 
 #[derive(Default)]
-pub(crate) struct Split {
+pub(crate) struct Partitioned {
     parts: BTreeMap<PartitionId, Part>,
     sources: Vec<(Source, ProtocolVersion)>,
     /// The commands that publish. They run at the commit.
@@ -106,7 +106,7 @@ impl Part {
     }
 }
 
-impl Split {
+impl Partitioned {
     /// Divides the commands by partition. `None` if one of them needs values of several, or has unknown keys.
     pub fn of(map: &KeyMap, request: Request<'_>) -> Option<Self> {
         let (mut split, batch) = (Self::default(), &request.batch.bytes);
@@ -142,10 +142,12 @@ impl Split {
         Some(match spec.handler {
             _ if partitions.iter().all(|other| *other == first) => Source::One(push(first, args)),
             Handler::ReadFanout(_, fanout) | Handler::WriteFanout(_, fanout) => {
-                let pieces = pieces(map, spec, args).ok()?.into_iter();
-                Source::Pieces(
+                let fragments = fragments(map, spec, args).ok()?.into_iter();
+                Source::Fragments(
                     fanout,
-                    pieces.map(|piece| (push(piece.partition, piece.command.get(0)), piece.keys)).collect(),
+                    fragments
+                        .map(|fragment| (push(fragment.partition, fragment.command.get(0)), fragment.keys))
+                        .collect(),
                 )
             }
             Handler::Read(_) if spec.keys == KeySpec::Streams => {
@@ -178,11 +180,11 @@ impl Split {
                 Source::Streams(all) => {
                     decompose::join_streams(&all.iter().map(reply).collect::<Option<Vec<_>>>()?, &mut out)
                 }
-                Source::Pieces(fanout, pieces) => {
-                    let piece = |(position, keys): &(_, Vec<_>)| {
+                Source::Fragments(fanout, fragments) => {
+                    let fragment = |(position, keys): &(_, Vec<_>)| {
                         Some(PartitionReply { keys: keys.clone(), reply: reply(position)? })
                     };
-                    merge(*fanout, &pieces.iter().map(piece).collect::<Option<Vec<_>>>()?, &mut out).ok()?;
+                    merge(*fanout, &fragments.iter().map(fragment).collect::<Option<Vec<_>>>()?, &mut out).ok()?;
                 }
             }
             all.ends.push(out.len().try_into().ok()?);
@@ -193,11 +195,11 @@ impl Split {
 
 impl Coordinator {
     /// Makes one attempt. Also returns whether it has taken locks.
-    pub(crate) async fn run_split(
+    pub(crate) async fn run_partitioned(
         &self,
-        split: &Split,
+        split: &Partitioned,
         request: Request<'_>,
-        history: &mut History,
+        history: &mut AttemptHistory,
     ) -> Result<(Replies, bool), AbortReason> {
         if !request.batch.writes && request.watches.is_empty() && !std::mem::replace(&mut history.has_read, true) {
             let reads = split.parts.iter().map(|(partition, part)| Read {
@@ -250,7 +252,7 @@ impl Coordinator {
 
     /// The partition of a contended key, else the one with most keys, preferably led here. If locks are taken in
     /// order, it is the last.
-    fn choose_commit_partition(&self, split: &Split, history: &mut History) -> PartitionId {
+    fn choose_commit_partition(&self, split: &Partitioned, history: &mut AttemptHistory) -> PartitionId {
         let now_ns = self.router.now().boot_ns;
         let is_contended = |part: &Part| self.is_contended(&part.keys, now_ns);
         history.is_ordered |= split.parts.values().filter(|part| is_contended(part)).count() > 1;

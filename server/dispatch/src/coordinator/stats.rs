@@ -1,6 +1,6 @@
 //! Counts the transactions that a coordinator has completed.
 
-use super::{Coordinator, History, Request};
+use super::{AttemptHistory, Coordinator, Request};
 use crate::key_positions;
 use crate::watched_keys::Name;
 use larder_engine::exec::encoded_batch::BatchReader;
@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering::Relaxed;
 const KEYS_MAX: usize = 64;
 
 impl Coordinator {
-    pub(crate) fn count_commit(&self, request: Request<'_>, history: &History, is_retried: bool, begun_ns: u64) {
+    pub(crate) fn count_commit(&self, request: Request<'_>, history: &AttemptHistory, is_retried: bool, begun_ns: u64) {
         let (stats, now_ns) = (&self.router.stats, self.router.now().boot_ns);
         let elapsed_ns = now_ns.saturating_sub(begun_ns);
         stats.transactions_committed.fetch_add(1, Relaxed);
@@ -23,7 +23,7 @@ impl Coordinator {
     }
 
     /// The command with its first key and one of another partition, which a script need not have declared.
-    fn example(&self, request: Request<'_>, history: &History) -> Example {
+    fn example(&self, request: Request<'_>, history: &AttemptHistory) -> Example {
         let mut chosen: Vec<Name> = Vec::new();
         let mut offer = |name: Name| match &chosen[..] {
             [] => chosen.push(name),

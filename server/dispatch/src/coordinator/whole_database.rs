@@ -1,4 +1,4 @@
-//! Commands on a whole database in a gathered transaction. They need locks of whole partitions.
+//! Commands on a whole database in a coordinator-run transaction. They need locks of whole partitions.
 
 use super::decompose::merged;
 use super::workspace::{Call, Workspace, error};
@@ -92,9 +92,9 @@ impl Workspace {
         }
         let replies: Vec<_> =
             partitions.into_iter().map(|partition| self.read_partition(partition, call, salt)).collect();
-        let pieces = replies.into_iter().map(|reply| Some(PartitionReply { keys: Vec::new(), reply: reply? }));
-        match pieces.collect::<Option<Vec<_>>>() {
-            Some(pieces) => merged(fanout, &pieces, call),
+        let fragments = replies.into_iter().map(|reply| Some(PartitionReply { keys: Vec::new(), reply: reply? }));
+        match fragments.collect::<Option<Vec<_>>>() {
+            Some(fragments) => merged(fanout, &fragments, call),
             None => self.rehearse(context, call),
         }
     }

@@ -1,10 +1,10 @@
-//! The workspace in which a coordinator runs the commands of a gathered transaction.
+//! The workspace in which a coordinator runs the commands of a coordinator-run transaction.
 //!
 //! Small values are copies in a scratch keyspace. A large one stays in its partition, and a call on it is answered by a
 //! dry run there. Each write becomes a step of its partition's program. Where a value or a reply is not known yet, the
 //! run goes on with a guess, so that one round can fetch all that it lacks; only a run that lacks nothing counts.
 
-use super::missing_inputs::Needs;
+use super::missing_inputs::MissingInputs;
 use super::scratch::ScratchPool;
 use super::whole_database::ScanPage;
 use crate::key_positions;
@@ -108,7 +108,7 @@ impl Call<'_> {
 /// The state of one run.
 #[derive(Default)]
 pub struct Run {
-    pub needs: Needs,
+    pub needs: MissingInputs,
     /// The databases whose keys now come from another one, after SWAPDB, or from none, after a flush.
     pub origins: BTreeMap<DatabaseNo, Option<DatabaseNo>>,
     /// Whether all other databases were flushed.
@@ -234,7 +234,7 @@ impl Workspace {
         }
     }
 
-    /// The program whose dry run answers the last run's [calls](Needs::calls) in a partition.
+    /// The program whose dry run answers the last run's [calls](MissingInputs::calls) in a partition.
     pub(crate) fn preview(&self, partition: PartitionId) -> &[u8] {
         self.run.previews.get(&partition).map_or(&[], |preview| preview)
     }
@@ -271,7 +271,7 @@ impl Workspace {
 
     /// Runs the commands from the start, and returns what they have lacked. `None` if they take too long for this
     /// thread.
-    pub fn run(&mut self, tick: Tick, is_offloaded: bool) -> Option<Needs> {
+    pub fn run(&mut self, tick: Tick, is_offloaded: bool) -> Option<MissingInputs> {
         let tick = *self.tick.get_or_insert(tick);
         (self.run, self.runs) = (Run { is_offloaded, ..Run::default() }, self.runs + 1);
         // SCAN needs a region for each partition.

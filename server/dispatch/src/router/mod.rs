@@ -13,7 +13,7 @@ pub(crate) mod steps;
 use crate::batch::Failure;
 use crate::clock::ClockReading;
 use crate::fragment_replies::{PartitionReply, merge};
-use crate::fragments::{Piece, PieceResult};
+use crate::fragments::{Fragment, FragmentResult};
 use crate::liveness::Liveness;
 use crate::memory_gate::MemoryGate;
 use crate::outcomes::Outcomes;
@@ -65,6 +65,7 @@ impl Router {
         ClockReading::read(&self.env)
     }
 
+    #[inline]
     pub fn partition(&self, id: PartitionId) -> &Arc<Partition> {
         self.routes.partitions().by_id(id)
     }
@@ -122,6 +123,7 @@ impl Router {
     }
 
     /// A seed for a sequence of random numbers, different for every caller.
+    #[inline]
     pub fn next_seed(&self) -> u64 {
         random::finalize(self.seeds.fetch_add(random::GAMMA, Ordering::Relaxed))
     }
@@ -139,17 +141,17 @@ impl Router {
         self.routes.metadata().is_some_and(|metadata| metadata.state().tolerates_loss())
     }
 
-    /// Merges the replies to the pieces.
+    /// Merges the replies to the fragments.
     ///
-    /// If some pieces failed, a read is answered with the first failure, and so is a write that certainly did nothing
-    /// anywhere. A write that may have been applied in part must not look as if it had not been: its error names the
-    /// partitions in doubt.
+    /// If some fragments failed, a read is answered with the first failure, and so is a write that certainly did
+    /// nothing anywhere. A write that may have been applied in part must not look as if it had not been: its error
+    /// names the partitions in doubt.
     pub async fn merge(
         &self,
         fanout: Fanout,
         writes: bool,
-        pieces: Vec<Piece>,
-        results: Vec<PieceResult>,
+        fragments: Vec<Fragment>,
+        results: Vec<FragmentResult>,
         out: &mut ReplyBuffer,
     ) -> Result<(), Rejection> {
         let failed: Vec<(usize, Failure)> =
@@ -157,13 +159,16 @@ impl Router {
         if let Some((at, failure)) = failed.first() {
             let certain = failed.iter().all(|(_, failure)| *failure != Failure::Uncertain);
             if !writes || (certain && failed.len() == results.len()) {
-                return Err(self.rejection(*failure, pieces[*at].slot));
+                return Err(self.rejection(*failure, fragments[*at].slot));
             }
-            return Err(Rejection::UncertainIn(failed.iter().map(|(at, _)| pieces[*at].partition.0).collect()));
+            return Err(Rejection::UncertainIn(failed.iter().map(|(at, _)| fragments[*at].partition.0).collect()));
         }
         let replies = results.into_iter().flatten();
-        let parts: Vec<PartitionReply> =
-            pieces.into_iter().zip(replies).map(|(piece, reply)| PartitionReply { keys: piece.keys, reply }).collect();
+        let parts: Vec<PartitionReply> = fragments
+            .into_iter()
+            .zip(replies)
+            .map(|(fragment, reply)| PartitionReply { keys: fragment.keys, reply })
+            .collect();
         let bytes = parts.iter().map(|part| part.reply.len()).sum();
         self.write_off_core(bytes, out, move |out| merge(fanout, &parts, out)).await
     }

@@ -91,6 +91,7 @@ impl CommandLogs {
     }
 
     /// Size thresholds for large requests and large replies.
+    #[inline]
     pub fn large_from(&self) -> [usize; 2] {
         self.large_from.each_ref().map(|bytes| bytes.load(Relaxed))
     }

@@ -78,6 +78,7 @@ pub(super) fn of(spec: &CommandSpec, args: Args<'_>, reply: &[u8]) -> u64 {
 }
 
 impl Rule {
+    #[inline]
     fn count(self, args: Args<'_>, reply: &[u8]) -> usize {
         let is_something = || !is_null(reply) && number(reply) != Some(0);
         match self {

@@ -215,12 +215,12 @@ pub(super) fn check(
 
 #[inline]
 fn slots(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Rejection> {
-    let placed = place_together(state, candidate);
-    if matches!(placed, Err(Rejection::CrossSlot)) && state.may_distribute() {
-        place_anywhere(state, candidate);
-        return Ok(());
+    match place_together(state, candidate) {
+        Ok(()) => {}
+        Err(Rejection::CrossSlot) if state.may_distribute() => place_anywhere(state, candidate),
+        Err(rejection) => return Err(rejection),
     }
-    placed
+    Ok(())
 }
 
 /// Finds the keys of a command. Fails if it cannot use them together without the coordinator.

@@ -4,7 +4,7 @@ use super::gates::{Candidate, Keys};
 use super::runner::Runner;
 use bytes::Bytes;
 use larder_dispatch::Dispatcher;
-use larder_dispatch::fragments::pieces;
+use larder_dispatch::fragments::fragments;
 use larder_dispatch::rejection::Rejection;
 use larder_dispatch::watched_keys::Watch;
 use larder_dispatch::watches::WatchCommand;
@@ -57,11 +57,11 @@ impl ConnectionWatches {
             runner.read_clocks();
             runner.cached.map = runner.dispatcher.routes.key_map();
         }
-        for piece in pieces(&runner.cached.map, candidate.entry.spec, candidate.args)? {
+        for fragment in fragments(&runner.cached.map, candidate.entry.spec, candidate.args)? {
             self.watch_in_partition(
                 runner,
-                Place { slot: piece.slot, partition: piece.partition },
-                piece.command.get(0),
+                Place { slot: fragment.slot, partition: fragment.partition },
+                fragment.command.get(0),
             )
             .await?;
         }

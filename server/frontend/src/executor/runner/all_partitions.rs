@@ -10,7 +10,7 @@ use larder_commands::generic::scan::SCAN;
 use larder_commands::generic::scan_cursor::ScanCursor;
 use larder_dispatch::arguments::Commands;
 use larder_dispatch::batch::Failure;
-use larder_dispatch::fragments::Piece;
+use larder_dispatch::fragments::Fragment;
 use larder_dispatch::rejection::Rejection;
 use larder_dispatch::scan_step::{parse_step, scan_count, scan_step};
 use larder_engine::client::session::PortKind;
@@ -98,16 +98,17 @@ impl Runner {
         match entry.spec.handler {
             Handler::ReadAll(run, Fanout::Any) => self.any(entry, run, args, out).await,
             Handler::ReadAll(run, fanout) | Handler::WriteAll(run, fanout) => {
-                let pieces: Vec<Piece> = self.scope(entry).into_iter().map(|id| self.piece(id, args)).collect();
+                let fragments: Vec<Fragment> =
+                    self.scope(entry).into_iter().map(|id| self.fragment(id, args)).collect();
                 if entry.is_write() {
-                    pieces.iter().for_each(|piece| self.written.mark(piece.partition));
+                    fragments.iter().for_each(|fragment| self.written.mark(fragment.partition));
                 }
-                let results = self.run_pieces(entry, run, &pieces).await;
+                let results = self.run_fragments(entry, run, &fragments).await;
                 if !entry.spec.once_everywhere && results.iter().any(|result| matches!(result, Err(Failure::KeysMoved)))
                 {
                     return Err(Rejection::KeysMoved);
                 }
-                self.dispatcher.router.merge(fanout, entry.is_write(), pieces, results, out).await
+                self.dispatcher.router.merge(fanout, entry.is_write(), fragments, results, out).await
             }
             Handler::Scan(_) if entry.spec.scans_cluster => self.scan_cluster(entry, args, out).await,
             Handler::Scan(_) => self.scan(entry, None, args, out).await,
@@ -131,9 +132,9 @@ impl Runner {
         in_scope.map(|partition| partition.id()).collect()
     }
 
-    fn piece(&self, partition: PartitionId, args: Args<'_>) -> Piece {
+    fn fragment(&self, partition: PartitionId, args: Args<'_>) -> Fragment {
         let slot = self.cached.map.first_slot(partition);
-        Piece { partition, slot, keys: Vec::new(), command: Commands::one(args.iter()) }
+        Fragment { partition, slot, keys: Vec::new(), command: Commands::one(args.iter()) }
     }
 
     /// RANDOMKEY: asks one partition after another until one has a key. The order is random, with larger partitions
@@ -146,9 +147,9 @@ impl Runner {
         out: &mut ReplyBuffer,
     ) -> Result<(), Rejection> {
         for id in self.weighted_order(entry) {
-            let pieces = [self.piece(id, args)];
-            let result = self.run_pieces(entry, run, &pieces).await.pop().unwrap_or(Ok(Bytes::new()));
-            let reply = result.map_err(|failure| self.dispatcher.router.rejection(failure, pieces[0].slot))?;
+            let fragments = [self.fragment(id, args)];
+            let result = self.run_fragments(entry, run, &fragments).await.pop().unwrap_or(Ok(Bytes::new()));
+            let reply = result.map_err(|failure| self.dispatcher.router.rejection(failure, fragments[0].slot))?;
             if !is_null(&reply) {
                 out.raw(&reply);
                 return Ok(());
@@ -256,10 +257,10 @@ impl Runner {
             if scope.contains(&holder) && only.is_none_or(|only| only == id) {
                 let left = (found > 0).then(|| count.saturating_sub(found).max(1));
                 let command = scan_step(args, among(id) | position, left);
-                let piece = Piece { command, ..self.piece(holder, Args::new(&[], &[])) };
-                let result = self.run_pieces(entry, run, std::slice::from_ref(&piece)).await.pop();
+                let fragment = Fragment { command, ..self.fragment(holder, Args::new(&[], &[])) };
+                let result = self.run_fragments(entry, run, std::slice::from_ref(&fragment)).await.pop();
                 let reply = result.unwrap_or(Ok(Bytes::new()));
-                let reply = reply.map_err(|failure| self.dispatcher.router.rejection(failure, piece.slot))?;
+                let reply = reply.map_err(|failure| self.dispatcher.router.rejection(failure, fragment.slot))?;
                 if reply.first() == Some(&b'-') {
                     out.raw(&reply);
                     return Ok(());

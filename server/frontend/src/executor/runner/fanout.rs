@@ -1,4 +1,4 @@
-//! Fan-out of commands with keys in several partitions: each partition's piece runs separately, then the replies are
+//! Fan-out of commands with keys in several partitions: each partition's fragment runs separately, then the replies are
 //! merged.
 
 use super::Runner;
@@ -8,7 +8,7 @@ use crate::executor::gates::Candidate;
 use bytes::{Bytes, BytesMut};
 use larder_base::ids::PartitionId;
 use larder_dispatch::batch::{EncodedBatch, RoutedBatch};
-use larder_dispatch::fragments::{Piece, PieceResult, pieces};
+use larder_dispatch::fragments::{Fragment, FragmentResult, fragments};
 use larder_dispatch::local_check::{ClientCommand, check_local};
 use larder_dispatch::rejection::Rejection;
 use larder_engine::client::session::PortKind;
@@ -26,7 +26,7 @@ use larder_replication::partition::{Partition, PartitionGuard, Role};
 use smallvec::SmallVec;
 use std::sync::Arc;
 
-/// Why a piece cannot run at once.
+/// Why a fragment cannot run at once.
 enum DeferReason {
     /// It takes long, or has a long reply.
     Expensive,
@@ -34,11 +34,11 @@ enum DeferReason {
     NotLocal,
 }
 
-/// The results of pieces whose replies together are too long.
-fn too_long(pieces: &[Piece]) -> Vec<PieceResult> {
+/// The results of fragments whose replies together are too long.
+fn too_long(fragments: &[Fragment]) -> Vec<FragmentResult> {
     let mut error = ReplyBuffer::default();
     CommandError::ReplyTooLong.write(&mut error);
-    vec![Ok(error.take()); pieces.len()]
+    vec![Ok(error.take()); fragments.len()]
 }
 
 impl Runner {
@@ -50,12 +50,14 @@ impl Runner {
         fanout: Fanout,
         out: &mut ReplyBuffer,
     ) -> Result<(), Rejection> {
-        let mut pieces = pieces(&self.cached.map, candidate.entry.spec, candidate.args)?;
+        let mut fragments = fragments(&self.cached.map, candidate.entry.spec, candidate.args)?;
         if candidate.entry.is_write() {
-            pieces.iter().for_each(|piece| self.written.mark(piece.partition));
+            fragments.iter().for_each(|fragment| self.written.mark(fragment.partition));
         }
-        match self.run_together(candidate.entry, run, &mut pieces) {
-            Ok(results) => self.dispatcher.router.merge(fanout, candidate.entry.is_write(), pieces, results, out).await,
+        match self.run_together(candidate.entry, run, &mut fragments) {
+            Ok(results) => {
+                self.dispatcher.router.merge(fanout, candidate.entry.is_write(), fragments, results, out).await
+            }
             Err(DeferReason::Expensive) => {
                 self.transact(candidate.entry, candidate.args, Occasion::ExpensiveFragments, out).await
             }
@@ -65,37 +67,39 @@ impl Runner {
         }
     }
 
-    /// Runs all pieces atomically under the locks of their partitions, if this node may answer locally for all of them.
-    /// The write-ahead log has an entry for each partition, so a crash could tear writes.
+    /// Runs all fragments atomically under the locks of their partitions, if this node may answer locally for all of
+    /// them. The write-ahead log has an entry for each partition, so a crash could tear writes.
     fn run_together(
         &mut self,
         entry: &CommandEntry,
         run: DataFn,
-        pieces: &mut [Piece],
-    ) -> Result<Vec<PieceResult>, DeferReason> {
+        fragments: &mut [Fragment],
+    ) -> Result<Vec<FragmentResult>, DeferReason> {
         let (dispatcher, now_ns) = (Arc::clone(&self.dispatcher), self.cached.now.boot_ns);
-        if !pieces.iter().all(|piece| dispatcher.partition(piece.partition).may_answer_alone(now_ns)) {
+        if !fragments.iter().all(|fragment| dispatcher.partition(fragment.partition).may_answer_alone(now_ns)) {
             return Err(DeferReason::NotLocal);
         }
         // Partitions are locked in this order everywhere.
-        pieces.sort_unstable_by_key(|piece| piece.partition);
+        fragments.sort_unstable_by_key(|fragment| fragment.partition);
         let mut guards: SmallVec<[PartitionGuard<'_>; 12]> = SmallVec::new();
-        for piece in pieces.iter() {
-            let guard = self.enter_locally(entry, run, dispatcher.partition(piece.partition), piece.command.get(0))?;
+        for fragment in fragments.iter() {
+            let guard =
+                self.enter_locally(entry, run, dispatcher.partition(fragment.partition), fragment.command.get(0))?;
             if entry.is_write() && guard.logs_alone() {
                 return Err(DeferReason::NotLocal);
             }
             guards.push(guard);
         }
         // All leases must hold at one instant at which all partitions are locked.
-        let holds = |piece: &Piece| dispatcher.partition(piece.partition).lease_holds((dispatcher.env.boot_ns)());
-        if !pieces.iter().zip(&guards).all(|(piece, guard)| guard.role == Role::Solo || holds(piece)) {
+        let holds =
+            |fragment: &Fragment| dispatcher.partition(fragment.partition).lease_holds((dispatcher.env.boot_ns)());
+        if !fragments.iter().zip(&guards).all(|(fragment, guard)| guard.role == Role::Solo || holds(fragment)) {
             return Err(DeferReason::NotLocal);
         }
         let (mut results, mut all, mut left) =
-            (Vec::with_capacity(pieces.len()), RunOutcome::default(), cost::REPLY_BYTES_MAX);
-        for (piece, guard) in pieces.iter().zip(&mut guards) {
-            let (reply, ran) = self.run_piece(entry, run, guard, piece.command.get(0))?;
+            (Vec::with_capacity(fragments.len()), RunOutcome::default(), cost::REPLY_BYTES_MAX);
+        for (fragment, guard) in fragments.iter().zip(&mut guards) {
+            let (reply, ran) = self.run_fragment(entry, run, guard, fragment.command.get(0))?;
             left = left.checked_sub(reply.len()).ok_or(DeferReason::Expensive)?;
             all += ran;
             results.push(Ok(reply));
@@ -104,20 +108,25 @@ impl Runner {
         Ok(results)
     }
 
-    /// Runs every piece: inline if this node may answer locally, the others concurrently. Expensive reads run one after
-    /// the other, so that they can stop once their combined replies are too long.
-    pub async fn run_pieces(&mut self, entry: &CommandEntry, run: DataFn, pieces: &[Piece]) -> Vec<PieceResult> {
-        let mut results: Vec<Option<PieceResult>> = Vec::with_capacity(pieces.len());
+    /// Runs every fragment: inline if this node may answer locally, the others concurrently. Expensive reads run one
+    /// after the other, so that they can stop once their combined replies are too long.
+    pub async fn run_fragments(
+        &mut self,
+        entry: &CommandEntry,
+        run: DataFn,
+        fragments: &[Fragment],
+    ) -> Vec<FragmentResult> {
+        let mut results: Vec<Option<FragmentResult>> = Vec::with_capacity(fragments.len());
         let bytes_max = budget::request_bytes_max(self.dispatcher.node.settings().live());
-        let bytes_of = |result: &Option<PieceResult>| result.iter().flatten().map(Bytes::len).sum::<usize>();
+        let bytes_of = |result: &Option<FragmentResult>| result.iter().flatten().map(Bytes::len).sum::<usize>();
         let mut bytes = 0;
-        for piece in pieces {
-            let result = match self.run_now(entry, run, piece.partition, piece.command.get(0)) {
+        for fragment in fragments {
+            let result = match self.run_now(entry, run, fragment.partition, fragment.command.get(0)) {
                 Ok(reply) => Some(Ok(reply)),
                 Err(DeferReason::Expensive) if !entry.is_write() => {
                     self.meter.stop();
                     let delivered =
-                        self.dispatcher.coordinator.deliver(&self.routed(entry, piece), self.cached.now).await;
+                        self.dispatcher.coordinator.deliver(&self.routed(entry, fragment), self.cached.now).await;
                     self.read_clocks();
                     Some(delivered.into())
                 }
@@ -129,24 +138,25 @@ impl Runner {
                 && error.starts_with(b"-")
                 && !entry.is_write()
             {
-                return vec![Ok(error.clone()); pieces.len()];
+                return vec![Ok(error.clone()); fragments.len()];
             }
             bytes += bytes_of(&result);
             if bytes > bytes_max {
-                return too_long(pieces);
+                return too_long(fragments);
             }
             results.push(result);
         }
         if results.iter().any(Option::is_none) {
             self.meter.stop();
-            let waiting: Vec<usize> = (0..pieces.len()).filter(|at| results[*at].is_none()).collect();
-            let routed_batches: Vec<RoutedBatch> = waiting.iter().map(|at| self.routed(entry, &pieces[*at])).collect();
+            let waiting: Vec<usize> = (0..fragments.len()).filter(|at| results[*at].is_none()).collect();
+            let routed_batches: Vec<RoutedBatch> =
+                waiting.iter().map(|at| self.routed(entry, &fragments[*at])).collect();
             let delivered = self.dispatcher.coordinator.deliver_all(&routed_batches, self.cached.now).await;
             for (at, delivered) in waiting.into_iter().zip(delivered) {
                 results[at] = Some(delivered.into());
             }
             if results.iter().map(bytes_of).sum::<usize>() > bytes_max {
-                return too_long(pieces);
+                return too_long(fragments);
             }
         }
         results.into_iter().flatten().collect()
@@ -162,13 +172,13 @@ impl Runner {
     ) -> Result<Bytes, DeferReason> {
         let partition = Arc::clone(self.dispatcher.partition(partition));
         let mut guard = self.enter_locally(entry, run, &partition, args)?;
-        let (reply, ran) = self.run_piece(entry, run, &mut guard, args)?;
+        let (reply, ran) = self.run_fragment(entry, run, &mut guard, args)?;
         drop(guard);
         self.meter.add(ran);
         Ok(reply)
     }
 
-    /// Locks a partition in which a piece can run at once.
+    /// Locks a partition in which a fragment can run at once.
     fn enter_locally<'p>(
         &self,
         entry: &CommandEntry,
@@ -187,7 +197,7 @@ impl Runner {
         }
     }
 
-    fn run_piece(
+    fn run_fragment(
         &mut self,
         entry: &CommandEntry,
         run: DataFn,
@@ -198,33 +208,33 @@ impl Runner {
         let command = DataCommand { spec: entry.spec, handler: (run, entry.is_write()), args, key_hash: None };
         let invocation =
             self.invocation(Caller::Connection { may_restart_offloaded: false }, self.options_for(entry), seed);
-        // The command is timed as a whole, not piece by piece.
+        // The command is timed as a whole, not fragment by fragment.
         let execution = guard.execute(command, invocation, ReplyLimit::on_core(entry.is_write()), None, &mut out);
         if execution.is_abandoned { Err(DeferReason::Expensive) } else { Ok((out.take(), execution.outcome)) }
     }
 
-    /// The options of a piece. A command for all partitions must see only each partition's own keys.
+    /// The options of a fragment. A command for all partitions must see only each partition's own keys.
     fn options_for(&self, entry: &CommandEntry) -> CommandOptions {
         let options = self.options();
         let each = entry.is_everywhere() && !self.cached.map.is_single;
         CommandOptions { scope: if each { Scope::OwnOnly } else { options.scope }, ..options }
     }
 
-    fn routed(&self, entry: &CommandEntry, piece: &Piece) -> RoutedBatch {
+    fn routed(&self, entry: &CommandEntry, fragment: &Fragment) -> RoutedBatch {
         let mut bytes = BytesMut::new();
-        encoded_batch::encode(&mut bytes, entry.spec, self.options_for(entry), piece.command.get(0));
+        encoded_batch::encode(&mut bytes, entry.spec, self.options_for(entry), fragment.command.get(0));
         let writes = entry.is_write();
         let batch = EncodedBatch {
             bytes: bytes.freeze(),
             count: 1,
             writes,
             denyoom: entry.has(Flags::DENYOOM),
-            needs_estimate: entry.needs_estimate(piece.command.get(0)),
+            needs_estimate: entry.needs_estimate(fragment.command.get(0)),
             keyed: !entry.is_everywhere(),
             ..EncodedBatch::empty(self.client_id)
         };
         RoutedBatch {
-            partition: Arc::clone(self.dispatcher.partition(piece.partition)),
+            partition: Arc::clone(self.dispatcher.partition(fragment.partition)),
             batch,
             // SCAN continues at the partition's current leader, since clients do not expect a redirection.
             port: if entry.is_scan() { PortKind::Client } else { port_of(entry, self.session.port) },

@@ -211,6 +211,7 @@ impl Maintenance {
         self.admit_bytes(bytes)
     }
 
+    #[inline]
     fn admit_bytes(&self, bytes: usize) -> Admission {
         LockRecord::assert_none();
         if self.limit_bytes() == 0 || self.budget.shortfall_bytes((self.env.boot_ns)()) == 0 {
