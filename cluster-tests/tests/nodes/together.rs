@@ -2,6 +2,7 @@
 //! clients work and nodes are killed.
 
 use cluster_tests::process::{Client, Cluster, Load, Value, wait_until};
+use rustix::process::Signal;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -365,4 +366,25 @@ fn every_node_is_a_master_of_merged_keys() {
         ranges => Err(format!("{ranges:?}")),
     });
     cluster.wait_even();
+}
+
+#[test]
+fn wait_counts_a_transaction_that_was_open_while_the_mode_changed() {
+    let cluster = Cluster::start(3, &[]);
+    cluster.wait_even();
+    let [mut operator, mut client] = [0, 0].map(|node| cluster[node].connect().unwrap());
+    assert_eq!(operator.words("LARDER KEYS TOGETHER").unwrap().text(), "OK");
+    assert_eq!(client.words("MULTI").unwrap().text(), "OK");
+    assert_eq!(operator.words("LARDER KEYS SPREAD").unwrap().text(), "OK");
+    cluster[2].signal(Signal::STOP);
+    // A write whose leader has just stopped could get an error.
+    wait_until("the key has a leader", LIMIT, || match operator.words("SET one 0").unwrap() {
+        Value::Simple(_) => Ok(()),
+        reply => Err(format!("{reply:?}")),
+    });
+    assert_eq!(client.words("SET one 1").unwrap().text(), "QUEUED");
+    assert!(matches!(client.words("EXEC").unwrap(), Value::Array(_)));
+    let count = client.words("WAIT 2 200").unwrap();
+    assert!(matches!(count, Value::Integer(0 | 1)), "the stopped node lacks the write: {count:?}");
+    cluster[2].signal(Signal::CONT);
 }

@@ -31,7 +31,7 @@ pub const REPLY_BYTES_MAX: usize = 1 << 30;
 pub const SCAN_COUNT_MAX: usize = 10_000;
 
 /// Expiry times that a migration holds, in Unix milliseconds: the years 3084 to 3642. Each stands for the time that is
-/// earlier by the start of this range (`app::takeover::expiry`).
+/// earlier by the start of this range (`tools::import::expiry`).
 pub const HELD_EXPIRY_MS: std::ops::Range<u64> = (1 << 45)..(1 << 45) + (1 << 44);
 
 /// Most keys that a distributed transaction may fetch to its coordinator.

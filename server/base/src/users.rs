@@ -21,7 +21,7 @@ pub struct Users {
     /// The last number given to a user.
     pub last: UserNo,
     pub all: SharedMap<UserRecord>,
-    /// Empty below [`Level::ACCESS_CHANGES`](crate::feature_level::Level::ACCESS_CHANGES).
+    /// Empty below [`Level::ACCESS_CHANGES`](crate::feature_level::FeatureLevel::ACCESS_CHANGES).
     #[serde(default, skip_serializing_if = "Password::is_empty")]
     pub password: Password,
 }

@@ -36,7 +36,7 @@ pub enum OrderKind {
     /// start from the replica with the most recent log, even if a majority of the group is alive.
     Seal,
     /// Report the log positions of all partitions that this node can load from disk. Requires
-    /// [`Level::SAVED_ITEMS`](larder_base::feature_level::Level::SAVED_ITEMS).
+    /// [`Level::SAVED_ITEMS`](larder_base::feature_level::FeatureLevel::SAVED_ITEMS).
     #[serde(rename = "Saved")]
     DiskPositions,
     /// Hand leadership to this voter.

@@ -29,7 +29,8 @@ pub enum ControlRequest {
     Save { wait: bool },
     /// A step of a coordinated checkpoint.
     Checkpoint(CheckpointStep),
-    /// Asks a member for its stats. Known from [`Level::REPAIRS`](larder_base::feature_level::Level::REPAIRS) on.
+    /// Asks a member for its stats. Known from [`Level::REPAIRS`](larder_base::feature_level::FeatureLevel::REPAIRS)
+    /// on.
     #[serde(rename = "Figures")]
     PeerStats,
     /// Asks a member to reply once it has applied this metadata revision.

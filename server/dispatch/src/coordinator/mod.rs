@@ -1,15 +1,14 @@
-//! The coordinator of distributed transactions: runs commands on keys of several partitions atomically (decision 0039).
+//! Runs commands on keys of several partitions atomically, as a distributed transaction (decision 0039).
 //!
 //! ```text
-//! each command divides by partition?  --yes-->  split:   only reads? validated reads, without locks
-//!            |                                           else PREPARE with dry runs, COMMIT, APPLY
-//!            no
-//!            +-------------------------------> gather:  lock and fetch, run here, repeat until no key is missing,
-//!                                                        COMMIT, APPLY
+//! each command divides by partition?
+//!   yes --> partitioned:  only reads? validated reads, without locks; else PREPARE with dry runs, COMMIT, APPLY
+//!   no ---> gather:       lock and fetch, run here, repeat until no key is missing, COMMIT, APPLY
 //! ```
-//! An [`Attempt`](attempt::Attempt) asks all partitions in parallel and never waits for a lock. After conflicts it asks
-//! them in the order of their numbers, and may wait. It thus waits only at a partition above all those where it holds
-//! locks, so there are no deadlocks. [`recovery`] releases the locks of coordinators that are gone.
+//! An [attempt](crate::commit::attempt) asks all partitions in parallel and never waits for a lock. After conflicts it
+//! asks them in the order of their numbers, and may wait. It thus waits only at a partition above all those where it
+//! holds locks, so there are no deadlocks. [Recovery](crate::commit::recovery) releases the locks of coordinators that
+//! are gone.
 
 pub(crate) mod decompose;
 pub(crate) mod delivery;

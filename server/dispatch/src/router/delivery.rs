@@ -64,7 +64,7 @@ impl Router {
         (request.traced(trace.as_ref()), trace)
     }
 
-    /// [`Backlog::send`] for several batches. Short batches for the same node travel in one message; with writes
+    /// [`Router::send`] for several batches. Short batches for the same node travel in one message; with writes
     /// only if `combines_writes`.
     pub(crate) fn send_all(
         &self,
@@ -126,7 +126,7 @@ impl Router {
         self.await_delivery(routed, sent, now).await
     }
 
-    /// [`Connection::deliver`] for several batches concurrently.
+    /// [`Router::deliver`] for several batches concurrently.
     pub async fn deliver_all(&self, routed_batches: &[RoutedBatch], now: ClockReading) -> Vec<Delivery> {
         if let [routed] = routed_batches {
             return vec![self.deliver(routed, now).await];

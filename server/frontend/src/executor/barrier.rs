@@ -98,6 +98,12 @@ impl ClientExecutor {
         if candidate.entry.blocking.is_some_and(|blocking| super::waits(blocking, candidate.args))
             && let Keys::OnePartition(place) = candidate.keys
         {
+            // Not in the wait itself: a parked future is not polled while earlier replies are written, and would keep
+            // the mode locked.
+            if candidate.spans && candidate.needs_several {
+                self.runner.meter.stop();
+                self.runner.dispatcher.coordinator.choose_single_partition().await;
+            }
             return self.begin_wait(candidate, place, out);
         }
         if candidate.spans && candidate.entry.is_data() {

@@ -83,13 +83,8 @@ impl ClientExecutor {
         if candidate.spans {
             self.runner.mark_written(candidate.entry, candidate.args);
         }
-        let Candidate { spans, needs_several, .. } = *candidate;
-        let wait = async move {
-            if spans && needs_several {
-                dispatcher.coordinator.choose_single_partition().await;
-            }
-            dispatcher.waits.wait_anywhere(wait, spans).await
-        };
+        let spans = candidate.spans;
+        let wait = async move { dispatcher.waits.wait_anywhere(wait, spans).await };
         self.park(Box::pin(wait), place.slot, out)?;
         if self.parked.is_some() {
             self.runner.session.client.set_waits_for(Some(batch));

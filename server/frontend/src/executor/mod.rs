@@ -405,7 +405,7 @@ impl ClientExecutor {
     fn read_routes(&mut self) {
         let routes = &self.runner.dispatcher.routes;
         if !routes.is_current(&self.runner.cached.map) && self.transaction.is_none() {
-            self.runner.cached.map = routes.key_map();
+            self.runner.read_key_map();
             self.prefetcher.clear();
         }
     }

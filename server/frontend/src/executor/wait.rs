@@ -34,6 +34,13 @@ impl WrittenPartitions {
         self.lately = true;
     }
 
+    /// After a change to sharded mode: what was sent to the first partition may have run in any of `count`.
+    pub fn spread(&mut self, count: u16) {
+        if self.iter().next() == Some(PartitionId(0)) {
+            (0..count).map(PartitionId).for_each(|id| self.mark(id));
+        }
+    }
+
     fn iter(&self) -> impl Iterator<Item = PartitionId> {
         let bits = self
             .all

@@ -55,7 +55,7 @@ impl ConnectionWatches {
             && runner.dispatcher.coordinator.choose_single_partition().await
         {
             runner.read_clocks();
-            runner.cached.map = runner.dispatcher.routes.key_map();
+            runner.read_key_map();
         }
         for fragment in fragments(&runner.cached.map, candidate.entry.spec, candidate.args)? {
             self.watch_in_partition(

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! file:   "LARDER", format (u16), frames, index (a frame with JSON), offset of the index (u64), "THE END."
-//! frame:  length (u32), checksum (u64), payload: one snapshot part (`keyspace::snapshot_part`)
+//! frame:  length (u32), checksum (u64), payload: one snapshot part (`keyspace::snapshot::part`)
 //! ```
 //! Integers are little-endian. The index has the offset of each partition's frames, and the position of its replica. It
 //! is written last, so a file without an end was not finished. Checksums are XXH3, or SipHash-1-3 in files of format 1,

@@ -2,7 +2,7 @@
 //!
 //! After the link between a node and the leader breaks, requests in flight may still arrive, seconds later. The node
 //! cannot answer its clients until that is ruled out. So it asks the leader to refuse those sub-batches from now on,
-//! and learns the last entry that may contain them (`dispatch::outcome_recovery`).
+//! and learns the last entry that may contain them (`dispatch::outcomes`).
 
 use super::guarded::Partition;
 use super::sub_batch::SubBatch;

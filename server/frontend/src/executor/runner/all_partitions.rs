@@ -49,7 +49,7 @@ impl Runner {
         let needs_still_keys = is_cluster_wide && matches!(entry.spec.handler, Handler::ReadAll(..));
         let mut has_migrated = false;
         loop {
-            self.cached.map = dispatcher.routes.key_map();
+            self.read_key_map();
             if needs_still_keys && (has_migrated || !self.cached.map.migrations.is_empty()) {
                 drop(suspension.take());
                 suspension = dispatcher.placement.suspend_migration().await;

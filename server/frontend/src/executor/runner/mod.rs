@@ -118,6 +118,14 @@ impl Runner {
         self.cached.now.invocation(caller, self.client_id, options, seed)
     }
 
+    /// Adopts the node's current key map.
+    pub fn read_key_map(&mut self) {
+        let before = std::mem::replace(&mut self.cached.map, self.dispatcher.routes.key_map());
+        if before.is_single && !self.cached.map.is_single {
+            self.written.spread(self.cached.map.partition_count());
+        }
+    }
+
     pub fn read_clocks(&mut self) {
         self.cached.now = self.dispatcher.now();
         self.meter.set_time(self.cached.now.boot_ns);
