@@ -24,7 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub(crate) mod absences;
-mod disk_survey;
+pub(crate) mod disk_survey;
 mod generations;
 mod leaderships;
 mod nodes;

@@ -6,6 +6,7 @@
 
 use super::Member;
 use crate::disks::{CheckpointReport, Disks, Request};
+use crate::reconciler::disk_survey::follows_moves;
 use futures::future::join_all;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{NodeNo, PartitionId};
@@ -123,7 +124,12 @@ impl Disks {
         let has_all_replicas = |no: &NodeNo| state.partitions.iter().all(|record| votes(record, *no));
         let hosts = || reports.iter().filter(|(no, _)| has_all_replicas(no));
         let has_all_keys = |report: &CheckpointReport| {
-            let sections: Vec<&Holding> = report.holdings.iter().filter(|it| !it.is_retained).collect();
+            // A node that becomes a voter again may still have the section of its earlier replica.
+            let is_recent = |it: &Holding| {
+                state.partition(it.partition()).is_some_and(|record| follows_moves(&it.section.position, record))
+            };
+            let sections: Vec<&Holding> =
+                report.holdings.iter().filter(|it| !it.is_retained && is_recent(it)).collect();
             has_cut(&sections, state, |first| first.is_merged() || first.last_change() == last_change)
         };
         if reports.values().all(|it| it.holdings.is_empty() || !it.saves) || hosts().any(|(_, it)| has_all_keys(it)) {

@@ -71,7 +71,7 @@ fn has_majority<N: ReconcilerNode>(
 }
 
 /// Whether a state on disk is from after the last change of the partition's voters.
-fn follows_moves(position: &Position, record: &PartitionRecord) -> bool {
+pub(crate) fn follows_moves(position: &Position, record: &PartitionRecord) -> bool {
     // The first entry of a generation is its first membership, and a solo partition has no log.
     let is_late = position.applied.2.max(1) >= record.membership.index;
     record.voters.is_empty() || position.generation >= record.generation && is_late
