@@ -10,10 +10,8 @@ const COMMENT_COLUMNS_MAX: usize = 120;
 const PAGE_WORDS_MAX: usize = 1200;
 const IMPL_FILES_MAX: usize = 8;
 
-/// Types whose methods are in more files than that, with the number that they may not exceed.
-const LARGE_TYPES: &[(&str, usize)] = &[("Partition", 14), ("PartitionState", 14), ("Group", 13)];
 /// The crates in `server/` whose modules import each other without cycles.
-const LAYERED_CRATES: &[&str] = &["cluster", "dispatch", "frontend", "tools"];
+const LAYERED_CRATES: &[&str] = &["cluster", "dispatch", "engine", "frontend", "tools"];
 
 /// Retired words and phrases, each with what to write instead. Code in backticks may contain them.
 const RETIRED: &[(&[&str], &str)] = &[
@@ -285,11 +283,16 @@ fn module_imports(name: &str) -> BTreeMap<String, BTreeSet<String>> {
     let (source, mut imports) = (format!("server/{name}/src/"), BTreeMap::<_, BTreeSet<_>>::new());
     for File { path, text } in files("rs") {
         let Some(path) = path.strip_prefix(&source).filter(|path| !path.ends_with("tests.rs")) else { continue };
-        let (module, code) = (identifier(path), Source::new(&text).code);
+        // The row of a command names its handler's context, in which scripts call further commands.
+        let layer = |module| if module == "spec" { "exec" } else { module };
+        let (module, code) = (layer(identifier(path)), Source::new(&text).code);
         let code = code.split("#[cfg(test)]\nmod tests {").next().unwrap();
         let root = "super::".repeat(path.matches('/').count() + usize::from(!path.ends_with("/mod.rs")));
         let named = ["crate::", &root].into_iter().flat_map(|prefix| code.split(prefix).skip(1)).map(identifier);
-        imports.entry(module.to_owned()).or_default().extend(named.filter(|it| *it != module).map(str::to_owned));
+        imports
+            .entry(module.to_owned())
+            .or_default()
+            .extend(named.map(layer).filter(|it| *it != module).map(str::to_owned));
     }
     imports
 }
@@ -324,8 +327,7 @@ fn the_methods_of_a_type_are_in_few_files() {
             *counts.entry((if is_own { &path } else { package }.to_owned(), name.to_owned())).or_default() += 1;
         }
     }
-    let limit = |name: &str| LARGE_TYPES.iter().find(|it| it.0 == name).map_or(IMPL_FILES_MAX, |it| it.1);
-    let large = counts.iter().filter(|((_, name), count)| **count > limit(name));
+    let large = counts.iter().filter(|(_, count)| **count > IMPL_FILES_MAX);
     let violations: Vec<_> = large.map(|((package, name), count)| format!("{package}: {name} in {count}")).collect();
     assert_none(&format!("split types with methods in more than {IMPL_FILES_MAX} files"), &violations);
     let code = "impl<T: A<u8>> B<T> {}\nimpl C for D {}\nimpl E<'_> {}";

@@ -10,7 +10,7 @@ use super::runtime::{Sim, current, ms, sleep};
 use crate::linearizability::{Outcome, StringInput, StringOutput};
 use crate::process::{Value, encode, read_value};
 use bytes::Bytes;
-use larder_engine::tracking::watchdog;
+use larder_engine::services::watchdog;
 use openraft::AsyncRuntime;
 use std::collections::BTreeMap;
 use std::fmt;

@@ -10,7 +10,7 @@ use super::runtime::{Sim, current, ms, sleep};
 use crate::linearizability::{Outcome, StringInput, StringOutput};
 use crate::process::read_value;
 use bytes::Bytes;
-use larder_engine::client::session::PortKind;
+use larder_engine::client::PortKind;
 use openraft::AsyncRuntime;
 use std::fmt;
 use std::sync::Arc;

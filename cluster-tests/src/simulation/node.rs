@@ -6,7 +6,7 @@ use super::disk;
 use super::link::Link;
 use super::metadata::{MetadataGroup, View};
 use super::network::Network;
-use super::port::Port;
+use super::port;
 use super::runtime::{Pid, Sim, boot_ns, current, env, ms, sleep, spawn, spawn_on};
 use bytes::Bytes;
 use larder_base::ids::{Incarnation, NodeName, NodeNo, ReplicaId};
@@ -19,14 +19,14 @@ use larder_cluster::rpc::addresses::MemberAddress;
 use larder_cluster::rpc::service;
 use larder_dispatch::placement::KeyPlacement;
 use larder_dispatch::{Dispatcher, MemoryGate};
-use larder_engine::bus::exchange;
 use larder_engine::bus::request::PeerRequest;
 use larder_engine::client::address::Address;
-use larder_engine::client::session::{Client, PortKind, Session};
+use larder_engine::client::{Client, PortKind};
 use larder_engine::node::NodePort;
+use larder_engine::node::session::Session;
 use larder_engine::scripting::propagation;
+use larder_engine::services::{exchange, watchdog};
 use larder_engine::spec::table;
-use larder_engine::tracking::watchdog;
 use larder_frontend::executor::ClientExecutor;
 use larder_keyspace::compression::{CompressionMode, Compressor};
 use larder_keyspace::{EvictionPolicy, LfuParameters};
@@ -214,7 +214,7 @@ impl Node {
         if budget.compressor.mode() == CompressionMode::Always {
             spawn(Arc::clone(&maintenance).run_compression());
         }
-        let port: Arc<dyn NodePort> = Arc::new(Port::new(Arc::clone(&member), Arc::clone(&stats)));
+        let port: Arc<dyn NodePort> = Arc::new(port::of(Arc::clone(&member), Arc::clone(&stats)));
         if settings.sends_invalidations || settings.migrates {
             spawn(member.messages.serve(&port));
             spawn(watchdog::run(Arc::downgrade(&port)));

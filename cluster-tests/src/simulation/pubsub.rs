@@ -6,7 +6,7 @@ use super::extras::{Stream, ask};
 use super::node::Connection;
 use super::runtime::{ms, sleep};
 use crate::process::{Value, read_value};
-use larder_engine::client::session::PortKind;
+use larder_engine::client::PortKind;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

@@ -1,15 +1,15 @@
 //! Every command that clients can call, by family.
 
-use super::{
-    bitmap, bloom, cache, cluster, connection, generic, geo, hash, hyperloglog, json, list, memcached, pubsub,
-    scripting, server, set, sorted_set, stream, string, transactions,
+use crate::generic::{self, migrated, scan};
+use crate::{
+    bitmap, bloom, cache, cluster, connection, geo, hash, hyperloglog, json, list, memcached, pubsub, scripting,
+    server, set, sorted_set, stream, string, transactions,
 };
-use crate::generic::{migrated, scan};
 use larder_engine::CommandSpec;
-use larder_engine::internal::migration;
+use larder_engine::exec::{evict, settle};
 use larder_engine::internal::transaction::{self, reads, store};
-use larder_engine::internal::{evict, expire, merge, request_id, settle};
-use larder_engine::pubsub::transactional;
+use larder_engine::internal::{expire, merge, migration, request_id};
+use larder_engine::services::transactional;
 
 /// All top-level commands, grouped by family.
 pub static FAMILIES: &[&[&CommandSpec]] = &[
@@ -35,7 +35,7 @@ pub static FAMILIES: &[&[&CommandSpec]] = &[
     scripting::COMMANDS,
 ];
 
-/// The internal commands, indexed by `id - FIRST_ID`.
+/// The internal commands, indexed by `id - FIRST_INTERNAL_ID`.
 pub static MUTATIONS: &[&CommandSpec] = &[
     &evict::EVICT,
     &expire::REMOVE_EXPIRED,

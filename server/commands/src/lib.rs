@@ -21,6 +21,7 @@ mod families;
 pub mod generic;
 pub mod geo;
 pub mod hash;
+mod help;
 pub mod hyperloglog;
 pub mod json;
 pub mod list;
@@ -47,6 +48,7 @@ inventory::submit! {
     larder_engine::spec::table::CommandSet {
         families: families::FAMILIES,
         internal: families::MUTATIONS,
-        answer_peer: peer_requests::answer,
     }
 }
+
+inventory::submit! { larder_engine::services::exchange::PeerHandler(peer_requests::answer) }

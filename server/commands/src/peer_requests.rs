@@ -6,9 +6,9 @@ use crate::server::acl;
 use bytes::Bytes;
 use larder_base::clock;
 use larder_engine::bus::request::PeerRequest;
-use larder_engine::client::{busy, pause};
 use larder_engine::node::NodePort;
-use larder_engine::scripting::propagation;
+use larder_engine::scripting::{busy, propagation};
+use larder_engine::services::cluster_pause;
 use larder_engine::tracking::redirect;
 use serde::Serialize;
 
@@ -21,10 +21,12 @@ pub fn answer(node: &dyn NodePort, request: PeerRequest) -> Bytes {
         PeerRequest::Batch(_) | PeerRequest::WatchdogPoll => Bytes::new(),
         PeerRequest::GetCommandLog(log) => clients.command_logs.to_json(log),
         PeerRequest::ResetCommandLog(log) => confirmed(|| clients.command_logs.clear(log)),
-        PeerRequest::RegisterRedirect { client, from } => match redirect::register_target(clients, client, from) {
-            true => flag(true),
-            false => Bytes::new(),
-        },
+        PeerRequest::RegisterRedirect { client, from } => {
+            match redirect::register_target(&clients.tracking, clients, client, from) {
+                true => flag(true),
+                false => Bytes::new(),
+            }
+        }
         PeerRequest::StartHotKeys(options) => {
             hot_keys.start(options);
             node.settings_changed();
@@ -52,7 +54,7 @@ pub fn answer(node: &dyn NodePort, request: PeerRequest) -> Bytes {
         PeerRequest::TakeSamples => node.stats().operations.take().encode().into(),
         PeerRequest::GetActivity(question) => node.report_activity(&question),
         PeerRequest::Client(words) => client::run_for_peer(node, &words),
-        PeerRequest::Pause(state) => pause::merge_and_report(node, state),
+        PeerRequest::Pause(state) => cluster_pause::merge_and_report(node, state),
         PeerRequest::StopReplicating => flag(node.follow(None, b"").is_ok()),
     }
 }
@@ -81,7 +83,7 @@ fn json(value: &impl Serialize) -> Bytes {
 mod tests {
     use super::*;
     use crate::stub_node::StubNode;
-    use larder_engine::client::session::PortKind;
+    use larder_engine::client::PortKind;
 
     fn reply_to(node: &StubNode, encoded: &[u8]) -> Vec<u8> {
         let request = PeerRequest::decode(Bytes::copy_from_slice(encoded));

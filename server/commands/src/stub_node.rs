@@ -1,4 +1,4 @@
-//! A node for the tests of connection commands: a single member with twelve partitions and working settings.
+//! The node of all tests that have no real one: of connection commands, of sockets, and of the simulation.
 
 use bytes::Bytes;
 use futures::FutureExt;
@@ -13,12 +13,14 @@ use larder_base::users::Users;
 use larder_config::Settings;
 use larder_engine::bus::request::PeerRequest;
 use larder_engine::client::address::Address;
-use larder_engine::client::session::{Client, Clients, PortKind, Session};
+use larder_engine::client::{Client, PortKind};
+use larder_engine::flow::Flow;
 use larder_engine::node::plan::{Change, Plan};
+use larder_engine::node::session::Session;
 use larder_engine::node::{
-    Bus, CheckpointRequest, ClusterAdmin, ClusterStatus, ConnectionContext, ExternalReplication, Flow, KeyspaceStats,
-    Link, MemoryStats, MergeError, Metadata, NodeFacts, NodePort, NodeStats, Persistence, PersistenceStats,
-    ReplicationSource, SentKeys, ShutdownMode, SlotKeys, SlotSize, UpdateError, resolve_node,
+    Bus, CheckpointRequest, Clients, ClusterAdmin, ClusterStatus, ConnectionContext, ExternalReplication,
+    KeyspaceStats, Link, MemoryStats, MergeError, Metadata, NodeFacts, NodePort, NodeStats, OnConnection, Persistence,
+    PersistenceStats, ReplicationSource, SentKeys, ShutdownMode, SlotKeys, SlotSize, UpdateError, resolve_node,
 };
 use larder_engine::{CommandSpec, Handler};
 use larder_keyspace::DatabaseStats;
@@ -27,15 +29,35 @@ use larder_telemetry::Stats;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 pub struct StubNode {
     pub clients: Clients,
     pub settings: Settings,
     pub topology: Mutex<Arc<Topology>>,
-    pub stats: Stats,
+    pub stats: Arc<Stats>,
     pub users: Mutex<Users>,
+    pub level: Mutex<FeatureLevel>,
+    pub waiting: AtomicBool,
+    pub facts: NodeFacts,
+    /// Takes the place of `topology` and `level`.
+    pub cluster: Option<Box<dyn Cluster>>,
+    keyspace: KeyspaceStats,
+    memory: MemoryStats,
     libraries: Mutex<Libraries>,
-    facts: NodeFacts,
+}
+
+/// The cluster of a [`StubNode`] that has peers. Each method stands in for that of the node.
+pub trait Cluster: Send + Sync {
+    fn topology(&self) -> Arc<Topology>;
+    fn settings_changed(&self, node: &StubNode);
+    fn env(&self) -> Env;
+    fn ask_other_nodes(&self, request: &PeerRequest) -> Option<BoxFuture<'static, Vec<Bytes>>>;
+    fn link_changes(&self) -> u64;
+    fn leader_fingerprint(&self) -> Option<u64>;
+    fn level(&self) -> FeatureLevel;
+    fn key_plan(&self) -> KeyPlan;
+    fn request_key_plan(&self, order: KeyOrder) -> BoxFuture<'static, Result<PartitionMapEpoch, MergeError>>;
 }
 
 pub fn node_info(no: u32) -> NodeInfo {
@@ -67,7 +89,25 @@ pub fn topology(nodes: u32, leaders: &[u32]) -> Topology {
 }
 
 impl StubNode {
+    /// A single member with twelve partitions, which reports some keys and memory.
     pub fn new() -> Arc<Self> {
+        let first = DatabaseStats { keys: 3, expires: 1, subexpiry: 0, ttl_sum_ms: 500 };
+        let fifth = DatabaseStats { keys: 1, ..DatabaseStats::default() };
+        let databases = [(DatabaseNo(0), first), (DatabaseNo(5), fifth)].into();
+        let memory = MemoryStats {
+            used: 2048,
+            peak: 4096,
+            dataset: 300,
+            startup: 248,
+            resident: Some(8192),
+            ..MemoryStats::default()
+        };
+        let node = Self::empty(Settings::default(), topology(1, &[1; 12]));
+        Arc::new(Self { keyspace: KeyspaceStats { databases, bytes: 300 }, memory, ..node })
+    }
+
+    /// A node that reports no keys and no memory.
+    pub fn empty(settings: Settings, topology: Topology) -> Self {
         let facts = NodeFacts {
             run_id: "ab".repeat(20),
             started_ms: 1,
@@ -76,15 +116,20 @@ impl StubNode {
             client_port: 6379,
             cluster_port: 7379,
         };
-        Arc::new(Self {
+        Self {
             clients: Clients::default(),
-            settings: Settings::default(),
-            topology: Mutex::new(Arc::new(topology(1, &[1; 12]))),
-            stats: Stats::new(larder_engine::spec::table::named().len()),
+            settings,
+            topology: Mutex::new(Arc::new(topology)),
+            stats: Arc::new(Stats::new(larder_engine::spec::table::named().len())),
             users: Mutex::default(),
-            libraries: Mutex::default(),
+            level: Mutex::new(FeatureLevel::NEWEST),
+            waiting: AtomicBool::new(false),
             facts,
-        })
+            cluster: None,
+            keyspace: KeyspaceStats::default(),
+            memory: MemoryStats::default(),
+            libraries: Mutex::default(),
+        }
     }
 
     /// A connection through `port`.
@@ -124,7 +169,7 @@ impl StubNode {
         }
         let args = Args::new(&buffer, &ranges);
         let spec = find(args).expect("a command");
-        let Handler::Connection(handler) = spec.handler else { panic!("not a connection command") };
+        let OnConnection(handler) = OnConnection::of(spec).expect("a connection command");
         if !spec.arity.allows(args.len()) {
             reply.raw(b"arity");
             return Flow::Done;
@@ -149,14 +194,16 @@ impl NodePort for StubNode {
     }
 
     fn topology(&self) -> Arc<Topology> {
-        Arc::clone(&self.topology.lock())
+        self.cluster.as_ref().map_or_else(|| Arc::clone(&self.topology.lock()), |cluster| cluster.topology())
     }
 
     fn settings(&self) -> &Settings {
         &self.settings
     }
 
-    fn settings_changed(&self) {}
+    fn settings_changed(&self) {
+        self.cluster.iter().for_each(|cluster| cluster.settings_changed(self));
+    }
 
     /// The stub has no certificates to reload.
     fn reload_certificates(&self) -> Result<(), String> {
@@ -172,11 +219,11 @@ impl NodePort for StubNode {
     }
 
     fn env(&self) -> Env {
-        Env::default()
+        self.cluster.as_ref().map_or_else(Env::default, |cluster| cluster.env())
     }
 
     fn is_waiting(&self) -> bool {
-        false
+        self.waiting.load(Ordering::Relaxed)
     }
 
     fn is_loading(&self) -> bool {
@@ -198,21 +245,11 @@ impl NodePort for StubNode {
 
 impl NodeStats for StubNode {
     fn keyspace(&self) -> KeyspaceStats {
-        let first = DatabaseStats { keys: 3, expires: 1, subexpiry: 0, ttl_sum_ms: 500 };
-        let fifth = DatabaseStats { keys: 1, ..DatabaseStats::default() };
-        let databases = [(DatabaseNo(0), first), (DatabaseNo(5), fifth)].into();
-        KeyspaceStats { databases, bytes: 300 }
+        self.keyspace.clone()
     }
 
     fn memory(&self) -> MemoryStats {
-        MemoryStats {
-            used: 2048,
-            peak: 4096,
-            dataset: 300,
-            startup: 248,
-            resident: Some(8192),
-            ..MemoryStats::default()
-        }
+        self.memory.clone()
     }
 
     fn slot_keys(&self, _: DatabaseNo, slot: u16, limit: Option<usize>) -> BoxFuture<'static, SlotKeys> {
@@ -227,8 +264,8 @@ impl NodeStats for StubNode {
 }
 
 impl Bus for StubNode {
-    fn ask_other_nodes(&self, _: &PeerRequest) -> Option<BoxFuture<'static, Vec<Bytes>>> {
-        None
+    fn ask_other_nodes(&self, request: &PeerRequest) -> Option<BoxFuture<'static, Vec<Bytes>>> {
+        self.cluster.as_ref()?.ask_other_nodes(request)
     }
 
     fn serving_peers(&self) -> Vec<NodeNo> {
@@ -240,11 +277,11 @@ impl Bus for StubNode {
     }
 
     fn link_changes(&self) -> u64 {
-        0
+        self.cluster.as_ref().map_or(0, |cluster| cluster.link_changes())
     }
 
     fn leader_fingerprint(&self) -> Option<u64> {
-        Some(0)
+        self.cluster.as_ref().map_or(Some(0), |cluster| cluster.leader_fingerprint())
     }
 
     fn peer_messages(&self) -> (u64, u64) {
@@ -254,16 +291,19 @@ impl Bus for StubNode {
 
 impl Metadata for StubNode {
     fn level(&self) -> FeatureLevel {
-        FeatureLevel::NEWEST
+        self.cluster.as_ref().map_or_else(|| *self.level.lock(), |cluster| cluster.level())
     }
 
     fn key_plan(&self) -> KeyPlan {
-        KeyPlan::default()
+        self.cluster.as_ref().map_or_else(KeyPlan::default, |cluster| cluster.key_plan())
     }
 
-    /// Accepts every order without recording it: the partitions of a single node merge and split without one.
-    fn request_key_plan(&self, _: KeyOrder) -> BoxFuture<'static, Result<PartitionMapEpoch, MergeError>> {
-        ready(Ok(self.key_plan().map_epoch)).boxed()
+    /// A single node changes its mode without recording the order.
+    fn request_key_plan(&self, order: KeyOrder) -> BoxFuture<'static, Result<PartitionMapEpoch, MergeError>> {
+        match &self.cluster {
+            Some(cluster) => cluster.request_key_plan(order),
+            None => ready(Ok(self.key_plan().map_epoch)).boxed(),
+        }
     }
 
     fn colocate_partitions(&self) -> BoxFuture<'static, Result<(), MergeError>> {

@@ -9,7 +9,7 @@ use larder_engine::Context;
 use larder_engine::exec::encoded_batch::{self, CommandOptions};
 use larder_engine::exec::events::KeyEvent;
 use larder_engine::exec::run::run_one;
-use larder_engine::scripting::scripts::Scripts;
+use larder_engine::scripts::Scripts;
 use larder_engine::spec::{CommandSpec, DataFn, table};
 use larder_keyspace::{HashSeed, Keyspace};
 use larder_protocol::{Args, ProtocolVersion, ReplyBuffer};

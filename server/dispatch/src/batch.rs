@@ -5,7 +5,7 @@ use larder_base::ids::{ClientId, DatabaseNo, NodeNo};
 use larder_base::map_epoch::PartitionMapEpoch;
 use larder_base::planted::{Bug, planted};
 use larder_engine::CommandSpec;
-use larder_engine::client::session::PortKind;
+use larder_engine::client::PortKind;
 use larder_engine::exec::cost;
 use larder_engine::exec::encoded_batch::{self, BatchError, BatchReader, CommandOptions};
 use larder_engine::internal::merge::map_epoch_of;

@@ -51,7 +51,7 @@ use futures::future::BoxFuture;
 use larder_base::env::Env;
 use larder_base::ids::PartitionId;
 use larder_cluster::routing::routes::Routes;
-use larder_engine::node::NodePort;
+use larder_engine::node::{NodePort, connect_scripts};
 use larder_replication::partition::Partition;
 use larder_telemetry::Stats;
 use placement::KeyPlacement;
@@ -96,7 +96,7 @@ impl Dispatcher {
         stats: Arc<Stats>,
     ) -> Arc<Self> {
         let scripts = &node.clients().scripts;
-        scripts.connect(&node, &stats);
+        connect_scripts(&node, &stats);
         routes.partitions().connect(Arc::clone(&stats), Arc::clone(scripts));
         let router = Arc::new(Router::new(env, routes.clone(), node.clone(), memory.clone(), stats.clone()));
         let (resolver, watches) = (Arc::new(Resolver::new(&router)), Arc::new(Watches::new(&router)));

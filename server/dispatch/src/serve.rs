@@ -8,7 +8,7 @@ use crate::replies::unreadable;
 use futures::future::{BoxFuture, join_all};
 use larder_base::ids::{ClientId, NodeNo};
 use larder_cluster::routing::routes::{Forward, ForwardKind};
-use larder_engine::pubsub::transactional::has_message;
+use larder_engine::services::transactional::has_message;
 use larder_keyspace::PrefetchStep;
 use larder_replication::partition::{Fence, Partition, Refusal, Replies, Role, SubBatchOutcome};
 use std::sync::Arc;

@@ -3,11 +3,10 @@
 //! Every node serves every key, so the "master" is only the node that all nodes currently recommend: the *named node*.
 //! The program elects it and publishes a [`View`] here, from which the SENTINEL command answers.
 
-use crate::client::session::{PortKind, Session};
-use crate::node::NodePort;
+use crate::client::PortKind;
 use larder_base::ids::{NodeName, NodeNo};
 use larder_base::topology::HostPort;
-use larder_config::setting;
+use larder_config::{Settings, setting};
 use parking_lot::{Mutex, RwLock};
 use std::sync::Arc;
 
@@ -47,21 +46,6 @@ const COMMANDS: [&str; 15] = [
 /// Whether the Sentinel port has the command with this full name.
 pub fn offers(command: &str) -> bool {
     command.starts_with("sentinel|") || COMMANDS.contains(&command)
-}
-
-/// Whether this is a connection to the Sentinel port that has given its password, or needs none.
-pub fn admits(node: &dyn NodePort, session: &Session) -> bool {
-    session.port == PortKind::Sentinel
-        && (session.has_sentinel_login || node.settings().text(setting!("sentinel-password")).is_none())
-}
-
-/// The named node's address, if this node is to report itself as its replica in ROLE and INFO.
-pub fn reported_master(node: &dyn NodePort) -> Option<HostPort> {
-    if node.settings().get(setting!("sentinel-replica-role")) != "slave" {
-        return None;
-    }
-    let view = node.clients().sentinel.view();
-    view.master().filter(|master| master.no != view.me).map(|master| master.client.clone())
 }
 
 /// A node, as Sentinel clients see it.
@@ -166,6 +150,15 @@ impl Sentinel {
     pub fn names(&self) -> Vec<String> {
         self.names.lock().clone()
     }
+}
+
+/// The named node's address, if this node is to report itself as its replica in ROLE and INFO.
+pub fn reported_master(sentinel: &Sentinel, settings: &Settings) -> Option<HostPort> {
+    if settings.get(setting!("sentinel-replica-role")) != "slave" {
+        return None;
+    }
+    let view = sentinel.view();
+    view.master().filter(|master| master.no != view.me).map(|master| master.client.clone())
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use super::node::Node;
 use bytes::Bytes;
 use larder_base::clock;
 use larder_base::topology::{HostPort, NodeInfo, NodeState, Topology};
-use larder_engine::client::session::{Client, HandoffMode};
+use larder_engine::client::{Client, HandoffMode};
 use larder_engine::node::NodePort;
 use larder_protocol::{ProtocolVersion, ReplyBuffer};
 use std::sync::Arc;

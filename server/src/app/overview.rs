@@ -126,7 +126,7 @@ mod tests {
     use super::*;
     use futures::FutureExt;
     use larder_commands::stub_node::{StubNode, topology};
-    use larder_engine::client::session::PortKind;
+    use larder_engine::client::PortKind;
 
     fn overview(node: &Arc<StubNode>) -> Value {
         let text = render(Arc::clone(node) as _).now_or_never().expect("the stub answers at once");

@@ -8,8 +8,8 @@ use super::node::Node;
 use larder_base::random::secure_hex;
 use larder_client::{Address, Options, Tls};
 use larder_config::{Settings, setting};
+use larder_engine::bus::message::Topic;
 use larder_engine::node::{FollowState, NodePort, ReplicationSource};
-use larder_engine::pubsub::subscriptions::Topic;
 use larder_telemetry::Stats;
 use larder_tools::import::{
     ADVICE, Evictions, HOLDING, Hold, Origin, Phase, RELEASING, Server, SourceFollower, Status,

@@ -5,12 +5,12 @@ use super::http_client::{Visit, closed, error_of, unsupported};
 use larder_base::ids::UserNo;
 use larder_base::limits::BATCH_COMMANDS_MAX;
 use larder_dispatch::Dispatcher;
-use larder_engine::acl;
 use larder_engine::acl::denials::{Denial, Origin, Reason};
 use larder_engine::acl::user::User;
 use larder_engine::client::client_memory::ClientMemoryKind;
-use larder_engine::client::session::Session;
 use larder_engine::node::NodePort;
+use larder_engine::node::session::Session;
+use larder_engine::services::access;
 use larder_protocol::{CommandBatch, Limits, ReplyBuffer, RequestDecoder, scan};
 use larder_rest::{Endpoint, Login, Replies, Request};
 use larder_telemetry::{HttpConnection, REST_TIMEOUT, Refusal};
@@ -50,7 +50,7 @@ fn wrong_token() -> Refusal {
 }
 
 fn log_in(node: &dyn NodePort, session: &mut Session, login: Option<&Login>) -> Result<(), Refusal> {
-    let user = login.and_then(|login| acl::named(node, &login.name));
+    let user = login.and_then(|login| access::named(node, &login.name));
     if let Some((user, login)) = user.as_ref().zip(login)
         && accepts(user, login)
     {
@@ -60,7 +60,7 @@ fn log_in(node: &dyn NodePort, session: &mut Session, login: Option<&Login>) -> 
     // What names no user may be part of a secret, so ACL LOG does not get it.
     let user = user.map_or_else(|| b"(unknown)".to_vec(), |user| user.name.clone());
     let denial = Denial { reason: Reason::Auth, origin: Origin::TopLevel, object: b"AUTH".to_vec(), user };
-    acl::note(node, denial, Some(&session.client));
+    access::note(node, denial, Some(&session.client));
     Err(wrong_token())
 }
 
@@ -69,7 +69,7 @@ async fn serve(mut visit: Visit, mut request: Request) -> Result<Replies, Refusa
     let login = request.login.take();
     let commands = visit.unless_abandoned(request.commands()).await?;
     // The token may have been revoked while the body arrived.
-    if !login.is_some_and(|login| acl::named(&*visit.node, &login.name).is_some_and(|user| accepts(&user, &login))) {
+    if !login.is_some_and(|login| access::named(&*visit.node, &login.name).is_some_and(|user| accepts(&user, &login))) {
         return Err(wrong_token());
     }
     let batches = decode(commands.as_resp(), visit.node.settings().live().bulk_bytes_max())?;

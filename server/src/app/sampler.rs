@@ -89,7 +89,7 @@ pub(super) async fn run(node: Arc<Node>) {
         // This also records the peak.
         let stats = CachedStats::of(&*node);
         huge_pages = huge_pages::update(huge_pages, stats.memory.used, node.cluster.budget().limit_bytes() as u64);
-        *node.clients.scripts.cached_stats.write() = stats;
+        *node.clients.cached_stats.write() = stats;
         node.publish_status();
         // Notices the end of the load even if no client asks, so that a later outage does not look like one.
         node.startup_load.is_under_way(&node.cluster);

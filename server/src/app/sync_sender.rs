@@ -5,7 +5,7 @@ use super::replicaof::own_server;
 use bytes::Bytes;
 use larder_base::random::secure_hex;
 use larder_config::setting;
-use larder_engine::client::session::Client;
+use larder_engine::client::Client;
 use larder_engine::node::SentKeys;
 use larder_protocol::slot_of;
 use larder_rdb::file_writer::{FileWriter, TargetServer};

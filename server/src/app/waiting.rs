@@ -28,12 +28,12 @@ use larder_commands::server::acl;
 use larder_config::{Settings, setting};
 use larder_dispatch::{Dispatcher, Unlimited};
 use larder_engine::bus::request::PeerRequest;
-use larder_engine::client::session::{Client, Clients};
+use larder_engine::client::Client;
 use larder_engine::node::plan::{Change, Plan};
 use larder_engine::node::{
-    Bus, CheckpointRequest, ClusterAdmin, ClusterStatus, ExternalReplication, KeyspaceStats, Link, MemoryStats,
-    MergeError, Metadata, NodeFacts, NodePort, NodeStats, Persistence, PersistenceStats, ReplicationSource, SentKeys,
-    ShutdownMode, SlotKeys, UpdateError, resolve_node,
+    Bus, CheckpointRequest, Clients, ClusterAdmin, ClusterStatus, ExternalReplication, KeyspaceStats, Link,
+    MemoryStats, MergeError, Metadata, NodeFacts, NodePort, NodeStats, Persistence, PersistenceStats,
+    ReplicationSource, SentKeys, ShutdownMode, SlotKeys, UpdateError, resolve_node,
 };
 use larder_frontend::net::{Cores, Listener, Server};
 use larder_keyspace::HashSeed;

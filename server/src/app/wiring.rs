@@ -18,11 +18,9 @@ use larder_cluster::routing::routes::Forward;
 use larder_commands::server::acl;
 use larder_config::setting;
 use larder_dispatch::Dispatcher;
-use larder_engine::client::session::Clients;
-use larder_engine::client::{busy, pause};
-use larder_engine::node::{Metadata, NodePort};
-use larder_engine::scripting::propagation;
-use larder_engine::tracking::watchdog;
+use larder_engine::node::{Clients, Metadata, NodePort};
+use larder_engine::scripting::{busy, propagation};
+use larder_engine::services::{cluster_pause, watchdog};
 use larder_frontend::net::Cores;
 use larder_keyspace::{HashSeed, Keyspace};
 use larder_replication::partition::SubBatchOutcome;
@@ -91,11 +89,11 @@ pub(super) async fn start_services(node: &Arc<Node>, core: &Handle) {
     node.apply_key_use();
     node.maintenance.set_pause(&node.clients.pause);
     // This node may lead already, and must not expire keys while the cluster is paused.
-    pause::synchronize(&**node).await;
+    cluster_pause::synchronize(&**node).await;
     core.spawn(Arc::clone(&node.maintenance).run_compression());
     core.spawn(Arc::clone(&node.maintenance).run());
     let port = Arc::clone(node) as Arc<dyn NodePort>;
-    core.spawn(pause::follow(Arc::downgrade(&port)));
+    core.spawn(cluster_pause::follow(Arc::downgrade(&port)));
     core.spawn(busy::announce(Arc::downgrade(&port)));
     core.spawn(propagation::relay(Arc::downgrade(&port)));
     core.spawn(propagation::learn(Arc::downgrade(&port)));
@@ -105,7 +103,7 @@ pub(super) async fn start_services(node: &Arc<Node>, core: &Handle) {
 /// Installs the ACL users of the cluster, of the ACL file, of `user` lines and of `requirepass`.
 pub(super) async fn start_acl(node: &Arc<Node>, is_restart: bool) -> Outcome {
     let port = Arc::clone(node) as Arc<dyn NodePort>;
-    larder_engine::acl::install(&*port, &port.users());
+    larder_engine::services::access::install(&*port, &port.users());
     acl::file::begin(Arc::clone(&port)).await.map_err(misconfigured)?;
     let has_older_files = node.cluster.has_older_files();
     acl::user_lines::begin(Arc::clone(&port), is_restart, has_older_files).await.map_err(failed)?;
@@ -124,7 +122,7 @@ pub(super) fn follow_metadata(node: &Arc<Node>, core: &Handle, is_restart: bool)
     core.spawn(Arc::clone(&node.cluster).follow_metadata(move |state| {
         scripts.install(&state.libraries);
         if let Some(node) = weak.upgrade() {
-            larder_engine::acl::install(&*node, &state.users);
+            larder_engine::services::access::install(&*node, &state.users);
             activity::metadata_changed(&node);
             if node.settings().adopt(&state.shared_settings) {
                 node.settings_changed();
@@ -151,7 +149,7 @@ pub(super) async fn start_dispatcher(
     core.spawn(Meter::default().run(Arc::clone(&node.cluster), Arc::clone(&node.stats)));
     dispatcher.placement.tasks().into_iter().for_each(|task| drop(core.spawn(task)));
     // From here on the node is notified of pauses; it may have missed one so far.
-    pause::synchronize(&*port).await;
+    cluster_pause::synchronize(&*port).await;
     cluster.set_forward_server(Arc::new(ForwardHandler(Arc::clone(&dispatcher), Arc::clone(node))));
     if cluster.state().plan.is_some() {
         dispatcher.router.survey_key_maps().await;

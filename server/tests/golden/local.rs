@@ -7,7 +7,7 @@ use larder_base::map_epoch::PartitionMapEpoch;
 use larder_commands::generic;
 use larder_config::Settings;
 use larder_engine::exec::number;
-use larder_engine::scripting::scripts::Scripts;
+use larder_engine::scripts::Scripts;
 use larder_engine::spec::{CommandSpec, DataFn, table};
 use larder_engine::{Context, Handler};
 use larder_keyspace::collections::limits::Limits;

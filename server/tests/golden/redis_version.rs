@@ -1,6 +1,6 @@
 //! Checks the version of the redis-server with which tests compare. (The suite `wire` includes this file, too.)
 
-use larder_engine::node::REDIS_VERSION;
+use larder_engine::scripts::vm::REDIS_VERSION;
 use std::process::Command;
 
 /// What a test leaves out without it.

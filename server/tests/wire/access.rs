@@ -3,7 +3,7 @@
 use super::harness::{Node, Wire, array, until};
 use super::redis::Redis;
 use larder_base::random::SplitMix;
-use larder_engine::client::session::PortKind;
+use larder_engine::client::PortKind;
 use larder_engine::spec::table;
 use larder_protocol::Flags;
 use std::hash::{BuildHasher, RandomState};

@@ -2,7 +2,7 @@
 
 use super::harness::{Node, Wire, array, until};
 use larder_engine::client::client_memory::ClientMemoryKind;
-use larder_engine::client::session::{Activity, Client};
+use larder_engine::client::{Activity, Client};
 use larder_engine::node::NodePort;
 use std::net::Shutdown;
 use std::sync::Arc;

@@ -2,7 +2,7 @@
 
 use super::harness::{Node, Wire, array};
 use super::redis::Redis;
-use larder_engine::client::session::PortKind;
+use larder_engine::client::PortKind;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A parsed reply. Its strings must not contain line breaks.

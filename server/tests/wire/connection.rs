@@ -2,7 +2,7 @@
 
 use super::harness::{Node, array, until};
 use larder_base::ids::NodeNo;
-use larder_engine::client::session::PortKind;
+use larder_engine::client::PortKind;
 use larder_engine::node::NodePort;
 use larder_replication::partition::Role;
 use std::sync::atomic::Ordering;

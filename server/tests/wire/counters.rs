@@ -2,7 +2,7 @@
 
 use super::harness::{Node, Wire};
 use super::redis::Redis;
-use larder_engine::client::session::PortKind;
+use larder_engine::client::PortKind;
 
 /// Sends `lines` one by one, and returns what INFO then reports about errors.
 fn errors_after(wire: &mut Wire, lines: &[&str]) -> Vec<String> {

@@ -3,7 +3,7 @@
 //! The keys a, b, c and d are in four partitions.
 
 use super::harness::{Node, Wire, array, until};
-use larder_engine::exec::observers::Observers;
+use larder_engine::services::observers::Observers;
 use std::sync::atomic::Ordering;
 
 const TOO_LARGE: &str = "the transaction needs more keys, bytes or round trips";

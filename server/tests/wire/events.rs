@@ -3,7 +3,7 @@
 use super::harness::{Node, Wire, array};
 use super::redis::Redis;
 use larder_base::random::SplitMix;
-use larder_engine::client::session::PortKind;
+use larder_engine::client::PortKind;
 use std::hash::{BuildHasher, RandomState};
 
 /// Commands in which `%` is a key, and `#` a small number.

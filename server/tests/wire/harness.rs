@@ -1,34 +1,19 @@
 //! A solo node in this process, and a client that sends and compares bytes.
 
 use bytes::Bytes;
-use futures::FutureExt;
-use futures::future::{BoxFuture, ready};
-use larder_base::env::Env;
 use larder_base::feature_level::FeatureLevel;
-use larder_base::ids::{DatabaseNo, Incarnation, NodeName, NodeNo, PartitionId};
-use larder_base::libraries::Libraries;
-use larder_base::map_epoch::{KeyOrder, KeyPlan, PartitionMapEpoch};
+use larder_base::ids::{Incarnation, NodeName, NodeNo, PartitionId};
 use larder_base::topology::{HostPort, NodeInfo, NodeState, Owners, Topology};
-use larder_base::users::Users;
 use larder_cluster::routing::routes::Routes;
+use larder_commands::stub_node::StubNode;
 use larder_config::{Settings, setting};
 use larder_dispatch::{Dispatcher, MemoryGate};
-use larder_engine::bus::request::PeerRequest;
-use larder_engine::client::session::{Client, Clients, PortKind};
-use larder_engine::exec::observers::Observers;
-use larder_engine::node::plan::{Change, Plan};
-use larder_engine::node::{
-    Bus, CheckpointRequest, ClusterAdmin, ClusterStatus, ExternalReplication, KeyspaceStats, Link, MemoryStats,
-    MergeError, Metadata, NodeFacts, NodePort, NodeStats, Persistence, PersistenceStats, ReplicationSource, SentKeys,
-    ShutdownMode, SlotKeys, UpdateError,
-};
-use larder_engine::spec::table;
+use larder_engine::client::PortKind;
+use larder_engine::node::NodePort;
+use larder_engine::services::observers::Observers;
 use larder_frontend::net::{Certificates, Cores, Listener, Server, bind};
 use larder_keyspace::HashSeed;
 use larder_replication::partition::{Partition, PartitionTable, Role};
-use larder_telemetry::Stats;
-use parking_lot::RwLock;
-use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
@@ -39,213 +24,6 @@ use std::time::Duration;
 pub const TIMEOUT: Duration = Duration::from_secs(20);
 /// Number of partitions of the node.
 const PARTITIONS: u16 = 12;
-
-/// The node as commands see it.
-pub struct StubNode {
-    clients: Clients,
-    settings: Settings,
-    stats: Arc<Stats>,
-    facts: NodeFacts,
-    topology: RwLock<Arc<Topology>>,
-    users: RwLock<Users>,
-    libraries: RwLock<Libraries>,
-    level: RwLock<FeatureLevel>,
-    pub waiting: AtomicBool,
-}
-
-impl NodePort for StubNode {
-    fn clients(&self) -> &Clients {
-        &self.clients
-    }
-
-    fn topology(&self) -> Arc<Topology> {
-        Arc::clone(&self.topology.read())
-    }
-
-    fn settings(&self) -> &Settings {
-        &self.settings
-    }
-
-    fn settings_changed(&self) {}
-
-    /// The stub has no certificates to reload.
-    fn reload_certificates(&self) -> Result<(), String> {
-        Ok(())
-    }
-
-    fn stats(&self) -> &Stats {
-        &self.stats
-    }
-
-    fn facts(&self) -> &NodeFacts {
-        &self.facts
-    }
-
-    fn env(&self) -> Env {
-        Env::default()
-    }
-
-    fn is_waiting(&self) -> bool {
-        self.waiting.load(Ordering::Relaxed)
-    }
-
-    fn is_loading(&self) -> bool {
-        false
-    }
-
-    fn readiness(&self) -> Result<(), String> {
-        Ok(())
-    }
-
-    fn shutdown(&self, _: ShutdownMode) -> BoxFuture<'static, Result<(), String>> {
-        Box::pin(async { Err(String::from("ERR not here")) })
-    }
-
-    fn abort_shutdown(&self) -> bool {
-        false
-    }
-}
-
-impl NodeStats for StubNode {
-    fn keyspace(&self) -> KeyspaceStats {
-        KeyspaceStats::default()
-    }
-
-    fn memory(&self) -> MemoryStats {
-        MemoryStats::default()
-    }
-
-    fn slot_keys(&self, _: DatabaseNo, _: u16, _: Option<usize>) -> BoxFuture<'static, SlotKeys> {
-        Box::pin(async { SlotKeys::default() })
-    }
-}
-
-impl Bus for StubNode {
-    fn ask_other_nodes(&self, _: &PeerRequest) -> Option<BoxFuture<'static, Vec<Bytes>>> {
-        None
-    }
-
-    fn serving_peers(&self) -> Vec<NodeNo> {
-        Vec::new()
-    }
-
-    fn links(&self) -> Vec<Link> {
-        Vec::new()
-    }
-
-    fn link_changes(&self) -> u64 {
-        0
-    }
-
-    fn leader_fingerprint(&self) -> Option<u64> {
-        Some(0)
-    }
-
-    fn peer_messages(&self) -> (u64, u64) {
-        (0, 0)
-    }
-}
-
-impl Metadata for StubNode {
-    fn level(&self) -> FeatureLevel {
-        *self.level.read()
-    }
-
-    fn key_plan(&self) -> KeyPlan {
-        KeyPlan::default()
-    }
-
-    /// Accepts every order without recording it: the partitions of a single node merge and split without one.
-    fn request_key_plan(&self, _: KeyOrder) -> BoxFuture<'static, Result<PartitionMapEpoch, MergeError>> {
-        ready(Ok(self.key_plan().map_epoch)).boxed()
-    }
-
-    fn colocate_partitions(&self) -> BoxFuture<'static, Result<(), MergeError>> {
-        let reason = "this node cannot co-locate partitions".to_owned();
-        ready(Err(MergeError { refused: true, reason })).boxed()
-    }
-
-    fn libraries(&self) -> Libraries {
-        self.libraries.read().clone()
-    }
-
-    fn set_libraries(&self, libraries: Libraries) -> BoxFuture<'static, Result<(), UpdateError>> {
-        *self.libraries.write() = libraries;
-        ready(Ok(())).boxed()
-    }
-
-    fn users(&self) -> Users {
-        self.users.read().clone()
-    }
-
-    fn set_users(&self, users: Users) -> BoxFuture<'static, Result<(), UpdateError>> {
-        *self.users.write() = users;
-        Box::pin(async { Ok(()) })
-    }
-
-    fn set_cluster_settings(&self, values: BTreeMap<String, String>) -> BoxFuture<'static, Result<(), UpdateError>> {
-        let set = self.settings.set(&values.into_iter().collect::<Vec<_>>());
-        ready(set.map_err(|error| UpdateError::Refused(error.to_string()))).boxed()
-    }
-
-    fn configuration_rewritten(&self) -> BoxFuture<'static, ()> {
-        ready(()).boxed()
-    }
-}
-
-impl Persistence for StubNode {
-    fn save(&self, _: CheckpointRequest, _: bool) -> BoxFuture<'static, Result<bool, String>> {
-        Box::pin(async { Ok(true) })
-    }
-
-    fn persist_flush(&self, _: bool) -> BoxFuture<'static, ()> {
-        ready(()).boxed()
-    }
-
-    fn persistence_stats(&self) -> PersistenceStats {
-        PersistenceStats::default()
-    }
-}
-
-impl ExternalReplication for StubNode {
-    fn follow(&self, source: Option<(String, u16)>, _: &[u8]) -> Result<(), String> {
-        source.map_or(Ok(()), |_| Err("ERR the stub does not replicate".into()))
-    }
-
-    fn followed(&self) -> Option<ReplicationSource> {
-        None
-    }
-
-    fn send_items(&self, _: &Arc<Client>, _: &[u8], _: SentKeys) -> Result<(), String> {
-        Err("ERR this node has no items yet".into())
-    }
-}
-
-impl ClusterAdmin for StubNode {
-    fn status(&self) -> BoxFuture<'static, ClusterStatus> {
-        Box::pin(async { ClusterStatus::default() })
-    }
-
-    fn plan(&self, _: Change) -> BoxFuture<'static, Result<Plan, String>> {
-        Box::pin(async { Ok(Plan::default()) })
-    }
-
-    fn drain(&self, _: String, _: bool) -> BoxFuture<'static, Result<(), String>> {
-        Box::pin(async { Ok(()) })
-    }
-
-    fn remove(&self, _: String, _: bool) -> BoxFuture<'static, Result<(), String>> {
-        Box::pin(async { Ok(()) })
-    }
-
-    fn finish_upgrade(&self) -> BoxFuture<'static, Result<(), String>> {
-        Box::pin(async { Ok(()) })
-    }
-
-    fn meet(&self, _: HostPort, _: Option<u16>) -> BoxFuture<'static, Result<(), String>> {
-        Box::pin(async { Ok(()) })
-    }
-}
 
 /// A memory limit that is reached when a test says so.
 #[derive(Default)]
@@ -331,26 +109,8 @@ impl Node {
             PartitionTable::new((0..PARTITIONS).map(partition).collect::<Vec<_>>()),
             topology.clone(),
         ));
-        let stats = Arc::new(Stats::new(table::named().len()));
-        let facts = NodeFacts {
-            run_id: "0".repeat(40),
-            started_ms: 0,
-            started_boot_ns: 0,
-            bind: Vec::new(),
-            client_port: 0,
-            cluster_port: 0,
-        };
-        let node = Arc::new(StubNode {
-            clients: Clients::default(),
-            settings,
-            stats: Arc::clone(&stats),
-            facts,
-            topology: RwLock::new(Arc::new(topology)),
-            users: RwLock::default(),
-            libraries: RwLock::default(),
-            level: RwLock::new(FeatureLevel::NEWEST),
-            waiting: AtomicBool::new(false),
-        });
+        let node = Arc::new(StubNode::empty(settings, topology));
+        let stats = Arc::clone(&node.stats);
         let observers = Observers::wanted(&*node);
         routes.partitions().iter().for_each(|partition| partition.observe(observers.clone()));
         node.clients.command_logs.configure(&node.settings);

@@ -1,8 +1,8 @@
 //! Malicious clients: they use no more than their share of memory and time, and learn no secrets.
 
 use super::harness::{Node, TIMEOUT, Wire, array, until};
+use larder_engine::client::Activity;
 use larder_engine::client::client_memory::ClientMemoryKind;
-use larder_engine::client::session::Activity;
 use larder_engine::node::NodePort;
 use std::io::Write;
 use std::time::Instant;
@@ -102,7 +102,7 @@ fn half_a_command_holds_what_was_sent_of_it() {
             wire
         })
         .collect();
-    let waiting = |client: &std::sync::Arc<larder_engine::client::session::Client>| {
+    let waiting = |client: &std::sync::Arc<larder_engine::client::Client>| {
         client.activity() == Activity::Reading && client.memory.get(ClientMemoryKind::Query) > 0
     };
     until("all are read", || node.node.clients().list().iter().filter(|client| waiting(client)).count() == CLIENTS);

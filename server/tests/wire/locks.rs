@@ -7,7 +7,7 @@ use larder_base::ids::{NodeNo, PartitionId};
 use larder_cluster::routing::routes::{Forward, ForwardKind};
 use larder_engine::CommandSpec;
 use larder_engine::exec::encoded_batch::{self, CommandOptions};
-use larder_engine::internal::evict::EVICT;
+use larder_engine::exec::evict::EVICT;
 use larder_engine::internal::expire::REMOVE_EXPIRED;
 use larder_engine::internal::transaction::program::Step;
 use larder_engine::internal::transaction::{ABORT, APPLY, COMMIT, Intent, PREPARE};

@@ -2,7 +2,7 @@
 
 use super::harness::{Node, Wire, array, until};
 use super::redis::Redis;
-use larder_engine::client::session::PortKind;
+use larder_engine::client::PortKind;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener};
 

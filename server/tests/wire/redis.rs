@@ -3,7 +3,7 @@
 use super::harness::{Node, Wire, array, until};
 use super::ports::free_ports;
 use larder_config::{Change, SETTINGS};
-use larder_engine::client::session::PortKind;
+use larder_engine::client::PortKind;
 use std::net::{SocketAddr, TcpStream};
 use std::process::{Child, Command, Stdio};
 

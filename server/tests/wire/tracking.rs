@@ -1,7 +1,7 @@
 //! Client-side caching: the invalidations of CLIENT TRACKING.
 
 use super::harness::{Node, Wire};
-use larder_engine::exec::observers::Observers;
+use larder_engine::services::observers::Observers;
 
 /// A node that notes changes, as it does once a client tracks.
 fn start() -> Node {

@@ -11,9 +11,8 @@ use larder_engine::bus::message::BusMessage;
 use larder_engine::bus::peers::BusPeer;
 use larder_engine::bus::request::PeerRequest;
 use larder_engine::bus::send_queue::Backpressure;
-use larder_engine::bus::{exchange, receiver};
 use larder_engine::node::NodePort;
-use larder_engine::tracking::watchdog;
+use larder_engine::services::{bus_receiver, exchange, watchdog};
 use larder_peer::CallError;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
@@ -72,9 +71,9 @@ impl Messages {
         let mut new_peers = self.new_peers.lock();
         let _ = self.node.set(Arc::downgrade(node));
         for other in self.links.connected() {
-            let peer = receiver::link_made(node.clients(), other);
+            let peer = bus_receiver::link_made(node.clients(), other);
             // The messages that the peer has sent so far were dropped.
-            receiver::ask_for_table(&peer);
+            bus_receiver::ask_for_table(&peer);
             let _ = sender.send((other, peer));
         }
         *new_peers = Some(sender);
@@ -96,8 +95,8 @@ impl Messages {
         let new_peers = self.new_peers.lock();
         let (Some(new_peers), Some(node)) = (&*new_peers, self.node()) else { return };
         match self.links.is_connected(other) {
-            true => drop(new_peers.send((other, receiver::link_made(node.clients(), other)))),
-            false => receiver::link_lost(node.clients(), other),
+            true => drop(new_peers.send((other, bus_receiver::link_made(node.clients(), other)))),
+            false => bus_receiver::link_lost(node.clients(), other),
         }
     }
 
@@ -131,7 +130,7 @@ impl Messages {
             if peer.send_queue.acknowledge()
                 && let Some(node) = self.node()
             {
-                receiver::send_table(node.clients(), &peer);
+                bus_receiver::send_table(node.clients(), &peer);
             }
         }
     }
@@ -188,7 +187,7 @@ impl Messages {
                 let this = Arc::clone(self);
                 Box::pin(async move {
                     let _alone = this.receiver_lock.lock().await;
-                    receiver::receive(&*node, (from, &peer), &messages).await;
+                    bus_receiver::receive(&*node, (from, &peer), &messages).await;
                     Bytes::from_static(&[1])
                 })
             }

@@ -3,7 +3,8 @@
 use super::CLUSTER_ROW;
 use crate::tips;
 use larder_base::topology::Topology;
-use larder_engine::node::{ConnectionContext, Flow};
+use larder_engine::flow::Flow;
+use larder_engine::node::{ConnectionContext, OnConnection};
 use larder_engine::spec::InScripts;
 use larder_engine::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Arity, ReplyBuffer};
@@ -14,7 +15,7 @@ pub(super) static INFO: CommandSpec = CommandSpec {
     summary: "Report whether all slots are served, and by how many nodes.",
     tips: Some(&[tips::VARIES]),
     in_scripts: InScripts::AsOnConnection,
-    handler: Handler::Connection(info),
+    handler: Handler::Connection(&OnConnection(info)),
     ..CLUSTER_ROW
 };
 
@@ -60,7 +61,7 @@ fn fields(topology: &Topology) -> String {
 mod tests {
     use super::*;
     use crate::stub_node::{StubNode, topology};
-    use larder_engine::client::session::PortKind;
+    use larder_engine::client::PortKind;
 
     #[test]
     fn peer_message_counts_are_reported() {

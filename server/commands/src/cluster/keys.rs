@@ -4,7 +4,8 @@ use super::{CLUSTER_ROW, QUERY};
 use crate::tips;
 use futures::FutureExt;
 use larder_engine::exec::number::integer;
-use larder_engine::node::{ConnectionContext, Flow};
+use larder_engine::flow::Flow;
+use larder_engine::node::{ConnectionContext, OnConnection};
 use larder_engine::spec::InScripts;
 use larder_engine::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Arity, ReplyBuffer, SLOTS, slot_of};
@@ -17,7 +18,7 @@ pub(super) static KEYSLOT: CommandSpec = CommandSpec {
     summary: "Get the hash slot of a key.",
     complexity: "O(N), N bytes",
     in_scripts: InScripts::AsOnConnection,
-    handler: Handler::Connection(key_slot),
+    handler: Handler::Connection(&OnConnection(key_slot)),
     ..CLUSTER_ROW
 };
 
@@ -27,7 +28,7 @@ pub(super) static COUNTKEYSINSLOT: CommandSpec = CommandSpec {
     usage: "slot",
     summary: "Count the keys of a slot.",
     complexity: "O(N), N keys in the partition",
-    handler: Handler::Connection(count_keys),
+    handler: Handler::Connection(&OnConnection(count_keys)),
     ..CLUSTER_ROW
 };
 
@@ -38,7 +39,7 @@ pub(super) static GETKEYSINSLOT: CommandSpec = CommandSpec {
     summary: "Get some keys of a slot.",
     complexity: "O(N), N keys in the partition",
     tips: Some(&[tips::VARIES]),
-    handler: Handler::Connection(get_keys),
+    handler: Handler::Connection(&OnConnection(get_keys)),
     ..CLUSTER_ROW
 };
 
@@ -97,7 +98,7 @@ fn get_keys(
 #[cfg(test)]
 mod tests {
     use crate::stub_node::StubNode;
-    use larder_engine::client::session::PortKind;
+    use larder_engine::client::PortKind;
 
     #[test]
     fn keys_of_slots_are_counted_and_listed() {

@@ -2,7 +2,8 @@
 
 use super::CLUSTER_ROW;
 use crate::tips;
-use larder_engine::node::{ConnectionContext, Flow};
+use larder_engine::flow::Flow;
+use larder_engine::node::{ConnectionContext, OnConnection};
 use larder_engine::spec::InScripts;
 use larder_engine::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Arity, ReplyBuffer};
@@ -16,7 +17,7 @@ pub(super) static LINKS: CommandSpec = CommandSpec {
     differs: "Links that this node knows of; times and buffers are left out where they are not measured.",
     tips: Some(&[tips::VARIES]),
     in_scripts: InScripts::AsOnConnection,
-    handler: Handler::Connection(links),
+    handler: Handler::Connection(&OnConnection(links)),
     ..CLUSTER_ROW
 };
 

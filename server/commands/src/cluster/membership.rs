@@ -7,7 +7,8 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use larder_base::topology::HostPort;
 use larder_engine::exec::number::integer;
-use larder_engine::node::{ConnectionContext, Flow, resolve_node};
+use larder_engine::flow::Flow;
+use larder_engine::node::{ConnectionContext, OnConnection, resolve_node};
 use larder_engine::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Arity, ProtocolVersion, ReplyBuffer};
 
@@ -18,7 +19,7 @@ pub(super) static MEET: CommandSpec = CommandSpec {
     usage: "ip port [cluster-bus-port]",
     summary: "Join this node and another into one cluster.",
     differs: "Replies when the nodes have joined. The one without data joins the other's cluster; it is an error if both hold data.",
-    handler: Handler::Connection(meet),
+    handler: Handler::Connection(&OnConnection(meet)),
     ..CLUSTER_ROW
 };
 
@@ -29,7 +30,7 @@ pub(super) static FORGET: CommandSpec = CommandSpec {
     usage: "node-id",
     summary: "Remove a dead node for good.",
     differs: "Takes effect on all nodes. Also accepts a unique prefix of an id, or a client address.",
-    handler: Handler::Connection(forget),
+    handler: Handler::Connection(&OnConnection(forget)),
     ..CLUSTER_ROW
 };
 
@@ -78,7 +79,7 @@ fn forget(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut Reply
 #[cfg(test)]
 mod tests {
     use crate::stub_node::{StubNode, topology};
-    use larder_engine::client::session::PortKind;
+    use larder_engine::client::PortKind;
     use std::sync::Arc;
 
     #[test]

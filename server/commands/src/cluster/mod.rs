@@ -32,6 +32,7 @@ mod shape;
 mod slot_stats;
 mod slots;
 
+use crate::help;
 use larder_engine::{CommandSpec, Family, Handler};
 use larder_protocol::{Arity, Flags};
 
@@ -45,7 +46,7 @@ const ADMIN: Flags = QUERY.union(Flags::ADMIN);
 pub static COMMANDS: &[&CommandSpec] =
     &[&modes::ASKING, &CLUSTER, &larder::LARDER, &modes::READONLY, &modes::READWRITE];
 
-static HELP: CommandSpec = CommandSpec::help(Family::Cluster, "5.0.0");
+static HELP: CommandSpec = help::row(Family::Cluster, "5.0.0");
 
 pub static CLUSTER: CommandSpec = CommandSpec {
     name: "cluster",

@@ -1,7 +1,8 @@
 //! READONLY, READWRITE and ASKING.
 
 use super::CLUSTER_ROW;
-use larder_engine::node::{ConnectionContext, Flow};
+use larder_engine::flow::Flow;
+use larder_engine::node::{ConnectionContext, OnConnection};
 use larder_engine::spec::{InScripts, Prepares};
 use larder_engine::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
@@ -14,7 +15,7 @@ pub static READONLY: CommandSpec = CommandSpec {
     differs: "Reads at a follower are never stale. A script that tries to write there gets MOVED.",
     categories: &["@connection"],
     in_scripts: InScripts::AsOnConnection,
-    handler: Handler::Connection(readonly),
+    handler: Handler::Connection(&OnConnection(readonly)),
     ..CLUSTER_ROW
 };
 
@@ -25,7 +26,7 @@ pub static READWRITE: CommandSpec = CommandSpec {
     summary: "Undo READONLY.",
     categories: &["@connection"],
     in_scripts: InScripts::AsOnConnection,
-    handler: Handler::Connection(readwrite),
+    handler: Handler::Connection(&OnConnection(readwrite)),
     ..CLUSTER_ROW
 };
 
@@ -37,7 +38,7 @@ pub static ASKING: CommandSpec = CommandSpec {
     categories: &["@connection"],
     prepares: Prepares::Asking,
     in_scripts: InScripts::AsOnConnection,
-    handler: Handler::Connection(asking),
+    handler: Handler::Connection(&OnConnection(asking)),
     ..CLUSTER_ROW
 };
 
@@ -62,7 +63,7 @@ fn asking(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuf
 #[cfg(test)]
 mod tests {
     use crate::stub_node::StubNode;
-    use larder_engine::client::session::PortKind;
+    use larder_engine::client::PortKind;
 
     #[test]
     fn modes_are_set() {

@@ -6,8 +6,10 @@ use crate::connection::arguments::text;
 use crate::tips;
 use larder_base::ids::NodeName;
 use larder_base::topology::{NodeState, Topology};
-use larder_engine::client::session::{PortKind, Session};
-use larder_engine::node::{ConnectionContext, Flow};
+use larder_engine::client::PortKind;
+use larder_engine::flow::Flow;
+use larder_engine::node::session::Session;
+use larder_engine::node::{ConnectionContext, OnConnection};
 use larder_engine::spec::InScripts;
 use larder_engine::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Arity, ReplyBuffer};
@@ -21,7 +23,7 @@ pub(super) static NODES: CommandSpec = CommandSpec {
     differs: "Every node is shown as a master of the slots that it leads. On the client port StackExchange.Redis gets the error of a server without a cluster.",
     tips: Some(&[tips::VARIES]),
     in_scripts: InScripts::AsOnConnection,
-    handler: Handler::Connection(nodes),
+    handler: Handler::Connection(&OnConnection(nodes)),
     ..CLUSTER_ROW
 };
 
@@ -30,7 +32,7 @@ pub(super) static MYID: CommandSpec = CommandSpec {
     arity: Arity::Exactly(2),
     summary: "Get this node's id.",
     in_scripts: InScripts::AsOnConnection,
-    handler: Handler::Connection(my_id),
+    handler: Handler::Connection(&OnConnection(my_id)),
     ..CLUSTER_ROW
 };
 
@@ -42,7 +44,7 @@ pub(super) static MYSHARDID: CommandSpec = CommandSpec {
     differs: "Each node is a shard of its own: its id is the node's.",
     in_scripts: InScripts::AsOnConnection,
     tips: Some(&[tips::VARIES]),
-    handler: Handler::Connection(my_id),
+    handler: Handler::Connection(&OnConnection(my_id)),
     ..CLUSTER_ROW
 };
 
@@ -56,7 +58,7 @@ pub(super) static REPLICAS: CommandSpec = CommandSpec {
     differs: "Always empty: replicas belong to partitions, not to nodes.",
     tips: Some(&[tips::VARIES]),
     in_scripts: InScripts::AsOnConnection,
-    handler: Handler::Connection(replicas),
+    handler: Handler::Connection(&OnConnection(replicas)),
     ..CLUSTER_ROW
 };
 

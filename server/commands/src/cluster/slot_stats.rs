@@ -5,7 +5,8 @@ use crate::connection::arguments::is;
 use crate::tips;
 use futures::FutureExt;
 use larder_engine::exec::number::integer;
-use larder_engine::node::{ConnectionContext, Flow, SlotSize};
+use larder_engine::flow::Flow;
+use larder_engine::node::{ConnectionContext, OnConnection, SlotSize};
 use larder_engine::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer, SLOTS};
 
@@ -19,7 +20,7 @@ pub(super) static SLOT_STATS: CommandSpec = CommandSpec {
     complexity: "O(N), N keys in the partitions of the slots",
     differs: "Knows the metrics `key-count` and `memory-bytes`, whatever the settings.",
     tips: Some(&[tips::VARIES, tips::ALL_SHARDS]),
-    handler: Handler::Connection(slot_stats),
+    handler: Handler::Connection(&OnConnection(slot_stats)),
     ..CLUSTER_ROW
 };
 
@@ -120,7 +121,7 @@ fn slot_stats(
 #[cfg(test)]
 mod tests {
     use crate::stub_node::{StubNode, topology};
-    use larder_engine::client::session::PortKind;
+    use larder_engine::client::PortKind;
     use std::sync::Arc;
 
     /// The slots in a reply, in order.

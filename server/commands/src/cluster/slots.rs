@@ -3,7 +3,8 @@
 use super::{CLUSTER_ROW, shape};
 use crate::tips;
 use larder_base::topology::NodeInfo;
-use larder_engine::node::{ConnectionContext, Flow};
+use larder_engine::flow::Flow;
+use larder_engine::node::{ConnectionContext, OnConnection};
 use larder_engine::spec::InScripts;
 use larder_engine::{CommandError, CommandSpec, Deprecated, Handler};
 use larder_protocol::{Args, Arity, ReplyBuffer};
@@ -17,7 +18,7 @@ pub(super) static SLOTS: CommandSpec = CommandSpec {
     deprecated: Some(Deprecated { since: "7.0.0", replaced_by: "`CLUSTER SHARDS`" }),
     tips: Some(&[tips::VARIES]),
     in_scripts: InScripts::AsOnConnection,
-    handler: Handler::Connection(slots),
+    handler: Handler::Connection(&OnConnection(slots)),
     ..CLUSTER_ROW
 };
 
@@ -30,7 +31,7 @@ pub(super) static SHARDS: CommandSpec = CommandSpec {
     differs: "One shard per node, with the slots that it leads.",
     tips: Some(&[tips::VARIES]),
     in_scripts: InScripts::AsOnConnection,
-    handler: Handler::Connection(shards),
+    handler: Handler::Connection(&OnConnection(shards)),
     ..CLUSTER_ROW
 };
 
@@ -110,7 +111,7 @@ pub(super) fn is_address(host: &str) -> bool {
 mod tests {
     use crate::stub_node::{StubNode, topology};
     use larder_base::ids::NodeNo;
-    use larder_engine::client::session::PortKind;
+    use larder_engine::client::PortKind;
     use std::sync::Arc;
 
     #[test]

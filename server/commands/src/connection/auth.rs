@@ -4,9 +4,11 @@ use crate::server::sentinel;
 use larder_config::setting;
 use larder_engine::acl::denials::{Denial, Origin, Reason};
 use larder_engine::acl::user::DEFAULT;
-use larder_engine::client::session::PortKind;
-use larder_engine::node::{ConnectionContext, Flow};
-use larder_engine::{CommandError, CommandSpec, Handler, acl};
+use larder_engine::client::PortKind;
+use larder_engine::flow::Flow;
+use larder_engine::node::{ConnectionContext, OnConnection};
+use larder_engine::services::access;
+use larder_engine::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
 
 pub static AUTH: CommandSpec = CommandSpec {
@@ -22,7 +24,7 @@ pub static AUTH: CommandSpec = CommandSpec {
     summary: "Authenticate this connection.",
     beyond_maxclients: true,
     secrets: Some(|_, at| at > 0),
-    handler: Handler::Connection(auth),
+    handler: Handler::Connection(&OnConnection(auth)),
     ..CommandSpec::CONNECTION
 };
 
@@ -51,10 +53,10 @@ fn auth(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBu
 fn takes_bare_password(context: &ConnectionContext<'_>, password: &[u8]) -> bool {
     let node = &**context.node;
     if context.session.port != PortKind::Sentinel {
-        return acl::needs_password(node);
+        return access::needs_password(node);
     }
     node.settings().text(setting!("sentinel-password")).is_some()
-        || acl::needs_password(node) && acl::authenticate(node, DEFAULT, password).is_some()
+        || access::needs_password(node) && access::authenticate(node, DEFAULT, password).is_some()
 }
 
 /// Checks a user and a password, and lets the connection act for the user. `command` is what ACL LOG shows.
@@ -68,20 +70,20 @@ pub(super) fn authenticate(
             context.session.has_sentinel_login = true;
             return Ok(());
         }
-    } else if let Some(known) = acl::authenticate(&**context.node, user, password) {
+    } else if let Some(known) = access::authenticate(&**context.node, user, password) {
         context.session.log_in(known);
         return Ok(());
     }
     let denial =
         Denial { reason: Reason::Auth, origin: Origin::TopLevel, object: command.to_vec(), user: user.to_vec() };
-    acl::note(&**context.node, denial, Some(&context.session.client));
+    access::note(&**context.node, denial, Some(&context.session.client));
     Err(CommandError::text("WRONGPASS invalid username-password pair or user is disabled."))
 }
 
 #[cfg(test)]
 mod tests {
     use crate::stub_node::StubNode;
-    use larder_engine::client::session::PortKind;
+    use larder_engine::client::PortKind;
 
     #[test]
     fn passwords_are_checked() {

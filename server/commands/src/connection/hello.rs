@@ -4,12 +4,14 @@ use super::arguments::is;
 use super::auth;
 use super::client::check_name;
 use larder_config::setting;
-use larder_engine::client::session::PortKind;
+use larder_engine::client::PortKind;
 use larder_engine::exec::number::integer;
-use larder_engine::node::{ConnectionContext, Flow, REDIS_VERSION};
-use larder_engine::sentinel;
+use larder_engine::flow::Flow;
+use larder_engine::node::{ConnectionContext, OnConnection};
+use larder_engine::scripts::vm::REDIS_VERSION;
+use larder_engine::services::access;
 use larder_engine::spec::secrets;
-use larder_engine::{CommandError, CommandSpec, Handler};
+use larder_engine::{CommandError, CommandSpec, Handler, sentinel};
 use larder_protocol::{Args, Flags, ProtocolVersion, ReplyBuffer};
 
 pub static HELLO: CommandSpec = CommandSpec {
@@ -25,7 +27,7 @@ pub static HELLO: CommandSpec = CommandSpec {
     summary: "Choose RESP2 or RESP3, and authenticate.",
     beyond_maxclients: true,
     secrets: Some(|args, at| secrets::follows(args, at, 2, "auth", 2)),
-    handler: Handler::Connection(hello),
+    handler: Handler::Connection(&OnConnection(hello)),
     ..CommandSpec::CONNECTION
 };
 
@@ -60,7 +62,7 @@ fn hello(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyB
     if let Some((user, password)) = credentials {
         auth::authenticate(context, (user, password), &args[0])?;
     }
-    if !context.session.authenticated && !sentinel::admits(&**context.node, context.session) {
+    if !context.session.authenticated && !access::admits_sentinel_client(&**context.node, context.session) {
         return Err(CommandError::text(
             "NOAUTH HELLO must be called with the client already authenticated: send AUTH first, or HELLO <protover> \
              AUTH <username> <password>",
@@ -102,7 +104,11 @@ fn greet(context: &ConnectionContext<'_>, reply: &mut ReplyBuffer) {
     reply.bulk(context.session.port.redis_mode().as_bytes());
     if has_role {
         reply.bulk(b"role");
-        reply.bulk(if sentinel::reported_master(&**context.node).is_some() { b"replica" } else { b"master" });
+        reply.bulk(if sentinel::reported_master(&context.node.clients().sentinel, context.node.settings()).is_some() {
+            b"replica"
+        } else {
+            b"master"
+        });
     }
     reply.bulk(b"modules");
     if has_role {
@@ -119,7 +125,7 @@ fn greet(context: &ConnectionContext<'_>, reply: &mut ReplyBuffer) {
 #[cfg(test)]
 mod tests {
     use crate::stub_node::StubNode;
-    use larder_engine::client::session::PortKind;
+    use larder_engine::client::PortKind;
 
     #[test]
     fn hello_switches_the_protocol_and_greets() {

@@ -1,7 +1,8 @@
 //! PING and ECHO: <https://redis.io/docs/latest/commands/ping/>, <https://redis.io/docs/latest/commands/echo/>
 
 use crate::tips;
-use larder_engine::node::{ConnectionContext, Flow};
+use larder_engine::flow::Flow;
+use larder_engine::node::{ConnectionContext, OnConnection};
 use larder_engine::spec::InScripts;
 use larder_engine::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
@@ -14,7 +15,7 @@ pub static PING: CommandSpec = CommandSpec {
     tips: Some(&[tips::ALL_SHARDS, tips::ALL_SUCCEED]),
     for_subscribers: true,
     in_scripts: InScripts::Answered(pong),
-    handler: Handler::Connection(ping),
+    handler: Handler::Connection(&OnConnection(ping)),
     ..CommandSpec::CONNECTION
 };
 
@@ -28,7 +29,7 @@ pub static ECHO: CommandSpec = CommandSpec {
         reply.bulk(&args[1]);
         Ok(())
     }),
-    handler: Handler::Connection(echo),
+    handler: Handler::Connection(&OnConnection(echo)),
     ..CommandSpec::CONNECTION
 };
 
@@ -64,7 +65,7 @@ fn echo(_: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBuffer) 
 #[cfg(test)]
 mod tests {
     use crate::stub_node::StubNode;
-    use larder_engine::client::session::PortKind;
+    use larder_engine::client::PortKind;
 
     #[test]
     fn ping_and_echo_answer() {

@@ -1,6 +1,7 @@
 //! QUIT: <https://redis.io/docs/latest/commands/quit/>
 
-use larder_engine::node::{ConnectionContext, Flow};
+use larder_engine::flow::Flow;
+use larder_engine::node::{ConnectionContext, OnConnection};
 use larder_engine::{CommandError, CommandSpec, Deprecated, Handler};
 use larder_protocol::{Args, Flags, ReplyBuffer};
 
@@ -17,7 +18,7 @@ pub static QUIT: CommandSpec = CommandSpec {
     runs_in_multi: true,
     for_subscribers: true,
     beyond_maxclients: true,
-    handler: Handler::Connection(quit),
+    handler: Handler::Connection(&OnConnection(quit)),
     ..CommandSpec::CONNECTION
 };
 

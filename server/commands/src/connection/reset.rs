@@ -2,9 +2,12 @@
 
 use larder_base::ids::DatabaseNo;
 use larder_engine::acl::user::DEFAULT;
-use larder_engine::client::session::{HandoffMode, ReplyMode};
-use larder_engine::node::{ConnectionContext, Flow};
-use larder_engine::{CommandError, CommandSpec, Handler, acl};
+use larder_engine::client::HandoffMode;
+use larder_engine::client::reply_mode::ReplyMode;
+use larder_engine::flow::Flow;
+use larder_engine::node::{ConnectionContext, OnConnection};
+use larder_engine::services::access;
+use larder_engine::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Arity, Flags, ProtocolVersion, ReplyBuffer};
 use std::sync::atomic::Ordering;
 
@@ -21,7 +24,7 @@ pub static RESET: CommandSpec = CommandSpec {
     summary: "Reset this connection to its initial state.",
     runs_in_multi: true,
     for_subscribers: true,
-    handler: Handler::Connection(reset),
+    handler: Handler::Connection(&OnConnection(reset)),
     ..CommandSpec::CONNECTION
 };
 
@@ -38,7 +41,7 @@ fn reset(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuff
     session.version = ProtocolVersion::Resp2;
     session.client.set_version(ProtocolVersion::Resp2);
     session.log_in(context.node.clients().access.find(DEFAULT));
-    session.authenticated &= !acl::wants_login(&**context.node);
+    session.authenticated &= !access::wants_login(&**context.node);
     session.has_sentinel_login = false;
     session.select(DatabaseNo::FIRST);
     session.set_readonly(false);
@@ -58,7 +61,7 @@ fn reset(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuff
 #[cfg(test)]
 mod tests {
     use crate::stub_node::StubNode;
-    use larder_engine::client::session::PortKind;
+    use larder_engine::client::PortKind;
 
     #[test]
     fn reset_makes_the_connection_as_new() {

@@ -1,7 +1,8 @@
 //! SELECT: <https://redis.io/docs/latest/commands/select/>
 
 use larder_engine::exec::number;
-use larder_engine::node::{ConnectionContext, Flow};
+use larder_engine::flow::Flow;
+use larder_engine::node::{ConnectionContext, OnConnection};
 use larder_engine::spec::{Databases, InScripts, Prepares};
 use larder_engine::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
@@ -16,7 +17,7 @@ pub static SELECT: CommandSpec = CommandSpec {
     databases: Databases::At(&[1]),
     prepares: Prepares::Database,
     in_scripts: InScripts::Select,
-    handler: Handler::Connection(select),
+    handler: Handler::Connection(&OnConnection(select)),
     ..CommandSpec::CONNECTION
 };
 
@@ -30,7 +31,7 @@ fn select(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut Reply
 mod tests {
     use crate::stub_node::StubNode;
     use larder_base::ids::DatabaseNo;
-    use larder_engine::client::session::PortKind;
+    use larder_engine::client::PortKind;
 
     #[test]
     fn select_checks_the_database_range() {

@@ -1,20 +1,21 @@
 //! Tests with two nodes whose batches are transferred by hand.
 
+use crate::stub_node::StubNode;
 use bytes::Bytes;
+use futures::FutureExt;
 use larder_base::ids::NodeNo;
+use larder_engine::bus::message::Topic;
 use larder_engine::bus::peers::BusPeer;
 use larder_engine::bus::send_queue::Backpressure;
-use larder_engine::node::{ConnectionContext, Flow, NodePort};
-use std::sync::Arc;
-
-use crate::stub_node::StubNode;
-use futures::FutureExt;
-use larder_engine::bus::receiver::*;
-use larder_engine::client::session::{PortKind, Session};
-use larder_engine::pubsub::delivery;
-use larder_engine::pubsub::subscriptions::Topic;
+use larder_engine::client::PortKind;
+use larder_engine::flow::Flow;
+use larder_engine::node::session::Session;
+use larder_engine::node::{ConnectionContext, NodePort};
+use larder_engine::services::bus_receiver::*;
+use larder_engine::services::delivery;
 use larder_protocol::ReplyBuffer;
 use proptest::prelude::*;
+use std::sync::Arc;
 
 struct Pair {
     nodes: [Arc<StubNode>; 2],

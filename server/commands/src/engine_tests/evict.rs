@@ -1,7 +1,7 @@
-//! Tests of [`larder_engine::internal::evict`].
+//! Tests of [`larder_engine::exec::evict`].
 
 use crate::testing::Bench;
-use larder_engine::internal::evict::*;
+use larder_engine::exec::evict::*;
 
 #[test]
 fn existing_keys_are_evicted() {

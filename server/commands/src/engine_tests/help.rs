@@ -1,8 +1,8 @@
-//! Tests of [`larder_engine::spec::help`].
+//! Tests of [`crate::help`].
 
 use crate::stub_node::StubNode;
 use larder_engine::Handler;
-use larder_engine::client::session::PortKind;
+use larder_engine::client::PortKind;
 use larder_engine::spec::table;
 
 #[test]

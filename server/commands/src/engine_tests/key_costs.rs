@@ -1,6 +1,7 @@
 //! Tests of [`larder_engine::exec::key_costs`].
 
 use crate::string::get::GET;
+use larder_engine::bus::request::HotKeysOptions;
 use larder_engine::exec::key_costs::*;
 use larder_protocol::{Args, slot_of};
 use std::time::Instant;

@@ -1,16 +1,15 @@
-//! Tests of [`larder_engine::pubsub::key_events`].
+//! Tests of [`larder_engine::services::key_events`].
 
 use crate::stub_node::StubNode;
 use futures::FutureExt;
 use larder_base::ids::{ClientId, DatabaseNo, NodeNo};
 use larder_config::key_events::Classes;
 use larder_engine::bus::message::BusMessage;
-use larder_engine::bus::receiver;
-use larder_engine::client::session::PortKind;
+use larder_engine::client::PortKind;
 use larder_engine::exec::events::KeyEvent;
 use larder_engine::node::NodePort;
-use larder_engine::pubsub::key_events::*;
-use larder_engine::tracking::watchdog;
+use larder_engine::services::key_events::*;
+use larder_engine::services::{bus_receiver, watchdog};
 use larder_protocol::{ReplyBuffer, slot_of};
 use std::sync::Arc;
 
@@ -21,7 +20,7 @@ fn event(name: &'static str, class: Classes) -> KeyEvent {
 #[test]
 fn a_polling_node_is_notified_of_the_next_change() {
     let node = StubNode::new();
-    let peer = receiver::link_made(node.clients(), NodeNo(2));
+    let peer = bus_receiver::link_made(node.clients(), NodeNo(2));
     peer.send_queue.take().unwrap();
     notify(&*node, &[event("set", Classes::STRING)]);
     assert!(peer.send_queue.take().is_none());
@@ -46,12 +45,12 @@ fn events_reach_subscribers_here_and_elsewhere() {
     };
     let subscriber = messages(&here, PortKind::Client);
     let distant = [PortKind::Client, PortKind::Cluster].map(|port| messages(&there, port));
-    let peer = receiver::link_made(here.clients(), NodeNo(2));
+    let peer = bus_receiver::link_made(here.clients(), NodeNo(2));
     notify(&*here, &events);
-    receiver::receive(&*there, (NodeNo(1), &Default::default()), &peer.send_queue.take().unwrap().0.slice(1..))
+    bus_receiver::receive(&*there, (NodeNo(1), &Default::default()), &peer.send_queue.take().unwrap().0.slice(1..))
         .now_or_never()
         .unwrap();
-    let taken = |session: &larder_engine::client::session::Session| {
+    let taken = |session: &larder_engine::node::session::Session| {
         let mut out = ReplyBuffer::default();
         session.client.open_inbox().take(&mut out, usize::MAX);
         String::from_utf8_lossy(out.as_slice()).into_owned()

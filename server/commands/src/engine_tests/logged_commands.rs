@@ -1,9 +1,12 @@
 //! Tests of [`larder_engine::client::logged_commands`].
 
 use crate::stub_node::StubNode;
+use larder_engine::bus::request::Reason;
+use larder_engine::client::PortKind;
 use larder_engine::client::logged_commands::*;
-use larder_engine::client::session::PortKind;
+use larder_engine::exec::key_costs::request_bytes;
 use larder_engine::node::NodePort;
+use larder_engine::services::command_logs;
 use larder_engine::spec::lookup::Lookup;
 use larder_protocol::Args;
 
@@ -21,7 +24,7 @@ fn the_latest_commands_stay_and_are_cut_short() {
     let args = Args::new(&buffer, &ranges);
     let entry = Lookup::global().find(args).unwrap();
     let logs = &node.clients().command_logs;
-    (0..5).for_each(|us| logs.add(Reason::Slow, &*node, &session.client, (entry, args), us));
+    (0..5).for_each(|us| command_logs::add(Reason::Slow, &*node, &session.client, entry, args, us));
     let all = merge(&[logs.to_json(Reason::Slow)], 9);
     assert_eq!(all.iter().map(|command| command.amount).collect::<Vec<_>>(), [2, 3, 4]);
     let log = logs.to_json(Reason::Slow);
@@ -32,7 +35,7 @@ fn the_latest_commands_stay_and_are_cut_short() {
     assert!(args[12].len() == 120 && args[13].ends_with("x... (2 more bytes)"), "{}", args[13]);
     let limits = [("slowlog-entry-max-argc".into(), "2".into()), ("slowlog-entry-max-string-len".into(), "3".into())];
     node.settings.set(&limits).unwrap();
-    logs.add(Reason::Slow, &*node, &session.client, (entry, Args::new(&buffer, &ranges)), 5);
+    command_logs::add(Reason::Slow, &*node, &session.client, entry, Args::new(&buffer, &ranges), 5);
     let last = merge(&[logs.to_json(Reason::Slow)], 1);
     assert_eq!(last[0].args, [&b"MGE... (1 more bytes)"[..], b"... (39 more arguments)"]);
     assert_eq!(merge(&[logs.to_json(Reason::LargeReply)], 9), []);

@@ -1,8 +1,8 @@
-//! Tests of [`larder_engine::internal::settle`].
+//! Tests of [`larder_engine::exec::settle`].
 
 use crate::stream::xread::XREAD;
 use crate::testing::Bench;
-use larder_engine::internal::settle::*;
+use larder_engine::exec::settle::*;
 
 #[test]
 fn ids_are_those_of_the_instant() {

@@ -1,8 +1,9 @@
 //! Tests of [`larder_engine::tracking`].
 
 use crate::stub_node::StubNode;
-use larder_engine::client::session::{PortKind, Session};
+use larder_engine::client::PortKind;
 use larder_engine::node::NodePort;
+use larder_engine::node::session::Session;
 use larder_engine::tracking::*;
 use larder_protocol::{ProtocolVersion, ReplyBuffer};
 

@@ -1,6 +1,6 @@
 //! KEYS: <https://redis.io/docs/latest/commands/keys/>
 
-use larder_engine::exec::glob::Glob;
+use larder_engine::glob::Glob;
 use larder_engine::{CommandError, CommandSpec, Context, Family, Fanout, Handler, Work};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
 

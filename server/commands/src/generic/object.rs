@@ -1,6 +1,6 @@
 //! OBJECT: <https://redis.io/docs/latest/commands/object/>
 
-use crate::tips;
+use crate::{help, tips};
 use larder_base::clock;
 use larder_engine::exec::number;
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, KeyAccess};
@@ -69,8 +69,7 @@ pub static REFCOUNT: CommandSpec = CommandSpec {
     ..ROW
 };
 
-pub static HELP: CommandSpec =
-    CommandSpec { categories: &["@keyspace"], ..CommandSpec::help(Family::Generic, "6.2.0") };
+pub static HELP: CommandSpec = CommandSpec { categories: &["@keyspace"], ..help::row(Family::Generic, "6.2.0") };
 
 /// Longest string that Redis keeps in one allocation with its header.
 const EMBEDDED_BYTES_MAX: usize = 44;

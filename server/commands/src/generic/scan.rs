@@ -14,6 +14,7 @@ use larder_base::ids::PartitionId;
 use larder_base::limits::SCAN_COUNT_MAX;
 use larder_engine::exec::encoded_batch::Confinement;
 use larder_engine::exec::number;
+use larder_engine::node::node_of;
 use larder_engine::scripting::runner::holds_all;
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, Work, internal};
 use larder_keyspace::Keyspace;
@@ -171,7 +172,7 @@ pub(super) fn step_from_cursor(
 /// script may only scan by a pattern with its own hash tag, so the other partitions count as empty.
 fn tagged_partition(context: &Context<'_>, pattern: Option<&[u8]>) -> Option<(PartitionId, u16)> {
     let pattern = pattern.filter(|_| context.confinement == Confinement::Final && !holds_all(context))?;
-    let partitions = context.scripts?.node()?.topology().slots.initial;
+    let partitions = node_of(context.scripts?)?.topology().slots.initial;
     let initial = PartitionId::of_slot(slot_of(pattern), partitions);
     Some((context.keyspace.ownership().map_or(initial, |own| own.partition), partitions))
 }

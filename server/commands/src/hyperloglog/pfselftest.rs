@@ -3,7 +3,8 @@
 use super::element::Observation;
 use super::value::{Corrupt, Encoding, HyperLogLog, cardinality};
 use super::{REGISTERS, dense};
-use larder_engine::node::{ConnectionContext, Flow};
+use larder_engine::flow::Flow;
+use larder_engine::node::{ConnectionContext, OnConnection};
 use larder_engine::{CommandError, CommandSpec, Family, Handler};
 use larder_keyspace::collections::limits::Limits;
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
@@ -16,7 +17,7 @@ pub static PFSELFTEST: CommandSpec = CommandSpec {
     since: "2.8.9",
     summary: "Check the estimates of HyperLogLogs.",
     differs: "Tests with 100,000 elements.",
-    handler: Handler::Connection(run),
+    handler: Handler::Connection(&OnConnection(run)),
     ..CommandSpec::BASE
 };
 

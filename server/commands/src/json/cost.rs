@@ -1,5 +1,6 @@
 //! Estimates the cost of JSON commands, from their arguments and from the part of a document that a path visits.
 
+use larder_engine::CommandSpec;
 use larder_engine::exec::cost::Cost;
 use larder_json::Path;
 use larder_keyspace::{Keyspace, ValueRef};
@@ -34,31 +35,31 @@ fn of_arguments(args: Args<'_>) -> Cost {
 }
 
 /// A command that works on all of the selected values.
-pub(super) fn of_value(args: Args<'_>, keyspace: &Keyspace) -> Cost {
+pub(super) fn of_value(_: &CommandSpec, args: Args<'_>, keyspace: &Keyspace) -> Cost {
     of_path(keyspace, &args[1], args.get(2).unwrap_or(b"."), BYTE).saturating_add(of_arguments(args))
 }
 
 /// A command for which the size of the selected values does not matter.
-pub(super) fn of_lookup(args: Args<'_>, keyspace: &Keyspace) -> Cost {
+pub(super) fn of_lookup(_: &CommandSpec, args: Args<'_>, keyspace: &Keyspace) -> Cost {
     of_path(keyspace, &args[1], args.get(2).unwrap_or(b"."), 0).saturating_add(of_arguments(args))
 }
 
-pub(super) fn of_memory(args: Args<'_>, keyspace: &Keyspace) -> Cost {
+pub(super) fn of_memory(_: &CommandSpec, args: Args<'_>, keyspace: &Keyspace) -> Cost {
     of_path(keyspace, &args[2], args.get(3).unwrap_or(b"."), 0)
 }
 
-pub(super) fn of_get(args: Args<'_>, keyspace: &Keyspace) -> Cost {
+pub(super) fn of_get(_: &CommandSpec, args: Args<'_>, keyspace: &Keyspace) -> Cost {
     let Ok((paths, format)) = super::get::options(args) else { return 0 };
     let byte = if format == Default::default() { 1 } else { BYTE };
     paths.iter().map(|path| of_path(keyspace, &args[1], path, byte)).fold(0, Cost::saturating_add)
 }
 
-pub(super) fn of_mget(args: Args<'_>, keyspace: &Keyspace) -> Cost {
+pub(super) fn of_mget(_: &CommandSpec, args: Args<'_>, keyspace: &Keyspace) -> Cost {
     let last = args.len() - 1;
     args.between(1, last).iter().map(|key| of_path(keyspace, key, &args[last], 1)).fold(0, Cost::saturating_add)
 }
 
-pub(super) fn of_mset(args: Args<'_>, keyspace: &Keyspace) -> Cost {
+pub(super) fn of_mset(_: &CommandSpec, args: Args<'_>, keyspace: &Keyspace) -> Cost {
     let paths = (2..args.len()).step_by(3).map(|at| of_path(keyspace, &args[at - 1], &args[at], 1));
     paths.fold(of_arguments(args), Cost::saturating_add)
 }

@@ -1,6 +1,7 @@
 //! The JSON commands that report on values: <https://redis.io/docs/latest/commands/json.type/>
 
 use super::{NO_KEY, Query, READ, at_most, cost, parse, wrong_kind};
+use crate::help;
 use larder_engine::exec::cost::Estimator;
 use larder_engine::exec::number;
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, Work};
@@ -71,7 +72,7 @@ pub static DEBUG: CommandSpec = CommandSpec {
     keys: KeySpec::None,
     summary: "Inspect documents.",
     work: Work::Little,
-    handler: Handler::Container(&[&CommandSpec::help(Family::Json, "8.0.0"), &MEMORY]),
+    handler: Handler::Container(&[&help::row(Family::Json, "8.0.0"), &MEMORY]),
     ..LOOKUP
 };
 

@@ -1,11 +1,13 @@
 //! PUBSUB: <https://redis.io/docs/latest/commands/pubsub/>
 
 use super::BASE;
-use larder_engine::client::session::PortKind;
-use larder_engine::exec::glob::Glob;
-use larder_engine::node::{ConnectionContext, Flow};
-use larder_engine::pubsub::delivery::counts_all_nodes;
-use larder_engine::pubsub::subscriptions::Topic;
+use crate::help;
+use larder_engine::bus::message::Topic;
+use larder_engine::client::PortKind;
+use larder_engine::flow::Flow;
+use larder_engine::glob::Glob;
+use larder_engine::node::{ConnectionContext, OnConnection};
+use larder_engine::services::delivery::counts_all_nodes;
 use larder_engine::spec::InScripts;
 use larder_engine::{CommandError, CommandSpec, Family, Handler};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer, slot_of};
@@ -34,7 +36,7 @@ static CHANNELS: CommandSpec = CommandSpec {
     complexity: "O(N), N channels",
     differs: DIFFERS,
     in_scripts: InScripts::AsOnConnection,
-    handler: Handler::Connection(|context, args, reply| channels(context, args, reply, Topic::Channel)),
+    handler: Handler::Connection(&OnConnection(|context, args, reply| channels(context, args, reply, Topic::Channel))),
     ..BASE
 };
 
@@ -43,7 +45,9 @@ static NUMSUB: CommandSpec = CommandSpec {
     usage: "[channel ...]",
     summary: "Count the subscribers of channels, those of patterns left out.",
     complexity: "O(N), N channels in the command",
-    handler: Handler::Connection(|context, args, reply| subscribers(context, args, reply, Topic::Channel)),
+    handler: Handler::Connection(&OnConnection(|context, args, reply| {
+        subscribers(context, args, reply, Topic::Channel)
+    })),
     ..CHANNELS
 };
 
@@ -53,7 +57,7 @@ static NUMPAT: CommandSpec = CommandSpec {
     usage: "",
     summary: "Count the patterns that have subscribers.",
     complexity: "O(N), N patterns",
-    handler: Handler::Connection(patterns),
+    handler: Handler::Connection(&OnConnection(patterns)),
     ..CHANNELS
 };
 
@@ -63,7 +67,9 @@ static SHARDCHANNELS: CommandSpec = CommandSpec {
     summary: "List the shard channels that have subscribers, or those that match a pattern.",
     complexity: "O(N), N shard channels",
     differs: SHARD_DIFFERS,
-    handler: Handler::Connection(|context, args, reply| channels(context, args, reply, Topic::ShardChannel)),
+    handler: Handler::Connection(&OnConnection(|context, args, reply| {
+        channels(context, args, reply, Topic::ShardChannel)
+    })),
     ..CHANNELS
 };
 
@@ -74,11 +80,13 @@ static SHARDNUMSUB: CommandSpec = CommandSpec {
     summary: "Count the subscribers of shard channels.",
     complexity: "O(N), N shard channels in the command",
     differs: SHARD_DIFFERS,
-    handler: Handler::Connection(|context, args, reply| subscribers(context, args, reply, Topic::ShardChannel)),
+    handler: Handler::Connection(&OnConnection(|context, args, reply| {
+        subscribers(context, args, reply, Topic::ShardChannel)
+    })),
     ..CHANNELS
 };
 
-static HELP: CommandSpec = CommandSpec::help(Family::PubSub, "6.2.0");
+static HELP: CommandSpec = help::row(Family::PubSub, "6.2.0");
 
 /// Whether this node reports a name. A subscription stays at its node when the slot moves, so on the cluster port each
 /// shard channel is reported by the present master of its slot alone.

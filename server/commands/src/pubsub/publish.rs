@@ -1,10 +1,11 @@
 //! PUBLISH and SPUBLISH: <https://redis.io/docs/latest/commands/publish/>
 
 use super::BASE;
+use larder_engine::bus::message::Topic;
 use larder_engine::bus::send_queue::Backpressure;
-use larder_engine::node::{ConnectionContext, Flow};
-use larder_engine::pubsub::delivery::{counts_all_nodes, send};
-use larder_engine::pubsub::subscriptions::Topic;
+use larder_engine::flow::Flow;
+use larder_engine::node::{ConnectionContext, OnConnection};
+use larder_engine::services::delivery::{counts_all_nodes, send};
 use larder_engine::spec::{Channels, InScripts};
 use larder_engine::{CommandError, CommandSpec, Handler, KeyAccess};
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
@@ -20,7 +21,7 @@ pub static PUBLISH: CommandSpec = CommandSpec {
     channels: Channels::First,
     has_deferred_reply: true,
     in_scripts: InScripts::Publish(Topic::Channel),
-    handler: Handler::Connection(|context, args, reply| publish(context, args, reply, Topic::Channel)),
+    handler: Handler::Connection(&OnConnection(|context, args, reply| publish(context, args, reply, Topic::Channel))),
     ..BASE
 };
 
@@ -34,7 +35,9 @@ pub static SPUBLISH: CommandSpec = CommandSpec {
     complexity: "O(N), N subscribers",
     differs: "Works at every node.",
     in_scripts: InScripts::Publish(Topic::ShardChannel),
-    handler: Handler::Connection(|context, args, reply| publish(context, args, reply, Topic::ShardChannel)),
+    handler: Handler::Connection(&OnConnection(|context, args, reply| {
+        publish(context, args, reply, Topic::ShardChannel)
+    })),
     ..PUBLISH
 };
 

@@ -2,10 +2,11 @@
 
 use super::BASE;
 use crate::server::sentinel;
+use larder_engine::bus::message::Topic;
 use larder_engine::bus::peers::PendingAcks;
-use larder_engine::client::session::PortKind;
-use larder_engine::node::{ConnectionContext, Flow};
-use larder_engine::pubsub::subscriptions::Topic;
+use larder_engine::client::PortKind;
+use larder_engine::flow::Flow;
+use larder_engine::node::{ConnectionContext, OnConnection};
 use larder_engine::spec::Channels;
 use larder_engine::{CommandError, CommandSpec, Handler, KeyAccess};
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
@@ -20,7 +21,7 @@ pub static SUBSCRIBE: CommandSpec = CommandSpec {
     for_subscribers: true,
     has_deferred_reply: true,
     channels: Channels::Names,
-    handler: Handler::Connection(|context, args, reply| subscribe(context, args, reply, Topic::Channel)),
+    handler: Handler::Connection(&OnConnection(|context, args, reply| subscribe(context, args, reply, Topic::Channel))),
     ..BASE
 };
 
@@ -30,7 +31,7 @@ pub static PSUBSCRIBE: CommandSpec = CommandSpec {
     summary: "Receive the messages of all channels that match these patterns.",
     complexity: "O(N), N patterns",
     channels: Channels::Patterns,
-    handler: Handler::Connection(|context, args, reply| subscribe(context, args, reply, Topic::Pattern)),
+    handler: Handler::Connection(&OnConnection(|context, args, reply| subscribe(context, args, reply, Topic::Pattern))),
     ..SUBSCRIBE
 };
 
@@ -43,7 +44,9 @@ pub static SSUBSCRIBE: CommandSpec = CommandSpec {
     summary: "Receive the messages that SPUBLISH sends to these shard channels.",
     complexity: "O(N), N shard channels",
     differs: "Works at every node. The subscription stays when the slot moves.",
-    handler: Handler::Connection(|context, args, reply| subscribe(context, args, reply, Topic::ShardChannel)),
+    handler: Handler::Connection(&OnConnection(|context, args, reply| {
+        subscribe(context, args, reply, Topic::ShardChannel)
+    })),
     ..SUBSCRIBE
 };
 

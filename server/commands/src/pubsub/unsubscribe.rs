@@ -1,9 +1,10 @@
 //! UNSUBSCRIBE, PUNSUBSCRIBE and SUNSUBSCRIBE: <https://redis.io/docs/latest/commands/unsubscribe/>
 
 use super::subscribe::{PSUBSCRIBE, SSUBSCRIBE, SUBSCRIBE, confirm, prefix};
+use larder_engine::bus::message::Topic;
 use larder_engine::bus::peers::PendingAcks;
-use larder_engine::node::{ConnectionContext, Flow};
-use larder_engine::pubsub::subscriptions::Topic;
+use larder_engine::flow::Flow;
+use larder_engine::node::{ConnectionContext, OnConnection};
 use larder_engine::spec::Channels;
 use larder_engine::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Arity, ReplyBuffer};
@@ -14,7 +15,9 @@ pub static UNSUBSCRIBE: CommandSpec = CommandSpec {
     channels: Channels::None,
     usage: "[channel ...]",
     summary: "End the subscriptions to these channels, or to all.",
-    handler: Handler::Connection(|context, args, reply| unsubscribe(context, args, reply, Topic::Channel)),
+    handler: Handler::Connection(&OnConnection(|context, args, reply| {
+        unsubscribe(context, args, reply, Topic::Channel)
+    })),
     ..SUBSCRIBE
 };
 
@@ -24,7 +27,9 @@ pub static PUNSUBSCRIBE: CommandSpec = CommandSpec {
     channels: Channels::None,
     usage: "[pattern ...]",
     summary: "End the subscriptions to these patterns, or to all.",
-    handler: Handler::Connection(|context, args, reply| unsubscribe(context, args, reply, Topic::Pattern)),
+    handler: Handler::Connection(&OnConnection(|context, args, reply| {
+        unsubscribe(context, args, reply, Topic::Pattern)
+    })),
     ..PSUBSCRIBE
 };
 
@@ -35,7 +40,9 @@ pub static SUNSUBSCRIBE: CommandSpec = CommandSpec {
     usage: "[shardchannel ...]",
     summary: "End the subscriptions to these shard channels, or to all.",
     differs: "",
-    handler: Handler::Connection(|context, args, reply| unsubscribe(context, args, reply, Topic::ShardChannel)),
+    handler: Handler::Connection(&OnConnection(|context, args, reply| {
+        unsubscribe(context, args, reply, Topic::ShardChannel)
+    })),
     ..SSUBSCRIBE
 };
 

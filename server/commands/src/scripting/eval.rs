@@ -2,13 +2,15 @@
 
 use super::BASE;
 use larder_base::clock;
+use larder_engine::exec::cost::OFFLOAD_COST;
 use larder_engine::exec::encoded_batch::Confinement;
 use larder_engine::exec::number;
-use larder_engine::scripting::functions::{Library, Loader};
+use larder_engine::node::node_of;
 use larder_engine::scripting::propagation;
 use larder_engine::scripting::runner::{Permits, Runner, holds_all};
-use larder_engine::scripting::scripts::{Script, Scripts};
-use larder_engine::scripting::vm::with_vm;
+use larder_engine::scripts::functions::{Library, Loader};
+use larder_engine::scripts::vm::with_vm;
+use larder_engine::scripts::{Script, Scripts};
 use larder_engine::{CommandError, CommandSpec, Context, Handler, KeyAccess, Work};
 use larder_lua::shebang::ScriptFlags;
 use larder_lua::{Failure, FunctionInfo};
@@ -233,12 +235,12 @@ pub(super) fn run(
         return Err(CommandError::RolledBack);
     }
     if let Code::Script(script) = code {
-        script.cost(spent);
+        script.note_run(spent > OFFLOAD_COST);
     }
     if again {
         return Err(CommandError::RestartOffloaded);
     }
-    if let (Some(elsewhere), Some(node)) = (elsewhere, scripts.node()) {
+    if let (Some(elsewhere), Some(node)) = (elsewhere, node_of(scripts)) {
         let command = if let Code::Script(_) = code { "eval" } else { "fcall" };
         let used = || (database.0, keys.iter().take(1).chain([&elsewhere[..]]).collect());
         node.stats().several_slots.add(clock::boot_ns(), command, used);

@@ -2,12 +2,12 @@
 
 use super::BASE;
 use super::library_edit::Edit;
-use crate::tips;
-use larder_engine::exec::glob;
-use larder_engine::node::{ConnectionContext, Flow};
-use larder_engine::scripting::functions::Library;
+use crate::{help, tips};
+use larder_engine::flow::Flow;
+use larder_engine::node::{ConnectionContext, OnConnection};
 use larder_engine::scripting::propagation;
-use larder_engine::{CommandError, CommandSpec, Family, Handler};
+use larder_engine::scripts::functions::Library;
+use larder_engine::{CommandError, CommandSpec, Family, Handler, glob};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
 use std::sync::Arc;
 
@@ -26,7 +26,7 @@ pub static FUNCTION: CommandSpec = CommandSpec {
         &DELETE,
         &DUMP,
         &FLUSH,
-        &CommandSpec::help(Family::Scripting, "7.0.0"),
+        &help::row(Family::Scripting, "7.0.0"),
         &KILL,
         &LIST,
         &LOAD,
@@ -43,7 +43,7 @@ static DELETE: CommandSpec = CommandSpec {
     usage: "library-name",
     summary: "Delete a library and its functions.",
     tips: Some(&["request_policy:all_shards", tips::ALL_SUCCEED]),
-    handler: Handler::Connection(delete),
+    handler: Handler::Connection(&OnConnection(delete)),
     ..SINCE
 };
 
@@ -52,7 +52,7 @@ static DUMP: CommandSpec = CommandSpec {
     arity: Arity::Exactly(2),
     summary: "Get all libraries in a form that FUNCTION RESTORE takes.",
     complexity: "O(N), N functions",
-    handler: Handler::Connection(dump),
+    handler: Handler::Connection(&OnConnection(dump)),
     ..SINCE
 };
 
@@ -64,7 +64,7 @@ static FLUSH: CommandSpec = CommandSpec {
     summary: "Delete all libraries.",
     complexity: "O(N), N functions",
     tips: Some(&["request_policy:all_shards", tips::ALL_SUCCEED]),
-    handler: Handler::Connection(flush),
+    handler: Handler::Connection(&OnConnection(flush)),
     ..SINCE
 };
 
@@ -74,7 +74,7 @@ static KILL: CommandSpec = CommandSpec {
     flags: Flags::NOSCRIPT.union(Flags::ALLOW_BUSY),
     summary: "Stop a function that takes long and has changed nothing, on whichever node it runs.",
     tips: Some(&["request_policy:all_shards", "response_policy:one_succeeded"]),
-    handler: Handler::Connection(kill),
+    handler: Handler::Connection(&OnConnection(kill)),
     ..SINCE
 };
 
@@ -85,7 +85,7 @@ static LIST: CommandSpec = CommandSpec {
     summary: "List libraries and their functions.",
     complexity: "O(N), N functions",
     tips: Some(&[tips::UNORDERED]),
-    handler: Handler::Connection(list),
+    handler: Handler::Connection(&OnConnection(list)),
     ..SINCE
 };
 
@@ -96,7 +96,7 @@ static LOAD: CommandSpec = CommandSpec {
     usage: "[REPLACE] library-code",
     summary: "Load a function library on all nodes, permanently.",
     tips: Some(&["request_policy:all_shards", tips::ALL_SUCCEED]),
-    handler: Handler::Connection(load),
+    handler: Handler::Connection(&OnConnection(load)),
     ..SINCE
 };
 
@@ -108,7 +108,7 @@ static RESTORE: CommandSpec = CommandSpec {
     summary: "Add the libraries of FUNCTION DUMP.",
     complexity: "O(N), N functions",
     tips: Some(&["request_policy:all_shards", tips::ALL_SUCCEED]),
-    handler: Handler::Connection(restore),
+    handler: Handler::Connection(&OnConnection(restore)),
     ..SINCE
 };
 
@@ -118,7 +118,7 @@ static STATS: CommandSpec = CommandSpec {
     flags: Flags::NOSCRIPT.union(Flags::ALLOW_BUSY),
     summary: "Show the running function and the number of functions.",
     tips: Some(&["nondeterministic_output", "request_policy:all_shards", "response_policy:special"]),
-    handler: Handler::Connection(stats),
+    handler: Handler::Connection(&OnConnection(stats)),
     ..SINCE
 };
 

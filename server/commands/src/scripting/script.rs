@@ -1,9 +1,10 @@
 //! SCRIPT: <https://redis.io/docs/latest/commands/script-load/>
 
 use super::{BASE, eval};
-use crate::tips;
+use crate::{help, tips};
 use futures::FutureExt;
-use larder_engine::node::{ConnectionContext, Flow};
+use larder_engine::flow::Flow;
+use larder_engine::node::{ConnectionContext, OnConnection};
 use larder_engine::scripting::propagation;
 use larder_engine::{CommandError, CommandSpec, Family, Handler};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
@@ -18,7 +19,7 @@ pub static SCRIPT: CommandSpec = CommandSpec {
         &DEBUG,
         &EXISTS,
         &FLUSH,
-        &CommandSpec::help(Family::Scripting, "5.0.0"),
+        &help::row(Family::Scripting, "5.0.0"),
         &KILL,
         &LOAD,
         &SHOW,
@@ -34,7 +35,7 @@ static DEBUG: CommandSpec = CommandSpec {
     usage: "<YES | SYNC | NO>",
     summary: "Debug scripts.",
     differs: "There is no debugger: only NO is accepted.",
-    handler: Handler::Connection(debug),
+    handler: Handler::Connection(&OnConnection(debug)),
     ..BASE
 };
 
@@ -46,7 +47,7 @@ static EXISTS: CommandSpec = CommandSpec {
     summary: "Check by their digests which scripts are cached.",
     complexity: "O(N), N digests",
     tips: Some(&[tips::ALL_SHARDS, "response_policy:agg_logical_and"]),
-    handler: Handler::Connection(exists),
+    handler: Handler::Connection(&OnConnection(exists)),
     ..BASE
 };
 
@@ -58,7 +59,7 @@ static FLUSH: CommandSpec = CommandSpec {
     summary: "Empty the script cache on all nodes.",
     complexity: "O(N), N scripts",
     tips: Some(&["request_policy:all_nodes", tips::ALL_SUCCEED]),
-    handler: Handler::Connection(flush),
+    handler: Handler::Connection(&OnConnection(flush)),
     ..BASE
 };
 
@@ -68,7 +69,7 @@ static KILL: CommandSpec = CommandSpec {
     flags: Flags::NOSCRIPT.union(Flags::ALLOW_BUSY),
     summary: "Stop a script that takes long and has changed nothing, on whichever node it runs.",
     tips: Some(&[tips::ALL_SHARDS, "response_policy:one_succeeded"]),
-    handler: Handler::Connection(kill),
+    handler: Handler::Connection(&OnConnection(kill)),
     ..BASE
 };
 
@@ -80,7 +81,7 @@ static LOAD: CommandSpec = CommandSpec {
     summary: "Load a script into the script cache of all nodes, and get its digest.",
     complexity: "O(N), N bytes",
     tips: Some(&["request_policy:all_nodes", tips::ALL_SUCCEED]),
-    handler: Handler::Connection(load),
+    handler: Handler::Connection(&OnConnection(load)),
     ..BASE
 };
 
@@ -92,7 +93,7 @@ static SHOW: CommandSpec = CommandSpec {
     usage: "sha1",
     summary: "Get the text of a cached script.",
     differs: "From Valkey.",
-    handler: Handler::Connection(show),
+    handler: Handler::Connection(&OnConnection(show)),
     ..BASE
 };
 
@@ -169,7 +170,7 @@ fn load(context: &mut ConnectionContext<'_>, args: Args<'_>, _: &mut ReplyBuffer
 #[cfg(test)]
 mod tests {
     use crate::stub_node::StubNode;
-    use larder_engine::client::session::PortKind;
+    use larder_engine::client::PortKind;
 
     #[test]
     fn a_cached_script_is_shown() {

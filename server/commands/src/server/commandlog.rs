@@ -2,10 +2,11 @@
 
 use super::SERVER;
 use super::slowlog::{DIFFERS, FLAGS, entries};
-use crate::tips;
-use larder_engine::client::logged_commands;
-use larder_engine::client::logged_commands::Reason;
-use larder_engine::node::{ConnectionContext, Flow};
+use crate::{help, tips};
+use larder_engine::bus::request::Reason;
+use larder_engine::flow::Flow;
+use larder_engine::node::{ConnectionContext, OnConnection};
+use larder_engine::services::command_logs;
 use larder_engine::spec::InScripts;
 use larder_engine::{CommandError, CommandSpec, Family, Handler};
 use larder_protocol::{Args, Arity, ReplyBuffer};
@@ -18,7 +19,7 @@ pub static COMMANDLOG: CommandSpec = CommandSpec {
     since: "8.1.0",
     summary: "Inspect the logs of slow commands, large requests and large replies.",
     complexity: "Depends on the subcommand",
-    handler: Handler::Container(&[&GET, &CommandSpec::help(Family::Server, "8.1.0"), &LEN, &RESET]),
+    handler: Handler::Container(&[&GET, &help::row(Family::Server, "8.1.0"), &LEN, &RESET]),
     ..SERVER
 };
 
@@ -33,7 +34,7 @@ static GET: CommandSpec = CommandSpec {
     differs: DIFFERS,
     tips: Some(&[tips::ALL_NODES, tips::VARIES]),
     in_scripts: InScripts::AsOnConnection,
-    handler: Handler::Connection(get),
+    handler: Handler::Connection(&OnConnection(get)),
     ..SERVER
 };
 
@@ -47,7 +48,9 @@ static LEN: CommandSpec = CommandSpec {
     differs: DIFFERS,
     tips: Some(&[tips::ALL_NODES, "response_policy:agg_sum", tips::VARIES]),
     in_scripts: InScripts::AsOnConnection,
-    handler: Handler::Connection(|context, args, reply| Ok(logged_commands::len(context, reason(&args[2])?, reply))),
+    handler: Handler::Connection(&OnConnection(|context, args, reply| {
+        Ok(command_logs::len(context, reason(&args[2])?, reply))
+    })),
     ..SERVER
 };
 
@@ -62,7 +65,9 @@ static RESET: CommandSpec = CommandSpec {
     differs: DIFFERS,
     tips: Some(&[tips::ALL_NODES, tips::ALL_SUCCEED]),
     in_scripts: InScripts::AsOnConnection,
-    handler: Handler::Connection(|context, args, reply| Ok(logged_commands::reset(context, reason(&args[2])?, reply))),
+    handler: Handler::Connection(&OnConnection(|context, args, reply| {
+        Ok(command_logs::reset(context, reason(&args[2])?, reply))
+    })),
     ..SERVER
 };
 
@@ -73,5 +78,5 @@ fn reason(word: &[u8]) -> Result<Reason, CommandError> {
 
 fn get(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
     let count = entries(&args[2])?;
-    Ok(logged_commands::get(context, reason(&args[3])?, count, reply))
+    Ok(command_logs::get(context, reason(&args[3])?, count, reply))
 }

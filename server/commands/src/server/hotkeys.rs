@@ -1,13 +1,14 @@
 //! HOTKEYS: <https://redis.io/docs/latest/commands/hotkeys/>
 
 use super::SERVER;
-use crate::tips;
-use larder_engine::bus::exchange::{answer_with, ask};
-use larder_engine::bus::request::PeerRequest;
-use larder_engine::client::session::PortKind;
-use larder_engine::exec::key_costs::{HotKeysOptions, HotKeysReport, KeyCost};
+use crate::{help, tips};
+use larder_engine::bus::request::{HotKeysOptions, PeerRequest};
+use larder_engine::client::PortKind;
+use larder_engine::exec::key_costs::{HotKeysReport, KeyCost};
 use larder_engine::exec::number;
-use larder_engine::node::{ConnectionContext, Flow};
+use larder_engine::flow::Flow;
+use larder_engine::node::{ConnectionContext, OnConnection};
+use larder_engine::services::exchange::{answer_with, ask};
 use larder_engine::{CommandError, CommandSpec, Family, Handler};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer, SLOTS};
 
@@ -26,7 +27,7 @@ pub static HOTKEYS: CommandSpec = CommandSpec {
     since: "8.6.0",
     summary: "Find the keys that cause most work or traffic.",
     complexity: "Depends on the subcommand",
-    handler: Handler::Container(&[&GET, &CommandSpec::help(Family::Server, "8.6.0"), &RESET, &START, &STOP]),
+    handler: Handler::Container(&[&GET, &help::row(Family::Server, "8.6.0"), &RESET, &START, &STOP]),
     ..SERVER
 };
 
@@ -35,25 +36,29 @@ static START: CommandSpec = CommandSpec {
     arity: Arity::AtLeast(2),
     usage: "METRICS count [CPU] [NET] [COUNT k] [DURATION seconds] [SAMPLE ratio] [SLOTS <count slot ...>]",
     summary: "Start collecting CPU and network stats by key.",
-    handler: Handler::Connection(start),
+    handler: Handler::Connection(&OnConnection(start)),
     ..ROW
 };
 
 static STOP: CommandSpec = CommandSpec {
     name: "stop",
     summary: "Stop collecting, and keep the stats.",
-    handler: Handler::Connection(stop),
+    handler: Handler::Connection(&OnConnection(stop)),
     ..ROW
 };
 
-static RESET: CommandSpec =
-    CommandSpec { name: "reset", summary: "Discard the collected stats.", handler: Handler::Connection(reset), ..ROW };
+static RESET: CommandSpec = CommandSpec {
+    name: "reset",
+    summary: "Discard the collected stats.",
+    handler: Handler::Connection(&OnConnection(reset)),
+    ..ROW
+};
 
 static GET: CommandSpec = CommandSpec {
     name: "get",
     summary: "Get the hottest keys and the totals.",
     complexity: "O(N), N keys that were counted",
-    handler: Handler::Connection(get),
+    handler: Handler::Connection(&OnConnection(get)),
     ..ROW
 };
 
@@ -234,7 +239,7 @@ fn show_slots(slots: &[u16], out: &mut ReplyBuffer) {
 #[cfg(test)]
 mod tests {
     use crate::stub_node::StubNode;
-    use larder_engine::client::session::PortKind;
+    use larder_engine::client::PortKind;
 
     #[test]
     fn a_collection_is_started_once_and_reported() {

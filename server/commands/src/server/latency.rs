@@ -1,8 +1,9 @@
 //! LATENCY: <https://redis.io/docs/latest/commands/latency-latest/>
 
 use super::SERVER;
-use crate::tips;
-use larder_engine::node::{ConnectionContext, Flow};
+use crate::{help, tips};
+use larder_engine::flow::Flow;
+use larder_engine::node::{ConnectionContext, OnConnection};
 use larder_engine::spec::table;
 use larder_engine::{CommandError, CommandSpec, Family, Handler};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
@@ -27,7 +28,7 @@ pub static LATENCY: CommandSpec = CommandSpec {
     handler: Handler::Container(&[
         &DOCTOR,
         &GRAPH,
-        &CommandSpec::help(Family::Server, "2.8.13"),
+        &help::row(Family::Server, "2.8.13"),
         &HISTOGRAM,
         &HISTORY,
         &LATEST,
@@ -40,7 +41,7 @@ static DOCTOR: CommandSpec = CommandSpec {
     name: "doctor",
     arity: Arity::Exactly(2),
     summary: "Report latency problems in plain words.",
-    handler: Handler::Connection(doctor),
+    handler: Handler::Connection(&OnConnection(doctor)),
     ..ROW
 };
 
@@ -49,7 +50,7 @@ static GRAPH: CommandSpec = CommandSpec {
     arity: Arity::Exactly(3),
     usage: "event",
     summary: "Draw how long the latest spikes of one kind took.",
-    handler: Handler::Connection(graph),
+    handler: Handler::Connection(&OnConnection(graph)),
     ..ROW
 };
 
@@ -61,7 +62,7 @@ static HISTOGRAM: CommandSpec = CommandSpec {
     summary: "Get latency histograms of commands.",
     complexity: "O(N), N commands",
     differs: "Calls that follow each other in a pipeline count with their average.",
-    handler: Handler::Connection(histogram),
+    handler: Handler::Connection(&OnConnection(histogram)),
     ..ROW
 };
 
@@ -70,7 +71,7 @@ static HISTORY: CommandSpec = CommandSpec {
     arity: Arity::Exactly(3),
     usage: "event",
     summary: "Get the latest spikes of one kind: when, and how many milliseconds.",
-    handler: Handler::Connection(history),
+    handler: Handler::Connection(&OnConnection(history)),
     ..ROW
 };
 
@@ -78,7 +79,7 @@ static LATEST: CommandSpec = CommandSpec {
     name: "latest",
     arity: Arity::Exactly(2),
     summary: "Get the latest and the longest spike of each kind.",
-    handler: Handler::Connection(latest),
+    handler: Handler::Connection(&OnConnection(latest)),
     ..ROW
 };
 
@@ -88,7 +89,7 @@ static RESET: CommandSpec = CommandSpec {
     usage: "[event ...]",
     summary: "Reset the latency spikes of some kinds, or of all.",
     tips: Some(&[tips::ALL_NODES, "response_policy:agg_sum"]),
-    handler: Handler::Connection(reset),
+    handler: Handler::Connection(&OnConnection(reset)),
     ..ROW
 };
 

@@ -5,8 +5,9 @@
 
 use super::SERVER;
 use crate::generic::memory_usage::MEMORY_USAGE;
-use crate::tips;
-use larder_engine::node::{ConnectionContext, Flow, MemoryStats};
+use crate::{help, tips};
+use larder_engine::flow::Flow;
+use larder_engine::node::{ConnectionContext, MemoryStats, OnConnection};
 use larder_engine::spec::InScripts;
 use larder_engine::{CommandError, CommandSpec, Family, Handler};
 use larder_keyspace::{reclaim, release_freed_memory};
@@ -28,11 +29,11 @@ static DOCTOR: CommandSpec = CommandSpec {
     summary: "Report memory problems in plain words.",
     tips: Some(&[tips::VARIES, tips::ALL_SHARDS, tips::SPECIAL]),
     in_scripts: InScripts::AsOnConnection,
-    handler: Handler::Connection(doctor),
+    handler: Handler::Connection(&OnConnection(doctor)),
     ..SERVER
 };
 
-static HELP: CommandSpec = CommandSpec::help(Family::Server, "4.0.0");
+static HELP: CommandSpec = help::row(Family::Server, "4.0.0");
 
 static PURGE: CommandSpec = CommandSpec {
     name: "purge",
@@ -45,7 +46,7 @@ static PURGE: CommandSpec = CommandSpec {
         reply.ok();
         Ok(())
     }),
-    handler: Handler::Connection(purge),
+    handler: Handler::Connection(&OnConnection(purge)),
     ..SERVER
 };
 
@@ -57,7 +58,7 @@ static STATS: CommandSpec = CommandSpec {
     differs: "Only the fields that apply to Larder.",
     tips: Some(&[tips::VARIES, tips::ALL_SHARDS, tips::SPECIAL]),
     in_scripts: InScripts::AsOnConnection,
-    handler: Handler::Connection(stats),
+    handler: Handler::Connection(&OnConnection(stats)),
     ..SERVER
 };
 
@@ -157,7 +158,7 @@ fn double(reply: &mut ReplyBuffer, value: f64) {
 mod tests {
     use super::*;
     use crate::stub_node::StubNode;
-    use larder_engine::client::session::PortKind;
+    use larder_engine::client::PortKind;
 
     #[test]
     fn stats_are_those_of_the_node() {

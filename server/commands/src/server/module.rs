@@ -4,8 +4,9 @@
 //! the two modules that provide these in Redis.
 
 use super::SERVER;
-use crate::tips;
-use larder_engine::node::{ConnectionContext, Flow};
+use crate::{help, tips};
+use larder_engine::flow::Flow;
+use larder_engine::node::{ConnectionContext, OnConnection};
 use larder_engine::{CommandError, CommandSpec, Family, Handler};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
 
@@ -18,7 +19,7 @@ pub static MODULE: CommandSpec = CommandSpec {
     ..SERVER
 };
 
-static HELP: CommandSpec = CommandSpec::help(Family::Server, "5.0.0");
+static HELP: CommandSpec = help::row(Family::Server, "5.0.0");
 
 static LIST: CommandSpec = CommandSpec {
     name: "list",
@@ -27,7 +28,7 @@ static LIST: CommandSpec = CommandSpec {
     since: "4.0.0",
     summary: "List the modules whose commands are built in.",
     tips: Some(&[tips::UNORDERED]),
-    handler: Handler::Connection(list),
+    handler: Handler::Connection(&OnConnection(list)),
     ..SERVER
 };
 

@@ -1,7 +1,8 @@
 //! MONITOR: <https://redis.io/docs/latest/commands/monitor/>
 
 use super::SERVER;
-use larder_engine::node::{ConnectionContext, Flow};
+use larder_engine::flow::Flow;
+use larder_engine::node::{ConnectionContext, OnConnection};
 use larder_engine::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
 
@@ -11,7 +12,7 @@ pub static MONITOR: CommandSpec = CommandSpec {
     flags: Flags::ADMIN.union(Flags::NOSCRIPT).union(Flags::LOADING).union(Flags::STALE),
     summary: "See every command that runs from now on.",
     differs: "On the client port, covers all nodes; commands at different nodes come in no certain order.",
-    handler: Handler::Connection(monitor),
+    handler: Handler::Connection(&OnConnection(monitor)),
     ..SERVER
 };
 

@@ -4,8 +4,9 @@ use super::SERVER;
 use crate::connection::arguments::is;
 use futures::FutureExt;
 use larder_engine::bus::request::PeerRequest;
-use larder_engine::client::session::PortKind;
-use larder_engine::node::{ConnectionContext, Flow};
+use larder_engine::client::PortKind;
+use larder_engine::flow::Flow;
+use larder_engine::node::{ConnectionContext, OnConnection};
 use larder_engine::{CommandError, CommandSpec, Deprecated, Handler};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
 
@@ -16,7 +17,7 @@ const FOLLOW: CommandSpec = CommandSpec {
     usage: "<host port | NO ONE>",
     summary: "Start or stop replicating from another server.",
     differs: "The whole cluster replicates through this node, until it is stopped. Clients may write meanwhile.",
-    handler: Handler::Connection(replicaof),
+    handler: Handler::Connection(&OnConnection(replicaof)),
     ..SERVER
 };
 
@@ -61,7 +62,7 @@ fn replicaof(
 #[cfg(test)]
 mod tests {
     use crate::stub_node::StubNode;
-    use larder_engine::client::session::PortKind;
+    use larder_engine::client::PortKind;
 
     #[test]
     fn what_makes_no_sense_is_refused() {

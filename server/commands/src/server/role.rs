@@ -1,8 +1,9 @@
 //! ROLE: <https://redis.io/docs/latest/commands/role/>
 
 use super::{SERVER, sentinel};
-use larder_engine::client::session::PortKind;
-use larder_engine::node::{ConnectionContext, Flow};
+use larder_engine::client::PortKind;
+use larder_engine::flow::Flow;
+use larder_engine::node::{ConnectionContext, OnConnection};
 use larder_engine::sentinel::reported_master;
 use larder_engine::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
@@ -15,7 +16,7 @@ pub static ROLE: CommandSpec = CommandSpec {
     summary: "Get the role of this node, for Sentinel clients.",
     differs: "`master` with offset 0 and no replicas, except after REPLICAOF or with `sentinel-replica-role slave`: Larder replicates partitions, not nodes.",
     categories: &["@admin", "@dangerous"],
-    handler: Handler::Connection(role),
+    handler: Handler::Connection(&OnConnection(role)),
     ..SERVER
 };
 
@@ -28,7 +29,10 @@ fn role(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuffe
     }
     let followed =
         context.node.followed().map(|source| (source.host, source.port, source.state.word(), source.repeated));
-    let named = || reported_master(&**context.node).map(|master| (master.host, master.port, "connected", 0));
+    let named = || {
+        reported_master(&context.node.clients().sentinel, context.node.settings())
+            .map(|master| (master.host, master.port, "connected", 0))
+    };
     if let Some((host, port, state, offset)) = followed.or_else(named) {
         reply.array_header(5);
         reply.bulk(b"slave");

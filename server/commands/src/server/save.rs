@@ -4,8 +4,9 @@ use super::SERVER;
 use crate::connection::arguments::is;
 use crate::tips;
 use futures::FutureExt;
-use larder_engine::client::session::PortKind;
-use larder_engine::node::{CheckpointRequest, ConnectionContext, Flow};
+use larder_engine::client::PortKind;
+use larder_engine::flow::Flow;
+use larder_engine::node::{CheckpointRequest, ConnectionContext, OnConnection};
 use larder_engine::spec::{InScripts, table};
 use larder_engine::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
@@ -18,7 +19,7 @@ pub static SAVE: CommandSpec = CommandSpec {
     flags: Flags::ADMIN.union(Flags::NOSCRIPT).union(Flags::NO_MULTI),
     summary: "Write a checkpoint of all items, and wait until it is on disk.",
     differs: "Clients are served meanwhile. On the client port all nodes save their items, on the cluster port only this one.",
-    handler: Handler::Connection(save),
+    handler: Handler::Connection(&OnConnection(save)),
     ..SERVER
 };
 
@@ -29,7 +30,7 @@ pub static BGSAVE: CommandSpec = CommandSpec {
     usage: "[SCHEDULE]",
     summary: "Write a checkpoint of all items in the background.",
     differs: "On the client port all nodes save their items, on the cluster port only this one.",
-    handler: Handler::Connection(bgsave),
+    handler: Handler::Connection(&OnConnection(bgsave)),
     ..SERVER
 };
 
@@ -39,7 +40,7 @@ pub static BGREWRITEAOF: CommandSpec = CommandSpec {
     flags: Flags::ADMIN.union(Flags::NOSCRIPT),
     summary: "Write a checkpoint in the background, which compacts the write-ahead log.",
     differs: "It does the same as BGSAVE SCHEDULE.",
-    handler: Handler::Connection(bgrewriteaof),
+    handler: Handler::Connection(&OnConnection(bgrewriteaof)),
     ..SERVER
 };
 
@@ -51,7 +52,7 @@ pub static LASTSAVE: CommandSpec = CommandSpec {
     categories: &["@admin", "@dangerous"],
     tips: Some(&[tips::VARIES]),
     in_scripts: InScripts::AsOnConnection,
-    handler: Handler::Connection(lastsave),
+    handler: Handler::Connection(&OnConnection(lastsave)),
     ..SERVER
 };
 
@@ -113,7 +114,7 @@ fn lastsave(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyB
 #[cfg(test)]
 mod tests {
     use crate::stub_node::StubNode;
-    use larder_engine::client::session::PortKind;
+    use larder_engine::client::PortKind;
 
     #[test]
     fn saving_is_passed_on_and_answered_as_in_redis() {

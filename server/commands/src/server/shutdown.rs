@@ -3,7 +3,8 @@
 use super::SERVER;
 use crate::connection::arguments::is;
 use futures::FutureExt;
-use larder_engine::node::{ConnectionContext, Flow, ShutdownMode};
+use larder_engine::flow::Flow;
+use larder_engine::node::{ConnectionContext, OnConnection, ShutdownMode};
 use larder_engine::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Flags, ReplyBuffer};
 
@@ -18,7 +19,7 @@ pub static SHUTDOWN: CommandSpec = CommandSpec {
     usage: "[NOSAVE | SAVE] [NOW] [FORCE] [ABORT]",
     summary: "Transfer this node's leaderships, then shut it down.",
     differs: "Waits until the other nodes can do without this one, for `shutdown-grace` at most; NOW and FORCE do not wait, and ABORT cancels a pending shutdown.",
-    handler: Handler::Connection(shutdown),
+    handler: Handler::Connection(&OnConnection(shutdown)),
     ..SERVER
 };
 
@@ -68,7 +69,7 @@ fn shutdown(
 #[cfg(test)]
 mod tests {
     use crate::stub_node::StubNode;
-    use larder_engine::client::session::PortKind;
+    use larder_engine::client::PortKind;
 
     #[test]
     fn options_are_checked_and_passed_on() {

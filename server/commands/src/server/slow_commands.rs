@@ -1,8 +1,9 @@
 //! The slow commands of all nodes for display to operators: with their keys, but without values.
 
 use crate::cluster::larder::top::text;
-use larder_engine::client::logged_commands::{CommandLogEntry, of_all_nodes};
+use larder_engine::client::logged_commands::CommandLogEntry;
 use larder_engine::node::NodePort;
+use larder_engine::services::command_logs::of_all_nodes;
 use larder_engine::spec::key_positions::{can_find_keys, key_positions};
 use larder_engine::spec::lookup::Lookup;
 use larder_protocol::Args;

@@ -1,11 +1,12 @@
 //! SLOWLOG: <https://redis.io/docs/latest/commands/slowlog-get/>
 
 use super::SERVER;
-use crate::tips;
-use larder_engine::client::logged_commands;
-use larder_engine::client::logged_commands::Reason;
+use crate::{help, tips};
+use larder_engine::bus::request::Reason;
 use larder_engine::exec::number;
-use larder_engine::node::{ConnectionContext, Flow};
+use larder_engine::flow::Flow;
+use larder_engine::node::{ConnectionContext, OnConnection};
+use larder_engine::services::command_logs;
 use larder_engine::spec::InScripts;
 use larder_engine::{CommandError, CommandSpec, Family, Handler};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
@@ -21,7 +22,7 @@ pub static SLOWLOG: CommandSpec = CommandSpec {
     since: "2.2.12",
     summary: "Inspect the slow log.",
     complexity: "Depends on the subcommand",
-    handler: Handler::Container(&[&GET, &CommandSpec::help(Family::Server, "6.2.0"), &LEN, &RESET]),
+    handler: Handler::Container(&[&GET, &help::row(Family::Server, "6.2.0"), &LEN, &RESET]),
     ..SERVER
 };
 
@@ -36,7 +37,7 @@ static GET: CommandSpec = CommandSpec {
     differs: DIFFERS,
     tips: Some(&[tips::ALL_NODES, tips::VARIES]),
     in_scripts: InScripts::AsOnConnection,
-    handler: Handler::Connection(get),
+    handler: Handler::Connection(&OnConnection(get)),
     ..SERVER
 };
 
@@ -49,7 +50,9 @@ static LEN: CommandSpec = CommandSpec {
     differs: DIFFERS,
     tips: Some(&[tips::ALL_NODES, "response_policy:agg_sum", tips::VARIES]),
     in_scripts: InScripts::AsOnConnection,
-    handler: Handler::Connection(|context, _, reply| Ok(logged_commands::len(context, Reason::Slow, reply))),
+    handler: Handler::Connection(&OnConnection(|context, _, reply| {
+        Ok(command_logs::len(context, Reason::Slow, reply))
+    })),
     ..SERVER
 };
 
@@ -63,7 +66,9 @@ static RESET: CommandSpec = CommandSpec {
     differs: DIFFERS,
     tips: Some(&[tips::ALL_NODES, tips::ALL_SUCCEED]),
     in_scripts: InScripts::AsOnConnection,
-    handler: Handler::Connection(|context, _, reply| Ok(logged_commands::reset(context, Reason::Slow, reply))),
+    handler: Handler::Connection(&OnConnection(|context, _, reply| {
+        Ok(command_logs::reset(context, Reason::Slow, reply))
+    })),
     ..SERVER
 };
 
@@ -77,7 +82,7 @@ fn get(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBuf
         }
         Some(count) => entries(count)?,
     };
-    Ok(logged_commands::get(context, Reason::Slow, count, reply))
+    Ok(command_logs::get(context, Reason::Slow, count, reply))
 }
 
 /// Reads the number of entries to show; -1 means all.

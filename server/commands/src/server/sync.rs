@@ -13,8 +13,9 @@
 
 use super::SERVER;
 use crate::connection::arguments::is;
-use larder_engine::client::session::SyncOptions;
-use larder_engine::node::{ConnectionContext, Flow, SentKeys};
+use larder_engine::flow::Flow;
+use larder_engine::node::session::SyncOptions;
+use larder_engine::node::{ConnectionContext, OnConnection, SentKeys};
 use larder_engine::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
 
@@ -30,7 +31,7 @@ pub static REPLCONF: CommandSpec = CommandSpec {
     usage: "<option value> ...",
     summary: "Set the options of SYNC.",
     differs: "Only what `redis-cli --rdb` says: `capa`, `rdb-only` and `rdb-filter-only`.",
-    handler: Handler::Connection(replconf),
+    handler: Handler::Connection(&OnConnection(replconf)),
     ..SERVER
 };
 
@@ -41,7 +42,7 @@ pub static SYNC: CommandSpec = CommandSpec {
     summary: "Get all items of all nodes as an RDB file.",
     complexity: "O(N), N keys",
     differs: "Only after `REPLCONF rdb-only 1`, as from `redis-cli --rdb`; or on the cluster port after CLUSTER NODES, as from `redis-cli --cluster backup`, for the slots of this node. The file is made in the data directory first.",
-    handler: Handler::Connection(sync),
+    handler: Handler::Connection(&OnConnection(sync)),
     ..SERVER
 };
 
@@ -91,7 +92,7 @@ fn sync(context: &mut ConnectionContext<'_>, _: Args<'_>, _: &mut ReplyBuffer) -
 #[cfg(test)]
 mod tests {
     use crate::stub_node::StubNode;
-    use larder_engine::client::session::PortKind;
+    use larder_engine::client::PortKind;
 
     #[test]
     fn sync_requires_rdb_only() {

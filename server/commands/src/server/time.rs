@@ -2,7 +2,8 @@
 
 use super::SERVER;
 use crate::tips;
-use larder_engine::node::{ConnectionContext, Flow};
+use larder_engine::flow::Flow;
+use larder_engine::node::{ConnectionContext, OnConnection};
 use larder_engine::spec::InScripts;
 use larder_engine::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
@@ -20,7 +21,7 @@ pub static TIME: CommandSpec = CommandSpec {
         write_now(reply);
         Ok(())
     }),
-    handler: Handler::Connection(time),
+    handler: Handler::Connection(&OnConnection(time)),
     ..SERVER
 };
 

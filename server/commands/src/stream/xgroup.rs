@@ -2,6 +2,7 @@
 
 use super::ids;
 use super::shapes::{bad_subcommand, no_group};
+use crate::help;
 use larder_base::feature_level::FeatureLevel;
 use larder_engine::exec::events::Event;
 use larder_engine::exec::number;
@@ -93,7 +94,7 @@ pub static SETID: CommandSpec = CommandSpec {
     ..BASE
 };
 
-pub static HELP: CommandSpec = CommandSpec::help(Family::Stream, "5.0.0");
+pub static HELP: CommandSpec = help::row(Family::Stream, "5.0.0");
 
 const NO_KEY: CommandError = CommandError::text(
     "ERR The XGROUP subcommand requires the key to exist: CREATE makes an empty stream with MKSTREAM",

@@ -2,7 +2,7 @@
 
 use super::ids::reply_id;
 use super::shapes::{bad_subcommand, limit, no_group, reply_entries, reply_entry};
-use crate::tips;
+use crate::{help, tips};
 use larder_engine::exec::number;
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler};
 use larder_keyspace::collections::stream::{Group, PendingEntry, StreamId, StreamRef};
@@ -62,7 +62,7 @@ pub static STREAM: CommandSpec = CommandSpec {
     ..BASE
 };
 
-pub static HELP: CommandSpec = CommandSpec::help(Family::Stream, "5.0.0");
+pub static HELP: CommandSpec = help::row(Family::Stream, "5.0.0");
 
 /// Number of entries, and of pending entries of each group and consumer, that FULL shows without COUNT.
 const COUNT_DEFAULT: i64 = 10;

@@ -7,7 +7,7 @@ use bytes::{Bytes, BytesMut};
 use larder_base::ids::PartitionId;
 use larder_commands::cache::steps::{AWAIT_LEASE, Advice, CLAIM, PROBE};
 use larder_engine::CommandSpec;
-use larder_engine::client::session::{Client, Unblock};
+use larder_engine::client::{Client, Unblock};
 use larder_engine::exec::encoded_batch::{self, CommandOptions};
 use larder_engine::spec::blocking::WaitFor;
 use larder_replication::partition::{BlockedCommand, Replies};

@@ -12,7 +12,7 @@ use crate::router::Router;
 use crate::waits::Waits;
 use bytes::BytesMut;
 use larder_base::ids::{ClientId, PartitionId};
-use larder_engine::client::session::PortKind;
+use larder_engine::client::PortKind;
 use larder_engine::exec::encoded_batch::CommandOptions;
 use larder_replication::partition::Replies;
 use std::sync::Arc;

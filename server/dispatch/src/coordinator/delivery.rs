@@ -17,7 +17,7 @@ use crate::watched_keys::Watch;
 use futures::future::{BoxFuture, join_all};
 use larder_base::ids::PartitionId;
 use larder_engine::CommandSpec;
-use larder_engine::client::session::PortKind;
+use larder_engine::client::PortKind;
 use larder_engine::exec::encoded_batch::{self, BatchReader};
 use larder_keyspace::Scope;
 use larder_protocol::{Args, Flags, ReplyBuffer};

@@ -17,7 +17,7 @@ use bytes::{Bytes, BytesMut};
 use larder_base::clock::UnixMs;
 use larder_base::ids::{DatabaseNo, PartitionId};
 use larder_base::limits::{TRANSACTION_KEYS_MAX, TRANSACTION_ROUNDS_MAX};
-use larder_engine::client::session::PortKind;
+use larder_engine::client::PortKind;
 use larder_engine::exec::budget::request_bytes_max;
 use larder_engine::exec::encoded_batch::{self, BatchReader};
 use larder_engine::internal::transaction::reads::{DRY_RUN, FETCH};

@@ -33,7 +33,7 @@ use crate::watches::Watches;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use larder_base::ids::PartitionId;
-use larder_engine::client::session::PortKind;
+use larder_engine::client::PortKind;
 use larder_engine::exec::encoded_batch;
 use larder_keyspace::HashSeed;
 use larder_keyspace::key_map::KeyMap;

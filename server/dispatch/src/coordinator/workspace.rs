@@ -20,16 +20,17 @@ use larder_base::random::mix;
 use larder_engine::client::monitors;
 use larder_engine::exec::containment::{Aftermath, with_dropped_keys};
 use larder_engine::exec::cost::{self, Cost, OFFLOAD_COST};
+use larder_engine::exec::effects::is_message;
 use larder_engine::exec::encoded_batch::{BatchReader, CommandOptions, Confinement};
-use larder_engine::exec::events::KeyEvent;
+use larder_engine::exec::events::{KeyEvent, PendingMessage};
 use larder_engine::exec::run::{Interceptor, RunOutcome, run_one};
 use larder_engine::internal::transaction::program::Step;
 use larder_engine::internal::transaction::read_set::ReadSet;
 use larder_engine::internal::transaction::reads::string_of;
 use larder_engine::internal::transaction::{claims, store};
-use larder_engine::pubsub::transactional::{PendingMessage, is_message};
 use larder_engine::scripting::runner::NON_LOCAL;
-use larder_engine::scripting::scripts::Scripts;
+use larder_engine::scripts::Scripts;
+use larder_engine::services::transactional;
 use larder_engine::spec::key_positions::can_find_keys;
 use larder_engine::{CommandSpec, Context};
 use larder_keyspace::key_map::KeyMap;
@@ -259,7 +260,7 @@ impl Workspace {
     /// The commands that publish the last run's messages.
     pub fn messages(&self) -> BytesMut {
         let mut commands = BytesMut::new();
-        self.run.messages.iter().for_each(|message| message.encode(&mut commands));
+        self.run.messages.iter().for_each(|message| transactional::encode(message, &mut commands));
         commands
     }
 

@@ -3,8 +3,8 @@
 use super::KeyPlacement;
 use larder_base::layout::{Layout, Pattern, RULES_MAX};
 use larder_commands::cluster::larder::affinity::{RuleList, RuleStatus};
-use larder_engine::client::session::Session;
 use larder_engine::node::plan::{size, time};
+use larder_engine::node::session::Session;
 use larder_metadata::{Affinity, Evidence, MetadataCommand, MetadataError, MetadataPort, MetadataState, Refused, Rule};
 use larder_protocol::{Args, ReplyBuffer};
 use std::time::Duration;

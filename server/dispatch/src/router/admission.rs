@@ -6,9 +6,9 @@ use crate::clock::ClockReading;
 use crate::watched_keys::WatchedKeys;
 use larder_commands::scripting::eval::unknown_digest;
 use larder_engine::exec::encoded_batch::BatchReader;
-use larder_engine::internal;
 use larder_engine::scripting::propagation;
 use larder_engine::spec::read_only_scripts;
+use larder_engine::spec::table::FIRST_INTERNAL_ID;
 use larder_replication::partition::{Partition, Refusal, SubBatchOutcome, growing_databases};
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ impl Router {
         while let Ok(Some(command)) = reader.next_command() {
             let writes = command.spec.handler.data().is_some_and(|(_, writes)| writes);
             if writes
-                && command.spec.id < internal::FIRST_ID
+                && command.spec.id < FIRST_INTERNAL_ID
                 && !read_only_scripts::is_declared(&clients.scripts, command.spec, command.args)
             {
                 return true;

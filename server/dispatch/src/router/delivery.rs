@@ -12,7 +12,7 @@ use futures::future::join_all;
 use larder_base::ids::NodeNo;
 use larder_base::planted::{Bug, planted};
 use larder_cluster::routing::routes::{Forward, ForwardKind};
-use larder_engine::client::session::PortKind;
+use larder_engine::client::PortKind;
 use larder_replication::partition::{OutcomeTracker, Refusal, Role, SubBatchOutcome};
 use smallvec::SmallVec;
 use std::ops::ControlFlow;

@@ -7,7 +7,7 @@ use futures::FutureExt;
 use futures::future::{BoxFuture, join_all};
 use larder_base::ids::{ClientId, PartitionId};
 use larder_base::map_epoch::{KeyOrder, PartitionMapEpoch};
-use larder_engine::client::session::PortKind;
+use larder_engine::client::PortKind;
 use larder_engine::exec::encoded_batch::{self, CommandOptions};
 use larder_engine::internal::merge::MERGE_OR_SPLIT;
 use larder_engine::internal::migration::GET_MAP;

@@ -7,7 +7,7 @@ use crate::batch::Failure;
 use larder_base::ids::NodeNo;
 use larder_base::topology::Owners;
 use larder_cluster::routing::routes::Routes;
-use larder_engine::client::session::PortKind;
+use larder_engine::client::PortKind;
 use larder_replication::partition::{Partition, Refusal, Role};
 use std::ops::ControlFlow;
 use std::sync::Arc;

@@ -7,7 +7,7 @@ use futures::FutureExt;
 use futures::future::{BoxFuture, join_all};
 use larder_base::ids::{ClientId, DatabaseNo, PartitionId};
 use larder_engine::CommandSpec;
-use larder_engine::client::session::PortKind;
+use larder_engine::client::PortKind;
 use larder_engine::exec::encoded_batch;
 use larder_engine::internal::transaction::reads::AGE;
 use larder_engine::spec::table;

@@ -15,7 +15,7 @@ use bytes::{Bytes, BytesMut};
 use futures::future::select_all;
 use larder_base::ids::{ClientId, PartitionId};
 use larder_engine::CommandSpec;
-use larder_engine::client::session::PortKind;
+use larder_engine::client::PortKind;
 use larder_engine::exec::encoded_batch::{self, BatchReader, CommandOptions};
 use larder_engine::internal::transaction::program::Step;
 use larder_engine::internal::transaction::reads::AWAIT;

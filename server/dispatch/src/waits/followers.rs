@@ -15,7 +15,7 @@ use bytes::Bytes;
 use futures::future::join_all;
 use larder_base::ids::PartitionId;
 use larder_cluster::routing::routes::{Forward, ForwardKind};
-use larder_engine::client::session::PortKind;
+use larder_engine::client::PortKind;
 use larder_protocol::ReplyBuffer;
 use larder_replication::partition::{Partition, Refusal, Replies, Role, SubBatchOutcome};
 use std::ops::ControlFlow;

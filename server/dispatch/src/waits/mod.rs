@@ -18,7 +18,7 @@ use futures::FutureExt;
 use larder_base::clock::UnixMs;
 use larder_base::ids::{ClientId, NodeNo, PartitionId};
 use larder_cluster::routing::routes::{Forward, ForwardKind, Routes};
-use larder_engine::client::session::{Client, PortKind, Unblock};
+use larder_engine::client::{Client, PortKind, Unblock};
 use larder_engine::exec::encoded_batch::{self, BatchCommand, BatchReader};
 use larder_engine::spec::blocking;
 use larder_engine::spec::key_positions::key_positions;

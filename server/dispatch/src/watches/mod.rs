@@ -13,7 +13,7 @@ use bytes::{Bytes, BytesMut};
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_cluster::routing::routes::{Forward, ForwardKind};
 use larder_commands::transactions::WATCH;
-use larder_engine::client::session::PortKind;
+use larder_engine::client::PortKind;
 use larder_engine::exec::encoded_batch::{self, CommandOptions};
 use larder_engine::internal::expire::REMOVE_EXPIRED;
 use larder_engine::internal::transaction::reads::AGE;

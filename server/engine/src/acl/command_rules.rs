@@ -1,96 +1,16 @@
 //! The command permissions of an ACL selector.
 
 use super::RuleError;
-use crate::spec::categories::categories;
+use crate::spec::categories::{self, categories};
 use crate::spec::lookup::{CommandEntry, Lookup};
-use crate::spec::{categories, table};
+use crate::spec::renames::is_absent;
+use crate::spec::table;
 use larder_protocol::{Args, Flags};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What stock clients send on every new connection. Like HELLO, these concern only that connection and need no
 /// permission.
 const GREETINGS: [&str; 2] = ["client|setinfo", "client|maint_notifications"];
-
-/// Commands and categories of Redis and Valkey that do not exist here. Rules may name them, as their ACL files do, and
-/// also commands of modules, which have a dot in their names.
-const ABSENT: &[&str] = &[
-    "@array",
-    "@cms",
-    "@cuckoo",
-    "@search",
-    "@tdigest",
-    "@timeseries",
-    "@topk",
-    "@vectorset",
-    "arcount",
-    "ardel",
-    "ardelrange",
-    "arget",
-    "argetrange",
-    "argrep",
-    "arinfo",
-    "arinsert",
-    "arlastitems",
-    "arlen",
-    "armget",
-    "armset",
-    "arnext",
-    "arop",
-    "arring",
-    "arscan",
-    "arseek",
-    "arset",
-    "client|capa",
-    "client|import-source",
-    "clusterscan",
-    "cluster|addslots",
-    "cluster|addslotsrange",
-    "cluster|bumpepoch",
-    "cluster|cancelslotmigrations",
-    "cluster|count-failure-reports",
-    "cluster|delslots",
-    "cluster|delslotsrange",
-    "cluster|failover",
-    "cluster|flushslot",
-    "cluster|flushslots",
-    "cluster|getslotmigrations",
-    "cluster|migrateslots",
-    "cluster|migration",
-    "cluster|replicate",
-    "cluster|reset",
-    "cluster|saveconfig",
-    "cluster|set-config-epoch",
-    "cluster|setslot",
-    "cluster|slaves",
-    "cluster|syncslots",
-    "debug",
-    "failover",
-    "increx",
-    "lolwut",
-    "memory|malloc-stats",
-    "module|load",
-    "module|loadex",
-    "module|unload",
-    "psync",
-    "script|show",
-    "trimslots",
-    "vadd",
-    "vcard",
-    "vdim",
-    "vemb",
-    "vgetattr",
-    "vinfo",
-    "vismember",
-    "vlinks",
-    "vrandmember",
-    "vrange",
-    "vrem",
-    "vsetattr",
-    "vsim",
-    "xcfgset",
-    "xidmprecord",
-    "xnack",
-];
 
 /// The command rules of a selector, and the permissions that result from them.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -178,12 +98,6 @@ impl CommandRules {
         self.first_args.entry(entry.index).or_default().insert(first.to_owned());
         Ok(())
     }
-}
-
-pub(crate) fn is_absent(name: &str) -> bool {
-    name.contains('.')
-        || ABSENT.contains(&name)
-        || name.split_once('|').is_some_and(|(command, _)| ABSENT.contains(&command))
 }
 
 impl std::fmt::Display for CommandRules {

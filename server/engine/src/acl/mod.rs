@@ -13,11 +13,7 @@ mod registry;
 mod selector;
 pub mod user;
 
-pub(crate) use command_rules::is_absent;
-pub use registry::{
-    Access, all, any, authenticate, certified, client_of, compare_password, first, install, named, needs_password,
-    note, own_password, read, wants_login,
-};
+pub use registry::{Access, read};
 pub use selector::{Call, Refused, Selector};
 pub use user::User;
 

@@ -2,7 +2,8 @@
 
 use super::RuleError;
 use super::command_rules::CommandRules;
-use crate::exec::{glob, number};
+use crate::exec::number;
+use crate::glob;
 use crate::spec::key_positions::{can_find_keys, key_positions};
 use crate::spec::lookup::CommandEntry;
 use crate::spec::{Channels, Coverage, Databases, key_runs};

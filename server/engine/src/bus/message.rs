@@ -17,8 +17,7 @@
 //! notifications  10, events as `key_events` encodes them
 //! ```
 
-use crate::pubsub::subscriptions::Topic;
-use bytes::{Buf, BufMut, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 /// A bus message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -115,6 +114,56 @@ impl<'a> BusMessage<'a> {
             10 => Self::KeyEvents(take(from)?),
             _ => return None,
         })
+    }
+}
+
+/// The kind of a subscription.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Topic {
+    /// SUBSCRIBE.
+    Channel,
+    /// PSUBSCRIBE.
+    Pattern,
+    /// SSUBSCRIBE, whose namespace is separate from that of SUBSCRIBE.
+    ShardChannel,
+}
+
+impl Topic {
+    /// In the order of their numbers.
+    pub const ALL: [Self; 3] = [Self::Channel, Self::Pattern, Self::ShardChannel];
+
+    /// Whether a name can match the channels of keyspace notifications.
+    pub fn may_get_key_events(self, name: &[u8]) -> bool {
+        const BEGINNINGS: [&[u8]; 2] = [b"__key", b"__subkey"];
+        match self {
+            Self::Channel => BEGINNINGS.iter().any(|beginning| name.starts_with(beginning)),
+            Self::Pattern => {
+                let literal = name.iter().take_while(|byte| !b"*?[\\".contains(byte));
+                BEGINNINGS.iter().any(|beginning| literal.clone().zip(*beginning).all(|(one, other)| one == other))
+            }
+            Self::ShardChannel => false,
+        }
+    }
+}
+
+/// A published message.
+#[derive(Debug, Clone, Copy)]
+pub struct Message<'a> {
+    /// Channel or ShardChannel.
+    pub topic: Topic,
+    pub channel: &'a [u8],
+    pub payload: &'a [u8],
+    /// The slot of its key, if it is a keyspace notification from another node. Clients of the cluster port
+    /// subscribe at every master, so they receive it only if they follow that slot on this node.
+    pub remote_slot: Option<larder_protocol::Slot>,
+    /// The buffer that contains channel and payload, if a long message may reference it instead of copying.
+    pub buffer: Option<&'a Bytes>,
+}
+
+impl Message<'_> {
+    /// The bytes of its channel and payload.
+    pub(crate) fn bytes(&self) -> usize {
+        self.channel.len() + self.payload.len()
     }
 }
 

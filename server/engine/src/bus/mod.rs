@@ -1,9 +1,7 @@
 //! The cluster bus: requests and messages between nodes that concern clients rather than data.
 
-pub mod exchange;
 pub mod message;
 pub mod peers;
-pub mod receiver;
 pub mod remote_subscriptions;
 pub mod request;
 pub mod send_queue;

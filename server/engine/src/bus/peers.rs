@@ -4,11 +4,10 @@
 //! change before SUBSCRIBE or UNSUBSCRIBE is answered. The publisher's node can therefore route a message and count its
 //! receivers locally, even in a script, which cannot wait for a reply (decision 0035).
 
-use super::message::BusMessage;
+use super::message::{BusMessage, Message, Topic};
 use super::remote_subscriptions::RemoteSubscriptions;
 use super::send_queue::{Backpressure, BatchAck, EnqueueResult, SendQueue};
-use crate::node::Flow;
-use crate::pubsub::subscriptions::{Message, Topic};
+use crate::flow::Flow;
 use futures::FutureExt;
 use larder_base::ids::NodeNo;
 use larder_protocol::ReplyBuffer;
@@ -23,7 +22,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 #[derive(Debug, Default)]
 pub struct BusPeer {
     pub send_queue: SendQueue,
-    pub(super) remote_subscriptions: RwLock<RemoteSubscriptions>,
+    pub(crate) remote_subscriptions: RwLock<RemoteSubscriptions>,
 }
 
 impl BusPeer {
@@ -94,7 +93,7 @@ impl BusPeers {
     }
 
     /// Drops a node's state and replaces it with `peer`, if given.
-    pub(super) fn replace(&self, node: NodeNo, peer: Option<Arc<BusPeer>>) {
+    pub(crate) fn replace(&self, node: NodeNo, peer: Option<Arc<BusPeer>>) {
         let mut all = self.all.write();
         let before = match peer {
             Some(peer) => all.insert(node, peer),
@@ -211,7 +210,7 @@ impl BusPeers {
 
     /// Recomputes the summary flags after a peer or its subscriptions have changed. Returns whether any peer has a
     /// client in MONITOR.
-    pub(super) fn refresh_summary(&self) -> bool {
+    pub(crate) fn refresh_summary(&self) -> bool {
         // Stored under the write lock, so that the latest result wins.
         let all = self.all.write();
         let wants = all.values().any(|peer| peer.remote_subscriptions.read().wants_key_events());

@@ -1,7 +1,7 @@
 //! The subscriptions that another node has reported.
 
-use crate::exec::glob;
-use crate::pubsub::subscriptions::Topic;
+use super::message::Topic;
+use crate::glob;
 use std::collections::HashMap;
 
 /// Memory overhead per name.

@@ -3,13 +3,15 @@
 //! A request is an opcode byte followed by its arguments; numbers are little-endian. A request that is unknown or
 //! malformed gets an empty reply, so a node may send a new kind to older versions. An opcode is never reused.
 
-use crate::client::logged_commands::Reason;
-use crate::client::pause::ClusterPause;
-use crate::exec::key_costs::HotKeysOptions;
 use bytes::{Buf, BufMut, Bytes};
+use crossbeam::queue::SegQueue;
+use larder_base::clock::UnixMs;
 use larder_base::ids::NodeNo;
 use larder_base::users::{Users, UsersChange};
+use larder_config::{SettingName, setting};
+use larder_protocol::Slot;
 use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
 
 // The opcodes 5 to 7 and 20 are retired.
 const GET_COMMAND_LOG: u8 = 8;
@@ -44,7 +46,7 @@ pub enum PeerRequest {
     GetCommandLog(Reason),
     /// Reply: 1.
     ResetCommandLog(Reason),
-    /// A poll of the [invalidation watchdog](crate::tracking::watchdog). Reply: the peer's token.
+    /// A poll of the [invalidation watchdog](crate::services::watchdog). Reply: the peer's token.
     WatchdogPoll,
     /// Registers `client` as the target of CLIENT TRACKING REDIRECT for a reader on node `from`. Reply: 1 if the client
     /// is connected to the peer.
@@ -71,7 +73,7 @@ pub enum PeerRequest {
     GetScripts,
     /// Reply: 1.
     FlushScripts,
-    /// FUNCTION KILL or SCRIPT KILL. Reply: a [`Kill`](crate::scripting::limits::Kill) as one byte.
+    /// FUNCTION KILL or SCRIPT KILL. Reply: a [`Kill`](crate::scripts::limits::Kill) as one byte.
     KillScript { functions: bool },
     /// Announces that the sender has a busy script.
     AnnounceBusyScript,
@@ -205,6 +207,85 @@ fn command_log(body: &[u8]) -> Option<Reason> {
 fn take_word(from: &mut Bytes) -> Option<Bytes> {
     let length = from.try_get_u32_le().ok()? as usize;
     (length <= from.len()).then(|| from.split_to(length))
+}
+
+/// The kind of a command log, which determines what its entries measure.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Reason {
+    /// The time that it took, in microseconds.
+    Slow = 0,
+    /// The length of the command in bytes.
+    LargeRequest = 1,
+    /// The length of its reply in bytes.
+    LargeReply = 2,
+}
+
+impl Reason {
+    pub(crate) const ALL: [Self; 3] = [Self::Slow, Self::LargeRequest, Self::LargeReply];
+
+    /// Parses a log type of COMMANDLOG.
+    pub fn parse(word: &[u8]) -> Option<Self> {
+        let names = ["slow", "large-request", "large-reply"].iter().zip(Self::ALL);
+        names.into_iter().find(|(name, _)| name.as_bytes().eq_ignore_ascii_case(word)).map(|(_, reason)| reason)
+    }
+
+    /// The setting for the length of its log.
+    pub(crate) fn length(self) -> SettingName {
+        match self {
+            Self::Slow => setting!("slowlog-max-len"),
+            Self::LargeRequest => setting!("commandlog-large-request-max-len"),
+            Self::LargeReply => setting!("commandlog-large-reply-max-len"),
+        }
+    }
+}
+
+/// The cluster's pause as nodes exchange it: its epoch and its end times.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ClusterPause {
+    pub(crate) epoch: u64,
+    pub(crate) all: UnixMs,
+    pub(crate) writes: UnixMs,
+    pub(crate) forwarded: UnixMs,
+}
+
+impl ClusterPause {
+    pub(crate) fn write(self, out: &mut Vec<u8>) {
+        [self.epoch, self.all, self.writes, self.forwarded].into_iter().for_each(|number| out.put_u64_le(number));
+    }
+
+    pub(crate) fn read(from: &mut Bytes) -> Option<Self> {
+        let mut next = || from.try_get_u64_le().ok();
+        Some(Self { epoch: next()?, all: next()?, writes: next()?, forwarded: next()? })
+    }
+}
+
+/// The options of HOTKEYS START.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct HotKeysOptions {
+    pub time: bool,
+    pub traffic: bool,
+    /// How many keys are shown.
+    pub count: usize,
+    /// Sampling ratio: one in this many commands is attributed to its keys.
+    pub ratio: u64,
+    /// Only keys of these slots count; all if there are none.
+    pub slots: Vec<Slot>,
+    /// Duration after which the collection stops.
+    pub seconds: Option<u64>,
+}
+
+/// Queues the peer requests of running scripts, which cannot wait for replies.
+#[derive(Default)]
+pub struct Outbox {
+    pub(crate) requests: SegQueue<PeerRequest>,
+    pub(crate) wake: Notify,
+}
+
+impl Outbox {
+    pub fn push(&self, request: PeerRequest) {
+        self.requests.push(request);
+        self.wake.notify_one();
+    }
 }
 
 #[cfg(test)]

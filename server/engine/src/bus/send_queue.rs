@@ -221,7 +221,7 @@ impl SendQueue {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pubsub::subscriptions::Topic;
+    use crate::bus::message::Topic;
 
     fn message(payload: &[u8]) -> BusMessage<'_> {
         BusMessage::Message { topic: Topic::Channel, channel: b"c", payload }

@@ -2,26 +2,23 @@
 //! unblock it.
 
 pub mod address;
-pub mod busy;
-pub mod client_line;
 pub mod client_memory;
+pub mod inbox;
 pub mod logged_commands;
 pub mod monitors;
 pub mod pause;
 pub mod registry;
 pub mod reply_mode;
-pub mod session;
 
-use super::pubsub::inbox::Inbox;
 use crate::acl::{Call, User};
 use crate::exec::encoded_batch::BatchReader;
 use crate::spec::lookup::Lookup;
 use address::Address;
 use bytes::Bytes;
 use client_memory::{ClientMemory, ClientMemoryKind};
+use inbox::Inbox;
 use larder_protocol::ProtocolVersion;
 use parking_lot::Mutex;
-use session::PortKind;
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU16, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -383,5 +380,27 @@ impl Client {
     fn interrupt(&self) {
         self.is_interrupted.store(true, Ordering::Release);
         self.task.lock().iter().for_each(Waker::wake_by_ref);
+    }
+}
+
+/// Which of the node's ports a connection came through.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PortKind {
+    /// Any node serves any key, by forwarding; never MOVED.
+    Client,
+    /// Replies MOVED and ASK as Redis Cluster does.
+    Cluster,
+    /// Answers only as a Redis Sentinel: see [`sentinel`](crate::sentinel).
+    Sentinel,
+}
+
+impl PortKind {
+    /// The `redis_mode` that clients of this port see.
+    pub fn redis_mode(self) -> &'static str {
+        match self {
+            Self::Client => "standalone",
+            Self::Cluster => "cluster",
+            Self::Sentinel => "sentinel",
+        }
     }
 }

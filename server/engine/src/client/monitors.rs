@@ -1,13 +1,13 @@
 //! The clients that run MONITOR, and the lines that they receive.
 
-use super::session::Client;
+use super::Client;
 use crate::bus::message::BusMessage;
 use crate::bus::peers::{BusPeers, PendingAcks};
-use crate::node::NodePort;
 use crate::spec::lookup::CommandEntry;
 use crate::spec::secrets;
 use bytes::Bytes;
 use larder_base::ids::DatabaseNo;
+use larder_config::Settings;
 use larder_protocol::{Args, Flags};
 use parking_lot::RwLock;
 use std::cell::RefCell;
@@ -81,19 +81,19 @@ impl Monitors {
 
     /// Sends an executed command, as formatted by [`describe`], to all monitors.
     #[cold]
-    pub fn show(&self, node: &dyn NodePort, command: &[u8]) {
+    pub fn show(&self, settings: &Settings, others: &BusPeers, command: &[u8]) {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let time = format!("+{}.{:06} ", now.as_secs(), now.subsec_micros());
         let line = Bytes::from([time.as_bytes(), command, b"\r\n"].concat());
-        self.show_here(node, &line, false);
+        self.show_here(settings, &line, false);
         if self.elsewhere.load(Ordering::Relaxed) {
-            node.clients().other_nodes.show(&line);
+            others.show(&line);
         }
     }
 
     /// Sends a line to this node's monitors. Clients of the cluster port see only local commands.
-    pub fn show_here(&self, node: &dyn NodePort, line: &Bytes, is_from_elsewhere: bool) {
-        let limit = node.settings().live().output_limit(true).hard_bytes;
+    pub fn show_here(&self, settings: &Settings, line: &Bytes, is_from_elsewhere: bool) {
+        let limit = settings.live().output_limit(true).hard_bytes;
         let sees = |client: &&Arc<Client>| !(client.is_killed() || is_from_elsewhere && client.uses_cluster_port());
         for client in self.clients.read().values().filter(sees) {
             if client.open_inbox().push_line(line) > limit && limit > 0 {
@@ -123,18 +123,16 @@ thread_local! {
     static CALLS: RefCell<(Vec<Bytes>, usize)> = const { RefCell::new((Vec::new(), 0)) };
 }
 
-/// Notes a command that the script on this thread calls.
+/// Notes a command that the script on this thread calls. Returns the calls that must be shown at once.
 #[cold]
-pub fn note_call(node: &dyn NodePort, database: DatabaseNo, entry: &CommandEntry, args: Args<'_>) {
-    let Some(call) = describe("lua", database, entry, args) else { return };
+pub fn note_call(database: DatabaseNo, entry: &CommandEntry, args: Args<'_>) -> Vec<Bytes> {
+    let Some(call) = describe("lua", database, entry, args) else { return Vec::new() };
     let bytes = CALLS.with_borrow_mut(|(calls, bytes)| {
         *bytes += call.len();
         calls.push(call);
         *bytes
     });
-    if bytes > CALLS_BYTES_MAX {
-        take_calls().iter().for_each(|call| node.clients().monitors.show(node, call));
-    }
+    if bytes > CALLS_BYTES_MAX { take_calls() } else { Vec::new() }
 }
 
 /// Takes the calls of the script that has just run on this thread. Must be called after every script.

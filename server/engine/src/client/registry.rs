@@ -1,60 +1,30 @@
-//! The registry of a node's connections, and the state that they share.
+//! The registry of a node's connections.
 
 use super::Client;
 use super::address::Address;
 use super::client_memory::{ClientMemory, RunningCommandMemory, UnauthenticatedInputs, WaitingReplies};
-use super::logged_commands::CommandLogs;
-use super::monitors::Monitors;
-use super::pause::Pause;
-use crate::acl::Access;
-use crate::bus::peers::{BusPeers, PendingAcks};
-use crate::exec::key_costs::HotKeys;
-use crate::pubsub::subscriptions::Subscriptions;
-use crate::scripting::scripts::Scripts;
-use crate::sentinel::Sentinel;
-use crate::tracking::Tracking;
-use crate::tracking::watchdog::RemoteTracking;
+use crate::bus::peers::BusPeers;
 use larder_base::ids::{ClientId, NodeNo};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-/// All connections of a node, by id, and the state of CLIENT PAUSE.
+/// All connections of a node by id, the memory that they hold, and the ways to those of other nodes.
 #[derive(Debug, Default)]
-pub struct Clients {
+pub struct Connections {
     next_id: AtomicU64,
-    /// Offset that turns a local client id into its cluster-wide [number](Clients::number_of).
+    /// Offset that turns a local client id into its cluster-wide [number](Connections::number_of).
     first_number: u64,
     open: Mutex<BTreeMap<u64, Arc<Client>>>,
-    /// Which commands CLIENT PAUSE holds.
-    pub pause: Arc<Pause>,
     /// See [`ClientMemory`].
     large_bytes: Arc<AtomicUsize>,
     /// See [`RunningCommandMemory`].
     running_command_bytes: Arc<AtomicUsize>,
     /// Unsent replies of all clients.
     pub replies: Arc<WaitingReplies>,
-    /// Pub/sub subscriptions on this node.
-    pub subscriptions: Subscriptions,
     /// Remote subscriptions and send queues, per peer.
     pub other_nodes: BusPeers,
-    /// Clients in MONITOR.
-    pub monitors: Monitors,
-    /// Client-side caching state (CLIENT TRACKING).
-    pub tracking: Arc<Tracking>,
-    /// Whether other nodes have tracking clients.
-    pub interest: RemoteTracking,
-    /// Logs of slow and large commands (SLOWLOG, COMMANDLOG).
-    pub command_logs: CommandLogs,
-    /// ACL users and their permissions.
-    pub access: Access,
-    /// Per-key costs, while HOTKEYS is active.
-    pub hot_keys: Arc<HotKeys>,
-    /// The script cache.
-    pub scripts: Arc<Scripts>,
-    /// What clients of Redis Sentinel are told.
-    pub sentinel: Sentinel,
     /// Permits for unauthenticated clients that have sent a partial command.
     pub unauthenticated: UnauthenticatedInputs,
 }
@@ -62,7 +32,7 @@ pub struct Clients {
 /// Bits of the connection number. Up to 8,192 nodes, ids stay below 2^53, exact in JavaScript.
 const NUMBER_BITS: u32 = ClientId::LOCAL_BITS;
 
-impl Clients {
+impl Connections {
     /// Registers a connection.
     pub fn register(&self, address: Address, local_address: Address, now_boot_ms: u64) -> Arc<Client> {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed) + 1;
@@ -109,29 +79,8 @@ impl Clients {
         self.running_command_bytes.load(Ordering::Relaxed)
     }
 
-    /// Removes a closed connection.
-    pub fn unregister(&self, id: u64) {
-        let client = self.open.lock().remove(&id);
-        if let Some(client) = client {
-            self.unsubscribe_all(&client);
-            self.stop_monitor(&client);
-            self.tracking.forget_client(&client);
-        }
-    }
-
-    /// Ends all subscriptions of a client.
-    pub fn unsubscribe_all(&self, client: &Client) {
-        self.subscriptions.remove_all(client, &self.other_nodes);
-    }
-
-    /// MONITOR: shows the client all commands from now on.
-    pub fn monitor(&self, client: &Arc<Client>) -> PendingAcks {
-        self.monitors.add(client, &self.other_nodes)
-    }
-
-    /// Ends [`Clients::monitor`].
-    pub fn stop_monitor(&self, client: &Client) {
-        self.monitors.remove(client, &self.other_nodes);
+    pub(crate) fn remove(&self, id: u64) -> Option<Arc<Client>> {
+        self.open.lock().remove(&id)
     }
 
     /// All open connections, ordered by id.

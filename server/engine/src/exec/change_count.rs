@@ -4,9 +4,9 @@
 //! The number usually follows from the reply; otherwise the handler sets [`Context::changes`](crate::Context::changes).
 //! Where neither is exact, the count errs upwards, so that no change stays unsaved.
 
+use crate::CommandSpec;
 use crate::spec::blocking::is_null;
-use crate::spec::table;
-use crate::{CommandSpec, internal};
+use crate::spec::table::{self, FIRST_INTERNAL_ID};
 use larder_protocol::{Args, scan};
 use std::sync::LazyLock;
 
@@ -57,7 +57,7 @@ pub const RULES: &[(Rule, &str)] = &[
 
 /// The rule of each command, by its id.
 static BY_ID: LazyLock<Box<[Rule]>> = LazyLock::new(|| {
-    let ids = table::named().iter().map(|(_, spec)| spec.id).filter(|id| *id < internal::FIRST_ID);
+    let ids = table::named().iter().map(|(_, spec)| spec.id).filter(|id| *id < FIRST_INTERNAL_ID);
     let mut rules = vec![Rule::One; usize::from(ids.max().unwrap_or(0)) + 1];
     for (rule, names) in RULES {
         let specs = table::all().filter(|spec| names.split(' ').any(|name| name == spec.name));

@@ -3,22 +3,19 @@
 //! A command that had changed nothing has no effect. Otherwise the keys that it writes are dropped: half a change would
 //! be a wrong value, and no undo log is kept for ordinary commands.
 
+use super::effects::Effects;
 use super::encoded_batch::CommandOptions;
-use crate::internal::evict::EVICT;
-use crate::internal::transaction::{self, APPLY, COMMIT};
-use crate::node::{ConnectionContext, Flow};
-use crate::scripting::effects::Effects;
+use super::evict::EVICT;
 use crate::spec::key_positions::key_positions;
-use crate::spec::{ConnectionFn, Databases, key_runs};
-use crate::{CommandError, CommandSpec, Context, Family, internal};
+use crate::spec::table::FIRST_INTERNAL_ID;
+use crate::spec::{Databases, key_runs};
+use crate::{CommandError, CommandSpec, Context, Family};
 use larder_base::ids::DatabaseNo;
-use larder_base::panics::{self, Caught, injection};
+use larder_base::panics::{self, Caught};
 use larder_base::random::mix;
 use larder_keyspace::changes;
-use larder_protocol::{Args, ReplyBuffer};
+use larder_protocol::Args;
 use smallvec::SmallVec;
-use std::future::poll_fn;
-use std::task::Poll;
 
 /// What is left of a command whose handler was abandoned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -80,7 +77,7 @@ pub(super) fn recover(
 ) -> Aftermath {
     let writes = spec.handler.data().is_some_and(|(_, writes)| writes);
     // These change locks, leases and the key map, which dropping keys does not repair.
-    if spec.id >= internal::FIRST_ID && (writes || spec.family == Family::Transactions) {
+    if spec.id >= FIRST_INTERNAL_ID && (writes || spec.family == Family::Transactions) {
         panics::escalate(spec.name);
     }
     let has_changed = writes && !spec.runs_scripts && changes::has_command_changed();
@@ -105,49 +102,6 @@ pub(super) fn recover(
         panics::count(spec.name, dropped_keys);
     }
     if has_changed { Aftermath::KeysDropped } else { Aftermath::Unchanged }
-}
-
-/// Runs a connection handler, and later the future of its reply. A panic in either fails the command.
-///
-/// # Errors
-/// Those of the handler, and [`CommandError::Panicked`].
-#[inline]
-pub fn run_connection_handler(
-    spec: &'static CommandSpec,
-    handler: ConnectionFn,
-    context: &mut ConnectionContext<'_>,
-    args: Args<'_>,
-    out: &mut ReplyBuffer,
-) -> Result<Flow, CommandError> {
-    let fail = move |caught| {
-        panics::count(spec.name, 0);
-        error_of(caught, spec.name)
-    };
-    let mut flow = Flow::Done;
-    let run = || injection::around(spec.name, args, || handler(context, args, out).map(|it| flow = it));
-    panics::catch(run).map_err(fail)??;
-    let Flow::Wait(mut reply) = flow else { return Ok(flow) };
-    Ok(Flow::Wait(Box::pin(poll_fn(move |task| {
-        panics::catch(|| reply.as_mut().poll(task)).unwrap_or_else(|caught| {
-            let mut out = ReplyBuffer::default();
-            fail(caught).write(&mut out);
-            Poll::Ready(out.take())
-        })
-    }))))
-}
-
-/// Stands in for a command of a log entry that has ended this process twice, and returns its reply.
-#[cold]
-pub fn skip(spec: &'static CommandSpec, keyspace: &mut larder_keyspace::Keyspace, args: Args<'_>) -> CommandError {
-    panics::count(spec.name, 0);
-    if spec.id == APPLY.id
-        && let Ok(id) = transaction::id_of(args)
-    {
-        // Otherwise it would be sent again for as long as the keys are locked.
-        keyspace.transactions_mut().unlock(id);
-    }
-    // The commands behind a COMMIT must not run without its decision.
-    if spec.id == COMMIT.id { CommandError::RolledBack } else { CommandError::Panicked(spec.name) }
 }
 
 fn written_keys<'a>(spec: &'a CommandSpec, args: Args<'a>) -> impl Iterator<Item = &'a [u8]> {

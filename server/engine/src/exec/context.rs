@@ -1,20 +1,18 @@
 //! The execution context of a data handler.
 
+use super::effects::Effects;
 use super::encoded_batch::Confinement;
-use super::events::KeyEvent;
+use super::events::{KeyEvent, PendingMessage};
 use super::key_costs::HotKeys;
 use super::key_samples::Sample;
 use crate::CommandError;
-use crate::pubsub::transactional::PendingMessage;
-use crate::scripting::effects::Effects;
-use crate::scripting::scripts::Scripts;
+use crate::scripts::Scripts;
 use larder_base::clock::{Tick, UnixMs};
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{ClientId, DatabaseNo, UserNo};
 use larder_base::limits::DATABASES_DEFAULT;
-use larder_keyspace::StoredItem;
 use larder_keyspace::cache::Annotation;
-use larder_keyspace::changes::ChangeKind;
+use larder_keyspace::changes::{self, ChangeKind};
 use larder_keyspace::collections::bloom::{BloomMut, BloomRef};
 use larder_keyspace::collections::hash::{HashMut, HashRef};
 use larder_keyspace::collections::json::{JsonMut, JsonRef};
@@ -23,7 +21,7 @@ use larder_keyspace::collections::set::{SetMut, SetRef};
 use larder_keyspace::collections::sorted_set::{SortedSetMut, SortedSetRef};
 use larder_keyspace::collections::stream::{StreamMut, StreamRef};
 use larder_keyspace::collections::{CollectionKind, Edit};
-use larder_keyspace::{Deadline, DetachedCollection, ItemRef, Keyspace, ValueRef, changes};
+use larder_keyspace::{Deadline, DetachedCollection, ItemRef, Keyspace, StoredItem, ValueRef};
 use larder_protocol::{Args, ReplyBuffer};
 
 /// One partition at one instant.

@@ -50,16 +50,12 @@ pub enum Work {
     Items,
     /// The script that it runs.
     Script,
-    /// The commands or values in a step of a distributed transaction.
-    Transaction,
-    /// The items that a step of a key migration visits.
-    Migration,
     /// What this function estimates.
     Own(Estimator),
 }
 
 #[derive(Debug, Clone, Copy)]
-pub struct Estimator(pub fn(Args<'_>, &Keyspace) -> Cost);
+pub struct Estimator(pub fn(&CommandSpec, Args<'_>, &Keyspace) -> Cost);
 
 impl PartialEq for Estimator {
     fn eq(&self, other: &Self) -> bool {
@@ -80,9 +76,7 @@ pub fn of(spec: &CommandSpec, args: Args<'_>, keyspace: &Keyspace) -> Cost {
     let sizes = || keys(spec, args).map(|key| elements(keyspace, key));
     let (count, each) = match spec.work {
         Work::Little | Work::Script => (0, 0),
-        Work::Own(Estimator(estimate)) => (estimate(args, keyspace), 1),
-        Work::Migration => (crate::internal::migration::estimate_cost(spec, args, keyspace), 1),
-        Work::Transaction => (crate::internal::transaction::estimate_cost(spec, args, keyspace), 1),
+        Work::Own(Estimator(estimate)) => (estimate(spec, args, keyspace), 1),
         Work::Positions => match (number(args, 2), number(args, 3)) {
             // A short range needs no lookup.
             (Some(from @ 0..), Some(to @ 0..32)) if !is_by_value(args) => (between(32, from, to), 50),

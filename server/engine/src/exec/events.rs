@@ -6,12 +6,13 @@
 //! A command's row says how its changes are named ([`Event`]). Only the replica that answers the command records
 //! events, so each is published once.
 
+use crate::bus::message::Topic;
 use crate::{CommandSpec, Family};
 use larder_base::clock::UnixMs;
 use larder_base::ids::{ClientId, DatabaseNo};
 use larder_config::key_events::Classes;
-use larder_keyspace::changes::{Change, ChangeKind};
-use larder_keyspace::{Keyspace, changes};
+use larder_keyspace::Keyspace;
+use larder_keyspace::changes::{self, Change, ChangeKind};
 use larder_protocol::Args;
 use smallvec::SmallVec;
 
@@ -149,4 +150,14 @@ fn class_of(name: &str, family: Family) -> Classes {
             _ => Classes::GENERIC,
         },
     }
+}
+
+/// A message whose transaction or script has not committed yet.
+#[derive(Debug)]
+pub struct PendingMessage {
+    pub(crate) topic: Topic,
+    pub(crate) channel: Box<[u8]>,
+    pub(crate) payload: Box<[u8]>,
+    /// Number of the partition's pending keyspace notifications that come before it.
+    pub events_before: usize,
 }

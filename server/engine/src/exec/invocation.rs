@@ -1,10 +1,10 @@
 //! The parameters and the result of a partition's command executor (`PartitionState::execute`).
 
 use super::cost;
+use super::effects::Effects;
 use super::encoded_batch::CommandOptions;
 use super::run::{Run, RunOutcome};
 use crate::CommandSpec;
-use crate::scripting::effects::Effects;
 use larder_base::clock::{Tick, UnixMs};
 use larder_base::ids::ClientId;
 use larder_base::limits::REPLY_BYTES_MAX;

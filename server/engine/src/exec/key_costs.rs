@@ -3,10 +3,10 @@
 //! The node that executes a command counts it, so the stats of all nodes add up to those of the cluster.
 
 use crate::CommandSpec;
-use crate::client::logged_commands::request_bytes;
-use crate::node::cpu_time::cpu_ms;
+use crate::bus::request::HotKeysOptions;
+use crate::cpu_time::cpu_ms;
 use crate::spec::key_positions::key_positions;
-use larder_protocol::{Args, Slot, slot_of};
+use larder_protocol::{Args, slot_of};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
@@ -19,21 +19,6 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 pub const KEYS_MAX: usize = 16_384;
 /// How many keys a node reports.
 pub const KEYS_REPORTED: usize = 1024;
-
-/// The options of HOTKEYS START.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct HotKeysOptions {
-    pub time: bool,
-    pub traffic: bool,
-    /// How many keys are shown.
-    pub count: usize,
-    /// Sampling ratio: one in this many commands is attributed to its keys.
-    pub ratio: u64,
-    /// Only keys of these slots count; all if there are none.
-    pub slots: Vec<Slot>,
-    /// Duration after which the collection stops.
-    pub seconds: Option<u64>,
-}
 
 /// Nanoseconds of CPU time, and bytes of commands and replies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -235,4 +220,10 @@ impl HotKeys {
             counting.add(&keys, cost);
         }
     }
+}
+
+/// The length of a command as clients encode it.
+pub fn request_bytes(args: Args<'_>) -> usize {
+    let header = |number: usize| number.checked_ilog10().unwrap_or(0) as usize + "*1\r\n".len();
+    args.iter().fold(header(args.len()), |sum, arg| sum + header(arg.len()) + arg.len() + "\r\n".len())
 }

@@ -1,7 +1,8 @@
 //! Samples the keys of commands to find the most used ones ([`KeyUse`]).
 
 use crate::spec::key_positions::key_positions;
-use crate::{CommandSpec, Context, internal};
+use crate::spec::table::FIRST_INTERNAL_ID;
+use crate::{CommandSpec, Context};
 use larder_base::clock;
 use larder_protocol::Args;
 use larder_telemetry::{KeyUse, Stats};
@@ -27,7 +28,7 @@ impl<'a> Sample<'a> {
     /// Counts the keys of the command, which has just been executed.
     #[cold]
     pub(super) fn take(self, spec: &CommandSpec, context: &mut Context<'_>, args: Args<'_>) {
-        if spec.id < internal::FIRST_ID {
+        if spec.id < FIRST_INTERNAL_ID {
             let keys = key_positions(spec.keys, args).filter_map(|at| args.get(at));
             self.take_keys(context, keys);
         }

@@ -2,13 +2,12 @@
 //! a partition's command executor, which builds the context, and scripts.
 
 use super::containment::{self, Aftermath};
+use super::evict::EVICT;
 use super::{change_count, events};
-use crate::internal::evict::EVICT;
 use crate::spec::{DataFn, Handler};
 use crate::{CommandError, CommandSpec, Context};
 use larder_base::panics::{self, injection};
-use larder_keyspace::changes;
-use larder_keyspace::changes::Recording;
+use larder_keyspace::changes::{self, Recording};
 use larder_protocol::{Args, ReplyBuffer};
 use larder_telemetry::Stats;
 use std::ops::AddAssign;

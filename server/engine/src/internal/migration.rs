@@ -7,7 +7,7 @@
 //! None of them causes a notification, or counts as a use of a key.
 
 use super::transaction::{MALFORMED, UNLOCKED, id_of};
-use crate::exec::cost::{Cost, Work};
+use crate::exec::cost::{Cost, Estimator, Work};
 use crate::exec::encoded_batch::{CommandOptions, encode_words};
 use crate::exec::events::Event;
 use crate::{CommandError, CommandSpec, Context, Family, Handler};
@@ -65,7 +65,7 @@ pub static EXPORT: CommandSpec = CommandSpec {
     name: "export",
     id: 0xFF18,
     summary: "Encode an item with its deadline and its last use.",
-    work: Work::Migration,
+    work: Work::Own(Estimator(estimate_cost)),
     returns_value: true,
     handler: Handler::Read(export),
     ..READ
@@ -117,7 +117,7 @@ pub static REPAIR_MAP: CommandSpec = CommandSpec {
     name: "repairmap",
     id: 0xFF1C,
     summary: "Adopt a later key map, and remove the items that it puts elsewhere.",
-    work: Work::Migration,
+    work: Work::Own(Estimator(estimate_cost)),
     handler: Handler::Write(repair_map),
     ..WRITE
 };
@@ -133,7 +133,7 @@ pub static RULE_SIZES: CommandSpec = CommandSpec {
     id: 0xFF1E,
     arity: Arity::AtLeast(2),
     summary: "Estimate the keys and the memory of affinity rules.",
-    work: Work::Migration,
+    work: Work::Own(Estimator(estimate_cost)),
     handler: Handler::Read(rule_sizes),
     ..READ
 };
@@ -353,8 +353,8 @@ fn rule_sizes(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer
     Ok(())
 }
 
-/// Estimates the cost of a command with [`Work::Migration`].
-pub(crate) fn estimate_cost(spec: &CommandSpec, args: Args<'_>, keyspace: &Keyspace) -> Cost {
+/// Estimates the cost of one of these commands.
+fn estimate_cost(spec: &CommandSpec, args: Args<'_>, keyspace: &Keyspace) -> Cost {
     match spec.id == EXPORT.id {
         true => keyspace.item_bytes(&args[1]).unwrap_or(0) as Cost,
         false => keyspace.total_len() as Cost * ITEM_COST,

@@ -6,20 +6,19 @@
 //! transaction. [`transaction`] has the steps of distributed transactions.
 
 pub mod digest;
-pub mod evict;
 pub mod expire;
 pub mod merge;
 pub mod migration;
 pub mod request_id;
-pub mod settle;
 pub mod transaction;
 
 use crate::spec::table;
-use crate::{CommandSpec, Handler};
+use crate::{CommandError, CommandSpec, Handler};
 use larder_base::feature_level::FeatureLevel;
+use larder_base::panics;
+use larder_protocol::Args;
+use transaction::{APPLY, COMMIT};
 
-/// The first id of the family; commands for clients have lower ids.
-pub const FIRST_ID: u16 = 0xFF00;
 /// The id of the command that takes the place of SCAN in a script or a transaction.
 pub const ATOMIC_SCAN_ID: u16 = 0xFF09;
 
@@ -35,4 +34,18 @@ pub fn in_script(spec: &'static CommandSpec, level: FeatureLevel) -> &'static Co
         }
         _ => spec,
     }
+}
+
+/// Stands in for a command of a log entry that has ended this process twice, and returns its reply.
+#[cold]
+pub fn skip(spec: &'static CommandSpec, keyspace: &mut larder_keyspace::Keyspace, args: Args<'_>) -> CommandError {
+    panics::count(spec.name, 0);
+    if spec.id == APPLY.id
+        && let Ok(id) = transaction::id_of(args)
+    {
+        // Otherwise it would be sent again for as long as the keys are locked.
+        keyspace.transactions_mut().unlock(id);
+    }
+    // The commands behind a COMMIT must not run without its decision.
+    if spec.id == COMMIT.id { CommandError::RolledBack } else { CommandError::Panicked(spec.name) }
 }

@@ -6,7 +6,8 @@ mod admin;
 mod bus;
 pub mod cached_stats;
 pub mod check;
-pub mod cpu_time;
+mod clients;
+pub(crate) mod connection_handler;
 mod hit_forecast;
 pub mod load;
 mod metadata;
@@ -14,12 +15,15 @@ pub mod metadata_update;
 mod persistence;
 pub mod plan;
 mod replication;
+pub mod session;
 mod stats;
 mod status;
 
 pub use activity::{ClusterWorkload, Event, Events, Workload};
 pub use admin::{ClusterAdmin, resolve_node, state_word};
 pub use bus::{Bus, Link};
+pub use clients::Clients;
+pub use connection_handler::{ConnectionContext, OnConnection};
 pub use hit_forecast::{HitForecast, HitForecastPoint};
 pub use metadata::{MergeError, Metadata, UpdateError};
 pub use persistence::{CheckpointRequest, Persistence, PersistenceStats, WalStats};
@@ -29,14 +33,14 @@ pub use status::{
     ClusterStatus, Load, Move, NodeReport, RebalanceProgress, RecoveryPoint, Repair, Scaling, SettingsStatus,
 };
 
-use crate::client::session::{Clients, Session};
-use bytes::Bytes;
+use crate::exec::budget;
+use crate::scripts::{ScriptHost, Scripts};
 use futures::future::BoxFuture;
 use larder_base::env::Env;
 use larder_base::topology::Topology;
 use larder_config::Settings;
 use larder_telemetry::Stats;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 /// The node's services for command handlers: its own state and lifecycle here, and one supertrait for each other role.
 ///
@@ -89,22 +93,6 @@ pub trait NodePort:
     fn abort_shutdown(&self) -> bool;
 }
 
-/// The context of a connection handler.
-pub struct ConnectionContext<'a> {
-    pub session: &'a mut Session,
-    pub node: &'a Arc<dyn NodePort>,
-}
-
-/// How a connection continues after a handler.
-pub enum Flow {
-    /// The reply is written.
-    Done,
-    /// The reply comes later, encoded; the connection's next commands wait for it.
-    Wait(BoxFuture<'static, Bytes>),
-    /// The reply is written; close the connection once it is sent.
-    Close,
-}
-
 /// Node properties that are fixed at startup.
 #[derive(Debug, Clone)]
 pub struct NodeFacts {
@@ -133,5 +121,23 @@ pub struct ShutdownMode {
     pub save: Option<bool>,
 }
 
-/// The Redis version that clients see: the newest whose core commands Larder has.
-pub const REDIS_VERSION: &str = "8.8.0";
+impl dyn NodePort {
+    /// Sends an executed command to the clients in MONITOR, on all nodes.
+    pub fn show_to_monitors(&self, command: &[u8]) {
+        self.clients().monitors.show(self.settings(), &self.clients().other_nodes, command);
+    }
+}
+
+/// Lets the node's scripts reach it, and count their calls in `stats`.
+pub fn connect_scripts(node: &Arc<dyn NodePort>, stats: &Arc<Stats>) {
+    let (clients, stats) = (node.clients(), Arc::clone(stats));
+    let host =
+        ScriptHost { node: Box::new(Arc::downgrade(node)), env: node.env(), stats, monitored: clients.monitors.flag() };
+    clients.scripts.connect(host);
+    clients.scripts.limit_requests(budget::request_bytes_max(node.settings().live()));
+}
+
+/// The node that these scripts belong to, once it serves.
+pub fn node_of(scripts: &Scripts) -> Option<Arc<dyn NodePort>> {
+    scripts.host()?.node.downcast_ref::<Weak<dyn NodePort>>()?.upgrade()
+}

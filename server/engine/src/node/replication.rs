@@ -1,6 +1,6 @@
 //! Redis's replication protocol: REPLICAOF follows an external server, and SYNC sends the keys to one.
 
-use crate::client::session::Client;
+use crate::client::Client;
 use std::sync::Arc;
 
 /// Replication from and to servers outside of the cluster.

@@ -1,6 +1,6 @@
 //! What a node counts about its replicas: keys, slots and memory.
 
-use crate::client::session::PortKind;
+use crate::client::PortKind;
 use futures::FutureExt;
 use futures::future::{BoxFuture, ready};
 use larder_base::ids::DatabaseNo;

@@ -10,12 +10,7 @@
 //! Only one replica of a partition runs a script: the leader, or the replica of a solo partition. The other replicas
 //! apply the write commands that it called, so Lua need not be deterministic (decision 0028).
 
-pub mod effects;
-pub mod functions;
-pub mod limits;
+pub mod busy;
 pub mod propagation;
-pub mod repeats;
 pub mod runner;
 mod savepoint;
-pub mod scripts;
-pub mod vm;

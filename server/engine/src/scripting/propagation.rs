@@ -1,33 +1,17 @@
 //! Propagation of the script cache: a node broadcasts each new script, and asks its peers for unknown digests.
 
-use super::limits::Kill;
-use super::scripts::{Script, Scripts};
 use crate::bus::request::PeerRequest;
 use crate::node::NodePort;
+use crate::scripts::limits::Kill;
+use crate::scripts::{Script, Scripts};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use crossbeam::queue::SegQueue;
 use futures::FutureExt;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use tokio::sync::Notify;
 
 /// Interval at which a node checks for newly connected peers.
 const PEER_CHECK_PERIOD: Duration = Duration::from_millis(250);
-
-/// Queues the peer requests of running scripts, which cannot wait for replies.
-#[derive(Default)]
-pub struct Outbox {
-    requests: SegQueue<PeerRequest>,
-    wake: Notify,
-}
-
-impl Outbox {
-    pub fn push(&self, request: PeerRequest) {
-        self.requests.push(request);
-        self.wake.notify_one();
-    }
-}
 
 /// Sends the outbox's requests in order, until the node shuts down.
 pub async fn relay(node: Weak<dyn NodePort>) {

@@ -1,26 +1,28 @@
 //! Executes the commands that a script calls.
 
-use super::limits::ScriptRun;
 use super::savepoint::Savepoint;
-use super::scripts::Scripts;
+use crate::Context;
 use crate::acl::denials::Origin;
 use crate::acl::{Call, User};
+use crate::bus::message::Topic;
 use crate::client::address::Address;
 use crate::client::client_memory::ClientMemory;
-use crate::client::session::{PortKind, Session};
-use crate::client::{Client, monitors};
-use crate::exec::cost::{Cost, OFFLOAD_COST};
+use crate::client::{Client, PortKind, monitors};
+use crate::exec::cost::{self, Cost, OFFLOAD_COST};
 use crate::exec::encoded_batch::{CommandOptions, Confinement};
-use crate::exec::run::Interceptor;
-use crate::exec::run::run_one;
-use crate::exec::{cost, number};
-use crate::node::{ConnectionContext, Flow};
-use crate::pubsub::subscriptions::Topic;
-use crate::pubsub::transactional;
+use crate::exec::number;
+use crate::exec::run::{Interceptor, run_one};
+use crate::flow::Flow;
+use crate::node::connection_handler::OnConnection;
+use crate::node::session::Session;
+use crate::node::{ConnectionContext, node_of};
+use crate::scripts::Scripts;
+use crate::scripts::limits::ScriptRun;
+use crate::scripts::vm::log;
+use crate::services::{access, transactional};
 use crate::spec::InScripts;
 use crate::spec::key_positions::key_positions;
 use crate::spec::lookup::{CommandEntry, Lookup};
-use crate::{Context, Handler, acl};
 use futures::FutureExt;
 use larder_base::ids::{DatabaseNo, UserNo};
 use larder_base::limits::REPLY_BYTES_MAX;
@@ -114,7 +116,7 @@ impl<'c, 'k> Runner<'c, 'k> {
     ) -> Self {
         let database = context.keyspace.database();
         let user = (context.user != UserNo::default()).then(|| {
-            let known = scripts.node().and_then(|node| node.clients().access.numbered(context.user));
+            let known = node_of(scripts).and_then(|node| node.clients().access.numbered(context.user));
             // The user was deleted, or has not reached this node yet.
             known.unwrap_or_else(|| Arc::new(User::new(Vec::new(), context.user)))
         });
@@ -240,9 +242,9 @@ impl<'c, 'k> Runner<'c, 'k> {
         let Some(user) = &self.user else { return Ok(()) };
         let call = Call { entry, args, database: self.database };
         user.check(&call).map_err(|refused| {
-            if let Some(node) = self.scripts.node() {
-                let client = acl::client_of(&*node, self.context.client);
-                acl::note(&*node, refused.denial(&call, &user.name, Origin::Lua), client.as_deref());
+            if let Some(node) = node_of(self.scripts) {
+                let client = access::client_of(&*node, self.context.client);
+                access::note(&*node, refused.denial(&call, &user.name, Origin::Lua), client.as_deref());
             }
             [b"ERR ACL failure in script: ", &refused.text(&call, &user.name, false)[..]].concat()
         })
@@ -253,7 +255,7 @@ impl<'c, 'k> Runner<'c, 'k> {
         let context = &mut *self.context;
         let seed = match &context.effects {
             Some(effects) if run.1 => effects.seed(),
-            _ => super::effects::seed_of(context.seed, self.calls),
+            _ => crate::exec::effects::seed_of(context.seed, self.calls),
         };
         self.calls += 1;
         if run.1 && !self.wrote {
@@ -267,7 +269,7 @@ impl<'c, 'k> Runner<'c, 'k> {
         });
         let mut inner = context.for_script_call(seed);
         let version = reply.version();
-        let counted = self.scripts.count_call(entry);
+        let counted = self.scripts.count_call(entry.index);
         let ran = match &mut self.interceptor {
             Some(interceptor) => {
                 interceptor.run(crate::internal::in_script(entry.spec, inner.level), &mut inner, args, reply)
@@ -341,7 +343,9 @@ impl<'c, 'k> Runner<'c, 'k> {
 
     /// Runs a command that is about the node. False if its reply would have to be waited for.
     fn as_on_connection(&mut self, entry: &CommandEntry, args: Args<'_>, reply: &mut ReplyBuffer) -> bool {
-        let (Handler::Connection(run), Some(node)) = (&entry.spec.handler, self.scripts.node()) else { return false };
+        let (Some(OnConnection(run)), Some(node)) = (OnConnection::of(entry.spec), node_of(self.scripts)) else {
+            return false;
+        };
         let nobody = (Ipv4Addr::UNSPECIFIED, 0).into();
         let client = Client::new(
             0,
@@ -352,7 +356,7 @@ impl<'c, 'k> Runner<'c, 'k> {
         );
         let mut session = Session::new(Arc::new(client), PortKind::Client, true);
         session.version = reply.version();
-        let mut stats = self.scripts.cached_stats.read().clone();
+        let mut stats = node.clients().cached_stats.read().clone();
         // As for DBSIZE, the keys are those that the script can reach, as they are now. Where it may not call DBSIZE,
         // they stay those of the node.
         if self.interceptor.is_none() && (self.permits.any_slot || self.context.confinement == Confinement::ClusterPort)
@@ -399,9 +403,10 @@ impl Host for Runner<'_, '_> {
                     return reply.error(text);
                 }
                 if self.scripts.is_monitored()
-                    && let Some(node) = self.scripts.node()
+                    && let Some(node) = node_of(self.scripts)
                 {
-                    monitors::note_call(&*node, self.database, entry, args);
+                    let calls = monitors::note_call(self.database, entry, args);
+                    calls.iter().for_each(|call| node.show_to_monitors(call));
                 }
                 if !self.data(entry, args, reply) {
                     self.other(entry, args, reply);
@@ -470,16 +475,6 @@ fn counts_keys(args: Args<'_>) -> bool {
     let sections = ["keyspace", "default", "all", "everything"];
     let has_keys = |word: &[u8]| sections.iter().any(|section| word.eq_ignore_ascii_case(section.as_bytes()));
     args.len() == 1 || args.iter().skip(1).any(has_keys)
-}
-
-/// Writes the output of `redis.log` to the node's log.
-pub fn log(level: LogLevel, text: &[u8]) {
-    let text = String::from_utf8_lossy(text);
-    match level {
-        LogLevel::Debug | LogLevel::Verbose => larder_base::debug!("script: {text}"),
-        LogLevel::Notice => tracing::info!("script: {text}"),
-        LogLevel::Warning => tracing::warn!("script: {text}"),
-    }
 }
 
 /// Whether the partition holds the whole keyspace.

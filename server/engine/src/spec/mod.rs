@@ -2,7 +2,6 @@
 
 pub mod blocking;
 pub mod categories;
-pub mod help;
 pub mod key_access;
 pub mod key_positions;
 pub mod key_runs;
@@ -13,17 +12,17 @@ pub mod renames;
 pub mod secrets;
 pub mod table;
 
-use super::pubsub::subscriptions::Topic;
-use super::{CommandError, Context};
+use crate::bus::message::Topic;
 use crate::exec::cost::Work;
 use crate::exec::events::Event;
-use crate::node::{ConnectionContext, Flow};
+use crate::{CommandError, Context};
 use blocking::Blocking;
 use key_access::KeyAccess;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::DatabaseNo;
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 use reading::Reading;
+use std::any::Any;
 
 /// One command, or one subcommand of a container. COMMAND, HELP, routing, metric labels and
 /// `docs/reference/commands.md` derive from these rows.
@@ -280,28 +279,13 @@ impl CommandSpec {
 
     /// Defaults for connection commands.
     pub const CONNECTION: Self = Self { family: Family::Connection, ..Self::BASE };
-
-    /// The HELP of a container.
-    pub const fn help(family: Family, since: &'static str) -> Self {
-        Self {
-            name: "help",
-            arity: Arity::Exactly(2),
-            flags: Flags::LOADING.union(Flags::STALE),
-            family,
-            since,
-            summary: "List these subcommands.",
-            in_scripts: InScripts::AsOnConnection,
-            handler: Handler::Connection(help::show),
-            ..Self::BASE
-        }
-    }
 }
 
 /// A data handler: see the module documentation of [`commands`](super).
 pub type DataFn = fn(&mut Context<'_>, Args<'_>, &mut ReplyBuffer) -> Result<(), CommandError>;
 
-/// A handler that works on the connection and its node.
-pub type ConnectionFn = fn(&mut ConnectionContext<'_>, Args<'_>, &mut ReplyBuffer) -> Result<Flow, CommandError>;
+/// An [`OnConnection`](crate::node::OnConnection). A row cannot name that type, since a node's parts use the rows.
+pub trait ConnectionHandler: Any + Sync {}
 
 /// How a command is executed.
 pub enum Handler {
@@ -322,7 +306,7 @@ pub enum Handler {
     /// Has subcommands; the first argument chooses one.
     Container(&'static [&'static CommandSpec]),
     /// Runs on the connection's node: session, settings, stats, cluster.
-    Connection(ConnectionFn),
+    Connection(&'static dyn ConnectionHandler),
     /// Part of the connection's control flow; the client executor runs it.
     Control(Control),
 }

@@ -2,7 +2,7 @@
 
 use super::table;
 use crate::CommandSpec;
-use crate::scripting::scripts::Scripts;
+use crate::scripts::Scripts;
 use larder_lua::shebang::{self, ScriptFlags};
 use larder_protocol::Args;
 

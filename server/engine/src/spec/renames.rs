@@ -5,7 +5,6 @@
 
 use super::lookup::Lookup;
 use super::table;
-use crate::acl::is_absent;
 use larder_config::Rename;
 
 /// Puts the renames into force, before the first client connects.
@@ -42,6 +41,93 @@ fn renamed(mut names: Vec<String>, renames: &[Rename]) -> Result<Vec<String>, St
         names[at] = to.to_ascii_lowercase();
     }
     Ok(names)
+}
+
+/// Commands and categories of Redis and Valkey that do not exist here. Rules may name them, as their ACL files do, and
+/// also commands of modules, which have a dot in their names.
+const ABSENT: &[&str] = &[
+    "@array",
+    "@cms",
+    "@cuckoo",
+    "@search",
+    "@tdigest",
+    "@timeseries",
+    "@topk",
+    "@vectorset",
+    "arcount",
+    "ardel",
+    "ardelrange",
+    "arget",
+    "argetrange",
+    "argrep",
+    "arinfo",
+    "arinsert",
+    "arlastitems",
+    "arlen",
+    "armget",
+    "armset",
+    "arnext",
+    "arop",
+    "arring",
+    "arscan",
+    "arseek",
+    "arset",
+    "client|capa",
+    "client|import-source",
+    "clusterscan",
+    "cluster|addslots",
+    "cluster|addslotsrange",
+    "cluster|bumpepoch",
+    "cluster|cancelslotmigrations",
+    "cluster|count-failure-reports",
+    "cluster|delslots",
+    "cluster|delslotsrange",
+    "cluster|failover",
+    "cluster|flushslot",
+    "cluster|flushslots",
+    "cluster|getslotmigrations",
+    "cluster|migrateslots",
+    "cluster|migration",
+    "cluster|replicate",
+    "cluster|reset",
+    "cluster|saveconfig",
+    "cluster|set-config-epoch",
+    "cluster|setslot",
+    "cluster|slaves",
+    "cluster|syncslots",
+    "debug",
+    "failover",
+    "increx",
+    "lolwut",
+    "memory|malloc-stats",
+    "module|load",
+    "module|loadex",
+    "module|unload",
+    "psync",
+    "script|show",
+    "trimslots",
+    "vadd",
+    "vcard",
+    "vdim",
+    "vemb",
+    "vgetattr",
+    "vinfo",
+    "vismember",
+    "vlinks",
+    "vrandmember",
+    "vrange",
+    "vrem",
+    "vsetattr",
+    "vsim",
+    "xcfgset",
+    "xidmprecord",
+    "xnack",
+];
+
+pub(crate) fn is_absent(name: &str) -> bool {
+    name.contains('.')
+        || ABSENT.contains(&name)
+        || name.split_once('|').is_some_and(|(command, _)| ABSENT.contains(&command))
 }
 
 #[cfg(test)]

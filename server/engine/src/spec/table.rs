@@ -4,25 +4,22 @@
 //! test that links it. Everything below that crate finds commands here, by id or by name.
 
 use super::{CommandSpec, Handler};
-use crate::bus::request::PeerRequest;
-use crate::internal;
-use crate::node::NodePort;
-use bytes::Bytes;
 use std::sync::LazyLock;
+
+/// The first id of the [internal](crate::internal) commands; commands for clients have lower ids.
+pub const FIRST_INTERNAL_ID: u16 = 0xFF00;
 
 /// What the crate of the handlers provides.
 pub struct CommandSet {
     /// The top-level commands, by family.
     pub families: &'static [&'static [&'static CommandSpec]],
-    /// The internal commands, indexed by `id - FIRST_ID`.
+    /// The internal commands, indexed by `id - FIRST_INTERNAL_ID`.
     pub internal: &'static [&'static CommandSpec],
-    /// Executes a request from the cluster bus.
-    pub answer_peer: fn(&dyn NodePort, PeerRequest) -> Bytes,
 }
 
 inventory::collect!(CommandSet);
 
-pub(crate) fn registered() -> &'static CommandSet {
+fn registered() -> &'static CommandSet {
     inventory::iter::<CommandSet>.into_iter().next().expect("the program links larder-commands")
 }
 
@@ -44,7 +41,7 @@ static BY_ID: LazyLock<Vec<Option<&'static CommandSpec>>> = LazyLock::new(|| {
     let mut table = Vec::new();
     let mut place = |spec: &'static CommandSpec| {
         if spec.id != 0 {
-            assert!(spec.id < internal::FIRST_ID, "id {} is for internal mutations", spec.id);
+            assert!(spec.id < FIRST_INTERNAL_ID, "id {} is for internal mutations", spec.id);
             let id = usize::from(spec.id);
             table.resize(table.len().max(id + 1), None);
             assert!(table[id].replace(spec).is_none(), "id {id} is given twice");
@@ -62,7 +59,7 @@ static BY_ID: LazyLock<Vec<Option<&'static CommandSpec>>> = LazyLock::new(|| {
 /// The command, subcommand or internal mutation with `id`.
 #[inline]
 pub fn by_id(id: u16) -> Option<&'static CommandSpec> {
-    match id.checked_sub(internal::FIRST_ID) {
+    match id.checked_sub(FIRST_INTERNAL_ID) {
         Some(internal) => registered().internal.get(usize::from(internal)).copied(),
         None => BY_ID.get(usize::from(id)).copied().flatten(),
     }

@@ -4,44 +4,31 @@
 //! partitions has several commits, so its keys are collected until it ends.
 
 use super::{Invalidation, Mode, Table, Tracking};
-use crate::client::session::Clients;
-use crate::node::NodePort;
+use crate::client::registry::Connections;
 use smallvec::SmallVec;
-use std::sync::Arc;
-
-/// Collects the keys that a client changes, and broadcasts them when it is dropped.
-pub struct BroadcastScope {
-    node: Arc<dyn NodePort>,
-    client: u64,
-}
 
 impl Tracking {
-    /// Starts collecting the keys that a client changes. `None` if no client uses BCAST, or if other nodes could delay
-    /// the command.
-    pub fn broadcast_scope(&self, node: &Arc<dyn NodePort>, client: u64) -> Option<BroadcastScope> {
-        if !self.any() || node.clients().other_nodes.any() {
-            return None;
-        }
+    /// Starts collecting the keys that a client changes. False if no client uses BCAST.
+    pub(crate) fn collect(&self, client: u64) -> bool {
         let mut table = self.table.lock();
-        (!table.with_prefixes.is_empty()).then(|| {
+        let is_wanted = !table.with_prefixes.is_empty();
+        if is_wanted {
             table.collected.insert(client, Vec::new());
-            BroadcastScope { node: Arc::clone(node), client }
-        })
+        }
+        is_wanted
     }
-}
 
-impl Drop for BroadcastScope {
-    fn drop(&mut self) {
-        let clients = self.node.clients();
-        let mut table = clients.tracking.table.lock();
-        let keys = table.collected.remove(&self.client).unwrap_or_default();
-        table.broadcast(clients, &keys.iter().map(|key| (&key[..], self.client)).collect::<Vec<_>>());
+    /// Broadcasts the keys since [`Tracking::collect`].
+    pub(crate) fn broadcast_collected(&self, clients: &Connections, client: u64) {
+        let mut table = self.table.lock();
+        let keys = table.collected.remove(&client).unwrap_or_default();
+        table.broadcast(clients, &keys.iter().map(|key| (&key[..], client)).collect::<Vec<_>>());
     }
 }
 
 impl Table {
     /// Sends invalidations to BCAST clients. Each changed key comes with the client that changed it.
-    pub(super) fn broadcast(&mut self, clients: &Clients, changes: &[(&[u8], u64)]) {
+    pub(super) fn broadcast(&mut self, clients: &Connections, changes: &[(&[u8], u64)]) {
         if self.with_prefixes.is_empty() {
             return;
         }

@@ -5,28 +5,29 @@
 //! change  --> pubsub::key_events on the leader's node --> changed(key) on every node --> "invalidate" to the readers
 //! ```
 //! A client must never cache a value for which no invalidation will come. So whenever a node may have missed a change,
-//! the invalidation [`watchdog`] flushes the caches of its clients. An invalidation is sent after the client's
-//! pending replies, so it cannot overtake the value that it invalidates. A client's own writes are invalidated together
-//! with the reply (`own`).
+//! the invalidation [watchdog](crate::services::watchdog) flushes the caches of its clients. An invalidation is sent
+//! after the client's pending replies, so it cannot overtake the value that it invalidates. A client's own writes are
+//! invalidated together with the reply (`own`).
 
 mod broadcast;
 mod own;
 mod readers;
 pub mod redirect;
-pub mod watchdog;
 
 pub use own::OwnChanges;
 
 use crate::bus::message::BusMessage;
-use crate::client::session::{Client, Clients};
+use crate::client::Client;
+use crate::client::registry::Connections;
 use bytes::Bytes;
+use larder_base::env::Env;
 use larder_keyspace::reclaim;
 use larder_protocol::{ProtocolVersion, ReplyBuffer};
 use parking_lot::Mutex;
 use readers::Readers;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tokio::sync::Notify;
 
 /// Where RESP2 clients get invalidations, if others redirect theirs to them.
@@ -69,7 +70,7 @@ struct TrackingClient {
 pub struct Tracking {
     any: AtomicBool,
     table: Mutex<Table>,
-    wake: Notify,
+    pub(crate) wake: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -101,7 +102,7 @@ impl Tracking {
     }
 
     /// Enables tracking for a client, or changes its options. New prefixes are added to the existing ones.
-    pub fn set(&self, clients: &Clients, client: &Arc<Client>, mut options: Options) {
+    pub fn set(&self, clients: &Connections, client: &Arc<Client>, mut options: Options) {
         client.open_inbox();
         options.redirect.and_then(|number| clients.numbered(number)).inspect(|target| target.open_inbox_and_wake());
         let mut table = self.table.lock();
@@ -172,7 +173,13 @@ impl Tracking {
     }
 
     /// Records that a client is about to read keys. Beyond `keys_max` (0: no limit), the oldest keys are invalidated.
-    pub fn remember<'a>(&self, clients: &Clients, client: u64, keys: impl Iterator<Item = &'a [u8]>, keys_max: usize) {
+    pub fn remember<'a>(
+        &self,
+        clients: &Connections,
+        client: u64,
+        keys: impl Iterator<Item = &'a [u8]>,
+        keys_max: usize,
+    ) {
         let table = &mut *self.table.lock();
         table.is_clear = false;
         for key in keys {
@@ -182,13 +189,13 @@ impl Tracking {
     }
 
     /// Invalidates the oldest keys beyond `keys_max`, which may have been lowered since the last read.
-    pub fn trim(&self, clients: &Clients, keys_max: usize) {
+    pub fn trim(&self, clients: &Connections, keys_max: usize) {
         self.table.lock().trim(clients, keys_max);
     }
 
     /// Sends the invalidations for keys that were committed together. Each comes with the client that changed it, if
     /// that is one of this node's; else with 0.
-    pub fn changed(&self, clients: &Clients, changes: &[(&[u8], u64)]) {
+    pub fn changed(&self, clients: &Connections, changes: &[(&[u8], u64)]) {
         if !changes.is_empty() {
             let mut table = self.table.lock();
             changes.iter().for_each(|(key, by)| table.invalidate_readers(clients, key, *by));
@@ -197,7 +204,7 @@ impl Tracking {
     }
 
     /// Flushes the caches of all tracking clients.
-    pub fn forget_all(&self, clients: &Clients) {
+    pub fn forget_all(&self, clients: &Connections) {
         if self.any() {
             let mut table = self.table.lock();
             table.forget_readers();
@@ -222,14 +229,14 @@ impl Table {
         }
     }
 
-    fn trim(&mut self, clients: &Clients, keys_max: usize) {
+    fn trim(&mut self, clients: &Connections, keys_max: usize) {
         while let Some(oldest) = self.readers.surplus(keys_max) {
             self.invalidate_readers(clients, &oldest, 0);
         }
     }
 
     /// Invalidates a key for all its readers, and stops tracking it.
-    fn invalidate_readers(&mut self, clients: &Clients, key: &[u8], by: u64) {
+    fn invalidate_readers(&mut self, clients: &Connections, key: &[u8], by: u64) {
         for id in self.readers.remove(key) {
             match self.clients.get_mut(&id) {
                 // It stays a reader: it may have read the key again before its own change is reported here.
@@ -241,7 +248,7 @@ impl Table {
     }
 
     /// Invalidates a key for one client, if that client has read it.
-    fn invalidate_reader(&mut self, clients: &Clients, key: &[u8], client: u64) {
+    fn invalidate_reader(&mut self, clients: &Connections, key: &[u8], client: u64) {
         let Some(tracked) = self.clients.get_mut(&client).filter(|tracked| !tracked.options.no_loop) else { return };
         if self.readers.remove_one(key, client) {
             tracked.notify(clients, Invalidation::Keys(&[key]));
@@ -250,7 +257,7 @@ impl Table {
 }
 
 impl TrackingClient {
-    fn notify(&mut self, clients: &Clients, what: Invalidation<'_>) {
+    fn notify(&mut self, clients: &Connections, what: Invalidation<'_>) {
         let Some(number) = self.options.redirect else { return push(&self.client, what, false) };
         let is_connected = match clients.node_of(number) {
             Some(node) => {
@@ -281,7 +288,7 @@ impl TrackingClient {
 }
 
 /// Sends an invalidation to the client of this node that others redirect to. False if it has gone.
-fn push_redirected(clients: &Clients, number: u64, what: Invalidation<'_>) -> bool {
+fn push_redirected(clients: &Connections, number: u64, what: Invalidation<'_>) -> bool {
     let target = clients.numbered(number).filter(|target| !target.is_killed() && !target.open_inbox().has_quit());
     target.map(|target| push(&target, what, true)).is_some()
 }
@@ -317,4 +324,23 @@ fn message(version: ProtocolVersion, what: Invalidation<'_>) -> Bytes {
         Invalidation::Everything => out.null(),
     }
     out.take()
+}
+
+/// Whether other nodes have tracking clients.
+#[derive(Debug, Default)]
+pub struct RemoteTracking {
+    /// Boot time in milliseconds until which changes are reported.
+    pub(crate) until_ms: AtomicU64,
+}
+
+impl RemoteTracking {
+    /// Whether every changed key must be reported to the other nodes.
+    pub fn holds(&self, env: Env) -> bool {
+        let until_ms = self.until_ms.load(Ordering::Relaxed);
+        until_ms > 0 && until_ms > boot_ms(env)
+    }
+}
+
+pub(crate) fn boot_ms(env: Env) -> u64 {
+    (env.boot_ns)() / 1_000_000
 }

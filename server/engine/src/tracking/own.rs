@@ -5,7 +5,7 @@
 //! reply. The later duplicate costs at most a value that the client has read again.
 
 use super::{Invalidation, Tracking};
-use crate::client::session::Clients;
+use crate::client::registry::Connections;
 
 /// Keys that a client has written since its last invalidation.
 #[derive(Debug, Default)]
@@ -32,7 +32,7 @@ impl OwnChanges {
 
 impl Tracking {
     /// Sends a client the outstanding invalidations for its own writes.
-    pub fn changed_itself(&self, clients: &Clients, client: u64, changes: &OwnChanges) {
+    pub fn changed_itself(&self, clients: &Connections, client: u64, changes: &OwnChanges) {
         let mut table = self.table.lock();
         if changes.everything
             && let Some(tracked) = table.clients.get_mut(&client).filter(|tracked| !tracked.options.no_loop)

@@ -5,9 +5,8 @@
 //! target's cache repeatedly, because the reader may still be reading.
 
 use super::{Invalidation, Tracking, push, push_redirected};
-use crate::bus::request::PeerRequest;
-use crate::client::session::{Client, Clients};
-use crate::node::NodePort;
+use crate::client::Client;
+use crate::client::registry::Connections;
 use larder_base::ids::NodeNo;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,17 +20,9 @@ pub(super) struct Target {
     from: BTreeSet<NodeNo>,
 }
 
-/// Registers the client with this number as a redirect target on its node. False if there is no such client.
-pub async fn ask(node: &Arc<dyn NodePort>, number: u64) -> bool {
-    let request = PeerRequest::RegisterRedirect { client: number, from: node.topology().me };
-    let Some(replies) = node.ask_other_nodes(&request) else { return false };
-    replies.await.iter().any(|reply| !reply.is_empty())
-}
-
 /// Registers the local client with this number as the target of a reader on node `from`. False if there is no such
 /// client.
-pub fn register_target(clients: &Clients, number: u64, from: NodeNo) -> bool {
-    let tracking = &clients.tracking;
+pub fn register_target(tracking: &Tracking, clients: &Connections, number: u64, from: NodeNo) -> bool {
     // Looked up under the lock, so that the cleanup of a disconnecting client comes after the insertion.
     let mut table = tracking.table.lock();
     let Some(target) = clients.numbered(number) else { return false };
@@ -44,7 +35,7 @@ pub fn register_target(clients: &Clients, number: u64, from: NodeNo) -> bool {
 
 impl Tracking {
     /// Flushes the cache of each target that has a reader on a node whose invalidations `may_be_missing`.
-    pub(super) fn warn_targets(&self, may_be_missing: impl Fn(NodeNo) -> bool) {
+    pub(crate) fn warn_targets(&self, may_be_missing: impl Fn(NodeNo) -> bool) {
         for Target { client, from } in self.table.lock().targets.values() {
             if from.iter().copied().any(&may_be_missing) {
                 push(client, Invalidation::Everything, true);
@@ -53,7 +44,7 @@ impl Tracking {
     }
 
     /// Delivers an invalidation of one key, or of all, to a local target. False if the target has disconnected.
-    pub fn pass_on(&self, clients: &Clients, number: u64, key: Option<&[u8]>) -> bool {
+    pub fn pass_on(&self, clients: &Connections, number: u64, key: Option<&[u8]>) -> bool {
         match key {
             Some(key) => push_redirected(clients, number, Invalidation::Keys(&[key])),
             None => push_redirected(clients, number, Invalidation::Everything),

@@ -26,10 +26,11 @@ use larder_dispatch::rejection::Rejection;
 use larder_engine::acl::Call;
 use larder_engine::acl::denials::Origin;
 use larder_engine::acl::user::DEFAULT;
-use larder_engine::client::busy;
-use larder_engine::client::session::{PortKind, Session};
+use larder_engine::client::PortKind;
 use larder_engine::exec::budget;
 use larder_engine::exec::encoded_batch::Confinement;
+use larder_engine::node::session::Session;
+use larder_engine::scripting::busy;
 use larder_engine::spec::lookup::{CommandEntry, Unknown};
 use larder_engine::spec::{Family, read_only_scripts};
 use larder_engine::{Control, Handler};
@@ -233,7 +234,7 @@ impl ClientExecutor {
             Some(Parked::Pause { over: Mutex::new(over), mark: BlockedGuard::paused(&self.runner.session.client) });
     }
 
-    /// Reloads the connection's user. A deleted user is logged out; `acl::install` closes its connections.
+    /// Reloads the connection's user. A deleted user is logged out; `access::install` closes its connections.
     #[cold]
     pub(super) fn renew_user(&mut self) {
         let access = &self.runner.dispatcher.node.clients().access;

@@ -15,11 +15,12 @@ use larder_dispatch::cache::lookup::Answer;
 use larder_dispatch::cache::{CacheSteps, Sender};
 use larder_dispatch::rejection::Rejection;
 use larder_dispatch::replies::is_busy_reply;
-use larder_engine::client::pause;
-use larder_engine::client::session::PortKind;
-use larder_engine::exec::{budget, containment};
-use larder_engine::node::{ConnectionContext, Flow};
-use larder_engine::spec::ConnectionFn;
+use larder_engine::client::PortKind;
+use larder_engine::exec::budget;
+use larder_engine::flow::Flow;
+use larder_engine::node::{ConnectionContext, OnConnection};
+use larder_engine::services::cluster_pause;
+use larder_engine::services::invalidation::BroadcastScope;
 use larder_engine::spec::lookup::CommandEntry;
 use larder_engine::{CommandError, CommandSpec, Control, Handler};
 use larder_protocol::{Args, Flags, ReplyBuffer, Slot};
@@ -67,7 +68,7 @@ impl ClientExecutor {
         drop(in_flight);
         if std::mem::take(&mut self.runner.session.paused_in_exec) {
             // The reply is written, and the pause is in force regardless of the outcome of other clients' writes.
-            pause::drain(&*self.runner.dispatcher.node, self.runner.session.port).await;
+            cluster_pause::drain(&*self.runner.dispatcher.node, self.runner.session.port).await;
         }
         // EXEC applies CLIENT REPLY to its own reply, since that may be one of its commands.
         let tidied = result.is_ok() && candidate.entry.controls(Control::Exec);
@@ -118,9 +119,9 @@ impl ClientExecutor {
                 .await;
         }
         match candidate.entry.spec.handler {
-            Handler::Connection(handler) => {
+            Handler::Connection(_) => {
                 let begun = self.runner.dispatcher.stats.timing.begin(!candidate.entry.has(Flags::FAST));
-                let flow = self.call_connection(candidate.entry.spec, handler, candidate.args, out);
+                let flow = self.call_connection(candidate.entry.spec, candidate.args, out);
                 self.runner.show(candidate.entry, candidate.args);
                 self.runner.log_command(begun, candidate.entry, candidate.args, 0);
                 self.finish(flow, out).await;
@@ -130,7 +131,7 @@ impl ClientExecutor {
                 if candidate.keys == Keys::SeveralPartitions =>
             {
                 let node = &self.runner.dispatcher.node;
-                let _scope = node.clients().tracking.broadcast_scope(node, self.runner.session.client.id);
+                let _scope = BroadcastScope::begin(node, self.runner.session.client.id);
                 self.runner.split(candidate, run, fanout, out).await
             }
             Handler::ReadAll(..) | Handler::WriteAll(..) | Handler::Scan(_) => {
@@ -150,16 +151,10 @@ impl ClientExecutor {
     }
 
     /// Runs a connection command.
-    pub(super) fn connection<'a>(
-        &mut self,
-        entry: &CommandEntry,
-        handler: ConnectionFn,
-        args: Args<'a>,
-        out: &mut ReplyBuffer,
-    ) -> Next<'a> {
+    pub(super) fn connection<'a>(&mut self, entry: &CommandEntry, args: Args<'a>, out: &mut ReplyBuffer) -> Next<'a> {
         let mark = out.len();
         let begun = self.runner.dispatcher.stats.timing.begin(!entry.has(Flags::FAST));
-        let flow = self.call_connection(entry.spec, handler, args, out);
+        let flow = self.call_connection(entry.spec, args, out);
         self.runner.show(entry, args);
         self.runner.log_command(begun, entry, args, out.len() - mark);
         match flow {
@@ -178,7 +173,6 @@ impl ClientExecutor {
     pub(super) fn call_connection(
         &mut self,
         spec: &'static CommandSpec,
-        handler: ConnectionFn,
         args: Args<'_>,
         out: &mut ReplyBuffer,
     ) -> Flow {
@@ -186,7 +180,7 @@ impl ClientExecutor {
         // INFO and SAVE see what the commands before them in the batch have done.
         self.runner.meter.publish();
         let mut context = ConnectionContext { session: &mut self.runner.session, node: &self.runner.dispatcher.node };
-        let result = containment::run_connection_handler(spec, handler, &mut context, args, out);
+        let result = OnConnection::run(spec, &mut context, args, out);
         if std::mem::take(&mut self.runner.session.reset) {
             self.end_transaction();
         }

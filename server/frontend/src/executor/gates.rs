@@ -10,9 +10,11 @@ use larder_base::feature_level::FeatureLevel;
 use larder_dispatch::rejection::Rejection;
 use larder_dispatch::{Dispatcher, Durability, key_positions};
 use larder_engine::acl::denials::Origin;
-use larder_engine::acl::{self, Call, Refused, User};
+use larder_engine::acl::{Call, Refused, User};
+use larder_engine::client::PortKind;
 use larder_engine::client::client_memory::LARGE_BYTES;
-use larder_engine::client::session::{PortKind, Session};
+use larder_engine::node::session::Session;
+use larder_engine::services::access;
 use larder_engine::spec::lookup::CommandEntry;
 use larder_engine::{Control, Family, Handler, sentinel};
 use larder_keyspace::key_map::{KeyMap, Place};
@@ -176,7 +178,7 @@ fn unauthenticated(state: &GateState<'_>, candidate: &Candidate<'_>) -> Result<(
             return Err(Rejection::Denied(text.into_bytes()));
         }
     }
-    if entry.has(Flags::NO_AUTH) || sentinel::admits(&*state.dispatcher.node, state.session) {
+    if entry.has(Flags::NO_AUTH) || access::admits_sentinel_client(&*state.dispatcher.node, state.session) {
         return Ok(());
     }
     Err(Rejection::NoAuth)
@@ -207,7 +209,7 @@ pub(super) fn check(
     origin: Origin,
 ) -> Result<(), Rejection> {
     user.check(call).map_err(|refused| {
-        acl::note(&*dispatcher.node, refused.denial(call, &user.name, origin), Some(&session.client));
+        access::note(&*dispatcher.node, refused.denial(call, &user.name, origin), Some(&session.client));
         let prefix: &[u8] = if refused == Refused::AnyKey { b"ERR " } else { b"NOPERM " };
         Rejection::Denied([prefix, &refused.text(call, &user.name, false)].concat())
     })

@@ -40,12 +40,13 @@ use larder_base::planted::{Bug, planted};
 use larder_commands::scripting::eval::unknown_digest;
 use larder_dispatch::Dispatcher;
 use larder_dispatch::arguments::Commands;
-use larder_engine::client::session::Session;
+use larder_engine::node::session::Session;
 use larder_engine::scripting::propagation;
+use larder_engine::services::access;
 use larder_engine::spec::blocking::{Blocking, WaitFor};
 use larder_engine::spec::lookup::{CommandEntry, Lookup};
 use larder_engine::spec::{Fanout, Prepares};
-use larder_engine::{Control, Family, Handler, acl};
+use larder_engine::{Control, Family, Handler};
 use larder_protocol::{Args, CommandBatch, ReplyBuffer};
 use outstanding::Outstanding;
 use parking_lot::Mutex;
@@ -150,7 +151,7 @@ impl ClientExecutor {
     /// Authenticates the client as the user that its certificate names, if there is one.
     pub fn take_certificate(&mut self, name: Option<Vec<u8>>) {
         let client = &self.runner.session.client;
-        if let Some(user) = name.and_then(|name| acl::certified(&*self.runner.dispatcher.node, name, client)) {
+        if let Some(user) = name.and_then(|name| access::certified(&*self.runner.dispatcher.node, name, client)) {
             self.runner.session.log_in(user);
         }
     }
@@ -375,12 +376,12 @@ impl ClientExecutor {
             {
                 Next::Done
             }
-            (Handler::Connection(handler), _)
+            (Handler::Connection(_), _)
                 if self.outstanding.pending.is_empty()
                     || entry.spec.prepares == Prepares::Database
                     || entry.name == "ping" =>
             {
-                self.connection(entry, *handler, args, out)
+                self.connection(entry, args, out)
             }
             _ => Next::Barrier(candidate),
         }

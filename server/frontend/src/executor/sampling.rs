@@ -6,7 +6,7 @@ use super::transaction::queue::Transaction;
 use larder_base::random::mix;
 use larder_dispatch::CommandEntry;
 use larder_dispatch::sampling::{describe, may_need_group};
-use larder_engine::client::session::PortKind;
+use larder_engine::client::PortKind;
 use larder_engine::spec::lookup::Lookup;
 use larder_engine::{Control, Handler};
 use larder_protocol::{Args, CommandBatch};

@@ -24,11 +24,11 @@ use larder_dispatch::coordinator::Request;
 use larder_dispatch::rejection::Rejection;
 use larder_dispatch::replies::is_busy;
 use larder_dispatch::watched_keys::Watch;
+use larder_engine::client::PortKind;
 use larder_engine::client::client_memory::{ClientMemoryKind, LONG_BYTES};
-use larder_engine::client::session::PortKind;
 use larder_engine::exec::encoded_batch::{self, CommandOptions};
 use larder_engine::exec::{cost, number};
-use larder_engine::pubsub::reservation::Reservation;
+use larder_engine::services::reservation::Reservation;
 use larder_engine::spec::Prepares;
 use larder_engine::spec::lookup::CommandEntry;
 use larder_engine::{Control, Handler};
@@ -399,10 +399,10 @@ impl ClientExecutor {
         self.runner.meter.begin(entry);
         let mark = out.len();
         let result = match entry.spec.handler {
-            Handler::Connection(handler) => {
+            Handler::Connection(_) => {
                 self.runner.session.in_exec = true;
                 let begun = self.runner.dispatcher.stats.timing.begin(!entry.has(Flags::FAST));
-                let flow = self.call_connection(entry.spec, handler, args, out);
+                let flow = self.call_connection(entry.spec, args, out);
                 self.runner.log_command(begun, entry, args, out.len() - mark);
                 self.runner.session.in_exec = false;
                 self.finish(flow, out).await;
@@ -446,9 +446,9 @@ impl ClientExecutor {
     pub(super) async fn load_scripts_ahead(&mut self, transaction: &Transaction, from: usize) {
         let last_call = transaction.entries.iter().rposition(|queued| queued.entry.name.starts_with("evalsha"));
         for (entry, args) in transaction.commands().take(last_call.unwrap_or(0)).skip(from) {
-            if let ("script|load", Handler::Connection(load)) = (entry.name, &entry.spec.handler) {
+            if entry.name == "script|load" {
                 let mut unused = ReplyBuffer::default();
-                let flow = self.call_connection(entry.spec, *load, args, &mut unused);
+                let flow = self.call_connection(entry.spec, args, &mut unused);
                 self.finish(flow, &mut unused).await;
                 self.runner.read_clocks();
             }

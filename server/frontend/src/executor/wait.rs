@@ -8,7 +8,7 @@ use larder_dispatch::batch::Delivery;
 use larder_dispatch::rejection::Rejection;
 use larder_dispatch::waits::WaitResult;
 use larder_dispatch::waits::followers::FollowerQuery;
-use larder_engine::client::session::Unblock;
+use larder_engine::client::Unblock;
 use larder_engine::{CommandError, Control};
 use larder_protocol::{Args, ReplyBuffer};
 use larder_replication::partition::Replies;

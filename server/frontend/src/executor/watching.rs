@@ -8,7 +8,7 @@ use larder_dispatch::fragments::fragments;
 use larder_dispatch::rejection::Rejection;
 use larder_dispatch::watched_keys::Watch;
 use larder_dispatch::watches::WatchCommand;
-use larder_engine::client::session::PortKind;
+use larder_engine::client::PortKind;
 use larder_keyspace::key_map::Place;
 use larder_protocol::Args;
 use std::collections::BTreeSet;

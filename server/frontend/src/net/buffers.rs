@@ -2,13 +2,12 @@
 //! connections hold none.
 
 use bytes::BytesMut;
+use larder_engine::client::Client;
 use larder_engine::client::client_memory::{ClientMemoryKind, LONG_BYTES, RunningCommandMemory};
-use larder_engine::client::session::Client;
 use larder_engine::node::NodePort;
 use larder_keyspace::reclaim;
 use larder_protocol::{CommandBatch, ReplyBuffer};
-use std::cell::Cell;
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 
 /// Initial size of an input buffer.
 const INPUT_BYTES: usize = 16 * 1024;

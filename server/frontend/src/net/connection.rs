@@ -1,7 +1,6 @@
 //! The loop of one connection: read, decode, execute, write.
 
-use super::buffers::Buffers;
-use super::buffers::KEPT_BYTES_MAX;
+use super::buffers::{Buffers, KEPT_BYTES_MAX};
 use super::connection_io::ConnectionIo;
 use super::core_balancer::CoreAssignment;
 use super::memcached::Memcached;
@@ -15,10 +14,10 @@ use larder_base::limits;
 use larder_engine::client::client_memory::{
     ClientMemoryKind, LARGE_BYTES, LONG_BYTES, UNAUTHENTICATED_COMMAND_BYTES_MAX, UnauthenticatedInput,
 };
-use larder_engine::client::session::{Activity, Client};
+use larder_engine::client::inbox::Inbox;
+use larder_engine::client::{Activity, Client};
 use larder_engine::exec::budget::request_bytes_max;
 use larder_engine::node::NodePort;
-use larder_engine::pubsub::inbox::Inbox;
 use larder_protocol::{Limits, ReplyBuffer, RequestDecoder};
 use std::future::{Future, poll_fn};
 use std::io;

@@ -11,7 +11,7 @@ use super::socket::Socket;
 use bytes::BytesMut;
 use larder_base::clock;
 use larder_engine::client::client_memory::{ClientMemoryKind, LONG_BYTES};
-use larder_engine::client::session::{Activity, Client};
+use larder_engine::client::{Activity, Client};
 use larder_engine::exec::budget::request_bytes_max;
 use larder_engine::node::NodePort;
 use larder_keyspace::reclaim;

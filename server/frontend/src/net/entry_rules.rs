@@ -1,8 +1,8 @@
 //! The conditions for a new client, which the client ports and the dashboard's console both check.
 
 use larder_config::setting;
-use larder_engine::acl;
 use larder_engine::node::NodePort;
+use larder_engine::services::access;
 
 /// Whether the node has `maxclients` clients.
 pub fn is_full(node: &dyn NodePort) -> bool {
@@ -11,7 +11,7 @@ pub fn is_full(node: &dyn NodePort) -> bool {
 
 /// Whether protected mode refuses clients on other machines.
 pub fn is_protected(node: &dyn NodePort) -> bool {
-    node.settings().live().protected_mode() && !acl::wants_login(node)
+    node.settings().live().protected_mode() && !access::wants_login(node)
 }
 
 /// Whether clients on other machines must use TLS.

@@ -9,7 +9,7 @@ use super::server::ServerState;
 use super::socket::Socket;
 use larder_base::clock;
 use larder_engine::client::address::Address;
-use larder_engine::client::session::{Activity, PortKind};
+use larder_engine::client::{Activity, PortKind};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

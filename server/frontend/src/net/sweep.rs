@@ -2,7 +2,7 @@
 //! enforces the limit on replies and messages that wait for all clients together.
 
 use larder_base::clock;
-use larder_engine::client::session::Activity;
+use larder_engine::client::Activity;
 use larder_engine::node::NodePort;
 use larder_telemetry::WarningLimiter;
 use std::cmp::Reverse;

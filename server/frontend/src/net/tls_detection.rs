@@ -4,7 +4,7 @@ use super::certificates::Certificates;
 use super::entry_rules;
 use super::handshakes::Handshakes;
 use super::socket::Socket;
-use larder_engine::client::session::Client;
+use larder_engine::client::Client;
 use larder_engine::node::NodePort;
 use std::io;
 use std::sync::Arc;

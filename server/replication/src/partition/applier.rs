@@ -13,17 +13,16 @@ use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::ClientId;
 use larder_base::panics::{Applying, LogEntry};
 use larder_base::planted::{Bug, planted};
-use larder_engine::CommandError;
 use larder_engine::exec::budget::ReplyBudget;
-use larder_engine::exec::containment::{self, Aftermath};
-use larder_engine::exec::cost::Cost;
-use larder_engine::exec::encoded_batch::{BatchCommand, BatchError, BatchReader};
+use larder_engine::exec::containment::Aftermath;
+use larder_engine::exec::cost::{self, Cost};
+use larder_engine::exec::effects::{Effects, seed_of};
+use larder_engine::exec::encoded_batch::{self, BatchCommand, BatchError, BatchReader};
 use larder_engine::exec::invocation::{Caller, DataCommand, Invocation, ReplyLimit};
 use larder_engine::exec::run::{Run, RunOutcome};
-use larder_engine::exec::{cost, encoded_batch};
 use larder_engine::internal::request_id::{Answer, RequestId};
 use larder_engine::internal::transaction::claims;
-use larder_engine::scripting::effects::{Effects, seed_of};
+use larder_engine::{CommandError, internal};
 use larder_keyspace::collections::limits::Limits;
 use larder_protocol::{Flags, ReplyBuffer};
 use larder_telemetry::Timing;
@@ -422,7 +421,7 @@ impl Progress {
     /// Fails a command without executing it, as if it had panicked at once.
     #[cold]
     fn skip_fatal(&mut self, state: &mut PartitionState, pass: &Pass<'_>, command: &BatchCommand<'_>, writes: bool) {
-        let error = containment::skip(command.spec, &mut state.keyspace, command.args);
+        let error = internal::skip(command.spec, &mut state.keyspace, command.args);
         error.write(&mut self.out);
         self.skips_rest = error == CommandError::RolledBack;
         if writes {

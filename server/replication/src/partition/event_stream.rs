@@ -9,9 +9,9 @@ use super::state::PartitionState;
 use larder_base::clock::{Tick, UnixMs, tick_of};
 use larder_base::ids::ClientId;
 use larder_base::limits::REPLY_BYTES_MAX;
+use larder_engine::exec::effects::Effects;
 use larder_engine::exec::encoded_batch::CommandOptions;
 use larder_engine::exec::invocation::{Caller, DataCommand, Invocation, ReplyLimit};
-use larder_engine::scripting::effects::Effects;
 use larder_engine::spec::table;
 use larder_keyspace::Extent;
 use larder_protocol::{Args, ReplyBuffer};
@@ -85,8 +85,8 @@ mod tests {
     use larder_commands::string::set::SET;
     use larder_config::Settings;
     use larder_engine::exec::event_stream::EventStream;
-    use larder_engine::exec::observers::Observers;
     use larder_engine::exec::run::run_one;
+    use larder_engine::services::observers::Observers;
     use larder_keyspace::{HashSeed, Keyspace, KeyspaceShape, ValueRef};
     use std::sync::Arc;
 

@@ -10,9 +10,10 @@ use larder_base::clock::{Tick, UnixMs, ms_of};
 use larder_base::planted::{Bug, planted};
 use larder_engine::CommandSpec;
 use larder_engine::exec::encoded_batch::{BatchReader, CommandOptions};
+use larder_engine::internal::PROBE_ID;
 use larder_engine::internal::transaction::claims::{self, Claim};
 use larder_engine::internal::transaction::reads::AGE;
-use larder_engine::internal::{FIRST_ID, PROBE_ID};
+use larder_engine::spec::table::FIRST_INTERNAL_ID;
 use larder_keyspace::{HashSeed, Horizon};
 use larder_protocol::Args;
 use std::sync::atomic::Ordering::Relaxed;
@@ -171,7 +172,7 @@ impl ReadHints {
 #[inline]
 pub fn is_follower_read(spec: &CommandSpec) -> bool {
     matches!(spec.handler.data(), Some((_, false)))
-        && (spec.id < FIRST_ID || spec.id == AGE.id || spec.id == PROBE_ID)
+        && (spec.id < FIRST_INTERNAL_ID || spec.id == AGE.id || spec.id == PROBE_ID)
         && !claims::is_everywhere(spec)
         && !spec.reports_accesses
 }

@@ -2,8 +2,9 @@
 
 use larder_base::layout::PATTERN_BYTES_MAX;
 use larder_base::random::mix;
+use larder_engine::CommandSpec;
 use larder_engine::spec::key_positions::{can_find_keys, key_positions};
-use larder_engine::{CommandSpec, internal};
+use larder_engine::spec::table::FIRST_INTERNAL_ID;
 use larder_protocol::{Args, Slot, hash_tag, slot_of};
 use larder_telemetry::KeyName;
 use std::collections::VecDeque;
@@ -65,7 +66,7 @@ impl Profile {
             return;
         }
         let first_key = || args.get(can_find_keys(spec.keys, args).then(|| key_positions(spec.keys, args).next())??);
-        let work = match spec.id < internal::FIRST_ID {
+        let work = match spec.id < FIRST_INTERNAL_ID {
             true => first_key().map_or(Work::Command(spec.name), |key| Work::on_key(database, key)),
             false => Work::Internal,
         };

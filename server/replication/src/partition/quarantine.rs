@@ -22,8 +22,9 @@ use larder_base::feature_level::FeatureLevel;
 use larder_base::planted::{Bug, planted};
 use larder_engine::exec::encoded_batch::BatchReader;
 use larder_engine::exec::events::KeyEvent;
+use larder_engine::internal::request_id::REQUEST_ID;
 use larder_engine::internal::transaction::claims::{self, Claim};
-use larder_engine::internal::{FIRST_ID, request_id::REQUEST_ID};
+use larder_engine::spec::table::FIRST_INTERNAL_ID;
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -190,7 +191,7 @@ fn any_key(batch: &[u8], visit: &mut dyn FnMut(&[u8]) -> bool) -> bool {
     while let Ok(Some(command)) = reader.next_command() {
         let mut meets = |claim: Claim<'_>| !matches!(claim, Claim::Key(key) if !visit(key));
         if command.spec.id != REQUEST_ID.id
-            && (command.spec.id >= FIRST_ID || claims::any(command.spec, command.args, &mut meets))
+            && (command.spec.id >= FIRST_INTERNAL_ID || claims::any(command.spec, command.args, &mut meets))
         {
             return true;
         }

@@ -303,7 +303,7 @@ mod tests {
     use larder_base::feature_level::FeatureLevel;
     use larder_base::ids::{ClientId, PartitionId};
     use larder_engine::internal::request_id::{Answer, RequestId};
-    use larder_engine::scripting::scripts::Scripts;
+    use larder_engine::scripts::Scripts;
     use larder_keyspace::{HashSeed, Scope};
     use proptest::prelude::*;
     use std::collections::BTreeSet;

@@ -12,14 +12,13 @@ use larder_base::clock::{Tick, UnixMs};
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{ClientId, DatabaseNo, PartitionId};
 use larder_engine::exec::encoded_batch::CommandOptions;
-use larder_engine::exec::events;
-use larder_engine::exec::events::KeyEvent;
+use larder_engine::exec::events::{self, KeyEvent, PendingMessage};
 use larder_engine::exec::key_samples::Sample;
-use larder_engine::exec::observers::Observers;
 use larder_engine::exec::run::RunOutcome;
-use larder_engine::pubsub::transactional;
-use larder_engine::pubsub::transactional::PendingMessage;
-use larder_engine::scripting::scripts::Scripts;
+use larder_engine::node::node_of;
+use larder_engine::scripts::Scripts;
+use larder_engine::services::observers::Observers;
+use larder_engine::services::transactional;
 use larder_engine::{CommandSpec, Context};
 use larder_keyspace::{DatabaseStats, Keyspace, KeyspaceShape, reclaim};
 use larder_protocol::Args;
@@ -155,7 +154,7 @@ impl PartitionState {
 
     #[cold]
     fn send_outbox(&mut self) {
-        if let Some(node) = self.scripts.as_ref().and_then(|scripts| scripts.node()) {
+        if let Some(node) = self.scripts.as_ref().and_then(|scripts| node_of(scripts)) {
             transactional::send(&*node, &self.events, &self.messages);
         }
         self.events.clear();

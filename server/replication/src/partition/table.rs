@@ -3,7 +3,7 @@
 use super::{Partition, PartitionState};
 use larder_base::ids::PartitionId;
 use larder_base::layout::ADDED_PARTITIONS_MAX;
-use larder_engine::scripting::scripts::Scripts;
+use larder_engine::scripts::Scripts;
 use larder_telemetry::Stats;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;

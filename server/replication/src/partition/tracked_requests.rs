@@ -140,7 +140,7 @@ pub(crate) fn sign(commands: &[Bytes], changes: Vec<Bytes>, applied: &Applied) -
 }
 
 /// A request id at the start of `batch` precedes the effects. The others, in a round of blocked commands, follow them.
-/// [`Effects`](larder_engine::scripting::effects::Effects) counts their positions in the same way.
+/// [`Effects`](larder_engine::exec::effects::Effects) counts their positions in the same way.
 fn sign_sub_batch(batch: &[u8], changes: Bytes, replies: &Replies) -> Bytes {
     // Each request id, with the positions of its commands.
     let mut requests: SmallVec<[(RequestId, Range<usize>); 1]> = SmallVec::new();

@@ -10,8 +10,8 @@ use crate::raft::network::GroupRaft;
 use larder_base::ids::{NodeNo, ReplicaId};
 use larder_base::planted::{Bug, planted};
 use larder_engine::exec::encoded_batch::BatchReader;
-use larder_engine::internal;
 use larder_engine::internal::transaction::Intent;
+use larder_engine::spec::table::FIRST_INTERNAL_ID;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{AsyncRuntime, Instant};
 use parking_lot::Mutex;
@@ -110,7 +110,7 @@ pub(crate) fn writes(batch: &[u8], with_internal: bool) -> bool {
     while let Ok(Some(command)) = reader.next_command() {
         let spec = command.spec;
         let is_clients =
-            spec.id < internal::FIRST_ID || Intent::of(spec, command.args).is_some_and(|intent| intent.writes);
+            spec.id < FIRST_INTERNAL_ID || Intent::of(spec, command.args).is_some_and(|intent| intent.writes);
         if spec.needs_durability() && (with_internal || is_clients) {
             return true;
         }

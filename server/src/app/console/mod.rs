@@ -6,8 +6,8 @@ use super::http_client::admission::{Rules, Source};
 use super::http_client::{Visit, decode, error_of, unsupported};
 use larder_config::setting;
 use larder_dispatch::Dispatcher;
-use larder_engine::acl;
 use larder_engine::node::NodePort;
+use larder_engine::services::access;
 use larder_telemetry::{CommandRequest, Refusal};
 use replies::Replies;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ pub(super) async fn run(
     }
     let source = Source::of(&*node, request.connection, request.is_local);
     Rules::of(&*node).admit(source)?;
-    let session = Visit::session(&*node, request.connection, !acl::wants_login(&*node));
+    let session = Visit::session(&*node, request.connection, !access::wants_login(&*node));
     Visit::new(node, dispatcher, session).run(TIMEOUT, |visit| serve(visit, request, source)).await
 }
 
@@ -39,7 +39,7 @@ async fn serve(mut visit: Visit, request: CommandRequest, source: Source) -> Res
     if !session.authenticated {
         return Err(Refusal::new(403, "NOAUTH Authentication required."));
     }
-    let has_password = session.user().map_or_else(|| acl::wants_login(&*visit.node), |user| !user.needs_no_password);
+    let has_password = session.user().map_or_else(|| access::wants_login(&*visit.node), |user| !user.needs_no_password);
     source.admit_user(has_password)?;
     let input = visit.unless_abandoned(request.body).await?;
     let batch = decode(&input)?;

@@ -9,8 +9,9 @@ pub mod unsupported;
 
 use larder_base::clock;
 use larder_dispatch::Dispatcher;
-use larder_engine::client::session::{Activity, PortKind, Session};
+use larder_engine::client::{Activity, PortKind};
 use larder_engine::node::NodePort;
+use larder_engine::node::session::Session;
 use larder_frontend::executor::ClientExecutor;
 use larder_frontend::resp::encode_command;
 use larder_protocol::{CommandBatch, ReplyBuffer, RequestDecoder};

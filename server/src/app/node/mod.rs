@@ -28,8 +28,10 @@ use larder_cluster::node::checkpointer::Checkpointer;
 use larder_cluster::node::startup_load::StartupLoad;
 use larder_config::{Settings, setting};
 use larder_dispatch::Dispatcher;
-use larder_engine::client::session::{Client, Clients};
-use larder_engine::node::{ExternalReplication, NodeFacts, NodePort, ReplicationSource, SentKeys, ShutdownMode};
+use larder_engine::client::Client;
+use larder_engine::node::{
+    Clients, ExternalReplication, NodeFacts, NodePort, ReplicationSource, SentKeys, ShutdownMode,
+};
 use larder_replication::partition::Partition;
 use larder_replication::partition::maintenance::Maintenance;
 use larder_telemetry::{Stats, set_level};

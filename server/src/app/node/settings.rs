@@ -1,10 +1,10 @@
 //! Applies the settings to the parts of a running node, at its start and after CONFIG SET.
 
 use super::Node;
-use larder_config::Settings;
 use larder_config::key_events::Classes;
-use larder_config::{DatabaseLimit, database_limits, setting};
-use larder_engine::exec::observers::Observers;
+use larder_config::{DatabaseLimit, Settings, database_limits, setting};
+use larder_engine::exec::budget::request_bytes_max;
+use larder_engine::services::observers::Observers;
 use larder_keyspace::collections::limits::Limits;
 use larder_keyspace::compression::CompressionMode;
 use larder_keyspace::{EvictionPolicy, LfuParameters};
@@ -37,6 +37,7 @@ impl Node {
         self.maintenance.update_forecast();
         larder_keyspace::limit_freed_memory(live.maxmemory() as usize);
         self.clients.scripts.limit_memory(live.maxmemory() as usize);
+        self.clients.scripts.limit_requests(request_bytes_max(live));
     }
 
     pub(super) fn database_limits(&self) -> Vec<DatabaseLimit> {

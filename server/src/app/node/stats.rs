@@ -7,7 +7,7 @@ use futures::future::BoxFuture;
 use larder_base::clock;
 use larder_base::ids::DatabaseNo;
 use larder_config::DatabaseLimit;
-use larder_engine::client::session::{Client, PortKind};
+use larder_engine::client::{Client, PortKind};
 use larder_engine::node::{DatabaseMemory, KeyspaceStats, MemoryStats, NodeStats, SlotKeys, SlotSize};
 use larder_replication::partition::Role;
 use std::sync::Arc;

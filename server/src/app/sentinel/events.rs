@@ -1,8 +1,9 @@
 //! Sentinel's pub/sub events. Each node sends its own to its own subscribers; they never cross the cluster bus.
 
-use larder_engine::client::session::{Client, Clients};
-use larder_engine::exec::glob;
-use larder_engine::pubsub::subscriptions::Topic;
+use larder_engine::bus::message::Topic;
+use larder_engine::client::Client;
+use larder_engine::glob;
+use larder_engine::node::Clients;
 use larder_engine::sentinel::Instance;
 use larder_protocol::ReplyBuffer;
 

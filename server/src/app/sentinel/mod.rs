@@ -10,7 +10,7 @@ pub(super) use monitor::start;
 use super::node::Node;
 use larder_base::clock;
 use larder_config::{Settings, setting};
-use larder_engine::client::session::{Client, HandoffMode, PortKind};
+use larder_engine::client::{Client, HandoffMode, PortKind};
 use larder_engine::sentinel::HANDOFF_MS_MAX;
 use larder_frontend::net::{self, Certificates, Listener};
 use larder_tools::{Failure, failed, misconfigured};

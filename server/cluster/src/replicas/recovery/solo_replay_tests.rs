@@ -9,7 +9,7 @@ use larder_base::map_epoch::PartitionMapEpoch;
 use larder_commands::testing::encode_in;
 use larder_engine::exec::encoded_batch::{self, BatchReader};
 use larder_engine::exec::run::run_one;
-use larder_engine::scripting::scripts::Scripts;
+use larder_engine::scripts::Scripts;
 use larder_keyspace::{EvictionPolicy, HashSeed, KeyspaceShape, LfuParameters, Scope, ValueRef};
 use larder_persist::wal::{SyncMode, Wal, segments};
 use larder_protocol::{ReplyBuffer, slot_of};

@@ -5,7 +5,8 @@ use crate::connection::arguments::is;
 use futures::FutureExt;
 use larder_base::ids::PartitionId;
 use larder_engine::exec::number;
-use larder_engine::node::{ConnectionContext, Flow};
+use larder_engine::flow::Flow;
+use larder_engine::node::{ConnectionContext, OnConnection};
 use larder_engine::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
 
@@ -17,7 +18,7 @@ pub(super) static CHECK: CommandSpec = CommandSpec {
     flags: ADMIN.union(Flags::NO_MULTI),
     summary: "Compare the digests of a partition's replicas while clients work; REPAIR resyncs those that differ.",
     complexity: "O(N), N bytes in the partition, in steps of bounded cost",
-    handler: Handler::Connection(check),
+    handler: Handler::Connection(&OnConnection(check)),
     ..LARDER_ROW
 };
 

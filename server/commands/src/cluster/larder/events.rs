@@ -4,7 +4,8 @@ use super::LARDER_ROW;
 use crate::connection::arguments::is;
 use futures::FutureExt;
 use larder_base::text::printable;
-use larder_engine::node::{ConnectionContext, Event, Flow};
+use larder_engine::flow::Flow;
+use larder_engine::node::{ConnectionContext, Event, OnConnection};
 use larder_engine::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Arity, ReplyBuffer};
 
@@ -15,7 +16,7 @@ pub(super) static EVENTS: CommandSpec = CommandSpec {
     usage: "[JSON]",
     summary: "Show the cluster's latest events, such as joins, failovers, checkpoints and changed settings, as lines or as JSON.",
     complexity: "O(N), N events",
-    handler: Handler::Connection(show),
+    handler: Handler::Connection(&OnConnection(show)),
     ..LARDER_ROW
 };
 

@@ -17,11 +17,13 @@ mod warnings;
 use super::membership::ok_or_error;
 use super::{ADMIN, CLUSTER_ROW};
 use crate::connection::arguments::{is, text};
+use crate::help;
 use futures::FutureExt;
 use futures::future::join3;
 use hot_spots::Reader;
 use larder_config::parse_bytes;
-use larder_engine::node::{ConnectionContext, Flow};
+use larder_engine::flow::Flow;
+use larder_engine::node::{ConnectionContext, OnConnection};
 use larder_engine::{CommandError, CommandSpec, Control, Family, Handler};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
 
@@ -62,7 +64,7 @@ static STATUS: CommandSpec = CommandSpec {
     usage: "[JSON | VERBOSE]",
     summary: "Show the cluster's health and workload, its nodes, and data that is being moved, as a table or as JSON. VERBOSE adds the epoch, the feature level, versions and all addresses to the table.",
     complexity: "O(N), N nodes and partitions",
-    handler: Handler::Connection(show_status),
+    handler: Handler::Connection(&OnConnection(show_status)),
     ..LARDER_ROW
 };
 
@@ -71,7 +73,7 @@ static DRAIN: CommandSpec = CommandSpec {
     arity: Arity::AtLeast(3),
     usage: "node [CANCEL]",
     summary: "Start to move all data off a node, which then leaves the cluster; CANCEL cancels the drain. The node is given by its number, id, unique prefix or HOST:PORT; STATUS shows the progress.",
-    handler: Handler::Connection(drain),
+    handler: Handler::Connection(&OnConnection(drain)),
     ..LARDER_ROW
 };
 
@@ -82,7 +84,7 @@ static PLAN: CommandSpec = CommandSpec {
     usage: "<JOIN [MAXMEMORY bytes] [ZONE name] | DRAIN node> [JSON]",
     summary: "Show what would move if a node joined or were drained, and whether there is room for it. Changes nothing.",
     complexity: "O(N), N nodes and partitions",
-    handler: Handler::Connection(plan_change),
+    handler: Handler::Connection(&OnConnection(plan_change)),
     ..LARDER_ROW
 };
 
@@ -91,7 +93,7 @@ static REMOVE: CommandSpec = CommandSpec {
     arity: Arity::AtLeast(3),
     usage: "node [FORCE-QUORUM]",
     summary: "Remove a dead node, which must not be started again; FORCE-QUORUM does so even if the metadata group has lost its majority.",
-    handler: Handler::Connection(remove),
+    handler: Handler::Connection(&OnConnection(remove)),
     ..LARDER_ROW
 };
 
@@ -123,7 +125,7 @@ static UPGRADE: CommandSpec = CommandSpec {
     since: "0.2.0",
     usage: "FINISH",
     summary: "Finish an upgrade: raise the cluster's feature level, and refuse nodes of older versions from then on.",
-    handler: Handler::Connection(finish_upgrade),
+    handler: Handler::Connection(&OnConnection(finish_upgrade)),
     ..LARDER_ROW
 };
 
@@ -132,11 +134,11 @@ static ACKNOWLEDGE: CommandSpec = CommandSpec {
     arity: Arity::Exactly(2),
     since: "0.4.0",
     summary: "Acknowledge the possible losses of writes so far, which ends their warning in STATUS and their alert.",
-    handler: Handler::Connection(acknowledge),
+    handler: Handler::Connection(&OnConnection(acknowledge)),
     ..LARDER_ROW
 };
 
-static HELP: CommandSpec = CommandSpec { beyond_maxclients: true, ..CommandSpec::help(Family::Cluster, "0.1.0") };
+static HELP: CommandSpec = CommandSpec { beyond_maxclients: true, ..help::row(Family::Cluster, "0.1.0") };
 
 fn show_status(
     context: &mut ConnectionContext<'_>,
@@ -256,7 +258,7 @@ fn finish_upgrade(
 mod tests {
     use super::*;
     use crate::stub_node::{StubNode, topology};
-    use larder_engine::client::session::PortKind;
+    use larder_engine::client::PortKind;
     use std::sync::Arc;
 
     #[test]

@@ -6,9 +6,9 @@ use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use larder_base::clock;
-use larder_engine::bus::exchange::ask;
 use larder_engine::bus::request::PeerRequest;
 use larder_engine::node::{ConnectionContext, NodePort};
+use larder_engine::services::exchange::ask;
 use larder_telemetry::{Example, KeyName, SeveralSlotsReport, TransactionReport};
 
 /// The reply to [`PeerRequest::GetCrossSlotStats`].

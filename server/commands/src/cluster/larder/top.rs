@@ -3,15 +3,16 @@
 use super::LARDER_ROW;
 use super::affinity::RuleList;
 use crate::connection::arguments::is;
-use crate::server::slow_commands;
-use crate::server::slow_commands::SlowCommand;
+use crate::server::slow_commands::{self, SlowCommand};
 use crate::tips;
 use bytes::Bytes;
 use larder_config::setting;
-use larder_engine::bus::exchange::{answer, answer_with, ask};
 use larder_engine::bus::request::PeerRequest;
-use larder_engine::client::session::{PortKind, Session};
-use larder_engine::node::{ConnectionContext, Flow, NodePort};
+use larder_engine::client::PortKind;
+use larder_engine::flow::Flow;
+use larder_engine::node::session::Session;
+use larder_engine::node::{ConnectionContext, NodePort, OnConnection};
+use larder_engine::services::exchange::{answer, answer_with, ask};
 use larder_engine::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Arity, ReplyBuffer};
 use larder_telemetry::{BigSlot, KeyName, KeyReport, PrefixStats};
@@ -26,7 +27,7 @@ pub(super) static TOP: CommandSpec = CommandSpec {
     summary: "Show the keys that are used most and the keys and slots that take most memory, and keys, memory, lookups and evictions by prefix. On the client port, of all nodes.",
     complexity: "O(N), N nodes",
     tips: Some(&[tips::VARIES]),
-    handler: Handler::Connection(show),
+    handler: Handler::Connection(&OnConnection(show)),
     ..LARDER_ROW
 };
 

@@ -1,14 +1,14 @@
 //! The filters of CLIENT LIST and CLIENT KILL, as Valkey has them.
 
-use super::super::arguments::is;
 use super::line::{ClientType, client_type};
+use crate::connection::arguments::is;
 use larder_base::clock;
 use larder_engine::CommandError;
 use larder_engine::acl::user::DEFAULT;
-use larder_engine::client::client_line;
-use larder_engine::client::session::{Client, Clients};
+use larder_engine::client::Client;
 use larder_engine::exec::number::{integer, parse_i64};
-use larder_engine::node::NodePort;
+use larder_engine::node::{Clients, NodePort};
+use larder_engine::services::client_line;
 use larder_protocol::Args;
 use std::collections::BTreeSet;
 use std::mem::discriminant;
@@ -202,7 +202,7 @@ impl<'a> Filter<'a> {
 #[cfg(test)]
 mod tests {
     use crate::stub_node::StubNode;
-    use larder_engine::client::session::PortKind;
+    use larder_engine::client::PortKind;
 
     #[test]
     fn filters_select_clients() {

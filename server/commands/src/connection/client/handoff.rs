@@ -1,10 +1,11 @@
 //! CLIENT MAINT_NOTIFICATIONS: client handoff before a shutdown: <https://redis.io/docs/latest/develop/clients/sch/>
 
-use super::super::arguments::{is, on_or_off};
 use super::{CLIENT_ROW, COMMON};
+use crate::connection::arguments::{is, on_or_off};
 use larder_config::setting;
-use larder_engine::client::session::{HandoffMode, PortKind};
-use larder_engine::node::{ConnectionContext, Flow};
+use larder_engine::client::{HandoffMode, PortKind};
+use larder_engine::flow::Flow;
+use larder_engine::node::{ConnectionContext, OnConnection};
 use larder_engine::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Arity, ProtocolVersion, ReplyBuffer};
 
@@ -16,7 +17,7 @@ pub(super) static MAINT_NOTIFICATIONS: CommandSpec = CommandSpec {
     usage: "<ON | OFF> [moving-endpoint-type <NONE | INTERNAL-IP | INTERNAL-FQDN | EXTERNAL-IP | EXTERNAL-FQDN>]",
     summary: "Request a notification to reconnect before this node shuts down (RESP3).",
     differs: "Redis Cloud and Redis Software have it, redis-server does not. Types other than `NONE` need `client-maint-notifications yes`, and get another node's advertised address, whatever the type.",
-    handler: Handler::Connection(notify),
+    handler: Handler::Connection(&OnConnection(notify)),
     ..CLIENT_ROW
 };
 
@@ -63,7 +64,7 @@ fn notify(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut Reply
 #[cfg(test)]
 mod tests {
     use crate::stub_node::StubNode;
-    use larder_engine::client::session::{HandoffMode, PortKind};
+    use larder_engine::client::{HandoffMode, PortKind};
 
     #[test]
     fn a_client_chooses_its_handoff_notification() {

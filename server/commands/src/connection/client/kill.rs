@@ -2,8 +2,9 @@
 
 use super::filter::{Filter, Purpose};
 use super::{ADMIN, CLIENT_ROW, remote};
-use larder_engine::bus::exchange::numbers;
-use larder_engine::node::{ConnectionContext, Flow, NodePort};
+use larder_engine::flow::Flow;
+use larder_engine::node::{ConnectionContext, NodePort, OnConnection};
+use larder_engine::services::exchange::numbers;
 use larder_engine::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Arity, ReplyBuffer};
 
@@ -16,7 +17,7 @@ pub(super) static KILL: CommandSpec = CommandSpec {
     summary: "Close connections.",
     complexity: "O(N), N connections",
     differs: "On the client port it closes those of all nodes. It has the filters of Valkey, but of several ID filters the last one wins, as in Redis.",
-    handler: Handler::Connection(kill),
+    handler: Handler::Connection(&OnConnection(kill)),
     ..CLIENT_ROW
 };
 
@@ -63,7 +64,7 @@ fn kill(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBu
 #[cfg(test)]
 mod tests {
     use crate::stub_node::StubNode;
-    use larder_engine::client::session::PortKind;
+    use larder_engine::client::PortKind;
 
     #[test]
     fn filters_choose_who_is_closed() {

@@ -1,9 +1,10 @@
 //! CLIENT SETNAME, GETNAME, SETINFO and CAPA: what a client says about itself.
 
-use super::super::arguments::is;
 use super::{CLIENT_ROW, COMMON};
+use crate::connection::arguments::is;
 use crate::tips;
-use larder_engine::node::{ConnectionContext, Flow};
+use larder_engine::flow::Flow;
+use larder_engine::node::{ConnectionContext, OnConnection};
 use larder_engine::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
 
@@ -13,7 +14,7 @@ pub(super) static GETNAME: CommandSpec = CommandSpec {
     flags: COMMON,
     since: "2.6.9",
     summary: "Get the name that this connection has given itself.",
-    handler: Handler::Connection(get_name),
+    handler: Handler::Connection(&OnConnection(get_name)),
     ..CLIENT_ROW
 };
 
@@ -26,7 +27,7 @@ pub(super) static SETNAME: CommandSpec = CommandSpec {
     summary: "Give this connection a name, for CLIENT LIST.",
     beyond_maxclients: true,
     tips: Some(&[tips::ALL_NODES, tips::ALL_SUCCEED]),
-    handler: Handler::Connection(set_name),
+    handler: Handler::Connection(&OnConnection(set_name)),
     ..CLIENT_ROW
 };
 
@@ -39,7 +40,7 @@ pub(super) static SETINFO: CommandSpec = CommandSpec {
     summary: "Set the name and version of the client library, for CLIENT LIST.",
     beyond_maxclients: true,
     tips: Some(&[tips::ALL_NODES, tips::ALL_SUCCEED]),
-    handler: Handler::Connection(set_info),
+    handler: Handler::Connection(&OnConnection(set_info)),
     ..CLIENT_ROW
 };
 
@@ -52,7 +53,7 @@ pub(super) static CAPA: CommandSpec = CommandSpec {
     summary: "Declare what the client can handle.",
     differs: "From Valkey. `redirect` only adds `capa=r` to the line in CLIENT LIST: a node forwards commands, and never replies with REDIRECT.",
     beyond_maxclients: true,
-    handler: Handler::Connection(declare),
+    handler: Handler::Connection(&OnConnection(declare)),
     ..CLIENT_ROW
 };
 
@@ -116,7 +117,7 @@ fn set_info(
 #[cfg(test)]
 mod tests {
     use crate::stub_node::StubNode;
-    use larder_engine::client::session::PortKind;
+    use larder_engine::client::PortKind;
 
     #[test]
     fn labels_are_kept_and_checked() {

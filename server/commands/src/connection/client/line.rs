@@ -1,14 +1,15 @@
 //! CLIENT INFO and CLIENT LIST: one line for each connection.
 
-use super::super::arguments::is;
 use super::filter::{self, Filter, Purpose};
 use super::{ADMIN, CLIENT_ROW, COMMON, remote};
+use crate::connection::arguments::is;
 use crate::tips;
 use bytes::Bytes;
-use larder_engine::client::client_line::write_line;
-use larder_engine::client::session::Client;
+use larder_engine::client::Client;
 use larder_engine::exec::number::integer;
-use larder_engine::node::{ConnectionContext, Flow, NodePort};
+use larder_engine::flow::Flow;
+use larder_engine::node::{ConnectionContext, NodePort, OnConnection};
+use larder_engine::services::client_line::write_line;
 use larder_engine::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Arity, ReplyBuffer};
 
@@ -19,7 +20,7 @@ pub(super) static INFO: CommandSpec = CommandSpec {
     since: "6.2.0",
     summary: "Describe this connection, in the format of CLIENT LIST.",
     tips: Some(&[tips::VARIES]),
-    handler: Handler::Connection(info),
+    handler: Handler::Connection(&OnConnection(info)),
     ..CLIENT_ROW
 };
 
@@ -33,7 +34,7 @@ pub(super) static LIST: CommandSpec = CommandSpec {
     complexity: "O(N), N connections",
     differs: "On the client port it lists those of all nodes. It has the filters of Valkey. Fields that do not apply are -1 (`fd`) or 0.",
     tips: Some(&[tips::VARIES]),
-    handler: Handler::Connection(list),
+    handler: Handler::Connection(&OnConnection(list)),
     ..CLIENT_ROW
 };
 
@@ -113,7 +114,7 @@ pub(super) fn client_type(word: &[u8]) -> Result<ClientType, CommandError> {
 #[cfg(test)]
 mod tests {
     use crate::stub_node::StubNode;
-    use larder_engine::client::session::PortKind;
+    use larder_engine::client::PortKind;
 
     #[test]
     fn lines_carry_redis_fields() {

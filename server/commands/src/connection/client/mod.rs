@@ -10,7 +10,9 @@ mod remote;
 pub mod tracking;
 mod unblock;
 
-use larder_engine::node::{ConnectionContext, Flow};
+use crate::help;
+use larder_engine::flow::Flow;
+use larder_engine::node::{ConnectionContext, OnConnection};
 use larder_engine::{CommandError, CommandSpec, Family, Handler};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
 
@@ -60,11 +62,11 @@ static ID: CommandSpec = CommandSpec {
     flags: COMMON,
     since: "5.0.0",
     summary: "Get the unique number of this connection.",
-    handler: Handler::Connection(id),
+    handler: Handler::Connection(&OnConnection(id)),
     ..CLIENT_ROW
 };
 
-static HELP: CommandSpec = CommandSpec { passes_pause: true, ..CommandSpec::help(Family::Connection, "5.0.0") };
+static HELP: CommandSpec = CommandSpec { passes_pause: true, ..help::row(Family::Connection, "5.0.0") };
 
 fn id(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
     reply.integer(context.node.clients().number_of(context.session.client.id) as i64);

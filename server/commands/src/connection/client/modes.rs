@@ -1,13 +1,14 @@
 //! CLIENT REPLY, NO-EVICT, NO-TOUCH, PIPELINE-ORDER, PAUSE and UNPAUSE: how connections are served.
 
-use super::super::arguments::{is, on_or_off};
 use super::{ADMIN, CLIENT_ROW, COMMON};
+use crate::connection::arguments::{is, on_or_off};
 use bytes::Bytes;
 use larder_config::PipelineOrder;
-use larder_engine::client::pause;
 use larder_engine::client::pause::PauseKind;
 use larder_engine::exec::number::integer;
-use larder_engine::node::{ConnectionContext, Flow};
+use larder_engine::flow::Flow;
+use larder_engine::node::{ConnectionContext, OnConnection};
+use larder_engine::services::cluster_pause;
 use larder_engine::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Arity, ReplyBuffer};
 use std::sync::Arc;
@@ -23,7 +24,7 @@ pub(super) static REPLY: CommandSpec = CommandSpec {
     since: "3.2.0",
     usage: "<ON | OFF | SKIP>",
     summary: "Turn this connection's replies on or off, or skip the next one.",
-    handler: Handler::Connection(set_reply),
+    handler: Handler::Connection(&OnConnection(set_reply)),
     ..CLIENT_ROW
 };
 
@@ -35,7 +36,7 @@ pub(super) static NO_EVICT: CommandSpec = CommandSpec {
     usage: "<ON | OFF>",
     summary: "Exempt this connection from being closed when clients use too much memory.",
     differs: "Exempts the connection from `maxmemory-clients`.",
-    handler: Handler::Connection(no_evict),
+    handler: Handler::Connection(&OnConnection(no_evict)),
     ..CLIENT_ROW
 };
 
@@ -46,7 +47,7 @@ pub(super) static NO_TOUCH: CommandSpec = CommandSpec {
     since: "7.2.0",
     usage: "<ON | OFF>",
     summary: "Do not count this connection's commands as uses of keys, except TOUCH.",
-    handler: Handler::Connection(no_touch),
+    handler: Handler::Connection(&OnConnection(no_touch)),
     ..CLIENT_ROW
 };
 
@@ -58,7 +59,7 @@ pub(super) static PIPELINE_ORDER: CommandSpec = CommandSpec {
     usage: "<PER-KEY | QUEUES | STRICT>",
     summary: "Override the setting pipeline-order for this connection.",
     differs: "Redis does not have it.",
-    handler: Handler::Connection(set_pipeline_order),
+    handler: Handler::Connection(&OnConnection(set_pipeline_order)),
     ..CLIENT_ROW
 };
 
@@ -70,7 +71,7 @@ pub(super) static PAUSE: CommandSpec = CommandSpec {
     usage: "timeout [WRITE | ALL]",
     summary: "Suspend clients, or only their writes, for the given number of milliseconds.",
     differs: "On the client port, covers all nodes. Subcommands of CLIENT are never suspended.",
-    handler: Handler::Connection(pause),
+    handler: Handler::Connection(&OnConnection(pause)),
     ..CLIENT_ROW
 };
 
@@ -80,7 +81,7 @@ pub(super) static UNPAUSE: CommandSpec = CommandSpec {
     flags: ADMIN,
     since: "6.2.0",
     summary: "Resume clients that CLIENT PAUSE suspended.",
-    handler: Handler::Connection(unpause),
+    handler: Handler::Connection(&OnConnection(unpause)),
     ..CLIENT_ROW
 };
 
@@ -146,15 +147,15 @@ fn pause(context: &mut ConnectionContext<'_>, args: Args<'_>, _: &mut ReplyBuffe
     // A transaction may be a write in flight itself.
     context.session.paused_in_exec = in_exec;
     Ok(Flow::Wait(Box::pin(async move {
-        pause::begin(&*node, port, kind, timeout).await;
-        Bytes::from_static(if in_exec || pause::drain(&*node, port).await { OK } else { UNDRAINED })
+        cluster_pause::begin(&*node, port, kind, timeout).await;
+        Bytes::from_static(if in_exec || cluster_pause::drain(&*node, port).await { OK } else { UNDRAINED })
     })))
 }
 
 fn unpause(context: &mut ConnectionContext<'_>, _: Args<'_>, _: &mut ReplyBuffer) -> Result<Flow, CommandError> {
     let node = Arc::clone(context.node);
     Ok(Flow::Wait(Box::pin(async move {
-        pause::end(&*node).await;
+        cluster_pause::end(&*node).await;
         Bytes::from_static(OK)
     })))
 }
@@ -162,7 +163,7 @@ fn unpause(context: &mut ConnectionContext<'_>, _: Args<'_>, _: &mut ReplyBuffer
 #[cfg(test)]
 mod tests {
     use crate::stub_node::StubNode;
-    use larder_engine::client::session::PortKind;
+    use larder_engine::client::PortKind;
 
     #[test]
     fn modes_are_set_and_checked() {

@@ -2,10 +2,11 @@
 
 use super::{kill, line, unblock};
 use bytes::{BufMut, Bytes, BytesMut};
-use larder_engine::bus::exchange::answer_with;
 use larder_engine::bus::request::PeerRequest;
-use larder_engine::client::session::PortKind;
-use larder_engine::node::{ConnectionContext, Flow, NodePort};
+use larder_engine::client::PortKind;
+use larder_engine::flow::Flow;
+use larder_engine::node::{ConnectionContext, NodePort};
+use larder_engine::services::exchange::answer_with;
 use larder_protocol::{Args, ReplyBuffer};
 
 /// On the client port, runs the same command on the other nodes and builds the reply from their results with `write`.

@@ -1,11 +1,14 @@
 //! CLIENT TRACKING, CACHING, TRACKINGINFO and GETREDIR: <https://redis.io/docs/latest/commands/client-tracking/>
 
-use super::super::arguments::is;
 use super::{CLIENT_ROW, COMMON};
+use crate::connection::arguments::is;
 use larder_engine::exec::number::integer;
-use larder_engine::node::{ConnectionContext, Flow};
+use larder_engine::flow::Flow;
+use larder_engine::node::{ConnectionContext, OnConnection};
+use larder_engine::services::invalidation::register_redirect;
+use larder_engine::services::watchdog;
 use larder_engine::spec::Prepares;
-use larder_engine::tracking::{Mode, Options, redirect, watchdog};
+use larder_engine::tracking::{Mode, Options};
 use larder_engine::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Arity, ReplyBuffer};
 use std::sync::Arc;
@@ -18,7 +21,7 @@ pub(super) static TRACKING: CommandSpec = CommandSpec {
     usage: "<ON | OFF> [REDIRECT client-id] [PREFIX prefix ...] [BCAST] [OPTIN] [OPTOUT] [NOLOOP]",
     summary: "Turn invalidation messages for client-side caching on or off.",
     complexity: "O(1); O(N) for N prefixes",
-    handler: Handler::Connection(track),
+    handler: Handler::Connection(&OnConnection(track)),
     ..CLIENT_ROW
 };
 
@@ -30,7 +33,7 @@ pub(super) static CACHING: CommandSpec = CommandSpec {
     usage: "<YES | NO>",
     summary: "Choose whether the keys that the next command reads are tracked.",
     prepares: Prepares::Caching,
-    handler: Handler::Connection(caching),
+    handler: Handler::Connection(&OnConnection(caching)),
     ..CLIENT_ROW
 };
 
@@ -40,7 +43,7 @@ pub(super) static GETREDIR: CommandSpec = CommandSpec {
     flags: COMMON,
     since: "6.0.0",
     summary: "Get the id of the client that receives this connection's invalidation messages.",
-    handler: Handler::Connection(get_redirect),
+    handler: Handler::Connection(&OnConnection(get_redirect)),
     ..CLIENT_ROW
 };
 
@@ -50,7 +53,7 @@ pub(super) static TRACKINGINFO: CommandSpec = CommandSpec {
     flags: COMMON,
     since: "6.2.0",
     summary: "Show this connection's client-side caching settings.",
-    handler: Handler::Connection(info),
+    handler: Handler::Connection(&OnConnection(info)),
     ..CLIENT_ROW
 };
 
@@ -167,7 +170,7 @@ fn track(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyB
     Ok(Flow::Wait(Box::pin(async move {
         let mut reply = ReplyBuffer::default();
         if let Some(number) = elsewhere {
-            if !redirect::ask(&node, number).await {
+            if !register_redirect(&node, number).await {
                 NO_TARGET.write(&mut reply);
                 return reply.take();
             }

@@ -1,11 +1,12 @@
 //! CLIENT UNBLOCK.
 
-use super::super::arguments::is;
 use super::{ADMIN, CLIENT_ROW, remote};
-use larder_engine::bus::exchange::numbers;
-use larder_engine::client::session::Unblock;
+use crate::connection::arguments::is;
+use larder_engine::client::Unblock;
 use larder_engine::exec::number::integer;
-use larder_engine::node::{ConnectionContext, Flow, NodePort};
+use larder_engine::flow::Flow;
+use larder_engine::node::{ConnectionContext, NodePort, OnConnection};
+use larder_engine::services::exchange::numbers;
 use larder_engine::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Arity, ReplyBuffer};
 
@@ -16,7 +17,7 @@ pub(super) static UNBLOCK: CommandSpec = CommandSpec {
     since: "5.0.0",
     usage: "client-id [TIMEOUT | ERROR]",
     summary: "End the blocking command of another connection; that command then replies null or an error.",
-    handler: Handler::Connection(unblock),
+    handler: Handler::Connection(&OnConnection(unblock)),
     ..CLIENT_ROW
 };
 
@@ -49,7 +50,7 @@ pub(super) fn unblock_here(node: &dyn NodePort, args: Args<'_>) -> Result<u64, C
 #[cfg(test)]
 mod tests {
     use crate::stub_node::StubNode;
-    use larder_engine::client::session::PortKind;
+    use larder_engine::client::PortKind;
 
     #[tokio::test]
     async fn only_a_blocked_client_is_unblocked_and_only_once() {

@@ -3,10 +3,11 @@
 use super::change::{UsersEdit, apply, check_name, existing, store};
 use larder_base::ids::DatabaseNo;
 use larder_config::setting;
+use larder_engine::CommandError;
 use larder_engine::acl::{Call, User};
 use larder_engine::node::NodePort;
+use larder_engine::services::access;
 use larder_engine::spec::lookup::Lookup;
-use larder_engine::{CommandError, acl};
 use larder_protocol::{Args, ProtocolVersion};
 use std::sync::Arc;
 
@@ -45,7 +46,7 @@ pub(super) fn exist(node: &dyn NodePort) -> bool {
         let can_log_in = user.needs_no_password || !user.passwords().is_empty() || has_certificates;
         user.is_on && can_log_in && user.check(&Call { entry, args, database: DatabaseNo::FIRST }).is_ok()
     };
-    acl::any(node, may)
+    access::any(node, may)
 }
 
 /// Logs a warning if no administrator can log in.

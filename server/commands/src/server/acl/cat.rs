@@ -1,7 +1,8 @@
 //! ACL CAT.
 
 use super::NON_ADMIN;
-use larder_engine::node::{ConnectionContext, Flow};
+use larder_engine::flow::Flow;
+use larder_engine::node::{ConnectionContext, OnConnection};
 use larder_engine::spec::categories::{NAMES, categories};
 use larder_engine::spec::table;
 use larder_engine::{CommandError, CommandSpec, Handler};
@@ -13,7 +14,7 @@ pub(super) static CAT: CommandSpec = CommandSpec {
     usage: "[category]",
     summary: "List the categories of commands, or the commands of one.",
     complexity: "O(N), N commands",
-    handler: Handler::Connection(cat),
+    handler: Handler::Connection(&OnConnection(cat)),
     ..NON_ADMIN
 };
 

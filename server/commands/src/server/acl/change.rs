@@ -8,8 +8,10 @@ use larder_base::text::Text;
 use larder_base::users::{BYTES_MAX, UserRecord, Users, UsersChange};
 use larder_config::{odd_space_hint, setting};
 use larder_engine::acl::user::{DEFAULT, User, join_selectors};
+use larder_engine::flow::Flow;
 use larder_engine::node::metadata_update::agree;
-use larder_engine::node::{ConnectionContext, Flow, NodePort};
+use larder_engine::node::{ConnectionContext, NodePort, OnConnection};
+use larder_engine::services::access;
 use larder_engine::{CommandError, CommandSpec, Handler, acl};
 use larder_protocol::{Args, Arity, ProtocolVersion, ReplyBuffer};
 use std::sync::Arc;
@@ -22,7 +24,7 @@ pub(super) static SETUSER: CommandSpec = CommandSpec {
     complexity: "O(N), N rules",
     differs: "Changes the user on all nodes, which persist it. `db=0,1`, `alldbs` and `resetdbs` are per-database permissions, as in Valkey 9.1.",
     secrets: Some(|args, at| at > 2 && matches!(args[at].first(), Some(b'>' | b'<' | b'#' | b'!'))),
-    handler: Handler::Connection(set_user),
+    handler: Handler::Connection(&OnConnection(set_user)),
     ..ADMIN
 };
 
@@ -32,7 +34,7 @@ pub(super) static DELUSER: CommandSpec = CommandSpec {
     usage: "username [username ...]",
     summary: "Delete users, and close their connections.",
     complexity: "O(N), N connections",
-    handler: Handler::Connection(delete_users),
+    handler: Handler::Connection(&OnConnection(delete_users)),
     ..ADMIN
 };
 
@@ -76,7 +78,7 @@ pub(super) async fn record(
     };
     let (before, users, reply) =
         agree("users", &node.clients().access.changes, next, |(_, users, _)| node.set_users(users)).await?;
-    acl::install(&**node, &users);
+    access::install(&**node, &users);
     let change = users.change_from(&before);
     let is_new = |(name, _): &(Text, _)| name.0 != DEFAULT && before.all.get(&name.0).is_none();
     // A command that changes nothing may be the repetition of one that was not confirmed.
@@ -126,7 +128,7 @@ pub(super) fn existing(node: &dyn NodePort, users: &mut Users, name: &[u8]) -> U
     }
     users.last.0 += 1;
     if name == DEFAULT {
-        let mut user = acl::first(node, users);
+        let mut user = access::first(node, users);
         user.no = users.last;
         return user;
     }

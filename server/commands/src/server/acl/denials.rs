@@ -4,10 +4,11 @@ use super::ADMIN;
 use crate::connection::arguments::is;
 use larder_base::clock;
 use larder_engine::acl::denials::AclLogEntry;
-use larder_engine::bus::exchange::{answer_with, ask};
 use larder_engine::bus::request::PeerRequest;
 use larder_engine::exec::number;
-use larder_engine::node::{ConnectionContext, Flow};
+use larder_engine::flow::Flow;
+use larder_engine::node::{ConnectionContext, OnConnection};
+use larder_engine::services::exchange::{answer_with, ask};
 use larder_engine::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Arity, ReplyBuffer};
 
@@ -18,7 +19,7 @@ pub(super) static LOG: CommandSpec = CommandSpec {
     summary: "Show the latest commands and logins that were denied, or clear the log.",
     complexity: "O(N), N entries",
     differs: "On the client port, covers all nodes.",
-    handler: Handler::Connection(log),
+    handler: Handler::Connection(&OnConnection(log)),
     ..ADMIN
 };
 

@@ -4,8 +4,10 @@ use super::ADMIN;
 use super::change::{change, replace};
 use super::password::close;
 use larder_config::{read_lines, replace_file, setting};
+use larder_engine::flow::Flow;
 use larder_engine::node::metadata_update::agree;
-use larder_engine::node::{ConnectionContext, Flow, NodePort};
+use larder_engine::node::{ConnectionContext, NodePort, OnConnection};
+use larder_engine::services::access;
 use larder_engine::{CommandError, CommandSpec, Handler, acl};
 use larder_protocol::{Args, Arity, ReplyBuffer};
 use std::path::{Path, PathBuf};
@@ -17,7 +19,7 @@ pub(super) static LOAD: CommandSpec = CommandSpec {
     summary: "Load the users from the ACL file of this node.",
     complexity: "O(N), N users",
     differs: "Changes the users on all nodes.",
-    handler: Handler::Connection(load),
+    handler: Handler::Connection(&OnConnection(load)),
     ..ADMIN
 };
 
@@ -27,7 +29,7 @@ pub(super) static SAVE: CommandSpec = CommandSpec {
     summary: "Write all users to the ACL file of this node.",
     complexity: "O(N), N users",
     differs: "Not needed for persistence: the cluster stores the users.",
-    handler: Handler::Connection(save),
+    handler: Handler::Connection(&OnConnection(save)),
     ..ADMIN
 };
 
@@ -57,7 +59,7 @@ fn load(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuffe
 fn save(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
     let path = path(&**context.node)?;
     let line = |user: &Arc<acl::User>| [b"user ", &user.name[..], b" ", &user.rules(), b"\n"].concat();
-    let text = acl::all(&**context.node).iter().map(line).collect::<Vec<_>>().concat();
+    let text = access::all(&**context.node).iter().map(line).collect::<Vec<_>>().concat();
     let version = reply.version();
     // The file is synced to disk, for which the event loop must not wait.
     Ok(Flow::Wait(Box::pin(async move {
@@ -98,7 +100,7 @@ pub async fn begin(node: Arc<dyn NodePort>) -> Result<(), String> {
         let mut users = node.users();
         if users.is_pristine() {
             let before = users.clone();
-            let password = acl::first(&*node, &users).passwords().first().cloned();
+            let password = access::first(&*node, &users).passwords().first().cloned();
             replace(&*node, &mut users, &text)?;
             if let Some(password) = password {
                 close(&mut users, &password);
@@ -110,6 +112,6 @@ pub async fn begin(node: Arc<dyn NodePort>) -> Result<(), String> {
     let users = agree("users", &node.clients().access.changes, next, |users| node.set_users(users))
         .await
         .map_err(|error| wrong(error.to_string()))?;
-    acl::install(&*node, &users);
+    access::install(&*node, &users);
     Ok(())
 }

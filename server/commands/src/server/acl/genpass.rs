@@ -3,7 +3,8 @@
 use super::NON_ADMIN;
 use larder_base::random::secure_hex;
 use larder_engine::exec::number;
-use larder_engine::node::{ConnectionContext, Flow};
+use larder_engine::flow::Flow;
+use larder_engine::node::{ConnectionContext, OnConnection};
 use larder_engine::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Arity, ReplyBuffer};
 
@@ -12,7 +13,7 @@ pub(super) static GENPASS: CommandSpec = CommandSpec {
     arity: Arity::AtLeast(2),
     usage: "[bits]",
     summary: "Make a random password.",
-    handler: Handler::Connection(genpass),
+    handler: Handler::Connection(&OnConnection(genpass)),
     ..NON_ADMIN
 };
 

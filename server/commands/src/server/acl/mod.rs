@@ -13,6 +13,7 @@ mod show;
 pub mod user_lines;
 
 use super::SERVER;
+use crate::help;
 use larder_engine::{CommandSpec, Family, Handler};
 use larder_protocol::{Arity, Flags};
 
@@ -35,7 +36,7 @@ pub static ACL: CommandSpec = CommandSpec {
         &dryrun::DRYRUN,
         &genpass::GENPASS,
         &show::GETUSER,
-        &CommandSpec::help(Family::Server, "6.0.0"),
+        &help::row(Family::Server, "6.0.0"),
         &show::LIST,
         &file::LOAD,
         &denials::LOG,

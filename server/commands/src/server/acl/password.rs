@@ -7,10 +7,11 @@ use futures::future::BoxFuture;
 use larder_base::ids::NodeNo;
 use larder_base::users::{DEFAULT, Users};
 use larder_config::setting;
+use larder_engine::CommandError;
 use larder_engine::acl::user::digest;
-use larder_engine::acl::{User, own_password};
+use larder_engine::acl::{self, User};
 use larder_engine::node::NodePort;
-use larder_engine::{CommandError, acl};
+use larder_engine::services::access::{self, own_password};
 use larder_protocol::{ProtocolVersion, ReplyBuffer};
 use std::sync::Arc;
 
@@ -109,7 +110,7 @@ pub async fn begin(node: Arc<dyn NodePort>, is_restart: bool) -> Result<(), Stri
         format!("requirepass cannot be put into force: {}", error.to_string().trim_start_matches("ERR "))
     })?;
     accept_setting(&*node);
-    acl::compare_password(&*node);
+    access::compare_password(&*node);
     if password.as_ref().is_some_and(|own| is_one_of_several(&node.users(), own)) {
         tracing::warn!(
             "other nodes were started with another requirepass, and each accepts only its own, so clients cannot fail \
@@ -150,7 +151,7 @@ pub fn begin_waiting(node: &dyn NodePort, mut users: Users) {
     if let Some(password) = own_password(node) {
         close(&mut users, &password);
     }
-    acl::install(node, &users);
+    access::install(node, &users);
     accept_setting(node);
 }
 

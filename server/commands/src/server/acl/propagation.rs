@@ -7,9 +7,9 @@
 use futures::future::OptionFuture;
 use larder_base::ids::NodeNo;
 use larder_base::users::{Users, UsersChange};
-use larder_engine::acl;
 use larder_engine::bus::request::{PeerRequest, UsersUpdate};
 use larder_engine::node::NodePort;
+use larder_engine::services::access;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -33,11 +33,11 @@ pub(crate) struct Confirmation {
 pub(crate) fn apply_update(node: &dyn NodePort, update: UsersUpdate) -> Confirmation {
     let access = &node.clients().access;
     match update {
-        UsersUpdate::All(users) => acl::install(node, &users),
+        UsersUpdate::All(users) => access::install(node, &users),
         UsersUpdate::Change(change) => {
             let mut users = access.users();
             if users.apply(change) {
-                acl::install(node, &users);
+                access::install(node, &users);
             }
         }
     }

@@ -1,9 +1,11 @@
 //! ACL GETUSER, LIST, USERS and WHOAMI.
 
 use super::{ADMIN, NON_ADMIN};
-use larder_engine::acl::User;
-use larder_engine::node::{ConnectionContext, Flow};
-use larder_engine::{CommandError, CommandSpec, Handler, acl};
+use larder_engine::acl::{self, User};
+use larder_engine::flow::Flow;
+use larder_engine::node::{ConnectionContext, OnConnection};
+use larder_engine::services::access;
+use larder_engine::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Arity, ReplyBuffer};
 
 pub(super) static GETUSER: CommandSpec = CommandSpec {
@@ -12,7 +14,7 @@ pub(super) static GETUSER: CommandSpec = CommandSpec {
     usage: "username",
     summary: "Get the rules of a user.",
     complexity: "O(N), N rules",
-    handler: Handler::Connection(get_user),
+    handler: Handler::Connection(&OnConnection(get_user)),
     ..ADMIN
 };
 
@@ -21,9 +23,9 @@ pub(super) static LIST: CommandSpec = CommandSpec {
     arity: Arity::Exactly(2),
     summary: "List all users with their rules, as ACL files have them.",
     complexity: "O(N), N users",
-    handler: Handler::Connection(|context, _, reply| {
+    handler: Handler::Connection(&OnConnection(|context, _, reply| {
         Ok(show(context, reply, |user| [b"user ", &user.name[..], b" ", &user.rules()].concat()))
-    }),
+    })),
     ..ADMIN
 };
 
@@ -32,7 +34,7 @@ pub(super) static USERS: CommandSpec = CommandSpec {
     arity: Arity::Exactly(2),
     summary: "List the names of all users.",
     complexity: "O(N), N users",
-    handler: Handler::Connection(|context, _, reply| Ok(show(context, reply, |user| user.name.clone()))),
+    handler: Handler::Connection(&OnConnection(|context, _, reply| Ok(show(context, reply, |user| user.name.clone())))),
     ..ADMIN
 };
 
@@ -40,15 +42,15 @@ pub(super) static WHOAMI: CommandSpec = CommandSpec {
     name: "whoami",
     arity: Arity::Exactly(2),
     summary: "Get the name of this connection's user.",
-    handler: Handler::Connection(|context, _, reply| {
+    handler: Handler::Connection(&OnConnection(|context, _, reply| {
         reply.bulk(context.session.user_name());
         Ok(Flow::Done)
-    }),
+    })),
     ..NON_ADMIN
 };
 
 fn show(context: &ConnectionContext<'_>, reply: &mut ReplyBuffer, text: fn(&User) -> Vec<u8>) -> Flow {
-    let users = acl::all(&**context.node);
+    let users = access::all(&**context.node);
     reply.array_header(users.len());
     users.iter().for_each(|user| reply.bulk(&text(user)));
     Flow::Done
@@ -59,7 +61,7 @@ fn get_user(
     args: Args<'_>,
     reply: &mut ReplyBuffer,
 ) -> Result<Flow, CommandError> {
-    let Some(user) = acl::named(&**context.node, &args[2]) else {
+    let Some(user) = access::named(&**context.node, &args[2]) else {
         reply.null();
         return Ok(Flow::Done);
     };

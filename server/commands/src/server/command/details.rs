@@ -2,10 +2,11 @@
 
 use super::{BASE, enabled, find};
 use crate::tips;
-use larder_engine::node::{ConnectionContext, Flow};
+use larder_engine::flow::Flow;
+use larder_engine::node::{ConnectionContext, OnConnection};
 use larder_engine::spec::categories::categories;
-use larder_engine::spec::key_runs::KeyRun;
-use larder_engine::spec::{key_runs, table};
+use larder_engine::spec::key_runs::{self, KeyRun};
+use larder_engine::spec::table;
 use larder_engine::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 
@@ -17,7 +18,7 @@ pub(super) static INFO: CommandSpec = CommandSpec {
     complexity: "O(N), N commands",
     categories: &["@connection"],
     tips: Some(&[tips::UNORDERED]),
-    handler: Handler::Connection(info),
+    handler: Handler::Connection(&OnConnection(info)),
     ..BASE
 };
 
@@ -164,7 +165,7 @@ fn search(reply: &mut ReplyBuffer, kind: &str, numbers: &[(&str, i64)]) {
 #[cfg(test)]
 mod tests {
     use crate::stub_node::StubNode;
-    use larder_engine::client::session::PortKind;
+    use larder_engine::client::PortKind;
 
     #[test]
     fn a_command_has_ten_elements() {

@@ -1,9 +1,10 @@
 //! COMMAND DOCS.
 
 use super::{BASE, enabled, find};
-use crate::usage::{Argument, Kind};
-use crate::{tips, usage};
-use larder_engine::node::{ConnectionContext, Flow};
+use crate::tips;
+use crate::usage::{self, Argument, Kind};
+use larder_engine::flow::Flow;
+use larder_engine::node::{ConnectionContext, OnConnection};
 use larder_engine::spec::{key_runs, table};
 use larder_engine::{CommandError, CommandSpec, Deprecated, Family, Handler};
 use larder_protocol::{Args, Arity, KeySpec, ReplyBuffer};
@@ -17,7 +18,7 @@ pub(super) static DOCS: CommandSpec = CommandSpec {
     complexity: "O(N), N commands",
     categories: &["@connection"],
     tips: Some(&[tips::UNORDERED]),
-    handler: Handler::Connection(docs),
+    handler: Handler::Connection(&OnConnection(docs)),
     ..BASE
 };
 
@@ -136,7 +137,7 @@ fn flags(reply: &mut ReplyBuffer, field: &str, flags: &[&str]) {
 #[cfg(test)]
 mod tests {
     use crate::stub_node::StubNode;
-    use larder_engine::client::session::PortKind;
+    use larder_engine::client::PortKind;
 
     #[test]
     fn documents_come_from_the_table() {

@@ -2,7 +2,8 @@
 
 use super::{BASE, find};
 use larder_engine::exec::number::integer;
-use larder_engine::node::{ConnectionContext, Flow};
+use larder_engine::flow::Flow;
+use larder_engine::node::{ConnectionContext, OnConnection};
 use larder_engine::spec::{key_runs, table};
 use larder_engine::{CommandError, CommandSpec, Handler, KeyAccess};
 use larder_protocol::{Args, Arity, KeySpec, ReplyBuffer, migrate_keys, stream_keys};
@@ -14,7 +15,7 @@ pub(super) static GETKEYS: CommandSpec = CommandSpec {
     summary: "Find the keys in a command.",
     complexity: "O(N), N arguments",
     categories: &["@connection"],
-    handler: Handler::Connection(get_keys),
+    handler: Handler::Connection(&OnConnection(get_keys)),
     ..BASE
 };
 
@@ -26,7 +27,7 @@ pub(super) static GETKEYSANDFLAGS: CommandSpec = CommandSpec {
     summary: "Find the keys in a command, and what it does to each.",
     complexity: "O(N), N arguments",
     categories: &["@connection"],
-    handler: Handler::Connection(get_keys_and_flags),
+    handler: Handler::Connection(&OnConnection(get_keys_and_flags)),
     ..BASE
 };
 
@@ -97,7 +98,7 @@ fn get_keys_and_flags(
 #[cfg(test)]
 mod tests {
     use crate::stub_node::StubNode;
-    use larder_engine::client::session::PortKind;
+    use larder_engine::client::PortKind;
 
     #[test]
     fn keys_are_where_the_table_says() {

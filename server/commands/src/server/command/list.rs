@@ -3,8 +3,9 @@
 use super::{BASE, enabled, subcommands};
 use crate::connection::arguments::is;
 use crate::tips;
-use larder_engine::exec::glob::Glob;
-use larder_engine::node::{ConnectionContext, Flow};
+use larder_engine::flow::Flow;
+use larder_engine::glob::Glob;
+use larder_engine::node::{ConnectionContext, OnConnection};
 use larder_engine::spec::categories::categories;
 use larder_engine::spec::lookup::CommandEntry;
 use larder_engine::{CommandError, CommandSpec, Handler};
@@ -19,7 +20,7 @@ pub(super) static LIST: CommandSpec = CommandSpec {
     complexity: "O(N), N commands",
     categories: &["@connection"],
     tips: Some(&[tips::UNORDERED]),
-    handler: Handler::Connection(list),
+    handler: Handler::Connection(&OnConnection(list)),
     ..BASE
 };
 
@@ -51,7 +52,7 @@ fn list(_: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBuffer) 
 #[cfg(test)]
 mod tests {
     use crate::stub_node::StubNode;
-    use larder_engine::client::session::PortKind;
+    use larder_engine::client::PortKind;
 
     #[test]
     fn names_are_filtered() {

@@ -9,8 +9,9 @@ mod keys;
 mod list;
 
 use super::SERVER;
-use crate::tips;
-use larder_engine::node::{ConnectionContext, Flow};
+use crate::{help, tips};
+use larder_engine::flow::Flow;
+use larder_engine::node::{ConnectionContext, OnConnection};
 use larder_engine::spec::InScripts;
 use larder_engine::spec::lookup::{CommandEntry, Lookup};
 use larder_engine::{CommandError, CommandSpec, Family, Handler};
@@ -48,7 +49,7 @@ static WITHOUT_SUBCOMMAND: CommandSpec = CommandSpec {
     name: "",
     arity: Arity::Exactly(1),
     categories: &["@connection"],
-    handler: Handler::Connection(details::all),
+    handler: Handler::Connection(&OnConnection(details::all)),
     ..BASE
 };
 
@@ -57,11 +58,11 @@ static COUNT: CommandSpec = CommandSpec {
     arity: Arity::Exactly(2),
     summary: "Count the commands.",
     categories: &["@connection"],
-    handler: Handler::Connection(count),
+    handler: Handler::Connection(&OnConnection(count)),
     ..BASE
 };
 
-static HELP: CommandSpec = CommandSpec { categories: &["@connection"], ..CommandSpec::help(Family::Server, "5.0.0") };
+static HELP: CommandSpec = CommandSpec { categories: &["@connection"], ..help::row(Family::Server, "5.0.0") };
 
 /// The command called `name`, in any case; a subcommand is called `container|name`.
 fn find(name: &[u8]) -> Option<(&'static str, &'static CommandSpec)> {

@@ -3,12 +3,13 @@
 mod set;
 
 use super::{SERVER, acl};
-use crate::tips;
+use crate::{help, tips};
 use futures::FutureExt;
 use larder_config::SETTINGS;
-use larder_engine::client::session::PortKind;
-use larder_engine::exec::glob::Glob;
-use larder_engine::node::{ConnectionContext, Flow};
+use larder_engine::client::PortKind;
+use larder_engine::flow::Flow;
+use larder_engine::glob::Glob;
+use larder_engine::node::{ConnectionContext, OnConnection};
 use larder_engine::{CommandError, CommandSpec, Family, Handler};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
 use std::sync::Arc;
@@ -33,7 +34,7 @@ static GET: CommandSpec = CommandSpec {
     summary: "Get settings by name or pattern.",
     complexity: "O(N), N settings",
     differs: "Redis's settings that apply here, and Larder's own.",
-    handler: Handler::Connection(get),
+    handler: Handler::Connection(&OnConnection(get)),
     ..SERVER
 };
 
@@ -48,7 +49,7 @@ static SET: CommandSpec = CommandSpec {
     differs: "Cluster-wide settings change on all nodes, and outlast restarts. `maxmemory-policy` has allkeys-auto, allkeys-gdsf and volatile-gdsf besides Redis's.",
     tips: Some(&[tips::ALL_NODES, tips::ALL_SUCCEED]),
     secrets: Some(|args, at| at > 2 && !at.is_multiple_of(2) && is_secret(&args[at - 1])),
-    handler: Handler::Connection(set::set),
+    handler: Handler::Connection(&OnConnection(set::set)),
     ..SERVER
 };
 
@@ -59,7 +60,7 @@ static RESETSTAT: CommandSpec = CommandSpec {
     since: "2.0.0",
     summary: "Set the counters of INFO to zero.",
     tips: Some(&[tips::ALL_NODES, tips::ALL_SUCCEED]),
-    handler: Handler::Connection(reset_stat),
+    handler: Handler::Connection(&OnConnection(reset_stat)),
     ..SERVER
 };
 
@@ -71,11 +72,11 @@ static REWRITE: CommandSpec = CommandSpec {
     summary: "Write changed settings to the configuration file.",
     differs: "Only the file of the node that is asked, which may also be TOML. Comments are kept.",
     tips: Some(&[tips::ALL_NODES, tips::ALL_SUCCEED]),
-    handler: Handler::Connection(rewrite),
+    handler: Handler::Connection(&OnConnection(rewrite)),
     ..SERVER
 };
 
-static HELP: CommandSpec = CommandSpec::help(Family::Server, "5.0.0");
+static HELP: CommandSpec = help::row(Family::Server, "5.0.0");
 
 /// Whether the value of this setting is a secret.
 fn is_secret(name: &[u8]) -> bool {
@@ -142,7 +143,7 @@ fn rewrite(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBu
 #[cfg(test)]
 mod tests {
     use crate::stub_node::StubNode;
-    use larder_engine::client::session::PortKind;
+    use larder_engine::client::PortKind;
 
     #[test]
     fn settings_are_read_by_pattern_and_set_together() {

@@ -6,8 +6,9 @@ use bytes::Bytes;
 use futures::FutureExt;
 use larder_config::{SetError, ValidatedSettings};
 use larder_engine::CommandError;
+use larder_engine::flow::Flow;
 use larder_engine::node::metadata_update::unchanged;
-use larder_engine::node::{ConnectionContext, Flow, NodePort};
+use larder_engine::node::{ConnectionContext, NodePort};
 use larder_protocol::{Args, ReplyBuffer};
 use std::sync::Arc;
 

@@ -10,8 +10,9 @@ use crate::connection::arguments::is;
 use crate::tips;
 use futures::FutureExt;
 use futures::future::ready;
-use larder_engine::client::session::PortKind;
-use larder_engine::node::{ConnectionContext, Flow};
+use larder_engine::client::PortKind;
+use larder_engine::flow::Flow;
+use larder_engine::node::{ConnectionContext, OnConnection};
 use larder_engine::spec::InScripts;
 use larder_engine::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Flags, ReplyBuffer};
@@ -26,7 +27,7 @@ pub static INFO: CommandSpec = CommandSpec {
     categories: &["@dangerous"],
     tips: Some(&[tips::VARIES, tips::ALL_SHARDS, tips::SPECIAL]),
     in_scripts: InScripts::AsOnConnection,
-    handler: Handler::Connection(info),
+    handler: Handler::Connection(&OnConnection(info)),
     ..SERVER
 };
 
@@ -84,7 +85,7 @@ fn info(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBu
 #[cfg(test)]
 mod tests {
     use crate::stub_node::StubNode;
-    use larder_engine::client::session::PortKind;
+    use larder_engine::client::PortKind;
 
     #[test]
     fn sections_are_chosen_and_fields_are_redis_fields() {

@@ -4,9 +4,10 @@ use crate::server::module;
 use larder_base::clock;
 use larder_config::setting;
 use larder_engine::acl::denials::Reason;
-use larder_engine::client::session::PortKind;
-use larder_engine::node::cpu_time::cpu_times;
-use larder_engine::node::{ConnectionContext, DatabaseMemory, FollowState, KeyspaceStats, NodeStats, REDIS_VERSION};
+use larder_engine::client::PortKind;
+use larder_engine::cpu_time::cpu_times;
+use larder_engine::node::{ConnectionContext, DatabaseMemory, FollowState, KeyspaceStats, NodeStats};
+use larder_engine::scripts::vm::REDIS_VERSION;
 use larder_engine::spec::table;
 use larder_keyspace::{DatabaseStats, reclaim};
 use std::fmt::{Display, Write};
@@ -289,18 +290,20 @@ fn distributed_transactions(context: &ConnectionContext<'_>, out: &mut String) {
 /// See ROLE: every node takes writes, and replicas belong to partitions, not to nodes.
 fn replication(context: &ConnectionContext<'_>, out: &mut String) {
     match context.node.followed() {
-        None => match larder_engine::sentinel::reported_master(&**context.node) {
-            None => field(out, "role", "master"),
-            Some(master) => {
-                field(out, "role", "slave");
-                field(out, "master_host", master.host);
-                field(out, "master_port", master.port);
-                field(out, "master_link_status", "up");
-                field(out, "master_sync_in_progress", 0);
-                field(out, "slave_repl_offset", 0);
-                field(out, "slave_read_only", 0);
+        None => {
+            match larder_engine::sentinel::reported_master(&context.node.clients().sentinel, context.node.settings()) {
+                None => field(out, "role", "master"),
+                Some(master) => {
+                    field(out, "role", "slave");
+                    field(out, "master_host", master.host);
+                    field(out, "master_port", master.port);
+                    field(out, "master_link_status", "up");
+                    field(out, "master_sync_in_progress", 0);
+                    field(out, "slave_repl_offset", 0);
+                    field(out, "slave_read_only", 0);
+                }
             }
-        },
+        }
         Some(followed) => {
             field(out, "role", "slave");
             field(out, "master_host", followed.host);

@@ -2,7 +2,7 @@
 
 use larder_base::clock;
 use larder_base::topology::HostPort;
-use larder_engine::client::session::PortKind;
+use larder_engine::client::PortKind;
 use larder_engine::sentinel::{DOWN_AFTER_MS, HANDOFF_MS_MAX, Instance, View};
 use larder_protocol::ReplyBuffer;
 use std::fmt::Display;

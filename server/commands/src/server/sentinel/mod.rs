@@ -4,8 +4,10 @@ mod instances;
 pub(crate) mod port;
 
 use super::SERVER;
+use crate::help;
 use larder_config::setting;
-use larder_engine::node::{ConnectionContext, Flow};
+use larder_engine::flow::Flow;
+use larder_engine::node::{ConnectionContext, OnConnection};
 use larder_engine::sentinel::View;
 use larder_engine::{CommandError, CommandSpec, Family, Handler};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
@@ -45,13 +47,13 @@ const ROW: CommandSpec = CommandSpec {
     ..SERVER
 };
 
-static HELP: CommandSpec = CommandSpec::help(Family::Server, "6.2.0");
+static HELP: CommandSpec = help::row(Family::Server, "6.2.0");
 
 static MASTER_ADDRESS: CommandSpec = CommandSpec {
     name: "get-master-addr-by-name",
     summary: "Get the host and port of the node that clients should use.",
     differs: "Null while this node is cut off, or knows no node that serves.",
-    handler: Handler::Connection(address),
+    handler: Handler::Connection(&OnConnection(address)),
     ..ROW
 };
 
@@ -59,14 +61,14 @@ static PRIMARY_ADDRESS: CommandSpec = CommandSpec {
     name: "get-primary-addr-by-name",
     since: "8.0.0",
     summary: "Valkey's name for GET-MASTER-ADDR-BY-NAME.",
-    handler: Handler::Connection(address),
+    handler: Handler::Connection(&OnConnection(address)),
     ..ROW
 };
 
 static MASTER: CommandSpec = CommandSpec {
     name: "master",
     summary: "Describe the node that clients should use.",
-    handler: Handler::Connection(master),
+    handler: Handler::Connection(&OnConnection(master)),
     ..ROW
 };
 
@@ -74,7 +76,7 @@ static PRIMARY: CommandSpec = CommandSpec {
     name: "primary",
     since: "8.0.0",
     summary: "Valkey's name for MASTER.",
-    handler: Handler::Connection(master),
+    handler: Handler::Connection(&OnConnection(master)),
     ..ROW
 };
 
@@ -84,7 +86,7 @@ static MASTERS: CommandSpec = CommandSpec {
     usage: "",
     summary: "Describe the node that clients should use, once for each of `sentinel-master-names`.",
     complexity: "O(N), N names",
-    handler: Handler::Connection(masters),
+    handler: Handler::Connection(&OnConnection(masters)),
     ..ROW
 };
 
@@ -92,7 +94,7 @@ static PRIMARIES: CommandSpec = CommandSpec {
     name: "primaries",
     since: "8.0.0",
     summary: "Valkey's name for MASTERS.",
-    handler: Handler::Connection(masters),
+    handler: Handler::Connection(&OnConnection(masters)),
     ..MASTERS
 };
 
@@ -102,7 +104,7 @@ static REPLICAS: CommandSpec = CommandSpec {
     summary: "Describe all nodes but the one that clients should use.",
     complexity: "O(N), N nodes",
     differs: "They accept writes, and their reads are never stale.",
-    handler: Handler::Connection(replicas),
+    handler: Handler::Connection(&OnConnection(replicas)),
     ..ROW
 };
 
@@ -110,7 +112,7 @@ static SLAVES: CommandSpec = CommandSpec {
     name: "slaves",
     since: "2.8.0",
     summary: "The older name for REPLICAS.",
-    handler: Handler::Connection(replicas),
+    handler: Handler::Connection(&OnConnection(replicas)),
     ..REPLICAS
 };
 
@@ -119,14 +121,14 @@ static SENTINELS: CommandSpec = CommandSpec {
     summary: "Describe the other nodes as Sentinels.",
     complexity: "O(N), N nodes",
     differs: "The Sentinel port lists their Sentinel ports; other ports list their client ports.",
-    handler: Handler::Connection(sentinels),
+    handler: Handler::Connection(&OnConnection(sentinels)),
     ..ROW
 };
 
 static CKQUORUM: CommandSpec = CommandSpec {
     name: "ckquorum",
     summary: "Check that enough nodes are reachable to name another one.",
-    handler: Handler::Connection(check_quorum),
+    handler: Handler::Connection(&OnConnection(check_quorum)),
     ..ROW
 };
 
@@ -136,7 +138,7 @@ static MYID: CommandSpec = CommandSpec {
     since: "6.2.0",
     usage: "",
     summary: "Get the id of this node.",
-    handler: Handler::Connection(my_id),
+    handler: Handler::Connection(&OnConnection(my_id)),
     ..ROW
 };
 

@@ -6,11 +6,13 @@ use larder_base::ids::DatabaseNo;
 use larder_config::setting;
 use larder_engine::CommandError;
 use larder_engine::acl::user::{DEFAULT, digest};
-use larder_engine::acl::{self, Call, User};
-use larder_engine::client::session::{Client, PortKind};
-use larder_engine::node::{ConnectionContext, NodePort, REDIS_VERSION};
-use larder_engine::pubsub::subscriptions::Topic;
+use larder_engine::acl::{Call, User};
+use larder_engine::bus::message::Topic;
+use larder_engine::client::{Client, PortKind};
+use larder_engine::node::{ConnectionContext, NodePort};
+use larder_engine::scripts::vm::REDIS_VERSION;
 use larder_engine::sentinel::{NAME_BYTES_MAX, SUBSCRIPTIONS_MAX};
+use larder_engine::services::access;
 use larder_engine::spec::lookup::Lookup;
 use larder_protocol::{Args, ReplyBuffer};
 use std::fmt::Write;
@@ -22,7 +24,7 @@ pub(crate) fn accepts(node: &dyn NodePort, user: &[u8], password: &[u8]) -> bool
         let wanted = node.settings().text(setting!("sentinel-password")).map(|text| digest(text.as_bytes()));
         return User::first(wanted.as_deref()).accepts(password);
     }
-    let Some(Some(user)) = acl::authenticate(node, user, password) else { return false };
+    let Some(Some(user)) = access::authenticate(node, user, password) else { return false };
     let args = Args::new(b"sentinelget-master-addr-by-name", &[(0, 8), (8, 31), (31, 31)]);
     let call = |entry| Call { entry, args, database: DatabaseNo::FIRST };
     Lookup::global().find(args).is_ok_and(|entry| user.check(&call(entry)).is_ok())

@@ -1,23 +1,21 @@
 //! Claims: what a command may touch, and whether any of it is locked or in another partition.
 
-use super::{ABORT, APPLY, COMMIT, Intent, READ_KEYS_AT, is_prepare, program, reads};
-use super::{FORGET, RESOLVE};
-use crate::exec::encoded_batch::BatchReader;
-use crate::exec::encoded_batch::Confinement;
+use super::{ABORT, APPLY, COMMIT, FORGET, Intent, READ_KEYS_AT, RESOLVE, is_prepare, program, reads};
+use crate::exec::encoded_batch::{BatchReader, Confinement};
+use crate::exec::evict::EVICT;
+use crate::exec::settle::{self, SETTLE};
 use crate::internal::digest::CHECK_DIGEST;
+use crate::internal::expire::REMOVE_EXPIRED;
 use crate::internal::merge::MERGE_OR_SPLIT;
 use crate::internal::migration::REPAIR_MAP;
-use crate::internal::settle;
-use crate::internal::settle::SETTLE;
-use crate::internal::{self, evict::EVICT, expire::REMOVE_EXPIRED, request_id::REQUEST_ID};
-use crate::spec::key_positions::can_find_keys;
-use crate::spec::key_positions::key_positions;
+use crate::internal::request_id::REQUEST_ID;
+use crate::spec::key_positions::{can_find_keys, key_positions};
+use crate::spec::table::FIRST_INTERNAL_ID;
 use crate::{CommandSpec, Handler};
 use larder_base::planted::{Bug, planted};
 use larder_keyspace::key_map::Ownership;
 use larder_keyspace::transactions::{LockMode, TransactionId, Transactions};
-use larder_protocol::KeySpec;
-use larder_protocol::{Args, Flags, Slot, slot_of};
+use larder_protocol::{Args, Flags, KeySpec, Slot, slot_of};
 
 /// Keys that a command may touch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,7 +28,7 @@ pub enum Claim<'a> {
 
 /// Visits the claims of a command until `visit` returns true, and returns whether it did.
 pub fn any(spec: &CommandSpec, args: Args<'_>, visit: &mut dyn FnMut(Claim<'_>) -> bool) -> bool {
-    if spec.id >= internal::FIRST_ID {
+    if spec.id >= FIRST_INTERNAL_ID {
         let (program, first_key): (&[u8], _) = match spec.id {
             _ if is_prepare(spec) => (&args[3], 4),
             id if id == COMMIT.id => (&[], READ_KEYS_AT.min(args.len())),

@@ -16,10 +16,10 @@ pub mod read_set;
 pub mod reads;
 pub mod store;
 
-use crate::exec::cost::{self, Cost, Work};
+use super::request_id::REQUEST_ID;
+use crate::exec::cost::{self, Cost, Estimator, Work};
 use crate::exec::encoded_batch::BatchReader;
 use crate::exec::events::Event;
-use crate::internal::request_id::REQUEST_ID;
 use crate::spec::key_positions::key_positions;
 use crate::{CommandError, CommandSpec, Context, Family, Handler};
 use claims::Claim;
@@ -50,7 +50,7 @@ pub static PREPARE: CommandSpec = CommandSpec {
     id: 0xFF0A,
     arity: Arity::AtLeast(4),
     summary: "Lock keys, and those of a program.",
-    work: Work::Transaction,
+    work: Work::Own(Estimator(estimate_cost)),
     event: Event::Named("hexpired"),
     handler: Handler::Write(prepare),
     ..STEP
@@ -86,7 +86,7 @@ pub static APPLY: CommandSpec = CommandSpec {
     id: 0xFF0D,
     arity: Arity::Exactly(3),
     summary: "Run the prepared commands and a program, and unlock.",
-    work: Work::Transaction,
+    work: Work::Own(Estimator(estimate_cost)),
     handler: Handler::Write(apply),
     ..STEP
 };
@@ -299,8 +299,8 @@ fn done(context: &mut Context<'_>, reply: &mut ReplyBuffer) -> Result<(), Comman
     Ok(())
 }
 
-/// Estimates the cost of a step with [`Work::Transaction`].
-pub(crate) fn estimate_cost(spec: &CommandSpec, args: Args<'_>, keyspace: &Keyspace) -> Cost {
+/// Estimates the cost of one of these steps.
+fn estimate_cost(spec: &CommandSpec, args: Args<'_>, keyspace: &Keyspace) -> Cost {
     let of = |program: &[u8]| program::estimate_cost(program, keyspace);
     if is_prepare(spec) {
         of(&args[3]).saturating_add(args.len() as Cost * cost::COMMAND)

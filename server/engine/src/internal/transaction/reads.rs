@@ -1,7 +1,8 @@
 //! The reads of distributed transactions. They change nothing, so a leader with a lease needs no log entry for them.
 
 use super::{MALFORMED, STEP, UNLOCKED, id_of, program};
-use crate::exec::cost::Work;
+use crate::exec::cost::{Estimator, Work};
+use crate::scripts::Scripts;
 use crate::spec::blocking::is_null;
 use crate::{CommandError, CommandSpec, Context, Handler};
 use larder_keyspace::transactions::Conditions;
@@ -13,7 +14,8 @@ const SMALL_BYTES_MAX: usize = 8 * 1024;
 /// So do the values of a FETCH beyond this total.
 const SMALL_TOTAL_BYTES_MAX: usize = 1024 * 1024;
 
-const READ: CommandSpec = CommandSpec { flags: Flags::READONLY, work: Work::Transaction, ..STEP };
+const READ: CommandSpec =
+    CommandSpec { flags: Flags::READONLY, work: Work::Own(Estimator(super::estimate_cost)), ..STEP };
 
 /// FETCH id-or-empty whole [key ...]. Replies with the [`Conditions`] and, for each key, the exported item, 0 if there
 /// is none, or the size of one that stays.
@@ -99,9 +101,9 @@ fn dry_run(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -
 }
 
 fn age(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
-    let node = context.scripts.and_then(|scripts| scripts.node()).ok_or(MALFORMED)?;
+    let env = context.scripts.and_then(Scripts::host).ok_or(MALFORMED)?.env;
     let keys = (1..args.len()).map(|at| &args[at]);
-    let age = context.keyspace.age(keys, context.now, (node.env().boot_ns)(), context.seed);
+    let age = context.keyspace.age(keys, context.now, (env.boot_ns)(), context.seed);
     reply.bulk([age.ns.to_le_bytes(), age.version.to_le_bytes()].as_flattened());
     Ok(())
 }

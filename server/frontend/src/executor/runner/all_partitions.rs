@@ -13,7 +13,7 @@ use larder_dispatch::batch::Failure;
 use larder_dispatch::fragments::Fragment;
 use larder_dispatch::rejection::Rejection;
 use larder_dispatch::scan_step::{parse_step, scan_count, scan_step};
-use larder_engine::client::session::PortKind;
+use larder_engine::client::PortKind;
 use larder_engine::spec::DataFn;
 use larder_engine::spec::blocking::is_null;
 use larder_engine::spec::lookup::{CommandEntry, Lookup};

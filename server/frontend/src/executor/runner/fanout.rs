@@ -11,7 +11,7 @@ use larder_dispatch::batch::{EncodedBatch, RoutedBatch};
 use larder_dispatch::fragments::{Fragment, FragmentResult, fragments};
 use larder_dispatch::local_check::{ClientCommand, check_local};
 use larder_dispatch::rejection::Rejection;
-use larder_engine::client::session::PortKind;
+use larder_engine::client::PortKind;
 use larder_engine::exec::budget;
 use larder_engine::exec::cost::{self, OFFLOAD_COST};
 use larder_engine::exec::encoded_batch::{self, CommandOptions};

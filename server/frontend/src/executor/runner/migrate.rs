@@ -20,7 +20,7 @@ use larder_commands::generic::migrated::MIGRATED;
 use larder_commands::generic::ttl::PEXPIRETIME;
 use larder_dispatch::batch::{Delivery, EncodedBatch, RoutedBatch};
 use larder_dispatch::rejection::Rejection;
-use larder_engine::client::session::PortKind;
+use larder_engine::client::PortKind;
 use larder_engine::exec::encoded_batch::{self, CommandOptions};
 use larder_engine::exec::number::parse_i64;
 use larder_engine::spec::CommandSpec;

@@ -36,7 +36,7 @@ impl Runner {
         let node = &self.dispatcher.node;
         for command in commands {
             match self.unshown.is_empty() {
-                true => node.clients().monitors.show(&**node, &command),
+                true => node.show_to_monitors(&command),
                 false => self.unshown.push(PendingMonitorLine { command, placeholder: None }),
             }
         }

@@ -6,9 +6,11 @@ use crate::executor::pending::ReplyPlaceholder;
 use larder_dispatch::arguments::Commands;
 use larder_dispatch::batch::EncodedBatch;
 use larder_dispatch::key_positions;
-use larder_engine::client::logged_commands::{Reason, request_bytes};
-use larder_engine::client::session::Clients;
+use larder_engine::bus::request::Reason;
 use larder_engine::exec::encoded_batch::BatchReader;
+use larder_engine::exec::key_costs::request_bytes;
+use larder_engine::node::Clients;
+use larder_engine::services::command_logs;
 use larder_engine::spec::key_positions::can_find_keys;
 use larder_engine::spec::lookup::{CommandEntry, Lookup};
 use larder_engine::spec::table;
@@ -136,7 +138,7 @@ impl Runner {
 
     pub fn remember_for(&self, reason: Reason, entry: &CommandEntry, args: Args<'_>, amount: u64) {
         let node = &self.dispatcher.node;
-        node.clients().command_logs.add(reason, &**node, &self.session.client, (entry, args), amount);
+        command_logs::add(reason, &**node, &self.session.client, entry, args, amount);
     }
 
     /// Records the time of a command that another task or node executed, and logs it if it was slow.

@@ -7,7 +7,7 @@ use crate::partition::memory::quota::DatabaseQuota;
 use crate::partition::{PartitionState, Role};
 use larder_base::ids::DatabaseNo;
 use larder_base::planted::{Bug, planted};
-use larder_engine::internal;
+use larder_engine::exec::evict::EVICT;
 use larder_keyspace::{EvictionGroup, EvictionOrder, EvictionPolicy, Victim};
 use smallvec::SmallVec;
 use std::sync::atomic::Ordering;
@@ -288,9 +288,8 @@ impl Maintenance {
             true
         };
         if at_once {
-            let removed =
-                state.run_maintenance(&internal::evict::EVICT, |keyspace| keyspace.remove_victims(lot, &mut take));
-            state.note_maintenance(&internal::evict::EVICT, self.env.unix_ms(), keys);
+            let removed = state.run_maintenance(&EVICT, |keyspace| keyspace.remove_victims(lot, &mut take));
+            state.note_maintenance(&EVICT, self.env.unix_ms(), keys);
             self.stats.evicted_keys.fetch_add(removed as u64, Ordering::Relaxed);
             return Evicted { keys: removed, in_flight: 0 };
         }
@@ -300,7 +299,7 @@ impl Maintenance {
             return Evicted::default();
         }
         let evicted = Evicted { keys: keys.len(), in_flight: bytes };
-        self.propose(index, &internal::evict::EVICT, keys, bytes, next);
+        self.propose(index, &EVICT, keys, bytes, next);
         evicted
     }
 }

@@ -13,8 +13,7 @@ mod tests;
 
 use super::lock_check::LockRecord;
 use super::memory::quota::DatabaseQuota;
-use crate::partition::PartitionTable;
-use crate::partition::{ANY_TERM, MemoryBudget, Quota, Role, SubBatch, SubBatchOutcome};
+use super::{ANY_TERM, MemoryBudget, PartitionTable, Quota, Role, SubBatch, SubBatchOutcome};
 use crate::persistence_hooks::solo_log::each_database;
 use bytes::BytesMut;
 use eviction::{EvictionProgress, Shortage};
@@ -23,6 +22,7 @@ use larder_base::ids::{ClientId, DatabaseNo};
 use larder_base::planted::{Bug, planted};
 use larder_engine::client::pause::Pause;
 use larder_engine::exec::encoded_batch;
+use larder_engine::exec::evict::EVICT;
 use larder_engine::internal;
 use larder_engine::spec::CommandSpec;
 use larder_keyspace::compression::CompressionMode;
@@ -349,7 +349,7 @@ impl Maintenance {
                     let mut count = |counter: &AtomicU64| {
                         counter.fetch_add(removed.next().unwrap_or(0), Ordering::Relaxed);
                     };
-                    if spec.id == internal::evict::EVICT.id {
+                    if spec.id == EVICT.id {
                         count(&this.stats.evicted_keys);
                     } else {
                         count(&this.stats.expired_keys);

@@ -26,22 +26,19 @@ mod unblock_task;
 
 pub(crate) use queue::Waiters;
 
-use crate::partition::{Partition, PartitionState, Refusal, Replies, Role, SubBatchOutcome};
-use larder_engine::internal::transaction::{claims, program, reads};
-
+use super::{Partition, PartitionState, Refusal, Replies, Role, SubBatchOutcome};
 use bytes::{Bytes, BytesMut};
 use futures::future::BoxFuture;
 use larder_base::clock;
 use larder_base::ids::{ClientId, DatabaseNo, NodeNo};
 use larder_base::limits::REPLY_BYTES_MAX;
 use larder_engine::CommandError;
-use larder_engine::exec::encoded_batch;
-use larder_engine::exec::encoded_batch::{BatchReader, CommandOptions};
+use larder_engine::exec::encoded_batch::{self, BatchReader, CommandOptions};
 use larder_engine::exec::invocation::{Caller, DataCommand, Invocation, ReplyLimit};
+use larder_engine::exec::settle::SETTLE;
 use larder_engine::internal::request_id::RequestId;
-use larder_engine::internal::settle::SETTLE;
-use larder_engine::spec::blocking;
-use larder_engine::spec::blocking::{AttemptsFn, Blocking, WaitFor};
+use larder_engine::internal::transaction::{claims, program, reads};
+use larder_engine::spec::blocking::{self, AttemptsFn, Blocking, WaitFor};
 use larder_protocol::{Args, Flags, ProtocolVersion, ReplyBuffer, scan};
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;

@@ -1,40 +1,16 @@
 //! The state of a connection, as far as commands are concerned.
 
-pub use super::registry::Clients;
-pub use super::reply_mode::ReplyMode;
-pub use super::{Activity, Client, HandoffMode, Labels, Unblock};
-
+use super::cached_stats::CachedStats;
 use crate::acl::User;
 use crate::acl::user::DEFAULT;
-use crate::node::cached_stats::CachedStats;
+use crate::client::reply_mode::ReplyMode;
+use crate::client::{Client, PortKind};
 use crate::tracking::Mode;
 use larder_base::ids::DatabaseNo;
 use larder_config::PipelineOrder;
 use larder_protocol::ProtocolVersion;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-
-/// Which of the node's ports a connection came through.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum PortKind {
-    /// Any node serves any key, by forwarding; never MOVED.
-    Client,
-    /// Replies MOVED and ASK as Redis Cluster does.
-    Cluster,
-    /// Answers only as a Redis Sentinel: see [`sentinel`](crate::sentinel).
-    Sentinel,
-}
-
-impl PortKind {
-    /// The `redis_mode` that clients of this port see.
-    pub fn redis_mode(self) -> &'static str {
-        match self {
-            Self::Client => "standalone",
-            Self::Cluster => "cluster",
-            Self::Sentinel => "sentinel",
-        }
-    }
-}
 
 /// State of a connection that only its own task uses.
 #[derive(Debug)]

@@ -1,10 +1,10 @@
 //! The pub/sub subscriptions of this node's clients, and local delivery.
 
-use super::inbox::{COPIED_BYTES_MAX, Frame};
-use crate::bus::message::BusMessage;
+use crate::bus::message::{BusMessage, Message, Topic};
 use crate::bus::peers::{BusPeers, PendingAcks};
-use crate::client::session::Client;
-use crate::exec::glob;
+use crate::client::Client;
+use crate::client::inbox::{Frame, SharedMessage, is_short};
+use crate::glob;
 use bytes::Bytes;
 use parking_lot::RwLock;
 use smallvec::SmallVec;
@@ -16,93 +16,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 const SUBSCRIPTION_BYTES: usize = 256;
 /// Fan-out from which the system calls for sending dominate the cost of a message.
 const LARGE_FANOUT: usize = 16;
-
-/// The kind of a subscription.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Topic {
-    /// SUBSCRIBE.
-    Channel,
-    /// PSUBSCRIBE.
-    Pattern,
-    /// SSUBSCRIBE, whose namespace is separate from that of SUBSCRIBE.
-    ShardChannel,
-}
-
-impl Topic {
-    /// In the order of their numbers.
-    pub const ALL: [Self; 3] = [Self::Channel, Self::Pattern, Self::ShardChannel];
-
-    /// Whether a name can match the channels of keyspace notifications.
-    pub fn may_get_key_events(self, name: &[u8]) -> bool {
-        const BEGINNINGS: [&[u8]; 2] = [b"__key", b"__subkey"];
-        match self {
-            Self::Channel => BEGINNINGS.iter().any(|beginning| name.starts_with(beginning)),
-            Self::Pattern => {
-                let literal = name.iter().take_while(|byte| !b"*?[\\".contains(byte));
-                BEGINNINGS.iter().any(|beginning| literal.clone().zip(*beginning).all(|(one, other)| one == other))
-            }
-            Self::ShardChannel => false,
-        }
-    }
-}
-
-/// A published message.
-#[derive(Debug, Clone, Copy)]
-pub struct Message<'a> {
-    /// Channel or ShardChannel.
-    pub topic: Topic,
-    pub channel: &'a [u8],
-    pub payload: &'a [u8],
-    /// The slot of its key, if it is a keyspace notification from another node. Clients of the cluster port
-    /// subscribe at every master, so they receive it only if they follow that slot on this node.
-    pub remote_slot: Option<larder_protocol::Slot>,
-    /// The buffer that contains channel and payload, if a long message may reference it instead of copying.
-    pub buffer: Option<&'a Bytes>,
-}
-
-impl Message<'_> {
-    fn len(&self) -> usize {
-        self.channel.len() + self.payload.len()
-    }
-
-    /// Whether it is copied for each subscriber, which takes less time than sharing it.
-    fn is_short(&self) -> bool {
-        self.len() <= COPIED_BYTES_MAX
-    }
-}
-
-/// A queued message that subscribers share. Its bytes are charged until the last of them has dequeued it.
-#[derive(Debug)]
-pub(super) struct SharedMessage {
-    topic: Topic,
-    channel: Bytes,
-    payload: Bytes,
-    sum: Arc<AtomicUsize>,
-}
-
-impl SharedMessage {
-    pub(super) fn new(message: Message<'_>, sum: &Arc<AtomicUsize>) -> Arc<Self> {
-        sum.fetch_add(message.len(), Ordering::Relaxed);
-        let keep = |part| message.buffer.map_or_else(|| Bytes::copy_from_slice(part), |buffer| buffer.slice_ref(part));
-        let (channel, payload) = (keep(message.channel), keep(message.payload));
-        Arc::new(Self { topic: message.topic, channel, payload, sum: Arc::clone(sum) })
-    }
-
-    pub(super) fn bytes(&self) -> usize {
-        self.channel.len() + self.payload.len()
-    }
-
-    pub(super) fn message(&self) -> Message<'_> {
-        let Self { topic, channel, payload, .. } = self;
-        Message { topic: *topic, channel, payload, remote_slot: None, buffer: None }
-    }
-}
-
-impl Drop for SharedMessage {
-    fn drop(&mut self) {
-        self.sum.fetch_sub(self.bytes(), Ordering::Relaxed);
-    }
-}
 
 /// Subscribers of one name, by the number of their connection.
 type Subscribers = BTreeMap<u64, Arc<Client>>;
@@ -245,7 +158,7 @@ impl Subscriptions {
             let remote = message.remote_slot.filter(|_| client.uses_cluster_port());
             !client.is_killed() && remote.is_none_or(|slot| client.open_inbox().follows(slot))
         };
-        let shared = (!message.is_short()).then(|| SharedMessage::new(message, &self.bytes));
+        let shared = (!is_short(message)).then(|| SharedMessage::new(message, &self.bytes));
         for (pattern, subscribers) in direct.map(|subscribers| (None, subscribers)).into_iter().chain(matching) {
             delivered.receivers += subscribers.len() as u64;
             let frame = match shared {

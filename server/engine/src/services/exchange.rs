@@ -1,11 +1,17 @@
 //! Asking all nodes: executes a [`PeerRequest`] here and on the peers, and builds a client's reply from the results.
 
-use super::request::PeerRequest;
-use crate::client::session::PortKind;
-use crate::node::{ConnectionContext, Flow, NodePort};
+use crate::bus::request::PeerRequest;
+use crate::client::PortKind;
+use crate::flow::Flow;
+use crate::node::{ConnectionContext, NodePort};
 use bytes::{Buf, Bytes};
 use futures::future::{BoxFuture, ready};
 use larder_protocol::ReplyBuffer;
+
+/// Executes a request from the cluster bus. The crate of the command handlers registers it.
+pub struct PeerHandler(pub fn(&dyn NodePort, PeerRequest) -> Bytes);
+
+inventory::collect!(PeerHandler);
 
 /// The numbers in a reply.
 pub fn numbers(mut reply: Bytes) -> impl Iterator<Item = u64> {
@@ -14,7 +20,7 @@ pub fn numbers(mut reply: Bytes) -> impl Iterator<Item = u64> {
 
 /// Executes a request on this node and returns the reply.
 pub fn answer(node: &dyn NodePort, request: PeerRequest) -> Bytes {
-    (crate::spec::table::registered().answer_peer)(node, request)
+    inventory::iter::<PeerHandler>.into_iter().next().expect("the program links larder-commands").0(node, request)
 }
 
 /// Sends a request to this node and, on the client port, to all peers. Returns the replies, this node's first.

@@ -1,9 +1,10 @@
 //! A connection as CLIENT LIST and ACL LOG describe it.
 
-use super::client_memory::ClientMemoryKind;
-use super::session::{Client, Clients};
 use crate::acl::user::DEFAULT;
-use crate::pubsub::inbox::Inbox;
+use crate::client::Client;
+use crate::client::client_memory::ClientMemoryKind;
+use crate::client::inbox::Inbox;
+use crate::node::Clients;
 use crate::tracking::Mode;
 use larder_base::clock;
 use std::sync::atomic::Ordering::Relaxed;

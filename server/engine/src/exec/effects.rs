@@ -1,10 +1,8 @@
 //! Effects replication: records the writes of a log entry as commands that other replicas and WAL replay can apply.
 
-use crate::CommandSpec;
-use crate::exec::encoded_batch;
-use crate::exec::encoded_batch::CommandOptions;
-use crate::internal::settle::SETTLE;
-use crate::pubsub::transactional::is_message;
+use super::encoded_batch::{self, CommandOptions};
+use super::settle::SETTLE;
+use crate::{CommandSpec, Family};
 use bytes::{Bytes, BytesMut};
 use larder_base::random;
 use larder_protocol::Args;
@@ -138,4 +136,10 @@ impl Effects {
             self.batch = BytesMut::new();
         }
     }
+}
+
+/// Whether a command of a sub-batch is one of these.
+#[inline]
+pub fn is_message(spec: &CommandSpec) -> bool {
+    spec.family == Family::PubSub
 }

@@ -1,7 +1,7 @@
 //! A node's loaded functions. The metadata group stores the libraries, and every node reloads them when they change.
 
+use super::Scripts;
 use super::repeats::Repeats;
-use super::scripts::Scripts;
 use super::vm::with_vm;
 use crate::CommandError;
 use larder_base::libraries::Libraries;
@@ -65,7 +65,7 @@ impl Host for Loader {
     }
 
     fn log(&mut self, level: LogLevel, text: &[u8]) {
-        super::runner::log(level, text);
+        super::vm::log(level, text);
     }
 
     fn interrupted(&mut self) -> Option<&'static str> {

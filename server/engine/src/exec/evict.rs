@@ -1,6 +1,6 @@
 //! EVICT: removes items to free memory.
 
-use crate::exec::events::Event;
+use super::events::Event;
 use crate::{CommandError, CommandSpec, Context, Family, Handler};
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 

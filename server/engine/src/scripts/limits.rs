@@ -37,7 +37,7 @@ pub struct RunningScripts {
     /// The length of `runs`.
     count: AtomicUsize,
     begun: Notify,
-    /// Whether another node may have a script that is [busy](crate::client::busy).
+    /// Whether another node may have a script that is [busy](crate::scripting::busy).
     pub elsewhere: AtomicBool,
 }
 

@@ -1,7 +1,7 @@
 //! What a partition records about the commands that it executes: keyspace notifications and per-key costs.
 
-use super::event_stream::EventStream;
-use super::key_costs::HotKeys;
+use crate::exec::event_stream::EventStream;
+use crate::exec::key_costs::HotKeys;
 use crate::node::NodePort;
 use std::sync::Arc;
 

@@ -13,7 +13,7 @@
 //! The same events drive the invalidations of client-side caching ([`crate::tracking`]).
 
 use super::delivery;
-use super::subscriptions::{Message, Topic};
+use crate::bus::message::{Message, Topic};
 use crate::exec::events::{CLEARED, KeyEvent};
 use crate::node::NodePort;
 use bytes::{Buf, BufMut};

@@ -1,23 +1,25 @@
 //! The script cache of a node.
 
-use super::functions::Functions;
-use super::limits::RunningScripts;
-use super::propagation::Outbox;
-use crate::exec::budget;
-use crate::exec::cost::{Cost, OFFLOAD_COST};
-use crate::node::NodePort;
-use crate::node::cached_stats::CachedStats;
-use crate::spec::lookup::CommandEntry;
+pub mod functions;
+pub mod limits;
+pub mod repeats;
+pub mod vm;
+
+use crate::bus::request::Outbox;
+use functions::Functions;
+use larder_base::env::Env;
 use larder_base::limits::REPLY_BYTES_MAX;
 use larder_lua::shebang::{self, ScriptFlags};
 use larder_telemetry::{CommandCounters, Stats};
+use limits::RunningScripts;
 use parking_lot::RwLock;
+use std::any::Any;
 use std::cell::Cell;
 use std::collections::HashMap;
 use std::fmt;
 use std::hash::{BuildHasherDefault, Hasher};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 /// Memory limit of an interpreter without `maxmemory`. With it, the limit is a quarter of `maxmemory`, within these
@@ -69,10 +71,10 @@ impl Script {
         self.quick_runs_missing.load(Ordering::Relaxed) > 0
     }
 
-    /// Records the cost of a run. After a slow run, the script is offloaded.
-    pub fn cost(&self, spent: Cost) {
+    /// Records a run. After a slow one, the script is offloaded.
+    pub fn note_run(&self, was_slow: bool) {
         let missing = self.quick_runs_missing.load(Ordering::Relaxed);
-        if spent > OFFLOAD_COST {
+        if was_slow {
             self.quick_runs_missing.store(QUICK_RUNS, Ordering::Relaxed);
         } else if missing > 0 {
             self.quick_runs_missing.store(missing - 1, Ordering::Relaxed);
@@ -179,12 +181,17 @@ pub struct Scripts {
     request_bytes_max: AtomicUsize,
     pub running: RunningScripts,
     pub outbox: Outbox,
+    host: OnceLock<ScriptHost>,
+}
+
+/// What scripts have of their node.
+pub struct ScriptHost {
+    /// For [`node_of`](crate::node::node_of). Its type cannot be named here, since the node holds the scripts.
+    pub(crate) node: Box<dyn Any + Send + Sync>,
+    pub(crate) env: Env,
+    pub(crate) stats: Arc<Stats>,
     /// Whether any client is in MONITOR.
-    monitored: OnceLock<Arc<AtomicBool>>,
-    /// Cached node stats for the commands that scripts call.
-    pub cached_stats: RwLock<CachedStats>,
-    node: OnceLock<Weak<dyn NodePort>>,
-    stats: OnceLock<Arc<Stats>>,
+    pub(crate) monitored: Arc<AtomicBool>,
 }
 
 impl Default for Scripts {
@@ -201,10 +208,7 @@ impl Default for Scripts {
             request_bytes_max: AtomicUsize::new(REPLY_BYTES_MAX),
             running: RunningScripts::default(),
             outbox: Outbox::default(),
-            monitored: OnceLock::default(),
-            cached_stats: RwLock::default(),
-            node: OnceLock::default(),
-            stats: OnceLock::default(),
+            host: OnceLock::default(),
         }
     }
 }
@@ -216,22 +220,24 @@ impl fmt::Debug for Scripts {
 }
 
 impl Scripts {
-    /// Sets the node through which scripts publish messages, and the stats that count their calls.
-    pub fn connect(&self, node: &Arc<dyn NodePort>, stats: &Arc<Stats>) {
-        let _ = self.node.set(Arc::downgrade(node));
-        self.limit_requests();
-        let _ = self.stats.set(Arc::clone(stats));
-        let _ = self.monitored.set(node.clients().monitors.flag());
+    pub(crate) fn connect(&self, host: ScriptHost) {
+        let _ = self.host.set(host);
+    }
+
+    /// `None` until the node serves.
+    #[inline]
+    pub(crate) fn host(&self) -> Option<&ScriptHost> {
+        self.host.get()
     }
 
     /// Whether the calls of scripts must be reported to MONITOR.
     pub(super) fn is_monitored(&self) -> bool {
-        self.monitored.get().is_some_and(|any| any.load(Ordering::Relaxed))
+        self.host().is_some_and(|host| host.monitored.load(Ordering::Relaxed))
     }
 
-    /// Starts measuring a command that a script calls.
-    pub(super) fn count_call(&self, entry: &CommandEntry) -> CallTimer<'_> {
-        let counters = self.stats.get().map(|stats| stats.command(entry.index));
+    /// Starts measuring a call of the command with this index in the table.
+    pub(super) fn count_call(&self, index: usize) -> CallTimer<'_> {
+        let counters = self.host().map(|host| host.stats.command(index));
         let calls = counters.map_or(0, |counters| counters.calls.fetch_add(1, Ordering::Relaxed));
         // Reading the clock costs as much as a fast command, so frequent calls are sampled.
         let stands_for = if calls < CALLS_MEASURED { 1 } else { CALLS_PER_MEASUREMENT };
@@ -243,23 +249,15 @@ impl Scripts {
         let heap =
             if bytes_max == 0 { HEAP_BYTES_MAX } else { (bytes_max / 4).clamp(HEAP_BYTES_LEAST, HEAP_BYTES_MAX) };
         self.heap_bytes_max.store(heap, Ordering::Relaxed);
-        self.limit_requests();
     }
 
-    fn limit_requests(&self) {
-        if let Some(node) = self.node() {
-            self.request_bytes_max.store(budget::request_bytes_max(node.settings().live()), Ordering::Relaxed);
-        }
+    pub fn limit_requests(&self, bytes_max: usize) {
+        self.request_bytes_max.store(bytes_max, Ordering::Relaxed);
     }
 
-    /// See [`budget::request_bytes_max`].
+    /// See [`request_bytes_max`](crate::exec::budget::request_bytes_max).
     pub fn request_bytes_max(&self) -> usize {
         self.request_bytes_max.load(Ordering::Relaxed)
-    }
-
-    /// This node, once it serves.
-    pub fn node(&self) -> Option<Arc<dyn NodePort>> {
-        self.node.get()?.upgrade()
     }
 
     /// The script with this digest, in digits of either case.
@@ -394,12 +392,12 @@ mod tests {
         let scripts = Scripts::default();
         let script = eval(&scripts, "return 0");
         assert!(script.is_slow(), "nobody knows yet");
-        script.cost(1);
+        script.note_run(false);
         assert!(!script.is_slow());
-        script.cost(OFFLOAD_COST + 1);
-        (1..QUICK_RUNS).for_each(|_| script.cost(1));
+        script.note_run(true);
+        (1..QUICK_RUNS).for_each(|_| script.note_run(false));
         assert!(script.is_slow());
-        script.cost(1);
+        script.note_run(false);
         assert!(!script.is_slow());
     }
 }

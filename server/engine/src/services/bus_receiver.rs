@@ -1,14 +1,12 @@
 //! The bus receiver: processes incoming bus messages, and resets a peer's state when its link is established or lost.
 
-use super::message::BusMessage;
-use super::peers::BusPeer;
-use super::remote_subscriptions::RemoteSubscriptions;
-use super::send_queue::Backpressure;
-use crate::client::session::Clients;
-use crate::node::NodePort;
-use crate::pubsub::delivery::deliver;
-use crate::pubsub::key_events;
-use crate::pubsub::subscriptions::Message;
+use super::delivery::deliver;
+use super::key_events;
+use crate::bus::message::{BusMessage, Message};
+use crate::bus::peers::BusPeer;
+use crate::bus::remote_subscriptions::RemoteSubscriptions;
+use crate::bus::send_queue::Backpressure;
+use crate::node::{Clients, NodePort};
 use bytes::Bytes;
 use larder_base::ids::NodeNo;
 use larder_base::planted::{Bug, planted};
@@ -77,7 +75,9 @@ pub async fn receive(node: &dyn NodePort, (from, peer): (NodeNo, &BusPeer), batc
             }
             BusMessage::TableEnds => change(&|remote_subscriptions| remote_subscriptions.is_complete = true),
             BusMessage::SendTable => send_table(clients, peer),
-            BusMessage::Command(line) => clients.monitors.show_here(node, &Bytes::copy_from_slice(line), true),
+            BusMessage::Command(line) => {
+                clients.monitors.show_here(node.settings(), &Bytes::copy_from_slice(line), true)
+            }
             BusMessage::Invalidate { client, key } => {
                 if !clients.tracking.pass_on(clients, client, key) {
                     clients.other_nodes.notify(from, BusMessage::Gone { client });

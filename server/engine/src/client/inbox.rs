@@ -1,11 +1,10 @@
 //! A subscriber's subscriptions and its queue of outgoing messages.
 
-use super::subscriptions::{Message, SharedMessage, Topic};
+use crate::bus::message::{Message, Topic};
 use bytes::{BufMut, Bytes, BytesMut};
 use larder_base::ids::PartitionId;
 use larder_base::topology::Topology;
-use larder_protocol::Slot;
-use larder_protocol::{ProtocolVersion, ReplyBuffer};
+use larder_protocol::{ProtocolVersion, ReplyBuffer, Slot};
 use parking_lot::Mutex;
 use std::cell::Cell;
 use std::collections::{BTreeSet, VecDeque};
@@ -18,7 +17,7 @@ use tokio::sync::Notify;
 const DELIVERY_BYTES: u64 = 64;
 /// Messages whose channel and payload are longer than this together are shared by their subscribers, shorter ones are
 /// copied.
-pub(super) const COPIED_BYTES_MAX: usize = 512;
+pub(crate) const COPIED_BYTES_MAX: usize = 512;
 /// Capacity of a run, a buffer of consecutive short messages.
 const RUN_BYTES: usize = 16 * 1024;
 const RUN_BYTES_MIN: usize = 256;
@@ -58,7 +57,7 @@ thread_local! {
 
 /// A short message encoded in RESP2. RESP3 differs only in the first byte.
 #[derive(Default)]
-pub(super) struct Frame(ReplyBuffer);
+pub(crate) struct Frame(ReplyBuffer);
 
 impl Frame {
     pub fn new(message: Message<'_>, pattern: Option<&[u8]>) -> Self {
@@ -177,7 +176,7 @@ impl Inbox {
     }
 
     /// Removes a subscription; false if there was none.
-    pub(super) fn remove(&self, topic: Topic, name: &[u8]) -> bool {
+    pub(crate) fn remove(&self, topic: Topic, name: &[u8]) -> bool {
         let was_there = self.names.lock()[topic as usize].remove(name);
         self.count.fetch_sub(usize::from(was_there), Ordering::Relaxed);
         if !self.is_subscribed() {
@@ -187,7 +186,7 @@ impl Inbox {
     }
 
     /// Whether it has this subscription.
-    pub(super) fn has(&self, topic: Topic, name: &[u8]) -> bool {
+    pub(crate) fn has(&self, topic: Topic, name: &[u8]) -> bool {
         self.names.lock()[topic as usize].contains(name)
     }
 
@@ -201,7 +200,7 @@ impl Inbox {
     }
 
     /// See [`Inbox::follow_led_partitions`].
-    pub(super) fn follows(&self, slot: Slot) -> bool {
+    pub(crate) fn follows(&self, slot: Slot) -> bool {
         self.followed.lock().iter().any(|(first, end)| (*first..*end).contains(&slot))
     }
 
@@ -216,7 +215,7 @@ impl Inbox {
     }
 
     /// Drops the queued pub/sub messages.
-    pub(super) fn discard_messages(&self) {
+    pub(crate) fn discard_messages(&self) {
         self.waiting.lock().deliveries.retain(|delivery| {
             let stays = matches!(delivery, Delivery::Line(_));
             if !stays {
@@ -242,24 +241,24 @@ impl Inbox {
     }
 
     /// Charges copied messages to `sum` until they are dequeued.
-    pub(super) fn charge_copies_to(&self, sum: &Arc<AtomicUsize>) {
+    pub(crate) fn charge_copies_to(&self, sum: &Arc<AtomicUsize>) {
         self.copied.get_or_init(|| Arc::clone(sum));
     }
 
     /// Enqueues a copy of a short message's [`Frame`], which the caller has already charged. Returns the queue size in
     /// bytes.
-    pub(super) fn copy(&self, frame: &[u8]) -> u64 {
+    pub(crate) fn copy(&self, frame: &[u8]) -> u64 {
         self.add_to(frame.len() as u64, |waiting| waiting.copy(frame))
     }
 
     /// Enqueues a shared message and returns the queue size in bytes. The message counts in full for each subscriber,
     /// although it is stored once.
-    pub(super) fn share(&self, waiting: &Arc<SharedMessage>, pattern: Option<&Bytes>) -> u64 {
+    pub(crate) fn share(&self, waiting: &Arc<SharedMessage>, pattern: Option<&Bytes>) -> u64 {
         self.deliver(Delivery::Shared(Arc::clone(waiting), pattern.cloned()))
     }
 
     /// Records that the next message has a large fan-out on this node.
-    pub(super) fn note_large_fanout(&self) {
+    pub(crate) fn note_large_fanout(&self) {
         self.is_among_many.store(true, Ordering::Relaxed);
     }
 
@@ -344,6 +343,44 @@ impl Drop for Inbox {
             self.forget(&delivery);
         }
     }
+}
+
+/// A queued message that subscribers share. Its bytes are charged until the last of them has dequeued it.
+#[derive(Debug)]
+pub(crate) struct SharedMessage {
+    topic: Topic,
+    channel: Bytes,
+    payload: Bytes,
+    sum: Arc<AtomicUsize>,
+}
+
+impl SharedMessage {
+    pub(crate) fn new(message: Message<'_>, sum: &Arc<AtomicUsize>) -> Arc<Self> {
+        sum.fetch_add(message.bytes(), Ordering::Relaxed);
+        let keep = |part| message.buffer.map_or_else(|| Bytes::copy_from_slice(part), |buffer| buffer.slice_ref(part));
+        let (channel, payload) = (keep(message.channel), keep(message.payload));
+        Arc::new(Self { topic: message.topic, channel, payload, sum: Arc::clone(sum) })
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.channel.len() + self.payload.len()
+    }
+
+    pub(super) fn message(&self) -> Message<'_> {
+        let Self { topic, channel, payload, .. } = self;
+        Message { topic: *topic, channel, payload, remote_slot: None, buffer: None }
+    }
+}
+
+impl Drop for SharedMessage {
+    fn drop(&mut self) {
+        self.sum.fetch_sub(self.bytes(), Ordering::Relaxed);
+    }
+}
+
+/// Whether a message is copied for each subscriber, which takes less time than sharing it.
+pub(crate) fn is_short(message: Message<'_>) -> bool {
+    message.bytes() <= COPIED_BYTES_MAX
 }
 
 #[cfg(test)]

@@ -8,13 +8,13 @@
 use crate::bus::peers::BusPeer;
 use crate::bus::request::PeerRequest;
 use crate::node::NodePort;
+use crate::tracking::boot_ms;
 use bytes::{BufMut, Bytes, BytesMut};
-use larder_base::env::Env;
 use larder_base::ids::NodeNo;
 use larder_base::planted::{Bug, planted};
 use larder_base::topology::NodeState;
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -27,25 +27,6 @@ const LEASE: Duration = Duration::from_millis(500);
 pub const STALE_MAX: Duration = LEASE.saturating_mul(2).saturating_add(PERIOD);
 /// How long a node keeps reporting changes after the last poll.
 const REPORT_DURATION: Duration = Duration::from_secs(60);
-
-/// Whether other nodes have tracking clients.
-#[derive(Debug, Default)]
-pub struct RemoteTracking {
-    /// Boot time in milliseconds until which changes are reported.
-    until_ms: AtomicU64,
-}
-
-impl RemoteTracking {
-    /// Whether every changed key must be reported to the other nodes.
-    pub fn holds(&self, env: Env) -> bool {
-        let until_ms = self.until_ms.load(Ordering::Relaxed);
-        until_ms > 0 && until_ms > boot_ms(env)
-    }
-}
-
-fn boot_ms(env: Env) -> u64 {
-    (env.boot_ns)() / 1_000_000
-}
 
 /// Answers a poll of `peer` with this node's token, which begins with its node number, and starts reporting changes.
 pub fn answer(node: &dyn NodePort, peer: &BusPeer) -> Bytes {

@@ -8,14 +8,15 @@
 //! the partition's lock once the log entry is committed. So they leave in log order, at most once, and never for a
 //! transaction that is lost.
 
-use super::delivery::counts_all_nodes;
-use super::subscriptions::Topic;
-use super::{delivery, key_events};
+use super::delivery::{self, counts_all_nodes};
+use super::key_events;
+use crate::bus::message::Topic;
 use crate::bus::send_queue::Backpressure;
-use crate::client::session::PortKind;
+use crate::client::PortKind;
+use crate::exec::effects::is_message;
 use crate::exec::encoded_batch::BatchReader;
-use crate::exec::events::KeyEvent;
-use crate::node::NodePort;
+use crate::exec::events::{KeyEvent, PendingMessage};
+use crate::node::{NodePort, node_of};
 use crate::spec::InScripts;
 use crate::{CommandError, CommandSpec, Context, Family, Handler};
 use larder_base::feature_level::FeatureLevel;
@@ -52,24 +53,6 @@ pub static SHARD_MESSAGE: CommandSpec = CommandSpec {
     ..MESSAGE
 };
 
-/// A message whose transaction or script has not committed yet.
-#[derive(Debug)]
-pub struct PendingMessage {
-    topic: Topic,
-    channel: Box<[u8]>,
-    payload: Box<[u8]>,
-    /// Number of the partition's pending keyspace notifications that come before it.
-    pub events_before: usize,
-}
-
-impl PendingMessage {
-    /// Appends the command that publishes it to an encoded batch.
-    pub fn encode(&self, out: &mut bytes::BytesMut) {
-        let spec = if self.topic == Topic::ShardChannel { &SHARD_MESSAGE } else { &MESSAGE };
-        crate::exec::encoded_batch::encode_words(out, spec, Default::default(), [&*self.channel, &*self.payload]);
-    }
-}
-
 /// The internal command that takes the place of a command in a sub-batch, if that one publishes.
 pub fn command_for(spec: &CommandSpec, port: PortKind) -> Option<&'static CommandSpec> {
     let InScripts::Publish(topic) = spec.in_scripts else { return None };
@@ -78,12 +61,6 @@ pub fn command_for(spec: &CommandSpec, port: PortKind) -> Option<&'static Comman
         _ if counts_all_nodes(topic, port) => &MESSAGE,
         _ => &NODE_MESSAGE,
     })
-}
-
-/// Whether a command of a sub-batch is one of these.
-#[inline]
-pub fn is_message(spec: &CommandSpec) -> bool {
-    spec.family == Family::PubSub
 }
 
 /// Whether an encoded batch has one.
@@ -107,7 +84,7 @@ fn message(
 /// Records a message for the commit. Returns the numbers of its receivers at this node and at the others; `None` if
 /// there can be none.
 pub fn record(context: &mut Context<'_>, (topic, channel, payload): (Topic, &[u8], &[u8])) -> Option<[u64; 2]> {
-    let node = context.scripts?.node()?;
+    let node = node_of(context.scripts?)?;
     let here = node.clients().subscriptions.receivers(topic, channel);
     let elsewhere = node.clients().other_nodes.receivers(topic, channel).or((here > 0).then_some(0))?;
     let events_before = context.events.as_ref().map_or(0, |events| events.len());
@@ -127,4 +104,10 @@ pub fn send(node: &dyn NodePort, events: &[KeyEvent], messages: &[PendingMessage
         drop(delivery::send(node, (*topic, channel, payload), Backpressure::Commit));
     }
     key_events::notify(node, &events[sent..]);
+}
+
+/// Appends the command that publishes a message to an encoded batch.
+pub fn encode(message: &PendingMessage, out: &mut bytes::BytesMut) {
+    let spec = if message.topic == Topic::ShardChannel { &SHARD_MESSAGE } else { &MESSAGE };
+    crate::exec::encoded_batch::encode_words(out, spec, Default::default(), [&*message.channel, &*message.payload]);
 }

@@ -5,13 +5,12 @@
 //! SUBSCRIBE itself runs in its place and makes the subscription permanent. The messages wait in the inbox until EXEC
 //! is answered.
 
-use super::subscriptions::Topic;
-use crate::CommandSpec;
+use crate::bus::message::Topic;
 use crate::bus::peers::PendingAcks;
-use crate::client::session::Client;
-use crate::exec::glob;
+use crate::client::Client;
 use crate::node::NodePort;
 use crate::spec::InScripts;
+use crate::{CommandSpec, glob};
 use bytes::Bytes;
 use larder_protocol::Args;
 use std::collections::BTreeSet;

@@ -1,9 +1,8 @@
 //! The Lua interpreter of the current thread.
 
-use super::scripts::Scripts;
+use super::Scripts;
 use crate::CommandError;
-use crate::node::REDIS_VERSION;
-use larder_lua::Vm;
+use larder_lua::{LogLevel, Vm};
 use std::cell::Cell;
 use std::sync::atomic::Ordering;
 
@@ -36,4 +35,17 @@ pub fn with_vm<R>(scripts: &Scripts, work: impl FnOnce(&mut Vm) -> R) -> Result<
 fn version() -> (u8, u8, u8) {
     let mut numbers = REDIS_VERSION.split('.').map(|number| number.parse().unwrap_or(0));
     (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0), numbers.next().unwrap_or(0))
+}
+
+/// The Redis version that clients see: the newest whose core commands Larder has.
+pub const REDIS_VERSION: &str = "8.8.0";
+
+/// Writes the output of `redis.log` to the node's log.
+pub fn log(level: LogLevel, text: &[u8]) {
+    let text = String::from_utf8_lossy(text);
+    match level {
+        LogLevel::Debug | LogLevel::Verbose => larder_base::debug!("script: {text}"),
+        LogLevel::Notice => tracing::info!("script: {text}"),
+        LogLevel::Warning => tracing::warn!("script: {text}"),
+    }
 }

@@ -3,7 +3,7 @@
 //! A node whose client is to wait at another node has them resolved before the wait begins, so that they mean the same
 //! to every leader that handles the wait.
 
-use crate::exec::number;
+use super::number;
 use crate::spec::{blocking, table};
 use crate::{CommandError, CommandSpec, Context, Family, Handler};
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
@@ -26,7 +26,7 @@ pub static SETTLE: CommandSpec = CommandSpec {
 const NONE: CommandError = CommandError::text("ERR no command whose arguments are settled");
 
 /// The blocking command that a SETTLE is about.
-pub(super) fn command(args: Args<'_>) -> Option<&'static CommandSpec> {
+pub(crate) fn command(args: Args<'_>) -> Option<&'static CommandSpec> {
     table::by_id(number::integer(&args[1]).ok()?.try_into().ok()?).filter(|spec| blocking::of(spec).is_some())
 }
 

@@ -1,9 +1,17 @@
 //! Delivery of a published message to the subscribers of this node and of the others.
+//!
+//! ```text
+//! PUBLISH --> local Subscriptions --> each subscriber's Inbox --> its connection, when the socket is writable
+//!         --> the send queue of each peer with subscribers --> the peer's bus receiver --> its local Subscriptions
+//! PUBLISH in a transaction or script --> `transactional`: held by the partition until the commit --> as above
+//! ```
+//! A message reaches the subscribers of every node, whichever node each is connected to. A node holds it once, however
+//! many subscribers it has. Nothing is kept for clients that are not connected.
 
-use super::subscriptions::{Message, Topic};
+use crate::bus::message::{Message, Topic};
 use crate::bus::peers::PendingAcks;
 use crate::bus::send_queue::Backpressure;
-use crate::client::session::PortKind;
+use crate::client::PortKind;
 use crate::node::NodePort;
 use larder_telemetry::WarningLimiter;
 use std::sync::atomic::Ordering;
