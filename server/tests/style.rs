@@ -9,6 +9,8 @@ const FILE_LINES_MAX: usize = 650;
 const COMMENT_COLUMNS_MAX: usize = 120;
 const PAGE_WORDS_MAX: usize = 1200;
 const IMPL_FILES_MAX: usize = 8;
+/// The functions that still take a tuple: what another function returned, or the arguments of a callback from Lua.
+const TUPLE_FUNCTIONS_MAX: usize = 32;
 
 /// The crates in `server/` whose modules import each other without cycles.
 const LAYERED_CRATES: &[&str] = &["cluster", "dispatch", "engine", "frontend", "tools"];
@@ -332,6 +334,32 @@ fn the_methods_of_a_type_are_in_few_files() {
     assert_none(&format!("split types with methods in more than {IMPL_FILES_MAX} files"), &violations);
     let code = "impl<T: A<u8>> B<T> {}\nimpl C for D {}\nimpl E<'_> {}";
     assert_eq!(Vec::from_iter(inherent_impls(code)), ["B", "E"]);
+}
+
+/// Whether a parameter of the function that `code` begins with is a tuple.
+fn takes_tuple(code: &str) -> bool {
+    let (mut depth, mut is_tuple) = (0, false);
+    for (at, byte) in code.bytes().enumerate().skip_while(|(_, byte)| *byte != b'(') {
+        depth += i32::from(byte == b'(') - i32::from(byte == b')');
+        is_tuple |= depth == 2 && code[..=at].ends_with(": (");
+        if depth == 0 {
+            break;
+        }
+    }
+    is_tuple
+}
+
+#[test]
+fn no_further_function_takes_a_tuple() {
+    let mut found = Vec::new();
+    for File { path, text } in files("rs").into_iter().filter(|file| !file.path.contains("tests")) {
+        let code = Source::new(&text).code;
+        let code = code.split("#[cfg(test)]\nmod tests {").next().unwrap();
+        let tuples = functions(code).into_iter().filter(|(start, ..)| takes_tuple(&code[*start..]));
+        found.extend(tuples.map(|(_, name, _)| format!("{path}: {name}")));
+    }
+    assert!(found.len() <= TUPLE_FUNCTIONS_MAX, "give one of these a struct with named fields: {found:#?}");
+    assert!(takes_tuple("fn f(a: u8, (b, c): (u8, u8)) {}") && !takes_tuple("fn f(a: Option<(u8, u8)>) -> (u8, u8) {}"));
 }
 
 #[test]

@@ -73,14 +73,14 @@ impl Trace {
                 columns = Some(match named_columns(&fields) {
                     Some(columns) => columns,
                     None => {
-                        let guess = if fields.len() > 2 { (1, 2) } else { (0, 1) };
-                        accesses.push(access(&mut numbers, &fields, guess).ok_or_else(wrong)?);
+                        let guess @ (key, size) = if fields.len() > 2 { (1, 2) } else { (0, 1) };
+                        accesses.push(access(&mut numbers, &fields, key, size).ok_or_else(wrong)?);
                         guess
                     }
                 });
                 continue;
             };
-            accesses.push(access(&mut numbers, &fields, (key, size)).ok_or_else(wrong)?);
+            accesses.push(access(&mut numbers, &fields, key, size).ok_or_else(wrong)?);
             if accesses.len() == requests {
                 break;
             }
@@ -131,7 +131,7 @@ fn named_columns(fields: &[&str]) -> Option<(usize, usize)> {
     Some((find(&["obj_id", "id", "key", "object_id"])?, find(&["obj_size", "size", "object_size", "value_size"])?))
 }
 
-fn access(numbers: &mut HashMap<String, u32>, fields: &[&str], (key, size): (usize, usize)) -> Option<Access> {
+fn access(numbers: &mut HashMap<String, u32>, fields: &[&str], key: usize, size: usize) -> Option<Access> {
     let bytes: u64 = fields.get(size)?.parse().ok()?;
     let next = numbers.len() as u32;
     let key = *numbers.entry((*fields.get(key)?).to_string()).or_insert(next);

@@ -77,7 +77,7 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Clients {
     /// Starts `count` clients, which together send `rate` commands per second on keys `key:0` to `key:N`.
-    pub fn start(nodes: Vec<SocketAddr>, count: u32, rate: u32, (keys, value): (u64, Vec<u8>)) -> io::Result<Self> {
+    pub fn start(nodes: Vec<SocketAddr>, count: u32, rate: u32, keys: u64, value: Vec<u8>) -> io::Result<Self> {
         let interval = Duration::from_secs(1) * count / rate.max(1);
         let (nodes, seen) = (Mutex::new(nodes), Mutex::new(ClientStats::new()?));
         let shared = Arc::new(Shared {

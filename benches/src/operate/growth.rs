@@ -106,7 +106,7 @@ fn extremes(values: &[u64], nodes: usize) -> [f64; 2] {
 }
 
 /// Adds or drains one node.
-fn step(watch: &mut Watch<'_>, cluster: &mut Cluster, queue: &Queue, (from, to): (usize, usize)) -> io::Result<()> {
+fn step(watch: &mut Watch<'_>, cluster: &mut Cluster, queue: &Queue, from: usize, to: usize) -> io::Result<()> {
     let (first, clients, mut moved, mut by_drained) = (cluster[0].address(), watch.clients, 0, 0);
     let migrated =
         |cluster: &Cluster, nodes| (0..nodes).map(|node| metric(cluster, node, MIGRATED)).sum::<io::Result<u64>>();
@@ -144,12 +144,12 @@ pub(super) fn grow_and_shrink(size: Size, nodes: usize) -> io::Result<Report> {
     let mut cluster = Cluster::start(1, &["--loglevel", "warning"]);
     let (first, queue) = (cluster[0].address(), Queue::default());
     fill(first, "key", size.keys, size.value_bytes)?;
-    let clients = Clients::start(vec![first], size.clients, size.rate, (size.keys, vec![b'v'; size.value_bytes]))?;
+    let clients = Clients::start(vec![first], size.clients, size.rate, size.keys, vec![b'v'; size.value_bytes])?;
     let mut watch = Watch { clients: &clients, size, rows: Vec::new(), after: None };
     thread::scope(|threads| {
         let worker = threads.spawn(|| queue.work(first));
         let mut steps = (1..nodes).map(|from| (from, from + 1)).chain((REPLICAS..nodes).rev().map(|to| (to + 1, to)));
-        let result = steps.try_for_each(|sizes| step(&mut watch, &mut cluster, &queue, sizes));
+        let result = steps.try_for_each(|(from, to)| step(&mut watch, &mut cluster, &queue, from, to));
         queue.is_over.store(true, Relaxed);
         result.and(worker.join().unwrap_or_else(|_| Err(io::Error::other("the queue has failed"))))
     })?;

@@ -167,7 +167,7 @@ fn operate_three(size: Size) -> io::Result<Report> {
     let first = cluster.addresses()[0];
     fill(first, "key", size.keys, size.value_bytes)?;
     let clients =
-        Clients::start(cluster.addresses(), size.clients, size.rate, (size.keys, vec![b'v'; size.value_bytes]))?;
+        Clients::start(cluster.addresses(), size.clients, size.rate, size.keys, vec![b'v'; size.value_bytes])?;
     let mut watch = Watch { clients: &clients, size, rows: Vec::new(), after: None };
     if size.restarts_only {
         restart_in_turn(&mut watch, &mut cluster)?;

@@ -64,12 +64,13 @@ impl Cluster {
     /// disks.
     pub fn new(
         network: Arc<Network>,
-        create: (MetadataCommand, FeatureLevel),
+        create: MetadataCommand,
+        level: FeatureLevel,
         settings: NodeSettings,
         repair_after: u64,
         persistence: Option<Persistence>,
     ) -> Arc<Self> {
-        let metadata = MetadataGroup::new(&network, create, repair_after);
+        let metadata = MetadataGroup::new(&network, create, level, repair_after);
         spawn_on(ENV, Arc::clone(&metadata).run());
         let cluster = Arc::new(Self {
             network,

@@ -206,7 +206,7 @@ impl Disk {
             // match no log.
             let is_between = group
                 .zip(state.applied())
-                .is_some_and(|(group, last)| group.capture((last, Default::default()), false).is_none());
+                .is_some_and(|(group, last)| group.capture(last, Default::default(), false).is_none());
             let is_diverged = state.speculative_entry().is_some_and(|speculative| speculative.leader_id.term == 0);
             let is_unsaved = replicas.wal().is_some_and(|log| log.has_gap(id));
             let has_items = is_solo || state.applied().is_some();

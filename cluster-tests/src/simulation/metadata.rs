@@ -53,11 +53,7 @@ pub struct MetadataGroup {
 impl MetadataGroup {
     /// The metadata group of a cluster that node 1 has just created. `repair_after` is the setting of that name, in
     /// seconds.
-    pub fn new(
-        network: &Arc<Network>,
-        (create, level): (MetadataCommand, FeatureLevel),
-        repair_after: u64,
-    ) -> Arc<Self> {
+    pub fn new(network: &Arc<Network>, create: MetadataCommand, level: FeatureLevel, repair_after: u64) -> Arc<Self> {
         let mut state = MetadataState::default();
         state.apply(create).expect("a cluster is made once");
         state.apply(MetadataCommand::RaiseLevel { to: level }).expect("no node is too old");

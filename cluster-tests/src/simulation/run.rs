@@ -64,9 +64,15 @@ async fn run(seed: u64, judge: Arc<Judge>, counters: Arc<Counters>, shape: Shape
     let network = Network::new(NetworkConditions::FAIR, Arc::clone(&counters), Arc::clone(&judge));
     let replicas = if shape.has(Feature::OneReplica) { 1 } else { 3 };
     let settings = Settings { partitions: shape.partitions, replicas, hash_seed: [7; 16] };
-    let create = (MetadataCommand::CreateCluster { id: [9; 20], settings }, shape.level());
-    let cluster =
-        Cluster::new(Arc::clone(&network), create, shape.node_settings(), shape.repair_after(), shape.persistence());
+    let create = MetadataCommand::CreateCluster { id: [9; 20], settings };
+    let cluster = Cluster::new(
+        Arc::clone(&network),
+        create,
+        shape.level(),
+        shape.node_settings(),
+        shape.repair_after(),
+        shape.persistence(),
+    );
     panics::reset(&cluster);
     let (formed, struck) = run_load(&cluster, &shape, extras).await;
     let settled = if formed { cluster.settle().await } else { Err("the cluster did not form".into()) };

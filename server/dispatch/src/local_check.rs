@@ -108,7 +108,7 @@ impl LocalWork for ClientCommand<'_> {
     #[inline(always)]
     fn is_served_by_follower(&self, state: &mut PartitionState, partition: &Partition, now_ns: u64) -> bool {
         let DataCommand { spec, args, key_hash, .. } = self.command;
-        self.reads_at_followers && state.serves_as_follower(partition, (spec, args, key_hash), self.options, now_ns)
+        self.reads_at_followers && state.serves_as_follower(partition, spec, args, key_hash, self.options, now_ns)
     }
 
     /// Its sub-batch finds out which of the two it is.

@@ -41,19 +41,19 @@ pub struct DeliveryResult {
 
 impl Subscriptions {
     /// Subscribes a client, and notifies the other nodes. `None` if it had subscribed before.
-    pub fn add(&self, (topic, name): (Topic, &[u8]), client: &Arc<Client>, others: &BusPeers) -> Option<PendingAcks> {
+    pub fn add(&self, topic: Topic, name: &[u8], client: &Arc<Client>, others: &BusPeers) -> Option<PendingAcks> {
         let own = Bytes::copy_from_slice(name);
-        client.open_inbox().add(topic, &own).then(|| self.attach((topic, own), client, others))
+        client.open_inbox().add(topic, &own).then(|| self.attach(topic, own, client, others))
     }
 
     /// Ends a subscription, and notifies the other nodes. `None` if there was none.
-    pub fn remove(&self, (topic, name): (Topic, &[u8]), client: &Client, others: &BusPeers) -> Option<PendingAcks> {
+    pub fn remove(&self, topic: Topic, name: &[u8], client: &Client, others: &BusPeers) -> Option<PendingAcks> {
         client.inbox().filter(|inbox| inbox.remove(topic, name))?;
         self.detach(topic, name, client, others)
     }
 
     /// Starts delivering a name's messages to a client, and notifies the other nodes.
-    pub(super) fn attach(&self, (topic, name): (Topic, Bytes), client: &Arc<Client>, others: &BusPeers) -> PendingAcks {
+    pub(super) fn attach(&self, topic: Topic, name: Bytes, client: &Arc<Client>, others: &BusPeers) -> PendingAcks {
         let inbox = client.open_inbox();
         inbox.charge_copies_to(&self.bytes);
         // Another client may have opened the inbox just when this one changed its protocol.
@@ -86,7 +86,7 @@ impl Subscriptions {
     pub fn remove_all(&self, client: &Client, others: &BusPeers) {
         let Some(inbox) = client.inbox().filter(|inbox| inbox.is_subscribed()) else { return };
         for topic in Topic::ALL {
-            inbox.names(topic).iter().for_each(|name| drop(self.remove((topic, name), client, others)));
+            inbox.names(topic).iter().for_each(|name| drop(self.remove(topic, name, client, others)));
         }
     }
 

@@ -34,6 +34,13 @@ pub enum ExpiryOutcome {
 /// A collection that is detached from the keyspace.
 pub struct DetachedCollection(pub(super) StoredCollection);
 
+/// A key with its hash in the keyspace.
+#[derive(Clone, Copy)]
+pub struct HashedKey<'a> {
+    pub hash: u64,
+    pub key: &'a [u8],
+}
+
 impl DetachedCollection {
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
@@ -63,7 +70,7 @@ impl Region {
         touch: Option<Tick>,
         edit: impl FnOnce(&mut Edit<'_>) -> R,
     ) -> Result<Option<R>, WrongKind> {
-        self.edit_collection_hashed((self.hash(key), key), now, kind, create, touch, edit)
+        self.edit_collection_hashed(HashedKey { hash: self.hash(key), key }, now, kind, create, touch, edit)
     }
 
     /// [`Region::edit_collection`] for callers that know the key's hash already.
@@ -72,7 +79,7 @@ impl Region {
     /// If the key holds a value of another type.
     pub fn edit_collection_hashed<R>(
         &mut self,
-        (hash, key): (u64, &[u8]),
+        HashedKey { hash, key }: HashedKey<'_>,
         now: UnixMs,
         kind: CollectionKind,
         create: bool,
@@ -89,7 +96,7 @@ impl Region {
         }
         let seed = self.seed();
         let Some(Found { place, at }) = found else {
-            return Ok(create.then(|| self.create_collection((hash, key), now, kind, touch, edit)));
+            return Ok(create.then(|| self.create_collection(HashedKey { hash, key }, now, kind, touch, edit)));
         };
         if self.items.kind(at) != Some(kind) {
             return Err(WrongKind);
@@ -141,7 +148,7 @@ impl Region {
     #[inline]
     fn create_collection<R>(
         &mut self,
-        (hash, key): (u64, &[u8]),
+        HashedKey { hash, key }: HashedKey<'_>,
         now: UnixMs,
         kind: CollectionKind,
         touch: Option<Tick>,

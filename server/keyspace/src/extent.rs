@@ -203,7 +203,8 @@ impl Keyspace {
         &mut self,
         others: Vec<Option<&mut Self>>,
         map_epoch: PartitionMapEpoch,
-        given: (Extent, PartitionMapEpoch),
+        extent: Extent,
+        others_epoch: PartitionMapEpoch,
     ) {
         self.abandon_watches();
         reclaim::later(self.close_snapshot());
@@ -213,8 +214,8 @@ impl Keyspace {
                 continue;
             };
             let database = other.database();
-            let (extent, map_epoch) = given;
-            let mut own = Self { own: region, extent, map_epoch, ..Self::new(other.seed()) };
+
+            let mut own = Self { own: region, extent, map_epoch: others_epoch, ..Self::new(other.seed()) };
             own.inherit_settings(other);
             own.transactions = std::mem::take(&mut other.transactions);
             own.select(database);

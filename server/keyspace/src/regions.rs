@@ -15,8 +15,8 @@ use crate::storage::table::Found;
 use crate::store::Region;
 use crate::transactions::Transactions;
 use crate::{
-    Deadline, DetachedCollection, EvictionPolicy, ExpiryOutcome, HashSeed, ItemRef, LfuParameters, Policies,
-    StoredItem, WatchToken, WrongKind,
+    Annotated, Deadline, DetachedCollection, EvictionPolicy, ExpiryOutcome, HashSeed, HashedKey, ItemRef,
+    LfuParameters, Policies, StoredItem, WatchToken, WrongKind,
 };
 use larder_base::clock::{Tick, UnixMs};
 use larder_base::ids::{DatabaseNo, PartitionId};
@@ -287,13 +287,13 @@ impl Keyspace {
     #[inline]
     pub fn set_string(&mut self, key: &[u8], value: &[u8], deadline: Deadline, touch: Option<Tick>) {
         let annotation = (deadline != Deadline::Keep).then(Annotation::default);
-        self.store_string(self.hash(key), key, (value, annotation), deadline, touch);
+        self.store_string(self.hash(key), key, Annotated { value, annotation }, deadline, touch);
     }
 
     /// [`Keyspace::set_string`] for callers that know the key's hash already. It always drops the annotation.
     #[inline]
     pub fn set_string_hashed(&mut self, hash: u64, key: &[u8], value: &[u8], deadline: Deadline, touch: Option<Tick>) {
-        self.store_string(hash, key, (value, Some(Annotation::default())), deadline, touch);
+        self.store_string(hash, key, Annotated { value, annotation: Some(Annotation::default()) }, deadline, touch);
     }
 
     /// [`Keyspace::set_string_hashed`] with the new annotation, or `None` to keep that of an existing string.
@@ -301,7 +301,7 @@ impl Keyspace {
         &mut self,
         hash: u64,
         key: &[u8],
-        value: (&[u8], Option<Annotation<'_>>),
+        value: Annotated<'_, &[u8]>,
         deadline: Deadline,
         touch: Option<Tick>,
     ) {
@@ -347,7 +347,7 @@ impl Keyspace {
         touch: Option<Tick>,
         edit: impl FnOnce(&mut Edit<'_>) -> R,
     ) -> Result<Option<R>, WrongKind> {
-        self.edit_collection_hashed((self.hash(key), key), now, kind, create, touch, edit)
+        self.edit_collection_hashed(HashedKey { hash: self.hash(key), key }, now, kind, create, touch, edit)
     }
 
     /// [`Keyspace::edit_collection`] for callers that know the key's hash already.
@@ -356,15 +356,15 @@ impl Keyspace {
     /// If the key holds a value of another type.
     pub fn edit_collection_hashed<R>(
         &mut self,
-        key: (u64, &[u8]),
+        key: HashedKey<'_>,
         now: UnixMs,
         kind: CollectionKind,
         create: bool,
         touch: Option<Tick>,
         edit: impl FnOnce(&mut Edit<'_>) -> R,
     ) -> Result<Option<R>, WrongKind> {
-        let result = self.of_hashed_mut(key.0, key.1).edit_collection_hashed(key, now, kind, create, touch, edit);
-        self.trace(Event::Write, key.0, key.1);
+        let result = self.of_hashed_mut(key.hash, key.key).edit_collection_hashed(key, now, kind, create, touch, edit);
+        self.trace(Event::Write, key.hash, key.key);
         result
     }
 

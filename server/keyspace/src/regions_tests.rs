@@ -107,7 +107,7 @@ impl Pair {
                 empty
             })
             .collect();
-        first.split(others.iter_mut().map(Some).collect(), map_epoch, (Extent::Returned, map_epoch.before()));
+        first.split(others.iter_mut().map(Some).collect(), map_epoch, Extent::Returned, map_epoch.before());
         for other in &mut others {
             assert!(other.extent() == Extent::Returned && !other.serves(Scope::Own) && other.open(map_epoch));
         }

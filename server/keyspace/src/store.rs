@@ -1,6 +1,6 @@
 //! A region: the items of one partition's slots, with their watches, snapshot reader and eviction policies.
 
-use crate::cache::{Annotation, Feeds, Leases};
+use crate::cache::{Feeds, Leases};
 use crate::changes::{self, ChangeKind};
 use crate::collections::limits::Limits;
 use crate::databases::Others;
@@ -16,8 +16,8 @@ use crate::transactions::change_times::ChangeTimes;
 use crate::transactions::undo::UndoLog;
 use crate::watch::Watches;
 use crate::{
-    Deadline, EvictionOrder, EvictionPolicy, HashSeed, ItemRef, LfuParameters, Policies, StoredItem, ValueRef, Victim,
-    WatchToken,
+    Annotated, Deadline, EvictionOrder, EvictionPolicy, HashSeed, ItemRef, LfuParameters, Policies, StoredItem,
+    ValueRef, Victim, WatchToken,
 };
 use larder_base::clock::{Tick, UnixMs};
 use larder_base::ids::DatabaseNo;
@@ -203,7 +203,7 @@ impl Region {
         &mut self,
         hash: u64,
         key: &[u8],
-        (value, annotation): (&[u8], Option<Annotation<'_>>),
+        Annotated { value, annotation }: Annotated<'_, &[u8]>,
         deadline: Deadline,
         touch: Option<Tick>,
     ) {
@@ -222,8 +222,14 @@ impl Region {
             if let Some(log) = &mut self.undo {
                 log.before_insert((self.database, hash, key));
             }
-            let content = (Content::Value(value), annotation.unwrap_or_default());
-            self.items.insert_annotated(hash, key, content, deadline, tick);
+            self.items.insert_annotated(
+                hash,
+                key,
+                Content::Value(value),
+                annotation.unwrap_or_default(),
+                deadline,
+                tick,
+            );
             return;
         };
         changes::note(self.database, key, ChangeKind::Changed);
@@ -236,7 +242,7 @@ impl Region {
         if let Some(log) = &mut self.undo {
             log.before_discard((self.database, hash, key), &mut self.items, at);
         }
-        let content = (Content::Value(value), annotation);
+        let content = Annotated { value: Content::Value(value), annotation };
         self.items.write_annotated(Found { place, at }, key, content, deadline, touch.map(|_| tick), |_| {});
     }
 
@@ -263,7 +269,7 @@ impl Region {
         let at = self.items.make_editable(Found { place, at });
         let deadline = self.items.heap.deadline(at);
         if let Some(log) = &mut self.undo {
-            log.before_patch((self.database, hash, key), &self.items, at, (length, range));
+            log.before_patch((self.database, hash, key), &self.items, at, length, range);
         }
         // The write is completed even if `edit` panics.
         let mut edited = Ok(());
@@ -592,7 +598,13 @@ pub(super) fn item_digest(key: &[u8], item: ItemRef<'_>, annotation: &[u8]) -> u
 impl Region {
     #[cfg(test)]
     pub fn set_string(&mut self, key: &[u8], value: &[u8], deadline: Deadline, touch: Option<Tick>) {
-        self.store_string(self.hash(key), key, (value, Some(Annotation::default())), deadline, touch);
+        self.store_string(
+            self.hash(key),
+            key,
+            Annotated { value, annotation: Some(Default::default()) },
+            deadline,
+            touch,
+        );
     }
 
     /// Checks that all structures agree, and that the memory accounting equals its recomputed value.

@@ -17,4 +17,5 @@ pub use failure::Failure;
 pub use host::{Host, LogLevel};
 pub use redis::hex;
 pub use registration::{FunctionInfo, is_name};
+pub use vm::Inputs;
 pub use vm::Vm;

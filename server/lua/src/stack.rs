@@ -135,7 +135,9 @@ pub fn function<E>(
 /// Neither closure may use handles of mlua.
 pub fn call<R>(
     lua: &Lua,
-    (function, failed, bytes_max): (&Function, &Function, usize),
+    function: &Function,
+    failed: &Function,
+    bytes_max: usize,
     push: impl FnOnce(&mut Stack<'_>) -> mlua::Result<()>,
     read: impl FnOnce(&mut Stack<'_>, usize) -> R,
 ) -> Result<R, Value> {

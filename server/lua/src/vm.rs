@@ -41,6 +41,12 @@ pub(crate) struct Shared {
     pub registered: RefCell<Vec<(FunctionInfo, Function)>>,
 }
 
+/// What a script or function is called with: `KEYS` and `ARGV`.
+pub struct Inputs<I> {
+    pub keys: I,
+    pub arguments: I,
+}
+
 /// A Lua interpreter. It holds no state between scripts, except what it has compiled.
 pub struct Vm {
     lua: Lua,
@@ -151,7 +157,7 @@ impl Vm {
     pub fn run<'a>(
         &self,
         number: u64,
-        (keys, arguments): (impl ExactSizeIterator<Item = &'a [u8]>, impl ExactSizeIterator<Item = &'a [u8]>),
+        Inputs { keys, arguments }: Inputs<impl ExactSizeIterator<Item = &'a [u8]>>,
         seed: u64,
         host: &mut dyn Host,
         out: &mut ReplyBuffer,
@@ -159,7 +165,7 @@ impl Vm {
         if !self.has(number) {
             return Err(Failure::default());
         }
-        self.start(&self.run, number, (keys, arguments), seed, host, out)
+        self.start(&self.run, number, Inputs { keys, arguments }, seed, host, out)
     }
 
     /// Has `entry` run the script or function of this number.
@@ -167,7 +173,7 @@ impl Vm {
         &self,
         entry: &Function,
         number: u64,
-        (keys, arguments): (impl ExactSizeIterator<Item = &'a [u8]>, impl ExactSizeIterator<Item = &'a [u8]>),
+        Inputs { keys, arguments }: Inputs<impl ExactSizeIterator<Item = &'a [u8]>>,
         seed: u64,
         host: &mut dyn Host,
         out: &mut ReplyBuffer,
@@ -242,15 +248,16 @@ impl Vm {
     /// If it was ended by an error. Nothing is written then.
     pub fn call<'a>(
         &self,
-        (library, name): (u64, &str),
-        (keys, arguments): (impl ExactSizeIterator<Item = &'a [u8]>, impl ExactSizeIterator<Item = &'a [u8]>),
+        library: u64,
+        name: &str,
+        Inputs { keys, arguments }: Inputs<impl ExactSizeIterator<Item = &'a [u8]>>,
         seed: u64,
         host: &mut dyn Host,
         out: &mut ReplyBuffer,
     ) -> Result<(), Failure> {
         let function = self.libraries.get(&library).and_then(|library| library.get(name));
         let Some(function) = function.copied() else { return Err(Failure::default()) };
-        self.start(&self.call, function, (keys, arguments), seed, host, out)
+        self.start(&self.call, function, Inputs { keys, arguments }, seed, host, out)
     }
 
     /// Runs Lua code with limited memory: see [`stack::call`].
@@ -263,7 +270,7 @@ impl Vm {
     ) -> Result<(), Failure> {
         self.shared.stopped.set(None);
         let result =
-            HOST.set(host, || stack::call(&self.lua, (function, &self.failed, self.bytes_max.get()), push, read));
+            HOST.set(host, || stack::call(&self.lua, function, &self.failed, self.bytes_max.get(), push, read));
         if let Some(json) = &self.json {
             json.reset();
         }

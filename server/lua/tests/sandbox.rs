@@ -1,6 +1,6 @@
 //! Tests that a script cannot affect later scripts or the server.
 
-use larder_lua::{Host, LogLevel, Vm};
+use larder_lua::{Host, Inputs, LogLevel, Vm};
 use larder_protocol::{Args, ReplyBuffer};
 
 /// A host that answers each command with its name, and interrupts a script after a number of checks.
@@ -45,8 +45,8 @@ impl Bench {
             return format!("does not compile: {}", String::from_utf8_lossy(&why));
         }
         let mut reply = ReplyBuffer::default();
-        let (keys, arguments) = ([&b"key"[..]].into_iter(), [&b"a"[..], b"b"].into_iter());
-        match self.vm.run(self.number, (keys, arguments), 1, &mut Echo { polls_left: 10_000 }, &mut reply) {
+        let (keys, arguments) = (vec![&b"key"[..]].into_iter(), vec![&b"a"[..], b"b"].into_iter());
+        match self.vm.run(self.number, Inputs { keys, arguments }, 1, &mut Echo { polls_left: 10_000 }, &mut reply) {
             Ok(()) => String::from_utf8_lossy(reply.as_slice()).replace("\r\n", "|"),
             Err(failure) => {
                 let line = failure.place.map_or(0, |(_, line)| line);
@@ -133,8 +133,8 @@ fn long_results_are_whole_however_much_was_compiled() {
         );
     }
     let (none, mut reply) = ([&b""[..]; 0], ReplyBuffer::default());
-    let parameters = (none.into_iter(), none.into_iter());
-    bench.vm.call((250, "f39"), parameters, 1, &mut Echo { polls_left: 10_000 }, &mut reply).unwrap();
+    let parameters = Inputs { keys: none.into_iter(), arguments: none.into_iter() };
+    bench.vm.call(250, "f39", parameters, 1, &mut Echo { polls_left: 10_000 }, &mut reply).unwrap();
     assert_eq!(reply.as_slice(), b":250\r\n");
 
     let texts = bench.run("local t = {} for i = 1, 20000 do t[i] = 'v' .. i end return t");

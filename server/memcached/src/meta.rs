@@ -103,7 +103,7 @@ impl Decoder<'_> {
         (key.len() <= KEY_BYTES_MAX).then_some(()).ok_or(BAD_FORMAT)?;
         if name == b"ms" {
             let length = text::length(words.next().ok_or(BAD_FORMAT)?).ok_or(BAD_FORMAT)?;
-            let stored = Flags::parse(words).and_then(|flags| self.meta_set(&flags.key(key)?, &flags, (end, length)));
+            let stored = Flags::parse(words).and_then(|flags| self.meta_set(&flags.key(key)?, &flags, end, length));
             return stored.inspect_err(|_| self.state.rest = Rest::Bytes(length + 2));
         }
         let explained = |error| if name == b"mg" { error } else { "CLIENT_ERROR invalid or duplicate flag" };
@@ -158,7 +158,8 @@ impl Decoder<'_> {
         &mut self,
         key: &[u8],
         flags: &Flags,
-        value: (usize, usize),
+        value_start: usize,
+        value_length: usize,
     ) -> Result<Result<bool, Flow>, &'static str> {
         let mode = match flags.mode {
             None | Some(b'S') => Mode::Set,
@@ -172,10 +173,10 @@ impl Decoder<'_> {
             flags.cas.filter(|token| matches!(mode, Mode::Set | Mode::Replace) || mode != Mode::Add && *token != 0);
         let (exptime, with_cas, or_stale) = (flags.ttl.unwrap_or(0), flags.has(b'c'), flags.has(b'I'));
         let store = Store { mode, key, flags: flags.client_flags, exptime, cas, with_cas, or_stale };
-        if value.1 > self.limits.item_bytes_max {
-            return Ok(Err(self.refuse_value(&store, value, TOO_LARGE)));
+        if value_length > self.limits.item_bytes_max {
+            return Ok(Err(self.refuse_value(&store, value_start, value_length, TOO_LARGE)));
         }
-        Ok(match self.value(value.0, value.1) {
+        Ok(match self.value(value_start, value_length) {
             None => Err(Flow::End),
             Some(None) => Err(self.line(BAD_CHUNK)),
             Some(Some(value)) => {

@@ -109,7 +109,7 @@ impl<'a> Decoder<'a> {
             _ => {}
         }
         match name {
-            _ if is_retrieval => return self.retrieve(name, words, (end, is_whole)),
+            _ if is_retrieval => return self.retrieve(name, words, end, is_whole),
             _ if !is_whole => return self.answer(crate::Answer::Close),
             b"mg" | b"ms" | b"md" | b"ma" | b"me" if self.limits.is_authenticated => return self.meta(line, end),
             _ => {}
@@ -145,11 +145,17 @@ impl<'a> Decoder<'a> {
         self.line(if error == UNKNOWN { error } else { request.unless_quiet(error) })
     }
 
-    fn retrieve(&mut self, name: &'a [u8], mut words: impl Iterator<Item = &'a [u8]>, line: (usize, bool)) -> Flow {
+    fn retrieve(
+        &mut self,
+        name: &'a [u8],
+        mut words: impl Iterator<Item = &'a [u8]>,
+        line_end: usize,
+        is_whole: bool,
+    ) -> Flow {
         let (first, touches) = (words.next(), name[1] == b'a');
         let exptime = first.filter(|_| touches).and_then(exptime);
         if first.is_none() || touches && exptime.is_none() {
-            (self.at, self.state.rest) = (line.0, if line.1 { Rest::Nothing } else { Rest::Line });
+            (self.at, self.state.rest) = (line_end, if is_whole { Rest::Nothing } else { Rest::Line });
             return self.line(if first.is_none() { UNKNOWN } else { BAD_EXPTIME });
         }
         let (retrieval, before_keys) =
@@ -190,12 +196,7 @@ impl<'a> Decoder<'a> {
     }
 
     /// Skips a value that is too large, and responds with `error`.
-    pub(crate) fn refuse_value(
-        &mut self,
-        store: &Store<'_>,
-        (start, length): (usize, usize),
-        error: &'static str,
-    ) -> Flow {
+    pub(crate) fn refuse_value(&mut self, store: &Store<'_>, start: usize, length: usize, error: &'static str) -> Flow {
         (self.at, self.state.rest) = (start, Rest::Bytes(length + 2));
         if store.deletes_if_refused() {
             self.batch.push(&[b"MC.DEL", store.key]);
@@ -217,7 +218,7 @@ impl<'a> Decoder<'a> {
         };
         let Some((store, length)) = parse() else { return self.refuse(request, BAD_FORMAT) };
         if length > self.limits.item_bytes_max {
-            return self.refuse_value(&store, (request.end, length), request.unless_quiet(TOO_LARGE));
+            return self.refuse_value(&store, request.end, length, request.unless_quiet(TOO_LARGE));
         }
         match self.value(request.end, length) {
             None => Flow::End,

@@ -13,7 +13,7 @@ use larder_engine::node::{
 };
 use larder_engine::spec::table;
 use larder_engine::{Family, Handler};
-use larder_replication::partition::{Contention, Role};
+use larder_replication::partition::{Contention, Role, check};
 use larder_telemetry::{Durations, KeyReport, PrefixStats};
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write};
@@ -447,7 +447,7 @@ fn cluster(page: &mut Page, node: &Node) {
         "Keys dropped on this node because a command panicked while changing them.",
     );
     page.sample("panic_dropped_keys_total", &[], panics.dropped_keys);
-    let quarantined = node.cluster.routes().partitions().iter().filter(|it| it.is_quarantined()).count();
+    let quarantined = node.cluster.routes().partitions().iter().filter(|it| check::is_quarantined(&it)).count();
     page.gauge(
         "replicas_quarantined",
         "Replicas on this node that serve nothing, since they may differ from the others.",

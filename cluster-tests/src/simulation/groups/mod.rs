@@ -78,7 +78,7 @@ pub async fn run(cluster: Arc<Cluster>, mut stream: Stream, family: Family) {
         let is_impatient = family == Family::Queues && stream.below(60) == 0;
         let timeout_ms = if is_impatient { wait_ms / 2 } else { REPLY_TIMEOUT_MS + wait_ms };
         let group = family.group(last_group(&cluster));
-        if execute(&cluster, &mut open, client, &group, (input, form), timeout_ms).await != Outcome::Unknown {
+        if execute(&cluster, &mut open, client, &group, input, form, timeout_ms).await != Outcome::Unknown {
             connection = Some(open);
         }
     }
@@ -117,7 +117,8 @@ async fn execute(
     open: &mut Connection,
     client: u32,
     group: &str,
-    (input, form): (GroupInput, Form),
+    input: GroupInput,
+    form: Form,
     timeout_ms: u64,
 ) -> Outcome<GroupOutput> {
     let wait_ms = if let Form::Plain { wait_ms } = form { wait_ms } else { 0 };
@@ -191,7 +192,7 @@ fn outcome(group: &str, input: &GroupInput, reply: &Value) -> Outcome<GroupOutpu
 async fn execute_once(cluster: &Cluster, group: &str, input: GroupInput, form: Form) -> Outcome<GroupOutput> {
     let Some(mut open) = cluster.connect() else { return Outcome::Failed };
     let client = cluster.next_connection() as u32;
-    execute(cluster, &mut open, client, group, (input, form), REPLY_TIMEOUT_MS + WAIT_AT_REST_MS).await
+    execute(cluster, &mut open, client, group, input, form, REPLY_TIMEOUT_MS + WAIT_AT_REST_MS).await
 }
 
 /// Reads the strings of every group, or empties its queues, so that the checker detects what is lost or doubled.

@@ -147,7 +147,7 @@ impl Startup {
             let (dispatcher, discovery) =
                 starting.connect_and_register(origin, membership, &metadata, missing_host).await?;
             starting.config.waiting.enter(Stage::Following);
-            starting.complete((origin, disk), membership, metadata, &dispatcher, discovery).await
+            starting.complete(origin, disk, membership, metadata, &dispatcher, discovery).await
         };
         tokio::select! {
             started = started => started,
@@ -282,7 +282,8 @@ impl Startup {
     /// Builds the complete node as soon as the cluster's settings are known.
     async fn complete(
         self,
-        (origin, disk): (StartKind, Inspection),
+        origin: StartKind,
+        disk: Inspection,
         membership: ClusterMembership,
         metadata: MetadataGroup,
         dispatcher: &PeerDispatcher,

@@ -15,7 +15,7 @@ use larder_persist::checkpoint::{
 };
 use larder_persist::restart_marker::Marker;
 use larder_persist::wal::{Wal, remove, segments};
-use larder_replication::partition::{Partition, Role, SnapshotReader};
+use larder_replication::partition::{Partition, Role, SnapshotReader, export};
 use larder_replication::persistence_hooks::checkpoint_reader::{
     CheckpointObstacle, CheckpointReader, ReaderPurpose, open_solo_readers,
 };
@@ -74,9 +74,9 @@ pub(crate) struct OpenReplica {
 fn waits_for_backup(partition: &Partition, urgency: CheckpointUrgency) -> bool {
     let mut state = partition.lock();
     if urgency != CheckpointUrgency::Gentle {
-        state.close_export();
+        export::close(&mut state);
     }
-    state.has_export()
+    export::is_open(&state)
 }
 
 impl<RT: AsyncRuntime> ReplicaManager<RT> {
@@ -316,7 +316,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         let is_final = urgency == CheckpointUrgency::Last;
         let group = self.group(id).filter(|group| (group.generation(), group.replica()) == (generation, replica));
         let captured =
-            group.zip(applied).map(|(group, last)| group.capture((last, reader.membership().clone()), is_final));
+            group.zip(applied).map(|(group, last)| group.capture(last, reader.membership().clone(), is_final));
         // Otherwise a snapshot is about to replace the items, and another checkpoint has to follow.
         let is_complete = captured.as_ref().is_none_or(Option::is_some);
         self.wal().filter(|_| !is_complete).inspect(|wal| wal.note_gap(id));

@@ -17,6 +17,7 @@ use larder_base::planted::{Bug, planted};
 use larder_persist::checkpoint::StartupCheckpoint;
 use larder_replication::partition::{Partition, Role};
 use larder_replication::raft::codec::Reader;
+use larder_replication::raft::group::recency;
 use larder_replication::raft::{AlignedTickRuntime, Group, GroupHost, Start, read_address, refusal};
 use openraft::{AsyncRuntime, Instant};
 use parking_lot::{Mutex, RwLock};
@@ -363,7 +364,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
                     let first = (turn / 4) as usize % groups.len().max(1);
                     let mut left = RECENCY_ITEMS_MAX;
                     for group in groups[first..].iter().chain(&groups[..first]) {
-                        left -= group.send_accesses(left);
+                        left -= recency::send_accesses(&group, left);
                     }
                 }
             }

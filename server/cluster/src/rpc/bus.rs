@@ -187,7 +187,7 @@ impl Messages {
                 let this = Arc::clone(self);
                 Box::pin(async move {
                     let _alone = this.receiver_lock.lock().await;
-                    bus_receiver::receive(&*node, (from, &peer), &messages).await;
+                    bus_receiver::receive(&*node, from, &peer, &messages).await;
                     Bytes::from_static(&[1])
                 })
             }

@@ -105,7 +105,8 @@ impl<'a> Lookup<'a> {
 /// Writes the reply for a key of this freshness.
 pub(super) fn answer(
     context: &mut Context<'_>,
-    (key, freshness): (&[u8], Freshness),
+    key: &[u8],
+    freshness: Freshness,
     token: Option<Token>,
     reply: &mut ReplyBuffer,
 ) -> Result<(), CommandError> {
@@ -162,7 +163,7 @@ fn get(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Re
         None => None,
     };
     context.changes = Some(0);
-    answer(context, (key, freshness), token, reply)
+    answer(context, key, freshness, token, reply)
 }
 
 fn get_many_without_leases(
@@ -178,7 +179,7 @@ fn get_many_without_leases(
     reply.array_header(lookup.keys.len());
     for key in lookup.keys.iter() {
         let (mark, freshness) = (reply.len(), context.keyspace.freshness(key, context.now));
-        if answer(context, (key, freshness), None, reply).is_err() {
+        if answer(context, key, freshness, None, reply).is_err() {
             reply.truncate(mark);
             answer_other_type(reply);
         }

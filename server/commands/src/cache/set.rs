@@ -80,8 +80,7 @@ fn set(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Re
         return Ok(());
     }
     let deadline = deadline.map_or(Deadline::Clear, Deadline::At);
-    context
-        .replace(key, |context| context.keyspace.set_annotated(key, (&args[2], &annotation), deadline, context.touch));
+    context.replace(key, |context| context.keyspace.set_annotated(key, &args[2], &annotation, deadline, context.touch));
     if deadline != Deadline::Clear {
         context.also(key, "expire");
     }

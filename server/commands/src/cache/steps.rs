@@ -167,7 +167,7 @@ fn probe(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
         Freshness::Stale | Freshness::Absent => Advice::Claim(0),
     };
     advice.write(reply);
-    answer(context, (key, freshness), None, reply)
+    answer(context, key, freshness, None, reply)
 }
 
 fn claim_if_needed(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
@@ -178,7 +178,7 @@ fn claim_if_needed(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyB
         _ => claim(context, key, ms)?,
     };
     if token.is_some() { Advice::Granted } else { Advice::if_held(freshness) }.write(reply);
-    let answered = answer(context, (key, freshness), token, reply);
+    let answered = answer(context, key, freshness, token, reply);
     // The PROBE has counted the lookup.
     (context.hits, context.misses, context.changes) = (0, 0, Some(0));
     answered

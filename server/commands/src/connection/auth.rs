@@ -39,9 +39,9 @@ fn auth(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBu
                      Are you sure your configuration is correct?",
                 ));
             }
-            authenticate(context, (DEFAULT, &args[1]), &args[0])?;
+            authenticate(context, DEFAULT, &args[1], &args[0])?;
         }
-        3 => authenticate(context, (&args[1], &args[2]), &args[0])?,
+        3 => authenticate(context, &args[1], &args[2], &args[0])?,
         _ => return Err(CommandError::Syntax),
     }
     reply.ok();
@@ -62,7 +62,8 @@ fn takes_bare_password(context: &ConnectionContext<'_>, password: &[u8]) -> bool
 /// Checks a user and a password, and lets the connection act for the user. `command` is what ACL LOG shows.
 pub(super) fn authenticate(
     context: &mut ConnectionContext<'_>,
-    (user, password): (&[u8], &[u8]),
+    user: &[u8],
+    password: &[u8],
     command: &[u8],
 ) -> Result<(), CommandError> {
     if context.session.port == PortKind::Sentinel {

@@ -60,7 +60,7 @@ fn hello(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyB
         }
     }
     if let Some((user, password)) = credentials {
-        auth::authenticate(context, (user, password), &args[0])?;
+        auth::authenticate(context, user, password, &args[0])?;
     }
     if !context.session.authenticated && !access::admits_sentinel_client(&**context.node, context.session) {
         return Err(CommandError::text(

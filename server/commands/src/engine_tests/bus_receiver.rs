@@ -4,7 +4,7 @@ use crate::stub_node::StubNode;
 use bytes::Bytes;
 use futures::FutureExt;
 use larder_base::ids::NodeNo;
-use larder_engine::bus::message::Topic;
+use larder_engine::bus::message::{Message, Topic};
 use larder_engine::bus::peers::BusPeer;
 use larder_engine::bus::send_queue::Backpressure;
 use larder_engine::client::PortKind;
@@ -41,7 +41,7 @@ impl Pair {
     fn carry(&self) -> usize {
         let next = || (0..2).find_map(|from| Some((1 - from, self.peers[from].send_queue.take()?)));
         let carry = |(to, (batch, done)): (usize, (Bytes, Option<futures::channel::oneshot::Sender<()>>))| {
-            receive(&*self.nodes[to], (other(to), &self.peers[to]), &batch.slice(1..)).now_or_never().unwrap();
+            receive(&*self.nodes[to], other(to), &self.peers[to], &batch.slice(1..)).now_or_never().unwrap();
             done.into_iter().for_each(|done| _ = done.send(()));
             batch.len()
         };
@@ -62,7 +62,7 @@ impl Pair {
 
     /// Publishes on the first node and returns its receiver count.
     fn publish(&self, topic: Topic, channel: &str) -> u64 {
-        drop(delivery::send(&*self.nodes[0], (topic, channel.as_bytes(), b"hello"), Backpressure::NoWait));
+        drop(delivery::send(&*self.nodes[0], Message::new(topic, channel.as_bytes(), b"hello"), Backpressure::NoWait));
         self.nodes[0].clients().other_nodes.receivers(topic, channel.as_bytes()).unwrap_or(0)
     }
 }

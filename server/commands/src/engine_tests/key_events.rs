@@ -47,7 +47,7 @@ fn events_reach_subscribers_here_and_elsewhere() {
     let distant = [PortKind::Client, PortKind::Cluster].map(|port| messages(&there, port));
     let peer = bus_receiver::link_made(here.clients(), NodeNo(2));
     notify(&*here, &events);
-    bus_receiver::receive(&*there, (NodeNo(1), &Default::default()), &peer.send_queue.take().unwrap().0.slice(1..))
+    bus_receiver::receive(&*there, NodeNo(1), &Default::default(), &peer.send_queue.take().unwrap().0.slice(1..))
         .now_or_never()
         .unwrap();
     let taken = |session: &larder_engine::node::session::Session| {

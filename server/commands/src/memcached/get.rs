@@ -25,7 +25,7 @@ pub static GET: CommandSpec = CommandSpec {
     returns_value: true,
     handler: Handler::Read(|context, args, reply| {
         let with_cas = args.len() > 2 && Options::parse(args.from(2), &["WITHCAS"])?.with_cas;
-        get(context, &args[1], (with_cas, false), reply);
+        get(context, &args[1], Wanted { with_cas, no_value: false }, reply);
         Ok(())
     }),
     ..MC
@@ -70,9 +70,16 @@ pub static LOOKUP_RO: CommandSpec = CommandSpec {
 const LOOKUPS: CommandSpec =
     CommandSpec { arity: Arity::AtLeast(2), returns_value: true, uses_cache_state: Some(|_| true), ..MC };
 
+/// What a retrieval sends of each item.
+#[derive(Clone, Copy)]
+struct Wanted {
+    with_cas: bool,
+    no_value: bool,
+}
+
 /// Returns whether there is a string.
 #[inline]
-fn get(context: &mut Context<'_>, key: &[u8], (with_cas, no_value): (bool, bool), reply: &mut ReplyBuffer) -> bool {
+fn get(context: &mut Context<'_>, key: &[u8], Wanted { with_cas, no_value }: Wanted, reply: &mut ReplyBuffer) -> bool {
     let hash = context.hash(key);
     let client = context.keyspace.client_data(hash, key);
     let Ok(Some(value)) = context.read_string(key) else {
@@ -103,7 +110,7 @@ fn set_expiry(context: &mut Context<'_>, key: &[u8], exptime: Exptime) {
 fn touch(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     let (exptime, options) = (Exptime::parse(&args[2])?, Options::parse(args.from(3), &["NOVALUE"])?);
     context.changes = Some(0);
-    if get(context, &args[1], (true, options.no_value), reply) {
+    if get(context, &args[1], Wanted { with_cas: true, no_value: options.no_value }, reply) {
         set_expiry(context, &args[1], exptime);
     }
     Ok(())

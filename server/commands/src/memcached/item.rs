@@ -57,9 +57,15 @@ pub(super) fn compare(context: &mut Context<'_>, key: &[u8], token: u64) -> Resu
 }
 
 /// Stores a value that only MC.LOOKUP and CACHE.GET return, until `end`.
-pub(super) fn store_stale(context: &mut Context<'_>, key: &[u8], value: (&[u8], Annotation<'_>), end: UnixMs) {
-    let (annotation, deadline) = value.1.stale_until(end.min(NEVER));
-    context.keyspace.set_annotated(key, (value.0, &annotation), Deadline::At(deadline), context.touch);
+pub(super) fn store_stale(
+    context: &mut Context<'_>,
+    key: &[u8],
+    value: &[u8],
+    annotation: Annotation<'_>,
+    end: UnixMs,
+) {
+    let (annotation, deadline) = annotation.stale_until(end.min(NEVER));
+    context.keyspace.set_annotated(key, value, &annotation, Deadline::At(deadline), context.touch);
 }
 
 /// The long form of an item's reply.

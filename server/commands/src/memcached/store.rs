@@ -115,7 +115,7 @@ fn set(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Re
         (_, Some(Err(status))) if options.stale && status != NOT_FOUND => {
             let end = context.keyspace.stale_end(key).filter(|end| *end > context.now);
             let end = end.unwrap_or_else(|| exptime.end(context.now));
-            store_stale(context, key, (value, Annotation::of(&annotation)), end);
+            store_stale(context, key, value, Annotation::of(&annotation), end);
             answer(client, value);
             return Ok(());
         }
@@ -183,7 +183,7 @@ fn delete(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) ->
     if let Some(ValueRef::String(value)) = kept.map(|item| item.value) {
         let (value, annotation) = (value.to_vec(), context.keyspace.annotation(key));
         let end = options.ttl.map(|exptime| exptime.end(now)).or(context.keyspace.stale_end(key)).unwrap_or(now);
-        store_stale(context, key, (&value, Annotation::of(&annotation)), end);
+        store_stale(context, key, &value, Annotation::of(&annotation), end);
     } else {
         // This voids the key's tokens even if it has no value.
         context.remove(key);

@@ -1,7 +1,7 @@
 //! PUBLISH and SPUBLISH: <https://redis.io/docs/latest/commands/publish/>
 
 use super::BASE;
-use larder_engine::bus::message::Topic;
+use larder_engine::bus::message::{Message, Topic};
 use larder_engine::bus::send_queue::Backpressure;
 use larder_engine::flow::Flow;
 use larder_engine::node::{ConnectionContext, OnConnection};
@@ -47,7 +47,7 @@ fn publish(
     reply: &mut ReplyBuffer,
     topic: Topic,
 ) -> Result<Flow, CommandError> {
-    let (here, pending) = send(&**context.node, (topic, &args[1], &args[2]), Backpressure::Waits);
+    let (here, pending) = send(&**context.node, Message::new(topic, &args[1], &args[2]), Backpressure::Waits);
     if !pending.is_awaited() {
         reply.integer(here as i64);
         return Ok(Flow::Done);

@@ -70,7 +70,7 @@ fn subscribe(
         if only_events {
             sentinel::port::subscribe(client, topic, name);
         } else {
-            pending = clients.subscriptions.add((topic, name), client, &clients.other_nodes).unwrap_or(pending);
+            pending = clients.subscriptions.add(topic, name, client, &clients.other_nodes).unwrap_or(pending);
         }
         confirm(&mut confirmations, &word, Some(name), client.open_inbox().counts(), topic);
     }

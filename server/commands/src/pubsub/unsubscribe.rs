@@ -57,7 +57,7 @@ fn unsubscribe(
     let (clients, mut pending) = (context.node.clients(), PendingAcks::default());
     let confirmations = &mut ReplyBuffer::new(reply.version());
     let mut end = |name: &[u8]| {
-        if let Some(later) = clients.subscriptions.remove((topic, name), client, &clients.other_nodes) {
+        if let Some(later) = clients.subscriptions.remove(topic, name, client, &clients.other_nodes) {
             pending = later;
         }
         // Queued messages precede the confirmation. In EXEC's reply they would be taken for its elements, so there they

@@ -13,7 +13,7 @@ use larder_engine::scripts::vm::with_vm;
 use larder_engine::scripts::{Script, Scripts};
 use larder_engine::{CommandError, CommandSpec, Context, Handler, KeyAccess, Work};
 use larder_lua::shebang::ScriptFlags;
-use larder_lua::{Failure, FunctionInfo};
+use larder_lua::{Failure, FunctionInfo, Inputs};
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 use std::sync::Arc;
 
@@ -161,13 +161,13 @@ impl Code<'_> {
     fn run(
         &self,
         scripts: &Scripts,
-        (keys, arguments): (Args<'_>, Args<'_>),
+        Inputs { keys, arguments }: Inputs<Args<'_>>,
         seed: u64,
         runner: &mut Runner<'_, '_>,
         reply: &mut ReplyBuffer,
     ) -> Result<Result<(), Failure>, CommandError> {
         let failure = |text| Failure { text, place: None };
-        let parameters = (keys.iter(), arguments.iter());
+        let parameters = Inputs { keys: keys.iter(), arguments: arguments.iter() };
         with_vm(scripts, |vm| match self {
             Self::Script(script) => {
                 if !vm.has(script.number) {
@@ -179,7 +179,7 @@ impl Code<'_> {
                 if !vm.has_library(library.number) {
                     vm.load_library(library.number, library.code(), &mut Loader::default()).map_err(failure)?;
                 }
-                vm.call((library.number, &function.name), parameters, seed, runner, reply)
+                vm.call(library.number, &function.name, parameters, seed, runner, reply)
             }
         })
     }
@@ -226,7 +226,7 @@ pub(super) fn run(
         Code::Function(_, function) => Some((&*function.name, args)),
     };
     let mut runner = Runner::new(context, scripts, permits, function);
-    let result = code.run(scripts, (keys, arguments), seed, &mut runner, reply);
+    let result = code.run(scripts, Inputs { keys, arguments }, seed, &mut runner, reply);
     let (spent, again, elsewhere) = (runner.spent(), runner.again, runner.elsewhere.take());
     let is_rolled_back = runner.end();
     context.keyspace.select(database);

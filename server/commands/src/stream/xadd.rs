@@ -93,8 +93,8 @@ fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
     let create = if options.only_if_exists { OrCreate::No } else { OrCreate::Yes };
     let mut trimmed = 0;
     let added = context.edit_stream(&args[1], create, |stream| {
-        if let Some(sent) = sent
-            && let Some(id) = stream.read().producers().and_then(|producers| producers.find(sent, now))
+        if let Some((producer, name)) = sent
+            && let Some(id) = stream.read().producers().and_then(|producers| producers.find(producer, name, now))
         {
             stream.producers().duplicates += 1;
             return Ok(id);
@@ -108,8 +108,8 @@ fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
             return Err(TOO_LARGE);
         }
         stream.push(id, &pairs);
-        if let Some(sent) = sent {
-            stream.producers().note(sent, id, now);
+        if let Some((producer, name)) = sent {
+            stream.producers().note(producer, name, id, now);
         }
         if let Some(trim) = &options.trim {
             trimmed = stream.trim_with(trim, options.references);

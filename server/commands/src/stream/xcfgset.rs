@@ -95,17 +95,17 @@ fn record(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) ->
     const NO_NAME: CommandError = CommandError::text("ERR idempotent ID must be non-empty");
     const OTHER_ENTRY: CommandError =
         CommandError::text("ERR IID already exists for this producer with a different stream ID");
-    let (sent, now) = ((&args[2], &args[3]), context.now);
+    let (producer, name, now) = (&args[2], &args[3], context.now);
     let id = ids::strict(&args[4], 0)?;
-    if sent.0.is_empty() || sent.1.is_empty() {
-        return Err(if sent.0.is_empty() { NO_PRODUCER } else { NO_NAME });
+    if producer.is_empty() || name.is_empty() {
+        return Err(if producer.is_empty() { NO_PRODUCER } else { NO_NAME });
     }
     let recorded = context.edit_stream(&args[1], OrCreate::No, |stream| {
         if stream.read().entry(id).is_none() {
             return Err(CommandError::text("ERR No such message in stream"));
         }
-        match stream.producers().find(sent, now) {
-            None => stream.producers().note(sent, id, now),
+        match stream.producers().find(producer, name, now) {
+            None => stream.producers().note(producer, name, id, now),
             Some(known) if known == id => {}
             Some(_) => return Err(OTHER_ENTRY),
         }

@@ -98,7 +98,8 @@ impl CacheSteps {
     /// have been merged or split is 0.
     async fn ask_partitions<'a, W: IntoIterator<Item = &'a [u8], IntoIter: Clone>>(
         &self,
-        (sender, scope): (Sender, Scope),
+        sender: Sender,
+        scope: Scope,
         spec: &CommandSpec,
         steps: impl Iterator<Item = (PartitionId, W)>,
     ) -> Result<Vec<i64>, StepFailure> {
@@ -135,7 +136,7 @@ impl CacheSteps {
         let mut id = 0;
         for _ in 0..ATTEMPTS_MAX {
             let holders = self.holders();
-            let (mut parts, from) = (self.divide(invalidation, &holders), (sender, holders.scope));
+            let mut parts = self.divide(invalidation, &holders);
             if id == 0 && parts.len() > 1 && !planted(Bug::InvalidationHasOnePhase) {
                 id = self.router.next_seed().max(1);
             }
@@ -143,12 +144,12 @@ impl CacheSteps {
             let (word, skipped) = (id.to_le_bytes(), if of_tags { &holders.stopped[..] } else { &[] });
             parts.retain(|(to, _)| !skipped.contains(&to.0));
             let first: Vec<_> = parts.iter().map(|(to, part)| (*to, [&word[..], &part[..]])).collect();
-            let known = self.ask_partitions(from, &INVALIDATE, first.into_iter());
+            let known = self.ask_partitions(sender, holders.scope, &INVALIDATE, first.into_iter());
             let Some(known) = self.unless_stops_change(&holders, known).await else { continue };
             let is_skipped = self.skip(skipped).await;
             // Also after a failure, so that the other partitions accept tokens again.
             let second: Vec<_> = parts.iter().filter(|_| id != 0).map(|(to, _)| (*to, [&word[..]])).collect();
-            let closed = self.ask_partitions(from, &CLOSE, second.into_iter());
+            let closed = self.ask_partitions(sender, holders.scope, &CLOSE, second.into_iter());
             let (Some(closed), true) = (self.unless_stops_change(&holders, closed).await, is_skipped?) else {
                 continue;
             };
@@ -173,7 +174,7 @@ impl CacheSteps {
             let skipped = if progress.is_some() { &holders.stopped[..] } else { &[] };
             let ids: Vec<_> = (0..holders.count).filter(|id| !skipped.contains(id)).map(PartitionId).collect();
             let steps: Vec<_> = ids.iter().map(|id| (*id, words.clone())).collect();
-            let known = self.ask_partitions((sender, holders.scope), &SET_FEED, steps.into_iter());
+            let known = self.ask_partitions(sender, holders.scope, &SET_FEED, steps.into_iter());
             let Some(known) = self.unless_stops_change(&holders, known).await else { continue };
             match known?.into_iter().position(|known| !holders.are_all(known)) {
                 Some(at) => _ = self.router.refresh_key_map(ids[at]).await,

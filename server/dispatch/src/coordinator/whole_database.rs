@@ -47,7 +47,7 @@ impl Workspace {
         }
         // All keys of a database that was flushed are in the scratch keyspace.
         if is_write || self.origin(call.options.database).is_none() {
-            let reply = self.execute(context, call, (&BTreeSet::new(), mix(self.setup.seed ^ self.run.calls)), None);
+            let reply = self.execute(context, call, &BTreeSet::new(), mix(self.setup.seed ^ self.run.calls), None);
             if is_write && !reply.starts_with(b"-") {
                 self.note_flush_or_swap(context, call);
             }

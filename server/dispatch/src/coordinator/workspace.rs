@@ -443,7 +443,7 @@ impl Workspace {
             }
             (Some(partition), []) if partitions.len() == 1 && is_closed && !spec.names_databases() => {
                 let seed = mix(self.setup.seed ^ self.run.calls);
-                let reply = self.execute(context, call, (&partitions, seed), None);
+                let reply = self.execute(context, call, &partitions, seed, None);
                 let preview = self.setup.is_exclusive.then_some(false);
                 match self.run.aftermath {
                     None if call.writes() => self.record(*partition, call, seed, preview),
@@ -471,7 +471,8 @@ impl Workspace {
         &mut self,
         context: &mut Context<'_>,
         Call { spec, options, args }: Call<'_>,
-        (partitions, seed): (&BTreeSet<PartitionId>, u64),
+        partitions: &BTreeSet<PartitionId>,
+        seed: u64,
         events: Option<&mut Vec<KeyEvent>>,
     ) -> Bytes {
         self.run.aftermath = None;
@@ -559,7 +560,7 @@ impl Workspace {
     /// Runs a call that needs the values of several partitions or databases, and stores the keys that it has changed.
     fn call_across(&mut self, context: &mut Context<'_>, call: Call<'_>, partitions: &BTreeSet<PartitionId>) -> Bytes {
         let (mut events, seed) = (Vec::new(), mix(self.setup.seed ^ self.run.calls));
-        let reply = self.execute(context, call, (partitions, seed), call.writes().then_some(&mut events));
+        let reply = self.execute(context, call, partitions, seed, call.writes().then_some(&mut events));
         let mut changed: BTreeMap<(DatabaseNo, &[u8]), Vec<Vec<u8>>> = BTreeMap::new();
         for event in events.iter().filter(|event| event.name != "keymiss") {
             changed.entry((event.database, &event.key)).or_default().push(store::encode_event(event));

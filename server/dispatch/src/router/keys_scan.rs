@@ -25,7 +25,7 @@ impl KeysScan {
         Self { options, pattern: pattern.to_vec() }
     }
 
-    /// Finds the keys on a replica, whose role and term are `standing`. If those change, the search is refused and
+    /// Finds the keys on a replica, with this role and term. If those change, the search is refused and
     /// begins again elsewhere.
     ///
     /// This runs as a task on a core, between other tasks. A thread of its own would hold the lock nearly all the time,
@@ -33,7 +33,8 @@ impl KeysScan {
     pub async fn find(
         self,
         partition: Arc<Partition>,
-        standing: (Role, u64),
+        role: Role,
+        term: u64,
         reading: ClockReading,
     ) -> SubBatchOutcome {
         let filter = KeyFilter::new(&self.pattern);
@@ -43,7 +44,7 @@ impl KeysScan {
         loop {
             {
                 let mut state = partition.locked().await;
-                if (state.role, state.term) != standing {
+                if (state.role, state.term) != (role, term) {
                     return SubBatchOutcome::Refused(Refusal::NotLeader(None));
                 }
                 state.keyspace.select(self.options.database);

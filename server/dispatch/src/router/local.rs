@@ -21,7 +21,7 @@ use larder_engine::internal::transaction::claims;
 use larder_keyspace::Scope;
 use larder_protocol::ReplyBuffer;
 use larder_replication::partition::{
-    LockCheck, Partition, PartitionGuard, PartitionState, Refusal, Replies, Role, SubBatch, SubBatchOutcome,
+    LockCheck, Partition, PartitionGuard, PartitionState, Refusal, Replies, Role, SubBatch, SubBatchOutcome, lock_queue,
 };
 use larder_telemetry::Timing;
 use std::sync::Arc;
@@ -56,8 +56,7 @@ impl LocalWork for BatchWork<'_> {
         let mut reader = BatchReader::new(&self.batch.bytes);
         let mut is_served = self.watched.is_none() && self.batch.count > 0;
         while is_served && let Ok(Some(command)) = reader.next_command() {
-            is_served =
-                state.serves_as_follower(partition, (command.spec, command.args, None), command.options, now_ns);
+            is_served = state.serves_as_follower(partition, command.spec, command.args, None, command.options, now_ns);
         }
         is_served
     }
@@ -265,7 +264,7 @@ impl Router {
         let batch = EncodedBatch { has_turn: true, ..batch.clone() };
         Box::pin(async move {
             if !batch.never_waits {
-                let ticket = partition.join_lock_queue(&batch.bytes, watched.map(|watched| &watched.token)).await;
+                let ticket = lock_queue::join(&partition, &batch.bytes, watched.map(|watched| &watched.token)).await;
                 let mut abandoned = std::pin::pin!(self.liveness.until_abandoned(partition.id(), &batch.bytes));
                 loop {
                     let has_turn = tokio::select! {
@@ -322,9 +321,9 @@ impl Router {
         let (batch, stats) = (batch.clone(), Arc::clone(&self.stats));
         let (done, outcome) = oneshot::channel();
         if let Some(keys) = batch.keys_alone() {
-            let standing = (guard.role, guard.term);
+            let (role, term) = (guard.role, guard.term);
             drop(guard);
-            let found = keys.find(Arc::clone(partition), standing, now);
+            let found = keys.find(Arc::clone(partition), role, term, now);
             partition.spawn_task(async move { drop(done.send(found.await)) });
             return Submission::Later(outcome);
         }

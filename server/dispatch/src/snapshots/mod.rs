@@ -29,7 +29,7 @@ use larder_engine::node::session::Session;
 use larder_keyspace::Scope;
 use larder_keyspace::transactions::{LockMode, TransactionId};
 use larder_protocol::{Args, ReplyBuffer};
-use larder_replication::partition::{Refusal, Replies, Role, SubBatchOutcome};
+use larder_replication::partition::{Refusal, Replies, Role, SubBatchOutcome, export};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -194,7 +194,9 @@ impl Snapshots {
     ) -> SubBatchOutcome {
         let Some(partition) = self.router.routes.partitions().get(partition.index()) else { return UNAVAILABLE };
         if let SnapshotStep::Read(part) = step {
-            let Some((bytes, more)) = partition.locked().await.read_export(id, part) else { return UNAVAILABLE };
+            let Some((bytes, more)) = export::read(&mut *partition.locked().await, id, part) else {
+                return UNAVAILABLE;
+            };
             let mut reply = ReplyBuffer::default();
             reply.array_header(2);
             reply.bulk(&bytes);
@@ -207,7 +209,7 @@ impl Snapshots {
                 if !matches!(state.role, Role::Solo | Role::Leader) {
                     break;
                 }
-                if !partition.request_export(&state) {
+                if !export::request(&partition, &state) {
                     return SubBatchOutcome::Refused(Refusal::Locked);
                 }
                 let is_ready = match step {
@@ -220,7 +222,7 @@ impl Snapshots {
                     SnapshotStep::Probe | SnapshotStep::Read(_) => return SubBatchOutcome::Applied(Replies::default()),
                 };
                 if is_ready {
-                    partition.open_export(&mut state, id);
+                    export::open(&partition, &mut state, id);
                     return SubBatchOutcome::Applied(Replies::default());
                 }
             }

@@ -160,7 +160,12 @@ pub struct Message<'a> {
     pub buffer: Option<&'a Bytes>,
 }
 
-impl Message<'_> {
+impl<'a> Message<'a> {
+    /// A message that is published on this node.
+    pub fn new(topic: Topic, channel: &'a [u8], payload: &'a [u8]) -> Self {
+        Self { topic, channel, payload, remote_slot: None, buffer: None }
+    }
+
     /// The bytes of its channel and payload.
     pub(crate) fn bytes(&self) -> usize {
         self.channel.len() + self.payload.len()

@@ -21,7 +21,7 @@ use larder_keyspace::collections::set::{SetMut, SetRef};
 use larder_keyspace::collections::sorted_set::{SortedSetMut, SortedSetRef};
 use larder_keyspace::collections::stream::{StreamMut, StreamRef};
 use larder_keyspace::collections::{CollectionKind, Edit};
-use larder_keyspace::{Deadline, DetachedCollection, ItemRef, Keyspace, StoredItem, ValueRef};
+use larder_keyspace::{Annotated, Deadline, DetachedCollection, HashedKey, ItemRef, Keyspace, StoredItem, ValueRef};
 use larder_protocol::{Args, ReplyBuffer};
 
 /// One partition at one instant.
@@ -302,22 +302,24 @@ impl Context<'_> {
     /// [`Context::store_string`] with an annotation.
     #[inline]
     pub fn store_annotated(&mut self, key: &[u8], value: &[u8], annotation: Annotation<'_>, deadline: Deadline) {
-        self.replace(key, |context| context.write_string(key, (value, Some(annotation)), deadline));
+        self.replace(key, |context| {
+            context.write_string(key, Annotated { value, annotation: Some(annotation) }, deadline)
+        });
     }
 
     /// [`Context::store_string`] for a string that was made from the one at `key`, whose tags it keeps.
     #[inline]
     pub fn update_string(&mut self, key: &[u8], value: &[u8], deadline: Deadline) {
-        self.write_string(key, (value, None), deadline);
+        self.write_string(key, Annotated { value, annotation: None }, deadline);
     }
 
     /// [`Context::update_string`] with a new annotation.
     pub fn update_annotated(&mut self, key: &[u8], value: &[u8], annotation: Annotation<'_>, deadline: Deadline) {
-        self.write_string(key, (value, Some(annotation)), deadline);
+        self.write_string(key, Annotated { value, annotation: Some(annotation) }, deadline);
     }
 
     #[inline]
-    fn write_string(&mut self, key: &[u8], value: (&[u8], Option<Annotation<'_>>), deadline: Deadline) {
+    fn write_string(&mut self, key: &[u8], value: Annotated<'_, &[u8]>, deadline: Deadline) {
         match deadline {
             Deadline::At(at) if at <= self.now => {
                 self.keyspace.remove(key);
@@ -343,7 +345,7 @@ impl Context<'_> {
         let deadline = item.deadline.map_or(Deadline::Clear, Deadline::At);
         if let ValueRef::String(bytes) = item.value {
             let (bytes, annotation) = (bytes.to_vec(), self.keyspace.annotation(from));
-            self.keyspace.set_annotated(to, (&bytes, &annotation), deadline, self.touch);
+            self.keyspace.set_annotated(to, &bytes, &annotation, deadline, self.touch);
         } else if let Some((copy, _)) = self.keyspace.clone_collection(from) {
             self.keyspace.store_collection(to, copy, deadline, self.touch);
         }
@@ -380,9 +382,7 @@ impl Context<'_> {
         if let ValueRef::String(bytes) = item.value {
             let (bytes, annotation) = (bytes.to_vec(), self.keyspace.annotation(from));
             self.in_database(database, |there| {
-                there.replace(to, |there| {
-                    there.keyspace.set_annotated(to, (&bytes, &annotation), deadline, there.touch)
-                });
+                there.replace(to, |there| there.keyspace.set_annotated(to, &bytes, &annotation, deadline, there.touch));
             });
         } else if let Some((copy, _)) = self.keyspace.clone_collection(from) {
             self.in_database(database, |there| {
@@ -467,7 +467,7 @@ macro_rules! collection {
             ) -> Result<Option<R>, CommandError> {
                 let (now, touch, create) = (self.now, self.touch, create == OrCreate::Yes);
                 let kind = CollectionKind::$kind;
-                let key = (self.hash(key), key);
+                let key = HashedKey { hash: self.hash(key), key };
                 let edit = |inner: &mut Edit<'_>| edit(&mut $mut(inner));
                 let edited = self.keyspace.edit_collection_hashed(key, now, kind, create, touch, edit);
                 edited.map_err(|_| CommandError::WrongType)?.transpose()

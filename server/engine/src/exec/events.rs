@@ -110,7 +110,8 @@ pub fn noting<R>(
     spec: &CommandSpec,
     args: Args<'_>,
     client: ClientId,
-    (keyspace, now): (&mut Keyspace, UnixMs),
+    keyspace: &mut Keyspace,
+    now: UnixMs,
     out: &mut Vec<KeyEvent>,
     work: impl FnOnce(&mut Keyspace) -> R,
 ) -> R {

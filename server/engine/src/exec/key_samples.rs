@@ -41,7 +41,7 @@ impl<'a> Sample<'a> {
         for key in keys.take(KEYS_MAX) {
             let hash = context.keyspace.hash(key);
             let found = has_lookups.then(|| context.keyspace.get_hashed(hash, key, context.now, None).is_some());
-            self.key_use.used((database, hash, key), found, self.commands, now_ns);
+            self.key_use.used(database, hash, key, found, self.commands, now_ns);
         }
     }
 }

@@ -4,7 +4,7 @@ use super::savepoint::Savepoint;
 use crate::Context;
 use crate::acl::denials::Origin;
 use crate::acl::{Call, User};
-use crate::bus::message::Topic;
+use crate::bus::message::Message;
 use crate::client::address::Address;
 use crate::client::client_memory::ClientMemory;
 use crate::client::{Client, PortKind, monitors};
@@ -335,7 +335,7 @@ impl<'c, 'k> Runner<'c, 'k> {
                 }
                 Err(error) => error.write(reply),
             },
-            InScripts::Publish(topic) => self.publish((topic, &args[1], &args[2]), reply),
+            InScripts::Publish(topic) => self.publish(Message::new(topic, &args[1], &args[2]), reply),
             InScripts::AsOnConnection if self.as_on_connection(entry, args, reply) => {}
             InScripts::AsOnConnection | InScripts::Refused => reply.error(FORBIDDEN),
         }
@@ -379,14 +379,14 @@ impl<'c, 'k> Runner<'c, 'k> {
     }
 
     /// Records a message, which is sent when the script commits, and replies with the number of its receivers.
-    fn publish(&mut self, message: (Topic, &[u8], &[u8]), reply: &mut ReplyBuffer) {
+    fn publish(&mut self, message: Message<'_>, reply: &mut ReplyBuffer) {
         let bytes_max = PUBLISHED_BYTES_MAX.min(self.scripts.request_bytes_max());
         if self.published_bytes > bytes_max {
             return reply.error(&format!("ERR the script has published more than {} MiB", bytes_max >> 20));
         }
         let receivers = transactional::record(self.context, message);
         if receivers.is_some() {
-            self.published_bytes += message.1.len() + message.2.len() + MESSAGE_BYTES;
+            self.published_bytes += message.bytes() + MESSAGE_BYTES;
         }
         reply.integer(receivers.map_or(0, |[here, elsewhere]| here + elsewhere) as i64);
     }

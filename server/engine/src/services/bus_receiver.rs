@@ -52,7 +52,7 @@ fn refresh_summary(clients: &Clients) {
 
 /// Processes the messages of a batch from `peer`, which is node `from`. On return, they are in the inboxes of all
 /// subscribers.
-pub async fn receive(node: &dyn NodePort, (from, peer): (NodeNo, &BusPeer), batch: &Bytes) {
+pub async fn receive(node: &dyn NodePort, from: NodeNo, peer: &BusPeer, batch: &Bytes) {
     let clients = node.clients();
     let mut rest = &batch[..];
     let (mut receivers, mut has_changed) = (0, false);

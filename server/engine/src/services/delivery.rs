@@ -23,12 +23,7 @@ pub fn counts_all_nodes(topic: Topic, port: PortKind) -> bool {
 }
 
 /// Delivers a message to this node's subscribers, whose number is returned, and enqueues it for the peers.
-pub fn send(
-    node: &dyn NodePort,
-    (topic, channel, payload): (Topic, &[u8], &[u8]),
-    sender: Backpressure,
-) -> (u64, PendingAcks) {
-    let message = Message { topic, channel, payload, remote_slot: None, buffer: None };
+pub fn send(node: &dyn NodePort, message: Message<'_>, sender: Backpressure) -> (u64, PendingAcks) {
     (deliver(node, message), node.clients().other_nodes.publish(message, sender))
 }
 

@@ -69,7 +69,7 @@ pub fn notify(node: &dyn NodePort, events: &[KeyEvent]) {
     for event in events.iter().filter(|event| here && is_published(event)) {
         // On the cluster port, the events of a grouped key come from the master of its slot alone.
         let slot = node.is_grouped(&event.key).then(|| slot_of(&event.key));
-        deliver(node, classes, event.database.0, event.name.as_bytes(), (&event.key, &event.fields), slot);
+        deliver(node, classes, event.database.0, event.name.as_bytes(), &event.key, &event.fields, slot);
     }
 }
 
@@ -111,7 +111,8 @@ fn deliver(
     classes: Classes,
     database: u16,
     name: &[u8],
-    (key, fields): (&[u8], &[u8]),
+    key: &[u8],
+    fields: &[u8],
     remote_slot: Option<larder_protocol::Slot>,
 ) {
     let publish = |kind: &[u8], name: &[u8], payload: &[u8]| {
@@ -169,7 +170,7 @@ pub fn receive(node: &dyn NodePort, events: &[u8]) {
             }
             let fields = std::mem::take(&mut next_fields);
             if !name.is_empty() && name != CLEARED.as_bytes() {
-                deliver(node, classes, database, name, (key, fields), Some(slot_of(key)));
+                deliver(node, classes, database, name, key, fields, Some(slot_of(key)));
             }
         }
     }

@@ -36,8 +36,8 @@ impl Reservation {
     /// Attaches the client to the names, and notifies the other nodes.
     pub fn attach(&self) -> PendingAcks {
         let (clients, mut pending) = (self.node.clients(), PendingAcks::default());
-        for name in &self.names {
-            pending = clients.subscriptions.attach(name.clone(), &self.client, &clients.other_nodes);
+        for (topic, name) in &self.names {
+            pending = clients.subscriptions.attach(*topic, name.clone(), &self.client, &clients.other_nodes);
         }
         pending
     }

@@ -10,7 +10,7 @@
 
 use super::delivery::{self, counts_all_nodes};
 use super::key_events;
-use crate::bus::message::Topic;
+use crate::bus::message::{Message, Topic};
 use crate::bus::send_queue::Backpressure;
 use crate::client::PortKind;
 use crate::exec::effects::is_message;
@@ -76,14 +76,14 @@ fn message(
     topic: Topic,
     counts_all: bool,
 ) -> Result<(), CommandError> {
-    let [here, elsewhere] = record(context, (topic, &args[1], &args[2])).unwrap_or_default();
+    let [here, elsewhere] = record(context, Message::new(topic, &args[1], &args[2])).unwrap_or_default();
     reply.integer((here + if counts_all { elsewhere } else { 0 }) as i64);
     Ok(())
 }
 
 /// Records a message for the commit. Returns the numbers of its receivers at this node and at the others; `None` if
 /// there can be none.
-pub fn record(context: &mut Context<'_>, (topic, channel, payload): (Topic, &[u8], &[u8])) -> Option<[u64; 2]> {
+pub fn record(context: &mut Context<'_>, Message { topic, channel, payload, .. }: Message<'_>) -> Option<[u64; 2]> {
     let node = node_of(context.scripts?)?;
     let here = node.clients().subscriptions.receivers(topic, channel);
     let elsewhere = node.clients().other_nodes.receivers(topic, channel).or((here > 0).then_some(0))?;
@@ -101,7 +101,7 @@ pub fn send(node: &dyn NodePort, events: &[KeyEvent], messages: &[PendingMessage
         let end = (*events_before).clamp(sent, events.len());
         key_events::notify(node, &events[sent..end]);
         sent = end;
-        drop(delivery::send(node, (*topic, channel, payload), Backpressure::Commit));
+        drop(delivery::send(node, Message::new(*topic, channel, payload), Backpressure::Commit));
     }
     key_events::notify(node, &events[sent..]);
 }

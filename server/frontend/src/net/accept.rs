@@ -303,7 +303,7 @@ fn admit(
     let local = prepare(shared, stream.tcp(), peer)?;
     let tls_detection =
         certificates.map(|certificates| TlsDetector { certificates, handshakes: Arc::clone(&shared.handshakes) });
-    shared.open(stream, peer.clone(), local, service, (false, tls_detection))?;
+    shared.open(stream, peer.clone(), local, service, false, tls_detection)?;
     Ok(())
 }
 

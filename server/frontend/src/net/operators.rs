@@ -55,7 +55,7 @@ pub(super) async fn serve(
         return Ok(());
     }
     let local = prepare(&shared, stream.tcp(), &peer)?;
-    let client = shared.open(stream, peer, local, kind.into(), (true, None))?;
+    let client = shared.open(stream, peer, local, kind.into(), true, None)?;
     while shared.dispatcher.node.clients().find(client.id).is_some() {
         if client.idle_ms(clock::boot_ms()) > IDLE_MS_MAX && client.activity() != Activity::Working {
             client.kill();

@@ -65,7 +65,8 @@ impl ServerState {
         peer: Address,
         local: Address,
         Service { kind, is_memcached }: Service,
-        (operator_commands_only, tls_detection): (bool, Option<TlsDetector>),
+        operator_commands_only: bool,
+        tls_detection: Option<TlsDetector>,
     ) -> io::Result<Arc<Client>> {
         let node = &self.dispatcher.node;
         let (name, stream) = (stream.client_name(), stream.detach()?);

@@ -1,13 +1,13 @@
 //! Applies annotations and invalidations to the items of a region's selected database.
 
 use super::{Annotation, Invalidation, Metadata, PendingInvalidations, Sweep, Target};
-use crate::ExpiryOutcome;
 use crate::changes::{self, ChangeKind};
 use crate::storage::arena::Ref;
 use crate::storage::heap::Heap;
 use crate::storage::items::Content;
 use crate::storage::table::Found;
 use crate::store::Region;
+use crate::{Annotated, ExpiryOutcome};
 use larder_base::clock::UnixMs;
 use larder_base::planted::{Bug, planted};
 
@@ -91,7 +91,7 @@ impl Region {
 
     fn write_metadata(&mut self, hash: u64, key: &[u8], found: Found, metadata: &Metadata) {
         self.save_pre_image(hash, found.at);
-        let content = (Content::Kept, Some(metadata.annotation()));
+        let content = Annotated { value: Content::Kept, annotation: Some(metadata.annotation()) };
         self.items.write_annotated(found, key, content, metadata.deadline, None, |_| {});
     }
 

@@ -6,7 +6,7 @@ use super::{
 use crate::changes::{self, ChangeKind};
 use crate::storage::table::Found;
 use crate::store::Region;
-use crate::{Deadline, Keyspace};
+use crate::{Annotated, Deadline, Keyspace};
 use larder_base::byte_reader::ByteReader;
 use larder_base::clock::{Tick, UnixMs};
 use larder_base::ids::DatabaseNo;
@@ -73,8 +73,21 @@ impl Keyspace {
     }
 
     /// [`Keyspace::set_string`] with the result of [`Keyspace::annotate`] or [`Keyspace::annotation`].
-    pub fn set_annotated(&mut self, key: &[u8], value: (&[u8], &[u8]), deadline: Deadline, touch: Option<Tick>) {
-        self.store_string(self.hash(key), key, (value.0, Some(Annotation(value.1))), deadline, touch);
+    pub fn set_annotated(
+        &mut self,
+        key: &[u8],
+        value: &[u8],
+        annotation: &[u8],
+        deadline: Deadline,
+        touch: Option<Tick>,
+    ) {
+        self.store_string(
+            self.hash(key),
+            key,
+            Annotated { value, annotation: Some(Annotation(annotation)) },
+            deadline,
+            touch,
+        );
     }
 }
 

@@ -64,7 +64,7 @@ impl Write {
             Self::Store(key, value) => {
                 let annotation = keyspace.annotate(value.tags.iter().map(std::slice::from_ref), value.stale_ms);
                 let deadline = value.deadline.map_or(Deadline::Clear, Deadline::At);
-                keyspace.set_annotated(key, (&value.bytes, &annotation), deadline, None);
+                keyspace.set_annotated(key, &value.bytes, &annotation, deadline, None);
             }
             Self::Append(key) => {
                 if let Some(item) = keyspace.peek(key, now).filter(|item| item.type_name() == "string") {
@@ -247,7 +247,7 @@ fn replicas_agree_with_the_model_however_they_sweep() {
 
 fn store(keyspace: &mut Keyspace, key: &[u8], names: &[u8]) {
     let annotation = keyspace.annotate(names.iter().map(std::slice::from_ref), 0);
-    keyspace.set_annotated(key, (b"value", &annotation), Deadline::Clear, None);
+    keyspace.set_annotated(key, b"value", &annotation, Deadline::Clear, None);
 }
 
 fn removal(target: Target) -> Invalidation {

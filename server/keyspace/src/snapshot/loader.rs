@@ -134,7 +134,7 @@ impl SnapshotLoader {
                 let stored = decode(item.value, self.keyspace.seed()).ok_or(MalformedPart)?;
                 self.keyspace.store_collection(item.key, DetachedCollection(stored), deadline, None);
             } else if self.admits(item.annotation) {
-                self.keyspace.set_annotated(item.key, (item.value, item.annotation.0), deadline, None);
+                self.keyspace.set_annotated(item.key, item.value, item.annotation.0, deadline, None);
             }
             self.keyspace.set_last_access(item.key, item.last_access.min(tick));
             return Ok(());

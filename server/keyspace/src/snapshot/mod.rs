@@ -10,7 +10,7 @@ use crate::collections::StoredCollection;
 use crate::storage::arena::CHUNK_BYTES_MAX;
 use crate::storage::table::Found;
 use crate::store::Region;
-use crate::{Deadline, Keyspace, compression};
+use crate::{Annotated, Deadline, Keyspace, compression};
 use digest_scan::{Cursor, DigestScan};
 use larder_base::ids::DatabaseNo;
 use reader::DatabaseSnapshotReader;
@@ -80,9 +80,15 @@ impl Region {
         let Some(beginning) =
             value.get(..=CHUNK_BYTES_MAX).filter(|_| !compression::VALUE_BYTES.contains(&value.len()))
         else {
-            return self.store_string(hash, key, (&value, Some(annotation)), deadline, None);
+            return self.store_string(
+                hash,
+                key,
+                Annotated { value: &value, annotation: Some(annotation) },
+                deadline,
+                None,
+            );
         };
-        self.store_string(hash, key, (beginning, Some(annotation)), deadline, None);
+        self.store_string(hash, key, Annotated { value: beginning, annotation: Some(annotation) }, deadline, None);
         if let Some(Found { at, .. }) = self.items.find(hash, key) {
             value.shrink_to_fit();
             self.items.give_back(at, StoredCollection::Compact(value));

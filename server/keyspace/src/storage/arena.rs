@@ -260,7 +260,7 @@ impl Class {
     fn overwrite(&mut self, frames: &mut Frames, hole: u32, last: u32) {
         let ((hole_page, hole_at), (last_page, last_at)) = (self.locate(hole), self.locate(last));
         match (self.pages.get(hole_page), self.pages.get(last_page)) {
-            (Some(to), Some(from)) => frames.copy((*from, last_at), (*to, hole_at), self.chunk_bytes),
+            (Some(to), Some(from)) => frames.copy(*from, last_at, *to, hole_at, self.chunk_bytes),
             (Some(to), None) => frames
                 .bytes_mut(*to, hole_at, self.chunk_bytes)
                 .copy_from_slice(&self.tail[last_at..last_at + self.chunk_bytes]),

@@ -100,8 +100,8 @@ impl Frames {
 
     /// Copies `length` bytes. `from` and `to` are each a frame and an offset, which may reach into later frames of the
     /// run.
-    pub(super) fn copy(&mut self, from: (Frame, usize), to: (Frame, usize), length: usize) {
-        let ((from_area, from), (to_area, to)) = (place(from.0, from.1), place(to.0, to.1));
+    pub(super) fn copy(&mut self, from: Frame, from_offset: usize, to: Frame, to_offset: usize, length: usize) {
+        let ((from_area, from), (to_area, to)) = (place(from, from_offset), place(to, to_offset));
         match self.areas.get_disjoint_mut([from_area, to_area]) {
             Ok([source, target]) => target.bytes_mut(to, length).copy_from_slice(source.bytes(from, length)),
             Err(_) => self.areas[from_area].copy_within(from, to, length),
@@ -420,7 +420,7 @@ mod tests {
                     }
                     _ if runs.len() > 1 => {
                         let (from, to) = (rng(runs.len() as u64) as usize, rng(runs.len() as u64) as usize);
-                        frames.copy((runs[from].0, 0), (runs[to].0, 0), 100);
+                        frames.copy(runs[from].0, 0,runs[to].0, 0, 100);
                         frames.bytes_mut(runs[to].0, 0, 100).fill(runs[to].2);
                     }
                     _ => {}
@@ -479,9 +479,9 @@ mod tests {
         for (number, run) in runs.into_iter().enumerate() {
             frames.bytes_mut(run, 0, 8).fill(number as u8);
         }
-        frames.copy((runs[0], 0), (runs[2], 4), 4);
+        frames.copy(runs[0], 0, runs[2], 4, 4);
         assert_eq!(frames.bytes(runs[2], 0, 8), [2, 2, 2, 2, 0, 0, 0, 0]);
-        frames.copy((runs[2], 0), (runs[1], 8), 8);
+        frames.copy(runs[2], 0, runs[1], 8, 8);
         assert_eq!(frames.bytes(runs[1], 4, 12), [1, 1, 1, 1, 2, 2, 2, 2, 0, 0, 0, 0]);
     }
 }

@@ -40,6 +40,13 @@ pub(crate) enum Content<'a> {
     Kept,
 }
 
+/// What is to be stored in an item, with its annotation if it has one.
+#[derive(Clone, Copy)]
+pub struct Annotated<'a, T> {
+    pub value: T,
+    pub annotation: Option<Annotation<'a>>,
+}
+
 impl Content<'_> {
     /// The shape of an item with this content, a key of this length, and so many bytes of a deadline and, for a
     /// string, an annotation. Not for [`Content::Kept`].
@@ -142,7 +149,7 @@ impl Items {
 
     /// Adds an item whose key must not exist yet, as the most recent one.
     pub(crate) fn insert(&mut self, hash: u64, key: &[u8], content: Content<'_>, deadline: Option<UnixMs>, tick: Tick) {
-        self.insert_annotated(hash, key, (content, Annotation::default()), deadline, tick);
+        self.insert_annotated(hash, key, content, Annotation::default(), deadline, tick);
     }
 
     /// [`Items::insert`] with an annotation, which only a string may have.
@@ -150,7 +157,8 @@ impl Items {
         &mut self,
         hash: u64,
         key: &[u8],
-        (content, Annotation(annotation)): (Content<'_>, Annotation<'_>),
+        content: Content<'_>,
+        Annotation(annotation): Annotation<'_>,
         deadline: Option<UnixMs>,
         tick: Tick,
     ) {
@@ -303,7 +311,7 @@ impl Items {
         edit: impl FnOnce(&mut [u8]),
     ) {
         let annotation = (!matches!(content, Content::Kept | Content::Resized(_))).then(Annotation::default);
-        self.write_annotated(found, key, (content, annotation), deadline, touch, edit);
+        self.write_annotated(found, key, Annotated { value: content, annotation }, deadline, touch, edit);
     }
 
     /// [`Items::write`] with the new annotation, or `None` to keep it. Only a string may have one.
@@ -311,7 +319,7 @@ impl Items {
         &mut self,
         Found { place, at }: Found,
         key: &[u8],
-        (content, annotation): (Content<'_>, Option<Annotation<'_>>),
+        Annotated { value: content, annotation }: Annotated<'_, Content<'_>>,
         deadline: Option<UnixMs>,
         touch: Option<Tick>,
         edit: impl FnOnce(&mut [u8]),

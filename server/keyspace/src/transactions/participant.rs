@@ -138,7 +138,7 @@ impl Keyspace {
             self.store_collection(key, DetachedCollection(stored), deadline, touch);
         } else {
             let annotation = if kind == ANNOTATED { Annotation::checked(reader.bytes()?)?.0 } else { &[] };
-            self.set_annotated(key, (reader.rest(), annotation), deadline, touch);
+            self.set_annotated(key, reader.rest(), annotation, deadline, touch);
         }
         Some(())
     }

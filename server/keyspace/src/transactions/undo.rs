@@ -13,7 +13,7 @@ use crate::storage::arena::Ref;
 use crate::storage::items::{Content, Items, SCRATCH_BYTES_MAX};
 use crate::storage::table::Found;
 use crate::store::Region;
-use crate::{HashSeed, ValueRef, WatchToken};
+use crate::{Annotated, HashSeed, ValueRef, WatchToken};
 use larder_base::clock::UnixMs;
 use larder_base::ids::DatabaseNo;
 use std::collections::HashMap;
@@ -144,8 +144,15 @@ impl UndoLog {
     }
 
     /// Must be called before a string gets this length, and the bytes in `range` change.
-    pub(crate) fn before_patch(&mut self, target: Target<'_>, items: &Items, at: Ref, new: (usize, Range<usize>)) {
-        let (item, (length, range)) = (items.heap.item(at), new);
+    pub(crate) fn before_patch(
+        &mut self,
+        target: Target<'_>,
+        items: &Items,
+        at: Ref,
+        length: usize,
+        range: Range<usize>,
+    ) {
+        let item = items.heap.item(at);
         let (Some(record), Some(ValueRef::String(old))) = (self.open_item(target, items, at), item.plain()) else {
             return;
         };
@@ -345,7 +352,7 @@ impl Region {
             self.items.write_annotated(
                 Found { place, at },
                 key,
-                (Content::Kept, Some(annotation)),
+                Annotated { value: Content::Kept, annotation: Some(annotation) },
                 deadline,
                 None,
                 |_| {},

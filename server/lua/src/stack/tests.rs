@@ -32,7 +32,7 @@ fn the_limit_of_memory_holds_for_lua_alone() {
     let failed = lua.load("return ...").into_function().unwrap();
     let run = |code: &str| {
         let code = lua.load(code).into_function().unwrap();
-        call(&lua, (&code, &failed, 1 << 19), |_| Ok(()), |stack, at| stack.get(at) == Slot::Number(1048576.0))
+        call(&lua, &code, &failed, 1 << 19, |_| Ok(()), |stack, at| stack.get(at) == Slot::Number(1048576.0))
     };
     assert_eq!(run("return #f()"), Ok(true));
     assert_eq!(run("return f() .. 'x'").unwrap_err().to_string().unwrap(), "not enough memory");

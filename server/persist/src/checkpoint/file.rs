@@ -204,7 +204,7 @@ impl CheckpointFile {
         let (offset, _) = end.split_at(8);
         let offset = u64::from_le_bytes(offset.try_into().unwrap_or_default());
         let index =
-            FileFrames::new((&file, format), path, offset, length.saturating_sub(16 + offset)).map_err(io)?.next();
+            FileFrames::new(&file, format, path, offset, length.saturating_sub(16 + offset)).map_err(io)?.next();
         let index = index.ok_or_else(|| damaged("its index is missing"))??;
         let checksum = xxh3_64(&index);
         let index: Index = serde_json::from_slice(&index).map_err(|error| damaged(&error.to_string()))?;
@@ -322,7 +322,7 @@ impl CheckpointFile {
         let io = |source| CheckpointError::Io { path: self.path.clone(), source };
         match &self.content {
             Content::File(file, format) => {
-                Ok(Box::new(FileFrames::new((file, *format), &self.path, section.offset, section.bytes).map_err(io)?))
+                Ok(Box::new(FileFrames::new(file, *format, &self.path, section.offset, section.bytes).map_err(io)?))
             }
             Content::Memory(repeated) => {
                 let parts = repeated.parts(section.partition).map_err(io)?;
@@ -358,7 +358,7 @@ impl Read for Part {
 }
 
 impl FileFrames {
-    fn new((file, format): (&File, u16), path: &Path, offset: u64, bytes: u64) -> io::Result<Self> {
+    fn new(file: &File, format: u16, path: &Path, offset: u64, bytes: u64) -> io::Result<Self> {
         let part = Part { file: file.try_clone()?, at: offset };
         Ok(Self { path: path.to_owned(), format, input: BufReader::with_capacity(1 << 20, part), left: bytes })
     }

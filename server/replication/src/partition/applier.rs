@@ -7,7 +7,7 @@ use super::entry::{Applied, Entry, Ineffective, LogId, Mutations, Payload, Store
 use super::prefetch::Prefetcher;
 use super::state::PartitionState;
 use super::sub_batch::Replies;
-use super::tracked_requests;
+use super::{event_stream, tracked_requests};
 use bytes::Bytes;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::ClientId;
@@ -147,7 +147,7 @@ struct TrackedReplies {
 }
 
 impl TrackedReplies {
-    fn new((request_id, answer): (RequestId, Answer<'_>), start: usize) -> Self {
+    fn new(request_id: RequestId, answer: Answer<'_>, start: usize) -> Self {
         let given = (answer != Answer::Follows).then(|| tracked_requests::given(answer));
         Self { request_id, given, start, ends: SmallVec::new(), incomplete: false }
     }
@@ -329,8 +329,8 @@ impl Progress {
         while !reader.is_at_end() {
             let key_hash = pass.prefetcher.next_hash(&mut state.keyspace, &reader, later);
             let Some(command) = reader.next_command()? else { break };
-            if let Some(request) = RequestId::read(command.spec, command.args) {
-                self.begin_request(state, request, pass.is_in_log);
+            if let Some((request_id, answer)) = RequestId::read(command.spec, command.args) {
+                self.begin_request(state, request_id, answer, pass.is_in_log);
             } else if !self.apply_command(state, pass, &command, key_hash, client) {
                 return Ok(false);
             }
@@ -341,13 +341,19 @@ impl Progress {
     }
 
     /// Handles a request id, which identifies the commands that follow it.
-    fn begin_request(&mut self, state: &mut PartitionState, request: (RequestId, Answer<'_>), is_in_log: bool) {
+    fn begin_request(
+        &mut self,
+        state: &mut PartitionState,
+        request_id: RequestId,
+        answer: Answer<'_>,
+        is_in_log: bool,
+    ) {
         self.end_request(state);
         if let Some(effects) = &mut self.effects {
             effects.note_request_id(self.next.1 == 0);
         }
-        let is_ours = is_in_log && state.tracked_requests.awaits(request.0);
-        self.tracked = is_ours.then(|| TrackedReplies::new(request, self.out.len()));
+        let is_ours = is_in_log && state.tracked_requests.awaits(request_id);
+        self.tracked = is_ours.then(|| TrackedReplies::new(request_id, answer, self.out.len()));
     }
 
     #[inline]
@@ -465,7 +471,7 @@ impl Progress {
                 effects.note_published();
             }
             if state.events.len() > events {
-                state.store_events(events, state.clock, tick, options, Some(effects));
+                event_stream::store_events(state, events, state.clock, tick, options, Some(effects));
             }
         }
         if let (Some(notes), Some((_, sub_batch))) = (self.notes.last_mut(), self.ends.last()) {

@@ -29,41 +29,39 @@ pub enum ScanProgress {
     Lost,
 }
 
-impl Partition {
-    /// Has all replicas take a step of the digest scan `id`, which `begins` with it or has begun.
-    pub async fn scan_digests(&self, id: u64, begins: bool) -> ScanProgress {
-        let (mut encoded, ranges) = (BytesMut::new(), [(0, 0), (0, 8), (8, 8)]);
-        let options = CommandOptions { scope: Scope::Nothing, ..CommandOptions::default() };
-        let id = id.to_le_bytes();
-        encoded_batch::encode(&mut encoded, &CHECK_DIGEST, options, Args::new(&id, &ranges[..2 + usize::from(begins)]));
-        let (encoded, client, (done, outcome)) = (encoded.freeze(), ClientId::NONE, oneshot::channel());
-        let (grows, scripts, watch) = (false, false, None);
-        self.propose(SubBatch { encoded, count: 1, grows, scripts, watch, client, term_max: ANY_TERM, done });
-        match outcome.await {
-            Ok(SubBatchOutcome::Applied(replies)) => match &replies.bytes[..] {
-                MORE => ScanProgress::More,
-                DONE => ScanProgress::Done(self.last_applied().map_or(0, |id| id.index)),
-                _ => ScanProgress::Lost,
-            },
-            _ => ScanProgress::Failed,
-        }
+/// Has all replicas take a step of the digest scan `id`, which `begins` with it or has begun.
+pub async fn scan_digests(partition: &Partition, id: u64, begins: bool) -> ScanProgress {
+    let (mut encoded, ranges) = (BytesMut::new(), [(0, 0), (0, 8), (8, 8)]);
+    let options = CommandOptions { scope: Scope::Nothing, ..CommandOptions::default() };
+    let id = id.to_le_bytes();
+    encoded_batch::encode(&mut encoded, &CHECK_DIGEST, options, Args::new(&id, &ranges[..2 + usize::from(begins)]));
+    let (encoded, client, (done, outcome)) = (encoded.freeze(), ClientId::NONE, oneshot::channel());
+    let (grows, scripts, watch) = (false, false, None);
+    partition.propose(SubBatch { encoded, count: 1, grows, scripts, watch, client, term_max: ANY_TERM, done });
+    match outcome.await {
+        Ok(SubBatchOutcome::Applied(replies)) => match &replies.bytes[..] {
+            MORE => ScanProgress::More,
+            DONE => ScanProgress::Done(partition.last_applied().map_or(0, |id| id.index)),
+            _ => ScanProgress::Lost,
+        },
+        _ => ScanProgress::Failed,
     }
+}
 
-    /// The result of the digest scan `id`. `None` unless this replica has taken all its steps up to `index`, and is
-    /// not quarantined.
-    pub async fn digest_at(&self, id: u64, index: u64) -> Option<ReplicaDigest> {
-        let state = self.locked().await;
-        let is_ready = state.applied.is_some_and(|id| id.index >= index) && state.panic_mark().is_none();
-        let scan = state.keyspace.digest_scan(id).filter(|_| is_ready)?;
-        Some(ReplicaDigest { digest: scan.digest(), keys: scan.keys })
-    }
+/// The result of the digest scan `id`. `None` unless this replica has taken all its steps up to `index`, and is
+/// not quarantined.
+pub async fn digest_at(partition: &Partition, id: u64, index: u64) -> Option<ReplicaDigest> {
+    let state = partition.locked().await;
+    let is_ready = state.applied.is_some_and(|id| id.index >= index) && state.panic_mark().is_none();
+    let scan = state.keyspace.digest_scan(id).filter(|_| is_ready)?;
+    Some(ReplicaDigest { digest: scan.digest(), keys: scan.keys })
+}
 
-    /// Quarantines this replica, so that it serves nothing until it has resynced from another. `mark` is random.
-    pub async fn distrust(&self, mark: u64) {
-        self.locked().await.add_panic_mark(mark | 1);
-    }
+/// Quarantines this replica, so that it serves nothing until it has resynced from another. `mark` is random.
+pub async fn distrust(partition: &Partition, mark: u64) {
+    partition.locked().await.add_panic_mark(mark | 1);
+}
 
-    pub fn is_quarantined(&self) -> bool {
-        self.quarantine.is_raised.load(std::sync::atomic::Ordering::Acquire)
-    }
+pub fn is_quarantined(partition: &Partition) -> bool {
+    partition.quarantine.is_raised.load(std::sync::atomic::Ordering::Acquire)
 }

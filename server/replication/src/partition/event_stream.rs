@@ -16,62 +16,59 @@ use larder_engine::spec::table;
 use larder_keyspace::Extent;
 use larder_protocol::{Args, ReplyBuffer};
 
-impl PartitionState {
-    /// Whether the event stream is enabled and is in this partition. Unless keys are merged, it may be in another one.
-    pub(crate) fn stores_events(&self) -> bool {
-        self.observers.stream.is_some() && self.keyspace.extent() == Extent::All
-    }
+/// Whether the event stream is enabled and is in this partition. Unless keys are merged, it may be in another one.
+pub(crate) fn stores_events(state: &PartitionState) -> bool {
+    state.observers.stream.is_some() && state.keyspace.extent() == Extent::All
+}
 
-    /// Appends the matching events from position `from` on to the stream, and records the XADD commands in `effects`.
-    /// Returns whether there were any.
-    pub(super) fn store_events(
-        &mut self,
-        from: usize,
-        now: UnixMs,
-        tick: Tick,
-        options: CommandOptions,
-        mut effects: Option<&mut Effects>,
-    ) -> bool {
-        let Some(stream) = self.observers.stream.clone().filter(|_| self.stores_events()) else {
-            return false;
-        };
-        let entries: Vec<_> = self.events[from..]
-            .iter()
-            .filter(|event| stream.takes(event))
-            .map(|event| (event.database, stream.entry(event)))
-            .collect();
-        let xadd = table::by_name("xadd");
-        let Some(handler) = xadd.handler.data().filter(|_| !entries.is_empty()) else { return false };
-        for (database, (bytes, ranges)) in entries {
-            let (options, args) = (CommandOptions { database, ..options }, Args::new(&bytes, &ranges));
-            let seed = effects.as_ref().map_or(0, |effects| effects.seed());
-            let command = DataCommand { spec: xadd, handler, args, key_hash: None };
-            let invocation =
-                Invocation { caller: Caller::EventStream, client: ClientId::NONE, options, now, tick, seed };
-            // If another type is stored at the stream's key, this fails, and changes nothing.
-            self.execute(command, invocation, ReplyLimit::Fail(REPLY_BYTES_MAX), None, &mut ReplyBuffer::default());
-            if let Some(effects) = &mut effects {
-                effects.note(xadd, options, args);
-            }
-            self.events.push(stream.change(database));
+/// Appends the matching events from position `from` on to the stream, and records the XADD commands in `effects`.
+/// Returns whether there were any.
+pub(super) fn store_events(
+    state: &mut PartitionState,
+    from: usize,
+    now: UnixMs,
+    tick: Tick,
+    options: CommandOptions,
+    mut effects: Option<&mut Effects>,
+) -> bool {
+    let Some(stream) = state.observers.stream.clone().filter(|_| stores_events(state)) else {
+        return false;
+    };
+    let entries: Vec<_> = state.events[from..]
+        .iter()
+        .filter(|event| stream.takes(event))
+        .map(|event| (event.database, stream.entry(event)))
+        .collect();
+    let xadd = table::by_name("xadd");
+    let Some(handler) = xadd.handler.data().filter(|_| !entries.is_empty()) else { return false };
+    for (database, (bytes, ranges)) in entries {
+        let (options, args) = (CommandOptions { database, ..options }, Args::new(&bytes, &ranges));
+        let seed = effects.as_ref().map_or(0, |effects| effects.seed());
+        let command = DataCommand { spec: xadd, handler, args, key_hash: None };
+        let invocation = Invocation { caller: Caller::EventStream, client: ClientId::NONE, options, now, tick, seed };
+        // If another type is stored at the stream's key, this fails, and changes nothing.
+        state.execute(command, invocation, ReplyLimit::Fail(REPLY_BYTES_MAX), None, &mut ReplyBuffer::default());
+        if let Some(effects) = &mut effects {
+            effects.note(xadd, options, args);
         }
-        true
+        state.events.push(stream.change(database));
     }
+    true
+}
 
-    /// Serves blocked commands and stores events, before a solo partition's lock is released. Either may cause more of
-    /// the other.
-    pub(super) fn serve_waiters_and_store_events(&mut self) {
-        let mut kept = 0;
-        loop {
-            self.serve_blocked();
-            if self.role != Role::Solo || self.observers.stream.is_none() || self.events.len() == kept {
-                return;
-            }
-            let from = std::mem::replace(&mut kept, self.events.len());
-            let now = self.waiters.env.unix_ms().max(self.clock);
-            if !self.store_events(from, now, tick_of(now), CommandOptions::default(), None) {
-                return;
-            }
+/// Serves blocked commands and stores events, before a solo partition's lock is released. Either may cause more of
+/// the other.
+pub(super) fn serve_waiters_and_store_events(state: &mut PartitionState) {
+    let mut kept = 0;
+    loop {
+        state.serve_blocked();
+        if state.role != Role::Solo || state.observers.stream.is_none() || state.events.len() == kept {
+            return;
+        }
+        let from = std::mem::replace(&mut kept, state.events.len());
+        let now = state.waiters.env.unix_ms().max(state.clock);
+        if !store_events(state, from, now, tick_of(now), CommandOptions::default(), None) {
+            return;
         }
     }
 }

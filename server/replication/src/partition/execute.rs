@@ -70,7 +70,7 @@ impl PartitionState {
 
     /// Stores one pair of an MSET. Unlike [`PartitionState::execute`] it needs no command of that pair alone.
     #[inline]
-    pub fn store_string(&mut self, (hash, key): (u64, &[u8]), value: &[u8], invocation: Invocation<'_>) {
+    pub fn store_string(&mut self, hash: u64, key: &[u8], value: &[u8], invocation: Invocation<'_>) {
         debug_assert!(self.may_store_directly());
         let mut context = self.context_for(invocation);
         context.keyspace.set_string_hashed(hash, key, value, Deadline::Clear, context.touch);

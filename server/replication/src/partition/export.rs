@@ -26,63 +26,59 @@ pub(crate) struct Export {
     idle_seconds: u32,
 }
 
-impl Partition {
-    /// Whether an export can be opened. If not, a checkpoint or a snapshot transfer in its way is asked to speed up.
-    pub fn request_export(&self, state: &PartitionState) -> bool {
-        if state.reader_index.is_some() {
-            self.request_reader(ReaderPurpose::Saving);
-            self.request_reader(ReaderPurpose::Sending);
-        }
-        state.reader_index.is_none()
+/// Whether an export can be opened. If not, a checkpoint or a snapshot transfer in its way is asked to speed up.
+pub fn request(partition: &Partition, state: &PartitionState) -> bool {
+    if state.reader_index.is_some() {
+        partition.request_reader(ReaderPurpose::Saving);
+        partition.request_reader(ReaderPurpose::Sending);
     }
-
-    /// Opens an export. [`Partition::request_export`] must have allowed it in this hold of the lock.
-    pub fn open_export(self: &Arc<Self>, state: &mut PartitionState, id: TransactionId) {
-        state.keyspace.open_snapshot();
-        // No log entry has to be retained for it.
-        state.reader_index = Some(u64::MAX);
-        state.export = Some(Export { id, next_part: 0, idle_seconds: 0 });
-        let this = Arc::clone(self);
-        self.spawn_task(async move {
-            loop {
-                this.sleep(Duration::from_secs(1)).await;
-                let mut state = this.locked().await;
-                let Some(export) = state.export.as_mut().filter(|export| export.id == id) else { return };
-                export.idle_seconds += 1;
-                if export.idle_seconds > IDLE_SECONDS_MAX {
-                    state.close_export();
-                }
-            }
-        });
-    }
+    state.reader_index.is_none()
 }
 
-impl PartitionState {
-    pub fn has_export(&self) -> bool {
-        self.export.is_some()
-    }
-
-    /// Reads a part of the export `id`, and tells whether more follow. A request for any part but the next one closes
-    /// the export. `None` if it is closed, which a merge or a split does, too.
-    pub fn read_export(&mut self, id: TransactionId, part: u64) -> Option<(Bytes, bool)> {
-        let export = self.export.as_mut().filter(|export| export.id == id)?;
-        let is_readable = export.next_part == part
-            && self.keyspace.has_open_snapshot()
-            && self.keyspace.snapshot_backlog_bytes() <= BACKLOG_BYTES_MAX;
-        (export.next_part, export.idle_seconds) = (export.next_part + 1, 0);
-        let mut bytes = BytesMut::new();
-        let more = is_readable && self.keyspace.read_snapshot_part(PART_BYTES, &mut bytes);
-        if !more {
-            self.close_export();
+/// Opens an export. [`request`] must have allowed it in this hold of the lock.
+pub fn open(partition: &Arc<Partition>, state: &mut PartitionState, id: TransactionId) {
+    state.keyspace.open_snapshot();
+    // No log entry has to be retained for it.
+    state.reader_index = Some(u64::MAX);
+    state.export = Some(Export { id, next_part: 0, idle_seconds: 0 });
+    let this = Arc::clone(partition);
+    partition.spawn_task(async move {
+        loop {
+            this.sleep(Duration::from_secs(1)).await;
+            let mut state = this.locked().await;
+            let Some(export) = state.export.as_mut().filter(|export| export.id == id) else { return };
+            export.idle_seconds += 1;
+            if export.idle_seconds > IDLE_SECONDS_MAX {
+                close(&mut state);
+            }
         }
-        is_readable.then(|| (bytes.freeze(), more))
-    }
+    });
+}
 
-    /// Closes the export, if there is one.
-    pub fn close_export(&mut self) {
-        if self.export.take().is_some() {
-            self.reader_index = None;
-            reclaim::later(self.keyspace.close_snapshot());
-        }
+pub fn is_open(state: &PartitionState) -> bool {
+    state.export.is_some()
+}
+
+/// Reads a part of the export `id`, and tells whether more follow. A request for any part but the next one closes
+/// the export. `None` if it is closed, which a merge or a split does, too.
+pub fn read(state: &mut PartitionState, id: TransactionId, part: u64) -> Option<(Bytes, bool)> {
+    let export = state.export.as_mut().filter(|export| export.id == id)?;
+    let is_readable = export.next_part == part
+        && state.keyspace.has_open_snapshot()
+        && state.keyspace.snapshot_backlog_bytes() <= BACKLOG_BYTES_MAX;
+    (export.next_part, export.idle_seconds) = (export.next_part + 1, 0);
+    let mut bytes = BytesMut::new();
+    let more = is_readable && state.keyspace.read_snapshot_part(PART_BYTES, &mut bytes);
+    if !more {
+        close(state);
+    }
+    is_readable.then(|| (bytes.freeze(), more))
+}
+
+/// Closes the export, if there is one.
+pub fn close(state: &mut PartitionState) {
+    if state.export.take().is_some() {
+        state.reader_index = None;
+        reclaim::later(state.keyspace.close_snapshot());
     }
 }

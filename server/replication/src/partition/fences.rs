@@ -4,7 +4,6 @@
 //! cannot answer its clients until that is ruled out. So it asks the leader to refuse those sub-batches from now on,
 //! and learns the last entry that may contain them (`dispatch::outcomes`).
 
-use super::guarded::Partition;
 use super::sub_batch::SubBatch;
 use larder_base::ids::{ClientId, NodeNo};
 use larder_base::planted::{Bug, planted};
@@ -25,7 +24,7 @@ pub struct Fence {
 }
 
 impl Fence {
-    fn covers(&self, request_id: RequestId) -> bool {
+    pub(super) fn covers(&self, request_id: RequestId) -> bool {
         request_id.client.node() == self.node && (self.first..=self.last).contains(&request_id.sequence())
     }
 }
@@ -40,7 +39,7 @@ pub(crate) struct Fences {
 
 impl Fences {
     /// Returns whether the fence covers any request id that was not fenced before.
-    fn put(&self, fence: Fence) -> bool {
+    pub(super) fn put(&self, fence: Fence) -> bool {
         let mut all = self.all.lock();
         match all.iter_mut().find(|old| (old.node, old.first) == (fence.node, fence.first)) {
             Some(old) if old.last >= fence.last => return false,
@@ -77,18 +76,6 @@ impl Fences {
             }
         }
         false
-    }
-}
-
-impl Partition {
-    /// Keeps the fenced sub-batches out of the log, unless the proposer has already taken them. Fenced blocked commands
-    /// get no more attempts.
-    pub async fn put_fence(&self, fence: Fence) {
-        if self.fences.put(fence) {
-            let mut guard = self.locked().await;
-            let state = &mut *guard;
-            state.waiters.shut_out(|request_id| fence.covers(request_id), &mut state.keyspace);
-        }
     }
 }
 

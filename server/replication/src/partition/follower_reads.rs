@@ -183,7 +183,9 @@ impl PartitionState {
     pub fn serves_as_follower(
         &mut self,
         partition: &Partition,
-        (spec, args, key_hash): (&CommandSpec, Args<'_>, Option<u64>),
+        spec: &CommandSpec,
+        args: Args<'_>,
+        key_hash: Option<u64>,
         options: CommandOptions,
         now_ns: u64,
     ) -> bool {
@@ -226,16 +228,14 @@ impl PartitionState {
     }
 }
 
-impl Partition {
-    /// Notes a leader's entries before any further read runs, without waiting for offloaded work.
-    pub(crate) fn note_received(&self, leader: LeaderId, entries: &[Entry]) {
-        let seed = self.seed();
-        if let Some(mut state) = self.enter() {
-            return state.read_lease.receive(leader, entries, seed);
-        }
-        let entries = entries.to_vec();
-        self.run_or_defer(move |state| state.read_lease.receive(leader, &entries, seed));
+/// Notes a leader's entries before any further read runs, without waiting for offloaded work.
+pub(crate) fn note_received(partition: &Partition, leader: LeaderId, entries: &[Entry]) {
+    let seed = partition.seed();
+    if let Some(mut state) = partition.enter() {
+        return state.read_lease.receive(leader, entries, seed);
     }
+    let entries = entries.to_vec();
+    partition.run_or_defer(move |state| state.read_lease.receive(leader, &entries, seed));
 }
 
 #[cfg(test)]
@@ -266,7 +266,7 @@ mod tests {
         let batch = encode(&line.split(' ').collect::<Vec<_>>());
         let mut reader = BatchReader::new(&batch);
         let command = reader.next_command().unwrap().unwrap();
-        follower.lock().serves_as_follower(follower, (command.spec, command.args, None), command.options, now_ns)
+        follower.lock().serves_as_follower(follower, command.spec, command.args, None, command.options, now_ns)
     }
 
     fn receive(follower: &Partition, index: u64, words: &[&str]) {
@@ -278,7 +278,8 @@ mod tests {
             level: Default::default(),
             batches: vec![encode(words)],
         };
-        follower.note_received(
+        note_received(
+            &follower,
             LEADER,
             &[Entry { log_id: LogId { leader_id: LEADER, index }, payload: Payload::Normal(Arc::new(mutations)) }],
         );
@@ -300,7 +301,7 @@ mod tests {
     fn a_lease_ends_with_its_time_and_with_its_leader() {
         let follower = holder();
         assert_eq!([99, 100].map(|now_ns| serves(&follower, "get a", now_ns)), [true, false]);
-        follower.note_received(LeaderId { term: 2, node_id: 3 }, &[]);
+        note_received(&follower, LeaderId { term: 2, node_id: 3 }, &[]);
         assert!(!follower.lock().read_lease.accept(LEADER, Grant { until_ns: 200, ..Grant::default() }));
         assert!(!serves(&follower, "get a", 1));
     }

@@ -2,6 +2,7 @@
 
 use super::contention::{Contention, Crossings, LockUse};
 use super::entry::{LogId, StoredMembership};
+use super::event_stream;
 use super::fences::Fences;
 use super::follower_reads::ReadHints;
 use super::lock_check::LockRecord;
@@ -138,7 +139,7 @@ impl Drop for PartitionGuard<'_> {
         if self.state.keyspace.panic_mark() != 0 {
             self.state.update_quarantine();
         }
-        self.state.serve_waiters_and_store_events();
+        event_stream::serve_waiters_and_store_events(&mut self.state);
         self.state.give_turns();
         self.state.log_changes();
         self.state.publish_events();

@@ -230,28 +230,26 @@ pub struct LockTicket {
     until_ns: u64,
 }
 
-impl Partition {
-    pub async fn join_lock_queue(self: &Arc<Self>, batch: &Bytes, watch: Option<&WatchToken>) -> LockTicket {
-        let access = Access::of(batch);
-        let footprint = if access == Access::Lists { Footprint::default() } else { Footprint::of(batch, self.seed()) };
-        let (batch, watch, mut state) = (batch.clone(), watch.cloned(), self.locked().await);
-        let (until_ns, queue) = ((state.waiters.env.boot_ns)() + WAIT_NS_MAX, &mut state.lock_queue);
-        queue.next_id += 1;
-        let id = queue.next_id;
-        queue.waiters.push(Waiter {
-            id,
-            batch,
-            watch,
-            access,
-            footprint,
-            earlier_locks: Vec::new(),
-            has_advanced: false,
-            wake: None,
-        });
-        drop(state);
-        self.hurry();
-        LockTicket { partition: Arc::clone(self), id, until_ns }
-    }
+pub async fn join(partition: &Arc<Partition>, batch: &Bytes, watch: Option<&WatchToken>) -> LockTicket {
+    let access = Access::of(batch);
+    let footprint = if access == Access::Lists { Footprint::default() } else { Footprint::of(batch, partition.seed()) };
+    let (batch, watch, mut state) = (batch.clone(), watch.cloned(), partition.locked().await);
+    let (until_ns, queue) = ((state.waiters.env.boot_ns)() + WAIT_NS_MAX, &mut state.lock_queue);
+    queue.next_id += 1;
+    let id = queue.next_id;
+    queue.waiters.push(Waiter {
+        id,
+        batch,
+        watch,
+        access,
+        footprint,
+        earlier_locks: Vec::new(),
+        has_advanced: false,
+        wake: None,
+    });
+    drop(state);
+    partition.hurry();
+    LockTicket { partition: Arc::clone(partition), id, until_ns }
 }
 
 impl LockTicket {

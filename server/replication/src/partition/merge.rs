@@ -274,7 +274,8 @@ fn split(first: &mut PartitionGuard<'_>, others: &mut [PartitionGuard<'_>], map_
         other.clock = other.clock.max(state.clock);
         takes.then_some(&mut other.keyspace)
     });
-    state.keyspace.split(keyspaces.collect(), map_epoch, given);
+    let (extent, others_epoch) = given;
+    state.keyspace.split(keyspaces.collect(), map_epoch, extent, others_epoch);
     for (other, _) in others.iter_mut().zip(takers).filter(|(_, takes)| *takes) {
         other.give_up_panic_mark();
         other.inherit_panic_mark(state.panic_mark());

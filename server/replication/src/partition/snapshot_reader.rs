@@ -1,6 +1,7 @@
 //! Snapshot readers: point-in-time reads of a replica's items, for snapshots and checkpoints, while commands continue.
 
 use super::entry::{SnapshotMeta, StoredMembership};
+use super::export;
 use super::guarded::Partition;
 use super::speculation::SpeculativeEntry;
 use super::state::PartitionState;
@@ -33,36 +34,30 @@ pub struct SnapshotReader {
     opened: bool,
 }
 
-impl PartitionState {
-    /// The last entry and the membership of a snapshot that is taken now.
-    pub(crate) fn snapshot_meta(&self) -> SnapshotMeta {
-        SnapshotMeta { last_log_id: self.applied, last_membership: self.membership.clone() }
-    }
-}
-
-impl Partition {
-    /// Opens a snapshot reader for another replica's resync. `None` if the items do not contain the entry with this
-    /// index, if a reader is already open, or if speculative effects stay uncommitted for too long.
-    pub(crate) async fn open_resync_reader(self: &Arc<Self>, index: u64) -> Option<(SnapshotMeta, SnapshotReader)> {
-        for _ in 0..RESYNC_CHECKS_MAX {
-            {
-                let mut state = self.locked().await;
-                let is_behind = state.applied.is_none_or(|id| id.index < index) && !planted(Bug::OldItemsAreTaken);
-                if !is_behind {
-                    state.close_export();
-                    self.request_reader(ReaderPurpose::Sending);
-                }
-                if state.reader_index.is_some() || is_behind {
-                    return None;
-                }
-                if !state.has_uncommitted() {
-                    return Some((state.snapshot_meta(), SnapshotReader::open(self, &mut state)));
-                }
+/// Opens a snapshot reader for another replica's resync. `None` if the items do not contain the entry with this
+/// index, if a reader is already open, or if speculative effects stay uncommitted for too long.
+pub(crate) async fn open_resync_reader(
+    partition: &Arc<Partition>,
+    index: u64,
+) -> Option<(SnapshotMeta, SnapshotReader)> {
+    for _ in 0..RESYNC_CHECKS_MAX {
+        {
+            let mut state = partition.locked().await;
+            let is_behind = state.applied.is_none_or(|id| id.index < index) && !planted(Bug::OldItemsAreTaken);
+            if !is_behind {
+                export::close(&mut state);
+                partition.request_reader(ReaderPurpose::Sending);
             }
-            self.sleep(RESYNC_POLL_PERIOD).await;
+            if state.reader_index.is_some() || is_behind {
+                return None;
+            }
+            if !state.has_uncommitted() {
+                return Some((state.snapshot_meta(), SnapshotReader::open(partition, &mut state)));
+            }
         }
-        None
+        partition.sleep(RESYNC_POLL_PERIOD).await;
     }
+    None
 }
 
 impl SnapshotReader {

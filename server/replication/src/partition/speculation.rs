@@ -199,14 +199,15 @@ impl Partition {
     }
 
     /// Executes commands speculatively. After an error their effects are unknown, so the next entry triggers a resync.
-    /// The second part of `commands` says whether memory is full. `boot_ns` reads the lease clock.
+    /// `is_full` says whether memory is full. `boot_ns` reads the lease clock.
     pub(crate) async fn execute_speculatively(
         self: &Arc<Self>,
         leader_id: LeaderId,
-        commands: (Arc<Mutations>, bool),
+        mutations: Arc<Mutations>,
+        is_full: bool,
         boot_ns: fn() -> u64,
     ) -> Result<SpeculationOutcome, BatchError> {
-        match self.begin_speculation(self.locked().await, leader_id, commands, boot_ns) {
+        match self.begin_speculation(self.locked().await, leader_id, mutations, is_full, boot_ns) {
             SpeculationStart::Done(first) => first,
             // There is no result if the process is ending.
             SpeculationStart::Offloaded(first) => first.await.unwrap_or(Err(BatchError::Malformed)),
@@ -217,7 +218,8 @@ impl Partition {
         self: &Arc<Self>,
         mut state: PartitionGuard<'_>,
         leader_id: LeaderId,
-        (mutations, is_full): (Arc<Mutations>, bool),
+        mutations: Arc<Mutations>,
+        is_full: bool,
         boot_ns: fn() -> u64,
     ) -> SpeculationStart {
         if !state.may_speculate(leader_id) {
@@ -477,8 +479,8 @@ mod tests {
         leader.lock().applied = Some(LogId { leader_id, index: 1 });
         let set = encode(&["set", "k", "v"]);
         let torn = set.slice(..set.len() - 1);
-        let commands = (mutations(2, vec![set, torn]), false);
-        assert!(leader.execute_speculatively(leader_id, commands, || 0).await.is_err());
+        let commands = mutations(2, vec![set, torn]);
+        assert!(leader.execute_speculatively(leader_id, commands, false, || 0).await.is_err());
         let mut state = leader.lock();
         assert!(state.has_uncommitted());
         assert!(matches!(

@@ -135,7 +135,7 @@ impl PartitionState {
             return work(&mut self.keyspace);
         }
         let now = self.clock;
-        events::noting(spec, Args::new(&[], &[]), ClientId::NONE, (&mut self.keyspace, now), &mut self.events, work)
+        events::noting(spec, Args::new(&[], &[]), ClientId::NONE, &mut self.keyspace, now, &mut self.events, work)
     }
 
     /// Whether keyspace notifications are wanted.
@@ -284,5 +284,10 @@ impl PartitionState {
     /// The last entry applied to this replica.
     pub fn applied(&self) -> Option<LogId> {
         self.applied
+    }
+
+    /// The last entry and the membership of a snapshot that is taken now.
+    pub(crate) fn snapshot_meta(&self) -> SnapshotMeta {
+        SnapshotMeta { last_log_id: self.applied, last_membership: self.membership.clone() }
     }
 }

@@ -8,6 +8,7 @@
 //! ([`RecentOutcomes`]), and the node asks the leader.
 
 use super::entry::{Applied, Entry};
+use super::fences::Fence;
 use super::guarded::Partition;
 use super::recent_outcomes::{RecentOutcomes, RecordedOutcome, ReplySlices};
 use super::role::Role;
@@ -15,8 +16,7 @@ use super::state::PartitionState;
 use super::sub_batch::{Replies, SubBatchOutcome};
 use super::truncated::TruncatedEntry;
 use bytes::{Bytes, BytesMut};
-use larder_engine::exec::encoded_batch;
-use larder_engine::exec::encoded_batch::BatchReader;
+use larder_engine::exec::encoded_batch::{self, BatchReader};
 use larder_engine::internal::request_id::{Answer, RequestId};
 use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
@@ -203,20 +203,18 @@ impl Drop for OutcomeTracker {
     }
 }
 
-impl PartitionState {
-    /// Whether this replica can learn the outcome of a sub-batch that is appended in `term` at the latest.
-    fn can_track(&self, term: u32) -> bool {
-        let follows = matches!(self.role, Role::Follower(_));
-        // Terms restart in a new generation. Entries of the old one would wrongly show the sub-batch as lost.
-        follows && self.applied().is_none_or(|id| id.leader_id.term <= u64::from(term))
-    }
+/// Whether this replica can learn the outcome of a sub-batch that is appended in `term` at the latest.
+fn can_track(state: &PartitionState, term: u32) -> bool {
+    let follows = matches!(state.role, Role::Follower(_));
+    // Terms restart in a new generation. Entries of the old one would wrongly show the sub-batch as lost.
+    follows && state.applied().is_none_or(|id| id.leader_id.term <= u64::from(term))
 }
 
 impl Partition {
     /// Starts tracking a sub-batch that is about to be forwarded, and that may be appended in `term` at the latest.
     /// `None` if this replica cannot learn its outcome.
     pub fn track_outcome(self: &Arc<Self>, request_id: RequestId, term: u32) -> Option<OutcomeTracker> {
-        self.enter().filter(|state| state.can_track(term))?.tracked_requests.sent.insert(request_id, None);
+        self.enter().filter(|state| can_track(state, term))?.tracked_requests.sent.insert(request_id, None);
         Some(OutcomeTracker { request_id, term, shared_at_ns: None, is_local: true, partition: Arc::clone(self) })
     }
 
@@ -229,7 +227,7 @@ impl Partition {
         boot_ns: fn() -> u64,
     ) -> OutcomeTracker {
         // A replica that has applied nothing waits for a snapshot, and would lose track then.
-        let local = self.enter().filter(|state| state.can_track(term) && state.applied.is_some());
+        let local = self.enter().filter(|state| can_track(state, term) && state.applied.is_some());
         let is_local = local.is_some();
         let is_shared = sharing == Sharing::Always || !is_local;
         let request_id = if is_shared { request_id.shared() } else { request_id };
@@ -255,6 +253,16 @@ impl Partition {
         let state = self.locked().await;
         let recent = &state.tracked_requests.recent;
         matches!(recent.find(request_id.fence_marker()), RecordedOutcome::Applied(_)).then(|| recent.find(request_id))
+    }
+
+    /// Keeps the fenced sub-batches out of the log, unless the proposer has already taken them. Fenced blocked commands
+    /// get no more attempts.
+    pub async fn put_fence(&self, fence: Fence) {
+        if self.fences.put(fence) {
+            let mut guard = self.locked().await;
+            let state = &mut *guard;
+            state.waiters.shut_out(|request_id| fence.covers(request_id), &mut state.keyspace);
+        }
     }
 }
 

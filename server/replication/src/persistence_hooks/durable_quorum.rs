@@ -17,60 +17,58 @@ use std::time::Duration;
 const TIMEOUT: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_millis(50);
 
-impl<RT: AsyncRuntime> Group<RT> {
-    /// Waits until each majority of `target` has a replica whose disk is complete. `added` are the replicas that do not
-    /// vote yet. Gives up when `is_outdated` returns true.
-    pub(crate) async fn until_on_disks(
-        &self,
-        target: &BTreeSet<ReplicaId>,
-        added: &BTreeSet<ReplicaId>,
-        timeout: Duration,
-        is_outdated: impl Fn() -> bool,
-    ) -> Result<(), MembershipError> {
-        if self.host.wal.get().is_none() || planted(Bug::UnsavedReplicasVote) {
+/// Waits until each majority of `target` has a replica whose disk is complete. `added` are the replicas that do not
+/// vote yet. Gives up when `is_outdated` returns true.
+pub(crate) async fn until_on_disks<RT: AsyncRuntime>(
+    group: &Group<RT>,
+    target: &BTreeSet<ReplicaId>,
+    added: &BTreeSet<ReplicaId>,
+    timeout: Duration,
+    is_outdated: impl Fn() -> bool,
+) -> Result<(), MembershipError> {
+    if group.host.wal.get().is_none() || planted(Bug::UnsavedReplicasVote) {
+        return Ok(());
+    }
+    let (begun, mut is_awaited) = (RT::Instant::now(), false);
+    loop {
+        let answers =
+            join_all(target.iter().map(async |replica| (replica, ask_disk(group, *replica, is_awaited).await))).await;
+        // An unreachable voter acknowledges nothing, and writes its checkpoint meanwhile.
+        let lacks = |(replica, answer): &&(&ReplicaId, Option<bool>)| answer.unwrap_or(added.contains(replica));
+        if answers.iter().filter(lacks).count() <= target.len() / 2 {
             return Ok(());
         }
-        let (begun, mut is_awaited) = (RT::Instant::now(), false);
-        loop {
-            let answers =
-                join_all(target.iter().map(async |replica| (replica, self.ask_disk(*replica, is_awaited).await))).await;
-            // An unreachable voter acknowledges nothing, and writes its checkpoint meanwhile.
-            let lacks = |(replica, answer): &&(&ReplicaId, Option<bool>)| answer.unwrap_or(added.contains(replica));
-            if answers.iter().filter(lacks).count() <= target.len() / 2 {
-                return Ok(());
-            }
-            if begun.elapsed() > timeout || is_outdated() || !self.leads() {
-                return Err(MembershipError::Other("too few replicas have a checkpoint of their items".into()));
-            }
-            is_awaited = true;
-            RT::sleep(PAUSE).await;
+        if begun.elapsed() > timeout || is_outdated() || !group.leads() {
+            return Err(MembershipError::Other("too few replicas have a checkpoint of their items".into()));
         }
+        is_awaited = true;
+        RT::sleep(PAUSE).await;
     }
+}
 
-    /// Whether the disk of a replica lacks its items. `None` if it does not answer.
-    async fn ask_disk(&self, to: ReplicaId, is_awaited: bool) -> Option<bool> {
-        if to == self.me {
-            return Some(self.is_unsaved(is_awaited));
-        }
-        let mut body = BytesMut::with_capacity(32);
-        let address = Address { partition: self.partition.id(), generation: self.generation, from: self.me, to };
-        address.write(&mut body, Kind::Unsaved);
-        body.put_u8(is_awaited.into());
-        match *self.host.rpc.call(to.node, body.freeze(), TIMEOUT).await.ok()? {
-            [STATUS_OK, lacks] => Some(lacks != 0),
-            _ => None,
-        }
+/// Whether the disk of a replica lacks its items. `None` if it does not answer.
+async fn ask_disk<RT: AsyncRuntime>(group: &Group<RT>, to: ReplicaId, is_awaited: bool) -> Option<bool> {
+    if to == group.me {
+        return Some(is_unsaved(group, is_awaited));
     }
+    let mut body = BytesMut::with_capacity(32);
+    let address = Address { partition: group.partition.id(), generation: group.generation, from: group.me, to };
+    address.write(&mut body, Kind::Unsaved);
+    body.put_u8(is_awaited.into());
+    match *group.host.rpc.call(to.node, body.freeze(), TIMEOUT).await.ok()? {
+        [STATUS_OK, lacks] => Some(lacks != 0),
+        _ => None,
+    }
+}
 
-    /// Whether this replica has items that are in neither its checkpoint nor its WAL. If `is_awaited`, this triggers a
-    /// checkpoint.
-    pub(crate) fn is_unsaved(&self, is_awaited: bool) -> bool {
-        let Some(wal) = self.host.wal.get() else { return false };
-        // The gap is noted only after the items were replaced.
-        let lacks = self.resync.is_replaced() || wal.has_gap(self.partition.id());
-        if lacks && is_awaited {
-            wal.request_checkpoint();
-        }
-        lacks
+/// Whether this replica has items that are in neither its checkpoint nor its WAL. If `is_awaited`, this triggers a
+/// checkpoint.
+pub(crate) fn is_unsaved<RT: AsyncRuntime>(group: &Group<RT>, is_awaited: bool) -> bool {
+    let Some(wal) = group.host.wal.get() else { return false };
+    // The gap is noted only after the items were replaced.
+    let lacks = group.resync.is_replaced() || wal.has_gap(group.partition.id());
+    if lacks && is_awaited {
+        wal.request_checkpoint();
     }
+    lacks
 }

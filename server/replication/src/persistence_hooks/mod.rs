@@ -13,9 +13,9 @@
 //! | `witness` | a replica resumes | detects a disk that was rolled back |
 
 pub mod checkpoint_reader;
-mod durable_quorum;
+pub(crate) mod durable_quorum;
 pub mod raft_state;
 pub mod recorder;
 pub mod solo_log;
-mod witness;
+pub(crate) mod witness;
 pub mod write_gate;

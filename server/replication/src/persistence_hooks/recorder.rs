@@ -196,7 +196,7 @@ impl EntryWriter for SoloWriter {
                 // As `put_entry` does it.
                 self.body.put_log_id(&entry.log_id);
                 let limits = Some(entry.limits).filter(|limits| **limits != Limits::DEFAULT);
-                self.body.put_commands_head((limits, entry.level), entry.tick, entry.seed, entry.expects.as_ref());
+                self.body.put_commands_head(limits, entry.level, entry.tick, entry.seed, entry.expects.as_ref());
                 self.body.put_u32_le(1);
                 self.body.put_bytes_value(entry.batch);
                 RecordKind::Entry

@@ -53,7 +53,8 @@ impl RaftState {
     pub async fn is_contradicted<RT: AsyncRuntime>(
         &self,
         host: &GroupHost,
-        (partition, generation): (PartitionId, u32),
+        partition: PartitionId,
+        generation: u32,
         others: &[ReplicaId],
     ) -> bool {
         let ask = |to: ReplicaId| async move {
@@ -103,21 +104,19 @@ impl RaftState {
     }
 }
 
-impl<RT: AsyncRuntime> Group<RT> {
-    /// Reports the votes and acknowledgements of the replica `of` that this replica knows.
-    pub(crate) fn testify(&self, of: ReplicaId, answer: &mut BytesMut) {
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow_watched();
-        let acknowledged = metrics.replication.as_ref().and_then(|all| *all.get(&of.pack())?);
-        // A candidate has voted for itself.
-        let has_voted = acknowledged.is_some() || metrics.vote.leader_id.node_id == of.pack();
-        answer.put_optional_vote(has_voted.then_some(&metrics.vote));
-        answer.put_optional_log_id(acknowledged.as_ref());
-        answer.put_optional_log_id(self.log.ends().1.as_ref());
-        let membership = &metrics.membership_config;
-        let is_stable =
-            membership.membership().get_joint_config().len() == 1 && *membership.log_id() <= metrics.last_applied;
-        answer.put_optional_log_id(metrics.last_applied.as_ref().filter(|_| is_stable));
-        answer.put_membership(membership.membership());
-    }
+/// Reports the votes and acknowledgements of the replica `of` that this replica knows.
+pub(crate) fn testify<RT: AsyncRuntime>(group: &Group<RT>, of: ReplicaId, answer: &mut BytesMut) {
+    let metrics = group.raft.metrics();
+    let metrics = metrics.borrow_watched();
+    let acknowledged = metrics.replication.as_ref().and_then(|all| *all.get(&of.pack())?);
+    // A candidate has voted for itself.
+    let has_voted = acknowledged.is_some() || metrics.vote.leader_id.node_id == of.pack();
+    answer.put_optional_vote(has_voted.then_some(&metrics.vote));
+    answer.put_optional_log_id(acknowledged.as_ref());
+    answer.put_optional_log_id(group.log.ends().1.as_ref());
+    let membership = &metrics.membership_config;
+    let is_stable =
+        membership.membership().get_joint_config().len() == 1 && *membership.log_id() <= metrics.last_applied;
+    answer.put_optional_log_id(metrics.last_applied.as_ref().filter(|_| is_stable));
+    answer.put_membership(membership.membership());
 }

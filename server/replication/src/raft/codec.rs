@@ -261,7 +261,8 @@ pub trait WriteMessage: BufMut {
     /// Encodes the header of an entry with commands. `limits` are `None` if they are the default.
     fn put_commands_head(
         &mut self,
-        (limits, level): (Option<&Limits>, FeatureLevel),
+        limits: Option<&Limits>,
+        level: FeatureLevel,
         tick: Tick,
         seed: u64,
         expects: Option<&LogId>,
@@ -308,8 +309,8 @@ pub trait WriteMessage: BufMut {
         match &entry.payload {
             Payload::Blank => self.put_u8(0),
             Payload::Normal(mutations) => {
-                let settings = (mutations.limits.as_deref(), mutations.level);
-                self.put_commands_head(settings, mutations.tick, mutations.seed, mutations.expects.as_ref());
+                let (limits, level) = (mutations.limits.as_deref(), mutations.level);
+                self.put_commands_head(limits, level, mutations.tick, mutations.seed, mutations.expects.as_ref());
                 self.put_u32_le(mutations.batches.len() as u32);
                 mutations.batches.iter().for_each(|batch| self.put_bytes_value(batch));
             }

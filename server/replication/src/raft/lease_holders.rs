@@ -111,7 +111,7 @@ impl LeaseHolders {
     }
 
     /// Ends the lease of a replica that has stopped.
-    pub fn release(&mut self, (from, session): (ReplicaId, u64)) {
+    pub fn release(&mut self, from: ReplicaId, session: u64) {
         let Some(follower) = self.followers.get_mut(&from) else { return };
         follower.released_session = Some(session);
         if follower.may_release && follower.session == session {
@@ -171,10 +171,10 @@ mod tests {
         let (mut all, holder, _) = one_holder();
         assert_eq!(all.grant(holder, 2, 9, MS, 400 * MS), Some(9));
         all.grant(holder, 1, 9, MS, 400 * MS);
-        all.release((holder, 1));
+        all.release(holder, 1);
         assert_eq!(all.holders(MS), [holder]);
         let (mut all, holder, _) = one_holder();
-        all.release((holder, 1));
+        all.release(holder, 1);
         assert_eq!((all.grant(holder, 1, 9, MS, 400 * MS), all.holders(MS)), (None, vec![]));
     }
 

@@ -113,7 +113,8 @@ impl MemoryLog {
     pub(super) fn capture(
         &self,
         replica: ReplicaId,
-        (applied, membership): (LogId, StoredMembership),
+        applied: LogId,
+        membership: StoredMembership,
         has_applied: bool,
     ) -> Option<RaftState> {
         let state = self.inner.state.lock();

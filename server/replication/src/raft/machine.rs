@@ -7,11 +7,10 @@ use super::resync::Resync;
 use super::types::GroupTypes;
 use crate::partition::entry::{Applied, Entry, LeaderId, LogId, Membership, Payload, SnapshotMeta, StoredMembership};
 use crate::partition::quarantine::{Respond, WithheldReplies};
-use crate::partition::{Partition, SnapshotReader, SpeculativeEntry};
+use crate::partition::{Partition, SnapshotReader, SpeculativeEntry, export};
 use crate::persistence_hooks::checkpoint_reader::ReaderPurpose;
 use futures::{Stream, TryStreamExt};
-use larder_base::clock;
-use larder_base::clock::{Tick, UnixMs};
+use larder_base::clock::{self, Tick, UnixMs};
 use larder_base::feature_level::FeatureLevel;
 use larder_base::planted::{Bug, planted};
 use larder_engine::exec::encoded_batch::BatchError;
@@ -149,7 +148,7 @@ impl<RT: AsyncRuntime> RaftStateMachine<GroupTypes<RT>> for Machine {
             // A replica that has applied nothing never leads, so no snapshot of it is needed.
             return Ok(None);
         }
-        state.close_export();
+        export::close(&mut state);
         let meta = state.snapshot_meta();
         // A node of version 0.3 would merge these keys without their panic mark.
         let is_marked = state.keyspace.extent() == Extent::Closed && state.panic_mark().is_some();

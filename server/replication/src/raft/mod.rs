@@ -4,7 +4,7 @@ mod append_pipeline;
 mod append_stream;
 pub mod codec;
 mod entry_builder;
-mod group;
+pub mod group;
 mod handover;
 mod in_flight;
 mod inbox;

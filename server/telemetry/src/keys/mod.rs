@@ -104,7 +104,7 @@ impl KeyUse {
 
     /// Counts commands that have used `key`, which has this hash. `found` says whether a lookup has found it, if there
     /// was one.
-    pub fn used(&self, (database, hash, key): (u16, u64, &[u8]), found: Option<bool>, commands: u32, now_ns: u64) {
+    pub fn used(&self, database: u16, hash: u64, key: &[u8], found: Option<bool>, commands: u32, now_ns: u64) {
         let mut sampled = self.sampled.lock();
         let SampleTotals { hitters, by_prefix, end } = &mut *sampled;
         // The same key may be in several databases.
@@ -219,7 +219,7 @@ mod tests {
         keys.configure(":", 1);
         for (key, found) in [("user:1", Some(true)), ("user:2", Some(false)), ("plain", Some(true)), ("user:1", None)] {
             let hash = key.bytes().map(u64::from).sum();
-            keys.used((0, hash, key.as_bytes()), found, 1, 0);
+            keys.used(0, hash, key.as_bytes(), found, 1, 0);
         }
         (0..32).for_each(|_| keys.evicted(b"old:1"));
         let mut sizes = keys.begin_sizes();
@@ -246,13 +246,13 @@ mod tests {
     fn changing_the_delimiter_resets_the_prefixes() {
         let keys = KeyUse::default();
         keys.configure(":", 1);
-        keys.used((0, 1, b"a:b/c"), Some(true), 1, 0);
+        keys.used(0, 1, b"a:b/c", Some(true), 1, 0);
         keys.configure("/", 1);
         assert!(keys.report(0).prefixes.is_empty());
-        keys.used((0, 1, b"a:b/c"), Some(true), 1, 0);
+        keys.used(0, 1, b"a:b/c", Some(true), 1, 0);
         assert_eq!(keys.report(0).prefixes[0].0, b"a:b");
         keys.configure("", 1);
-        keys.used((0, 1, b"a:b/c"), Some(true), 1, 0);
+        keys.used(0, 1, b"a:b/c", Some(true), 1, 0);
         assert_eq!(keys.report(0).without.hits, 1);
     }
 }

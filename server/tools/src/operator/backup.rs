@@ -63,7 +63,7 @@ async fn write(remote: &mut Remote, path: &Path, progress: &Progress) -> Outcome
     let manifest = Manifest::of_cluster(&mut client, &status).await?;
     manifest.write(&mut file).map_err(unwritten)?;
     let libraries = dump_libraries(&mut client, &mut file).await?;
-    let show = |keys, total| progress.show_bar("backing up", (keys, total), format_args!("{keys} keys"));
+    let show = |keys, total| progress.show_bar("backing up", keys, total, format_args!("{keys} keys"));
     let sizes = client.sizes(databases).await?;
     let keys = dump_keys(&mut client, &mut file, sizes, |_| true, show, report_warning).await?;
     file.finish().map_err(unwritten)?;

@@ -17,7 +17,7 @@ pub(super) async fn run(remote: &Remote, matches: &ArgMatches) -> Outcome {
     let mut source = Source::connect(remote.server(), "--password").await?;
     let progress = Progress::new(remote.json);
     let reads = if matches.get_flag("valkey") { TargetServer::Valkey } else { TargetServer::Redis };
-    let on_progress = |count, total| progress.show_bar("writing", (count, total), format_args!("{count} keys"));
+    let on_progress = |count, total| progress.show_bar("writing", count, total, format_args!("{count} keys"));
     let mut client =
         ClusterClient::connect(&remote.server()).await.map_err(|error| (Failure::Unreachable, error.to_string()))?;
     let ExportSummary { keys, warnings } =

@@ -146,7 +146,7 @@ fn show(source: &Server, status: &Status, is_in_step: bool, progress: &Progress)
         (Phase::Waiting, None) => progress.show(&format!("{name} is preparing its snapshot")),
         (Phase::Waiting, Some(trouble)) => progress.show(&format!("{name} is not ready: {trouble}")),
         (Phase::Receiving(read, Some(total)), _) => {
-            progress.show_bar("receiving", (read, total), format_args!("{} MiB", read >> 20));
+            progress.show_bar("receiving", read, total, format_args!("{} MiB", read >> 20));
         }
         (Phase::Receiving(read, None), _) => progress.show_often(&format!("receiving, {} MiB", read >> 20)),
         (Phase::Storing(loaded), _) => show_loaded(progress, loaded),

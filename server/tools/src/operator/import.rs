@@ -79,7 +79,8 @@ pub(super) async fn run(remote: &Remote, matches: &ArgMatches) -> Outcome {
     if found.commands == 0 {
         let counts = before.zip(keys(&mut target).await);
         let by_ms = clock::unix_ms() + CLOCK_SKEW_MS;
-        found.missing = counts.map(|(before, (here, _))| missing(before, here, replace, &target.stats, by_ms));
+        found.missing = counts
+            .map(|((before, expiring), (here, _))| missing(before, expiring, here, replace, &target.stats, by_ms));
     }
     found.evicted = evictions.count().await;
     report(&target.stats, &found, remote.json)
@@ -172,7 +173,7 @@ fn if_compared(compared: Result<Comparison, (Failure, String)>) -> Option<Compar
 }
 
 pub(super) fn show_loaded(progress: &Progress, LoadProgress { bytes, total_bytes, keys }: LoadProgress) {
-    progress.show_bar("storing", (bytes, total_bytes), format_args!("{keys} keys"));
+    progress.show_bar("storing", bytes, total_bytes, format_args!("{keys} keys"));
 }
 
 /// How many keys a node has, and how many of them expire. `None` if it does not report that: the user may lack the
@@ -183,7 +184,7 @@ async fn keys(target: &mut Target) -> Option<(u64, u64)> {
 }
 
 /// A lower bound on the imported keys that are gone. Keys that expire by `by_ms` are not counted.
-fn missing((before, expiring): (u64, u64), here: u64, replaces: bool, stats: &ImportStats, by_ms: u64) -> u64 {
+fn missing(before: u64, expiring: u64, here: u64, replaces: bool, stats: &ImportStats, by_ms: u64) -> u64 {
     let expected = if replaces { before.max(stats.stored) } else { before + stats.stored };
     expected.saturating_sub(here + expiring + stats.expiry_times.passed(by_ms))
 }
@@ -274,7 +275,7 @@ async fn from_servers(
         for (database, _) in databases(&mut source, only).await? {
             import_database(&mut source, database, target, |count, stored| {
                 read += count;
-                progress.show_bar("copying", (read, total), format_args!("{stored} keys"));
+                progress.show_bar("copying", read, total, format_args!("{stored} keys"));
             })
             .await?;
         }
@@ -334,10 +335,10 @@ mod tests {
         let mut stats = ImportStats { stored: 100, ..ImportStats::default() };
         (0..10).for_each(|_| stats.expiry_times.add(9000, 0));
         (0..90).for_each(|_| stats.expiry_times.add(86_400_000, 0));
-        assert_eq!(missing((0, 0), 100, false, &stats, 9000), 0);
-        assert_eq!(missing((0, 0), 40, false, &stats, 9000), 50, "ten may have expired");
-        assert_eq!(missing((0, 0), 40, false, &stats, 5000), 60, "none has expired yet");
-        assert_eq!(missing((30, 5), 70, false, &stats, 9000), 45);
-        assert_eq!(missing((30, 5), 100, true, &stats, 9000), 0, "the same names");
+        assert_eq!(missing(0, 0, 100, false, &stats, 9000), 0);
+        assert_eq!(missing(0, 0, 40, false, &stats, 9000), 50, "ten may have expired");
+        assert_eq!(missing(0, 0, 40, false, &stats, 5000), 60, "none has expired yet");
+        assert_eq!(missing(30, 5, 70, false, &stats, 9000), 45);
+        assert_eq!(missing(30, 5, 100, true, &stats, 9000), 0, "the same names");
     }
 }

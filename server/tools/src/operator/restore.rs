@@ -87,7 +87,7 @@ async fn restore_data(
     }
     // Keys that were there before are not looked for afterwards, so only the nodes can say whether some were evicted.
     let evictions = if existing == Existing::Merge { Some(client.evictions().await) } else { None };
-    let bar = |title| move |keys| progress.show_bar(title, (keys, archive.keys), format_args!("{keys} keys"));
+    let bar = |title| move |keys| progress.show_bar(title, keys, archive.keys, format_args!("{keys} keys"));
     let expired = load(client, archive, bar("restoring")).await?;
     let missing = count_missing(client, archive, bar("checking")).await?;
     if missing > 0 {

@@ -62,7 +62,7 @@ struct Bar {
 }
 
 /// The bar, and how long the rest takes at the speed so far.
-fn bar_line(title: &str, (done, total): (u64, u64), what: impl Display, took: Duration) -> String {
+fn bar_line(title: &str, done: u64, total: u64, what: impl Display, took: Duration) -> String {
     let (done, total) = (done.min(total), total.max(1));
     let filled = "#".repeat((done * BAR_WIDTH / total) as usize);
     let line = format!("{title} [{filled:-<width$}] {:>3} %, {what}", done * 100 / total, width = BAR_WIDTH as usize);
@@ -97,15 +97,15 @@ impl Progress {
         }
     }
 
-    /// Shows a progress bar for `done`, a pair of completed and total work. Timing starts at the first call with this
+    /// Shows a progress bar for `done` units of `total`. Timing starts at the first call with this
     /// `title`.
-    pub fn show_bar(&self, title: &'static str, done: (u64, u64), what: impl Display) {
+    pub fn show_bar(&self, title: &'static str, done: u64, total: u64, what: impl Display) {
         let now = Instant::now();
         let bar = self.bar.get().filter(|bar| bar.title == title).unwrap_or(Bar { title, begun: now, drawn: now });
         let is_due = now - bar.drawn >= if self.terminal { BAR_PERIOD } else { BAR_PERIOD_IN_LOG };
         self.bar.set(Some(Bar { drawn: if is_due { now } else { bar.drawn }, ..bar }));
         if is_due {
-            self.show(&bar_line(title, done, what, now - bar.begun));
+            self.show(&bar_line(title, done, total, what, now - bar.begun));
         }
     }
 
@@ -123,7 +123,7 @@ mod tests {
 
     #[test]
     fn a_bar_says_how_long_the_rest_takes() {
-        let line = |done, seconds| bar_line("storing", (done, 1000), "7 keys", Duration::from_secs(seconds));
+        let line = |done, seconds| bar_line("storing", done, 1000, "7 keys", Duration::from_secs(seconds));
         assert_eq!(line(250, 1), "storing [#####---------------]  25 %, 7 keys");
         assert_eq!(line(250, 10), "storing [#####---------------]  25 %, 7 keys, 30 seconds left");
         assert_eq!(line(0, 10), "storing [--------------------]   0 %, 7 keys");

@@ -14,7 +14,7 @@ use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_base::random::mix;
 use larder_engine::node::check::{PartitionCheck, ReplicaCheck, ReplicaState};
-use larder_replication::partition::check::{ReplicaDigest, ScanProgress};
+use larder_replication::partition::check::{self, ReplicaDigest, ScanProgress};
 use std::time::{Duration, Instant};
 use tokio::time::{sleep, timeout};
 
@@ -81,7 +81,8 @@ impl ClusterNode {
         let (partition, begun) = (self.routes().partitions().get(id.index())?, Instant::now());
         Some(match step {
             CheckStep::Scan { id, mut begins } => loop {
-                let progress = timeout(WORK_MAX, partition.scan_digests(id, std::mem::take(&mut begins))).await;
+                let progress =
+                    timeout(WORK_MAX, check::scan_digests(&partition, id, std::mem::take(&mut begins))).await;
                 match progress.unwrap_or(ScanProgress::Failed) {
                     ScanProgress::More if begun.elapsed() < WORK_MAX => {}
                     progress => break CheckAnswer::Scanned(progress),
@@ -91,14 +92,14 @@ impl ClusterNode {
                 while partition.last_applied().is_none_or(|last| last.index < index) && begun.elapsed() < WORK_MAX {
                     sleep(PAUSE).await;
                 }
-                CheckAnswer::Digest(partition.digest_at(id, index).await)
+                CheckAnswer::Digest(check::digest_at(&partition, id, index).await)
             }
             CheckStep::Distrust => {
                 tracing::warn!(partition = id.0, "this replica differs from the others, and is resynced");
-                partition.distrust(mix(clock::boot_ns())).await;
+                check::distrust(&partition, mix(clock::boot_ns())).await;
                 CheckAnswer::Quarantined(true)
             }
-            CheckStep::IsQuarantined => CheckAnswer::Quarantined(partition.is_quarantined()),
+            CheckStep::IsQuarantined => CheckAnswer::Quarantined(check::is_quarantined(&partition)),
         })
     }
 }

@@ -120,7 +120,7 @@ impl Replay {
     }
 
     /// Begins a partition with its section of the checkpoint. To be called after the first pass.
-    pub fn begin(&mut self, section: &Section, raft: Option<RaftState>, (keyspace, clock): (Keyspace, UnixMs)) {
+    pub fn begin(&mut self, section: &Section, raft: Option<RaftState>, keyspace: Keyspace, clock: UnixMs) {
         let (id, position) = (section.partition, section.position);
         let Some(replica) = self.replicas.get_mut(id.index()) else { return };
         (replica.is_here, replica.generation) = (true, position.generation);

@@ -63,7 +63,7 @@ fn replayed(
         let position = larder_persist::checkpoint::Position { generation, applied, ..Default::default() };
         let mut section = Section::new(PartitionId(1), position, 0, KeyspaceShape::FIRST);
         section.speculative = speculative;
-        replay.begin(&section, None, (keyspace, 0));
+        replay.begin(&section, None, keyspace, 0);
     }
     replay.begin_again().unwrap();
     records.iter().for_each(|record| replay.replay_record(record.clone()).unwrap());

@@ -113,7 +113,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         let Assignment { generation, replica, .. } = *assignment;
         let voters = assignment.voters.iter().chain(&assignment.planned);
         let others: Vec<ReplicaId> = voters.copied().filter(|other| other.node != replica.node).collect();
-        if raft.is_contradicted::<RT>(&self.host, (id, generation), &others).await {
+        if raft.is_contradicted::<RT>(&self.host, id, generation, &others).await {
             return Err(ResumeError::RolledBack);
         }
         let limit_bytes = self.host.budget.limit_bytes();

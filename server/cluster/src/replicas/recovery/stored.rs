@@ -195,7 +195,10 @@ impl Recovery {
         });
         for (section, items) in loaded.into_inner() {
             let raft = raft_state(file, section)?;
-            items?.into_iter().zip([raft]).for_each(|(items, raft)| replay.begin(section, raft, items));
+            items?
+                .into_iter()
+                .zip([raft])
+                .for_each(|((keyspace, clock), raft)| replay.begin(section, raft, keyspace, clock));
         }
         Ok(())
     }

@@ -290,7 +290,7 @@ mod tests {
         key_use.configure(":", 12);
         let mut sizes = key_use.begin_sizes();
         for (at, key) in (0u64..).zip([&b"user:1"[..], b"secret:\xff\n1", b"plain"]) {
-            key_use.used((0, at, key), Some(at == 0), 1, now_ns);
+            key_use.used(0, at, key, Some(at == 0), 1, now_ns);
             sizes.add(&ScannedItem {
                 saved_bytes: 0,
                 database: 0,

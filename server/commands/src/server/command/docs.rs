@@ -66,7 +66,7 @@ fn document(name: &str, spec: &'static CommandSpec, reply: &mut ReplyBuffer) {
             KeySpec::WithStore { words, .. } => 1 + words.len(),
             _ => key_runs::runs(spec).len(),
         };
-        describe(&arguments, (&mut 0, runs), reply);
+        describe(&arguments, &mut 0, runs, reply);
     }
     if !subcommands.is_empty() {
         reply.bulk(b"subcommands");
@@ -79,8 +79,7 @@ fn document(name: &str, spec: &'static CommandSpec, reply: &mut ReplyBuffer) {
 
 /// Writes the argument descriptions from which clients build hints. `keys` is the number of preceding keys and the
 /// number of key runs.
-fn describe(arguments: &[Argument], keys: (&mut usize, usize), reply: &mut ReplyBuffer) {
-    let (key, runs) = keys;
+fn describe(arguments: &[Argument], key: &mut usize, runs: usize, reply: &mut ReplyBuffer) {
     reply.array_header(arguments.len());
     for argument in arguments {
         let given = [
@@ -118,7 +117,7 @@ fn describe(arguments: &[Argument], keys: (&mut usize, usize), reply: &mut Reply
         }
         if let Some(parts) = parts {
             reply.bulk(b"arguments");
-            describe(parts, (&mut *key, runs), reply);
+            describe(parts, &mut *key, runs, reply);
         }
     }
 }

@@ -95,7 +95,7 @@ impl Runner {
             self.cached.now.boot_ns = (self.dispatcher.env.boot_ns)();
         }
         let run = if writes { Self::store_all } else { Self::read_all };
-        let outcome = run(self, candidate, (&keys, &mut guards), seed, out);
+        let outcome = run(self, candidate, &keys, &mut guards, seed, out);
         drop(guards);
         let Some(outcome) = outcome else {
             out.truncate(mark);
@@ -111,7 +111,8 @@ impl Runner {
     fn read_all(
         &self,
         Candidate { entry, args, .. }: &Candidate<'_>,
-        (keys, guards): (&[Key], &mut [PartitionGuard<'_>]),
+        keys: &[Key],
+        guards: &mut [PartitionGuard<'_>],
         seed: u64,
         out: &mut ReplyBuffer,
     ) -> Option<RunOutcome> {
@@ -146,7 +147,8 @@ impl Runner {
     fn store_all(
         &self,
         Candidate { args, .. }: &Candidate<'_>,
-        (keys, guards): (&[Key], &mut [PartitionGuard<'_>]),
+        keys: &[Key],
+        guards: &mut [PartitionGuard<'_>],
         seed: u64,
         out: &mut ReplyBuffer,
     ) -> Option<RunOutcome> {
@@ -161,7 +163,7 @@ impl Runner {
         let options = self.options();
         for (key, at) in keys.iter().zip((1..).step_by(2)) {
             let invocation = self.invocation(Caller::Connection { may_restart_offloaded: false }, options, seed);
-            guards[key.guard].store_string((key.hash, &args[at]), &args[at + 1], invocation);
+            guards[key.guard].store_string(key.hash, &args[at], &args[at + 1], invocation);
         }
         out.ok();
         Some(RunOutcome { changes: keys.len() as u64, ..RunOutcome::default() })

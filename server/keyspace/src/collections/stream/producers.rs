@@ -87,13 +87,13 @@ impl Producers {
     }
 
     /// The id of the entry that a producer has sent under this name, if it is remembered.
-    pub fn find(&self, (producer, name): (&[u8], &[u8]), now_ms: u64) -> Option<StreamId> {
+    pub fn find(&self, producer: &[u8], name: &[u8], now_ms: u64) -> Option<StreamId> {
         let id = self.all[self.place_of(producer).ok()?].ids.get(name).copied();
         id.filter(|id| !Self::is_old(self.seconds, now_ms)(*id))
     }
 
     /// Tracks a new entry.
-    pub fn note(&mut self, (producer, name): (&[u8], &[u8]), id: StreamId, now_ms: u64) {
+    pub fn note(&mut self, producer: &[u8], name: &[u8], id: StreamId, now_ms: u64) {
         self.added = self.added.wrapping_add(1);
         self.put(producer, name, id);
         let is_old = Self::is_old(self.seconds, now_ms);
@@ -172,9 +172,9 @@ mod tests {
         let mut producers = Producers::default();
         producers.configure(Some(1), Some(2));
         for (name, ms) in [(b"a", 10), (b"b", 20), (b"c", 30)] {
-            producers.note((b"p", name), id(ms), ms);
+            producers.note(b"p", name, id(ms), ms);
         }
-        let found = |producers: &Producers, name: &[u8], now_ms| producers.find((b"p", name), now_ms).map(|id| id.ms);
+        let found = |producers: &Producers, name: &[u8], now_ms| producers.find(b"p", name, now_ms).map(|id| id.ms);
         assert_eq!((found(&producers, b"a", 30), found(&producers, b"b", 30)), (None, Some(20)));
         assert_eq!((found(&producers, b"b", 1019), found(&producers, b"b", 1020)), (Some(20), None));
         producers.configure(Some(1), None);
@@ -187,7 +187,7 @@ mod tests {
     fn producers_that_are_gone_take_no_memory() {
         let mut producers = Producers::default();
         for n in 0..10_000u64 {
-            producers.note((format!("producer {n}").as_bytes(), b"first"), id(n * 1000), n * 1000);
+            producers.note(format!("producer {n}").as_bytes(), b"first", id(n * 1000), n * 1000);
         }
         assert!(producers.counts().0 < 400, "{:?}", producers.counts());
         let expected: usize = producers.all.iter().map(|one| one.name.len() + PRODUCER_BYTES + 5 + ENTRY_BYTES).sum();

@@ -73,27 +73,28 @@ impl State {
 type Change<R> = fn(&Lua, &Arguments, &mut Settings) -> Result<R, Fault>;
 
 pub(super) fn add_functions(lua: &Lua, table: &Table, state: &Rc<State>) -> mlua::Result<()> {
-    let target = (lua, table, state);
-    add(target, "encode_sparse_array", 3, |lua, given, settings| {
+    add(lua, table, state, "encode_sparse_array", 3, |lua, given, settings| {
         set_flag(lua, given, &mut settings.sparse_as_object)?;
         set_integer(lua, given, 2, 0..=i32::MAX, &mut settings.sparse_ratio)?;
         set_integer(lua, given, 3, 0..=i32::MAX, &mut settings.sparse_safe)?;
         Ok((settings.sparse_as_object, settings.sparse_ratio, settings.sparse_safe))
     })?;
-    add(target, "encode_max_depth", 1, |lua, given, settings| {
+    add(lua, table, state, "encode_max_depth", 1, |lua, given, settings| {
         set_integer(lua, given, 1, 1..=i32::MAX, &mut settings.encode_depth_max)
     })?;
-    add(target, "decode_max_depth", 1, |lua, given, settings| {
+    add(lua, table, state, "decode_max_depth", 1, |lua, given, settings| {
         set_integer(lua, given, 1, 1..=i32::MAX, &mut settings.decode_depth_max)
     })?;
-    add(target, "encode_number_precision", 1, |lua, given, settings| {
+    add(lua, table, state, "encode_number_precision", 1, |lua, given, settings| {
         set_integer(lua, given, 1, 1..=14, &mut settings.precision)
     })?;
-    add(target, "encode_keep_buffer", 1, |lua, given, settings| set_flag(lua, given, &mut settings.keep_buffer))?;
-    add(target, "decode_invalid_numbers", 1, |lua, given, settings| {
+    add(lua, table, state, "encode_keep_buffer", 1, |lua, given, settings| {
+        set_flag(lua, given, &mut settings.keep_buffer)
+    })?;
+    add(lua, table, state, "decode_invalid_numbers", 1, |lua, given, settings| {
         set_flag(lua, given, &mut settings.decode_invalid_numbers)
     })?;
-    add(target, "encode_invalid_numbers", 1, |lua, given, settings| {
+    add(lua, table, state, "encode_invalid_numbers", 1, |lua, given, settings| {
         let setting = &mut settings.encode_invalid_numbers;
         *setting = match option(lua, given, &["off", "on", "null"])? {
             Some(0) => InvalidNumbers::Refused,
@@ -109,7 +110,9 @@ pub(super) fn add_functions(lua: &Lua, table: &Table, state: &Rc<State>) -> mlua
 }
 
 fn add<R: IntoLuaMulti + 'static>(
-    (lua, table, state): (&Lua, &Table, &Rc<State>),
+    lua: &Lua,
+    table: &Table,
+    state: &Rc<State>,
     name: &str,
     count_max: usize,
     change: Change<R>,

@@ -43,6 +43,13 @@ pub(crate) enum EvictionProgress {
     Nothing,
 }
 
+/// The most that one step evicts.
+#[derive(Clone, Copy)]
+struct StepLimit {
+    keys_max: usize,
+    bytes_max: usize,
+}
+
 impl Maintenance {
     /// Evicts from the partitions that this node may evict from, until the reserve is free again and the largest
     /// waiting entry fits.
@@ -166,7 +173,13 @@ impl Maintenance {
                 }
                 Some(_) => weights[index] = 0,
                 None => {
-                    let Evicted { keys, in_flight } = self.evict_from(index, lot, policy, (usize::MAX, missing), None);
+                    let Evicted { keys, in_flight } = self.evict_from(
+                        index,
+                        lot,
+                        policy,
+                        StepLimit { keys_max: usize::MAX, bytes_max: missing },
+                        None,
+                    );
                     pending |= in_flight > 0;
                     expected += in_flight;
                     if keys == 0 {
@@ -217,7 +230,13 @@ impl Maintenance {
                 return if pending { EvictionProgress::Pending } else { self.progress_elsewhere(lot, policy) };
             }
             for EvictionBatch { index, keys, until } in turns {
-                let Evicted { in_flight, .. } = self.evict_from(index, lot, policy, (keys, usize::MAX), Some(until));
+                let Evicted { in_flight, .. } = self.evict_from(
+                    index,
+                    lot,
+                    policy,
+                    StepLimit { keys_max: keys, bytes_max: usize::MAX },
+                    Some(until),
+                );
                 pending |= in_flight > 0;
                 proposed += in_flight;
             }
@@ -259,7 +278,7 @@ impl Maintenance {
         index: usize,
         lot: EvictionGroup,
         policy: EvictionPolicy,
-        (keys_max, bytes_max): (usize, usize),
+        StepLimit { keys_max, bytes_max }: StepLimit,
         until: Option<Rank>,
     ) -> Evicted {
         let partition = &self.partitions[index];

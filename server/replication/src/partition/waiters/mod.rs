@@ -26,7 +26,7 @@ mod unblock_task;
 
 pub(crate) use queue::Waiters;
 
-use super::{Partition, PartitionState, Refusal, Replies, Role, SubBatchOutcome};
+use super::{Partition, PartitionState, Refusal, Replies, Role, SubBatchOutcome, lock_queue};
 use bytes::{Bytes, BytesMut};
 use futures::future::BoxFuture;
 use larder_base::clock;
@@ -404,7 +404,7 @@ impl Partition {
                     drop(turn.take());
                     let ticket = match &ticket {
                         Some(ticket) => ticket,
-                        None => ticket.insert(self.join_lock_queue(&wanted.batch, None).await),
+                        None => ticket.insert(lock_queue::join(self, &wanted.batch, None).await),
                     };
                     if !ticket.turn().await {
                         return WaitStart::Refused(Refusal::Locked);

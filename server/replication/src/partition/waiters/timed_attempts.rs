@@ -18,7 +18,7 @@ pub(super) async fn attend(partition: &Arc<Partition>, id: u64) -> Infallible {
     loop {
         let (pause, env) = {
             let mut state = partition.locked().await;
-            (state.ripen(id), state.waiters.env)
+            (ripen(&mut state, id), state.waiters.env)
         };
         match pause {
             Some(pause) => (env.sleep)(pause.min(POLL_PERIOD_MAX)).await,
@@ -27,34 +27,32 @@ pub(super) async fn attend(partition: &Arc<Partition>, id: u64) -> Infallible {
     }
 }
 
-impl PartitionState {
-    /// Makes an attempt for a command if one is worthwhile now. Returns when to check again; `None` for never.
-    fn ripen(&mut self, id: u64) -> Option<Duration> {
-        let Some(wanted) = self.waiters.wanted(id) else { return Some(POLL_PERIOD) };
-        let ripens = wanted.blocking.ripens?;
-        let now = self.waiters.env.unix_ms().max(self.clock);
-        let batch = super::awaited_command(&wanted.batch);
-        let mut reader = BatchReader::new(&batch);
-        let command = reader.next_command().ok()??;
-        let options = CommandOptions { no_touch: true, ..command.options };
-        let at = ripens(&mut self.context(now, clock::tick_of(now), options, 0), command.args)?;
-        if at > now {
-            return Some(Duration::from_millis(at - now));
-        }
-        match self.role {
-            Role::Solo if wanted.is_locked(self) => {}
-            Role::Solo => {
-                let reply = wanted.attempt(self, now, (self.waiters.env.boot_ns)());
-                if !blocking::is_null(&reply) {
-                    self.waiters.answer(id, SubBatchOutcome::Applied(Replies::one(reply)), &mut self.keyspace);
-                }
-            }
-            Role::Leader => {
-                self.waiters.postpone(id);
-                self.waiters.wake();
-            }
-            Role::Follower(_) | Role::Absent => {}
-        }
-        Some(POLL_PERIOD)
+/// Makes an attempt for a command if one is worthwhile now. Returns when to check again; `None` for never.
+fn ripen(state: &mut PartitionState, id: u64) -> Option<Duration> {
+    let Some(wanted) = state.waiters.wanted(id) else { return Some(POLL_PERIOD) };
+    let ripens = wanted.blocking.ripens?;
+    let now = state.waiters.env.unix_ms().max(state.clock);
+    let batch = super::awaited_command(&wanted.batch);
+    let mut reader = BatchReader::new(&batch);
+    let command = reader.next_command().ok()??;
+    let options = CommandOptions { no_touch: true, ..command.options };
+    let at = ripens(&mut state.context(now, clock::tick_of(now), options, 0), command.args)?;
+    if at > now {
+        return Some(Duration::from_millis(at - now));
     }
+    match state.role {
+        Role::Solo if wanted.is_locked(state) => {}
+        Role::Solo => {
+            let reply = wanted.attempt(state, now, (state.waiters.env.boot_ns)());
+            if !blocking::is_null(&reply) {
+                state.waiters.answer(id, SubBatchOutcome::Applied(Replies::one(reply)), &mut state.keyspace);
+            }
+        }
+        Role::Leader => {
+            state.waiters.postpone(id);
+            state.waiters.wake();
+        }
+        Role::Follower(_) | Role::Absent => {}
+    }
+    Some(POLL_PERIOD)
 }

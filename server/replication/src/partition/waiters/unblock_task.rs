@@ -70,7 +70,7 @@ async fn run(partition: Arc<Partition>, wake: Arc<Notify>, env: Env) {
         }
         let (step, has_open_turns) = {
             let mut state = partition.locked().await;
-            (state.next_step(&partition), state.waiters.has_open_turns())
+            (next_step(&mut state, &partition), state.waiters.has_open_turns())
         };
         match step {
             Step::Exit => return,
@@ -169,116 +169,114 @@ async fn until_responsive(partition: Arc<Partition>, node: NodeNo, ask: NodeProb
     }
 }
 
-impl PartitionState {
-    fn next_step(&mut self, partition: &Partition) -> Step {
-        self.waiters.pass_turns_on();
-        if self.waiters.is_empty() {
-            self.waiters.unregister_unblock_task();
-            return Step::Exit;
-        }
-        if self.role != Role::Leader || !self.waiters.is_between_rounds() {
-            return Step::Wait;
-        }
-        let clocks = self.waiters.env;
-        let now = clocks.unix_ms().max(self.clock);
-        let chosen = self.choose_attempts(now);
-        let has_lease = partition.lease_holds((clocks.boot_ns)());
-        let (mut ids, mut bytes, mut grows) = (Vec::new(), BytesMut::new(), false);
-        let mut homes: Vec<(NodeNo, NodeProbe)> = Vec::new();
-        let mut has_request_ids = false;
-        for id in chosen {
-            let Some(wanted) = self.waiters.wanted(id) else { continue };
-            if wanted.is_locked(self) {
-                self.waiters.park(id, &mut self.keyspace);
-                continue;
-            }
-            if ids.len() == ROUND_COMMANDS_MAX {
-                // They go into the next round.
-                self.waiters.postpone(id);
-                continue;
-            }
-            if has_lease && !wanted.writes {
-                self.attempt_read(id, &wanted, now);
-                continue;
-            }
-            if wanted.request_id.is_some() || has_request_ids {
-                let request_id = wanted.request_id.unwrap_or(RequestId::UNTRACKED);
-                request_id.encode(&mut bytes, encoded_batch::scope(&wanted.batch), Answer::Follows);
-                has_request_ids = true;
-            }
-            bytes.extend_from_slice(&wanted.batch);
-            grows |= wanted.grows;
-            // A command that has just arrived needs no probe.
-            if let Some(home) = wanted.home.as_ref().filter(|_| !self.waiters.is_first(id))
-                && !homes.iter().any(|(no, _)| *no == home.0)
-            {
-                homes.push(home.clone());
-            }
-            ids.push(id);
-        }
-        if ids.is_empty() {
-            return Step::Wait;
-        }
-        self.waiters.begin_round(&ids);
-        let (done, outcome) = oneshot::channel();
-        let sub_batch = SubBatch {
-            encoded: bytes.freeze(),
-            count: ids.len() as u32,
-            grows,
-            scripts: false,
-            watch: None,
-            client: ClientId::NONE,
-            // With this term, an origin node that has lost the response can decide whether its client may still be
-            // served (`partition::tracked_requests`).
-            term_max: if has_request_ids { self.term } else { ANY_TERM },
-            done,
-        };
-        Step::Round { ids, homes, sub_batch, outcome }
+fn next_step(state: &mut PartitionState, partition: &Partition) -> Step {
+    state.waiters.pass_turns_on();
+    if state.waiters.is_empty() {
+        state.waiters.unregister_unblock_task();
+        return Step::Exit;
     }
+    if state.role != Role::Leader || !state.waiters.is_between_rounds() {
+        return Step::Wait;
+    }
+    let clocks = state.waiters.env;
+    let now = clocks.unix_ms().max(state.clock);
+    let chosen = choose_attempts(state, now);
+    let has_lease = partition.lease_holds((clocks.boot_ns)());
+    let (mut ids, mut bytes, mut grows) = (Vec::new(), BytesMut::new(), false);
+    let mut homes: Vec<(NodeNo, NodeProbe)> = Vec::new();
+    let mut has_request_ids = false;
+    for id in chosen {
+        let Some(wanted) = state.waiters.wanted(id) else { continue };
+        if wanted.is_locked(state) {
+            state.waiters.park(id, &mut state.keyspace);
+            continue;
+        }
+        if ids.len() == ROUND_COMMANDS_MAX {
+            // They go into the next round.
+            state.waiters.postpone(id);
+            continue;
+        }
+        if has_lease && !wanted.writes {
+            attempt_read(state, id, &wanted, now);
+            continue;
+        }
+        if wanted.request_id.is_some() || has_request_ids {
+            let request_id = wanted.request_id.unwrap_or(RequestId::UNTRACKED);
+            request_id.encode(&mut bytes, encoded_batch::scope(&wanted.batch), Answer::Follows);
+            has_request_ids = true;
+        }
+        bytes.extend_from_slice(&wanted.batch);
+        grows |= wanted.grows;
+        // A command that has just arrived needs no probe.
+        if let Some(home) = wanted.home.as_ref().filter(|_| !state.waiters.is_first(id))
+            && !homes.iter().any(|(no, _)| *no == home.0)
+        {
+            homes.push(home.clone());
+        }
+        ids.push(id);
+    }
+    if ids.is_empty() {
+        return Step::Wait;
+    }
+    state.waiters.begin_round(&ids);
+    let (done, outcome) = oneshot::channel();
+    let sub_batch = SubBatch {
+        encoded: bytes.freeze(),
+        count: ids.len() as u32,
+        grows,
+        scripts: false,
+        watch: None,
+        client: ClientId::NONE,
+        // With this term, an origin node that has lost the response can decide whether its client may still be
+        // served (`partition::tracked_requests`).
+        term_max: if has_request_ids { state.term } else { ANY_TERM },
+        done,
+    };
+    Step::Round { ids, homes, sub_batch, outcome }
+}
 
-    /// Attempts a read without a proposal, which the lease allows.
-    fn attempt_read(&mut self, id: u64, wanted: &super::BlockedCommand, now: UnixMs) {
-        let reply = wanted.attempt(self, now, id);
-        if blocking::is_null(&reply) {
-            self.waiters.note_empty_attempt(id, &mut self.keyspace);
-        } else {
-            self.waiters.answer(id, SubBatchOutcome::Applied(Replies::one(reply)), &mut self.keyspace);
+/// Attempts a read without a proposal, which the lease allows.
+fn attempt_read(state: &mut PartitionState, id: u64, wanted: &super::BlockedCommand, now: UnixMs) {
+    let reply = wanted.attempt(state, now, id);
+    if blocking::is_null(&reply) {
+        state.waiters.note_empty_attempt(id, &mut state.keyspace);
+    } else {
+        state.waiters.answer(id, SubBatchOutcome::Applied(Replies::one(reply)), &mut state.keyspace);
+    }
+}
+
+/// The blocked commands that are worth an attempt now, in the order of their arrival.
+fn choose_attempts(state: &mut PartitionState, now: UnixMs) -> Vec<u64> {
+    let mut chosen: BTreeSet<u64> = BTreeSet::new();
+    let pending: Vec<u64> = state.waiters.pending().collect();
+    let mut touched = state.keyspace.take_touched();
+    touched.extend(state.waiters.take_untaken());
+    // If a command's first attempt is due, those that came earlier are tried before it, on each of its keys.
+    for id in pending {
+        if let Some(wanted) = state.waiters.wanted(id) {
+            chosen.insert(id);
+            if state.waiters.is_first(id) {
+                touched.extend(wanted.keys.iter().map(|key| (wanted.database, Arc::clone(key))));
+            }
         }
     }
-
-    /// The blocked commands that are worth an attempt now, in the order of their arrival.
-    fn choose_attempts(&mut self, now: UnixMs) -> Vec<u64> {
-        let mut chosen: BTreeSet<u64> = BTreeSet::new();
-        let pending: Vec<u64> = self.waiters.pending().collect();
-        let mut touched = self.keyspace.take_touched();
-        touched.extend(self.waiters.take_untaken());
-        // If a command's first attempt is due, those that came earlier are tried before it, on each of its keys.
-        for id in pending {
-            if let Some(wanted) = self.waiters.wanted(id) {
-                chosen.insert(id);
-                if self.waiters.is_first(id) {
-                    touched.extend(wanted.keys.iter().map(|key| (wanted.database, Arc::clone(key))));
+    for awaited in touched {
+        for worth in state.waiters.lines(&awaited) {
+            // Each command takes at least one element.
+            let mut left = state.worth_of(&awaited, worth, now);
+            let mut from = 0;
+            while let Some(id) = state.waiters.next_in_line(&awaited, worth, from).filter(|_| left > 0) {
+                from = id + 1;
+                if state.waiters.wanted(id).is_some() {
+                    left -= 1;
+                    chosen.insert(id);
                 }
             }
         }
-        for awaited in touched {
-            for worth in self.waiters.lines(&awaited) {
-                // Each command takes at least one element.
-                let mut left = self.worth_of(&awaited, worth, now);
-                let mut from = 0;
-                while let Some(id) = self.waiters.next_in_line(&awaited, worth, from).filter(|_| left > 0) {
-                    from = id + 1;
-                    if self.waiters.wanted(id).is_some() {
-                        left -= 1;
-                        chosen.insert(id);
-                    }
-                }
-            }
-        }
-        let mut chosen: Vec<u64> = chosen.into_iter().collect();
-        if planted(Bug::LastWaiterFirst) {
-            chosen.reverse();
-        }
-        chosen
     }
+    let mut chosen: Vec<u64> = chosen.into_iter().collect();
+    if planted(Bug::LastWaiterFirst) {
+        chosen.reverse();
+    }
+    chosen
 }

@@ -2,6 +2,7 @@
 
 use super::Group;
 use crate::partition::entry::LogId;
+use crate::persistence_hooks::durable_quorum;
 use larder_base::ids::{NodeNo, ReplicaId};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::Precondition;
@@ -123,7 +124,7 @@ impl<RT: AsyncRuntime> Group<RT> {
         self.until_caught_up(&added, timeout).await?;
         let is_replaced = || self.reshapes.load(Ordering::Acquire) != turn;
         if voters != *target {
-            self.until_on_disks(target, &added, timeout, is_replaced).await?;
+            durable_quorum::until_on_disks(self, target, &added, timeout, is_replaced).await?;
         }
         let _no_grants = self.retire_holders(target).await;
         if is_replaced() {

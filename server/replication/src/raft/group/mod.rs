@@ -12,7 +12,7 @@ mod members;
 mod quarantine;
 mod read_grants;
 mod read_requests;
-mod recency;
+pub mod recency;
 mod rejoin;
 mod resync;
 mod start;
@@ -24,20 +24,21 @@ pub use rejoin::RejoinQuery;
 pub use start::Start;
 pub use status::ReplicaStatus;
 
+use super::codec::{Malformed, Reader, WriteMessage};
+use super::inbox::Inbox;
+use super::lease::{LeaseSampler, is_sole_voter};
+use super::log::{MemoryLog, entry_bytes};
+use super::messages::{AppendRange, AppendResponse, authorize_transfer};
+use super::network::{Address, GroupRaft, GroupRpc, Kind, STATUS_OK, STATUS_REFUSED};
+use super::receiver::Receiver;
 use super::resync::Resync;
 use super::throttle::SnapshotThrottle;
 use crate::partition::entry::{LogId, Payload, StoredMembership};
 use crate::partition::proposals::Followers;
-use crate::partition::{MemoryBudget, Partition, Role};
+use crate::partition::{MemoryBudget, Partition, Role, follower_reads};
 use crate::persistence_hooks::raft_state::RaftState;
 use crate::persistence_hooks::write_gate::FullDisks;
-use crate::raft::codec::{Malformed, Reader, WriteMessage};
-use crate::raft::inbox::Inbox;
-use crate::raft::lease::{LeaseSampler, is_sole_voter};
-use crate::raft::log::{MemoryLog, entry_bytes};
-use crate::raft::messages::{AppendRange, AppendResponse, authorize_transfer};
-use crate::raft::network::{Address, GroupRaft, GroupRpc, Kind, STATUS_OK, STATUS_REFUSED};
-use crate::raft::receiver::Receiver;
+use crate::persistence_hooks::{durable_quorum, witness};
 use bytes::{BufMut, Bytes, BytesMut};
 use larder_base::env::Env;
 use larder_base::ids::{NodeNo, PartitionId, ReplicaId};
@@ -210,8 +211,8 @@ impl<RT: AsyncRuntime> Group<RT> {
     }
 
     /// The Raft state to checkpoint with items that end at this entry and membership. See [`MemoryLog::capture`].
-    pub fn capture(&self, applied: (LogId, StoredMembership), has_applied: bool) -> Option<RaftState> {
-        self.log.capture(self.me, applied, has_applied)
+    pub fn capture(&self, applied: LogId, membership: StoredMembership, has_applied: bool) -> Option<RaftState> {
+        self.log.capture(self.me, applied, membership, has_applied)
     }
 
     /// Waits until the state machine of a stopped replica has finished its last entries. Returns false if that takes
@@ -409,10 +410,10 @@ impl<RT: AsyncRuntime> Group<RT> {
             }
             Kind::SnapshotEnd => self.install_snapshot(from, body, answer).await?,
             Kind::Read => self.serve_read_request(from, body).await?.write(answer),
-            Kind::Recency => self.receive_accesses(body)?,
-            Kind::Unsaved => answer.put_u8(self.is_unsaved(body.u8()? != 0).into()),
-            Kind::RejoinQuery => answer.put_u8(self.answer_rejoin(from, body).await?.ok_or(None)?.into()),
-            Kind::Witness => self.testify(from, answer),
+            Kind::Recency => recency::receive_accesses(self, body)?,
+            Kind::Unsaved => answer.put_u8(durable_quorum::is_unsaved(self, body.u8()? != 0).into()),
+            Kind::RejoinQuery => answer.put_u8(rejoin::answer_rejoin(self, from, body).await?.ok_or(None)?.into()),
+            Kind::Witness => witness::testify(self, from, answer),
             Kind::Items => self.serve_resync(from, body, answer).await?,
             Kind::ItemsEnd => {
                 let (_, given) = self.receiver.lock().end(from, body)?.ok_or(None)?;
@@ -439,7 +440,7 @@ impl<RT: AsyncRuntime> Group<RT> {
                 return Err(None);
             }
         }
-        self.partition.note_received(request.vote.leader_id, &request.entries);
+        follower_reads::note_received(&self.partition, request.vote.leader_id, &request.entries);
         let range = AppendRange::of(&request);
         let result = self.raft.append_entries(request).await.map_err(|_| None)?;
         answer.put_append_response(&AppendResponse::of(result, range));

@@ -94,143 +94,139 @@ fn judge(answers: &[Answer], voters: usize) -> Finding {
     }
 }
 
-impl<RT: AsyncRuntime> Group<RT> {
-    /// Runs until the replica stops.
-    pub(super) async fn end_quarantines(self: Arc<Self>) {
-        let signal = Arc::clone(&self.partition.quarantine);
-        loop {
-            let mut changed = pin!(signal.changed.notified());
-            changed.as_mut().enable();
-            if self.stopped.load(Ordering::SeqCst) {
-                return self.partition.locked().await.abandon_withheld_replies();
-            }
-            match signal.is_raised.load(Ordering::Acquire) {
-                true if self.try_to_end_quarantine().await => {}
-                true => _ = RT::timeout(PAUSE, changed).await,
-                false => changed.await,
-            }
+/// Runs until the replica stops.
+pub(super) async fn end_quarantines<RT: AsyncRuntime>(group: Arc<Group<RT>>) {
+    let signal = Arc::clone(&group.partition.quarantine);
+    loop {
+        let mut changed = pin!(signal.changed.notified());
+        changed.as_mut().enable();
+        if group.stopped.load(Ordering::SeqCst) {
+            return group.partition.locked().await.abandon_withheld_replies();
+        }
+        match signal.is_raised.load(Ordering::Acquire) {
+            true if try_to_end_quarantine(&group).await => {}
+            true => _ = RT::timeout(PAUSE, changed).await,
+            false => changed.await,
         }
     }
+}
 
-    /// Returns true if there is no quarantine.
-    async fn try_to_end_quarantine(&self) -> bool {
-        let (mark, lasted_ns, index, level) = {
-            let mut state = self.partition.locked().await;
-            let Some(mark) = state.panic_mark() else {
-                state.abandon_withheld_replies();
-                self.partition.quarantine.is_raised.store(false, Ordering::Release);
-                return true;
-            };
-            if state.keyspace.extent().is_in_transit() {
-                return false;
-            }
-            (mark, state.quarantined_ns(), state.applied.map_or(0, |id| id.index), state.level)
-        };
-        let is_due = self.leads() || lasted_ns >= Some(FOLLOWER_PATIENCE_NS);
-        if is_due && !self.is_receiving() {
-            match self.survey(index, mark).await {
-                Finding::Source(source) => self.resync_from(source).await,
-                // A replica that has not answered may run version 0.3, and would ignore the verdict.
-                Finding::Majority(_) if level < FeatureLevel::REPLICA_CHECK => {}
-                Finding::Majority(accepted) | Finding::AllSuspect(accepted) => {
-                    self.append_verdict(mark, accepted).await
-                }
-                Finding::Inconclusive => {}
-            }
-        }
-        false
-    }
-
-    /// Whether a snapshot is arriving. A survey would restart one that comes from a node of version 0.3.
-    fn is_receiving(&self) -> bool {
-        let age = |at_ns| Duration::from_nanos((self.host.env.boot_ns)().saturating_sub(at_ns));
-        self.receiver.lock().last_part_ns().is_some_and(|at_ns| age(at_ns) < SOURCE_CHECK_PERIOD)
-    }
-
-    /// Asks the other replicas for their standing, once they have applied the entry with this index. A leader does not
-    /// wait for those that have stopped answering it.
-    async fn survey(&self, index: u64, mark: u64) -> Finding {
-        let voters = self.voters().0;
-        let ask = async |to: ReplicaId| {
-            let mut body = BytesMut::with_capacity(64);
-            let address = Address { partition: self.partition.id(), generation: self.generation, from: self.me, to };
-            address.write(&mut body, Kind::Items);
-            body.put_u64_le(index);
-            // Only a question. A node of version 0.3 ignores this: if it is sound, it says OK and sends its items.
-            body.put_u8(1);
-            let mut answer = Reader(self.host.rpc.call(to.node, body.freeze(), ANSWER_TIMEOUT).await.ok()?);
-            answer.u8().ok().filter(|status| *status == STATUS_OK)?;
-            Some((to, voters.contains(&to), Standing::read(&mut answer)))
-        };
-        let others = self.others();
-        let asked = others.iter().copied().filter(|other| self.is_acknowledgement_recent(*other) != Some(false));
-        let mut answers: Vec<Answer> = join_all(asked.map(ask)).await.into_iter().flatten().collect();
-        answers.push((self.me, voters.contains(&self.me), Standing::Quarantined(mark)));
-        // A voter that takes entries may be sound, and has only missed the question or lags.
-        let is_awaited = |voter: &ReplicaId| answers.iter().all(|(it, ..)| it != voter) && self.acknowledged(*voter);
-        let is_early = self.partition.locked().await.quarantined_ns() < Some(LAGGARD_PATIENCE_NS);
-        match judge(&answers, voters.len()) {
-            Finding::Majority(_) if is_early && voters.iter().any(is_awaited) => Finding::Inconclusive,
-            finding => finding,
-        }
-    }
-
-    /// Answers a [survey](Self::survey). `None` if this replica has not applied the entry in time.
-    pub(super) async fn standing_at(&self, index: u64) -> Option<Standing> {
-        for _ in 0..CATCH_UP_MS {
-            {
-                let state = self.partition.locked().await;
-                match (state.applied.is_some_and(|id| id.index >= index), state.panic_mark()) {
-                    _ if state.has_lost_track() => return Some(Standing::Diverged),
-                    (true, Some(mark)) => return Some(Standing::Quarantined(mark)),
-                    (true, None) if state.keyspace.panic_mark() == 0 => return Some(Standing::Sound),
-                    _ => {}
-                }
-            }
-            RT::sleep(Duration::from_millis(1)).await;
-        }
-        None
-    }
-
-    /// Appends the verdict for the mark `accepted` if this replica leads and still has `mark`, and waits for it.
-    async fn append_verdict(&self, mark: u64, accepted: u64) {
-        let leader = self.raft.server_metrics().borrow_watched().vote.leader_id;
-        let verdict = {
-            let state = self.partition.locked().await;
-            // An entry that is not applied yet may be a verdict, and a second one would undo it.
-            if !self.leads() || state.panic_mark() != Some(mark) || self.log.ends().1 != state.applied {
-                return;
-            }
-            Arc::new(Mutations::verdict(accepted, state.level))
-        };
-        let (done, finished) = oneshot::channel::<()>();
-        let responder = SubBatchResponder::new(Vec::new(), Box::new(move || drop(done)));
-        let _ = self.raft.write(verdict).with_leader(leader).responder(responder).await;
-        let _ = RT::timeout(SOURCE_CHECK_PERIOD, finished).await;
-    }
-
-    /// Replaces the items by those of a sound replica. Gives up, and stays quarantined, if none is left.
-    async fn resync_from(&self, source: ReplicaId) {
-        // It does nothing unless this replica leads and the source votes.
-        let _ = self.transfer(source).await;
-        let _applying = self.resync.applying.lock().await;
-        let (index, mark) = {
-            let mut state = self.partition.locked().await;
-            let is_due = !self.stopped.load(Ordering::SeqCst) && !state.keyspace.extent().is_in_transit();
-            let Some(mark) = state.panic_mark().filter(|_| is_due) else { return };
+/// Returns true if there is no quarantine.
+async fn try_to_end_quarantine<RT: AsyncRuntime>(group: &Group<RT>) -> bool {
+    let (mark, lasted_ns, index, level) = {
+        let mut state = group.partition.locked().await;
+        let Some(mark) = state.panic_mark() else {
             state.abandon_withheld_replies();
-            (state.applied.map_or(0, |id| id.index), mark)
+            group.partition.quarantine.is_raised.store(false, Ordering::Release);
+            return true;
         };
-        let has_no_source = async {
-            loop {
-                RT::sleep(SOURCE_CHECK_PERIOD).await;
-                if !self.is_receiving() && !matches!(self.survey(index, mark).await, Finding::Source(_)) {
-                    break;
-                }
-            }
-        };
-        self.resync.run(&self.partition, index, has_no_source).await;
+        if state.keyspace.extent().is_in_transit() {
+            return false;
+        }
+        (mark, state.quarantined_ns(), state.applied.map_or(0, |id| id.index), state.level)
+    };
+    let is_due = group.leads() || lasted_ns >= Some(FOLLOWER_PATIENCE_NS);
+    if is_due && !is_receiving(group) {
+        match survey(group, index, mark).await {
+            Finding::Source(source) => resync_from(group, source).await,
+            // A replica that has not answered may run version 0.3, and would ignore the verdict.
+            Finding::Majority(_) if level < FeatureLevel::REPLICA_CHECK => {}
+            Finding::Majority(accepted) | Finding::AllSuspect(accepted) => append_verdict(group, mark, accepted).await,
+            Finding::Inconclusive => {}
+        }
     }
+    false
+}
+
+/// Whether a snapshot is arriving. A survey would restart one that comes from a node of version 0.3.
+fn is_receiving<RT: AsyncRuntime>(group: &Group<RT>) -> bool {
+    let age = |at_ns| Duration::from_nanos((group.host.env.boot_ns)().saturating_sub(at_ns));
+    group.receiver.lock().last_part_ns().is_some_and(|at_ns| age(at_ns) < SOURCE_CHECK_PERIOD)
+}
+
+/// Asks the other replicas for their standing, once they have applied the entry with this index. A leader does not
+/// wait for those that have stopped answering it.
+async fn survey<RT: AsyncRuntime>(group: &Group<RT>, index: u64, mark: u64) -> Finding {
+    let voters = group.voters().0;
+    let ask = async |to: ReplicaId| {
+        let mut body = BytesMut::with_capacity(64);
+        let address = Address { partition: group.partition.id(), generation: group.generation, from: group.me, to };
+        address.write(&mut body, Kind::Items);
+        body.put_u64_le(index);
+        // Only a question. A node of version 0.3 ignores this: if it is sound, it says OK and sends its items.
+        body.put_u8(1);
+        let mut answer = Reader(group.host.rpc.call(to.node, body.freeze(), ANSWER_TIMEOUT).await.ok()?);
+        answer.u8().ok().filter(|status| *status == STATUS_OK)?;
+        Some((to, voters.contains(&to), Standing::read(&mut answer)))
+    };
+    let others = group.others();
+    let asked = others.iter().copied().filter(|other| group.is_acknowledgement_recent(*other) != Some(false));
+    let mut answers: Vec<Answer> = join_all(asked.map(ask)).await.into_iter().flatten().collect();
+    answers.push((group.me, voters.contains(&group.me), Standing::Quarantined(mark)));
+    // A voter that takes entries may be sound, and has only missed the question or lags.
+    let is_awaited = |voter: &ReplicaId| answers.iter().all(|(it, ..)| it != voter) && group.acknowledged(*voter);
+    let is_early = group.partition.locked().await.quarantined_ns() < Some(LAGGARD_PATIENCE_NS);
+    match judge(&answers, voters.len()) {
+        Finding::Majority(_) if is_early && voters.iter().any(is_awaited) => Finding::Inconclusive,
+        finding => finding,
+    }
+}
+
+/// Answers a [survey](Group::survey). `None` if this replica has not applied the entry in time.
+pub(super) async fn standing_at<RT: AsyncRuntime>(group: &Group<RT>, index: u64) -> Option<Standing> {
+    for _ in 0..CATCH_UP_MS {
+        {
+            let state = group.partition.locked().await;
+            match (state.applied.is_some_and(|id| id.index >= index), state.panic_mark()) {
+                _ if state.has_lost_track() => return Some(Standing::Diverged),
+                (true, Some(mark)) => return Some(Standing::Quarantined(mark)),
+                (true, None) if state.keyspace.panic_mark() == 0 => return Some(Standing::Sound),
+                _ => {}
+            }
+        }
+        RT::sleep(Duration::from_millis(1)).await;
+    }
+    None
+}
+
+/// Appends the verdict for the mark `accepted` if this replica leads and still has `mark`, and waits for it.
+async fn append_verdict<RT: AsyncRuntime>(group: &Group<RT>, mark: u64, accepted: u64) {
+    let leader = group.raft.server_metrics().borrow_watched().vote.leader_id;
+    let verdict = {
+        let state = group.partition.locked().await;
+        // An entry that is not applied yet may be a verdict, and a second one would undo it.
+        if !group.leads() || state.panic_mark() != Some(mark) || group.log.ends().1 != state.applied {
+            return;
+        }
+        Arc::new(Mutations::verdict(accepted, state.level))
+    };
+    let (done, finished) = oneshot::channel::<()>();
+    let responder = SubBatchResponder::new(Vec::new(), Box::new(move || drop(done)));
+    let _ = group.raft.write(verdict).with_leader(leader).responder(responder).await;
+    let _ = RT::timeout(SOURCE_CHECK_PERIOD, finished).await;
+}
+
+/// Replaces the items by those of a sound replica. Gives up, and stays quarantined, if none is left.
+async fn resync_from<RT: AsyncRuntime>(group: &Group<RT>, source: ReplicaId) {
+    // It does nothing unless this replica leads and the source votes.
+    let _ = group.transfer(source).await;
+    let _applying = group.resync.applying.lock().await;
+    let (index, mark) = {
+        let mut state = group.partition.locked().await;
+        let is_due = !group.stopped.load(Ordering::SeqCst) && !state.keyspace.extent().is_in_transit();
+        let Some(mark) = state.panic_mark().filter(|_| is_due) else { return };
+        state.abandon_withheld_replies();
+        (state.applied.map_or(0, |id| id.index), mark)
+    };
+    let has_no_source = async {
+        loop {
+            RT::sleep(SOURCE_CHECK_PERIOD).await;
+            if !is_receiving(group) && !matches!(survey(group, index, mark).await, Finding::Source(_)) {
+                break;
+            }
+        }
+    };
+    group.resync.run(&group.partition, index, has_no_source).await;
 }
 
 #[cfg(test)]

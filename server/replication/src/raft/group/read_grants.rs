@@ -131,7 +131,7 @@ impl<RT: AsyncRuntime> Group<RT> {
 
         let mut holders = self.grants.holders.lock();
         if request.action == LeaseAction::Release {
-            holders.release((from, request.session));
+            holders.release(from, request.session);
             self.grants.changed.notify_waiters();
         }
         let leader = *self.raft.as_leader().map_err(|_| None)?.leader_id();

@@ -26,83 +26,80 @@ const KEY_BYTES_MAX: usize = SLICE_BYTES / 2;
 /// How long the other replicas may take to reply.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-impl<RT: AsyncRuntime> Group<RT> {
-    /// Sends the last accesses of at most `items` used items to the other replicas, if this replica leads, memory is
-    /// limited and the policy goes by recency. Returns the number of items. Does nothing while a slice is in flight.
-    pub fn send_accesses(self: &Arc<Self>, items: usize) -> usize {
-        if !self.host.budget.is_limited((self.host.env.boot_ns)()) || self.is_sending_accesses.load(Ordering::Acquire) {
-            return 0;
-        }
-        let Some((count, slice)) = self.slice(items.min(SLICE_ITEMS)) else { return 0 };
-        let others = self.others();
-        self.is_sending_accesses.store(true, Ordering::Release);
-        let group = Arc::clone(self);
-        drop(RT::spawn(async move {
-            let calls = others.into_iter().map(|to| {
-                let address =
-                    Address { partition: group.partition.id(), generation: group.generation, from: group.me, to };
-                let mut body = BytesMut::with_capacity(slice.len() + 64);
-                address.write(&mut body, Kind::Recency);
-                body.put_slice(&slice);
-                group.host.rpc.call_batched(to.node, body.freeze(), TIMEOUT)
-            });
-            futures::future::join_all(calls).await;
-            group.is_sending_accesses.store(false, Ordering::Release);
-        }));
-        count
+/// Sends the last accesses of at most `items` used items to the other replicas, if this replica leads, memory is
+/// limited and the policy goes by recency. Returns the number of items. Does nothing while a slice is in flight.
+pub fn send_accesses<RT: AsyncRuntime>(group: &Arc<Group<RT>>, items: usize) -> usize {
+    if !group.host.budget.is_limited((group.host.env.boot_ns)()) || group.is_sending_accesses.load(Ordering::Acquire) {
+        return 0;
     }
-
-    /// Encodes a slice. For each database with used items: `database: u16, count: u32`, then
-    /// `tick: u64, length: u32, key` of each item.
-    fn slice(&self, items: usize) -> Option<(usize, Bytes)> {
-        let mut out = BytesMut::new();
-        let mut taken = 0;
-        // The current database, the number of its items so far, and the offset at which that number is to be written.
-        let mut section: Option<(DatabaseNo, u32, usize)> = None;
-        let mut state = self.partition.enter()?;
-        if state.role != Role::Leader || !state.keyspace.policies().need_recency() {
-            return None;
-        }
-        state.keyspace.unreported_reads(|database, key, tick| {
-            if key.len() > KEY_BYTES_MAX {
-                return true;
-            }
-            let take = taken < items && out.len() + key.len() <= SLICE_BYTES;
-            if take {
-                if section.is_none_or(|(begun, ..)| begun != database) {
-                    end_section(section, &mut out);
-                    out.put_u16_le(database.0);
-                    section = Some((database, 0, out.len()));
-                    out.put_u32_le(0);
-                }
-                out.put_u64_le(tick);
-                out.put_bytes_value(key);
-                section = section.map(|(database, count, at)| (database, count + 1, at));
-                taken += 1;
-            }
-            take
+    let Some((count, slice)) = slice(group, items.min(SLICE_ITEMS)) else { return 0 };
+    let others = group.others();
+    group.is_sending_accesses.store(true, Ordering::Release);
+    let group = Arc::clone(group);
+    drop(RT::spawn(async move {
+        let calls = others.into_iter().map(|to| {
+            let address = Address { partition: group.partition.id(), generation: group.generation, from: group.me, to };
+            let mut body = BytesMut::with_capacity(slice.len() + 64);
+            address.write(&mut body, Kind::Recency);
+            body.put_slice(&slice);
+            group.host.rpc.call_batched(to.node, body.freeze(), TIMEOUT)
         });
-        drop(state);
-        end_section(section, &mut out);
-        (taken > 0).then(|| (taken, out.freeze()))
-    }
+        futures::future::join_all(calls).await;
+        group.is_sending_accesses.store(false, Ordering::Release);
+    }));
+    count
+}
 
-    /// Applies a slice of access times from the leader.
-    pub(super) fn receive_accesses(&self, body: &mut Reader) -> Result<(), Malformed> {
-        // Hints may be lost.
-        let Some(mut state) = self.partition.enter() else { return Ok(()) };
-        let follows = matches!(state.role, Role::Follower(_));
-        while !body.0.is_empty() {
-            let database = DatabaseNo(body.u16()?);
-            for _ in 0..body.count(12)? {
-                let (tick, key) = (body.u64()?, body.bytes()?);
-                if follows {
-                    state.keyspace.touch(database, &key, tick);
-                }
+/// Encodes a slice. For each database with used items: `database: u16, count: u32`, then
+/// `tick: u64, length: u32, key` of each item.
+fn slice<RT: AsyncRuntime>(group: &Group<RT>, items: usize) -> Option<(usize, Bytes)> {
+    let mut out = BytesMut::new();
+    let mut taken = 0;
+    // The current database, the number of its items so far, and the offset at which that number is to be written.
+    let mut section: Option<(DatabaseNo, u32, usize)> = None;
+    let mut state = group.partition.enter()?;
+    if state.role != Role::Leader || !state.keyspace.policies().need_recency() {
+        return None;
+    }
+    state.keyspace.unreported_reads(|database, key, tick| {
+        if key.len() > KEY_BYTES_MAX {
+            return true;
+        }
+        let take = taken < items && out.len() + key.len() <= SLICE_BYTES;
+        if take {
+            if section.is_none_or(|(begun, ..)| begun != database) {
+                end_section(section, &mut out);
+                out.put_u16_le(database.0);
+                section = Some((database, 0, out.len()));
+                out.put_u32_le(0);
+            }
+            out.put_u64_le(tick);
+            out.put_bytes_value(key);
+            section = section.map(|(database, count, at)| (database, count + 1, at));
+            taken += 1;
+        }
+        take
+    });
+    drop(state);
+    end_section(section, &mut out);
+    (taken > 0).then(|| (taken, out.freeze()))
+}
+
+/// Applies a slice of access times from the leader.
+pub(super) fn receive_accesses<RT: AsyncRuntime>(group: &Group<RT>, body: &mut Reader) -> Result<(), Malformed> {
+    // Hints may be lost.
+    let Some(mut state) = group.partition.enter() else { return Ok(()) };
+    let follows = matches!(state.role, Role::Follower(_));
+    while !body.0.is_empty() {
+        let database = DatabaseNo(body.u16()?);
+        for _ in 0..body.count(12)? {
+            let (tick, key) = (body.u64()?, body.bytes()?);
+            if follows {
+                state.keyspace.touch(database, &key, tick);
             }
         }
-        Ok(())
     }
+    Ok(())
 }
 
 /// Writes the number of a section's items to its place.

@@ -55,34 +55,36 @@ impl RejoinQuery<'_> {
     }
 }
 
-impl<RT: AsyncRuntime> Group<RT> {
-    /// Answers [`RejoinQuery::is_possible`]. `None` if this replica cannot say.
-    pub(super) async fn answer_rejoin(&self, from: ReplicaId, body: &mut Reader) -> Result<Option<bool>, Malformed> {
-        let saved = body.optional_log_id()?;
-        // A new leader does not know yet what is committed. One without a quorum needs the sender's old id, if that is
-        // still there.
-        let acked = self.raft.as_leader().ok().and_then(|leader| leader.last_quorum_acked());
-        let has_quorum = acked.is_some_and(|at| at.elapsed() < Duration::from_millis(self.host.timing.election_ms.1));
-        if !has_quorum || !self.leads() || self.settled().is_none() {
-            return Ok(None);
-        }
-        let Some(last) = saved else { return Ok(Some(!self.is_compacted_past(from.node))) };
-        let (extent, map_epoch) = (body.u8()?, body.u32()?);
-        let (applied, shape) = {
-            let state = self.partition.locked().await;
-            (state.applied, state.keyspace.shape())
-        };
-        // WAL replay completes a merge or split in which the log ends, so the items may be ahead of their last entry.
-        let is_alike = (shape.extent as u8, shape.map_epoch.0) == (extent, map_epoch) && !shape.extent.is_in_transit();
-        let Some((own, has_epoch_change)) =
-            self.log.search_from(last.index, |entry| merge::ordered_epoch(entry).is_some())
-        else {
-            return Ok(Some(false));
-        };
-        if own == last && applied < Some(last) {
-            // It will be committed in a moment.
-            return Ok(None);
-        }
-        Ok(Some(own == last && is_alike && !has_epoch_change))
+/// Answers [`RejoinQuery::is_possible`]. `None` if this replica cannot say.
+pub(super) async fn answer_rejoin<RT: AsyncRuntime>(
+    group: &Group<RT>,
+    from: ReplicaId,
+    body: &mut Reader,
+) -> Result<Option<bool>, Malformed> {
+    let saved = body.optional_log_id()?;
+    // A new leader does not know yet what is committed. One without a quorum needs the sender's old id, if that is
+    // still there.
+    let acked = group.raft.as_leader().ok().and_then(|leader| leader.last_quorum_acked());
+    let has_quorum = acked.is_some_and(|at| at.elapsed() < Duration::from_millis(group.host.timing.election_ms.1));
+    if !has_quorum || !group.leads() || group.settled().is_none() {
+        return Ok(None);
     }
+    let Some(last) = saved else { return Ok(Some(!group.is_compacted_past(from.node))) };
+    let (extent, map_epoch) = (body.u8()?, body.u32()?);
+    let (applied, shape) = {
+        let state = group.partition.locked().await;
+        (state.applied, state.keyspace.shape())
+    };
+    // WAL replay completes a merge or split in which the log ends, so the items may be ahead of their last entry.
+    let is_alike = (shape.extent as u8, shape.map_epoch.0) == (extent, map_epoch) && !shape.extent.is_in_transit();
+    let Some((own, has_epoch_change)) =
+        group.log.search_from(last.index, |entry| merge::ordered_epoch(entry).is_some())
+    else {
+        return Ok(Some(false));
+    };
+    if own == last && applied < Some(last) {
+        // It will be committed in a moment.
+        return Ok(None);
+    }
+    Ok(Some(own == last && is_alike && !has_epoch_change))
 }

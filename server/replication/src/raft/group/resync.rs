@@ -1,6 +1,7 @@
 //! Requests and serves resyncs ([`raft::resync`](crate::raft::resync)).
 
-use super::Group;
+use super::{Group, quarantine};
+use crate::partition::snapshot_reader;
 use crate::raft::codec::{Malformed, Reader};
 use crate::raft::network::{Address, Kind, Network};
 use bytes::{BufMut, BytesMut};
@@ -55,10 +56,10 @@ impl<RT: AsyncRuntime> Group<RT> {
     ) -> Result<(), Option<Malformed>> {
         let index = body.u64()?;
         if body.u8().is_ok() {
-            self.standing_at(index).await.ok_or(None)?.write(answer);
+            quarantine::standing_at(self, index).await.ok_or(None)?.write(answer);
             return Ok(());
         }
-        let (meta, reader) = self.partition.open_resync_reader(index).await.ok_or(None)?;
+        let (meta, reader) = snapshot_reader::open_resync_reader(&self.partition, index).await.ok_or(None)?;
         let network = Network::<RT>::new(Arc::clone(&self.host), Arc::clone(&self.partition), self.generation, self.me);
         drop(RT::spawn(network.serve_resync(to, meta, reader)));
         Ok(())

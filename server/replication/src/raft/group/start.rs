@@ -1,6 +1,6 @@
 //! Starts a replica: empty, as the only voter of a new group, or with the Raft state that it had before a restart.
 
-use super::{Group, GroupHost, Timing};
+use super::{Group, GroupHost, Timing, quarantine};
 use crate::partition::entry::{Membership, StoredMembership};
 use crate::partition::proposals::Followers;
 use crate::partition::{Partition, Role};
@@ -18,8 +18,7 @@ use larder_base::ids::{PartitionId, ReplicaId};
 use openraft::{AsyncRuntime, Config, Raft, SnapshotPolicy};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
-use std::sync::atomic::Ordering;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 /// The initial state of a replica.
@@ -99,7 +98,7 @@ impl<RT: AsyncRuntime> Group<RT> {
         };
         drop(RT::spawn(proposer::run(proposer)));
         drop(RT::spawn(Arc::clone(&group).observe()));
-        drop(RT::spawn(Arc::clone(&group).end_quarantines()));
+        drop(RT::spawn(quarantine::end_quarantines(Arc::clone(&group))));
         if is_alone {
             // The only voter: no reason to wait for an election timeout.
             let _ = group.raft.trigger().elect(false).await;

@@ -5,12 +5,11 @@
 //! responder is dropped or it is withdrawn.
 
 use super::decisions::{Flow, MemoryAction, Pause, SpeculationEnd, SpeculativeProposal};
-use crate::partition::Refusal;
 use crate::partition::entry::{LeaderId, LogId, Mutations};
 use crate::partition::memory::address_space::lower_limit;
 use crate::partition::memory::wait::MemoryWait;
 use crate::partition::speculation::SpeculationOutcome;
-use crate::partition::{Partition, SubBatchOutcome, sub_batch};
+use crate::partition::{Partition, Refusal, SubBatchOutcome, event_stream, sub_batch};
 use crate::raft::entry_builder::{EntryBuilder, Queue};
 use crate::raft::group::GroupHost;
 use crate::raft::in_flight::ENTRIES_MAX;
@@ -133,7 +132,9 @@ impl Admission {
             return Err(Flow::Continue);
         }
         // WATCH checks and speculative execution must see all earlier entries applied.
-        if !self.inbox.window.is_empty() && (builder.goes_alone() || self.partition.locked().await.stores_events()) {
+        if !self.inbox.window.is_empty()
+            && (builder.goes_alone() || event_stream::stores_events(&*self.partition.locked().await))
+        {
             self.queue.defer(builder);
             return Err(Flow::EndRound);
         }
@@ -214,7 +215,7 @@ impl Admission {
                     .senders
                     .push_front((seed, builder.sub_batches.iter().map(|sub_batch| sub_batch.client).collect()));
             }
-            (state.clock, *state.keyspace.limits(), state.level, state.stores_events())
+            (state.clock, *state.keyspace.limits(), state.level, event_stream::stores_events(&state))
         };
         // Keyspace notifications are stored in the same entry, so the commands have to run before it is proposed.
         let is_speculative = has_scripts || stores_events && !builder.is_order();

@@ -153,9 +153,9 @@ impl<RT: AsyncRuntime> Proposer<RT> {
         if proposal.is_speculative {
             handover_guard = self.inbox.handover.prevent(leader.term).await;
             let may_lead = handover_guard.is_some();
-            let commands = (proposal.speculative_commands(), proposal.is_memory_full);
+            let (commands, is_full) = (proposal.speculative_commands(), proposal.is_memory_full);
             let outcome = match may_lead && self.raft.is_leader() {
-                true => self.partition.execute_speculatively(leader, commands, self.host.env.boot_ns).await,
+                true => self.partition.execute_speculatively(leader, commands, is_full, self.host.env.boot_ns).await,
                 false => Ok(SpeculationOutcome::NotYet),
             };
             let leads = may_lead && self.raft.is_leader();
