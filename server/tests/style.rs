@@ -359,7 +359,9 @@ fn no_further_function_takes_a_tuple() {
         found.extend(tuples.map(|(_, name, _)| format!("{path}: {name}")));
     }
     assert!(found.len() <= TUPLE_FUNCTIONS_MAX, "give one of these a struct with named fields: {found:#?}");
-    assert!(takes_tuple("fn f(a: u8, (b, c): (u8, u8)) {}") && !takes_tuple("fn f(a: Option<(u8, u8)>) -> (u8, u8) {}"));
+    assert!(
+        takes_tuple("fn f(a: u8, (b, c): (u8, u8)) {}") && !takes_tuple("fn f(a: Option<(u8, u8)>) -> (u8, u8) {}")
+    );
 }
 
 #[test]

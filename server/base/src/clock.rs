@@ -40,7 +40,7 @@ impl SkewCorrection {
     }
 
     /// [`SkewCorrection::wall_ms`] in ticks.
-    #[inline]
+    #[inline(always)]
     fn wall(self, system: Tick, boot_ns: u64) -> Tick {
         let limit =
             |ahead_ms: u64| (boot_ns / NS_PER_TICK).saturating_add(tick_of(ahead_ms.saturating_add(UNJUDGED_MS)));
@@ -79,7 +79,7 @@ pub fn system_ms() -> UnixMs {
     ms_of(system_tick())
 }
 
-#[inline]
+#[inline(always)]
 fn system_tick() -> Tick {
     let ticks = |since: Duration| tick_of(since.as_secs() * 1000) + u64::from(since.subsec_nanos()) / NS_PER_TICK;
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, ticks)

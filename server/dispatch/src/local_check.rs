@@ -124,6 +124,7 @@ impl LocalWork for ClientCommand<'_> {
 }
 
 /// Estimates the cost of a command.
+#[inline]
 pub fn estimate_cost(state: &mut PartitionState, spec: &CommandSpec, options: CommandOptions, args: Args<'_>) -> Cost {
     if spec.runs_scripts {
         return if state.is_slow_script(args) { Cost::MAX } else { cost::COMMAND };

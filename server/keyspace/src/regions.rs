@@ -216,7 +216,7 @@ impl Keyspace {
     }
 
     /// [`Keyspace::get`] for callers that know the key's hash already.
-    #[inline]
+    #[inline(always)]
     pub fn get_hashed(&mut self, hash: u64, key: &[u8], now: UnixMs, touch: Option<Tick>) -> Option<ItemRef<'_>> {
         if touch.is_some() {
             self.trace(Event::Read(now), hash, key);

@@ -19,6 +19,7 @@ pub use tls::{PeerCertificates, TlsMode};
 
 use bytes::Bytes;
 use connection::Connection;
+use futures::FutureExt;
 use futures::future::BoxFuture;
 use larder_base::ids::{Incarnation, NodeNo};
 use larder_base::topology::HostPort;
@@ -313,7 +314,7 @@ impl Peers {
         });
         for (no, address) in members.iter().filter(|(no, _)| *no > me) {
             if !dialed.contains_key(no) {
-                let task = tokio::spawn(Arc::clone(self).redial_forever(*no, address.clone()));
+                let task = tokio::spawn(Arc::clone(self).redial_forever(*no, address.clone()).boxed());
                 dialed.insert(*no, (address.clone(), task.abort_handle()));
             }
         }
@@ -478,7 +479,7 @@ impl Peers {
             }
             let connection = Arc::new(Connection::new(Arc::clone(&self.traffic)));
             let nothing: Arc<dyn PeerService> = Arc::new(NoService);
-            let task = tokio::spawn(Arc::clone(&connection).run(stream, other.clone(), nothing));
+            let task = tokio::spawn(Arc::clone(&connection).run(stream, other.clone(), nothing).boxed());
             let _hangs_up = HangUp(Arc::clone(&connection), task.abort_handle());
             let answer = connection.call(service, body, timeout).await;
             answer.map(|answer| (other, answer)).map_err(|error| HandshakeError::Io(io::Error::other(error)))

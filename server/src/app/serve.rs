@@ -18,6 +18,7 @@ use super::{
     system, unix_socket, wiring,
 };
 use clap::ArgMatches;
+use futures::FutureExt;
 use futures::future::BoxFuture;
 use larder_base::clock;
 use larder_base::random::secure_hex;
@@ -147,8 +148,8 @@ async fn serve(
     let certificates = load_certificates(&settings, &bound).map_err(misconfigured)?;
     let join = seeds(&settings).map_err(misconfigured)?;
     let unreachable = Unreachable::default();
-    core.spawn(unreachable.clone().check(advertised.clone()));
-    core.spawn(resources::watch_memory(Arc::clone(&settings)));
+    core.spawn(unreachable.clone().check(advertised.clone()).boxed());
+    core.spawn(resources::watch_memory(Arc::clone(&settings)).boxed());
     let ports = [bound.client, bound.cluster, bound.secure, bound.memcached];
     let mut listeners: Vec<_> = client_listeners(ports, certificates.as_ref()).into_iter().chain(bound.unix).collect();
     listeners.extend(sentinel::listen(&settings, &bound.addresses, certificates.as_ref())?);
@@ -158,7 +159,7 @@ async fn serve(
     let place = Arc::<Waiting>::default();
     let files =
         CertificateFiles { loaded: certificates.clone(), settings: Arc::clone(&settings), links: Arc::clone(&place) };
-    core.spawn(files.clone().watch());
+    core.spawn(files.clone().watch().boxed());
     let waiting = Arc::new(WaitingNode {
         certificates: files,
         has_data: unloaded::has_data(data_dir.path()),

@@ -5,6 +5,7 @@ use super::serve::{PORTS, REJOIN};
 use super::signals::StopSignals;
 use super::stop::{self, Stage};
 use super::{client_handoff, sentinel, system};
+use futures::FutureExt;
 use larder_base::topology::HostPort;
 use larder_cluster::disks::CheckpointUrgency;
 use larder_config::setting;
@@ -74,7 +75,7 @@ pub(super) async fn run(
         if !stop.is_under_way() {
             tracing::info!("the shutdown was cancelled");
             system::notify_status("serving");
-            releasing = Some(cores.handle(0).spawn(Arc::clone(&node.cluster).release_stop_permit()));
+            releasing = Some(cores.handle(0).spawn(Arc::clone(&node.cluster).release_stop_permit().boxed()));
             stop.resume();
         }
     };
@@ -195,15 +196,18 @@ async fn prepare(cores: &Cores, node: &Arc<Node>, mode: ShutdownMode) -> Option<
     let cluster = Arc::clone(&node.cluster);
     let checkpoints = checkpoints_at_end(node, mode);
     let mut stage = node.stop.subscribe();
-    let preparing = cores.handle(0).spawn({
-        let mut stage = stage.clone();
-        async move {
-            tokio::select! {
-                all_stop = cluster.prepare_stop(Duration::from_secs(grace), checkpoints) => Some(all_stop),
-                () = until_withdrawn(&mut stage, mode) => None,
+    let preparing = cores.handle(0).spawn(
+        {
+            let mut stage = stage.clone();
+            async move {
+                tokio::select! {
+                    all_stop = cluster.prepare_stop(Duration::from_secs(grace), checkpoints) => Some(all_stop),
+                    () = until_withdrawn(&mut stage, mode) => None,
+                }
             }
         }
-    });
+        .boxed(),
+    );
     let noticed = async {
         tokio::select! {
             () = noticed => Some(()),

@@ -5,6 +5,7 @@ use super::replicaof::ReplicaOf;
 use super::sync_sender::SyncSender;
 use super::waiting::WaitingNode;
 use super::{activity, key_sizes, sampler, unlock};
+use futures::FutureExt;
 use futures::future::BoxFuture;
 use larder_base::ids::NodeNo;
 use larder_base::topology::HostPort;
@@ -76,7 +77,7 @@ pub(super) async fn start_services(node: &Arc<Node>, core: &Handle) {
     node.checkpointer.warn_of_stale_files();
     // The start may have set files aside.
     node.unloaded.scan();
-    core.spawn(Arc::clone(&node.unloaded).watch());
+    core.spawn(Arc::clone(&node.unloaded).watch().boxed());
     node.apply_memory_settings();
     node.apply_limits();
     node.apply_observers();
@@ -90,14 +91,14 @@ pub(super) async fn start_services(node: &Arc<Node>, core: &Handle) {
     node.maintenance.set_pause(&node.clients.pause);
     // This node may lead already, and must not expire keys while the cluster is paused.
     cluster_pause::synchronize(&**node).await;
-    core.spawn(Arc::clone(&node.maintenance).run_compression());
-    core.spawn(Arc::clone(&node.maintenance).run());
+    core.spawn(Arc::clone(&node.maintenance).run_compression().boxed());
+    core.spawn(Arc::clone(&node.maintenance).run().boxed());
     let port = Arc::clone(node) as Arc<dyn NodePort>;
-    core.spawn(cluster_pause::follow(Arc::downgrade(&port)));
-    core.spawn(busy::announce(Arc::downgrade(&port)));
-    core.spawn(propagation::relay(Arc::downgrade(&port)));
-    core.spawn(propagation::learn(Arc::downgrade(&port)));
-    core.spawn(watchdog::run(Arc::downgrade(&port)));
+    core.spawn(cluster_pause::follow(Arc::downgrade(&port)).boxed());
+    core.spawn(busy::announce(Arc::downgrade(&port)).boxed());
+    core.spawn(propagation::relay(Arc::downgrade(&port)).boxed());
+    core.spawn(propagation::learn(Arc::downgrade(&port)).boxed());
+    core.spawn(watchdog::run(Arc::downgrade(&port)).boxed());
 }
 
 /// Installs the ACL users of the cluster, of the ACL file, of `user` lines and of `requirepass`.
@@ -116,20 +117,24 @@ pub(super) async fn start_acl(node: &Arc<Node>, is_restart: bool) -> Outcome {
 /// Keeps the node's function libraries, users and shared settings in step with the metadata group, and starts to record
 /// its events and workload.
 pub(super) fn follow_metadata(node: &Arc<Node>, core: &Handle, is_restart: bool) {
-    core.spawn(activity::start(Arc::clone(node), is_restart));
+    core.spawn(activity::start(Arc::clone(node), is_restart).boxed());
     let scripts = Arc::clone(&node.clients.scripts);
     let weak = Arc::downgrade(node);
-    core.spawn(Arc::clone(&node.cluster).follow_metadata(move |state| {
-        scripts.install(&state.libraries);
-        if let Some(node) = weak.upgrade() {
-            larder_engine::services::access::install(&*node, &state.users);
-            activity::metadata_changed(&node);
-            if node.settings().adopt(&state.shared_settings) {
-                node.settings_changed();
-            }
-        }
-    }));
-    core.spawn(Arc::clone(&node.cluster).keep_settings_declared(Arc::clone(&node.settings)));
+    core.spawn(
+        Arc::clone(&node.cluster)
+            .follow_metadata(move |state| {
+                scripts.install(&state.libraries);
+                if let Some(node) = weak.upgrade() {
+                    larder_engine::services::access::install(&*node, &state.users);
+                    activity::metadata_changed(&node);
+                    if node.settings().adopt(&state.shared_settings) {
+                        node.settings_changed();
+                    }
+                }
+            })
+            .boxed(),
+    );
+    core.spawn(Arc::clone(&node.cluster).keep_settings_declared(Arc::clone(&node.settings)).boxed());
 }
 
 /// Starts to serve other nodes. `rejoin` gets a member of another cluster if CLUSTER MEET asks the node to join that.
@@ -144,9 +149,9 @@ pub(super) async fn start_dispatcher(
     let maintenance = Arc::clone(&node.maintenance);
     let dispatcher = Dispatcher::new(routes, Arc::clone(&port), maintenance, Arc::clone(&node.stats));
     let _ = node.dispatcher.set(Arc::downgrade(&dispatcher));
-    core.spawn(cluster.member().messages.serve(&port));
-    core.spawn(dispatcher.recover_transactions());
-    core.spawn(Meter::default().run(Arc::clone(&node.cluster), Arc::clone(&node.stats)));
+    core.spawn(cluster.member().messages.serve(&port).boxed());
+    core.spawn(dispatcher.recover_transactions().boxed());
+    core.spawn(Meter::default().run(Arc::clone(&node.cluster), Arc::clone(&node.stats)).boxed());
     dispatcher.placement.tasks().into_iter().for_each(|task| drop(core.spawn(task)));
     // From here on the node is notified of pauses; it may have missed one so far.
     cluster_pause::synchronize(&*port).await;
@@ -157,7 +162,7 @@ pub(super) async fn start_dispatcher(
     super::sentinel::start(node, core);
     cluster.set_rejoin(Box::new(move |other| drop(rejoin.send(Some(other)))));
     if node.settings.get(setting!("keys")) == "together" {
-        core.spawn(merge_keys(Arc::clone(node), Arc::clone(&dispatcher)));
+        core.spawn(merge_keys(Arc::clone(node), Arc::clone(&dispatcher)).boxed());
     }
     dispatcher
 }
@@ -165,12 +170,12 @@ pub(super) async fn start_dispatcher(
 /// Starts sampling, checkpoints and the watch for `larder unlock`.
 pub(super) fn start_background_tasks(node: &Arc<Node>, cores: &Cores) {
     let core = cores.handle(0);
-    core.spawn(sampler::run(Arc::clone(node)));
-    core.spawn(sampler::watch_resident(Arc::clone(node)));
+    core.spawn(sampler::run(Arc::clone(node)).boxed());
+    core.spawn(sampler::watch_resident(Arc::clone(node)).boxed());
     // Connections gather on the first cores.
-    cores.handle(cores.len() - 1).spawn(key_sizes::run(Arc::clone(node)));
-    core.spawn(Arc::clone(&node.checkpointer).run());
-    core.spawn(unlock::watch(Arc::clone(node)));
+    cores.handle(cores.len() - 1).spawn(key_sizes::run(Arc::clone(node)).boxed());
+    core.spawn(Arc::clone(&node.checkpointer).run().boxed());
+    core.spawn(unlock::watch(Arc::clone(node)).boxed());
 }
 
 /// Implements `keys = "together"`: merges the keys as soon as possible, unless an operator has split them again.

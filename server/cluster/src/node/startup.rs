@@ -22,8 +22,8 @@ use crate::membership::startup_status::Stage;
 use crate::replicas::manager::Spawn;
 use crate::replicas::recovery::inspection::{Inspection, OpenParams};
 use crate::rpc::addresses::{MemberAddress, MemberAddresses, PeerLinks};
-use futures::TryFutureExt;
 use futures::future::{BoxFuture, OptionFuture};
+use futures::{FutureExt, TryFutureExt};
 use larder_base::env::Env;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::hex;
@@ -123,7 +123,7 @@ impl Startup {
         peers.set_certificates(config.certificates.clone());
         config.waiting.set_peers(&peers);
         for listener in listeners {
-            tokio::spawn(Arc::clone(&peers).listen(listener));
+            tokio::spawn(Arc::clone(&peers).listen(listener).boxed());
         }
         let mut starting = Self { config, registration, peers, has_older_files: false };
         let (origin, membership) = starting.find_cluster(identity.membership).await?;
@@ -339,10 +339,10 @@ impl Startup {
         // Leaked on purpose: the data directory stays locked as long as the process lives.
         let data_dir: &'static Mutex<DataDir> = Box::leak(Box::new(Mutex::new(config.data_dir)));
         member.run(|| data_dir.lock().take_number().map_err(|error| error.to_string()));
-        tokio::spawn(stop_on_divergence(member));
-        tokio::spawn(super::polling::run(Arc::clone(&node)));
-        tokio::spawn(Arc::clone(&node).until_ready());
-        tokio::spawn(discovery.poll_peers());
+        tokio::spawn(stop_on_divergence(member).boxed());
+        tokio::spawn(super::polling::run(Arc::clone(&node)).boxed());
+        tokio::spawn(Arc::clone(&node).until_ready().boxed());
+        tokio::spawn(discovery.poll_peers().boxed());
         Ok(node)
     }
 }

@@ -87,7 +87,7 @@ impl KeyPlacement {
     }
 
     /// Whether keyspace notifications are stored in a stream, for which writes need merged keys.
-    #[inline]
+    #[inline(always)]
     pub fn stores_notifications(&self, now: ClockReading) -> bool {
         self.router.node.settings().live().stores_notifications()
             && self.notifications_suspended_until_ns.load(Ordering::Relaxed) <= now.boot_ns

@@ -133,7 +133,7 @@ impl ClientExecutor {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn gate_state(&self) -> GateState<'_> {
         GateState {
             dispatcher: &self.runner.dispatcher,

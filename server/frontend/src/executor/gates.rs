@@ -184,7 +184,7 @@ fn unauthenticated(state: &GateState<'_>, candidate: &Candidate<'_>) -> Result<(
     Err(Rejection::NoAuth)
 }
 
-#[inline]
+#[inline(always)]
 fn permissions(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Rejection> {
     let Some(user) = state.session.user().filter(|_| state.session.is_limited) else { return Ok(()) };
     let call = Call { entry: candidate.entry, args: candidate.args, database: state.session.database };
@@ -215,7 +215,7 @@ pub(super) fn check(
     })
 }
 
-#[inline]
+#[inline(always)]
 fn slots(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Rejection> {
     match place_together(state, candidate) {
         Ok(()) => {}

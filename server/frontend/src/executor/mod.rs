@@ -232,6 +232,18 @@ impl ClientExecutor {
         rest.at
     }
 
+    /// [`ClientExecutor::execute`] for other crates, which would otherwise compile a copy of the whole executor.
+    #[inline(never)]
+    pub fn execute_boxed<'a>(
+        &'a mut self,
+        input: &'a [u8],
+        batch: &'a CommandBatch,
+        from: usize,
+        out: &'a mut ReplyBuffer,
+    ) -> BoxFuture<'a, usize> {
+        Box::pin(self.execute(input, batch, from, out))
+    }
+
     /// Reads the clocks and the node's state, which the commands of a batch of `bytes` share.
     #[inline]
     fn begin_batch(&mut self, bytes: usize) {

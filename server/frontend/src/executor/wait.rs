@@ -24,7 +24,7 @@ pub(super) struct WrittenPartitions {
 }
 
 impl WrittenPartitions {
-    #[inline]
+    #[inline(always)]
     pub fn mark(&mut self, partition: PartitionId) {
         let (word, bit) = (partition.index() / 64, partition.index() % 64);
         if self.all.len() <= word {

@@ -11,6 +11,7 @@ use super::socket::{DetachedSocket, Socket};
 use super::sweep::sweep;
 use super::tls_detection::TlsDetector;
 use crate::executor::ClientExecutor;
+use futures::FutureExt;
 use larder_base::clock;
 use larder_config::{Networks, setting};
 use larder_dispatch::Dispatcher;
@@ -121,14 +122,14 @@ impl Server {
         let partitions = Arc::clone(shared.dispatcher.routes.partitions());
         let lock_waits = move || partitions.iter().map(|partition| partition.contention().waited).sum();
         let mut tasks = vec![
-            core.spawn(sweep(Arc::clone(&shared.dispatcher.node))),
-            core.spawn(Arc::clone(shared.cores.core_balancer()).watch(lock_waits)),
+            core.spawn(sweep(Arc::clone(&shared.dispatcher.node)).boxed()),
+            core.spawn(Arc::clone(shared.cores.core_balancer()).watch(lock_waits).boxed()),
         ];
         for listener in listeners {
             addresses.extend(listener.local_addr().map(|address| (listener.service.kind, address)));
             let Listener { service, socket, certificates, is_plain } = listener;
             let socket = socket.attach()?;
-            tasks.push(core.spawn(accept(Arc::clone(&shared), socket, service, certificates, is_plain)));
+            tasks.push(core.spawn(accept(Arc::clone(&shared), socket, service, certificates, is_plain).boxed()));
         }
         Ok(Self { shared, addresses, tasks: Mutex::new(tasks) })
     }

@@ -185,6 +185,7 @@ fn put_back(out: &mut EncodedEntry) {
 }
 
 /// The size of the entry at `at`, without the length field at its end.
+#[inline]
 fn front_bytes(bytes: &[u8], at: usize) -> Option<usize> {
     let first = *bytes.get(at)?;
     Some(match first {

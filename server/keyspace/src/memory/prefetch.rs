@@ -32,6 +32,7 @@ impl PrefetchQueue {
     }
 
     /// Prefetches all that was added.
+    #[inline]
     pub fn issue(&mut self) {
         let starts = &self.starts[..std::mem::take(&mut self.count)];
         let fetch = |address: usize| prefetch_address(std::ptr::without_provenance::<u8>(address));

@@ -6,6 +6,7 @@ use super::event_log::Observation;
 use super::{Node, State};
 use crate::app::panics::FatalPanic;
 use bytes::Bytes;
+use futures::FutureExt;
 use larder_base::clock;
 use larder_base::ids::NodeNo;
 use larder_base::panics::{self, Tally};
@@ -197,7 +198,7 @@ pub(super) fn look_at_leaders(node: &Arc<Node>) {
         }
     }
     for (former, partitions) in taken {
-        tokio::spawn(record_failover(Arc::clone(node), former, partitions));
+        tokio::spawn(record_failover(Arc::clone(node), former, partitions).boxed());
     }
 }
 

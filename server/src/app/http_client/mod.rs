@@ -107,7 +107,7 @@ impl Visit {
         if self.requester.is_closed() {
             return Err(closed());
         }
-        let at = self.executor.execute(input, batch, from, output).await;
+        let at = self.executor.execute_boxed(input, batch, from, output).await;
         tokio::select! {
             biased;
             () = self.requester.closed() => return Err(closed()),

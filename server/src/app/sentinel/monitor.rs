@@ -3,6 +3,7 @@
 use super::election::{Election, Fitness, Poll, Report};
 use super::events;
 use crate::app::node::Node;
+use futures::FutureExt;
 use larder_base::clock;
 use larder_base::ids::NodeNo;
 use larder_base::topology::{HostPort, NodeState};
@@ -87,7 +88,7 @@ pub(in crate::app) fn start(node: &Arc<Node>, core: &Handle) {
         was_named: false,
     };
     monitor.step(clock::boot_ms());
-    core.spawn(monitor.run());
+    core.spawn(monitor.run().boxed());
 }
 
 /// The advertised address of the node's Sentinel port.
