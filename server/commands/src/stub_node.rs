@@ -249,7 +249,7 @@ impl NodeStats for StubNode {
     }
 
     fn memory(&self) -> MemoryStats {
-        self.memory.clone()
+        self.memory
     }
 
     fn slot_keys(&self, _: DatabaseNo, slot: u16, limit: Option<usize>) -> BoxFuture<'static, SlotKeys> {

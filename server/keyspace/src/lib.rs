@@ -37,7 +37,8 @@ impl HashSeed {
     /// The hash of `key`: SipHash-1-3, so that an attacker cannot construct colliding keys without the seed.
     #[inline]
     pub fn hash(&self, key: &[u8]) -> u64 {
-        SipHasher13::new_with_key(&self.0).hash(key)
+        let seed = u128::from_le_bytes(self.0);
+        SipHasher13::new_with_keys(seed as u64, (seed >> 64) as u64).hash(key)
     }
 }
 

@@ -101,7 +101,7 @@ impl Keyspace {
         self.of_slot(|| self.slot_of(hash, key))
     }
 
-    #[inline]
+    #[inline(always)]
     fn of_hashed_mut(&mut self, hash: u64, key: &[u8]) -> &mut Region {
         if self.others.is_empty() { &mut self.own } else { self.change(self.slot_of(hash, key)) }
     }

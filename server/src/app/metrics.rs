@@ -447,7 +447,7 @@ fn cluster(page: &mut Page, node: &Node) {
         "Keys dropped on this node because a command panicked while changing them.",
     );
     page.sample("panic_dropped_keys_total", &[], panics.dropped_keys);
-    let quarantined = node.cluster.routes().partitions().iter().filter(|it| check::is_quarantined(&it)).count();
+    let quarantined = node.cluster.routes().partitions().iter().filter(|it| check::is_quarantined(it)).count();
     page.gauge(
         "replicas_quarantined",
         "Replicas on this node that serve nothing, since they may differ from the others.",

@@ -364,7 +364,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
                     let first = (turn / 4) as usize % groups.len().max(1);
                     let mut left = RECENCY_ITEMS_MAX;
                     for group in groups[first..].iter().chain(&groups[..first]) {
-                        left -= recency::send_accesses(&group, left);
+                        left -= recency::send_accesses(group, left);
                     }
                 }
             }

@@ -264,7 +264,7 @@ impl Router {
         let batch = EncodedBatch { has_turn: true, ..batch.clone() };
         Box::pin(async move {
             if !batch.never_waits {
-                let ticket = lock_queue::join(&partition, &batch.bytes, watched.map(|watched| &watched.token)).await;
+                let ticket = lock_queue::join(partition, &batch.bytes, watched.map(|watched| &watched.token)).await;
                 let mut abandoned = std::pin::pin!(self.liveness.until_abandoned(partition.id(), &batch.bytes));
                 loop {
                     let has_turn = tokio::select! {

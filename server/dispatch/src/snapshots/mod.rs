@@ -209,7 +209,7 @@ impl Snapshots {
                 if !matches!(state.role, Role::Solo | Role::Leader) {
                     break;
                 }
-                if !export::request(&partition, &state) {
+                if !export::request(partition, &state) {
                     return SubBatchOutcome::Refused(Refusal::Locked);
                 }
                 let is_ready = match step {
@@ -222,7 +222,7 @@ impl Snapshots {
                     SnapshotStep::Probe | SnapshotStep::Read(_) => return SubBatchOutcome::Applied(Replies::default()),
                 };
                 if is_ready {
-                    export::open(&partition, &mut state, id);
+                    export::open(partition, &mut state, id);
                     return SubBatchOutcome::Applied(Replies::default());
                 }
             }

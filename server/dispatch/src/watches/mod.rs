@@ -208,7 +208,7 @@ impl Watches {
     pub(crate) async fn until_unlocked(&self, partition: &Arc<Partition>, keys: Args<'_>, pauses: u32) -> u32 {
         let mut batch = BytesMut::new();
         encoded_batch::encode_words(&mut batch, &AGE, CommandOptions::default(), (0..keys.len()).map(|at| &keys[at]));
-        let is_unlocked = lock_queue::join(&partition, &batch.freeze(), None).await.turn().await;
+        let is_unlocked = lock_queue::join(partition, &batch.freeze(), None).await.turn().await;
         if is_unlocked { pauses + 1 } else { EXPIRY_PAUSES_MAX }
     }
 

@@ -160,7 +160,7 @@ impl Context<'_> {
 /// Lookups of read commands.
 impl Context<'_> {
     /// The item at `key`. Renews its recency, and counts a hit or a miss.
-    #[inline]
+    #[inline(always)]
     pub fn read(&mut self, key: &[u8]) -> Option<ItemRef<'_>> {
         let database = self.keyspace.database();
         let item = self.keyspace.get_hashed(self.hash(key), key, self.now, self.touch);

@@ -33,6 +33,7 @@ impl Meter {
     }
 
     /// Counts a command that begins.
+    #[inline(always)]
     pub fn begin(&mut self, entry: &CommandEntry) {
         if self.run != Some(entry.index) {
             let now_ns = self.now_ns.take().unwrap_or_else(self.clock);

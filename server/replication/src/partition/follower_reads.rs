@@ -279,7 +279,7 @@ mod tests {
             batches: vec![encode(words)],
         };
         note_received(
-            &follower,
+            follower,
             LEADER,
             &[Entry { log_id: LogId { leader_id: LEADER, index }, payload: Payload::Normal(Arc::new(mutations)) }],
         );

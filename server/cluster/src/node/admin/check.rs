@@ -81,8 +81,7 @@ impl ClusterNode {
         let (partition, begun) = (self.routes().partitions().get(id.index())?, Instant::now());
         Some(match step {
             CheckStep::Scan { id, mut begins } => loop {
-                let progress =
-                    timeout(WORK_MAX, check::scan_digests(&partition, id, std::mem::take(&mut begins))).await;
+                let progress = timeout(WORK_MAX, check::scan_digests(partition, id, std::mem::take(&mut begins))).await;
                 match progress.unwrap_or(ScanProgress::Failed) {
                     ScanProgress::More if begun.elapsed() < WORK_MAX => {}
                     progress => break CheckAnswer::Scanned(progress),
@@ -92,14 +91,14 @@ impl ClusterNode {
                 while partition.last_applied().is_none_or(|last| last.index < index) && begun.elapsed() < WORK_MAX {
                     sleep(PAUSE).await;
                 }
-                CheckAnswer::Digest(check::digest_at(&partition, id, index).await)
+                CheckAnswer::Digest(check::digest_at(partition, id, index).await)
             }
             CheckStep::Distrust => {
                 tracing::warn!(partition = id.0, "this replica differs from the others, and is resynced");
-                check::distrust(&partition, mix(clock::boot_ns())).await;
+                check::distrust(partition, mix(clock::boot_ns())).await;
                 CheckAnswer::Quarantined(true)
             }
-            CheckStep::IsQuarantined => CheckAnswer::Quarantined(check::is_quarantined(&partition)),
+            CheckStep::IsQuarantined => CheckAnswer::Quarantined(check::is_quarantined(partition)),
         })
     }
 }

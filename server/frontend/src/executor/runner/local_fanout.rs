@@ -45,8 +45,11 @@ fn read_element(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuff
 /// Locks the partitions of all keys, and prefetches their items. `None` if a partition is busy.
 #[inline]
 fn lock_all<'a>(dispatcher: &'a Dispatcher, keys: &mut [Key], guards: &mut Guards<'a>) -> Option<()> {
-    let mut order: SmallVec<[u32; 16]> =
-        keys.iter().zip(0..).map(|(key, at)| u32::from(key.partition.0) << 16 | at).collect();
+    let mut order = [0; KEYS_MAX];
+    let order = &mut order[..keys.len()];
+    for (at, (packed, key)) in order.iter_mut().zip(&*keys).enumerate() {
+        *packed = u32::from(key.partition.0) << 16 | at as u32;
+    }
     order.sort_unstable();
     let mut last = None;
     for at in order.iter().map(|packed| usize::from(*packed as u16)) {
