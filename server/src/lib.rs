@@ -1,6 +1,6 @@
 //! Larder: a clustered in-memory cache that any Redis client can use.
 //!
-//! This crate is the program: its command line, the wiring of a node, and the tools for operators. ARCHITECTURE.md has
+//! This crate is the program: its command line, and the wiring of a node. ARCHITECTURE.md has
 //! the map of the crates below it.
 
 pub mod app;

@@ -283,18 +283,27 @@ fn inherent_impls(code: &str) -> BTreeSet<&str> {
 /// For each top-level module of a crate, the others that it names outside its tests.
 fn module_imports(name: &str) -> BTreeMap<String, BTreeSet<String>> {
     let (source, mut imports) = (format!("server/{name}/src/"), BTreeMap::<_, BTreeSet<_>>::new());
+    let lib = fs::read_to_string(root().join(&source).join("lib.rs")).unwrap();
+    let exports: Vec<&str> = lib.split("\npub use ").skip(1).filter_map(|rest| rest.split(';').next()).collect();
+    let layer = |name: &str| {
+        let exports_name = |path: &&&str| path.split(|it: char| !it.is_alphanumeric()).skip(1).any(|it| it == name);
+        let is_type = name.starts_with(char::is_uppercase);
+        match exports.iter().find(exports_name).filter(|_| is_type).map_or(name, |path| identifier(path)) {
+            // The row of a command names its handler's context, in which scripts call further commands.
+            "spec" => "exec".to_owned(),
+            module => module.to_owned(),
+        }
+    };
     for File { path, text } in files("rs") {
         let Some(path) = path.strip_prefix(&source).filter(|path| !path.ends_with("tests.rs")) else { continue };
-        // The row of a command names its handler's context, in which scripts call further commands.
-        let layer = |module| if module == "spec" { "exec" } else { module };
         let (module, code) = (layer(identifier(path)), Source::new(&text).code);
         let code = code.split("#[cfg(test)]\nmod tests {").next().unwrap();
         let root = "super::".repeat(path.matches('/').count() + usize::from(!path.ends_with("/mod.rs")));
-        let named = ["crate::", &root].into_iter().flat_map(|prefix| code.split(prefix).skip(1)).map(identifier);
-        imports
-            .entry(module.to_owned())
-            .or_default()
-            .extend(named.map(layer).filter(|it| *it != module).map(str::to_owned));
+        let named = ["crate::", &root].into_iter().flat_map(|prefix| code.split(prefix).skip(1)).flat_map(|rest| {
+            let group = rest.strip_prefix('{').and_then(|group| group.split(';').next());
+            group.unwrap_or(identifier(rest)).split(',').map(|path| layer(identifier(path.trim())))
+        });
+        imports.entry(module.clone()).or_default().extend(named.filter(|it| *it != module));
     }
     imports
 }

@@ -13,7 +13,7 @@ use bytes::Bytes;
 pub const PRESENT: Bytes = Bytes::from_static(b"present");
 
 const WITHIN_SLOT: &str = "return redis.call(unpack(ARGV))";
-/// Is rolled back after its command, unless keys are merged. Then it merges them, or runs as a distributed transaction.
+/// Is rolled back after its command, in sharded mode. Then it changes the mode, or runs as a distributed transaction.
 const LEAVES_SLOT: &str = "local reply = redis.call(unpack(ARGV)) redis.pcall('EXISTS', 'elsewhere') return reply";
 
 /// Appends the request for a command.

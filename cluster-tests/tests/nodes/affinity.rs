@@ -80,7 +80,7 @@ fn one_node_grows_to_five_learns_a_queue_and_shrinks_again() {
     fill(client);
     work(client);
     (0..4).for_each(|_| _ = cluster.add());
-    // While keys are merged, only the declared ones are learned. Their prefix replaces them afterwards.
+    // In single-partition mode, only the declared ones are learned. Their prefix replaces them afterwards.
     wait_until("the prefix", LIMIT, || {
         let rule = until_active(client, &mut work)["rules"][0].take();
         if rule["pattern"] == "queue:*" && rule["learned"] == true { Ok(()) } else { Err(rule) }

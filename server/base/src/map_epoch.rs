@@ -3,7 +3,7 @@
 use crate::ids::NodeNo;
 use serde::{Deserialize, Serialize};
 
-/// The partition map epoch: the number of merges and splits so far. Keys are merged if it is odd.
+/// The partition map epoch: the number of merges and splits so far. It is odd in single-partition mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct PartitionMapEpoch(pub u32);
@@ -11,14 +11,14 @@ pub struct PartitionMapEpoch(pub u32);
 impl PartitionMapEpoch {
     /// Whether one partition holds all keys.
     #[inline]
-    pub fn is_merged(self) -> bool {
+    pub fn is_single_partition(self) -> bool {
         self.0 % 2 == 1
     }
 
     /// The next epoch in which keys are merged (`merged`) or split; this one if they already are.
     #[must_use]
     pub fn towards(self, merged: bool) -> Self {
-        Self(self.0 + u32::from(self.is_merged() != merged))
+        Self(self.0 + u32::from(self.is_single_partition() != merged))
     }
 
     /// The partition map epoch before this one.
@@ -27,7 +27,7 @@ impl PartitionMapEpoch {
         Self(self.0.saturating_sub(1))
     }
 
-    /// Whether keys were never merged.
+    /// Whether the cluster has never left sharded mode.
     pub fn is_first(&self) -> bool {
         self.0 == 0
     }
@@ -43,11 +43,11 @@ pub struct KeyPlan {
     pub under_way: bool,
     /// Whether keys stay split until an operator says otherwise, even if commands need them merged.
     pub stay_spread: bool,
-    /// Whether all partitions are being co-located, so that their keys can be merged.
+    /// Whether all partitions are being co-located, for single-partition mode.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "gathering")]
     pub colocating: bool,
-    /// Whether an operator wants merged keys, even on more nodes than replicas.
+    /// Whether an operator wants single-partition mode, even on more nodes than replicas.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stay_merged: bool,
     /// Whether the load is more than one partition can serve, so that no command merges the keys.
@@ -58,7 +58,7 @@ pub struct KeyPlan {
 impl KeyPlan {
     /// Whether all partitions have to be on the same nodes.
     pub fn is_bound(&self) -> bool {
-        self.map_epoch.is_merged() || self.under_way || self.colocating
+        self.map_epoch.is_single_partition() || self.under_way || self.colocating
     }
 
     /// The last partition map epoch that all partitions certainly had.
@@ -88,7 +88,7 @@ pub enum KeyOrder {
     EpochReached(PartitionMapEpoch),
     /// Whether keys stay split from now on.
     StaySpread(bool),
-    /// Whether keys stay merged from now on.
+    /// Whether single-partition mode stays from now on.
     StayMerged(bool),
     /// Sets [`KeyPlan::is_busy`].
     Busy(bool),

@@ -112,7 +112,7 @@ fn state_after(
         }
         (Change::Drain { node }, None) => return Err(format!("ERR Unknown node {node}")),
     }
-    if has_outgrown_one_partition(&then) && !then.keys_stay_merged() {
+    if has_outgrown_one_partition(&then) && !then.stays_single_partition() {
         then.keys = KeyPlan::default();
     }
     Ok((then, newcomer))

@@ -132,6 +132,11 @@ impl StubNode {
         }
     }
 
+    /// Fails a test that changes, on one node, what a cluster would agree on.
+    fn assert_single(&self) {
+        assert!(self.cluster.is_none(), "the stub cannot do this in a cluster");
+    }
+
     /// A connection through `port`.
     pub fn connect(&self, port: PortKind) -> Session {
         let (address, local) = ("127.0.0.1:50000".parse().unwrap(), "127.0.0.1:6379".parse().unwrap());
@@ -316,6 +321,7 @@ impl Metadata for StubNode {
     }
 
     fn set_libraries(&self, libraries: Libraries) -> BoxFuture<'static, Result<(), UpdateError>> {
+        self.assert_single();
         *self.libraries.lock() = libraries;
         ready(Ok(())).boxed()
     }
@@ -325,11 +331,13 @@ impl Metadata for StubNode {
     }
 
     fn set_users(&self, users: Users) -> BoxFuture<'static, Result<(), UpdateError>> {
+        self.assert_single();
         *self.users.lock() = users;
         ready(Ok(())).boxed()
     }
 
     fn set_cluster_settings(&self, values: BTreeMap<String, String>) -> BoxFuture<'static, Result<(), UpdateError>> {
+        self.assert_single();
         let set = self.settings.set(&values.into_iter().collect::<Vec<_>>());
         ready(set.map_err(|error| UpdateError::Refused(error.to_string()))).boxed()
     }
@@ -373,10 +381,12 @@ impl ClusterAdmin for StubNode {
     }
 
     fn plan(&self, _: Change) -> BoxFuture<'static, Result<Plan, String>> {
+        self.assert_single();
         ready(Ok(Plan::default())).boxed()
     }
 
     fn drain(&self, node: String, _cancel: bool) -> BoxFuture<'static, Result<(), String>> {
+        self.assert_single();
         ready(resolve_node(&self.topology(), &node).map(drop)).boxed()
     }
 
@@ -385,10 +395,12 @@ impl ClusterAdmin for StubNode {
     }
 
     fn finish_upgrade(&self) -> BoxFuture<'static, Result<(), String>> {
+        self.assert_single();
         ready(Ok(())).boxed()
     }
 
     fn meet(&self, _other: HostPort, _peer_port: Option<u16>) -> BoxFuture<'static, Result<(), String>> {
+        self.assert_single();
         ready(Ok(())).boxed()
     }
 }

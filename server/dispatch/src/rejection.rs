@@ -42,7 +42,7 @@ pub enum Rejection {
     Moved(Slot, String),
     /// No leader was found in time.
     Down,
-    /// The keys were merged or split again while a command on all partitions was in flight. It is executed again.
+    /// The mode changed while a command on all partitions was in flight. It is executed again.
     KeysMoved,
     /// The command was proposed or sent, and its outcome is unknown.
     Uncertain,

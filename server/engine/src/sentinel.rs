@@ -1,4 +1,4 @@
-//! What clients of Redis Sentinel learn from this node, and who may use the Sentinel port.
+//! What clients of Redis Sentinel learn from this node, and which commands the Sentinel port offers.
 //!
 //! Every node serves every key, so the "master" is only the node that all nodes currently recommend: the *named node*.
 //! The program elects it and publishes a [`View`] here, from which the SENTINEL command answers.

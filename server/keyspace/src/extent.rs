@@ -68,7 +68,7 @@ impl KeyspaceShape {
     /// The shape of an empty partition, in a cluster of `partitions` partitions, once the epoch `map_epoch` is fully
     /// applied.
     pub fn of(map_epoch: PartitionMapEpoch, is_first: bool, partitions: u16) -> Self {
-        match (map_epoch.is_merged(), is_first) {
+        match (map_epoch.is_single_partition(), is_first) {
             (false, _) => Self { map_epoch, ..Self::FIRST },
             (true, true) => Self { extent: Extent::All, map_epoch, regions: partitions },
             (true, false) => Self { extent: Extent::Nothing, map_epoch, regions: 1 },
@@ -83,7 +83,7 @@ pub enum Scope {
     /// The keys of the partition's own slots. It may hold others, too.
     #[default]
     Own = 0,
-    /// Possibly keys of other partitions. Only the first partition qualifies, and only while partitions are merged.
+    /// Possibly keys of other partitions. Only the first partition qualifies, and only in single-partition mode.
     All = 1,
     /// Exactly the partition's own keys, because the command is sent to every partition.
     OwnOnly = 2,
@@ -197,7 +197,7 @@ impl Keyspace {
     }
 
     /// Splits a merged keyspace: returns the keys of all other partitions to their keyspaces, given in order. The
-    /// region for a `None` is dropped. The keyspaces get the extent and epoch in `given`. Watched keys count as
+    /// region for a `None` is dropped. The keyspaces get `extent` and `others_epoch`. Watched keys count as
     /// changed.
     pub fn split(
         &mut self,

@@ -1,4 +1,4 @@
-//! The keyspace as commands see it: the items of one partition or, while partitions are merged, of all partitions.
+//! The keyspace as commands see it: the items of one partition or, in single-partition mode, of all partitions.
 //!
 //! A *region* holds the items of one partition's slots; `extent` moves regions. A key's slot determines its region.
 //! With a single region, the slot is not computed.

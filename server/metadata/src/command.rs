@@ -270,7 +270,7 @@ pub enum Refused {
     #[error("partition {partition}: {reason}")]
     #[serde(rename = "BadCopies")]
     BadReplicas { partition: u16, reason: String },
-    /// Keys can only be merged or split while all partitions are on the same nodes.
+    /// The mode can change only while all partitions are on the same nodes.
     #[error("the partitions are not on the same nodes. Keys can be together on as many nodes as there are replicas")]
     #[serde(rename = "KeysApart")]
     KeysSpread,

@@ -142,7 +142,7 @@ impl MetadataState {
     }
 
     /// Whether the keys are merged or about to be, and would stay so if nodes were added.
-    pub fn keys_stay_merged(&self) -> bool {
+    pub fn stays_single_partition(&self) -> bool {
         self.keys.is_bound()
             && (self.level < FeatureLevel::KEY_MAP
                 || self.keys.stay_merged
@@ -150,7 +150,7 @@ impl MetadataState {
                 || self.settings_merge_keys())
     }
 
-    /// Whether a setting asks for merged keys.
+    /// Whether a setting asks for single-partition mode.
     pub fn settings_merge_keys(&self) -> bool {
         let setting = |name: &str| self.shared_settings.get(name).map_or("", String::as_str);
         setting("keys") == "together" || !setting("notify-keyspace-stream").is_empty()
@@ -161,7 +161,7 @@ impl MetadataState {
         match order {
             KeyOrder::MergeOrSplit { merged, from } => return self.begin_merge_or_split(merged, from),
             KeyOrder::EpochReached(map_epoch) if map_epoch >= self.keys.map_epoch => {
-                let colocating = self.keys.colocating && !map_epoch.is_merged();
+                let colocating = self.keys.colocating && !map_epoch.is_single_partition();
                 self.keys = KeyPlan { map_epoch, under_way: false, colocating, ..self.keys };
             }
             // A stale report of an earlier epoch.
@@ -179,7 +179,7 @@ impl MetadataState {
                 self.require(FeatureLevel::KEY_MAP)?;
                 self.keys.is_busy = is_busy;
             }
-            KeyOrder::Colocate(_) if self.keys.map_epoch.is_merged() || self.keys.under_way => {}
+            KeyOrder::Colocate(_) if self.keys.map_epoch.is_single_partition() || self.keys.under_way => {}
             KeyOrder::Colocate(homes) => {
                 if !homes.is_empty() {
                     self.set_target(self.target_epoch, vec![homes.clone(); self.partitions.len()])?;

@@ -1,5 +1,5 @@
-//! Counts the cross-slot commands of the last day, with an example. While keys are merged, this shows an operator which
-//! commands may become distributed transactions if the partitions are split again.
+//! Counts the cross-slot commands of the last day, with an example. In single-partition mode, this shows an operator
+//! which commands may become distributed transactions in sharded mode.
 
 use super::example::{Example, LatestExample, newer};
 use super::transactions::TransactionReport;

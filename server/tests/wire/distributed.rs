@@ -24,7 +24,7 @@ fn assert_unlocked(node: &Node) {
     until("no key is locked", || {
         node.routes.partitions().iter().all(|it| !it.lock().keyspace.transactions().has_locks())
     });
-    assert!(!node.routes.is_merged());
+    assert!(!node.routes.is_single_partition());
 }
 
 /// Sends a blocking command, and waits until it is in the queues of this many partitions.

@@ -25,7 +25,7 @@ fn a_script_within_one_slot_merges_nothing() {
     assert!(wire.line().starts_with("-WRONGTYPE"));
     // As in Redis, an error undoes nothing.
     wire.ask(b"get a\r\n", b"$1\r\n2\r\n");
-    assert!(!node.routes.is_merged());
+    assert!(!node.routes.is_single_partition());
 }
 
 #[test]
@@ -45,7 +45,7 @@ fn a_script_that_leaves_its_slot_takes_effect_once() {
         wire.ask(b"set b 7\r\n", b"+OK\r\n");
         let script = format!("redis.call('INCR', KEYS[1]) redis.call('RPUSH', '{{a}}l', 1) return {way}");
         wire.ask(&eval(&script, &["a"]), reply.as_bytes());
-        assert!(node.routes.is_merged(), "{way}");
+        assert!(node.routes.is_single_partition(), "{way}");
         wire.ask(b"get a\r\nllen {a}l\r\n", b"$1\r\n1\r\n:1\r\n");
     }
 }
@@ -94,7 +94,7 @@ fn without_a_merge_a_script_that_leaves_its_slot_takes_effect_once() {
     }
     // This key is in slot 0.
     assert_eq!(wire.eval("return redis.call('INCR', '')", &[]), "1");
-    assert!(!node.routes.is_merged());
+    assert!(!node.routes.is_single_partition());
 }
 
 #[test]
@@ -148,5 +148,5 @@ fn on_the_cluster_port_a_script_reaches_the_keys_that_its_node_leads() {
     assert!(wire.eval("redis.call('INCR', KEYS[1]) return redis.call('GET', 'a')", &["b"]).starts_with(NON_LOCAL));
     assert!(wire.eval("return 1", &["b", "c"]).starts_with("-CROSSSLOT"));
     assert_eq!([wire.say("get b"), wire.say("get c")], ["2", "1"]);
-    assert!(!node.routes.is_merged());
+    assert!(!node.routes.is_single_partition());
 }

@@ -64,7 +64,7 @@ fn watches_survive_a_merge() {
     wire.ask(b"multi\r\nget b\r\nexec\r\n", b"+OK\r\n+QUEUED\r\n*-1\r\n");
 }
 
-/// A client that waits for one list goes on waiting while partitions are merged, and one that waits for several is
+/// A client that waits for one list goes on waiting through a change of mode, and one that waits for several is
 /// served by any.
 #[test]
 fn blocked_clients_survive_a_merge() {
@@ -112,7 +112,7 @@ fn merging_can_be_disabled() {
     let mut wire = node.connect();
     assert_eq!(wire.exec(&["set a 1", "set b 2", "rename a c"]), "[OK OK OK]");
     assert_eq!(wire.say("mget a b c"), "[nil 2 1]");
-    assert!(!node.routes.is_merged());
+    assert!(!node.routes.is_single_partition());
 }
 
 #[test]
@@ -155,7 +155,7 @@ fn keys_may_be_spread_again() {
     queued.ask(b"multi\r\nget b\r\nget c\r\n", b"+OK\r\n+QUEUED\r\n+QUEUED\r\n");
     watching.ask(b"watch b\r\n", b"+OK\r\n");
     other.ask(b"larder keys nowhere\r\nlarder keys spread\r\n", b"-ERR syntax error\r\n+OK\r\n");
-    assert!(!node.routes.is_merged());
+    assert!(!node.routes.is_single_partition());
     other.ask(b"get b\r\nget d\r\ndbsize\r\nkeys d\r\n", b"$1\r\n2\r\n$1\r\n1\r\n:3\r\n*1\r\n$1\r\nd\r\n");
     watching.ask(b"multi\r\nget b\r\nexec\r\n", b"+OK\r\n+QUEUED\r\n*-1\r\n");
     other.ask(b"rpush l1 x\r\n", b":1\r\n");
@@ -163,5 +163,5 @@ fn keys_may_be_spread_again() {
     other.ask(b"rpush l3 y\r\n", b":1\r\n");
     several.expect(b"*2\r\n$2\r\nl3\r\n$1\r\ny\r\n");
     queued.ask(b"exec\r\n", b"*2\r\n$1\r\n2\r\n$1\r\n3\r\n");
-    assert!(!node.routes.is_merged());
+    assert!(!node.routes.is_single_partition());
 }

@@ -116,10 +116,10 @@ fn a_transaction_with_keys_and_the_whole_database_merges_the_keys_if_it_may() {
         wire.ask(b"set old 1\r\n", b"+OK\r\n");
         exec(&mut wire, &["dbsize"]);
         wire.expect(b"*1\r\n:1\r\n");
-        assert!(!node.routes.is_merged());
+        assert!(!node.routes.is_single_partition());
         exec(&mut wire, commands);
         wire.expect(reply.as_bytes());
-        assert_eq!(node.routes.is_merged(), keys == "auto", "{commands:?}");
+        assert_eq!(node.routes.is_single_partition(), keys == "auto", "{commands:?}");
     }
 }
 

@@ -29,7 +29,7 @@ pub fn slot_ranges(client: &mut Client) -> io::Result<Vec<SlotRange>> {
     Ok(reply.elements().iter().map(range).collect())
 }
 
-/// [`slot_ranges`], but for merged keys their one leader, instead of the masters that forward to it.
+/// [`slot_ranges`], but in single-partition mode with the one leader, instead of the masters that forward to it.
 pub fn leader_ranges(client: &mut Client) -> io::Result<Vec<SlotRange>> {
     let status: serde_json::Value =
         serde_json::from_str(&client.words("LARDER STATUS JSON")?.text()).unwrap_or_default();

@@ -110,7 +110,7 @@ pub fn partition_of(key: &str, state: &MetadataState) -> PartitionId {
 
 /// The partition that holds a key now: the first one, if partitions were merged.
 pub fn holder_of(key: &str, state: &MetadataState) -> PartitionId {
-    if state.keys.map_epoch.is_merged() { PartitionId(0) } else { partition_of(key, state) }
+    if state.keys.map_epoch.is_single_partition() { PartitionId(0) } else { partition_of(key, state) }
 }
 
 /// Whether the invariants cover a key. They do not once a majority of its partition's replicas was lost at once and for

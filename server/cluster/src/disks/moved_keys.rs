@@ -55,7 +55,7 @@ impl Disks {
             let id = it.partition();
             let may_have = |map| id == later.partition || may_have_moved(map, |source| source == id, later);
             state.partition(id).is_some_and(|record| Some(it.section.position.generation) >= record.emptied)
-                && (it.is_merged() || !it.is_emptied() && it.map.as_ref().is_some_and(may_have))
+                && (it.is_single_partition() || !it.is_emptied() && it.map.as_ref().is_some_and(may_have))
         };
         let mut sources = Vec::new();
         for (no, report) in &reports {

@@ -33,7 +33,7 @@ const DISTRIBUTED_RATIO: u64 = 10;
 pub struct Facts {
     /// The setting `split-after`.
     pub split_seconds: u64,
-    /// Whether an operator has ruled out merged keys.
+    /// Whether an operator has ruled out single-partition mode.
     pub stay_spread: bool,
     /// Whether keys are moving. Those that are too large to move do not count.
     pub is_migrating: bool,
@@ -49,14 +49,14 @@ pub enum Action {
     SetBusy(bool),
     /// Merge all keys into one partition, whose log entries are fuller.
     MergeKeys,
-    /// Spread the merged keys, so that cluster-aware clients reach their leaders directly.
+    /// Change to sharded mode, so that cluster-aware clients reach their leaders directly.
     SpreadKeys,
 }
 
 /// The saturated partitions, the busiest first.
 pub fn hot_spots(state: &MetadataState, reports: &LoadReports, split_seconds: u64) -> Vec<HotSpot> {
     let traffic: Traffic = reports.values().map(|report| report.traffic).sum();
-    let needs_merged_keys = state.keys.is_bound() && CROSS_SLOT_RATIO * traffic.cross_slot > traffic.commands();
+    let needs_single_partition = state.keys.is_bound() && CROSS_SLOT_RATIO * traffic.cross_slot > traffic.commands();
     let loads = reports.iter().flat_map(|(no, report)| report.partitions.iter().map(move |load| (no, report, load)));
     let mut loads = Vec::from_iter(loads);
     loads.sort_by_key(|(_, _, (_, load))| Reverse(load.percent));
@@ -69,9 +69,9 @@ pub fn hot_spots(state: &MetadataState, reports: &LoadReports, split_seconds: u6
                 Obstacle::NoSpareCpu,
             ),
             (load.is_cpu_bound && 2 * report.traffic.client_port > traffic.commands(), Obstacle::Connections),
-            (state.keys_stay_merged(), Obstacle::KeysStayMerged),
+            (state.stays_single_partition(), Obstacle::KeysStayMerged),
             (split_seconds == 0, Obstacle::Disabled),
-            (needs_merged_keys && !matches!(cause, Cause::Groups(_)), Obstacle::CrossSlotCommands),
+            (needs_single_partition && !matches!(cause, Cause::Groups(_)), Obstacle::CrossSlotCommands),
             (
                 state.plan.as_ref().is_some_and(|plan| plan.load_splits.len() >= LOAD_SPLITS_MAX),
                 Obstacle::TooManySplits,
@@ -117,10 +117,10 @@ pub struct Balancer {
     streaks: Streaks,
     /// By partition that was split off.
     idle: BTreeMap<PartitionId, Streak>,
-    /// The seconds until merged keys may be spread for their load, and for cluster-aware clients.
+    /// The seconds until sharded mode may be chosen for the load, and for cluster-aware clients.
     spread_pause: u64,
     cluster_aware_pause: u64,
-    /// The seconds until spread keys may be merged.
+    /// The seconds until single-partition mode may be chosen.
     merge_pause: u64,
 }
 
@@ -141,7 +141,8 @@ impl Balancer {
     pub fn observe(&mut self, state: &MetadataState, reports: &LoadReports, facts: Facts) -> Option<Action> {
         self.pass_time();
         let is_small = !facts.stay_spread && !has_outgrown_one_partition(state);
-        let is_off = facts.split_seconds == 0 || state.keys_stay_merged() || is_small && state.settings_merge_keys();
+        let is_off =
+            facts.split_seconds == 0 || state.stays_single_partition() || is_small && state.settings_merge_keys();
         if is_off || facts.is_migrating && !facts.is_stalled || !is_steady(state, reports) {
             self.streaks = Streaks::default();
             return (is_off && state.keys.is_busy).then_some(Action::SetBusy(false));
@@ -149,7 +150,7 @@ impl Balancer {
         let (seconds, merge) = (self.streaks.steady.extend_if(true), self.merge(state, reports, facts));
         let spots = hot_spots(state, reports, facts.split_seconds);
         let mut due = spots.iter().filter(|spot| {
-            // Merged keys have no distributed transactions, and their expiry and eviction can be divided.
+            // Single-partition mode has no distributed transactions, and its expiry and eviction can be divided.
             let is_divisible = matches!(spot.cause, Cause::Slots(_) | Cause::Groups(_))
                 || spot.cause == Cause::Internal && state.keys.is_bound();
             is_divisible

@@ -87,7 +87,7 @@ fn is_superseded(old: &Holding, current: &[&Holding], state: &MetadataState) -> 
         it.partition() != old.partition() || it.section.position.progress() >= old.section.position.progress()
     };
     let later: Vec<&Holding> = current.iter().copied().filter(is_late_enough).collect();
-    let follows = |first: &Holding| match first.is_merged() {
+    let follows = |first: &Holding| match first.is_single_partition() {
         true => {
             let epoch = first.section.position.map_epoch;
             epoch == state.keys.map_epoch || epoch > old.section.position.map_epoch && old.rank() <= first.rank()
@@ -101,7 +101,8 @@ fn is_superseded(old: &Holding, current: &[&Holding], state: &MetadataState) -> 
 fn has_cut(sections: &[&Holding], state: &MetadataState, is_wanted: impl Fn(&Holding) -> bool) -> bool {
     let has = |first: &Holding, id| sections.iter().any(|it| it.partition().0 == id && is_in_cut(it, first, state));
     sections.iter().filter(|it| it.partition() == PartitionId(0) && is_wanted(it)).any(|first| {
-        first.is_merged() || first.map.as_ref().is_some_and(|map| (0..map.partition_count()).all(|id| has(first, id)))
+        first.is_single_partition()
+            || first.map.as_ref().is_some_and(|map| (0..map.partition_count()).all(|id| has(first, id)))
     })
 }
 
@@ -113,8 +114,9 @@ fn is_in_cut(holding: &Holding, first: &Holding, state: &MetadataState) -> bool 
 }
 
 impl Disks {
-    /// Whether keys may be merged: the first partition then loads them from one file, which must have all saved keys.
-    /// If no voter has such a file, they are asked for one. `last_change` is that of the first partition's key map.
+    /// Whether single-partition mode may begin: the first partition then loads the keys from one file, which must have
+    /// all saved keys. If no voter has such a file, they are asked for one. `last_change` is that of the first
+    /// partition's key map.
     pub async fn prepare_merge(&self, state: &MetadataState, last_change: u64) -> bool {
         let members = || state.nodes.values().filter(|node| !node.state.is_gone()).map(|node| node.no);
         if state.level < FeatureLevel::SAVED_KEYS || members().count() <= state.replicas() {
@@ -130,7 +132,7 @@ impl Disks {
             };
             let sections: Vec<&Holding> =
                 report.holdings.iter().filter(|it| !it.is_retained && is_recent(it)).collect();
-            has_cut(&sections, state, |first| first.is_merged() || first.last_change() == last_change)
+            has_cut(&sections, state, |first| first.is_single_partition() || first.last_change() == last_change)
         };
         if reports.values().all(|it| it.holdings.is_empty() || !it.saves) || hosts().any(|(_, it)| has_all_keys(it)) {
             return true;

@@ -129,7 +129,7 @@ impl<RT: AsyncRuntime> Member<RT> {
         let disks = Arc::new(Disks { me: me.node, env, links: Arc::clone(&links), local: Arc::default() });
         let routes = Routes::new(partitions, topology).with_forwarder(forwarder).with_metadata(Arc::clone(&metadata));
         let routes = Arc::new(routes.with_disks(Arc::clone(&disks)));
-        // Otherwise the node would split commands on merged keys until a leader has announced itself.
+        // Otherwise the node would split commands in single-partition mode until a leader has announced itself.
         routes.observe_map_epoch(state.keys.settled(), (env.boot_ns)());
         let budget = MemoryBudget::with_compressor(routes.partitions(), compressor);
         let host = Arc::new(GroupHost {
@@ -243,7 +243,8 @@ impl<RT: AsyncRuntime> Member<RT> {
     async fn refresh_topology(self: Arc<Self>) {
         let mut seen = None;
         loop {
-            let (state, map, merged) = (self.metadata.state(), self.routes.sharded_map(), self.routes.is_merged());
+            let (state, map, merged) =
+                (self.metadata.state(), self.routes.sharded_map(), self.routes.is_single_partition());
             let silent: Vec<NodeNo> = state.nodes.keys().copied().filter(|no| !self.is_responsive(*no)).collect();
             let inputs = (silent, map.version, merged, self.routes.leader_fingerprint());
             if !seen.as_ref().is_some_and(|(known, others)| Arc::ptr_eq(known, &state) && *others == inputs) {

@@ -120,11 +120,6 @@ impl DiskSurvey {
             };
             positions
                 .retain(|(id, position)| state.partition(*id).is_none_or(|it| Some(position.generation) >= it.emptied));
-            // State stored during the generation that is about to start cannot be its initial state.
-            let is_earlier = |(partition, position): &(PartitionId, Position)| {
-                let is_over = |record: &PartitionRecord| !record.voters.is_empty();
-                state.partition(*partition).is_some_and(|one| position.generation < one.generation || is_over(one))
-            };
             for (partition, position) in &positions {
                 // A sole voter that ended before it had loaded its items still has the last state of the generation
                 // before.
@@ -137,8 +132,9 @@ impl DiskSurvey {
             }
             // The first partition takes merged keys from one file, which may be from before the merge.
             let has_all = (0..state.initial_partitions()).all(|id| positions.iter().any(|(it, _)| it.0 == id));
-            for (partition, position) in positions.into_iter().filter(is_earlier) {
-                let is_whole = has_all || position.map_epoch.is_merged() || !state.keys.settled().is_merged();
+            for (partition, position) in positions.into_iter().filter(|(id, at)| is_earlier(state, *id, at)) {
+                let is_whole =
+                    has_all || position.map_epoch.is_single_partition() || !state.keys.settled().is_single_partition();
                 let latest = homes.latest.entry(partition).or_insert((is_whole, position, no));
                 if !planted(Bug::OlderDiskWins) {
                     *latest = (*latest).max((is_whole, position, no));
@@ -229,6 +225,13 @@ impl DiskSurvey {
         let is_there = |no: &&NodeNo| !node.away().is_long_absent(&**node, **no);
         record.target.iter().filter(is_there).find_map(|no| current_replica(state, record, *no))
     }
+}
+
+/// Whether stored state can begin a generation: not if it was stored during the one that is about to start.
+fn is_earlier(state: &MetadataState, partition: PartitionId, position: &Position) -> bool {
+    state
+        .partition(partition)
+        .is_some_and(|record| position.generation < record.generation || !record.voters.is_empty())
 }
 
 #[cfg(test)]

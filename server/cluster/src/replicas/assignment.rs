@@ -25,9 +25,9 @@ pub struct Assignment {
     pub is_new: bool,
     /// Whether this node has lost its lease, and with it all its replicas.
     pub is_forfeited: bool,
-    /// Whether this is an added partition while keys are merged. If a checkpoint is from before the merge, the first
+    /// Whether this is an added partition in single-partition mode. If a checkpoint is from before the merge, the first
     /// partition loads all its keys.
-    pub is_merged_away: bool,
+    pub is_emptied_by_mode: bool,
     /// Whether the partition may have lost keys that had migrated to it, which are then restored.
     pub may_lack_moved_keys: bool,
     /// Items of generations before this one must not be used.
@@ -69,7 +69,8 @@ impl Assignment {
                 is_lost: state.has_lost_quorum(record, &record.voters),
                 is_rebuilding: record.rebuilding,
                 is_forfeited: state.has_forfeited(me.node),
-                is_merged_away: index >= state.initial_partitions().into() && state.keys.settled().is_merged(),
+                is_emptied_by_mode: index >= state.initial_partitions().into()
+                    && state.keys.settled().is_single_partition(),
                 may_lack_moved_keys: state.restores_moved_keys() && state.plan.is_some() && record.last_loss.is_some(),
                 emptied: record.emptied,
                 last_loss: record.last_loss,

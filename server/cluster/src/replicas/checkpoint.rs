@@ -48,7 +48,7 @@ const BUSY_MAX: Duration = Duration::from_secs(600);
 const BUSY_AT_END_MAX: Duration = Duration::from_secs(2);
 /// How long a background checkpoint waits for a throttled snapshot transfer before it asks the transfer to speed up.
 const GENTLE_WAIT: Duration = Duration::from_secs(60);
-/// Maximum number of attempts if keys are merged or split during the checkpoint.
+/// Maximum number of attempts if the mode changes during the checkpoint.
 const ATTEMPTS: usize = 10;
 /// Later attempts read one partition at a time, which retains fewer old versions.
 const ATTEMPTS_TOGETHER: usize = 3;
@@ -203,7 +203,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         Err(CheckpointError::Io { path, source })
     }
 
-    /// Writes all partitions. Returns false if keys were merged or split meanwhile, so that a key could be missing or
+    /// Writes all partitions. Returns false if the mode changed meanwhile, so that a key could be missing or
     /// duplicated.
     fn save_all(
         &self,
@@ -417,7 +417,7 @@ pub(crate) fn raft_state(file: &CheckpointFile, section: &Section) -> Result<Opt
 }
 
 /// Writes a replica as a checkpoint section, reading its items from `reader`. `pause` is called after each part
-/// with the time spent working and waiting for the disk. Returns false if keys were merged or split meanwhile.
+/// with the time spent working and waiting for the disk. Returns false if the mode changed meanwhile.
 pub(crate) fn write_replica(
     writer: &mut CheckpointWriter,
     SectionHeader { id, position, raft }: SectionHeader<'_>,

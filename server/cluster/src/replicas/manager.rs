@@ -17,8 +17,7 @@ use larder_base::planted::{Bug, planted};
 use larder_persist::checkpoint::StartupCheckpoint;
 use larder_replication::partition::{Partition, Role};
 use larder_replication::raft::codec::Reader;
-use larder_replication::raft::group::recency;
-use larder_replication::raft::{AlignedTickRuntime, Group, GroupHost, Start, read_address, refusal};
+use larder_replication::raft::{AlignedTickRuntime, Group, GroupHost, Start, read_address, refusal, send_accesses};
 use openraft::{AsyncRuntime, Instant};
 use parking_lot::{Mutex, RwLock};
 use std::collections::{BTreeMap, BTreeSet};
@@ -364,7 +363,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
                     let first = (turn / 4) as usize % groups.len().max(1);
                     let mut left = RECENCY_ITEMS_MAX;
                     for group in groups[first..].iter().chain(&groups[..first]) {
-                        left -= recency::send_accesses(group, left);
+                        left -= send_accesses(group, left);
                     }
                 }
             }

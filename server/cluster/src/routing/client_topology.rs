@@ -15,7 +15,7 @@ pub(crate) fn label(state: &MetadataState, no: NodeNo) -> String {
 }
 
 /// Builds the topology, with the initial slot ranges. `leader` gives a partition's leader, `connected` whether a node
-/// is reachable; `merged` is set if keys are merged.
+/// is reachable; `merged` is set in single-partition mode.
 pub fn topology(
     state: &MetadataState,
     me: NodeNo,
@@ -39,7 +39,7 @@ pub fn topology(
         })
         .collect();
     let owners = (0..state.partitions.len()).map(|index| {
-        // While keys are merged, the first partition holds all of them.
+        // In single-partition mode, the first partition holds all of them.
         let index = if merged { 0 } else { index };
         let record = &state.partitions[index];
         let mut replicas: Vec<NodeNo> = record.voters.iter().map(|replica| replica.node).collect();

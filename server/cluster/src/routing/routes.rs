@@ -380,7 +380,7 @@ impl Routes {
     /// Whether [`Routes::key_map`] would still return this map.
     #[inline]
     pub fn is_current(&self, map: &KeyMap) -> bool {
-        map.version == self.key_map_version() && map.is_single == self.is_merged()
+        map.version == self.key_map_version() && map.is_single == self.is_single_partition()
     }
 
     #[inline]
@@ -398,10 +398,10 @@ impl Routes {
         }
     }
 
-    /// Whether keys are merged into the first partition, as far as this node knows.
+    /// Whether the cluster is in single-partition mode, as far as this node knows.
     #[inline]
-    pub fn is_merged(&self) -> bool {
-        self.map_epoch().is_merged()
+    pub fn is_single_partition(&self) -> bool {
+        self.map_epoch().is_single_partition()
     }
 
     /// The latest partition map epoch known to this node.
@@ -422,7 +422,7 @@ impl Routes {
             self.map_epoch_since_ns.fetch_max(now_ns, Ordering::AcqRel);
             let mut known = self.key_maps.write();
             self.map_epoch.fetch_max(map_epoch.0, Ordering::AcqRel);
-            *known = KeyMaps::new(Arc::clone(&known.sharded), self.is_merged());
+            *known = KeyMaps::new(Arc::clone(&known.sharded), self.is_single_partition());
         }
     }
 

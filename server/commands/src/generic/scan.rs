@@ -138,7 +138,8 @@ pub(super) fn step_from_cursor(
 ) -> Result<(), CommandError> {
     let cursor = ScanCursor::parse(&args[1]).ok_or(CommandError::InvalidCursor)?;
     let mut page = Page::new(args, reply)?;
-    // With merged keys, each partition's keys are in a region of the same number. Otherwise there is one region.
+    // In single-partition mode, each partition's keys are in a region of the same number. Otherwise there is one
+    // region.
     let (own, partitions) =
         tagged_partition(context, page.options.pattern).unwrap_or((PartitionId(0), context.keyspace.regions()));
     let cursor = match context.keyspace.ownership() {
@@ -168,7 +169,7 @@ pub(super) fn step_from_cursor(
     Ok(())
 }
 
-/// For a script on the client port while keys are not merged: its partition, and the number of partitions. Such a
+/// For a script on the client port in sharded mode: its partition, and the number of partitions. Such a
 /// script may only scan by a pattern with its own hash tag, so the other partitions count as empty.
 fn tagged_partition(context: &Context<'_>, pattern: Option<&[u8]>) -> Option<(PartitionId, u16)> {
     let pattern = pattern.filter(|_| context.confinement == Confinement::Final && !holds_all(context))?;

@@ -55,7 +55,7 @@ impl Holders {
 
 impl CacheSteps {
     fn holders(&self) -> Holders {
-        match self.router.routes.is_merged() {
+        match self.router.routes.is_single_partition() {
             true => Holders { count: 1, scope: Scope::All, stopped: Vec::new() },
             false => {
                 let stopped =

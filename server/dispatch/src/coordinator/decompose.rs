@@ -102,7 +102,7 @@ impl Workspace {
             return (shape == Shape::Streams).then(|| self.read_streams(context, call));
         }
         // Errors in the arguments come before those of the keys.
-        let if_empty = self.rehearse(context, call);
+        let if_empty = self.reply_if_absent(context, call);
         let result = match shape {
             _ if is_error(&if_empty) => Ok(None),
             Shape::ListMove => self.move_element(context, call),
@@ -119,7 +119,7 @@ impl Workspace {
     fn call_each(&mut self, context: &mut Context<'_>, call: Call<'_>, fanout: Fanout) -> Bytes {
         let step = if let KeySpec::Range { step, .. } = call.spec.keys { usize::from(step) } else { 1 };
         if !(call.args.len() - 1).is_multiple_of(step) {
-            return self.rehearse(context, call);
+            return self.reply_if_absent(context, call);
         }
         let shared = after_keys(call.spec, call.args);
         let fragments = (1..call.args.len() - shared.len()).step_by(step).enumerate().map(|(number, at)| {
@@ -132,7 +132,7 @@ impl Workspace {
 
     /// CACHE.MGET.
     pub(crate) fn look_up_each(&mut self, context: &mut Context<'_>, call: Call<'_>) -> Bytes {
-        let (if_empty, keys) = (self.rehearse(context, call), KeyList::of(call.spec, call.args));
+        let (if_empty, keys) = (self.reply_if_absent(context, call), KeyList::of(call.spec, call.args));
         if is_error(&if_empty) {
             return if_empty;
         }

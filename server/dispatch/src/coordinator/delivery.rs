@@ -58,7 +58,7 @@ impl Coordinator {
 
     /// Runs the commands of a refused batch in order, wherever their keys are now.
     async fn reroute(&self, routed: &RoutedBatch) -> Delivery {
-        match routed.whole || self.router.routes.is_merged() {
+        match routed.whole || self.router.routes.is_single_partition() {
             true => self.transact(Request::new(&routed.batch)).await,
             false => Delivery::Applied(self.transact_each(routed, 0).await),
         }

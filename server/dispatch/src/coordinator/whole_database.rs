@@ -95,7 +95,7 @@ impl Workspace {
         let fragments = replies.into_iter().map(|reply| Some(PartitionReply { keys: Vec::new(), reply: reply? }));
         match fragments.collect::<Option<Vec<_>>>() {
             Some(fragments) => merged(fanout, &fragments, call),
-            None => self.rehearse(context, call),
+            None => self.reply_if_absent(context, call),
         }
     }
 
@@ -129,7 +129,7 @@ impl Workspace {
     }
 
     fn scan(&mut self, context: &Context<'_>, call: Call<'_>) -> Bytes {
-        let if_empty = self.rehearse(context, call);
+        let if_empty = self.reply_if_absent(context, call);
         let Some(cursor) = ScanCursor::parse(&call.args[1]).filter(|_| !if_empty.starts_with(b"-")) else {
             return if_empty;
         };

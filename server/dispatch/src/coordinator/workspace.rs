@@ -405,7 +405,7 @@ impl Workspace {
         }
         if !can_find_keys(spec.keys, args) {
             // The handler reports the error.
-            return self.rehearse(context, call);
+            return self.reply_if_absent(context, call);
         }
         let mut keys: Vec<(DatabaseNo, &[u8])> =
             key_positions(spec.keys, args).filter_map(|at| Some((options.database, args.get(at)?))).collect();
@@ -492,7 +492,7 @@ impl Workspace {
     }
 
     /// The reply to a call if none of its keys exists.
-    pub(crate) fn rehearse(&self, context: &Context<'_>, Call { spec, options, args }: Call<'_>) -> Bytes {
+    pub(crate) fn reply_if_absent(&self, context: &Context<'_>, Call { spec, options, args }: Call<'_>) -> Bytes {
         let Some(handler) = spec.handler.data() else { return Bytes::new() };
         let (mut empty, mut out) = (Keyspace::new(self.setup.hash_seed), ReplyBuffer::new(options.version));
         let base = Context::new(&mut empty, context.now);
@@ -554,7 +554,7 @@ impl Workspace {
                 self.need_whole(name.clone());
             }
         }
-        self.run.guesses.get(&guessed).cloned().unwrap_or_else(|| self.rehearse(context, call))
+        self.run.guesses.get(&guessed).cloned().unwrap_or_else(|| self.reply_if_absent(context, call))
     }
 
     /// Runs a call that needs the values of several partitions or databases, and stores the keys that it has changed.

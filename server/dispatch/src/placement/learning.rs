@@ -106,7 +106,7 @@ impl KeyPlacement {
         let (map, patterns) = (self.router.routes.sharded_map(), || affinity.rules.iter().map(|(pattern, _)| pattern));
         let partitions = match () {
             () if affinity.rules.is_empty() => BTreeSet::new(),
-            () if self.router.routes.is_merged() => [PartitionId(0)].into(),
+            () if self.router.routes.is_single_partition() => [PartitionId(0)].into(),
             () if map.is_settled() && patterns().eq(map.layout.rules.iter().map(|(pattern, _)| pattern)) => {
                 map.layout.rules.iter().map(|(_, partition)| *partition).collect()
             }

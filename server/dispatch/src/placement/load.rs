@@ -31,7 +31,7 @@ impl KeyPlacement {
                 is_stalled: this.migration_lacks_memory(),
                 stay_spread: this.keys_stay_spread(),
             };
-            let is_saturated = split_seconds > 0 && !state.keys_stay_merged() && !status.hot_spots.is_empty();
+            let is_saturated = split_seconds > 0 && !state.stays_single_partition() && !status.hot_spots.is_empty();
             this.is_saturated.store(is_saturated, Relaxed);
             if let Some(action) = balancer.observe(&state, &status.load_reports, facts) {
                 // If this fails, the balancer comes to the same result later.

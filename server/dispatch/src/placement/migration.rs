@@ -196,7 +196,7 @@ impl Migrator {
             self.skips_left = left;
             return Some(false);
         }
-        let Some(plan) = state.plan.as_ref().filter(|_| !placement.router.routes.is_merged()) else {
+        let Some(plan) = state.plan.as_ref().filter(|_| !placement.router.routes.is_single_partition()) else {
             return Some(false);
         };
         let result = self.step(placement, state, plan).await;
@@ -245,7 +245,7 @@ impl Migrator {
         } else if map.is_moving_back() {
             release_scans(placement, map).await?;
         } else if !map.pins.is_empty() {
-            // An operator who wants merged keys would otherwise wait for ever.
+            // An operator who wants single-partition mode would otherwise wait for ever.
             let bytes_max = if state.keys.stay_merged { usize::MAX } else { item_bytes_max(placement) };
             return self.unpin(placement, map, bytes_max).await;
         } else {

@@ -108,7 +108,7 @@ impl KeyPlacement {
     pub async fn until_repaired(&self) -> Result<(), Failure> {
         let may_restore = |state: &Arc<MetadataState>| {
             let had_loss = state.partitions.iter().any(|record| record.last_loss.is_some());
-            had_loss && state.plan.is_some() && state.restores_moved_keys() && !self.router.routes.is_merged()
+            had_loss && state.plan.is_some() && state.restores_moved_keys() && !self.router.routes.is_single_partition()
         };
         if !self.router.routes.metadata().map(|it| it.state()).as_ref().is_some_and(may_restore) {
             return Ok(());

@@ -49,7 +49,8 @@ impl KeyPlacement {
     /// Changes to single-partition mode for a command, unless an operator has ruled that out. Returns whether the
     /// cluster is in that mode now.
     pub async fn merge_keys(&self) -> bool {
-        (self.router.routes.is_merged() || !self.keys_stay_spread()) && self.merge_or_split_keys(true).await.is_ok()
+        (self.router.routes.is_single_partition() || !self.keys_stay_spread())
+            && self.merge_or_split_keys(true).await.is_ok()
     }
 
     pub(crate) fn keys_stay_spread(&self) -> bool {
@@ -61,7 +62,7 @@ impl KeyPlacement {
     /// cheaper, and costs no capacity while every node holds all keys anyway.
     pub fn prefers_merge(&self) -> bool {
         let plan = self.router.node.key_plan();
-        self.router.routes.is_merged()
+        self.router.routes.is_single_partition()
             || (self.is_small() && !plan.is_busy || plan.is_bound())
                 && !self.keys_stay_spread()
                 && self.has_initial_layout()
@@ -79,21 +80,21 @@ impl KeyPlacement {
             && self.router.routes.metadata().is_none_or(|it| is_reached(it.state()))
     }
 
-    /// Whether the keys should stay merged, or be ready for a merge.
+    /// Whether single-partition mode should stay, or be possible.
     pub(crate) fn wants_one_partition(&self, state: &MetadataState) -> bool {
         state.keys.stay_merged
             || !self.keys_stay_spread()
-                && (state.keys_stay_merged() || !state.keys.is_busy && !has_outgrown_one_partition(state))
+                && (state.stays_single_partition() || !state.keys.is_busy && !has_outgrown_one_partition(state))
     }
 
-    /// Whether keyspace notifications are stored in a stream, for which writes need merged keys.
+    /// Whether keyspace notifications are stored in a stream, for which writes need single-partition mode.
     #[inline(always)]
     pub fn stores_notifications(&self, now: ClockReading) -> bool {
         self.router.node.settings().live().stores_notifications()
             && self.notifications_suspended_until_ns.load(Ordering::Relaxed) <= now.boot_ns
     }
 
-    /// Suspends storing keyspace notifications after a failed merge, so that writes do not need merged keys.
+    /// Suspends storing keyspace notifications after a failed merge, so that writes do not need single-partition mode.
     pub fn suspend_notification_stream(&self, now: ClockReading) {
         if self.stores_notifications(now) {
             self.notifications_suspended_until_ns.store(now.boot_ns + EVENTS_RETRY_NS, Ordering::Relaxed);
@@ -184,7 +185,7 @@ impl KeyPlacement {
         let _alone = self.router.mode_lock.write().await;
         let partitions = self.router.routes.partitions().initial();
         let plan = self.router.node.key_plan();
-        if self.router.routes.is_merged() == merged && !plan.under_way {
+        if self.router.routes.is_single_partition() == merged && !plan.under_way {
             return Progress::Done;
         }
         if merged && !plan.under_way && !self.has_initial_layout() {

@@ -71,7 +71,7 @@ impl Router {
 
     /// Whether a batch was encoded for an earlier partition map epoch, so that its keys have moved.
     pub(crate) fn is_outdated(&self, partition: &Partition, scope: Scope) -> bool {
-        let merged = self.routes.is_merged();
+        let merged = self.routes.is_single_partition();
         match scope {
             Scope::Own => merged && !partition.is_first(),
             Scope::All => !merged,
@@ -97,7 +97,7 @@ impl Router {
         let Some((first, others)) = self.routes.partitions().initial().split_first() else { return false };
         let first = std::slice::from_ref(first);
         let before = map_epoch.before();
-        let done = if map_epoch.is_merged() {
+        let done = if map_epoch.is_single_partition() {
             self.order_split(first, others, before).await && self.order_merge(first, others, map_epoch).await
         } else {
             self.order_merge(first, others, before).await && self.order_split(first, others, map_epoch).await

@@ -7,7 +7,7 @@
 //! CLOSE handle
 //! ```
 //! While one transaction has locked all partitions, no other has a lock, so each has been applied everywhere or
-//! nowhere. Merged keys are in one partition and need no lock. A handle names its node, so any node can serve it.
+//! nowhere. Single-partition mode needs no lock. A handle names its node, so any node can serve it.
 
 pub(crate) mod barrier;
 
@@ -115,7 +115,8 @@ impl Snapshots {
     /// Makes one attempt. If it `waits` for other transactions, it locks one partition after the other.
     async fn open_exports(&self, waits: bool) -> Result<Vec<Handle>, AbortReason> {
         let intent = Intent { commit_partition: PartitionId(0), waits, mode: LockMode::Exclusive, writes: false };
-        let (mut attempt, is_merged) = (Attempt::begin(&self.resolver, intent), self.router.routes.is_merged());
+        let (mut attempt, is_merged) =
+            (Attempt::begin(&self.resolver, intent), self.router.routes.is_single_partition());
         let (partitions, me, id) = (self.router.routes.partitions(), self.router.routes.topology().me, attempt.id);
         let handles: Vec<Handle> = (partitions.iter().take(if is_merged {
             1

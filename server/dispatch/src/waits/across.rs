@@ -100,11 +100,11 @@ impl Waits {
         }
     }
 
-    /// `None`, with nothing done, once the keys are merged.
+    /// `None`, with nothing done, in single-partition mode.
     async fn wait_across(&self, wait: &mut Wait) -> Result<Option<WaitResult>, Failure> {
         while let Err(failure) = self.resolve_each_argument(wait).await {
             match failure {
-                Failure::KeysSpread if self.router.routes.is_merged() => return Ok(None),
+                Failure::KeysSpread if self.router.routes.is_single_partition() => return Ok(None),
                 Failure::KeysSpread => {}
                 failure => return Err(failure),
             }
@@ -115,7 +115,7 @@ impl Waits {
         let keys = stand_in.keys();
         // XREADGROUP creates its consumer even if it finds nothing, and XREAD is as cheap as asking.
         let probes = Shape::of(command.spec) != Shape::Streams;
-        while !self.router.routes.is_merged() {
+        while !self.router.routes.is_single_partition() {
             let (map, mut partitions) = (self.router.routes.sharded_map(), BTreeMap::<PartitionId, Vec<usize>>::new());
             (0..keys.len())
                 .for_each(|number| partitions.entry(map.partition_of(keys.key(number))).or_default().push(number));

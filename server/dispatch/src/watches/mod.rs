@@ -263,7 +263,7 @@ impl LeaderRequest for WatchRequest<'_> {
 
     async fn send(&mut self, search: &mut LeaderSearch) -> Result<ControlFlow<WatchLocation, Refusal>, Failure> {
         let (watches, router) = (self.watches, &self.watches.router);
-        if self.command.options.scope == Scope::All && !router.routes.is_merged() {
+        if self.command.options.scope == Scope::All && !router.routes.is_single_partition() {
             // As if the mode had changed just after this command.
             return Ok(ControlFlow::Break(WatchLocation::Lost));
         }

@@ -1,4 +1,4 @@
-//! A node's registry of ACL users, and authentication.
+//! A node's registry of ACL users.
 
 use super::denials::Denials;
 use super::user::{DEFAULT, User};

@@ -17,7 +17,7 @@ use tokio::sync::Notify;
 const DELIVERY_BYTES: u64 = 64;
 /// Messages whose channel and payload are longer than this together are shared by their subscribers, shorter ones are
 /// copied.
-pub(crate) const COPIED_BYTES_MAX: usize = 512;
+const COPIED_BYTES_MAX: usize = 512;
 /// Capacity of a run, a buffer of consecutive short messages.
 const RUN_BYTES: usize = 16 * 1024;
 const RUN_BYTES_MIN: usize = 256;

@@ -74,7 +74,7 @@ pub struct Client {
     unblocked: Notify,
     /// Created at the first subscription.
     inbox: OnceLock<Box<Inbox>>,
-    /// See [`Session::user`].
+    /// See [`Session::user`](crate::node::session::Session::user).
     pub(super) user: Mutex<Option<Arc<User>>>,
     /// The encoded command that the client is blocked in.
     waits_for: Mutex<Option<Bytes>>,
@@ -285,7 +285,7 @@ impl Client {
         }
     }
 
-    /// See [`Session::user`].
+    /// See [`Session::user`](crate::node::session::Session::user).
     pub fn user(&self) -> Option<Arc<User>> {
         self.user.lock().clone()
     }

@@ -138,7 +138,7 @@ impl Effects {
     }
 }
 
-/// Whether a command of a sub-batch is one of these.
+/// Whether a command of a sub-batch is MESSAGE or one of its variants.
 #[inline]
 pub fn is_message(spec: &CommandSpec) -> bool {
     spec.family == Family::PubSub

@@ -35,7 +35,7 @@ const USER: u8 = 128;
 /// The number of databases is not 16, and follows. Set only for commands that name databases in their arguments.
 const DATABASES: u8 = 8;
 
-/// What happens if a script leaves the slot of its keys while keys are not merged. The values are bits of its id.
+/// What happens if a script leaves the slot of its keys in sharded mode. The values are bits of its id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 #[repr(u16)]
 pub enum Confinement {

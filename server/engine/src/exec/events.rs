@@ -1,7 +1,7 @@
 //! Keyspace notifications: names the changes that a command makes to keys (`notify-keyspace-events`).
 //!
 //! ```text
-//! command --> changes (keyspace::changes) --> KeyEvent --> pubsub::key_events --> subscribers of all nodes
+//! command --> changes (keyspace::changes) --> KeyEvent --> services::key_events --> subscribers of all nodes
 //! ```
 //! A command's row says how its changes are named ([`Event`]). Only the replica that answers the command records
 //! events, so each is published once.

@@ -3,7 +3,8 @@
 //! Most of them remove items. The leader of the partition decides which; the decision is replicated in log entries like
 //! any other command, so that every replica removes the same items. Internal commands have ids, but no client can call
 //! them by name. SETTLE and ATOMICSCAN only read, a request id does nothing, and MESSAGE and its variants publish for a
-//! transaction. [`transaction`] has the steps of distributed transactions.
+//! transaction. [`transaction`] has the steps of distributed transactions. EVICT and SETTLE are in
+//! [`exec`](crate::exec), and MESSAGE is in [`transactional`](crate::services::transactional).
 
 pub mod digest;
 pub mod expire;

@@ -63,7 +63,7 @@ pub enum Obstacle {
     /// By `split-after 0`.
     Disabled,
     KeysStayMerged,
-    /// Many commands on the merged keys would become distributed transactions.
+    /// Many commands in single-partition mode would become distributed transactions.
     CrossSlotCommands,
     /// The leader's CPU is taken by its own clients, whose commands it would have to forward.
     Connections,

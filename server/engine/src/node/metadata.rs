@@ -12,14 +12,14 @@ pub trait Metadata {
     /// The feature level of the cluster, as far as this node knows.
     fn level(&self) -> FeatureLevel;
 
-    /// Whether the partitions are merged or split, as far as this node knows.
+    /// The mode of the cluster, as far as this node knows.
     fn key_plan(&self) -> KeyPlan;
 
     /// Asks the metadata group to merge or split the partitions. Returns the target partition map epoch, which may be
     /// the current one.
     fn request_key_plan(&self, order: KeyOrder) -> BoxFuture<'static, Result<PartitionMapEpoch, MergeError>>;
 
-    /// Asks the metadata group to co-locate all partitions, so that they can be merged. Resolves once that is decided.
+    /// Asks the metadata group to co-locate all partitions, for single-partition mode. Resolves once that is decided.
     fn colocate_partitions(&self) -> BoxFuture<'static, Result<(), MergeError>>;
 
     /// The function libraries, as far as this node knows.
@@ -41,7 +41,7 @@ pub trait Metadata {
     fn configuration_rewritten(&self) -> BoxFuture<'static, ()>;
 }
 
-/// Why partitions were not merged or split again.
+/// Why the mode did not change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MergeError {
     /// Whether the request was refused; otherwise the metadata group did not decide in time.

@@ -7,7 +7,7 @@ mod bus;
 pub mod cached_stats;
 pub mod check;
 mod clients;
-pub(crate) mod connection_handler;
+mod connection_handler;
 mod hit_forecast;
 pub mod load;
 mod metadata;

@@ -23,11 +23,11 @@ pub struct ClusterStatus {
     pub scaling: Option<Scaling>,
     /// The feature level of the cluster, once this node knows it.
     pub level: Option<FeatureLevel>,
-    /// Whether all partitions are merged.
+    /// Whether the cluster is in single-partition mode.
     pub merged: bool,
     /// Whether automatic merging is disabled until an operator enables it.
     pub stay_spread: bool,
-    /// Whether all partitions are being co-located on the same nodes, so that they can be merged.
+    /// Whether all partitions are being co-located on the same nodes, for single-partition mode.
     pub colocating: bool,
 
     /// The number of affinity groups in each partition that has any.

@@ -185,7 +185,7 @@ pub struct Scripts {
 }
 
 /// What scripts have of their node.
-pub struct ScriptHost {
+pub(crate) struct ScriptHost {
     /// For [`node_of`](crate::node::node_of). Its type cannot be named here, since the node holds the scripts.
     pub(crate) node: Box<dyn Any + Send + Sync>,
     pub(crate) env: Env,
@@ -244,13 +244,14 @@ impl Scripts {
         CallTimer { counters, stands_for, begun: calls.is_multiple_of(stands_for).then(Instant::now) }
     }
 
-    /// Derives the script limits from the node's memory limit (0: none).
+    /// Derives the heap limit from the node's memory limit (0: none).
     pub fn limit_memory(&self, bytes_max: usize) {
         let heap =
             if bytes_max == 0 { HEAP_BYTES_MAX } else { (bytes_max / 4).clamp(HEAP_BYTES_LEAST, HEAP_BYTES_MAX) };
         self.heap_bytes_max.store(heap, Ordering::Relaxed);
     }
 
+    /// Sets [`Scripts::request_bytes_max`].
     pub fn limit_requests(&self, bytes_max: usize) {
         self.request_bytes_max.store(bytes_max, Ordering::Relaxed);
     }

@@ -9,6 +9,12 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+/// How long CLIENT PAUSE waits for writes that were admitted before it, and how often it checks on them.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+const DRAIN_PERIOD: Duration = Duration::from_millis(2);
+/// How often a node checks for new links.
+const LINK_PERIOD: Duration = Duration::from_millis(100);
+
 /// Whether a pause that is requested at this port holds the whole cluster.
 fn is_everywhere(port: PortKind) -> bool {
     port == PortKind::Client
@@ -94,11 +100,3 @@ pub async fn follow(node: Weak<dyn NodePort>) {
         }
     }
 }
-
-/// How long CLIENT PAUSE waits for writes that were admitted before it, and how often it checks on them.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-
-const DRAIN_PERIOD: Duration = Duration::from_millis(2);
-
-/// How often a node checks for new links.
-const LINK_PERIOD: Duration = Duration::from_millis(100);

@@ -1,4 +1,4 @@
-//! The replies to SLOWLOG and COMMANDLOG, from the logs of all nodes.
+//! Logs slow and large commands, and answers SLOWLOG and COMMANDLOG from the logs of all nodes.
 
 use super::exchange::{answer_with, ask};
 use crate::bus::request::{PeerRequest, Reason};

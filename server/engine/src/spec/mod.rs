@@ -75,7 +75,8 @@ pub struct CommandSpec {
     pub reads_by_pattern: Option<fn(Args<'_>) -> bool>,
     /// The keys that it changes without having them as keys, for permissions.
     pub covers: Option<fn(Args<'_>) -> Coverage>,
-    /// Whether the client's node runs it in several steps (`executor::cache`), unless it is in a transaction or script.
+    /// Whether the client's node runs it in several steps (`executor::barrier`), unless it is in a transaction or
+    /// script.
     pub runs_in_steps: bool,
     /// Whether these arguments make it depend on leases or stale values, which a gathered transaction cannot fetch.
     pub uses_cache_state: Option<fn(Args<'_>) -> bool>,
@@ -94,10 +95,10 @@ pub struct CommandSpec {
     /// Whether it runs on all nodes, also from the cluster port, and is never retried: a partial or repeated run would
     /// be useless.
     pub once_everywhere: bool,
-    /// Whether it only stores strings at its keys, so that `executor::local_fanout` may do that in its place.
+    /// Whether it only stores strings at its keys, so that `executor::runner::local_fanout` may do that in its place.
     pub stores_pairs: bool,
-    /// Whether it only lists keys by a pattern, so that `dispatch::keys` may do that in slices where it would take
-    /// long.
+    /// Whether it only lists keys by a pattern, so that `dispatch::router::keys_scan` may do that in slices where it
+    /// would take long.
     pub lists_keys: bool,
     /// Whether it is a scan of all nodes, also from the cluster port, with the cursors of CLUSTERSCAN.
     pub scans_cluster: bool,
@@ -281,7 +282,7 @@ impl CommandSpec {
     pub const CONNECTION: Self = Self { family: Family::Connection, ..Self::BASE };
 }
 
-/// A data handler: see the module documentation of [`commands`](super).
+/// A data handler: see the documentation of `larder-commands`.
 pub type DataFn = fn(&mut Context<'_>, Args<'_>, &mut ReplyBuffer) -> Result<(), CommandError>;
 
 /// An [`OnConnection`](crate::node::OnConnection). A row cannot name that type, since a node's parts use the rows.

@@ -43,8 +43,8 @@ fn renamed(mut names: Vec<String>, renames: &[Rename]) -> Result<Vec<String>, St
     Ok(names)
 }
 
-/// Commands and categories of Redis and Valkey that do not exist here. Rules may name them, as their ACL files do, and
-/// also commands of modules, which have a dot in their names.
+/// Commands and categories of Redis and Valkey that do not exist here. ACL rules and renames may name them, as their
+/// ACL files do, and also commands of modules, which have a dot in their names.
 const ABSENT: &[&str] = &[
     "@array",
     "@cms",

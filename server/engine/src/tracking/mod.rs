@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! read    --> remember(key, client) on the client's node, before the read is sent to the leader
-//! change  --> pubsub::key_events on the leader's node --> changed(key) on every node --> "invalidate" to the readers
+//! change  --> services::key_events on the leader's node --> changed(key) on every node --> "invalidate" to the readers
 //! ```
 //! A client must never cache a value for which no invalidation will come. So whenever a node may have missed a change,
 //! the invalidation [watchdog](crate::services::watchdog) flushes the caches of its clients. An invalidation is sent
@@ -52,7 +52,7 @@ pub enum Mode {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Options {
     pub mode: Mode,
-    /// The [number](Clients::number_of) of the client that gets the messages in its place.
+    /// The [number](Connections::number_of) of the client that gets the messages in its place.
     pub redirect: Option<u64>,
     /// NOLOOP: the client's own writes send it no invalidations.
     pub no_loop: bool,

@@ -191,7 +191,7 @@ impl ClientExecutor {
         if candidate.keys == Keys::None && !entry.controls(Control::Exec) {
             return true;
         }
-        // While keys are not merged, the script may hold a different partition than the transaction's.
+        // In sharded mode, the script may hold a different partition than the transaction's.
         self.transaction.is_some() && self.runner.cached.map.is_single
     }
 
@@ -288,8 +288,8 @@ impl ClientExecutor {
     }
 
     /// What a command needs that would overtake others. Tentative scripts on different partitions take one replication
-    /// round each, so a long pipeline of them is far cheaper on merged keys. That costs no capacity while every node
-    /// holds all keys anyway.
+    /// round each, so a long pipeline of them is far cheaper in single-partition mode. That costs no capacity while
+    /// every node holds all keys anyway.
     #[cold]
     pub(super) fn prerequisite_for_order(&mut self) -> Prerequisite {
         let has_script = self.outstanding.pending.has_tentative_script;

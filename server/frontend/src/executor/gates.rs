@@ -58,7 +58,7 @@ pub(super) struct GateState<'a> {
     pub transaction: Option<&'a Transaction>,
     /// The slot of the keys that WATCH named.
     pub watched: Option<Place>,
-    /// Whether the keys are merged, so that a command may use any of them together.
+    /// Whether the cluster is in single-partition mode, so that a command may use any keys together.
     pub merged: bool,
 }
 
@@ -254,7 +254,7 @@ fn place_together(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Resul
             });
         }
     }
-    // All keys of a transaction, and those it watches, are in one slot unless keys are merged.
+    // All keys of a transaction, and those it watches, are in one slot in sharded mode.
     let bound = match state.transaction {
         Some(transaction) => {
             whole_database(state, transaction, candidate)?;

@@ -4,7 +4,7 @@
 //! together: under one lock hold if this node may answer locally, else as one sub-batch. Commands on the connection
 //! (PING and the like) run here, each in its place. Commands on the whole database are part of the sub-batch where one
 //! partition holds all keys; otherwise they run before or after it, never in the middle. PUBLISH and SPUBLISH are part
-//! of it, too (`pubsub::transactional`). SUBSCRIBE (`pubsub::reservation`) and the commands that load what the
+//! of it, too (`services::transactional`). SUBSCRIBE (`services::reservation`) and the commands that load what the
 //! sub-batch calls take effect before it.
 
 pub(super) mod local;

@@ -9,7 +9,7 @@
 //!
 //! `items` applies them to a region's items, and `keyspace` is the public interface.
 
-pub(crate) mod annotation;
+mod annotation;
 mod feeds;
 mod items;
 mod keyspace;

@@ -40,10 +40,11 @@ pub(crate) enum Content<'a> {
     Kept,
 }
 
-/// What is to be stored in an item, with its annotation if it has one.
+/// What is to be stored in an item.
 #[derive(Clone, Copy)]
 pub struct Annotated<'a, T> {
     pub value: T,
+    /// `None` keeps the annotation of an existing string; the default one removes it.
     pub annotation: Option<Annotation<'a>>,
 }
 

@@ -32,7 +32,7 @@ pub(super) fn take() -> Area {
     ready.unwrap_or_else(new)
 }
 
-pub(crate) fn new() -> Area {
+fn new() -> Area {
     let area = Area::new();
     area.prefer_huge_pages();
     area

@@ -202,7 +202,7 @@ impl Transactions {
         holder.and_then(|id| self.unlock(id)).is_some()
     }
 
-    /// The ownership as last recorded, even if partitions are merged.
+    /// The ownership as last recorded, even in single-partition mode.
     pub fn ownership(&self) -> Option<&Ownership> {
         self.ownership.as_ref()
     }

@@ -32,7 +32,7 @@ impl Holding {
     }
 
     /// Whether it has the keys of all partitions.
-    pub fn is_merged(&self) -> bool {
+    pub fn is_single_partition(&self) -> bool {
         self.section.extent() == Some(Extent::All)
     }
 
@@ -43,7 +43,7 @@ impl Holding {
 
     pub fn owns(&self, key: &[u8]) -> bool {
         let is_own = || self.map.as_ref().is_some_and(|map| map.partition_of(key) == self.partition());
-        self.is_merged() || !self.is_emptied() && is_own()
+        self.is_single_partition() || !self.is_emptied() && is_own()
     }
 
     /// The version of the last change of the key map in which its partition took part.
@@ -59,8 +59,8 @@ impl Holding {
 
     /// Whether it is complete, and certain to own every key that `other` owns.
     pub fn has_keys_of(&self, other: &Self) -> bool {
-        let keys = |it: &Self| (it.partition(), it.is_merged(), it.is_emptied(), it.last_change());
-        !self.is_retained && (self.is_merged() || keys(self) == keys(other))
+        let keys = |it: &Self| (it.partition(), it.is_single_partition(), it.is_emptied(), it.last_change());
+        !self.is_retained && (self.is_single_partition() || keys(self) == keys(other))
     }
 
     /// Whether it has the latest state of `key`, beside the `later` sections.

@@ -25,7 +25,7 @@ pub type Items = (Keyspace, UnixMs);
 impl Loader {
     /// Loads the items of a partition of this shape. `None` if the file has none for it.
     ///
-    /// A section with the same keys is loaded whole. Otherwise keys were merged or split since, or the file is a
+    /// A section with the same keys is loaded whole. Otherwise the mode changed since, or the file is a
     /// backup: the items are then collected from all sections, without transactions and tagged items.
     pub fn load(
         &self,

@@ -189,7 +189,7 @@ impl CheckpointWriter {
             |(section, head): (_, &SnapshotHead)| Some(Holding::new(section, head.key_map().ok()?, Some(initial)));
         let current: Vec<Holding> = self.index.sections.iter().zip(&self.heads).filter_map(holding).collect();
         let count = current.iter().filter_map(|it| Some(it.map.as_ref()?.partition_count())).max();
-        let has_all = current.iter().any(Holding::is_merged) || Some(current.len()) >= count.map(usize::from);
+        let has_all = current.iter().any(Holding::is_single_partition) || Some(current.len()) >= count.map(usize::from);
         for old in previous.holdings(Some(initial)) {
             let later: Vec<Holding> = current.iter().filter(|it| it.rank() >= old.rank()).cloned().collect();
             if old.is_emptied() || is_released(&old.section) || later.iter().any(|it| it.has_keys_of(&old)) {

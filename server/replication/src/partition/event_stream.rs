@@ -16,7 +16,7 @@ use larder_engine::spec::table;
 use larder_keyspace::Extent;
 use larder_protocol::{Args, ReplyBuffer};
 
-/// Whether the event stream is enabled and is in this partition. Unless keys are merged, it may be in another one.
+/// Whether the event stream is enabled and is in this partition. In sharded mode, it may be in another one.
 pub(crate) fn stores_events(state: &PartitionState) -> bool {
     state.observers.stream.is_some() && state.keyspace.extent() == Extent::All
 }

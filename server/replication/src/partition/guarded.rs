@@ -264,7 +264,7 @@ impl Partition {
         self.id
     }
 
-    /// Whether this is the partition that holds all keys while they are merged.
+    /// Whether this is the partition that holds all keys in single-partition mode.
     pub fn is_first(&self) -> bool {
         self.id == PartitionId(0)
     }

@@ -1,6 +1,6 @@
 //! Merges the keys of all partitions into the first one, and splits them again.
 //!
-//! Keys move as whole regions (`keyspace`), which takes microseconds however many there are. While they are merged,
+//! Keys move as whole regions (`keyspace`), which takes microseconds however many there are. In single-partition mode,
 //! commands use only the first partition. A single node merges at once, under all partition locks. When a second node
 //! joins, the first partition becomes one Raft group with one log, so multi-key commands stay atomic.
 //!
@@ -73,7 +73,7 @@ impl Partition {
             return MergeOutcome::NotReady;
         }
         let Some((first, others)) = guards.split_first_mut() else { return MergeOutcome::NotReady };
-        match (map_epoch.is_merged(), first.keyspace.extent()) {
+        match (map_epoch.is_single_partition(), first.keyspace.extent()) {
             (true, Extent::Own) => {
                 merge(first, others, map_epoch);
                 others.iter_mut().for_each(|other| other.log_epoch_change(map_epoch));
@@ -112,7 +112,7 @@ impl Partition {
             if is_locked(first) {
                 return MergeOutcome::NotReady;
             }
-            let outcome = match map_epoch.is_merged() {
+            let outcome = match map_epoch.is_single_partition() {
                 true => try_merge(first, others, map_epoch),
                 false => try_split(first, others, map_epoch),
             };
@@ -133,7 +133,7 @@ impl Partition {
         if is_locked(state) {
             return MergeOutcome::NotReady;
         }
-        if map_epoch.is_merged() {
+        if map_epoch.is_single_partition() {
             // Blocked commands are dismissed when the lock is released.
             state.keyspace.close(map_epoch);
             drop_if_taken(first, state);
@@ -165,7 +165,11 @@ impl Partition {
                 MergeOutcome::Lost => return false,
                 MergeOutcome::Busy(partition) => drop(partition.turn().await),
                 // This replica has lagged until the keys were split again, and a sibling has left the node.
-                MergeOutcome::NotReady if self.is_first() && map_epoch.is_merged() && all.iter().any(has_left) => break,
+                MergeOutcome::NotReady
+                    if self.is_first() && map_epoch.is_single_partition() && all.iter().any(has_left) =>
+                {
+                    break;
+                }
                 MergeOutcome::NotReady => self.sleep(PAUSE).await,
             }
         }

@@ -4,7 +4,7 @@ mod append_pipeline;
 mod append_stream;
 pub mod codec;
 mod entry_builder;
-pub mod group;
+mod group;
 mod handover;
 mod in_flight;
 mod inbox;
@@ -26,6 +26,7 @@ mod throttle;
 pub mod types;
 mod watch;
 
+pub use group::recency::send_accesses;
 pub use group::{
     FollowerReads, Group, GroupHost, MembershipError, RejoinQuery, ReplicaProgress, ReplicaStatus, Start, Timing,
     read_address, refusal,

@@ -113,7 +113,8 @@ fn of_partitions(before: &MetadataState, now: &MetadataState) -> Vec<Observation
     }
     let map_epoch = now.keys.settled();
     if map_epoch != before.keys.settled() {
-        let text = if map_epoch.is_merged() { "merged into one partition" } else { "spread over all partitions" };
+        let text =
+            if map_epoch.is_single_partition() { "merged into one partition" } else { "spread over all partitions" };
         seen.push(Observation::new("keys", "keys", map_epoch.0, format!("the keys were {text}")));
     }
     seen

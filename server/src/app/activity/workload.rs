@@ -14,7 +14,7 @@ pub(super) fn of_cluster(node: &Node, reports: &Reports) -> ClusterWorkload {
     let routes = node.cluster.routes();
     // Nodes of version 0.2 report their memory, too, but with the stats for rebalancing.
     let used = node.cluster.all_stats().into_iter().map(|(no, stats)| (no, stats.used_bytes)).collect();
-    add_up(&routes.topology(), routes.is_merged(), reports, &used)
+    add_up(&routes.topology(), routes.is_single_partition(), reports, &used)
 }
 
 /// The keys of a partition as its leader counts them, or else another replica.
@@ -33,7 +33,7 @@ fn total_of_all<'a>(mut all: impl Iterator<Item = &'a Option<u64>>) -> Option<u6
 }
 
 fn add_up(topology: &Topology, is_merged: bool, reports: &Reports, used: &BTreeMap<NodeNo, u64>) -> ClusterWorkload {
-    // While keys are merged, the first partition holds all of them.
+    // In single-partition mode, the first partition holds all of them.
     let partitions = (0..).zip(&topology.owners).take(if is_merged { 1 } else { usize::MAX });
     let keys: Vec<_> = partitions.map(|(id, owners)| (owners.leader, keys_of(id, owners, reports))).collect();
     let (mut all, mut last_minute) = (ClusterWorkload::default(), Sample::default());

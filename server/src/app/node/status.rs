@@ -124,7 +124,7 @@ impl Node {
             members.filter_map(|no| Some((no.0, repair_status(self.cluster.member(), &state, *no)?))).collect();
         let unready = self.ensure_running().and_then(|()| self.cluster.serves()).err();
         let trouble = self.unreachable.reason().or_else(|| self.trouble());
-        let merged = self.cluster.routes().is_merged();
+        let merged = self.cluster.routes().is_single_partition();
         let (stay_spread, colocating) = (state.keys.stay_spread, state.keys.colocating);
         let (level, databases) = (Some(state.level), self.database_memory());
         let settings = SettingsStatus { values: state.shared_settings.clone(), disagreements: state.disagreements() };

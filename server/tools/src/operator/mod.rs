@@ -242,7 +242,7 @@ async fn health(remote: &Remote) -> Outcome {
 async fn keys(remote: &mut Remote, place: &str) -> Outcome {
     remote.call(&["LARDER", "KEYS", place]).await?;
     if place == "together" {
-        until_merged(remote).await?;
+        until_single_partition(remote).await?;
     }
     let text = match place {
         "together" => "keys are together in one partition, on as many nodes as there are replicas".to_owned(),
@@ -259,8 +259,8 @@ async fn keys(remote: &mut Remote, place: &str) -> Outcome {
     Ok(())
 }
 
-/// Waits until the keys are merged. With more nodes than replicas, the partitions are co-located first.
-async fn until_merged(remote: &mut Remote) -> Outcome {
+/// Waits for single-partition mode. With more nodes than replicas, the partitions are co-located first.
+async fn until_single_partition(remote: &mut Remote) -> Outcome {
     let (progress, mut idle_polls) = (Progress::new(remote.json), 0);
     loop {
         let status = remote.status().await?;

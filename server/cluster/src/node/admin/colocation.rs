@@ -1,4 +1,4 @@
-//! Co-locates all partitions on the same nodes, so that their keys can be merged in a cluster with more nodes than
+//! Co-locates all partitions on the same nodes, for single-partition mode in a cluster with more nodes than
 //! replicas.
 
 use super::operations::LOCAL_APPLY_TIMEOUT;
@@ -30,7 +30,8 @@ impl ClusterNode {
             let mut states = self.metadata.subscribe();
             self.request_key_plan(KeyOrder::Colocate(homes)).await?;
             // The caller would mistake an older state for one in which co-location was cancelled.
-            let is_known = |state: &Arc<MetadataState>| state.keys.colocating || state.keys.map_epoch.is_merged();
+            let is_known =
+                |state: &Arc<MetadataState>| state.keys.colocating || state.keys.map_epoch.is_single_partition();
             let _ = timeout(LOCAL_APPLY_TIMEOUT, states.wait_for(is_known)).await;
             Ok(())
         })

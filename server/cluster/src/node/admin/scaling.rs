@@ -50,14 +50,14 @@ pub fn advise(state: &MetadataState, stats: &AllStats) -> Option<Scaling> {
             }
             _ => continue,
         };
-        return match state.keys_stay_merged() {
+        return match state.stays_single_partition() {
             true => {
                 advice(nodes, format!("{reason}. Keys are together: more nodes help only after larder keys spread"))
             }
             false => advice(more, reason),
         };
     }
-    if busy_percent > BUSY_PERCENT && !state.keys_stay_merged() {
+    if busy_percent > BUSY_PERCENT && !state.stays_single_partition() {
         return advice(nodes + 1, format!("the nodes use {busy_percent} % of their CPU"));
     }
     // The last one that joined: orchestrators remove that one first, too.

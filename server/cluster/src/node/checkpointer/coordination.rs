@@ -185,7 +185,7 @@ impl Checkpointer {
     /// Whether checkpoints that the nodes write on their own could have parts of transactions.
     fn may_tear(&self) -> bool {
         let cluster = &self.cluster;
-        !cluster.is_alone() && !cluster.routes().is_merged() && cluster.replicas().wal().is_none()
+        !cluster.is_alone() && !cluster.routes().is_single_partition() && cluster.replicas().wal().is_none()
     }
 
     /// Has all nodes write their cuts. With `wait`, resolves when these are on disk.

@@ -115,7 +115,7 @@ pub(crate) fn plan(
 
 /// The plan for the first replica of a generation that has no survivor.
 pub(crate) fn plan_first(assignment: &Assignment, disk: impl FnOnce() -> DiskState) -> Plan {
-    if assignment.emptied == Some(assignment.generation) || assignment.is_merged_away {
+    if assignment.emptied == Some(assignment.generation) || assignment.is_emptied_by_mode {
         return Plan::NewGeneration(Source::Nothing);
     }
     match disk() {
@@ -157,7 +157,7 @@ mod tests {
             is_rebuilding: false,
             is_new: false,
             is_forfeited: false,
-            is_merged_away: false,
+            is_emptied_by_mode: false,
             may_lack_moved_keys: false,
             emptied: None,
             last_loss: None,
@@ -211,7 +211,7 @@ mod tests {
             (emptied(5), group(4, ME), None, nothing),
             (emptied(4), none, items(3), nothing),
             (emptied(4), none, items(4), disk),
-            (Assignment { is_merged_away: true, ..first.clone() }, none, None, nothing),
+            (Assignment { is_emptied_by_mode: true, ..first.clone() }, none, None, nothing),
         ];
         for (row, (assignment, memory, disk, expected)) in rows.into_iter().enumerate() {
             let read = || disk.unwrap_or_else(|| panic!("row {row} reads the disk"));

@@ -125,14 +125,14 @@ impl Node {
             Step::Run(key, database, commands) => {
                 let key = KEYS[*key];
                 let own = PartitionId::of_slot(slot_of(key.as_bytes()), PARTITIONS);
-                let partition = if self.map_epoch.is_merged() { PartitionId(0) } else { own };
+                let partition = if self.map_epoch.is_single_partition() { PartitionId(0) } else { own };
                 let with_key = |command: &[&'static str]| {
                     command.iter().map(|word| if *word == "K" { key } else { word }).collect()
                 };
                 let commands: Vec<_> = commands.iter().map(|at| with_key(COMMANDS[*at])).collect();
                 self.run(partition, *database, &commands, Scope::Own);
             }
-            Step::RunMerged(at) if self.map_epoch.is_merged() => {
+            Step::RunMerged(at) if self.map_epoch.is_single_partition() => {
                 self.run(PartitionId(0), 0, &[MULTI_SLOT[*at].to_vec()], Scope::All);
             }
             Step::RunMerged(_) => {}
@@ -142,7 +142,7 @@ impl Node {
                 self.maintenance.run_pass();
             }
             Step::MergeOrSplit => {
-                self.map_epoch = self.map_epoch.towards(!self.map_epoch.is_merged());
+                self.map_epoch = self.map_epoch.towards(!self.map_epoch.is_single_partition());
                 let outcome = Partition::merge_or_split_alone(&self.partitions, self.map_epoch, || {});
                 assert!(matches!(outcome, MergeOutcome::Done));
             }

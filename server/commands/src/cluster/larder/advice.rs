@@ -20,7 +20,7 @@ impl Status {
         2 * self.members().filter(|node| !node.connected).count() < self.members().count().min(METADATA_VOTERS_MAX)
     }
 
-    /// Whether all replicas are in place and reachable. Only then can keys be merged or split.
+    /// Whether all replicas are in place and reachable. Only then can the mode change.
     fn is_steady(&self) -> bool {
         self.moves.is_empty() && self.members().all(|node| node.connected && node.state == "up")
     }
@@ -37,7 +37,7 @@ impl Status {
         }
     }
 
-    /// What spread keys mean for applications.
+    /// What sharded mode means for applications.
     pub fn cost_of_spreading(&self) -> &'static str {
         "all commands keep working, but those on several partitions are slower"
     }

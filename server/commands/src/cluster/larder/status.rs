@@ -36,14 +36,14 @@ pub struct Status {
     /// not report it.
     #[serde(default)]
     pub level: u8,
-    /// Whether the keys of all partitions are merged into one.
+    /// Whether the cluster is in single-partition mode.
     #[serde(default)]
     #[serde(rename = "together")]
     pub merged: bool,
     /// Whether merging is disabled until an operator enables it.
     #[serde(default)]
     pub stay_spread: bool,
-    /// Whether all partitions are being co-located, so that their keys can be merged.
+    /// Whether all partitions are being co-located, for single-partition mode.
     #[serde(default)]
     #[serde(rename = "gathering")]
     pub colocating: bool,
@@ -341,7 +341,7 @@ impl fmt::Display for Status {
         if let groups @ 1.. = self.partitions.iter().map(|partition| partition.groups).sum::<usize>() {
             writeln!(f, "affinity groups: {groups}; see larder affinity")?;
         }
-        // While keys are merged, even a count of zero tells what spreading them would cost.
+        // In single-partition mode, even a count of zero tells what sharded mode would cost.
         if let Some(several) = self.several_slots.as_ref().filter(|_| self.merged && f.alternate()) {
             writeln!(f, "{several}")?;
         }

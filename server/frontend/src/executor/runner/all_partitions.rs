@@ -32,7 +32,7 @@ impl Runner {
         out: &mut ReplyBuffer,
     ) -> Result<(), Rejection> {
         let is_cluster_wide = port_of(entry, self.session.port) == PortKind::Client;
-        if entry.is_write() && is_cluster_wide && !self.dispatcher.routes.is_merged() {
+        if entry.is_write() && is_cluster_wide && !self.dispatcher.routes.is_single_partition() {
             return self.transact(entry, args, Occasion::Fragments, out).await;
         }
         if !is_cluster_wide && (entry.is_scan() || entry.is_write()) {
@@ -62,7 +62,7 @@ impl Runner {
             };
             match result {
                 // Another node has changed the mode meanwhile.
-                Err(Rejection::KeysMoved) if self.cached.map.is_single != dispatcher.routes.is_merged() => {}
+                Err(Rejection::KeysMoved) if self.cached.map.is_single != dispatcher.routes.is_single_partition() => {}
                 // A key that migrates between the answers of two partitions is missed, or counted twice.
                 Ok(()) if needs_still_keys && self.current_key_map().await?.version != self.cached.map.version => {
                     has_migrated = true
@@ -116,7 +116,7 @@ impl Runner {
         }
     }
 
-    /// The partitions in the connection's scope, in order. If keys are merged, only the first one has any.
+    /// The partitions in the connection's scope, in order. In single-partition mode, only the first one has any.
     fn scope(&self, entry: &CommandEntry) -> Vec<PartitionId> {
         let partitions = self.dispatcher.routes.partitions().iter();
         let everything = port_of(entry, self.session.port) == PortKind::Client;
@@ -249,8 +249,8 @@ impl Runner {
         let (mut found, mut keys, mut position) = (0, Vec::new(), from);
         // If the cursor cannot express the new position, the scan goes on at once.
         while id.0 < partitions && (found < count || position != from || !cursor.may_stop_between_partitions()) {
-            // With merged keys, the first partition holds this one's keys, and the upper bits of a position select the
-            // region.
+            // In single-partition mode, the first partition holds this one's keys, and the upper bits of a position
+            // select the region.
             let holder = self.cached.map.holder(id);
             let among =
                 |id: PartitionId| if self.cached.map.is_single { u64::from(id.0) << Keyspace::SCAN_BITS } else { 0 };

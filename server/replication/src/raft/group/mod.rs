@@ -12,7 +12,7 @@ mod members;
 mod quarantine;
 mod read_grants;
 mod read_requests;
-pub mod recency;
+pub(crate) mod recency;
 mod rejoin;
 mod resync;
 mod start;

@@ -172,7 +172,7 @@ async fn survey<RT: AsyncRuntime>(group: &Group<RT>, index: u64, mark: u64) -> F
     }
 }
 
-/// Answers a [survey](Group::survey). `None` if this replica has not applied the entry in time.
+/// Answers a [`survey`]. `None` if this replica has not applied the entry in time.
 pub(super) async fn standing_at<RT: AsyncRuntime>(group: &Group<RT>, index: u64) -> Option<Standing> {
     for _ in 0..CATCH_UP_MS {
         {
