@@ -1,6 +1,5 @@
 //! The replicas of a partition stay identical, even where each makes its own choices.
 
-use super::group::recency;
 use super::tests::{TokioGroup, Wire, apply, change_voters, replica, start, until};
 use super::*;
 use crate::partition::testing::{encode_in, partition};
@@ -211,7 +210,7 @@ async fn followers_evict_in_the_order_in_which_the_leader_was_read() {
     let digest = |group: &TokioGroup| group.partition().lock().keyspace.digest();
     until(|| (digest(&first) == digest(&second)).then_some(())).await;
     // Reads soon after a write are not reported, so this begins another round.
-    recency::send_accesses(&first, usize::MAX);
+    send_accesses(&first, usize::MAX);
     // Later than all writes, whatever the clock of their entries.
     let tick = clock::tick_of(clock::unix_ms() + 1000);
     for number in (0..1000).rev().filter(|number| number % 3 > 0) {
@@ -228,7 +227,7 @@ async fn followers_evict_in_the_order_in_which_the_leader_was_read() {
     };
     let expected = victims(&first);
     until(|| {
-        recency::send_accesses(&first, usize::MAX);
+        send_accesses(&first, usize::MAX);
         (victims(&second) == expected).then_some(())
     })
     .await;
