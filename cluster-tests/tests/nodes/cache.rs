@@ -178,8 +178,13 @@ fn permissions_and_feeds_apply_at_every_node() {
     fill(&mut admin);
     assert_eq!(say(&mut admin, "CACHE.FEED f AT 1000 MAXLAG 60000"), "OK");
     (0..3).for_each(|node| assert_eq!(count(&cluster[node]), 0));
-    assert!(metric(&cluster[2], "larder_cache_feed_lag_seconds{database=\"0\",feed=\"f\"}") > 60.0);
-    assert!(say(&mut admin, "LARDER STATUS").contains("the feed f lags or is down"));
+    // These show a node's own replicas, which may not have applied the entry yet.
+    let lag = "larder_cache_feed_lag_seconds{database=\"0\",feed=\"f\"}";
+    wait_until("the lag is shown", LIMIT, || {
+        let (page, status) = (cluster[2].http("/metrics").unwrap().1, say(&mut admin, "LARDER STATUS"));
+        (page.contains(lag) && status.contains("the feed f lags or is down")).then_some(()).ok_or(status)
+    });
+    assert!(metric(&cluster[2], lag) > 60.0);
     // No client waits for a value that would be hidden.
     (0..2).for_each(|_| drop(lease(&mut admin, "k1")));
     let now = admin.words("TIME").unwrap().elements()[0].text();
