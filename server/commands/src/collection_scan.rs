@@ -4,7 +4,7 @@
 //! are computed with the cluster's seed. So a cursor stays valid while elements come and go, and on every replica.
 
 use super::generic::keys::KeyFilter;
-use super::generic::scan::COUNT_DEFAULT;
+use super::generic::scan::{self, COUNT_DEFAULT};
 use larder_base::limits::SCAN_COUNT_MAX;
 use larder_engine::CommandError;
 use larder_engine::exec::number;
@@ -70,18 +70,36 @@ impl<'a> ScanOptions<'a> {
     }
 }
 
-/// Writes the next cursor and the elements found. `step` writes the elements to the buffer that it is given, and
-/// returns the cursor and the number of array elements that it wrote.
-pub(super) fn reply_step(reply: &mut ReplyBuffer, step: impl FnOnce(&mut ReplyBuffer) -> (u64, usize)) {
+/// Reads a cursor, also as Lua's `tostring` writes one of 15 digits.
+pub(super) fn parse_cursor(text: &[u8]) -> Result<u64, CommandError> {
+    scan::parse_cursor(text).or_else(|error| {
+        let number = std::str::from_utf8(text).ok().filter(|it| it.ends_with("e+14")).and_then(|it| it.parse().ok());
+        number.filter(|number: &f64| (1e14..1e15).contains(number)).map(|number| number as u64).ok_or(error)
+    })
+}
+
+/// Writes the next cursor and the elements found. `step` writes the elements from a position on to the buffer that it
+/// is given, and returns the next position and the number of array elements that it wrote.
+///
+/// A position has up to 15 digits, of which Lua's `tostring` and `cjson` keep 14. So the cursor is rounded down.
+pub(super) fn reply_step(
+    reply: &mut ReplyBuffer,
+    from: u64,
+    mut step: impl FnMut(u64, &mut ReplyBuffer) -> (u64, usize),
+) {
     let mut shown = reply.nested();
-    let (next, count) = step(&mut shown);
+    let (mut next, mut count) = step(from, &mut shown);
+    while next != 0 && next - next % 10 <= from {
+        let more = step(next, &mut shown);
+        (next, count) = (more.0, count + more.1);
+    }
     reply.array_header(2);
-    reply.bulk(itoa::Buffer::new().format(next).as_bytes());
+    reply.bulk(itoa::Buffer::new().format(next - next % 10).as_bytes());
     reply.array_header(count);
     reply.append(shown);
 }
 
 /// The reply for a key that does not exist.
 pub(super) fn reply_nothing(reply: &mut ReplyBuffer) {
-    reply_step(reply, |_| (0, 0));
+    reply_step(reply, 0, |_, _| (0, 0));
 }

@@ -136,7 +136,7 @@ pub(super) fn step_from_cursor(
     args: Args<'_>,
     reply: &mut ReplyBuffer,
 ) -> Result<(), CommandError> {
-    let cursor = ScanCursor::parse(&args[1]).ok_or(CommandError::InvalidCursor)?;
+    let cursor = ScanCursor::parse(&args[1]).ok_or(CommandError::InvalidCursor)?.for_lua();
     let mut page = Page::new(args, reply)?;
     // In single-partition mode, each partition's keys are in a region of the same number. Otherwise there is one
     // region.

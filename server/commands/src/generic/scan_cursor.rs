@@ -20,8 +20,9 @@
 //! first partition, at or before the position that it holds. So a scan that meets nodes of both versions, in whatever
 //! order, starts over at most once and misses nothing.
 //!
-//! Lua's `tostring` rounds a number to 14 digits, and a current cursor has up to 16. Such a text,
-//! `5.6294995342131e+14`, stands for the lowest cursor that it may have been, so the scan misses nothing.
+//! Lua's `tostring` and `cjson` round a number to 14 digits, and a current cursor has up to 16. So a script gets
+//! multiples of 100, rounded down. A text such as `5.6294995342131e+14` may also come from another cursor. It stands for
+//! the lowest one that it may have been, so the scan misses nothing.
 
 use larder_base::ids::PartitionId;
 use larder_base::planted::{Bug, planted};
@@ -53,7 +54,7 @@ pub struct ScanCursor {
     pub position: u64,
     /// Whether it has the form of Larder 0.1.
     old: bool,
-    /// Whether it was rounded by Lua, as the next one is likely to be.
+    /// Whether Lua may round it, and the next one.
     rounded: bool,
 }
 
@@ -116,6 +117,12 @@ impl ScanCursor {
         Self { slot: self.partition(initial).0.into(), epoch: self.epoch.or(Some(0)), old: false, ..self }
     }
 
+    /// This cursor, as one whose successor must have at most 14 significant digits.
+    #[must_use]
+    pub fn for_lua(self) -> Self {
+        Self { rounded: !self.old, ..self }
+    }
+
     /// The cursor of a scan that starts over.
     #[must_use]
     pub fn rewound(self) -> Self {
@@ -147,15 +154,17 @@ impl ScanCursor {
 
     /// The cursor, in the same form as this one, for a position in a partition.
     pub fn at(&self, partition: PartitionId, initial: u16, position: u64) -> u64 {
-        let slot = partition.first_slot(initial);
-        if let Some(epoch) = self.epoch {
-            let position = position >> (Keyspace::SCAN_BITS - SHORT_POSITION_BITS);
-            EPOCH_FORM | u64::from(epoch) << EPOCH_SHIFT | u64::from(partition.0) << SHORT_POSITION_BITS | position
-        } else if self.old {
-            u64::from(slot) << Keyspace::SCAN_BITS | position
-        } else {
-            CURRENT_FORM << Keyspace::SCAN_BITS | u64::from(slot) << POSITION_BITS | position >> LEFT_OUT
-        }
+        let slot = u64::from(partition.first_slot(initial));
+        let (start, offset) = match self.epoch {
+            Some(epoch) => (
+                EPOCH_FORM | u64::from(epoch) << EPOCH_SHIFT | u64::from(partition.0) << SHORT_POSITION_BITS,
+                position >> (Keyspace::SCAN_BITS - SHORT_POSITION_BITS),
+            ),
+            None if self.old => return slot << Keyspace::SCAN_BITS | position,
+            None => (CURRENT_FORM << Keyspace::SCAN_BITS | slot << POSITION_BITS, position >> LEFT_OUT),
+        };
+        let excess = if self.rounded { (start + offset) % (2 * ROUNDING_MAX) } else { 0 };
+        start + offset.saturating_sub(excess)
     }
 }
 

@@ -1,7 +1,6 @@
 //! HSCAN: <https://redis.io/docs/latest/commands/hscan/>
 
-use crate::collection_scan::{NamesOnly, ScanOptions, reply_nothing, reply_step};
-use crate::generic::scan::parse_cursor;
+use crate::collection_scan::{NamesOnly, ScanOptions, parse_cursor, reply_nothing, reply_step};
 use crate::tips;
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, Work};
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
@@ -32,7 +31,7 @@ fn read(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> R
         return Ok(());
     };
     let options = ScanOptions::parse(args.from(3), Some(NamesOnly::NoValues))?;
-    reply_step(reply, |reply| {
+    reply_step(reply, from, |from, reply| {
         let (mut shown, mut text) = (0, Default::default());
         let next = hash.scan(from, options.count, &mut |field, value| {
             let field = field.bytes(&mut text);
