@@ -23,6 +23,11 @@ const TRIES_MAX: u32 = 20;
 const SCRIPT: &str = "local keys = {unpack(KEYS)} for _, key in ipairs(ARGV) do keys[#keys + 1] = key end \
                       for at, key in ipairs(keys) do \
                       redis.call('SET', key, (redis.call('GET', key) or 0) + (at == 1 and -1 or 1)) end return 1";
+/// Loops over accounts that it has not declared, so that the later ones are fetched ahead. The first two pay.
+const LOOP: &str = "for at, key in ipairs(ARGV) do \
+                    redis.call('SET', key, (redis.call('GET', key) or 0) + (at <= 2 and -1 or 1)) end \
+                    return redis.call('INCR', KEYS[1])";
+const READ_LOOP: &str = "local all = {} for at, key in ipairs(ARGV) do all[at] = redis.call('GET', key) end return all";
 const ATOMIC: &str = "a transfer takes effect once, and whole";
 
 /// What a client has seen.
@@ -41,9 +46,9 @@ impl Ledger {
         Self { node: node.member.me.node, counter, acknowledged: 0, unknown: 0, first_error: None, latency_ms_max: 0 }
     }
 
-    /// Sends an MGET of the accounts, or commands that increment the counter. Returns whether a reply has come.
+    /// Sends a read of the accounts, or commands that increment the counter. Returns whether a reply has come.
     async fn ask(&mut self, cluster: &Cluster, line: &mut Connection, commands: &[Words]) -> bool {
-        let writes = commands[0][0] != "MGET";
+        let writes = !["MGET", "EVAL_RO"].contains(&&*commands[0][0]);
         let (replies, invoked_ns, returned_ns) = ask_words(cluster, line, commands, REPLY_TIMEOUT_MS).await;
         let latency_ms = (returned_ns - invoked_ns) / 1_000_000;
         self.latency_ms_max = self.latency_ms_max.max(latency_ms);
@@ -180,9 +185,14 @@ fn mget() -> Words {
 fn draw_transfer(counter: &str) -> Vec<Words> {
     let [from, to] = [(); 2].map(|()| format!("account{}", below(ACCOUNTS)));
     let declared = (1 + below(3)).to_string();
-    let commands: &[&[&str]] = match below(3) {
-        2 => &[&["WATCH", &from, counter], &["MULTI"], &["DECR", &from], &["INCR", &to], &["INCR", counter], &["EXEC"]],
-        0 => &[&["MULTI"], &["DECR", &from], &["INCR", &to], &["INCR", counter], &["EXEC"]],
+    let first = below(ACCOUNTS - 3);
+    let [a, b, c, d] = [0, 1, 2, 3].map(|offset| format!("account{}", first + offset));
+    let commands: &[&[&str]] = match below(7) {
+        6 => &[&["EVAL", LOOP, "1", counter, &a, &b, &c, &d]],
+        4 | 5 => {
+            &[&["WATCH", &from, counter], &["MULTI"], &["DECR", &from], &["INCR", &to], &["INCR", counter], &["EXEC"]]
+        }
+        0 | 1 => &[&["MULTI"], &["DECR", &from], &["INCR", &to], &["INCR", counter], &["EXEC"]],
         _ => &[&["EVAL", SCRIPT, &declared, &from, &to, counter]],
     };
     words_of(commands)
@@ -209,6 +219,9 @@ async fn work(
         let commands = match (transfers, writes) {
             (false, _) => vec![vec!["INCR".into(), ledger.counter.clone()]],
             (true, true) => draw_transfer(&ledger.counter),
+            (true, false) if below(3) == 0 => {
+                vec![["EVAL_RO", READ_LOOP, "0"].map(String::from).into_iter().chain(mget().split_off(1)).collect()]
+            }
             (true, false) => vec![mget()],
         };
         if !ledger.ask(&cluster, &mut line, &commands).await {

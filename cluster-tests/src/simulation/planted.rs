@@ -106,6 +106,8 @@ pub const COMMON: &[Row] = &[
     (Bug::InvalidationHasOnePhase, &[Sharded, Tags, LowLoad], &[Slow, CutPair]),
     (Bug::ReadsPassLocks, &[Sharded, Lists, LowLoad], &[]),
     (Bug::MgetIsOnlyFannedOut, &[Sharded, StringGroups], &[]),
+    (Bug::AnticipatedKeysAreNotLocked, &[LowLoad], &[NodeOutage]),
+    (Bug::EarlierReadsAreNotValidated, &[LowLoad], &[NodeOutage]),
     (Bug::SnapshotDropsTransactions, &[Lists, LowLoad], &[PauseCoordinator, Crash]),
     (Bug::WatchIgnoresLocks, &[Sharded, Lists, LowLoad], &[]),
     (Bug::ApplyNeedsMemory, &[Sharded, StringGroups], &[FullMemory]),

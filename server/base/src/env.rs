@@ -29,6 +29,8 @@ pub struct Env {
     pub spawn: fn(BoxFuture<'static, ()>),
     /// Offloads expensive work to a thread that serves no connections.
     pub work: fn(Box<dyn FnOnce() + Send>),
+    /// The same for work that waits in between. It stays on one thread, and may wait only for channels.
+    pub work_in_steps: fn(BoxFuture<'static, ()>),
     pub random: fn() -> u64,
     /// The positions of the commands in a log entry that are skipped, since they have ended this node twice.
     pub fatal_commands: fn(LogEntry) -> Vec<u64>,
@@ -47,6 +49,9 @@ impl Default for Env {
             sleep: |time| Box::pin(tokio::time::sleep(time)),
             spawn: |task| drop(tokio::spawn(task)),
             work: |work| drop(tokio::task::spawn_blocking(work)),
+            work_in_steps: |work| {
+                drop(tokio::task::spawn_blocking(|| tokio::runtime::Handle::current().block_on(work)));
+            },
             random: || clock::boot_ns() ^ u64::from(std::process::id()) << 40,
             fatal_commands: panics::fatal_commands,
         }

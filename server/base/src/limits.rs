@@ -38,4 +38,7 @@ pub const HELD_EXPIRY_MS: std::ops::Range<u64> = (1 << 45)..(1 << 45) + (1 << 44
 pub const TRANSACTION_KEYS_MAX: usize = 1_000_000;
 
 /// Most network round trips in which a distributed transaction may discover keys or call large collections.
-pub const TRANSACTION_ROUNDS_MAX: usize = 2048;
+pub const TRANSACTION_ROUNDS_MAX: usize = 1_000_000;
+
+/// Most transactions that a node runs at once as their coordinator. Each may hold a stack, an interpreter and a thread.
+pub const COORDINATOR_RUNS_MAX: usize = 256;

@@ -139,6 +139,10 @@ bugs! {
     ReadsPassLocks: "reads-pass-locks",
     /// Reads of several partitions are not validated.
     MgetIsOnlyFannedOut: "mget-is-only-fanned-out",
+    /// The keys that a script is expected to use next are fetched without locks.
+    AnticipatedKeysAreNotLocked: "anticipated-keys-are-not-locked",
+    /// A script that runs without locks does not check that the keys which it has read earlier are unchanged.
+    EarlierReadsAreNotValidated: "earlier-reads-are-not-validated",
     /// A snapshot is loaded without its locks, decisions and fences.
     SnapshotDropsTransactions: "snapshot-drops-transactions",
     /// EXEC neither locks its watched keys nor waits for their locks.

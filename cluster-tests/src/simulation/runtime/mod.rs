@@ -35,6 +35,7 @@ pub fn env() -> Env {
         sleep: |time| Box::pin(sleep(time)),
         spawn: |task| spawn(task),
         work: |work| work(),
+        work_in_steps: |work| spawn(work),
         random: || current().draw(rand::Rng::next_u64),
         fatal_commands: super::panics::fatal_commands,
     }

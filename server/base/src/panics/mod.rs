@@ -85,6 +85,14 @@ pub fn catch<R>(handler: impl FnOnce() -> R) -> Result<R, Caught> {
     result.map_err(classify)
 }
 
+/// For a handler on a stack of its own: calls `suspend`, during which this thread runs code that is no handler.
+pub fn while_suspended<R>(suspend: impl FnOnce() -> R) -> R {
+    let inner = IS_CATCHING.replace(false);
+    let result = suspend();
+    IS_CATCHING.set(inner);
+    result
+}
+
 #[cold]
 fn classify(payload: Box<dyn Any + Send>) -> Caught {
     match CONTAINED.take() {

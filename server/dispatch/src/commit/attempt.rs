@@ -117,6 +117,19 @@ impl<'a> Attempt<'a> {
     /// Sends sub-batches of PREPAREs and reads, given in the order of their partitions: one after the other if they may
     /// wait for locks, else in parallel.
     pub async fn ask(&mut self, requests: Vec<(PartitionId, BytesMut)>) -> Result<Vec<Replies>, AbortReason> {
+        let all = self.ask_each(requests).await?;
+        let reasons = all.iter().filter_map(|result| result.as_ref().err());
+        match reasons.min_by_key(|reason| matches!(reason, AbortReason::Conflict(_))) {
+            Some(reason) => Err(*reason),
+            None => all.into_iter().collect(),
+        }
+    }
+
+    /// [`Attempt::ask`] with a result for each partition. If they may wait, none is asked after one has failed.
+    pub async fn ask_each(
+        &mut self,
+        requests: Vec<(PartitionId, BytesMut)>,
+    ) -> Result<Vec<Result<Replies, AbortReason>>, AbortReason> {
         // Without a client there is no outcome recovery: aborting is quicker.
         let steps: Vec<RoutedBatch> = requests
             .into_iter()
@@ -142,24 +155,19 @@ impl<'a> Attempt<'a> {
                 delivered = self.resolver.router.deliver_all(together, now) => delivered,
                 partition = watchdog => return Err(AbortReason::HeldUp(partition)),
             };
-            let mut reasons = Vec::new();
             for ((step, is_fresh), delivery) in together.iter().zip(fresh).zip(delivered) {
                 if is_fresh && matches!(delivery, Delivery::Failed(failure) if failure != Failure::Uncertain) {
                     self.locked.remove(&step.partition.id());
                 }
-                match judge(step.partition.id(), self.intent.waits, delivery) {
-                    Ok(replies) => {
-                        self.resolver.router.liveness.note_responsive(step.partition.id(), now.boot_ns);
-                        all.push(replies);
-                    }
-                    Err(reason) => reasons.push(reason),
-                }
+                all.push(judge(step.partition.id(), self.intent.waits, delivery).inspect(|_| {
+                    self.resolver.router.liveness.note_responsive(step.partition.id(), now.boot_ns);
+                }));
             }
-            if let Some(reason) = reasons.into_iter().min_by_key(|reason| matches!(reason, AbortReason::Conflict(_))) {
-                return Err(reason);
+            if all.iter().any(Result::is_err) {
+                break;
             }
         }
-        self.resolver.router.until_solo_logged(&steps).await;
+        self.resolver.router.until_solo_logged(&steps[..all.len()]).await;
         Ok(all)
     }
 

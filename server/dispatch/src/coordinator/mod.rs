@@ -3,23 +3,20 @@
 //! ```text
 //! each command divides by partition?
 //!   yes --> partitioned:  only reads? validated reads, without locks; else PREPARE with dry runs, COMMIT, APPLY
-//!   no ---> gather:       lock and fetch, run here, repeat until no key is missing, COMMIT, APPLY
+//!   no ---> gather:       lock and fetch, run here and wait for each missing input, COMMIT, APPLY
 //! ```
 //! An [attempt](crate::commit::attempt) asks all partitions in parallel and never waits for a lock. After conflicts it
 //! asks them in the order of their numbers, and may wait. It thus waits only at a partition above all those where it
 //! holds locks, so there are no deadlocks. [Recovery](crate::commit::recovery) releases the locks of coordinators that
 //! are gone.
 
-pub(crate) mod decompose;
 pub(crate) mod delivery;
 pub(crate) mod gather;
-pub(crate) mod missing_inputs;
 pub(crate) mod optimistic;
 pub(crate) mod partitioned;
-pub(crate) mod scratch;
 pub(crate) mod stats;
+mod supply;
 pub(crate) mod validated_read;
-pub(crate) mod whole_database;
 pub(crate) mod workspace;
 
 use crate::batch::{Delivery, EncodedBatch, Failure, RoutedBatch};
@@ -33,6 +30,7 @@ use crate::watches::Watches;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use larder_base::ids::PartitionId;
+use larder_base::limits::COORDINATOR_RUNS_MAX;
 use larder_engine::client::PortKind;
 use larder_engine::exec::encoded_batch;
 use larder_keyspace::HashSeed;
@@ -43,6 +41,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
+use tokio::sync::Semaphore;
 
 /// How long a transaction is tried again after it was first held up by anything but a conflict.
 const PATIENCE_NS: u64 = 5_000_000_000;
@@ -83,17 +82,19 @@ pub struct AttemptHistory {
     is_ordered: bool,
     /// Whether whole partitions are locked.
     is_exclusive: bool,
-    /// Whether all keys of the database are fetched in advance.
-    prefetches: bool,
+    /// Whether keys may be fetched before a script uses them.
+    anticipates: bool,
+    /// Whether locks were refused for a full disk, and whether the commands cannot do without the log.
+    is_disk_full: bool,
+    needs_log: bool,
     /// Whether a read without locks was tried.
     has_read: bool,
     /// Whether memory is full, so that scripts must not store more.
     is_full: bool,
     /// Whether the commands take too long for a thread that serves connections.
     is_offloaded: bool,
-    /// The keys that the commands may use, and those whose values they need even if they are large.
+    /// The keys that the commands have declared or lacked.
     keys: BTreeSet<Name>,
-    whole: BTreeSet<Name>,
 }
 
 impl AttemptHistory {
@@ -104,12 +105,13 @@ impl AttemptHistory {
             aborts: 0,
             is_ordered: false,
             is_exclusive: false,
-            prefetches: false,
+            anticipates: true,
+            is_disk_full: false,
+            needs_log: false,
             has_read: false,
             is_full: false,
             is_offloaded: false,
             keys: BTreeSet::new(),
-            whole: BTreeSet::new(),
         }
     }
 
@@ -117,6 +119,10 @@ impl AttemptHistory {
     /// is always renewed would abort every one, so later attempts go by the clock of each partition.
     fn checks_expiry(&self) -> bool {
         self.aborts < 3
+    }
+
+    fn may_only_read(&self, Request { batch, watches, .. }: Request<'_>) -> bool {
+        (!batch.writes || batch.scripts) && watches.is_empty() && !self.needs_log
     }
 
     /// Whether the next attempt needs memory.
@@ -135,7 +141,9 @@ pub struct Coordinator {
     contended: Vec<AtomicU64>,
     /// By the hash of a script or command.
     backoffs: Vec<optimistic::Backoff>,
-    scratch_pool: Arc<scratch::ScratchPool>,
+    scratch_pool: Arc<workspace::scratch::ScratchPool>,
+    /// Limits the coordinator-run transactions. The others wait without locks.
+    runs: Semaphore,
     hash_seed: HashSeed,
 }
 
@@ -154,6 +162,7 @@ impl Coordinator {
             contended: (0..CONTENDED_BUCKETS).map(|_| AtomicU64::new(0)).collect(),
             backoffs: std::iter::repeat_with(Default::default).take(optimistic::KINDS).collect(),
             scratch_pool: Arc::default(),
+            runs: Semaphore::new(COORDINATOR_RUNS_MAX),
             hash_seed: router.routes.partitions()[0].seed(),
         }
     }
@@ -210,6 +219,11 @@ impl Coordinator {
                     }
                     Err(AbortReason::Dirty) => return Delivery::Dirty,
                     Err(AbortReason::Busy) => return Delivery::Applied(busy(request.batch.count)),
+                    // Locks need the log, so commands that may only read try without them until they succeed.
+                    Err(AbortReason::Failed(Failure::DiskFull)) if history.may_only_read(request) => {
+                        (history.is_disk_full, history.has_read) = (true, false);
+                        AbortReason::Aborted
+                    }
                     Err(AbortReason::Failed(failure)) => return Delivery::Failed(failure),
                     Err(reason) => reason,
                 };
@@ -233,7 +247,7 @@ impl Coordinator {
     /// Chooses how commands on several slots run. Returns true if the cluster is in single-partition mode now, and
     /// false if they need distributed transactions.
     pub async fn choose_single_partition(&self) -> bool {
-        self.placement.prefers_merge() && Box::pin(self.placement.merge_keys()).await
+        self.placement.prefers_merge() && Box::pin(self.placement.merge_keys_without_waiting()).await
     }
 
     /// Delivers the commands as one sub-batch, if one partition has all their keys.

@@ -4,7 +4,7 @@
 //! Until then the values may be stale, so the commands get one short run. If that lacks anything, or the COMMIT fails,
 //! the transaction begins again with locks, and so do the next ones of its kind.
 
-use super::missing_inputs::MissingInputs;
+use super::supply::{Demand, Item, Locking, Source};
 use super::workspace::Workspace;
 use super::{AttemptHistory, Coordinator, Request};
 use crate::commit::AbortReason;
@@ -55,7 +55,7 @@ impl Coordinator {
         request: Request<'_>,
         history: &AttemptHistory,
     ) -> Option<Result<Replies, AbortReason>> {
-        if history.is_exclusive || !(2..=KEYS_MAX).contains(&history.keys.len()) || self.has_contended_key(history) {
+        if !(2..=KEYS_MAX).contains(&history.keys.len()) || self.has_contended_key(history) {
             return None;
         }
         let backoff = self.backoff_of(request).filter(|backoff| backoff.allows())?;
@@ -105,26 +105,38 @@ impl Coordinator {
         read_set: ReadSet,
     ) -> Result<Replies, AbortReason> {
         let intent = Intent { commit_partition, waits: false, mode: LockMode::Keys, writes: true };
-        let (mut attempt, mut workspace) =
-            (Attempt::begin(&self.resolver, intent), Workspace::new(self.setup(request, history)));
-        let others = history.keys.iter().filter(|(_, key)| !read_set.keys.contains(key));
-        let (needs, grows) =
-            (MissingInputs { keys: others.cloned().collect(), ..MissingInputs::default() }, history.grows(request));
-        attempt.deadline = read_set.deadline;
-        self.supply(&mut attempt, &mut workspace, &needs, grows).await?;
-        workspace.absorb_read_set(commit_partition, &read_set);
-        if workspace.fix_time() >= Some(attempt.deadline)
-            || !workspace.run(self.router.now().tick, false).is_some_and(|needs| needs.is_empty())
-        {
+        let (attempt, grows) = (Attempt::begin(&self.resolver, intent), history.grows(request));
+        let (mut locking, mut workspace) =
+            (Locking { attempt, grows, locks_keys: true }, Workspace::new(self.setup(request, history)));
+        let others: Vec<_> = history.keys.iter().filter(|(_, key)| !read_set.keys.contains(key)).collect();
+        locking.attempt.deadline = read_set.deadline;
+        let mut supply = locking.supply(Demand::of(&history.map, others.into_iter())?).await?;
+        supply.conditions.push((commit_partition, read_set.conditions));
+        for (key, exported) in read_set.items() {
+            let item = exported.map_or(Item::Absent, Item::Exported);
+            supply.items.push(((read_set.database, key.clone()), item, read_set.deadline));
+        }
+        workspace.inputs.absorb(supply);
+        let mut attempt = locking.attempt;
+        if workspace.inputs.fix_time() >= Some(attempt.deadline) {
             return Err(AbortReason::Restart);
         }
-        let (programs, messages) = (workspace.take_programs(), workspace.messages());
-        if programs.values().any(|program| program.len() > super::gather::DECIDED_BYTES_MAX) {
+        // What stale values have led to says nothing about the next attempt.
+        let mut unused = AttemptHistory::new(std::sync::Arc::clone(&history.map));
+        let outcome =
+            self.run_workspace(workspace, Source::Nowhere, &mut unused).await.or(Err(AbortReason::Restart))?;
+        if outcome.is_killed {
+            return Ok(outcome.replies);
+        }
+        if outcome.programs.values().any(|program| program.len() > super::gather::DECIDED_BYTES_MAX) {
             return Err(AbortReason::Restart);
         }
         attempt.read_set = Some((read_set, grows));
-        match attempt.commit(programs, &messages, request.batch.client).await {
-            Ok(_) => Ok(workspace.finish(&self.router.stats)),
+        match attempt.commit(outcome.programs, &outcome.messages, request.batch.client).await {
+            Ok(_) => {
+                outcome.lookups.count_into(&self.router.stats);
+                Ok(outcome.replies)
+            }
             Err(AbortReason::Aborted) => Err(AbortReason::Outdated),
             Err(reason) => Err(reason),
         }

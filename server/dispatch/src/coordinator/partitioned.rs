@@ -3,10 +3,10 @@
 //! Each participant prepares its commands and answers them from a dry run. The commit partition runs its own at the
 //! commit, without locks, so a hot key there delays no other client.
 
-use super::decompose::{self, KeyList};
 use super::validated_read::Read;
+use super::workspace::decompose::{self, KeyList};
 use super::{AttemptHistory, Coordinator, Request};
-use crate::batch::Failure;
+use crate::batch::{EncodedBatch, Failure};
 use crate::commit::AbortReason;
 use crate::commit::attempt::Attempt;
 use crate::fragment_replies::{PartitionReply, merge};
@@ -30,6 +30,7 @@ use larder_keyspace::transactions::LockMode;
 use larder_protocol::{Args, Flags, KeySpec, ProtocolVersion, ReplyBuffer, scan};
 use larder_replication::partition::Replies;
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering::Relaxed;
 
 /// The commands of a transaction for one partition.
 #[derive(Default)]
@@ -194,6 +195,27 @@ impl Partitioned {
 }
 
 impl Coordinator {
+    /// Answers independent reads by one validated read. `None` if that fails: it neither retries nor takes locks.
+    pub async fn read_together(&self, batch: &EncodedBatch) -> Option<Replies> {
+        let map = Some(self.router.routes.key_map()).filter(|map| !map.is_single)?;
+        let replies = self.read_partitioned(&Partitioned::of(&map, Request::new(batch))?, false).await.ok()??;
+        self.router.stats.distributed_reads.fetch_add(batch.count.into(), Relaxed);
+        Some(replies)
+    }
+
+    /// `None` if keys keep changing.
+    async fn read_partitioned(&self, split: &Partitioned, is_expensive: bool) -> Result<Option<Replies>, AbortReason> {
+        let reads = split.parts.iter().map(|(partition, part)| Read {
+            partition: *partition,
+            commands: part.commands.clone(),
+            database: part.database,
+            keys: &part.keys,
+        });
+        let Some(all) = self.read_validated(reads.collect(), is_expensive).await? else { return Ok(None) };
+        let parts = split.parts.keys().copied().zip(all).collect();
+        split.answer(&parts, &[]).map(Some).ok_or(AbortReason::Failed(Failure::TooLarge))
+    }
+
     /// Makes one attempt. Also returns whether it has taken locks.
     pub(crate) async fn run_partitioned(
         &self,
@@ -201,17 +223,12 @@ impl Coordinator {
         request: Request<'_>,
         history: &mut AttemptHistory,
     ) -> Result<(Replies, bool), AbortReason> {
-        if !request.batch.writes && request.watches.is_empty() && !std::mem::replace(&mut history.has_read, true) {
-            let reads = split.parts.iter().map(|(partition, part)| Read {
-                partition: *partition,
-                commands: part.commands.clone(),
-                database: part.database,
-                keys: &part.keys,
-            });
-            if let Some(all) = self.read_validated(reads.collect(), request.is_expensive).await? {
-                let parts = split.parts.keys().copied().zip(all).collect();
-                return Ok((split.answer(&parts, &[]).ok_or(AbortReason::Failed(Failure::TooLarge))?, false));
-            }
+        if !request.batch.writes
+            && request.watches.is_empty()
+            && !std::mem::replace(&mut history.has_read, true)
+            && let Some(replies) = self.read_partitioned(split, request.is_expensive).await?
+        {
+            return Ok((replies, false));
         }
         let commit_partition = self.choose_commit_partition(split, history);
         let intent =

@@ -30,8 +30,8 @@ pub struct Read<'a> {
 }
 
 impl Coordinator {
-    /// The replies to each read, all as of one instant. `None` if keys keep changing. Expensive reads are made one
-    /// after the other, so that they can stop once their replies are too long.
+    /// The replies to each read and to the AGE of its keys, all as of one instant. `None` if keys keep changing.
+    /// Expensive reads are made one after the other, so that they can stop once their replies are too long.
     pub(crate) async fn read_validated(
         &self,
         mut reads: Vec<Read<'_>>,
@@ -70,7 +70,7 @@ impl Coordinator {
             }
             if is_valid {
                 let split =
-                    |(replies, _): (Replies, Age)| (0..replies.len() - 1).map(|at| reply_at(&replies, at)).collect();
+                    |(replies, _): (Replies, Age)| (0..replies.len()).map(|at| reply_at(&replies, at)).collect();
                 return Ok(Some(all.into_iter().map(split).collect()));
             }
         }

@@ -53,6 +53,8 @@ pub struct KeyPlacement {
     resolver: Arc<Resolver>,
     /// Boot time until which keys are not merged just to store keyspace notifications.
     notifications_suspended_until_ns: AtomicU64,
+    /// Whether a task waits for the moment at which keys can be merged.
+    is_merge_deferred: AtomicBool,
     /// Whether the learner has had the time to find the rules that sharded mode needs.
     has_learned: AtomicBool,
     /// Whether the migration that this node is in charge of has stalled for lack of memory.
@@ -67,6 +69,7 @@ impl KeyPlacement {
             router: Arc::clone(router),
             resolver: Arc::clone(resolver),
             notifications_suspended_until_ns: AtomicU64::new(0),
+            is_merge_deferred: false.into(),
             has_learned: false.into(),
             migration_lacks_memory: false.into(),
             is_saturated: false.into(),

@@ -16,9 +16,10 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-/// How long a command waits for all partitions to be co-located.
+/// How long a merge waits for all partitions to be co-located.
 const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(5);
 const PLACEMENT_PAUSE: Duration = Duration::from_millis(10);
+const DEFERRED_PAUSE: Duration = Duration::from_millis(100);
 /// Minimum time between a merge and a split of replicated partitions. Replicas that could not follow are replaced
 /// meanwhile; if keys moved again sooner, a partition could lose the majority of its replicas.
 const REST_NS: u64 = 1_000_000_000;
@@ -51,6 +52,32 @@ impl KeyPlacement {
     pub async fn merge_keys(&self) -> bool {
         (self.router.routes.is_single_partition() || !self.keys_stay_spread())
             && self.merge_or_split_keys(true).await.is_ok()
+    }
+
+    /// [`KeyPlacement::merge_keys`] for a command that can also run as a distributed transaction. If replicas are still
+    /// being copied, or the keys have just moved, it returns false at once, and a task merges the keys later.
+    pub async fn merge_keys_without_waiting(self: &Arc<Self>) -> bool {
+        if self.router.routes.is_single_partition() {
+            return self.merge_keys().await;
+        }
+        if self.is_merge_deferred.load(Ordering::Relaxed) {
+            return false;
+        }
+        let progress = self.try_merge_or_split(true).await;
+        if matches!(progress, Progress::NotYet(_)) && !self.is_merge_deferred.swap(true, Ordering::Relaxed) {
+            let this = Arc::clone(self);
+            (self.router.env.spawn)(Box::pin(async move {
+                let give_up_ns = this.router.now().boot_ns + PLACEMENT_TIMEOUT.as_nanos() as u64;
+                while this.router.now().boot_ns < give_up_ns {
+                    (this.router.env.sleep)(DEFERRED_PAUSE).await;
+                    if !this.prefers_merge() || !matches!(this.try_merge_or_split(true).await, Progress::NotYet(_)) {
+                        break;
+                    }
+                }
+                this.is_merge_deferred.store(false, Ordering::Relaxed);
+            }));
+        }
+        matches!(progress, Progress::Done)
     }
 
     pub(crate) fn keys_stay_spread(&self) -> bool {

@@ -140,6 +140,14 @@ pub fn take_calls() -> Vec<Bytes> {
     CALLS.take().0
 }
 
+/// Calls `suspend`, during which other scripts may run on this thread.
+pub fn while_suspended<R>(suspend: impl FnOnce() -> R) -> R {
+    let calls = CALLS.take();
+    let result = suspend();
+    CALLS.set(calls);
+    result
+}
+
 fn line(from: impl Display, database: DatabaseNo, args: &[&[u8]]) -> Bytes {
     let mut line = format!("[{database} {from}]");
     for arg in args {

@@ -54,7 +54,7 @@ pub struct Context<'a> {
     /// Set if the command was sampled for key statistics.
     pub sample: Option<Sample<'a>>,
     /// Set for a script in a distributed transaction.
-    pub interceptor: Option<&'a mut (dyn super::run::Interceptor + 'static)>,
+    pub interceptor: Option<&'a dyn super::run::Interceptor>,
     /// The client that sent the command, if it is known.
     pub client: ClientId,
     /// The user whose permissions apply to scripts. The default number means unrestricted.

@@ -2,6 +2,7 @@
 //! a partition's command executor, which builds the context, and scripts.
 
 use super::containment::{self, Aftermath};
+use super::encoded_batch::CommandOptions;
 use super::evict::EVICT;
 use super::{change_count, events};
 use crate::spec::{DataFn, Handler};
@@ -12,7 +13,7 @@ use larder_protocol::{Args, ReplyBuffer};
 use larder_telemetry::Stats;
 use std::ops::AddAssign;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// A data handler, and whether it may write.
 pub type Run = (DataFn, bool);
@@ -80,20 +81,20 @@ impl RunOutcome {
 
 /// Executes the calls of a script in a distributed transaction, whose keys are in other places than its keyspace.
 pub trait Interceptor {
-    /// Takes the place of [`run_one`].
-    fn run(
-        &mut self,
-        spec: &'static CommandSpec,
-        context: &mut Context<'_>,
-        args: Args<'_>,
-        out: &mut ReplyBuffer,
-    ) -> RunOutcome;
+    /// Takes the place of [`run_one`]. The script is suspended until the reply is known.
+    fn run(&self, spec: &'static CommandSpec, options: CommandOptions, args: Args<'_>, out: &mut ReplyBuffer);
 
-    /// Whether the script must be aborted, to be restarted later. It has cost `spent` so far.
-    fn must_stop(&mut self, spent: super::cost::Cost) -> bool;
+    /// Whether the script must be aborted. It has cost `spent` so far.
+    fn must_stop(&self, spent: super::cost::Cost) -> bool;
 
-    /// The Unix time in microseconds. A restarted script reads the same times again, so it uses the same keys.
-    fn time_us(&mut self) -> u64;
+    /// For how long the transaction has waited for partitions.
+    fn waited(&self) -> Duration;
+
+    /// Tells that SCRIPT KILL has stopped the script, so that its writes must not be committed.
+    fn note_killed(&self);
+
+    /// The Unix time in microseconds.
+    fn time_us(&self) -> u64;
 }
 
 /// Runs one command. If it fails, or its reply is longer than `reply_bytes_max`, an error replaces what was written of

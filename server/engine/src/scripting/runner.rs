@@ -11,7 +11,7 @@ use crate::client::{Client, PortKind, monitors};
 use crate::exec::cost::{self, Cost, OFFLOAD_COST};
 use crate::exec::encoded_batch::{CommandOptions, Confinement};
 use crate::exec::number;
-use crate::exec::run::{Interceptor, run_one};
+use crate::exec::run::{Interceptor, RunOutcome, run_one};
 use crate::flow::Flow;
 use crate::node::session::Session;
 use crate::node::{ConnectionContext, OnConnection, node_of};
@@ -33,13 +33,15 @@ use larder_protocol::{Args, Flags, ReplyBuffer, slot_of};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// Estimated cost of the Lua code between two calls of [`Host::interrupted`].
 const LUA: Cost = 50_000;
 /// The error that aborts a script so that it can be restarted on an offload thread.
 const AGAIN: &str = "AGAIN";
-const KILLED: &str = "ERR Script killed by user with SCRIPT KILL...";
+/// A distributed script is registered as long-running once it has waited for this long.
+const WAITED_LONG: Duration = Duration::from_millis(100);
+pub const KILLED: &str = "ERR Script killed by user with SCRIPT KILL...";
 const FULL: &str = "OOM command not allowed when used memory > 'maxmemory'.";
 /// OOM promises that nothing was written, so a script that has written fails with these instead.
 const TOO_MUCH: &str = "ERR the script has written more than one request may; see maxmemory-clients";
@@ -87,7 +89,7 @@ pub struct Runner<'c, 'k> {
     /// The user whose permissions apply; `None` if unrestricted.
     user: Option<Arc<User>>,
     /// Set in a distributed transaction.
-    interceptor: Option<&'k mut (dyn Interceptor + 'static)>,
+    interceptor: Option<&'k dyn Interceptor>,
     /// Set for a tentative script.
     savepoint: Option<Savepoint>,
     /// Whether a tentative script has left its slot. It is aborted, and its further calls fail.
@@ -102,6 +104,8 @@ impl Drop for Runner<'_, '_> {
     fn drop(&mut self) {
         if let Some(run) = &self.run {
             self.scripts.running.remove(run);
+            // Only now is it certain, and the script may have ended before it has noticed.
+            self.interceptor.filter(|_| run.is_killed()).inspect(|interceptor| interceptor.note_killed());
         }
     }
 }
@@ -154,6 +158,20 @@ impl<'c, 'k> Runner<'c, 'k> {
             None => {}
         }
         self.has_left
+    }
+
+    /// Registers the script as long-running, and returns whether it was killed.
+    fn is_killed(&mut self) -> bool {
+        let run = self.run.get_or_insert_with(|| {
+            // Encoded commands omit their names.
+            let name = |word: &[u8]| if word.is_empty() { b"fcall".to_vec() } else { word.to_vec() };
+            let command =
+                |args: Args<'_>| args.iter().take(1).map(name).chain(args.iter().skip(1).map(<[u8]>::to_vec)).collect();
+            let function = self.function.map(|(name, args)| (name.to_owned(), command(args)));
+            self.scripts.running.add(Instant::now(), self.wrote && self.interceptor.is_none(), function)
+        });
+        self.interceptor.inspect(|interceptor| run.set_waited(interceptor.waited()));
+        run.is_killed()
     }
 
     /// The command that `args` call, if the script may do so.
@@ -266,12 +284,19 @@ impl<'c, 'k> Runner<'c, 'k> {
             true => cost::of(entry.spec, args, context.keyspace),
             false => cost::COMMAND,
         });
-        let mut inner = context.for_script_call(seed);
-        let version = reply.version();
+        let options = CommandOptions {
+            version: reply.version(),
+            no_touch: context.touch.is_none(),
+            database: self.database,
+            databases: context.databases,
+            ..CommandOptions::default()
+        };
+        let inner = context.for_script_call(seed);
         let counted = self.scripts.count_call(entry.index);
-        let ran = match &mut self.interceptor {
+        let ran = match self.interceptor {
             Some(interceptor) => {
-                interceptor.run(crate::internal::in_script(entry.spec, inner.level), &mut inner, args, reply)
+                interceptor.run(crate::internal::in_script(entry.spec, inner.level), options, args, reply);
+                RunOutcome { failed: reply.as_slice().starts_with(b"-"), ..RunOutcome::default() }
             }
             // A longer reply would not fit into the interpreter.
             None => run_one(entry.spec, run, inner, args, reply, self.scripts.heap_bytes_max.load(Ordering::Relaxed)),
@@ -289,17 +314,11 @@ impl<'c, 'k> Runner<'c, 'k> {
         *context.changes.get_or_insert(0) += ran.changes;
         if run.1 {
             self.wrote = true;
-            if let Some(run) = &self.run {
+            // A distributed script has changed nothing until it commits.
+            if let (Some(run), None) = (&self.run, self.interceptor) {
                 run.wrote.store(true, Ordering::Relaxed);
             }
             if let Some(effects) = &mut context.effects {
-                let options = CommandOptions {
-                    version,
-                    no_touch: context.touch.is_none(),
-                    database: self.database,
-                    databases: context.databases,
-                    ..CommandOptions::default()
-                };
                 let before = effects.batch().len();
                 match ran.aftermath {
                     None => effects.note(entry.spec, options, args),
@@ -315,7 +334,7 @@ impl<'c, 'k> Runner<'c, 'k> {
     fn other(&mut self, entry: &CommandEntry, args: Args<'_>, reply: &mut ReplyBuffer) {
         match entry.spec.in_scripts {
             InScripts::Answered(_)
-                if let Some(interceptor) = &mut self.interceptor
+                if let Some(interceptor) = self.interceptor
                     && entry.name == "time" =>
             {
                 let us = interceptor.time_us();
@@ -393,6 +412,9 @@ impl<'c, 'k> Runner<'c, 'k> {
 
 impl Host for Runner<'_, '_> {
     fn call(&mut self, args: Args<'_>, reply: &mut ReplyBuffer) {
+        if self.interceptor.is_some_and(|interceptor| interceptor.waited() > WAITED_LONG) && self.is_killed() {
+            return reply.error(KILLED);
+        }
         match self.admit(args) {
             Ok(entry) => {
                 if let Err(text) = self.permit(entry, args) {
@@ -429,22 +451,10 @@ impl Host for Runner<'_, '_> {
         if self.has_left {
             return Some(NON_LOCAL);
         }
-        if self.interceptor.as_mut().is_some_and(|interceptor| interceptor.must_stop(self.spent)) {
+        if self.interceptor.is_some_and(|interceptor| interceptor.must_stop(self.spent)) {
             return Some(AGAIN);
         }
-        let run = match &self.run {
-            Some(run) => run,
-            None => {
-                // Encoded commands omit their names.
-                let name = |word: &[u8]| if word.is_empty() { b"fcall".to_vec() } else { word.to_vec() };
-                let command = |args: Args<'_>| {
-                    args.iter().take(1).map(name).chain(args.iter().skip(1).map(<[u8]>::to_vec)).collect()
-                };
-                let function = self.function.map(|(name, args)| (name.to_owned(), command(args)));
-                self.run.insert(self.scripts.running.add(Instant::now(), self.wrote, function))
-            }
-        };
-        if run.is_killed() {
+        if self.is_killed() {
             return Some(KILLED);
         }
         self.spent = self.spent.saturating_add(LUA);

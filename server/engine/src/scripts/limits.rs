@@ -14,6 +14,8 @@ use tokio::sync::Notify;
 pub struct ScriptRun {
     since: Instant,
     thread: ThreadId,
+    /// For a distributed script: how long it had waited for partitions at first, and by now.
+    waited: Mutex<Option<(Duration, Duration)>>,
     /// Whether it has changed data, so that it cannot be stopped any more.
     pub wrote: AtomicBool,
     killed: AtomicBool,
@@ -25,6 +27,16 @@ pub struct ScriptRun {
 pub type Function = (String, Vec<Vec<u8>>);
 
 impl ScriptRun {
+    /// Notes how long its transaction has waited for partitions in all. That time makes no script busy.
+    pub fn set_waited(&self, time: Duration) {
+        self.waited.lock().get_or_insert((time, time)).1 = time;
+    }
+
+    fn running_time(&self) -> Duration {
+        let waited = self.waited.lock().map(|(first, last)| last.saturating_sub(first));
+        self.since.elapsed().saturating_sub(waited.unwrap_or_default())
+    }
+
     pub fn is_killed(&self) -> bool {
         self.killed.load(Ordering::Relaxed)
     }
@@ -69,8 +81,8 @@ impl Kill {
 
 impl RunningScripts {
     pub fn add(&self, since: Instant, wrote: bool, function: Option<Function>) -> Arc<ScriptRun> {
-        let (wrote, killed) = (AtomicBool::new(wrote), AtomicBool::new(false));
-        let run = Arc::new(ScriptRun { since, thread: thread::current().id(), wrote, killed, function });
+        let (thread, wrote, killed) = (thread::current().id(), AtomicBool::new(wrote), AtomicBool::new(false));
+        let run = Arc::new(ScriptRun { since, thread, waited: Mutex::default(), wrote, killed, function });
         self.runs.lock().push(Arc::clone(&run));
         self.count.fetch_add(1, Ordering::Relaxed);
         self.begun.notify_one();
@@ -126,7 +138,7 @@ impl RunningScripts {
 
     /// Whether a script has been running for longer than this.
     pub fn any_exceeds(&self, time: Duration) -> bool {
-        self.runs.lock().iter().any(|run| run.since.elapsed() > time)
+        self.runs.lock().iter().any(|run| run.running_time() > time)
     }
 }
 

@@ -119,7 +119,7 @@ impl ClientExecutor {
 
     /// Counts and answers a command that was not admitted.
     #[cold]
-    fn reject(&mut self, entry: &CommandEntry, rejection: Rejection, args: Args<'_>, out: &mut ReplyBuffer) {
+    pub(super) fn reject(&mut self, entry: &CommandEntry, rejection: Rejection, args: Args<'_>, out: &mut ReplyBuffer) {
         self.runner.meter.reject(entry);
         if rejection == Rejection::TooManyClients {
             self.runner.dispatcher.node.stats().connections_rejected.fetch_add(1, Ordering::Relaxed);

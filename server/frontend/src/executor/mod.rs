@@ -26,6 +26,7 @@ mod pipeline_limit;
 mod prefetch;
 mod runner;
 mod sampling;
+mod shared_reads;
 mod transaction;
 mod wait;
 mod watching;
@@ -211,6 +212,11 @@ impl ClientExecutor {
                         Box::pin(self.flush(out)).await;
                     }
                 }
+                Next::Barrier(candidate)
+                    if rest.at < batch.len() && shared_reads::begins_shared_read(self, &candidate) =>
+                {
+                    Box::pin(shared_reads::read_together(self, candidate, &mut rest, out)).await;
+                }
                 Next::Barrier(candidate) => Box::pin(self.barrier(candidate, out)).await,
                 Next::Retry(prerequisite) => {
                     rest.at -= 1;
@@ -278,6 +284,9 @@ impl ClientExecutor {
         self.flush(out).await;
         match prerequisite {
             Prerequisite::Order => {}
+            Prerequisite::SinglePartition if !self.runner.cached.stores_events => {
+                Box::pin(self.runner.dispatcher.coordinator.choose_single_partition()).await;
+            }
             Prerequisite::SinglePartition => {
                 if !Box::pin(self.runner.dispatcher.placement.merge_keys()).await {
                     self.runner.dispatcher.placement.suspend_notification_stream(self.runner.cached.now);

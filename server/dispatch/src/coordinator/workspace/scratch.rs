@@ -5,7 +5,7 @@ use larder_keyspace::collections::limits::Limits;
 use larder_keyspace::{Extent, HashSeed, Keyspace, KeyspaceShape};
 use parking_lot::Mutex;
 
-const SPARES_MAX: usize = 8;
+const SPARES_MAX: usize = 32;
 /// A keyspace that was used for more keys, or still holds more memory, is not kept.
 const KEYS_MAX: usize = 32;
 const BYTES_MAX: usize = 96 * 1024;

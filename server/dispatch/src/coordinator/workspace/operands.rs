@@ -1,0 +1,221 @@
+//! Stand-ins for large operands of commands on several keys.
+//!
+//! An intersection needs only those members of a large set that its smallest operand has, and a destination only has to
+//! exist. So the command's own handler runs on small values that are equal to the large ones in all that it looks at.
+
+use super::keys::Key;
+use super::remote::ROUND_BYTES;
+use super::{Call, Command, Run, Stop, is_error};
+use crate::key_positions;
+use bytes::Bytes;
+use larder_engine::exec::encoded_batch::CommandOptions;
+use larder_engine::internal::transaction::reads::string_of;
+use larder_engine::spec::table;
+use larder_protocol::{ProtocolVersion, scan};
+use std::collections::BTreeSet;
+
+/// Which members of its sources a command looks at.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Members {
+    All,
+    OfSmallest,
+    OfFirst,
+    /// Those that it stores, and that a command without a destination returns.
+    Selected,
+}
+
+/// The members that a command looks at, and the positions of the keys whose values it reads.
+fn reads_of(Call { spec, args, .. }: Call<'_>) -> (Members, Vec<usize>) {
+    let members = match spec.name {
+        "sinter" | "sintercard" | "sinterstore" | "zinter" | "zintercard" | "zinterstore" => Members::OfSmallest,
+        "sdiff" | "sdiffstore" | "zdiff" | "zdiffstore" => Members::OfFirst,
+        "zrangestore" | "geosearchstore" | "georadius" | "georadiusbymember" => Members::Selected,
+        _ => Members::All,
+    };
+    let is_read = |at: &usize| match spec.name {
+        "msetnx" => false,
+        "bitop" => *at != 2,
+        "rename" | "renamenx" | "copy" | "move" | "sort" | "georadius" | "georadiusbymember" => *at == 1,
+        name => *at != 1 || !name.ends_with("store"),
+    };
+    (members, key_positions(spec.keys, args).filter(|at| *at < args.len()).filter(is_read).collect())
+}
+
+/// A command of the workspace's own, whose reply is in RESP2.
+fn own<'a>(name: &'static str, key: Key<'a>, rest: impl IntoIterator<Item = &'a [u8]>) -> Command {
+    let options = CommandOptions { version: ProtocolVersion::Resp2, database: key.0, ..CommandOptions::default() };
+    Command::new(table::by_name(name), options, [name.as_bytes(), key.1].into_iter().chain(rest))
+}
+
+fn strings_of(reply: &Bytes) -> Vec<Bytes> {
+    scan::elements(reply).into_iter().flatten().flatten().filter_map(string_of).map(|it| reply.slice_ref(it)).collect()
+}
+
+/// The command that returns the members which `call` stores, and a member that it needs besides.
+fn selection<'a>(Call { spec, args, .. }: Call<'a>, source: Key<'a>) -> (Command, Option<&'a [u8]>) {
+    let (name, options_at, mut center) = match spec.name {
+        "zrangestore" => return (own("zrange", source, args.from(3).iter()), None),
+        "geosearchstore" => ("geosearch", 3, None),
+        "georadius" => ("georadius_ro", 6, None),
+        _ => ("georadiusbymember_ro", 5, args.get(2)),
+    };
+    let mut kept: Vec<&[u8]> = args.between(2, options_at).iter().filter(|_| name != "geosearch").collect();
+    let mut words = args.from(options_at).iter();
+    while let Some(word) = words.next() {
+        match &word.to_ascii_lowercase()[..] {
+            b"storedist" if name == "geosearch" => {}
+            b"store" | b"storedist" => _ = words.next(),
+            b"frommember" => {
+                center = words.next();
+                kept.extend([word].into_iter().chain(center));
+            }
+            _ => kept.push(word),
+        }
+    }
+    (own(name, source, kept), center)
+}
+
+impl Run<'_> {
+    /// Executes a call whose keys are loaded, if it can do without some large values. Otherwise it brings all values to
+    /// the scratch keyspace, and returns `None`.
+    pub(super) async fn call_on_stand_ins(&mut self, call: Call<'_>, keys: &[Key<'_>]) -> Result<Option<Bytes>, Stop> {
+        let (members, positions) = reads_of(call);
+        let sources: Vec<Key<'_>> = positions.iter().map(|at| (call.options.database, &call.args[*at])).collect();
+        let (is_source, mut written) = (BTreeSet::from_iter(sources.iter().copied()), BTreeSet::new());
+        let others = key_positions(call.spec.keys, call.args).filter(|at| positions.binary_search(at).is_err());
+        written.extend(others.filter_map(|at| call.args.get(at)));
+        let driver = match members {
+            Members::OfSmallest => sources.iter().copied().min_by_key(|key| self.bytes_of(*key)),
+            Members::OfFirst => sources.first().copied(),
+            Members::All | Members::Selected => None,
+        };
+        let bytes_min = driver.map_or(0, |key| self.bytes_of(key).saturating_mul(2)).max(ROUND_BYTES);
+        // With wrong arguments, the derived commands might fail in another way.
+        let may_project = members != Members::All && !is_error(&self.reply_if_absent(call));
+        let (mut projected, mut replaced, mut whole) = (Vec::new(), Vec::new(), Vec::new());
+        for key in BTreeSet::from_iter(keys.iter().copied()) {
+            match self.name_of(key).and_then(|name| self.remote_bytes(&name)) {
+                Some(bytes) if !is_source.contains(&key) && bytes > ROUND_BYTES => replaced.push(key),
+                Some(bytes) if may_project && bytes > bytes_min && !written.contains(key.1) => projected.push(key),
+                Some(_) => whole.push(key),
+                None => {}
+            }
+        }
+        self.load_whole(call, &whole).await?;
+        if projected.is_empty() && replaced.is_empty() {
+            return Ok(None);
+        }
+        let wanted = match (driver, projected.first()) {
+            (_, None) => Vec::new(),
+            (Some(driver), _) => self.members_of(driver)?,
+            (None, Some(source)) => {
+                let (command, center) = selection(call, *source);
+                let reply = self.call_on_key(command.call()).await?;
+                if is_error(&reply) {
+                    return Ok(Some(reply));
+                }
+                strings_of(&reply).into_iter().chain(center.map(Bytes::copy_from_slice)).collect()
+            }
+        };
+        let of_sets = call.spec.name.starts_with('s');
+        let probes = projected.iter().map(|key| probe(*key, &wanted, of_sets));
+        let asked: Vec<Command> = probes.chain(replaced.iter().map(|key| own("type", *key, []))).collect();
+        self.run_ahead(&Vec::from_iter(asked.iter().map(Command::call)), false).await?;
+        let mut stand_ins = Vec::new();
+        for key in &projected {
+            stand_ins.push((*key, self.projection(*key, &wanted, of_sets).await?));
+        }
+        for key in replaced {
+            stand_ins.push((key, self.placeholder(call, key).await?));
+        }
+        // Some values may have been fetched meanwhile.
+        stand_ins.retain(|(key, _)| self.name_of(*key).is_some_and(|name| self.remote_bytes(&name).is_some()));
+        if claims_more_keys(call) {
+            // A pattern may yield the destination.
+            self.load_whole(call, &Vec::from_iter(stand_ins.drain(..).map(|(key, _)| key))).await?;
+            return Ok(None);
+        }
+        for command in stand_ins.iter().filter_map(|(_, command)| command.as_ref()) {
+            self.execute_own(command)?;
+        }
+        let reply = match (call.spec.name, &sources[..]) {
+            ("zrangestore", [source]) if stand_ins.iter().any(|(key, _)| key == source) => {
+                let all = Command::new(call.spec, call.options, call.args.iter().take(3).chain([&b"0"[..], b"-1"]));
+                self.call_by_value(all.call(), keys)?
+            }
+            _ => self.call_by_value(call, keys)?,
+        };
+        for (key, _) in stand_ins {
+            if !self.is_changed_by_value(key) {
+                self.scratch.select(key.0);
+                self.scratch.remove(key.1);
+            }
+        }
+        Ok(Some(reply))
+    }
+
+    /// The size of a loaded key.
+    fn bytes_of(&mut self, key: Key<'_>) -> usize {
+        self.scratch.select(key.0);
+        self.name_of(key).and_then(|name| self.remote_bytes(&name)).or(self.scratch.item_bytes(key.1)).unwrap_or(0)
+    }
+
+    /// Runs a command of the workspace's own on the scratch keyspace. It is neither committed nor counted.
+    fn execute_own(&mut self, command: &Command) -> Result<Bytes, Stop> {
+        let (call, lookups) = (command.call(), self.lookups);
+        let (reply, _) = self.execute(call, &[self.partition_of(&call.args[1])], 0, None)?;
+        self.lookups = lookups;
+        Ok(reply)
+    }
+
+    /// The members of a set or sorted set in the scratch keyspace.
+    fn members_of(&mut self, key: Key<'_>) -> Result<Vec<Bytes>, Stop> {
+        let reply = match self.execute_own(&own("smembers", key, []))? {
+            reply if is_error(&reply) => self.execute_own(&own("zrange", key, [&b"0"[..], b"-1"]))?,
+            reply => reply,
+        };
+        Ok(strings_of(&reply))
+    }
+
+    /// The command that makes a value with those of the `wanted` members that a large one has. `None` if it has none.
+    async fn projection(&mut self, key: Key<'_>, wanted: &[Bytes], of_sets: bool) -> Result<Option<Command>, Stop> {
+        // Commands on sorted sets take sets, too.
+        for is_set in [false, true].into_iter().skip(of_sets.into()) {
+            let reply = self.call_on_key(probe(key, wanted, is_set).call()).await?;
+            let Ok(elements) = scan::elements(&reply) else { continue };
+            let mut words = Vec::new();
+            for (member, found) in wanted.iter().zip(elements.flatten()) {
+                match string_of(found) {
+                    Some(score) => words.extend([score, &member[..]]),
+                    None if found == b":1\r\n" => words.push(&member[..]),
+                    None => {}
+                }
+            }
+            return Ok((!words.is_empty()).then(|| own(if is_set { "sadd" } else { "zadd" }, key, words)));
+        }
+        Ok(Some(own("set", key, [&b"wrong type"[..]])))
+    }
+
+    /// The command that makes a small value of a large one's type. Where there is none, the value is fetched.
+    async fn placeholder(&mut self, call: Call<'_>, key: Key<'_>) -> Result<Option<Command>, Stop> {
+        let (name, words) = match &self.call_on_key(own("type", key, []).call()).await?[..] {
+            b"+none\r\n" => return Ok(None),
+            b"+string\r\n" => ("set", 1),
+            b"+list\r\n" => ("rpush", 1),
+            b"+set\r\n" => ("sadd", 1),
+            b"+zset\r\n" => ("zadd", 2),
+            b"+hash\r\n" => ("hset", 2),
+            _ => return self.load_whole(call, &[key]).await.map(|()| None),
+        };
+        Ok(Some(own(name, key, std::iter::repeat_n(&b"0"[..], words))))
+    }
+}
+
+fn claims_more_keys(call: Call<'_>) -> bool {
+    call.spec.reads_by_pattern.is_some_and(|reads| reads(call.args))
+}
+
+/// Asks a set or sorted set for members. With one more at the end, it shows a wrong type even if there are none.
+fn probe(key: Key<'_>, members: &[Bytes], is_set: bool) -> Command {
+    own(if is_set { "smismember" } else { "zmscore" }, key, members.iter().map(|it| &it[..]).chain([&[][..]]))
+}

@@ -1,0 +1,149 @@
+//! Runs a script on a stack of its own, so that it can be suspended in any call, also inside `pcall`.
+//!
+//! Only the interpreter runs there. Each command that it calls is handed to the workspace, on the ordinary stack.
+
+use super::{Command, Setup};
+use bytes::Bytes;
+use corosensei::stack::DefaultStack;
+use corosensei::{Coroutine, CoroutineResult, Yielder};
+use larder_base::clock::{self, Tick};
+use larder_base::limits::REPLY_BYTES_MAX;
+use larder_base::panics;
+use larder_engine::client::monitors;
+use larder_engine::exec::cost::Cost;
+use larder_engine::exec::encoded_batch::CommandOptions;
+use larder_engine::exec::events::PendingMessage;
+use larder_engine::exec::run::{Interceptor, run_one};
+use larder_engine::{CommandSpec, Context};
+use larder_protocol::{Args, ReplyBuffer};
+use send_wrapper::SendWrapper;
+use std::cell::{Cell, RefCell};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// As much as a thread has. Only the pages that are used take memory.
+const STACK_BYTES: usize = 2 << 20;
+const SPARE_STACKS_MAX: usize = 32;
+
+thread_local! {
+    static SPARE_STACKS: RefCell<Vec<DefaultStack>> = const { RefCell::new(Vec::new()) };
+}
+
+/// Why a script is suspended.
+pub(super) enum Suspension {
+    Call(Arc<Command>),
+    /// Its estimated cost so far is this.
+    Spent(Cost),
+}
+
+/// What a script is resumed with.
+pub(super) struct Answer {
+    pub reply: Bytes,
+    /// How long its transaction has waited for partitions.
+    pub waited: Duration,
+}
+
+pub(super) struct Ended {
+    pub reply: Bytes,
+    pub messages: Vec<PendingMessage>,
+    /// Its calls, for MONITOR.
+    pub monitored: Vec<Bytes>,
+    pub is_killed: bool,
+}
+
+/// Resuming it with `None` aborts the script.
+type Stackful = Coroutine<Option<Answer>, Suspension, Ended, DefaultStack>;
+
+/// A script that has not ended. Dropping it aborts it.
+pub(super) struct Script(Option<SendWrapper<Stackful>>);
+
+impl Script {
+    /// The script of the command at `position`. `None` if there is no memory for a stack.
+    pub fn new(setup: Arc<Setup>, position: usize, tick: Tick) -> Option<Self> {
+        let stack = SPARE_STACKS.with_borrow_mut(Vec::pop).or_else(|| DefaultStack::new(STACK_BYTES).ok())?;
+        let coroutine = Coroutine::with_stack(stack, move |yielder, first: Option<Answer>| {
+            let waited = Cell::new(first.map(|answer| answer.waited));
+            run(&setup, position, tick, &Host { yielder, waited, is_killed: Cell::new(false), tick: setup.env.tick })
+        });
+        Some(Self(Some(SendWrapper::new(coroutine))))
+    }
+
+    /// Runs until the script ends or is suspended.
+    pub fn resume(&mut self, answer: Answer) -> Result<Ended, Suspension> {
+        match self.0.as_mut().expect("only dropping takes it").resume(Some(answer)) {
+            CoroutineResult::Return(ended) => Ok(ended),
+            CoroutineResult::Yield(suspension) => Err(suspension),
+        }
+    }
+}
+
+impl Drop for Script {
+    fn drop(&mut self) {
+        let mut coroutine = match self.0.take() {
+            Some(coroutine) if coroutine.valid() => coroutine.take(),
+            // Only a process that ends drops tasks on other threads.
+            elsewhere => return std::mem::forget(elsewhere),
+        };
+        // The interpreter's C frames cannot be unwound, so the script ends by an error.
+        while !coroutine.done() {
+            coroutine.resume(None);
+        }
+        let stack = coroutine.into_stack();
+        SPARE_STACKS.with_borrow_mut(|spares| spares.extend((spares.len() < SPARE_STACKS_MAX).then_some(stack)));
+    }
+}
+
+fn run(setup: &Setup, position: usize, tick: Tick, host: &Host<'_>) -> Ended {
+    let (call, mut messages) = (setup.commands[position].call(), Vec::new());
+    // The script's handler needs a keyspace, but its calls do not use it.
+    let (mut unused, mut out) = (setup.scratch_pool.take(setup.hash_seed, 1), ReplyBuffer::new(call.options.version));
+    let context = setup.context(&mut unused, position, tick);
+    let context = Context { interceptor: Some(host), messages: Some(&mut messages), ..context };
+    if let Some(handler) = call.spec.handler.data() {
+        run_one(call.spec, handler, context, call.args, &mut out, REPLY_BYTES_MAX);
+    }
+    setup.scratch_pool.give_back(unused, [].into_iter());
+    Ended { reply: out.take(), messages, monitored: monitors::take_calls(), is_killed: host.is_killed.get() }
+}
+
+struct Host<'a> {
+    yielder: &'a Yielder<Option<Answer>, Suspension>,
+    /// `None` once the script is aborted.
+    waited: Cell<Option<Duration>>,
+    is_killed: Cell<bool>,
+    tick: fn() -> Tick,
+}
+
+impl Host<'_> {
+    fn suspend(&self, why: Suspension) -> Option<Bytes> {
+        self.waited.take()?;
+        let answer = panics::while_suspended(|| monitors::while_suspended(|| self.yielder.suspend(why)))?;
+        self.waited.set(Some(answer.waited));
+        Some(answer.reply)
+    }
+}
+
+impl Interceptor for Host<'_> {
+    fn run(&self, spec: &'static CommandSpec, options: CommandOptions, args: Args<'_>, out: &mut ReplyBuffer) {
+        match self.suspend(Suspension::Call(Arc::new(Command::new(spec, options, args.iter())))) {
+            Some(reply) => out.raw(&reply),
+            None => out.error("ERR the transaction starts again"),
+        }
+    }
+
+    fn must_stop(&self, spent: Cost) -> bool {
+        self.suspend(Suspension::Spent(spent)).is_none()
+    }
+
+    fn waited(&self) -> Duration {
+        self.waited.get().unwrap_or_default()
+    }
+
+    fn note_killed(&self) {
+        self.is_killed.set(true);
+    }
+
+    fn time_us(&self) -> u64 {
+        (self.tick)() / (clock::TICKS_PER_MS / 1000)
+    }
+}
