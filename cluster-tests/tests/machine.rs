@@ -135,7 +135,7 @@ fn reads_go_on_and_writes_are_refused_while_most_disks_are_full() {
         Err(reason) => return leave_out(&format!("no disk can be mounted: {reason}")),
     };
     let place = |disk: &SmallDisk| NodeSite { data: Some(disk.path().join("data")), ..NodeSite::default() };
-    let cluster = Cluster::start_at(disks.iter().map(place).collect(), &["--persist", "log"]);
+    let cluster = Cluster::start_at(disks.iter().map(place).collect(), &["--persist", "log", "--keys", "spread"]);
     let mut client = cluster[0].connect().unwrap();
     (0..40).for_each(|key| assert_eq!(say(&mut client, &format!("SET key:{key} {key}")), "OK"));
     disks[1..].iter().for_each(|disk| _ = disk.fill());
@@ -147,6 +147,11 @@ fn reads_go_on_and_writes_are_refused_while_most_disks_are_full() {
     for node in 0..3 {
         let mut client = cluster[node].connect().unwrap();
         (0..40).for_each(|key| assert_eq!(say(&mut client, &format!("GET key:{key}")), key.to_string()));
+        let sum = "local sum = 0 for key = 0, 39 do sum = sum + redis.call('GET', 'key:' .. key) end return sum";
+        for name in ["EVAL_RO", "EVAL"] {
+            let reply = client.command(&[name, sum, "2", "key:0", "key:1"].map(str::as_bytes)).unwrap();
+            assert_eq!(reply, Value::Integer(780), "{name} at node {node}");
+        }
     }
     disks[1].free();
     wait_until("writes are let in again", LIMIT, || match say(&mut client, &long) {

@@ -18,6 +18,8 @@ mod counters;
 mod databases;
 #[path = "wire/distributed.rs"]
 mod distributed;
+#[path = "wire/distributed_costs.rs"]
+mod distributed_costs;
 #[path = "wire/events.rs"]
 mod events;
 #[path = "wire/forward.rs"]

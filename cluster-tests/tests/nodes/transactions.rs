@@ -201,6 +201,39 @@ fn a_script_sees_the_writes_just_before_it_at_every_node() {
 }
 
 #[test]
+fn pipelined_reads_of_several_partitions_share_their_round_trips() {
+    let cluster = five_nodes(&[]);
+    let mut client = cluster[1].connect().unwrap();
+    call(&mut client, &["ACL", "SETUSER", "reader", "on", "nopass", "~key*", "+@all"]).unwrap();
+    call(&mut client, &["AUTH", "reader", "any"]).unwrap();
+    let keys: Vec<String> = (0..320).map(|number| format!("key{number}")).collect();
+    let peer_writes = || {
+        let page = cluster[1].http("/metrics").unwrap().1;
+        page.lines().find_map(|line| line.strip_prefix("larder_peer_writes_total ")?.parse::<f64>().ok()).unwrap()
+    };
+    let mut round = 0;
+    wait_until("32 MGETs take fewer socket writes than round trips", LIMIT, || {
+        round += 1;
+        let (value, before) = (round.to_string(), peer_writes());
+        let words = |name: &'static str, keys: &'_ [String]| [&[name.to_owned()], keys].concat();
+        let mut commands =
+            vec![words("MSET", &Vec::from_iter(keys.iter().flat_map(|key| [key.clone(), value.clone()])))];
+        commands.retain(|_| round % 2 == 1);
+        commands.extend(keys.chunks(10).map(|keys| words("MGET", keys)));
+        commands.extend([words("EXISTS", &keys[..9]), words("STRLEN", &keys[..1]), words("GET", &["secret".into()])]);
+        commands.iter().for_each(|words| client.queue(&Vec::from_iter(words.iter().map(String::as_bytes))));
+        client.flush().unwrap();
+        let replies: Vec<Value> = commands.iter().map(|_| client.read().unwrap()).collect();
+        let [mgets @ .., exists, length, refused] = &replies[round % 2..] else { panic!("{replies:?}") };
+        let stored = (round - 1 + round % 2).to_string();
+        assert!(mgets.iter().flat_map(Value::elements).map(Value::text).eq(vec![stored.clone(); 320]), "{mgets:?}");
+        assert_eq!([exists, length], [&Value::Integer(9), &Value::Integer(stored.len() as i64)]);
+        assert!(matches!(refused, Value::Error(error) if error.starts_with("NOPERM")), "{refused:?}");
+        Some(peer_writes() - before).filter(|writes| *writes >= 32.0).map_or(Ok(()), |writes| Err(writes.to_string()))
+    });
+}
+
+#[test]
 fn a_drain_disturbs_no_transaction() {
     let cluster = five_nodes(&[]);
     let bank = Bank::open(&cluster.addresses()[..3], &WAYS, false);

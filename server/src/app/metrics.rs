@@ -215,6 +215,10 @@ fn transactions(page: &mut Page, node: &Node) {
     page.counter("distributed_transactions_total", help, &stats.transactions_committed);
     let help = "Committed distributed transactions that needed more than one attempt.";
     page.counter("distributed_transactions_retried_total", help, &stats.transactions_retried);
+    let help = "Round trips in which scripts and commands that combine partitions have got values and replies.";
+    page.counter("distributed_transaction_round_trips_total", help, &stats.transaction_rounds);
+    let help = "Bytes of values, replies and writes that those have moved between this node and their partitions.";
+    page.counter("distributed_transaction_bytes_total", help, &stats.transaction_bytes);
     let help = "Attempts of distributed transactions that met a locked key.";
     page.counter("distributed_transaction_conflicts_total", help, &stats.transaction_conflicts);
     let name = "distributed_transaction_duration_seconds";

@@ -27,5 +27,5 @@ pub use several_slots::{SeveralSlots, SeveralSlotsReport};
 pub use stats::{CommandCounters, LAZYFREED_OBJECTS, Rates, Stats, VOID_TOKENS};
 pub use timing::{Histogram, Spikes, Timing};
 pub use traffic::Traffic;
-pub use transactions::TransactionReport;
+pub use transactions::{MostExpensive, TransactionCost, TransactionReport};
 pub use warning_limiter::WarningLimiter;

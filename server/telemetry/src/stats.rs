@@ -49,6 +49,7 @@ macro_rules! counters {
             pub transaction_latency: Histogram,
             /// One of those transactions.
             pub transaction_example: LatestExample,
+            pub most_expensive_transaction: super::MostExpensive,
             errors: Mutex<BTreeMap<String, u64>>,
         }
 
@@ -72,6 +73,7 @@ macro_rules! counters {
                     traffic: Mutex::default(),
                     transaction_latency: Histogram::default(),
                     transaction_example: LatestExample::default(),
+                    most_expensive_transaction: super::MostExpensive::default(),
                 }
             }
 
@@ -87,6 +89,7 @@ macro_rules! counters {
                 self.key_use.reset();
                 self.transaction_latency.reset();
                 self.transaction_example.reset();
+                self.most_expensive_transaction.reset();
             }
         }
     };
@@ -134,6 +137,10 @@ counters! {
     transactions_retried,
     /// The time that all of them took, from the first attempt to the commit.
     transaction_microseconds,
+    /// The round trips in which coordinator-run transactions have got values and replies, and the bytes that they have
+    /// moved. Attempts that were aborted do not count.
+    transaction_rounds,
+    transaction_bytes,
     /// Attempts of distributed transactions that met a locked key.
     transaction_conflicts,
     /// Locks of absent coordinators that this node has resolved.

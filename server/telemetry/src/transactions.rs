@@ -1,11 +1,57 @@
 //! The stats of distributed transactions, in a form that adds up over nodes.
 
-use super::example::{Aged, newer};
+use super::example::{Aged, Example, newer};
 use super::stats::Stats;
 use super::timing::Histogram;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
+
+/// A transaction is expensive from this time or this many bytes on. They count the same.
+const EXPENSIVE_US: u64 = 50_000;
+const EXPENSIVE_BYTES: u64 = 4 << 20;
+/// For how long an expensive transaction is shown.
+const SHOWN_NS: u64 = 600_000_000_000;
+
+/// What a committed transaction has cost.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TransactionCost {
+    /// The time of its last attempt, in which it took and held its locks.
+    pub us: u64,
+    /// The values, replies and writes that it has moved between the coordinator and the partitions.
+    pub bytes: u64,
+    pub locks_all: bool,
+}
+
+impl TransactionCost {
+    /// At least 1000 if it is expensive.
+    fn weight(&self) -> u64 {
+        (self.us * 1000 / EXPENSIVE_US).max(self.bytes * 1000 / EXPENSIVE_BYTES)
+    }
+}
+
+/// The most expensive recent transaction, and the time of its commit.
+#[derive(Debug, Default)]
+pub struct MostExpensive(Mutex<Option<(u64, TransactionCost, Example)>>);
+
+impl MostExpensive {
+    /// Calls `example` only if the transaction is kept.
+    pub fn offer(&self, now_ns: u64, cost: TransactionCost, example: impl FnOnce() -> Example) {
+        if cost.weight() >= 1000 && self.get(now_ns).is_none_or(|(kept, _)| kept.weight() <= cost.weight()) {
+            *self.0.lock() = Some((now_ns, cost, example()));
+        }
+    }
+
+    fn get(&self, now_ns: u64) -> Option<(TransactionCost, Example)> {
+        let (at_ns, cost, example) = self.0.lock().clone()?;
+        (now_ns < at_ns + SHOWN_NS).then_some((cost, example))
+    }
+
+    pub(crate) fn reset(&self) {
+        *self.0.lock() = None;
+    }
+}
 
 /// The stats of one node, or the sum of several. [`Stats`] describes the counters.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,6 +71,7 @@ pub struct TransactionReport {
     pub latency: BTreeMap<u64, u64>,
     /// The latest example, and its age in seconds.
     pub example: Aged,
+    pub most_expensive: Option<(TransactionCost, Example)>,
 }
 
 impl TransactionReport {
@@ -41,6 +88,7 @@ impl TransactionReport {
             locks: locks as u64,
             latency: stats.transaction_latency.filled().collect(),
             example: stats.transaction_example.get(now_ns),
+            most_expensive: stats.most_expensive_transaction.get(now_ns),
         }
     }
 
@@ -56,6 +104,8 @@ impl TransactionReport {
         self.locks += other.locks;
         other.latency.into_iter().for_each(|(end_ns, count)| *self.latency.entry(end_ns).or_default() += count);
         self.example = newer(self.example.take(), other.example);
+        let both = self.most_expensive.take().into_iter().chain(other.most_expensive);
+        self.most_expensive = both.max_by_key(|(cost, _)| cost.weight());
     }
 
     /// A percentile of the latency in microseconds, rounded up by at most a quarter; 0 without transactions.
@@ -69,7 +119,19 @@ impl TransactionReport {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Example;
+
+    #[test]
+    fn the_most_expensive_transaction_is_kept_for_a_while() {
+        let kept = MostExpensive::default();
+        let offer = |now_ns, us, bytes, command| {
+            kept.offer(now_ns, TransactionCost { us, bytes, locks_all: false }, || Example::new(command, [(0, "a")]));
+            kept.get(now_ns).map(|(_, example)| example.command)
+        };
+        assert_eq!(offer(0, 49_000, 1 << 20, "mset"), None);
+        assert_eq!(offer(1, 1, 8 << 20, "rename").unwrap(), "RENAME");
+        assert_eq!(offer(2, 60_000, 0, "eval").unwrap(), "RENAME");
+        assert_eq!(offer(1 + SHOWN_NS, 60_000, 0, "eval").unwrap(), "EVAL");
+    }
 
     #[test]
     fn percentiles_are_those_of_all_nodes_together() {

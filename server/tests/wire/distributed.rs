@@ -12,7 +12,7 @@ const FOLLOW: &str = "redis.call('INCR', 'a') local key, count = 'link0', 0 \
                       while key do key, count = redis.call('GET', key), count + 1 end return count - 1";
 
 /// Sends a command that ends with the words for each number below `count`.
-fn fill(wire: &mut Wire, command: &str, count: usize, words: impl Fn(usize) -> String) {
+pub(super) fn fill(wire: &mut Wire, command: &str, count: usize, words: impl Fn(usize) -> String) {
     let line = (0..count).fold(command.to_owned(), |line, number| line + " " + &words(number));
     wire.send(&array(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>()));
     let reply = wire.reply();
@@ -20,7 +20,7 @@ fn fill(wire: &mut Wire, command: &str, count: usize, words: impl Fn(usize) -> S
 }
 
 #[track_caller]
-fn assert_unlocked(node: &Node) {
+pub(super) fn assert_unlocked(node: &Node) {
     until("no key is locked", || {
         node.routes.partitions().iter().all(|it| !it.lock().keyspace.transactions().has_locks())
     });
@@ -84,7 +84,6 @@ fn a_loop_that_fails_on_nil_finds_its_keys_in_a_large_database() {
     let node = Node::spread(&[]);
     let mut wire = node.connect();
     fill(&mut wire, "mset", 40_000, |number| format!("count{number} {number}"));
-    // More keys than a transaction may take rounds.
     let sum = "local sum = 0 for i = 1, 10000 do sum = sum + redis.call('GET', 'count' .. i) end return sum";
     assert_eq!(wire.eval(sum, &[]), "50005000");
     let first_gap = "local i = 37000 while redis.call('EXISTS', 'count' .. i) == 1 do i = i + 1 end return i";
@@ -167,8 +166,8 @@ fn commands_on_a_database_see_the_writes_before_them() {
     }
 }
 
-/// A script that runs several times before it commits, and writes to `guess` in the runs that lack a value.
-const RESTARTS: &str = "redis.call('PUBLISH', 'news', 'once') redis.call('INCR', 'a') \
+/// A script that waits for keys before it commits, and would write to `guess` on a wrong reply.
+const DISCOVERS: &str = "redis.call('PUBLISH', 'news', 'once') redis.call('INCR', 'a') \
                         local next = redis.call('GET', 'b') \
                         if next and redis.call('GET', next) then redis.call('INCR', 'd') \
                         else redis.call('SET', 'guess', 1) end return 1";
@@ -193,7 +192,7 @@ fn notifications_and_messages_are_those_of_the_commit() {
         messages(&mut subscriber)
     };
     assert_eq!(watching.say("watch guess c"), "OK");
-    assert_eq!(wire.eval(RESTARTS, &["a"]), "1");
+    assert_eq!(wire.eval(DISCOVERS, &["a"]), "1");
     assert_eq!(published(&mut wire), ["a", "d", "once"]);
     assert_eq!(watching.exec(&["incr a", "publish news once", "incr d"]), "[2 1 2]");
     assert_eq!(published(&mut wire), ["a", "d", "once"]);
@@ -213,7 +212,7 @@ fn invalidations_are_those_of_the_commit() {
     reader.send(b"hello 3\r\nclient tracking on\r\nping end-of-it\r\n");
     while reader.line() != "end-of-it" {}
     assert_eq!(reader.say("mget a b c d guess end"), "[nil c 1 nil nil nil]");
-    assert_eq!(wire.eval(RESTARTS, &["a"]), "1");
+    assert_eq!(wire.eval(DISCOVERS, &["a"]), "1");
     assert_unlocked(&node);
     assert_eq!(wire.say("set end 1"), "OK");
     assert_eq!(messages(&mut reader), ["a", "d"]);

@@ -36,7 +36,11 @@ impl Coordinator {
         request: Request<'_>,
         history: &mut AttemptHistory,
     ) -> Result<(Replies, bool), AbortReason> {
-        let _permit = self.runs.acquire().await;
+        if !history.has_read {
+            declare(request, history);
+        }
+        let may_wait = history.is_ordered || history.is_exclusive || self.has_contended_key(history);
+        let _permit = self.runs[usize::from(may_wait)].acquire().await;
         match self.gather(request, history).await {
             // A script runs all the same, since it may be one that frees memory.
             Err(AbortReason::Failed(Failure::OutOfMemory)) if !request.batch.denyoom && !history.is_full => {
@@ -49,7 +53,6 @@ impl Coordinator {
 
     async fn gather(&self, request: Request<'_>, history: &mut AttemptHistory) -> Result<(Replies, bool), AbortReason> {
         if !std::mem::replace(&mut history.has_read, true) {
-            declare(request, history);
             self.router.fetch_scripts(request.batch).await;
             if !request.watches.is_empty() || history.is_exclusive {
                 history.needs_log = true;
@@ -81,7 +84,7 @@ impl Coordinator {
             history.needs_log = true;
             return Err(AbortReason::Restart);
         }
-        outcome.lookups.count_into(&self.router.stats);
+        self.count_run(&outcome);
         Ok(outcome.replies)
     }
 
@@ -129,6 +132,7 @@ impl Coordinator {
         }
         let mut outcome = self.run_workspace(workspace, Source::Locking(&mut locking), history).await?;
         let mut attempt = locking.attempt;
+        history.moved_bytes = outcome.moved_bytes;
         let has_locked = attempt.has_locks() && !outcome.is_killed;
         if has_locked || !outcome.messages.is_empty() {
             // Nothing can be evicted under whole locks, so waiting for memory would be in vain.
@@ -140,9 +144,9 @@ impl Coordinator {
                 false => UnixMs::MAX,
             };
             // Even without writes: the commit proves that no lock was released in between.
-            attempt.commit(outcome.programs, &outcome.messages, request.batch.client).await?;
+            attempt.commit(std::mem::take(&mut outcome.programs), &outcome.messages, request.batch.client).await?;
         }
-        outcome.lookups.count_into(&self.router.stats);
+        self.count_run(&outcome);
         Ok((outcome.replies, has_locked))
     }
 

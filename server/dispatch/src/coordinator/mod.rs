@@ -93,6 +93,9 @@ pub struct AttemptHistory {
     is_full: bool,
     /// Whether the commands take too long for a thread that serves connections.
     is_offloaded: bool,
+    /// The boot time at which the current attempt began, and the bytes that it has moved.
+    attempt_begun_ns: u64,
+    moved_bytes: u64,
     /// The keys that the commands have declared or lacked.
     keys: BTreeSet<Name>,
 }
@@ -111,6 +114,8 @@ impl AttemptHistory {
             has_read: false,
             is_full: false,
             is_offloaded: false,
+            attempt_begun_ns: 0,
+            moved_bytes: 0,
             keys: BTreeSet::new(),
         }
     }
@@ -142,8 +147,9 @@ pub struct Coordinator {
     /// By the hash of a script or command.
     backoffs: Vec<optimistic::Backoff>,
     scratch_pool: Arc<workspace::scratch::ScratchPool>,
-    /// Limits the coordinator-run transactions. The others wait without locks.
-    runs: Semaphore,
+    /// Limits the coordinator-run transactions; further ones wait without locks. Those that may wait for locks have the
+    /// second half, so that a hot key holds up no others.
+    runs: [Semaphore; 2],
     hash_seed: HashSeed,
 }
 
@@ -162,7 +168,7 @@ impl Coordinator {
             contended: (0..CONTENDED_BUCKETS).map(|_| AtomicU64::new(0)).collect(),
             backoffs: std::iter::repeat_with(Default::default).take(optimistic::KINDS).collect(),
             scratch_pool: Arc::default(),
-            runs: Semaphore::new(COORDINATOR_RUNS_MAX),
+            runs: [(); 2].map(|()| Semaphore::new(COORDINATOR_RUNS_MAX / 2)),
             hash_seed: router.routes.partitions()[0].seed(),
         }
     }
@@ -199,6 +205,7 @@ impl Coordinator {
                 if request.watches.iter().any(|watch| watch.has_moved(&history.map)) {
                     return Delivery::Dirty;
                 }
+                history.attempt_begun_ns = self.router.now().boot_ns;
                 let result = match &split {
                     Some(split) => self.run_partitioned(split, request, &mut history).await,
                     None => Box::pin(self.run_gathered(request, &mut history)).await,

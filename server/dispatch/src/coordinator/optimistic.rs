@@ -123,7 +123,7 @@ impl Coordinator {
         }
         // What stale values have led to says nothing about the next attempt.
         let mut unused = AttemptHistory::new(std::sync::Arc::clone(&history.map));
-        let outcome =
+        let mut outcome =
             self.run_workspace(workspace, Source::Nowhere, &mut unused).await.or(Err(AbortReason::Restart))?;
         if outcome.is_killed {
             return Ok(outcome.replies);
@@ -132,9 +132,9 @@ impl Coordinator {
             return Err(AbortReason::Restart);
         }
         attempt.read_set = Some((read_set, grows));
-        match attempt.commit(outcome.programs, &outcome.messages, request.batch.client).await {
+        match attempt.commit(std::mem::take(&mut outcome.programs), &outcome.messages, request.batch.client).await {
             Ok(_) => {
-                outcome.lookups.count_into(&self.router.stats);
+                self.count_run(&outcome);
                 Ok(outcome.replies)
             }
             Err(AbortReason::Aborted) => Err(AbortReason::Outdated),

@@ -1,11 +1,12 @@
 //! Counts the transactions that a coordinator has completed.
 
+use super::workspace::Outcome;
 use super::{AttemptHistory, Coordinator, Request};
 use crate::key_positions;
 use crate::watched_keys::Name;
 use larder_engine::exec::encoded_batch::BatchReader;
 use larder_engine::spec::key_positions::can_find_keys;
-use larder_telemetry::Example;
+use larder_telemetry::{Example, TransactionCost};
 use std::sync::atomic::Ordering::Relaxed;
 
 /// How many keys of a command are searched for an example.
@@ -20,6 +21,17 @@ impl Coordinator {
         stats.transaction_microseconds.fetch_add(elapsed_ns / 1000, Relaxed);
         stats.transaction_latency.add(elapsed_ns, 1);
         stats.transaction_example.offer(now_ns, || self.example(request, history));
+        let us = now_ns.saturating_sub(history.attempt_begun_ns) / 1000;
+        let cost = TransactionCost { us, bytes: history.moved_bytes, locks_all: history.is_exclusive };
+        stats.most_expensive_transaction.offer(now_ns, cost, || self.example(request, history));
+    }
+
+    /// Counts the lookups and the traffic of a coordinator-run transaction that has ended.
+    pub(super) fn count_run(&self, outcome: &Outcome) {
+        let stats = &self.router.stats;
+        outcome.lookups.count_into(stats);
+        stats.transaction_rounds.fetch_add(outcome.rounds, Relaxed);
+        stats.transaction_bytes.fetch_add(outcome.moved_bytes, Relaxed);
     }
 
     /// The command with its first key and one of another partition, which a script need not have declared.

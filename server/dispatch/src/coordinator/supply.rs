@@ -95,6 +95,10 @@ impl Demand {
         &mut self.0.entry(partition).or_default().dry_run
     }
 
+    pub fn dry_run_bytes(&self) -> usize {
+        self.0.values().map(|part| part.dry_run.len()).sum()
+    }
+
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

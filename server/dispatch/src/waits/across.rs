@@ -181,7 +181,7 @@ impl Waits {
         });
         match self.coordinator.read_validated(reads.collect(), false).await {
             Ok(Some(all)) => {
-                let replies = partitions.values().flatten().zip(all.into_iter().flatten());
+                let replies = partitions.values().zip(all).flat_map(|(numbers, replies)| numbers.iter().zip(replies));
                 Ok(replies.filter(|(_, reply)| !is_null(reply)).map(|(number, _)| *number).min())
             }
             Err(AbortReason::Failed(failure)) => Err(failure),

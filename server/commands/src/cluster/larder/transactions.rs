@@ -1,7 +1,8 @@
 //! Distributed transactions as LARDER STATUS and the dashboard show them.
 
 use super::several_slots::describe;
-use larder_telemetry::{KeyName, TransactionReport};
+use super::top::text;
+use larder_telemetry::{Example, KeyName, TransactionCost, TransactionReport};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -28,6 +29,30 @@ pub struct Transactions {
     /// A recent transaction, with some of its keys.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub example: Option<String>,
+    /// The most expensive one of the last ten minutes, its cost, and what would make it local.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub most_expensive: Option<String>,
+}
+
+fn explain(cost: TransactionCost, example: Example, may_see: impl Fn(&KeyName) -> bool) -> String {
+    let prefix = match &example.keys[..] {
+        [one, other] if may_see(one) && may_see(other) => {
+            let common = one.key.iter().zip(&other.key).take_while(|(one, other)| one == other).count();
+            let end = one.key[..common].iter().rposition(|byte| b":-_.|/".contains(byte));
+            // Rules match a key with a hash tag by the tag alone.
+            end.filter(|_| !one.key.contains(&b'{') && !other.key.contains(&b'{')).map(|end| text(&one.key[..=end]))
+        }
+        _ => None,
+    };
+    let remedy = match prefix {
+        _ if cost.locks_all => {
+            "it locked all partitions, for a command on the whole database or after conflicts".into()
+        }
+        Some(prefix) => format!("a common hash tag or the affinity rule {prefix}* would put these keys together"),
+        None => "a common hash tag or an affinity rule would put its keys together".into(),
+    };
+    let (ms, mib) = (cost.us / 1000, cost.bytes as f64 / f64::from(1 << 20));
+    format!("{}, {ms} ms, {mib:.1} MiB moved; {remedy}", describe(example, may_see))
 }
 
 impl Transactions {
@@ -45,7 +70,8 @@ impl Transactions {
             locks: report.locks,
             reads: report.reads,
             reads_repeated: report.reads_repeated,
-            example: report.example.map(|(_, example)| describe(example, may_see)),
+            example: report.example.map(|(_, example)| describe(example, &may_see)),
+            most_expensive: report.most_expensive.map(|(cost, example)| explain(cost, example, &may_see)),
         }
     }
 }
@@ -59,6 +85,7 @@ impl fmt::Display for Transactions {
             writeln!(f, "distributed transactions: {committed} ({:.1} % of commands){example}", 100.0 * self.share)?;
             let [p50, p99] = [self.latency_p50_us, self.latency_p99_us].map(|us| us as f64 / 1000.0);
             writeln!(f, "  p50 {p50:.2} ms, p99 {p99:.2} ms, conflicts {conflicts}, retried {retried}, locks {locks}")?;
+            self.most_expensive.iter().try_for_each(|text| writeln!(f, "  most expensive: {text}"))?;
         }
         if *reads > 0 {
             writeln!(f, "distributed reads: {reads}, repeated {reads_repeated}")?;
@@ -70,7 +97,18 @@ impl fmt::Display for Transactions {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use larder_telemetry::Example;
+
+    #[test]
+    fn the_most_expensive_transaction_comes_with_a_remedy() {
+        let cost = TransactionCost { us: 230_000, bytes: 3 << 19, locks_all: false };
+        let example = Example::new("eval", [(0, "shop:cart:1"), (0, "shop:stock")]);
+        assert_eq!(
+            explain(cost, example.clone(), |_| true),
+            "EVAL with shop:cart:1 and shop:stock, 230 ms, 1.5 MiB moved; a common hash tag or the affinity rule \
+             shop:* would put these keys together"
+        );
+        assert!(!explain(cost, example, |_| false).contains("shop"));
+    }
 
     #[test]
     fn the_example_names_only_keys_that_the_user_may_read() {

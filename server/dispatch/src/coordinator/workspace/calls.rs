@@ -49,10 +49,9 @@ pub(super) struct Writes {
 
 /// The key of a call that uses exactly one.
 pub(super) fn only_key(Call { spec, args, .. }: Call<'_>) -> Option<&[u8]> {
-    let is_simple = !(claims::is_everywhere(spec) || claims::is_open(spec, args) || spec.names_databases())
-        && !(spec.runs_in_steps && spec.keys.counted().is_some())
-        && spec.handler.data().is_some();
-    if !is_simple || !can_find_keys(spec.keys, args) {
+    let has_others = claims::is_everywhere(spec) || claims::is_open(spec, args) || spec.names_databases();
+    let looks_up = spec.runs_in_steps && spec.keys.counted().is_some();
+    if has_others || looks_up || spec.handler.data().is_none() || !can_find_keys(spec.keys, args) {
         return None;
     }
     let mut keys = key_positions(spec.keys, args).filter_map(|at| args.get(at));
@@ -134,7 +133,7 @@ impl Run<'_> {
         if claims::is_open(call.spec, call.args) {
             self.scratch.select(call.options.database);
             let now = self.inputs.now.unwrap_or(clock::ms_of(self.tick));
-            by_pattern = sort::pattern_keys(&mut Context::new(&mut self.scratch, now), call.args);
+            by_pattern = sort::pattern_keys(&Context::new(&mut self.scratch, now), call.args);
         }
         let more: Vec<Key<'_>> = by_pattern.iter().map(|key| (call.options.database, &key[..])).collect();
         if !more.iter().all(|(_, key)| self.is_in_scope(key)) {

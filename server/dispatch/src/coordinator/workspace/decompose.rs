@@ -13,6 +13,7 @@ use larder_engine::spec::blocking::is_null;
 use larder_engine::spec::table;
 use larder_engine::{CommandSpec, Fanout, Handler};
 use larder_protocol::{Args, KeySpec, ProtocolVersion, ReplyBuffer, scan};
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 /// How a command on several keys relates to commands on one.
@@ -117,6 +118,7 @@ impl Run<'_> {
             (Handler::ReadFanout(_, fanout) | Handler::WriteFanout(_, fanout), _) => {
                 return self.call_each(call, *fanout).await.map(Some);
             }
+            _ if call.spec.name == "json.mset" => return self.set_documents(call).await,
             (_, Shape::Other) => return Ok(None),
             (_, Shape::Streams) => return self.read_streams(call).await.map(Some),
             (_, shape) => shape,
@@ -240,9 +242,10 @@ impl Run<'_> {
         Ok(Some(removed))
     }
 
-    /// The reply that a call on one loaded key would have. Nothing is changed.
+    /// The reply that a call on one key would have. Nothing is changed.
     async fn try_call(&mut self, call: Call<'_>) -> Result<Bytes, Stop> {
         let Some(key) = only_key(call) else { return Ok(self.reply_if_absent(call)) };
+        self.load(&[(call.options.database, key)]).await?;
         let name = self.name_of((call.options.database, key)).filter(|name| self.remote_bytes(name).is_some());
         if let Some(name) = name
             && let Some(reply) = self.try_remotely(call, &name).await?
@@ -255,20 +258,42 @@ impl Run<'_> {
         Ok(result?.0)
     }
 
+    /// The error of the first of these commands, each on another loaded key, that would fail.
+    async fn first_error(&mut self, commands: &[Command]) -> Result<Option<Bytes>, Stop> {
+        self.expect(commands).await?;
+        for command in commands {
+            let reply = self.try_call(command.call()).await?;
+            if is_error(&reply) {
+                return Ok(Some(reply));
+            }
+        }
+        Ok(None)
+    }
+
     async fn read_streams(&mut self, call: Call<'_>) -> Result<Bytes, Stop> {
         let (reads, mut out) = (for_each_key(call), ReplyBuffer::new(call.options.version));
         // An error for one stream must leave the others unread.
-        if call.writes() {
-            self.expect(&reads).await?;
-            for read in &reads {
-                let reply = self.try_call(read.call()).await?;
-                if is_error(&reply) {
-                    return Ok(reply);
-                }
-            }
+        if call.writes()
+            && let Some(error) = self.first_error(&reads).await?
+        {
+            return Ok(error);
         }
         join_streams(&self.call_all(&reads).await?, &mut out);
         Ok(out.take())
+    }
+
+    /// JSON.MSET, unless it names a key twice. An error for one document must leave the others unchanged.
+    async fn set_documents(&mut self, call: Call<'_>) -> Result<Option<Bytes>, Stop> {
+        let (starts, mut keys) = ((1..call.args.len()).step_by(3), BTreeSet::new());
+        if call.args.len() % 3 != 1 || !starts.clone().all(|at| keys.insert(&call.args[at])) {
+            return Ok(None);
+        }
+        let words = |at| [&[][..]].into_iter().chain(call.args.between(at, at + 3).iter());
+        let sets: Vec<Command> = starts.map(|at| Command::new(call.spec, call.options, words(at))).collect();
+        if let Some(error) = self.first_error(&sets).await? {
+            return Ok(Some(error));
+        }
+        Ok(self.call_all(&sets).await?.into_iter().max_by_key(|reply| is_null(reply)))
     }
 }
 

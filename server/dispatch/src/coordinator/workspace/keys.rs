@@ -161,7 +161,9 @@ impl Run<'_> {
                 self.scratch.select(key.0);
                 self.scratch.remove(key.1);
                 // Its writes may have involved other keys.
-                Remote::after(if has_changed { self.writes_in(partition) } else { &[] })
+                let written = if has_changed { self.writes_in(partition).len() } else { 0 };
+                self.charge(written)?;
+                Remote::after(&self.writes_in(partition)[..written])
             }
             None => self.places.remote.remove(&name).unwrap_or_default(),
         };

@@ -167,6 +167,9 @@ pub(super) struct Outcome {
     pub lookups: RunOutcome,
     /// A time before which none of the keys expires that it has used.
     pub deadline: UnixMs,
+    pub rounds: u64,
+    /// The length of the values, dry runs, replies and programs that have travelled.
+    pub moved_bytes: u64,
     /// Whether SCRIPT KILL has discarded its writes.
     pub is_killed: bool,
 }
@@ -178,7 +181,9 @@ pub(super) struct Inputs {
     now: Option<UnixMs>,
     conditions: BTreeMap<PartitionId, Conditions>,
     items: HashMap<Name, (Item, UnixMs)>,
+    /// The length of the items, and of the dry runs and their replies.
     bytes: usize,
+    dry_run_bytes: usize,
     rounds: usize,
 }
 
@@ -192,6 +197,8 @@ impl Inputs {
             self.bytes += name.1.len() + if let Item::Exported(exported) = &item { exported.len() } else { 0 };
             self.items.insert(name, (item, deadline));
         }
+        self.dry_run_bytes += supply.replies.values().flatten().map(Bytes::len).sum::<usize>();
+        self.rounds += 1;
         supply.replies
     }
 
@@ -307,8 +314,11 @@ impl Run<'_> {
             programs: self.take_programs()?,
             lookups: self.lookups,
             deadline: self.places.deadline.unwrap_or(UnixMs::MAX),
+            rounds: self.inputs.rounds as u64,
             ..Outcome::default()
         };
+        let written: usize = outcome.programs.values().map(Bytes::len).sum();
+        outcome.moved_bytes = (self.inputs.bytes + self.inputs.dry_run_bytes + written) as u64;
         messages.iter().for_each(|message| transactional::encode(message, &mut outcome.messages));
         Ok(outcome)
     }
@@ -343,10 +353,10 @@ impl Run<'_> {
     /// Waits for a round. Returns the replies of its dry runs.
     async fn demand(&mut self, demand: Demand) -> Result<BTreeMap<PartitionId, Vec<Bytes>>, Stop> {
         let (begun_ns, (reply, supply)) = ((self.setup.env.boot_ns)(), oneshot::channel());
+        self.inputs.dry_run_bytes += demand.dry_run_bytes();
         self.supplier.send((demand, reply)).map_err(|_| Stop::Cancelled)?;
         let replies = self.inputs.absorb(supply.await.map_err(|_| Stop::Cancelled)?);
         self.waited += Duration::from_nanos((self.setup.env.boot_ns)().saturating_sub(begun_ns));
-        self.inputs.rounds += 1;
         if self.inputs.items.len() > TRANSACTION_KEYS_MAX || self.inputs.rounds > TRANSACTION_ROUNDS_MAX {
             return Err(Stop::TooLarge);
         }

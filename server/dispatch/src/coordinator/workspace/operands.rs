@@ -32,13 +32,21 @@ fn reads_of(Call { spec, args, .. }: Call<'_>) -> (Members, Vec<usize>) {
         "zrangestore" | "geosearchstore" | "georadius" | "georadiusbymember" => Members::Selected,
         _ => Members::All,
     };
+    let keeps_ttl = args.iter().any(|word| word.eq_ignore_ascii_case(b"keepttl"));
     let is_read = |at: &usize| match spec.name {
         "msetnx" => false,
+        "msetex" => keeps_ttl,
         "bitop" => *at != 2,
         "rename" | "renamenx" | "copy" | "move" | "sort" | "georadius" | "georadiusbymember" => *at == 1,
         name => *at != 1 || !name.ends_with("store"),
     };
-    (members, key_positions(spec.keys, args).filter(|at| *at < args.len()).filter(is_read).collect())
+    let positions: Vec<usize> = key_positions(spec.keys, args).filter(|at| *at < args.len()).filter(is_read).collect();
+    // Scores are added in the order of their sets' sizes, which shows in a sum of three.
+    let is_extreme = |word: &[u8]| word.eq_ignore_ascii_case(b"min") || word.eq_ignore_ascii_case(b"max");
+    let adds_three = matches!(spec.name, "zinter" | "zinterstore")
+        && positions.len() > 2
+        && !args.iter().skip(positions[positions.len() - 1] + 1).any(is_extreme);
+    (if adds_three { Members::All } else { members }, positions)
 }
 
 /// A command of the workspace's own, whose reply is in RESP2.
@@ -129,6 +137,7 @@ impl Run<'_> {
             stand_ins.push((key, self.placeholder(call, key).await?));
         }
         // Some values may have been fetched meanwhile.
+        self.load(keys).await?;
         stand_ins.retain(|(key, _)| self.name_of(*key).is_some_and(|name| self.remote_bytes(&name).is_some()));
         if claims_more_keys(call) {
             // A pattern may yield the destination.

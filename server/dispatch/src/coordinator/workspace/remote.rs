@@ -73,13 +73,15 @@ impl Run<'_> {
     pub(super) async fn try_remotely(&mut self, call: Call<'_>, name: &Name) -> Result<Option<Bytes>, Stop> {
         let (hash, bytes) = (self.hash_call(call), self.remote_bytes(name).unwrap_or(usize::MAX));
         let remote = self.places.remote.entry(name.clone()).or_default();
-        if remote.ahead.front().is_none_or(|(expected, _)| *expected != hash) {
+        if remote.ahead.front().is_some_and(|(expected, _)| *expected != hash) {
             remote.ahead.clear();
-            if remote.cost >= 2 * ROUND_BYTES && bytes <= remote.cost.min(self.setup.bytes_max / 8) {
-                self.load_whole(call, &[(call.options.database, &name.1)]).await?;
-                return Ok(None);
-            }
-            remote.cost += ROUND_BYTES;
+        }
+        let is_cheaper = remote.cost > 2 * ROUND_BYTES && bytes <= remote.cost.min(self.setup.bytes_max / 8);
+        if is_cheaper && remote.ahead.len() <= 1 {
+            self.load_whole(call, &[(call.options.database, &name.1)]).await?;
+            return Ok(None);
+        }
+        if remote.ahead.is_empty() {
             let least = if self.foresight.is_some() { EXPECTED_CALLS_MIN } else { QUEUED_CALLS_MIN };
             let count = least + 3 * std::mem::take(&mut self.places.replies_used);
             let count = count.min(CALLS_AHEAD_MAX).min(BYTES_AHEAD_MAX / self.places.reply_bytes.max(1));
@@ -132,7 +134,7 @@ impl Run<'_> {
             let count = counts.entry(name.clone()).or_insert_with(|| {
                 (remote.ahead.is_empty() && (is_certain || !remote.runs_alone)).then(|| {
                     demand.dry_run(partition).extend_from_slice(&remote.writes);
-                    remote.cost += REPLAY_FACTOR * remote.writes.len();
+                    remote.cost += REPLAY_FACTOR * remote.writes.len() + if asked.is_empty() { ROUND_BYTES } else { 0 };
                     0
                 })
             });

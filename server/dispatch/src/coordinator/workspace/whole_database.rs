@@ -112,6 +112,8 @@ impl Run<'_> {
         for (partition, written) in all {
             let step =
                 Step { spec: call.spec, options, seed: self.next_seed(), now: self.inputs.now, wants_reply: true };
+            // All other clients wait for these replays, so they count against the limit.
+            self.charge(*written)?;
             demand.dry_run(*partition).extend_from_slice(&self.writes_in(*partition)[..*written]);
             step.encode(demand.dry_run(*partition), call.args);
         }

@@ -16,12 +16,14 @@ function showCluster(cluster) {
   showPartitions(partitions);
 }
 
-function showTransactions({ committed, share, example, latency_p99_us: p99, conflicts, retried, locks }) {
+function showTransactions(transactions) {
+  const { committed, share, example, latency_p99_us: p99, conflicts, retried, locks } = transactions;
   $('transactions').hidden = committed + conflicts + locks === 0;
   const kind = example ? `, such as ${example}` : '';
   const count = `${plural(committed, 'distributed transaction')} at this node (${(100 * share).toFixed(1)} % of its commands)`;
   const contention = `${plural(conflicts, 'conflict')}, ${number(retried)} retried, ${plural(locks, 'lock')} held`;
-  write($('transactions'), `${count}${kind}: p99 ${duration(p99 * 1000)}, ${contention}.`);
+  const worst = transactions.most_expensive ? ` Most expensive: ${transactions.most_expensive}.` : '';
+  write($('transactions'), `${count}${kind}: p99 ${duration(p99 * 1000)}, ${contention}.${worst}`);
 }
 
 const isLost = (node) => !node.connected || node.state === 'down';
