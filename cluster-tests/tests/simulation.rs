@@ -32,6 +32,7 @@ fn invariants_hold_under_drawn_features_and_faults() {
     report.take(run(0..12, Focus::on(&[], &[Fault::Absence])));
     report.take(run(0..8, Focus::on(&[Feature::Sharded, Feature::Lists, Feature::StringGroups], &[Fault::FullMemory])));
     report.take(run(0..4, Focus::on(&[Feature::Scripts, Feature::Json], &[Fault::Panic])));
+    report.take(run(0..4, Focus::on(&[], &[Fault::FatalPanic])));
     println!("{}{}{} seeds in {:.0} s", report.counters, report.coverage, report.seeds, report.took.as_secs_f64());
 
     let features = |features: &[Feature]| Factors::of(features, &[]);

@@ -21,8 +21,8 @@
 //! order, starts over at most once and misses nothing.
 //!
 //! Lua's `tostring` and `cjson` round a number to 14 digits, and a current cursor has up to 16. So a script gets
-//! multiples of 100, rounded down. A text such as `5.6294995342131e+14` may also come from another cursor. It stands for
-//! the lowest one that it may have been, so the scan misses nothing.
+//! multiples of 100, rounded down. A text such as `5.6294995342131e+14` may also come from another cursor. It stands
+//! for the lowest one that it may have been, so the scan misses nothing.
 
 use larder_base::ids::PartitionId;
 use larder_base::planted::{Bug, planted};

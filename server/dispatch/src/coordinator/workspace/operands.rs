@@ -144,11 +144,21 @@ impl Run<'_> {
             self.load_whole(call, &Vec::from_iter(stand_ins.drain(..).map(|(key, _)| key))).await?;
             return Ok(None);
         }
+        self.call_with(stand_ins, call, keys).map(Some)
+    }
+
+    /// Executes a call while the values that these commands make stand in for their keys.
+    fn call_with(
+        &mut self,
+        stand_ins: Vec<(Key<'_>, Option<Command>)>,
+        call: Call<'_>,
+        keys: &[Key<'_>],
+    ) -> Result<Bytes, Stop> {
         for command in stand_ins.iter().filter_map(|(_, command)| command.as_ref()) {
             self.execute_own(command)?;
         }
-        let reply = match (call.spec.name, &sources[..]) {
-            ("zrangestore", [source]) if stand_ins.iter().any(|(key, _)| key == source) => {
+        let reply = match call.spec.name {
+            "zrangestore" if stand_ins.iter().any(|((_, key), _)| *key == &call.args[2]) => {
                 let all = Command::new(call.spec, call.options, call.args.iter().take(3).chain([&b"0"[..], b"-1"]));
                 self.call_by_value(all.call(), keys)?
             }
@@ -160,7 +170,7 @@ impl Run<'_> {
                 self.scratch.remove(key.1);
             }
         }
-        Ok(Some(reply))
+        Ok(reply)
     }
 
     /// The size of a loaded key.
