@@ -218,7 +218,9 @@ mod tests {
             let cursor = parse(0).at(PartitionId(slot), SLOTS, position);
             let text = format!("{:.13e}", cursor as f64).replace('e', "e+");
             let rounded = ScanCursor::parse(text.as_bytes()).unwrap();
-            let lowest = rounded.at(PartitionId(rounded.slot as u16), SLOTS, rounded.position);
+            let lowest = parse(0).at(PartitionId(rounded.slot as u16), SLOTS, rounded.position);
+            let for_lua = parse(0).for_lua().at(PartitionId(slot), SLOTS, position);
+            prop_assert!(cursor - for_lua < 100 && (for_lua % 100 == 0 || position >> LEFT_OUT < 100));
             prop_assert!(rounded.rounded && lowest <= cursor && cursor - lowest <= 2 * ROUNDING_MAX);
         }
 

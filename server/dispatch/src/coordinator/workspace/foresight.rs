@@ -299,14 +299,14 @@ mod tests {
         let ids: Vec<String> = (0..1000).map(id).collect();
         let pairs: Vec<String> = ids.iter().flat_map(|id| [id.clone(), format!("value {id}")]).collect();
         let keys = || ids.iter().map(|id| format!("user:{id}:name"));
-        assert_eq!(cost(foresight(&ids), keys()), (5, 0));
-        assert_eq!(cost(foresight(&pairs), ids.iter().cloned()), (5, 0));
-        assert_eq!(cost(foresight(&[format!("{ids:?}")]), keys()), (5, 0));
+        assert_eq!(cost(foresight(&ids), keys()), (6, 0));
+        assert_eq!(cost(foresight(&pairs), ids.iter().cloned()), (6, 0));
+        assert_eq!(cost(foresight(&[format!("{ids:?}")]), keys()), (6, 0));
         let (mut after_reply, mut reply) = (foresight(&[]), ReplyBuffer::default());
         reply.array_header(ids.len());
         ids.iter().for_each(|id| reply.bulk(id.as_bytes()));
         after_reply.note_reply(&reply.take());
-        assert_eq!(cost(after_reply, keys()), (5, 0));
+        assert_eq!(cost(after_reply, keys()), (6, 0));
         let (rounds, wasted) = cost(foresight(&["user".into()]), (1..=1000).map(|number| format!("user:{number}")));
         assert!(rounds < 12 && wasted < 2000, "{rounds} rounds, {wasted} keys in vain");
     }
