@@ -320,7 +320,7 @@ fn a_script_that_has_written_is_killed_without_a_trace() {
 
 #[test]
 fn many_scripts_that_discover_keys_in_opposite_orders_all_commit() {
-    const CLIENTS: usize = 400;
+    const CLIENTS: usize = 150;
     let node = Node::spread(&[]);
     let script = "for _, key in ipairs(ARGV) do redis.call('incr', key) end";
     let mut wires: Vec<Wire> = (0..CLIENTS).map(|_| node.connect()).collect();

@@ -326,13 +326,23 @@ impl Run<'_> {
     async fn run_script(&mut self) -> Result<Ended, Stop> {
         let mut script = Script::new(Arc::clone(self.setup), self.position, self.tick).ok_or(Stop::TooLarge)?;
         self.foresight = Some(Foresight::new(&self.setup.commands[self.position]));
+        let result = self.answer_calls(&mut script).await;
+        self.foresight = None;
+        // A script that was killed just now must not start again. Without an error reply, all is discarded.
+        result.or_else(|stop| {
+            script
+                .abort()
+                .filter(|ended| ended.is_killed)
+                .map(|ended| Ended { reply: Bytes::new(), ..ended })
+                .ok_or(stop)
+        })
+    }
+
+    async fn answer_calls(&mut self, script: &mut Script) -> Result<Ended, Stop> {
         let (mut reply, mut spent_before) = (Bytes::new(), 0);
         loop {
             reply = match script.resume(Answer { reply, waited: self.waited }) {
-                Ok(ended) => {
-                    self.foresight = None;
-                    return Ok(ended);
-                }
+                Ok(ended) => return Ok(ended),
                 Err(Suspension::Call(command)) => {
                     self.foresight.iter_mut().for_each(|foresight| foresight.note_call(&command));
                     let reply = self.call(command.call()).await?;

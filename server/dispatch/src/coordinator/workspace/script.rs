@@ -75,19 +75,23 @@ impl Script {
             CoroutineResult::Yield(suspension) => Err(suspension),
         }
     }
+
+    /// Ends the script by an error, since the interpreter's C frames cannot be unwound. `None` if it had ended.
+    pub fn abort(&mut self) -> Option<Ended> {
+        let coroutine = self.0.as_mut().filter(|coroutine| coroutine.valid() && !coroutine.done())?;
+        // From now on it is not suspended again.
+        coroutine.resume(None).as_return()
+    }
 }
 
 impl Drop for Script {
     fn drop(&mut self) {
-        let mut coroutine = match self.0.take() {
+        self.abort();
+        let coroutine = match self.0.take() {
             Some(coroutine) if coroutine.valid() => coroutine.take(),
             // Only a process that ends drops tasks on other threads.
             elsewhere => return std::mem::forget(elsewhere),
         };
-        // The interpreter's C frames cannot be unwound, so the script ends by an error.
-        while !coroutine.done() {
-            coroutine.resume(None);
-        }
         let stack = coroutine.into_stack();
         SPARE_STACKS.with_borrow_mut(|spares| spares.extend((spares.len() < SPARE_STACKS_MAX).then_some(stack)));
     }
