@@ -220,7 +220,7 @@ mod tests {
             let rounded = ScanCursor::parse(text.as_bytes()).unwrap();
             let lowest = parse(0).at(PartitionId(rounded.slot as u16), SLOTS, rounded.position);
             let for_lua = parse(0).for_lua().at(PartitionId(slot), SLOTS, position);
-            prop_assert!(cursor - for_lua < 100 && (for_lua % 100 == 0 || position >> LEFT_OUT < 100));
+            prop_assert!(cursor - for_lua < 100 && (for_lua.is_multiple_of(100) || position >> LEFT_OUT < 100));
             prop_assert!(rounded.rounded && lowest <= cursor && cursor - lowest <= 2 * ROUNDING_MAX);
         }
 
