@@ -29,6 +29,12 @@ pub enum Command {
         #[arg(long, default_value_t = 5, value_parser = positive::<usize>)]
         rounds: usize,
     },
+    /// Prints the CPU of commands on large values, loops and pipelines on one, three and five nodes
+    ScaleOut {
+        /// Elements of a large value
+        #[arg(long, default_value_t = 100_000, value_parser = positive::<usize>)]
+        size: usize,
+    },
     /// Replays a trace as a look-aside cache and prints hit ratios at equal resident memory
     Hitratio(HitRatio),
     /// Replays a trace on models of LRU, S3-FIFO and GDSF, and on Larder's keyspace under its policies

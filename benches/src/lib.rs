@@ -29,6 +29,7 @@ pub mod parsers;
 pub mod plain;
 pub mod plot;
 pub mod reconnect;
+pub mod scale_out;
 pub mod security;
 pub mod stampede;
 pub mod stream;

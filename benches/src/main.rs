@@ -8,7 +8,8 @@ use benches::hitratio::trace::Trace;
 use benches::hitratio::{self, Contestant, Server};
 use benches::target::Target;
 use benches::{
-    compression, distributed, documents, load, memcached, memory, messages, near, operate, plain, reconnect, stampede,
+    compression, distributed, documents, load, memcached, memory, messages, near, operate, plain, reconnect, scale_out,
+    stampede,
 };
 use clap::Parser;
 use std::error::Error;
@@ -34,6 +35,7 @@ fn run(command: Command, json: Option<&Path>) -> Result<(), Box<dyn Error>> {
         Command::Plain(options) => show(&plain::compare(&options)?, json),
         Command::Instructions(options) => show(&plain::instructions::count(&options)?, json),
         Command::Distributed { rounds } => show(&distributed::compare(rounds)?, json),
+        Command::ScaleOut { size } => show(&scale_out::compare(size)?, json),
         Command::Hitratio(arguments) => show(&hit_ratio(&arguments)?, json),
         Command::Simulate { source, megabytes } => {
             show(&hitratio::simulate::report(&trace(&source)?, &megabytes), json)

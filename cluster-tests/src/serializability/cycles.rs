@@ -1,7 +1,7 @@
 //! Finds cycles in the dependency graph of transactions.
 
 use super::places::Lists;
-use super::{Transaction, TransactionOutcome};
+use super::{Step, Transaction, TransactionOutcome};
 use std::collections::{BTreeMap, VecDeque};
 
 /// Why one transaction must have come before another.
@@ -13,6 +13,8 @@ enum Dependency<'a> {
     Missed(&'a str),
     /// Real time: the first one returned before the second one was sent.
     Earlier,
+    /// The first one is a write, earlier in the same pipeline.
+    Pipelined,
 }
 
 type Edges<'a> = Vec<BTreeMap<usize, Dependency<'a>>>;
@@ -43,6 +45,13 @@ pub(super) fn find(history: &[Transaction], lists: &Lists<'_>) -> Result<(), Str
         }
     }
     earlier(history, &happened, &mut add);
+    for (number, transaction) in history.iter().enumerate().filter(|(number, _)| happened[*number]) {
+        let has_written = |one: &Transaction| {
+            one.outcome == TransactionOutcome::Done && one.steps.iter().any(|step| matches!(step, Step::Append { .. }))
+        };
+        let writers = (number - transaction.follows..number).filter(|before| has_written(&history[*before]));
+        writers.for_each(|before| add(before, number, Dependency::Pipelined));
+    }
     let Some(cycle) = shortest(&edges) else { return Ok(()) };
     let mut text = String::from("transactions that have no order:");
     for (at, number) in cycle.iter().enumerate() {
@@ -51,6 +60,7 @@ pub(super) fn find(history: &[Transaction], lists: &Lists<'_>) -> Result<(), Str
             Dependency::Found(key) => format!("was before the next one, which found what it left in {key}"),
             Dependency::Missed(key) => format!("was before the next one, whose element of {key} it did not find"),
             Dependency::Earlier => "was answered before the next one was sent".to_owned(),
+            Dependency::Pipelined => "was sent before the next one, in the same pipeline".to_owned(),
         };
         text += &format!("\n  {}\n    {why}", history[*number]);
     }

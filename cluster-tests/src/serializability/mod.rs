@@ -54,6 +54,8 @@ pub struct Transaction {
     pub invoked_ns: u64,
     /// Monotonic time just after its reply was read; meaningless if that is unknown.
     pub returned_ns: u64,
+    /// How many of the transactions before it in the history were sent in its pipeline, if it must follow their writes.
+    pub follows: usize,
 }
 
 impl fmt::Display for Transaction {

@@ -27,7 +27,7 @@ fn transaction(line: &str) -> Transaction {
         }
     }
     let ns = |text: &str| text.parse::<u64>().unwrap();
-    Transaction { client, steps, outcome, invoked_ns: ns(invoked), returned_ns: ns(returned) }
+    Transaction { client, steps, outcome, invoked_ns: ns(invoked), returned_ns: ns(returned), follows: 0 }
 }
 
 #[test]
@@ -45,6 +45,14 @@ fn right_histories_pass() {
     ] {
         check(&history(text)).unwrap_or_else(|reason| panic!("{text}: {reason}"));
     }
+}
+
+#[test]
+fn a_write_must_not_overtake_the_earlier_ones_of_its_pipeline() {
+    let mut all = history("a 0-9 x+1; a 0-9 y+2; b 1-2 x= y=2; c 10-11 x=1 y=2");
+    check(&all).unwrap();
+    all[1].follows = 1;
+    assert!(check(&all).unwrap_err().contains("in the same pipeline"));
 }
 
 #[test]
@@ -130,6 +138,7 @@ fn observed() -> impl Strategy<Value = Vec<Transaction>> {
             });
             let steps = steps.collect();
             history.push(Transaction {
+                follows: 0,
                 client,
                 steps,
                 outcome: TransactionOutcome::Done,
@@ -140,6 +149,7 @@ fn observed() -> impl Strategy<Value = Vec<Transaction>> {
         let read = |(key, list): (&str, Vec<u64>)| Step::Read { key: key.to_owned(), list: Some(list) };
         let steps = KEYS.into_iter().zip(lists).map(read).collect();
         history.push(Transaction {
+            follows: 0,
             client: 99,
             steps,
             outcome: TransactionOutcome::Done,

@@ -1,5 +1,5 @@
 //! Clients whose transactions append to any of several lists in different partitions, and read them: with MULTI, under
-//! WATCH, by scripts and with MGET. The cycle checker judges them.
+//! WATCH, by scripts, with MGET and in pipelines. The cycle checker judges them.
 
 use super::cluster::Cluster;
 use super::extras::{Stream, TAGS, Words, ask_words, is_refusal};
@@ -13,6 +13,8 @@ use std::sync::Arc;
 const KEYS: [(usize, &str, usize); 6] =
     [(0, "list", 0), (1, "long", 700), (3, "long", 700), (0, "text", 8), (2, "text", 8), (3, "text", 8)];
 const STEPS_MAX: u64 = 4;
+/// Enough transactions for a pipeline whose writes share their rounds.
+const PIPELINE_LENGTH: usize = 7;
 /// The longest wait for replies.
 const REPLY_TIMEOUT_MS: u64 = 8_000;
 /// How often each of the final reads is tried.
@@ -33,6 +35,12 @@ enum Form {
     Multi { watched: usize },
     /// A script that declares the keys of the first `declared` steps.
     Script { declared: usize },
+}
+
+impl Form {
+    fn watched(self) -> usize {
+        if let Self::Multi { watched } = self { watched } else { 0 }
+    }
 }
 
 fn keys() -> impl Iterator<Item = String> {
@@ -75,7 +83,8 @@ impl<'a> Client<'a> {
     async fn turn(&mut self, stream: &mut Stream) {
         let count = 1 + stream.below(STEPS_MAX);
         let mut steps: Vec<Step> = (0..count).map(|_| self.draw_step(stream)).collect();
-        let form = match stream.below(10) {
+        let form = match stream.below(11) {
+            10 => return self.pipeline(stream).await,
             0 => {
                 steps = keys().filter(|key| is_text(key)).map(|key| Step::Read { key, list: None }).collect();
                 Form::Mget
@@ -93,6 +102,21 @@ impl<'a> Client<'a> {
         };
         stream.until_burst().await;
         self.execute(&mut steps, form).await;
+    }
+
+    /// Sends appends and small transactions at once.
+    async fn pipeline(&mut self, stream: &mut Stream) {
+        let mut all = Vec::new();
+        for _ in 0..PIPELINE_LENGTH {
+            self.last_element += 1;
+            let append = Step::Append { key: draw_key(stream), element: self.last_element, length: None };
+            all.push(match stream.below(3) {
+                0 => (vec![append, self.draw_step(stream)], Form::Multi { watched: 0 }),
+                _ => (vec![append], Form::Plain),
+            });
+        }
+        stream.until_burst().await;
+        self.execute_all(all).await;
     }
 
     fn draw_step(&mut self, stream: &mut Stream) -> Step {
@@ -127,33 +151,52 @@ impl<'a> Client<'a> {
         answer
     }
 
-    /// Executes one transaction, fills in its replies and records it.
     async fn execute(&mut self, steps: &mut [Step], form: Form) -> TransactionOutcome {
-        if self.connection.is_none() {
+        let Some(done) = self.execute_all(vec![(steps.to_vec(), form)]).await.pop() else {
             return TransactionOutcome::Refused;
-        }
-        let watched = if let Form::Multi { watched } = form { watched } else { 0 };
-        let sent = &mut steps[watched..];
-        let (replies, invoked_ns, returned_ns) = self.ask(&commands(sent, form)).await;
-        let outcome = match replies.as_ref().and_then(|replies| replies.last()) {
-            None => TransactionOutcome::Unknown,
-            Some(Value::Error(error)) if is_refusal(error) => TransactionOutcome::Refused,
-            Some(Value::Error(_)) => TransactionOutcome::Unknown,
-            Some(Value::Array(None)) if watched > 0 => TransactionOutcome::Refused,
-            Some(reply) if form == Form::Plain => {
-                sent[0].record_reply(reply);
-                TransactionOutcome::Done
-            }
-            Some(Value::Array(Some(replies))) if replies.len() == sent.len() => {
-                sent.iter_mut().zip(replies).for_each(|(step, reply)| step.record_reply(reply));
-                TransactionOutcome::Done
-            }
-            Some(other) => panic!("{form:?} of {sent:?} is answered {other:?}"),
         };
-        self.cluster.network.judge.note(|| format!("client {} has sent {form:?}", self.number));
-        let (client, steps) = (self.number, steps.to_vec());
-        self.cluster.record_transaction(Transaction { client, steps, outcome, invoked_ns, returned_ns });
-        outcome
+        steps.clone_from_slice(&done.steps);
+        done.outcome
+    }
+
+    /// Executes transactions in one pipeline, fills in their replies and records them.
+    async fn execute_all(&mut self, all: Vec<(Vec<Step>, Form)>) -> Vec<Transaction> {
+        if self.connection.is_none() {
+            return Vec::new();
+        }
+        let requests: Vec<_> = all.iter().map(|(steps, form)| commands(&steps[form.watched()..], *form)).collect();
+        let (replies, invoked_ns, returned_ns) = self.ask(&requests.concat()).await;
+        let (client, mut answered, mut done) = (self.number, 0, Vec::new());
+        for ((mut steps, form), request) in all.into_iter().zip(requests) {
+            answered += request.len();
+            let reply = replies.as_ref().and_then(|replies| replies.get(answered - 1));
+            let outcome = record_replies(&mut steps[form.watched()..], form, reply);
+            // By default, only strings may overtake.
+            let follows = if form == Form::Plain && is_text(steps[0].key()) { 0 } else { done.len() };
+            self.cluster.network.judge.note(|| format!("client {client} has sent {form:?}"));
+            done.push(Transaction { client, steps, outcome, invoked_ns, returned_ns, follows });
+        }
+        done.iter().for_each(|transaction| self.cluster.record_transaction(transaction.clone()));
+        done
+    }
+}
+
+/// Fills in the replies of the steps that were sent.
+fn record_replies(sent: &mut [Step], form: Form, reply: Option<&Value>) -> TransactionOutcome {
+    match reply {
+        None => TransactionOutcome::Unknown,
+        Some(Value::Error(error)) if is_refusal(error) => TransactionOutcome::Refused,
+        Some(Value::Error(_)) => TransactionOutcome::Unknown,
+        Some(Value::Array(None)) if form.watched() > 0 => TransactionOutcome::Refused,
+        Some(reply) if form == Form::Plain => {
+            sent[0].record_reply(reply);
+            TransactionOutcome::Done
+        }
+        Some(Value::Array(Some(replies))) if replies.len() == sent.len() => {
+            sent.iter_mut().zip(replies).for_each(|(step, reply)| step.record_reply(reply));
+            TransactionOutcome::Done
+        }
+        Some(other) => panic!("{form:?} of {sent:?} is answered {other:?}"),
     }
 }
 

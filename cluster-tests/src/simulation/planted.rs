@@ -108,6 +108,8 @@ pub const COMMON: &[Row] = &[
     (Bug::MgetIsOnlyFannedOut, &[Sharded, StringGroups], &[]),
     (Bug::AnticipatedKeysAreNotLocked, &[LowLoad], &[NodeOutage]),
     (Bug::EarlierReadsAreNotValidated, &[LowLoad], &[NodeOutage]),
+    (Bug::PushOvertakes, &[Sharded, Lists, LowLoad], &[]),
+    (Bug::SharedWritesAreSentAgain, &[Sharded, Lists, LowLoad], &[CutOneWay, Storm]),
     (Bug::SnapshotDropsTransactions, &[Lists, LowLoad], &[PauseCoordinator, Crash]),
     (Bug::WatchIgnoresLocks, &[Sharded, Lists, LowLoad], &[]),
     (Bug::ApplyNeedsMemory, &[Sharded, StringGroups], &[FullMemory]),

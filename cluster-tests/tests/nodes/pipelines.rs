@@ -3,6 +3,7 @@
 use cluster_tests::process::{Client, Cluster, NO_COMPRESSION, RedisServer, Value, leave_out, wait_until};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 const LIMIT: Duration = Duration::from_secs(60);
@@ -64,16 +65,44 @@ fn pipeline(random: &mut StdRng) -> Vec<String> {
     commands
 }
 
-#[test]
-fn transactions_among_other_commands_are_answered_as_by_redis() {
+/// Mostly writes that each need a round of their own, on keys of all partitions.
+fn writes(random: &mut StdRng) -> Vec<String> {
+    let write = |random: &mut StdRng| {
+        let [key, other, number] = [(); 3].map(|()| random.random_range(0..40));
+        match random.random_range(0..14) {
+            0..=2 => vec![format!("RPUSH l{key} {number}")],
+            3 => vec![format!("LPUSH l{key} {number}"), format!("LTRIM l{key} 0 2"), format!("LLEN l{key}")],
+            4 => vec![format!("LPOP l{key}")],
+            5 => vec![format!("ZADD z{key} {number} {other}"), format!("ZCARD z{key}")],
+            6 | 7 => vec![format!("MSET s{key} {number} s{other} x")],
+            8 => vec![format!("DEL s{key} l{other} z{number}")],
+            9 => vec![format!("INCR s{key}")],
+            10 => vec![format!("SADD s{key} {number}")],
+            11 => vec![format!("SET s{key} {number} GET")],
+            12 => vec![format!("RPOPLPUSH l{key} l{other}")],
+            _ if number % 4 == 0 => vec![command(random)],
+            _ => vec![format!("MSET s{key} {number} s{other}")],
+        }
+    };
+    let mut commands = Vec::new();
+    for _ in 0..random.random_range(1..60) {
+        let is_transaction = random.random_bool(0.2);
+        commands.extend(is_transaction.then(|| "MULTI".into()));
+        (0..if is_transaction { 3 } else { 1 }).for_each(|_| commands.extend(write(random)));
+        commands.extend(is_transaction.then(|| "EXEC".into()));
+    }
+    commands
+}
+
+fn assert_answered_as_by_redis(flags: &[&str], turns: usize, pipeline: fn(&mut StdRng) -> Vec<String>) {
     let Ok(redis) = RedisServer::start(false) else { return leave_out("redis-server is not installed") };
     let mut redis = redis.connect().unwrap();
-    let cluster = Cluster::start(3, &[]);
+    let cluster = Cluster::start(3, flags);
     cluster.wait_even();
     let mut clients: Vec<Client> = (0..3).map(|node| cluster[node].connect().unwrap()).collect();
     let seed = rand::random();
     let mut random = StdRng::seed_from_u64(seed);
-    for turn in 0..300 {
+    for turn in 0..turns {
         let commands = pipeline(&mut random);
         // Each client has its own database, so all begin with the same one.
         let commands: Vec<String> = std::iter::once("SELECT 0".into()).chain(commands).collect();
@@ -82,6 +111,73 @@ fn transactions_among_other_commands_are_answered_as_by_redis() {
         for ((command, expected), answer) in commands.iter().zip(&expected).zip(&answers) {
             assert_eq!(answer, expected, "{command} in turn {turn}, seed {seed}: {commands:?}");
         }
+    }
+}
+
+#[test]
+fn transactions_among_other_commands_are_answered_as_by_redis() {
+    assert_answered_as_by_redis(&[], 300, pipeline);
+}
+
+#[test]
+fn writes_that_share_their_rounds_are_answered_as_by_redis() {
+    assert_answered_as_by_redis(&["--keys", "spread"], 100, writes);
+}
+
+/// The entries of all logs, as far as any replica has applied them.
+fn log_entries(cluster: &Cluster) -> u64 {
+    let mut applied = BTreeMap::new();
+    for page in (0..cluster.len()).map(|node| cluster[node].http("/metrics").unwrap().1) {
+        for line in page.lines().filter_map(|line| line.strip_prefix("larder_partition_applied_index{")) {
+            let (partition, index) = line.split_once(' ').unwrap();
+            let highest: &mut u64 = applied.entry(partition.to_owned()).or_default();
+            *highest = index.parse::<u64>().unwrap().max(*highest);
+        }
+    }
+    applied.values().sum()
+}
+
+#[test]
+fn writes_on_many_partitions_take_few_log_entries() {
+    let cluster = Cluster::start(4, &["--affinity-learning", "no"]);
+    let mut client = cluster[3].connect().unwrap();
+    let each = |lines: &[&str]| -> Vec<String> {
+        (0..600).flat_map(|at| lines.iter().map(move |line| line.replace('#', &at.to_string()))).collect()
+    };
+    let members = Vec::from_iter((0..5_000).map(|at| format!("member{at}"))).join(" ");
+    ask(&mut client, &[format!("SADD large {members}"), "SADD small member1".into()]);
+    // One by one, each of the 600 passes would take at least one entry.
+    let cases = [
+        (each(&["RPUSH list# a", "EXPIRE list# 1000"]), 200),
+        (each(&["SET job# a", "SADD queue #"]), 200),
+        (each(&["MSET a# 1 b# 2", "DEL a# c#"]), 200),
+        (each(&["MULTI", "INCR a#", "HSET hash# field 1", "EXEC"]), 300),
+        (vec!["SINTERSTORE both large small".into()], 10),
+        (vec!["EVAL for\ti=1,600\tdo\tredis.call('incr','n'..i)\tend 0".into()], 150),
+    ];
+    for (commands, entries_max) in cases {
+        // Rebalancing and elections add entries, too.
+        wait_until(&commands[..4.min(commands.len())].join(", "), LIMIT, || {
+            let before = log_entries(&cluster);
+            let replies = ask(&mut client, &commands);
+            assert!(replies.iter().flatten().all(|reply| !reply.starts_with("ERR")), "{replies:?}");
+            let entries = log_entries(&cluster).saturating_sub(before);
+            if (1..=entries_max).contains(&entries) { Ok(()) } else { Err(format!("{entries} entries")) }
+        });
+    }
+}
+
+/// The replies of transactions that share their rounds exceed the limit of one request, but those of each do not.
+#[test]
+fn pipelined_transactions_each_have_the_limit_of_a_request() {
+    let cluster = Cluster::start(3, &[NO_COMPRESSION, "--maxmemory", "32mb", "--keys", "spread"]);
+    let mut client = Client::connect(cluster[0].address(), LIMIT).unwrap();
+    let value = vec![b'x'; 1 << 20];
+    assert_eq!(client.command(&[b"SET", b"long", &value]).unwrap().text(), "OK");
+    ask(&mut client, &vec!["SET short 1".to_owned(); 2_000]);
+    let transaction = |at| ["MULTI".into(), "GET long".into(), format!("INCR counter{at}"), "EXEC".into()];
+    for reply in ask(&mut client, &Vec::from_iter((0..50).flat_map(transaction))).iter().skip(3).step_by(4) {
+        assert_eq!((reply[1].len(), &reply[2][..]), (value.len(), "1"));
     }
 }
 

@@ -98,6 +98,8 @@ impl FeatureLevel {
     pub const ACKNOWLEDGED_LOSSES: Self = Self(4);
     /// Invalidations skip the partitions of a node that has shut down.
     pub const SKIPPED_INVALIDATIONS: Self = Self(4);
+    /// The commands that migrate items take several at once.
+    pub const BATCHED_MIGRATION: Self = Self(4);
     /// The highest level that this program supports.
     pub const NEWEST: Self = Self(4);
 

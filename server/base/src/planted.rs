@@ -143,6 +143,10 @@ bugs! {
     AnticipatedKeysAreNotLocked: "anticipated-keys-are-not-locked",
     /// A script that runs without locks does not check that the keys which it has read earlier are unchanged.
     EarlierReadsAreNotValidated: "earlier-reads-are-not-validated",
+    /// A push to a list does not wait for the earlier writes of its pipeline.
+    PushOvertakes: "push-overtakes",
+    /// Writes that shared a transaction are sent again one by one, although it may have committed.
+    SharedWritesAreSentAgain: "shared-writes-are-sent-again",
     /// A snapshot is loaded without its locks, decisions and fences.
     SnapshotDropsTransactions: "snapshot-drops-transactions",
     /// EXEC neither locks its watched keys nor waits for their locks.

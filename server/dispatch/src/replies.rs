@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use larder_base::limits;
+use larder_engine::CommandError;
 use larder_protocol::ReplyBuffer;
 use larder_replication::partition::{Replies, SubBatchOutcome};
 
@@ -16,6 +17,11 @@ pub fn busy(count: u32) -> Replies {
 /// Whether a reply is the BUSY error.
 pub fn is_busy_reply(reply: &[u8]) -> bool {
     reply.strip_prefix(b"-").and_then(|error| error.strip_suffix(b"\r\n")) == Some(BUSY.as_bytes())
+}
+
+/// Whether a reply is the error for a read whose reply would pass the limit of a request.
+pub(crate) fn is_too_long_reply(reply: &[u8]) -> bool {
+    reply.strip_prefix(b"-").is_some_and(|error| error.starts_with(CommandError::ReplyTooLong.to_string().as_bytes()))
 }
 
 /// Whether all replies are the BUSY error, in which case nothing was executed.

@@ -409,6 +409,15 @@ fn cluster(page: &mut Page, node: &Node) {
         count(|role| matches!(role, Role::Leader | Role::Solo)),
     );
     page.gauge("partitions_held", "Partitions with a replica on this node.", count(|role| *role != Role::Absent));
+    page.about(
+        "partition_applied_index",
+        "gauge",
+        "Index of the last log entry that a replica on this node has applied.",
+    );
+    for partition in node.cluster.routes().partitions().iter().filter(|partition| partition.role() != Role::Absent) {
+        let index = partition.last_applied().map_or(0, |applied| applied.index);
+        page.sample("partition_applied_index", &[("partition", &partition.id().0.to_string())], index);
+    }
     let headless = topology.owners.iter().filter(|owners| owners.leader.is_none()).count();
     page.gauge("partitions_without_leader", "Partitions whose leader this node does not know.", headless);
     let unserved = topology.owners.iter().filter(|owners| !topology.is_served(owners)).count();

@@ -25,7 +25,10 @@ pub struct TransactionCost {
 }
 
 impl TransactionCost {
-    /// At least 1000 if it is expensive.
+    pub fn is_expensive(&self) -> bool {
+        self.weight() >= 1000
+    }
+
     fn weight(&self) -> u64 {
         (self.us * 1000 / EXPENSIVE_US).max(self.bytes * 1000 / EXPENSIVE_BYTES)
     }
@@ -38,7 +41,7 @@ pub struct MostExpensive(Mutex<Option<(u64, TransactionCost, Example)>>);
 impl MostExpensive {
     /// Calls `example` only if the transaction is kept.
     pub fn offer(&self, now_ns: u64, cost: TransactionCost, example: impl FnOnce() -> Example) {
-        if cost.weight() >= 1000 && self.get(now_ns).is_none_or(|(kept, _)| kept.weight() <= cost.weight()) {
+        if cost.is_expensive() && self.get(now_ns).is_none_or(|(kept, _)| kept.weight() <= cost.weight()) {
             *self.0.lock() = Some((now_ns, cost, example()));
         }
     }

@@ -124,6 +124,7 @@ const CHEAP: &[(&str, &[&str])] = &[
             "sinter small large",
             "sdiff missing large",
             "zinter 2 large small weights 2 3 withscores",
+            "zinter 3 large small large weights 0.1 0.2 0.3 withscores",
             "zintercard 2 large small",
             "zinterstore out 2 small large aggregate max",
             "zdiff 2 small large withscores",
@@ -277,6 +278,61 @@ fn loops_need_few_rounds_and_move_bytes_in_proportion_to_their_calls() {
 }
 
 #[test]
+fn whole_database_reads_between_writes_do_not_replay_them_all() {
+    const PASSES: u64 = 4_000;
+    let mut pair = Pair::new();
+    pair.fill("mset", 2 * PASSES as usize, |at| format!("item:{at} {at}"));
+    pair.fill("rpush long", LARGE, |at| format!("{at:020}"));
+    let sizes = format!(
+        "local sum = 0 for i = 1, {PASSES} do redis.call('set', 'item:' .. 3 * i, i) \
+         if i % 3 == 0 then redis.call('del', 'item:' .. i) end \
+         if i % 1500 == 0 then redis.call('rename', 'item:' .. i + 1, 'long') end \
+         sum = sum + i * redis.call('dbsize') end return sum"
+    );
+    let random =
+        format!("local n = 0 for i = 1, {PASSES} do n = n + redis.call('del', redis.call('randomkey')) end return n");
+    for script in [sizes, random] {
+        let (rounds, bytes) = pair.compare(&script, |wire| wire.eval(&script, &[]));
+        // The first 32 KiB of writes are replayed at each pass.
+        assert!(rounds <= 3 * PASSES && bytes <= 30 << 20, "{script}: {rounds} round trips, {bytes} bytes");
+        pair.compare("dbsize", |wire| wire.say("dbsize"));
+    }
+}
+
+#[test]
+fn sort_asks_large_hashes_only_for_the_fields_of_its_patterns() {
+    let mut pair = Pair::new();
+    pair.fill("rpush ids", 12, |at| at.to_string());
+    for id in 0..9 {
+        pair.fill(&format!("hset row:{id} rank {} name n{id}", id * 7 % 9), 2_000, |at| format!("field{at} {at}"));
+    }
+    pair.fill("hset row:9", 2_000, |at| format!("field{at} {at}"));
+    pair.fill("hset row:10", 1, |_| "rank 3".into());
+    for command in ["sort ids by row:*->rank get row:*->name get # get row:*", "sort ids get row:*->name store out"] {
+        let (rounds, bytes) = pair.compare(command, |wire| wire.say(command));
+        assert!(rounds <= 4 && bytes <= 4_000, "{command}: {rounds} round trips, {bytes} bytes");
+    }
+    pair.compare_key("sort", "out");
+    pair.fill("setrange row:11 20000", 1, |_| "x".into());
+    pair.compare("a long string", |wire| wire.say("sort ids get row:* get row:*->name").len().to_string());
+}
+
+#[test]
+fn the_slow_log_explains_an_expensive_transaction() {
+    let node = Node::spread(&[("slowlog-log-slower-than", "1000")]);
+    let mut wire = node.connect();
+    wire.say("setrange shop:cart 5000000 x");
+    wire.say("slowlog reset");
+    assert_eq!(wire.say("copy shop:cart shop:order"), "1");
+    assert_eq!(wire.exec(&["rename shop:order shop:cart"]), "[OK]");
+    let log = wire.say("slowlog get");
+    for start in ["[copy shop:cart shop:order ... (distributed transaction: COPY with", "[exec ... (distributed"] {
+        assert!(log.to_lowercase().contains(&start.to_lowercase()), "{log}");
+    }
+    assert_eq!(log.matches("MiB moved; a common hash tag or the affinity rule shop:* would").count(), 2, "{log}");
+}
+
+#[test]
 fn a_key_that_is_rewritten_many_times_travels_once() {
     let mut pair = Pair::new();
     pair.fill("pfadd large", LARGE, |at| at.to_string());
@@ -296,7 +352,13 @@ fn three_operands_give_the_scores_of_one_partition() {
     pair.fill("zadd one", 400, |at| format!("0.2 {}", member(at)));
     pair.fill("sadd other", 500, member);
     pair.fill("setrange long 200000", 1, |_| "x".into());
-    pair.compare("sum", |wire| wire.say("zinter 3 other one small weights 0.3 1 1 withscores"));
+    pair.fill("zadd middle", 450, |at| format!("0.7 m{at}"));
+    for keys in ["other one small", "small one other", "one other small", "middle other one", "other middle one"] {
+        for weights in ["0.3 1 1", "1e17 -1e17 1", "1 5e17 -1e17", "-7e16 1 7e17"] {
+            let command = format!("zinter 3 {keys} weights {weights} withscores");
+            pair.compare(&command, |wire| wire.say(&command));
+        }
+    }
     // One large operand is fetched while the other is being asked.
     let stores = (0..4).map(|at| format!("zinterstore out{at} 3 small one other aggregate max"));
     let commands: Vec<String> =
@@ -320,7 +382,7 @@ fn a_script_that_has_written_is_killed_without_a_trace() {
 
 #[test]
 fn many_scripts_that_discover_keys_in_opposite_orders_all_commit() {
-    const CLIENTS: usize = 150;
+    const CLIENTS: usize = 300;
     let node = Node::spread(&[]);
     let script = "for _, key in ipairs(ARGV) do redis.call('incr', key) end";
     let mut wires: Vec<Wire> = (0..CLIENTS).map(|_| node.connect()).collect();

@@ -24,7 +24,15 @@ fn the_latest_commands_stay_and_are_cut_short() {
     let args = Args::new(&buffer, &ranges);
     let entry = Lookup::global().find(args).unwrap();
     let logs = &node.clients().command_logs;
-    (0..5).for_each(|us| command_logs::add(Reason::Slow, &*node, &session.client, entry, args, us));
+    let add = |args, amount| {
+        command_logs::add(
+            Reason::Slow,
+            &*node,
+            &session.client,
+            command_logs::Logged { entry, args, amount, note: None },
+        );
+    };
+    (0..5).for_each(|us| add(args, us));
     let all = merge(&[logs.to_json(Reason::Slow)], 9);
     assert_eq!(all.iter().map(|command| command.amount).collect::<Vec<_>>(), [2, 3, 4]);
     let log = logs.to_json(Reason::Slow);
@@ -35,7 +43,7 @@ fn the_latest_commands_stay_and_are_cut_short() {
     assert!(args[12].len() == 120 && args[13].ends_with("x... (2 more bytes)"), "{}", args[13]);
     let limits = [("slowlog-entry-max-argc".into(), "2".into()), ("slowlog-entry-max-string-len".into(), "3".into())];
     node.settings.set(&limits).unwrap();
-    command_logs::add(Reason::Slow, &*node, &session.client, entry, Args::new(&buffer, &ranges), 5);
+    add(Args::new(&buffer, &ranges), 5);
     let last = merge(&[logs.to_json(Reason::Slow)], 1);
     assert_eq!(last[0].args, [&b"MGE... (1 more bytes)"[..], b"... (39 more arguments)"]);
     assert_eq!(merge(&[logs.to_json(Reason::LargeReply)], 9), []);

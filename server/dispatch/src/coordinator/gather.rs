@@ -18,6 +18,7 @@ use larder_engine::client::PortKind;
 use larder_engine::exec::budget::request_bytes_max;
 use larder_engine::exec::encoded_batch::BatchReader;
 use larder_engine::internal::transaction::{Intent, claims};
+use larder_engine::scripts::limits::WaitClock;
 use larder_engine::spec::key_positions::can_find_keys;
 use larder_keyspace::transactions::LockMode;
 use larder_replication::partition::{Replies, Role};
@@ -166,6 +167,7 @@ impl Coordinator {
             scratch_pool: Arc::clone(&self.scratch_pool),
             client: request.batch.client,
             env: self.router.env,
+            waits: Arc::new(WaitClock::new(self.router.env.boot_ns)),
             hash_seed: all[0].seed(),
             seed: self.router.next_seed(),
             level: self.router.node.level(),

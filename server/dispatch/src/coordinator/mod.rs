@@ -14,6 +14,7 @@ pub(crate) mod delivery;
 pub(crate) mod gather;
 pub(crate) mod optimistic;
 pub(crate) mod partitioned;
+mod shared;
 pub(crate) mod stats;
 mod supply;
 pub(crate) mod validated_read;
@@ -35,11 +36,12 @@ use larder_engine::client::PortKind;
 use larder_engine::exec::encoded_batch;
 use larder_keyspace::HashSeed;
 use larder_keyspace::key_map::KeyMap;
+use larder_telemetry::{Example, TransactionCost};
 use partitioned::Partitioned;
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::Semaphore;
 
@@ -64,11 +66,23 @@ pub struct Request<'a> {
     pub is_expensive: bool,
     /// Whether the commands use keys of several slots together, for which a small cluster changes its mode.
     pub needs_several_slots: bool,
+    /// Is set if the transaction turns out to be expensive.
+    pub expense: Option<&'a OnceLock<Box<Expense>>>,
 }
+
+/// What a transaction has cost, and two of its keys in different partitions.
+pub type Expense = (TransactionCost, Example);
 
 impl<'a> Request<'a> {
     pub fn new(batch: &'a EncodedBatch) -> Self {
-        Self { batch, watches: &[], port: PortKind::Client, is_expensive: false, needs_several_slots: false }
+        Self {
+            batch,
+            watches: &[],
+            port: PortKind::Client,
+            is_expensive: false,
+            needs_several_slots: false,
+            expense: None,
+        }
     }
 }
 
@@ -87,6 +101,8 @@ pub struct AttemptHistory {
     /// Whether locks were refused for a full disk, and whether the commands cannot do without the log.
     is_disk_full: bool,
     needs_log: bool,
+    /// Whether the commands are independent, so that none may fail for the length of the others' replies.
+    is_shared: bool,
     /// Whether a read without locks was tried.
     has_read: bool,
     /// Whether memory is full, so that scripts must not store more.
@@ -111,6 +127,7 @@ impl AttemptHistory {
             anticipates: true,
             is_disk_full: false,
             needs_log: false,
+            is_shared: false,
             has_read: false,
             is_full: false,
             is_offloaded: false,

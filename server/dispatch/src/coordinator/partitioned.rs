@@ -6,13 +6,13 @@
 use super::validated_read::Read;
 use super::workspace::decompose::{self, KeyList};
 use super::{AttemptHistory, Coordinator, Request};
-use crate::batch::{EncodedBatch, Failure};
+use crate::batch::Failure;
 use crate::commit::AbortReason;
 use crate::commit::attempt::Attempt;
 use crate::fragment_replies::{PartitionReply, merge};
 use crate::fragments::fragments;
 use crate::key_positions;
-use crate::replies::reply_at;
+use crate::replies::{is_too_long_reply, reply_at};
 use bytes::{Bytes, BytesMut};
 use larder_base::clock::UnixMs;
 use larder_base::ids::{DatabaseNo, PartitionId};
@@ -30,7 +30,6 @@ use larder_keyspace::transactions::LockMode;
 use larder_protocol::{Args, Flags, KeySpec, ProtocolVersion, ReplyBuffer, scan};
 use larder_replication::partition::Replies;
 use std::collections::BTreeMap;
-use std::sync::atomic::Ordering::Relaxed;
 
 /// The commands of a transaction for one partition.
 #[derive(Default)]
@@ -39,6 +38,7 @@ struct Part {
     count: usize,
     grows: bool,
     database: DatabaseNo,
+    uses_several_databases: bool,
     keys: Vec<Bytes>,
     watched: BTreeMap<DatabaseNo, Vec<Bytes>>,
 }
@@ -62,6 +62,7 @@ pub(crate) struct Partitioned {
     sources: Vec<(Source, ProtocolVersion)>,
     /// The commands that publish. They run at the commit.
     messages: Part,
+    has_reads: bool,
 }
 
 /// Whether a command needs no dry run, since its reply is always OK.
@@ -71,6 +72,7 @@ fn always_succeeds(spec: &CommandSpec, args: Args<'_>) -> bool {
 
 impl Part {
     fn push(&mut self, spec: &CommandSpec, options: CommandOptions, args: Args<'_>) -> usize {
+        self.uses_several_databases |= self.count > 0 && options.database != self.database;
         if self.count == 0 || spec.flags.contains(Flags::DENYOOM) && !self.grows {
             (self.database, self.grows) = (options.database, spec.flags.contains(Flags::DENYOOM));
         }
@@ -131,6 +133,7 @@ impl Partitioned {
         if spec.runs_scripts || claims::is_everywhere(spec) || spec.reads_by_pattern.is_some_and(|reads| reads(args)) {
             return None;
         }
+        self.has_reads |= spec.flags.contains(Flags::READONLY);
         let mut partitions = Vec::new();
         for key in key_positions(spec.keys, args).filter_map(|at| args.get(at)) {
             let partition = map.partition_of(key);
@@ -195,16 +198,12 @@ impl Partitioned {
 }
 
 impl Coordinator {
-    /// Answers independent reads by one validated read. `None` if that fails: it neither retries nor takes locks.
-    pub async fn read_together(&self, batch: &EncodedBatch) -> Option<Replies> {
-        let map = Some(self.router.routes.key_map()).filter(|map| !map.is_single)?;
-        let replies = self.read_partitioned(&Partitioned::of(&map, Request::new(batch))?, false).await.ok()??;
-        self.router.stats.distributed_reads.fetch_add(batch.count.into(), Relaxed);
-        Some(replies)
-    }
-
     /// `None` if keys keep changing.
-    async fn read_partitioned(&self, split: &Partitioned, is_expensive: bool) -> Result<Option<Replies>, AbortReason> {
+    pub(super) async fn read_partitioned(
+        &self,
+        split: &Partitioned,
+        is_expensive: bool,
+    ) -> Result<Option<Replies>, AbortReason> {
         let reads = split.parts.iter().map(|(partition, part)| Read {
             partition: *partition,
             commands: part.commands.clone(),
@@ -223,8 +222,11 @@ impl Coordinator {
         request: Request<'_>,
         history: &mut AttemptHistory,
     ) -> Result<(Replies, bool), AbortReason> {
+        // A validated read sees expiry in one database only.
+        let is_in_one_database = || split.parts.values().all(|part| !part.uses_several_databases);
         if !request.batch.writes
             && request.watches.is_empty()
+            && (history.is_disk_full || is_in_one_database())
             && !std::mem::replace(&mut history.has_read, true)
             && let Some(replies) = self.read_partitioned(split, request.is_expensive).await?
         {
@@ -235,7 +237,9 @@ impl Coordinator {
             Intent { commit_partition, waits: history.is_ordered, mode: LockMode::Keys, writes: request.batch.writes };
         let (mut attempt, mut rng) = (Attempt::begin(&self.resolver, intent), SplitMix::new(self.router.next_seed()));
         // Watched keys are checked under their locks, so the commit partition needs one, too.
+        let checks_replies = history.is_shared && split.has_reads;
         let prepares_all = !request.watches.is_empty()
+            || checks_replies
             || !self.router.liveness.is_responsive(commit_partition, self.router.now().boot_ns);
         let is_prepared = |partition: PartitionId| partition != commit_partition || prepares_all;
         let prepared = || split.parts.iter().filter(|(partition, _)| is_prepared(**partition));
@@ -254,6 +258,9 @@ impl Coordinator {
             (1..replies.len()).try_for_each(|at| attempt.note_prepared(&reply_at(&replies, at)).map(drop))?;
             parts.insert(*partition, part.prepared_replies(&own).ok_or(AbortReason::Aborted)?);
         }
+        if checks_replies && parts.values().flatten().any(|reply| is_too_long_reply(reply)) {
+            return Err(AbortReason::Failed(Failure::ReplyTooLong));
+        }
         if !history.checks_expiry() {
             attempt.deadline = UnixMs::MAX;
         }
@@ -267,12 +274,18 @@ impl Coordinator {
         Ok((split.answer(&parts, &messages).ok_or(AbortReason::Failed(Failure::Uncertain))?, true))
     }
 
+    /// Whether contended keys are in several partitions, so that some of them have to be locked.
+    pub(super) fn must_lock_in_order(&self, split: &Partitioned) -> bool {
+        let now_ns = self.router.now().boot_ns;
+        split.parts.values().filter(|part| self.is_contended(&part.keys, now_ns)).count() > 1
+    }
+
     /// The partition of a contended key, else the one with most keys, preferably led here. If locks are taken in
     /// order, it is the last.
     fn choose_commit_partition(&self, split: &Partitioned, history: &mut AttemptHistory) -> PartitionId {
         let now_ns = self.router.now().boot_ns;
         let is_contended = |part: &Part| self.is_contended(&part.keys, now_ns);
-        history.is_ordered |= split.parts.values().filter(|part| is_contended(part)).count() > 1;
+        history.is_ordered |= self.must_lock_in_order(split);
         let chosen = split.parts.iter().max_by_key(|(id, part)| {
             (!history.is_ordered)
                 .then(|| (is_contended(part), part.keys.len(), self.router.partition(**id).lease_holds(now_ns)))

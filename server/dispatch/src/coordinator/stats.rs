@@ -24,6 +24,9 @@ impl Coordinator {
         let us = now_ns.saturating_sub(history.attempt_begun_ns) / 1000;
         let cost = TransactionCost { us, bytes: history.moved_bytes, locks_all: history.is_exclusive };
         stats.most_expensive_transaction.offer(now_ns, cost, || self.example(request, history));
+        if let Some(expense) = request.expense.filter(|_| cost.is_expensive()) {
+            expense.get_or_init(|| Box::new((cost, self.example(request, history))));
+        }
     }
 
     /// Counts the lookups and the traffic of a coordinator-run transaction that has ended.

@@ -18,9 +18,9 @@ use larder_engine::exec::encoded_batch::{self, CommandOptions};
 use larder_engine::internal::transaction::program::any_step;
 use larder_engine::internal::transaction::read_prepared;
 use larder_engine::internal::transaction::reads::{AGE, DRY_RUN, FETCH, read_age, string_of};
-use larder_keyspace::Scope;
 use larder_keyspace::key_map::KeyMap;
 use larder_keyspace::transactions::Conditions;
+use larder_keyspace::{Keyspace, Scope};
 use larder_protocol::scan;
 use std::collections::BTreeMap;
 
@@ -144,7 +144,13 @@ impl Supply {
                 (None, Some(0)) => Item::Absent,
                 (None, bytes) => Item::Large(bytes?.try_into().ok()?),
             };
-            self.items.push((name, item, deadline));
+            // `deadline` is the nearest of all these keys, and some may never be used.
+            let own = match &item {
+                Item::Absent => Some(UnixMs::MAX),
+                Item::Exported(exported) => Keyspace::deadline_of_export(exported),
+                Item::Large(_) => None,
+            };
+            self.items.push((name, item, own.map_or(deadline, |own| own.max(deadline))));
         }
         Some(())
     }
@@ -260,6 +266,10 @@ impl Validating {
                 encoded_batch::encode_words(&mut commands, &AGE, own_keys(read.database), keys);
             } else if let Some((database, _)) = part.fetches.keys().next() {
                 read.database = *database;
+            }
+            // AGE sees expiry in one database only.
+            if part.fetches.keys().any(|(database, _)| *database != read.database) && !history.is_disk_full {
+                return Err(AbortReason::Restart);
             }
             part.encode_fetches(&mut commands, b"");
             history.needs_log |= any_step(&part.dry_run, |step, args| {

@@ -5,13 +5,12 @@
 //! survive, and two of them do no harm.
 
 use super::KeyPlacement;
-use crate::arguments::Commands;
 use crate::batch::{Failure, own_keys};
 use crate::commit::AbortReason;
 use crate::commit::attempt::Attempt;
-use crate::replies::reply_at;
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 use futures::FutureExt;
+use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{ClientId, DatabaseNo, NodeNo, PartitionId};
 use larder_config::setting;
 use larder_engine::CommandSpec;
@@ -27,6 +26,7 @@ use larder_engine::node::CheckpointRequest;
 use larder_keyspace::key_map::{END, KeyMap, Migration, Ownership};
 use larder_keyspace::transactions::LockMode;
 use larder_metadata::{LayoutPlan, MetadataCommand, MetadataState};
+use larder_protocol::scan;
 use larder_telemetry::WarningLimiter;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -34,13 +34,15 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::task::yield_now;
 
-/// A step moves items of about this much memory.
-const STEP_BYTES: usize = 128 * 1024;
+/// A step moves about this many items, or this much memory. Other clients of a core wait for each phase of it.
+const STEP_ITEMS: usize = 1024;
+const STEP_BYTES: usize = 1024 * 1024;
+/// The items of one command, whose memory is prefetched together.
+const COMMAND_ITEMS: usize = 32;
 /// A step that may pass a full node's limit for a moment is kept this small, and cannot move an item of twice the size.
 const EXEMPT_STEP_BYTES: usize = 16 * 1024;
-/// While a step has found only few items, it lists further ones, which costs no log entry.
-const LISTINGS_MAX: usize = 16;
-const FEW_ITEMS: usize = 64;
+/// Until a step is nearly full, it lists further items, which costs no log entry.
+const LISTINGS_MAX: usize = 32;
 /// A larger item would be locked for too long. It is pinned to its partition until it has shrunk.
 const ITEM_BYTES_MAX: usize = 64 << 20;
 const PINS_MAX: usize = 256;
@@ -55,33 +57,38 @@ const STALLED_SKIPS: u32 = 8;
 const POLLS_MAX: u32 = 50;
 const POLL_PAUSE: Duration = Duration::from_millis(1);
 
-/// A change of the key map whose participants are locked.
+/// A change of the key map that is under way.
 struct Change<'a> {
     placement: &'a KeyPlacement,
     attempt: Attempt<'a>,
+    map: &'a KeyMap,
+    /// The participants that are not locked yet.
+    unlocked: BTreeSet<PartitionId>,
     /// What each participant runs before it sets its map.
     programs: BTreeMap<PartitionId, BytesMut>,
     /// The targets that may import although a replica is full.
     exempt: BTreeSet<PartitionId>,
-    /// The number of partitions before the change.
-    partitions: u16,
 }
 
-fn push(program: &mut BytesMut, spec: &'static CommandSpec, database: DatabaseNo, words: &[&[u8]]) {
+fn push<'a>(
+    program: &mut BytesMut,
+    spec: &'static CommandSpec,
+    database: DatabaseNo,
+    words: impl IntoIterator<Item = &'a [u8], IntoIter: Clone>,
+) {
     let step = Step { spec, options: own_keys(database), seed: 0, now: None, wants_reply: false };
-    step.encode(program, Commands::one([&[][..]].into_iter().chain(words.iter().copied())).get(0));
+    step.encode_words(program, words);
 }
 
 impl<'a> Change<'a> {
-    /// Locks the keys whose owners differ between two maps, in the first partition and `others`.
+    /// Begins a change in which the first partition and `others` take part.
     async fn begin(
         placement: &'a KeyPlacement,
-        map: &KeyMap,
-        next: &KeyMap,
+        map: &'a KeyMap,
         mut others: BTreeSet<PartitionId>,
     ) -> Result<Self, AbortReason> {
         let intent = Intent { commit_partition: PartitionId(0), waits: false, mode: LockMode::Keys, writes: true };
-        let (mut attempt, next) = (Attempt::begin(&placement.resolver, intent), Arc::new(next.clone()));
+        let mut attempt = Attempt::begin(&placement.resolver, intent);
         attempt.awaits_apply = true;
         others.insert(intent.commit_partition);
         // No key is locked for a step that a partition without a majority would hold up.
@@ -89,22 +96,42 @@ impl<'a> Change<'a> {
         let doubtful: Vec<_> =
             others.iter().copied().filter(|id| !placement.router.liveness.is_responsive(*id, now_ns)).collect();
         placement.router.until_free(&doubtful, Some(&[])).await.map_err(AbortReason::Failed)?;
-        let requests = others.iter().map(|&partition| {
-            let (mut bytes, next) = (BytesMut::new(), Ownership { partition, map: Arc::clone(&next) }.encode());
-            attempt.encode_prepare(&mut bytes, DatabaseNo::FIRST, false, b"", &[]);
-            let (id, last_change) = (attempt.id.to_bytes(), map.last_change_of(partition).to_le_bytes());
-            encoded_batch::encode_words(
-                &mut bytes,
-                &LOCK_RANGE,
-                own_keys(DatabaseNo::FIRST),
-                [&id[..], &last_change, &next],
-            );
+        let programs = others.iter().map(|id| (*id, BytesMut::new())).collect();
+        Ok(Self { placement, attempt, map, unlocked: others, programs, exempt: BTreeSet::new() })
+    }
+
+    /// Locks the keys whose owners differ under `next` in these partitions, and prepares their programs. `growing` is
+    /// the database that needs memory for those.
+    async fn lock(
+        &mut self,
+        programs: BTreeMap<PartitionId, BytesMut>,
+        next: &KeyMap,
+        growing: Option<DatabaseNo>,
+    ) -> Result<(), AbortReason> {
+        let (id, next) = (self.attempt.id.to_bytes(), Arc::new(next.clone()));
+        let requests = programs.into_iter().map(|(partition, program)| {
+            let (mut bytes, growing) = (BytesMut::new(), growing.filter(|_| !program.is_empty()));
+            self.attempt.encode_prepare(&mut bytes, growing.unwrap_or_default(), growing.is_some(), &program, &[]);
+            if self.unlocked.remove(&partition) {
+                let next = Ownership { partition, map: Arc::clone(&next) }.encode();
+                let words = [&id[..], &self.map.last_change_of(partition).to_le_bytes(), &next];
+                encoded_batch::encode_words(&mut bytes, &LOCK_RANGE, own_keys(DatabaseNo::FIRST), words);
+            }
             (partition, bytes)
         });
         let requests = requests.collect();
-        attempt.ask(requests).await?;
-        let programs = others.into_iter().map(|id| (id, BytesMut::new())).collect();
-        Ok(Self { placement, attempt, programs, partitions: map.partition_count(), exempt: BTreeSet::new() })
+        self.attempt.ask(requests).await.map(drop)
+    }
+
+    /// Locks the keys that leave `source` under `next`. Targets are locked with their imports, which saves each of them
+    /// a log entry.
+    async fn lock_source(&mut self, source: PartitionId, next: &KeyMap) -> Result<(), AbortReason> {
+        self.lock([(source, BytesMut::new())].into(), next, None).await
+    }
+
+    /// An empty program for each participant that is not locked yet.
+    fn rest(&self) -> BTreeMap<PartitionId, BytesMut> {
+        self.unlocked.iter().map(|id| (*id, BytesMut::new())).collect()
     }
 
     /// The first locked items from a scan position on, once earlier transactions have released them.
@@ -132,23 +159,41 @@ impl<'a> Change<'a> {
         items: &[ListedItem],
         mut next: KeyMap,
     ) -> Result<(), AbortReason> {
-        let (mut exports, mut imports) = (BytesMut::new(), BTreeMap::<_, BytesMut>::new());
-        for item in items {
-            encoded_batch::encode_words(&mut exports, &EXPORT, own_keys(item.database), [&item.key[..]]);
-            push(self.programs.entry(source).or_default(), &REMOVE_MOVED, item.database, &[&item.key]);
-        }
         let Some(first) = items.first() else { return self.commit(next).await };
+        let is_batched = self.placement.router.node.level() >= FeatureLevel::BATCHED_MIGRATION;
+        let mut placed: Vec<_> =
+            items.iter().map(|item| ((item.database, next.partition_of(&item.key)), item)).collect();
+        placed.sort_by_key(|(place, _)| *place);
+        // The items of each command are in one database, and have one target.
+        let groups = placed.chunk_by(|(one, _), (other, _)| one == other);
+        let groups: Vec<_> = groups.flat_map(|all| all.chunks(if is_batched { COMMAND_ITEMS } else { 1 })).collect();
+        let (mut exports, mut imports) = (BytesMut::new(), self.rest());
+        for group in &groups {
+            let (((database, _), _), keys) = (group[0], group.iter().map(|(_, item)| &item.key[..]));
+            encoded_batch::encode_words(&mut exports, &EXPORT, own_keys(database), keys.clone());
+            push(self.programs.entry(source).or_default(), &REMOVE_MOVED, database, keys);
+        }
+        // A local leader answers at once, and has other clients, too.
+        yield_now().await;
         let replies = self.attempt.ask(vec![(source, exports)]).await?.remove(0);
-        for (at, item) in items.iter().enumerate() {
-            let (exported, program) =
-                (reply_at(&replies, at), imports.entry(next.partition_of(&item.key)).or_default());
-            push(program, &IMPORT, item.database, &[&item.key, string_of(&exported).ok_or(AbortReason::Aborted)?]);
+        yield_now().await;
+        for (at, group) in groups.iter().enumerate() {
+            let (((database, target), _), reply) = (group[0], replies.get(at));
+            let exported: Vec<&[u8]> = match string_of(reply) {
+                Some(item) => vec![item],
+                None => scan::elements(reply).into_iter().flatten().flatten().filter_map(string_of).collect(),
+            };
+            if exported.len() != group.len() {
+                return Err(AbortReason::Aborted);
+            }
+            let pairs = group.iter().zip(&exported).flat_map(|((_, item), exported)| [&item.key[..], exported]);
+            push(imports.entry(target).or_default(), &IMPORT, database, pairs);
         }
         drop(replies);
-        next.scan_epoch |= u64::from(imports.keys().any(|target| *target < source));
-        let imports: Vec<(_, Bytes)> = imports.into_iter().map(|(id, program)| (id, program.freeze())).collect();
-        let grows = imports.iter().any(|(target, _)| !self.exempt.contains(target));
-        self.attempt.prepare_programs(imports, grows.then_some(first.database)).await?;
+        let targets = || imports.iter().filter(|(_, program)| !program.is_empty()).map(|(target, _)| target);
+        next.scan_epoch |= u64::from(targets().any(|target| *target < source));
+        let grows = targets().any(|target| !self.exempt.contains(target));
+        self.lock(imports, &next, grows.then_some(first.database)).await?;
         let stats = &self.placement.router.stats;
         self.commit(next).await?;
         stats.migrated_keys.fetch_add(items.len() as u64, Relaxed);
@@ -156,7 +201,8 @@ impl<'a> Change<'a> {
         Ok(())
     }
 
-    async fn commit(self, mut next: KeyMap) -> Result<(), AbortReason> {
+    async fn commit(mut self, mut next: KeyMap) -> Result<(), AbortReason> {
+        self.lock(self.rest(), &next, None).await?;
         next.version = self.placement.router.now().tick.max(next.version + 1);
         next.changed_at.extend(self.programs.keys().map(|partition| (*partition, next.version)));
         let next = Arc::new(next);
@@ -164,7 +210,8 @@ impl<'a> Change<'a> {
         let feeds = self.placement.router.partition(PartitionId(0)).locked().await.keyspace.export_feeds();
         let programs = self.programs.into_iter().map(|(partition, mut program)| {
             let words: [&[u8]; 2] = [&Ownership { partition, map: Arc::clone(&next) }.encode(), &feeds];
-            push(&mut program, &SET_MAP, DatabaseNo::FIRST, &words[..1 + usize::from(partition.0 >= self.partitions)]);
+            let is_new = partition.0 >= self.map.partition_count();
+            push(&mut program, &SET_MAP, DatabaseNo::FIRST, words.into_iter().take(1 + usize::from(is_new)));
             (partition, program.freeze())
         });
         let programs = programs.collect();
@@ -230,14 +277,14 @@ impl Migrator {
         {
             let mut next = KeyMap { plan_version: plan.version, ..map.clone() };
             next.migrations.push(Migration { layout: plan.layout.clone(), cursor: (PartitionId(0), 0) });
-            Change::begin(placement, map, &next, next.partitions()).await?.commit(next).await?;
+            Change::begin(placement, map, next.partitions()).await?.commit(next).await?;
         } else if let Some(last) = map.migrations.last() {
             match map.transfers().first() {
                 Some(&(source, _)) => self.move_range(placement, state, map, last.cursor.max((source, 0))).await?,
                 None => {
                     let (layout, scan_epoch) = (last.layout.clone(), map.scan_epoch.next_multiple_of(2));
                     let next = KeyMap { layout, scan_epoch, migrations: Vec::new(), ..map.clone() };
-                    Change::begin(placement, map, &next, map.partitions()).await?.commit(next).await?;
+                    Change::begin(placement, map, map.partitions()).await?.commit(next).await?;
                     tracing::info!(too_large = map.pins.len(), "keys have migrated");
                     request_checkpoint(placement);
                 }
@@ -269,20 +316,22 @@ impl Migrator {
     ) -> Result<(), AbortReason> {
         let locked = self.width.filter(|_| from > 0).map_or(END / 4, |width| 2 * width).min(END - from) + from;
         let others = map.transfers().into_iter().filter(|(from, _)| *from == source).flat_map(<[_; 2]>::from).collect();
-        let mut change = Change::begin(placement, map, &map.advanced((source, locked)), others).await?;
+        let mut change = Change::begin(placement, map, others).await?;
+        change.lock_source(source, &map.advanced((source, locked))).await?;
+        let step_bytes = if self.was_out_of_memory { EXEMPT_STEP_BYTES } else { STEP_BYTES };
         let (mut end, mut items) = (from, Vec::new());
         for _ in 0..LISTINGS_MAX {
             let listing = change.list(source, end).await?;
             end = listing.end;
             items.extend(listing.items.into_iter().filter(|item| map.position(&item.key) < end));
-            if end >= locked || items.len() > FEW_ITEMS {
+            let bytes: usize = items.iter().map(|item| item.bytes).sum();
+            if end >= locked || items.len() > STEP_ITEMS * 3 / 4 || bytes >= step_bytes {
                 break;
             }
-            // A local leader answers at once, and has other clients, too.
             yield_now().await;
         }
         items.sort_by_cached_key(|item| map.position(&item.key));
-        let (mut bytes, step_bytes) = (0, if self.was_out_of_memory { EXEMPT_STEP_BYTES } else { STEP_BYTES });
+        let mut bytes = 0;
         let last = items.iter().find(|item| {
             bytes += item.bytes;
             bytes >= step_bytes.min(item_bytes_max(placement))
@@ -311,7 +360,8 @@ impl Migrator {
         next.pins.remove(key);
         // Partitions know that no hash tag is divided only if they learn of the end of the last pin.
         let others = if next.pins.is_empty() { map.partitions() } else { [source, next.partition_of(key)].into() };
-        let mut change = Change::begin(placement, map, &next, others).await?;
+        let mut change = Change::begin(placement, map, others).await?;
+        change.lock_source(source, &next).await?;
         let items = change.list(source, map.position(key)).await?.items;
         if items.iter().any(|item| item.bytes > bytes_max) {
             (self.unpin_due_ns, self.unpin_turn) = (now_ns + UNPIN_PERIOD_NS, self.unpin_turn + 1);
@@ -356,7 +406,7 @@ async fn release_scans(placement: &KeyPlacement, map: &KeyMap) -> Result<(), Abo
         return Ok(());
     }
     let next = KeyMap { scan_epoch: map.scan_epoch + 1, ..map.clone() };
-    Change::begin(placement, map, &next, BTreeSet::new()).await?.commit(next).await
+    Change::begin(placement, map, BTreeSet::new()).await?.commit(next).await
 }
 
 /// Whether the partitions that a plan adds have all their replicas. A new one begins with a single replica.

@@ -208,8 +208,8 @@ impl KeyPlacement {
                 }
                 this.migration_lacks_memory.store(migrator.lacks_memory(), Relaxed);
             }
-            // A migration takes a third of the time.
-            let pause = 2 * Duration::from_nanos(this.router.now().boot_ns.saturating_sub(begun_ns));
+            // Clients catch up between the steps.
+            let pause = Duration::from_nanos(this.router.now().boot_ns.saturating_sub(begun_ns)) / 4;
             drop(this);
             if has_advanced { (env.sleep)(pause.min(PERIOD)).await } else { env.next_timer_tick(PERIOD).await }
         }

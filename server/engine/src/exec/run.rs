@@ -5,6 +5,7 @@ use super::containment::{self, Aftermath};
 use super::encoded_batch::CommandOptions;
 use super::evict::EVICT;
 use super::{change_count, events};
+use crate::scripts::limits::WaitClock;
 use crate::spec::{DataFn, Handler};
 use crate::{CommandError, CommandSpec, Context};
 use larder_base::panics::{self, injection};
@@ -12,8 +13,9 @@ use larder_keyspace::changes::{self, Recording};
 use larder_protocol::{Args, ReplyBuffer};
 use larder_telemetry::Stats;
 use std::ops::AddAssign;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 /// A data handler, and whether it may write.
 pub type Run = (DataFn, bool);
@@ -87,8 +89,7 @@ pub trait Interceptor {
     /// Whether the script must be aborted. It has cost `spent` so far.
     fn must_stop(&self, spent: super::cost::Cost) -> bool;
 
-    /// For how long the transaction has waited for partitions.
-    fn waited(&self) -> Duration;
+    fn waits(&self) -> &Arc<WaitClock>;
 
     /// Tells that SCRIPT KILL has stopped the script, so that its writes must not be committed.
     fn note_killed(&self);

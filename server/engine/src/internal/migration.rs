@@ -1,10 +1,11 @@
 //! The commands with which keys migrate between partitions (decision 0040). A step is a distributed transaction:
 //!
 //! ```text
-//! source:   PREPARE, LOCKRANGE -> LISTRANGE -> EXPORT ------------------> APPLY: REMOVEMOVED, SETMAP
-//! targets:  PREPARE, LOCKRANGE ---------------------> PREPARE: IMPORT --> APPLY: SETMAP
+//! source:   PREPARE, LOCKRANGE -> LISTRANGE -> EXPORT ----------------------------> APPLY: REMOVEMOVED, SETMAP
+//! targets:                                            PREPARE: IMPORT, LOCKRANGE -> APPLY: SETMAP
 //! ```
-//! None of them causes a notification, or counts as a use of a key.
+//! None of them causes a notification, or counts as a use of a key. EXPORT, IMPORT and REMOVEMOVED take several keys from
+//! [`FeatureLevel::BATCHED_MIGRATION`] on.
 
 use super::transaction::{MALFORMED, UNLOCKED, id_of};
 use crate::exec::cost::{Cost, Estimator, Work};
@@ -60,10 +61,11 @@ pub static LIST_RANGE: CommandSpec = CommandSpec {
     ..READ
 };
 
-/// EXPORT key. Replies with the argument for IMPORT.
+/// EXPORT key [key ...]. Replies with the item for IMPORT, or for several keys with an array of those.
 pub static EXPORT: CommandSpec = CommandSpec {
     name: "export",
     id: 0xFF18,
+    arity: Arity::AtLeast(2),
     summary: "Encode an item with its deadline and its last use.",
     work: Work::Own(Estimator(estimate_cost)),
     returns_value: true,
@@ -71,11 +73,11 @@ pub static EXPORT: CommandSpec = CommandSpec {
     ..READ
 };
 
-/// IMPORT key item
+/// IMPORT key item [key item ...]
 pub static IMPORT: CommandSpec = CommandSpec {
     name: "import",
     id: 0xFF19,
-    arity: Arity::Exactly(3),
+    arity: Arity::AtLeast(3),
     summary: "Store an item that has migrated.",
     handler: Handler::Write(import),
     ..WRITE
@@ -93,10 +95,11 @@ pub static RESTORE_MOVED: CommandSpec = CommandSpec {
     ..WRITE
 };
 
-/// REMOVEMOVED key
+/// REMOVEMOVED key [key ...]
 pub static REMOVE_MOVED: CommandSpec = CommandSpec {
     name: "removemoved",
     id: 0xFF1A,
+    arity: Arity::AtLeast(2),
     summary: "Remove an item that has migrated.",
     handler: Handler::Write(remove_moved),
     ..WRITE
@@ -245,7 +248,12 @@ fn encode_item(keyspace: &Keyspace, key: &[u8]) -> Option<Vec<u8>> {
 }
 
 fn export(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
-    reply.bulk(&encode_item(context.keyspace, &args[1]).ok_or(CommandError::text(UNLOCKED))?);
+    if args.len() > 2 {
+        reply.array_header(args.len() - 1);
+    }
+    for key in args.from(1).iter() {
+        reply.bulk(&encode_item(context.keyspace, key).ok_or(CommandError::text(UNLOCKED))?);
+    }
     Ok(())
 }
 
@@ -269,22 +277,33 @@ fn restore_moved(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuf
     if !is_unrepaired || locks.range_holder().is_some() || context.keyspace.extent() != Extent::Own {
         return Err(CommandError::text(UNLOCKED));
     }
-    import(context, args, reply)
+    import(context, args.between(0, 3), reply)
+}
+
+/// Loads the items of every `step`th argument into the CPU's cache, all at once.
+fn prefetch(keyspace: &Keyspace, args: Args<'_>, step: usize) {
+    let keys: Vec<_> = args.from(1).iter().step_by(step).map(|key| (0, keyspace.seed().hash(key))).collect();
+    keyspace.prefetch_items(keys.iter().copied());
 }
 
 fn import(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
-    let (key, (exported, &[last_access @ .., frequency])) =
-        (&args[1], args[2].split_last_chunk::<9>().ok_or(MALFORMED)?);
-    context.keyspace.import(key, exported, context.touch.or(Some(clock::tick_of(context.now)))).ok_or(MALFORMED)?;
-    context.keyspace.set_frequency(key, frequency);
-    context.keyspace.set_last_access(key, u64::from_le_bytes(last_access));
-    context.keyspace.invalidate_arrival(key, context.now);
-    done(context, 1, reply)
+    prefetch(context.keyspace, args, 2);
+    for at in (2..args.len()).step_by(2) {
+        let (key, (exported, &[last_access @ .., frequency])) =
+            (&args[at - 1], args[at].split_last_chunk::<9>().ok_or(MALFORMED)?);
+        let touch = context.touch.or(Some(clock::tick_of(context.now)));
+        context.keyspace.import(key, exported, touch).ok_or(MALFORMED)?;
+        context.keyspace.set_frequency(key, frequency);
+        context.keyspace.set_last_access(key, u64::from_le_bytes(last_access));
+        context.keyspace.invalidate_arrival(key, context.now);
+    }
+    done(context, args.len() as u64 / 2, reply)
 }
 
 fn remove_moved(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
-    context.keyspace.remove(&args[1]);
-    done(context, 1, reply)
+    prefetch(context.keyspace, args, 1);
+    args.from(1).iter().for_each(|key| _ = context.keyspace.remove(key));
+    done(context, args.len() as u64 - 1, reply)
 }
 
 fn set_map(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
@@ -356,7 +375,10 @@ fn rule_sizes(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer
 /// Estimates the cost of one of these commands.
 fn estimate_cost(spec: &CommandSpec, args: Args<'_>, keyspace: &Keyspace) -> Cost {
     match spec.id == EXPORT.id {
-        true => keyspace.item_bytes(&args[1]).unwrap_or(0) as Cost,
+        true => {
+            prefetch(keyspace, args, 1);
+            args.from(1).iter().filter_map(|key| keyspace.item_bytes(key)).sum::<usize>() as Cost
+        }
         false => keyspace.total_len() as Cost * ITEM_COST,
     }
 }

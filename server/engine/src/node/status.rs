@@ -27,6 +27,8 @@ pub struct ClusterStatus {
     pub merged: bool,
     /// Whether automatic merging is disabled until an operator enables it.
     pub stay_spread: bool,
+    /// Whether the cluster has outgrown single-partition mode, and is about to leave it by itself.
+    pub spreads_soon: bool,
     /// Whether all partitions are being co-located on the same nodes, for single-partition mode.
     pub colocating: bool,
 

@@ -170,7 +170,7 @@ impl<'c, 'k> Runner<'c, 'k> {
             let function = self.function.map(|(name, args)| (name.to_owned(), command(args)));
             self.scripts.running.add(Instant::now(), self.wrote && self.interceptor.is_none(), function)
         });
-        self.interceptor.inspect(|interceptor| run.set_waited(interceptor.waited()));
+        self.interceptor.inspect(|interceptor| run.exclude_waits(interceptor.waits()));
         run.is_killed()
     }
 
@@ -412,7 +412,7 @@ impl<'c, 'k> Runner<'c, 'k> {
 
 impl Host for Runner<'_, '_> {
     fn call(&mut self, args: Args<'_>, reply: &mut ReplyBuffer) {
-        if self.interceptor.is_some_and(|interceptor| interceptor.waited() > WAITED_LONG) && self.is_killed() {
+        if self.interceptor.is_some_and(|interceptor| interceptor.waits().total() > WAITED_LONG) && self.is_killed() {
             return reply.error(KILLED);
         }
         match self.admit(args) {

@@ -3,19 +3,46 @@
 use larder_protocol::ReplyBuffer;
 use parking_lot::Mutex;
 use std::fmt;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::thread::{self, ThreadId};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
+
+/// Measures how long a distributed transaction waits for partitions. That time makes no script busy.
+#[derive(Debug)]
+pub struct WaitClock {
+    boot_ns: fn() -> u64,
+    /// The length of the completed waits, and the start of the present one.
+    waits_ns: Mutex<(u64, Option<u64>)>,
+}
+
+impl WaitClock {
+    pub fn new(boot_ns: fn() -> u64) -> Self {
+        Self { boot_ns, waits_ns: Mutex::default() }
+    }
+
+    pub async fn measure<T>(&self, wait: impl Future<Output = T>) -> T {
+        self.waits_ns.lock().1 = Some((self.boot_ns)());
+        let result = wait.await;
+        let total_ns = self.total().as_nanos() as u64;
+        *self.waits_ns.lock() = (total_ns, None);
+        result
+    }
+
+    pub fn total(&self) -> Duration {
+        let (completed_ns, begun_ns) = *self.waits_ns.lock();
+        Duration::from_nanos(completed_ns + begun_ns.map_or(0, |begun_ns| (self.boot_ns)().saturating_sub(begun_ns)))
+    }
+}
 
 /// A script that has been running for a while.
 #[derive(Debug)]
 pub struct ScriptRun {
     since: Instant,
     thread: ThreadId,
-    /// For a distributed script: how long it had waited for partitions at first, and by now.
-    waited: Mutex<Option<(Duration, Duration)>>,
+    /// For a distributed script: its clock, and what that showed at `since`.
+    waits: OnceLock<(Arc<WaitClock>, Duration)>,
     /// Whether it has changed data, so that it cannot be stopped any more.
     pub wrote: AtomicBool,
     killed: AtomicBool,
@@ -27,13 +54,13 @@ pub struct ScriptRun {
 pub type Function = (String, Vec<Vec<u8>>);
 
 impl ScriptRun {
-    /// Notes how long its transaction has waited for partitions in all. That time makes no script busy.
-    pub fn set_waited(&self, time: Duration) {
-        self.waited.lock().get_or_insert((time, time)).1 = time;
+    /// Leaves the waits of its transaction out of its running time.
+    pub fn exclude_waits(&self, clock: &Arc<WaitClock>) {
+        self.waits.get_or_init(|| (Arc::clone(clock), clock.total()));
     }
 
     fn running_time(&self) -> Duration {
-        let waited = self.waited.lock().map(|(first, last)| last.saturating_sub(first));
+        let waited = self.waits.get().map(|(clock, before)| clock.total().saturating_sub(*before));
         self.since.elapsed().saturating_sub(waited.unwrap_or_default())
     }
 
@@ -82,7 +109,7 @@ impl Kill {
 impl RunningScripts {
     pub fn add(&self, since: Instant, wrote: bool, function: Option<Function>) -> Arc<ScriptRun> {
         let (thread, wrote, killed) = (thread::current().id(), AtomicBool::new(wrote), AtomicBool::new(false));
-        let run = Arc::new(ScriptRun { since, thread, waited: Mutex::default(), wrote, killed, function });
+        let run = Arc::new(ScriptRun { since, thread, waits: OnceLock::new(), wrote, killed, function });
         self.runs.lock().push(Arc::clone(&run));
         self.count.fetch_add(1, Ordering::Relaxed);
         self.begun.notify_one();

@@ -55,10 +55,20 @@ pub fn reset(context: &ConnectionContext<'_>, reason: Reason, reply: &mut ReplyB
     answer_with(replies, reply, |_, out| out.ok())
 }
 
+/// A command for one of the logs.
+pub struct Logged<'a> {
+    pub entry: &'a CommandEntry,
+    pub args: Args<'a>,
+    /// Microseconds or bytes.
+    pub amount: u64,
+    /// An explanation, which is shown as a last argument. With one, even EXEC is logged.
+    pub note: Option<String>,
+}
+
 /// Logs a command, and drops the oldest entries beyond the length limit.
 #[cold]
-pub fn add(reason: Reason, node: &dyn NodePort, client: &Client, entry: &CommandEntry, args: Args<'_>, amount: u64) {
-    if entry.has(Flags::SKIP_SLOWLOG) {
+pub fn add(reason: Reason, node: &dyn NodePort, client: &Client, Logged { entry, args, amount, note }: Logged<'_>) {
+    if entry.has(Flags::SKIP_SLOWLOG) && note.is_none() {
         return;
     }
     let limits = [setting!("slowlog-entry-max-argc"), setting!("slowlog-entry-max-string-len")];
@@ -69,6 +79,7 @@ pub fn add(reason: Reason, node: &dyn NodePort, client: &Client, entry: &Command
     if args_shown < args.len() {
         shown.push(format!("... ({} more arguments)", args.len() - args_shown).into_bytes());
     }
+    shown.extend(note.map(|note| format!("... ({note})").into_bytes()));
     let is_alone = node.topology().nodes.len() <= 1;
     let (client, name) = (client.address.to_string(), client.labels.lock().name.clone());
     let length_max = length_max(node, reason);

@@ -21,6 +21,7 @@ use super::transaction::queue::Transaction;
 use super::transaction::selected_after;
 use super::{ClientExecutor, Next, Prerequisite, runs_inside_multi};
 use larder_base::limits;
+use larder_base::planted::{Bug, planted};
 use larder_config::PipelineOrder;
 use larder_dispatch::rejection::Rejection;
 use larder_engine::acl::Call;
@@ -320,22 +321,39 @@ impl ClientExecutor {
             },
             _ => return false,
         };
+        if pending.shared_until.is_some() {
+            return true;
+        }
         // A tentative script may turn out to use any key.
         let may_share_keys = pending.has_tentative_script
             || entry.spec.runs_scripts && self.runner.confinement == Confinement::Tentative;
-        let follows_reads = match self.runner.session.pipeline_order.unwrap_or(self.runner.cached.pipeline_order) {
+        let follows_reads = match self.pipeline_order() {
             _ if may_share_keys
                 && (self.runner.session.port == PortKind::Client || !self.runner.cached.map.is_settled()) =>
             {
                 true
             }
             PipelineOrder::Strict => true,
-            // Cluster clients divide their pipelines among nodes, and so cannot rely on any order between slots.
-            PipelineOrder::Queues if can_announce(entry) && self.runner.session.port == PortKind::Client => false,
+            _ if self.follows_writes(entry) => false,
             PipelineOrder::Queues | PipelineOrder::PerKey => return false,
         };
-
         pending.sub_batches.iter().any(|other| other.partition != place.partition && (follows_reads || other.writes))
+    }
+
+    fn pipeline_order(&self) -> PipelineOrder {
+        self.runner.session.pipeline_order.unwrap_or(self.runner.cached.pipeline_order)
+    }
+
+    /// Whether a command must take effect after the connection's earlier writes to other keys.
+    #[inline]
+    pub(super) fn follows_writes(&self, entry: &CommandEntry) -> bool {
+        match self.pipeline_order() {
+            PipelineOrder::Strict => true,
+            PipelineOrder::Queues if planted(Bug::PushOvertakes) => false,
+            // Cluster clients divide their pipelines among nodes, and so cannot rely on any order between slots.
+            PipelineOrder::Queues => can_announce(entry) && self.runner.session.port == PortKind::Client,
+            PipelineOrder::PerKey => false,
+        }
     }
 }
 

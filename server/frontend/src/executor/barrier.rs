@@ -50,10 +50,12 @@ impl ClientExecutor {
                 .any(|it| entry.controls(it));
         let begun = self.runner.dispatcher.stats.timing.begin(true).filter(|_| is_timed);
         let result = self.execute_barrier(&candidate, out).await;
+        let expense = self.runner.expense.take();
         match self.parked {
             Some(_) => self.log_when_unparked(begun, entry, args),
-            None => self.runner.log_remote_command(begun, entry, args, out.len() - mark),
+            None => self.runner.log_remote_command(begun.filter(|_| expense.is_none()), entry, args, out.len() - mark),
         }
+        expense.into_iter().for_each(|expense| self.runner.log_expensive(entry, args, *expense));
         let is_refused = || result.is_err() || is_busy_reply(&out.as_slice()[mark..]);
         if self.runner.logging.monitored
             && !is_connection

@@ -90,7 +90,7 @@ impl ClientExecutor {
                     return Next::Retry(Prerequisite::Script);
                 } else {
                     let part = ReplyPart::Alone { silent: self.runner.session.reply_mode.is_silent() };
-                    self.outstanding.pending.push(partition, (place.slot, entry, args), options, out, part);
+                    self.outstanding.pending.push(Some(partition), (place.slot, entry, args), options, out, part);
                     if self.runner.logging.monitored {
                         self.runner.show_later(entry, args, &self.outstanding.pending);
                     }

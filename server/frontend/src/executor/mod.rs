@@ -27,6 +27,7 @@ mod prefetch;
 mod runner;
 mod sampling;
 mod shared_reads;
+mod shared_writes;
 mod transaction;
 mod wait;
 mod watching;
@@ -217,6 +218,9 @@ impl ClientExecutor {
                 {
                     Box::pin(shared_reads::read_together(self, candidate, &mut rest, out)).await;
                 }
+                Next::Barrier(candidate) if shared_writes::accepts(self, &candidate, &rest) => {
+                    shared_writes::push(self, &candidate, out);
+                }
                 Next::Barrier(candidate) => Box::pin(self.barrier(candidate, out)).await,
                 Next::Retry(prerequisite) => {
                     rest.at -= 1;
@@ -329,7 +333,10 @@ impl ClientExecutor {
         }
         if !self.outstanding.pending.is_empty() && !self.runner.cached.map.is_single && self.would_overtake(&candidate)
         {
-            return Next::Retry(self.prerequisite_for_order());
+            if !shared_writes::accepts(self, &candidate, rest) {
+                return Next::Retry(self.prerequisite_for_order());
+            }
+            candidate.spans = true;
         }
         let entry = candidate.entry;
         self.note(entry);

@@ -4,12 +4,13 @@ use super::keyed::Cursor;
 use super::pending::{Pending, PendingSubBatch, Piece, ReplyPart, ReplyPlaceholder, splice};
 use super::pipeline_limit::PipelineLimit;
 use super::runner::redirection;
+use super::shared_writes::Sharing;
 use super::transaction::local::{deliver_pieces, is_divisible};
 use super::{ClientExecutor, meter};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use larder_dispatch::Dispatcher;
-use larder_dispatch::batch::{Delivery, RoutedBatch};
+use larder_dispatch::batch::{Delivery, Failure, RoutedBatch};
 use larder_dispatch::rejection::Rejection;
 use larder_dispatch::replies::is_busy_reply;
 use larder_engine::client::PortKind;
@@ -34,6 +35,7 @@ pub(super) struct Outstanding {
     pub deferred: Vec<Mutex<BoxFuture<'static, Bytes>>>,
     /// The pipeline limit.
     pub pipeline_limit: PipelineLimit,
+    pub sharing: Sharing,
 }
 
 impl Outstanding {
@@ -87,7 +89,8 @@ impl ClientExecutor {
             return;
         }
         self.runner.meter.stop();
-        let Pending { mut sub_batches, mut placeholders, .. } = std::mem::take(&mut self.outstanding.pending);
+        let Pending { mut sub_batches, mut placeholders, shared_until, .. } =
+            std::mem::take(&mut self.outstanding.pending);
         let pieces: SmallVec<[Vec<Piece>; 4]> =
             sub_batches.iter_mut().map(|sub_batch| std::mem::take(&mut sub_batch.pieces)).collect();
         let dispatcher = Arc::clone(&self.runner.dispatcher);
@@ -102,10 +105,17 @@ impl ClientExecutor {
         if let Some((_, true)) = in_flight {
             self.runner.read_clocks();
         }
-        dispatcher.router.sync_followers(&routed_batches, self.runner.cached.now).await;
-        let mut delivered = dispatcher.coordinator.deliver_independent(&routed_batches, self.runner.cached.now).await;
-        for (sub_batch, pieces) in pieces.iter().enumerate().filter(|(_, pieces)| !pieces.is_empty()) {
-            if is_divisible(&delivered[sub_batch]) {
+        let (independent, shared) = routed_batches.split_at(routed_batches.len() - usize::from(shared_until.is_some()));
+        dispatcher.router.sync_followers(independent, self.runner.cached.now).await;
+        let mut delivered = dispatcher.coordinator.deliver_independent(independent, self.runner.cached.now).await;
+        // Holds the place of the shared writes, which must also follow the pieces of the others.
+        delivered.extend(shared.iter().map(|_| Delivery::Failed(Failure::KeysSpread)));
+        for (sub_batch, pieces) in pieces.iter().enumerate() {
+            if sub_batch == independent.len() {
+                let sharing = &mut self.outstanding.sharing;
+                delivered[sub_batch] = Box::pin(sharing.deliver(&dispatcher, &shared[0], pieces)).await;
+            }
+            if !pieces.is_empty() && is_divisible(&delivered[sub_batch]) {
                 let refused = (sub_batch, &routed_batches[sub_batch]);
                 deliver_pieces(&dispatcher, refused, pieces, &mut placeholders, &mut delivered).await;
             }

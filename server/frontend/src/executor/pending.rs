@@ -7,6 +7,7 @@ use larder_dispatch::batch::EncodedBatch;
 use larder_engine::exec::encoded_batch::{self, CommandOptions, Confinement};
 use larder_engine::spec::lookup::CommandEntry;
 use larder_protocol::{Args, Flags, ReplyBuffer, Slot};
+use std::num::NonZeroUsize;
 
 /// The first capacity of a sub-batch, and of the lists of a batch: enough that a usual pipeline does not grow them.
 const FIRST_BYTES: usize = 256;
@@ -23,7 +24,7 @@ pub(super) struct PendingSubBatch {
     denyoom: bool,
     scripts: bool,
     needs_estimate: bool,
-    /// If there are transactions among its commands: its pieces.
+    /// If there are transactions among its commands, or it is shared: its pieces.
     pub pieces: Vec<Piece>,
 }
 
@@ -35,6 +36,8 @@ pub(super) struct Piece {
     pub byte: usize,
     /// Whether it is a transaction.
     pub whole: bool,
+    /// `None` if its keys are in several partitions.
+    pub partition: Option<PartitionId>,
 }
 
 /// Whether a reply stands alone or is part of the reply to EXEC.
@@ -62,21 +65,20 @@ impl PendingSubBatch {
         }
     }
 
-    /// Notes where a transaction begins, and where it has ended.
-    fn divide(&mut self, part: ReplyPart) {
-        let begins =
-            |sub_batch: &Self, whole| Piece { index: sub_batch.count as usize, byte: sub_batch.bytes.len(), whole };
-        match part {
-            ReplyPart::First(_) => {
-                if self.pieces.is_empty() && self.count > 0 {
-                    self.pieces.push(Piece { index: 0, byte: 0, whole: false });
-                }
-                self.pieces.push(begins(self, true));
+    /// Notes where a transaction begins or has ended, or the partition changes.
+    fn divide(&mut self, part: ReplyPart, partition: Option<PartitionId>) {
+        let whole = match part {
+            ReplyPart::Next => return,
+            ReplyPart::First(_) => true,
+            ReplyPart::Alone { .. } => partition.is_none(),
+        };
+        let first = Piece { index: 0, byte: 0, whole: false, partition: Some(self.partition) };
+        let last = self.pieces.last().unwrap_or(&first);
+        if whole || last.whole || last.partition != partition {
+            if self.pieces.is_empty() && self.count > 0 {
+                self.pieces.push(first);
             }
-            ReplyPart::Alone { .. } if self.pieces.last().is_some_and(|last| last.whole) => {
-                self.pieces.push(begins(self, false));
-            }
-            ReplyPart::Alone { .. } | ReplyPart::Next => {}
+            self.pieces.push(Piece { index: self.count as usize, byte: self.bytes.len(), whole, partition });
         }
     }
 
@@ -117,6 +119,8 @@ pub(super) struct Pending {
     pub placeholders: Vec<ReplyPlaceholder>,
     /// Whether a tentative script is among the commands. On the client port there is only one sub-batch then.
     pub has_tentative_script: bool,
+    /// Set if the last sub-batch is for [shared writes](super::shared_writes): the position in the batch behind them.
+    pub shared_until: Option<NonZeroUsize>,
 }
 
 impl Pending {
@@ -130,26 +134,39 @@ impl Pending {
         self.sub_batches.iter().any(|sub_batch| sub_batch.partition == partition)
     }
 
-    /// Appends a command to the sub-batch of its partition and keeps a place for its reply.
+    fn add_sub_batch(&mut self, partition: PartitionId) -> usize {
+        if self.sub_batches.is_empty() {
+            self.sub_batches.reserve(FIRST_SUB_BATCHES);
+            self.placeholders.reserve(FIRST_PLACEHOLDERS);
+        }
+        self.sub_batches.push(PendingSubBatch::new(partition));
+        self.sub_batches.len() - 1
+    }
+
+    /// Begins the sub-batch that takes the commands before position `until`, whatever their partitions.
+    pub fn begin_shared(&mut self, until: usize) {
+        self.add_sub_batch(PartitionId(0));
+        self.shared_until = NonZeroUsize::new(until);
+    }
+
+    /// Appends a command to the sub-batch of its partition, or to the shared one, and keeps a place for its reply. Only
+    /// a shared command may be without a partition.
     pub fn push(
         &mut self,
-        partition: PartitionId,
+        partition: Option<PartitionId>,
         (slot, entry, args): (Slot, &'static CommandEntry, Args<'_>),
         options: CommandOptions,
         out: &ReplyBuffer,
         part: ReplyPart,
     ) {
-        let position = self.sub_batches.iter().position(|sub_batch| sub_batch.partition == partition);
-        let position = position.unwrap_or_else(|| {
-            if self.sub_batches.is_empty() {
-                self.sub_batches.reserve(FIRST_SUB_BATCHES);
-                self.placeholders.reserve(FIRST_PLACEHOLDERS);
+        let position = match partition.filter(|_| self.shared_until.is_none()) {
+            Some(id) => {
+                self.sub_batches.iter().position(|it| it.partition == id).unwrap_or_else(|| self.add_sub_batch(id))
             }
-            self.sub_batches.push(PendingSubBatch::new(partition));
-            self.sub_batches.len() - 1
-        });
+            None => self.sub_batches.len() - 1,
+        };
         let sub_batch = &mut self.sub_batches[position];
-        sub_batch.divide(part);
+        sub_batch.divide(part, partition);
         match part {
             ReplyPart::Next => encoded_batch::encode_continued(&mut sub_batch.bytes, entry.spec, options, args),
             ReplyPart::Alone { .. } | ReplyPart::First(_) => {

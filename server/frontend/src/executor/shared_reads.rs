@@ -9,7 +9,6 @@ use larder_dispatch::batch::EncodedBatch;
 use larder_dispatch::key_positions;
 use larder_dispatch::rejection::Rejection;
 use larder_engine::Handler;
-use larder_engine::client::PortKind;
 use larder_engine::exec::encoded_batch;
 use larder_engine::spec::lookup::CommandEntry;
 use larder_protocol::{Args, ReplyBuffer};
@@ -32,15 +31,10 @@ pub(super) fn begins_shared_read(executor: &ClientExecutor, candidate: &Candidat
         let partition = runner.dispatcher.partition(runner.cached.map.partition_of(key));
         partition.may_answer_alone(runner.cached.now.boot_ns)
     };
-    // The commands behind it must need nothing of what `ClientExecutor::run` does between the gates and the handler.
-    let is_ordinary = runner.session.port == PortKind::Client
-        && runner.session.tracked.is_none()
-        && runner.session.reply_mode.is_on()
-        && !(runner.session.asking || runner.logging.each || runner.cached.scripts_run);
     candidate.keys == Keys::SeveralPartitions
         && !candidate.needs_several
         && is_plain_read(entry, *args)
-        && is_ordinary
+        && runner.may_share_rounds()
         && !key_positions(entry.spec.keys, *args).filter_map(|at| args.get(at)).all(is_local)
 }
 

@@ -298,11 +298,11 @@ impl ClientExecutor {
         let partition = Arc::clone(self.runner.dispatcher.partition(place.partition));
         let delivered = match watch {
             _ if transaction.spans => {
-                let needs_several_slots = transaction.needs_several;
+                let (needs_several_slots, expense) = (transaction.needs_several, Some(&self.runner.expense));
                 self.runner
                     .dispatcher
                     .coordinator
-                    .transact(Request { watches: watch, needs_several_slots, ..Request::new(&batch) })
+                    .transact(Request { watches: watch, needs_several_slots, expense, ..Request::new(&batch) })
                     .await
             }
             [watch] => {

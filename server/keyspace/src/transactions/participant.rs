@@ -121,6 +121,13 @@ impl Keyspace {
         Some(out)
     }
 
+    /// When an exported item expires. `None` for one with an annotation, which an invalidation may end earlier.
+    pub fn deadline_of_export(exported: &[u8]) -> Option<UnixMs> {
+        let mut reader = ByteReader::new(exported);
+        let (kind, deadline) = (reader.byte()?, reader.u64()?);
+        (kind != ANNOTATED).then_some(if deadline == 0 { UnixMs::MAX } else { deadline })
+    }
+
     /// When the item at `key`, or the first of its hash fields, expires or has expired.
     pub fn first_deadline_of(&self, key: &[u8]) -> Option<UnixMs> {
         let items = &self.of(key).items;

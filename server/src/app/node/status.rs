@@ -6,6 +6,7 @@ use larder_base::ids::{NodeNo, PartitionId, ReplicaId};
 use larder_cluster::load::hot_spots;
 use larder_cluster::member::rebalancing::moves;
 use larder_cluster::node::admin::scaling::advise;
+use larder_cluster::placement::layout::has_outgrown_one_partition;
 use larder_cluster::reconciler::repair_status;
 use larder_cluster::stats::{PeerStats, partition_bytes, recovery_point};
 use larder_config::setting;
@@ -147,6 +148,7 @@ impl Node {
             level,
             merged,
             stay_spread,
+            spreads_soon: merged && has_outgrown_one_partition(&state) && !state.stays_single_partition(),
             colocating,
             databases,
             loads,

@@ -31,7 +31,7 @@ pub use larder_engine::node::SettingsStatus;
 pub use larder_engine::node::plan::{Change, Plan, PlannedNode, replicas, size, time, when};
 pub use status::{NodeStatus, PartitionStatus, SeveralSlots, Status};
 pub use summary::Health;
-pub use transactions::Transactions;
+pub use transactions::{Transactions, explain};
 
 /// Rows of this container: `since` is a version of Larder.
 const LARDER_ROW: CommandSpec = CommandSpec { flags: ADMIN, since: "0.1.0", beyond_maxclients: true, ..CLUSTER_ROW };

@@ -43,6 +43,9 @@ pub struct Status {
     /// Whether merging is disabled until an operator enables it.
     #[serde(default)]
     pub stay_spread: bool,
+    /// Whether the cluster is about to leave single-partition mode by itself.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub spreads_soon: bool,
     /// Whether all partitions are being co-located, for single-partition mode.
     #[serde(default)]
     #[serde(rename = "gathering")]
@@ -237,6 +240,7 @@ impl Status {
             level: cluster.level.map_or(0, |level| level.0),
             merged: cluster.merged,
             stay_spread: cluster.stay_spread,
+            spreads_soon: cluster.spreads_soon,
             colocating: cluster.colocating,
             several_slots: None,
             transactions: None,
@@ -471,5 +475,7 @@ mod tests {
         let moves = vec![Move { partition: 0, from: Some(1), to: Some(2), bytes: 0, arrived: 0 }];
         let shown = Status::new(&topology, ClusterStatus { moves, ..cluster(true) }).to_string();
         assert!(!shown.contains("holds no keys"), "{shown}");
+        let shown = Status::new(&topology, ClusterStatus { spreads_soon: true, ..cluster(true) }).to_string();
+        assert!(!shown.contains("holds no keys") && !shown.contains("keys spread"), "{shown}");
     }
 }

@@ -34,7 +34,8 @@ pub struct Transactions {
     pub most_expensive: Option<String>,
 }
 
-fn explain(cost: TransactionCost, example: Example, may_see: impl Fn(&KeyName) -> bool) -> String {
+/// An expensive transaction, its cost, and what would make it local.
+pub fn explain(cost: TransactionCost, example: Example, may_see: impl Fn(&KeyName) -> bool) -> String {
     let prefix = match &example.keys[..] {
         [one, other] if may_see(one) && may_see(other) => {
             let common = one.key.iter().zip(&other.key).take_while(|(one, other)| one == other).count();

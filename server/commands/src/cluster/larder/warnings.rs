@@ -103,7 +103,7 @@ impl Status {
             warnings.extend(unloaded.map(|text| format!("node {}: {text}", node.client)));
         }
         // Until rebalancing has ended, it is not known which nodes get no replica.
-        let is_placed = self.merged && self.moves.is_empty();
+        let is_placed = self.merged && self.moves.is_empty() && !self.spreads_soon;
         for node in self.nodes.iter().filter(|node| is_placed && node.state == "up" && node.replicas == 0) {
             warnings.push(format!(
                 "node {} holds no keys: they are together, on as many nodes as there are replicas{}",

@@ -95,6 +95,11 @@ pub fn pattern_keys(context: &Context<'_>, args: Args<'_>) -> Vec<Vec<u8>> {
         .collect()
 }
 
+/// The hash fields that the patterns of a SORT name.
+pub fn pattern_fields(args: Args<'_>) -> Vec<&[u8]> {
+    patterns(args).filter_map(|pattern| pattern.field()).collect()
+}
+
 /// The patterns for keys that a command has. These include one that a later option overrides or that precedes a syntax
 /// error, since the handler denies those too if they leave the slot.
 fn patterns<'a>(args: Args<'a>) -> impl Iterator<Item = Pattern<'a>> {

@@ -65,6 +65,10 @@ impl<'a> Pattern<'a> {
         Some([&self.text[..star], element, &self.text[star + 1..key_end]].concat())
     }
 
+    pub(super) fn field(&self) -> Option<&'a [u8]> {
+        self.arrow.map(|arrow| &self.text[arrow + 2..])
+    }
+
     /// The value for an element: a string, or a field of a hash.
     pub(super) fn value<'k>(&self, context: &'k Context<'_>, element: &[u8]) -> Option<Cow<'k, [u8]>> {
         if self.is_element() {
@@ -78,8 +82,8 @@ impl<'a> Pattern<'a> {
     }
 
     fn select<'k>(&self, value: ValueRef<'k>) -> Option<Cow<'k, [u8]>> {
-        match (value, self.arrow) {
-            (ValueRef::Hash(hash), Some(arrow)) => hash.get(&self.text[arrow + 2..]).map(|value| match value {
+        match (value, self.field()) {
+            (ValueRef::Hash(hash), Some(field)) => hash.get(field).map(|value| match value {
                 Element::Bytes(bytes) => Cow::Borrowed(bytes),
                 Element::Integer(_) => Cow::Owned(value.to_vec()),
             }),

@@ -12,7 +12,7 @@ use larder_base::clock;
 use larder_base::ids::PartitionId;
 use larder_base::limits::REPLY_BYTES_MAX;
 use larder_base::random::mix;
-use larder_commands::generic::{del, sort};
+use larder_commands::generic::del;
 use larder_engine::exec::containment::{Aftermath, with_dropped_keys};
 use larder_engine::exec::cost::{self, Cost};
 use larder_engine::exec::encoded_batch::CommandOptions;
@@ -125,23 +125,6 @@ impl Run<'_> {
             None if is_within => self.call_in_partition(call, &keys),
             None => self.call_with_patterns(call, keys).await,
         }
-    }
-
-    /// Executes a call whose keys are here, with those that its patterns yield.
-    pub(super) async fn call_with_patterns(&mut self, call: Call<'_>, keys: Vec<Key<'_>>) -> Result<Bytes, Stop> {
-        let mut by_pattern = Vec::new();
-        if claims::is_open(call.spec, call.args) {
-            self.scratch.select(call.options.database);
-            let now = self.inputs.now.unwrap_or(clock::ms_of(self.tick));
-            by_pattern = sort::pattern_keys(&Context::new(&mut self.scratch, now), call.args);
-        }
-        let more: Vec<Key<'_>> = by_pattern.iter().map(|key| (call.options.database, &key[..])).collect();
-        if !more.iter().all(|(_, key)| self.is_in_scope(key)) {
-            return Ok(error(NON_LOCAL));
-        }
-        self.load(&more).await?;
-        self.load_whole(call, &more).await?;
-        self.call_by_value(call, &[keys, more].concat())
     }
 
     fn partitions_of(&self, keys: &[Key<'_>]) -> Vec<PartitionId> {

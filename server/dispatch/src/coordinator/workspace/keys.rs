@@ -99,6 +99,7 @@ impl Run<'_> {
         if self.places.local.contains_key(&name) || self.remote_bytes(&name).is_some() {
             return Ok(());
         }
+        let keys_before = self.scratch.len_of(database);
         if let Item::Exported(exported) = item {
             let exported = exported.clone();
             self.spend(exported.len() as Cost)?;
@@ -113,6 +114,9 @@ impl Run<'_> {
             result = self.execute(call, &[partition], step.seed, None).map(drop);
             result.is_err()
         });
+        if let Some(outside) = self.databases.keys_outside.get_mut(&database) {
+            *outside = (*outside + keys_before).saturating_sub(self.scratch.len_of(database));
+        }
         self.places.local.insert(name, !writes.is_empty());
         result
     }
@@ -158,6 +162,7 @@ impl Run<'_> {
         let remote = match self.places.local.remove(&name) {
             Some(has_changed) => {
                 self.store_changed(partition)?;
+                self.databases.keys_outside.clear();
                 self.scratch.select(key.0);
                 self.scratch.remove(key.1);
                 // Its writes may have involved other keys.

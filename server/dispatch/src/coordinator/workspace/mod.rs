@@ -34,6 +34,7 @@ use larder_engine::exec::events::PendingMessage;
 use larder_engine::exec::run::{RunOutcome, run_one};
 use larder_engine::scripting::runner::KILLED;
 use larder_engine::scripts::Scripts;
+use larder_engine::scripts::limits::WaitClock;
 use larder_engine::services::transactional;
 use larder_engine::{CommandSpec, Context};
 use larder_keyspace::key_map::KeyMap;
@@ -42,10 +43,9 @@ use larder_keyspace::{HashSeed, Keyspace, reclaim};
 use larder_protocol::{Args, ReplyBuffer};
 use larder_replication::partition::Replies;
 use scratch::ScratchPool;
-use script::{Answer, Ended, Script, Suspension};
+use script::{Ended, Script, Suspension};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 
 /// A scratch keyspace with more keys is not freed on a thread that serves connections.
@@ -58,6 +58,7 @@ pub(super) struct Setup {
     pub scratch_pool: Arc<ScratchPool>,
     pub client: ClientId,
     pub env: Env,
+    pub waits: Arc<WaitClock>,
     pub hash_seed: HashSeed,
     pub seed: u64,
     pub level: FeatureLevel,
@@ -235,7 +236,6 @@ impl Workspace {
             tick,
             cost_left: if is_offloaded { Cost::MAX } else { OFFLOAD_COST },
             bytes: 0,
-            waited: Duration::ZERO,
             position: 0,
             foresight: None,
             places: keys::Places::default(),
@@ -265,7 +265,6 @@ struct Run<'a> {
     cost_left: Cost,
     /// The length of its programs and replies.
     bytes: usize,
-    waited: Duration,
     /// The position of the running command.
     position: usize,
     /// Set while a script runs.
@@ -341,7 +340,7 @@ impl Run<'_> {
     async fn answer_calls(&mut self, script: &mut Script) -> Result<Ended, Stop> {
         let (mut reply, mut spent_before) = (Bytes::new(), 0);
         loop {
-            reply = match script.resume(Answer { reply, waited: self.waited }) {
+            reply = match script.resume(reply) {
                 Ok(ended) => return Ok(ended),
                 Err(Suspension::Call(command)) => {
                     self.foresight.iter_mut().for_each(|foresight| foresight.note_call(&command));
@@ -362,11 +361,10 @@ impl Run<'_> {
 
     /// Waits for a round. Returns the replies of its dry runs.
     async fn demand(&mut self, demand: Demand) -> Result<BTreeMap<PartitionId, Vec<Bytes>>, Stop> {
-        let (begun_ns, (reply, supply)) = ((self.setup.env.boot_ns)(), oneshot::channel());
+        let (reply, supply) = oneshot::channel();
         self.inputs.dry_run_bytes += demand.dry_run_bytes();
         self.supplier.send((demand, reply)).map_err(|_| Stop::Cancelled)?;
-        let replies = self.inputs.absorb(supply.await.map_err(|_| Stop::Cancelled)?);
-        self.waited += Duration::from_nanos((self.setup.env.boot_ns)().saturating_sub(begun_ns));
+        let replies = self.inputs.absorb(self.setup.waits.measure(supply).await.map_err(|_| Stop::Cancelled)?);
         if self.inputs.items.len() > TRANSACTION_KEYS_MAX || self.inputs.rounds > TRANSACTION_ROUNDS_MAX {
             return Err(Stop::TooLarge);
         }

@@ -5,14 +5,23 @@
 
 use super::keys::Key;
 use super::remote::ROUND_BYTES;
-use super::{Call, Command, Run, Stop, is_error};
+use super::{Call, Command, Run, Stop, error, is_error};
+use crate::fragment_replies::integer;
 use crate::key_positions;
 use bytes::Bytes;
+use larder_base::clock;
+use larder_commands::generic::sort;
+use larder_engine::Context;
 use larder_engine::exec::encoded_batch::CommandOptions;
+use larder_engine::internal::transaction::claims;
 use larder_engine::internal::transaction::reads::string_of;
+use larder_engine::scripting::runner::NON_LOCAL;
 use larder_engine::spec::table;
 use larder_protocol::{ProtocolVersion, scan};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A large key, and the command that makes its stand-in. Without one, it is absent.
+type StandIn<'a> = (Key<'a>, Option<Command>);
 
 /// Which members of its sources a command looks at.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -40,13 +49,7 @@ fn reads_of(Call { spec, args, .. }: Call<'_>) -> (Members, Vec<usize>) {
         "rename" | "renamenx" | "copy" | "move" | "sort" | "georadius" | "georadiusbymember" => *at == 1,
         name => *at != 1 || !name.ends_with("store"),
     };
-    let positions: Vec<usize> = key_positions(spec.keys, args).filter(|at| *at < args.len()).filter(is_read).collect();
-    // Scores are added in the order of their sets' sizes, which shows in a sum of three.
-    let is_extreme = |word: &[u8]| word.eq_ignore_ascii_case(b"min") || word.eq_ignore_ascii_case(b"max");
-    let adds_three = matches!(spec.name, "zinter" | "zinterstore")
-        && positions.len() > 2
-        && !args.iter().skip(positions[positions.len() - 1] + 1).any(is_extreme);
-    (if adds_three { Members::All } else { members }, positions)
+    (members, key_positions(spec.keys, args).filter(|at| *at < args.len()).filter(is_read).collect())
 }
 
 /// A command of the workspace's own, whose reply is in RESP2.
@@ -100,6 +103,15 @@ impl Run<'_> {
         let bytes_min = driver.map_or(0, |key| self.bytes_of(key).saturating_mul(2)).max(ROUND_BYTES);
         // With wrong arguments, the derived commands might fail in another way.
         let may_project = members != Members::All && !is_error(&self.reply_if_absent(call));
+        // Scores are added in the order of their sets' sizes, which shows in a sum of three.
+        let mut sizes = BTreeMap::new();
+        if may_project && matches!(call.spec.name, "zinter" | "zinterstore") && sources.len() > 2 {
+            let asked = Vec::from_iter(is_source.iter().map(|key| own("zcard", *key, [])));
+            self.run_ahead(&Vec::from_iter(asked.iter().map(Command::call)), false).await?;
+            for key in &is_source {
+                sizes.insert(*key, self.cardinality(*key).await?);
+            }
+        }
         let (mut projected, mut replaced, mut whole) = (Vec::new(), Vec::new(), Vec::new());
         for key in BTreeSet::from_iter(keys.iter().copied()) {
             match self.name_of(key).and_then(|name| self.remote_bytes(&name)) {
@@ -136,9 +148,8 @@ impl Run<'_> {
         for key in replaced {
             stand_ins.push((key, self.placeholder(call, key).await?));
         }
-        // Some values may have been fetched meanwhile.
-        self.load(keys).await?;
-        stand_ins.retain(|(key, _)| self.name_of(*key).is_some_and(|name| self.remote_bytes(&name).is_some()));
+        self.drop_fetched(&mut stand_ins, keys).await?;
+        keep_order_of_sizes(&mut stand_ins, &sizes, &wanted);
         if claims_more_keys(call) {
             // A pattern may yield the destination.
             self.load_whole(call, &Vec::from_iter(stand_ins.drain(..).map(|(key, _)| key))).await?;
@@ -147,13 +158,63 @@ impl Run<'_> {
         self.call_with(stand_ins, call, keys).map(Some)
     }
 
+    /// Drops the stand-ins of values that were fetched while they were probed.
+    async fn drop_fetched(&mut self, stand_ins: &mut Vec<StandIn<'_>>, keys: &[Key<'_>]) -> Result<(), Stop> {
+        self.load(keys).await?;
+        stand_ins.retain(|(key, _)| self.name_of(*key).is_some_and(|name| self.remote_bytes(&name).is_some()));
+        Ok(())
+    }
+
+    /// Executes a SORT whose declared keys are here, with those that its patterns yield. A large hash is only asked for
+    /// the fields that they name.
+    pub(super) async fn call_with_patterns(&mut self, call: Call<'_>, keys: Vec<Key<'_>>) -> Result<Bytes, Stop> {
+        if !claims::is_open(call.spec, call.args) {
+            return self.call_by_value(call, &keys);
+        }
+        self.scratch.select(call.options.database);
+        let now = self.inputs.now.unwrap_or(clock::ms_of(self.tick));
+        let by_pattern = sort::pattern_keys(&Context::new(&mut self.scratch, now), call.args);
+        let more: Vec<Key<'_>> = by_pattern.iter().map(|key| (call.options.database, &key[..])).collect();
+        if !more.iter().all(|(_, key)| self.is_in_scope(key)) {
+            return Ok(error(NON_LOCAL));
+        }
+        self.load(&more).await?;
+        let fields = sort::pattern_fields(call.args);
+        let is_large = |key: &Key<'_>| self.name_of(*key).is_some_and(|name| self.remote_bytes(&name).is_some());
+        let large = BTreeSet::from_iter(more.iter().copied().filter(is_large));
+        let probes = large.iter().filter(|_| !fields.is_empty()).map(|key| own("hmget", *key, fields.iter().copied()));
+        let (probes, lookups) = (Vec::from_iter(probes), self.lookups);
+        self.run_ahead(&Vec::from_iter(probes.iter().map(Command::call)), false).await?;
+        let (mut stand_ins, mut whole) = (Vec::new(), large.clone());
+        for (key, probe) in large.into_iter().zip(probes) {
+            let Some(name) = self.name_of(key).filter(|name| self.has_reply_ahead(name)) else { continue };
+            let reply = self.call_remotely(probe.call(), name).await?.unwrap_or_default();
+            let Ok(values) = scan::elements(&reply) else { continue };
+            let found = fields.iter().zip(values.flatten()).filter_map(|(field, it)| Some([*field, string_of(it)?]));
+            let words: Vec<&[u8]> = found.flatten().collect();
+            stand_ins.push((key, (!words.is_empty()).then(|| own("hset", key, words))));
+            whole.remove(&key);
+        }
+        self.lookups = lookups;
+        self.load_whole(call, &Vec::from_iter(whole)).await?;
+        self.drop_fetched(&mut stand_ins, &more).await?;
+        self.call_with(stand_ins, call, &[keys, more].concat())
+    }
+
+    /// The size of a set or sorted set.
+    async fn cardinality(&mut self, key: Key<'_>) -> Result<usize, Stop> {
+        let (lookups, mut size) = (self.lookups, None);
+        for name in ["zcard", "scard"] {
+            if size.is_none() {
+                size = integer(&self.call_on_key(own(name, key, []).call()).await?);
+            }
+        }
+        self.lookups = lookups;
+        Ok(size.unwrap_or(0) as usize)
+    }
+
     /// Executes a call while the values that these commands make stand in for their keys.
-    fn call_with(
-        &mut self,
-        stand_ins: Vec<(Key<'_>, Option<Command>)>,
-        call: Call<'_>,
-        keys: &[Key<'_>],
-    ) -> Result<Bytes, Stop> {
+    fn call_with(&mut self, stand_ins: Vec<StandIn<'_>>, call: Call<'_>, keys: &[Key<'_>]) -> Result<Bytes, Stop> {
         for command in stand_ins.iter().filter_map(|(_, command)| command.as_ref()) {
             self.execute_own(command)?;
         }
@@ -165,7 +226,9 @@ impl Run<'_> {
             _ => self.call_by_value(call, keys)?,
         };
         for (key, _) in stand_ins {
-            if !self.is_changed_by_value(key) {
+            if self.is_changed_by_value(key) {
+                self.databases.keys_outside.clear();
+            } else {
                 self.scratch.select(key.0);
                 self.scratch.remove(key.1);
             }
@@ -227,6 +290,25 @@ impl Run<'_> {
             _ => return self.load_whole(call, &[key]).await.map(|()| None),
         };
         Ok(Some(own(name, key, std::iter::repeat_n(&b"0"[..], words))))
+    }
+}
+
+/// Fills stand-ins with members that the intersection cannot have, until their sizes compare as the true `sizes` do.
+fn keep_order_of_sizes(stand_ins: &mut [StandIn<'_>], sizes: &BTreeMap<Key<'_>, usize>, wanted: &[Bytes]) {
+    let others = sizes.iter().filter(|(key, _)| stand_ins.iter().all(|(large, _)| large != *key));
+    let Some(largest_other) = others.map(|(_, size)| *size).max() else { return };
+    let (wanted, ranks) = (BTreeSet::from_iter(wanted), BTreeSet::from_iter(sizes.values().copied()));
+    for (key, command) in stand_ins {
+        let Some((size, Call { spec, args, .. })) = sizes.get(key).zip(command.as_ref().map(Command::call)) else {
+            continue;
+        };
+        let words_each = if spec.name == "zadd" { 2 } else { 1 };
+        let padded = (*size).min(largest_other + ranks.range(..=size).filter(|it| **it > largest_other).count());
+        let fillers = (0u64..).map(|number| Bytes::from(number.to_string())).filter(|it| !wanted.contains(it));
+        let count = if spec.name == "set" { 0 } else { padded.saturating_sub((args.len() - 2) / words_each) };
+        let fillers: Vec<Bytes> = fillers.take(count).collect();
+        let words = fillers.iter().flat_map(|member| std::iter::repeat_n(&member[..], words_each));
+        *command = Some(own(spec.name, *key, args.from(2).iter().chain(words)));
     }
 }
 

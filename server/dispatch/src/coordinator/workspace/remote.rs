@@ -69,6 +69,10 @@ impl Run<'_> {
         Step { spec: call.spec, options, seed, now: self.inputs.now, wants_reply: false }
     }
 
+    pub(super) fn has_reply_ahead(&self, name: &Name) -> bool {
+        self.places.remote.get(name).is_some_and(|remote| !remote.ahead.is_empty())
+    }
+
     /// The reply that a call on a large key would have now. `None` if the value was fetched instead.
     pub(super) async fn try_remotely(&mut self, call: Call<'_>, name: &Name) -> Result<Option<Bytes>, Stop> {
         let (hash, bytes) = (self.hash_call(call), self.remote_bytes(name).unwrap_or(usize::MAX));
@@ -102,6 +106,7 @@ impl Run<'_> {
         remote.calls += 1;
         (self.places.replies_used, self.places.reply_bytes) = (self.places.replies_used + 1, reply.len());
         if call.writes() {
+            self.databases.keys_outside.clear();
             step.encode(&mut remote.writes, call.args);
             self.record(self.partition_of(&name.1), call, step.seed)?;
         }

@@ -14,12 +14,12 @@ use larder_engine::exec::cost::Cost;
 use larder_engine::exec::encoded_batch::CommandOptions;
 use larder_engine::exec::events::PendingMessage;
 use larder_engine::exec::run::{Interceptor, run_one};
+use larder_engine::scripts::limits::WaitClock;
 use larder_engine::{CommandSpec, Context};
 use larder_protocol::{Args, ReplyBuffer};
 use send_wrapper::SendWrapper;
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
-use std::time::Duration;
 
 /// As much as a thread has. Only the pages that are used take memory.
 const STACK_BYTES: usize = 2 << 20;
@@ -36,13 +36,6 @@ pub(super) enum Suspension {
     Spent(Cost),
 }
 
-/// What a script is resumed with.
-pub(super) struct Answer {
-    pub reply: Bytes,
-    /// How long its transaction has waited for partitions.
-    pub waited: Duration,
-}
-
 pub(super) struct Ended {
     pub reply: Bytes,
     pub messages: Vec<PendingMessage>,
@@ -51,8 +44,8 @@ pub(super) struct Ended {
     pub is_killed: bool,
 }
 
-/// Resuming it with `None` aborts the script.
-type Stackful = Coroutine<Option<Answer>, Suspension, Ended, DefaultStack>;
+/// It is resumed with the reply to its call. `None` aborts the script.
+type Stackful = Coroutine<Option<Bytes>, Suspension, Ended, DefaultStack>;
 
 /// A script that has not ended. Dropping it aborts it.
 pub(super) struct Script(Option<SendWrapper<Stackful>>);
@@ -61,16 +54,16 @@ impl Script {
     /// The script of the command at `position`. `None` if there is no memory for a stack.
     pub fn new(setup: Arc<Setup>, position: usize, tick: Tick) -> Option<Self> {
         let stack = SPARE_STACKS.with_borrow_mut(Vec::pop).or_else(|| DefaultStack::new(STACK_BYTES).ok())?;
-        let coroutine = Coroutine::with_stack(stack, move |yielder, first: Option<Answer>| {
-            let waited = Cell::new(first.map(|answer| answer.waited));
-            run(&setup, position, tick, &Host { yielder, waited, is_killed: Cell::new(false), tick: setup.env.tick })
+        let coroutine = Coroutine::with_stack(stack, move |yielder, first: Option<Bytes>| {
+            let (is_aborted, is_killed) = (Cell::new(first.is_none()), Cell::new(false));
+            run(&setup, position, tick, &Host { yielder, setup: &setup, is_aborted, is_killed })
         });
         Some(Self(Some(SendWrapper::new(coroutine))))
     }
 
     /// Runs until the script ends or is suspended.
-    pub fn resume(&mut self, answer: Answer) -> Result<Ended, Suspension> {
-        match self.0.as_mut().expect("only dropping takes it").resume(Some(answer)) {
+    pub fn resume(&mut self, reply: Bytes) -> Result<Ended, Suspension> {
+        match self.0.as_mut().expect("only dropping takes it").resume(Some(reply)) {
             CoroutineResult::Return(ended) => Ok(ended),
             CoroutineResult::Yield(suspension) => Err(suspension),
         }
@@ -111,19 +104,20 @@ fn run(setup: &Setup, position: usize, tick: Tick, host: &Host<'_>) -> Ended {
 }
 
 struct Host<'a> {
-    yielder: &'a Yielder<Option<Answer>, Suspension>,
-    /// `None` once the script is aborted.
-    waited: Cell<Option<Duration>>,
+    yielder: &'a Yielder<Option<Bytes>, Suspension>,
+    setup: &'a Setup,
+    is_aborted: Cell<bool>,
     is_killed: Cell<bool>,
-    tick: fn() -> Tick,
 }
 
 impl Host<'_> {
     fn suspend(&self, why: Suspension) -> Option<Bytes> {
-        self.waited.take()?;
-        let answer = panics::while_suspended(|| monitors::while_suspended(|| self.yielder.suspend(why)))?;
-        self.waited.set(Some(answer.waited));
-        Some(answer.reply)
+        if self.is_aborted.get() {
+            return None;
+        }
+        let reply = panics::while_suspended(|| monitors::while_suspended(|| self.yielder.suspend(why)));
+        self.is_aborted.set(reply.is_none());
+        reply
     }
 }
 
@@ -139,8 +133,8 @@ impl Interceptor for Host<'_> {
         self.suspend(Suspension::Spent(spent)).is_none()
     }
 
-    fn waited(&self) -> Duration {
-        self.waited.get().unwrap_or_default()
+    fn waits(&self) -> &Arc<WaitClock> {
+        &self.setup.waits
     }
 
     fn note_killed(&self) {
@@ -148,6 +142,6 @@ impl Interceptor for Host<'_> {
     }
 
     fn time_us(&self) -> u64 {
-        (self.tick)() / (clock::TICKS_PER_MS / 1000)
+        (self.setup.env.tick)() / (clock::TICKS_PER_MS / 1000)
     }
 }

@@ -1,9 +1,10 @@
 //! Commands on a whole database in a coordinator-run transaction. They need locks of whole partitions.
 
 use super::decompose::merged;
+use super::remote::ROUND_BYTES;
 use super::{Call, Run, Stop, error, is_error};
 use crate::coordinator::supply::Demand;
-use crate::fragment_replies::PartitionReply;
+use crate::fragment_replies::{PartitionReply, integer};
 use crate::scan_step::{parse_step, scan_count, scan_step};
 use bytes::Bytes;
 use larder_base::clock;
@@ -15,6 +16,7 @@ use larder_commands::generic::scan::{ATOMIC_SCAN, SCAN};
 use larder_commands::generic::scan_cursor::ScanCursor;
 use larder_engine::exec::encoded_batch::CommandOptions;
 use larder_engine::internal::transaction::program::Step;
+use larder_engine::internal::transaction::reads::string_of;
 use larder_engine::scripting::runner::NON_LOCAL;
 use larder_engine::spec::Databases;
 use larder_engine::{Fanout, Handler};
@@ -23,6 +25,8 @@ use std::collections::BTreeMap;
 
 /// How many items the first step of a scan in a partition visits at least.
 const FIRST_PAGE_ITEMS: usize = 1024;
+/// How often RANDOMKEY looks for a key that the run has not removed, before it replays the writes.
+const RANDOM_ROUNDS_MAX: usize = 8;
 
 /// Keys that a scan has read ahead, since each step in a partition costs a round.
 struct ScanPage {
@@ -49,6 +53,9 @@ pub(super) struct DatabaseState {
     writes_before_scan: Option<BTreeMap<PartitionId, usize>>,
     /// Whether a scan has begun in this run, during which no key migrates.
     has_begun_scan: bool,
+    /// For each database, the number of its keys that are not in the scratch keyspace, where that is known. It saves
+    /// DBSIZE a long replay.
+    pub keys_outside: BTreeMap<DatabaseNo, usize>,
 }
 
 impl DatabaseState {
@@ -93,6 +100,7 @@ impl Run<'_> {
         let named: Vec<_> = call.spec.databases.named(call.args).filter_map(database).collect();
         let state = &mut self.databases;
         (state.page, state.writes_before_scan) = (None, None);
+        state.keys_outside.clear();
         if let [one, other] = named[..] {
             let swapped = [(one, state.origin(other)), (other, state.origin(one))];
             state.origins.extend(swapped);
@@ -130,12 +138,41 @@ impl Run<'_> {
     }
 
     async fn read_all(&mut self, call: Call<'_>, fanout: Fanout) -> Result<Bytes, Stop> {
+        let (database, counts) = (call.options.database, call.spec.name == "dbsize");
+        if let Some(outside) = self.databases.keys_outside.get(&database).filter(|_| counts) {
+            return Ok(format!(":{}\r\n", outside + self.scratch.len_of(database)).into());
+        }
         let (mut partitions, salt) = (self.written()?, self.next_seed());
+        let is_long = partitions.iter().map(|(_, written)| written).sum::<usize>() > ROUND_BYTES;
         if fanout == Fanout::Any {
             partitions.sort_by_key(|(partition, _)| mix(salt ^ u64::from(partition.0)));
+            if is_long && let Some(reply) = self.random_survivor(call, &partitions).await? {
+                return Ok(reply);
+            }
         }
         let replies = self.read_partitions(call, &partitions).await?.into_iter();
-        Ok(merged(fanout, &Vec::from_iter(replies.map(|reply| PartitionReply { keys: Vec::new(), reply })), call))
+        let reply =
+            merged(fanout, &Vec::from_iter(replies.map(|reply| PartitionReply { keys: Vec::new(), reply })), call);
+        if let Some(all) = integer(&reply).filter(|_| counts && is_long) {
+            let outside = (all as usize).checked_sub(self.scratch.len_of(database));
+            self.databases.keys_outside.extend(outside.map(|outside| (database, outside)));
+        }
+        Ok(reply)
+    }
+
+    /// A reply to RANDOMKEY without a replay: a key from before the transaction that is certainly still there.
+    async fn random_survivor(&mut self, call: Call<'_>, all: &[(PartitionId, usize)]) -> Result<Option<Bytes>, Stop> {
+        let (unwritten, database) = (Vec::from_iter(all.iter().map(|(id, _)| (*id, 0))), call.options.database);
+        for _ in 0..RANDOM_ROUNDS_MAX {
+            for reply in self.read_partitions(call, &unwritten).await? {
+                let Some(name) = string_of(&reply).and_then(|key| self.name_of((database, key))) else { continue };
+                let may_be_gone = self.places.remote.get(&name).is_some_and(|remote| !remote.writes.is_empty());
+                if !may_be_gone && !self.is_removed(database, &name.1) {
+                    return Ok(Some(reply));
+                }
+            }
+        }
+        Ok(None)
     }
 
     async fn scan_cluster(&mut self, call: Call<'_>) -> Result<Bytes, Stop> {

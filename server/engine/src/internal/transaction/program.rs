@@ -32,10 +32,20 @@ pub struct Step {
 
 impl Step {
     pub fn encode(self, program: &mut BytesMut, args: Args<'_>) {
+        self.encode_head(program);
+        encoded_batch::encode(program, self.spec, self.options, args);
+    }
+
+    /// `words` are the arguments behind the name.
+    pub fn encode_words<'a>(self, program: &mut BytesMut, words: impl IntoIterator<Item = &'a [u8], IntoIter: Clone>) {
+        self.encode_head(program);
+        encoded_batch::encode_words(program, self.spec, self.options, words);
+    }
+
+    fn encode_head(self, program: &mut BytesMut) {
         program.put_u8(u8::from(self.wants_reply));
         program.put_u64_le(self.seed);
         program.put_u64_le(self.now.unwrap_or(0));
-        encoded_batch::encode(program, self.spec, self.options, args);
     }
 }
 

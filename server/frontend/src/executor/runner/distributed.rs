@@ -49,7 +49,12 @@ impl Runner {
         match self
             .dispatcher
             .coordinator
-            .transact(Request { is_expensive, needs_several_slots, ..Request::new(&batch) })
+            .transact(Request {
+                is_expensive,
+                needs_several_slots,
+                expense: Some(&self.expense),
+                ..Request::new(&batch)
+            })
             .await
         {
             Delivery::Applied(replies) => {

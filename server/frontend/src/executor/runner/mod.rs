@@ -19,6 +19,7 @@ use larder_config::PipelineOrder;
 use larder_dispatch::Dispatcher;
 use larder_dispatch::batch::Failure;
 use larder_dispatch::clock::ClockReading;
+use larder_dispatch::coordinator::Expense;
 use larder_dispatch::local_check::ClientCommand;
 use larder_dispatch::rejection::Rejection;
 use larder_engine::client::PortKind;
@@ -33,7 +34,7 @@ use larder_protocol::{Args, Flags, ReplyBuffer, Slot};
 use larder_replication::partition::{Partition, Role};
 use monitored::PendingMonitorLine;
 use observed::Logging;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 /// What every command of a connection runs with.
 pub struct Runner {
@@ -46,6 +47,8 @@ pub struct Runner {
     pub unshown: Vec<PendingMonitorLine>,
     /// For MONITOR: the calls of the script that has just run as a distributed transaction.
     pub script_calls: Vec<Bytes>,
+    /// For SLOWLOG: the cost of the distributed transaction that has just run, if it was expensive.
+    pub expense: OnceLock<Box<Expense>>,
     /// Keys this client wrote, for CLIENT TRACKING invalidations.
     own_changes: OwnChanges,
     /// Partitions that it has written to, for WAIT.
@@ -86,6 +89,7 @@ impl Runner {
             logging: Logging::default(),
             unshown: Vec::new(),
             script_calls: Vec::new(),
+            expense: OnceLock::new(),
             own_changes: OwnChanges::default(),
             written: WrittenPartitions::default(),
             is_full: false,
@@ -95,6 +99,14 @@ impl Runner {
             dispatcher,
             session,
         }
+    }
+
+    /// Whether commands of a pipeline may run together: none has to be redirected, tracked, silenced or observed.
+    pub fn may_share_rounds(&self) -> bool {
+        self.session.port == PortKind::Client
+            && self.session.tracked.is_none()
+            && self.session.reply_mode.is_on()
+            && !(self.session.asking || self.logging.each || self.cached.scripts_run)
     }
 
     pub fn options(&self) -> CommandOptions {

@@ -3,14 +3,16 @@
 
 use super::Runner;
 use crate::executor::pending::ReplyPlaceholder;
+use larder_commands::cluster::larder::explain;
 use larder_dispatch::arguments::Commands;
 use larder_dispatch::batch::EncodedBatch;
+use larder_dispatch::coordinator::Expense;
 use larder_dispatch::key_positions;
 use larder_engine::bus::request::Reason;
 use larder_engine::exec::encoded_batch::BatchReader;
 use larder_engine::exec::key_costs::request_bytes;
 use larder_engine::node::Clients;
-use larder_engine::services::command_logs;
+use larder_engine::services::command_logs::{self, Logged};
 use larder_engine::spec::key_positions::can_find_keys;
 use larder_engine::spec::lookup::{CommandEntry, Lookup};
 use larder_engine::spec::table;
@@ -138,7 +140,18 @@ impl Runner {
 
     pub fn remember_for(&self, reason: Reason, entry: &CommandEntry, args: Args<'_>, amount: u64) {
         let node = &self.dispatcher.node;
-        command_logs::add(reason, &**node, &self.session.client, entry, args, amount);
+        command_logs::add(reason, &**node, &self.session.client, Logged { entry, args, amount, note: None });
+    }
+
+    /// Logs a distributed transaction with its cost, and with what would make it local.
+    #[cold]
+    pub fn log_expensive(&self, entry: &CommandEntry, args: Args<'_>, (cost, example): Expense) {
+        self.meter.took(entry.index, cost.us);
+        if self.dispatcher.stats.timing.is_slow(cost.us) {
+            let note = Some(format!("distributed transaction: {}", explain(cost, example, |_| true)));
+            let logged = Logged { entry, args, amount: cost.us, note };
+            command_logs::add(Reason::Slow, &*self.dispatcher.node, &self.session.client, logged);
+        }
     }
 
     /// Records the time of a command that another task or node executed, and logs it if it was slow.

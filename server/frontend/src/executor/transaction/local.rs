@@ -10,8 +10,10 @@
 use super::queue::{QueuedWork, Transaction};
 use crate::executor::ClientExecutor;
 use crate::executor::pending::{Piece, ReplyPart, ReplyPlaceholder};
+use larder_base::ids::PartitionId;
 use larder_dispatch::Dispatcher;
-use larder_dispatch::batch::{Delivery, Failure, RoutedBatch};
+use larder_dispatch::batch::{Delivery, EncodedBatch, Failure, RoutedBatch};
+use larder_dispatch::coordinator::Request;
 use larder_dispatch::local_check::check_local;
 use larder_dispatch::watched_keys::{Watch, WatchLocation};
 use larder_engine::client::client_memory::ClientMemoryKind;
@@ -19,6 +21,7 @@ use larder_engine::client::monitors;
 use larder_engine::exec::budget::ReplyBudget;
 use larder_engine::exec::cost::{self, OFFLOAD_COST};
 use larder_engine::exec::invocation::{Caller, DataCommand, ReplyLimit};
+use larder_keyspace::HashSeed;
 use larder_protocol::ReplyBuffer;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -85,7 +88,7 @@ impl ClientExecutor {
     }
 
     /// Whether the queued transaction can join a sub-batch with other commands.
-    fn may_pipeline(&self, transaction: &Transaction) -> bool {
+    pub(in crate::executor) fn may_pipeline(&self, transaction: &Transaction) -> bool {
         transaction.is_plain()
             && transaction.len() <= COMMANDS_MAX
             && transaction.bytes() <= BYTES_MAX
@@ -100,27 +103,38 @@ impl ClientExecutor {
     /// false, with nothing done, if it must be sent on its own.
     pub(crate) fn exec_pipelined(&mut self, out: &mut ReplyBuffer) -> bool {
         let Some(transaction) = self.transaction.take() else { return false };
-        let place = transaction.place.filter(|_| self.may_pipeline(&transaction));
+        let is_in_one_partition = !transaction.needs_several && !transaction.spans;
+        let place = transaction.place.filter(|_| is_in_one_partition && self.may_pipeline(&transaction));
         let Some(place) = place else {
             self.transaction = Some(transaction);
             return false;
         };
-        let partition = place.partition;
         if transaction.writes {
-            self.runner.written.mark(partition);
+            self.runner.written.mark(place.partition);
         }
-        if self.outstanding.pending.has(partition) || !self.exec_now(&transaction, &[], out) {
-            let options = self.runner.options();
-            let mut part = ReplyPart::First(transaction.len());
-            for (entry, args) in transaction.commands() {
-                self.outstanding.pending.push(partition, (place.slot, entry, args), options, out, part);
-                part = ReplyPart::Next;
-            }
+        if self.outstanding.pending.has(place.partition) || !self.exec_now(&transaction, &[], out) {
+            self.push_transaction(&transaction, Some(place.partition), out);
         }
         self.runner.session.client.memory.set(ClientMemoryKind::Queued, 0);
         self.runner.session.client.multi.store(0, Ordering::Relaxed);
         self.runner.session.caching = None;
         true
+    }
+
+    /// Adds the commands of a transaction to the pending ones.
+    pub(in crate::executor) fn push_transaction(
+        &mut self,
+        transaction: &Transaction,
+        id: Option<PartitionId>,
+        out: &ReplyBuffer,
+    ) {
+        let (options, slot) = (self.runner.options(), transaction.place.map_or(0, |place| place.slot));
+        let mut part = ReplyPart::First(transaction.len());
+        for (entry, args) in transaction.commands() {
+            self.runner.meter.begin(entry);
+            self.outstanding.pending.push(id, (slot, entry, args), options, out, part);
+            part = ReplyPart::Next;
+        }
     }
 }
 
@@ -151,13 +165,29 @@ pub(crate) async fn deliver_pieces(
         let at = pieces.partition_point(|piece| piece.index <= placeholder.index) - 1;
         (placeholder.sub_batch, placeholder.index) = (first + at, placeholder.index - pieces[at].index);
     }
-    let ends = pieces.iter().skip(1).map(|next| next.byte).chain([routed.batch.bytes.len()]);
-    for (piece, end) in pieces.iter().zip(ends) {
-        let Some(part) = routed.with_commands(&routed.partition, routed.batch.bytes.slice(piece.byte..end)) else {
-            delivered.push(Delivery::Failed(Failure::Uncertain));
-            continue;
-        };
-        let piece = RoutedBatch { whole: piece.whole, ..part };
-        delivered.extend(dispatcher.coordinator.deliver_independent(&[piece], dispatcher.now()).await);
+    for (piece, batch) in batches_of(&routed.batch, pieces, |_| true, routed.partition.seed()) {
+        delivered.push(match (batch, piece.partition) {
+            (None, _) => Delivery::Failed(Failure::Uncertain),
+            (Some(batch), None) => dispatcher.coordinator.transact(Request::new(&batch)).await,
+            (Some(batch), Some(id)) => {
+                let partition = Arc::clone(dispatcher.partition(id));
+                let piece = [RoutedBatch { partition, batch, port: routed.port, whole: piece.whole }];
+                dispatcher.coordinator.deliver_independent(&piece, dispatcher.now()).await.remove(0)
+            }
+        });
     }
+}
+
+/// The `wanted` pieces of a sub-batch, each with its commands.
+pub(crate) fn batches_of<'a>(
+    all: &'a EncodedBatch,
+    pieces: &'a [Piece],
+    wanted: fn(&Piece) -> bool,
+    seed: HashSeed,
+) -> impl Iterator<Item = (&'a Piece, Option<EncodedBatch>)> {
+    let ends = pieces.iter().skip(1).map(|next| next.byte).chain([all.bytes.len()]);
+    pieces.iter().zip(ends).filter(move |(piece, _)| wanted(piece)).map(move |(piece, end)| {
+        let batch = EncodedBatch::inspect(all.bytes.slice(piece.byte..end), seed).ok();
+        (piece, batch.map(|batch| EncodedBatch { client: all.client, ..batch }))
+    })
 }

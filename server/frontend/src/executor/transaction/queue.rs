@@ -67,7 +67,7 @@ pub(in crate::executor) struct Transaction {
     /// Whether a command on the whole database is not in the sub-batch.
     pub(super) left_out: bool,
     /// Whether it needs keys of several slots, watched ones included.
-    pub(super) needs_several: bool,
+    pub needs_several: bool,
     /// Whether its keys may be in several partitions, so that it goes to the coordinator.
     pub spans: bool,
     /// The version of the users when it began.
@@ -140,14 +140,12 @@ impl Transaction {
         self.data == self.entries.len()
     }
 
-    /// Whether it consists only of data commands whose keys are, as far as is known, in one partition.
+    /// Whether it consists only of data commands that name their keys.
     pub fn is_plain(&self) -> bool {
         !self.aborted
             && !self.flushes
             && !self.entries.is_empty()
             && self.is_all_data()
-            && !self.needs_several
-            && !self.spans
             && !self.entries.iter().any(|queued| queued.entry.spec.runs_scripts || queued.entry.is_scan())
     }
 

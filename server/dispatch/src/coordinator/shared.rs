@@ -1,0 +1,57 @@
+//! Independent commands of a pipeline that share their rounds, as one partitioned transaction.
+//!
+//! They take effect at one instant, which satisfies every `pipeline-order`. Nothing here insists: where the transaction
+//! fails, the caller sends the commands one by one.
+
+use super::partitioned::Partitioned;
+use super::{AttemptHistory, Coordinator, Request};
+use crate::batch::{Delivery, EncodedBatch, Failure};
+use crate::commit::AbortReason;
+use crate::sampling::sample_distributed;
+use larder_replication::partition::Replies;
+use std::sync::atomic::Ordering::Relaxed;
+
+/// The second attempt commits where the first has met a lock, and the third queues for its locks.
+const ATTEMPTS_MAX: usize = 3;
+/// Queueing takes a round for each partition, and one transaction at a time. Fewer commands are faster one by one.
+const QUEUEING_COMMANDS_MIN: u32 = 128;
+
+impl Coordinator {
+    /// Answers independent reads by one validated read. `None` if that fails: it neither retries nor takes locks.
+    pub async fn read_together(&self, batch: &EncodedBatch) -> Option<Replies> {
+        let map = Some(self.router.routes.key_map()).filter(|map| !map.is_single)?;
+        let replies = self.read_partitioned(&Partitioned::of(&map, Request::new(batch))?, false).await.ok()??;
+        self.router.stats.distributed_reads.fetch_add(batch.count.into(), Relaxed);
+        Some(replies)
+    }
+
+    /// Commits independent writes together. `None` if nothing was done. `distributed` has those of them that would be
+    /// distributed transactions by themselves; only they are counted, and shown to the learner of affinity rules.
+    pub async fn write_together(&self, batch: &EncodedBatch, distributed: &[EncodedBatch]) -> Option<Delivery> {
+        let map = Some(self.router.routes.key_map()).filter(|map| !map.is_single)?;
+        let (request, begun_ns) = (Request::new(batch), self.router.now().boot_ns);
+        let split = Partitioned::of(&map, request)?;
+        let mut history = AttemptHistory { is_shared: true, ..AttemptHistory::new(map) };
+        for attempt in 0..ATTEMPTS_MAX {
+            if batch.count < QUEUEING_COMMANDS_MIN && (history.is_ordered || self.must_lock_in_order(&split)) {
+                break;
+            }
+            history.attempt_begun_ns = self.router.now().boot_ns;
+            match self.run_partitioned(&split, request, &mut history).await {
+                Ok((replies, _)) => {
+                    for one in distributed {
+                        self.count_commit(Request::new(one), &history, attempt > 0, begun_ns);
+                        sample_distributed(&self.router, &one.bytes, std::iter::empty());
+                    }
+                    return Some(Delivery::Applied(replies));
+                }
+                Err(AbortReason::Failed(Failure::Uncertain)) => return Some(Delivery::Failed(Failure::Uncertain)),
+                Err(reason @ AbortReason::Conflict(_)) => {
+                    self.recover_from(reason, Some(&split), &mut history).await.ok()?;
+                }
+                Err(_) => break,
+            }
+        }
+        None
+    }
+}

@@ -1,0 +1,205 @@
+//! Pipelined writes that share their rounds of replication.
+//!
+//! A distributed transaction takes two rounds, and a write that must follow one in another partition waits for a round
+//! (`pipeline-order`). Where a pipeline has several of these in a row, they and the writes between them go into one
+//! sub-batch, which is committed as one distributed transaction. If that fails, its pieces are sent one by one.
+//!
+//! ```text
+//! RPUSH a, EXPIRE a, RPUSH b, MSET c d, MULTI, SADD e, INCR f, EXEC --> PREPARE, COMMIT, APPLY
+//! ```
+
+use super::ClientExecutor;
+use super::gates::{Candidate, Keys};
+use super::keyed::Cursor;
+use super::pending::{Piece, ReplyPart};
+use super::transaction::local::batches_of;
+use larder_base::ids::PartitionId;
+use larder_base::planted::{Bug, planted};
+use larder_dispatch::batch::{Delivery, Failure, RoutedBatch};
+use larder_dispatch::{Dispatcher, key_positions};
+use larder_engine::spec::lookup::CommandEntry;
+use larder_engine::{Control, Handler};
+use larder_keyspace::key_map::KeyMap;
+use larder_protocol::{Args, ReplyBuffer, slot_of};
+use larder_replication::partition::Replies;
+
+/// Sharing has to save this much, in rounds. A distributed transaction counts for three, with its APPLY.
+const ROUNDS_MIN: usize = 6;
+const DISTRIBUTED_ROUNDS: usize = 3;
+/// After this many commands in a row that need no round of their own, ordinary sub-batches are cheaper.
+const GAP_MAX: usize = 32;
+/// The keys stay locked while this much is replicated.
+const BYTES_MAX: usize = 256 * 1024;
+/// After a failure, this many rounds are not shared. It doubles with each further one.
+const BACKOFF_ROUNDS: u32 = 32;
+const BACKOFF_DOUBLINGS_MAX: u32 = 7;
+
+/// How a connection's shared writes have fared. They fail if other clients keep locking the same keys.
+#[derive(Default)]
+pub(super) struct Sharing {
+    failures: u32,
+    skips_left: u32,
+}
+
+impl Sharing {
+    /// Commits the shared sub-batch. [`Failure::KeysSpread`] says that its pieces have to be sent instead.
+    pub async fn deliver(&mut self, dispatcher: &Dispatcher, routed: &RoutedBatch, pieces: &[Piece]) -> Delivery {
+        if routed.batch.count == 0 {
+            return Delivery::Applied(Replies::default());
+        }
+        // All of it is for the first partition.
+        if pieces.is_empty() {
+            return dispatcher
+                .coordinator
+                .deliver_independent(std::slice::from_ref(routed), dispatcher.now())
+                .await
+                .remove(0);
+        }
+        let distributed = batches_of(&routed.batch, pieces, |piece| piece.partition.is_none(), routed.partition.seed());
+        let distributed: Vec<_> = distributed.filter_map(|(_, batch)| batch).collect();
+        match dispatcher.coordinator.write_together(&routed.batch, &distributed).await {
+            Some(Delivery::Failed(_)) if planted(Bug::SharedWritesAreSentAgain) => {}
+            Some(delivery) => {
+                self.failures /= 2;
+                return delivery;
+            }
+            None => {}
+        }
+        self.skips_left = BACKOFF_ROUNDS << self.failures;
+        self.failures = (self.failures + 1).min(BACKOFF_DOUBLINGS_MAX);
+        Delivery::Failed(Failure::KeysSpread)
+    }
+}
+
+/// Where the keys of a command or a transaction are.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Span {
+    Empty,
+    One(PartitionId),
+    Several,
+}
+
+impl Span {
+    /// `None` for a command that may wait, a long read, or one whose values flow between partitions.
+    fn of(map: &KeyMap, entry: &CommandEntry, args: Args<'_>) -> Option<Self> {
+        let spec = entry.spec;
+        let divides = match spec.handler {
+            Handler::Read(_) | Handler::Write(_) => false,
+            Handler::ReadFanout(..) | Handler::WriteFanout(..) => true,
+            _ => return None,
+        };
+        let is_special = spec.runs_scripts || spec.runs_in_steps || entry.blocking.is_some() || spec.reaches.is_some();
+        if is_special || !entry.is_write() && entry.needs_estimate(args) {
+            return None;
+        }
+        let keys = key_positions(spec.keys, args).filter_map(|at| args.get(at));
+        let span = keys.map(|key| Self::One(map.partition_of(key))).fold(Self::Empty, Self::join);
+        (span != Self::Empty && (divides || span != Self::Several)).then_some(span)
+    }
+
+    fn join(self, other: Self) -> Self {
+        if self == Self::Empty || self == other { other } else { Self::Several }
+    }
+
+    fn partition(self) -> Option<PartitionId> {
+        if let Self::One(id) = self { Some(id) } else { None }
+    }
+}
+
+/// The span of an admitted command, or of the transaction that it executes, if that can be shared.
+fn span_of(executor: &ClientExecutor, Candidate { entry, args, keys, .. }: &Candidate<'_>) -> Option<Span> {
+    let map = &executor.runner.cached.map;
+    let Some(transaction) = &executor.transaction else {
+        return Span::of(map, entry, *args).filter(|_| *keys != Keys::None);
+    };
+    // A small cluster changes its mode for a transaction on several slots.
+    let changes_mode = || transaction.needs_several && executor.runner.dispatcher.placement.prefers_merge();
+    if !entry.controls(Control::Exec) || !transaction.writes || !executor.may_pipeline(transaction) || changes_mode() {
+        return None;
+    }
+    transaction.commands().try_fold(Span::Empty, |all, (entry, args)| Some(all.join(Span::of(map, entry, args)?)))
+}
+
+/// Looks ahead from a command that needs a round of its own. Returns the position behind the last one that should share
+/// it, if there are enough.
+fn plan(executor: &ClientExecutor, first: Span, rest: &Cursor<'_>) -> Option<usize> {
+    let (map, outstanding) = (&executor.runner.cached.map, &executor.outstanding);
+    let room = outstanding.pipeline_limit.commands().saturating_sub(outstanding.pending.placeholders.len() + 1);
+    let rounds_of = |span| if span == Span::Several { DISTRIBUTED_ROUNDS } else { 1 };
+    // `written` has the partitions of the present round, and `queued` those of an open transaction.
+    let (mut rounds, mut end, mut written, mut queued) = (rounds_of(first), rest.at, first, None);
+    let (mut bytes, mut gap, mut last_key) = (0, 0, None);
+    for at in (rest.at..rest.batch.len()).take(room) {
+        let args = rest.batch.args(rest.input, at);
+        let Some(entry) = executor.lookup.find(args).ok().filter(|it| it.spec.arity.allows(args.len())) else { break };
+        bytes += args.span_bytes();
+        // A read of another key would lock it needlessly.
+        let is_wanted = entry.is_write() || queued.is_some() || entry.single_key != 0 && args.get(1) == last_key;
+        last_key = args.get(1);
+        let span = match (queued, Span::of(map, entry, args).filter(|_| is_wanted)) {
+            _ if bytes > BYTES_MAX || gap > GAP_MAX => break,
+            (None, Some(span)) => span,
+            (Some(all), None) if entry.controls(Control::Exec) => queued.take().unwrap_or(all),
+            (None, None) if entry.controls(Control::Multi) => {
+                queued = Some(Span::Empty);
+                continue;
+            }
+            (Some(all), Some(span)) => {
+                queued = Some(all.join(span));
+                continue;
+            }
+            (_, None) => break,
+        };
+        if span == Span::Several || span != written && executor.follows_writes(entry) {
+            (rounds, end, written, gap) = (rounds + rounds_of(span), at + 1, span, 0);
+        } else {
+            (written, gap) = (written.join(span), gap + 1);
+        }
+    }
+    (rounds >= ROUNDS_MIN).then_some(end)
+}
+
+/// Whether an admitted command, which would have to wait for the earlier ones, joins the shared sub-batch instead. It
+/// may begin one.
+#[inline(never)]
+pub(super) fn accepts(executor: &mut ClientExecutor, candidate: &Candidate<'_>, rest: &Cursor<'_>) -> bool {
+    let (runner, pending) = (&executor.runner, &executor.outstanding.pending);
+    if let Some(until) = pending.shared_until {
+        return rest.at <= until.get() && span_of(executor, candidate).is_some();
+    }
+    // A single node without a write-ahead log has no rounds.
+    let has_rounds = || runner.dispatcher.routes.has_wal() || runner.dispatcher.routes.topology().nodes.len() > 1;
+    let may_begin = rest.at < rest.batch.len()
+        && (candidate.entry.is_write() || executor.transaction.is_some())
+        && !(runner.cached.map.is_single || pending.has_tentative_script)
+        && runner.may_share_rounds()
+        && has_rounds();
+    if !may_begin {
+        return false;
+    }
+    if let Some(left) = executor.outstanding.sharing.skips_left.checked_sub(1) {
+        executor.outstanding.sharing.skips_left = left;
+        return false;
+    }
+    let until = span_of(executor, candidate).and_then(|first| plan(executor, first, rest));
+    until.inspect(|until| executor.outstanding.pending.begin_shared(*until)).is_some()
+}
+
+/// Adds a command that [`accepts`] has taken.
+pub(super) fn push(executor: &mut ClientExecutor, candidate: &Candidate<'_>, out: &ReplyBuffer) {
+    let (entry, args) = (candidate.entry, candidate.args);
+    let partition = span_of(executor, candidate).and_then(Span::partition);
+    let Some(transaction) = executor.transaction.take() else {
+        executor.runner.mark_written(entry, args);
+        let slot = key_positions(entry.spec.keys, args).find_map(|at| args.get(at)).map_or(0, slot_of);
+        let (options, part) = (executor.runner.options(), ReplyPart::Alone { silent: false });
+        return executor.outstanding.pending.push(partition, (slot, entry, args), options, out, part);
+    };
+    if transaction.needs_several {
+        executor.runner.note_several_slots(entry, transaction.commands());
+    }
+    transaction.commands().for_each(|(entry, args)| executor.runner.mark_written(entry, args));
+    executor.push_transaction(&transaction, partition, out);
+    executor.transaction = Some(transaction);
+    executor.end_transaction();
+}
