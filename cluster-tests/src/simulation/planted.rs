@@ -109,7 +109,7 @@ pub const COMMON: &[Row] = &[
     (Bug::AnticipatedKeysAreNotLocked, &[LowLoad], &[NodeOutage]),
     (Bug::EarlierReadsAreNotValidated, &[LowLoad], &[NodeOutage]),
     (Bug::PushOvertakes, &[Sharded, Lists, LowLoad], &[]),
-    (Bug::SharedWritesAreSentAgain, &[Sharded, Lists, LowLoad], &[CutOneWay, Storm]),
+    (Bug::UnsharedWritesOvertake, &[Sharded, Lists, LowLoad], &[]),
     (Bug::SnapshotDropsTransactions, &[Lists, LowLoad], &[PauseCoordinator, Crash]),
     (Bug::WatchIgnoresLocks, &[Sharded, Lists, LowLoad], &[]),
     (Bug::ApplyNeedsMemory, &[Sharded, StringGroups], &[FullMemory]),

@@ -167,6 +167,24 @@ fn writes_on_many_partitions_take_few_log_entries() {
     }
 }
 
+#[test]
+fn a_blocked_client_gets_an_element_that_its_pipeline_trims_later() {
+    let cluster = Cluster::start(3, &["--keys", "spread"]);
+    let [mut producer, mut worker] = [0, 1].map(|node| cluster[node].connect().unwrap());
+    ask(&mut producer, &vec!["SET warm 1".to_owned(); 500]);
+    worker.queue(&[b"BRPOP", b"queue3", b"0"]);
+    worker.flush().unwrap();
+    wait_until("the worker is blocked", LIMIT, || match producer.words("CLIENT LIST").unwrap().text() {
+        list if list.contains("flags=b") => Ok(()),
+        list => Err(list),
+    });
+    // The reply to this write follows the worker's wait at the leader.
+    ask(&mut cluster[1].connect().unwrap(), &["LPOP queue3".into()]);
+    let push = |at: usize| [format!("LPUSH queue{} job{}", at % 8, at / 8), format!("LTRIM queue{} 0 0", at % 8)];
+    ask(&mut producer, &Vec::from_iter((0..16).flat_map(push)));
+    assert_eq!(worker.read().unwrap().elements()[1].text(), "job0");
+}
+
 /// The replies of transactions that share their rounds exceed the limit of one request, but those of each do not.
 #[test]
 fn pipelined_transactions_each_have_the_limit_of_a_request() {

@@ -145,8 +145,8 @@ bugs! {
     EarlierReadsAreNotValidated: "earlier-reads-are-not-validated",
     /// A push to a list does not wait for the earlier writes of its pipeline.
     PushOvertakes: "push-overtakes",
-    /// Writes that shared a transaction are sent again one by one, although it may have committed.
-    SharedWritesAreSentAgain: "shared-writes-are-sent-again",
+    /// Writes that have failed to share a transaction are then sent all at once.
+    UnsharedWritesOvertake: "unshared-writes-overtake",
     /// A snapshot is loaded without its locks, decisions and fences.
     SnapshotDropsTransactions: "snapshot-drops-transactions",
     /// EXEC neither locks its watched keys nor waits for their locks.

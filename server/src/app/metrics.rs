@@ -398,6 +398,18 @@ fn cores(page: &mut Page, node: &Node) {
     page.sample("group_shares_total", &[("core", "other")], sub_batches_crossed);
 }
 
+fn applied_indexes(page: &mut Page, node: &Node) {
+    page.about(
+        "partition_applied_index",
+        "gauge",
+        "Index of the last log entry that a replica on this node has applied.",
+    );
+    for partition in node.cluster.routes().partitions().iter().filter(|partition| partition.role() != Role::Absent) {
+        let index = partition.last_applied().map_or(0, |applied| applied.index);
+        page.sample("partition_applied_index", &[("partition", &partition.id().0.to_string())], index);
+    }
+}
+
 fn cluster(page: &mut Page, node: &Node) {
     let topology = node.topology();
     let roles: Vec<Role> = node.cluster.routes().partitions().iter().map(|partition| partition.role()).collect();
@@ -409,15 +421,7 @@ fn cluster(page: &mut Page, node: &Node) {
         count(|role| matches!(role, Role::Leader | Role::Solo)),
     );
     page.gauge("partitions_held", "Partitions with a replica on this node.", count(|role| *role != Role::Absent));
-    page.about(
-        "partition_applied_index",
-        "gauge",
-        "Index of the last log entry that a replica on this node has applied.",
-    );
-    for partition in node.cluster.routes().partitions().iter().filter(|partition| partition.role() != Role::Absent) {
-        let index = partition.last_applied().map_or(0, |applied| applied.index);
-        page.sample("partition_applied_index", &[("partition", &partition.id().0.to_string())], index);
-    }
+    applied_indexes(page, node);
     let headless = topology.owners.iter().filter(|owners| owners.leader.is_none()).count();
     page.gauge("partitions_without_leader", "Partitions whose leader this node does not know.", headless);
     let unserved = topology.owners.iter().filter(|owners| !topology.is_served(owners)).count();

@@ -282,16 +282,18 @@ fn whole_database_reads_between_writes_do_not_replay_them_all() {
     const PASSES: u64 = 4_000;
     let mut pair = Pair::new();
     pair.fill("mset", 2 * PASSES as usize, |at| format!("item:{at} {at}"));
-    pair.fill("rpush long", LARGE, |at| format!("{at:020}"));
+    ["rpush long", "rpush other"].into_iter().for_each(|push| pair.fill(push, LARGE, |at| format!("{at:020}")));
     let sizes = format!(
-        "local sum = 0 for i = 1, {PASSES} do redis.call('set', 'item:' .. 3 * i, i) \
+        "local sum = 0 for i = 1, {PASSES} do redis.call('set', 'item:' .. 3 * i, i) redis.call('rpush', 'other', i) \
          if i % 3 == 0 then redis.call('del', 'item:' .. i) end \
          if i % 1500 == 0 then redis.call('rename', 'item:' .. i + 1, 'long') end \
          sum = sum + i * redis.call('dbsize') end return sum"
     );
     let random =
         format!("local n = 0 for i = 1, {PASSES} do n = n + redis.call('del', redis.call('randomkey')) end return n");
-    for script in [sizes, random] {
+    let own = "for i = 1, 9000 do redis.call('set', 'new:' .. i, i) end \
+               repeat until redis.call('randomkey'):find('new:') return 1";
+    for script in [sizes, random, own.into()] {
         let (rounds, bytes) = pair.compare(&script, |wire| wire.eval(&script, &[]));
         // The first 32 KiB of writes are replayed at each pass.
         assert!(rounds <= 3 * PASSES && bytes <= 30 << 20, "{script}: {rounds} round trips, {bytes} bytes");

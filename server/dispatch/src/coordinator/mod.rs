@@ -14,7 +14,7 @@ pub(crate) mod delivery;
 pub(crate) mod gather;
 pub(crate) mod optimistic;
 pub(crate) mod partitioned;
-mod shared;
+pub mod shared;
 pub(crate) mod stats;
 mod supply;
 pub(crate) mod validated_read;

@@ -3,6 +3,7 @@
 //! Each participant prepares its commands and answers them from a dry run. The commit partition runs its own at the
 //! commit, without locks, so a hot key there delays no other client.
 
+use super::shared::is_push;
 use super::validated_read::Read;
 use super::workspace::decompose::{self, KeyList};
 use super::{AttemptHistory, Coordinator, Request};
@@ -63,6 +64,7 @@ pub(crate) struct Partitioned {
     /// The commands that publish. They run at the commit.
     messages: Part,
     has_reads: bool,
+    has_pushes: bool,
 }
 
 /// Whether a command needs no dry run, since its reply is always OK.
@@ -133,6 +135,7 @@ impl Partitioned {
         if spec.runs_scripts || claims::is_everywhere(spec) || spec.reads_by_pattern.is_some_and(|reads| reads(args)) {
             return None;
         }
+        self.has_pushes |= is_push(spec);
         self.has_reads |= spec.flags.contains(Flags::READONLY);
         let mut partitions = Vec::new();
         for key in key_positions(spec.keys, args).filter_map(|at| args.get(at)) {
@@ -236,6 +239,8 @@ impl Coordinator {
         let intent =
             Intent { commit_partition, waits: history.is_ordered, mode: LockMode::Keys, writes: request.batch.writes };
         let (mut attempt, mut rng) = (Attempt::begin(&self.resolver, intent), SplitMix::new(self.router.next_seed()));
+        // Blocked clients get their elements before the next commands of the pipeline lock the keys again.
+        attempt.awaits_apply |= history.is_shared && split.has_pushes;
         // Watched keys are checked under their locks, so the commit partition needs one, too.
         let checks_replies = history.is_shared && split.has_reads;
         let prepares_all = !request.watches.is_empty()

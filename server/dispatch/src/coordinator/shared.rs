@@ -8,6 +8,8 @@ use super::{AttemptHistory, Coordinator, Request};
 use crate::batch::{Delivery, EncodedBatch, Failure};
 use crate::commit::AbortReason;
 use crate::sampling::sample_distributed;
+use larder_engine::{CommandSpec, Family};
+use larder_protocol::Flags;
 use larder_replication::partition::Replies;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -15,6 +17,11 @@ use std::sync::atomic::Ordering::Relaxed;
 const ATTEMPTS_MAX: usize = 3;
 /// Queueing takes a round for each partition, and one transaction at a time. Fewer commands are faster one by one.
 const QUEUEING_COMMANDS_MIN: u32 = 128;
+
+/// Whether a command adds elements that clients may be blocked for.
+pub fn is_push(spec: &CommandSpec) -> bool {
+    matches!(spec.family, Family::List | Family::SortedSet | Family::Stream) && spec.flags.contains(Flags::DENYOOM)
+}
 
 impl Coordinator {
     /// Answers independent reads by one validated read. `None` if that fails: it neither retries nor takes locks.

@@ -4,8 +4,8 @@
 //! source:   PREPARE, LOCKRANGE -> LISTRANGE -> EXPORT ----------------------------> APPLY: REMOVEMOVED, SETMAP
 //! targets:                                            PREPARE: IMPORT, LOCKRANGE -> APPLY: SETMAP
 //! ```
-//! None of them causes a notification, or counts as a use of a key. EXPORT, IMPORT and REMOVEMOVED take several keys from
-//! [`FeatureLevel::BATCHED_MIGRATION`] on.
+//! None of them causes a notification, or counts as a use of a key. EXPORT, IMPORT and REMOVEMOVED take several keys
+//! from [`FeatureLevel::BATCHED_MIGRATION`] on.
 
 use super::transaction::{MALFORMED, UNLOCKED, id_of};
 use crate::exec::cost::{Cost, Estimator, Work};

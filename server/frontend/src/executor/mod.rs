@@ -22,6 +22,7 @@ mod keyed;
 mod meter;
 mod outstanding;
 mod pending;
+mod pieces;
 mod pipeline_limit;
 mod prefetch;
 mod runner;

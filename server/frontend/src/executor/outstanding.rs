@@ -2,10 +2,10 @@
 
 use super::keyed::Cursor;
 use super::pending::{Pending, PendingSubBatch, Piece, ReplyPart, ReplyPlaceholder, splice};
+use super::pieces::{deliver_pieces, is_divisible};
 use super::pipeline_limit::PipelineLimit;
 use super::runner::redirection;
 use super::shared_writes::Sharing;
-use super::transaction::local::{deliver_pieces, is_divisible};
 use super::{ClientExecutor, meter};
 use bytes::Bytes;
 use futures::future::BoxFuture;

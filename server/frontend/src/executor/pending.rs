@@ -38,6 +38,8 @@ pub(super) struct Piece {
     pub whole: bool,
     /// `None` if its keys are in several partitions.
     pub partition: Option<PartitionId>,
+    /// Whether it must take effect after the writes to other partitions before it.
+    pub is_ordered: bool,
 }
 
 /// Whether a reply stands alone or is part of the reply to EXEC.
@@ -72,13 +74,19 @@ impl PendingSubBatch {
             ReplyPart::First(_) => true,
             ReplyPart::Alone { .. } => partition.is_none(),
         };
-        let first = Piece { index: 0, byte: 0, whole: false, partition: Some(self.partition) };
+        let first = Piece { index: 0, byte: 0, whole: false, partition: Some(self.partition), is_ordered: false };
         let last = self.pieces.last().unwrap_or(&first);
         if whole || last.whole || last.partition != partition {
             if self.pieces.is_empty() && self.count > 0 {
                 self.pieces.push(first);
             }
-            self.pieces.push(Piece { index: self.count as usize, byte: self.bytes.len(), whole, partition });
+            self.pieces.push(Piece {
+                index: self.count as usize,
+                byte: self.bytes.len(),
+                whole,
+                partition,
+                is_ordered: whole,
+            });
         }
     }
 
@@ -147,6 +155,13 @@ impl Pending {
     pub fn begin_shared(&mut self, until: usize) {
         self.add_sub_batch(PartitionId(0));
         self.shared_until = NonZeroUsize::new(until);
+    }
+
+    /// Notes that the last shared command must follow the writes before it.
+    pub fn order_last_piece(&mut self) {
+        if let Some(piece) = self.sub_batches.last_mut().and_then(|shared| shared.pieces.last_mut()) {
+            piece.is_ordered = true;
+        }
     }
 
     /// Appends a command to the sub-batch of its partition, or to the shared one, and keeps a place for its reply. Only

@@ -2,7 +2,7 @@
 //!
 //! A distributed transaction takes two rounds, and a write that must follow one in another partition waits for a round
 //! (`pipeline-order`). Where a pipeline has several of these in a row, they and the writes between them go into one
-//! sub-batch, which is committed as one distributed transaction. If that fails, its pieces are sent one by one.
+//! sub-batch, which is committed as one distributed transaction. If that fails, its [pieces](super::pieces) are sent.
 //!
 //! ```text
 //! RPUSH a, EXPIRE a, RPUSH b, MSET c d, MULTI, SADD e, INCR f, EXEC --> PREPARE, COMMIT, APPLY
@@ -12,16 +12,17 @@ use super::ClientExecutor;
 use super::gates::{Candidate, Keys};
 use super::keyed::Cursor;
 use super::pending::{Piece, ReplyPart};
-use super::transaction::local::batches_of;
+use super::pieces::{batch_of, bytes_of};
 use larder_base::ids::PartitionId;
-use larder_base::planted::{Bug, planted};
 use larder_dispatch::batch::{Delivery, Failure, RoutedBatch};
+use larder_dispatch::coordinator::shared::is_push;
 use larder_dispatch::{Dispatcher, key_positions};
 use larder_engine::spec::lookup::CommandEntry;
 use larder_engine::{Control, Handler};
 use larder_keyspace::key_map::KeyMap;
 use larder_protocol::{Args, ReplyBuffer, slot_of};
 use larder_replication::partition::Replies;
+use std::collections::BTreeSet;
 
 /// Sharing has to save this much, in rounds. A distributed transaction counts for three, with its APPLY.
 const ROUNDS_MIN: usize = 6;
@@ -55,15 +56,11 @@ impl Sharing {
                 .await
                 .remove(0);
         }
-        let distributed = batches_of(&routed.batch, pieces, |piece| piece.partition.is_none(), routed.partition.seed());
-        let distributed: Vec<_> = distributed.filter_map(|(_, batch)| batch).collect();
-        match dispatcher.coordinator.write_together(&routed.batch, &distributed).await {
-            Some(Delivery::Failed(_)) if planted(Bug::SharedWritesAreSentAgain) => {}
-            Some(delivery) => {
-                self.failures /= 2;
-                return delivery;
-            }
-            None => {}
+        let distributed = (0..pieces.len()).filter(|at| pieces[*at].partition.is_none());
+        let distributed: Vec<_> = distributed.filter_map(|at| batch_of(routed, bytes_of(routed, pieces, at))).collect();
+        if let Some(delivery) = dispatcher.coordinator.write_together(&routed.batch, &distributed).await {
+            self.failures /= 2;
+            return delivery;
         }
         self.skips_left = BACKOFF_ROUNDS << self.failures;
         self.failures = (self.failures + 1).min(BACKOFF_DOUBLINGS_MAX);
@@ -120,10 +117,41 @@ fn span_of(executor: &ClientExecutor, Candidate { entry, args, keys, .. }: &Cand
     transaction.commands().try_fold(Span::Empty, |all, (entry, args)| Some(all.join(Span::of(map, entry, args)?)))
 }
 
+/// The keys that a run has pushed to. Blocked clients are served only after the run, so it must not take away what they
+/// would have got. The commands in a row on one key are a single sub-batch in any case.
+#[derive(Default)]
+struct Pushed<'a> {
+    earlier: BTreeSet<&'a [u8]>,
+    latest: Option<&'a [u8]>,
+}
+
+impl<'a> Pushed<'a> {
+    /// Notes a command. Returns false if it may remove an element of an earlier push.
+    fn admit(&mut self, entry: &CommandEntry, args: Args<'a>) -> bool {
+        let mut keys = key_positions(entry.spec.keys, args).filter_map(|at| args.get(at));
+        if self.latest != args.get(1) {
+            self.earlier.extend(self.latest.take());
+        }
+        let pushes = is_push(entry.spec);
+        if pushes {
+            self.latest = args.get(1);
+        }
+        let is_limit = |word: &[u8]| word.eq_ignore_ascii_case(b"maxlen") || word.eq_ignore_ascii_case(b"minid");
+        let keeps_all = match entry.name {
+            "xadd" => !args.iter().skip(2).take(2).any(is_limit),
+            name => pushes || !entry.is_write() || name.contains("expire"),
+        };
+        keeps_all || !keys.any(|key| self.earlier.contains(key))
+    }
+}
+
 /// Looks ahead from a command that needs a round of its own. Returns the position behind the last one that should share
 /// it, if there are enough.
-fn plan(executor: &ClientExecutor, first: Span, rest: &Cursor<'_>) -> Option<usize> {
+fn plan(executor: &ClientExecutor, candidate: &Candidate<'_>, rest: &Cursor<'_>) -> Option<usize> {
     let (map, outstanding) = (&executor.runner.cached.map, &executor.outstanding);
+    let (first, mut pushed) = (span_of(executor, candidate)?, Pushed::default());
+    let begun = executor.transaction.iter().flat_map(|transaction| transaction.commands());
+    begun.chain([(candidate.entry, candidate.args)]).for_each(|(entry, args)| _ = pushed.admit(entry, args));
     let room = outstanding.pipeline_limit.commands().saturating_sub(outstanding.pending.placeholders.len() + 1);
     let rounds_of = |span| if span == Span::Several { DISTRIBUTED_ROUNDS } else { 1 };
     // `written` has the partitions of the present round, and `queued` those of an open transaction.
@@ -137,7 +165,7 @@ fn plan(executor: &ClientExecutor, first: Span, rest: &Cursor<'_>) -> Option<usi
         let is_wanted = entry.is_write() || queued.is_some() || entry.single_key != 0 && args.get(1) == last_key;
         last_key = args.get(1);
         let span = match (queued, Span::of(map, entry, args).filter(|_| is_wanted)) {
-            _ if bytes > BYTES_MAX || gap > GAP_MAX => break,
+            _ if bytes > BYTES_MAX || gap > GAP_MAX || !pushed.admit(entry, args) => break,
             (None, Some(span)) => span,
             (Some(all), None) if entry.controls(Control::Exec) => queued.take().unwrap_or(all),
             (None, None) if entry.controls(Control::Multi) => {
@@ -181,7 +209,7 @@ pub(super) fn accepts(executor: &mut ClientExecutor, candidate: &Candidate<'_>, 
         executor.outstanding.sharing.skips_left = left;
         return false;
     }
-    let until = span_of(executor, candidate).and_then(|first| plan(executor, first, rest));
+    let until = plan(executor, candidate, rest);
     until.inspect(|until| executor.outstanding.pending.begin_shared(*until)).is_some()
 }
 
@@ -193,7 +221,11 @@ pub(super) fn push(executor: &mut ClientExecutor, candidate: &Candidate<'_>, out
         executor.runner.mark_written(entry, args);
         let slot = key_positions(entry.spec.keys, args).find_map(|at| args.get(at)).map_or(0, slot_of);
         let (options, part) = (executor.runner.options(), ReplyPart::Alone { silent: false });
-        return executor.outstanding.pending.push(partition, (slot, entry, args), options, out, part);
+        executor.outstanding.pending.push(partition, (slot, entry, args), options, out, part);
+        if executor.follows_writes(entry) {
+            executor.outstanding.pending.order_last_piece();
+        }
+        return;
     };
     if transaction.needs_several {
         executor.runner.note_several_slots(entry, transaction.commands());

@@ -12,6 +12,7 @@ use larder_base::ids::PartitionId;
 use larder_base::random::mix;
 use larder_engine::exec::encoded_batch::CommandOptions;
 use larder_engine::internal::transaction::program::Step;
+use larder_protocol::Flags;
 use std::collections::{BTreeMap, HashMap, VecDeque};
 
 /// A round costs about as much as fetching this many bytes.
@@ -34,6 +35,8 @@ pub(super) struct Remote {
     runs_alone: bool,
     /// The program that brings it to its present state.
     pub writes: BytesMut,
+    /// Whether those may have removed it.
+    pub may_be_gone: bool,
     calls: u64,
     /// The replies to the calls that are expected next, with the hashes of those calls.
     ahead: VecDeque<(u64, Bytes)>,
@@ -47,7 +50,7 @@ impl Remote {
     }
 
     pub fn pinned(self) -> Self {
-        Self { is_pinned: true, ..self }
+        Self { is_pinned: true, may_be_gone: true, ..self }
     }
 
     pub fn is_used(&self) -> bool {
@@ -106,7 +109,12 @@ impl Run<'_> {
         remote.calls += 1;
         (self.places.replies_used, self.places.reply_bytes) = (self.places.replies_used + 1, reply.len());
         if call.writes() {
-            self.databases.keys_outside.clear();
+            // SET and RESTORE take expiry times in the past, and HSETEX does for fields.
+            let may_expire = matches!(call.spec.name, "set" | "restore" | "hsetex");
+            remote.may_be_gone |= may_expire || !call.spec.flags.contains(Flags::DENYOOM);
+            if remote.may_be_gone {
+                self.databases.keys_outside.clear();
+            }
             step.encode(&mut remote.writes, call.args);
             self.record(self.partition_of(&name.1), call, step.seed)?;
         }

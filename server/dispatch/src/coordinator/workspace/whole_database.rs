@@ -2,7 +2,7 @@
 
 use super::decompose::merged;
 use super::remote::ROUND_BYTES;
-use super::{Call, Run, Stop, error, is_error};
+use super::{Call, Command, Run, Stop, error, is_error};
 use crate::coordinator::supply::Demand;
 use crate::fragment_replies::{PartitionReply, integer};
 use crate::scan_step::{parse_step, scan_count, scan_step};
@@ -18,7 +18,7 @@ use larder_engine::exec::encoded_batch::CommandOptions;
 use larder_engine::internal::transaction::program::Step;
 use larder_engine::internal::transaction::reads::string_of;
 use larder_engine::scripting::runner::NON_LOCAL;
-use larder_engine::spec::Databases;
+use larder_engine::spec::{Databases, table};
 use larder_engine::{Fanout, Handler};
 use larder_protocol::ReplyBuffer;
 use std::collections::BTreeMap;
@@ -160,13 +160,20 @@ impl Run<'_> {
         Ok(reply)
     }
 
-    /// A reply to RANDOMKEY without a replay: a key from before the transaction that is certainly still there.
+    /// A reply to RANDOMKEY without a replay: a key of the scratch keyspace, or one from before the transaction that is
+    /// certainly still there.
     async fn random_survivor(&mut self, call: Call<'_>, all: &[(PartitionId, usize)]) -> Result<Option<Bytes>, Stop> {
         let (unwritten, database) = (Vec::from_iter(all.iter().map(|(id, _)| (*id, 0))), call.options.database);
+        let count = Command::new(table::by_name("dbsize"), call.options, [&b"dbsize"[..]]);
+        let keys = integer(&Box::pin(self.call_everywhere(count.call())).await?).unwrap_or(0).max(1) as u64;
+        let (draw, seed) = (self.next_seed() % keys, self.next_seed());
+        if draw < self.scratch.len_of(database) as u64 || keys == 1 {
+            return Ok(Some(self.execute(call, &[], seed, None)?.0).filter(|reply| string_of(reply).is_some()));
+        }
         for _ in 0..RANDOM_ROUNDS_MAX {
             for reply in self.read_partitions(call, &unwritten).await? {
                 let Some(name) = string_of(&reply).and_then(|key| self.name_of((database, key))) else { continue };
-                let may_be_gone = self.places.remote.get(&name).is_some_and(|remote| !remote.writes.is_empty());
+                let may_be_gone = self.places.remote.get(&name).is_some_and(|remote| remote.may_be_gone);
                 if !may_be_gone && !self.is_removed(database, &name.1) {
                     return Ok(Some(reply));
                 }

@@ -9,11 +9,8 @@
 
 use super::queue::{QueuedWork, Transaction};
 use crate::executor::ClientExecutor;
-use crate::executor::pending::{Piece, ReplyPart, ReplyPlaceholder};
+use crate::executor::pending::ReplyPart;
 use larder_base::ids::PartitionId;
-use larder_dispatch::Dispatcher;
-use larder_dispatch::batch::{Delivery, EncodedBatch, Failure, RoutedBatch};
-use larder_dispatch::coordinator::Request;
 use larder_dispatch::local_check::check_local;
 use larder_dispatch::watched_keys::{Watch, WatchLocation};
 use larder_engine::client::client_memory::ClientMemoryKind;
@@ -21,7 +18,6 @@ use larder_engine::client::monitors;
 use larder_engine::exec::budget::ReplyBudget;
 use larder_engine::exec::cost::{self, OFFLOAD_COST};
 use larder_engine::exec::invocation::{Caller, DataCommand, ReplyLimit};
-use larder_keyspace::HashSeed;
 use larder_protocol::ReplyBuffer;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -136,58 +132,4 @@ impl ClientExecutor {
             part = ReplyPart::Next;
         }
     }
-}
-
-/// Whether a sub-batch with transactions was refused because not all of it could be executed.
-pub(crate) fn is_divisible(delivered: &Delivery) -> bool {
-    matches!(
-        delivered,
-        Delivery::Failed(
-            Failure::OutOfMemory
-                | Failure::DiskFull
-                | Failure::TooFewReplicas
-                | Failure::KeysSpread
-                | Failure::KeysMoved
-        )
-    )
-}
-
-/// Delivers the pieces of a refused sub-batch one by one, and points its reply placeholders at their outcomes.
-pub(crate) async fn deliver_pieces(
-    dispatcher: &Dispatcher,
-    (sub_batch, routed): (usize, &RoutedBatch),
-    pieces: &[Piece],
-    placeholders: &mut [ReplyPlaceholder],
-    delivered: &mut Vec<Delivery>,
-) {
-    let first = delivered.len();
-    for placeholder in placeholders.iter_mut().filter(|placeholder| placeholder.sub_batch == sub_batch) {
-        let at = pieces.partition_point(|piece| piece.index <= placeholder.index) - 1;
-        (placeholder.sub_batch, placeholder.index) = (first + at, placeholder.index - pieces[at].index);
-    }
-    for (piece, batch) in batches_of(&routed.batch, pieces, |_| true, routed.partition.seed()) {
-        delivered.push(match (batch, piece.partition) {
-            (None, _) => Delivery::Failed(Failure::Uncertain),
-            (Some(batch), None) => dispatcher.coordinator.transact(Request::new(&batch)).await,
-            (Some(batch), Some(id)) => {
-                let partition = Arc::clone(dispatcher.partition(id));
-                let piece = [RoutedBatch { partition, batch, port: routed.port, whole: piece.whole }];
-                dispatcher.coordinator.deliver_independent(&piece, dispatcher.now()).await.remove(0)
-            }
-        });
-    }
-}
-
-/// The `wanted` pieces of a sub-batch, each with its commands.
-pub(crate) fn batches_of<'a>(
-    all: &'a EncodedBatch,
-    pieces: &'a [Piece],
-    wanted: fn(&Piece) -> bool,
-    seed: HashSeed,
-) -> impl Iterator<Item = (&'a Piece, Option<EncodedBatch>)> {
-    let ends = pieces.iter().skip(1).map(|next| next.byte).chain([all.bytes.len()]);
-    pieces.iter().zip(ends).filter(move |(piece, _)| wanted(piece)).map(move |(piece, end)| {
-        let batch = EncodedBatch::inspect(all.bytes.slice(piece.byte..end), seed).ok();
-        (piece, batch.map(|batch| EncodedBatch { client: all.client, ..batch }))
-    })
 }
