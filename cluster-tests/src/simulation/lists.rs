@@ -14,7 +14,7 @@ const KEYS: [(usize, &str, usize); 6] =
     [(0, "list", 0), (1, "long", 700), (3, "long", 700), (0, "text", 8), (2, "text", 8), (3, "text", 8)];
 const STEPS_MAX: u64 = 4;
 /// Enough transactions for a pipeline whose writes share their rounds.
-const PIPELINE_LENGTH: usize = 7;
+const PIPELINE_LENGTH: usize = 12;
 /// The longest wait for replies.
 const REPLY_TIMEOUT_MS: u64 = 8_000;
 /// How often each of the final reads is tried.
@@ -108,9 +108,14 @@ impl<'a> Client<'a> {
     async fn pipeline(&mut self, stream: &mut Stream) {
         let mut all = Vec::new();
         for _ in 0..PIPELINE_LENGTH {
+            let (kind, mut key) = (stream.below(8), draw_key(stream));
+            // Most are pushes, which keep their order.
+            while kind > 1 && is_text(&key) {
+                key = draw_key(stream);
+            }
             self.last_element += 1;
-            let append = Step::Append { key: draw_key(stream), element: self.last_element, length: None };
-            all.push(match stream.below(3) {
+            let append = Step::Append { key, element: self.last_element, length: None };
+            all.push(match kind {
                 0 => (vec![append, self.draw_step(stream)], Form::Multi { watched: 0 }),
                 _ => (vec![append], Form::Plain),
             });
