@@ -185,6 +185,22 @@ fn a_blocked_client_gets_an_element_that_its_pipeline_trims_later() {
     assert_eq!(worker.read().unwrap().elements()[1].text(), "job0");
 }
 
+#[test]
+fn transactions_on_several_slots_share_log_entries_in_single_partition_mode() {
+    let cluster = Cluster::start(3, &["--keys", "together"]);
+    let mut client = cluster[1].connect().unwrap();
+    let transaction = |at| ["MULTI".into(), format!("INCR a{at}"), format!("INCR b{at}"), "EXEC".into()];
+    let commands = Vec::from_iter((0..600).flat_map(transaction));
+    wait_until("600 transactions take few entries", LIMIT, || {
+        let before = log_entries(&cluster);
+        let replies = ask(&mut client, &commands);
+        assert!(replies.iter().skip(3).step_by(4).all(|reply| *reply == replies[3] && reply.len() == 3), "{replies:?}");
+        let entries = log_entries(&cluster).saturating_sub(before);
+        let is_together = client.words("LARDER STATUS JSON").unwrap().text().contains(r#""together":true"#);
+        if is_together && (1..=60).contains(&entries) { Ok(()) } else { Err(format!("{entries} entries")) }
+    });
+}
+
 /// The replies of transactions that share their rounds exceed the limit of one request, but those of each do not.
 #[test]
 fn pipelined_transactions_each_have_the_limit_of_a_request() {

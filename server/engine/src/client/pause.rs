@@ -103,6 +103,11 @@ impl Pause {
         }
     }
 
+    /// How many connections wait for their writes.
+    pub fn writers(&self) -> u64 {
+        self.in_flight.load(Ordering::Relaxed)
+    }
+
     /// Counts writes as in flight until the guard is dropped. A pause that began after they passed the admission checks
     /// may not have waited for them, so they wait here if `is_held` returns true. Also returns whether they waited.
     pub async fn admit(&self, is_held: impl Fn() -> bool) -> (InFlight<'_>, bool) {

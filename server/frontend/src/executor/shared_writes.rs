@@ -27,6 +27,10 @@ use std::collections::BTreeSet;
 /// Sharing has to save this much, in rounds. A distributed transaction counts for three, with its APPLY.
 const ROUNDS_MIN: usize = 6;
 const DISTRIBUTED_ROUNDS: usize = 3;
+/// Beside this many other writers, single rounds are cheap by group commit. Sharing then has to save sub-batches, of
+/// which it takes two for each partition.
+const MANY_WRITERS: u64 = 4;
+const BUSY_ROUNDS_MIN: usize = 32;
 /// After this many commands in a row that need no round of their own, ordinary sub-batches are cheaper.
 const GAP_MAX: usize = 32;
 /// The keys stay locked while this much is replicated.
@@ -184,7 +188,8 @@ fn plan(executor: &ClientExecutor, candidate: &Candidate<'_>, rest: &Cursor<'_>)
             (written, gap) = (written.join(span), gap + 1);
         }
     }
-    (rounds >= ROUNDS_MIN).then_some(end)
+    let is_busy = executor.runner.dispatcher.node.clients().pause.writers() >= MANY_WRITERS;
+    (rounds >= if is_busy { BUSY_ROUNDS_MIN } else { ROUNDS_MIN }).then_some(end)
 }
 
 /// Whether an admitted command, which would have to wait for the earlier ones, joins the shared sub-batch instead. It

@@ -99,12 +99,14 @@ impl ClientExecutor {
     /// false, with nothing done, if it must be sent on its own.
     pub(crate) fn exec_pipelined(&mut self, out: &mut ReplyBuffer) -> bool {
         let Some(transaction) = self.transaction.take() else { return false };
-        let is_in_one_partition = !transaction.needs_several && !transaction.spans;
-        let place = transaction.place.filter(|_| is_in_one_partition && self.may_pipeline(&transaction));
+        let place = transaction.place.filter(|_| !transaction.spans && self.may_pipeline(&transaction));
         let Some(place) = place else {
             self.transaction = Some(transaction);
             return false;
         };
+        if let (true, Some(exec)) = (transaction.needs_several, self.last) {
+            self.runner.note_several_slots(exec, transaction.commands());
+        }
         if transaction.writes {
             self.runner.written.mark(place.partition);
         }
