@@ -149,6 +149,7 @@ fn writes_on_many_partitions_take_few_log_entries() {
     // One by one, each of the 600 passes would take at least one entry.
     let cases = [
         (each(&["RPUSH list# a", "EXPIRE list# 1000"]), 200),
+        (each(&["SADD set# a", "SCARD set#"]), 200),
         (each(&["SET job# a", "SADD queue #"]), 200),
         (each(&["MSET a# 1 b# 2", "DEL a# c#"]), 200),
         (each(&["MULTI", "INCR a#", "HSET hash# field 1", "EXEC"]), 300),

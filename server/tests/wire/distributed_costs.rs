@@ -315,6 +315,12 @@ fn sort_asks_large_hashes_only_for_the_fields_of_its_patterns() {
         assert!(rounds <= 4 && bytes <= 4_000, "{command}: {rounds} round trips, {bytes} bytes");
     }
     pair.compare_key("sort", "out");
+    pair.fill("rpush many", 1_000, |at| (at * 7 % 1_000).to_string());
+    for order in ["by nosort", "desc", "alpha"] {
+        let command = format!("sort many {order} limit 0 3 get row:*->name");
+        let (_, bytes) = pair.compare(&command, |wire| wire.say(&command));
+        assert!(bytes <= 5_000, "{command}: {bytes} bytes");
+    }
     pair.fill("setrange row:11 20000", 1, |_| "x".into());
     pair.compare("a long string", |wire| wire.say("sort ids get row:* get row:*->name").len().to_string());
 }
@@ -332,6 +338,9 @@ fn the_slow_log_explains_an_expensive_transaction() {
         assert!(log.to_lowercase().contains(&start.to_lowercase()), "{log}");
     }
     assert_eq!(log.matches("MiB moved; a common hash tag or the affinity rule shop:* would").count(), 2, "{log}");
+    wire.say("slowlog reset");
+    assert_eq!(wire.eval("return redis.call('copy', 'shop:cart', 'shop:order')", &[]), "1");
+    assert!(wire.say("slowlog get").contains("redis.call('copy'"), "a script that declares no key");
 }
 
 #[test]

@@ -22,7 +22,7 @@ use larder_engine::exec::encoded_batch::{self, BatchReader};
 use larder_keyspace::Scope;
 use larder_protocol::{Args, Flags, ReplyBuffer};
 use larder_replication::partition::Replies;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 impl Coordinator {
     /// Sends an encoded batch, and retries until there is a final result.
@@ -71,13 +71,16 @@ impl Coordinator {
             lengths.push(command.bytes);
         }
         let (mut start, mut all, mut calls) = (lengths.iter().take(first).sum::<usize>(), Vec::new(), Vec::new());
+        let mut slow = Vec::new();
         for (at, length) in lengths.into_iter().skip(first).enumerate() {
             let bytes = routed.batch.bytes.slice(start..start + length);
             start += length;
+            let (port, expense) = (routed.port, OnceLock::new());
             let delivery = match routed.with_commands(&routed.partition, bytes) {
-                Some(one) => self.transact(Request { port: routed.port, ..Request::new(&one.batch) }).await,
+                Some(one) => self.transact(Request { port, expense: Some(&expense), ..Request::new(&one.batch) }).await,
                 None => Delivery::Failed(Failure::Uncertain),
             };
+            slow.extend(expense.get().map(|expense| (at as u32, expense.0.us)));
             let failure = match delivery {
                 Delivery::Applied(replies) => {
                     calls.extend(replies.calls_of(0).map(|call| (at as u32, call.clone())));
@@ -93,7 +96,8 @@ impl Coordinator {
                 .write(Args::new(&[], &[]), &mut error);
             all.push(error.take());
         }
-        Replies { calls: (!calls.is_empty()).then(|| Box::new(calls)), ..replies_of(all) }
+        let slow = (!slow.is_empty()).then(|| Box::new(slow));
+        Replies { calls: (!calls.is_empty()).then(|| Box::new(calls)), slow, ..replies_of(all) }
     }
 
     /// [`Coordinator::deliver_all`] for batches of independent commands: if a leader has no memory, the commands that

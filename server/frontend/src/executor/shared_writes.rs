@@ -160,7 +160,7 @@ fn plan(executor: &ClientExecutor, candidate: &Candidate<'_>, rest: &Cursor<'_>)
     let rounds_of = |span| if span == Span::Several { DISTRIBUTED_ROUNDS } else { 1 };
     // `written` has the partitions of the present round, and `queued` those of an open transaction.
     let (mut rounds, mut end, mut written, mut queued) = (rounds_of(first), rest.at, first, None);
-    let (mut bytes, mut gap, mut last_key) = (0, 0, None);
+    let (mut bytes, mut gap, mut last_key) = (0, 0, candidate.args.get(1));
     for at in (rest.at..rest.batch.len()).take(room) {
         let args = rest.batch.args(rest.input, at);
         let Some(entry) = executor.lookup.find(args).ok().filter(|it| it.spec.arity.allows(args.len())) else { break };

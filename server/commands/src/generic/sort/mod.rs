@@ -87,8 +87,12 @@ fn reaches(args: Args<'_>) -> bool {
 
 /// The keys that the patterns of a SORT may yield for the present elements of its key.
 pub fn pattern_keys(context: &Context<'_>, args: Args<'_>) -> Vec<Vec<u8>> {
-    let value = context.keyspace.peek(&args[1], context.now);
-    let elements = Elements::of(value).map_or(Vec::new(), |all| all.take(0..all.len(), false));
+    let elements = match Options::parse(true, None, args.from(2)) {
+        // Without weights, only the selected elements are looked up.
+        Ok(mut options) if !matches!(options.by, By::Pattern(_)) => select(context, &args[1], &mut options),
+        _ => Elements::of(context.keyspace.peek(&args[1], context.now)).map(|all| all.take(0..all.len(), false)),
+    };
+    let elements = elements.unwrap_or_default();
     let elements = &elements;
     patterns(args)
         .flat_map(|pattern| elements.iter().filter_map(move |element| pattern.key(&element.to_vec())))
@@ -222,20 +226,22 @@ impl<'a> Elements<'a> {
     }
 }
 
-fn run(stores: bool, context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
-    let is_spread = context.keyspace.extent() != Extent::All;
-    let mut options = Options::parse(stores, is_spread.then_some(&args[1]), args.from(2))?;
-    context.read(&args[1]);
-    let value = context.keyspace.peek(&args[1], context.now);
+/// The elements that LIMIT selects, in their order.
+fn select<'k>(
+    context: &'k Context<'_>,
+    key: &[u8],
+    options: &mut Options<'_>,
+) -> Result<Vec<Element<'k>>, CommandError> {
+    let value = context.keyspace.peek(key, context.now);
     let elements = Elements::of(value)?;
     if matches!(elements, Elements::Set(_)) && options.destination.is_some() && matches!(options.by, By::Nothing) {
         // A set has no order of its own that could be stored, so it is sorted as text.
         (options.by, options.alpha) = (By::Element, true);
     }
-    let Options { alpha, descending, .. } = options;
+    let Options { alpha, descending, .. } = *options;
     let all = 0..elements.len();
     let window = options.window(all.end);
-    let shown: Vec<Element<'_>> = match options.by {
+    Ok(match options.by {
         By::Nothing => elements.take(window, descending),
         By::Element => {
             order::by_themselves(elements.take(all, false), alpha, descending, window.clone())?.drain(window).collect()
@@ -246,7 +252,14 @@ fn run(stores: bool, context: &mut Context<'_>, args: Args<'_>, reply: &mut Repl
                 .drain(window)
                 .collect()
         }
-    };
+    })
+}
+
+fn run(stores: bool, context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
+    let is_spread = context.keyspace.extent() != Extent::All;
+    let mut options = Options::parse(stores, is_spread.then_some(&args[1]), args.from(2))?;
+    context.read(&args[1]);
+    let shown = select(context, &args[1], &mut options)?;
     match options.destination {
         Some(destination) => {
             admit(context, &shown, &options.gets)?;
