@@ -291,7 +291,7 @@ impl Node {
             let mut out = ReplyBuffer::default();
             decoder.set_authenticated(true);
             while let Some(input) = next_input(&client, &mut incoming, &outgoing).await {
-                let mut from = 0;
+                let (mut from, mut replies) = (0, Vec::new());
                 while from < input.len() {
                     let used =
                         decoder.decode(&input[from..], &mut batch, BATCH_COMMANDS_MAX).expect("it is well-formed");
@@ -308,11 +308,13 @@ impl Node {
                                 }
                             }
                         }
+                        // The executor goes on only once a long output is written.
+                        replies.extend_from_slice(&out.take());
                     }
                     from += used;
                 }
                 executor.until_logged().await;
-                if outgoing.send(out.take()).is_err() {
+                if outgoing.send(replies.into()).is_err() {
                     return;
                 }
             }
