@@ -238,18 +238,22 @@ impl Target {
         Self::new(name, address, Keeper::Nobody)
     }
 
+    /// The nodes of Larder that were started here.
+    pub fn nodes(&self) -> Vec<&Node> {
+        match &self.keeper {
+            Keeper::Larder { node, .. } => vec![node],
+            Keeper::Cluster { nodes, .. } => (0..nodes.len()).map(|number| &nodes[number]).collect(),
+            Keeper::Redis { .. } | Keeper::Nobody => Vec::new(),
+        }
+    }
+
     /// The metrics of the nodes that were started here, summed over all nodes.
     ///
     /// # Errors
     /// If a node does not return its metrics.
     pub fn counters(&self) -> io::Result<Counters> {
-        let nodes: Vec<&Node> = match &self.keeper {
-            Keeper::Larder { node, .. } => vec![node],
-            Keeper::Cluster { nodes, .. } => (0..nodes.len()).map(|number| &nodes[number]).collect(),
-            Keeper::Redis { .. } | Keeper::Nobody => Vec::new(),
-        };
         let mut counters = Counters::new();
-        for node in nodes {
+        for node in self.nodes() {
             let (_, page) = node.http("/metrics")?;
             for line in page.lines().filter(|line| !line.starts_with('#')) {
                 let Some((name, value)) = line.rsplit_once(' ') else { continue };
