@@ -1,12 +1,11 @@
-//! A node's links to the others: requests, messages between replicas, and forwarded commands.
+//! A node's links to the others: requests, and messages between replicas.
 
 use super::metadata::MetadataGroup;
 use super::network::Network;
-use super::runtime::{Sim, ms, sleep, spawn};
+use super::runtime::{ms, sleep, spawn};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use larder_base::ids::NodeNo;
-use larder_cluster::routing::forwarding::ForwardLinks;
 use larder_cluster::rpc::addresses::{MemberAddress, PeerLinks};
 use larder_cluster::rpc::service;
 use larder_peer::CallError;
@@ -100,23 +99,5 @@ impl GroupRpc for Link {
             sleep(Duration::from_micros(super::network::below(10_000))).await;
             call.await
         })
-    }
-}
-
-impl ForwardLinks for Link {
-    type Runtime = Sim;
-
-    fn call(
-        &self,
-        to: NodeNo,
-        service: u8,
-        body: Bytes,
-        timeout: Duration,
-    ) -> impl Future<Output = Result<Bytes, CallError>> + Send {
-        self.request(to, service, body, timeout)
-    }
-
-    fn spawn(task: impl Future<Output = ()> + Send + 'static) {
-        spawn(task);
     }
 }

@@ -19,6 +19,7 @@ mod coverage;
 mod disk;
 mod extras;
 mod faults;
+mod forwarding;
 mod groups;
 mod invariants;
 mod judge;

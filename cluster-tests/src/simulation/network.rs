@@ -315,13 +315,14 @@ impl Network {
         if service == service::MESSAGES {
             return self.call_in_order(from, to, body, timeout).await;
         }
+        Sim::timeout(timeout, self.send(from, to, service, body)).await.unwrap_or(Err(CallError::Timeout))
+    }
+
+    /// Like `call`, without a timeout.
+    pub async fn send(self: Arc<Self>, from: NodeNo, to: NodeNo, service: u8, body: Bytes) -> Result<Bytes, CallError> {
         let (done, answer) = oneshot::channel();
         spawn_on(ENV, self.transit(from, to, service, body, done));
-        match Sim::timeout(timeout, answer).await {
-            Ok(Ok(answer)) => answer,
-            Ok(Err(_)) => Err(CallError::Lost),
-            Err(_) => Err(CallError::Timeout),
-        }
+        answer.await.unwrap_or(Err(CallError::Lost))
     }
 
     async fn transit(

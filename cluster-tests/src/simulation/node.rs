@@ -3,6 +3,7 @@
 //! Only the links, the metadata group and the clients' sockets are simulated.
 
 use super::disk;
+use super::forwarding::{Arrivals, Connections};
 use super::link::Link;
 use super::metadata::{MetadataGroup, View};
 use super::network::Network;
@@ -14,7 +15,6 @@ use larder_base::planted::{Bug, planted};
 use larder_base::topology::HostPort;
 use larder_cluster::member::{Member, MemberDependencies};
 use larder_cluster::replicas::recovery::inspection::Inspection;
-use larder_cluster::routing::forwarding;
 use larder_cluster::rpc::addresses::MemberAddress;
 use larder_cluster::rpc::service;
 use larder_dispatch::placement::KeyPlacement;
@@ -33,7 +33,6 @@ use larder_keyspace::{EvictionPolicy, LfuParameters};
 use larder_metadata::{Applied, MetadataCommand, MetadataError, Registration};
 use larder_protocol::{CommandBatch, ProtocolVersion, ReplyBuffer, RequestDecoder};
 use larder_replication::partition::maintenance::Maintenance;
-use larder_replication::partition::{Refusal, SubBatchOutcome};
 use larder_telemetry::Stats;
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -46,6 +45,7 @@ const BATCH_COMMANDS_MAX: usize = 64;
 
 /// A running node.
 pub struct Node {
+    arrivals: Arrivals,
     pub pid: Pid,
     pub member: Arc<Member<Sim>>,
     pub dispatcher: Arc<Dispatcher>,
@@ -148,7 +148,7 @@ pub async fn start(
         env: env(),
         metadata: Arc::new(View { metadata, me: no }),
         links: Arc::new(link.clone()),
-        forwarder: Arc::new(link.clone()),
+        forwarder: Arc::new(Connections::new(link.clone(), pid)),
         rpc: Arc::new(link.clone()),
         cores: vec![Box::new(|task| spawn(task))],
         machine_bytes: 0,
@@ -228,7 +228,7 @@ impl Node {
         } else {
             spawn(KeyPlacement::complete_abandoned_merges(Arc::downgrade(&dispatcher.placement)));
         }
-        Self { pid, member, dispatcher, port, maintenance }
+        Self { pid, member, dispatcher, port, maintenance, arrivals: Arrivals::default() }
     }
 
     /// Like CONFIG SET maxmemory; runs in this node's process.
@@ -238,28 +238,19 @@ impl Node {
     }
 
     pub fn keys_migrated(&self) -> u64 {
-        self.port.stats().migrated_keys.load(Ordering::Relaxed)
+        self.port.stats().migrated_keys.get()
     }
 
     /// Number of resyncs of this node's replicas.
     pub fn replicas_resynced(&self) -> u64 {
-        self.port.stats().replicas_resynced.load(Ordering::Relaxed)
+        self.port.stats().replicas_resynced.get()
     }
 
     /// Serves a request of another node; runs in this node's process.
     pub async fn serve(self: Arc<Self>, from: NodeNo, number: u8, body: Bytes) -> Bytes {
         match number {
-            service::FORWARD | service::WAIT => {
-                let outcome = match forwarding::decode_request(body) {
-                    Ok(request) => self.dispatcher.serve_forward(request, from).await,
-                    Err(_) => SubBatchOutcome::Refused(Refusal::NoReplica),
-                };
-                forwarding::encode_outcome(&outcome)
-            }
-            service::COMBINED => {
-                let requests = forwarding::decode_requests(body).expect("messages come whole");
-                forwarding::encode_outcomes(&self.dispatcher.serve_combined(requests, from).await)
-            }
+            service::FORWARD => self.arrivals.serve(&self.dispatcher, from, body).await,
+            service::WAIT => self.dispatcher.serve_encoded(from, body).await,
             service::MESSAGES => match PeerRequest::decode(body.clone()) {
                 Some(PeerRequest::Batch(_) | PeerRequest::WatchdogPoll) | None => {
                     self.member.messages.answer(from, body).await

@@ -61,8 +61,15 @@ fn register_second_version(at: &Node, name: u8) -> String {
     let address = |port| HostPort { host: "127.0.0.1".into(), port };
     let [client, cluster_address, peer] = [(); 3].map(|()| address(free_ports(1)[0]));
     let cluster = String::new();
-    let me =
-        PeerIdentity { cluster, no: NodeNo(0), name, incarnation, version: version.clone(), process: 1, route: None };
+    let me = PeerIdentity {
+        cluster,
+        no: NodeNo(0),
+        name,
+        incarnation,
+        version: version.clone(),
+        process: 1,
+        ..Default::default()
+    };
     let registration = Registration {
         cluster: None,
         name,
@@ -79,7 +86,7 @@ fn register_second_version(at: &Node, name: u8) -> String {
     let request = serde_json::json!({ "Register": registration }).to_string().into();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let (_, reply) = runtime.block_on(async {
-        let peers = Peers::new(ClusterSecret::default(), me);
+        let peers = Peers::new(ClusterSecret::default(), me, Vec::new());
         peers.call_as_guest(&address(at.ports().peer), CONTROL, &request, LIMIT).await.unwrap()
     });
     String::from_utf8_lossy(&reply).into_owned()

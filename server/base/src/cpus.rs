@@ -10,9 +10,14 @@ pub fn set_count(count: usize) {
     let _ = COUNT.set(count.max(1));
 }
 
+/// The count that was set.
+pub(crate) fn configured() -> Option<usize> {
+    COUNT.get().copied()
+}
+
 /// The count that was set, else [`available`].
 pub fn count() -> usize {
-    COUNT.get().copied().unwrap_or_else(available)
+    configured().unwrap_or_else(available)
 }
 
 /// The CPUs that the operating system lets the process use at once.

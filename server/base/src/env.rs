@@ -3,6 +3,7 @@
 //! A process uses [`Env::default`]. A simulated node gets its own, so the same code runs in virtual time and gives
 //! the same result for the same seed.
 
+use crate::activity;
 use crate::clock::{self, SkewCorrection, Tick, UnixMs};
 use crate::panics::{self, LogEntry};
 use futures::future::BoxFuture;
@@ -24,6 +25,8 @@ pub struct Env {
     pub boot_ns: fn() -> u64,
     /// Time until the next timer tick, for loops that check something periodically ([`clock::until_timer_tick`]).
     pub until_timer_tick: fn(Duration) -> Duration,
+    /// The same for loops that may run less often while the node is idle ([`activity`]).
+    pub until_relaxed_tick: fn(Duration) -> Duration,
     pub sleep: fn(Duration) -> BoxFuture<'static, ()>,
     /// Starts a task.
     pub spawn: fn(BoxFuture<'static, ()>),
@@ -46,6 +49,7 @@ impl Default for Env {
             judge: clock::judge,
             boot_ns: clock::boot_ns,
             until_timer_tick: clock::until_timer_tick,
+            until_relaxed_tick: |period| clock::until_timer_tick(activity::relaxed(period)),
             sleep: |time| Box::pin(tokio::time::sleep(time)),
             spawn: |task| drop(tokio::spawn(task)),
             work: |work| drop(tokio::task::spawn_blocking(work)),

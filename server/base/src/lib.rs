@@ -1,5 +1,6 @@
 //! Ids, clocks, limits and other types that all crates of the server share.
 
+pub mod activity;
 pub mod allocation;
 pub mod byte_reader;
 pub mod clock;
@@ -16,6 +17,7 @@ pub mod logging;
 pub mod map_epoch;
 pub mod os;
 pub mod panics;
+pub mod per_core;
 pub mod planted;
 pub mod random;
 pub mod shared_map;

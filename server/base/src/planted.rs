@@ -251,6 +251,12 @@ bugs! {
     VerdictIgnoresSoundReplicas: "verdict-ignores-sound-replicas",
     /// A partition that takes the keys of a quarantined one is not quarantined.
     MergeDropsPanicMark: "merge-drops-panic-mark",
+    /// A request whose connection is lost counts as not sent.
+    LostRequestCountsAsUnsent: "lost-request-counts-as-unsent",
+    /// Request ids are used again, so that a late or repeated reply answers a later request.
+    RequestIdIsReused: "request-id-is-reused",
+    /// Replies are matched with requests by their order.
+    RepliesMatchInOrder: "replies-match-in-order",
 }
 
 #[cfg(feature = "planted-bugs")]

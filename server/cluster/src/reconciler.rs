@@ -138,7 +138,7 @@ pub async fn run<N: ReconcilerNode>(node: Arc<N>) {
                 Err(error) => tracing::warn!(%error, "reconciliation failed; retrying"),
             }
         }
-        node.changed(&known, (node.env().until_timer_tick)(PERIOD)).await;
+        node.changed(&known, (node.env().until_relaxed_tick)(PERIOD)).await;
         if !Arc::ptr_eq(&known, &node.state()) {
             // Changes come in bursts.
             (node.env().sleep)(Duration::from_millis(5)).await;

@@ -10,7 +10,7 @@ use crate::membership::compatibility::raise_command;
 use crate::membership::identity::DataDir;
 use crate::membership::join::until_state;
 use crate::replicas::orders::{Order, OrderReply};
-use crate::routing::forwarding;
+use crate::routing::{combined, forwarding};
 use crate::rpc::addresses::MemberAddress;
 use crate::rpc::control::{ControlReply, ControlRequest};
 use crate::rpc::service;
@@ -167,17 +167,18 @@ fn forwarded_commands_and_their_outcomes() {
                 answered += 1;
             }
             (service::COMBINED, true) => {
-                let requests = forwarding::decode_requests(frame.body.clone()).unwrap();
+                let requests = combined::decode_requests(frame.body.clone()).unwrap();
                 let (mut expected, mut at) = (frame.body.to_vec(), size_of::<u32>());
                 for request in &requests {
                     drop_request_id(&mut expected[at..]);
                     at += forwarding::encode_request(request).len();
                 }
-                assert_eq!(forwarding::encode_requests(requests.iter()), expected);
+                let encoded: Vec<u8> = requests.iter().flat_map(forwarding::encode_request).collect();
+                assert_eq!(encoded, expected[size_of::<u32>()..]);
             }
             (service::COMBINED, false) => {
-                let outcomes = forwarding::decode_outcomes(frame.body.clone()).unwrap();
-                assert_eq!(forwarding::encode_outcomes(&outcomes), frame.body);
+                let outcomes = combined::decode_outcomes(frame.body.clone()).unwrap();
+                assert_eq!(combined::encode_outcomes(&outcomes), frame.body);
             }
             _ => {}
         }

@@ -4,6 +4,8 @@ use bytes::{Bytes, BytesMut};
 use larder_base::ids::{ClientId, DatabaseNo, NodeNo};
 use larder_base::map_epoch::PartitionMapEpoch;
 use larder_base::planted::{Bug, planted};
+use larder_cluster::routing::forwarder::SentRequest;
+use larder_cluster::routing::routes::Routes;
 use larder_engine::CommandSpec;
 use larder_engine::client::PortKind;
 use larder_engine::exec::cost;
@@ -147,9 +149,9 @@ pub enum Submission {
     Now(SubBatchOutcome),
     /// The outcome will arrive here. If the sender is dropped, it is unknown.
     Later(oneshot::Receiver<SubBatchOutcome>),
-    /// The outcome will arrive from another node. If it is lost, this node can recover it
+    /// The outcome will arrive from another node. If it is lost, this node can recover it with the tracker
     /// ([`Outcomes::recover`]).
-    Traced(oneshot::Receiver<SubBatchOutcome>, OutcomeTracker),
+    Forwarded(SentRequest, Option<OutcomeTracker>),
     /// Nothing was done, since offloaded work holds the partition. The caller waits for its turn and sends the batch
     /// again.
     Busy,
@@ -160,23 +162,12 @@ impl Submission {
         Self::Now(SubBatchOutcome::Refused(refusal))
     }
 
-    pub fn forwarded(outcome: oneshot::Receiver<SubBatchOutcome>, trace: Option<OutcomeTracker>) -> Self {
-        match trace {
-            Some(trace) => Self::Traced(outcome, trace),
-            None => Self::Later(outcome),
-        }
-    }
-
-    pub async fn outcome(self) -> SubBatchOutcome {
-        self.traced_outcome().await.0
-    }
-
     /// The outcome, and the trace for recovering it if it is unknown.
-    pub(crate) async fn traced_outcome(self) -> (SubBatchOutcome, Option<OutcomeTracker>) {
+    pub(crate) async fn traced_outcome(self, routes: &Routes) -> (SubBatchOutcome, Option<OutcomeTracker>) {
         match self {
             Self::Now(outcome) => (outcome, None),
             Self::Later(outcome) => (outcome.await.unwrap_or(SubBatchOutcome::Uncertain), None),
-            Self::Traced(outcome, trace) => (outcome.await.unwrap_or(SubBatchOutcome::Uncertain), Some(trace)),
+            Self::Forwarded(sent, trace) => (routes.outcome(sent).await, trace),
             Self::Busy => (SubBatchOutcome::Refused(Refusal::Unreachable), None),
         }
     }

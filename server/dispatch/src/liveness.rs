@@ -55,7 +55,7 @@ impl Liveness {
     pub(crate) fn begin_attempt(&self) -> TransactionId {
         let number = self.last_number.fetch_add(1, Relaxed) + 1;
         self.active.lock().insert(number, u64::MAX);
-        TransactionId { node: self.routes.topology().me, incarnation: self.incarnation, number }
+        TransactionId { node: self.routes.me(), incarnation: self.incarnation, number }
     }
 
     /// Lets an attempt count as active only until this boot time.
@@ -75,7 +75,7 @@ impl Liveness {
 
     /// Asks the coordinator of a transaction whether it is still working on it.
     pub(crate) async fn is_coordinated(&self, partition: PartitionId, id: TransactionId) -> bool {
-        if id.node == self.routes.topology().me {
+        if id.node == self.routes.me() {
             self.is_active(id)
         } else {
             self.agrees(id.node, partition, ForwardKind::IsActive { id }).await
@@ -143,7 +143,7 @@ impl Liveness {
                 silent.lock().remove(&node);
             }));
         }
-        answer?.ok()
+        answer
     }
 
     /// Whether a node answers a question with yes, and in time.

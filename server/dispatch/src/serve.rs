@@ -1,17 +1,26 @@
 //! Serves requests that other nodes forward for their connections, since this node leads the partition.
 
 use crate::Dispatcher;
-use crate::batch::{EncodedBatch, RemoteSession};
+use crate::batch::{EncodedBatch, RemoteSession, Submission};
 use crate::clock::ClockReading;
 use crate::outcomes::{fencing, query as outcome_query};
 use crate::replies::unreadable;
+use bytes::Bytes;
 use futures::future::{BoxFuture, join_all};
 use larder_base::ids::{ClientId, NodeNo};
+use larder_cluster::routing::combined;
+use larder_cluster::routing::forwarding::{self, Outcome};
 use larder_cluster::routing::routes::{Forward, ForwardKind};
+use larder_cluster::rpc::service;
+use larder_engine::exec::cost;
 use larder_engine::services::transactional::has_message;
 use larder_keyspace::PrefetchStep;
+use larder_peer::{Answers, Body, ReplyTo, Request};
 use larder_replication::partition::{Fence, Partition, Refusal, Replies, Role, SubBatchOutcome};
 use std::sync::Arc;
+
+/// The keys of a sub-batch that are prefetched with those of others. It prefetches for itself if it has more.
+pub(crate) const PREFETCHED_KEYS_MAX: usize = 8;
 
 /// A request that passed [`Dispatcher::accept`].
 struct AcceptedRequest {
@@ -20,7 +29,99 @@ struct AcceptedRequest {
     batch: EncodedBatch,
 }
 
+const NO_REPLICA: SubBatchOutcome = SubBatchOutcome::Refused(Refusal::NoReplica);
+
 impl Dispatcher {
+    /// Answers requests of node `from` that have arrived together. Prefetches the memory for all their reads, and
+    /// answers those that need not wait at once. Call it after the requests were read: it reads the clock for leases.
+    pub fn serve_group(
+        self: &Arc<Self>,
+        from: NodeNo,
+        requests: &mut dyn Iterator<Item = Request>,
+        answers: &mut Answers,
+    ) {
+        let (now, mut runs) = (self.now(), Vec::with_capacity(requests.size_hint().0));
+        larder_base::activity::note(now.boot_ns);
+        for Request { to, body } in requests {
+            if to.service == service::COMBINED {
+                answers.later(to, Box::pin(Arc::clone(self).serve_combined(from, body)));
+                continue;
+            }
+            match forwarding::decode_request(body) {
+                Ok(request) if request.kind == ForwardKind::Run => match self.accept(request, from) {
+                    Ok(accepted) => runs.push((to, accepted)),
+                    Err(outcome) => answers.now(to, &Outcome(&outcome)),
+                },
+                request => answers.later(to, self.serve_decoded(from, request.ok())),
+            }
+        }
+        let reads = || runs.iter().map(|(_, run)| run).filter(|run| !run.batch.writes);
+        if reads().map(|run| run.batch.keys.len()).sum::<usize>() > 1 {
+            PrefetchStep::up_to_items(|step, queue| {
+                for AcceptedRequest { partition, batch, .. } in reads() {
+                    let keys = batch.keys.iter().flatten().take(PREFETCHED_KEYS_MAX);
+                    partition.prefetch(|keyspace| keys.for_each(|key| keyspace.prefetch(step, *key, queue)));
+                }
+            });
+        }
+        for (to, run) in runs {
+            self.answer_run(from, to, run, now, answers);
+        }
+    }
+
+    /// Reads that need nothing before they run get no future.
+    fn answer_run(
+        self: &Arc<Self>,
+        from: NodeNo,
+        to: ReplyTo,
+        run: AcceptedRequest,
+        now: ClockReading,
+        answers: &mut Answers,
+    ) {
+        let AcceptedRequest { partition, batch, .. } = &run;
+        let is_plain = !(batch.writes || batch.denyoom || batch.scripts || batch.needs_sync(partition, now));
+        let begun = match is_plain.then(|| self.router.run_here(partition, batch, None, now)) {
+            None | Some(Submission::Busy | Submission::Now(SubBatchOutcome::Refused(Refusal::Locked))) => None,
+            Some(Submission::Now(outcome)) if self.routes.settle_log(false).is_none() => {
+                return answers.now(to, &Outcome(&outcome));
+            }
+            begun => begun.map(Box::new),
+        };
+        let this = Arc::clone(self);
+        let reply = async move {
+            let writes = run.batch.writes;
+            let outcome = match begun {
+                Some(begun) => Box::pin(begun.traced_outcome(&this.routes)).await.0,
+                None => this.serve_accepted(&run, from, now).await,
+            };
+            this.routes.until_logged(writes).await;
+            this.encode(outcome).await
+        };
+        answers.later(to, Box::pin(reply));
+    }
+
+    /// [`Dispatcher::serve_forward`] from bytes to bytes.
+    pub fn serve_encoded(self: &Arc<Self>, from: NodeNo, request: Bytes) -> BoxFuture<'static, Bytes> {
+        self.serve_decoded(from, forwarding::decode_request(request).ok())
+    }
+
+    fn serve_decoded(self: &Arc<Self>, from: NodeNo, request: Option<Forward>) -> BoxFuture<'static, Bytes> {
+        let this = Arc::clone(self);
+        Box::pin(async move {
+            let Some(request) = request else { return Outcome(&NO_REPLICA).to_bytes() };
+            this.encode(this.serve_forward(request, from).await).await
+        })
+    }
+
+    /// Copying a long reply would stall the core.
+    async fn encode(&self, outcome: SubBatchOutcome) -> Bytes {
+        if Outcome(&outcome).size_hint() <= cost::REPLY_BYTES_MAX {
+            return Outcome(&outcome).to_bytes();
+        }
+        // An empty reply counts as an unknown outcome.
+        Box::pin(self.env.off_core(move || Outcome(&outcome).to_bytes())).await.unwrap_or_default()
+    }
+
     /// Executes a request of node `from` on the local replica of a partition. Refuses if the replica does not lead, so
     /// that the sender looks for the leader elsewhere.
     ///
@@ -31,46 +132,41 @@ impl Dispatcher {
         }
         let now = self.now();
         let outcome = match self.accept(request, from) {
-            Ok(accepted) => self.serve_accepted(accepted, from, now).await,
+            Ok(accepted) => self.serve_accepted(&accepted, from, now).await,
             Err(outcome) => return outcome,
         };
         self.routes.until_logged(true).await;
         outcome
     }
 
-    /// [`Dispatcher::serve_forward`] for several requests that came in one message. Prefetches the memory for all of
-    /// their lookups before the first one runs. The outcomes are in the order of the requests.
-    pub async fn serve_combined(&self, requests: Vec<Forward>, from: NodeNo) -> Vec<SubBatchOutcome> {
-        let now = self.now();
+    /// Answers a combined request of version 0.3.
+    async fn serve_combined(self: Arc<Self>, from: NodeNo, body: Bytes) -> Bytes {
+        let (now, requests) = (self.now(), combined::decode_requests(body).unwrap_or_default());
         let accepted: Vec<_> = requests.into_iter().map(|request| self.accept(request, from)).collect();
         let writes = accepted.iter().flatten().any(|request| request.batch.writes);
-        PrefetchStep::up_to_items(|step, queue| {
-            for AcceptedRequest { partition, batch, .. } in accepted.iter().flatten().filter(|_| !writes) {
-                let keys = batch.keys.iter().flatten();
-                partition.prefetch(|keyspace| keys.for_each(|key| keyspace.prefetch(step, *key, queue)));
-            }
-        });
         let outcomes = accepted.into_iter().map(|accepted| async {
             match accepted {
-                Ok(accepted) => self.serve_accepted(accepted, from, now).await,
+                Ok(accepted) => self.serve_accepted(&accepted, from, now).await,
                 Err(outcome) => outcome,
             }
         });
         let mut outcomes = join_all(outcomes).await;
         self.routes.until_logged(writes).await;
-        larder_cluster::routing::forwarding::limit_outcomes(&mut outcomes, writes);
-        outcomes
+        combined::limit_outcomes(&mut outcomes, writes);
+        if outcomes.iter().map(|outcome| Outcome(outcome).size_hint()).sum::<usize>() <= cost::REPLY_BYTES_MAX {
+            return combined::encode_outcomes(&outcomes);
+        }
+        self.env.off_core(move || combined::encode_outcomes(&outcomes)).await.unwrap_or_default()
     }
 
     /// Answers the requests that do not depend on who leads.
     fn serve_question(&self, request: &Forward, from: NodeNo) -> Option<BoxFuture<'_, SubBatchOutcome>> {
-        const UNKNOWN: SubBatchOutcome = SubBatchOutcome::Refused(Refusal::NoReplica);
         match request.kind {
             ForwardKind::IsActive { id } => {
                 let outcome = if self.router.liveness.is_active(id) {
                     SubBatchOutcome::Applied(Replies::default())
                 } else {
-                    UNKNOWN
+                    NO_REPLICA
                 };
                 Some(Box::pin(std::future::ready(outcome)))
             }
@@ -84,7 +180,7 @@ impl Dispatcher {
             ForwardKind::HasLease => {
                 let partition = self.routes.partitions().get(request.partition.index());
                 let has_lease = partition.is_some_and(|partition| self.router.liveness.has_lease(partition));
-                let outcome = if has_lease { SubBatchOutcome::Applied(Replies::default()) } else { UNKNOWN };
+                let outcome = if has_lease { SubBatchOutcome::Applied(Replies::default()) } else { NO_REPLICA };
                 Some(Box::pin(std::future::ready(outcome)))
             }
             ForwardKind::CheckWatch { session, id } => {
@@ -96,7 +192,7 @@ impl Dispatcher {
 
     /// Checks and decodes a request. The error is the outcome of a request that must not run.
     fn accept(&self, request: Forward, from: NodeNo) -> Result<AcceptedRequest, SubBatchOutcome> {
-        let Forward { partition, kind, batch, count, client, term_max, request_id: _ } = request;
+        let Forward { partition, kind, batch, count, client, term_max, .. } = request;
         let Some(partition) = self.routes.partitions().get(partition.index()).cloned() else {
             return Err(SubBatchOutcome::Refused(Refusal::NoReplica));
         };
@@ -121,24 +217,24 @@ impl Dispatcher {
 
     async fn serve_accepted(
         &self,
-        AcceptedRequest { partition, kind, batch }: AcceptedRequest,
+        &AcceptedRequest { ref partition, kind, ref batch }: &AcceptedRequest,
         from: NodeNo,
         now: ClockReading,
     ) -> SubBatchOutcome {
         if matches!(kind, ForwardKind::Run | ForwardKind::Exec { .. })
             && self.node.clients().pause.refuses_forwarded()
-            && self.router.is_held_by_pause(&batch)
+            && self.router.is_held_by_pause(batch)
         {
             // The sender has missed the pause, or has already seen its end. It will retry.
             return SubBatchOutcome::Refused(Refusal::NotLeader(None));
         }
-        if !batch.writes && batch.needs_sync(&partition, now) {
+        if !batch.writes && batch.needs_sync(partition, now) {
             Box::pin(partition.sync_with_leader()).await;
         }
         let outcome = match kind {
-            ForwardKind::Run => self.router.admit_and_run(&partition, &batch, None, now).await,
+            ForwardKind::Run => self.router.admit_and_run(partition, batch, None, now).await,
             // Boxed, so that the future of the common request stays small.
-            _ => Box::pin(self.serve_other(&partition, kind, &batch, from, now)).await,
+            _ => Box::pin(self.serve_other(partition, kind, batch, from, now)).await,
         };
         if batch.scripts || batch.writes && batch.keys.contains(&None) && has_message(&batch.bytes) {
             // The client's next PUBLISH leaves from its own node, and could overtake the messages published for it

@@ -108,6 +108,7 @@ impl RaftStateMachine<MetadataTypes> for MetadataMachine {
     where
         S: Stream<Item = io::Result<EntryResponder<MetadataTypes>>> + Unpin + OptionalSend,
     {
+        larder_base::activity::note_now();
         while let Some((entry, responder)) = entries.try_next().await? {
             let mut response = Ok(Applied::Done);
             let state = {

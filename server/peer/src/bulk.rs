@@ -21,7 +21,7 @@ const TURNS: usize = 4;
 const HEAD_BYTES: usize = 14;
 
 /// Requests of one lane are read in the order in which they were sent.
-pub(super) type Lane = u16;
+pub type Lane = u16;
 
 /// A message that is being sent.
 struct OutgoingMessage {

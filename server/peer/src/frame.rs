@@ -1,6 +1,6 @@
 //! Frames between nodes: `length: u32` of what follows, `type: u8`, `service: u8`, `id: u64`, body; little endian.
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{Buf, Bytes, BytesMut};
 
 /// Bytes of a frame before its body, the length included.
 const HEADER_BYTES: usize = 14;
@@ -36,25 +36,62 @@ pub(super) struct Frame {
     pub body: Bytes,
 }
 
+/// The body of a message, which encodes itself straight into the send buffer.
+pub trait Body {
+    /// About how long it is.
+    fn size_hint(&self) -> usize;
+
+    fn write(&self, out: &mut BytesMut);
+
+    fn to_bytes(&self) -> Bytes {
+        let mut out = BytesMut::with_capacity(self.size_hint());
+        self.write(&mut out);
+        out.freeze()
+    }
+}
+
+impl Body for Bytes {
+    fn size_hint(&self) -> usize {
+        self.len()
+    }
+
+    fn write(&self, out: &mut BytesMut) {
+        out.extend_from_slice(self);
+    }
+
+    fn to_bytes(&self) -> Bytes {
+        self.clone()
+    }
+}
+
 /// A frame that breaks the format: the connection is closed.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 #[error("malformed peer frame")]
 pub(super) struct MalformedFrame;
 
-/// Appends a frame.
-pub(super) fn write(out: &mut BytesMut, kind: FrameType, service: u8, id: u64, body: &[u8]) {
-    debug_assert!(body.len() <= PART_BYTES_MAX, "long messages go in parts");
-    out.reserve(HEADER_BYTES + body.len());
-    write_header(out, kind, service, id, body.len());
-    out.put_slice(body);
+/// Appends a frame. The error is a body that has turned out too long for one.
+pub(super) fn write(out: &mut BytesMut, kind: FrameType, service: u8, id: u64, body: &dyn Body) -> Result<(), Bytes> {
+    let start = out.len();
+    write_header(out, kind, service, id, 0);
+    body.write(out);
+    let length = out.len() - start - 4;
+    if length > HEADER_BYTES - 4 + PART_BYTES_MAX {
+        let body = Bytes::copy_from_slice(&out[start + HEADER_BYTES..]);
+        out.truncate(start);
+        return Err(body);
+    }
+    out[start..start + 4].copy_from_slice(&(length as u32).to_le_bytes());
+    Ok(())
 }
 
 /// Appends the header of a frame whose body of `length` bytes follows.
+#[inline]
 pub(super) fn write_header(out: &mut BytesMut, kind: FrameType, service: u8, id: u64, length: usize) {
-    out.put_u32_le((HEADER_BYTES - 4 + length) as u32);
-    out.put_u8(kind as u8);
-    out.put_u8(service);
-    out.put_u64_le(id);
+    let mut header = [0; HEADER_BYTES];
+    header[..4].copy_from_slice(&((HEADER_BYTES - 4 + length) as u32).to_le_bytes());
+    (header[4], header[5]) = (kind as u8, service);
+    header[6..].copy_from_slice(&id.to_le_bytes());
+    out.extend_from_slice(&header);
 }
 
 /// Takes the next whole frame off the front of `buffer`; where there is none yet, makes room for the rest of it.
@@ -68,27 +105,37 @@ pub(super) fn read(buffer: &mut BytesMut) -> Result<Option<Frame>, MalformedFram
         buffer.reserve(4 + length - buffer.len());
         return Ok(None);
     }
+    let (kind, service) = (FrameType::from_wire(buffer[4]).ok_or(MalformedFrame)?, buffer[5]);
+    let id = (&buffer[6..HEADER_BYTES]).get_u64_le();
     // A frame that shares the buffer keeps all of it allocated, and a frame with log entries is long-lived. So a frame
     // is copied unless it makes up at least half of the buffer, or is a part, whose body is copied into the whole
     // message at once.
-    let is_part = buffer[4] == FrameType::Part as u8;
-    let mut frame = if !is_part && (4 + length) * 2 < buffer.capacity() {
-        let frame = Bytes::copy_from_slice(&buffer[..4 + length]);
+    let body = if kind != FrameType::Part && (4 + length) * 2 < buffer.capacity() {
+        let body = Bytes::copy_from_slice(&buffer[HEADER_BYTES..4 + length]);
         buffer.advance(4 + length);
-        frame
+        body
     } else {
-        buffer.split_to(4 + length).freeze()
+        buffer.advance(HEADER_BYTES);
+        buffer.split_to(4 + length - HEADER_BYTES).freeze()
     };
-    frame.advance(4);
-    let kind = FrameType::from_wire(frame.get_u8()).ok_or(MalformedFrame)?;
-    let service = frame.get_u8();
-    let id = frame.get_u64_le();
-    Ok(Some(Frame { kind, service, id, body: frame }))
+    Ok(Some(Frame { kind, service, id, body }))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use bytes::BufMut;
+
+    fn write(out: &mut BytesMut, kind: FrameType, service: u8, id: u64, body: &'static [u8]) {
+        super::write(out, kind, service, id, &Bytes::from_static(body)).unwrap();
+    }
+
+    #[test]
+    fn a_body_that_is_too_long_for_a_frame_is_handed_back() {
+        let (mut wire, long) = (BytesMut::from(&b"before"[..]), Bytes::from(vec![7; PART_BYTES_MAX + 1]));
+        assert_eq!(super::write(&mut wire, FrameType::Request, 1, 1, &long), Err(long));
+        assert_eq!(&wire[..], b"before");
+    }
 
     #[test]
     fn a_small_frame_does_not_keep_a_large_buffer() {

@@ -33,7 +33,7 @@ pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) const HELLO_BYTES: usize = 40;
 
 /// What a node says about itself.
-#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct PeerIdentity {
     /// The cluster that the node is a member of, 40 hex digits; empty for a guest, which asks to join one.
     pub cluster: String,
@@ -47,9 +47,19 @@ pub struct PeerIdentity {
     /// an earlier version, which does not send it.
     #[serde(default)]
     pub process: u64,
+    /// Its cores; 0 from version 0.3, which has one connection in a link.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub cores: u16,
+    /// The number of this connection in its link, as the dialer says.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub connection: u16,
     /// The connection on which the node has proven this identity. It is not sent.
     #[serde(skip)]
     pub route: Option<Route>,
+}
+
+fn is_zero(number: &u16) -> bool {
+    *number == 0
 }
 
 impl PeerIdentity {
@@ -313,7 +323,7 @@ mod tests {
             incarnation: Incarnation(1),
             version: String::new(),
             process: 1,
-            route: None,
+            ..PeerIdentity::default()
         }
     }
 

@@ -1,37 +1,49 @@
-//! Peer links: one authenticated stream per pair of nodes, shared by all groups, forwarded commands and orders.
+//! Peer links: authenticated connections between each pair of nodes, shared by all groups, forwarded commands and
+//! orders.
 //!
 //! In each pair, the node with the lower number dials, and dials again whenever the link is lost; the other listens. A
 //! node that is not a member yet dials as a guest, and may only use the control service.
 
+mod answers;
 mod bulk;
+mod calls;
 mod connection;
+mod driver;
 mod frame;
 mod handshake;
+mod links;
 mod locate;
 #[cfg(feature = "testing")]
 pub mod released;
 mod tls;
 mod unreachable_warnings;
 
+pub use answers::{Answers, ReplyTo, Request};
+pub use connection::{Call, Connection, Urgency};
+pub use frame::Body;
 pub use handshake::{ClusterSecret, HandshakeError, NO_KEY, PeerIdentity, password_key};
+pub use links::Path;
 pub use locate::{Route, locate};
 pub use tls::{PeerCertificates, TlsMode};
 
 use bytes::Bytes;
-use connection::Connection;
 use futures::FutureExt;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join_all};
+use larder_base::env::Env;
 use larder_base::ids::{Incarnation, NodeNo};
+use larder_base::per_core::Counter;
 use larder_base::topology::HostPort;
 use larder_telemetry::WarningLimiter;
+use links::{Links, MAIN};
 use parking_lot::{Mutex, RwLock};
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use tls::Stream;
 use tokio::net::{TcpListener, TcpStream};
+use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use unreachable_warnings::UnreachableWarnings;
 
@@ -47,6 +59,10 @@ const BYTES_PER_MS: usize = 8 * 1024;
 /// Most unauthenticated connections at a time; further ones are closed as they come. Peers need few of them, and try
 /// again.
 const UNAUTHENTICATED_MAX: usize = 256;
+/// Most connections of all links together, unless there are more peers. File descriptors are reserved for them.
+const CONNECTIONS_MAX: usize = 128;
+/// An unused connection is probed after this time, so that no firewall forgets it.
+const KEEPALIVE_TIME: Duration = Duration::from_secs(10);
 /// The kernel closes a connection if the peer acknowledges nothing for this long.
 #[cfg(target_os = "linux")]
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -70,8 +86,17 @@ pub trait PeerService: Send + Sync + 'static {
     /// Answers a request. Runs on the link's thread until it first waits.
     fn call(&self, from: &Arc<PeerIdentity>, service: u8, body: Bytes) -> BoxFuture<'static, Bytes>;
 
+    /// Whether the requests of a service go to [`PeerService::serve_group`] instead. Their replies may be big, so they
+    /// are held back while too many bytes wait for the peer to read them.
+    fn serves_in_groups(&self, _service: u8) -> bool {
+        false
+    }
+
+    /// Answers requests that have arrived together.
+    fn serve_group(&self, _from: &PeerIdentity, _requests: &mut dyn Iterator<Item = Request>, _answers: &mut Answers) {}
+
     /// Handles a one-way message.
-    fn on_message(&self, from: &Arc<PeerIdentity>, service: u8, body: Bytes);
+    fn on_message(&self, _from: &Arc<PeerIdentity>, _service: u8, _body: Bytes) {}
 
     /// Whether a node that has proven the secret may connect; if not, why.
     ///
@@ -79,44 +104,33 @@ pub trait PeerService: Send + Sync + 'static {
     /// The reason, for the other node's log.
     fn admit(&self, other: &PeerIdentity) -> Result<(), String>;
 
-    /// Whether the replies of a service may be big. If so, its requests are held back while too many bytes wait for the
-    /// peer to read them.
-    fn has_large_replies(&self, service: u8) -> bool;
-
     /// A link to `node` was made or lost.
-    fn link_changed(&self, node: NodeNo, up: bool);
+    fn link_changed(&self, _node: NodeNo, _up: bool) {}
 }
 
 /// Counters of a node's links since it started.
 #[derive(Debug, Default)]
 pub struct Traffic {
-    messages: AtomicU64,
-    received: AtomicU64,
-    writes: AtomicU64,
+    messages: Counter,
+    received: Counter,
+    writes: Counter,
 }
 
 impl Traffic {
     /// Messages sent: requests, replies, hints.
     pub fn messages(&self) -> u64 {
-        self.messages.load(Ordering::Relaxed)
+        self.messages.get()
     }
 
     /// Messages received.
     pub fn received(&self) -> u64 {
-        self.received.load(Ordering::Relaxed)
+        self.received.get()
     }
 
     /// Write calls for the messages sent. Fewer calls mean better batching.
     pub fn writes(&self) -> u64 {
-        self.writes.load(Ordering::Relaxed)
+        self.writes.get()
     }
-}
-
-/// A link, and the incarnation of the node at its other end.
-struct Link {
-    connection: Arc<Connection>,
-    is_plain: bool,
-    start: (Incarnation, u64),
 }
 
 /// Given the digest of this node's password, returns the keys of a cluster without a secret, once they are known.
@@ -131,7 +145,11 @@ pub struct Peers {
     called_early: AtomicBool,
     me: RwLock<PeerIdentity>,
     service: RwLock<Option<Arc<dyn PeerService>>>,
-    links: RwLock<BTreeMap<NodeNo, Link>>,
+    links: Links,
+    /// The runtimes of this node's cores. If there are none, links have only their main connection.
+    cores: Vec<Handle>,
+    /// The number of other members.
+    others: AtomicUsize,
     /// Peers that this node dials, with the tasks that do.
     dialed: Mutex<BTreeMap<NodeNo, (HostPort, tokio::task::AbortHandle)>>,
     warning_limiter: WarningLimiter,
@@ -142,8 +160,8 @@ pub struct Peers {
 }
 
 impl Peers {
-    /// Links of a node that is `me`.
-    pub fn new(secret: ClusterSecret, me: PeerIdentity) -> Arc<Self> {
+    /// Links of a node that is `me`, and runs on `cores`.
+    pub fn new(secret: ClusterSecret, me: PeerIdentity, cores: Vec<Handle>) -> Arc<Self> {
         Arc::new(Self {
             secret,
             cluster_keys: OnceLock::new(),
@@ -151,7 +169,9 @@ impl Peers {
             called_early: AtomicBool::new(false),
             me: RwLock::new(me),
             service: RwLock::new(None),
-            links: RwLock::default(),
+            links: Links::default(),
+            cores,
+            others: AtomicUsize::new(0),
             dialed: Mutex::default(),
             warning_limiter: WarningLimiter::default(),
             unauthenticated: Arc::new(Semaphore::new(UNAUTHENTICATED_MAX)),
@@ -164,8 +184,7 @@ impl Peers {
     pub fn set_certificates(&self, certificates: Option<PeerCertificates>) {
         let is_needed = certificates.as_ref().is_some_and(|certificates| certificates.wanted == TlsMode::Yes);
         *self.certificates.write() = certificates;
-        let links = self.links.read();
-        links.values().filter(|link| is_needed && link.is_plain).for_each(|link| link.connection.close());
+        self.links.close(|_, is_plain| is_needed && is_plain);
     }
 
     /// Sets the source of the handshake keys for a cluster without a secret.
@@ -208,7 +227,7 @@ impl Peers {
     pub fn set_me(self: &Arc<Self>, me: PeerIdentity) {
         *self.me.write() = me;
         self.set_members(&[]);
-        self.links.write().values().for_each(|link| link.connection.close());
+        self.links.close(|_, _| true);
     }
 
     /// Accepts peers until dropped.
@@ -275,40 +294,67 @@ impl Peers {
         Ok(())
     }
 
-    async fn run(self: Arc<Self>, stream: Stream, other: PeerIdentity, service: Arc<dyn PeerService>) {
-        let connection = Arc::new(Connection::new(Arc::clone(&self.traffic)));
-        let (node, guest) = (other.no, other.is_guest());
-        if !guest {
-            let link = Link { connection: Arc::clone(&connection), is_plain: stream.is_plain(), start: other.start() };
-            if let Some(old) = self.links.write().insert(node, link) {
-                old.connection.close();
-            }
+    /// Runs a connection with `other` until it ends, on the core that its number says.
+    async fn run(self: Arc<Self>, mut stream: Stream, other: PeerIdentity, service: Arc<dyn PeerService>) {
+        let connection = Connection::new(Env::default(), Arc::clone(&self.traffic));
+        let (node, number) = (other.no, other.connection);
+        if other.is_guest() {
+            return driver::run(connection, stream, other, service).await;
+        }
+        if !self.links.add(node, other.start(), number, (&connection, stream.is_plain())) {
+            return;
+        }
+        let _registered =
+            Registered { peers: &self, node, number, connection: Arc::clone(&connection), service: &service };
+        let service = Arc::clone(&service);
+        if number == MAIN {
             tracing::info!(peer = node.0, name = %other.name, incarnation = other.incarnation.0, "peer link up");
             service.link_changed(node, true);
+            driver::run(connection, stream, other, service).await;
+        } else if let Some(core) = self.cores.get(usize::from(number) % self.cores.len().max(1)) {
+            let moved = async move {
+                if stream.move_here().is_ok() {
+                    driver::run(connection, stream, other, service).await;
+                }
+            };
+            let _ = core.spawn(moved.boxed()).await;
         }
-        Arc::clone(&connection).run(stream, other, Arc::clone(&service)).await;
-        if !guest {
-            let mut links = self.links.write();
-            if links.get(&node).is_some_and(|now| Arc::ptr_eq(&now.connection, &connection)) {
-                links.remove(&node);
-                drop(links);
-                tracing::info!(peer = node.0, "peer link down");
-                service.link_changed(node, false);
+    }
+
+    /// Keeps the further connections of a link that this node has dialed, until dropped.
+    async fn connect_cores(self: Arc<Self>, address: HostPort, other: PeerIdentity, service: Arc<dyn PeerService>) {
+        let most = CONNECTIONS_MAX / self.others.load(Ordering::Relaxed).max(1);
+        let count = if other.cores == 0 { 0 } else { self.cores.len().max(other.cores.into()).min(most) };
+        let (this, address, other, service) = (&self, &address, &other, &service);
+        let keep = |connection| async move {
+            let mut pause = REDIAL.0;
+            loop {
+                // Also lets the other node register the main connection first.
+                tokio::time::sleep(pause).await;
+                pause = (pause * 2).min(REDIAL.1);
+                match this.dial(address, &PeerIdentity { connection, ..this.me() }).await {
+                    Ok((stream, reached)) if reached.start() == other.start() => {
+                        let reached = PeerIdentity { connection, ..reached };
+                        Arc::clone(this).run(stream, reached, Arc::clone(service)).await;
+                    }
+                    Ok(_) => {}
+                    Err(error) => larder_base::debug!(%address, connection, %error, "peer not reached"),
+                }
             }
-        }
+        };
+        join_all((1..count as u16).map(|connection| keep(connection).boxed())).await;
     }
 
     /// Sets the members of the cluster. Those with a higher number than this node are dialed from now on.
     pub fn set_members(self: &Arc<Self>, members: &[(NodeNo, HostPort)]) {
         let me = self.me.read().no;
+        self.others.store(members.iter().filter(|(no, _)| *no != me).count(), Ordering::Relaxed);
         let mut dialed = self.dialed.lock();
         dialed.retain(|no, (address, task)| {
             let keep = members.iter().any(|(other, at)| other == no && at == address);
             if !keep {
                 task.abort();
-                if let Some(link) = self.links.read().get(no) {
-                    link.connection.close();
-                }
+                self.links.close(|node, _| node == *no);
             }
             keep
         });
@@ -337,6 +383,9 @@ impl Peers {
                     if let Err(reason) = service.admit(&other) {
                         self.warn_refused(&address, &reason);
                     } else {
+                        let cores =
+                            Arc::clone(&self).connect_cores(address.clone(), other.clone(), Arc::clone(&service));
+                        let _cores = AbortOnDrop(tokio::spawn(cores.boxed()).abort_handle());
                         Arc::clone(&self).run(stream, other, service).await;
                     }
                 }
@@ -387,27 +436,36 @@ impl Peers {
 
     /// The nodes to which there is a link now.
     pub fn connected(&self) -> Vec<NodeNo> {
-        self.links.read().keys().copied().collect()
+        self.links.nodes()
+    }
+
+    /// The number of connections of all links.
+    pub fn connections(&self) -> usize {
+        self.links.connections()
     }
 
     /// Whether there is a link to `node` now.
     pub fn is_connected(&self, node: NodeNo) -> bool {
-        self.links.read().contains_key(&node)
+        self.start_of(node).is_some()
     }
 
     /// The start of `node` ([`PeerIdentity::start`]) that there is a link to.
     pub fn start_of(&self, node: NodeNo) -> Option<(Incarnation, u64)> {
-        self.links.read().get(&node).map(|link| link.start)
+        self.links.start_of(node)
     }
 
-    /// Bytes that wait to be sent to `node`.
+    /// Bytes that wait to be sent to `node` on the main connection.
     pub fn unsent_bytes(&self, node: NodeNo) -> usize {
-        self.link(node).map_or(0, |connection| connection.unsent_bytes())
+        let open = self.links.get(node, Path::Main).filter(|connection| !connection.is_closed());
+        open.map_or(0, |connection| connection.unsent_bytes())
     }
 
-    fn link(&self, node: NodeNo) -> Option<Arc<Connection>> {
-        let links = self.links.read();
-        links.get(&node).map(|link| &link.connection).filter(|connection| !connection.is_closed()).cloned()
+    /// The connection to `node`.
+    ///
+    /// # Errors
+    /// [`CallError::NotSent`] if there is no link.
+    pub fn connection(&self, node: NodeNo, path: Path) -> Result<Arc<Connection>, CallError> {
+        self.links.get(node, path).ok_or(CallError::NotSent)
     }
 
     /// Sends a request to `node` and waits for the reply. Sending a long request is allowed more time than `timeout`.
@@ -415,47 +473,15 @@ impl Peers {
     /// # Errors
     /// See [`CallError`].
     pub async fn call(&self, node: NodeNo, service: u8, body: Bytes, timeout: Duration) -> Result<Bytes, CallError> {
-        let link = self.link(node).ok_or(CallError::NotSent)?;
-        link.call(service, &body, timeout + transfer_time(body.len())).await
-    }
-
-    /// Like [`Peers::call`], for a request that has to be read after those that were sent to `node` in the same `lane`.
-    /// Of these, `unanswered_bytes` have no reply yet: that lengthens the timeout.
-    ///
-    /// # Errors
-    /// See [`CallError`].
-    pub async fn call_in_order(
-        &self,
-        node: NodeNo,
-        service: u8,
-        (lane, unanswered_bytes): (u16, usize),
-        body: Bytes,
-        timeout: Duration,
-    ) -> Result<Bytes, CallError> {
-        let link = self.link(node).ok_or(CallError::NotSent)?;
-        link.call_in_order(lane, service, &body, timeout + transfer_time(unanswered_bytes + body.len())).await
-    }
-
-    /// Like [`Peers::call`], for a request that is not urgent: it may be delayed for a moment to be sent together with
-    /// others to that node, and so may the reply.
-    ///
-    /// # Errors
-    /// See [`CallError`].
-    pub async fn call_batched(
-        &self,
-        node: NodeNo,
-        service: u8,
-        body: Bytes,
-        timeout: Duration,
-    ) -> Result<Bytes, CallError> {
-        let link = self.link(node).ok_or(CallError::NotSent)?;
-        link.call_batched(service, &body, timeout).await
+        let timeout = timeout + transfer_time(body.len());
+        let call = self.connection(node, Path::Main)?.call(service, &body, Urgency::Now, timeout)?;
+        call.await
     }
 
     /// Sends a message to every peer to which there is a link.
     pub fn broadcast(&self, service: u8, body: &Bytes) {
-        for link in self.links.read().values() {
-            link.connection.send_one_way(service, body);
+        for connection in self.connected().into_iter().filter_map(|node| self.links.get(node, Path::Main)) {
+            connection.send_one_way(service, body);
         }
     }
 
@@ -477,11 +503,11 @@ impl Peers {
             if other.name == me.name {
                 return Err(if other.process == me.process { HandshakeError::Myself } else { HandshakeError::Twin });
             }
-            let connection = Arc::new(Connection::new(Arc::clone(&self.traffic)));
+            let connection = Connection::new(Env::default(), Arc::clone(&self.traffic));
             let nothing: Arc<dyn PeerService> = Arc::new(NoService);
-            let task = tokio::spawn(Arc::clone(&connection).run(stream, other.clone(), nothing).boxed());
-            let _hangs_up = HangUp(Arc::clone(&connection), task.abort_handle());
-            let answer = connection.call(service, body, timeout).await;
+            let task = tokio::spawn(driver::run(Arc::clone(&connection), stream, other.clone(), nothing).boxed());
+            let _hangs_up = AbortOnDrop(task.abort_handle());
+            let answer = async { connection.call(service, body, Urgency::Now, timeout)?.await }.await;
             answer.map(|answer| (other, answer)).map_err(|error| HandshakeError::Io(io::Error::other(error)))
         };
         tokio::time::timeout(timeout, call).await.map_err(|_| HandshakeError::Silent)?
@@ -492,36 +518,58 @@ impl Peers {
 /// format is broken.
 #[cfg(any(test, feature = "testing"))]
 pub fn frames_of(wire: &[u8], piece: usize) -> Vec<Bytes> {
-    let (mut buffer, mut inbox, mut bodies) = (bytes::BytesMut::new(), bulk::Inbox::default(), Vec::new());
+    whole_frames(wire, piece).into_iter().map(|frame| frame.body).collect()
+}
+
+#[cfg(any(test, feature = "testing"))]
+fn whole_frames(wire: &[u8], piece: usize) -> Vec<frame::Frame> {
+    let (mut buffer, mut inbox, mut frames) = (bytes::BytesMut::new(), bulk::Inbox::default(), Vec::new());
     for piece in wire.chunks(piece) {
         buffer.extend_from_slice(piece);
         loop {
             match frame::read(&mut buffer) {
                 Ok(Some(frame)) if frame.kind == frame::FrameType::Part => match inbox.take(frame.id, frame.body) {
-                    Ok(whole) => bodies.extend(whole.map(|whole| whole.body)),
-                    Err(frame::MalformedFrame) => return bodies,
+                    Ok(whole) => frames.extend(whole),
+                    Err(frame::MalformedFrame) => return frames,
                 },
-                Ok(Some(frame)) => bodies.push(frame.body),
+                Ok(Some(frame)) => frames.push(frame),
                 Ok(None) => break,
-                Err(frame::MalformedFrame) => return bodies,
+                Err(frame::MalformedFrame) => return frames,
             }
         }
     }
-    bodies
+    frames
 }
 
 /// The time allowed for sending `bytes`.
-fn transfer_time(bytes: usize) -> Duration {
+pub fn transfer_time(bytes: usize) -> Duration {
     Duration::from_millis((bytes / BYTES_PER_MS) as u64)
 }
 
-/// Closes a guest's connection when the call is over, or given up.
-struct HangUp(Arc<Connection>, tokio::task::AbortHandle);
+/// Closes a connection and removes it from its link when it has ended, or its task is dropped.
+struct Registered<'a> {
+    peers: &'a Peers,
+    node: NodeNo,
+    number: u16,
+    connection: Arc<Connection>,
+    service: &'a Arc<dyn PeerService>,
+}
 
-impl Drop for HangUp {
+impl Drop for Registered<'_> {
     fn drop(&mut self) {
-        self.0.close();
-        self.1.abort();
+        self.connection.close();
+        if self.peers.links.remove(self.node, self.number, &self.connection) {
+            tracing::info!(peer = self.node.0, "peer link down");
+            self.service.link_changed(self.node, false);
+        }
+    }
+}
+
+struct AbortOnDrop(tokio::task::AbortHandle);
+
+impl Drop for AbortOnDrop {
+    fn drop(&mut self) {
+        self.0.abort();
     }
 }
 
@@ -533,17 +581,9 @@ impl PeerService for NoService {
         Box::pin(async { Bytes::new() })
     }
 
-    fn on_message(&self, _: &Arc<PeerIdentity>, _: u8, _: Bytes) {}
-
-    fn has_large_replies(&self, _: u8) -> bool {
-        false
-    }
-
     fn admit(&self, _: &PeerIdentity) -> Result<(), String> {
         Ok(())
     }
-
-    fn link_changed(&self, _: NodeNo, _: bool) {}
 }
 
 async fn connect(address: &HostPort) -> Result<TcpStream, HandshakeError> {
@@ -556,5 +596,6 @@ async fn connect(address: &HostPort) -> Result<TcpStream, HandshakeError> {
 fn tune(stream: &TcpStream) -> io::Result<()> {
     #[cfg(target_os = "linux")]
     socket2::SockRef::from(stream).set_tcp_user_timeout(Some(TCP_USER_TIMEOUT))?;
+    socket2::SockRef::from(stream).set_tcp_keepalive(&socket2::TcpKeepalive::new().with_time(KEEPALIVE_TIME))?;
     stream.set_nodelay(true)
 }

@@ -5,7 +5,7 @@ use bytes::BytesMut;
 use futures::FutureExt;
 use futures::future::{BoxFuture, join_all, ready};
 use larder_base::clock;
-use larder_base::ids::{DatabaseNo, NodeNo};
+use larder_base::ids::DatabaseNo;
 use larder_cluster::routing::routes::{Forward, ForwardKind, Routes};
 use larder_commands::generic::dbsize::DBSIZE;
 use larder_engine::client::PortKind;
@@ -15,8 +15,8 @@ use larder_keyspace::DatabaseStats;
 use larder_protocol::Args;
 use larder_replication::partition::{Replies, Role, SubBatchOutcome};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
 /// How long other nodes may take to report their numbers of keys. INFO is answered even while partitions have no
@@ -35,7 +35,7 @@ struct RemotePartition {
 }
 
 /// The stats for a client of `port`.
-pub(super) fn stats(routes: &Routes, port: PortKind, databases: u16) -> BoxFuture<'static, KeyspaceStats> {
+pub(super) fn stats(routes: &Arc<Routes>, port: PortKind, databases: u16) -> BoxFuture<'static, KeyspaceStats> {
     let now = clock::unix_ms();
     let mut sum = KeyspaceStats::default();
     let (mut elsewhere, mut asked) = (Vec::new(), Vec::new());
@@ -59,25 +59,20 @@ pub(super) fn stats(routes: &Routes, port: PortKind, databases: u16) -> BoxFutur
     if elsewhere.is_empty() {
         return ready(sum).boxed();
     }
-    let mut by_leader: BTreeMap<NodeNo, (Vec<usize>, Vec<Forward>)> = BTreeMap::new();
+    let mut answers = Vec::new();
     let (topology, batch) = (routes.topology(), sizes_of(databases));
     for (place, id) in asked.into_iter().enumerate() {
         let leader = routes.leader(id).or_else(|| topology.owners.get(id.index())?.leader);
         if let Some(leader) = leader.filter(|leader| *leader != topology.me) {
-            let (places, requests) = by_leader.entry(leader).or_default();
-            places.push(place);
-            requests.push(Forward::new(id, ForwardKind::Run, batch.clone(), u32::from(databases)));
+            let request = Forward::new(id, ForwardKind::Run, batch.clone(), u32::from(databases));
+            answers.push((place, routes.forward(leader, request)));
         }
     }
-    let answers: Vec<(usize, oneshot::Receiver<SubBatchOutcome>)> = by_leader
-        .into_iter()
-        .flat_map(|(leader, (places, requests))| places.into_iter().zip(routes.forward_combined(leader, requests)))
-        .collect();
     async move {
         let deadline = Instant::now() + TIMEOUT;
         let answers = answers.into_iter().map(async |(place, answer)| (place, timeout_at(deadline, answer).await));
         for (place, answer) in join_all(answers).await {
-            if let Ok(Ok(SubBatchOutcome::Applied(replies))) = answer {
+            if let Ok(SubBatchOutcome::Applied(replies)) = answer {
                 elsewhere[place].keys = keys_of(&replies);
             }
         }

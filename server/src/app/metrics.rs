@@ -5,6 +5,7 @@ use super::node::Node;
 use super::node::feeds::FeedLag;
 use super::overview;
 use larder_base::clock;
+use larder_base::per_core::Counter;
 use larder_cluster::member::rebalancing::moves;
 use larder_cluster::node::admin::scaling::advise;
 use larder_commands::cluster::larder::top;
@@ -17,7 +18,7 @@ use larder_replication::partition::{Contention, Role, check};
 use larder_telemetry::{Durations, KeyReport, PrefixStats};
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use tokio::runtime::Handle;
 
 /// Maximum number of prefixes that get their own series.
@@ -49,9 +50,9 @@ impl Page {
         self.sample(name, &[], value);
     }
 
-    fn counter(&mut self, name: &str, help: &str, value: &AtomicU64) {
+    fn counter(&mut self, name: &str, help: &str, value: &Counter) {
         self.about(name, "counter", help);
-        self.sample(name, &[], value.load(Ordering::Relaxed));
+        self.sample(name, &[], value.get());
     }
 
     /// The samples of one histogram, whose durations add up to `sum_us`.
@@ -144,6 +145,7 @@ fn traffic(page: &mut Page, node: &Node) {
     );
     page.gauge("waiting_reply_bytes", "Pending replies that clients have not read yet.", node.clients.replies.bytes());
     page.counter("forwarded_commands_total", "Commands forwarded to another node.", &stats.forwarded_commands);
+    page.gauge("peer_connections", "Connections to other nodes.", node.cluster.peers().connections());
     let peers = node.cluster.peers().traffic();
     page.about("peer_messages_total", "counter", "Messages sent to other nodes.");
     page.sample("peer_messages_total", &[], peers.messages());
@@ -167,26 +169,24 @@ fn commands(page: &mut Page, node: &Node) {
         .enumerate()
         .filter(|(_, (_, spec))| !matches!(spec.handler, Handler::Container(_)))
         .map(|(ordinal, (name, _))| (name.as_str(), node.stats.command(ordinal)))
-        .filter(|(_, counters)| {
-            [&counters.calls, &counters.rejected_calls].iter().any(|c| c.load(Ordering::Relaxed) > 0)
-        })
+        .filter(|(_, counters)| [&counters.calls, &counters.rejected_calls].iter().any(|counter| counter.get() > 0))
         .collect();
     page.about("commands_total", "counter", "Commands executed.");
     for (name, counters) in &called {
-        page.sample("commands_total", &[("command", name)], counters.calls.load(Ordering::Relaxed));
+        page.sample("commands_total", &[("command", name)], counters.calls.get());
     }
     page.about("command_seconds_total", "counter", "Time spent in commands.");
     for (name, counters) in &called {
-        let seconds = counters.microseconds.load(Ordering::Relaxed) as f64 / 1e6;
+        let seconds = counters.microseconds.get() as f64 / 1e6;
         page.sample("command_seconds_total", &[("command", name)], seconds);
     }
     page.about("command_failures_total", "counter", "Commands that ran and answered an error.");
     for (name, counters) in &called {
-        page.sample("command_failures_total", &[("command", name)], counters.failed_calls.load(Ordering::Relaxed));
+        page.sample("command_failures_total", &[("command", name)], counters.failed_calls.get());
     }
     page.about("command_rejections_total", "counter", "Commands refused before they ran.");
     for (name, counters) in &called {
-        page.sample("command_rejections_total", &[("command", name)], counters.rejected_calls.load(Ordering::Relaxed));
+        page.sample("command_rejections_total", &[("command", name)], counters.rejected_calls.get());
     }
 }
 
@@ -203,7 +203,7 @@ fn durations(page: &mut Page, node: &Node) {
         if durations.calls() == 0 {
             continue;
         }
-        let us = |ordinal: &usize| node.stats.command(*ordinal).microseconds.load(Ordering::Relaxed);
+        let us = |ordinal: &usize| node.stats.command(*ordinal).microseconds.get();
         page.histogram(name, &[("family", family)], &durations, ordinals.iter().map(us).sum());
     }
 }
@@ -223,7 +223,7 @@ fn transactions(page: &mut Page, node: &Node) {
     page.counter("distributed_transaction_conflicts_total", help, &stats.transaction_conflicts);
     let name = "distributed_transaction_duration_seconds";
     page.about(name, "histogram", "Time from the first attempt of a distributed transaction to its commit.");
-    page.histogram(name, &[], &stats.transaction_durations(), stats.transaction_microseconds.load(Ordering::Relaxed));
+    page.histogram(name, &[], &stats.transaction_durations(), stats.transaction_microseconds.get());
     let help = "Locks held in the partitions that this node leads: one for each transaction in each partition.";
     page.gauge("distributed_transaction_locks", help, node.transaction_locks());
     let help = "Locks of absent coordinators that this node has resolved.";
@@ -248,7 +248,8 @@ fn cache(page: &mut Page, node: &Node) {
         "Calls of CACHE.GET that got a stale value, or waited for a new one, while another client had the lease.";
     page.counter("cache_computations_saved_total", help, &stats.cache_computations_saved);
     let help = "Calls of CACHE.SET that were refused for their token, in the partitions that this node leads.";
-    page.counter("cache_void_tokens_total", help, &larder_telemetry::VOID_TOKENS);
+    page.about("cache_void_tokens_total", "counter", help);
+    page.sample("cache_void_tokens_total", &[], larder_telemetry::VOID_TOKENS.load(Ordering::Relaxed));
     page.counter("cache_invalidations_total", "Calls of CACHE.INVALIDATE that succeeded.", &stats.cache_invalidations);
     page.gauge("cache_waiters", "Clients that wait in CACHE.GET.", stats.cache_waiters.load(Ordering::Relaxed));
     let feeds = node.feed_lags();

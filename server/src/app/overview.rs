@@ -5,6 +5,7 @@
 //! that.
 
 use larder_base::clock;
+use larder_base::per_core::Counter;
 use larder_commands::cluster::larder::{Status, Transactions};
 use larder_config::{SavePoints, Settings, setting};
 use larder_engine::node::{KeyspaceStats, MemoryStats, NodePort, PersistenceStats};
@@ -12,8 +13,6 @@ use larder_engine::spec::table;
 use larder_telemetry::{CommandCounters, TransactionReport};
 use serde_json::{Value, json};
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering::Relaxed;
 
 /// The node and its cluster at this moment. Only items that are here are counted: to ask the other nodes each second
 /// would cost more than all the rest.
@@ -92,7 +91,7 @@ fn persistence(node: &dyn NodePort) -> Value {
 }
 
 fn counters(node: &dyn NodePort) -> Value {
-    let (stats, count) = (node.stats(), |counter: &AtomicU64| counter.load(Relaxed));
+    let (stats, count) = (node.stats(), Counter::get);
     json!({
         "commands": count(&stats.commands_processed),
         "hits": count(&stats.keyspace_hits),
@@ -109,12 +108,12 @@ fn counters(node: &dyn NodePort) -> Value {
 /// in that bucket.
 fn commands(node: &dyn NodePort) -> Value {
     let all = table::named().iter().enumerate().map(|(ordinal, (name, _))| (name, node.stats().command(ordinal)));
-    let called = all.filter(|(_, counters)| counters.calls.load(Relaxed) > 0);
+    let called = all.filter(|(_, counters)| counters.calls.get() > 0);
     let shown = |(name, counters): (&String, &CommandCounters)| {
         json!({
             "name": name,
-            "calls": counters.calls.load(Relaxed),
-            "failed": counters.failed_calls.load(Relaxed),
+            "calls": counters.calls.get(),
+            "failed": counters.failed_calls.get(),
             "times": counters.times.filled().collect::<Vec<_>>(),
         })
     };
@@ -141,9 +140,9 @@ mod tests {
         *node.topology.lock() = Arc::new(alone);
         let ordinal = table::named().iter().position(|(name, _)| name == "get").unwrap();
         let get = node.stats.command(ordinal);
-        get.calls.fetch_add(3, Relaxed);
+        get.calls.add(3);
         get.times.add(1000, 3);
-        node.stats.keyspace_hits.fetch_add(2, Relaxed);
+        node.stats.keyspace_hits.add(2);
         node.stats.transaction_example.offer(0, || larder_telemetry::Example::new("mset", [(0, "secret")]));
         let shown = overview(&node);
         assert_eq!(shown["transactions"]["example"], "MSET");

@@ -82,7 +82,7 @@ impl ReplicaOf {
         };
         self.spawn(node, user, work).map_err(|error| format!("ERR {error}"))?;
         tracing::info!(source = %address, "following another server: the cluster gets its items and writes");
-        let (stats, evicted_before) = (Arc::clone(&node.stats), node.stats.evicted_keys.load(Ordering::Relaxed));
+        let (stats, evicted_before) = (Arc::clone(&node.stats), node.stats.evicted_keys.get());
         *running = Some(Running { host, port, status, stats, evicted_before, _stop: stop });
         Ok(())
     }
@@ -154,7 +154,7 @@ impl ReplicaOf {
             (Phase::Receiving(..) | Phase::Storing(..), None) => FollowState::Copying,
         };
         let (repeated, received) = (status.repeated(), status.received());
-        let evicted = stats.evicted_keys.load(Ordering::Relaxed).saturating_sub(*evicted_before);
+        let evicted = stats.evicted_keys.get().saturating_sub(*evicted_before);
         let trouble = trouble.or_else(|| status.missing()).or_else(|| Evictions::reason(evicted));
         let copied_percent = match status.phase() {
             Phase::Waiting | Phase::Receiving(..) => 0,

@@ -334,7 +334,7 @@ fn start_cluster(
     let AdvertisedAddresses { client, cluster, peer } = advertised.clone();
     let bound: Vec<_> = listeners.iter().flat_map(StdListener::local_addr).map(|at| at.ip()).collect();
     let listening = addresses::listening(settings, &bound, !links.secret.is_empty());
-    let handles = (0..group_cores(cores.len())).map(|number| cores.handle(number).clone()).collect();
+    let handles = (0..cores.len()).map(|number| cores.handle(number).clone()).collect();
     let starting = cores.handle(0).spawn(async move {
         let listeners = listeners.into_iter().map(TcpListener::from_std).collect::<Result<_, _>>();
         let listeners = listeners.map_err(|error| error.to_string())?;
@@ -361,12 +361,6 @@ fn start_cluster(
         ClusterNode::start(config, listeners).await.map_err(|error| error.to_string())
     });
     async move { starting.await.unwrap_or_else(|error| Err(error.to_string())) }
-}
-
-/// How many of a node's cores run Raft groups. Passing work from one core to another costs a system call and a context
-/// switch, so the groups are kept close together, and connections have the rest (decision 0014).
-fn group_cores(cores: usize) -> usize {
-    cores.div_ceil(2)
 }
 
 /// The HTTP probe from process start: reports what the node waits for until `node` is set, then delegates to it.

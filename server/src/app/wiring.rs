@@ -5,6 +5,7 @@ use super::replicaof::ReplicaOf;
 use super::sync_sender::SyncSender;
 use super::waiting::WaitingNode;
 use super::{activity, key_sizes, sampler, unlock};
+use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use larder_base::ids::NodeNo;
@@ -15,7 +16,6 @@ use larder_cluster::node::checkpointer::Checkpointer;
 use larder_cluster::node::startup_load::StartupLoad;
 use larder_cluster::node::{ClusterNode, ForwardServer};
 use larder_cluster::replicas::cut::OpenAll;
-use larder_cluster::routing::routes::Forward;
 use larder_commands::server::acl;
 use larder_config::setting;
 use larder_dispatch::Dispatcher;
@@ -24,7 +24,7 @@ use larder_engine::scripting::{busy, propagation};
 use larder_engine::services::{cluster_pause, watchdog};
 use larder_frontend::net::Cores;
 use larder_keyspace::{HashSeed, Keyspace};
-use larder_replication::partition::SubBatchOutcome;
+use larder_peer::{Answers, Request};
 use larder_replication::partition::maintenance::Maintenance;
 use larder_tools::{Outcome, failed, misconfigured};
 use std::sync::{Arc, Weak};
@@ -189,14 +189,12 @@ async fn merge_keys(node: Arc<Node>, dispatcher: Arc<Dispatcher>) {
 struct ForwardHandler(Arc<Dispatcher>, Arc<Node>);
 
 impl ForwardServer for ForwardHandler {
-    fn serve(&self, from: NodeNo, request: Forward) -> BoxFuture<'static, SubBatchOutcome> {
-        let dispatcher = Arc::clone(&self.0);
-        Box::pin(async move { dispatcher.serve_forward(request, from).await })
+    fn serve(&self, from: NodeNo, request: Bytes) -> BoxFuture<'static, Bytes> {
+        self.0.serve_encoded(from, request)
     }
 
-    fn serve_combined(&self, from: NodeNo, requests: Vec<Forward>) -> BoxFuture<'static, Vec<SubBatchOutcome>> {
-        let dispatcher = Arc::clone(&self.0);
-        Box::pin(async move { dispatcher.serve_combined(requests, from).await })
+    fn serve_group(&self, from: NodeNo, requests: &mut dyn Iterator<Item = Request>, answers: &mut Answers) {
+        self.0.serve_group(from, requests, answers);
     }
 
     fn checkpointer(&self) -> &Arc<Checkpointer> {

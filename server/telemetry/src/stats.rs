@@ -1,6 +1,6 @@
 //! Counters since the start, or since CONFIG RESETSTAT.
 //!
-//! All connections share them, so a connection accumulates the counts of a batch and updates them once.
+//! Each core has its own. A connection accumulates the counts of a batch, and adds them once.
 
 use super::durations::{Durations, LastReport};
 use super::example::LatestExample;
@@ -9,6 +9,7 @@ use super::operations::{Reservoir, Samples};
 use super::several_slots::SeveralSlots;
 use super::timing::{Histogram, Timing};
 use super::traffic::Traffic;
+use larder_base::per_core::Counter;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,9 +24,9 @@ macro_rules! counters {
         /// A node's counters.
         #[derive(Debug)]
         pub struct Stats {
-            $($(#[$doc])* pub $name: AtomicU64,)*
+            $($(#[$doc])* pub $name: Counter,)*
             /// Changes of this node's replicas. RESETSTAT does not reset this, because save points depend on it.
-            pub changes: AtomicU64,
+            pub changes: Counter,
             /// Rates over the last sample. RESETSTAT does not reset them, because they are gauges.
             rates: Mutex<Rates>,
             /// Commands per second at the latest samples, oldest first.
@@ -57,8 +58,8 @@ macro_rules! counters {
             /// Creates counters for `commands` commands, numbered as in `spec::table::named`.
             pub fn new(commands: usize) -> Self {
                 Self {
-                    $($name: AtomicU64::new(0),)*
-                    changes: AtomicU64::new(0),
+                    $($name: Counter::default(),)*
+                    changes: Counter::default(),
                     rates: Mutex::default(),
                     recent: Mutex::default(),
                     sampled: Mutex::default(),
@@ -79,7 +80,7 @@ macro_rules! counters {
 
             /// CONFIG RESETSTAT.
             pub fn reset(&self) {
-                $(self.$name.store(0, Ordering::Relaxed);)*
+                $(self.$name.reset();)*
                 LAZYFREED_OBJECTS.store(0, Ordering::Relaxed);
                 VOID_TOKENS.store(0, Ordering::Relaxed);
                 *self.sampled.lock() = Sample::default();
@@ -186,21 +187,21 @@ pub struct Rates {
 #[derive(Debug, Default)]
 pub struct CommandCounters {
     /// Commands executed, failures included.
-    pub calls: AtomicU64,
+    pub calls: Counter,
     /// Time spent, where it is measured.
-    pub microseconds: AtomicU64,
+    pub microseconds: Counter,
     /// The latency histogram of the calls.
     pub times: Histogram,
     /// Commands refused before they ran (arity, NOAUTH, OOM and the like).
-    pub rejected_calls: AtomicU64,
+    pub rejected_calls: Counter,
     /// Commands that ran and answered an error.
-    pub failed_calls: AtomicU64,
+    pub failed_calls: Counter,
 }
 
 impl CommandCounters {
     fn reset(&self) {
         for counter in [&self.calls, &self.microseconds, &self.rejected_calls, &self.failed_calls] {
-            counter.store(0, Ordering::Relaxed);
+            counter.reset();
         }
         self.times.reset();
     }
@@ -220,7 +221,7 @@ impl Stats {
 
     /// Counts an error reply by the first word of its `text`.
     pub fn error(&self, text: &str) {
-        self.error_replies.fetch_add(1, Ordering::Relaxed);
+        self.error_replies.add(1);
         let prefix = text.split(' ').next().unwrap_or_default();
         let mut errors = self.errors.lock();
         if let Some(count) = errors.get_mut(prefix) {
@@ -239,9 +240,9 @@ impl Stats {
     pub fn sample(&self, now_ms: u64) {
         let now = Sample {
             at_ms: now_ms,
-            commands: self.commands_processed.load(Ordering::Relaxed),
-            input_bytes: self.input_bytes.load(Ordering::Relaxed),
-            output_bytes: self.output_bytes.load(Ordering::Relaxed),
+            commands: self.commands_processed.get(),
+            input_bytes: self.input_bytes.get(),
+            output_bytes: self.output_bytes.get(),
         };
         let then = std::mem::replace(&mut *self.sampled.lock(), now);
         let elapsed_ms = now_ms.saturating_sub(then.at_ms);
@@ -289,23 +290,23 @@ mod tests {
     #[test]
     fn counters_are_reset_and_errors_bounded() {
         let stats = Stats::new(2);
-        stats.command(1).calls.fetch_add(3, Ordering::Relaxed);
+        stats.command(1).calls.add(3);
         for prefix in 0..2 * ERROR_PREFIXES_MAX {
             stats.error(&format!("E{prefix} text"));
         }
         stats.error("E0 again");
         assert_eq!((stats.errors().len(), stats.errors()["E0"]), (ERROR_PREFIXES_MAX, 2));
         stats.sample(1000);
-        stats.commands_processed.fetch_add(50, Ordering::Relaxed);
-        stats.input_bytes.fetch_add(1024, Ordering::Relaxed);
-        stats.output_bytes.fetch_add(512, Ordering::Relaxed);
+        stats.commands_processed.add(50);
+        stats.input_bytes.add(1024);
+        stats.output_bytes.add(512);
         stats.sample(1500);
         assert_eq!(stats.rates(), Rates { commands: 100, input_bytes: 2048, output_bytes: 1024 });
         assert_eq!(stats.recent(), [100]);
         (2..=2 * RECENT_MAX as u64).for_each(|second| stats.sample(second * 1000));
         assert_eq!((stats.recent().len(), stats.recent()[0]), (RECENT_MAX, 0));
         stats.reset();
-        assert_eq!(stats.command(1).calls.load(Ordering::Relaxed), 0);
+        assert_eq!(stats.command(1).calls.get(), 0);
         assert!(stats.errors().is_empty());
     }
 }

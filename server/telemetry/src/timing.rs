@@ -1,8 +1,8 @@
 //! Command latency: a histogram for each command, and the spikes that LATENCY shows.
 
+use larder_base::per_core::PerCore;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicI64, AtomicU8, AtomicU64, Ordering::Relaxed};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
@@ -108,7 +108,15 @@ impl Timing {
 
 /// The latency histogram of a command. Allocated on the first call.
 #[derive(Debug, Default)]
-pub struct Histogram(OnceLock<Box<[AtomicU64; BUCKETS]>>);
+pub struct Histogram(PerCore<Buckets>);
+
+struct Buckets([AtomicU64; BUCKETS]);
+
+impl Default for Buckets {
+    fn default() -> Self {
+        Self([const { AtomicU64::new(0) }; BUCKETS])
+    }
+}
 
 impl Histogram {
     /// Adds `calls` calls that took `ns` nanoseconds each.
@@ -118,28 +126,28 @@ impl Histogram {
         let doublings = ns.ilog2() as usize;
         let step = (ns >> (doublings - 2)) as usize % STEPS;
         let at = (doublings * STEPS + step).min(BUCKETS - 1);
-        let buckets = self.0.get_or_init(|| Box::new([const { AtomicU64::new(0) }; BUCKETS]));
-        buckets[at].fetch_add(calls, Relaxed);
+        self.0.here().0[at].fetch_add(calls, Relaxed);
     }
 
     /// Moves one call from the fastest non-empty bucket to that of `ns`. Used for a call that seemed fast because its
     /// own task only waited for it.
     pub fn correct(&self, ns: u64) {
         // Other threads correct and reset, too, so a count must never be taken below zero.
-        let mut counts = self.0.get().into_iter().flat_map(|buckets| buckets.iter());
+        let mut counts = self.0.here().0.iter();
         counts.any(|count| count.fetch_update(Relaxed, Relaxed, |calls| calls.checked_sub(1)).is_ok());
         self.add(ns, 1);
     }
 
     /// Forgets all calls.
     pub fn reset(&self) {
-        self.0.get().into_iter().flat_map(|buckets| buckets.iter()).for_each(|bucket| bucket.store(0, Relaxed));
+        self.0.used().flat_map(|buckets| &buckets.0).for_each(|bucket| bucket.store(0, Relaxed));
     }
 
     /// The exclusive upper bound in nanoseconds and the count of each non-empty bucket.
     pub fn filled(&self) -> impl Iterator<Item = (u64, u64)> {
-        let counts = self.0.get().into_iter().flat_map(|buckets| buckets.iter().enumerate());
-        counts.map(|(at, count)| (end_of(at), count.load(Relaxed))).filter(|(_, count)| *count > 0)
+        let sum = |at: usize| self.0.used().map(|buckets| buckets.0[at].load(Relaxed)).sum();
+        let used = if self.0.used().next().is_some() { BUCKETS } else { 0 };
+        (0..used).map(move |at| (end_of(at), sum(at))).filter(|(_, count)| *count > 0)
     }
 
     /// The cumulative histogram over power-of-two buckets: the upper bound in microseconds and the number of calls up

@@ -6,7 +6,6 @@ use super::timing::Histogram;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::sync::atomic::Ordering::Relaxed;
 
 /// A transaction is expensive from this time or this many bytes on. They count the same.
 const EXPENSIVE_US: u64 = 50_000;
@@ -81,13 +80,13 @@ impl TransactionReport {
     /// The report of a node, in whose led partitions `locks` are held.
     pub fn new(stats: &Stats, locks: usize, now_ns: u64) -> Self {
         Self {
-            commands: stats.commands_processed.load(Relaxed),
-            committed: stats.transactions_committed.load(Relaxed),
-            retried: stats.transactions_retried.load(Relaxed),
-            conflicts: stats.transaction_conflicts.load(Relaxed),
-            resolved: stats.transactions_resolved.load(Relaxed),
-            reads: stats.distributed_reads.load(Relaxed),
-            reads_repeated: stats.distributed_reads_repeated.load(Relaxed),
+            commands: stats.commands_processed.get(),
+            committed: stats.transactions_committed.get(),
+            retried: stats.transactions_retried.get(),
+            conflicts: stats.transaction_conflicts.get(),
+            resolved: stats.transactions_resolved.get(),
+            reads: stats.distributed_reads.get(),
+            reads_repeated: stats.distributed_reads_repeated.get(),
             locks: locks as u64,
             latency: stats.transaction_latency.filled().collect(),
             example: stats.transaction_example.get(now_ns),
@@ -141,7 +140,7 @@ mod tests {
         let (nodes, both) = ([Stats::new(0), Stats::new(0)], Histogram::default());
         let mut sum = TransactionReport::default();
         for (stats, (ns, count, command)) in nodes.iter().zip([(300_000, 98, "mset"), (9_000_000, 2, "eval")]) {
-            stats.transactions_committed.fetch_add(count, Relaxed);
+            stats.transactions_committed.add(count);
             stats.transaction_latency.add(ns, count);
             stats.transaction_example.offer(ns * 1000, || Example::new(command, [(0, "a")]));
             both.add(ns, count);

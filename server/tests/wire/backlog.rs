@@ -128,7 +128,7 @@ fn limits_of_one_client_close_it() {
         // The node may close the connection before everything is sent.
         let _ = std::io::Write::write_all(&mut sender, &commands);
         until("it is closed", || node.node.clients().is_empty());
-        assert_eq!(node.node.stats().output_limit_disconnections.load(Ordering::Relaxed), 1, "{limit}");
+        assert_eq!(node.node.stats().output_limit_disconnections.get(), 1, "{limit}");
     }
 }
 
@@ -151,7 +151,7 @@ fn clients_that_take_nothing_make_room_for_others() {
     let (never, always) = (sender(&stuck), sender(&reads));
     reads.expect(&reply.repeat(MANY));
     assert!(always.join().unwrap());
-    until("the one that takes nothing is closed", || node.node.stats().evicted_clients.load(Ordering::Relaxed) == 1);
+    until("the one that takes nothing is closed", || node.node.stats().evicted_clients.get() == 1);
     until("it is gone", || node.node.clients().len() == 2);
     never.join().unwrap();
     kept.expect(&reply.repeat(MANY));

@@ -18,7 +18,7 @@ fn maxclients_holds() {
     drop(a);
     until("a place is free", || node.node.clients().len() == 1);
     node.connect().ask(b"get a\r\n", b"$-1\r\n");
-    assert_eq!(node.node.stats().connections_rejected.load(Ordering::Relaxed), 1);
+    assert_eq!(node.node.stats().connections_rejected.get(), 1);
 }
 
 /// A proxy is not the client: its address must not decide admission, or identify the client in CLIENT LIST.
@@ -74,7 +74,7 @@ fn replies_over_the_output_limit_close() {
     wire.ask(&array(&[b"SET", b"k", &vec![b'x'; 60_000]]), b"+OK\r\n");
     wire.send(b"GET k\r\nGET k\r\n");
     assert_eq!(wire.rest(), b"");
-    assert_eq!(node.node.stats().output_limit_disconnections.load(Ordering::Relaxed), 1);
+    assert_eq!(node.node.stats().output_limit_disconnections.get(), 1);
 }
 
 #[test]

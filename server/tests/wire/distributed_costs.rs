@@ -35,7 +35,7 @@ impl Pair {
         let [spread, together] = self.wires.each_mut().map(ask);
         assert_eq!(spread, together, "{what}");
         assert!(!spread.contains("script: "), "{what}: {spread}");
-        (stats.transaction_rounds.load(Relaxed), stats.transaction_bytes.load(Relaxed))
+        (stats.transaction_rounds.get(), stats.transaction_bytes.get())
     }
 
     /// Compares a key's type and value.

@@ -96,10 +96,10 @@ fn counters_count() {
     );
     let stats = node.node.stats();
     let get = stats.command(table::named().iter().position(|(name, _)| name == "get").unwrap());
-    assert_eq!((get.calls.load(Ordering::Relaxed), get.rejected_calls.load(Ordering::Relaxed)), (2, 1));
-    assert_eq!(stats.keyspace_hits.load(Ordering::Relaxed), 1);
-    assert_eq!(stats.keyspace_misses.load(Ordering::Relaxed), 1);
-    assert_eq!(stats.commands_processed.load(Ordering::Relaxed), 3);
+    assert_eq!((get.calls.get(), get.rejected_calls.get()), (2, 1));
+    assert_eq!(stats.keyspace_hits.get(), 1);
+    assert_eq!(stats.keyspace_misses.get(), 1);
+    assert_eq!(stats.commands_processed.get(), 3);
     assert_eq!(stats.errors()["ERR"], 1);
 }
 

@@ -32,6 +32,7 @@ pub fn env() -> Env {
         judge: |judgement| current().judge_clock(judgement),
         boot_ns,
         until_timer_tick: |period| period,
+        until_relaxed_tick: |period| period,
         sleep: |time| Box::pin(sleep(time)),
         spawn: |task| spawn(task),
         work: |work| work(),

@@ -16,7 +16,6 @@ use larder_telemetry::{Stats, Traffic};
 use parking_lot::Mutex;
 use std::mem::{replace, take};
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 
 /// A lock that is held this much is fully used: its core also replicates, and scripts wait for commits.
 const LOCKED_PERCENT_MAX: u64 = 60;
@@ -112,7 +111,7 @@ impl Meter {
         let traffic = Traffic {
             cross_slot: sampled.cross_slot
                 + growth(&mut self.cross_slot, stats.several_slots.report(self.boot_ns).commands),
-            distributed: growth(&mut self.distributed, stats.transactions_committed.load(Relaxed)),
+            distributed: growth(&mut self.distributed, stats.transactions_committed.get()),
             ..sampled
         };
         let mut report =

@@ -33,8 +33,8 @@ const SILENT_NS: u64 = 5_000_000_000;
 const JITTER_MS: i64 = 100;
 /// How often this node's clock is checked.
 const POLL_PERIOD: Duration = Duration::from_millis(50);
-/// Number of local checks between two probes of the peers.
-const CHECKS_PER_PROBE: u32 = 20;
+/// The time between two probes of the peers, less half a check.
+const PROBE_NS: u64 = 975_000_000;
 /// With this many peers, each is probed half as often.
 const LARGE_CLUSTER: usize = 12;
 /// How long a peer may take to answer.
@@ -236,7 +236,7 @@ impl<RT: AsyncRuntime> Member<RT> {
 /// Checks the clocks for the life of the node.
 pub(crate) async fn run<RT: AsyncRuntime>(member: Arc<Member<RT>>) {
     let (me, env) = (member.me.node, member.env);
-    let mut polls = 0u32;
+    let (mut turn_ns, mut is_odd_turn) = (0, false);
     // The correction as the log last reported it. An answer may have changed it between two checks.
     let mut last_held_back = 0;
     loop {
@@ -254,8 +254,12 @@ pub(crate) async fn run<RT: AsyncRuntime>(member: Arc<Member<RT>>) {
             (1.., 0) => tracing::info!("the wall clock is back: it is followed again"),
             _ => {}
         }
-        let in_turn = polls.is_multiple_of(CHECKS_PER_PROBE);
-        let probes = polls.is_multiple_of(CHECKS_PER_PROBE * if others.len() < LARGE_CLUSTER { 1 } else { 2 });
+        let now_ns = (env.boot_ns)();
+        let in_turn = now_ns >= turn_ns;
+        if in_turn {
+            (turn_ns, is_odd_turn) = (now_ns + PROBE_NS, !is_odd_turn);
+        }
+        let probes = in_turn && (is_odd_turn || others.len() < LARGE_CLUSTER);
         for peer in member.links.connected() {
             // A node that has just started may be far ahead and may lead soon, so it asks new peers at once.
             if probes || !member.skew.lock().knows(peer) {
@@ -275,8 +279,7 @@ pub(crate) async fn run<RT: AsyncRuntime>(member: Arc<Member<RT>>) {
                 member.replicas.hand_over_avoiding(&cut_off).await;
             }
         }
-        polls = polls.wrapping_add(1);
-        env.next_timer_tick(POLL_PERIOD).await;
+        (env.sleep)((env.until_relaxed_tick)(POLL_PERIOD)).await;
     }
 }
 

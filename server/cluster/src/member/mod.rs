@@ -27,7 +27,8 @@ use crate::replicas::assignment::Assignment;
 use crate::replicas::manager::{ReplicaManager, Spawn};
 use crate::replicas::orders::{Order, OrderReply};
 use crate::routing::client_topology::{label, topology};
-use crate::routing::routes::{Forwarder, Routes};
+use crate::routing::forwarder::ForwardLinks;
+use crate::routing::routes::Routes;
 use crate::rpc::addresses::PeerLinks;
 use crate::rpc::bus::Messages;
 use crate::rpc::service;
@@ -69,7 +70,7 @@ pub struct MemberDependencies {
     pub metadata: Arc<dyn MetadataPort>,
     pub links: Arc<dyn PeerLinks>,
     /// Forwards commands to replicas on other nodes.
-    pub forwarder: Arc<dyn Forwarder>,
+    pub forwarder: Arc<dyn ForwardLinks>,
     /// Carries the messages of the partitions' groups.
     pub rpc: Arc<dyn GroupRpc>,
     /// Spawners for the cores that groups run on.
@@ -127,7 +128,7 @@ impl<RT: AsyncRuntime> Member<RT> {
         partitions.grow_to(state.partitions.len());
         let topology = topology(&state, me.node, &|_| None, &|_| false, false);
         let disks = Arc::new(Disks { me: me.node, env, links: Arc::clone(&links), local: Arc::default() });
-        let routes = Routes::new(partitions, topology).with_forwarder(forwarder).with_metadata(Arc::clone(&metadata));
+        let routes = Routes::new(partitions, topology).with_links(env, forwarder).with_metadata(Arc::clone(&metadata));
         let routes = Arc::new(routes.with_disks(Arc::clone(&disks)));
         // Otherwise the node would split commands in single-partition mode until a leader has announced itself.
         routes.observe_map_epoch(state.keys.settled(), (env.boot_ns)());
@@ -262,7 +263,7 @@ impl<RT: AsyncRuntime> Member<RT> {
                 // A leader that has changed meanwhile may change back.
                 seen = (inputs.3 == self.routes.leader_fingerprint()).then_some((state, inputs));
             }
-            self.env.next_timer_tick(TOPOLOGY_PERIOD).await;
+            (self.env.sleep)((self.env.until_relaxed_tick)(TOPOLOGY_PERIOD)).await;
         }
     }
 

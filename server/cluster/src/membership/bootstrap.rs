@@ -10,7 +10,6 @@ use crate::rpc::control::{ControlReply, ControlRequest};
 use crate::rpc::service;
 use bytes::Bytes;
 use futures::future::{BoxFuture, join_all};
-use larder_base::ids::NodeNo;
 use larder_base::topology::HostPort;
 use larder_peer::{NO_CLUSTER_YET, PeerIdentity, PeerService, Peers};
 use std::collections::BTreeSet;
@@ -39,17 +38,9 @@ impl PeerService for ClusterlessService {
         })
     }
 
-    fn on_message(&self, _: &Arc<PeerIdentity>, _: u8, _: Bytes) {}
-
     fn admit(&self, other: &PeerIdentity) -> Result<(), String> {
         if other.is_guest() { Ok(()) } else { Err(NO_CLUSTER_YET.into()) }
     }
-
-    fn has_large_replies(&self, _: u8) -> bool {
-        false
-    }
-
-    fn link_changed(&self, _: NodeNo, _: bool) {}
 }
 
 /// Whether this node, the first among `seeds`, may found the cluster. If not yet, the error says why.

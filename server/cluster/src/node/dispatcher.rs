@@ -1,8 +1,8 @@
 //! Dispatches the requests that arrive on this node's peer links. It runs before the [`ClusterNode`] exists, because a
 //! starting node can only register if its peers can reach its metadata replica.
 
-use super::ClusterNode;
 use super::checkpointer::Checkpointer;
+use super::{ClusterNode, ForwardServer};
 use crate::member::clock_skew::ClockReading;
 use crate::routing::forwarding;
 use crate::rpc::addresses::{MemberAddress, MemberAddresses};
@@ -16,12 +16,11 @@ use larder_base::feature_level::FeatureLevel;
 use larder_base::hex;
 use larder_base::ids::{NodeNo, PartitionId, ReplicaId};
 use larder_base::topology::NodeState;
-use larder_engine::exec::cost::REPLY_BYTES_MAX;
 use larder_metadata::{
     Applied, Cluster, MetadataCommand, MetadataError, MetadataGroup, MetadataState, NodeRecord, Refused, Registration,
 };
-use larder_peer::{PeerIdentity, PeerService, Peers, Route};
-use larder_replication::partition::SubBatchOutcome;
+use larder_peer::{Answers, PeerIdentity, PeerService, Peers, Request, Route};
+use larder_replication::partition::{Refusal, SubBatchOutcome};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::atomic::Ordering;
@@ -39,6 +38,14 @@ pub(crate) struct PeerDispatcher {
 /// Timeout of the probe that checks whether another process of the same node is still running.
 const ALIVE_TIMEOUT: Duration = Duration::from_secs(1);
 
+const NO_REPLICA: SubBatchOutcome = SubBatchOutcome::Refused(Refusal::NoReplica);
+
+impl PeerDispatcher {
+    fn forward_server(&self) -> Option<&Arc<dyn ForwardServer>> {
+        self.node.get()?.forward.get()
+    }
+}
+
 impl PeerService for PeerDispatcher {
     fn call(&self, from: &Arc<PeerIdentity>, number: u8, body: Bytes) -> BoxFuture<'static, Bytes> {
         let guest = from.is_guest();
@@ -52,8 +59,10 @@ impl PeerService for PeerDispatcher {
                 let metadata = self.metadata.clone();
                 Box::pin(async move { metadata.handle(body).await })
             }
-            (service::FORWARD | service::WAIT, node) if !guest => serve_forward(node, from.no, body),
-            (service::COMBINED, node) if !guest => serve_combined(node, from.no, body),
+            (service::WAIT, _) if !guest => match self.forward_server() {
+                Some(server) => server.serve(from.no, body),
+                None => Box::pin(async { forwarding::encode_outcome(&NO_REPLICA) }),
+            },
             (service::MESSAGES, Some(node)) if !guest => node.member.messages.answer(from.no, body),
             (service::CLOCK, None) if !guest => {
                 Box::pin(async { ClockReading::now(Env::default(), false, BTreeSet::new()).encode() })
@@ -111,15 +120,29 @@ impl PeerService for PeerDispatcher {
         }
     }
 
-    fn has_large_replies(&self, number: u8) -> bool {
+    fn serves_in_groups(&self, number: u8) -> bool {
         matches!(number, service::FORWARD | service::COMBINED)
     }
 
+    fn serve_group(&self, from: &PeerIdentity, requests: &mut dyn Iterator<Item = Request>, answers: &mut Answers) {
+        if let Some(server) = self.forward_server().filter(|_| !from.is_guest()) {
+            return server.serve_group(from.no, requests, answers);
+        }
+        for Request { to, .. } in requests {
+            match to.service {
+                service::FORWARD => answers.now(to, &forwarding::Outcome(&NO_REPLICA)),
+                // Outcomes that are missing count as unknown.
+                _ => answers.now(to, &Bytes::new()),
+            }
+        }
+    }
+
     fn link_changed(&self, node: NodeNo, up: bool) {
+        larder_base::activity::note_now();
         if let Some(this) = self.node.get() {
             this.member.messages.link_changed(node);
         }
-        if !up && let Some(forward) = self.node.get().and_then(|this| this.forward.get()) {
+        if !up && let Some(forward) = self.forward_server() {
             forward.link_lost(node);
         }
     }
@@ -130,42 +153,6 @@ impl PeerService for PeerDispatcher {
 fn is_over(record: &NodeRecord, start: &PeerIdentity) -> bool {
     let another = start.process != 0 && start.process != record.token;
     record.incarnation > start.incarnation || record.incarnation == start.incarnation && another
-}
-
-fn serve_forward(node: Option<&Arc<ClusterNode>>, from: NodeNo, body: Bytes) -> BoxFuture<'static, Bytes> {
-    let refused = || SubBatchOutcome::Refused(larder_replication::partition::Refusal::NoReplica);
-    let server = node.and_then(|node| node.forward.get().cloned());
-    Box::pin(async move {
-        let outcome = match (server, forwarding::decode_request(body)) {
-            (Some(server), Ok(request)) => server.serve(from, request).await,
-            _ => refused(),
-        };
-        match &outcome {
-            // Copying a long reply would stall the core that serves the links.
-            SubBatchOutcome::Applied(replies) if replies.bytes.len() > REPLY_BYTES_MAX => {
-                let encoded = tokio::task::spawn_blocking(move || forwarding::encode_outcome(&outcome)).await;
-                encoded.unwrap_or_else(|_| forwarding::encode_outcome(&SubBatchOutcome::Uncertain))
-            }
-            _ => forwarding::encode_outcome(&outcome),
-        }
-    })
-}
-
-fn serve_combined(node: Option<&Arc<ClusterNode>>, from: NodeNo, body: Bytes) -> BoxFuture<'static, Bytes> {
-    let server = node.and_then(|node| node.forward.get().cloned());
-    Box::pin(async move {
-        let outcomes = match (server, forwarding::decode_requests(body)) {
-            (Some(server), Ok(requests)) => server.serve_combined(from, requests).await,
-            // Outcomes that are missing count as unknown.
-            _ => Vec::new(),
-        };
-        if forwarding::reply_bytes(&outcomes) > REPLY_BYTES_MAX {
-            return tokio::task::spawn_blocking(move || forwarding::encode_outcomes(&outcomes))
-                .await
-                .unwrap_or_default();
-        }
-        forwarding::encode_outcomes(&outcomes)
-    })
 }
 
 /// A request of the control service, with what is needed to answer it.

@@ -23,7 +23,7 @@ use crate::membership::identity::DataDir;
 use crate::membership::startup_status::Waiting;
 use crate::replicas::cut::OpenAll;
 use crate::replicas::manager::ReplicaManager;
-use crate::routing::routes::{Forward, Routes};
+use crate::routing::routes::Routes;
 use crate::rpc::addresses::MemberAddresses;
 use crate::rpc::control::{ControlReply, ControlRequest};
 use crate::rpc::own_address::Listening;
@@ -36,10 +36,10 @@ use larder_base::ids::NodeNo;
 use larder_base::topology::HostPort;
 use larder_keyspace::compression::CompressionMode;
 use larder_metadata::{ClusterId, MetadataGroup, MetadataState, PeerRpc};
-use larder_peer::{ClusterSecret, PeerCertificates, Peers};
+use larder_peer::{Answers, ClusterSecret, Path, PeerCertificates, Peers, Request, Urgency, transfer_time};
 use larder_persist::wal::SyncMode;
-use larder_replication::partition::{MemoryBudget, SubBatchOutcome};
-use larder_replication::raft::{GroupRpc, Lane, PeerUnreachable};
+use larder_replication::partition::MemoryBudget;
+use larder_replication::raft::{GroupCall, GroupRpc, Lane, PeerUnreachable};
 use std::path::PathBuf;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
@@ -77,17 +77,17 @@ pub struct ClusterConfig {
     pub certificates: Option<PeerCertificates>,
     /// The startup status that clients and operators see until the node has joined its cluster.
     pub waiting: Arc<Waiting>,
-    /// The runtimes of the cores that groups live on. Links and the metadata group live on the first.
+    /// The runtimes of the cores. The metadata group lives on the first.
     pub cores: Vec<Handle>,
 }
 
 /// Runs the commands that other nodes forward.
 pub trait ForwardServer: Send + Sync + 'static {
-    /// Executes a sub-batch on this node's replica.
-    fn serve(&self, from: NodeNo, request: Forward) -> BoxFuture<'static, SubBatchOutcome>;
+    /// Answers a request of the service WAIT.
+    fn serve(&self, from: NodeNo, request: Bytes) -> BoxFuture<'static, Bytes>;
 
-    /// Executes several sub-batches of one message. Returns their outcomes in the same order.
-    fn serve_combined(&self, from: NodeNo, requests: Vec<Forward>) -> BoxFuture<'static, Vec<SubBatchOutcome>>;
+    /// Answers requests of the services FORWARD and COMBINED that have arrived together.
+    fn serve_group(&self, from: NodeNo, requests: &mut dyn Iterator<Item = Request>, answers: &mut Answers);
 
     fn checkpointer(&self) -> &Arc<Checkpointer>;
 
@@ -136,41 +136,27 @@ impl PeerRpc for MetadataLink {
 /// Carries the messages of the partitions' Raft groups.
 pub(crate) struct GroupLink(pub Arc<Peers>);
 
+impl GroupLink {
+    /// Sends a request at once. `ahead` is the bytes of earlier requests that it may have to wait for.
+    fn send(&self, to: NodeNo, body: &Bytes, urgency: Urgency, ahead: usize, timeout: Duration) -> GroupCall {
+        let timeout = timeout + transfer_time(ahead + body.len());
+        let connection = self.0.connection(to, Path::OwnCore);
+        let call = connection.and_then(|connection| connection.call(service::GROUP, body, urgency, timeout));
+        Box::pin(async move { async { call?.await }.await.map_err(|error| PeerUnreachable(error.to_string())) })
+    }
+}
+
 impl GroupRpc for GroupLink {
-    fn call(&self, to: NodeNo, body: Bytes, timeout: Duration) -> BoxFuture<'static, Result<Bytes, PeerUnreachable>> {
-        let peers = Arc::clone(&self.0);
-        Box::pin(async move {
-            let answer = peers.call(to, service::GROUP, body, timeout).await;
-            answer.map_err(|error| PeerUnreachable(error.to_string()))
-        })
+    fn call(&self, to: NodeNo, body: Bytes, timeout: Duration) -> GroupCall {
+        self.send(to, &body, Urgency::Now, 0, timeout)
     }
 
-    fn call_batched(
-        &self,
-        to: NodeNo,
-        body: Bytes,
-        timeout: Duration,
-    ) -> BoxFuture<'static, Result<Bytes, PeerUnreachable>> {
-        let peers = Arc::clone(&self.0);
-        Box::pin(async move {
-            let answer = peers.call_batched(to, service::GROUP, body, timeout).await;
-            answer.map_err(|error| PeerUnreachable(error.to_string()))
-        })
+    fn call_batched(&self, to: NodeNo, body: Bytes, timeout: Duration) -> GroupCall {
+        self.send(to, &body, Urgency::Batched, 0, timeout)
     }
 
-    fn call_in_order(
-        &self,
-        to: NodeNo,
-        lane: Lane,
-        body: Bytes,
-        timeout: Duration,
-    ) -> BoxFuture<'static, Result<Bytes, PeerUnreachable>> {
-        let peers = Arc::clone(&self.0);
-        Box::pin(async move {
-            let lane = (lane.partition.0, lane.unanswered_bytes);
-            let answer = peers.call_in_order(to, service::GROUP, lane, body, timeout).await;
-            answer.map_err(|error| PeerUnreachable(error.to_string()))
-        })
+    fn call_in_order(&self, to: NodeNo, lane: Lane, body: Bytes, timeout: Duration) -> GroupCall {
+        self.send(to, &body, Urgency::InOrder(lane.partition.0), lane.unanswered_bytes, timeout)
     }
 }
 

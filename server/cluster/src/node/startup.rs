@@ -102,7 +102,8 @@ impl Startup {
             incarnation: identity.incarnation,
             version: env!("CARGO_PKG_VERSION").into(),
             process: u64::from_le_bytes(random()?),
-            route: None,
+            cores: config.cores.len().try_into().unwrap_or(u16::MAX),
+            ..PeerIdentity::default()
         };
         let cluster = identity.membership.map(|membership| membership.cluster);
         let disk = Inspection::take(config.data_dir.path(), cluster, who.process, identity.incarnation)?;
@@ -119,7 +120,7 @@ impl Startup {
             zone: config.zone.clone(),
             version: who.version.clone(),
         };
-        let peers = Peers::new(config.secret.clone(), who.clone());
+        let peers = Peers::new(config.secret.clone(), who.clone(), config.cores.clone());
         peers.set_certificates(config.certificates.clone());
         config.waiting.set_peers(&peers);
         for listener in listeners {
@@ -299,15 +300,16 @@ impl Startup {
         if let Some(adopted) = stored.adopted_metadata() {
             adopt(&metadata, adopted).await?;
         }
-        let cores =
-            config.cores.into_iter().map(|core| Box::new(move |task| drop(core.spawn(task))) as Spawn).collect();
+        // Passing work between cores is expensive, so groups are kept close together (decision 0014).
+        let cores = config.cores[..config.cores.len().div_ceil(2)].iter().cloned();
+        let cores = cores.map(|core| Box::new(move |task| drop(core.spawn(task))) as Spawn).collect();
         let member = Member::new(
             me,
             MemberDependencies {
                 env: Env::default(),
                 metadata: Arc::new(metadata.clone()),
                 links: Arc::clone(&discovery.addresses) as Arc<dyn PeerLinks>,
-                forwarder: Arc::new(Arc::clone(&peers)),
+                forwarder: Arc::clone(&peers) as _,
                 rpc: Arc::new(GroupLink(Arc::clone(&peers))),
                 cores,
                 machine_bytes: config.machine_bytes,

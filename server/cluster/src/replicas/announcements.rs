@@ -26,7 +26,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         let mut announced_at = RT::Instant::now();
         let (mut topology, mut changed_at) = (self.routes.topology(), announced_at);
         loop {
-            let until_tick = (self.host.env.until_timer_tick)(MAINTENANCE_PERIOD / 4);
+            let until_tick = (self.host.env.until_relaxed_tick)(MAINTENANCE_PERIOD / 4);
             let _ = RT::timeout(until_tick, self.host.roles_changed.notified()).await;
             let leader_announcement = self.leader_announcement();
             if leader_announcement != last || !Arc::ptr_eq(&topology, &self.routes.topology()) {

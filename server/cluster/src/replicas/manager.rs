@@ -352,7 +352,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
         let replicas = Arc::clone(self);
         (self.cores[0])(Box::pin(async move {
             for turn in 0u64.. {
-                RT::sleep((replicas.host.env.until_timer_tick)(MAINTENANCE_PERIOD / 4)).await;
+                RT::sleep((replicas.host.env.until_relaxed_tick)(MAINTENANCE_PERIOD / 4)).await;
                 let groups = replicas.groups();
                 for group in &groups {
                     group.run_housekeeping().await;
@@ -373,7 +373,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
     async fn sample_leases(self: Arc<Self>, core: usize) {
         let mut base = (RT::Instant::now(), (self.host.env.boot_ns)());
         loop {
-            RT::sleep((self.host.env.until_timer_tick)(SAMPLE_PERIOD)).await;
+            RT::sleep((self.host.env.until_relaxed_tick)(SAMPLE_PERIOD)).await;
             let (now, boot_ns) = (RT::Instant::now(), (self.host.env.boot_ns)());
             let drift = (boot_ns - base.1).abs_diff((now - base.0).as_nanos() as u64);
             let jumped = drift > JUMP_NS;

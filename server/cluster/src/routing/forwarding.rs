@@ -1,41 +1,46 @@
-//! Forwarding of sub-batches, and the wire format of requests and outcomes. A sub-batch is the commands of one
-//! connection's batch for one partition; it is forwarded to the partition's leader.
+//! The wire format of forwarded requests and their outcomes. A sub-batch is the commands of one connection's batch for
+//! one partition; it is forwarded to the partition's leader.
 
-use super::hang_detector;
-use super::routes::{
-    Combined, Forward, ForwardKind, Forwarder, LEADER_CHECK_PERIOD, LeaderChange, OutcomeQuery, SnapshotStep,
-};
+use super::routes::{Forward, ForwardKind, OutcomeQuery, SnapshotStep};
 use crate::rpc::service;
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 use larder_base::ids::{ClientId, NodeNo, PartitionId};
 use larder_engine::exec::encoded_batch;
 use larder_engine::internal::request_id::{Answer, RequestId};
 use larder_keyspace::transactions::TransactionId;
-use larder_peer::{CallError, Peers};
+use larder_peer::Body;
 use larder_replication::partition::{Lookups, Refusal, Replies, SubBatchOutcome};
-use larder_replication::raft::AlignedTickRuntime;
 use larder_replication::raft::codec::{Malformed, Reader, WriteMessage};
-use openraft::AsyncRuntime;
-use std::sync::Arc;
-use std::time::Duration;
-use tokio::sync::oneshot;
 
 /// Upper bound of the size of an encoded request without its commands.
 const REQUEST_BYTES: usize = 80;
-/// Maximum size of the replies to combined reads.
-const COMBINED_BYTES_MAX: usize = 16 * 1024 * 1024;
-pub fn encode_request(request: &Forward) -> Bytes {
-    let mut out = BytesMut::with_capacity(request.batch.len() + REQUEST_BYTES);
-    put_request(&mut out, request);
-    out.freeze()
+
+impl Body for Forward {
+    fn size_hint(&self) -> usize {
+        self.batch.len() + REQUEST_BYTES
+    }
+
+    fn write(&self, out: &mut BytesMut) {
+        put_request(out, self);
+    }
 }
 
-pub fn encode_requests<'a>(requests: impl ExactSizeIterator<Item = &'a Forward> + Clone) -> Bytes {
-    let batches: usize = requests.clone().map(|request| request.batch.len()).sum();
-    let mut out = BytesMut::with_capacity(batches + requests.len() * REQUEST_BYTES + 4);
-    out.put_u32_le(requests.len() as u32);
-    requests.for_each(|request| put_request(&mut out, request));
-    out.freeze()
+/// The reply to a [`Forward`].
+pub struct Outcome<'a>(pub &'a SubBatchOutcome);
+
+impl Body for Outcome<'_> {
+    fn size_hint(&self) -> usize {
+        64 + if let SubBatchOutcome::Applied(replies) = self.0 { replies.bytes.len() + 4 * replies.len() } else { 0 }
+    }
+
+    fn write(&self, out: &mut BytesMut) {
+        put_outcome(out, self.0);
+        put_trailer(out, self.0);
+    }
+}
+
+pub fn encode_request(request: &Forward) -> Bytes {
+    request.to_bytes()
 }
 
 fn put_request(out: &mut BytesMut, request: &Forward) {
@@ -102,7 +107,6 @@ fn put_request(out: &mut BytesMut, request: &Forward) {
 /// Whether a message is a request that carries a request id.
 pub fn has_request_id(service: u8, body: &[u8]) -> bool {
     matches!(service, service::FORWARD | service::WAIT) && matches!(body.get(2), Some(7..=9))
-        || service == service::COMBINED && body.get(6) == Some(&7)
 }
 
 pub fn decode_request(body: Bytes) -> Result<Forward, Malformed> {
@@ -112,17 +116,7 @@ pub fn decode_request(body: Bytes) -> Result<Forward, Malformed> {
     Ok(request)
 }
 
-pub fn decode_requests(body: Bytes) -> Result<Vec<Forward>, Malformed> {
-    /// Size of the shortest request.
-    const SHORTEST: usize = 2 + 1 + 8 + 4 + 4 + 4;
-    let mut reader = Reader(body);
-    let count = reader.count(SHORTEST)?;
-    let requests = (0..count).map(|_| read_request(&mut reader)).collect::<Result<_, _>>()?;
-    reader.end()?;
-    Ok(requests)
-}
-
-fn read_request(reader: &mut Reader) -> Result<Forward, Malformed> {
+pub(super) fn read_request(reader: &mut Reader) -> Result<Forward, Malformed> {
     let partition = PartitionId(reader.u16()?);
     let kind = reader.u8()?;
     let session = reader.u64()?;
@@ -157,7 +151,7 @@ fn read_request(reader: &mut Reader) -> Result<Forward, Malformed> {
     let count = reader.u32()?;
     let term_max = reader.u32()?;
     let batch = reader.bytes()?;
-    Ok(Forward { partition, kind, batch, count, client, term_max, request_id: None })
+    Ok(Forward { partition, kind, batch, count, client, term_max, request_id: None, only_reads: false })
 }
 
 /// A timeout in milliseconds; `None` if there is no limit.
@@ -166,10 +160,7 @@ fn timeout(reader: &mut Reader) -> Result<Option<u64>, Malformed> {
 }
 
 pub fn encode_outcome(outcome: &SubBatchOutcome) -> Bytes {
-    let mut out = BytesMut::with_capacity(64);
-    put_outcome(&mut out, outcome);
-    put_trailer(&mut out, outcome);
-    out.freeze()
+    Outcome(outcome).to_bytes()
 }
 
 /// The outcomes of a message are followed by trailer records of a tag (u32) and a value (u64). Any tag other than these
@@ -179,15 +170,15 @@ pub fn encode_outcome(outcome: &SubBatchOutcome) -> Bytes {
 const LOOKUPS: u32 = u32::MAX;
 /// The value is the position of a script, then the length of one of its calls, which follows.
 const CALL: u32 = u32::MAX - 1;
-/// The records that follow are about the outcome at this position, rather than the first one.
-const OUTCOME: u32 = u32::MAX - 2;
+/// In a combined reply: the records that follow are about the outcome at this position, rather than the first one.
+pub(super) const OUTCOME: u32 = u32::MAX - 2;
 
-fn put_record(out: &mut BytesMut, tag: u32, value: u64) {
+pub(super) fn put_record(out: &mut BytesMut, tag: u32, value: u64) {
     out.put_u32_le(tag);
     out.put_u64_le(value);
 }
 
-fn put_trailer(out: &mut BytesMut, outcome: &SubBatchOutcome) {
+pub(super) fn put_trailer(out: &mut BytesMut, outcome: &SubBatchOutcome) {
     let SubBatchOutcome::Applied(Replies { slow, lookups, calls, .. }) = outcome else { return };
     let pair = |high: u32, low: u32| u64::from(high) << 32 | u64::from(low);
     slow.iter().flat_map(|slow| slow.iter()).for_each(|(at, us)| put_record(out, *at, *us));
@@ -200,11 +191,11 @@ fn put_trailer(out: &mut BytesMut, outcome: &SubBatchOutcome) {
     }
 }
 
-fn read_trailer(reader: &mut Reader, outcomes: &mut [SubBatchOutcome]) {
+pub(super) fn read_trailer(reader: &mut Reader, outcomes: &mut [SubBatchOutcome]) {
     let mut number = 0;
     while let (Ok(tag), Ok(value)) = (reader.u32(), reader.u64()) {
         let (high, low) = ((value >> 32) as u32, value as u32);
-        let call = reader.0.split_to(if tag == CALL { reader.0.len().min(low as usize) } else { 0 });
+        let call = if tag == CALL { reader.0.split_to(reader.0.len().min(low as usize)) } else { Bytes::new() };
         match (tag, outcomes.get_mut(number)) {
             (OUTCOME, _) => number = low as usize,
             (LOOKUPS, Some(SubBatchOutcome::Applied(replies))) => replies.lookups = Lookups { hits: high, misses: low },
@@ -215,53 +206,12 @@ fn read_trailer(reader: &mut Reader, outcomes: &mut [SubBatchOutcome]) {
     }
 }
 
-/// Leaves out the replies that would make a combined response too long, unless they are its first. Reads are then
-/// retried one by one. Writes cannot be, so their limit is that of a single reply.
-pub fn limit_outcomes(outcomes: &mut [SubBatchOutcome], writes: bool) {
-    let mut bytes = 0;
-    for outcome in outcomes {
-        let SubBatchOutcome::Applied(replies) = outcome else { continue };
-        match bytes + replies.bytes.len() {
-            all if bytes == 0
-                || all <= if writes { larder_base::limits::REPLY_BYTES_MAX } else { COMBINED_BYTES_MAX } =>
-            {
-                bytes = all
-            }
-            _ if writes => *outcome = SubBatchOutcome::Uncertain,
-            _ => *outcome = SubBatchOutcome::Refused(Refusal::Unreachable),
-        }
-    }
-}
-
-/// Encodes the outcomes of several requests, in their order.
-pub fn encode_outcomes(outcomes: &[SubBatchOutcome]) -> Bytes {
-    let mut out = BytesMut::with_capacity(96 * outcomes.len() + reply_bytes(outcomes));
-    out.put_u32_le(outcomes.len() as u32);
-    for outcome in outcomes {
-        put_outcome(&mut out, outcome);
-    }
-    for (number, outcome) in outcomes.iter().enumerate() {
-        let start = out.len();
-        put_record(&mut out, OUTCOME, number as u64);
-        let empty = out.len();
-        put_trailer(&mut out, outcome);
-        if out.len() == empty {
-            out.truncate(start);
-        }
-    }
-    out.freeze()
-}
-
-pub fn reply_bytes(outcomes: &[SubBatchOutcome]) -> usize {
-    outcomes.iter().map(|one| if let SubBatchOutcome::Applied(replies) = one { replies.bytes.len() } else { 0 }).sum()
-}
-
-fn put_outcome(out: &mut BytesMut, outcome: &SubBatchOutcome) {
+pub(super) fn put_outcome(out: &mut BytesMut, outcome: &SubBatchOutcome) {
     match outcome {
         SubBatchOutcome::Applied(replies) => {
             out.put_u8(0);
             out.put_u32_le(replies.len() as u32);
-            replies.ends.iter().for_each(|end| out.put_u32_le(*end));
+            replies.ends.iter().for_each(|end| out.extend_from_slice(&end.to_le_bytes()));
             out.put_bytes_value(&replies.bytes);
         }
         SubBatchOutcome::Dirty => out.put_u8(1),
@@ -288,19 +238,13 @@ pub fn decode_outcome(body: Bytes) -> SubBatchOutcome {
     outcome
 }
 
-pub fn decode_outcomes(body: Bytes) -> Result<Vec<SubBatchOutcome>, Malformed> {
-    let mut reader = Reader(body);
-    let count = reader.count(1)?;
-    let mut outcomes = (0..count).map(|_| read_outcome(&mut reader)).collect::<Result<Vec<_>, _>>()?;
-    read_trailer(&mut reader, &mut outcomes);
-    Ok(outcomes)
-}
-
-fn read_outcome(reader: &mut Reader) -> Result<SubBatchOutcome, Malformed> {
+pub(super) fn read_outcome(reader: &mut Reader) -> Result<SubBatchOutcome, Malformed> {
     Ok(match reader.u8()? {
         0 => {
             let count = reader.count(4)?;
-            let ends = (0..count).map(|_| reader.u32()).collect::<Result<smallvec::SmallVec<[u32; 4]>, _>>()?;
+            let ends = reader.0[..4 * count].as_chunks().0.iter().map(|end| u32::from_le_bytes(*end));
+            let ends: smallvec::SmallVec<[u32; 4]> = ends.collect();
+            reader.0.advance(4 * count);
             let bytes = reader.bytes()?;
             if !ends.is_sorted() || ends.last().is_some_and(|end| *end as usize > bytes.len()) {
                 return Err(Malformed);
@@ -322,107 +266,6 @@ fn read_outcome(reader: &mut Reader) -> Result<SubBatchOutcome, Malformed> {
         10 => SubBatchOutcome::Refused(Refusal::Misrouted),
         _ => return Err(Malformed),
     })
-}
-
-/// The links that forwarded requests travel on.
-pub trait ForwardLinks: Clone + Send + Sync + 'static {
-    type Runtime: AsyncRuntime;
-
-    /// Sends a request to a node and waits for the reply.
-    fn call(
-        &self,
-        to: NodeNo,
-        service: u8,
-        body: Bytes,
-        timeout: Duration,
-    ) -> impl Future<Output = Result<Bytes, CallError>> + Send;
-
-    /// Starts a task.
-    fn spawn(task: impl Future<Output = ()> + Send + 'static);
-}
-
-impl ForwardLinks for Arc<Peers> {
-    type Runtime = AlignedTickRuntime;
-
-    fn call(
-        &self,
-        to: NodeNo,
-        service: u8,
-        body: Bytes,
-        timeout: Duration,
-    ) -> impl Future<Output = Result<Bytes, CallError>> + Send {
-        Peers::call(self, to, service, body, timeout)
-    }
-
-    fn spawn(task: impl Future<Output = ()> + Send + 'static) {
-        tokio::spawn(task);
-    }
-}
-
-/// Resolves once another node leads or, if it `probes`, the node hangs. Nearly every request is answered sooner than
-/// either is checked, and pays only for one timer.
-async fn until_lost<L: ForwardLinks>(links: &L, to: NodeNo, changes: &[LeaderChange], probes: bool) {
-    let Some(LeaderChange { silent, .. }) = changes.first() else { return };
-    L::Runtime::sleep(LEADER_CHECK_PERIOD).await;
-    Box::pin(async {
-        tokio::select! {
-            biased;
-            () = LeaderChange::until_any_superseded::<L::Runtime>(changes) => {}
-            () = hang_detector::until_hung(links, to, silent, LEADER_CHECK_PERIOD), if probes => {}
-        }
-    })
-    .await;
-}
-
-impl<L: ForwardLinks> Forwarder for L {
-    fn forward(
-        &self,
-        to: NodeNo,
-        request: Forward,
-        timeout: Duration,
-        leader_change: LeaderChange,
-        done: oneshot::Sender<SubBatchOutcome>,
-    ) {
-        let links = self.clone();
-        let service = match request.kind {
-            ForwardKind::Wait { .. } | ForwardKind::ReplicaManager { .. } | ForwardKind::Unwait { .. } => service::WAIT,
-            _ => service::FORWARD,
-        };
-        // Blocking commands may wait for hours in large numbers, and the leader probes their nodes itself.
-        let probes = !matches!(request.kind, ForwardKind::Wait { .. } | ForwardKind::ReplicaManager { .. });
-        L::spawn(async move {
-            let answer = tokio::select! {
-                biased;
-                answer = links.call(to, service, encode_request(&request), timeout) => answer,
-                () = until_lost(&links, to, std::slice::from_ref(&leader_change), probes) => Err(CallError::Lost),
-            };
-            let _ = done.send(match answer {
-                Ok(body) => decode_outcome(body),
-                Err(CallError::NotSent) => SubBatchOutcome::Refused(Refusal::Unreachable),
-                Err(CallError::Lost | CallError::Timeout) => SubBatchOutcome::Uncertain,
-            });
-        });
-    }
-
-    fn forward_combined(&self, to: NodeNo, combined: Combined, timeout: Duration) {
-        let links = self.clone();
-        L::spawn(async move {
-            let Combined { requests, leader_changes, done } = combined;
-            let answer = tokio::select! {
-                biased;
-                answer = links.call(to, service::COMBINED, encode_requests(requests.iter()), timeout) => answer,
-                () = until_lost(&links, to, &leader_changes, true) => Err(CallError::Lost),
-            };
-            Combined::deliver(
-                done,
-                match answer {
-                    Ok(body) => Ok(body),
-                    Err(CallError::NotSent) => Err(Refusal::Unreachable),
-                    Err(CallError::Lost | CallError::Timeout) => Ok(Bytes::new()),
-                },
-            );
-        });
-    }
 }
 
 #[cfg(test)]
@@ -448,34 +291,13 @@ mod tests {
                 last: 6,
             }),
         ] {
-            let request = Forward {
-                partition: PartitionId(7),
-                kind,
-                batch: Bytes::from_static(b"xyz"),
-                count: 3,
-                client: ClientId::NONE,
-                term_max: 9,
-                request_id: None,
-            };
+            let request = Forward { term_max: 9, ..Forward::new(PartitionId(7), kind, Bytes::from_static(b"xyz"), 3) };
             let back = decode_request(encode_request(&request)).unwrap();
             assert_eq!(
                 (back.partition, back.kind, &back.batch[..], back.count, back.term_max),
                 (PartitionId(7), kind, &b"xyz"[..], 3, 9)
             );
         }
-        let request = |partition| Forward {
-            partition: PartitionId(partition),
-            kind: ForwardKind::Run,
-            batch: Bytes::from_static(b"xyz"),
-            count: 3,
-            client: ClientId(5),
-            term_max: 9,
-            request_id: None,
-        };
-        let all: Vec<Forward> = (0..3).map(request).collect();
-        let back = decode_requests(encode_requests(all.iter())).unwrap();
-        assert_eq!(back.iter().map(|request| request.partition.0).collect::<Vec<_>>(), [0, 1, 2]);
-        assert!(back.iter().all(|request| &request.batch[..] == b"xyz" && request.term_max == 9));
         let replies = Replies {
             bytes: Bytes::from_static(b"+OK\r\n:1\r\n"),
             ends: smallvec::smallvec![5, 9],
@@ -495,44 +317,8 @@ mod tests {
             calls: Some(Box::new(vec![(0, Bytes::from_static(b"one")), (1, Bytes::from_static(b"two"))])),
             ..Replies::default()
         };
-        let outcomes =
-            [SubBatchOutcome::Dirty, SubBatchOutcome::Applied(Replies::default()), SubBatchOutcome::Applied(replies)];
-        assert_eq!(format!("{:?}", decode_outcomes(encode_outcomes(&outcomes)).unwrap()), format!("{outcomes:?}"));
-        assert_eq!(format!("{:?}", decode_outcome(encode_outcome(&outcomes[2]))), format!("{:?}", outcomes[2]));
-    }
-
-    #[test]
-    fn long_replies_are_not_batched() {
-        let applied = |length: usize| {
-            let replies = Replies {
-                bytes: vec![b'x'; length].into(),
-                ends: smallvec::smallvec![length as u32],
-                ..Replies::default()
-            };
-            SubBatchOutcome::Applied(replies)
-        };
-        let outcomes = [
-            applied(COMBINED_BYTES_MAX),
-            applied(5),
-            SubBatchOutcome::Refused(Refusal::NoReplica),
-            SubBatchOutcome::Uncertain,
-        ];
-        let mut outcomes = outcomes;
-        limit_outcomes(&mut outcomes, true);
-        assert!(outcomes.iter().all(|outcome| !matches!(outcome, SubBatchOutcome::Refused(Refusal::Unreachable))));
-        limit_outcomes(&mut outcomes, false);
-        let back = decode_outcomes(encode_outcomes(&outcomes)).unwrap();
-        assert!(matches!(
-            &back[..],
-            [
-                SubBatchOutcome::Applied(_),
-                SubBatchOutcome::Refused(Refusal::Unreachable),
-                SubBatchOutcome::Refused(Refusal::NoReplica),
-                SubBatchOutcome::Uncertain
-            ]
-        ));
-        let short = decode_outcomes(encode_outcomes(&[applied(5), applied(6)])).unwrap();
-        assert!(short.iter().all(|outcome| matches!(outcome, SubBatchOutcome::Applied(_))));
+        let outcome = SubBatchOutcome::Applied(replies);
+        assert_eq!(format!("{:?}", decode_outcome(encode_outcome(&outcome))), format!("{outcome:?}"));
     }
 
     proptest! {
@@ -540,8 +326,7 @@ mod tests {
         fn any_bytes_decode_or_fail(bytes in proptest::collection::vec(any::<u8>(), 0..64)) {
             let bytes = Bytes::from(bytes);
             let _ = decode_request(bytes.clone());
-            let _ = decode_requests(bytes.clone());
-            let _ = decode_outcomes(bytes.clone());
+            let _ = super::super::combined::decode_requests(bytes.clone());
             let _ = decode_outcome(bytes);
         }
     }

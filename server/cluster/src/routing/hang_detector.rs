@@ -4,12 +4,11 @@
 //! clients must still get an error. So a request that has waited long probes the node. While the probe fails, nothing
 //! is sent to that node.
 
-use super::forwarding::ForwardLinks;
+use super::forwarder::Forwarder;
 use crate::rpc::service;
 use bytes::Bytes;
 use larder_base::ids::NodeNo;
-use larder_peer::CallError;
-use openraft::AsyncRuntime;
+use larder_peer::{CallError, Path, Urgency};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -50,35 +49,36 @@ impl HungNodes {
     }
 }
 
-/// Resolves when a node is found to hang. The request has `waited` already.
-pub(crate) async fn until_hung<L: ForwardLinks>(
-    links: &L,
-    node: NodeNo,
-    silent: &Arc<HungNodes>,
-    mut waited: Duration,
-) {
-    loop {
-        L::Runtime::sleep(PATIENCE.saturating_sub(std::mem::take(&mut waited))).await;
-        if silent.has(node) {
-            return;
-        }
-        if !answers(links, node).await {
-            if silent.add(node) {
-                L::spawn(until_responsive(links.clone(), node, Arc::clone(silent)));
+impl Forwarder {
+    /// Resolves when a node is found to hang. The request has `waited` already.
+    pub(super) async fn until_hung(self: &Arc<Self>, node: NodeNo, mut waited: Duration) {
+        loop {
+            (self.env.sleep)(PATIENCE.saturating_sub(std::mem::take(&mut waited))).await;
+            if self.hung.has(node) {
+                return;
             }
-            return;
+            if !self.answers(node).await {
+                if self.hung.add(node) {
+                    (self.env.spawn)(Box::pin(Arc::clone(self).until_responsive(node)));
+                }
+                return;
+            }
         }
     }
-}
 
-async fn until_responsive<L: ForwardLinks>(links: L, node: NodeNo, silent: Arc<HungNodes>) {
-    while !answers(&links, node).await {
-        L::Runtime::sleep(PAUSE).await;
+    async fn until_responsive(self: Arc<Self>, node: NodeNo) {
+        while !self.answers(node).await {
+            (self.env.sleep)(PAUSE).await;
+        }
+        self.hung.remove(node);
     }
-    silent.remove(node);
-}
 
-/// Probes a node with a clock request. A disconnected node does not count as hung: requests to it fail at once.
-async fn answers<L: ForwardLinks>(links: &L, node: NodeNo) -> bool {
-    !matches!(links.call(node, service::CLOCK, Bytes::new(), ANSWER_TIMEOUT).await, Err(CallError::Timeout))
+    /// Probes a node with a clock request. A disconnected node does not count as hung: requests to it fail at once.
+    async fn answers(&self, node: NodeNo) -> bool {
+        let connection = self.links.connection(node, Path::Main);
+        match connection.and_then(|it| it.call(service::CLOCK, &Bytes::new(), Urgency::Now, ANSWER_TIMEOUT)) {
+            Ok(call) => call.await != Err(CallError::Timeout),
+            Err(_) => true,
+        }
+    }
 }

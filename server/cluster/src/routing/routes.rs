@@ -1,9 +1,9 @@
-//! Finds the node that leads a key's partition, and forwards requests to it.
+//! Finds the node that leads a key's partition.
 
-use super::forwarding;
-use super::hang_detector::HungNodes;
+use super::forwarder::{ForwardLinks, Forwarder};
 use crate::disks::Disks;
 use bytes::Bytes;
+use larder_base::env::Env;
 use larder_base::ids::{ClientId, NodeNo, PartitionId};
 use larder_base::map_epoch::PartitionMapEpoch;
 use larder_base::topology::Topology;
@@ -12,21 +12,11 @@ use larder_keyspace::key_map::KeyMap;
 use larder_keyspace::transactions::TransactionId;
 use larder_metadata::MetadataPort;
 use larder_persist::wal::Wal;
-use larder_replication::partition::{OutcomeTracker, Partition, PartitionTable, Refusal, Role, SubBatchOutcome};
-use openraft::AsyncRuntime;
+use larder_replication::partition::{OutcomeTracker, Partition, PartitionTable, Role};
 use parking_lot::RwLock;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 use tokio::sync::oneshot;
-
-/// How long a forwarded request may take before its outcome counts as unknown.
-const FORWARD_TIMEOUT: Duration = Duration::from_secs(10);
-/// Interval at which a pending request checks whether its target still leads the partition. A deposed leader has one to
-/// two intervals left to answer. A leader that transfers leadership answers its pending requests at once.
-pub(crate) const LEADER_CHECK_PERIOD: Duration = Duration::from_millis(250);
-/// Longer than any node runs.
-const FOR_EVER: Duration = Duration::from_secs(20 * 365 * 86_400);
 
 /// A request to another node's replica of a partition.
 #[derive(Debug)]
@@ -40,18 +30,29 @@ pub struct Forward {
     pub count: u32,
     /// The client that sent them, usually [without its node](ClientId::without_node); `NONE` if irrelevant.
     pub client: ClientId,
-    /// The last term in which the receiver may execute this; [`Routes::forward`] caps it at the current term. Once
+    /// The last term in which the receiver may execute this; [`Routes::send`] caps it at the current term. Once
     /// another node leads in a later term, the sender stops waiting and may have sent newer commands there. This
     /// request must not run after those.
     pub term_max: u32,
     /// The request id, if the sender can use it for outcome recovery.
     pub request_id: Option<RequestId>,
+    /// Whether the commands are known to change nothing. It is not sent.
+    pub only_reads: bool,
 }
 
 impl Forward {
     /// Creates a request that is for the current term.
     pub fn new(partition: PartitionId, kind: ForwardKind, batch: Bytes, count: u32) -> Self {
-        Self { partition, kind, batch, count, client: ClientId::NONE, term_max: u32::MAX, request_id: None }
+        Self {
+            partition,
+            kind,
+            batch,
+            count,
+            client: ClientId::NONE,
+            term_max: u32::MAX,
+            request_id: None,
+            only_reads: false,
+        }
     }
 
     /// Adds the request id and the term by which its outcome can be recovered.
@@ -178,13 +179,10 @@ impl Leader {
 
 /// Detects that another node has taken over the partition since a request was sent, so that the sender can stop
 /// waiting.
-pub struct LeaderChange {
-    /// See [`HungNodes`].
-    pub(crate) silent: Arc<HungNodes>,
-    leaders: Arc<[Leader]>,
+pub(super) struct LeaderChange {
     partition: PartitionId,
-    to: NodeNo,
-    term: u32,
+    pub to: NodeNo,
+    pub term: u32,
     restarts: u32,
     /// Whether only the leader of `term` can execute the request. A replica's role or a hint may name an earlier one.
     needs_leader: bool,
@@ -192,23 +190,10 @@ pub struct LeaderChange {
 
 impl LeaderChange {
     /// Whether another node than the one that was asked leads now.
-    pub fn has_happened(&self) -> bool {
-        let known = &self.leaders[self.partition.index()];
+    fn has_happened(&self, known: &Leader) -> bool {
         let (has_restarted, (term, leader)) = (known.restarts.load(Ordering::Acquire) != self.restarts, known.read());
         (has_restarted || term > self.term || self.needs_leader && term == self.term)
             && leader.is_some_and(|leader| leader != self.to)
-    }
-
-    /// Resolves when another node has taken over, and the old leader's grace period for answering has passed.
-    pub(crate) async fn until_any_superseded<RT: AsyncRuntime>(all: &[Self]) {
-        let mut seen = false;
-        loop {
-            match all.iter().any(Self::has_happened) {
-                true if seen => return,
-                now => seen = now,
-            }
-            RT::sleep(LEADER_CHECK_PERIOD).await;
-        }
     }
 }
 
@@ -219,14 +204,16 @@ pub struct Routes {
     key_maps: RwLock<KeyMaps>,
     key_map_version: AtomicU64,
     metadata: Option<Arc<dyn MetadataPort>>,
-    leaders: Arc<[Leader]>,
+    leaders: Vec<Leader>,
     topology: RwLock<Arc<Topology>>,
+    /// Parts of the topology that are read for each sub-batch, and so without its lock.
+    me: NodeNo,
+    has_zone: AtomicBool,
     /// The latest [`PartitionMapEpoch`] known to this node, and the boot time at which it was learned.
     map_epoch: AtomicU32,
     map_epoch_since_ns: AtomicU64,
-    forwarder: Option<Arc<dyn Forwarder>>,
+    pub(super) forwarder: Option<Arc<Forwarder>>,
     disks: Option<Arc<Disks>>,
-    silent: Arc<HungNodes>,
     /// The write-ahead log, if this node has one.
     wal: OnceLock<Arc<Wal>>,
 }
@@ -245,46 +232,6 @@ impl KeyMaps {
     }
 }
 
-/// Carries requests to other nodes' replicas.
-pub trait Forwarder: Send + Sync + 'static {
-    /// Sends a request and passes the outcome to `done`: refused as unreachable if the request was certainly not sent,
-    /// uncertain if it may have arrived. Once `leader_change` is settled, `to` need not be waited for any more.
-    fn forward(
-        &self,
-        to: NodeNo,
-        request: Forward,
-        timeout: Duration,
-        leader_change: LeaderChange,
-        done: oneshot::Sender<SubBatchOutcome>,
-    );
-
-    /// Sends several requests to one node, possibly in one message. If the leader changes for any of them,
-    /// all outcomes are unknown.
-    fn forward_combined(&self, to: NodeNo, combined: Combined, timeout: Duration);
-}
-
-/// Requests, in order, each with a succession and a sender as in [`Forwarder::forward`].
-#[derive(Default)]
-pub struct Combined {
-    pub requests: Vec<Forward>,
-    pub leader_changes: Vec<LeaderChange>,
-    pub done: Vec<oneshot::Sender<SubBatchOutcome>>,
-}
-
-impl Combined {
-    /// Passes the outcomes in `answer` to `done`.
-    pub(crate) fn deliver(done: Vec<oneshot::Sender<SubBatchOutcome>>, answer: Result<Bytes, Refusal>) {
-        let outcomes = match answer {
-            Ok(body) => forwarding::decode_outcomes(body).unwrap_or_default(),
-            Err(refusal) => done.iter().map(|_| SubBatchOutcome::Refused(refusal)).collect(),
-        };
-        // Requests without an outcome have their senders dropped, which means that the outcome is unknown.
-        for (done, outcome) in done.into_iter().zip(outcomes) {
-            let _ = done.send(outcome);
-        }
-    }
-}
-
 impl Routes {
     /// Creates the routes of a node with these partitions, in order.
     ///
@@ -300,21 +247,21 @@ impl Routes {
             metadata: None,
             partitions,
             leaders,
+            me: topology.me,
+            has_zone: has_zone(&topology).into(),
             topology: RwLock::new(Arc::new(topology)),
             map_epoch: AtomicU32::new(0),
             map_epoch_since_ns: AtomicU64::new(0),
             forwarder: None,
             disks: None,
-            silent: Arc::default(),
             wal: OnceLock::new(),
         }
     }
 
-    /// Sets the forwarder for requests to other nodes.
+    /// Sets the links for requests to other nodes.
     #[must_use]
-    pub fn with_forwarder(mut self, forwarder: Arc<dyn Forwarder>) -> Self {
-        self.forwarder = Some(forwarder);
-        self
+    pub fn with_links(self, env: Env, links: Arc<dyn ForwardLinks>) -> Self {
+        Self { forwarder: Some(Arc::new(Forwarder { env, links, hung: Default::default() })), ..self }
     }
 
     #[must_use]
@@ -351,9 +298,15 @@ impl Routes {
     /// that changed nothing while the disk is full.
     #[inline]
     pub async fn until_logged(&self, has_changed: bool) {
-        if let Some(written) = self.wal.get().and_then(|wal| wal.settle(has_changed)) {
+        if let Some(written) = self.settle_log(has_changed) {
             let _ = written.await;
         }
+    }
+
+    /// What [`Routes::until_logged`] waits for, if anything.
+    #[inline]
+    pub fn settle_log(&self, has_changed: bool) -> Option<oneshot::Receiver<()>> {
+        self.wal.get()?.settle(has_changed)
     }
 
     /// All partitions, in order.
@@ -431,7 +384,19 @@ impl Routes {
         Arc::clone(&self.topology.read())
     }
 
+    #[inline]
+    pub fn me(&self) -> NodeNo {
+        self.me
+    }
+
+    /// Whether this node is in a zone.
+    #[inline]
+    pub fn has_zone(&self) -> bool {
+        self.has_zone.load(Ordering::Relaxed)
+    }
+
     pub fn set_topology(&self, topology: Topology) {
+        self.has_zone.store(has_zone(&topology), Ordering::Relaxed);
         *self.topology.write() = Arc::new(topology);
     }
 
@@ -447,12 +412,11 @@ impl Routes {
 
     /// The other node that is thought to lead a partition, if one is known.
     pub fn leader_elsewhere(&self, partition: &Partition, role: Role) -> Option<NodeNo> {
-        let topology = self.topology();
         let known = match role {
             Role::Follower(Some(leader)) => Some(leader),
-            _ => self.leader(partition.id()).or_else(|| topology.owners.get(partition.id().index())?.leader),
+            _ => self.leader(partition.id()).or_else(|| self.topology().owners.get(partition.id().index())?.leader),
         };
-        known.filter(|leader| *leader != topology.me)
+        known.filter(|leader| *leader != self.me)
     }
 
     /// Records the leader of a partition, unless the term is stale. Returns whether anything changed.
@@ -480,56 +444,22 @@ impl Routes {
         known.restarts.fetch_add(u32::from(is_emptied), Ordering::AcqRel);
     }
 
-    fn leader_change(&self, &Forward { partition, kind, .. }: &Forward, to: NodeNo) -> LeaderChange {
+    pub(super) fn leader_change(&self, &Forward { partition, kind, .. }: &Forward, to: NodeNo) -> LeaderChange {
         use ForwardKind::{Fence, Outcome, Run, Wait, Watch};
-        let (silent, leaders, term) = (Arc::clone(&self.silent), Arc::clone(&self.leaders), self.term(partition));
+        let term = self.term(partition);
         // A solo partition has term 0.
         let needs_leader = term > 0 && matches!(kind, Run | Watch { .. } | Wait { .. } | Fence { .. } | Outcome(_));
-        let restarts = leaders[partition.index()].restarts.load(Ordering::Acquire);
-        LeaderChange { silent, leaders, partition, to, term, restarts, needs_leader }
+        let restarts = self.leaders[partition.index()].restarts.load(Ordering::Acquire);
+        LeaderChange { partition, to, term, restarts, needs_leader }
     }
 
-    /// Sends commands to the leader of their partition. The receiver yields the outcome; a dropped sender means
-    /// [`SubBatchOutcome::Uncertain`]. A blocking request yields its outcome when it ends. A hung node is not waited
-    /// for, and is sent nothing until it responds again.
-    pub fn forward(&self, to: NodeNo, mut request: Forward) -> oneshot::Receiver<SubBatchOutcome> {
-        let timeout = match request.kind {
-            ForwardKind::Wait { timeout_ms, .. } | ForwardKind::ReplicaManager { timeout_ms, .. } => {
-                timeout_ms.map_or(FOR_EVER, Duration::from_millis).min(FOR_EVER) + FORWARD_TIMEOUT
-            }
-            _ => FORWARD_TIMEOUT,
-        };
-        let (done, outcome) = oneshot::channel();
-        let leader_change = self.leader_change(&request, to);
-        request.term_max = request.term_max.min(leader_change.term);
-        // Requests that release state on the peer must be sent even if it hangs.
-        let ends = matches!(request.kind, ForwardKind::Unwait { .. } | ForwardKind::Unwatch { .. });
-        match self.forwarder.as_ref().filter(|_| ends || !self.silent.has(to)) {
-            Some(forwarder) => forwarder.forward(to, request, timeout, leader_change, done),
-            None => drop(done.send(SubBatchOutcome::Refused(Refusal::Unreachable))),
-        }
-        outcome
+    pub(super) fn has_happened(&self, change: &LeaderChange) -> bool {
+        change.has_happened(&self.leaders[change.partition.index()])
     }
+}
 
-    /// Like [`Routes::forward`], for several requests to one node: they share a message, and so do their
-    /// outcomes.
-    pub fn forward_combined(&self, to: NodeNo, requests: Vec<Forward>) -> Vec<oneshot::Receiver<SubBatchOutcome>> {
-        let mut combined = Combined { requests, ..Combined::default() };
-        let mut outcomes = Vec::with_capacity(combined.requests.len());
-        for request in &mut combined.requests {
-            let (done, outcome) = oneshot::channel();
-            let leader_change = self.leader_change(request, to);
-            request.term_max = request.term_max.min(leader_change.term);
-            combined.leader_changes.push(leader_change);
-            combined.done.push(done);
-            outcomes.push(outcome);
-        }
-        match self.forwarder.as_ref().filter(|_| !self.silent.has(to)) {
-            Some(forwarder) => forwarder.forward_combined(to, combined, FORWARD_TIMEOUT),
-            None => Combined::deliver(combined.done, Err(Refusal::Unreachable)),
-        }
-        outcomes
-    }
+fn has_zone(topology: &Topology) -> bool {
+    topology.node(topology.me).is_some_and(|me| me.zone.is_some())
 }
 
 #[cfg(test)]
@@ -540,9 +470,8 @@ mod tests {
     fn a_request_to_a_leader_that_was_already_deposed_is_not_waited_for() {
         let has_happened = |to, term, restarts, needs_leader| {
             let leader = Leader { hint: AtomicU64::new(5 << 32 | 1), restarts: AtomicU32::new(1) };
-            let (silent, leaders) = (Arc::default(), [leader].into());
-            LeaderChange { silent, leaders, partition: PartitionId(0), to: NodeNo(to), term, restarts, needs_leader }
-                .has_happened()
+            LeaderChange { partition: PartitionId(0), to: NodeNo(to), term, restarts, needs_leader }
+                .has_happened(&leader)
         };
         assert!(has_happened(2, 4, 1, false) && has_happened(2, 5, 1, true) && has_happened(2, 9, 0, true));
         assert!(!has_happened(1, 4, 1, true) && !has_happened(1, 5, 0, true) && !has_happened(2, 5, 1, false));

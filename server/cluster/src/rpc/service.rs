@@ -14,7 +14,7 @@ pub const ORDER: u8 = 5;
 pub const CLOCK: u8 = 7;
 /// Blocking commands. Their requests keep the order in which they were sent, and their replies may take long.
 pub const WAIT: u8 = 8;
-/// Forwarded commands of several partitions, in one message.
+/// Forwarded commands of several partitions in one message, which only version 0.3 sends.
 pub const COMBINED: u8 = 9;
 /// The cluster bus: pub/sub messages and subscriptions.
 pub const MESSAGES: u8 = 10;

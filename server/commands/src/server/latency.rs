@@ -9,7 +9,6 @@ use larder_engine::{CommandError, CommandSpec, Family, Handler};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
 use larder_telemetry::Spikes;
 use std::fmt::Write;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 const ROW: CommandSpec = CommandSpec {
@@ -182,7 +181,7 @@ fn histogram(
     let all = table::named().iter().enumerate().filter(|(_, (name, _))| is_wanted(name));
     let called: Vec<_> = all
         .map(|(ordinal, (name, _))| (name, stats.command(ordinal)))
-        .map(|(name, counters)| (name, counters.calls.load(Relaxed), counters.times.doublings()))
+        .map(|(name, counters)| (name, counters.calls.get(), counters.times.doublings()))
         .filter(|(_, calls, _)| *calls > 0)
         .collect();
     reply.map_header(called.len());

@@ -11,7 +11,6 @@ use larder_engine::spec::{InScripts, table};
 use larder_engine::{CommandError, CommandSpec, Handler};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
 use larder_telemetry::Stats;
-use std::sync::atomic::Ordering::Relaxed;
 
 pub static SAVE: CommandSpec = CommandSpec {
     name: "save",
@@ -60,7 +59,7 @@ pub static LASTSAVE: CommandSpec = CommandSpec {
 pub fn writes(stats: &Stats) -> u64 {
     let entries = table::named().iter().enumerate().filter(|(_, (_, spec))| spec.flags.contains(Flags::WRITE));
     let counters = entries.map(|(ordinal, _)| stats.command(ordinal));
-    counters.map(|counters| counters.calls.load(Relaxed).saturating_sub(counters.failed_calls.load(Relaxed))).sum()
+    counters.map(|counters| counters.calls.get().saturating_sub(counters.failed_calls.get())).sum()
 }
 
 fn save(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {

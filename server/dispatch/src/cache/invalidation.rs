@@ -23,7 +23,6 @@ use larder_metadata::{MetadataCommand, MetadataError};
 use larder_protocol::Args;
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 /// How often a command starts again because keys have moved, or its first phase has taken too long.
@@ -157,7 +156,7 @@ impl CacheSteps {
             match replies.find(|(_, known)| !holders.are_all(*known)) {
                 Some(((partition, _), _)) => _ = self.router.refresh_key_map(*partition).await,
                 None => {
-                    self.router.stats.cache_invalidations.fetch_add(1, Relaxed);
+                    self.router.stats.cache_invalidations.add(1);
                     return Ok(());
                 }
             }

@@ -91,8 +91,8 @@ impl CacheSteps {
             };
             for ((at, deadline), answer) in claimed.into_iter().zip(granted) {
                 let is_granted = answer.advice == Some(Advice::Granted);
-                self.router.stats.cache_leases.fetch_add(is_granted.into(), Relaxed);
-                self.router.stats.cache_early_refreshes.fetch_add((is_granted && deadline != 0).into(), Relaxed);
+                self.router.stats.cache_leases.add(is_granted.into());
+                self.router.stats.cache_early_refreshes.add((is_granted && deadline != 0).into());
                 if answer.advice.is_some() || deadline == 0 {
                     answers[at] = answer;
                 }
@@ -100,7 +100,7 @@ impl CacheSteps {
         }
         let stale = answers.iter().filter(|answer| answer.advice == Some(Advice::Stale)).count();
         if stale > 0 {
-            self.router.stats.cache_computations_saved.fetch_add(stale as u64, Relaxed);
+            self.router.stats.cache_computations_saved.add(stale as u64);
         }
         Ok(answers)
     }
@@ -141,7 +141,7 @@ impl CacheSteps {
             match this.look_up(sender, &[key], lease_ms).await.map(|mut answers| answers.remove(0)) {
                 Ok(Answer { advice: Some(Advice::Wait), .. }) if !is_over => {}
                 Ok(Answer { advice, reply }) => {
-                    this.router.stats.cache_computations_saved.fetch_add((advice == Some(Advice::Hit)).into(), Relaxed);
+                    this.router.stats.cache_computations_saved.add((advice == Some(Advice::Hit)).into());
                     return (Delivery::Applied(Replies::one(reply)), None);
                 }
                 Err(failure) => return (Delivery::Failed(failure), None),

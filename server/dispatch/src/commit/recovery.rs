@@ -11,7 +11,6 @@ use larder_base::planted::{Bug, planted};
 use larder_keyspace::transactions::TransactionId;
 use larder_replication::partition::Role;
 use std::collections::BTreeMap;
-use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 
 /// The age from which a lock's coordinator is asked.
@@ -81,7 +80,7 @@ impl Resolver {
     async fn resolve_lock(&self, partition: PartitionId, commit_partition: PartitionId, id: TransactionId) {
         if !self.router.liveness.is_coordinated(partition, id).await {
             let is_done = self.release(&[partition], commit_partition, id).await;
-            self.router.stats.transactions_resolved.fetch_add(is_done.into(), Relaxed);
+            self.router.stats.transactions_resolved.add(is_done.into());
         }
     }
 

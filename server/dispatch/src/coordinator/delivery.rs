@@ -35,8 +35,8 @@ impl Coordinator {
         if let [routed] = routed_batches {
             return vec![self.deliver(routed, now).await];
         }
-        let sent = self.router.send_all(routed_batches, false, now);
-        join_all(routed_batches.iter().zip(sent).map(|(routed, sent)| self.await_keyed(routed, sent, now))).await
+        join_all(routed_batches.iter().map(|routed| self.await_keyed(routed, self.router.send(routed, None, now), now)))
+            .await
     }
 
     /// Runs a transaction in one partition unless a key of its watch there has changed.
@@ -107,8 +107,8 @@ impl Coordinator {
             let sent = self.router.send(routed, None, now);
             return vec![self.await_independent(routed, sent, now).await];
         }
-        let sent = self.router.send_all(routed_batches, true, now);
-        join_all(routed_batches.iter().zip(sent).map(|(routed, sent)| self.await_independent(routed, sent, now))).await
+        let deliver = |routed| self.await_independent(routed, self.router.send(routed, None, now), now);
+        join_all(routed_batches.iter().map(deliver)).await
     }
 
     async fn await_independent(&self, routed: &RoutedBatch, sent: Submission, now: ClockReading) -> Delivery {

@@ -231,7 +231,7 @@ impl Coordinator {
                     Ok((replies, has_locked)) => {
                         match has_locked {
                             true => self.count_commit(request, &history, is_retried, begun_ns),
-                            false => _ = self.router.stats.distributed_reads.fetch_add(1, Relaxed),
+                            false => _ = self.router.stats.distributed_reads.add(1),
                         }
                         let watched = request.watches.iter().flat_map(|watch| &watch.names);
                         sample_distributed(
@@ -317,7 +317,7 @@ impl Coordinator {
                 .collect(),
         };
         if let AbortReason::Conflict(_) = reason {
-            self.router.stats.transaction_conflicts.fetch_add(1, Relaxed);
+            self.router.stats.transaction_conflicts.add(1);
             let until_ns = self.router.now().boot_ns + CONTENDED_NS;
             self.marks(&keys).for_each(|mark| mark.store(until_ns, Relaxed));
             history.conflicts += 1;

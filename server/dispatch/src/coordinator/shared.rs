@@ -11,7 +11,6 @@ use crate::sampling::sample_distributed;
 use larder_engine::{CommandSpec, Family};
 use larder_protocol::Flags;
 use larder_replication::partition::Replies;
-use std::sync::atomic::Ordering::Relaxed;
 
 /// The second attempt commits where the first has met a lock, and the third queues for its locks.
 const ATTEMPTS_MAX: usize = 3;
@@ -28,7 +27,7 @@ impl Coordinator {
     pub async fn read_together(&self, batch: &EncodedBatch) -> Option<Replies> {
         let map = Some(self.router.routes.key_map()).filter(|map| !map.is_single)?;
         let replies = self.read_partitioned(&Partitioned::of(&map, Request::new(batch))?, false).await.ok()??;
-        self.router.stats.distributed_reads.fetch_add(batch.count.into(), Relaxed);
+        self.router.stats.distributed_reads.add(batch.count.into());
         Some(replies)
     }
 

@@ -7,7 +7,6 @@ use crate::watched_keys::Name;
 use larder_engine::exec::encoded_batch::BatchReader;
 use larder_engine::spec::key_positions::can_find_keys;
 use larder_telemetry::{Example, TransactionCost};
-use std::sync::atomic::Ordering::Relaxed;
 
 /// How many keys of a command are searched for an example.
 const KEYS_MAX: usize = 64;
@@ -16,9 +15,9 @@ impl Coordinator {
     pub(crate) fn count_commit(&self, request: Request<'_>, history: &AttemptHistory, is_retried: bool, begun_ns: u64) {
         let (stats, now_ns) = (&self.router.stats, self.router.now().boot_ns);
         let elapsed_ns = now_ns.saturating_sub(begun_ns);
-        stats.transactions_committed.fetch_add(1, Relaxed);
-        stats.transactions_retried.fetch_add(is_retried.into(), Relaxed);
-        stats.transaction_microseconds.fetch_add(elapsed_ns / 1000, Relaxed);
+        stats.transactions_committed.add(1);
+        stats.transactions_retried.add(is_retried.into());
+        stats.transaction_microseconds.add(elapsed_ns / 1000);
         stats.transaction_latency.add(elapsed_ns, 1);
         stats.transaction_example.offer(now_ns, || self.example(request, history));
         let us = now_ns.saturating_sub(history.attempt_begun_ns) / 1000;
@@ -33,8 +32,8 @@ impl Coordinator {
     pub(super) fn count_run(&self, outcome: &Outcome) {
         let stats = &self.router.stats;
         outcome.lookups.count_into(stats);
-        stats.transaction_rounds.fetch_add(outcome.rounds, Relaxed);
-        stats.transaction_bytes.fetch_add(outcome.moved_bytes, Relaxed);
+        stats.transaction_rounds.add(outcome.rounds);
+        stats.transaction_bytes.add(outcome.moved_bytes);
     }
 
     /// The command with its first key and one of another partition, which a script need not have declared.

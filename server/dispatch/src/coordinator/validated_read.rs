@@ -16,7 +16,6 @@ use larder_engine::exec::encoded_batch;
 use larder_engine::internal::transaction::reads::{AGE, read_age};
 use larder_keyspace::Age;
 use larder_replication::partition::Replies;
-use std::sync::atomic::Ordering::Relaxed;
 
 /// How often the values are read before the caller takes locks.
 const READS_MAX: usize = 2;
@@ -59,7 +58,7 @@ impl Coordinator {
             let mut is_valid =
                 all.len() == 1 || is_old.iter().all(|is_old| *is_old) || planted(Bug::MgetIsOnlyFannedOut);
             if !is_valid {
-                self.router.stats.distributed_reads_repeated.fetch_add((round == 0).into(), Relaxed);
+                self.router.stats.distributed_reads_repeated.add((round == 0).into());
                 let checks: Vec<_> = reads.iter().map(|read| with_age(read, BytesMut::new())).collect();
                 let again = self.read_round(&checks, false).await?;
                 let is_same: Vec<bool> =

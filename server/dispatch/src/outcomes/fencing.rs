@@ -85,7 +85,7 @@ impl Outcomes {
         let (shared, sleep) = (Arc::clone(shared), self.env.sleep);
         (self.env.spawn)(Box::pin(async move {
             let progress = match answer.await {
-                Ok(SubBatchOutcome::Applied(replies)) => LeaderPosition::read(&replies),
+                SubBatchOutcome::Applied(replies) => LeaderPosition::read(&replies),
                 _ => None,
             };
             if let Some(LeaderPosition::At { term, index }) = progress {

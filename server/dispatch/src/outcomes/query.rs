@@ -7,7 +7,6 @@
 //! ```
 
 use super::{Outcomes, fencing};
-use crate::batch::Submission;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::select_ok;
@@ -63,7 +62,7 @@ impl Outcomes {
                 let request = Forward::new(partition, ForwardKind::FencedOutcome(trace.request_id), Bytes::new(), 0);
                 let answer = match node == me {
                     true => serve_fenced(trace.partition(), trace.request_id).await,
-                    false => Submission::Later(self.routes.forward(node, request)).outcome().await,
+                    false => self.routes.forward(node, request).await,
                 };
                 if let SubBatchOutcome::Applied(replies) = answer {
                     return decode(replies).and_then(|recorded| self.conclude(recorded, sent_ns)).ok_or(());
@@ -87,10 +86,10 @@ impl Outcomes {
         let outcome = match self.routes.leader_elsewhere(partition, partition.role()) {
             Some(leader) => {
                 let request = Forward::new(partition.id(), ForwardKind::Outcome(query), Bytes::new(), 0);
-                Submission::Later(self.routes.forward(leader, request)).outcome().await
+                self.routes.forward(leader, request).await
             }
             // This node may have become the leader.
-            None => serve(partition, self.routes.topology().me, query, self.routes.term(partition.id()).into()).await,
+            None => serve(partition, self.routes.me(), query, self.routes.term(partition.id()).into()).await,
         };
         let SubBatchOutcome::Applied(replies) = outcome else { return None };
         decode(replies)

@@ -30,7 +30,6 @@ use larder_protocol::scan;
 use larder_telemetry::WarningLimiter;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::task::yield_now;
 
@@ -196,8 +195,8 @@ impl<'a> Change<'a> {
         self.lock(imports, &next, grows.then_some(first.database)).await?;
         let stats = &self.placement.router.stats;
         self.commit(next).await?;
-        stats.migrated_keys.fetch_add(items.len() as u64, Relaxed);
-        stats.migrated_bytes.fetch_add(items.iter().map(|item| item.bytes as u64).sum(), Relaxed);
+        stats.migrated_keys.add(items.len() as u64);
+        stats.migrated_bytes.add(items.iter().map(|item| item.bytes as u64).sum());
         Ok(())
     }
 

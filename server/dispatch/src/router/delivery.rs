@@ -13,10 +13,8 @@ use larder_base::ids::NodeNo;
 use larder_base::planted::{Bug, planted};
 use larder_cluster::routing::routes::{Forward, ForwardKind};
 use larder_engine::client::PortKind;
-use larder_replication::partition::{OutcomeTracker, Refusal, Role, SubBatchOutcome};
-use smallvec::SmallVec;
+use larder_replication::partition::{Refusal, Role, SubBatchOutcome};
 use std::ops::ControlFlow;
-use std::sync::atomic::Ordering;
 
 impl Router {
     /// Runs an encoded batch here, or sends it to the leader. `hint` overrides this node's knowledge of the leader.
@@ -29,8 +27,12 @@ impl Router {
 
     /// Forwards an encoded batch to another node.
     fn forward_batch(&self, routed: &RoutedBatch, leader: NodeNo) -> Submission {
-        let (request, trace) = self.request(routed);
-        Submission::forwarded(self.routes.forward(leader, request), trace)
+        let EncodedBatch { bytes, count, client, writes, .. } = &routed.batch;
+        self.stats.forwarded_commands.add(u64::from(*count));
+        let request = Forward::new(routed.partition.id(), ForwardKind::Run, bytes.clone(), *count);
+        let request = Forward { client: client.without_node(), only_reads: !writes, ..request };
+        let trace = self.outcomes.trace(routed);
+        Submission::Forwarded(self.routes.send(leader, request.traced(trace.as_ref())), trace)
     }
 
     /// Runs an encoded batch here. The error is the node to forward it to.
@@ -42,7 +44,7 @@ impl Router {
             Submission::Now(SubBatchOutcome::Refused(Refusal::NoReplica)) => Role::Absent,
             sent => return Ok(sent),
         };
-        let me = self.routes.topology().me;
+        let me = self.routes.me();
         let leader = hint.filter(|hint| *hint != me).or_else(|| self.routes.leader_elsewhere(partition, role));
         match (leader, routed.port) {
             (Some(leader), PortKind::Client) if role == Role::Absent && hint.is_none() => {
@@ -51,73 +53,6 @@ impl Router {
             (Some(leader), PortKind::Client) => Err(leader),
             (leader, _) => Ok(Submission::refused(Refusal::NotLeader(leader))),
         }
-    }
-
-    /// The request for the leader's node. Counts the forwarded commands.
-    fn request(&self, routed: &RoutedBatch) -> (Forward, Option<OutcomeTracker>) {
-        self.node.stats().forwarded_commands.fetch_add(u64::from(routed.batch.count), Ordering::Relaxed);
-        let EncodedBatch { bytes, count, client, .. } = &routed.batch;
-        let client = client.without_node();
-        let request =
-            Forward { client, ..Forward::new(routed.partition.id(), ForwardKind::Run, bytes.clone(), *count) };
-        let trace = self.outcomes.trace(routed);
-        (request.traced(trace.as_ref()), trace)
-    }
-
-    /// [`Router::send`] for several batches. Short batches for the same node travel in one message; with writes
-    /// only if `combines_writes`.
-    pub(crate) fn send_all(
-        &self,
-        routed_batches: &[RoutedBatch],
-        combines_writes: bool,
-        now: ClockReading,
-    ) -> Vec<Submission> {
-        /// Maximum bytes of commands in one message.
-        const COMBINED_BYTES_MAX: usize = 256 * 1024;
-        let mut sent: Vec<Option<Submission>> = Vec::with_capacity(routed_batches.len());
-        let mut by_leader: SmallVec<[(NodeNo, Vec<usize>, usize); 4]> = SmallVec::new();
-        for (number, routed) in routed_batches.iter().enumerate() {
-            let leader = match self.run_or_find(routed, None, now) {
-                Ok(here) => {
-                    sent.push(Some(here));
-                    continue;
-                }
-                Err(leader) => leader,
-            };
-            let bytes = routed.batch.bytes.len();
-            // Batches that may be expensive are sent alone too, since their replies may be long.
-            if routed.batch.writes && !combines_writes || routed.batch.needs_estimate || bytes > COMBINED_BYTES_MAX {
-                sent.push(Some(self.forward_batch(routed, leader)));
-                continue;
-            }
-            sent.push(None);
-            let open = by_leader.iter_mut().find(|(to, numbers, held)| {
-                *to == leader
-                    && routed_batches[numbers[0]].batch.writes == routed.batch.writes
-                    && *held + bytes <= COMBINED_BYTES_MAX
-            });
-            match open {
-                Some((_, numbers, held)) => {
-                    numbers.push(number);
-                    *held += bytes;
-                }
-                None => by_leader.push((leader, vec![number], bytes)),
-            }
-        }
-        for (leader, numbers, _) in by_leader {
-            if let [number] = numbers[..] {
-                sent[number] = Some(self.forward_batch(&routed_batches[number], leader));
-                continue;
-            }
-            let (requests, traces): (_, SmallVec<[_; 4]>) =
-                numbers.iter().map(|number| self.request(&routed_batches[*number])).unzip();
-            for ((number, trace), outcome) in
-                numbers.into_iter().zip(traces).zip(self.routes.forward_combined(leader, requests))
-            {
-                sent[number] = Some(Submission::forwarded(outcome, trace));
-            }
-        }
-        sent.into_iter().flatten().collect()
     }
 
     /// Sends an encoded batch, and retries until there is a final result.
@@ -131,8 +66,8 @@ impl Router {
         if let [routed] = routed_batches {
             return vec![self.deliver(routed, now).await];
         }
-        let sent = self.send_all(routed_batches, false, now);
-        join_all(routed_batches.iter().zip(sent).map(|(routed, sent)| self.await_delivery(routed, sent, now))).await
+        join_all(routed_batches.iter().map(|routed| self.await_delivery(routed, self.send(routed, None, now), now)))
+            .await
     }
 
     /// Waits for the outcome of an encoded batch that was sent, and sends it again while it is refused. Fails with
@@ -174,7 +109,7 @@ impl LeaderRequest for BatchRequest<'_> {
             search.restart(now.boot_ns);
             sent = router.send(routed, None, now);
         }
-        let (mut outcome, trace) = sent.traced_outcome().await;
+        let (mut outcome, trace) = sent.traced_outcome(&router.routes).await;
         if matches!(outcome, SubBatchOutcome::Refused(Refusal::Locked)) && partition.leads() {
             outcome = router.run_behind_locks(partition, batch, None).await;
         }

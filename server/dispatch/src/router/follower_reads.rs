@@ -40,7 +40,7 @@ impl Router {
 
     /// For a node without a replica: a follower in its zone that may serve a batch, unless the leader is there, too.
     pub(crate) fn follower_in_zone(&self, routed: &RoutedBatch, leader: NodeNo, now: ClockReading) -> Option<NodeNo> {
-        if routed.batch.writes || !self.node.settings().live().follower_reads() {
+        if routed.batch.writes || !self.routes.has_zone() || !self.node.settings().live().follower_reads() {
             return None;
         }
         let topology = self.routes.topology();

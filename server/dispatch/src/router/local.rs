@@ -6,6 +6,7 @@ use crate::batch::{EncodedBatch, Submission};
 use crate::clock::ClockReading;
 use crate::local_check::{LocalWork, NotLocal, check_local, estimate_cost};
 use crate::replies::busy;
+use crate::serve::PREFETCHED_KEYS_MAX;
 use crate::watched_keys::WatchedKeys;
 use bytes::Bytes;
 use larder_base::limits::REPLY_BYTES_MAX;
@@ -101,7 +102,7 @@ impl EncodedBatch {
         let (mut out, mut replies, mut ran) = (ReplyBuffer::default(), Replies::default(), RunOutcome::default());
         let mut reader = BatchReader::new(&self.bytes);
         let mut keys = self.keys.iter().copied();
-        if self.keys.len() > 2 {
+        if self.keys.len() > PREFETCHED_KEYS_MAX {
             state.keyspace.prefetch_items(keys.clone().flatten().take(32));
         }
         let (mut budget, mut skips_rest) = (ReplyBudget::new(state.reply_bytes_max()), false);
@@ -298,9 +299,8 @@ impl Router {
             drop(turn.take());
             match sent {
                 Submission::Now(outcome) => return outcome,
-                Submission::Later(outcome) | Submission::Traced(outcome, _) => {
-                    return outcome.await.unwrap_or(SubBatchOutcome::Uncertain);
-                }
+                Submission::Later(outcome) => return outcome.await.unwrap_or(SubBatchOutcome::Uncertain),
+                Submission::Forwarded(..) => unreachable!("it runs here"),
                 Submission::Busy => match Box::pin(self.turn(partition)).await {
                     Ok(permit) => turn = permit,
                     Err(ScriptBusy) => return SubBatchOutcome::Applied(busy(batch.count)),

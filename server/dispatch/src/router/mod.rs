@@ -20,6 +20,7 @@ use crate::outcomes::Outcomes;
 use crate::rejection::Rejection;
 use larder_base::env::Env;
 use larder_base::ids::PartitionId;
+use larder_base::per_core::{self, Counter};
 use larder_base::random;
 use larder_cluster::routing::routes::Routes;
 use larder_engine::Fanout;
@@ -30,7 +31,6 @@ use larder_protocol::{ReplyBuffer, Slot};
 use larder_replication::partition::Partition;
 use larder_telemetry::Stats;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::oneshot;
 
 /// Knows where partitions are led. It never moves a command to another partition: that is up to the coordinator.
@@ -44,7 +44,8 @@ pub struct Router {
     pub(crate) liveness: Liveness,
     /// Held for reading by a command on all partitions, and for writing while the mode changes.
     pub mode_lock: tokio::sync::RwLock<()>,
-    seeds: AtomicU64,
+    seed: u64,
+    seeds: Counter,
 }
 
 impl Router {
@@ -57,7 +58,18 @@ impl Router {
     ) -> Self {
         let (outcomes, seed) = (Outcomes::new(env, Arc::clone(&routes)), (env.random)());
         let liveness = Liveness::new(env, Arc::clone(&routes), seed);
-        Self { routes, node, memory, stats, env, outcomes, liveness, mode_lock: Default::default(), seeds: seed.into() }
+        Self {
+            routes,
+            node,
+            memory,
+            stats,
+            env,
+            outcomes,
+            liveness,
+            mode_lock: Default::default(),
+            seed,
+            seeds: Counter::default(),
+        }
     }
 
     #[inline]
@@ -125,7 +137,7 @@ impl Router {
     /// A seed for a sequence of random numbers, different for every caller.
     #[inline]
     pub fn next_seed(&self) -> u64 {
-        random::finalize(self.seeds.fetch_add(random::GAMMA, Ordering::Relaxed))
+        random::finalize(self.seed.wrapping_add(self.seeds.add(random::GAMMA)) ^ (per_core::core() as u64) << 48)
     }
 
     /// Boot time at which a wait that begins now is over; `None` if it has no end.

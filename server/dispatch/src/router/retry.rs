@@ -127,9 +127,7 @@ impl LeaderSearch {
 
     /// The other node to ask, given the role of the local replica.
     pub fn leader(&self, routes: &Routes, role: Role) -> Option<NodeNo> {
-        self.hint
-            .filter(|hint| *hint != routes.topology().me)
-            .or_else(|| routes.leader_elsewhere(&self.partition, role))
+        self.hint.filter(|hint| *hint != routes.me()).or_else(|| routes.leader_elsewhere(&self.partition, role))
     }
 
     /// Sends a request until it has a reply, a final refusal, or no time left.
@@ -146,7 +144,7 @@ impl LeaderSearch {
     async fn prepare_retry(&mut self, router: &Router, refusal: Refusal) -> Result<(), Failure> {
         let now_ns = router.now().boot_ns;
         let given = Circumstances {
-            me: router.routes.topology().me,
+            me: router.routes.me(),
             port: self.port,
             may_wait_for_locks: !self.is_brief && now_ns < self.begun_ns + LOCK_TIMEOUT_NS,
             is_first_read: self.is_read && self.retries == 0,

@@ -11,7 +11,6 @@
 
 pub(crate) mod barrier;
 
-use crate::batch::Submission;
 use crate::commit::attempt::Attempt;
 use crate::commit::{AbortReason, Resolver};
 use crate::local_check::{WholePartition, check_local};
@@ -117,7 +116,7 @@ impl Snapshots {
         let intent = Intent { commit_partition: PartitionId(0), waits, mode: LockMode::Exclusive, writes: false };
         let (mut attempt, is_merged) =
             (Attempt::begin(&self.resolver, intent), self.router.routes.is_single_partition());
-        let (partitions, me, id) = (self.router.routes.partitions(), self.router.routes.topology().me, attempt.id);
+        let (partitions, me, id) = (self.router.routes.partitions(), self.router.routes.me(), attempt.id);
         let handles: Vec<Handle> = (partitions.iter().take(if is_merged {
             1
         } else {
@@ -166,7 +165,7 @@ impl Snapshots {
     }
 
     async fn ask_export(&self, Handle { partition, node, id }: Handle, step: SnapshotStep) -> SubBatchOutcome {
-        if node == self.router.routes.topology().me {
+        if node == self.router.routes.me() {
             return self.serve_snapshot(partition, id, step).await;
         }
         // The handle may come from a client.
@@ -176,7 +175,7 @@ impl Snapshots {
             return UNAVAILABLE;
         }
         let request = Forward::new(partition, ForwardKind::Snapshot { id, step }, Bytes::new(), 0);
-        Submission::Later(self.router.routes.forward(node, request)).outcome().await
+        self.router.routes.forward(node, request).await
     }
 
     fn close_exports(&self, handles: impl IntoIterator<Item = Handle>) {

@@ -199,7 +199,7 @@ impl Waits {
         let Ok(batch) = EncodedBatch::inspect(bytes, wait.partition.seed()) else {
             return Delivery::Failed(Failure::Down);
         };
-        let batch = EncodedBatch { client: ClientId::new(self.router.routes.topology().me, wait.client.id), ..batch };
+        let batch = EncodedBatch { client: ClientId::new(self.router.routes.me(), wait.client.id), ..batch };
         let _in_flight = self.router.node.clients().pause.admit(|| batch.writes).await;
         self.coordinator.transact(Request::new(&batch)).await
     }

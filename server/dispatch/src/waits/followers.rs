@@ -110,7 +110,7 @@ impl LeaderRequest for CountRequest<'_> {
                     let kind = ForwardKind::ReplicaManager { session, replicas: query.replicas, timeout_ms };
                     Forward::new(partition.id(), kind, Bytes::new(), 0)
                 });
-                outcome.await.unwrap_or(SubBatchOutcome::Uncertain)
+                outcome.await
             }
             (_, None) => SubBatchOutcome::Refused(Refusal::NotLeader(None)),
         };

@@ -15,6 +15,7 @@ use crate::router::Router;
 use crate::router::retry::{LeaderRequest, LeaderSearch};
 use bytes::Bytes;
 use futures::FutureExt;
+use futures::future::BoxFuture;
 use larder_base::clock::UnixMs;
 use larder_base::ids::{ClientId, NodeNo, PartitionId};
 use larder_cluster::routing::routes::{Forward, ForwardKind, Routes};
@@ -30,8 +31,6 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use tokio::sync::oneshot;
-use tokio::sync::oneshot::error::RecvError;
 
 /// How often the request to end a wait at another node is repeated.
 const UNWAIT_PERIOD: Duration = Duration::from_secs(1);
@@ -188,8 +187,8 @@ impl Waits {
 
     /// Waits at another node.
     async fn wait_there(&self, leader: NodeNo, wait: &Wait) -> (SubBatchOutcome, Option<Unblock>) {
-        self.router.node.stats().forwarded_commands.fetch_add(1, Ordering::Relaxed);
-        let client = ClientId::new(self.router.routes.topology().me, wait.client.id);
+        self.router.node.stats().forwarded_commands.add(1);
+        let client = ClientId::new(self.router.routes.me(), wait.client.id);
         let trace = wait.wanted.writes().then(|| self.router.outcomes.trace_wait(&wait.partition, client)).flatten();
         let (mut there, mut outcome) = self.begin_remote_wait(leader, wait.deadline_ns, |session, timeout_ms| {
             let kind = ForwardKind::Wait { session, timeout_ms };
@@ -219,14 +218,9 @@ impl Waits {
 
 impl Waits {
     /// Resolves the outcome of a remote wait. If it was lost, finds out whether the command was served.
-    async fn find_outcome(
-        &self,
-        outcome: Result<SubBatchOutcome, RecvError>,
-        trace: Option<OutcomeTracker>,
-    ) -> SubBatchOutcome {
-        match outcome {
-            Ok(SubBatchOutcome::Uncertain) | Err(_) => {}
-            Ok(outcome) => return outcome,
+    async fn find_outcome(&self, outcome: SubBatchOutcome, trace: Option<OutcomeTracker>) -> SubBatchOutcome {
+        if !matches!(outcome, SubBatchOutcome::Uncertain) {
+            return outcome;
         }
         let is_served = |replies: &Replies| replies.len() == 1 && !blocking::is_null(replies.get(0));
         self.router.outcomes.recover(trace, is_served).await
@@ -239,7 +233,7 @@ impl Waits {
         leader: NodeNo,
         deadline_ns: Option<u64>,
         request: impl FnOnce(u64, Option<u64>) -> Forward,
-    ) -> (RemoteWaitHandle, oneshot::Receiver<SubBatchOutcome>) {
+    ) -> (RemoteWaitHandle, BoxFuture<'static, SubBatchOutcome>) {
         let session = self.next_session.fetch_add(1, Ordering::Relaxed);
         // Rounded up, so that the answer does not come early.
         let timeout_ms = deadline_ns.map(|ns| ns.saturating_sub(self.router.now().boot_ns).div_ceil(1_000_000));
@@ -266,7 +260,7 @@ impl RemoteWaitHandle {
     fn end(&self) {
         let kind = ForwardKind::Unwait { session: self.session };
         let request = Forward::new(self.partition, kind, Bytes::new(), 0);
-        drop(self.routes.forward(self.leader, request));
+        drop(self.routes.send(self.leader, request));
     }
 }
 

@@ -77,7 +77,7 @@ impl Waits {
             let is_none = |outcome: &_| {
                 matches!(outcome, SubBatchOutcome::Uncertain | SubBatchOutcome::Refused(Refusal::Unreachable))
             };
-            Box::pin(async move { answer.await.is_ok_and(|outcome| !is_none(&outcome)) })
+            Box::pin(async move { !is_none(&answer.await) })
         })
     }
 

@@ -68,13 +68,13 @@ impl ExecRequest<'_> {
         let trace = batch.writes.then(|| router.outcomes.trace_for(partition, batch.client)).flatten();
         let request = Forward::new(partition.id(), ForwardKind::Exec { session }, batch.bytes.clone(), batch.count);
         match router.routes.forward(node, request.traced(trace.as_ref())).await {
-            Ok(SubBatchOutcome::Uncertain) | Err(_) => match router.outcomes.recover(trace, |_| true).await {
+            SubBatchOutcome::Uncertain => match router.outcomes.recover(trace, |_| true).await {
                 SubBatchOutcome::Applied(replies) if replies.len() != batch.count as usize => {
                     SubBatchOutcome::Uncertain
                 }
                 outcome => outcome,
             },
-            Ok(outcome) => outcome,
+            outcome => outcome,
         }
     }
 }

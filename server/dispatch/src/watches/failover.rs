@@ -5,7 +5,7 @@
 //! If no key has changed by then, the new leader can do the rest.
 
 use super::Watches;
-use crate::batch::{EncodedBatch, Submission};
+use crate::batch::EncodedBatch;
 use crate::leader_position::LeaderPosition;
 use crate::watched_keys::WatchedKeys;
 use bytes::BytesMut;
@@ -68,9 +68,7 @@ impl Watches {
                         let kind = ForwardKind::Exec { session };
                         let term_max = u32::try_from(batch.term_max).unwrap_or(u32::MAX);
                         let request = Forward::new(partition.id(), kind, batch.bytes.clone(), batch.count);
-                        let sent =
-                            Submission::Later(self.router.routes.forward(leader, Forward { term_max, ..request }));
-                        let outcome = sent.outcome().await;
+                        let outcome = self.router.routes.forward(leader, Forward { term_max, ..request }).await;
                         there.is_over = matches!(outcome, SubBatchOutcome::Applied(_));
                         return outcome;
                     }
@@ -97,7 +95,7 @@ impl Watches {
             let options = CommandOptions { database, ..CommandOptions::default() };
             encoded_batch::encode_words(&mut bytes, &WATCH, options, keys);
             let request = Forward::new(partition.id(), ForwardKind::Watch { session }, bytes.freeze(), 1);
-            outcome = Submission::Later(self.router.routes.forward(node, request)).outcome().await;
+            outcome = self.router.routes.forward(node, request).await;
             if !matches!(outcome, SubBatchOutcome::Applied(_)) {
                 break;
             }

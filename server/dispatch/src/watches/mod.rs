@@ -150,7 +150,7 @@ impl Watches {
         let mut bytes = BytesMut::new();
         encoded_batch::encode(&mut bytes, &WATCH, command.options, command.args);
         let request = Forward::new(command.partition.id(), kind, bytes.freeze(), 1);
-        matches!(self.router.routes.forward(node, request).await, Ok(SubBatchOutcome::Applied(_)))
+        matches!(self.router.routes.forward(node, request).await, SubBatchOutcome::Applied(_))
     }
 
     /// Watches `keys` of a database on the local replica, which must lead. `watched` is what the connection watches
@@ -233,7 +233,7 @@ impl Watches {
     /// Ends the watches of the connection `session` at another node.
     pub(crate) fn unwatch_there(&self, node: NodeNo, partition: PartitionId, session: u64) {
         let request = Forward::new(partition, ForwardKind::Unwatch { session }, Bytes::new(), 0);
-        drop(self.router.routes.forward(node, request));
+        drop(self.router.routes.send(node, request));
     }
 
     /// Ends a connection's watches.

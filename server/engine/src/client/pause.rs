@@ -6,6 +6,7 @@
 
 use crate::bus::request::ClusterPause;
 use larder_base::clock::{self, UnixMs};
+use larder_base::per_core::PerCore;
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -49,15 +50,15 @@ pub struct Pause {
     /// Whether a pause may be in force. Without one, this load is all that the check costs a command.
     is_set: AtomicBool,
     changed: Notify,
-    pub(crate) in_flight: AtomicU64,
+    in_flight: PerCore<AtomicU64>,
 }
 
 /// Guard that counts admitted writes as in flight until they are acknowledged.
-pub struct InFlight<'a>(&'a Pause);
+pub struct InFlight<'a>(&'a AtomicU64);
 
 impl Drop for InFlight<'_> {
     fn drop(&mut self) {
-        self.0.in_flight.fetch_sub(1, Ordering::Release);
+        self.0.fetch_sub(1, Ordering::Release);
     }
 }
 
@@ -105,7 +106,7 @@ impl Pause {
 
     /// How many connections wait for their writes.
     pub fn writers(&self) -> u64 {
-        self.in_flight.load(Ordering::Relaxed)
+        self.in_flight.all().map(|count| count.load(Ordering::SeqCst)).sum()
     }
 
     /// Counts writes as in flight until the guard is dropped. A pause that began after they passed the admission checks
@@ -113,8 +114,8 @@ impl Pause {
     pub async fn admit(&self, is_held: impl Fn() -> bool) -> (InFlight<'_>, bool) {
         let mut has_waited = false;
         loop {
-            self.in_flight.fetch_add(1, Ordering::SeqCst);
-            let in_flight = InFlight(self);
+            let in_flight = InFlight(self.in_flight.here());
+            in_flight.0.fetch_add(1, Ordering::SeqCst);
             if !(self.holds(true) && is_held()) {
                 return (in_flight, has_waited);
             }

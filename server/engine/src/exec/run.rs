@@ -14,7 +14,6 @@ use larder_protocol::{Args, ReplyBuffer};
 use larder_telemetry::Stats;
 use std::ops::AddAssign;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
 /// A data handler, and whether it may write.
@@ -65,7 +64,7 @@ impl RunOutcome {
     /// Adds the changes to the statistics.
     pub fn count_changes(self, stats: &Stats) {
         if self.changes > 0 {
-            stats.changes.fetch_add(self.changes, Relaxed);
+            stats.changes.add(self.changes);
         }
     }
 
@@ -73,10 +72,10 @@ impl RunOutcome {
     pub fn count_into(self, stats: &Stats) {
         self.count_changes(stats);
         if self.hits > 0 {
-            stats.keyspace_hits.fetch_add(self.hits, Relaxed);
+            stats.keyspace_hits.add(self.hits);
         }
         if self.misses > 0 {
-            stats.keyspace_misses.fetch_add(self.misses, Relaxed);
+            stats.keyspace_misses.add(self.misses);
         }
     }
 }

@@ -151,14 +151,14 @@ impl CallTimer<'_> {
     pub fn end(self, failed: bool) {
         let Some(counters) = self.counters else { return };
         if failed {
-            counters.failed_calls.fetch_add(1, Ordering::Relaxed);
+            counters.failed_calls.add(1);
         }
         if let Some(begun) = self.begun {
             let took_ns = begun.elapsed().as_nanos() as u64;
             counters.times.add(took_ns, self.stands_for);
             let sum_ns = REST_NS.get() + took_ns * self.stands_for;
             REST_NS.set(sum_ns % 1000);
-            counters.microseconds.fetch_add(sum_ns / 1000, Ordering::Relaxed);
+            counters.microseconds.add(sum_ns / 1000);
         }
     }
 }
@@ -238,7 +238,7 @@ impl Scripts {
     /// Starts measuring a call of the command with this index in the table.
     pub(super) fn count_call(&self, index: usize) -> CallTimer<'_> {
         let counters = self.host().map(|host| host.stats.command(index));
-        let calls = counters.map_or(0, |counters| counters.calls.fetch_add(1, Ordering::Relaxed));
+        let calls = counters.map_or(0, |counters| counters.calls.add(1));
         // Reading the clock costs as much as a fast command, so frequent calls are sampled.
         let stands_for = if calls < CALLS_MEASURED { 1 } else { CALLS_PER_MEASUREMENT };
         CallTimer { counters, stands_for, begun: calls.is_multiple_of(stands_for).then(Instant::now) }

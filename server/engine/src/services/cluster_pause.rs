@@ -5,7 +5,6 @@ use crate::client::PortKind;
 use crate::client::pause::PauseKind;
 use crate::node::NodePort;
 use bytes::{Buf, BufMut, Bytes};
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -36,7 +35,7 @@ pub fn merge_and_report(node: &dyn NodePort, theirs: ClusterPause) -> Bytes {
     let (pause, mut reply) = (&node.clients().pause, Vec::new());
     pause.merge(theirs);
     pause.cluster_state().write(&mut reply);
-    reply.put_u64_le(pause.in_flight.load(Ordering::SeqCst));
+    reply.put_u64_le(pause.writers());
     reply.into()
 }
 
@@ -62,7 +61,7 @@ pub async fn drain(node: &dyn NodePort, port: PortKind) -> bool {
     let (pause, everywhere, begun) = (&node.clients().pause, is_everywhere(port), Instant::now());
     while pause.holds(true) {
         let elsewhere = if everywhere { synchronize(node).await } else { 0 };
-        if elsewhere == 0 && pause.in_flight.load(Ordering::SeqCst) == 0 {
+        if elsewhere == 0 && pause.writers() == 0 {
             if everywhere {
                 pause.change(|state| state.cluster.forwarded = state.cluster.writes);
                 synchronize(node).await;

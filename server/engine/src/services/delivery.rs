@@ -14,7 +14,6 @@ use crate::bus::send_queue::Backpressure;
 use crate::client::PortKind;
 use crate::node::NodePort;
 use larder_telemetry::WarningLimiter;
-use std::sync::atomic::Ordering;
 
 /// Whether the reply counts the receivers of all nodes. For PUBLISH, clients of Redis Cluster expect those of one node.
 /// The subscribers of a shard channel count at its master, wherever they have subscribed.
@@ -37,7 +36,7 @@ pub fn deliver(node: &dyn NodePort, message: Message<'_>) -> u64 {
             tracing::warn!(client = client.id, address = %client.address, limit, silent,
                 "closing a subscriber that is too slow: client-output-buffer-limit");
         }
-        node.stats().output_limit_disconnections.fetch_add(1, Ordering::Relaxed);
+        node.stats().output_limit_disconnections.add(1);
     }
     delivered.receivers
 }

@@ -40,7 +40,6 @@ use larder_protocol::{Args, Flags, KeySpec, ReplyBuffer};
 use larder_telemetry::WarningLimiter;
 use parking_lot::Mutex;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 /// After this many waits of one batch's scripts, a small cluster merges its keys.
 const SCRIPT_WAITS_MAX: u32 = 8;
@@ -123,7 +122,7 @@ impl ClientExecutor {
     pub(super) fn reject(&mut self, entry: &CommandEntry, rejection: Rejection, args: Args<'_>, out: &mut ReplyBuffer) {
         self.runner.meter.reject(entry);
         if rejection == Rejection::TooManyClients {
-            self.runner.dispatcher.node.stats().connections_rejected.fetch_add(1, Ordering::Relaxed);
+            self.runner.dispatcher.node.stats().connections_rejected.add(1);
             self.closing = true;
         }
         if entry.controls(Control::Exec) {

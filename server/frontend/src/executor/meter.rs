@@ -5,7 +5,6 @@ use larder_engine::exec::run::RunOutcome;
 use larder_engine::spec::lookup::CommandEntry;
 use larder_telemetry::Stats;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 
 pub(super) struct Meter {
     stats: Arc<Stats>,
@@ -71,7 +70,7 @@ impl Meter {
     /// Corrects the time of a call that another task or node executed.
     pub fn took(&self, index: usize, us: u64) {
         let counters = self.stats.command(index);
-        counters.microseconds.fetch_add(us, Relaxed);
+        counters.microseconds.add(us);
         counters.times.correct(us * 1000);
     }
 
@@ -83,7 +82,7 @@ impl Meter {
 
     /// Counts a command that a gate refused.
     pub fn reject(&self, entry: &CommandEntry) {
-        self.stats.command(entry.index).rejected_calls.fetch_add(1, Relaxed);
+        self.stats.command(entry.index).rejected_calls.add(1);
     }
 
     /// Counts an error reply by its first word.
@@ -107,10 +106,10 @@ impl Meter {
         let took_ns = now_ns.saturating_sub(self.started_ns);
         counters.times.add(took_ns / self.calls.max(1), self.calls);
         self.rest_ns += took_ns;
-        counters.calls.fetch_add(self.calls, Relaxed);
-        counters.microseconds.fetch_add(self.rest_ns / 1000, Relaxed);
+        counters.calls.add(self.calls);
+        counters.microseconds.add(self.rest_ns / 1000);
         self.rest_ns %= 1000;
-        self.stats.commands_processed.fetch_add(self.calls, Relaxed);
+        self.stats.commands_processed.add(self.calls);
         self.calls = 0;
     }
 }
@@ -118,7 +117,7 @@ impl Meter {
 /// See [`Meter::answered`].
 pub(super) fn answered(stats: &Stats, index: usize, reply: &[u8]) {
     if let [b'-', text @ ..] = reply {
-        stats.command(index).failed_calls.fetch_add(1, Relaxed);
+        stats.command(index).failed_calls.add(1);
         error(stats, text);
     }
 }

@@ -261,6 +261,7 @@ impl ClientExecutor {
         if !planted(Bug::LeaseByCachedClock) {
             self.runner.cached.now = self.runner.dispatcher.now();
         }
+        larder_base::activity::note(self.runner.cached.now.boot_ns);
         self.runner.meter.set_time(self.runner.cached.now.boot_ns);
         self.read_routes();
         self.runner.cached.stores_events =

@@ -14,7 +14,6 @@ use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixListener as StdUnixListener;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream, UnixListener};
 
@@ -257,7 +256,7 @@ fn secure(
     // after the handshake.
     let connections = (node.clients().len() + shared.handshakes.under_way()) as u64;
     if connections >= node.settings().live().maxclients() + operators::PERMITS as u64 {
-        node.stats().connections_rejected.fetch_add(1, Ordering::Relaxed);
+        node.stats().connections_rejected.add(1);
         return Err(io::Error::other("too many clients"));
     }
     let shared = Arc::clone(shared);
@@ -283,7 +282,7 @@ fn admit(
 ) -> io::Result<()> {
     let node = &shared.dispatcher.node;
     let stats = node.stats();
-    stats.connections_received.fetch_add(1, Ordering::Relaxed);
+    stats.connections_received.add(1);
     if entry_rules::is_full(&**node) {
         if !service.is_memcached
             && let Some(place) = shared.operators.take(peer)
@@ -291,12 +290,12 @@ fn admit(
             tokio::spawn(operators::serve(Arc::clone(shared), stream, peer.clone(), service.kind, place));
             return Ok(());
         }
-        stats.connections_rejected.fetch_add(1, Ordering::Relaxed);
+        stats.connections_rejected.add(1);
         let _ = stream.try_write(&service.refusal(TOO_MANY));
         return Ok(());
     }
     if entry_rules::is_protected(&**node) && !peer.is_local() {
-        stats.connections_rejected.fetch_add(1, Ordering::Relaxed);
+        stats.connections_rejected.add(1);
         let _ = stream.try_write(&service.refusal(PROTECTED));
         return Ok(());
     }

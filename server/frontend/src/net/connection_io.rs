@@ -93,7 +93,7 @@ impl ConnectionIo {
                 tracing::warn!(client = self.client.id, address = %self.client.address, bytes = waiting + length, silent,
                     "closing a client whose replies exceed client-output-buffer-limit");
             }
-            self.node.stats().output_limit_disconnections.fetch_add(1, Relaxed);
+            self.node.stats().output_limit_disconnections.add(1);
             return Err(End::Lost);
         }
         let mut sent = 0;
@@ -103,7 +103,7 @@ impl ConnectionIo {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => 0,
                 Err(_) => return Err(End::Lost),
             };
-            self.node.stats().output_bytes.fetch_add(sent as u64, Relaxed);
+            self.node.stats().output_bytes.add(sent as u64);
         }
         if sent == length {
             replies.truncate(0);
@@ -282,7 +282,7 @@ impl ConnectionIo {
         if sent == 0 {
             return;
         }
-        self.node.stats().output_bytes.fetch_add(sent as u64, Relaxed);
+        self.node.stats().output_bytes.add(sent as u64);
         self.client.last_active_boot_ms.store(clock::boot_ms(), Relaxed);
         self.client.memory.set_replies(backlog.len() as u64, backlog.chunks(), true);
         if backlog.len() == 0 {
@@ -308,7 +308,7 @@ impl ConnectionIo {
                 self.read_size.learn(*length, room);
                 let missing = missing.saturating_sub(*length);
                 buffers.account(missing, self.read_size, &self.client, &*self.node);
-                self.node.stats().input_bytes.fetch_add(*length as u64, Relaxed);
+                self.node.stats().input_bytes.add(*length as u64);
             }
             Poll::Ready(Err(_)) => {}
             Poll::Pending => buffers = buffers.shrunk_to_content(missing, self.read_size),

@@ -44,6 +44,7 @@ impl Cores {
         let (started, starting) = mpsc::channel();
         let thread = std::thread::Builder::new().name(format!("core-{number}")).spawn(move || {
             let _ = started.send(larder_base::os::thread_id());
+            larder_base::per_core::set_core(number);
             let _cache = ThreadCache::enable();
             runtime.spawn(async {
                 loop {

@@ -101,7 +101,7 @@ impl Handshakes {
         let _under_way = UnderWay::enter(&self.under_way);
         let agreed = self.agree(tcp, records, certificates).await;
         match &agreed {
-            Ok(_) => drop(stats.tls_handshakes.fetch_add(1, Ordering::Relaxed)),
+            Ok(_) => drop(stats.tls_handshakes.add(1)),
             Err(error) => {
                 report(error, peer, stats);
                 let _ = tokio::time::timeout(PARTING_TIME, part(tcp)).await;
@@ -209,7 +209,7 @@ fn report(error: &io::Error, peer: &Address, stats: &Stats) {
     let of_tls = cause.and_then(|cause| cause.downcast_ref::<rustls::Error>());
     let refused = cause.and_then(|cause| cause.downcast_ref::<RefusedCertificate>());
     if refused.is_some() || of_tls == Some(&rustls::Error::NoCertificatesPresented) {
-        stats.tls_refused_certificates.fetch_add(1, Ordering::Relaxed);
+        stats.tls_refused_certificates.add(1);
         // The error text may contain the time, so it cannot serve as the key of the rate limiter.
         let who = format!("{address} {}", refused.map_or("", |refused| &refused.subject));
         if let Some(silent) = REFUSED.may_warn(&who, Instant::now()) {
@@ -217,7 +217,7 @@ fn report(error: &io::Error, peer: &Address, stats: &Stats) {
         }
         return;
     }
-    stats.tls_failed_handshakes.fetch_add(1, Ordering::Relaxed);
+    stats.tls_failed_handshakes.add(1);
     if let Some(rustls::Error::AlertReceived(alert)) = of_tls {
         if let Some(silent) = DISTRUSTED.may_warn(&format!("{address} {alert:?}"), Instant::now()) {
             tracing::warn!(%address, alert = ?alert, silent,

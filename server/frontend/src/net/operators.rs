@@ -12,7 +12,6 @@ use larder_engine::client::address::Address;
 use larder_engine::client::{Activity, PortKind};
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -50,7 +49,7 @@ pub(super) async fn serve(
     place: OwnedSemaphorePermit,
 ) -> io::Result<()> {
     if tokio::time::timeout(FIRST_BYTE_TIMEOUT, stream.first_byte()).await.is_err() {
-        shared.dispatcher.node.stats().connections_rejected.fetch_add(1, Ordering::Relaxed);
+        shared.dispatcher.node.stats().connections_rejected.add(1);
         let _ = stream.try_write(TOO_MANY);
         return Ok(());
     }

@@ -50,7 +50,7 @@ pub(super) async fn sweep(node: Arc<dyn NodePort>) {
                         tracing::warn!(client = client.id, address = %client.address, silent,
                             "closing a client that reads too slowly");
                     }
-                    node.stats().output_limit_disconnections.fetch_add(1, Ordering::Relaxed);
+                    node.stats().output_limit_disconnections.add(1);
                     client.kill();
                 }
             }
@@ -81,7 +81,7 @@ fn make_room(node: &dyn NodePort) {
             tracing::warn!(client = client.id, address = %client.address, bytes, limit, silent,
                 "closing a client that takes no replies: the pending replies of all clients exceed maxmemory-clients");
         }
-        node.stats().evicted_clients.fetch_add(1, Ordering::Relaxed);
+        node.stats().evicted_clients.add(1);
         client.kill();
         excess = excess.saturating_sub(bytes);
     }

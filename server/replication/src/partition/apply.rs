@@ -235,7 +235,7 @@ mod tests {
             partition.apply_at_once(&entry(id(1, 1), None, &["set", "k", "a"]), reply).unwrap();
             let read = partition.apply_at_once(&entry(id(1, 2), None, &["get", "k"]), reply).unwrap();
             assert_eq!(read.0.iter().flatten().map(|replies| replies.lookups.hits).sum::<u32>(), u32::from(reply));
-            assert_eq!((stats.keyspace_hits.load(Ordering::Relaxed), stats.changes.load(Ordering::Relaxed)), (0, 1));
+            assert_eq!((stats.keyspace_hits.get(), stats.changes.get()), (0, 1));
         }
     }
 }

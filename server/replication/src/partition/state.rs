@@ -25,7 +25,6 @@ use larder_protocol::Args;
 use larder_telemetry::{CommandSampler, Stats};
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 /// Everything that a partition's mutex guards.
 pub struct PartitionState {
@@ -168,7 +167,7 @@ impl PartitionState {
     /// Counts a resync.
     pub(crate) fn count_resync(&self) {
         if let Some(stats) = &self.stats {
-            stats.replicas_resynced.fetch_add(1, Ordering::Relaxed);
+            stats.replicas_resynced.add(1);
         }
     }
 

@@ -4,6 +4,10 @@
 //! Requests arrive in order, but the follower's tasks may handle a later one first, and reject it because the preceding
 //! entries are missing. openraft must not see that conflict: it would conclude that the follower has lost its log. So
 //! the request is sent again, with all that followed it.
+//!
+//! After a request with entries the pipeline pauses, so that the next request carries more. The commit index always
+//! waits for the end of the pause, or goes with the next entries. Entries wait only for a follower that the commit does
+//! not need (decision 0051).
 
 use super::in_flight::InFlightWindow;
 use super::messages::{AppendRange, AppendResponse};
@@ -11,14 +15,16 @@ use super::types::GroupTypes;
 use crate::partition::entry::LeaderId;
 use crate::partition::entry::LogId;
 use bytes::Bytes;
+use futures::FutureExt;
 use futures::StreamExt;
 use futures::future::BoxFuture;
-use futures::stream::{BoxStream, Fuse, FuturesOrdered, poll_fn};
+use futures::stream::{BoxStream, poll_fn};
 use openraft::AsyncRuntime;
 use openraft::errors::{RPCError, Unreachable};
 use openraft::raft::{AppendEntriesRequest, AppendResult};
 use std::collections::VecDeque;
-use std::task::{Context, Poll};
+use std::pin::Pin;
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 type Answer<RT> = Result<AppendResponse, RPCError<GroupTypes<RT>>>;
@@ -29,8 +35,18 @@ pub(super) trait Transport<RT: AsyncRuntime>: Sync {
     fn encode(&self, request: AppendEntriesRequest<GroupTypes<RT>>) -> Bytes;
     /// Sends a request behind `unanswered_bytes` of earlier requests.
     fn send(&self, request: Outgoing, unanswered_bytes: usize, timeout: Duration) -> BoxFuture<'_, Answer<RT>>;
+    /// Whether the log has entries after `index`. If not, `waker` is woken once it has.
+    fn has_entries_after(&self, index: u64, waker: &Waker) -> bool;
+    /// Whether the last entries that the follower has acknowledged did not need it for their commit.
+    fn is_spare(&self) -> bool;
     fn boot_ns(&self) -> u64;
 }
+
+/// The pause after a request with entries, and again after its answer.
+const PAUSE_NS: u64 = 5_000_000;
+/// Behind a request of so many bytes or entries, entries do not wait: the follower may be catching up.
+const FULL_BYTES: usize = 64 * 1024;
+const FULL_ENTRIES: u64 = 128;
 
 /// The most bytes in flight. With a round trip of two milliseconds, this carries a gigabyte a second.
 const UNANSWERED_BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -49,23 +65,33 @@ impl Outgoing {
     }
 }
 
-/// A request that is not answered yet.
-struct PendingRequest {
+/// A request that is not answered yet, or whose predecessors are not.
+struct PendingRequest<'s, RT: AsyncRuntime> {
     request: Outgoing,
+    answer: Result<Answer<RT>, BoxFuture<'s, Answer<RT>>>,
     begun_ns: u64,
     /// Whether it was already rejected once for overtaking another request.
     again: bool,
 }
 
+struct Pause {
+    until_ns: u64,
+    /// The index of the last entry that was sent.
+    sent_index: u64,
+    may_hold_entries: bool,
+}
+
 struct Pipeline<'s, RT: AsyncRuntime, W> {
-    requests: Fuse<BoxStream<'static, AppendEntriesRequest<GroupTypes<RT>>>>,
+    requests: BoxStream<'static, AppendEntriesRequest<GroupTypes<RT>>>,
     way: &'s W,
     timeout: Duration,
     window: &'s InFlightWindow,
-    sent: VecDeque<PendingRequest>,
-    answers: FuturesOrdered<BoxFuture<'s, Answer<RT>>>,
+    sent: VecDeque<PendingRequest<'s, RT>>,
     /// The last log id of the latest request that the follower accepted.
     taken: Option<LogId>,
+    pause: Option<Pause>,
+    /// Expires no later than the pause. It is kept when the pause is extended, so that an entry needs no timer.
+    timer: Option<Pin<Box<RT::Sleep>>>,
     ended: bool,
 }
 
@@ -76,35 +102,33 @@ pub(super) fn send_all<'s, RT: AsyncRuntime, W: Transport<RT>>(
     timeout: Duration,
     window: &'s InFlightWindow,
 ) -> BoxStream<'s, Outcome<RT>> {
-    let mut pipeline = Pipeline {
-        requests: requests.fuse(),
-        way,
-        timeout,
-        window,
-        sent: VecDeque::new(),
-        answers: FuturesOrdered::new(),
-        taken: None,
-        ended: false,
-    };
+    let sent = VecDeque::new();
+    let mut pipeline =
+        Pipeline { requests, way, timeout, window, sent, taken: None, pause: None, timer: None, ended: false };
     poll_fn(move |context| pipeline.poll_outcome(context)).boxed()
 }
 
 impl<RT: AsyncRuntime, W: Transport<RT>> Pipeline<'_, RT, W> {
     fn poll_outcome(&mut self, context: &mut Context<'_>) -> Poll<Option<Outcome<RT>>> {
         loop {
-            while !self.ended && self.has_room() {
+            while !self.ended && self.has_room() && !self.is_paused(context) {
                 match self.requests.poll_next_unpin(context) {
                     Poll::Ready(Some(request)) => self.send(request),
                     Poll::Ready(None) => self.ended = true,
                     Poll::Pending => break,
                 }
             }
-            let answer = match self.answers.poll_next_unpin(context) {
-                Poll::Ready(Some(answer)) => answer,
-                Poll::Ready(None) if self.ended => return Poll::Ready(None),
-                Poll::Ready(None) | Poll::Pending => return Poll::Pending,
+            for sent in &mut self.sent {
+                if let Err(pending) = &mut sent.answer
+                    && let Poll::Ready(answer) = pending.poll_unpin(context)
+                {
+                    sent.answer = Ok(answer);
+                }
+            }
+            let Some(answered) = self.sent.pop_front_if(|sent| sent.answer.is_ok()) else {
+                return if self.ended && self.sent.is_empty() { Poll::Ready(None) } else { Poll::Pending };
             };
-            if let Some(outcome) = self.take(answer) {
+            if let Some(outcome) = self.take(answered) {
                 return Poll::Ready(Some(outcome));
             }
         }
@@ -114,39 +138,66 @@ impl<RT: AsyncRuntime, W: Transport<RT>> Pipeline<'_, RT, W> {
         self.window.has_room() && self.unanswered_bytes() < UNANSWERED_BYTES_MAX
     }
 
+    /// While this holds, openraft is not asked for a request, and so makes none.
+    fn is_paused(&mut self, context: &mut Context<'_>) -> bool {
+        let Some(pause) = &self.pause else { return false };
+        let holds_entries = pause.may_hold_entries && self.way.is_spare();
+        if !holds_entries && self.way.has_entries_after(pause.sent_index, context.waker()) {
+            return false;
+        }
+        while self.timer.as_mut().is_none_or(|timer| timer.as_mut().poll(context).is_ready()) {
+            let left_ns = pause.until_ns.saturating_sub(self.way.boot_ns());
+            if left_ns == 0 {
+                (self.pause, self.timer) = (None, None);
+                return false;
+            }
+            self.timer = Some(Box::pin(RT::sleep(Duration::from_nanos(left_ns))));
+        }
+        true
+    }
+
     fn unanswered_bytes(&self) -> usize {
         self.sent.iter().map(|sent| sent.request.body.len()).sum()
     }
 
     fn send(&mut self, request: AppendEntriesRequest<GroupTypes<RT>>) {
-        let begun_ns = self.way.boot_ns();
-        let sent = PendingRequest { request: Outgoing::of(request, self.way), begun_ns, again: false };
-        self.answers.push_back(self.way.send(sent.request.clone(), self.unanswered_bytes(), self.timeout));
-        self.sent.push_back(sent);
+        let (begun_ns, entries) = (self.way.boot_ns(), request.entries.len() as u64);
+        let request = Outgoing::of(request, self.way);
+        if let Some(last) = request.range.last.filter(|_| entries > 0) {
+            let may_hold_entries = entries < FULL_ENTRIES && request.body.len() < FULL_BYTES;
+            self.pause = Some(Pause { until_ns: begun_ns + PAUSE_NS, sent_index: last.index, may_hold_entries });
+        }
+        let answer = Err(self.way.send(request.clone(), self.unanswered_bytes(), self.timeout));
+        self.sent.push_back(PendingRequest { request, answer, begun_ns, again: false });
         self.window.begin();
     }
 
     /// Handles the response to the oldest request in flight. `None` if that request is sent again.
-    fn take(&mut self, answer: Answer<RT>) -> Option<Outcome<RT>> {
-        let sent = self.sent.front_mut()?;
-        let overtook = self.taken.is_some() && self.taken == sent.request.range.prev;
-        if let (Ok(AppendResponse::Conflict), true) = (&answer, overtook) {
-            if sent.again {
+    fn take(
+        &mut self,
+        PendingRequest { request, answer, begun_ns, again }: PendingRequest<'_, RT>,
+    ) -> Option<Outcome<RT>> {
+        let (answer, range) = (answer.ok()?, request.range);
+        if let (Ok(AppendResponse::Conflict), true) = (&answer, self.taken.is_some() && self.taken == range.prev) {
+            if again {
+                self.window.cancel();
                 self.stop();
                 let why = "the replica rejects entries that follow those it has accepted";
                 return Some(Err(Unreachable::from_string(why).into()));
             }
-            sent.again = true;
+            self.sent.push_front(PendingRequest { request, answer: Ok(answer), begun_ns, again: true });
             let mut bytes = 0;
-            let again = self.sent.iter().map(|PendingRequest { request, .. }| {
-                bytes += request.body.len();
-                self.way.send(request.clone(), bytes - request.body.len(), self.timeout)
-            });
-            self.answers = again.collect();
+            for sent in &mut self.sent {
+                sent.answer = Err(self.way.send(sent.request.clone(), bytes, self.timeout));
+                bytes += sent.request.body.len();
+            }
             return None;
         }
-        let PendingRequest { request: Outgoing { range, .. }, begun_ns, .. } = self.sent.pop_front()?;
-        self.window.end(begun_ns, self.way.boot_ns());
+        let now_ns = self.way.boot_ns();
+        self.window.end(begun_ns, now_ns);
+        if let Some(pause) = self.pause.as_mut().filter(|_| range.prev != range.last) {
+            pause.until_ns = now_ns + PAUSE_NS;
+        }
         let outcome = answer.and_then(|answer| answer.into_result(range));
         match &outcome {
             Ok(Ok(taken)) if *taken == range.last => self.taken = range.last,
@@ -155,17 +206,18 @@ impl<RT: AsyncRuntime, W: Transport<RT>> Pipeline<'_, RT, W> {
         }
         Some(outcome)
     }
+}
 
+impl<RT: AsyncRuntime, W> Pipeline<'_, RT, W> {
     fn stop(&mut self) {
         self.ended = true;
-        self.answers = FuturesOrdered::new();
         self.sent.drain(..).for_each(|_| self.window.cancel());
     }
 }
 
 impl<RT: AsyncRuntime, W> Drop for Pipeline<'_, RT, W> {
     fn drop(&mut self) {
-        self.sent.drain(..).for_each(|_| self.window.cancel());
+        self.stop();
     }
 }
 
@@ -187,17 +239,21 @@ mod tests {
     type Message = (u64, u64, oneshot::Sender<bool>);
 
     /// A follower with a log of numbers, to which messages come in the order that `order` says.
+    #[derive(Default)]
     struct Follower {
         log: Mutex<u64>,
         /// The messages in flight, by rank.
         under_way: Mutex<BTreeMap<u64, Message>>,
         order: Vec<u64>,
         sent: Mutex<u64>,
+        waited_ns: Mutex<u64>,
+        leader_index: u64,
+        is_spare: bool,
     }
 
     impl Follower {
         fn new(order: Vec<u64>) -> Self {
-            Self { log: Mutex::new(0), under_way: Mutex::default(), order, sent: Mutex::new(0) }
+            Self { order, leader_index: u64::MAX, ..Self::default() }
         }
 
         /// The number of the next message.
@@ -247,8 +303,16 @@ mod tests {
                 .boxed()
         }
 
+        fn has_entries_after(&self, index: u64, _: &Waker) -> bool {
+            index < self.leader_index
+        }
+
+        fn is_spare(&self) -> bool {
+            self.is_spare
+        }
+
         fn boot_ns(&self) -> u64 {
-            *self.sent.lock() * 10 * MS
+            *self.sent.lock() * 10 * MS + *self.waited_ns.lock()
         }
     }
 
@@ -307,6 +371,27 @@ mod tests {
         follower.receive();
         assert!(matches!(outcomes.next().await, Some(Ok(Err(_)))));
         assert!(outcomes.next().await.is_none());
+    }
+
+    #[tokio::test]
+    async fn only_a_commit_index_and_the_entries_of_a_spare_follower_wait() {
+        for (next, is_spare, waits) in [(6, false, true), (7, false, false), (7, true, true)] {
+            let follower = Follower { log: Mutex::new(5), leader_index: next, is_spare, ..Follower::default() };
+            let window = InFlightWindow::default();
+            let requests = stream::iter([request(5, 6), request(6, next)]).boxed();
+            let mut outcomes = send_all(requests, &follower, Duration::ZERO, &window);
+            assert!(outcomes.next().now_or_never().is_none());
+            follower.receive();
+            assert!(matches!(outcomes.next().await, Some(Ok(Ok(_)))));
+            assert!(outcomes.next().now_or_never().is_none());
+            assert_eq!(*follower.sent.lock(), if waits { 1 } else { 2 }, "{next} {is_spare}");
+            *follower.waited_ns.lock() = PAUSE_NS;
+            let sent = std::future::poll_fn(|context| {
+                assert!(outcomes.poll_next_unpin(context).is_pending());
+                if *follower.sent.lock() == 2 { Poll::Ready(()) } else { Poll::Pending }
+            });
+            sent.await;
+        }
     }
 
     #[tokio::test]

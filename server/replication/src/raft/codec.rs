@@ -29,31 +29,37 @@ pub type Decoded<T> = Result<T, Malformed>;
 pub struct Reader(pub Bytes);
 
 impl Reader {
+    #[inline]
     fn need(&self, bytes: usize) -> Decoded<()> {
         if self.0.remaining() < bytes { Err(Malformed) } else { Ok(()) }
     }
 
+    #[inline]
     pub fn u8(&mut self) -> Decoded<u8> {
         self.need(1)?;
         Ok(self.0.get_u8())
     }
 
+    #[inline]
     pub fn u16(&mut self) -> Decoded<u16> {
         self.need(2)?;
         Ok(self.0.get_u16_le())
     }
 
+    #[inline]
     pub fn u32(&mut self) -> Decoded<u32> {
         self.need(4)?;
         Ok(self.0.get_u32_le())
     }
 
+    #[inline]
     pub fn u64(&mut self) -> Decoded<u64> {
         self.need(8)?;
         Ok(self.0.get_u64_le())
     }
 
     /// A length and that many bytes, as a slice of the message's buffer.
+    #[inline]
     pub fn bytes(&mut self) -> Decoded<Bytes> {
         let length = self.u32()? as usize;
         self.need(length)?;
@@ -61,6 +67,7 @@ impl Reader {
     }
 
     /// A count of things that take at least `bytes_min` bytes each. Fails if the message is too short for them.
+    #[inline]
     pub fn count(&mut self, bytes_min: usize) -> Decoded<usize> {
         let count = self.u32()? as usize;
         if count.saturating_mul(bytes_min) > self.0.remaining() { Err(Malformed) } else { Ok(count) }

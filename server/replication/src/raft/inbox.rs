@@ -74,6 +74,11 @@ impl Inbox {
         !self.lazy.is_empty() && self.sub_batches.is_empty()
     }
 
+    /// Whether an ordinary sub-batch waits.
+    pub(super) fn has_eager(&self) -> bool {
+        !self.sub_batches.is_empty()
+    }
+
     pub(super) fn is_closed(&self) -> bool {
         self.closed.load(Ordering::Acquire)
     }

@@ -1,11 +1,12 @@
-//! A leader's record of the read leases that it has granted. Nothing here reads a clock or sends a message.
+//! A leader's record of the read leases that it has granted, and so of the followers that a commit needs. Nothing here
+//! reads a clock or sends a message.
 //!
 //! An acknowledgement reaches openraft only once every holder has acknowledged the same entry, or its lease has ended.
 //! So no entry is committed earlier, and no write is acknowledged, applied or announced.
 
 use crate::partition::entry::LeaderId;
 use larder_base::ids::ReplicaId;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A follower that lacks an entry for this long after another has acknowledged it gets no lease and no renewal.
 const LAG_NS_MAX: u64 = 50_000_000;
@@ -14,9 +15,12 @@ const STALL_NS: u64 = 100_000_000;
 const SLOW_ACKS_MAX: u32 = 16;
 /// How long a follower gets no lease after it has held up writes.
 const SUSPENSION_NS: u64 = 10_000_000_000;
+/// For this long after a request for a lease, or after WAIT, a follower is not spare.
+const WANTED_NS: u64 = 1_000_000_000;
 
 #[derive(Debug, Default)]
 struct Follower {
+    wanted_until_ns: u64,
     /// The last entry that it has acknowledged to this leader.
     acked: u64,
     /// An entry that it lacks, and since when another follower has it.
@@ -43,13 +47,15 @@ pub(super) struct LeaseHolders {
     followers: BTreeMap<ReplicaId, Follower>,
     /// The highest index that any follower has acknowledged.
     newest: u64,
+    /// The voters, none during a change, and when they were looked up.
+    pub voters: (BTreeSet<ReplicaId>, u64),
 }
 
 impl LeaseHolders {
     /// The record of a new leader. The `suspects` may hold leases of its predecessors until `until_ns`.
     pub fn new(leader: LeaderId, suspects: impl IntoIterator<Item = ReplicaId>, until_ns: u64) -> Self {
         let inherit = |id| (id, Follower { inherited_until_ns: until_ns, ..Follower::default() });
-        Self { leader: Some(leader), followers: suspects.into_iter().map(inherit).collect(), newest: 0 }
+        Self { leader: Some(leader), followers: suspects.into_iter().map(inherit).collect(), ..Self::default() }
     }
 
     /// Records a follower's answer, before which it has given up any earlier leader's lease. `acked` is 0 if it has
@@ -73,6 +79,22 @@ impl LeaseHolders {
         }
     }
 
+    /// Whether the entries up to `index` are committed without this voter: enough others have them, or must get them
+    /// anyway for their read leases.
+    pub fn is_spare(&self, id: ReplicaId, index: u64, now_ns: u64) -> bool {
+        let voters = &self.voters.0;
+        let others = self.followers.iter().filter(|(other, _)| **other != id && voters.contains(other));
+        let enough = others.filter(|(_, other)| other.acked >= index || now_ns < other.until_ns).count();
+        enough >= voters.len() / 2
+            && voters.contains(&id)
+            && self.followers.get(&id).is_some_and(|one| now_ns >= one.wanted_until_ns)
+    }
+
+    /// Notes that a client waits for all followers.
+    pub fn want_all(&mut self, now_ns: u64) {
+        self.followers.values_mut().for_each(|one| one.wanted_until_ns = now_ns + WANTED_NS);
+    }
+
     /// A holder that keeps an entry from being committed, and the end of its lease.
     pub fn blocker(&self, index: u64, now_ns: u64) -> Option<(ReplicaId, u64)> {
         let end = |one: &Follower| one.inherited_until_ns.max(if one.acked < index { one.until_ns } else { 0 });
@@ -92,6 +114,7 @@ impl LeaseHolders {
     /// Grants or renews a lease if the follower keeps up. Returns the entry that it has to apply before it reads.
     pub fn grant(&mut self, to: ReplicaId, session: u64, last_index: u64, now_ns: u64, until_ns: u64) -> Option<u64> {
         let follower = self.followers.get_mut(&to)?;
+        follower.wanted_until_ns = now_ns + WANTED_NS;
         let lags = follower.lacks.is_some_and(|(_, since_ns)| now_ns > since_ns + LAG_NS_MAX);
         if lags || follower.acked == 0 || now_ns < follower.suspended_until_ns {
             return None;
@@ -193,5 +216,21 @@ mod tests {
         assert!(all.blocker(1, MS).is_some() && all.blocker(1, 500 * MS).is_none());
         all.record_answer(replica(2, 1), 0, MS, MS);
         assert_eq!(all.blocker(1, MS), None);
+    }
+
+    #[test]
+    fn a_follower_is_spare_if_the_commit_does_not_need_it() {
+        let [leader, first, second, learner] = [1, 2, 3, 4].map(|node| ReplicaId::unpack(node << 32 | node));
+        let mut holders = LeaseHolders { voters: ([leader, first, second].into(), 0), ..LeaseHolders::default() };
+        let answer = |holders: &mut LeaseHolders, from, index, now_ns| {
+            holders.record_answer(from, index, u64::MAX, now_ns);
+            holders.is_spare(from, index, now_ns)
+        };
+        assert_eq!([learner, first, second].map(|from| answer(&mut holders, from, 1, 1)), [false, false, true]);
+        assert_eq!([second, first, learner].map(|from| answer(&mut holders, from, 2, 1)), [false, true, false]);
+        holders.grant(first, 1, 2, 1, 100).unwrap();
+        assert_eq!([second, first].map(|from| answer(&mut holders, from, 3, 2)), [true, false]);
+        holders.want_all(10);
+        assert_eq!([9, 10].map(|later_ns| holders.is_spare(second, 3, WANTED_NS + later_ns)), [false, true]);
     }
 }

@@ -23,6 +23,7 @@ use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::task::Waker;
 use std::time::Duration;
 
 /// The most bytes of entries in one message to a follower, unless a single entry is longer.
@@ -64,6 +65,8 @@ struct State {
     hinted: Option<LogId>,
     /// Memory of the entries' short encoded batches.
     ring: Ring,
+    /// The tasks that wait for the next entry.
+    waiting: Vec<Waker>,
 }
 
 impl State {
@@ -210,6 +213,16 @@ impl MemoryLog {
         (state.purged, state.entries.back().map(|entry| entry.log_id).or(state.purged))
     }
 
+    /// Whether there are entries after `index`. If not, `waker` is woken by the next one.
+    pub(super) fn has_entries_after(&self, index: u64, waker: &Waker) -> bool {
+        let mut state = self.inner.state.lock();
+        let has_entries = state.first() + state.entries.len() as u64 > index + 1;
+        if !has_entries && !state.waiting.iter().any(|known| known.will_wake(waker)) {
+            state.waiting.push(waker.clone());
+        }
+        has_entries
+    }
+
     /// The leader of the last entry before those of `leader`.
     pub(super) fn leader_before(&self, leader: LeaderId) -> Option<LeaderId> {
         let state = self.inner.state.lock();
@@ -322,6 +335,7 @@ impl<RT: AsyncRuntime> RaftLogStorage<GroupTypes<RT>> for MemoryLog {
                 }
                 state.entries.push_back(entry);
             }
+            state.waiting.drain(..).for_each(Waker::wake);
         }
         match recorder {
             Some(recorder) => recorder.append(records, Box::new(|| callback.io_completed(Ok(())))),

@@ -100,6 +100,7 @@ impl<RT: AsyncRuntime> RaftStateMachine<GroupTypes<RT>> for Machine {
     where
         S: Stream<Item = io::Result<EntryResponder<GroupTypes<RT>>>> + Unpin + OptionalSend,
     {
+        larder_base::activity::note_now();
         let _applying = self.resync.applying.lock().await;
         while let Some((entry, responder)) = entries.try_next().await? {
             if planted(Bug::DeadlineByOwnClock) {

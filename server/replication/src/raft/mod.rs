@@ -1,7 +1,6 @@
 //! The Raft groups of partitions: log, proposer, state machine, leases and snapshots.
 
 mod append_pipeline;
-mod append_stream;
 pub mod codec;
 mod entry_builder;
 mod group;
@@ -17,6 +16,7 @@ pub(crate) mod network;
 mod part_size;
 mod planted_replies;
 mod proposer;
+mod queue;
 mod read_messages;
 mod receiver;
 mod resync;
@@ -32,7 +32,7 @@ pub use group::{
     read_address, refusal,
 };
 pub use log::entry_bytes;
-pub use network::{GroupRpc, Lane, PeerUnreachable};
+pub use network::{GroupCall, GroupRpc, Lane, PeerUnreachable};
 pub use runtime::AlignedTickRuntime;
 pub use throttle::{REPAIR_RATE_FACTOR, SnapshotThrottle};
 

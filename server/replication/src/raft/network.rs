@@ -7,11 +7,10 @@
 use super::Group;
 use super::append_pipeline::Outgoing;
 use super::append_pipeline::{Transport, send_all};
-use super::append_stream::merge_empty;
 use super::codec::{Malformed, Reader, WriteMessage};
 use super::group::GroupHost;
 use super::in_flight::InFlightWindow;
-use super::log::entry_bytes;
+use super::log::{MemoryLog, entry_bytes};
 use super::machine::{Machine, Snapshot, SnapshotData};
 use super::messages::AppendResponse;
 use super::part_size::{PartSizer, Urgency};
@@ -36,8 +35,9 @@ use openraft::{AsyncRuntime, OptionalSend};
 use std::future::Future;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{OnceLock, Weak};
+use std::task::Waker;
 use std::time::Duration;
 
 /// Once a quarter of the log retention budget is used, the snapshot is sent at full speed and writers are throttled.
@@ -55,30 +55,22 @@ pub(super) const PART_TIMEOUT: Duration = Duration::from_secs(5);
 #[error("{0}")]
 pub struct PeerUnreachable(pub String);
 
+/// The reply to a request.
+pub type GroupCall = BoxFuture<'static, Result<Bytes, PeerUnreachable>>;
+
 /// Carries requests of groups to other nodes, and returns the replies.
 pub trait GroupRpc: Send + Sync + 'static {
     /// Sends `body` and waits for the answer.
-    fn call(&self, to: NodeNo, body: Bytes, timeout: Duration) -> BoxFuture<'static, Result<Bytes, PeerUnreachable>>;
+    fn call(&self, to: NodeNo, body: Bytes, timeout: Duration) -> GroupCall;
 
-    /// Like `call`, but the request may be delayed for a moment, to be sent together with others to that node, such as
-    /// the heartbeats of other groups. The delay is a small part of the timeout.
-    fn call_batched(
-        &self,
-        to: NodeNo,
-        body: Bytes,
-        timeout: Duration,
-    ) -> BoxFuture<'static, Result<Bytes, PeerUnreachable>> {
+    /// Like `call`, but the reply may be delayed for a moment, to be sent together with others, such as those to the
+    /// heartbeats of other groups. The delay is a small part of the timeout.
+    fn call_batched(&self, to: NodeNo, body: Bytes, timeout: Duration) -> GroupCall {
         self.call(to, body, timeout)
     }
 
     /// Like `call`, for a request that should arrive after those that `lane` got before, however long they are.
-    fn call_in_order(
-        &self,
-        to: NodeNo,
-        _lane: Lane,
-        body: Bytes,
-        timeout: Duration,
-    ) -> BoxFuture<'static, Result<Bytes, PeerUnreachable>> {
+    fn call_in_order(&self, to: NodeNo, _lane: Lane, body: Bytes, timeout: Duration) -> GroupCall {
         self.call(to, body, timeout)
     }
 }
@@ -176,6 +168,7 @@ impl Address {
 pub(super) struct Network<RT: AsyncRuntime> {
     host: Arc<GroupHost>,
     partition: Arc<Partition>,
+    log: MemoryLog,
     generation: u32,
     me: ReplicaId,
     /// Set once the group has started.
@@ -183,8 +176,14 @@ pub(super) struct Network<RT: AsyncRuntime> {
 }
 
 impl<RT: AsyncRuntime> Network<RT> {
-    pub(super) fn new(host: Arc<GroupHost>, partition: Arc<Partition>, generation: u32, me: ReplicaId) -> Self {
-        Self { host, partition, generation, me, group: Arc::default() }
+    pub(super) fn new(
+        host: Arc<GroupHost>,
+        partition: Arc<Partition>,
+        log: MemoryLog,
+        generation: u32,
+        me: ReplicaId,
+    ) -> Self {
+        Self { host, partition, log, generation, me, group: Arc::default() }
     }
 
     fn client(&self, target: u64, batched: bool) -> ReplicaClient<RT> {
@@ -198,6 +197,8 @@ impl<RT: AsyncRuntime> Network<RT> {
             batched,
             transfer: 0,
             window: InFlightWindow::default(),
+            is_spare: AtomicBool::new(false),
+            log: self.log.clone(),
             group: Arc::clone(&self.group),
         }
     }
@@ -232,13 +233,14 @@ pub(super) struct ReplicaClient<RT: AsyncRuntime> {
     host: Arc<GroupHost>,
     partition: Arc<Partition>,
     address: Address,
-    /// Whether it sends heartbeats, which may be delayed for batching. The lease counts from the moment at which
-    /// openraft decided to send one, before any delay: so a delay makes a lease shorter, never longer.
+    /// Whether it sends heartbeats, whose replies may wait for each other.
     batched: bool,
     /// Number of the last snapshot transfer.
     transfer: u64,
     /// The requests with entries that are in flight.
     window: InFlightWindow,
+    is_spare: AtomicBool,
+    log: MemoryLog,
     group: Arc<OnceLock<Weak<Group<RT>>>>,
 }
 
@@ -443,7 +445,10 @@ impl<RT: AsyncRuntime> Transport<RT> for ReplicaClient<RT> {
                 self.host.budget.request_eviction();
             }
             let acked = range.last.filter(|_| response == AppendResponse::Success).map_or(0, |id| id.index);
-            group.record_answer(leader, self.address.to, acked);
+            let is_spare = group.record_answer(leader, self.address.to, acked);
+            if range.prev != range.last {
+                self.is_spare.store(is_spare, Ordering::Relaxed);
+            }
             // The answer to a heartbeat commits nothing.
             if acked > 0 && !self.batched && !group.until_holders_have(leader, acked).await {
                 return Err(unreachable("the leadership has ended").into());
@@ -451,6 +456,14 @@ impl<RT: AsyncRuntime> Transport<RT> for ReplicaClient<RT> {
             Ok(response)
         };
         answer.boxed()
+    }
+
+    fn has_entries_after(&self, index: u64, waker: &Waker) -> bool {
+        self.log.has_entries_after(index, waker)
+    }
+
+    fn is_spare(&self) -> bool {
+        self.is_spare.load(Ordering::Relaxed)
     }
 
     fn boot_ns(&self) -> u64 {
@@ -475,11 +488,10 @@ impl<RT: AsyncRuntime> RaftNetworkV2<GroupTypes<RT>> for ReplicaClient<RT> {
     where
         S: Stream<Item = AppendEntriesRequest<GroupTypes<RT>>> + OptionalSend + Unpin + 'static,
     {
-        let requests = merge_empty::<RT, S>(input);
         if self.batched {
-            return stream_append_sequential(self, requests, option);
+            return stream_append_sequential(self, input, option);
         }
-        let answers = send_all(requests, &*self, option.hard_ttl(), &self.window);
+        let answers = send_all(Box::pin(input), &*self, option.hard_ttl(), &self.window);
         Box::pin(async { Ok(answers) })
     }
 

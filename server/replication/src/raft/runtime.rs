@@ -1,13 +1,14 @@
-//! openraft's tokio runtime, with aligned timer ticks and a cheaper watch channel.
+//! openraft's tokio runtime, with aligned timer ticks and cheaper channels.
 //!
 //! openraft gives each group its own timers for heartbeats and elections. With a dozen groups, a node would wake up
 //! hundreds of times a second, which costs more than everything else that an idle node does. So deadlines are rounded
 //! up to a process-wide timer tick: one wake-up per core serves all groups, their heartbeats to a peer leave in one
 //! message, and the replies come back in one.
 
+use super::queue::Queue;
 use super::watch::FlagWatch;
 use futures::future::BoxFuture;
-use larder_base::clock;
+use larder_base::{activity, clock};
 use openraft::async_runtime::Instant as _;
 use openraft::impls::TokioRuntime;
 use openraft::{AsyncRuntime, OptionalSend};
@@ -16,7 +17,7 @@ use std::time::Duration;
 
 /// Time between ticks: half a heartbeat interval. Elections are timed to this resolution. Two nodes rarely become
 /// candidates at the same instant, since the timeout has a random part and the timer ticks of each process have a phase
-/// of their own.
+/// of their own. On an idle node a tick is two heartbeat intervals, which is still half a lease.
 const TICK_PERIOD: Duration = Duration::from_millis(50);
 
 /// openraft's tokio runtime, except that `timeout_at` expires on the process-wide timer tick. openraft uses it for
@@ -32,7 +33,7 @@ impl AsyncRuntime for AlignedTickRuntime {
     type TimeoutError = <TokioRuntime as AsyncRuntime>::TimeoutError;
     type Timeout<R, T: Future<Output = R> + OptionalSend> = <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
     type ThreadLocalRng = <TokioRuntime as AsyncRuntime>::ThreadLocalRng;
-    type Mpsc = <TokioRuntime as AsyncRuntime>::Mpsc;
+    type Mpsc = Queue;
     type Watch = FlagWatch;
     type Oneshot = <TokioRuntime as AsyncRuntime>::Oneshot;
     type Mutex<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::Mutex<T>;
@@ -59,7 +60,8 @@ impl AsyncRuntime for AlignedTickRuntime {
     }
 
     fn timeout_at<R, F: Future<Output = R> + OptionalSend>(deadline: Self::Instant, future: F) -> Self::Timeout<R, F> {
-        tokio::time::timeout_at(clock::timer_tick_after(deadline - Self::Instant::now(), TICK_PERIOD), future)
+        let due = clock::timer_tick_after(deadline - Self::Instant::now(), activity::relaxed(TICK_PERIOD));
+        tokio::time::timeout_at(due, future)
     }
 
     fn is_panic(join_error: &Self::JoinError) -> bool {

@@ -43,12 +43,9 @@ impl<T> Channel<T> {
     /// change once more.
     fn wake_all(&self) {
         if self.awaited.load(Ordering::SeqCst) {
-            let waiting = {
-                let mut waiting = self.waiting.lock();
-                self.awaited.store(false, Ordering::SeqCst);
-                std::mem::take(&mut *waiting)
-            };
-            waiting.into_iter().for_each(|(_, waker)| waker.wake());
+            let mut waiting = self.waiting.lock();
+            self.awaited.store(false, Ordering::SeqCst);
+            waiting.drain(..).for_each(|(_, waker)| waker.wake());
         }
     }
 
@@ -173,8 +170,8 @@ impl<T: OptionalSend + OptionalSync> WatchSender<FlagWatch, T> for FlagSender<T>
 }
 
 impl<T: OptionalSend + OptionalSync> WatchReceiver<FlagWatch, T> for FlagReceiver<T> {
-    async fn changed(&mut self) -> Result<(), RecvError> {
-        std::future::poll_fn(|context| self.poll_changed(context)).await
+    fn changed(&mut self) -> impl Future<Output = Result<(), RecvError>> + Send {
+        std::future::poll_fn(|context| self.poll_changed(context))
     }
 
     fn borrow_watched(&self) -> RwLockReadGuard<'_, T> {

@@ -3,7 +3,6 @@
 use larder_engine::spec::table;
 use larder_telemetry::Stats;
 use serde::{Deserialize, Serialize};
-use std::sync::atomic::Ordering::Relaxed;
 
 /// What one or more nodes have counted.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -19,9 +18,9 @@ impl Sample {
     /// The counts since the node's start, or since CONFIG RESETSTAT.
     pub fn of(stats: &Stats) -> Self {
         let mut sample = Self {
-            commands: stats.commands_processed.load(Relaxed),
-            hits: stats.keyspace_hits.load(Relaxed),
-            misses: stats.keyspace_misses.load(Relaxed),
+            commands: stats.commands_processed.get(),
+            hits: stats.keyspace_hits.get(),
+            misses: stats.keyspace_misses.get(),
             times: Vec::new(),
         };
         for ordinal in 0..table::named().len() {

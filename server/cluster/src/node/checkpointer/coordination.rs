@@ -19,7 +19,6 @@ use larder_base::ids::NodeNo;
 use larder_engine::node::CheckpointRequest;
 use larder_keyspace::transactions::TransactionId;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// Nodes reach a save point together. Each lets those with lower numbers go first, by this much each.
@@ -239,7 +238,7 @@ impl Checkpointer {
             is_busy: self.cluster.routes().partitions().iter().any(|it| it.has_open_reader()),
             has_transacted: [&self.node_stats.transactions_committed, &self.node_stats.migrated_keys]
                 .iter()
-                .any(|count| count.load(Ordering::Relaxed) > 0),
+                .any(|count| count.get() > 0),
         }
     }
 

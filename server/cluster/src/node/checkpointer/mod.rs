@@ -21,7 +21,6 @@ use larder_telemetry::Stats;
 use parking_lot::Mutex;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
@@ -113,7 +112,7 @@ impl Checkpointer {
     }
 
     fn coverage(&self) -> Coverage {
-        let counters = (self.node_stats.changes.load(Ordering::Relaxed), self.cluster.log_position());
+        let counters = (self.node_stats.changes.get(), self.cluster.log_position());
         Coverage { counters, flushes: flushes() }
     }
 
@@ -137,7 +136,7 @@ impl Checkpointer {
 
     pub fn stats(&self) -> PersistenceStats {
         let state = self.state.lock();
-        let changes = self.node_stats.changes.load(Ordering::Relaxed).saturating_sub(state.changes.0);
+        let changes = self.node_stats.changes.get().saturating_sub(state.changes.0);
         let loading = self.cluster.replicas().startup_checkpoint().and_then(|stored| stored.loading());
         let log = self.cluster.replicas().wal();
         let log = log.map(|log| WalStats {

@@ -114,7 +114,7 @@ mod tests {
         for (counter, value) in
             [(&get.calls, 4), (&get.microseconds, 6), (&get.rejected_calls, 1), (&get.failed_calls, 2)]
         {
-            counter.store(value, std::sync::atomic::Ordering::Relaxed);
+            counter.add(value);
         }
         node.stats.error("ERR one");
         node.stats.error("ERR two");

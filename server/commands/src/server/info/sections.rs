@@ -218,31 +218,31 @@ fn persistence(context: &ConnectionContext<'_>, out: &mut String) {
 
 fn stats(context: &ConnectionContext<'_>, out: &mut String) {
     let stats = context.node.stats();
-    field(out, "total_connections_received", stats.connections_received.load(Relaxed));
-    field(out, "total_commands_processed", stats.commands_processed.load(Relaxed));
+    field(out, "total_connections_received", stats.connections_received.get());
+    field(out, "total_commands_processed", stats.commands_processed.get());
     let rates = stats.rates();
     field(out, "instantaneous_ops_per_sec", rates.commands);
-    field(out, "total_net_input_bytes", stats.input_bytes.load(Relaxed));
-    field(out, "total_net_output_bytes", stats.output_bytes.load(Relaxed));
+    field(out, "total_net_input_bytes", stats.input_bytes.get());
+    field(out, "total_net_output_bytes", stats.output_bytes.get());
     let kibibytes = |bytes: u64| format!("{:.2}", bytes as f64 / 1024.0);
     field(out, "instantaneous_input_kbps", kibibytes(rates.input_bytes));
     field(out, "instantaneous_output_kbps", kibibytes(rates.output_bytes));
-    field(out, "rejected_connections", stats.connections_rejected.load(Relaxed));
-    field(out, "expired_subkeys", stats.expired_fields.load(Relaxed));
-    field(out, "expired_keys", stats.expired_keys.load(Relaxed));
+    field(out, "rejected_connections", stats.connections_rejected.get());
+    field(out, "expired_subkeys", stats.expired_fields.get());
+    field(out, "expired_keys", stats.expired_keys.get());
     let (overdue, expires) =
         (context.stat(NodeStats::overdue_items, |cached| &cached.overdue_items), context.keyspace().total().expires);
     field(out, "expired_stale_perc", format_args!("{:.2}", overdue as f64 * 100.0 / (expires as f64).max(1.0)));
-    field(out, "cache_leases", stats.cache_leases.load(Relaxed));
-    field(out, "cache_early_refreshes", stats.cache_early_refreshes.load(Relaxed));
-    field(out, "cache_computations_saved", stats.cache_computations_saved.load(Relaxed));
+    field(out, "cache_leases", stats.cache_leases.get());
+    field(out, "cache_early_refreshes", stats.cache_early_refreshes.get());
+    field(out, "cache_computations_saved", stats.cache_computations_saved.get());
     field(out, "cache_void_tokens", larder_telemetry::VOID_TOKENS.load(Relaxed));
-    field(out, "cache_invalidations", stats.cache_invalidations.load(Relaxed));
+    field(out, "cache_invalidations", stats.cache_invalidations.get());
     field(out, "cache_waiters", stats.cache_waiters.load(Relaxed));
-    field(out, "evicted_keys", stats.evicted_keys.load(Relaxed));
-    field(out, "evicted_clients", stats.evicted_clients.load(Relaxed));
-    field(out, "keyspace_hits", stats.keyspace_hits.load(Relaxed));
-    field(out, "keyspace_misses", stats.keyspace_misses.load(Relaxed));
+    field(out, "evicted_keys", stats.evicted_keys.get());
+    field(out, "evicted_clients", stats.evicted_clients.get());
+    field(out, "keyspace_hits", stats.keyspace_hits.get());
+    field(out, "keyspace_misses", stats.keyspace_misses.get());
     field(out, "evicted_scripts", context.node.clients().scripts.evicted.load(Relaxed));
     let [channels, patterns, shard_channels] = context.node.clients().subscriptions.counts();
     field(out, "pubsub_channels", channels);
@@ -252,8 +252,8 @@ fn stats(context: &ConnectionContext<'_>, out: &mut String) {
     field(out, "tracking_total_keys", keys);
     field(out, "tracking_total_items", items);
     field(out, "tracking_total_prefixes", prefixes);
-    field(out, "total_error_replies", stats.error_replies.load(Relaxed));
-    field(out, "client_output_buffer_limit_disconnections", stats.output_limit_disconnections.load(Relaxed));
+    field(out, "total_error_replies", stats.error_replies.get());
+    field(out, "client_output_buffer_limit_disconnections", stats.output_limit_disconnections.get());
     let denials = &context.node.clients().access.denials;
     for (name, reason) in [
         ("auth", Reason::Auth),
@@ -271,20 +271,20 @@ fn stats(context: &ConnectionContext<'_>, out: &mut String) {
 /// Larder's own fields of the section `stats`.
 fn distributed_transactions(context: &ConnectionContext<'_>, out: &mut String) {
     let stats = context.node.stats();
-    field(out, "distributed_transactions", stats.transactions_committed.load(Relaxed));
-    field(out, "distributed_transactions_retried", stats.transactions_retried.load(Relaxed));
-    field(out, "distributed_transaction_conflicts", stats.transaction_conflicts.load(Relaxed));
-    field(out, "distributed_transaction_usec", stats.transaction_microseconds.load(Relaxed));
+    field(out, "distributed_transactions", stats.transactions_committed.get());
+    field(out, "distributed_transactions_retried", stats.transactions_retried.get());
+    field(out, "distributed_transaction_conflicts", stats.transaction_conflicts.get());
+    field(out, "distributed_transaction_usec", stats.transaction_microseconds.get());
     for (name, percent) in [("distributed_transaction_p50_usec", 50.0), ("distributed_transaction_p99_usec", 99.0)] {
         field(out, name, stats.transaction_latency.percentile(percent).div_ceil(1000));
     }
     let locks = context.stat(NodeStats::transaction_locks, |cached| &cached.transaction_locks);
     field(out, "distributed_transaction_locks", locks);
-    field(out, "distributed_transaction_locks_resolved", stats.transactions_resolved.load(Relaxed));
-    field(out, "distributed_reads", stats.distributed_reads.load(Relaxed));
-    field(out, "distributed_reads_repeated", stats.distributed_reads_repeated.load(Relaxed));
-    field(out, "migrated_keys", stats.migrated_keys.load(Relaxed));
-    field(out, "migrated_bytes", stats.migrated_bytes.load(Relaxed));
+    field(out, "distributed_transaction_locks_resolved", stats.transactions_resolved.get());
+    field(out, "distributed_reads", stats.distributed_reads.get());
+    field(out, "distributed_reads_repeated", stats.distributed_reads_repeated.get());
+    field(out, "migrated_keys", stats.migrated_keys.get());
+    field(out, "migrated_bytes", stats.migrated_bytes.get());
 }
 
 /// See ROLE: every node takes writes, and replicas belong to partitions, not to nodes.
@@ -351,7 +351,7 @@ fn command_stats(context: &ConnectionContext<'_>, out: &mut String) {
         let counters = context.node.stats().command(ordinal);
         let [calls, usec, rejected, failed] =
             [&counters.calls, &counters.microseconds, &counters.rejected_calls, &counters.failed_calls]
-                .map(|counter| counter.load(Relaxed));
+                .map(|counter| counter.get());
         // A container itself never runs, but a call without a valid subcommand counts as rejected.
         if calls + rejected == 0 {
             continue;
@@ -368,7 +368,7 @@ fn command_stats(context: &ConnectionContext<'_>, out: &mut String) {
 fn latency_stats(context: &ConnectionContext<'_>, out: &mut String) {
     for (ordinal, (name, _)) in table::named().iter().enumerate() {
         let counters = context.node.stats().command(ordinal);
-        if counters.calls.load(Relaxed) > 0 {
+        if counters.calls.get() > 0 {
             let [half, most, nearly_all] =
                 [50.0, 99.0, 99.9].map(|percent| counters.times.percentile(percent) as f64 / 1000.0);
             let stats = format_args!("p50={half:.3},p99={most:.3},p99.9={nearly_all:.3}");

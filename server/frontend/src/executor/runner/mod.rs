@@ -95,7 +95,7 @@ impl Runner {
             is_full: false,
             confinement: Confinement::default(),
             rng: SplitMix::new(seed),
-            client_id: ClientId::new(dispatcher.routes.topology().me, session.client.id),
+            client_id: ClientId::new(dispatcher.routes.me(), session.client.id),
             dispatcher,
             session,
         }

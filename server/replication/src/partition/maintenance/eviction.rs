@@ -309,7 +309,7 @@ impl Maintenance {
         if at_once {
             let removed = state.run_maintenance(&EVICT, |keyspace| keyspace.remove_victims(lot, &mut take));
             state.note_maintenance(&EVICT, self.env.unix_ms(), keys);
-            self.stats.evicted_keys.fetch_add(removed as u64, Ordering::Relaxed);
+            self.stats.evicted_keys.add(removed as u64);
             return Evicted { keys: removed, in_flight: 0 };
         }
         state.keyspace.victims_of(lot, &mut take);

@@ -19,6 +19,7 @@ use bytes::BytesMut;
 use eviction::{EvictionProgress, Shortage};
 use larder_base::env::Env;
 use larder_base::ids::{ClientId, DatabaseNo};
+use larder_base::per_core::Counter;
 use larder_base::planted::{Bug, planted};
 use larder_engine::client::pause::Pause;
 use larder_engine::exec::encoded_batch;
@@ -346,9 +347,7 @@ impl Maintenance {
                     // The reply has integers: the number of items removed and, for REAP, the number of fields removed
                     // from other items.
                     let mut removed = integers(replies.get(reply));
-                    let mut count = |counter: &AtomicU64| {
-                        counter.fetch_add(removed.next().unwrap_or(0), Ordering::Relaxed);
-                    };
+                    let mut count = |counter: &Counter| counter.add(removed.next().unwrap_or(0));
                     if spec.id == EVICT.id {
                         count(&this.stats.evicted_keys);
                     } else {
@@ -484,7 +483,7 @@ impl Maintenance {
                         ExpiryOutcome::Item => (&self.stats.expired_keys, 1),
                         ExpiryOutcome::Fields(count) => (&self.stats.expired_fields, count as u64),
                     };
-                    counter.fetch_add(count, Ordering::Relaxed);
+                    counter.add(count);
                 }
                 state.note_maintenance(&internal::expire::REMOVE_EXPIRED, now, expired);
                 // A large hash may have more expired fields.

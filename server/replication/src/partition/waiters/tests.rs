@@ -269,7 +269,7 @@ fn unblocked_commands_count_as_lookups() {
     let at = partition(Role::Solo);
     let stats = Arc::new(Stats::new(0));
     at.count_into(&stats);
-    let lookups = || (stats.keyspace_hits.load(Ordering::Relaxed), stats.keyspace_misses.load(Ordering::Relaxed));
+    let lookups = || (stats.keyspace_hits.get(), stats.keyspace_misses.get());
     let read = ["xread", "block", "0", "streams", "s", "0"];
     let _waits = ticket(&at, &read);
     assert_eq!(lookups(), (0, 1));

@@ -40,6 +40,7 @@ use crate::persistence_hooks::raft_state::RaftState;
 use crate::persistence_hooks::write_gate::FullDisks;
 use crate::persistence_hooks::{durable_quorum, witness};
 use bytes::{BufMut, Bytes, BytesMut};
+use larder_base::activity;
 use larder_base::env::Env;
 use larder_base::ids::{NodeNo, PartitionId, ReplicaId};
 use larder_persist::wal::Wal;
@@ -142,6 +143,7 @@ pub struct Group<RT: AsyncRuntime> {
 
 impl<RT: AsyncRuntime> Followers for Group<RT> {
     fn followers(&self) -> Option<(u64, Vec<u64>)> {
+        self.want_all_followers();
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let replication = metrics.replication.as_ref()?;
@@ -239,11 +241,11 @@ impl<RT: AsyncRuntime> Group<RT> {
 
     /// Follows openraft's metrics and keeps the partition's role up to date.
     async fn observe(self: Arc<Self>) {
-        let mut metrics = self.raft.server_metrics();
+        let (mut metrics, mut known) = (self.raft.server_metrics(), None);
         loop {
-            let (state, leader) = {
+            let (state, leader, term) = {
                 let now = metrics.borrow_and_update();
-                (now.state, now.current_leader)
+                (now.state, now.current_leader, now.vote.leader_id.term)
             };
             if self.stopped.load(Ordering::Acquire) {
                 return;
@@ -252,8 +254,10 @@ impl<RT: AsyncRuntime> Group<RT> {
                 ServerState::Leader => Role::Leader,
                 _ => Role::Follower(leader.map(|id| ReplicaId::unpack(id).node).filter(|node| *node != self.me.node)),
             };
-            let term = metrics.borrow_watched().vote.leader_id.term;
-            self.set_role(role, term).await;
+            // The metrics also change with every message from the leader.
+            if known.replace((role, term)) != Some((role, term)) {
+                self.set_role(role, term).await;
+            }
             if metrics.changed().await.is_err() {
                 break;
             }
@@ -274,6 +278,7 @@ impl<RT: AsyncRuntime> Group<RT> {
     }
 
     async fn set_role(&self, role: Role, term: u64) {
+        activity::note_now();
         if role != Role::Leader {
             // First of all, since taking the partition's lock may take a while.
             self.partition.set_lease(0);
@@ -343,7 +348,12 @@ impl<RT: AsyncRuntime> Group<RT> {
         let mut answer = BytesMut::with_capacity(64);
         answer.put_u8(STATUS_OK);
         let done = match Kind::from_wire(kind) {
-            Ok(kind) => self.execute_request(kind, from, &mut body, &mut answer).await,
+            Ok(Kind::Append) => self.receive_entries(&mut body, &mut answer).await,
+            Ok(kind) => {
+                activity::note_now();
+                // Boxed, since the future of every request is copied.
+                Box::pin(self.execute_request(kind, from, &mut body, &mut answer)).await
+            }
             Err(error) => Err(Some(error)),
         };
         match done {
@@ -429,7 +439,7 @@ impl<RT: AsyncRuntime> Group<RT> {
         let request = body.append_request::<RT>()?;
         if self.log.is_contradicted_by(&request) {
             let _ = self.host.diverged.set(self.partition.id());
-            self.stop().await;
+            Box::pin(self.stop()).await;
             return Err(None);
         }
         if let Some(wal) = self.host.wal.get() {

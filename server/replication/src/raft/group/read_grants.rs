@@ -22,6 +22,8 @@ const ACCESSES_PER_HOLD: usize = 1024;
 /// Once less than this fraction of memory is free, the same fraction of the LRU order, by age, is read at the leader.
 /// An access report could come too late to save such an item.
 const COLD_DIVISOR: u64 = 8;
+/// Outdated voters only delay a commit by a few milliseconds.
+const VOTERS_AGE_NS_MAX: u64 = 250_000_000;
 const POLL_PERIOD: Duration = Duration::from_millis(10);
 
 #[derive(Default)]
@@ -58,13 +60,25 @@ impl<RT: AsyncRuntime> Group<RT> {
         self.partition.run_or_defer(move |state| _ = state.read_lease.observe_leader(leader));
     }
 
-    /// Records that a follower has answered `leader`, and has the entries up to `acked`.
-    pub(in crate::raft) fn record_answer(&self, leader: LeaderId, from: ReplicaId, acked: u64) {
-        let mut holders = self.grants.holders.lock();
-        if holders.leader == Some(leader) {
-            holders.record_answer(from, acked, self.host.follower_reads.latency_ns_max(), (self.host.env.boot_ns)());
-            self.grants.changed.notify_waiters();
+    /// Records that a follower has answered `leader`, and has the entries up to `acked`. Returns whether it
+    /// [is spare](LeaseHolders::is_spare).
+    pub(in crate::raft) fn record_answer(&self, leader: LeaderId, from: ReplicaId, acked: u64) -> bool {
+        let (mut holders, now_ns) = (self.grants.holders.lock(), (self.host.env.boot_ns)());
+        if holders.leader != Some(leader) {
+            return false;
         }
+        holders.record_answer(from, acked, self.host.follower_reads.latency_ns_max(), now_ns);
+        self.grants.changed.notify_waiters();
+        if now_ns >= holders.voters.1 + VOTERS_AGE_NS_MAX {
+            let (voters, is_changing) = self.voters();
+            holders.voters = (if is_changing { BTreeSet::new() } else { voters }, now_ns);
+        }
+        holders.is_spare(from, acked, now_ns)
+    }
+
+    /// Notes that a client waits for all followers.
+    pub(super) fn want_all_followers(&self) {
+        self.grants.holders.lock().want_all((self.host.env.boot_ns)());
     }
 
     /// Waits until no holder of a read lease lacks an entry. Returns false if `leader` was superseded.

@@ -60,7 +60,13 @@ impl<RT: AsyncRuntime> Group<RT> {
             return Ok(());
         }
         let (meta, reader) = snapshot_reader::open_resync_reader(&self.partition, index).await.ok_or(None)?;
-        let network = Network::<RT>::new(Arc::clone(&self.host), Arc::clone(&self.partition), self.generation, self.me);
+        let network = Network::<RT>::new(
+            Arc::clone(&self.host),
+            Arc::clone(&self.partition),
+            self.log.clone(),
+            self.generation,
+            self.me,
+        );
         drop(RT::spawn(network.serve_resync(to, meta, reader)));
         Ok(())
     }

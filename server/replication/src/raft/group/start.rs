@@ -53,7 +53,7 @@ impl<RT: AsyncRuntime> Group<RT> {
         let requests = super::read_requests::Requests::new((host.env.boot_ns)());
         let machine = Machine::new(Arc::clone(&partition), host.env.tick);
         let (life, resync) = (machine.life(), Arc::clone(&machine.resync));
-        let network = Network::<RT>::new(Arc::clone(&host), Arc::clone(&partition), generation, me);
+        let network = Network::<RT>::new(Arc::clone(&host), Arc::clone(&partition), log.clone(), generation, me);
         let own = Arc::clone(&network.group);
         let config = config(partition.id(), host.timing)?;
         let raft = Raft::new(me.pack(), config, network, log.clone(), machine).await.map_err(|e| e.to_string())?;

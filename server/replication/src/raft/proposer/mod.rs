@@ -32,8 +32,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// How often the proposer yields to other tasks before it makes an entry, so that connections with commands ready can
-/// add their sub-batches. On an idle core that takes no time; on a busy one it gathers more.
+/// add their sub-batches.
 const GATHERING_TURNS: usize = 3;
+/// A turn of the event loop that is shorter than this has served no connection.
+const IDLE_TURN_NS: u64 = 5_000;
 /// Retry interval for entries that wait for memory, or for a speculative entry.
 const POLL_PERIOD: Duration = Duration::from_millis(2);
 /// How long lazy sub-batches wait for another one, while an entry could leave.
@@ -85,10 +87,8 @@ pub(super) async fn run<RT: AsyncRuntime>(proposer: Proposer<RT>) {
     let mut lingering_since = None;
     while !inbox.is_closed() {
         state.admission.begin_round();
-        if inbox.window.has_room() && !inbox.has_only_lazy() {
-            for _ in 0..GATHERING_TURNS {
-                tokio::task::yield_now().await;
-            }
+        if inbox.window.has_room() && inbox.has_eager() {
+            gather(host.env.boot_ns).await;
         }
         while inbox.window.has_room() && proposer.step(&mut state).await == Flow::Continue {}
         let lingers = inbox.has_only_lazy() && inbox.window.has_room();
@@ -101,6 +101,17 @@ pub(super) async fn run<RT: AsyncRuntime>(proposer: Proposer<RT>) {
         }
     }
     state.admission.refuse_all();
+}
+
+/// Yields to other tasks while they have work.
+async fn gather(boot_ns: fn() -> u64) {
+    let mut begun_ns = boot_ns();
+    for _ in 0..GATHERING_TURNS {
+        tokio::task::yield_now().await;
+        if std::mem::replace(&mut begun_ns, boot_ns()) + IDLE_TURN_NS > begun_ns {
+            return;
+        }
+    }
 }
 
 impl<RT: AsyncRuntime> Proposer<RT> {

@@ -1,0 +1,136 @@
+//! Sends requests to other nodes' replicas, and waits for their outcomes.
+//!
+//! A request is encoded into the send buffer of its core's connection, and its sender waits in that connection's table
+//! of calls. Only a request that is overdue gets timers, to find out whether its target still leads or hangs.
+
+use super::forwarding::decode_outcome;
+use super::hang_detector::HungNodes;
+use super::routes::{Forward, ForwardKind, LeaderChange, Routes};
+use crate::rpc::service;
+use bytes::Bytes;
+use larder_base::env::Env;
+use larder_base::ids::NodeNo;
+use larder_base::planted::{Bug, planted};
+use larder_peer::{Call, CallError, Connection, Path, Peers, Urgency, transfer_time};
+use larder_replication::partition::{Refusal, SubBatchOutcome};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How long a forwarded request may take before its outcome counts as unknown.
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval at which a pending request checks whether its target still leads the partition. A deposed leader has one to
+/// two intervals left to answer. A leader that transfers leadership answers its pending requests at once.
+const LEADER_CHECK_PERIOD: Duration = Duration::from_millis(250);
+/// Longer than any node runs.
+const FOR_EVER: Duration = Duration::from_secs(20 * 365 * 86_400);
+
+/// The links that forwarded requests travel on.
+pub trait ForwardLinks: Send + Sync + 'static {
+    /// # Errors
+    /// [`CallError::NotSent`] if there is no link.
+    fn connection(&self, to: NodeNo, path: Path) -> Result<Arc<Connection>, CallError>;
+}
+
+impl ForwardLinks for Peers {
+    fn connection(&self, to: NodeNo, path: Path) -> Result<Arc<Connection>, CallError> {
+        Self::connection(self, to, path)
+    }
+}
+
+/// What a node needs to forward requests.
+pub(super) struct Forwarder {
+    pub env: Env,
+    pub links: Arc<dyn ForwardLinks>,
+    pub hung: HungNodes,
+}
+
+/// A request whose outcome [`Routes::outcome`] returns. If it is dropped, the request may still take effect.
+pub struct SentRequest {
+    call: Result<Call, CallError>,
+    leader_change: LeaderChange,
+    /// In whole seconds.
+    timeout: u32,
+    probes: bool,
+}
+
+impl Routes {
+    /// Sends a request to another node's replica. A hung node is sent nothing until it responds again.
+    pub fn send(&self, to: NodeNo, mut request: Forward) -> SentRequest {
+        use ForwardKind::{ReplicaManager, Run, Unwait, Unwatch, Wait};
+        let (service, waits) = match request.kind {
+            Wait { timeout_ms, .. } | ReplicaManager { timeout_ms, .. } => {
+                (service::WAIT, Some(timeout_ms.map_or(FOR_EVER, Duration::from_millis).min(FOR_EVER)))
+            }
+            Unwait { .. } => (service::WAIT, None),
+            _ => (service::FORWARD, None),
+        };
+        let leader_change = self.leader_change(&request, to);
+        request.term_max = request.term_max.min(leader_change.term);
+        // A write with a request id is fenced off if it comes late.
+        let may_be_late = request.kind == Run && (request.only_reads || request.request_id.is_some());
+        let path = if may_be_late { Path::OwnCore } else { Path::Main };
+        // Requests that release state on the peer must be sent even if it hangs.
+        let ends = matches!(request.kind, Unwait { .. } | Unwatch { .. });
+        let forwarder = self.forwarder.as_ref().filter(|forwarder| ends || !forwarder.hung.has(to));
+        let call = forwarder.ok_or(CallError::NotSent).and_then(|forwarder| {
+            forwarder.links.connection(to, path)?.call(service, &request, Urgency::Now, LEADER_CHECK_PERIOD)
+        });
+        let timeout = FORWARD_TIMEOUT + waits.unwrap_or_default() + transfer_time(request.batch.len());
+        // Blocking commands may wait for hours in large numbers, and the leader probes their nodes itself.
+        SentRequest { call, leader_change, timeout: timeout.as_secs() as u32, probes: waits.is_none() }
+    }
+
+    /// The outcome of a request: refused as unreachable if it was certainly not sent, uncertain if it may have arrived.
+    /// A node that hangs or is deposed is not waited for. A blocking request has its outcome when it ends.
+    pub async fn outcome(&self, mut sent: SentRequest) -> SubBatchOutcome {
+        let mut reply = match &mut sent.call {
+            Ok(call) => call.await,
+            Err(error) => Err(*error),
+        };
+        if let Err(CallError::Timeout) = reply {
+            reply = Box::pin(self.overdue_reply(sent)).await;
+        }
+        match reply {
+            Ok(body) => decode_outcome(body),
+            Err(CallError::Lost | CallError::Timeout) if !planted(Bug::LostRequestCountsAsUnsent) => {
+                SubBatchOutcome::Uncertain
+            }
+            Err(_) => SubBatchOutcome::Refused(Refusal::Unreachable),
+        }
+    }
+
+    /// [`Routes::send`] at once, and then [`Routes::outcome`].
+    pub fn forward(
+        self: &Arc<Self>,
+        to: NodeNo,
+        request: Forward,
+    ) -> futures::future::BoxFuture<'static, SubBatchOutcome> {
+        let (routes, sent) = (Arc::clone(self), self.send(to, request));
+        Box::pin(async move { routes.outcome(sent).await })
+    }
+
+    async fn overdue_reply(
+        &self,
+        SentRequest { call, leader_change, timeout, probes }: SentRequest,
+    ) -> Result<Bytes, CallError> {
+        let forwarder = self.forwarder.as_ref().ok_or(CallError::Lost)?;
+        let sleep = forwarder.env.sleep;
+        let until_deposed = async {
+            let mut was_deposed = false;
+            loop {
+                match self.has_happened(&leader_change) {
+                    true if was_deposed => return,
+                    is_deposed => was_deposed = is_deposed,
+                }
+                sleep(LEADER_CHECK_PERIOD).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            reply = call? => reply,
+            () = until_deposed => Err(CallError::Lost),
+            () = forwarder.until_hung(leader_change.to, LEADER_CHECK_PERIOD), if probes => Err(CallError::Lost),
+            () = sleep(Duration::from_secs(timeout.into())) => Err(CallError::Timeout),
+        }
+    }
+}
