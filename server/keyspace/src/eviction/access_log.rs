@@ -85,7 +85,7 @@ mod tests {
                 model.get(&[key], 0, Some(tick));
             }
             let [leader, followers @ ..] = &mut replicas;
-            followers.iter_mut().for_each(|follower| leader.apply_accesses(&follower.take_accesses()));
+            followers.iter_mut().for_each(|follower| leader.apply_accesses(follower.take_accesses()));
             prop_assert_eq!(eviction_order(leader), eviction_order(&mut model));
         }
     }

@@ -206,22 +206,28 @@ impl Recency {
         self.unreported = Some(UnreportedReads { since: uses.newest + 1, read: Vec::new(), reporting: Vec::new() });
     }
 
-    /// Passes the hashes of items that were read and not reported yet to `take`, until that returns false (which leaves
-    /// that item for the next call) or none is left.
-    pub(super) fn report_reads(&mut self, uses: &AccessRecords, mut take: impl FnMut(u64) -> bool) {
+    /// Begins the next round of reports, unless one is under way.
+    pub(super) fn begin_round(&mut self, uses: &AccessRecords) {
         let Some(unreported) = &mut self.unreported else { return self.assume_followers_current(uses) };
         if unreported.reporting.is_empty() {
             unreported.since = uses.newest + 1;
             std::mem::swap(&mut unreported.read, &mut unreported.reporting);
             unreported.reporting.reverse();
         }
-        while let Some(hash) = unreported.reporting.last() {
-            if !take(*hash) {
-                return;
-            }
-            unreported.reporting.pop();
+    }
+
+    /// The hashes that this round has yet to report, the next one last.
+    pub(super) fn round(&self) -> &[u64] {
+        self.unreported.as_ref().map_or(&[], |unreported| &unreported.reporting)
+    }
+
+    /// Removes the next `count` hashes from the round.
+    pub(super) fn advance_round(&mut self, count: usize) {
+        let Some(UnreportedReads { read, reporting, .. }) = &mut self.unreported else { return };
+        reporting.truncate(reporting.len() - count);
+        if reporting.is_empty() {
+            reporting.shrink_to(read.capacity());
         }
-        unreported.reporting.shrink_to(unreported.read.capacity());
     }
 }
 

@@ -89,10 +89,16 @@ impl Keyspace {
         keys.len()
     }
 
-    /// Follower: applies the leader's report that `key` was read at `tick`, unless the item was used later.
-    pub fn touch(&mut self, database: DatabaseNo, key: &[u8], tick: Tick) {
+    /// Follower: applies the leader's report that keys were read at these ticks, except to items that were used later.
+    pub fn touch(&mut self, database: DatabaseNo, reads: &[(&[u8], Tick)]) {
         self.select(database);
-        self.of_mut(key).touch(database, key, tick);
+        for group in reads.chunks(GROUP) {
+            let located: SmallVec<[_; GROUP]> = group.iter().map(|(key, _)| self.locate(key)).collect();
+            self.prefetch_items(located.iter().copied());
+            for ((key, tick), (_, hash)) in group.iter().zip(located) {
+                self.of_mut(key).touch(hash, key, *tick);
+            }
+        }
     }
 
     /// Assumes that the followers know the present order of recency; [`Keyspace::unreported_reads`] reports reads from
@@ -122,14 +128,15 @@ impl Keyspace {
     }
 
     /// Counts the reads of another replica as if they had happened here.
-    pub fn apply_accesses(&mut self, accesses: &[Access]) {
+    pub fn apply_accesses(&mut self, accesses: impl IntoIterator<Item = Access>) {
         let regions = self.regions();
-        for group in accesses.chunks(GROUP) {
-            let known = || group.iter().filter(|access| access.region < regions);
+        let mut accesses = accesses.into_iter().filter(|access| access.region < regions).peekable();
+        while accesses.peek().is_some() {
+            let group: SmallVec<[Access; GROUP]> = accesses.by_ref().take(GROUP).collect();
             PrefetchStep::up_to_items(|step, queue| {
-                known().for_each(|access| self.region(access.region.into()).prefetch(step, access.hash, queue));
+                group.iter().for_each(|access| self.region(access.region.into()).prefetch(step, access.hash, queue));
             });
-            for access in known() {
+            for access in &group {
                 self.select(access.database);
                 let region = self.region(access.region.into());
                 let found = region.items.find_by_hash(access.hash).map(|Found { at, .. }| at);
@@ -323,9 +330,8 @@ impl Region {
     }
 
     /// Follower: applies the leader's report that `key` was read at `tick`, unless the item was used later.
-    pub fn touch(&mut self, database: DatabaseNo, key: &[u8], tick: Tick) {
-        self.select(database);
-        if let Some(Found { at, .. }) = self.items.find(self.hash(key), key)
+    pub fn touch(&mut self, hash: u64, key: &[u8], tick: Tick) {
+        if let Some(Found { at, .. }) = self.items.find(hash, key)
             && tick >= self.items.heap.last_access(at)
         {
             self.tick = self.tick.max(tick);
@@ -345,13 +351,22 @@ impl Region {
     /// after the first call. If more than a few tens of thousands of items are read between two calls, the rest are
     /// never reported.
     pub fn unreported_reads(&mut self, mut take: impl FnMut(DatabaseNo, &[u8], Tick) -> bool) {
-        self.each_database(|keyspace| {
-            let database = keyspace.database;
-            let Items { heap, recency, table, .. } = &mut keyspace.items;
-            recency.report_reads(&heap.uses, |hash| {
-                let found = table.find(hash, |at| heap.hash_at(at) == hash);
-                found.is_none_or(|Found { at, .. }| take(database, heap.key(at), heap.last_access(at)))
-            });
+        self.each_database(|region| {
+            region.items.recency.begin_round(&region.items.heap.uses);
+            while let Some(group) = region.items.recency.round().rchunks(GROUP).next() {
+                PrefetchStep::up_to_items(|step, queue| {
+                    group.iter().for_each(|hash| region.prefetch(step, *hash, queue))
+                });
+                let Items { heap, .. } = &region.items;
+                let found = group.iter().rev().map(|hash| region.items.find_by_hash(*hash));
+                let mut report = |Found { at, .. }| take(region.database, heap.key(at), heap.last_access(at));
+                let taken = found.take_while(|found| found.is_none_or(&mut report)).count();
+                let is_refused = taken < group.len();
+                region.items.recency.advance_round(taken);
+                if is_refused {
+                    break;
+                }
+            }
         });
     }
 }

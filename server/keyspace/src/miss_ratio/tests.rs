@@ -39,7 +39,7 @@ fn a_miss_at_a_follower_counts_although_the_write_overtakes_its_report() {
     for key in (0..100_000u64).map(|time| (time % 10_000).to_le_bytes()) {
         cache.keyspace.set_string(&key, &[0; 1000], Deadline::Clear, None);
         let hash = cache.keyspace.hash(&key);
-        cache.keyspace.apply_accesses(&[Access {
+        cache.keyspace.apply_accesses([Access {
             hash,
             tick: 0,
             database: DatabaseNo::FIRST,

@@ -247,7 +247,7 @@ impl Pair {
             }
             Op::Remove { key } => self.remove(&key_of(key)),
             Op::Touch { key } => {
-                self.real.touch(DatabaseNo::FIRST, &key_of(key), tick);
+                self.real.touch(DatabaseNo::FIRST, &[(&key_of(key), tick)]);
                 self.model.touch(&key_of(key), tick);
                 self.follower_follows(&key_of(key));
             }

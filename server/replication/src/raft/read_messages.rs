@@ -2,7 +2,7 @@
 
 use super::codec::{Decoded, Malformed, Reader};
 use crate::partition::entry::LeaderId;
-use bytes::{BufMut, BytesMut};
+use bytes::{BufMut, Bytes, BytesMut};
 use larder_base::clock::Tick;
 use larder_base::ids::DatabaseNo;
 use larder_keyspace::Access;
@@ -17,45 +17,68 @@ pub(super) enum LeaseAction {
     Release,
 }
 
-pub(super) struct ReadRequest {
+/// `A` holds the accesses: a vector at the sender, their encoding at the receiver.
+pub(super) struct ReadRequest<A> {
     pub action: LeaseAction,
     /// Identifies this start of the follower's replica.
     pub session: u64,
-    pub accesses: Vec<Access>,
+    pub accesses: A,
 }
 
-impl ReadRequest {
+impl ReadRequest<Vec<Access>> {
     pub fn write(&self, out: &mut BytesMut) {
-        out.reserve(16 + self.accesses.len() * ACCESS_BYTES);
+        out.reserve(32 + self.accesses.len() * ACCESS_BYTES);
         out.put_u8(self.action as u8);
         out.put_u64_le(self.session);
         out.put_u32_le(self.accesses.len() as u32);
-        for access in &self.accesses {
-            out.put_u64_le(access.hash);
-            out.put_u64_le(access.tick);
-            out.put_u16_le(access.database.0);
-            out.put_u16_le(access.region);
-            out.put_u8(access.is_hit.into());
+        let start = out.len();
+        out.resize(start + self.accesses.len() * ACCESS_BYTES, 0);
+        for (record, access) in out[start..].as_chunks_mut::<ACCESS_BYTES>().0.iter_mut().zip(&self.accesses) {
+            record[..8].copy_from_slice(&access.hash.to_le_bytes());
+            record[8..16].copy_from_slice(&access.tick.to_le_bytes());
+            record[16..18].copy_from_slice(&access.database.0.to_le_bytes());
+            record[18..20].copy_from_slice(&access.region.to_le_bytes());
+            record[20] = access.is_hit.into();
         }
     }
+}
 
+impl ReadRequest<EncodedAccesses> {
     pub fn read(body: &mut Reader) -> Decoded<Self> {
         let actions = [LeaseAction::None, LeaseAction::Renew, LeaseAction::Release];
         let (action, session) = (*actions.get(usize::from(body.u8()?)).ok_or(Malformed)?, body.u64()?);
         let count = body.count(ACCESS_BYTES)?;
-        let mut accesses = Vec::with_capacity(count);
-        for _ in 0..count {
-            let (hash, tick) = (body.u64()?, body.u64()?);
-            accesses.push(Access {
-                hash,
-                tick,
-                database: DatabaseNo(body.u16()?),
-                region: body.u16()?,
-                is_hit: body.u8()? != 0,
-            });
-        }
-        Ok(Self { action, session, accesses })
+        Ok(Self { action, session, accesses: EncodedAccesses(body.0.split_to(count * ACCESS_BYTES)) })
     }
+}
+
+/// Fixed-size records, as a slice of the message's buffer.
+pub(super) struct EncodedAccesses(Bytes);
+
+impl EncodedAccesses {
+    /// Splits off up to `count` accesses; `None` if none is left.
+    pub fn split_to(&mut self, count: usize) -> Option<Self> {
+        (!self.0.is_empty()).then(|| Self(self.0.split_to(self.0.len().min(count * ACCESS_BYTES))))
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub fn decode(&self) -> impl Iterator<Item = Access> {
+        self.0.as_chunks::<ACCESS_BYTES>().0.iter().map(|record| Access {
+            hash: u64::from_le_bytes(field(record, 0)),
+            tick: u64::from_le_bytes(field(record, 8)),
+            database: DatabaseNo(u16::from_le_bytes(field(record, 16))),
+            region: u16::from_le_bytes(field(record, 18)),
+            is_hit: record[20] != 0,
+        })
+    }
+}
+
+#[inline(always)]
+fn field<const BYTES: usize>(record: &[u8; ACCESS_BYTES], at: usize) -> [u8; BYTES] {
+    record[at..at + BYTES].try_into().expect("the lengths are equal")
 }
 
 pub(super) struct ReadResponse {

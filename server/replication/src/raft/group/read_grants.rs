@@ -132,13 +132,12 @@ impl<RT: AsyncRuntime> Group<RT> {
         from: ReplicaId,
         body: &mut Reader,
     ) -> Result<ReadResponse, Option<Malformed>> {
-        let request = ReadRequest::read(body)?;
-        for (number, accesses) in request.accesses.chunks(ACCESSES_PER_HOLD).enumerate() {
-            if number > 0 {
+        let mut request = ReadRequest::read(body)?;
+        while let Some(accesses) = request.accesses.split_to(ACCESSES_PER_HOLD) {
+            self.partition.run_or_defer(move |state| state.keyspace.apply_accesses(accesses.decode()));
+            if !request.accesses.is_empty() {
                 tokio::task::yield_now().await;
             }
-            let accesses = accesses.to_vec();
-            self.partition.run_or_defer(move |state| state.keyspace.apply_accesses(&accesses));
         }
         let tick = (self.host.env.tick)();
         let cold_before = self.cold_before(tick).unwrap_or(0);

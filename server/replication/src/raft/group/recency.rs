@@ -9,7 +9,7 @@ use super::Group;
 use crate::partition::Role;
 use crate::raft::codec::{Malformed, Reader, WriteMessage};
 use crate::raft::network::{Address, Kind};
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 use larder_base::ids::DatabaseNo;
 use openraft::AsyncRuntime;
 use std::sync::Arc;
@@ -87,17 +87,21 @@ fn slice<RT: AsyncRuntime>(group: &Group<RT>, items: usize) -> Option<(usize, By
 
 /// Applies a slice of access times from the leader.
 pub(super) fn receive_accesses<RT: AsyncRuntime>(group: &Group<RT>, body: &mut Reader) -> Result<(), Malformed> {
-    // Hints may be lost.
-    let Some(mut state) = group.partition.enter() else { return Ok(()) };
-    let follows = matches!(state.role, Role::Follower(_));
     while !body.0.is_empty() {
-        let database = DatabaseNo(body.u16()?);
-        for _ in 0..body.count(12)? {
-            let (tick, key) = (body.u64()?, body.bytes()?);
-            if follows {
-                state.keyspace.touch(database, &key, tick);
-            }
+        let (database, count) = (DatabaseNo(body.u16()?), body.count(12)?);
+        let (mut rest, mut reads) = (&body.0[..], Vec::with_capacity(count));
+        for _ in 0..count {
+            let (tick, after) = rest.split_first_chunk().ok_or(Malformed)?;
+            let (length, after) = after.split_first_chunk().ok_or(Malformed)?;
+            let (key, after) = after.split_at_checked(u32::from_le_bytes(*length) as usize).ok_or(Malformed)?;
+            reads.push((key, u64::from_le_bytes(*tick)));
+            rest = after;
         }
+        // Hints may be lost.
+        if let Some(mut state) = group.partition.enter().filter(|state| matches!(state.role, Role::Follower(_))) {
+            state.keyspace.touch(database, &reads);
+        }
+        body.0.advance(body.0.len() - rest.len());
     }
     Ok(())
 }
