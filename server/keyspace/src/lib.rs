@@ -239,7 +239,8 @@ mod watch;
 pub use databases::DatabaseStats;
 pub use edits::HashedKey;
 pub use edits::{DetachedCollection, ExpiryOutcome, WrongKind};
-pub use eviction::access_log::{Access, Horizon};
+pub use eviction::access_log::{Access, AccessKind, AccessReport, Horizon};
+pub use eviction::deferred_reads::{LeaderView, Sweeper};
 pub use eviction::frequency::LfuParameters;
 pub use eviction::policies::{EvictionGroup, Policies};
 pub use extent::{Extent, KeyspaceShape, Scope};
@@ -247,6 +248,7 @@ pub use memory::{
     Allocator, PrefetchQueue, ThreadCache, configure_allocator, limit_freed_memory, release_freed_memory,
     release_program_pages,
 };
+pub use miss_ratio::Lookups;
 pub use regions::Keyspace;
 pub use snapshot::digest_scan::DigestScan;
 pub use snapshot::loader::{MalformedPart, SnapshotLoader};

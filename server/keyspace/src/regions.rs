@@ -7,7 +7,7 @@ use crate::cache::Annotation;
 use crate::collections::limits::Limits;
 use crate::collections::{CollectionKind, Edit};
 use crate::databases::DatabaseStats;
-use crate::eviction::access_log::{Access, AccessLog};
+use crate::eviction::access_log::AccessLog;
 use crate::extent::Extent;
 use crate::miss_ratio::{Event, Tap};
 use crate::storage::sizes::RegionSizes;
@@ -232,16 +232,7 @@ impl Keyspace {
         let tick = tick.max(self.of_hashed_mut(hash, key).tick + 1);
         let place = if self.others.is_empty() { 0 } else { self.latest };
         let region = if place == 0 { &mut self.own } else { &mut self.others[place - 1] };
-        let (database, tracking) = (region.database, region.items.heap.uses.tracking());
-        let item = region.get_hashed(hash, key, now, Some(tick));
-        // The leader's shadow caches need the misses, too.
-        let before = item.map_or(tick, |item| item.last_access);
-        self.access_log.note(
-            Access { hash, tick, database, region: place as u16, is_hit: item.is_some() },
-            before,
-            tracking,
-        );
-        item
+        self.access_log.read(region, place as u16, HashedKey { hash, key }, now, tick)
     }
 
     /// The value of an item that a lookup has found [lendable](ItemRef::is_lendable), without a copy. It does not

@@ -1,7 +1,11 @@
 //! The access log: reads at a follower, which its leader needs for eviction. Also the checks that tell a follower
 //! which items to leave to the leader.
 
+use super::deferred_reads::Deferral;
 use super::recency::AccessTracking;
+use crate::miss_ratio::Lookups;
+use crate::store::Region;
+use crate::{HashedKey, ItemRef};
 use larder_base::clock::{TICKS_PER_MS, Tick, UnixMs};
 use larder_base::ids::DatabaseNo;
 
@@ -10,7 +14,7 @@ const ACCESSES_MAX: usize = 1 << 16;
 /// Without an eviction order, access times only show in OBJECT IDLETIME. An item is then reported once a second, or
 /// once a minute while this many accesses wait.
 const BUSY_ACCESSES: usize = 256;
-const SECOND: Tick = 1000 * TICKS_PER_MS;
+pub(super) const SECOND: Tick = 1000 * TICKS_PER_MS;
 /// The number of accesses whose items are prefetched together.
 pub(super) const GROUP: usize = 32;
 
@@ -22,24 +26,76 @@ pub struct Access {
     pub tick: Tick,
     pub database: DatabaseNo,
     pub region: u16,
-    pub is_hit: bool,
+    pub kind: AccessKind,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AccessKind {
+    Miss = 0,
+    Hit = 1,
+    /// The last access of an item, from a sweep. It does not count as a read.
+    Deferred = 2,
+}
+
+/// What a follower tells its leader about its reads.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct AccessReport {
+    pub accesses: Vec<Access>,
+    /// The reads that are not among the accesses: deferred ones, and those that leave the LRU order as it is.
+    pub unlogged: Lookups,
 }
 
 #[derive(Default)]
 pub(crate) struct AccessLog {
     pub is_recording: bool,
-    pub(super) accesses: Vec<Access>,
+    pub(super) report: Box<AccessReport>,
+    pub(super) deferral: Box<Deferral>,
 }
 
 impl AccessLog {
+    /// Looks a key up in the region with the number `place`, and logs, defers or only counts the read.
+    #[inline]
+    pub fn read<'a>(
+        &mut self,
+        region: &'a mut Region,
+        place: u16,
+        HashedKey { hash, key }: HashedKey<'_>,
+        now: UnixMs,
+        tick: Tick,
+    ) -> Option<ItemRef<'a>> {
+        let (database, tracking) = (region.database, region.items.heap.uses.tracking());
+        let ignores_reads = region.items.ignores_reads;
+        // The leader's horizon says nothing about a database with its own quota.
+        let young_since = self.deferral.young_since.filter(|_| !region.policies.is_own(database));
+        if let Some(young_since) = young_since {
+            region.items.recency.deferred_reads.get_or_insert_default().expect(tick, young_since);
+        }
+        let item = region.get_hashed(hash, key, now, Some(tick));
+        let before = item.map(|item| item.last_access);
+        self.deferral.hits += u64::from(item.is_some());
+        if tracking == AccessTracking::Order
+            && self.deferral.tap_threshold.is_some_and(|threshold| hash as u32 >= threshold)
+            && before.is_none_or(|before| ignores_reads || young_since.is_some_and(|young| before >= young))
+        {
+            self.report.unlogged.reads += 1;
+            self.report.unlogged.hits += u64::from(item.is_some());
+        } else {
+            // The leader's shadow caches need the misses, too.
+            let kind = if item.is_some() { AccessKind::Hit } else { AccessKind::Miss };
+            self.note(Access { hash, tick, database, region: place, kind }, before.unwrap_or(tick), tracking);
+        }
+        item
+    }
+
     /// Records a read of an item whose previous access was at `before`.
     #[inline]
-    pub fn note(&mut self, access: Access, before: Tick, tracking: AccessTracking) {
+    fn note(&mut self, access: Access, before: Tick, tracking: AccessTracking) {
+        let accesses = &mut self.report.accesses;
         let crosses = |unit: Tick| access.tick / unit != before / unit;
         let is_news = tracking != AccessTracking::Nothing
-            || if self.accesses.len() < BUSY_ACCESSES { crosses(SECOND) } else { crosses(60 * SECOND) };
-        if is_news && self.accesses.len() < ACCESSES_MAX {
-            self.accesses.push(access);
+            || if accesses.len() < BUSY_ACCESSES { crosses(SECOND) } else { crosses(60 * SECOND) };
+        if is_news && accesses.len() < ACCESSES_MAX {
+            accesses.push(access);
         }
     }
 }
@@ -85,7 +141,7 @@ mod tests {
                 model.get(&[key], 0, Some(tick));
             }
             let [leader, followers @ ..] = &mut replicas;
-            followers.iter_mut().for_each(|follower| leader.apply_accesses(follower.take_accesses()));
+            followers.iter_mut().for_each(|follower| leader.apply_accesses(follower.take_accesses().accesses));
             prop_assert_eq!(eviction_order(leader), eviction_order(&mut model));
         }
     }

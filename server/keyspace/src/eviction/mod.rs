@@ -2,6 +2,7 @@
 
 pub(crate) mod access_log;
 pub(crate) mod byte_sampler;
+pub(crate) mod deferred_reads;
 pub(crate) mod frequency;
 pub(crate) mod hit_density;
 #[cfg(test)]

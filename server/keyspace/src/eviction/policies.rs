@@ -31,6 +31,12 @@ impl Policies {
         own.map_or(self.common, |(_, policy)| *policy)
     }
 
+    /// Whether a database has a policy of its own.
+    #[inline]
+    pub(super) fn is_own(&self, database: DatabaseNo) -> bool {
+        self.own.iter().any(|(other, _)| *other == database)
+    }
+
     /// The policy of an eviction group. If no database has its own policy, the common one applies even if the caller
     /// names another.
     pub(super) fn of_group(&self, group: EvictionGroup) -> EvictionPolicy {

@@ -1,5 +1,6 @@
 //! Access tracking: the format of the access record in chunks, and the LRU order.
 
+use super::deferred_reads::DeferredReads;
 use crate::storage::arena::{Arena, Mark, NO_MARK, Ref};
 use crate::storage::chunk::{self, Parts, USE_BITS};
 use crate::storage::order::{Order, Rank, Ranked, Walk};
@@ -97,12 +98,13 @@ impl AccessRecords {
     }
 }
 
-/// The LRU order of items, if the policy needs it, and the reads that have not been reported to followers yet.
+/// The LRU order of items, if the policy needs it, and the reads that have not been reported to other replicas yet.
 pub(crate) struct Recency {
     order: Order,
     /// Whether the order contains only items with a deadline.
     volatile: bool,
     unreported: Option<UnreportedReads>,
+    pub(super) deferred_reads: Option<Box<DeferredReads>>,
 }
 
 /// Reads that must be reported to followers, which see only writes and their own reads.
@@ -121,7 +123,7 @@ const UNREPORTED_READS_MAX: usize = 1 << 15;
 
 impl Recency {
     pub(crate) fn new() -> Self {
-        Self { order: Order::new(Mark::Use), volatile: false, unreported: None }
+        Self { order: Order::new(Mark::Use), volatile: false, unreported: None, deferred_reads: None }
     }
 
     #[inline]
@@ -168,7 +170,7 @@ impl Recency {
             }
         }
         uses.tracking = tracking;
-        *self = Self { volatile, unreported: self.unreported.take(), ..Self::new() };
+        (self.order, self.volatile) = (Order::new(Mark::Use), volatile);
         match tracking {
             AccessTracking::Order => self.order.rebuild(arena, Self::rank_of(uses, volatile)),
             _ => self.order.clear(arena),

@@ -1,10 +1,11 @@
 //! Selects eviction victims, and reports reads to followers so that their LRU order matches the leader's.
 
-use super::access_log::{Access, GROUP, Horizon};
+use super::access_log::{Access, AccessKind, AccessReport, GROUP, Horizon};
+use super::deferred_reads::Sweeper;
 use super::frequency::{self, SAMPLES};
 use super::unevictable::{DRAWS, bytes_without_ttl};
 use crate::miss_ratio::shadow::ShadowCaches;
-use crate::miss_ratio::{Event, Tap};
+use crate::miss_ratio::{Event, Lookups, Tap};
 use crate::storage::arena::{Mark, Ref};
 use crate::storage::heap::Heap;
 use crate::storage::items::Items;
@@ -122,9 +123,20 @@ impl Keyspace {
         self.access_log.is_recording = is_recording;
     }
 
+    /// Whether the access log has more than counts.
+    pub fn has_accesses(&self) -> bool {
+        !self.access_log.report.accesses.is_empty()
+    }
+
     /// Empties the access log.
-    pub fn take_accesses(&mut self) -> Vec<Access> {
-        std::mem::take(&mut self.access_log.accesses)
+    pub fn take_accesses(&mut self) -> AccessReport {
+        std::mem::take(&mut *self.access_log.report)
+    }
+
+    /// Counts the reads that another replica has not logged.
+    pub fn count_lookups(&mut self, Lookups { reads, hits }: Lookups) {
+        let own = &mut self.own.lookups;
+        *own = Lookups { reads: own.reads.saturating_add(reads), hits: own.hits.saturating_add(hits) };
     }
 
     /// Counts the reads of another replica as if they had happened here.
@@ -136,29 +148,41 @@ impl Keyspace {
             PrefetchStep::up_to_items(|step, queue| {
                 group.iter().for_each(|access| self.region(access.region.into()).prefetch(step, access.hash, queue));
             });
-            for access in &group {
-                self.select(access.database);
-                let region = self.region(access.region.into());
-                let found = region.items.find_by_hash(access.hash).map(|Found { at, .. }| at);
-                if self.tap.samples(access.hash) {
-                    let event = if access.is_hit || found.is_none() {
-                        Event::Read(ms_of(access.tick))
-                    } else {
-                        Event::LateMiss
-                    };
-                    self.tap.send(event, access.hash, region, found);
-                }
-                let region = self.region_mut(access.region.into());
-                region.lookups.reads += 1;
-                region.lookups.hits += u64::from(access.is_hit);
-                let items = &mut region.items;
-                if let Some(at) = found.filter(|_| access.is_hit && !items.ignores_reads) {
-                    let before = items.heap.last_access(at);
-                    items.recency.read(access.hash, before);
-                    items.touch(at, access.tick.max(before));
-                }
-            }
+            group.iter().for_each(|access| self.apply_access(access));
         }
+    }
+
+    #[inline]
+    fn apply_access(&mut self, &Access { hash, tick, database, region: place, kind }: &Access) {
+        self.select(database);
+        let region = self.region(place.into());
+        let found = region.items.find_by_hash(hash).map(|Found { at, .. }| at);
+        let is_read = kind != AccessKind::Deferred;
+        if is_read && self.tap.samples(hash) {
+            let is_late = kind == AccessKind::Miss && found.is_some();
+            self.tap.send(if is_late { Event::LateMiss } else { Event::Read(ms_of(tick)) }, hash, region, found);
+        }
+        let Region { items, lookups, .. } = self.region_mut(place.into());
+        lookups.reads += u64::from(is_read);
+        lookups.hits += u64::from(kind == AccessKind::Hit);
+        let Some(at) = found.filter(|_| kind != AccessKind::Miss && !items.ignores_reads) else { return };
+        let before = items.heap.last_access(at);
+        if is_read {
+            items.recency.read(hash, before);
+            items.touch(at, tick.max(before));
+        } else if tick > before {
+            items.recency.read(hash, before);
+            items.set_last_access(at, tick);
+        }
+    }
+
+    /// Leader: the miss-ratio tap needs every read of the keys for which the lower half of the hash is below this.
+    pub fn tap_threshold(&self) -> u32 {
+        self.tap.threshold
+    }
+
+    pub fn sweeper(&mut self) -> Sweeper<'_> {
+        Sweeper(self)
     }
 
     /// Whether there is an item at `key` that is within the horizon.

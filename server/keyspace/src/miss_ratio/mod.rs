@@ -1,7 +1,8 @@
 //! Estimates the hit ratio that the traffic would have with other amounts of memory, under LRU and `allkeys-auto`.
 //!
 //! A keyspace that leads passes the events of a sample of keys, chosen by hash, to the node's shadow caches. These are
-//! as much smaller than the real cache as the sample is. Reads at followers arrive through the access log.
+//! as much smaller than the real cache as the sample is. Reads at followers arrive through the access log,
+//! those of other keys also as mere counts.
 
 pub(crate) mod shadow;
 #[cfg(test)]
@@ -17,8 +18,8 @@ use shadow::Value;
 use std::sync::Arc;
 
 /// Counts reads.
-#[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Lookups {
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Lookups {
     pub reads: u64,
     pub hits: u64,
 }

@@ -1,7 +1,7 @@
 use super::*;
 use crate::EvictionPolicy::{AllKeysAuto, AllKeysLru};
 use crate::eviction::look_aside::{LookAside, zipf};
-use crate::{Access, Deadline};
+use crate::{Access, AccessKind, Deadline};
 use larder_base::ids::DatabaseNo;
 use larder_base::random::mix;
 
@@ -44,7 +44,7 @@ fn a_miss_at_a_follower_counts_although_the_write_overtakes_its_report() {
             tick: 0,
             database: DatabaseNo::FIRST,
             region: 0,
-            is_hit: false,
+            kind: AccessKind::Miss,
         }]);
     }
     cache.keyspace.feed_shadow_caches(None);

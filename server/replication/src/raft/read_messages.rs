@@ -1,11 +1,14 @@
 //! The messages of follower reads. One exchange reports accesses, returns the read index, and may renew a read lease.
+//!
+//! Both messages may end with a field that version 0.3 does not have. A leader sends its own from feature level 4 on,
+//! and only that lets a follower leave reads unlogged or defer them.
 
 use super::codec::{Decoded, Malformed, Reader};
 use crate::partition::entry::LeaderId;
 use bytes::{BufMut, Bytes, BytesMut};
 use larder_base::clock::Tick;
 use larder_base::ids::DatabaseNo;
-use larder_keyspace::Access;
+use larder_keyspace::{Access, AccessKind, Lookups};
 
 const ACCESS_BYTES: usize = 21;
 
@@ -23,6 +26,8 @@ pub(super) struct ReadRequest<A> {
     /// Identifies this start of the follower's replica.
     pub session: u64,
     pub accesses: A,
+    /// Left out if there are none.
+    pub unlogged: Lookups,
 }
 
 impl ReadRequest<Vec<Access>> {
@@ -38,7 +43,11 @@ impl ReadRequest<Vec<Access>> {
             record[8..16].copy_from_slice(&access.tick.to_le_bytes());
             record[16..18].copy_from_slice(&access.database.0.to_le_bytes());
             record[18..20].copy_from_slice(&access.region.to_le_bytes());
-            record[20] = access.is_hit.into();
+            record[20] = access.kind as u8;
+        }
+        if self.unlogged.reads > 0 {
+            out.put_u32_le(self.unlogged.reads as u32);
+            out.put_u32_le(self.unlogged.hits as u32);
         }
     }
 }
@@ -48,7 +57,9 @@ impl ReadRequest<EncodedAccesses> {
         let actions = [LeaseAction::None, LeaseAction::Renew, LeaseAction::Release];
         let (action, session) = (*actions.get(usize::from(body.u8()?)).ok_or(Malformed)?, body.u64()?);
         let count = body.count(ACCESS_BYTES)?;
-        Ok(Self { action, session, accesses: EncodedAccesses(body.0.split_to(count * ACCESS_BYTES)) })
+        let accesses = EncodedAccesses(body.0.split_to(count * ACCESS_BYTES));
+        let (reads, hits) = if body.0.is_empty() { (0, 0) } else { (body.u32()?, body.u32()?) };
+        Ok(Self { action, session, accesses, unlogged: Lookups { reads: reads.into(), hits: hits.into() } })
     }
 }
 
@@ -71,7 +82,11 @@ impl EncodedAccesses {
             tick: u64::from_le_bytes(field(record, 8)),
             database: DatabaseNo(u16::from_le_bytes(field(record, 16))),
             region: u16::from_le_bytes(field(record, 18)),
-            is_hit: record[20] != 0,
+            kind: match record[20] {
+                0 => AccessKind::Miss,
+                1 => AccessKind::Hit,
+                _ => AccessKind::Deferred,
+            },
         })
     }
 }
@@ -92,14 +107,17 @@ pub(super) struct ReadResponse {
     pub tick: Tick,
     /// Items last accessed before this tick are next to be evicted.
     pub cold_before: Tick,
+    /// See [`LeaderView::tap_threshold`](larder_keyspace::LeaderView::tap_threshold).
+    pub tap_threshold: Option<u32>,
 }
 
 impl ReadResponse {
     pub fn write(&self, out: &mut BytesMut) {
-        let Self { leader, read_index, lease_ns, since_index, tick, cold_before } = *self;
+        let Self { leader, read_index, lease_ns, since_index, tick, cold_before, tap_threshold } = *self;
         for word in [leader.term, leader.node_id, read_index, lease_ns, since_index, tick, cold_before] {
             out.put_u64_le(word);
         }
+        tap_threshold.into_iter().for_each(|threshold| out.put_u32_le(threshold));
     }
 
     pub fn read(body: &mut Reader) -> Decoded<Self> {
@@ -110,6 +128,30 @@ impl ReadResponse {
             since_index: body.u64()?,
             tick: body.u64()?,
             cold_before: body.u64()?,
+            tap_threshold: (!body.0.is_empty()).then(|| body.u32()).transpose()?,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_has_the_format_of_version_0_3_unless_reads_are_unlogged() {
+        let access = |kind| Access { hash: 1, tick: 2, database: DatabaseNo(3), region: 4, kind };
+        let record = [&1u64.to_le_bytes()[..], &2u64.to_le_bytes(), &[3, 0, 4, 0]].concat();
+        for (kind, unlogged, end) in [
+            (AccessKind::Miss, Lookups::default(), &[0][..]),
+            (AccessKind::Hit, Lookups::default(), &[1]),
+            (AccessKind::Deferred, Lookups { reads: 6, hits: 5 }, &[2, 6, 0, 0, 0, 5, 0, 0, 0]),
+        ] {
+            let mut out = BytesMut::new();
+            ReadRequest { action: LeaseAction::Renew, session: 7, accesses: vec![access(kind)], unlogged }
+                .write(&mut out);
+            assert_eq!(out, [&[1][..], &7u64.to_le_bytes(), &[1, 0, 0, 0], &record, end].concat());
+            let read = ReadRequest::read(&mut Reader(out.freeze())).unwrap();
+            assert_eq!((read.accesses.decode().collect(), read.unlogged), (vec![access(kind)], unlogged));
+        }
     }
 }

@@ -99,7 +99,7 @@ impl PeerMemory {
     }
 
     /// The least free memory of the nodes that have a limit and reported recently; `None` if there are none.
-    pub(super) fn free_bytes(&self, now_ns: u64) -> Option<u64> {
+    pub(crate) fn free_bytes(&self, now_ns: u64) -> Option<u64> {
         let mut least = u64::MAX;
         self.each(now_ns, |report| least = least.min(report.memory.free));
         (least < u64::MAX).then_some(least)

@@ -7,6 +7,7 @@ use crate::raft::lease_holders::LeaseHolders;
 use crate::raft::read_messages::{LeaseAction, ReadRequest, ReadResponse};
 use bytes::{BufMut, BytesMut};
 use larder_base::clock::{Tick, ticks_in};
+use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::ReplicaId;
 use larder_base::planted::{Bug, planted};
 use openraft::AsyncRuntime;
@@ -19,8 +20,8 @@ use tokio::sync::Notify;
 
 /// The accesses that are applied under one hold of the partition's lock.
 const ACCESSES_PER_HOLD: usize = 1024;
-/// Once less than this fraction of memory is free, the same fraction of the LRU order, by age, is read at the leader.
-/// An access report could come too late to save such an item.
+/// Once less than this fraction of memory is free at any replica, the same fraction of the LRU order, by age, is read
+/// at the leader. An access report could come too late to save such an item.
 const COLD_DIVISOR: u64 = 8;
 /// Outdated voters only delay a commit by a few milliseconds.
 const VOTERS_AGE_NS_MAX: u64 = 250_000_000;
@@ -141,6 +142,12 @@ impl<RT: AsyncRuntime> Group<RT> {
         }
         let tick = (self.host.env.tick)();
         let cold_before = self.cold_before(tick).unwrap_or(0);
+        let tap_threshold = self.partition.enter().and_then(|mut state| {
+            state.keyspace.count_lookups(request.unlogged);
+            // Without a limit of its own, this node cannot tell when eviction is near.
+            let may_defer = state.level > FeatureLevel::THIRD && self.host.budget.limit_bytes() > 0;
+            may_defer.then(|| state.keyspace.tap_threshold())
+        });
 
         let mut holders = self.grants.holders.lock();
         if request.action == LeaseAction::Release {
@@ -165,12 +172,15 @@ impl<RT: AsyncRuntime> Group<RT> {
             since_index: since.unwrap_or(0),
             tick,
             cold_before,
+            tap_threshold,
         })
     }
 
     fn cold_before(&self, now: Tick) -> Option<Tick> {
         let budget = &self.host.budget;
-        let is_full = budget.free_bytes() < budget.limit_bytes() as u64 / COLD_DIVISOR;
+        let at_followers = self.partition.peer_memory.free_bytes((self.host.env.boot_ns)());
+        let is_full =
+            budget.free_bytes().min(at_followers.unwrap_or(u64::MAX)) < budget.limit_bytes() as u64 / COLD_DIVISOR;
         let oldest = ticks_in(is_full.then(|| self.partition.unused(now))??);
         Some(now.saturating_sub(oldest) + oldest / COLD_DIVISOR)
     }
