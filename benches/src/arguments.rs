@@ -21,7 +21,7 @@ pub struct Arguments {
 pub enum Command {
     /// Prints what commands cost on one node or a cluster, beside Valkey and Redis
     Plain(Box<plain::Options>),
-    /// Counts the instructions of the twenty most used commands with callgrind
+    /// Counts the instructions of the twenty most used commands, and of a cluster, with callgrind
     Instructions(plain::instructions::Options),
     /// Prints what transactions on several partitions cost on five nodes, beside the same on one partition
     Distributed {

@@ -48,3 +48,22 @@ pub(crate) fn leaders(address: impl Fn(u16) -> SocketAddr, ranges: &[SlotRange],
     }
     Ok(shards.into_iter().map(|(address, keys)| (address, Some(keys))).collect())
 }
+
+/// The slots of each partition, with the cluster ports of its leader and then of all its followers. CLUSTER SLOTS omits
+/// followers that lead other slots.
+pub(crate) fn replica_ranges(seed: SocketAddr) -> io::Result<Vec<SlotRange>> {
+    let status = Client::connect(seed, Duration::from_secs(30))?.words("LARDER STATUS JSON")?.text();
+    let status: serde_json::Value = serde_json::from_str(&status)?;
+    let all = |name: &str| status[name].as_array().into_iter().flatten();
+    let port = |number: &serde_json::Value| {
+        all("nodes").find(|node| node["no"] == *number)?["cluster"].as_str()?.rsplit(':').next()?.parse().ok()
+    };
+    let range = |partition: &serde_json::Value| {
+        let mut replicas: Vec<_> = partition["copies"].as_array()?.iter().collect();
+        replicas.sort_by_key(|number| **number != partition["leader"]);
+        let slot = |name: &str| partition[name].as_u64()?.try_into().ok();
+        let ports = replicas.into_iter().map(port).collect::<Option<_>>()?;
+        Some(SlotRange { start: slot("first_slot")?, end: slot("last_slot")?, ports })
+    };
+    all("partitions").map(range).collect::<Option<_>>().ok_or_else(|| io::Error::other("the status is incomplete"))
+}

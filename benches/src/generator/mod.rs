@@ -17,6 +17,7 @@ use hdrhistogram::Histogram;
 pub use paced::{Pace, Paced, PacedStats};
 pub use request::{Mix, Requests, key_name};
 use rustix::event::epoll::{self, CreateFlags, EventData, EventFlags};
+use rustix::event::{PollFd, PollFlags, poll};
 use std::io;
 use std::time::{Duration, Instant};
 
@@ -77,15 +78,54 @@ pub fn run_on(threads: usize, plan: &Plan) -> io::Result<Outcome> {
     })
 }
 
+/// Runs `plan` in waves: each connection sends a pipeline, and the next wave follows `pause` after the last reply. So
+/// the server's run queue empties between waves, however slow it is.
+///
+/// # Errors
+/// As [`run`].
+pub fn run_in_waves(plan: &Plan, pause: Duration) -> io::Result<()> {
+    let mut connections = (0..plan.connections).map(|number| open(plan, 0, number)).collect::<io::Result<Vec<_>>>()?;
+    let mut to_send = plan.operations;
+    while to_send > 0 {
+        let begun = Instant::now();
+        for connection in &mut connections {
+            let count = to_send.min(plan.pipeline as u64);
+            to_send -= count;
+            connection.send(count, begun)?;
+        }
+        for connection in &mut connections {
+            while !connection.is_idle() {
+                let silence = SILENCE_MAX.try_into().map_err(io::Error::other)?;
+                if poll(&mut [PollFd::new(connection.socket(), PollFlags::IN)], Some(&silence))? == 0 {
+                    return Err(no_reply());
+                }
+                connection.receive()?;
+            }
+        }
+        std::thread::sleep(pause);
+    }
+    Ok(())
+}
+
+/// Opens the plan's connection `number`, which draws keys like the one with the number `first + number`.
+fn open(plan: &Plan, first: u64, number: usize) -> io::Result<Connection> {
+    let (address, keys) = &plan.shards[number % plan.shards.len()];
+    let requests = plan.requests.for_connection(first + number as u64, keys.as_deref());
+    let mut connection = Connection::open(*address, plan.security.as_ref(), requests)?;
+    plan.requests.greeting.map_or(Ok(()), |command| connection.greet(command))?;
+    Ok(connection)
+}
+
+fn no_reply() -> io::Error {
+    io::Error::new(io::ErrorKind::TimedOut, format!("no reply within {SILENCE_MAX:?}"))
+}
+
 /// Runs `plan` on this thread. Its connections draw keys like those with the numbers from `first` on.
 fn run_one(plan: &Plan, first: u64) -> io::Result<Outcome> {
     let epoll = epoll::create(CreateFlags::CLOEXEC)?;
     let mut connections = Vec::new();
     for number in 0..plan.connections {
-        let (address, keys) = &plan.shards[number % plan.shards.len()];
-        let requests = plan.requests.for_connection(first + number as u64, keys.as_deref());
-        let mut connection = Connection::open(*address, plan.security.as_ref(), requests)?;
-        plan.requests.greeting.map_or(Ok(()), |command| connection.greet(command))?;
+        let connection = open(plan, first, number)?;
         epoll::add(&epoll, connection.socket(), EventData::new_u64(number as u64), EventFlags::IN)?;
         connections.push(connection);
     }
@@ -102,7 +142,7 @@ fn run_one(plan: &Plan, first: u64) -> io::Result<Outcome> {
     while done < plan.operations {
         events.clear();
         match epoll::wait(&epoll, rustix::buffer::spare_capacity(&mut events), Some(&silence)) {
-            Ok(0) => return Err(io::Error::new(io::ErrorKind::TimedOut, format!("no reply within {SILENCE_MAX:?}"))),
+            Ok(0) => return Err(no_reply()),
             Ok(_) => {}
             Err(rustix::io::Errno::INTR) => continue,
             Err(error) => return Err(error.into()),

@@ -1,0 +1,72 @@
+//! Counts instructions with callgrind: those of the common commands on one node, and those of a [`cluster`]. Unlike CPU
+//! time, the counts hardly depend on the machine's load, so they show the cost of a small change.
+
+mod callgrind;
+mod cluster;
+mod counted;
+
+use super::workloads::{Size, Suite, Workload};
+use crate::generator;
+use crate::memory::fill;
+use crate::target::Target;
+use clap::ValueEnum;
+use cluster::Case;
+use std::fmt::Write;
+use std::io;
+use std::path::{Path, PathBuf};
+
+const SIZE: Size = Size { keys: 10_000, value_bytes: 64, connections: 50, gets: 64_000 };
+
+#[derive(clap::Args)]
+pub struct Options {
+    /// Only these commands on one node
+    #[arg(long, value_delimiter = ',')]
+    commands: Vec<String>,
+    /// Only these counts of a cluster
+    #[arg(long, value_delimiter = ',', value_enum)]
+    cluster: Vec<Case>,
+    /// Keep the profiles in this directory, for callgrind_annotate: one node's numbered like the rows, a cluster's named
+    /// by row and node
+    #[arg(long, value_name = "DIR")]
+    profiles: Option<PathBuf>,
+}
+
+/// Returns tables of user-space instructions per operation.
+///
+/// # Errors
+/// If valgrind is not installed, or a cluster does not keep its leaders.
+pub fn count(options: &Options) -> io::Result<String> {
+    let workloads = Suite::Common.workloads(&options.commands)?;
+    callgrind::require()?;
+    let temporary = tempfile::tempdir()?;
+    let directory = std::path::absolute(options.profiles.as_deref().unwrap_or(temporary.path()))?;
+    std::fs::create_dir_all(&directory)?;
+    let wants_all = options.commands.is_empty() && options.cluster.is_empty();
+    let mut tables = Vec::new();
+    if wants_all || !options.commands.is_empty() {
+        tables.push(one_node(workloads, &directory)?);
+    }
+    let cases = if wants_all { Case::value_variants() } else { &options.cluster };
+    if !cases.is_empty() {
+        tables.push(cluster::table(cases, &directory)?);
+    }
+    Ok(tables.join("\n\n"))
+}
+
+fn one_node(workloads: Vec<Workload>, directory: &Path) -> io::Result<String> {
+    // Background tasks would make the counts depend on time.
+    let connections = "--toggle-collect=*Connection::serve::{{closure}}";
+    let site = callgrind::site(&directory.join("callgrind.out"), &[connections]);
+    let node = Target::spawn_larder_at(site, &["--save", "", "--split-after", "0"])?;
+    let pid = node.pids[0];
+    fill(&node, SIZE.keys, SIZE.value_bytes)?;
+    let mut table = format!("{:<10}{:>9}{:>14}", "command", "pipeline", "instructions");
+    for workload in workloads {
+        callgrind::command(pid, "zero")?;
+        let operations = workload.run(&node, SIZE, |plan| generator::run(plan).map(|_| plan.operations))?;
+        let each = callgrind::instructions(pid)? / operations;
+        callgrind::command(pid, "dump")?;
+        let _ = write!(table, "\n{:<10}{:>9}{each:>14}", workload.name, workload.pipeline);
+    }
+    Ok(table)
+}
