@@ -2,7 +2,7 @@
 
 use crate::leaders::{Shards, leaders, settled};
 use cluster_harness::process::{
-    Client, Cluster, Network, Node, NodeOptions, NodeSite, Ports, RedisServer, Security, late,
+    Client, Cluster, Network, Node, NodeOptions, NodeSite, Ports, RedisServer, Security, Twemproxy, late,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -24,6 +24,7 @@ enum Keeper {
     Larder { node: Box<Node>, _directory: TempDir },
     Cluster { nodes: Cluster, _network: Option<Network> },
     Redis { servers: Vec<RedisServer> },
+    Proxy { _proxy: Twemproxy, _primaries: Vec<Target> },
     Nobody,
 }
 
@@ -95,13 +96,44 @@ impl Target {
             replica.replicate_from(delay.map_or(Ok(primary), |delay| late(primary.ip(), primary, delay))?)?;
             servers.push(replica);
         }
-        let addresses: Vec<SocketAddr> = servers.iter().map(RedisServer::address).collect();
         let name = if count == 0 { "redis-server".into() } else { format!("redis-server, {count} replicas") };
-        let mut target = Self::new(&name, addresses[0], Keeper::Redis { servers })?;
-        for replica in &addresses[1..] {
-            target.pids.extend(identify(*replica)?.1);
-        }
+        Self::of_servers(&name, servers)
+    }
+
+    /// Starts a Redis Cluster of `program` with `flags`, in which each of `primaries` has `replicas` replicas.
+    ///
+    /// # Errors
+    /// If it cannot be run.
+    pub fn spawn_peer_cluster(program: &Path, flags: &[String], primaries: usize, replicas: usize) -> io::Result<Self> {
+        let mut target =
+            Self::of_servers("Redis Cluster", RedisServer::cluster_of(program, primaries, replicas, flags)?)?;
+        target.version.push_str(" cluster");
         Ok(target)
+    }
+
+    /// Starts twemproxy in front of `primaries`.
+    ///
+    /// # Errors
+    /// If it is not installed.
+    pub fn spawn_proxy(primaries: Vec<Self>) -> io::Result<Self> {
+        let proxy = Twemproxy::start(&primaries.iter().map(|primary| primary.address).collect::<Vec<_>>())?;
+        let pids = primaries.iter().flat_map(|primary| primary.pids.clone()).chain([proxy.pid()]).collect();
+        let (address, version) = (proxy.address(), format!("twemproxy, {}", primaries[0].version));
+        let keeper = Keeper::Proxy { _proxy: proxy, _primaries: primaries };
+        Ok(Self {
+            name: "twemproxy".into(),
+            version,
+            address,
+            shards: vec![(address, None)],
+            pids,
+            security: None,
+            keeper,
+        })
+    }
+
+    fn of_servers(name: &str, servers: Vec<RedisServer>) -> io::Result<Self> {
+        let (address, pids) = (servers[0].address(), servers.iter().map(RedisServer::pid).collect());
+        Ok(Self { pids, ..Self::new(name, address, Keeper::Redis { servers })? })
     }
 
     /// Starts a cluster of `nodes` nodes, with additional flags of `larder serve`.
@@ -212,7 +244,7 @@ impl Target {
         match &self.keeper {
             Keeper::Cluster { nodes, .. } => nodes.addresses(),
             Keeper::Redis { servers } => servers.iter().map(RedisServer::address).collect(),
-            Keeper::Larder { .. } | Keeper::Nobody => vec![self.address],
+            Keeper::Larder { .. } | Keeper::Proxy { .. } | Keeper::Nobody => vec![self.address],
         }
     }
 
@@ -243,7 +275,7 @@ impl Target {
         match &self.keeper {
             Keeper::Larder { node, .. } => vec![node],
             Keeper::Cluster { nodes, .. } => (0..nodes.len()).map(|number| &nodes[number]).collect(),
-            Keeper::Redis { .. } | Keeper::Nobody => Vec::new(),
+            Keeper::Redis { .. } | Keeper::Proxy { .. } | Keeper::Nobody => Vec::new(),
         }
     }
 

@@ -24,6 +24,8 @@ pub enum Mix {
     Fill,
     /// The command of [`Requests::of`].
     Template,
+    /// The same with one random key's number in all places.
+    TemplateOfKey,
 }
 
 /// The commands of a run, from which those of each connection are made.
@@ -55,6 +57,11 @@ impl Requests {
     pub fn of<'a>(commands: &[impl AsRef<[&'a str]>], keys: u32, in_order: bool) -> Self {
         let template = Arc::new(Template::new(commands, in_order));
         Self { template, ..Self::new(Mix::Template, keys, 0) }
+    }
+
+    /// Makes all runs of `#` in an operation the number of one random key, which is among those of the connection.
+    pub fn of_one_key(self) -> Self {
+        Self { mix: Mix::TemplateOfKey, ..self }
     }
 
     /// Makes SET give a time to live, if `expiring`.
@@ -143,12 +150,12 @@ pub struct ConnectionRequests {
 impl ConnectionRequests {
     /// Replies to each operation.
     pub fn replies_each(&self) -> u64 {
-        if self.mix == Mix::Template { self.template.commands } else { 1 }
+        self.template.commands.max(1)
     }
 
     /// Appends the next `count` operations to `out`.
     pub fn append(&mut self, count: u64, out: &mut Vec<u8>) {
-        if self.mix == Mix::Template {
+        if matches!(self.mix, Mix::Template | Mix::TemplateOfKey) {
             (0..count).for_each(|_| self.append_template(out));
             return;
         }
@@ -157,7 +164,7 @@ impl ConnectionRequests {
             let key = self.key(rng >> 32);
             let is_get = match self.mix {
                 Mix::Get => true,
-                Mix::Set | Mix::Fill | Mix::Template => false,
+                Mix::Set | Mix::Fill | Mix::Template | Mix::TemplateOfKey => false,
                 Mix::NineToOne => !(rng as u32).is_multiple_of(10),
             };
             let (template, digits_at) = if is_get { &self.get } else { &self.set };
@@ -176,9 +183,14 @@ impl ConnectionRequests {
         let template = Arc::clone(&self.template);
         let start = out.len();
         out.extend_from_slice(&template.bytes);
-        let next = if template.in_order { self.next.fetch_add(1, Ordering::Relaxed) } else { 0 };
+        let shared = if self.mix == Mix::TemplateOfKey {
+            let rng = self.random();
+            Some(self.key(rng >> 32))
+        } else {
+            template.in_order.then(|| self.next.fetch_add(1, Ordering::Relaxed))
+        };
         for place in &template.places {
-            let number = if template.in_order { next } else { self.random() as u32 };
+            let number = shared.unwrap_or_else(|| self.random() as u32);
             write_digits(&mut out[start + place.start..start + place.end], number % self.keys);
         }
     }
@@ -243,6 +255,16 @@ mod tests {
         assert!(text(&requests, 1, 60).ends_with("$2\r\n60\r\n$5\r\nm0060\r\n"));
         let random = text(&Requests::of(&[["MSET", "#", "a", "##", "b"]], 10, false), 0, 1000);
         assert!((0..10).all(|digit| random.contains(&format!("$1\r\n{digit}\r\n$1\r\na\r\n$2\r\n0"))));
+    }
+
+    #[test]
+    fn a_template_of_one_key_keeps_to_the_keys_of_its_connection() {
+        let mut out = Vec::new();
+        Requests::of(&[["MGET", "{##}a", "{##}b"]], 100, false)
+            .of_one_key()
+            .for_connection(0, Some(&[42]))
+            .append(1, &mut out);
+        assert_eq!(out, b"*3\r\n$4\r\nMGET\r\n$5\r\n{42}a\r\n$5\r\n{42}b\r\n");
     }
 
     #[test]

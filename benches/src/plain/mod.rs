@@ -3,8 +3,10 @@
 
 mod contention;
 pub mod instructions;
+mod keys;
 mod report;
 mod setup;
+mod usage;
 mod workloads;
 
 use crate::figures::{in_turns, measure_on};
@@ -24,7 +26,7 @@ use workloads::{Size, Suite, Workload};
 pub struct Options {
     /// The workloads
     #[arg(long, value_enum, default_value = "common")]
-    #[arg(default_value_ifs = [("route", "leaders", "strings"), ("route", "forwarded", "strings")])]
+    #[arg(default_value_ifs = [("route", "leaders", "strings"), ("route", "aware", "strings"), ("route", "forwarded", "strings")])]
     suite: Suite,
     /// Only the workloads whose names begin with these words
     #[arg(long, value_delimiter = ',')]
@@ -41,7 +43,7 @@ pub struct Options {
     /// Keys, by default as many as the suite uses, up to 1 GiB of values; a table for each number
     #[arg(long, value_delimiter = ',', value_parser = positive::<u32>)]
     keys: Vec<u32>,
-    /// Nodes; a table for each number. With more than one, each peer has two replicas
+    /// Nodes; a table for each number. With more than one, a peer has three copies of each key
     #[arg(long, value_delimiter = ',', default_value = "1", value_parser = positive::<usize>)]
     nodes: Vec<usize>,
     /// Partitions; a table for each number
@@ -51,7 +53,7 @@ pub struct Options {
     #[arg(long, value_delimiter = ',', value_parser = positive::<usize>)]
     cores: Vec<usize>,
     /// Where the client sends its commands
-    #[arg(long, value_enum, default_value = "plain")]
+    #[arg(long, visible_alias = "client", value_enum, default_value = "plain")]
     route: Route,
     /// One-way latency between nodes in milliseconds; needs root
     #[arg(long, value_name = "MS", requires = "nodes", conflicts_with = "cores")]
@@ -62,6 +64,12 @@ pub struct Options {
     /// With a write-ahead log (appendonly) that is synced every second
     #[arg(long, conflicts_with = "nodes")]
     log: bool,
+    /// A memory limit such as 1gb, with allkeys-lru, for each node and each peer
+    #[arg(long, value_name = "SIZE", conflicts_with = "larder")]
+    maxmemory: Option<String>,
+    /// Another build of Larder to compare with, which is started in the same way
+    #[arg(long, value_name = "PROGRAM", conflicts_with_all = ["larder", "delay"])]
+    baseline: Option<PathBuf>,
     /// A running node or cluster instead of a new one; it is filled and overwritten
     #[arg(long, value_name = "ADDR", conflicts_with_all = ["nodes", "partitions", "cores", "tls", "log", "flags"])]
     larder: Option<String>,
@@ -98,8 +106,14 @@ pub fn compare(options: &Options) -> io::Result<Report> {
     if workloads.is_empty() {
         return Err(io::Error::other("no workload has this pipeline depth"));
     }
-    if options.route != Route::Plain && options.suite != Suite::Strings {
-        return Err(io::Error::other("--route needs the suite strings"));
+    if options.route != Route::Plain && !matches!(options.suite, Suite::Strings | Suite::Scaling) {
+        return Err(io::Error::other("--route needs the suite strings or scaling"));
+    }
+    if options.route == Route::Forwarded && options.baseline.is_some() {
+        return Err(io::Error::other("--route forwarded takes no --baseline"));
+    }
+    if options.route != Route::Plain {
+        workloads = workloads.into_iter().map(Workload::in_one_slot).collect();
     }
     let generators = options.cores.iter().max().unwrap_or(&1);
     raise_descriptors(generators * options.connections.iter().max().unwrap_or(&0))?;
@@ -117,6 +131,7 @@ pub fn compare(options: &Options) -> io::Result<Report> {
 fn measure(options: &Options, setup: Setup, workloads: &[Workload]) -> io::Result<Table> {
     eprintln!("{setup}");
     let targets = setup.start(options)?;
+    let idle = usage::idle_cores(&targets)?;
     let gets = options.operations.unwrap_or(if options.suite == Suite::Common { 500_000 } else { 1_000_000 });
     // Keys are new only once.
     let rounds = if options.suite == Suite::Growth { 1 } else { options.rounds };
@@ -128,10 +143,13 @@ fn measure(options: &Options, setup: Setup, workloads: &[Workload]) -> io::Resul
     let mut rows: Vec<Row> = workloads.iter().flat_map(rows_of).collect();
     let figures = in_turns(rounds, rows.len(), &targets, |row, target| {
         let Row { workload, connections, contention, .. } = &mut rows[row];
+        let number = targets.iter().position(|other| std::ptr::eq(other, target)).unwrap_or(0);
         let size = Size { keys: setup.keys, value_bytes: setup.value_bytes, connections: *connections, gets };
         let run = workload.run(target, size, |plan| {
-            let before = setup.cores.map(|_| target.counters()).transpose()?;
-            let run = measure_on(threads, plan, &target.pids)?;
+            let before = setup.cores.filter(|_| number == 0).map(|_| target.counters()).transpose()?;
+            let run = usage::less_idle(&target.pids, idle[number], plan.operations * threads as u64, || {
+                measure_on(threads, plan, &[])
+            })?;
             if let Some(before) = before.filter(|before| !before.is_empty()) {
                 *contention = Some(Contention::of(&before, &target.counters()?, plan.operations * threads as u64));
             }
@@ -140,5 +158,6 @@ fn measure(options: &Options, setup: Setup, workloads: &[Workload]) -> io::Resul
         run.map_err(|error| io::Error::other(format!("{}: {error}", workload.name)))
     })?;
     rows.iter_mut().zip(figures).for_each(|(row, figures)| row.figures = figures);
-    Ok(Table { setup, versions: targets.iter().map(|target| target.version.clone()).collect(), rows })
+    let versions = targets.iter().map(|target| target.version.clone()).collect();
+    Ok(Table { setup, versions, has_baseline: options.baseline.is_some(), idle_cores: idle, rows })
 }

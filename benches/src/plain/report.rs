@@ -22,8 +22,11 @@ pub struct Report {
 #[derive(serde::Serialize)]
 pub(super) struct Table {
     pub setup: Setup,
-    /// Larder, then the peers.
+    /// Larder, the baseline if there is one, then the peers.
     pub versions: Vec<String>,
+    pub has_baseline: bool,
+    /// The cores that each server keeps busy without load.
+    pub idle_cores: Vec<f64>,
     pub rows: Vec<Row>,
 }
 
@@ -46,12 +49,12 @@ impl Row {
         Self { workload, connections, figures: Vec::new(), contention: None }
     }
 
-    /// Larder's figure relative to that of the best peer: for each peer the median ratio of the rounds, and of those
+    /// Larder's figure relative to that of the best of `peers`: for each the median ratio of the rounds, and of those
     /// the highest.
-    fn ratio(&self, of: fn(&Run) -> f64) -> f64 {
+    fn ratio(&self, peers: &[Figures], of: fn(&Run) -> f64) -> f64 {
         let own = &self.figures[0].runs;
         let against = |peer: &Figures| median(own.iter().zip(&peer.runs).map(|(a, b)| of(a) / of(b)).collect());
-        self.figures[1..].iter().map(against).fold(f64::NAN, f64::max)
+        peers.iter().map(against).fold(f64::NAN, f64::max)
     }
 
     fn label(&self) -> String {
@@ -64,29 +67,39 @@ const LABEL_HEADS: &str = "                     pipeline connections";
 
 impl Table {
     fn write_cpu(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let has_peers = self.versions.len() > 1;
+        let first_peer = 1 + usize::from(self.has_baseline);
+        let has_peers = self.versions.len() > first_peer;
+        let width = self.versions.iter().map(|version| version.len() + 2).fold(16, usize::max);
         write!(f, "\n{}\n{LABEL_HEADS}", self.setup)?;
-        self.versions.iter().try_for_each(|version| write!(f, "{version:>16}"))?;
+        self.versions.iter().try_for_each(|version| write!(f, "{version:>width$}"))?;
+        write!(f, "{}", if self.has_baseline { " baseline" } else { "" })?;
         writeln!(f, "{}", if has_peers { "     CPU   p99.9" } else { "" })?;
         for row in &self.rows {
             write!(f, "{}", row.label())?;
             for one in &row.figures {
-                write!(f, "{:>10.2} {:>4.0}%", cpu(&one.median), 100.0 * one.cpu_spread.unwrap_or(f64::NAN))?;
+                write!(f, "{:>1$.2}", cpu(&one.median), width - 6)?;
+                write!(f, " {:>4.0}%", 100.0 * one.cpu_spread.unwrap_or(f64::NAN))?;
+            }
+            if self.has_baseline {
+                write!(f, "{:>7.2} x", row.ratio(&row.figures[1..2], cpu))?;
             }
             if has_peers {
-                write!(f, "{:>6.2} x{:>6.2} x", row.ratio(cpu), row.ratio(|run| run.p999_us))?;
+                let peers = &row.figures[first_peer..];
+                write!(f, "{:>6.2} x{:>6.2} x", row.ratio(peers, cpu), row.ratio(peers, |run| run.p999_us))?;
             }
             writeln!(f)?;
         }
-        Ok(())
+        write!(f, "{:<1$}", "idle, % of a core", LABEL_HEADS.len() - 6)?;
+        self.idle_cores.iter().try_for_each(|cores| write!(f, "{:>width$.1}", 100.0 * cores))?;
+        writeln!(f)
     }
 
     fn write_details(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "\n{LABEL_HEADS}{:>36}   p50 us   p99 us p99.9 us client CPU us", "operations/s")?;
+        writeln!(f, "\n{LABEL_HEADS}{:>44}   p50 us   p99 us p99.9 us client CPU us", "operations/s")?;
         for row in &self.rows {
             for (version, Figures { median, throughput_spread, .. }) in self.versions.iter().zip(&row.figures) {
                 let Run { operations_per_second, p50_us, p99_us, p999_us, client_cpu_us, .. } = median;
-                write!(f, "{}  {version:<18}{operations_per_second:>10.0}", row.label())?;
+                write!(f, "{}  {version:<26}{operations_per_second:>10.0}", row.label())?;
                 write!(f, " {:>4.0}%", 100.0 * throughput_spread)?;
                 writeln!(f, "{p50_us:>9.0}{p99_us:>9.0}{p999_us:>9.0}{client_cpu_us:>14.2}")?;
             }
@@ -127,7 +140,11 @@ impl Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "{}\nserver CPU in us per operation, its spread, and ratios to the best peer", self.machine)?;
+        writeln!(
+            f,
+            "{}\nserver CPU in us per operation less idle use, its spread, and ratios to the best peer",
+            self.machine
+        )?;
         for table in &self.tables {
             table.write_cpu(f)?;
             if self.has_details || table.setup.cores.is_some() {

@@ -1,13 +1,13 @@
 //! Starts and fills the servers of a comparison.
 
-use super::Options;
 use super::workloads::{Size, Suite};
+use super::{Options, keys};
 use crate::generator;
-use crate::memory::fill;
 use crate::security::Certificates;
 use crate::target::{Target, resolve};
-use cluster_harness::process::{Client, NodeSite, free_ports};
+use cluster_harness::process::{Client, Cluster, NodeSite, free_ports};
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
@@ -15,12 +15,15 @@ use std::{fmt, io};
 const WARM_UP: Duration = Duration::from_secs(15);
 /// With long values, there are fewer keys than usual.
 const STORED_BYTES_MAX: usize = 1 << 30;
+/// The replicas of each primary of a peer, which make as many copies as Larder has.
+const PEER_REPLICAS: usize = 2;
 
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum Route {
     /// To the client port of the node that leads the fewest bytes
     Plain,
-    /// To the cluster port of each key's leader
+    /// To the cluster port of each key's leader, as a cluster-aware client does; also called aware
+    #[value(alias = "aware")]
     Leaders,
     /// The keys that one node leads, to another node and to that node itself; without peers
     Forwarded,
@@ -64,7 +67,17 @@ impl Setup {
         if options.log {
             flags.extend(["--appendonly", "yes", "--appendfsync", "everysec"].map(String::from));
         }
-        let mut targets = vec![self.larder(options, &flags)?];
+        if let Some(size) = &options.maxmemory {
+            flags.extend(["--maxmemory", size, "--maxmemory-policy", "allkeys-lru"].map(String::from));
+        }
+        let mut targets = vec![self.larder(options, None, &flags)?];
+        if let Some(program) = &options.baseline {
+            Cluster::allow_two_at_once();
+            let mut baseline = self.larder(options, Some(program.canonicalize()?), &flags)?;
+            (baseline.name, baseline.version) = ("baseline".into(), "baseline".into());
+            targets.push(baseline);
+        }
+        let larders = targets.len();
         for peer in options.peers.iter().filter(|_| !options.alone && options.route != Route::Forwarded) {
             let target = self.peer(options, peer, &flags);
             targets.push(target.map_err(|error| io::Error::other(format!("{peer}: {error}")))?);
@@ -72,10 +85,18 @@ impl Setup {
         for target in &mut targets {
             target.security = certificates.as_ref().map(Certificates::client);
             if options.suite != Suite::Scripts {
-                fill(target, self.keys, self.value_bytes)?;
+                keys::store(target, self.keys, self.value_bytes)?;
+            }
+            if options.suite == Suite::Scaling && options.route != Route::Plain {
+                keys::store_tagged(target, self.keys, self.value_bytes)?;
             }
         }
-        let larder = &mut targets[0];
+        targets[..larders].iter_mut().try_for_each(|larder| self.route(options, larder))?;
+        if options.route == Route::Forwarded { targets.remove(0).forwarding().map(Vec::from) } else { Ok(targets) }
+    }
+
+    /// Lets Larder choose its mode, and decides where its load goes.
+    fn route(self, options: &Options, larder: &mut Target) -> io::Result<()> {
         // On a single node, scripts run in sharded mode, and so with their undo log.
         if options.suite == Suite::Transactions || options.suite == Suite::Scripts && larder.pids.len() > 1 {
             larder.join_keys()?;
@@ -86,23 +107,27 @@ impl Setup {
         if options.route != Route::Plain {
             larder.send_to_leaders(self.keys)?;
         }
-        if options.route == Route::Forwarded { targets.remove(0).forwarding().map(Vec::from) } else { Ok(targets) }
+        Ok(())
     }
 
     fn is_cluster(self) -> bool {
         self.nodes > Some(1)
     }
 
-    fn larder(self, options: &Options, shared_flags: &[String]) -> io::Result<Target> {
+    fn larder(self, options: &Options, program: Option<PathBuf>, shared_flags: &[String]) -> io::Result<Target> {
         if let Some(address) = &options.larder {
             return Target::running_cluster(resolve(address)?);
         }
         let partitions = self.partitions.map(|count| count.to_string());
         let mut flags = vec!["--save", ""];
         flags.extend(partitions.iter().flat_map(|count| ["--partitions", count]));
+        // A small cluster would switch to sharded mode for such a client anyway, but in the middle of a run.
+        if options.route == Route::Leaders && !options.flags.iter().any(|flag| flag.starts_with("--keys")) {
+            flags.extend(["--keys", "spread"]);
+        }
         flags.extend(shared_flags.iter().chain(&options.flags).map(String::as_str));
         let taskset = |cores: usize| vec!["taskset".into(), "--cpu-list".into(), format!("0-{}", cores - 1)];
-        let site = NodeSite { launcher: self.cores.map_or_else(Vec::new, taskset), ..NodeSite::default() };
+        let site = NodeSite { launcher: self.cores.map_or_else(Vec::new, taskset), program, ..NodeSite::default() };
         match (self.nodes.filter(|_| self.is_cluster()), options.delay) {
             (None, _) => Target::spawn_larder_at(site, &flags),
             (Some(nodes), None) => Target::spawn_cluster_at(vec![site; nodes], &flags),
@@ -110,6 +135,7 @@ impl Setup {
         }
     }
 
+    /// Starts what a user of `peer` would run for this client and number of nodes.
     fn peer(self, options: &Options, peer: &str, shared_flags: &[String]) -> io::Result<Target> {
         if let Ok(address) = peer.parse() {
             return Target::running(peer, address);
@@ -117,8 +143,19 @@ impl Setup {
         let tls_port = options.tls.then(|| free_ports(1)[0]);
         let mut flags = shared_flags.to_vec();
         flags.extend(tls_port.iter().flat_map(|port| ["--tls-port".into(), port.to_string()]));
-        let replicas = if self.is_cluster() { 2 } else { 0 };
-        let mut target = Target::spawn_peer(peer.as_ref(), &flags, replicas, options.delay.map(Duration::from_millis))?;
+        let replicas = if self.is_cluster() { PEER_REPLICAS } else { 0 };
+        let primary = || Target::spawn_peer(peer.as_ref(), &flags, replicas, options.delay.map(Duration::from_millis));
+        // Only the links of a single primary can be delayed.
+        let nodes = self.nodes.filter(|_| options.delay.is_none()).unwrap_or(1);
+        if nodes > 1 && options.route == Route::Leaders {
+            let mut cluster = Target::spawn_peer_cluster(peer.as_ref(), &flags, nodes, replicas)?;
+            cluster.send_to_leaders(self.keys)?;
+            return Ok(cluster);
+        }
+        if nodes > 1 + PEER_REPLICAS && options.suite.passes_twemproxy() {
+            return Target::spawn_proxy((0..nodes).map(|_| primary()).collect::<io::Result<_>>()?);
+        }
+        let mut target = primary()?;
         target.shards[0].0.set_port(tls_port.unwrap_or(target.address.port()));
         Ok(target)
     }

@@ -3,6 +3,7 @@
 //! In a command, a run of `#` is a random number, `V` is the value, and `;` separates commands that are one operation.
 //! With a count in the name, the arguments are repeated. Reads use what earlier rows have stored.
 
+use super::keys;
 use crate::generator::{Mix, Plan, Requests};
 use crate::memory::fill;
 use crate::messages::Subscribers;
@@ -17,6 +18,8 @@ pub enum Suite {
     Common,
     /// GET, SET and 90:10 at pipeline 1, 16 and 64
     Strings,
+    /// GET, SET, MGET of ten keys and 90:10 at pipeline 1 and 16
+    Scaling,
     /// Commands on one large collection of each type
     Types,
     /// Everyday scripts
@@ -35,6 +38,8 @@ enum Setting {
     None,
     /// It has no command of its own, and each connection keeps to the keys of its address.
     Mix(Mix),
+    /// The command's argument is a hash tag, which stands for its keys.
+    Tagged,
     /// The command's key is deleted before each run.
     Emptied,
     /// The command is the arguments of this script, which is called by its digest.
@@ -78,6 +83,13 @@ type Rows = &'static [(&'static str, u64, Setting, &'static str)];
 const STRINGS: Rows = &[
     ("GET", 1, Setting::Mix(Mix::Get), ""),
     ("SET", 1, Setting::Mix(Mix::Set), ""),
+    ("90:10", 1, Setting::Mix(Mix::NineToOne), ""),
+];
+
+const SCALING: Rows = &[
+    ("GET", 1, Setting::Mix(Mix::Get), ""),
+    ("SET", 1, Setting::Mix(Mix::Set), ""),
+    ("MGET 10", 4, Setting::None, "MGET key:############"),
     ("90:10", 1, Setting::Mix(Mix::NineToOne), ""),
 ];
 
@@ -134,7 +146,16 @@ const SET_MESSAGE: &str = "*3\r\n$7\r\nmessage\r\n$18\r\n__keyevent@0__:set\r\n$
 impl Suite {
     /// The usual number of keys.
     pub fn keys(self) -> u32 {
-        if matches!(self, Self::Scripts | Self::Transactions | Self::Events) { 100_000 } else { 1_000_000 }
+        if matches!(self, Self::Scaling | Self::Scripts | Self::Transactions | Self::Events) {
+            100_000
+        } else {
+            1_000_000
+        }
+    }
+
+    /// Whether twemproxy supports all its commands.
+    pub fn passes_twemproxy(self) -> bool {
+        matches!(self, Self::Common | Self::Strings | Self::Scaling | Self::Growth)
     }
 
     /// The workloads of these commands, or all if none is given.
@@ -160,6 +181,7 @@ impl Suite {
                 return COMMON.iter().map(of).collect();
             }
             Self::Strings => (STRINGS, &[1, 16, 64]),
+            Self::Scaling => (SCALING, &[1, 16]),
             Self::Types => (TYPES, &[16]),
             Self::Scripts => (SCRIPTS, &[1, 16]),
             Self::Transactions => (TRANSACTIONS, &[1, 16]),
@@ -198,6 +220,11 @@ pub struct Workload {
 }
 
 impl Workload {
+    /// The workload of a cluster-aware client, whose MGET has keys of one slot.
+    pub fn in_one_slot(self) -> Self {
+        if self.command.starts_with("MGET ") { Self { setting: Setting::Tagged, ..self } } else { self }
+    }
+
     /// Prepares `target`, and calls `execute` with the plan of one run.
     ///
     /// # Errors
@@ -218,7 +245,7 @@ impl Workload {
                 connect()?.words("CONFIG SET notify-keyspace-events KEA")?;
                 subscriber = Some(Subscribers::of(&[target.address], SET_CHANNEL, 1)?);
             }
-            Setting::None | Setting::Mix(_) | Setting::Tracking => {}
+            Setting::None | Setting::Mix(_) | Setting::Tagged | Setting::Tracking => {}
         }
         let plan = self.plan(target, &command, size);
         let outcome = execute(&plan)?;
@@ -234,6 +261,7 @@ impl Workload {
         let count = self.name.split_once(' ').and_then(|(_, count)| count.parse().ok()).unwrap_or(1);
         let cost = (self.cost + (count * value_bytes / 2048) as u64) * if connections == 1 { 5 } else { 1 };
         let mut operations = (gets / cost).max(1);
+        let mut shards = target.shards.clone();
         let requests = match self.setting {
             Setting::Mix(Mix::Fill) => {
                 let keys = keys.saturating_mul(10);
@@ -241,6 +269,13 @@ impl Workload {
                 Requests::new(Mix::Fill, keys, value_bytes)
             }
             Setting::Mix(mix) => Requests::new(mix, keys, value_bytes),
+            Setting::Tagged => {
+                let (name, tag) = command.split_once(' ').unwrap_or_default();
+                let tagged = keys::tagged(tag);
+                let words: Vec<_> = [name].into_iter().chain(tagged.iter().map(String::as_str)).collect();
+                shards = keys::below(&shards, keys::tags(keys));
+                Requests::of(&[words], keys::tags(keys), false).of_one_key()
+            }
             setting => {
                 let value = "v".repeat(value_bytes);
                 let commands = command.split(';').map(|command| {
@@ -252,7 +287,7 @@ impl Workload {
                 Requests::of(&commands.collect::<Vec<_>>(), keys, false).after(greeting)
             }
         };
-        let (shards, security) = (target.shards.clone(), target.security.clone());
+        let security = target.security.clone();
         Plan { shards, connections, pipeline: self.pipeline, operations, requests, security }
     }
 }

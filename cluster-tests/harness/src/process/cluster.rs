@@ -9,6 +9,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::ops::{Index, IndexMut};
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 use tempfile::TempDir;
 
@@ -32,6 +33,8 @@ pub const NO_MERGES_BY_LOAD: &str = "--split-after=0";
 /// Number of clusters running in this process.
 static AT_WORK: Mutex<usize> = Mutex::new(0);
 static CHANGED: Condvar = Condvar::new();
+/// See [`Cluster::allow_two_at_once`].
+static ALLOWS_TWO: AtomicBool = AtomicBool::new(false);
 
 /// A permit to run a cluster. Test machines have few cores, and a node that gets no CPU time looks dead to the others.
 /// So clusters run one after another, but in `tests/nodes`, where they mostly wait, two at a time.
@@ -41,7 +44,7 @@ impl Turn {
     fn wait() -> Self {
         let program = std::env::args().next().unwrap_or_default();
         let name = Path::new(&program).file_name().unwrap_or_default().to_string_lossy();
-        let most = if name.starts_with("nodes-") { 2 } else { 1 };
+        let most = if name.starts_with("nodes-") || ALLOWS_TWO.load(Relaxed) { 2 } else { 1 };
         let mut at_work = AT_WORK.lock();
         while *at_work >= most {
             CHANGED.wait(&mut at_work);
@@ -59,6 +62,11 @@ impl Drop for Turn {
 }
 
 impl Cluster {
+    /// For benchmarks that compare two clusters: the second starts without waiting for the end of the first.
+    pub fn allow_two_at_once() {
+        ALLOWS_TWO.store(true, Relaxed);
+    }
+
     /// Starts `count` nodes on loopback, each with `flags`, and waits until all are full members.
     ///
     /// # Panics

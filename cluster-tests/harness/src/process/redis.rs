@@ -61,13 +61,26 @@ impl RedisServer {
     /// # Panics
     /// If the cluster does not come up.
     pub fn cluster_with(count: usize, flags: &[String]) -> io::Result<Vec<Self>> {
+        Self::cluster_of(PROGRAM.as_ref(), count, 0, flags)
+    }
+
+    /// The same with another program, and with `replicas` replicas of each primary. The primaries come first.
+    ///
+    /// # Errors
+    /// If it cannot be run.
+    ///
+    /// # Panics
+    /// If the cluster does not come up.
+    pub fn cluster_of(program: &Path, count: usize, replicas: usize, flags: &[String]) -> io::Result<Vec<Self>> {
         let mut nodes: Vec<Self> = Vec::new();
-        for number in 0..count {
+        for number in 0..count * (1 + replicas) {
             let bus = free_ports(1)[0].to_string();
             let own = ["--cluster-enabled", "yes", "--cluster-port", &bus, "--cluster-announce-ip", "127.0.0.1"];
-            let node = Self::launch(PROGRAM.as_ref(), None, &[flags, &own.map(String::from)].concat())?;
-            let (first, end) = (number * 16384 / count, (number + 1) * 16384 / count);
-            node.connect()?.words(&format!("CLUSTER ADDSLOTSRANGE {first} {}", end - 1))?;
+            let node = Self::launch(program, None, &[flags, &own.map(String::from)].concat())?;
+            if number < count {
+                let (first, end) = (number * 16384 / count, (number + 1) * 16384 / count);
+                node.connect()?.words(&format!("CLUSTER ADDSLOTSRANGE {first} {}", end - 1))?;
+            }
             for other in &nodes {
                 other.connect()?.words(&format!("CLUSTER MEET 127.0.0.1 {} {bus}", node.address.port()))?;
             }
@@ -79,6 +92,11 @@ impl RedisServer {
                 if info.contains("cluster_state:ok") { Ok(()) } else { Err(io::Error::other(info)) }
             });
         }
+        for (replica, primary) in nodes[count..].iter().zip(nodes[..count].iter().cycle()) {
+            let id = primary.connect()?.words("CLUSTER MYID")?.text();
+            replica.connect()?.words(&format!("CLUSTER REPLICATE {id}"))?;
+        }
+        nodes[count..].iter().for_each(Self::wait_for_primary);
         Ok(nodes)
     }
 
@@ -134,11 +152,19 @@ impl RedisServer {
     /// If it does not follow.
     pub fn replicate_from(&self, primary: SocketAddr) -> io::Result<()> {
         self.connect()?.words(&format!("REPLICAOF {} {}", primary.ip(), primary.port()))?;
+        self.wait_for_primary();
+        Ok(())
+    }
+
+    fn wait_for_primary(&self) {
         wait_until("the replica follows", START_LIMIT, || {
             let info = self.connect()?.words("INFO replication")?.text();
             if info.contains("master_link_status:up") { Ok(()) } else { Err(io::Error::other(info)) }
         });
-        Ok(())
+    }
+
+    pub fn pid(&self) -> u32 {
+        self.child.id()
     }
 
     pub fn address(&self) -> SocketAddr {
