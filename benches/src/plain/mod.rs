@@ -37,6 +37,9 @@ pub struct Options {
     /// Connections; a row for each number
     #[arg(long, value_delimiter = ',', default_value = "50", value_parser = positive::<usize>)]
     connections: Vec<usize>,
+    /// So many connections at each node, so that the load grows with the nodes; a peer gets as many in all
+    #[arg(long, requires = "nodes")]
+    per_node: bool,
     /// Bytes of every string
     #[arg(long, value_name = "BYTES", default_value_t = 64)]
     value: usize,
@@ -109,15 +112,17 @@ pub fn compare(options: &Options) -> io::Result<Report> {
     if options.route != Route::Plain && !matches!(options.suite, Suite::Strings | Suite::Scaling) {
         return Err(io::Error::other("--route needs the suite strings or scaling"));
     }
-    if options.route == Route::Forwarded && options.baseline.is_some() {
-        return Err(io::Error::other("--route forwarded takes no --baseline"));
+    if options.route == Route::Forwarded && (options.baseline.is_some() || options.per_node) {
+        return Err(io::Error::other("--route forwarded takes neither --baseline nor --per-node"));
     }
     if options.route != Route::Plain {
         workloads = workloads.into_iter().map(Workload::in_one_slot).collect();
     }
     let generators = options.cores.iter().max().unwrap_or(&1);
-    raise_descriptors(generators * options.connections.iter().max().unwrap_or(&0))?;
-    let tables = Setup::all(options).into_iter().map(|setup| measure(options, setup, &workloads));
+    let setups = Setup::all(options);
+    let connections = setups.iter().flat_map(|setup| setup.connections(options)).max().unwrap_or(0);
+    raise_descriptors(generators * connections)?;
+    let tables = setups.into_iter().map(|setup| measure(options, setup, &workloads));
     let report = Report {
         machine: Machine::here(),
         tables: tables.collect::<io::Result<_>>()?,
@@ -138,7 +143,7 @@ fn measure(options: &Options, setup: Setup, workloads: &[Workload]) -> io::Resul
     let threads = setup.cores.unwrap_or(1);
     let rows_of = |workload: &Workload| {
         let workload = *workload;
-        options.connections.iter().map(move |&connections| Row::new(workload, connections))
+        setup.connections(options).map(move |connections| Row::new(workload, connections))
     };
     let mut rows: Vec<Row> = workloads.iter().flat_map(rows_of).collect();
     let figures = in_turns(rounds, rows.len(), &targets, |row, target| {

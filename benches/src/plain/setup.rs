@@ -60,6 +60,12 @@ impl Setup {
         setups
     }
 
+    /// The connections of each row, to all nodes together.
+    pub fn connections(self, options: &Options) -> impl Iterator<Item = usize> {
+        let nodes = self.nodes.filter(|_| options.per_node).unwrap_or(1);
+        options.connections.iter().map(move |connections| connections * nodes)
+    }
+
     /// Returns Larder and then the servers with which it is compared, ready to be measured.
     pub fn start(self, options: &Options) -> io::Result<Vec<Target>> {
         let certificates = options.tls.then(Certificates::make).transpose()?;
@@ -103,6 +109,9 @@ impl Setup {
         } else if self.is_cluster() {
             self.warm_up(larder)?;
             larder.send_to(least_leading(larder)?);
+            if options.per_node {
+                larder.shards = larder.addresses().into_iter().map(|address| (address, None)).collect();
+            }
         }
         if options.route != Route::Plain {
             larder.send_to_leaders(self.keys)?;
