@@ -37,7 +37,7 @@ pub fn table(cases: &[Case], directory: &Path) -> io::Result<String> {
     let mut table = format!("{:<20}{:>6}{:>14}{:>7}", "cluster", "nodes", "instructions", "ratio");
     for case in cases {
         let nodes = if matches!(case, Case::Forwarding) { 5 } else { 3 };
-        // While keys change, leaders scan them every few seconds. With few keys, that adds little to a log entry.
+        // While keys change, leaders scan them every few seconds. With few keys, that delays them little.
         // The LRU order needs many, so that few reads repeat a key.
         let keys = match case {
             Case::Entry => 100,

@@ -25,6 +25,9 @@ const TAIL: Duration = Duration::from_millis(500);
 const IDLE_TOLERANCE: f64 = 0.1;
 const IDLE_PERIODS_MAX: usize = 10;
 const ATTEMPTS: usize = 4;
+/// After any log entry, leaders scan their keys for statistics. That takes a share of the time, not of the commands,
+/// and the idle rate does not include it.
+const WITHOUT_KEY_SCAN: &str = "--toggle-collect=*Keyspace>::survey";
 
 /// The keys of a load, by what the node that receives it is to their partitions.
 #[derive(Clone, Copy)]
@@ -85,9 +88,11 @@ impl CountedCluster {
     /// Starts and fills a cluster in sharded mode, whose nodes have one thread each and `flags`.
     pub fn start(nodes: usize, keys: u32, flags: &[&str], profiles: &Path) -> io::Result<Self> {
         let dumps = tempfile::tempdir_in(profiles)?;
-        let valgrind = ["--instr-atstart=no", "--fair-sched=yes"];
+        let valgrind = ["--instr-atstart=no", "--fair-sched=yes", WITHOUT_KEY_SCAN, "--collect-atstart=yes"];
         let sites = (1..=nodes).map(|node| callgrind::site(&dumps.path().join(format!("node-{node}")), &valgrind));
-        let flags = [&["--threads", "1", "--keys", "spread", "--split-after", "0"], flags].concat();
+        // Round trips are long under callgrind, and followers should get their read leases nevertheless.
+        let leases = ["--read-lease-max-latency", "50"];
+        let flags = [&["--threads", "1", "--keys", "spread", "--split-after", "0"][..], &leases, flags].concat();
         let target = Target::spawn_cluster_at(sites.collect(), &flags)?;
         fill(&target, keys, VALUE_BYTES)?;
         let cluster = Self { target, keys, dumps, profiles: profiles.into() };
@@ -161,8 +166,7 @@ impl CountedCluster {
             .sum())
     }
 
-    /// An idle period with stable leaders, whose rate agrees with that of the period before. After a write or an election, leaders scan their
-    /// keys for statistics, which is not idle work.
+    /// An idle period with stable leaders, whose rate agrees with that of the period before.
     fn idle(&self) -> io::Result<Vec<Period>> {
         let mut previous = 0.0;
         for _ in 0..IDLE_PERIODS_MAX {

@@ -25,8 +25,8 @@ pub struct Options {
     /// Only these counts of a cluster
     #[arg(long, value_delimiter = ',', value_enum)]
     cluster: Vec<Case>,
-    /// Keep the profiles in this directory, for callgrind_annotate: one node's numbered like the rows, a cluster's named
-    /// by row and node
+    /// Keep the profiles in this directory, for callgrind_annotate: one node's numbered like the rows, a cluster's
+    /// named by row and node
     #[arg(long, value_name = "DIR")]
     profiles: Option<PathBuf>,
 }
