@@ -1,5 +1,6 @@
 //! CPU time and memory of processes, from /proc.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 use std::{fs, io};
 
@@ -8,7 +9,25 @@ use std::{fs, io};
 /// # Errors
 /// If there is no such process.
 pub fn cpu_time(pid: u32) -> io::Result<Duration> {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
+    time_in(&fs::read_to_string(format!("/proc/{pid}/stat"))?)
+}
+
+/// User and system time of a process's running threads, summed by their names.
+///
+/// # Errors
+/// If there is no such process.
+pub fn thread_times(pid: u32) -> io::Result<BTreeMap<String, Duration>> {
+    let mut times = BTreeMap::new();
+    for thread in fs::read_dir(format!("/proc/{pid}/task"))? {
+        // The thread may have ended since it was listed.
+        let Ok(stat) = fs::read_to_string(thread?.path().join("stat")) else { continue };
+        let name = stat.split_once('(').and_then(|(_, rest)| rest.rsplit_once(')')).map_or("", |(name, _)| name);
+        *times.entry(name.to_owned()).or_default() += time_in(&stat)?;
+    }
+    Ok(times)
+}
+
+fn time_in(stat: &str) -> io::Result<Duration> {
     // Fields are counted after the name, which is in parentheses and may hold anything (proc_pid_stat(5): utime is the
     // 14th).
     let fields = stat.rsplit_once(')').map_or("", |(_, fields)| fields);
@@ -17,7 +36,7 @@ pub fn cpu_time(pid: u32) -> io::Result<Duration> {
         (Some(user), Some(system)) => {
             Ok(Duration::from_secs_f64((user + system) as f64 / rustix::param::clock_ticks_per_second() as f64))
         }
-        _ => Err(io::Error::new(io::ErrorKind::InvalidData, format!("/proc/{pid}/stat: {stat}"))),
+        _ => Err(io::Error::new(io::ErrorKind::InvalidData, format!("no CPU time in {stat}"))),
     }
 }
 

@@ -6,6 +6,7 @@ pub mod instructions;
 mod keys;
 mod report;
 mod setup;
+mod threads;
 mod usage;
 mod workloads;
 
@@ -91,6 +92,9 @@ pub struct Options {
     /// Also print the throughput and latency of each server
     #[arg(long)]
     details: bool,
+    /// Also print each thread's share of a node's CPU time
+    #[arg(long)]
+    thread_shares: bool,
     /// Also draw CPU and latency into FILE, an SVG
     #[arg(long, value_name = "FILE")]
     plot: Option<PathBuf>,
@@ -147,13 +151,14 @@ fn measure(options: &Options, setup: Setup, workloads: &[Workload]) -> io::Resul
     };
     let mut rows: Vec<Row> = workloads.iter().flat_map(rows_of).collect();
     let figures = in_turns(rounds, rows.len(), &targets, |row, target| {
-        let Row { workload, connections, contention, .. } = &mut rows[row];
+        let Row { workload, connections, contention, threads: nodes, .. } = &mut rows[row];
         let number = targets.iter().position(|other| std::ptr::eq(other, target)).unwrap_or(0);
+        let observed = if options.thread_shares && number == 0 { &target.pids[..] } else { &[] };
         let size = Size { keys: setup.keys, value_bytes: setup.value_bytes, connections: *connections, gets };
         let run = workload.run(target, size, |plan| {
             let before = setup.cores.filter(|_| number == 0).map(|_| target.counters()).transpose()?;
             let run = usage::less_idle(&target.pids, idle[number], plan.operations * threads as u64, || {
-                measure_on(threads, plan, &[])
+                threads::observe(observed, nodes, || measure_on(threads, plan, &[]))
             })?;
             if let Some(before) = before.filter(|before| !before.is_empty()) {
                 *contention = Some(Contention::of(&before, &target.counters()?, plan.operations * threads as u64));

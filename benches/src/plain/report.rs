@@ -2,6 +2,7 @@
 
 use super::contention::Contention;
 use super::setup::Setup;
+use super::threads::{self, Threads};
 use super::workloads::Workload;
 use crate::figures::{Figures, Run, median};
 use crate::machine::Machine;
@@ -38,6 +39,8 @@ pub(super) struct Row {
     pub figures: Vec<Figures>,
     /// Larder's, in the last round.
     pub contention: Option<Contention>,
+    /// Of each of Larder's nodes, over all rounds; empty unless asked for.
+    pub threads: Vec<Threads>,
 }
 
 fn cpu(run: &Run) -> f64 {
@@ -46,7 +49,7 @@ fn cpu(run: &Run) -> f64 {
 
 impl Row {
     pub fn new(workload: Workload, connections: usize) -> Self {
-        Self { workload, connections, figures: Vec::new(), contention: None }
+        Self { workload, connections, figures: Vec::new(), contention: None, threads: Vec::new() }
     }
 
     /// Larder's figure relative to that of the best of `peers`: for each the median ratio of the rounds, and of those
@@ -117,6 +120,17 @@ impl Table {
         Ok(())
     }
 
+    fn write_threads(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "\n{LABEL_HEADS} node{}", threads::HEADS)?;
+        for row in &self.rows {
+            row.threads
+                .iter()
+                .zip(1..)
+                .try_for_each(|(threads, node)| writeln!(f, "{}{node:>5}{threads}", row.label()))?;
+        }
+        Ok(())
+    }
+
     fn chart(&self, title: &str, of: fn(&Run) -> f64) -> Chart {
         let group = |Row { workload, connections, figures, .. }: &Row| {
             let label = format!("{} P{} C{connections}", workload.name, workload.pipeline);
@@ -152,6 +166,9 @@ impl fmt::Display for Report {
             }
             if table.setup.cores.is_some() {
                 table.write_contention(f)?;
+            }
+            if table.rows.iter().any(|row| !row.threads.is_empty()) {
+                table.write_threads(f)?;
             }
         }
         self.stream.map_or(Ok(()), |rate| writeln!(f, "\nOne TCP connection with this delay carries {rate:.0} MB/s."))
