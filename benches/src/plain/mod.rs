@@ -27,7 +27,7 @@ use workloads::{Size, Suite, Workload};
 pub struct Options {
     /// The workloads
     #[arg(long, value_enum, default_value = "common")]
-    #[arg(default_value_ifs = [("route", "leaders", "strings"), ("route", "aware", "strings"), ("route", "forwarded", "strings")])]
+    #[arg(default_value_ifs = ["leaders", "aware", "forwarded"].map(|route| ("route", route, "strings")))]
     suite: Suite,
     /// Only the workloads whose names begin with these words
     #[arg(long, value_delimiter = ',')]
