@@ -98,6 +98,11 @@ impl ReplyBuffer {
         self.bytes.split().freeze()
     }
 
+    /// Makes room for `bytes` more bytes of replies.
+    pub fn reserve(&mut self, bytes: usize) {
+        self.bytes.reserve(bytes);
+    }
+
     /// Removes everything after `length`, for example when a handler fails half-way.
     #[inline]
     pub fn truncate(&mut self, length: usize) {

@@ -28,6 +28,7 @@ mod http;
 mod importing;
 mod keys;
 mod limits;
+mod links;
 mod load;
 mod loading;
 mod long_commands;

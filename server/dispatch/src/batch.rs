@@ -1,6 +1,7 @@
 //! Encoded batches on their way to a partition, and their outcomes.
 
 use bytes::{Bytes, BytesMut};
+use futures::FutureExt;
 use larder_base::ids::{ClientId, DatabaseNo, NodeNo};
 use larder_base::map_epoch::PartitionMapEpoch;
 use larder_base::planted::{Bug, planted};
@@ -18,6 +19,7 @@ use larder_protocol::{Flags, KeySpec, Slot, slot_of};
 use larder_replication::partition::{ANY_TERM, OutcomeTracker, Partition, Refusal, Replies, SubBatchOutcome};
 use smallvec::SmallVec;
 use std::sync::Arc;
+use std::task::{Context, Poll, ready};
 use tokio::sync::oneshot;
 
 /// An encoded batch of commands for one partition, with a summary of their properties.
@@ -160,6 +162,21 @@ pub enum Submission {
 impl Submission {
     pub fn refused(refusal: Refusal) -> Self {
         Self::Now(SubBatchOutcome::Refused(refusal))
+    }
+
+    /// Whether it was applied, with a reply to each of its `count` commands. If so, it is `Now` afterwards. A request
+    /// to another node that is overdue counts as not applied.
+    #[inline]
+    pub(crate) fn poll_applied(&mut self, count: u32, context: &mut Context<'_>) -> Poll<bool> {
+        let outcome = match self {
+            Self::Now(_) | Self::Busy => None,
+            Self::Later(outcome) => Some(ready!(outcome.poll_unpin(context)).unwrap_or(SubBatchOutcome::Uncertain)),
+            Self::Forwarded(sent, _) => ready!(sent.poll_known(context)),
+        };
+        if let Some(outcome) = outcome {
+            *self = Self::Now(outcome);
+        }
+        Poll::Ready(matches!(self, Self::Now(SubBatchOutcome::Applied(replies)) if replies.len() == count as usize))
     }
 
     /// The outcome, and the trace for recovering it if it is unknown.

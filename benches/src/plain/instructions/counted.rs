@@ -12,6 +12,7 @@ use crate::target::Target;
 use cluster_harness::process::{SlotRange, slot_ranges};
 use larder_protocol::slot_of;
 use std::path::{Path, PathBuf};
+use std::sync::mpsc;
 use std::time::{Duration, Instant};
 use std::{fs, io, thread};
 use tempfile::TempDir;
@@ -23,6 +24,7 @@ const IDLE: Duration = Duration::from_secs(5);
 const TAIL: Duration = Duration::from_millis(500);
 /// Two measurements of the idle rate agree if they differ by at most this share.
 const IDLE_TOLERANCE: f64 = 0.1;
+const PING_PERIOD: Duration = Duration::from_secs(1);
 const IDLE_PERIODS_MAX: usize = 10;
 const ATTEMPTS: usize = 4;
 /// After any log entry, leaders scan their keys for statistics. That takes a share of the time, not of the commands,
@@ -103,7 +105,7 @@ impl CountedCluster {
     /// Instructions per second of all nodes without load. The profiles are named after `row`.
     pub fn idle_rate(&self, row: &str) -> io::Result<f64> {
         settled(self.target.address)?;
-        let rate = total_rate(&self.idle()?);
+        let rate = total_rate(&self.idle(false)?);
         self.keep_profiles(row).map(|()| rate)
     }
 
@@ -114,10 +116,10 @@ impl CountedCluster {
         run(&self.plan(Load { operations: load.operations / 20, ..load }, &replica_ranges(self.target.address)?)?)?;
         self.applied()?;
         for _ in 0..ATTEMPTS {
-            let (idle, applied, leaders) = (self.idle()?, self.applied()?, self.leaders()?);
+            let (idle, applied, leaders) = (self.idle(true)?, self.applied()?, self.leaders()?);
             let ranges = replica_ranges(self.target.address)?;
             let plan = self.plan(load, &ranges)?;
-            let busy = self.during(|| run(&plan).map(|()| thread::sleep(TAIL)))?;
+            let busy = self.during(true, || run(&plan).map(|()| thread::sleep(TAIL)))?;
             if self.leaders()? != leaders {
                 eprintln!("{row}: a leader changed, so the count is discarded");
                 continue;
@@ -167,11 +169,11 @@ impl CountedCluster {
     }
 
     /// An idle period with stable leaders, whose rate agrees with that of the period before.
-    fn idle(&self) -> io::Result<Vec<Period>> {
+    fn idle(&self, is_awake: bool) -> io::Result<Vec<Period>> {
         let mut previous = 0.0;
         for _ in 0..IDLE_PERIODS_MAX {
             let leaders = self.leaders()?;
-            let nodes = self.during(|| {
+            let nodes = self.during(is_awake, || {
                 thread::sleep(IDLE);
                 Ok(())
             })?;
@@ -184,12 +186,23 @@ impl CountedCluster {
         Err(io::Error::other("the leaders or the idle rate keep changing; the machine is too busy"))
     }
 
-    /// What each node executes while `work` runs.
-    fn during(&self, work: impl FnOnce() -> io::Result<()>) -> io::Result<Vec<Period>> {
+    /// What each node executes while `work` runs. Nodes that are to be awake get a PING now and then: without commands
+    /// they would run their timers less often than under load.
+    fn during(&self, is_awake: bool, work: impl FnOnce() -> io::Result<()>) -> io::Result<Vec<Period>> {
         let read = || self.on_each_node(|pid| Ok((callgrind::instructions(pid)? as f64, Instant::now())));
         self.on_each_node(|pid| callgrind::command(pid, "zero"))?;
+        let pinged = self.target.nodes().into_iter().filter(|_| is_awake);
+        let mut clients = pinged.map(|node| node.connect()).collect::<io::Result<Vec<_>>>()?;
+        let (done, is_done) = mpsc::channel::<()>();
+        let pings = thread::spawn(move || {
+            while clients.iter_mut().all(|client| client.words("PING").is_ok())
+                && is_done.recv_timeout(PING_PERIOD) == Err(mpsc::RecvTimeoutError::Timeout)
+            {}
+        });
         let before = read()?;
         work()?;
+        drop(done);
+        let _ = pings.join();
         let periods = before.into_iter().zip(read()?).map(|((first, begun), (last, ended))| Period {
             instructions: last - first,
             seconds: (ended - begun).as_secs_f64(),

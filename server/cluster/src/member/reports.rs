@@ -3,7 +3,6 @@
 use super::Member;
 use crate::stats::{AllStats, PeerStats};
 use larder_engine::node::NodeReport;
-use larder_replication::partition::Role;
 use openraft::AsyncRuntime;
 use std::sync::atomic::Ordering;
 
@@ -23,7 +22,7 @@ impl<RT: AsyncRuntime> Member<RT> {
             load_report: self.load.lock().clone(),
             ..PeerStats::default()
         };
-        for partition in self.routes.partitions().iter().filter(|one| !one.is_absent() && one.role() != Role::Absent) {
+        for partition in self.routes.partitions().iter().filter(|one| !one.is_absent()) {
             stats.held.insert(partition.id().0, partition.memory_bytes() as u64);
             let unevictable = stats.evicts.then(|| partition.unevictable_bytes()).flatten().filter(|bytes| *bytes > 0);
             stats.unevictable.extend(unevictable.map(|bytes| (partition.id().0, bytes as u64)));

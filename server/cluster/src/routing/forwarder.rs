@@ -8,12 +8,15 @@ use super::hang_detector::HungNodes;
 use super::routes::{Forward, ForwardKind, LeaderChange, Routes};
 use crate::rpc::service;
 use bytes::Bytes;
+use futures::FutureExt;
 use larder_base::env::Env;
 use larder_base::ids::NodeNo;
 use larder_base::planted::{Bug, planted};
 use larder_peer::{Call, CallError, Connection, Path, Peers, Urgency, transfer_time};
 use larder_replication::partition::{Refusal, SubBatchOutcome};
+use std::future::poll_fn;
 use std::sync::Arc;
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 /// How long a forwarded request may take before its outcome counts as unknown.
@@ -46,11 +49,43 @@ pub(super) struct Forwarder {
 
 /// A request whose outcome [`Routes::outcome`] returns. If it is dropped, the request may still take effect.
 pub struct SentRequest {
-    call: Result<Call, CallError>,
+    /// `None` once the outcome is known to be uncertain.
+    call: Option<Result<Call, CallError>>,
+    is_overdue: bool,
     leader_change: LeaderChange,
     /// In whole seconds.
     timeout: u32,
     probes: bool,
+}
+
+impl SentRequest {
+    /// The outcome, once it is known. `None` if it is uncertain or overdue: then [`Routes::outcome`] goes on.
+    pub fn poll_known(&mut self, context: &mut Context<'_>) -> Poll<Option<SubBatchOutcome>> {
+        let reply = match &mut self.call {
+            Some(Ok(call)) if !self.is_overdue => ready!(call.poll_unpin(context)),
+            Some(Err(error)) => Err(*error),
+            _ => return Poll::Ready(None),
+        };
+        self.is_overdue = matches!(reply, Err(CallError::Timeout));
+        Poll::Ready(match outcome_of(reply) {
+            _ if self.is_overdue => None,
+            SubBatchOutcome::Uncertain => {
+                self.call = None;
+                None
+            }
+            outcome => Some(outcome),
+        })
+    }
+}
+
+fn outcome_of(reply: Result<Bytes, CallError>) -> SubBatchOutcome {
+    match reply {
+        Ok(body) => decode_outcome(body),
+        Err(CallError::Lost | CallError::Timeout) if !planted(Bug::LostRequestCountsAsUnsent) => {
+            SubBatchOutcome::Uncertain
+        }
+        Err(_) => SubBatchOutcome::Refused(Refusal::Unreachable),
+    }
 }
 
 impl Routes {
@@ -77,25 +112,17 @@ impl Routes {
         });
         let timeout = FORWARD_TIMEOUT + waits.unwrap_or_default() + transfer_time(request.batch.len());
         // Blocking commands may wait for hours in large numbers, and the leader probes their nodes itself.
-        SentRequest { call, leader_change, timeout: timeout.as_secs() as u32, probes: waits.is_none() }
+        let (timeout, probes) = (timeout.as_secs() as u32, waits.is_none());
+        SentRequest { call: Some(call), is_overdue: false, leader_change, timeout, probes }
     }
 
     /// The outcome of a request: refused as unreachable if it was certainly not sent, uncertain if it may have arrived.
     /// A node that hangs or is deposed is not waited for. A blocking request has its outcome when it ends.
     pub async fn outcome(&self, mut sent: SentRequest) -> SubBatchOutcome {
-        let mut reply = match &mut sent.call {
-            Ok(call) => call.await,
-            Err(error) => Err(*error),
-        };
-        if let Err(CallError::Timeout) = reply {
-            reply = Box::pin(self.overdue_reply(sent)).await;
-        }
-        match reply {
-            Ok(body) => decode_outcome(body),
-            Err(CallError::Lost | CallError::Timeout) if !planted(Bug::LostRequestCountsAsUnsent) => {
-                SubBatchOutcome::Uncertain
-            }
-            Err(_) => SubBatchOutcome::Refused(Refusal::Unreachable),
+        match poll_fn(|context| sent.poll_known(context)).await {
+            Some(outcome) => outcome,
+            None if sent.is_overdue => outcome_of(Box::pin(self.overdue_reply(sent)).await),
+            None => SubBatchOutcome::Uncertain,
         }
     }
 
@@ -111,7 +138,7 @@ impl Routes {
 
     async fn overdue_reply(
         &self,
-        SentRequest { call, leader_change, timeout, probes }: SentRequest,
+        SentRequest { call, leader_change, timeout, probes, .. }: SentRequest,
     ) -> Result<Bytes, CallError> {
         let forwarder = self.forwarder.as_ref().ok_or(CallError::Lost)?;
         let sleep = forwarder.env.sleep;
@@ -127,7 +154,7 @@ impl Routes {
         };
         tokio::select! {
             biased;
-            reply = call? => reply,
+            reply = call.ok_or(CallError::Lost)?? => reply,
             () = until_deposed => Err(CallError::Lost),
             () = forwarder.until_hung(leader_change.to, LEADER_CHECK_PERIOD), if probes => Err(CallError::Lost),
             () = sleep(Duration::from_secs(timeout.into())) => Err(CallError::Timeout),

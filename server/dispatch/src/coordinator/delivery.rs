@@ -14,7 +14,7 @@ use crate::clock::ClockReading;
 use crate::rejection::Rejection;
 use crate::replies::{every_reply, replies_of};
 use crate::watched_keys::Watch;
-use futures::future::{BoxFuture, join_all};
+use futures::future::BoxFuture;
 use larder_base::ids::PartitionId;
 use larder_engine::CommandSpec;
 use larder_engine::client::PortKind;
@@ -32,11 +32,7 @@ impl Coordinator {
 
     /// [`Self::deliver`] for several batches concurrently.
     pub async fn deliver_all(&self, routed_batches: &[RoutedBatch], now: ClockReading) -> Vec<Delivery> {
-        if let [routed] = routed_batches {
-            return vec![self.deliver(routed, now).await];
-        }
-        join_all(routed_batches.iter().map(|routed| self.await_keyed(routed, self.router.send(routed, None, now), now)))
-            .await
+        self.router.deliver_with(routed_batches, now, |routed, sent| self.await_keyed(routed, sent, now)).await
     }
 
     /// Runs a transaction in one partition unless a key of its watch there has changed.
@@ -103,12 +99,7 @@ impl Coordinator {
     /// [`Coordinator::deliver_all`] for batches of independent commands: if a leader has no memory, the commands that
     /// need none are run all the same.
     pub async fn deliver_independent(&self, routed_batches: &[RoutedBatch], now: ClockReading) -> Vec<Delivery> {
-        if let [routed] = routed_batches {
-            let sent = self.router.send(routed, None, now);
-            return vec![self.await_independent(routed, sent, now).await];
-        }
-        let deliver = |routed| self.await_independent(routed, self.router.send(routed, None, now), now);
-        join_all(routed_batches.iter().map(deliver)).await
+        self.router.deliver_with(routed_batches, now, |routed, sent| self.await_independent(routed, sent, now)).await
     }
 
     async fn await_independent(&self, routed: &RoutedBatch, sent: Submission, now: ClockReading) -> Delivery {

@@ -19,6 +19,7 @@ use larder_base::clock::UnixMs;
 use larder_base::ids::{DatabaseNo, PartitionId};
 use larder_base::planted::{Bug, planted};
 use larder_base::random::SplitMix;
+use larder_commands::string::mget::MGET;
 use larder_engine::exec::effects::is_message;
 use larder_engine::exec::encoded_batch::{self, BatchCommand, BatchReader, CommandOptions};
 use larder_engine::internal::transaction::program::Step;
@@ -31,6 +32,7 @@ use larder_keyspace::transactions::LockMode;
 use larder_protocol::{Args, Flags, KeySpec, ProtocolVersion, ReplyBuffer, scan};
 use larder_replication::partition::Replies;
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 
 /// The commands of a transaction for one partition.
 #[derive(Default)]
@@ -41,6 +43,8 @@ struct Part {
     database: DatabaseNo,
     uses_several_databases: bool,
     keys: Vec<Bytes>,
+    /// The last command, if it is an MGET that may still grow: its options, and where its keys begin in `keys`.
+    open_mget: Option<(CommandOptions, usize)>,
     watched: BTreeMap<DatabaseNo, Vec<Bytes>>,
 }
 
@@ -52,6 +56,8 @@ enum Source {
     One(Position),
     /// Each fragment has the positions of its keys among those of the command.
     Fragments(Fanout, Vec<(Position, Vec<usize>)>),
+    /// For each key of an MGET, the MGET whose next element is its value.
+    Elements(Vec<Position>),
     /// An XREAD for each stream.
     Streams(Vec<Position>),
     Message(usize),
@@ -74,18 +80,41 @@ fn always_succeeds(spec: &CommandSpec, args: Args<'_>) -> bool {
 
 impl Part {
     fn push(&mut self, spec: &CommandSpec, options: CommandOptions, args: Args<'_>) -> usize {
+        let options = CommandOptions { scope: Scope::OwnOnly, ..options };
+        encoded_batch::encode_continued(&mut self.commands, spec, options, args);
+        self.count_command(spec, options)
+    }
+
+    fn count_command(&mut self, spec: &CommandSpec, options: CommandOptions) -> usize {
         self.uses_several_databases |= self.count > 0 && options.database != self.database;
         if self.count == 0 || spec.flags.contains(Flags::DENYOOM) && !self.grows {
             (self.database, self.grows) = (options.database, spec.flags.contains(Flags::DENYOOM));
         }
-        encoded_batch::encode_continued(
-            &mut self.commands,
-            spec,
-            CommandOptions { scope: Scope::OwnOnly, ..options },
-            args,
-        );
         self.count += 1;
         self.count - 1
+    }
+
+    /// Adds a key to the last command if that is an open MGET, or else to a new one. Returns that command's position.
+    fn push_mget_key(&mut self, options: CommandOptions, key: Bytes) -> usize {
+        if self.open_mget.is_none_or(|(open, _)| open != options) {
+            self.close_mget();
+            self.open_mget = Some((options, self.keys.len()));
+            self.count_command(&MGET, options);
+        }
+        self.keys.push(key);
+        self.count - 1
+    }
+
+    fn close_mget(&mut self) {
+        let Some((options, first)) = self.open_mget.take() else { return };
+        let (start, keys) = (self.commands.len(), self.keys[first..].iter().map(|key| &key[..]));
+        encoded_batch::encode_words(
+            &mut self.commands,
+            &MGET,
+            CommandOptions { scope: Scope::OwnOnly, ..options },
+            keys,
+        );
+        encoded_batch::mark_continued(&mut self.commands[start..]);
     }
 
     fn program(&self, rng: &mut SplitMix) -> BytesMut {
@@ -119,7 +148,12 @@ impl Partitioned {
         while let Some(command) = reader.next_command().ok()? {
             let source = split.add(map, batch, &command)?;
             split.sources.push((source, command.options.version));
+            // The MGETs of a pipeline become one for each partition. Among writes, each keeps its own errors.
+            if request.batch.writes {
+                split.parts.values_mut().for_each(Part::close_mget);
+            }
         }
+        split.parts.values_mut().for_each(Part::close_mget);
         for (database, key) in request.watches.iter().flat_map(|watch| &watch.names) {
             let part = split.parts.entry(map.partition_of(key)).or_default();
             part.watched.entry(*database).or_default().push(key.clone());
@@ -137,10 +171,19 @@ impl Partitioned {
         }
         self.has_pushes |= is_push(spec);
         self.has_reads |= spec.flags.contains(Flags::READONLY);
+        if spec.id == MGET.id && args.len() > 1 {
+            let push = |key| {
+                let id = map.partition_of(key);
+                (id, self.parts.entry(id).or_default().push_mget_key(options, batch.slice_ref(key)))
+            };
+            return Some(Source::Elements(args.from(1).iter().map(push).collect()));
+        }
         let mut partitions = Vec::new();
         for key in key_positions(spec.keys, args).filter_map(|at| args.get(at)) {
             let partition = map.partition_of(key);
-            self.parts.entry(partition).or_default().keys.push(batch.slice_ref(key));
+            let part = self.parts.entry(partition).or_default();
+            part.close_mget();
+            part.keys.push(batch.slice_ref(key));
             partitions.push(partition);
         }
         let mut push =
@@ -179,10 +222,12 @@ impl Partitioned {
     fn answer(&self, parts: &BTreeMap<PartitionId, Vec<Bytes>>, messages: &[Bytes]) -> Option<Replies> {
         let (mut out, mut all) = (ReplyBuffer::default(), Replies::default());
         let reply = |(partition, at): &Position| parts.get(partition)?.get(*at).cloned();
+        let mut cursors = BTreeMap::new();
         for (source, version) in &self.sources {
             out.set_version(*version);
             match source {
                 Source::One(position) => out.raw(&reply(position)?),
+                Source::Elements(keys) => join_elements(keys, parts, &mut cursors, &mut out)?,
                 Source::Message(at) => out.raw(messages.get(*at)?),
                 Source::Streams(all) => {
                     decompose::join_streams(&all.iter().map(reply).collect::<Option<Vec<_>>>()?, &mut out)
@@ -198,6 +243,35 @@ impl Partitioned {
         }
         Some(Replies { bytes: out.take(), ..all })
     }
+}
+
+/// Writes the reply to an MGET. If a partition's reply is an error, that error is the reply.
+fn join_elements<'a>(
+    keys: &[Position],
+    parts: &'a BTreeMap<PartitionId, Vec<Bytes>>,
+    cursors: &mut BTreeMap<Position, Result<scan::Elements<'a>, &'a [u8]>>,
+    out: &mut ReplyBuffer,
+) -> Option<()> {
+    let (start, mut error) = (out.len(), None);
+    out.array_header(keys.len());
+    for position in keys {
+        let cursor = match cursors.entry(*position) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(new) => new.insert(match &parts.get(&position.0)?.get(position.1)?[..] {
+                reply @ [b'-', ..] => Err(reply),
+                reply => Ok(scan::elements(reply).ok()?),
+            }),
+        };
+        match cursor {
+            Ok(elements) => out.raw(elements.next()?.ok()?),
+            Err(reply) => error = error.or(Some(*reply)),
+        }
+    }
+    if let Some(error) = error {
+        out.truncate(start);
+        out.raw(error);
+    }
+    Some(())
 }
 
 impl Coordinator {

@@ -13,8 +13,10 @@ use larder_base::ids::NodeNo;
 use larder_base::planted::{Bug, planted};
 use larder_cluster::routing::routes::{Forward, ForwardKind};
 use larder_engine::client::PortKind;
-use larder_replication::partition::{Refusal, Role, SubBatchOutcome};
+use larder_replication::partition::{Refusal, Replies, Role, SubBatchOutcome};
+use std::future::poll_fn;
 use std::ops::ControlFlow;
+use std::task::Poll;
 
 impl Router {
     /// Runs an encoded batch here, or sends it to the leader. `hint` overrides this node's knowledge of the leader.
@@ -38,11 +40,10 @@ impl Router {
     /// Runs an encoded batch here. The error is the node to forward it to.
     fn run_or_find(&self, routed: &RoutedBatch, hint: Option<NodeNo>, now: ClockReading) -> Result<Submission, NodeNo> {
         let partition = &routed.partition;
-        let sent = self.run_here(partition, &routed.batch, None, now);
-        let role = match sent {
-            Submission::Now(SubBatchOutcome::Refused(Refusal::NotLeader(leader))) => Role::Follower(leader),
-            Submission::Now(SubBatchOutcome::Refused(Refusal::NoReplica)) => Role::Absent,
-            sent => return Ok(sent),
+        let role = match (!partition.is_absent()).then(|| self.run_here(partition, &routed.batch, None, now)) {
+            Some(Submission::Now(SubBatchOutcome::Refused(Refusal::NotLeader(leader)))) => Role::Follower(leader),
+            Some(Submission::Now(SubBatchOutcome::Refused(Refusal::NoReplica))) | None => Role::Absent,
+            Some(sent) => return Ok(sent),
         };
         let me = self.routes.me();
         let leader = hint.filter(|hint| *hint != me).or_else(|| self.routes.leader_elsewhere(partition, role));
@@ -63,11 +64,45 @@ impl Router {
 
     /// [`Router::deliver`] for several batches concurrently.
     pub async fn deliver_all(&self, routed_batches: &[RoutedBatch], now: ClockReading) -> Vec<Delivery> {
-        if let [routed] = routed_batches {
-            return vec![self.deliver(routed, now).await];
+        self.deliver_with(routed_batches, now, |routed, sent| self.await_delivery(routed, sent, now)).await
+    }
+
+    /// Sends batches concurrently. Nearly always each is applied at the first attempt. As soon as one is not, or is
+    /// overdue, or has scripts that may be rolled back, `finish` takes over for all.
+    pub(crate) async fn deliver_with<'a, F: Future<Output = Delivery>>(
+        &self,
+        routed_batches: &'a [RoutedBatch],
+        now: ClockReading,
+        finish: impl Fn(&'a RoutedBatch, Submission) -> F,
+    ) -> Vec<Delivery> {
+        let mut all: Vec<_> = routed_batches.iter().map(|routed| self.send(routed, None, now)).collect();
+        let are_applied = poll_fn(|context| {
+            let mut result = Poll::Ready(true);
+            for (RoutedBatch { batch, .. }, sent) in routed_batches.iter().zip(&mut all) {
+                match sent.poll_applied(batch.count, context) {
+                    Poll::Ready(true) if !batch.scripts => {}
+                    Poll::Ready(_) => return Poll::Ready(false),
+                    Poll::Pending => result = Poll::Pending,
+                }
+            }
+            result
+        });
+        if !are_applied.await {
+            return Box::pin(join_all(routed_batches.iter().zip(all).map(|(routed, sent)| finish(routed, sent)))).await;
         }
-        join_all(routed_batches.iter().map(|routed| self.await_delivery(routed, self.send(routed, None, now), now)))
-            .await
+        let delivery = |(routed, sent): (&RoutedBatch, _)| match sent {
+            Submission::Now(SubBatchOutcome::Applied(replies)) => self.applied(routed, replies),
+            _ => Delivery::Failed(Failure::Uncertain),
+        };
+        routed_batches.iter().zip(all).map(delivery).collect()
+    }
+
+    #[inline]
+    fn applied(&self, routed: &RoutedBatch, replies: Replies) -> Delivery {
+        // Other commands look for the leader with the full timeout again.
+        routed.partition.note_leader_found();
+        replies.lookups.count_into(&self.stats);
+        Delivery::Applied(replies)
     }
 
     /// Waits for the outcome of an encoded batch that was sent, and sends it again while it is refused. Fails with
@@ -90,7 +125,6 @@ struct BatchRequest<'a> {
 impl LeaderRequest for BatchRequest<'_> {
     type Reply = Delivery;
 
-    /// The rare paths are boxed, since every forwarded batch copies this future.
     async fn send(&mut self, search: &mut LeaderSearch) -> Result<ControlFlow<Delivery, Refusal>, Failure> {
         let (router, routed @ RoutedBatch { partition, batch, .. }) = (self.router, self.routed);
         let mut sent = match self.sent.take() {
@@ -121,10 +155,7 @@ impl LeaderRequest for BatchRequest<'_> {
         }
         let refusal = match outcome {
             SubBatchOutcome::Applied(replies) if replies.len() == batch.count as usize => {
-                // Other commands look for the leader with the full timeout again.
-                partition.note_leader_found();
-                replies.lookups.count_into(&router.stats);
-                return Ok(ControlFlow::Break(Delivery::Applied(replies)));
+                return Ok(ControlFlow::Break(router.applied(routed, replies)));
             }
             // With fewer replies than commands, the batch was executed but its results are lost.
             SubBatchOutcome::Applied(_) => return Err(Failure::Uncertain),

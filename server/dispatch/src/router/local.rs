@@ -29,6 +29,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{SemaphorePermit, oneshot};
 
+/// Room for the replies of a sub-batch is reserved at once, rather than by doubling.
+const USUAL_REPLY_BYTES: usize = 128;
+const RESERVED_REPLIES_MAX: usize = 64;
+
 /// A sub-batch, with the keys that its transaction watches.
 struct BatchWork<'a> {
     batch: &'a EncodedBatch,
@@ -100,6 +104,7 @@ impl EncodedBatch {
         timing: &Timing,
     ) -> Option<(Replies, RunOutcome)> {
         let (mut out, mut replies, mut ran) = (ReplyBuffer::default(), Replies::default(), RunOutcome::default());
+        out.reserve((self.count as usize).min(RESERVED_REPLIES_MAX) * USUAL_REPLY_BYTES);
         let mut reader = BatchReader::new(&self.bytes);
         let mut keys = self.keys.iter().copied();
         if self.keys.len() > PREFETCHED_KEYS_MAX {

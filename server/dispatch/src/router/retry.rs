@@ -135,7 +135,7 @@ impl LeaderSearch {
         loop {
             match request.send(&mut self).await? {
                 ControlFlow::Break(reply) => return Ok(reply),
-                // Boxed, since every forwarded batch copies this future.
+                // Boxed, so that the future of a first attempt stays small.
                 ControlFlow::Continue(refusal) => Box::pin(self.prepare_retry(router, refusal)).await?,
             }
         }

@@ -148,19 +148,20 @@ pub fn encode(out: &mut BytesMut, spec: &CommandSpec, options: CommandOptions, a
     let user = if spec.runs_scripts { options.user } else { UserNo::default() };
     let options = CommandOptions { full: options.full && spec.runs_scripts, user, ..options };
     out.reserve(16 + args.iter().map(|arg| arg.len() + 5).sum::<usize>());
-    out.put_u16_le(if spec.runs_scripts { spec.id | options.confinement as u16 } else { spec.id });
+    let id = (if spec.runs_scripts { spec.id | options.confinement as u16 } else { spec.id }).to_le_bytes();
     if options.database == DatabaseNo::FIRST
         && options.databases == DATABASES_DEFAULT
         && options.user == UserNo::default()
     {
-        out.put_u8(options.flags());
+        out.extend_from_slice(&[id[0], id[1], options.flags()]);
     } else {
+        out.extend_from_slice(&id);
         put_optional(out, spec, options);
     }
     put_varint(out, args.len().saturating_sub(1));
     for arg in args.iter().skip(1) {
         put_varint(out, arg.len());
-        out.put_slice(arg);
+        out.extend_from_slice(arg);
     }
 }
 
@@ -188,8 +189,13 @@ pub fn encode_continued(out: &mut BytesMut, spec: &CommandSpec, options: Command
     let start = out.len();
     encode(out, spec, options, args);
     if !spec.runs_scripts {
-        out[start + 2] |= CONTINUES;
+        mark_continued(&mut out[start..]);
     }
+}
+
+/// Marks the first of these commands, which runs no script, as [`encode_continued`] does.
+pub fn mark_continued(commands: &mut [u8]) {
+    commands[2] |= CONTINUES;
 }
 
 /// Writes the flags and the optional fields that they announce.
@@ -322,6 +328,17 @@ impl<'a> BatchReader<'a> {
 
     #[inline]
     fn varint(&mut self) -> Result<usize, BatchError> {
+        match self.batch.get(self.at) {
+            Some(&short @ ..0x80) => {
+                self.at += 1;
+                Ok(short.into())
+            }
+            _ => self.long_varint(),
+        }
+    }
+
+    #[inline(never)]
+    fn long_varint(&mut self) -> Result<usize, BatchError> {
         // Five bytes hold any 32-bit number.
         let number = varint::read(5, || {
             let byte = *self.batch.get(self.at)?;
@@ -334,5 +351,5 @@ impl<'a> BatchReader<'a> {
 
 #[inline]
 fn put_varint(out: &mut BytesMut, number: usize) {
-    varint::write(number as u64, |byte| out.put_u8(byte));
+    varint::write(number as u64, |byte| out.extend_from_slice(&[byte]));
 }

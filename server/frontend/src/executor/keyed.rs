@@ -120,6 +120,9 @@ impl ClientExecutor {
         }
         // Once the partition has a sub-batch, later commands join it, which keeps their order.
         let joins = !self.outstanding.pending.is_empty() && self.outstanding.pending.has(id);
+        if !joins && partition.is_absent() {
+            return HoldEnd::NotRun(id, Some(Role::Absent));
+        }
         let Some(mut guard) = (if joins { None } else { partition.enter() }) else { return HoldEnd::NotRun(id, None) };
         let (limit, mut arguments_left) = (ReplyLimit::on_core(writes), HOLD_ARGUMENTS_MAX);
         loop {

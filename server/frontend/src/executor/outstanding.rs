@@ -14,6 +14,7 @@ use larder_dispatch::batch::{Delivery, Failure, RoutedBatch};
 use larder_dispatch::rejection::Rejection;
 use larder_dispatch::replies::is_busy_reply;
 use larder_engine::client::PortKind;
+use larder_engine::exec::cost;
 use larder_engine::flow::Flow;
 use larder_engine::spec::Prepares;
 use larder_engine::spec::lookup::CommandEntry;
@@ -93,7 +94,7 @@ impl ClientExecutor {
             std::mem::take(&mut self.outstanding.pending);
         let pieces: SmallVec<[Vec<Piece>; 4]> =
             sub_batches.iter_mut().map(|sub_batch| std::mem::take(&mut sub_batch.pieces)).collect();
-        let dispatcher = Arc::clone(&self.runner.dispatcher);
+        let dispatcher = &self.runner.dispatcher;
         let routed_batches: Vec<RoutedBatch> = sub_batches
             .into_iter()
             .zip(&pieces)
@@ -103,7 +104,7 @@ impl ClientExecutor {
         let is_held = || routed_batches.iter().any(|routed| dispatcher.router.is_held_by_pause(&routed.batch));
         let in_flight = if writes { Some(dispatcher.node.clients().pause.admit(is_held).await) } else { None };
         if let Some((_, true)) = in_flight {
-            self.runner.read_clocks();
+            self.runner.cached.now = dispatcher.now();
         }
         let (independent, shared) = routed_batches.split_at(routed_batches.len() - usize::from(shared_until.is_some()));
         dispatcher.router.sync_followers(independent, self.runner.cached.now).await;
@@ -113,14 +114,25 @@ impl ClientExecutor {
         for (sub_batch, pieces) in pieces.iter().enumerate() {
             if sub_batch == independent.len() {
                 let sharing = &mut self.outstanding.sharing;
-                delivered[sub_batch] = Box::pin(sharing.deliver(&dispatcher, &shared[0], pieces)).await;
+                delivered[sub_batch] = Box::pin(sharing.deliver(dispatcher, &shared[0], pieces)).await;
             }
             if !pieces.is_empty() && is_divisible(&delivered[sub_batch]) {
                 let refused = (sub_batch, &routed_batches[sub_batch]);
-                deliver_pieces(&dispatcher, refused, pieces, &mut placeholders, &mut delivered).await;
+                deliver_pieces(dispatcher, refused, pieces, &mut placeholders, &mut delivered).await;
             }
         }
+        drop(in_flight);
         self.log_delivered(&routed_batches, &delivered, &placeholders);
+        self.answer_delivered(placeholders, delivered, out).await;
+        self.resume();
+    }
+
+    async fn answer_delivered(
+        &mut self,
+        placeholders: Vec<ReplyPlaceholder>,
+        mut delivered: Vec<Delivery>,
+        out: &mut ReplyBuffer,
+    ) {
         if !self.runner.unshown.is_empty() {
             self.runner.show_delivered(&placeholders, &delivered);
         }
@@ -131,12 +143,15 @@ impl ClientExecutor {
         let reply_bytes = reply_bytes.sum();
         self.outstanding.pipeline_limit.learn(placeholders.len(), reply_bytes);
         let is_replica_reader = self.runner.session.readonly && self.runner.session.port == PortKind::Cluster;
-        let writer = Arc::clone(&dispatcher);
+        let dispatcher = &self.runner.dispatcher;
+        if reply_bytes <= cost::REPLY_BYTES_MAX {
+            return fill_placeholders(dispatcher, &placeholders, &mut delivered, is_replica_reader, out);
+        }
+        let writer = Arc::clone(dispatcher);
         let fill = move |out: &mut ReplyBuffer| {
             fill_placeholders(&writer, &placeholders, &mut delivered, is_replica_reader, out)
         };
-        dispatcher.router.write_off_core(reply_bytes, out, fill).await;
-        self.resume();
+        Box::pin(dispatcher.router.write_off_core(reply_bytes, out, fill)).await;
     }
 
     /// Addresses a sub-batch to its partition. It must be applied `whole` if it contains transactions.

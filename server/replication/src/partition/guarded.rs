@@ -75,6 +75,8 @@ pub struct Partition {
     replicas: RwLock<Option<Weak<dyn Followers>>>,
     /// Whether this node has a group for the partition.
     grouped: AtomicBool,
+    /// Whether the role was [`Role::Absent`] at the last release of the lock.
+    absent: AtomicBool,
     /// Whether this node is loading the partition from its checkpoint.
     loading: AtomicBool,
     /// See [`Partition::is_rebuilding`].
@@ -144,6 +146,7 @@ impl Drop for PartitionGuard<'_> {
         self.state.log_changes();
         self.state.publish_events();
         self.publish_memory();
+        self.partition.absent.store(self.state.role == Role::Absent, Ordering::Release);
         if let Some(since) = self.since {
             self.partition.lock_use.timed(since);
         }
@@ -211,6 +214,7 @@ impl Partition {
             peer_memory: PeerMemory::default(),
             replicas: RwLock::new(None),
             grouped: AtomicBool::new(false),
+            absent: AtomicBool::new(role == Role::Absent),
             loading: AtomicBool::new(false),
             rebuilding: AtomicBool::new(false),
             is_new: AtomicBool::new(false),
@@ -362,10 +366,10 @@ impl Partition {
         }
     }
 
-    /// Whether this node certainly has no replica. It is cheaper than [`Partition::role`], for tasks that poll all
-    /// partitions.
+    /// Whether this node has no replica. Unlike [`Partition::role`], it takes no lock.
+    #[inline]
     pub fn is_absent(&self) -> bool {
-        self.is_alone() && self.state.try_lock().is_some_and(|state| state.role == Role::Absent)
+        self.absent.load(Ordering::Acquire)
     }
 
     /// The keys that this replica holds.
@@ -402,17 +406,22 @@ impl Partition {
         Arc::clone(&self.log_bytes)
     }
 
-    /// Whether this replica may serve reads locally, as far as is known without the lock: it has no group, or its lease
+    /// Whether this replica may serve reads locally, as far as is known without the lock: it is solo, or its lease
     /// holds at boot time `now_ns`.
     #[inline]
     pub fn may_answer_alone(&self, now_ns: u64) -> bool {
-        self.is_alone() || now_ns < self.lease_until_ns()
+        self.is_likely_solo() || now_ns < self.lease_until_ns()
     }
 
     /// Whether a command is likely to run on this replica without a log entry, so that prefetching pays.
     #[inline]
     pub fn is_likely_local(&self, writes: bool, now_ns: u64) -> bool {
-        self.is_alone() || !writes && (now_ns < self.lease_until_ns() || self.read_hints.is_wanted(now_ns))
+        self.is_likely_solo() || !writes && (now_ns < self.lease_until_ns() || self.read_hints.is_wanted(now_ns))
+    }
+
+    #[inline]
+    fn is_likely_solo(&self) -> bool {
+        self.is_alone() && !self.is_absent()
     }
 
     /// Whether this node has no group for the partition.

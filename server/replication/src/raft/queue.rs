@@ -12,6 +12,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::task::{Poll, Waker};
 
+/// The capacity that marks the channel to a group's state machine. Its sender, the group's loop, waits a moment for the
+/// receiver to finish. So it takes the result in the same iteration, each of which has a high fixed cost.
+pub(super) const HANDOFF_CAPACITY: usize = 1001;
+/// The most turns that it waits.
+const HANDOFF_TURNS: u8 = 2;
+
 /// The channels of [`super::AlignedTickRuntime`].
 #[derive(Debug)]
 pub struct Queue;
@@ -79,21 +85,28 @@ impl<T> Channel<T> {
 
 impl<T: OptionalSend> MpscSender<Queue, T> for QueueSender<T> {
     fn send(&self, message: T) -> impl Future<Output = Result<(), SendError<T>>> + Send {
-        let mut message = Some(message);
+        let (mut message, mut turns) = (Some(message), 0);
         poll_fn(move |context| {
             let mut state = self.0.state.lock();
-            if state.is_closed {
-                return Poll::Ready(message.take().map_or(Ok(()), |message| Err(SendError(message))));
-            }
-            if state.messages.len() >= self.0.capacity {
+            if message.is_some() && !state.is_closed && state.messages.len() >= self.0.capacity {
                 state.blocked.push(context.waker().clone());
                 return Poll::Pending;
             }
-            if let Some(message) = message.take() {
-                state.messages.push_back(message);
+            match message.take() {
+                Some(message) if state.is_closed => return Poll::Ready(Err(SendError(message))),
+                Some(message) => {
+                    state.messages.push_back(message);
+                    self.0.wake_receiver(state);
+                }
+                None if state.receiver.is_some() => return Poll::Ready(Ok(())),
+                None => drop(state),
             }
-            self.0.wake_receiver(state);
-            Poll::Ready(Ok(()))
+            if self.0.capacity != HANDOFF_CAPACITY || turns == HANDOFF_TURNS {
+                return Poll::Ready(Ok(()));
+            }
+            turns += 1;
+            context.waker().wake_by_ref();
+            Poll::Pending
         })
     }
 

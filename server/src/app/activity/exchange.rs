@@ -12,7 +12,6 @@ use larder_base::topology::HostPort;
 use larder_cluster::rpc::service;
 use larder_config::setting;
 use larder_engine::bus::request::PeerRequest;
-use larder_replication::partition::Role;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -108,7 +107,7 @@ impl State {
 
 fn own_report(node: &Node) -> Report {
     let (now_ms, now_ns) = (clock::unix_ms(), clock::boot_ns());
-    let keys = node.partitions().iter().filter(|one| !one.is_absent() && one.role() != Role::Absent).map(|partition| {
+    let keys = node.partitions().iter().filter(|one| !one.is_absent()).map(|partition| {
         let databases =
             partition.read_or_summary(|state| state.database_stats(now_ms), |summary| summary.databases.clone());
         (partition.id().0, databases.iter().map(|(_, stats)| stats.keys).sum())

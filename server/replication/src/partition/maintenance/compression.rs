@@ -63,7 +63,7 @@ impl Maintenance {
             match outcome.await.unwrap_or_default() {
                 PassOutcome { has_more: true, .. } => {}
                 PassOutcome { saved_bytes: 16_384.., .. } => (self.env.sleep)(BUSY_PERIOD).await,
-                _ => self.env.next_timer_tick(POLL_PERIOD).await,
+                _ => (self.env.sleep)((self.env.until_relaxed_tick)(POLL_PERIOD)).await,
             }
         }
     }

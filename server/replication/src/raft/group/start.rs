@@ -12,6 +12,7 @@ use crate::raft::log::MemoryLog;
 use crate::raft::machine::Machine;
 use crate::raft::network::Network;
 use crate::raft::proposer::{self, Proposer};
+use crate::raft::queue::HANDOFF_CAPACITY;
 use crate::raft::receiver::Receiver;
 use crate::raft::types::Vote;
 use larder_base::ids::{PartitionId, ReplicaId};
@@ -180,6 +181,7 @@ fn config(id: PartitionId, timing: Timing) -> Result<Arc<Config>, String> {
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX / 2,
         purge_batch_size: 1,
+        state_machine_channel_size: Some(HANDOFF_CAPACITY as u64),
         install_snapshot_timeout: 30_000,
         removed_leader_step_down: openraft::StepDownPolicy::Never,
         quorum_loss_probe_interval: Some(2 * max),
