@@ -36,7 +36,6 @@ use larder_replication::partition::maintenance::Maintenance;
 use larder_telemetry::Stats;
 use parking_lot::Mutex;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::mpsc;
 

@@ -75,8 +75,16 @@ struct State {
 }
 
 impl State {
+    /// When the timer is due next. Batched frames are due within moments, so a deadline can wait for them.
     fn next_due_ns(&self) -> u64 {
-        self.deadline_ns.min(self.batched_ns.unwrap_or(NEVER))
+        self.batched_ns.unwrap_or(self.deadline_ns)
+    }
+
+    /// Notes that bytes were written or withdrawn. Returns the reader if it may wait for that.
+    fn count_gone(&mut self, bytes: usize) -> Option<Waker> {
+        let was_full = self.unwritten >= ANSWER_BYTES_MAX;
+        self.unwritten -= bytes;
+        self.reader.take_if(|_| was_full)
     }
 
     /// Queues a frame. `long` is its body, if that has to be sent in parts.
@@ -128,10 +136,10 @@ impl Drop for Call {
     fn drop(&mut self) {
         if self.is_pending {
             let mut state = self.connection.state.lock();
-            state.unwritten -= state.bulk.cancel(self.id);
-            let waker = state.calls.abandon(self.id);
+            let unsent = state.bulk.cancel(self.id);
+            let (reader, _waker) = (state.count_gone(unsent), state.calls.abandon(self.id));
             drop(state);
-            drop(waker);
+            reader.into_iter().for_each(Waker::wake);
         }
     }
 }
@@ -263,10 +271,7 @@ impl Connection {
 
     /// Notes that bytes from [`Connection::take_output`] are written.
     pub(super) fn note_written(&self, bytes: usize) {
-        let mut state = self.state.lock();
-        let reader = if state.unwritten >= ANSWER_BYTES_MAX { state.reader.take() } else { None };
-        state.unwritten -= bytes;
-        drop(state);
+        let reader = self.state.lock().count_gone(bytes);
         self.traffic.writes.add(1);
         reader.into_iter().for_each(Waker::wake);
     }
@@ -282,14 +287,14 @@ impl Connection {
     /// Times out calls and sends batched frames when they are due, until the connection is closed.
     pub async fn run_timer(self: Arc<Self>) {
         while let Some((due_ns, wait)) = self.expire() {
-            let earlier = poll_fn(|context| {
+            let changed = poll_fn(|context| {
                 let mut state = self.state.lock();
                 register(&mut state.timer, context.waker());
-                if state.is_closed || state.next_due_ns() < due_ns { Poll::Ready(()) } else { Poll::Pending }
+                if state.is_closed || state.next_due_ns() != due_ns { Poll::Ready(()) } else { Poll::Pending }
             });
             match wait {
-                Some(wait) => _ = self.env.timeout(wait, earlier).await,
-                None => earlier.await,
+                Some(wait) => _ = self.env.timeout(wait, changed).await,
+                None => changed.await,
             }
         }
     }

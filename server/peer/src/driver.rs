@@ -247,6 +247,22 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_request_that_is_withdrawn_makes_room() {
+        struct Woken(AtomicUsize);
+        impl std::task::Wake for Woken {
+            fn wake(self: Arc<Self>) {
+                self.0.fetch_add(1, Ordering::Relaxed);
+            }
+        }
+        let (connection, woken) = (Connection::new(Env::default(), Arc::default()), Arc::new(Woken(0.into())));
+        let (long, waker) =
+            (call(&connection, ECHO, &vec![0; ANSWER_BYTES_MAX].into(), Urgency::Now), Arc::clone(&woken).into());
+        assert_eq!(connection.has_room(&waker), Some(false));
+        drop(long);
+        assert_eq!((woken.0.load(Ordering::Relaxed), connection.has_room(&waker)), (1, Some(true)));
+    }
+
+    #[tokio::test]
     async fn replies_to_a_peer_that_does_not_read_take_bounded_memory() {
         const REQUESTS: usize = 200;
         let ((mut peer, stream), service) = (streams().await, Arc::new(Service::default()));

@@ -148,8 +148,8 @@ pub struct Peers {
     links: Links,
     /// The runtimes of this node's cores. If there are none, links have only their main connection.
     cores: Vec<Handle>,
-    /// The number of other members.
-    others: AtomicUsize,
+    /// The share of each link in [`CONNECTIONS_MAX`].
+    link_connections_max: AtomicUsize,
     /// Peers that this node dials, with the tasks that do.
     dialed: Mutex<BTreeMap<NodeNo, (HostPort, tokio::task::AbortHandle)>>,
     warning_limiter: WarningLimiter,
@@ -171,7 +171,7 @@ impl Peers {
             service: RwLock::new(None),
             links: Links::default(),
             cores,
-            others: AtomicUsize::new(0),
+            link_connections_max: AtomicUsize::new(CONNECTIONS_MAX),
             dialed: Mutex::default(),
             warning_limiter: WarningLimiter::default(),
             unauthenticated: Arc::new(Semaphore::new(UNAUTHENTICATED_MAX)),
@@ -323,12 +323,11 @@ impl Peers {
 
     /// Keeps the further connections of a link that this node has dialed, until dropped.
     async fn connect_cores(self: Arc<Self>, address: HostPort, other: PeerIdentity, service: Arc<dyn PeerService>) {
-        let most = CONNECTIONS_MAX / self.others.load(Ordering::Relaxed).max(1);
-        let count = if other.cores == 0 { 0 } else { self.cores.len().max(other.cores.into()).min(most) };
+        let count = if other.cores == 0 { 0 } else { self.cores.len().max(other.cores.into()).min(CONNECTIONS_MAX) };
         let (this, address, other, service) = (&self, &address, &other, &service);
         let keep = |connection| async move {
             let mut pause = REDIAL.0;
-            loop {
+            while usize::from(connection) < this.link_connections_max.load(Ordering::Relaxed) {
                 // Also lets the other node register the main connection first.
                 tokio::time::sleep(pause).await;
                 pause = (pause * 2).min(REDIAL.1);
@@ -348,7 +347,9 @@ impl Peers {
     /// Sets the members of the cluster. Those with a higher number than this node are dialed from now on.
     pub fn set_members(self: &Arc<Self>, members: &[(NodeNo, HostPort)]) {
         let me = self.me.read().no;
-        self.others.store(members.iter().filter(|(no, _)| *no != me).count(), Ordering::Relaxed);
+        let most = (CONNECTIONS_MAX / members.iter().filter(|(no, _)| *no != me).count().max(1)).max(1);
+        self.link_connections_max.store(most, Ordering::Relaxed);
+        self.links.close_from(most as u16);
         let mut dialed = self.dialed.lock();
         dialed.retain(|no, (address, task)| {
             let keep = members.iter().any(|(other, at)| other == no && at == address);

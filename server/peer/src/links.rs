@@ -105,6 +105,13 @@ impl Links {
         self.all.read().values().map(|link| link.connections.len()).sum()
     }
 
+    /// Closes the connections with this number or a higher one.
+    pub fn close_from(&self, number: u16) {
+        for link in self.all.read().values() {
+            link.connections.range(number..).for_each(|(_, (connection, _))| connection.close());
+        }
+    }
+
     /// Closes the links that `is_meant`, given the node and whether a connection to it is without TLS.
     pub fn close(&self, is_meant: impl Fn(NodeNo, bool) -> bool) {
         for (node, link) in self.all.read().iter() {

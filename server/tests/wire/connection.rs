@@ -5,7 +5,6 @@ use larder_base::ids::NodeNo;
 use larder_engine::client::PortKind;
 use larder_engine::node::NodePort;
 use larder_replication::partition::Role;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 #[test]

@@ -6,7 +6,6 @@ use super::harness::{Node, Wire, until};
 use larder_engine::CommandSpec;
 use larder_engine::spec::table;
 use larder_protocol::KeySpec;
-use std::sync::atomic::Ordering::Relaxed;
 
 /// The elements of a large value, which then has over 32 KiB.
 const LARGE: usize = 5_000;

@@ -123,7 +123,7 @@ fn each_of_many_equal_commands_in_a_row_is_judged_by_itself() {
     let lpush = table::named().iter().position(|(name, _)| name == "lpush").unwrap();
     let counted = |node: &Node| {
         let counters = node.node.stats().command(lpush);
-        [&counters.calls, &counters.failed_calls, &counters.rejected_calls].map(|count| count.load(Ordering::Relaxed))
+        [&counters.calls, &counters.failed_calls, &counters.rejected_calls].map(|count| count.get())
     };
     assert_eq!(counted(&node), [12, 1, 1]);
     // The replies are also right for a long row, and for long commands.

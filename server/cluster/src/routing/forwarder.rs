@@ -89,9 +89,9 @@ fn outcome_of(reply: Result<Bytes, CallError>) -> SubBatchOutcome {
 }
 
 impl Routes {
-    /// Sends a request to another node's replica. A hung node is sent nothing until it responds again.
+    /// Sends a request to another node's replica. A hung node is sent no commands until it responds again.
     pub fn send(&self, to: NodeNo, mut request: Forward) -> SentRequest {
-        use ForwardKind::{ReplicaManager, Run, Unwait, Unwatch, Wait};
+        use ForwardKind::{Fence, Outcome, ReplicaManager, Run, Unwait, Unwatch, Wait};
         let (service, waits) = match request.kind {
             Wait { timeout_ms, .. } | ReplicaManager { timeout_ms, .. } => {
                 (service::WAIT, Some(timeout_ms.map_or(FOR_EVER, Duration::from_millis).min(FOR_EVER)))
@@ -101,14 +101,21 @@ impl Routes {
         };
         let leader_change = self.leader_change(&request, to);
         request.term_max = request.term_max.min(leader_change.term);
-        // A write with a request id is fenced off if it comes late.
-        let may_be_late = request.kind == Run && (request.only_reads || request.request_id.is_some());
+        // A write with a request id is fenced off if it comes late, unless its partition is solo and so has no term.
+        let is_fenced = request.request_id.is_some() && leader_change.term > 0;
+        let may_be_late = request.kind == Run && (request.only_reads || is_fenced);
         let path = if may_be_late { Path::OwnCore } else { Path::Main };
-        // Requests that release state on the peer must be sent even if it hangs.
-        let ends = matches!(request.kind, Unwait { .. } | Unwatch { .. });
-        let forwarder = self.forwarder.as_ref().filter(|forwarder| ends || !forwarder.hung.has(to));
-        let call = forwarder.ok_or(CallError::NotSent).and_then(|forwarder| {
-            forwarder.links.connection(to, path)?.call(service, &request, Urgency::Now, LEADER_CHECK_PERIOD)
+        let call = self.forwarder.as_ref().ok_or(CallError::NotSent).and_then(|forwarder| {
+            let send =
+                || forwarder.links.connection(to, path)?.call(service, &request, Urgency::Now, LEADER_CHECK_PERIOD);
+            match request.kind {
+                _ if !forwarder.hung.has(to) => send(),
+                // These release state on the peer.
+                Unwait { .. } | Unwatch { .. } => send(),
+                // A fence must be there before any later write. Its reply is not waited for.
+                Fence { .. } | Outcome(_) => send().and(Err(CallError::NotSent)),
+                _ => Err(CallError::NotSent),
+            }
         });
         let timeout = FORWARD_TIMEOUT + waits.unwrap_or_default() + transfer_time(request.batch.len());
         // Blocking commands may wait for hours in large numbers, and the leader probes their nodes itself.

@@ -240,7 +240,7 @@ impl Routes {
     pub fn new(partitions: Arc<PartitionTable>, topology: Topology) -> Self {
         assert_eq!(partitions.len(), topology.owners.len(), "one partition an owner");
         let initial = KeyMap::initial(partitions.initial().len() as u16, partitions[0].seed());
-        let leaders = partitions.side_table().into();
+        let leaders = partitions.side_table();
         Self {
             key_maps: RwLock::new(KeyMaps::new(Arc::new(initial), false)),
             key_map_version: AtomicU64::new(0),

@@ -143,13 +143,27 @@ impl Part {
 impl Partitioned {
     /// Divides the commands by partition. `None` if one of them needs values of several, or has unknown keys.
     pub fn of(map: &KeyMap, request: Request<'_>) -> Option<Self> {
+        Self::divide(map, request, false)
+    }
+
+    /// The same for reads, whose MGETs become one for each partition. They then share their errors.
+    pub fn merging_mgets(map: &KeyMap, request: Request<'_>) -> Option<Self> {
+        Self::divide(map, request, true)
+    }
+
+    /// Whether the reply to an MGET is an error.
+    pub fn has_failed_mget(&self, replies: &Replies) -> bool {
+        let mut all = self.sources.iter().enumerate();
+        all.any(|(at, (source, _))| matches!(source, Source::Elements(_)) && replies.get(at).starts_with(b"-"))
+    }
+
+    fn divide(map: &KeyMap, request: Request<'_>, merges_mgets: bool) -> Option<Self> {
         let (mut split, batch) = (Self::default(), &request.batch.bytes);
         let mut reader = BatchReader::new(batch);
         while let Some(command) = reader.next_command().ok()? {
             let source = split.add(map, batch, &command)?;
             split.sources.push((source, command.options.version));
-            // The MGETs of a pipeline become one for each partition. Among writes, each keeps its own errors.
-            if request.batch.writes {
+            if !merges_mgets && command.spec.id == MGET.id {
                 split.parts.values_mut().for_each(Part::close_mget);
             }
         }

@@ -7,7 +7,6 @@ use super::partitioned::Partitioned;
 use super::{AttemptHistory, Coordinator, Request};
 use crate::batch::{Delivery, EncodedBatch, Failure};
 use crate::commit::AbortReason;
-use crate::replies::is_too_long_reply;
 use crate::sampling::sample_distributed;
 use larder_engine::{CommandSpec, Family};
 use larder_protocol::Flags;
@@ -27,9 +26,9 @@ impl Coordinator {
     /// Answers independent reads by one validated read. `None` if that fails: it neither retries nor takes locks.
     pub async fn read_together(&self, batch: &EncodedBatch) -> Option<Replies> {
         let map = Some(self.router.routes.key_map()).filter(|map| !map.is_single)?;
-        let replies = self.read_partitioned(&Partitioned::of(&map, Request::new(batch))?, false).await.ok()??;
-        // Each alone may be short enough.
-        if (0..replies.len()).any(|at| is_too_long_reply(replies.get(at))) {
+        let split = Partitioned::merging_mgets(&map, Request::new(batch))?;
+        let replies = self.read_partitioned(&split, false).await.ok()??;
+        if split.has_failed_mget(&replies) {
             return None;
         }
         self.router.stats.distributed_reads.add(batch.count.into());

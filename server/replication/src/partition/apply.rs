@@ -160,7 +160,6 @@ mod tests {
     use larder_base::feature_level::FeatureLevel;
     use larder_keyspace::ValueRef;
     use larder_telemetry::Stats;
-    use std::sync::atomic::Ordering;
 
     fn id(term: u64, index: u64) -> LogId {
         LogId { leader_id: LeaderId { term, node_id: term }, index }

@@ -195,7 +195,7 @@ impl<RT: AsyncRuntime, W: Transport<RT>> Pipeline<'_, RT, W> {
         }
         let now_ns = self.way.boot_ns();
         self.window.end(begun_ns, now_ns);
-        if let Some(pause) = self.pause.as_mut().filter(|_| range.prev != range.last) {
+        if let Some(pause) = self.pause.as_mut().filter(|_| range.prev != range.last && self.sent.is_empty()) {
             pause.until_ns = now_ns + PAUSE_NS;
         }
         let outcome = answer.and_then(|answer| answer.into_result(range));

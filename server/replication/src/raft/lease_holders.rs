@@ -15,12 +15,14 @@ const STALL_NS: u64 = 100_000_000;
 const SLOW_ACKS_MAX: u32 = 16;
 /// How long a follower gets no lease after it has held up writes.
 const SUSPENSION_NS: u64 = 10_000_000_000;
-/// For this long after a request for a lease, or after WAIT, a follower is not spare.
+/// For this long after a request for a lease or the read index, or after WAIT, a follower is not spare.
 const WANTED_NS: u64 = 1_000_000_000;
 
 #[derive(Debug, Default)]
 struct Follower {
     wanted_until_ns: u64,
+    /// Whether its next entries are held back, so that their acknowledgement is late through no fault of its own.
+    is_spare: bool,
     /// The last entry that it has acknowledged to this leader.
     acked: u64,
     /// An entry that it lacks, and since when another follower has it.
@@ -66,7 +68,10 @@ impl LeaseHolders {
         follower.inherited_until_ns = 0;
         if acked > follower.acked {
             follower.acked = acked;
-            let lag_ns = follower.lacks.map_or(0, |(_, since_ns)| now_ns.saturating_sub(since_ns));
+            let lag_ns = follower
+                .lacks
+                .filter(|_| !follower.is_spare)
+                .map_or(0, |(_, since_ns)| now_ns.saturating_sub(since_ns));
             follower.lacks.take_if(|(index, _)| *index <= acked);
             follower.slow_acks = if lag_ns > slow_ns { follower.slow_acks.saturating_add(1) } else { 0 };
             if (follower.slow_acks >= SLOW_ACKS_MAX || lag_ns > STALL_NS) && now_ns < follower.until_ns {
@@ -79,15 +84,22 @@ impl LeaseHolders {
         }
     }
 
-    /// Whether the entries up to `index` are committed without this voter: enough others have them, or must get them
+    /// Decides whether the entries up to `index` are committed without this voter: enough others have them, or must get them
     /// anyway for their read leases.
-    pub fn is_spare(&self, id: ReplicaId, index: u64, now_ns: u64) -> bool {
+    pub fn judge_spare(&mut self, id: ReplicaId, index: u64, now_ns: u64) -> bool {
         let voters = &self.voters.0;
         let others = self.followers.iter().filter(|(other, _)| **other != id && voters.contains(other));
         let enough = others.filter(|(_, other)| other.acked >= index || now_ns < other.until_ns).count();
-        enough >= voters.len() / 2
-            && voters.contains(&id)
-            && self.followers.get(&id).is_some_and(|one| now_ns >= one.wanted_until_ns)
+        let is_spare = enough >= voters.len() / 2 && voters.contains(&id);
+        self.followers.get_mut(&id).is_some_and(|one| {
+            one.is_spare = is_spare && now_ns >= one.wanted_until_ns;
+            one.is_spare
+        })
+    }
+
+    /// Notes that a follower serves reads.
+    pub fn want(&mut self, id: ReplicaId, now_ns: u64) {
+        self.followers.get_mut(&id).into_iter().for_each(|one| one.wanted_until_ns = now_ns + WANTED_NS);
     }
 
     /// Notes that a client waits for all followers.
@@ -114,7 +126,6 @@ impl LeaseHolders {
     /// Grants or renews a lease if the follower keeps up. Returns the entry that it has to apply before it reads.
     pub fn grant(&mut self, to: ReplicaId, session: u64, last_index: u64, now_ns: u64, until_ns: u64) -> Option<u64> {
         let follower = self.followers.get_mut(&to)?;
-        follower.wanted_until_ns = now_ns + WANTED_NS;
         let lags = follower.lacks.is_some_and(|(_, since_ns)| now_ns > since_ns + LAG_NS_MAX);
         if lags || follower.acked == 0 || now_ns < follower.suspended_until_ns {
             return None;
@@ -224,13 +235,14 @@ mod tests {
         let mut holders = LeaseHolders { voters: ([leader, first, second].into(), 0), ..LeaseHolders::default() };
         let answer = |holders: &mut LeaseHolders, from, index, now_ns| {
             holders.record_answer(from, index, u64::MAX, now_ns);
-            holders.is_spare(from, index, now_ns)
+            holders.judge_spare(from, index, now_ns)
         };
         assert_eq!([learner, first, second].map(|from| answer(&mut holders, from, 1, 1)), [false, false, true]);
         assert_eq!([second, first, learner].map(|from| answer(&mut holders, from, 2, 1)), [false, true, false]);
+        holders.want(first, 1);
         holders.grant(first, 1, 2, 1, 100).unwrap();
         assert_eq!([second, first].map(|from| answer(&mut holders, from, 3, 2)), [true, false]);
         holders.want_all(10);
-        assert_eq!([9, 10].map(|later_ns| holders.is_spare(second, 3, WANTED_NS + later_ns)), [false, true]);
+        assert_eq!([9, 10].map(|later_ns| holders.judge_spare(second, 3, WANTED_NS + later_ns)), [false, true]);
     }
 }

@@ -11,7 +11,6 @@ use larder_keyspace::{HashSeed, Keyspace, Scope};
 use larder_telemetry::Stats;
 use proptest::prelude::*;
 use std::collections::VecDeque;
-use std::sync::atomic::Ordering;
 
 pub(crate) fn wanted(command: &[&str]) -> BlockedCommand {
     BlockedCommand::read(encode(command)).unwrap().unwrap()

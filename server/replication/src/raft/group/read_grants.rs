@@ -62,7 +62,7 @@ impl<RT: AsyncRuntime> Group<RT> {
     }
 
     /// Records that a follower has answered `leader`, and has the entries up to `acked`. Returns whether it
-    /// [is spare](LeaseHolders::is_spare).
+    /// [is spare](LeaseHolders::judge_spare).
     pub(in crate::raft) fn record_answer(&self, leader: LeaderId, from: ReplicaId, acked: u64) -> bool {
         let (mut holders, now_ns) = (self.grants.holders.lock(), (self.host.env.boot_ns)());
         if holders.leader != Some(leader) {
@@ -74,7 +74,7 @@ impl<RT: AsyncRuntime> Group<RT> {
             let (voters, is_changing) = self.voters();
             holders.voters = (if is_changing { BTreeSet::new() } else { voters }, now_ns);
         }
-        holders.is_spare(from, acked, now_ns)
+        holders.judge_spare(from, acked, now_ns)
     }
 
     /// Notes that a client waits for all followers.
@@ -160,6 +160,7 @@ impl<RT: AsyncRuntime> Group<RT> {
         if holders.leader != Some(leader) || until_ns <= now_ns || self.sampler.is_barred(leader.term) {
             return Err(None);
         }
+        holders.want(from, now_ns);
         let is_paused = Arc::strong_count(&self.grants.pause) > 1;
         let (voters, is_changing) = self.voters();
         let may_grant = request.action == LeaseAction::Renew && !is_paused && !is_changing && voters.contains(&from);
