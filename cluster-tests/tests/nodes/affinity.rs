@@ -85,14 +85,14 @@ fn one_node_grows_to_five_learns_a_queue_and_shrinks_again() {
         let rule = until_active(client, &mut work)["rules"][0].take();
         if rule["pattern"] == "queue:*" && rule["learned"] == true { Ok(()) } else { Err(rule) }
     });
-    until_layout(client, (12, 1), &mut work);
+    until_layout(client, (5, 1), &mut work);
     let committed =
         |client: &mut Client| json(client, "LARDER STATUS JSON")["transactions"]["committed"].as_u64().unwrap();
     let before = committed(client);
     (0..5).for_each(|node| work(&mut connect(&cluster, node)));
     assert_eq!(committed(client), before);
     let nodes = json(client, "LARDER STATUS JSON")["nodes"].take();
-    assert!(nodes.as_array().unwrap().iter().all(|node| node["copies"].as_u64() > Some(3)), "{nodes}");
+    assert!(nodes.as_array().unwrap().iter().all(|node| node["copies"].as_u64() > Some(2)), "{nodes}");
     check(client);
     (3..5).for_each(|node| _ = call(client, &format!("LARDER DRAIN {}", cluster[node].address())));
     until_layout(client, (2, 0), &mut work);

@@ -301,7 +301,7 @@ impl Peers {
         if other.is_guest() {
             return driver::run(connection, stream, other, service).await;
         }
-        if !self.links.add(node, other.start(), number, (&connection, stream.is_plain())) {
+        if !self.links.add(node, other.start(), number, &connection, stream.is_plain()) {
             return;
         }
         let _registered =

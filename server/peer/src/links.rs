@@ -23,11 +23,14 @@ pub enum Path {
     OwnCore,
 }
 
+/// See [`PeerIdentity::start`](crate::PeerIdentity::start).
+type Start = (Incarnation, u64);
+
 struct Link {
     /// By number, each with whether it is without TLS.
     connections: BTreeMap<u16, (Arc<Connection>, bool)>,
     /// The start of the node at the other end.
-    start: (Incarnation, u64),
+    start: Start,
 }
 
 impl Link {
@@ -44,13 +47,7 @@ pub(super) struct Links {
 
 impl Links {
     /// Adds a connection, and closes those that it replaces. Returns false if it lacks its main connection.
-    pub fn add(
-        &self,
-        node: NodeNo,
-        start: (Incarnation, u64),
-        number: u16,
-        (connection, is_plain): (&Arc<Connection>, bool),
-    ) -> bool {
+    pub fn add(&self, node: NodeNo, start: Start, number: u16, connection: &Arc<Connection>, is_plain: bool) -> bool {
         let mut all = self.all.write();
         if number == MAIN {
             all.insert(node, Link { connections: BTreeMap::new(), start }).inspect(Link::close);
@@ -96,7 +93,7 @@ impl Links {
         self.all.read().keys().copied().collect()
     }
 
-    pub fn start_of(&self, node: NodeNo) -> Option<(Incarnation, u64)> {
+    pub fn start_of(&self, node: NodeNo) -> Option<Start> {
         self.all.read().get(&node).map(|link| link.start)
     }
 
@@ -128,11 +125,11 @@ mod tests {
     use larder_base::env::Env;
 
     const NODE: NodeNo = NodeNo(2);
-    const START: (Incarnation, u64) = (Incarnation(1), 7);
+    const START: Start = (Incarnation(1), 7);
 
-    fn add(links: &Links, start: (Incarnation, u64), number: u16) -> Option<Arc<Connection>> {
+    fn add(links: &Links, start: Start, number: u16) -> Option<Arc<Connection>> {
         let connection = Connection::new(Env::default(), Arc::default());
-        links.add(NODE, start, number, (&connection, true)).then_some(connection)
+        links.add(NODE, start, number, &connection, true).then_some(connection)
     }
 
     #[test]

@@ -151,13 +151,13 @@ fn bursts_cause_no_split_and_a_load_that_comes_and_goes_causes_one() {
 #[test]
 fn a_wandering_load_leaves_nothing_behind() {
     for seed in 0..8 {
-        let mut model = Model::new(7);
+        let mut model = Model::new(8);
         model.reach(next_plan(&model.state, false));
         let before = model.state.plan.clone().unwrap().layout;
         for random in (0..60).map(|minute| mix(seed << 8 | minute)) {
             model.run(60, &neighbors((random % 12) as u16, (random >> 60) as usize, 30), PLAIN);
             // A split skips a free number of the wrong parity.
-            assert!(model.state.partitions.len() <= 17 + 2 * LOAD_SPLITS_MAX, "seed {seed}");
+            assert!(model.state.partitions.len() <= 16 + 2 * LOAD_SPLITS_MAX, "seed {seed}");
         }
         model.run(1800, &[], NONE);
         assert_eq!(model.state.plan.unwrap().layout, before, "seed {seed}");

@@ -8,8 +8,6 @@ use larder_metadata::{LayoutPlan, MetadataState};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Five nodes have at least this many slot ranges. With fewer, a node could not lead its share within a quarter.
-const RANGES_OF_FIVE_NODES: usize = 12;
 /// The most partitions for affinity groups. Further groups share them.
 const GROUP_PARTITIONS_MAX: usize = 16;
 /// The most partitions that are split off for their load.
@@ -118,8 +116,25 @@ fn ranges_wanted(state: &MetadataState) -> usize {
     let lightest = weights.iter().copied().min().unwrap_or(1) as f64;
     let nodes =
         (weights.iter().map(|weight| *weight as f64 / lightest).sum::<f64>().round() as usize).min(2 * weights.len());
-    let ranges_max = usize::from(state.initial_partitions() + ADDED_PARTITIONS_MAX) - GROUP_PARTITIONS_MAX;
-    (nodes * RANGES_OF_FIVE_NODES).div_ceil(5).min(ranges_max)
+    let initial = usize::from(state.initial_partitions());
+    // Some sizes need fewer ranges than smaller ones do. A cluster that grows merges none for that.
+    let ranges = (1..=nodes).map(|nodes| fewest_ranges(initial, nodes)).max().unwrap_or(initial);
+    ranges.min(initial + usize::from(ADDED_PARTITIONS_MAX) - GROUP_PARTITIONS_MAX)
+}
+
+/// The fewest slot ranges with which every node leads one, and none more than a quarter above its share. Each range has
+/// a Raft log, and more logs make smaller entries of the same writes.
+fn fewest_ranges(initial: usize, nodes: usize) -> usize {
+    // The widest ranges are halved first, so there are only whole ones and halves at any time.
+    let mut halves = 2 * initial;
+    loop {
+        let halves_per_node = halves * 5 / (4 * nodes);
+        if nodes * halves_per_node >= halves {
+            let whole = (nodes * (halves_per_node / 2)).min(halves / 2);
+            return (halves - whole).max(nodes);
+        }
+        halves *= 2;
+    }
 }
 
 /// Splits the widest ranges until there are enough. Merges the narrowest while there are more than half as many again,

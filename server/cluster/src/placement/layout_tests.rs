@@ -119,10 +119,17 @@ fn a_hundred_unequal_nodes_survive_the_loss_of_a_zone() {
 #[test]
 fn a_node_that_comes_and_goes_causes_one_split() {
     let mut cluster = Cluster::new(12);
-    (1..=6).for_each(|no| cluster.add(no, 100, None));
+    (1..=8).for_each(|no| cluster.add(no, 100, None));
     cluster.settle();
-    cluster.state.nodes.remove(&NodeNo(6));
-    assert_eq!((cluster.state.partitions.len(), next_plan(&cluster.state, false)), (15, None));
+    cluster.state.nodes.remove(&NodeNo(8));
+    assert_eq!((cluster.state.partitions.len(), next_plan(&cluster.state, false)), (16, None));
+}
+
+#[test]
+fn ranges_split_only_when_a_node_would_lead_too_much() {
+    let ranges = |initial| Vec::from_iter((4..=12).map(|nodes| fewest_ranges(initial, nodes)));
+    assert_eq!(ranges(12), [12, 12, 12, 12, 16, 15, 14, 26, 12]);
+    assert_eq!(ranges(5), [6, 5, 6, 13, 12, 22, 10, 11, 12]);
 }
 
 #[test]
