@@ -14,10 +14,16 @@ fn released(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../server/tests/released").join(path)
 }
 
-/// Starts a node on a copy of a version's files.
+/// Starts a node on a copy of a version's files, as if its process had been killed on this machine.
 fn start_on(version: &str, directory: &Path, flags: &[&str]) -> Node {
     for file in fs::read_dir(released(version)).unwrap().map(Result::unwrap) {
-        fs::copy(file.path(), directory.join(file.file_name())).unwrap();
+        let mut bytes = fs::read(file.path()).unwrap();
+        // A write-ahead log of an earlier boot may have lost its end, and tagged keys do not survive that.
+        if bytes.starts_with(b"LARDLOG") {
+            let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap().trim().replace('-', "");
+            bytes[9..25].copy_from_slice(&u128::from_str_radix(&boot_id, 16).unwrap().to_be_bytes());
+        }
+        fs::write(directory.join(file.file_name()), bytes).unwrap();
     }
     let place = NodeSite { data: Some(directory.to_owned()), ..NodeSite::default() };
     let flags = [&["--persist", "log"], flags].concat().into_iter().map(str::to_owned).collect();
