@@ -13,12 +13,16 @@ use larder_engine::exec::encoded_batch;
 use larder_engine::internal::transaction::read_set::ReadSet;
 use larder_engine::internal::transaction::{APPLY, COMMIT, Intent, PREPARE, PREPARE_GROWTH, UNLOCKED, read_prepared};
 use larder_keyspace::transactions::{self, Decision, LockMode, TransactionId};
+use larder_peer::transfer_time;
 use larder_replication::partition::Replies;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 /// For how long after its COMMIT was sent an attempt still counts as active. Afterwards anyone may resolve it.
 const COMMIT_GRACE_NS: u64 = 500_000_000;
+/// How long a PREPARE may wait for evictions, besides the time that its bytes take. They go on after the abort.
+const MEMORY_WAIT: Duration = Duration::from_millis(1500);
 
 /// An attempt. Dropping it releases its locks.
 pub(crate) struct Attempt<'a> {
@@ -139,21 +143,11 @@ impl<'a> Attempt<'a> {
         for together in steps.chunks(if self.intent.waits { 1 } else { steps.len().max(1) }) {
             let partitions = together.iter().map(|step| step.partition.id());
             let fresh: Vec<bool> = partitions.map(|partition| self.locked.insert(partition)).collect();
-            let watchdog = async {
-                if self.locked.len() == 1 || planted(Bug::LocksAwaitLeader) {
-                    return std::future::pending().await;
-                }
-                select_all(
-                    together.iter().map(|step| self.resolver.router.liveness.until_leaderless(&step.partition).boxed()),
-                )
-                .await
-                .0
-            };
             let now = self.resolver.router.now();
             let delivered = tokio::select! {
                 biased;
                 delivered = self.resolver.router.deliver_all(together, now) => delivered,
-                partition = watchdog => return Err(AbortReason::HeldUp(partition)),
+                partition = self.until_held_up(together) => return Err(AbortReason::HeldUp(partition)),
             };
             for ((step, is_fresh), delivery) in together.iter().zip(fresh).zip(delivered) {
                 if is_fresh && matches!(delivery, Delivery::Failed(failure) if failure != Failure::Uncertain) {
@@ -169,6 +163,21 @@ impl<'a> Attempt<'a> {
         }
         self.resolver.router.until_solo_logged(&steps[..all.len()]).await;
         Ok(all)
+    }
+
+    /// Resolves with a partition that must not be waited for any longer, since the attempt has locks in others.
+    async fn until_held_up(&self, steps: &[RoutedBatch]) -> PartitionId {
+        if self.locked.len() == 1 || planted(Bug::LocksAwaitLeader) {
+            return std::future::pending().await;
+        }
+        let router = &self.resolver.router;
+        let leaderless = steps.iter().map(|step| router.liveness.until_leaderless(&step.partition).boxed());
+        // A step that may wait for locks has to keep its place in their queue.
+        let short_of_memory = steps.iter().find(|step| step.batch.denyoom && !self.intent.waits).map(|step| {
+            let bytes = steps.iter().map(|step| step.batch.bytes.len()).sum();
+            (router.env.sleep)(MEMORY_WAIT + transfer_time(bytes)).map(|()| step.partition.id()).boxed()
+        });
+        select_all(leaderless.chain(short_of_memory)).await.0
     }
 
     /// A sub-batch that does not look long for a leader, since the attempt may hold locks.

@@ -84,8 +84,8 @@ impl LeaseHolders {
         }
     }
 
-    /// Decides whether the entries up to `index` are committed without this voter: enough others have them, or must get them
-    /// anyway for their read leases.
+    /// Decides whether the entries up to `index` are committed without this voter: enough others have them, or must get
+    /// them anyway for their read leases.
     pub fn judge_spare(&mut self, id: ReplicaId, index: u64, now_ns: u64) -> bool {
         let voters = &self.voters.0;
         let others = self.followers.iter().filter(|(other, _)| **other != id && voters.contains(other));
