@@ -1,6 +1,7 @@
 //! The memory limit of one and of three nodes, under loads that would exceed it many times over.
 
 use cluster_tests::process::{Client, Cluster, NO_COMPRESSION, NO_MERGES_BY_LOAD, Value};
+use rustix::process::Signal;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::{io, thread};
@@ -216,6 +217,26 @@ fn three_nodes_stay_under_their_limit_and_refuse_nothing() {
     // The leader of the least recently used items evicts them, so no node has to make room for all others.
     let (least, most) = (evicted.iter().min(), evicted.iter().max());
     assert!(least.zip(most).is_some_and(|(least, most)| *least > 0 && *most <= 2 * least), "{evicted:?}");
+}
+
+/// Logs are compacted past the node, and no snapshot for it keeps them from that.
+#[test]
+fn a_node_that_hangs_costs_no_keys() {
+    let cluster = Cluster::start(3, &[NO_COMPRESSION, "--keys", "spread", "--maxmemory", "64mb"]);
+    cluster.wait_even();
+    let mut client = cluster[0].connect().unwrap();
+    fill(&mut client, 0..5000);
+    cluster[2].signal(Signal::STOP);
+    // This waits for the new leaders.
+    fill(&mut client, 0..500);
+    let value = vec![b'x'; 20_000];
+    for number in 0..8000 {
+        let key = format!("large:{}", number % 100);
+        assert_eq!(client.command(&[b"SET", key.as_bytes(), &value]).unwrap().text(), "OK");
+    }
+    assert_eq!(client.words("DBSIZE").unwrap().integer(), 5100);
+    cluster[2].signal(Signal::CONT);
+    cluster.wait_even();
 }
 
 /// Quick writes in a row on one partition run under one hold of its lock. If there is no room for the next one, the

@@ -196,8 +196,10 @@ impl<RT: AsyncRuntime> Network<RT> {
             address,
             batched,
             transfer: 0,
+            has_answered_probe: false,
             window: InFlightWindow::default(),
             is_spare: AtomicBool::new(false),
+            is_silent: AtomicBool::new(false),
             log: self.log.clone(),
             group: Arc::clone(&self.group),
         }
@@ -237,9 +239,13 @@ pub(super) struct ReplicaClient<RT: AsyncRuntime> {
     batched: bool,
     /// Number of the last snapshot transfer.
     transfer: u64,
+    /// Whether the next snapshot transfer may begin although the replica acknowledges no heartbeats.
+    has_answered_probe: bool,
     /// The requests with entries that are in flight.
     window: InFlightWindow,
     is_spare: AtomicBool,
+    /// Whether a request got no answer, and no probe has got one since.
+    is_silent: AtomicBool,
     log: MemoryLog,
     group: Arc<OnceLock<Weak<Group<RT>>>>,
 }
@@ -277,6 +283,11 @@ impl<RT: AsyncRuntime> ReplicaClient<RT> {
         write: impl FnOnce(&mut BytesMut),
     ) -> Result<Reader, Unreachable<GroupTypes<RT>>> {
         self.call_long(kind, timeout, 256, write).await
+    }
+
+    /// Finds out whether the replica answers. An empty report of reads has no effect, in any version.
+    async fn probe(&self, timeout: Duration) -> Result<(), Unreachable<GroupTypes<RT>>> {
+        self.call(Kind::Recency, timeout, |_| {}).await.map(drop)
     }
 
     /// `call` for a message of about `bytes` bytes.
@@ -425,7 +436,7 @@ impl<RT: AsyncRuntime> Transport<RT> for ReplicaClient<RT> {
             } else {
                 rpc.call_in_order(to, lane, body, timeout)
             };
-            let answer = read_status::<RT>(answer.await);
+            let answer = read_status::<RT>(answer.await.inspect_err(|_| self.is_silent.store(true, Ordering::Relaxed)));
             if planted(Bug::ApplyBeforeCommit) && answer.is_err() {
                 return Ok(AppendResponse::Success);
             }
@@ -491,8 +502,15 @@ impl<RT: AsyncRuntime> RaftNetworkV2<GroupTypes<RT>> for ReplicaClient<RT> {
         if self.batched {
             return stream_append_sequential(self, input, option);
         }
-        let answers = send_all(Box::pin(input), &*self, option.hard_ttl(), &self.window);
-        Box::pin(async { Ok(answers) })
+        let (this, input, timeout) = (&*self, Box::pin(input), option.hard_ttl());
+        Box::pin(async move {
+            // Entries for a node that hangs would pile up in the send buffer, and keep the log from being compacted.
+            if this.is_silent.load(Ordering::Relaxed) {
+                this.probe(2 * timeout).await?;
+                this.is_silent.store(false, Ordering::Relaxed);
+            }
+            Ok(send_all(input, this, timeout, &this.window))
+        })
     }
 
     async fn vote(
@@ -529,6 +547,16 @@ impl<RT: AsyncRuntime> RaftNetworkV2<GroupTypes<RT>> for ReplicaClient<RT> {
         let SnapshotData::SnapshotReader(items) = snapshot.snapshot else {
             return Err(unreachable("another snapshot of this partition is being sent").into());
         };
+        // The log is retained while the reader is open, so it must not stay open for a node that hangs.
+        if !std::mem::take(&mut self.has_answered_probe) && !self.group()?.acknowledged(self.address.to) {
+            drop(items);
+            match select(pin!(cancel), pin!(self.probe(PART_TIMEOUT))).await {
+                Either::Left((closed, _)) => return Err(closed.into()),
+                Either::Right((answer, _)) => answer?,
+            }
+            self.has_answered_probe = true;
+            return Err(unreachable("the replica answers again, and gets the next snapshot").into());
+        }
         self.transfer += 1;
         let transfer = pin!(self.send_snapshot(self.transfer, Kind::SnapshotEnd, vote, snapshot.meta, items));
         match select(pin!(cancel), transfer).await {

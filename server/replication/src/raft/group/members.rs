@@ -227,7 +227,7 @@ impl<RT: AsyncRuntime> Group<RT> {
     }
 
     /// Whether a replica has acknowledged this leader within the last three heartbeat intervals.
-    pub(super) fn acknowledged(&self, replica: ReplicaId) -> bool {
+    pub(in crate::raft) fn acknowledged(&self, replica: ReplicaId) -> bool {
         self.is_acknowledgement_recent(replica) == Some(true)
     }
 
