@@ -13,7 +13,6 @@ use larder_engine::exec::encoded_batch;
 use larder_engine::internal::transaction::read_set::ReadSet;
 use larder_engine::internal::transaction::{APPLY, COMMIT, Intent, PREPARE, PREPARE_GROWTH, UNLOCKED, read_prepared};
 use larder_keyspace::transactions::{self, Decision, LockMode, TransactionId};
-use larder_peer::transfer_time;
 use larder_replication::partition::Replies;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,8 +20,6 @@ use std::time::Duration;
 
 /// For how long after its COMMIT was sent an attempt still counts as active. Afterwards anyone may resolve it.
 const COMMIT_GRACE_NS: u64 = 500_000_000;
-/// How long a PREPARE may wait for evictions, besides the time that its bytes take. They go on after the abort.
-const MEMORY_WAIT: Duration = Duration::from_millis(1500);
 
 /// An attempt. Dropping it releases its locks.
 pub(crate) struct Attempt<'a> {
@@ -39,6 +36,8 @@ pub(crate) struct Attempt<'a> {
     pub read_set: Option<(ReadSet, bool)>,
     /// Whether the commit returns only after the participants have applied it.
     pub awaits_apply: bool,
+    /// The time after which a PREPARE that needs memory counts as refused. Otherwise its leader decides.
+    pub growth_wait: Option<Duration>,
 }
 
 impl Drop for Attempt<'_> {
@@ -67,6 +66,7 @@ impl<'a> Attempt<'a> {
             deadline: UnixMs::MAX,
             read_set: None,
             awaits_apply: intent.mode == LockMode::Exclusive,
+            growth_wait: None,
         }
     }
 
@@ -147,7 +147,7 @@ impl<'a> Attempt<'a> {
             let delivered = tokio::select! {
                 biased;
                 delivered = self.resolver.router.deliver_all(together, now) => delivered,
-                partition = self.until_held_up(together) => return Err(AbortReason::HeldUp(partition)),
+                reason = self.until_held_up(together) => return Err(reason),
             };
             for ((step, is_fresh), delivery) in together.iter().zip(fresh).zip(delivered) {
                 if is_fresh && matches!(delivery, Delivery::Failed(failure) if failure != Failure::Uncertain) {
@@ -165,18 +165,17 @@ impl<'a> Attempt<'a> {
         Ok(all)
     }
 
-    /// Resolves with a partition that must not be waited for any longer, since the attempt has locks in others.
-    async fn until_held_up(&self, steps: &[RoutedBatch]) -> PartitionId {
+    /// Resolves once the steps must not be waited for any longer, since the attempt has locks in other partitions.
+    async fn until_held_up(&self, steps: &[RoutedBatch]) -> AbortReason {
         if self.locked.len() == 1 || planted(Bug::LocksAwaitLeader) {
             return std::future::pending().await;
         }
         let router = &self.resolver.router;
-        let leaderless = steps.iter().map(|step| router.liveness.until_leaderless(&step.partition).boxed());
-        // A step that may wait for locks has to keep its place in their queue.
-        let short_of_memory = steps.iter().find(|step| step.batch.denyoom && !self.intent.waits).map(|step| {
-            let bytes = steps.iter().map(|step| step.batch.bytes.len()).sum();
-            (router.env.sleep)(MEMORY_WAIT + transfer_time(bytes)).map(|()| step.partition.id()).boxed()
-        });
+        let leaderless =
+            steps.iter().map(|step| router.liveness.until_leaderless(&step.partition).map(AbortReason::HeldUp).boxed());
+        let growth_wait = self.growth_wait.filter(|_| steps.iter().any(|step| step.batch.denyoom));
+        let short_of_memory = growth_wait
+            .map(|wait| (router.env.sleep)(wait).map(|()| AbortReason::Failed(Failure::OutOfMemory)).boxed());
         select_all(leaderless.chain(short_of_memory)).await.0
     }
 

@@ -26,6 +26,7 @@ use larder_engine::node::CheckpointRequest;
 use larder_keyspace::key_map::{END, KeyMap, Migration, Ownership};
 use larder_keyspace::transactions::LockMode;
 use larder_metadata::{LayoutPlan, MetadataCommand, MetadataState};
+use larder_peer::transfer_time;
 use larder_protocol::scan;
 use larder_telemetry::WarningLimiter;
 use std::collections::{BTreeMap, BTreeSet};
@@ -52,6 +53,8 @@ const STALLED_MIGRATIONS_MAX: usize = 16;
 /// A migration has stalled after this many failed steps. It is then tried again only once in so many calls.
 const STALLED_FAILURES: u32 = 8;
 const STALLED_SKIPS: u32 = 8;
+/// How long a step keeps its keys locked while a target waits for memory, besides the time that its bytes take.
+const MEMORY_WAIT: Duration = Duration::from_millis(1500);
 /// How long a step waits for earlier transactions on its keys.
 const POLLS_MAX: u32 = 50;
 const POLL_PAUSE: Duration = Duration::from_millis(1);
@@ -347,6 +350,8 @@ impl Migrator {
         if self.was_out_of_memory && bytes <= 2 * EXEMPT_STEP_BYTES {
             change.exempt = targets_with_memory(placement, state, source, bytes as u64).await;
         }
+        // The link may be slow instead.
+        change.attempt.growth_wait = Some(MEMORY_WAIT + transfer_time(bytes) * (1 << self.failures.min(6)));
         change.transfer(source, &items, next).await
     }
 
