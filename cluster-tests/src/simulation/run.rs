@@ -75,8 +75,8 @@ async fn run(seed: u64, judge: Arc<Judge>, counters: Arc<Counters>, shape: Shape
     );
     panics::reset(&cluster);
     let (formed, struck) = run_load(&cluster, &shape, extras).await;
-    let settled = if formed { cluster.settle().await } else { Err("the cluster did not form".into()) };
-    let (before, plan_before) = (leaders(&cluster), cluster.metadata.latest_state().plan.clone());
+    let mut settled = if formed { cluster.settle().await } else { Err("the cluster did not form".into()) };
+    let (before, at_rest) = (leaders(&cluster), cluster.metadata.latest_state());
     let read = match &settled {
         Ok(()) if !judge.is_broken() => read_all(&cluster, extras, shape.skew_ms()).await,
         _ => Ok(0),
@@ -94,12 +94,16 @@ async fn run(seed: u64, judge: Arc<Judge>, counters: Arc<Counters>, shape: Shape
     let has_awaited_decisions = shape.has(Feature::Sharded) && seed % 16 == 15;
     cluster.until_transactions_end(has_awaited_decisions).await;
     cluster.until_nothing_is_proposed().await;
+    // Reads of several keys, the final ones too, prompt a merge. It must end like any other.
+    if settled.is_ok() && cluster.metadata.latest_state().keys != at_rest.keys {
+        settled = cluster.settle().await;
+    }
     let commands = cluster.take_commands();
     let (pairs, queues) = cluster.take_histories();
     let transactions = cluster.take_transactions();
     let metadata = cluster.metadata.latest_state();
     // The planner may begin a migration at rest, too. Its keys are then not where the plan says.
-    stable.retain(|_| metadata.plan == plan_before);
+    stable.retain(|_| metadata.plan == at_rest.plan);
     let nodes = network.nodes();
     judge.finish(&Evidence {
         commands: &commands,
