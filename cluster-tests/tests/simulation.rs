@@ -58,6 +58,7 @@ fn invariants_hold_under_drawn_features_and_faults() {
         ("commands on Bloom filters answered", 1000),
         ("commands on memcached items answered", 1000),
         ("reads of values that were computed under a lease", 500),
+        ("reads under a shared lock", 1000),
         ("void tokens", 100),
         ("keys that migrated", 300),
         ("listings of all keys", 30),

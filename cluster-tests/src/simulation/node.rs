@@ -154,6 +154,8 @@ pub async fn start(
         compressor: Compressor::new(settings.compression(me)),
     };
     let node = Arc::new(Node::new(pid, Member::new(me, surroundings)?, settings));
+    // One thread never finds a lock taken.
+    node.member.routes.partitions().iter().step_by(2).for_each(|partition| partition.assume_contention());
     if let Some((inspection, disk)) = disk {
         disk::attach(&node.member, &state, &disk, inspection);
     }

@@ -128,6 +128,8 @@ async fn run(seed: u64, judge: Arc<Judge>, counters: Arc<Counters>, shape: Shape
     counters.spread.add(u64::from(cluster.map_epoch() >= PartitionMapEpoch(2)));
     counters.loss.add(metadata.partitions.iter().map(|record| u64::from(record.losses)).sum());
     counters.key_migrated.add(nodes.iter().map(|node| node.keys_migrated()).sum());
+    let partitions = nodes.iter().flat_map(|node| node.member.routes.partitions().iter());
+    counters.shared_read.add(partitions.map(|partition| partition.contention().shared_reads).sum());
     counters.replica_resynced.add(cluster.replicas_resynced());
     counters.virtual_ms.add(current().now_ns() / 1_000_000);
     struck

@@ -54,6 +54,7 @@ counters! {
     /// Runs in which they were split again.
     spread: "clusters that were split again",
     key_migrated: "keys that migrated",
+    shared_read: "reads under a shared lock",
     rule_learned: "learned affinity rules",
     keys_listed: "listings of all keys",
     load_split: "splits by load",

@@ -8,10 +8,11 @@ use larder_base::limits::REPLY_BYTES_MAX;
 use larder_engine::Context;
 use larder_engine::exec::encoded_batch::{self, CommandOptions};
 use larder_engine::exec::events::KeyEvent;
+use larder_engine::exec::keyspace_ref::KeyspaceRef;
 use larder_engine::exec::run::run_one;
 use larder_engine::scripts::Scripts;
 use larder_engine::spec::{CommandSpec, DataFn, table};
-use larder_keyspace::{HashSeed, Keyspace};
+use larder_keyspace::{HashSeed, Keyspace, SharedLookups};
 use larder_protocol::{Args, ProtocolVersion, ReplyBuffer};
 
 /// One keyspace and the instant of the next command.
@@ -65,7 +66,8 @@ impl Bench {
         }
     }
 
-    /// Runs a handler on arguments of any bytes and returns its reply unchanged.
+    /// Runs a handler on arguments of any bytes and returns its reply unchanged. One that shares the lock has to give
+    /// the same reply under either kind.
     pub fn raw(&mut self, spec: &CommandSpec, words: &[&[u8]]) -> Vec<u8> {
         assert!(spec.arity.allows(words.len()), "arity of {}", spec.name);
         let buffer = words.concat();
@@ -78,13 +80,23 @@ impl Bench {
                 (start, end)
             })
             .collect();
-        let mut reply = ReplyBuffer::new(self.version);
-        let handler = data_fn(spec).expect("a data command");
-        if let Err(error) = handler(&mut self.context(), Args::new(&buffer, &ranges), &mut reply) {
-            reply.truncate(0);
-            reply.error(&error.to_string());
-        }
-        reply.as_slice().to_vec()
+        let (handler, version) = (data_fn(spec).expect("a data command"), self.version);
+        let run = |mut context: Context<'_>| {
+            let mut reply = ReplyBuffer::new(version);
+            if let Err(error) = handler(&mut context, Args::new(&buffer, &ranges), &mut reply) {
+                reply.truncate(0);
+                reply.error(&error.to_string());
+            }
+            reply.as_slice().to_vec()
+        };
+        let mut lookups = SharedLookups::default();
+        let shared = spec.shares_lock().then(|| {
+            let Context { now, touch, seed, level, .. } = self.context();
+            run(Context { touch, seed, level, ..Context::on(KeyspaceRef::Shared(&self.keyspace, &mut lookups), now) })
+        });
+        let reply = run(self.context());
+        assert!(lookups.needs_exclusive || shared.is_none_or(|shared| shared == reply), "{} differs", spec.name);
+        reply
     }
 }
 

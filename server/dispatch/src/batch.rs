@@ -37,6 +37,9 @@ pub struct EncodedBatch {
     pub is_full: bool,
     /// Whether their cost has to be estimated before they run.
     pub needs_estimate: bool,
+    /// Their database, if they all [share the lock](CommandSpec::shares_lock) and [`EncodedBatch::inspect`] built the
+    /// batch.
+    pub shares_lock_in: Option<DatabaseNo>,
     /// The client that has sent them.
     pub client: ClientId,
     /// The last term in which they may be appended to the log ([`SubBatch::term_max`]).
@@ -69,6 +72,7 @@ impl EncodedBatch {
             scripts: false,
             is_full: false,
             needs_estimate: false,
+            shares_lock_in: None,
             client,
             term_max: ANY_TERM,
             keyed: true,
@@ -84,7 +88,7 @@ impl EncodedBatch {
     pub fn inspect(bytes: Bytes, seed: HashSeed) -> Result<Self, BatchError> {
         let mut batch = Self { bytes: bytes.clone(), keyed: false, ..Self::empty(ClientId::NONE) };
         let mut reader = BatchReader::new(&bytes);
-        while let Some(command) = reader.next_command()? {
+        while let Some(command) = reader.next_command_inlined()? {
             if RequestId::read(command.spec, command.args).is_some() {
                 continue;
             }
@@ -94,6 +98,8 @@ impl EncodedBatch {
             batch.keyed |= command.spec.keys != KeySpec::None;
             batch.ordered_epoch = map_epoch_of(command.spec, command.args);
             batch.never_waits |= Intent::of(command.spec, command.args).is_some_and(|intent| !intent.waits);
+            let may_share = batch.count == 0 || batch.shares_lock_in == Some(command.options.database);
+            batch.shares_lock_in = (may_share && command.spec.shares_lock()).then_some(command.options.database);
             batch.count += 1;
             batch.writes |= command.spec.handler.data().is_some_and(|(_, writes)| writes);
             batch.scripts |= command.spec.runs_scripts;

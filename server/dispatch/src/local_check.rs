@@ -8,7 +8,8 @@ use larder_engine::exec::invocation::DataCommand;
 use larder_keyspace::Scope;
 use larder_keyspace::key_map::KeyMap;
 use larder_protocol::Args;
-use larder_replication::partition::{Partition, PartitionState, Refusal, Role};
+use larder_replication::partition::follower_reads::serves_as_follower;
+use larder_replication::partition::{LockedState, Partition, PartitionState, Refusal, Role};
 
 /// What a replica is asked to run.
 pub trait LocalWork {
@@ -18,7 +19,7 @@ pub trait LocalWork {
     fn writes(&self) -> bool;
 
     /// Whether a follower's read lease covers all of its reads.
-    fn is_served_by_follower(&self, _state: &mut PartitionState, _partition: &Partition, _now_ns: u64) -> bool {
+    fn is_served_by_follower(&self, _state: &mut impl LockedState, _partition: &Partition, _now_ns: u64) -> bool {
         false
     }
 
@@ -28,7 +29,7 @@ pub trait LocalWork {
     }
 
     /// Its estimated cost; 0 if it needs no estimate.
-    fn cost(&self, _state: &mut PartitionState) -> Cost {
+    fn cost(&self, _state: &mut impl LockedState) -> Cost {
         0
     }
 }
@@ -45,7 +46,7 @@ pub enum NotLocal {
 /// Returns its cost: the caller offloads what is expensive.
 #[inline(always)]
 pub fn check_local(
-    state: &mut PartitionState,
+    state: &mut impl LockedState,
     partition: &Partition,
     work: &impl LocalWork,
     now_ns: u64,
@@ -106,9 +107,9 @@ impl LocalWork for ClientCommand<'_> {
     }
 
     #[inline(always)]
-    fn is_served_by_follower(&self, state: &mut PartitionState, partition: &Partition, now_ns: u64) -> bool {
+    fn is_served_by_follower(&self, state: &mut impl LockedState, partition: &Partition, now_ns: u64) -> bool {
         let DataCommand { spec, args, key_hash, .. } = self.command;
-        self.reads_at_followers && state.serves_as_follower(partition, spec, args, key_hash, self.options, now_ns)
+        self.reads_at_followers && serves_as_follower(state, partition, spec, args, key_hash, self.options, now_ns)
     }
 
     /// Its sub-batch finds out which of the two it is.
@@ -118,17 +119,21 @@ impl LocalWork for ClientCommand<'_> {
     }
 
     #[inline(always)]
-    fn cost(&self, state: &mut PartitionState) -> Cost {
+    fn cost(&self, state: &mut impl LockedState) -> Cost {
         if self.needs_estimate { estimate_cost(state, self.command.spec, self.options, self.command.args) } else { 0 }
     }
 }
 
 /// Estimates the cost of a command.
 #[inline]
-pub fn estimate_cost(state: &mut PartitionState, spec: &CommandSpec, options: CommandOptions, args: Args<'_>) -> Cost {
+pub fn estimate_cost(
+    state: &mut impl LockedState,
+    spec: &CommandSpec,
+    options: CommandOptions,
+    args: Args<'_>,
+) -> Cost {
     if spec.runs_scripts {
         return if state.is_slow_script(args) { Cost::MAX } else { cost::COMMAND };
     }
-    state.keyspace.select(options.database);
-    cost::of(spec, args, &state.keyspace)
+    if state.select(options.database) { cost::of(spec, args, &state.keyspace) } else { Cost::MAX }
 }

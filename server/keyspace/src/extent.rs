@@ -105,7 +105,6 @@ impl Keyspace {
             unread_state: Vec::new(),
             access_log: Default::default(),
             tap: Default::default(),
-            located: None,
             panic_mark: 0,
             digest_scan: None,
         }

@@ -224,6 +224,7 @@ mod edits;
 mod eviction;
 mod extent;
 pub mod key_map;
+mod lookup;
 mod memory;
 pub mod miss_ratio;
 pub mod reclaim;
@@ -244,6 +245,7 @@ pub use eviction::deferred_reads::{LeaderView, Sweeper};
 pub use eviction::frequency::LfuParameters;
 pub use eviction::policies::{EvictionGroup, Policies};
 pub use extent::{Extent, KeyspaceShape, Scope};
+pub use lookup::{PendingRead, SharedLookups};
 pub use memory::{
     Allocator, PrefetchQueue, ThreadCache, configure_allocator, limit_freed_memory, release_freed_memory,
     release_program_pages,

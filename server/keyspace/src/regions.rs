@@ -23,8 +23,14 @@ use larder_base::ids::{DatabaseNo, PartitionId};
 use larder_base::map_epoch::PartitionMapEpoch;
 use larder_base::panics::injection::{self, Stage};
 use larder_protocol::{Slot, slot_of};
+use std::cell::Cell;
 use std::ops::Range;
 use std::sync::Arc;
+
+thread_local! {
+    /// The hash and slot of the key of the command that this thread runs.
+    static LOCATED: Cell<Option<(u64, Slot)>> = const { Cell::new(None) };
+}
 
 /// The items that a partition holds, in several databases. Methods work on the selected database unless they say
 /// otherwise.
@@ -43,8 +49,6 @@ pub struct Keyspace {
     pub(super) unread_state: Vec<(u8, bytes::Bytes)>,
     pub(super) access_log: AccessLog,
     pub(super) tap: Tap,
-    /// The hash and slot of the key that the running command has.
-    pub(super) located: Option<(u64, Slot)>,
     pub(super) panic_mark: u64,
     pub(super) digest_scan: Option<Box<crate::DigestScan>>,
 }
@@ -83,22 +87,27 @@ impl Keyspace {
 
     /// Saves the next command, whose only key has this slot and hash, from computing the slot for each lookup.
     #[inline]
-    pub fn note_located(&mut self, (slot, hash): (Slot, u64)) {
+    pub fn note_located(&self, (slot, hash): (Slot, u64)) {
         if !self.others.is_empty() {
-            self.located = Some((hash, slot));
+            LOCATED.set(Some((hash, slot)));
         }
     }
 
     #[inline]
     fn slot_of(&self, hash: u64, key: &[u8]) -> Slot {
-        let known = self.located.filter(|(located, _)| *located == hash).map(|(_, slot)| slot);
+        let known = LOCATED.get().filter(|(located, _)| *located == hash).map(|(_, slot)| slot);
         debug_assert!(known.is_none_or(|slot| slot == slot_of(key)), "one key, one slot");
         known.unwrap_or_else(|| slot_of(key))
     }
 
     #[inline]
     pub(super) fn of_hashed(&self, hash: u64, key: &[u8]) -> &Region {
-        self.of_slot(|| self.slot_of(hash, key))
+        self.region(self.place_of_hashed(hash, key))
+    }
+
+    #[inline]
+    pub(super) fn place_of_hashed(&self, hash: u64, key: &[u8]) -> usize {
+        if self.others.is_empty() { 0 } else { self.place(self.slot_of(hash, key)) }
     }
 
     #[inline(always)]
@@ -119,7 +128,12 @@ impl Keyspace {
 
     #[inline(never)]
     fn change(&mut self, slot: Slot) -> &mut Region {
-        let (place, tick) = (self.place(slot), self.region(self.latest).tick);
+        self.change_at(self.place(slot))
+    }
+
+    #[inline]
+    pub(super) fn change_at(&mut self, place: usize) -> &mut Region {
+        let tick = self.region(self.latest).tick;
         self.latest = place;
         let region = self.region_mut(place);
         region.tick = region.tick.max(tick);
@@ -232,7 +246,9 @@ impl Keyspace {
         let tick = tick.max(self.of_hashed_mut(hash, key).tick + 1);
         let place = if self.others.is_empty() { 0 } else { self.latest };
         let region = if place == 0 { &mut self.own } else { &mut self.others[place - 1] };
-        self.access_log.read(region, place as u16, HashedKey { hash, key }, now, tick)
+        self.access_log.read(region, place as u16, hash, tick, |region| {
+            region.get_hashed(hash, key, now, Some(tick)).map(|item| (item.last_access, item))
+        })
     }
 
     /// The value of an item that a lookup has found [lendable](ItemRef::is_lendable), without a copy. It does not

@@ -5,6 +5,7 @@ use crate::changes::{self, ChangeKind};
 use crate::collections::limits::Limits;
 use crate::databases::Others;
 use crate::eviction::recency::AccessTracking;
+use crate::lookup::LiveItem;
 use crate::miss_ratio::Lookups;
 use crate::snapshot::reader::DatabaseSnapshotReader;
 use crate::storage::arena::{Mark, Ref};
@@ -149,36 +150,22 @@ impl Region {
     #[inline]
     pub fn get_hashed(&mut self, hash: u64, key: &[u8], now: UnixMs, touch: Option<Tick>) -> Option<ItemRef<'_>> {
         self.lookups.reads += u64::from(touch.is_some());
-        let (place, (at, chunk, parts)) = self.items.find_chunk(hash, key)?;
-        let heap = &self.items.heap;
-        let (deadline, last_access) = (parts.deadline(chunk, heap.window), heap.uses.last_access(chunk));
-        if (is_expired(deadline, now) || (parts.is_collection() || heap.may_hide(parts)) && heap.is_expired(at, now))
-            && !planted(Bug::ExpiredIsVisible)
-        {
-            return None;
+        let live = self.find_live(hash, key, now)?;
+        let LiveItem { found, deadline, last_access, .. } = live;
+        if let Some(tick) = touch {
+            self.count_hit(hash, found.at, last_access, tick);
         }
-        self.lookups.hits += u64::from(touch.is_some());
-        if let Some(tick) = touch
-            && !planted(Bug::ReadDoesNotTouch)
-            && !self.items.ignores_reads
-        {
-            let tick = self.use_at(Some(tick));
-            self.items.recency.read(hash, last_access);
-            self.items.touch(at, tick);
+        if !live.parts.is_compressed() {
+            return self.uncompressed(live, now);
         }
-        if parts.is_plain() {
-            let value = ValueRef::String(parts.value(self.items.heap.arena.chunk(at)));
-            return Some(ItemRef { value, deadline, last_access, is_lendable: false });
-        }
-        let is_lendable = !parts.is_collection() && self.items.heap.is_lendable(at);
-        let value = if parts.is_compressed() {
-            // If reads leave no access time, every one may be that of a hot value.
-            let idle = touch.map(|tick| if self.items.ignores_reads { 0 } else { tick.saturating_sub(last_access) });
-            self.items.read_compressed(hash, Found { place, at }, idle)
-        } else {
-            self.items.heap.item_at(at, now).plain()?
-        };
-        Some(ItemRef { value, deadline, last_access, is_lendable })
+        // If reads leave no access time, every one may be that of a hot value.
+        let idle = touch.map(|tick| if self.items.ignores_reads { 0 } else { tick.saturating_sub(last_access) });
+        Some(ItemRef {
+            value: self.items.read_compressed(hash, found, idle),
+            deadline,
+            last_access,
+            is_lendable: false,
+        })
     }
 
     /// The tick for the next use, `touch` being the clock's. Ticks always increase, so they give the order of uses even

@@ -383,10 +383,12 @@ fn cores(page: &mut Page, node: &Node) {
         page.sample("core_sleeps_total", &[("core", &core)], metrics.worker_park_count(0));
     }
 
-    let Contention { locks, waits, waited, timed_holds, held, sub_batches_kept, sub_batches_crossed } =
+    let Contention { locks, waits, waited, timed_holds, held, shared_reads, sub_batches_kept, sub_batches_crossed } =
         node.cluster.routes().partitions().iter().map(|partition| partition.contention()).sum();
     page.about("partition_locks_total", "counter", "Times that a partition's lock was taken.");
     page.sample("partition_locks_total", &[], locks);
+    page.about("partition_shared_reads_total", "counter", "Commands that ran under a partition's shared lock.");
+    page.sample("partition_shared_reads_total", &[], shared_reads);
     page.about("partition_lock_wait_seconds", "summary", "Waits for a contended partition lock.");
     page.sample("partition_lock_wait_seconds_sum", &[], waited.as_secs_f64());
     page.sample("partition_lock_wait_seconds_count", &[], waits);

@@ -9,16 +9,19 @@ use std::time::Duration;
 
 const SETS: Load =
     Load { mix: Mix::Set, keys: Keys::Led, connections: 1, pipeline: 1, operations: 1000, pause: Duration::ZERO };
+/// Replicas take a second or two to notice that they are busy, so this lasts many times as long.
 const GETS: Load = Load {
     mix: Mix::Get,
     keys: Keys::All,
     connections: 50,
     pipeline: 16,
-    operations: 64_000,
+    operations: 256_000,
     pause: Duration::from_millis(10),
 };
 /// With this limit, the nodes maintain the LRU order and evict nothing.
 const MAXMEMORY: &[&str] = &["--maxmemory", "1gb", "--maxmemory-policy", "allkeys-lru"];
+/// Replicas report every read of a partition that has under 1,000 a second, as each of twelve would under callgrind.
+const FEW_PARTITIONS: &[&str] = &["--partitions", "3"];
 
 #[derive(Clone, Copy, clap::ValueEnum)]
 pub enum Case {
@@ -38,12 +41,9 @@ pub fn table(cases: &[Case], directory: &Path) -> io::Result<String> {
     for case in cases {
         let nodes = if matches!(case, Case::Forwarding) { 5 } else { 3 };
         // While keys change, leaders scan them every few seconds. With few keys, that delays them little.
-        // The LRU order needs many, so that few reads repeat a key.
-        let keys = match case {
-            Case::Entry => 100,
-            Case::Forwarding | Case::Idle => 10_000,
-            Case::Maxmemory => 100_000,
-        };
+        // Replicas report a key once in a period. Callgrind slows reads some fifty times, so each of 10,000 keys is
+        // read as often as one of half a million at full speed.
+        let keys = if matches!(case, Case::Entry) { 100 } else { 10_000 };
         let rows = case.count(|flags| CountedCluster::start(nodes, keys, flags, directory))?;
         for (number, (name, count)) in rows.iter().enumerate() {
             let _ = write!(table, "\n{name:<20}{nodes:>6}{count:>14.0}");
@@ -71,8 +71,8 @@ impl Case {
                 vec![get(&cluster, "local GET", Keys::Led)?, get(&cluster, "forwarded GET", Keys::Absent)?]
             }
             Self::Maxmemory => {
-                let without = get(&start(&[])?, "GET", Keys::All)?;
-                vec![without, get(&start(MAXMEMORY)?, "GET with maxmemory", Keys::All)?]
+                let without = get(&start(FEW_PARTITIONS)?, "GET", Keys::All)?;
+                vec![without, get(&start(&[FEW_PARTITIONS, MAXMEMORY].concat())?, "GET with maxmemory", Keys::All)?]
             }
             Self::Idle => vec![("idle second", start(&[])?.idle_rate("idle second")?)],
         })

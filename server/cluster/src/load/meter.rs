@@ -33,6 +33,9 @@ pub(crate) struct Gauge {
     counted_ns: u64,
     /// A moving average.
     locked_percent: u64,
+    /// The same two for shared holds, which take CPU but do not fill the lock.
+    shared_ns: u64,
+    shared_percent: u64,
     saturated_seconds: u64,
     /// The last copy of the profile, while there is one.
     samples: Option<Arc<Mutex<Vec<Work>>>>,
@@ -45,10 +48,19 @@ impl Gauge {
         self.locked_percent = self.locked_percent.midpoint(100 * ns / round_ns);
     }
 
-    /// `all_locked` is the sum of `locked_percent` over the node's replicas.
+    fn count_shared(&mut self, shared_ns: u64, round_ns: u64) {
+        let ns = shared_ns.saturating_sub(replace(&mut self.shared_ns, shared_ns));
+        self.shared_percent = self.shared_percent.midpoint(100 * ns / round_ns);
+    }
+
+    fn used_percent(&self) -> u64 {
+        self.locked_percent + self.shared_percent
+    }
+
+    /// `all_locked` is the sum of `used_percent` over the node's replicas.
     pub(crate) fn assess(&mut self, cpu_percent: u64, all_locked: u64) -> PartitionLoad {
         let of_lock = 100 * self.locked_percent / LOCKED_PERCENT_MAX;
-        let of_cpu = if all_locked < LOCKED_PERCENT_MIN { 0 } else { cpu_percent * self.locked_percent / all_locked };
+        let of_cpu = if all_locked < LOCKED_PERCENT_MIN { 0 } else { cpu_percent * self.used_percent() / all_locked };
         let percent = of_lock.max(of_cpu).min(100);
         match percent {
             SATURATED_PERCENT.. => self.saturated_seconds += ROUND.as_secs(),
@@ -71,11 +83,11 @@ impl Gauge {
             return;
         }
         // The profile covers at least two rounds.
-        let interval_ns = 2 * ROUND.as_nanos() as u64 * self.locked_percent / 100 / SAMPLES_MAX as u64;
+        let interval_ns = 2 * ROUND.as_nanos() as u64 * self.used_percent() / 100 / SAMPLES_MAX as u64;
         let samples = self.samples.get_or_insert_default();
         let copy = Arc::clone(samples);
         partition.run_or_defer(move |state| {
-            let profile = state.profile.get_or_insert_default();
+            let profile = state.profile.get_or_insert_default().get_mut();
             profile.interval_ns = interval_ns;
             *copy.lock() = profile.samples.iter().cloned().collect();
         });
@@ -118,13 +130,13 @@ impl Meter {
             LoadReport { cpu_percent, traffic, has_cross_slot_commands: self.cross_slot > 0, ..LoadReport::default() };
         let (partitions, state): (&[Arc<Partition>], _) = (node.routes().partitions(), node.state());
         self.gauges.resize_with(partitions.len(), Gauge::default);
-        self.gauges
-            .iter_mut()
-            .zip(partitions)
-            .for_each(|(gauge, partition)| gauge.count(partition.held_ns(), round_ns));
-        let all_locked = self.gauges.iter().map(|gauge| gauge.locked_percent).sum();
         for (gauge, partition) in self.gauges.iter_mut().zip(partitions) {
-            let is_used = gauge.locked_percent > 0 && partition.leads();
+            gauge.count(partition.held_ns(), round_ns);
+            gauge.count_shared(partition.shared_ns(), round_ns);
+        }
+        let all_locked = self.gauges.iter().map(Gauge::used_percent).sum();
+        for (gauge, partition) in self.gauges.iter_mut().zip(partitions) {
+            let is_used = gauge.used_percent() > 0 && partition.leads();
             let mut load = if is_used { gauge.assess(cpu_percent, all_locked) } else { PartitionLoad::default() };
             gauge.explain(partition, &mut load, &state.affinity);
             report.partitions.extend(is_used.then_some((partition.id().0, load)));

@@ -9,6 +9,7 @@ use crate::replies::busy;
 use crate::serve::PREFETCHED_KEYS_MAX;
 use crate::watched_keys::WatchedKeys;
 use bytes::Bytes;
+use larder_base::ids::DatabaseNo;
 use larder_base::limits::REPLY_BYTES_MAX;
 use larder_base::random;
 use larder_config::setting;
@@ -21,8 +22,10 @@ use larder_engine::internal::request_id::RequestId;
 use larder_engine::internal::transaction::claims;
 use larder_keyspace::Scope;
 use larder_protocol::ReplyBuffer;
+use larder_replication::partition::follower_reads::serves_as_follower;
 use larder_replication::partition::{
-    LockCheck, Partition, PartitionGuard, PartitionState, Refusal, Replies, Role, SubBatch, SubBatchOutcome, lock_queue,
+    LockCheck, LockedState, Partition, PartitionGuard, PartitionState, Refusal, Replies, Role, SubBatch,
+    SubBatchOutcome, lock_queue,
 };
 use larder_telemetry::Timing;
 use std::sync::Arc;
@@ -57,11 +60,11 @@ impl LocalWork for BatchWork<'_> {
         self.batch.writes
     }
 
-    fn is_served_by_follower(&self, state: &mut PartitionState, partition: &Partition, now_ns: u64) -> bool {
+    fn is_served_by_follower(&self, state: &mut impl LockedState, partition: &Partition, now_ns: u64) -> bool {
         let mut reader = BatchReader::new(&self.batch.bytes);
         let mut is_served = self.watched.is_none() && self.batch.count > 0;
         while is_served && let Ok(Some(command)) = reader.next_command() {
-            is_served = state.serves_as_follower(partition, command.spec, command.args, None, command.options, now_ns);
+            is_served = serves_as_follower(state, partition, command.spec, command.args, None, command.options, now_ns);
         }
         is_served
     }
@@ -79,7 +82,7 @@ impl LocalWork for BatchWork<'_> {
     }
 
     /// Stops once the sum exceeds [`OFFLOAD_COST`].
-    fn cost(&self, state: &mut PartitionState) -> Cost {
+    fn cost(&self, state: &mut impl LockedState) -> Cost {
         let mut sum = Cost::from(self.batch.count) * cost::COMMAND;
         let mut reader = BatchReader::new(&self.batch.bytes);
         while self.batch.needs_estimate && sum <= OFFLOAD_COST {
@@ -97,7 +100,7 @@ impl EncodedBatch {
     /// reply, a command whose reply exceeds the [`ReplyBudget`] is answered with an error instead.
     fn run(
         &self,
-        state: &mut PartitionState,
+        state: &mut impl LockedState,
         mut now: ClockReading,
         mut seed: u64,
         reply_max: usize,
@@ -111,7 +114,7 @@ impl EncodedBatch {
             state.keyspace.prefetch_items(keys.clone().flatten().take(32));
         }
         let (mut budget, mut skips_rest) = (ReplyBudget::new(state.reply_bytes_max()), false);
-        while let Ok(Some(command)) = reader.next_command() {
+        while let Ok(Some(command)) = reader.next_command_inlined() {
             if RequestId::read(command.spec, command.args).is_some() {
                 continue;
             }
@@ -173,6 +176,12 @@ impl Router {
         watched: Option<&WatchedKeys>,
         now: ClockReading,
     ) -> Submission {
+        if let (Some(database), None) = (batch.shares_lock_in, watched)
+            && partition.is_worth_sharing()
+            && let Some(replies) = self.run_shared(partition, database, batch, now)
+        {
+            return Submission::Now(SubBatchOutcome::Applied(replies));
+        }
         let Some(mut guard) = partition.enter() else { return Submission::Busy };
         // Check the watch before the role, since a change of role makes EXEC nil.
         if watched.is_some_and(|watched| watched.is_dirty(&guard, now.wall())) {
@@ -224,6 +233,24 @@ impl Router {
         let (encoded, count) = (batch.bytes.clone(), batch.count);
         propose(partition, SubBatch { encoded, count, grows, scripts, watch, client, term_max, done });
         Submission::Later(outcome)
+    }
+
+    /// Runs reads under the shared lock. `None` if they need the exclusive lock, or cannot run here now.
+    #[inline(never)]
+    fn run_shared(
+        &self,
+        partition: &Partition,
+        database: DatabaseNo,
+        batch: &EncodedBatch,
+        now: ClockReading,
+    ) -> Option<Replies> {
+        let (mut guard, work) = (partition.share(database)?, BatchWork { batch, watched: None });
+        check_local(&mut guard, partition, &work, now.boot_ns).ok().filter(|cost| *cost <= OFFLOAD_COST)?;
+        let ran = batch.run(&mut guard, now, self.next_seed(), cost::REPLY_BYTES_MAX, &self.stats.timing);
+        if ran.is_none() {
+            guard.discard();
+        }
+        ran.map(|(replies, _)| replies)
     }
 
     /// Runs a batch without a log entry.
@@ -334,7 +361,7 @@ impl Router {
         }
         let work = partition.begin_offload(guard);
         partition.offload(move || {
-            let ran = work.run(|state| batch.run(state, now, seed, REPLY_BYTES_MAX, &stats.timing));
+            let ran = work.run(|mut state| batch.run(&mut state, now, seed, REPLY_BYTES_MAX, &stats.timing));
             drop(work);
             let (replies, ran) = ran.unwrap_or_default();
             ran.count_changes(&stats);

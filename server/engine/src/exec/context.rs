@@ -5,6 +5,7 @@ use super::encoded_batch::Confinement;
 use super::events::{KeyEvent, PendingMessage};
 use super::key_costs::HotKeys;
 use super::key_samples::Sample;
+use super::keyspace_ref::KeyspaceRef;
 use crate::CommandError;
 use crate::scripts::Scripts;
 use larder_base::clock::{Tick, UnixMs};
@@ -27,7 +28,7 @@ use larder_protocol::{Args, ReplyBuffer};
 /// One partition at one instant.
 pub struct Context<'a> {
     /// The partition's items.
-    pub keyspace: &'a mut Keyspace,
+    pub keyspace: KeyspaceRef<'a>,
     /// The time of the command. For a write it is the log entry's clock, the same on every replica; for a read it is
     /// max(wall clock, clock of the last entry). Items that have expired at `now` are absent.
     pub now: UnixMs,
@@ -77,6 +78,12 @@ pub struct Context<'a> {
 impl<'a> Context<'a> {
     /// A minimal context, as the base for struct update syntax.
     pub fn new(keyspace: &'a mut Keyspace, now: UnixMs) -> Self {
+        Self::on(KeyspaceRef::Exclusive(keyspace), now)
+    }
+
+    /// [`Context::new`] under either kind of lock.
+    #[inline(always)]
+    pub fn on(keyspace: KeyspaceRef<'a>, now: UnixMs) -> Self {
         Self {
             keyspace,
             now,
@@ -119,7 +126,7 @@ impl Context<'_> {
             scripts: self.scripts,
             confinement: self.confinement,
             client: self.client,
-            ..Context::new(&mut *self.keyspace, self.now)
+            ..Context::new(&mut self.keyspace, self.now)
         }
     }
 
@@ -198,8 +205,10 @@ impl Context<'_> {
         };
         let value = string_of(item.value)?;
         if item.is_lendable && reply.may_share() && value.len() >= SHARED_BYTES_MIN {
-            let value = self.keyspace.lend_string(self.hash(key), key);
-            reply.bulk_shared(value.expect("the lookup has found it lendable"));
+            let hash = self.hash(key);
+            if let Some(keyspace) = self.keyspace.exclusive() {
+                reply.bulk_shared(keyspace.lend_string(hash, key).expect("the lookup has found it lendable"));
+            }
         } else {
             reply.bulk(value);
         }
@@ -247,7 +256,8 @@ impl Context<'_> {
 
     /// Removes the item at `key`. Returns whether there was one that had not expired.
     pub fn remove(&mut self, key: &[u8]) -> bool {
-        self.keyspace.remove_hashed(self.hash(key), key, self.now)
+        let hash = self.hash(key);
+        self.keyspace.remove_hashed(hash, key, self.now)
     }
 
     /// Removes the item at `key` if it has expired. Clients already see it as absent.
@@ -324,7 +334,10 @@ impl Context<'_> {
             Deadline::At(at) if at <= self.now => {
                 self.keyspace.remove(key);
             }
-            _ => self.keyspace.store_string(self.hash(key), key, value, deadline, self.touch),
+            _ => {
+                let hash = self.hash(key);
+                self.keyspace.store_string(hash, key, value, deadline, self.touch);
+            }
         }
     }
 
@@ -333,9 +346,14 @@ impl Context<'_> {
         if at <= self.now {
             self.keyspace.remove(key);
         } else {
-            self.keyspace.set_deadline(key, Some(at));
-            self.keyspace.note_deadline_change(self.hash(key), key, self.touch);
+            self.change_deadline(key, Some(at));
         }
+    }
+
+    fn change_deadline(&mut self, key: &[u8], deadline: Option<UnixMs>) {
+        let hash = self.hash(key);
+        self.keyspace.set_deadline(key, deadline);
+        self.keyspace.note_deadline_change(hash, key, self.touch);
     }
 
     /// Copies the item at `from`, deadline and tags included, to `to`, and replaces what is there. Does nothing if
@@ -419,8 +437,7 @@ impl Context<'_> {
         // Checked first, so that an item without a deadline does not count as changed to clients that watch it.
         let has_deadline = self.deadline_for_write(key).flatten().is_some();
         if has_deadline {
-            self.keyspace.set_deadline(key, None);
-            self.keyspace.note_deadline_change(self.hash(key), key, self.touch);
+            self.change_deadline(key, None);
         }
         has_deadline
     }

@@ -276,6 +276,15 @@ impl<'a> BatchReader<'a> {
     /// # Errors
     /// If the bytes are malformed or the command is unknown. No input makes this panic.
     pub fn next_command(&mut self) -> Result<Option<BatchCommand<'_>>, BatchError> {
+        self.next_command_inlined()
+    }
+
+    /// For the loops that every forwarded command passes.
+    ///
+    /// # Errors
+    /// Those of [`BatchReader::next_command`].
+    #[inline(always)]
+    pub fn next_command_inlined(&mut self) -> Result<Option<BatchCommand<'_>>, BatchError> {
         if self.at == self.batch.len() {
             return Ok(None);
         }

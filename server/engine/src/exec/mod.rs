@@ -14,6 +14,7 @@ pub mod extended;
 pub mod invocation;
 pub mod key_costs;
 pub mod key_samples;
+pub mod keyspace_ref;
 pub mod number;
 pub mod rng;
 pub mod run;

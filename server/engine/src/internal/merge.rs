@@ -29,6 +29,7 @@ pub static MERGE_OR_SPLIT: CommandSpec = CommandSpec {
 };
 
 /// The partition map epoch that a command orders, if it is ARRANGE. It is always alone in its log entry.
+#[inline]
 pub fn map_epoch_of(spec: &CommandSpec, args: Args<'_>) -> Option<PartitionMapEpoch> {
     let digits = args.get(1).filter(|_| spec.id == MERGE_OR_SPLIT.id)?;
     std::str::from_utf8(digits).ok()?.parse().ok().map(PartitionMapEpoch)

@@ -225,7 +225,7 @@ fn list_range(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer
         return Ok(());
     }
     let mut listing = Listing { end: END, items: Vec::new() };
-    each_database(context.keyspace, |keyspace, databases| {
+    each_database(&mut context.keyspace, |keyspace, databases| {
         // Expired items move, too: their new leader removes them, with a notification.
         let next = keyspace.scan(from, (LISTED_ITEMS / databases).max(16), 0, &mut |key, _| {
             if keyspace.transactions().is_in_locked_range(key) {
@@ -252,7 +252,7 @@ fn export(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) ->
         reply.array_header(args.len() - 1);
     }
     for key in args.from(1).iter() {
-        reply.bulk(&encode_item(context.keyspace, key).ok_or(CommandError::text(UNLOCKED))?);
+        reply.bulk(&encode_item(&context.keyspace, key).ok_or(CommandError::text(UNLOCKED))?);
     }
     Ok(())
 }
@@ -287,7 +287,7 @@ fn prefetch(keyspace: &Keyspace, args: Args<'_>, step: usize) {
 }
 
 fn import(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
-    prefetch(context.keyspace, args, 2);
+    prefetch(&context.keyspace, args, 2);
     for at in (2..args.len()).step_by(2) {
         let (key, (exported, &[last_access @ .., frequency])) =
             (&args[at - 1], args[at].split_last_chunk::<9>().ok_or(MALFORMED)?);
@@ -301,7 +301,7 @@ fn import(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) ->
 }
 
 fn remove_moved(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
-    prefetch(context.keyspace, args, 1);
+    prefetch(&context.keyspace, args, 1);
     args.from(1).iter().for_each(|key| _ = context.keyspace.remove(key));
     done(context, args.len() as u64 - 1, reply)
 }
@@ -325,9 +325,9 @@ pub fn needs_repair(keyspace: &Keyspace, later: &Ownership) -> bool {
 
 fn repair_map(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     let (later, mut removed) = (Ownership::decode(&args[1]).ok_or(MALFORMED)?, 0);
-    if needs_repair(context.keyspace, &later) {
+    if needs_repair(&context.keyspace, &later) {
         // Their owners may have changed or deleted them since.
-        each_database(context.keyspace, |keyspace, _| {
+        each_database(&mut context.keyspace, |keyspace, _| {
             each_key(keyspace, |keyspace, key| removed += u64::from(!later.owns(key) && keyspace.remove(key)));
         });
         context.keyspace.set_ownership(later);
@@ -352,7 +352,7 @@ fn rule_sizes(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer
         .map(|(text, at)| Some((Pattern { is_prefix: *text.first()? != 0, bytes: text[1..].to_vec() }, at)));
     let rules: Vec<(Pattern, usize)> = rules.collect::<Option<_>>().ok_or(MALFORMED)?;
     let mut sizes = vec![[0.0; 2]; rules.len()];
-    each_database(context.keyspace, |keyspace, _| {
+    each_database(&mut context.keyspace, |keyspace, _| {
         let scale = (keyspace.len() as f64 / SAMPLED_ITEMS as f64).max(1.0);
         let large_bytes = keyspace.plain_bytes_of(keyspace.database()) as f64 / scale / 16.0;
         let mut count = |at: usize, key: &[u8], scale: f64| {

@@ -103,11 +103,12 @@ impl RequestId {
     }
 
     /// Reads a command, if it is a request id.
-    #[inline]
+    #[inline(always)]
     pub fn read<'a>(spec: &CommandSpec, args: Args<'a>) -> Option<(Self, Answer<'a>)> {
-        if spec.id != REQUEST_ID.id {
-            return None;
-        }
+        if spec.id == REQUEST_ID.id { Self::parse(args) } else { None }
+    }
+
+    fn parse(args: Args<'_>) -> Option<(Self, Answer<'_>)> {
         let number = |at: usize| args.get(at)?.try_into().ok().map(u64::from_le_bytes);
         let answer = match (args.get(3), args.get(4)) {
             (Some(ends), Some(replies)) => Answer::Given(ends, replies),

@@ -281,7 +281,7 @@ impl<'c, 'k> Runner<'c, 'k> {
         }
         context.keyspace.select(self.database);
         self.spent = self.spent.saturating_add(match cost::depends_on_keys(entry.spec) {
-            true => cost::of(entry.spec, args, context.keyspace),
+            true => cost::of(entry.spec, args, &context.keyspace),
             false => cost::COMMAND,
         });
         let options = CommandOptions {

@@ -22,6 +22,8 @@ pub struct CommandEntry {
     pub single_key: usize,
     /// Whether its cost depends on the values at its keys.
     depends_on_keys: bool,
+    /// See [`CommandSpec::shares_lock`].
+    pub shares_lock: bool,
     /// How it waits, if it is a blocking command.
     pub blocking: Option<&'static Blocking>,
     /// What it does to its keys.
@@ -174,6 +176,7 @@ impl Lookup {
             // SPUBLISH names a channel, which is in no partition.
             single_key: if matches!(spec.handler, Handler::Connection(_)) { 0 } else { spec.keys.single() },
             depends_on_keys: cost::depends_on_keys(spec),
+            shares_lock: spec.shares_lock(),
             blocking: blocking::of(spec),
             key_runs: key_runs::runs(spec),
             forms,

@@ -217,6 +217,24 @@ pub struct Deprecated {
 }
 
 impl CommandSpec {
+    /// Whether it runs beside other reads of its partition (decision 0053). It then only looks up the keys that it
+    /// names, and does not depend on their access times.
+    #[inline]
+    pub fn shares_lock(&self) -> bool {
+        let is_plain = match self.family {
+            Family::Generic => self.flags.contains(Flags::FAST),
+            Family::String | Family::Bitmap | Family::Geo | Family::Json | Family::Bloom => true,
+            Family::Hash | Family::List | Family::Set | Family::SortedSet | Family::Stream => true,
+            _ => false,
+        };
+        is_plain
+            && matches!(self.handler, Handler::Read(_) | Handler::ReadFanout(..))
+            && self.id < table::FIRST_INTERNAL_ID
+            && self.waits.is_none()
+            && self.uses_cache_state.is_none()
+            && !self.reports_accesses
+    }
+
     /// Whether its arguments may contain numbers of databases.
     pub fn names_databases(&self) -> bool {
         matches!(self.databases, Databases::At(_) | Databases::Behind(_))

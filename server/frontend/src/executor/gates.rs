@@ -20,14 +20,15 @@ use larder_engine::{Control, Family, Handler, sentinel};
 use larder_keyspace::key_map::{KeyMap, Place};
 use larder_protocol::{Args, Flags, KeySpec};
 use larder_replication::partition::{Partition, Role};
+use std::num::NonZeroU64;
 use std::sync::Arc;
 
 /// A command on its way through the gates.
 pub(super) struct Candidate<'a> {
     pub entry: &'static CommandEntry,
     pub args: Args<'a>,
-    /// Place and hash of its key, if it has exactly one and [`prefetch`](super::prefetch) has computed them.
-    pub key: Option<(Place, u64)>,
+    /// Place and hash of its only key, as far as [`prefetch`](super::prefetch) has computed them.
+    pub key: Option<(Place, Option<NonZeroU64>)>,
     pub keys: Keys,
     /// Whether it needs keys of several slots, counting the commands of its transaction and the watched keys. Not set
     /// for a script in single-partition mode, nor for keys of one partition in sharded mode.

@@ -5,7 +5,7 @@ use super::pending::ReplyPart;
 use super::prefetch::PrefetchedCommand;
 use super::{ClientExecutor, Next, Prerequisite};
 use bytes::Bytes;
-use larder_base::ids::PartitionId;
+use larder_base::ids::{DatabaseNo, PartitionId};
 use larder_base::limits;
 use larder_dispatch::local_check::{ClientCommand, check_local};
 use larder_engine::client::monitors;
@@ -16,7 +16,7 @@ use larder_engine::exec::run::Run;
 use larder_engine::spec::lookup::CommandEntry;
 use larder_keyspace::key_map::Place;
 use larder_protocol::{CommandBatch, Flags, ReplyBuffer};
-use larder_replication::partition::Role;
+use larder_replication::partition::{LockedState, Partition, PartitionGuard, Role, SharedGuard};
 
 /// Maximum arguments of all commands that run under one lock hold: some microseconds of work.
 const HOLD_ARGUMENTS_MAX: usize = 128;
@@ -50,6 +50,52 @@ enum HoldEnd {
     NotRun(PartitionId, Option<Role>),
 }
 
+/// One of the two ways to lock a partition.
+trait LockMode {
+    type Guard<'a>: LockedState;
+    const IS_SHARED: bool;
+
+    fn lock(partition: &Partition, database: DatabaseNo) -> Option<Self::Guard<'_>>;
+
+    fn publish_memory(_: &mut Self::Guard<'_>) {}
+
+    fn serve_blocked(_: &mut Self::Guard<'_>) {}
+}
+
+struct Shared;
+
+impl LockMode for Shared {
+    type Guard<'a> = SharedGuard<'a>;
+    const IS_SHARED: bool = true;
+
+    #[inline(always)]
+    fn lock(partition: &Partition, database: DatabaseNo) -> Option<SharedGuard<'_>> {
+        partition.share(database)
+    }
+}
+
+struct Exclusive;
+
+impl LockMode for Exclusive {
+    type Guard<'a> = PartitionGuard<'a>;
+    const IS_SHARED: bool = false;
+
+    #[inline(always)]
+    fn lock(partition: &Partition, _: DatabaseNo) -> Option<PartitionGuard<'_>> {
+        partition.enter()
+    }
+
+    #[inline]
+    fn publish_memory(guard: &mut PartitionGuard<'_>) {
+        guard.publish_memory();
+    }
+
+    #[inline]
+    fn serve_blocked(guard: &mut PartitionGuard<'_>) {
+        guard.serve_blocked();
+    }
+}
+
 impl ClientExecutor {
     /// Runs a command on one partition under its lock, or adds it to the partition's sub-batch.
     #[inline]
@@ -61,69 +107,104 @@ impl ClientExecutor {
         rest: &mut Cursor<'a>,
         out: &mut ReplyBuffer,
     ) -> Next<'a> {
-        let (entry, key_hash) = (candidate.entry, candidate.key.map(|(_, hash)| hash));
+        let (entry, key_hash) = (candidate.entry, candidate.key.and_then(|(_, hash)| hash.map(u64::from)));
         let data = DataCommand { spec: entry.spec, handler, args: candidate.args, key_hash };
         let (mut command, options) = (KeyedCommand { entry, place, data }, self.runner.options());
         // Replies behind a placeholder are moved when it is filled, so they must be whole.
         out.allow_sharing(self.shares_values && self.outstanding.pending.is_empty());
-        let end = loop {
-            match self.run_under_lock(&mut command, options, rest, out) {
-                HoldEnd::Continues => {}
-                end => break end,
-            }
-        };
-        out.allow_sharing(false);
-        match end {
-            HoldEnd::Answered | HoldEnd::Continues => {}
-            HoldEnd::Monitored(calls) => {
-                self.runner.show(entry, command.data.args);
-                self.runner.show_all(calls);
-            }
-            HoldEnd::NotRun(partition, role) => {
-                let (place, args) = (command.place, command.data.args);
-                if let Some(moved) = role
-                    .and_then(|role| self.runner.moved(entry, self.runner.dispatcher.partition(partition), role, place))
-                {
-                    self.runner.fail(entry, &moved, args, out);
-                } else if self.lacks_script(entry, args, rest.at - 1) {
-                    self.runner.meter.take_back();
-                    return Next::Retry(Prerequisite::Script);
-                } else {
-                    let part = ReplyPart::Alone { silent: self.runner.session.reply_mode.is_silent() };
-                    self.outstanding.pending.push(Some(partition), (place.slot, entry, args), options, out, part);
-                    if self.runner.logging.monitored {
-                        self.runner.show_later(entry, args, &self.outstanding.pending);
-                    }
+        loop {
+            let (partition, role) = match self.lock_and_run(&mut command, options, rest, out) {
+                HoldEnd::Continues => continue,
+                HoldEnd::Answered => break,
+                HoldEnd::Monitored(calls) => {
+                    self.runner.show(entry, command.data.args);
+                    self.runner.show_all(calls);
+                    break;
                 }
+                HoldEnd::NotRun(partition, role) => (partition, role),
+            };
+            out.allow_sharing(false);
+            let (place, args) = (command.place, command.data.args);
+            if let Some(moved) =
+                role.and_then(|role| self.runner.moved(entry, self.runner.dispatcher.partition(partition), role, place))
+            {
+                self.runner.fail(entry, &moved, args, out);
+                break;
+            } else if self.lacks_script(entry, args, rest.at - 1) {
+                self.runner.meter.take_back();
+                return Next::Retry(Prerequisite::Script);
             }
+            let part = ReplyPart::Alone { silent: self.runner.session.reply_mode.is_silent() };
+            self.outstanding.pending.push(Some(partition), (place.slot, entry, args), options, out, part);
+            if self.runner.logging.monitored {
+                self.runner.show_later(entry, args, &self.outstanding.pending);
+            }
+            if !self.take_repeated(&mut command, rest, out) {
+                break;
+            }
+            self.runner.meter.begin(entry);
         }
+        out.allow_sharing(false);
         Next::Done
     }
 
-    /// Runs the command if this node may answer locally and it is cheap.
-    ///
-    /// The following commands run, too, if [`ClientExecutor::take_repeated`] accepts them. Fast ones on the same
-    /// partition keep the lock: when many connections write to one key, waiting for it again costs more than they do.
-    #[inline]
-    fn run_under_lock<'a>(
+    /// Runs the command if this node may answer locally and it is cheap. Most reads can share the lock.
+    #[inline(always)]
+    fn lock_and_run<'a>(
         &mut self,
         command: &mut KeyedCommand<'a>,
         options: CommandOptions,
         rest: &mut Cursor<'a>,
         out: &mut ReplyBuffer,
     ) -> HoldEnd {
-        let (entry, writes) = (command.entry, command.data.handler.1);
         let partition = self.runner.dispatcher.partition(command.place.partition);
         let id = partition.id();
-        if writes {
+        if command.data.handler.1 {
             self.runner.written.mark(id);
         }
         // Once the partition has a sub-batch, later commands join it, which keeps their order.
-        let joins = !self.outstanding.pending.is_empty() && self.outstanding.pending.has(id);
-        if !joins && partition.is_absent() {
+        if !self.outstanding.pending.is_empty() && self.outstanding.pending.has(id) {
+            return HoldEnd::NotRun(id, None);
+        }
+        if partition.is_absent() {
             return HoldEnd::NotRun(id, Some(Role::Absent));
         }
-        let Some(mut guard) = (if joins { None } else { partition.enter() }) else { return HoldEnd::NotRun(id, None) };
+        if command.entry.shares_lock
+            && partition.is_worth_sharing()
+            && let Some(end) = self.run_shared(command, options, rest, out)
+        {
+            return end;
+        }
+        // The command in turn may be a later one by now, but its partition is the same.
+        self.run_under_lock::<Exclusive>(command, options, rest, out).unwrap_or(HoldEnd::NotRun(id, None))
+    }
+
+    #[inline(never)]
+    fn run_shared<'a>(
+        &mut self,
+        command: &mut KeyedCommand<'a>,
+        options: CommandOptions,
+        rest: &mut Cursor<'a>,
+        out: &mut ReplyBuffer,
+    ) -> Option<HoldEnd> {
+        self.run_under_lock::<Shared>(command, options, rest, out)
+    }
+
+    /// Returns `None` if the command in turn cannot run under this kind of lock now.
+    ///
+    /// The following commands run, too, if [`ClientExecutor::take_repeated`] accepts them. Fast ones on the same
+    /// partition keep the lock: when many connections write to one key, waiting for it again costs more than they do.
+    #[inline(always)]
+    fn run_under_lock<'a, Mode: LockMode>(
+        &mut self,
+        command: &mut KeyedCommand<'a>,
+        options: CommandOptions,
+        rest: &mut Cursor<'a>,
+        out: &mut ReplyBuffer,
+    ) -> Option<HoldEnd> {
+        let (entry, writes, id) = (command.entry, !Mode::IS_SHARED && command.data.handler.1, command.place.partition);
+        let partition = self.runner.dispatcher.partition(id);
+        let mut guard = Mode::lock(partition, options.database)?;
         let (limit, mut arguments_left) = (ReplyLimit::on_core(writes), HOLD_ARGUMENTS_MAX);
         loop {
             let args = command.data.args;
@@ -143,7 +224,9 @@ impl ClientExecutor {
             let invocation = self.runner.invocation(Caller::Connection { may_restart_offloaded: true }, options, seed);
             let execution = guard.execute(command.data, invocation, limit, timing, out);
             let calls = entry.spec.runs_scripts.then(monitors::take_calls);
-            if execution.is_abandoned {
+            if execution.is_abandoned && Mode::IS_SHARED {
+                return None;
+            } else if execution.is_abandoned {
                 self.outstanding.abandoned(execution.outcome.cut, limit.bytes());
                 break;
             }
@@ -154,25 +237,25 @@ impl ClientExecutor {
             if !entry.has(Flags::FAST) || !self.stays_in(id, rest) {
                 drop(guard);
                 if !self.take_repeated(command, rest, out) {
-                    return self.answered(calls);
+                    return Some(self.answered(calls));
                 }
                 self.runner.meter.begin(entry);
-                return HoldEnd::Continues;
+                return Some(HoldEnd::Continues);
             }
             // The memory that it took counts when the next command is admitted. Releasing the lock publishes it, too.
             if entry.has(Flags::DENYOOM) {
-                guard.publish_memory();
+                Mode::publish_memory(&mut guard);
             }
             if !self.take_repeated(command, rest, out) {
-                return self.answered(calls);
+                return Some(self.answered(calls));
             }
             self.runner.meter.begin(entry);
             if command.data.args.len() > arguments_left {
-                return HoldEnd::Continues;
+                return Some(HoldEnd::Continues);
             }
-            guard.serve_blocked();
+            Mode::serve_blocked(&mut guard);
         }
-        HoldEnd::NotRun(id, Some(guard.role))
+        Some(HoldEnd::NotRun(id, Some(guard.role)))
     }
 
     /// Whether the next command is known to have its key in this partition.
@@ -187,6 +270,16 @@ impl ClientExecutor {
         if self.runner.logging.monitored { HoldEnd::Monitored(calls.unwrap_or_default()) } else { HoldEnd::Answered }
     }
 
+    /// Whether a command needs no flush before it, whatever its partition.
+    #[inline]
+    fn may_pass_pending(&self, entry: &CommandEntry) -> bool {
+        let (pending, limit) = (&self.outstanding.pending, self.outstanding.pipeline_limit.commands());
+        pending.placeholders.len() < limit
+            && !(pending.has_tentative_script || entry.spec.runs_scripts)
+            && pending.shared_until.is_none()
+            && !self.follows_writes(entry)
+    }
+
     /// Replaces `command` by the next one of the batch, if that has the same name. It has to need nothing of what
     /// [`ClientExecutor::run`] does between the gates and the handler.
     #[inline(always)]
@@ -195,7 +288,10 @@ impl ClientExecutor {
         let Some(PrefetchedCommand { entry: next, key: Some((place, hash)) }) = self.prefetcher.of(rest.at) else {
             return false;
         };
-        if !std::ptr::eq(next, entry) || !self.outstanding.pending.is_empty() || self.runner.cached.scripts_run {
+        if !std::ptr::eq(next, entry)
+            || self.runner.cached.scripts_run
+            || !self.outstanding.pending.is_empty() && !self.may_pass_pending(entry)
+        {
             return false;
         }
         let args = rest.batch.args(rest.input, rest.at);
@@ -208,7 +304,7 @@ impl ClientExecutor {
             && gates::admits_again(&self.gate_state(), entry, args, writes);
         if may_follow {
             rest.at += 1;
-            (command.data.args, command.place, command.data.key_hash) = (args, place, Some(hash));
+            (command.data.args, command.place, command.data.key_hash) = (args, place, hash.map(u64::from));
         }
         may_follow
     }

@@ -12,6 +12,7 @@ use larder_keyspace::key_map::Place;
 use larder_keyspace::{PrefetchQueue, PrefetchStep};
 use larder_protocol::{Args, CommandBatch, Slot};
 use larder_replication::partition::Partition;
+use std::num::NonZeroU64;
 
 /// Commands whose memory is prefetched together: enough to keep every line fill buffer of a core busy, and few enough
 /// for the memory to be still in its first-level cache when they run.
@@ -23,8 +24,8 @@ const FIRST_KEY_OF_SCRIPTS: usize = 3;
 #[derive(Clone, Copy)]
 pub(super) struct PrefetchedCommand {
     pub entry: &'static CommandEntry,
-    /// Place and hash of its key, if it has exactly one.
-    pub key: Option<(Place, u64)>,
+    /// The place of its key, if it has exactly one, and its hash if the command is likely to run here.
+    pub key: Option<(Place, Option<NonZeroU64>)>,
 }
 
 /// The prefetched commands, from batch position `begin` on.
@@ -72,7 +73,6 @@ impl Prefetcher {
         *begin = at;
         prefetched.clear();
         let (routes, lookup) = (&runner.dispatcher.routes, Lookup::for_clients());
-        // All partitions have the same seed.
         let Some(first_partition) = routes.partitions().first().map(|partition| &**partition) else { return };
         let boot_ns = runner.cached.now.boot_ns;
         let (mut keys, mut count, mut has_rows) = ([(first_partition, 0, 0); GROUP], 0, false);
@@ -89,15 +89,19 @@ impl Prefetcher {
                 prefetched.push(Some(PrefetchedCommand { entry, key: None }));
                 continue;
             };
-            let (place, hash) = (runner.cached.map.place(key), first_partition.seed().hash(key));
-            prefetched.push(Some(PrefetchedCommand { entry, key: (only != 0).then_some((place, hash)) }));
+            let place = runner.cached.map.place(key);
             let partition = runner.dispatcher.partition(place.partition);
-            // For commands in a row on one key, its memory is prefetched once.
-            if count > 0 && keys[count - 1].2 == hash {
-                has_rows = true;
-            } else if partition.is_likely_local(entry.is_write(), boot_ns) {
-                keys[count] = (partition, place.slot, hash);
-                count += 1;
+            let hash = partition.is_likely_local(entry.is_write(), boot_ns).then(|| partition.seed().hash(key));
+            let key = (only != 0).then_some((place, hash.and_then(NonZeroU64::new)));
+            prefetched.push(Some(PrefetchedCommand { entry, key }));
+            match hash {
+                // For commands in a row on one key, its memory is prefetched once.
+                Some(hash) if count > 0 && keys[count - 1].2 == hash => has_rows = true,
+                Some(hash) => {
+                    keys[count] = (partition, place.slot, hash);
+                    count += 1;
+                }
+                None => {}
             }
         }
         let keys = &keys[..count];
@@ -121,15 +125,13 @@ impl Prefetcher {
         for row in prefetched.chunk_by(|one, next| key(one).is_some() && key(one) == key(next)) {
             let positions = end..end + row.len();
             end = positions.end;
-            let (Some(PrefetchedCommand { entry, key: Some((place, hash)) }), 2..) = (row[0], row.len()) else {
+            let (Some(PrefetchedCommand { entry, key: Some((place, Some(hash))) }), 2..) = (row[0], row.len()) else {
                 continue;
             };
             let Some(member_at) = member_position(entry) else { continue };
             let partition = runner.dispatcher.partition(place.partition);
-            if partition.is_likely_local(entry.is_write(), runner.cached.now.boot_ns) {
-                let members = positions.filter_map(|at| batch.args(input, at).get(member_at));
-                partition.prefetch(|keyspace| keyspace.prefetch_members(place.slot, hash, members));
-            }
+            let members = positions.filter_map(|at| batch.args(input, at).get(member_at));
+            partition.prefetch(|keyspace| keyspace.prefetch_members(place.slot, hash.get(), members));
         }
     }
 }

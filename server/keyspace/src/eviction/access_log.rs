@@ -5,7 +5,6 @@ use super::deferred_reads::Deferral;
 use super::recency::AccessTracking;
 use crate::miss_ratio::Lookups;
 use crate::store::Region;
-use crate::{HashedKey, ItemRef};
 use larder_base::clock::{TICKS_PER_MS, Tick, UnixMs};
 use larder_base::ids::DatabaseNo;
 
@@ -53,16 +52,17 @@ pub(crate) struct AccessLog {
 }
 
 impl AccessLog {
-    /// Looks a key up in the region with the number `place`, and logs, defers or only counts the read.
+    /// Logs, defers or only counts a read in the region with the number `place`. `look_up` makes the read, and returns
+    /// the item with its previous access.
     #[inline]
-    pub fn read<'a>(
+    pub fn read<'a, T>(
         &mut self,
         region: &'a mut Region,
         place: u16,
-        HashedKey { hash, key }: HashedKey<'_>,
-        now: UnixMs,
+        hash: u64,
         tick: Tick,
-    ) -> Option<ItemRef<'a>> {
+        look_up: impl FnOnce(&'a mut Region) -> Option<(Tick, T)>,
+    ) -> Option<T> {
         let (database, tracking) = (region.database, region.items.heap.uses.tracking());
         let ignores_reads = region.items.ignores_reads;
         // The leader's horizon says nothing about a database with its own quota.
@@ -70,8 +70,7 @@ impl AccessLog {
         if let Some(young_since) = young_since {
             region.items.recency.deferred_reads.get_or_insert_default().expect(tick, young_since);
         }
-        let item = region.get_hashed(hash, key, now, Some(tick));
-        let before = item.map(|item| item.last_access);
+        let (before, item) = look_up(region).unzip();
         self.deferral.hits += u64::from(item.is_some());
         if tracking == AccessTracking::Order
             && self.deferral.tap_threshold.is_some_and(|threshold| hash as u32 >= threshold)

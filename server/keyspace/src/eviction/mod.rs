@@ -10,4 +10,5 @@ pub(crate) mod look_aside;
 pub(crate) mod policies;
 pub(crate) mod recency;
 pub(crate) mod unevictable;
+mod unreported_reads;
 pub(crate) mod victims;

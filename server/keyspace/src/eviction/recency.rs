@@ -1,6 +1,7 @@
 //! Access tracking: the format of the access record in chunks, and the LRU order.
 
 use super::deferred_reads::DeferredReads;
+use super::unreported_reads::UnreportedReads;
 use crate::storage::arena::{Arena, Mark, NO_MARK, Ref};
 use crate::storage::chunk::{self, Parts, USE_BITS};
 use crate::storage::order::{Order, Rank, Ranked, Walk};
@@ -103,23 +104,9 @@ pub(crate) struct Recency {
     order: Order,
     /// Whether the order contains only items with a deadline.
     volatile: bool,
-    unreported: Option<UnreportedReads>,
+    pub(super) unreported: Option<Box<UnreportedReads>>,
     pub(super) deferred_reads: Option<Box<DeferredReads>>,
 }
-
-/// Reads that must be reported to followers, which see only writes and their own reads.
-struct UnreportedReads {
-    /// A read is reported if the item's previous use was before this tick. Otherwise that use was a write or a reported
-    /// read, and the followers' access time is recent enough.
-    since: Tick,
-    /// The hashes of the keys read since then, in the order of their first reads.
-    read: Vec<u64>,
-    /// The hashes of the previous round, which are being reported, the next one last.
-    reporting: Vec<u64>,
-}
-
-/// The most reads that wait to be reported. Further ones are never reported.
-const UNREPORTED_READS_MAX: usize = 1 << 15;
 
 impl Recency {
     pub(crate) fn new() -> Self {
@@ -128,11 +115,7 @@ impl Recency {
 
     #[inline]
     pub(crate) fn bytes(&self) -> usize {
-        let unreported = self
-            .unreported
-            .as_ref()
-            .map_or(0, |unreported| unreported.read.capacity() + unreported.reporting.capacity());
-        self.order.bytes() + unreported * size_of::<u64>()
+        self.order.bytes() + self.unreported.as_ref().map_or(0, |unreported| unreported.bytes())
     }
 
     fn rank_of(uses: &AccessRecords, volatile: bool) -> impl Fn(&[u8]) -> Option<Rank> {
@@ -195,41 +178,24 @@ impl Recency {
     /// Notes that an item whose key has this hash was read; its previous use was at `before`.
     #[inline]
     pub(crate) fn read(&mut self, hash: u64, before: Tick) {
-        if let Some(unreported) = &mut self.unreported
-            && before < unreported.since
-            && unreported.read.len() < UNREPORTED_READS_MAX
-        {
-            unreported.read.push(hash);
+        if let Some(unreported) = &mut self.unreported {
+            unreported.note(hash, before);
         }
     }
 
     /// Assumes that the followers know the present order; reads from now on are noted.
     pub(super) fn assume_followers_current(&mut self, uses: &AccessRecords) {
-        self.unreported = Some(UnreportedReads { since: uses.newest + 1, read: Vec::new(), reporting: Vec::new() });
+        self.unreported = Some(Box::new(UnreportedReads::after(uses.newest)));
     }
 
     /// Begins the next round of reports, unless one is under way.
     pub(super) fn begin_round(&mut self, uses: &AccessRecords) {
-        let Some(unreported) = &mut self.unreported else { return self.assume_followers_current(uses) };
-        if unreported.reporting.is_empty() {
-            unreported.since = uses.newest + 1;
-            std::mem::swap(&mut unreported.read, &mut unreported.reporting);
-            unreported.reporting.reverse();
-        }
+        self.unreported.get_or_insert_default().begin_round(uses.newest);
     }
 
     /// The hashes that this round has yet to report, the next one last.
     pub(super) fn round(&self) -> &[u64] {
-        self.unreported.as_ref().map_or(&[], |unreported| &unreported.reporting)
-    }
-
-    /// Removes the next `count` hashes from the round.
-    pub(super) fn advance_round(&mut self, count: usize) {
-        let Some(UnreportedReads { read, reporting, .. }) = &mut self.unreported else { return };
-        reporting.truncate(reporting.len() - count);
-        if reporting.is_empty() {
-            reporting.shrink_to(read.capacity());
-        }
+        self.unreported.as_ref().map_or(&[], |unreported| unreported.round())
     }
 }
 

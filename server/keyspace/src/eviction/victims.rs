@@ -3,6 +3,7 @@
 use super::access_log::{Access, AccessKind, AccessReport, GROUP, Horizon};
 use super::deferred_reads::Sweeper;
 use super::frequency::{self, SAMPLES};
+use super::recency::AccessTracking;
 use super::unevictable::{DRAWS, bytes_without_ttl};
 use crate::miss_ratio::shadow::ShadowCaches;
 use crate::miss_ratio::{Event, Lookups, Tap};
@@ -115,6 +116,20 @@ impl Keyspace {
     /// are never reported.
     pub fn unreported_reads(&mut self, mut take: impl FnMut(DatabaseNo, &[u8], Tick) -> bool) {
         self.all_mut().for_each(|region| region.unreported_reads(&mut take));
+    }
+
+    /// Leader: decides which reports are held back, and releases those that are due. Items last used before
+    /// `cold_before` are next to be evicted; that tick is 0 while memory is far from full.
+    pub fn pace_read_reports(&mut self, now: Tick, cold_before: Tick) {
+        let pace = |region: &mut Region| {
+            // The horizon says nothing about a database with its own quota, and other policies count each report.
+            let may_hold =
+                !region.policies.is_own(region.database) && region.items.heap.uses.tracking() == AccessTracking::Order;
+            if let Some(reads) = &mut region.items.recency.unreported {
+                reads.pace(now, if may_hold { cold_before } else { now });
+            }
+        };
+        self.all_mut().for_each(|region| region.each_database(pace));
     }
 
     /// Sets whether lookups that renew recency enter the access log.
@@ -386,7 +401,7 @@ impl Region {
                 let mut report = |Found { at, .. }| take(region.database, heap.key(at), heap.last_access(at));
                 let taken = found.take_while(|found| found.is_none_or(&mut report)).count();
                 let is_refused = taken < group.len();
-                region.items.recency.advance_round(taken);
+                region.items.recency.unreported.iter_mut().for_each(|reads| reads.advance_round(taken));
                 if is_refused {
                     break;
                 }

@@ -11,7 +11,8 @@ const TIMED: u64 = 256;
 /// Rarer holds, which may be long, are timed about this often.
 const TIMING_INTERVAL: Duration = Duration::from_micros(500);
 
-/// Counters of one lock. Waiting threads write `waited` and `waited_ns`; the lock's holder writes the others.
+/// Counters of one lock. Waiting threads write `waited` and `waited_ns`; the lock's holder writes the others. Holders
+/// that share the lock may overwrite each other's counts.
 #[derive(Debug, Default)]
 pub(crate) struct LockUse {
     taken: AtomicU64,
@@ -33,7 +34,11 @@ impl LockUse {
     pub fn taken(&self) -> Option<Instant> {
         let taken = self.taken.load(Relaxed);
         self.taken.store(taken + 1, Relaxed);
-        (taken >= self.next.load(Relaxed)).then(Instant::now)
+        (taken >= self.next.load(Relaxed)).then(|| {
+            // Shared holds that begin during this one must not stand for the same gap.
+            self.next.store(taken + (1 << self.gap_bits.load(Relaxed)), Relaxed);
+            Instant::now()
+        })
     }
 
     /// Counts and times `wait`, which blocks on a contended lock.
@@ -57,7 +62,8 @@ impl LockUse {
         self.gap_bits.store(bits, Relaxed);
         // Each hold has the same chance, whatever came before it. So the gap is geometric, and no pattern is missed.
         let uniform = ((mix(taken) >> 11) + 1) as f64 / (1u64 << 53) as f64;
-        self.next.store(taken + (uniform.ln() / (1.0 - 0.5f64.powi(bits as i32)).ln()) as u64, Relaxed);
+        let gap = if bits == 0 { 0.0 } else { uniform.ln() / (1.0 - 0.5f64.powi(bits as i32)).ln() };
+        self.next.store(taken + gap as u64, Relaxed);
     }
 
     /// An estimate of the time for which the lock has been held.
@@ -77,7 +83,7 @@ impl LockUse {
     }
 }
 
-/// Adds without an atomic operation, since only the holder of the lock writes.
+/// Adds without an atomic operation, since only holders of the lock write.
 fn add(counter: &AtomicU64, by: u64) {
     counter.store(counter.load(Relaxed) + by, Relaxed);
 }
@@ -95,6 +101,8 @@ pub struct Contention {
     pub timed_holds: u64,
     /// Total time of the timed holds.
     pub held: Duration,
+    /// Commands that have run under the shared lock.
+    pub shared_reads: u64,
     /// Sub-batches that were handed to a proposer on the same core.
     pub sub_batches_kept: u64,
     /// Sub-batches that were handed to a proposer on another core, which has to be woken, as has the connection's core
@@ -110,6 +118,7 @@ impl std::iter::Sum for Contention {
             waited: sum.waited + one.waited,
             timed_holds: sum.timed_holds + one.timed_holds,
             held: sum.held + one.held,
+            shared_reads: sum.shared_reads + one.shared_reads,
             sub_batches_kept: sum.sub_batches_kept + one.sub_batches_kept,
             sub_batches_crossed: sum.sub_batches_crossed + one.sub_batches_crossed,
         })

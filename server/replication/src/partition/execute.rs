@@ -3,7 +3,8 @@
 //!
 //! Connections, forwarded batches, log entries, blocked commands and the event stream all call
 //! [`PartitionState::execute`]; [`Caller`] lists how they differ. The commands that a script calls run inside the
-//! script's own context ([`Context::for_script_call`]).
+//! script's own context ([`Context::for_script_call`]). Reads under the [shared lock](super::shared_lock) build another
+//! context, and have the rest in common.
 
 use super::state::PartitionState;
 use larder_engine::Context;
@@ -26,35 +27,15 @@ impl PartitionState {
         timing: Option<&Timing>,
         out: &mut ReplyBuffer,
     ) -> Execution {
-        let DataCommand { spec, handler, args, key_hash } = command;
         let is_connection = matches!(invocation.caller, Caller::Connection { .. });
-        let is_entry = matches!(invocation.caller, Caller::LogEntry { .. });
-        let may_take_long =
-            spec.runs_scripts || cost::depends_on_keys(spec) || !is_entry && args.len() > cost::ARGUMENTS_MANY;
-        let profiled = self.profile.as_mut().and_then(|profile| profile.begin(may_take_long));
-        let mut context = self.context_for(invocation);
-        context.key_hash = key_hash;
-        let mark = out.len();
-        let begun = timing.and_then(|timing| timing.begin(may_take_long));
-        let outcome = run_one(spec, handler, context, args, out, limit.bytes());
-        if let Some(begun) = profiled
-            && let Some(profile) = &mut self.profile
-        {
-            profile.end(begun, may_take_long, spec, self.keyspace.database().0, args);
+        let may_take_long = may_take_long(command, &invocation.caller);
+        let profiled = self.profile.as_mut().and_then(|profile| profile.get_mut().begin(may_take_long));
+        let context = self.context_for(invocation);
+        let execution = run_timed(command, context, is_connection, may_take_long, limit, timing, out);
+        if let (Some(begun), Some(profile)) = (profiled, &mut self.profile) {
+            profile.get_mut().end(begun, may_take_long, command.spec, self.keyspace.database().0, command.args);
         }
-        let is_abandoned = outcome.again
-            || outcome.cut && matches!(limit, ReplyLimit::Abandon(_))
-            || outcome.rolled_back && is_connection;
-        if is_abandoned {
-            out.truncate(mark);
-        }
-        let slow_us = match (timing, begun) {
-            // A connection reports only the attempt that it answers.
-            _ if is_abandoned && is_connection => None,
-            (Some(timing), Some(begun)) => timing.end(begun, spec.flags.contains(Flags::FAST)),
-            _ => None,
-        };
-        Execution { outcome, is_abandoned, slow_us }
+        execution
     }
 
     /// Whether [`PartitionState::store_string`] may stand in for [`PartitionState::execute`]: nothing needs the
@@ -101,6 +82,41 @@ impl PartitionState {
         }
         context
     }
+}
+
+#[inline(always)]
+pub(super) fn may_take_long(DataCommand { spec, args, .. }: DataCommand<'_>, caller: &Caller<'_>) -> bool {
+    let is_entry = matches!(caller, Caller::LogEntry { .. });
+    spec.runs_scripts || cost::depends_on_keys(spec) || !is_entry && args.len() > cost::ARGUMENTS_MANY
+}
+
+/// The part of [`PartitionState::execute`] that is the same under the shared lock.
+#[inline(always)]
+pub(super) fn run_timed(
+    DataCommand { spec, handler, args, key_hash }: DataCommand<'_>,
+    mut context: Context<'_>,
+    is_connection: bool,
+    may_take_long: bool,
+    limit: ReplyLimit,
+    timing: Option<&Timing>,
+    out: &mut ReplyBuffer,
+) -> Execution {
+    context.key_hash = key_hash;
+    let mark = out.len();
+    let begun = timing.and_then(|timing| timing.begin(may_take_long));
+    let outcome = run_one(spec, handler, context, args, out, limit.bytes());
+    let is_abandoned =
+        outcome.again || outcome.cut && matches!(limit, ReplyLimit::Abandon(_)) || outcome.rolled_back && is_connection;
+    if is_abandoned {
+        out.truncate(mark);
+    }
+    let slow_us = match (timing, begun) {
+        // A connection reports only the attempt that it answers.
+        _ if is_abandoned && is_connection => None,
+        (Some(timing), Some(begun)) => timing.end(begun, spec.flags.contains(Flags::FAST)),
+        _ => None,
+    };
+    Execution { outcome, is_abandoned, slow_us }
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@
 //! that the replica was current when a read arrived.
 
 use super::entry::{Entry, LeaderId, Payload};
-use super::{Partition, PartitionState, Role};
+use super::{LockedState, Partition, PartitionState, Role};
 use larder_base::clock::{Tick, UnixMs, ms_of};
 use larder_base::planted::{Bug, planted};
 use larder_engine::CommandSpec;
@@ -177,50 +177,50 @@ pub fn is_follower_read(spec: &CommandSpec) -> bool {
         && !spec.reports_accesses
 }
 
-impl PartitionState {
-    /// Whether this replica is a follower that may serve a command which has arrived by boot time `now_ns`. `key_hash`
-    /// is that of its only key, if known. As at a leader, the caller checks locks and migrations.
-    pub fn serves_as_follower(
-        &mut self,
-        partition: &Partition,
-        spec: &CommandSpec,
-        args: Args<'_>,
-        key_hash: Option<u64>,
-        options: CommandOptions,
-        now_ns: u64,
-    ) -> bool {
-        if !matches!(self.role, Role::Follower(_)) || !is_follower_read(spec) || !self.keyspace.serves(options.scope) {
-            return false;
-        }
-        partition.read_hints.want(now_ns);
-        let (lease, applied) = (&self.read_lease, self.applied.map_or(0, |id| id.index));
-        let is_confirmed = now_ns < lease.confirmed_ns;
-        if !(is_confirmed || lease.holds(applied, now_ns))
-            || self.has_uncommitted()
-            || !partition.has_node_lease(now_ns)
-        {
-            return false;
-        }
-        let is_current = is_confirmed || lease.received <= applied || planted(Bug::UnappliedWritesAreIgnored);
-        let horizon = Horizon { expiry: lease.grant.horizon.expiry.max(self.clock), ..lease.grant.horizon };
-        if claims::is_open(spec, args) {
-            return is_current && !self.keyspace.has_deadline_by(horizon.expiry);
-        }
-        self.keyspace.select(options.database);
-        let is_settled = |hash: u64, key: &[u8]| {
-            (is_current || lease.changed[hash as usize % BUCKETS].max(lease.all_changed) <= applied)
-                && !self.keyspace.is_within(horizon, hash, key)
-        };
-        match key_hash {
-            Some(hash) => is_settled(hash, &args[spec.keys.single().max(1)]),
-            None => !claims::any(
-                spec,
-                args,
-                &mut |claim| !matches!(claim, Claim::Key(key) if is_settled(self.keyspace.hash(key), key)),
-            ),
-        }
+/// Whether a replica is a follower that may serve a command which has arrived by boot time `now_ns`. `key_hash`
+/// is that of its only key, if known. As at a leader, the caller checks locks and migrations.
+pub fn serves_as_follower(
+    state: &mut impl LockedState,
+    partition: &Partition,
+    spec: &CommandSpec,
+    args: Args<'_>,
+    key_hash: Option<u64>,
+    options: CommandOptions,
+    now_ns: u64,
+) -> bool {
+    if !matches!(state.role, Role::Follower(_)) || !is_follower_read(spec) || !state.keyspace.serves(options.scope) {
+        return false;
     }
+    partition.read_hints.want(now_ns);
+    let (lease, applied) = (&state.read_lease, state.applied.map_or(0, |id| id.index));
+    let is_confirmed = now_ns < lease.confirmed_ns;
+    if !(is_confirmed || lease.holds(applied, now_ns)) || state.has_uncommitted() || !partition.has_node_lease(now_ns) {
+        return false;
+    }
+    let is_current = is_confirmed || lease.received <= applied || planted(Bug::UnappliedWritesAreIgnored);
+    let horizon = Horizon { expiry: lease.grant.horizon.expiry.max(state.clock), ..lease.grant.horizon };
+    if claims::is_open(spec, args) {
+        return is_current && !state.may_expire_by(horizon.expiry);
+    }
+    if !state.select(options.database) {
+        return false;
+    }
+    let lease = &state.read_lease;
+    let is_settled = |hash: u64, key: &[u8]| {
+        (is_current || lease.changed[hash as usize % BUCKETS].max(lease.all_changed) <= applied)
+            && !state.keyspace.is_within(horizon, hash, key)
+    };
+    match key_hash {
+        Some(hash) => is_settled(hash, &args[spec.keys.single().max(1)]),
+        None => !claims::any(
+            spec,
+            args,
+            &mut |claim| !matches!(claim, Claim::Key(key) if is_settled(state.keyspace.hash(key), key)),
+        ),
+    }
+}
 
+impl PartitionState {
     /// If this replica has a usable read lease: the index of the last entry that it knows of.
     pub fn leased_index(&self, now_ns: u64) -> Option<u64> {
         let applied = self.applied?.index;
@@ -266,7 +266,7 @@ mod tests {
         let batch = encode(&line.split(' ').collect::<Vec<_>>());
         let mut reader = BatchReader::new(&batch);
         let command = reader.next_command().unwrap().unwrap();
-        follower.lock().serves_as_follower(follower, command.spec, command.args, None, command.options, now_ns)
+        serves_as_follower(&mut follower.lock(), follower, command.spec, command.args, None, command.options, now_ns)
     }
 
     fn receive(follower: &Partition, index: u64, words: &[&str]) {

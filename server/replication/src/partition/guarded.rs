@@ -1,4 +1,4 @@
-//! One partition on this node: its keyspace behind one mutex, its role, its lease.
+//! One partition on this node: its keyspace behind one lock, its role, its lease.
 
 use super::contention::{Contention, Crossings, LockUse};
 use super::entry::{LogId, StoredMembership};
@@ -14,6 +14,7 @@ use super::offload::OffloadState;
 use super::proposals::{Followers, Proposals};
 use super::quarantine::QuarantineSignal;
 use super::role::Role;
+use super::shared_lock::PendingReads;
 use super::state::PartitionState;
 use super::sub_batch::{Refusal, SubBatch, SubBatchOutcome};
 use super::tracked_requests::TrackedRequests;
@@ -28,7 +29,7 @@ use larder_engine::scripts::Scripts;
 use larder_engine::services::observers::Observers;
 use larder_keyspace::{Extent, HashSeed, Keyspace};
 use larder_telemetry::{CommandSampler, Stats};
-use parking_lot::{Mutex, MutexGuard, RwLock};
+use parking_lot::{RwLock, RwLockWriteGuard};
 use std::collections::VecDeque;
 use std::ops::{Deref, DerefMut};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -44,7 +45,8 @@ const FAILED_SEARCH_COUNTS_NS: u64 = 2_000_000_000;
 pub struct Partition {
     id: PartitionId,
     seed: HashSeed,
-    state: Mutex<PartitionState>,
+    pub(super) state: RwLock<PartitionState>,
+    pub(super) pending_reads: Box<PendingReads>,
     /// Boot time in nanoseconds until which this leader may answer reads alone.
     lease_until_ns: AtomicU64,
     /// Boot time until which this node may serve at all; shared by its partitions.
@@ -89,7 +91,7 @@ pub struct Partition {
     pub(crate) reader_requested: [AtomicBool; 2],
     /// All partitions of this node, in order.
     siblings: OnceLock<Weak<[Arc<Self>]>>,
-    lock_use: LockUse,
+    pub(super) lock_use: LockUse,
     crossings: Crossings,
     offload_state: OffloadState,
     env: Box<Env>,
@@ -99,10 +101,11 @@ pub struct Partition {
 // the CPU's cache.
 const _: () = assert!(size_of::<Partition>() + 2 * size_of::<usize>() <= 3584);
 
-/// The locked state. Before the lock is released, blocked commands are served, and the memory account is published.
+/// The state under the exclusive lock. Before the lock is released, blocked commands are served, and the memory
+/// account is published.
 pub struct PartitionGuard<'a> {
     partition: &'a Partition,
-    state: MutexGuard<'a, PartitionState>,
+    state: RwLockWriteGuard<'a, PartitionState>,
     /// When it was locked, if this hold is timed.
     since: Option<Instant>,
     _held: LockRecord,
@@ -198,7 +201,8 @@ impl Partition {
             seed,
             quarantine: Arc::clone(&state.quarantine.signal),
             replica_headroom: Box::default(),
-            state: Mutex::new(state),
+            state: RwLock::new(state),
+            pending_reads: Box::default(),
             lease_until_ns: AtomicU64::new(0),
             node_lease_until_ns: Arc::new(AtomicU64::new(u64::MAX)),
             announced_index: AtomicU64::new(0),
@@ -297,14 +301,30 @@ impl Partition {
     ///
     /// Code on a core takes the lock this way; `partition::offload` lists the alternatives while offloaded work is in
     /// progress.
-    #[inline]
+    #[inline(always)]
     pub fn enter(&self) -> Option<PartitionGuard<'_>> {
         let held = LockRecord::new(self);
-        let state = match self.state.try_lock() {
+        let state = match self.state.try_write() {
             Some(state) => state,
-            None => self.offload_state.wait(&self.state, &self.lock_use)?,
+            None => self.wait_for_lock()?,
         };
-        (!self.offload_state.is_under_way()).then(|| self.guard(state, held))
+        if self.offload_state.is_under_way() { None } else { Some(self.guard(state, held)) }
+    }
+
+    #[cold]
+    #[inline(never)]
+    fn wait_for_lock(&self) -> Option<RwLockWriteGuard<'_, PartitionState>> {
+        let (overdue, mut is_overdue) = (&self.pending_reads.overdue_writers, false);
+        let state = self.offload_state.wait(&self.lock_use, |time| {
+            let state = self.state.try_write_for(time);
+            // Behind another writer, it loses nothing by the timeout.
+            if state.is_none() && !self.state.is_locked_exclusive() && !std::mem::replace(&mut is_overdue, true) {
+                overdue.fetch_add(1, Ordering::Relaxed);
+            }
+            state
+        });
+        overdue.fetch_sub(is_overdue.into(), Ordering::Relaxed);
+        state
     }
 
     /// Locks the state and blocks the thread until it can. For threads that serve no connections, and where there
@@ -313,13 +333,14 @@ impl Partition {
         let mut guard = self.lock_anyway(LockRecord::new(self));
         if self.offload_state.is_under_way() {
             self.offload_state.until_free(&mut guard.state);
+            self.pending_reads.apply(&mut guard.state);
         }
         guard
     }
 
     /// Locks the state even if offloaded work is in progress.
     pub(super) fn lock_anyway(&self, held: LockRecord) -> PartitionGuard<'_> {
-        let state = self.state.try_lock().unwrap_or_else(|| self.lock_use.wait(|| self.state.lock()));
+        let state = self.state.try_write().unwrap_or_else(|| self.lock_use.wait(|| self.state.write()));
         self.guard(state, held)
     }
 
@@ -342,26 +363,37 @@ impl Partition {
         (self.env.work)(Box::new(work));
     }
 
-    #[inline]
-    fn guard<'a>(&'a self, state: MutexGuard<'a, PartitionState>, held: LockRecord) -> PartitionGuard<'a> {
+    #[inline(always)]
+    fn guard<'a>(&'a self, mut state: RwLockWriteGuard<'a, PartitionState>, held: LockRecord) -> PartitionGuard<'a> {
+        self.pending_reads.apply(&mut state);
         PartitionGuard { partition: self, state, since: self.lock_use.taken(), _held: held }
     }
 
     /// Use of this partition's lock and proposer.
     pub fn contention(&self) -> Contention {
         let (sub_batches_kept, sub_batches_crossed) = self.crossings.stats();
-        Contention { sub_batches_kept, sub_batches_crossed, ..self.lock_use.stats() }
+        Contention {
+            shared_reads: self.pending_reads.total(),
+            sub_batches_kept,
+            sub_batches_crossed,
+            ..[&self.lock_use, &self.pending_reads.lock_use].into_iter().map(LockUse::stats).sum()
+        }
     }
 
-    /// An estimate of the time for which the lock has been held so far.
+    /// An estimate of the time for which the exclusive lock has been held so far.
     pub fn held_ns(&self) -> u64 {
         self.lock_use.held_ns()
     }
 
-    /// Lets `ask` prefetch items that are about to be looked up. Does nothing if the lock is contended.
+    /// The same for shared holds, summed over all readers.
+    pub fn shared_ns(&self) -> u64 {
+        self.pending_reads.lock_use.held_ns()
+    }
+
+    /// Lets `ask` prefetch items that are about to be looked up. Does nothing during an exclusive hold.
     #[inline(always)]
     pub fn prefetch(&self, ask: impl FnOnce(&Keyspace)) {
-        if let Some(state) = self.state.try_lock() {
+        if let Some(state) = self.state.try_read() {
             ask(&state.keyspace);
         }
     }

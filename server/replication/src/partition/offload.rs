@@ -18,7 +18,7 @@ use super::state::PartitionState;
 use larder_base::ids::DatabaseNo;
 use larder_base::map_epoch::PartitionMapEpoch;
 use larder_keyspace::{DatabaseStats, Extent};
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use parking_lot::{Condvar, Mutex, RwLockWriteGuard};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, ThreadId};
@@ -33,7 +33,7 @@ type Task = Box<dyn FnOnce(&mut PartitionState) + Send>;
 
 /// The offload state of a partition: whether work is in progress, and the tasks that wait for its end.
 pub(crate) struct OffloadState {
-    /// Changes only while the partition's lock is held.
+    /// Changes only under the partition's exclusive lock, and is cleared only under `aside`.
     under_way: AtomicBool,
     /// Tasks that wait, in order of arrival. Only the first one waits for `over`.
     line: Semaphore,
@@ -108,15 +108,15 @@ impl OffloadState {
         self.under_way.load(Ordering::Acquire)
     }
 
-    /// Takes a contended lock. Returns `None` if offloaded work is in progress.
+    /// Takes a contended lock with `try_for`. Returns `None` if offloaded work is in progress.
     #[cold]
-    pub fn wait<'a, T>(&self, state: &'a Mutex<T>, lock_use: &LockUse) -> Option<MutexGuard<'a, T>> {
+    pub fn wait<Guard>(&self, lock_use: &LockUse, mut try_for: impl FnMut(Duration) -> Option<Guard>) -> Option<Guard> {
         lock_use.wait(|| {
             loop {
                 if self.is_under_way() {
                     return None;
                 }
-                if let Some(state) = state.try_lock_for(SHORT) {
+                if let Some(state) = try_for(SHORT) {
                     return Some(state);
                 }
             }
@@ -125,9 +125,9 @@ impl OffloadState {
 
     /// Releases the lock until no offloaded work is in progress, then takes it again.
     #[cold]
-    pub fn until_free<T>(&self, state: &mut MutexGuard<'_, T>) {
+    pub fn until_free<T>(&self, state: &mut RwLockWriteGuard<'_, T>) {
         while self.is_under_way() {
-            self.free.wait(state);
+            RwLockWriteGuard::unlocked(state, || self.free.wait_while(&mut self.aside.lock(), |_| self.is_under_way()));
         }
     }
 }
@@ -209,10 +209,10 @@ impl Partition {
     }
 
     /// Reads the state with `now`. While offloaded work is in progress, reads the state from before it with `before`
-    /// instead.
+    /// instead. Access times may lack the latest reads.
     pub fn read_or_summary<T>(&self, now: impl Fn(&PartitionState) -> T, before: impl Fn(&StateSummary) -> T) -> T {
         loop {
-            if let Some(state) = self.enter() {
+            if let Some((state, _held)) = self.read() {
                 return now(&state);
             }
             if let Some(summary) = &self.offload_state().aside.lock().summary {

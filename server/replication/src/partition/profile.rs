@@ -48,7 +48,13 @@ impl Profile {
     #[inline(never)]
     pub(super) fn begin(&mut self, may_take_long: bool) -> Option<Instant> {
         self.commands += 1;
-        (may_take_long || mix(self.commands).is_multiple_of(GAP)).then(Instant::now)
+        Self::begin_by(self.commands, may_take_long)
+    }
+
+    /// [`Profile::begin`] for a command that has a number of its own.
+    #[inline(never)]
+    pub(super) fn begin_by(number: u64, may_take_long: bool) -> Option<Instant> {
+        (may_take_long || mix(number).is_multiple_of(GAP)).then(Instant::now)
     }
 
     #[cold]

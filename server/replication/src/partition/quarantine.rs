@@ -79,7 +79,8 @@ pub(crate) struct Quarantine {
     since_ns: u64,
     /// The sub-batches in which commands have panicked, each with its share of the mark.
     pub panicked: Vec<(Bytes, u64)>,
-    pub withheld: Vec<WithheldReplies>,
+    /// The mutex only lets readers share the state.
+    pub withheld: parking_lot::Mutex<Vec<WithheldReplies>>,
 }
 
 impl PartitionState {
@@ -131,7 +132,7 @@ impl PartitionState {
         }
         self.uncommitted = None;
         self.quarantine.panicked.clear();
-        self.quarantine.withheld.drain(..).for_each(|withheld| (withheld.respond)(withheld.applied));
+        self.quarantine.withheld.get_mut().drain(..).for_each(|withheld| (withheld.respond)(withheld.applied));
         self.quarantine.signal.changed.notify_waiters();
     }
 
@@ -149,11 +150,11 @@ impl PartitionState {
         let explained = self.quarantine.panicked.iter().fold(0, |sum: u64, (_, share)| sum.wrapping_add(*share));
         let mut suspect = SuspectKeys { keys: HashSet::new(), are_all: self.panic_mark() != Some(explained) };
         self.quarantine.panicked.drain(..).for_each(|(batch, _)| suspect.add(&batch));
-        if !self.quarantine.withheld.is_empty() && self.emits_events() {
+        if !self.quarantine.withheld.get_mut().is_empty() && self.emits_events() {
             // Changes that this leader has not made have invalidated no client-side cache.
             self.events.push(KeyEvent::cleared());
         }
-        for WithheldReplies { mutations, mut applied, respond } in self.quarantine.withheld.drain(..) {
+        for WithheldReplies { mutations, mut applied, respond } in self.quarantine.withheld.get_mut().drain(..) {
             for (result, batch) in applied.0.iter_mut().zip(&mutations.batches) {
                 if suspect.are_used_by(batch) && !planted(Bug::QuarantinedRepliesAreSent) {
                     suspect.add(batch);
@@ -288,7 +289,7 @@ mod tests {
         replica.lock().add_panic_mark(5);
         let mut state = replica.lock();
         state.quarantine.panicked.push((batches[0].clone(), 5));
-        state.quarantine.withheld.push(WithheldReplies {
+        state.quarantine.withheld.get_mut().push(WithheldReplies {
             applied: Applied(vec![Ok(Replies::default()); batches.len()]),
             mutations: Arc::new(Mutations { batches, ..Mutations::verdict(0, FeatureLevel::NEWEST) }),
             respond: Box::new(move |applied| sender.send(applied).unwrap()),

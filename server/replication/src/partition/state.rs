@@ -14,6 +14,7 @@ use larder_base::ids::{ClientId, DatabaseNo, PartitionId};
 use larder_engine::exec::encoded_batch::CommandOptions;
 use larder_engine::exec::events::{self, KeyEvent, PendingMessage};
 use larder_engine::exec::key_samples::Sample;
+use larder_engine::exec::keyspace_ref::KeyspaceRef;
 use larder_engine::exec::run::RunOutcome;
 use larder_engine::node::node_of;
 use larder_engine::scripts::Scripts;
@@ -23,10 +24,11 @@ use larder_engine::{CommandSpec, Context};
 use larder_keyspace::{DatabaseStats, Keyspace, KeyspaceShape, reclaim};
 use larder_protocol::Args;
 use larder_telemetry::{CommandSampler, Stats};
+use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// Everything that a partition's mutex guards.
+/// Everything that a partition's lock guards.
 pub struct PartitionState {
     pub(super) id: PartitionId,
     /// The items.
@@ -82,7 +84,7 @@ pub struct PartitionState {
     /// Samples commands for key statistics.
     pub(crate) sampling: CommandSampler,
     /// Present while this node leads the partition, and it is busy.
-    pub profile: Option<Box<Profile>>,
+    pub profile: Option<Box<Mutex<Profile>>>,
     /// Counts the lookups that log entries and blocked commands make.
     pub(crate) stats: Option<Arc<Stats>>,
     /// The scripts that may run on this partition.
@@ -176,11 +178,17 @@ impl PartitionState {
     #[inline(always)]
     pub fn context(&mut self, now: UnixMs, tick: Tick, options: CommandOptions, seed: u64) -> Context<'_> {
         let follows = matches!(self.role, Role::Follower(_));
-        let (now, tick) = if follows { self.read_lease.leader_time(tick) } else { (now, tick) };
+        let (now, tick) = self.leader_time(now, tick);
         let now = if now < self.clock { self.steady_clock() } else { now };
-        let context = self.context_at(now, tick, options, seed);
+        let mut context = self.context_at(now, tick, options, seed);
         context.keyspace.record_accesses(follows);
         context
+    }
+
+    /// Converts this node's time to that of the leader's node.
+    #[inline(always)]
+    pub(super) fn leader_time(&self, now: UnixMs, tick: Tick) -> (UnixMs, Tick) {
+        if matches!(self.role, Role::Follower(_)) { self.read_lease.leader_time(tick) } else { (now, tick) }
     }
 
     /// The context for a command in a log entry: `now` is the partition's clock.
@@ -195,7 +203,7 @@ impl PartitionState {
             effects = Some(&mut log.effects);
         }
         Context {
-            keyspace: &mut self.keyspace,
+            keyspace: KeyspaceRef::Exclusive(&mut self.keyspace),
             now,
             touch: (!options.no_touch).then_some(tick),
             databases: options.databases,

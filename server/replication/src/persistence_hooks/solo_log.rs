@@ -22,7 +22,7 @@ use larder_keyspace::collections::limits::Limits;
 use larder_protocol::Args;
 
 /// Writes the entries of one partition to the WAL.
-pub trait EntryWriter: Send {
+pub trait EntryWriter: Send + Sync {
     fn write(&mut self, entry: &SoloEntry<'_>);
 
     /// The partition's generation, to which the entries belong.

@@ -64,7 +64,7 @@ impl Machine {
         let depends_on_keys = !applied.0.is_empty() && !state.keyspace.extent().is_elsewhere();
         match entry.payload {
             Payload::Normal(mutations) if state.panic_mark().is_some() && depends_on_keys => {
-                state.quarantine.withheld.push(WithheldReplies { mutations, applied, respond });
+                state.quarantine.withheld.get_mut().push(WithheldReplies { mutations, applied, respond });
             }
             _ => respond(applied),
         }

@@ -41,6 +41,18 @@ impl CommandSampler {
         self.left == 0 || tick > self.until
     }
 
+    /// How many commands at `tick` come before the next sample.
+    #[inline]
+    pub fn unsampled(&self, tick: Tick) -> u32 {
+        if tick > self.until { 0 } else { self.left.saturating_sub(1) }
+    }
+
+    /// Counts commands that were not sampled.
+    #[inline]
+    pub fn skip(&mut self, commands: u32) {
+        self.left = self.left.saturating_sub(commands).max(1);
+    }
+
     /// Returns the sample's weight, the number of commands that it represents, and draws the next gap from `random`.
     /// Aims for at most about `a_second` samples per second.
     #[cold]

@@ -206,7 +206,7 @@ fn prepare(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -
     }
     if context.is_answered() {
         reply.array_header(2);
-        reply.bulk(&nearest_deadline(context.keyspace, args, context.now).to_le_bytes());
+        reply.bulk(&nearest_deadline(&mut context.keyspace, args, context.now).to_le_bytes());
         program::dry_run(context, conditions, program, reply);
     }
     Ok(())
@@ -240,7 +240,7 @@ fn commit(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) ->
     let (Ok(id), Some(decision)) = (id_of(args), decision) else { return Err(CommandError::RolledBack) };
     let is_late = ByteReader::new(&args[4]).u64().is_none_or(|deadline| context.now >= deadline);
     let keys = || args.iter().skip(READ_KEYS_AT);
-    let read = args.get(5).map(|read| read_set::validate(context.keyspace, read, keys()).zip(Intent::read(args)));
+    let read = args.get(5).map(|read| read_set::validate(&context.keyspace, read, keys()).zip(Intent::read(args)));
     if is_late || read == Some(None) || !context.keyspace.transactions_mut().commit(id, decision) {
         return Err(CommandError::RolledBack);
     }

@@ -17,7 +17,7 @@ use larder_engine::{CommandSpec, Family};
 use larder_keyspace::Scope;
 use larder_keyspace::key_map::{KeyMap, Place};
 use larder_protocol::{Args, Flags};
-use larder_replication::partition::{PartitionState, Refusal};
+use larder_replication::partition::{LockedState, PartitionState, Refusal};
 
 /// A queued command.
 #[derive(Clone, Copy)]
@@ -199,7 +199,7 @@ impl LocalWork for QueuedWork<'_> {
         (state.keyspace.transactions().has_locks() || !state.agrees_with(self.map)).then_some(Refusal::Locked)
     }
 
-    fn cost(&self, state: &mut PartitionState) -> Cost {
+    fn cost(&self, state: &mut impl LockedState) -> Cost {
         let needs_estimate = self.transaction.commands().filter(|(entry, args)| entry.needs_estimate(*args));
         needs_estimate.fold(self.transaction.len() as Cost * cost::COMMAND, |sum, (entry, args)| {
             sum.saturating_add(estimate_cost(state, entry.spec, self.options, args))

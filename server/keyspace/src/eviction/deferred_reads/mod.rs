@@ -21,7 +21,7 @@ use crate::{EvictionGroup, EvictionOrder, Keyspace};
 use larder_base::clock::Tick;
 
 /// With fewer hits a second, all are reported at once.
-const BUSY_HITS_PER_SECOND: u64 = 1000;
+pub(super) const BUSY_HITS_PER_SECOND: u64 = 1000;
 /// A sweep begins at most this long after a deferred read.
 const SWEEP_PERIOD: Tick = 60 * SECOND;
 /// The items that a sweep visits under one hold of the lock.

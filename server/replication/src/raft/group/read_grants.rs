@@ -177,7 +177,7 @@ impl<RT: AsyncRuntime> Group<RT> {
         })
     }
 
-    fn cold_before(&self, now: Tick) -> Option<Tick> {
+    pub(super) fn cold_before(&self, now: Tick) -> Option<Tick> {
         let budget = &self.host.budget;
         let at_followers = self.partition.peer_memory.free_bytes((self.host.env.boot_ns)());
         let is_full =

@@ -3,7 +3,7 @@
 //!
 //! The leader sends the items that were used since the last time, a slice at a time, to all other replicas. These hints
 //! may be lost: if the order is slightly wrong, some items are evicted a little early. A follower's order is as fresh
-//! as the last slice.
+//! as the last slice. Under load, young items are sent some seconds later (`Keyspace::pace_read_reports`).
 
 use super::Group;
 use crate::partition::Role;
@@ -57,10 +57,17 @@ fn slice<RT: AsyncRuntime>(group: &Group<RT>, items: usize) -> Option<(usize, By
     let mut taken = 0;
     // The current database, the number of its items so far, and the offset at which that number is to be written.
     let mut section: Option<(DatabaseNo, u32, usize)> = None;
+    if !group.partition.leads() {
+        return None;
+    }
+    let now = (group.host.env.tick)();
+    // Without a limit of its own, this node cannot tell when eviction is near.
+    let cold_before = if group.host.budget.limit_bytes() > 0 { group.cold_before(now).unwrap_or(0) } else { now };
     let mut state = group.partition.enter()?;
     if state.role != Role::Leader || !state.keyspace.policies().need_recency() {
         return None;
     }
+    state.keyspace.pace_read_reports(now, cold_before);
     state.keyspace.unreported_reads(|database, key, tick| {
         if key.len() > KEY_BYTES_MAX {
             return true;
