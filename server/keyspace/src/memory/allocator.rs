@@ -104,14 +104,13 @@ unsafe impl GlobalAlloc for Mapped {
 /// allocation is slower, and Lua specifies an alignment for every object. Small blocks pass a [`ThreadCache`].
 pub struct Allocator;
 
+/// The blocks without a [`SizeClass`]. Out of line, so that the others need no stack frame.
 #[expect(unsafe_code, reason = "an allocator deals in raw addresses")]
-// SAFETY: the layout of a block says which allocator it comes from, and each aligns it as the layout says.
-unsafe impl GlobalAlloc for Allocator {
-    #[inline]
-    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        if let Some(class) = SizeClass::of(layout) {
-            return class.allocate();
-        }
+impl Allocator {
+    /// # Safety
+    /// As for [`GlobalAlloc::alloc`].
+    #[inline(never)]
+    unsafe fn alloc_uncached(layout: Layout) -> *mut u8 {
         // SAFETY: any size may be asked for.
         unsafe {
             match is_naturally_aligned(layout) {
@@ -120,6 +119,33 @@ unsafe impl GlobalAlloc for Allocator {
                 false => MiMalloc.alloc(layout),
             }
         }
+    }
+
+    /// # Safety
+    /// As for [`GlobalAlloc::dealloc`].
+    #[inline(never)]
+    unsafe fn dealloc_uncached(block: *mut u8, layout: Layout) {
+        // SAFETY: mimalloc frees a block regardless of which of its functions allocated it.
+        unsafe {
+            if is_mapped(layout.size(), layout.align()) {
+                return Mapped.dealloc(block, layout);
+            }
+            #[cfg(target_os = "linux")]
+            if is_purged(layout.size()) {
+                purge(block, layout.size());
+            }
+            MiMalloc.dealloc(block, layout);
+        }
+    }
+}
+
+#[expect(unsafe_code, reason = "an allocator deals in raw addresses")]
+// SAFETY: the layout of a block says which allocator it comes from, and each aligns it as the layout says.
+unsafe impl GlobalAlloc for Allocator {
+    #[inline(always)]
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        // SAFETY: the caller upholds the contract of `alloc`.
+        SizeClass::of(layout).map_or_else(|| unsafe { Self::alloc_uncached(layout) }, SizeClass::allocate)
     }
 
     #[inline]
@@ -142,18 +168,11 @@ unsafe impl GlobalAlloc for Allocator {
 
     #[inline]
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
-        // SAFETY: mimalloc frees a block regardless of which of its functions allocated it.
+        // SAFETY: the block was allocated with the same layout, and so in the same way.
         unsafe {
             match SizeClass::of(layout) {
                 Some(class) => class.free(block),
-                None if is_mapped(layout.size(), layout.align()) => Mapped.dealloc(block, layout),
-                None => {
-                    #[cfg(target_os = "linux")]
-                    if is_purged(layout.size()) {
-                        purge(block, layout.size());
-                    }
-                    MiMalloc.dealloc(block, layout);
-                }
+                None => Self::dealloc_uncached(block, layout),
             }
         }
     }

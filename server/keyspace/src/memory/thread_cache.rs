@@ -9,18 +9,27 @@ use std::cell::Cell;
 use std::marker::PhantomData;
 
 const BLOCK_BYTES_MAX: usize = 4096;
-const CLASSES: usize = 29;
-/// A stack has at most this many blocks and bytes. All together hold less than half a MiB.
-const DEPTH_MAX: usize = 64;
+/// The number of classes, rounded up so that a mask replaces the bounds check.
+const CLASSES: usize = 32;
+/// A stack has at most this many blocks and bytes. All together hold less than 640 KiB.
+const DEPTH_MAX: usize = 256;
 const STACK_BYTES_MAX: usize = 24 * 1024;
 
 /// One of mimalloc's size classes, so that rounding up to it wastes nothing. Every block whose layout has a class comes
 /// from mimalloc with the full size of that class.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) struct SizeClass {
-    index: usize,
-    bytes: usize,
-}
+pub(super) struct SizeClass(u8);
+
+/// The class for each number of words.
+static CLASS_BY_WORDS: [SizeClass; BLOCK_BYTES_MAX / 8 + 1] = {
+    let (mut classes, mut words) = ([SizeClass(0); _], 1);
+    while words < classes.len() {
+        let smaller = classes[words - 1];
+        classes[words] = SizeClass(smaller.0 + (smaller.bytes() < 8 * words) as u8);
+        words += 1;
+    }
+    classes
+};
 
 struct Stack {
     /// The first word of each block points to the next.
@@ -63,23 +72,32 @@ impl SizeClass {
             .then(|| Self::of_size(layout.size()))
     }
 
-    /// One word, multiples of 16 bytes up to 128, and then four classes for each doubling.
     #[inline]
     fn of_size(size: usize) -> Self {
-        if size <= 8 {
-            return Self { index: 0, bytes: 8 };
+        CLASS_BY_WORDS[size.div_ceil(8)]
+    }
+
+    #[inline]
+    const fn index(self) -> usize {
+        self.0 as usize % CLASSES
+    }
+
+    /// One word, multiples of 16 bytes up to 128, and then four classes for each doubling.
+    #[inline]
+    const fn bytes(self) -> usize {
+        match self.index() {
+            0 => 8,
+            index @ 1..4 => 16 * index,
+            index => (4 + index % 4) << (index / 4 + 3),
         }
-        let shift = ((size - 1) | 64).ilog2() as usize - 2;
-        let steps = ((size - 1) >> shift) + 1;
-        Self { index: (shift - 4) * 4 + steps, bytes: steps << shift }
     }
 
     /// A block, or null if there is no memory.
     #[inline]
     pub fn allocate(self) -> *mut u8 {
-        let cached = STACKS.with(|stacks| stacks[self.index].pop());
+        let cached = STACKS.with(|stacks| stacks[self.index()].pop());
         // SAFETY: any size may be asked for.
-        cached.unwrap_or_else(|| unsafe { libmimalloc_sys::mi_malloc(self.bytes).cast() })
+        cached.unwrap_or_else(|| unsafe { libmimalloc_sys::mi_malloc(self.bytes()).cast() })
     }
 
     /// # Safety
@@ -87,7 +105,7 @@ impl SizeClass {
     #[inline]
     pub unsafe fn free(self, block: *mut u8) {
         STACKS.with(|stacks| {
-            let stack = &stacks[self.index];
+            let stack = &stacks[self.index()];
             // SAFETY: the caller gives up the block, which is from mimalloc, and holds an aligned word.
             unsafe {
                 let Some(room) = stack.room.get().checked_sub(1) else { return libmimalloc_sys::mi_free(block.cast()) };
@@ -104,7 +122,7 @@ pub struct ThreadCache(PhantomData<*mut u8>);
 impl ThreadCache {
     pub fn enable() -> Self {
         for class in (8..=BLOCK_BYTES_MAX).step_by(8).map(SizeClass::of_size) {
-            STACKS.with(|stacks| stacks[class.index].room.set(DEPTH_MAX.min(STACK_BYTES_MAX / class.bytes)));
+            STACKS.with(|stacks| stacks[class.index()].room.set(DEPTH_MAX.min(STACK_BYTES_MAX / class.bytes())));
         }
         Self(PhantomData)
     }
@@ -134,7 +152,8 @@ mod tests {
     fn the_classes_are_those_of_mimalloc() {
         let mut sizes = [None; CLASSES];
         for size in 1..=BLOCK_BYTES_MAX {
-            let SizeClass { index, bytes } = SizeClass::of_size(size);
+            let class = SizeClass::of_size(size);
+            let (index, bytes) = (class.index(), class.bytes());
             assert!(bytes >= size && *sizes[index].get_or_insert(bytes) == bytes, "{size}");
             // SAFETY: it only computes a number.
             assert_eq!(bytes, unsafe { libmimalloc_sys::mi_good_size(size) }, "{size}");
@@ -143,7 +162,7 @@ mod tests {
 
     #[test]
     fn the_last_freed_block_is_reused_first_and_none_outlasts_the_cache() {
-        let (cache, class) = (ThreadCache::enable(), SizeClass::of_size(100));
+        let (cache, class) = (ThreadCache::enable(), SizeClass::of_size(60));
         let blocks = [(); DEPTH_MAX + 9].map(|()| class.allocate());
         // SAFETY: each block is freed once.
         let free = |block| unsafe { class.free(block) };
