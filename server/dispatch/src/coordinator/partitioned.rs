@@ -237,6 +237,7 @@ impl Partitioned {
         let (mut out, mut all) = (ReplyBuffer::default(), Replies::default());
         let reply = |(partition, at): &Position| parts.get(partition)?.get(*at).cloned();
         let mut cursors = BTreeMap::new();
+        out.reserve(parts.values().flatten().map(Bytes::len).sum());
         for (source, version) in &self.sources {
             out.set_version(*version);
             match source {
@@ -295,11 +296,11 @@ impl Coordinator {
         split: &Partitioned,
         is_expensive: bool,
     ) -> Result<Option<Replies>, AbortReason> {
-        let reads = split.parts.iter().map(|(partition, part)| Read {
-            partition: *partition,
-            commands: part.commands.clone(),
-            database: part.database,
-            keys: &part.keys,
+        let reads = split.parts.iter().map(|(partition, part)| {
+            // With room for AGE, which repeats the keys.
+            let mut commands = BytesMut::with_capacity(2 * part.commands.len() + 32);
+            commands.extend_from_slice(&part.commands);
+            Read { partition: *partition, commands, database: part.database, keys: &part.keys }
         });
         let Some(all) = self.read_validated(reads.collect(), is_expensive).await? else { return Ok(None) };
         let parts = split.parts.keys().copied().zip(all).collect();

@@ -9,6 +9,7 @@ use bytes::{Bytes, BytesMut};
 use larder_base::ids::PartitionId;
 use larder_dispatch::batch::{EncodedBatch, RoutedBatch};
 use larder_dispatch::fragments::{Fragment, FragmentResult, fragments};
+use larder_dispatch::key_positions;
 use larder_dispatch::local_check::{ClientCommand, check_local};
 use larder_dispatch::rejection::Rejection;
 use larder_engine::client::PortKind;
@@ -50,20 +51,25 @@ impl Runner {
         fanout: Fanout,
         out: &mut ReplyBuffer,
     ) -> Result<(), Rejection> {
-        let mut fragments = fragments(&self.cached.map, candidate.entry.spec, candidate.args)?;
-        if candidate.entry.is_write() {
+        let (entry, args) = (candidate.entry, candidate.args);
+        let is_elsewhere = |at: usize| {
+            !self
+                .dispatcher
+                .partition(self.cached.map.partition_of(&args[at]))
+                .may_answer_alone(self.cached.now.boot_ns)
+        };
+        // The coordinator divides a read itself.
+        if !entry.is_write() && key_positions(entry.spec.keys, args).any(is_elsewhere) {
+            return self.transact(entry, args, Occasion::Fragments, out).await;
+        }
+        let mut fragments = fragments(&self.cached.map, entry.spec, args)?;
+        if entry.is_write() {
             fragments.iter().for_each(|fragment| self.written.mark(fragment.partition));
         }
-        match self.run_together(candidate.entry, run, &mut fragments) {
-            Ok(results) => {
-                self.dispatcher.router.merge(fanout, candidate.entry.is_write(), fragments, results, out).await
-            }
-            Err(DeferReason::Expensive) => {
-                self.transact(candidate.entry, candidate.args, Occasion::ExpensiveFragments, out).await
-            }
-            Err(DeferReason::NotLocal) => {
-                self.transact(candidate.entry, candidate.args, Occasion::Fragments, out).await
-            }
+        match self.run_together(entry, run, &mut fragments) {
+            Ok(results) => self.dispatcher.router.merge(fanout, entry.is_write(), fragments, results, out).await,
+            Err(DeferReason::Expensive) => self.transact(entry, args, Occasion::ExpensiveFragments, out).await,
+            Err(DeferReason::NotLocal) => self.transact(entry, args, Occasion::Fragments, out).await,
         }
     }
 
