@@ -64,6 +64,9 @@ impl Case {
         Ok(match self {
             Self::Entry => {
                 let count = start(&[])?.count("log entry", SETS)?;
+                if count.entries == 0.0 {
+                    return Err(io::Error::other("this build's metrics lack the applied indexes"));
+                }
                 vec![("log entry", count.instructions / count.entries)]
             }
             Self::Forwarding => {

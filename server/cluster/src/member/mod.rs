@@ -271,7 +271,7 @@ impl<RT: AsyncRuntime> Member<RT> {
     pub fn answer(self: &Arc<Self>, number: u8, body: Bytes) -> BoxFuture<'static, Bytes> {
         let member = Arc::clone(self);
         match number {
-            service::GROUP => Box::pin(async move { member.replicas.handle(body).await }),
+            service::GROUP => self.replicas.handle(body),
             service::ORDER => Box::pin(async move {
                 let reply = match serde_json::from_slice::<Order>(&body) {
                     Ok(order) => Arc::clone(&member.replicas).order(order).await,

@@ -329,15 +329,14 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
     }
 
     /// Answers a Raft message of another replica.
-    pub async fn handle(&self, body: Bytes) -> Bytes {
+    pub fn handle(&self, body: Bytes) -> BoxFuture<'static, Bytes> {
         let mut reader = Reader(body);
-        let Ok((id, generation, from, to, kind)) = read_address(&mut reader) else { return refusal() };
-        match self.group(id) {
-            Some(group) if group.generation() == generation && group.replica() == to => {
-                group.handle(kind, from, reader).await
-            }
-            _ => refusal(),
+        if let Ok((id, generation, from, to, kind)) = read_address(&mut reader)
+            && let Some(group) = self.group(id).filter(|it| it.generation() == generation && it.replica() == to)
+        {
+            return Box::pin(group.handle(kind, from, reader));
         }
+        Box::pin(async { refusal() })
     }
 
     /// Spawns the background tasks: lease sampling, log compaction and leader announcements. `hint` broadcasts a

@@ -248,7 +248,7 @@ impl EntryApplier {
         let entry = self.id.map(|id| LogEntry { partition: state.id.0, index: id.index, seed: mutations.seed });
         let (_applying, fatal) =
             (entry.map(Applying::begin), entry.map_or_else(Vec::new, state.waiters.env.fatal_commands));
-        let prefetcher = Prefetcher::default();
+        let prefetcher = Prefetcher::new(progress.reply);
         let mut pass = Pass { mutations, is_in_log, timing, fatal, prefetcher, spent: 0, cost_max };
         let senders = state.senders.iter().position(|(seed, _)| *seed == mutations.seed);
         while let Some(batch) = mutations.batches.get(progress.next.0) {
@@ -261,7 +261,7 @@ impl EntryApplier {
                 && let Some(why) = obstacle(state, batch)
             {
                 progress.skip(why);
-                pass.prefetcher = Prefetcher::default();
+                pass.prefetcher = Prefetcher::new(progress.reply);
                 continue;
             }
             let client = senders.and_then(|at| state.senders[at].1.get(index).copied()).unwrap_or(ClientId::NONE);
@@ -328,9 +328,12 @@ impl Progress {
         let mut reader = BatchReader::starting_at(batch, self.next.1);
         while !reader.is_at_end() {
             let key_hash = pass.prefetcher.next_hash(&mut state.keyspace, &reader, later);
-            let Some(command) = reader.next_command()? else { break };
+            let Some(command) = reader.next_command_inlined()? else { break };
             if let Some((request_id, answer)) = RequestId::read(command.spec, command.args) {
                 self.begin_request(state, request_id, answer, pass.is_in_log);
+                if self.tracked.is_some() {
+                    pass.prefetcher.include_reads();
+                }
             } else if !self.apply_command(state, pass, &command, key_hash, client) {
                 return Ok(false);
             }

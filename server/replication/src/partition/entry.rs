@@ -1,7 +1,8 @@
 //! The content of log entries, and the results of applying them.
 //!
-//! Log ids and memberships are openraft's plain data types, which partitions keep but do not interpret.
+//! Partitions keep log ids and memberships, but do not interpret them.
 
+pub use super::membership::Membership;
 use super::sub_batch::Replies;
 use bytes::Bytes;
 use larder_base::clock::{Tick, UnixMs, ms_of};
@@ -15,8 +16,6 @@ use std::sync::Arc;
 /// A leader: a term and a replica.
 pub type LeaderId = leader_id_adv::LeaderId<u64, u64>;
 pub type LogId = openraft::LogId<LeaderId>;
-/// The members of a group: packed [`ReplicaId`]s.
-pub type Membership = openraft::Membership<u64, ()>;
 /// A membership and the log id of its entry.
 pub type StoredMembership = openraft::StoredMembership<LeaderId, Membership>;
 pub type Payload = EntryPayload<Arc<Mutations>, Membership>;

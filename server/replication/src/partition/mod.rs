@@ -18,6 +18,7 @@ pub(crate) mod guarded;
 mod lock_check;
 pub mod lock_queue;
 pub mod maintenance;
+mod membership;
 pub(crate) mod memory;
 pub(crate) mod merge;
 pub mod min_replicas;

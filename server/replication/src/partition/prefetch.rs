@@ -5,10 +5,10 @@
 //! and their keys are scattered.
 
 use bytes::Bytes;
-use larder_engine::CommandSpec;
 use larder_engine::exec::encoded_batch::{BatchCommand, BatchReader};
 use larder_engine::internal::transaction::Intent;
 use larder_engine::internal::transaction::claims::{self, Claim};
+use larder_engine::{CommandSpec, Handler};
 use larder_keyspace::Keyspace;
 use larder_protocol::{Args, Slot};
 use smallvec::SmallVec;
@@ -21,9 +21,26 @@ const GROUP: usize = 32;
 pub(crate) struct Prefetcher {
     hashes: SmallVec<[Option<(Slot, u64)>; GROUP]>,
     next: usize,
+    /// Whether reads get `None`, too.
+    skips_reads: bool,
+    /// The position in `hashes` of the first such read.
+    first_skipped: Option<usize>,
 }
 
 impl Prefetcher {
+    /// A replica runs the reads of an entry only if it sends or keeps their replies.
+    pub fn new(runs_reads: bool) -> Self {
+        Self { skips_reads: !runs_reads, ..Self::default() }
+    }
+
+    /// Prefetches for reads, too, from the next command on.
+    pub fn include_reads(&mut self) {
+        if self.skips_reads {
+            self.skips_reads = false;
+            self.hashes.truncate(self.first_skipped.map_or(GROUP, |first| first.max(self.next)));
+        }
+    }
+
     /// The key hash of the next command in `reader`; `rest` are the encoded batches that follow. Call this once for
     /// each command, in order.
     #[inline]
@@ -39,10 +56,16 @@ impl Prefetcher {
 
     fn prefetch_group<'a>(&mut self, keyspace: &Keyspace, mut reader: BatchReader<'a>, rest: &'a [Bytes]) {
         self.hashes.clear();
-        self.next = 0;
+        (self.next, self.first_skipped) = (0, None);
         let (mut rest, mut claimed) = (rest.iter(), Claimed::new());
         while self.hashes.len() < GROUP {
-            match reader.next_command() {
+            match reader.next_command_inlined() {
+                Ok(Some(BatchCommand { spec, .. }))
+                    if self.skips_reads && spec.keys.single() != 0 && matches!(spec.handler, Handler::Read(_)) =>
+                {
+                    self.first_skipped.get_or_insert(self.hashes.len());
+                    self.hashes.push(None);
+                }
                 Ok(Some(BatchCommand { spec, args, .. })) => {
                     let at = spec.keys.single();
                     self.hashes.push(args.get(at).filter(|_| at != 0).map(|key| keyspace.locate(key)));
@@ -84,6 +107,7 @@ fn locate_claims(keyspace: &Keyspace, spec: &CommandSpec, args: Args<'_>, claime
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::partition::testing::encode;
     use bytes::BytesMut;
     use larder_commands::string;
     use larder_engine::exec::encoded_batch;
@@ -120,6 +144,27 @@ mod tests {
             }
         }
         assert_eq!(number, 101);
+    }
+
+    #[test]
+    fn reads_get_their_hashes_from_wherever_they_are_included() {
+        let mut keyspace = Keyspace::new(HashSeed([3; 16]));
+        let command = |at: usize| match at % 3 {
+            2 => encode(&["get", &at.to_string()]),
+            _ => encode(&["set", &at.to_string(), "value"]),
+        };
+        let batch: Vec<u8> = (0..70).flat_map(command).collect();
+        for from in 0..70 {
+            let (mut ahead, mut reader) = (Prefetcher::new(false), BatchReader::new(&batch));
+            for at in 0..70 {
+                if at >= from {
+                    ahead.include_reads();
+                }
+                let expected = (at >= from || at % 3 != 2).then(|| keyspace.hash(format!("{at}").as_bytes()));
+                assert_eq!(ahead.next_hash(&mut keyspace, &reader, &[]), expected, "{from} {at}");
+                reader.next_command().unwrap();
+            }
+        }
     }
 
     #[test]

@@ -145,7 +145,7 @@ impl PartitionState {
 
     /// Whether there is no other replica to resync from.
     pub(crate) fn is_sole_replica(&self) -> bool {
-        self.membership.nodes().count() <= 1
+        self.membership.membership().ids().count() <= 1
     }
 
     pub(crate) fn pass_over(&mut self, entry: &Entry) {
@@ -335,7 +335,7 @@ mod tests {
     fn partition() -> Arc<Partition> {
         let partition = Arc::new(Partition::new(PartitionId(0), HashSeed([1; 16]), Role::Leader));
         partition.set_scripts(&Arc::new(Scripts::default()));
-        let members = Membership::new_with_defaults(vec![BTreeSet::from([1, 2])], []);
+        let members = Membership::new(vec![BTreeSet::from([1, 2])], []);
         partition.lock().membership = StoredMembership::new(None, members);
         partition
     }

@@ -115,8 +115,7 @@ pub(crate) fn testify<RT: AsyncRuntime>(group: &Group<RT>, of: ReplicaId, answer
     answer.put_optional_log_id(acknowledged.as_ref());
     answer.put_optional_log_id(group.log.ends().1.as_ref());
     let membership = &metrics.membership_config;
-    let is_stable =
-        membership.membership().get_joint_config().len() == 1 && *membership.log_id() <= metrics.last_applied;
+    let is_stable = membership.membership().joint_config().len() == 1 && *membership.log_id() <= metrics.last_applied;
     answer.put_optional_log_id(metrics.last_applied.as_ref().filter(|_| is_stable));
     answer.put_membership(membership.membership());
 }

@@ -57,7 +57,7 @@ impl GroupHost {
         let metrics = metrics.borrow_watched();
         let has_room =
             |id: &&u64| if **id == metrics.id { !is_full } else { !full.contains(&ReplicaId::unpack(**id).node) };
-        let configs = metrics.membership_config.membership().get_joint_config();
+        let configs = metrics.membership_config.membership().joint_config();
         configs.iter().any(|voters| voters.iter().filter(has_room).count() <= voters.len() / 2)
     }
 }

@@ -172,7 +172,8 @@ impl<RT: AsyncRuntime, W: Transport<RT>> Pipeline<'_, RT, W> {
         self.window.begin();
     }
 
-    /// Handles the response to the oldest request in flight. `None` if that request is sent again.
+    /// Handles the response to the oldest request in flight. `None` if that request is sent again, or if the response
+    /// only repeats the one before.
     fn take(
         &mut self,
         PendingRequest { request, answer, begun_ns, again }: PendingRequest<'_, RT>,
@@ -200,6 +201,8 @@ impl<RT: AsyncRuntime, W: Transport<RT>> Pipeline<'_, RT, W> {
         }
         let outcome = answer.and_then(|answer| answer.into_result(range));
         match &outcome {
+            // The request only had a commit index. openraft would spend an iteration on this, and renew no lease by it.
+            Ok(Ok(taken)) if *taken == range.last && *taken == self.taken && taken.is_some() => return None,
             Ok(Ok(taken)) if *taken == range.last => self.taken = range.last,
             // The follower would reject the requests that follow.
             _ => self.stop(),
@@ -357,7 +360,8 @@ mod tests {
             let lost = taken.iter().position(Result::is_err);
             prop_assert!(taken.iter().flatten().all(Result::is_ok), "{taken:?}");
             // The pipeline gives up only after repeated reordering.
-            prop_assert!(lost.is_some() || (*follower.log.lock(), taken.len()) == (last, lengths.len()));
+            let news = 1 + lengths[1..].iter().filter(|length| **length > 0).count();
+            prop_assert!(lost.is_some() || (*follower.log.lock(), taken.len()) == (last, news));
         }
     }
 

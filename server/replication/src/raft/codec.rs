@@ -118,7 +118,7 @@ impl Reader {
         }
         let nodes = self.count(8)?;
         let nodes: BTreeSet<u64> = (0..nodes).map(|_| self.u64()).collect::<Decoded<_>>()?;
-        Ok(Membership::new_with_defaults(joint, nodes))
+        Ok(Membership::new(joint, nodes))
     }
 
     fn stored_membership(&mut self) -> Decoded<StoredMembership> {
@@ -249,14 +249,14 @@ pub trait WriteMessage: BufMut {
     }
 
     fn put_membership(&mut self, membership: &Membership) {
-        let joint = membership.get_joint_config();
+        let joint = membership.joint_config();
         self.put_u32_le(joint.len() as u32);
         for voters in joint {
             self.put_u32_le(voters.len() as u32);
             voters.iter().for_each(|id| self.put_u64_le(*id));
         }
-        self.put_u32_le(membership.nodes().count() as u32);
-        membership.nodes().for_each(|(id, ())| self.put_u64_le(*id));
+        self.put_u32_le(membership.ids().count() as u32);
+        membership.ids().for_each(|id| self.put_u64_le(id));
     }
 
     fn put_snapshot_meta(&mut self, meta: &SnapshotMeta) {

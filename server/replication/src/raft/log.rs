@@ -23,7 +23,7 @@ use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::task::Waker;
+use std::task::{Poll, Waker};
 use std::time::Duration;
 
 /// The most bytes of entries in one message to a follower, unless a single entry is longer.
@@ -257,6 +257,18 @@ impl MemoryLog {
     }
 }
 
+/// Lets the tasks run that are ready now. Unlike tokio's `yield_now`, it does not poll the sockets.
+fn yield_once() -> impl Future<Output = ()> {
+    let mut has_yielded = false;
+    std::future::poll_fn(move |context| {
+        if std::mem::replace(&mut has_yielded, true) {
+            return Poll::Ready(());
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
+}
+
 impl<RT: AsyncRuntime> RaftLogReader<GroupTypes<RT>> for MemoryLog {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
@@ -302,7 +314,7 @@ impl<RT: AsyncRuntime> RaftLogStorage<GroupTypes<RT>> for MemoryLog {
             recorder.vote(vote);
         }
         // Once this returns, openraft assumes that all earlier writes are durable, too.
-        self.until_written::<RT>().await
+        Box::pin(self.until_written::<RT>()).await
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
@@ -335,12 +347,16 @@ impl<RT: AsyncRuntime> RaftLogStorage<GroupTypes<RT>> for MemoryLog {
                 }
                 state.entries.push_back(entry);
             }
-            state.waiting.drain(..).for_each(Waker::wake);
         }
         match recorder {
             Some(recorder) => recorder.append(records, Box::new(|| callback.io_completed(Ok(())))),
-            None => callback.io_completed(Ok(())),
+            None => {
+                callback.io_completed(Ok(()));
+                // Another task passes that on to the group's loop, which so takes it in this iteration.
+                yield_once().await;
+            }
         }
+        self.inner.state.lock().waiting.drain(..).for_each(Waker::wake);
         Ok(())
     }
 

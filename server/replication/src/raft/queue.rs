@@ -78,7 +78,9 @@ impl<T> Channel<T> {
             return Err(if has_senders { TryRecvError::Empty } else { TryRecvError::Disconnected });
         }
         self.is_ready.store(state.messages.len() > 1 || !has_senders, Ordering::Release);
-        state.blocked.drain(..).for_each(Waker::wake);
+        if !state.blocked.is_empty() {
+            state.blocked.drain(..).for_each(Waker::wake);
+        }
         state.messages.pop_front().ok_or(TryRecvError::Empty)
     }
 }

@@ -5,6 +5,7 @@ use super::codec::Reader;
 use super::network::Kind;
 use super::runtime::AlignedTickRuntime;
 use super::*;
+use crate::partition::entry::Membership;
 use crate::partition::maintenance::Maintenance;
 use crate::partition::testing::{encode, partition};
 use crate::partition::{ANY_TERM, MemoryBudget, Partition, Role, SubBatch, SubBatchOutcome};
@@ -127,7 +128,8 @@ async fn three_replicas(wire: &Arc<Wire>) -> Vec<Arc<TokioGroup>> {
     for node in 1..=3 {
         groups.push(start(wire, replica(node, 1), partition(Role::Absent), Start::Empty).await);
     }
-    groups[0].raft().initialize(BTreeSet::from([1, 2, 3].map(|node| replica(node, 1).pack()))).await.unwrap();
+    let voters = BTreeSet::from([1, 2, 3].map(|node| replica(node, 1).pack()));
+    groups[0].raft().initialize(Membership::new(vec![voters], [])).await.unwrap();
     groups
 }
 

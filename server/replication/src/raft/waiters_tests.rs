@@ -2,6 +2,7 @@
 
 use super::Start;
 use super::tests::{TokioGroup, Wire, propose, replica, start, until};
+use crate::partition::entry::Membership;
 use crate::partition::testing::{encode, partition};
 use crate::partition::waiters::tests::{channel, element, text, ticket, wanted};
 use crate::partition::{BlockedCommand, RecordedOutcome, Refusal, Role, SubBatchOutcome, Ticket, WaitStart};
@@ -23,7 +24,8 @@ async fn three(wire: &Arc<Wire>) -> Vec<Arc<TokioGroup>> {
     for node in 1..=3 {
         groups.push(start(wire, replica(node, 1), partition(Role::Absent), Start::Empty).await);
     }
-    groups[0].raft().initialize(BTreeSet::from([1, 2, 3].map(|node| replica(node, 1).pack()))).await.unwrap();
+    let voters = BTreeSet::from([1, 2, 3].map(|node| replica(node, 1).pack()));
+    groups[0].raft().initialize(Membership::new(vec![voters], [])).await.unwrap();
     groups
 }
 

@@ -23,6 +23,8 @@ struct Channel<T> {
     receiver_ids: AtomicU64,
     /// Whether `waiting` has any entries.
     awaited: AtomicBool,
+    /// How often `waiting` was emptied.
+    wakeups: AtomicU64,
     /// At most one entry per receiver.
     waiting: Mutex<Vec<(u64, Waker)>>,
 }
@@ -31,7 +33,7 @@ impl<T> Channel<T> {
     fn receiver(self: &Arc<Self>, seen: u64) -> FlagReceiver<T> {
         self.receivers.fetch_add(1, Ordering::Relaxed);
         let id = self.receiver_ids.fetch_add(1, Ordering::Relaxed);
-        FlagReceiver { channel: Arc::clone(self), seen, id }
+        FlagReceiver { channel: Arc::clone(self), seen, id, registered: None }
     }
 
     fn changed(&self) {
@@ -41,21 +43,37 @@ impl<T> Channel<T> {
 
     /// Wakes all receivers that wait. None can miss a change: a receiver sets the flag first, and then checks for a
     /// change once more.
+    #[inline]
     fn wake_all(&self) {
         if self.awaited.load(Ordering::SeqCst) {
-            let mut waiting = self.waiting.lock();
-            self.awaited.store(false, Ordering::SeqCst);
-            waiting.drain(..).for_each(|(_, waker)| waker.wake());
+            self.wake_waiting();
         }
     }
 
-    fn wait(&self, receiver: u64, waker: &Waker) {
+    #[inline(never)]
+    fn wake_waiting(&self) {
         let mut waiting = self.waiting.lock();
-        match waiting.iter_mut().find(|(id, _)| *id == receiver) {
+        self.awaited.store(false, Ordering::SeqCst);
+        self.wakeups.store(self.wakeups.load(Ordering::Relaxed) + 1, Ordering::Release);
+        waiting.drain(..).for_each(|(_, waker)| waker.wake());
+    }
+
+    #[inline]
+    fn registration(&self, waker: &Waker) -> Registration {
+        let waker = [waker.data().addr(), std::ptr::from_ref(waker.vtable()).addr()];
+        Registration { wakeups: self.wakeups.load(Ordering::Acquire), waker }
+    }
+
+    #[inline(never)]
+    fn wait(&self, receiver: u64, waker: &Waker) -> Registration {
+        let mut waiting = self.waiting.lock();
+        let at = waiting.iter().position(|(id, _)| *id == receiver).unwrap_or(waiting.len());
+        match waiting.get_mut(at) {
             Some((_, known)) => known.clone_from(waker),
             None => waiting.push((receiver, waker.clone())),
         }
         self.awaited.store(true, Ordering::SeqCst);
+        self.registration(&waiting[at].1)
     }
 }
 
@@ -67,6 +85,15 @@ pub struct FlagReceiver<T> {
     channel: Arc<Channel<T>>,
     seen: u64,
     id: u64,
+    registered: Option<Registration>,
+}
+
+/// Identifies a receiver's entry in the wait list. Most polls find it still there, and need no lock.
+#[derive(PartialEq)]
+struct Registration {
+    wakeups: u64,
+    /// The addresses that [`Waker::will_wake`] compares.
+    waker: [usize; 2],
 }
 
 impl<T> Clone for FlagSender<T> {
@@ -93,7 +120,7 @@ impl<T> Clone for FlagReceiver<T> {
 impl<T> Drop for FlagReceiver<T> {
     fn drop(&mut self) {
         self.channel.receivers.fetch_sub(1, Ordering::Relaxed);
-        if self.channel.awaited.load(Ordering::SeqCst) {
+        if self.registered.is_some() {
             self.channel.waiting.lock().retain(|(id, _)| *id != self.id);
         }
     }
@@ -116,7 +143,10 @@ impl<T> FlagReceiver<T> {
         if let Some(change) = self.check_change() {
             return Poll::Ready(change);
         }
-        self.channel.wait(self.id, context.waker());
+        if self.registered == Some(self.channel.registration(context.waker())) {
+            return Poll::Pending;
+        }
+        self.registered = Some(self.channel.wait(self.id, context.waker()));
         self.check_change().map_or(Poll::Pending, Poll::Ready)
     }
 }
@@ -134,6 +164,7 @@ impl Watch for FlagWatch {
             receivers: AtomicUsize::new(0),
             receiver_ids: AtomicU64::new(0),
             awaited: AtomicBool::new(false),
+            wakeups: AtomicU64::new(0),
             waiting: Mutex::new(Vec::new()),
         });
         let receiver = channel.receiver(0);

@@ -51,7 +51,7 @@ impl<RT: AsyncRuntime> Group<RT> {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
-        let changing = membership.get_joint_config().len() > 1
+        let changing = membership.joint_config().len() > 1
             || metrics.membership_config.log_id() != metrics.committed_membership_config.log_id();
         (membership.voter_ids().map(ReplicaId::unpack).collect(), changing)
     }
@@ -61,7 +61,7 @@ impl<RT: AsyncRuntime> Group<RT> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let Some(replication) = &metrics.replication else { return Vec::new() };
-        let voters: BTreeSet<u64> = metrics.membership_config.voter_ids().collect();
+        let voters: BTreeSet<u64> = metrics.membership_config.membership().voter_ids().collect();
         let last = metrics.last_log_index.unwrap_or(0);
         replication
             .iter()
@@ -80,10 +80,10 @@ impl<RT: AsyncRuntime> Group<RT> {
         let metrics = metrics.borrow_watched();
         let committed = &metrics.committed_membership_config;
         let own = metrics.cluster_committed.is_some_and(|id| id.leader_id == metrics.vote.leader_id);
-        let quiet = committed.membership().get_joint_config().len() == 1
+        let quiet = committed.membership().joint_config().len() == 1
             && committed.log_id() == metrics.membership_config.log_id();
         let id = (*committed.log_id())?;
-        (own && quiet).then(|| (id, committed.voter_ids().map(ReplicaId::unpack).collect()))
+        (own && quiet).then(|| (id, committed.membership().voter_ids().map(ReplicaId::unpack).collect()))
     }
 
     /// Makes `target`, which must include this leader, the voters. New replicas are added as learners and catch up

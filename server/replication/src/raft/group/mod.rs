@@ -340,7 +340,7 @@ impl<RT: AsyncRuntime> Group<RT> {
     }
 
     /// Answers a request of another replica.
-    pub async fn handle(&self, kind: u8, from: ReplicaId, mut body: Reader) -> Bytes {
+    pub async fn handle(self: Arc<Self>, kind: u8, from: ReplicaId, mut body: Reader) -> Bytes {
         // That includes snapshots: a replica that waits for the next generation must keep what it has.
         if self.stopped.load(Ordering::SeqCst) {
             return Bytes::from_static(&[STATUS_REFUSED]);
@@ -452,7 +452,8 @@ impl<RT: AsyncRuntime> Group<RT> {
         }
         follower_reads::note_received(&self.partition, request.vote.leader_id, &request.entries);
         let range = AppendRange::of(&request);
-        let result = self.raft.append_entries(request).await.map_err(|_| None)?;
+        // Its future has kilobytes, which each enclosing one would copy.
+        let result = Box::pin(self.raft.append_entries(request)).await.map_err(|_| None)?;
         answer.put_append_response(&AppendResponse::of(result, range));
         // Read first, so that the free memory is not from before that entry.
         let applied = self.raft.data_metrics().borrow_watched().last_applied.map_or(0, |id| id.index);
@@ -498,7 +499,7 @@ impl<RT: AsyncRuntime> Group<RT> {
         let metrics = metrics.borrow_watched();
         !self.is_sealed()
             && metrics.current_leader.is_some()
-            && metrics.membership_config.voter_ids().any(|id| id == self.me.pack())
+            && metrics.membership_config.membership().voter_ids().any(|id| id == self.me.pack())
             && metrics.cluster_committed.is_some()
             && metrics.last_applied >= metrics.cluster_committed
     }

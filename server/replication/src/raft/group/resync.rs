@@ -19,7 +19,7 @@ impl<RT: AsyncRuntime> Group<RT> {
     pub(super) fn others(&self) -> Vec<ReplicaId> {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
-        let ids = metrics.membership_config.membership().nodes().map(|(id, _)| *id);
+        let ids = metrics.membership_config.membership().ids();
         ids.filter(|id| *id != self.me.pack()).map(ReplicaId::unpack).collect()
     }
 

@@ -154,7 +154,7 @@ impl<RT: AsyncRuntime> Group<RT> {
             // The items as they are now begin the new generation, committed or not.
             state.uncommitted = None;
             state.tracked_requests.recent.clear();
-            let members = Membership::new_with_defaults(vec![BTreeSet::from([me.pack()])], []);
+            let members = Membership::new(vec![BTreeSet::from([me.pack()])], []);
             state.membership = StoredMembership::new(Some(first), members);
             state.role = Role::Follower(None);
             (last, state.membership.clone())
@@ -181,6 +181,8 @@ fn config(id: PartitionId, timing: Timing) -> Result<Arc<Config>, String> {
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX / 2,
         purge_batch_size: 1,
+        // The proposer has batched the writes already.
+        api_batch_capacity: Some(1),
         state_machine_channel_size: Some(HANDOFF_CAPACITY as u64),
         install_snapshot_timeout: 30_000,
         removed_leader_step_down: openraft::StepDownPolicy::Never,

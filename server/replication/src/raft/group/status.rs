@@ -45,7 +45,7 @@ impl<RT: AsyncRuntime> Group<RT> {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         let membership = &metrics.membership_config;
-        let configs = membership.membership().get_joint_config();
+        let configs = membership.membership().joint_config();
         let replicas =
             |config: &std::collections::BTreeSet<u64>| config.iter().copied().map(ReplicaId::unpack).collect();
         ReplicaStatus {
