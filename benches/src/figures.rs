@@ -1,7 +1,7 @@
 //! The results of a run, and their medians over several runs.
 
 use crate::cpu::cpu_time;
-use crate::generator::{self, Plan};
+use crate::generator::{self, Outcome, Plan};
 use crate::target::Target;
 use std::io;
 
@@ -35,11 +35,19 @@ pub fn measure(plan: &Plan, pids: &[u32]) -> io::Result<Run> {
 /// # Errors
 /// As [`measure`].
 pub fn measure_on(threads: usize, plan: &Plan, pids: &[u32]) -> io::Result<Run> {
+    measure_with(plan.operations * threads as u64, pids, || generator::run_on(threads, plan))
+}
+
+/// Measures `run`, which sends so many operations.
+///
+/// # Errors
+/// As [`measure`].
+pub fn measure_with(operations: u64, pids: &[u32], run: impl FnOnce() -> io::Result<Outcome>) -> io::Result<Run> {
     let server_cpu = || pids.iter().map(|pid| cpu_time(*pid)).sum::<io::Result<std::time::Duration>>();
     let (server_before, client_before) = (server_cpu()?, cpu_time(std::process::id())?);
-    let outcome = generator::run_on(threads, plan)?;
+    let outcome = run()?;
     let (server_after, client_after) = (server_cpu()?, cpu_time(std::process::id())?);
-    let operations = plan.operations as f64 * threads as f64;
+    let operations = operations as f64;
     let each_us = |used: std::time::Duration| used.as_secs_f64() * 1e6 / operations;
     let percentile = |quantile: f64| outcome.latency_ns.value_at_quantile(quantile) as f64 / 1000.0;
     Ok(Run {

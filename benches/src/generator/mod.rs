@@ -78,6 +78,25 @@ pub fn run_on(threads: usize, plan: &Plan) -> io::Result<Outcome> {
     })
 }
 
+/// Sends the commands of `plan` to its first shard, one by one and `rate` a second.
+///
+/// # Errors
+/// As [`run`], and if the server does not keep up.
+pub fn run_at_rate(plan: &Plan, rate: u64) -> io::Result<Outcome> {
+    let Plan { shards, connections, operations, requests, security, .. } = plan.clone();
+    let load = Paced::start(&Pace { address: shards[0].0, connections, rate, requests, security })?;
+    let elapsed = Duration::from_secs_f64(operations as f64 / rate as f64);
+    std::thread::sleep(elapsed);
+    let PacedStats { latency_ns, samples, .. } = load.stop()?;
+    match samples.first() {
+        Some(error) => Err(io::Error::other(error.clone())),
+        None if Duration::from_nanos(latency_ns.value_at_quantile(0.5)) > elapsed / 20 => {
+            Err(io::Error::other(format!("the server does not keep up with {rate} commands a second")))
+        }
+        None => Ok(Outcome { elapsed, latency_ns }),
+    }
+}
+
 /// Runs `plan` in waves: each connection sends a pipeline, and the next wave follows `pause` after the last reply. So
 /// the server's run queue empties between waves, however slow it is.
 ///

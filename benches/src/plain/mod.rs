@@ -10,7 +10,8 @@ mod threads;
 mod usage;
 mod workloads;
 
-use crate::figures::{in_turns, measure_on};
+use crate::figures::{in_turns, measure_on, measure_with};
+use crate::generator::run_at_rate;
 use crate::load::raise_descriptors;
 use crate::machine::Machine;
 use crate::parsers::positive;
@@ -41,6 +42,9 @@ pub struct Options {
     /// So many connections at each node, so that the load grows with the nodes; a peer gets as many in all
     #[arg(long, requires = "nodes")]
     per_node: bool,
+    /// Commands per second, instead of as many as possible; only the workloads without a pipeline
+    #[arg(long, value_parser = positive::<u64>, conflicts_with_all = ["pipeline", "route", "per_node", "cores"])]
+    rate: Option<u64>,
     /// Bytes of every string
     #[arg(long, value_name = "BYTES", default_value_t = 64)]
     value: usize,
@@ -110,11 +114,15 @@ pub struct Options {
 pub fn compare(options: &Options) -> io::Result<Report> {
     let mut workloads = options.suite.workloads(&options.commands)?;
     workloads.retain(|workload| options.pipeline.is_empty() || options.pipeline.contains(&workload.pipeline));
+    workloads.retain(|workload| options.rate.is_none() || workload.pipeline == 1);
     if workloads.is_empty() {
         return Err(io::Error::other("no workload has this pipeline depth"));
     }
     if options.route != Route::Plain && !matches!(options.suite, Suite::Strings | Suite::Scaling) {
         return Err(io::Error::other("--route needs the suite strings or scaling"));
+    }
+    if options.rate.is_some() && !matches!(options.suite, Suite::Strings | Suite::Scaling) {
+        return Err(io::Error::other("--rate needs the suite strings or scaling"));
     }
     if options.route == Route::Forwarded && (options.baseline.is_some() || options.per_node) {
         return Err(io::Error::other("--route forwarded takes neither --baseline nor --per-node"));
@@ -131,7 +139,7 @@ pub fn compare(options: &Options) -> io::Result<Report> {
         machine: Machine::here(),
         tables: tables.collect::<io::Result<_>>()?,
         stream: options.delay.map(Duration::from_millis).map(stream::megabytes_a_second).transpose()?,
-        has_details: options.details,
+        has_details: options.details || options.rate.is_some(),
     };
     options.plot.iter().try_for_each(|path| report.draw(path))?;
     Ok(report)
@@ -158,7 +166,10 @@ fn measure(options: &Options, setup: Setup, workloads: &[Workload]) -> io::Resul
         let run = workload.run(target, size, |plan| {
             let before = setup.cores.filter(|_| number == 0).map(|_| target.counters()).transpose()?;
             let run = usage::less_idle(&target.pids, idle[number], plan.operations * threads as u64, || {
-                threads::observe(observed, nodes, || measure_on(threads, plan, &[]))
+                threads::observe(observed, nodes, || match options.rate {
+                    Some(rate) => measure_with(plan.operations, &[], || run_at_rate(plan, rate)),
+                    None => measure_on(threads, plan, &[]),
+                })
             })?;
             if let Some(before) = before.filter(|before| !before.is_empty()) {
                 *contention = Some(Contention::of(&before, &target.counters()?, plan.operations * threads as u64));
