@@ -67,6 +67,8 @@ struct State {
     ring: Ring,
     /// The tasks that wait for the next entry.
     waiting: Vec<Waker>,
+    /// The number of entries whose append has not returned. openraft does not offer them for replication yet.
+    appending: u64,
 }
 
 impl State {
@@ -216,7 +218,7 @@ impl MemoryLog {
     /// Whether there are entries after `index`. If not, `waker` is woken by the next one.
     pub(super) fn has_entries_after(&self, index: u64, waker: &Waker) -> bool {
         let mut state = self.inner.state.lock();
-        let has_entries = state.first() + state.entries.len() as u64 > index + 1;
+        let has_entries = state.first() + state.entries.len() as u64 > index + 1 + state.appending;
         if !has_entries && !state.waiting.iter().any(|known| known.will_wake(waker)) {
             state.waiting.push(waker.clone());
         }
@@ -346,6 +348,7 @@ impl<RT: AsyncRuntime> RaftLogStorage<GroupTypes<RT>> for MemoryLog {
                     mutations.batches.iter_mut().for_each(|batch| state.ring.keep(batch));
                 }
                 state.entries.push_back(entry);
+                state.appending += 1;
             }
         }
         match recorder {
@@ -356,7 +359,9 @@ impl<RT: AsyncRuntime> RaftLogStorage<GroupTypes<RT>> for MemoryLog {
                 yield_once().await;
             }
         }
-        self.inner.state.lock().waiting.drain(..).for_each(Waker::wake);
+        let mut state = self.inner.state.lock();
+        state.appending = 0;
+        state.waiting.drain(..).for_each(Waker::wake);
         Ok(())
     }
 
