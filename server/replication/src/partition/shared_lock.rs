@@ -1,7 +1,7 @@
 //! Reads that share a partition's lock, so that several cores serve them at once (decision 0053).
 //!
-//! Sharing costs a read more, so reads do it only while they find the lock taken. A reader leaves the effects of its
-//! lookups on the LRU order and the statistics as pending reads. The next exclusive hold of the lock applies them
+//! Sharing costs a read more, so reads do it only while they often find the lock taken. A reader leaves the effects of
+//! its lookups on the LRU order and the statistics as pending reads. The next exclusive hold of the lock applies them
 //! first. A command that needs more, such as a compressed value, is abandoned, and its caller runs it under the
 //! exclusive lock.
 
@@ -27,8 +27,12 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU32, AtomicU64};
 use std::time::Instant;
 
-/// After a read has found the lock taken, this many holds by reads are shared.
-const SHARED_HOLDS: u32 = 256;
+/// A read that finds the lock taken adds this much to the contention score, and every read subtracts one. So the score
+/// grows while more than one in eight do.
+const COLLISION_SCORE: u32 = 8;
+/// Reads share the lock from this score on.
+const SHARING_SCORE: u32 = 32;
+const SCORE_MAX: u32 = 128;
 /// From this many pending commands on, a reader applies them if it finds the lock free. Their items are still in its
 /// CPU cache.
 const APPLY_IF_FREE: u32 = 32;
@@ -91,8 +95,8 @@ pub(super) struct PendingReads {
     commands: AtomicU32,
     /// The number of all earlier commands.
     applied: AtomicU64,
-    /// How many more holds by reads are shared.
-    holds_left: AtomicU32,
+    /// See [`COLLISION_SCORE`].
+    contention: AtomicU32,
     /// The writers whose wait has timed out once. That lets readers in again, whose long holds could starve them.
     pub overdue_writers: AtomicU32,
     /// Counts the shared holds.
@@ -153,17 +157,20 @@ impl Partition {
     /// Whether the next read should try [`Partition::share`].
     #[inline(always)]
     pub fn is_worth_sharing(&self) -> bool {
-        let holds_left = &self.pending_reads.holds_left;
-        let left = holds_left.load(Relaxed).max(if self.state.is_locked() { SHARED_HOLDS } else { 0 });
-        if left > 0 {
-            holds_left.store(left - 1, Relaxed);
+        let contention = &self.pending_reads.contention;
+        let mut score = contention.load(Relaxed);
+        if self.state.is_locked() && score < SCORE_MAX {
+            score += COLLISION_SCORE;
         }
-        left > 0
+        if score > 0 {
+            contention.store(score - 1, Relaxed);
+        }
+        score >= SHARING_SCORE
     }
 
     /// Has reads share the lock although nothing contends for it, as in a simulation.
     pub fn assume_contention(&self) {
-        self.pending_reads.holds_left.store(u32::MAX, Relaxed);
+        self.pending_reads.contention.store(u32::MAX, Relaxed);
     }
 
     /// Locks the state for commands that [share the lock](larder_engine::CommandSpec::shares_lock). Returns `None` if
@@ -374,13 +381,18 @@ mod tests {
     }
 
     #[test]
-    fn reads_share_the_lock_for_a_while_after_one_has_found_it_taken() {
+    fn reads_share_the_lock_only_while_many_find_it_taken() {
         let partition = partition(Role::Solo);
-        assert!(!partition.is_worth_sharing());
-        let held = partition.lock();
-        assert!(partition.is_worth_sharing());
-        drop(held);
-        assert_eq!((1..).find(|_| !partition.is_worth_sharing()), Some(SHARED_HOLDS));
+        let shared_of_1000 = |taken_every: u32| {
+            let shares = |read: &u32| {
+                let _held = read.is_multiple_of(taken_every).then(|| partition.lock());
+                partition.is_worth_sharing()
+            };
+            (0..1000).filter(shares).count()
+        };
+        assert_eq!(shared_of_1000(10), 0);
+        assert!(shared_of_1000(4) > 950);
+        assert!(shared_of_1000(100) < 150);
     }
 
     #[test]
