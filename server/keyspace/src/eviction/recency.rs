@@ -188,7 +188,7 @@ impl Recency {
         self.unreported = Some(Box::new(UnreportedReads::after(uses.newest)));
     }
 
-    /// Begins the next round of reports, unless one is under way.
+    /// Begins the next round of reports. The last one must have ended.
     pub(super) fn begin_round(&mut self, uses: &AccessRecords) {
         self.unreported.get_or_insert_default().begin_round(uses.newest);
     }

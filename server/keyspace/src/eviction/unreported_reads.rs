@@ -14,7 +14,9 @@ const WAITING_MAX: usize = 1 << 15;
 /// The most items that are held back: what fits into a table of 16,384 buckets.
 const HELD_MAX: usize = 14_336;
 const HOLD_TIME_MAX: Tick = 10 * SECOND;
-/// The released items that join one round. More would delay the reports of old items.
+/// A keyspace holds back no more than it can report in time at this rate, which is half of a partition's limit.
+const REPORTS_PER_SECOND: u64 = 5000;
+/// The released items that join a short round. More would delay the reports of old items.
 const RELEASED_PER_ROUND: usize = 1024;
 
 /// Items are named by the hashes of their keys.
@@ -40,6 +42,7 @@ struct Hold {
     /// An item is held back if its previous use was at or after this tick.
     young_since: Tick,
     items: FxHashSet<u64>,
+    items_max: usize,
 }
 
 impl UnreportedReads {
@@ -65,15 +68,15 @@ impl UnreportedReads {
 
     fn add(&mut self, hash: u64, before: Tick) {
         match self.hold.as_mut().filter(|hold| before >= hold.young_since) {
-            Some(hold) if hold.items.len() < HELD_MAX => _ = hold.items.insert(hash),
+            Some(hold) if hold.items.len() < hold.items_max => _ = hold.items.insert(hash),
             _ if self.waiting.len() >= WAITING_MAX => {}
             Some(hold) if hold.items.contains(&hash) => {}
             _ => self.waiting.push(hash),
         }
     }
 
-    /// See [`Keyspace::pace_read_reports`](crate::Keyspace::pace_read_reports).
-    pub fn pace(&mut self, now: Tick, cold_before: Tick) {
+    /// See [`Keyspace::pace_read_reports`](crate::Keyspace::pace_read_reports). The keyspace has `sharers` of these.
+    pub fn pace(&mut self, now: Tick, cold_before: Tick, sharers: usize) {
         let elapsed = now.abs_diff(self.window_start);
         if elapsed >= SECOND {
             let hits_per_second = std::mem::take(&mut self.hits).saturating_mul(SECOND) / elapsed;
@@ -90,20 +93,20 @@ impl UnreportedReads {
             self.released.extend(hold.items);
         }
         if may_hold && self.hold.is_none() && !has_backlog {
-            self.hold = Some(Hold { begun: now, young_since: cold_before.midpoint(now), items: FxHashSet::default() });
+            let reportable = (residency / 4).min(HOLD_TIME_MAX) * REPORTS_PER_SECOND / SECOND;
+            let (young_since, items_max) = (cold_before.midpoint(now), HELD_MAX.min(reportable as usize / sharers));
+            self.hold = Some(Hold { begun: now, young_since, items: FxHashSet::default(), items_max });
         }
     }
 
-    /// Begins the next round, unless one is under way. `newest` is the latest use of any item.
+    /// Begins the next round, once the last one has ended. `newest` is the latest use of any item.
     pub fn begin_round(&mut self, newest: Tick) {
-        if self.round.is_empty() {
-            self.since = newest + 1;
-            std::mem::swap(&mut self.waiting, &mut self.round);
-            let count = RELEASED_PER_ROUND.max(self.round.len());
-            self.round.extend(self.released.drain(self.released.len().saturating_sub(count)..));
-            self.released.shrink_to(2 * self.released.len());
-            self.round.reverse();
-        }
+        self.since = newest + 1;
+        std::mem::swap(&mut self.waiting, &mut self.round);
+        let count = RELEASED_PER_ROUND.max(self.round.len());
+        self.round.extend(self.released.drain(self.released.len().saturating_sub(count)..));
+        self.released.shrink_to(2 * self.released.len());
+        self.round.reverse();
     }
 
     /// The items that this round has yet to report, the next one last.
@@ -124,6 +127,7 @@ impl UnreportedReads {
 mod tests {
     use super::*;
     use crate::{Deadline, EvictionPolicy, HashSeed, Keyspace};
+    use larder_base::ids::DatabaseNo;
     use larder_base::random::mix;
 
     const KEYS: u64 = 2000;
@@ -158,6 +162,27 @@ mod tests {
             }
         }
         f64::from(reported) / reads as f64
+    }
+
+    #[test]
+    fn a_busy_database_does_not_starve_another() {
+        let (mut leader, mut reported) = (Keyspace::new(HashSeed([3; 16])), [0; 2]);
+        leader.set_policy(EvictionPolicy::AllKeysLru);
+        for step in 0..100 {
+            for database in [0, 1] {
+                leader.select(DatabaseNo(database));
+                for key in 0..20 {
+                    if leader.get(&[key], 0, Some(step * SECOND)).is_none() {
+                        leader.set_string(&[key], b"v", Deadline::Clear, Some(1));
+                    }
+                }
+            }
+            let mut room = 0..10;
+            leader.unreported_reads(|database, _, _| {
+                room.next().inspect(|_| reported[usize::from(database.0)] += 1).is_some()
+            });
+        }
+        assert!(reported.iter().all(|count| *count > 400), "{reported:?}");
     }
 
     #[test]

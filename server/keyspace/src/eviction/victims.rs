@@ -115,18 +115,29 @@ impl Keyspace {
     /// tracked after the first call. If more than a few tens of thousands of items are read between two calls, the rest
     /// are never reported.
     pub fn unreported_reads(&mut self, mut take: impl FnMut(DatabaseNo, &[u8], Tick) -> bool) {
+        // Rounds begin together, so that the first databases cannot starve the others.
+        if self.all().flat_map(Region::all_items).all(|(_, items)| items.recency.round().is_empty()) {
+            let begin = |region: &mut Region| region.items.recency.begin_round(&region.items.heap.uses);
+            self.all_mut().for_each(|region| region.each_database(begin));
+        }
         self.all_mut().for_each(|region| region.unreported_reads(&mut take));
+    }
+
+    /// Stops noting reads for followers.
+    pub fn forget_unreported_reads(&mut self) {
+        self.all_mut().for_each(|region| region.each_database(|region| region.items.recency.unreported = None));
     }
 
     /// Leader: decides which reports are held back, and releases those that are due. Items last used before
     /// `cold_before` are next to be evicted; that tick is 0 while memory is far from full.
     pub fn pace_read_reports(&mut self, now: Tick, cold_before: Tick) {
+        let sharers = self.all().flat_map(Region::all_items).count();
         let pace = |region: &mut Region| {
             // The horizon says nothing about a database with its own quota, and other policies count each report.
             let may_hold =
                 !region.policies.is_own(region.database) && region.items.heap.uses.tracking() == AccessTracking::Order;
             if let Some(reads) = &mut region.items.recency.unreported {
-                reads.pace(now, if may_hold { cold_before } else { now });
+                reads.pace(now, if may_hold { cold_before } else { now }, sharers);
             }
         };
         self.all_mut().for_each(|region| region.each_database(pace));
@@ -384,14 +395,9 @@ impl Region {
         self.each_database(|keyspace| keyspace.items.recency.assume_followers_current(&keyspace.items.heap.uses));
     }
 
-    /// Leader: passes the items that were read since the last report, with their last access, to `take`. Followers
-    /// apply the report with [`Region::touch`]. They learn of writes by applying them; reads soon after a write are not
-    /// reported. Stops when `take` returns false, and resumes with that item on the next call. Reads are only tracked
-    /// after the first call. If more than a few tens of thousands of items are read between two calls, the rest are
-    /// never reported.
-    pub fn unreported_reads(&mut self, mut take: impl FnMut(DatabaseNo, &[u8], Tick) -> bool) {
+    /// Continues the rounds of [`Keyspace::unreported_reads`].
+    fn unreported_reads(&mut self, mut take: impl FnMut(DatabaseNo, &[u8], Tick) -> bool) {
         self.each_database(|region| {
-            region.items.recency.begin_round(&region.items.heap.uses);
             while let Some(group) = region.items.recency.round().rchunks(GROUP).next() {
                 PrefetchStep::up_to_items(|step, queue| {
                     group.iter().for_each(|hash| region.prefetch(step, *hash, queue))

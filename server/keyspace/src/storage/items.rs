@@ -252,7 +252,6 @@ impl Items {
             return self.count_use(at, tick);
         }
         self.heap.write_use(at, tick, 0);
-        // A use is seldom older than its page's mark, and the order then needs no change.
         if tracking == AccessTracking::Order && tick < self.heap.arena.mark(Mark::Use, at) {
             self.recency.note(&mut self.heap.arena, &self.heap.uses, at);
         }

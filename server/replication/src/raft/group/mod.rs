@@ -294,6 +294,8 @@ impl<RT: AsyncRuntime> Group<RT> {
         state.role = role;
         if role == Role::Leader {
             state.keyspace.assume_followers_current();
+        } else {
+            state.keyspace.forget_unreported_reads();
         }
         drop(state);
         tracing::info!(partition = self.partition.id().0, generation = self.generation, term, %role, "role changed");
