@@ -154,8 +154,6 @@ pub async fn start(
         compressor: Compressor::new(settings.compression(me)),
     };
     let node = Arc::new(Node::new(pid, Member::new(me, surroundings)?, settings));
-    // One thread never finds a lock taken.
-    node.member.routes.partitions().iter().step_by(2).for_each(|partition| partition.assume_contention());
     if let Some((inspection, disk)) = disk {
         disk::attach(&node.member, &state, &disk, inspection);
     }
@@ -205,6 +203,8 @@ async fn register(
 impl Node {
     fn new(pid: Pid, member: Arc<Member<Sim>>, settings: NodeSettings) -> Self {
         let Member { routes, budget, .. } = &*member;
+        // One thread never finds a lock taken.
+        routes.partitions().iter().step_by(2).for_each(|partition| partition.assume_contention());
         let is_far = settings.uses_read_index || (env().random)().is_multiple_of(4);
         member.replicas.follower_reads().set(true, Duration::from_millis(if is_far { 0 } else { 5 }));
         let stats = Arc::new(Stats::new(table::named().len()));

@@ -124,6 +124,12 @@ async fn run(seed: u64, judge: Arc<Judge>, counters: Arc<Counters>, shape: Shape
         last_connection: *read.as_ref().unwrap_or(&0),
         stable: &stable,
     });
+    count_final_state(&cluster, &counters);
+    struck
+}
+
+fn count_final_state(cluster: &Cluster, counters: &Counters) {
+    let (metadata, nodes) = (cluster.metadata.latest_state(), cluster.network.nodes());
     counters.merged.add(u64::from(cluster.map_epoch() >= PartitionMapEpoch(1)));
     counters.spread.add(u64::from(cluster.map_epoch() >= PartitionMapEpoch(2)));
     counters.loss.add(metadata.partitions.iter().map(|record| u64::from(record.losses)).sum());
@@ -132,7 +138,6 @@ async fn run(seed: u64, judge: Arc<Judge>, counters: Arc<Counters>, shape: Shape
     counters.shared_read.add(partitions.map(|partition| partition.contention().shared_reads).sum());
     counters.replica_resynced.add(cluster.replicas_resynced());
     counters.virtual_ms.add(current().now_ns() / 1_000_000);
-    struck
 }
 
 /// Starts the machines and clients, injects the faults, and undoes them. Returns whether the cluster has formed,

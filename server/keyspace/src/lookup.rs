@@ -1,4 +1,4 @@
-//! The two halves of a read: finding the item, which changes nothing, and recording the access.
+//! The two halves of a read: prefetching and finding the item, which changes nothing, and recording the access.
 //!
 //! Readers that share a keyspace do only the first half, and leave a [`PendingRead`] for the second. The next holder of
 //! the exclusive lock applies those before anything else. So no item has moved meanwhile, and the LRU order is the same
@@ -9,9 +9,10 @@ use crate::storage::arena::Ref;
 use crate::storage::chunk::Parts;
 use crate::storage::table::Found;
 use crate::store::{Region, is_expired};
-use crate::{ItemRef, Keyspace, ValueRef};
+use crate::{ItemRef, Keyspace, PrefetchQueue, PrefetchStep, ValueRef};
 use larder_base::clock::{Tick, UnixMs, ms_of};
 use larder_base::planted::{Bug, planted};
+use larder_protocol::Slot;
 use smallvec::SmallVec;
 
 /// An item that has not expired.
@@ -87,6 +88,30 @@ impl Region {
 }
 
 impl Keyspace {
+    /// Queues one step for a key of this slot and hash.
+    #[inline(always)]
+    pub fn prefetch(&self, step: PrefetchStep, (slot, hash): (Slot, u64), queue: &mut PrefetchQueue) {
+        self.of_slot(|| slot).items.prefetch(step, hash, queue);
+    }
+
+    /// Prefetches the items of keys with these slots and hashes.
+    #[inline]
+    pub fn prefetch_items(&self, keys: impl Iterator<Item = (Slot, u64)> + Clone) {
+        PrefetchStep::up_to_items(
+            #[inline(always)]
+            |step, queue| {
+                for key in keys.clone() {
+                    self.prefetch(step, key, queue);
+                }
+            },
+        );
+    }
+
+    /// Prefetches the given members, or fields, of a large collection. It follows [`PrefetchStep::Value`].
+    pub fn prefetch_members<'a>(&self, slot: Slot, hash: u64, members: impl Iterator<Item = &'a [u8]> + Clone) {
+        self.of_slot(|| slot).items.prefetch_members(hash, members);
+    }
+
     /// [`Keyspace::get_hashed`] for a reader that shares the keyspace. The item's `last_access` lacks pending reads.
     #[inline]
     pub fn get_shared(

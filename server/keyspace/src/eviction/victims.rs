@@ -172,7 +172,9 @@ impl Keyspace {
         while accesses.peek().is_some() {
             let group: SmallVec<[Access; GROUP]> = accesses.by_ref().take(GROUP).collect();
             PrefetchStep::up_to_items(|step, queue| {
-                group.iter().for_each(|access| self.region(access.region.into()).prefetch(step, access.hash, queue));
+                group
+                    .iter()
+                    .for_each(|access| self.region(access.region.into()).items.prefetch(step, access.hash, queue));
             });
             group.iter().for_each(|access| self.apply_access(access));
         }
@@ -400,7 +402,7 @@ impl Region {
         self.each_database(|region| {
             while let Some(group) = region.items.recency.round().rchunks(GROUP).next() {
                 PrefetchStep::up_to_items(|step, queue| {
-                    group.iter().for_each(|hash| region.prefetch(step, *hash, queue))
+                    group.iter().for_each(|hash| region.items.prefetch(step, *hash, queue))
                 });
                 let Items { heap, .. } = &region.items;
                 let found = group.iter().rev().map(|hash| region.items.find_by_hash(*hash));

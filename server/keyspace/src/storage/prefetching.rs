@@ -5,9 +5,6 @@
 use super::items::Items;
 use super::overflow::{Body, OverflowValue};
 use crate::PrefetchQueue;
-use crate::regions::Keyspace;
-use crate::store::Region;
-use larder_protocol::Slot;
 
 /// What is prefetched for a key.
 #[derive(Debug, Clone, Copy)]
@@ -38,40 +35,10 @@ impl PrefetchStep {
     }
 }
 
-impl Keyspace {
-    /// Queues one step for a key of this slot and hash.
-    #[inline(always)]
-    pub fn prefetch(&self, step: PrefetchStep, (slot, hash): (Slot, u64), queue: &mut PrefetchQueue) {
-        self.of_slot(|| slot).prefetch(step, hash, queue);
-    }
-
-    /// Prefetches the items of keys with these slots and hashes.
-    #[inline]
-    pub fn prefetch_items(&self, keys: impl Iterator<Item = (Slot, u64)> + Clone) {
-        PrefetchStep::up_to_items(
-            #[inline(always)]
-            |step, queue| {
-                for key in keys.clone() {
-                    self.prefetch(step, key, queue);
-                }
-            },
-        );
-    }
-
-    /// Prefetches the given members, or fields, of a large collection. It follows [`PrefetchStep::Value`].
-    pub fn prefetch_members<'a>(&self, slot: Slot, hash: u64, members: impl Iterator<Item = &'a [u8]> + Clone) {
-        self.of_slot(|| slot).items.each_overflow(hash, |overflow| {
-            if let Body::Large(large) = &overflow.body {
-                large.prefetch_all(members.clone());
-            }
-        });
-    }
-}
-
-impl Region {
+impl Items {
     #[inline(always)]
     pub(crate) fn prefetch(&self, step: PrefetchStep, hash: u64, queue: &mut PrefetchQueue) {
-        let Items { table, heap, .. } = &self.items;
+        let Items { table, heap, .. } = self;
         match step {
             PrefetchStep::Bucket => queue.push(table.home_bucket(hash)),
             PrefetchStep::Page => match table.likely_item(hash) {
@@ -83,17 +50,23 @@ impl Region {
                     queue.push(heap.arena.chunk(at));
                 }
             }
-            PrefetchStep::Overflow => self.items.each_overflow(hash, |overflow| queue.push(overflow)),
-            PrefetchStep::Value => self.items.each_overflow(hash, |overflow| match &overflow.body {
+            PrefetchStep::Overflow => self.each_overflow(hash, |overflow| queue.push(overflow)),
+            PrefetchStep::Value => self.each_overflow(hash, |overflow| match &overflow.body {
                 Body::Run(run) => queue.push(run.bytes(heap.arena.frames())),
                 Body::Bytes(bytes) => queue.push(&bytes[..]),
                 Body::Large(large) => queue.push(&**large),
             }),
         }
     }
-}
 
-impl Items {
+    pub(crate) fn prefetch_members<'a>(&self, hash: u64, members: impl Iterator<Item = &'a [u8]> + Clone) {
+        self.each_overflow(hash, |overflow| {
+            if let Body::Large(large) = &overflow.body {
+                large.prefetch_all(members.clone());
+            }
+        });
+    }
+
     /// Visits the overflow value of the item that most likely has this hash.
     fn each_overflow(&self, hash: u64, visit: impl FnMut(&OverflowValue)) {
         self.table.likely_item(hash).ok().and_then(|at| self.heap.overflow(at)).into_iter().for_each(visit);

@@ -14,7 +14,7 @@ use super::offload::OffloadState;
 use super::proposals::{Followers, Proposals};
 use super::quarantine::QuarantineSignal;
 use super::role::Role;
-use super::shared_lock::PendingReads;
+use super::shared_lock::{PendingReads, SharedGuard};
 use super::state::PartitionState;
 use super::sub_batch::{Refusal, SubBatch, SubBatchOutcome};
 use super::tracked_requests::TrackedRequests;
@@ -22,14 +22,14 @@ use super::waiters::Waiters;
 use larder_base::clock::Tick;
 use larder_base::env::Env;
 use larder_base::feature_level::FeatureLevel;
-use larder_base::ids::PartitionId;
+use larder_base::ids::{DatabaseNo, PartitionId};
 use larder_base::map_epoch::PartitionMapEpoch;
 use larder_base::planted::{Bug, planted};
 use larder_engine::scripts::Scripts;
 use larder_engine::services::observers::Observers;
 use larder_keyspace::{Extent, HashSeed, Keyspace};
 use larder_telemetry::{CommandSampler, Stats};
-use parking_lot::{RwLock, RwLockWriteGuard};
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::collections::VecDeque;
 use std::ops::{Deref, DerefMut};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -91,7 +91,7 @@ pub struct Partition {
     pub(crate) reader_requested: [AtomicBool; 2],
     /// All partitions of this node, in order.
     siblings: OnceLock<Weak<[Arc<Self>]>>,
-    pub(super) lock_use: LockUse,
+    lock_use: LockUse,
     crossings: Crossings,
     offload_state: OffloadState,
     env: Box<Env>,
@@ -325,6 +325,35 @@ impl Partition {
         });
         overdue.fetch_sub(is_overdue.into(), Ordering::Relaxed);
         state
+    }
+
+    /// Takes the shared lock. Returns `None` if offloaded work is in progress.
+    #[inline(always)]
+    pub(super) fn read(&self) -> Option<(RwLockReadGuard<'_, PartitionState>, LockRecord)> {
+        let held = LockRecord::new(self);
+        let state = match self.state.try_read() {
+            Some(state) => state,
+            None => self.offload_state().wait(&self.lock_use, |time| self.state.try_read_for(time))?,
+        };
+        (!self.offload_state().is_under_way()).then_some((state, held))
+    }
+
+    /// Has reads share the lock although nothing contends for it, as in a simulation.
+    pub fn assume_contention(&self) {
+        self.pending_reads.contention.store(u32::MAX, Ordering::Relaxed);
+    }
+
+    /// Locks the state for commands that [share the lock](larder_engine::CommandSpec::shares_lock). Returns `None` if
+    /// they need [`Partition::enter`].
+    #[inline(always)]
+    pub fn share(&self, database: DatabaseNo) -> Option<SharedGuard<'_>> {
+        SharedGuard::new(self, database)
+    }
+
+    /// Whether the next read should try [`Partition::share`].
+    #[inline(always)]
+    pub fn is_worth_sharing(&self) -> bool {
+        self.pending_reads.is_contended(self.state.is_locked())
     }
 
     /// Locks the state and blocks the thread until it can. For threads that serve no connections, and where there

@@ -96,7 +96,7 @@ pub(super) struct PendingReads {
     /// The number of all earlier commands.
     applied: AtomicU64,
     /// See [`COLLISION_SCORE`].
-    contention: AtomicU32,
+    pub contention: AtomicU32,
     /// The writers whose wait has timed out once. That lets readers in again, whose long holds could starve them.
     pub overdue_writers: AtomicU32,
     /// Counts the shared holds.
@@ -107,6 +107,20 @@ impl PendingReads {
     /// How many commands have run under the shared lock, except pending ones.
     pub fn total(&self) -> u64 {
         self.applied.load(Relaxed)
+    }
+
+    /// Counts a read in the contention score, and returns whether it should share the lock.
+    #[inline(always)]
+    pub fn is_contended(&self, is_taken: bool) -> bool {
+        let contention = &self.contention;
+        let mut score = contention.load(Relaxed);
+        if is_taken && score < SCORE_MAX {
+            score += COLLISION_SCORE;
+        }
+        if score > 0 {
+            contention.store(score - 1, Relaxed);
+        }
+        score >= SHARING_SCORE
     }
 
     /// Must be called first in each exclusive hold.
@@ -142,51 +156,20 @@ pub struct SharedGuard<'a> {
     _held: LockRecord,
 }
 
-impl Partition {
-    /// Takes the shared lock. Returns `None` if offloaded work is in progress.
+impl<'a> SharedGuard<'a> {
+    /// See [`Partition::share`].
     #[inline(always)]
-    pub(super) fn read(&self) -> Option<(RwLockReadGuard<'_, PartitionState>, LockRecord)> {
-        let held = LockRecord::new(self);
-        let state = match self.state.try_read() {
-            Some(state) => state,
-            None => self.offload_state().wait(&self.lock_use, |time| self.state.try_read_for(time))?,
-        };
-        (!self.offload_state().is_under_way()).then_some((state, held))
-    }
-
-    /// Whether the next read should try [`Partition::share`].
-    #[inline(always)]
-    pub fn is_worth_sharing(&self) -> bool {
-        let contention = &self.pending_reads.contention;
-        let mut score = contention.load(Relaxed);
-        if self.state.is_locked() && score < SCORE_MAX {
-            score += COLLISION_SCORE;
-        }
-        if score > 0 {
-            contention.store(score - 1, Relaxed);
-        }
-        score >= SHARING_SCORE
-    }
-
-    /// Has reads share the lock although nothing contends for it, as in a simulation.
-    pub fn assume_contention(&self) {
-        self.pending_reads.contention.store(u32::MAX, Relaxed);
-    }
-
-    /// Locks the state for commands that [share the lock](larder_engine::CommandSpec::shares_lock). Returns `None` if
-    /// they need [`Partition::enter`].
-    #[inline(always)]
-    pub fn share(&self, database: DatabaseNo) -> Option<SharedGuard<'_>> {
-        let pending = &*self.pending_reads;
+    pub(super) fn new(partition: &'a Partition, database: DatabaseNo) -> Option<Self> {
+        let pending = &*partition.pending_reads;
         if pending.overdue_writers.load(Relaxed) > 0 {
             return None;
         }
         if pending.commands.load(Relaxed) >= APPLY_IF_FREE
-            && let Some(mut state) = self.state.try_write()
+            && let Some(mut state) = partition.state.try_write()
         {
             pending.apply(&mut state);
         }
-        let (state, held) = self.read()?;
+        let (state, held) = partition.read()?;
         let earlier = pending.commands.load(Relaxed);
         let may_share = earlier < PENDING_MAX.min(state.sampling.unsampled(0))
             && state.keyspace.database() == database
@@ -196,11 +179,9 @@ impl Partition {
             return None;
         }
         let (lookups, since) = (SharedLookups::default(), pending.lock_use.taken());
-        Some(SharedGuard { partition: self, state, lookups, earlier, commands: 0, since, _held: held })
+        Some(Self { partition, state, lookups, earlier, commands: 0, since, _held: held })
     }
-}
 
-impl SharedGuard<'_> {
     /// Forgets the commands of this hold, which will run again.
     pub fn discard(mut self) {
         self.commands = 0;
