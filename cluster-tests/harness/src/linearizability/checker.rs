@@ -2,7 +2,7 @@
 
 use super::counterexample::{self, Counterexample};
 use super::{Model, Operation, Outcome};
-use std::collections::HashSet;
+use std::collections::HashMap;
 
 /// The search gives a key up as undecided after visiting this many configurations.
 pub const CONFIGURATIONS_MAX: usize = 2_000_000;
@@ -68,6 +68,9 @@ enum Pick {
     Unknown(usize),
 }
 
+/// By the certain operations and the state after them: the minimal sets of unknown operations that have led there.
+type Reached<S> = HashMap<((usize, Vec<u64>), S), Vec<Vec<u64>>>;
+
 /// A configuration whose successors are being tried.
 struct Frame<S> {
     /// Length of the order before this configuration's pure operations were added.
@@ -96,7 +99,7 @@ impl<'a, M: Model> Search<'a, M> {
 
     /// Searches depth first, visiting at most `limit` configurations.
     pub fn run(mut self, limit: usize) -> Answer<'a, M> {
-        let mut visited = HashSet::new();
+        let (mut reached, mut visited) = (Reached::new(), 0);
         let mut stack: Vec<Frame<M::State>> = Vec::new();
         let mut best: Option<(Vec<Pick>, M::State)> = None;
         let mut state = self.model.initial();
@@ -109,11 +112,12 @@ impl<'a, M: Model> Search<'a, M> {
             if best.as_ref().is_none_or(|(order, _)| order.len() < self.order.len()) {
                 best = Some((self.order.clone(), state.clone()));
             }
-            let fresh = visited.insert((self.certain_done.key(), self.unknown_done.key(), state.clone()));
-            if visited.len() > limit {
+            visited += 1;
+            if visited > limit {
                 return Answer::GaveUp;
             }
-            let choices = if fresh { self.choices(&state) } else { Vec::new() };
+            let mut choices = self.choices(&state);
+            choices.retain(|(pick, next)| self.is_new(*pick, next, &mut reached));
             stack.push(Frame { order_start, choices });
             // Backtracks to the nearest configuration that has an untried successor.
             loop {
@@ -136,6 +140,23 @@ impl<'a, M: Model> Search<'a, M> {
                 }
             }
         }
+    }
+
+    /// Records the configuration after `pick`, unless it was reached before, with the same or a subset of its unknown
+    /// operations. Those need never be ordered, so the earlier configuration has all the successors of this one.
+    fn is_new(&mut self, pick: Pick, next: &M::State, reached: &mut Reached<M::State>) -> bool {
+        self.mark(pick);
+        let (sets, used) =
+            (reached.entry((self.certain_done.key(), next.clone())).or_default(), &self.unknown_done.words);
+        let is_subset =
+            |small: &[u64], large: &[u64]| small.iter().zip(large).all(|(small, large)| small & !large == 0);
+        let is_new = !sets.iter().any(|set| is_subset(set, used));
+        if is_new {
+            sets.retain(|set| !is_subset(used, set));
+            sets.push(used.clone());
+        }
+        self.unmark_from(self.order.len() - 1);
+        is_new
     }
 
     fn operation(&self, pick: Pick) -> &'a Operation<M::Input, M::Output> {

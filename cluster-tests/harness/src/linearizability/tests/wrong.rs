@@ -132,3 +132,10 @@ fn a_counterexample_reads_well() {
     assert!(lines[2].contains("2.000 .. ...") && lines[2].contains("outcome unknown"), "{shown}");
     assert!(lines[4].trim_start().starts_with('?'), "{shown}");
 }
+
+#[test]
+fn many_writes_of_unknown_outcome_do_not_hide_a_stale_read() {
+    let unknown: String = (0..40).map(|number| format!("c 0- set v{number} -> ?;")).collect();
+    let operations = history(&format!("{unknown} a 0-1 set x -> ok; a 2-3 set y -> ok; b 4-5 get -> x"));
+    assert!(matches!(check(&StringKey, &operations), Verdict::Violation(_)));
+}
