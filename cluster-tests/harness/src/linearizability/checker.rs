@@ -103,6 +103,8 @@ impl<'a, M: Model> Search<'a, M> {
         let mut stack: Vec<Frame<M::State>> = Vec::new();
         let mut best: Option<(Vec<Pick>, M::State)> = None;
         let mut state = self.model.initial();
+        let mut inputs = self.certain.iter().chain(&self.unknown).map(|operation| &operation.input);
+        let only_appends = inputs.all(|input| self.model.appends(input) || self.model.is_pure(input, None));
         loop {
             let order_start = self.order.len();
             self.take_pure(&state);
@@ -117,6 +119,9 @@ impl<'a, M: Model> Search<'a, M> {
                 return Answer::GaveUp;
             }
             let mut choices = self.choices(&state);
+            if only_appends && let Some(later) = self.next_read() {
+                choices.retain(|(_, next)| self.model.is_prefix(next, &later));
+            }
             choices.retain(|(pick, next)| self.is_new(*pick, next, &mut reached));
             stack.push(Frame { order_start, choices });
             // Backtracks to the nearest configuration that has an untried successor.
@@ -140,6 +145,15 @@ impl<'a, M: Model> Search<'a, M> {
                 }
             }
         }
+    }
+
+    /// The state that the first unordered read saw.
+    fn next_read(&self) -> Option<M::State> {
+        let unordered = (self.certain_done.first_clear..self.certain.len()).filter(|at| !self.certain_done.get(*at));
+        unordered.map(|at| self.certain[at]).find_map(|operation| match &operation.outcome {
+            Outcome::Ok(output) => self.model.seen(&operation.input, output),
+            Outcome::Unknown | Outcome::Failed => None,
+        })
     }
 
     /// Records the configuration after `pick`, unless it was reached before, with the same or a subset of its unknown

@@ -36,6 +36,17 @@ pub trait Model {
     fn seen(&self, _input: &Self::Input, _output: &Self::Output) -> Option<Self::State> {
         None
     }
+
+    /// Whether `input` only appends to the state. In a history of appends and reads, the search drops every state that
+    /// is no [prefix](Model::is_prefix) of what a later read saw.
+    fn appends(&self, _input: &Self::Input) -> bool {
+        false
+    }
+
+    /// Whether appends can lead from `state` to `later`.
+    fn is_prefix(&self, _state: &Self::State, _later: &Self::State) -> bool {
+        true
+    }
 }
 
 /// A string key of Redis.
@@ -116,6 +127,14 @@ impl Model for StringKey {
                 | (StringInput::Delete, Some(StringOutput::Integer(0)))
                 | (StringInput::Increment(_), Some(StringOutput::NotInteger))
         )
+    }
+
+    fn appends(&self, input: &StringInput) -> bool {
+        matches!(input, StringInput::Append(_))
+    }
+
+    fn is_prefix(&self, state: &Self::State, later: &Self::State) -> bool {
+        state.as_ref().is_none_or(|value| later.as_ref().is_some_and(|later| later.starts_with(value)))
     }
 
     fn blind(&self, input: &StringInput) -> Option<Self::State> {

@@ -34,3 +34,11 @@ fn right_histories_are_accepted() {
         assert!(check(&StringKey, &history(text)).is_linearizable(), "{what}");
     }
 }
+
+#[test]
+fn the_order_of_many_appends_of_unknown_outcome_is_found() {
+    let unknown: String = ('a'..='z').map(|letter| format!("c 0- append {letter} -> ?;")).collect();
+    assert!(
+        check(&StringKey, &history(&format!("{unknown} a 1-2 append 1 -> 4; b 3-4 get -> zqc1"))).is_linearizable()
+    );
+}
