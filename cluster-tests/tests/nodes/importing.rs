@@ -3,6 +3,7 @@
 
 mod completeness;
 mod files;
+mod modules;
 mod topologies;
 mod ttls;
 
@@ -77,7 +78,7 @@ fn follow(source: SocketAddr, node: SocketAddr, flags: &[&str]) -> Child {
     command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
 }
 
-/// A `larder import --follow` that is in step.
+/// A `larder import --follow` that has caught up.
 struct ImportProcess {
     child: Child,
     told: Lines<BufReader<ChildStderr>>,
@@ -85,17 +86,25 @@ struct ImportProcess {
 
 impl ImportProcess {
     fn start(source: SocketAddr, node: SocketAddr, flags: &[&str]) -> Self {
+        Self::start_as("in step", source, node, flags)
+    }
+
+    /// Checks the `state` that it reports when it has first caught up.
+    fn start_as(state: &str, source: SocketAddr, node: SocketAddr, flags: &[&str]) -> Self {
         let mut child = follow(source, node, flags);
         let told = BufReader::new(child.stderr.take().unwrap()).lines();
         let mut following = Self { child, told };
-        following.wait_for("in step");
+        let said = following.wait_for("Ctrl-C when");
+        assert!(said.contains(state) && said.contains("in step") == (state == "in step"), "{said}");
         following
     }
 
-    fn wait_for(&mut self, text: &str) {
+    /// Returns what it has said, up to the line with `text`.
+    fn wait_for(&mut self, text: &str) -> String {
         let mut lines = Vec::new();
         let mut told = self.told.by_ref().map(Result::unwrap).inspect(|line| lines.push(line.clone()));
         assert!(told.any(|line| line.contains(text)), "it has ended: {lines:?}");
+        lines.join("\n")
     }
 
     fn signal(&self, signal: &str) {
@@ -305,6 +314,7 @@ fn source_with(records: &[u8], writes: &[&str]) -> SocketAddr {
                             [head.as_bytes(), &file, &writes].concat()
                         }
                         "psync2" | "INFO" | "PING" => b"+OK\r\n".to_vec(),
+                        "ACL" => b"*0\r\n".to_vec(),
                         _ => continue,
                     };
                     if out.write_all(&answer).is_err() {

@@ -7,8 +7,9 @@
 //! ```
 
 use super::module::{self, TypeId};
+use super::module_aux::ModuleData;
 use super::payload::VERSION_OF_VALKEY_9;
-use super::skip::{skip_array, skip_key_metadata, skip_lengths, skip_module, skip_value};
+use super::skip::{skip_array, skip_key_metadata, skip_lengths, skip_value};
 use super::templates::{self, Template, Templates};
 use super::{KEY_METADATA, Malformed, Reader, crc64};
 use std::io::{self, Read};
@@ -63,7 +64,7 @@ pub struct FileItem {
 pub enum FileValue {
     /// A DUMP payload.
     Payload(Vec<u8>),
-    /// A value of a type that Larder does not support. Contains the type's name.
+    /// A value of a type or version that Larder does not support. Contains the reason.
     Foreign(String),
 }
 
@@ -81,6 +82,8 @@ pub enum Record {
     Item(FileItem),
     /// The code of a library of functions.
     Library(Vec<u8>),
+    /// What a module keeps outside keys.
+    ModuleData(ModuleData),
 }
 
 /// Why a file cannot be read.
@@ -302,8 +305,7 @@ fn next(reader: &mut Reader<'_>, version: u16, templates: &Templates) -> Result<
             SIZES => return skip_lengths(reader, 2).map(|()| Next::Nothing),
             SLOT_INFO => return skip_lengths(reader, 3).map(|()| Next::Nothing),
             MODULE_AUX => {
-                skip_lengths(reader, 3)?;
-                return skip_module(reader).map(|()| Next::Nothing);
+                return Ok(ModuleData::read(reader)?.map(Record::ModuleData).map_or(Next::Nothing, Next::Record));
             }
             type_byte if !is_known(type_byte, version) => return Ok(Next::Unknown(type_byte)),
             type_byte => {
@@ -317,12 +319,13 @@ fn next(reader: &mut Reader<'_>, version: u16, templates: &Templates) -> Result<
 
 /// Reads the value of an item.
 fn value(reader: &mut Reader<'_>, type_byte: u8, version: u16, templates: &Templates) -> Result<FileValue, Malformed> {
+    if type_byte == module::TYPE
+        && let Some(reason) = TypeId(reader.clone().length()?).refusal()
+    {
+        return skip_value(reader, type_byte, version).map(|()| FileValue::Foreign(reason));
+    }
     let payload = match type_byte {
-        module::TYPE if !TypeId(reader.clone().length()?).is_known() => {
-            let name = TypeId(reader.length()?).name();
-            return skip_module(reader).map(|()| FileValue::Foreign(name));
-        }
-        ARRAY => return skip_array(reader).map(|()| FileValue::Foreign("array".into())),
+        ARRAY => return skip_array(reader).map(|()| FileValue::Foreign(module::unknown_type("array"))),
         templates::TYPE_LISTPACK_REFERENCE => templates.inline_listpack(reader)?,
         templates::TYPE_REFERENCE => templates.inline(reader)?,
         _ => {

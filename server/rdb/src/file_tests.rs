@@ -88,7 +88,7 @@ fn what_is_written_reads_back() {
             Record::Item(FileItem { key, deadline_ms, value: FileValue::Payload(payload), .. }) => {
                 writer.item(key, *deadline_ms, payload)
             }
-            Record::Item(item) => unreachable!("{item:?}"),
+            other => unreachable!("{other:?}"),
         }
         .unwrap();
     }
@@ -128,7 +128,8 @@ fn types_that_only_the_server_has_are_named() {
     bytes.extend_from_slice(b"\x02\x02\0\0\0\0\0\0\xf8\x3f\x43\x88\0\x02qq\0\x01b\x01y\xff");
     let sum = crc64::continued(0, &bytes);
     bytes.extend_from_slice(&sum.to_le_bytes());
-    let foreign = FileItem { key: b"a".to_vec(), value: FileValue::Foreign("array".into()), ..FileItem::default() };
+    let value = FileValue::Foreign("its type, array, is unknown here".into());
+    let foreign = FileItem { key: b"a".to_vec(), value, ..FileItem::default() };
     let records = records(&bytes).unwrap();
     assert_eq!((&records[0], records.len()), (&Record::Item(foreign), 2));
     assert_eq!(TypeId(0xbde7_2da2_bb1e_b400).name(), "vectorset");

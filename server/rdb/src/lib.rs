@@ -11,8 +11,10 @@
 mod crc64;
 pub mod file;
 pub mod file_writer;
+pub mod json;
 pub mod lzf;
 pub mod module;
+pub mod module_aux;
 pub mod packed;
 mod payload;
 mod read;

@@ -1,7 +1,7 @@
 //! Values of the two module types that Larder has. After the type's id, each field has a tag, and tag 0 ends the value.
 //!
 //! ```text
-//! ReJSON-RL   version 3: the text.   Version 2: the text, and the names of an index, if a number says so
+//! ReJSON-RL   see `json`
 //! MBbloom--   version 4: items, layers, options, expansion (not in version 3), then for each layer: capacity, error
 //!             rate, hashes, bits per item, bits, log2 of bits, the bits as a string, items
 //! ```
@@ -16,7 +16,9 @@ pub const JSON: &str = "ReJSON-RL";
 pub const BLOOM: &str = "MBbloom--";
 
 const END: u64 = 0;
+const SIGNED: u64 = 1;
 const UNSIGNED: u64 = 2;
+const FLOAT: u64 = 3;
 const DOUBLE: u64 = 4;
 const STRING: u64 = 5;
 
@@ -36,13 +38,44 @@ impl TypeId {
         self.0 % (1 << VERSION_BITS)
     }
 
-    /// Whether RESTORE reads it.
-    pub fn is_known(self) -> bool {
-        matches!((self.name().as_str(), self.version()), (JSON, 2 | 3) | (BLOOM, 3 | 4))
+    /// Why RESTORE does not read it, if it does not.
+    pub fn refusal(self) -> Option<String> {
+        match (self.name().as_str(), self.version()) {
+            (JSON, 0 | 2..=4) | (BLOOM, 3 | 4) => None,
+            (name @ (JSON | BLOOM), version) => Some(format!("version {version} of its type, {name}, is unknown here")),
+            (name, _) => Some(unknown_type(name)),
+        }
     }
 }
 
+pub(crate) fn unknown_type(name: &str) -> String {
+    format!("its type, {name}, is unknown here")
+}
+
+/// A field of any module's data.
+#[derive(Clone, Copy)]
+pub(crate) enum Field<'a> {
+    Integer(u64),
+    Float,
+    /// The input from the string's length on, since most strings are never decoded.
+    String(&'a [u8]),
+}
+
 impl<'a> Reader<'a> {
+    /// The next field; `None` at the end of the module's data.
+    pub(crate) fn module_field(&mut self) -> Result<Option<Field<'a>>, Malformed> {
+        let (tag, content) = (self.length()?, self.rest());
+        let field = match tag {
+            END => return Ok(None),
+            SIGNED | UNSIGNED => self.length().map(Field::Integer),
+            FLOAT => self.bytes(4).map(|_| Field::Float),
+            DOUBLE => self.bytes(8).map(|_| Field::Float),
+            STRING => self.skip_string().map(|()| Field::String(content)),
+            _ => Err(Malformed),
+        };
+        field.map(Some)
+    }
+
     fn tag(&mut self, tag: u64) -> Result<&mut Self, Malformed> {
         if self.length()? == tag { Ok(self) } else { Err(Malformed) }
     }

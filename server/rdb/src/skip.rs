@@ -30,16 +30,8 @@ pub(super) fn skip_array(reader: &mut Reader<'_>) -> Result<(), Malformed> {
 
 /// Skips a module's data, in which each element has a type tag.
 pub(super) fn skip_module(reader: &mut Reader<'_>) -> Result<(), Malformed> {
-    loop {
-        match reader.length()? {
-            0 => return Ok(()),
-            1 | 2 => drop(reader.length()?),
-            3 => drop(reader.bytes(4)?),
-            4 => drop(reader.bytes(8)?),
-            5 => reader.skip_string()?,
-            _ => return Err(Malformed),
-        }
-    }
+    while reader.module_field()?.is_some() {}
+    Ok(())
 }
 
 /// Skips what follows [`KEY_METADATA`](super::KEY_METADATA): a count, then for each class four bytes that name it, and

@@ -11,7 +11,9 @@ fn evicted_keys_are_a_failure_although_they_have_a_ttl() {
     (0..2000).for_each(|number| drop(there.words(&format!("SET key:{number} {value} EX 86400")).unwrap()));
     let node = cluster[0].address();
     assert_ends(import(format!("redis://{}", redis.address()), node, &[]), 1, "maxmemory is too small");
-    assert_ends(ImportProcess::start(redis.address(), node, &["--replace"]).switch_over(), 1, "maxmemory is too small");
+    let following =
+        ImportProcess::start_as("incomplete: keys that were evicted", redis.address(), node, &["--replace"]);
+    assert_ends(following.switch_over(), 1, "maxmemory is too small");
 }
 
 #[test]
@@ -24,7 +26,9 @@ fn ttls_and_functions_that_cannot_be_read_are_a_failure() {
     there.words("ACL SETUSER reader on >secret ~* +@all -pttl -pexpiretime -function").unwrap();
     assert_ends(import(&url, node, &[]), 1, "TTLs cannot be read");
     there.words("ACL SETUSER reader +pttl").unwrap();
-    assert_ends(import(&url, node, &[]), 0, "keys imported: 1;");
+    let imported = import(&url, node, &[]);
+    assert!(imported.1.contains("users of the source that are not imported: reader."), "{imported:?}");
+    assert_ends(imported, 0, "keys imported: 1;");
     assert!(number(&mut cluster[0].connect().unwrap(), "TTL login") > 0);
     let library = b"#!lua name=one\nredis.register_function('one', function() return 1 end)";
     there.command(&[b"FUNCTION", b"LOAD", library]).unwrap();

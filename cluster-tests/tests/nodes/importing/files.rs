@@ -3,7 +3,7 @@
 use super::*;
 use std::fs;
 
-fn import_bytes(bytes: &[u8], node: SocketAddr) -> (Option<i32>, String) {
+pub(super) fn import_bytes(bytes: &[u8], node: SocketAddr) -> (Option<i32>, String) {
     let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(&file, bytes).unwrap();
     import(file.path().display(), node, &[])

@@ -1,10 +1,14 @@
 //! JSON documents and Bloom filters in payloads, as Redis's modules write them (see `larder_rdb::module`).
 
 use super::payload::{DecodeError, Value};
-use larder_json::Parsed;
+use larder_base::feature_level::FeatureLevel;
 use larder_keyspace::collections::bloom::{Bloom, Layer, Shape};
+use larder_rdb::json::{self, JsonError};
 use larder_rdb::module::{self, TypeId};
 use larder_rdb::{Malformed, Reader, Writer};
+
+/// RESTORE reads documents of versions 0 and 4.
+const BINARY_DOCUMENTS: FeatureLevel = FeatureLevel(4);
 
 pub(super) fn write_json(root: larder_json::Value<'_>) -> Writer {
     Writer::module(module::JSON, 3, |writer| writer.module_string(&root.text()))
@@ -27,12 +31,32 @@ pub(super) fn write_bloom(filter: &Bloom) -> Writer {
     })
 }
 
+/// Refuses a value, given with its type byte, that a replica of an earlier version would refuse.
+pub(super) fn check_level(value: &[u8], level: FeatureLevel) -> Result<(), DecodeError> {
+    let Some(value) = value.strip_prefix(&[module::TYPE]) else { return Ok(()) };
+    if level < FeatureLevel::JSON_AND_BLOOM {
+        return Err(DecodeError::Type(module::TYPE));
+    }
+    let id = TypeId(Reader::new(value).length()?);
+    match id.version() {
+        version @ (0 | 4) if level < BINARY_DOCUMENTS && id.name() == module::JSON => Err(DecodeError::Module(
+            format!("version {version} of its type, {}, is read only after `larder upgrade --finish`", module::JSON),
+        )),
+        _ => Ok(()),
+    }
+}
+
 /// Reads what follows the type byte.
 pub(super) fn read(reader: &mut Reader<'_>) -> Result<Value<'static>, DecodeError> {
     let id = TypeId(reader.length()?);
+    if let Some(reason) = id.refusal() {
+        return Err(DecodeError::Module(reason));
+    }
     Ok(match id.name().as_str() {
-        _ if !id.is_known() => return Err(DecodeError::Type(module::TYPE)),
-        module::JSON => Value::Json(Parsed::new(&reader.module_string()?).map_err(|_| Malformed)?),
+        module::JSON => Value::Json(json::read(reader, id.version()).map_err(|error| match error {
+            JsonError::Malformed(_) => DecodeError::Malformed,
+            JsonError::Limit(limit) => DecodeError::Module(limit.to_string()),
+        })?),
         _ => Value::Bloom(read_bloom(reader, id.version())?),
     })
 }

@@ -38,6 +38,8 @@ pub(super) enum DecodeError {
     Malformed,
     /// Larder does not have this type.
     Type(u8),
+    /// Larder does not take this value of a module, for the reason given.
+    Module(String),
 }
 
 impl From<Malformed> for DecodeError {

@@ -1,5 +1,6 @@
 //! RESTORE: <https://redis.io/docs/latest/commands/restore/>
 
+use super::module_payload;
 use super::payload::{DecodeError, Value};
 use crate::memcached::item::new_version;
 use larder_base::clock;
@@ -10,7 +11,7 @@ use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, KeyAcce
 use larder_keyspace::Deadline;
 use larder_keyspace::cache::Annotation;
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
-use larder_rdb::{PayloadVersions, module};
+use larder_rdb::PayloadVersions;
 
 pub static RESTORE: CommandSpec = CommandSpec {
     name: "restore",
@@ -112,9 +113,7 @@ fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
     }
     let ttl = u64::try_from(number::integer(&args[2])?).map_err(|_| BAD_TTL)?;
     let payload = larder_rdb::open(&args[3], accepted).ok_or(BAD_FOOTER)?;
-    if payload.body.first() == Some(&module::TYPE) && context.level < FeatureLevel::JSON_AND_BLOOM {
-        return Err(refusal(DecodeError::Type(module::TYPE)));
-    }
+    module_payload::check_level(payload.body, context.level).map_err(refusal)?;
     let value = Value::read(payload, accepted).map_err(refusal)?;
     let deadline = match ttl {
         0 => Deadline::Clear,
@@ -149,7 +148,11 @@ fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
 }
 
 fn refusal(why: DecodeError) -> CommandError {
-    let DecodeError::Type(type_byte) = why else { return BAD_DATA };
+    let type_byte = match why {
+        DecodeError::Malformed => return BAD_DATA,
+        DecodeError::Module(reason) => return CommandError::Other(format!("{BAD_DATA}: {reason}").into()),
+        DecodeError::Type(type_byte) => type_byte,
+    };
     let name = match type_byte {
         6 | 7 => " (a module's)",
         28 => " (an array)",
@@ -198,6 +201,36 @@ mod tests {
         assert_eq!(bench.call(&IDLETIME, "OBJECT IDLETIME k"), ":100|");
         assert_eq!(restore(&mut bench, PAYLOAD, "1", "REPLACE ABSTTL"), "+OK|");
         assert_eq!(bench.run("EXISTS k"), ":0|");
+    }
+
+    fn of_module(name: &str, version: u64, fields: &[u8]) -> Vec<u8> {
+        larder_rdb::seal(larder_rdb::Writer::module(name, version, |writer| writer.raw(fields)))
+    }
+
+    #[test]
+    fn documents_are_restored_once_all_replicas_read_their_version() {
+        for (version, fields) in
+            [(0, &b"\x02\x08\x02\x07"[..]), (2, b"\x05\x017\x02\0"), (3, b"\x05\x017"), (4, b"\x05\x01\x07")]
+        {
+            let (mut bench, payload) = (Bench::new(), of_module("ReJSON-RL", version, fields));
+            assert_eq!(restore(&mut bench, &payload, "0", ""), "+OK|");
+            assert_eq!(bench.run("JSON.GET k"), "$1|7|");
+            let reply = restore(&mut Bench::at_level(FeatureLevel::THIRD), &payload, "0", "");
+            assert!(reply.contains(if matches!(version, 2 | 3) { "+OK" } else { "upgrade --finish" }), "{reply}");
+        }
+    }
+
+    #[test]
+    fn values_of_modules_are_refused_with_the_reason() {
+        for (payload, reason) in [
+            (of_module("ReJSON-RL", 5, b""), "version 5 of its type, ReJSON-RL, is unknown here"),
+            (of_module("MBbloom--", 9, b""), "version 9 of its type, MBbloom--, is unknown here"),
+            (of_module("TSDB-TYPE", 4, b""), "its type, TSDB-TYPE, is unknown here"),
+            (of_module("ReJSON-RL", 0, &b"\x02\x40\x40\x02\x01".repeat(200)), "at most 128 levels"),
+        ] {
+            let reply = restore(&mut Bench::new(), &payload, "0", "");
+            assert!(reply.starts_with("-ERR Bad data format: ") && reply.contains(reason), "{reply}");
+        }
     }
 
     #[test]

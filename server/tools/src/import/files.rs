@@ -218,6 +218,7 @@ impl Target {
             match record {
                 Ok(Record::Database(number)) => self.select(number).await?,
                 Ok(Record::Library(code)) => self.add_library(&code).await?,
+                Ok(Record::ModuleData(data)) => drop(self.stats.left_out.insert(data)),
                 Ok(Record::Item(item)) => self.store(item).await?,
                 Err(error) => {
                     // Store the records that preceded the corruption.

@@ -4,7 +4,7 @@ use super::feed::WriteStream;
 use super::link::LinkError;
 use super::origin::{Origin, Primaries, Primary, RESHARDED};
 use super::status::{Phase, Status, Stream};
-use super::{Hold, LoadProgress, Server, Target};
+use super::{Hold, ImportStats, LoadProgress, Server, Target, survey};
 use crate::{Failure, Outcome, failed};
 use bytes::Bytes;
 use futures::future::try_join_all;
@@ -92,9 +92,15 @@ impl SourceFollower {
         let shards = self.store_all(snapshots).await?;
         let is_sharded = shards.len() > 1;
         let repeating = shards.into_iter().map(|(target, feed, stream)| self.repeat(target, feed, stream, is_sharded));
+        let watching = async {
+            if let Some(source) = primaries.servers().first() {
+                survey::warn_of_users(source, &self.target, self.report_warning).await;
+            }
+            until_resharded(&primaries).await
+        };
         tokio::select! {
             Err(stopped) = try_join_all(repeating) => Err(stopped),
-            stopped = until_resharded(&primaries) => Err(stopped),
+            stopped = watching => Err(stopped),
         }
     }
 
@@ -113,7 +119,7 @@ impl SourceFollower {
     ) -> Result<Vec<(Target, WriteStream, Arc<Stream>)>, (Failure, String)> {
         let length = |snapshot: &Snapshot| snapshot.file.metadata().map_or(0, |metadata| metadata.len());
         let mut done = LoadProgress { bytes: 0, total_bytes: snapshots.iter().map(length).sum(), keys: 0 };
-        let (mut shards, mut uncopied) = (Vec::new(), 0);
+        let (mut shards, mut uncopied) = (Vec::new(), ImportStats::default());
         for snapshot in snapshots {
             let mut target = self.connect().await?;
             if shards.is_empty() {
@@ -128,10 +134,13 @@ impl SourceFollower {
             target.register_for_handoff().await;
             target.stats.notes().for_each(self.report_warning);
             done = done.and(LoadProgress { bytes, total_bytes: bytes, keys: target.stats.stored });
-            uncopied += target.stats.failed + target.stats.libraries_failed;
+            uncopied.failed += target.stats.failed;
+            uncopied.libraries_failed += target.stats.libraries_failed;
+            uncopied.left_out.append(&mut target.stats.left_out);
             shards.push((target, snapshot.feed, snapshot.stream));
         }
-        self.status.end_full_sync(uncopied);
+        uncopied.left_out_reason().into_iter().for_each(self.report_warning);
+        self.status.end_full_sync(&uncopied);
         Ok(shards)
     }
 
@@ -148,7 +157,11 @@ impl SourceFollower {
             if is_sharded && let Some(reason) = writes.commands.iter().find_map(|write| beyond_shard(write)) {
                 return Err(StopReason::Gap(reason.to_owned()));
             }
+            let had_metadata = target.stats.with_metadata > 0;
             self.status.note_refused(target.repeat(&writes.commands).await?);
+            if !had_metadata {
+                target.stats.notes().for_each(self.report_warning);
+            }
             stream.repeated.fetch_add(writes.bytes, Ordering::Relaxed);
         }
     }

@@ -25,6 +25,7 @@ mod release;
 mod sample;
 mod spool;
 mod status;
+pub mod survey;
 mod target;
 mod writes;
 

@@ -1,7 +1,7 @@
 //! Replication progress of an import.
 
-use super::LoadProgress;
 use super::origin::{Primaries, Primary};
+use super::{ImportStats, LoadProgress};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -22,6 +22,8 @@ struct State {
     last_refused: String,
     /// Keys and function libraries that could not be copied.
     uncopied: u64,
+    /// Describes the data outside keys that was left out.
+    left_out: Option<String>,
     /// Whether the cluster was filled before.
     has_items: bool,
 }
@@ -91,13 +93,14 @@ impl Status {
     pub(super) fn begin_full_sync(&self, primaries: Primaries, streams: Vec<Arc<Stream>>) {
         let mut state = self.0.lock();
         (state.primaries, state.streams, state.trouble) = (Some(primaries), streams, None);
-        (state.refused, state.uncopied) = (0, 0);
+        (state.refused, state.uncopied, state.left_out) = (0, 0, None);
     }
 
-    /// Records that the snapshots are stored, except for `uncopied` keys and libraries.
-    pub(super) fn end_full_sync(&self, uncopied: u64) {
+    /// Records that the snapshots are stored, except for what `stats` has as failed or left out.
+    pub(super) fn end_full_sync(&self, stats: &ImportStats) {
         let mut state = self.0.lock();
-        (state.phase, state.uncopied, state.has_items) = (Phase::Following, uncopied, true);
+        (state.uncopied, state.left_out) = (stats.failed + stats.libraries_failed, stats.left_out_reason());
+        (state.phase, state.has_items) = (Phase::Following, true);
     }
 
     pub(super) fn has_items(&self) -> bool {
@@ -125,7 +128,7 @@ impl Status {
             (*refused > 0).then(|| format!("writes that could not be applied: {refused}, the last one {last_refused}"));
         let uncopied =
             (*uncopied > 0).then(|| format!("keys and functions that could not be copied: {uncopied}; see the log"));
-        let all: Vec<String> = refused.into_iter().chain(uncopied).collect();
+        let all: Vec<String> = refused.into_iter().chain(uncopied).chain(state.left_out.clone()).collect();
         (!all.is_empty()).then(|| all.join("; "))
     }
 

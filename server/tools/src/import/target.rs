@@ -5,15 +5,16 @@ use super::expiry::{held, hold_write};
 use super::follower::StopReason;
 use super::handoff::Handoff;
 use super::sample::Sample;
-use super::writes::{is_about_producers, is_duplicate, translated};
+use super::writes::{has_metadata, is_about_producers, is_duplicate, translated};
 use super::{Hold, Server};
 use crate::{Failure, Outcome, failed};
 use bytes::Bytes;
 use larder_base::clock;
 use larder_client::{Connection, Error, Value};
 use larder_rdb::file::{FileItem, FileValue};
+use larder_rdb::module_aux::ModuleData;
 use larder_rdb::rewrite;
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -25,8 +26,9 @@ const BATCH_BYTES: usize = 4 << 20;
 /// How long the cluster may take to answer again after it has lost a node, and the pause before it is asked again.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_millis(200);
-/// Maximum number of failed keys that are named.
+/// How many refused keys are named for each reason, and writes for each command; and for how many of those.
 const NAMED_MAX: u64 = 10;
+const KINDS_MAX: usize = 1000;
 
 /// Import stats.
 #[derive(Default)]
@@ -45,9 +47,17 @@ pub struct ImportStats {
     pub failed: u64,
     /// Commands of an AOF that the cluster has refused.
     pub refused: u64,
+    /// What modules of the source keep outside keys.
+    pub left_out: BTreeSet<ModuleData>,
 }
 
 impl ImportStats {
+    /// Describes the data outside keys that was left out, if any.
+    pub fn left_out_reason(&self) -> Option<String> {
+        let all: Vec<_> = self.left_out.iter().map(ToString::to_string).collect();
+        (!all.is_empty()).then(|| format!("not supported here, and left out: {}", all.join(", ")))
+    }
+
     /// Warnings for the operator that do not involve missing keys.
     pub fn notes(&self) -> impl Iterator<Item = String> + use<> {
         let count = self.with_metadata;
@@ -89,8 +99,8 @@ pub struct Target {
     pub(super) is_one_of_many_shards: bool,
     /// The database in which the replication stream behind the last RDB file begins.
     pub(super) stream_database: u64,
-    /// How many keys and writes were named as refused.
-    named: u64,
+    /// How many keys and writes were refused, by reason or command.
+    named: HashMap<String, u64>,
     batch_items: usize,
     batch: Vec<Vec<Vec<u8>>>,
     bytes: usize,
@@ -138,7 +148,7 @@ impl Target {
             hold: None,
             is_one_of_many_shards: false,
             stream_database: 0,
-            named: 0,
+            named: HashMap::new(),
             batch_items: BATCH_ITEMS,
             batch: Vec::new(),
             bytes: 0,
@@ -203,8 +213,8 @@ impl Target {
     pub async fn store(&mut self, item: FileItem) -> Outcome {
         let mut payload = match item.value {
             FileValue::Payload(payload) => payload,
-            FileValue::Foreign(name) => {
-                self.refuse(&item.key, &format!("its type, {name}, is unknown here"));
+            FileValue::Foreign(reason) => {
+                self.refuse(&item.key, &reason);
                 return Ok(());
             }
         };
@@ -311,12 +321,14 @@ impl Target {
 
     fn refuse(&mut self, key: &[u8], reason: &str) {
         self.stats.failed += 1;
-        self.name(format!("{}: {reason}", key.escape_ascii()));
+        self.name(reason.to_owned(), format!("{}: {reason}", key.escape_ascii()));
     }
 
-    fn name(&mut self, refused: String) {
-        self.named += 1;
-        if self.named <= NAMED_MAX {
+    /// Reports the first refusals of each kind, so that a frequent kind does not hide another.
+    fn name(&mut self, kind: String, refused: String) {
+        if self.named.len() < KINDS_MAX
+            && *self.named.entry(kind).and_modify(|count| *count += 1).or_insert(1) <= NAMED_MAX
+        {
             (self.report_warning)(refused);
         }
     }
@@ -338,6 +350,7 @@ impl Target {
     pub(super) async fn repeat(&mut self, writes: &[Vec<Bytes>]) -> Result<Vec<String>, StopReason> {
         self.switch_node_if_needed().await?;
         self.fetch_command_names().await?;
+        self.stats.with_metadata += writes.iter().filter(|write| has_metadata(write)).count() as u64;
         let commands = self.commands.as_ref().filter(|commands| !commands.is_empty());
         // One unknown command would void a whole transaction.
         let writes = writes.iter().flat_map(|write| translated(write));
@@ -385,7 +398,7 @@ impl Target {
     fn refuse_write(&mut self, write: &[Bytes], reason: &str) -> String {
         let words: Vec<_> = write.iter().take(2).map(|word| word.escape_ascii().to_string()).collect();
         let refused = format!("{}: {reason}", words.join(" "));
-        self.name(refused.clone());
+        self.name(words[0].to_ascii_uppercase(), refused.clone());
         refused
     }
 }

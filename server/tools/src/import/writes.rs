@@ -1,7 +1,7 @@
 //! Translates replicated writes into commands that Larder supports.
 
 use bytes::Bytes;
-use larder_rdb::rewrite;
+use larder_rdb::{KEY_METADATA, rewrite};
 
 /// The commands to execute for a write; none if it has no effect here.
 pub(super) fn translated(write: &[Bytes]) -> Vec<Vec<Bytes>> {
@@ -19,6 +19,12 @@ pub(super) fn translated(write: &[Bytes]) -> Vec<Vec<Bytes>> {
         b"XADD" => added_once(write),
         _ => vec![write.to_vec()],
     }
+}
+
+/// Whether a write restores a key with metadata, which [`translated`] strips.
+pub(super) fn has_metadata(write: &[Bytes]) -> bool {
+    write.get(3).is_some_and(|payload| payload.first() == Some(&KEY_METADATA))
+        && write[0].to_ascii_uppercase().starts_with(b"RESTORE")
 }
 
 /// Whether a write only updates a stream's state of idempotent producers, which earlier versions do not keep.

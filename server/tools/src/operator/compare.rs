@@ -250,6 +250,12 @@ async fn value(connection: &mut Connection, key: &[u8]) -> Result<Option<KeyCont
     if kind == "string" {
         elements.iter_mut().for_each(|string| forget_cached_count(string));
     }
+    // Servers spell numbers and escapes differently.
+    if let ("ReJSON-RL", [text]) = (kind.as_str(), &mut elements[..])
+        && let Ok(parsed) = larder_json::Parsed::new(text)
+    {
+        *text = parsed.text;
+    }
     if kind == "zset" {
         // Redis 7.0 writes 0.1 with 17 digits, later versions and Larder do not.
         for score in elements.iter_mut().skip(1).step_by(2) {

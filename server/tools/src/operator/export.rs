@@ -6,9 +6,12 @@ use super::{Progress, Remote};
 use crate::backup::{ClusterClient, dump_keys};
 use crate::{Failure, Outcome, failed, say};
 use clap::ArgMatches;
+use larder_rdb::file::{FileError, FileItem, FileReader, FileValue, Record};
 use larder_rdb::file_writer::{FileWriter, TargetServer};
+use larder_rdb::json::{REDIS_DEPTH_MAX, depth};
 use larder_rdb::module;
 use serde_json::json;
+use std::fs::File;
 use std::path::Path;
 
 /// Runs the command.
@@ -20,12 +23,17 @@ pub(super) async fn run(remote: &Remote, matches: &ArgMatches) -> Outcome {
     let on_progress = |count, total| progress.show_bar("writing", count, total, format_args!("{count} keys"));
     let mut client =
         ClusterClient::connect(&remote.server()).await.map_err(|error| (Failure::Unreachable, error.to_string()))?;
-    let ExportSummary { keys, warnings } =
+    let ExportSummary { keys, warnings, too_deep } =
         write_file(&mut source, &mut client, Path::new(path), reads, on_progress).await?;
     progress.end();
     warnings.into_iter().for_each(|warning| report_warning(warning.into()));
+    for key in &too_deep {
+        report_warning(format!(
+            "{key}: Redis refuses the whole file, since this document has more than {REDIS_DEPTH_MAX} levels"
+        ));
+    }
     match remote.json {
-        true => say(json!({ "exported": keys, "file": path })),
+        true => say(json!({ "exported": keys, "file": path, "too_deep": too_deep })),
         false => say(format_args!("keys written to {path}: {keys}")),
     }
     Ok(())
@@ -36,6 +44,8 @@ struct ExportSummary {
     keys: u64,
     /// Which servers cannot load it.
     warnings: Vec<&'static str>,
+    /// The documents that keep Redis from loading it.
+    too_deep: Vec<String>,
 }
 
 /// Writes all data of `source` to a file. `on_progress` is called with the keys
@@ -68,6 +78,28 @@ async fn write_file(
         ),
     ];
     let warnings = warnings.into_iter().filter_map(|(applies, warning)| applies.then_some(warning)).collect();
+    let has_documents_for_redis = reads == TargetServer::Redis && writer.has_module_type(module::JSON);
     writer.finish().map_err(explained)?;
-    Ok(ExportSummary { keys, warnings })
+    let too_deep = match has_documents_for_redis {
+        true => too_deep(path).map_err(|error| failed(format!("{}: {error}", path.display())))?,
+        false => Vec::new(),
+    };
+    Ok(ExportSummary { keys, warnings, too_deep })
+}
+
+/// Names the documents of a file that are too deep for Redis.
+fn too_deep(path: &Path) -> Result<Vec<String>, FileError> {
+    let (mut keys, mut database) = (Vec::new(), 0);
+    for record in FileReader::new(File::open(path)?)? {
+        match record? {
+            Record::Database(number) => database = number,
+            Record::Item(FileItem { key, value: FileValue::Payload(payload), .. })
+                if depth(&payload) > Some(REDIS_DEPTH_MAX) =>
+            {
+                keys.push(format!("{} in database {database}", key.escape_ascii()));
+            }
+            _ => {}
+        }
+    }
+    Ok(keys)
 }

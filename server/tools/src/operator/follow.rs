@@ -7,6 +7,7 @@ use super::{Progress, Remote, compare};
 use crate::import::{Evictions, Hold, Origin, Phase, Server, SourceFollower, Status, Target};
 use crate::{Outcome, failed, say};
 use serde_json::json;
+use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -14,6 +15,8 @@ use std::time::{Duration, Instant};
 
 /// How often progress is shown.
 const PERIOD: Duration = Duration::from_millis(200);
+/// How often the nodes are asked whether they have evicted keys.
+const EVICTIONS_PERIOD: Duration = Duration::from_secs(2);
 /// Timeout for the final catch-up if the offset stalls behind the source's.
 const END_MAX: Duration = Duration::from_secs(30);
 
@@ -41,7 +44,7 @@ pub(super) async fn run(
         status: Arc::default(),
     };
     let mut signals = Signals::new()?;
-    let followed = follow_until_signal(&follower, remote.json, &mut signals, progress).await;
+    let followed = follow_until_signal(&follower, evictions, remote.json, &mut signals, progress).await;
     release(followed, &follower.hold, &mut signals, progress).await?;
     progress.show("comparing");
     let primaries = follower.status.primaries().ok_or_else(|| failed("nothing was copied"))?;
@@ -72,26 +75,17 @@ pub(super) async fn run(
 /// Follows until a signal comes, and then until the writes up to that moment are applied.
 async fn follow_until_signal(
     follower: &SourceFollower,
+    evictions: &Evictions,
     json: bool,
     signals: &mut Signals,
     progress: &Progress,
 ) -> Outcome {
     let status = &follower.status;
     let mut work = pin!(follower.run());
-    let (mut shown, mut before, mut is_announced) = (tokio::time::interval(PERIOD), u64::MAX, !json);
-    loop {
-        tokio::select! {
-            ended = &mut work => return ended.map(|never| match never {}),
-            () = signals.next() => break,
-            _ = shown.tick() => {
-                let is_in_step = is_in_step(status, before);
-                before = status.received();
-                show(&follower.origin.server, status, is_in_step, progress);
-                if is_in_step && !std::mem::replace(&mut is_announced, true) {
-                    say(json!({ "in_step": true }));
-                }
-            }
-        }
+    tokio::select! {
+        ended = &mut work => return ended.map(|never| match never {}),
+        () = signals.next() => {}
+        never = report(follower, evictions, json, progress) => match never {},
     }
     if status.phase() != Phase::Following {
         return Err(failed(
@@ -135,12 +129,40 @@ async fn catch_up(status: &Status) -> Outcome {
     outcome
 }
 
-/// Whether everything up to the received offset `before` has been applied.
-fn is_in_step(status: &Status, before: u64) -> bool {
-    status.phase() == Phase::Following && status.trouble().is_none() && status.repeated() >= before
+/// Shows the progress. The follower is *in step* if it has caught up and nothing is missing.
+async fn report(follower: &SourceFollower, evictions: &Evictions, json: bool, progress: &Progress) -> Infallible {
+    let status = &follower.status;
+    let (mut evicted, mut counted, mut announced) = (0, None::<Instant>, None);
+    let mut before = u64::MAX;
+    loop {
+        let has_caught_up =
+            || status.phase() == Phase::Following && status.trouble().is_none() && status.repeated() >= before;
+        if status.phase() != Phase::Following {
+            counted = None;
+        } else if has_caught_up() && evicted == 0 && counted.is_none_or(|at| at.elapsed() >= EVICTIONS_PERIOD) {
+            (evicted, counted) = (evictions.count().await, Some(Instant::now()));
+        }
+        let missing = status.missing().or_else(|| Evictions::reason(evicted));
+        let is_complete = has_caught_up().then_some(missing.is_none());
+        if is_complete.is_some() && std::mem::replace(&mut announced, is_complete) != is_complete {
+            match missing {
+                None if json => say(json!({ "in_step": true })),
+                Some(missing) if json => say(json!({ "incomplete": missing })),
+                None => {}
+                Some(missing) => {
+                    progress.end();
+                    report_warning(format!("the copy is incomplete: {missing}"));
+                }
+            }
+        }
+        show(&follower.origin.server, status, is_complete, progress);
+        before = status.received();
+        tokio::time::sleep(PERIOD).await;
+    }
 }
 
-fn show(source: &Server, status: &Status, is_in_step: bool, progress: &Progress) {
+/// `is_complete` is `None` until the follower has caught up.
+fn show(source: &Server, status: &Status, is_complete: Option<bool>, progress: &Progress) {
     let name = &source.address;
     match (status.phase(), status.trouble()) {
         (Phase::Waiting, None) => progress.show(&format!("{name} is preparing its snapshot")),
@@ -151,7 +173,10 @@ fn show(source: &Server, status: &Status, is_in_step: bool, progress: &Progress)
         (Phase::Receiving(read, None), _) => progress.show_often(&format!("receiving, {} MiB", read >> 20)),
         (Phase::Storing(loaded), _) => show_loaded(progress, loaded),
         (Phase::Following, Some(trouble)) => progress.show(&format!("following; the connection is lost: {trouble}")),
-        (Phase::Following, None) if is_in_step => {
+        (Phase::Following, None) if is_complete == Some(false) => {
+            progress.show("following, caught up but incomplete. Ctrl-C when no client writes any more");
+        }
+        (Phase::Following, None) if is_complete == Some(true) => {
             progress.show("following, in step. Ctrl-C when no client writes any more");
         }
         (Phase::Following, None) => {

@@ -5,7 +5,7 @@ use super::remote_keys::Source;
 use super::signals::Signals;
 use super::{Progress, Remote, follow, tls};
 use crate::import::{
-    ADVICE, Evictions, Files, Hold, ImportStats, LoadProgress, Origin, ReleaseSummary, Sample, Server, Target,
+    ADVICE, Evictions, Files, Hold, ImportStats, LoadProgress, Origin, ReleaseSummary, Sample, Server, Target, survey,
 };
 use crate::{Failure, Outcome, failed, misconfigured, say};
 use clap::ArgMatches;
@@ -206,6 +206,7 @@ fn report(stats: &ImportStats, found: &Findings, json: bool) -> Outcome {
             "missing": missing, "compared": compared.map(|found| found.values),
             "different": compared.map(|found| found.different.len()),
             "evicted": evicted, "commands": commands, "refused": refused,
+            "left_out": stats.left_out.iter().map(ToString::to_string).collect::<Vec<_>>(),
         }));
     } else {
         say(format_args!("keys imported: {stored}; expired, and left out: {expired}"));
@@ -245,6 +246,7 @@ fn report(stats: &ImportStats, found: &Findings, json: bool) -> Outcome {
     if lost > 0 {
         reasons.push(format!("keys that could not be stored: {lost}"));
     }
+    reasons.extend(stats.left_out_reason());
     if reasons.is_empty() { Ok(()) } else { Err(failed(reasons.join("; "))) }
 }
 
@@ -263,8 +265,15 @@ async fn from_servers(
     let (mut total, mut libraries) = (0, BTreeSet::new());
     for server in &servers {
         let mut source = connect(server).await?;
-        total += databases(&mut source, only).await?.iter().map(|(_, keys)| keys).sum::<u64>();
+        let databases = databases(&mut source, only).await?;
+        total += databases.iter().map(|(_, keys)| keys).sum::<u64>();
         libraries.extend(source.all_libraries().await?);
+        let numbers = databases.iter().map(|(number, _)| *number).chain([only.unwrap_or(0)]).collect();
+        let found = survey::module_data(server, &numbers, report_warning).await;
+        target.stats.left_out.extend(found.map_err(|error| failed(format!("{}: {error}", server.address)))?);
+    }
+    if let Some(source) = servers.first() {
+        survey::warn_of_users(source, &remote.server(), report_warning).await;
     }
     for code in libraries {
         target.add_library(&code).await?;

@@ -1,0 +1,82 @@
+//! Asks a running source what it has beside keys and functions, since an import takes none of that.
+
+use super::{Server, info};
+use larder_client::{Connection, Error, Value};
+use larder_rdb::module_aux::{GEARS_LIBRARIES, ModuleData, SEARCH_INDEXES};
+use std::collections::BTreeSet;
+
+/// Modules whose data is in keys, or is listed by [`module_data`].
+const KNOWN_MODULES: [&str; 9] =
+    ["ReJSON", "json", "bf", "timeseries", "vectorset", "search", "redisgears_2", "RedisCompat", "lua"];
+
+/// The names that a command lists; none if the server lacks the command.
+async fn names(connection: &mut Connection, command: &[&[u8]]) -> Result<Vec<Vec<u8>>, Error> {
+    let list = match connection.call(command).await {
+        Err(Error::Reply(reason)) if reason.starts_with("ERR unknown command") => Value::Null,
+        list => list?,
+    };
+    let name = |entry: &Value| Some(entry.get("name").unwrap_or(entry).as_bytes()?.to_vec());
+    Ok(list.as_slice().unwrap_or_default().iter().filter_map(name).collect())
+}
+
+/// The modules in the text of INFO.
+fn modules(info: &str) -> impl Iterator<Item = &str> {
+    info.lines().filter_map(|line| line.strip_prefix("module:name=")?.split(',').next())
+}
+
+/// What a snapshot would show, as far as commands list it. Valkey lists only the indexes of the selected database, so
+/// each of `databases` is asked. `warn` is called for what may exist unseen.
+///
+/// # Errors
+/// If the connection fails.
+pub async fn module_data(
+    source: &Server,
+    databases: &BTreeSet<u64>,
+    warn: fn(String),
+) -> Result<Vec<ModuleData>, Error> {
+    let mut connection = source.connect_plainly().await?;
+    let info = info::section(&mut connection, "modules").await.unwrap_or_default();
+    let unseen = |what: &str, why: &str| warn(format!("if {} has {what}, they are left out: {why}", source.address));
+    for module in modules(&info).filter(|module| !KNOWN_MODULES.contains(module)) {
+        unseen(&format!("data of the module {module} outside keys"), "only a file or --follow shows them");
+    }
+    let indexes = async {
+        let mut all = BTreeSet::new();
+        for database in databases {
+            connection.call(&[b"SELECT", database.to_string().as_bytes()]).await?;
+            all.extend(names(&mut connection, &[b"FT._LIST"]).await?);
+        }
+        Ok(Vec::from_iter(all))
+    };
+    // INFO counts the indexes even for a user who may not list them.
+    let lists = [
+        (SEARCH_INDEXES, indexes.await, info::field(&info, "search_number_of_indexes")),
+        (GEARS_LIBRARIES, names(&mut connection, &[b"TFUNCTION", b"LIST"]).await, None),
+    ];
+    let mut found = Vec::new();
+    for (kind, listed, counted) in lists {
+        let names = match listed {
+            Err(Error::Reply(reason)) if counted.is_none() => {
+                unseen(kind, &reason);
+                continue;
+            }
+            Err(Error::Reply(_)) => Vec::new(),
+            listed => listed?,
+        };
+        let count = counted.unwrap_or(0).max(names.len() as u64);
+        found.extend((count > 0).then(|| ModuleData::new(kind, count, names)));
+    }
+    Ok(found)
+}
+
+/// Warns of users that only the source has. They are configuration, so the import succeeds without them, and without
+/// the permission to list them.
+pub async fn warn_of_users(source: &Server, target: &Server, warn: fn(String)) {
+    let users = async |server: &Server| names(&mut server.connect_plainly().await?, &[b"ACL", b"USERS"]).await;
+    let (theirs, ours) = (users(source).await.unwrap_or_default(), users(target).await.unwrap_or_default());
+    let missing = theirs.iter().filter(|user| *user != b"default" && !ours.contains(user));
+    let missing: Vec<_> = missing.map(|user| user.escape_ascii().to_string()).collect();
+    if !missing.is_empty() {
+        warn(format!("users of the source that are not imported: {}. ACL SETUSER creates them", missing.join(", ")));
+    }
+}
