@@ -13,6 +13,7 @@ mod commands;
 mod frames;
 mod json;
 mod memcached;
+mod modules;
 mod payloads;
 mod pieces;
 #[cfg(test)]
@@ -45,6 +46,7 @@ pub static TARGETS: &[Target] = &[
     Target { name: "frames", run: frames::run, rounds: 20_000 },
     Target { name: "pieces", run: pieces::run, rounds: 3_000 },
     Target { name: "payloads", run: payloads::run, rounds: 3_000 },
+    Target { name: "modules", run: modules::run, rounds: 10_000 },
     Target { name: "commands", run: commands::run, rounds: 400 },
     Target { name: "strings", run: strings::run, rounds: 2_000 },
     Target { name: "scripts", run: scripts::run, rounds: 1_000 },

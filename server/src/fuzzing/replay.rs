@@ -113,6 +113,11 @@ fn payloads_do_no_harm() {
 }
 
 #[test]
+fn data_of_modules_does_no_harm() {
+    replay("modules");
+}
+
+#[test]
 fn commands_do_no_harm() {
     replay("commands");
 }
