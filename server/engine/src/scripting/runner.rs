@@ -179,7 +179,7 @@ impl<'c, 'k> Runner<'c, 'k> {
         let known = |entry: &&CommandEntry| entry.spec.level <= self.context.level;
         let entry = Lookup::for_clients().find(args).ok().filter(known);
         let entry = entry.ok_or("ERR Unknown Redis command called from script")?;
-        if !entry.spec.arity.allows(args.len()) {
+        if !entry.spec.arity_at(|| self.context.level).allows(args.len()) {
             return Err("ERR Wrong number of args calling Redis command from script");
         }
         if entry.has(Flags::NOSCRIPT) {

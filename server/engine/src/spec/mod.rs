@@ -36,6 +36,8 @@ pub struct CommandSpec {
     pub level: FeatureLevel,
     /// Includes the name, and that of the container.
     pub arity: Arity,
+    /// The narrower arity that it has below a feature level. Older nodes cannot decode a command that exceeds it.
+    pub arity_below: Option<(FeatureLevel, Arity)>,
     pub flags: Flags,
     /// Where its keys are.
     pub keys: KeySpec,
@@ -217,6 +219,12 @@ pub struct Deprecated {
 }
 
 impl CommandSpec {
+    /// Its arity at a feature level, which is asked for only if it matters.
+    #[inline]
+    pub fn arity_at(&self, level: impl FnOnce() -> FeatureLevel) -> Arity {
+        self.arity_below.filter(|(widened, _)| level() < *widened).map_or(self.arity, |(_, arity)| arity)
+    }
+
     /// Whether it runs beside other reads of its partition (decision 0053). It then only looks up the keys that it
     /// names, and does not depend on their access times.
     #[inline]
@@ -252,6 +260,7 @@ impl CommandSpec {
         id: 0,
         level: FeatureLevel::FIRST,
         arity: Arity::AtLeast(1),
+        arity_below: None,
         flags: Flags::NONE,
         keys: KeySpec::None,
         access: &[],

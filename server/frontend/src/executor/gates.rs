@@ -109,7 +109,7 @@ pub(super) fn admit(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Res
 #[inline]
 pub(super) fn admits_again(state: &GateState<'_>, entry: &CommandEntry, args: Args<'_>, writes: bool) -> bool {
     let memory = &state.dispatcher.memory;
-    entry.spec.arity.allows(args.len())
+    entry.spec.arity_at(|| state.dispatcher.node.level()).allows(args.len())
         && state.transaction.is_none()
         && !state.session.is_limited
         && entry.spec.reaches.is_none()
@@ -135,10 +135,10 @@ fn feature_level(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result
     if is_known { Ok(()) } else { Err(Rejection::UnknownCommand) }
 }
 
-fn arity(_: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Rejection> {
+fn arity(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Rejection> {
     let entry = candidate.entry;
     let container = matches!(entry.spec.handler, Handler::Container(_));
-    if entry.spec.arity.allows(candidate.args.len()) && !container {
+    if entry.spec.arity_at(|| state.dispatcher.node.level()).allows(candidate.args.len()) && !container {
         return Ok(());
     }
     Err(Rejection::Arity(entry.name))
