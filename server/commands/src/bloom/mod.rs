@@ -17,6 +17,7 @@ use larder_protocol::{Flags, KeySpec};
 pub static COMMANDS: &[&CommandSpec] = &[
     &add::ADD,
     &read::CARD,
+    &read::DEBUG,
     &read::EXISTS,
     &read::INFO,
     &add::INSERT,

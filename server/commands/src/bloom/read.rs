@@ -1,7 +1,9 @@
-//! BF.EXISTS, BF.MEXISTS, BF.CARD and BF.INFO: <https://redis.io/docs/latest/commands/bf.exists/>
+//! BF.EXISTS, BF.MEXISTS, BF.CARD, BF.INFO and BF.DEBUG: <https://redis.io/docs/latest/commands/bf.exists/>
 
 use super::{NOT_FOUND, READ, hash};
+use larder_base::feature_level::FeatureLevel;
 use larder_engine::{CommandError, CommandSpec, Context, Handler};
+use larder_keyspace::collections::bloom::Shape;
 use larder_protocol::{Args, Arity, ProtocolVersion, ReplyBuffer};
 
 pub static EXISTS: CommandSpec = CommandSpec {
@@ -49,6 +51,18 @@ pub static INFO: CommandSpec = CommandSpec {
     ..READ
 };
 
+pub static DEBUG: CommandSpec = CommandSpec {
+    name: "bf.debug",
+    id: 586,
+    level: FeatureLevel(4),
+    arity: Arity::Exactly(2),
+    usage: "key",
+    summary: "Describe the layers of a Bloom filter.",
+    complexity: "O(N), N layers",
+    handler: Handler::Read(debug),
+    ..READ
+};
+
 /// As in Redis, a key of another type contains nothing.
 fn exists(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     let filter = context.read_bloom(&args[1]).unwrap_or_default();
@@ -59,6 +73,27 @@ fn exists(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) ->
 fn card(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     reply.integer(context.read_bloom(&args[1])?.map_or(0, |filter| filter.items() as i64));
     Ok(())
+}
+
+fn debug(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
+    let filter = context.read_bloom(&args[1])?.ok_or(NOT_FOUND)?;
+    reply.array_header(1 + filter.layers.len());
+    reply.bulk(format!("size:{}", filter.items()).as_bytes());
+    for layer in &filter.layers {
+        let Shape { bytes, hashes, capacity, error_rate, .. } = layer.shape;
+        let shape = format!("bytes:{bytes} bits:{} hashes:{hashes} hashwidth:64 capacity:{capacity}", 8 * bytes);
+        reply.bulk(format!("{shape} size:{} ratio:{}", layer.items, rate_text(error_rate)).as_bytes());
+    }
+    Ok(())
+}
+
+/// A number between 0 and 1, as `%g` prints it.
+fn rate_text(rate: f64) -> String {
+    let rounded: f64 = format!("{rate:.5e}").parse().unwrap_or(rate);
+    match format!("{rounded:e}").split_once("e-") {
+        Some((digits, exponent)) if rounded < 1e-4 => format!("{digits}e-{exponent:0>2}"),
+        _ => rounded.to_string(),
+    }
 }
 
 fn info(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {

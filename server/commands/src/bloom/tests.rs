@@ -17,6 +17,9 @@ fn filters_reply_as_in_redis() {
         ("BF.INFO f items", "*1|:3|"),
         ("BF.INFO f x", "-Invalid information value|"),
         ("BF.CARD f", ":3|"),
+        ("BF.DEBUG f", "*2|$6|size:3|$73|bytes:144 bits:1152 hashes:8 hashwidth:64 capacity:100 size:3 ratio:0.005|"),
+        ("BF.DEBUG none", "-ERR not found|"),
+        ("BF.RESERVE rare 0.00001234567 1 NONSCALING", "+OK|"),
         ("TYPE f", "+MBbloom--|"),
         ("BF.RESERVE f 0.1 1", "-ERR item exists|"),
         ("BF.EXISTS none a", ":0|"),
@@ -33,6 +36,7 @@ fn filters_reply_as_in_redis() {
         ("BF.ADD two c", "-ERR non scaling filter is full|"),
         ("BF.INFO two EXPANSION", "*1|$-1|"),
     ]);
+    assert!(bench.run("BF.DEBUG rare").ends_with(" ratio:1.23457e-05|"));
     assert_eq!(bench.events("BF.ADD f d") + &bench.events("BF.ADD f d"), "bloom.add f");
     bench.version = ProtocolVersion::Resp3;
     bench.expect(&[("BF.MADD f a e", "*2|#f|#t|"), ("BF.INFO f FILTERS", "%1|+Number of filters|:1|")]);
