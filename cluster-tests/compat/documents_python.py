@@ -18,6 +18,9 @@ for client in (redis.Redis(host, int(port), protocol=2), redis.Redis(host, int(p
     assert documents.mset([("other", "$", {"price": 1}), ("bike", "$.price", 2)])
     assert documents.mget(["bike", "none", "other"], "$.price") == [[2], None, [1]]
     assert documents.delete("bike", "$.name") == 1 and client.type("bike") == b"ReJSON-RL"
+    assert documents.merge("bike", "$.sold", None) and documents.get("bike") == {"price": 2, "sold": None}
+    assert documents.set("other", "$", [2**63]) and documents.numincrby("other", "$[0]", 1)
+    assert documents.get("other") == [2**63 + 1]
 
     filters = client.bf()
     assert filters.create("seen", 0.001, 2) and filters.madd("seen", "a", "b", "c", "a") == [1, 1, 1, 0]
@@ -28,4 +31,7 @@ for client in (redis.Redis(host, int(port), protocol=2), redis.Redis(host, int(p
     assert filters.mexists("copy", "c", "d") == [1, 0] and filters.card("copy") == 3
     assert {module[b"name"] for module in client.module_list()} == {b"ReJSON", b"bf"}
     assert client.execute_command("COMMAND", "INFO", "json.set")
+
+client = redis.Redis(host, int(port), protocol=3, decode_responses=True)
+assert client.execute_command("JSON.GET", "bike", "FORMAT", "EXPAND", "$") == [[{"price": 2, "sold": None}]]
 print("OK")

@@ -137,6 +137,24 @@ fn check_mixed_versions(cluster: &Cluster) {
         let other = cluster[1 - node].connect().unwrap().words("CONFIG GET timeout").unwrap();
         assert_eq!(other.elements()[1].text(), seconds);
     }
+    check_documents_at_level_3(cluster);
+}
+
+/// The newer node writes what the older ones do, and sends them no JSON.MERGE that they cannot decode.
+fn check_documents_at_level_3(cluster: &Cluster) {
+    let mut client = cluster[0].connect().unwrap();
+    for (command, expected) in [
+        (r#"JSON.SET patched $ {"a":1,"b":2}"#, "OK"),
+        ("JSON.MERGE patched $.a null", "OK"),
+        ("JSON.MERGE patched $ 1 FORMAT JSON", "number of arg"),
+        ("EVAL redis.call('json.merge',KEYS[1],'$',1,'FORMAT','JSON') 1 patched", "number of arg"),
+    ] {
+        assert!(words(&mut client, command).contains(expected), "{command}");
+    }
+    for node in 0..cluster.len() {
+        assert_eq!(cluster[node].connect().unwrap().words("JSON.GET patched").unwrap().text(), r#"{"b":2}"#);
+    }
+    words(&mut client, "DEL patched");
 }
 
 /// Adds the affinity rules of the accounts, and waits until their groups have partitions of their own.

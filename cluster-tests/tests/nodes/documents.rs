@@ -40,6 +40,9 @@ fn they_work_across_partitions_and_survive_a_kill_and_a_backup() {
         ("BF.ADD seen multi", "QUEUED"),
         ("JSON.MGET b large $[1]", "QUEUED"),
         ("EXEC", "2 1 1 [2] []"),
+        ("JSON.ARRAPPEND b $ 3", "3"),
+        // The replicas must apply this effect in RESP3, too.
+        ("EVAL redis.setresp(3);return(redis.call('json.arrpop',KEYS[1],'FORMAT','EXPAND','$')) 1 b", "3"),
         ("RENAME large renamed", "OK"),
         ("COPY seen copied", "1"),
     ] {

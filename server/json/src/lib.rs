@@ -12,7 +12,9 @@
 //! No result depends on how a document is divided, so replicas need not agree on that.
 
 mod branch;
+mod bson;
 mod change;
+mod compatibility;
 mod counts;
 mod floats;
 mod format;
@@ -28,14 +30,16 @@ mod text;
 mod value;
 
 pub use branch::{Document, INLINE_BYTES_MAX};
+pub use bson::from_bson;
 pub use change::{Change, Operation};
+pub use compatibility::Dialect;
 pub use floats::FloatType;
 pub use format::Format;
 pub use location::Location;
-pub use merge::merge;
+pub use merge::{merge, merge_nested};
 pub use number::Number;
 pub use parse::{Parsed, quote};
-pub use path::{Match, Path};
+pub use path::{Match, Path, Weight};
 pub use value::{Kind, Value};
 
 /// The most arrays and objects inside each other.

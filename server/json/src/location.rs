@@ -33,7 +33,8 @@ impl Location {
         }
     }
 
-    pub(crate) fn bytes(&self) -> usize {
+    /// The length of its steps.
+    pub fn bytes(&self) -> usize {
         self.0.len()
     }
 
@@ -79,8 +80,13 @@ impl Location {
         self.0.starts_with(&other.0)
     }
 
+    /// Whether the value is an element of an array.
+    pub fn has_index(&self) -> bool {
+        matches!(self.steps().last(), Some(Step::Index(_)))
+    }
+
     /// Whether the value is a member of an object.
-    pub(crate) fn has_key(&self) -> bool {
+    pub fn has_key(&self) -> bool {
         matches!(self.steps().last(), Some(Step::Key(_)))
     }
 }

@@ -5,7 +5,7 @@ use std::cmp::Ordering;
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Number {
     Integer(i64),
-    /// An integer above `i64::MAX`. It keeps its digits, but arithmetic treats it as a float.
+    /// An integer above `i64::MAX`.
     Large(u64),
     Float(f64),
 }
@@ -15,6 +15,19 @@ impl Number {
         let text = std::str::from_utf8(text).ok()?;
         let integer = text.parse().map(Self::Integer).or_else(|_| text.parse().map(Self::Large));
         integer.ok().or_else(|| text.parse().ok().map(Self::Float))
+    }
+
+    /// `None` if it does not fit in 64 bits.
+    pub fn of_integer(number: i128) -> Option<Self> {
+        number.try_into().map(Self::Integer).or_else(|_| number.try_into().map(Self::Large)).ok()
+    }
+
+    pub fn as_integer(self) -> Option<i128> {
+        match self {
+            Self::Integer(number) => Some(number.into()),
+            Self::Large(number) => Some(number.into()),
+            Self::Float(_) => None,
+        }
     }
 
     pub fn to_f64(self) -> f64 {

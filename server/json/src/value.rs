@@ -1,9 +1,9 @@
 //! A view of a value, whether it is text or has pages.
 
-use crate::Number;
 use crate::branch::{Branch, Page};
 use crate::location::Step;
 use crate::text::{Run, is_container};
+use crate::{Location, Number};
 use std::borrow::Cow;
 use std::ops::ControlFlow;
 
@@ -180,6 +180,11 @@ impl<'a> Value<'a> {
 
     pub(crate) fn get(self, step: Step<'_>) -> Option<Self> {
         self.members_from(step).next().map(|(_, value)| value)
+    }
+
+    /// The value at a location below this one.
+    pub fn at(self, location: &Location) -> Option<Self> {
+        location.steps().try_fold(self, Self::get)
     }
 
     /// Whether the two differ at most in the order of keys. An integer never equals a float.

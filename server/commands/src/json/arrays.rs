@@ -1,12 +1,13 @@
 //! The JSON commands that change arrays: <https://redis.io/docs/latest/commands/json.arrappend/>
 
 use super::plan::{Plan, check_depth, reply_with, update, write_count};
-use super::{GROW, Query, WRITE, at_most, cost, parse};
+use super::reply_format::{NEEDS_RESP3, ReplyFormat, WRONG_FORMAT};
+use super::{GROW, Query, WRITE, at_most, compatibility, cost, parse};
 use larder_engine::exec::cost::Estimator;
 use larder_engine::exec::number;
 use larder_engine::{CommandError, CommandSpec, Context, Handler, Work};
-use larder_json::{Change, Kind, Match, Operation};
-use larder_protocol::{Args, Arity, ReplyBuffer};
+use larder_json::{Change, Kind, Match, Operation, Value};
+use larder_protocol::{Args, Arity, ProtocolVersion, ReplyBuffer};
 
 const COMPLEXITY: &str = "O(N), N values that the path visits, and bytes that are added or removed";
 const INSERT: CommandSpec = CommandSpec { complexity: COMPLEXITY, work: Work::Own(Estimator(cost::of_lookup)), ..GROW };
@@ -36,8 +37,9 @@ pub static ARRPOP: CommandSpec = CommandSpec {
     id: 535,
     arity: Arity::AtLeast(2),
     flags: WRITE.flags,
-    usage: "key [path [index]]",
+    usage: "key [FORMAT <STRINGS | EXPAND1 | EXPAND>] [path [index]]",
     summary: "Remove and get an element of arrays, by default the last.",
+    work: Work::Own(Estimator(cost::of_pop)),
     handler: Handler::Write(pop),
     ..INSERT
 };
@@ -57,15 +59,15 @@ pub static ARRTRIM: CommandSpec = CommandSpec {
 fn update_arrays<'a, T>(
     context: &mut Context<'_>,
     args: Args<'_>,
+    query: &Query<'_>,
     reply: &mut ReplyBuffer,
     mut change: impl FnMut(&Match<'_>, i64, &mut Plan<'a>) -> Result<T, CommandError>,
     write: impl Fn(T, &mut ReplyBuffer),
 ) -> Result<(), CommandError> {
-    let query = Query::new(args.get(2))?;
-    let results = update(context, args, &query, |found, plan| {
+    let results = update(context, args, query, |found, plan| {
         (found.value.kind() == Kind::Array).then(|| change(found, found.value.count() as i64, plan)).transpose()
     })?;
-    reply_with(results, &query, " or not an array", reply, write)
+    reply_with(results, query, " or not an array", reply, write)
 }
 
 fn from_start(index: i64, length: i64) -> i64 {
@@ -97,19 +99,40 @@ fn insert(
         })?;
         Ok(length as usize + values.len())
     };
-    update_arrays(context, args, reply, change, write_count)
+    update_arrays(context, args, &Query::new(context.level, args.get(2))?, reply, change, write_count)
+}
+
+/// The position of the path of JSON.ARRPOP. FORMAT alone, or before an index, is a legacy path.
+pub(super) fn pop_path_at(args: Args<'_>) -> usize {
+    let has_format = args.len() > 3 && args[2].eq_ignore_ascii_case(b"FORMAT") && number::integer(&args[3]).is_err();
+    if has_format { 4 } else { 2 }
 }
 
 fn pop(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
-    at_most(args, 4, &ARRPOP)?;
-    let index = args.get(3).map_or(Ok(-1), number::integer)?;
+    let (path_at, mut format) = (pop_path_at(args), ReplyFormat::Strings);
+    if path_at > 2 {
+        compatibility::admit_format(context.level)?;
+        format = ReplyFormat::named(&args[3]).filter(|format| *format != ReplyFormat::String).ok_or(WRONG_FORMAT)?;
+        if reply.version() == ProtocolVersion::Resp2 {
+            return Err(NEEDS_RESP3);
+        }
+    }
+    at_most(args, path_at + 2, &ARRPOP)?;
+    let index = args.get(path_at + 1).map_or(Ok(-1), number::integer)?;
+    let query = Query::new(context.level, args.get(path_at))?;
+    if query.path.is_legacy && format != ReplyFormat::Strings {
+        return Err(CommandError::text("Legacy paths are supported only with FORMAT STRINGS"));
+    }
     let change = |array: &Match<'_>, length: i64, plan: &mut Plan<'_>| {
         let index = from_start(index, length).min(length - 1).max(0) as usize;
         let Some(element) = array.value.elements(index).next() else { return Ok(None) };
         plan.spend(element.text_bytes())?;
         plan.push(Change::remove(array.at.element(index), 1)).map(|()| Some(element.text().into_owned()))
     };
-    update_arrays(context, args, reply, change, |popped, reply| reply.bulk_or_null(popped.as_deref()))
+    update_arrays(context, args, &query, reply, change, |popped, reply| match popped {
+        Some(text) => format.write(Value::of_canonical(&text), reply),
+        None => reply.null(),
+    })
 }
 
 fn trim(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
@@ -122,5 +145,5 @@ fn trim(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> R
         }
         Ok(kept.len())
     };
-    update_arrays(context, args, reply, change, write_count)
+    update_arrays(context, args, &Query::new(context.level, args.get(2))?, reply, change, write_count)
 }

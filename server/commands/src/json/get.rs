@@ -1,11 +1,12 @@
 //! JSON.GET, JSON.MGET and JSON.RESP: <https://redis.io/docs/latest/commands/json.get/>
 
 use super::inspect::reply_for_each;
-use super::{Query, READ, at_most, cost};
+use super::reply_format::{NEEDS_RESP3, ReplyFormat, WRONG_FORMAT, write_number};
+use super::{Query, READ, at_most, compatibility, cost};
 use larder_engine::exec::cost::Estimator;
 use larder_engine::{CommandError, CommandSpec, Context, Fanout, Handler, Work};
-use larder_json::{Format, Kind, Number, Value};
-use larder_protocol::{Args, Arity, KeySpec, ReplyBuffer};
+use larder_json::{Format, Kind, Value};
+use larder_protocol::{Args, Arity, KeySpec, ProtocolVersion, ReplyBuffer};
 use smallvec::SmallVec;
 use std::collections::BTreeSet;
 
@@ -13,7 +14,7 @@ pub static GET: CommandSpec = CommandSpec {
     name: "json.get",
     id: 518,
     arity: Arity::AtLeast(2),
-    usage: "key [INDENT indent] [NEWLINE newline] [SPACE space] [path ...]",
+    usage: "key [INDENT indent] [NEWLINE newline] [SPACE space] [FORMAT <STRING | EXPAND1 | EXPAND>] [path ...]",
     summary: "Get values as JSON text.",
     differs: "The results for several paths are in the order of the paths.",
     returns_value: true,
@@ -44,29 +45,44 @@ pub static RESP: CommandSpec = CommandSpec {
     ..READ
 };
 
-type Paths<'a> = SmallVec<[&'a [u8]; 2]>;
+/// The arguments of JSON.GET after its key.
+#[derive(Default)]
+pub(super) struct Options<'a> {
+    /// At least one.
+    pub paths: SmallVec<[&'a [u8]; 2]>,
+    pub layout: Format<'a>,
+    pub format: Option<ReplyFormat>,
+}
 
-/// The paths of JSON.GET, of which there is at least one, and its format.
-pub(super) fn options(args: Args<'_>) -> Result<(Paths<'_>, Format<'_>), CommandError> {
-    let (mut paths, mut format, mut words) = (Paths::new(), Format::default(), args.from(2).iter());
-    while let Some(word) = words.next() {
-        let is = |name: &[u8]| word.eq_ignore_ascii_case(name);
-        let option = match () {
-            () if is(b"INDENT") => &mut format.indent,
-            () if is(b"NEWLINE") => &mut format.newline,
-            () if is(b"SPACE") => &mut format.space,
-            () => {
+impl<'a> Options<'a> {
+    pub fn new(args: Args<'a>, version: ProtocolVersion) -> Result<Self, CommandError> {
+        let (mut options, mut words) = (Self::default(), args.from(2).iter().peekable());
+        while let Some(word) = words.next() {
+            let is = |name: &[u8]| word.eq_ignore_ascii_case(name);
+            // `format` is also a legacy path, to a member with a common name.
+            let is_format = word == b"FORMAT"
+                || is(b"FORMAT") && words.peek().is_some_and(|next| ReplyFormat::named(next).is_some());
+            let mut value = || words.next().ok_or(CommandError::Arity(GET.name.into()));
+            match () {
+                () if is(b"INDENT") => options.layout.indent = value()?,
+                () if is(b"NEWLINE") => options.layout.newline = value()?,
+                () if is(b"SPACE") => options.layout.space = value()?,
                 // Clients of RedisJSON 1 send this option, which has no effect any more.
-                paths.extend((!is(b"NOESCAPE")).then_some(word));
-                continue;
+                () if is(b"NOESCAPE") => {}
+                () if !is_format => options.paths.push(word),
+                // After a path, Redis ignores it in RESP2.
+                () if version == ProtocolVersion::Resp2 && options.paths.is_empty() => return Err(NEEDS_RESP3),
+                () => match ReplyFormat::named(value()?) {
+                    None | Some(ReplyFormat::Strings) => return Err(WRONG_FORMAT),
+                    format => options.format = format,
+                },
             }
-        };
-        *option = words.next().ok_or(CommandError::Arity(GET.name.into()))?;
+        }
+        if options.paths.is_empty() {
+            options.paths.push(b".");
+        }
+        Ok(options)
     }
-    if paths.is_empty() {
-        paths.push(b".");
-    }
-    Ok((paths, format))
 }
 
 /// The text of a reply, which may repeat values any number of times.
@@ -104,12 +120,33 @@ impl Text {
 }
 
 fn get(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
-    let ((paths, format), mut text) = (options(args)?, Text::new(context));
+    let Options { paths, layout, format } = Options::new(args, reply.version())?;
+    let (level, mut text) = (context.level, Text::new(context));
+    if format.is_some() {
+        compatibility::admit_format(level)?;
+    }
     let Some(root) = context.read_json(&args[1])? else {
         reply.null();
         return Ok(());
     };
-    let queries = paths.iter().map(|path| Query::new(Some(path))).collect::<Result<SmallVec<[_; 2]>, _>>()?;
+    let queries = paths.iter().map(|path| Query::new(level, Some(path))).collect::<Result<SmallVec<[_; 2]>, _>>()?;
+    let bytes_max = text.excess_max.saturating_add(root.text_bytes());
+    if let Some(format @ (ReplyFormat::Expand1 | ReplyFormat::Expand)) = format
+        && reply.version() == ProtocolVersion::Resp3
+    {
+        reply.array_header(queries.len());
+        for query in &queries {
+            let matches = query.select(root)?;
+            reply.array_header(matches.len());
+            for found in matches {
+                if reply.is_over_bound() {
+                    return Ok(());
+                }
+                format.write_laid_out(found.value, layout, bytes_max, reply)?;
+            }
+        }
+        return Ok(());
+    }
     let is_legacy = queries.iter().all(|query| query.path.is_legacy);
     if let [query] = &queries[..] {
         text.add(query, root, is_legacy)?;
@@ -123,9 +160,8 @@ fn get(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Re
         }
         text.bytes.push(b'}');
     }
-    if format != Format::default() {
-        let bytes_max = text.excess_max.saturating_add(root.text_bytes());
-        text.bytes = format.apply(&text.bytes, bytes_max).ok_or(CommandError::ReplyTooLong)?;
+    if layout != Format::default() {
+        text.bytes = layout.apply(&text.bytes, bytes_max).ok_or(CommandError::ReplyTooLong)?;
     }
     reply.bulk(&text.bytes);
     Ok(())
@@ -133,7 +169,7 @@ fn get(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Re
 
 fn mget(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     let (keys, mut text) = (args.between(1, args.len() - 1), Text::new(context));
-    let query = Query::new(args.get(args.len() - 1))?;
+    let query = Query::new(context.level, args.get(args.len() - 1))?;
     reply.array_header(keys.len());
     for key in keys.iter() {
         text.bytes.clear();
@@ -148,13 +184,6 @@ fn mget(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> R
         }
     }
     Ok(())
-}
-
-pub(super) fn write_number(number: Number, reply: &mut ReplyBuffer) {
-    match number {
-        Number::Integer(number) => reply.integer(number),
-        _ => reply.double(number.to_f64()),
-    }
 }
 
 fn write_nested(value: Value<'_>, reply: &mut ReplyBuffer) {
@@ -179,7 +208,7 @@ fn write_nested(value: Value<'_>, reply: &mut ReplyBuffer) {
 
 fn resp(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     at_most(args, 3, &RESP)?;
-    let query = Query::new(args.get(2))?;
+    let query = Query::new(context.level, args.get(2))?;
     let Some(root) = context.read_json(&args[1])? else {
         reply.null();
         return Ok(());

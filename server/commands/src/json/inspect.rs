@@ -124,7 +124,7 @@ fn inspect(
     answer: impl Fn(Value<'_>, &mut ReplyBuffer) -> Option<()>,
 ) -> Result<(), CommandError> {
     at_most(args, 3, spec)?;
-    let query = Query::new(args.get(2))?;
+    let query = Query::new(context.level, args.get(2))?;
     match context.read_json(&args[1])? {
         Some(root) => return reply_for_each(&query, root, reply, |found| failure(&query, found), answer),
         None if query.path.is_legacy || std::ptr::eq(spec, &TYPE) => reply.null(),
@@ -192,7 +192,7 @@ fn objkeys(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -
 
 fn arrindex(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     at_most(args, 6, &ARRINDEX)?;
-    let (query, wanted) = (Query::new(args.get(2))?, parse(&args[3])?);
+    let (query, wanted) = (Query::new(context.level, args.get(2))?, parse(&args[3])?);
     let (start, stop) = (args.get(4).map_or(Ok(0), number::integer)?, args.get(5).map_or(Ok(0), number::integer)?);
     let root = context.read_json(&args[1])?.ok_or_else(|| query.missing(""))?;
     let failure =
@@ -208,7 +208,7 @@ fn arrindex(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) 
 
 fn memory(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     at_most(args, 4, &DEBUG)?;
-    let query = Query::new(args.get(3))?;
+    let query = Query::new(context.level, args.get(3))?;
     match context.read_json(&args[2])? {
         Some(root) => {
             return reply_for_each(

@@ -4,10 +4,12 @@
 //! legacy path it replies with a single result, or an error.
 
 mod arrays;
+mod compatibility;
 mod cost;
 mod get;
 mod inspect;
 mod plan;
+mod reply_format;
 mod scalars;
 mod set;
 #[cfg(test)]
@@ -89,9 +91,9 @@ struct Query<'a> {
 
 impl<'a> Query<'a> {
     /// Without a text, it is the root in the legacy syntax.
-    fn new(text: Option<&'a [u8]>) -> Result<Self, CommandError> {
+    fn new(level: FeatureLevel, text: Option<&'a [u8]>) -> Result<Self, CommandError> {
         let text = text.unwrap_or(b".");
-        Ok(Self { text, path: Path::parse(text).map_err(refusal)? })
+        Ok(Self { text, path: Path::parse(text).map_err(refusal)?.in_dialect(compatibility::dialect(level)) })
     }
 
     fn select<'v>(&self, root: Value<'v>) -> Result<Vec<Match<'v>>, CommandError> {

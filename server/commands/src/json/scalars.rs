@@ -1,8 +1,9 @@
 //! The JSON commands that change numbers, booleans and strings:
 //! <https://redis.io/docs/latest/commands/json.numincrby/>
 
-use super::get::write_number;
+use super::compatibility::REVISED;
 use super::plan::{reply_with, update, write_count};
+use super::reply_format::write_number;
 use super::{GROW, Query, WRITE, at_most, parse, wrong_kind};
 use larder_engine::{CommandError, CommandSpec, Context, Handler};
 use larder_json::Number;
@@ -14,7 +15,7 @@ pub static NUMINCRBY: CommandSpec = CommandSpec {
     name: "json.numincrby",
     id: 528,
     summary: "Add to numbers.",
-    handler: Handler::Write(|context, args, reply| calculate(context, args, reply, (i64::checked_add, |a, b| a + b))),
+    handler: Handler::Write(|context, args, reply| calculate(context, args, reply, (i128::checked_add, |a, b| a + b))),
     ..ARITHMETIC
 };
 
@@ -22,7 +23,7 @@ pub static NUMMULTBY: CommandSpec = CommandSpec {
     name: "json.nummultby",
     id: 529,
     summary: "Multiply numbers.",
-    handler: Handler::Write(|context, args, reply| calculate(context, args, reply, (i64::checked_mul, |a, b| a * b))),
+    handler: Handler::Write(|context, args, reply| calculate(context, args, reply, (i128::checked_mul, |a, b| a * b))),
     ..ARITHMETIC
 };
 
@@ -57,11 +58,15 @@ pub static STRAPPEND: CommandSpec = CommandSpec {
 };
 
 /// An operation on two integers, and the same on other numbers.
-type Operation = (fn(i64, i64) -> Option<i64>, fn(f64, f64) -> f64);
+type Operation = (fn(i128, i128) -> Option<i128>, fn(f64, f64) -> f64);
 
-fn result_of(left: Number, (on_integers, on_floats): Operation, right: Number) -> Result<Number, CommandError> {
-    if let (Number::Integer(left), Number::Integer(right)) = (left, right) {
-        return on_integers(left, right).map(Number::Integer).ok_or(CommandError::text("ERR numeric overflow"));
+/// As in Redis, only the elements of arrays calculate with unsigned integers. Elsewhere these count as floats.
+fn result_of(left: Number, operation: Operation, right: Number, takes_unsigned: bool) -> Result<Number, CommandError> {
+    let (on_integers, on_floats) = operation;
+    let is_taken = |number: &Number| takes_unsigned || matches!(number, Number::Integer(_));
+    if let [Some(left), Some(right)] = [left, right].map(|number| number.as_integer().filter(|_| is_taken(&number))) {
+        let result = on_integers(left, right).and_then(Number::of_integer);
+        return result.filter(is_taken).ok_or(CommandError::text("ERR numeric overflow"));
     }
     let result = on_floats(left.to_f64(), right.to_f64());
     result.is_finite().then_some(Number::Float(result)).ok_or(CommandError::text("ERR result is not a number"))
@@ -79,10 +84,13 @@ fn calculate(
     reply: &mut ReplyBuffer,
     operation: Operation,
 ) -> Result<(), CommandError> {
-    let mut query = Query::new(args.get(2))?;
+    let mut query = Query::new(context.level, args.get(2))?;
     let operand = parse(&args[3])?.value().as_number().ok_or(CommandError::text("ERR bad input number"))?;
+    let is_revised = context.level >= REVISED;
     let results = update(context, args, &query, |found, plan| {
-        let result = found.value.as_number().map(|old| result_of(old, operation, operand)).transpose()?;
+        let takes_unsigned = is_revised && found.at.has_index();
+        let result =
+            found.value.as_number().map(|old| result_of(old, operation, operand, takes_unsigned)).transpose()?;
         result.map(|result| plan.replace(found, text_of(result))).transpose().map(|_| result)
     })?;
     if reply.version() == ProtocolVersion::Resp3 {
@@ -99,7 +107,7 @@ fn calculate(
 }
 
 fn toggle(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
-    let (query, text) = (Query::new(args.get(2))?, |value| if value { &b"true"[..] } else { b"false" });
+    let (query, text) = (Query::new(context.level, args.get(2))?, |value| if value { &b"true"[..] } else { b"false" });
     let results = update(context, args, &query, |found, plan| {
         found.value.as_boolean().map(|old| plan.replace(found, text(!old)).map(|()| !old)).transpose()
     })?;
@@ -111,7 +119,8 @@ fn toggle(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) ->
 
 fn strappend(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     at_most(args, 4, &STRAPPEND)?;
-    let (query, suffix) = (Query::new(args.get(2).filter(|_| args.len() == 4))?, parse(&args[args.len() - 1])?);
+    let (query, suffix) =
+        (Query::new(context.level, args.get(2).filter(|_| args.len() == 4))?, parse(&args[args.len() - 1])?);
     let suffix_bytes = suffix.value().as_string().map(|string| string.len());
     let results = update(context, args, &query, |found, plan| {
         let (Some(string), Some(text)) = (found.value.as_string(), found.value.as_text()) else { return Ok(None) };

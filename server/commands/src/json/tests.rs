@@ -4,6 +4,7 @@ use crate::generic::dump::DUMP;
 use crate::generic::restore::RESTORE;
 use crate::testing::Bench;
 use larder_base::feature_level::FeatureLevel;
+use larder_engine::exec::cost::OFFLOAD_COST;
 use larder_engine::spec::table;
 use larder_keyspace::collections::limits::Limits;
 use larder_protocol::ProtocolVersion;
@@ -92,6 +93,88 @@ fn values_are_merged_cleared_and_deleted() {
         JSON.DEL doc $ => :1
         EXISTS doc => :0"#;
     expect(&mut Bench::new(), lines);
+}
+
+#[test]
+fn writes_leave_the_data_of_redis_from_the_fourth_level_on() {
+    // The document, the command, the result, and the result of version 0.3.
+    let lines = r#"
+        {"a":1,"b":2} | MERGE d $.a null | {"a":null,"b":2} | {"b":2}
+        {"n":{"n":{}}} | MERGE d $..n {"s":1} | {"n":{"n":{"s":1},"s":1}} | {"n":{"n":{},"s":1}}
+        {"n":{"n":{}}} | MERGE d $..n {"n":null} | {"n":{}} | {"n":{}}
+        {"n":{"n":{"x":1}}} | MERGE d $..n {"n":2} | {"n":{"n":{"n":2}}} | {"n":{"n":2}}
+        [{"n":{"n":1}},{"n":2}] | MERGE d $..n null | [{"n":null},{"n":null}] | [{},{}]
+        [9223372036854775808] | NUMINCRBY d $[0] 1 | [9223372036854775809] | [9.223372036854776e18]
+        [9223372036854775807] | NUMMULTBY d $[0] 2 | [18446744073709551614] | [9223372036854775807]
+        [2] | NUMPOWBY d $[0] 63 | [9223372036854775808] | [2]
+        [-1] | NUMINCRBY d $[0] 9223372036854775808 | [9223372036854775807] | [9.223372036854776e18]
+        [18446744073709551615] | NUMINCRBY d $[0] 1 | [18446744073709551615] | [1.8446744073709552e19]
+        9223372036854775808 | NUMINCRBY d $ 1 | 9.223372036854776e18 | 9.223372036854776e18
+        [[1,2],[3,4]] | DEL d $[?@[*]==2] | [[3,4]] | [[1,2],[3,4]]
+        [1,2] | MSET d $[?@==1] 2 d $[?@==2] 1 | [2,1] | [1,1]
+        [[1],[2]] | MSET d $[0] 0 d $[*][0] 3 | [0,[3]] | [0,[3]]
+        1 | SET d $ 2 FORMAT JSON | 2 | 1
+        [1,2] | ARRPOP d FORMAT EXPAND $ | [1] | [1,2]
+        {"format":[1,2]} | ARRPOP d format 0 | {"format":[2]} | {"format":[2]}"#;
+    for line in lines.lines().skip(1) {
+        let columns: Vec<_> = line.trim().split(" | ").collect();
+        for (level, expected) in [(FeatureLevel::NEWEST, columns[2]), (FeatureLevel::THIRD, columns[3])] {
+            let mut bench = Bench::at_level(level);
+            bench.version = ProtocolVersion::Resp3;
+            bench.run(&format!("JSON.SET d $ {}", columns[0]));
+            bench.run(&format!("JSON.{}", columns[1]));
+            assert_eq!(bench.run("JSON.GET d"), format!("${}|{expected}|", expected.len()), "level {level}: {line}");
+        }
+    }
+    // Version 0.3 could not decode such an entry.
+    assert!(!super::set::MERGE.arity_at(|| FeatureLevel::THIRD).allows(6));
+}
+
+#[test]
+fn formats_are_those_of_redis() {
+    let mut bench = Bench::new();
+    let lines = r#"
+        JSON.SET doc $ {"a":[1,2.5,"s",null,{"b":true}]} FORMAT STRING NX => +OK
+        JSON.MERGE doc $ {"format":7} FORMAT JSON => +OK
+        JSON.MERGE doc $ 1 NX => -ERR syntax error
+        JSON.MERGE doc $ 1 FORMAT => -ERR wrong number of arguments for 'json.merge'
+        JSON.SET doc $ 1 FORMAT EXPAND => -ERR wrong format
+        JSON.SET doc $ 1 FORMAT BSON => -ERR invalid BSON
+        JSON.GET doc FORMAT STRING $ => -ERR FORMAT argument is not supported on RESP2
+        JSON.ARRPOP doc FORMAT EXPAND $.a => -ERR FORMAT argument is not supported on RESP2
+        JSON.GET doc $.a[0] FORMAT EXPAND => [1]
+        JSON.GET doc format a[0] => {"format":7,"a[0]":1}"#;
+    expect(&mut bench, lines);
+    bench.call_args(
+        &super::set::SET,
+        &[b"JSON.SET", b"bson", b"$", b"\x0c\0\0\0\x10a\0\x07\0\0\0\0", b"FORMAT", b"BSON"],
+    );
+    bench.version = ProtocolVersion::Resp3;
+    let lines = r#"
+        JSON.GET bson format expand => *1 *1 :7
+        JSON.GET doc FORMAT EXPAND .a .x => *2 *1 *5 :1 ,2.5 s _ %1 b #t *0
+        JSON.GET doc $.a[*] FORMAT EXPAND1 SPACE > => *1 *5 :1 ,2.5 "s" _ {"b":>true}
+        JSON.GET doc FORMAT STRING $.a[0] => [1]
+        JSON.GET doc FORMAT STRINGS => -ERR wrong reply format
+        JSON.GET doc FORMAT XML $ => -ERR wrong reply format
+        JSON.GET none FORMAT EXPAND => _
+        JSON.ARRPOP doc FORMAT STRING $.a => -ERR wrong reply format
+        JSON.ARRPOP doc FORMAT EXPAND .a => -Legacy paths are supported only with FORMAT STRINGS
+        JSON.ARRPOP doc FORMAT EXPAND $.* => *2 %1 b #t _
+        JSON.ARRPOP doc FORMAT EXPAND1 $.a 2 => *1 "s"
+        JSON.ARRPOP doc FORMAT STRINGS .a 0 => 1"#;
+    expect(&mut bench, lines);
+}
+
+#[test]
+fn long_filters_and_searches_are_offloaded() {
+    let mut bench = Bench::new();
+    bench.run(&format!("JSON.SET doc $ [{}]", ["0"; 1000].join(",")));
+    let long = format!("$[?{}]", ["@==1"; 100].join("||"));
+    for (path, is_offloaded) in [("$[?@==1]", false), (&long, true), ("$[?@=~'a']", true)] {
+        let cost = super::cost::of_path(&bench.keyspace, b"doc", path.as_bytes(), 0);
+        assert_eq!(cost > OFFLOAD_COST, is_offloaded, "{path}");
+    }
 }
 
 #[test]

@@ -1,47 +1,81 @@
 //! The filters of paths.
 
-use super::Segment;
 use super::select::Evaluator;
-use crate::{Error, Kind, Location, Value};
-use regex_lite::{Regex, RegexBuilder};
+use super::{Segment, Selector};
+use crate::{Error, Kind, Location, MATCHES_MAX, Number, Value};
+use smallvec::{SmallVec, smallvec};
 use std::cmp::Ordering;
+use std::collections::{BTreeMap, BTreeSet};
 
-/// Classes of the size of a compiled regular expression, which bounds the time for each byte that it searches.
-const PATTERN_BYTES: [usize; 5] = [1 << 10, 4 << 10, 16 << 10, 64 << 10, 256 << 10];
-const PATTERN_BYTES_PER_STEP: usize = 256;
-const PATTERNS_KEPT: usize = 8;
+type Values<'a> = SmallVec<[Value<'a>; 2]>;
 
-pub(super) struct Pattern {
-    text: String,
-    /// With the steps for each byte that it searches. An invalid one matches nothing.
-    regex: Option<(Regex, usize)>,
+/// The values of operands that an evaluation holds.
+#[derive(Default)]
+pub(super) struct Operands<'a> {
+    /// Paths from `$` select the same for each tested value.
+    from_root: BTreeMap<*const Term, Values<'a>>,
+    /// The number of values there, and in the left operands of the tests under way.
+    held: usize,
 }
 
-impl Pattern {
-    fn new(text: &str) -> Result<Self, Error> {
-        let compile = |bytes| match RegexBuilder::new(text).size_limit(bytes).build() {
-            Ok(regex) => Some(Some((regex, bytes / PATTERN_BYTES_PER_STEP))),
-            Err(error) => (!error.to_string().contains("size limit")).then_some(None),
-        };
-        let mut classes = PATTERN_BYTES.into_iter().filter(|bytes| text.len() <= *bytes);
-        Ok(Self { text: text.into(), regex: classes.find_map(compile).ok_or(Error::TooComplex)? })
-    }
-
-    fn steps_per_byte(&self) -> usize {
-        self.regex.as_ref().map_or(1, |(_, steps)| *steps)
-    }
-}
-
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq)]
 pub(super) enum Filter {
     Any(Vec<Filter>),
     All(Vec<Filter>),
     Not(Box<Filter>),
     Exists(Term),
     Compare(Term, Operator, Term),
+    /// `term == a || term == b || ...`, which takes one lookup. It means the same as `Any(tests)`.
+    OneOf {
+        term: Term,
+        literals: BTreeSet<Vec<u8>>,
+        tests: Vec<Filter>,
+    },
 }
 
-#[derive(Debug, Clone)]
+/// Whether a value may equal a literal that has another text.
+fn compares_as_float(value: Value<'_>) -> bool {
+    matches!(value.as_number(), Some(Number::Float(_) | Number::Large(_)))
+}
+
+impl Filter {
+    /// The tests, joined by `||`.
+    pub fn any(tests: Vec<Self>) -> Self {
+        let Some((term, _)) = tests.get(1).and_then(Self::as_equality) else {
+            return Self::Any(tests);
+        };
+        let literal_of = |test: &Self| {
+            let (own, literal) = test.as_equality()?;
+            (own == term && !compares_as_float(Value::of_canonical(literal)))
+                .then(|| literal.to_vec())
+        };
+        match tests.iter().map(literal_of).collect() {
+            Some(literals) => Self::OneOf {
+                term: term.clone(),
+                literals,
+                tests,
+            },
+            None => Self::Any(tests),
+        }
+    }
+
+    /// The two sides, if it compares a term without filters with a literal.
+    fn as_equality(&self) -> Option<(&Term, &[u8])> {
+        match self {
+            Self::Any(tests) | Self::All(tests) if tests.len() == 1 => tests[0].as_equality(),
+            Self::Compare(term @ Term::Current(segments), Operator::Equal, Term::Literal(text))
+            | Self::Compare(Term::Literal(text), Operator::Equal, term @ Term::Current(segments)) => {
+                segments
+                    .iter()
+                    .all(|segment| !matches!(segment.selector, Selector::Filter(_)))
+                    .then_some((term, text))
+            }
+            _ => None,
+        }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq)]
 pub(super) enum Term {
     /// In canonical text.
     Literal(Vec<u8>),
@@ -83,17 +117,29 @@ fn compare(left: Value<'_>, right: Value<'_>) -> Option<Ordering> {
 
 impl<'a> Evaluator<'a> {
     pub fn passes(&mut self, filter: &Filter, current: Value<'a>) -> Result<bool, Error> {
-        self.spend(1)?;
+        self.budget.spend(1)?;
         let (filters, decisive) = match filter {
-            Filter::Any(filters) => (filters, true),
+            Filter::OneOf {
+                term,
+                literals,
+                tests,
+            } if self.dialect.budgets_by_path() => {
+                let values = self.evaluate(term, current, usize::MAX)?;
+                if !values.iter().copied().any(compares_as_float) {
+                    return Ok(values
+                        .iter()
+                        .filter_map(|value| value.as_text())
+                        .any(|text| literals.contains(text)));
+                }
+                (tests, true)
+            }
+            Filter::Any(filters) | Filter::OneOf { tests: filters, .. } => (filters, true),
             Filter::All(filters) => (filters, false),
             Filter::Not(filter) => return Ok(!self.passes(filter, current)?),
-            Filter::Exists(term) => return Ok(self.evaluate(term, current)?.0 > 0),
+            Filter::Exists(term) => return Ok(!self.evaluate(term, current, 1)?.is_empty()),
             Filter::Compare(left, operator, right) => {
-                return match (self.evaluate(left, current)?, self.evaluate(right, current)?) {
-                    ((1, Some(left)), (1, Some(right))) => self.holds(left, *operator, right),
-                    _ => Ok(*operator == Operator::NotEqual),
-                };
+                return Ok(self.holds_for_any(left, *operator, right, current)?
+                    != (*operator == Operator::NotEqual));
             }
         };
         for filter in filters {
@@ -104,52 +150,123 @@ impl<'a> Evaluator<'a> {
         Ok(!decisive)
     }
 
-    /// How many values a term has, and the last one.
-    fn evaluate<'t>(&mut self, term: &'t Term, current: Value<'a>) -> Result<(usize, Option<Value<'t>>), Error>
+    /// Whether any pair of values passes the test; for `!=`, whether any is equal.
+    fn holds_for_any(
+        &mut self,
+        left: &Term,
+        operator: Operator,
+        right: &Term,
+        current: Value<'a>,
+    ) -> Result<bool, Error> {
+        let count_max = if self.dialect.compares_lists() {
+            usize::MAX
+        } else {
+            2
+        };
+        let left = self.evaluate(left, current, count_max)?;
+        self.operands.held += left.len();
+        let right = self.evaluate(right, current, count_max)?;
+        self.operands.held -= left.len();
+        match (&left[..], &right[..]) {
+            ([left], [right]) => return self.holds(*left, operator, *right),
+            _ if !self.dialect.compares_lists() => return Ok(false),
+            _ => {}
+        }
+        for (left, right) in left
+            .iter()
+            .flat_map(|left| right.iter().map(move |right| (*left, *right)))
+        {
+            self.budget.spend(1)?;
+            if self.holds(left, operator, right)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// The first `count_max` values of a term.
+    fn evaluate<'t>(
+        &mut self,
+        term: &'t Term,
+        current: Value<'a>,
+        count_max: usize,
+    ) -> Result<Values<'t>, Error>
     where
         'a: 't,
     {
-        let (segments, start) = match term {
-            Term::Literal(text) => return Ok((1, Some(Value::of_canonical(text)))),
-            Term::Current(segments) => (segments, current),
-            Term::Root(segments) => (segments, self.root),
+        let segments = match term {
+            Term::Literal(text) => return Ok(smallvec![Value::of_canonical(text)]),
+            Term::Current(segments) => return self.collect(segments, current, count_max),
+            Term::Root(segments) if self.dialect.budgets_by_path() => segments,
+            Term::Root(segments) => return self.collect(segments, self.root, count_max),
         };
-        let (mut count, mut last) = (0, None);
-        self.walk(segments, start, &mut Location::default(), &mut |value, _| {
-            (count, last) = (count + 1, Some(value));
-            Ok(())
-        })?;
-        Ok((count, last))
+        let id = std::ptr::from_ref(term);
+        if !self.operands.from_root.contains_key(&id) {
+            let values = self.collect(segments, self.root, count_max)?;
+            self.operands.held += values.len();
+            self.operands.from_root.insert(id, values);
+        }
+        let values = &self.operands.from_root[&id];
+        self.budget.spend(values.len() / 8)?;
+        Ok(Values::from_slice(values))
     }
 
-    fn holds(&mut self, left: Value<'_>, operator: Operator, right: Value<'_>) -> Result<bool, Error> {
-        let is_equal = || compare(left, right).map_or_else(|| left.equals(right), Ordering::is_eq);
+    fn collect<'t>(
+        &mut self,
+        segments: &[Segment],
+        start: Value<'a>,
+        count_max: usize,
+    ) -> Result<Values<'t>, Error>
+    where
+        'a: 't,
+    {
+        let (mut values, room) = (
+            Values::new(),
+            MATCHES_MAX.saturating_sub(self.operands.held),
+        );
+        self.walk(
+            segments,
+            start,
+            &mut Location::default(),
+            &mut |value, _| {
+                if values.len() < count_max {
+                    values.push(value);
+                }
+                if values.len() > room {
+                    Err(Error::TooManyMatches)
+                } else {
+                    Ok(())
+                }
+            },
+        )?;
+        Ok(values)
+    }
+
+    fn holds(
+        &mut self,
+        left: Value<'_>,
+        operator: Operator,
+        right: Value<'_>,
+    ) -> Result<bool, Error> {
         if left.kind() == right.kind() {
-            self.spend((left.text_bytes() + right.text_bytes()) / 64)?;
+            self.budget
+                .spend((left.text_bytes() + right.text_bytes()) / 64)?;
         }
         Ok(match operator {
-            Operator::Equal => is_equal(),
-            Operator::NotEqual => !is_equal(),
-            Operator::Ordered(one, other) => compare(left, right).is_some_and(|order| order == one || order == other),
+            Operator::Equal | Operator::NotEqual => {
+                compare(left, right).map_or_else(|| left.equals(right), Ordering::is_eq)
+            }
+            Operator::Ordered(one, other) => {
+                compare(left, right).is_some_and(|order| order == one || order == other)
+            }
+            Operator::Matches if left.kind() != right.kind() => false,
             Operator::Matches => match (left.as_string(), right.as_string()) {
-                (Some(string), Some(pattern)) => self.is_match(&string, &pattern)?,
+                (Some(string), Some(pattern)) => {
+                    self.patterns
+                        .is_match(&string, &pattern, &mut self.budget)?
+                }
                 _ => false,
             },
         })
-    }
-
-    fn is_match(&mut self, string: &str, pattern: &str) -> Result<bool, Error> {
-        let at = match self.patterns.iter().position(|known| known.text == pattern) {
-            Some(at) => at,
-            None => {
-                let new = Pattern::new(pattern)?;
-                self.spend(pattern.len() + 32 * new.steps_per_byte())?;
-                self.patterns.truncate(PATTERNS_KEPT - 1);
-                self.patterns.insert(0, new);
-                0
-            }
-        };
-        self.spend((1 + string.len()) * self.patterns[at].steps_per_byte())?;
-        Ok(self.patterns[at].regex.as_ref().is_some_and(|(regex, _)| regex.is_match(string)))
     }
 }
