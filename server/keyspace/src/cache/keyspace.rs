@@ -73,6 +73,24 @@ impl Keyspace {
         found.map(|Found { at, .. }| items.heap.annotation(at).client()).unwrap_or_default()
     }
 
+    /// [`Keyspace::client_data`], and whether [`Keyspace::mark_fetched`] was called since the value was written.
+    /// Replicas disagree on that, so no write may depend on it.
+    #[inline]
+    pub fn client_data_and_fetched(&self, hash: u64, key: &[u8]) -> (ClientData, bool) {
+        let found = self.of_hashed(hash, key).items.find_chunk(hash, key);
+        found
+            .map(|(_, (_, chunk, parts))| (Annotation(parts.annotation(chunk)).client(), parts.is_fetched()))
+            .unwrap_or_default()
+    }
+
+    /// Records that a memcached client has read the value at `key`. Snapshots and digests do not include this.
+    pub fn mark_fetched(&mut self, hash: u64, key: &[u8]) {
+        let items = &mut self.of_mut(key).items;
+        if let Some(Found { at, .. }) = items.find(hash, key) {
+            items.heap.set_fetched(at, true);
+        }
+    }
+
     /// When the item at `key` stops being even stale.
     pub fn stale_end(&self, key: &[u8]) -> Option<UnixMs> {
         let items = &self.of(key).items;

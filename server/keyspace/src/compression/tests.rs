@@ -101,6 +101,17 @@ fn all_lengths_of_keys_and_values_survive_snapshots_under_removal() {
 }
 
 #[test]
+fn a_value_stays_fetched_when_it_is_compressed() {
+    let (mut node, keys) = (Node::new(CompressionMode::Auto), [7, 8].map(u64::to_le_bytes));
+    node.write(0, 0..3000);
+    let digest = node.keyspace.digest();
+    node.keyspace.mark_fetched(node.keyspace.hash(&keys[0]), &keys[0]);
+    node.settle();
+    assert!(node.saved(7) > 0 && node.keyspace.digest() == digest);
+    assert_eq!(keys.map(|key| node.keyspace.client_data_and_fetched(node.keyspace.hash(&key), &key).1), [true, false]);
+}
+
+#[test]
 fn hot_values_become_plain_until_they_cool() {
     let mut node = Node::filled();
     for number in (0..3000u64).chain([7; 100]) {

@@ -52,13 +52,11 @@ impl Items {
         let annotation = self.heap.annotation(at).0.len();
         let shape = ChunkShape::annotated(key.len(), bytes.len(), self.heap.window.bytes_of(deadline), annotation);
         let content = if is_hash { Content::Compact(bytes) } else { Content::Value(bytes) };
-        self.write_to_new_chunk(
-            Found { place, at },
-            &key,
-            &shape.collection(is_hash).compressed(is_compressed),
-            content,
-            deadline,
-        )
+        let (shape, is_fetched) =
+            (shape.collection(is_hash).compressed(is_compressed), self.heap.parts(at).1.is_fetched());
+        let at = self.write_to_new_chunk(Found { place, at }, &key, &shape, content, deadline);
+        self.heap.set_fetched(at, is_fetched);
+        at
     }
 
     /// Must be called before a value is discarded. Returns whether it is compressed.

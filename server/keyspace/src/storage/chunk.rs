@@ -11,10 +11,12 @@
 //! if the last two bytes of the chunk hold its length. A key and value of 16 and 10 bytes take 34 bytes in all. If the
 //! item does not fit into the largest chunk, the value, or key and value, are stored outside of it as an overflow value
 //! (see `overflow`). A flag marks values that are collections: a small one is stored like a string, a large one is
-//! always outside. Another marks compressed values (see `compression`).
+//! always outside. Another marks compressed values (see `compression`), and a third those that a memcached client has
+//! fetched from this replica. Writing a value clears that one.
 //!
-//! The top bit of a long key length marks a string with an annotation (see `cache`). The number of its words and the
-//! words then follow, before the deadline.
+//! Two bits of the flags give the length of the deadline, or say that the key length is long. Then its top three bits
+//! give the length of the deadline, and mark a string with an annotation (see `cache`). The number of its words and the
+//! words follow, before the deadline.
 
 use super::arena::CHUNK_BYTES_MAX;
 use crate::cache::Annotation;
@@ -29,9 +31,13 @@ const SLACK_MASK: u8 = 0b11;
 const SLACK_AT_END: u8 = 0b11;
 const DEADLINE_SHIFT: u32 = 2;
 const DEADLINE_MASK: u8 = 0b11;
-/// The length of a deadline, by its two bits of the flags.
-const DEADLINE_BYTES: [u8; 4] = [0, 4, 6, 8];
-const LONG_KEY: u8 = 1 << 4;
+/// The length of a deadline, by its two bits of a long key length.
+const DEADLINE_BYTES: [u8; 4] = [8, 0, 4, 6];
+/// In the flags, the bits of an eight-byte deadline stand for a long key length.
+const LONG_KEY: u8 = 0;
+/// The bits of a long key length below those of the deadline. A longer key is stored outside.
+const KEY_BITS: u32 = 13;
+const FETCHED: u8 = 1 << 4;
 const OVERFLOW: u8 = 1 << 5;
 const COLLECTION: u8 = 1 << 6;
 const COMPRESSED: u8 = 1 << 7;
@@ -129,12 +135,23 @@ impl ChunkShape {
 
     fn fits(&self) -> bool {
         // Each length is checked by itself first, so that the sum cannot overflow.
-        self.key <= CHUNK_BYTES_MAX && self.value <= CHUNK_BYTES_MAX && self.bytes() <= CHUNK_BYTES_MAX
+        self.key < 1 << KEY_BITS && self.value <= CHUNK_BYTES_MAX && self.bytes() <= CHUNK_BYTES_MAX
+    }
+
+    #[inline]
+    fn has_long_key_length(&self) -> bool {
+        self.deadline_at() > FIXED_BYTES + 1
+    }
+
+    /// The index in [`DEADLINE_BYTES`].
+    #[inline]
+    fn deadline_bits(&self) -> u8 {
+        (self.deadline as u8 / 2).max(1) & DEADLINE_MASK
     }
 
     fn deadline_at(&self) -> usize {
         match self.annotation {
-            0 => FIXED_BYTES + if self.key > usize::from(u8::MAX) { 2 } else { 1 },
+            0 => FIXED_BYTES + if self.key > usize::from(u8::MAX) || self.deadline == 8 { 2 } else { 1 },
             bytes => ANNOTATION_AT + usize::from(bytes),
         }
     }
@@ -154,11 +171,13 @@ impl ChunkShape {
 /// Writes everything but the use, the annotation's words, the deadline and the value.
 pub(super) fn write(chunk: &mut [u8], shape: &ChunkShape, key: &[u8], overflow: u32) {
     let at = shape.deadline_at();
-    if shape.annotation > 0 {
-        chunk[FIXED_BYTES..FIXED_BYTES + 2].copy_from_slice(&(shape.key as u16 | ANNOTATED).to_le_bytes());
-        chunk[ANNOTATION_AT - 1] = (usize::from(shape.annotation) / Annotation::WORD_BYTES) as u8;
-    } else if shape.key > usize::from(u8::MAX) {
-        chunk[FIXED_BYTES..at].copy_from_slice(&(shape.key as u16).to_le_bytes());
+    if shape.has_long_key_length() {
+        let mut length = shape.key as u16 | u16::from(shape.deadline_bits()) << KEY_BITS;
+        if shape.annotation > 0 {
+            length |= ANNOTATED;
+            chunk[ANNOTATION_AT - 1] = (usize::from(shape.annotation) / Annotation::WORD_BYTES) as u8;
+        }
+        chunk[FIXED_BYTES..FIXED_BYTES + 2].copy_from_slice(&length.to_le_bytes());
     } else {
         chunk[FIXED_BYTES] = shape.key as u8;
     }
@@ -176,15 +195,7 @@ pub(super) fn write(chunk: &mut [u8], shape: &ChunkShape, key: &[u8], overflow: 
 /// Writes the flags, which also determine the length of the value.
 #[inline]
 pub(super) fn write_flags(chunk: &mut [u8], shape: &ChunkShape) {
-    let mut flags = match shape.deadline {
-        0 => 0,
-        4 => 1 << DEADLINE_SHIFT,
-        6 => 2 << DEADLINE_SHIFT,
-        _ => 3 << DEADLINE_SHIFT,
-    };
-    if shape.key > usize::from(u8::MAX) || shape.annotation > 0 {
-        flags |= LONG_KEY;
-    }
+    let mut flags = if shape.has_long_key_length() { LONG_KEY } else { shape.deadline_bits() } << DEADLINE_SHIFT;
     if shape.overflow {
         flags |= OVERFLOW;
     }
@@ -205,6 +216,11 @@ pub(super) fn write_flags(chunk: &mut [u8], shape: &ChunkShape) {
     chunk[FLAGS_AT] = flags;
 }
 
+#[inline]
+pub(super) fn write_fetched(chunk: &mut [u8], is_fetched: bool) {
+    chunk[FLAGS_AT] = chunk[FLAGS_AT] & !FETCHED | if is_fetched { FETCHED } else { 0 };
+}
+
 /// The offsets of a chunk's parts.
 #[derive(Clone, Copy)]
 pub(crate) struct Parts {
@@ -219,17 +235,19 @@ impl Parts {
     #[inline]
     pub(crate) fn of(chunk: &[u8]) -> Self {
         let flags = chunk[FLAGS_AT];
-        let (key, deadline_at) = if flags & LONG_KEY == 0 {
-            (usize::from(chunk[FIXED_BYTES]), FIXED_BYTES + 1)
-        } else {
-            Self::long_header(chunk)
+        let (key, deadline_at, deadline_bits) = match flags >> DEADLINE_SHIFT & DEADLINE_MASK {
+            LONG_KEY => {
+                let (length, deadline_at) = Self::long_header(chunk);
+                (length % (1 << KEY_BITS), deadline_at, (length >> KEY_BITS) as u8 & DEADLINE_MASK)
+            }
+            bits => (usize::from(chunk[FIXED_BYTES]), FIXED_BYTES + 1, bits),
         };
-        let overflow_at = deadline_at + deadline_bytes(flags);
+        let overflow_at = deadline_at + usize::from(DEADLINE_BYTES[usize::from(deadline_bits)]);
         let key_at = overflow_at + 4 * usize::from(flags >> 5 & 1);
         Self { flags, deadline_at, overflow_at, key_at, value_at: key_at + key }
     }
 
-    /// The length of the key and the offset of the deadline.
+    /// The long key length with the bits of the deadline, and the offset of the deadline.
     #[cold]
     fn long_header(chunk: &[u8]) -> (usize, usize) {
         let key = u16::from_le_bytes([chunk[FIXED_BYTES], chunk[FIXED_BYTES + 1]]);
@@ -276,6 +294,11 @@ impl Parts {
         self.flags & COMPRESSED != 0
     }
 
+    #[inline]
+    pub(crate) fn is_fetched(&self) -> bool {
+        self.flags & FETCHED != 0
+    }
+
     /// Whether the value is an uncompressed string inside the chunk.
     #[inline]
     pub(crate) fn is_plain(&self) -> bool {
@@ -289,7 +312,7 @@ impl Parts {
         ChunkShape {
             key: self.value_at - self.key_at,
             value: if overflow { 0 } else { self.end(chunk) - self.value_at },
-            deadline: self.overflow_at - self.deadline_at,
+            deadline: self.deadline_bytes(),
             annotation: self.deadline_at.saturating_sub(ANNOTATION_AT) as u16,
             overflow,
             key_overflows,
@@ -337,13 +360,13 @@ impl Parts {
 
     #[inline]
     pub(crate) fn has_deadline(&self) -> bool {
-        deadline_bytes(self.flags) > 0
+        self.deadline_bytes() > 0
     }
 
     /// The deadline. It may have been written under an earlier window than `window`.
     #[inline(always)]
     pub(crate) fn deadline(&self, chunk: &[u8], window: Window) -> Option<UnixMs> {
-        let width = deadline_bytes(self.flags);
+        let width = self.deadline_bytes();
         match width {
             0 => None,
             4 => Some(window.whole(u32_at(chunk, self.deadline_at))),
@@ -358,16 +381,15 @@ impl Parts {
     /// Writes the deadline; the shape has reserved its bytes.
     pub(super) fn write_deadline(&self, chunk: &mut [u8], deadline: Option<UnixMs>) {
         if let Some(deadline) = deadline {
-            let width = deadline_bytes(self.flags);
+            let width = self.deadline_bytes();
             chunk[self.deadline_at..self.deadline_at + width].copy_from_slice(&deadline.to_le_bytes()[..width]);
         }
     }
-}
 
-/// How many bytes the deadline takes in a chunk with these flags.
-#[inline]
-fn deadline_bytes(flags: u8) -> usize {
-    usize::from(DEADLINE_BYTES[usize::from(flags >> DEADLINE_SHIFT & DEADLINE_MASK)])
+    #[inline]
+    fn deadline_bytes(&self) -> usize {
+        self.overflow_at - self.deadline_at
+    }
 }
 
 #[inline]
@@ -397,7 +419,7 @@ mod tests {
 
     #[test]
     fn every_shape_reads_back() {
-        for key_length in [0, 1, 16, 255, 256, 300, 990] {
+        for key_length in [0, 1, 16, 255, 256, 300, 990, 8191, 8192] {
             for value_length in [0, 1, 2, 3, 10, 700, 5000, 20_000] {
                 let window = Window { start: (1 << 40) + 77 };
                 let near = [window.start, window.start + 1000, window.start + u64::from(u32::MAX)].map(Some);
@@ -410,7 +432,10 @@ mod tests {
                         let key = vec![b'k'; key_length];
                         let mut chunk = vec![0xAA; shape.bytes() + slack];
                         write(&mut chunk, &shape, &key, 77);
+                        assert!(!Parts::of(&chunk).is_fetched());
+                        write_fetched(&mut chunk, slack > 2);
                         let parts = Parts::of(&chunk);
+                        assert_eq!(parts.is_fetched(), slack > 2);
                         parts.write_deadline(&mut chunk, deadline);
                         assert_eq!(parts.deadline(&chunk, window), deadline);
                         assert_eq!(parts.has_deadline(), deadline.is_some());

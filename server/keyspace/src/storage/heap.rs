@@ -310,6 +310,10 @@ impl Heap {
         }
     }
 
+    pub(crate) fn set_fetched(&mut self, at: Ref, is_fetched: bool) {
+        chunk::write_fetched(self.arena.chunk_mut(at), is_fetched);
+    }
+
     /// Removes an item's overflow value, before its chunk is freed.
     pub(super) fn take_overflow(&mut self, at: Ref) -> Option<OverflowValue> {
         let (chunk, parts) = self.parts(at);

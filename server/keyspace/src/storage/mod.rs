@@ -2,6 +2,8 @@
 
 pub(crate) mod arena;
 pub(crate) mod bucket;
+#[cfg(any(test, feature = "testing"))]
+mod check;
 pub(crate) mod chunk;
 pub(crate) mod deadlines;
 pub(crate) mod frames;
