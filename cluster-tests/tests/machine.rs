@@ -251,16 +251,21 @@ impl Drop for Running {
 #[test]
 fn a_cluster_to_try_out_outlives_its_terminal_and_is_found_at_localhost() {
     // The cluster takes four ports at fixed distances; if one of them is in use, another start port is tried.
+    let memcached = free_ports(1)[0].to_string();
     let started = free_ports(50).into_iter().find_map(|port| {
-        let words = ["dev", "--nodes", "1", "--port", &port.to_string()].map(str::to_owned);
+        let words =
+            ["dev", "--nodes", "1", "--port", &port.to_string(), "--memcached-port", &memcached].map(str::to_owned);
         let mut command = Command::new(larder_binary());
         let command = command.args(words).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
         let mut running = Running(command.spawn().unwrap());
         let mut lines = BufReader::new(running.0.stdout.take().unwrap()).lines();
-        let is_ready = lines.by_ref().any(|line| line.unwrap().starts_with("Ready"));
-        is_ready.then_some((running, lines, port))
+        let mut printed = String::new();
+        let is_ready =
+            lines.by_ref().map(Result::unwrap).inspect(|line| printed += line).any(|line| line.starts_with("Ready"));
+        is_ready.then_some((running, lines, port, printed))
     });
-    let (mut dev, _lines, port) = started.expect("ports for a cluster");
+    let (mut dev, _lines, port, printed) = started.expect("ports for a cluster");
+    assert!(printed.contains(" MEMCACHED ") && printed.contains(&format!(":{memcached} ")), "{printed}");
     let has_ipv6 = TcpListener::bind((Ipv6Addr::LOCALHOST, 0)).is_ok();
     let addresses = [IpAddr::from(Ipv4Addr::LOCALHOST), Ipv6Addr::LOCALHOST.into()];
     for address in addresses.into_iter().filter(|address| address.is_ipv4() || has_ipv6) {

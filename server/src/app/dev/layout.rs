@@ -41,6 +41,7 @@ pub(super) struct Ports {
     pub cluster: u16,
     pub peer: u16,
     pub http: u16,
+    pub memcached: Option<u16>,
 }
 
 /// The nodes to start.
@@ -49,7 +50,7 @@ pub(super) struct Layout {
     /// The settings as they were given.
     pub settings: Settings,
     given: Vec<(String, String)>,
-    /// The first node's ports, by their settings: those of [`Ports`], then the optional ones.
+    /// The first node's ports, by their settings: the four that are always open, then the optional ones.
     ports: Vec<(String, u16)>,
 }
 
@@ -78,7 +79,8 @@ impl Layout {
 
     pub fn ports(&self, index: u16) -> Ports {
         let [client, cluster, peer, http] = [0, 1, 2, 3].map(|at| self.ports[at].1 + index);
-        Ports { client, cluster, peer, http }
+        let memcached = self.ports.iter().find(|(name, _)| name == "memcached-port").map(|(_, first)| first + index);
+        Ports { client, cluster, peer, http, memcached }
     }
 
     /// Checks all ports before any node is started, so that a cluster never starts by half. Returns an address at

@@ -152,10 +152,17 @@ impl Cluster {
 
     fn introduce(&self) {
         let at = |port: u16| SocketAddr::new(self.host, port).to_string();
-        say(format_args!("{:<17} {:<17} {:<17} {:<17} {:>8}", "CLIENT", "CLUSTER", "PEER", "HTTP", "PID"));
-        for member in &self.members {
-            let (Ports { client, cluster, http, peer }, pid) = (member.ports, member.pid());
-            say(format_args!("{:<17} {:<17} {:<17} {:<17} {pid:>8}", at(client), at(cluster), at(peer), at(http)));
+        for (index, member) in self.members.iter().enumerate() {
+            let Ports { client, cluster, http, peer, memcached } = member.ports;
+            let columns = [("CLIENT", client), ("CLUSTER", cluster), ("PEER", peer), ("HTTP", http)]
+                .into_iter()
+                .chain(memcached.map(|port| ("MEMCACHED", port)));
+            let (heading, row): (String, String) =
+                columns.map(|(name, port)| (format!("{name:<17} "), format!("{:<17} ", at(port)))).unzip();
+            if index == 0 {
+                say(format_args!("{heading}{:>8}", "PID"));
+            }
+            say(format_args!("{row}{:>8}", member.pid()));
         }
         let (Some(first), Some(last)) = (self.members.first(), self.members.last()) else { return };
         let host = if self.host == IpAddr::from([127, 0, 0, 1]) { String::new() } else { format!("-h {} ", self.host) };
