@@ -2,7 +2,11 @@
 
 mod differential;
 
-use cluster_tests::process::{Cluster, NodeSite, Ports, free_ports, leave_out, run_larder, wait_until};
+use cluster_tests::process::{
+    Authority, Cluster, NodeSite, Ports, free_ports, leave_out, run_larder, security, wait_until,
+};
+use rustls::{ClientConnection, StreamOwned};
+use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
@@ -25,7 +29,7 @@ fn connect(address: SocketAddr) -> TcpStream {
 }
 
 /// Sends bytes, and reads until the response has this end.
-fn exchange(stream: &mut TcpStream, request: &[u8], end: &[u8]) -> Vec<u8> {
+fn exchange(stream: &mut (impl Read + Write), request: &[u8], end: &[u8]) -> Vec<u8> {
     stream.write_all(request).unwrap();
     let (mut response, mut buffer) = (Vec::new(), [0; 4096]);
     while !response.ends_with(end) {
@@ -37,9 +41,17 @@ fn exchange(stream: &mut TcpStream, request: &[u8], end: &[u8]) -> Vec<u8> {
 }
 
 /// Requests and responses have `|` for the end of a line.
-fn say(stream: &mut TcpStream, request: &str) -> String {
+fn say(stream: &mut (impl Read + Write), request: &str) -> String {
     let response = exchange(stream, format!("{request}|mn|").replace('|', "\r\n").as_bytes(), b"MN\r\n");
     String::from_utf8_lossy(&response[..response.len() - 4]).replace("\r\n", "|")
+}
+
+/// The response to `stats`, by name.
+fn stats(stream: &mut TcpStream, request: &str) -> BTreeMap<String, String> {
+    let response = say(stream, request);
+    let lines = response.strip_suffix("END|").expect(&response).split_terminator('|');
+    let pairs = lines.map(|line| line.strip_prefix("STAT ").and_then(|pair| pair.split_once(' ')).expect(line));
+    pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
 }
 
 fn until(address: SocketAddr, request: &str, expected: &str) {
@@ -116,4 +128,69 @@ fn memccapable_passes_at_a_follower() {
         Ok(output) => assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout)),
         Err(error) => leave_out(&format!("memccapable: {error}")),
     }
+}
+
+#[test]
+fn earlier_reads_are_reported_without_log_entries() {
+    let (cluster, addresses) = start(3, &[]);
+    let entries = || -> u64 {
+        let page = cluster[0].http("/metrics").unwrap().1;
+        let indexes = page.lines().filter(|line| line.starts_with("larder_partition_applied_index"));
+        indexes.map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap()).sum()
+    };
+    for address in addresses {
+        // A read may move to another replica, and goes through the log while the leader has no read lease.
+        until(address, "ms k 1|v|mg k h u|mg k h|mg k h", "HD|HD h0|HD h0|HD h1|");
+        wait_until("reads leave the log alone", LIMIT, || {
+            let (before, mut stream) = (entries(), connect(address));
+            let is_fetched = (0..50).all(|_| say(&mut stream, "mg k v h l") == "VA 1 h1 l0|v|");
+            (is_fetched && before > 0 && entries() == before).then_some(()).ok_or("there are new entries")
+        });
+    }
+}
+
+/// Prometheus's memcached exporter reports a server as down unless these hold.
+#[test]
+fn stats_are_numbers_and_count_the_requests_of_their_node() {
+    let (_cluster, addresses) = start(3, &[]);
+    for address in addresses {
+        let mut stream = connect(address);
+        assert_eq!(say(&mut stream, "set k 0 0 1|v|cas k 0 0 1 1|w|cas none 0 0 1 1|w"), "STORED|EXISTS|NOT_FOUND|");
+        let all = stats(&mut stream, "stats");
+        assert_eq!(["cmd_set", "cas_hits", "cas_badval", "cas_misses"].map(|name| &all[name]), ["3", "0", "1", "1"]);
+        assert!(all.iter().all(|(name, value)| name.ends_with("version") || value.parse::<f64>().is_ok()), "{all:?}");
+        assert_eq!(["rusage_user", "rusage_system"].map(|name| all[name].split_once('.').unwrap().1.len()), [6, 6]);
+        assert_eq!(stats(&mut stream, "stats settings")["maxconns"], all["max_connections"]);
+        assert_eq!(say(&mut stream, "stats slabs|stats items|set k 0 0 1|v|stats reset"), "END|END|STORED|RESET|");
+        assert_eq!(stats(&mut stream, "stats")["cmd_set"], "0");
+    }
+}
+
+#[test]
+fn the_port_takes_tls_and_checks_client_certificates() {
+    let directory = tempfile::tempdir().unwrap();
+    let authority = Authority::new(directory.path());
+    ["node", "app"].into_iter().for_each(|name| authority.sign(name));
+    let [ca, certificate, key, app] =
+        ["ca.pem", "node.pem", "node.key", "app"].map(|name| directory.path().join(name).display().to_string());
+    let (cluster, addresses) =
+        start(1, &["--tls-ca-cert-file", &ca, "--tls-cert-file", &certificate, "--tls-key-file", &key]);
+    let secure = |name| {
+        let connection = ClientConnection::new(security(&ca, name), "localhost".try_into().unwrap()).unwrap();
+        StreamOwned::new(connection, connect(addresses[0]))
+    };
+    let value = "v".repeat(100_000);
+    assert_eq!(say(&mut secure(Some(&app)), &format!("ms k 100000|{value}|mg k v")), format!("HD|VA 100000|{value}|"));
+    let noop = |magic| [&[magic, 0x0a][..], &[0; 22]].concat();
+    assert_eq!(exchange(&mut secure(Some(&app)), &noop(0x80), &noop(0x81)), noop(0x81));
+    let mut anonymous = secure(None);
+    assert!(anonymous.write_all(b"md k\r\n").and_then(|()| anonymous.read_exact(&mut [0])).is_err());
+    assert_eq!(say(&mut connect(addresses[0]), "mg k s"), "HD s100000|");
+
+    let mut admin = cluster[0].connect().unwrap();
+    for command in ["ACL SETUSER app on ~app:* +@string", "CONFIG SET tls-auth-clients-user CN"] {
+        assert_eq!(admin.words(command).unwrap().text(), "OK");
+    }
+    let response = say(&mut secure(Some(&app)), "mg app:k|mg k");
+    assert!(response.starts_with("EN|CLIENT_ERROR NOPERM"), "{response}");
 }

@@ -6,6 +6,7 @@
 //! ```
 
 use crate::command::{Arithmetic, Command, Digits, Mode, Store};
+use crate::counters::{Counted, Counters};
 use crate::reply::{Reply, put, unsigned};
 use crate::{Decoder, Flow, KEY_BYTES_MAX, LOGIN_BYTES_MAX, Rest, VERSION, stats};
 use bytes::{Buf, BufMut, BytesMut};
@@ -147,6 +148,7 @@ impl Decoder<'_> {
             }
             (Some(found @ (Operation::Login | Operation::Mechanisms | Operation::Version, _)), _) => found,
             _ if !self.limits.is_authenticated => return self.close_with(answer(Kind::Fixed(AUTH_FAILURE))),
+            (Some((Operation::Stats, _)), _) if !self.state.answers.is_empty() => return Flow::End,
             (Some(found), _) => found,
             (None, _) => {
                 (self.at, self.state.rest) = (body, Rest::Bytes(body_bytes));
@@ -165,6 +167,7 @@ impl Decoder<'_> {
         match operation {
             Operation::Store(mode) if is_too_large => {
                 self.state.rest = Rest::Bytes(body + body_bytes - end);
+                self.counted = Counted::TooLarge;
                 if !packet.store(mode, false).deletes_if_refused() {
                     return self.answer(answer(Kind::Fixed(TOO_LARGE)));
                 }
@@ -192,13 +195,19 @@ impl Decoder<'_> {
     /// Adds the command for a request. Returns the kind of its answer, unless that is [`Kind::Command`].
     fn translate(&mut self, operation: Operation, is_quiet: bool, packet: &Packet<'_>) -> Option<Kind> {
         let (Packet { mut extras, key, cas, .. }, mut digits) = (*packet, Digits::new());
+        self.counted = match operation {
+            Operation::Get { touches: false, .. } => Counted::Get,
+            Operation::Get { .. } | Operation::Touch => Counted::Touch,
+            Operation::Delete => Counted::Delete,
+            _ => Counted::Nothing,
+        };
         match operation {
             Operation::Get { touches: false, .. } => self.batch.push(&[b"MC.GET", key, b"WITHCAS"]),
             Operation::Get { .. } | Operation::Touch => Command::new(&[b"MC.TOUCH", key, digits.of(extras.get_u32())])
                 .flag("NOVALUE", operation == Operation::Touch)
                 .push_to(self.batch),
             Operation::Store(mode) => {
-                packet.store(mode, !is_quiet).push_to(packet.value, self.limits.item_bytes_max, self.batch);
+                packet.store(mode, !is_quiet).push_to(packet.value, self);
             }
             Operation::Delete => {
                 Command::new(&[b"MC.DEL", key]).option("CAS", cas.map(|token| digits.of(token))).push_to(self.batch);
@@ -206,7 +215,7 @@ impl Decoder<'_> {
             Operation::Arithmetic { decrements } => {
                 let (delta, initial, exptime) = (extras.get_u64(), extras.get_u64(), extras.get_u32());
                 let initial = (exptime != NO_INITIAL).then_some((initial, exptime.into()));
-                Arithmetic { key, delta, decrements, initial, exptime: None, cas }.push_to(self.batch);
+                Arithmetic { key, delta, decrements, initial, exptime: None, cas }.push_to(self);
             }
             Operation::Stats if key == b"reset" => self.batch.push(&[b"CONFIG", b"RESETSTAT"]),
             Operation::Stats => {
@@ -246,7 +255,7 @@ impl Answer {
         self.respond(status, b"", [b"", b"", text.as_bytes()], out);
     }
 
-    pub fn write(&self, input: &[u8], reply: &Reply<'_>, out: &mut BytesMut) {
+    pub fn write(&self, input: &[u8], reply: &Reply<'_>, counters: &dyn Counters, out: &mut BytesMut) {
         let (operation, is_quiet) = match (self.kind, reply) {
             (Kind::Fixed(status) | Kind::After(status), _) => return self.status(status, out),
             (Kind::Command(Operation::Login, _), Reply::Error(_)) => return self.status(AUTH_FAILURE, out),
@@ -258,7 +267,9 @@ impl Answer {
             }
             (Kind::Stats(group), _) => {
                 let info = if let Reply::Bulk(info) = reply { *info } else { b"" };
-                group.each(info, |name, value| self.respond(OK.0, b"", [b"", name.as_bytes(), value.as_bytes()], out));
+                group.each(info, &counters.totals(), |name, value| {
+                    self.respond(OK.0, b"", [b"", name.as_bytes(), value.as_bytes()], out)
+                });
                 return self.status(OK, out);
             }
             (Kind::Command(operation, is_quiet), _) => (operation, is_quiet),

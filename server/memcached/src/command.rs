@@ -1,5 +1,7 @@
 //! Builds the commands that several protocols share.
 
+use crate::Decoder;
+use crate::counters::Counted;
 use larder_protocol::CommandBatch;
 
 /// The most arguments of a command.
@@ -83,16 +85,17 @@ pub(crate) struct Store<'a> {
 
 impl Store<'_> {
     #[inline]
-    pub fn push_to(&self, value: &[u8], item_bytes_max: usize, batch: &mut CommandBatch) {
+    pub fn push_to(&self, value: &[u8], decoder: &mut Decoder<'_>) {
         let [mut flags, mut exptime, mut cas, mut bytes_max] = [(); 4].map(|()| Digits::new());
         let joins = matches!(self.mode, Mode::Append | Mode::Prepend);
         Command::new(&[b"MC.SET", self.key, value, flags.of(self.flags), exptime.of(self.exptime)])
             .flag(["", "ADD", "REPLACE", "APPEND", "PREPEND"][self.mode as usize], self.mode != Mode::Set)
             .option("CAS", self.cas.map(|token| cas.of(token)))
-            .option("MAXLEN", joins.then(|| bytes_max.of(item_bytes_max)))
+            .option("MAXLEN", joins.then(|| bytes_max.of(decoder.limits.item_bytes_max)))
             .flag("STALE", self.or_stale)
             .flag("WITHCAS", self.with_cas)
-            .push_to(batch);
+            .push_to(decoder.batch);
+        decoder.counted = if self.cas.is_some() && !joins { Counted::Cas } else { Counted::Set };
     }
 
     /// Whether the old value is deleted if the new one is too large, as in memcached, so that it is not read again.
@@ -112,7 +115,7 @@ pub(crate) struct Arithmetic<'a> {
 }
 
 impl Arithmetic<'_> {
-    pub fn push_to(&self, batch: &mut CommandBatch) {
+    pub fn push_to(&self, decoder: &mut Decoder<'_>) {
         let [mut delta, mut initial, mut initial_exptime, mut exptime, mut cas] = [(); 5].map(|()| Digits::new());
         let mut command = Command::new(&[b"MC.INCR", self.key, delta.of(self.delta)]);
         if let Some((number, exptime)) = self.initial {
@@ -122,6 +125,7 @@ impl Arithmetic<'_> {
             .flag("DECR", self.decrements)
             .option("TTL", self.exptime.map(|seconds| exptime.of(seconds)))
             .option("CAS", self.cas.map(|token| cas.of(token)))
-            .push_to(batch);
+            .push_to(decoder.batch);
+        decoder.counted = if self.decrements { Counted::Decr } else { Counted::Incr };
     }
 }

@@ -9,6 +9,7 @@
 
 mod binary;
 mod command;
+mod counters;
 mod meta;
 mod reply;
 mod stats;
@@ -16,9 +17,13 @@ mod stats;
 mod tests;
 mod text;
 
+pub use counters::{Counters, Counts};
+
 use bytes::BytesMut;
+use counters::Counted;
 use larder_protocol::CommandBatch;
 use reply::Reply;
+use std::collections::VecDeque;
 use std::ops::Range;
 
 /// The version of memcached whose protocols these are.
@@ -37,6 +42,8 @@ const ANSWERS_KEPT: usize = 32;
 pub struct Limits {
     pub is_authenticated: bool,
     pub item_bytes_max: usize,
+    /// Whether all nodes can tell if a value has been fetched, and take CAS tokens of 32 bits.
+    pub is_upgraded: bool,
 }
 
 /// How a connection goes on after [`Translator::encode`].
@@ -54,13 +61,15 @@ pub enum Progress {
 pub struct Translator {
     is_binary: Option<bool>,
     rest: Rest,
-    answers: Vec<Answer>,
+    answers: Vec<(Answer, Counted)>,
     /// How many of them are encoded.
     encoded: usize,
     consumed: usize,
     missing_bytes: usize,
     /// Whether the next batch has a lookup that must get a lease.
     claims: bool,
+    /// What each `mg` that is being repeated has found at first. Its second run sees the first as an earlier read.
+    first_runs: VecDeque<Option<meta::EarlierReads>>,
     /// Whether the retrieval that is being answered has ended with an error.
     has_failed: bool,
     flush_delay: Option<u64>,
@@ -87,6 +96,18 @@ enum Answer {
     Close,
 }
 
+impl Answer {
+    #[inline]
+    fn needs_reply(&self) -> bool {
+        match self {
+            Self::Text(answer) => answer.needs_reply(),
+            Self::Binary(answer) => answer.needs_reply(),
+            Self::Meta(_) => true,
+            Self::Line(_) | Self::Close => false,
+        }
+    }
+}
+
 /// How a batch goes on after a request.
 enum Flow {
     Next,
@@ -104,12 +125,14 @@ struct Decoder<'a> {
     batch: &'a mut CommandBatch,
     /// Whether the batch has a lookup that may have to be repeated. Only reads may follow it.
     has_probe: bool,
+    /// What the next answer counts as.
+    counted: Counted,
 }
 
 impl Decoder<'_> {
     fn answer(&mut self, answer: Answer) -> Flow {
         let flow = if matches!(answer, Answer::Close) { Flow::End } else { Flow::Next };
-        self.state.answers.push(answer);
+        self.state.answers.push((answer, std::mem::take(&mut self.counted)));
         flow
     }
 
@@ -131,6 +154,7 @@ impl Decoder<'_> {
             self.batch.push(&[b"FLUSHDB", b"ASYNC"]);
         }
         self.state.flush_delay = Some(exptime.max(0) as u64);
+        self.counted = Counted::Flush;
         self.answer(answer);
         Flow::End
     }
@@ -163,7 +187,8 @@ impl Translator {
     pub fn decode(&mut self, input: &[u8], limits: Limits, batch: &mut CommandBatch) -> usize {
         batch.clear();
         self.missing_bytes = 0;
-        let mut decoder = Decoder { state: self, input, at: 0, limits, batch, has_probe: false };
+        let mut decoder =
+            Decoder { state: self, input, at: 0, limits, batch, has_probe: false, counted: Counted::Nothing };
         while decoder.at < input.len().min(BATCH_BYTES_MAX) && decoder.state.answers.len() < BATCH_ANSWERS_MAX {
             // A login lifts the limits for the requests after it.
             if matches!(decoder.next(), Flow::End) || !limits.is_authenticated {
@@ -186,14 +211,40 @@ impl Translator {
     }
 
     /// Appends the responses for the next `replies` of the batch, which are whole. `input` is that of `decode`.
-    pub fn encode(&mut self, input: &[u8], mut replies: &[u8], out: &mut BytesMut) -> Progress {
-        while let Some(answer) = self.answers.get(self.encoded) {
-            let needs_reply = match answer {
-                Answer::Text(answer) => answer.needs_reply(),
-                Answer::Binary(answer) => answer.needs_reply(),
-                Answer::Meta(_) => true,
-                Answer::Line(_) | Answer::Close => false,
-            };
+    pub fn encode(
+        &mut self,
+        input: &[u8],
+        replies: &[u8],
+        counters: &mut dyn Counters,
+        out: &mut BytesMut,
+    ) -> Progress {
+        let mut counts = Counts::default();
+        let progress = self.respond(input, replies, counters, &mut counts, out);
+        counters.add(&counts);
+        progress
+    }
+
+    /// Makes the next batch begin with the current answer's request, at `start`. `replies` begin with its reply.
+    fn repeat_from(&mut self, start: usize, mut replies: &[u8]) {
+        (self.consumed, self.rest, self.claims, self.missing_bytes) = (start, Rest::Nothing, true, 0);
+        let answers = self.answers[self.encoded..].iter().map(|(answer, _)| answer).filter(|it| it.needs_reply());
+        let lookups = answers
+            .zip(std::iter::from_fn(|| Reply::take(&mut replies)))
+            .filter(|(answer, _)| matches!(answer, Answer::Meta(_)));
+        self.first_runs = lookups.map(|(_, reply)| meta::EarlierReads::of(&reply)).collect();
+    }
+
+    /// A `stats` is always the first request of its batch, so it finds all earlier ones in `counters`.
+    fn respond(
+        &mut self,
+        input: &[u8],
+        mut replies: &[u8],
+        counters: &dyn Counters,
+        counts: &mut Counts,
+        out: &mut BytesMut,
+    ) -> Progress {
+        while let Some((answer, counted)) = self.answers.get(self.encoded) {
+            let (needs_reply, unread) = (answer.needs_reply(), replies);
             if needs_reply && replies.is_empty() {
                 return Progress::Pending;
             }
@@ -201,17 +252,20 @@ impl Translator {
                 return Progress::Close;
             };
             match answer {
-                Answer::Text(answer) => answer.write(input, &reply, &mut self.has_failed, out),
-                Answer::Binary(answer) => answer.write(input, &reply, out),
-                Answer::Meta(answer) if reply == Reply::Status(b"CLAIM") => {
-                    (self.consumed, self.rest, self.claims, self.missing_bytes) =
-                        (answer.start, Rest::Nothing, true, 0);
+                Answer::Text(answer) => answer.write(input, &reply, &mut self.has_failed, counters, out),
+                Answer::Binary(answer) => answer.write(input, &reply, counters, out),
+                Answer::Meta(answer) if reply.is_claim() => {
+                    self.repeat_from(answer.start, unread);
                     break;
                 }
-                Answer::Meta(answer) => answer.write(input, &reply, out),
+                Answer::Meta(answer) => match self.first_runs.pop_front().flatten() {
+                    Some(earlier) => answer.write(input, &earlier.applied_to(&reply), out),
+                    None => answer.write(input, &reply, out),
+                },
                 Answer::Line(line) => text::write_line(line.as_bytes(), out),
                 Answer::Close => return Progress::Close,
             }
+            counted.count(&reply, counts);
             self.encoded += 1;
         }
         let used = std::mem::take(&mut self.encoded);

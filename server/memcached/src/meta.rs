@@ -1,7 +1,8 @@
 //! The meta commands: `mg`, `ms`, `md`, `ma` and `me`.
 
 use crate::command::{Arithmetic, Command, Digits, Mode, Store};
-use crate::reply::{Item, Reply, put};
+use crate::counters::Counted;
+use crate::reply::{Item, Reply, put, unsigned};
 use crate::text::{self, BAD_CHUNK, BAD_FORMAT, NON_NUMERIC, TOO_LARGE, exptime, number, words};
 use crate::{Decoder, Flow, KEY_BYTES_MAX, Rest};
 use base64::Engine;
@@ -13,12 +14,34 @@ use std::ops::Range;
 /// The longest `O` flag, with its letter.
 const OPAQUE_BYTES_MAX: usize = 32;
 const BAD_TOKEN: &str = "CLIENT_ERROR bad token in command line format";
+const NOT_UPGRADED: &str = "CLIENT_ERROR the h flag is not supported until the upgrade of the cluster is finished";
 
 pub(crate) struct Answer {
     /// Where the request begins.
     pub start: usize,
     line: Range<usize>,
     is_quiet: bool,
+    shortens_token: bool,
+}
+
+/// The values of the flags `l` and `h`.
+pub(crate) struct EarlierReads {
+    idle: Box<[u8]>,
+    fetched: Box<[u8]>,
+}
+
+impl EarlierReads {
+    pub fn of(reply: &Reply<'_>) -> Option<Self> {
+        let Reply::Item(item) = reply else { return None };
+        Some(Self { idle: item.idle.into(), fetched: item.fetched.into() })
+    }
+
+    pub fn applied_to<'a>(&'a self, reply: &Reply<'a>) -> Reply<'a> {
+        match reply {
+            Reply::Item(item) => Reply::Item(Item { idle: &self.idle, fetched: &self.fetched, ..*item }),
+            _ => reply.clone(),
+        }
+    }
 }
 
 /// The flags of a request. Each command ignores those of the others.
@@ -57,12 +80,8 @@ impl Flags {
                 (b'M', [mode]) => flags.mode = Some(*mode),
                 (b'M', _) => return Err("CLIENT_ERROR incorrect length for M token"),
                 (b'O', _) if word.len() > OPAQUE_BYTES_MAX => return Err("CLIENT_ERROR opaque token too long"),
-                (b'h', _) => return Err("CLIENT_ERROR the h flag is not supported: reads are not recorded in items"),
                 // `P` and `L` are for proxies.
-                (
-                    b'b' | b'c' | b'f' | b'k' | b'l' | b'q' | b's' | b't' | b'u' | b'v' | b'I' | b'L' | b'O' | b'P',
-                    _,
-                ) => {}
+                _ if b"bcfhklqstuvILOP".contains(&letter) => {}
                 _ => return Err("CLIENT_ERROR invalid flag"),
             }
             flags.given |= 1 << letter;
@@ -84,9 +103,11 @@ impl Flags {
 
 impl Decoder<'_> {
     pub(crate) fn meta(&mut self, line: &[u8], end: usize) -> Flow {
-        let start = self.at;
+        let (start, shortens_token) = (self.at, self.limits.is_upgraded);
         match self.meta_command(line, end) {
-            Ok(Ok(is_quiet)) => self.answer(crate::Answer::Meta(Answer { start, line: self.range_of(line), is_quiet })),
+            Ok(Ok(is_quiet)) => {
+                self.answer(crate::Answer::Meta(Answer { start, line: self.range_of(line), is_quiet, shortens_token }))
+            }
             Ok(Err(flow)) => flow,
             Err(error) => {
                 self.at = self.at.max(end);
@@ -110,14 +131,20 @@ impl Decoder<'_> {
         let flags = Flags::parse(words).map_err(explained)?;
         let (key, [mut ttl, mut cas]) = (flags.key(key)?, [Digits::new(), Digits::new()]);
         match name {
+            b"mg" if flags.has(b'h') && !self.limits.is_upgraded => return Err(NOT_UPGRADED),
             b"mg" if !self.meta_get(&key, &flags) => return Ok(Err(Flow::End)),
             b"mg" => {}
-            b"me" => self.batch.push(&[b"MC.LOOKUP", &key, b"WITHCAS", b"NOVALUE", b"NOTOUCH", b"NOCLAIM"]),
-            b"md" => Command::new(&[b"MC.DEL", &key])
-                .option("CAS", flags.cas.map(|token| cas.of(token)))
-                .flag("STALE", flags.has(b'I'))
-                .option("TTL", flags.ttl.map(|seconds| ttl.of(seconds)))
+            b"me" => Command::new(&[b"MC.LOOKUP_RO", &key, b"WITHCAS", b"NOVALUE", b"NOTOUCH", b"NOCLAIM"])
+                .flag("WITHFETCHED", self.limits.is_upgraded)
                 .push_to(self.batch),
+            b"md" => {
+                self.counted = if flags.has(b'I') { Counted::Invalidate } else { Counted::Delete };
+                Command::new(&[b"MC.DEL", &key])
+                    .option("CAS", flags.cas.map(|token| cas.of(token)))
+                    .flag("STALE", flags.has(b'I'))
+                    .option("TTL", flags.ttl.map(|seconds| ttl.of(seconds)))
+                    .push_to(self.batch);
+            }
             _ => {
                 let decrements = match flags.mode {
                     None | Some(b'I' | b'+') => false,
@@ -126,7 +153,7 @@ impl Decoder<'_> {
                 };
                 let (delta, initial) = (flags.delta.unwrap_or(1), flags.vivify.map(|exptime| (flags.initial, exptime)));
                 let cas = flags.cas.filter(|token| *token != 0);
-                Arithmetic { key: &key, delta, decrements, initial, exptime: flags.ttl, cas }.push_to(self.batch);
+                Arithmetic { key: &key, delta, decrements, initial, exptime: flags.ttl, cas }.push_to(self);
             }
         }
         self.at = end;
@@ -135,12 +162,12 @@ impl Decoder<'_> {
 
     /// A lookup begins as a read, so that a hit needs no log entry. Returns false if it must wait for the next batch.
     fn meta_get(&mut self, key: &[u8], flags: &Flags) -> bool {
-        // Only the leader knows when an item was last read.
-        let writes = self.state.claims || flags.ttl.is_some() || flags.has(b'l');
+        let writes = self.state.claims || flags.ttl.is_some();
         if writes && self.has_probe {
             return false;
         }
         self.has_probe = !writes;
+        self.counted = if flags.ttl.is_some() { Counted::TouchOrGet } else { Counted::Get };
         let [mut lease, mut refresh, mut ttl] = [(); 3].map(|()| Digits::new());
         Command::new(&[if writes { b"MC.LOOKUP" } else { b"MC.LOOKUP_RO" }, key])
             .option("LEASE", flags.vivify.map(|seconds| lease.of(seconds)))
@@ -148,6 +175,7 @@ impl Decoder<'_> {
             .option("TTL", flags.ttl.map(|seconds| ttl.of(seconds)))
             .flag("OLDTTL", flags.old_ttl)
             .flag("WITHCAS", flags.has(b'c'))
+            .flag("WITHFETCHED", self.limits.is_upgraded && (flags.has(b'h') || flags.has(b'l')))
             .flag("NOVALUE", !flags.has(b'v'))
             .flag("NOTOUCH", flags.has(b'u'))
             .push_to(self.batch);
@@ -180,7 +208,7 @@ impl Decoder<'_> {
             None => Err(Flow::End),
             Some(None) => Err(self.line(BAD_CHUNK)),
             Some(Some(value)) => {
-                store.push_to(value, self.limits.item_bytes_max, self.batch);
+                store.push_to(value, self);
                 Ok(flags.has(b'q'))
             }
         })
@@ -188,20 +216,31 @@ impl Decoder<'_> {
 }
 
 impl Answer {
+    /// The lower 32 bits of a CAS token. meta-memcache drops a longer one, and then writes unconditionally.
+    fn token<'a>(&self, token: &'a [u8], digits: &'a mut Digits) -> &'a [u8] {
+        let number = unsigned(token).filter(|number| self.shortens_token && *number != 0);
+        number.map_or(token, |number| digits.of((number as u32).max(1)))
+    }
+
     pub fn write(&self, input: &[u8], reply: &Reply<'_>, out: &mut BytesMut) {
         let mut words = words(&input[self.line.clone()]);
         let (name, key) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
         let flags = words.skip(usize::from(name == b"ms"));
+        let mut digits = Digits::new();
         let has = |letter| flags.clone().any(|flag| flag[0] == letter);
         let (code, item, letters): (&[u8], _, &[u8]) = match (name, reply) {
             (_, Reply::Error(error)) => return text::write_error(error, out),
             (_, Reply::Status(b"NON_NUMERIC")) => return text::write_line(NON_NUMERIC.as_bytes(), out),
-            (b"me", Reply::Item(Item { ttl, idle, cas, size, .. })) => {
-                return put([b"ME ", key, b" exp=", ttl, b" la=", idle, b" cas=", cas, b" size=", size, b"\r\n"], out);
+            (b"me", Reply::Item(Item { ttl, idle, cas, size, fetched, .. })) => {
+                put([b"ME ", key, b" exp=", ttl, b" la=", idle, b" cas=", self.token(cas, &mut digits)], out);
+                if !fetched.is_empty() {
+                    put([b" fetch=", if fetched == b"1" { b"yes" } else { b"no" }], out);
+                }
+                return put([b" size=", size, b"\r\n"], out);
             }
             (b"mg", Reply::Null) if self.is_quiet => return,
             (_, Reply::Null) => (b"EN", Item::default(), if name == b"mg" { b"kO" } else { b"" }),
-            (b"mg", Reply::Item(item)) => (b"HD", item.clone(), b"cfklOst"),
+            (b"mg", Reply::Item(item)) => (b"HD", item.clone(), b"cfhklOst"),
             // memcached responds to `ma` with `q` if it has created the item.
             (_, Reply::Item(item)) if !self.is_quiet || item.state == b"N" => {
                 (b"HD", Item { state: b"", ..item.clone() }, b"ckOt")
@@ -224,8 +263,9 @@ impl Answer {
         }
         for flag in flags.clone().filter(|flag| letters.contains(&flag[0])) {
             let token = match flag[0] {
-                b'c' => item.cas,
+                b'c' => self.token(item.cas, &mut digits),
                 b'f' => item.flags,
+                b'h' => item.fetched,
                 b'k' => key,
                 b'l' => item.idle,
                 b's' => item.size,

@@ -24,6 +24,7 @@ pub(crate) struct Item<'a> {
     pub size: &'a [u8],
     pub idle: &'a [u8],
     pub state: &'a [u8],
+    pub fetched: &'a [u8],
 }
 
 /// A decimal number without a sign.
@@ -35,16 +36,24 @@ pub(crate) fn unsigned(digits: &[u8]) -> Option<u64> {
 }
 
 impl<'a> Reply<'a> {
+    /// Whether a lookup must be repeated as a write, to get a lease.
+    pub fn is_claim(&self) -> bool {
+        matches!(self, Self::Status(b"CLAIM") | Self::Item(Item { state: b"CLAIM", .. }))
+    }
+
     /// Removes the first reply. `None` if no command has such a reply.
     #[inline]
     pub fn take(replies: &mut &'a [u8]) -> Option<Self> {
         let Token { kind, text, body } = Token::take(replies).ok()?;
         Some(match (kind, body) {
-            (b'*', Body::Replies(count @ (3 | 7))) => {
+            (b'*', Body::Replies(count @ (3 | 7 | 8))) => {
                 let mut field = || Token::take(replies).ok().map(|token| token.text);
                 let mut item = Item { flags: field()?, cas: field()?, value: field()?, ..Item::default() };
-                if count == 7 {
+                if count >= 7 {
                     (item.ttl, item.size, item.idle, item.state) = (field()?, field()?, field()?, field()?);
+                }
+                if count == 8 {
+                    item.fetched = field()?;
                 }
                 Self::Item(item)
             }

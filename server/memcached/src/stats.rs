@@ -1,8 +1,9 @@
-//! `stats`, from the fields of INFO. A figure that Larder does not have is left out.
+//! `stats`, from the fields of INFO and the port's counters. A figure that Larder does not have is left out.
 
+use crate::counters::{Counts, NAMES};
 use crate::{Limits, VERSION};
 
-pub(crate) const COMMAND: &[&[u8]] = &[b"INFO", b"default", b"commandstats"];
+pub(crate) const COMMAND: &[&[u8]] = &[b"INFO"];
 
 /// memcached's name, and that in INFO.
 const GENERAL: &[(&str, &str)] = &[
@@ -16,8 +17,6 @@ const GENERAL: &[(&str, &str)] = &[
     ("curr_connections", "connected_clients"),
     ("total_connections", "total_connections_received"),
     ("rejected_connections", "rejected_connections"),
-    ("get_hits", "keyspace_hits"),
-    ("get_misses", "keyspace_misses"),
     ("bytes_read", "total_net_input_bytes"),
     ("bytes_written", "total_net_output_bytes"),
     ("limit_maxbytes", "maxmemory"),
@@ -26,13 +25,6 @@ const GENERAL: &[(&str, &str)] = &[
     ("reclaimed", "expired_keys"),
 ];
 const SETTINGS: &[(&str, &str)] = &[("maxbytes", "maxmemory"), ("maxconns", "maxclients")];
-/// memcached's name, and the commands whose calls it counts.
-const CALLS: &[(&str, &[&str])] = &[
-    ("cmd_get", &["mc.get", "mc.lookup", "mc.lookup_ro"]),
-    ("cmd_set", &["mc.set"]),
-    ("cmd_touch", &["mc.touch"]),
-    ("cmd_flush", &["flushdb", "flushall"]),
-];
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Group {
@@ -55,10 +47,10 @@ impl Group {
     }
 
     /// Passes each name and value to `write`.
-    pub fn each(self, info: &[u8], mut write: impl FnMut(&str, &str)) {
+    pub fn each(self, info: &[u8], totals: &Counts, mut write: impl FnMut(&str, &str)) {
         let info = String::from_utf8_lossy(info);
         let field = |name: &str| info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
-        // The first number of a field such as `calls=3,usec=9`.
+        // The first number of a field such as `keys=3,expires=1`.
         let count =
             |name: &str| field(name).and_then(|it| it.split(['=', ',']).nth(1)?.parse::<u64>().ok()).unwrap_or(0);
         let renamed = match self {
@@ -73,9 +65,7 @@ impl Group {
                 microseconds.into_iter().for_each(|time| write("time", &(time / 1_000_000).to_string()));
                 write("version", VERSION);
                 write("curr_items", &count("db0").to_string());
-                for (name, commands) in CALLS {
-                    write(name, &commands.iter().map(|it| count(&format!("cmdstat_{it}"))).sum::<u64>().to_string());
-                }
+                NAMES.iter().zip(totals).for_each(|(name, total)| write(name, &total.to_string()));
             }
             Self::Settings { item_bytes_max } => {
                 write("item_size_max", &item_bytes_max.to_string());

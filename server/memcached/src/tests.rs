@@ -1,13 +1,13 @@
-use crate::{Limits, Progress, Translator};
+use crate::{Counts, Limits, Progress, Translator};
 use bytes::BytesMut;
 use larder_protocol::CommandBatch;
 
-const LIMITS: Limits = Limits { is_authenticated: true, item_bytes_max: 10 };
+const LIMITS: Limits = Limits { is_authenticated: true, item_bytes_max: 10, is_upgraded: true };
 
 /// Feeds the input in reads of `step` bytes. Returns the commands, and the output for the replies of `answer`.
 fn run(input: &[u8], step: usize, limits: Limits, answer: impl Fn(&str) -> &'static str) -> (Vec<String>, String) {
     let (mut translator, mut batch, mut out) = (Translator::default(), CommandBatch::default(), BytesMut::new());
-    let (mut commands, mut buffer) = (Vec::new(), Vec::new());
+    let (mut commands, mut buffer, mut counts) = (Vec::new(), Vec::new(), Counts::default());
     'reads: for read in input.chunks(step) {
         buffer.extend_from_slice(read);
         while !buffer.is_empty() {
@@ -17,7 +17,7 @@ fn run(input: &[u8], step: usize, limits: Limits, answer: impl Fn(&str) -> &'sta
             let first = commands.len();
             commands.extend(words);
             let replies: String = commands[first..].iter().map(|command| answer(command)).collect();
-            match translator.encode(&buffer, replies.replace('|', "\r\n").as_bytes(), &mut out) {
+            match translator.encode(&buffer, replies.replace('|', "\r\n").as_bytes(), &mut counts, &mut out) {
                 Progress::Done(_) if decoded == 0 => break,
                 Progress::Done(answered) => drop(buffer.drain(..answered)),
                 Progress::Close => break 'reads,
@@ -83,5 +83,39 @@ fn only_a_login_is_executed_before_authentication() {
 fn http_and_endless_lines_close_the_connection() {
     for input in ["POST / HTTP/1.1\r\n".to_owned(), format!("POST /{} HTTP/1.1\r\n", "x".repeat(9000))] {
         assert_eq!(run((input + "\r\nflush_all\r\n").as_bytes(), 100, LIMITS, |_| "+OK|"), (Vec::new(), String::new()));
+    }
+}
+
+#[test]
+fn a_repeated_lookup_is_one_read() {
+    let (_, output) = run(b"mg a h l\r\nget b\r\nmg c h l\r\nstats\r\n", 100, LIMITS, |command| match command {
+        "MC.LOOKUP_RO a WITHFETCHED NOVALUE" => "*8|:0|:0|$0||:0|:0|:7|$5|CLAIM|:0|",
+        "MC.LOOKUP_RO c WITHFETCHED NOVALUE" => "*8|:0|:0|$0||:9|:1|:8|$0||:0|",
+        "MC.LOOKUP a WITHFETCHED NOVALUE" => "*8|:0|:0|$0||:9|:1|:0|$2|XW|:1|",
+        "MC.LOOKUP c WITHFETCHED NOVALUE" => "*8|:0|:0|$0||:9|:1|:0|$0||:1|",
+        "INFO" => "$0||",
+        _ => "$-1|",
+    });
+    assert!(
+        output.starts_with("HD h0 l7 X W|END|HD h0 l8|") && output.contains("get_hits 2|STAT get_misses 1|"),
+        "{output}"
+    );
+}
+
+#[test]
+fn older_nodes_are_not_asked_whether_a_value_was_fetched() {
+    let (commands, output) =
+        run(b"mg k v h\r\nmg k v l\r\nme k\r\n", 100, Limits { is_upgraded: false, ..LIMITS }, |_| "$-1|");
+    assert_eq!(commands, ["MC.LOOKUP_RO k", "MC.LOOKUP_RO k WITHCAS NOVALUE NOTOUCH NOCLAIM"]);
+    assert!(output.starts_with("CLIENT_ERROR the h flag") && output.ends_with("|EN|EN|"), "{output}");
+}
+
+#[test]
+fn meta_commands_report_tokens_of_32_bits() {
+    for (is_upgraded, token) in [(false, "4294967303"), (true, "7")] {
+        let answer =
+            |command: &str| if command.starts_with("MC.SET") { ":4294967303|" } else { "*3|:0|:4294967303|$1|v|" };
+        let (_, output) = run(b"ms k 1 c\r\nv\r\nmg k c\r\ngets k\r\n", 100, Limits { is_upgraded, ..LIMITS }, answer);
+        assert_eq!(output, format!("HD c{token}|HD c{token}|VALUE k 0 1 4294967303|v|END|"));
     }
 }

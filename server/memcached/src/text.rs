@@ -1,6 +1,7 @@
 //! The text protocol, apart from the meta commands.
 
 use crate::command::{Arithmetic, Command, Digits, Mode, Store};
+use crate::counters::{Counted, Counters};
 use crate::reply::{Reply, put, unsigned};
 use crate::{Decoder, Flow, KEY_BYTES_MAX, LOGIN_BYTES_MAX, Rest, VERSION, stats};
 use bytes::BytesMut;
@@ -105,6 +106,7 @@ impl<'a> Decoder<'a> {
         let is_retrieval = matches!(name, b"get" | b"gets" | b"gat" | b"gats") && self.limits.is_authenticated;
         match name {
             b"get" | b"gets" | b"mg" | b"mn" => {}
+            b"stats" if !self.state.answers.is_empty() => return Flow::End,
             _ if self.has_probe => return Flow::End,
             _ => {}
         }
@@ -172,13 +174,14 @@ impl<'a> Decoder<'a> {
             self.state.rest = if is_last { Rest::Nothing } else { Rest::Line };
             return self.answer(Answer::End(BAD_FORMAT).into());
         }
+        let counted = if exptime.is_some() { Counted::Touch } else { Counted::Get };
         for key in words(piece) {
             match exptime {
                 Some(exptime) => self.batch.push(&[b"MC.TOUCH", key, Digits::new().of(exptime)]),
                 None if with_cas => self.batch.push(&[b"MC.GET", key, b"WITHCAS"]),
                 None => self.batch.push(&[b"MC.GET", key]),
             }
-            self.state.answers.push(Answer::Value { key: self.range_of(key), with_cas }.into());
+            self.state.answers.push((Answer::Value { key: self.range_of(key), with_cas }.into(), counted));
         }
         if is_last {
             self.state.rest = Rest::Nothing;
@@ -198,6 +201,7 @@ impl<'a> Decoder<'a> {
     /// Skips a value that is too large, and responds with `error`.
     pub(crate) fn refuse_value(&mut self, store: &Store<'_>, start: usize, length: usize, error: &'static str) -> Flow {
         (self.at, self.state.rest) = (start, Rest::Bytes(length + 2));
+        self.counted = Counted::TooLarge;
         if store.deletes_if_refused() {
             self.batch.push(&[b"MC.DEL", store.key]);
             self.answer(Answer::Outcome("").into());
@@ -224,7 +228,7 @@ impl<'a> Decoder<'a> {
             None => Flow::End,
             Some(None) => self.line(request.unless_quiet(BAD_CHUNK)),
             Some(Some(value)) => {
-                store.push_to(value, self.limits.item_bytes_max, self.batch);
+                store.push_to(value, self);
                 self.answer(Answer::Outcome(request.unless_quiet("STORED")).into())
             }
         }
@@ -253,6 +257,7 @@ impl<'a> Decoder<'a> {
         let answer = match (name, request.args) {
             (b"delete", [key] | [key, b"0"]) => {
                 checked(key).map(|()| self.batch.push(&[b"MC.DEL", key]))?;
+                self.counted = Counted::Delete;
                 done("DELETED")
             }
             (b"delete", [_, _] | [_, _, _]) => {
@@ -261,12 +266,13 @@ impl<'a> Decoder<'a> {
             (b"incr" | b"decr", [key, delta] | [key, delta, _]) => {
                 let delta = checked(key).and(number(delta).ok_or("CLIENT_ERROR invalid numeric delta argument"))?;
                 Arithmetic { key, delta, decrements: name == b"decr", initial: None, exptime: None, cas: None }
-                    .push_to(self.batch);
+                    .push_to(self);
                 if request.is_quiet { done("") } else { Answer::Number }
             }
             (b"touch", [key, time] | [key, time, _]) => {
                 let time = checked(key).and(exptime(time).ok_or(BAD_EXPTIME))?;
                 Command::new(&[b"MC.TOUCH", key, Digits::new().of(time), b"NOVALUE"]).push_to(self.batch);
+                self.counted = Counted::Touch;
                 done("TOUCHED")
             }
             (b"flush_all", [] | [_] | [_, _]) => {
@@ -317,7 +323,14 @@ impl Answer {
 
     /// An error ends the response to a retrieval, which `has_failed` records until its last key.
     #[inline]
-    pub fn write(&self, input: &[u8], reply: &Reply<'_>, has_failed: &mut bool, out: &mut BytesMut) {
+    pub fn write(
+        &self,
+        input: &[u8],
+        reply: &Reply<'_>,
+        has_failed: &mut bool,
+        counters: &dyn Counters,
+        out: &mut BytesMut,
+    ) {
         match (self, reply) {
             (Self::End(_), _) if std::mem::take(has_failed) => {}
             (Self::End(line), _) => write_line(line.as_bytes(), out),
@@ -345,7 +358,9 @@ impl Answer {
             (Self::Outcome(line), _) => write_line(line.as_bytes(), out),
             (Self::Number, Reply::Item(item)) => write_line(item.value, out),
             (Self::Stats(group), Reply::Bulk(info)) => {
-                group.each(info, |name, value| put([b"STAT ", name.as_bytes(), b" ", value.as_bytes(), b"\r\n"], out));
+                group.each(info, &counters.totals(), |name, value| {
+                    put([b"STAT ", name.as_bytes(), b" ", value.as_bytes(), b"\r\n"], out)
+                });
                 write_line(b"END", out);
             }
             (Self::Number | Self::Stats(_), _) => write_error(b"unexpected reply", out),

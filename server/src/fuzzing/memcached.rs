@@ -1,15 +1,15 @@
-//! memcached's protocols: any input becomes commands that their handlers accept, each reply is used, and the output is
-//! the same however the input is divided into reads. The first byte chooses the size of a read, and the limits.
+//! memcached's protocols: any input becomes commands that their handlers accept, each reply is used, and output and
+//! counters are the same however the input is divided into reads. The first byte chooses their size, and the limits.
 
 use bytes::BytesMut;
 use larder_commands::testing::Bench;
 use larder_engine::spec::table;
-use larder_memcached::{Limits, Progress, Translator};
+use larder_memcached::{Counts, Limits, Progress, Translator};
 use larder_protocol::{Args, CommandBatch};
 
 pub(super) fn run(input: &[u8]) {
     let Some((&choice, input)) = input.split_first() else { return };
-    let limits = Limits { is_authenticated: choice < 224, item_bytes_max: 64 };
+    let limits = Limits { is_authenticated: choice < 224, item_bytes_max: 64, is_upgraded: choice < 192 };
     assert_eq!(serve(input, 1 + usize::from(choice % 32), limits), serve(input, usize::MAX, limits));
 }
 
@@ -26,28 +26,31 @@ fn execute(bench: &mut Bench, args: Args<'_>) -> Vec<u8> {
     }
 }
 
-fn serve(input: &[u8], read_bytes: usize, limits: Limits) -> BytesMut {
+fn serve(input: &[u8], read_bytes: usize, limits: Limits) -> (BytesMut, Counts) {
     let (mut translator, mut batch, mut bench) = (Translator::default(), CommandBatch::default(), Bench::new());
-    let (mut buffer, mut out) = (Vec::new(), BytesMut::new());
+    let (mut buffer, mut out, mut counts) = (Vec::new(), BytesMut::new(), Counts::default());
     for read in input.chunks(read_bytes) {
         buffer.extend_from_slice(read);
         while !buffer.is_empty() {
             let decoded = translator.decode(&buffer, limits, &mut batch);
             assert!(translator.missing_bytes() <= 8192, "a value beyond the limits is kept");
-            let mut replies: Vec<_> = batch.iter(&[]).map(|args| execute(&mut bench, args)).collect();
             assert!(limits.is_authenticated || batch.iter(&[]).all(|args| &args[0] == b"AUTH"));
-            replies.extend(translator.take_flush().filter(|time| *time > 0).map(|_| b"+OK\r\n".to_vec()));
-            let (mut progress, mut replies) = (translator.encode(&buffer, &[], &mut out), replies.iter());
+            let flushed = translator.take_flush().filter(|time| *time > 0).map(|_| b"+OK\r\n".to_vec());
+            let mut replies = batch.iter(&[]).map(|args| execute(&mut bench, args)).chain(flushed);
+            let mut progress = translator.encode(&buffer, &[], &mut counts, &mut out);
             while progress == Progress::Pending {
-                progress = translator.encode(&buffer, replies.next().expect("a reply for each answer"), &mut out);
+                // Like the executor, this may stop within a batch.
+                let some: Vec<u8> = replies.by_ref().take(1 + decoded % 8).flatten().collect();
+                assert!(!some.is_empty(), "an answer has no reply");
+                progress = translator.encode(&buffer, &some, &mut counts, &mut out);
             }
-            let Progress::Done(answered) = progress else { return out };
-            assert!(answered < decoded || replies.len() == 0, "a reply is left");
+            let Progress::Done(answered) = progress else { return (out, counts) };
+            assert!(answered < decoded || replies.next().is_none(), "a reply is left");
             buffer.drain(..answered);
             if decoded == 0 {
                 break;
             }
         }
     }
-    out
+    (out, counts)
 }

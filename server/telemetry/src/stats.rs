@@ -34,6 +34,8 @@ macro_rules! counters {
             sampled: Mutex<Sample>,
             commands: Vec<CommandCounters>,
             reported: LastReport,
+            /// The requests on `memcached-port`, indexed as in `larder_memcached::Counts`.
+            pub memcached: [Counter; 20],
             /// Clients that wait in CACHE.GET.
             pub cache_waiters: AtomicU64,
             /// Slow command thresholds and latency spikes.
@@ -66,6 +68,7 @@ macro_rules! counters {
                     commands: (0..commands).map(|_| CommandCounters::default()).collect(),
                     reported: LastReport::default(),
                     errors: Mutex::default(),
+                    memcached: Default::default(),
                     cache_waiters: AtomicU64::new(0),
                     timing: Timing::default(),
                     key_use: KeyUse::default(),
@@ -85,6 +88,7 @@ macro_rules! counters {
                 VOID_TOKENS.store(0, Ordering::Relaxed);
                 *self.sampled.lock() = Sample::default();
                 self.commands.iter().for_each(CommandCounters::reset);
+                self.memcached.iter().for_each(Counter::reset);
                 self.reported.forget();
                 self.errors.lock().clear();
                 self.key_use.reset();

@@ -1,7 +1,7 @@
 //! Random requests, whose responses are compared with memcached's byte for byte. CAS tokens are compared by the order
 //! in which they appear, and TTLs in thousands of seconds. `GOLDEN_SEED` replays a run.
 
-use super::{connect, exchange, start};
+use super::{connect, exchange, start, stats};
 use cluster_tests::process::{free_ports, leave_out};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -30,6 +30,17 @@ const SHAPES: &[&str] = &[
     "delete", "gat x K", "verbosity [1] [noreply]", "mg", "mg LONG", "mg ! b", "md K Tx",
 ];
 
+/// Earlier reads, and late values. `\x01` is the last token of `a`.
+const DIALOGUE: &[&str] = &[
+    "ms a 1|x|mg a h u|mg a h|mg a h|ms a 1 MA|y|add a 0 0 1|z|mg a h u|touch a 10000|mg a h|",
+    "ms a 1 T10000|x|ms b 1|y|mg a h R20000|mg b h u|get b|mg a h|mg b h|",
+    "md a I|mg a h c|ms a 1 C1 I|y|mg a h v t|",
+    "ms a 1 C\x01|z|ms a 1 C\x01 I c|z|mg a v c|",
+    "ms a 1 C\x01|w|mg a v|md a|mg a N3000 h|ms a 1 C1 I T9000|x|mg a v t|",
+    "set b 0 0 1|5|incr b 2|decr b 1|ma b|ma b C1|gat 0 b z|mg b T0|mg z T0|delete b|delete b|incr b 1|ma b MD|",
+    "cas b 0 0 1 1|x|ma b N0|md b C1|touch z 0|get b z|flush_all|",
+];
+
 struct Memcached(Child);
 
 impl Drop for Memcached {
@@ -41,7 +52,7 @@ impl Drop for Memcached {
 /// A connection to one of the servers, and the tokens that it has returned.
 struct Side {
     stream: TcpStream,
-    numbers: HashMap<u64, usize>,
+    numbers: HashMap<u32, usize>,
     last: HashMap<&'static str, u64>,
 }
 
@@ -56,8 +67,12 @@ impl Side {
 
     fn number(&mut self, key: Option<&str>, token: u64) -> usize {
         self.last.extend(KEYS.into_iter().find(|known| Some(*known) == key && token != 0).map(|key| (key, token)));
+        // The meta commands report 32 bits, which would collide among all the tokens of a run.
+        if self.numbers.len() > 32 {
+            self.numbers.retain(|token, _| *token == 0);
+        }
         let next = self.numbers.len();
-        *self.numbers.entry(token).or_insert(next)
+        *self.numbers.entry(token as u32).or_insert(next)
     }
 
     fn text(&mut self, request: &str, key: &str) -> String {
@@ -74,6 +89,15 @@ impl Side {
             words.iter().enumerate().map(word).collect::<Vec<_>>().join(" ")
         };
         response.split("\r\n").map(line).collect::<Vec<_>>().join("|")
+    }
+
+    /// Not `total_items`, which in memcached depends on whether a number is changed in place.
+    fn counters(&mut self) -> Vec<String> {
+        let all = stats(&mut self.stream, "stats");
+        let outcomes = ["get", "touch", "delete", "incr", "decr", "cas"]
+            .map(|name| [format!("{name}_hits"), format!("{name}_misses")]);
+        let others = ["cmd_get", "cmd_set", "cmd_touch", "cmd_flush", "cas_badval"].map(String::from);
+        outcomes.iter().flatten().chain(&others).map(|name| format!("{name} {}", all[name])).collect()
     }
 
     fn binary(&mut self, (request, with_token): &(Vec<u8>, bool), key: &str) -> Vec<u8> {
@@ -154,6 +178,10 @@ fn responses_are_those_of_memcached() {
     let requests = "md a q|mg a v N3000 t|mg a v N3000|ms a 1 F3|x|md a I T10000|mg a f v t|mg a s|ms a 1|y|mg a v|";
     assert_eq!(ours.text(&requests.replace('|', "\r\n"), "a"), theirs.text(&requests.replace('|', "\r\n"), "a"));
     assert_eq!(ours.text("flush_all\r\nget a\r\n", "a"), theirs.text("flush_all\r\nget a\r\n", "a"));
+    for requests in ["stats reset|"].iter().chain(DIALOGUE).map(|requests| requests.replace('|', "\r\n")) {
+        assert_eq!(ours.text(&requests, "a"), theirs.text(&requests, "a"), "{requests}");
+        assert_eq!(ours.counters(), theirs.counters(), "{requests}");
+    }
     let [mut ours, mut theirs] = addresses.map(Side::new);
     for _ in 0..REQUESTS {
         let key = KEYS.choose(&mut rng).unwrap();

@@ -1,8 +1,8 @@
 //! MC.GET, MC.TOUCH and MC.LOOKUP: memcached's `get`, `gat` and `mg`.
 
-use super::MC;
-use super::item::{Description, token_of, token_of_lease};
+use super::item::{Description, continue_lease, token_of, token_of_lease};
 use super::options::{Exptime, Options};
+use super::{MC, META_LEVEL};
 use crate::cache::get::claim;
 use larder_base::clock::{self, UnixMs};
 use larder_engine::exec::events::Event;
@@ -50,7 +50,8 @@ pub static LOOKUP: CommandSpec = CommandSpec {
     id: 610,
     flags: Flags::WRITE.union(Flags::FAST),
     access: &[KeyAccess::CHANGE],
-    usage: "key [LEASE exptime] [REFRESH exptime] [TTL exptime] [OLDTTL] [WITHCAS] [NOVALUE] [NOTOUCH] [NOCLAIM]",
+    usage: "key [LEASE exptime] [REFRESH exptime] [TTL exptime] [OLDTTL] [WITHCAS] [WITHFETCHED] [NOVALUE] [NOTOUCH] \
+            [NOCLAIM]",
     summary: "Describe a fresh or stale string, and get its lease if it needs to be computed.",
     event: Event::Named("expire"),
     handler: Handler::Write(|context, args, reply| look_up(context, args, true, reply)),
@@ -61,7 +62,7 @@ pub static LOOKUP_RO: CommandSpec = CommandSpec {
     name: "mc.lookup_ro",
     id: 611,
     flags: Flags::READONLY.union(Flags::FAST),
-    usage: "key [LEASE exptime] [REFRESH exptime] [WITHCAS] [NOVALUE] [NOTOUCH] [NOCLAIM]",
+    usage: "key [LEASE exptime] [REFRESH exptime] [WITHCAS] [WITHFETCHED] [NOVALUE] [NOTOUCH] [NOCLAIM]",
     summary: "Like MC.LOOKUP, but reply CLAIM where that would get the lease.",
     handler: Handler::Read(|context, args, reply| look_up(context, args, false, reply)),
     ..LOOKUPS
@@ -81,7 +82,7 @@ struct Wanted {
 #[inline]
 fn get(context: &mut Context<'_>, key: &[u8], Wanted { with_cas, no_value }: Wanted, reply: &mut ReplyBuffer) -> bool {
     let hash = context.hash(key);
-    let client = context.keyspace.client_data(hash, key);
+    let (client, was_fetched) = context.keyspace.client_data_and_fetched(hash, key);
     let Ok(Some(value)) = context.read_string(key) else {
         reply.null();
         return false;
@@ -90,6 +91,12 @@ fn get(context: &mut Context<'_>, key: &[u8], Wanted { with_cas, no_value }: Wan
     reply.integer(client.flags.into());
     reply.integer(if with_cas { token_of(hash, client, value) as i64 } else { 0 });
     reply.bulk(if no_value { b"" } else { value });
+    if !was_fetched
+        && context.touch.is_some()
+        && let Some(keyspace) = context.keyspace.exclusive()
+    {
+        keyspace.mark_fetched(hash, key);
+    }
     true
 }
 
@@ -101,8 +108,7 @@ fn set_expiry(context: &mut Context<'_>, key: &[u8], exptime: Exptime) {
         _ => _ = context.clear_deadline(key),
     }
     if let Some(until) = leased_until.filter(|_| exptime.end(now) > now) {
-        // There is room for it, since it has just been removed.
-        let _ = claim(context, key, until - now);
+        continue_lease(context, key, until);
     }
     context.changes = Some(1);
 }
@@ -127,15 +133,29 @@ fn lease_wanted(freshness: Freshness, options: &Options, now: UnixMs) -> Option<
     }
 }
 
+fn lookup_options(context: &Context<'_>, args: Args<'_>, writes: bool) -> Result<Options, CommandError> {
+    const KNOWN: [&str; 9] =
+        ["WITHFETCHED", "WITHCAS", "LEASE", "REFRESH", "NOVALUE", "NOTOUCH", "NOCLAIM", "OLDTTL", "TTL"];
+    Options::parse(args.from(2), if writes { &KNOWN[usize::from(context.level < META_LEVEL)..] } else { &KNOWN[..7] })
+}
+
+/// Records that a value is read, unless the client declines. Returns whether it had been read before.
+fn fetch(context: &mut Context<'_>, key: &[u8], options: &Options) -> bool {
+    let hash = context.hash(key);
+    let (_, was_fetched) = context.keyspace.client_data_and_fetched(hash, key);
+    if !was_fetched && !options.no_touch && context.touch.is_some() {
+        context.keyspace.mark_fetched(hash, key);
+    }
+    was_fetched
+}
+
 fn look_up(
     context: &mut Context<'_>,
     args: Args<'_>,
     writes: bool,
     reply: &mut ReplyBuffer,
 ) -> Result<(), CommandError> {
-    const KNOWN: [&str; 8] = ["WITHCAS", "LEASE", "REFRESH", "NOVALUE", "NOTOUCH", "NOCLAIM", "OLDTTL", "TTL"];
-    let (key, now, options) =
-        (&args[1], context.now, Options::parse(args.from(2), &KNOWN[..if writes { 8 } else { 6 }])?);
+    let (key, now, options) = (&args[1], context.now, lookup_options(context, args, writes)?);
     context.changes = Some(0);
     let before = context.keyspace.freshness(key, now);
     let mut freshness = before;
@@ -146,6 +166,10 @@ fn look_up(
         reply.null();
         return Ok(());
     }
+    let idle_ms = last_access.map_or(0, |tick| now.saturating_sub(clock::ms_of(tick)));
+    let was_fetched = is_string.is_some() && fetch(context, key, &options);
+    let begun =
+        Description { idle_ms, was_fetched: options.with_fetched.then_some(was_fetched), ..Description::default() };
     // An expiry time that has passed deletes the key, so it is set after the reply.
     let ttl = options.ttl.filter(|_| matches!(freshness, Freshness::Fresh(_)));
     if let Some(exptime) = ttl.filter(|exptime| exptime.end(now) > now) {
@@ -154,6 +178,11 @@ fn look_up(
     }
     let is_held = context.keyspace.leased_until(key, now).is_some();
     let has_won = match lease_wanted(freshness, &options, now).filter(|_| !is_held) {
+        // The repeated lookup will find the value fetched, so only this reply can tell.
+        Some(_) if !writes && options.with_fetched => {
+            Description { state: "CLAIM", ..begun }.write(now, true, reply);
+            return Ok(());
+        }
         Some(_) if !writes => {
             reply.simple("CLAIM");
             return Ok(());
@@ -169,9 +198,8 @@ fn look_up(
         (true, _, true) => "ZX",
         (true, ..) => "X",
     };
-    let idle_ms = last_access.map_or(0, |tick| now.saturating_sub(clock::ms_of(tick)));
     let shown = if options.old_ttl { before } else { freshness };
-    describe(context, key, shown, &options, Description { state, idle_ms, ..Description::default() }, reply);
+    describe(context, key, shown, &options, Description { state, ..begun }, reply);
     ttl.filter(|exptime| exptime.end(now) <= now).into_iter().for_each(|exptime| set_expiry(context, key, exptime));
     Ok(())
 }

@@ -4,6 +4,8 @@
 //! other commands change at least the value. A key that is stale or absent has a token only while it has a lease, so
 //! that whatever voids the lease also fails the comparison.
 
+use super::META_LEVEL;
+use crate::cache::get::claim;
 use larder_base::clock::UnixMs;
 use larder_base::limits::HELD_EXPIRY_MS;
 use larder_base::random::mix;
@@ -44,11 +46,14 @@ pub(crate) fn new_version(context: &Context<'_>, flags: u32) -> ClientData {
 pub(super) fn compare(context: &mut Context<'_>, key: &[u8], token: u64) -> Result<(), &'static str> {
     let (hash, now) = (context.hash(key), context.now);
     let (client, freshness) = (context.keyspace.client_data(hash, key), context.keyspace.freshness(key, now));
+    // The meta commands report the lower 32 bits.
+    let takes_short = context.level >= META_LEVEL;
+    let matches = |own: u64| token == own || takes_short && token == u64::from((own as u32).max(1));
     let is_equal = match (context.keyspace.get(key, now, None).map(|item| item.value), freshness) {
-        (Some(ValueRef::String(value)), _) => token_of(hash, client, value) == token,
+        (Some(ValueRef::String(value)), _) => matches(token_of(hash, client, value)),
         (Some(_), _) => false,
         (None, _) => match context.keyspace.last_token(key) {
-            Some(lease) => token_of_lease(lease) == token && context.keyspace.redeem(key, lease, &[], now),
+            Some(lease) => matches(token_of_lease(lease)) && context.keyspace.redeem(key, lease, &[], now),
             None if freshness == Freshness::Stale => false,
             None => return Err(NOT_FOUND),
         },
@@ -68,6 +73,14 @@ pub(super) fn store_stale(
     context.keyspace.set_annotated(key, value, &annotation, Deadline::At(deadline), context.touch);
 }
 
+/// Leases a key again, with a new token, after a write has voided its lease.
+pub(super) fn continue_lease(context: &mut Context<'_>, key: &[u8], until: UnixMs) {
+    if until > context.now {
+        // There is room for it, since it has just been removed.
+        let _ = claim(context, key, until - context.now);
+    }
+}
+
 /// The long form of an item's reply.
 #[derive(Default)]
 pub(super) struct Description<'a> {
@@ -79,11 +92,13 @@ pub(super) struct Description<'a> {
     pub idle_ms: u64,
     /// W: the client has got the lease. Z: another one has it. X: the value is stale. N: MC.INCR has created it.
     pub state: &'static str,
+    /// Whether the value was read before, if the client has asked.
+    pub was_fetched: Option<bool>,
 }
 
 impl Description<'_> {
     pub fn write(&self, now: UnixMs, no_value: bool, reply: &mut ReplyBuffer) {
-        reply.array_header(7);
+        reply.array_header(7 + usize::from(self.was_fetched.is_some()));
         reply.integer(self.flags.into());
         reply.integer(self.token as i64);
         reply.bulk(if no_value { b"" } else { self.value });
@@ -91,5 +106,6 @@ impl Description<'_> {
         reply.integer(self.value.len() as i64);
         reply.integer((self.idle_ms / 1000) as i64);
         reply.bulk(self.state.as_bytes());
+        self.was_fetched.into_iter().for_each(|was_fetched| reply.integer(was_fetched.into()));
     }
 }

@@ -6,6 +6,7 @@
 //! flags, CAS token, value                               MC.GET, MC.TOUCH
 //! flags, CAS token, value, TTL, size, idle time, state  MC.LOOKUP, MC.INCR
 //! ```
+//! WITHFETCHED adds an eighth field: 1 if an MC command has read the value from this replica before, or else 0.
 
 mod get;
 pub(crate) mod item;
@@ -21,6 +22,10 @@ use larder_protocol::KeySpec;
 /// The family's commands. Ids 608 to 623 are reserved for them.
 pub static COMMANDS: &[&CommandSpec] =
     &[&store::DEL, &get::GET, &store::INCR, &get::LOOKUP, &get::LOOKUP_RO, &store::SET, &get::TOUCH];
+
+/// From this level on, the lookups take WITHFETCHED, the lower 32 bits of a CAS token stand for it, and a key stays
+/// leased when MC.SET stores a stale value.
+pub const META_LEVEL: FeatureLevel = FeatureLevel(4);
 
 const MC: CommandSpec = CommandSpec {
     level: FeatureLevel::MEMCACHED,

@@ -1,8 +1,10 @@
 //! MC.SET, MC.INCR and MC.DEL: memcached's storage commands, `incr`, `decr` and `delete`, and their meta forms.
 
-use super::MC;
-use super::item::{Description, NOT_FOUND, compare, new_version, store_stale, token_of};
+use super::item::{
+    Description, NOT_FOUND, compare, continue_lease, new_version, store_stale, token_of, token_of_lease,
+};
 use super::options::{Exptime, Mode, Options, unsigned};
+use super::{MC, META_LEVEL};
 use larder_base::clock::UnixMs;
 use larder_engine::exec::events::Event;
 use larder_engine::{CommandError, CommandSpec, Context, Handler, KeyAccess};
@@ -113,10 +115,11 @@ fn set(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Re
     let annotation = Annotation::default().with_client(client);
     match (options.mode, options.cas.map(|token| compare(context, key, token))) {
         (_, Some(Err(status))) if options.stale && status != NOT_FOUND => {
-            let end = context.keyspace.stale_end(key).filter(|end| *end > context.now);
-            let end = end.unwrap_or_else(|| exptime.end(context.now));
-            store_stale(context, key, value, Annotation::of(&annotation), end);
-            answer(client, value);
+            store_late(context, key, value, Annotation::of(&annotation), exptime);
+            match context.keyspace.last_token(key).filter(|_| options.with_cas) {
+                Some(lease) => reply.integer(token_of_lease(lease) as i64),
+                None => answer(client, value),
+            }
             return Ok(());
         }
         (_, Some(compared)) => compared?,
@@ -131,6 +134,18 @@ fn set(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Re
     }
     answer(client, value);
     Ok(())
+}
+
+/// Stores a value whose token is outdated as a stale one. As in memcached, the key keeps its expiry time and stays
+/// leased, so that no second client computes it.
+fn store_late(context: &mut Context<'_>, key: &[u8], value: &[u8], annotation: Annotation<'_>, exptime: Exptime) {
+    let now = context.now;
+    let leased_until = context.keyspace.leased_until(key, now).filter(|_| context.level >= META_LEVEL);
+    let end = context.keyspace.stale_end(key).filter(|end| *end > now).or(leased_until).unwrap_or(exptime.end(now));
+    store_stale(context, key, value, annotation, end);
+    if let Some(until) = leased_until {
+        continue_lease(context, key, until.min(end));
+    }
 }
 
 /// The value after APPEND or PREPEND.
@@ -183,7 +198,12 @@ fn delete(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) ->
     if let Some(ValueRef::String(value)) = kept.map(|item| item.value) {
         let (value, annotation) = (value.to_vec(), context.keyspace.annotation(key));
         let end = options.ttl.map(|exptime| exptime.end(now)).or(context.keyspace.stale_end(key)).unwrap_or(now);
+        let hash = context.hash(key);
+        let (_, was_fetched) = context.keyspace.client_data_and_fetched(hash, key);
         store_stale(context, key, &value, Annotation::of(&annotation), end);
+        if was_fetched {
+            context.keyspace.mark_fetched(hash, key);
+        }
     } else {
         // This voids the key's tokens even if it has no value.
         context.remove(key);

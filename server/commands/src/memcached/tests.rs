@@ -1,6 +1,7 @@
 //! What the MC commands share with other commands. `cluster-tests` compares the rest with memcached.
 
 use crate::testing::Bench;
+use larder_base::feature_level::FeatureLevel;
 use larder_base::limits::HELD_EXPIRY_MS;
 
 /// The fields of an item: flags, CAS token, value, TTL, size, idle time and state.
@@ -94,4 +95,71 @@ fn leases_and_stale_values_are_those_of_cache_get() {
     bench.expect(&[("MC.SET k v 0 0", ":0|"), ("MC.DEL k STALE", "+OK|")]);
     assert_eq!(item(&mut bench, "MC.LOOKUP k")[3], "-1");
     assert!(!HELD_EXPIRY_MS.contains(&bench.keyspace.stale_end(b"k").unwrap()));
+}
+
+#[test]
+fn a_value_is_fetched_from_its_first_read_until_it_changes() {
+    for value in ["v".to_owned(), "v".repeat(20_000)] {
+        let mut bench = Bench::new();
+        for (line, fetched) in [
+            ("MC.SET k $ 0 0", "0"),
+            ("GET k", "0"),
+            ("MC.GET k", "1"),
+            ("EXPIRE k 100", "1"),
+            ("EXPIRE k 200", "1"),
+            ("PEXPIREAT k 9000000000000000000", "1"),
+            ("PERSIST k", "1"),
+            ("MC.SET k $ 0 0 ADD", "1"),
+            ("MC.SET k $ 0 0", "0"),
+            ("MC.TOUCH k 100", "1"),
+            ("APPEND k $", "0"),
+            ("SET k $", "0"),
+            ("MC.LOOKUP_RO k", "1"),
+            ("SETRANGE k 0 w", "0"),
+            ("MC.LOOKUP k TTL 100", "1"),
+            ("MC.DEL k STALE", "1"),
+            ("MC.SET k $ 0 0 CAS 1 STALE", "0"),
+        ] {
+            assert!(!bench.run(&line.replace('$', &value)).starts_with('-'), "{line}");
+            assert_eq!(item(&mut bench, "MC.LOOKUP_RO k WITHFETCHED NOTOUCH")[7], fetched, "{line}");
+        }
+    }
+    let mut bench = Bench::at_level(FeatureLevel::THIRD);
+    bench.expect(&[("MC.SET k v 0 0", ":0|"), ("MC.LOOKUP k WITHFETCHED", "-ERR syntax error|")]);
+    bench.now += 5000;
+    assert_eq!(
+        ["NOTOUCH", "NOVALUE", "NOVALUE"].map(|more| item(&mut bench, &format!("MC.LOOKUP_RO k {more}")).remove(5)),
+        ["5", "5", "0"]
+    );
+}
+
+#[test]
+fn a_late_value_leaves_the_key_leased() {
+    for (level, state) in [(FeatureLevel::THIRD, "XW"), (FeatureLevel::NEWEST, "ZX")] {
+        let mut bench = Bench::at_level(level);
+        bench.expect(&[("MC.SET k v 0 0", ":0|"), ("MC.DEL k STALE", "+OK|")]);
+        let won = item(&mut bench, "MC.LOOKUP k");
+        bench.now += 20_000;
+        bench.expect(&[
+            ("MC.SET k late 0 0 CAS 1 STALE", ":0|"),
+            (&format!("MC.SET k v 0 0 CAS {}", won[1]), "+EXISTS|"),
+        ]);
+        assert_eq!(item(&mut bench, "MC.LOOKUP k")[2..], ["late", "-1", "4", "0", state]);
+        bench.now += 10_000;
+        assert_ne!(item(&mut bench, "MC.LOOKUP k")[6], state, "the first lease has ended");
+    }
+}
+
+#[test]
+fn the_lower_half_of_a_token_stands_for_it() {
+    for (level, reply) in [(FeatureLevel::THIRD, "+EXISTS|"), (FeatureLevel::NEWEST, ":0|")] {
+        let mut bench = Bench::at_level(level);
+        // That of a lease, and then that of a value.
+        for value in ["one", "two"] {
+            let token: u64 = item(&mut bench, "MC.LOOKUP k LEASE 30 WITHCAS")[1].parse().unwrap();
+            let [wrong, short] =
+                [token ^ 1 << 40, token % (1 << 32)].map(|it| format!("MC.SET k {value} 0 0 CAS {it}"));
+            bench.expect(&[(&wrong, "+EXISTS|"), (&short, reply), (&short, "+EXISTS|")]);
+        }
+    }
 }

@@ -7,9 +7,11 @@ use super::socket::Socket;
 use crate::executor::ClientExecutor;
 use bytes::Buf;
 use larder_base::clock;
+use larder_commands::memcached::META_LEVEL;
 use larder_engine::client::client_memory::ClientMemoryKind;
-use larder_memcached::{Limits, Progress, Translator};
+use larder_memcached::{Counters, Counts, Limits, Progress, Translator};
 use larder_protocol::{CommandBatch, ReplyBuffer};
+use larder_telemetry::Stats;
 use parking_lot::Mutex;
 use std::pin::pin;
 use std::sync::Arc;
@@ -26,6 +28,22 @@ pub(super) struct FlushTimer(Mutex<Option<AbortHandle>>);
 pub(super) struct Memcached {
     pub translator: Translator,
     pub flush_timer: Arc<FlushTimer>,
+    /// Whether the cluster has reached [`META_LEVEL`]. A level never falls, so it is looked up only until then.
+    pub is_upgraded: bool,
+}
+
+struct NodeCounters<'a>(&'a Stats);
+
+impl Counters for NodeCounters<'_> {
+    fn add(&mut self, counts: &Counts) {
+        for (counter, count) in self.0.memcached.iter().zip(counts).filter(|(_, count)| **count > 0) {
+            counter.add(*count);
+        }
+    }
+
+    fn totals(&self) -> Counts {
+        self.0.memcached.each_ref().map(|counter| counter.get())
+    }
 }
 
 impl FlushTimer {
@@ -74,8 +92,12 @@ impl Connection {
     pub(super) async fn handle_memcached(&mut self, memcached: &mut Memcached, stream: &mut Socket) -> Result<(), End> {
         while let Some(mut buffers) = self.connection_io.buffers.take() {
             let is_authenticated = self.executor.session().authenticated;
-            let limits =
-                Limits { is_authenticated, item_bytes_max: self.node.settings().live().item_bytes_max() as usize };
+            memcached.is_upgraded = memcached.is_upgraded || self.node.level() >= META_LEVEL;
+            let limits = Limits {
+                is_authenticated,
+                item_bytes_max: self.node.settings().live().item_bytes_max() as usize,
+                is_upgraded: memcached.is_upgraded,
+            };
             self.connection_io.authenticated = is_authenticated;
             let decoded = memcached.translator.decode(&buffers.input, limits, &mut buffers.batch);
             self.connection_io.read_size.note_batch(decoded);
@@ -104,7 +126,7 @@ impl Connection {
     /// Runs the commands for `decoded` bytes of input, and sends the responses. Returns how much input they answer.
     async fn answer_batch(
         &mut self,
-        Memcached { translator, flush_timer }: &mut Memcached,
+        Memcached { translator, flush_timer, .. }: &mut Memcached,
         mut buffers: Box<Buffers>,
         decoded: usize,
         stream: &mut Socket,
@@ -122,7 +144,9 @@ impl Connection {
             {
                 flush_timer.set(&self.executor, exptime, &mut replies.output);
             }
-            let progress = translator.encode(&buffers.input, replies.output.as_slice(), buffers.output.bytes_mut());
+            let counters = &mut NodeCounters(self.node.stats());
+            let progress =
+                translator.encode(&buffers.input, replies.output.as_slice(), counters, buffers.output.bytes_mut());
             replies.give_back();
             self.connection_io.was_long = decoded.max(buffers.output.len()) > KEPT_BYTES_MAX;
             if !has_waited && !buffers.output.is_empty() && decoded + buffers.output.len() <= BATCHED_BYTES_MAX {

@@ -81,7 +81,11 @@ impl ServerState {
         let executor = if is_memcached { executor } else { executor.sharing_values() };
         let mut connection = Connection::new(Arc::clone(node), executor, tls_detection);
         connection.memcached = is_memcached.then(|| {
-            Box::new(Memcached { translator: Default::default(), flush_timer: Arc::clone(&self.flush_timer) })
+            Box::new(Memcached {
+                translator: Default::default(),
+                flush_timer: Arc::clone(&self.flush_timer),
+                is_upgraded: false,
+            })
         });
         spawn_on_core(connection, stream, self.cores.core_balancer().place());
         Ok(client)
