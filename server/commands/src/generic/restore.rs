@@ -5,6 +5,7 @@ use super::payload::{DecodeError, Value};
 use crate::memcached::item::new_version;
 use larder_base::clock;
 use larder_base::feature_level::FeatureLevel;
+use larder_engine::exec::cost::{Cost, Estimator, Work};
 use larder_engine::exec::events::Event;
 use larder_engine::exec::number;
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, KeyAccess};
@@ -49,9 +50,15 @@ const BASE: CommandSpec = CommandSpec {
     keys: KeySpec::at(1),
     family: Family::Generic,
     event: Event::Named("restore"),
+    work: Work::Own(Estimator(|_, args, _| args.get(3).map_or(0, conversion_cost))),
     handler: Handler::Write(apply),
     ..CommandSpec::BASE
 };
+
+/// The values of modules are the slowest to read: two bytes of a JSON document may be a float that is printed.
+fn conversion_cost(payload: &[u8]) -> Cost {
+    if payload.first() == Some(&larder_rdb::module::TYPE) { payload.len() as Cost * 100 } else { 0 }
+}
 
 const BUSY_KEY: CommandError = CommandError::text("BUSYKEY Target key name already exists.");
 const BAD_TTL: CommandError = CommandError::text("ERR Invalid TTL value, must be >= 0");

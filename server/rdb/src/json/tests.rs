@@ -34,7 +34,7 @@ fn cbor_becomes_canonical_text() {
         ("82 d845 42feff d84d 42feff", "[[65534],[-2]]"),
         ("82 d846 44feffffff d84e 44feffffff", "[[4294967294],[-2]]"),
         ("82 d847 48feffffffffffffff d84f 48feffffffffffffff", "[[18446744073709551614],[-2]]"),
-        ("d854 4c 662e 48c2 ff7b 0100 0080 ffff", "[0.1,-3.14,65504.0,6e-8,-0.0,null]"),
+        ("d854 4c 662e 48c2 ff7b 0100 0080 ffff", "[0.1,-3.140625,65504.0,6e-8,-0.0,null]"),
         ("da00010000 44 cd3d 8047", "[0.1,65536.0]"),
         ("82 d855 48 cdcccc3d 0000803f d856 48 9a9999999999b93f", "[[0.1,1.0],[0.1]]"),
     ] {
@@ -50,6 +50,12 @@ fn cbor_that_is_no_document_is_refused() {
     for cbor in values.into_iter().chain(["9bffffffffffffffff00", "7bffffffffffffffff", "d840 5bffffffffffffffff"]) {
         assert_eq!(of_cbor(cbor), MALFORMED, "{cbor}");
     }
+}
+
+#[test]
+fn floats_that_were_packed_because_they_fit_keep_their_digits() {
+    assert_eq!(of_cbor("d85446af5c084d662e").as_deref(), Ok("[299.75,20.125,0.1]"));
+    assert_eq!(of_cbor("d855483ab49649cdcccc3d").as_deref(), Ok("[1234567.25,0.1]"));
 }
 
 #[test]

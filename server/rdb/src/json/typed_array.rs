@@ -1,6 +1,7 @@
 //! Arrays of numbers of one type in CBOR: the little-endian typed arrays of RFC 8746, and Redis's own for bfloat16.
 //!
-//! A narrow float becomes the decimal that Redis's JSON.GET shows for the array: 0.1, and not 0.0999755859375.
+//! Redis narrows an array either because its numbers fit, or on request. So a float with a short decimal keeps it, as
+//! 299.75 does. Any other becomes the shortest decimal that identifies it: 0.1, and not 0.0999755859375.
 
 use super::JsonError;
 use super::text::{ARRAY, Text};
@@ -18,7 +19,7 @@ pub(super) fn convert(tag: u64, bytes: &[u8], out: &mut Text) -> Result<(), Json
         78 => elements(bytes, out, i32::from_le_bytes),
         79 => elements(bytes, out, i64::from_le_bytes),
         84 => elements(bytes, out, |bits| shortest(u16::from_le_bytes(bits), binary16)),
-        85 => elements(bytes, out, f32::from_le_bytes),
+        85 => elements(bytes, out, |bits| single(f32::from_le_bytes(bits))),
         86 => elements(bytes, out, f64::from_le_bytes),
         0x1_0000 => elements(bytes, out, |bits| shortest(u16::from_le_bytes(bits), bfloat16)),
         _ => Err(Malformed.into()),
@@ -50,11 +51,22 @@ fn bfloat16(bits: u16) -> f64 {
     f32::from_bits(u32::from(bits) << 16).into()
 }
 
+fn single(float: f32) -> f64 {
+    let exact = f64::from(float);
+    if has_short_decimal(exact) { exact } else { float.to_string().parse().unwrap_or(exact) }
+}
+
+/// Whether ten digits state it exactly. A binary fraction has as many decimal places as binary ones.
+fn has_short_decimal(exact: f64) -> bool {
+    let places = (0..15).find(|places| (exact * f64::from(1 << places)).fract() == 0.0);
+    places.is_some_and(|places| exact.abs() * (10u64.pow(places) as f64) < 1e10)
+}
+
 /// The number with the fewest decimal places that is nearer to this float than to its neighbours. It uses only
 /// correctly rounded operations, so all replicas get the same result.
 fn shortest(bits: u16, value_of: fn(u16) -> f64) -> f64 {
     let exact = value_of(bits);
-    if !exact.is_finite() || exact.trunc() == exact {
+    if !exact.is_finite() || exact.trunc() == exact || has_short_decimal(exact) {
         return exact;
     }
     let neighbours = [bits - 1, bits + 1].map(value_of);

@@ -48,9 +48,13 @@ pub async fn module_data(
         }
         Ok(Vec::from_iter(all))
     };
-    // INFO counts the indexes even for a user who may not list them.
+    // INFO counts the indexes even for a user who may not list them. Redis has them only in database 0.
     let lists = [
-        (SEARCH_INDEXES, indexes.await, info::field(&info, "search_number_of_indexes")),
+        (
+            SEARCH_INDEXES,
+            indexes.await,
+            info::field(&info, "search_number_of_indexes").filter(|_| databases.contains(&0)),
+        ),
         (GEARS_LIBRARIES, names(&mut connection, &[b"TFUNCTION", b"LIST"]).await, None),
     ];
     let mut found = Vec::new();
@@ -73,7 +77,7 @@ pub async fn module_data(
 /// the permission to list them.
 pub async fn warn_of_users(source: &Server, target: &Server, warn: fn(String)) {
     let users = async |server: &Server| names(&mut server.connect_plainly().await?, &[b"ACL", b"USERS"]).await;
-    let (theirs, ours) = (users(source).await.unwrap_or_default(), users(target).await.unwrap_or_default());
+    let (Ok(theirs), Ok(ours)) = (users(source).await, users(target).await) else { return };
     let missing = theirs.iter().filter(|user| *user != b"default" && !ours.contains(user));
     let missing: Vec<_> = missing.map(|user| user.escape_ascii().to_string()).collect();
     if !missing.is_empty() {

@@ -211,9 +211,33 @@ struct KeyContent {
 impl PartialEq for KeyContent {
     fn eq(&self, other: &Self) -> bool {
         let is_forever = |one: &Self| one.left_ms < 0;
-        (&self.kind, self.length, &self.elements) == (&other.kind, other.length, &other.elements)
+        let document =
+            |one: &Self| serde_json::from_slice(one.elements.first().filter(|_| one.kind == "ReJSON-RL")?).ok();
+        let is_same_document =
+            || document(self).zip(document(other)).is_some_and(|(one, other)| same_json(&one, &other));
+        (&self.kind, self.length) == (&other.kind, other.length)
+            && (self.elements == other.elements || is_same_document())
             && is_forever(self) == is_forever(other)
             && (self.left_ms - other.left_ms).abs() <= DEADLINE_MS
+    }
+}
+
+/// Redis reorders members when one is deleted, and prints the narrow floats of its arrays rounded.
+fn same_json(one: &serde_json::Value, other: &serde_json::Value) -> bool {
+    use serde_json::Value::{Array, Object};
+    // bfloat16 has the fewest bits.
+    let rounds_to =
+        |exact: f64, text: f64| f64::from(exact as f32) == exact && (exact - text).abs() <= exact.abs() / 256.0;
+    match (one, other) {
+        (Object(one), Object(other)) => {
+            one.len() == other.len()
+                && one.iter().all(|(key, one)| other.get(key).is_some_and(|other| same_json(one, other)))
+        }
+        (Array(one), Array(other)) if one.len() == other.len() => one.iter().zip(other).all(|(one, other)| {
+            let floats = one.as_f64().zip(other.as_f64()).filter(|_| one.is_f64() && other.is_f64());
+            same_json(one, other) || floats.is_some_and(|(one, other)| rounds_to(one, other) || rounds_to(other, one))
+        }),
+        _ => one == other,
     }
 }
 
@@ -319,6 +343,15 @@ mod tests {
         assert_eq!(said(9, 10, (5, 6)), (0, 1));
         assert_eq!(said(9, 10, (6, 6)), (1, 0));
         assert_eq!(said(5, 10, (1, 2)), (1, 0));
+    }
+
+    #[test]
+    fn documents_may_differ_in_order_and_in_the_rounding_of_arrays() {
+        let same = |a, b| same_json(&serde_json::from_str(a).unwrap(), &serde_json::from_str(b).unwrap());
+        assert!(same(r#"{"b":[299.75],"c":3}"#, r#"{"c":3,"b":[299.8]}"#));
+        for (one, other) in [("299.75", "299.8"), ("[1000]", "[1001]"), ("[0.5]", "[0.6]"), ("{}", r#"{"a":1}"#)] {
+            assert!(!same(one, other), "{one}");
+        }
     }
 
     #[test]
