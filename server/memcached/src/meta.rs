@@ -175,7 +175,7 @@ impl Decoder<'_> {
             .option("TTL", flags.ttl.map(|seconds| ttl.of(seconds)))
             .flag("OLDTTL", flags.old_ttl)
             .flag("WITHCAS", flags.has(b'c'))
-            .flag("WITHFETCHED", self.limits.is_upgraded && (flags.has(b'h') || flags.has(b'l')))
+            .flag("WITHFETCHED", self.limits.is_upgraded && (flags.has(b'h') || flags.has(b'l') && !writes))
             .flag("NOVALUE", !flags.has(b'v'))
             .flag("NOTOUCH", flags.has(b'u'))
             .push_to(self.batch);

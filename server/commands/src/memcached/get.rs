@@ -13,7 +13,7 @@ use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
 
 /// The longest lease, and the lease on a stale value if the client names none.
 const LEASE_MS_MAX: u64 = 3_600_000;
-const STALE_LEASE_MS: u64 = 30_000;
+pub(super) const STALE_LEASE_MS: u64 = 30_000;
 
 pub static GET: CommandSpec = CommandSpec {
     name: "mc.get",

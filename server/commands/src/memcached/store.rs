@@ -1,5 +1,6 @@
 //! MC.SET, MC.INCR and MC.DEL: memcached's storage commands, `incr`, `decr` and `delete`, and their meta forms.
 
+use super::get::STALE_LEASE_MS;
 use super::item::{
     Description, NOT_FOUND, compare, continue_lease, new_version, store_stale, token_of, token_of_lease,
 };
@@ -144,7 +145,8 @@ fn store_late(context: &mut Context<'_>, key: &[u8], value: &[u8], annotation: A
     let end = context.keyspace.stale_end(key).filter(|end| *end > now).or(leased_until).unwrap_or(exptime.end(now));
     store_stale(context, key, value, annotation, end);
     if let Some(until) = leased_until {
-        continue_lease(context, key, until.min(end));
+        // The holder's token is void now, so it can neither complete nor release a long lease.
+        continue_lease(context, key, until.min(end).min(now + STALE_LEASE_MS));
     }
 }
 
