@@ -15,7 +15,7 @@ const SEARCHED_BYTE: Cost = 20;
 const PART_BYTE: Cost = 10;
 /// The cost of compiling a regular expression, and of a byte that it may search.
 const PATTERN: Cost = 50_000;
-const PATTERN_BYTE: Cost = 1_000;
+const PATTERN_BYTE: Cost = 10_000;
 /// Up to this length, a document is too cheap to look for the value.
 const SHORT_BYTES_MAX: Cost = 32 << 10;
 

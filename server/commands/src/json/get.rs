@@ -60,8 +60,8 @@ impl<'a> Options<'a> {
         while let Some(word) = words.next() {
             let is = |name: &[u8]| word.eq_ignore_ascii_case(name);
             // `format` is also a legacy path, to a member with a common name.
-            let is_format = word == b"FORMAT"
-                || is(b"FORMAT") && words.peek().is_some_and(|next| ReplyFormat::named(next).is_some());
+            let is_format = is(b"FORMAT")
+                && words.peek().is_some_and(|next| word == b"FORMAT" || ReplyFormat::named(next).is_some());
             let mut value = || words.next().ok_or(CommandError::Arity(GET.name.into()));
             match () {
                 () if is(b"INDENT") => options.layout.indent = value()?,
