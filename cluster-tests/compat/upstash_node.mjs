@@ -25,6 +25,32 @@ for (const options of [{}, { enableAutoPipelining: false }, { responseEncoding: 
 }
 await assert.rejects(new Redis({ url, token: "wrong" }).get("js:value"), /WRONGPASS/);
 
+const typed = [];
+let cursor = "0";
+do {
+  const [next, page] = await redis.scan(cursor, { match: "js:h*", withType: true });
+  typed.push(...page);
+  cursor = next;
+} while (cursor !== "0");
+assert.deepEqual(typed, [{ key: "js:hash", type: "hash" }]);
+
+const code = "#!lua name=js\nredis.register_function('run', function(k, a) return redis.call(a[1], k[1]) end)";
+await redis.functions.load({ code, replace: true });
+assert.equal(await redis.functions.callRo("run", ["js:count"], ["get"]), 3);
+await assert.rejects(redis.functions.callRo("run", ["js:count"], ["incr"]), /Write commands are not allowed/);
+
+const channel = "js:news/é";
+for (const [kind, name, event] of [["subscribe", channel, "message"], ["psubscribe", "js:*", "pmessage"]]) {
+  const subscriber = redis[kind](name);
+  const next = (type) => new Promise((resolve) => subscriber.on(type, resolve));
+  assert.equal(await next(kind), 1);
+  for (const message of [{ list: [1, "a,b"] }, "two\r\nlines", "é".repeat(100000)]) {
+    const [received] = await Promise.all([next(event), redis.publish(channel, message)]);
+    assert.deepEqual([received.channel, received.message], [channel, message]);
+  }
+  await subscriber.unsubscribe();
+}
+
 // No window of this length ends during the test.
 const window = "36500 d";
 const limiters = {

@@ -66,6 +66,7 @@ fn node(directory: &Path) -> Result<PathBuf, String> {
     let wanted = fs::read(Path::new(SCRIPTS).join("package.json")).map_err(|error| error.to_string())?;
     let installed = directory.join("installed.json");
     let scripts = [
+        "documents_node.mjs",
         "ioredis.mjs",
         "memcached_node.mjs",
         "node_redis.mjs",
@@ -257,7 +258,7 @@ fn the_cache_packages_work_with_three_nodes() {
 fn upstash_clients_work_with_three_nodes() {
     let cluster = Cluster::start(3, &["--http-rest=yes"]);
     let follower = &cluster[(cluster.foremost_leader() + 1) % 3];
-    let reply = follower.connect().and_then(|mut client| client.words("ACL SETUSER app on >sesame ~* +@all"));
+    let reply = follower.connect().and_then(|mut client| client.words("ACL SETUSER app on >sesame ~* &* +@all"));
     assert_eq!(reply.expect("a node").text(), "OK");
     let url = format!("http://{}:{}", follower.address().ip(), follower.ports().http);
     let (mut failed, mut missing) = (String::new(), String::new());
@@ -282,10 +283,11 @@ fn memcached_json_and_bloom_clients_work_with_five_nodes_of_which_one_is_killed(
     });
     let (mut failed, mut missing) = (String::new(), String::new());
     let addresses = [1, 2, 3, 4].map(|last| format!("127.0.0.{last}:{port}"));
-    for script in ["memcached_python.py", "memcached_node.mjs", "memcached.php", "memcached.rb"] {
+    for script in ["memcached_python.py", "memcached_meta.py", "memcached_node.mjs", "memcached.php", "memcached.rb"] {
         run_script(script, &addresses.each_ref().map(String::as_str), None, &mut failed, &mut missing);
     }
     run_script("documents_python.py", &[&cluster[1].address().to_string()], None, &mut failed, &mut missing);
+    run_script("documents_node.mjs", &[&cluster[1].address().to_string()], None, &mut failed, &mut missing);
     conclude(&failed, &missing);
 }
 

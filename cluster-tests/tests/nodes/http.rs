@@ -1,5 +1,8 @@
 //! The REST API on the HTTP port.
 
+mod load;
+mod subscriptions;
+
 use cluster_tests::process::{Client, Cluster, Node, Value, wait_until};
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -185,11 +188,14 @@ fn a_refused_request_runs_nothing_and_none_leaves_state() {
 
 #[test]
 fn a_crowded_port_keeps_no_connection_alive() {
-    let (cluster, _client) = start(1);
+    let (cluster, mut client) = start(1);
+    run_all(&mut client, &["CONFIG SET maxclients 20"]);
     wait_until("a response closes its connection", LIMIT, || {
         let _idle: Vec<_> = (0..150).map(|_| send_raw(&cluster[0], "GET /ping", "")).collect();
         let mut response = String::new();
-        let _ = send_raw(&cluster[0], "GET /ping", &format!("{ANN}\r\n\r\n")).read_to_string(&mut response);
+        let mut stream = send_raw(&cluster[0], "GET /ping", &format!("{ANN}\r\n\r\n"));
+        stream.set_read_timeout(Some(LIMIT / 6)).unwrap();
+        let _ = stream.read_to_string(&mut response);
         if response.contains("connection: close") && response.contains("PONG") { Ok(()) } else { Err(response) }
     });
 }
@@ -249,8 +255,41 @@ fn blocked_requests_leave_room_for_health_checks_and_a_stop_skips_no_reply() {
     pipelined.queue(&[b"SET", b"later", b"v"]);
     pipelined.flush().unwrap();
     until_counted(&mut client, "CLIENT LIST", "flags=b", 161);
-    expect(&cluster[0], "GET /ping", &[ANN], "", "503");
+    expect(&cluster[0], "GET /ping", &[ANN], "", "200");
+    run_all(&mut client, &["CONFIG SET maxclients 162"]);
+    expect(&cluster[0], "GET /ping", &[ANN], "", r#"503 {"error":"ERR max number of clients"#);
     expect(&cluster[0], "GET /healthz", &[], "", "200");
     cluster[0].stop(LIMIT);
     assert!(pipelined.read().is_err());
+}
+
+#[test]
+fn typed_scans_and_read_only_calls_work_at_each_of_five_nodes() {
+    let (cluster, mut client) = start(5);
+    run_all(&mut client, &["MSET a 1 b 2", "HSET withtype f v"]);
+    let library = "#!lua name=lib\\nredis.register_function('call', function(keys, args) return redis.call(args[1], unpack(keys)) end)";
+    expect(&cluster[0], "POST /", &[ANN], &format!(r#"["FUNCTION","LOAD","{library}"]"#), "200");
+    let scan = r#"["scan",0,"match","withtype","withtype","count",10000]"#;
+    let page = r#"{"result":["0",["withtype","hash"]]}"#;
+    for node in (0..5).map(|at| &cluster[at]) {
+        expect(node, "GET /fcall_ro/call/1/a/get", &[ANN], "", r#"200 {"result":"1"}"#);
+        expect(node, "GET /fcall_ro/call/2/a/b/mget", &[ANN], "", r#"200 {"result":["1","2"]}"#);
+        for route in ["GET /fcall_ro/call/1/a/del", "GET /fcall_ro/call/2/a/b/del"] {
+            expect(node, route, &[ANN], "", r#"400 {"error":"ERR Write commands are not allowed"#);
+        }
+        for route in ["POST /pipeline", "POST /multi-exec"] {
+            let body =
+                format!(r#"[{scan},["del","withtype"],["hset","withtype",1,1],["fcall_ro","call",1,"b","get"]]"#);
+            let replies = format!(r#"200 [{page},{{"result":1}},{{"result":1}},{{"result":"2"}}]"#);
+            expect(node, route, &[ANN], &body, &replies);
+        }
+    }
+    for command in ["FCALL_RO call 1 a get", "SCAN 0 WITHTYPE"] {
+        assert!(matches!(client.words(command).unwrap(), Value::Error(_)), "the client port is as in Redis");
+    }
+    expect(&cluster[0], "GET /scan/x/withtype", &[ANN], "", r#"400 {"error":"ERR invalid cursor"#);
+    run_all(&mut client, &["ACL SETUSER ann -type -fcall_ro"]);
+    for body in [scan, r#"["fcall_ro","call",1,"a","get"]"#] {
+        expect(&cluster[0], "POST /", &[ANN], body, r#"400 {"error":"NOPERM"#);
+    }
 }

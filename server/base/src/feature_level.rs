@@ -102,6 +102,8 @@ impl FeatureLevel {
     pub const BATCHED_MIGRATION: Self = Self(4);
     /// Tagged items record their tables and inputs, feeds list their tables, and waiting readers have tickets.
     pub const CACHE_LINEAGE: Self = Self(4);
+    /// FCALL_RO in the REST API calls functions without the flag `no-writes`.
+    pub const REST_FUNCTIONS: Self = Self(4);
     /// The highest level that this program supports.
     pub const NEWEST: Self = Self(4);
 

@@ -48,6 +48,7 @@ inventory::submit! {
     larder_engine::spec::table::CommandSet {
         families: families::FAMILIES,
         internal: families::MUTATIONS,
+        rest: &[&scripting::FCALL_RO_REST],
     }
 }
 

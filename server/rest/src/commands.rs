@@ -16,14 +16,19 @@ pub enum Endpoint {
     Command,
     Pipeline,
     Transaction,
+    /// SUBSCRIBE or PSUBSCRIBE, answered with server-sent events.
+    Subscription,
 }
 
 impl Endpoint {
     /// Python's client sends `//pipeline` if its URL ends with a slash.
     pub fn of(path: &str) -> Self {
-        match path.trim_matches('/') {
+        let path = path.trim_matches('/');
+        let begins_with = |name: &str| path.split('/').next().is_some_and(|first| first.eq_ignore_ascii_case(name));
+        match path {
             "pipeline" => Self::Pipeline,
             "multi-exec" => Self::Transaction,
+            _ if begins_with("subscribe") || begins_with("psubscribe") => Self::Subscription,
             _ => Self::Command,
         }
     }
@@ -47,6 +52,8 @@ impl Commands {
         match (Endpoint::of(path), path.trim_start_matches('/')) {
             (Endpoint::Command, "") => json::one(body, &mut commands)?,
             (Endpoint::Command, path) => commands.push_path(path, query, body)?,
+            // The clients send the body `[]`.
+            (Endpoint::Subscription, path) => commands.push_path(path, "", &[])?,
             _ => json::several(body, &mut commands)?,
         }
         Ok(commands)
@@ -116,6 +123,7 @@ mod tests {
     #[test]
     fn a_path_is_followed_by_the_body_and_the_query() {
         assert_eq!(parse("/set/a%2Fb+c/", "").unwrap(), "*3,set,a/b+c,");
+        assert_eq!(parse("/SUBSCRIBE/a%2Fb/c?d", "[]").unwrap(), "*3,SUBSCRIBE,a/b,c");
         assert_eq!(parse("/set/k?EX=1&_token=a:b&NX&IFEQ=a+b", "[1]").unwrap(), "*8,set,k,[1],EX,1,NX,IFEQ,a b");
         assert_eq!(Commands::parse("/%ff", "", b"\0").unwrap().as_resp(), b"*2\r\n$1\r\n\xff\r\n$1\r\n\0\r\n");
     }

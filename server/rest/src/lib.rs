@@ -3,6 +3,7 @@
 //! The node runs the commands as those of any other client. This crate knows neither commands nor users.
 
 mod commands;
+pub mod events;
 mod json;
 mod origin;
 mod replies;
@@ -12,11 +13,11 @@ pub use commands::{ARGUMENTS_MAX, COMMANDS_MAX, Commands, Endpoint};
 pub use replies::{Encoding, Replies};
 pub use token::Login;
 
-use futures::future::BoxFuture;
-use hyper::body::Bytes;
 use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::{Method, StatusCode, Uri};
-use larder_telemetry::{HttpConnection, HttpRequest, HttpResponse, Refusal, bearer_token, is_local_request, read_body};
+use larder_telemetry::{
+    HttpConnection, HttpRequest, HttpResponse, Refusal, RequestBody, ResponseBody, bearer_token, is_local_request,
+};
 
 const BODY_BYTES_MAX: usize = 10 << 20;
 const METHODS: &str = "GET, HEAD, POST, PUT";
@@ -32,18 +33,29 @@ pub struct Request {
     pub encoding: Encoding,
     uri: Uri,
     /// `None` if the method has no body.
-    body: Option<BoxFuture<'static, Result<Bytes, Refusal>>>,
+    body: Option<RequestBody>,
 }
 
 impl Request {
+    /// See [`RequestBody::length_max`].
+    ///
+    /// # Errors
+    /// If the body is incomplete or too long.
+    pub async fn length_max(&mut self, short_bytes: usize) -> Result<usize, Refusal> {
+        match &mut self.body {
+            Some(body) => body.length_max(short_bytes).await,
+            None => Ok(0),
+        }
+    }
+
     /// Reads the commands. Call it only after the login, so that strangers cannot make the node hold them.
     ///
     /// # Errors
     /// If they are malformed, or exceed a limit.
     pub async fn commands(self) -> Result<Commands, Refusal> {
         let body = match self.body {
-            Some(body) => body.await?,
-            None => Bytes::new(),
+            Some(body) => body.read().await?,
+            None => Vec::new(),
         };
         Commands::parse(self.uri.path(), self.uri.query().unwrap_or_default(), &body)
     }
@@ -57,7 +69,7 @@ pub async fn answer<F>(
     run: impl FnOnce(Request) -> F,
 ) -> HttpResponse
 where
-    F: Future<Output = Result<Replies, Refusal>>,
+    F: Future<Output = Result<HttpResponse, Refusal>>,
 {
     let has_url_token = token::in_query(request.uri().query().unwrap_or_default()).is_some();
     let origin = match origin::admit(request.headers(), has_url_token, origins) {
@@ -67,10 +79,7 @@ where
     let mut response = if origin.is_some() && request.method() == Method::OPTIONS {
         preflight(request.headers())
     } else {
-        match async { run(read(request, connection)?).await }.await {
-            Ok(replies) => replies.into_response(),
-            Err(refusal) => refuse(&refusal),
-        }
+        async { run(read(request, connection)?).await }.await.unwrap_or_else(|refusal| refuse(&refusal))
     };
     if let Some(origin) = origin {
         response.headers_mut().insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
@@ -81,7 +90,7 @@ where
 fn read(request: HttpRequest, connection: HttpConnection) -> Result<Request, Refusal> {
     let (head, body) = request.into_parts();
     let body = match head.method {
-        Method::POST | Method::PUT => Some(read_body(body, BODY_BYTES_MAX)?),
+        Method::POST | Method::PUT => Some(RequestBody::new(body, BODY_BYTES_MAX)?),
         Method::GET | Method::HEAD => None,
         _ => return Err(Refusal::new(405, format!("ERR the method must be one of {METHODS}"))),
     };
@@ -125,7 +134,7 @@ fn refuse(refusal: &Refusal) -> HttpResponse {
     response
 }
 
-fn respond(status: u16, content_type: &'static str, body: Vec<u8>) -> HttpResponse {
+fn respond(status: u16, content_type: &'static str, body: impl Into<ResponseBody>) -> HttpResponse {
     let mut response = HttpResponse::new(body.into());
     *response.status_mut() = StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     let mut set = |name, value| response.headers_mut().insert(name, HeaderValue::from_static(value));

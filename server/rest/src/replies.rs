@@ -5,7 +5,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hyper::header::{HeaderMap, HeaderValue};
 use larder_protocol::scan::{Body, Token};
-use larder_telemetry::{HttpResponse, Refusal};
+use larder_telemetry::{HttpResponse, Refusal, ResponseBody};
 use std::io::{self, ErrorKind, Write};
 
 /// The limit for the replies of one request, as they are sent.
@@ -44,15 +44,28 @@ pub struct Replies {
     endpoint: Endpoint,
     count: usize,
     has_error: bool,
+    bytes_max: usize,
 }
 
 impl Replies {
     pub fn new(endpoint: Endpoint, encoding: Encoding) -> Self {
-        Self { body: Bounded::default(), encoding, endpoint, count: 0, has_error: false }
+        Self { body: Bounded::default(), encoding, endpoint, count: 0, has_error: false, bytes_max: BYTES_MAX }
+    }
+
+    /// Lowers the limit for the replies, unless `bytes` is 0.
+    pub fn limit(&mut self, bytes: usize) {
+        if bytes > 0 {
+            self.bytes_max = bytes.min(BYTES_MAX);
+        }
     }
 
     pub fn count(&self) -> usize {
         self.count
+    }
+
+    /// The length of the response so far.
+    pub fn bytes(&self) -> usize {
+        self.body.bytes.len()
     }
 
     /// Appends the reply to one command, or an error if it does not fit.
@@ -62,7 +75,7 @@ impl Replies {
         }
         self.count += 1;
         let mark = self.body.bytes.len();
-        self.body.bytes_max = BYTES_MAX.max(mark + SHORT_BYTES);
+        self.body.bytes_max = self.bytes_max.max(mark + SHORT_BYTES);
         for reply in [reply, TOO_LONG] {
             self.has_error |= reply.starts_with(b"-");
             if self.write(reply).is_ok() {
@@ -100,10 +113,11 @@ impl Replies {
         self.body.bytes
     }
 
-    pub(crate) fn into_response(self) -> HttpResponse {
+    /// The response, whose bytes `send` turns into a body.
+    pub fn into_response(self, send: impl FnOnce(Vec<u8>) -> ResponseBody) -> HttpResponse {
         let status = if self.has_error && self.endpoint == Endpoint::Command { 400 } else { 200 };
         let content_type = if self.encoding == Encoding::Resp { "application/octet-stream" } else { JSON };
-        respond(status, content_type, self.into_body())
+        respond(status, content_type, send(self.into_body()))
     }
 }
 

@@ -39,8 +39,8 @@ use larder_peer::{ClusterSecret, PeerCertificates};
 use larder_persist::checkpoint::FILE_NAME as SAVED_ITEMS;
 use larder_persist::wal::SyncMode;
 use larder_telemetry::{
-    ClusterPage, CommandRequest, HttpConnection, HttpRequest, HttpResponse, Probe, Refusal, Stats, init_logs,
-    serve_http,
+    ClusterPage, CommandRequest, ConnectionHandle, HttpConnection, HttpRequest, HttpResponse, Probe, Refusal,
+    SpareCapacity, Stats, init_logs, serve_http,
 };
 use larder_tools::{Outcome, failed, misconfigured};
 use rustls::ServerConfig;
@@ -236,13 +236,11 @@ fn client_listeners(
 fn start_http(waiting: &Arc<WaitingNode>, listeners: Vec<StdListener>, core: &Handle) -> Arc<StartingProbe> {
     let probe =
         Arc::new(StartingProbe { waiting: Arc::clone(waiting), node: OnceLock::new(), dispatcher: OnceLock::new() });
-    for listener in listeners {
-        let probe = Arc::clone(&probe) as Arc<dyn Probe>;
-        core.spawn(async move {
-            serve_http(TcpListener::from_std(listener)?, probe).await;
-            std::io::Result::Ok(())
-        });
-    }
+    let serving = Arc::clone(&probe);
+    core.spawn(async move {
+        serve_http(listeners.into_iter().map(TcpListener::from_std).collect::<Result<_, _>>()?, serving).await;
+        std::io::Result::Ok(())
+    });
     probe
 }
 
@@ -401,13 +399,27 @@ impl Probe for StartingProbe {
         self.waiting.settings.get(setting!("http-rest")) == "yes"
     }
 
-    fn rest(&self, request: HttpRequest, connection: HttpConnection) -> BoxFuture<'static, HttpResponse> {
+    fn spare_capacity(&self) -> SpareCapacity {
+        self.node.get().filter(|_| self.serves_rest()).map(|node| rest::spare_capacity(&**node)).unwrap_or_default()
+    }
+
+    fn rest(
+        &self,
+        request: HttpRequest,
+        connection: HttpConnection,
+        handle: Arc<ConnectionHandle>,
+    ) -> BoxFuture<'static, HttpResponse> {
         let origins = self.waiting.settings.words(setting!("http-rest-origins"));
         let started = self.node.get().cloned().zip(self.dispatcher.get().cloned());
         let started = started.ok_or_else(|| Refusal::new(503, self.waiting.waiting.reason()));
         let run = move |request| async move {
             let (node, dispatcher) = started?;
-            rest::run(node, dispatcher, connection, request).await
+            if node.stop.is_closing() {
+                // Clients repeat a request whose connection is closed, but not one that gets an error.
+                handle.claim().close();
+                return std::future::pending().await;
+            }
+            rest::run(node, dispatcher, connection, handle, request).await
         };
         Box::pin(async move { larder_rest::answer(request, connection, &origins, run).await })
     }

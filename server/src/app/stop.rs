@@ -67,6 +67,11 @@ impl StopSwitch {
         self.stage.send_replace(Stage::Closing);
     }
 
+    /// Whether the point of no return has passed.
+    pub fn is_closing(&self) -> bool {
+        *self.stage.borrow() == Stage::Closing
+    }
+
     /// Whether a shutdown was requested and not cancelled.
     pub fn is_under_way(&self) -> bool {
         matches!(*self.stage.borrow(), Stage::Asked(_) | Stage::Closing)

@@ -16,8 +16,9 @@ mod warning_limiter;
 pub use durations::Durations;
 pub use example::{Example, LatestExample};
 pub use http::{
-    ClusterPage, CommandRequest, HttpConnection, HttpRequest, HttpResponse, Probe, REST_TIMEOUT, Refusal, bearer_token,
-    decode_base64, is_local_request, read_body, serve_http,
+    BodySender, ClaimedConnection, ClusterPage, CommandRequest, ConnectionHandle, HttpConnection, HttpRequest,
+    HttpResponse, Probe, Refusal, RequestBody, ResponseBody, SpareCapacity, bearer_token, decode_base64,
+    is_local_request, serve_http,
 };
 pub use keys::{
     BigKey, BigSlot, CommandSampler, HotKey, KeyName, KeyReport, KeyUse, PrefixStats, ScannedItem, SizeScan,

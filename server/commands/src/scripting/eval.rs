@@ -101,6 +101,7 @@ fn eval(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer, writ
     let keys = count_keys(args)?;
     let scripts = context.scripts.ok_or(NO_SCRIPTS)?;
     let script = learn(scripts, &args[1], false)?;
+    check_flags(script.flags, writes)?;
     run(context, scripts, Code::Script(&script), (args, keys), writes, reply)
 }
 
@@ -117,6 +118,7 @@ fn evalsha(
         true => CommandError::RestartOffloaded,
         false => CommandError::text("NOSCRIPT No matching script. Please use EVAL."),
     })?;
+    check_flags(script.flags, writes)?;
     run(context, scripts, Code::Script(&script), (args, keys), writes, reply)
 }
 
@@ -185,6 +187,14 @@ impl Code<'_> {
     }
 }
 
+/// Refuses code that declares that it may write, unless the command `accepts_writers`.
+pub(super) fn check_flags(flags: ScriptFlags, accepts_writers: bool) -> Result<(), CommandError> {
+    if flags.declared && !flags.no_writes && !accepts_writers {
+        return Err(CommandError::text("ERR Can not execute a script with write flag using *_ro command."));
+    }
+    Ok(())
+}
+
 /// Runs a script or a function with the keys and arguments after position [`COUNT`].
 pub(super) fn run(
     context: &mut Context<'_>,
@@ -195,10 +205,7 @@ pub(super) fn run(
     reply: &mut ReplyBuffer,
 ) -> Result<(), CommandError> {
     let flags = code.flags();
-    if flags.declared && !flags.no_writes && !writes {
-        return Err(CommandError::text("ERR Can not execute a script with write flag using *_ro command."));
-    }
-    if context.is_full && flags.declared && !flags.allow_oom && !flags.no_writes {
+    if writes && context.is_full && flags.declared && !flags.allow_oom && !flags.no_writes {
         return Err(CommandError::text(
             "OOM allow-oom flag is not set on the script, can not run it when used memory > 'maxmemory'",
         ));

@@ -1,6 +1,7 @@
 //! FCALL and FCALL_RO: <https://redis.io/docs/latest/commands/fcall/>
 
-use super::eval::{Code, EVAL, EVAL_RO, run};
+use super::eval::{Code, EVAL, EVAL_RO, check_flags, run};
+use larder_base::feature_level::FeatureLevel;
 use larder_engine::exec::number;
 use larder_engine::{CommandError, CommandSpec, Context, Handler};
 use larder_protocol::{Args, ReplyBuffer};
@@ -12,7 +13,7 @@ pub static FCALL: CommandSpec = CommandSpec {
     usage: "function numkeys [key ...] [arg ...]",
     summary: "Call a function.",
     complexity: "Depends on the function",
-    handler: Handler::Write(|context, args, reply| fcall(context, args, reply, true)),
+    handler: Handler::Write(|context, args, reply| fcall(context, args, reply, Form::Write)),
     ..EVAL
 };
 
@@ -23,15 +24,31 @@ pub static FCALL_RO: CommandSpec = CommandSpec {
     usage: "function numkeys [key ...] [arg ...]",
     summary: "Call a function that only reads.",
     complexity: "Depends on the function",
-    handler: Handler::Read(|context, args, reply| fcall(context, args, reply, false)),
+    handler: Handler::Read(|context, args, reply| fcall(context, args, reply, Form::Read)),
     ..EVAL_RO
 };
 
-fn fcall(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer, writes: bool) -> Result<(), CommandError> {
+/// FCALL_RO as Upstash's clients expect it: it calls any function, and only a write in the function fails.
+pub static FCALL_RO_REST: CommandSpec = CommandSpec {
+    id: 511,
+    level: FeatureLevel::REST_FUNCTIONS,
+    handler: Handler::Read(|context, args, reply| fcall(context, args, reply, Form::Rest)),
+    ..FCALL_RO
+};
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Form {
+    Write,
+    Read,
+    Rest,
+}
+
+fn fcall(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer, form: Form) -> Result<(), CommandError> {
     let scripts = context.scripts.ok_or(super::eval::NO_SCRIPTS)?;
     let functions = scripts.functions();
     let (library, function) = functions.find(&args[1]).ok_or(CommandError::text("ERR Function not found"))?;
     let keys = number::integer(&args[2]).map_err(|_| CommandError::text("ERR Bad number of keys provided"))?;
     let keys = super::eval::check_count(keys, args)?;
-    run(context, scripts, Code::Function(library, function), (args, keys), writes, reply)
+    check_flags(function.flags, form != Form::Read)?;
+    run(context, scripts, Code::Function(library, function), (args, keys), form == Form::Write, reply)
 }

@@ -6,6 +6,8 @@ mod function;
 mod library_edit;
 mod script;
 
+pub(crate) use fcall::FCALL_RO_REST;
+
 use larder_engine::{CommandSpec, Family};
 
 /// What the commands of this family have in common.

@@ -38,6 +38,8 @@ pub struct Session {
     pub users_version: u64,
     /// Whether it is one of the connections beyond `maxclients`, which may only run operators' commands.
     pub operator_commands_only: bool,
+    /// Whether it is a request to the REST API.
+    pub is_rest: bool,
     /// After READONLY.
     pub readonly: bool,
     /// After ASKING, for the next command.
@@ -96,6 +98,7 @@ impl Session {
             is_limited: false,
             users_version: 0,
             operator_commands_only: false,
+            is_rest: false,
             readonly: false,
             asking: false,
             no_touch: false,

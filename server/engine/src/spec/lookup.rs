@@ -6,6 +6,7 @@ use super::reading::Reading;
 use super::{blocking, key_runs, read_only_scripts, reading, table};
 use crate::exec::cost;
 use crate::{CommandSpec, Control, Handler};
+use larder_base::feature_level::FeatureLevel;
 use larder_protocol::{Args, Flags};
 use std::sync::{LazyLock, OnceLock};
 
@@ -44,6 +45,8 @@ enum Forms {
     /// The read-only form of a command that runs a script, for replicas. It counts under the command's own name and
     /// number, too.
     Script(Box<CommandEntry>),
+    /// The form for the REST API, which counts likewise.
+    Rest(Box<CommandEntry>),
 }
 
 impl CommandEntry {
@@ -96,6 +99,14 @@ impl CommandEntry {
     /// The row that runs the same script and forbids it to write; the command's own if there is none.
     pub fn read_only_script(&self) -> &Self {
         if let Forms::Script(form) = &self.forms { form } else { self }
+    }
+
+    /// The row by which a request to the REST API runs this command at `level`.
+    pub fn for_rest(&self, level: FeatureLevel) -> &Self {
+        match &self.forms {
+            Forms::Rest(form) if form.spec.level <= level => form,
+            _ => self,
+        }
     }
 
     /// Whether it is this command of a connection's control flow.
@@ -186,9 +197,11 @@ impl Lookup {
                 Forms::Subcommands(subcommands.iter().map(|sub| Self::entry(sub, next)).collect())
             }
             (_, Some(reading)) => Forms::Reading(reading, Box::new(row(reading.by, Forms::One))),
-            _ => {
-                read_only_scripts::form(spec).map_or(Forms::One, |form| Forms::Script(Box::new(row(form, Forms::One))))
-            }
+            _ => match (read_only_scripts::form(spec), table::rest_form(spec)) {
+                (Some(form), _) => Forms::Script(Box::new(row(form, Forms::One))),
+                (_, Some(form)) => Forms::Rest(Box::new(row(form, Forms::One))),
+                _ => Forms::One,
+            },
         };
         row(spec, forms)
     }
@@ -238,7 +251,7 @@ impl Lookup {
     pub fn find(&self, args: Args<'_>) -> Result<&CommandEntry, Unknown> {
         let entry = args.get(0).and_then(|name| self.command(name)).ok_or(Unknown::Command)?;
         let subcommands = match &entry.forms {
-            Forms::One | Forms::Script(_) => return Ok(entry),
+            Forms::One | Forms::Script(_) | Forms::Rest(_) => return Ok(entry),
             Forms::Reading(reading, read) => return Ok(if reading.is_certain(args) { read } else { entry }),
             Forms::Subcommands(subcommands) => subcommands,
         };

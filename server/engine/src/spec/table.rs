@@ -15,6 +15,8 @@ pub struct CommandSet {
     pub families: &'static [&'static [&'static CommandSpec]],
     /// The internal commands, indexed by `id - FIRST_INTERNAL_ID`.
     pub internal: &'static [&'static CommandSpec],
+    /// Script commands that replace those of the same name in requests to the REST API.
+    pub rest: &'static [&'static CommandSpec],
 }
 
 inventory::collect!(CommandSet);
@@ -36,6 +38,11 @@ pub fn all() -> impl Iterator<Item = &'static CommandSpec> {
     registered().families.iter().flat_map(|family| family.iter().copied())
 }
 
+/// The command that replaces this one in requests to the REST API.
+pub(super) fn rest_form(spec: &CommandSpec) -> Option<&'static CommandSpec> {
+    registered().rest.iter().copied().find(|form| form.name == spec.name)
+}
+
 /// Commands and subcommands that have an id, indexed by it.
 static BY_ID: LazyLock<Vec<Option<&'static CommandSpec>>> = LazyLock::new(|| {
     let mut table = Vec::new();
@@ -47,7 +54,7 @@ static BY_ID: LazyLock<Vec<Option<&'static CommandSpec>>> = LazyLock::new(|| {
             assert!(table[id].replace(spec).is_none(), "id {id} is given twice");
         }
     };
-    for spec in all() {
+    for spec in all().chain(registered().rest.iter().copied()) {
         place(spec);
         if let Handler::Container(subcommands) = spec.handler {
             subcommands.iter().for_each(|spec| place(spec));

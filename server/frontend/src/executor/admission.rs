@@ -101,6 +101,8 @@ impl ClientExecutor {
             }
             if self.runner.session.readonly {
                 candidate.entry = self.runner.script_at_replica(candidate);
+            } else if self.runner.session.is_rest {
+                candidate.entry = entry.for_rest(self.runner.dispatcher.node.level());
             }
         }
         if self.is_paused(candidate.entry, args) {

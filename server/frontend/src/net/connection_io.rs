@@ -46,6 +46,22 @@ pub(super) struct ConnectionIo {
     backlog: Option<Box<Backlog>>,
 }
 
+/// Whether a client with so many unsent bytes must be closed. If so, that is counted and logged.
+#[inline]
+pub fn exceeds_output_limit(node: &dyn NodePort, client: &Client, bytes: usize) -> bool {
+    static OVER: WarningLimiter = WarningLimiter::new();
+    let limit = node.settings().live().output_limit(client.is_subscribed()).hard_bytes;
+    if limit == 0 || bytes as u64 <= limit {
+        return false;
+    }
+    if let Some(silent) = OVER.may_repeat() {
+        tracing::warn!(client = client.id, address = %client.address, bytes, silent,
+            "closing a client whose replies exceed client-output-buffer-limit");
+    }
+    node.stats().output_limit_disconnections.add(1);
+    true
+}
+
 impl ConnectionIo {
     pub fn new(node: Arc<dyn NodePort>, client: Arc<Client>) -> Self {
         Self {
@@ -86,14 +102,7 @@ impl ConnectionIo {
             return Ok(());
         }
         let waiting = self.backlog.as_ref().map_or(0, |backlog| backlog.len());
-        let limit = self.node.settings().live().output_limit(self.client.is_subscribed()).hard_bytes;
-        if limit > 0 && (waiting + length) as u64 > limit {
-            static OVER: WarningLimiter = WarningLimiter::new();
-            if let Some(silent) = OVER.may_repeat() {
-                tracing::warn!(client = self.client.id, address = %self.client.address, bytes = waiting + length, silent,
-                    "closing a client whose replies exceed client-output-buffer-limit");
-            }
-            self.node.stats().output_limit_disconnections.add(1);
+        if exceeds_output_limit(&*self.node, &self.client, waiting + length) {
             return Err(End::Lost);
         }
         let mut sent = 0;

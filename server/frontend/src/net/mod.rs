@@ -34,6 +34,7 @@ mod tls_detection;
 
 pub use accept::{BACKLOG, Listener, bind, listen};
 pub use certificates::Certificates;
+pub use connection_io::exceeds_output_limit;
 pub use cores::Cores;
 pub use entry_rules::{is_full, is_protected, requires_tls};
 pub use server::Server;

@@ -73,17 +73,11 @@ pub(super) struct Budget {
 
 impl Budget {
     pub fn new(segments: &[Segment], dialect: Dialect, document_bytes: usize) -> Self {
-        let weight = if dialect.budgets_by_path() {
-            Weight::of(segments)
-        } else {
-            Weight::default()
-        };
+        let weight = if dialect.budgets_by_path() { Weight::of(segments) } else { Weight::default() };
         Self {
             // A part takes about one step for a value, and a value with its comma has at least two bytes.
             steps: STEPS_MIN + (STEPS_PER_BYTE + weight.parts) * document_bytes,
-            search_steps: weight.searches
-                * STEPS_PER_BYTE_MAX
-                * (COMPILED_AS_BYTES + document_bytes),
+            search_steps: weight.searches * STEPS_PER_BYTE_MAX * (COMPILED_AS_BYTES + document_bytes),
         }
     }
 

@@ -46,15 +46,10 @@ impl Filter {
         };
         let literal_of = |test: &Self| {
             let (own, literal) = test.as_equality()?;
-            (own == term && !compares_as_float(Value::of_canonical(literal)))
-                .then(|| literal.to_vec())
+            (own == term && !compares_as_float(Value::of_canonical(literal))).then(|| literal.to_vec())
         };
         match tests.iter().map(literal_of).collect() {
-            Some(literals) => Self::OneOf {
-                term: term.clone(),
-                literals,
-                tests,
-            },
+            Some(literals) => Self::OneOf { term: term.clone(), literals, tests },
             None => Self::Any(tests),
         }
     }
@@ -65,10 +60,7 @@ impl Filter {
             Self::Any(tests) | Self::All(tests) if tests.len() == 1 => tests[0].as_equality(),
             Self::Compare(term @ Term::Current(segments), Operator::Equal, Term::Literal(text))
             | Self::Compare(Term::Literal(text), Operator::Equal, term @ Term::Current(segments)) => {
-                segments
-                    .iter()
-                    .all(|segment| !matches!(segment.selector, Selector::Filter(_)))
-                    .then_some((term, text))
+                segments.iter().all(|segment| !matches!(segment.selector, Selector::Filter(_))).then_some((term, text))
             }
             _ => None,
         }
@@ -119,17 +111,10 @@ impl<'a> Evaluator<'a> {
     pub fn passes(&mut self, filter: &Filter, current: Value<'a>) -> Result<bool, Error> {
         self.budget.spend(1)?;
         let (filters, decisive) = match filter {
-            Filter::OneOf {
-                term,
-                literals,
-                tests,
-            } if self.dialect.budgets_by_path() => {
+            Filter::OneOf { term, literals, tests } if self.dialect.budgets_by_path() => {
                 let values = self.evaluate(term, current, usize::MAX)?;
                 if !values.iter().copied().any(compares_as_float) {
-                    return Ok(values
-                        .iter()
-                        .filter_map(|value| value.as_text())
-                        .any(|text| literals.contains(text)));
+                    return Ok(values.iter().filter_map(|value| value.as_text()).any(|text| literals.contains(text)));
                 }
                 (tests, true)
             }
@@ -138,8 +123,7 @@ impl<'a> Evaluator<'a> {
             Filter::Not(filter) => return Ok(!self.passes(filter, current)?),
             Filter::Exists(term) => return Ok(!self.evaluate(term, current, 1)?.is_empty()),
             Filter::Compare(left, operator, right) => {
-                return Ok(self.holds_for_any(left, *operator, right, current)?
-                    != (*operator == Operator::NotEqual));
+                return Ok(self.holds_for_any(left, *operator, right, current)? != (*operator == Operator::NotEqual));
             }
         };
         for filter in filters {
@@ -158,11 +142,7 @@ impl<'a> Evaluator<'a> {
         right: &Term,
         current: Value<'a>,
     ) -> Result<bool, Error> {
-        let count_max = if self.dialect.compares_lists() {
-            usize::MAX
-        } else {
-            2
-        };
+        let count_max = if self.dialect.compares_lists() { usize::MAX } else { 2 };
         let left = self.evaluate(left, current, count_max)?;
         self.operands.held += left.len();
         let right = self.evaluate(right, current, count_max)?;
@@ -172,10 +152,7 @@ impl<'a> Evaluator<'a> {
             _ if !self.dialect.compares_lists() => return Ok(false),
             _ => {}
         }
-        for (left, right) in left
-            .iter()
-            .flat_map(|left| right.iter().map(move |right| (*left, *right)))
-        {
+        for (left, right) in left.iter().flat_map(|left| right.iter().map(move |right| (*left, *right))) {
             self.budget.spend(1)?;
             if self.holds(left, operator, right)? {
                 return Ok(true);
@@ -185,12 +162,7 @@ impl<'a> Evaluator<'a> {
     }
 
     /// The first `count_max` values of a term.
-    fn evaluate<'t>(
-        &mut self,
-        term: &'t Term,
-        current: Value<'a>,
-        count_max: usize,
-    ) -> Result<Values<'t>, Error>
+    fn evaluate<'t>(&mut self, term: &'t Term, current: Value<'a>, count_max: usize) -> Result<Values<'t>, Error>
     where
         'a: 't,
     {
@@ -211,60 +183,32 @@ impl<'a> Evaluator<'a> {
         Ok(Values::from_slice(values))
     }
 
-    fn collect<'t>(
-        &mut self,
-        segments: &[Segment],
-        start: Value<'a>,
-        count_max: usize,
-    ) -> Result<Values<'t>, Error>
+    fn collect<'t>(&mut self, segments: &[Segment], start: Value<'a>, count_max: usize) -> Result<Values<'t>, Error>
     where
         'a: 't,
     {
-        let (mut values, room) = (
-            Values::new(),
-            MATCHES_MAX.saturating_sub(self.operands.held),
-        );
-        self.walk(
-            segments,
-            start,
-            &mut Location::default(),
-            &mut |value, _| {
-                if values.len() < count_max {
-                    values.push(value);
-                }
-                if values.len() > room {
-                    Err(Error::TooManyMatches)
-                } else {
-                    Ok(())
-                }
-            },
-        )?;
+        let (mut values, room) = (Values::new(), MATCHES_MAX.saturating_sub(self.operands.held));
+        self.walk(segments, start, &mut Location::default(), &mut |value, _| {
+            if values.len() < count_max {
+                values.push(value);
+            }
+            if values.len() > room { Err(Error::TooManyMatches) } else { Ok(()) }
+        })?;
         Ok(values)
     }
 
-    fn holds(
-        &mut self,
-        left: Value<'_>,
-        operator: Operator,
-        right: Value<'_>,
-    ) -> Result<bool, Error> {
+    fn holds(&mut self, left: Value<'_>, operator: Operator, right: Value<'_>) -> Result<bool, Error> {
         if left.kind() == right.kind() {
-            self.budget
-                .spend((left.text_bytes() + right.text_bytes()) / 64)?;
+            self.budget.spend((left.text_bytes() + right.text_bytes()) / 64)?;
         }
         Ok(match operator {
             Operator::Equal | Operator::NotEqual => {
                 compare(left, right).map_or_else(|| left.equals(right), Ordering::is_eq)
             }
-            Operator::Ordered(one, other) => {
-                compare(left, right).is_some_and(|order| order == one || order == other)
-            }
+            Operator::Ordered(one, other) => compare(left, right).is_some_and(|order| order == one || order == other),
             Operator::Matches if left.kind() != right.kind() => false,
             Operator::Matches => match (left.as_string(), right.as_string()) {
-                (Some(string), Some(pattern)) => {
-                    self.patterns
-                        .is_match(&string, &pattern, &mut self.budget)?
-                }
+                (Some(string), Some(pattern)) => self.patterns.is_match(&string, &pattern, &mut self.budget)?,
                 _ => false,
             },
         })

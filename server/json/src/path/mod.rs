@@ -56,20 +56,13 @@ impl Path {
         if text.len() > PATH_BYTES_MAX {
             return Err(Error::TooComplex);
         }
-        let not_text = |error: std::str::Utf8Error| Error::Path {
-            position: error.valid_up_to(),
-            expected: "UTF-8",
-        };
+        let not_text = |error: std::str::Utf8Error| Error::Path { position: error.valid_up_to(), expected: "UTF-8" };
         let is_legacy = !matches!(text, [b'$'] | [b'$', b'.' | b'[', ..]);
         let segments = match std::str::from_utf8(text).map_err(not_text)? {
             "$" | "." => Vec::new(),
             text => syntax::parse(text, is_legacy)?,
         };
-        Ok(Self {
-            segments,
-            is_legacy,
-            dialect: Dialect::Current,
-        })
+        Ok(Self { segments, is_legacy, dialect: Dialect::Current })
     }
 
     #[must_use]
@@ -97,19 +90,9 @@ impl Path {
     /// The path without its last segment, and the canonical text of that, if it is a key.
     pub fn split_last_key(&self) -> Option<(Self, &[u8])> {
         match self.segments.split_last()? {
-            (
-                Segment {
-                    selector: Selector::Keys(keys),
-                    ..
-                },
-                outer,
-            ) => Some((
-                Self {
-                    segments: outer.to_vec(),
-                    ..*self
-                },
-                &keys[0],
-            )),
+            (Segment { selector: Selector::Keys(keys), .. }, outer) => {
+                Some((Self { segments: outer.to_vec(), ..*self }, &keys[0]))
+            }
             _ => None,
         }
     }
@@ -134,10 +117,7 @@ impl Match<'_> {
     pub fn group(matches: Vec<Self>) -> Vec<(Self, Vec<Location>)> {
         let mut outermost = matches.clone();
         Self::keep_outermost(&mut outermost);
-        let mut groups: Vec<_> = outermost
-            .into_iter()
-            .map(|outer| (outer, Vec::with_capacity(1)))
-            .collect();
+        let mut groups: Vec<_> = outermost.into_iter().map(|outer| (outer, Vec::with_capacity(1))).collect();
         for found in matches {
             let after = groups.partition_point(|(outer, _)| outer.at <= found.at);
             groups[after - 1].1.push(found.at);

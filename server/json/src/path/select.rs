@@ -23,59 +23,28 @@ pub(super) struct Evaluator<'a> {
     recursion: usize,
 }
 
-pub(super) fn select<'a>(
-    segments: &[Segment],
-    dialect: Dialect,
-    root: Value<'a>,
-) -> Result<Vec<Match<'a>>, Error> {
-    let (budget, patterns) = (
-        Budget::new(segments, dialect, root.text_bytes()),
-        Patterns::new(dialect),
-    );
+pub(super) fn select<'a>(segments: &[Segment], dialect: Dialect, root: Value<'a>) -> Result<Vec<Match<'a>>, Error> {
+    let (budget, patterns) = (Budget::new(segments, dialect, root.text_bytes()), Patterns::new(dialect));
     let (mut matches, mut location_bytes) = (Vec::new(), 0);
     let mut found = |value, at: &Location| {
         location_bytes += at.bytes();
         if matches.len() == MATCHES_MAX || location_bytes > LOCATION_BYTES_MAX {
             return Err(Error::TooManyMatches);
         }
-        matches.push(Match {
-            value,
-            at: at.clone(),
-        });
+        matches.push(Match { value, at: at.clone() });
         Ok(())
     };
-    let mut evaluator = Evaluator {
-        root,
-        dialect,
-        budget,
-        patterns,
-        operands: Operands::default(),
-        recursion: 0,
-    };
+    let mut evaluator = Evaluator { root, dialect, budget, patterns, operands: Operands::default(), recursion: 0 };
     evaluator.walk(segments, root, &mut Location::default(), &mut found)?;
     // Commands work on the matches, which may repeat and contain each other.
-    evaluator.budget.spend(
-        matches
-            .iter()
-            .map(|found| found.value.text_bytes() / 8)
-            .sum(),
-    )?;
+    evaluator.budget.spend(matches.iter().map(|found| found.value.text_bytes() / 8).sum())?;
     Ok(matches)
 }
 
 /// The members of an array or object, with the steps to them.
 fn children(value: Value<'_>) -> impl Iterator<Item = (Step<'_>, Value<'_>)> {
     let members = value.members().enumerate();
-    members.map(|(index, (key, value))| {
-        (
-            if key.is_empty() {
-                Step::Index(index)
-            } else {
-                Step::Key(key)
-            },
-            value,
-        )
-    })
+    members.map(|(index, (key, value))| (if key.is_empty() { Step::Index(index) } else { Step::Key(key) }, value))
 }
 
 /// The cost of finding or counting members, which scans about one page.
@@ -85,11 +54,7 @@ fn scan_steps(container: Value<'_>) -> usize {
 
 /// An index that may count from the end, as one from the beginning, which may be out of range.
 fn from_start(index: i64, array: Value<'_>) -> i64 {
-    if index < 0 {
-        index + array.count() as i64
-    } else {
-        index
-    }
+    if index < 0 { index + array.count() as i64 } else { index }
 }
 
 impl<'a> Evaluator<'a> {
@@ -141,9 +106,7 @@ impl<'a> Evaluator<'a> {
         found: Found<'_, 'a>,
     ) -> Result<(), Error> {
         self.budget.spend(scan_steps(container))?;
-        container.get(step).map_or(Ok(()), |child| {
-            self.enter(segments, (step, child), at, found)
-        })
+        container.get(step).map_or(Ok(()), |child| self.enter(segments, (step, child), at, found))
     }
 
     fn apply(
@@ -155,43 +118,28 @@ impl<'a> Evaluator<'a> {
         found: Found<'_, 'a>,
     ) -> Result<(), Error> {
         match (&segment.selector, value.kind()) {
-            (Selector::Keys(keys), Kind::Object) => keys
-                .iter()
-                .try_for_each(|key| self.look_up(rest, Step::Key(key), value, at, found)),
+            (Selector::Keys(keys), Kind::Object) => {
+                keys.iter().try_for_each(|key| self.look_up(rest, Step::Key(key), value, at, found))
+            }
             (Selector::Indexes(indexes), Kind::Array) => indexes.iter().try_for_each(|index| {
                 let index = usize::try_from(from_start(*index, value)).unwrap_or(usize::MAX);
                 self.look_up(rest, Step::Index(index), value, at, found)
             }),
             (&Selector::Slice { start, end, step }, Kind::Array) => {
                 self.budget.spend(scan_steps(value))?;
-                let [start, end] =
-                    [start, end].map(|index| from_start(index, value).max(0) as usize);
-                (start..end)
-                    .zip(value.elements(start))
-                    .try_for_each(|(index, child)| match (index - start) % step {
-                        0 => self.enter(rest, (Step::Index(index), child), at, found),
-                        _ => self.budget.spend(1),
-                    })
-            }
-            (Selector::All, _) => {
-                children(value).try_for_each(|child| self.enter(rest, child, at, found))
-            }
-            (Selector::Filter(filter), Kind::Array | Kind::Object) => {
-                children(value).try_for_each(|child| {
-                    if self.passes(filter, child.1)? {
-                        self.enter(rest, child, at, found)
-                    } else {
-                        Ok(())
-                    }
+                let [start, end] = [start, end].map(|index| from_start(index, value).max(0) as usize);
+                (start..end).zip(value.elements(start)).try_for_each(|(index, child)| match (index - start) % step {
+                    0 => self.enter(rest, (Step::Index(index), child), at, found),
+                    _ => self.budget.spend(1),
                 })
             }
-            (Selector::Filter(_), _) if segment.descends && !self.dialect.tests_scalars_twice() => {
-                Ok(())
-            }
+            (Selector::All, _) => children(value).try_for_each(|child| self.enter(rest, child, at, found)),
+            (Selector::Filter(filter), Kind::Array | Kind::Object) => children(value).try_for_each(|child| {
+                if self.passes(filter, child.1)? { self.enter(rest, child, at, found) } else { Ok(()) }
+            }),
+            (Selector::Filter(_), _) if segment.descends && !self.dialect.tests_scalars_twice() => Ok(()),
             // As in Valkey and in Redis before 8.8, a filter on a scalar tests that scalar.
-            (Selector::Filter(filter), _) if self.passes(filter, value)? => {
-                self.walk(rest, value, at, found)
-            }
+            (Selector::Filter(filter), _) if self.passes(filter, value)? => self.walk(rest, value, at, found),
             _ => Ok(()),
         }
     }

@@ -16,24 +16,13 @@ use smallvec::{SmallVec, smallvec};
 const NESTING_MAX: usize = 32;
 
 pub(super) fn parse(text: &str, is_legacy: bool) -> Result<Vec<Segment>, Error> {
-    let mut parser = Parser {
-        rest: if is_legacy { text } else { &text[1..] },
-        length: text.len(),
-        nesting: 0,
-    };
+    let mut parser = Parser { rest: if is_legacy { text } else { &text[1..] }, length: text.len(), nesting: 0 };
     let mut segments = Vec::new();
     if is_legacy && !text.starts_with(['.', '[']) {
-        segments.push(Segment {
-            descends: false,
-            selector: parser.name()?,
-        });
+        segments.push(Segment { descends: false, selector: parser.name()? });
     }
     segments.append(&mut parser.segments()?);
-    if parser.peek().is_some() {
-        Err(parser.expected("'.' or '['"))
-    } else {
-        Ok(segments)
-    }
+    if parser.peek().is_some() { Err(parser.expected("'.' or '['")) } else { Ok(segments) }
 }
 
 struct Parser<'a> {
@@ -51,10 +40,7 @@ fn canonical(string: &str) -> Vec<u8> {
 
 impl<'a> Parser<'a> {
     fn expected(&self, expected: &'static str) -> Error {
-        Error::Path {
-            position: self.length - self.rest.len() + 1,
-            expected,
-        }
+        Error::Path { position: self.length - self.rest.len() + 1, expected }
     }
 
     fn peek(&mut self) -> Option<char> {
@@ -64,27 +50,16 @@ impl<'a> Parser<'a> {
 
     fn take(&mut self, token: &str) -> bool {
         self.peek();
-        self.rest
-            .strip_prefix(token)
-            .map(|rest| self.rest = rest)
-            .is_some()
+        self.rest.strip_prefix(token).map(|rest| self.rest = rest).is_some()
     }
 
     fn require(&mut self, token: &str, expected: &'static str) -> Result<(), Error> {
-        if self.take(token) {
-            Ok(())
-        } else {
-            Err(self.expected(expected))
-        }
+        if self.take(token) { Ok(()) } else { Err(self.expected(expected)) }
     }
 
     fn take_while(&mut self, belongs: impl Fn(char) -> bool) -> &'a str {
         self.peek();
-        let (taken, rest) = self.rest.split_at(
-            self.rest
-                .find(|next| !belongs(next))
-                .unwrap_or(self.rest.len()),
-        );
+        let (taken, rest) = self.rest.split_at(self.rest.find(|next| !belongs(next)).unwrap_or(self.rest.len()));
         self.rest = rest;
         taken
     }
@@ -122,9 +97,8 @@ impl<'a> Parser<'a> {
         if self.take("*") {
             return Ok(Selector::All);
         }
-        match self.take_while(|next| {
-            next.is_ascii_alphanumeric() || !next.is_ascii() || "-_`~+#%$^/:@".contains(next)
-        }) {
+        match self.take_while(|next| next.is_ascii_alphanumeric() || !next.is_ascii() || "-_`~+#%$^/:@".contains(next))
+        {
             "" => Err(self.expected("a name, '*' or '['")),
             name => Ok(Selector::Keys(smallvec![canonical(name)])),
         }
@@ -146,23 +120,13 @@ impl<'a> Parser<'a> {
 
     fn integer(&mut self) -> Result<i64, Error> {
         let missing = self.expected("an index, a quoted key, '*' or '?'");
-        self.take_while(|next| next == '-' || next.is_ascii_digit())
-            .parse()
-            .map_err(|_| missing)
+        self.take_while(|next| next == '-' || next.is_ascii_digit()).parse().map_err(|_| missing)
     }
 
     /// The rest of a slice, after its first colon.
     fn slice(&mut self, start: i64) -> Result<Selector, Error> {
-        let end = if matches!(self.peek(), Some(':' | ']')) {
-            i64::MAX
-        } else {
-            self.integer()?
-        };
-        let step = if self.take(":") && self.peek() != Some(']') {
-            self.integer()?
-        } else {
-            1
-        };
+        let end = if matches!(self.peek(), Some(':' | ']')) { i64::MAX } else { self.integer()? };
+        let step = if self.take(":") && self.peek() != Some(']') { self.integer()? } else { 1 };
         match usize::try_from(step) {
             Ok(step @ 1..) => Ok(Selector::Slice { start, end, step }),
             _ => Err(self.expected("a positive step")),
@@ -172,16 +136,11 @@ impl<'a> Parser<'a> {
     /// A string in either kind of quotes. A backslash escapes only a quote or a backslash, so that regular expressions
     /// keep theirs.
     fn string(&mut self) -> Result<Vec<u8>, Error> {
-        let closing = self
-            .peek()
-            .filter(|next| matches!(next, '\'' | '"'))
-            .ok_or(self.expected("a quoted key"))?;
+        let closing = self.peek().filter(|next| matches!(next, '\'' | '"')).ok_or(self.expected("a quoted key"))?;
         let (mut string, mut characters) = (String::new(), self.rest[1..].chars());
         while let Some(next) = characters.next() {
             match next {
-                '\\' if characters.as_str().starts_with([closing, '\\']) => {
-                    string.extend(characters.next())
-                }
+                '\\' if characters.as_str().starts_with([closing, '\\']) => string.extend(characters.next()),
                 _ if next == closing => {
                     self.rest = characters.as_str();
                     return Ok(canonical(&string));
@@ -193,10 +152,7 @@ impl<'a> Parser<'a> {
     }
 
     fn filter(&mut self) -> Result<Filter, Error> {
-        self.list("||", |parser| {
-            parser.list("&&", Self::test).map(Filter::All)
-        })
-        .map(Filter::any)
+        self.list("||", |parser| parser.list("&&", Self::test).map(Filter::All)).map(Filter::any)
     }
 
     fn test(&mut self) -> Result<Filter, Error> {
@@ -210,10 +166,7 @@ impl<'a> Parser<'a> {
             self.require(")", "an operator or ')'").map(|()| inner)?
         } else {
             let left = self.term()?;
-            match Operator::ALL
-                .into_iter()
-                .find(|(token, _)| self.take(token))
-            {
+            match Operator::ALL.into_iter().find(|(token, _)| self.take(token)) {
                 Some((_, operator)) => Filter::Compare(left, operator, self.term()?),
                 None => Filter::Exists(left),
             }
@@ -228,13 +181,9 @@ impl<'a> Parser<'a> {
             _ if self.take("@") => self.segments().map(Term::Current),
             _ if self.take("$") => self.segments().map(Term::Root),
             _ => {
-                let missing =
-                    self.expected("'@', '$', a number, a quoted string, true, false or null");
-                let word =
-                    self.take_while(|next| next.is_ascii_alphanumeric() || "+-.".contains(next));
-                Parsed::new(word.as_bytes())
-                    .map(|parsed| Term::Literal(parsed.text))
-                    .map_err(|_| missing)
+                let missing = self.expected("'@', '$', a number, a quoted string, true, false or null");
+                let word = self.take_while(|next| next.is_ascii_alphanumeric() || "+-.".contains(next));
+                Parsed::new(word.as_bytes()).map(|parsed| Term::Literal(parsed.text)).map_err(|_| missing)
             }
         }
     }

@@ -41,7 +41,7 @@ async fn serve(mut visit: Visit, request: CommandRequest, source: Source) -> Res
     }
     let has_password = session.user().map_or_else(|| access::wants_login(&*visit.node), |user| !user.needs_no_password);
     source.admit_user(has_password)?;
-    let input = visit.unless_abandoned(request.body).await?;
+    let input = visit.unless_abandoned(request.body.read()).await?;
     let batch = decode(&input)?;
     unsupported::check(batch.iter(&input))?;
     if request.database != 0 {

@@ -9,7 +9,7 @@ pub mod unsupported;
 
 use larder_base::clock;
 use larder_dispatch::Dispatcher;
-use larder_engine::client::{Activity, PortKind};
+use larder_engine::client::{Activity, Client, PortKind};
 use larder_engine::node::NodePort;
 use larder_engine::node::session::Session;
 use larder_frontend::executor::ClientExecutor;
@@ -50,6 +50,10 @@ impl Visit {
         Self { node, executor: ClientExecutor::new(dispatcher, session), requester: watch::Sender::new(()) }
     }
 
+    pub fn client(&self) -> &Arc<Client> {
+        &self.executor.session().client
+    }
+
     /// Runs `serve` in a task of its own, and waits for it for at most `timeout`.
     ///
     /// As on the client port, a command that has begun runs to its end when its client has gone. MIGRATE, for example,
@@ -59,8 +63,8 @@ impl Visit {
         T: Send + 'static,
         F: Future<Output = Result<T, Refusal>> + Send + 'static,
     {
-        let (_waiting, client) = (self.requester.subscribe(), Arc::clone(&self.executor.session().client));
-        let serving = serve(self);
+        let (_waiting, client) = (self.requester.subscribe(), Arc::clone(self.client()));
+        let serving = Box::pin(serve(self));
         let task = tokio::spawn(async move {
             tokio::select! {
                 biased;
@@ -74,7 +78,7 @@ impl Visit {
         }
     }
 
-    /// Waits for the request's body, for as long as the replies are wanted.
+    /// Waits for the request's body or for memory, for as long as the replies are wanted.
     pub async fn unless_abandoned<T>(&mut self, body: impl Future<Output = Result<T, Refusal>>) -> Result<T, Refusal> {
         tokio::select! {
             body = body => body,
@@ -88,16 +92,33 @@ impl Visit {
     }
 
     pub async fn execute(&mut self, words: &[&[u8]]) -> Result<ReplyBuffer, Refusal> {
-        let input = encode_command(words);
-        let (batch, mut reply, mut at) = (decode(&input)?, ReplyBuffer::default(), 0);
-        while at < batch.len() && !self.executor.is_closing() {
-            at = self.step(&input, &batch, at, &mut reply).await?;
-        }
+        let (input, mut reply) = (encode_command(words), ReplyBuffer::default());
+        self.execute_batch(&input, &decode(&input)?, &mut reply).await?;
         Ok(reply)
     }
 
-    /// Runs some commands of a batch, until their replies may be sent. Returns the position to continue from.
-    pub async fn step(
+    /// Runs all commands of a batch, and appends their replies to `replies`.
+    pub async fn execute_batch(
+        &mut self,
+        input: &[u8],
+        batch: &CommandBatch,
+        replies: &mut ReplyBuffer,
+    ) -> Result<(), Refusal> {
+        let mut at = 0;
+        while at < batch.len() && !self.executor.is_closing() {
+            let mut output = ReplyBuffer::default();
+            at = self.begin(input, batch, at, &mut output).await?;
+            self.finish(&mut output).await?;
+            match replies.is_empty() {
+                true => *replies = output,
+                false => replies.raw(output.as_slice()),
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs some commands of a batch, the last of which may be parked. Returns the position to continue from.
+    pub async fn begin(
         &mut self,
         input: &[u8],
         batch: &CommandBatch,
@@ -107,20 +128,24 @@ impl Visit {
         if self.requester.is_closed() {
             return Err(closed());
         }
-        let at = self.executor.execute_boxed(input, batch, from, output).await;
+        Ok(self.executor.execute_boxed(input, batch, from, output).await)
+    }
+
+    /// Waits until the replies of the commands that have begun may be sent.
+    pub async fn finish(&mut self, output: &mut ReplyBuffer) -> Result<(), Refusal> {
         tokio::select! {
             biased;
             () = self.requester.closed() => return Err(closed()),
             () = self.executor.finish_wait(output) => {}
         }
         self.executor.until_logged().await;
-        Ok(at)
+        Ok(())
     }
 }
 
 impl Drop for Visit {
     fn drop(&mut self) {
-        self.node.clients().unregister(self.executor.session().client.id);
+        self.node.clients().unregister(self.client().id);
     }
 }
 

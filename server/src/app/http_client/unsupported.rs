@@ -27,6 +27,7 @@ pub fn check_rest<'a>(commands: impl Iterator<Item = Args<'a>>) -> Result<(), Re
     for entry in commands.filter_map(|args| Lookup::for_clients().find(args).ok()) {
         let reason = match entry.name {
             "multi" | "exec" | "discard" => Some("post the commands of a transaction to /multi-exec"),
+            "subscribe" | "psubscribe" => Some("request /subscribe/CHANNEL or /psubscribe/PATTERN instead"),
             "auth" | "hello" | "reset" | "quit" => Some("each request logs in with its token"),
             "select" | "unwatch" | "unsubscribe" | "punsubscribe" | "sunsubscribe" | "client|pipeline-order" => {
                 Some(NEEDS_CONNECTION)

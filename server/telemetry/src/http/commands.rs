@@ -11,11 +11,9 @@
 //! | `Larder-String-Bytes` | the length to which strings in the replies are cut |
 
 use super::access::{admits, decode_base64};
-use super::origin;
 use super::routes::Probe;
-use futures::future::BoxFuture;
-use http_body_util::{BodyExt, Full, Limited};
-use hyper::body::{Body, Bytes, Incoming};
+use super::{HttpResponse, RequestBody, origin};
+use hyper::body::Incoming;
 use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode};
 use std::net::SocketAddr;
@@ -42,8 +40,8 @@ pub struct CommandRequest {
     pub login: Option<(Vec<u8>, Vec<u8>)>,
     pub database: u16,
     pub string_bytes_max: Option<usize>,
-    /// Reads the commands. Awaited only after the login, so that strangers cannot make the node hold them.
-    pub body: BoxFuture<'static, Result<Bytes, Refusal>>,
+    /// The commands. Read only after the login, so that strangers cannot make the node hold them.
+    pub body: RequestBody,
 }
 
 /// Why a request was not run, or not to its end: an HTTP status, and a sentence for the user.
@@ -59,17 +57,13 @@ impl Refusal {
     }
 }
 
-pub(super) async fn answer(
-    request: Request<Incoming>,
-    connection: HttpConnection,
-    probe: &dyn Probe,
-) -> Response<Full<Bytes>> {
+pub(super) async fn answer(request: Request<Incoming>, connection: HttpConnection, probe: &dyn Probe) -> HttpResponse {
     let replies = async { probe.commands(read(request, connection, &probe.token())?).await };
     let (status, content_type, body) = match replies.await {
         Ok(replies) => (200, RESP, replies),
         Err(Refusal { status, reason }) => (status, "text/plain; charset=utf-8", (reason + "\n").into_bytes()),
     };
-    let mut response = Response::new(Full::new(Bytes::from(body)));
+    let mut response = Response::new(body.into());
     *response.status_mut() = StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     let mut set = |name, value| response.headers_mut().insert(name, HeaderValue::from_static(value));
     set(header::CONTENT_TYPE, content_type);
@@ -97,7 +91,7 @@ fn read(request: Request<Incoming>, connection: HttpConnection, token: &str) -> 
     if headers.get(header::CONTENT_TYPE).is_none_or(|given| given != RESP) {
         return Err(Refusal::new(415, format!("the content type must be {RESP}")));
     }
-    let body = read_body(body, BODY_BYTES_MAX)?;
+    let body = RequestBody::new(body, BODY_BYTES_MAX)?;
     Ok(CommandRequest {
         connection,
         is_local: origin::is_local(connection.peer.ip(), headers),
@@ -106,27 +100,6 @@ fn read(request: Request<Incoming>, connection: HttpConnection, token: &str) -> 
         string_bytes_max: parse(headers, "larder-string-bytes", number)?,
         body,
     })
-}
-
-/// A future that reads a request's body. Memory is taken only while it is polled, and as the bytes arrive.
-///
-/// # Errors
-/// If the announced length exceeds `bytes_max`. The future fails if more bytes arrive, or the body is incomplete.
-pub fn read_body(body: Incoming, bytes_max: usize) -> Result<BoxFuture<'static, Result<Bytes, Refusal>>, Refusal> {
-    let too_long = move || Refusal::new(413, format!("the commands are incomplete, or longer than {bytes_max} bytes"));
-    if body.size_hint().lower() > bytes_max as u64 {
-        return Err(too_long());
-    }
-    Ok(Box::pin(async move {
-        // Chunks are copied at once. A list of them could take many times their length.
-        let (mut body, mut bytes) = (Limited::new(body, bytes_max), Vec::new());
-        while let Some(frame) = body.frame().await {
-            if let Some(data) = frame.map_err(|_| too_long())?.data_ref() {
-                bytes.extend_from_slice(data);
-            }
-        }
-        Ok(bytes.into())
-    }))
 }
 
 /// The value of an optional header.

@@ -13,189 +13,178 @@
 //! nothing.
 
 mod access;
+mod body;
 mod commands;
 mod dashboard;
+mod limiter;
 mod origin;
 mod routes;
 
 pub use access::{bearer_token, decode_base64};
-pub use commands::{CommandRequest, HttpConnection, Refusal, read_body};
+pub use body::{BodySender, RequestBody, ResponseBody};
+pub use commands::{CommandRequest, HttpConnection, Refusal};
+pub use limiter::{ClaimedConnection, ConnectionHandle, SpareCapacity};
 pub use origin::is_local as is_local_request;
 pub use routes::{ClusterPage, Probe};
 
 use super::WarningLimiter;
-use futures::future::Either;
-use http_body_util::Full;
-use hyper::body::{Bytes, Incoming};
+use futures::future::join_all;
+use hyper::body::Incoming;
 use hyper::header::{CONNECTION, HeaderValue};
-use hyper::service::{HttpService, service_fn};
+use hyper::service::service_fn;
 use hyper::{Request, Response};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use parking_lot::Mutex;
-use rustls::ServerConfig;
-use std::collections::HashMap;
+use limiter::Limiter;
 use std::convert::Infallible;
 use std::io;
-use std::net::IpAddr;
+use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Semaphore;
+use tokio::task::yield_now;
+use tokio::time::{Instant, sleep, timeout};
 use tokio_rustls::TlsAcceptor;
-use tokio_rustls::server::TlsStream;
 
 /// The first byte of a client that speaks TLS.
 const HANDSHAKE_RECORD: u8 = 0x16;
-/// Scrapers and orchestrators need only a few connections. Any beyond this number are closed at once.
-const CONNECTIONS_MAX: usize = 256;
-/// The limit per client address, so that one client cannot use up all connections and lock out an orchestrator.
-const CONNECTIONS_OF_ADDRESS_MAX: usize = 64;
-/// The same with the REST API, whose clients often share the address of a proxy.
-const REST_CONNECTIONS_OF_ADDRESS_MAX: usize = 192;
-/// Beyond this number of connections, one that has served the REST API is closed instead of kept alive. Each instance
-/// of a serverless function has its own, and idle ones would soon hold all permits.
-const KEPT_ALIVE_MAX: usize = 128;
-/// The header of a request must have arrived within this time.
+/// The time limit for a connection's first byte, for its TLS handshake, and for the header of each request.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
-/// A connection is closed after this time, so that a client that does not read cannot hold its permit forever.
+/// The same with the REST API. A client that opens thousands of connections at once takes long to get back to each.
+const REST_HEADER_TIMEOUT: Duration = Duration::from_secs(50);
+/// A connection of this age is not kept alive, so that load balancers can spread their clients over new nodes.
 const LIFETIME: Duration = Duration::from_secs(60);
-/// The time limit of a request to the REST API. One that begins late in a connection's lifetime gets all of it, too.
-pub const REST_TIMEOUT: Duration = Duration::from_secs(30);
+/// How often anonymous connections beyond the reserved ones give way to new clients of the other ports.
+const ENFORCE_PERIOD: Duration = Duration::from_millis(10);
+
+/// Limits the TLS handshakes that begin before other tasks get a turn. This core also serves the links to other nodes.
+static HANDSHAKES: Semaphore = Semaphore::const_new(16);
 
 pub type HttpRequest = Request<Incoming>;
-pub type HttpResponse = Response<Full<Bytes>>;
+pub type HttpResponse = Response<ResponseBody>;
 
-/// Answers requests on `listener` until the future is dropped.
-pub async fn serve_http(listener: TcpListener, probe: Arc<dyn Probe>) {
+/// Answers requests until the future is dropped.
+pub async fn serve_http(listeners: Vec<TcpListener>, probe: Arc<dyn Probe>) {
+    let limiter = Limiter::default();
+    join_all(listeners.iter().map(|listener| accept(listener, &limiter, &probe))).await;
+}
+
+async fn accept(listener: &TcpListener, limiter: &Limiter, probe: &Arc<dyn Probe>) {
     static FAILED: WarningLimiter = WarningLimiter::new();
-    let places = ConnectionLimiter::default();
     loop {
-        let accepted = listener.accept().await;
-        let of_address_max =
-            if probe.serves_rest() { REST_CONNECTIONS_OF_ADDRESS_MAX } else { CONNECTIONS_OF_ADDRESS_MAX };
-        let (stream, peer, place) = match accepted {
-            Ok((stream, address)) => match places.take(address.ip(), of_address_max) {
-                Some(place) => (stream, address, place),
-                None => continue,
-            },
+        let spare = probe.spare_capacity();
+        limiter.enforce(spare);
+        if limiter.open() > spare.connections + limiter::RESERVED / 2 {
+            // Requests that have arrived are read before their connections would be closed.
+            yield_now().await;
+        }
+        let accepted = tokio::select! {
+            accepted = listener.accept() => accepted,
+            () = sleep(ENFORCE_PERIOD), if limiter.all() > limiter::RESERVED => continue,
+        };
+        match accepted {
+            Ok((stream, peer)) => {
+                let (handle, probe) = (limiter.add(peer.ip()), Arc::clone(probe));
+                tokio::spawn(async move {
+                    tokio::select! {
+                        biased;
+                        ended = serve(stream, peer, &handle, &*probe) => if let Err(error) = ended {
+                            larder_base::debug!(%error, "HTTP connection ended");
+                        },
+                        () = handle.until_closed() => {}
+                    }
+                });
+            }
             Err(error) => {
                 // The likely cause is a lack of file descriptors, so an immediate retry would fail, too.
                 if let Some(silent) = FAILED.may_repeat() {
                     tracing::warn!(%error, silent, "accepting a connection to the HTTP port failed");
                 }
-                tokio::time::sleep(Duration::from_millis(100)).await;
-                continue;
+                sleep(Duration::from_millis(100)).await;
             }
-        };
-        let (https, probe) = (probe.https(), Arc::clone(&probe));
-        tokio::spawn(async move {
-            let Ok(local) = stream.local_addr() else { return };
-            let service = |is_tls| {
-                let (connection, probe) = (HttpConnection { peer, local, is_tls }, Arc::clone(&probe));
-                let places = place.0.clone();
-                service_fn(move |request| respond(request, connection, Arc::clone(&probe), places.clone()))
-            };
-            match https {
-                None => answer(stream, service(false), &*probe).await,
-                Some(config) => match tokio::time::timeout(HEADER_TIMEOUT, accept_tls(stream, config)).await {
-                    Ok(Ok(Either::Left(stream))) => answer(stream, service(false), &*probe).await,
-                    Ok(Ok(Either::Right(stream))) => answer(stream, service(true), &*probe).await,
-                    Ok(Err(error)) => larder_base::debug!(%error, "HTTPS connection ended"),
-                    Err(_) => {}
-                },
-            }
-            drop(place);
-        });
+        }
+    }
+}
+
+fn header_timeout(probe: &dyn Probe) -> Duration {
+    if probe.serves_rest() { REST_HEADER_TIMEOUT } else { HEADER_TIMEOUT }
+}
+
+/// Serves a connection, with TLS if its client starts a handshake. It has no buffers until its first byte arrives.
+async fn serve(
+    stream: TcpStream,
+    peer: SocketAddr,
+    handle: &Arc<ConnectionHandle>,
+    probe: &dyn Probe,
+) -> io::Result<()> {
+    let mut first = [0];
+    timeout(header_timeout(probe), stream.peek(&mut first)).await??;
+    stream.set_nodelay(true)?;
+    let https = probe.https().filter(|_| first[0] == HANDSHAKE_RECORD);
+    let connection = HttpConnection { peer, local: stream.local_addr()?, is_tls: https.is_some() };
+    if connection.is_tls {
+        let (arrived, _turn) = (Instant::now(), HANDSHAKES.acquire().await);
+        yield_now().await;
+        // Otherwise it would displace a handshake that is nearly done.
+        while handle.limiter.lacks_buffers(probe.spare_capacity()) && arrived.elapsed() < REST_HEADER_TIMEOUT / 2 {
+            sleep(ENFORCE_PERIOD).await;
+        }
+    }
+    handle.set_buffered();
+    handle.limiter.enforce(probe.spare_capacity());
+    let Some(config) = https else { return Box::pin(answer(stream, connection, handle, probe)).await };
+    Box::pin(async {
+        let stream = timeout(header_timeout(probe), TlsAcceptor::from(config).accept(stream)).await??;
+        answer(Box::new(stream), connection, handle, probe).await
+    })
+    .await
+}
+
+/// Answers the requests of one connection.
+async fn answer(
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+    connection: HttpConnection,
+    handle: &Arc<ConnectionHandle>,
+    probe: &dyn Probe,
+) -> io::Result<()> {
+    let opened = Instant::now();
+    let service = service_fn(|request| async move {
+        let mut response = respond(request, connection, handle, probe).await;
+        if opened.elapsed() > LIFETIME || handle.limiter.is_crowded(probe.spare_capacity()) {
+            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+        }
+        Ok::<_, Infallible>(response)
+    });
+    let mut http = hyper::server::conn::http1::Builder::new();
+    http.timer(TokioTimer::new()).header_read_timeout(header_timeout(probe)).max_buf_size(16 * 1024);
+    let mut serving = pin!(http.serve_connection(TokioIo::new(stream), service));
+    // Only a claimed connection, or a client that does not read, lasts for two lifetimes.
+    loop {
+        let was_claimed = handle.is_claimed();
+        match timeout(2 * LIFETIME, serving.as_mut()).await {
+            Ok(ended) => return ended.map_err(io::Error::other),
+            Err(_) if was_claimed || handle.is_claimed() => {}
+            Err(elapsed) => return Err(elapsed.into()),
+        }
     }
 }
 
 async fn respond(
     request: HttpRequest,
     connection: HttpConnection,
-    probe: Arc<dyn Probe>,
-    places: ConnectionLimiter,
-) -> Result<HttpResponse, Infallible> {
+    handle: &Arc<ConnectionHandle>,
+    probe: &dyn Probe,
+) -> HttpResponse {
     if routes::is_for_rest(request.method(), request.uri().path(), request.headers()) && probe.serves_rest() {
-        let mut response = probe.rest(request, connection).await;
-        if places.open() > KEPT_ALIVE_MAX {
-            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
-        }
-        return Ok(response);
+        return probe.rest(request, connection, Arc::clone(handle)).await;
     }
     if request.uri().path() == commands::PATH {
-        return Ok(commands::answer(request, connection, &*probe).await);
+        return commands::answer(request, connection, probe).await;
     }
     let head = request.into_parts().0;
-    Ok(routes::answer(&head.method, head.uri.path(), &head.headers, &*probe).await.into())
-}
-
-/// Accepts a TLS handshake if the client starts one.
-async fn accept_tls(
-    stream: TcpStream,
-    config: Arc<ServerConfig>,
-) -> io::Result<Either<TcpStream, Box<TlsStream<TcpStream>>>> {
-    let mut first = [0];
-    if stream.peek(&mut first).await? == 0 || first[0] != HANDSHAKE_RECORD {
-        return Ok(Either::Left(stream));
-    }
-    Ok(Either::Right(Box::new(TlsAcceptor::from(config).accept(stream).await?)))
-}
-
-/// Answers the requests of one connection.
-async fn answer<S>(stream: impl AsyncRead + AsyncWrite + Unpin, service: S, probe: &dyn Probe)
-where
-    S: HttpService<Incoming, ResBody = Full<Bytes>, Error = Infallible>,
-{
-    let mut http = hyper::server::conn::http1::Builder::new();
-    http.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT).max_buf_size(16 * 1024);
-    let mut connection = pin!(http.serve_connection(TokioIo::new(stream), service));
-    let ended = tokio::select! {
-        ended = connection.as_mut() => ended,
-        () = tokio::time::sleep(LIFETIME) => {
-            connection.as_mut().graceful_shutdown();
-            let grace = if probe.serves_rest() { HEADER_TIMEOUT + REST_TIMEOUT } else { HEADER_TIMEOUT };
-            tokio::time::timeout(grace, connection).await.unwrap_or(Ok(()))
-        }
-    };
-    if let Err(error) = ended {
-        larder_base::debug!(%error, "HTTP connection ended");
-    }
-}
-
-/// The number of open connections of each client address.
-#[derive(Default, Clone)]
-struct ConnectionLimiter(Arc<Mutex<HashMap<IpAddr, usize>>>);
-
-/// The permit for one connection, released on drop.
-struct ConnectionPermit(ConnectionLimiter, IpAddr);
-
-impl ConnectionLimiter {
-    fn open(&self) -> usize {
-        self.0.lock().values().sum()
-    }
-
-    fn take(&self, address: IpAddr, of_address_max: usize) -> Option<ConnectionPermit> {
-        let mut taken = self.0.lock();
-        let of_address = taken.get(&address).copied().unwrap_or(0);
-        if of_address >= of_address_max || taken.values().sum::<usize>() == CONNECTIONS_MAX {
-            return None;
-        }
-        taken.insert(address, of_address + 1);
-        Some(ConnectionPermit(self.clone(), address))
-    }
-}
-
-impl Drop for ConnectionPermit {
-    fn drop(&mut self) {
-        let mut taken = self.0.0.lock();
-        if let Some(count) = taken.get_mut(&self.1) {
-            *count -= 1;
-            if *count == 0 {
-                taken.remove(&self.1);
-            }
-        }
-    }
+    routes::answer(&head.method, head.uri.path(), &head.headers, probe).await.into()
 }
 
 #[cfg(test)]
@@ -250,7 +239,7 @@ mod tests {
         }
     }
 
-    async fn exchange(address: std::net::SocketAddr, request: &[u8]) -> String {
+    async fn exchange(address: SocketAddr, request: &[u8]) -> String {
         let mut stream = TcpStream::connect(address).await.unwrap();
         let _ = stream.write_all(request).await;
         let mut answer = Vec::new();
@@ -261,7 +250,7 @@ mod tests {
     async fn malformed_and_endless_requests_do_no_harm() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let server = tokio::spawn(serve_http(listener, Arc::new(Guarded)));
+        let server = tokio::spawn(serve_http(vec![listener], Arc::new(Guarded)));
         let huge = format!("GET /healthz HTTP/1.1\r\nhost: x\r\nx: {}\r\n\r\n", "y".repeat(100_000));
         let many = format!("GET /healthz HTTP/1.1\r\n{}\r\n", "a: b\r\n".repeat(1000));
         for garbage in
@@ -277,39 +266,24 @@ mod tests {
         let mut status = [0; 12];
         stream.read_exact(&mut status).await.unwrap();
         assert_eq!(&status, b"HTTP/1.1 405");
-        // One address cannot take all permits, and closed connections release theirs.
+        // Incomplete requests do not lock out a health check, not even from their own address.
         let mut held = Vec::new();
-        for _ in 0..CONNECTIONS_OF_ADDRESS_MAX * 2 {
+        for _ in 0..limiter::RESERVED + 10 {
             let mut stream = TcpStream::connect(address).await.unwrap();
             let _ = stream.write_all(b"GET /heal").await;
             held.push(stream);
         }
-        drop((held, stream));
-        while !exchange(address, b"GET /healthz HTTP/1.0\r\n\r\n").await.starts_with("HTTP/1.0 200") {}
+        assert!(exchange(address, b"GET /healthz HTTP/1.0\r\n\r\n").await.starts_with("HTTP/1.0 200"));
+        let _ = held[0].write_all(b"thz HTTP/1.0\r\n\r\n").await;
+        assert!(held[0].read_exact(&mut status).await.is_err(), "the oldest was closed");
         server.abort();
-    }
-
-    #[test]
-    fn connections_are_limited_by_address() {
-        let places = ConnectionLimiter::default();
-        let take = |last| places.take(IpAddr::from([10, 0, 0, last]), CONNECTIONS_OF_ADDRESS_MAX);
-        let mut held: Vec<_> = (0..CONNECTIONS_OF_ADDRESS_MAX).map(|_| take(1).expect("a place")).collect();
-        assert!(take(1).is_none());
-        held.extend(
-            (2..5)
-                .flat_map(|last| (0..CONNECTIONS_OF_ADDRESS_MAX).map(move |_| last))
-                .map(|last| take(last).expect("a place")),
-        );
-        assert!(take(9).is_none(), "all are taken");
-        drop(held);
-        assert!(places.0.lock().is_empty() && take(9).is_some());
     }
 
     #[tokio::test]
     async fn requests_are_answered_over_a_socket() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let server = tokio::spawn(serve_http(listener, Arc::new(Unready)));
+        let server = tokio::spawn(serve_http(vec![listener], Arc::new(Unready)));
         let mut stream = TcpStream::connect(address).await.unwrap();
         stream.write_all(b"GET /metrics HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").await.unwrap();
         let mut answer = String::new();
@@ -353,7 +327,7 @@ mod tests {
         for (probe, status) in nodes {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let address = listener.local_addr().unwrap();
-            let server = tokio::spawn(serve_http(listener, probe));
+            let server = tokio::spawn(serve_http(vec![listener], probe));
             for request in ASKED {
                 let answer = exchange(address, request.as_bytes()).await;
                 // A node that runs is healthy, even if it is not ready.
@@ -369,12 +343,12 @@ mod tests {
         }
     }
 
-    /// A slowly sent request does not hold a permit for long.
+    /// A slowly sent request does not hold its connection for long.
     #[tokio::test]
     async fn an_incomplete_request_times_out() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let server = tokio::spawn(serve_http(listener, Arc::new(Unready)));
+        let server = tokio::spawn(serve_http(vec![listener], Arc::new(Unready)));
         let begun = std::time::Instant::now();
         exchange(address, b"GET /metrics HTTP/1.1\r\nhost:").await;
         let waited = begun.elapsed();

@@ -2,10 +2,8 @@
 
 use super::access::admits;
 use super::commands::{self, CommandRequest, HttpConnection, Refusal};
-use super::{HttpRequest, HttpResponse, dashboard, origin};
+use super::{ConnectionHandle, HttpRequest, HttpResponse, SpareCapacity, dashboard, origin};
 use futures::future::{BoxFuture, OptionFuture};
-use http_body_util::Full;
-use hyper::body::Bytes;
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use hyper::{Method, Response, StatusCode};
 use rustls::ServerConfig;
@@ -48,8 +46,13 @@ pub trait Probe: Send + Sync + 'static {
         false
     }
 
-    /// Answers a request to the REST API, within [`REST_TIMEOUT`](super::REST_TIMEOUT).
-    fn rest(&self, _request: HttpRequest, _connection: HttpConnection) -> BoxFuture<'static, HttpResponse> {
+    /// What the port may use for connections that are not clients of the node.
+    fn spare_capacity(&self) -> SpareCapacity {
+        SpareCapacity::default()
+    }
+
+    /// Answers a request to the REST API.
+    fn rest(&self, _: HttpRequest, _: HttpConnection, _: Arc<ConnectionHandle>) -> BoxFuture<'static, HttpResponse> {
         Box::pin(async { Answer::text(503, "this node runs no commands\n").into() })
     }
 
@@ -111,9 +114,9 @@ impl Answer {
     }
 }
 
-impl From<Answer> for Response<Full<Bytes>> {
+impl From<Answer> for HttpResponse {
     fn from(answer: Answer) -> Self {
-        let mut response = Response::new(Full::new(Bytes::from(answer.body)));
+        let mut response = Response::new(answer.body.into_bytes().into());
         *response.status_mut() = StatusCode::from_u16(answer.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
         for (name, value) in answer.headers {
             response.headers_mut().insert(name, HeaderValue::from_static(value));
