@@ -3,6 +3,7 @@
 use super::{Counters, Coverage, Focus, Violation, simulate};
 use larder_base::planted::{Bug, plant};
 use parking_lot::Mutex;
+use rustix::time::{ClockId, clock_gettime};
 use std::io::Write;
 use std::ops::Range;
 use std::sync::mpsc;
@@ -10,12 +11,24 @@ use std::time::{Duration, Instant};
 
 /// A seed takes a few seconds. One that runs for this long is in an endless loop, which virtual time cannot detect.
 const SEED_TIME_MAX: Duration = Duration::from_secs(600);
+/// A process that has used less CPU time in that period is blocked.
+const CPU_TIME_MIN: Duration = Duration::from_millis(100);
 
-/// Ends the process unless the returned sender is dropped in time.
+fn cpu_time() -> Duration {
+    clock_gettime(ClockId::ProcessCPUTime).try_into().unwrap_or_default()
+}
+
+/// Ends the process unless the returned sender is dropped in time. CPU time counts: at a low priority, a busy machine
+/// may give a sound seed less than a fiftieth of a core.
 fn watch(replay_command: String) -> mpsc::Sender<()> {
     let (running, ended) = mpsc::channel();
     std::thread::spawn(move || {
-        if ended.recv_timeout(SEED_TIME_MAX) == Err(mpsc::RecvTimeoutError::Timeout) {
+        let (begun, mut last) = (cpu_time(), cpu_time());
+        while ended.recv_timeout(SEED_TIME_MAX) == Err(mpsc::RecvTimeoutError::Timeout) {
+            let before = std::mem::replace(&mut last, cpu_time());
+            if last - begun < SEED_TIME_MAX && last - before >= CPU_TIME_MIN {
+                continue;
+            }
             // The test harness would capture `eprintln!`.
             let _ = writeln!(std::io::stderr(), "a seed has not ended in {SEED_TIME_MAX:?}\nreplay: {replay_command}");
             std::process::abort();
