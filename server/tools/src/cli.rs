@@ -218,6 +218,13 @@ fn restore() -> Command {
         .arg(flag("flush", "Delete all keys and functions of the cluster first").conflicts_with("merge"))
         .arg(flag("merge", "Keep the cluster's keys and functions, except those that the file has, too"))
         .arg(flag("skip-users", "Leave the cluster's users as they are"))
+        .arg(
+            flag(
+                "keep-access",
+                "Leave default and the cluster's other users as they are, and restore those that it lacks",
+            )
+            .conflicts_with("skip-users"),
+        )
 }
 
 fn operator(name: &'static str) -> Command {

@@ -58,6 +58,9 @@ impl Manifest {
             // CONFIG GET shows a policy even if none was chosen.
             let value = match setting.name {
                 name @ "maxmemory-policy" => status.settings.values.get(name).cloned().unwrap_or_default(),
+                "maxmemory-protect" if status.level < larder_base::feature_level::FeatureLevel::PROTECTED_KEYS.0 => {
+                    continue;
+                }
                 name => client.setting(name).await?,
             };
             if value != setting.default {
@@ -100,6 +103,15 @@ impl Manifest {
             client.call(&[b"LARDER", b"KEYS", b"SPREAD"]).await?;
         }
         Ok(())
+    }
+
+    /// Drops the users that the cluster has, which always include `default`. Returns the names of those that differ,
+    /// escaped.
+    pub async fn drop_existing_users(&mut self, client: &mut ClusterClient) -> Result<Vec<String>, BackupError> {
+        let mut existing = if self.users.is_empty() { BTreeMap::new() } else { users(client).await? };
+        existing.entry(Text(UNCHANGED_DEFAULT.0.into())).or_insert_with(|| Text(UNCHANGED_DEFAULT.1.into()));
+        existing.retain(|name, rules| self.users.remove(name).is_some_and(|saved| saved != *rules));
+        Ok(existing.keys().map(|name| name.0.escape_ascii().to_string()).collect())
     }
 
     /// The last step of a restore. The connection's own user comes last of all, since it may lose its permissions.

@@ -33,10 +33,15 @@ async fn restore(remote: &mut Remote, matches: &ArgMatches, progress: &Progress)
     if matches.get_flag("skip-users") {
         archive.manifest.users.clear();
     }
-    let manifest = &archive.manifest;
     let status = remote.status().await.map_err(unchanged)?;
     let mut client = ClusterClient::connect_to_cluster(&remote.server(), &status).await.map_err(unchanged)?;
     check_target(&mut client, &archive, existing).await.map_err(unchanged)?;
+    let keeps_access = matches.get_flag("keep-access");
+    let skipped = match keeps_access {
+        true => archive.manifest.drop_existing_users(&mut client).await.map_err(unchanged)?,
+        false => Vec::new(),
+    };
+    let manifest = &archive.manifest;
 
     let restoring = async {
         let expired = restore_data(&mut client, &archive, existing, progress).await?;
@@ -55,7 +60,14 @@ async fn restore(remote: &mut Remote, matches: &ArgMatches, progress: &Progress)
     if !users.replaced.is_empty() {
         note(&format!("these users now have the passwords and rules of the backup: {}", users.replaced.join(", ")));
     }
-    if !users.kept.is_empty() {
+    if keeps_access && !manifest.users.is_empty() {
+        let names: Vec<_> = manifest.users.keys().map(|name| name.0.escape_ascii().to_string()).collect();
+        note(&format!("these users were created from the backup: {}", names.join(", ")));
+    }
+    if !skipped.is_empty() {
+        note(&format!("these users differ from the backup, and stay as they are: {}", skipped.join(", ")));
+    }
+    if !users.kept.is_empty() && !keeps_access {
         note(&format!("these users are not in the backup, and stay: {}", users.kept.join(", ")));
     }
     let (keys, libraries) = (archive.keys - expired, archive.libraries.len());
@@ -64,6 +76,7 @@ async fn restore(remote: &mut Remote, matches: &ArgMatches, progress: &Progress)
         true => say(json!({
             "keys": keys, "expired": expired, "libraries": libraries, "users": user_count, "settings": settings,
             "users_replaced": users.replaced, "users_kept": users.kept, "only_partitions": archive.only_partitions,
+            "users_skipped": skipped,
         })),
         false => say(format_args!(
             "restored {} (keys: {keys}, expired and left out: {expired}, function libraries: {libraries}, users: {user_count}, \
