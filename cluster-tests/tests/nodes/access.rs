@@ -1,5 +1,6 @@
 //! Users on several nodes.
 
+mod files;
 mod passwords;
 
 use cluster_tests::process::{Client, Cluster, Value, run_larder, wait_until};

@@ -35,7 +35,8 @@ also over restarts. `replicas` and `partitions` are read only by the node that f
 |-|-|
 | `CONFIG SET`, at any node | It is in force at all nodes when the reply comes. A node that does not answer within a second applies it later. Without a majority of the metadata group, the reply is an error |
 | A node restarts with the same file and flags | None |
-| A node restarts with another value than at its last start | As `CONFIG SET`. So editing the files and restarting node by node works |
+| A node restarts with another value than at its last start | As `CONFIG SET`. So editing the files and restarting node by node works. But a value that the cluster has replaced since that start does not come back, and a `CONFIG SET` wins over an edit that the running node had already seen |
+| A node starts with another [`config-revision`](../operating/credentials.md#rolling-back) than the cluster has | If it is higher, all its values act as `CONFIG SET`. If it is lower, its edits have no effect |
 | A node restarts without the line or flag | The setting returns to its default if the cluster has the deleted value and no other node is configured with it |
 | A node starts for the first time | Its value counts only if the setting never had one |
 
@@ -119,7 +120,7 @@ fn values(setting: &Setting) -> String {
         Kind::OneOf(words) => words.iter().map(|word| format!("`{word}`")).collect::<Vec<_>>().join(", "),
         Kind::StopOptions => "`default`, or some of `save`, `nosave`, `now`, `force`".into(),
         Kind::Text => "text".into(),
-        Kind::Words => "list".into(),
+        Kind::Words | Kind::KeyPatterns => "list".into(),
         Kind::Port => "port; 0: any".into(),
         Kind::HostPort => "HOST:PORT".into(),
         Kind::OutputLimits => "CLASS HARD SOFT SECONDS, repeated".into(),

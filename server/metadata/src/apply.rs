@@ -2,6 +2,7 @@
 //! gets the same result.
 
 use super::command::{Applied, MetadataCommand, MetadataResponse, Refused};
+use super::credentials::{FilesUpdate, Origin};
 use super::state::{Cluster, ClusterId, MembershipId, MetadataState, PartitionRecord, Settings, quorum};
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{Incarnation, NodeNo, ReplicaId};
@@ -35,6 +36,7 @@ impl MetadataState {
             C::SetAway { no, incarnation, away } => self.set_away(no, incarnation, away),
             C::SetClusterSettings { settings, only_new } => self.set_cluster_settings(settings, only_new),
             C::DeclareSettings { node, declaration, edits } => self.declare_settings(node, declaration, edits),
+            C::DeclareFiles { node, update } => self.declare_files(node, *update),
             C::ForgetNode { no } => self.forget(no),
             C::SetTarget { expected, targets } => self.set_target(expected, targets),
             C::PlanVoters { partition, generation, expected, voters } => {
@@ -88,7 +90,7 @@ impl MetadataState {
             C::SetLibraries(libraries) => self.set_libraries(libraries),
             C::ChangeLibraries(change) => self.change_libraries(change),
             C::SetUsers(users) => self.set_users(users),
-            C::ChangeUsers(change) => self.change_users(change),
+            C::ChangeUsers(change) => self.change_users(change, Origin::Command),
             C::RenewReplicas { number, over, lost } => self.renew_replicas(number, &over, &lost),
         }
     }
@@ -311,6 +313,9 @@ impl MetadataState {
         if self.level < FeatureLevel::CLUSTER_SETTINGS && to >= FeatureLevel::CLUSTER_SETTINGS {
             self.declarations.upgraded_through = self.last_node;
         }
+        if self.level < FeatureLevel::FILE_CREDENTIALS && to >= FeatureLevel::FILE_CREDENTIALS {
+            self.credentials.note_earlier_revocations(&self.users);
+        }
         self.level = to;
         self.epoch += 1;
         Applied::Done
@@ -337,6 +342,9 @@ impl MetadataState {
             return Err(Refused::Outdated);
         }
         self.users = users;
+        if self.level >= FeatureLevel::FILE_CREDENTIALS {
+            self.credentials.note_earlier_revocations(&self.users);
+        }
         Ok(Applied::Done)
     }
 
@@ -351,17 +359,35 @@ impl MetadataState {
         Ok(Applied::Revision(self.revision()))
     }
 
-    fn change_users(&mut self, change: UsersChange) -> MetadataResponse {
+    fn declare_files(&mut self, node: ReplicaId, mut update: FilesUpdate) -> MetadataResponse {
+        self.require(FeatureLevel::FILE_CREDENTIALS)?;
+        let is_current = self.nodes.get(&node.node).is_some_and(|record| record.incarnation == node.incarnation);
+        if !is_current || update.expected != self.users.version {
+            return Err(Refused::Outdated);
+        }
+        let adds = update.change.as_ref().is_some_and(|change| !change.records.is_empty());
+        if let Some(change) = update.change.take() {
+            self.change_users(change, if update.files.digest.is_some() { Origin::Owner } else { Origin::Files })?;
+        }
+        self.credentials.declare(node.node, update, adds);
+        Ok(Applied::Done)
+    }
+
+    fn change_users(&mut self, change: UsersChange, origin: Origin) -> MetadataResponse {
         self.require(FeatureLevel::ACCESS_CHANGES)?;
         let entries = change.records.len() + usize::from(change.password.is_some());
         let is_next = change.version != self.users.version;
         // A command that changes nothing only has its version confirmed.
         let is_rival = !is_next && entries != 0 && entries != self.last_changes.users;
+        let before = self.users.clone();
         if is_rival || !self.users.apply(change) {
             return Err(Refused::Outdated);
         }
         if is_next {
             self.last_changes.users = entries;
+            if self.level >= FeatureLevel::FILE_CREDENTIALS {
+                self.credentials.note_revocations(&before, &self.users, origin);
+            }
         }
         Ok(Applied::Done)
     }

@@ -5,7 +5,7 @@
 
 use super::settings::{Declaration, Edits};
 use super::state::{ClusterId, MembershipId, Settings};
-use super::{Affinity, LayoutPlan};
+use super::{Affinity, FilesUpdate, LayoutPlan};
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{Incarnation, NodeName, NodeNo, ReplicaId};
 use larder_base::libraries::{Libraries, LibrariesChange};
@@ -47,6 +47,8 @@ pub enum MetadataCommand {
     },
     /// Records the cluster-wide settings in the file and flags of a node.
     DeclareSettings { node: ReplicaId, declaration: Declaration, edits: Edits },
+    /// Records the credentials in the files of a node, and changes the users accordingly.
+    DeclareFiles { node: ReplicaId, update: Box<FilesUpdate> },
     /// Deletes the record of a node that has left.
     ForgetNode { no: NodeNo },
     /// Sets which nodes should hold which partitions.
@@ -334,6 +336,10 @@ impl MetadataCommand {
             Self::SetUsers(_) => FeatureLevel::USERS,
             Self::ChangeUsers(_) => FeatureLevel::ACCESS_CHANGES,
             Self::SetAway { .. } => FeatureLevel::REPAIRS,
+            Self::DeclareFiles { .. }
+            | Self::DeclareSettings { declaration: Declaration { start: Some(_), .. }, .. } => {
+                FeatureLevel::FILE_CREDENTIALS
+            }
             Self::DeclareSettings { .. } => FeatureLevel::CLUSTER_SETTINGS,
             Self::SetClusterSettings { .. } => FeatureLevel::SHARED_SETTINGS,
             Self::StartGeneration { abandoned, .. } if !abandoned.is_empty() => FeatureLevel::ABANDONED_REPLICAS,

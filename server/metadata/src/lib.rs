@@ -24,6 +24,7 @@ mod apply_properties;
 #[cfg(test)]
 mod apply_tests;
 mod command;
+mod credentials;
 mod data_dir_error;
 mod disk;
 #[cfg(test)]
@@ -33,6 +34,7 @@ mod generation;
 mod group;
 #[cfg(test)]
 mod group_tests;
+mod history;
 #[cfg(test)]
 mod keys_tests;
 mod layout;
@@ -53,9 +55,11 @@ mod voters;
 
 pub use apply::{NODES_MAX, PARTITIONS_MAX, REPLICAS_MAX};
 pub use command::{Applied, MetadataCommand, MetadataResponse, Refused, Registration};
+pub use credentials::{FilesUpdate, NodeFiles};
 pub use data_dir_error::DataDirError;
 pub use generation::Generation;
 pub use group::{MetadataError, MetadataGroup, MetadataTiming};
+pub use history::{Fingerprint, Grant, rules_in_force};
 pub use layout::{Affinity, Evidence, LayoutPlan, Rule};
 pub use network::{PeerRpc, SERVICE};
 pub use node_leases::{LeaseChange, LeaseState, NodeLease, wants_misses};

@@ -172,6 +172,8 @@ impl MetadataState {
     fn drop_node(&mut self, no: NodeNo) {
         self.nodes.remove(&no);
         self.declarations.by_node.remove(&no);
+        self.declarations.declared_at.remove(&no);
+        self.credentials.by_node.remove(&no);
         self.drop_renewed(no);
     }
 

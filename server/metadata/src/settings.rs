@@ -4,11 +4,12 @@
 //! be distinguished from a restart with an unchanged file.
 
 use super::command::{Applied, MetadataResponse, Refused};
+use super::history::{Fingerprint, History};
 use super::node_leases::wants_misses;
 use super::state::MetadataState;
 use larder_base::feature_level::FeatureLevel;
-use larder_base::ids::{NodeNo, ReplicaId};
-use larder_config::Values;
+use larder_base::ids::{Incarnation, NodeNo, ReplicaId};
+use larder_config::{Values, default_of};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,6 +21,12 @@ pub struct Declarations {
     /// Nodes up to this number were members when the upgrade from 0.2 was finished, and may have had different values.
     pub upgraded_through: NodeNo,
     pub by_node: BTreeMap<NodeNo, Declaration>,
+    /// The values that the cluster has replaced. Empty below [`FeatureLevel::FILE_CREDENTIALS`], like the next field.
+    #[serde(default, skip_serializing_if = "History::is_empty")]
+    pub replaced: History,
+    /// The version after each node's last declaration.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub declared_at: BTreeMap<NodeNo, u64>,
 }
 
 impl Declarations {
@@ -35,6 +42,9 @@ pub struct Declaration {
     pub configured: Values,
     /// The values other than defaults that it uses while the cluster has none.
     pub own: Values,
+    /// From [`FeatureLevel::FILE_CREDENTIALS`] on, each start declares, even with unchanged files.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub start: Option<Incarnation>,
 }
 
 /// How the file and flags of a node differ from its last declaration. The node works this out, since defaults belong to
@@ -48,7 +58,7 @@ pub struct Edits {
 }
 
 impl Edits {
-    pub fn between(before: &Values, now: &Values, default_of: impl Fn(&str) -> &'static str) -> Self {
+    fn between(before: &Values, now: &Values) -> Self {
         let mut changed = now.clone();
         changed.retain(|name, value| before.get(name).map_or(default_of(name), String::as_str) != value);
         let removed = before.keys().filter(|name| !now.contains_key(*name));
@@ -56,12 +66,38 @@ impl Edits {
     }
 }
 
+fn fingerprint(name: &str, value: &str) -> Fingerprint {
+    Fingerprint::of(&[name.as_bytes(), value.as_bytes()])
+}
+
 impl MetadataState {
+    /// The edits in the file and flags of a starting node that are not known to be older than the cluster's values.
+    /// `revision` is its `config-revision`.
+    pub fn edits_of(&self, node: NodeNo, configured: &Values, revision: u64) -> Edits {
+        let (known, order) = (&self.declarations, self.credentials.compare_revision(revision));
+        let before = known.by_node.get(&node).filter(|_| order.is_ge());
+        let mut edits = before.map(|one| Edits::between(&one.configured, configured)).unwrap_or_default();
+        let since = known.declared_at.get(&node).copied().unwrap_or_default();
+        edits.changed.retain(|name, value| !known.replaced.has_ended_since(fingerprint(name, value), since));
+        // A running node also declares when the upgrade is finished, which must not undo a CONFIG SET.
+        let is_start = self.level >= FeatureLevel::FILE_CREDENTIALS && before.is_none_or(|one| one.start.is_some());
+        if order.is_gt() && is_start {
+            edits.changed.clone_from(configured);
+            edits.changed.retain(|name, value| self.shared_settings.get(name) != Some(value));
+        }
+        edits
+    }
+
     pub(super) fn set_cluster_settings(&mut self, mut settings: Values, only_new: bool) -> MetadataResponse {
         self.require(FeatureLevel::SHARED_SETTINGS)?;
         settings.retain(|name, _| !only_new || !self.shared_settings.contains_key(name));
         if let Some(needed) = self.loss_obstacle().filter(|_| !only_new && wants_misses(&settings)) {
             return Err(Refused::LossNeeds(needed.to_owned()));
+        }
+        settings.retain(|name, value| self.shared_settings.get(name) != Some(value));
+        let pending = self.credentials.by_node.values().flat_map(|files| &files.pending_settings);
+        for (name, value) in pending.filter(|(name, _)| settings.contains_key(*name)) {
+            self.declarations.replaced.insert(fingerprint(name, value), self.declarations.version + 1);
         }
         Ok(self.put_settings(settings))
     }
@@ -82,12 +118,23 @@ impl MetadataState {
         });
         changed.append(&mut removed);
         self.put_settings(changed);
-        Ok(self.put_settings(self.first_values()))
+        let applied = self.put_settings(self.first_values());
+        if self.level >= FeatureLevel::FILE_CREDENTIALS {
+            self.declarations.declared_at.insert(node.node, self.declarations.version);
+        }
+        Ok(applied)
     }
 
     fn put_settings(&mut self, mut settings: Values) -> Applied {
         settings.retain(|name, value| self.shared_settings.get(name) != Some(value));
         let has_changed = !settings.is_empty();
+        if self.level >= FeatureLevel::FILE_CREDENTIALS {
+            let (replaced, version) = (&mut self.declarations.replaced, self.declarations.version + 1);
+            for (name, before) in self.shared_settings.iter().filter(|(name, _)| settings.contains_key(*name)) {
+                replaced.insert(fingerprint(name, before), version);
+            }
+            replaced.trim(version, |_| false);
+        }
         self.shared_settings.append(&mut settings);
         if self.level < FeatureLevel::CLUSTER_SETTINGS {
             return Applied::Done;
@@ -146,7 +193,6 @@ mod tests {
     use super::super::MetadataCommand as Command;
     use super::super::apply_tests::running;
     use super::*;
-    use larder_config::default_of;
 
     const NAME: &str = "timeout";
 
@@ -163,11 +209,14 @@ mod tests {
 
     fn declaration(state: &MetadataState, no: u32, value: Option<&str>) -> Command {
         let (no, configured) = (NodeNo(no), values(value));
-        let before = state.declarations.by_node.get(&no);
-        let edits = before.map(|one| Edits::between(&one.configured, &configured, default_of)).unwrap_or_default();
+        let edits = state.edits_of(no, &configured, 0);
         let own = values(value.filter(|value| *value != default_of(NAME)));
         let node = ReplicaId { node: no, incarnation: state.nodes[&no].incarnation };
-        Command::DeclareSettings { node, declaration: Declaration { configured, own }, edits }
+        Command::DeclareSettings {
+            node,
+            declaration: Declaration { configured, own, start: Some(node.incarnation) },
+            edits,
+        }
     }
 
     /// Starts a node with this value in its file, and returns the value of the cluster.
@@ -200,6 +249,25 @@ mod tests {
         set(state, "9");
         state.apply(edit).unwrap();
         assert_eq!(state.shared_settings[NAME], "9", "a repeated command");
+    }
+
+    #[test]
+    fn an_edit_does_not_bring_back_what_was_replaced_since_the_last_start() {
+        let state = &mut cluster(0);
+        for no in 1..=3 {
+            start(state, no, Some("5"));
+        }
+        assert_eq!(start(state, 1, Some("6")), Some("6"));
+        assert_eq!(start(state, 1, Some("5")), Some("5"), "a node takes its own edit back");
+        set(state, "7");
+        assert_eq!(start(state, 2, Some("6")), Some("7"));
+        state.nodes.get_mut(&NodeNo(3)).unwrap().incarnation.0 += 1;
+        start(state, 3, Some("5"));
+        assert_eq!(start(state, 3, Some("6")), Some("6"), "the edit came after a later start");
+
+        state.credentials.revision = 2;
+        let changed = |value, revision| state.edits_of(NodeNo(1), &values(Some(value)), revision).changed.len();
+        assert_eq!([changed("8", 0), changed("8", 1), changed("5", 2), changed("5", 3)], [1, 0, 0, 1]);
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! The metadata state: the cluster, its nodes, and the placement of partitions.
 
+use super::credentials::Credentials;
 use super::settings::Declarations;
 use super::{Affinity, LayoutPlan};
 use super::{LeaseState, NodeLease};
@@ -52,6 +53,8 @@ pub struct MetadataState {
     /// The ACL users.
     #[serde(default, skip_serializing_if = "Users::is_default")]
     pub users: Users,
+    #[serde(default, skip_serializing_if = "Credentials::is_default")]
+    pub credentials: Credentials,
     /// The settings that all nodes share, by name. For one that is not here, each node uses its own value.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub shared_settings: BTreeMap<String, String>,

@@ -8,18 +8,18 @@ use std::time::Duration;
 const LIMIT: Duration = Duration::from_secs(60);
 
 /// The reply as text, also if it is an error.
-fn say(client: &mut Client, command: &str) -> String {
+pub(super) fn say(client: &mut Client, command: &str) -> String {
     match client.words(command).unwrap() {
         Value::Error(text) => text,
         reply => reply.text(),
     }
 }
 
-fn connect(node: &Node) -> Client {
+pub(super) fn connect(node: &Node) -> Client {
     Client::connect(node.address(), LIMIT).unwrap()
 }
 
-fn log_in(node: &Node, password: &str) -> Client {
+pub(super) fn log_in(node: &Node, password: &str) -> Client {
     let mut client = connect(node);
     assert_eq!(say(&mut client, &format!("AUTH {password}")), "OK", "{}", node.name());
     client
@@ -29,7 +29,7 @@ fn is_closed(node: &Node) -> bool {
     say(&mut connect(node), "PING").starts_with("NOAUTH")
 }
 
-fn restart(node: &mut Node, flags: &[&str]) {
+pub(super) fn restart(node: &mut Node, flags: &[&str]) {
     node.stop(LIMIT);
     node.set_flags(flags);
     node.start_again();
@@ -176,7 +176,7 @@ fn a_rewritten_file_does_not_bring_a_replaced_password_back() {
     restart(&mut cluster[0], &flags);
     assert!(say(&mut connect(&cluster[0]), "AUTH second").starts_with("WRONGPASS"));
     log_in(&cluster[0], "third");
-    std::fs::write(&file, "requirepass = \"first\"\n").unwrap();
+    std::fs::write(&file, "requirepass = \"fourth\"\n").unwrap();
     restart(&mut cluster[0], &flags);
-    log_in(&cluster[0], "first");
+    log_in(&cluster[0], "fourth");
 }

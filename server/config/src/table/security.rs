@@ -5,6 +5,33 @@ use crate::setting::{Kind, Setting, secret, setting};
 
 pub(super) const SETTINGS: &[Setting] = &[
     secret(setting("requirepass", Kind::Text, "", Runtime, "PASSWORD", "Password of the user default, on all nodes")),
+    setting("requirepass-file", Kind::Text, "", Start, "FILE", "File whose only line is requirepass"),
+    setting(
+        "credentials-owner",
+        Kind::OneOf(&["cluster", "files"]),
+        "cluster",
+        Start,
+        "cluster|files",
+        "files: new passwords and users in the nodes' files are valid at once, and replace the old ones when all nodes \
+         have restarted",
+    ),
+    setting(
+        "credentials-grace",
+        Kind::Integer(0, 31_536_000),
+        "0",
+        Start,
+        "SECONDS",
+        "With credentials-owner files, how long old passwords and users outlast the restart of the last node",
+    ),
+    setting(
+        "config-revision",
+        Kind::Integer(0, i64::MAX),
+        "0",
+        Start,
+        "N",
+        "Revision of the files; 0: none. Raise it to bring back passwords, users and settings that the cluster has \
+         replaced",
+    ),
     setting("tls-port", Kind::Port, "0", Start, "PORT", "Port for TLS clients; 0: none"),
     setting(
         "tls-cert-file",

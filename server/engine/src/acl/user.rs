@@ -151,7 +151,7 @@ impl User {
         self.passwords = digest.into_iter().map(str::to_owned).collect();
     }
 
-    fn add_password(&mut self, digest: String) {
+    pub fn add_password(&mut self, digest: String) {
         self.needs_no_password = false;
         if !self.passwords.contains(&digest) {
             self.passwords.push(digest);

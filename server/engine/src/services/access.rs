@@ -119,18 +119,12 @@ pub fn install(node: &dyn NodePort, users: &Users) {
     }
 }
 
-/// Logs a warning if this node's `requirepass` is not the effective password.
+/// Logs a warning if clients need no password although this node has `requirepass`.
 pub fn compare_password(node: &dyn NodePort) {
-    let Some((password, default)) = own_password(node).zip(named(node, DEFAULT)) else { return };
-    if default.needs_no_password {
+    if own_password(node).is_some() && !needs_password(node) {
         tracing::warn!(
             "clients need no password, although requirepass is set here: the password of the user default was \
              removed on all nodes. The next start of this node sets it again"
-        );
-    } else if default.is_on && !default.passwords().contains(&password) {
-        tracing::warn!(
-            "requirepass is not the password of this cluster's user default, which takes precedence. CONFIG SET \
-             requirepass changes it on all nodes"
         );
     }
 }

@@ -4,12 +4,15 @@ use super::operations::LOCAL_APPLY_TIMEOUT;
 use crate::node::ClusterNode;
 use crate::rpc::control::ControlRequest;
 use futures::future::{BoxFuture, join_all};
+use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::NodeNo;
 use larder_base::libraries::Libraries;
 use larder_base::users::Users;
-use larder_config::{Settings, Values, default_of};
+use larder_config::{Settings, Values, setting};
 use larder_engine::node::UpdateError;
-use larder_metadata::{Applied, Declaration, Edits, MetadataCommand, MetadataError, MetadataState, Refused};
+use larder_metadata::{
+    Applied, Declaration, Edits, FilesUpdate, MetadataCommand, MetadataError, MetadataState, Refused,
+};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
@@ -38,15 +41,20 @@ impl ClusterNode {
         let _ = timeout(APPLY_TIMEOUT, self.in_force.subscribe().wait_for(|in_force| *in_force >= revision)).await;
     }
 
+    /// Proposes a change, and returns the revision that has it, if it makes one.
+    pub(crate) async fn propose_revision(&self, command: MetadataCommand) -> Result<Option<u64>, UpdateError> {
+        match self.metadata.propose(command).await {
+            Ok(Applied::Revision(revision)) => Ok(Some(revision)),
+            Ok(_) => Ok(None),
+            Err(MetadataError::Refused(Refused::Outdated)) => Err(UpdateError::Outdated),
+            Err(error @ MetadataError::Refused(_)) => Err(UpdateError::Refused(error.to_string())),
+            Err(error) => Err(UpdateError::Undecided(error.to_string())),
+        }
+    }
+
     /// Proposes a change, and resolves when all responsive nodes have applied it.
     pub(crate) async fn propose_and_propagate(&self, command: MetadataCommand) -> Result<(), UpdateError> {
-        let revision = match self.metadata.propose(command).await {
-            Ok(Applied::Revision(revision)) => revision,
-            Ok(_) => return Ok(()),
-            Err(MetadataError::Refused(Refused::Outdated)) => return Err(UpdateError::Outdated),
-            Err(error @ MetadataError::Refused(_)) => return Err(UpdateError::Refused(error.to_string())),
-            Err(error) => return Err(UpdateError::Undecided(error.to_string())),
-        };
+        let Some(revision) = self.propose_revision(command).await? else { return Ok(()) };
         let request = ControlRequest::AwaitRevision(revision);
         let others = self.peers.connected().into_iter().filter(|no| self.is_responsive(*no));
         let others = join_all(others.map(|no| self.ask(no, &request, APPLY_TIMEOUT)));
@@ -67,17 +75,27 @@ impl ClusterNode {
 
     /// Gives cluster-wide settings new values, as CONFIG SET does.
     pub fn set_cluster_settings(&self, settings: Values) -> BoxFuture<'_, Result<(), UpdateError>> {
+        if settings.get(larder_config::protection::SETTING).is_some_and(|value| !value.is_empty()) {
+            return Box::pin(crate::node::protection::set(self, settings));
+        }
         Box::pin(self.propose_and_propagate(MetadataCommand::SetClusterSettings { settings, only_new: false }))
     }
 
     /// The command that declares this node's configuration file and flags; `None` if they are recorded already.
     fn declaration(&self, settings: &Settings, state: &MetadataState) -> Option<MetadataCommand> {
-        let configured = settings.configured();
+        let (mut configured, mut own) = (settings.configured(), settings.own());
+        if state.level < FeatureLevel::PROTECTED_KEYS {
+            configured.remove(larder_config::protection::SETTING);
+            own.remove(larder_config::protection::SETTING);
+        }
         let (node, before) = (self.member.me, state.declarations.by_node.get(&self.no()));
         // CONFIG REWRITE stores this node's effective values. That is not an edit, and may be stale by now.
-        let edited = before.filter(|_| !settings.is_rewritten());
-        let edits = edited.map(|one| Edits::between(&one.configured, &configured, default_of)).unwrap_or_default();
-        let declaration = Declaration { configured, own: settings.own() };
+        let edits = match settings.is_rewritten() {
+            true => Edits::default(),
+            false => state.edits_of(node.node, &configured, settings.number(setting!("config-revision"))),
+        };
+        let start = (state.level >= FeatureLevel::FILE_CREDENTIALS).then_some(node.incarnation);
+        let declaration = Declaration { configured, own, start };
         (before != Some(&declaration)).then_some(MetadataCommand::DeclareSettings { node, declaration, edits })
     }
 
@@ -131,6 +149,22 @@ impl ClusterNode {
             self.propose_and_propagate(MetadataCommand::ChangeUsers(users.change_from(&state.users))).await?;
             // The next change must be based on these users.
             let _ = timeout(LOCAL_APPLY_TIMEOUT, states.wait_for(|state| state.users.version >= version)).await;
+            Ok(())
+        })
+    }
+
+    /// Records the credentials in this node's files, and waits until the local metadata state has the result.
+    ///
+    /// # Errors
+    /// As [`Self::set_users`].
+    pub fn declare_files(&self, update: FilesUpdate) -> BoxFuture<'_, Result<(), UpdateError>> {
+        Box::pin(async move {
+            let (node, mut states) = (self.member.me, self.metadata.subscribe());
+            let (files, version) = (update.files.clone(), update.expected + u64::from(update.change.is_some()));
+            self.propose_and_propagate(MetadataCommand::DeclareFiles { node, update: Box::new(update) }).await?;
+            let is_applied = states
+                .wait_for(|state| state.users.version >= version && state.credentials.files_of(node.node) == files);
+            let _ = timeout(LOCAL_APPLY_TIMEOUT, is_applied).await;
             Ok(())
         })
     }

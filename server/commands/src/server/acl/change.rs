@@ -14,6 +14,7 @@ use larder_engine::node::{ConnectionContext, NodePort, OnConnection};
 use larder_engine::services::access;
 use larder_engine::{CommandError, CommandSpec, Handler, acl};
 use larder_protocol::{Args, Arity, ProtocolVersion, ReplyBuffer};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 pub(super) static SETUSER: CommandSpec = CommandSpec {
@@ -68,9 +69,7 @@ pub(super) async fn record(
         let (mut users, mut reply) = (node.users(), ReplyBuffer::new(version));
         let before = users.clone();
         change(&**node, &mut users, &mut reply)?;
-        if users.all.bytes() > BYTES_MAX {
-            return Err(CommandError::text("ERR the rules of all users would take more than 4 MiB together"));
-        }
+        check_size(&users)?;
         if users != before {
             users.version += 1;
         }
@@ -84,6 +83,15 @@ pub(super) async fn record(
     // A command that changes nothing may be the repetition of one that was not confirmed.
     let only_adds = !change.records.is_empty() && change.records.iter().all(is_new) && change.password.is_none();
     Ok(RecordedChange { users, change, only_adds, reply })
+}
+
+/// # Errors
+/// If the users are too large for the metadata group.
+pub fn check_size(users: &Users) -> Result<(), CommandError> {
+    match users.all.bytes() > BYTES_MAX {
+        true => Err(CommandError::text("ERR the rules of all users would take more than 4 MiB together")),
+        false => Ok(()),
+    }
 }
 
 /// The reply to a recorded change, or the names of the nodes on which it may not be in force.
@@ -141,12 +149,21 @@ fn new(node: &dyn NodePort, name: &[u8], no: UserNo) -> User {
     user
 }
 
-pub(super) fn may_use_channels(node: &dyn NodePort) -> bool {
+pub fn may_use_channels(node: &dyn NodePort) -> bool {
     node.settings().get(setting!("acl-pubsub-default")) == "allchannels"
 }
 
 pub(super) fn store(users: &mut Users, user: &User) {
     users.all.insert(Text(user.name.clone()), UserRecord { no: user.no, rules: Text(user.rules()) });
+}
+
+/// Stores a user under the number that its name has, or under a new one.
+pub fn put(users: &mut Users, user: &User) {
+    let no = users.all.get(&user.name).map(|record| record.no).unwrap_or_else(|| {
+        users.last.0 += 1;
+        users.last
+    });
+    users.all.insert(Text(user.name.clone()), UserRecord { no, rules: Text(user.rules()) });
 }
 
 /// # Errors
@@ -217,35 +234,30 @@ pub(super) fn parse<'a>(
     Ok(user)
 }
 
-/// Replaces all users by those of an ACL file.
+/// The users of an ACL file. `channels`: whether they start with access to all channels.
 ///
 /// # Errors
-/// If a line is wrong.
-pub(super) fn replace(node: &dyn NodePort, users: &mut Users, text: &str) -> Result<(), CommandError> {
-    let before = std::mem::take(&mut users.all);
+/// If a line is wrong, or the users are too large.
+pub fn parse_file(text: &str, channels: bool) -> Result<Vec<User>, String> {
+    let (mut users, mut names, mut bytes) = (Vec::new(), BTreeSet::new(), 0);
     for (number, line) in text.lines().enumerate().map(|(at, line)| (at + 1, line.trim())) {
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
-        let wrong = |why: String| {
-            CommandError::Other(format!("ERR line {number}: {why}{}; nothing was changed", odd_space_hint(line)).into())
-        };
+        let wrong = |why: String| format!("line {number}: {why}{}; nothing was changed", odd_space_hint(line));
         let mut words = line.split_ascii_whitespace();
         let (Some("user"), Some(name)) = (words.next(), words.next()) else {
             return Err(wrong("it should begin with 'user' and a name".to_owned()));
         };
-        if users.all.get(name.as_bytes()).is_some() {
+        if !names.insert(name) {
             return Err(wrong(format!("user {name} is there twice")));
         }
-        let no = before.get(name.as_bytes()).map_or_else(
-            || {
-                users.last.0 += 1;
-                users.last
-            },
-            |record| record.no,
-        );
-        let user = parse(name, no, words, may_use_channels(node)).map_err(wrong)?;
-        store(users, &user);
+        let user = parse(name, UserNo::default(), words, channels).map_err(wrong)?;
+        bytes += name.len() + user.rules().len();
+        if bytes > BYTES_MAX {
+            return Err(wrong("the rules of all users would take more than 4 MiB together".to_owned()));
+        }
+        users.push(user);
     }
-    Ok(())
+    Ok(users)
 }

@@ -1,15 +1,15 @@
-//! ACL LOAD and SAVE, and the ACL file that a new cluster begins with.
+//! ACL LOAD and SAVE.
 
 use super::ADMIN;
-use super::change::{change, replace};
-use super::password::close;
+use super::change::{change, existing, may_use_channels, parse_file, put};
+use larder_base::users::{DEFAULT, Users};
 use larder_config::{read_lines, replace_file, setting};
 use larder_engine::flow::Flow;
-use larder_engine::node::metadata_update::agree;
 use larder_engine::node::{ConnectionContext, NodePort, OnConnection};
 use larder_engine::services::access;
 use larder_engine::{CommandError, CommandSpec, Handler, acl};
 use larder_protocol::{Args, Arity, ReplyBuffer};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -42,14 +42,41 @@ fn failed(path: &Path, error: &std::io::Error) -> CommandError {
     CommandError::Other(format!("ERR {}: {error}", path.display()).into())
 }
 
+/// Whether a password of `default` has come from `requirepass`.
+fn is_requirepass(users: &Users, digest: &str) -> bool {
+    users.password.configured.values().chain(&users.password.chosen).any(|known| known == digest)
+}
+
+/// Gives the `default` of a file the valid passwords that `requirepass` stands for, as a start does.
+fn keep_requirepass(node: &dyn NodePort, users: &Users, listed: &mut acl::User) {
+    if listed.needs_no_password || node.settings().files_own_users() {
+        let mut valid = existing(node, &mut users.clone(), DEFAULT).passwords().to_vec();
+        valid.retain(|digest| listed.passwords().is_empty() || is_requirepass(users, digest));
+        valid.into_iter().for_each(|digest| listed.add_password(digest));
+    }
+}
+
 fn load(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
     let path = path(&**context.node)?;
     let text = read_lines(&path).map_err(|error| failed(&path, &error))?;
+    let listed = parse_file(&text, may_use_channels(&**context.node))
+        .map_err(|why| CommandError::Other(format!("ERR {why}").into()))?;
     Ok(change(
         context.node,
         reply,
         Box::new(move |node, users, reply| {
-            replace(node, users, &text)?;
+            let mut names: BTreeSet<&[u8]> = listed.iter().map(|user| &user.name[..]).collect();
+            // The record of `default` then has the passwords of the other files.
+            names.extend(node.settings().files_own_users().then_some(DEFAULT));
+            for (name, _) in users.all.clone().iter().filter(|(name, _)| !names.contains(&name.0[..])) {
+                users.all.remove(&name.0);
+            }
+            for mut user in listed.iter().cloned() {
+                if user.name == DEFAULT && access::own_password(node).is_some() {
+                    keep_requirepass(node, users, &mut user);
+                }
+                put(users, &user);
+            }
             reply.ok();
             Ok(())
         }),
@@ -58,7 +85,19 @@ fn load(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuffe
 
 fn save(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
     let path = path(&**context.node)?;
-    let line = |user: &Arc<acl::User>| [b"user ", &user.name[..], b" ", &user.rules(), b"\n"].concat();
+    let users = context.node.users();
+    let omits_requirepass =
+        context.node.settings().files_own_users() && access::own_password(&**context.node).is_some();
+    let line = |user: &Arc<acl::User>| {
+        let mut saved = acl::User::clone(user);
+        // A copy in this file would outlast the rotation of `requirepass`.
+        for digest in user.passwords().iter().filter(|_| omits_requirepass && user.name == DEFAULT) {
+            if is_requirepass(&users, digest) {
+                let _ = saved.apply(format!("!{digest}").as_bytes(), false);
+            }
+        }
+        [b"user ", &user.name[..], b" ", &saved.rules(), b"\n"].concat()
+    };
     let text = access::all(&**context.node).iter().map(line).collect::<Vec<_>>().concat();
     let version = reply.version();
     // The file is synced to disk, for which the event loop must not wait.
@@ -73,45 +112,4 @@ fn save(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuffe
         }
         reply.take()
     })))
-}
-
-/// Initializes the users from this node's ACL file, if it has one and the cluster never had users.
-///
-/// # Errors
-/// If the file cannot be read, or the cluster cannot decide.
-pub async fn begin(node: Arc<dyn NodePort>) -> Result<(), String> {
-    let Some(path) = node.settings().text(setting!("aclfile")).map(PathBuf::from) else { return Ok(()) };
-    let mut users = node.users();
-    if !users.is_pristine() {
-        let before = users.clone();
-        let is_read = read_lines(&path).is_ok_and(|text| replace(&*node, &mut users, &text).is_ok());
-        if !is_read || users.all != before.all {
-            tracing::warn!(
-                file = %path.display(),
-                "the users of the cluster are in force, not those of the ACL file, which differ: ACL LOAD applies the file, \
-                 and ACL SAVE writes the cluster's into the file"
-            );
-        }
-        return Ok(());
-    }
-    let wrong = |why: String| format!("aclfile {}: {}", path.display(), why.strip_prefix("ERR ").unwrap_or(&why));
-    let text = read_lines(&path).map_err(|error| wrong(error.to_string()))?;
-    let next = || {
-        let mut users = node.users();
-        if users.is_pristine() {
-            let before = users.clone();
-            let password = access::first(&*node, &users).passwords().first().cloned();
-            replace(&*node, &mut users, &text)?;
-            if let Some(password) = password {
-                close(&mut users, &password);
-            }
-            users.version += u64::from(users != before);
-        }
-        Ok(users)
-    };
-    let users = agree("users", &node.clients().access.changes, next, |users| node.set_users(users))
-        .await
-        .map_err(|error| wrong(error.to_string()))?;
-    access::install(&*node, &users);
-    Ok(())
 }

@@ -5,10 +5,10 @@ mod cat;
 pub mod change;
 mod denials;
 mod dryrun;
-pub mod file;
+mod file;
 pub mod genpass;
 pub mod password;
-pub(crate) mod propagation;
+pub mod propagation;
 mod show;
 pub mod user_lines;
 

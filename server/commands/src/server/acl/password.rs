@@ -1,13 +1,11 @@
 //! `requirepass`, the password of the user `default` on all nodes: how CONFIG SET and the start of a node change it.
 
 use super::change::{UsersEdit, apply, record, store};
-use super::propagation::propagate;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use larder_base::ids::NodeNo;
 use larder_base::users::{DEFAULT, Users};
 use larder_config::setting;
-use larder_engine::CommandError;
 use larder_engine::acl::user::digest;
 use larder_engine::acl::{self, User};
 use larder_engine::node::NodePort;
@@ -21,7 +19,7 @@ fn recorded(users: &Users) -> Option<User> {
 }
 
 /// Makes `password` the only password of `default`; `None` sets `nopass`.
-fn set(users: &mut Users, password: Option<&str>) {
+pub fn set(users: &mut Users, password: Option<&str>) {
     users.password.chosen = Some(password.unwrap_or_default().to_owned());
     if let Some(mut user) = recorded(users) {
         user.set_password(password);
@@ -37,18 +35,20 @@ pub fn close(users: &mut Users, password: &str) {
 }
 
 /// The password configuration of a starting node.
-struct Start {
-    node: NodeNo,
+pub struct Start {
+    pub node: NodeNo,
     /// The password in its file or flags.
-    password: Option<String>,
+    pub password: Option<String>,
     /// Whether an earlier start of the node could have recorded a password.
-    is_restart: bool,
+    pub is_restart: bool,
+    /// Whether the password may replace that of the cluster. Otherwise it only closes an open cluster.
+    pub may_replace: bool,
 }
 
 impl Start {
     /// Records the node's password. One that differs from that of its last start acts as CONFIG SET. `is_member` says
     /// which nodes still belong to the cluster.
-    fn apply(&self, users: &mut Users, is_member: impl Fn(NodeNo) -> bool) {
+    pub fn apply(&self, users: &mut Users, is_member: impl Fn(NodeNo) -> bool) {
         let rewritten = users.password.rewritten.remove(&self.node);
         let Some(password) = &self.password else {
             // The password is removed with the last node that was configured with it. A record of `default` stays as it
@@ -64,60 +64,32 @@ impl Start {
         };
         close(users, password);
         let (default, in_force) = (recorded(users), users.password.in_force(None).map(str::to_owned));
+        if !self.may_replace && users.default_passwords().is_some_and(|valid| !valid.contains(password)) {
+            // Until one is chosen, each node accepts its own.
+            users.password.chosen = users.password.chosen.take().or_else(|| in_force.clone());
+        }
         let is_changed = match rewritten.or(users.password.configured.insert(self.node, password.clone())) {
             Some(before) => before != *password,
             None => self.is_restart && default.is_none() && in_force.is_some_and(|other| other != *password),
         };
         match default {
-            _ if !is_changed => {}
+            _ if !is_changed || !self.may_replace => {}
             // An operator has added it beside the old one, so that clients can change over.
             Some(user) if user.passwords().contains(password) => users.password.chosen = Some(password.clone()),
             _ => set(users, Some(password)),
         }
     }
-
-    /// Has the cluster record this start, if it changes anything.
-    async fn publish(self, node: &Arc<dyn NodePort>) -> Result<(), CommandError> {
-        let edit = move |node: &dyn NodePort, users: &mut Users| {
-            let topology = node.topology();
-            self.apply(users, |no| topology.node(no).is_some());
-        };
-        let mut users = node.users();
-        let before = users.clone();
-        edit(&**node, &mut users);
-        if users == before {
-            return Ok(());
-        }
-        let change: UsersEdit = Box::new(move |node, users, _| {
-            edit(node, users);
-            Ok(())
-        });
-        let recorded = record(node, ProtocolVersion::Resp2, &change).await?;
-        // Nodes that are starting, too, cannot confirm it.
-        let _ = propagate(&**node, &recorded.users, recorded.change, false).await;
-        Ok(())
-    }
 }
 
-/// Puts the password that this node was started with into force, before it serves clients. `is_restart`: the node was a
-/// member before.
-///
-/// # Errors
-/// If the cluster cannot decide.
-pub async fn begin(node: Arc<dyn NodePort>, is_restart: bool) -> Result<(), String> {
-    let (me, password) = (node.topology().me, own_password(&*node));
-    Start { node: me, password: password.clone(), is_restart }.publish(&node).await.map_err(|error| {
-        format!("requirepass cannot be put into force: {}", error.to_string().trim_start_matches("ERR "))
-    })?;
-    accept_setting(&*node);
-    access::compare_password(&*node);
-    if password.as_ref().is_some_and(|own| is_one_of_several(&node.users(), own)) {
+/// Ends the start of a node, once the cluster has recorded its password.
+pub fn started(node: &dyn NodePort) {
+    accept_setting(node);
+    if own_password(node).is_some_and(|own| is_one_of_several(&node.users(), &own)) {
         tracing::warn!(
             "other nodes were started with another requirepass, and each accepts only its own, so clients cannot fail \
              over between them. CONFIG SET requirepass sets one password for all nodes"
         );
     }
-    Ok(())
 }
 
 /// Whether each node requires the password that it was configured with, and not all have `own`.
@@ -133,7 +105,7 @@ pub async fn rewritten(node: &Arc<dyn NodePort>) {
     let (me, known) = (node.topology().me, node.users().password);
     let password = if text.is_empty() { text } else { digest(text.as_bytes()) };
     let is_known = known.rewritten.get(&me).or(known.configured.get(&me)).map_or("", String::as_str) == password;
-    if is_known || node.is_waiting() {
+    if is_known || node.is_waiting() || !node.settings().rewrites_password() {
         return;
     }
     let change: UsersEdit = Box::new(move |_, users, _| {
@@ -194,7 +166,7 @@ mod tests {
 
     fn start(users: &mut Users, node: u32, password: Option<&str>, is_restart: bool) {
         let password = password.map(|password| digest(password.as_bytes()));
-        Start { node: NodeNo(node), password, is_restart }.apply(users, |_| true);
+        Start { node: NodeNo(node), password, is_restart, may_replace: true }.apply(users, |_| true);
     }
 
     fn passwords(texts: &[&str]) -> Option<Vec<String>> {

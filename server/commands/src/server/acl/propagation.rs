@@ -52,12 +52,7 @@ fn is_denying(node: &dyn NodePort) -> bool {
 ///
 /// # Errors
 /// With `needs_all`, the names of the nodes that have not confirmed it in time.
-pub(super) async fn propagate(
-    node: &dyn NodePort,
-    users: &Users,
-    change: UsersChange,
-    needs_all: bool,
-) -> Result<(), String> {
+pub async fn propagate(node: &dyn NodePort, users: &Users, change: UsersChange, needs_all: bool) -> Result<(), String> {
     let usual = PeerRequest::UpdateUsers(Box::new(UsersUpdate::Change(change)));
     let (deadline, mut pause) = (Instant::now() + LIMIT, PAUSE.0);
     let (mut confirmed, mut is_behind) = (BTreeSet::new(), false);

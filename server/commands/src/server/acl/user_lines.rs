@@ -1,21 +1,18 @@
 //! The `user` lines of a `redis.conf`. They are the first users of a new cluster. After that, a line that was edited
 //! since the node's last start changes its user on all nodes, as an edited setting does.
 
-use super::change::{UsersEdit, check_name, may_use_channels, parse, record, store};
+use super::change::{check_name, may_use_channels, parse, put};
 use super::password::close;
-use super::propagation::propagate;
 use larder_base::ids::UserNo;
 use larder_base::users::{DEFAULT, Users};
 use larder_config::{Settings, UserLine, read_lines, replace_file, setting};
 use larder_engine::acl::User;
 use larder_engine::acl::user::digest;
 use larder_engine::node::NodePort;
-use larder_engine::services::access::{first, own_password};
-use larder_protocol::ProtocolVersion;
+use larder_engine::services::access::own_password;
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 /// The file in the data directory that records the lines of the last start.
 const RECORD: &str = "user-lines";
@@ -35,6 +32,14 @@ fn user_of(line: &UserLine, channels: bool) -> Result<User, String> {
 /// If one has a wrong name or rule.
 pub fn check(settings: &Settings) -> Result<(), String> {
     settings.user_lines().iter().try_for_each(|line| user_of(line, false).map(drop))
+}
+
+/// The users of the lines, except for one that only repeats `requirepass`.
+///
+/// # Errors
+/// As [`check`].
+pub fn declared(settings: &Settings, channels: bool) -> Result<Vec<User>, String> {
+    settings.user_lines().iter().filter(|line| !line.is_implied).map(|line| user_of(line, channels)).collect()
 }
 
 /// Whether the line of `default`, here or in the ACL file, makes clients log in.
@@ -60,11 +65,11 @@ fn declared_default(settings: &Settings) -> Option<User> {
 }
 
 /// The lines of a starting node.
-#[derive(Clone)]
-struct Start {
-    declared: Vec<User>,
+#[derive(Default)]
+pub struct Start {
+    pub declared: Vec<User>,
     /// The lines of its last start; `None` for a new node.
-    before: Option<Fingerprints>,
+    pub before: Option<Fingerprints>,
 }
 
 impl Start {
@@ -77,7 +82,7 @@ impl Start {
         Ok(Self { declared, before })
     }
 
-    fn fingerprints(&self) -> Fingerprints {
+    pub fn fingerprints(&self) -> Fingerprints {
         let fingerprint = |user: &User| (String::from_utf8_lossy(&user.name).into_owned(), digest(&user.rules()));
         self.declared.iter().map(fingerprint).collect()
     }
@@ -108,13 +113,7 @@ impl Start {
             if before.get(&*name) == now.get(&*name) {
                 continue;
             }
-            let no = users.all.get(&user.name).map(|record| record.no).unwrap_or_else(|| {
-                users.last.0 += 1;
-                users.last
-            });
-            let mut user = user.clone();
-            user.no = no;
-            store(users, &user);
+            put(users, user);
             if let Some(password) = password.filter(|_| user.name == DEFAULT) {
                 close(users, password);
             }
@@ -126,31 +125,59 @@ impl Start {
         }
     }
 
-    /// The users that the cluster has otherwise than the lines say, including those whose lines were deleted.
-    fn differences(&self, users: &Users) -> Vec<String> {
-        let now = self.fingerprints();
-        let deleted = self.before.iter().flat_map(BTreeMap::keys);
-        let kept = deleted.filter(|name| !now.contains_key(*name) && users.all.get(name.as_bytes()).is_some());
-        now.iter().filter(|(name, rules)| !has(users, name, rules)).map(|(name, _)| name).chain(kept).cloned().collect()
-    }
-
-    fn edit(&self, node: &dyn NodePort, users: &mut Users) {
-        let password = match users.all.get(DEFAULT) {
-            Some(_) => own_password(node),
-            None => first(node, users).passwords().first().cloned(),
-        };
+    /// Applies the lines at a node whose `requirepass` has the digest `own`.
+    pub fn edit(&self, users: &mut Users, own: Option<&str>) {
+        let password = if users.all.get(DEFAULT).is_some() { own } else { users.password.in_force(own) };
+        let password = password.map(str::to_owned);
         self.apply(users, password.as_deref());
     }
+
+    /// The lines of this start and of the last. `is_restart`: the node was a member before. `has_older_files`: its last
+    /// start was below feature level 3.
+    ///
+    /// # Errors
+    /// If the data directory fails.
+    pub fn load(node: &dyn NodePort, is_restart: bool, has_older_files: bool) -> Result<Self, String> {
+        let recorded = read_record(&record_path(node))?;
+        // Lines that were moved into an ACL file are not deleted.
+        let has_moved = node.settings().text(setting!("aclfile")).is_some();
+        let mut start = Self::of(node, (is_restart && !has_moved).then_some(recorded))?;
+        if has_older_files && node.settings().user_lines().iter().any(|line| line.was_ignored) {
+            start.keep_default();
+        }
+        Ok(start)
+    }
+
+    /// Records the lines for the next start, once they are applied.
+    ///
+    /// # Errors
+    /// If the data directory fails.
+    pub fn save(&self, node: &dyn NodePort) -> Result<(), String> {
+        let (path, now, users) = (record_path(node), self.fingerprints(), node.users());
+        if now == read_record(&path)? {
+            return Ok(());
+        }
+        let deleted = self.before.iter().flat_map(BTreeMap::keys).filter(|name| !now.contains_key(*name));
+        for user in deleted.filter(|name| users.all.get(name.as_bytes()).is_some()) {
+            tracing::warn!(user, "the cluster still has this user, whose line was deleted");
+        }
+        let lines: Vec<String> = now.iter().map(|(name, fingerprint)| format!("{name} {fingerprint}\n")).collect();
+        replace_file(&path, lines.concat().as_bytes()).map_err(|error| format!("{}: {error}", path.display()))
+    }
+}
+
+fn record_path(node: &dyn NodePort) -> PathBuf {
+    PathBuf::from(node.settings().get(setting!("data-dir"))).join(RECORD)
 }
 
 fn has(users: &Users, name: &str, fingerprint: &str) -> bool {
     users.all.get(name.as_bytes()).is_some_and(|record| digest(&record.rules.0) == fingerprint)
 }
 
-fn read_record(path: &Path) -> std::io::Result<Fingerprints> {
+fn read_record(path: &Path) -> Result<Fingerprints, String> {
     let text = match std::fs::read_to_string(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
-        text => text?,
+        text => text.map_err(|error| format!("{}: {error}", path.display()))?,
     };
     Ok(text.lines().filter_map(|line| line.split_once(' ')).map(|(name, rules)| (name.into(), rules.into())).collect())
 }
@@ -158,61 +185,21 @@ fn read_record(path: &Path) -> std::io::Result<Fingerprints> {
 /// Protects a node that waits to join by its own lines, unless it knows users of the cluster.
 pub(super) fn assume(node: &dyn NodePort, users: &mut Users) {
     if let Some(start) = Start::of(node, None).ok().filter(|start| !start.declared.is_empty()) {
-        start.edit(node, users);
+        start.edit(users, own_password(node).as_deref());
         users.version += 1;
     }
-}
-
-/// Puts this node's lines into force, before it serves clients. `is_restart`: the node was a member before.
-/// `has_older_files`: its last start was below feature level 3.
-///
-/// # Errors
-/// If the cluster cannot decide, or the data directory fails.
-pub async fn begin(node: Arc<dyn NodePort>, is_restart: bool, has_older_files: bool) -> Result<(), String> {
-    let path = PathBuf::from(node.settings().get(setting!("data-dir"))).join(RECORD);
-    let unusable = |error| format!("{}: {error}", path.display());
-    let recorded = read_record(&path).map_err(unusable)?;
-    // Lines that were moved into an ACL file are not deleted.
-    let has_moved = node.settings().text(setting!("aclfile")).is_some();
-    let mut start = Start::of(&*node, (is_restart && !has_moved).then(|| recorded.clone()))?;
-    if has_older_files && node.settings().user_lines().iter().any(|line| line.was_ignored) {
-        start.keep_default();
-    }
-    let mut users = node.users();
-    let before = users.clone();
-    start.edit(&*node, &mut users);
-    if users != before {
-        let editing = start.clone();
-        let change: UsersEdit = Box::new(move |node, users, _| {
-            editing.edit(node, users);
-            Ok(())
-        });
-        let done = record(&node, ProtocolVersion::Resp2, &change).await.map_err(|error| {
-            format!("the user lines cannot be put into force: {}", error.to_string().trim_start_matches("ERR "))
-        })?;
-        // Nodes that are starting, too, cannot confirm it.
-        let _ = propagate(&*node, &done.users, done.change, false).await;
-        users = done.users;
-    }
-    let differences = start.differences(&users);
-    if !differences.is_empty() {
-        tracing::warn!(
-            users = differences.join(" "),
-            "these users of the cluster differ from this node's user lines, and take precedence: ACL SETUSER changes \
-             them, and so does a restart with an edited line"
-        );
-    }
-    let now = start.fingerprints();
-    if now != recorded {
-        let lines: Vec<String> = now.iter().map(|(name, fingerprint)| format!("{name} {fingerprint}\n")).collect();
-        replace_file(&path, lines.concat().as_bytes()).map_err(unusable)?;
-    }
-    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    impl Start {
+        /// The users that the cluster has otherwise than the lines say.
+        fn differences(&self, users: &Users) -> Vec<String> {
+            self.fingerprints().into_iter().filter(|(name, rules)| !has(users, name, rules)).map(|one| one.0).collect()
+        }
+    }
 
     fn start(users: &mut Users, lines: &[(&str, &str)], before: Option<&Start>) -> Start {
         let user = |(name, rules): &(&str, &str)| parse(name, UserNo::default(), rules.split(' '), false).unwrap();
@@ -232,7 +219,8 @@ mod tests {
         assert_eq!(start(&mut users, &lines, Some(&first)).differences(&users), ["a"], "nor does a restart");
         let number = users.all.get(b"b").unwrap().no;
         let edited = start(&mut users, &[("b", "on >4")], Some(&first));
-        assert_eq!(edited.differences(&users), ["default"], "it stays off");
+        assert!(edited.differences(&users).is_empty());
+        assert_eq!(first.differences(&users), ["a", "b", "c"], "default stays off");
         assert!(users.all.get(b"c").is_none() && users.all.get(b"b").unwrap().no == number);
     }
 
