@@ -33,6 +33,7 @@ fn invariants_hold_under_drawn_features_and_faults() {
     report.take(run(0..8, Focus::on(&[Feature::Sharded, Feature::Lists, Feature::StringGroups], &[Fault::FullMemory])));
     report.take(run(0..4, Focus::on(&[Feature::Scripts, Feature::Json], &[Fault::Panic])));
     report.take(run(0..4, Focus::on(&[], &[Fault::FatalPanic])));
+    report.take(run(0..2, Focus::on(&[Feature::Protection, Feature::Migrations], &[Fault::Crash, Fault::Transfer])));
     println!("{}{}{} seeds in {:.0} s", report.counters, report.coverage, report.seeds, report.took.as_secs_f64());
 
     let features = |features: &[Feature]| Factors::of(features, &[]);
@@ -60,6 +61,7 @@ fn invariants_hold_under_drawn_features_and_faults() {
         ("reads of values that were computed under a lease", 500),
         ("reads under a shared lock", 1000),
         ("void tokens", 100),
+        ("keys blessed just before their eviction", 20),
         ("keys that migrated", 300),
         ("listings of all keys", 30),
         ("clusters with merged partitions", 3),

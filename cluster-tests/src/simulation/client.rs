@@ -36,6 +36,8 @@ pub enum KeyKind {
     Bloom,
     /// Memcached items that are stored, added, read, touched and deleted.
     Memcached,
+    /// Keys that a pattern or a blessing protects from eviction. They have a client of their own.
+    Protected,
 }
 
 pub const KINDS: [KeyKind; 9] = [
@@ -62,6 +64,7 @@ impl KeyKind {
             Self::Json => "doc",
             Self::Bloom => "{bloom",
             Self::Memcached => "item",
+            Self::Protected => "safe",
         }
     }
 
@@ -70,7 +73,11 @@ impl KeyKind {
     }
 
     pub fn of(key: &str) -> Self {
-        KINDS.into_iter().find(|kind| key.starts_with(kind.prefix())).expect("keys are named by their kind")
+        KINDS
+            .into_iter()
+            .chain([Self::Protected])
+            .find(|kind| key.starts_with(kind.prefix()))
+            .expect("keys are named by their kind")
     }
 
     /// Whether a value stays until it is overwritten or deleted: it neither expires nor is evicted.
@@ -197,7 +204,7 @@ impl Client {
             (KeyKind::Bloom, _) => StringInput::SetIfAbsent(PRESENT),
             (KeyKind::Log, _) => StringInput::Append(token),
             (KeyKind::Counter, _) => StringInput::Increment(1 + below(100) as i64),
-            (KeyKind::Register | KeyKind::Json | KeyKind::Memcached, _) => StringInput::Set(token),
+            (KeyKind::Register | KeyKind::Json | KeyKind::Memcached | KeyKind::Protected, _) => StringInput::Set(token),
             (KeyKind::Expiring, _) => {
                 ttl_ms = Some(50 + below(1500));
                 StringInput::Set(token)

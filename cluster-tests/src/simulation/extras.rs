@@ -9,7 +9,7 @@ use super::groups::{self, Family};
 use super::judge::Event;
 use super::runtime::{Handle, Sim, current, ms, sleep};
 use super::swarm::{Factors, Feature};
-use super::{caches, lasting, leases, line, lists, pubsub, queues, transactions};
+use super::{caches, lasting, leases, line, lists, protected, pubsub, queues, transactions};
 use crate::process::{Value, encode, read_value};
 use openraft::AsyncRuntime;
 use rand::rngs::SmallRng;
@@ -80,6 +80,7 @@ pub struct Extras {
     leases: bool,
     /// Whether memory is limited.
     evicts: bool,
+    protects: bool,
 }
 
 impl Extras {
@@ -98,6 +99,7 @@ impl Extras {
             caches: some(Feature::ClientCaches, 2),
             leases: factors.has(Feature::Tags),
             evicts: factors.has(Feature::MemoryLimit),
+            protects: factors.has(Feature::Protection),
         }
     }
 
@@ -123,7 +125,9 @@ impl Extras {
         let chat = (self.caches > 0).then(|| Sim::spawn(pubsub::run(Arc::clone(cluster), stream(9, 0))));
         let leases = if self.leases { leases::start(cluster, self.seed) } else { Vec::new() };
         let all = transactions.chain(queues).chain(lists).chain(groups).chain(lasting).chain(caches).chain(chat);
-        all.chain(leases).collect()
+        let protected = self.protects.then(|| Sim::spawn(protected::run(Arc::clone(cluster), stream(21, 0))));
+        let filler = self.protects.then(|| Sim::spawn(protected::fill(Arc::clone(cluster), stream(22, 0))));
+        all.chain(leases).chain(protected).chain(filler).collect()
     }
 
     /// The families of groups that the run uses, each with its number of clients.

@@ -38,6 +38,7 @@ mod panics;
 pub mod planted;
 mod port;
 mod power;
+mod protected;
 mod pubsub;
 mod queues;
 mod restarts;

@@ -74,6 +74,8 @@ pub struct NodeSettings {
     pub memory_bytes: usize,
     /// Eviction policy.
     pub policy: EvictionPolicy,
+    /// The value of `maxmemory-protect`.
+    pub protected: &'static str,
     /// Whether clients use client-side caching, so that nodes must send each other invalidations.
     pub sends_invalidations: bool,
     /// Whether nodes plan layouts, migrate keys and learn rules.
@@ -210,6 +212,7 @@ impl Node {
         let stats = Arc::new(Stats::new(table::named().len()));
         let maintenance =
             Maintenance::within(env(), Arc::clone(routes.partitions()), Arc::clone(budget), Arc::clone(&stats));
+        maintenance.protect(|| settings.protected.into());
         maintenance.configure(settings.memory_bytes, settings.policy, LfuParameters::default());
         spawn(Arc::clone(&maintenance).run());
         if budget.compressor.mode() == CompressionMode::Always {

@@ -70,6 +70,7 @@ counters! {
     cache_hits: "uses of values that clients keep",
     leased_hits: "reads of values that were computed under a lease",
     void_tokens: "void tokens",
+    blessed: "keys blessed just before their eviction",
     /// Keys for which the checker ran out of time: it found neither a valid order nor a proof that there is none.
     undecided: "histories that were not decided",
     /// Clients that waited in line at the end of a run, and were served in order.

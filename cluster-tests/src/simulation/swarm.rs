@@ -90,6 +90,8 @@ factors! {
         ClientCaches: "client-caches", 180;
         /// Clients compute values under cache leases, and invalidate them by tag, prefix and key.
         Tags: "tags", 160;
+        /// Keys that `maxmemory-protect` or BLESS keep from being evicted.
+        Protection: "protection", 80;
     }
 }
 
@@ -212,7 +214,7 @@ const NEEDS: &[(Factors, &[Feature])] = &[
     (Factors::of(&[Feature::LostMarkers], DISK_FAULTS), &[Feature::Wal, Feature::SyncedWal]),
     (faults(&[Fault::Rollback, Fault::ReplayPanic, Fault::FatalPanic]), &[Feature::Wal, Feature::SyncedWal]),
     (faults(RESTART_FAULTS).union(faults(&[Fault::PlannedOutage])), PERSISTENCE),
-    (faults(&[Fault::FullMemory]), &[Feature::MemoryLimit]),
+    (Factors::of(&[Feature::Protection], &[Fault::FullMemory]), &[Feature::MemoryLimit]),
     (faults(&[Fault::ClockJump, Fault::ClockDrift]), &[Feature::ClockSkew]),
 ];
 
@@ -235,6 +237,7 @@ pub const CONFLICTS: &[(Factors, Factors, &str)] = &[
     (faults(SCENARIOS), Factors::ALL_FAULTS, "a scenario checks what is promised only if nothing else fails"),
     (features(&[Feature::OneReplica]), features(&[Feature::Migrations]), "with one replica, keys never migrate"),
     (features(&[Feature::PreviousLevel]), faults(&[Fault::SavedKeys]), "the last release retains no saved keys"),
+    (features(&[Feature::PreviousLevel]), features(&[Feature::Protection]), "the last release protects no keys"),
     (features(&[Feature::OneReplica]), faults(SCENARIOS), "a scenario checks that other replicas take over"),
     (
         features(&[Feature::OneReplica]),

@@ -19,6 +19,7 @@ const TABLE: &[(&str, &str, &[&str], &str)] = &[
     ("split-after", "3000", &[], ""),
     ("client-maint-notifications", "yes", &[], ""),
     ("maxmemory-policy", "allkeys-lfu", &["SET k 1", "OBJECT FREQ k"], "Integer(5)"),
+    ("maxmemory-protect", "@rq k*", &["SET k 1", "OBJECT PROTECTION k"], "k*"),
     ("maxmemory-databases", "3 0 noeviction", &["SELECT 3", "INFO memory"], "maxmemory_policy:noeviction"),
     ("lfu-log-factor", "0", &["SET k 1", "GET k", "GET k", "GET k", "OBJECT FREQ k"], "Integer(8)"),
     ("lfu-decay-time", "0", &[], ""),

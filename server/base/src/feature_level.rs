@@ -104,6 +104,12 @@ impl FeatureLevel {
     pub const CACHE_LINEAGE: Self = Self(4);
     /// FCALL_RO in the REST API calls functions without the flag `no-writes`.
     pub const REST_FUNCTIONS: Self = Self(4);
+    /// Keys may be protected from eviction, by `maxmemory-protect` or by BLESS.
+    pub const PROTECTED_KEYS: Self = Self(4);
+    /// The metadata group records what the nodes' files say about credentials and settings, and what it has revoked.
+    pub const FILE_CREDENTIALS: Self = Self(4);
+    /// The commands behind the key browser are available.
+    pub const KEY_BROWSER: Self = Self(4);
     /// The highest level that this program supports.
     pub const NEWEST: Self = Self(4);
 

@@ -98,6 +98,19 @@ impl Pattern {
     /// # Errors
     /// With the reason, if no rule can have this pattern.
     pub fn parse(text: &[u8]) -> Result<Self, String> {
+        let pattern = Self::parse_for_keys(text)?;
+        let tag = hash_tag(&pattern.bytes);
+        if tag.len() < pattern.bytes.len() {
+            return Err(format!("keys with a hash tag are matched by the tag alone: use {}", Self::name(tag)));
+        }
+        Ok(pattern)
+    }
+
+    /// [`Pattern::parse`] for a pattern that is compared with whole keys.
+    ///
+    /// # Errors
+    /// With the reason, if the text is another glob, or too long.
+    pub fn parse_for_keys(text: &[u8]) -> Result<Self, String> {
         let (mut pattern, mut rest) = (Self::name(b""), text);
         while let [byte, behind @ ..] = rest {
             rest = behind;
@@ -118,13 +131,9 @@ impl Pattern {
                 _ => pattern.bytes.push(*byte),
             }
         }
-        let tag = hash_tag(&pattern.bytes);
         match pattern.bytes.len() {
             0 if pattern.is_prefix => Err("a prefix must not be empty".into()),
             length if length > PATTERN_BYTES_MAX => Err(format!("a pattern has at most {PATTERN_BYTES_MAX} bytes")),
-            length if length > tag.len() => {
-                Err(format!("keys with a hash tag are matched by the tag alone: use {}", Self::name(tag)))
-            }
             _ => Ok(pattern),
         }
     }

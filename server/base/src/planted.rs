@@ -87,6 +87,12 @@ bugs! {
     SnapshotWithoutClock: "snapshot-without-clock",
     /// A follower evicts on its own.
     FollowerEvicts: "follower-evicts",
+    /// A key is evicted although it was blessed after the leader chose it.
+    EvictionIgnoresBlessing: "eviction-ignores-blessing",
+    /// A key loses its blessing when it migrates.
+    MigrationDropsBlessing: "migration-drops-blessing",
+    /// A keyspace that was loaded from a snapshot ignores `maxmemory-protect`.
+    SnapshotDropsProtection: "snapshot-drops-protection",
     /// Deadlines count from each replica's own clock.
     DeadlineByOwnClock: "deadline-by-own-clock",
     /// Expired items are visible until they are removed.

@@ -156,7 +156,9 @@ mod tests {
             .collect();
         // The commands with a dot are Larder's own, or those of modules, which redis-server does not come with.
         let ours = |name: &str| name.split('|').next() == Some("larder") || name.contains('.');
-        for (name, spec) in everything().into_iter().filter(|(name, _)| !ours(name)) {
+        // BLESS is newer than the recorded version.
+        let is_later = |name: &str| name.starts_with("bless") || name == "object|protection";
+        for (name, spec) in everything().into_iter().filter(|(name, _)| !ours(name) && !is_later(name)) {
             let Some(theirs) = redis.get(name.as_str()) else { panic!("{name} is no command of Redis") };
             let (first, last, step) = spec.keys.wire();
             let numbers = [spec.arity.wire(), first, last, step].map(|number| number.to_string());

@@ -91,7 +91,7 @@ pub fn topology(nodes: u32, leaders: &[u32]) -> Topology {
 impl StubNode {
     /// A single member with twelve partitions, which reports some keys and memory.
     pub fn new() -> Arc<Self> {
-        let first = DatabaseStats { keys: 3, expires: 1, subexpiry: 0, ttl_sum_ms: 500 };
+        let first = DatabaseStats { keys: 3, expires: 1, subexpiry: 0, blessed: 0, ttl_sum_ms: 500 };
         let fifth = DatabaseStats { keys: 1, ..DatabaseStats::default() };
         let databases = [(DatabaseNo(0), first), (DatabaseNo(5), fifth)].into();
         let memory = MemoryStats {

@@ -8,11 +8,11 @@
 use crate::changes::{self, ChangeKind};
 use crate::scanning::Visit;
 use crate::snapshot::reader::DatabaseSnapshotReader;
-use crate::storage::arena::{Mark, Ref};
+use crate::storage::arena::Ref;
 use crate::storage::items::Items;
 use crate::storage::order::{Ranked, Walk};
 use crate::storage::table::Found;
-use crate::store::{Region, item_digest, mark_of, victim};
+use crate::store::{Region, item_digest, victim};
 use crate::watch::Watches;
 use crate::{EvictionGroup, EvictionOrder, ItemRef, Victim};
 use larder_base::clock::UnixMs;
@@ -100,6 +100,7 @@ pub struct DatabaseStats {
     pub expires: u64,
     /// Hashes with a deadline on at least one field.
     pub subexpiry: u64,
+    pub blessed: u64,
     /// Sum of the remaining TTLs.
     pub ttl_sum_ms: u128,
 }
@@ -111,6 +112,7 @@ impl DatabaseStats {
             keys: items.table.len() as u64,
             expires,
             subexpiry: items.field_deadlines.len() as u64,
+            blessed: items.heap.protection.blessed().len() as u64,
             ttl_sum_ms: items.deadlines.sum().saturating_sub(u128::from(now) * u128::from(expires)),
         }
     }
@@ -120,6 +122,7 @@ impl DatabaseStats {
         self.keys += other.keys;
         self.expires += other.expires;
         self.subexpiry += other.subexpiry;
+        self.blessed += other.blessed;
         self.ttl_sum_ms += other.ttl_sum_ms;
     }
 
@@ -342,15 +345,14 @@ impl Region {
         &mut self,
         group: EvictionGroup,
         order: EvictionOrder,
-        volatile: bool,
         take: &mut dyn FnMut(Victim<'_>) -> bool,
     ) {
         match order {
             EvictionOrder::Recency | EvictionOrder::Deadline => {
-                victims_in_order(std::iter::once(&mut *self), group, order, take);
+                victims_in_order(std::iter::once(&mut *self), group, take);
                 self.update_memory_accounting();
             }
-            _ => self.victims_of_samples(group, order, volatile, take),
+            _ => self.victims_of_samples(group, order, take),
         }
     }
 
@@ -359,14 +361,12 @@ impl Region {
         &mut self,
         group: EvictionGroup,
         order: EvictionOrder,
-        volatile: bool,
         take: &mut dyn FnMut(Victim<'_>) -> bool,
     ) {
         let selected = self.database;
-        let population = |items: &Items| if volatile { items.deadlines.len() } else { items.table.len() };
         let wanted = self.all_items().filter(|(database, _)| self.policies.has(group, *database));
         let mut databases: Vec<(DatabaseNo, usize, SmallVec<[Ref; 16]>)> =
-            wanted.map(|(database, items)| (database, population(items), SmallVec::new())).collect();
+            wanted.map(|(database, items)| (database, items.evictable_estimate(), SmallVec::new())).collect();
         loop {
             let total: usize = databases.iter().map(|(_, left, _)| left).sum();
             if total == 0 {
@@ -380,11 +380,11 @@ impl Region {
             });
             let Some((database, left, offered)) = found else { break };
             self.select(*database);
-            let Some(at) = self.worst_of_a_sample(order, volatile, offered) else {
+            let Some(at) = self.worst_of_a_sample(order, offered) else {
                 *left = 0;
                 continue;
             };
-            *left -= 1;
+            *left = (*left - 1).max(1);
             offered.push(at);
             if !take(victim(*database, &self.items.heap, at)) {
                 break;
@@ -432,7 +432,8 @@ impl Region {
             let of_item = |at: Ref| {
                 let (metadata, mut buffer) = (items.heap.metadata(at), Vec::new());
                 let item = ItemRef { deadline: metadata.deadline, ..items.heap.item(at).read(&mut buffer) };
-                match (database, item_digest(items.heap.key(at), item, &metadata.bytes)) {
+                let blessing = if metadata.is_blessed { mix(items.heap.hash_at(at)) } else { 0 };
+                match (database, item_digest(items.heap.key(at), item, &metadata.bytes) ^ blessing) {
                     (DatabaseNo::FIRST, digest) => digest,
                     (DatabaseNo(number), digest) => mix(digest ^ mix(u64::from(number))),
                 }
@@ -465,16 +466,14 @@ impl Region {
 pub(super) fn victims_in_order<'a>(
     regions: impl Iterator<Item = &'a mut Region>,
     group: EvictionGroup,
-    order: EvictionOrder,
     take: &mut dyn FnMut(Victim<'_>) -> bool,
 ) {
-    let mark = mark_of(order);
     let mut lines: Vec<Line<'_>> = Vec::new();
     for region in regions {
         let others = region.others.list.iter_mut().map(|(number, database)| (*number, &mut database.items));
         let all = std::iter::once((region.database, &mut region.items)).chain(others);
         let wanted = all.filter(|(database, _)| region.policies.has(group, *database));
-        lines.extend(wanted.map(|(database, items)| Line::new(database, items, mark)));
+        lines.extend(wanted.map(|(database, items)| Line::new(database, items)));
     }
     loop {
         let first = lines.iter_mut().filter_map(|line| Some((line.head?, line))).min_by_key(|(head, _)| *head);
@@ -482,9 +481,9 @@ pub(super) fn victims_in_order<'a>(
         if !take(victim(line.database, &line.items.heap, at)) {
             break;
         }
-        line.head = line.items.next(mark, &mut line.walk);
+        line.head = line.items.next(&mut line.walk);
     }
-    lines.into_iter().for_each(|line| line.items.end(mark, line.walk));
+    lines.into_iter().for_each(|line| line.items.recency.end(line.walk));
 }
 
 /// A walk through one database's items in order, with the next item already looked up.
@@ -496,9 +495,9 @@ struct Line<'a> {
 }
 
 impl<'a> Line<'a> {
-    fn new(database: DatabaseNo, items: &'a mut Items, mark: Mark) -> Self {
+    fn new(database: DatabaseNo, items: &'a mut Items) -> Self {
         let mut walk = Walk::default();
-        let head = items.next(mark, &mut walk);
+        let head = items.next(&mut walk);
         Self { database, items, walk, head }
     }
 }

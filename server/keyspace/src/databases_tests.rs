@@ -211,7 +211,7 @@ impl Harness {
                 let mut own = real.policies.own.to_vec();
                 own.retain(|(database, _)| database.0 != self.selected);
                 own.push((DatabaseNo(self.selected), policy));
-                real.set_policies(&Policies { own: own.into(), ..real.policies });
+                real.set_policies(&Policies { own: own.into(), ..real.policies.clone() });
                 one.set_policy(policy);
             }
             Op::Watch { key } => {

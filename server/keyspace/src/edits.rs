@@ -3,7 +3,7 @@
 use crate::changes::{self, ChangeKind};
 use crate::collections::hash::HashMut;
 use crate::collections::inverse::Recorder;
-use crate::collections::{CollectionKind, Edit, StoredCollection, compact_ref, decoding, kind_of, large_ref};
+use crate::collections::{CollectionKind, Edit, StoredCollection, compact_ref, decoding, large_ref};
 use crate::containment::AbandonedEdit;
 use crate::storage::arena::Ref;
 use crate::storage::items::{Content, Items, SCRATCH_BYTES_MAX};
@@ -98,7 +98,7 @@ impl Region {
         let Some(Found { place, at }) = found else {
             return Ok(create.then(|| self.create_collection(HashedKey { hash, key }, now, kind, touch, edit)));
         };
-        if self.items.kind(at) != Some(kind) {
+        if self.items.heap.kind(at) != Some(kind) {
             return Err(WrongKind);
         }
         self.save_pre_image(hash, at);
@@ -125,7 +125,7 @@ impl Region {
         }
         let touch = touch.map(|tick| self.use_at(Some(tick)));
         if stored.all_fields_expired(now) {
-            self.items.remove(hash, Found { place, at });
+            self.remove_item(hash, Found { place, at });
             if let StoredCollection::Large(large) = stored {
                 match &mut self.undo {
                     Some(log) => log.keep_emptied(target, large),
@@ -252,7 +252,7 @@ impl Region {
         let hash = self.hash(key);
         self.before_write(hash, key);
         let Found { place, at } = self.items.find(hash, key)?;
-        self.items.kind(at)?;
+        self.items.heap.kind(at)?;
         changes::note(self.database, key, ChangeKind::Removed);
         self.signal(hash, key);
         self.save_pre_image(hash, at);
@@ -262,14 +262,14 @@ impl Region {
         if let Some(log) = &mut self.undo {
             log.keep_copy((self.database, hash, key), &mut stored, deadline, seed);
         }
-        self.items.remove(hash, Found { place, at });
+        self.remove_item(hash, Found { place, at });
         Some((DetachedCollection(stored), deadline))
     }
 
     /// A copy of the collection at `key`, with its deadline; `None` if there is no item, or a string. O(n).
     pub fn clone_collection(&self, key: &[u8]) -> Option<(DetachedCollection, Option<UnixMs>)> {
         let Found { at, .. } = self.items.find(self.hash(key), key)?;
-        self.items.kind(at)?;
+        self.items.heap.kind(at)?;
         let item = self.items.heap.item(at);
         let stored =
             decoding::decode(&item.read(&mut Vec::new()).value.encoded(), self.seed()).expect("it was encoded here");
@@ -313,7 +313,7 @@ impl Region {
         }
         changes::note(self.database, key, ChangeKind::Removed);
         self.signal(hash, key);
-        self.items.remove(hash, Found { place, at });
+        self.remove_item(hash, Found { place, at });
         if let Some(log) = &mut self.undo {
             log.note_lost((self.database, hash, key));
         }
@@ -321,22 +321,6 @@ impl Region {
 }
 
 impl Items {
-    /// The kind of the collection in an item; `None` for a string.
-    fn kind(&self, at: Ref) -> Option<CollectionKind> {
-        let (chunk, parts) = self.heap.parts(at);
-        if !parts.is_collection() {
-            return None;
-        }
-        if !parts.has_overflow() {
-            return Some(kind_of(parts.value(chunk)));
-        }
-        Some(match &self.heap.overflows.get(parts.overflow(chunk)).body {
-            Body::Large(large) => large.kind(),
-            Body::Bytes(bytes) => kind_of(bytes),
-            Body::Run(_) => return None,
-        })
-    }
-
     /// Takes the collection out of an item for editing: moves an overflow value, and copies an inline one. The overflow
     /// value is empty until the collection is put back.
     pub(super) fn take(&mut self, at: Ref) -> StoredCollection {

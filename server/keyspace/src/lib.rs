@@ -209,6 +209,8 @@ pub struct Victim<'a> {
     pub deadline: Option<UnixMs>,
     /// The memory that evicting it frees on this node.
     pub bytes: usize,
+    /// `None` for a string.
+    pub kind: Option<collections::CollectionKind>,
 }
 
 /// Set once a watched key has changed.
@@ -244,6 +246,7 @@ pub use eviction::access_log::{Access, AccessKind, AccessReport, Horizon};
 pub use eviction::deferred_reads::{LeaderView, Sweeper};
 pub use eviction::frequency::LfuParameters;
 pub use eviction::policies::{EvictionGroup, Policies};
+pub use eviction::protection::{ProtectionRules, may_have_blessings};
 pub use extent::{Extent, KeyspaceShape, Scope};
 pub use lookup::{PendingRead, SharedLookups};
 pub use memory::{

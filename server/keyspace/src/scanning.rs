@@ -54,6 +54,31 @@ impl Keyspace {
         0
     }
 
+    /// [`Keyspace::scan`] for the blessed items alone.
+    pub fn scan_blessed(
+        &self,
+        from: u64,
+        count: usize,
+        now: UnixMs,
+        visit: &mut dyn FnMut(&[u8], StoredItem<'_>),
+    ) -> u64 {
+        const SHIFT: u32 = u64::BITS - Region::SCAN_BITS;
+        let (first, mut seen, mut last) = (from >> Self::SCAN_BITS, 0, None);
+        for (place, Region { items, .. }) in (0..).zip(self.all()).skip(first as usize) {
+            for hash in items.heap.protection.blessed().range(if place == first { from << SHIFT } else { 0 }..) {
+                let position = place << Self::SCAN_BITS | hash >> SHIFT;
+                if last.replace(position) != Some(position) && seen >= count.max(1) {
+                    return position;
+                }
+                seen += 1;
+                if let Some(found) = items.find_by_hash(*hash).filter(|found| !items.heap.is_expired(found.at, now)) {
+                    visit(items.heap.key(found.at), items.heap.item_at(found.at, now));
+                }
+            }
+        }
+        0
+    }
+
     /// Visits the keys of all items that have not expired at `now`.
     pub fn each_key(&self, now: UnixMs, visit: &mut dyn FnMut(&[u8])) {
         for region in self.all() {

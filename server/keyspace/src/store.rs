@@ -8,7 +8,7 @@ use crate::eviction::recency::AccessTracking;
 use crate::lookup::LiveItem;
 use crate::miss_ratio::Lookups;
 use crate::snapshot::reader::DatabaseSnapshotReader;
-use crate::storage::arena::{Mark, Ref};
+use crate::storage::arena::Ref;
 use crate::storage::deadlines::Deadlines;
 use crate::storage::heap::Heap;
 use crate::storage::items::{Content, Items};
@@ -17,8 +17,8 @@ use crate::transactions::change_times::ChangeTimes;
 use crate::transactions::undo::UndoLog;
 use crate::watch::Watches;
 use crate::{
-    Annotated, Deadline, EvictionOrder, EvictionPolicy, HashSeed, ItemRef, LfuParameters, Policies, StoredItem,
-    ValueRef, Victim, WatchToken,
+    Annotated, Deadline, EvictionPolicy, HashSeed, ItemRef, LfuParameters, Policies, StoredItem, ValueRef, Victim,
+    WatchToken,
 };
 use larder_base::clock::{Tick, UnixMs};
 use larder_base::ids::DatabaseNo;
@@ -105,6 +105,7 @@ impl Region {
         self.len() == 0
     }
 
+    #[cfg(test)]
     pub fn expires(&self) -> usize {
         self.items.deadlines.len()
     }
@@ -340,7 +341,7 @@ impl Region {
         if let Some(log) = &mut self.undo {
             log.before_discard((self.database, hash, key), &mut self.items, at);
         }
-        self.items.remove(hash, Found { place, at });
+        self.remove_item(hash, Found { place, at });
         true
     }
 
@@ -464,15 +465,13 @@ impl Region {
 
     /// Sets the selected database's access tracking to what its policy needs.
     pub(super) fn update_access_tracking(&mut self) {
-        let policy = self.policies.of(self.database);
-        self.items.keep(policy);
+        self.items.keep(&self.policies, self.database);
     }
 
     /// The items of an empty database, under its policy.
     pub(super) fn empty_items(&self, database: DatabaseNo) -> Items {
         let mut items = Items::new(self.seed);
-        let policy = self.policies.of(database);
-        items.keep(policy);
+        items.keep(&self.policies, database);
         items.lfu = self.items.lfu;
         items.heap.feeds = self.feeds.of(database).cloned();
         items
@@ -480,7 +479,8 @@ impl Region {
 
     /// Copies the eviction policies and parameters from `other`, which this keyspace is about to replace.
     pub fn inherit_settings(&mut self, other: &Self) {
-        self.set_policies(&other.policies);
+        let protection = other.policies.protection.clone().filter(|_| !planted(Bug::SnapshotDropsProtection));
+        self.set_policies(&Policies { protection, ..other.policies.clone() });
         self.set_lfu(other.items.lfu);
         self.limits = other.limits;
     }
@@ -550,14 +550,16 @@ impl Region {
     }
 }
 
-/// The order in which a policy by recency or by deadline evicts.
-pub(super) fn mark_of(order: EvictionOrder) -> Mark {
-    if order == EvictionOrder::Deadline { Mark::Deadline } else { Mark::Use }
-}
-
 pub(super) fn victim(database: DatabaseNo, heap: &Heap, at: Ref) -> Victim<'_> {
     let bytes = heap.item_bytes(at) + Table::ITEM_BYTES;
-    Victim { database, key: heap.key(at), last_access: heap.last_access(at), deadline: heap.deadline(at), bytes }
+    Victim {
+        database,
+        key: heap.key(at),
+        last_access: heap.last_access(at),
+        deadline: heap.deadline(at),
+        bytes,
+        kind: heap.kind(at),
+    }
 }
 
 pub(super) fn is_expired(deadline: Option<UnixMs>, now: UnixMs) -> bool {
@@ -618,10 +620,10 @@ impl Region {
     #[cfg(test)]
     pub(super) fn recency_order(&mut self) -> Vec<(Vec<u8>, Tick)> {
         let mut order = Vec::new();
-        self.items.walk(Mark::Use, |heap, (_, at)| {
+        self.items.walk(|heap, (_, at)| {
             order.push((heap.key(at).to_vec(), heap.last_access(at)));
             true
         });
-        order
+        if self.items.heap.uses.tracking() == AccessTracking::Order { order } else { Vec::new() }
     }
 }

@@ -30,6 +30,8 @@ const FREQUENCY: u8 = 249;
 pub(super) const AUX: u8 = 250;
 /// The auxiliary field with the memcached flags of the next item.
 pub(super) const FLAGS_FIELD: &[u8] = b"larder-flags";
+/// The auxiliary field that marks the next item as blessed.
+pub(super) const BLESSED_FIELD: &[u8] = b"larder-blessed";
 const SIZES: u8 = 251;
 pub(super) const DEADLINE_MS: u8 = 252;
 const DEADLINE_SECONDS: u8 = 253;
@@ -56,6 +58,7 @@ pub struct FileItem {
     pub frequency: Option<u8>,
     /// The flags that a memcached client has stored with it.
     pub flags: u32,
+    pub is_blessed: bool,
     pub value: FileValue,
 }
 
@@ -289,10 +292,14 @@ fn next(reader: &mut Reader<'_>, version: u16, templates: &Templates) -> Result<
                 skip_key_metadata(reader)?;
                 has_metadata = true;
             }
-            NO_EVICTION if !is_valkey => has_metadata = true,
+            NO_EVICTION if !is_valkey => item.is_blessed = true,
             HASH_TEMPLATE if !is_valkey => return Template::read(reader).map(Next::Template),
             AUX => {
                 let name = reader.string()?;
+                if *name == *BLESSED_FIELD {
+                    item.is_blessed = *reader.string()? == *b"1";
+                    continue;
+                }
                 if *name != *b"repl-stream-db" && *name != *FLAGS_FIELD {
                     return reader.skip_string().map(|()| Next::Nothing);
                 }

@@ -141,12 +141,18 @@ fn file(records: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn key_metadata_is_counted_and_left_out() {
+fn key_metadata_is_counted_and_left_out_but_a_blessing_is_kept() {
     let with = file(b"\xfc\x10\x27\0\0\0\0\0\0\xf3\x02abcd\x02\x07\0efgh\x05\x02xy\0\0\x01a\x01x\xf1\0\x01b\x01y");
-    assert_eq!(records(&with), records(&file(b"\xfc\x10\x27\0\0\0\0\0\0\0\x01a\x01x\0\x01b\x01y")));
+    assert_eq!(
+        records(&with),
+        records(&file(b"\xfc\x10\x27\0\0\0\0\0\0\0\x01a\x01x\xfa\x0elarder-blessed\x011\0\x01b\x01y"))
+    );
     let mut reader = FileReader::new(&with[..]).unwrap();
-    assert_eq!(reader.by_ref().map(Result::unwrap).count(), 2);
-    assert_eq!((reader.keys_with_metadata(), reader.bytes_read()), (2, with.len() as u64));
+    assert_eq!(
+        Vec::from_iter(reader.by_ref().map(|it| matches!(it, Ok(Record::Item(item)) if item.is_blessed))),
+        [false, true]
+    );
+    assert_eq!((reader.keys_with_metadata(), reader.bytes_read()), (1, with.len() as u64));
 }
 
 #[test]

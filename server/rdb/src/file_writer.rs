@@ -160,6 +160,11 @@ impl FileWriter {
         self.module_types.contains(name)
     }
 
+    /// Marks the next item as blessed, if it is. Other servers skip the mark.
+    pub fn blessing(&mut self, is_blessed: bool) -> io::Result<()> {
+        if is_blessed { self.aux_field(super::file::BLESSED_FIELD, b"1") } else { Ok(()) }
+    }
+
     /// Gives the next item memcached flags, unless they are 0. Other servers skip them.
     pub fn flags(&mut self, flags: u32) -> io::Result<()> {
         if flags == 0 { Ok(()) } else { self.aux_field(super::file::FLAGS_FIELD, flags.to_string().as_bytes()) }

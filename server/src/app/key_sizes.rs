@@ -1,4 +1,4 @@
-//! Scans the items that this node leads for big keys and memory use by prefix ([`SizeScan`]).
+//! Scans the items that this node leads for big keys, memory use by prefix ([`SizeScan`]), and protected keys.
 //!
 //! The scan takes less than 1 % of a core, and runs only if the data has changed.
 
@@ -6,6 +6,7 @@ use super::node::Node;
 use larder_base::clock;
 use larder_commands::server::save::writes;
 use larder_config::setting;
+use larder_engine::node::protection::{BLESSED, ProtectedKeys};
 use larder_engine::node::{Bus, NodeStats};
 use larder_replication::partition::{Partition, PartitionState, Role};
 use larder_telemetry::{KeyUse, ScannedItem, SizeScan};
@@ -25,12 +26,13 @@ pub(super) async fn run(node: Arc<Node>) {
     loop {
         let begun = Instant::now();
         let dataset: usize = node.partitions().iter().map(|partition| partition.memory_bytes()).sum();
-        let delimiter = node.settings.get(setting!("key-prefix-delimiter"));
-        let state = Some((writes(&node.stats), node.log_position(), node.leader_fingerprint(), dataset, delimiter));
+        let settings = (node.settings.get(setting!("key-prefix-delimiter")), node.maintenance.protection());
+        let state = Some((writes(&node.stats), node.log_position(), node.leader_fingerprint(), dataset, settings));
         if state != before {
             before = state;
             for partition in node.partitions() {
-                let found = scan_partition(partition, &node.stats.key_use).await;
+                let (found, protected) = scan_partition(partition, &node.stats.key_use).await.unzip();
+                *partition.protected.lock() = protected.unwrap_or_default();
                 node.stats.key_use.set_sizes(partition.id().0, found, clock::boot_ns());
                 tokio::time::sleep(PAUSE).await;
             }
@@ -46,8 +48,8 @@ fn leads(state: &PartitionState) -> bool {
 }
 
 /// Scans one partition; `None` if this node does not lead it.
-async fn scan_partition(partition: &Partition, key_use: &KeyUse) -> Option<SizeScan> {
-    let mut sizes = key_use.begin_sizes();
+async fn scan_partition(partition: &Partition, key_use: &KeyUse) -> Option<(SizeScan, ProtectedKeys)> {
+    let (mut sizes, mut protected) = (key_use.begin_sizes(), ProtectedKeys::default());
     let databases = {
         let state = partition.locked().await;
         if !leads(&state) {
@@ -66,20 +68,25 @@ async fn scan_partition(partition: &Partition, key_use: &KeyUse) -> Option<SizeS
                 let now = clock::unix_ms().max(state.clock);
                 state.keyspace.select(database);
                 position = state.keyspace.survey(from, SLICE_ITEMS, now, &mut |key, item, bytes| {
-                    sizes.add(&ScannedItem {
+                    let item = ScannedItem {
                         database: database.0,
                         key,
                         kind: item.type_name(),
                         elements: item.length() as u64,
                         saved_bytes: item.saved_bytes() as u64,
                         bytes: bytes as u64,
-                    });
+                    };
+                    sizes.add(&item);
+                    let rule = state.keyspace.policies().protection.as_ref().and_then(|rules| rules.rule_of(key));
+                    if let Some(rule) = rule.or_else(|| state.keyspace.is_blessed(key).then_some(BLESSED)) {
+                        protected.add(rule, &item);
+                    }
                 });
             }
             tokio::time::sleep(PAUSE).await;
         }
     }
-    Some(sizes)
+    Some((sizes, protected))
 }
 
 #[cfg(test)]
@@ -104,7 +111,7 @@ mod tests {
         }
         let key_use = KeyUse::default();
         key_use.configure(":", 1);
-        key_use.set_sizes(0, scan_partition(&partition, &key_use).await, 0);
+        key_use.set_sizes(0, scan_partition(&partition, &key_use).await.map(|(sizes, _)| sizes), 0);
         let report = key_use.report(0);
         let biggest = &report.big[0];
         assert_eq!((&biggest.name.key[..], biggest.name.database, biggest.elements), (&b"other"[..], 3, 5000));

@@ -127,6 +127,7 @@ fn complete(sum: &mut Databases, elsewhere: &[RemotePartition]) {
             keys: *keys,
             expires: scaled(known.expires.into()) as u64,
             subexpiry: scaled(known.subexpiry.into()) as u64,
+            blessed: scaled(known.blessed.into()) as u64,
             ttl_sum_ms: scaled(known.ttl_sum_ms),
         };
         if *keys > 0 {
@@ -141,7 +142,7 @@ mod tests {
     use larder_engine::exec::encoded_batch::BatchReader;
 
     fn stats(keys: u64, expires: u64) -> DatabaseStats {
-        DatabaseStats { keys, expires, subexpiry: 0, ttl_sum_ms: u128::from(expires) * 1000 }
+        DatabaseStats { keys, expires, subexpiry: 0, blessed: 0, ttl_sum_ms: u128::from(expires) * 1000 }
     }
 
     #[test]

@@ -276,6 +276,9 @@ fn data(page: &mut Page, node: &Node) {
     page.counter("evicted_keys_total", "Keys evicted because of a memory limit.", &node.stats.evicted_keys);
     page.gauge("keys", "Keys in the replicas on this node.", keyspace.keys);
     page.gauge("keys_with_deadline", "Keys that have a TTL.", keyspace.expires);
+    page.gauge("blessed_keys", "Keys that BLESS protects from eviction.", keyspace.blessed);
+    let protected: u64 = node.partitions().iter().map(|partition| partition.protected.lock().bytes()).sum();
+    page.gauge("protected_bytes", "Memory of the protected keys that the node leads, as of the last scan.", protected);
     page.gauge("memory_used_bytes", "Memory that counts against maxmemory.", memory.used);
     page.gauge("memory_peak_bytes", "Peak of the memory used.", memory.peak);
     page.gauge("memory_dataset_bytes", "Memory used by keys and values.", memory.dataset);

@@ -1,8 +1,8 @@
 //! The dashboard's data (`/status.json`): the status of the cluster as `larder status --json` has it, and the stats of
 //! this node that INFO and `/metrics` have, too. Counters are since the start; the page makes rates of them.
 //!
-//! It names no keys, no clients and no arguments. Hot and big keys are at `/keys.json`, where [`names_keys`] allows
-//! that.
+//! It names no clients and no arguments. Where [`names_keys`] allows that, it has the patterns of protected keys, and
+//! hot and big keys are at `/keys.json`.
 
 use larder_base::clock;
 use larder_base::per_core::Counter;
@@ -18,7 +18,7 @@ use std::sync::Arc;
 /// would cost more than all the rest.
 pub(super) async fn render(node: Arc<dyn NodePort>) -> String {
     let cluster = node.status().await;
-    let status = Status::new(&node.topology(), cluster);
+    let status = Status::for_reader(&node.topology(), cluster, names_keys(node.settings()));
     let now_ns = clock::boot_ns();
     let overview = json!({
         "version": env!("CARGO_PKG_VERSION"),

@@ -145,7 +145,8 @@ const LEFT_OUT: [&str; 29] = [
     "monitor", "multi", "quit", "reset", "select", "shutdown", "swapdb", "wait", "waitaof", "replicaof",
 ];
 /// These show the names of keys to any user that may run them, as in Redis; the operator's guide says so.
-const NAMERS: [&str; 6] = ["cluster|getkeysinslot", "clusterscan", "hotkeys|get", "keys", "randomkey", "scan"];
+const NAMERS: [&str; 7] =
+    ["bless|scan", "cluster|getkeysinslot", "clusterscan", "hotkeys|get", "keys", "randomkey", "scan"];
 
 /// Commands that take no key show no values, and no names but those that are known for it.
 #[test]
@@ -153,6 +154,7 @@ fn keyless_commands_reveal_no_data() {
     let node = Node::alone(&[("slowlog-log-slower-than", "-1")]);
     let (mut admin, mut wire) = (node.connect(), node.connect());
     admin.ask(b"acl setuser keyless on nopass +@all\r\nset name7f3a value9c1e\r\n", b"+OK\r\n+OK\r\n");
+    admin.ask(b"bless set name7f3a no-evict\r\n", b":1\r\n");
     let slot: &str = larder_protocol::slot_of(b"name7f3a").to_string().leak();
     let values = ["0", "1", "*", "100", slot];
     wire.ask(b"auth keyless x\r\n", b"+OK\r\n");

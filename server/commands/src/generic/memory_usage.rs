@@ -31,8 +31,9 @@ fn read(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> R
             return Err(CommandError::Syntax);
         }
     }
-    // Introspection is not an access: it counts neither a hit nor a miss, and does not update recency.
-    let alive = context.keyspace.get(key, context.now, None).is_some();
+    // Introspection is not an access: it counts neither a hit nor a miss, does not update recency, and
+    // decompresses nothing.
+    let alive = context.keyspace.peek_hashed(context.hash(key), key, context.now).is_some();
     match context.keyspace.item_bytes(key).filter(|_| alive) {
         Some(bytes) => reply.integer(bytes as i64),
         None => reply.null(),

@@ -2,6 +2,7 @@
 
 use larder_engine::CommandSpec;
 
+pub mod bless;
 pub mod cluster_scan;
 pub mod copy;
 pub mod dbsize;
@@ -41,6 +42,7 @@ pub use payload_compare::is_same_value;
 
 /// The family's commands, and those of Redis's `server` group that work on data. Ids 64 to 127 are reserved for them.
 pub static COMMANDS: &[&CommandSpec] = &[
+    &bless::BLESS,
     &cluster_scan::CLUSTERSCAN,
     &copy::COPY,
     &dbsize::DBSIZE,

@@ -2,7 +2,10 @@
 
 use crate::{help, tips};
 use larder_base::clock;
+use larder_base::feature_level::FeatureLevel;
+use larder_config::setting;
 use larder_engine::exec::number;
+use larder_engine::node::{node_of, protection::BLESSED};
 use larder_engine::{CommandError, CommandSpec, Context, Family, Handler, KeyAccess};
 use larder_keyspace::{EvictionOrder, ValueRef};
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
@@ -13,7 +16,7 @@ pub static OBJECT: CommandSpec = CommandSpec {
     family: Family::Generic,
     since: "2.2.3",
     summary: "Inspect how a value is stored.",
-    handler: Handler::Container(&[&ENCODING, &FREQ, &HELP, &IDLETIME, &REFCOUNT]),
+    handler: Handler::Container(&[&ENCODING, &FREQ, &HELP, &IDLETIME, &PROTECTION, &REFCOUNT]),
     ..CommandSpec::BASE
 };
 
@@ -57,6 +60,18 @@ pub static IDLETIME: CommandSpec = CommandSpec {
     differs: "Recency is kept by the leader and approximate after a failover.",
     reports_accesses: true,
     handler: Handler::Read(idletime),
+    ..ROW
+};
+
+pub static PROTECTION: CommandSpec = CommandSpec {
+    name: "protection",
+    id: 104,
+    level: FeatureLevel::PROTECTED_KEYS,
+    since: "0.4.0",
+    summary: "Get the reasons why a key is never evicted.",
+    complexity: "O(N), N patterns",
+    differs: "Only in Larder. Lists the rules of `maxmemory-protect` that match, and `blessed`.",
+    handler: Handler::Read(protection),
     ..ROW
 };
 
@@ -121,6 +136,23 @@ fn idletime(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) 
     // A leader whose clock is behind that of its predecessor may see an access in the future.
     let idle_ms = clock::ms_of(now.saturating_sub(last_access));
     reply.integer((idle_ms / 1000) as i64);
+    Ok(())
+}
+
+fn protection(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
+    let key = &args[2];
+    if context.peek(key).is_none() {
+        reply.null();
+        return Ok(());
+    }
+    let node = context.scripts.and_then(node_of);
+    let setting = node.map(|node| node.settings().get(setting!("maxmemory-protect"))).unwrap_or_default();
+    let rules = larder_config::protection::parse(&setting).into_iter().flatten();
+    let matching = rules.filter(|(_, pattern)| pattern.matches(key)).map(|(name, _)| name);
+    let reasons =
+        std::collections::BTreeSet::from_iter(matching.chain(context.keyspace.is_blessed(key).then_some(BLESSED)));
+    reply.array_header(reasons.len());
+    reasons.iter().for_each(|reason| reply.bulk(reason.as_bytes()));
     Ok(())
 }
 

@@ -23,7 +23,7 @@ pub static RESTORE: CommandSpec = CommandSpec {
     usage: "key ttl serialized-value [REPLACE] [ABSTTL] [IDLETIME seconds] [FREQ frequency]",
     summary: "Store a value that DUMP has written, here or on another server.",
     complexity: "O(N), N bytes; O(N log N) for sorted sets",
-    differs: "Reads payloads of Redis up to 8.10 and Valkey up to 9.1; an unknown type is an error that names it. The option `FLAGS number` gives a string memcached flags.",
+    differs: "Reads payloads of Redis up to 8.10 and Valkey up to 9.1; an unknown type is an error that names it. The option `FLAGS number` gives a string memcached flags, and `NO-EVICT` blesses the key.",
     categories: &["@dangerous"],
     ..BASE
 };
@@ -71,6 +71,7 @@ const BAD_DATA: CommandError = CommandError::text("ERR Bad data format");
 struct Options {
     replace: bool,
     absolute: bool,
+    blesses: bool,
     idle_s: Option<u64>,
     frequency: Option<u8>,
     flags: Option<u32>,
@@ -84,6 +85,8 @@ fn parse(args: Args<'_>, level: FeatureLevel) -> Result<Options, CommandError> {
             options.replace = true;
         } else if word.eq_ignore_ascii_case(b"ABSTTL") {
             options.absolute = true;
+        } else if word.eq_ignore_ascii_case(super::bless::NO_EVICT) && level >= FeatureLevel::PROTECTED_KEYS {
+            options.blesses = true;
         } else if word.eq_ignore_ascii_case(b"IDLETIME")
             && options.frequency.is_none()
             && let Some(seconds) = words.next()
@@ -143,6 +146,9 @@ fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
                 deadline,
             );
         }
+    }
+    if options.blesses {
+        context.keyspace.set_blessed(key, true);
     }
     if let Some(idle_s) = options.idle_s {
         context.keyspace.set_last_access(key, clock::tick_of(context.now.saturating_sub(idle_s.saturating_mul(1000))));

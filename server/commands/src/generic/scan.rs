@@ -62,11 +62,14 @@ struct Options<'a> {
     pattern: Option<&'a [u8]>,
     count: usize,
     kind: Option<&'a [u8]>,
+    /// Set by `BLESSED NO-EVICT`, the option to which BLESS SCAN translates.
+    only_blessed: bool,
 }
 
 impl<'a> Options<'a> {
     fn parse(args: Args<'a>) -> Result<Self, CommandError> {
-        let mut options = Self { filter: KeyFilter::all(), pattern: None, count: COUNT_DEFAULT, kind: None };
+        let mut options =
+            Self { filter: KeyFilter::all(), pattern: None, count: COUNT_DEFAULT, kind: None, only_blessed: false };
         let mut words = args.iter();
         while let Some(word) = words.next() {
             if let Some(option) = NamesOnly::parse(word) {
@@ -81,6 +84,8 @@ impl<'a> Options<'a> {
                 (options.filter, options.pattern) = (KeyFilter::new(value), Some(value));
             } else if word.eq_ignore_ascii_case(b"TYPE") {
                 options.kind = Some(value);
+            } else if word == b"BLESSED" && value.eq_ignore_ascii_case(super::bless::NO_EVICT) {
+                options.only_blessed = true;
             } else {
                 return Err(CommandError::Syntax);
             }
@@ -103,10 +108,11 @@ impl<'a> Page<'a> {
 
     /// Visits `count` items from `position` on, and returns the next position.
     fn visit(&mut self, context: &Context<'_>, position: u64, count: usize) -> u64 {
-        let Options { filter, kind, .. } = &self.options;
+        let Options { filter, kind, only_blessed, .. } = &self.options;
+        let scan = if *only_blessed { Keyspace::scan_blessed } else { Keyspace::scan };
         // SCAN never returns a position beyond the last one. As in Redis, such a position is accepted; it just ends the
         // scan.
-        context.keyspace.scan(position, count, context.now, &mut |key, item| {
+        scan(&context.keyspace, position, count, context.now, &mut |key, item| {
             let kind_matches = kind.is_none_or(|kind| kind.eq_ignore_ascii_case(item.type_name().as_bytes()));
             if kind_matches && filter.allows(key) {
                 self.keys.bulk(key);

@@ -37,7 +37,7 @@ pub enum Rule {
 pub const RULES: &[(Rule, &str)] = &[
     (Rule::Set, "set"),
     (Rule::UnlessNothing, "getdel lmove rpoplpush blmove brpoplpush blpop brpop bzpopmin bzpopmax linsert xadd pfadd"),
-    (Rule::UnlessNothing, "getex msetex xreadgroup xtrim"),
+    (Rule::UnlessNothing, "getex msetex xreadgroup xtrim cache.replace"),
     (
         Rule::Number,
         "del unlink delex delifeq expire pexpire expireat pexpireat persist move copy renamenx setnx hsetnx hdel",

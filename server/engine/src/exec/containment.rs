@@ -5,9 +5,8 @@
 
 use super::effects::Effects;
 use super::encoded_batch::CommandOptions;
-use super::evict::EVICT;
 use crate::spec::key_positions::key_positions;
-use crate::spec::table::FIRST_INTERNAL_ID;
+use crate::spec::table::{self, FIRST_INTERNAL_ID};
 use crate::spec::{Databases, key_runs};
 use crate::{CommandError, CommandSpec, Context, Family};
 use larder_base::ids::DatabaseNo;
@@ -42,7 +41,7 @@ impl Aftermath {
                 return effects.note(spec, options, args);
             }
             for database in written_databases(spec, args, options.database) {
-                effects.note(&EVICT, CommandOptions { database, ..options }, keys);
+                effects.note(table::by_name("del"), CommandOptions { database, ..options }, keys);
             }
         });
     }

@@ -267,10 +267,23 @@ impl Context<'_> {
         }
     }
 
+    /// Must be called before `key` is overwritten without a lookup: a new key does not inherit an expired one's
+    /// blessing.
+    #[inline]
+    pub fn drop_expired_blessing(&mut self, key: &[u8]) {
+        if larder_keyspace::may_have_blessings()
+            && self.keyspace.is_blessed(key)
+            && self.keyspace.is_expired(key, self.now)
+        {
+            self.keyspace.set_blessed(key, false);
+        }
+    }
+
     /// Runs `store`, which overwrites `key` with an unrelated value, and records the notifications for the old value.
     #[inline]
     pub fn replace(&mut self, key: &[u8], store: impl FnOnce(&mut Self)) {
         let before = if self.events.is_some() { self.type_to_replace(key) } else { None };
+        self.drop_expired_blessing(key);
         store(self);
         if let Some(before) = before {
             self.note_replaced(key, before);
@@ -372,6 +385,7 @@ impl Context<'_> {
     /// Moves the item at `from`, deadline included, to `to`, and replaces what is there. O(1) for a large collection.
     /// The keys must differ.
     pub fn move_item(&mut self, from: &[u8], to: &[u8]) {
+        let is_blessed = self.keyspace.is_blessed(from);
         match self.keyspace.take_collection(from) {
             Some((built, deadline)) => {
                 let deadline = deadline.map_or(Deadline::Clear, Deadline::At);
@@ -381,6 +395,9 @@ impl Context<'_> {
                 self.copy_item(from, to);
                 self.keyspace.remove(from);
             }
+        }
+        if is_blessed {
+            self.keyspace.set_blessed(to, true);
         }
     }
 
@@ -412,6 +429,7 @@ impl Context<'_> {
     /// Moves the item at `key`, deadline included, to the same key of another database, and replaces what is there.
     /// O(1) for a large collection.
     pub fn move_item_to(&mut self, key: &[u8], database: DatabaseNo) {
+        let is_blessed = self.keyspace.is_blessed(key);
         match self.keyspace.take_collection(key) {
             Some((built, deadline)) => {
                 let deadline = deadline.map_or(Deadline::Clear, Deadline::At);
@@ -421,6 +439,9 @@ impl Context<'_> {
                 self.copy_item_to(key, database, key);
                 self.keyspace.remove(key);
             }
+        }
+        if is_blessed {
+            self.in_database(database, |there| there.keyspace.set_blessed(key, true));
         }
     }
 

@@ -2,6 +2,7 @@
 
 use super::events::Event;
 use crate::{CommandError, CommandSpec, Context, Family, Handler};
+use larder_base::planted::{Bug, planted};
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 
 /// EVICT key [key ...]
@@ -22,9 +23,12 @@ pub static EVICT: CommandSpec = CommandSpec {
 
 fn apply(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     let keyspace = &mut *context.keyspace;
-    // A transaction may have locked a key since the leader chose it.
-    let removed =
-        args.iter().skip(1).filter(|key| !keyspace.transactions().is_locked(key, None) && keyspace.remove(key)).count();
+    // A key may have been locked or blessed since the leader chose it.
+    let mut evict = |key: &[u8]| {
+        let is_blessed = keyspace.is_blessed(key) && !planted(Bug::EvictionIgnoresBlessing);
+        !is_blessed && !keyspace.transactions().is_locked(key, None) && keyspace.remove(key)
+    };
+    let removed = args.iter().skip(1).filter(|key| evict(key)).count();
     reply.integer(removed as i64);
     Ok(())
 }

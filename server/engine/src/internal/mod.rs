@@ -30,7 +30,7 @@ pub const PROBE_ID: u16 = 0xFF1F;
 #[inline]
 pub fn in_script(spec: &'static CommandSpec, level: FeatureLevel) -> &'static CommandSpec {
     match spec.handler {
-        Handler::Scan(_) if !spec.scans_cluster && level >= FeatureLevel::ATOMIC_SCAN => {
+        Handler::Scan(_) if !spec.scans_cluster && !spec.scans_blessed && level >= FeatureLevel::ATOMIC_SCAN => {
             table::by_id(ATOMIC_SCAN_ID).unwrap_or(spec)
         }
         _ => spec,

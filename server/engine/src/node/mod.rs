@@ -14,6 +14,7 @@ mod metadata;
 pub mod metadata_update;
 mod persistence;
 pub mod plan;
+pub mod protection;
 mod replication;
 pub mod session;
 mod stats;

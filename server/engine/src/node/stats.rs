@@ -12,6 +12,11 @@ pub trait NodeStats {
     /// Stats of all replicas on this node. Briefly takes each partition's lock.
     fn keyspace(&self) -> KeyspaceStats;
 
+    /// The blessed keys in the scope of a client of this port.
+    fn blessed_keys(&self, _: PortKind) -> u64 {
+        self.keyspace().total().blessed
+    }
+
     /// Items that clients of a port see: all items of the cluster, or those of the partitions that this node leads.
     fn keyspace_of(&self, _port: PortKind) -> BoxFuture<'static, KeyspaceStats> {
         ready(self.keyspace()).boxed()

@@ -97,6 +97,8 @@ pub struct NodeReport {
     /// The forecast for the keys that it leads.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hit_forecast: Option<super::HitForecast>,
+    #[serde(default, skip_serializing_if = "super::protection::ProtectionReport::is_empty")]
+    pub protection: super::protection::ProtectionReport,
 }
 
 /// The repair state of an unreachable node's replicas.
@@ -162,4 +164,10 @@ pub struct SettingsStatus {
     /// By setting and node number, the values in files and flags that differ from those. For a setting without a value,
     /// the one that each node uses; null is the default.
     pub disagreements: BTreeMap<String, BTreeMap<u32, Option<String>>>,
+    /// By node number, how the passwords and users in its files differ from the cluster's.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub file_warnings: BTreeMap<u32, Vec<String>>,
+    /// While old and new credentials are both valid, the nodes that have yet to restart.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub credentials_rollout: Option<Vec<u32>>,
 }

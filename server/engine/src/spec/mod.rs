@@ -104,6 +104,8 @@ pub struct CommandSpec {
     pub lists_keys: bool,
     /// Whether it is a scan of all nodes, also from the cluster port, with the cursors of CLUSTERSCAN.
     pub scans_cluster: bool,
+    /// Whether it is a scan of the blessed keys, which SCAN executes.
+    pub scans_blessed: bool,
     /// Whether it reports the access time or frequency of a key, which only the leader knows.
     pub reports_accesses: bool,
     /// Whether its reply is one stored value, which may be longer than other replies
@@ -293,6 +295,7 @@ impl CommandSpec {
         stores_pairs: false,
         lists_keys: false,
         scans_cluster: false,
+        scans_blessed: false,
         reports_accesses: false,
         returns_value: false,
         pads_to: None,

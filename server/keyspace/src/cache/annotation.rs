@@ -166,6 +166,10 @@ impl<'a> Annotation<'a> {
         self.words().any(|word| word < STALE_WORD)
     }
 
+    pub fn tag_count(self) -> usize {
+        self.words().filter(|word| *word < STALE_WORD).count()
+    }
+
     pub(super) fn as_of(self) -> Option<UnixMs> {
         self.words().rfind(|word| (AS_OF_WORD + 1..TABLE_WORD).contains(word)).map(|word| word - AS_OF_WORD)
     }
@@ -184,11 +188,12 @@ impl<'a> Annotation<'a> {
     }
 }
 
-/// An item's deadline and annotation.
+/// An item's deadline, annotation and blessing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Metadata {
     pub deadline: Option<UnixMs>,
     pub bytes: AnnotationBuf,
+    pub is_blessed: bool,
 }
 
 impl Metadata {
@@ -216,11 +221,11 @@ impl Metadata {
             None => LONG_AGO,
         };
         let bytes = old.with_stale(end.saturating_sub(LONG_AGO), old.is_stale());
-        Self { deadline: Some(LONG_AGO), bytes }
+        Self { deadline: Some(LONG_AGO), bytes, ..self }
     }
 
     /// The metadata of an expired item during its stale period.
     pub fn into_stale(self) -> Self {
-        Self { deadline: Some(self.end()), bytes: self.annotation().with_stale(0, true) }
+        Self { deadline: Some(self.end()), bytes: self.annotation().with_stale(0, true), ..self }
     }
 }

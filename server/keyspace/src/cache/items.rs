@@ -22,7 +22,8 @@ impl Heap {
     }
 
     fn stored_metadata(&self, at: Ref) -> Metadata {
-        Metadata { deadline: self.deadline(at), bytes: self.annotation(at).0.into() }
+        let is_blessed = self.protection.is_blessed(|| self.hash_at(at));
+        Metadata { deadline: self.deadline(at), bytes: self.annotation(at).0.into(), is_blessed }
     }
 
     /// The metadata that an item has in effect, under these invalidations.
@@ -168,6 +169,8 @@ impl Region {
         }
         changes::note(self.database, key, ChangeKind::Expired);
         self.signal_change(hash, key);
+        self.save_pre_image(hash, found.at);
+        self.change_blessing(hash, found.at, false);
         self.write_metadata(hash, key, found, &metadata.into_stale());
         Some(ExpiryOutcome::Item)
     }

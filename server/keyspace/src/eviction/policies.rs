@@ -1,6 +1,6 @@
 //! The eviction policy of each database, and the groups of databases that share one eviction order.
 
-use crate::{EvictionOrder, EvictionPolicy};
+use crate::{EvictionOrder, EvictionPolicy, ProtectionRules};
 use larder_base::ids::DatabaseNo;
 use std::sync::Arc;
 
@@ -10,6 +10,8 @@ pub struct Policies {
     /// The policy of databases that do not have their own.
     pub common: EvictionPolicy,
     pub own: Arc<[(DatabaseNo, EvictionPolicy)]>,
+    /// The keys that no policy evicts.
+    pub protection: Option<Arc<ProtectionRules>>,
 }
 
 /// An eviction group: databases that share one eviction order.
@@ -23,7 +25,7 @@ pub enum EvictionGroup {
 impl Policies {
     /// One policy for all databases.
     pub fn common(policy: EvictionPolicy) -> Self {
-        Self { common: policy, own: Arc::default() }
+        Self { common: policy, ..Self::default() }
     }
 
     pub fn of(&self, database: DatabaseNo) -> EvictionPolicy {

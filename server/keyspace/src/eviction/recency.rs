@@ -1,9 +1,14 @@
-//! Access tracking: the format of the access record in chunks, and the LRU order.
+//! Access tracking: the format of the access record in chunks, and the order of eviction.
 
+use super::candidates::CandidatePages;
 use super::deferred_reads::DeferredReads;
+use super::frequency;
 use super::unreported_reads::UnreportedReads;
-use crate::storage::arena::{Arena, Mark, NO_MARK, Ref};
+use crate::EvictionPolicy;
+use crate::storage::arena::{Arena, Mark, Ref};
 use crate::storage::chunk::{self, Parts, USE_BITS};
+use crate::storage::heap::Heap;
+use crate::storage::item_deadlines::ItemDeadlines;
 use crate::storage::order::{Order, Rank, Ranked, Walk};
 use larder_base::clock::{TICKS_PER_MS, Tick};
 
@@ -99,50 +104,89 @@ impl AccessRecords {
     }
 }
 
-/// The LRU order of items, if the policy needs it, and the reads that have not been reported to other replicas yet.
+/// The order of eviction, if the policy has one, and the reads that have not been reported to other replicas yet.
 pub(crate) struct Recency {
     order: Order,
-    /// Whether the order contains only items with a deadline.
+    /// Whether only items with a deadline are evicted.
     volatile: bool,
+    /// Whether the order is by deadline. Unlike that of expiry, it leaves out protected items.
+    by_deadline: bool,
+    /// Takes the place of the order under a sampling policy.
+    pub(super) candidates: Option<Box<CandidatePages>>,
     pub(super) unreported: Option<Box<UnreportedReads>>,
     pub(super) deferred_reads: Option<Box<DeferredReads>>,
 }
 
 impl Recency {
     pub(crate) fn new() -> Self {
-        Self { order: Order::new(Mark::Use), volatile: false, unreported: None, deferred_reads: None }
+        Self {
+            order: Order::new(Mark::Use),
+            volatile: false,
+            by_deadline: false,
+            candidates: None,
+            unreported: None,
+            deferred_reads: None,
+        }
     }
 
     #[inline]
     pub(crate) fn bytes(&self) -> usize {
-        self.order.bytes() + self.unreported.as_ref().map_or(0, |unreported| unreported.bytes())
+        self.order.bytes()
+            + self.unreported.as_ref().map_or(0, |unreported| unreported.bytes())
+            + self.candidates.as_ref().map_or(0, |candidates| candidates.bytes())
+    }
+
+    #[inline]
+    pub(super) fn is_volatile(&self) -> bool {
+        self.volatile
     }
 
     fn rank_of(uses: &AccessRecords, volatile: bool) -> impl Fn(&[u8]) -> Option<Rank> {
         move |chunk| (!volatile || Parts::of(chunk).has_deadline()).then(|| uses.last_access(chunk))
     }
 
-    /// Must be called when the item at `at` has moved there, was used, or has a new deadline.
+    /// Must be called when the item at `at` has moved there, was used, has a new deadline, or is no longer blessed.
+    /// Protected items are noted like the others, and left out when victims are chosen.
     #[inline]
-    pub(crate) fn note(&mut self, arena: &mut Arena, uses: &AccessRecords, at: Ref) {
-        if uses.tracking == AccessTracking::Order
-            && let Some(rank) = Self::rank_of(uses, self.volatile)(arena.chunk(at))
-        {
+    pub(crate) fn note(&mut self, Heap { arena, uses, window, .. }: &mut Heap, at: Ref) {
+        let rank = if uses.tracking == AccessTracking::Order {
+            Self::rank_of(uses, self.volatile)(arena.chunk(at))
+        } else if self.by_deadline {
+            ItemDeadlines::rank_of(*window)(arena.chunk(at))
+        } else {
+            return self.candidates.iter_mut().for_each(|candidates| candidates.note(arena, at));
+        };
+        if let Some(rank) = rank {
             self.order.note(arena, at, rank);
         }
     }
 
-    /// Switches the access tracking mode. Last access times are kept. If the kind of count changes, all counts are
-    /// reset to `count`.
-    pub(crate) fn keep(
-        &mut self,
-        arena: &mut Arena,
-        uses: &mut AccessRecords,
-        tracking: AccessTracking,
-        volatile: bool,
-        count: u16,
-    ) {
-        if uses.tracking == tracking && self.volatile == volatile {
+    /// Must be called when patterns may have stopped protecting items.
+    pub(crate) fn revisit_all(&mut self, uses: &AccessRecords) {
+        self.candidates = None;
+        if uses.tracking == AccessTracking::Order || self.by_deadline {
+            self.order.revisit_all();
+        }
+    }
+
+    pub(super) fn revisit(&mut self, heap: &mut Heap) -> bool {
+        let (window, (arena, uses, is_protected)) = (heap.window, heap.for_order());
+        match self.by_deadline {
+            true => self.order.revisit(arena, ItemDeadlines::rank_of(window), is_protected),
+            false => self.order.revisit(arena, Self::rank_of(uses, self.volatile), is_protected),
+        }
+    }
+
+    pub(super) fn is_revisiting(&self) -> bool {
+        self.order.is_revisiting()
+    }
+
+    /// Switches to the access tracking of a policy. Last access times are kept. If the kind of count changes, all
+    /// counts are reset.
+    pub(crate) fn keep(&mut self, Heap { arena, uses, window, .. }: &mut Heap, policy: EvictionPolicy) {
+        let (tracking, volatile) = (policy.tracking(), policy.is_volatile());
+        let (by_deadline, count) = (policy == EvictionPolicy::VolatileTtl, frequency::new_count(tracking));
+        if (uses.tracking, self.volatile, self.by_deadline) == (tracking, volatile, by_deadline) {
             return;
         }
         if uses.tracking.counts() != tracking.counts() || (tracking.counts() && uses.tracking != tracking) {
@@ -153,9 +197,10 @@ impl Recency {
             }
         }
         uses.tracking = tracking;
-        (self.order, self.volatile) = (Order::new(Mark::Use), volatile);
+        (self.volatile, self.by_deadline, self.candidates) = (volatile, by_deadline, None);
         match tracking {
             AccessTracking::Order => self.order.rebuild(arena, Self::rank_of(uses, volatile)),
+            _ if by_deadline => self.order.rebuild(arena, ItemDeadlines::rank_of(*window)),
             _ => self.order.clear(arena),
         }
     }
@@ -164,11 +209,16 @@ impl Recency {
     #[inline]
     pub(crate) fn tidy(&mut self, arena: &Arena) {
         self.order.tidy(arena);
+        self.candidates.take_if(|candidates| candidates.is_outdated(arena));
     }
 
-    /// The next item of a walk, least recently used first. A walk ends with [`Recency::end`].
-    pub(crate) fn next(&mut self, walk: &mut Walk, arena: &mut Arena, uses: &AccessRecords) -> Option<Ranked> {
-        self.order.next(walk, NO_MARK, arena, Self::rank_of(uses, self.volatile))
+    /// The next victim of a walk. A walk ends with [`Recency::end`].
+    pub(crate) fn next(&mut self, walk: &mut Walk, heap: &mut Heap) -> Option<Ranked> {
+        let (window, (arena, uses, is_protected)) = (heap.window, heap.for_order());
+        match self.by_deadline {
+            true => self.order.next_except(walk, arena, ItemDeadlines::rank_of(window), is_protected),
+            false => self.order.next_except(walk, arena, Self::rank_of(uses, self.volatile), is_protected),
+        }
     }
 
     pub(crate) fn end(&mut self, walk: Walk) {
@@ -202,9 +252,13 @@ impl Recency {
 #[cfg(any(test, feature = "testing"))]
 impl Recency {
     /// Checks that no item is missing in the order.
-    pub(crate) fn check(&self, arena: &Arena, uses: &AccessRecords) {
+    pub(crate) fn check(&self, heap: &mut Heap) {
+        let (window, (arena, uses, is_protected)) = (heap.window, heap.for_order());
+        let is_due = |chunk: &[u8]| !is_protected(chunk) && !self.is_revisiting();
         if uses.tracking == AccessTracking::Order {
-            self.order.check(arena, Self::rank_of(uses, self.volatile));
+            self.order.check(arena, |chunk| Self::rank_of(uses, self.volatile)(chunk).filter(|_| is_due(chunk)));
+        } else if self.by_deadline {
+            self.order.check(arena, |chunk| ItemDeadlines::rank_of(window)(chunk).filter(|_| is_due(chunk)));
         }
     }
 }

@@ -7,12 +7,12 @@ use super::recency::AccessTracking;
 use super::unevictable::{DRAWS, bytes_without_ttl};
 use crate::miss_ratio::shadow::ShadowCaches;
 use crate::miss_ratio::{Event, Lookups, Tap};
-use crate::storage::arena::{Mark, Ref};
+use crate::storage::arena::Ref;
 use crate::storage::heap::Heap;
 use crate::storage::items::Items;
 use crate::storage::order::Walk;
 use crate::storage::table::Found;
-use crate::store::{Region, mark_of, victim};
+use crate::store::{Region, victim};
 use crate::{EvictionGroup, EvictionOrder, EvictionPolicy, Keyspace, PrefetchStep, Victim, databases};
 use larder_base::clock::{Tick, UnixMs, ms_of};
 use larder_base::ids::DatabaseNo;
@@ -32,8 +32,8 @@ impl Keyspace {
         }
         match self.policies().of_group(group).order() {
             None => {}
-            Some(order @ (EvictionOrder::Recency | EvictionOrder::Deadline)) => {
-                databases::victims_in_order(self.all_mut(), group, order, take);
+            Some(EvictionOrder::Recency | EvictionOrder::Deadline) => {
+                databases::victims_in_order(self.all_mut(), group, take);
                 self.all_mut().for_each(Region::update_memory_accounting);
             }
             Some(_) => self.victims_of_samples(group, take),
@@ -44,7 +44,7 @@ impl Keyspace {
     pub(super) fn victims_of_samples(&mut self, group: EvictionGroup, take: &mut dyn FnMut(Victim<'_>) -> bool) {
         let tick = self.region(self.latest).tick;
         let mut go_on = true;
-        let mut left: Vec<usize> = self.all().map(Region::total_len).collect();
+        let mut left: Vec<usize> = self.all().map(|region| region.evictable_estimate(group)).collect();
         while go_on && left.iter().any(|len| *len > 0) {
             let mut chosen = self.own.random_below(left.iter().sum());
             let place = left.iter().position(|len| {
@@ -63,6 +63,52 @@ impl Keyspace {
             });
             left[place] = 0;
         }
+    }
+
+    /// Samples the items of an eviction group, and returns about how many are evictable; 0 only if none is. Sampling
+    /// policies weigh databases and regions by the latest estimate.
+    pub fn estimate_evictable(&mut self, group: EvictionGroup) -> usize {
+        for region in self.all_mut() {
+            let databases =
+                region.all_items().map(|(database, _)| database).filter(|it| region.policies.has(group, *it));
+            for database in SmallVec::<[_; 16]>::from_iter(databases) {
+                region.with_items(database, Items::sample_protection);
+            }
+        }
+        self.all().map(|region| region.evictable_estimate(group)).sum()
+    }
+
+    /// Whether any pattern or blessing is in force.
+    pub fn has_protection(&self) -> bool {
+        self.all().flat_map(Region::all_items).any(|(_, items)| !items.heap.protection.is_empty())
+    }
+
+    /// Returns a slice of the items that patterns no longer protect to the order of eviction. False if none was left.
+    pub fn revisit_unprotected(&mut self) -> bool {
+        let next = self.all().enumerate().find_map(|(place, region)| {
+            region.all_items().find(|(_, items)| items.recency.is_revisiting()).map(|(database, _)| (place, database))
+        });
+        let Some((place, database)) = next else { return false };
+        self.region_mut(place).with_items(database, |items| items.recency.revisit(&mut items.heap)).is_some()
+    }
+
+    /// Whether the item at `key`, expired or not, is blessed.
+    pub fn is_blessed(&self, key: &[u8]) -> bool {
+        crate::may_have_blessings() && self.of(key).items.heap.protection.is_blessed(|| self.hash(key))
+    }
+
+    /// Sets or clears the blessing of the item at `key`, if there is one, and returns whether that has changed it. The
+    /// caller records the notification.
+    pub fn set_blessed(&mut self, key: &[u8], is_blessed: bool) -> bool {
+        if self.is_blessed(key) == is_blessed {
+            return false;
+        }
+        let (hash, region) = (self.hash(key), self.of_mut(key));
+        let Some(Found { at, .. }) = region.items.find(hash, key) else { return false };
+        region.signal_change(hash, key);
+        region.save_pre_image(hash, at);
+        region.change_blessing(hash, at, is_blessed);
+        true
     }
 
     /// [`Keyspace::victims_of`] where all databases have the same policy.
@@ -272,14 +318,18 @@ impl Keyspace {
 }
 
 impl Region {
+    fn evictable_estimate(&self, group: EvictionGroup) -> usize {
+        let wanted = self.all_items().filter(|(database, _)| self.policies.has(group, *database));
+        wanted.map(|(_, items)| items.evictable_estimate()).sum()
+    }
+
     /// Offers victims from all databases of an eviction group to `take`, in the order of its policy, until `take`
     /// returns false or none is left.
     pub fn victims_of(&mut self, group: EvictionGroup, take: &mut dyn FnMut(Victim<'_>) -> bool) {
         let policy = self.policies.of_group(group);
         let Some(order) = policy.order() else { return };
-        let volatile = policy.is_volatile();
         if !self.others.is_empty() {
-            self.victims_of_several(group, order, volatile, take);
+            self.victims_of_several(group, order, take);
             return;
         }
         let database = self.database;
@@ -288,7 +338,7 @@ impl Region {
         }
         if !matches!(order, EvictionOrder::Recency | EvictionOrder::Deadline) {
             let mut offered = SmallVec::<[Ref; 64]>::new();
-            while let Some(at) = self.worst_of_a_sample(order, volatile, &offered) {
+            while let Some(at) = self.worst_of_a_sample(order, &offered) {
                 offered.push(at);
                 if !take(victim(database, &self.items.heap, at)) {
                     return;
@@ -296,7 +346,7 @@ impl Region {
             }
             return;
         }
-        self.items.walk(mark_of(order), |heap, (_, at)| take(victim(database, heap, at)));
+        self.items.walk(|heap, (_, at)| take(victim(database, heap, at)));
     }
 
     /// Removes the victims that [`Region::victims_of`] offers, until `take` returns false; that one stays. Returns how
@@ -310,15 +360,15 @@ impl Region {
             taken
         };
         match self.policies.of_group(group).order() {
-            Some(order @ (EvictionOrder::Recency | EvictionOrder::Deadline))
+            Some(EvictionOrder::Recency | EvictionOrder::Deadline)
                 if self.others.is_empty() && self.policies.has(group, self.database) =>
             {
-                let (mark, database) = (mark_of(order), self.database);
+                let database = self.database;
                 let mut walk = Walk::default();
-                while let Some(item) = self.items.next(mark, &mut walk) {
+                while let Some(item) = self.items.next(&mut walk) {
                     if !note(victim(database, &self.items.heap, item.1)) {
                         // Those visited before are about to be removed, so only this one must be found again.
-                        self.items.put_back(mark, item);
+                        self.items.put_back(item);
                         break;
                     }
                 }
@@ -334,33 +384,12 @@ impl Region {
 
     /// Draws a sample without the items in `offered`, and returns the one to be evicted first. If there are few items,
     /// the sample is all of them.
-    pub(crate) fn worst_of_a_sample(&mut self, order: EvictionOrder, volatile: bool, offered: &[Ref]) -> Option<Ref> {
+    pub(crate) fn worst_of_a_sample(&mut self, order: EvictionOrder, offered: &[Ref]) -> Option<Ref> {
         if order == EvictionOrder::HitDensity {
             return self.items.least_dense(self.tick, offered);
         }
         let wanted = if order == EvictionOrder::Random { 1 } else { SAMPLES };
-        let mut sample = SmallVec::<[Ref; SAMPLES]>::new();
-        let population = if volatile { self.expires() } else { self.len() };
-        if population > 2 * (offered.len() + wanted) {
-            /// Draws for each item of the sample; many fail if few items have a deadline.
-            const TRIES: usize = 16;
-            for _ in 0..TRIES * wanted {
-                let random = self.items.next_random();
-                let at = if volatile { self.items.sample_volatile(random) } else { self.items.table.sample(random) };
-                sample.extend(at.filter(|at| !offered.contains(at) && !sample.contains(at)));
-                if sample.len() == wanted {
-                    break;
-                }
-            }
-        }
-        if sample.is_empty() && volatile {
-            self.items.walk(Mark::Deadline, |_, (_, at)| {
-                sample.extend(Some(at).filter(|at| !offered.contains(at)));
-                population <= 2 * (offered.len() + wanted) || sample.len() < wanted
-            });
-        } else if sample.is_empty() {
-            sample.extend(self.items.table.items().filter(|at| !offered.contains(at)));
-        }
+        let sample = self.items.uniform_sample(wanted, offered);
         let items = &self.items;
         let eviction_score = |at: Ref| {
             let Heap { arena, uses, .. } = &items.heap;

@@ -50,6 +50,10 @@ impl Tap {
     pub fn send(&self, event: Event, hash: u64, region: &Region, at: Option<Ref>) {
         let Some(mut caches) = self.caches.as_ref().map(|caches| caches.lock()) else { return };
         let (heap, key) = (&region.items.heap, (hash as u32, region.database));
+        if at.is_some_and(|at| heap.is_protected(at)) {
+            // It is a hit at every size.
+            return caches.delete(key);
+        }
         let value = at.map(|at| Value { bytes: region.bytes_at(at), deadline: heap.deadline(at) });
         match (event, value) {
             (Event::Read(now), value) => {

@@ -73,6 +73,8 @@ pub struct ShadowCaches {
     /// The size of the real cache, and the bytes that each shadow cache holds.
     capacity_bytes: f64,
     bytes: [u64; CACHES],
+    /// The part of every size that protected items take.
+    protected_bytes: f64,
     model: HitModel,
     /// Counts sampled uses.
     clock: u32,
@@ -98,9 +100,10 @@ impl ShadowCaches {
         size_of::<Self>() + self.entries.capacity() * size_of::<Entry>()
     }
 
-    /// Sets how many bytes of uncompressed items the connected keyspaces hold when the node is full.
-    pub fn set_capacity(&mut self, bytes: f64) {
-        self.capacity_bytes = bytes;
+    /// Sets how many bytes of uncompressed items the connected keyspaces hold when the node is full, and how many
+    /// of them are protected.
+    pub fn set_capacity(&mut self, bytes: f64, protected_bytes: f64) {
+        (self.capacity_bytes, self.protected_bytes) = (bytes, protected_bytes);
     }
 
     /// Weakens what was counted so far.
@@ -213,7 +216,8 @@ impl ShadowCaches {
         for cache in (0..CACHES).filter(|cache| !old.is_in(*cache) || old.bytes != bytes) {
             self.bytes[cache] =
                 self.bytes[cache] + u64::from(bytes) - u64::from(old.is_in(cache)) * u64::from(old.bytes);
-            let capacity = self.capacity_bytes * SCALES[cache % SCALES.len()] * self.rate();
+            let capacity =
+                (self.capacity_bytes * SCALES[cache % SCALES.len()] - self.protected_bytes).max(0.0) * self.rate();
             if self.bytes[cache] as f64 > capacity * (1.0 + BATCH_SHARE) {
                 self.evict(cache, (capacity * (1.0 - BATCH_SHARE)) as u64);
             }

@@ -11,7 +11,7 @@ const LIMIT: usize = 6 << 20;
 fn observed() -> (LookAside, Arc<Mutex<ShadowCaches>>) {
     let (mut cache, caches) = (LookAside::new(AllKeysLru, LIMIT), Arc::new(Mutex::new(ShadowCaches::new(64 << 20))));
     assert!(caches.lock().memory_bytes() <= (64 << 20) / 1000);
-    caches.lock().set_capacity(LIMIT as f64);
+    caches.lock().set_capacity(LIMIT as f64, 0.0);
     cache.keyspace.feed_shadow_caches(Some(&caches));
     (cache, caches)
 }

@@ -67,6 +67,7 @@ impl DigestScan {
                         .into_iter()
                         .for_each(|word| self.hasher.write_u64(word));
                     self.hasher.write(&metadata.bytes);
+                    self.hasher.write_u8(metadata.is_blessed.into());
                 }
                 scratch.clear();
                 let value = items.heap.item(at).read(&mut buffer).value;

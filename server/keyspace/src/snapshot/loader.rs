@@ -33,6 +33,7 @@ struct PartialItem {
     value: Value,
     deadline: Option<UnixMs>,
     annotation: AnnotationBuf,
+    is_blessed: bool,
     last_access: Tick,
 }
 
@@ -136,6 +137,7 @@ impl SnapshotLoader {
             } else if self.admits(item.annotation) {
                 self.keyspace.set_annotated(item.key, item.value, item.annotation.0, deadline, None);
             }
+            self.keyspace.set_blessed(item.key, item.is_blessed);
             self.keyspace.set_last_access(item.key, item.last_access.min(tick));
             return Ok(());
         }
@@ -146,6 +148,7 @@ impl SnapshotLoader {
                 value: Value::of(item, self.keyspace.seed()),
                 deadline: item.deadline,
                 annotation: item.annotation.0.into(),
+                is_blessed: item.is_blessed,
                 last_access: item.last_access,
             },
             _ => return Err(MalformedPart),
@@ -166,6 +169,7 @@ impl SnapshotLoader {
                 self.keyspace.store_collection(item.key, DetachedCollection(stored), deadline, None);
             }
         }
+        self.keyspace.set_blessed(item.key, begun.is_blessed);
         self.keyspace.set_last_access(item.key, begun.last_access.min(tick));
         Ok(())
     }
@@ -297,7 +301,10 @@ mod tests {
             more = part::write_item(
                 &mut part,
                 name,
-                (item, &crate::cache::Metadata { deadline: item.deadline, bytes: Default::default() }),
+                (
+                    item,
+                    &crate::cache::Metadata { deadline: item.deadline, bytes: Default::default(), is_blessed: false },
+                ),
                 &mut position,
                 5000,
             );

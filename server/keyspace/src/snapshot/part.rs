@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! part:   version (1 byte), [database (varint)], items: all of one database
-//! item:   kind (1 byte: type, which optional fields follow, whether this is all of the value), last access (u64),
+//! item:   kind (1 byte: type, blessing, which optional fields follow, whether the value is whole), last access (u64),
 //!         [deadline (varint)], [annotation length (varint), annotation], key length (varint), value length (varint),
 //!         key, value: a string, or a collection in the format of `encoding`
 //! rest:   kind, key length, value length, key, the next fragment of the value
@@ -40,6 +40,8 @@ const WITH_DEADLINE: u8 = 1 << 7;
 const UNFINISHED: u8 = 1 << 6;
 /// This fragment continues a value that started earlier.
 const CONTINUED: u8 = 1 << 5;
+/// From feature level 4 on.
+const BLESSED: u8 = 1 << 4;
 /// A string with an annotation, in place of its kind.
 const KIND_ANNOTATED: u8 = 2;
 
@@ -77,6 +79,7 @@ pub(super) fn write_item(
         out.put_u8(kind | CONTINUED);
     } else {
         kind |= if metadata.bytes.is_empty() { 0 } else { KIND_ANNOTATED };
+        kind |= if metadata.is_blessed { BLESSED } else { 0 };
         out.put_u8(kind | if metadata.deadline.is_some() { WITH_DEADLINE } else { 0 });
         out.put_u64_le(item.last_access);
         if let Some(deadline) = metadata.deadline {
@@ -106,6 +109,7 @@ pub(crate) struct PartItem<'a> {
     pub(super) unfinished: bool,
     pub(super) deadline: Option<UnixMs>,
     pub(super) annotation: Annotation<'a>,
+    pub(super) is_blessed: bool,
     pub(super) last_access: Tick,
 }
 
@@ -130,7 +134,7 @@ impl<'a> PartReader<'a> {
         let items = &mut self.items;
         let kind = items.byte()?;
         let (continued, unfinished) = (kind & CONTINUED != 0, kind & UNFINISHED != 0);
-        let (collection, is_annotated) = match kind & !WITH_DEADLINE & !CONTINUED & !UNFINISHED {
+        let (collection, is_annotated) = match kind & !WITH_DEADLINE & !CONTINUED & !UNFINISHED & !BLESSED {
             KIND_STRING => (false, false),
             KIND_COLLECTION => (true, false),
             KIND_ANNOTATED if !continued => (false, true),
@@ -140,13 +144,14 @@ impl<'a> PartReader<'a> {
         if !continued {
             last_access = items.u64()?;
             deadline = if kind & WITH_DEADLINE == 0 { None } else { Some(items.varint()?) };
-        } else if kind & WITH_DEADLINE != 0 {
+        } else if kind & (WITH_DEADLINE | BLESSED) != 0 {
             return None;
         }
         let annotation = if is_annotated { Annotation::checked(items.bytes()?)? } else { Annotation::default() };
         let (key, value) = (usize::try_from(items.varint()?).ok()?, usize::try_from(items.varint()?).ok()?);
         let (key, value) = (items.take(key)?, items.take(value)?);
-        Some(PartItem { key, value, collection, continued, unfinished, deadline, annotation, last_access })
+        let is_blessed = kind & BLESSED != 0;
+        Some(PartItem { key, value, collection, continued, unfinished, deadline, annotation, is_blessed, last_access })
     }
 }
 
@@ -227,14 +232,14 @@ mod tests {
             write_header(&mut snapshot_part, DatabaseNo(database));
             for (key, value, deadline, last_access) in &items {
                 let item = ItemRef { value: ValueRef::String(value), deadline: *deadline, last_access: *last_access, is_lendable: false };
-                let item = (item, &Metadata { deadline: *deadline, bytes: Default::default() });
+                let item = (item, &Metadata { deadline: *deadline, bytes: Default::default(), is_blessed: false });
                 prop_assert!(!write_item(&mut snapshot_part, key, item, &mut Position::default(), usize::MAX));
             }
             prop_assert_eq!(PartReader::new(&snapshot_part).unwrap().database, DatabaseNo(database));
             let read: Result<Vec<_>, _> = PartReader::new(&snapshot_part).unwrap().collect();
             let expected: Vec<_> = items.iter().map(|(key, value, deadline, last_access)| {
                 PartItem {
-                    key, value, collection: false, continued: false, unfinished: false,
+                    key, value, collection: false, continued: false, unfinished: false, is_blessed: false,
                     deadline: *deadline, annotation: Annotation::default(), last_access: *last_access
                 }
             }).collect();

@@ -23,7 +23,7 @@ pub(super) const NIL: Ref = u32::MAX;
 /// The orders that store a mark for each page; see [`Order`](super::order::Order).
 #[derive(Clone, Copy)]
 pub(crate) enum Mark {
-    /// The order by last use.
+    /// The order of eviction, or the index of a sampling policy.
     Use,
     Deadline,
 }
@@ -374,13 +374,13 @@ impl Arena {
 
     /// The reference of the first chunk on the same page, which identifies the page.
     #[inline]
-    pub(super) fn page_of(&self, at: Ref) -> Ref {
+    pub(crate) fn page_of(&self, at: Ref) -> Ref {
         let class = &self.classes[(at >> INDEX_BITS) as usize];
         at & !((1 << class.page_shift) - 1)
     }
 
     /// The approximate number of pages; 0 only if there is none.
-    pub(super) fn page_count(&self) -> usize {
+    pub(crate) fn page_count(&self) -> usize {
         self.page_bytes().div_ceil(FRAME_BYTES)
     }
 
@@ -420,15 +420,22 @@ impl Arena {
     }
 
     /// Whether this page exists and has chunks in use.
-    pub(super) fn has_page(&self, page: Ref) -> bool {
+    pub(crate) fn has_page(&self, page: Ref) -> bool {
         self.live(page).is_some()
+    }
+
+    /// The number of chunks in use of a page.
+    #[inline]
+    pub(crate) fn page_len(&self, page: Ref) -> u32 {
+        let class = &self.classes[(page >> INDEX_BITS) as usize];
+        (class.count - ((page & INDEX_MASK) >> class.page_shift) * class.per_page).min(class.per_page)
     }
 
     /// The chunks in use of a page, with their references.
     pub(crate) fn page(&self, page: Ref) -> impl Iterator<Item = (Ref, &[u8])> {
         let class = &self.classes[(page >> INDEX_BITS) as usize];
         let number = (page & INDEX_MASK) >> class.page_shift;
-        let count = (class.count - number * class.per_page).min(class.per_page);
+        let count = self.page_len(page);
         let bytes = class.slice(&self.frames, number as usize, 0, count as usize * class.chunk_bytes);
         (page..page + count).zip(bytes.chunks_exact(class.chunk_bytes))
     }
@@ -453,12 +460,12 @@ impl Arena {
 
     /// The mark of the page on which a chunk lies.
     #[inline]
-    pub(super) fn mark(&self, mark: Mark, at: Ref) -> u64 {
+    pub(crate) fn mark(&self, mark: Mark, at: Ref) -> u64 {
         let class = &self.classes[(at >> INDEX_BITS) as usize];
         class.marks[((at & INDEX_MASK) >> class.page_shift) as usize][mark as usize]
     }
 
-    pub(super) fn set_mark(&mut self, mark: Mark, at: Ref, new: u64) {
+    pub(crate) fn set_mark(&mut self, mark: Mark, at: Ref, new: u64) {
         let class = &mut self.classes[(at >> INDEX_BITS) as usize];
         class.marks[((at & INDEX_MASK) >> class.page_shift) as usize][mark as usize] = new;
     }

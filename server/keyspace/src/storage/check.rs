@@ -10,7 +10,8 @@ impl Items {
         let (arena, chunks) = self.heap.arena.recount(frames);
         assert_eq!(chunks, self.table.len());
         self.deadlines.check(&self.heap.arena, self.heap.window);
-        self.recency.check(&self.heap.arena, &self.heap.uses);
+        self.recency.check(&mut self.heap);
+        assert!(self.heap.protection.blessed().iter().all(|hash| self.find_by_hash(*hash).is_some()));
         for (name, owner) in owners.iter().enumerate() {
             let (chunk, parts) = self.heap.parts(*owner);
             assert!(parts.has_overflow() && parts.overflow(chunk) as usize == name);

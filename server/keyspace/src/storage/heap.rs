@@ -5,8 +5,9 @@ use super::chunk::{self, ChunkShape, Parts, Window};
 use super::overflow::{Body, OverflowValue, OverflowValues};
 use super::table::Hashes;
 use crate::cache::PendingInvalidations;
-use crate::collections::{self, Large};
+use crate::collections::{self, CollectionKind, Large};
 use crate::compression::{CompressedValue, CompressionState};
+use crate::eviction::protection::Protection;
 use crate::eviction::recency::AccessRecords;
 use crate::memory::prefetch::prefetch;
 use crate::store::is_expired;
@@ -33,7 +34,18 @@ pub(crate) struct Heap {
     pub(crate) pending: Option<Box<PendingInvalidations>>,
     /// The feeds that must confirm tagged items.
     pub(crate) feeds: Option<std::sync::Arc<crate::cache::DatabaseFeeds>>,
+    pub(crate) protection: Protection,
     hasher: SipHasher13,
+}
+
+#[inline(always)]
+fn key_in<'a>(overflows: &'a OverflowValues, chunk: &'a [u8], parts: Parts) -> &'a [u8] {
+    if parts.has_overflow()
+        && let Some(key) = &overflows.get(parts.overflow(chunk)).key
+    {
+        return key;
+    }
+    parts.key(chunk)
 }
 
 impl Hashes for Heap {
@@ -58,6 +70,7 @@ impl Heap {
             annotated: 0,
             pending: None,
             feeds: None,
+            protection: Protection::default(),
             hasher: SipHasher13::new_with_key(&seed.0),
         }
     }
@@ -90,12 +103,31 @@ impl Heap {
 
     #[inline(always)]
     pub(super) fn key_in<'a>(&'a self, chunk: &'a [u8], parts: Parts) -> &'a [u8] {
-        if parts.has_overflow()
-            && let Some(key) = &self.overflows.get(parts.overflow(chunk)).key
-        {
-            return key;
-        }
-        parts.key(chunk)
+        key_in(&self.overflows, chunk, parts)
+    }
+
+    #[inline]
+    pub(crate) fn is_protected(&self, at: Ref) -> bool {
+        !self.protection.is_empty() && self.protection.covers(self.key(at), || self.hash_at(at))
+    }
+
+    /// What an order needs at once: the arena, the access records, and [`Heap::is_protected`] for a chunk.
+    pub(crate) fn for_order(&mut self) -> (&mut Arena, &AccessRecords, impl Fn(&[u8]) -> bool) {
+        let (protection, overflows, hasher) = (&self.protection, &self.overflows, &self.hasher);
+        let has_any = !protection.is_empty();
+        (&mut self.arena, &self.uses, move |chunk: &[u8]| {
+            has_any && {
+                let key = key_in(overflows, chunk, Parts::of(chunk));
+                protection.covers(key, || hasher.hash(key))
+            }
+        })
+    }
+
+    /// The kind of the collection in an item; `None` for a string.
+    #[inline]
+    pub(crate) fn kind(&self, at: Ref) -> Option<CollectionKind> {
+        let (chunk, parts) = self.parts(at);
+        parts.is_collection().then(|| self.value_bytes(chunk, parts).map_or_else(Large::kind, collections::kind_of))
     }
 
     #[inline]

@@ -54,7 +54,7 @@ impl ItemDeadlines {
         deadline.min(NO_MARK - 1)
     }
 
-    fn rank_of(window: Window) -> impl Fn(&[u8]) -> Option<Rank> {
+    pub(crate) fn rank_of(window: Window) -> impl Fn(&[u8]) -> Option<Rank> {
         move |chunk| Parts::of(chunk).deadline(chunk, window).map(Self::rank)
     }
 
@@ -81,14 +81,6 @@ impl ItemDeadlines {
 
     pub(super) fn end(&mut self, walk: Walk) {
         self.order.end(walk);
-    }
-
-    /// A random item of a page on which some have a deadline; `None` if the chosen item has none.
-    pub(super) fn sample(&self, arena: &Arena, random: u64) -> Option<Ref> {
-        let page = self.order.some_page(random).filter(|page| arena.has_page(*page))?;
-        let chosen = ((random & 0xffff) as usize * arena.page(page).count()) >> 16;
-        let (at, chunk) = arena.page(page).nth(chosen)?;
-        Parts::of(chunk).has_deadline().then_some(at)
     }
 }
 

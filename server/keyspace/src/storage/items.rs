@@ -16,8 +16,9 @@ use crate::collections::Large;
 use crate::eviction::frequency::{self, LfuParameters};
 use crate::eviction::hit_density::DensityPolicy;
 use crate::eviction::recency::{AccessTracking, Recency};
-use crate::{EvictionPolicy, HashSeed};
+use crate::{HashSeed, Policies};
 use larder_base::clock::{Tick, UnixMs};
+use larder_base::ids::DatabaseNo;
 use larder_base::random::mix;
 
 /// The longest buffer that is kept in [`Items::scratch`] for the next use.
@@ -146,6 +147,7 @@ impl Items {
         self.heap.compression.as_ref().map_or(0, |state| state.bytes())
             + self.density.as_ref().map_or(0, |policy| policy.bytes())
             + self.heap.pending.as_ref().map_or(0, |pending| pending.bytes())
+            + self.heap.protection.bytes()
     }
 
     /// Adds an item whose key must not exist yet, as the most recent one.
@@ -187,7 +189,7 @@ impl Items {
     /// Updates the orders when an item has moved to `at`, or its deadline has changed to this one.
     #[inline]
     fn note(&mut self, at: Ref, deadline: Option<UnixMs>) {
-        self.recency.note(&mut self.heap.arena, &self.heap.uses, at);
+        self.recency.note(&mut self.heap, at);
         if let Some(deadline) = deadline {
             self.deadlines.note(&mut self.heap.arena, at, deadline);
         }
@@ -253,7 +255,7 @@ impl Items {
         }
         self.heap.write_use(at, tick, 0);
         if tracking == AccessTracking::Order && tick < self.heap.arena.mark(Mark::Use, at) {
-            self.recency.note(&mut self.heap.arena, &self.heap.uses, at);
+            self.recency.note(&mut self.heap, at);
         }
     }
 
@@ -274,7 +276,7 @@ impl Items {
     pub(crate) fn set_last_access(&mut self, at: Ref, tick: Tick) {
         let count = self.heap.uses.count(self.heap.arena.chunk(at));
         self.heap.write_use(at, tick, count);
-        self.recency.note(&mut self.heap.arena, &self.heap.uses, at);
+        self.recency.note(&mut self.heap, at);
     }
 
     /// A random number. It may differ between replicas, because it only affects the choice of eviction victims, which
@@ -291,12 +293,22 @@ impl Items {
 
     /// Selects the access tracking: the LRU order (of all items, or only of those with a deadline), counts, or neither.
     /// A change visits every item.
-    pub(crate) fn keep(&mut self, policy: EvictionPolicy) {
-        let (tracking, volatile) = (policy.tracking(), policy.is_volatile());
+    pub(crate) fn keep(&mut self, policies: &Policies, database: DatabaseNo) {
+        let policy = policies.of(database);
+        let before = std::mem::replace(&mut self.heap.protection.rules, policies.protection.clone());
+        if before
+            .is_some_and(|old| !policies.protection.as_ref().is_some_and(|new| new.patterns.is_superset(&old.patterns)))
+        {
+            self.recency.revisit_all(&self.heap.uses);
+        }
         self.ignores_reads = policy.ignores_reads();
-        self.density.take_if(|_| tracking != AccessTracking::Density);
-        let count = frequency::new_count(tracking);
-        self.recency.keep(&mut self.heap.arena, &mut self.heap.uses, tracking, volatile, count);
+        self.density.take_if(|_| policy.tracking() != AccessTracking::Density);
+        self.recency.keep(&mut self.heap, policy);
+    }
+
+    pub(crate) fn set_blessed(&mut self, hash: u64, at: Ref, is_blessed: bool) {
+        self.heap.protection.set_blessed(hash, is_blessed);
+        self.recency.note(&mut self.heap, at);
     }
 
     /// Changes value and deadline of an item, and records a use if `touch` is given. `edit` may change the bytes of a
@@ -542,14 +554,9 @@ impl Items {
         self.heap.deadline(first)
     }
 
-    /// The next item of a walk: by deadline, soonest first, or by last use, least recently used first. A walk ends with
-    /// [`Items::end`].
-    pub(crate) fn next(&mut self, by: Mark, walk: &mut Walk) -> Option<Ranked> {
-        let Heap { arena, window, uses, .. } = &mut self.heap;
-        match by {
-            Mark::Deadline => self.deadlines.next(walk, UnixMs::MAX, arena, *window),
-            Mark::Use => self.recency.next(walk, arena, uses),
-        }
+    /// The next victim of a policy with an order. A walk ends with [`Recency::end`].
+    pub(crate) fn next(&mut self, walk: &mut Walk) -> Option<Ranked> {
+        self.recency.next(walk, &mut self.heap)
     }
 
     /// Visits the items that have expired at `now`, soonest first, until `visit` returns false or none is left.
@@ -565,31 +572,18 @@ impl Items {
         self.deadlines.end(walk);
     }
 
-    pub(crate) fn end(&mut self, by: Mark, walk: Walk) {
-        match by {
-            Mark::Deadline => self.deadlines.end(walk),
-            Mark::Use => self.recency.end(walk),
-        }
-    }
-
-    /// A random item with a deadline; `None` if the random choices hit none.
-    pub(crate) fn sample_volatile(&self, random: u64) -> Option<Ref> {
-        let any = self.table.sample(random).filter(|at| self.heap.deadline(*at).is_some());
-        any.or_else(|| self.deadlines.sample(&self.heap.arena, mix(random)))
-    }
-
     /// Ends a walk whose visited items are about to be removed, except for `item`.
-    pub(crate) fn put_back(&mut self, by: Mark, item: Ranked) {
-        self.end(by, Walk::of(item));
+    pub(crate) fn put_back(&mut self, item: Ranked) {
+        self.recency.end(Walk::of(item));
     }
 
-    /// Visits items in the given order until `visit` returns false or none is left.
-    pub(crate) fn walk(&mut self, by: Mark, mut visit: impl FnMut(&Heap, Ranked) -> bool) {
+    /// Visits the victims in their order until `visit` returns false or none is left.
+    pub(crate) fn walk(&mut self, mut visit: impl FnMut(&Heap, Ranked) -> bool) {
         let mut walk = Walk::default();
-        while let Some(item) = self.next(by, &mut walk)
+        while let Some(item) = self.next(&mut walk)
             && visit(&self.heap, item)
         {}
-        self.end(by, walk);
+        self.recency.end(walk);
     }
 
     pub(crate) fn remove(&mut self, hash: u64, Found { place, at }: Found) {

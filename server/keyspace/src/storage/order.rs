@@ -23,6 +23,8 @@ pub(crate) type Ranked = (Rank, Ref);
 /// The number of items found by reading a page. Each takes 16 bytes until it is consumed; fewer would mean more page
 /// reads.
 const TAKEN: usize = 8;
+/// The pages that are read anew in one slice after exemptions have ended.
+const REVISITED_PAGES: usize = 512;
 
 /// One order. Methods that look at items get `rank_of`, which reads the rank from a chunk; it returns `None` if the
 /// item does not belong to this order.
@@ -35,6 +37,8 @@ pub(crate) struct Order {
     /// Found items that an earlier walk visited, as a stack with the lowest rank on top. A caller that reads the first
     /// items usually removes them soon after.
     seen: Vec<Ranked>,
+    /// The first page whose mark may not cover items that were exempt.
+    revisit_from: Option<Ref>,
 }
 
 /// The items visited so far. They are not found again until [`Order::end`] puts them back.
@@ -71,7 +75,7 @@ impl Walk {
 impl Order {
     /// An empty order. No other order may use the same `mark`.
     pub(crate) fn new(mark: Mark) -> Self {
-        Self { mark, pages: BinaryHeap::new(), found: BinaryHeap::new(), seen: Vec::new() }
+        Self { mark, pages: BinaryHeap::new(), found: BinaryHeap::new(), seen: Vec::new(), revisit_from: None }
     }
 
     /// Memory held, without the marks.
@@ -144,11 +148,50 @@ impl Order {
         self.pages = pages.into();
     }
 
-    /// A random page of those that have items in the order. It may be outdated.
-    pub(super) fn some_page(&self, random: u64) -> Option<Ref> {
-        let pages = self.pages.as_slice();
-        let chosen = ((u128::from(random) * pages.len() as u128) >> 64) as usize;
-        pages.get(chosen).map(|Reverse((_, page))| *page)
+    /// Must be called when items may no longer be exempt. Their pages return to the order in slices.
+    pub(crate) fn revisit_all(&mut self) {
+        self.revisit_from = Some(0);
+    }
+
+    pub(crate) fn is_revisiting(&self) -> bool {
+        self.revisit_from.is_some()
+    }
+
+    /// Reads the next slice of those pages. Returns false if none was left.
+    pub(crate) fn revisit(
+        &mut self,
+        arena: &mut Arena,
+        rank_of: impl Fn(&[u8]) -> Option<Rank>,
+        is_exempt: impl Fn(&[u8]) -> bool,
+    ) -> bool {
+        let is_revisiting = self.is_revisiting();
+        for _ in 0..REVISITED_PAGES {
+            let Some(page) = self.revisit_from.take().and_then(|from| arena.page_from(from)) else { break };
+            let lowest = arena.page(page).filter_map(|(_, chunk)| rank_of(chunk).filter(|_| !is_exempt(chunk))).min();
+            self.note(arena, page, lowest.unwrap_or(NO_MARK));
+            self.revisit_from = Some(page + 1);
+        }
+        is_revisiting
+    }
+
+    /// [`Order::next`] for a whole order from which some items are exempt. An exempt item need not be covered by its
+    /// page's mark, so it is not looked at again.
+    pub(crate) fn next_except(
+        &mut self,
+        walk: &mut Walk,
+        arena: &mut Arena,
+        rank_of: impl Fn(&[u8]) -> Option<Rank>,
+        is_exempt: impl Fn(&[u8]) -> bool,
+    ) -> Option<Ranked> {
+        if self.is_revisiting() && walk.visited.is_empty() {
+            self.revisit(arena, &rank_of, &is_exempt);
+        }
+        loop {
+            let next = self.search(walk, NO_MARK, arena, &rank_of, &is_exempt);
+            if next.is_some() || !self.revisit(arena, &rank_of, &is_exempt) {
+                return next;
+            }
+        }
     }
 
     pub(super) fn first(&mut self, arena: &mut Arena, rank_of: impl Fn(&[u8]) -> Option<Rank>) -> Option<Ranked> {
@@ -167,6 +210,17 @@ impl Order {
         arena: &mut Arena,
         rank_of: impl Fn(&[u8]) -> Option<Rank>,
     ) -> Option<Ranked> {
+        self.search(walk, last, arena, rank_of, |_| false)
+    }
+
+    fn search(
+        &mut self,
+        walk: &mut Walk,
+        last: Rank,
+        arena: &mut Arena,
+        rank_of: impl Fn(&[u8]) -> Option<Rank>,
+        is_exempt: impl Fn(&[u8]) -> bool,
+    ) -> Option<Ranked> {
         loop {
             let page = self.pages.peek().map(|Reverse(page)| *page);
             let found = self.first_found();
@@ -182,7 +236,9 @@ impl Order {
                         self.found.pop();
                     }
                     // The entry may be outdated, or the item may have been found twice.
-                    if arena.live(item.1).is_some_and(|chunk| rank_of(chunk) == Some(item.0)) && walk.add(item) {
+                    if arena.live(item.1).is_some_and(|chunk| rank_of(chunk) == Some(item.0) && !is_exempt(chunk))
+                        && walk.add(item)
+                    {
                         return Some(item);
                     }
                 }
@@ -190,7 +246,7 @@ impl Order {
                     let (mark, page) = page?;
                     self.pages.pop();
                     if arena.has_page(page) && arena.mark(self.mark, page) == mark {
-                        self.read_page(page, walk, arena, &rank_of);
+                        self.read_page(page, walk, arena, &rank_of, &is_exempt);
                     }
                 }
             }
@@ -216,12 +272,22 @@ impl Order {
     }
 
     /// Reads a page: its first items that were not visited become found items, and the mark rises to the next one.
-    fn read_page(&mut self, page: Ref, walk: &Walk, arena: &mut Arena, rank_of: impl Fn(&[u8]) -> Option<Rank>) {
+    fn read_page(
+        &mut self,
+        page: Ref,
+        walk: &Walk,
+        arena: &mut Arena,
+        rank_of: impl Fn(&[u8]) -> Option<Rank>,
+        is_exempt: impl Fn(&[u8]) -> bool,
+    ) {
         let mut first: SmallVec<[Ranked; TAKEN + 2]> = SmallVec::new();
         for (at, chunk) in arena.page(page) {
             let Some(rank) = rank_of(chunk) else { continue };
             let item = (rank, at);
-            if first.last().is_some_and(|last| first.len() > TAKEN && item > *last) || walk.has(item) {
+            if first.last().is_some_and(|last| first.len() > TAKEN && item > *last)
+                || is_exempt(chunk)
+                || walk.has(item)
+            {
                 continue;
             }
             let place = first.iter().rposition(|other| *other < item).map_or(0, |before| before + 1);

@@ -18,6 +18,8 @@ use larder_base::varint::put_bytes;
 const STRING: u8 = 0;
 const COLLECTION: u8 = 1;
 const ANNOTATED: u8 = 2;
+/// A flag beside these, from feature level 4 on.
+const BLESSED: u8 = 1 << 4;
 
 impl Keyspace {
     #[inline]
@@ -97,8 +99,7 @@ impl Keyspace {
         }
     }
 
-    /// Encodes the value, the deadline and the annotation at `key`, for [`Keyspace::import`]. `None` if there is no
-    /// item.
+    /// Encodes the value and the metadata at `key`, for [`Keyspace::import`]. `None` if there is no item.
     pub fn export(&self, key: &[u8]) -> Option<Vec<u8>> {
         self.export_prefix(key, usize::MAX)
     }
@@ -113,6 +114,7 @@ impl Keyspace {
             ValueRef::String(_) => ANNOTATED,
             _ => COLLECTION,
         });
+        out[0] |= if metadata.is_blessed { BLESSED } else { 0 };
         out.extend_from_slice(&metadata.deadline.unwrap_or(0).to_le_bytes());
         if !metadata.bytes.is_empty() {
             put_bytes(&mut out, &metadata.bytes);
@@ -125,7 +127,7 @@ impl Keyspace {
     pub fn deadline_of_export(exported: &[u8]) -> Option<UnixMs> {
         let mut reader = ByteReader::new(exported);
         let (kind, deadline) = (reader.byte()?, reader.u64()?);
-        (kind != ANNOTATED).then_some(if deadline == 0 { UnixMs::MAX } else { deadline })
+        (kind & !BLESSED != ANNOTATED).then_some(if deadline == 0 { UnixMs::MAX } else { deadline })
     }
 
     /// When the item at `key`, or the first of its hash fields, expires or has expired.
@@ -140,6 +142,7 @@ impl Keyspace {
         let mut reader = ByteReader::new(exported);
         let (kind, deadline) = (reader.byte()?, reader.u64()?);
         let deadline = if deadline == 0 { Deadline::Clear } else { Deadline::At(deadline) };
+        let (kind, is_blessed) = (kind & !BLESSED, kind & BLESSED != 0);
         if kind == COLLECTION {
             let stored = decoding::decode(reader.rest(), self.seed())?;
             self.store_collection(key, DetachedCollection(stored), deadline, touch);
@@ -147,6 +150,7 @@ impl Keyspace {
             let annotation = if kind == ANNOTATED { Annotation::checked(reader.bytes()?)?.0 } else { &[] };
             self.set_annotated(key, reader.rest(), annotation, deadline, touch);
         }
+        self.set_blessed(key, is_blessed && !planted(Bug::MigrationDropsBlessing));
         Some(())
     }
 

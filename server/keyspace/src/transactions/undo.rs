@@ -34,6 +34,8 @@ pub(crate) struct UndoLog {
     index: HashMap<(DatabaseNo, u64), usize>,
     /// The tokens of watched keys that changed.
     tokens: Vec<(DatabaseNo, Vec<u8>, Vec<WatchToken>)>,
+    /// For each change of a blessing: the database, the hash of the key, and whether it was blessed before.
+    blessings: Vec<(DatabaseNo, u64, bool)>,
     /// Stands for the keys whose values cannot be restored.
     pub(super) panic_mark: u64,
 }
@@ -228,7 +230,7 @@ impl UndoLog {
             self.records.shrink_to_fit();
             self.index.shrink_to(SPARE_RECORDS_MAX);
         }
-        (self.tokens, self.panic_mark) = (Vec::new(), 0);
+        (self.tokens, self.blessings, self.panic_mark) = (Vec::new(), Vec::new(), 0);
     }
 }
 
@@ -278,6 +280,21 @@ impl Region {
         }
     }
 
+    /// Sets or clears the blessing of an item whose pre-image is saved.
+    #[inline]
+    pub(crate) fn change_blessing(&mut self, hash: u64, at: Ref, is_blessed: bool) {
+        if self.items.heap.protection.is_blessed(|| hash) != is_blessed {
+            self.undo.iter_mut().for_each(|log| log.blessings.push((self.database, hash, !is_blessed)));
+            self.items.set_blessed(hash, at, is_blessed);
+        }
+    }
+
+    /// Removes an item with its blessing.
+    pub(crate) fn remove_item(&mut self, hash: u64, found: Found) {
+        self.change_blessing(hash, found.at, false);
+        self.items.remove(hash, found);
+    }
+
     pub(super) fn release(&mut self) {
         let Some(mut log) = self.undo.take() else { return };
         self.leases.release();
@@ -295,6 +312,13 @@ impl Region {
             self.items.relieve_backlog();
             self.restore_base(record);
             self.restore_in_place(record);
+        }
+        for &(database, hash, was_blessed) in log.blessings.iter().rev() {
+            self.select(database);
+            match self.items.find_by_hash(hash) {
+                Some(Found { at, .. }) => self.items.set_blessed(hash, at, was_blessed),
+                None => self.items.heap.protection.set_blessed(hash, false),
+            }
         }
         for (database, key, tokens) in &log.tokens {
             self.select(*database);

@@ -215,7 +215,7 @@ impl EntryApplier {
             }
             Payload::Membership(membership) => {
                 state.applied = Some(entry.log_id);
-                state.membership = StoredMembership::new(Some(entry.log_id), membership.clone());
+                *state.membership = StoredMembership::new(Some(entry.log_id), membership.clone());
                 return Err(Applied::default());
             }
         };

@@ -133,7 +133,7 @@ impl Partition {
             let mut state = self.locked().await;
             keyspace.inherit_settings(&state.keyspace);
             state.applied = meta.last_log_id;
-            state.membership = meta.last_membership.clone();
+            *state.membership = meta.last_membership.clone();
             state.before_resync = None;
             if !planted(Bug::SnapshotWithoutClock) {
                 state.clock = clock;

@@ -54,6 +54,7 @@ impl PartitionState {
     pub fn store_string(&mut self, hash: u64, key: &[u8], value: &[u8], invocation: Invocation<'_>) {
         debug_assert!(self.may_store_directly());
         let mut context = self.context_for(invocation);
+        context.drop_expired_blessing(key);
         context.keyspace.set_string_hashed(hash, key, value, Deadline::Clear, context.touch);
         if let Some(sample) = context.sample {
             sample.take_keys(&mut context, std::iter::once(key));

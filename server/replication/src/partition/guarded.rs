@@ -1,7 +1,7 @@
 //! One partition on this node: its keyspace behind one lock, its role, its lease.
 
 use super::contention::{Contention, Crossings, LockUse};
-use super::entry::{LogId, StoredMembership};
+use super::entry::LogId;
 use super::event_stream;
 use super::fences::Fences;
 use super::follower_reads::ReadHints;
@@ -73,6 +73,7 @@ pub struct Partition {
     /// Bytes of the group's log, which updates this counter.
     log_bytes: Arc<AtomicUsize>,
     pub(crate) peer_memory: PeerMemory,
+    pub protected: Box<parking_lot::Mutex<larder_engine::node::protection::ProtectedKeys>>,
     /// The group, for [`Partition::followers`].
     replicas: RwLock<Option<Weak<dyn Followers>>>,
     /// Whether this node has a group for the partition.
@@ -175,7 +176,7 @@ impl Partition {
             clock: 0,
             level: FeatureLevel::OLDEST_LIVE,
             applied: None,
-            membership: StoredMembership::default(),
+            membership: Box::default(),
             before_resync: None,
             reader_index: None,
             export: None,
@@ -216,6 +217,7 @@ impl Partition {
             solo_reader_bytes: AtomicUsize::new(0),
             log_bytes: Arc::default(),
             peer_memory: PeerMemory::default(),
+            protected: Box::default(),
             replicas: RwLock::new(None),
             grouped: AtomicBool::new(false),
             absent: AtomicBool::new(role == Role::Absent),
@@ -450,7 +452,8 @@ impl Partition {
 
     /// The memory that no eviction can free. `None` while the partition is busy.
     pub fn unevictable_bytes(&self) -> Option<usize> {
-        self.enter().map(|state| state.keyspace.unevictable_bytes())
+        let protected = (self.protected.lock().bytes() as usize).min(self.memory_bytes());
+        self.enter().map(|state| state.keyspace.unevictable_bytes().max(protected))
     }
 
     /// Bytes of the keyspace, as of the last release of the lock.

@@ -216,7 +216,7 @@ mod tests {
     fn follower(id: u16) -> Arc<Partition> {
         let replica = Arc::new(Partition::new(PartitionId(id), HashSeed([1; 16]), Role::Follower(None)));
         let members = Membership::new(vec![BTreeSet::from([1, 2, 3])], []);
-        replica.lock().membership = StoredMembership::new(None, members);
+        *replica.lock().membership = StoredMembership::new(None, members);
         replica
     }
 

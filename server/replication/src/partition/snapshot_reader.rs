@@ -69,7 +69,7 @@ impl SnapshotReader {
         partition.reader_requested.iter().for_each(|wanted| wanted.store(false, Ordering::Relaxed));
         state.reader_index = Some(state.applied.map_or(0, |id| id.index));
         let (clock, shape, speculative) = (state.clock, state.keyspace.shape(), state.speculative_entry());
-        let membership = Box::new(state.membership.clone());
+        let membership = Box::clone(&state.membership);
         Self {
             partition: Arc::clone(partition),
             clock,

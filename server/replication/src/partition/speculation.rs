@@ -152,7 +152,7 @@ impl PartitionState {
         self.applied = Some(entry.log_id);
         self.tracked_requests.lose_track();
         if let Payload::Membership(membership) = &entry.payload {
-            self.membership = StoredMembership::new(Some(entry.log_id), membership.clone());
+            *self.membership = StoredMembership::new(Some(entry.log_id), membership.clone());
         }
     }
 
@@ -336,7 +336,7 @@ mod tests {
         let partition = Arc::new(Partition::new(PartitionId(0), HashSeed([1; 16]), Role::Leader));
         partition.set_scripts(&Arc::new(Scripts::default()));
         let members = Membership::new(vec![BTreeSet::from([1, 2])], []);
-        partition.lock().membership = StoredMembership::new(None, members);
+        *partition.lock().membership = StoredMembership::new(None, members);
         partition
     }
 
@@ -467,7 +467,7 @@ mod tests {
         let leader = partition();
         first(&leader, 1, vec![encode(&["eval", "return redis.call('set', 'k', 1)", "0"])]);
         let mut state = leader.lock();
-        state.membership = StoredMembership::default();
+        *state.membership = StoredMembership::default();
         let other = entry(1, 2, mutations(7, Vec::new()));
         assert!(matches!(state.reconcile_speculation(&other), Reconciliation::Other) && !state.has_uncommitted());
     }

@@ -50,7 +50,7 @@ pub struct PartitionState {
     /// The last entry applied.
     pub applied: Option<LogId>,
     /// The membership of the last entry applied that had one.
-    pub membership: StoredMembership,
+    pub membership: Box<StoredMembership>,
     /// The applied state from before a resync, kept while the items are ahead of the entries that openraft has
     /// delivered.
     pub(crate) before_resync: Option<Box<SnapshotMeta>>,
@@ -240,7 +240,7 @@ impl PartitionState {
     pub fn reset(&mut self) -> Keyspace {
         self.applied = None;
         self.solo_log = None;
-        self.membership = StoredMembership::default();
+        *self.membership = StoredMembership::default();
         self.uncommitted = None;
         self.clock = 0;
         self.replace_keyspace(Keyspace::new(self.keyspace.seed()))
@@ -295,6 +295,6 @@ impl PartitionState {
 
     /// The last entry and the membership of a snapshot that is taken now.
     pub(crate) fn snapshot_meta(&self) -> SnapshotMeta {
-        SnapshotMeta { last_log_id: self.applied, last_membership: self.membership.clone() }
+        SnapshotMeta { last_log_id: self.applied, last_membership: (*self.membership).clone() }
     }
 }

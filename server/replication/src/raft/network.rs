@@ -449,7 +449,8 @@ impl<RT: AsyncRuntime> Transport<RT> for ReplicaClient<RT> {
             // Version 0.3 does not send these.
             let headroom = answer.u32().unwrap_or(0);
             let (applied, is_compressing) = (answer.u64().unwrap_or(u64::MAX), answer.u8().is_ok_and(|it| it != 0));
-            let memory = ReportedMemory { free, demand, applied, is_compressing };
+            let is_exhausted = answer.u8().is_ok_and(|it| it != 0);
+            let memory = ReportedMemory { free, demand, applied, is_compressing, is_exhausted };
             self.partition.peer_memory.note_report(self.address.to.node, memory, now_ns);
             self.partition.replica_headroom.note(self.address.to.node, headroom, now_ns);
             if demand > 0 {

@@ -123,7 +123,8 @@ fn of_partitions(before: &MetadataState, now: &MetadataState) -> Vec<Observation
 /// Describes a new value. Free text is left out like a secret: it may name keys, users or files, and the HTTP port
 /// shows events without a login.
 pub(super) fn setting_change(setting: &Setting, value: &str) -> String {
-    let is_text = matches!(setting.kind, Kind::Text | Kind::Words | Kind::HostPort | Kind::Networks);
+    let is_text =
+        matches!(setting.kind, Kind::Text | Kind::Words | Kind::KeyPatterns | Kind::HostPort | Kind::Networks);
     match setting.is_secret || is_text {
         true => format!("{} was changed", setting.name),
         false => format!("{} was set to \"{}\"", setting.name, printable(value)),

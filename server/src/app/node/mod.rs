@@ -6,6 +6,7 @@ pub(super) mod feeds;
 mod metadata;
 mod persistence;
 mod probe;
+mod protection;
 mod settings;
 mod stats;
 mod status;
@@ -90,7 +91,7 @@ impl Node {
     }
 
     /// Runs a cluster task on the first core, which owns the cluster's timers.
-    fn on_core<T: Send + 'static, E: From<String> + Send + 'static>(
+    pub(super) fn on_core<T: Send + 'static, E: From<String> + Send + 'static>(
         &self,
         work: impl Future<Output = Result<T, E>> + Send + 'static,
     ) -> BoxFuture<'static, Result<T, E>> {

@@ -31,6 +31,8 @@ impl Node {
             limit_bytes: limit.bytes as usize,
             policy: policy_of(limit.policy),
         };
+        // Before any limit that the same command has lowered.
+        self.maintenance.protect(|| self.settings.get(setting!("maxmemory-protect")));
         self.maintenance.set_quotas(&limits.iter().map(quota).collect::<Vec<_>>());
         self.cluster.budget().compressor.set_mode(compression_mode(&self.settings));
         self.maintenance.configure(live.maxmemory() as usize, policy, lfu);

@@ -31,6 +31,10 @@ impl NodeStats for Node {
         sum
     }
 
+    fn blessed_keys(&self, port: PortKind) -> u64 {
+        super::protection::blessed_keys(self, port)
+    }
+
     fn keyspace_of(&self, port: PortKind) -> BoxFuture<'static, KeyspaceStats> {
         keyspace_stats::stats(self.cluster.routes(), port, self.settings.live().databases())
     }

@@ -98,6 +98,7 @@ impl Node {
             hidden_database,
             maxmemory,
             hit_forecast,
+            protection: super::protection::report(self),
         });
         let is_limited = |(no, stats): (NodeNo, PeerStats)| no != self.cluster.no() && stats.report.maxmemory > Some(0);
         self.settings.set_limited_elsewhere(self.cluster.all_stats().into_iter().any(is_limited));
@@ -128,7 +129,7 @@ impl Node {
         let merged = self.cluster.routes().is_single_partition();
         let (stay_spread, colocating) = (state.keys.stay_spread, state.keys.colocating);
         let (level, databases) = (Some(state.level), self.database_memory());
-        let settings = SettingsStatus { values: state.shared_settings.clone(), disagreements: state.disagreements() };
+        let settings = settings_status(&state);
         let (mut groups, map) = (BTreeMap::new(), self.cluster.routes().sharded_map());
         state.plan.iter().flat_map(|plan| plan.groups.values()).for_each(|id| *groups.entry(id.0).or_default() += 1);
         let is_pending = state.plan.as_ref().is_some_and(|plan| !plan.is_reached && map.plan_version < plan.version);
@@ -158,5 +159,16 @@ impl Node {
             losses: state.unacknowledged_losses(),
             recovery_point: recovery_point.filter(|_| self.cluster.replicas().wal().is_none()),
         }
+    }
+}
+
+fn settings_status(state: &larder_metadata::MetadataState) -> SettingsStatus {
+    let members = state.nodes.values().filter(|node| !node.state.is_gone());
+    let warnings = members.map(|node| (node.no.0, state.credentials.files_of(node.no).warnings));
+    SettingsStatus {
+        values: state.shared_settings.clone(),
+        disagreements: state.disagreements(),
+        file_warnings: warnings.filter(|(_, warnings)| !warnings.is_empty()).collect(),
+        credentials_rollout: state.credentials.rollout(&state.nodes).map(|nodes| nodes.iter().map(|no| no.0).collect()),
     }
 }

@@ -22,6 +22,7 @@ pub(super) struct ArchivedKey {
     pub payload: Vec<u8>,
     /// memcached's flags.
     pub flags: u32,
+    pub is_blessed: bool,
     /// Its partition in a checkpoint.
     pub partition: Option<PartitionId>,
 }
@@ -174,16 +175,17 @@ fn backup_entries(mut file: &File) -> Result<ArchiveRecords<'_>, String> {
             None
         }
         Ok(Record::Library(code)) => Some(Ok(ArchiveRecord::Library(code))),
-        Ok(Record::Item(FileItem { key, deadline_ms, flags, value: FileValue::Payload(payload), .. })) => {
-            Some(Ok(ArchiveRecord::ArchivedKey(ArchivedKey {
-                database,
-                name: key,
-                expiry_ms: deadline_ms,
-                payload,
-                flags,
-                partition: None,
-            })))
-        }
+        Ok(Record::Item(FileItem {
+            key, deadline_ms, flags, is_blessed, value: FileValue::Payload(payload), ..
+        })) => Some(Ok(ArchiveRecord::ArchivedKey(ArchivedKey {
+            database,
+            name: key,
+            expiry_ms: deadline_ms,
+            payload,
+            flags,
+            is_blessed,
+            partition: None,
+        }))),
         Ok(_) => Some(Err("it is damaged: it has a record that no backup has".to_owned())),
         Err(error) => Some(Err(error)),
     })))

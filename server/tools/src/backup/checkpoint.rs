@@ -37,8 +37,8 @@ pub(super) fn keys(mut keyspace: Keyspace, partition: Option<PartitionId>) -> im
         keyspace.select(database);
         position = keyspace.scan(position, 1, 0, &mut |name, item| {
             let (database, payload) = (u64::from(database.0), payload(item.read(&mut Vec::new()).value));
-            let (name, expiry_ms) = (name.to_vec(), item.deadline);
-            found.push(ArchivedKey { database, name, expiry_ms, payload, flags: 0, partition });
+            let (name, expiry_ms, is_blessed) = (name.to_vec(), item.deadline, keyspace.is_blessed(name));
+            found.push(ArchivedKey { database, name, expiry_ms, payload, flags: 0, is_blessed, partition });
         });
         found.iter_mut().for_each(|key| key.flags = keyspace.client_data(keyspace.hash(&key.name), &key.name).flags);
         if position == 0 {

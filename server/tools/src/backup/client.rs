@@ -128,7 +128,11 @@ impl ClusterClient {
             (Ok(reply), _) => Ok(reply.get(name).and_then(Value::as_str).unwrap_or_default().to_owned()),
             // `rename-command` has disabled CONFIG.
             (Err(reason), Some(given)) if reason.starts_with("ERR unknown command") => {
-                Ok(given.get(name).map_or(larder_config::default_of(name), String::as_str).to_owned())
+                let value = given.get(name).map_or(larder_config::default_of(name), String::as_str);
+                if name == larder_config::protection::SETTING && larder_config::protection::parse(value).is_err() {
+                    return Err(failed(format!("without CONFIG, only a user of all keys can read {name}")));
+                }
+                Ok(value.to_owned())
             }
             (Err(reason), _) => Err(failed(format!("CONFIG: {reason}"))),
         }

@@ -89,7 +89,9 @@ pub async fn dump_keys(
 
 /// The warning that a server has refused a snapshot.
 fn no_snapshot(reason: &str) -> String {
-    format!("keys are read one by one, so the file may have parts of concurrent transactions ({reason})")
+    format!(
+        "keys are read one by one, so the file may have parts of concurrent transactions, and no blessings ({reason})"
+    )
 }
 
 async fn scan(client: &mut ClusterClient, cursor: &[u8]) -> Result<(Bytes, Vec<Bytes>), BackupError> {

@@ -49,7 +49,9 @@ pub async fn load(client: &mut ClusterClient, archive: &Archive, progress: impl 
         let commands: Vec<Vec<&[u8]>> = (batch.iter().zip(&numbers))
             .map(|(key, [expiry, flags])| {
                 let words = [&b"RESTORE"[..], &key.name, expiry.as_bytes(), &key.payload, b"ABSTTL", b"REPLACE"];
-                [&words[..], &[b"FLAGS", flags.as_bytes()][..if key.flags == 0 { 0 } else { 2 }]].concat()
+                let blessing = key.is_blessed.then_some(&b"NO-EVICT"[..]);
+                [&words[..], blessing.as_slice(), &[b"FLAGS", flags.as_bytes()][..if key.flags == 0 { 0 } else { 2 }]]
+                    .concat()
             })
             .collect();
         for (key, reply) in batch.iter().zip(client.pipeline(&commands).await?) {

@@ -116,6 +116,7 @@ async fn read(
                 file.database(key.database).map_err(unwritten)?;
             }
             file.flags(key.flags).map_err(unwritten)?;
+            file.blessing(key.is_blessed).map_err(unwritten)?;
             file.item(&key.name, key.expiry_ms, &key.payload).map_err(unwritten)?;
             written += 1;
         }

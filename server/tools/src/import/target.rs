@@ -241,6 +241,7 @@ impl Target {
         } else if let Some(frequency) = item.frequency {
             command.extend([b"FREQ".to_vec(), frequency.to_string().into_bytes()]);
         }
+        command.extend(item.is_blessed.then(|| b"NO-EVICT".to_vec()));
         if item.flags != 0 {
             command.extend([b"FLAGS".to_vec(), item.flags.to_string().into_bytes()]);
         }

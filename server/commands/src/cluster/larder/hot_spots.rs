@@ -37,7 +37,7 @@ impl Reader<'_> {
     }
 
     /// Groups are named after their keys.
-    fn sees_groups(self) -> bool {
+    pub(super) fn sees_groups(self) -> bool {
         match self {
             Self::Limited(user) => user.reads_prefix(b"") && !user.is_bound_to_databases(),
             other => matches!(other, Self::Unlimited),

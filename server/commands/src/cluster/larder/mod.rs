@@ -4,8 +4,10 @@
 mod advice;
 pub mod affinity;
 mod check;
+mod credentials;
 pub mod events;
 mod hot_spots;
+mod protection;
 mod settings;
 pub mod several_slots;
 mod status;
@@ -156,14 +158,12 @@ fn show_status(
     let user = context.session.user().filter(|_| context.session.is_limited).cloned();
     let parts = join3(context.node.status(), context.node.workload(), several_slots::of_all_nodes(context));
     let shown = parts.map(move |(cluster, workload, (several_slots, transactions))| {
+        let reader = user.as_deref().map_or(Reader::Unlimited, Reader::Limited);
         let status = Status {
             several_slots: Some(several_slots),
             transactions: Some(transactions),
-            hot_spots: hot_spots::describe(
-                &cluster.hot_spots,
-                user.as_deref().map_or(Reader::Unlimited, Reader::Limited),
-            ),
-            ..Status::new(&topology, cluster)
+            hot_spots: hot_spots::describe(&cluster.hot_spots, reader),
+            ..Status::for_reader(&topology, cluster, reader.sees_groups())
         };
         let status = status.with_workload(&workload);
         let mut reply = ReplyBuffer::new(version);

@@ -1,6 +1,7 @@
 //! The status of a cluster as LARDER STATUS shows it, as a table and as JSON.
 
 use super::hot_spots::{self, HotSpotStatus, Reader};
+use super::protection::ProtectionStatus;
 use super::several_slots::describe;
 use super::summary::Health;
 use super::transactions::Transactions;
@@ -89,6 +90,8 @@ pub struct Status {
     /// The hits with other amounts of memory. Missing without a memory limit, and until enough keys were read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hit_forecast: Option<HitForecast>,
+    #[serde(default, skip_serializing_if = "ProtectionStatus::is_empty")]
+    pub protection: ProtectionStatus,
     #[serde(default)]
     pub settings: SettingsStatus,
     /// How often a partition may have lost writes since `larder acknowledge`.
@@ -199,6 +202,12 @@ pub struct PartitionStatus {
 
 impl Status {
     pub fn new(topology: &Topology, cluster: ClusterStatus) -> Self {
+        Self::for_reader(topology, cluster, false)
+    }
+
+    /// The status for a reader who may see the names of keys, or not.
+    pub fn for_reader(topology: &Topology, mut cluster: ClusterStatus, names_keys: bool) -> Self {
+        let protection = ProtectionStatus::take(topology, &mut cluster, names_keys);
         let slots = |partition| topology.slots.range_of(PartitionId(partition)).unwrap_or(SLOTS..SLOTS);
         let partitions = topology.owners.iter().zip(0..).map(|(owners, partition)| PartitionStatus {
             partition,
@@ -256,6 +265,7 @@ impl Status {
             migration_percent: cluster.migration_percent,
             hot_spots: hot_spots::describe(&cluster.hot_spots, Reader::Anonymous),
             scaling: cluster.scaling,
+            protection,
             hit_forecast: HitForecast::sum(cluster.loads.values().filter_map(|load| load.report.hit_forecast.as_ref())),
             settings: cluster.settings,
             losses: cluster.losses,

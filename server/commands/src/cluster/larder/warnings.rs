@@ -65,7 +65,9 @@ impl Status {
             .filter(|(_, followed)| followed.trouble.is_none())
             .map(note)
             .chain(self.setting_notes())
+            .chain(self.rollout_note())
             .chain(self.loss_note())
+            .chain(self.protection.notes(self.wants_misses()))
             .chain(self.recovery_point.map(|point| match point.age_seconds {
                 Some(seconds) => format!("a crash of all nodes would return to the state of {} ago", time(seconds)),
                 None => "a crash of all nodes would lose all keys".to_owned(),
@@ -97,6 +99,8 @@ impl Status {
         }
         warnings.extend(self.upgrade());
         warnings.extend(self.troubles());
+        warnings.extend(self.protection.warnings());
+        warnings.extend(self.credential_warnings());
         warnings.extend(self.hot_spots.iter().map(ToString::to_string));
         for node in &self.nodes {
             let unloaded = node.load.iter().flat_map(|load| &load.report.unloaded);

@@ -240,6 +240,8 @@ fn stats(context: &ConnectionContext<'_>, out: &mut String) {
     field(out, "cache_invalidations", stats.cache_invalidations.get());
     field(out, "cache_waiters", stats.cache_waiters.load(Relaxed));
     field(out, "evicted_keys", stats.evicted_keys.get());
+    let in_script = context.session.in_script.as_ref().map(|cached| cached.keyspace.total().blessed);
+    field(out, "blessed_keys", in_script.unwrap_or_else(|| context.node.blessed_keys(context.session.port)));
     field(out, "evicted_clients", stats.evicted_clients.get());
     field(out, "keyspace_hits", stats.keyspace_hits.get());
     field(out, "keyspace_misses", stats.keyspace_misses.get());

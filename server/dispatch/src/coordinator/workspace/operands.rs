@@ -10,13 +10,14 @@ use crate::fragment_replies::integer;
 use crate::key_positions;
 use bytes::Bytes;
 use larder_base::clock;
-use larder_commands::generic::sort;
-use larder_engine::Context;
+use larder_base::feature_level::FeatureLevel;
+use larder_commands::generic::{bless, sort};
 use larder_engine::exec::encoded_batch::CommandOptions;
 use larder_engine::internal::transaction::claims;
 use larder_engine::internal::transaction::reads::string_of;
 use larder_engine::scripting::runner::NON_LOCAL;
 use larder_engine::spec::table;
+use larder_engine::{CommandSpec, Context};
 use larder_protocol::{ProtocolVersion, scan};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -56,6 +57,11 @@ fn reads_of(Call { spec, args, .. }: Call<'_>) -> (Members, Vec<usize>) {
 fn own<'a>(name: &'static str, key: Key<'a>, rest: impl IntoIterator<Item = &'a [u8]>) -> Command {
     let options = CommandOptions { version: ProtocolVersion::Resp2, database: key.0, ..CommandOptions::default() };
     Command::new(table::by_name(name), options, [name.as_bytes(), key.1].into_iter().chain(rest))
+}
+
+fn blessing(spec: &'static CommandSpec, key: Key<'_>, flag: Option<&[u8]>) -> Command {
+    let options = CommandOptions { database: key.0, ..CommandOptions::default() };
+    Command::new(spec, options, [b"bless", spec.name.as_bytes(), key.1].into_iter().chain(flag))
 }
 
 fn strings_of(reply: &Bytes) -> Vec<Bytes> {
@@ -139,14 +145,14 @@ impl Run<'_> {
         };
         let of_sets = call.spec.name.starts_with('s');
         let probes = projected.iter().map(|key| probe(*key, &wanted, of_sets));
-        let asked: Vec<Command> = probes.chain(replaced.iter().map(|key| own("type", *key, []))).collect();
+        let asked: Vec<Command> = probes.chain(replaced.iter().flat_map(|key| self.questions(*key))).collect();
         self.run_ahead(&Vec::from_iter(asked.iter().map(Command::call)), false).await?;
         let mut stand_ins = Vec::new();
         for key in &projected {
             stand_ins.push((*key, self.projection(*key, &wanted, of_sets).await?));
         }
         for key in replaced {
-            stand_ins.push((key, self.placeholder(call, key).await?));
+            stand_ins.extend(self.destination(call, key).await?);
         }
         self.drop_fetched(&mut stand_ins, keys).await?;
         keep_order_of_sizes(&mut stand_ins, &sizes, &wanted);
@@ -245,7 +251,8 @@ impl Run<'_> {
     /// Runs a command of the workspace's own on the scratch keyspace. It is neither committed nor counted.
     fn execute_own(&mut self, command: &Command) -> Result<Bytes, Stop> {
         let (call, lookups) = (command.call(), self.lookups);
-        let (reply, _) = self.execute(call, &[self.partition_of(&call.args[1])], 0, None)?;
+        let (reply, _) =
+            self.execute(call, &[self.partition_of(super::calls::only_key(call).unwrap_or_default())], 0, None)?;
         self.lookups = lookups;
         Ok(reply)
     }
@@ -276,6 +283,23 @@ impl Run<'_> {
             return Ok((!words.is_empty()).then(|| own(if is_set { "sadd" } else { "zadd" }, key, words)));
         }
         Ok(Some(own("set", key, [&b"wrong type"[..]])))
+    }
+
+    /// What must be known of a large value that is overwritten: its type, and then the blessing that outlives it.
+    fn questions(&self, key: Key<'_>) -> Vec<Command> {
+        let is_blessed = (self.setup.level >= FeatureLevel::PROTECTED_KEYS).then(|| blessing(&bless::GET, key, None));
+        [own("type", key, [])].into_iter().chain(is_blessed).collect()
+    }
+
+    /// The commands that make the stand-in of a large value that is overwritten.
+    async fn destination<'a>(&mut self, call: Call<'_>, key: Key<'a>) -> Result<Vec<StandIn<'a>>, Stop> {
+        let mut steps = vec![(key, self.placeholder(call, key).await?)];
+        if let Some(question) = self.questions(key).get(1)
+            && !strings_of(&self.call_on_key(question.call()).await?).is_empty()
+        {
+            steps.push((key, Some(blessing(&bless::SET, key, Some(bless::NO_EVICT)))));
+        }
+        Ok(steps)
     }
 
     /// The command that makes a small value of a large one's type. Where there is none, the value is fetched.

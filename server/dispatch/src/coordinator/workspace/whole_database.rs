@@ -11,6 +11,7 @@ use larder_base::clock;
 use larder_base::ids::{DatabaseNo, PartitionId};
 use larder_base::limits::SCAN_COUNT_MAX;
 use larder_base::random::mix;
+use larder_commands::generic::bless::BlessedScan;
 use larder_commands::generic::cluster_scan::ClusterScan;
 use larder_commands::generic::scan::{ATOMIC_SCAN, SCAN};
 use larder_commands::generic::scan_cursor::ScanCursor;
@@ -89,6 +90,9 @@ impl Run<'_> {
         match call.spec.handler {
             Handler::ReadAll(_, fanout) => self.read_all(call, fanout).await,
             _ if call.spec.scans_cluster => self.scan_cluster(call).await,
+            _ if call.spec.scans_blessed => {
+                self.scan(Call { spec: &ATOMIC_SCAN, args: BlessedScan::of(call.args).args(), ..call }).await
+            }
             _ => self.scan(call).await,
         }
     }

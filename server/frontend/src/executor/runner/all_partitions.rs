@@ -5,6 +5,7 @@ use super::Runner;
 use super::distributed::Occasion;
 use bytes::Bytes;
 use larder_base::ids::PartitionId;
+use larder_commands::generic::bless::BlessedScan;
 use larder_commands::generic::cluster_scan::ClusterScan;
 use larder_commands::generic::scan::SCAN;
 use larder_commands::generic::scan_cursor::ScanCursor;
@@ -111,6 +112,9 @@ impl Runner {
                 self.dispatcher.router.merge(fanout, entry.is_write(), fragments, results, out).await
             }
             Handler::Scan(_) if entry.spec.scans_cluster => self.scan_cluster(entry, args, out).await,
+            Handler::Scan(_) if entry.spec.scans_blessed => {
+                self.scan(entry, None, BlessedScan::of(args).args(), out).await
+            }
             Handler::Scan(_) => self.scan(entry, None, args, out).await,
             _ => Err(Rejection::BadKeys),
         }

@@ -35,7 +35,7 @@ impl Queued {
 
     /// The command that stands for it in the sub-batch.
     pub(super) fn spec(&self, port: PortKind) -> &'static CommandSpec {
-        if self.entry.is_scan() && !self.entry.spec.scans_cluster {
+        if self.entry.is_scan() && !self.entry.spec.scans_cluster && !self.entry.spec.scans_blessed {
             return &ATOMIC_SCAN;
         }
         transactional::command_for(self.entry.spec, port).unwrap_or(self.entry.spec)

@@ -114,7 +114,7 @@ impl Items {
         }
         let mut policy = self.density.take().unwrap_or_default();
         let mut sample = SmallVec::<[Ref; SAMPLES]>::new();
-        for _ in 1..SAMPLES {
+        for _ in 1..self.direct_draws(SAMPLES) {
             let random = self.next_random();
             sample.extend(policy.sampler.draw(&self.heap, random));
         }
@@ -122,6 +122,7 @@ impl Items {
         let random = self.next_random();
         sample.extend(self.table.sample(random));
         sample.iter().for_each(|at| prefetch(&self.heap.arena.chunk(*at)[..8]));
+        self.keep_evictable(&mut sample, SAMPLES, offered);
         let mut worst = (-1.0, None);
         for at in sample {
             let (uses, age) = self.uses_and_age(at, now);
@@ -131,6 +132,6 @@ impl Items {
             }
         }
         self.density = Some(policy);
-        worst.1.or_else(|| self.table.items().find(|at| !offered.contains(at)))
+        worst.1.or_else(|| self.first_evictable(1, offered).pop())
     }
 }

@@ -28,8 +28,17 @@ const ORDER_SLACK_MS: u64 = 100;
 pub(crate) enum Shortage<'a> {
     /// The limit of this node, or of a node with a peer replica.
     Node,
+    /// That of another node which is much fuller than this one, and whether it has a replica of each partition. If
+    /// protected keys fill it, evicting in one order from all partitions would empty the others for nothing.
+    Peer(&'a [bool]),
     /// A database's quota, and the bytes that a command needs in it.
     Database(&'a DatabaseQuota, usize),
+}
+
+impl Shortage<'_> {
+    fn concerns(self, index: usize) -> bool {
+        !matches!(self, Self::Peer(helpful) if helpful.get(index) != Some(&true))
+    }
 }
 
 /// The result of evictions.
@@ -50,14 +59,29 @@ struct StepLimit {
     bytes_max: usize,
 }
 
+/// How long [`EvictableCounts`] are used.
+const COUNTS_VALID_NS: u64 = 100_000_000;
+
+/// About how many items of an eviction group each partition can evict.
+pub(super) struct EvictableCounts {
+    lot: EvictionGroup,
+    until_ns: u64,
+    /// Empty if nothing is protected.
+    counts: Vec<usize>,
+}
+
 impl Maintenance {
     /// Evicts from the partitions that this node may evict from, until the reserve is free again and the largest
     /// waiting entry fits.
     pub(crate) fn evict(&self) -> EvictionProgress {
         self.compress_for(|| self.budget.own_shortfall_bytes());
+        let may_be_crowded = self.protection.lock().is_some() && !self.budget.is_alone();
+        let helpful = may_be_crowded.then(|| self.budget.helpful_partitions((self.env.boot_ns)())).flatten();
+        let short = helpful.as_deref().map_or(Shortage::Node, Shortage::Peer);
         for policy in self.policies_in_turn() {
-            let progress = self.evict_from_lot(EvictionGroup::Under(policy), policy, Shortage::Node);
+            let progress = self.evict_from_lot(EvictionGroup::Under(policy), policy, short);
             if progress != EvictionProgress::Nothing {
+                self.budget.found_victims();
                 return progress;
             }
         }
@@ -98,7 +122,7 @@ impl Maintenance {
 
     pub(in crate::partition) fn shortfall_bytes(&self, short: Shortage<'_>, now_ns: u64) -> usize {
         match short {
-            Shortage::Node => self.budget.shortfall_bytes(now_ns),
+            Shortage::Node | Shortage::Peer(_) => self.budget.shortfall_bytes(now_ns),
             Shortage::Database(own, demand) => {
                 let reserve = reserve_of(own.quota.limit_bytes, self.budget.is_alone());
                 own.short_of(if demand == 0 { reserve } else { reserve.max(demand + reserve / 2) })
@@ -108,14 +132,17 @@ impl Maintenance {
 
     fn urgent_bytes(&self, short: Shortage<'_>, now_ns: u64) -> usize {
         match short {
-            Shortage::Node => self.budget.urgent_bytes(now_ns),
+            Shortage::Node | Shortage::Peer(_) => self.budget.urgent_bytes(now_ns),
             Shortage::Database(own, _) => own.short_of(reserve_of(own.quota.limit_bytes, self.budget.is_alone()) / 2),
         }
     }
 
     /// The result if this node has nothing more to evict: `Pending` if other leaders can still evict from its replicas.
-    fn progress_elsewhere(&self, lot: EvictionGroup, policy: EvictionPolicy) -> EvictionProgress {
-        let mut others = self.partitions.iter().filter(|partition| {
+    fn progress_elsewhere(&self, lot: EvictionGroup, policy: EvictionPolicy, short: Shortage<'_>) -> EvictionProgress {
+        if !matches!(short, Shortage::Database(..)) {
+            self.budget.nothing_led_ns.store((self.env.boot_ns)(), Ordering::Relaxed);
+        }
+        let mut others = self.partitions.iter().filter(|it| short.concerns(it.id().index())).filter(|partition| {
             // The offloaded work or the transaction will end, and may free memory.
             let Some(mut state) = partition.enter().filter(|state| !state.keyspace.transactions().is_exclusive())
             else {
@@ -134,7 +161,7 @@ impl Maintenance {
         let mut pending = (0..self.partitions.len()).any(|index| self.is_busy(index));
         // Bytes that entries in flight and other nodes are going to free.
         let mut expected = 0;
-        let mut weights: Vec<usize> = (0..self.partitions.len()).map(|index| self.held_bytes(index, short)).collect();
+        let mut weights = self.weights(lot, short);
         loop {
             let now_ns = (self.env.boot_ns)();
             let missing = self.shortfall_bytes(short, now_ns).saturating_sub(expected);
@@ -142,7 +169,11 @@ impl Maintenance {
             match (missing, total) {
                 (0, _) => return if pending { EvictionProgress::Pending } else { EvictionProgress::Done },
                 (_, 0) => {
-                    return if pending { EvictionProgress::Pending } else { self.progress_elsewhere(lot, policy) };
+                    return if pending {
+                        EvictionProgress::Pending
+                    } else {
+                        self.progress_elsewhere(lot, policy, short)
+                    };
                 }
                 _ => {}
             }
@@ -190,6 +221,32 @@ impl Maintenance {
         }
     }
 
+    /// The weight of each partition under a sampling policy: its size or, if keys are protected, its number of
+    /// evictable items. Otherwise a long queue would cost its partition all of its other keys.
+    fn weights(&self, lot: EvictionGroup, short: Shortage<'_>) -> Vec<usize> {
+        let now_ns = (self.env.boot_ns)();
+        let weigh = |counts: &[usize]| {
+            let weight = |index| match counts {
+                [] => self.held_bytes(index, short),
+                _ => counts.get(index).map_or(1, |count| count + 1).min(self.held_bytes(index, short)),
+            };
+            (0..self.partitions.len()).map(weight).collect()
+        };
+        if let Some(known) = self.evictable_counts.lock().iter().find(|it| it.lot == lot && now_ns < it.until_ns) {
+            return weigh(&known.counts);
+        }
+        let (mut counts, mut has_protection) = (Vec::new(), false);
+        for mut state in self.partitions.iter().map(|partition| partition.enter()) {
+            has_protection |= state.as_ref().is_some_and(|state| state.keyspace.has_protection());
+            counts.push(state.as_mut().map_or(0, |state| state.keyspace.estimate_evictable(lot)));
+        }
+        counts.retain(|_| has_protection);
+        let (weights, mut all) = (weigh(&counts), self.evictable_counts.lock());
+        all.retain(|it| now_ns < it.until_ns);
+        all.push(EvictableCounts { lot, until_ns: now_ns + COUNTS_VALID_NS, counts });
+        weights
+    }
+
     /// Evicts the first items in order across all replicas on this node. Items in partitions that other nodes lead are
     /// left to their leaders, which learn this node's free memory from acknowledgements. If eviction is urgent, those
     /// items are skipped.
@@ -208,7 +265,7 @@ impl Maintenance {
             // examined again in the next round.
             let part = (2 * wanted / self.partitions.len().max(1)).max(1);
             let mut survey = EvictionCandidates::default();
-            for (index, partition) in self.partitions.iter().enumerate() {
+            for (index, partition) in self.partitions.iter().enumerate().filter(|(index, _)| short.concerns(*index)) {
                 if self.is_busy(index) {
                     pending = true;
                     survey.elsewhere(self.in_flight[index].next(now_ns));
@@ -227,7 +284,7 @@ impl Maintenance {
             let portion = self.portion_of(wanted, short).max(EVICTED_MIN_BYTES);
             let Some(turns) = survey.turns(wanted, portion, ORDER_SLACK_MS) else { return EvictionProgress::Pending };
             if turns.is_empty() {
-                return if pending { EvictionProgress::Pending } else { self.progress_elsewhere(lot, policy) };
+                return if pending { EvictionProgress::Pending } else { self.progress_elsewhere(lot, policy, short) };
             }
             for EvictionBatch { index, keys, until } in turns {
                 let Evicted { in_flight, .. } = self.evict_from(
@@ -248,7 +305,7 @@ impl Maintenance {
     /// sooner.
     fn portion_of(&self, bytes: usize, short: Shortage<'_>) -> usize {
         let reserve = match short {
-            Shortage::Node => self.budget.reserve_bytes(),
+            Shortage::Node | Shortage::Peer(_) => self.budget.reserve_bytes(),
             Shortage::Database(own, _) => reserve_of(own.quota.limit_bytes, self.budget.is_alone()),
         };
         if bytes <= reserve {
@@ -266,7 +323,8 @@ impl Maintenance {
     /// A partition's usage of the exceeded limit.
     fn held_bytes(&self, index: usize, short: Shortage<'_>) -> usize {
         match short {
-            Shortage::Node => self.partitions[index].memory_bytes(),
+            _ if !short.concerns(index) => 0,
+            Shortage::Node | Shortage::Peer(_) => self.partitions[index].memory_bytes(),
             Shortage::Database(own, _) => own.used_in(index),
         }
     }
@@ -301,6 +359,9 @@ impl Maintenance {
             }
             (count, bytes) = (count + 1, bytes + victim.bytes);
             self.stats.key_use.evicted(victim.key);
+            if let Some(kind) = victim.kind {
+                self.queue_evictions.note(victim.key, kind, self.env.boot_ns);
+            }
             if collects_keys {
                 keys.push((victim.database, victim.key.to_vec()));
             }
@@ -313,12 +374,13 @@ impl Maintenance {
             return Evicted { keys: removed, in_flight: 0 };
         }
         state.keyspace.victims_of(lot, &mut take);
-        drop(state);
         if keys.is_empty() {
             return Evicted::default();
         }
+        let fence_token = self.budget.eviction_fence.token();
+        drop(state);
         let evicted = Evicted { keys: keys.len(), in_flight: bytes };
-        self.propose(index, &EVICT, keys, bytes, next);
+        self.propose(index, &EVICT, keys, bytes, next, Some(fence_token));
         evicted
     }
 }

@@ -37,7 +37,7 @@ impl Maintenance {
                 updated_ns: now_ns,
             });
         }
-        let (mut led_plain_bytes, mut item_bytes, mut is_complete) = (0, 1, true);
+        let (mut led_plain_bytes, mut item_bytes, mut protected_bytes, mut is_complete) = (0, 1, 0, true);
         for partition in self.partitions.iter().filter(|partition| !partition.is_absent()) {
             let Some(mut state) = partition.enter() else {
                 is_complete = false;
@@ -46,13 +46,14 @@ impl Maintenance {
             let caches =
                 forecaster.as_ref().map(|it| &it.caches).filter(|_| matches!(state.role, Role::Solo | Role::Leader));
             led_plain_bytes += state.keyspace.feed_shadow_caches(caches) * usize::from(caches.is_some());
+            protected_bytes += caches.map_or(0, |_| partition.protected.lock().plain_bytes);
             item_bytes += partition.memory_bytes();
         }
         let Some(Forecaster { caches, updated_ns, .. }) = &mut *forecaster else { return };
         let room = (settings.0 + item_bytes).saturating_sub(self.used_bytes() + self.budget.reserve_bytes());
         let mut caches = caches.lock();
         if is_complete {
-            caches.set_capacity(room as f64 * led_plain_bytes as f64 / item_bytes as f64);
+            caches.set_capacity(room as f64 * led_plain_bytes as f64 / item_bytes as f64, protected_bytes as f64);
         }
         caches.expire(self.env.unix_ms());
         caches.decay(0.5f64.powf(now_ns.saturating_sub(std::mem::replace(updated_ns, now_ns)) as f64 / HALF_LIFE_NS));

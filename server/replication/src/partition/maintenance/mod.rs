@@ -4,6 +4,7 @@
 //! (REAP, EVICT) that its leader proposes. So all replicas stay identical.
 
 pub(in crate::partition) mod compression;
+mod evicted_queues;
 mod eviction;
 mod forecast;
 pub(crate) mod rank;
@@ -27,7 +28,9 @@ use larder_engine::exec::evict::EVICT;
 use larder_engine::internal;
 use larder_engine::spec::CommandSpec;
 use larder_keyspace::compression::CompressionMode;
-use larder_keyspace::{EvictionGroup, EvictionOrder, EvictionPolicy, ExpiryOutcome, LfuParameters, Policies};
+use larder_keyspace::{
+    EvictionGroup, EvictionOrder, EvictionPolicy, ExpiryOutcome, LfuParameters, Policies, ProtectionRules,
+};
 use larder_telemetry::Stats;
 use parking_lot::{Mutex, RwLock};
 use rank::{InFlight, Rank};
@@ -58,6 +61,10 @@ pub struct Maintenance {
     policy: RwLock<(EvictionPolicy, LfuParameters)>,
     /// The settings last applied to the keyspaces.
     applied_policies: Mutex<(Policies, LfuParameters)>,
+    /// The patterns of `maxmemory-protect`.
+    protection: Mutex<Option<Arc<ProtectionRules>>>,
+    pub queue_evictions: evicted_queues::QueueEvictions,
+    evictable_counts: Mutex<Vec<eviction::EvictableCounts>>,
     /// Whether items are removed as soon as they expire.
     prompt: AtomicBool,
     /// Seed for the choice of partitions to sample.
@@ -108,6 +115,9 @@ impl Maintenance {
             partitions,
             policy: RwLock::default(),
             applied_policies: Mutex::default(),
+            protection: Mutex::default(),
+            queue_evictions: Default::default(),
+            evictable_counts: Mutex::default(),
             prompt: AtomicBool::new(false),
             rng_seed: AtomicU64::new(0),
             compression: Mutex::default(),
@@ -147,6 +157,22 @@ impl Maintenance {
         self.partitions.configure("quotas", move |state| state.database_quotas.clone_from(&all));
     }
 
+    /// Sets the keys that are never evicted. The setting is read under a lock, so that an older value cannot overwrite
+    /// a newer one.
+    pub fn protect(&self, setting: impl FnOnce() -> String) {
+        let mut protection = self.protection.lock();
+        match larder_config::protection::parse(&setting()) {
+            Ok(rules) => *protection = ProtectionRules::new(rules),
+            Err(error) => tracing::error!(%error, "the new value of maxmemory-protect is not applied"),
+        }
+        drop(protection);
+        self.keep(self.budget.is_limited((self.env.boot_ns)()));
+    }
+
+    pub fn protection(&self) -> Option<Arc<ProtectionRules>> {
+        self.protection.lock().clone()
+    }
+
     /// Sets the limit (0: none), the policy, and how LFU counts.
     pub fn configure(&self, limit_bytes: usize, policy: EvictionPolicy, lfu: LfuParameters) {
         *self.policy.write() = (policy, lfu);
@@ -174,8 +200,9 @@ impl Maintenance {
         let own = quotas.iter().map(|DatabaseQuota { quota, .. }| {
             (quota.database, needed(quota.policy, limited || quota.limit_bytes != 0))
         });
-        let wanted = (Policies { common: needed(policy, limited), own: own.collect() }, lfu);
         let mut applied_policies = self.applied_policies.lock();
+        let wanted =
+            (Policies { common: needed(policy, limited), own: own.collect(), protection: self.protection() }, lfu);
         if *applied_policies != wanted {
             applied_policies.clone_from(&wanted);
             self.partitions.configure("policies", move |state| {
@@ -320,6 +347,7 @@ impl Maintenance {
         mut keys: Vec<(DatabaseNo, Vec<u8>)>,
         bytes: usize,
         next: Option<Rank>,
+        fence_token: Option<Arc<()>>,
     ) {
         let (mut out, mut count) = (BytesMut::new(), 0);
         each_database(&mut keys, |options, args| {
@@ -341,6 +369,7 @@ impl Maintenance {
         let Some(this) = self.this.upgrade() else { return };
         (self.env.spawn)(Box::pin(async move {
             let outcome = outcome.await;
+            drop(fence_token);
             let applied = matches!(outcome, Ok(SubBatchOutcome::Applied(_)));
             if let Ok(SubBatchOutcome::Applied(replies)) = outcome {
                 for reply in 0..replies.len() {
@@ -432,11 +461,15 @@ impl Maintenance {
     /// Runs one pass of expiry and eviction. Returns true if there is more to do.
     pub fn run_pass(&self) -> bool {
         let replicas = self.partitions.iter().filter(|partition| !partition.is_absent());
-        replicas.filter_map(|partition| partition.enter()).for_each(|mut state| state.keyspace.free_returned_strings());
+        let mut more = false;
+        for mut state in replicas.filter_map(|partition| partition.enter()) {
+            state.keyspace.free_returned_strings();
+            more = more || state.keyspace.revisit_unprotected();
+        }
         if self.is_eviction_paused() {
             return false;
         }
-        let mut more = !self.is_paused() && self.remove_expired();
+        more |= !self.is_paused() && self.remove_expired();
         more |= self.enforce_quotas();
         let now_ns = (self.env.boot_ns)();
         if self.limit_bytes() > 0 {
@@ -490,7 +523,7 @@ impl Maintenance {
                 more |= !state.keyspace.expired_keys(now, 1).is_empty();
             } else {
                 drop(state);
-                self.propose(index, &internal::expire::REMOVE_EXPIRED, expired, 0, None);
+                self.propose(index, &internal::expire::REMOVE_EXPIRED, expired, 0, None, None);
             }
         }
         more

@@ -129,8 +129,9 @@ fn a_full_node_spares_databases_by_their_policies() {
     while node.set(1, key, Deadline::Clear) {
         key += 1;
     }
-    assert_eq!((node.gone(2), node.gone(1)), (500, 0), "nothing is left that may go");
+    // Counting selects other databases, which frees those that are empty.
     assert!(!node.set(0, 0, Deadline::Clear));
+    assert_eq!((node.gone(2), node.gone(1)), (500, 0), "nothing is left that may go");
 }
 
 #[test]

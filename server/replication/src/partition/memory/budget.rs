@@ -43,12 +43,14 @@ const HELD_STEP_DIVISOR: usize = 64;
 /// Consecutive measurements that may show an excess before it counts. The allocator returns memory within four.
 const TOO_LARGE_MAX: usize = 6;
 /// An entry that costs more than this contains a large command: small commands never add up to it.
-const LONG_COST_BYTES: usize = 256 * 1024;
+pub(super) const LONG_COST_BYTES: usize = 256 * 1024;
 /// Incomplete commands and those queued for EXEC cause evictions for at most 1/4 of the limit: a client may be sending
 /// a value larger than the limit, which would never fit. When the command is executed, its full size counts.
 const CLIENTS_MAX_DIVISOR: usize = 4;
 /// Other replicas may take two of these windows to account for a proposed entry.
 const WINDOW_NS: u64 = 25_000_000;
+/// How long it holds that there was nothing to evict: two passes of maintenance.
+const EXHAUSTED_NS: u64 = 200_000_000;
 
 /// A node's memory budget: its limit, and everything that counts against it.
 #[derive(Default)]
@@ -73,12 +75,17 @@ pub struct MemoryBudget {
     evicts: AtomicBool,
     /// Boot time at which there was last nothing to evict.
     nothing_ns: AtomicU64,
+    /// Whether no victim was found since.
+    lacks_victims: AtomicBool,
+    /// Boot time at which there was last nothing to evict in the partitions that this node leads.
+    pub(in crate::partition) nothing_led_ns: AtomicU64,
     /// The boot time until which waits for memory are short, since one has just ended in vain.
     pub(super) futile_until_ns: AtomicU64,
     /// The boot time until which keys are evicted even for followers that lag, since a write has waited too long.
     pub(super) impatient_until_ns: AtomicU64,
     /// Wakes maintenance to evict.
     eviction_requested: Notify,
+    pub eviction_fence: super::eviction_fence::EvictionFence,
     pub compressor: Arc<Compressor>,
     /// Whether compression is likely to free memory if that is short.
     expects_compression: AtomicBool,
@@ -237,7 +244,7 @@ impl MemoryBudget {
         self.too_large.store(too_large, Ordering::Relaxed);
         let held_now = if limit == 0 || !self.may_be_freed() {
             0
-        } else if too_large > TOO_LARGE_MAX {
+        } else if too_large > TOO_LARGE_MAX && !self.lacks_victims.load(Ordering::Relaxed) {
             (held + (resident - most).min(step)).min(limit / HELD_MAX_DIVISOR)
         } else if too_large > 0 {
             held
@@ -388,6 +395,22 @@ impl MemoryBudget {
         latest
     }
 
+    /// If this node has plenty of room: for each partition, whether evicting from it helps a node that has not.
+    pub(in crate::partition) fn helpful_partitions(&self, now_ns: u64) -> Option<Vec<bool>> {
+        let plenty = (self.used_bytes() / 8 + 2 * self.demand_bytes()).max(2 * self.reserve_bytes()) as u64;
+        if self.free_bytes() < plenty {
+            return None;
+        }
+        let mut short = self.latest_reports(now_ns);
+        short.retain(|it| it.memory.free < plenty + it.memory.demand as u64);
+        let helps = |partition: &Arc<Partition>| {
+            let mut helps = false;
+            partition.peer_memory.each(now_ns, |report| helps |= short.iter().any(|it| it.node == report.node));
+            helps
+        };
+        Some(self.partitions.iter().map(helps).collect())
+    }
+
     fn backlog_bytes(&self, now_ns: u64) -> usize {
         self.partitions.iter().map(|it| it.peer_memory.backlog_bytes(it.log_bytes(), now_ns)).sum()
     }
@@ -455,11 +478,29 @@ impl MemoryBudget {
     /// Notes that there was nothing left to evict at boot time `now_ns`.
     pub(in crate::partition) fn found_nothing(&self, now_ns: u64) {
         self.nothing_ns.store(now_ns, Ordering::Relaxed);
+        self.lacks_victims.store(true, Ordering::Relaxed);
+    }
+
+    /// Notes that there is something to evict, or may be.
+    pub(in crate::partition) fn found_victims(&self) {
+        self.lacks_victims.store(false, Ordering::Relaxed);
+    }
+
+    /// Whether a search after `since_ns` found no victim in the partitions led here, and no entry is bringing one.
+    pub(super) fn leads_no_victims_since(&self, since_ns: u64) -> bool {
+        self.nothing_led_ns.load(Ordering::Relaxed) > since_ns && self.in_flight_bytes.load(Ordering::Relaxed) == 0
     }
 
     /// Whether there was nothing left to evict at some time after `since_ns`.
     pub(super) fn found_nothing_since(&self, since_ns: u64) -> bool {
         self.nothing_ns.load(Ordering::Relaxed) > since_ns
+    }
+
+    /// Whether the node is full of items that cannot be evicted, rather than of logs and buffers, which pass.
+    pub(crate) fn is_exhausted(&self, now_ns: impl FnOnce() -> u64) -> bool {
+        self.lacks_victims.load(Ordering::Relaxed)
+            && self.found_nothing_since(now_ns().saturating_sub(EXHAUSTED_NS))
+            && self.partitions.iter().map(|it| it.memory_bytes()).sum::<usize>() >= self.limit_bytes() / 3 * 2
     }
 
     /// Reserves memory for an entry of `partition` at boot time `now_ns`, if there is enough here and at the other
@@ -490,6 +531,10 @@ impl MemoryBudget {
         if cost > LONG_COST_BYTES {
             // The replicas account for it by now. Counting it here as well would make other entries wait needlessly.
             self.recent.lock().forget(cost);
+        }
+        if cost > 0 {
+            self.found_victims();
+            self.nothing_led_ns.store(0, Ordering::Relaxed);
         }
         self.in_flight_bytes.fetch_sub(cost, Ordering::Relaxed);
     }

@@ -6,7 +6,7 @@ use larder_base::ids::{NodeNo, PartitionId};
 use larder_keyspace::HashSeed;
 
 fn reported(free: u64, demand: usize) -> ReportedMemory {
-    ReportedMemory { free, demand, applied: 0, is_compressing: false }
+    ReportedMemory { free, demand, applied: 0, is_compressing: false, is_exhausted: false }
 }
 
 #[test]

@@ -4,6 +4,7 @@ pub mod address_space;
 pub(crate) mod budget;
 pub(crate) mod ceiling;
 pub(crate) mod demand;
+mod eviction_fence;
 mod log_limits;
 pub(crate) mod peers;
 pub(crate) mod quota;

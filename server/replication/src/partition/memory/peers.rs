@@ -26,6 +26,8 @@ pub(crate) struct ReportedMemory {
     pub applied: u64,
     /// Whether compression is about to free memory there.
     pub is_compressing: bool,
+    /// Whether that node is full, and has nothing to evict.
+    pub is_exhausted: bool,
 }
 
 #[derive(Debug, Clone, Copy)]

@@ -1,7 +1,7 @@
 //! Decides how long an entry waits for memory: as long as evictions free some. It is refused if nothing can be evicted,
 //! or if evictions do not free enough.
 
-use super::budget::MemoryBudget;
+use super::budget::{LONG_COST_BYTES, MemoryBudget};
 use super::demand::Demand;
 use crate::partition::Partition;
 use std::sync::atomic::Ordering;
@@ -53,7 +53,9 @@ impl MemoryBudget {
             *memory_wait = None;
             return Verdict::Goes(cost);
         }
-        let may_get_memory = self.may_be_freed() || self.awaits_compression() || self.awaits_followers(now_ns);
+        let may_evict =
+            self.may_be_freed() && !memory_wait.as_ref().is_some_and(|it| self.is_in_vain(partition, it, now_ns));
+        let may_get_memory = may_evict || self.awaits_compression() || self.awaits_followers(now_ns);
         if !may_get_memory || self.is_beyond_limit(bytes) {
             *memory_wait = None;
             return Verdict::Refused;
@@ -78,7 +80,7 @@ impl MemoryBudget {
         } else if self.awaits_followers(now_ns) {
             waits.since_ns = now_ns;
         }
-        // A leader does not learn that another replica's node has nothing to evict, but an earlier wait shows it.
+        // An earlier wait may have shown that evictions do not help another replica's node.
         let is_hopeless = here == free && self.found_nothing_since(waits.since_ns)
             || waits.since_ns < self.futile_until_ns.load(Ordering::Relaxed);
         if now_ns.saturating_sub(waits.since_ns) < if is_hopeless { HOPELESS_NS } else { PROGRESS_TIMEOUT_NS } {
@@ -92,6 +94,18 @@ impl MemoryBudget {
             return Verdict::Goes(cost);
         }
         Verdict::Refused
+    }
+
+    /// Whether a small entry waits for a node that has only unevictable items left, and so fares as under `noeviction`.
+    fn is_in_vain(&self, partition: &Partition, wait: &MemoryWait, now_ns: u64) -> bool {
+        if wait.cost > LONG_COST_BYTES || !self.leads_no_victims_since(wait.since_ns) {
+            return false;
+        }
+        let mut is_exhausted = self.free_bytes() < wait.cost as u64 && self.is_exhausted(|| now_ns);
+        partition
+            .peer_memory
+            .each(now_ns, |it| is_exhausted |= it.memory.is_exhausted && it.memory.free < wait.cost as u64);
+        is_exhausted
     }
 }
 
@@ -139,7 +153,7 @@ mod tests {
         budget.set_overhead_bytes(0);
         let mut memory_wait = None;
         let mut judge = |now_ns| {
-            let memory = ReportedMemory { free: 0, demand: 0, applied: 0, is_compressing: true };
+            let memory = ReportedMemory { free: 0, demand: 0, applied: 0, is_compressing: true, is_exhausted: false };
             partition.peer_memory.note_report(NodeNo(2), memory, now_ns);
             (budget.judge(&partition, MIB, 1, &mut memory_wait, now_ns), budget.shortfall_bytes(now_ns) > 0)
         };
@@ -147,6 +161,20 @@ mod tests {
         assert_eq!(judge(PATIENCE_NS - 1), (Verdict::Waits, false));
         assert_eq!(judge(PATIENCE_NS), (Verdict::Waits, true), "keys are evicted after all");
         assert_eq!(judge(PATIENCE_NS + PROGRESS_TIMEOUT_NS).0, Verdict::Refused);
+    }
+
+    #[test]
+    fn a_small_entry_does_not_wait_for_an_exhausted_replica() {
+        for (is_exhausted, verdict) in [(false, Verdict::Waits), (true, Verdict::Refused)] {
+            let ((partition, budget), mut memory_wait) = (full(true), None);
+            budget.set_overhead_bytes(0);
+            let memory = ReportedMemory { free: 0, demand: 0, applied: 0, is_compressing: false, is_exhausted };
+            partition.peer_memory.note_report(NodeNo(2), memory, 0);
+            let mut judge = |now_ns| budget.judge(&partition, 100, 1, &mut memory_wait, now_ns);
+            assert_eq!([judge(1), judge(2)], [Verdict::Waits; 2], "its report may be older than a victim");
+            budget.nothing_led_ns.store(3, Ordering::Relaxed);
+            assert_eq!(judge(4), verdict);
+        }
     }
 
     #[test]

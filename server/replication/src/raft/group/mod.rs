@@ -466,6 +466,7 @@ impl<RT: AsyncRuntime> Group<RT> {
         answer.put_u32_le(self.host.budget.headroom.get());
         answer.put_u64_le(applied);
         answer.put_u8(self.host.budget.awaits_compression().into());
+        answer.put_u8(self.host.budget.is_exhausted(self.host.env.boot_ns).into());
         Ok(())
     }
 

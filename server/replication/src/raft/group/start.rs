@@ -155,9 +155,9 @@ impl<RT: AsyncRuntime> Group<RT> {
             state.uncommitted = None;
             state.tracked_requests.recent.clear();
             let members = Membership::new(vec![BTreeSet::from([me.pack()])], []);
-            state.membership = StoredMembership::new(Some(first), members);
+            *state.membership = StoredMembership::new(Some(first), members);
             state.role = Role::Follower(None);
-            (last, state.membership.clone())
+            (last, (*state.membership).clone())
         };
         let vote = Some(Vote { leader_id: first.leader_id, committed: false });
         let stored = RaftState { replica: me, vote, applied: last, membership, purged: last, entries: Vec::new() };
