@@ -6,6 +6,7 @@
 
 pub mod feed;
 pub mod get;
+pub mod inspect;
 pub mod invalidate;
 pub mod reader;
 pub mod set;
@@ -23,10 +24,12 @@ pub static COMMANDS: &[&CommandSpec] = &[
     &feed::FEED,
     &get::GET,
     &get::GET_RO,
+    &inspect::INSPECT,
     &invalidate::INVALIDATE,
     &get::MGET,
     &get::MGET_RO,
     &set::RELEASE,
+    &inspect::REPLACE,
     &set::SET,
 ];
 
