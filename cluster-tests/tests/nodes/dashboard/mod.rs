@@ -1,6 +1,7 @@
 //! The dashboard at the HTTP port, as a browser shows it.
 
 mod browser;
+mod key_browser;
 mod requests;
 
 use super::keys::until_counted;
@@ -98,12 +99,12 @@ fn a_user_logs_in_to_browse_keys_and_run_commands() {
     browser.enter("#login-password", "pässword");
     assert!(run(&mut browser, "GET other:1").starts_with("(error) NOPERM"));
     browser.click("Key browser");
+    browser.click("List");
     browser.enter("#pattern", "*[1t]");
     browser.sees("#found-rest", "3 keys. 15 not shown");
     browser.click("app:list");
-    browser.click("Delete");
-    browser.click("Delete");
-    browser.sees("#key-wrong", "NOPERM");
+    browser.sees("#value-tools :disabled", "Add element");
+    browser.sees("#delete:disabled", "Delete");
     run_all(&mut client, &["ACL SETUSER ann off"]);
     browser.click("Refresh");
     browser.sees("#login-wrong", "WRONGPASS");
@@ -125,6 +126,7 @@ fn store_every_type(client: &mut Client) {
 }
 
 fn list_keys(browser: &mut Browser) {
+    browser.click("List");
     browser.sees("#found-rest", "100 keys so far.");
     browser.click("Load more");
     browser.sees("#found-rest", "157 keys.");
@@ -141,14 +143,14 @@ fn page_through_values(browser: &mut Browser) {
     let mut all_pages = |key: &str| {
         browser.click(key);
         browser.sees("#key-facts", "in memory");
-        let mut text = browser.text("#value td");
+        let mut text = browser.text("#value .data");
         for page in 2.. {
             if browser.text("#next:enabled").is_empty() {
                 break;
             }
             browser.click("Next");
             browser.sees("#page", &format!("Page {page}"));
-            text = format!("{text}\n{}", browser.text("#value td"));
+            text = format!("{text}\n{}", browser.text("#value .data"));
         }
         text
     };

@@ -49,6 +49,10 @@ fn commands_need_the_same_origin_and_a_password() {
     expect(&[LOCAL, RESP, "Origin: http://localhost"], "200 :1");
     expect(&[LOCAL, RESP, FOREIGN], "403 requests from other origins");
     expect(&[LOCAL, "Content-Type: text/plain"], "415");
+    // No operation of the key browser takes this body for a command to run.
+    for (operation, begins) in [("permitted", "200 :1"), ("count", "400"), ("edit", "400"), ("future", "400")] {
+        expect(&[LOCAL, &format!("{RESP}-{operation}")], begins);
+    }
     expect(&[LOCAL, RESP, "Larder-Database: x"], "400");
     expect(&[REBOUND, RESP], "403 DENIED protected mode");
     expect(&[LOCAL, RESP, "X-Forwarded-For: 192.0.2.1"], "403 DENIED protected mode");

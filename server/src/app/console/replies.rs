@@ -15,11 +15,13 @@ const SHORT_BYTES: usize = 256;
 pub(super) struct Replies {
     bytes: Vec<u8>,
     string_bytes_max: usize,
+    string_offset: usize,
 }
 
 impl Replies {
-    pub fn new(string_bytes_max: Option<usize>) -> Self {
-        Self { bytes: Vec::new(), string_bytes_max: string_bytes_max.unwrap_or(usize::MAX).min(STRING_BYTES_MAX) }
+    pub fn new(string_bytes_max: Option<usize>, string_offset: usize) -> Self {
+        let string_bytes_max = string_bytes_max.unwrap_or(usize::MAX).min(STRING_BYTES_MAX);
+        Self { bytes: Vec::new(), string_bytes_max, string_offset }
     }
 
     pub fn push(&mut self, mut reply: &[u8]) {
@@ -41,10 +43,12 @@ impl Replies {
         };
         let length = if let Body::Bytes(length) = header.body { Some(length) } else { None };
         let (part, rest) = reply.split_at_checked(header.length + length.map_or(0, |length| length + 2))?;
-        let kept = self.string_bytes_max;
-        match length.filter(|length| *length > kept) {
+        match length.filter(|length| *length > self.string_bytes_max || self.string_offset > 0) {
             Some(length) => {
-                append(&[format!("&{length}\r\n${kept}\r\n").as_bytes(), &part[header.length..][..kept], b"\r\n"])?;
+                let skipped = self.string_offset.min(length);
+                let kept = self.string_bytes_max.min(length - skipped);
+                let text = &part[header.length + skipped..][..kept];
+                append(&[format!("&{length}\r\n${kept}\r\n").as_bytes(), text, b"\r\n"])?;
             }
             None => append(&[part])?,
         }
@@ -61,8 +65,15 @@ mod tests {
     use super::*;
 
     #[test]
+    fn strings_begin_at_the_offset() {
+        let mut replies = Replies::new(Some(3), 4);
+        replies.push(b"*3\r\n$8\r\nabcdefgh\r\n$5\r\nhello\r\n$1\r\nx\r\n");
+        assert_eq!(replies.into_bytes(), b"*3\r\n&8\r\n$3\r\nefg\r\n&5\r\n$1\r\no\r\n&1\r\n$0\r\n\r\n");
+    }
+
+    #[test]
     fn long_strings_are_cut_at_any_depth() {
-        let mut replies = Replies::new(Some(3));
+        let mut replies = Replies::new(Some(3), 0);
         replies.push(b"*3\r\n$3\r\n\xff\r\n\r\n*1\r\n$5\r\nhello\r\n$-1\r\n");
         replies.push(b"-ERR whole\r\n");
         assert_eq!(replies.into_bytes(), b"*3\r\n$3\r\n\xff\r\n\r\n*1\r\n&5\r\n$3\r\nhel\r\n$-1\r\n-ERR whole\r\n");
@@ -70,7 +81,7 @@ mod tests {
 
     #[test]
     fn a_long_reply_ends_early_and_a_later_error_is_kept() {
-        let mut replies = Replies::new(None);
+        let mut replies = Replies::new(None, 0);
         replies.push(format!("*1000000\r\n{}", ":12345\r\n".repeat(1_000_000)).as_bytes());
         replies.push(b"-ERR later\r\n");
         let bytes = replies.into_bytes();

@@ -9,6 +9,10 @@
 //! | `Larder-Login` | the user's name and password, each in base64, joined by a colon; without it, `default` |
 //! | `Larder-Database` | the database; without it, 0 |
 //! | `Larder-String-Bytes` | the length to which strings in the replies are cut |
+//! | `Larder-String-Offset` | the bytes that are left out at the beginning of these strings |
+//!
+//! The key browser sends `application/x-resp-OPERATION`; `app::console` lists the operations. Their bodies must never
+//! run as plain commands. Larder 0.3 refuses such a content type, whereas it would ignore a new header.
 
 use super::access::{admits, decode_base64};
 use super::routes::Probe;
@@ -40,6 +44,8 @@ pub struct CommandRequest {
     pub login: Option<(Vec<u8>, Vec<u8>)>,
     pub database: u16,
     pub string_bytes_max: Option<usize>,
+    pub string_offset: usize,
+    pub operation: Option<String>,
     /// The commands. Read only after the login, so that strangers cannot make the node hold them.
     pub body: RequestBody,
 }
@@ -58,7 +64,7 @@ impl Refusal {
 }
 
 pub(super) async fn answer(request: Request<Incoming>, connection: HttpConnection, probe: &dyn Probe) -> HttpResponse {
-    let replies = async { probe.commands(read(request, connection, &probe.token())?).await };
+    let replies = async { probe.commands(read(request, connection, probe)?).await };
     let (status, content_type, body) = match replies.await {
         Ok(replies) => (200, RESP, replies),
         Err(Refusal { status, reason }) => (status, "text/plain; charset=utf-8", (reason + "\n").into_bytes()),
@@ -76,7 +82,7 @@ pub(super) async fn answer(request: Request<Incoming>, connection: HttpConnectio
     response
 }
 
-fn read(request: Request<Incoming>, connection: HttpConnection, token: &str) -> Result<CommandRequest, Refusal> {
+fn read(request: Request<Incoming>, connection: HttpConnection, probe: &dyn Probe) -> Result<CommandRequest, Refusal> {
     let (head, body) = request.into_parts();
     let headers = &head.headers;
     if origin::is_foreign(headers) {
@@ -85,12 +91,14 @@ fn read(request: Request<Incoming>, connection: HttpConnection, token: &str) -> 
     if head.method != Method::POST {
         return Err(Refusal::new(405, format!("{} is not allowed here, only POST", head.method)));
     }
-    if !admits(token, headers) {
+    if !admits(probe, headers) {
         return Err(Refusal::new(401, "this page requires the http-token"));
     }
-    if headers.get(header::CONTENT_TYPE).is_none_or(|given| given != RESP) {
-        return Err(Refusal::new(415, format!("the content type must be {RESP}")));
-    }
+    let operation = match headers.get(header::CONTENT_TYPE).and_then(|given| given.to_str().ok()?.strip_prefix(RESP)) {
+        Some("") => None,
+        Some(suffix) if suffix.starts_with('-') => Some(suffix[1..].to_owned()),
+        _ => return Err(Refusal::new(415, format!("the content type must be {RESP}"))),
+    };
     let body = RequestBody::new(body, BODY_BYTES_MAX)?;
     Ok(CommandRequest {
         connection,
@@ -98,6 +106,8 @@ fn read(request: Request<Incoming>, connection: HttpConnection, token: &str) -> 
         login: parse(headers, "larder-login", login)?,
         database: parse(headers, "larder-database", number)?.unwrap_or(0),
         string_bytes_max: parse(headers, "larder-string-bytes", number)?,
+        string_offset: parse(headers, "larder-string-offset", number)?.unwrap_or(0),
+        operation,
         body,
     })
 }

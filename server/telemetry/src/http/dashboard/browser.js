@@ -1,19 +1,24 @@
-// The key browser's list: the keys that match a pattern, with their type, TTL and size.
+// The key browser's search, and the rows that its tree and its list share.
 
 const KEYS_AT_ONCE = 100;
-/** A search for rare keys pauses after so many calls of SCAN, so that it never runs unattended. */
+/** A list or a filter pauses after so many scans, so that it never runs unattended. */
 const SCANS_AT_ONCE = 100;
-/** The node accepts requests of up to 1 MiB, and each key is sent twice in one. */
-const KEY_BYTES_MAX = 4096;
+const DESCRIBED_AT_ONCE = 50;
+const DOCUMENT = 'ReJSON-RL';
+const byName = new Intl.Collator('en', { numeric: true }).compare;
+
+/** @typedef {{ database: number, pattern: Bytes, prefix: Bytes, type: string, separator: Bytes }} Query An empty pattern or type matches all. */
+/** @typedef {{ key: Bytes, database: number, row: HTMLTableRowElement }} ListedKey */
 
 /**
- * A search. `waiting` has the keys that SCAN has returned, but that are not listed yet. `skipped` counts the keys that
- * the user may not access or whose names are too long.
- * @typedef {{ database: number, filter: Bytes[], cursor: Bytes | null, waiting: Bytes[], seen: Set<Bytes>, skipped: number }} Search
+ * Runs reads that do not count as accesses for eviction.
+ * @param {Bytes[][]} commands
+ * @param {SendOptions} options
+ * @returns {Promise<Reply[]>}
  */
-
-/** @type {Search | null} */
-let search = null;
+function browse(commands, options) {
+  return send(commands, { ...options, operation: 'run' });
+}
 
 /**
  * Returns a reply, or throws if it is an error.
@@ -50,102 +55,147 @@ function sizeText({ kind, text }) {
   return kind === 'integer' ? bytes(Number(text)) : NOTHING;
 }
 
+/**
+ * @param {string} type
+ * @returns {HTMLElement}
+ */
+function typeBadge(type) {
+  return styled(`badge ${type}`, element('span', { [DOCUMENT]: 'JSON', 'MBbloom--': 'Bloom', none: 'gone' }[type] ?? type));
+}
+
+/**
+ * @param {Bytes} label
+ * @param {Bytes} fullName
+ * @returns {HTMLElement}
+ */
+function nameCell(label, fullName) {
+  return Object.assign(element('th', styled('data', element('button', keyName(label)))), { scope: 'row', title: keyName(fullName) });
+}
+
+/**
+ * @param {Bytes} key
+ * @param {number} database
+ * @param {Bytes} label
+ * @returns {ListedKey}
+ */
+function listedKey(key, database, label) {
+  const row = element('tr', nameCell(label, key), element('td'), styled('number', element('td')), styled('number', element('td')));
+  row.addEventListener('click', () => openKey({ key, database, row }));
+  return { key, database, row };
+}
+
+/**
+ * @param {Bytes} key
+ * @returns {Bytes[][]}
+ */
+function describingCommands(key) {
+  return [['TYPE', key], ['PTTL', key], ['MEMORY', 'USAGE', key]];
+}
+
+/**
+ * @param {ListedKey} listed
+ * @param {Reply[]} replies To its `describingCommands`.
+ */
+function describeKey({ row }, [type, ttl, size]) {
+  row.cells[1].replaceChildren(type.kind === 'error' ? NOTHING : typeBadge(type.text));
+  write(row.cells[2], ttlText(ttl));
+  write(row.cells[3], sizeText(size));
+}
+
+/** @param {ListedKey[]} keys */
+async function describeKeys(keys) {
+  for (let first = 0; first < keys.length; first += DESCRIBED_AT_ONCE) {
+    const some = keys.slice(first, first + DESCRIBED_AT_ONCE);
+    const replies = await browse(some.flatMap(({ key }) => describingCommands(key)), { database: some[0].database });
+    rowsOf(replies, 3).forEach((facts, at) => describeKey(some[at], facts));
+  }
+}
+
+/**
+ * Updates the tree or the list for a key that was read again.
+ * @param {ListedKey} listed
+ * @param {number | null} size Null if it is gone.
+ */
+function noteSize({ key, database }, size) {
+  if (tree?.query.database === database) {
+    resizeInTree(tree, key, size);
+  } else if (size === null) {
+    [...$('found').querySelectorAll('th')].find(({ title }) => title === keyName(key))?.parentElement?.remove();
+    showCount();
+  }
+}
+
 function resetBrowser() {
-  search = null;
+  [search, tree] = [null, null];
   $('found').replaceChildren();
-  write($('found-rest'), '');
-  $('more').hidden = true;
+  showRemark($('found-rest'), $('more'), { text: '' });
+  write($('removal-wrong'), '');
   closeKey();
 }
 
-function findKeys() {
+/**
+ * Text without wildcards is looked for anywhere in a name.
+ * @param {Bytes} text
+ * @returns {Bytes}
+ */
+function searchPattern(text) {
+  return /^$|[*?[\\]/.test(text) ? text : `*${text}*`;
+}
+
+/**
+ * @param {Query} query
+ * @param {'tree' | 'list'} layout
+ */
+function startSearch(query, layout) {
   resetBrowser();
-  const type = field('type').value;
-  const filter = ['MATCH', utf8(field('pattern').value || '*'), ...(type ? ['TYPE', type] : [])];
-  search = { database: Number(field('database').value), filter, cursor: '0', waiting: [], seen: new Set(), skipped: 0 };
-  listMore(search);
+  $('as-tree').ariaPressed = String(layout === 'tree');
+  $('as-list').ariaPressed = String(layout === 'list');
+  $('tree-options').hidden = layout === 'list';
+  (layout === 'tree' ? startTree : startList)(query);
 }
 
-/**
- * Scans until a page of keys waits, the keys end, or the search has to pause.
- * @param {Search} mine
- */
-async function scanKeys(mine) {
-  for (let scans = 0; scans < SCANS_AT_ONCE && mine === search && mine.cursor !== null && mine.waiting.length < KEYS_AT_ONCE; scans += 1) {
-    const command = ['SCAN', mine.cursor, ...mine.filter, 'COUNT', scans === 0 ? '200' : '1000'];
-    const [reply] = await send([command], { database: mine.database, stringBytes: KEY_BYTES_MAX });
-    const [cursor, keys] = checked(reply).items;
-    if (keys.items.at(-1)?.kind === 'omitted') {
-      throw new Error('The names of these keys are too long to list. Use a narrower pattern.');
-    }
-    mine.cursor = cursor.text === '0' ? null : cursor.text;
-    for (const { text, length } of keys.items) {
-      if (length > text.length) {
-        mine.skipped += 1;
-      } else if (!mine.seen.has(text)) {
-        mine.seen.add(text);
-        mine.waiting.push(text);
-      }
-    }
+/** @param {'tree' | 'list'} [layout] */
+function findKeys(layout = search === null ? 'tree' : 'list') {
+  const [pattern, separator] = [searchPattern(utf8(field('pattern').value)), utf8(field('separator').value)];
+  startSearch({ database: Number(field('database').value), pattern, prefix: '', type: field('type').value, separator }, layout);
+}
+
+/** Starts the first search, or continues a count that has paused while another view was shown. */
+function showBrowser() {
+  if (search === null && tree === null) {
+    findKeys();
+  } else {
+    countTree();
   }
 }
 
-/**
- * The rows for the next page of waiting keys.
- * @param {Search} mine
- * @returns {Promise<HTMLTableRowElement[]>}
- */
-async function describeKeys(mine) {
-  const [{ database }, keys] = [mine, mine.waiting.slice(0, KEYS_AT_ONCE).sort()];
-  const types = await send(keys.map((key) => ['TYPE', key]), { database });
-  const all = keys.map((key, at) => ({ key, type: types[at] }));
-  const permitted = all.filter(({ type }) => type.kind !== 'error' || !/^NOPERM .* to access /.test(type.text));
-  const present = permitted.filter(({ type }) => checked(type).text !== 'none');
-  const facts = await send(present.flatMap(({ key }) => [['PTTL', key], ['MEMORY', 'USAGE', key]]), { database });
-  mine.waiting.splice(0, keys.length);
-  mine.skipped += all.length - permitted.length;
-  return present.map(({ key, type }, at) => {
-    const row = element(
-      'tr',
-      Object.assign(element('th', styled('data', element('button', keyName(key)))), { scope: 'row' }),
-      element('td', styled(`badge ${type.text}`, element('span', type.text))),
-      styled('number', element('td', ttlText(facts[2 * at]))),
-      styled('number', element('td', sizeText(facts[2 * at + 1]))),
-    );
-    row.addEventListener('click', () => openKey({ key, database, row }));
-    return row;
-  });
-}
-
-/** @param {Search} mine */
-async function listMore(mine) {
-  $('more').hidden = true;
-  write(styled('note', $('found-rest')), 'Searching…');
-  try {
-    await scanKeys(mine);
-    const rows = await describeKeys(mine);
-    if (mine === search) {
-      $('found').append(...rows);
-      showCount();
-    }
-  } catch (error) {
-    if (mine === search) {
-      write(styled('note wrong', $('found-rest')), reasonOf(error));
-      $('more').hidden = $('found').children.length === 0;
-    }
+/** Opens the key whose whole name was entered, without waiting for a scan to find it. */
+async function openNamedKey() {
+  const [mine, key, database] = [tree ?? search, utf8(field('pattern').value), Number(field('database').value)];
+  const [permitted] = await send([['TYPE', key]], { database, operation: 'permitted' });
+  const exists = key !== '' && permitted.text === '1' && checked((await browse([['TYPE', key]], { database }))[0]).text !== 'none';
+  if (exists && mine === (tree ?? search) && opened === null) {
+    openKey(listedKey(key, database, key));
   }
 }
 
-function showCount() {
-  if (search !== null) {
-    const [count, isComplete] = [$('found').children.length, search.cursor === null && search.waiting.length === 0];
-    const found = count > 0 ? plural(count, 'key') : 'No matching keys';
-    const skipped = search.skipped > 0 ? ` ${number(search.skipped)} not shown: no permission, or a name over ${bytes(KEY_BYTES_MAX)}.` : '';
-    write(styled('note', $('found-rest')), `${found}${isComplete ? '' : ' so far'}.${skipped}`);
-    $('more').hidden = isComplete;
+onSubmit('search', () => {
+  findKeys();
+  // The search shows the same errors.
+  openNamedKey().catch(() => {});
+});
+['type', 'separator'].forEach((id) => $(id).addEventListener('change', () => findKeys()));
+$('database').addEventListener('change', () => (field('database').reportValidity() ? findKeys() : resetBrowser()));
+$('as-tree').addEventListener('click', () => findKeys('tree'));
+$('as-list').addEventListener('click', () => findKeys('list'));
+$('found').addEventListener('keydown', (event) => {
+  const buttons = /** @type {HTMLElement[]} */ ([...$('found').querySelectorAll('button:not([hidden])')]);
+  const at = buttons.findIndex((button) => button === event.target);
+  const step = { ArrowUp: -1, ArrowDown: 1 }[event.key];
+  if (step) {
+    event.preventDefault();
+    buttons[at + step]?.focus();
+  } else if (buttons[at].ariaExpanded === { ArrowLeft: 'true', ArrowRight: 'false' }[event.key]) {
+    buttons[at].click();
   }
-}
-
-onSubmit('search', findKeys);
-$('type').addEventListener('change', findKeys);
-$('more').addEventListener('click', () => search && listMore(search));
+});

@@ -1,6 +1,8 @@
 // The user who has logged in, and requests in that user's name. The password is kept only in this page's memory.
 
 /** @typedef {{ name: string, headers: Record<string, string> }} Login */
+/** @typedef {'run' | 'permitted' | 'locate' | 'sample' | 'count' | 'edit'} Operation See the server's `app::console`. */
+/** @typedef {{ database?: number, stringBytes?: number, stringOffset?: number, operation?: Operation, user?: Login | null }} SendOptions */
 
 /** The node gives up after 10 seconds, and says so. */
 const COMMANDS_TIMEOUT_MS = 15_000;
@@ -11,10 +13,10 @@ let login = null;
 /**
  * Runs commands in order on one connection, and returns their replies. Throws if the node refuses the request.
  * @param {Bytes[][]} commands
- * @param {{ database?: number, stringBytes?: number, user?: Login | null }} [options]
+ * @param {SendOptions} [options]
  * @returns {Promise<Reply[]>}
  */
-async function send(commands, { database = 0, stringBytes, user = login } = {}) {
+async function send(commands, { database = 0, stringBytes, stringOffset, operation, user = login } = {}) {
   const before = login;
   if (user === null) {
     throw new Error('Log in first.');
@@ -22,9 +24,10 @@ async function send(commands, { database = 0, stringBytes, user = login } = {}) 
   const headers = {
     ...tokenHeaders(),
     ...user.headers,
-    'content-type': 'application/x-resp',
+    'content-type': operation ? `application/x-resp-${operation}` : 'application/x-resp',
     'larder-database': String(database),
     ...(stringBytes === undefined ? {} : { 'larder-string-bytes': String(stringBytes) }),
+    ...(stringOffset ? { 'larder-string-offset': String(stringOffset) } : {}),
   };
   const body = toArray(commands.map(encodeCommand).join(''));
   const signal = AbortSignal.timeout(COMMANDS_TIMEOUT_MS);
@@ -38,6 +41,9 @@ async function send(commands, { database = 0, stringBytes, user = login } = {}) 
   }
   if (answer.ok) {
     return decodeReplies(data);
+  }
+  if (answer.status === 415) {
+    throw new Error('This request has reached a node of an older version. Try again, or reload the page.');
   }
   const reason = readable(data.trim()) || `HTTP status ${answer.status}`;
   if (answer.status === 403 && login !== null) {

@@ -9,6 +9,7 @@
 
 /** @type {Record<string, string>} */
 const ESCAPES = { n: '\n', r: '\r', t: '\t', b: '\b', a: '\x07' };
+const UTF8_DECODER = new TextDecoder('utf-8', { ignoreBOM: true });
 
 /**
  * @param {Uint8Array} array
@@ -45,9 +46,8 @@ function readable(data, kept = '') {
     const letter = Object.keys(ESCAPES).find((name) => ESCAPES[name] === byte);
     return `\\${letter ?? `x${byte.charCodeAt(0).toString(16).padStart(2, '0')}`}`;
   }).join('');
-  const decoder = new TextDecoder('utf-8', { ignoreBOM: true });
   return data.replace(/[\xc2-\xdf][\x80-\xbf]|[\xe0-\xef][\x80-\xbf]{2}|[\xf0-\xf4][\x80-\xbf]{3}|[^ -~]/g, (part) => {
-    const character = part.length > 1 ? decoder.decode(toArray(part)) : '\ufffd';
+    const character = part.length > 1 ? UTF8_DECODER.decode(toArray(part)) : '\ufffd';
     if (/[\p{Cc}\p{Cf}\p{Zl}\p{Zp}\ufffd]/u.test(character)) {
       return kept.includes(part) ? part : escape(part);
     }

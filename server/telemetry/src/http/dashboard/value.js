@@ -1,158 +1,35 @@
-// The key browser's view of one key: its value, a page at a time, and deleting it.
+// The key browser's view of one key: its properties, the pages of its value, and deleting it.
 
-const ELEMENTS_AT_ONCE = 100;
-const STRING_PAGE_BYTES = 16_384;
-/** Longer elements of a collection are cut. */
-const ELEMENT_BYTES = 4096;
+/** @type {Record<string, string | undefined>} */
+const FILTER_HINTS = { hash: 'Filter fields', set: 'Filter members', [DOCUMENT]: 'Path, such as $.items[0]' };
 
-/** @typedef {{ key: Bytes, database: number, row: HTMLElement }} ListedKey */
-/** @typedef {(...words: (Bytes | number)[]) => Promise<Reply>} Call Runs a command; the key is its first argument. */
-/** @typedef {{ rows: string[][], next: Bytes | null }} Page `next` is where the next page starts, if there is one. */
 /**
- * How to read a type: the command for its length, if it has one, what that counts, the columns, and the page that starts at `from`.
- * @typedef {{ count: string | null, unit: [string, string?], columns: string[], page: (call: Call, from: Bytes, length: number) => Promise<Page> }} Reader
+ * @typedef {object} KeyState
+ * @property {string} type
+ * @property {number} bytes Its size in memory; 0 if that is unknown.
+ * @property {Record<string, number> | null} details The reply to CACHE.INSPECT, if there is one.
+ * @property {Set<string>} permitted The writes that the user may run.
+ * @property {Bytes | null} item The open field of a hash, or index of a list.
+ * @property {Bytes} filter For a document, a path.
+ * @property {Bytes[]} starts Where a collection's pages start, up to the one that is shown.
  */
+/** @typedef {ListedKey & KeyState} OpenKey */
+/** @typedef {{ content: HTMLElement, note: string, next: PageLoader | null }} Page */
+/** @typedef {() => Promise<Page>} PageLoader */
+/** @typedef {{ tools: HTMLElement[], size: string, pages: PageLoader[] }} ValueView The last of `pages` is shown. */
 
-/** The open key, and the starts of its pages up to the one that is shown. @type {(ListedKey & { starts: Bytes[] }) | null} */
+/** Replaced by each load, so that an earlier one can tell that it is no longer wanted. @type {OpenKey | null} */
 let opened = null;
 
 /**
- * @param {Reply} reply
- * @returns {string}
+ * Runs an action on the open key, and shows its error.
+ * @param {() => unknown} action
  */
-function elementText(reply) {
-  return reply.kind === 'omitted' ? formatReply(reply) : readable(reply.text, '\n\t') + cutNote(reply);
-}
-
-/**
- * @param {Reply[]} items
- * @param {number} width
- * @returns {string[][]}
- */
-function rowsOf(items, width) {
-  return Array.from({ length: Math.ceil(items.length / width) }, (_, at) => items.slice(at * width, (at + 1) * width).map(elementText));
-}
-
-/**
- * Pages by cursor.
- * @param {string} command
- * @param {number} width
- * @returns {Reader['page']}
- */
-function scanned(command, width) {
-  return async (call, from) => {
-    const [cursor, found] = (await call(command, from, 'COUNT', ELEMENTS_AT_ONCE)).items;
-    return { rows: rowsOf(found.items, width), next: cursor.text === '0' ? null : cursor.text };
-  };
-}
-
-/**
- * Pages by index, which is the first column.
- * @param {string} command
- * @param {string[]} options Each adds a column.
- * @returns {Reader['page']}
- */
-function ranged(command, ...options) {
-  return async (call, from, length) => {
-    const [first, end] = [Number(from), Number(from) + ELEMENTS_AT_ONCE];
-    const rows = rowsOf((await call(command, first, end - 1, ...options)).items, 1 + options.length);
-    return { rows: rows.map((row, at) => [String(first + at), ...row]), next: end < length ? String(end) : null };
-  };
-}
-
-/** @type {Reader['page']} */
-async function stringPage(call, from, length) {
-  const { text } = await call('GETRANGE', from, Number(from) + STRING_PAGE_BYTES + 2);
-  // A page does not end within a character.
-  const page = text.slice(0, STRING_PAGE_BYTES) + (text.slice(STRING_PAGE_BYTES).match(/^[\x80-\xbf]+/)?.[0] ?? '');
-  const end = Number(from) + page.length;
-  return { rows: [[readable(page, '\n\t')]], next: end < length ? String(end) : null };
-}
-
-/** @type {Reader['page']} */
-async function streamPage(call, from) {
-  const { items } = await call('XRANGE', from, '+', 'COUNT', ELEMENTS_AT_ONCE + 1);
-  const entries = items.filter((entry) => entry.items.length === 2);
-  const rows = entries.map(({ items: [id, fields] }) => [id.text, rowsOf(fields.items, 2).map((pair) => pair.join(': ')).join('\n')]);
-  // If more entries follow, or the reply is cut, the last entry is left to the next page.
-  const last = entries.at(-1)?.items[1];
-  const isCut = entries.length < items.length || last?.kind === 'omitted' || last?.items.at(-1)?.kind === 'omitted';
-  if (rows.length > 1 && (isCut || rows.length > ELEMENTS_AT_ONCE)) {
-    return { rows: rows.slice(0, -1), next: rows[rows.length - 1][0] };
-  }
-  return { rows, next: isCut ? `(${rows[0][0]}` : null };
-}
-
-/** @type {Reader['page']} */
-async function documentPage(call) {
-  return { rows: [[elementText(await call('JSON.GET', 'INDENT', '  ', 'NEWLINE', '\n', 'SPACE', ' '))]], next: null };
-}
-
-/** @type {Reader['page']} */
-async function filterPage(call) {
-  const { items } = await call('BF.INFO');
-  return { rows: rowsOf(items, 2), next: null };
-}
-
-/** @type {Record<string, Reader | undefined>} */
-const READERS = {
-  string: { count: 'STRLEN', unit: ['byte'], columns: ['Value'], page: stringPage },
-  hash: { count: 'HLEN', unit: ['field'], columns: ['Field', 'Value'], page: scanned('HSCAN', 2) },
-  list: { count: 'LLEN', unit: ['element'], columns: ['Index', 'Element'], page: ranged('LRANGE') },
-  set: { count: 'SCARD', unit: ['member'], columns: ['Member'], page: scanned('SSCAN', 1) },
-  zset: { count: 'ZCARD', unit: ['member'], columns: ['Rank', 'Member', 'Score'], page: ranged('ZRANGE', 'WITHSCORES') },
-  stream: { count: 'XLEN', unit: ['entry', 'entries'], columns: ['ID', 'Fields'], page: streamPage },
-  'ReJSON-RL': { count: null, unit: ['document'], columns: ['Value'], page: documentPage },
-  'MBbloom--': { count: 'BF.CARD', unit: ['item'], columns: ['Property', 'Value'], page: filterPage },
-};
-
-function closeKey() {
-  opened?.row.removeAttribute('aria-current');
-  opened = null;
-  $('key').hidden = true;
-  $('no-key').hidden = false;
-  $('pages').hidden = true;
-  ['key-name', 'key-facts', 'key-wrong', 'value'].forEach((id) => $(id).replaceChildren());
-}
-
-/** @param {ListedKey} listed */
-function openKey(listed) {
-  closeKey();
-  listed.row.ariaCurrent = 'true';
-  write($('key-name'), keyName(listed.key));
-  $('key').hidden = false;
-  $('no-key').hidden = true;
-  $('key').scrollIntoView({ block: 'nearest' });
-  turnTo(listed, ['0']);
-}
-
-/**
- * Reads and shows the page at the last of `starts`.
- * @param {ListedKey} listed
- * @param {Bytes[]} starts
- */
-async function turnTo(listed, starts) {
-  const mine = { ...listed, starts };
-  const { key, database } = mine;
-  opened = mine;
-  // Not when the page arrives, which would erase the error of a deletion in the meantime.
+async function attempt(action) {
+  const mine = opened;
   write($('key-wrong'), '');
   try {
-    const [type, ttl, size] = await send([['TYPE', key], ['PTTL', key], ['MEMORY', 'USAGE', key]], { database });
-    const reader = READERS[checked(type).text];
-    if (!reader) {
-      throw new Error(type.text === 'none' ? 'This key no longer exists.' : `This page cannot show a ${type.text}.`);
-    }
-    const stringBytes = type.text === 'string' ? undefined : ELEMENT_BYTES;
-    /** @type {Call} */
-    const call = async (name, ...words) => checked((await send([[name, key, ...words].map(String)], { database, stringBytes }))[0]);
-    const length = reader.count === null ? 1 : Number((await call(reader.count)).text);
-    const page = await reader.page(call, starts[starts.length - 1], length);
-    if (opened === mine) {
-      const facts = [plural(length, ...reader.unit), `${sizeText(size)} in memory`, ttl.text === '-1' ? 'no TTL' : `TTL ${ttlText(ttl)}`];
-      $('key-facts').replaceChildren(styled(`badge ${type.text}`, element('span', type.text)), facts.join(' · '));
-      showPage(mine, reader.columns, page);
-    }
+    await action();
   } catch (error) {
     if (opened === mine) {
       write($('key-wrong'), reasonOf(error));
@@ -161,39 +38,170 @@ async function turnTo(listed, starts) {
 }
 
 /**
- * @param {ListedKey & { starts: Bytes[] }} shown
- * @param {string[]} columns
- * @param {Page} page
+ * @param {string} label
+ * @param {() => unknown} action
+ * @param {boolean} [isPermitted]
+ * @returns {HTMLButtonElement}
  */
-function showPage(shown, columns, { rows, next }) {
-  const head = element('thead', element('tr', ...columns.map((title) => element('th', title))));
-  const body = element('tbody', ...rows.map((texts) => element('tr', ...texts.map((text) => styled('data', element('td', text))))));
-  $('value').replaceChildren(element('table', head, body));
+function actionButton(label, action, isPermitted = true) {
+  const title = isPermitted ? '' : 'Your user has no permission for this.';
+  return Object.assign(element('button', label), { type: 'button', disabled: !isPermitted, title, onclick: () => attempt(action) });
+}
+
+function clearValue() {
+  $('pages').hidden = true;
+  ['value-tools', 'value'].forEach((id) => $(id).replaceChildren());
+}
+
+function closeKey() {
+  opened?.row.removeAttribute('aria-current');
+  opened = null;
+  $('key').hidden = true;
+  $('no-key').hidden = false;
+  Object.assign(field('value-filter'), { hidden: true, value: '' });
+  ['key-name', 'key-facts', 'key-properties', 'key-wrong'].forEach((id) => $(id).replaceChildren());
+  clearValue();
+  closeEditor();
+}
+
+/** @param {ListedKey} listed */
+function openKey(listed) {
+  closeKey();
+  listed.row.ariaCurrent = 'true';
+  write($('key-name'), keyName(listed.key));
+  field('delete').disabled = true;
+  $('key').hidden = false;
+  $('no-key').hidden = true;
+  $('key').scrollIntoView({ block: 'nearest' });
+  loadKey({ ...listed, type: '', bytes: 0, details: null, permitted: new Set(), item: null, filter: '', starts: ['0'] });
+}
+
+/**
+ * Reads and shows a key.
+ * @param {OpenKey} wanted
+ */
+async function loadKey(wanted) {
+  const mine = { ...wanted, starts: [...wanted.starts] };
+  opened = mine;
+  // They would act on what was shown before.
+  $('key').querySelectorAll('#key-properties button, #value-tools button, #value button, #pages button').forEach((button) => button.toggleAttribute('disabled', true));
+  await attempt(async () => {
+    try {
+      const memory = await loadProperties(mine);
+      const view = await (mine.item !== null || ['string', DOCUMENT].includes(mine.type) ? textView(mine) : collectionView(mine));
+      await turnTo(mine, view.pages);
+      if (opened === mine) {
+        const isPart = mine.item !== null || (mine.type === DOCUMENT && mine.filter !== '');
+        $('key-facts').replaceChildren(typeBadge(mine.type), `${view.size}${isPart ? ' selected' : ''} · ${memory}`);
+        $('value-tools').replaceChildren(...view.tools);
+      }
+    } catch (error) {
+      if (opened === mine) {
+        mine.item = null;
+        clearValue();
+      }
+      throw error;
+    }
+  });
+}
+
+/**
+ * Reads and shows all but the value. What the user may not ask, or the cluster cannot answer yet, is a dash.
+ * @param {OpenKey} mine
+ * @returns {Promise<string>} The key's size in memory.
+ */
+async function loadProperties(mine) {
+  const { key, database } = mine;
+  const [[type, ttl, size, details, protection], [partition, slot], permitted] = await Promise.all([
+    browse([...describingCommands(key), ['CACHE.INSPECT', key], ['OBJECT', 'PROTECTION', key]], { database }),
+    send([[key]], { operation: 'locate' }),
+    permittedWrites(mine),
+  ]);
+  if (opened !== mine) {
+    throw new Error('Another key is open.');
+  }
+  if (checked(type).text === 'none') {
+    ['key-facts', 'key-properties'].forEach((id) => $(id).replaceChildren());
+    noteSize(mine, null);
+    throw new Error('This key no longer exists.');
+  }
+  Object.assign(mine, { type: type.text, bytes: Number(size.text) || 0, permitted }, type.text === mine.type ? {} : { item: null, filter: '', starts: ['0'] });
+  mine.details = details.kind === 'array' ? Object.fromEntries(rowsOf(details.items, 2).map(([name, value]) => [name.text, Number(value.text)])) : null;
+  describeKey(mine, [type, ttl, size]);
+  noteSize(mine, mine.bytes);
+  const change = Object.assign(actionButton('Change', () => editTtl(mine, ttl, null)), { ariaLabel: 'Change the TTL' });
+  const properties = {
+    TTL: [ttlText(ttl), ...(permitted.has('EXPIRE') ? [change] : [])],
+    Protection: [protection.kind === 'array' ? protection.items.map(({ text }) => readable(text)).join(', ') || 'none' : NOTHING],
+    Tags: [number(mine.details?.tags ?? null)],
+    Compressed: [mine.details ? ['no', 'yes'][mine.details.compressed] : NOTHING],
+    Partition: [partition.text],
+    Slot: [slot.text],
+  };
+  $('key-properties').replaceChildren(...Object.entries(properties).map(([name, parts]) => element('div', element('dt', name), element('dd', ...parts))));
+  const hint = mine.item === null ? FILTER_HINTS[mine.type] : undefined;
+  Object.assign(field('value-filter'), { hidden: !hint, placeholder: hint ?? '', ariaLabel: hint ?? '' });
+  field('delete').disabled = !permitted.has('DEL');
+  return `${sizeText(size)} in memory${mine.details?.compressed ? ' before compression' : ''}`;
+}
+
+/**
+ * Reads and shows the last of `pages`.
+ * @param {OpenKey} mine
+ * @param {PageLoader[]} pages
+ */
+async function turnTo(mine, pages) {
+  const { content, note, next } = await pages[pages.length - 1]();
+  if (opened !== mine) {
+    return;
+  }
+  $('value').replaceChildren(content);
   $('value').scrollTop = 0;
-  write($('page'), `Page ${number(shown.starts.length)}`);
-  $('pages').hidden = shown.starts.length === 1 && next === null;
-  field('previous').disabled = shown.starts.length === 1;
+  write($('page'), `Page ${number(pages.length)} · ${note}`);
+  $('pages').hidden = pages.length === 1 && next === null;
+  field('previous').disabled = pages.length === 1;
   field('next').disabled = next === null;
-  $('previous').onclick = () => turnTo(shown, shown.starts.slice(0, -1));
-  $('next').onclick = () => next !== null && turnTo(shown, [...shown.starts, next]);
+  $('previous').onclick = () => attempt(() => turnTo(mine, pages.slice(0, -1)));
+  $('next').onclick = () => attempt(() => next && turnTo(mine, [...pages, next]));
+}
+
+/**
+ * @param {ListedKey} listed
+ * @returns {string}
+ */
+function keyAddress({ key, database }) {
+  return `database ${database} › ${keyName(key)}`;
+}
+
+/**
+ * Removes a key or an element. An error is shown even if the user has gone on to another key.
+ * @param {ListedKey} listed
+ * @param {Bytes[]} command
+ * @returns {Promise<boolean>}
+ */
+async function removed(listed, command) {
+  const user = login;
+  write($('removal-wrong'), '');
+  try {
+    await writeKey(listed, command);
+    return true;
+  } catch (error) {
+    write($('removal-wrong'), login === user ? `${command[0]} in ${keyAddress(listed)}: ${reasonOf(error)}` : '');
+    $('removal-wrong').scrollIntoView({ block: 'nearest' });
+    return false;
+  }
 }
 
 async function deleteKey() {
   const mine = opened;
-  if (mine === null || !(await confirmed('Delete this key?', keyName(mine.key), 'Delete'))) {
-    return;
-  }
-  try {
-    checked((await send([['DEL', mine.key]], { database: mine.database }))[0]);
-    mine.row.remove();
-    showCount();
+  if (mine !== null && (await confirmed('Delete this key?', keyAddress(mine), 'Delete')) && (await removed(mine, ['DEL', mine.key]))) {
+    noteSize(mine, null);
     if (opened?.row === mine.row) {
       closeKey();
     }
-  } catch (error) {
-    write($('key-wrong'), reasonOf(error));
   }
 }
 
 $('delete').addEventListener('click', deleteKey);
-$('reload').addEventListener('click', () => opened && turnTo(opened, opened.starts));
+$('reload').addEventListener('click', () => opened && loadKey(opened));
+onSubmit('value-bar', () => opened && loadKey({ ...opened, filter: utf8(field('value-filter').value), starts: ['0'] }));

@@ -75,8 +75,8 @@ function showView() {
     $('login-password').focus();
   } else if (shown === 'console') {
     $('command').focus();
-  } else if (shown === 'browser' && search === null) {
-    findKeys();
+  } else if (shown === 'browser') {
+    showBrowser();
   }
 }
 
