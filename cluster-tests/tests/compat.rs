@@ -7,6 +7,8 @@
 mod package_django;
 #[path = "../compat/package_node.rs"]
 mod package_node;
+#[path = "../compat/queues.rs"]
+mod queues;
 #[path = "../compat/redis_rs.rs"]
 mod redis_rs;
 #[path = "../compat/sentinel.rs"]
