@@ -59,6 +59,8 @@ pub enum Command {
     },
     /// Prints the CPU time and memory of JSON documents, and the error rate of Bloom filters
     Documents,
+    /// Prints what protected keys cost GET, SET and eviction
+    Protection(benches::protection::Options),
     /// Prints client latency while a node evicts, expires, deletes large values, and sends snapshots to a new node
     Load(load::Size),
     /// Fills servers side by side and prints resident bytes per key, with and without TTL

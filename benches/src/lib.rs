@@ -28,6 +28,7 @@ pub mod operate;
 pub mod parsers;
 pub mod plain;
 pub mod plot;
+pub mod protection;
 pub mod reconnect;
 pub mod scale_out;
 pub mod security;

@@ -8,8 +8,8 @@ use benches::hitratio::trace::Trace;
 use benches::hitratio::{self, Contestant, Server};
 use benches::target::Target;
 use benches::{
-    compression, distributed, documents, load, memcached, memory, messages, near, operate, plain, reconnect, scale_out,
-    stampede,
+    compression, distributed, documents, load, memcached, memory, messages, near, operate, plain, protection,
+    reconnect, scale_out, stampede,
 };
 use clap::Parser;
 use std::error::Error;
@@ -42,6 +42,7 @@ fn run(command: Command, json: Option<&Path>) -> Result<(), Box<dyn Error>> {
         }
         Command::Compression { rounds } => show(&compression::report(rounds)?, json),
         Command::Memcached { rounds } => show(&memcached::report(rounds)?, json),
+        Command::Protection(options) => show(&protection::report(&options)?, json),
         Command::Documents => show(&documents::report()?, json),
         Command::Load(size) => show(&load::load(size)?, json),
         Command::Memory { keys, collections: true } => show(&memory::collections(keys)?, json),

@@ -11,6 +11,7 @@ use crate::memory::fill;
 use crate::target::Target;
 use clap::ValueEnum;
 use cluster::Case;
+use cluster_harness::process::NodeSite;
 use std::fmt::Write;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -44,7 +45,11 @@ pub fn count(options: &Options) -> io::Result<String> {
     let wants_all = options.commands.is_empty() && options.cluster.is_empty();
     let mut tables = Vec::new();
     if wants_all || !options.commands.is_empty() {
-        tables.push(one_node(workloads, &directory)?);
+        let mut table = format!("{:<10}{:>9}{:>14}", "command", "pipeline", "instructions");
+        for Row { name, pipeline, each } in one_node(workloads, &directory, None, &[])? {
+            let _ = write!(table, "\n{name:<10}{pipeline:>9}{each:>14}");
+        }
+        tables.push(table);
     }
     let cases = if wants_all { Case::value_variants() } else { &options.cluster };
     if !cases.is_empty() {
@@ -53,20 +58,43 @@ pub fn count(options: &Options) -> io::Result<String> {
     Ok(tables.join("\n\n"))
 }
 
-fn one_node(workloads: Vec<Workload>, directory: &Path) -> io::Result<String> {
+/// The count of one workload on one node.
+pub(crate) struct Row {
+    pub name: &'static str,
+    pub pipeline: usize,
+    /// Instructions per operation.
+    pub each: u64,
+}
+
+/// Counts `commands` on a node with `flags`. The default `program` is the current build.
+pub(crate) fn of_commands(commands: &[&str], program: Option<PathBuf>, flags: &[&str]) -> io::Result<Vec<Row>> {
+    callgrind::require()?;
+    let commands: Vec<String> = commands.iter().copied().map(String::from).collect();
+    one_node(Suite::Common.workloads(&commands)?, tempfile::tempdir()?.path(), program, flags)
+}
+
+fn one_node(
+    workloads: Vec<Workload>,
+    directory: &Path,
+    program: Option<PathBuf>,
+    flags: &[&str],
+) -> io::Result<Vec<Row>> {
     // Background tasks would make the counts depend on time.
     let connections = "--toggle-collect=*Connection::serve::{{closure}}";
     let site = callgrind::site(&directory.join("callgrind.out"), &[connections]);
-    let node = Target::spawn_larder_at(site, &["--save", "", "--split-after", "0"])?;
+    let node = Target::spawn_larder_at(
+        NodeSite { program, ..site },
+        &[&["--save", "", "--split-after", "0"], flags].concat(),
+    )?;
     let pid = node.pids[0];
     fill(&node, SIZE.keys, SIZE.value_bytes)?;
-    let mut table = format!("{:<10}{:>9}{:>14}", "command", "pipeline", "instructions");
+    let mut rows = Vec::new();
     for workload in workloads {
         callgrind::command(pid, "zero")?;
         let operations = workload.run(&node, SIZE, |plan| generator::run(plan).map(|_| plan.operations))?;
         let each = callgrind::instructions(pid)? / operations;
         callgrind::command(pid, "dump")?;
-        let _ = write!(table, "\n{:<10}{:>9}{each:>14}", workload.name, workload.pipeline);
+        rows.push(Row { name: workload.name, pipeline: workload.pipeline, each });
     }
-    Ok(table)
+    Ok(rows)
 }
