@@ -39,6 +39,8 @@ async fn start(dir: &Path, join: &[HostPort]) -> Arc<ClusterNode> {
         weight: 1,
         zone: None,
         secret: ClusterSecret::new("secret"),
+        settings: Arc::default(),
+        initial_settings: Default::default(),
         machine_bytes: 0,
         certificates: None,
         log: None,

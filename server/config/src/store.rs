@@ -7,7 +7,9 @@ use super::flags::{INPUT, PERSIST};
 use super::key_events::Classes;
 use super::live::{Live, PipelineOrder};
 use super::memory_share;
+use super::password_file;
 use super::redis_file::{Directive, is_ignored};
+use super::rotation::SecretValues;
 use super::setting::{Change, Kind, Setting};
 use super::sources::{Sources, row};
 use super::table::{POLICIES, SETTINGS, SettingName, find};
@@ -83,6 +85,7 @@ pub struct Settings {
     users: Vec<UserLine>,
     renames: Vec<Rename>,
     has_redis_defaults: bool,
+    pub(super) secret_values: SecretValues,
 }
 
 impl Default for Settings {
@@ -104,6 +107,7 @@ impl Default for Settings {
             users: Vec::new(),
             renames: Vec::new(),
             has_redis_defaults: false,
+            secret_values: SecretValues::default(),
         };
         settings.refresh();
         settings
@@ -141,10 +145,22 @@ impl Settings {
             settings.put(name, text).map_err(|error| ConfigFileError::Value { place: None, error })?;
         }
         check_users(&settings.users, settings.text(setting!("aclfile")).is_some())?;
+        if let Some(password) = password_file::read(&settings)? {
+            settings.values.get_mut()[setting!("requirepass").index()] = Some(password);
+        }
         settings.close_plain_port();
         *settings.configured.get_mut() = cluster_wide(settings.values.get_mut());
         settings.refresh();
         Ok(settings)
+    }
+
+    /// The settings that a start with the same flags would find now.
+    pub fn load_again(&self) -> Result<Self, ConfigFileError> {
+        Self::load(self.file(), &self.flags)
+    }
+
+    pub fn has_flag(&self, name: &str) -> bool {
+        self.flags.iter().any(|(flag, _)| flag == name)
     }
 
     /// As in Redis, `port 0` leaves only the TLS port open. Here every port accepts both, and `tls-required` refuses
@@ -226,6 +242,13 @@ impl Settings {
         if SETTINGS[index].kind == Kind::BytesOrShare { memory_share::in_bytes(&self.live, value) } else { value }
     }
 
+    /// Whether row `index` is a secret from `requirepass-file` or `secrets-dir`. CONFIG GET does not show those, or a
+    /// client with a replaced password could read the new ones.
+    pub fn is_hidden(&self, index: usize) -> bool {
+        SETTINGS[index].is_secret && self.actual.read()[index].is_some()
+            || index == setting!("requirepass").index() && self.text(setting!("requirepass-file")).is_some()
+    }
+
     /// The words of a setting that is a list.
     pub fn words(&self, name: SettingName) -> Vec<String> {
         self.get(name).split_whitespace().map(str::to_string).collect()
@@ -261,6 +284,9 @@ impl Settings {
                 let reason =
                     "takes effect at a start of the node: pass it as a flag, or write it to the configuration file";
                 return Err(invalid(reason.into()));
+            }
+            if index == setting!("http-token").index() && self.actual.read()[index].is_some() {
+                return Err(invalid("it comes from secrets-dir: change the file".into()));
             }
             setting.check.map_or(Ok(()), |check| check(&self.live, &canonical)).map_err(invalid)?;
             // A setting may be given under both of its names, as in Redis; the last one wins.
@@ -351,12 +377,24 @@ impl Settings {
     pub fn rewrite(&self) -> Result<(), ConfigFileError> {
         let _one_at_a_time = self.rewrite.lock();
         let path = self.file.as_deref().ok_or(ConfigFileError::None)?;
-        file::write(path, &self.given())?;
-        let next = Self::load(Some(path), &self.flags)?;
+        let mut given = self.given();
+        given[setting!("requirepass").index()].take_if(|_| !self.rewrites_password());
+        given[setting!("config-revision").index()] = None;
+        file::write(path, &given)?;
+        let next = self.load_again()?;
         // The order matters: a task that sees the new values must not take them for an operator's edit.
         *self.rewritten_password.write() = Some(next.get(setting!("requirepass")));
         *self.configured.write() = next.configured();
         Ok(())
+    }
+
+    /// Whether CONFIG REWRITE stores `requirepass`. In files that own the users, it could undo a rotation.
+    pub fn rewrites_password(&self) -> bool {
+        self.text(setting!("requirepass-file")).is_none() && !self.files_own_users()
+    }
+
+    pub fn files_own_users(&self) -> bool {
+        self.get(setting!("credentials-owner")) == "files"
     }
 
     /// Whether this process has rewritten the file.

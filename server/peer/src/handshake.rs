@@ -18,6 +18,7 @@ use larder_base::ids::{Incarnation, NodeName, NodeNo};
 use larder_base::random::secure_bytes;
 use sha2::Sha256;
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -88,6 +89,8 @@ pub struct ClusterSecret {
     now: Vec<u8>,
     /// The previous secret, still accepted during a rotation.
     before: Option<Vec<u8>>,
+    /// Gives the valid secrets in place of `now`, if they can change.
+    source: Option<Arc<dyn Fn() -> Vec<Vec<u8>> + Send + Sync>>,
     /// The digest of the password that the node was started with.
     pub(super) password: Option<String>,
 }
@@ -95,6 +98,11 @@ pub struct ClusterSecret {
 impl ClusterSecret {
     pub fn new(secret: impl Into<Vec<u8>>) -> Self {
         Self { now: secret.into(), ..Self::default() }
+    }
+
+    /// A secret that changes while the node runs. `source` gives the valid values, the present one first.
+    pub fn changing(source: impl Fn() -> Vec<Vec<u8>> + Send + Sync + 'static) -> Self {
+        Self { source: Some(Arc::new(source)), ..Self::default() }
     }
 
     /// Also accepts nodes that only know the previous secret `before`.
@@ -109,13 +117,17 @@ impl ClusterSecret {
 
     /// Whether none is set: then the peer port serves loopback only.
     pub fn is_empty(&self) -> bool {
-        self.now.is_empty()
+        self.now.is_empty() && self.source.is_none()
     }
 
     /// The keys that another node may know, the present secret first. `substitutes` gives those that stand in for a
     /// missing one.
     pub(super) fn keys(&self, substitutes: impl FnOnce() -> Vec<Vec<u8>>) -> Vec<Vec<u8>> {
-        let mut keys = if self.is_empty() { substitutes() } else { vec![self.now.clone()] };
+        let mut keys = match &self.source {
+            Some(source) => source(),
+            None if self.is_empty() => substitutes(),
+            None => vec![self.now.clone()],
+        };
         keys.extend(self.before.clone());
         keys
     }
@@ -168,6 +180,13 @@ pub enum HandshakeError {
 }
 
 impl HandshakeError {
+    /// Whether one end has refused the secret or the certificate of the other.
+    pub fn is_about_credentials(&self) -> bool {
+        let Self::Io(error) = self else { return matches!(self, Self::Secret) };
+        let tls = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
+        matches!(tls, Some(rustls::Error::InvalidCertificate(_) | rustls::Error::AlertReceived(_)))
+    }
+
     /// Whether the failure is permanent, so that retrying is useless.
     pub fn is_final(&self) -> bool {
         matches!(self, Self::Tls | Self::NotLarder | Self::Version(_) | Self::Secret)

@@ -2,7 +2,7 @@
 
 use larder_base::clock;
 use larder_cluster::Waiting;
-use larder_config::{Settings, setting};
+use larder_config::{Rotation, Settings, setting};
 use larder_frontend::net::Certificates;
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,6 +26,7 @@ impl CertificateFiles {
     /// node waits to join, since its peers may refuse an expired certificate.
     pub async fn watch(self) {
         let Some(certificates) = &self.loaded else { return };
+        let period = if Rotation::is_on(&self.settings) { super::secret::PERIOD } else { RENEWAL_PERIOD };
         let mut warned_ms = 0;
         loop {
             let now = clock::unix_ms();
@@ -40,10 +41,15 @@ impl CertificateFiles {
                     warned_ms = now;
                 }
             }
-            tokio::time::sleep(RENEWAL_PERIOD).await;
-            if let Err(error) = self.reload() {
-                tracing::warn!(error, "the earlier certificates stay in use");
-            }
+            tokio::time::sleep(period).await;
+            self.refresh();
+        }
+    }
+
+    /// Like [`Self::reload`], but only logs a failure.
+    pub fn refresh(&self) {
+        if let Err(error) = self.reload() {
+            tracing::warn!(error, "the earlier certificates stay in use");
         }
     }
 
@@ -58,9 +64,10 @@ impl CertificateFiles {
             };
         };
         if certificates.renew(&self.settings)? {
-            self.links.set_certificates(certificates.peers());
             tracing::info!("new certificates are in use");
         }
+        // Also without a change: the links may not have existed at the last one.
+        self.links.set_certificates(certificates.peers());
         Ok(())
     }
 }

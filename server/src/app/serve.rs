@@ -27,7 +27,7 @@ use larder_cluster::Waiting;
 use larder_cluster::disks::unloaded::{self, DEFAULT_DIRECTORY, UnloadedData};
 use larder_cluster::membership::identity::DataDir;
 use larder_cluster::node::{ClusterConfig, ClusterNode};
-use larder_config::{SettingName, Settings, parse_node_address, setting};
+use larder_config::{Rotation, Secret, SettingName, Settings, Values, parse_node_address, setting};
 use larder_dispatch::Dispatcher;
 use larder_engine::client::PortKind;
 use larder_engine::node::{Clients, NodeFacts, NodePort};
@@ -85,6 +85,8 @@ pub(super) fn run(matches: &ArgMatches) -> Outcome {
     seeds(&settings).map_err(misconfigured)?;
     descriptors::raise_limit(&settings);
     resources::adopt(&settings).map_err(misconfigured)?;
+    initial_settings(&settings).map_err(misconfigured)?;
+    let settings = Arc::new(settings);
     let secret = secret::from(&settings).map_err(failed)?;
     let exposure = Exposure::choose(&settings, !secret.is_empty());
     let mut bound = addresses::bind(&settings)?;
@@ -96,7 +98,7 @@ pub(super) fn run(matches: &ArgMatches) -> Outcome {
     let _socket_file;
     (bound.unix, _socket_file) = unix_socket::listen(&settings)?.unzip();
     let cores = Cores::start(0).map_err(failed)?;
-    runtime.block_on(serve(Arc::new(settings), secret, bound, advertised, data_dir, Arc::new(cores)))
+    runtime.block_on(serve(settings, secret, bound, advertised, data_dir, Arc::new(cores)))
 }
 
 /// Makes the process ignore SIGHUP, as Redis does: closing a terminal must not end the node and lose its data.
@@ -187,11 +189,11 @@ async fn serve(
         return Ok(());
     };
     let cluster = cluster.map_err(failed)?;
-    join_settings(&cluster, &settings, &core).await;
+    join_settings(&cluster, &waiting).await;
     let node = wiring::new_node(&waiting, cluster, &cores, unloaded);
     wiring::start_services(&node, &core).await;
     // Before any client is let in.
-    wiring::start_acl(&node, is_restart).await?;
+    super::credentials::start(&node, is_restart).await?;
     wiring::follow_metadata(&node, &core, is_restart);
     let (rejoin, rejoined) = watch::channel(None);
     let dispatcher = wiring::start_dispatcher(&node, &core, rejoin).await;
@@ -245,7 +247,10 @@ fn start_http(waiting: &Arc<WaitingNode>, listeners: Vec<StdListener>, core: &Ha
 }
 
 /// Applies the cluster-wide settings, including edits in this node's file, before the node serves or evicts.
-async fn join_settings(cluster: &Arc<ClusterNode>, settings: &Arc<Settings>, core: &Handle) {
+async fn join_settings(cluster: &Arc<ClusterNode>, waiting: &WaitingNode) {
+    let WaitingNode { settings, core, .. } = waiting;
+    // The other nodes may have named a CA that is in its grace period.
+    waiting.certificates.refresh();
     let (declaring, own) = (Arc::clone(cluster), Arc::clone(settings));
     // `keep_settings_declared` retries after a failure.
     let _ = core.spawn(async move { declaring.declare_settings(&own).await }).await;
@@ -304,6 +309,14 @@ fn seeds(settings: &Settings) -> Result<Vec<HostPort>, String> {
     join.iter().map(parse).collect()
 }
 
+/// The cluster-wide settings that only a new cluster gets.
+fn initial_settings(settings: &Settings) -> Result<Values, String> {
+    let name = "maxmemory-protect";
+    let value = settings.text(setting!("initial-maxmemory-protect"));
+    let pair = value.filter(|_| !settings.configured().contains_key(name)).map(|value| (name.to_owned(), value));
+    Ok(settings.check(pair.as_slice()).map_err(|error| format!("initial-{error}"))?.into_values())
+}
+
 /// Credentials for peer links.
 struct Links {
     secret: ClusterSecret,
@@ -312,7 +325,7 @@ struct Links {
 
 #[expect(clippy::too_many_arguments, reason = "the parts of a node before it is one")]
 fn start_cluster(
-    settings: &Settings,
+    settings: &Arc<Settings>,
     join: Vec<HostPort>,
     links: Links,
     advertised: &AdvertisedAddresses,
@@ -333,6 +346,7 @@ fn start_cluster(
     let bound: Vec<_> = listeners.iter().flat_map(StdListener::local_addr).map(|at| at.ip()).collect();
     let listening = addresses::listening(settings, &bound, !links.secret.is_empty());
     let handles = (0..cores.len()).map(|number| cores.handle(number).clone()).collect();
+    let settings = Arc::clone(settings);
     let starting = cores.handle(0).spawn(async move {
         let listeners = listeners.into_iter().map(TcpListener::from_std).collect::<Result<_, _>>();
         let listeners = listeners.map_err(|error| error.to_string())?;
@@ -348,6 +362,8 @@ fn start_cluster(
             weight,
             zone,
             secret: links.secret,
+            initial_settings: initial_settings(&settings)?,
+            settings,
             certificates: links.certificates,
             log,
             machine_bytes: system::machine_bytes().unwrap_or(0),
@@ -425,11 +441,16 @@ impl Probe for StartingProbe {
     }
 
     fn ready(&self) -> Result<(), String> {
-        self.node.get().ok_or_else(|| self.waiting.waiting.reason())?.ready()
+        self.node.get().ok_or_else(|| self.waiting.waiting.reason())?.ready()?;
+        self.waiting.waiting.check_accepted()
     }
 
     fn token(&self) -> String {
         self.waiting.settings.get(setting!("http-token"))
+    }
+
+    fn is_replaced_token(&self, given: &[u8]) -> bool {
+        Rotation::of(&self.waiting.settings).still_accepts(Secret::HttpToken, given)
     }
 
     fn https(&self) -> Option<Arc<ServerConfig>> {

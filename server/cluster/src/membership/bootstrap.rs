@@ -3,7 +3,7 @@
 //! Identically configured nodes have the same `join` list, which includes themselves. If all of them are new, none can
 //! admit another. So the first node of the list founds the cluster, once a majority of the list (itself included) has
 //! reported that it has no cluster, and no node has reported that it has one. Until then each node answers that it has
-//! none.
+//! none. With `bootstrap-quorum all`, every node of the list must report that.
 
 use super::join::ask;
 use crate::rpc::control::{ControlReply, ControlRequest};
@@ -44,16 +44,21 @@ impl PeerService for ClusterlessService {
 }
 
 /// Whether this node, the first among `seeds`, may found the cluster. If not yet, the error says why.
-pub(crate) async fn may_found(peers: &Peers, seeds: &[HostPort], own: &HostPort) -> Result<(), String> {
+pub(crate) async fn may_found(
+    peers: &Peers,
+    seeds: &[HostPort],
+    own: &HostPort,
+    needs_all: bool,
+) -> Result<(), String> {
     let others: BTreeSet<&HostPort> = seeds.iter().filter(|seed| *seed != own).collect();
     let asked = others.iter().map(|other| ask(peers, other, &ControlRequest::HasNoCluster, ANSWER_TIMEOUT));
     let answers: Vec<_> = join_all(asked).await.into_iter().map(|answer| answer.ok().map(|(_, reply)| reply)).collect();
     let answers: Vec<_> = others.into_iter().cloned().zip(answers).collect();
-    judge(&answers)
+    judge(&answers, needs_all)
 }
 
 /// Decides by the answers of the other nodes in the list.
-fn judge(answers: &[(HostPort, Option<ControlReply>)]) -> Result<(), String> {
+fn judge(answers: &[(HostPort, Option<ControlReply>)], needs_all: bool) -> Result<(), String> {
     let mut without = 1;
     for (other, answer) in answers {
         match answer {
@@ -62,6 +67,7 @@ fn judge(answers: &[(HostPort, Option<ControlReply>)]) -> Result<(), String> {
                 return Err(format!("{other} is first in its own join list: all nodes need the same list"));
             }
             Some(_) => return Err(format!("{other} may know of a cluster")),
+            None if needs_all => return Err(format!("bootstrap-quorum is all, and {other} has not answered")),
             None => {}
         }
     }
@@ -78,7 +84,14 @@ mod tests {
 
     fn judged(answers: &[Option<ControlReply>]) -> Result<(), String> {
         let at = |port| HostPort { host: "cache".into(), port };
-        judge(&answers.iter().cloned().enumerate().map(|(n, answer)| (at(n as u16), answer)).collect::<Vec<_>>())
+        judge(&answers.iter().cloned().enumerate().map(|(n, answer)| (at(n as u16), answer)).collect::<Vec<_>>(), false)
+    }
+
+    #[test]
+    fn one_silent_node_prevents_founding_if_all_are_needed() {
+        let node = |port, answer| (HostPort { host: "cache".into(), port }, answer);
+        let answers = [node(1, Some(ControlReply::None { is_first: false })), node(2, None)];
+        assert!(judge(&answers[..1], true).is_ok() && judge(&answers, true).is_err());
     }
 
     #[test]

@@ -72,6 +72,8 @@ pub(crate) struct Applicant<'a> {
     pub listening: &'a Listening,
     /// Its addresses become those at which the seeds reach the node.
     pub registration: &'a mut Registration,
+    /// Whether all seeds must answer before it founds a cluster.
+    pub needs_all: bool,
 }
 
 impl Applicant<'_> {
@@ -120,7 +122,7 @@ impl Applicant<'_> {
             }
             newcomer.is_first.store(own == Some(0), Ordering::Relaxed);
             if own == Some(0) {
-                match may_found(self.peers, &located, &seeds[0]).await {
+                match may_found(self.peers, &located, &seeds[0], self.needs_all).await {
                     Ok(()) => return Ok(None),
                     Err(reason) => asked[0].1 = format!("this node, first of the list: {reason}"),
                 }

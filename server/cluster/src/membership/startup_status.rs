@@ -51,6 +51,10 @@ pub struct Waiting {
     stage: Mutex<Stage>,
     /// Progress of the recovery that a single node runs before it serves.
     pub loading: Arc<CheckpointLoadProgress>,
+    /// The nodes that have refused this one's cluster secret or certificate since its start, with their answers.
+    pub(crate) refusals: Mutex<Vec<String>>,
+    /// When this node stops waiting for them.
+    pub(crate) refusals_deadline: OnceLock<Instant>,
     peers: OnceLock<Weak<Peers>>,
     metadata: OnceLock<MetadataGroup>,
     member: OnceLock<KnownMember>,
@@ -80,11 +84,23 @@ impl Waiting {
         let _ = self.member.set(KnownMember { client, returning: Arc::clone(returning) });
     }
 
+    /// Fails while a running node has not accepted this one's cluster secret or certificate. The Helm chart's preStop
+    /// hook reads the text.
+    pub fn check_accepted(&self) -> Result<(), String> {
+        match &self.refusals.lock()[..] {
+            [] => Ok(()),
+            refusals => Err(format!("it waits until it has the same cluster secret and CA as {}", refusals.join("; "))),
+        }
+    }
+
     /// What the node waits for, in words.
     pub fn reason(&self) -> String {
         if let Some(Loading { total_bytes, loaded_bytes, .. }) = self.loading.now() {
             let percent = (loaded_bytes * 100).checked_div(total_bytes).unwrap_or(0).min(100);
             return format!("it is replaying the write-ahead log: {percent} %");
+        }
+        if let Err(reason) = self.check_accepted() {
+            return format!("it has no place in a cluster yet: {reason}");
         }
         let stage = self.stage.lock().clone();
         let what = match (stage, self.member.get()) {

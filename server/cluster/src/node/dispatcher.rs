@@ -2,6 +2,7 @@
 //! starting node can only register if its peers can reach its metadata replica.
 
 use super::checkpointer::Checkpointer;
+use super::rotation::client_credentials;
 use super::{ClusterNode, ForwardServer};
 use crate::member::clock_skew::ClockReading;
 use crate::routing::forwarding;
@@ -15,7 +16,7 @@ use larder_base::env::Env;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::hex;
 use larder_base::ids::{NodeNo, PartitionId, ReplicaId};
-use larder_base::topology::NodeState;
+use larder_base::topology::{HostPort, NodeState};
 use larder_metadata::{
     Applied, Cluster, MetadataCommand, MetadataError, MetadataGroup, MetadataState, NodeRecord, Refused, Registration,
 };
@@ -32,6 +33,7 @@ pub(crate) struct PeerDispatcher {
     pub metadata: MetadataGroup,
     pub peers: Arc<Peers>,
     pub addresses: Arc<MemberAddresses>,
+    pub settings: Arc<larder_config::Settings>,
     pub node: OnceLock<Arc<ClusterNode>>,
 }
 
@@ -72,6 +74,7 @@ impl PeerService for PeerDispatcher {
                     metadata: self.metadata.clone(),
                     peers: Arc::clone(&self.peers),
                     addresses: Arc::clone(&self.addresses),
+                    settings: Arc::clone(&self.settings),
                     node: node.cloned(),
                     from: Arc::clone(from),
                 };
@@ -160,6 +163,7 @@ struct ControlHandler {
     metadata: MetadataGroup,
     peers: Arc<Peers>,
     addresses: Arc<MemberAddresses>,
+    settings: Arc<larder_config::Settings>,
     node: Option<Arc<ClusterNode>>,
     from: Arc<PeerIdentity>,
 }
@@ -167,6 +171,10 @@ struct ControlHandler {
 impl ControlHandler {
     fn checkpointer(&self) -> Option<&Arc<Checkpointer>> {
         Some(self.node.as_ref()?.forward.get()?.checkpointer())
+    }
+
+    fn is_stopping(&self) -> bool {
+        self.node.as_ref().is_some_and(|node| node.stopping.load(Ordering::Acquire))
     }
 
     async fn answer(&self, request: ControlRequest) -> ControlReply {
@@ -194,6 +202,7 @@ impl ControlHandler {
                 last_log: self.metadata.last_log(),
                 reachable: self.reachable(),
             },
+            ControlRequest::ClientCredentials => ControlReply::ClientCredentials(client_credentials(&self.settings)),
             ControlRequest::LastAcknowledged { no } => {
                 ControlReply::LastAcknowledged { confirmed: self.metadata.confirmed_by(no) }
             }
@@ -207,6 +216,7 @@ impl ControlHandler {
             | ControlRequest::PeerStats
             | ControlRequest::Check(..)
             | ControlRequest::AwaitRevision(_)
+            | ControlRequest::AwaitProtection(_)
                 if self.from.is_guest() =>
             {
                 ControlReply::Refused("only members may ask for that".into())
@@ -226,17 +236,22 @@ impl ControlHandler {
                 node.await_revision(revision).await;
                 ControlReply::Accepted
             }
-            ControlRequest::IsStopping => match &self.node {
-                Some(node) if node.stopping.load(Ordering::Acquire) => ControlReply::Accepted,
-                _ => ControlReply::Later("no".into()),
-            },
+            ControlRequest::AwaitProtection(revision) => {
+                super::protection::answer(self.node.as_deref(), state.revision(), revision).await
+            }
+            ControlRequest::IsStopping if self.is_stopping() => ControlReply::Accepted,
+            ControlRequest::IsStopping => ControlReply::Later("no".into()),
             ControlRequest::HasNoCluster => ControlReply::Later("this node has a cluster".into()),
-            ControlRequest::Join(other) => match &self.node {
-                Some(node) if state.nodes.len() == 1 && !node.has_data() => {
-                    node.rejoin_at(other).map_or_else(ControlReply::Refused, |()| ControlReply::Accepted)
-                }
-                _ => ControlReply::Refused("the node holds data or is in a cluster".into()),
-            },
+            ControlRequest::Join(other) => self.join(other, &state),
+        }
+    }
+
+    fn join(&self, other: HostPort, state: &MetadataState) -> ControlReply {
+        match &self.node {
+            Some(node) if state.nodes.len() == 1 && !node.has_data() => {
+                node.rejoin_at(other).map_or_else(ControlReply::Refused, |()| ControlReply::Accepted)
+            }
+            _ => ControlReply::Refused("the node holds data or is in a cluster".into()),
         }
     }
 

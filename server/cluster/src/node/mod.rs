@@ -13,9 +13,11 @@ pub mod admin;
 pub mod checkpointer;
 pub(crate) mod dispatcher;
 pub mod polling;
+mod protection;
 pub(crate) mod readiness;
+pub(crate) mod rotation;
 pub(crate) mod shutdown;
-pub(crate) mod startup;
+mod startup;
 pub mod startup_load;
 
 use crate::member::Member;
@@ -66,6 +68,10 @@ pub struct ClusterConfig {
     pub weight: u64,
     pub zone: Option<String>,
     pub secret: ClusterSecret,
+    /// For the secrets that can be replaced while the node runs.
+    pub settings: Arc<larder_config::Settings>,
+    /// Cluster-wide settings, if this node founds a cluster.
+    pub initial_settings: larder_config::Values,
     /// The sync mode of the write-ahead log; `None` if there is no WAL.
     pub log: Option<SyncMode>,
     /// Memory of the machine; 0 if that is not known.

@@ -7,6 +7,7 @@
 //! The node serves nothing before the last step.
 
 use super::dispatcher::PeerDispatcher;
+use super::rotation::{agree_with_members, agree_with_seeds};
 use super::{ClusterConfig, ClusterNode, GroupLink, MetadataLink};
 use crate::error::ClusterError;
 use crate::member::{Member, MemberDependencies};
@@ -32,7 +33,7 @@ use larder_base::libraries::Libraries;
 use larder_base::random::secure_bytes;
 use larder_base::topology::HostPort;
 use larder_base::users::Users;
-use larder_config::database_limits;
+use larder_config::{database_limits, setting};
 use larder_keyspace::compression::Compressor;
 use larder_metadata::{
     DataDirError, MetadataCommand, MetadataGroup, MetadataState, MetadataTiming, Registration, Settings,
@@ -169,8 +170,11 @@ impl Startup {
         let joined = match seeds.is_empty() {
             true => None,
             false => {
+                agree_with_seeds(&self.peers, &self.config).await;
                 self.peers.set_service(Arc::clone(&newcomer) as Arc<dyn PeerService>);
-                let mut applicant = Applicant { peers: &self.peers, listening, registration: &mut self.registration };
+                let needs_all = self.config.settings.get(setting!("bootstrap-quorum")) == "all";
+                let mut applicant =
+                    Applicant { peers: &self.peers, listening, registration: &mut self.registration, needs_all };
                 applicant.join(seeds, waiting, &newcomer).await?
             }
         };
@@ -207,6 +211,7 @@ impl Startup {
         let addresses = Arc::new(MemberAddresses::new(peers, metadata, config.listening.clone()));
         let (state, mut seeds) = (metadata.state(), Vec::new());
         if origin == StartKind::Member {
+            agree_with_members(peers, config, &state).await;
             let detected = seeds::own_host(&config.join, &config.listening, &state, membership.no).await;
             if let Some(host) = missing_host.or(detected) {
                 let Registration { client, cluster_address, peer, .. } = registration;
@@ -233,6 +238,7 @@ impl Startup {
             metadata: metadata.clone(),
             peers: Arc::clone(peers),
             addresses: Arc::clone(&addresses),
+            settings: Arc::clone(&config.settings),
             node: OnceLock::new(),
         });
         if origin == StartKind::Founder {
@@ -241,6 +247,10 @@ impl Startup {
             config.data_dir.set_membership(Some(membership))?;
             // Before any other node can register, so that this one gets number 1.
             metadata.propose(MetadataCommand::RegisterNode(registration.clone())).await?;
+            if !config.initial_settings.is_empty() {
+                let settings = config.initial_settings.clone();
+                metadata.propose(MetadataCommand::SetClusterSettings { settings, only_new: true }).await?;
+            }
         }
         peers.set_service(Arc::clone(&dispatcher) as Arc<dyn PeerService>);
         addresses.link();
@@ -295,6 +305,9 @@ impl Startup {
         // Once it has this registration, the local metadata state has everything committed during the node's absence,
         // such as user changes.
         let state = until_state(&metadata, |state| is_registered(state, &registration)).await;
+        if origin == StartKind::Joined {
+            agree_with_members(&peers, &config, &state).await;
+        }
         let (is_alone, compressor) = (state.is_alone(me.node), Compressor::new(config.compression));
         let (stored, wal) = open_disk(disk, state, me, &config, Arc::clone(&compressor)).await?;
         if let Some(adopted) = stored.adopted_metadata() {

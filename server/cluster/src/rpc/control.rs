@@ -35,6 +35,8 @@ pub enum ControlRequest {
     PeerStats,
     /// Asks a member to reply once it has applied this metadata revision.
     AwaitRevision(u64),
+    /// Asks a member to confirm that it evicts nothing that this revision protects. Requires feature level 4.
+    AwaitProtection(u64),
     /// Asks a member whether it is shutting down.
     #[serde(rename = "DoYouStop")]
     IsStopping,
@@ -43,6 +45,17 @@ pub enum ControlRequest {
     HasNoCluster,
     /// A step of the comparison of a partition's replicas. Requires feature level 4.
     Check(PartitionId, CheckStep),
+    /// Asks which credentials of clients the node accepts, apart from those of users. Known from version 0.4 on.
+    ClientCredentials,
+}
+
+/// A valid value of one of [`larder_config::Secret::OF_CLIENTS`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClientCredential {
+    pub name: String,
+    pub value: Vec<u8>,
+    /// The time since it was replaced; 0 if it is in use.
+    pub age_ms: u64,
 }
 
 /// A barrier is named by the id of its transaction. A checkpoint is urgent if a client has asked for it.
@@ -115,6 +128,8 @@ pub enum ControlReply {
     },
     /// Answers `Check`.
     Checked(CheckAnswer),
+    /// Answers `ClientCredentials`.
+    ClientCredentials(Vec<ClientCredential>),
     /// The request was accepted.
     Accepted,
     /// Permanent failure: do not retry.

@@ -143,6 +143,39 @@ pub(super) const SETTINGS: &[Setting] = &[
         "FILE",
         "File with the previous cluster secret, during rotation; or set LARDER_CLUSTER_SECRET_BEFORE",
     ),
+    setting(
+        "secrets-dir",
+        Kind::Text,
+        "",
+        Start,
+        "DIRECTORY",
+        "Directory with the file cluster-secret, and optionally http-token and sentinel-password. They replace those \
+         settings, and are read again every second",
+    ),
+    setting(
+        "secrets-grace",
+        Kind::Integer(0, 30 * 86_400),
+        "900",
+        Runtime,
+        "SECONDS",
+        "With secrets-dir: how long a replaced value of its files, or a replaced CA of clients, stays valid",
+    ),
+    setting(
+        "bootstrap-quorum",
+        Kind::OneOf(&["majority", "all"]),
+        "majority",
+        Start,
+        "majority|all",
+        "How many nodes of join must report that they have no cluster before the first one founds it",
+    ),
+    setting(
+        "initial-maxmemory-protect",
+        Kind::Words,
+        "",
+        Start,
+        "PATTERNS",
+        "maxmemory-protect of a cluster that this node founds. An existing cluster ignores it",
+    ),
     also(
         "shutdown-timeout",
         setting(

@@ -5,7 +5,7 @@ use super::tls::Tls;
 use larder_base::clock;
 use larder_base::clock::UnixMs;
 use larder_client::{AnyName, crypto_provider};
-use larder_config::{SettingName, Settings, setting};
+use larder_config::{Rotation, Secret, SettingName, Settings, setting};
 use larder_peer::{PeerCertificates, TlsMode};
 use parking_lot::RwLock;
 use rustls::client::WebPkiServerVerifier;
@@ -15,6 +15,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::{ClientCertVerifierBuilder, WebPkiClientVerifier};
 use rustls::{ClientConfig, RootCertStore, ServerConfig, ServerConnection};
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -31,17 +32,61 @@ pub struct Certificates {
 }
 
 /// The configuration built from the certificate files.
-#[derive(Clone)]
 struct TlsConfigs {
     clients: Arc<ServerConfig>,
+    policy: ClientPolicy,
+    /// The replaced CA certificates that `clients` still trusts.
+    replaced: Vec<Vec<u8>>,
     /// For the HTTP port, which asks for no certificates.
     http: Arc<ServerConfig>,
     peers: Option<PeerCertificates>,
     ends_ms: Vec<(SettingName, UnixMs)>,
 }
 
-/// The file names and their modification times.
-type Version = Vec<(String, Option<SystemTime>)>;
+/// What the configuration for clients is built from.
+struct ClientPolicy {
+    own: CertifiedKey,
+    /// The certificates of `tls-ca-cert-file`, in DER.
+    authorities: Vec<Vec<u8>>,
+    /// The value of `tls-auth-clients`.
+    wanted: String,
+}
+
+impl ClientPolicy {
+    /// The configuration that also trusts the CA certificates `replaced`.
+    fn config(&self, replaced: &[Vec<u8>]) -> Result<Arc<ServerConfig>, String> {
+        let (Self { own, authorities, wanted }, provider) = (self, crypto_provider());
+        if wanted == "no" {
+            return own.server(&provider, None);
+        }
+        if authorities.is_empty() {
+            let file = FILES[2];
+            return Err(format!(
+                "tls-auth-clients {wanted} needs {file}, the CA of the clients' certificates. Or set it to no"
+            ));
+        }
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(authorities.iter().chain(replaced).map(|der| CertificateDer::from(&der[..])));
+        let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider));
+        own.server(&provider, Some(if wanted == "optional" { verifier.allow_unauthenticated() } else { verifier }))
+    }
+}
+
+/// The file names, with their inodes and modification times. A file may be replaced by one of the same age.
+type Version = Vec<(String, Option<(u64, SystemTime)>)>;
+
+impl TlsConfigs {
+    /// Records these CAs as the ones in use, and trusts earlier ones for clients during their grace period.
+    fn trust_replaced(&mut self, settings: &Settings) -> Result<(), String> {
+        let rotation = Rotation::of(settings);
+        rotation.set(Secret::ClientCa, &self.policy.authorities);
+        let replaced = rotation.replaced(Secret::ClientCa);
+        if replaced != self.replaced {
+            (self.clients, self.replaced) = (self.policy.config(&replaced)?, replaced);
+        }
+        Ok(())
+    }
+}
 
 impl Certificates {
     /// Reads the files that the settings name.
@@ -50,7 +95,9 @@ impl Certificates {
     /// If a file is missing or invalid; the message names it.
     pub fn load(settings: &Settings) -> Result<Self, String> {
         let version = version(settings);
-        Ok(Self { current: RwLock::new((read(settings)?, version)) })
+        let mut configs = read(settings)?;
+        configs.trust_replaced(settings)?;
+        Ok(Self { current: RwLock::new((configs, version)) })
     }
 
     /// Reloads the files if they have changed. Open connections are not affected.
@@ -58,6 +105,8 @@ impl Certificates {
     /// # Errors
     /// If the files are invalid; the previous certificates then stay in use.
     pub fn renew(&self, settings: &Settings) -> Result<bool, String> {
+        // A grace period ends even if the files are invalid.
+        self.current.write().0.trust_replaced(settings)?;
         let version = version(settings);
         if self.current.read().1 == version {
             return Ok(false);
@@ -65,7 +114,7 @@ impl Certificates {
         let read = read(settings);
         let mut current = self.current.write();
         current.1 = version;
-        let new = read?;
+        let mut new = read?;
         // Only the node's own certificates are checked: an expired CA certificate beside valid ones does no harm.
         let now = clock::unix_ms();
         for own in [FILES[0], CLIENT_FILES[0]] {
@@ -75,6 +124,7 @@ impl Certificates {
                 return Err(format!("{own} {}: it has already expired", settings.get(own)));
             }
         }
+        new.trust_replaced(settings)?;
         current.0 = new;
         Ok(true)
     }
@@ -103,7 +153,7 @@ impl Certificates {
 }
 
 fn version(settings: &Settings) -> Version {
-    let changed = |path: &String| std::fs::metadata(path).and_then(|metadata| metadata.modified()).ok();
+    let changed = |path: &String| std::fs::metadata(path).and_then(|file| Ok((file.ino(), file.modified()?))).ok();
     let others = [setting!("tls-auth-clients"), setting!("tls-cluster")];
     let files = FILES.into_iter().chain(CLIENT_FILES).chain(others).map(|name| settings.get(name));
     files.map(|path| (path.clone(), changed(&path))).collect()
@@ -115,29 +165,20 @@ fn read(settings: &Settings) -> Result<TlsConfigs, String> {
     let as_client = has_client_files.then(|| CertifiedKey::read(settings, CLIENT_FILES)).transpose()?;
     let provider = crypto_provider();
     let mut ends_ms: Vec<_> = [&own].into_iter().chain(&as_client).map(|own| (own.files[0], own.end_ms)).collect();
+    let mut in_der = Vec::new();
     let authorities = match settings.text(FILES[2]) {
         None => None,
         Some(path) => {
-            let (roots, end_ms) = authorities(&path)?;
+            let all = certificates(FILES[2], &path)?;
+            in_der.extend(all.iter().map(|authority| authority.to_vec()));
+            let (roots, end_ms) = authorities(&path, all)?;
             ends_ms.push((FILES[2], end_ms));
             Some(roots)
         }
     };
-    let wanted = settings.get(setting!("tls-auth-clients"));
-    let known = || {
-        authorities.clone().ok_or_else(|| {
-            format!(
-                "tls-auth-clients {wanted} needs {}, the CA of the clients' certificates. Or set it to no",
-                FILES[2]
-            )
-        })
-    };
+    let policy = ClientPolicy { own, authorities: in_der, wanted: settings.get(setting!("tls-auth-clients")) };
+    let (clients, own) = (policy.config(&[])?, &policy.own);
     let verifier = |roots| WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(&provider));
-    let clients = match wanted.as_str() {
-        "no" => None,
-        "optional" => Some(verifier(known()?).allow_unauthenticated()),
-        _ => Some(verifier(known()?)),
-    };
     let tls_cluster = match settings.get(setting!("tls-cluster")).as_str() {
         "yes" => TlsMode::Yes,
         "optional" => TlsMode::Optional,
@@ -146,13 +187,14 @@ fn read(settings: &Settings) -> Result<TlsConfigs, String> {
     let peers = match &authorities {
         Some(roots) => Some(PeerCertificates {
             server: own.server(&provider, Some(verifier(Arc::clone(roots))))?,
-            client: as_client.as_ref().unwrap_or(&own).client(&provider, roots)?,
+            client: as_client.as_ref().unwrap_or(own).client(&provider, roots)?,
             wanted: tls_cluster,
         }),
         None if tls_cluster == TlsMode::No => None,
         None => return Err(format!("tls-cluster needs {}, the CA of the nodes' certificates", FILES[2])),
     };
-    Ok(TlsConfigs { clients: own.server(&provider, clients)?, http: own.server(&provider, None)?, peers, ends_ms })
+    let http = own.server(&provider, None)?;
+    Ok(TlsConfigs { clients, policy, replaced: Vec::new(), http, peers, ends_ms })
 }
 
 /// The node's certificate chain and private key.
@@ -236,10 +278,9 @@ fn unreadable(error: &pem::Error) -> String {
     }
 }
 
-/// Loads the CA certificates in a file, and returns their earliest expiry time too.
-fn authorities(path: &str) -> Result<(Arc<RootCertStore>, UnixMs), String> {
+/// Checks the CA certificates of a file, and returns their earliest expiry time too.
+fn authorities(path: &str, all: Vec<CertificateDer<'static>>) -> Result<(Arc<RootCertStore>, UnixMs), String> {
     let about = |error: String| format!("{} {path}: {error}", FILES[2]);
-    let all = certificates(FILES[2], path)?;
     let end_ms = all.iter().map(|authority| end_of(authority)).min().unwrap_or(Ok(0)).map_err(about)?;
     let mut roots = RootCertStore::empty();
     for authority in all {

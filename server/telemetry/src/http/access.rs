@@ -1,5 +1,6 @@
 //! Authentication of HTTP requests with `http-token`.
 
+use super::routes::Probe;
 use base64::Engine;
 use base64::alphabet::STANDARD;
 use base64::engine::general_purpose::{GeneralPurpose, NO_PAD};
@@ -7,17 +8,21 @@ use hyper::header::{AUTHORIZATION, HeaderMap, HeaderValue};
 use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
 
+/// Whether a request carries a valid token, or the node needs none.
+pub(super) fn admits(probe: &dyn Probe, headers: &HeaderMap) -> bool {
+    carries(&probe.token(), headers) || given_token(headers).is_some_and(|given| probe.is_replaced_token(&given))
+}
+
 /// Whether a request carries `token`. An empty token admits all requests.
-pub(super) fn admits(token: &str, headers: &HeaderMap) -> bool {
-    if token.is_empty() {
-        return true;
-    }
-    if let Some(given) = bearer_token(headers) {
-        return constant_time_eq(given, token.as_bytes());
-    }
-    credentials(headers, b"Basic").and_then(decode_base64).is_some_and(|pair| {
-        let password = pair.iter().position(|byte| *byte == b':').map_or(&[][..], |at| &pair[at + 1..]);
-        constant_time_eq(password, token.as_bytes())
+fn carries(token: &str, headers: &HeaderMap) -> bool {
+    token.is_empty() || given_token(headers).is_some_and(|given| constant_time_eq(&given, token.as_bytes()))
+}
+
+/// The bearer token, or the password of basic authentication.
+fn given_token(headers: &HeaderMap) -> Option<Vec<u8>> {
+    bearer_token(headers).map(<[u8]>::to_vec).or_else(|| {
+        let pair = credentials(headers, b"Basic").and_then(decode_base64)?;
+        Some(pair[pair.iter().position(|byte| *byte == b':')? + 1..].to_vec())
     })
 }
 
@@ -68,9 +73,9 @@ mod tests {
     fn the_token_is_a_bearer_token_or_a_password() {
         let admitted = |authorization: &str| {
             let value = HeaderValue::from_str(authorization).unwrap();
-            admits("open sesame", &[(AUTHORIZATION, value)].into_iter().collect())
+            carries("open sesame", &[(AUTHORIZATION, value)].into_iter().collect())
         };
-        assert!(admits("", &HeaderMap::new()) && !admits("open sesame", &HeaderMap::new()));
+        assert!(carries("", &HeaderMap::new()) && !carries("open sesame", &HeaderMap::new()));
         for right in
             ["Bearer open sesame", "bearer  open sesame", "Basic eDpvcGVuIHNlc2FtZQ==", "basic Om9wZW4gc2VzYW1l"]
         {

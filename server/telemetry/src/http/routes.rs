@@ -62,6 +62,11 @@ pub trait Probe: Send + Sync + 'static {
     /// The token required for the metrics and the dashboard's data; empty if none is required.
     fn token(&self) -> String;
 
+    /// Whether `given` is an earlier token whose grace period has not ended.
+    fn is_replaced_token(&self, _given: &[u8]) -> bool {
+        false
+    }
+
     /// The TLS configuration, if the port also serves HTTPS.
     fn https(&self) -> Option<Arc<ServerConfig>> {
         None
@@ -160,7 +165,7 @@ pub(super) async fn answer(method: &Method, path: &str, headers: &HeaderMap, pro
         "/status" => Answer::dashboard(200),
         // Only a proxy that adds CORS headers on purpose lets another origin's page read the metrics.
         _ if path != "/metrics" && origin::is_foreign(headers) => Answer::text(403, format!("{}\n", origin::REFUSED)),
-        _ if !admits(&probe.token(), headers) => {
+        _ if !admits(probe, headers) => {
             // Without `Basic`, browsers leave it to the dashboard to ask for the token.
             let challenge = if path.ends_with(".json") { "Bearer" } else { "Basic realm=\"larder\", Bearer" };
             Answer::text(401, "this page requires the http-token\n").with(header::WWW_AUTHENTICATE, challenge)

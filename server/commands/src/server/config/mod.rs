@@ -97,7 +97,7 @@ fn get(context: &mut ConnectionContext<'_>, args: Args<'_>, reply: &mut ReplyBuf
         let names = setting.names().filter_map(&shown);
         names.map(move |shown| (index, setting, shown))
     });
-    let found: Vec<_> = found.collect();
+    let found: Vec<_> = found.filter(|(index, ..)| !context.node.settings().is_hidden(*index)).collect();
     reply.map_header(found.len());
     for (index, setting, shown) in found {
         reply.bulk(shown);
@@ -156,7 +156,7 @@ mod tests {
             assert!(found.starts_with(&format!("*{}\r\n", 2 * names)), "{found}");
         }
         let both = node.run(&mut session, "CONFIG GET maxmemor* timeou?");
-        assert!(both.starts_with("*14\r\n") && both.contains("$10\r\nnoeviction"), "{both}");
+        assert!(both.starts_with("*16\r\n") && both.contains("$10\r\nnoeviction"), "{both}");
         assert_eq!(node.run(&mut session, "CONFIG SET maxmemory 1mb timeout 5"), "+OK\r\n");
         assert!(node.run(&mut session, "CONFIG GET maxmemory").contains("1048576"));
         let (refused, _) = node.run_words(&mut session, &[b"CONFIG", b"SET", b"requirepass", b"caf\xe9"]);

@@ -3,7 +3,7 @@
 use super::configured_names;
 use larder_base::clock;
 use larder_base::ids::DatabaseNo;
-use larder_config::setting;
+use larder_config::{Rotation, Secret, setting};
 use larder_engine::CommandError;
 use larder_engine::acl::user::{DEFAULT, digest};
 use larder_engine::acl::{Call, User};
@@ -22,7 +22,8 @@ use std::fmt::Write;
 pub(crate) fn accepts(node: &dyn NodePort, user: &[u8], password: &[u8]) -> bool {
     if user == DEFAULT {
         let wanted = node.settings().text(setting!("sentinel-password")).map(|text| digest(text.as_bytes()));
-        return User::first(wanted.as_deref()).accepts(password);
+        return User::first(wanted.as_deref()).accepts(password)
+            || Rotation::of(node.settings()).still_accepts(Secret::SentinelPassword, password);
     }
     let Some(Some(user)) = access::authenticate(node, user, password) else { return false };
     let args = Args::new(b"sentinelget-master-addr-by-name", &[(0, 8), (8, 31), (31, 31)]);
