@@ -34,9 +34,9 @@ dist *architectures:
     server/package/dist {{architectures}}
 
 # The Helm chart, against a real Kubernetes control plane (as root)
-test-chart:
+test-chart *scenarios:
     cargo build --release
-    cluster-tests/tests/kubernetes/run "${CARGO_TARGET_DIR:-target}/release/larder"
+    cluster-tests/tests/kubernetes/run "${CARGO_TARGET_DIR:-target}/release/larder" {{scenarios}}
 
 # Upgrade a cluster of an earlier version, node by node and under load
 upgrade-from commit:

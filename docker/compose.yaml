@@ -36,6 +36,7 @@ services:
       - --advertise-cluster=node-1:7379
       - --advertise-peer=node-1:16379
       - --maxmemory=512mb
+      - --maxmemory-protect=@queues
       # Reached through published ports of this machine only; set a password before publishing them further.
       - --protected-mode=no
     ports: ["127.0.0.1:6379:6379", "127.0.0.1:8379:8379"]
@@ -56,6 +57,7 @@ services:
       - --advertise-cluster=node-2:7379
       - --advertise-peer=node-2:16379
       - --maxmemory=512mb
+      - --maxmemory-protect=@queues
       - --protected-mode=no
     ports: ["127.0.0.1:6380:6379", "127.0.0.1:8380:8379"]
     volumes: ["node-2:/data"]
@@ -75,6 +77,7 @@ services:
       - --advertise-cluster=node-3:7379
       - --advertise-peer=node-3:16379
       - --maxmemory=512mb
+      - --maxmemory-protect=@queues
       - --protected-mode=no
     ports: ["127.0.0.1:6381:6379", "127.0.0.1:8381:8379"]
     volumes: ["node-3:/data"]

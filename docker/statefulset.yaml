@@ -105,6 +105,7 @@ spec:
             - --requirepass=$(LARDER_PASSWORD)
             # The memory limit below must be at least 1.25 times this, plus 128Mi.
             - --maxmemory=512mb
+            - --maxmemory-protect=@queues
             # Gives Kubernetes time to route new connections elsewhere.
             - --shutdown-delay=5
           env:

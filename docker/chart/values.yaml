@@ -22,6 +22,14 @@ maxmemory: 512mb
 config:
   # Gives Kubernetes time to route new connections elsewhere.
   shutdown-delay: 5
+  # Keys that are never evicted. Without this line a new cluster protects "@queues", and an existing one stays as it is.
+  # maxmemory-protect: "@queues session:*"
+  # Seconds for which old passwords and users stay valid after a rollout.
+  # credentials-grace: 60
+  # Seconds for which the other secrets and the CA of clients stay valid after they were replaced.
+  # secrets-grace: 900
+  # Raise it to return to a password or user that was revoked.
+  # config-revision: 0
 
 resources:
   requests: {cpu: 500m, memory: 768Mi}
@@ -35,8 +43,10 @@ auth:
   # A Secret with the keys cluster-secret, password, http-token and sentinel-password, as far as they are needed.
   # Default: the chart generates one. Set it with `helm template` and Argo CD, which would generate new values each time.
   existingSecret: ""
-  # A Secret with the keys username and password, with which pods drain their nodes. Default: the user `default`.
+  # A Secret with the keys username and password, for drains, backups and restores. Default: the user `default`.
   operatorSecret: ""
+  # A Secret with the key users.acl, an ACL file. It owns the users: a rollout deletes those that it lacks.
+  usersSecret: ""
 
 sentinel:
   # Whether nodes answer clients that are configured for Redis Sentinel at port 26379.
@@ -95,7 +105,36 @@ serviceMonitor:
   interval: 30s
   labels: {}
 
-# Allows for a drain, or for a clean shutdown with a checkpoint. Pods exit as soon as they are done.
+# The alerts of alerts.yml. They cover all releases that one Prometheus scrapes, so enable them in one.
+prometheusRule:
+  enabled: false
+  labels: {}
+
+# A CronJob that writes backups to a volume. See docs/operating/kubernetes-backups.md.
+backup:
+  enabled: false
+  schedule: "0 3 * * *"
+  timeZone: Etc/UTC
+  # The number of backups that are kept. The volume needs space for one more.
+  keep: 7
+  # Default: the chart creates a claim of this size and class, which outlives the release.
+  existingClaim: ""
+  size: 8Gi
+  storageClass: ""
+  # These also apply to a restore.
+  deadlineSeconds: 3600
+  resources: {}
+  podAnnotations: {}
+
+# A Job that loads a file of the backup volume, once.
+restore:
+  file: ""
+  # empty: only into a cluster without keys. flush: deletes its keys first. merge: keeps those that the file lacks.
+  mode: empty
+  # Raise it to load the same file again.
+  attempt: 1
+
+# Allows for a drain or a wait for unready pods, and then for a clean shutdown. Pods exit as soon as they are done.
 terminationGracePeriodSeconds: 3600
 
 podSecurityContext:

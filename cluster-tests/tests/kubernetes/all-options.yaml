@@ -7,7 +7,7 @@ config:
   client-maint-notifications: true
   tracking-table-max-keys: 20000000
   key-prefix-delimiter: '"'
-auth: {httpToken: true, existingSecret: mine, operatorSecret: operator}
+auth: {httpToken: true, existingSecret: mine, operatorSecret: operator, usersSecret: mine}
 sentinel: {enabled: true, password: true}
 tls: {enabled: true, issuerRef: {name: ca, kind: ClusterIssuer}, authClients: optional}
 persistence: {size: 1Gi, storageClass: fast, appendonly: true}
@@ -15,6 +15,8 @@ zones: {source: node}
 spread: {machines: ScheduleAnyway, zones: DoNotSchedule}
 service: {type: LoadBalancer, annotations: {a: b}, loadBalancerSourceRanges: [10.0.0.0/8]}
 serviceMonitor: {enabled: true, labels: {release: prometheus}}
+prometheusRule: {enabled: true, labels: {release: prometheus}}
+backup: {enabled: true, keep: 2, size: 1Gi, storageClass: fast, podAnnotations: {a: b}, resources: {requests: {cpu: 1}}}
 podAnnotations: {a: b}
 podLabels: {team: cache}
 nodeSelector: {kubernetes.io/os: linux}

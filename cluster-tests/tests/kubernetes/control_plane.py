@@ -1,4 +1,4 @@
-"""A real Kubernetes control plane: etcd, the API server and the StatefulSet controller."""
+"""A real Kubernetes control plane: etcd, the API server and the controllers of StatefulSets and Jobs."""
 
 import http.client
 import json
@@ -24,10 +24,10 @@ def run(*words: str | Path) -> str:
     return done.stdout
 
 
-def wait_until(what: str, condition: Callable[[], T]) -> T:
-    deadline = time.monotonic() + LIMIT_SECONDS
+def wait_until(what: str, condition: Callable[[], T], seconds: int = LIMIT_SECONDS) -> T:
+    deadline = time.monotonic() + seconds
     while not (value := condition()):
-        assert time.monotonic() < deadline, f"{what}: not within {LIMIT_SECONDS} s"
+        assert time.monotonic() < deadline, f"{what}: not within {seconds} s"
         time.sleep(0.1)
     return value
 
@@ -49,7 +49,7 @@ class ControlPlane:
             "contexts": [{"name": "test", "context": {"cluster": "test", "user": "test", "namespace": NAMESPACE}}],
             "current-context": "test",
         }))
-        self.start("etcd", f"--data-dir={home}/etcd")
+        self.start("etcd", f"--data-dir={home}/etcd", "--unsafe-no-fsync")
         key = home / "accounts.key"
         run("openssl", "genrsa", "-out", key)
         self.start(
@@ -62,7 +62,7 @@ class ControlPlane:
         )
         wait_until("the API server is ready", self.is_ready)
         self.start(
-            "kube-controller-manager", f"--kubeconfig={self.config}", "--controllers=statefulset",
+            "kube-controller-manager", f"--kubeconfig={self.config}", "--controllers=statefulset,job",
             "--leader-elect=false", "--secure-port=0",
         )
 
@@ -81,9 +81,9 @@ class ControlPlane:
             "-subj", f"/CN={name}", "-keyout", self.home / f"{name}.key", "-out", self.home / f"{name}.crt", *options,
         )
 
-    def sign(self, name: str, hosts: str) -> None:
+    def sign(self, name: str, hosts: str, ca: str = "ca") -> None:
         self.new_key(
-            name, "-CA", self.ca, "-CAkey", self.home / "ca.key",
+            name, "-CA", self.home / f"{ca}.crt", "-CAkey", self.home / f"{ca}.key",
             "-addext", f"subjectAltName={hosts}", "-addext", "basicConstraints=CA:FALSE",
         )
 
@@ -119,4 +119,4 @@ class ControlPlane:
                 "versions": [{"name": "v1", "served": True, "storage": True, "schema": schema}],
             },
         })
-        wait_until(f"{kind} is served", lambda: self.request("GET", f"/apis/{group}/v1")[0] == 200)
+        wait_until(f"{kind} is served", lambda: self.request("GET", f"/apis/{group}/v1/{plural}")[0] == 200)

@@ -1,7 +1,8 @@
 """Stands in for the scheduler, the kubelet and the cluster's DNS.
 
 A pod gets a network namespace with a new address, and a root directory with its volumes. Its command and its hook run
-as the pod's user. /usr is this machine's, or that of the unpacked image in LARDER_IMAGE_ROOT.
+as the pod's user. /usr is this machine's, or that of the unpacked image in LARDER_IMAGE_ROOT. The image tag
+`earlier` stands for the program in LARDER_EARLIER.
 """
 
 import base64
@@ -10,6 +11,7 @@ import os
 import re
 import shlex
 import subprocess
+import tempfile
 import threading
 import time
 from pathlib import Path
@@ -18,6 +20,20 @@ from typing import Any
 from control_plane import GATEWAY, NAMESPACE, ControlPlane, run
 
 POLL_SECONDS = 0.2
+REFRESH_SECONDS = 1
+
+
+def project(files: dict[str, str], directory: Path) -> None:
+    """Replaces all files at once through a link, as the kubelet does."""
+    version = Path(tempfile.mkdtemp(dir=directory, prefix=".."))
+    version.chmod(0o755)
+    for file, text in files.items():
+        (version / file).write_text(text)
+    (directory / "..next").symlink_to(version.name)
+    (directory / "..next").replace(directory / "..data")
+    for file in files:
+        if not (directory / file).is_symlink():
+            (directory / file).symlink_to(f"..data/{file}")
 
 
 class Kubelet:
@@ -26,8 +42,13 @@ class Kubelet:
         self.program = program
         self.pods: dict[str, Pod] = {}
         self.started: list[Pod] = []
+        # The names of pods whose containers do not start, and of those whose containers may fail.
+        self.held: set[str] = set()
+        self.may_fail: set[str] = set()
+        self.has_api = True
+        self.publishing = threading.Lock()
         self.etc = plane.home / "etc"
-        for name in ("larder", "larder-tls"):
+        for name in ("larder", "larder-tls", "larder-secrets"):
             (self.etc / name).mkdir(parents=True)
         threading.Thread(target=self.watch, daemon=True).start()
 
@@ -36,6 +57,8 @@ class Kubelet:
             for record in self.plane.call("GET", "pods")["items"]:
                 metadata = record["metadata"]
                 pod = next((pod for pod in self.started if pod.uid == metadata["uid"]), None)
+                if not pod and "deletionTimestamp" in metadata:
+                    continue
                 if not pod:
                     pod = self.pods[metadata["name"]] = Pod(self, record, len(self.started) + 2)
                     self.started.append(pod)
@@ -45,10 +68,13 @@ class Kubelet:
             time.sleep(POLL_SECONDS)
 
     def publish_names(self) -> None:
-        lines = ["127.0.0.1 localhost", f"{GATEWAY} kubernetes.default.svc"]
-        lines += [f"{pod.address} {pod.host}" for pod in self.pods.values()]
-        (self.etc / "new").write_text("\n".join(lines) + "\n")
-        (self.etc / "new").replace(self.etc / "hosts")
+        with self.publishing:
+            pods = list(self.pods.values())
+            lines = ["127.0.0.1 localhost", f"{GATEWAY if self.has_api else '127.0.0.1'} kubernetes.default.svc"]
+            lines += [f"{pod.address} {pod.host}" for pod in pods]
+            lines += [f"{pod.address} {pod.owner}.{NAMESPACE}.svc" for pod in pods if pod.is_ready]
+            (self.etc / "new").write_text("\n".join(lines) + "\n")
+            (self.etc / "new").replace(self.etc / "hosts")
 
 
 class Pod:
@@ -59,8 +85,14 @@ class Pod:
         [self.container] = self.spec["containers"]
         self.user = self.spec["securityContext"]["runAsUser"]
         self.space, self.address = f"pod{number}", f"10.0.0.{number}"
-        self.host = f"{self.spec['hostname']}.{self.spec['subdomain']}.{NAMESPACE}.svc"
-        self.machine = f"machine-{self.name.rsplit('-', 1)[1]}"
+        self.is_job = self.spec["restartPolicy"] == "Never"
+        self.owner, suffix = self.name.rsplit("-", 1)
+        self.host = f"{self.name}.{self.spec.get('subdomain', 'jobs')}.{NAMESPACE}.svc"
+        self.machine = f"machine-{0 if self.is_job else suffix}"
+        self.log = self.plane.home / f"{self.name}.log"
+        # The files of its Secrets and ConfigMaps by volume, and whether changes of them are held back.
+        self.mounted: dict[str, dict[str, str]] = {}
+        self.is_stale = False
         self.home = self.plane.home / self.space
         self.is_ready = self.is_deleted = self.is_gone = False
         self.starts = 0
@@ -71,15 +103,34 @@ class Pod:
         path = f"pods/{self.name}"
         self.plane.call("POST", f"{path}/binding", {"metadata": {"name": self.name}, "target": {"name": self.machine}})
         self.connect()
+        while self.name in self.kubelet.held:
+            time.sleep(POLL_SECONDS)
         self.start()
+        if self.is_job:
+            phase = "Failed" if self.process.wait() else "Succeeded"
+            self.plane.call("PATCH", f"{path}/status", {"status": {"phase": phase}})
+            self.is_gone = True
+            return
+        refreshed = answered = time.monotonic()
+        probe = self.container["readinessProbe"]
         while not self.is_deleted:
-            if self.process.poll() is not None:
-                assert self.process.returncode < 0, f"{self.name} has exited with {self.process.returncode}"
+            if (code := self.process.poll()) is not None:
+                assert code < 0 or self.name in self.kubelet.may_fail, f"{self.name} has exited with {code}"
                 self.report(False)
-                self.start()
-            self.report(self.get(self.container["readinessProbe"]["httpGet"]["path"]) == 200)
+                if self.name not in self.kubelet.held:
+                    self.start()
+            if not self.is_stale and time.monotonic() > refreshed + REFRESH_SECONDS:
+                refreshed = time.monotonic()
+                for name in self.mounted:
+                    self.volume(name)
+            if self.get(probe["httpGet"]["path"]) == 200:
+                answered = time.monotonic()
+                self.report(True)
+            elif time.monotonic() > answered + probe["periodSeconds"] * (probe["failureThreshold"] - 1):
+                self.report(False)
             time.sleep(POLL_SECONDS)
         self.is_ready = False
+        self.kubelet.publish_names()
         hook = self.execute(*self.container["lifecycle"]["preStop"]["exec"]["command"])
         print(f"preStop of {self.name}: {hook.returncode} {hook.stdout}{hook.stderr}".strip())
         self.process.terminate()
@@ -90,6 +141,7 @@ class Pod:
     def report(self, is_ready: bool) -> None:
         if is_ready != self.is_ready:
             self.is_ready = is_ready
+            self.kubelet.publish_names()
             status = {"phase": "Running", "conditions": [{"type": "Ready", "status": str(is_ready)}]}
             self.plane.call("PATCH", f"pods/{self.name}/status", {"status": status})
 
@@ -136,15 +188,22 @@ class Pod:
                 files = self.plane.call("GET", f"configmaps/{source}")["data"]
             case {"secret": {"secretName": source}}:
                 files = self.secret(source)
+            case {"projected": {"sources": [{"secret": _}, *_] as sources}}:
+                for secret in (source["secret"] for source in sources):
+                    data = self.secret(secret["name"])
+                    files |= {item["path"]: data[item["key"]] for item in secret["items"]}
+            case {"projected": _} if name in self.mounted:
+                return directory
             case {"projected": _}:
                 account = f"serviceaccounts/{self.spec['serviceAccountName']}/token"
                 token = self.plane.call("POST", account, {"spec": {}})["status"]["token"]
                 files = {"token": token, "ca.crt": self.plane.ca.read_text()}
         directory.mkdir(parents=True, exist_ok=True)
-        for file, text in files.items():
-            (directory / file).write_text(text)
         if not files:
             os.chown(directory, self.user, self.user)
+        elif files != self.mounted.get(name):
+            project(files, directory)
+            self.mounted[name] = files
         return directory
 
     def start(self) -> None:
@@ -161,12 +220,13 @@ class Pod:
             (root / "opt/larder").touch()
             for name in ("bin", "lib", "lib64"):
                 (root / name).symlink_to(f"usr/{name}")
-        steps = [["mount", "--bind", self.kubelet.program, f"{root}/opt/larder"]]
+        program = os.environ["LARDER_EARLIER"] if self.container["image"].endswith(":earlier") else self.kubelet.program
+        steps = [["mount", "--bind", program, f"{root}/opt/larder"]]
         for place, source in mounts.items():
             steps += [["mkdir", "-p", f"{root}{place}"], ["mount", "--rbind", str(source), f"{root}{place}"]]
         steps.append(["exec", "chroot", f"--userspec={self.user}:{self.user}", str(root), *self.container["command"]])
         script = " && ".join(map(shlex.join, steps))
-        with (self.plane.home / f"{self.name}.log").open("a") as log:
+        with self.log.open("a") as log:
             words = ["ip", "netns", "exec", self.space, "sh", "-c", script]
             self.process = subprocess.Popen(words, env=self.environment, stdout=log, stderr=log)
         self.starts += 1

@@ -5,7 +5,12 @@ use std::path::Path;
 use std::process::Command;
 use tempfile::TempDir;
 
-const STAND_INS: &str = "curl() { [ -e left ] && echo this node was drained; }; sleep() { :; }\n";
+/// `curl` runs the file `http` with the URL.
+const STAND_INS: &str = r#"
+curl() { for url; do :; done; sh http "$url"; }
+larder() { if [ "$1" = --version ]; then cat version; else command larder "$@"; fi; }
+sleep() { echo pause | tee -a pauses; }
+"#;
 
 /// A pod's files, all in one directory. `larder` is a shell, so `larder drain` runs the file `drain`.
 struct Pod(TempDir);
@@ -15,15 +20,29 @@ impl Pod {
     fn new(scale: Option<u32>) -> Self {
         let pod = Self(tempfile::tempdir().unwrap());
         let root = pod.0.path().to_str().unwrap();
-        for name in ["start", "pre-stop", "scale"] {
+        for directory in ["chart", "data", "secrets"] {
+            fs::create_dir(pod.0.path().join(directory)).unwrap();
+        }
+        for name in ["start", "pre-stop", "scale", "backup", "restore"] {
             let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docker/chart/scripts").join(name);
             let script = fs::read_to_string(path).unwrap();
             let script = script.replace("/data", &format!("{root}/data")).replace("/run/larder", root);
-            pod.write(name, &format!("{STAND_INS}{script}"));
+            let script = script.replace("/backups", root).replace("/etc/larder-secrets", "secrets");
+            pod.write(&format!("chart/{name}"), &format!("{STAND_INS}{script}"));
         }
-        fs::create_dir(pod.0.path().join("data")).unwrap();
-        pod.write("api", &scale.map_or("exit 22".into(), |n| format!(r#"echo '{{"spec":{{"replicas":{n}}}}}'"#)));
+        pod.write("chart/api", &scale.map_or("exit 7".into(), |n| format!(r#"echo '{{"spec":{{"replicas":{n}}}}}'"#)));
+        pod.write("chart/replicas", "3");
+        pod.write("chart/larder.toml", "");
+        pod.write("http", "if [ -e left ]; then echo this node was drained; exit 22; fi");
+        pod.write("serve", "cat $1; chmod u+w config");
         std::os::unix::fs::symlink("/bin/sh", pod.0.path().join("larder")).unwrap();
+        // The scripts may use only the programs of the smaller image.
+        let image = include_str!("../../../server/package/image");
+        for name in image.split_once("applets=(").unwrap().1.split_once(')').unwrap().0.split_whitespace() {
+            if let Some(path) = ["/usr/bin", "/bin"].iter().map(|at| Path::new(at).join(name)).find(|at| at.exists()) {
+                std::os::unix::fs::symlink(path, pod.0.path().join(name)).unwrap();
+            }
+        }
         pod
     }
 
@@ -33,12 +52,16 @@ impl Pod {
 
     /// Whether the script succeeds in the pod `name`, and its output.
     fn run(&self, script: &str, name: &str) -> (bool, String) {
+        self.run_with(script, &[("POD", name)])
+    }
+
+    fn run_with(&self, script: &str, own: &[(&str, &str)]) -> (bool, String) {
         let root = self.0.path();
-        let mut command = Command::new("sh");
-        command.arg(root.join(script)).current_dir(root).env_clear();
-        command.env("PATH", format!("{}:/usr/bin:/bin", root.display()));
-        let variables = [("POD", name), ("NAMESPACE", "n"), ("DOMAIN", "nodes"), ("DRAIN_SECONDS", "3500")];
-        let output = command.envs(variables).output().unwrap();
+        let mut command = Command::new("/bin/sh");
+        command.arg(root.join("chart").join(script)).current_dir(root).env_clear();
+        command.env("PATH", root);
+        let variables = [("NAME", "a"), ("NAMESPACE", "n"), ("DOMAIN", "nodes"), ("DRAIN_SECONDS", "3500")];
+        let output = command.envs(variables).envs(own.iter().copied()).output().unwrap();
         (output.status.success(), String::from_utf8_lossy(&output.stdout).into_owned())
     }
 }
@@ -61,14 +84,89 @@ fn only_a_surplus_pod_drains_and_it_repeats_a_refused_drain() {
 }
 
 #[test]
-fn the_first_pod_asks_the_pods_that_were_added_without_helm() {
-    for (values, scale, seeds) in [("1", Some(5), 3), ("1", Some(1), 1), ("1", None, 1), ("5", Some(1), 3)] {
+fn a_ready_pod_stops_only_when_the_others_are_ready() {
+    for (scale, unready, reason, pauses) in [
+        (Some(3), "a-b-0", "", 4),
+        (None, "a-b-1", "", 4),
+        (Some(3), "a-b-3", "", 0),
+        (Some(0), "a-b-0", "", 0),
+        (Some(3), "8379", "", 2),
+        (Some(3), "a-b-0", "it waits for the secret and CA as a-b-2.nodes (no)", 0),
+        (Some(3), "a-b-0", "no place: it waits for the secret and CA as a-b-2.nodes (no)", 4),
+        (Some(3), "a-b-0", "it waits for the secret and CA as a-b-2.nodes (no); a-b-1.nodes (no)", 4),
+    ] {
         let pod = Pod::new(scale);
-        pod.write("replicas", values);
-        pod.write("larder.toml", "");
-        pod.write("serve", "cat $1; chmod u+w config");
-        let (is_success, file) = pod.run("start", "a-b-0");
+        pod.write("http", &format!("case $1 in *{unready}*) echo '{reason}'; [ $(cat pauses | wc -l) -ge 4 ]; esac"));
+        assert_eq!(pod.run("pre-stop", "a-b-2"), (scale.is_some(), "pause\n".repeat(pauses)), "{unready} {reason}");
+    }
+    let uninstalled = Pod::new(None);
+    uninstalled.write("chart/api", "exit 22");
+    uninstalled.write("http", "echo $1 | grep 127.0.0.1");
+    assert!(!uninstalled.run("pre-stop", "a-b-2").0);
+}
+
+#[test]
+fn a_first_pod_without_data_asks_all_pods_or_does_not_start() {
+    for (values, scale, file, seeds) in [
+        ("1", Some(5), "none", 5),
+        ("1", Some(1), "none", 1),
+        ("5", None, "none", 5),
+        ("1", None, "none", 0),
+        ("1", None, "answers", 3),
+        ("1", None, "data/directory.redb", 1),
+        ("5", Some(5), "data/directory.redb", 3),
+    ] {
+        let pod = Pod::new(scale);
+        pod.write("chart/replicas", values);
+        pod.write("secrets/cluster-secret", "");
+        pod.write("chart/since-0.4.toml", "");
+        pod.write(file, "");
+        pod.write("http", "[ -e answers ]");
+        let (is_success, config) = pod.run("start", "a-b-0");
         let list: Vec<String> = (0..seeds).map(|number| format!("  \"a-b-{number}.nodes:16379\",\n")).collect();
-        assert!(is_success && file.starts_with(&format!("join = [\n{}]\n", list.concat())), "{scale:?}: {file}");
+        assert_eq!(is_success, seeds > 0, "{scale:?} {file}");
+        assert_eq!(config.starts_with(&format!("join = [\n{}]\n", list.concat())), is_success, "{scale:?}: {config}");
+    }
+}
+
+#[test]
+fn an_older_image_or_pod_gets_its_password_and_no_newer_setting() {
+    for (version, file, is_new) in
+        [("0.4.0", "cluster-secret", true), ("0.3.0", "cluster-secret", false), ("0.4.0", "none", false)]
+    {
+        let pod = Pod::new(Some(3));
+        pod.write("version", &format!("larder {version}\n"));
+        pod.write(&format!("secrets/{file}"), "");
+        pod.write("chart/since-0.4.toml", "newer = 1\n");
+        let config = pod.run_with("start", &[("POD", "a-1"), ("REQUIREPASS", "word")]).1;
+        let found = ["newer = ", "requirepass-file = ", "requirepass = \"word\""].map(|text| config.contains(text));
+        assert_eq!(found, [is_new, is_new, !is_new], "{config}");
+    }
+}
+
+#[test]
+fn only_a_verified_backup_replaces_older_ones_of_its_release() {
+    let earlier = ["a.n-20200101T000000Z.backup", "a.n-20200102T000000Z.backup", "a.n-2-20190101T000000Z.backup"];
+    for (verdict, restored, is_done) in [("true", "", true), ("false", "", false), ("true", "pending", false)] {
+        let pod = Pod::new(None);
+        earlier.iter().for_each(|name| pod.write(name, ""));
+        pod.write("backup", &format!("if [ $1 = --verify ]; then {verdict}; else touch $1; fi"));
+        assert_eq!(pod.run_with("backup", &[("KEEP", "2"), ("RESTORED", restored)]).0, is_done);
+        assert_eq!(earlier.map(|name| pod.0.path().join(name).exists()), [!is_done, true, true]);
+    }
+}
+
+#[test]
+fn an_attempt_to_restore_runs_only_once() {
+    let pod = Pod::new(None);
+    pod.write("status", "");
+    pod.write("a.backup", "");
+    for (attempt, code, expected) in
+        [("1", 1, (false, true)), ("1", 0, (false, false)), ("2", 0, (true, true)), ("2", 0, (true, false))]
+    {
+        pod.write("restore", &format!("echo $@; exit {code}"));
+        let (is_success, output) =
+            pod.run_with("restore", &[("FILE", "a.backup"), ("MODE", "flush"), ("RESTORED", attempt)]);
+        assert_eq!((is_success, output.contains("--keep-access") && output.contains("--flush")), expected, "{output}");
     }
 }

@@ -5,10 +5,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
 /// Pages of `docs/operating` whose commands cannot run in a test, with the reason.
-const NOT_HERE: [(&str, &str); 4] = [
+const NOT_HERE: [(&str, &str); 5] = [
     ("docker.md", "no Docker here; the test `docker` runs what the files say"),
     ("install.md", "builds and installs the program"),
     ("kubernetes.md", "no Kubernetes here; the test `docker` runs what the files say"),
+    ("kubernetes-backups.md", "no Kubernetes here; `just test-chart` runs the Jobs"),
     ("systemd.md", "needs systemd, and installs a package"),
 ];
 

@@ -36,6 +36,33 @@ labels:
   {{- include "larder.labels" . | nindent 2 }}
 {{- end }}
 
+{{- define "larder.image" -}}
+image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+imagePullPolicy: {{ .Values.image.pullPolicy }}
+{{- end }}
+
+{{- define "larder.pullSecrets" -}}
+{{- with .Values.image.pullSecrets -}}
+imagePullSecrets:
+  {{- range . }}
+  - name: {{ quote . }}
+  {{- end }}
+{{- end }}
+{{- end }}
+
+{{/* The variables with which the commands of `larder` log in. */}}
+{{- define "larder.login" -}}
+{{- if .Values.auth.operatorSecret -}}
+- name: LARDER_USER
+  valueFrom: {secretKeyRef: {name: {{ .Values.auth.operatorSecret }}, key: username}}
+- name: LARDER_PASSWORD
+  valueFrom: {secretKeyRef: {name: {{ .Values.auth.operatorSecret }}, key: password}}
+{{- else if .Values.auth.enabled -}}
+- name: LARDER_PASSWORD
+  valueFrom: {secretKeyRef: {name: {{ include "larder.secret" . }}, key: password}}
+{{- end }}
+{{- end }}
+
 {{/* The ports for clients, by name. */}}
 {{- define "larder.clientPorts" -}}
 client: 6379
@@ -63,8 +90,14 @@ sentinel: 26379
 {{- if and (hasSuffix "%" (toString .Values.maxmemory)) (not (dig "limits" "memory" "" (.Values.resources | default dict))) -}}
   {{- fail "maxmemory as a share needs resources.limits.memory" -}}
 {{- end -}}
+{{- if and .Values.auth.usersSecret (or (hasKey .Values.config "aclfile") (hasKey .Values.config "user")) -}}
+  {{- fail "auth.usersSecret replaces config.aclfile and config.user" -}}
+{{- end -}}
+{{- if and (.Values.restore).file (not (or (.Values.backup).enabled (.Values.backup).existingClaim)) -}}
+  {{- fail "restore.file needs backup.enabled or backup.existingClaim" -}}
+{{- end -}}
 {{- $owners := dict
-  "auth" "requirepass http-token cluster-secret-file protected-mode"
+  "auth" "requirepass requirepass-file http-token cluster-secret-file secrets-dir protected-mode"
   "maxmemory" "maxmemory"
   "persistence" "appendonly data-dir dir"
   "replicaCount" "join"
@@ -106,6 +139,20 @@ sentinel: 26379
 {{- range $source := list $settings .Values.config -}}
 {{- range $name, $value := $source }}
 {{ $name }} = {{ kindIs "bool" $value | ternary (empty $value | ternary "no" "yes") $value | toRawJson }}
+{{- end -}}
+{{- end -}}
+{{- end }}
+
+{{/* Defaults for `config` that Larder 0.3 would refuse. */}}
+{{- define "larder.newerSettings" -}}
+{{- $settings := dict "initial-maxmemory-protect" "@queues" "credentials-grace" 60 "bootstrap-quorum" "all" -}}
+{{- /* Users in `config` only seed a cluster, which may have got more users by commands since. */ -}}
+{{- if not (or (hasKey .Values.config "aclfile") (hasKey .Values.config "user")) -}}
+  {{- $_ := set $settings "credentials-owner" "files" -}}
+{{- end -}}
+{{- range $name, $value := $settings }}
+{{- if not (hasKey $.Values.config $name) }}
+{{ $name }} = {{ toRawJson $value }}
 {{- end -}}
 {{- end -}}
 {{- end }}

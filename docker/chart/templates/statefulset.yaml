@@ -16,7 +16,7 @@ spec:
     metadata:
       labels: {{ merge (include "larder.selector" . | fromYaml) .Values.podLabels | toJson }}
       annotations:
-        checksum/settings: {{ include "larder.settings" . | sha256sum | quote }}
+        checksum/settings: {{ print (include "larder.settings" .) (include "larder.newerSettings" .) | sha256sum | quote }}
         {{- with .Values.podAnnotations }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
@@ -30,12 +30,7 @@ spec:
       {{ $field }}: {{ toJson . }}
       {{- end }}
       {{- end }}
-      {{- with .Values.image.pullSecrets }}
-      imagePullSecrets:
-        {{- range . }}
-        - name: {{ quote . }}
-        {{- end }}
-      {{- end }}
+      {{- include "larder.pullSecrets" . | nindent 6 }}
       # No machine gets a second pod until each has one, so that a lost machine does not take two nodes of three.
       topologySpreadConstraints:
         {{- $spread := dict "kubernetes.io/hostname" .Values.spread.machines .Values.zones.label .Values.spread.zones }}
@@ -50,8 +45,7 @@ spec:
         {{- end }}
       containers:
         - name: larder
-          image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          {{- include "larder.image" . | nindent 10 }}
           command: [sh, /etc/larder/start]
           env:
             - name: POD
@@ -60,7 +54,7 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - name: DOMAIN
               value: {{ include "larder.domain" . }}
-            # Leaves time for a clean shutdown after a drain that does not finish.
+            # Leaves time for a clean shutdown after a drain or a wait that does not finish.
             - name: DRAIN_SECONDS
               value: {{ sub .Values.terminationGracePeriodSeconds 100 | quote }}
             {{- if eq .Values.zones.source "pod" }}
@@ -72,6 +66,7 @@ spec:
             - name: MACHINE
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
             {{- end }}
+            # For an image of 0.3, and for that version's scripts after a rollback.
             - name: LARDER_CLUSTER_SECRET
               valueFrom: {secretKeyRef: {name: {{ $secret }}, key: cluster-secret}}
             {{- if .Values.auth.enabled }}
@@ -87,15 +82,7 @@ spec:
               valueFrom: {secretKeyRef: {name: {{ $secret }}, key: sentinel-password}}
             {{- end }}
             # For `larder drain`, `larder status` and the other commands in this container.
-            {{- if .Values.auth.operatorSecret }}
-            - name: LARDER_USER
-              valueFrom: {secretKeyRef: {name: {{ .Values.auth.operatorSecret }}, key: username}}
-            - name: LARDER_PASSWORD
-              valueFrom: {secretKeyRef: {name: {{ .Values.auth.operatorSecret }}, key: password}}
-            {{- else if .Values.auth.enabled }}
-            - name: LARDER_PASSWORD
-              valueFrom: {secretKeyRef: {name: {{ $secret }}, key: password}}
-            {{- end }}
+            {{- include "larder.login" . | nindent 12 }}
             {{- with .Values.extraEnv }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
@@ -127,6 +114,7 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /data}
             - {name: chart, mountPath: /etc/larder, readOnly: true}
+            - {name: larder-secrets, mountPath: /etc/larder-secrets, readOnly: true}
             - {name: run, mountPath: /run/larder}
             - {name: tmp, mountPath: /tmp}
             {{- if .Values.tls.enabled }}
@@ -137,7 +125,24 @@ spec:
             {{- end }}
       volumes:
         - {name: chart, configMap: {name: {{ $name }}}}
-        # For the configuration file with the password, which must not reach a disk.
+        # The kubelet keeps these files up to date, and the node follows them.
+        - name: larder-secrets
+          projected:
+            sources:
+              - secret:
+                  name: {{ $secret }}
+                  items:
+                    {{- $auth := .Values.auth }}
+                    {{- $keys := dict "cluster-secret" true "password" $auth.enabled "http-token" $auth.httpToken }}
+                    {{- range $key, $isUsed := set $keys "sentinel-password" .Values.sentinel.password }}
+                    {{- if $isUsed }}
+                    - {key: {{ $key }}, path: {{ $key }}}
+                    {{- end }}
+                    {{- end }}
+              {{- with .Values.auth.usersSecret }}
+              - secret: {name: {{ quote . }}, items: [{key: users.acl, path: users.acl}]}
+              {{- end }}
+        # For the configuration file, which may have passwords and must not reach a disk.
         - {name: run, emptyDir: {medium: Memory, sizeLimit: 1Mi}}
         # For `larder import --follow` and REPLICAOF.
         - {name: tmp, emptyDir: {}}
