@@ -81,7 +81,8 @@ class LateKubelet(Rotation):
         self.secrets.apply()
         self.upgrade("podAnnotations.secrets=new")
         wait_until("the new pod waits", lambda: f"CA as {pods[0].host}" in self.reason(2))
-        wait_until("it goes on", lambda: load.progress() or "yet: it waits until" not in self.reason(2), seconds=400)
+        known = len(self.pod(2).log.read_text())
+        wait_until("it links to the other pod", lambda: "link up" in self.pod(2).log.read_text()[known:], seconds=400)
         load.progress(3000)
         assert not self.pod(2).is_ready and not pods[1].is_deleted
         pods[0].is_stale = False
