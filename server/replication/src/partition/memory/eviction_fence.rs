@@ -17,6 +17,10 @@ impl EvictionFence {
         token
     }
 
+    pub(super) fn has_evictions(&self) -> bool {
+        self.0.lock().iter().any(|token| token.strong_count() > 0)
+    }
+
     /// Returns a test of whether all evictions that are in flight now have ended.
     pub fn raise(&self) -> impl Fn() -> bool + use<> {
         let earlier = self.0.lock().clone();

@@ -10,7 +10,8 @@ use std::sync::atomic::Ordering;
 const PROGRESS_TIMEOUT_NS: u64 = 1_000_000_000;
 /// The timeout if nothing is left to evict: log compaction may still free memory.
 const HOPELESS_NS: u64 = PROGRESS_TIMEOUT_NS / 4;
-/// How long an entry waits for followers that lag before keys are evicted for it, and before its timeout begins.
+/// How long an entry waits for followers that lag, or for an eviction that is slow to commit, before its timeout
+/// begins. Keys are then evicted for those followers, too.
 const PATIENCE_NS: u64 = 2_000_000_000;
 /// Progress means that free memory has grown by at least 1/16 of what the entry needs.
 const PROGRESS_DIVISOR: u64 = 16;
@@ -77,7 +78,7 @@ impl MemoryBudget {
         }
         if now_ns >= waits.begun_ns + PATIENCE_NS {
             self.impatient_until_ns.store(now_ns + PROGRESS_TIMEOUT_NS, Ordering::Relaxed);
-        } else if self.awaits_followers(now_ns) {
+        } else if self.awaits_followers(now_ns) || self.eviction_fence.has_evictions() {
             waits.since_ns = now_ns;
         }
         // An earlier wait may have shown that evictions do not help another replica's node.
@@ -161,6 +162,15 @@ mod tests {
         assert_eq!(judge(PATIENCE_NS - 1), (Verdict::Waits, false));
         assert_eq!(judge(PATIENCE_NS), (Verdict::Waits, true), "keys are evicted after all");
         assert_eq!(judge(PATIENCE_NS + PROGRESS_TIMEOUT_NS).0, Verdict::Refused);
+    }
+
+    #[test]
+    fn an_entry_waits_for_an_eviction_in_flight() {
+        let ((partition, budget), mut memory_wait) = (full(true), None);
+        let _in_flight = budget.eviction_fence.token();
+        let judge = |now_ns| budget.judge(&partition, MIB, 1, &mut memory_wait, now_ns);
+        let times = [0, PATIENCE_NS - 1, PATIENCE_NS + PROGRESS_TIMEOUT_NS];
+        assert_eq!(times.map(judge), [Verdict::Waits, Verdict::Waits, Verdict::Refused]);
     }
 
     #[test]
