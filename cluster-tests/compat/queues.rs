@@ -67,11 +67,6 @@ fn all_jobs_run_on_three_nodes_with_a_sampling_policy() {
     conclude(&run_protected(3, "allkeys-auto"), "");
 }
 
-#[test]
-fn all_jobs_run_on_five_nodes_with_lru() {
-    conclude(&run_protected(5, "allkeys-lru"), "");
-}
-
 fn run_every_policy(nodes: usize) {
     let policies = ["lru", "lrm", "lfu", "gdsf", "auto", "random"];
     conclude(&policies.map(|policy| run_protected(nodes, &format!("allkeys-{policy}"))).concat(), "");
