@@ -134,7 +134,7 @@ fn to_toml(setting: &Setting, value: &str) -> Value {
         | Kind::BytesOrPercent
         | Kind::BytesOrShare
         | Kind::BytesOrNever => value.parse::<i64>().map_or_else(|_| value.into(), Value::from),
-        Kind::Words => Value::Array(value.split_whitespace().collect::<Array>()),
+        Kind::Words | Kind::KeyPatterns => Value::Array(value.split_whitespace().collect::<Array>()),
         _ => value.into(),
     }
 }

@@ -35,6 +35,8 @@ pub enum Kind {
     OutputLimits,
     /// Groups of a database, a number of bytes and a policy.
     DatabaseLimits,
+    /// Keys, prefixes and presets.
+    KeyPatterns,
     /// Pairs of seconds and changes.
     SavePoints,
     /// Addresses and networks.
@@ -126,7 +128,15 @@ impl Setting {
 
     /// Whether its value is a list of words.
     pub fn is_list(&self) -> bool {
-        matches!(self.kind, Kind::Words | Kind::SavePoints | Kind::Networks | Kind::OutputLimits | Kind::DatabaseLimits)
+        matches!(
+            self.kind,
+            Kind::Words
+                | Kind::KeyPatterns
+                | Kind::SavePoints
+                | Kind::Networks
+                | Kind::OutputLimits
+                | Kind::DatabaseLimits
+        )
     }
 }
 

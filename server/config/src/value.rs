@@ -50,6 +50,9 @@ pub(super) fn parse(setting: &Setting, text: &str) -> Result<String, String> {
             parse_host_port(text).map(|address| address.to_string()).ok_or("argument must be HOST:PORT".into())
         }
         Kind::DatabaseLimits => database_limits::parse(text).map(|limits| database_limits::format(&limits)),
+        Kind::KeyPatterns => {
+            super::protection::parse(text).map(|_| text.split_whitespace().collect::<Vec<_>>().join(" "))
+        }
         Kind::SavePoints => match SavePoints::parse(text) {
             Some(_) => Ok(text.split_whitespace().collect::<Vec<_>>().join(" ")),
             None => Err("Invalid save parameters: pairs of seconds and changes are wanted".into()),

@@ -7,6 +7,7 @@ mod cgroup;
 mod cli;
 mod client_handoff;
 mod console;
+mod credentials;
 mod descriptors;
 mod dev;
 mod exposure;

@@ -22,6 +22,7 @@ pub(super) fn load(matches: &ArgMatches) -> Result<Settings, (Failure, String)> 
     }
     let settings = Settings::load(file, &flags).map_err(misconfigured)?;
     user_lines::check(&settings).map_err(misconfigured)?;
+    super::credentials::check(&settings).map_err(misconfigured)?;
     renames::install(settings.renames()).map_err(misconfigured)?;
     Ok(settings)
 }

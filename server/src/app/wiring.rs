@@ -16,7 +16,6 @@ use larder_cluster::node::checkpointer::Checkpointer;
 use larder_cluster::node::startup_load::StartupLoad;
 use larder_cluster::node::{ClusterNode, ForwardServer};
 use larder_cluster::replicas::cut::OpenAll;
-use larder_commands::server::acl;
 use larder_config::setting;
 use larder_dispatch::Dispatcher;
 use larder_engine::node::{Clients, Metadata, NodePort};
@@ -26,7 +25,6 @@ use larder_frontend::net::Cores;
 use larder_keyspace::{HashSeed, Keyspace};
 use larder_peer::{Answers, Request};
 use larder_replication::partition::maintenance::Maintenance;
-use larder_tools::{Outcome, failed, misconfigured};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::runtime::Handle;
@@ -99,19 +97,6 @@ pub(super) async fn start_services(node: &Arc<Node>, core: &Handle) {
     core.spawn(propagation::relay(Arc::downgrade(&port)).boxed());
     core.spawn(propagation::learn(Arc::downgrade(&port)).boxed());
     core.spawn(watchdog::run(Arc::downgrade(&port)).boxed());
-}
-
-/// Installs the ACL users of the cluster, of the ACL file, of `user` lines and of `requirepass`.
-pub(super) async fn start_acl(node: &Arc<Node>, is_restart: bool) -> Outcome {
-    let port = Arc::clone(node) as Arc<dyn NodePort>;
-    larder_engine::services::access::install(&*port, &port.users());
-    acl::file::begin(Arc::clone(&port)).await.map_err(misconfigured)?;
-    let has_older_files = node.cluster.has_older_files();
-    acl::user_lines::begin(Arc::clone(&port), is_restart, has_older_files).await.map_err(failed)?;
-    // Below feature level 3 no start has recorded a password, so this one cannot have changed it.
-    acl::password::begin(Arc::clone(&port), is_restart && !has_older_files).await.map_err(failed)?;
-    acl::administrators::warn_if_none(&*port);
-    Ok(())
 }
 
 /// Keeps the node's function libraries, users and shared settings in step with the metadata group, and starts to record

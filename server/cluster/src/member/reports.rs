@@ -46,6 +46,12 @@ impl<RT: AsyncRuntime> Member<RT> {
         *self.report.lock() = report;
     }
 
+    /// The number of blessed keys in a partition that another node leads.
+    pub fn reported_blessings(&self, partition: larder_base::ids::PartitionId) -> u64 {
+        let others = self.others.lock();
+        others.values().find_map(|stats| stats.report.protection.blessed.get(&partition.0).copied()).unwrap_or(0)
+    }
+
     /// The latest stats of all nodes that answer.
     pub(crate) fn all_stats(&self) -> AllStats {
         let mut all = self.others.lock().clone();

@@ -29,6 +29,15 @@ pub(super) const SETTINGS: &[Setting] = &[
          used), gdsf (least used for its size) or random [default: allkeys-lru if a node has a maxmemory]",
     ),
     setting(
+        "maxmemory-protect",
+        Kind::KeyPatterns,
+        "",
+        Shared,
+        "PATTERN ...",
+        "Keys that are never evicted: names, prefixes followed by *, and presets; @queues covers RQ, BullMQ, Celery, \
+         Sidekiq and Dramatiq",
+    ),
+    setting(
         "compression",
         Kind::OneOf(&["auto", "no", "always"]),
         "auto",

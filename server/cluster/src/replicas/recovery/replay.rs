@@ -131,7 +131,7 @@ impl Replay {
         state.set_speculative_entry(speculative_entry(section));
         let Some(raft) = raft else { return };
         (replica.id, replica.vote, replica.committed) = (Some(raft.replica), raft.vote, raft.applied.index);
-        state.membership = raft.membership;
+        *state.membership = raft.membership;
         // Entries that came after a truncation are in the log.
         let truncations = self.truncations.get(&(id, position.generation)).filter(|_| !replica.is_final);
         let last_kept = truncations.into_iter().flatten().map(|(_, after)| *after).min().unwrap_or(u64::MAX);
@@ -198,7 +198,7 @@ impl Replay {
                     (replica.is_foreign, replica.is_logged) = (false, true);
                     let mut state = self.partitions.by_id(id).lock();
                     if state.membership.log_id().is_none() {
-                        state.membership = membership;
+                        *state.membership = membership;
                     }
                 }
             }
@@ -263,7 +263,7 @@ impl Replay {
                 state.keyspace.drop_tagged();
             }
             *replica = ReplicaReplay { is_here: true, generation, is_logged: true, ..ReplicaReplay::default() };
-            (state.applied, state.membership) = (Some(first), StoredMembership::default());
+            (state.applied, *state.membership) = (Some(first), StoredMembership::default());
             state.set_speculative_entry(None);
         }
         Ok(())
@@ -347,7 +347,7 @@ impl Replay {
         }
         let ended = |(partition, replica): (&Arc<Partition>, ReplicaReplay)| {
             let state = partition.lock();
-            let (applied, membership) = (state.applied, state.membership.clone());
+            let (applied, membership) = (state.applied, (*state.membership).clone());
             drop(state);
             let ReplicaReplay { generation, is_broken, is_final, is_logged, vote, .. } = replica;
             let is_applied = replica.waiting.is_empty();
