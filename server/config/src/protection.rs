@@ -32,13 +32,16 @@ pub fn parse(text: &str) -> Result<Vec<(&str, Pattern)>, String> {
 /// The word that [`parse`] reads as this pattern. It is safe between single quotes.
 pub fn format(pattern: &Pattern) -> String {
     let escape = |text: String, special: char| text.replace(special, &format!(r"\x{:02x}", special as u8));
-    ['@', ',', '"', '\''].into_iter().fold(pattern.to_string(), escape)
+    ['@', '#', ',', '"', '\''].into_iter().fold(pattern.to_string(), escape)
 }
 
 fn expand(word: &str) -> Result<Vec<(&str, &str)>, String> {
     // As a key, such a word would be accepted and protect nothing.
     if word.contains(',') || word.starts_with(['"', '\'']) {
         return Err(r"separate patterns by spaces, without quotes; write a comma or quote in a key as \xHH".into());
+    }
+    if word.starts_with('#') {
+        return Err(r"put a comment on a line of its own; write the first # of a key as \x23".into());
     }
     if !word.starts_with('@') {
         return Ok(vec![(word, word)]);
@@ -69,7 +72,7 @@ mod tests {
 
     #[test]
     fn mistakes_are_refused_by_name() {
-        for word in ["@queue", "a*b", "a?", "[ab]*", "*", "a,b", "@rq,@celery"] {
+        for word in ["@queue", "a*b", "a?", "[ab]*", "*", "a,b", "#", "@rq,@celery"] {
             assert!(parse(&format!("ok {word}")).unwrap_err().starts_with(&format!("'{word}': ")), "{word}");
         }
         assert!(parse(&"k ".repeat(256)).is_ok() && parse(&"k ".repeat(257)).is_err());

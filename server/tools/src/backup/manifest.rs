@@ -105,6 +105,15 @@ impl Manifest {
         Ok(())
     }
 
+    /// Describes each value other than a default that a restore replaces in the cluster that reported `status`.
+    pub fn replaced_settings(&self, status: &Status) -> impl Iterator<Item = String> {
+        self.settings.iter().filter_map(|(name, value)| {
+            let before = status.settings.values.get(name)?;
+            let is_replaced = before != value && before != larder_config::default_of(name);
+            is_replaced.then(|| format!("{name} was {before:?}, and now has the value of the backup: {value:?}"))
+        })
+    }
+
     /// Drops the users that the cluster has, which always include `default`. Returns the names of those that differ,
     /// escaped.
     pub async fn drop_existing_users(&mut self, client: &mut ClusterClient) -> Result<Vec<String>, BackupError> {

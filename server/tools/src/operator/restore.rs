@@ -51,6 +51,7 @@ async fn restore(remote: &mut Remote, matches: &ArgMatches, progress: &Progress)
     let (expired, users) = Signals::new()?.interrupt(restoring, "interrupted").await.map_err(incomplete)?;
     progress.end();
 
+    manifest.replaced_settings(&status).for_each(|text| note(&text));
     if let Some(partitions) = &archive.only_partitions {
         note(&format!(
             "this checkpoint holds only some partitions of its cluster: {partitions:?}. Restore the checkpoints of the other \
