@@ -6,11 +6,12 @@ use larder_keyspace::containment::origin_of;
 use larder_tools::Failure;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use std::backtrace::Backtrace;
+use std::backtrace::{Backtrace, BacktraceStatus};
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::panic::PanicHookInfo;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 const FILE_NAME: &str = "panics.json";
 /// The latest records that the file keeps.
@@ -77,7 +78,12 @@ pub(super) fn install_hook() {
             end_process(info);
         }
         if panics::tally().logs_next() {
-            log(info, "a panic was contained");
+            log(info, "a panic was contained", None);
+        }
+        if let Some(backtrace) = first_backtrace() {
+            // Resolving symbols can take so long that this thread's partitions would elect other leaders.
+            let resolve = move || tracing::error!(backtrace = backtrace.to_string(), "backtrace of the first panic");
+            let _ = std::thread::Builder::new().name("backtrace".into()).spawn(resolve);
         }
     }));
 }
@@ -108,12 +114,17 @@ fn location(info: &PanicHookInfo<'_>) -> String {
     info.location().map_or_else(String::new, |location| format!("{}:{}", location.file(), location.line()))
 }
 
-fn log(info: &PanicHookInfo<'_>, what: &str) {
+fn log(info: &PanicHookInfo<'_>, what: &str, backtrace: Option<Backtrace>) {
     let (location, reason) = (location(info), info.payload_as_str().unwrap_or_default());
-    // Resolving symbols takes long, and the partition is locked meanwhile. So only the first panic may have one.
-    let backtrace = (panics::tally().commands == 0).then(Backtrace::capture);
-    let backtrace = backtrace.filter(|it| it.status() == std::backtrace::BacktraceStatus::Captured);
     tracing::error!(location, reason, backtrace = backtrace.map(|it| it.to_string()), "{what}");
+}
+
+/// The backtrace, if the environment asks for one and this is the first panic. A later capture would wait while the
+/// symbols of the first are resolved.
+fn first_backtrace() -> Option<Backtrace> {
+    static IS_FIRST: AtomicBool = AtomicBool::new(true);
+    let backtrace = IS_FIRST.swap(false, Ordering::Relaxed).then(Backtrace::capture);
+    backtrace.filter(|it| it.status() == BacktraceStatus::Captured)
 }
 
 /// Nothing unwinds, so no other thread sees what this one has left half done, and no checkpoint is written of it.
@@ -128,7 +139,7 @@ fn end_process(info: &PanicHookInfo<'_>) -> ! {
         is_outlived: false,
     };
     let saved = history.as_mut().map_or(Ok(()), |history| history.add(record));
-    log(info, "a panic ends this node");
+    log(info, "a panic ends this node", first_backtrace());
     if let Err(error) = saved {
         tracing::error!(%error, "the panic cannot be recorded in {FILE_NAME}, so a restart may meet it again");
     }
