@@ -137,7 +137,7 @@ fn a_killed_leader_costs_no_answer_at_the_other_nodes() {
 }
 
 /// Waits until five nodes hold their shares of the 36 replicas, and lead their shares of the 12 partitions.
-fn wait_balanced(cluster: &Cluster) {
+pub fn wait_balanced(cluster: &Cluster) {
     wait_until("the cluster is balanced", 2 * LIMIT, || {
         let mut shares = Vec::new();
         for node in 0..cluster.len() {

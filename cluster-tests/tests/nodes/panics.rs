@@ -1,5 +1,6 @@
 //! A panic in a handler fails its command alone. Any other panic ends the process, but not a third time.
 
+use crate::answers::wait_balanced;
 use cluster_tests::process::{Client, Cluster, Node, NodeSite, Value, run_larder, wait_until};
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use std::time::Duration;
@@ -27,6 +28,7 @@ pub fn say(client: &mut Client, command: &str) -> String {
     text(client.words(command).unwrap())
 }
 
+#[track_caller]
 fn assert_failed(reply: &str, command: &str) {
     assert!(reply.contains(&format!("internal error in '{command}'")), "{reply}");
 }
@@ -36,6 +38,7 @@ pub fn metric(node: &Node, name: &str) -> u64 {
     page.lines().find_map(|line| line.strip_prefix(&format!("larder_{name} "))?.parse().ok()).unwrap()
 }
 
+#[track_caller]
 fn assert_replicas_become_equal(cluster: &Cluster) {
     for node in 0..cluster.len() {
         wait_until("no replica is quarantined", LIMIT, || match metric(&cluster[node], "replicas_quarantined") {
@@ -50,6 +53,10 @@ fn assert_replicas_become_equal(cluster: &Cluster) {
 /// Panics before, in the middle of and after a change, as a command, in a transaction and in a script.
 fn panics_everywhere(nodes: usize) {
     let mut cluster = start(&vec!["getdel:before,lpush:edit,append:after,strlen:before,echo:before"; nodes], WAL);
+    if nodes == 5 {
+        // A replica that is being moved gives up its withheld replies, and cannot be checked.
+        wait_balanced(&cluster);
+    }
     let client = &mut cluster[nodes - 1].connect().unwrap();
     assert_eq!(say(client, &format!("RPUSH long {}", "element ".repeat(5000))), "5000");
     assert_eq!(say(client, "MSET a 1 b 2 c 3 d 4") + &say(client, "RPUSH short x"), "OK1");

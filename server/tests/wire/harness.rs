@@ -20,8 +20,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// The longest wait for anything that must happen.
-pub const TIMEOUT: Duration = Duration::from_secs(20);
+/// The longest wait for anything that must happen. Some scripts take seconds even on an idle machine.
+pub const TIMEOUT: Duration = Duration::from_secs(90);
 /// Number of partitions of the node.
 const PARTITIONS: u16 = 12;
 

@@ -1,6 +1,6 @@
 //! Malicious clients: they use no more than their share of memory and time, and learn no secrets.
 
-use super::harness::{Node, TIMEOUT, Wire, array, until};
+use super::harness::{Node, Wire, array, until};
 use larder_engine::client::Activity;
 use larder_engine::client::client_memory::ClientMemoryKind;
 use larder_engine::node::NodePort;
@@ -198,7 +198,7 @@ fn patterns_take_time_in_proportion() {
     wire.ask(&array(&[b"CONFIG", b"GET", &pattern]), b"*0\r\n");
     wire.ask(&array(&[b"CONFIG", b"GET", &b"*?".repeat(10_000)]), b"*0\r\n");
     wire.ask(&array(&[b"COMMAND", b"LIST", b"FILTERBY", b"PATTERN", &b"*?".repeat(10_000)]), b"*0\r\n");
-    assert!(started.elapsed() < TIMEOUT / 4);
+    assert!(started.elapsed().as_secs() < 5);
 }
 
 #[test]
@@ -283,7 +283,7 @@ fn many_arguments_of_connection_commands_take_their_time_only_once() {
     (0..50_000).for_each(|_| hello.extend([&b"SETNAME"[..], b"me"]));
     wire.send(&array(&hello));
     assert!(wire.line().starts_with('*'));
-    assert!(started.elapsed() < TIMEOUT / 4);
+    assert!(started.elapsed().as_secs() < 5);
 }
 
 #[test]

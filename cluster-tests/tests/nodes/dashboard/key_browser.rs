@@ -2,6 +2,7 @@
 
 use super::browser::Browser;
 use super::{MARKUP, run_all};
+use crate::answers::wait_balanced;
 use cluster_tests::process::{Client, Cluster, Value};
 
 /// JavaScript's own JSON would change the numbers, the escape and the order.
@@ -10,6 +11,8 @@ const FRAGILE: &str = r#"{"z":12345678901234567890,"2":1.10,"1":"\u00e9,\"","e":
 #[test]
 fn a_user_finds_reads_and_edits_keys() {
     let cluster = Cluster::start(5, &[]);
+    // The page does not repeat a sample or a count that has failed.
+    wait_balanced(&cluster);
     let mut client = cluster[0].connect().unwrap();
     run_all(&mut client, &["ACL SETUSER ann on >secret ~app:* ~{app}:* %R~fixed +@read +@write +@transaction"]);
     store_keys(&mut client);
