@@ -124,6 +124,39 @@ groups:
           summary: "{{ $labels.instance }} follows {{ $labels.source }}, and lacks some of its data"
           description: "Do not switch clients over yet. `larder status` says what is missing."
 
+      # A node that is cut off has old reports, so the lowest lag and age count.
+      - alert: LarderMirrorLags
+        expr: min without (instance, pod) (larder_mirror_lag_seconds and larder_mirror_first_scan == 0) > 60
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Mirror {{ $labels.mirror }} is {{ $value | humanizeDuration }} behind"
+          description: "Its target may lack the writes of that time. See `larder status` and the mirror's output."
+
+      - alert: LarderMirrorSilent
+        expr: min without (instance, pod) (larder_mirror_report_age_seconds) > 60
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Mirror {{ $labels.mirror }} has stopped reporting"
+          description: "Its output says why. Restart it, or end this alert with LARDER MIRROR FORGET."
+
+      - alert: LarderMirrorFirstScanSlow
+        expr: min without (instance, pod) (larder_mirror_first_scan) == 1
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "Mirror {{ $labels.mirror }} has not finished its first scan"
+          description: "Its target may lack any key. Check whether the mirror keeps restarting."
+
+      - alert: LarderMirrorTrouble
+        expr: max without (instance, pod) (larder_mirror_refused_keys + larder_mirror_trouble) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Mirror {{ $labels.mirror }} reports a problem, or its target refuses keys"
+          description: "The target may differ from this cluster. See `larder status` and the mirror's output."
+
       - alert: LarderClientsNearLimit
         expr: larder_connected_clients > 0.9 * larder_maxclients
         for: 5m

@@ -134,6 +134,29 @@ restore:
   # Raise it to load the same file again.
   attempt: 1
 
+# A pod that keeps another server current: larder export URL --follow. See docs/operating/kubernetes-mirror.md.
+mirror:
+  # redis://[USER:@]HOST[:PORT], or rediss:// for TLS. Empty: no mirror.
+  url: ""
+  # A Secret with the target's `password`.
+  passwordSecret: ""
+  # For rediss://, a Secret with `ca.crt`, and with `tls.crt` and `tls.key` if the target wants a client certificate.
+  tlsSecret: ""
+  # With rediss://, whether certificates must name their hosts. Turn it off only with private CAs.
+  verifyHostnames: true
+  # The options of larder export.
+  name: ""
+  prefix: ""
+  database: null
+  masterName: ""
+  # A new pod starts once with --replace, or --accept-loss, until this time (RFC 3339, at most an hour from now).
+  replaceUntil: ""
+  acceptLossUntil: ""
+  # Egress rules for the target. With any, a NetworkPolicy allows only these, DNS and the nodes.
+  egress: []
+  resources: {}
+  podAnnotations: {}
+
 # Allows for a drain or a wait for unready pods, and then for a clean shutdown. Pods exit as soon as they are done.
 terminationGracePeriodSeconds: 3600
 

@@ -17,6 +17,17 @@ service: {type: LoadBalancer, annotations: {a: b}, loadBalancerSourceRanges: [10
 serviceMonitor: {enabled: true, labels: {release: prometheus}}
 prometheusRule: {enabled: true, labels: {release: prometheus}}
 backup: {enabled: true, keep: 2, size: 1Gi, storageClass: fast, podAnnotations: {a: b}, resources: {requests: {cpu: 1}}}
+mirror:
+  url: rediss://operator:@standby.example:6379
+  passwordSecret: operator
+  tlsSecret: standby-tls
+  name: standby
+  prefix: key
+  database: 0
+  acceptLossUntil: "2020-01-01T00:00:00Z"
+  egress: [{to: [{ipBlock: {cidr: 10.0.0.0/8}}], ports: [{port: 6379}]}]
+  podAnnotations: {a: b}
+  resources: {requests: {cpu: 1}}
 podAnnotations: {a: b}
 podLabels: {team: cache}
 nodeSelector: {kubernetes.io/os: linux}

@@ -15,6 +15,7 @@ from control_plane import GATEWAY, NAMESPACE, ControlPlane, run
 from faults import Faults
 from kubelet import Kubelet
 from lifecycle import Lifecycle
+from mirror import Mirror
 from rotation import LateKubelet, Rotation, RotationWithoutVolumes
 from upgrade import Upgrade
 
@@ -24,6 +25,7 @@ SCENARIOS = {
     "no-volumes": RotationWithoutVolumes,
     "faults": Faults,
     "backups": Backups,
+    "mirror": Mirror,
     "upgrade": Upgrade,
     "late-kubelet": LateKubelet,
 }

@@ -48,7 +48,7 @@ class Kubelet:
         self.has_api = True
         self.publishing = threading.Lock()
         self.etc = plane.home / "etc"
-        for name in ("larder", "larder-tls", "larder-secrets"):
+        for name in ("larder", "larder-tls", "larder-target-tls", "larder-secrets"):
             (self.etc / name).mkdir(parents=True)
         threading.Thread(target=self.watch, daemon=True).start()
 

@@ -23,11 +23,11 @@ impl Pod {
         for directory in ["chart", "data", "secrets"] {
             fs::create_dir(pod.0.path().join(directory)).unwrap();
         }
-        for name in ["start", "pre-stop", "scale", "backup", "restore"] {
+        for name in ["start", "pre-stop", "scale", "backup", "restore", "mirror"] {
             let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docker/chart/scripts").join(name);
             let script = fs::read_to_string(path).unwrap();
             let script = script.replace("/data", &format!("{root}/data")).replace("/run/larder", root);
-            let script = script.replace("/backups", root).replace("/etc/larder-secrets", "secrets");
+            let script = script.replace("/backups", root).replace("/etc/larder-", "");
             pod.write(&format!("chart/{name}"), &format!("{STAND_INS}{script}"));
         }
         pod.write("chart/api", &scale.map_or("exit 7".into(), |n| format!(r#"echo '{{"spec":{{"replicas":{n}}}}}'"#)));
@@ -168,5 +168,20 @@ fn an_attempt_to_restore_runs_only_once() {
         let (is_success, output) =
             pod.run_with("restore", &[("FILE", "a.backup"), ("MODE", "flush"), ("RESTORED", attempt)]);
         assert_eq!((is_success, output.contains("--keep-access") && output.contains("--flush")), expected, "{output}");
+    }
+}
+
+#[test]
+fn a_mirror_overrides_its_guards_only_at_the_first_start_before_the_deadline() {
+    for (variable, flag) in [("REPLACE_UNTIL", " --replace"), ("ACCEPT_LOSS_UNTIL", " --accept-loss")] {
+        for (deadline, first) in [("99999999999", flag), ("1", ""), ("", "")] {
+            let pod = Pod::new(None);
+            pod.write("health", "[ -e pauses ]");
+            pod.write("export", "[ -e pauses ] && echo $@");
+            for flags in [first, ""] {
+                let output = pod.run_with("mirror", &[("URL", "redis://b"), (variable, deadline)]).1;
+                assert!(output.ends_with(&format!("redis://b --follow --node a.n.svc:6379{flags}\n")), "{output}");
+            }
+        }
     }
 }

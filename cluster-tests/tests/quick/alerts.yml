@@ -91,3 +91,46 @@ tests:
         exp_samples:
           - {labels: '{alertname="LarderNodeDown"}', value: 1}
           - {labels: '{alertname="LarderGone"}', value: 1}
+
+  - name: mirrors
+    interval: 1m
+    input_series:
+      - {series: 'larder_mirror_lag_seconds{mirror="dead", instance="old"}', values: 0+60x9 stale}
+      - {series: 'larder_mirror_lag_seconds{mirror="dead", instance="new"}', values: _x10 600+60x60 stale}
+      - {series: 'larder_mirror_report_age_seconds{mirror="dead", instance="old"}', values: 0+60x9 stale}
+      - {series: 'larder_mirror_report_age_seconds{mirror="dead", instance="new"}', values: _x10 600+60x60 stale}
+      - {series: 'larder_mirror_first_scan{mirror="dead", instance="old"}', values: 0x9 stale}
+      - {series: 'larder_mirror_first_scan{mirror="dead", instance="new"}', values: _x10 0x60 stale}
+      - {series: 'larder_mirror_lag_seconds{mirror="scanning", instance="new"}', values: 0+60x70}
+      - {series: 'larder_mirror_report_age_seconds{mirror="scanning", instance="new"}', values: 1x70}
+      - {series: 'larder_mirror_first_scan{mirror="scanning", instance="new"}', values: 1x70}
+      - {series: 'larder_mirror_report_age_seconds{mirror="died-scanning", instance="new"}', values: 0+60x20}
+      - {series: 'larder_mirror_first_scan{mirror="died-scanning", instance="new"}', values: 1x20}
+      - {series: 'larder_mirror_lag_seconds{mirror="well", instance="cut-off"}', values: 0+60x70}
+      - {series: 'larder_mirror_lag_seconds{mirror="well", instance="new"}', values: 0x70}
+      - {series: 'larder_mirror_report_age_seconds{mirror="well", instance="cut-off"}', values: 0+60x70}
+      - {series: 'larder_mirror_report_age_seconds{mirror="well", instance="new"}', values: 0x70}
+      - {series: 'larder_mirror_first_scan{mirror="well", instance="cut-off"}', values: 0x70}
+      - {series: 'larder_mirror_first_scan{mirror="well", instance="new"}', values: 0x70}
+      - {series: 'larder_mirror_refused_keys{mirror="refused", instance="new"}', values: 3x20}
+      - {series: 'larder_mirror_trouble{mirror="refused", instance="new"}', values: 0x20}
+      - {series: 'larder_mirror_refused_keys{mirror="troubled", instance="new"}', values: 0x20}
+      - {series: 'larder_mirror_trouble{mirror="troubled", instance="new"}', values: 1x20}
+      - {series: 'larder_mirror_refused_keys{mirror="well", instance="new"}', values: 0x20}
+      - {series: 'larder_mirror_trouble{mirror="well", instance="new"}', values: 0x20}
+    promql_expr_test:
+      - expr: count by (alertname, mirror) (ALERTS{alertstate="firing", mirror!=""})
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="LarderMirrorLags", mirror="dead"}', value: 1}
+          - {labels: '{alertname="LarderMirrorSilent", mirror="dead"}', value: 1}
+          - {labels: '{alertname="LarderMirrorSilent", mirror="died-scanning"}', value: 1}
+          - {labels: '{alertname="LarderMirrorTrouble", mirror="refused"}', value: 1}
+          - {labels: '{alertname="LarderMirrorTrouble", mirror="troubled"}', value: 1}
+      - expr: count by (alertname, mirror) (ALERTS{alertstate="firing", mirror!=""})
+        eval_time: 65m
+        exp_samples:
+          - {labels: '{alertname="LarderMirrorLags", mirror="dead"}', value: 1}
+          - {labels: '{alertname="LarderMirrorSilent", mirror="dead"}', value: 1}
+          - {labels: '{alertname="LarderMirrorFirstScanSlow", mirror="scanning"}', value: 1}
+      - {expr: 'ALERTS{mirror="dead"}', eval_time: 72m, exp_samples: []}

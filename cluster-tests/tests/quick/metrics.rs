@@ -53,6 +53,7 @@ fn docs_of_metrics_are_fresh() {
     let node = &cluster[0];
     let mut client = node.connect().unwrap();
     client.words("SET key value").unwrap();
+    client.words("LARDER MIRROR REPORT standby standby:6379 0 0 0 slow").unwrap();
     client.words("NONSENSE").unwrap();
     let page = page(&node.http("/metrics").unwrap().1);
     let path = file("docs/reference/metrics.md");

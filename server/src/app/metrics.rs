@@ -9,6 +9,7 @@ use larder_base::per_core::Counter;
 use larder_cluster::member::rebalancing::moves;
 use larder_cluster::node::admin::scaling::advise;
 use larder_commands::cluster::larder::top;
+use larder_engine::node::mirrors::MirrorStatus;
 use larder_engine::node::{
     DatabaseMemory, ExternalReplication, FollowState, NodePort, NodeStats, Persistence, ReplicationSource,
 };
@@ -80,6 +81,7 @@ pub(super) fn render(node: &Node) -> String {
     slots(&mut page, &keys);
     prefixes(&mut page, node, keys);
     following(&mut page, node);
+    mirrors(&mut page, node);
     cores(&mut page, node);
     cluster(&mut page, node);
     page.0
@@ -338,6 +340,24 @@ fn following(page: &mut Page, node: &Node) {
         "Bytes received from the REPLICAOF source and not applied yet.",
         ReplicationSource::behind_bytes,
     );
+}
+
+/// Every node exports all mirrors.
+fn mirrors(page: &mut Page, node: &Node) {
+    let mirrors = node.clients.mirrors.list(node.env());
+    let mut gauge = |name: &str, help: &str, value: fn(&MirrorStatus) -> f64| {
+        page.about(name, "gauge", help);
+        for mirror in &mirrors {
+            page.sample(name, &[("mirror", &mirror.name), ("target", &mirror.target)], value(mirror));
+        }
+    };
+    let help = "Lag of a mirror. It keeps growing during a first scan, and while the mirror does not report.";
+    gauge("mirror_lag_seconds", help, |it| it.lag_ms.or(it.first_scan_ms).unwrap_or(0) as f64 / 1000.0);
+    gauge("mirror_first_scan", "1 during the first scan of a mirror.", |it| it.lag_ms.is_none().into());
+    gauge("mirror_report_age_seconds", "Age of a mirror's last report.", |it| it.report_age_ms as f64 / 1000.0);
+    gauge("mirror_pending_keys", "Keys that a mirror has yet to copy.", |it| it.pending as f64);
+    gauge("mirror_refused_keys", "Keys that a mirror's target has refused.", |it| it.refused as f64);
+    gauge("mirror_trouble", "1 while a mirror reports a problem.", |it| it.trouble.is_some().into());
 }
 
 /// Selects one of the stats of a prefix.

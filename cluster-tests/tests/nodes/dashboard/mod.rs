@@ -33,6 +33,11 @@ fn a_browser_shows_the_cluster_and_key_names_only_where_it_may() {
     browser.sees("#links-rest", "3 of 3 links up");
     browser.sees("#keys", "3 nodes, 12 partitions: all accept writes");
     browser.sees("#events", "join");
+    client
+        .command(&[b"LARDER", b"MIRROR", b"REPORT", MARKUP.as_bytes(), b"eu:1", b"7200000", b"7", b"2", b"precious"])
+        .unwrap();
+    browser.sees("#mirrors", &format!("{MARKUP}\teu:1\t2 h\t7\t2"));
+    browser.sees("#warnings", "has refused 2 of the keys");
     let nodes = browser.sees("#nodes", MARKUP);
     assert!(cluster.addresses().iter().all(|address| nodes.contains(&address.to_string())), "{nodes}");
     browser.until("document.querySelectorAll('#ring g:has(.leads, .holds)').length === 3");

@@ -1,6 +1,7 @@
 //! The state that a node's connections share.
 
 use super::cached_stats::CachedStats;
+use super::mirrors::Mirrors;
 use crate::acl::Access;
 use crate::bus::peers::PendingAcks;
 use crate::client::Client;
@@ -43,6 +44,8 @@ pub struct Clients {
     pub scripts: Arc<Scripts>,
     /// What clients of Redis Sentinel are told.
     pub sentinel: Sentinel,
+    /// What mirrors have reported, to any node.
+    pub mirrors: Arc<Mirrors>,
     /// Node stats for the commands that scripts call.
     pub cached_stats: RwLock<CachedStats>,
 }

@@ -1,6 +1,7 @@
 //! The state of the cluster as LARDER STATUS and the dashboard show it.
 
 use super::load::{HotSpot, LoadReports};
+use super::mirrors::MirrorStatus;
 use super::replication::ReplicationSource;
 use super::stats::DatabaseMemory;
 use larder_base::feature_level::FeatureLevel;
@@ -44,6 +45,7 @@ pub struct ClusterStatus {
     pub partition_bytes: Vec<u64>,
     pub load_reports: LoadReports,
     pub hot_spots: Vec<HotSpot>,
+    pub mirrors: Vec<MirrorStatus>,
     /// Partitions with a majority of dead or unreachable replicas, and the nodes of their replicas.
     pub stalled: BTreeMap<u16, Vec<u32>>,
     pub settings: SettingsStatus,

@@ -12,6 +12,8 @@ use larder_base::topology::HostPort;
 use larder_cluster::rpc::service;
 use larder_config::setting;
 use larder_engine::bus::request::PeerRequest;
+use larder_engine::node::NodePort;
+use larder_engine::node::mirrors::MirrorTable;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -75,6 +77,8 @@ struct Answer {
     /// The number of measurements in the node's history.
     history_len: u64,
     history: Option<History>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    mirrors: MirrorTable,
 }
 
 /// What this node knows of another.
@@ -158,6 +162,7 @@ pub fn answer(node: &Node, question: &[u8]) -> Bytes {
         events: state.log.since(known.arrivals),
         history_len: state.history.measurements(),
         history: wants_history.then(|| state.history.clone()),
+        mirrors: node.clients.mirrors.table(node.env()),
     };
     drop(state);
     serde_json::to_vec(&answer).unwrap_or_default().into()
@@ -203,7 +208,8 @@ fn ask(node: &Arc<Node>, no: NodeNo, wants_history: bool) -> JoinHandle<()> {
     let (request, asking) = (PeerRequest::GetActivity(question.into()).encode(), Arc::clone(node));
     node.cores[0].spawn(async move {
         let reply = asking.cluster.peers().call(no, service::MESSAGES, request, ANSWER_TIMEOUT).await;
-        if let Some(answer) = reply.ok().and_then(|reply| serde_json::from_slice(&reply).ok()) {
+        if let Some(mut answer) = reply.ok().and_then(|reply| serde_json::from_slice::<Answer>(&reply).ok()) {
+            asking.clients.mirrors.merge(std::mem::take(&mut answer.mirrors), asking.env());
             asking.activity.0.lock().receive(no, answer);
         }
     })
@@ -211,7 +217,7 @@ fn ask(node: &Arc<Node>, no: NodeNo, wants_history: bool) -> JoinHandle<()> {
 
 impl State {
     fn receive(&mut self, no: NodeNo, answer: Answer) {
-        let Answer { report, position, measurements, events, history_len, history } = answer;
+        let Answer { report, position, measurements, events, history_len, history, .. } = answer;
         let peer = self.peers.entry(no).or_default();
         let is_merged = history.is_some() || peer.is_merged && peer.fresh_report().is_some();
         let report = Some((report, clock::boot_ns()));

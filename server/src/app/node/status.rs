@@ -137,6 +137,7 @@ impl Node {
         let load_reports = stats.into_iter().map(|(no, stats)| (no, stats.load_report)).collect();
         ClusterStatus {
             hot_spots: hot_spots(&state, &load_reports, self.settings.number(setting!("split-after"))),
+            mirrors: self.clients.mirrors.list(self.env()),
             load_reports,
             groups,
             migration_percent: map.percent_done().or(is_pending.then_some(0)),

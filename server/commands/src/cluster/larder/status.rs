@@ -1,6 +1,7 @@
 //! The status of a cluster as LARDER STATUS shows it, as a table and as JSON.
 
 use super::hot_spots::{self, HotSpotStatus, Reader};
+use super::mirrors;
 use super::protection::ProtectionStatus;
 use super::several_slots::describe;
 use super::summary::Health;
@@ -8,6 +9,7 @@ use super::transactions::Transactions;
 use larder_base::ids::PartitionId;
 use larder_base::topology::{NoSuchNode, Topology, find_node};
 use larder_engine::node::HitForecast;
+use larder_engine::node::mirrors::MirrorStatus;
 use larder_engine::node::plan::{replicas as counted, size, when};
 use larder_engine::node::{
     ClusterStatus, DatabaseMemory, Load, Move, RebalanceProgress, RecoveryPoint, Repair, Scaling, SettingsStatus,
@@ -83,6 +85,8 @@ pub struct Status {
     /// Saturated partitions that no split will help.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub hot_spots: Vec<HotSpotStatus>,
+    #[serde(default)]
+    pub mirrors: Vec<MirrorStatus>,
     /// Whether nodes should be added or could be removed. Missing while nodes are unreachable or replicas are being
     /// moved.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -264,6 +268,7 @@ impl Status {
             moving: cluster.moving,
             migration_percent: cluster.migration_percent,
             hot_spots: hot_spots::describe(&cluster.hot_spots, Reader::Anonymous),
+            mirrors: mirrors::for_reader(cluster.mirrors, names_keys),
             scaling: cluster.scaling,
             protection,
             hit_forecast: HitForecast::sum(cluster.loads.values().filter_map(|load| load.report.hit_forecast.as_ref())),
@@ -344,6 +349,7 @@ impl fmt::Display for Status {
         self.write_nodes(f)?;
         self.write_moves(f)?;
         self.write_forecast(f)?;
+        self.mirrors.iter().try_for_each(|mirror| writeln!(f, "{}", mirrors::describe(mirror)))?;
         self.notes().iter().try_for_each(|note| writeln!(f, "{note}"))?;
         if let Some(scaling) = self.scaling.as_ref().filter(|scaling| scaling.wanted > scaling.nodes) {
             writeln!(f, "{} nodes would be better than {}: {}", scaling.wanted, scaling.nodes, scaling.reason)?;

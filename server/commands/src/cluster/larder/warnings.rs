@@ -1,5 +1,6 @@
 //! The notes and warnings of LARDER STATUS.
 
+use super::mirrors;
 use super::status::{NodeStatus, Status};
 use larder_base::feature_level::FeatureLevel;
 use larder_engine::node::plan::{replicas as counted, size, time};
@@ -101,6 +102,7 @@ impl Status {
         warnings.extend(self.troubles());
         warnings.extend(self.protection.warnings());
         warnings.extend(self.credential_warnings());
+        warnings.extend(self.mirrors.iter().flat_map(mirrors::warnings));
         warnings.extend(self.hot_spots.iter().map(ToString::to_string));
         for node in &self.nodes {
             let unloaded = node.load.iter().flat_map(|load| &load.report.unloaded);

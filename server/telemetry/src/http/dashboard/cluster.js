@@ -1,4 +1,4 @@
-// Which partitions the nodes have, and the replicas that are on their way.
+// Which partitions the nodes have, the replicas that are on their way, and the mirrors.
 
 const MOVES_SHOWN = 5;
 
@@ -14,6 +14,16 @@ function showCluster(cluster) {
   showRing(cluster);
   showMoves(cluster);
   showPartitions(partitions);
+  showMirrors(cluster.mirrors ?? []);
+}
+
+/** @param {{name: string, target: string, lag_ms: number | null, pending: number, refused: number}[]} mirrors */
+function showMirrors(mirrors) {
+  $('mirrors').parentElement.hidden = mirrors.length === 0;
+  table($('mirrors'), mirrors.map(({ name, target, lag_ms: ms, pending, refused }) => {
+    const lag = ms < 10_000 ? `${number(ms ?? 0)} ms` : age(ms / 1000);
+    return [name, target, ms === null ? 'first scan' : lag, number(pending), number(refused)];
+  }));
 }
 
 function showTransactions(transactions) {

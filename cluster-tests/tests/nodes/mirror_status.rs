@@ -1,0 +1,83 @@
+//! What the nodes show of the mirrors that report to them.
+
+use cluster_tests::process::{Client, Cluster, Node, Value, wait_until};
+use std::time::Duration;
+
+const PATIENCE: Duration = Duration::from_secs(60);
+
+fn ask(client: &mut Client, command: &str) -> String {
+    match client.words(command).unwrap() {
+        Value::Error(error) => error,
+        reply => reply.text(),
+    }
+}
+
+fn until_metric(node: &Node, series: &str, is_wanted: fn(Option<f64>) -> bool) {
+    wait_until(series, PATIENCE, || {
+        let page = node.http("/metrics").unwrap().1;
+        let value = page.lines().find_map(|line| line.strip_prefix(series)?.rsplit_once(' ')?.1.parse().ok());
+        if is_wanted(value) { Ok(()) } else { Err(format!("{value:?}")) }
+    });
+}
+
+#[test]
+fn every_node_shows_a_dead_mirror_until_it_is_forgotten() {
+    let (lag, scanning) = ("larder_mirror_lag_seconds{mirror=\"eu\"", "larder_mirror_lag_seconds{mirror=\"us\"");
+    let mut cluster = Cluster::start(3, &[]);
+    let mut client = cluster[2].connect().unwrap();
+    assert_eq!(ask(&mut client, "LARDER MIRROR REPORT eu eu:1 20 0 0 slow"), "OK");
+    assert_eq!(ask(&mut client, "LARDER MIRROR REPORT us us:1 -1 0 0 slow"), "OK");
+    until_metric(&cluster[0], scanning, |seconds| seconds.is_some());
+    cluster[2].kill();
+    cluster[2].start_again();
+    cluster.wait_ready();
+    for node in 0..3 {
+        until_metric(&cluster[node], lag, |seconds| seconds > Some(6.0));
+        until_metric(&cluster[node], scanning, |seconds| seconds > Some(6.0));
+    }
+    let mut client = cluster[1].connect().unwrap();
+    let status = ask(&mut client, "LARDER STATUS");
+    assert!(status.contains("! mirror us to us:1 has not reported for "), "{status}");
+    assert_eq!(client.words("LARDER MIRROR FORGET eu").unwrap().integer(), 1);
+    for node in 0..3 {
+        until_metric(&cluster[node], lag, |seconds| seconds.is_none());
+        until_metric(&cluster[node], scanning, |seconds| seconds.is_some());
+    }
+}
+
+#[test]
+fn reports_are_bounded_and_private_and_work_during_a_pause() {
+    let cluster = Cluster::start(1, &[]);
+    let mut client = cluster[0].connect().unwrap();
+    assert_eq!(ask(&mut client, "ACL SETUSER app on >word ~app:* +@all"), "OK");
+    assert_eq!(ask(&mut client, "CLIENT PAUSE 600000 WRITE"), "OK");
+    let report = format!("LARDER MIRROR REPORT e\"u eu:1 600000 7 2 precious\x1b[31m{}", "é".repeat(9000));
+    assert_eq!(ask(&mut client, &report), "OK");
+    let status = ask(&mut client, "LARDER STATUS");
+    for part in ["healthy: ", "minutes, pending keys 7", "needs attention: precious [31m", "has refused 2 of"] {
+        assert!(status.contains(part) && status.len() < 4000, "{part}: {status}");
+    }
+    until_metric(&cluster[0], r#"larder_mirror_refused_keys{mirror="e\"u",target="eu:1"}"#, |keys| keys == Some(2.0));
+    for path in ["/metrics", "/status.json", "/cluster.json"] {
+        assert!(!cluster[0].http(path).unwrap().1.contains("precious"), "{path}");
+    }
+
+    let long = format!("{} b 0 0 0 x", "a".repeat(261));
+    for wrong in ["a b -2 0 0 x", "a b 0 -1 0 x", "a b 0 0 0", "a\x1b b 0 0 0 x", &long] {
+        assert!(ask(&mut client, &format!("LARDER MIRROR REPORT {wrong}")).starts_with("ERR "), "{wrong}");
+    }
+    for number in 2..=33 {
+        assert_eq!(ask(&mut client, &format!("LARDER MIRROR REPORT {number} b 0 0 0 x")) == "OK", number <= 32);
+    }
+    assert_eq!(ask(&mut client, &report), "OK");
+    for was_listed in [1, 0] {
+        assert_eq!(client.words("LARDER MIRROR FORGET 2").unwrap().integer(), was_listed);
+    }
+
+    assert_eq!(ask(&mut client, "AUTH app word"), "OK");
+    let status = ask(&mut client, "LARDER STATUS JSON");
+    assert!(status.contains("\"pending\":7") && !status.contains("precious"), "{status}");
+    for command in [&report, "LARDER MIRROR FORGET 3"] {
+        assert!(ask(&mut client, command).starts_with("NOPERM "));
+    }
+}
