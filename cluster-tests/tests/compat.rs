@@ -3,6 +3,8 @@
 //! Python packages are installed in `target/compat/venv`, npm packages in `target/compat/node`. If a tool or its
 //! registry is not available, the test says so and passes; with `LARDER_COMPAT=required`, as in `.ci/run`, it fails.
 
+#[path = "../compat/migration.rs"]
+mod migration;
 #[path = "../compat/package_django.rs"]
 mod package_django;
 #[path = "../compat/package_node.rs"]

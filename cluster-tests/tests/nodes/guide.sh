@@ -46,7 +46,8 @@ larder() {
         return
         ;;
     *--follow*)
-        command redis-cli FLUSHALL >/dev/null
+        [ "$1" != import ] || command redis-cli FLUSHALL >/dev/null
+        : >follow.log
         command larder "$@" >follow.log 2>&1 &
         until grep -q 'in step' follow.log; do
             kill -0 $! || return 1
@@ -55,6 +56,10 @@ larder() {
         kill -INT $!
         wait $!
         return
+        ;;
+    compare*--reads*)
+        # One second instead of a minute.
+        set -- "${@/#60/1}"
         ;;
     import* | restore*)
         command redis-cli FLUSHALL >/dev/null
@@ -113,14 +118,24 @@ prepare() {
             REDISCLI_AUTH=$(tail -n 1 unlocked) command redis-cli "${@/--askpass/--no-auth-warning}" | grep OK
         }
         ;;
-    "Migrating from Redis")
+    "Migrating from Redis" | "Importing and exporting")
         ip addr add 10.0.0.7/24 dev lo
         # Keeps the node that uses redis.conf out of the machine's real directory.
         mount -t tmpfs none /var/lib/redis
-        redis-server --bind 10.0.0.7 --requirepass password --appendonly yes --dir "$PWD" >redis.log 2>&1 &
+        redis-server --bind 10.0.0.7 --requirepass password --appendonly yes --repl-diskless-sync-delay 0 \
+            --dir "$PWD" >redis.log 2>&1 &
         until command redis-cli -h 10.0.0.7 -a password SET greeting hello 2>/dev/null | grep -q OK; do sleep 0.1; done
         command redis-cli -h 10.0.0.7 -a password SAVE 2>/dev/null
         serve
+        ;;
+    "Mirrors" | "Comparing with another server")
+        printf '127.0.0.1 localhost larder\n127.0.0.2 old\n' >hosts
+        mount --bind hosts /etc/hosts
+        redis-server --bind 127.0.0.2 --protected-mode no --dir "$PWD" >redis.log 2>&1 &
+        until command redis-cli -h old PING >/dev/null 2>&1; do sleep 0.1; done
+        serve
+        redis-cli SET session:1 alice
+        [ "$1" = Mirrors ] || redis-cli -h old SET session:1 alice
         ;;
     "Backup and restore")
         serve
