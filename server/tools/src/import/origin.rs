@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 
 /// The address that an operator has given.
+#[derive(Clone)]
 pub struct Origin {
     pub server: Server,
     /// Which primary is meant, if that is a Sentinel.
@@ -46,7 +47,23 @@ impl Origin {
         self.find().await.map_err(|error| error.explain(&self.server))
     }
 
+    /// Finds one of the primaries, even while slots migrate.
+    pub(crate) async fn first_primary(&self) -> Result<Arc<Primary>, (Failure, String)> {
+        match self.discover().await {
+            Ok(primaries) => Ok(Arc::clone(&primaries.all[0])),
+            Err(error) => Err(error.explain(&self.server)),
+        }
+    }
+
     pub(super) async fn find(&self) -> Result<Primaries, LinkError> {
+        let primaries = self.discover().await?;
+        if primaries.cluster.is_some() && primaries.is_migrating().await {
+            return Err(LinkError::NotNow("its Redis Cluster is migrating slots".into()));
+        }
+        Ok(primaries)
+    }
+
+    async fn discover(&self) -> Result<Primaries, LinkError> {
         let (asked, mut connection, mode) = match identify(&self.server).await {
             Ok((connection, mode)) => (self.server.clone(), connection, mode),
             // The password is that of the primary, and a Sentinel often has none.
@@ -84,7 +101,7 @@ impl Origin {
             (None, [name]) => Ok((*name).to_owned()),
             (_, []) => Err(LinkError::Denied("it is a Sentinel that monitors no primary".into())),
             _ => Err(LinkError::Denied(format!(
-                "it is a Sentinel that monitors {}: name one with `larder import --master-name`, or give the primary's address",
+                "it is a Sentinel that monitors {}: name one with --master-name, or give the primary's address",
                 names.join(", ")
             ))),
         }
@@ -116,11 +133,7 @@ impl Origin {
             Arc::new(Primary { server: Mutex::new(self.server.at(address.clone())), lookup })
         };
         let all = first_slots.into_iter().map(primary).collect();
-        let primaries = Primaries { all, cluster: Some((nodes, shards)) };
-        if primaries.is_migrating().await {
-            return Err(LinkError::NotNow("its Redis Cluster is migrating slots".into()));
-        }
-        Ok(primaries)
+        Ok(Primaries { all, cluster: Some((nodes, shards)) })
     }
 }
 
@@ -172,6 +185,10 @@ pub(super) const RESHARDED: &str = "slots have moved within the Redis Cluster";
 impl Primary {
     pub fn server(&self) -> Server {
         self.server.lock().clone()
+    }
+
+    pub(crate) fn has_sentinel(&self) -> bool {
+        matches!(self.lookup, Lookup::Sentinel { .. })
     }
 
     /// Asks whether there was a failover. Without an answer the server stays the same.

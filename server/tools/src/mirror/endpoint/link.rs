@@ -1,0 +1,202 @@
+//! A connection to one server, and what that server says about itself.
+
+use crate::import::{Server, info};
+use crate::mirror::model::{Error, Identity, Result};
+use crate::mirror::wire;
+use crate::replies::is_transient;
+use bytes::Bytes;
+use larder_client::{Address, Connection, Options, Value};
+use std::str::FromStr;
+use std::time::{Duration, Instant};
+use tokio::time::{sleep, timeout};
+
+pub type Command = Vec<Bytes>;
+/// A value, or the text of an error reply.
+pub type Reply = std::result::Result<Value, String>;
+
+pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// After this many probes, and one more for each megabyte sent, a connection to a live server counts as broken.
+const PROBES_MAX: usize = 30;
+
+/// Builds a command from strings of any type, which it copies.
+macro_rules! command {
+    ($($word:expr),+) => { vec![$(bytes::Bytes::copy_from_slice(AsRef::<[u8]>::as_ref(&$word))),+] };
+}
+pub(crate) use command;
+
+/// Whether the server cannot serve now, or is no longer the right one.
+pub fn is_unavailable(error: &str) -> bool {
+    let prefixes = ["MOVED ", "ASK ", "READONLY", "MASTERDOWN", "MISCONF", "NOREPLICAS", "ERR max number of clients"];
+    is_transient(error) || prefixes.iter().any(|prefix| error.starts_with(prefix))
+}
+
+/// Classifies an error reply.
+pub fn refusal(address: &Address, error: &str) -> Error {
+    let message = format!("{address}: {error}");
+    if is_unavailable(error) || error.starts_with("OOM") { Error::Transient(message) } else { Error::Fatal(message) }
+}
+
+pub fn reply_of(value: Value) -> Reply {
+    match value {
+        Value::Error(text) => Err(String::from_utf8_lossy(&text).into_owned()),
+        value => Ok(value),
+    }
+}
+
+pub fn text_of(value: &Value) -> String {
+    value.as_bytes().map(|text| String::from_utf8_lossy(text).into_owned()).unwrap_or_default()
+}
+
+/// A server process, as it was last seen.
+#[derive(Clone)]
+pub struct Instance {
+    pub server: Server,
+    /// Two sections of INFO; empty if the user may not read them.
+    general: String,
+    replication: String,
+    pub node_id: String,
+    /// Of a Larder that answers LARDER CHANGES.
+    pub identity: Option<Identity>,
+    seen: Instant,
+}
+
+impl Instance {
+    pub fn field<T: FromStr>(&self, name: &str) -> Option<T> {
+        info::field(&self.general, name).or_else(|| info::field(&self.replication, name))
+    }
+
+    pub fn run_id(&self) -> Option<String> {
+        self.field("run_id")
+    }
+
+    pub fn major_version(&self, field: &str) -> Option<u32> {
+        self.field::<String>(field)?.split('.').next()?.parse().ok()
+    }
+
+    pub fn is_larder(&self) -> bool {
+        self.identity.is_some() || self.general.contains("larder_version:")
+    }
+
+    pub fn is_cluster(&self) -> bool {
+        self.general.contains("_mode:cluster")
+    }
+
+    pub fn is_replica(&self) -> bool {
+        self.replication.contains("role:slave")
+    }
+
+    /// Whether it has every write that `earlier` had.
+    pub fn is_same(&self, earlier: &Self) -> bool {
+        match self.identity.as_ref().zip(earlier.identity.as_ref()) {
+            Some((now, before)) => before.check(now).is_ok(),
+            None => self.run_id() == earlier.run_id() && (!self.is_replica() || self.shares_history(earlier)),
+        }
+    }
+
+    /// Whether it is `earlier`, or was its replica. A server that restarts from a file keeps its history, too.
+    pub fn succeeds(&self, earlier: &Self) -> bool {
+        let ran_before = self.field::<u64>("uptime_in_seconds") > Some(earlier.seen.elapsed().as_secs() + 1);
+        let is_another = ran_before || self.server.address != earlier.server.address && self.has_another_id(earlier);
+        self.is_same(earlier) || is_another && self.shares_history(earlier)
+    }
+
+    fn has_another_id(&self, earlier: &Self) -> bool {
+        self.node_id.is_empty() || self.node_id != earlier.node_id
+    }
+
+    fn shares_history(&self, earlier: &Self) -> bool {
+        let history = earlier.field::<String>("master_replid");
+        history.is_some() && [self.field("master_replid"), self.field("master_replid2")].contains(&history)
+    }
+}
+
+pub struct Link {
+    pub instance: Instance,
+    connection: Connection,
+}
+
+impl Link {
+    pub async fn open(server: Server) -> Result<Self> {
+        let late = Error::Transient(format!("{} does not answer", server.address));
+        timeout(HANDSHAKE_TIMEOUT, Self::greet(server)).await.unwrap_or(Err(late))
+    }
+
+    async fn greet(server: Server) -> Result<Self> {
+        let patient = Server { options: Options { reply_timeout: None, ..server.options.clone() }, ..server.clone() };
+        let mut connection = patient.connect_plainly().await.map_err(|error| match error {
+            larder_client::Error::Reply(text) => refusal(&server.address, &text),
+            error => Error::Transient(error.to_string()),
+        })?;
+        let greeting = [
+            command!["INFO", "server"],
+            command!["INFO", "replication"],
+            command!["CLUSTER", "MYID"],
+            command!["CLIENT", "NO-TOUCH", "ON"],
+            wire::read_request(&[]),
+        ];
+        let replies = transfer(&mut connection, &server.address, &greeting).await?;
+        if let Some(error) = replies.iter().filter_map(|reply| reply.as_ref().err()).find(|text| is_unavailable(text)) {
+            return Err(refusal(&server.address, error));
+        }
+        let [general, replication, node_id] = [0, 1, 2].map(|at| replies[at].as_ref().map(text_of).unwrap_or_default());
+        let identity = replies[4].as_ref().ok().map(|reply| wire::read_reply(reply, 0)).transpose()?.map(|read| read.0);
+        let instance = Instance { server, general, replication, node_id, identity, seen: Instant::now() };
+        Ok(Self { instance, connection })
+    }
+
+    pub fn has_failed(&mut self) -> bool {
+        self.connection.has_failed()
+    }
+
+    /// Sends a pipeline, whose end also brings `instance` up to date. The link is useless after an error.
+    pub async fn exchange(&mut self, mut commands: Vec<Command>, patience: Duration) -> Result<Vec<Reply>> {
+        let Self { instance, connection } = self;
+        if commands.is_empty() {
+            return Ok(Vec::new());
+        }
+        let has_identity = instance.identity.is_some();
+        commands.push(if has_identity { wire::read_request(&[]) } else { command!["INFO", "replication"] });
+        let megabytes = commands.iter().flatten().map(Bytes::len).sum::<usize>() >> 20;
+        let address = &instance.server.address;
+        let mut replies = tokio::select! {
+            biased;
+            replies = transfer(connection, address, &commands) => replies?,
+            () = silence(instance, patience, PROBES_MAX + megabytes) => {
+                return Err(Error::Transient(format!("{address} does not answer")));
+            }
+        };
+        match replies.pop() {
+            Some(Ok(reply)) if has_identity => instance.identity = Some(wire::read_reply(&reply, 0)?.0),
+            Some(Ok(reply)) => instance.replication = text_of(&reply),
+            Some(Err(error)) if has_identity => return Err(refusal(address, &error)),
+            _ => {}
+        }
+        instance.seen = Instant::now();
+        Ok(replies)
+    }
+}
+
+async fn transfer(connection: &mut Connection, address: &Address, commands: &[Command]) -> Result<Vec<Reply>> {
+    let replies = connection.pipeline(commands).await.into_iter().map(|reply| match reply {
+        Ok(value) => Ok(Ok(value)),
+        Err(larder_client::Error::Reply(text)) if text.starts_with("ERR Protocol error") => {
+            Err(Error::Fatal(format!("{address}: {text}. Raise its proto-max-bulk-len, or permit CONFIG GET")))
+        }
+        Err(larder_client::Error::Reply(text) | larder_client::Error::Invalid(text)) => Ok(Err(text)),
+        Err(error) => Err(Error::Transient(format!("{address}: {error}"))),
+    });
+    replies.collect()
+}
+
+/// Ends when the process does not answer a second connection either. That tells a frozen server from a large value.
+async fn silence(instance: &Instance, patience: Duration, probes: usize) {
+    // Redis answers nobody while it runs a long command.
+    let patience = if instance.is_larder() { patience } else { patience * 3 };
+    for _ in 0..probes {
+        sleep(patience).await;
+        match timeout(patience * 2, Link::greet(instance.server.clone())).await {
+            Ok(Ok(probe)) if probe.instance.run_id() == instance.run_id() => {}
+            _ => return,
+        }
+    }
+}

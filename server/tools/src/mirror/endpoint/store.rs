@@ -1,0 +1,247 @@
+//! Scans and reads the keys and functions of an endpoint.
+
+use super::link::{Reply, command, is_unavailable, reply_of, text_of};
+use super::{Endpoint, NO_DATABASE, select};
+use crate::import::info;
+use crate::mirror::model::{Error, Item, Key, Read, Result, Scope, Store};
+use crate::mirror::wire;
+use crate::replies::scan_page;
+use bytes::Bytes;
+use larder_base::clock;
+use larder_client::Value;
+use larder_protocol::SLOTS;
+use std::collections::BTreeMap;
+
+/// A read takes no further value once it has this many bytes.
+const READ_BYTES: i64 = 8 << 20;
+/// The size of a value at a server that refuses MEMORY USAGE.
+const ASSUMED_BYTES: i64 = 32 << 10;
+/// How many databases are counted in a round trip: one more than the default, so that the first finds the end.
+const DATABASES_STEP: u16 = 17;
+
+#[derive(Debug, Default)]
+pub struct Cursor {
+    /// The endpoint's generation and the owners of the slots at the start. If either changes, the scan starts again.
+    generation: Option<u64>,
+    layout: Vec<String>,
+    /// The shards and databases that are left. The last is being scanned.
+    remaining: Vec<(usize, u16)>,
+    position: Bytes,
+}
+
+impl Store for Endpoint {
+    type Cursor = Cursor;
+
+    async fn scan(&mut self, scope: &Scope, cursor: &mut Cursor) -> Result<(Vec<Key>, bool)> {
+        self.open_for_reading().await?;
+        let generation = Some(self.generation);
+        if cursor.generation != generation {
+            let (layout, remaining) = (self.layout().await?, self.used_databases(scope).await?);
+            *cursor = Cursor { generation, layout, remaining, position: "0".into() };
+        }
+        let Some(&(shard, database)) = cursor.remaining.last() else {
+            cursor.generation = if self.layout().await? == cursor.layout { generation } else { None };
+            return Ok((Vec::new(), cursor.generation.is_none()));
+        };
+        let pattern: Vec<u8> = scope.prefix.iter().flat_map(|byte| [b'\\', *byte]).chain(*b"*").collect();
+        let scan = command!["SCAN", cursor.position, "MATCH", pattern, "COUNT", "1000"];
+        let commands = if database == 0 { vec![scan] } else { vec![select(database), scan, select(0)] };
+        let mut page = None;
+        for reply in self.exchange_at(shard, commands).await? {
+            page = page.or(scan_page(&self.require(reply)?));
+        }
+        let (position, names) = page.ok_or_else(|| self.refusal("SCAN has no cursor"))?;
+        if position == "0" {
+            cursor.remaining.pop();
+        }
+        cursor.position = position;
+        let keys = names.iter().map(|name| Key::new(database, name)).filter(|key| scope.contains(key));
+        Ok((keys.collect(), !cursor.remaining.is_empty() || !cursor.layout.is_empty()))
+    }
+
+    async fn read(&mut self, keys: &[Key]) -> Result<Vec<Read>> {
+        self.open_for_reading().await?;
+        if self.instance().identity.is_none() {
+            return self.dump(keys).await;
+        }
+        let (mut asked, mut positions) = (Vec::new(), Vec::new());
+        for (position, key) in keys.iter().enumerate() {
+            if self.pin.is_some() || self.has_database(key.database).await? {
+                asked.push(key.clone());
+                positions.push(position);
+            }
+        }
+        let reply = self.exchange_at(0, vec![wire::read_request(&asked)]).await?.remove(0);
+        let (identity, found) = wire::read_reply(&self.require(reply)?, asked.len())?;
+        self.pin.iter().try_for_each(|pin| pin.check(&identity))?;
+        if !found.is_empty() && found.iter().all(|read| *read == Read::Deferred) {
+            // This node may be cut off from the others.
+            self.close();
+        }
+        let mut reads = vec![Read::Absent; keys.len()];
+        positions.into_iter().zip(found).for_each(|(position, read)| reads[position] = read);
+        Ok(reads)
+    }
+
+    async fn libraries(&mut self) -> Result<Vec<Bytes>> {
+        self.open().await?;
+        let mut code: Vec<Bytes> = self.shard_libraries().await?.into_iter().flat_map(BTreeMap::into_values).collect();
+        code.sort_unstable();
+        code.dedup();
+        Ok(code)
+    }
+}
+
+impl Endpoint {
+    async fn open_for_reading(&mut self) -> Result<()> {
+        self.open().await?;
+        if std::mem::replace(&mut self.reported_generation, self.generation) != self.generation && self.pin.is_some() {
+            return Err(Error::Reset(format!("{self} has a new primary")));
+        }
+        Ok(())
+    }
+
+    /// The code of each primary's function libraries, by their names.
+    pub(in crate::mirror) async fn shard_libraries(&mut self) -> Result<Vec<BTreeMap<String, Bytes>>> {
+        let entry = |of: &Value| Some((text_of(of.get("library_name")?), of.get("library_code")?.as_bytes()?.clone()));
+        let mut shards = Vec::new();
+        for (shard, reply) in self.everywhere(command!["FUNCTION", "LIST", "WITHCODE"]).await?.into_iter().enumerate() {
+            if reply.as_ref().is_err_and(|error| !is_unavailable(error)) {
+                // A server without functions need not list them.
+                let memory = self.exchange_at(shard, vec![command!["INFO", "memory"]]).await?.remove(0);
+                if info::field(&text_of(&self.require(memory)?), "number_of_libraries").unwrap_or(0u64) == 0 {
+                    shards.push(BTreeMap::new());
+                    continue;
+                }
+            }
+            shards.push(self.require(reply)?.as_slice().unwrap_or_default().iter().filter_map(entry).collect());
+        }
+        Ok(shards)
+    }
+
+    /// The epoch and slots that each primary of a Redis Cluster claims. A scan could miss a key that migrates.
+    async fn layout(&mut self) -> Result<Vec<String>> {
+        let (mut layout, mut slots) = (Vec::new(), 0);
+        if !self.instance().is_cluster() {
+            return Ok(layout);
+        }
+        for reply in self.everywhere(command!["CLUSTER", "NODES"]).await? {
+            let nodes = text_of(&self.require(reply)?);
+            let own = nodes.lines().find(|line| line.contains("myself,")).unwrap_or_default();
+            let words: Vec<&str> = own.split(' ').skip(6).collect();
+            for range in words.iter().skip(2) {
+                let (first, last) = range.split_once('-').unwrap_or((range, range));
+                let (Ok(first), Ok(last)) = (first.parse::<u16>(), last.parse::<u16>()) else {
+                    return Err(Error::Transient(format!("{self} cannot be scanned while it migrates slots")));
+                };
+                slots += (first..=last).len();
+            }
+            layout.push(words.join(" "));
+        }
+        if slots != usize::from(SLOTS) {
+            self.close();
+            return Err(Error::Transient(format!("slots of {self} have moved")));
+        }
+        Ok(layout)
+    }
+
+    /// The shards and databases that may have keys of a scope.
+    async fn used_databases(&mut self, scope: &Scope) -> Result<Vec<(usize, u16)>> {
+        let mut used = Vec::new();
+        if let Some(only) = scope.database {
+            if self.has_database(only).await? {
+                used.extend((0..self.instances.len()).map(|shard| (shard, only)));
+            }
+        } else if self.is_larder() {
+            // Its INFO omits partitions that are slow to answer.
+            for first in (0..u16::MAX).step_by(DATABASES_STEP.into()) {
+                let sizes = (first..first + DATABASES_STEP).flat_map(|number| [select(number), command!["DBSIZE"]]);
+                let commands = sizes.chain([select(0)]).collect();
+                let replies = self.exchange_at(0, commands).await?;
+                for ([selected, size], number) in replies.as_chunks::<2>().0.iter().zip(first..=u16::MAX) {
+                    if selected.as_ref().is_err_and(|error| error == NO_DATABASE) {
+                        return Ok(used);
+                    }
+                    let size = self.require(selected.clone().and(size.clone()))?;
+                    used.extend((size.as_i64() != Some(0)).then_some((0, number)));
+                }
+            }
+        } else {
+            for (shard, reply) in self.everywhere(command!["INFO", "keyspace"]).await?.into_iter().enumerate() {
+                let place =
+                    |line: &str| Some((shard, line.strip_prefix("db")?.split_once(':')?.0.parse::<u16>().ok()?));
+                used.extend(text_of(&self.require(reply)?).lines().filter_map(place));
+            }
+        }
+        Ok(used)
+    }
+
+    /// Reads with the commands of Redis: first the sizes, and then as many values as fit.
+    async fn dump(&mut self, keys: &[Key]) -> Result<Vec<Read>> {
+        let sizes = keys.iter().map(|key| (key, vec![command!["MEMORY", "USAGE", key.name]])).collect();
+        let sizes = self.by_key(sizes).await?;
+        let is_relative = self.instances.iter().any(|instance| instance.major_version("redis_version") < Some(7));
+        let expiry = if is_relative { "PTTL" } else { "PEXPIRETIME" };
+        let mut bytes = 0;
+        let fitting = sizes.iter().take_while(|size| {
+            let has_room = bytes < READ_BYTES;
+            bytes += size[0].as_ref().map_or(ASSUMED_BYTES, |size| size.as_i64().unwrap_or(0));
+            has_room
+        });
+        let asked = &keys[..fitting.count()];
+        let groups = |is_atomic: bool| {
+            Vec::from_iter(asked.iter().map(|key| {
+                let (value, time) = (command!["DUMP", key.name], command![expiry, key.name]);
+                match is_atomic {
+                    true => (key, vec![command!["MULTI"], value, time, command!["EXEC"]]),
+                    false => (key, vec![time.clone(), value, time]),
+                }
+            }))
+        };
+        let since_ms = if is_relative { clock::unix_ms() } else { 0 };
+        let mut replies = self.by_key(groups(true)).await?;
+        // A user who may only read has no MULTI, and a full Redis 7.0 refuses every command after it.
+        let is_refusal =
+            |error: &String| !is_unavailable(error) && !error.starts_with("EXECABORT") && error != NO_DATABASE;
+        if replies.iter().flatten().any(|reply| reply.as_ref().is_err_and(is_refusal)) {
+            replies = self.by_key(groups(false)).await?;
+        }
+        let mut reads = Vec::with_capacity(keys.len());
+        for (key, replies) in keys.iter().zip(replies) {
+            reads.push(match dumped(replies, since_ms) {
+                Ok(read) => read,
+                Err(error) if error == NO_DATABASE => Read::Absent,
+                Err(error) if is_unavailable(&error) || error.starts_with("EXECABORT") => Read::Deferred,
+                // A missing permission at the source must not delete keys at the target.
+                Err(error) if self.pin.is_some() && !key.is_reserved() => return Err(self.refusal(&error)),
+                Err(error) => Read::Unreadable(error),
+            });
+        }
+        reads.resize(keys.len(), Read::Deferred);
+        Ok(reads)
+    }
+}
+
+/// Interprets the replies to either group of commands. `since_ms` is 0 unless they have PTTL, which counts down.
+fn dumped(replies: Vec<Reply>, since_ms: u64) -> std::result::Result<Read, String> {
+    let values = replies.into_iter().collect::<std::result::Result<Vec<_>, _>>()?;
+    let (payload, expiry) = match values.as_slice() {
+        [.., Value::Array(both)] if both.len() == 2 => {
+            (reply_of(both[0].clone())?, reply_of(both[1].clone())?.as_i64())
+        }
+        [Value::Integer(before), payload, Value::Integer(after)]
+            if before == after || since_ms > 0 && (0..*before).contains(after) =>
+        {
+            (payload.clone(), Some(*before))
+        }
+        _ => return Ok(Read::Deferred),
+    };
+    Ok(match (payload, expiry) {
+        (Value::Null, _) | (_, Some(-2)) => Read::Absent,
+        (Value::Bulk(payload), Some(ms)) => {
+            let deadline_ms = u64::try_from(ms).ok().map(|ms| since_ms + ms);
+            Read::Present(Item { payload, deadline_ms, attributes: None })
+        }
+        _ => Read::Deferred,
+    })
+}

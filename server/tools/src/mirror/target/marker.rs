@@ -1,0 +1,83 @@
+//! The value of the marker key, and the rules by which a mirror may take a target.
+
+use crate::mirror::endpoint::{Cursor, Endpoint};
+use crate::mirror::model::{Error, Identity, Key, Result, Scope, Store};
+use serde::{Deserialize, Serialize};
+
+/// What a mirror asks of its target.
+#[derive(Debug, Clone)]
+pub struct Claim {
+    pub source: Identity,
+    pub scope: Scope,
+    pub replace: bool,
+    pub accept_loss: bool,
+}
+
+/// Stored as JSON.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Marker {
+    pub source: String,
+    pub losses: u64,
+    pub database: Option<u16>,
+    pub prefix: String,
+    /// The function libraries that the target had before, and that must not be replaced.
+    pub foreign_libraries: Vec<String>,
+    /// The mirror process that may write, and how often it has fenced its earlier connections.
+    pub holder: String,
+    pub fences: u64,
+}
+
+impl Marker {
+    pub fn scope(&self) -> Scope {
+        Scope { database: self.database, prefix: self.prefix.clone().into() }
+    }
+}
+
+impl Claim {
+    /// The marker that replaces `found`, without a holder. Only reads.
+    pub(super) async fn admit(&self, target: &mut Endpoint, found: Option<&Marker>) -> Result<Marker> {
+        let Identity { id: source, mut losses } = self.source.clone();
+        if let Some(found) = found {
+            let is_same = found.source == source;
+            if !self.accept_loss && (!is_same || found.losses < losses) {
+                let why = match is_same {
+                    true => "was copied before the source counted a possible loss of writes",
+                    false => "is a copy of another cluster, or of a server that has restarted since",
+                };
+                return Err(Error::Fatal(format!("{target} {why}. To overwrite it all the same, give --accept-loss")));
+            }
+            losses = losses.max(if is_same { found.losses } else { 0 });
+        }
+        let (owned, mut foreign_libraries) = (found.map(Marker::scope), Vec::new());
+        if !self.replace {
+            let takes_libraries = self.scope == Scope::default() && owned != Some(Scope::default());
+            foreign_libraries = match found {
+                Some(found) if !takes_libraries => found.foreign_libraries.clone(),
+                _ => target.shard_libraries().await?.into_iter().flatten().map(|library| library.0).collect(),
+            };
+            let library = foreign_libraries.first().filter(|_| takes_libraries);
+            let key = first_key(target, &self.scope, owned.as_ref()).await?.map(|key| format!("key {key}"));
+            if let Some(example) = key.or(library.map(|name| format!("function library {name}"))) {
+                return Err(Error::Fatal(format!(
+                    "{target} is not empty: it has the {example}. --replace overwrites it, and removes what the source lacks"
+                )));
+            }
+        }
+        let (database, prefix) = (self.scope.database, String::from_utf8_lossy(&self.scope.prefix).into_owned());
+        Ok(Marker { source, losses, database, prefix, foreign_libraries, ..Marker::default() })
+    }
+}
+
+/// Any key that is in `scope` and not in `except`.
+pub async fn first_key(endpoint: &mut Endpoint, scope: &Scope, except: Option<&Scope>) -> Result<Option<Key>> {
+    let (mut cursor, mut has_more) = (Cursor::default(), except.is_none_or(|except| except.hull(scope) != *except));
+    while has_more {
+        let keys;
+        (keys, has_more) = endpoint.scan(scope, &mut cursor).await?;
+        if let Some(key) = keys.into_iter().find(|key| except.is_none_or(|except| !except.contains(key))) {
+            return Ok(Some(key));
+        }
+    }
+    Ok(None)
+}
