@@ -19,7 +19,7 @@ pub mod pfdebug;
 pub mod pfmerge;
 pub mod pfselftest;
 mod sparse;
-mod value;
+pub(crate) mod value;
 
 /// Registers of a HyperLogLog: 2^14.
 const REGISTERS: usize = 1 << 14;

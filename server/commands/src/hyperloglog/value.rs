@@ -62,7 +62,7 @@ pub(super) fn mark_stale(value: &mut [u8]) {
 ///
 /// # Errors
 /// If it is no HyperLogLog, or is corrupt.
-pub(super) fn each_run(value: &[u8], mut visit: impl FnMut(usize, u8, usize)) -> Result<(), CommandError> {
+pub(crate) fn each_run(value: &[u8], mut visit: impl FnMut(usize, u8, usize)) -> Result<(), CommandError> {
     let registers = value.get(HEADER_BYTES..).unwrap_or_default();
     match Encoding::of(value)? {
         Encoding::Dense => {

@@ -1,12 +1,17 @@
 //! Verifies an import against its source: key counts, and a sample of values.
+//!
+//! Unlike `comparison`, it reads a running source by the commands of each type. An import by PSYNC thus needs no
+//! permission for DUMP, and a large collection does not prolong the pause of a switch-over.
 
 use super::remote_keys::libraries;
 use crate::import::info::{self, Database};
 use crate::import::{Sample, SampledKey, Server};
+use crate::mirror::equality::{flatten, is_same, is_similar_document, same_number};
+use crate::mirror::model::Item;
 use crate::{Failure, failed};
 use larder_base::clock;
 use larder_client::{Connection, Value};
-use larder_commands::generic::is_same_value;
+use larder_commands::generic::hyperloglog_registers;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -104,7 +109,7 @@ impl Comparison {
 
 /// The databases of a server that have keys.
 pub(super) async fn databases(connection: &mut Connection) -> Result<Vec<Database>> {
-    info::databases(connection).await.map_err(failed)
+    info::databases_without_markers(connection).await.map_err(failed)
 }
 
 fn unreachable(error: larder_client::Error) -> (Failure, String) {
@@ -182,7 +187,8 @@ pub(super) async fn with_sample(sample: Sample, target: &Server) -> Result<Compa
             let its_deadline_ms = here.call(&[b"PEXPIRETIME", &key]).await.map_err(failed)?.as_i64();
             // The clocks may differ.
             let soon_ms = clock::unix_ms() + DEADLINE_MS as u64;
-            let is_same = is_same_value(&payload, found.as_bytes().map(AsRef::as_ref), soon_ms);
+            let item = |payload| Item { payload, ..Item::default() };
+            let is_same = is_same(Some(&item(payload.into())), found.as_bytes().cloned().map(item).as_ref(), soon_ms);
             let has_deadline =
                 its_deadline_ms == Some(deadline_ms.map_or(-1, |ms| ms as i64)) || found.as_bytes().is_none();
             if deadline_ms.is_none_or(|deadline_ms| deadline_ms > soon_ms) {
@@ -196,7 +202,7 @@ pub(super) async fn with_sample(sample: Sample, target: &Server) -> Result<Compa
 async fn sample(connection: &mut Connection, count: usize) -> Result<BTreeSet<Vec<u8>>> {
     let replies = connection.pipeline(&vec![["RANDOMKEY"]; count]).await;
     let key = |reply: std::result::Result<Value, _>| Some(reply.ok()?.as_bytes()?.to_vec());
-    Ok(replies.into_iter().filter_map(key).collect())
+    Ok(replies.into_iter().filter_map(key).filter(|key| !crate::import::markers::is_mirror_key(key)).collect())
 }
 
 /// A key's value and TTL in comparable form.
@@ -211,33 +217,14 @@ struct KeyContent {
 impl PartialEq for KeyContent {
     fn eq(&self, other: &Self) -> bool {
         let is_forever = |one: &Self| one.left_ms < 0;
-        let document =
-            |one: &Self| serde_json::from_slice(one.elements.first().filter(|_| one.kind == "ReJSON-RL")?).ok();
-        let is_same_document =
-            || document(self).zip(document(other)).is_some_and(|(one, other)| same_json(&one, &other));
+        let is_same_document = || match (&self.elements[..], &other.elements[..]) {
+            ([one], [other]) => self.kind == "ReJSON-RL" && is_similar_document(one, other),
+            _ => false,
+        };
         (&self.kind, self.length) == (&other.kind, other.length)
             && (self.elements == other.elements || is_same_document())
             && is_forever(self) == is_forever(other)
             && (self.left_ms - other.left_ms).abs() <= DEADLINE_MS
-    }
-}
-
-/// Redis reorders members when one is deleted, and prints the narrow floats of its arrays rounded.
-fn same_json(one: &serde_json::Value, other: &serde_json::Value) -> bool {
-    use serde_json::Value::{Array, Object};
-    // bfloat16 has the fewest bits.
-    let rounds_to =
-        |exact: f64, text: f64| f64::from(exact as f32) == exact && (exact - text).abs() <= exact.abs() / 256.0;
-    match (one, other) {
-        (Object(one), Object(other)) => {
-            one.len() == other.len()
-                && one.iter().all(|(key, one)| other.get(key).is_some_and(|other| same_json(one, other)))
-        }
-        (Array(one), Array(other)) if one.len() == other.len() => one.iter().zip(other).all(|(one, other)| {
-            let floats = one.as_f64().zip(other.as_f64()).filter(|_| one.is_f64() && other.is_f64());
-            same_json(one, other) || floats.is_some_and(|(one, other)| rounds_to(one, other) || rounds_to(other, one))
-        }),
-        _ => one == other,
     }
 }
 
@@ -271,8 +258,10 @@ async fn value(connection: &mut Connection, key: &[u8]) -> Result<Option<KeyCont
             .map(|pair| [format!("{} ", pair[0].len()).as_bytes(), &pair.concat()].concat())
             .collect();
     }
-    if kind == "string" {
-        elements.iter_mut().for_each(|string| forget_cached_count(string));
+    if let ("string", [string]) = (kind.as_str(), &mut elements[..])
+        && let Some(registers) = hyperloglog_registers(string)
+    {
+        *string = registers;
     }
     // Servers spell numbers and escapes differently.
     if let ("ReJSON-RL", [text]) = (kind.as_str(), &mut elements[..])
@@ -301,31 +290,6 @@ async fn value(connection: &mut Connection, key: &[u8]) -> Result<Option<KeyCont
     Ok(Some(KeyContent { kind, length, elements, left_ms }))
 }
 
-/// Clears the cardinality that PFCOUNT caches in the header of a HyperLogLog on Redis, and not here.
-fn forget_cached_count(string: &mut [u8]) {
-    if string.starts_with(b"HYLL")
-        && let Some(cache) = string.get_mut(8..16)
-    {
-        cache.fill(0);
-    }
-}
-
-/// A number in one notation, whatever server has written it.
-fn same_number(text: Vec<u8>) -> Vec<u8> {
-    let number = std::str::from_utf8(&text).ok().and_then(|text| text.parse::<f64>().ok());
-    // Adding 0 turns -0 into 0.
-    number.map_or(text, |number| (number + 0.0).to_string().into_bytes())
-}
-
-/// The texts of a reply, one after the other.
-fn flatten(value: &Value, out: &mut Vec<Vec<u8>>) {
-    match (value.as_slice(), value.as_bytes()) {
-        (Some(values), _) => values.iter().for_each(|value| flatten(value, out)),
-        (None, Some(text)) => out.push(text.to_vec()),
-        (None, None) => out.push(format!("{value:?}").into_bytes()),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -343,21 +307,5 @@ mod tests {
         assert_eq!(said(9, 10, (5, 6)), (0, 1));
         assert_eq!(said(9, 10, (6, 6)), (1, 0));
         assert_eq!(said(5, 10, (1, 2)), (1, 0));
-    }
-
-    #[test]
-    fn documents_may_differ_in_order_and_in_the_rounding_of_arrays() {
-        let same = |a, b| same_json(&serde_json::from_str(a).unwrap(), &serde_json::from_str(b).unwrap());
-        assert!(same(r#"{"b":[299.75],"c":3}"#, r#"{"c":3,"b":[299.8]}"#));
-        for (one, other) in [("299.75", "299.8"), ("[1000]", "[1001]"), ("[0.5]", "[0.6]"), ("{}", r#"{"a":1}"#)] {
-            assert!(!same(one, other), "{one}");
-        }
-    }
-
-    #[test]
-    fn a_score_is_the_same_number_in_each_notation() {
-        let same = |a: &str, b: &str| same_number(a.into()) == same_number(b.into());
-        assert!(same("0.1", "0.10000000000000001") && same("1e3", "1000") && same("inf", "inf") && same("-0", "0"));
-        assert!(!same("0.1", "0.10000000000000002") && !same("one", "two"));
     }
 }
