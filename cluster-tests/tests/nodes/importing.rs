@@ -6,6 +6,7 @@ mod files;
 mod modules;
 mod topologies;
 mod ttls;
+mod without_psync;
 
 use cluster_tests::process::{Client, Cluster, RedisServer, Value, encode, larder_binary, leave_out, wait_until};
 use std::collections::BTreeSet;
@@ -315,6 +316,7 @@ fn source_with(records: &[u8], writes: &[&str]) -> SocketAddr {
                         }
                         "psync2" | "INFO" | "PING" => b"+OK\r\n".to_vec(),
                         "ACL" => b"*0\r\n".to_vec(),
+                        "EXISTS" => b":0\r\n".to_vec(),
                         _ => continue,
                     };
                     if out.write_all(&answer).is_err() {

@@ -3,7 +3,7 @@
 use super::*;
 
 /// Sends a command to all nodes: the one that has the key runs it.
-fn on_all(nodes: &[RedisServer], commands: impl Iterator<Item = String> + Clone) {
+pub(super) fn on_all(nodes: &[RedisServer], commands: impl Iterator<Item = String> + Clone) {
     for node in nodes {
         let mut client = node.connect().unwrap();
         commands.clone().for_each(|command| drop(client.words(&command).unwrap()));

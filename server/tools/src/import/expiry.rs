@@ -18,7 +18,7 @@ pub(super) fn held(at_ms: u64) -> u64 {
 }
 
 /// The true time, if this one is held.
-pub(super) fn released(at_ms: u64) -> Option<u64> {
+pub(crate) fn released(at_ms: u64) -> Option<u64> {
     HELD_EXPIRY_MS.contains(&at_ms).then(|| at_ms - HELD_EXPIRY_MS.start)
 }
 

@@ -2,13 +2,15 @@
 
 use super::feed::WriteStream;
 use super::link::LinkError;
+use super::markers::LEASE_KEY;
 use super::origin::{Origin, Primaries, Primary, RESHARDED};
 use super::status::{Phase, Status, Stream};
 use super::{Hold, ImportStats, LoadProgress, Server, Target, survey};
+use crate::replies::is_transient;
 use crate::{Failure, Outcome, failed};
 use bytes::Bytes;
-use futures::future::try_join_all;
-use larder_rdb::file::{FileError, FileReader, Record};
+use futures::future::{join_all, try_join_all};
+use larder_rdb::file::{FileError, FileItem, FileReader, Record};
 use std::cell::Cell;
 use std::convert::Infallible;
 use std::fs::File;
@@ -82,9 +84,14 @@ impl SourceFollower {
 
     async fn sync_and_replicate(&self) -> Result<Infallible, StopReason> {
         let primaries = self.find_primaries().await?;
+        self.refuse_echo(&primaries, &[]).await?;
         let snapshots = self.receive_all(&primaries).await?;
+        self.refuse_echo(&primaries, &snapshots).await?;
+        if has_lease(&self.target).await == Some(true) {
+            return Err(failed("a mirror writes to this cluster. Stop that mirror first").into());
+        }
         // A source that restarted empty must not wipe the data here.
-        if self.status.has_items() && are_empty(&snapshots).map_err(failed)? {
+        if self.status.has_items() && !has_item(&snapshots, |_| true).await.map_err(failed)? {
             let name = &self.origin.server.address;
             return Err(failed(format!("{name} has no keys any more: what was copied before stays")).into());
         }
@@ -102,6 +109,21 @@ impl SourceFollower {
             Err(stopped) = try_join_all(repeating) => Err(stopped),
             stopped = watching => Err(stopped),
         }
+    }
+
+    /// Fails if a mirror writes to the source. A user that may only replicate learns that from the `snapshots`.
+    async fn refuse_echo(&self, primaries: &Primaries, snapshots: &[Snapshot]) -> Outcome {
+        let is_target = match join_all(primaries.servers().iter().map(has_lease)).await.into_iter().flatten().max() {
+            Some(answer) => answer,
+            None => has_item(snapshots, |item| item.key == LEASE_KEY.as_bytes()).await.map_err(failed)?,
+        };
+        if is_target {
+            let name = &self.origin.server.address;
+            return Err(failed(format!(
+                "a mirror writes to {name}, so following it could echo. Stop that mirror first"
+            )));
+        }
+        Ok(())
     }
 
     async fn connect(&self) -> Result<Target, (Failure, String)> {
@@ -218,6 +240,10 @@ impl SourceFollower {
                     });
                 }
                 Err(LinkError::NotNow(reason)) => self.status.set_trouble(Some(reason)),
+                Err(LinkError::Refused(reason)) if !reason.starts_with("NOAUTH") && !is_transient(&reason) => {
+                    self.status.note_psync_refusal(&reason);
+                    return Err(LinkError::Refused(reason).explain(&source));
+                }
                 Err(error) => return Err(error.explain(&source)),
             }
             tokio::time::sleep(PAUSE).await;
@@ -243,14 +269,23 @@ async fn until_resharded(primaries: &Primaries) -> StopReason {
     }
 }
 
-/// Whether none of the RDB files has an item.
-fn are_empty(snapshots: &[Snapshot]) -> Result<bool, FileError> {
+/// Whether one of the RDB files has such an item.
+async fn has_item(snapshots: &[Snapshot], is_wanted: fn(&FileItem) -> bool) -> Result<bool, FileError> {
     for snapshot in snapshots {
-        if FileReader::new(&snapshot.file)?.any(|record| matches!(record, Ok(Record::Item(_)))) {
-            return Ok(false);
+        let mut file = snapshot.file.try_clone()?;
+        file.rewind()?;
+        let is_found = move |record: Result<Record, _>| matches!(record, Ok(Record::Item(item)) if is_wanted(&item));
+        let search = move || FileReader::new(file).map(|mut records| records.any(is_found));
+        if tokio::task::spawn_blocking(search).await.map_err(std::io::Error::other)?? {
+            return Ok(true);
         }
     }
-    Ok(true)
+    Ok(false)
+}
+
+/// Whether a mirror writes to a server; `None` if it does not tell.
+async fn has_lease(server: &Server) -> Option<bool> {
+    Some(server.connect_plainly().await.ok()?.call(&[b"EXISTS", LEASE_KEY.as_bytes()]).await.ok()?.as_i64()? > 0)
 }
 
 impl Target {

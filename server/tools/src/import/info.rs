@@ -1,5 +1,6 @@
 //! Parses a server's INFO output.
 
+use super::markers::{LEASE_KEY, MARKER_KEY};
 use larder_client::{Connection, Error};
 use std::str::FromStr;
 
@@ -33,4 +34,14 @@ pub async fn databases(connection: &mut Connection) -> Result<Vec<Database>, Err
         Some(Database { number: name.parse().ok()?, keys, expiring: expiring.unwrap_or(0) })
     };
     Ok(section(connection, "keyspace").await?.lines().filter_map(line).collect())
+}
+
+/// The same without a mirror's own keys, which no import copies. They are found only while database 0 is selected.
+pub async fn databases_without_markers(connection: &mut Connection) -> Result<Vec<Database>, Error> {
+    let mut all = databases(connection).await?;
+    if let Some(first) = all.first_mut().filter(|first| first.number == 0) {
+        let markers: u64 = connection.query(("EXISTS", MARKER_KEY, LEASE_KEY)).await.unwrap_or(0);
+        first.keys = first.keys.saturating_sub(markers);
+    }
+    Ok(all)
 }

@@ -75,7 +75,7 @@ impl LinkError {
             Self::TempFile(_) => failed(self),
             Self::Refused(reason) => {
                 let reason = reason.trim_end_matches('.');
-                failed(format!("{name} refuses PSYNC: {reason}. `larder import` needs none without --follow"))
+                failed(format!("{name} refuses PSYNC: {reason}. `larder import --follow` can start without it"))
             }
             Self::Denied(reason) | Self::NotNow(reason) => failed(format!("{name}: {reason}")),
             Self::Lost(error) => {

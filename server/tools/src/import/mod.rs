@@ -20,6 +20,7 @@ mod hold;
 pub mod info;
 mod link;
 mod manifest;
+pub mod markers;
 mod origin;
 mod release;
 mod sample;
@@ -30,10 +31,12 @@ mod target;
 mod writes;
 
 pub use evictions::Evictions;
+pub(crate) use expiry::released;
 pub use files::Files;
 pub use follower::SourceFollower;
 pub use hold::{ADVICE, HOLDING, Hold, RELEASING};
 pub use origin::Origin;
+pub(crate) use origin::{Primaries, Primary};
 pub use release::ReleaseSummary;
 pub use sample::{Sample, SampledKey};
 pub use status::{Phase, Status};
@@ -77,7 +80,7 @@ impl Server {
     }
 
     /// Another server with the same credentials.
-    fn at(&self, address: Address) -> Self {
+    pub(crate) fn at(&self, address: Address) -> Self {
         Self { address, ..self.clone() }
     }
 }

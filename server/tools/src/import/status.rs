@@ -26,6 +26,7 @@ struct State {
     left_out: Option<String>,
     /// Whether the cluster was filled before.
     has_items: bool,
+    psync_refusal: Option<String>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -101,6 +102,16 @@ impl Status {
         let mut state = self.0.lock();
         (state.uncopied, state.left_out) = (stats.failed + stats.libraries_failed, stats.left_out_reason());
         (state.phase, state.has_items) = (Phase::Following, true);
+    }
+
+    pub(super) fn note_psync_refusal(&self, reply: &str) {
+        self.0.lock().psync_refusal = Some(reply.to_owned());
+    }
+
+    /// The source's reply, if it has refused PSYNC before anything here was deleted or put on hold.
+    pub fn psync_refusal(&self) -> Option<String> {
+        let state = self.0.lock();
+        state.psync_refusal.clone().filter(|_| state.primaries.is_none())
     }
 
     pub(super) fn has_items(&self) -> bool {

@@ -38,7 +38,7 @@ pub async fn module_data(
     let info = info::section(&mut connection, "modules").await.unwrap_or_default();
     let unseen = |what: &str, why: &str| warn(format!("if {} has {what}, they are left out: {why}", source.address));
     for module in modules(&info).filter(|module| !KNOWN_MODULES.contains(module)) {
-        unseen(&format!("data of the module {module} outside keys"), "only a file or --follow shows them");
+        unseen(&format!("data of the module {module} outside keys"), "only a file or PSYNC shows them");
     }
     let indexes = async {
         let mut all = BTreeSet::new();

@@ -4,6 +4,7 @@ use super::evictions::ExpiryTimes;
 use super::expiry::{held, hold_write};
 use super::follower::StopReason;
 use super::handoff::Handoff;
+use super::markers::is_mirror_key;
 use super::sample::Sample;
 use super::writes::{has_metadata, is_about_producers, is_duplicate, translated};
 use super::{Hold, Server};
@@ -211,6 +212,9 @@ impl Target {
 
     /// Adds an item to the batch, and sends the batch when it is full.
     pub async fn store(&mut self, item: FileItem) -> Outcome {
+        if is_mirror_key(&item.key) {
+            return Ok(());
+        }
         let mut payload = match item.value {
             FileValue::Payload(payload) => payload,
             FileValue::Foreign(reason) => {

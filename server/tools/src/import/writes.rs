@@ -1,5 +1,6 @@
 //! Translates replicated writes into commands that Larder supports.
 
+use super::markers::is_mirror_key;
 use bytes::Bytes;
 use larder_rdb::{KEY_METADATA, rewrite};
 
@@ -9,6 +10,9 @@ pub(super) fn translated(write: &[Bytes]) -> Vec<Vec<Bytes>> {
     match name.as_slice() {
         // PFCOUNT is replicated because Redis caches the count in the value. Larder does not.
         b"" | b"PING" | b"REPLCONF" | b"PFCOUNT" => Vec::new(),
+        // These may name other keys, too.
+        b"DEL" | b"UNLINK" => vec![write.to_vec()],
+        _ if write.get(1).is_some_and(|key| is_mirror_key(key)) => Vec::new(),
         b"RESTORE" | b"RESTORE-ASKING" => {
             let mut write = write.to_vec();
             if let Some(payload) = write.get(3).and_then(|payload| rewrite::portable(payload)) {

@@ -3,9 +3,11 @@
 
 use super::import::{release, report_warning, show_loaded};
 use super::signals::Signals;
-use super::{Progress, Remote, compare};
+use super::{Progress, Remote, compare, follow_keys};
 use crate::import::{Evictions, Hold, Origin, Phase, Server, SourceFollower, Status, Target};
+use crate::mirror::model::MARKER_KEY;
 use crate::{Outcome, failed, say};
+use clap::ArgMatches;
 use serde_json::json;
 use std::convert::Infallible;
 use std::pin::pin;
@@ -23,11 +25,17 @@ const END_MAX: Duration = Duration::from_secs(30);
 /// Follows `origin` until a signal comes, and compares both then.
 pub(super) async fn run(
     remote: &Remote,
+    matches: &ArgMatches,
     origin: Origin,
     mut target: Target,
     evictions: &Evictions,
     progress: &Progress,
 ) -> Outcome {
+    let marker = target.connection.call(&[b"EXISTS", MARKER_KEY.as_bytes()]).await;
+    if !target.replace && marker.is_ok_and(|count| count.as_i64() == Some(1)) {
+        report_warning(format!("{} has a copy that was made without PSYNC: resuming it", remote.address));
+        return follow_keys::run(remote, matches, origin, evictions).await;
+    }
     let has_keys = compare::databases(&mut target.connection).await?.iter().any(|database| database.keys > 0);
     if has_keys && !target.replace {
         return Err(failed(format!("{} has keys. --replace deletes them all first", remote.address)));
@@ -45,6 +53,12 @@ pub(super) async fn run(
     };
     let mut signals = Signals::new()?;
     let followed = follow_until_signal(&follower, evictions, remote.json, &mut signals, progress).await;
+    if let Some(refusal) = follower.status.psync_refusal() {
+        progress.end();
+        let name = &follower.origin.server.address;
+        report_warning(format!("{name} refuses PSYNC ({}): copying keys as they change instead", refusal.trim()));
+        return follow_keys::run(remote, matches, follower.origin, evictions).await;
+    }
     release(followed, &follower.hold, &mut signals, progress).await?;
     progress.show("comparing");
     let primaries = follower.status.primaries().ok_or_else(|| failed("nothing was copied"))?;

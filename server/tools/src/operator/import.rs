@@ -3,7 +3,7 @@
 use super::compare::{self, Comparison};
 use super::remote_keys::Source;
 use super::signals::Signals;
-use super::{Progress, Remote, follow, tls};
+use super::{Progress, Remote, follow, mirror};
 use crate::import::{
     ADVICE, Evictions, Files, Hold, ImportStats, LoadProgress, Origin, ReleaseSummary, Sample, Server, Target, survey,
 };
@@ -39,13 +39,12 @@ struct Findings {
 pub(super) async fn run(remote: &Remote, matches: &ArgMatches) -> Outcome {
     let from = matches.get_one::<String>("SOURCE").map_or("", String::as_str);
     let (replace, follow) = (matches.get_flag("replace"), matches.get_flag("follow"));
-    let master_name = matches.get_one::<String>("master-name").cloned();
     let progress = Progress::new(remote.json);
     let url = from.parse::<Url>().ok();
     if follow && url.as_ref().is_none_or(|url| url.database.is_some()) {
         return Err(misconfigured("--follow needs a running server with all its databases: redis://HOST:PORT"));
     }
-    if master_name.is_some() && url.is_none() {
+    if matches.contains_id("master-name") && url.is_none() {
         return Err(misconfigured("--master-name needs a Sentinel: redis://HOST:PORT"));
     }
     let target = Target::connect(remote.server(), replace, report_warning).await;
@@ -60,10 +59,9 @@ pub(super) async fn run(remote: &Remote, matches: &ArgMatches) -> Outcome {
     let evictions = Evictions::watch(&mut target).await;
     let found = match url {
         Some(url) => {
-            let tls = if url.is_secure { Some(tls::from_files(matches).map_err(misconfigured)?) } else { None };
-            let origin = Origin { server: Server { address: url.address, options: url.options, tls }, master_name };
+            let origin = mirror::origin_of(matches, from)?;
             if follow {
-                return follow::run(remote, origin, target, &evictions, &progress).await;
+                return follow::run(remote, matches, origin, target, &evictions, &progress).await;
             }
             let copying = from_servers(remote, &origin, url.database, &mut target, &progress);
             Signals::new()?.interrupt(copying, INTERRUPTED).await
@@ -260,20 +258,11 @@ async fn from_servers(
 ) -> Result<Findings, (Failure, String)> {
     let primaries = origin.primaries().await?;
     let servers = primaries.servers();
-    let connect = async |server: &Server| Source::connect(server.clone(), "redis://:PASSWORD@HOST:PORT").await;
     // Nothing is copied unless all primaries answer.
-    let (mut total, mut libraries) = (0, BTreeSet::new());
+    let total = survey_source(remote, &servers, only, &mut target.stats).await?;
+    let mut libraries = BTreeSet::new();
     for server in &servers {
-        let mut source = connect(server).await?;
-        let databases = databases(&mut source, only).await?;
-        total += databases.iter().map(|(_, keys)| keys).sum::<u64>();
-        libraries.extend(source.all_libraries().await?);
-        let numbers = databases.iter().map(|(number, _)| *number).chain([only.unwrap_or(0)]).collect();
-        let found = survey::module_data(server, &numbers, report_warning).await;
-        target.stats.left_out.extend(found.map_err(|error| failed(format!("{}: {error}", server.address)))?);
-    }
-    if let Some(source) = servers.first() {
-        survey::warn_of_users(source, &remote.server(), report_warning).await;
+        libraries.extend(connect(server).await?.all_libraries().await?);
     }
     for code in libraries {
         target.add_library(&code).await?;
@@ -293,6 +282,31 @@ async fn from_servers(
     progress.end();
     primaries.check_slots().await?;
     Ok(Findings { compared: if_compared(compare::run(&servers, &remote.server(), only).await), ..Findings::default() })
+}
+
+async fn connect(server: &Server) -> Result<Source, (Failure, String)> {
+    Source::connect(server.clone(), "redis://:PASSWORD@HOST:PORT").await
+}
+
+/// Warns of the source's users, and records in `stats` what its modules keep outside keys. Returns its number of keys.
+pub(super) async fn survey_source(
+    remote: &Remote,
+    servers: &[Server],
+    only: Option<u64>,
+    stats: &mut ImportStats,
+) -> Result<u64, (Failure, String)> {
+    let mut total = 0;
+    for server in servers {
+        let databases = databases(&mut connect(server).await?, only).await?;
+        total += databases.iter().map(|(_, keys)| keys).sum::<u64>();
+        let numbers = databases.iter().map(|(number, _)| *number).chain([only.unwrap_or(0)]).collect();
+        let found = survey::module_data(server, &numbers, report_warning).await;
+        stats.left_out.extend(found.map_err(|error| failed(format!("{}: {error}", server.address)))?);
+    }
+    if let Some(source) = servers.first() {
+        survey::warn_of_users(source, &remote.server(), report_warning).await;
+    }
+    Ok(total)
 }
 
 /// The databases to copy, and how many keys each has.

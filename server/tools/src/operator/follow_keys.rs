@@ -1,0 +1,57 @@
+//! `larder import --follow` for a source that refuses PSYNC: a mirror from that source into the cluster.
+
+use super::Remote;
+use super::import::{report_warning, survey_source};
+use super::mirror::{self, Job};
+use super::signals::Signals;
+use crate::import::{Evictions, ImportStats, Origin};
+use crate::mirror::copier::check_echo;
+use crate::mirror::endpoint::Endpoint;
+use crate::mirror::model::{Key, LEASE_KEY, Read, Scope, Store};
+use crate::mirror::notifications::{NotificationFeed, REQUIREMENT};
+use crate::mirror::target::Claim;
+use crate::mirror::wire::ChangeFeed;
+use crate::{Outcome, failed, say};
+use clap::ArgMatches;
+use serde_json::json;
+
+/// Follows `origin` until a signal comes, and compares both then.
+pub(super) async fn run(remote: &Remote, matches: &ArgMatches, origin: Origin, evictions: &Evictions) -> Outcome {
+    let mut stats = ImportStats::default();
+    let preparing = async {
+        let mut source = Endpoint::connect(origin.clone()).await?;
+        let (replace, accept_loss) = (matches.get_flag("replace"), matches.get_flag("accept-loss"));
+        let claim = Claim { source: source.pin().await?, scope: Scope::default(), replace, accept_loss };
+        if let [Read::Unreadable(reason)] = &source.read(&[Key::new(0, LEASE_KEY.as_bytes())]).await?[..] {
+            return Err(failed(format!(
+                "{source} must permit MULTI, EXEC, DUMP and reading TTLs on all keys: {reason}"
+            )));
+        }
+        check_echo(&mut source).await?;
+        survey_source(remote, &source.servers(), None, &mut stats).await?;
+        let notifications = if source.is_larder() { None } else { Some(NotificationFeed::open(origin).await?) };
+        let target = Endpoint::connect(Origin { server: remote.server(), master_name: None }).await?;
+        let is_incomplete = !stats.left_out.is_empty();
+        Ok((Job { source, target, claim, name: None, follows: true, is_import: true, is_incomplete }, notifications))
+    };
+    let (job, notifications) = Signals::new()?.interrupt(preparing, "interrupted before anything was copied").await?;
+    match stats.left_out_reason() {
+        Some(missing) if remote.json => say(json!({ "incomplete": missing })),
+        Some(missing) => report_warning(format!("the copy is incomplete: {missing}")),
+        None => {}
+    }
+    let outcome = if let Some(feed) = notifications {
+        if !feed.is_setting_known() {
+            report_warning(format!("{REQUIREMENT}. CONFIG GET does not show it, so check it with your provider"));
+        }
+        mirror::run(remote, job, feed).await
+    } else {
+        let feed = ChangeFeed::new(job.source.another(), job.claim.source.clone());
+        mirror::run(remote, job, feed).await
+    };
+    let reasons = stats.left_out_reason().into_iter().chain(Evictions::reason(evictions.count().await));
+    reasons.fold(outcome, |outcome, reason| match outcome {
+        Ok(()) => Err(failed(reason)),
+        Err((failure, first)) => Err((failure, format!("{first}; {reason}"))),
+    })
+}
