@@ -1,109 +1,97 @@
-//! Translates replicated writes into commands that Larder supports.
+//! Compares all keys and function libraries of two servers.
 
-use super::markers::is_mirror_key;
+use super::recheck::{Kind, Mismatch, recheck, retry};
+use super::report::{Findings, Report};
+use crate::import::released;
+use crate::mirror::endpoint::Endpoint;
+use crate::mirror::equality::{Equality, Tolerance, digest};
+use crate::mirror::model::{Error, Key, Read, Result, Scope, Store};
+use crate::operator::Progress;
 use bytes::Bytes;
-use larder_rdb::{KEY_METADATA, rewrite};
+use larder_base::clock;
+use larder_client::Value;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
-/// The commands to execute for a write; none if it has no effect here.
-pub(super) fn translated(write: &[Bytes]) -> Vec<Vec<Bytes>> {
-    let name = write.first().map(|name| name.to_ascii_uppercase()).unwrap_or_default();
-    match name.as_slice() {
-        // PFCOUNT is replicated because Redis caches the count in the value. Larder does not.
-        b"" | b"PING" | b"REPLCONF" | b"PFCOUNT" => Vec::new(),
-        // These may name other keys, too.
-        b"DEL" | b"UNLINK" => vec![write.to_vec()],
-        _ if write.get(1).is_some_and(|key| is_mirror_key(key)) => Vec::new(),
-        b"RESTORE" | b"RESTORE-ASKING" => {
-            let mut write = write.to_vec();
-            if let Some(payload) = write.get(3).and_then(|payload| rewrite::portable(payload)) {
-                write[3] = payload.into();
+/// Mismatching keys are rechecked in batches of this size. After as many differences, further ones are only counted.
+const SUSPECTS_MAX: usize = 10_000;
+/// How often the comparison starts again because a server may have lost keys.
+const RESTARTS_MAX: usize = 2;
+/// Keys in one request.
+const READ_KEYS_MAX: usize = 500;
+
+/// The two sides, and the terms on which they are compared.
+pub(super) struct Pair<'a> {
+    pub source: &'a mut Endpoint,
+    pub target: &'a mut Endpoint,
+    pub scope: &'a Scope,
+    pub tolerance: Tolerance,
+    pub max_lag: Duration,
+    /// Whether the target is known to be the copy, and so should have no tagged keys.
+    pub is_mirror: bool,
+}
+
+impl Pair<'_> {
+    pub async fn compare(&mut self, progress: &Progress) -> Result<Report> {
+        for _ in 0..RESTARTS_MAX {
+            match self.compare_once(progress).await {
+                Err(Error::Reset(reason)) => progress.show(&format!("comparing again: {reason}")),
+                result => return result,
             }
-            vec![write]
         }
-        b"XADD" => added_once(write),
-        _ => vec![write.to_vec()],
+        self.compare_once(progress).await
     }
-}
 
-/// Whether a write restores a key with metadata, which [`translated`] strips.
-pub(super) fn has_metadata(write: &[Bytes]) -> bool {
-    write.get(3).is_some_and(|payload| payload.first() == Some(&KEY_METADATA))
-        && write[0].to_ascii_uppercase().starts_with(b"RESTORE")
-}
-
-/// Whether a write only updates a stream's state of idempotent producers, which earlier versions do not keep.
-pub(super) fn is_about_producers(write: &[Bytes]) -> bool {
-    [&b"XCFGSET"[..], b"XIDMPRECORD"].iter().any(|name| write[0].eq_ignore_ascii_case(name))
-}
-
-/// Whether a write was refused only because another primary of a Redis Cluster has sent the same one: each has all
-/// functions.
-pub(super) fn is_duplicate(write: &[Bytes], reason: &str) -> bool {
-    write[0].eq_ignore_ascii_case(b"FUNCTION") && (reason.contains("already exists") || reason.contains("not found"))
-}
-
-/// Rewrites XADD without IDMP or IDMPAUTO: the source has chosen an id if the entry is new, and leaves `*` for a
-/// duplicate. The ids given with IDMP are recorded by a following XIDMPRECORD. Those of IDMPAUTO are internal to each
-/// server.
-fn added_once(write: &[Bytes]) -> Vec<Vec<Bytes>> {
-    let (mut at, mut found) = (2, None);
-    while let Some(word) = write.get(at) {
-        let words = match word.to_ascii_uppercase().as_slice() {
-            b"NOMKSTREAM" | b"KEEPREF" | b"DELREF" | b"ACKED" => 1,
-            b"MAXLEN" | b"MINID" if write.get(at + 1).is_some_and(|sign| matches!(&sign[..], b"~" | b"=")) => 3,
-            b"MAXLEN" | b"MINID" | b"LIMIT" => 2,
-            b"IDMP" => 3,
-            b"IDMPAUTO" => 2,
-            _ => break,
-        };
-        if word.to_ascii_uppercase().starts_with(b"IDMP") {
-            found = Some(at..at + words);
+    async fn compare_once(&mut self, progress: &Progress) -> Result<Report> {
+        let mut report =
+            Report { source: self.source.to_string(), target: self.target.to_string(), ..Report::default() };
+        let (mut suspects, max_lag) = (BTreeSet::new(), self.max_lag);
+        for is_target in [false, true] {
+            let (mut cursor, mut has_more) = (Default::default(), true);
+            while has_more {
+                let side = if is_target { &mut *self.target } else { &mut *self.source };
+                let (mut keys, more) = retry(async || side.scan(self.scope, &mut cursor).await).await?;
+                has_more = more;
+                if is_target {
+                    keys.retain(|key| !suspects.contains(key));
+                    keys = self.absent_from_source(keys).await?;
+                }
+                let mut mismatches = self.look(keys, &mut report).await?;
+                mismatches.dedup_by(|one, other| one.subject == other.subject);
+                if report.differences.total() >= SUSPECTS_MAX {
+                    mismatches.iter().for_each(|one| report.differences.add(one.kind, &one.subject));
+                } else {
+                    suspects.extend(mismatches.into_iter().map(|one| one.subject));
+                }
+                progress.show_often(&format!("comparing: {} keys", report.keys));
+                if suspects.len() >= SUSPECTS_MAX || is_target && !has_more {
+                    let look = async |keys| self.look(keys, &mut Report::default()).await;
+                    let verdicts = recheck(std::mem::take(&mut suspects), max_lag, look).await?;
+                    verdicts.kinds.iter().for_each(|(key, kind)| report.differences.add(*kind, key));
+                    report.saw_writes |= verdicts.saw_writes;
+                }
+            }
         }
-        at += words;
+        report.functions = self.compare_libraries().await?;
+        Ok(report)
     }
-    let mut write = write.to_vec();
-    let Some(found) = found.filter(|found| found.end <= write.len()) else { return vec![write] };
-    let id = write.get(at).cloned().unwrap_or_default();
-    if &id[..] == b"*" {
-        return Vec::new();
-    }
-    let key = write[1].clone();
-    let names: Vec<Bytes> = write.drain(found).skip(1).collect();
-    match &names[..] {
-        [producer, name] => {
-            let record = vec![Bytes::from_static(b"XIDMPRECORD"), key, producer.clone(), name.clone(), id];
-            vec![write, record]
-        }
-        _ => vec![write],
-    }
-}
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn entries_of_idempotent_producers_are_added_once() {
-        let translate = |text: &str| {
-            let words: Vec<Bytes> = text.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
-            let text = |write: &Vec<Bytes>| String::from_utf8(write.join(&b' ')).unwrap();
-            translated(&words).iter().map(text).collect::<Vec<_>>().join("; ")
-        };
-        for (write, repeated) in [
-            ("xadd s IDMP p i 5-0 a b", "xadd s 5-0 a b; XIDMPRECORD s p i 5-0"),
-            ("xadd s NOMKSTREAM idmpauto p MAXLEN = 5 5-0 a b", "xadd s NOMKSTREAM MAXLEN = 5 5-0 a b"),
-            ("xadd s IDMP p i * a b", ""),
-            ("xadd s MAXLEN 5 5-0 IDMP p i *", "xadd s MAXLEN 5 5-0 IDMP p i *"),
-            ("xadd s IDMP", "xadd s IDMP"),
-            ("XCFGSET s IDMP-MAXSIZE 5", "XCFGSET s IDMP-MAXSIZE 5"),
-            ("PING", ""),
-            ("SET a b", "SET a b"),
-        ] {
-            assert_eq!(translate(write), repeated, "{write}");
-        }
+    /// The other keys were compared when the source was scanned.
+    async fn absent_from_source(&mut self, keys: Vec<Key>) -> Result<Vec<Key>> {
+        let commands: Vec<_> = keys.iter().map(|key| (key.clone(), vec!["EXISTS".into(), key.name.clone()])).collect();
+        let replies = retry(async || self.source.pipeline(&commands).await).await?;
+        let absent = keys.into_iter().zip(replies).filter(|(_, reply)| *reply != Ok(Value::Integer(1)));
+        Ok(absent.map(|(key, _)| key).collect())
     }
-}
-copies = read_some(self.target, &mut rest).await?;
+
+    /// Reads keys on both sides, holding one reply of each at a time, and counts them in `report`.
+    async fn look(&mut self, mut keys: Vec<Key>, report: &mut Report) -> Result<Vec<Mismatch<Key>>> {
+        let mut found = Vec::new();
+        while !keys.is_empty() {
+            let originals = read_some(self.source, &mut keys).await?;
+            let mut rest: Vec<Key> = originals.keys().cloned().collect();
+            while !rest.is_empty() {
+                let copies = read_some(self.target, &mut rest).await?;
                 let equality = Equality { tolerance: self.tolerance, now_ms: clock::unix_ms() };
                 for (key, copy) in &copies {
                     let reads = [&originals[key], copy];
