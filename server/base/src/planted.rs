@@ -267,6 +267,18 @@ bugs! {
     RequestIdIsReused: "request-id-is-reused",
     /// Replies are matched with requests by their order.
     RepliesMatchInOrder: "replies-match-in-order",
+    /// A mirror's cursor that a replica cannot continue leads to no scan.
+    ChangeGapIsIgnored: "change-gap-is-ignored",
+    /// A new leader continues a mirror's cursor at its latest mark.
+    CursorResumesAtLatestMark: "cursor-resumes-at-latest-mark",
+    /// Changed keys are listed without waiting for transactions that may have committed.
+    ChangesPassLocks: "changes-pass-locks",
+    /// A mirror forgets the keys of a write that has failed.
+    MirrorDropsFailedWrites: "mirror-drops-failed-writes",
+    /// A mirror's scan leaves the keys that only the target has.
+    MirrorKeepsExtraKeys: "mirror-keeps-extra-keys",
+    /// A mirror goes on after its source has counted a loss.
+    MirrorIgnoresLoss: "mirror-ignores-loss",
 }
 
 #[cfg(feature = "planted-bugs")]

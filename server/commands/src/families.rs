@@ -76,6 +76,9 @@ pub static MUTATIONS: &[&CommandSpec] = &[
     &cache::steps::SET_FEED,
     &larder_engine::internal::digest::CHECK_DIGEST,
     &migration::RESTORE_MOVED,
+    &cluster::larder::changes::LIST_CHANGES,
+    &cluster::larder::changes::MARK_CHANGES,
+    &cluster::larder::changes::DUMP_ITEMS,
 ];
 
 #[cfg(test)]

@@ -56,6 +56,7 @@ pub trait Cluster: Send + Sync {
     fn link_changes(&self) -> u64;
     fn leader_fingerprint(&self) -> Option<u64>;
     fn level(&self) -> FeatureLevel;
+    fn losses(&self) -> u64;
     fn key_plan(&self) -> KeyPlan;
     fn request_key_plan(&self, order: KeyOrder) -> BoxFuture<'static, Result<PartitionMapEpoch, MergeError>>;
 }
@@ -297,6 +298,10 @@ impl Bus for StubNode {
 impl Metadata for StubNode {
     fn level(&self) -> FeatureLevel {
         self.cluster.as_ref().map_or_else(|| *self.level.lock(), |cluster| cluster.level())
+    }
+
+    fn losses(&self) -> u64 {
+        self.cluster.as_ref().map_or(0, |cluster| cluster.losses())
     }
 
     fn key_plan(&self) -> KeyPlan {

@@ -5,7 +5,7 @@
 //! CacheSteps     CACHE commands             Waits        blocking commands
 //! Coordinator    follows keys that have moved, and runs distributed transactions
 //! KeyPlacement   mode, layout, migrations   Watches      WATCH            Snapshots   backups, checkpoint barrier
-//! Resolver       the commit protocol
+//! Resolver       the commit protocol        Changes      the change feed of mirrors
 //! Router         runs a sub-batch here or forwards it, and retries
 //! Outcomes       lost replies               Liveness     probes
 //! ```
@@ -16,6 +16,7 @@
 pub mod arguments;
 pub mod batch;
 pub mod cache;
+mod changes;
 pub mod clock;
 mod commit;
 pub mod coordinator;
@@ -44,6 +45,7 @@ pub use memory_gate::{Durability, MemoryGate, Unlimited};
 pub use rejection::Rejection;
 
 use cache::CacheSteps;
+use changes::Changes;
 use clock::ClockReading;
 use commit::Resolver;
 use coordinator::Coordinator;
@@ -75,6 +77,7 @@ pub struct Dispatcher {
     pub waits: Arc<Waits>,
     pub cache: Arc<CacheSteps>,
     pub snapshots: Snapshots,
+    pub changes: Changes,
 }
 
 impl Dispatcher {
@@ -107,6 +110,7 @@ impl Dispatcher {
             CacheSteps { router: router.clone(), coordinator: coordinator.clone(), waits: waits.clone() }.into();
         let snapshots = Snapshots { router: router.clone(), resolver };
         Arc::new(Self {
+            changes: Changes { router: router.clone() },
             routes,
             node,
             memory,

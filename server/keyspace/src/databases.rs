@@ -264,6 +264,10 @@ impl Region {
         debug_assert!(self.undo.is_none(), "a swap cannot be undone");
         changes::note(one, b"", ChangeKind::Cleared);
         self.change_times.iter_mut().for_each(|times| times.note_all());
+        if let Some(log) = &mut self.change_log {
+            log.add_prefix(one, b"");
+            log.add_prefix(other, b"");
+        }
         let selected = self.database;
         for database in [other, one] {
             self.select(database);

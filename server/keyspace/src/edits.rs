@@ -122,6 +122,9 @@ impl Region {
         if edited.changed {
             changes::note(self.database, key, ChangeKind::Changed);
             self.signal(hash, key);
+        } else if kind == CollectionKind::Stream {
+            // Watchers do not learn of changes to consumer groups.
+            self.log_change(hash, key);
         }
         let touch = touch.map(|tick| self.use_at(Some(tick)));
         if stored.all_fields_expired(now) {

@@ -217,6 +217,7 @@ pub struct Victim<'a> {
 pub type WatchToken = Arc<AtomicBool>;
 
 pub mod cache;
+pub mod change_log;
 pub mod changes;
 pub mod collections;
 pub mod compression;

@@ -1,6 +1,7 @@
 //! A region: the items of one partition's slots, with their watches, snapshot reader and eviction policies.
 
 use crate::cache::{Feeds, Leases};
+use crate::change_log::ChangeLog;
 use crate::changes::{self, ChangeKind};
 use crate::collections::limits::Limits;
 use crate::databases::Others;
@@ -55,6 +56,8 @@ pub struct Region {
     pub(super) is_dry_run: bool,
     /// Set once a read of several partitions has asked for the age of keys.
     pub(super) change_times: Option<Box<ChangeTimes>>,
+    /// Set while a mirror reads it.
+    pub(super) change_log: Option<Box<ChangeLog>>,
     pub(super) lookups: Lookups,
     pub(super) leases: Box<Leases>,
     pub(super) feeds: Feeds,
@@ -79,6 +82,7 @@ impl Region {
             spare_undo: None,
             is_dry_run: false,
             change_times: None,
+            change_log: None,
             lookups: Lookups::default(),
             leases: Box::default(),
             feeds: Feeds::default(),
@@ -118,7 +122,8 @@ impl Region {
             .snapshot_reader
             .as_ref()
             .map_or(0, |snapshot_reader| size_of::<DatabaseSnapshotReader>() + snapshot_reader.bytes());
-        size_of::<Self>() + self.items.bytes() + snapshot_reader + self.others.bytes() + self.leases.bytes()
+        let readers = snapshot_reader + self.change_log.as_deref().map_or(0, ChangeLog::bytes);
+        size_of::<Self>() + self.items.bytes() + readers + self.others.bytes() + self.leases.bytes()
     }
 
     /// The memory usage of a database's items. Exact, except for the overhead of empty databases.
@@ -351,6 +356,7 @@ impl Region {
         debug_assert!(self.undo.is_none(), "a flush cannot be undone");
         changes::note(self.database, b"", ChangeKind::Cleared);
         self.change_times.iter_mut().for_each(|times| times.note_all());
+        self.change_log.iter_mut().for_each(|log| log.add_prefix(self.database, b""));
         self.void_leases();
         let empty = self.empty_items(self.database);
         let old = std::mem::replace(&mut self.items, empty);
@@ -601,7 +607,7 @@ impl Region {
     /// # Panics
     /// If they do not.
     pub fn check_invariants(&mut self) {
-        let mut bytes = 0;
+        let mut bytes = self.change_log.as_deref().map_or(0, ChangeLog::bytes);
         // An empty selected database is recreated, with less memory, once another one has been selected. Trigger that
         // before measuring.
         self.each_database(|_| {});

@@ -271,6 +271,10 @@ impl Metadata for WaitingNode {
         FeatureLevel::NEWEST
     }
 
+    fn losses(&self) -> u64 {
+        0
+    }
+
     fn key_plan(&self) -> KeyPlan {
         KeyPlan::default()
     }

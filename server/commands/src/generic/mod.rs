@@ -38,7 +38,7 @@ pub mod type_;
 pub mod wait;
 
 pub use memory_usage::MEMORY_USAGE;
-pub use payload_compare::is_same_value;
+pub use payload_compare::{CanonicalValue, hyperloglog_registers};
 
 /// The family's commands, and those of Redis's `server` group that work on data. Ids 64 to 127 are reserved for them.
 pub static COMMANDS: &[&CommandSpec] = &[

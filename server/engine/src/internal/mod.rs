@@ -26,6 +26,10 @@ pub const ATOMIC_SCAN_ID: u16 = 0xFF09;
 /// The id of the read that begins a CACHE.GET. Followers serve it.
 pub const PROBE_ID: u16 = 0xFF1F;
 
+/// The ids of the commands that read and mark the change logs.
+pub const LIST_CHANGES_ID: u16 = 0xFF27;
+pub const MARK_CHANGES_ID: u16 = 0xFF28;
+
 /// The command that runs when a script calls `spec` at `level`.
 #[inline]
 pub fn in_script(spec: &'static CommandSpec, level: FeatureLevel) -> &'static CommandSpec {

@@ -12,6 +12,9 @@ pub trait Metadata {
     /// The feature level of the cluster, as far as this node knows.
     fn level(&self) -> FeatureLevel;
 
+    /// How often partitions may have lost writes, as far as this node knows.
+    fn losses(&self) -> u64;
+
     /// The mode of the cluster, as far as this node knows.
     fn key_plan(&self) -> KeyPlan;
 

@@ -12,6 +12,7 @@ mod hit_forecast;
 pub mod load;
 mod metadata;
 pub mod metadata_update;
+pub mod mirrors;
 mod persistence;
 pub mod plan;
 pub mod protection;

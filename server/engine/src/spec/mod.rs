@@ -359,6 +359,8 @@ pub enum Control {
     Affinity,
     /// LARDER SNAPSHOT.
     Snapshot,
+    /// LARDER CHANGES.
+    Changes,
     /// CACHE.INVALIDATE and CACHE.FEED.
     Cache,
 }

@@ -46,9 +46,16 @@ impl ClientExecutor {
         let is_connection = matches!(entry.spec.handler, Handler::Connection(_));
         // These time themselves, or wait for other servers. The commands of a transaction are timed one by one.
         let is_timed = !is_connection
-            && ![Control::Exec, Control::Migrate, Control::Keys, Control::Snapshot, Control::Affinity]
-                .into_iter()
-                .any(|it| entry.controls(it));
+            && ![
+                Control::Exec,
+                Control::Migrate,
+                Control::Keys,
+                Control::Snapshot,
+                Control::Changes,
+                Control::Affinity,
+            ]
+            .into_iter()
+            .any(|it| entry.controls(it));
         let begun = self.runner.dispatcher.stats.timing.begin(true).filter(|_| is_timed);
         let result = self.execute_barrier(&candidate, out).await;
         let expense = self.runner.expense.take();

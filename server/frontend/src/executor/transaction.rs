@@ -114,6 +114,10 @@ impl ClientExecutor {
                 self.runner.dispatcher.snapshots.snapshot(&self.runner.session, candidate.args, out).await;
                 return Ok(());
             }
+            Control::Changes => {
+                self.runner.dispatcher.changes.run(&self.runner.session, candidate.args, out).await;
+                return Ok(());
+            }
             Control::Affinity => {
                 self.runner.dispatcher.placement.affinity(&self.runner.session, candidate.args, out).await;
                 return Ok(());

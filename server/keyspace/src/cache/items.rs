@@ -127,6 +127,10 @@ impl Region {
         pending.add(target, keeps_stale.then_some(now));
         let added = pending.marks().saturating_sub(before);
         self.change_times.iter_mut().for_each(|times| times.note_all());
+        // Mirrors have no tagged items.
+        if let (Some(log), Target::Prefix(prefix)) = (&mut self.change_log, target) {
+            log.add_prefix(self.database, prefix);
+        }
         let all = &self.items;
         self.watches.signal_all(|key| {
             all.find(all.heap.hash(key), key)

@@ -178,6 +178,7 @@ impl Keyspace {
             assert!(region.undo.is_none(), "savepoints do not nest");
             region.undo = Some(region.spare_undo.take().unwrap_or_default());
             region.leases.savepoint();
+            region.change_log.iter_mut().for_each(|log| log.savepoint());
         }
     }
 

@@ -269,6 +269,17 @@ impl Region {
         if self.watches.has_keys() && !self.is_dry_run {
             self.signal_watched(key);
         }
+        self.log_change(hash, key);
+    }
+
+    /// Tells mirrors that a key may have changed.
+    #[inline]
+    pub(crate) fn log_change(&mut self, hash: u64, key: &[u8]) {
+        if let Some(log) = &mut self.change_log
+            && !self.is_dry_run
+        {
+            log.add_key(self.database, hash, key);
+        }
     }
 
     #[inline(never)]
@@ -306,6 +317,12 @@ impl Region {
     pub(super) fn rollback(&mut self) {
         let Some(mut log) = self.undo.take() else { return };
         self.leases.rollback();
+        match &mut self.change_log {
+            // A collection whose edit has panicked stays absent.
+            Some(changes) if log.panic_mark != 0 => changes.lose_track(),
+            Some(changes) => changes.rollback(),
+            None => {}
+        }
         let selected = self.database;
         for record in &mut log.records[..log.index.len()] {
             self.select(record.database);

@@ -16,6 +16,10 @@ impl Metadata for Node {
         self.cluster.state().level
     }
 
+    fn losses(&self) -> u64 {
+        self.cluster.state().losses()
+    }
+
     fn key_plan(&self) -> KeyPlan {
         self.cluster.state().keys
     }

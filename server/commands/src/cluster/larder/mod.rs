@@ -3,10 +3,12 @@
 
 mod advice;
 pub mod affinity;
+pub mod changes;
 mod check;
 mod credentials;
 pub mod events;
 mod hot_spots;
+mod mirrors;
 mod protection;
 mod settings;
 pub mod several_slots;
@@ -28,6 +30,7 @@ use larder_engine::flow::Flow;
 use larder_engine::node::{ConnectionContext, OnConnection};
 use larder_engine::{CommandError, CommandSpec, Control, Family, Handler};
 use larder_protocol::{Args, Arity, Flags, ReplyBuffer};
+use std::sync::Arc;
 
 pub use larder_engine::node::SettingsStatus;
 pub use larder_engine::node::plan::{Change, Plan, PlannedNode, replicas, size, time, when};
@@ -45,11 +48,13 @@ pub static LARDER: CommandSpec = CommandSpec {
     handler: Handler::Container(&[
         &ACKNOWLEDGE,
         &affinity::AFFINITY,
+        &changes::CHANGES,
         &check::CHECK,
         &DRAIN,
         &events::EVENTS,
         &HELP,
         &KEYS,
+        &mirrors::MIRROR,
         &PLAN,
         &REMOVE,
         &SNAPSHOT,
@@ -156,6 +161,7 @@ fn show_status(
     let topology = context.node.topology();
     let version = reply.version();
     let user = context.session.user().filter(|_| context.session.is_limited).cloned();
+    let (reports, env) = (Arc::clone(&context.node.clients().mirrors), context.node.env());
     let parts = join3(context.node.status(), context.node.workload(), several_slots::of_all_nodes(context));
     let shown = parts.map(move |(cluster, workload, (several_slots, transactions))| {
         let reader = user.as_deref().map_or(Reader::Unlimited, Reader::Limited);
@@ -163,6 +169,8 @@ fn show_status(
             several_slots: Some(several_slots),
             transactions: Some(transactions),
             hot_spots: hot_spots::describe(&cluster.hot_spots, reader),
+            // The poll for the workload has also fetched the latest reports.
+            mirrors: mirrors::for_reader(reports.list(env), reader.sees_groups()),
             ..Status::for_reader(&topology, cluster, reader.sees_groups())
         };
         let status = status.with_workload(&workload);
@@ -259,7 +267,6 @@ mod tests {
     use super::*;
     use crate::stub_node::{StubNode, topology};
     use larder_engine::client::PortKind;
-    use std::sync::Arc;
 
     #[test]
     fn status_is_shown_and_orders_are_passed_on() {

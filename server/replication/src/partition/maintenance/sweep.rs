@@ -22,6 +22,7 @@ impl Maintenance {
         let (now, mut pending) = (larder_base::clock::ms_of((self.env.tick)()), Vec::new());
         for (partition, mut state) in replicas.filter_map(|partition| Some((partition, partition.enter()?))) {
             state.keyspace.expire_shared_values(now);
+            larder_keyspace::change_log::close_unused(&mut state.keyspace, now_ns);
             pending.extend(state.keyspace.has_pending_invalidations().then_some(partition));
         }
         let (count, mut found) = (ITEMS.checked_div(pending.len())?, 0);

@@ -1,0 +1,204 @@
+//! LARDER CHANGES: the change feed of the whole cluster, for mirrors. The node keeps no state for it.
+//!
+//! ```text
+//! POLL cursor              --> cluster id, losses, cursor, is complete, has a gap, records
+//! READ [database key ...]  --> cluster id, losses, an item for each key
+//! ```
+//! A cursor has a position in the change log of each partition. One that does not answer keeps its position, and makes
+//! the reply incomplete.
+
+use crate::batch::{Delivery, RoutedBatch};
+use crate::router::Router;
+use bytes::{Bytes, BytesMut};
+use futures::FutureExt;
+use futures::future::join_all;
+use larder_base::byte_reader::ByteReader;
+use larder_base::feature_level::FeatureLevel;
+use larder_base::ids::{ClientId, DatabaseNo, PartitionId};
+use larder_base::planted::{Bug, planted};
+use larder_commands::cluster::larder::changes::{DEFERRED, DUMP_ITEMS, LIST_CHANGES, Listing, MARK_CHANGES};
+use larder_engine::CommandSpec;
+use larder_engine::client::PortKind;
+use larder_engine::exec::encoded_batch::{CommandOptions, encode_words};
+use larder_engine::internal::transaction::reads::string_of;
+use larder_engine::node::session::Session;
+use larder_keyspace::Scope;
+use larder_keyspace::change_log::Position;
+use larder_protocol::{Args, ReplyBuffer, scan};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How long one partition may delay the changes of the others.
+const POLL_TIMEOUT: Duration = Duration::from_secs(1);
+/// The period of marks. It is short while replicas move, since a new one may soon lead.
+const MARK_PERIOD_NS: u64 = 1_000_000_000;
+const MARK_PERIOD_MOVING_NS: u64 = 50_000_000;
+/// The limits of a READ. Its first item may be of any size, and the first of each partition and database of this one.
+const READ_KEYS_MAX: usize = 16_384;
+const READ_BYTES: u64 = 4 << 20;
+const CURSOR_BYTES_MAX: usize = 1 << 20;
+
+pub struct Changes {
+    pub(crate) router: Arc<Router>,
+}
+
+impl Changes {
+    /// Executes LARDER CHANGES.
+    pub async fn run(&self, session: &Session, args: Args<'_>, out: &mut ReplyBuffer) {
+        let is = |name: &str| args[2].eq_ignore_ascii_case(name.as_bytes());
+        let result = if session.user().is_some_and(|user| !user.reads_prefix(b"") || user.is_bound_to_databases()) {
+            Err("NOPERM the change feed needs the permission to read all keys")
+        } else if session.port != PortKind::Client {
+            Err("ERR the change feed needs the client port")
+        } else if self.cluster_id().is_none() {
+            Err("LOADING this node has not joined its cluster yet")
+        } else if self.router.node.level() < FeatureLevel::MIRRORS {
+            Err("ERR the change feed is available once the upgrade is finished: larder upgrade --finish")
+        } else if is("poll") && args.len() == 4 {
+            self.poll(&args[3], out).await
+        } else if is("read") && args.len() % 2 == 1 {
+            self.read(args.from(3), out).await
+        } else {
+            Err("ERR syntax error")
+        };
+        result.unwrap_or_else(|error| out.error(error));
+    }
+
+    fn step(&self, id: PartitionId, spec: &CommandSpec, options: CommandOptions, words: &[&[u8]]) -> RoutedBatch {
+        let mut bytes = BytesMut::new();
+        encode_words(&mut bytes, spec, options, words.iter().copied());
+        let mut step = self.router.step(id, bytes, ClientId::NONE);
+        // It completes a change of mode that holds it up, but does not wait for an election.
+        (step.batch.keyed, step.batch.is_brief) = (true, true);
+        step
+    }
+
+    /// The reply to a step; empty if there is none.
+    async fn ask(&self, step: RoutedBatch) -> Bytes {
+        match self.router.deliver(&step, self.router.now()).await {
+            Delivery::Applied(replies) => replies.bytes,
+            _ => Bytes::new(),
+        }
+    }
+
+    fn cluster_id(&self) -> Option<[u8; 20]> {
+        Some(self.router.routes.metadata()?.state().cluster.as_ref()?.id)
+    }
+
+    fn begin_reply(&self, losses: u64, elements: usize, out: &mut ReplyBuffer) {
+        out.array_header(2 + elements);
+        out.bulk(&self.cluster_id().unwrap_or_default());
+        out.integer(losses.max(self.router.node.losses()) as i64);
+    }
+
+    /// Reads the change logs of a partition, whose regions have these `positions`.
+    async fn list(&self, id: PartitionId, scope: Scope, positions: &[Position]) -> Bytes {
+        let metadata = self.router.routes.metadata().map(|metadata| metadata.state());
+        let period_ns = match metadata.as_ref().and_then(|state| state.partitions.get(id.index())) {
+            Some(record) if record.voters.is_empty() => return Bytes::new(),
+            Some(record) if record.planned.is_some() => MARK_PERIOD_MOVING_NS,
+            _ => MARK_PERIOD_NS,
+        };
+        let options = CommandOptions { scope, ..CommandOptions::default() };
+        let step = self.step(id, &LIST_CHANGES, options, &[&Position::encode(positions), &period_ns.to_le_bytes()]);
+        let reply = self.router.env.timeout(POLL_TIMEOUT, self.ask(step)).await.unwrap_or_default();
+        if string_of(&reply).and_then(Listing::decode).is_some_and(|listing| listing.needs_mark) {
+            let step = self.step(id, &MARK_CHANGES, options, &[&self.router.next_seed().to_le_bytes()]);
+            let router = Arc::clone(&self.router);
+            self.router.detach(async move { drop(router.deliver(&step, router.now()).await) }.boxed());
+        }
+        reply
+    }
+
+    async fn poll(&self, cursor: &[u8], out: &mut ReplyBuffer) -> Result<(), &'static str> {
+        let routes = &self.router.routes;
+        let mut positions = match cursor {
+            b"0" => Vec::new(),
+            _ if cursor.len() > CURSOR_BYTES_MAX => return Err("ERR invalid cursor"),
+            _ => Position::decode(&mut ByteReader::new(cursor)).ok_or("ERR invalid cursor")?,
+        };
+        let (known, initial) = (routes.partitions().len(), routes.partitions().initial().len());
+        positions.resize(known.max(positions.len()), Position::default());
+        // A log moves with its region, so its position stays valid in the other mode.
+        let is_merged = routes.is_single_partition();
+        let lists = (0..known).filter(|at| !is_merged || *at == 0 || *at >= initial).map(|at| {
+            let (scope, regions) = match is_merged {
+                false => (Scope::OwnOnly, 1),
+                true if at == 0 => (Scope::All, initial),
+                true => (Scope::Nothing, 1),
+            };
+            self.list(PartitionId(at as u16), scope, &positions[at..at + regions]).map(move |reply| (at, reply))
+        });
+        let replies = join_all(lists).await;
+        let (mut answered, mut in_use, mut losses, mut has_gap, mut records) = (known, initial, 0, false, Vec::new());
+        for (at, reply) in replies {
+            let Some(listing) = string_of(&reply).and_then(Listing::decode) else {
+                answered = answered.min(at);
+                continue;
+            };
+            // A later partition has no keys before it has a key map.
+            has_gap |= listing.has_gap && (at < initial || listing.partitions > 0);
+            (in_use, losses) = (in_use.max(listing.partitions as usize), losses.max(listing.losses));
+            positions[at..].iter_mut().zip(listing.positions).for_each(|(old, new)| *old = new);
+            records.extend_from_slice(listing.records);
+        }
+        self.begin_reply(losses, 4, out);
+        out.bulk(&Position::encode(&positions));
+        out.integer((answered >= in_use).into());
+        out.integer((has_gap && (cursor == b"0" || !planted(Bug::ChangeGapIsIgnored))).into());
+        out.bulk(&records);
+        Ok(())
+    }
+
+    async fn read(&self, pairs: Args<'_>, out: &mut ReplyBuffer) -> Result<(), &'static str> {
+        let (count, map) = (pairs.len() / 2, self.router.routes.key_map());
+        if count > READ_KEYS_MAX {
+            return Err("ERR at most 16384 keys can be read at once");
+        }
+        let mut groups = BTreeMap::<_, Vec<usize>>::new();
+        for at in 0..count {
+            let database = std::str::from_utf8(&pairs[2 * at]).ok().and_then(|text| text.parse().ok());
+            let database = database.ok_or("ERR DB index is out of range")?;
+            groups.entry((map.partition_of(&pairs[2 * at + 1]), database)).or_default().push(at);
+        }
+        let mut asked = Vec::new();
+        for (&(id, database), places) in &groups {
+            let bytes = (READ_BYTES * places.len() as u64 / count as u64).to_le_bytes();
+            let first_bytes = if places[0] == 0 { u64::MAX } else { READ_BYTES }.to_le_bytes();
+            let options = CommandOptions { database: DatabaseNo(database), scope: map.scope(), ..Default::default() };
+            asked.push(async move {
+                let mut words = vec![&bytes[..], &first_bytes];
+                places.iter().for_each(|at| words.push(&pairs[2 * at + 1]));
+                match self.ask(self.step(id, &DUMP_ITEMS, options, &words)).await {
+                    // Only the error of a single key says which one cannot be read.
+                    reply if reply.starts_with(b"-ERR") => {
+                        self.ask(self.step(id, &DUMP_ITEMS, options, &words[..3])).await
+                    }
+                    reply => reply,
+                }
+            });
+        }
+        let replies = join_all(asked).await;
+        let (mut items, mut losses) = (vec![None; count], 0);
+        for (places, reply) in groups.values().zip(&replies) {
+            if reply.starts_with(b"-ERR") {
+                items[places[0]] = Some(&reply[..]);
+            } else if let Ok(elements) = scan::elements(reply) {
+                let mut elements = elements.map_while(Result::ok);
+                let known = elements.next().and_then(string_of).and_then(|bytes| ByteReader::new(bytes).u64());
+                losses = losses.max(known.unwrap_or(0));
+                places.iter().zip(elements).for_each(|(at, item)| items[*at] = Some(item));
+            }
+        }
+        self.begin_reply(losses, count, out);
+        for item in items {
+            match item {
+                Some(b"$-1\r\n") => out.null(),
+                Some(item) => out.raw(item),
+                None => out.integer(DEFERRED),
+            }
+        }
+        Ok(())
+    }
+}
