@@ -34,6 +34,7 @@ fn invariants_hold_under_drawn_features_and_faults() {
     report.take(run(0..4, Focus::on(&[Feature::Scripts, Feature::Json], &[Fault::Panic])));
     report.take(run(0..4, Focus::on(&[], &[Fault::FatalPanic])));
     report.take(run(0..2, Focus::on(&[Feature::Protection, Feature::Migrations], &[Fault::Crash, Fault::Transfer])));
+    report.take(run(0..3, Focus::on(&[Feature::Mirror, Feature::Migrations], &[Fault::Crash, Fault::Transfer])));
     println!("{}{}{} seeds in {:.0} s", report.counters, report.coverage, report.seeds, report.took.as_secs_f64());
 
     let features = |features: &[Feature]| Factors::of(features, &[]);
@@ -55,6 +56,7 @@ fn invariants_hold_under_drawn_features_and_faults() {
     assert_eq!(counted(&report, "histories that were not decided"), 0);
     for (event, least) in [
         ("transactions on several lists", 1000),
+        ("writes found at a mirror's target within its lag", 100),
         ("JSON commands answered", 1000),
         ("commands on Bloom filters answered", 1000),
         ("commands on memcached items answered", 1000),

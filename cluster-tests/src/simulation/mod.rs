@@ -30,6 +30,7 @@ mod link;
 mod lists;
 mod metadata;
 mod migrations;
+mod mirror;
 mod network;
 mod node;
 mod operator;

@@ -76,6 +76,8 @@ pub struct NodeSettings {
     pub policy: EvictionPolicy,
     /// The value of `maxmemory-protect`.
     pub protected: &'static str,
+    /// Whether a mirror reads the change logs.
+    pub has_mirror: bool,
     /// Whether clients use client-side caching, so that nodes must send each other invalidations.
     pub sends_invalidations: bool,
     /// Whether nodes plan layouts, migrate keys and learn rules.
@@ -219,6 +221,10 @@ impl Node {
             spawn(Arc::clone(&maintenance).run_compression());
         }
         let port: Arc<dyn NodePort> = Arc::new(port::of(Arc::clone(&member), Arc::clone(&stats)));
+        if settings.has_mirror {
+            // The change logs take their size from it.
+            port.settings().set(&[("maxmemory".into(), settings.memory_bytes.to_string())]).expect("a valid limit");
+        }
         if settings.sends_invalidations || settings.migrates {
             spawn(member.messages.serve(&port));
             spawn(watchdog::run(Arc::downgrade(&port)));

@@ -58,6 +58,10 @@ impl Cluster for Simulated {
         self.0.metadata.state().level
     }
 
+    fn losses(&self) -> u64 {
+        self.0.metadata.state().losses()
+    }
+
     fn key_plan(&self) -> KeyPlan {
         self.0.metadata.state().keys
     }

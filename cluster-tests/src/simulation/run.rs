@@ -10,7 +10,7 @@ use super::runtime::{Handle, Sim, current, executor, ms, sleep};
 use super::shape::Shape;
 use super::statistics::Counters;
 use super::swarm::{Factors, Feature, Focus};
-use super::{migrations, operator, panics, zones};
+use super::{migrations, mirror, operator, panics, zones};
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_base::map_epoch::PartitionMapEpoch;
 use larder_metadata::{MetadataCommand, Settings};
@@ -62,20 +62,15 @@ async fn run(seed: u64, judge: Arc<Judge>, counters: Arc<Counters>, shape: Shape
     let extras = Extras::draw(seed, shape.factors);
     judge.note(|| format!("{shape:?} {extras:?}"));
     let network = Network::new(NetworkConditions::FAIR, Arc::clone(&counters), Arc::clone(&judge));
-    let replicas = if shape.has(Feature::OneReplica) { 1 } else { 3 };
-    let settings = Settings { partitions: shape.partitions, replicas, hash_seed: [7; 16] };
-    let create = MetadataCommand::CreateCluster { id: [9; 20], settings };
-    let cluster = Cluster::new(
-        Arc::clone(&network),
-        create,
-        shape.level(),
-        shape.node_settings(),
-        shape.repair_after(),
-        shape.persistence(),
-    );
+    let cluster = new_cluster(Arc::clone(&network), &shape);
     panics::reset(&cluster);
+    let mirror = shape.has(Feature::Mirror).then(|| mirror::Running::start(&cluster, seed, shape.factors));
     let (formed, struck) = run_load(&cluster, &shape, extras).await;
     let mut settled = if formed { cluster.settle().await } else { Err("the cluster did not form".into()) };
+    if let Some(mirror) = mirror.filter(|_| settled.is_ok()) {
+        mirror.finish(&cluster).await;
+        settled = cluster.settle().await;
+    }
     let (before, at_rest) = (leaders(&cluster), cluster.metadata.latest_state());
     let read = match &settled {
         Ok(()) if !judge.is_broken() => read_all(&cluster, extras, shape.skew_ms()).await,
@@ -126,6 +121,13 @@ async fn run(seed: u64, judge: Arc<Judge>, counters: Arc<Counters>, shape: Shape
     });
     count_final_state(&cluster, &counters);
     struck
+}
+
+fn new_cluster(network: Arc<Network>, shape: &Shape) -> Arc<Cluster> {
+    let replicas = if shape.has(Feature::OneReplica) { 1 } else { 3 };
+    let settings = Settings { partitions: shape.partitions, replicas, hash_seed: [7; 16] };
+    let create = MetadataCommand::CreateCluster { id: [9; 20], settings };
+    Cluster::new(network, create, shape.level(), shape.node_settings(), shape.repair_after(), shape.persistence())
 }
 
 fn count_final_state(cluster: &Cluster, counters: &Counters) {

@@ -70,6 +70,7 @@ counters! {
     cache_hits: "uses of values that clients keep",
     leased_hits: "reads of values that were computed under a lease",
     void_tokens: "void tokens",
+    mirrored: "writes found at a mirror's target within its lag",
     blessed: "keys blessed just before their eviction",
     /// Keys for which the checker ran out of time: it found neither a valid order nor a proof that there is none.
     undecided: "histories that were not decided",

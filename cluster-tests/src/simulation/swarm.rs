@@ -92,6 +92,8 @@ factors! {
         Tags: "tags", 160;
         /// Keys that `maxmemory-protect` or BLESS keep from being evicted.
         Protection: "protection", 80;
+        /// A mirror copies all keys to a target.
+        Mirror: "mirror", 80;
     }
 }
 
@@ -238,6 +240,7 @@ pub const CONFLICTS: &[(Factors, Factors, &str)] = &[
     (features(&[Feature::OneReplica]), features(&[Feature::Migrations]), "with one replica, keys never migrate"),
     (features(&[Feature::PreviousLevel]), faults(&[Fault::SavedKeys]), "the last release retains no saved keys"),
     (features(&[Feature::PreviousLevel]), features(&[Feature::Protection]), "the last release protects no keys"),
+    (features(&[Feature::PreviousLevel]), features(&[Feature::Mirror]), "the last release has no change feed"),
     (features(&[Feature::OneReplica]), faults(SCENARIOS), "a scenario checks that other replicas take over"),
     (
         features(&[Feature::OneReplica]),

@@ -13,7 +13,8 @@ pub const EXIT_CODES: &str = "Exit codes:
   4  status: the cluster is unhealthy (a partition without a leader, a node that is not ready, unreachable or in trouble)
      plan: the nodes lack the memory for the change
      check: a replica differs, or could not be checked
-  5  serve: a panic has ended the node";
+  5  serve: a panic has ended the node
+  143  export --follow: stopped by SIGTERM";
 
 const REMOVAL: &str = "A node that still answers is not removed: drain it, or stop it first.
 
@@ -44,6 +45,7 @@ pub fn subcommands() -> Vec<Command> {
         keys(),
         import(),
         export(),
+        compare(),
         backup(),
         restore(),
         follow(),
@@ -155,12 +157,8 @@ fn import() -> Command {
             "Then replicate the server's writes until Ctrl-C. With --replace, all data in the cluster is \
              deleted first",
         ))
-        .arg(
-            Arg::new("master-name")
-                .long("master-name")
-                .value_name("NAME")
-                .help("Which primary to take, if SOURCE is a Sentinel that monitors several"),
-        )
+        .args(url_args())
+        .arg(flag("accept-loss", "Without PSYNC: resume although the source may have lost data").requires("follow"))
         .arg(
             flag("finish", "Import nothing, but restore the TTLs that a killed import has left on hold")
                 .conflicts_with_all(["SOURCE", "follow", "replace"]),
@@ -169,9 +167,38 @@ fn import() -> Command {
 
 fn export() -> Command {
     operator("export")
-        .about("Write all data to an RDB file, which redis-server and valkey-server load")
-        .arg(Arg::new("FILE").required(true).help("The file to write; an existing file is replaced at the end"))
+        .about("Write all data to an RDB file, or copy it to a running Redis, Valkey or Larder")
+        .arg(Arg::new("FILE").value_name("FILE|URL").required(true).help(
+            "The file to write, which is replaced at the end, or redis://[[USER]:PASSWORD@]HOST[:PORT]; rediss:// for \
+             TLS. The password may also be in LARDER_URL_PASSWORD",
+        ))
+        .arg(flag("follow", "Keep the server current. Ctrl-C copies the rest and compares; SIGTERM only stops"))
+        .arg(flag("replace", "Overwrite a server that is not empty, and delete the keys that only it has"))
+        .arg(flag("accept-loss", "Go on although this cluster is another than before, or may have lost writes"))
+        .arg(text("name", "NAME", "The mirror's name in status and metrics [default: HOST:PORT]").requires("follow"))
+        .args(scope_args())
+        .args(url_args())
         .arg(flag("valkey", "Write Valkey 9's format, which Valkey needs if hash fields have TTLs"))
+}
+
+fn compare() -> Command {
+    let seconds = |name| Arg::new(name).long(name).value_name("SECONDS");
+    operator("compare")
+        .about("Compare all keys with those of another server, and list what it uses and Larder lacks; writes nothing")
+        .arg(Arg::new("URL").required(true).help("redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE]; rediss:// for TLS"))
+        .args(url_args())
+        .args(scope_args())
+        .arg(
+            seconds("reads")
+                .value_parser(value_parser!(u64).range(1..=3600))
+                .help("Watch the server by MONITOR, which slows it, and compare the replies to a sample of its reads"),
+        )
+        .arg(
+            seconds("max-lag")
+                .value_parser(value_parser!(u64).range(..=3600))
+                .default_value("3")
+                .help("How long a mismatch must last to count, since a mirror or an import may lag"),
+        )
 }
 
 fn follow() -> Command {
@@ -244,6 +271,21 @@ fn operator(name: &'static str) -> Command {
 
 pub fn flag(name: &'static str, help: &'static str) -> Arg {
     Arg::new(name).long(name).action(ArgAction::SetTrue).help(help)
+}
+
+fn text(name: &'static str, value_name: &'static str, help: &'static str) -> Arg {
+    Arg::new(name).long(name).value_name(value_name).help(help)
+}
+
+fn url_args() -> [Arg; 1] {
+    [text("master-name", "NAME", "Which primary to take, if the URL is that of a Sentinel that monitors several")]
+}
+
+fn scope_args() -> [Arg; 2] {
+    [
+        text("prefix", "PREFIX", "Only the keys that begin with this"),
+        text("database", "NUMBER", "Only the keys of this database").value_parser(value_parser!(u16)),
+    ]
 }
 
 fn file(name: &'static str, help: &'static str) -> Arg {

@@ -5,6 +5,7 @@
 pub mod backup;
 pub mod cli;
 pub mod import;
+pub mod mirror;
 pub mod operator;
 pub mod replies;
 
@@ -25,6 +26,8 @@ pub enum Failure {
     Unhealthy = 4,
     /// A panic has ended the node.
     Panicked = 5,
+    /// SIGTERM has stopped a mirror.
+    Terminated = 143,
 }
 
 impl From<Failure> for ExitCode {

@@ -6,7 +6,7 @@ use larder_rdb::module_aux::{GEARS_LIBRARIES, ModuleData, SEARCH_INDEXES};
 use std::collections::BTreeSet;
 
 /// Modules whose data is in keys, or is listed by [`module_data`].
-const KNOWN_MODULES: [&str; 9] =
+pub const KNOWN_MODULES: [&str; 9] =
     ["ReJSON", "json", "bf", "timeseries", "vectorset", "search", "redisgears_2", "RedisCompat", "lua"];
 
 /// The names that a command lists; none if the server lacks the command.
@@ -20,7 +20,7 @@ async fn names(connection: &mut Connection, command: &[&[u8]]) -> Result<Vec<Vec
 }
 
 /// The modules in the text of INFO.
-fn modules(info: &str) -> impl Iterator<Item = &str> {
+pub fn modules(info: &str) -> impl Iterator<Item = &str> {
     info.lines().filter_map(|line| line.strip_prefix("module:name=")?.split(',').next())
 }
 

@@ -1,11 +1,12 @@
-//! `larder export`: writes all items to a file that redis-server loads.
+//! `larder export`: writes all items to a file that redis-server loads. `mirror` writes them to a server.
 
 use super::import::report_warning;
 use super::remote_keys::Source;
-use super::{Progress, Remote};
+use super::{Progress, Remote, mirror};
 use crate::backup::{ClusterClient, dump_keys};
-use crate::{Failure, Outcome, failed, say};
+use crate::{Failure, Outcome, failed, misconfigured, say};
 use clap::ArgMatches;
+use clap::parser::ValueSource;
 use larder_rdb::file::{FileError, FileItem, FileReader, FileValue, Record};
 use larder_rdb::file_writer::{FileWriter, TargetServer};
 use larder_rdb::json::{REDIS_DEPTH_MAX, depth};
@@ -17,6 +18,13 @@ use std::path::Path;
 /// Runs the command.
 pub(super) async fn run(remote: &Remote, matches: &ArgMatches) -> Outcome {
     let path = matches.get_one::<String>("FILE").map_or("", String::as_str);
+    if path.contains("://") {
+        return mirror::export(remote, matches, path).await;
+    }
+    let for_servers = ["follow", "replace", "accept-loss", "name", "prefix", "database", "master-name"];
+    if let Some(flag) = for_servers.iter().find(|flag| matches.value_source(flag) == Some(ValueSource::CommandLine)) {
+        return Err(misconfigured(format!("--{flag} needs a running server instead of a file: redis://HOST:PORT")));
+    }
     let mut source = Source::connect(remote.server(), "--password").await?;
     let progress = Progress::new(remote.json);
     let reads = if matches.get_flag("valkey") { TargetServer::Valkey } else { TargetServer::Redis };

@@ -7,10 +7,13 @@ mod affinity;
 mod backup;
 mod check;
 mod compare;
+mod comparison;
 mod events;
 mod export;
 mod follow;
+mod follow_keys;
 mod import;
+mod mirror;
 pub mod postgres;
 mod remote_keys;
 mod restore;
@@ -70,6 +73,7 @@ pub fn run(name: &str, matches: &ArgMatches) -> Outcome {
             "import" => import::run(&remote, matches).await,
             "follow" => postgres::run(&remote, matches).await,
             "export" => export::run(&remote, matches).await,
+            "compare" => comparison::run(&mut remote, matches).await,
             "backup" => backup::run(&mut remote, matches).await,
             "restore" => restore::run(&mut remote, matches).await,
             "upgrade" => upgrade(&mut remote, matches.get_flag("finish")).await,

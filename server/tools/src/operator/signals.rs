@@ -12,10 +12,15 @@ impl Signals {
     }
 
     pub async fn next(&mut self) {
+        self.next_is_terminate().await;
+    }
+
+    /// Waits for a signal, and returns whether it is SIGTERM.
+    pub async fn next_is_terminate(&mut self) -> bool {
         let [interrupt, terminate] = &mut self.0;
         tokio::select! {
-            _ = interrupt.recv() => {}
-            _ = terminate.recv() => {}
+            _ = interrupt.recv() => false,
+            _ = terminate.recv() => true,
         }
     }
 

@@ -10,11 +10,11 @@ fn path<'a>(matches: &'a ArgMatches, name: &str) -> Option<&'a Path> {
 
 /// The TLS configuration that the command line requests; `None`: no TLS.
 pub(super) fn wanted(matches: &ArgMatches) -> Result<Option<Tls>, String> {
-    // With a `rediss://` source, the certificate files apply to the source.
-    let source = matches.try_get_one::<String>("SOURCE").ok().flatten();
-    let is_for_source = source.is_some_and(|source| source.starts_with("rediss://"));
+    // If the other server has a `rediss://` URL, the certificate files apply to that one.
+    let other = ["SOURCE", "FILE", "URL"].iter().find_map(|name| matches.try_get_one::<String>(name).ok().flatten());
+    let is_for_other = other.is_some_and(|url| url.starts_with("rediss://"));
     let has_files = ["cacert", "cert"].iter().any(|name| path(matches, name).is_some());
-    let is_wanted = matches.get_flag("tls") || has_files && !is_for_source;
+    let is_wanted = matches.get_flag("tls") || has_files && !is_for_other;
     if is_wanted { from_files(matches).map(Some) } else { Ok(None) }
 }
 

@@ -1,0 +1,18 @@
+//! A mirror learns which keys of a source have changed, and copies their present state to a target.
+//!
+//! ```text
+//! Feed: LARDER CHANGES, or keyspace notifications --> Backlog: names --> read at the source --> Target
+//!                       |                                ^
+//!                       +--> at a start or a gap: Scan --+
+//! ```
+//! An `Endpoint` is any kind of server or cluster. `docs/internals/mirrors.md` has the rules.
+
+mod backlog;
+pub mod copier;
+pub mod endpoint;
+pub mod equality;
+pub mod model;
+pub mod notifications;
+mod scan;
+pub mod target;
+pub mod wire;

@@ -1,0 +1,173 @@
+//! The data that the parts of a mirror exchange, and the traits by which it also runs in the simulation.
+
+#![allow(async_fn_in_trait, reason = "callers know the concrete types, and so whether the futures are Send")]
+
+use crate::Failure;
+use bytes::Bytes;
+use std::fmt;
+
+pub use crate::import::markers::{LEASE_KEY, MARKER_KEY};
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Key {
+    pub database: u16,
+    pub name: Bytes,
+}
+
+impl Key {
+    /// Copies the name, so that the key does not keep a whole reply in memory.
+    pub fn new(database: u16, name: &[u8]) -> Self {
+        Self { database, name: Bytes::copy_from_slice(name) }
+    }
+
+    /// Whether it is one of a mirror's own keys, which are neither copied nor compared.
+    pub fn is_reserved(&self) -> bool {
+        self.name == MARKER_KEY || self.name == LEASE_KEY
+    }
+}
+
+impl fmt::Display for Key {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.name.escape_ascii())?;
+        if self.database == 0 { Ok(()) } else { write!(f, " in database {}", self.database) }
+    }
+}
+
+/// The state of a key at one instant.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Item {
+    /// As by DUMP.
+    pub payload: Bytes,
+    pub deadline_ms: Option<u64>,
+    /// `None` from a server other than Larder.
+    pub attributes: Option<Attributes>,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Attributes {
+    pub memcached_flags: u32,
+    pub is_blessed: bool,
+}
+
+/// The result of reading a key.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Read {
+    Present(Item),
+    Absent,
+    /// It has tags, so a copy would miss its invalidations.
+    Omitted,
+    /// It must be read again: the reply was full, or the key is unavailable for now.
+    Deferred,
+    Unreadable(String),
+}
+
+/// The result of writing or deleting a key.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Written {
+    Done,
+    /// It had no effect, and may succeed later, as after OOM.
+    Deferred(String),
+    /// The target cannot hold the value. Its earlier value was deleted.
+    Refused(String),
+}
+
+/// A set of keys. The default is all of them.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Scope {
+    pub database: Option<u16>,
+    pub prefix: Bytes,
+}
+
+impl Scope {
+    pub fn contains(&self, key: &Key) -> bool {
+        self.database.is_none_or(|only| only == key.database)
+            && key.name.starts_with(&self.prefix)
+            && !key.is_reserved()
+    }
+
+    /// `None` if no key is in both.
+    pub fn intersection(&self, other: &Self) -> Option<Self> {
+        let (short, long) = if self.prefix.len() < other.prefix.len() { (self, other) } else { (other, self) };
+        (long.prefix.starts_with(&short.prefix) && self.database.zip(other.database).is_none_or(|(a, b)| a == b))
+            .then(|| Self { database: self.database.or(other.database), prefix: long.prefix.clone() })
+    }
+
+    /// The smallest scope that contains both.
+    pub fn hull(&self, other: &Self) -> Self {
+        let common = self.prefix.iter().zip(&other.prefix).take_while(|(a, b)| a == b).count();
+        Self {
+            database: self.database.filter(|_| self.database == other.database),
+            prefix: self.prefix.slice(..common),
+        }
+    }
+}
+
+/// Which cluster has answered, and how often its partitions may have lost writes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Identity {
+    pub id: String,
+    pub losses: u64,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Error {
+    /// The call may be repeated. It reconnects if necessary.
+    Transient(String),
+    /// The same, but the server may have lost or changed keys, so all must be compared again. Reported once.
+    Reset(String),
+    Fatal(String),
+}
+
+impl From<Error> for (Failure, String) {
+    fn from(error: Error) -> Self {
+        match error {
+            Error::Transient(reason) => (Failure::Unreachable, reason),
+            Error::Reset(reason) | Error::Fatal(reason) => (Failure::Failed, reason),
+        }
+    }
+}
+
+pub type Result<T> = std::result::Result<T, Error>;
+
+/// What a feed has learned since its last poll.
+#[derive(Debug, Default)]
+pub struct Changes {
+    pub keys: Vec<Key>,
+    /// Any of these keys may have changed.
+    pub scans: Vec<Scope>,
+    /// Whether every write that was acknowledged before the poll began is now reported.
+    pub is_complete: bool,
+}
+
+/// Says which keys of a source change. Its first changes are a scan of all keys.
+pub trait Feed {
+    /// Does not wait for a change. After an error, the next poll continues where the last successful one ended.
+    async fn poll(&mut self) -> Result<Changes>;
+}
+
+/// A server or cluster whose keys can be read, without counting as their use.
+pub trait Store {
+    /// The default is the start. It stays usable after an error.
+    type Cursor: Default;
+
+    /// The next keys of a scope, and whether more may follow. A key that exists throughout comes at least once.
+    async fn scan(&mut self, scope: &Scope, cursor: &mut Self::Cursor) -> Result<(Vec<Key>, bool)>;
+
+    /// One result for each key. Values beyond a few megabytes are deferred, but never all of them for that reason.
+    async fn read(&mut self, keys: &[Key]) -> Result<Vec<Read>>;
+
+    /// The code of the function libraries, sorted.
+    async fn libraries(&mut self) -> Result<Vec<Bytes>>;
+}
+
+/// A store that this mirror alone writes to. No write takes effect after a later one, even if its reply was lost.
+pub trait Sink: Store {
+    /// Stores or deletes distinct keys. One result for each.
+    async fn write(&mut self, items: &[(Key, Option<Item>)]) -> Result<Vec<Written>>;
+
+    /// Makes the function libraries equal to `code`. Returns why some were refused.
+    async fn set_libraries(&mut self, code: &[Bytes]) -> Result<Vec<String>>;
+
+    /// Renews the lease, about once a second. Returns how many keys the server has evicted since it was claimed.
+    async fn keep_alive(&mut self) -> Result<u64>;
+}
