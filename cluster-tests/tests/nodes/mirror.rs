@@ -422,7 +422,7 @@ fn the_change_feed_needs_the_permission_to_read_all_keys() {
             let reply = client.words(command).unwrap();
             assert!(matches!(&reply, Value::Error(error) if error.starts_with("NOPERM")), "{rules}: {reply:?}");
         }
-        assert_ends(Mirror::begin(source, target, &login).wait_exit(), 1, "NOPERM");
+        assert_ends(Mirror::begin(source, target, &login).wait_exit(), 1, "permission");
         assert_eq!(run(target, "DBSIZE"), Value::Integer(0));
     }
     // The rules that the manual gives.
