@@ -23,20 +23,26 @@ class Mirror(Release):
         self.ask(self.pod(0), ["SET", "key-late", value])
         wait_until("the write arrives", lambda: self.standby.ask(self.standby.pod(0), ["GET", "key-late"]) == [value])
 
-    def a_target_with_keys_is_refused(self) -> None:
+    def a_target_with_another_name_or_with_keys_is_refused(self) -> None:
         self.standby = Release(self.kubelet, "larder-standby")
+        names = f"DNS:*.{self.name}-nodes.{NAMESPACE}.svc,DNS:{self.name}.{NAMESPACE}.svc"
+        self.plane.sign(f"{self.name}-old", names, f"{self.name}-old-ca")
+        self.secrets.apply()
         for release in (self, self.standby):
             release.install("replicaCount=1", "tls.authClients=no")
             release.settled(1)
         self.write_keys()
         self.standby.ask(self.standby.pod(0), ["SET", "key-extra", "1"])
-        url = f"mirror.url=rediss://operator:@{self.standby.pod(0).host}:6379"
-        pod = self.start_mirror(url, "mirror.tlsSecret=larder-standby-tls", "mirror.verifyHostnames=false")
+        url = f"mirror.url=rediss://operator:@{self.standby.pod(0).address}:6379"
+        pod = self.start_mirror(url, "mirror.tlsSecret=larder-standby-tls")
+        assert pod.process.wait(60) != 0 and "certificate" in pod.log.read_text()
+        pod = self.start_mirror("mirror.verifyHostnames=false")
         assert pod.process.wait(60) != 0 and "--replace" in pod.log.read_text()
 
     def it_is_replaced_on_request(self) -> None:
         deadline = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time() + 600))
-        self.mirror = self.start_mirror(f"mirror.replaceUntil={deadline}")
+        url = f"mirror.url=rediss://operator:@{self.standby.pod(0).host}:6379"
+        self.mirror = self.start_mirror(url, "mirror.verifyHostnames=true", f"mirror.replaceUntil={deadline}")
         wait_until("status has the lag", lambda: ":6379: lag " in self.pod(0).execute("larder", "status").stdout)
         self.standby.has_all_keys()
         self.copies("first")
@@ -59,7 +65,7 @@ class Mirror(Release):
         self.standby.stop()
 
     steps = (
-        a_target_with_keys_is_refused,
+        a_target_with_another_name_or_with_keys_is_refused,
         it_is_replaced_on_request,
         a_restart_resumes,
         a_restart_after_the_finish_leaves_the_target_alone,
