@@ -69,6 +69,10 @@ fn string(name: &str, text: &str) -> (Key, Option<Item>) {
     (key(name), item(&[&[0, text.len() as u8], text.as_bytes()].concat()))
 }
 
+fn large_list() -> (Key, Option<Item>) {
+    (key("list"), item(&[&[1, 0x80][..], &30_000u32.to_be_bytes(), &[50; 51].repeat(30_000)].concat()))
+}
+
 async fn set(target: &mut Target, name: &str, text: &str) -> Result<Written, Error> {
     settled!(target.write(&[string(name, text)])).map(|mut results| results.remove(0))
 }
@@ -185,12 +189,20 @@ async fn keys_that_do_not_fit_hold_up_no_others() {
     let results = target.write(&[string("k", "1"), (key("gone"), None)]).await.unwrap();
     assert!(matches!(results[..], [Written::Deferred(_), Written::Done]), "{results:?}");
     ask(at, "CONFIG SET maxmemory 0");
-    let list = [&[1, 0x80][..], &30_000u32.to_be_bytes(), &[50; 51].repeat(30_000)].concat();
-    let items = [(key("unknown"), item(b"\x63")), (Key::new(99, b"k"), item(b"\0\0")), (key("list"), item(&list))];
+    let items = [(key("unknown"), item(b"\x63")), (Key::new(99, b"k"), item(b"\0\0")), large_list()];
     let results = target.write(&items).await.unwrap();
     assert!(matches!(results[..], [Written::Refused(_), Written::Refused(_), Written::Done]), "{results:?}");
     target.release(false).await.unwrap();
     assert_eq!(["DBSIZE", "LLEN list", "TTL list"].map(|words| ask(at, words).integer()), [1, 30_000, -1]);
+}
+
+#[tokio::test]
+async fn a_large_value_is_refused_if_the_target_lacks_a_command_for_its_parts() {
+    let flags = ["--proto-max-bulk-len", "1mb", "--rename-command", "RPUSH", "OTHER"].map(String::from);
+    let Ok(server) = RedisServer::start_with(false, &flags) else { return leave_out("redis-server is not installed") };
+    let mut target = claim(server.address(), plain()).await.unwrap();
+    let results = target.write(&[large_list(), string("k", "1")]).await.unwrap();
+    assert!(matches!(results[..], [Written::Refused(_), Written::Done]), "{results:?}");
 }
 
 #[tokio::test]

@@ -123,8 +123,8 @@ impl Fence {
         error.map_or(Ok(()), |error| Err(self.endpoint.refusal(&error)))
     }
 
-    /// Runs commands at the marker's server, unless the marker has changed. They leave it at `next_value`. If memory is
-    /// lacking for the whole transaction, that is the reply to each.
+    /// Runs commands at the marker's server, unless the marker has changed. They leave it at `next_value`. If the server
+    /// lacks the memory or a command for the transaction, that is the reply to each.
     async fn transact(&mut self, commands: Vec<Command>, next_value: Bytes) -> Result<Vec<Reply>> {
         let (count, sent, session) = (commands.len(), Instant::now(), self.session.take());
         let script = self.script(&commands);
@@ -143,7 +143,9 @@ impl Fence {
         let is_watched = matches!(replies.as_slice(), [.., Ok(_), marker] if self.is_own(marker));
         let results = match result {
             Ok(Value::Array(all)) if is_watched && all.len() == count => all.into_iter().map(reply_of).collect(),
-            Err(error) if is_watched && error.starts_with("OOM") => vec![Err(error); count],
+            Err(error) if is_watched && (error.starts_with("OOM") || error.starts_with("ERR unknown command")) => {
+                vec![Err(error); count]
+            }
             Err(error) => return Err(self.endpoint.refusal(&error)),
             Ok(_) => return Err(self.interrupted()),
         };

@@ -102,10 +102,7 @@ impl Target {
         );
         for (number, mut part) in parts.into_iter().enumerate() {
             part.insert(0, if number == 0 { command!["DEL", name] } else { prolong.clone() });
-            let replies = match self.send(vec![(key, part)]).await {
-                Err(Error::Fatal(error)) if error.contains("ERR unknown command") => vec![Err(error)],
-                replies => replies?.remove(0),
-            };
+            let replies = self.send(vec![(key, part)]).await?.remove(0);
             let outcome = match self.outcome(&replies)? {
                 _ if number > 0 && replies[0] == Ok(Value::Integer(0)) => {
                     Written::Deferred("its parts were evicted".into())
