@@ -182,7 +182,7 @@ class Benchmark:
         told = reports(mirror)[first:]
         p99 = lags[len(lags) * 99 // 100]
         print(f"lag of {len(lags):,} probes: p50 {median(lags):.0f} ms, p99 {p99:.0f} ms, max {lags[-1]:.0f} ms")
-        print(f"highest lag that the mirror reported: {max(report['lag_ms'] or 0 for report in told)} ms")
+        print(f"highest lag in reports, one a second: {max(report['lag_ms'] or 0 for report in told)} ms")
         print(f"new scans: {told[-1]['scans'] - told[0]['scans']}")
 
     def failover(self) -> None:
