@@ -123,10 +123,6 @@ impl Feed for NotificationFeed {
             Ok(None) => {}
             Err(trouble) => self.trouble = trouble,
         }
-        if !self.needs_scan && self.trouble.contains(REQUIREMENT) {
-            // The last polls were not complete after all.
-            return Err(Error::Reset(self.trouble.clone()));
-        }
         Err(Error::Transient(self.trouble.clone()))
     }
 }
