@@ -33,7 +33,7 @@ use std::time::Duration;
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The period of marks. It is short while replicas move, since a new one may soon lead.
 const MARK_PERIOD_NS: u64 = 1_000_000_000;
-const MARK_PERIOD_MOVING_NS: u64 = 50_000_000;
+const MARK_PERIOD_MOVING_NS: u64 = 10_000_000;
 /// The limits of a READ. Its first item may be of any size, and the first of each partition and database of this one.
 const READ_KEYS_MAX: usize = 16_384;
 const READ_BYTES: u64 = 4 << 20;
@@ -92,14 +92,18 @@ impl Changes {
         out.integer(losses.max(self.router.node.losses()) as i64);
     }
 
+    /// `None` while a partition has no replicas.
+    fn mark_period_ns(&self, id: PartitionId) -> Option<u64> {
+        let state = self.router.routes.metadata()?.state();
+        let record = state.partitions.get(id.index()).filter(|record| !record.voters.is_empty())?;
+        let is_placed = |no: &_| record.voters.iter().any(|voter| voter.node == *no && !state.is_dead(record, *voter));
+        let is_stable = record.planned.is_none() && record.target.iter().all(is_placed);
+        Some(if is_stable { MARK_PERIOD_NS } else { MARK_PERIOD_MOVING_NS })
+    }
+
     /// Reads the change logs of a partition, whose regions have these `positions`.
     async fn list(&self, id: PartitionId, scope: Scope, positions: &[Position]) -> Bytes {
-        let metadata = self.router.routes.metadata().map(|metadata| metadata.state());
-        let period_ns = match metadata.as_ref().and_then(|state| state.partitions.get(id.index())) {
-            Some(record) if record.voters.is_empty() => return Bytes::new(),
-            Some(record) if record.planned.is_some() => MARK_PERIOD_MOVING_NS,
-            _ => MARK_PERIOD_NS,
-        };
+        let Some(period_ns) = self.mark_period_ns(id) else { return Bytes::new() };
         let options = CommandOptions { scope, ..CommandOptions::default() };
         let step = self.step(id, &LIST_CHANGES, options, &[&Position::encode(positions), &period_ns.to_le_bytes()]);
         let reply = self.router.env.timeout(POLL_TIMEOUT, self.ask(step)).await.unwrap_or_default();
