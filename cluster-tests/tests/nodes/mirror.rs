@@ -360,6 +360,7 @@ fn a_prefix_and_a_database_limit_what_is_written_and_deleted() {
     };
     run(target, "SET a?own 1; SELECT 1; MSET a?extra 1 all-own 1");
     run(source, "SET a?0 1; SELECT 1; MSET a?1 1 ab 1");
+    assert_ends(Mirror::begin(source, format!("{target}/5"), &["--replace"]).wait_exit(), 2, "--database 5");
     let mirror = Mirror::start(source, target, &["--prefix", "a?", "--database", "1", "--replace"]);
     run(source, "SET a?0 2; SELECT 1; MSET a?2 1 ac 1");
     wait_keys(&["0/a?own", "1/a?1", "1/a?2", "1/all-own"]);

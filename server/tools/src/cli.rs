@@ -261,7 +261,7 @@ fn operator(name: &'static str) -> Command {
         .args(address::flags())
         .args([
             flag("tls", "Connect over TLS"),
-            file("cacert", "CA certificates that verify the server (PEM), without checking host names; implies --tls"),
+            file("cacert", "CA certificates that verify the server (PEM), without checking host names; implies --tls, unless the other server is rediss://"),
             file("cert", "Client certificate (PEM)").requires("key"),
             file("key", "Its private key (PEM)").requires("cert"),
         ])

@@ -70,7 +70,7 @@ impl LinkError {
         let name = &source.address;
         match self {
             Self::Refused(reason) | Self::Denied(reason) if reason.starts_with("NOAUTH") => failed(format!(
-                "{name} wants a password: give redis://:PASSWORD@HOST:PORT, or masterauth for REPLICAOF"
+                "{name} wants a password: give redis://:PASSWORD@HOST:PORT or LARDER_URL_PASSWORD, or masterauth for REPLICAOF"
             )),
             Self::TempFile(_) => failed(self),
             Self::Refused(reason) => {

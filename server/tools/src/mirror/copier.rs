@@ -38,7 +38,9 @@ pub struct Report {
     /// The boot time before which all acknowledged writes are at the target. `None` until a full scan has ended.
     pub synced_ns: Option<u64>,
     pub pending: usize,
+    /// The writes to the target, and the deletes among them.
     pub copied: u64,
+    pub deleted: u64,
     pub scans: u64,
     pub scanned: u64,
     pub evicted: u64,
@@ -70,6 +72,11 @@ struct State {
     copy_trouble: Option<(String, u64)>,
     drift: Option<String>,
     copied: u64,
+    deleted: u64,
+    /// How many keys are being copied.
+    in_flight: usize,
+    /// When the last successful renewal of the lease began.
+    renewed_ns: u64,
     scans: u64,
     scanned: u64,
     evicted: u64,
@@ -97,10 +104,14 @@ impl Mirror {
         let state = self.state.lock();
         let key = state.refused.first_key_value().map(|(key, reason)| format!("{key}: {reason}"));
         let slowest = state.resting.keys().filter_map(|key| Some((state.backlog.since(key)?, key))).min();
+        // A target that does not answer may have lost its keys, even if the source is idle.
+        let confirmed_ns = Some(state.renewed_ns).filter(|ns| ns + 2 * TROUBLE_NS < self.now_ns());
         Report {
-            synced_ns: Some(state.backlog.synced_ns()).filter(|ns| *ns != UNKNOWN),
-            pending: state.backlog.pending(),
+            synced_ns: Some(state.backlog.synced_ns().min(confirmed_ns.unwrap_or(NO_WRITE)))
+                .filter(|ns| *ns != UNKNOWN),
+            pending: state.backlog.pending() + state.in_flight,
             copied: state.copied,
+            deleted: state.deleted,
             scans: state.scans,
             scanned: state.scanned,
             evicted: state.evicted,
@@ -251,6 +262,7 @@ impl<S: Store, T: Sink> Copier<'_, S, T> {
     async fn tick(&mut self) -> Result<()> {
         let (begun_ns, evicted) = (self.mirror.now_ns(), self.target.keep_alive().await?);
         self.mirror.state.lock().evicted = evicted;
+        self.mirror.state.lock().renewed_ns = begun_ns;
         check_echo(self.source).await?;
         let libraries = self.source.libraries().await?;
         if self.libraries.as_ref() != Some(&libraries) {
@@ -343,8 +355,10 @@ impl<S: Store, T: Sink> Copier<'_, S, T> {
         if keys.is_empty() {
             return Ok(false);
         }
+        self.mirror.state.lock().in_flight = keys.len();
         let done = self.transfer(&keys, begun_ns).await;
         let mut state = self.mirror.state.lock();
+        state.in_flight = 0;
         for (at, (key, since_ns)) in keys.into_iter().zip(times).enumerate() {
             if !done.as_ref().map_or(planted(Bug::MirrorDropsFailedWrites), |done| done[at]) {
                 state.backlog.add_key(key, since_ns);
@@ -385,11 +399,12 @@ impl<S: Store, T: Sink> Copier<'_, S, T> {
             }
             done[at] = !matches!(written, Written::Deferred(_));
             match (written, unreadable) {
-                (Written::Deferred(reason), _) => state.copy_trouble = Some((reason, now_ns)),
+                (Written::Deferred(reason), _) => state.copy_trouble = Some((format!("the target: {reason}"), now_ns)),
                 (Written::Refused(reason), _) | (_, Some(reason)) => drop(state.refused.insert(key, reason)),
                 (Written::Done, None) => {
                     state.refused.remove(&key);
                     state.copied += 1;
+                    state.deleted += u64::from(item.is_none());
                 }
             }
         }

@@ -25,6 +25,9 @@ pub(super) async fn run(remote: &Remote, matches: &ArgMatches) -> Outcome {
     if let Some(flag) = for_servers.iter().find(|flag| matches.value_source(flag) == Some(ValueSource::CommandLine)) {
         return Err(misconfigured(format!("--{flag} needs a running server instead of a file: redis://HOST:PORT")));
     }
+    if !path.contains('/') && path.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok()) {
+        report_warning("this writes a file. To copy to a running server, put redis:// before its address".into());
+    }
     let mut source = Source::connect(remote.server(), "--password").await?;
     let progress = Progress::new(remote.json);
     let reads = if matches.get_flag("valkey") { TargetServer::Valkey } else { TargetServer::Redis };

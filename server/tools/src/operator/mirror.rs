@@ -45,6 +45,9 @@ pub(super) struct Job {
 /// The server of a URL on the command line.
 pub(super) fn origin_of(matches: &ArgMatches, url: &str) -> Result<Origin, (Failure, String)> {
     let Url { address, mut options, is_secure, .. } = url.parse().map_err(misconfigured)?;
+    if address.host.contains('?') {
+        return Err(misconfigured("the URL takes no parameters: leave out the ? and what follows. TLS is rediss://"));
+    }
     let password = || std::env::var("LARDER_URL_PASSWORD").ok().filter(|password| !password.is_empty());
     options.password = options.password.take().filter(|password| !password.is_empty()).or_else(password);
     let tls = is_secure.then(|| tls::from_files(matches)).transpose().map_err(misconfigured)?;
@@ -78,21 +81,29 @@ pub(super) async fn export(remote: &Remote, matches: &ArgMatches, url: &str) -> 
         error => remote.explain(error),
     })?;
     let holders = connection.call(&[b"PUBSUB", b"NUMSUB", HOLDING.as_bytes(), RELEASING.as_bytes()]).await;
+    if matches!(&holders, Err(larder_client::Error::Reply(text)) if text.starts_with("NOPERM")) {
+        return Err(failed("the user needs +pubsub|numsub, by which a running import is detected"));
+    }
     if holders.is_ok_and(|all| [HOLDING, RELEASING].iter().any(|it| all.get(it).and_then(|it| it.as_i64()) > Some(0))) {
         return Err(failed("an import or REPLICAOF writes to this cluster, so changes could echo: finish that first"));
     }
     drop(connection);
     let mut source = Endpoint::connect(Origin { server: remote.server(), master_name: None }).await?;
     let (identity, target) = (source.pin().await?, Endpoint::connect(origin).await?);
+    // Many URLs end in /0 without meaning a selection.
+    if let Some(only) = scope.database.filter(|_| !matches.contains_id("database"))
+        && let Some((_, other)) = source.used_databases(&Scope::default()).await?.iter().find(|it| it.1 != only)
+    {
+        return Err(misconfigured(format!(
+            "the URL selects database {only}, but database {other} has keys, and keys keep their database. \
+             Leave /{only} out to copy all, or confirm with --database {only}"
+        )));
+    }
     let feed = ChangeFeed::new(source.another(), identity.clone());
     let [replace, accept_loss, follows] = ["replace", "accept-loss", "follow"].map(|flag| matches.get_flag(flag));
     let claim = Claim { source: identity, scope, replace, accept_loss };
-    run(
-        remote,
-        Job { source, target, claim, name: follows.then_some(name), follows, is_import: false, is_incomplete: false },
-        feed,
-    )
-    .await
+    let name = follows.then_some(name);
+    run(remote, Job { source, target, claim, name, follows, is_import: false, is_incomplete: false }, feed).await
 }
 
 pub(super) async fn run(remote: &Remote, job: Job, mut feed: impl Feed) -> Outcome {
@@ -127,13 +138,17 @@ pub(super) async fn run(remote: &Remote, job: Job, mut feed: impl Feed) -> Outco
     let outcome = copied.and(released);
     let _ = timeout(REPORT_PERIOD, reporter.end(&mirror, &outcome)).await;
     outcome?;
+    let report @ Report { copied, deleted, .. } = mirror.report();
+    let (stored, address) = (copied - deleted, reporter.target);
     match remote.json {
         true => say(json!({ "caught_up": true })),
-        false => say(format_args!("caught up: nothing more is written to {}", reporter.target)),
+        false => {
+            say(format_args!("caught up: nothing more is written to {address}. Stored: {stored}; deleted: {deleted}"))
+        }
     }
-    refusal(&mirror.report()).into_iter().for_each(report_warning);
+    refusal(&report).into_iter().for_each(report_warning);
     let mut target = target.into_endpoint();
-    let comparing = comparison::verify(&mut source, &mut target, &scope, mirror.report(), remote.json, &progress);
+    let comparing = comparison::verify(&mut source, &mut target, &scope, report, remote.json, &progress);
     signals.interrupt(comparing, "interrupted during the comparison: `larder compare` repeats it").await
 }
 
@@ -174,7 +189,7 @@ async fn until_finished(mirror: &Mirror, follows: bool, is_import: bool, signals
     };
     tokio::select! {
         () = catching_up => Ok(()),
-        reason = stall(mirror) => Err(failed(format!("the target is incomplete: {reason}. {RESUMES}"))),
+        reason = stall(mirror) => Err(failed(format!("the target is incomplete: {}. {RESUMES}", reason.trim_end_matches('.')))),
         () = signals.next() => Err(failed(format!("interrupted: the target is incomplete. {RESUMES}"))),
     }
 }
@@ -220,7 +235,7 @@ async fn show(mirror: &Mirror, follows: bool, is_incomplete: bool, json: bool, p
         let (lag_ms, remark) = (lag_ms(report), problem(report).or(slowest));
         let state = match lag_ms.filter(|_| follows) {
             None => "copying",
-            Some(ms) if ms > IN_STEP_MS => "following, behind",
+            Some(ms) if ms > IN_STEP_MS || report.trouble.is_some() => "following, behind",
             Some(_) if is_incomplete || *refused > 0 || report.drift.is_some() => "following, incomplete",
             Some(_) => "following, in step",
         };

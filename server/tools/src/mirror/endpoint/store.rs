@@ -146,7 +146,7 @@ impl Endpoint {
     }
 
     /// The shards and databases that may have keys of a scope.
-    async fn used_databases(&mut self, scope: &Scope) -> Result<Vec<(usize, u16)>> {
+    pub async fn used_databases(&mut self, scope: &Scope) -> Result<Vec<(usize, u16)>> {
         let mut used = Vec::new();
         if let Some(only) = scope.database {
             if self.has_database(only).await? {

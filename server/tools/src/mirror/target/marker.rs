@@ -60,7 +60,8 @@ impl Claim {
             let key = first_key(target, &self.scope, owned.as_ref()).await?.map(|key| format!("key {key}"));
             if let Some(example) = key.or(library.map(|name| format!("function library {name}"))) {
                 return Err(Error::Fatal(format!(
-                    "{target} is not empty: it has the {example}. --replace overwrites it, and removes what the source lacks"
+                    "{target} is not empty: it has the {example}, and may be in use, as after a takeover. \
+                     --replace overwrites it, and removes what the source lacks"
                 )));
             }
         }

@@ -90,7 +90,8 @@ impl Target {
         let (name, limit) = (payload::temporary_name(key), self.dialect.argument_bytes);
         let Ok(mut parts) = payload::parts(&item.payload, &name, limit) else {
             return Ok(Written::Refused(format!(
-                "it exceeds {limit} bytes: raise the target's proto-max-bulk-len and client-query-buffer-limit"
+                "it exceeds {limit} bytes: raise the target's proto-max-bulk-len and client-query-buffer-limit, \
+                 and restart the mirror"
             )));
         };
         let prolong = command!["PEXPIRE", name, PART_TTL_MS];
