@@ -14,9 +14,9 @@ use larder_engine::exec::events::Event;
 use larder_engine::internal::{LIST_CHANGES_ID, MARK_CHANGES_ID};
 use larder_engine::node::{NodePort, node_of};
 use larder_engine::{CommandError, CommandSpec, Context, Control, Family, Fanout, Handler, Work};
-use larder_keyspace::Keyspace;
 use larder_keyspace::cache::Annotation;
 use larder_keyspace::change_log::{self, ChangeLog, Position};
+use larder_keyspace::{Keyspace, ValueRef};
 use larder_protocol::{Args, Arity, Flags, KeySpec, ReplyBuffer};
 use std::sync::Arc;
 
@@ -25,6 +25,8 @@ const MEMORY_DIVISOR: usize = 64;
 const LOG_BYTES_MAX: usize = 8 << 20;
 /// The cost of serializing a byte of an item's memory.
 const BYTE_COST: Cost = 4;
+/// Strings of these lengths are not compressed, unlike by DUMP: that would save little, and be much of the work.
+const PLAIN_BYTES: std::ops::Range<usize> = 21..512;
 
 /// In place of an item in the reply to READ: it must be read again, or has tags.
 pub const DEFERRED: i64 = 0;
@@ -178,6 +180,18 @@ fn fitting(args: Args<'_>, keyspace: &Keyspace) -> (usize, usize) {
     (count, bytes)
 }
 
+fn serialize(value: ValueRef<'_>) -> Vec<u8> {
+    match value {
+        ValueRef::String(bytes) if PLAIN_BYTES.contains(&bytes.len()) => {
+            let mut writer = larder_rdb::Writer::new(larder_rdb::TYPE_STRING);
+            writer.length(bytes.len() as u64);
+            writer.raw(bytes);
+            larder_rdb::seal(writer)
+        }
+        value => payload(value),
+    }
+}
+
 fn dump(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> Result<(), CommandError> {
     let (losses, keyspace, mut buffer) = (node(context)?.losses(), &*context.keyspace, Vec::new());
     let (count, _) = fitting(args, keyspace);
@@ -191,7 +205,7 @@ fn dump(context: &mut Context<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> R
             Some(_) if annotation.has_tags() => reply.integer(OMITTED),
             Some(item) => {
                 reply.array_header(4);
-                reply.bulk(&payload(item.read(&mut buffer).value));
+                reply.bulk(&serialize(item.read(&mut buffer).value));
                 reply.integer(item.deadline.map_or(-1, |ms| ms as i64));
                 reply.integer(annotation.client().flags.into());
                 reply.integer(keyspace.is_blessed(key).into());
