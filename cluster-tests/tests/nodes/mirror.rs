@@ -433,3 +433,21 @@ fn the_change_feed_needs_the_permission_to_read_all_keys() {
     assert_ends(Mirror::start(source, target, &login).finish(), 0, "caught_up");
     assert_eq!(run(target, "GET private").text(), "x");
 }
+
+#[test]
+fn a_delete_passes_the_writes_that_wait_for_a_full_target() {
+    let Ok(redis) = RedisServer::start(false) else { return leave_out("redis-server") };
+    let directory = tempfile::tempdir().unwrap();
+    let node = lone_node(directory.path());
+    let (source, target) = (node.address(), redis.address());
+    run(source, "SET {k}old v");
+    let mut mirror = Mirror::start(source, target, &[]);
+    run(target, "CONFIG SET maxmemory 1");
+    // Together they exceed one read.
+    run(source, &Vec::from_iter((0..600).map(|at| format!("SETRANGE {{k}}{at} 10000 x"))).join("; "));
+    mirror.wait_for("OOM");
+    run(source, "DEL {k}old");
+    wait_reply(target, "EXISTS {k}old", &Value::Integer(0));
+    run(target, "CONFIG SET maxmemory 0");
+    assert_ends(mirror.finish(), 0, "caught_up");
+}

@@ -40,7 +40,7 @@ fn ask(address: SocketAddr, words: &str) -> Value {
 
 async fn connect(address: SocketAddr) -> Endpoint {
     let server = Server { address: address.to_string().parse().unwrap(), options: Options::default(), tls: None };
-    Endpoint::connect(Origin { server, master_name: None }).await.unwrap()
+    settled!(Endpoint::connect(Origin { server: server.clone(), master_name: None })).unwrap()
 }
 
 fn plain() -> Claim {
@@ -186,11 +186,11 @@ async fn keys_that_do_not_fit_hold_up_no_others() {
     ask(at, "MSET gone 1 unknown 1");
     ask(at, "CONFIG SET maxmemory 1 proto-max-bulk-len 1mb");
     let mut target = claim(at, Claim { replace: true, ..plain() }).await.unwrap();
-    let results = target.write(&[string("k", "1"), (key("gone"), None)]).await.unwrap();
+    let results = settled!(target.write(&[string("k", "1"), (key("gone"), None)])).unwrap();
     assert!(matches!(results[..], [Written::Deferred(_), Written::Done]), "{results:?}");
     ask(at, "CONFIG SET maxmemory 0");
     let items = [(key("unknown"), item(b"\x63")), (Key::new(99, b"k"), item(b"\0\0")), large_list()];
-    let results = target.write(&items).await.unwrap();
+    let results = settled!(target.write(&items)).unwrap();
     assert!(matches!(results[..], [Written::Refused(_), Written::Refused(_), Written::Done]), "{results:?}");
     target.release(false).await.unwrap();
     assert_eq!(["DBSIZE", "LLEN list", "TTL list"].map(|words| ask(at, words).integer()), [1, 30_000, -1]);
@@ -201,7 +201,7 @@ async fn a_large_value_is_refused_if_the_target_lacks_a_command_for_its_parts() 
     let flags = ["--proto-max-bulk-len", "1mb", "--rename-command", "RPUSH", "OTHER"].map(String::from);
     let Ok(server) = RedisServer::start_with(false, &flags) else { return leave_out("redis-server is not installed") };
     let mut target = claim(server.address(), plain()).await.unwrap();
-    let results = target.write(&[large_list(), string("k", "1")]).await.unwrap();
+    let results = settled!(target.write(&[large_list(), string("k", "1")])).unwrap();
     assert!(matches!(results[..], [Written::Refused(_), Written::Done]), "{results:?}");
 }
 

@@ -17,6 +17,8 @@ use tokio::sync::Notify;
 
 const SECOND_NS: u64 = 1_000_000_000;
 const BATCH_KEYS: usize = 4096;
+/// So many pages of a scan fill a batch.
+const SOURCE_PAGES: usize = 4;
 /// The period of polls while keys change, and otherwise.
 const POLL_PERIOD: Duration = Duration::from_millis(20);
 const IDLE_PERIOD: Duration = Duration::from_millis(50);
@@ -132,7 +134,9 @@ impl Mirror {
         let has_arrived = || {
             let mut state = self.state.lock();
             let has_keys = state.backlog.synced_ns() > goal_ns;
-            state.resting.clear();
+            if state.copy_trouble.is_none() {
+                state.resting.clear();
+            }
             state.is_urgent = has_keys && state.libraries_ns <= goal_ns;
             has_keys && !state.is_urgent
         };
@@ -255,7 +259,13 @@ impl<S: Store, T: Sink> Copier<'_, S, T> {
             self.ticked_ns = Some(self.mirror.now_ns());
             ticked?;
         }
-        Ok(self.copy().await? | self.scan().await?)
+        let has_advanced = self.copy().await? | self.scan().await?;
+        for _ in 1..SOURCE_PAGES {
+            if self.scan.as_ref().is_some_and(|(scan, _)| !scan.is_at_target()) {
+                self.scan().await?;
+            }
+        }
+        Ok(has_advanced)
     }
 
     /// The work of each second.
@@ -329,12 +339,22 @@ impl<S: Store, T: Sink> Copier<'_, S, T> {
         }
         let Some((scan, since_ns)) = &mut self.scan else { return Ok(false) };
         if !scan.is_at_target() && mirror.state.lock().backlog.count_of(*since_ns) > 4 * BATCH_KEYS {
+            let mut state = mirror.state.lock();
+            // A waiting scan may be that of a flush, which would make room at a full target.
+            if state.copy_trouble.is_some() && state.backlog.has_scans() {
+                state.backlog.add_scan(mirror.scope.clone(), *since_ns);
+                state.backlog.finish(*since_ns);
+                self.scan = None;
+            }
             return Ok(false);
         }
         let keys = scan.step(self.source, self.target).await?;
         let mut state = mirror.state.lock();
         state.scanned += std::mem::take(&mut scan.visited);
-        keys.into_iter().for_each(|key| state.backlog.add_key(key, *since_ns));
+        for key in keys {
+            state.resting.remove(&key);
+            state.backlog.add_key(key, *since_ns);
+        }
         if scan.is_done() {
             state.backlog.finish(*since_ns);
             if *since_ns == NO_WRITE || *since_ns == UNKNOWN {
@@ -399,7 +419,11 @@ impl<S: Store, T: Sink> Copier<'_, S, T> {
             }
             done[at] = !matches!(written, Written::Deferred(_));
             match (written, unreadable) {
-                (Written::Deferred(reason), _) => state.copy_trouble = Some((format!("the target: {reason}"), now_ns)),
+                (Written::Deferred(reason), _) => {
+                    state.copy_trouble = Some((format!("the target: {reason}"), now_ns));
+                    // Otherwise such keys would fill every read, ahead of the deletes that make room.
+                    state.resting.entry(key).or_insert(now_ns + SECOND_NS);
+                }
                 (Written::Refused(reason), _) | (_, Some(reason)) => drop(state.refused.insert(key, reason)),
                 (Written::Done, None) => {
                     state.refused.remove(&key);

@@ -26,6 +26,7 @@ pub(crate) use command;
 
 /// Whether the server cannot serve now, or is no longer the right one.
 pub fn is_unavailable(error: &str) -> bool {
+    let error = error.trim_start_matches("EXECABORT Transaction discarded because of: ");
     let prefixes = ["MOVED ", "ASK ", "READONLY", "MASTERDOWN", "MISCONF", "NOREPLICAS", "ERR max number of clients"];
     is_transient(error) || prefixes.iter().any(|prefix| error.starts_with(prefix))
 }
@@ -57,6 +58,7 @@ pub struct Instance {
     pub node_id: String,
     /// Of a Larder that answers LARDER CHANGES.
     pub identity: Option<Identity>,
+    /// When the last request that it has answered was sent.
     seen: Instant,
 }
 
@@ -89,7 +91,12 @@ impl Instance {
     pub fn is_same(&self, earlier: &Self) -> bool {
         match self.identity.as_ref().zip(earlier.identity.as_ref()) {
             Some((now, before)) => before.check(now).is_ok(),
-            None => self.run_id() == earlier.run_id() && (!self.is_replica() || self.shares_history(earlier)),
+            None if self.run_id() != earlier.run_id() => false,
+            None if self.is_replica() || earlier.is_replica() => self.shares_history(earlier),
+            // A new second id shows that it was a replica in between.
+            None => self
+                .field::<String>("master_replid2")
+                .is_none_or(|id| id.bytes().all(|digit| digit == b'0') || Some(id) == earlier.field("master_replid2")),
         }
     }
 
@@ -134,13 +141,14 @@ impl Link {
             command!["CLIENT", "NO-TOUCH", "ON"],
             wire::read_request(&[]),
         ];
+        let seen = Instant::now();
         let replies = transfer(&mut connection, &server.address, &greeting).await?;
         if let Some(error) = replies.iter().filter_map(|reply| reply.as_ref().err()).find(|text| is_unavailable(text)) {
             return Err(refusal(&server.address, error));
         }
         let [general, replication, node_id] = [0, 1, 2].map(|at| replies[at].as_ref().map(text_of).unwrap_or_default());
         let identity = replies[4].as_ref().ok().map(|reply| wire::read_reply(reply, 0)).transpose()?.map(|read| read.0);
-        let instance = Instance { server, general, replication, node_id, identity, seen: Instant::now() };
+        let instance = Instance { server, general, replication, node_id, identity, seen };
         Ok(Self { instance, connection })
     }
 
@@ -157,7 +165,7 @@ impl Link {
         let has_identity = instance.identity.is_some();
         commands.push(if has_identity { wire::read_request(&[]) } else { command!["INFO", "replication"] });
         let megabytes = commands.iter().flatten().map(Bytes::len).sum::<usize>() >> 20;
-        let address = &instance.server.address;
+        let (address, sent) = (&instance.server.address, Instant::now());
         let mut replies = tokio::select! {
             biased;
             replies = transfer(connection, address, &commands) => replies?,
@@ -171,7 +179,7 @@ impl Link {
             Some(Err(error)) if has_identity => return Err(refusal(address, &error)),
             _ => {}
         }
-        instance.seen = Instant::now();
+        instance.seen = sent;
         Ok(replies)
     }
 }
