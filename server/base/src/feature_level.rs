@@ -110,7 +110,7 @@ impl FeatureLevel {
     pub const FILE_CREDENTIALS: Self = Self(4);
     /// The commands behind the key browser are available.
     pub const KEY_BROWSER: Self = Self(4);
-    /// Partitions log the names of changed keys for mirrors, and nodes share the reports of mirrors.
+    /// Partitions log the names of changed keys for mirrors.
     pub const MIRRORS: Self = Self(4);
     /// The highest level that this program supports.
     pub const NEWEST: Self = Self(4);

@@ -85,7 +85,7 @@ impl Fence {
     /// Replaces the marker that [`Fence::watch`] has read, and takes the lease.
     pub async fn take(&mut self, marker: &Marker) -> Result<()> {
         let value = Bytes::from(serde_json::json!(marker).to_string());
-        // The connections get their name first, so that whoever changes the marker next finds them.
+        // The connections get their name first, so that the next session to change the marker finds them.
         self.other_writers().await?;
         self.control(vec![command!["SET", MARKER_KEY, value], renewal()], value).await?;
         let kills = self.other_writers().await?;
