@@ -2,6 +2,7 @@
 
 use super::ClusterNode;
 use crate::reconciler;
+use crate::routing::client_topology;
 use larder_base::clock;
 use larder_base::ids::{NodeNo, PartitionId, ReplicaId};
 use larder_base::topology::NodeState;
@@ -46,6 +47,10 @@ impl ClusterNode {
             return Err("the metadata group has no leader".into());
         }
         self.check_placement(&state, record, awaits_replicas)?;
+        // A node that is ready must not turn clients away after each change of placement.
+        if !self.was_ready.load(Ordering::Relaxed) {
+            self.check_topology(&state)?;
+        }
         self.check_replicas(&state)?;
         self.is_new.store(false, Ordering::Relaxed);
         if awaits_replicas {
@@ -93,6 +98,17 @@ impl ClusterNode {
             });
         }
         Ok(())
+    }
+
+    /// Checks that the topology, which is rebuilt periodically, has caught up with `state`. Status and the slot map
+    /// come from it, and one that lists no replica here would pass `check_replicas` with no partition served.
+    fn check_topology(&self, state: &MetadataState) -> Result<(), String> {
+        let shown = self.member.routes.topology();
+        let merged = self.member.routes.is_single_partition();
+        let current = client_topology::topology(state, self.no(), &|_| None, &|_| true, merged);
+        let has_nodes = current.nodes.iter().all(|node| shown.node(node.no).is_some_and(|it| it.state == node.state));
+        let has_replicas = current.owners.iter().zip(&shown.owners).all(|(one, other)| one.replicas == other.replicas);
+        if has_nodes && has_replicas { Ok(()) } else { Err("placement is changing".into()) }
     }
 
     /// Checks that the partitions of this node take writes, and that its voters have caught up.
