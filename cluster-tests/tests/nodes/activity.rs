@@ -62,10 +62,10 @@ fn every_node_shows_the_workload_and_events_of_all_through_a_failover() {
     cluster.wait_even();
     work(&cluster[1]);
     let (text, _) = wait_until("status has the totals", LIMIT, || match larder(&cluster[0], &["status"]) {
+        (_, text) if !text.starts_with("healthy: 3 of 3 nodes up, 12 of 12 partitions served\n") => Err(text),
         (Some(0), text) if text.contains("\nkeys 60, memory ") && text.contains(", hit ratio 75.0 %\n") => Ok(text),
         (_, text) => Err(text),
     });
-    assert!(text.starts_with("healthy: 3 of 3 nodes up, 12 of 12 partitions served\n"), "{text}");
     assert!(!text.contains("epoch") && larder(&cluster[0], &["status", "--verbose"]).1.contains("\nepoch "));
     let json: Value = serde_json::from_str(&larder(&cluster[0], &["status", "--json"]).1).unwrap();
     assert!(json["epoch"].is_u64() && json["level"].is_u64() && json["nodes"][0]["copies"] == 12, "{json}");

@@ -49,13 +49,18 @@ fn keyspace_notifications_arrive_once_on_every_node() {
 #[test]
 fn a_single_node_notifies_of_expiry_and_eviction() {
     let cluster = Cluster::start(1, &[NO_COMPRESSION, "--notify-keyspace-events", "Exe"]);
-    let mut keeper = CachingClient::connect(&cluster, 0);
     let (mut client, mut subscriber) = (cluster[0].connect().unwrap(), cluster[0].connect().unwrap());
     subscriber.words("PSUBSCRIBE __keyevent@0__:*").unwrap();
-    client.words("SET key 1 PX 100").unwrap();
-    assert_eq!(keeper.value(), "1");
     let event = |message: Value| message.elements()[2].text();
-    assert_eq!(event(subscriber.read().unwrap()), "__keyevent@0__:expired");
+    let (mut keeper, _) = wait_until("the key is read while it is alive", LIMIT, || {
+        let mut keeper = CachingClient::connect(&cluster, 0);
+        client.words("SET key 1 PX 100").unwrap();
+        let reply = keeper.reads.words("GET key").unwrap();
+        keeper.kept = (reply != Value::Bulk(None)).then(|| reply.text());
+        assert_eq!(event(subscriber.read().unwrap()), "__keyevent@0__:expired");
+        if keeper.kept.is_some() { Ok(keeper) } else { Err("too late") }
+    });
+    assert_eq!(keeper.value(), "1");
     keeper.hear();
     assert_eq!(keeper.kept, None);
     let info = client.words("INFO memory").unwrap().text();

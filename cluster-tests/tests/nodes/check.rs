@@ -59,7 +59,12 @@ fn a_replica_that_cannot_be_checked_fails_the_check() {
     drop(cluster);
 
     cluster = Cluster::start(3, &[]);
+    cluster.wait_even();
     cluster[2].kill();
+    wait_until("all partitions have leaders again", Duration::from_secs(60), || {
+        let status = say(&mut cluster[0].connect().unwrap(), "LARDER STATUS");
+        if status.starts_with("degraded: 2 of 3 nodes up") { Ok(()) } else { Err(status) }
+    });
     let (code, report) = check(&cluster, &["--json", "--repair"]);
     assert_eq!((code, replicas(&report, "unchecked").len(), replicas(&report, "equal").len()), (4, 12, 24), "{report}");
 

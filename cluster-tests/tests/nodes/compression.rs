@@ -139,7 +139,10 @@ fn status_says_what_more_memory_would_bring() {
         let percents: Vec<f64> = line.split(' ').filter_map(|word| word.parse().ok()).take(2).collect();
         matches!(percents[..], [now, twice] if now < 30.0 && twice > 60.0).then_some(()).ok_or(status)
     });
-    assert!(cluster[0].http("/metrics").unwrap().1.contains("larder_forecast_hit_ratio{policy=\"allkeys-auto\""));
+    wait_until("another node has a forecast", LIMIT, || {
+        let page = cluster[0].http("/metrics").unwrap().1;
+        page.contains("larder_forecast_hit_ratio{policy=\"allkeys-auto\"").then_some(()).ok_or("no such metric")
+    });
 }
 
 #[test]

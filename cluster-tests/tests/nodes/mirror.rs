@@ -1,8 +1,7 @@
 //! `larder export URL --follow` from the source's side: its changes, its failures and its permissions.
 
 use cluster_tests::process::{
-    Client, Cluster, NO_COMPRESSION, Node, NodeOptions, RedisServer, Value, every_slot_writable, larder_binary,
-    leave_out, wait_until,
+    Client, Cluster, NO_COMPRESSION, Node, NodeOptions, RedisServer, Value, larder_binary, leave_out, wait_until,
 };
 use rustix::process::{Pid, Signal, kill_process};
 use std::collections::{BTreeMap, BTreeSet};
@@ -254,6 +253,7 @@ const BULK_CHANGES: &[&str] =
 fn every_kind_of_change_reaches_redis_in_both_modes_and_after_a_leader_is_killed() {
     let Ok(redis) = RedisServer::start(false) else { return leave_out("redis-server") };
     let mut cluster = Cluster::start(3, &["--keys", "spread"]);
+    cluster.wait_even();
     let (source, target) = (cluster[0].address(), redis.address());
     let mut mirror = Mirror::start(source, target, &[]);
     for mode in ["together", "spread"] {
@@ -277,7 +277,10 @@ fn every_kind_of_change_reaches_redis_in_both_modes_and_after_a_leader_is_killed
     cluster[0].kill();
     mirror.signal(Signal::CONT);
     let survivor = cluster[1].address();
-    every_slot_writable(survivor, Instant::now(), TIMEOUT);
+    wait_until("all partitions have leaders again", TIMEOUT, || {
+        let status = run(survivor, "LARDER STATUS").text();
+        if status.starts_with("degraded: 2 of 3 nodes up") { Ok(()) } else { Err(status) }
+    });
     write_keys(survivor, "after");
     wait_equal("the failover", survivor, target);
     assert_eq!(mirror.scans(), scans);

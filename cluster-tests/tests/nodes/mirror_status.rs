@@ -20,6 +20,12 @@ fn until_metric(node: &Node, series: &str, is_wanted: fn(Option<f64>) -> bool) {
     });
 }
 
+fn until_status(client: &mut Client, parts: &[&str]) -> String {
+    let has_all =
+        |status: String| if parts.iter().all(|part| status.contains(*part)) { Ok(status) } else { Err(status) };
+    wait_until(&format!("status has {parts:?}"), PATIENCE, || has_all(ask(client, "LARDER STATUS"))).0
+}
+
 #[test]
 fn every_node_shows_a_dead_mirror_until_it_is_forgotten() {
     let (lag, scanning) = ("larder_mirror_lag_seconds{mirror=\"eu\"", "larder_mirror_lag_seconds{mirror=\"us\"");
@@ -36,8 +42,7 @@ fn every_node_shows_a_dead_mirror_until_it_is_forgotten() {
         until_metric(&cluster[node], scanning, |seconds| seconds > Some(6.0));
     }
     let mut client = cluster[1].connect().unwrap();
-    let status = ask(&mut client, "LARDER STATUS");
-    assert!(status.contains("! mirror us to us:1 has not reported for "), "{status}");
+    until_status(&mut client, &["! mirror us to us:1 has not reported for "]);
     assert_eq!(client.words("LARDER MIRROR FORGET eu").unwrap().integer(), 1);
     for node in 0..3 {
         until_metric(&cluster[node], lag, |seconds| seconds.is_none());
@@ -54,9 +59,10 @@ fn reports_are_bounded_and_private_and_work_during_a_pause() {
     let report = format!("LARDER MIRROR REPORT e\"u eu:1 600000 7 2 precious\x1b[31m{}", "é".repeat(9000));
     assert_eq!(ask(&mut client, &report), "OK");
     let status = ask(&mut client, "LARDER STATUS");
-    for part in ["healthy: ", "minutes, pending keys 7", "needs attention: precious [31m", "has refused 2 of"] {
-        assert!(status.contains(part) && status.len() < 4000, "{part}: {status}");
-    }
+    assert!(status.contains("12 of 12 partitions served"), "the node was ready: {status}");
+    let parts = ["healthy: ", "minutes, pending keys 7", "needs attention: precious [31m", "has refused 2 of"];
+    let status = until_status(&mut client, &parts);
+    assert!(status.len() < 4000, "{status}");
     until_metric(&cluster[0], r#"larder_mirror_refused_keys{mirror="e\"u",target="eu:1"}"#, |keys| keys == Some(2.0));
     for path in ["/metrics", "/status.json", "/cluster.json"] {
         assert!(!cluster[0].http(path).unwrap().1.contains("precious"), "{path}");

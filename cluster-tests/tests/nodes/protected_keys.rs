@@ -94,7 +94,10 @@ fn blessings_outlast_growth_a_crash_a_full_cache_and_a_backup() {
         if holders == 5 && !status.contains("rebalancing") { Ok(()) } else { Err(status) }
     });
     cluster[0].kill();
-    expect(&mut cluster[1].connect().unwrap(), "SET rq:job 1; CONFIG SET maxmemory-protect @queues", "OK");
+    (1..5).for_each(|node| _ = wait_for(&cluster[node], "LARDER STATUS", "degraded: 4 of 5 nodes up"));
+    wait_for(&cluster[1], "SET rq:job 1", "OK");
+    wait_for(&cluster[1], "CONFIG SET maxmemory-protect @queues", "OK");
+    (2..5).for_each(|node| _ = wait_for(&cluster[node], "CONFIG GET maxmemory-protect", "@queues"));
     fill(&mut cluster[2].connect().unwrap(), 20_000, 3000);
     assert_eq!((blessed_keys(&cluster[3]), ask(&cluster[3], "EXISTS key:0").integer()), (100, 0));
     wait_for(&cluster[4], "INFO stats", "blessed_keys:100\r");
@@ -125,8 +128,10 @@ fn status_advises_protection_and_a_full_queue_can_drain() {
     let (stored, refusal) = (0..2000).map(|n| (n, push(n))).find(|(_, reply)| reply != "1").unwrap();
     assert!(refusal.starts_with("OOM"), "{refusal}");
     assert_eq!(client.words("DBSIZE").unwrap().integer(), stored, "all of the cache has gone, and no job");
-    let status = wait_for(&cluster[1], "LARDER STATUS", &format!("protected keys: mail:* {stored} "));
-    assert!(status.contains("% of a node's maxmemory") && !status.contains("were evicted"), "{status}");
+    wait_until("all nodes have reported the protection", LIMIT, || {
+        let status = wait_for(&cluster[1], "LARDER STATUS", &format!("protected keys: mail:* {stored} "));
+        (status.contains("% of a node's maxmemory") && !status.contains("were evicted")).then_some(()).ok_or(status)
+    });
     assert!(!cluster[1].http("/status.json").unwrap().1.contains("mail:"));
     expect(client, "BLESS CLEAR mail:0 NO-EVICT", "0");
     expect(client, "LPOP mail:0; EXISTS mail:0", "0");

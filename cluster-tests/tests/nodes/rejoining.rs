@@ -161,8 +161,10 @@ fn a_drained_node_is_refused_at_once_and_gets_no_new_clients() {
     let drained = cluster[3].address().to_string();
     let output = run_larder(&["drain", &drained, "--node", &cluster[0].address().to_string()]).unwrap();
     assert!(output.status.success(), "{output:?}");
-    let (status, reason) = cluster[3].http("/readyz").unwrap();
-    assert!(status == 503 && reason.contains("was drained"), "{status} {reason}");
+    wait_until("it knows that it has left", LIMIT, || match cluster[3].http("/readyz") {
+        Ok((503, reason)) if reason.contains("was drained") => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
     assert_eq!(say(cluster[3].address(), "SET k v"), "OK", "clients that it has are served");
     cluster[3].stop(LIMIT);
     wait_until("it is forgotten", LIMIT, || match members(cluster[0].address()).len() {

@@ -85,10 +85,11 @@ fn nodes_change_to_tls_one_by_one() {
     let [authority, certificate, key] = ["ca.pem", "node.pem", "node.key"].map(|name| directory.path().join(name));
     let address = cluster[0].address().to_string();
     let files = [&authority, &certificate, &key].map(|path| path.to_str().unwrap());
-    let status =
-        run_larder(&["status", "--node", &address, "--cacert", files[0], "--cert", files[1], "--key", files[2]])
-            .unwrap();
-    assert!(status.status.success(), "{}", String::from_utf8_lossy(&status.stderr));
+    let command = ["status", "--node", &address, "--cacert", files[0], "--cert", files[1], "--key", files[2]];
+    wait_until("the cluster is healthy", LIMIT, || match run_larder(&command).unwrap() {
+        output if output.status.success() => Ok(()),
+        output => Err(format!("{output:?}")),
+    });
     let tls = Tls::with_any_name(&authority, Some((&certificate, &key))).unwrap();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {

@@ -176,8 +176,10 @@ fn keys_of_three_nodes_stay_spread_where_an_operator_says_so() {
             serde_json::from_str(&client.words("LARDER STATUS JSON").unwrap().text()).unwrap();
         status["transactions"].clone()
     };
-    let all = shown(&mut clients[0]);
-    assert!(all["committed"].as_u64() >= Some(3) && all["latency_p99_us"].as_u64() > Some(0), "{all}");
+    let (all, _) = wait_until("all nodes report their transactions", LIMIT, || match shown(&mut clients[0]) {
+        all if all["committed"].as_u64() >= Some(3) && all["latency_p99_us"].as_u64() > Some(0) => Ok(all),
+        all => Err(all.to_string()),
+    });
     assert!(all["share"].as_f64() > Some(0.0), "{all}");
     // Each node counts what it has coordinated. A script's example has the key that it did not declare.
     clients.iter_mut().for_each(|client| assert_eq!(client.words("CONFIG RESETSTAT").unwrap().text(), "OK"));
@@ -187,9 +189,8 @@ fn keys_of_three_nodes_stay_spread_where_an_operator_says_so() {
     for name in ["transactions_total", "transaction_duration_seconds_count"] {
         assert!(metrics.contains(&format!("\nlarder_distributed_{name} 1\n")), "{name}: {metrics}");
     }
-    assert_eq!(shown(&mut clients[0])["example"], "EVAL with one and two");
-    wait_until("all locks are released", LIMIT, || match shown(&mut clients[0]) {
-        all if all["locks"] == 0 => Ok(()),
+    wait_until("the example is shown, and all locks are released", LIMIT, || match shown(&mut clients[0]) {
+        all if all["example"] == "EVAL with one and two" && all["locks"] == 0 => Ok(()),
         all => Err(all.to_string()),
     });
     assert_eq!(clients[1].words("LARDER KEYS AUTO").unwrap().text(), "OK");

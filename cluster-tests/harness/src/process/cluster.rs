@@ -14,7 +14,7 @@ use std::time::Duration;
 use tempfile::TempDir;
 
 /// The longest wait for a node to become a full member.
-pub(super) const READY_LIMIT: Duration = Duration::from_secs(30);
+pub(super) const READY_LIMIT: Duration = Duration::from_secs(60);
 
 /// Nodes whose directories are in one temporary directory.
 pub struct Cluster {

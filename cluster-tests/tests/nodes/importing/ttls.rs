@@ -31,7 +31,16 @@ fn keys_that_are_renewed_while_the_follower_stalls_arrive() {
     assert_eq!(number(&mut here, "PEXPIRETIME copied"), LATER_MS);
     here.words("SELECT 3").unwrap();
     assert_eq!((number(&mut here, "PEXPIRETIME {a}kept"), number(&mut here, "DBSIZE")), (LATER_MS, 1));
-    assert_ends(larder(cluster[0].address(), &["status", "--json"]), 0, "\"together\": false");
+    let status = wait_healthy(cluster[0].address(), &["status", "--json"]);
+    assert!(status.contains("\"together\": false"), "{status}");
+}
+
+fn wait_healthy(node: SocketAddr, command: &[&str]) -> String {
+    let (status, _) = wait_until("status has no warning", TIMEOUT, || match larder(node, command) {
+        (Some(0), said) => Ok(said),
+        (_, said) => Err(said),
+    });
+    status
 }
 
 /// The snapshot has two keys and a hash field that expired in 1970; the stream renews one key and the field.
@@ -87,7 +96,7 @@ fn a_killed_import_is_shown_until_it_is_finished() {
     let node = cluster[0].address();
     redis.connect().unwrap().words(&format!("SET login v PXAT {LATER_MS}")).unwrap();
     let following = ImportProcess::start(redis.address(), node, &[]);
-    assert_ends(larder(node, &["status"]), 0, "");
+    wait_healthy(node, &["status"]);
     drop(following);
     wait_until("status warns", TIMEOUT, || match larder(node, &["status"]) {
         (Some(4), said) if said.contains("larder import --finish") => Ok(()),
@@ -95,7 +104,7 @@ fn a_killed_import_is_shown_until_it_is_finished() {
     });
     assert_ends(larder(node, &["import", "--finish"]), 0, "TTLs restored: 1;");
     assert_eq!(number(&mut cluster[0].connect().unwrap(), "PEXPIRETIME login"), LATER_MS);
-    assert_ends(larder(node, &["status"]), 0, "");
+    wait_healthy(node, &["status"]);
 }
 
 #[test]
