@@ -1,0 +1,144 @@
+//! Keeps the best rows or the groups: of matches in a partition, and of answers on the client's node.
+
+use super::groups::Groups;
+use super::malformed;
+use super::plan::Collection;
+use super::row::{Budget, Row, SortKey};
+use super::wire::{put_row, read_row};
+use crate::Result;
+use larder_base::byte_reader::ByteReader;
+use larder_base::varint::put_number;
+use std::sync::Arc;
+
+pub(super) struct Collector {
+    /// The number of rows, including those that were not kept.
+    pub total: u64,
+    pub kept: Kept,
+    pub budget: Budget,
+}
+
+pub(super) enum Kept {
+    Top(Top),
+    Groups(Groups),
+}
+
+impl Collector {
+    /// `after` is the last row before the page, if an earlier round has found it.
+    pub fn new(collection: &Collection, after: Option<Row>, bytes_max: usize) -> Self {
+        let kept = match collection {
+            Collection::Groups(grouping) => Kept::Groups(Groups::new(grouping.clone())),
+            Collection::Page { order, window } => {
+                let bound = if after.is_some() { window.count } else { window.end() };
+                Kept::Top(Top { rows: Vec::new(), order: order.clone(), bound, after, is_full: false })
+            }
+        };
+        Self { total: 0, kept, budget: Budget::new(bytes_max) }
+    }
+
+    pub fn len(&self) -> usize {
+        match &self.kept {
+            Kept::Top(top) => top.rows.len(),
+            Kept::Groups(groups) => groups.len(),
+        }
+    }
+
+    /// Takes the row if it keeps it. Otherwise the caller can use its memory again.
+    pub fn add(&mut self, row: &mut Row) -> Result<()> {
+        self.total += 1;
+        match &mut self.kept {
+            Kept::Top(top) => top.add(row, &mut self.budget),
+            Kept::Groups(groups) => groups.add(row, &mut self.budget),
+        }
+    }
+
+    pub fn encode(self, out: &mut Vec<u8>) {
+        put_number(out, self.total);
+        put_number(out, self.len() as u64);
+        match self.kept {
+            Kept::Top(top) => {
+                out.reserve(top.rows.iter().map(|row| row.bytes() - size_of::<Row>() + 8).sum());
+                top.rows.into_iter().for_each(|row| put_row(out, &row));
+            }
+            Kept::Groups(groups) => groups.encode(out),
+        }
+    }
+
+    /// Merges what a partition's collector has encoded.
+    pub fn absorb(&mut self, input: &mut ByteReader<'_>) -> Result<()> {
+        self.total = self.total.saturating_add(input.varint().ok_or_else(malformed)?);
+        // Only the one group of a GROUPBY without properties and reducers has no bytes.
+        let count = input.length().filter(|count| *count <= input.rest().len() + 1).ok_or_else(malformed)?;
+        match &mut self.kept {
+            Kept::Groups(groups) => (0..count).try_for_each(|_| groups.absorb(input, &mut self.budget)),
+            Kept::Top(top) => {
+                for _ in 0..count {
+                    top.add(&mut read_row(input).ok_or_else(malformed)?, &mut self.budget)?;
+                }
+                top.trim(&mut self.budget);
+                Ok(())
+            }
+        }
+    }
+}
+
+/// The first `bound` rows of an order, unsorted. Between two calls of `trim` it has up to half as many more.
+pub(super) struct Top {
+    pub rows: Vec<Row>,
+    order: Arc<[SortKey]>,
+    bound: usize,
+    after: Option<Row>,
+    /// Whether the row at `bound - 1` is the last of those up to it.
+    is_full: bool,
+}
+
+impl Top {
+    /// A row behind which no other can be among the first.
+    pub fn last(&self) -> Option<&Row> {
+        self.is_full.then(|| &self.rows[self.bound - 1])
+    }
+
+    fn add(&mut self, row: &mut Row, budget: &mut Budget) -> Result<()> {
+        if self.bound == 0
+            || self.last().is_some_and(|last| row.compare(last, &self.order).is_ge())
+            || self.after.as_ref().is_some_and(|after| row.compare(after, &self.order).is_le())
+        {
+            return Ok(());
+        }
+        budget.take(row.bytes())?;
+        self.rows.push(std::mem::take(row));
+        if self.rows.len().saturating_sub(self.bound) > self.bound / 2 {
+            self.trim(budget);
+        }
+        Ok(())
+    }
+
+    pub fn trim(&mut self, budget: &mut Budget) {
+        if self.bound > 0 && self.rows.len() >= self.bound + usize::from(self.is_full) {
+            self.select(self.bound - 1);
+            self.rows.drain(self.bound..).for_each(|row| budget.release(row.bytes()));
+            self.is_full = true;
+        }
+    }
+
+    /// Moves the row of this rank to its place, with the earlier rows before it.
+    pub fn select(&mut self, rank: usize) -> &Row {
+        self.is_full = false;
+        self.rows.select_nth_unstable_by(rank, |left, right| left.compare(right, &self.order)).1
+    }
+
+    /// The rows from `offset` on, sorted.
+    pub fn into_page(mut self, offset: usize) -> Vec<Row> {
+        let skipped = if self.after.is_some() { 0 } else { offset.min(self.rows.len()) };
+        if skipped > 0 {
+            self.select(skipped - 1);
+            self.rows.drain(..skipped);
+        }
+        sort(&mut self.rows, &self.order);
+        self.rows
+    }
+}
+
+/// The sort is stable, since groups have no key to order ties by.
+pub(super) fn sort(rows: &mut [Row], order: &[SortKey]) {
+    rows.sort_by(|left, right| left.compare(right, order));
+}

@@ -1,0 +1,290 @@
+use super::*;
+use crate::Result;
+use crate::index::Reader;
+use larder_base::ids::DatabaseNo;
+use larder_base::search_catalog::IndexRecord;
+use larder_json::Parsed;
+use larder_keyspace::collections::{CollectionKind, hash::HashMut, json::JsonMut};
+use larder_keyspace::{HashSeed, Keyspace};
+use larder_protocol::scan::{Token, elements, reply_len};
+use larder_protocol::{Args, ProtocolVersion, ReplyBuffer};
+use std::sync::Arc;
+
+const SCHEMA: &str =
+    "SCHEMA n NUMERIC g TAG t TEXT SORTABLE x NUMERIC NOINDEX v VECTOR FLAT 6 TYPE UINT8 DIM 1 DISTANCE_METRIC L2";
+const HASHES: &str = "a n 10 g p t Pear v C x 1e100\nb n 9 g q t apple v B x 1\nc g p t plum,apple v B x -1e100
+d n 9 g q t fig v A x 0.5\ne n 1700000000.123456 v E other 7";
+
+struct Cluster {
+    record: Arc<IndexRecord>,
+    partitions: Vec<Keyspace>,
+    version: ProtocolVersion,
+    bytes_max: usize,
+    is_overdue: bool,
+    /// Of the latest command.
+    answers: Vec<Vec<u8>>,
+    finished: Finished,
+}
+
+impl Cluster {
+    /// Each line has a key, and then a JSON document or the fields of a hash.
+    fn new(definition: &str, documents: &str, partitions: usize) -> Self {
+        let mut keyspaces: Vec<_> = (0..partitions).map(|_| Keyspace::new(HashSeed::default())).collect();
+        for (position, line) in documents.lines().rev().enumerate() {
+            let words: Vec<_> = line.split(' ').map(str::as_bytes).collect();
+            let kind = if words.len() == 2 { CollectionKind::Json } else { CollectionKind::Hash };
+            let edited = keyspaces[position % partitions].edit_collection(words[0], 0, kind, true, None, |edit| {
+                match &words[1..] {
+                    [json] => JsonMut(edit).fill(&Parsed::new(json).unwrap()),
+                    pairs => pairs.chunks(2).for_each(|pair| _ = HashMut(edit).set(pair[0], pair[1])),
+                }
+            });
+            assert!(edited.is_ok());
+        }
+        let arguments = definition.split(' ').map(Vec::from).collect();
+        Self {
+            record: Arc::new(IndexRecord::new(1, DatabaseNo(0), b"index".to_vec(), arguments)),
+            partitions: keyspaces,
+            version: ProtocolVersion::Resp2,
+            bytes_max: 1 << 24,
+            is_overdue: false,
+            answers: Vec::new(),
+            finished: Finished::default(),
+        }
+    }
+
+    /// A `#` stands for a space within an argument.
+    fn request(&self, kind: Kind, command: &str) -> Result<Arc<Request>> {
+        let (mut buffer, mut ranges) = (String::new(), Vec::new());
+        for word in command.split_whitespace() {
+            ranges.push((buffer.len() as u32, (buffer.len() + word.len()) as u32));
+            buffer += &word.replace('#', " ");
+        }
+        Request::parse(&self.record, kind, Args::new(buffer.as_bytes(), &ranges))
+    }
+
+    fn run(&mut self, kind: Kind, command: &str) -> Result<String> {
+        let request = self.request(kind, command)?;
+        let mut search = Search::new(request.clone(), self.bytes_max);
+        self.answers.clear();
+        loop {
+            for is_abandoned in [true, false] {
+                search.restart_round();
+                for keyspace in &mut self.partitions {
+                    let is_overdue = &|| self.is_overdue;
+                    let mut reader = Reader { keyspace, record: &self.record, now: 0, owns: None, is_overdue };
+                    let answer = request.answer(&search.header(), &mut reader, self.bytes_max)?;
+                    self.answers.extend((!is_abandoned).then(|| answer.clone()));
+                    search.absorb(answer.into())?;
+                }
+            }
+            if !search.end_round() {
+                break;
+            }
+        }
+        let mut out = ReplyBuffer::new(self.version);
+        self.finished = search.finish(77, &mut out)?;
+        Ok(render(out.as_slice()))
+    }
+}
+
+fn render(mut reply: &[u8]) -> String {
+    assert_eq!(reply_len(reply), Ok(Some(reply.len())));
+    let inner = || elements(reply).unwrap().map(|it| render(it.unwrap())).collect::<Vec<_>>().join(" ");
+    match reply {
+        [b'*', ..] => format!("[{}]", inner()),
+        [b'%', ..] => format!("{{{}}}", inner()),
+        b"$-1\r\n" => "nil".into(),
+        _ => String::from_utf8_lossy(Token::take(&mut reply).unwrap().text).into(),
+    }
+}
+
+/// Each line is `command -> reply`, which must hold for any division of the keys and both orders of the answers.
+fn check(definition: &str, documents: &str, kind: Kind, cases: &str) {
+    for partitions in [1, 2, 3, 7] {
+        let mut cluster = Cluster::new(definition, documents, partitions);
+        for case in cases.lines().flat_map(|case| [case; 2]) {
+            let (command, expected) = case.split_once(" -> ").unwrap();
+            cluster.partitions.reverse();
+            match cluster.run(kind, &format!("{command} PARAMS 2 p A DIALECT 2")) {
+                Ok(reply) => assert_eq!(reply, expected, "{command}"),
+                Err(Error(text)) => assert!(text.starts_with(expected), "{command}: {text}"),
+            }
+        }
+    }
+}
+
+fn many_hashes() -> String {
+    (0..900).map(|n| format!("k{n:03} n {} v {} body <<{n}>>\n", n % 3, n % 3)).collect()
+}
+
+#[test]
+fn searches_sort_page_and_project() {
+    let cases = "* LIMIT 0 0 -> [5]
+        * NOCONTENT LIMIT 1 2 -> [5 b c]
+        * LIMIT 100 2 -> [5]
+        * RETURN 0 SORTBY n -> [5 b d a e c]
+        * NOCONTENT SORTBY n desc -> [5 e a b d c]
+        * NOCONTENT SORTBY t -> [5 b d a c e]
+        * NOCONTENT SORTBY x -> [5 c d b a e]
+        * SORTBY n DESC LIMIT 0 1 -> [5 e [n 1700000000.123456 v E other 7]]
+        * RETURN 5 g other AS o g LIMIT 3 2 -> [5 d [g q] e [o 7]]
+        @g:{p} WITHSCORES NOCONTENT -> [2 a 1 c 1]
+        apple|fig NOCONTENT -> [3 d b c]
+        *=>[KNN#2#@v#$p#AS#far] RETURN 2 g far -> [2 d [far 0 g q] b [far 1 g q]]
+        *=>[KNN#4#@v#$p] SORTBY __v_score NOCONTENT LIMIT 0 1 -> [4 d]
+        *=>[KNN#3#@v#$p] SORTBY g NOCONTENT -> [3 c b d]
+        *=>[KNN#3#@v#$p] LIMIT 0 0 -> [3]
+        *=>[KNN#9#@v#$p#AS#far] SORTBY far DESC LIMIT 0 1 -> [5 e [far 16 n 1700000000.123456 v E other 7]]
+        @v:[VECTOR_RANGE#1#$p]=>{$YIELD_DISTANCE_AS:far} SORTBY far NOCONTENT -> [3 d b c]
+        * SORTBY other -> ERR Property `other` not loaded nor in schema
+        * HIGHLIGHT -> ERR the argument 'HIGHLIGHT'
+        * DIALECT 3 -> ERR DIALECT 3
+        * LIMIT 1 1000000 -> ERR LIMIT exceeds
+        * RETURN 99 n -> ERR Bad arguments for RETURN
+        apple SCORER TFIDF -> ERR SCORER TFIDF";
+    check(SCHEMA, HASHES, Kind::Search, cases);
+}
+
+#[test]
+fn json_values_are_returned_as_text() {
+    let definition = "ON JSON SCHEMA $.n AS n NUMERIC";
+    let documents = r#"a {"n":10.0,"s":"x\"y","b":true,"z":null,"l":[1,2]}"#.to_owned() + "\nb {\"n\":9}";
+    let cases = r#"* SORTBY n LIMIT 0 1 -> [2 b [n 9 $ {"n":9}]]
+        * RETURN 7 n s $.s $.b $.z $.l $.l[*] -> [2 a [n 10 $.s x"y $.b 1 $.z nil $.l [1,2] $.l[*] 1] b [n 9]]
+        * RETURN 3 $.n AS m SORTBY m -> [2 b [m 9] a [m 10]]"#;
+    check(definition, &documents, Kind::Search, cases);
+}
+
+#[test]
+fn aggregations_run_their_clauses_in_order() {
+    let cases = "@g:{p} SCORER TFIDF -> [2 [] []]
+        @g:{p} ADDSCORES LOAD 2 @__key n -> [2 [__score 1 __key a n 10] [__score 1 __key c]]
+        * LOAD * FILTER @other>6 -> [1 [other 7 n 1700000000.123456 v E]]
+        * FILTER @g=='q' LIMIT 0 0 -> [2]
+        * SORTBY 3 @g DESC @t MAX 3 LIMIT 1 9 -> [5 [g q t fig] [g p t Pear]]
+        * LIMIT 0 2 SORTBY 1 @n APPLY @n*2 AS n -> [5 [n 18] [n 20]]
+        * SORTBY 1 @t FILTER @n<11 LIMIT 1 1 -> [3 [t fig n 9]]
+        * GROUPBY 1 @g REDUCE COUNT 0 AS c REDUCE MAX 1 t AS m -> [3 [g p c 2 m plum,apple] [g q c 2 m fig] \
+            [g nil c 1 m nil]]
+        * GROUPBY 0 REDUCE SUM 1 @x REDUCE MIN 1 @n AS m -> [1 [__generated_aliassumx 1.5 m 9]]
+        * GROUPBY 1 @g REDUCE COUNT 0 AS c GROUPBY 1 @c -> [2 [c 1] [c 2]]
+        * GROUPBY 0 -> [1 []]
+        *=>[KNN#3#@v#$p] FILTER @g=='p' GROUPBY 0 REDUCE COUNT 0 AS c -> [1 [c 1]]
+        @v:[VECTOR_RANGE#4#$p]=>{$YIELD_DISTANCE_AS:far} GROUPBY 1 @g REDUCE AVG 1 far AS m \
+            FILTER (@g=='p'&&@m<=3)||(@g=='q'&&@m<=1e-05) SORTBY 1 @m MAX 1 -> [1 [g p m 2.5]]
+        * GROUPBY 1 @g SORTBY 1 @n -> ERR Property `n` not loaded nor in pipeline
+        * GROUPBY 1 @g LOAD 1 n -> ERR LOAD cannot
+        * GROUPBY 0 REDUCE TOLIST 1 @n -> ERR the reducer 'TOLIST'
+        * APPLY upper(@t) AS u -> ERR the function 'upper'
+        * FILTER 1+ -> ERR Syntax error";
+    check(SCHEMA, HASHES, Kind::Aggregate, cases);
+}
+
+#[test]
+fn expressions_have_precedence_and_limits() {
+    let mut cluster = Cluster::new(SCHEMA, "a n 1", 1);
+    let mut apply = |expression: &str| cluster.run(Kind::Aggregate, &format!("* APPLY {expression} AS r"));
+    let cases = r"1+2*3-4:3 #(1#+#2)#*#3#:9 8/2/2:2 2^3^2:512 -2^2:-4 7%4:3 1||0&&0:1 !(1<2):0 'a'*2:nil '2'*2:4
+        'a\'b':a'b exists(@g):0 @g!=1:1 @g<1:0 sqrt(13):3.60555127546 1/0:inf 0/0:nan 2^-23:1.19209289551e-07
+        1e30:1e+30 2^62:4611686018427387904 99.9999999999999:100 0.1+0.2:0.3";
+    for (expression, expected) in cases.split_whitespace().filter_map(|case| case.split_once(':')) {
+        assert_eq!(apply(expression), Ok(format!("[1 [r {expected}]]")), "{expression}");
+    }
+    assert_eq!(apply(&["1"; 20_000].join("+")).unwrap(), "[1 [r 20000]]");
+    for opening in ["(", "-", "!", "2^", "abs("] {
+        assert!(apply(&opening.repeat(10_000)).unwrap_err().0.contains("levels"));
+    }
+    assert!(apply(&"1".repeat(300_000)).unwrap_err().0.contains("bytes"));
+}
+
+#[test]
+fn sums_are_rounded_once() {
+    let hashes = "a n 9007199254740992\nb n 1\nc n 1e-30\nd n 0.1\ne n -0.1";
+    check(SCHEMA, hashes, Kind::Aggregate, "* GROUPBY 0 REDUCE SUM 1 n AS s -> [1 [s 9007199254740994]]");
+}
+
+#[test]
+fn words_are_counted_only_for_scores() {
+    let (mut one, mut three) = (Cluster::new(SCHEMA, HASHES, 1), Cluster::new(SCHEMA, HASHES, 3));
+    for (kind, command, rounds) in [
+        (Kind::Search, "apple|fig WITHSCORES", 2),
+        (Kind::Search, "apple SORTBY n", 1),
+        (Kind::Search, "apple LIMIT 0 0", 1),
+        (Kind::Search, "* WITHSCORES", 1),
+        (Kind::Aggregate, "apple", 1),
+        (Kind::Aggregate, "(~@t:apple)=>[KNN#3#@v#$p] ADDSCORES SORTBY 1 @__score PARAMS 2 p A DIALECT 2", 2),
+    ] {
+        assert_eq!(one.run(kind, command).unwrap(), three.run(kind, command).unwrap());
+        assert_eq!(one.answers.len(), rounds, "{command}");
+    }
+}
+
+#[test]
+fn a_deep_page_ships_no_earlier_content() {
+    let mut cluster = Cluster::new(SCHEMA, &many_hashes(), 4);
+    for query in ["* SORTBY n", "*=>[KNN#1000#@v#$p] PARAMS 2 p 0 DIALECT 2"] {
+        let reply = cluster.run(Kind::Search, &format!("{query} LIMIT 599 2 RETURN 1 body")).unwrap();
+        assert_eq!(reply, "[900 k898 [body <<898>>] k002 [body <<2>>]]");
+        assert_eq!(cluster.finished.used, ["k898", "k002"]);
+        assert!(cluster.answers.concat().windows(2).filter(|it| it == b"<<").count() <= 4 * 2);
+    }
+}
+
+#[test]
+fn memory_and_time_are_bounded() {
+    let mut cluster = Cluster::new(SCHEMA, &many_hashes(), 2);
+    cluster.bytes_max = 2000;
+    assert_eq!(cluster.run(Kind::Aggregate, "* SORTBY 2 @n DESC MAX 2").unwrap(), "[900 [n 2] [n 2]]");
+    assert_eq!(cluster.run(Kind::Aggregate, "* GROUPBY 1 @n").unwrap(), "[3 [n 0] [n 1] [n 2]]");
+    assert!(cluster.finished.used.is_empty());
+    for command in ["* LOAD *", "* GROUPBY 1 @__key", &format!("* LOAD 3 n AS {} LIMIT 0 3", "n".repeat(900))] {
+        assert!(cluster.run(Kind::Aggregate, command).unwrap_err().0.contains("more than 2000 bytes"));
+    }
+    cluster.is_overdue = true;
+    assert_eq!(cluster.run(Kind::Aggregate, "* GROUPBY 1 @n"), Err(Error::timeout()));
+}
+
+#[test]
+fn cursors_and_resp3() {
+    let mut cluster = Cluster::new(SCHEMA, HASHES, 2);
+    let reply = cluster.run(Kind::Aggregate, "* WITHCURSOR COUNT 4 MAXIDLE 1500.0 LOAD 1 __key").unwrap();
+    assert_eq!(reply, "[[5 [__key a] [__key b] [__key c] [__key d]] 77]");
+    let cursor = cluster.finished.cursor.take().unwrap();
+    assert_eq!((cluster.finished.used.len(), cursor.idle_limit().as_millis()), (4, 1500));
+
+    cluster.version = ProtocolVersion::Resp3;
+    let map = |row| format!("{{attributes [] format STRING results [{{{row} values []}}] total_results 5 warning []}}");
+    let mut out = ReplyBuffer::new(cluster.version);
+    let last = cursor.read(None, 77, &mut out);
+    assert!(last.cursor.is_none() && last.used == ["e"]);
+    assert_eq!(render(out.as_slice()), format!("[{} 0]", map("extra_attributes {__key e}")));
+    let reply = cluster.run(Kind::Search, "* WITHSCORES RETURN 1 n LIMIT 0 1").unwrap();
+    assert_eq!(reply, map("id a score 1 extra_attributes {n 10}"));
+    assert!(cluster.run(Kind::Info, "").unwrap().contains("num_docs 5"));
+}
+
+#[test]
+fn damaged_answers_cause_no_panic() {
+    let mut cluster = Cluster::new(SCHEMA, HASHES, 1);
+    for (kind, command) in [
+        (Kind::Search, "* SORTBY n LIMIT 1 2"),
+        (Kind::Search, "apple"),
+        (Kind::Aggregate, "* GROUPBY 1 @g REDUCE AVG 1 @x AS m APPLY @m+1 AS m SORTBY 1 @m"),
+        (Kind::Info, ""),
+    ] {
+        cluster.run(kind, command).unwrap();
+        let merge = |answer: Vec<u8>| {
+            let mut search = Search::new(cluster.request(kind, command)?, 1 << 20);
+            search.absorb(answer.into())?;
+            search.finish(0, &mut ReplyBuffer::new(ProtocolVersion::Resp2))
+        };
+        let answer = &cluster.answers[0];
+        for position in 0..answer.len() {
+            assert!(merge(answer[..position].to_vec()).is_err());
+            for byte in [0, 1, 3, 0x7f, 0xff] {
+                _ = merge([&answer[..position], &[byte], &answer[position + 1..]].concat());
+            }
+        }
+    }
+}
