@@ -1,0 +1,87 @@
+//! Brings a scan up to date, and turns its bounds into exact results.
+
+use roaring::RoaringBitmap;
+
+use super::scan::{Cutoff, Shortlist};
+use super::{Column, Probe, Scan};
+use crate::DocumentNo;
+
+impl Column {
+    /// Returns the candidates within the probe's radius, or the nearest with all ties of the last, by distance. None
+    /// is farther than `distance_max`. `exact` gives the distance of a document's original, or `None` to leave it out.
+    ///
+    /// `earlier` only saves work, whatever has changed since. It saves none if several of its nearest are gone.
+    pub fn search(
+        &self,
+        probe: &Probe,
+        candidates: &RoaringBitmap,
+        distance_max: f64,
+        earlier: Option<&Scan>,
+        exact: &mut dyn FnMut(DocumentNo) -> Option<f64>,
+    ) -> Vec<(DocumentNo, f64)> {
+        let (mut count, distance_max) = (probe.count(), distance_max.min(probe.radius()));
+        if count == 0 {
+            return Vec::new();
+        }
+        let mut shortlist = match earlier.filter(|scan| scan.is_for(probe) && scan.rows.is_same_column(&self.rows)) {
+            Some(scan) => self.update(scan, probe, candidates, distance_max),
+            None => self.shortlist(probe, candidates, Cutoff::new(count, distance_max)),
+        };
+        loop {
+            if let Some(results) = refine(shortlist, Cutoff::new(probe.count(), distance_max), exact) {
+                return results;
+            }
+            // The third attempt lists every candidate within `distance_max`, so it is the last.
+            count = if count == probe.count() { count.saturating_mul(8) } else { usize::MAX };
+            shortlist = self.shortlist(probe, candidates, Cutoff::new(count, distance_max));
+        }
+    }
+
+    fn shortlist(&self, probe: &Probe, candidates: &RoaringBitmap, cutoff: Cutoff) -> Shortlist {
+        let mut shortlist = Shortlist::new(cutoff);
+        while !shortlist.advance(&self.rows, probe, candidates) {}
+        shortlist
+    }
+
+    fn update(&self, scan: &Scan, probe: &Probe, candidates: &RoaringBitmap, distance_max: f64) -> Shortlist {
+        let mut unseen = self.rows.written_since(&scan.rows);
+        if let (Some(next), Some(last)) = (scan.shortlist.next, candidates.max()) {
+            unseen.insert_range(next..=last);
+        }
+        unseen &= candidates;
+        unseen |= candidates - &scan.candidates;
+        let cutoff = distance_max.min(scan.shortlist.cutoff.distance);
+        let mut shortlist = self.shortlist(probe, &unseen, Cutoff::new(probe.count(), cutoff));
+        shortlist.entries.extend(scan.shortlist.entries.iter().filter(|&&(no, lower)| {
+            lower <= cutoff && candidates.contains(no) && !unseen.contains(no) && self.rows.contains(no)
+        }));
+        shortlist
+    }
+}
+
+/// Returns `None` if the results may reach beyond the shortlist, because documents that set its cutoff are gone.
+fn refine(
+    mut shortlist: Shortlist,
+    mut cutoff: Cutoff,
+    exact: &mut dyn FnMut(DocumentNo) -> Option<f64>,
+) -> Option<Vec<(DocumentNo, f64)>> {
+    shortlist.entries.retain(|&(_, lower)| lower <= shortlist.cutoff.distance);
+    sort(&mut shortlist.entries);
+    let mut results = Vec::new();
+    for (document, lower) in shortlist.entries {
+        if lower > cutoff.distance {
+            break;
+        }
+        if let Some(distance) = exact(document) {
+            cutoff.offer(distance);
+            results.push((document, distance));
+        }
+    }
+    results.retain(|&(_, distance)| distance <= cutoff.distance);
+    sort(&mut results);
+    (cutoff.distance <= shortlist.cutoff.distance).then_some(results)
+}
+
+fn sort(entries: &mut [(DocumentNo, f64)]) {
+    entries.sort_unstable_by(|left, right| left.1.total_cmp(&right.1).then(left.0.cmp(&right.0)));
+}
