@@ -112,6 +112,8 @@ impl FeatureLevel {
     pub const KEY_BROWSER: Self = Self(4);
     /// Partitions log the names of changed keys for mirrors.
     pub const MIRRORS: Self = Self(4);
+    /// The metadata group keeps the definitions of search indexes, and the FT commands are available.
+    pub const SEARCH: Self = Self(4);
     /// The highest level that this program supports.
     pub const NEWEST: Self = Self(4);
 

@@ -279,6 +279,16 @@ bugs! {
     MirrorKeepsExtraKeys: "mirror-keeps-extra-keys",
     /// A mirror goes on after its source has counted a loss.
     MirrorIgnoresLoss: "mirror-ignores-loss",
+    /// A search does not index the dirty keys first.
+    SearchSkipsDirtyKeys: "search-skips-dirty-keys",
+    /// A search index keeps the documents and fields that have expired, until they are removed.
+    SearchIgnoresExpiry: "search-ignores-expiry",
+    /// A search does not wait for transactions that may have committed.
+    SearchPassesLocks: "search-passes-locks",
+    /// A search merges answers that were given under different key maps.
+    SearchIgnoresMigration: "search-ignores-migration",
+    /// A search leaves out a partition that does not answer.
+    SearchIsPartial: "search-is-partial",
 }
 
 #[cfg(feature = "planted-bugs")]

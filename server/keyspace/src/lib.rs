@@ -223,6 +223,7 @@ pub mod collections;
 pub mod compression;
 pub mod containment;
 mod databases;
+pub mod derived;
 mod edits;
 mod eviction;
 mod extent;

@@ -557,7 +557,8 @@ impl Region {
 }
 
 pub(super) fn victim(database: DatabaseNo, heap: &Heap, at: Ref) -> Victim<'_> {
-    let bytes = heap.item_bytes(at) + Table::ITEM_BYTES;
+    let derived = heap.derived.as_ref().and_then(|it| Some(it.data.bytes_of(heap.key(at), heap.kind(at)?)));
+    let bytes = heap.item_bytes(at) + Table::ITEM_BYTES + derived.unwrap_or(0);
     Victim {
         database,
         key: heap.key(at),

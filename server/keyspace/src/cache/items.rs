@@ -127,9 +127,10 @@ impl Region {
         pending.add(target, keeps_stale.then_some(now));
         let added = pending.marks().saturating_sub(before);
         self.change_times.iter_mut().for_each(|times| times.note_all());
-        // Mirrors have no tagged items.
-        if let (Some(log), Target::Prefix(prefix)) = (&mut self.change_log, target) {
-            log.add_prefix(self.database, prefix);
+        // Mirrors and search indexes have no tagged items.
+        if let Target::Prefix(prefix) = target {
+            self.change_log.iter_mut().for_each(|log| log.add_prefix(self.database, prefix));
+            heap.derived.iter_mut().for_each(|derived| derived.data.note_invalidation(prefix));
         }
         let all = &self.items;
         self.watches.signal_all(|key| {

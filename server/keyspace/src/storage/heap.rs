@@ -35,6 +35,7 @@ pub(crate) struct Heap {
     /// The feeds that must confirm tagged items.
     pub(crate) feeds: Option<std::sync::Arc<crate::cache::DatabaseFeeds>>,
     pub(crate) protection: Protection,
+    pub(crate) derived: Option<Box<crate::derived::Attachment>>,
     hasher: SipHasher13,
 }
 
@@ -71,6 +72,7 @@ impl Heap {
             pending: None,
             feeds: None,
             protection: Protection::default(),
+            derived: None,
             hasher: SipHasher13::new_with_key(&seed.0),
         }
     }

@@ -16,7 +16,7 @@ use crate::collections::Large;
 use crate::eviction::frequency::{self, LfuParameters};
 use crate::eviction::hit_density::DensityPolicy;
 use crate::eviction::recency::{AccessTracking, Recency};
-use crate::{HashSeed, Policies};
+use crate::{HashSeed, Policies, derived};
 use larder_base::clock::{Tick, UnixMs};
 use larder_base::ids::DatabaseNo;
 use larder_base::random::mix;
@@ -148,6 +148,7 @@ impl Items {
             + self.density.as_ref().map_or(0, |policy| policy.bytes())
             + self.heap.pending.as_ref().map_or(0, |pending| pending.bytes())
             + self.heap.protection.bytes()
+            + self.heap.derived.as_ref().map_or(0, |derived| derived.bytes)
     }
 
     /// Adds an item whose key must not exist yet, as the most recent one.
@@ -181,6 +182,9 @@ impl Items {
         }
         let heap = &self.heap;
         self.table.insert(hash, at, heap);
+        if shape.is_collection() {
+            derived::note(self, at, false);
+        }
         if self.compresses() {
             self.enqueue(at);
         }
@@ -374,6 +378,9 @@ impl Items {
         if old_deadline != deadline {
             self.note(at, deadline);
         }
+        if self.heap.derived.is_some() && (shape.is_collection() || parts.is_collection()) {
+            derived::note(self, at, false);
+        }
         if is_fresh {
             self.enqueue(at);
         }
@@ -382,6 +389,7 @@ impl Items {
     /// Ends a change of a large collection that was put back: indexes its field deadlines, and records the use.
     pub(crate) fn end_edit(&mut self, at: Ref, touch: Option<Tick>) {
         self.index_fields(at);
+        derived::note(self, at, false);
         if let Some(tick) = touch {
             self.touch(at, tick);
         }
@@ -587,6 +595,7 @@ impl Items {
     }
 
     pub(crate) fn remove(&mut self, hash: u64, Found { place, at }: Found) {
+        derived::note(self, at, true);
         self.unindex_fields(at);
         self.release_dictionary(at);
         if self.density.is_some() {

@@ -1,0 +1,138 @@
+//! Data that is derived from the collections of a database, as search indexes are.
+//!
+//! It is local to a replica, counts as memory of its items, and goes where they go: a flush or a snapshot drops it. The
+//! hooks are below the undo log, so a rollback is one more change. While it is in use it is detached, so that a panic
+//! drops it rather than leave it inconsistent.
+
+use crate::collections::CollectionKind;
+use crate::storage::arena::Ref;
+use crate::storage::items::Items;
+use crate::{HashedKey, Keyspace, StoredItem};
+use larder_base::clock::UnixMs;
+use larder_base::ids::DatabaseNo;
+use std::any::Any;
+
+pub trait Derived: Any + Send + Sync {
+    /// A key was written, and holds a collection of this kind. With `None` it holds none any more, and `items` may
+    /// only be used for hashing.
+    fn note_change(&mut self, items: View<'_>, key: &[u8], kind: Option<CollectionKind>);
+
+    /// The keys with this prefix have become invisible.
+    fn note_invalidation(&mut self, prefix: &[u8]);
+
+    fn bytes(&self) -> usize;
+
+    /// About how much the removal of a key frees.
+    fn bytes_of(&self, key: &[u8], kind: CollectionKind) -> usize;
+}
+
+pub(crate) struct Attachment {
+    pub data: Box<dyn Derived>,
+    pub bytes: usize,
+    /// Whether any key that begins with a byte is of interest. This spares other writes the call.
+    first_bytes: [bool; 256],
+}
+
+/// The items of one database in one region.
+#[derive(Clone, Copy)]
+pub struct View<'a>(&'a Items);
+
+impl<'a> View<'a> {
+    pub fn hashed<'k>(self, key: &'k [u8]) -> HashedKey<'k> {
+        HashedKey { hash: self.0.heap.hash(key), key }
+    }
+
+    pub fn count(self) -> usize {
+        self.0.table.len()
+    }
+
+    /// An item that is visible at `now`, and the first deadline of its fields, including those that have passed.
+    pub fn peek(self, key: HashedKey<'_>, now: UnixMs) -> Option<(StoredItem<'a>, Option<UnixMs>)> {
+        let (heap, at) = (&self.0.heap, self.0.find(key.hash, key.key)?.at);
+        (!heap.is_expired(at, now)).then(|| (heap.item_at(at, now), heap.field_deadline(at)))
+    }
+
+    /// Visits a few items from the hash `from` on. Returns where to continue.
+    pub fn scan(self, from: u64, visit: &mut dyn FnMut(HashedKey<'_>, Option<CollectionKind>)) -> Option<u64> {
+        let (heap, mut range) = (&self.0.heap, Vec::new());
+        let next = self.0.collect(from, &mut range);
+        range.into_iter().for_each(|(hash, at)| visit(HashedKey { hash, key: heap.key(at) }, heap.kind(at)));
+        next
+    }
+}
+
+/// The place of a database's derived data.
+pub struct Slot(Option<Box<Attachment>>);
+
+impl Slot {
+    pub fn get<T: Derived>(&mut self) -> Option<&mut T> {
+        (&mut *self.0.as_mut()?.data as &mut dyn Any).downcast_mut()
+    }
+
+    /// Attaches data unless there is some, and has it told of the keys with these prefixes, too.
+    pub fn attach<T: Derived + Default>(&mut self, prefixes: &[Vec<u8>]) -> &mut T {
+        let new = || Box::new(Attachment { data: Box::<T>::default(), bytes: 0, first_bytes: [false; 256] });
+        let first_bytes = &mut self.0.get_or_insert_with(new).first_bytes;
+        for prefix in prefixes {
+            match prefix.first() {
+                Some(byte) => first_bytes[usize::from(*byte)] = true,
+                None => first_bytes.fill(true),
+            }
+        }
+        self.get().expect("there is one type of derived data")
+    }
+
+    pub fn clear(&mut self) {
+        self.0 = None;
+    }
+}
+
+fn detached<R>(items: &mut Items, work: impl FnOnce(&mut Slot, View<'_>) -> R) -> R {
+    let mut slot = Slot(items.heap.derived.take());
+    let result = work(&mut slot, View(items));
+    slot.0.iter_mut().for_each(|it| it.bytes = size_of::<Attachment>() + it.data.bytes());
+    items.heap.derived = slot.0;
+    result
+}
+
+/// Works on the derived data of a database in a region. May return `None` if it has no items there.
+pub fn update<R>(
+    keyspace: &mut Keyspace,
+    region: u16,
+    database: DatabaseNo,
+    work: impl FnOnce(&mut Slot, View<'_>) -> R,
+) -> Option<R> {
+    keyspace.region_mut(region.into()).with_items(database, |items| detached(items, work))
+}
+
+/// The databases of a region, with their items and derived data.
+pub fn databases<T: Derived>(
+    keyspace: &Keyspace,
+    region: u16,
+) -> impl Iterator<Item = (DatabaseNo, View<'_>, Option<&T>)> {
+    keyspace.region(region.into()).all_items().map(|(database, items)| {
+        (database, View(items), items.heap.derived.as_ref().and_then(|it| (&*it.data as &dyn Any).downcast_ref()))
+    })
+}
+
+/// Must be called after an item was written that is or was a collection, and before one is removed.
+#[inline(always)]
+pub(crate) fn note(items: &mut Items, at: Ref, is_removed: bool) {
+    if let Some(attachment) = &items.heap.derived
+        && items.heap.key(at).first().is_none_or(|byte| attachment.first_bytes[usize::from(*byte)])
+    {
+        notify(items, at, is_removed);
+    }
+}
+
+#[inline(never)]
+fn notify(items: &mut Items, at: Ref, is_removed: bool) {
+    if is_removed && !items.heap.parts(at).1.is_collection() {
+        return;
+    }
+    detached(items, |slot, view| {
+        // The value of an item may have been taken before its removal.
+        let kind = if is_removed { None } else { view.0.heap.kind(at) };
+        slot.0.iter_mut().for_each(|it| it.data.note_change(view, view.0.heap.key(at), kind));
+    });
+}

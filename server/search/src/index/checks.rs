@@ -1,0 +1,25 @@
+//! Questions about an index that are answered without building it, and so without memory.
+
+use super::fields::FieldIndex;
+use super::planning::term_fields;
+use super::shards;
+use crate::document::Document;
+use crate::query::Query;
+use crate::schema::Schema;
+use larder_base::search_catalog::IndexRecord;
+use larder_keyspace::Keyspace;
+
+/// Whether an index, and the fields that a query needs, lack only the dirty keys.
+pub fn is_built(keyspace: &Keyspace, record: &IndexRecord, query: Option<&Query>) -> bool {
+    let fields = query.zip(Schema::of(record).ok()).map(|(query, it)| term_fields(query, &it)).unwrap_or_default();
+    (0..keyspace.regions()).filter_map(|region| shards::find(keyspace, region, record)).all(|(_, shard)| {
+        shard.is_some_and(|it| !it.is_building() && fields.iter().all(|field| it.fields[*field].terms().is_some()))
+    })
+}
+
+/// Whether a document has no malformed value, for which an index would leave it out.
+pub fn accepts(schema: &Schema, document: Document<'_>) -> bool {
+    schema.fields.iter().all(|field| {
+        document.values(field).and_then(|it| FieldIndex::new(field).set(0, field, &it, &schema.stop_words)).is_ok()
+    })
+}

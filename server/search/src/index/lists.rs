@@ -1,0 +1,155 @@
+//! Values by document number, in memory that follows the number of documents up and down.
+
+use crate::DocumentNo;
+use roaring::RoaringBitmap;
+use std::collections::BTreeMap;
+use std::ops::{Index, IndexMut};
+
+pub const PAGE: usize = 256;
+/// An entry of a half-full B-tree, and the rounding of its allocation.
+const SPILLED_BYTES: usize = 48;
+
+/// An array that grows without being copied.
+pub struct Paged<T> {
+    pages: Vec<Vec<T>>,
+}
+
+impl<T> Paged<T> {
+    pub const EMPTY: Self = Self { pages: Vec::new() };
+
+    pub fn len(&self) -> DocumentNo {
+        self.pages.last().map_or(0, |last| (self.pages.len() - 1) * PAGE + last.len()) as DocumentNo
+    }
+
+    pub fn bytes(&self) -> usize {
+        let slots = self.pages.last().map_or(0, |last| (self.pages.len() - 1) * PAGE + last.capacity());
+        slots * size_of::<T>() + self.pages.capacity() * size_of::<Vec<T>>()
+    }
+
+    #[inline]
+    pub fn get(&self, no: DocumentNo) -> Option<&T> {
+        self.pages.get(no as usize / PAGE)?.get(no as usize % PAGE)
+    }
+
+    pub fn push(&mut self, value: T) {
+        match self.pages.last_mut().filter(|last| last.len() < PAGE) {
+            Some(last) => last.push(value),
+            None => self.pages.push(vec![value]),
+        }
+    }
+
+    pub fn pop(&mut self) -> Option<T> {
+        let value = self.pages.last_mut()?.pop();
+        self.pages.pop_if(|last| last.is_empty());
+        value
+    }
+}
+
+impl<T> Index<DocumentNo> for Paged<T> {
+    type Output = T;
+
+    #[inline]
+    fn index(&self, no: DocumentNo) -> &T {
+        &self.pages[no as usize / PAGE][no as usize % PAGE]
+    }
+}
+
+impl<T> IndexMut<DocumentNo> for Paged<T> {
+    fn index_mut(&mut self, no: DocumentNo) -> &mut T {
+        &mut self.pages[no as usize / PAGE][no as usize % PAGE]
+    }
+}
+
+/// A type with a value that no list has.
+pub trait Element: Copy {
+    const NONE: Self;
+
+    fn is_none(self) -> bool;
+}
+
+impl Element for u32 {
+    const NONE: Self = Self::MAX;
+
+    fn is_none(self) -> bool {
+        self == Self::NONE
+    }
+}
+
+impl<const N: usize> Element for [f64; N] {
+    const NONE: Self = [f64::NAN; N];
+
+    fn is_none(self) -> bool {
+        self[0].is_nan()
+    }
+}
+
+/// A list for each document. One of a single element takes no more than that.
+pub struct Lists<T> {
+    single: Paged<T>,
+    longer: BTreeMap<DocumentNo, Box<[T]>>,
+    longer_bytes: usize,
+}
+
+impl<T: Element> Default for Lists<T> {
+    fn default() -> Self {
+        Self { single: Paged::EMPTY, longer: BTreeMap::new(), longer_bytes: 0 }
+    }
+}
+
+impl<T: Element> Lists<T> {
+    pub fn bytes(&self) -> usize {
+        self.single.bytes() + self.longer_bytes + self.longer.len() * SPILLED_BYTES
+    }
+
+    #[inline]
+    pub fn get(&self, no: DocumentNo) -> &[T] {
+        match self.single.get(no) {
+            Some(only) if !only.is_none() => std::slice::from_ref(only),
+            _ => self.longer.get(&no).map_or(&[], |list| list),
+        }
+    }
+
+    pub fn set(&mut self, no: DocumentNo, list: &[T]) {
+        self.longer_bytes -= self.longer.remove(&no).map_or(0, |old| size_of_val(&*old));
+        if let [only] = list {
+            (self.single.len()..=no).for_each(|_| self.single.push(T::NONE));
+            return self.single[no] = *only;
+        }
+        if no < self.single.len() {
+            self.single[no] = T::NONE;
+        }
+        if !list.is_empty() {
+            self.longer_bytes += size_of_val(list);
+            self.longer.insert(no, list.into());
+        }
+    }
+
+    pub fn swap_remove(&mut self, removed: DocumentNo, last: DocumentNo) {
+        self.set(removed, &[]);
+        if let Some(list) = self.longer.remove(&last) {
+            self.longer.insert(removed, list);
+        }
+        if last < self.single.len() {
+            self.single[removed] = self.single[last];
+            self.single.pop();
+        }
+    }
+}
+
+pub fn set_bit(set: &mut RoaringBitmap, no: DocumentNo, is_member: bool) {
+    _ = if is_member { set.insert(no) } else { set.remove(no) };
+}
+
+pub fn swap_remove_bit(set: &mut RoaringBitmap, removed: DocumentNo, last: DocumentNo) {
+    set.remove(removed);
+    if set.remove(last) {
+        set.insert(removed);
+    }
+}
+
+/// The members that pass a test.
+pub fn filtered(set: &RoaringBitmap, mut passes: impl FnMut(DocumentNo) -> bool) -> RoaringBitmap {
+    let mut bits = vec![0u8; set.max().map_or(0, |max| max as usize / 8 + 1)];
+    set.iter().for_each(|no| bits[no as usize / 8] |= u8::from(passes(no)) << (no % 8));
+    RoaringBitmap::from_lsb0_bytes(0, &bits)
+}

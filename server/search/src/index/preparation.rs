@@ -1,0 +1,114 @@
+//! The part of a search that needs no consistent state: indexing the backlog in slices, and scanning vectors without
+//! the lock. A [`Reader`](super::Reader) gives the same results without it, but holds the lock for longer.
+
+use super::evaluation::Evaluation;
+use super::planning::{Estimate, term_fields};
+use super::shard::{DIRTY_MAX, Shard};
+use super::{SLICE, shards};
+use crate::FieldNo;
+use crate::query::Query;
+use crate::schema::Schema;
+use crate::vector::Scan;
+use larder_base::clock::UnixMs;
+use larder_base::planted::{Bug, planted};
+use larder_base::search_catalog::IndexRecord;
+use larder_keyspace::Keyspace;
+use larder_keyspace::derived::View;
+use std::sync::Arc;
+
+/// Vector clauses beyond this number are left to the step, which bounds the memory of the scans.
+const SCANS_MAX: usize = 8;
+
+/// What the caller of [`Preparation::step`] does next.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Progress {
+    /// Lets others use the partition.
+    Indexing,
+    /// The same, and sees to it that there is memory: no write has reserved it.
+    Building,
+    /// Unlocks, and calls [`Preparation::scan`] until that is done.
+    Scanning,
+    /// Reads the partition, and only then drops the preparation.
+    Ready,
+}
+
+pub struct Preparation {
+    record: Arc<IndexRecord>,
+    query: Option<Arc<Query>>,
+    region: u16,
+    /// The slices that the region's changes have taken. Writers could keep it busy for ever.
+    slices: u64,
+    scanning: Vec<(FieldNo, Scan)>,
+    scanned: Vec<(FieldNo, Scan)>,
+    /// Shards refer to these weakly, so an abandoned search leaves nothing behind.
+    kept: Vec<Arc<Scan>>,
+}
+
+impl Preparation {
+    pub fn new(record: Arc<IndexRecord>, query: Option<Arc<Query>>) -> Self {
+        Self { record, query, region: 0, slices: 0, scanning: Vec::new(), scanned: Vec::new(), kept: Vec::new() }
+    }
+
+    /// Does one slice of work under the lock.
+    pub fn step(&mut self, keyspace: &mut Keyspace, now: UnixMs) -> Progress {
+        let (record, regions, mut budget) = (Arc::clone(&self.record), keyspace.regions(), SLICE);
+        let Ok(schema) = Schema::of(&record) else { return Progress::Ready };
+        let fields = self.query.as_ref().map(|query| term_fields(query, &schema)).unwrap_or_default();
+        while self.region < regions && !planted(Bug::SearchSkipsDirtyKeys) {
+            let progress = shards::update(keyspace, self.region, &record, &schema, &mut |shard, items| {
+                if !self.scanned.is_empty() {
+                    return self.hand_over(shard);
+                }
+                fields.iter().for_each(|field| shard.activate(*field));
+                shard.catch_up(items, true, &mut budget);
+                self.slices += u64::from(!shard.is_building());
+                match () {
+                    () if shard.is_building() => Progress::Building,
+                    () if shard.has_changes() && self.slices < DIRTY_MAX => Progress::Indexing,
+                    () => self.begin_scans(shard, items, now, regions),
+                }
+            });
+            if let Some(progress) = progress.filter(|progress| *progress != Progress::Ready) {
+                return progress;
+            }
+            (self.region, self.slices) = (self.region + 1, 0);
+            self.scanned.clear();
+        }
+        Progress::Ready
+    }
+
+    fn begin_scans(&mut self, shard: &mut Shard, items: View<'_>, now: UnixMs, regions: u16) -> Progress {
+        let Some(query) = self.query.as_ref().filter(|query| !query.vectors.is_empty()) else { return Progress::Ready };
+        // The scan of another search for the same vector may be gone by the time of this one's step.
+        self.kept.extend(query.vectors.iter().filter_map(|clause| shard.scan_for(clause.field, &clause.probe)));
+        let estimate = Estimate::of(shard, query);
+        if estimate.filter_cost > 5 * SLICE || !cfg!(test) && estimate.vector_cost() * u64::from(regions) < SLICE {
+            return Progress::Ready;
+        }
+        let visible = shard.visible(items, now);
+        let mut evaluation = Evaluation::new(shard, items, query, now, &|| false);
+        evaluation.candidates = Some(Vec::new());
+        evaluation.run(&visible, f64::INFINITY);
+        for (clause, candidates) in evaluation.candidates.into_iter().flatten().take(SCANS_MAX) {
+            let (field, probe) = (query.vectors[clause].field, &query.vectors[clause].probe);
+            self.scanning.extend(shard.fields[field].vectors().map(|column| (field, column.scan(probe, candidates))));
+        }
+        if self.scanning.is_empty() { Progress::Ready } else { Progress::Scanning }
+    }
+
+    /// Does one slice of work without the lock. Returns whether the next step is due.
+    pub fn scan(&mut self) -> bool {
+        self.scanned.extend(self.scanning.pop_if(|(_, scan)| scan.advance()));
+        self.scanning.is_empty()
+    }
+
+    fn hand_over(&mut self, shard: &mut Shard) -> Progress {
+        shard.scans.retain(|(_, scan)| scan.strong_count() > 0);
+        for (field, scan) in self.scanned.drain(..) {
+            let scan = Arc::new(scan);
+            shard.scans.push((field, Arc::downgrade(&scan)));
+            self.kept.push(scan);
+        }
+        Progress::Ready
+    }
+}

@@ -1,0 +1,34 @@
+//! Search over hashes and JSON documents (decision 0059). This crate knows no Raft, no network and no clock.
+//!
+//! ```text
+//! FT.CREATE --schema--> Schema            writes --> dirty keys --document, text--> index (one for each region)
+//!                         |                                                           |  vector
+//! FT.SEARCH --query--> Query --results::Search--> a step for each partition --> index::Reader
+//!                                     ^------------------- rows ----------------------+
+//! ```
+
+pub mod document;
+pub mod index;
+pub mod query;
+pub mod results;
+pub mod schema;
+pub mod text;
+pub mod vector;
+
+/// The number of a document in one region's index. Numbers are dense: the last document replaces a removed one.
+pub type DocumentNo = u32;
+/// The position of a field in its schema.
+pub type FieldNo = usize;
+
+/// The text of an error reply.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct Error(pub String);
+
+impl Error {
+    pub fn timeout() -> Self {
+        Self("ERR Timeout limit was reached: raise the search's TIMEOUT, or narrow its query".into())
+    }
+}
+
+pub type Result<T, E = Error> = std::result::Result<T, E>;
