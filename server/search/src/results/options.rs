@@ -133,10 +133,14 @@ impl<'a> Options<'a> {
             (Aggregate, b"FILTER") => self.pipeline.push(Clause::Filter(words.word()?)),
             (Aggregate, b"GROUPBY") => self.pipeline.push(words.group()?),
             (Aggregate, b"SORTBY") => {
-                self.pipeline.push(Clause::Sort(words.list()?.all(Words::order)?));
-                if words.skip("MAX")
-                    && let count @ 1.. = words.count()?
-                {
+                let (mut list, mut order) = (words.list()?, Vec::new());
+                // node-redis counts MAX among the arguments of the list.
+                while !(list.rest.is_empty() || !order.is_empty() && list.rest.len() == 2 && list.skip("MAX")) {
+                    order.push(list.order()?);
+                }
+                self.pipeline.push(Clause::Sort(order));
+                let max = if list.rest.is_empty() { words.skip("MAX").then_some(words) } else { Some(&mut list) };
+                if let Some(count @ 1..) = max.map(Words::count).transpose()? {
                     self.pipeline.push(Clause::Limit(Window { offset: 0, count }));
                 }
             }
