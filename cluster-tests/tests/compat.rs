@@ -13,6 +13,8 @@ mod package_node;
 mod queues;
 #[path = "../compat/redis_rs.rs"]
 mod redis_rs;
+#[path = "../compat/search.rs"]
+mod search;
 #[path = "../compat/sentinel.rs"]
 mod sentinel;
 
@@ -41,25 +43,30 @@ struct Tools {
     ruby: Result<(), String>,
 }
 
-static TOOLS: LazyLock<Tools> = LazyLock::new(|| {
+fn packages_directory() -> PathBuf {
     let target = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().expect("a target directory").join("compat");
     fs::create_dir_all(&target).expect("target/compat");
+    target
+}
+
+static TOOLS: LazyLock<Tools> = LazyLock::new(|| {
+    let target = packages_directory();
     Tools {
         shell: run(Command::new("redis-cli").arg("--version")),
-        python: python(&target.join("venv")),
+        python: python(&target.join("venv"), &["-r", "requirements.txt"]),
         node: node(&target.join("node")),
         php: run(Command::new("php").args(["--ri", "memcached"])),
         ruby: run(Command::new("ruby").args(["-rdalli", "-e", ""])),
     }
 });
 
-fn python(venv: &Path) -> Result<PathBuf, String> {
+fn python(venv: &Path, packages: &[&str]) -> Result<PathBuf, String> {
     let python = venv.join("bin/python");
     if !python.exists() {
         run(Command::new("python3").args(["-m", "venv"]).arg(venv))?;
     }
-    let install = ["-m", "pip", "install", "--quiet", "--disable-pip-version-check", "-r", "requirements.txt"];
-    run(Command::new(&python).args(install).current_dir(SCRIPTS))?;
+    let install = ["-m", "pip", "install", "--quiet", "--disable-pip-version-check"];
+    run(Command::new(&python).args(install).args(packages).current_dir(SCRIPTS))?;
     Ok(python)
 }
 
@@ -75,6 +82,7 @@ fn node(directory: &Path) -> Result<PathBuf, String> {
         "memcached_node.mjs",
         "node_redis.mjs",
         "package_node.mjs",
+        "search_node.mjs",
         "sentinel_node.mjs",
         "upstash_node.mjs",
     ];
