@@ -22,6 +22,7 @@ mod reply;
 mod requests;
 mod rest;
 mod scripts;
+mod search;
 mod settings;
 mod shapes;
 mod source;
@@ -43,6 +44,7 @@ pub static TARGETS: &[Target] = &[
     Target { name: "rest", run: rest::run, rounds: 20_000 },
     Target { name: "memcached", run: memcached::run, rounds: 5_000 },
     Target { name: "json", run: json::run, rounds: 3_000 },
+    Target { name: "search", run: search::run, rounds: 5_000 },
     Target { name: "frames", run: frames::run, rounds: 20_000 },
     Target { name: "pieces", run: pieces::run, rounds: 3_000 },
     Target { name: "payloads", run: payloads::run, rounds: 3_000 },

@@ -98,6 +98,11 @@ fn documents_and_paths_do_no_harm() {
 }
 
 #[test]
+fn schemas_and_queries_do_no_harm() {
+    replay("search");
+}
+
+#[test]
 fn frames_do_no_harm() {
     replay("frames");
 }

@@ -1,0 +1,163 @@
+//! How text becomes terms: word boundaries, escapes, case folding, stop words and stems.
+
+use rust_stemmers::{Algorithm, Stemmer};
+use std::borrow::Cow;
+use std::ops::RangeInclusive;
+
+/// Shorter and longer words are their own stems.
+const STEMMED_BYTES: RangeInclusive<usize> = 4..=64;
+/// The most input that an error repeats.
+const EXCERPT_BYTES_MAX: usize = 40;
+
+/// The words that are too common to be indexed. The default is Redis's list for English.
+#[derive(Debug, Clone, Default)]
+pub struct StopWords(Option<Vec<Vec<u8>>>);
+
+impl StopWords {
+    pub fn new(words: &[&[u8]]) -> Self {
+        let mut words: Vec<_> = words.iter().map(|word| fold(word).into_owned()).collect();
+        words.sort_unstable();
+        words.dedup();
+        Self(Some(words))
+    }
+
+    /// The sorted words, unless they are the default.
+    pub fn custom(&self) -> Option<&[Vec<u8>]> {
+        self.0.as_deref()
+    }
+
+    /// Whether a folded word is a stop word.
+    #[rustfmt::skip]
+    pub fn contains(&self, word: &[u8]) -> bool {
+        match &self.0 {
+            Some(words) => words.binary_search_by(|it| it.as_slice().cmp(word)).is_ok(),
+            None => matches!(
+                word,
+                b"a" | b"an" | b"and" | b"are" | b"as" | b"at" | b"be" | b"but" | b"by" | b"for" | b"if" | b"in"
+                    | b"into" | b"is" | b"it" | b"no" | b"not" | b"of" | b"on" | b"or" | b"such" | b"that" | b"the"
+                    | b"their" | b"then" | b"there" | b"these" | b"they" | b"this" | b"to" | b"was" | b"will" | b"with"
+            ),
+        }
+    }
+}
+
+/// The length of the word with which `text` begins. A backslash makes the next byte a part of it.
+pub(crate) fn word_length(text: &[u8]) -> usize {
+    let mut length = 0;
+    while starts_with_word(&text[length..]) {
+        length += 1 + usize::from(text[length] == b'\\');
+    }
+    length
+}
+
+pub(crate) fn starts_with_word(text: &[u8]) -> bool {
+    matches!(text, [b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'_' | 0x80.., ..] | [b'\\', _, ..])
+}
+
+pub(crate) fn unescape(text: &[u8]) -> Cow<'_, [u8]> {
+    if !text.contains(&b'\\') {
+        return Cow::Borrowed(text);
+    }
+    let (mut bytes, mut plain) = (text.iter().copied(), Vec::with_capacity(text.len()));
+    while let Some(byte) = bytes.next() {
+        plain.push(if byte == b'\\' { bytes.next().unwrap_or(byte) } else { byte });
+    }
+    Cow::Owned(plain)
+}
+
+/// The words of a text, unescaped and folded, without stop words. A stop word that is the whole text is kept, since
+/// such a text is an identifier: a country code, or a namespace of LangGraph.
+pub fn words<'a>(text: &'a [u8], stop_words: &'a StopWords) -> impl Iterator<Item = Cow<'a, [u8]>> {
+    let mut rest = text;
+    std::iter::from_fn(move || {
+        loop {
+            while !starts_with_word(rest) {
+                rest = rest.get(1..)?;
+            }
+            let written = rest.split_off(..word_length(rest))?;
+            let word = match unescape(written) {
+                Cow::Borrowed(word) => fold(word),
+                Cow::Owned(word) => Cow::Owned(fold(&word).into_owned()),
+            };
+            if written.len() == text.len() || !stop_words.contains(&word) {
+                return Some(word);
+            }
+        }
+    })
+}
+
+/// The text in lower case. Bytes that are not UTF-8 stay as they are.
+pub fn fold(text: &[u8]) -> Cow<'_, [u8]> {
+    if text.is_ascii() {
+        return if text.iter().any(u8::is_ascii_uppercase) { text.to_ascii_lowercase().into() } else { text.into() };
+    }
+    let mut folded = Vec::with_capacity(text.len());
+    for chunk in text.utf8_chunks() {
+        for letter in chunk.valid().chars().flat_map(char::to_lowercase) {
+            // The capital sigma has two lower-case forms.
+            let letter = if letter == 'ς' { 'σ' } else { letter };
+            folded.extend_from_slice(letter.encode_utf8(&mut [0; 4]).as_bytes());
+        }
+        folded.extend_from_slice(chunk.invalid());
+    }
+    Cow::Owned(folded)
+}
+
+/// The English stem of a folded word. An identifier with digits or punctuation is its own stem.
+pub fn stem(word: &[u8]) -> Cow<'_, [u8]> {
+    let letters = STEMMED_BYTES.contains(&word.len()).then(|| str::from_utf8(word).ok()).flatten();
+    let Some(letters) = letters.filter(|it| it.chars().all(char::is_alphabetic)) else { return word.into() };
+    match Stemmer::create(Algorithm::English).stem(letters) {
+        Cow::Borrowed(stem) => stem.as_bytes().into(),
+        Cow::Owned(stem) => stem.into_bytes().into(),
+    }
+}
+
+/// A decimal number or an infinity, but never NaN.
+pub(crate) fn number(text: &[u8]) -> Option<f64> {
+    str::from_utf8(text).ok()?.parse().ok().filter(|number: &f64| !number.is_nan())
+}
+
+pub(crate) fn count(text: &[u8]) -> Option<usize> {
+    str::from_utf8(text).ok()?.parse().ok()
+}
+
+/// The beginning of some input, without control characters, for an error.
+pub(crate) fn excerpt(input: &[u8]) -> String {
+    let shown = String::from_utf8_lossy(&input[..input.len().min(EXCERPT_BYTES_MAX)]);
+    shown.replace(char::is_control, "?") + if input.len() > EXCERPT_BYTES_MAX { "..." } else { "" }
+}
+
+/// An argument in upper case, to be compared with keywords. It is safe to repeat in an error.
+pub(crate) fn keyword(argument: &[u8]) -> String {
+    excerpt(argument).to_ascii_uppercase()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn texts_are_divided_into_words() {
+        for (text, expected) in [
+            ("The quick-brown...FOX, a_b\r\n3.5", "quick/brown/fox/a_b/3/5"),
+            (r"Users\.1\ x a\\ b\", r"users.1 x/a\/b"),
+            ("ÄRGER ΟΔΟΣ οδος", "ärger/οδοσ/οδοσ"),
+            ("IT", "it"),
+            ("it is", ""),
+            ("", ""),
+        ] {
+            let stop_words = StopWords::default();
+            let found: Vec<_> = words(text.as_bytes(), &stop_words).collect();
+            assert_eq!(found.join(&b'/'), expected.as_bytes(), "{text}");
+        }
+        assert!(words(b"the foo A\xff", &StopWords::new(&[b"FOO"])).eq([&b"the"[..], b"a\xff"]));
+    }
+
+    #[test]
+    fn identifiers_are_not_stemmed() {
+        for (word, expected) in [("running", "run"), ("its", "its"), ("u.memories", "u.memories")] {
+            assert_eq!(stem(word.as_bytes()), expected.as_bytes());
+        }
+    }
+}
