@@ -29,7 +29,7 @@ for client in (redis.Redis(host, int(port), protocol=2), redis.Redis(host, int(p
         assert filters.loadchunk("copy", position, chunk)
         position, chunk = filters.scandump("seen", position)
     assert filters.mexists("copy", "c", "d") == [1, 0] and filters.card("copy") == 3
-    assert {module[b"name"] for module in client.module_list()} == {b"ReJSON", b"bf"}
+    assert {module[b"name"] for module in client.module_list()} == {b"ReJSON", b"bf", b"search"}
     assert client.execute_command("COMMAND", "INFO", "json.set")
 
 client = redis.Redis(host, int(port), protocol=3, decode_responses=True)

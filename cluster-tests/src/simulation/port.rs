@@ -6,14 +6,15 @@ use futures::future::BoxFuture;
 use larder_base::env::Env;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::map_epoch::{KeyOrder, KeyPlan, PartitionMapEpoch};
+use larder_base::search_catalog::{Catalog, CatalogChange};
 use larder_base::topology::Topology;
 use larder_cluster::member::Member;
 use larder_commands::stub_node::{Cluster, StubNode};
 use larder_config::Settings;
 use larder_engine::bus::request::PeerRequest;
-use larder_engine::node::{Clients, MergeError};
+use larder_engine::node::{CatalogOutcome, Clients, MergeError};
 use larder_engine::services::observers::Observers;
-use larder_metadata::{Applied, MetadataCommand, MetadataError};
+use larder_metadata::{Applied, MetadataCommand, MetadataError, Refused};
 use larder_telemetry::Stats;
 use std::sync::Arc;
 
@@ -60,6 +61,30 @@ impl Cluster for Simulated {
 
     fn losses(&self) -> u64 {
         self.0.metadata.state().losses()
+    }
+
+    fn search_catalog(&self) -> Catalog {
+        self.0.metadata.state().search_catalog.clone()
+    }
+
+    fn change_search_catalog(&self, change: CatalogChange) -> BoxFuture<'static, CatalogOutcome> {
+        let (metadata, request) = (Arc::clone(&self.0.metadata), (env().random)() >> 1);
+        Box::pin(async move {
+            let (revision, outcome) = match metadata.propose(MetadataCommand::ChangeCatalog { request, change }).await {
+                Ok(Applied::Revision(revision)) => (revision, Ok(())),
+                Ok(_) => return Ok(Ok(())),
+                Err(MetadataError::Refused(Refused::Catalog { reason, revision })) => (revision, Err(reason)),
+                Err(error) => return Err(error.to_string().into()),
+            };
+            // Only this node is waited for, so the others may lag as unresponsive ones do.
+            loop {
+                let state = metadata.state();
+                if state.revision() >= revision {
+                    return Ok(outcome);
+                }
+                metadata.changed(&state).await;
+            }
+        })
     }
 
     fn key_plan(&self) -> KeyPlan {

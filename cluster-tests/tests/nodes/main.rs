@@ -59,6 +59,8 @@ mod rotation;
 mod saved_keys;
 mod saving;
 mod scripts;
+mod search;
+mod search_catalog;
 mod sentinel;
 mod settings;
 mod shutdowns;

@@ -20,6 +20,7 @@ pub mod panics;
 pub mod per_core;
 pub mod planted;
 pub mod random;
+pub mod search_catalog;
 pub mod shared_map;
 pub mod text;
 pub mod topology;

@@ -20,6 +20,7 @@ const FAMILIES: &[Family] = &[
     Family::Stream,
     Family::Json,
     Family::Bloom,
+    Family::Search,
     Family::Connection,
     Family::Server,
     Family::Cluster,

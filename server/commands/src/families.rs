@@ -3,7 +3,7 @@
 use crate::generic::{self, migrated, scan};
 use crate::{
     bitmap, bloom, cache, cluster, connection, geo, hash, hyperloglog, json, list, memcached, pubsub, scripting,
-    server, set, sorted_set, stream, string, transactions,
+    search, server, set, sorted_set, stream, string, transactions,
 };
 use larder_engine::CommandSpec;
 use larder_engine::exec::{evict, settle};
@@ -27,6 +27,7 @@ pub static FAMILIES: &[&[&CommandSpec]] = &[
     stream::COMMANDS,
     json::COMMANDS,
     bloom::COMMANDS,
+    search::COMMANDS,
     connection::COMMANDS,
     server::COMMANDS,
     cluster::COMMANDS,
@@ -79,6 +80,10 @@ pub static MUTATIONS: &[&CommandSpec] = &[
     &cluster::larder::changes::LIST_CHANGES,
     &cluster::larder::changes::MARK_CHANGES,
     &cluster::larder::changes::DUMP_ITEMS,
+    &search::step::SEARCH_STEP,
+    &search::documents::TOUCH_DOCUMENTS,
+    &search::documents::LIST_DOCUMENTS,
+    &search::documents::DELETE_DOCUMENT,
 ];
 
 #[cfg(test)]

@@ -30,6 +30,7 @@ mod partial_sort;
 mod peer_requests;
 pub mod pubsub;
 pub mod scripting;
+pub mod search;
 pub mod server;
 pub mod set;
 pub mod sorted_set;

@@ -8,6 +8,7 @@ use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{DatabaseNo, Incarnation, NodeName, NodeNo};
 use larder_base::libraries::Libraries;
 use larder_base::map_epoch::{KeyOrder, KeyPlan, PartitionMapEpoch};
+use larder_base::search_catalog::{Catalog, CatalogChange};
 use larder_base::topology::{HostPort, NodeInfo, NodeState, Owners, Topology};
 use larder_base::users::Users;
 use larder_config::Settings;
@@ -18,9 +19,10 @@ use larder_engine::flow::Flow;
 use larder_engine::node::plan::{Change, Plan};
 use larder_engine::node::session::Session;
 use larder_engine::node::{
-    Bus, CheckpointRequest, Clients, ClusterAdmin, ClusterStatus, ConnectionContext, ExternalReplication,
-    KeyspaceStats, Link, MemoryStats, MergeError, Metadata, NodeFacts, NodePort, NodeStats, OnConnection, Persistence,
-    PersistenceStats, ReplicationSource, SentKeys, ShutdownMode, SlotKeys, SlotSize, UpdateError, resolve_node,
+    Bus, CatalogOutcome, CheckpointRequest, Clients, ClusterAdmin, ClusterStatus, ConnectionContext,
+    ExternalReplication, KeyspaceStats, Link, MemoryStats, MergeError, Metadata, NodeFacts, NodePort, NodeStats,
+    OnConnection, Persistence, PersistenceStats, ReplicationSource, SentKeys, ShutdownMode, SlotKeys, SlotSize,
+    UpdateError, resolve_node,
 };
 use larder_engine::{CommandSpec, Handler};
 use larder_keyspace::DatabaseStats;
@@ -45,6 +47,7 @@ pub struct StubNode {
     keyspace: KeyspaceStats,
     memory: MemoryStats,
     libraries: Mutex<Libraries>,
+    search_catalog: Mutex<Catalog>,
 }
 
 /// The cluster of a [`StubNode`] that has peers. Each method stands in for that of the node.
@@ -57,6 +60,8 @@ pub trait Cluster: Send + Sync {
     fn leader_fingerprint(&self) -> Option<u64>;
     fn level(&self) -> FeatureLevel;
     fn losses(&self) -> u64;
+    fn search_catalog(&self) -> Catalog;
+    fn change_search_catalog(&self, change: CatalogChange) -> BoxFuture<'static, CatalogOutcome>;
     fn key_plan(&self) -> KeyPlan;
     fn request_key_plan(&self, order: KeyOrder) -> BoxFuture<'static, Result<PartitionMapEpoch, MergeError>>;
 }
@@ -127,6 +132,7 @@ impl StubNode {
             waiting: AtomicBool::new(false),
             facts,
             cluster: None,
+            search_catalog: Mutex::default(),
             keyspace: KeyspaceStats::default(),
             memory: MemoryStats::default(),
             libraries: Mutex::default(),
@@ -329,6 +335,19 @@ impl Metadata for StubNode {
         self.assert_single();
         *self.libraries.lock() = libraries;
         ready(Ok(())).boxed()
+    }
+
+    fn search_catalog(&self) -> Catalog {
+        self.cluster.as_ref().map_or_else(|| self.search_catalog.lock().clone(), |cluster| cluster.search_catalog())
+    }
+
+    fn change_search_catalog(&self, change: CatalogChange) -> BoxFuture<'static, CatalogOutcome> {
+        if let Some(cluster) = &self.cluster {
+            return cluster.change_search_catalog(change);
+        }
+        let mut catalog = self.search_catalog.lock();
+        let request = catalog.version() + 1;
+        ready(Ok(catalog.apply(request, change))).boxed()
     }
 
     fn users(&self) -> Users {

@@ -1,6 +1,7 @@
 //! The errors that dispatch itself answers, in Redis's words.
 
 use crate::replies::BUSY;
+use larder_engine::spec::lookup::Lookup;
 use larder_protocol::{Args, ReplyBuffer, Slot};
 use std::io::Write;
 
@@ -162,7 +163,13 @@ fn unknown_command(args: Args<'_>) -> Vec<u8> {
         shown.extend_from_slice(b"' ");
     }
     let mut line = b"-ERR unknown command '".to_vec();
-    line.extend_from_slice(repeated(args.get(0).unwrap_or_default(), REPEATED_BYTES_MAX));
+    let name = args.get(0).unwrap_or_default();
+    line.extend_from_slice(repeated(name, REPEATED_BYTES_MAX));
+    // These have no rows, so that COMMAND INFO tells clients and tools that they are missing.
+    if name.get(..3).is_some_and(|it| it.eq_ignore_ascii_case(b"ft.")) && Lookup::global().command(name).is_none() {
+        line.extend_from_slice(b"': this search command is not supported; ACL CAT search lists those that are");
+        return one_line(line);
+    }
     line.extend_from_slice(if shown.is_empty() { b"'" } else { b"', with args beginning with: " });
     line.extend_from_slice(&shown);
     one_line(line)

@@ -1,13 +1,14 @@
 //! The metadata state machine: applies commands and enforces all rules. It uses no clock, RNG or I/O, so every node
 //! gets the same result.
 
-use super::command::{Applied, MetadataCommand, MetadataResponse, Refused};
+use super::command::{Applied, MetadataCommand, MetadataCommand as C, MetadataResponse, Refused};
 use super::credentials::{FilesUpdate, Origin};
 use super::state::{Cluster, ClusterId, MembershipId, MetadataState, PartitionRecord, Settings, quorum};
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{Incarnation, NodeNo, ReplicaId};
 use larder_base::libraries::{Libraries, LibrariesChange};
 use larder_base::planted::{Bug, planted};
+use larder_base::search_catalog::CatalogChange;
 use larder_base::topology::NodeState;
 use larder_base::users::{Users, UsersChange};
 use std::collections::BTreeSet;
@@ -25,7 +26,6 @@ impl MetadataState {
     }
 
     fn execute(&mut self, command: MetadataCommand) -> MetadataResponse {
-        use MetadataCommand as C;
         match command {
             C::CreateCluster { id, settings } => self.create(id, settings),
             _ if self.cluster.is_none() => Err(Refused::NoCluster),
@@ -89,6 +89,7 @@ impl MetadataState {
             C::LayoutReached(version) => self.note_layout_reached(version),
             C::SetLibraries(libraries) => self.set_libraries(libraries),
             C::ChangeLibraries(change) => self.change_libraries(change),
+            C::ChangeCatalog { request, change } => self.change_catalog(request, change),
             C::SetUsers(users) => self.set_users(users),
             C::ChangeUsers(change) => self.change_users(change, Origin::Command),
             C::RenewReplicas { number, over, lost } => self.renew_replicas(number, &over, &lost),
@@ -357,6 +358,13 @@ impl MetadataState {
         }
         self.last_changes.libraries = entries;
         Ok(Applied::Revision(self.revision()))
+    }
+
+    fn change_catalog(&mut self, request: u64, change: CatalogChange) -> MetadataResponse {
+        self.require(FeatureLevel::SEARCH)?;
+        let outcome = self.search_catalog.apply(request, change);
+        let revision = self.revision();
+        outcome.map(|()| Applied::Revision(revision)).map_err(|reason| Refused::Catalog { reason, revision })
     }
 
     fn declare_files(&mut self, node: ReplicaId, mut update: FilesUpdate) -> MetadataResponse {

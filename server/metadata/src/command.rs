@@ -10,6 +10,7 @@ use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{Incarnation, NodeName, NodeNo, ReplicaId};
 use larder_base::libraries::{Libraries, LibrariesChange};
 use larder_base::map_epoch::{KeyOrder, PartitionMapEpoch};
+use larder_base::search_catalog::{CatalogChange, CatalogError};
 use larder_base::topology::{HostPort, NodeState};
 use larder_base::users::{Users, UsersChange};
 use serde::{Deserialize, Serialize};
@@ -142,6 +143,8 @@ pub enum MetadataCommand {
     SetLibraries(Libraries),
     /// Changes some libraries. The previous version must be current.
     ChangeLibraries(LibrariesChange),
+    /// Changes the search indexes. A retry has the same `request`, which is otherwise unique.
+    ChangeCatalog { request: u64, change: CatalogChange },
     /// Replaces the users. The previous version must be current.
     SetUsers(Users),
     /// Changes some users. The previous version must be current.
@@ -279,6 +282,9 @@ pub enum Refused {
     /// The libraries or users are not those of the next version.
     #[error("this was changed concurrently")]
     Outdated,
+    /// The search indexes at this [revision](super::MetadataState::revision) do not allow the change.
+    #[error("{reason}")]
+    Catalog { reason: CatalogError, revision: u64 },
     #[error("keys stay spread until an operator says otherwise")]
     KeysStaySpread,
     #[error("keys are still migrating")]
@@ -333,6 +339,7 @@ impl MetadataCommand {
             Self::Keys(_) => FeatureLevel::MERGED_KEYS,
             Self::SetLibraries(_) => FeatureLevel::LIBRARIES,
             Self::ChangeLibraries(_) => FeatureLevel::LIBRARY_CHANGES,
+            Self::ChangeCatalog { .. } => FeatureLevel::SEARCH,
             Self::SetUsers(_) => FeatureLevel::USERS,
             Self::ChangeUsers(_) => FeatureLevel::ACCESS_CHANGES,
             Self::SetAway { .. } => FeatureLevel::REPAIRS,

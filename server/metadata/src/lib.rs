@@ -23,6 +23,8 @@ mod apply;
 mod apply_properties;
 #[cfg(test)]
 mod apply_tests;
+#[cfg(test)]
+mod catalog_tests;
 mod command;
 mod credentials;
 mod data_dir_error;

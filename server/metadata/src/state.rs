@@ -9,6 +9,7 @@ use larder_base::ids::{Incarnation, NodeName, NodeNo, PartitionId, ReplicaId};
 use larder_base::libraries::Libraries;
 use larder_base::map_epoch::KeyPlan;
 use larder_base::planted::{Bug, planted};
+use larder_base::search_catalog::Catalog;
 use larder_base::topology::{HostPort, NodeState};
 use larder_base::users::Users;
 use serde::{Deserialize, Serialize};
@@ -50,6 +51,9 @@ pub struct MetadataState {
     /// The function libraries.
     #[serde(default, skip_serializing_if = "Libraries::is_default")]
     pub libraries: Libraries,
+    /// The definitions of the search indexes.
+    #[serde(default, skip_serializing_if = "Catalog::is_default")]
+    pub search_catalog: Catalog,
     /// The ACL users.
     #[serde(default, skip_serializing_if = "Users::is_default")]
     pub users: Users,
@@ -230,9 +234,9 @@ impl MetadataState {
         self.partitions.get(partition.index())
     }
 
-    /// Grows with every change of the settings, users or libraries.
+    /// Grows with every change of the settings, users, libraries or search indexes.
     pub fn revision(&self) -> u64 {
-        self.declarations.version + self.users.version + self.libraries.version
+        self.declarations.version + self.users.version + self.libraries.version + self.search_catalog.version()
     }
 
     /// The latest record of a node with this name.

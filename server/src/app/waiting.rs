@@ -20,6 +20,7 @@ use larder_base::ids::{DatabaseNo, Incarnation, NodeName, NodeNo, PartitionId};
 use larder_base::layout::SlotMap;
 use larder_base::libraries::Libraries;
 use larder_base::map_epoch::{KeyOrder, KeyPlan, PartitionMapEpoch};
+use larder_base::search_catalog::{Catalog, CatalogChange};
 use larder_base::topology::{HostPort, NodeInfo, NodeState, Owners, Topology};
 use larder_base::users::Users;
 use larder_cluster::Waiting;
@@ -31,8 +32,8 @@ use larder_engine::bus::request::PeerRequest;
 use larder_engine::client::Client;
 use larder_engine::node::plan::{Change, Plan};
 use larder_engine::node::{
-    Bus, CheckpointRequest, Clients, ClusterAdmin, ClusterStatus, ExternalReplication, KeyspaceStats, Link,
-    MemoryStats, MergeError, Metadata, NodeFacts, NodePort, NodeStats, Persistence, PersistenceStats,
+    Bus, CatalogOutcome, CheckpointRequest, Clients, ClusterAdmin, ClusterStatus, ExternalReplication, KeyspaceStats,
+    Link, MemoryStats, MergeError, Metadata, NodeFacts, NodePort, NodeStats, Persistence, PersistenceStats,
     ReplicationSource, SentKeys, ShutdownMode, SlotKeys, UpdateError, resolve_node,
 };
 use larder_frontend::net::{Cores, Listener, Server};
@@ -295,6 +296,14 @@ impl Metadata for WaitingNode {
         self.refuse_update()
     }
 
+    fn search_catalog(&self) -> Catalog {
+        Catalog::default()
+    }
+
+    fn change_search_catalog(&self, _: CatalogChange) -> BoxFuture<'static, CatalogOutcome> {
+        self.refuse_update()
+    }
+
     fn users(&self) -> Users {
         Users::default()
     }
@@ -394,7 +403,7 @@ impl WaitingNode {
         ready(Err(self.refusal())).boxed()
     }
 
-    fn refuse_update(&self) -> BoxFuture<'static, Result<(), UpdateError>> {
+    fn refuse_update<T: Send + 'static>(&self) -> BoxFuture<'static, Result<T, UpdateError>> {
         ready(Err(UpdateError::Refused(self.waiting.reason()))).boxed()
     }
 

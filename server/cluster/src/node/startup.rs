@@ -31,6 +31,7 @@ use larder_base::hex;
 use larder_base::ids::{NodeNo, ReplicaId};
 use larder_base::libraries::Libraries;
 use larder_base::random::secure_bytes;
+use larder_base::search_catalog::CatalogChange;
 use larder_base::topology::HostPort;
 use larder_base::users::Users;
 use larder_config::{database_limits, setting};
@@ -362,9 +363,15 @@ impl Startup {
     }
 }
 
-/// Imports the functions and users of another cluster's checkpoint that this cluster started from, unless it has its
-/// own by now.
-async fn adopt(metadata: &MetadataGroup, Metadata { libraries, users }: Metadata) -> Result<(), ClusterError> {
+/// Imports the functions, users and search indexes of another cluster's checkpoint that this cluster started from,
+/// unless it has its own by now.
+async fn adopt(metadata: &MetadataGroup, saved: Metadata) -> Result<(), ClusterError> {
+    let Metadata { libraries, users, search_catalog } = saved;
+    if metadata.state().search_catalog.is_default() && !search_catalog.is_empty() {
+        let change = CatalogChange::Adopt(search_catalog);
+        metadata.propose(MetadataCommand::ChangeCatalog { request: 0, change }).await?;
+        until_state(metadata, |state| !state.search_catalog.is_default()).await;
+    }
     if metadata.state().libraries.is_default() && !libraries.is_default() {
         metadata.propose(MetadataCommand::SetLibraries(Libraries { version: 1, ..libraries })).await?;
     }

@@ -153,7 +153,7 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
             let changes = self.host.wal.get().map(|wal| WalPrefix::begin(wal, self.cells().len())).transpose();
             let changes = changes.map_err(|source| CheckpointError::Io { path: path.clone(), source })?;
             writer.set_log_from(changes.as_ref().map_or(0, |changes| changes.next));
-            writer.set_metadata(Metadata { libraries: state.libraries.clone(), users: state.users.without_password() });
+            writer.set_metadata(saved_metadata(state));
             if urgency == CheckpointUrgency::Gentle {
                 writer.be_gentle();
             }
@@ -474,5 +474,14 @@ impl<'a> WalPrefix<'a> {
             Some(reach) => (generation, index) <= *reach,
             None => has_nothing(id),
         });
+    }
+}
+
+/// What a cluster that is founded from the checkpoint takes over.
+fn saved_metadata(state: &MetadataState) -> Metadata {
+    Metadata {
+        libraries: state.libraries.clone(),
+        users: state.users.without_password(),
+        search_catalog: state.search_catalog.clone(),
     }
 }

@@ -112,7 +112,7 @@ fn greet(context: &ConnectionContext<'_>, reply: &mut ReplyBuffer) {
     }
     reply.bulk(b"modules");
     if has_role {
-        crate::server::module::write_list(reply)
+        crate::server::module::write_list(context.node.level(), reply)
     } else {
         reply.array_header(0)
     }

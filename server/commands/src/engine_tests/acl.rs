@@ -107,9 +107,9 @@ fn prefixes_are_readable_where_all_their_keys_are() {
 /// ACL files of other servers name what does not exist here.
 #[test]
 fn rules_may_name_what_other_servers_have() {
-    let rules = "on ~* +@all -@array -vadd -clusterscan -ft.search -cluster|failover";
+    let rules = "on ~* +@all -@array -vadd -clusterscan -ts.add -cluster|failover";
     let shown = String::from_utf8(user(rules).rules()).unwrap();
-    assert!(shown.ends_with("-@array -vadd -clusterscan -ft.search -cluster|failover"), "{shown}");
+    assert!(shown.ends_with("-@array -vadd -clusterscan -ts.add -cluster|failover"), "{shown}");
 }
 
 #[test]

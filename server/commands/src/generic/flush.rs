@@ -11,6 +11,11 @@ pub fn is_flushall(spec: &CommandSpec) -> bool {
     spec.id == FLUSHALL.id
 }
 
+/// Whether this is the row of FLUSHALL or FLUSHDB.
+pub fn is_flush(spec: &CommandSpec) -> bool {
+    is_flushall(spec) || spec.id == FLUSHDB.id
+}
+
 pub static FLUSHALL: CommandSpec = CommandSpec {
     name: "flushall",
     id: 85,
@@ -19,8 +24,8 @@ pub static FLUSHALL: CommandSpec = CommandSpec {
     family: Family::Server,
     since: "1.0.0",
     usage: "[ASYNC | SYNC]",
-    summary: "Delete all keys of all databases.",
-    differs: "Memory is freed in the background, even with SYNC. On the cluster port it is not atomic across partitions. With save points, all nodes then write a checkpoint; in a script, after the reply.",
+    summary: "Delete all keys and search indexes of all databases.",
+    differs: "Memory is freed in the background, even with SYNC. On the cluster port it is not atomic across partitions. With save points, all nodes then write a checkpoint; in a script, after the reply. In a script it keeps the definitions of search indexes.",
     categories: &["@dangerous"],
     databases: Databases::All,
     handler: Handler::WriteAll(flush_all, Fanout::AllOk),
@@ -35,7 +40,7 @@ pub static FLUSHDB: CommandSpec = CommandSpec {
     family: Family::Server,
     since: "1.0.0",
     usage: "[ASYNC | SYNC]",
-    summary: "Delete all keys of the selected database.",
+    summary: "Delete all keys and search indexes of the selected database.",
     differs: "As FLUSHALL, but no checkpoint follows.",
     categories: &["@dangerous"],
     handler: Handler::WriteAll(flush_selected, Fanout::AllOk),

@@ -1,10 +1,11 @@
 //! MODULE: <https://redis.io/docs/latest/commands/module-list/>
 //!
-//! No module can be loaded. Frameworks ask for the list to see whether they can use JSON and Bloom filters, so it has
-//! the two modules that provide these in Redis.
+//! No module can be loaded. Frameworks ask for the list to see whether they can use JSON, Bloom filters and search, so
+//! it has the modules that provide these in Redis.
 
 use super::SERVER;
 use crate::{help, tips};
+use larder_base::feature_level::FeatureLevel;
 use larder_engine::flow::Flow;
 use larder_engine::node::{ConnectionContext, OnConnection};
 use larder_engine::{CommandError, CommandSpec, Family, Handler};
@@ -35,18 +36,19 @@ static LIST: CommandSpec = CommandSpec {
 /// The version of the modules in Redis 8.8.0.
 pub(super) const VERSION: i64 = 80_800;
 
-pub(super) fn built_in() -> impl Iterator<Item = &'static str> {
-    [Family::Json, Family::Bloom].into_iter().filter_map(Family::module)
+pub(super) fn built_in(level: FeatureLevel) -> impl Iterator<Item = &'static str> {
+    let search = (level >= FeatureLevel::SEARCH).then_some(Family::Search);
+    [Family::Json, Family::Bloom].into_iter().chain(search).filter_map(Family::module)
 }
 
-fn list(_: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
-    write_list(reply);
+fn list(context: &mut ConnectionContext<'_>, _: Args<'_>, reply: &mut ReplyBuffer) -> Result<Flow, CommandError> {
+    write_list(context.node.level(), reply);
     Ok(Flow::Done)
 }
 
-pub(crate) fn write_list(reply: &mut ReplyBuffer) {
-    reply.array_header(built_in().count());
-    for name in built_in() {
+pub(crate) fn write_list(level: FeatureLevel, reply: &mut ReplyBuffer) {
+    reply.array_header(built_in(level).count());
+    for name in built_in(level) {
         reply.map_header(4);
         ["name", name, "ver"].iter().for_each(|word| reply.bulk(word.as_bytes()));
         reply.integer(VERSION);

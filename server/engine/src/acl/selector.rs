@@ -6,7 +6,7 @@ use crate::exec::number;
 use crate::glob;
 use crate::spec::key_positions::{can_find_keys, key_positions};
 use crate::spec::lookup::CommandEntry;
-use crate::spec::{Channels, Coverage, Databases, key_runs};
+use crate::spec::{Channels, Coverage, Databases, Family, key_runs};
 use larder_base::ids::DatabaseNo;
 use larder_protocol::{Args, KeySpec};
 use std::collections::BTreeSet;
@@ -186,6 +186,15 @@ impl Selector {
         self.allows_prefix(prefix, |pattern| pattern.reads)
     }
 
+    /// Whether the command may read all keys of its database under `prefixes`, and write them if `writes` is set.
+    pub fn allows_prefixes(&self, call: &Call<'_>, prefixes: &[Vec<u8>], writes: bool) -> bool {
+        self.commands.allow(call.entry, call.args)
+            && self.databases.as_ref().is_none_or(|allowed| allowed.contains(&call.database.0))
+            && prefixes
+                .iter()
+                .all(|prefix| self.reads_prefix(prefix) && (!writes || self.allows_prefix(prefix, |it| it.writes)))
+    }
+
     fn allows_prefix(&self, prefix: &[u8], permits: fn(&KeyPattern) -> bool) -> bool {
         self.keys.as_ref().is_none_or(|patterns| {
             patterns.iter().filter(|known| permits(known)).any(|known| {
@@ -232,7 +241,9 @@ impl Selector {
             Databases::All => return Err(Refused::Database),
             Databases::At(_) if !has_keys => false,
             _ if entry.spec.runs_scripts => can_find_keys(entry.spec.keys, args),
-            _ => has_keys || entry.is_everywhere() || entry.spec.covers.is_some(),
+            _ => {
+                has_keys || entry.is_everywhere() || entry.spec.covers.is_some() || entry.spec.family == Family::Search
+            }
         };
         let may = |number: u16| allowed.contains(&number);
         // The handler reports an argument that is not a number.

@@ -92,6 +92,11 @@ impl User {
         self.selectors.iter().any(|selector| selector.reads_prefix(prefix))
     }
 
+    /// Whether one selector allows the command, and lets it read all keys under `prefixes`, or also write them.
+    pub fn allows_prefixes(&self, call: &Call<'_>, prefixes: &[Vec<u8>], writes: bool) -> bool {
+        self.selectors.iter().any(|selector| selector.allows_prefixes(call, prefixes, writes))
+    }
+
     /// Whether it may read a key.
     pub fn reads_key(&self, database: u16, key: &[u8]) -> bool {
         self.selectors.iter().any(|selector| selector.reads_key(database, key))

@@ -1,9 +1,10 @@
-//! The cluster-wide state that the metadata group holds: feature level, key plan, libraries, users and settings.
+//! The cluster-wide state that the metadata group holds: feature level, key plan, libraries, indexes, users, settings.
 
 use futures::future::BoxFuture;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::libraries::Libraries;
 use larder_base::map_epoch::{KeyOrder, KeyPlan, PartitionMapEpoch};
+use larder_base::search_catalog::{Catalog, CatalogChange, CatalogError};
 use larder_base::users::Users;
 use std::collections::BTreeMap;
 
@@ -31,6 +32,12 @@ pub trait Metadata {
     /// Stores these libraries in the metadata group, if they directly succeed the current version.
     fn set_libraries(&self, libraries: Libraries) -> BoxFuture<'static, Result<(), UpdateError>>;
 
+    /// The definitions of the search indexes, as far as this node knows. May be called under a partition's lock.
+    fn search_catalog(&self) -> Catalog;
+
+    /// Has the metadata group judge and apply a change of the search indexes. Resolves when the nodes know the result.
+    fn change_search_catalog(&self, change: CatalogChange) -> BoxFuture<'static, CatalogOutcome>;
+
     /// The ACL users, as far as this node knows.
     fn users(&self) -> Users;
 
@@ -43,6 +50,9 @@ pub trait Metadata {
     /// Resolves when the metadata group knows what CONFIG REWRITE has written to this node's file.
     fn configuration_rewritten(&self) -> BoxFuture<'static, ()>;
 }
+
+/// The verdict on a change of the search indexes, if the metadata group has reached one.
+pub type CatalogOutcome = Result<Result<(), CatalogError>, UpdateError>;
 
 /// Why the mode did not change.
 #[derive(Debug, Clone, PartialEq, Eq)]

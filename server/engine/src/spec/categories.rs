@@ -4,7 +4,7 @@ use crate::{CommandSpec, Family, Handler};
 use larder_protocol::{Flags, KeySpec};
 
 /// The names of all categories.
-pub const NAMES: [&str; 23] = [
+pub const NAMES: [&str; 24] = [
     "@keyspace",
     "@read",
     "@write",
@@ -28,6 +28,7 @@ pub const NAMES: [&str; 23] = [
     "@scripting",
     "@json",
     "@bloom",
+    "@search",
 ];
 
 /// The categories of a command, by the rules of Redis's `setImplicitACLCategories`, the group of its family, and those
@@ -41,7 +42,7 @@ pub fn categories(spec: &CommandSpec) -> Vec<&'static str> {
     let of_types = spec.categories.contains(&"@list");
     let generic = spec.family == Family::Generic && of_data && !of_types;
     let implied = [
-        (generic || whole_keyspace, "@keyspace"),
+        (generic || whole_keyspace && spec.family != Family::Search, "@keyspace"),
         (has(Flags::READONLY) && !spec.runs_scripts, "@read"),
         (has(Flags::WRITE), "@write"),
         (spec.family == Family::String, "@string"),
@@ -55,6 +56,7 @@ pub fn categories(spec: &CommandSpec) -> Vec<&'static str> {
         (spec.family == Family::Stream && !container, "@stream"),
         (spec.family == Family::Json && !container, "@json"),
         (spec.family == Family::Bloom, "@bloom"),
+        (spec.family == Family::Search, "@search"),
         (has(Flags::PUBSUB), "@pubsub"),
         (has(Flags::ADMIN), "@admin"),
         (has(Flags::FAST), "@fast"),

@@ -245,6 +245,12 @@ impl CommandSpec {
             && !self.reports_accesses
     }
 
+    /// Whether its handler checks permissions, since its arguments do not name all keys that it uses.
+    #[inline]
+    pub fn needs_user(&self) -> bool {
+        self.runs_scripts || self.family == Family::Search
+    }
+
     /// Whether its arguments may contain numbers of databases.
     pub fn names_databases(&self) -> bool {
         matches!(self.databases, Databases::At(_) | Databases::Behind(_))
@@ -363,6 +369,8 @@ pub enum Control {
     Changes,
     /// CACHE.INVALIDATE and CACHE.FEED.
     Cache,
+    /// FT.CURSOR and FT.DROPINDEX.
+    Search,
 }
 
 /// How the replies to the parts of a split command are merged.
@@ -395,6 +403,7 @@ pub enum Family {
     Stream,
     Json,
     Bloom,
+    Search,
     Connection,
     Server,
     Cluster,
@@ -409,6 +418,7 @@ impl Family {
         match self {
             Self::Json => Some("ReJSON"),
             Self::Bloom => Some("bf"),
+            Self::Search => Some("search"),
             _ => None,
         }
     }
@@ -428,6 +438,7 @@ impl Family {
             Self::Stream => "stream",
             Self::Json => "json",
             Self::Bloom => "bf",
+            Self::Search => "search",
             Self::Connection => "connection",
             Self::Server => "server",
             Self::Cluster => "cluster",

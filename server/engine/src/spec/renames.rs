@@ -49,7 +49,6 @@ const ABSENT: &[&str] = &[
     "@array",
     "@cms",
     "@cuckoo",
-    "@search",
     "@tdigest",
     "@timeseries",
     "@topk",

@@ -9,7 +9,7 @@ use larder_commands::cache::get::Lookup;
 use larder_commands::cache::reader::Reader;
 use larder_commands::cache::steps::Advice;
 use larder_commands::cache::{feed, invalidate};
-use larder_commands::generic::flush::is_flushall;
+use larder_commands::generic::flush::{is_flush, is_flushall};
 use larder_config::setting;
 use larder_dispatch::cache::invalidation::StepFailure;
 use larder_dispatch::cache::lookup::{Answer, Request};
@@ -145,11 +145,15 @@ impl ClientExecutor {
                 self.runner.split(candidate, run, fanout, out).await
             }
             Handler::ReadAll(..) | Handler::WriteAll(..) | Handler::Scan(_) => {
-                let result = self.runner.everywhere(candidate.entry, candidate.args, out).await;
-                if is_flushall(candidate.entry.spec) && result.is_ok() {
+                let mark = out.len();
+                self.runner.everywhere(candidate.entry, candidate.args, out).await?;
+                if is_flush(candidate.entry.spec) {
+                    self.runner.drop_flushed_indexes(candidate.entry, mark, out).await;
+                }
+                if is_flushall(candidate.entry.spec) {
                     self.runner.persist_flush().await;
                 }
-                result
+                Ok(())
             }
             Handler::Control(control) => self.control(control, candidate, out).await,
             // No key was found among the arguments.

@@ -477,8 +477,10 @@ fn subscriber(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<()
 /// was running. LOADING promises that the state ends by itself.
 fn membership(state: &GateState<'_>, candidate: &mut Candidate<'_>) -> Result<(), Rejection> {
     let spec = candidate.entry.spec;
-    // A script that is loaded now would be gone when the node has joined.
-    let needs_none = matches!(spec.handler, Handler::Connection(_)) && candidate.entry.name != "script|load"
+    // A script that is loaded now would be gone when the node has joined, and it knows no indexes yet.
+    let needs_none = matches!(spec.handler, Handler::Connection(_))
+        && !matches!(candidate.entry.name, "script|load" | "larder|indexes")
+        && spec.family != Family::Search
         || spec.family == Family::Transactions && spec.keys == KeySpec::None;
     if needs_none || !state.dispatcher.node.is_waiting() {
         return Ok(());

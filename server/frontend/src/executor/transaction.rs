@@ -19,6 +19,8 @@ use super::wait::count_replicas;
 use bytes::{Bytes, BytesMut};
 use larder_base::ids::DatabaseNo;
 use larder_base::planted::{Bug, planted};
+use larder_commands::generic::flush::{is_flush, is_flushall};
+use larder_commands::search::Access;
 use larder_dispatch::batch::{Delivery, EncodedBatch, RoutedBatch};
 use larder_dispatch::coordinator::Request;
 use larder_dispatch::rejection::Rejection;
@@ -110,6 +112,7 @@ impl ClientExecutor {
             }
             Control::Migrate => return self.runner.migrate(candidate, out).await,
             Control::Cache => return self.run_in_steps(candidate, out).await,
+            Control::Search => return self.runner.search(candidate.entry, candidate.args, out).await,
             Control::Snapshot => {
                 self.runner.dispatcher.snapshots.snapshot(&self.runner.session, candidate.args, out).await;
                 return Ok(());
@@ -182,7 +185,7 @@ impl ClientExecutor {
             self.exec_queued(&transaction, watch, out).await
         };
         drop(watched);
-        if transaction.flushes && result.is_ok() {
+        if transaction.flushes && result.is_ok() && transaction.entries.iter().any(|it| is_flushall(it.entry.spec)) {
             self.runner.persist_flush().await;
         }
         self.runner.session.caching = None;
@@ -199,8 +202,13 @@ impl ClientExecutor {
         out: &mut ReplyBuffer,
     ) -> Result<(), Rejection> {
         let mark = out.len();
-        // MONITOR is shown the commands one by one, as their replies are written below.
-        let is_plain = transaction.is_all_data() && !self.runner.logging.monitored;
+        if transaction.searches {
+            self.build_indexes_ahead(transaction).await;
+        }
+        // MONITOR is shown the commands one by one, as their replies are written below. A flush drops indexes there.
+        let is_plain = transaction.is_all_data()
+            && !self.runner.logging.monitored
+            && (!transaction.flushes || self.runner.dispatcher.node.search_catalog().is_empty());
         if is_plain && self.exec_now(transaction, watch, out) {
             self.runner.drop_silenced_reply(mark, out);
             return Ok(());
@@ -282,6 +290,9 @@ impl ClientExecutor {
                 self.runner.show_all(reply.calls_of(next).cloned());
             }
             out.raw(reply.get(next));
+            if is_flush(entry.spec) {
+                self.runner.drop_flushed_indexes(entry, mark, out).await;
+            }
             self.runner.drop_silenced_reply(mark, out);
             next += 1;
         }
@@ -416,6 +427,9 @@ impl ClientExecutor {
                 // The sub-batch may be still to come.
                 let map = Arc::clone(&self.runner.cached.map);
                 let result = self.runner.everywhere(entry, args, out).await;
+                if is_flush(entry.spec) && result.is_ok() {
+                    self.runner.drop_flushed_indexes(entry, mark, out).await;
+                }
                 self.runner.cached.map = map;
                 result
             }
@@ -457,6 +471,19 @@ impl ClientExecutor {
                 self.runner.read_clocks();
             }
         }
+    }
+
+    /// A transaction holds its partitions, and can neither yield nor evict while it builds a search index.
+    async fn build_indexes_ahead(&mut self, transaction: &Transaction) {
+        let (dispatcher, mut options) = (&self.runner.dispatcher, self.runner.options());
+        for (entry, args) in transaction.commands() {
+            options.database = selected_after(entry, args, options);
+            if queue::is_search(entry) {
+                let access = Access::of(&*dispatcher.node, &self.runner.session, entry.name, args);
+                dispatcher.searches.build_ahead(entry.spec, Access { database: options.database, ..access }).await;
+            }
+        }
+        self.runner.read_clocks();
     }
 
     /// Runs the FUNCTION commands between position `from` and the first FCALL, and returns their positions and replies.

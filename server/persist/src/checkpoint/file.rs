@@ -17,6 +17,7 @@ use larder_base::clock::UnixMs;
 use larder_base::ids::{PartitionId, ReplicaId};
 use larder_base::libraries::Libraries;
 use larder_base::map_epoch::PartitionMapEpoch;
+use larder_base::search_catalog::Catalog;
 use larder_base::users::Users;
 use larder_keyspace::{Extent, Keyspace, KeyspaceShape};
 use serde::{Deserialize, Serialize};
@@ -103,6 +104,8 @@ pub struct RaftPart {
 pub struct Metadata {
     pub libraries: Libraries,
     pub users: Users,
+    #[serde(default, skip_serializing_if = "Catalog::is_default")]
+    pub search_catalog: Catalog,
 }
 
 impl Section {

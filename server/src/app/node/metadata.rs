@@ -6,8 +6,9 @@ use futures::future::BoxFuture;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::libraries::Libraries;
 use larder_base::map_epoch::{KeyOrder, KeyPlan, PartitionMapEpoch};
+use larder_base::search_catalog::{Catalog, CatalogChange};
 use larder_base::users::Users;
-use larder_engine::node::{MergeError, Metadata, UpdateError};
+use larder_engine::node::{CatalogOutcome, MergeError, Metadata, UpdateError};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -41,6 +42,15 @@ impl Metadata for Node {
     fn set_libraries(&self, libraries: Libraries) -> BoxFuture<'static, Result<(), UpdateError>> {
         let cluster = Arc::clone(&self.cluster);
         self.on_core(async move { cluster.set_libraries(libraries).await })
+    }
+
+    fn search_catalog(&self) -> Catalog {
+        self.cluster.state().search_catalog.clone()
+    }
+
+    fn change_search_catalog(&self, change: CatalogChange) -> BoxFuture<'static, CatalogOutcome> {
+        let cluster = Arc::clone(&self.cluster);
+        self.on_core(async move { cluster.change_search_catalog(change).await })
     }
 
     fn users(&self) -> Users {

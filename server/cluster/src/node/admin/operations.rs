@@ -167,10 +167,13 @@ impl ClusterNode {
         })
     }
 
+    /// Whether it has keys or search indexes, which it would lose by joining another cluster.
     pub(crate) fn has_data(&self) -> bool {
-        self.member.routes.partitions().iter().any(|partition| {
-            partition.read_or_summary(|state| state.keyspace.total_len() > 0, |summary| !summary.databases.is_empty())
-        })
+        !self.state().search_catalog.is_empty()
+            || self.member.routes.partitions().iter().any(|partition| {
+                partition
+                    .read_or_summary(|state| state.keyspace.total_len() > 0, |summary| !summary.databases.is_empty())
+            })
     }
 
     pub(crate) fn rejoin_at(&self, other: HostPort) -> Result<(), String> {

@@ -1,4 +1,4 @@
-//! Propagation of settings, users and libraries from the metadata group to each node, and waiting for it.
+//! Propagation of settings, users, libraries and indexes from the metadata group to each node, and waiting for it.
 
 use super::operations::LOCAL_APPLY_TIMEOUT;
 use crate::node::ClusterNode;
@@ -7,12 +7,14 @@ use futures::future::{BoxFuture, join_all};
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::NodeNo;
 use larder_base::libraries::Libraries;
+use larder_base::search_catalog::CatalogChange;
 use larder_base::users::Users;
 use larder_config::{Settings, Values, setting};
-use larder_engine::node::UpdateError;
+use larder_engine::node::{CatalogOutcome, UpdateError};
 use larder_metadata::{
     Applied, Declaration, Edits, FilesUpdate, MetadataCommand, MetadataError, MetadataState, Refused,
 };
+use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
@@ -46,20 +48,44 @@ impl ClusterNode {
         match self.metadata.propose(command).await {
             Ok(Applied::Revision(revision)) => Ok(Some(revision)),
             Ok(_) => Ok(None),
-            Err(MetadataError::Refused(Refused::Outdated)) => Err(UpdateError::Outdated),
-            Err(error @ MetadataError::Refused(_)) => Err(UpdateError::Refused(error.to_string())),
-            Err(error) => Err(UpdateError::Undecided(error.to_string())),
+            Err(error) => Err(update_error(&error)),
         }
     }
 
     /// Proposes a change, and resolves when all responsive nodes have applied it.
     pub(crate) async fn propose_and_propagate(&self, command: MetadataCommand) -> Result<(), UpdateError> {
-        let Some(revision) = self.propose_revision(command).await? else { return Ok(()) };
+        if let Some(revision) = self.propose_revision(command).await? {
+            self.propagate(revision).await;
+        }
+        Ok(())
+    }
+
+    /// Resolves when all responsive nodes have applied `revision`.
+    async fn propagate(&self, revision: u64) {
         let request = ControlRequest::AwaitRevision(revision);
         let others = self.peers.connected().into_iter().filter(|no| self.is_responsive(*no));
         let others = join_all(others.map(|no| self.ask(no, &request, APPLY_TIMEOUT)));
         futures::join!(self.await_revision(revision), others);
-        Ok(())
+    }
+
+    /// Changes the search indexes. A refusal is propagated too: a client that is told that an index exists goes on to
+    /// use it.
+    pub fn change_search_catalog(&self, change: CatalogChange) -> BoxFuture<'_, CatalogOutcome> {
+        Box::pin(async move {
+            // Random, since a counter would repeat itself after a restore. It fits a RESP integer.
+            let request = RandomState::new().hash_one(self.no()) >> 1;
+            let (revision, outcome) =
+                match self.metadata.propose(MetadataCommand::ChangeCatalog { request, change }).await {
+                    Ok(Applied::Revision(revision)) => (revision, Ok(())),
+                    Ok(_) => return Ok(Ok(())),
+                    Err(MetadataError::Refused(Refused::Catalog { reason, revision })) => (revision, Err(reason)),
+                    Err(error) => return Err(update_error(&error)),
+                };
+            self.propagate(revision).await;
+            let mut states = self.metadata.subscribe();
+            let _ = timeout(LOCAL_APPLY_TIMEOUT, states.wait_for(|state| state.revision() >= revision)).await;
+            Ok(outcome)
+        })
     }
 
     /// Replaces the libraries if the previous version is still current. Only the difference enters the metadata log.
@@ -181,5 +207,13 @@ impl ClusterNode {
             node.no != self.no() && !is_gone
         });
         others.map(|node| node.no).collect()
+    }
+}
+
+fn update_error(error: &MetadataError) -> UpdateError {
+    match error {
+        MetadataError::Refused(Refused::Outdated) => UpdateError::Outdated,
+        MetadataError::Refused(_) => UpdateError::Refused(error.to_string()),
+        _ => UpdateError::Undecided(error.to_string()),
     }
 }

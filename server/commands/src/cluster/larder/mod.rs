@@ -39,7 +39,8 @@ pub use summary::Health;
 pub use transactions::{Transactions, explain};
 
 /// Rows of this container: `since` is a version of Larder.
-const LARDER_ROW: CommandSpec = CommandSpec { flags: ADMIN, since: "0.1.0", beyond_maxclients: true, ..CLUSTER_ROW };
+pub(crate) const LARDER_ROW: CommandSpec =
+    CommandSpec { flags: ADMIN, since: "0.1.0", beyond_maxclients: true, ..CLUSTER_ROW };
 
 pub static LARDER: CommandSpec = CommandSpec {
     name: "larder",
@@ -53,6 +54,7 @@ pub static LARDER: CommandSpec = CommandSpec {
         &DRAIN,
         &events::EVENTS,
         &HELP,
+        &crate::search::INDEXES,
         &KEYS,
         &mirrors::MIRROR,
         &PLAN,
@@ -162,10 +164,13 @@ fn show_status(
     let version = reply.version();
     let user = context.session.user().filter(|_| context.session.is_limited).cloned();
     let (reports, env) = (Arc::clone(&context.node.clients().mirrors), context.node.env());
+    let access = crate::search::Access::of(&**context.node, context.session, "larder|status", args);
+    let visible = Vec::from_iter(context.node.search_catalog().iter().filter(|it| access.sees(it)).map(|it| it.id));
     let parts = join3(context.node.status(), context.node.workload(), several_slots::of_all_nodes(context));
     let shown = parts.map(move |(cluster, workload, (several_slots, transactions))| {
         let reader = user.as_deref().map_or(Reader::Unlimited, Reader::Limited);
         let status = Status {
+            indexes: workload.indexes.iter().filter(|index| visible.contains(&index.id)).cloned().collect(),
             several_slots: Some(several_slots),
             transactions: Some(transactions),
             hot_spots: hot_spots::describe(&cluster.hot_spots, reader),

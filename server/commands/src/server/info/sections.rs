@@ -36,6 +36,7 @@ pub(super) static SECTIONS: &[Section] = &[
     section("replication", replication),
     section("cpu", cpu),
     section("modules", modules),
+    section("search", search),
     Section { on_request: true, ..section("commandstats", command_stats) },
     section("errorstats", error_stats),
     Section { on_request: true, ..section("latencystats", latency_stats) },
@@ -341,8 +342,17 @@ fn cpu(_: &ConnectionContext<'_>, out: &mut String) {
     }
 }
 
-fn modules(_: &ConnectionContext<'_>, out: &mut String) {
-    for name in module::built_in() {
+fn search(context: &ConnectionContext<'_>, out: &mut String) {
+    let usage = context.node.index_usage();
+    field(out, "search_number_of_indexes", context.node.search_catalog().iter().count());
+    field(out, "search_documents", usage.documents);
+    bytes(out, "search_used_memory_indexes", usage.bytes);
+    field(out, "search_errors_indexing_failures", usage.failures);
+    field(out, "search_indexing_backlog", usage.backlog);
+}
+
+fn modules(context: &ConnectionContext<'_>, out: &mut String) {
+    for name in module::built_in(context.node.level()) {
         let rest = "api=1,filters=0,usedby=[],using=[],options=[]";
         field(out, "module", format_args!("name={name},ver={},{rest}", module::VERSION));
     }

@@ -7,8 +7,10 @@ use bytes::Bytes;
 use larder_base::ids::PartitionId;
 use larder_commands::generic::bless::BlessedScan;
 use larder_commands::generic::cluster_scan::ClusterScan;
+use larder_commands::generic::flush::is_flushall;
 use larder_commands::generic::scan::SCAN;
 use larder_commands::generic::scan_cursor::ScanCursor;
+use larder_commands::search::drop_flushed;
 use larder_dispatch::arguments::Commands;
 use larder_dispatch::batch::Failure;
 use larder_dispatch::fragments::Fragment;
@@ -18,10 +20,10 @@ use larder_engine::client::PortKind;
 use larder_engine::spec::DataFn;
 use larder_engine::spec::blocking::is_null;
 use larder_engine::spec::lookup::{CommandEntry, Lookup};
-use larder_engine::{Fanout, Handler};
+use larder_engine::{Family, Fanout, Handler};
 use larder_keyspace::Keyspace;
 use larder_keyspace::key_map::KeyMap;
-use larder_protocol::{Args, ReplyBuffer};
+use larder_protocol::{Args, Flags, ReplyBuffer};
 use larder_replication::partition::{Partition, Role};
 use std::sync::Arc;
 
@@ -32,6 +34,9 @@ impl Runner {
         args: Args<'_>,
         out: &mut ReplyBuffer,
     ) -> Result<(), Rejection> {
+        if entry.spec.family == Family::Search {
+            return self.search(entry, args, out).await;
+        }
         let is_cluster_wide = port_of(entry, self.session.port) == PortKind::Client;
         if entry.is_write() && is_cluster_wide && !self.dispatcher.routes.is_single_partition() {
             return self.transact(entry, args, Occasion::Fragments, out).await;
@@ -74,6 +79,21 @@ impl Runner {
         }
     }
 
+    /// Runs a command on a search index, which covers the whole cluster on either port.
+    pub async fn search(
+        &mut self,
+        entry: &CommandEntry,
+        args: Args<'_>,
+        out: &mut ReplyBuffer,
+    ) -> Result<(), Rejection> {
+        let result = self.dispatcher.searches.run(&self.session, entry.spec, args, out).await;
+        if entry.has(Flags::WRITE) {
+            (0..self.dispatcher.routes.key_map().partition_count()).for_each(|id| self.written.mark(PartitionId(id)));
+        }
+        self.read_clocks();
+        result
+    }
+
     async fn current_key_map(&mut self) -> Result<Arc<KeyMap>, Rejection> {
         if self.cached.map.is_single {
             return Ok(self.dispatcher.routes.key_map());
@@ -81,6 +101,20 @@ impl Runner {
         let map = self.dispatcher.router.current_key_map().await;
         self.read_clocks();
         map.map_err(|failure| self.dispatcher.router.rejection(failure, 0))
+    }
+
+    /// Drops the search indexes after a FLUSHDB or FLUSHALL whose reply, from `mark` on, is OK. A failure replaces it.
+    pub async fn drop_flushed_indexes(&mut self, entry: &CommandEntry, mark: usize, out: &mut ReplyBuffer) {
+        if !out.as_slice()[mark..].starts_with(b"+") || self.dispatcher.node.search_catalog().is_empty() {
+            return;
+        }
+        self.meter.stop();
+        let database = (!is_flushall(entry.spec)).then_some(self.session.database);
+        if let Err(error) = drop_flushed(&*self.dispatcher.node, database).await {
+            out.truncate(mark);
+            error.write(out);
+        }
+        self.read_clocks();
     }
 
     /// Holds the reply to a FLUSHALL back until a crash would not bring the keys back.

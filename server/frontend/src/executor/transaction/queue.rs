@@ -2,7 +2,7 @@
 
 use crate::executor::gates::{Candidate, Keys};
 use larder_base::ids::DatabaseNo;
-use larder_commands::generic::flush::is_flushall;
+use larder_commands::generic::flush::is_flush;
 use larder_commands::generic::scan::ATOMIC_SCAN;
 use larder_dispatch::arguments::Commands;
 use larder_dispatch::local_check::{LocalWork, estimate_cost};
@@ -42,6 +42,10 @@ impl Queued {
     }
 }
 
+pub(super) fn is_search(entry: &CommandEntry) -> bool {
+    entry.spec.family == Family::Search && entry.is_everywhere()
+}
+
 /// The commands queued between MULTI and EXEC.
 #[derive(Default)]
 pub(in crate::executor) struct Transaction {
@@ -54,7 +58,9 @@ pub(in crate::executor) struct Transaction {
     pub writes: bool,
     /// Whether it has a command of pub/sub.
     pub(super) uses_pubsub: bool,
-    /// Whether it has a FLUSHALL.
+    /// Whether it reads a search index.
+    pub(super) searches: bool,
+    /// Whether it has a FLUSHALL or FLUSHDB.
     pub(super) flushes: bool,
     pub(super) entries: Vec<Queued>,
     pub(super) commands: Commands,
@@ -117,8 +123,9 @@ impl Transaction {
         self.needs_several |= candidate.needs_several;
         self.spans |= candidate.spans;
         let entry = candidate.entry;
-        self.flushes |= is_flushall(entry.spec);
+        self.flushes |= is_flush(entry.spec);
         self.uses_pubsub |= entry.spec.family == Family::PubSub;
+        self.searches |= is_search(entry);
         let shared = candidate.keys != Keys::None;
         if let Keys::OnePartition(place) = candidate.keys {
             self.place = Some(place);
@@ -144,6 +151,7 @@ impl Transaction {
     pub fn is_plain(&self) -> bool {
         !self.aborted
             && !self.flushes
+            && !self.searches
             && !self.entries.is_empty()
             && self.is_all_data()
             && !self.entries.iter().any(|queued| queued.entry.spec.runs_scripts || queued.entry.is_scan())

@@ -1,0 +1,50 @@
+//! The search catalog in the state machine.
+
+use crate::{MetadataCommand, MetadataState};
+use larder_base::feature_level::FeatureLevel;
+use larder_base::ids::DatabaseNo;
+use larder_base::search_catalog::{BYTES_MAX, Catalog, CatalogChange, CatalogError, Definition, INDEXES_MAX};
+use larder_base::text::Text;
+
+fn create(name: &[u8]) -> CatalogChange {
+    CatalogChange::Create(Definition::new(DatabaseNo(2), name, vec![b"\xff\0".to_vec()]))
+}
+
+#[test]
+fn a_retry_succeeds_and_changes_nothing_but_a_rival_is_refused() {
+    let mut catalog = Catalog::default();
+    catalog.apply(1, create(b"a")).unwrap();
+    assert_eq!(catalog.apply(1, create(b"a")), Ok(()));
+    assert_eq!(catalog.apply(2, create(b"a")), Err(CatalogError::IndexExists));
+    catalog.apply(3, CatalogChange::Flush { database: None }).unwrap();
+    catalog.apply(1, create(b"a")).unwrap();
+    assert!(catalog.is_empty());
+    catalog.apply(4, create(b"a")).unwrap();
+    catalog.apply(3, CatalogChange::Flush { database: None }).unwrap();
+    assert_eq!(catalog.apply(5, CatalogChange::Drop { id: 1 }), Err(CatalogError::UnknownIndex));
+    assert_eq!((catalog.version(), catalog.find(DatabaseNo(2), b"a").unwrap().id), (3, 4));
+}
+
+#[test]
+fn a_change_beyond_the_limits_changes_nothing() {
+    let mut catalog = Catalog::default();
+    catalog.apply(0, create(&vec![b'a'; BYTES_MAX / 2])).unwrap();
+    assert_eq!(catalog.apply(1, create(&vec![b'b'; BYTES_MAX / 2])), Err(CatalogError::TooLarge));
+    catalog = Catalog::default();
+    (0..INDEXES_MAX as u64).for_each(|request| catalog.apply(request, create(&request.to_be_bytes())).unwrap());
+    let full = catalog.clone();
+    assert_eq!(catalog.apply(u64::MAX, create(b"a")), Err(CatalogError::TooManyIndexes));
+    assert_eq!(catalog, full);
+}
+
+#[test]
+fn the_catalog_is_stored_only_once_it_is_used() {
+    let mut state = MetadataState::default();
+    assert!(!serde_json::to_string(&state).unwrap().contains("search"));
+    let command = MetadataCommand::ChangeCatalog { request: 1, change: create(b"a") };
+    assert_eq!(command.encode()[0], FeatureLevel::SEARCH.0);
+    state.search_catalog.apply(1, create(b"\xfe")).unwrap();
+    let alias = CatalogChange::SetAlias { alias: Text(b"b".to_vec()), id: 1, may_replace: false };
+    state.search_catalog.apply(2, alias).unwrap();
+    assert_eq!(serde_json::from_slice::<MetadataState>(&serde_json::to_vec(&state).unwrap()).unwrap(), state);
+}
