@@ -35,6 +35,8 @@ fn invariants_hold_under_drawn_features_and_faults() {
     report.take(run(0..4, Focus::on(&[], &[Fault::FatalPanic])));
     report.take(run(0..2, Focus::on(&[Feature::Protection, Feature::Migrations], &[Fault::Crash, Fault::Transfer])));
     report.take(run(0..3, Focus::on(&[Feature::Mirror, Feature::Migrations], &[Fault::Crash, Fault::Transfer])));
+    let searches = [Feature::Search, Feature::Migrations, Feature::LowLoad];
+    report.take(run(0..3, Focus::on(&searches, &[Fault::Crash, Fault::Transfer, Fault::Merge])));
     println!("{}{}{} seeds in {:.0} s", report.counters, report.coverage, report.seeds, report.took.as_secs_f64());
 
     let features = |features: &[Feature]| Factors::of(features, &[]);
@@ -49,6 +51,7 @@ fn invariants_hold_under_drawn_features_and_faults() {
 
     for (answered, refused) in [
         ("commands answered", "commands refused"),
+        ("searches answered", "searches that failed"),
         ("commands on groups of keys answered", "commands on groups of keys refused"),
     ] {
         assert!(counted(&report, answered) > 4 * counted(&report, refused), "too many {refused}");
@@ -57,6 +60,8 @@ fn invariants_hold_under_drawn_features_and_faults() {
     for (event, least) in [
         ("transactions on several lists", 1000),
         ("writes found at a mirror's target within its lag", 100),
+        ("searches answered", 300),
+        ("searches compared with the reads in their MULTI", 10),
         ("JSON commands answered", 1000),
         ("commands on Bloom filters answered", 1000),
         ("commands on memcached items answered", 1000),

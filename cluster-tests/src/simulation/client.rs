@@ -53,7 +53,7 @@ pub const KINDS: [KeyKind; 9] = [
 ];
 
 impl KeyKind {
-    fn prefix(self) -> &'static str {
+    pub fn prefix(self) -> &'static str {
         match self {
             Self::Mixed => "mix",
             Self::Register => "reg",

@@ -47,6 +47,7 @@ mod run;
 mod runner;
 mod runtime;
 mod saved_keys;
+mod search;
 mod shape;
 pub mod soak;
 mod statistics;

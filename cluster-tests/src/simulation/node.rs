@@ -78,6 +78,8 @@ pub struct NodeSettings {
     pub protected: &'static str,
     /// Whether a mirror reads the change logs.
     pub has_mirror: bool,
+    /// Whether nodes maintain search indexes in the background.
+    pub has_indexes: bool,
     /// Whether clients use client-side caching, so that nodes must send each other invalidations.
     pub sends_invalidations: bool,
     /// Whether nodes plan layouts, migrate keys and learn rules.
@@ -233,6 +235,9 @@ impl Node {
         let gate = Arc::clone(&maintenance) as Arc<dyn MemoryGate>;
         let dispatcher = Dispatcher::within(env(), Arc::clone(routes), Arc::clone(&port), gate, stats);
         spawn(dispatcher.recover_transactions());
+        if settings.has_indexes {
+            spawn(dispatcher.searches.maintain());
+        }
         if settings.migrates {
             dispatcher.placement.tasks().into_iter().for_each(spawn);
         } else {

@@ -10,7 +10,7 @@ use super::runtime::{Handle, Sim, current, executor, ms, sleep};
 use super::shape::Shape;
 use super::statistics::Counters;
 use super::swarm::{Factors, Feature, Focus};
-use super::{migrations, mirror, operator, panics, zones};
+use super::{migrations, mirror, operator, panics, search, zones};
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_base::map_epoch::PartitionMapEpoch;
 use larder_metadata::{MetadataCommand, Settings};
@@ -65,8 +65,13 @@ async fn run(seed: u64, judge: Arc<Judge>, counters: Arc<Counters>, shape: Shape
     let cluster = new_cluster(Arc::clone(&network), &shape);
     panics::reset(&cluster);
     let mirror = shape.has(Feature::Mirror).then(|| mirror::Running::start(&cluster, seed, shape.factors));
+    let search = shape.has(Feature::Search).then(|| search::Running::start(&cluster, seed, &shape));
     let (formed, struck) = run_load(&cluster, &shape, extras).await;
     let mut settled = if formed { cluster.settle().await } else { Err("the cluster did not form".into()) };
+    if let Some(search) = search.filter(|_| settled.is_ok()) {
+        search.finish().await;
+        settled = cluster.settle().await;
+    }
     if let Some(mirror) = mirror.filter(|_| settled.is_ok()) {
         mirror.finish(&cluster).await;
         settled = cluster.settle().await;

@@ -83,6 +83,7 @@ impl Shape {
             memory_bytes: if is_limited { MEMORY_BYTES.0 + MEMORY_BYTES.1 * partitions } else { 0 },
             policy: if is_limited { EvictionPolicy::VolatileLru } else { EvictionPolicy::NoEviction },
             has_mirror: self.has(Feature::Mirror),
+            has_indexes: self.has(Feature::Search),
             protected: if self.has(Feature::Protection) { super::protected::PATTERN } else { "" },
             sends_invalidations: self.has(Feature::ClientCaches),
             migrates,

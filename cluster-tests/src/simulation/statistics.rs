@@ -71,6 +71,9 @@ counters! {
     leased_hits: "reads of values that were computed under a lease",
     void_tokens: "void tokens",
     mirrored: "writes found at a mirror's target within its lag",
+    searched: "searches answered",
+    searched_atomically: "searches compared with the reads in their MULTI",
+    search_failed: "searches that failed",
     blessed: "keys blessed just before their eviction",
     /// Keys for which the checker ran out of time: it found neither a valid order nor a proof that there is none.
     undecided: "histories that were not decided",

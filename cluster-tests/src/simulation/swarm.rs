@@ -94,6 +94,8 @@ factors! {
         Protection: "protection", 80;
         /// A mirror copies all keys to a target.
         Mirror: "mirror", 80;
+        /// Clients write documents, and search them.
+        Search: "search", 80;
     }
 }
 
@@ -241,6 +243,7 @@ pub const CONFLICTS: &[(Factors, Factors, &str)] = &[
     (features(&[Feature::PreviousLevel]), faults(&[Fault::SavedKeys]), "the last release retains no saved keys"),
     (features(&[Feature::PreviousLevel]), features(&[Feature::Protection]), "the last release protects no keys"),
     (features(&[Feature::PreviousLevel]), features(&[Feature::Mirror]), "the last release has no change feed"),
+    (features(&[Feature::PreviousLevel]), features(&[Feature::Search]), "the last release has no search"),
     (features(&[Feature::OneReplica]), faults(SCENARIOS), "a scenario checks that other replicas take over"),
     (
         features(&[Feature::OneReplica]),

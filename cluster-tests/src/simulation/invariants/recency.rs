@@ -46,7 +46,7 @@ impl Invariant for Recency {
                     .iter()
                     .any(|command| command.key == key && matches!(command.outcome, Outcome::Unknown))
             };
-            found.retain(|key| KeyKind::of(key) == KeyKind::Bulky && !may_change(key));
+            found.retain(|key| key.starts_with(KeyKind::Bulky.prefix()) && !may_change(key));
             // Some may have been evicted since they were read.
             let expected: Vec<&str> =
                 expected.into_iter().filter(|key| found.iter().any(|other| other == key)).collect();
