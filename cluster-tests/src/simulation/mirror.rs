@@ -18,7 +18,7 @@ use larder_client::Value as Reply;
 use larder_tools::mirror::copier::Mirror;
 use larder_tools::mirror::equality::is_same;
 use larder_tools::mirror::model::{
-    Changes, Error, Feed, Identity, Item, Key, Read, Result, Scope, Sink, Store, Written,
+    Changes, Definitions, Error, Feed, Identity, Item, Key, Read, Result, Scope, Sink, Store, Written,
 };
 use larder_tools::mirror::wire;
 use openraft::AsyncRuntime;
@@ -309,7 +309,7 @@ impl Sink for Target<'_> {
         Ok(written)
     }
 
-    async fn set_libraries(&mut self, _: &[Bytes]) -> Result<Vec<String>> {
+    async fn set_definitions(&mut self, _: &Definitions) -> Result<Vec<String>> {
         Ok(Vec::new())
     }
 

@@ -68,6 +68,8 @@ fn a_backup_brings_everything_to_a_cluster_of_another_size() {
         "SELECT 9",
         "HSET hash field value",
         "PEXPIREAT hash 4000000000000",
+        "FT.CREATE hashes SCHEMA field TAG",
+        "FT.ALIASADD current hashes",
         "CONFIG SET repair-after 77",
         "ACL SETUSER shop on >secret ~shop:* +get (~other:* +set)",
         "ACL SETUSER root on >secret ~* &* +@all",
@@ -80,9 +82,13 @@ fn a_backup_brings_everything_to_a_cluster_of_another_size() {
     assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
     assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
     assert_eq!(keys_for_redis(&file), 1000);
+    assert!(String::from_utf8_lossy(&fs::read(&file).unwrap()).contains(r#""format":2"#), "0.3 must refuse it");
 
     // The restore runs as the user that it switches off.
     let target = lone("target", directory.path(), &["--partitions", "5"]);
+    ask(&target, "FT.CREATE other SCHEMA field TAG");
+    expect(larder("restore", &file, &target, &[]), 1, "not empty (search index other)");
+    ask(&target, "FT.DROPINDEX other");
     expect(larder("restore", &file, &target, &[]), 0, "rules of the backup: default");
     let mut restored = target.connect().unwrap();
     assert_eq!(restored.words("AUTH root secret").unwrap().text(), "OK");
@@ -94,6 +100,8 @@ fn a_backup_brings_everything_to_a_cluster_of_another_size() {
         "SELECT 9",
         "HGETALL hash",
         "PEXPIRETIME hash",
+        "LARDER INDEXES",
+        "FT.SEARCH current @field:{value}",
         "ACL LIST",
         "CONFIG GET repair-after",
     ] {

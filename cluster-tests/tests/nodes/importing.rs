@@ -3,6 +3,7 @@
 
 mod completeness;
 mod files;
+mod indexes;
 mod modules;
 mod topologies;
 mod ttls;
@@ -316,6 +317,7 @@ fn source_with(records: &[u8], writes: &[&str]) -> SocketAddr {
                         }
                         "psync2" | "INFO" | "PING" => b"+OK\r\n".to_vec(),
                         "ACL" => b"*0\r\n".to_vec(),
+                        "FT._LIST" => b"-NOPERM\r\n".to_vec(),
                         "EXISTS" => b":0\r\n".to_vec(),
                         _ => continue,
                     };

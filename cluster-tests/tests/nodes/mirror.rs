@@ -431,7 +431,7 @@ fn the_change_feed_needs_the_permission_to_read_all_keys() {
     }
     // The rules that the manual gives.
     let rules = "%R~* +@read +@connection +info +time +function|list +pubsub|numsub \
-        +larder|status +larder|changes +larder|mirror";
+        +larder|status +larder|changes +larder|mirror +larder|indexes";
     run(source, &format!("ACL SETUSER mirror reset on >secret {rules}"));
     assert_ends(Mirror::start(source, target, &login).finish(), 0, "caught_up");
     assert_eq!(run(target, "GET private").text(), "x");

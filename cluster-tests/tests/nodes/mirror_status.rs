@@ -1,4 +1,4 @@
-//! What the nodes show of the mirrors that report to them.
+//! What the nodes show of the mirrors that report to them, and of search indexes.
 
 use cluster_tests::process::{Client, Cluster, Node, Value, wait_until};
 use std::time::Duration;
@@ -86,4 +86,25 @@ fn reports_are_bounded_and_private_and_work_during_a_pause() {
     for command in [&report, "LARDER MIRROR FORGET 3"] {
         assert!(ask(&mut client, command).starts_with("NOPERM "));
     }
+}
+
+#[test]
+fn documents_are_counted_once_and_no_key_of_an_index_is_named() {
+    let cluster = Cluster::start(3, &[]);
+    let mut client = cluster[0].connect().unwrap();
+    assert_eq!(ask(&mut client, "FT.CREATE a\"\x1b\nb PREFIX 1 precious: SCHEMA n NUMERIC"), "OK");
+    for value in ["1", "2", "3", "malformed"] {
+        assert_eq!(client.words(&format!("HSET precious:{value} n {value}")).unwrap().integer(), 1);
+    }
+    let line = [r#"search index a"\x1b\nb: documents 3, memory "#, "indexing failures 1, backlog 0"];
+    until_status(&mut cluster[1].connect().unwrap(), &line);
+    until_metric(&cluster[2], r#"larder_search_index_bytes{database="0",index="a\"\\x1b\\nb"}"#, |it| it > Some(0.0));
+    for path in ["/metrics", "/status.json", "/cluster.json"] {
+        assert!(!cluster[0].http(path).unwrap().1.contains("precious"), "{path}");
+    }
+    assert!(ask(&mut client, "INFO search").contains("search_number_of_indexes:1\r\n"));
+    assert!(ask(&mut client, "LARDER STATUS JSON").contains(r#""indexes":[{"database":0,"#));
+    assert_eq!(ask(&mut client, "ACL SETUSER app on >word ~app:* +@all"), "OK");
+    assert_eq!(ask(&mut client, "AUTH app word"), "OK");
+    assert!(ask(&mut client, "LARDER STATUS JSON").contains(r#""indexes":[]"#));
 }

@@ -1,4 +1,4 @@
-//! Describes the data that modules save outside keys, such as search indexes. Larder imports none of it.
+//! Describes the data that modules save outside keys, such as search indexes. None of it is read from a file.
 
 use crate::module::{Field, TypeId};
 use crate::{Malformed, Reader};
@@ -27,6 +27,10 @@ impl ModuleData {
         names.sort_unstable();
         let names = names.iter().take(NAMES_MAX).map(|name| name.escape_ascii().to_string()).collect();
         Self { kind: kind.into(), count, names }
+    }
+
+    pub fn is_search_indexes(&self) -> bool {
+        self.kind == SEARCH_INDEXES
     }
 
     /// Reads a record after its opcode. A module that has nothing saves no fields, or counts of 0: that gives `None`.

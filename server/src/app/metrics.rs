@@ -1,14 +1,15 @@
 //! `/metrics`, in Prometheus's text format
 //! (<https://prometheus.io/docs/instrumenting/exposition_formats/#text-based-format>).
 
-use super::node::Node;
 use super::node::feeds::FeedHealth;
+use super::node::{Node, index_usage};
 use super::overview;
 use larder_base::clock;
 use larder_base::per_core::Counter;
 use larder_cluster::member::rebalancing::moves;
 use larder_cluster::node::admin::scaling::advise;
 use larder_commands::cluster::larder::top;
+use larder_engine::node::indexes::IndexUsage;
 use larder_engine::node::mirrors::MirrorStatus;
 use larder_engine::node::{
     DatabaseMemory, ExternalReplication, FollowState, NodePort, NodeStats, Persistence, ReplicationSource,
@@ -82,6 +83,7 @@ pub(super) fn render(node: &Node) -> String {
     prefixes(&mut page, node, keys);
     following(&mut page, node);
     mirrors(&mut page, node);
+    indexes(&mut page, node);
     cores(&mut page, node);
     cluster(&mut page, node);
     page.0
@@ -358,6 +360,21 @@ fn mirrors(page: &mut Page, node: &Node) {
     gauge("mirror_pending_keys", "Keys that a mirror has yet to copy.", |it| it.pending as f64);
     gauge("mirror_refused_keys", "Keys that a mirror's target has refused.", |it| it.refused as f64);
     gauge("mirror_trouble", "1 while a mirror reports a problem.", |it| it.trouble.is_some().into());
+}
+
+fn indexes(page: &mut Page, node: &Node) {
+    let indexes = index_usage::for_http(node, index_usage::list(node, &[&index_usage::measure(node)]));
+    page.gauge("search_indexes", "Search indexes of the cluster.", indexes.len());
+    let mut gauge = |name: &str, help: &str, value: fn(&IndexUsage) -> u64| {
+        page.about(name, "gauge", help);
+        for it in &indexes {
+            page.sample(name, &[("database", &it.database.to_string()), ("index", &it.name)], value(&it.usage));
+        }
+    };
+    gauge("search_index_documents", "Documents of an index in the partitions that the node leads.", |it| it.documents);
+    gauge("search_index_failures", "Indexing failures in the partitions that the node leads.", |it| it.failures);
+    gauge("search_index_bytes", "Memory of an index on this node.", |it| it.bytes);
+    gauge("search_index_backlog_keys", "Keys that this node has yet to index.", |it| it.backlog);
 }
 
 /// Selects one of the stats of a prefix.

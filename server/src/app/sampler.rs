@@ -1,6 +1,6 @@
 //! Periodic measurements: command rate, peak memory and resident memory.
 
-use super::node::Node;
+use super::node::{Node, index_usage};
 use super::{huge_pages, system};
 use larder_base::clock;
 use larder_engine::node::cached_stats::CachedStats;
@@ -90,6 +90,7 @@ pub(super) async fn run(node: Arc<Node>) {
         let stats = CachedStats::of(&*node);
         huge_pages = huge_pages::update(huge_pages, stats.memory.used, node.cluster.budget().limit_bytes() as u64);
         *node.clients.cached_stats.write() = stats;
+        index_usage::measure(&node);
         node.publish_status();
         // Notices the end of the load even if no client asks, so that a later outage does not look like one.
         node.startup_load.is_under_way(&node.cluster);

@@ -65,6 +65,7 @@ pub(super) fn new_node(
         sending: SyncSender::default(),
         startup_load: StartupLoad::new(waiting.has_data),
         unloaded,
+        measured_indexes: Default::default(),
         certificates: waiting.certificates.clone(),
         unreachable: waiting.unreachable.clone(),
     })
@@ -136,6 +137,7 @@ pub(super) async fn start_dispatcher(
     let _ = node.dispatcher.set(Arc::downgrade(&dispatcher));
     core.spawn(cluster.member().messages.serve(&port).boxed());
     core.spawn(dispatcher.recover_transactions().boxed());
+    core.spawn(dispatcher.searches.maintain());
     core.spawn(Meter::default().run(Arc::clone(&node.cluster), Arc::clone(&node.stats)).boxed());
     dispatcher.placement.tasks().into_iter().for_each(|task| drop(core.spawn(task)));
     // From here on the node is notified of pauses; it may have missed one so far.

@@ -225,7 +225,7 @@ fn remove() -> Command {
 
 fn backup() -> Command {
     operator("backup")
-        .about("Back up all keys, functions, users and cluster settings to one file, while the cluster serves clients")
+        .about("Back up all keys, functions, indexes, users and settings to one file, while the cluster serves clients")
         .arg(
             Arg::new("FILE")
                 .required(true)
@@ -242,8 +242,8 @@ fn restore() -> Command {
                 .required(true)
                 .help("A file of larder backup, or a node's items.saved; - for standard input"),
         )
-        .arg(flag("flush", "Delete all keys and functions of the cluster first").conflicts_with("merge"))
-        .arg(flag("merge", "Keep the cluster's keys and functions, except those that the file has, too"))
+        .arg(flag("flush", "Delete all keys, functions and indexes of the cluster first").conflicts_with("merge"))
+        .arg(flag("merge", "Keep the cluster's keys, functions and indexes, except those that the file has, too"))
         .arg(flag("skip-users", "Leave the cluster's users as they are"))
         .arg(
             flag(

@@ -5,6 +5,7 @@
 pub mod backup;
 pub mod cli;
 pub mod import;
+pub mod indexes;
 pub mod mirror;
 pub mod operator;
 pub mod replies;

@@ -38,6 +38,8 @@ fn a_browser_shows_the_cluster_and_key_names_only_where_it_may() {
         .unwrap();
     browser.sees("#mirrors", &format!("{MARKUP}\teu:1\t2 h\t7\t2"));
     browser.sees("#warnings", "has refused 2 of the keys");
+    client.command(&[b"FT.CREATE", MARKUP.as_bytes(), b"PREFIX", b"1", b"precious", b"SCHEMA", b"t", b"TAG"]).unwrap();
+    browser.sees("#indexes", &format!("{MARKUP}\t3\t0\t"));
     let nodes = browser.sees("#nodes", MARKUP);
     assert!(cluster.addresses().iter().all(|address| nodes.contains(&address.to_string())), "{nodes}");
     browser.until("document.querySelectorAll('#ring g:has(.leads, .holds)').length === 3");

@@ -7,7 +7,7 @@ use super::*;
 const DOCUMENT: &[u8] = include_bytes!("saved/document.rdb");
 /// Saved by Redis 8.8 with the modules of Redis Stack 7.4, before and after the things in [`LEFT_OUT`] were created.
 const IDLE_MODULES: &[u8] = include_bytes!("saved/idle-modules.rdb");
-const INDEXES: &[u8] = include_bytes!("saved/indexes.rdb");
+pub const INDEXES: &[u8] = include_bytes!("saved/indexes.rdb");
 const LEFT_OUT: &str = "left out: libraries of RedisGears (lib), search dictionaries (brands, slang), \
                         search indexes (answers, places, vectors)";
 const TEXT: &str = concat!(
@@ -15,7 +15,7 @@ const TEXT: &str = concat!(
     r#""weights":[0.5,1.25],"rates":[0.1,0.2],"tags":["hot",{"é":1}]}"#
 );
 
-fn records(file: &[u8]) -> &[u8] {
+pub fn records(file: &[u8]) -> &[u8] {
     &file[9..file.len() - 9]
 }
 
@@ -24,7 +24,7 @@ fn what_a_file_has_is_imported_or_named() {
     let cluster = Cluster::start(1, &[]);
     let (node, mut here) = (cluster[0].address(), cluster[0].connect().unwrap());
     let aof = [INDEXES, &encoded(&["SET a 1"])].concat();
-    let rare_command = encoded(&[&["TS.ADD series 1 1"; 20][..], &["FT.CREATE late", "SET plain 1"]].concat());
+    let rare_command = encoded(&[&["TS.ADD series 1 1"; 20][..], &["CF.ADD late", "SET plain 1"]].concat());
     let arrays = b"\x1c\x05array\x01\0\0\x03\x01x".repeat(20);
     let version_5 = b"\x07\x03new\x81\x45\xe2\x52\x38\xdf\x91\x2c\x05\0";
     let rare_type = rdb(&[&arrays[..], version_5, records(IDLE_MODULES)].concat());
@@ -32,7 +32,7 @@ fn what_a_file_has_is_imported_or_named() {
         (IDLE_MODULES, 0, "keys imported: 1;"),
         (INDEXES, 1, LEFT_OUT),
         (&aof, 1, LEFT_OUT),
-        (&rare_command, 1, "FT.CREATE late: the cluster has no such command"),
+        (&rare_command, 1, "CF.ADD late: the cluster has no such command"),
         (&rare_type, 1, "new: version 5 of its type, ReJSON-RL, is unknown here"),
         (DOCUMENT, 0, "keys imported: 2;"),
     ] {
@@ -64,12 +64,12 @@ fn a_follower_is_in_step_only_while_nothing_is_left_out() {
 
 /// Renamed commands stand in for the search module: TIME lists two names, and APPEND is replicated.
 #[test]
-fn indexes_of_a_running_server_are_named() {
+fn indexes_that_cannot_be_read_are_named() {
     let flags = ["--rename-command", "TIME", "FT._LIST", "--rename-command", "APPEND", "FT.CREATE"];
     let Ok(redis) = RedisServer::start_with(false, &flags.map(String::from)) else { return leave_out("redis-server") };
     let cluster = Cluster::start(1, &[]);
     let (node, url) = (cluster[0].address(), format!("redis://{}", redis.address()));
-    assert_ends(import(&url, node, &[]), 1, "left out: search indexes (");
+    assert_ends(import(&url, node, &[]), 1, "left out: search index ");
     let mut there = redis.connect().unwrap();
     there.words("CONFIG SET repl-diskless-sync-delay 0").unwrap();
     let mut following = ImportProcess::start(redis.address(), node, &[]);
@@ -77,7 +77,7 @@ fn indexes_of_a_running_server_are_named() {
     following.wait_for("caught up but incomplete");
     assert_ends(following.switch_over(), 1, "FT.CREATE late");
     there.words("ACL SETUSER default -time").unwrap();
-    assert_ends(import(&url, node, &[]), 0, "has search indexes, they are left out: NOPERM");
+    assert_ends(import(&url, node, &[]), 1, "left out: search indexes (NOPERM");
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! What a cluster does and what has happened in it, as LARDER STATUS, LARDER EVENTS and the dashboard show it.
 
+use super::indexes::IndexStatus;
 use larder_base::clock::UnixMs;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -26,6 +27,7 @@ pub struct ClusterWorkload {
     pub totals: Workload,
     /// The reachable nodes, by number.
     pub nodes: BTreeMap<u32, Workload>,
+    pub indexes: Vec<IndexStatus>,
 }
 
 /// An entry of the event log.

@@ -46,6 +46,11 @@ pub trait NodeStats {
     /// Memory stats. Briefly takes each partition's lock.
     fn memory(&self) -> MemoryStats;
 
+    /// The sum over all search indexes on this node, at most a second old. Takes no partition's lock.
+    fn index_usage(&self) -> super::indexes::IndexUsage {
+        Default::default()
+    }
+
     /// The databases with a limit or a policy of their own.
     fn database_memory(&self) -> Vec<DatabaseMemory> {
         Vec::new()

@@ -4,6 +4,7 @@ use super::event_log::Entry;
 use super::history::{History, Measurement};
 use super::sample::Sample;
 use super::{Node, State, observer};
+use crate::app::node::index_usage::{self, Usages};
 use bytes::Bytes;
 use futures::future::join_all;
 use larder_base::clock;
@@ -43,6 +44,8 @@ pub(super) struct Report {
     pub dashboard: Option<String>,
     /// Its link to each other member.
     pub links: BTreeMap<u32, Link>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub indexes: Usages,
 }
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -125,6 +128,7 @@ fn own_report(node: &Node) -> Report {
         clients: node.clients.len() as u64,
         uptime_seconds: now_ns.saturating_sub(node.facts.started_boot_ns) / 1_000_000_000,
         dashboard: (port != 0).then(|| HostPort { port, ..node.client_address() }.to_string()),
+        indexes: index_usage::measure(node),
         ..Report::default()
     };
     for other in node.cluster.state().nodes.values().filter(|one| one.no != node.cluster.no() && !one.state.is_gone()) {

@@ -3,6 +3,7 @@
 
 use super::exchange::{self, Report};
 use super::{Node, workload};
+use crate::app::node::index_usage;
 use larder_base::clock;
 use larder_base::ids::NodeNo;
 use larder_commands::cluster::larder::{NodeStatus, Status};
@@ -40,6 +41,7 @@ fn cluster(node: &Node) -> Value {
         "totals": joined(totals, json!(workload.totals)),
         "nodes": status.nodes.iter().map(|node| node_json(node, reports.get(&NodeNo(node.no)))).collect::<Value>(),
         "links": links(&status, &reports),
+        "indexes": index_usage::for_http(node, workload.indexes),
     })
 }
 

@@ -3,6 +3,7 @@
 use super::Node;
 use super::exchange::Report;
 use super::sample::Sample;
+use crate::app::node::index_usage;
 use larder_base::ids::NodeNo;
 use larder_base::topology::{Owners, Topology};
 use larder_engine::node::{ClusterWorkload, Workload};
@@ -14,7 +15,8 @@ pub(super) fn of_cluster(node: &Node, reports: &Reports) -> ClusterWorkload {
     let routes = node.cluster.routes();
     // Nodes of version 0.2 report their memory, too, but with the stats for rebalancing.
     let used = node.cluster.all_stats().into_iter().map(|(no, stats)| (no, stats.used_bytes)).collect();
-    add_up(&routes.topology(), routes.is_single_partition(), reports, &used)
+    let indexes = index_usage::list(node, &Vec::from_iter(reports.values().map(|report| &report.indexes)));
+    ClusterWorkload { indexes, ..add_up(&routes.topology(), routes.is_single_partition(), reports, &used) }
 }
 
 /// The keys of a partition as its leader counts them, or else another replica.

@@ -3,6 +3,7 @@
 mod admin;
 mod bus;
 pub(super) mod feeds;
+pub(super) mod index_usage;
 mod metadata;
 mod persistence;
 mod probe;
@@ -64,6 +65,7 @@ pub(super) struct Node {
     pub sending: SyncSender,
     pub startup_load: StartupLoad,
     pub unloaded: Arc<UnloadedData>,
+    pub measured_indexes: index_usage::MeasuredIndexes,
     /// The TLS certificates, if any.
     pub certificates: CertificateFiles,
     /// Advertised addresses at which the node cannot reach itself.

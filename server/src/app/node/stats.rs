@@ -8,6 +8,7 @@ use larder_base::clock;
 use larder_base::ids::DatabaseNo;
 use larder_config::DatabaseLimit;
 use larder_engine::client::{Client, PortKind};
+use larder_engine::node::indexes::IndexUsage;
 use larder_engine::node::{DatabaseMemory, KeyspaceStats, MemoryStats, NodeStats, SlotKeys, SlotSize};
 use larder_replication::partition::Role;
 use std::sync::Arc;
@@ -91,6 +92,10 @@ impl NodeStats for Node {
             resident: system::resident_bytes(),
             machine: Some(self.settings.live().machine_bytes()).filter(|bytes| *bytes > 0),
         }
+    }
+
+    fn index_usage(&self) -> IndexUsage {
+        self.measured_indexes.by_index().values().fold(IndexUsage::default(), IndexUsage::plus)
     }
 
     fn database_memory(&self) -> Vec<DatabaseMemory> {

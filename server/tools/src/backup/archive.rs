@@ -3,7 +3,9 @@
 use super::manifest::Manifest;
 use super::{BackupError, checkpoint};
 use crate::failed;
+use crate::indexes::{Fidelity, Index};
 use larder_base::ids::PartitionId;
+use larder_base::text::Text;
 use larder_persist::checkpoint::{CheckpointFile, is_checkpoint};
 use larder_rdb::file::{FileItem, FileReader, FileValue, Record};
 use std::env::temp_dir;
@@ -133,6 +135,14 @@ fn open(path: &Path) -> Result<(ArchiveFile, Manifest), String> {
         let mut manifest = Manifest::default();
         manifest.users =
             file.metadata().users.all.iter().map(|(name, user)| (name.clone(), user.rules.clone())).collect();
+        let catalog = &file.metadata().search_catalog;
+        manifest.indexes.extend(catalog.iter().map(|record| Index {
+            database: record.database.0,
+            name: Text(record.name.clone()),
+            arguments: record.arguments.iter().cloned().map(Text).collect(),
+            aliases: Some(catalog.aliases_of(record.id).map(|alias| Text(alias.to_vec())).collect()),
+            fidelity: Fidelity::Verbatim,
+        }));
         return Ok((ArchiveFile::Checkpoint(Box::new(file)), manifest));
     }
     let file = File::open(path).map_err(|error| error.to_string())?;

@@ -2,7 +2,8 @@
 
 use super::BackupError;
 use crate::import::Server;
-use crate::replies::is_transient;
+use crate::indexes::Channel;
+use crate::replies::{self, Command, Reply, is_transient};
 use crate::{Failure, failed};
 use futures::future::join_all;
 use larder_base::feature_level::FeatureLevel;
@@ -16,9 +17,6 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// How long a node has to report a statistic.
 const STATS_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// A reply, or the text of an error that a retry would not change.
-pub(super) type Reply = Result<Value, String>;
 
 /// All commands sent through it must be idempotent.
 pub struct ClusterClient {
@@ -172,6 +170,21 @@ impl ClusterClient {
             Some((id.clone(), tokio::time::timeout(STATS_TIMEOUT, ask(server)).await.ok()??))
         });
         join_all(asked).await.into_iter().flatten().collect()
+    }
+}
+
+impl Channel for ClusterClient {
+    fn is_larder(&self) -> bool {
+        true
+    }
+
+    async fn send(&mut self, database: u16, commands: Vec<Command>) -> replies::Result<Vec<Reply>> {
+        let replies = match self.select(database.into()).await {
+            Ok(()) => self.pipeline(&commands).await,
+            Err((Failure::Failed, reason)) => Ok(vec![Err(reason); commands.len()]),
+            Err(lost) => Err(lost),
+        };
+        replies.map_err(|(_, reason)| replies::Error::Transient(reason))
     }
 }
 

@@ -5,10 +5,10 @@
 //! or not. So a step that has failed is repeated from the same cursor at any node, and no key is missed.
 
 use super::BackupError;
-use super::client::{ClusterClient, Reply};
+use super::client::ClusterClient;
 use super::snapshot::dump_snapshot;
 use crate::failed;
-use crate::replies::{SCAN_COUNT, scan_page};
+use crate::replies::{Reply, SCAN_COUNT, scan_page};
 use bytes::Bytes;
 use larder_client::Value;
 use larder_rdb::file_writer::FileWriter;

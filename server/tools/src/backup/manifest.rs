@@ -1,10 +1,11 @@
-//! The manifest of a backup: users and cluster settings. It is JSON in the first auxiliary field of the RDB file, which
-//! Redis skips.
+//! The manifest of a backup: users, cluster settings and search indexes. It is JSON in the first auxiliary field of the
+//! RDB file, which Redis skips.
 
 use super::BackupError;
 use super::client::ClusterClient;
 use crate::failed;
-use crate::import::files::{MANIFEST_FIELD, manifest_of};
+use crate::import::files::{MANIFEST_BYTES_MAX, MANIFEST_FIELD, manifest_of};
+use crate::indexes::{self, Index, Indexes};
 use larder_base::clock;
 use larder_base::text::Text;
 use larder_commands::cluster::larder::Status;
@@ -15,7 +16,9 @@ use std::collections::BTreeMap;
 use std::io::{self, Read};
 
 /// Incremented when an older version would restore a backup incorrectly.
-const FORMAT: u32 = 1;
+const FORMAT: u32 = 2;
+/// The format of a backup without search indexes, which version 0.3 restores too.
+const FORMAT_WITHOUT_INDEXES: u32 = 1;
 /// The user `default` that has never been changed. It is left out, so that a restore does not remove a cluster's
 /// password.
 const UNCHANGED_DEFAULT: (&[u8], &[u8]) = (b"default", b"on nopass sanitize-payload ~* &* +@all");
@@ -35,6 +38,8 @@ pub struct Manifest {
     pub keys_stay_spread: bool,
     #[serde(rename = "keys_together")]
     pub keys_merged: bool,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub indexes: Vec<Index>,
 }
 
 /// The names of the users that a restore has changed or kept, escaped.
@@ -67,8 +72,15 @@ impl Manifest {
                 settings.insert(setting.name.to_owned(), value);
             }
         }
+        let Indexes { all: indexes, unlisted, .. } = indexes::list(client).await?;
+        match unlisted {
+            Some(reason) if status.indexes.is_empty() => eprintln!("any search indexes are left out: {reason}"),
+            Some(reason) => return Err(failed(format!("the search indexes cannot be read: {reason}"))),
+            None => {}
+        }
         Ok(Self {
-            format: FORMAT,
+            format: if indexes.is_empty() { FORMAT_WITHOUT_INDEXES } else { FORMAT },
+            indexes,
             version: env!("CARGO_PKG_VERSION").to_owned(),
             created_ms: clock::unix_ms(),
             users: users(client).await?,
@@ -80,7 +92,21 @@ impl Manifest {
 
     /// Must be the first thing that is written to `file`.
     pub fn write(&self, file: &mut FileWriter) -> io::Result<()> {
-        file.aux_field(MANIFEST_FIELD, &serde_json::to_vec(self)?)
+        let json = serde_json::to_vec(self)?;
+        if json.len() as u64 > MANIFEST_BYTES_MAX {
+            return Err(io::Error::other("the users and the definitions of search indexes are too large together"));
+        }
+        file.aux_field(MANIFEST_FIELD, &json)
+    }
+
+    /// Its counts, for the end of a summary.
+    pub fn counts(&self) -> String {
+        let counts = format!("users: {}, settings: {}", self.users.len(), self.settings.len());
+        if self.indexes.is_empty() { counts } else { format!("{counts}, search indexes: {}", self.indexes.len()) }
+    }
+
+    pub fn indexes(&self) -> Indexes {
+        Indexes { all: self.indexes.clone(), ..Indexes::default() }
     }
 
     /// Reads it from the beginning of an RDB file. `None` if the file is no backup.
@@ -88,7 +114,7 @@ impl Manifest {
         let Some(json) = manifest_of(file).map_err(|error| error.to_string())? else { return Ok(None) };
         let manifest: Self = serde_json::from_slice(&json).map_err(|error| format!("it is damaged: {error}"))?;
         let is_known = |name: &String| SETTINGS.iter().any(|setting| setting.name == name && is_cluster_wide(setting));
-        if manifest.format != FORMAT || !manifest.settings.keys().all(is_known) {
+        if !matches!(manifest.format, FORMAT | FORMAT_WITHOUT_INDEXES) || !manifest.settings.keys().all(is_known) {
             let version = manifest.version.escape_debug();
             return Err(format!("it was written by Larder {version}, and needs that version or a later one"));
         }

@@ -20,7 +20,7 @@ pub use client::ClusterClient;
 pub use dump::{check_databases, dump_keys, dump_libraries};
 pub use load::{count_missing, load};
 pub use manifest::Manifest;
-pub use preflight::{Existing, check_target};
+pub use preflight::{Existing, check_indexes, check_target};
 
 /// An exit code and an error message.
 type BackupError = (crate::Failure, String);

@@ -3,7 +3,8 @@
 use super::client::ClusterClient;
 use super::manifest::own_user;
 use super::{Archive, BackupError, dump};
-use crate::failed;
+use crate::{failed, indexes};
+use larder_base::feature_level::FeatureLevel;
 
 /// How a restore treats existing keys and functions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,6 +46,35 @@ pub async fn check_target(
     Ok(())
 }
 
+/// The same for search indexes, in a cluster at `level`. One that the file has too is no obstacle: applications create
+/// theirs when they start.
+pub async fn check_indexes(
+    client: &mut ClusterClient,
+    archive: &Archive,
+    existing: Existing,
+    level: u8,
+) -> Result<(), BackupError> {
+    let (saved, databases) = (archive.manifest.indexes(), client.number_setting("databases").await?);
+    if !saved.all.is_empty() && level < FeatureLevel::SEARCH.0 {
+        return Err(failed("the file has search indexes, which need version 0.4 and `larder upgrade --finish`"));
+    }
+    if let Some(index) = saved.all.iter().find(|index| u64::from(index.database) >= databases) {
+        return Err(failed(format!(
+            "the file has the search index {index}, and the cluster has {databases} databases"
+        )));
+    }
+    if existing == Existing::Refuse {
+        let mut present = indexes::list(client).await?.all.into_iter();
+        if let Some(other) = present.find(|old| saved.namesake(old).is_none_or(|new| !new.has_same_definition(old))) {
+            return Err(failed(format!(
+                "the cluster is not empty (search index {other}). --flush drops it first; --merge keeps it, unless the \
+                 file has one of that name"
+            )));
+        }
+    }
+    Ok(())
+}
+
 async fn check_permissions(
     client: &mut ClusterClient,
     archive: &Archive,
@@ -58,6 +88,10 @@ async fn check_permissions(
         (existing == Existing::Flush, "FLUSHALL"),
         (existing == Existing::Flush, "FUNCTION FLUSH"),
         (!archive.libraries.is_empty(), "FUNCTION LOAD code"),
+        (!manifest.indexes.is_empty(), "LARDER INDEXES"),
+        (!manifest.indexes.is_empty(), "FT.CREATE index SCHEMA field TAG"),
+        (!manifest.indexes.is_empty(), "FT.ALIASUPDATE alias index"),
+        (!manifest.indexes.is_empty() && existing == Existing::Merge, "FT.DROPINDEX index"),
         (!manifest.settings.is_empty(), "CONFIG SET name value"),
         (manifest.keys_stay_spread, "LARDER KEYS SPREAD"),
         (!manifest.users.is_empty(), "ACL LIST"),

@@ -72,7 +72,7 @@ impl Files {
             }
             if File::open(path).is_ok_and(|file| manifest_of(file).is_ok_and(|found| found.is_some())) {
                 report_warning(format!(
-                    "{name} is a backup of Larder. Only `larder restore` loads its users and settings"
+                    "{name} is a backup of Larder. Only `larder restore` loads its users and settings, and its search indexes"
                 ));
             }
         }
@@ -239,12 +239,14 @@ impl Target {
 
 pub(crate) const MANIFEST_FIELD: &[u8] = b"larder-backup";
 
-/// The rules of all users take 4 MiB at most, and JSON needs up to six bytes for one.
-const MANIFEST_BYTES_MAX: u64 = 32 << 20;
+/// The rules of users and the definitions of indexes take at most 4 MiB each, and more as JSON.
+pub(crate) const MANIFEST_BYTES_MAX: u64 = 32 << 20;
+/// More than what precedes the manifest in a file.
+const HEADER_BYTES: u64 = 64;
 
 /// The manifest in a file's first auxiliary field, if it is a backup.
 pub(crate) fn manifest_of(file: impl Read) -> std::io::Result<Option<Vec<u8>>> {
     let mut head = Vec::new();
-    file.take(MANIFEST_BYTES_MAX).read_to_end(&mut head)?;
+    file.take(HEADER_BYTES + MANIFEST_BYTES_MAX).read_to_end(&mut head)?;
     Ok(first_aux_field(&head, MANIFEST_FIELD))
 }

@@ -5,7 +5,9 @@ use super::link::LinkError;
 use super::markers::LEASE_KEY;
 use super::origin::{Origin, Primaries, Primary, RESHARDED};
 use super::status::{Phase, Status, Stream};
-use super::{Hold, ImportStats, LoadProgress, Server, Target, survey};
+use super::writes::{deletes_documents, search_write};
+use super::{Direct, Hold, ImportStats, LoadProgress, Server, Target, info, survey};
+use crate::indexes::{self, Indexes};
 use crate::replies::is_transient;
 use crate::{Failure, Outcome, failed};
 use bytes::Bytes;
@@ -152,6 +154,7 @@ impl SourceFollower {
             let (bytes, name) = (length(&snapshot), snapshot.stream.primary.server().address.to_string());
             let on_progress = |loaded| self.status.set_phase(Phase::Storing(done.and(loaded)));
             target.load(&name, snapshot.file, on_progress).await?;
+            copy_indexes(snapshot.stream.primary.server(), &mut target).await?;
             target.select(target.stream_database).await?;
             target.register_for_handoff().await;
             target.stats.notes().for_each(self.report_warning);
@@ -159,6 +162,7 @@ impl SourceFollower {
             uncopied.failed += target.stats.failed;
             uncopied.libraries_failed += target.stats.libraries_failed;
             uncopied.left_out.append(&mut target.stats.left_out);
+            uncopied.refused_indexes.append(&mut target.stats.refused_indexes);
             shards.push((target, snapshot.feed, snapshot.stream));
         }
         uncopied.left_out_reason().into_iter().for_each(self.report_warning);
@@ -178,6 +182,12 @@ impl SourceFollower {
             let writes = feed.next().await.map_err(StopReason::Gap)?;
             if is_sharded && let Some(reason) = writes.commands.iter().find_map(|write| beyond_shard(write)) {
                 return Err(StopReason::Gap(reason.to_owned()));
+            }
+            // Here it might delete the documents of a later definition, or those that another shard has written since.
+            if (is_sharded || Some(stream.repeated.load(Ordering::Relaxed)) < target.indexes_offset)
+                && writes.commands.iter().filter_map(|write| search_write(write)).any(|write| deletes_documents(&write))
+            {
+                return Err(StopReason::Gap("an index was dropped with its documents".to_owned()));
             }
             let had_metadata = target.stats.with_metadata > 0;
             self.status.note_refused(target.repeat(&writes.commands).await?);
@@ -251,6 +261,21 @@ impl SourceFollower {
     }
 }
 
+/// Asks for the search indexes that a snapshot has only named. Without an answer, they stay among what is left out.
+async fn copy_indexes(source: Server, target: &mut Target) -> Outcome {
+    if target.stats.left_out.iter().any(|data| data.is_search_indexes())
+        && let Ok(indexes) = Direct::list_all(std::slice::from_ref(&source)).await
+        && !indexes.all.is_empty()
+    {
+        target.stats.left_out.retain(|data| !data.is_search_indexes());
+        let replication = async { info::section(&mut source.connect_plainly().await?, "replication").await };
+        let offset = replication.await.ok().and_then(|text| info::field(&text, "master_repl_offset"));
+        target.indexes_offset = offset.or(Some(u64::MAX));
+        target.add_indexes(&indexes).await?;
+    }
+    Ok(())
+}
+
 /// Why a write of one primary of a Redis Cluster cannot be applied: its effect depends on the streams of the others.
 fn beyond_shard(write: &[Bytes]) -> Option<&'static str> {
     match write.first()?.to_ascii_uppercase().as_slice() {
@@ -293,6 +318,10 @@ impl Target {
     async fn empty(&mut self) -> Outcome {
         let emptied = match self.connection.call(&[b"FLUSHALL"]).await {
             Err(larder_client::Error::Reply(reason)) if reason.starts_with("ERR unknown command") => {
+                let (mut server, none) = (Direct::connect(&self.server).await?, Indexes::default());
+                let present = indexes::list(&mut server).await?;
+                let drops = indexes::plan(&none, &present, true, &|_| true);
+                none.describe(&indexes::execute(&mut server, drops).await?).into_iter().for_each(self.report_warning);
                 super::release::delete_all(&mut self.connection, self.database).await
             }
             reply => reply.map(drop),

@@ -20,7 +20,7 @@ pub(super) struct Handoff {
     /// The nodes of the cluster, if the user may know them.
     nodes: Vec<Address>,
     /// Whether MULTI was sent, and not yet its end.
-    is_in_transaction: bool,
+    pub is_in_transaction: bool,
     /// Whether the node is about to stop.
     is_stopping: bool,
 }

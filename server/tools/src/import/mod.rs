@@ -10,6 +10,7 @@
 //! While writes are replayed, no key expires: a [`Hold`] lasts from the first item to the last write.
 
 mod aof;
+mod direct;
 mod evictions;
 mod expiry;
 mod feed;
@@ -30,6 +31,7 @@ pub mod survey;
 mod target;
 mod writes;
 
+pub(crate) use direct::Direct;
 pub use evictions::Evictions;
 pub(crate) use expiry::released;
 pub use files::Files;

@@ -1,11 +1,10 @@
-//! Asks a running source what it has beside keys and functions, since an import takes none of that.
+//! Asks a running source what it has beside keys, functions and search indexes, since an import takes none of that.
 
 use super::{Server, info};
 use larder_client::{Connection, Error, Value};
-use larder_rdb::module_aux::{GEARS_LIBRARIES, ModuleData, SEARCH_INDEXES};
-use std::collections::BTreeSet;
+use larder_rdb::module_aux::{GEARS_LIBRARIES, ModuleData};
 
-/// Modules whose data is in keys, or is listed by [`module_data`].
+/// Modules whose data is in keys or search indexes, or is listed by [`module_data`].
 pub const KNOWN_MODULES: [&str; 9] =
     ["ReJSON", "json", "bf", "timeseries", "vectorset", "search", "redisgears_2", "RedisCompat", "lua"];
 
@@ -24,53 +23,25 @@ pub fn modules(info: &str) -> impl Iterator<Item = &str> {
     info.lines().filter_map(|line| line.strip_prefix("module:name=")?.split(',').next())
 }
 
-/// What a snapshot would show, as far as commands list it. Valkey lists only the indexes of the selected database, so
-/// each of `databases` is asked. `warn` is called for what may exist unseen.
+/// What a snapshot would show, as far as commands list it. `warn` is called for what may exist unseen.
 ///
 /// # Errors
 /// If the connection fails.
-pub async fn module_data(
-    source: &Server,
-    databases: &BTreeSet<u64>,
-    warn: fn(String),
-) -> Result<Vec<ModuleData>, Error> {
+pub async fn module_data(source: &Server, warn: fn(String)) -> Result<Option<ModuleData>, Error> {
     let mut connection = source.connect_plainly().await?;
     let info = info::section(&mut connection, "modules").await.unwrap_or_default();
     let unseen = |what: &str, why: &str| warn(format!("if {} has {what}, they are left out: {why}", source.address));
     for module in modules(&info).filter(|module| !KNOWN_MODULES.contains(module)) {
         unseen(&format!("data of the module {module} outside keys"), "only a file or PSYNC shows them");
     }
-    let indexes = async {
-        let mut all = BTreeSet::new();
-        for database in databases {
-            connection.call(&[b"SELECT", database.to_string().as_bytes()]).await?;
-            all.extend(names(&mut connection, &[b"FT._LIST"]).await?);
+    let names = match names(&mut connection, &[b"TFUNCTION", b"LIST"]).await {
+        Err(Error::Reply(reason)) => {
+            unseen(GEARS_LIBRARIES, &reason);
+            return Ok(None);
         }
-        Ok(Vec::from_iter(all))
+        listed => listed?,
     };
-    // INFO counts the indexes even for a user who may not list them. Redis has them only in database 0.
-    let lists = [
-        (
-            SEARCH_INDEXES,
-            indexes.await,
-            info::field(&info, "search_number_of_indexes").filter(|_| databases.contains(&0)),
-        ),
-        (GEARS_LIBRARIES, names(&mut connection, &[b"TFUNCTION", b"LIST"]).await, None),
-    ];
-    let mut found = Vec::new();
-    for (kind, listed, counted) in lists {
-        let names = match listed {
-            Err(Error::Reply(reason)) if counted.is_none() => {
-                unseen(kind, &reason);
-                continue;
-            }
-            Err(Error::Reply(_)) => Vec::new(),
-            listed => listed?,
-        };
-        let count = counted.unwrap_or(0).max(names.len() as u64);
-        found.extend((count > 0).then(|| ModuleData::new(kind, count, names)));
-    }
-    Ok(found)
+    Ok((!names.is_empty()).then(|| ModuleData::new(GEARS_LIBRARIES, names.len() as u64, names)))
 }
 
 /// Warns of users that only the source has. They are configuration, so the import succeeds without them, and without

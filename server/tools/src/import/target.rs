@@ -6,8 +6,9 @@ use super::follower::StopReason;
 use super::handoff::Handoff;
 use super::markers::is_mirror_key;
 use super::sample::Sample;
-use super::writes::{has_metadata, is_about_producers, is_duplicate, translated};
-use super::{Hold, Server};
+use super::writes::{divided, has_metadata, is_about_producers, is_duplicate, is_settled, translated};
+use super::{Direct, Hold, Server};
+use crate::indexes::{self, Indexes};
 use crate::{Failure, Outcome, failed};
 use bytes::Bytes;
 use larder_base::clock;
@@ -50,13 +51,24 @@ pub struct ImportStats {
     pub refused: u64,
     /// What modules of the source keep outside keys.
     pub left_out: BTreeSet<ModuleData>,
+    /// The search indexes that were not recreated, each with its reason.
+    pub refused_indexes: BTreeSet<String>,
 }
 
 impl ImportStats {
-    /// Describes the data outside keys that was left out, if any.
+    /// The data outside keys that was left out.
+    pub fn all_left_out(&self) -> Vec<String> {
+        self.left_out.iter().map(ToString::to_string).chain(self.refused_indexes.clone()).collect()
+    }
+
+    /// Describes that data, if there is any.
     pub fn left_out_reason(&self) -> Option<String> {
-        let all: Vec<_> = self.left_out.iter().map(ToString::to_string).collect();
-        (!all.is_empty()).then(|| format!("not supported here, and left out: {}", all.join(", ")))
+        let advice = match self.left_out.iter().any(ModuleData::is_search_indexes) {
+            true => ". Indexes need FT._LIST and FT.INFO at a running server: otherwise repeat their FT.CREATE",
+            false => "",
+        };
+        let all = self.all_left_out();
+        (!all.is_empty()).then(|| format!("left out: {}{advice}", all.join(", ")))
     }
 
     /// Warnings for the operator that do not involve missing keys.
@@ -98,6 +110,8 @@ pub struct Target {
     pub hold: Option<Arc<Hold>>,
     /// Whether other connections apply the same changes of functions.
     pub(super) is_one_of_many_shards: bool,
+    /// The source's replication offset after its search indexes were listed. Earlier writes meet later definitions.
+    pub(super) indexes_offset: Option<u64>,
     /// The database in which the replication stream behind the last RDB file begins.
     pub(super) stream_database: u64,
     /// How many keys and writes were refused, by reason or command.
@@ -148,6 +162,7 @@ impl Target {
             replace,
             hold: None,
             is_one_of_many_shards: false,
+            indexes_offset: None,
             stream_database: 0,
             named: HashMap::new(),
             batch_items: BATCH_ITEMS,
@@ -208,6 +223,21 @@ impl Target {
             }
             loaded => loaded.map(drop).map_err(|error| failed(format!("a function library: {error}"))),
         }
+    }
+
+    /// Recreates the search indexes of a source.
+    pub async fn add_indexes(&mut self, wanted: &Indexes) -> Outcome {
+        wanted.caveat().into_iter().for_each(self.report_warning);
+        let (begun, server, replaces) = (Instant::now(), &self.server, self.replace);
+        self.stats.refused_indexes = loop {
+            let adding = async { indexes::add(&mut Direct::connect(server).await?, wanted, replaces).await };
+            match adding.await {
+                Err(crate::replies::Error::Transient(_)) if begun.elapsed() < RETRY_TIMEOUT => {}
+                refused => break BTreeSet::from_iter(refused?),
+            }
+            tokio::time::sleep(PAUSE).await;
+        };
+        Ok(())
     }
 
     /// Adds an item to the batch, and sends the batch when it is full.
@@ -359,6 +389,7 @@ impl Target {
         let commands = self.commands.as_ref().filter(|commands| !commands.is_empty());
         // One unknown command would void a whole transaction.
         let writes = writes.iter().flat_map(|write| translated(write));
+        let writes = divided(writes, self.handoff.is_in_transaction).into_iter();
         let (mut writes, unknown): (Vec<_>, Vec<_>) =
             writes.partition(|write| commands.is_none_or(|known| known.contains(&write[0].to_ascii_uppercase())));
         let mut refused = Vec::new();
@@ -388,6 +419,7 @@ impl Target {
                         return Err(failed(format!("the memory is full: {reason}")).into());
                     }
                     Error::Reply(reason) if self.is_one_of_many_shards && is_duplicate(write, &reason) => {}
+                    Error::Reply(reason) if self.indexes_offset.is_some() && is_settled(write, &reason) => {}
                     Error::Reply(reason) if !is_transient(&reason) => {
                         refused.push(self.refuse_write(write, &reason));
                     }

@@ -1,6 +1,7 @@
 //! Translates replicated writes into commands that Larder supports.
 
 use super::markers::is_mirror_key;
+use crate::indexes::is_absent;
 use bytes::Bytes;
 use larder_rdb::{KEY_METADATA, rewrite};
 
@@ -21,8 +22,48 @@ pub(super) fn translated(write: &[Bytes]) -> Vec<Vec<Bytes>> {
             vec![write]
         }
         b"XADD" => added_once(write),
-        _ => vec![write.to_vec()],
+        _ => vec![search_write(write).unwrap_or_else(|| write.to_vec())],
     }
+}
+
+/// The public form of a search command. Its internal forms add underscores and a condition, as FT._CREATEIFNX does.
+pub(super) fn search_write(write: &[Bytes]) -> Option<Vec<Bytes>> {
+    let name = str::from_utf8(write.first()?).ok()?.trim_start_matches('_');
+    let verb = name.split_once('.').filter(|(module, _)| module.eq_ignore_ascii_case("FT"))?.1.to_ascii_uppercase();
+    let verb = verb.trim_start_matches('_').trim_end_matches("IFNX").trim_end_matches("IFX");
+    let mut public = write.to_vec();
+    public[0] = format!("FT.{}", if verb == "ALIASADD" { "ALIASUPDATE" } else { verb }).into();
+    if verb == "DROPINDEX" && !deletes_documents(&public) {
+        public.truncate(2);
+    }
+    Some(public)
+}
+
+pub(super) fn deletes_documents(write: &[Bytes]) -> bool {
+    write[0] == "FT.DROPINDEX" && write.get(2).is_some_and(|option| option.eq_ignore_ascii_case(b"DD"))
+}
+
+/// Whether a search command was refused only because it has had its effect already.
+pub(super) fn is_settled(write: &[Bytes], reason: &str) -> bool {
+    match &write[0][..] {
+        b"FT.CREATE" => reason.contains("already exists"),
+        b"FT.DROPINDEX" | b"FT.ALIASDEL" => is_absent(reason) && !deletes_documents(write),
+        _ => false,
+    }
+}
+
+/// Divides a transaction at each search command, since Larder takes none inside MULTI.
+pub(super) fn divided(writes: impl Iterator<Item = Vec<Bytes>>, mut is_in_transaction: bool) -> Vec<Vec<Bytes>> {
+    let mut all = Vec::new();
+    for write in writes {
+        let is = |name: &str| write[0].eq_ignore_ascii_case(name.as_bytes());
+        is_in_transaction = is("MULTI") || is_in_transaction && !is("EXEC") && !is("DISCARD");
+        match is_in_transaction && write[0].starts_with(b"FT.") {
+            true => all.extend([vec!["EXEC".into()], write, vec!["MULTI".into()]]),
+            false => all.push(write),
+        }
+    }
+    all
 }
 
 /// Whether a write restores a key with metadata, which [`translated`] strips.
@@ -37,9 +78,10 @@ pub(super) fn is_about_producers(write: &[Bytes]) -> bool {
 }
 
 /// Whether a write was refused only because another primary of a Redis Cluster has sent the same one: each has all
-/// functions.
+/// functions and search indexes.
 pub(super) fn is_duplicate(write: &[Bytes], reason: &str) -> bool {
     write[0].eq_ignore_ascii_case(b"FUNCTION") && (reason.contains("already exists") || reason.contains("not found"))
+        || is_settled(write, reason)
 }
 
 /// Rewrites XADD without IDMP or IDMPAUTO: the source has chosen an id if the entry is new, and leaves `*` for a

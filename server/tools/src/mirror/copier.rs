@@ -5,9 +5,8 @@
 //! keys are read again.
 
 use super::backlog::{Backlog, NO_WRITE, UNKNOWN};
-use super::model::{Error, Feed, Item, Key, LEASE_KEY, Read, Result, Scope, Sink, Store, Written};
+use super::model::{Definitions, Error, Feed, Item, Key, LEASE_KEY, Read, Result, Scope, Sink, Store, Written};
 use super::scan::{Scan, differing};
-use bytes::Bytes;
 use larder_base::env::Env;
 use larder_base::planted::{Bug, planted};
 use parking_lot::Mutex;
@@ -46,9 +45,11 @@ pub struct Report {
     pub scans: u64,
     pub scanned: u64,
     pub evicted: u64,
-    /// How many keys and libraries the target cannot hold, and the first of them with its reason.
+    /// How many keys and definitions the target cannot hold, and the first of them with its reason.
     pub refused: usize,
     pub first_refused: Option<String>,
+    /// Each function library and search index among them.
+    pub refused_definitions: Vec<String>,
     /// Why the mirror cannot proceed.
     pub trouble: Option<String>,
     /// Why the target may differ all the same.
@@ -67,9 +68,9 @@ struct State {
     /// Keys that an audit has found to differ, and that the feed has not named since.
     suspects: BTreeSet<Key>,
     refused: BTreeMap<Key, String>,
-    refused_libraries: Vec<String>,
-    /// When the last comparison of the libraries began.
-    libraries_ns: u64,
+    refused_definitions: Vec<String>,
+    /// When the last comparison of the definitions began.
+    definitions_ns: u64,
     feed_trouble: Option<String>,
     copy_trouble: Option<(String, u64)>,
     drift: Option<String>,
@@ -117,8 +118,9 @@ impl Mirror {
             scans: state.scans,
             scanned: state.scanned,
             evicted: state.evicted,
-            refused: state.refused.len() + state.refused_libraries.len(),
-            first_refused: key.or_else(|| state.refused_libraries.first().cloned()),
+            refused: state.refused.len() + state.refused_definitions.len(),
+            first_refused: key.or_else(|| state.refused_definitions.first().cloned()),
+            refused_definitions: state.refused_definitions.clone(),
             trouble: state.feed_trouble.clone().or_else(|| Some(state.copy_trouble.as_ref()?.0.clone())),
             drift: state.drift.clone(),
             slowest: slowest.filter(|it| self.now_ns().saturating_sub(it.0) > SECOND_NS).map(|it| it.1.clone()),
@@ -137,7 +139,7 @@ impl Mirror {
             if state.copy_trouble.is_none() {
                 state.resting.clear();
             }
-            state.is_urgent = has_keys && state.libraries_ns <= goal_ns;
+            state.is_urgent = has_keys && state.definitions_ns <= goal_ns;
             has_keys && !state.is_urgent
         };
         while !has_arrived() {
@@ -147,8 +149,8 @@ impl Mirror {
 
     /// Copies until it is dropped, or returns why it must not go on.
     pub async fn run<S: Store, T: Sink>(&self, feed: &mut impl Feed, source: &mut S, target: &mut T) -> String {
-        let (scan, audit, libraries, ticked_ns) = Default::default();
-        let copier = Copier { mirror: self, source, target, scan, audit, libraries, ticked_ns, fastest_ns: u64::MAX };
+        let (scan, audit, definitions, ticked_ns) = Default::default();
+        let copier = Copier { mirror: self, source, target, scan, audit, definitions, ticked_ns, fastest_ns: u64::MAX };
         tokio::select! {
             biased;
             reason = self.poll(feed) => reason,
@@ -223,8 +225,8 @@ struct Copier<'a, S: Store, T: Sink> {
     target: &'a mut T,
     scan: Option<(Scan<S, T>, u64)>,
     audit: Audit<S::Cursor, T::Cursor>,
-    /// The libraries that the target was last given.
-    libraries: Option<Vec<Bytes>>,
+    /// The definitions that the target was last given.
+    definitions: Option<Definitions>,
     ticked_ns: Option<u64>,
     /// The shortest round, which is about that of the network.
     fastest_ns: u64,
@@ -274,13 +276,14 @@ impl<S: Store, T: Sink> Copier<'_, S, T> {
         self.mirror.state.lock().evicted = evicted;
         self.mirror.state.lock().renewed_ns = begun_ns;
         check_echo(self.source).await?;
-        let libraries = self.source.libraries().await?;
-        if self.libraries.as_ref() != Some(&libraries) {
-            self.libraries = None;
-            let refused = self.target.set_libraries(&libraries).await?;
-            (self.mirror.state.lock().refused_libraries, self.libraries) = (refused, Some(libraries));
+        let definitions =
+            Definitions { libraries: self.source.libraries().await?, indexes: self.source.indexes().await? };
+        if self.definitions.as_ref() != Some(&definitions) {
+            self.definitions = None;
+            let refused = self.target.set_definitions(&definitions).await?;
+            (self.mirror.state.lock().refused_definitions, self.definitions) = (refused, Some(definitions));
         }
-        self.mirror.state.lock().libraries_ns = begun_ns;
+        self.mirror.state.lock().definitions_ns = begun_ns;
         if self.is_audit_due() { self.audit().await } else { Ok(()) }
     }
 
@@ -316,7 +319,7 @@ impl<S: Store, T: Sink> Copier<'_, S, T> {
             Ok(keys)
         }
         let Mirror { scope, env, state, .. } = self.mirror;
-        (self.audit.at_ns, self.libraries) = (self.mirror.now_ns(), None);
+        (self.audit.at_ns, self.definitions) = (self.mirror.now_ns(), None);
         let mut keys = page(self.source, scope, &mut self.audit.source_cursor).await?;
         keys.extend(page(self.target, scope, &mut self.audit.target_cursor).await?);
         let found = differing(&mut keys, self.source, self.target, env.unix_ms() + SKEW_MS).await?;
@@ -334,8 +337,8 @@ impl<S: Store, T: Sink> Copier<'_, S, T> {
             // The scan finds those again that still exist.
             state.refused.retain(|key, _| !scope.contains(key));
             state.suspects.retain(|key| !scope.contains(key));
-            (state.scans, state.libraries_ns) = (state.scans + 1, 0);
-            (self.scan, self.libraries) = (Some((Scan::new(scope), since_ns)), None);
+            (state.scans, state.definitions_ns) = (state.scans + 1, 0);
+            (self.scan, self.definitions) = (Some((Scan::new(scope), since_ns)), None);
         }
         let Some((scan, since_ns)) = &mut self.scan else { return Ok(false) };
         if !scan.is_at_target() && mirror.state.lock().backlog.count_of(*since_ns) > 4 * BATCH_KEYS {

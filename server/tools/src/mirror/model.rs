@@ -2,11 +2,12 @@
 
 #![allow(async_fn_in_trait, reason = "callers know the concrete types, and so whether the futures are Send")]
 
-use crate::Failure;
+use crate::indexes::{Index, Indexes};
 use bytes::Bytes;
 use std::fmt;
 
 pub use crate::import::markers::{LEASE_KEY, MARKER_KEY};
+pub use crate::replies::{Error, Result};
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Key {
@@ -92,6 +93,21 @@ impl Scope {
             .then(|| Self { database: self.database.or(other.database), prefix: long.prefix.clone() })
     }
 
+    fn of_prefixes(index: &Index) -> impl Iterator<Item = Self> {
+        index.prefixes().into_iter().map(|prefix| Self { database: Some(index.database), prefix: prefix.into() })
+    }
+
+    /// Whether it contains every key that an index may cover.
+    pub fn encloses(&self, index: &Index) -> bool {
+        Self::of_prefixes(index).all(|it| it.hull(self) == *self)
+    }
+
+    /// The indexes that may cover some of its keys.
+    pub fn overlapping(&self, mut indexes: Indexes) -> Indexes {
+        indexes.all.retain(|index| Self::of_prefixes(index).any(|it| it.intersection(self).is_some()));
+        indexes
+    }
+
     /// The smallest scope that contains both.
     pub fn hull(&self, other: &Self) -> Self {
         let common = self.prefix.iter().zip(&other.prefix).take_while(|(a, b)| a == b).count();
@@ -109,26 +125,6 @@ pub struct Identity {
     pub losses: u64,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Error {
-    /// The call may be repeated. It reconnects if necessary.
-    Transient(String),
-    /// The same, but the server may have lost or changed keys, so all must be compared again. Reported once.
-    Reset(String),
-    Fatal(String),
-}
-
-impl From<Error> for (Failure, String) {
-    fn from(error: Error) -> Self {
-        match error {
-            Error::Transient(reason) => (Failure::Unreachable, reason),
-            Error::Reset(reason) | Error::Fatal(reason) => (Failure::Failed, reason),
-        }
-    }
-}
-
-pub type Result<T> = std::result::Result<T, Error>;
-
 /// What a feed has learned since its last poll.
 #[derive(Debug, Default)]
 pub struct Changes {
@@ -137,6 +133,13 @@ pub struct Changes {
     pub scans: Vec<Scope>,
     /// Whether every write that was acknowledged before the poll began is now reported.
     pub is_complete: bool,
+}
+
+/// What a mirror copies beside keys. No feed reports their changes.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Definitions {
+    pub libraries: Vec<Bytes>,
+    pub indexes: Indexes,
 }
 
 /// Says which keys of a source change. Its first changes are a scan of all keys.
@@ -158,6 +161,11 @@ pub trait Store {
 
     /// The code of the function libraries, sorted.
     async fn libraries(&mut self) -> Result<Vec<Bytes>>;
+
+    /// The search indexes. A store without search has none.
+    async fn indexes(&mut self) -> Result<Indexes> {
+        Ok(Indexes::default())
+    }
 }
 
 /// A store that this mirror alone writes to. No write takes effect after a later one, even if its reply was lost.
@@ -165,8 +173,8 @@ pub trait Sink: Store {
     /// Stores or deletes distinct keys. One result for each.
     async fn write(&mut self, items: &[(Key, Option<Item>)]) -> Result<Vec<Written>>;
 
-    /// Makes the function libraries equal to `code`. Returns why some were refused.
-    async fn set_libraries(&mut self, code: &[Bytes]) -> Result<Vec<String>>;
+    /// Makes the function libraries and search indexes equal to these. Returns why some were refused.
+    async fn set_definitions(&mut self, definitions: &Definitions) -> Result<Vec<String>>;
 
     /// Renews the lease, about once a second. Returns how many keys the server has evicted since it was claimed.
     async fn keep_alive(&mut self) -> Result<u64>;

@@ -1,4 +1,4 @@
-//! `larder backup`: writes the keys, functions, users and settings of a cluster to one file, or verifies one.
+//! `larder backup`: writes the keys, functions, indexes, users and settings of a cluster to a file, or verifies one.
 
 use super::import::report_warning;
 use super::signals::Signals;
@@ -31,13 +31,15 @@ fn verify(path: &Path, json: bool, progress: &Progress) -> Outcome {
     progress.end();
     let Archive { keys, libraries, manifest, only_partitions, .. } = verified?;
     let (libraries, users, settings) = (libraries.len(), manifest.users.len(), manifest.settings.len());
+    let counts = manifest.counts();
     let part = only_partitions.as_ref().map(|ids| format!(". It holds only some partitions of its cluster: {ids:?}"));
     match json {
         true => say(json!({
             "keys": keys, "libraries": libraries, "users": users, "settings": settings, "only_partitions": only_partitions,
+            "indexes": manifest.indexes.len(),
         })),
         false => say(format_args!(
-            "the file is intact (keys: {keys}, function libraries: {libraries}, users: {users}, settings: {settings}){}",
+            "the file is intact (keys: {keys}, function libraries: {libraries}, {counts}){}",
             part.unwrap_or_default()
         )),
     }
@@ -68,15 +70,15 @@ async fn write(remote: &mut Remote, path: &Path, progress: &Progress) -> Outcome
     let keys = dump_keys(&mut client, &mut file, sizes, |_| true, show, report_warning).await?;
     file.finish().map_err(unwritten)?;
     progress.end();
-    let (users, settings) = (manifest.users.len(), manifest.settings.len());
+    let (users, settings, counts) = (manifest.users.len(), manifest.settings.len(), manifest.counts());
     let summary = match remote.json {
-        true => {
-            let file = path.to_string_lossy();
-            json!({ "file": file, "keys": keys, "libraries": libraries, "users": users, "settings": settings })
-                .to_string()
-        }
+        true => json!({
+            "file": path.to_string_lossy(), "keys": keys, "libraries": libraries, "users": users, "settings": settings,
+            "indexes": manifest.indexes.len(),
+        })
+        .to_string(),
         false => format!(
-            "wrote {} (keys: {keys}, function libraries: {libraries}, users: {users}, settings: {settings})",
+            "wrote {} (keys: {keys}, function libraries: {libraries}, {counts})",
             if is_piped { "the backup".to_owned() } else { shown(path) }
         ),
     };

@@ -4,7 +4,7 @@ use super::import::report_warning;
 use super::remote_keys::Source;
 use super::{Progress, Remote, mirror};
 use crate::backup::{ClusterClient, dump_keys};
-use crate::{Failure, Outcome, failed, misconfigured, say};
+use crate::{Failure, Outcome, failed, indexes, misconfigured, say};
 use clap::ArgMatches;
 use clap::parser::ValueSource;
 use larder_rdb::file::{FileError, FileItem, FileReader, FileValue, Record};
@@ -34,17 +34,25 @@ pub(super) async fn run(remote: &Remote, matches: &ArgMatches) -> Outcome {
     let on_progress = |count, total| progress.show_bar("writing", count, total, format_args!("{count} keys"));
     let mut client =
         ClusterClient::connect(&remote.server()).await.map_err(|error| (Failure::Unreachable, error.to_string()))?;
+    let indexes = indexes::list(&mut client).await?;
+    let left_out = Vec::from_iter(indexes.all.iter().map(ToString::to_string).chain(indexes.unlisted));
     let ExportSummary { keys, warnings, too_deep } =
         write_file(&mut source, &mut client, Path::new(path), reads, on_progress).await?;
     progress.end();
     warnings.into_iter().for_each(|warning| report_warning(warning.into()));
+    if !left_out.is_empty() {
+        report_warning(format!(
+            "the file leaves out the search indexes ({}). `larder backup` and an export to a server include them",
+            left_out.join(", ")
+        ));
+    }
     for key in &too_deep {
         report_warning(format!(
             "{key}: Redis refuses the whole file, since this document has more than {REDIS_DEPTH_MAX} levels"
         ));
     }
     match remote.json {
-        true => say(json!({ "exported": keys, "file": path, "too_deep": too_deep })),
+        true => say(json!({ "exported": keys, "file": path, "too_deep": too_deep, "indexes_left_out": left_out })),
         false => say(format_args!("keys written to {path}: {keys}")),
     }
     Ok(())

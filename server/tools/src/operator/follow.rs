@@ -4,7 +4,7 @@
 use super::import::{release, report_warning, show_loaded};
 use super::signals::Signals;
 use super::{Progress, Remote, compare, follow_keys};
-use crate::import::{Evictions, Hold, Origin, Phase, Server, SourceFollower, Status, Target};
+use crate::import::{Evictions, Hold, Origin, Phase, Server, SourceFollower, Status, Target, info};
 use crate::mirror::model::MARKER_KEY;
 use crate::{Outcome, failed, say};
 use clap::ArgMatches;
@@ -37,8 +37,10 @@ pub(super) async fn run(
         return follow_keys::run(remote, matches, origin, evictions).await;
     }
     let has_keys = compare::databases(&mut target.connection).await?.iter().any(|database| database.keys > 0);
-    if has_keys && !target.replace {
-        return Err(failed(format!("{} has keys. --replace deletes them all first", remote.address)));
+    let search = info::section(&mut target.connection, "search").await.unwrap_or_default();
+    if (has_keys || info::field(&search, "search_number_of_indexes") > Some(0u64)) && !target.replace {
+        let what = if has_keys { "keys" } else { "search indexes" };
+        return Err(failed(format!("{} has {what}. --replace deletes them all first", remote.address)));
     }
     let may_begin_again = target.replace;
     drop(target);

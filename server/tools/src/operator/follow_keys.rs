@@ -29,6 +29,7 @@ pub(super) async fn run(remote: &Remote, matches: &ArgMatches, origin: Origin, e
         }
         check_echo(&mut source).await?;
         survey_source(remote, &source.servers(), None, &mut stats).await?;
+        source.indexes().await?.caveat().into_iter().for_each(report_warning);
         let notifications = if source.is_larder() { None } else { Some(NotificationFeed::open(origin).await?) };
         let target = Endpoint::connect(Origin { server: remote.server(), master_name: None }).await?;
         let is_incomplete = !stats.left_out.is_empty();

@@ -5,7 +5,8 @@ use super::remote_keys::Source;
 use super::signals::Signals;
 use super::{Progress, Remote, follow, mirror};
 use crate::import::{
-    ADVICE, Evictions, Files, Hold, ImportStats, LoadProgress, Origin, ReleaseSummary, Sample, Server, Target, survey,
+    ADVICE, Direct, Evictions, Files, Hold, ImportStats, LoadProgress, Origin, ReleaseSummary, Sample, Server, Target,
+    survey,
 };
 use crate::{Failure, Outcome, failed, misconfigured, say};
 use clap::ArgMatches;
@@ -204,7 +205,7 @@ fn report(stats: &ImportStats, found: &Findings, json: bool) -> Outcome {
             "missing": missing, "compared": compared.map(|found| found.values),
             "different": compared.map(|found| found.different.len()),
             "evicted": evicted, "commands": commands, "refused": refused,
-            "left_out": stats.left_out.iter().map(ToString::to_string).collect::<Vec<_>>(),
+            "left_out": stats.all_left_out(),
         }));
     } else {
         say(format_args!("keys imported: {stored}; expired, and left out: {expired}"));
@@ -267,6 +268,9 @@ async fn from_servers(
     for code in libraries {
         target.add_library(&code).await?;
     }
+    let mut indexes = Direct::list_all(&servers).await?;
+    indexes.all.retain(|index| only.is_none_or(|only| only == u64::from(index.database)));
+    target.add_indexes(&indexes).await?;
     let mut read = 0;
     for server in &servers {
         let mut source = connect(server).await?;
@@ -299,8 +303,7 @@ pub(super) async fn survey_source(
     for server in servers {
         let databases = databases(&mut connect(server).await?, only).await?;
         total += databases.iter().map(|(_, keys)| keys).sum::<u64>();
-        let numbers = databases.iter().map(|(number, _)| *number).chain([only.unwrap_or(0)]).collect();
-        let found = survey::module_data(server, &numbers, report_warning).await;
+        let found = survey::module_data(server, report_warning).await;
         stats.left_out.extend(found.map_err(|error| failed(format!("{}: {error}", server.address)))?);
     }
     if let Some(source) = servers.first() {

@@ -146,7 +146,8 @@ pub(super) async fn run(remote: &Remote, job: Job, mut feed: impl Feed) -> Outco
             say(format_args!("caught up: nothing more is written to {address}. Stored: {stored}; deleted: {deleted}"))
         }
     }
-    refusal(&report).into_iter().for_each(report_warning);
+    let others = report.refused_definitions.iter().filter(|it| Some(*it) != report.first_refused.as_ref());
+    refusal(&report).into_iter().chain(others.map(|it| format!("also refused: {it}"))).for_each(report_warning);
     let mut target = target.into_endpoint();
     let comparing = comparison::verify(&mut source, &mut target, &scope, report, remote.json, &progress);
     signals.interrupt(comparing, "interrupted during the comparison: `larder compare` repeats it").await

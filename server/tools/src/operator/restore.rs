@@ -2,8 +2,8 @@
 
 use super::signals::Signals;
 use super::{Progress, Remote};
-use crate::backup::{Archive, ClusterClient, Existing, check_target, count_missing, load};
-use crate::{Failure, Outcome, failed, say};
+use crate::backup::{Archive, ClusterClient, Existing, check_indexes, check_target, count_missing, load};
+use crate::{Failure, Outcome, failed, indexes, say};
 use clap::ArgMatches;
 use larder_base::text::shown;
 use serde_json::json;
@@ -35,6 +35,7 @@ async fn restore(remote: &mut Remote, matches: &ArgMatches, progress: &Progress)
     }
     let status = remote.status().await.map_err(unchanged)?;
     let mut client = ClusterClient::connect_to_cluster(&remote.server(), &status).await.map_err(unchanged)?;
+    check_indexes(&mut client, &archive, existing, status.level).await.map_err(unchanged)?;
     check_target(&mut client, &archive, existing).await.map_err(unchanged)?;
     let keeps_access = matches.get_flag("keep-access");
     let skipped = match keeps_access {
@@ -77,18 +78,18 @@ async fn restore(remote: &mut Remote, matches: &ArgMatches, progress: &Progress)
         true => say(json!({
             "keys": keys, "expired": expired, "libraries": libraries, "users": user_count, "settings": settings,
             "users_replaced": users.replaced, "users_kept": users.kept, "only_partitions": archive.only_partitions,
-            "users_skipped": skipped,
+            "users_skipped": skipped, "indexes": manifest.indexes.len(),
         })),
         false => say(format_args!(
-            "restored {} (keys: {keys}, expired and left out: {expired}, function libraries: {libraries}, users: {user_count}, \
-             settings: {settings})",
-            if path == Path::new("-") { "the backup".to_owned() } else { shown(path) }
+            "restored {} (keys: {keys}, expired and left out: {expired}, function libraries: {libraries}, {})",
+            if path == Path::new("-") { "the backup".to_owned() } else { shown(path) },
+            manifest.counts()
         )),
     }
     Ok(())
 }
 
-/// Stores functions and keys, and checks that all have stayed. Returns how many keys had expired.
+/// Stores indexes, functions and keys, and checks that all have stayed. Returns how many keys had expired.
 async fn restore_data(
     client: &mut ClusterClient,
     archive: &Archive,
@@ -102,6 +103,8 @@ async fn restore_data(
     // Keys that were there before are not looked for afterwards, so only the nodes can say whether some were evicted.
     let evictions = if existing == Existing::Merge { Some(client.evictions().await) } else { None };
     let bar = |title| move |keys| progress.show_bar(title, keys, archive.keys, format_args!("{keys} keys"));
+    // Indexes come first, so that the checks below see the effect of their memory.
+    let refused = indexes::add(client, &archive.manifest.indexes(), true).await?;
     let expired = load(client, archive, bar("restoring")).await?;
     let missing = count_missing(client, archive, bar("checking")).await?;
     if missing > 0 {
@@ -117,7 +120,7 @@ async fn restore_data(
             return Err(failed(format!("{evicted} other keys were evicted meanwhile: raise maxmemory")));
         }
     }
-    Ok(expired)
+    if refused.is_empty() { Ok(expired) } else { Err(failed(format!("left out: {}", refused.join(", ")))) }
 }
 
 fn note(text: &str) {

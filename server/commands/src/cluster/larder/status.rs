@@ -9,6 +9,7 @@ use super::transactions::Transactions;
 use larder_base::ids::PartitionId;
 use larder_base::topology::{NoSuchNode, Topology, find_node};
 use larder_engine::node::HitForecast;
+use larder_engine::node::indexes::{IndexStatus, IndexUsage};
 use larder_engine::node::mirrors::MirrorStatus;
 use larder_engine::node::plan::{replicas as counted, size, when};
 use larder_engine::node::{
@@ -23,6 +24,8 @@ use std::fmt;
 
 /// Maximum number of moves that are listed individually.
 const MOVES_SHOWN: usize = 8;
+/// The same for search indexes, unless the status is verbose.
+const INDEXES_SHOWN: usize = 8;
 
 /// The cluster, as one node sees it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -87,6 +90,9 @@ pub struct Status {
     pub hot_spots: Vec<HotSpotStatus>,
     #[serde(default)]
     pub mirrors: Vec<MirrorStatus>,
+    /// The search indexes whose keys the reader may read. Empty if the other nodes were not asked.
+    #[serde(default)]
+    pub indexes: Vec<IndexStatus>,
     /// Whether nodes should be added or could be removed. Missing while nodes are unreachable or replicas are being
     /// moved.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -269,6 +275,7 @@ impl Status {
             migration_percent: cluster.migration_percent,
             hot_spots: hot_spots::describe(&cluster.hot_spots, Reader::Anonymous),
             mirrors: mirrors::for_reader(cluster.mirrors, names_keys),
+            indexes: Vec::new(),
             scaling: cluster.scaling,
             protection,
             hit_forecast: HitForecast::sum(cluster.loads.values().filter_map(|load| load.report.hit_forecast.as_ref())),
@@ -313,6 +320,22 @@ impl Status {
         if verbose { format!("{self:#}") } else { self.to_string() }
     }
 
+    /// Writes a line for each of the largest search indexes.
+    fn write_indexes(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut indexes = Vec::from_iter(&self.indexes);
+        indexes.sort_by_key(|index| Reverse(index.usage.bytes));
+        for (at, IndexStatus { database, name, usage, .. }) in indexes.iter().enumerate() {
+            if at == INDEXES_SHOWN && !f.alternate() {
+                return writeln!(f, "smaller search indexes: {}; see larder status --verbose", indexes.len() - at);
+            }
+            let IndexUsage { documents, failures, bytes, backlog } = *usage;
+            let place = if *database == 0 { String::new() } else { format!(" in database {database}") };
+            write!(f, "search index {name}{place}: documents {documents}, memory {}", size(bytes))?;
+            writeln!(f, ", indexing failures {failures}, backlog {backlog}")?;
+        }
+        Ok(())
+    }
+
     /// Writes the progress of rebalancing.
     fn write_moves(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut moves: Vec<&Move> = self.moves.iter().collect();
@@ -349,6 +372,7 @@ impl fmt::Display for Status {
         self.write_nodes(f)?;
         self.write_moves(f)?;
         self.write_forecast(f)?;
+        self.write_indexes(f)?;
         self.mirrors.iter().try_for_each(|mirror| writeln!(f, "{}", mirrors::describe(mirror)))?;
         self.notes().iter().try_for_each(|note| writeln!(f, "{note}"))?;
         if let Some(scaling) = self.scaling.as_ref().filter(|scaling| scaling.wanted > scaling.nodes) {

@@ -181,7 +181,7 @@ mod tests {
     fn health_and_totals_come_first_and_epochs_only_on_request() {
         let (keys, used_bytes, commands_per_second) = (Some(7), Some(2048), Some(120));
         let one = Workload { keys, used_bytes, commands_per_second, hit_ratio: Some(0.75), ..Workload::default() };
-        let workload = ClusterWorkload { totals: one, nodes: [(1, one), (2, one)].into() };
+        let workload = ClusterWorkload { totals: one, nodes: [(1, one), (2, one)].into(), indexes: Vec::new() };
         let shown = |unreachable: usize| {
             let mut topology = topology(3, &[1, 1]);
             topology

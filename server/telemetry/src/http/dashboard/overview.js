@@ -43,11 +43,20 @@ function refreshCluster(overview) {
     $('joined').hidden = false;
     showTotals(cluster);
     showNodes(cluster, overview);
+    showIndexes(cluster);
     showLinks(cluster);
     showForecast(overview.cluster.hit_forecast);
   });
   refresh('history.json', 4500, showHistory);
   refresh('events.json', 1500, showEvents);
+}
+
+/** @param {Cluster} cluster */
+function showIndexes({ indexes = [] }) {
+  /** @type {HTMLElement} */ ($('indexes').parentElement).hidden = indexes.length === 0;
+  table($('indexes'), indexes.map(({ name, database, documents, bytes: size, failures, backlog }) => [
+    name, String(database), number(documents), bytes(size), number(failures), number(backlog),
+  ]));
 }
 
 /**

@@ -33,6 +33,7 @@ interface Link {
 
 /** `/cluster.json` */
 interface Cluster {
+  indexes?: { name: string; database: number; documents: number; bytes: number; failures: number; backlog: number }[];
   me: number;
   health: { state: string; summary: string };
   totals: Workload & { nodes: number; nodes_reporting: number };

@@ -3,33 +3,17 @@
 use crate::import::{Server, info};
 use crate::mirror::model::{Error, Identity, Result};
 use crate::mirror::wire;
-use crate::replies::is_transient;
 use bytes::Bytes;
 use larder_client::{Address, Connection, Options, Value};
 use std::str::FromStr;
 use std::time::{Duration, Instant};
 use tokio::time::{sleep, timeout};
 
-pub type Command = Vec<Bytes>;
-/// A value, or the text of an error reply.
-pub type Reply = std::result::Result<Value, String>;
+pub(crate) use crate::replies::{Command, Reply, command, is_unavailable, text_of};
 
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// After this many probes, and one more for each megabyte sent, a connection to a live server counts as broken.
 const PROBES_MAX: usize = 30;
-
-/// Builds a command from strings of any type, which it copies.
-macro_rules! command {
-    ($($word:expr),+) => { vec![$(bytes::Bytes::copy_from_slice(AsRef::<[u8]>::as_ref(&$word))),+] };
-}
-pub(crate) use command;
-
-/// Whether the server cannot serve now, or is no longer the right one.
-pub fn is_unavailable(error: &str) -> bool {
-    let error = error.trim_start_matches("EXECABORT Transaction discarded because of: ");
-    let prefixes = ["MOVED ", "ASK ", "READONLY", "MASTERDOWN", "MISCONF", "NOREPLICAS", "ERR max number of clients"];
-    is_transient(error) || prefixes.iter().any(|prefix| error.starts_with(prefix))
-}
 
 /// Classifies an error reply.
 pub fn refusal(address: &Address, error: &str) -> Error {
@@ -42,10 +26,6 @@ pub fn reply_of(value: Value) -> Reply {
         Value::Error(text) => Err(String::from_utf8_lossy(&text).into_owned()),
         value => Ok(value),
     }
-}
-
-pub fn text_of(value: &Value) -> String {
-    value.as_bytes().map(|text| String::from_utf8_lossy(text).into_owned()).unwrap_or_default()
 }
 
 /// A server process, as it was last seen.

@@ -45,6 +45,8 @@ pub struct Endpoint {
     databases: BTreeMap<u16, bool>,
     /// When the exchanges ended that timed out in close succession.
     timeouts: Vec<Instant>,
+    /// When FT._LIST was last found to be unknown.
+    lacked_search: Option<Instant>,
 }
 
 impl fmt::Display for Endpoint {
@@ -86,6 +88,7 @@ impl Endpoint {
             reported_generation: 0,
             databases: BTreeMap::new(),
             timeouts: Vec::new(),
+            lacked_search: None,
         }
     }
 

@@ -1,8 +1,9 @@
-//! Scans and reads the keys and functions of an endpoint.
+//! Scans and reads the keys, functions and search indexes of an endpoint.
 
-use super::link::{Reply, command, is_unavailable, reply_of, text_of};
+use super::link::{Command, Reply, command, is_unavailable, reply_of, text_of};
 use super::{Endpoint, NO_DATABASE, select};
 use crate::import::info;
+use crate::indexes::{self, Channel, Indexes};
 use crate::mirror::model::{Error, Item, Key, Read, Result, Scope, Store};
 use crate::mirror::wire;
 use crate::replies::scan_page;
@@ -11,7 +12,10 @@ use larder_base::clock;
 use larder_client::Value;
 use larder_protocol::SLOTS;
 use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
+/// How often a server without search is asked for indexes, since it counts each attempt as an error.
+const SEARCH_PROBE_PERIOD: Duration = Duration::from_secs(60);
 /// A read takes no further value once it has this many bytes.
 const READ_BYTES: i64 = 8 << 20;
 /// The size of a value at a server that refuses MEMORY USAGE.
@@ -89,6 +93,29 @@ impl Store for Endpoint {
         code.sort_unstable();
         code.dedup();
         Ok(code)
+    }
+
+    async fn indexes(&mut self) -> Result<Indexes> {
+        if self.lacked_search.is_some_and(|at| at.elapsed() < SEARCH_PROBE_PERIOD) {
+            return Ok(Indexes { lacks_search: true, ..Indexes::default() });
+        }
+        let found = Box::pin(indexes::list(self)).await?;
+        self.lacked_search = found.lacks_search.then(Instant::now);
+        Ok(found)
+    }
+}
+
+/// In a Redis Cluster, the search module passes definitions on to the other primaries.
+impl Channel for Endpoint {
+    fn is_larder(&self) -> bool {
+        self.instance().is_larder()
+    }
+
+    async fn send(&mut self, database: u16, commands: Vec<Command>) -> Result<Vec<Reply>> {
+        let (count, place) = (commands.len(), Key::new(database, b""));
+        let mut replies = self.by_key(vec![(&place, commands)]).await?.remove(0);
+        replies.resize(count, Err(NO_DATABASE.into()));
+        Ok(replies)
     }
 }
 

@@ -58,7 +58,10 @@ impl Claim {
             };
             let library = foreign_libraries.first().filter(|_| takes_libraries);
             let key = first_key(target, &self.scope, owned.as_ref()).await?.map(|key| format!("key {key}"));
-            if let Some(example) = key.or(library.map(|name| format!("function library {name}"))) {
+            let mut indexes = target.indexes().await?.all.into_iter().filter(|it| self.scope.encloses(it));
+            let index = indexes.find(|it| owned.as_ref().is_none_or(|owned| !owned.encloses(it)));
+            let index = index.map(|index| format!("search index {index}"));
+            if let Some(example) = key.or(index).or(library.map(|name| format!("function library {name}"))) {
                 return Err(Error::Fatal(format!(
                     "{target} is not empty: it has the {example}, and may be in use, as after a takeover. \
                      --replace overwrites it, and removes what the source lacks"

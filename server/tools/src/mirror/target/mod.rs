@@ -2,6 +2,7 @@
 
 mod evictions;
 mod fence;
+mod indexes;
 mod marker;
 mod payload;
 mod writes;
@@ -12,8 +13,9 @@ use self::marker::{Marker, first_key};
 use self::payload::Dialect;
 use super::endpoint::link::{command, text_of};
 use super::endpoint::{Cursor, Endpoint};
-use super::model::{Error, Item, Key, LEASE_KEY, MARKER_KEY, Read, Result, Scope, Sink, Store, Written};
+use super::model::{Definitions, Error, Item, Key, LEASE_KEY, MARKER_KEY, Read, Result, Scope, Sink, Store, Written};
 use crate::import::info;
+use crate::indexes::Indexes;
 use bytes::Bytes;
 use std::hash::{BuildHasher, RandomState};
 use std::time::{Duration, Instant};
@@ -38,6 +40,8 @@ pub struct Target {
     owes_reset: bool,
     warnings: Vec<String>,
     evictions: Evictions,
+    /// The search indexes that this mirror has last copied.
+    copied_indexes: Indexes,
 }
 
 impl Target {
@@ -62,6 +66,7 @@ impl Target {
             owes_reset: false,
             warnings: Vec::new(),
             evictions: Evictions::default(),
+            copied_indexes: Indexes::default(),
         };
         let notice = format!("waiting for {}: it has an earlier mirror's lease, is paused, or is busy", target.reader);
         let (begun, mut notifier) = (Instant::now(), tokio::task::JoinSet::new());
@@ -104,6 +109,7 @@ impl Target {
             Box::pin(self.acquire()).await?;
         }
         if std::mem::take(&mut self.owes_reset) {
+            self.copied_indexes = Indexes::default();
             return Err(Error::Reset(format!("{} has restarted, failed over or lost keys", self.reader)));
         }
         Ok(())
@@ -225,6 +231,10 @@ impl Store for Target {
     async fn libraries(&mut self) -> Result<Vec<Bytes>> {
         self.reader.libraries().await
     }
+
+    async fn indexes(&mut self) -> Result<Indexes> {
+        self.reader.indexes().await
+    }
 }
 
 impl Sink for Target {
@@ -233,9 +243,10 @@ impl Sink for Target {
         self.write_items(items).await
     }
 
-    async fn set_libraries(&mut self, code: &[Bytes]) -> Result<Vec<String>> {
+    async fn set_definitions(&mut self, definitions: &Definitions) -> Result<Vec<String>> {
         self.hold().await?;
-        self.write_libraries(code).await
+        let refused = self.write_libraries(&definitions.libraries).await?;
+        Ok([refused, Box::pin(self.write_indexes(&definitions.indexes)).await?].concat())
     }
 
     async fn keep_alive(&mut self) -> Result<u64> {

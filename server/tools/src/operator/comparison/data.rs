@@ -1,4 +1,4 @@
-//! Compares all keys and function libraries of two servers.
+//! Compares all keys, function libraries and search indexes of two servers.
 
 use super::recheck::{Kind, Mismatch, recheck, retry};
 use super::report::{Findings, Report};
@@ -72,7 +72,8 @@ impl Pair<'_> {
                 }
             }
         }
-        report.functions = self.compare_libraries().await?;
+        report.functions = self.compare_definitions(Self::library_mismatches).await?;
+        report.indexes = self.compare_definitions(Self::index_mismatches).await?;
         Ok(report)
     }
 
@@ -105,12 +106,36 @@ impl Pair<'_> {
         Ok(found)
     }
 
-    async fn compare_libraries(&mut self) -> Result<Findings> {
-        let suspects = self.library_mismatches().await?.into_iter().map(|one| one.subject).collect();
-        let verdicts = recheck(suspects, self.max_lag, async |_| self.library_mismatches().await).await?;
+    async fn compare_definitions(
+        &mut self,
+        look: impl AsyncFn(&mut Self) -> Result<Vec<Mismatch<String>>>,
+    ) -> Result<Findings> {
+        let suspects = look(self).await?.into_iter().map(|one| one.subject).collect();
+        let verdicts = recheck(suspects, self.max_lag, async |_| look(self).await).await?;
         let mut findings = Findings::default();
         verdicts.kinds.iter().for_each(|(name, kind)| findings.add(*kind, name));
         Ok(findings)
+    }
+
+    async fn index_mismatches(&mut self) -> Result<Vec<Mismatch<String>>> {
+        let source = self.scope.overlapping(retry(async || self.source.indexes().await).await?);
+        let target = retry(async || self.target.indexes().await).await?;
+        if let Some(reason) = source.unlisted.as_ref().or(target.unlisted.as_ref()) {
+            return Ok(vec![Mismatch { subject: reason.clone(), kind: Kind::Unreadable, digests: [0; 2] }]);
+        }
+        let mut found = Vec::new();
+        for index in source.all.iter().chain(target.all.iter().filter(|it| source.namesake(it).is_none())) {
+            let sides = [source.namesake(index), target.namesake(index)];
+            let kind = match sides {
+                [_, None] => Kind::Missing,
+                [None, _] if self.scope.encloses(index) && index.obstacle().is_none() => Kind::Extra,
+                [Some(one), Some(other)] if !one.is_equivalent(other) => Kind::Value,
+                _ => continue,
+            };
+            let digests = sides.map(|side| digest(format!("{side:?}")));
+            found.push(Mismatch { subject: index.to_string(), kind, digests });
+        }
+        Ok(found)
     }
 
     async fn library_mismatches(&mut self) -> Result<Vec<Mismatch<String>>> {

@@ -1,7 +1,7 @@
-//! Finds what another server uses and Larder lacks: commands, modules and search indexes.
+//! Finds what another server uses and Larder lacks: commands, modules and options of search indexes.
 
 use super::recheck::retry;
-use crate::import::{Server, info, survey};
+use crate::import::{Direct, Server, info, survey};
 use crate::mirror::model::{Error, Result};
 use crate::replies::is_transient;
 use crate::say;
@@ -10,13 +10,12 @@ use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Prefixes of the commands that replicas, modules and Larder's own tools send.
-const INTERNAL: [&str; 5] = ["psync", "ft._list", "tfunction|list", "_ft.", "search."];
+const INTERNAL: [&str; 7] = ["psync", "ft._", "ft.aliaslist", "ft.syndump", "tfunction|list", "_ft.", "search."];
 /// Commands for running a server, on which applications do not depend.
 const ADMINISTRATIVE: [&str; 8] =
     ["cluster", "debug", "failover", "ft.config", "lolwut", "memory", "module", "trimslots"];
 /// Distributions load these modules by default, so they count only if a command with the prefix was called.
-const BUNDLED: [(&str, &[&str]); 5] = [
-    ("search", &["ft."]),
+const BUNDLED: [(&str, &[&str]); 4] = [
     ("timeseries", &["ts."]),
     ("vectorset", &["v"]),
     ("bf", &["cf.", "cms.", "topk.", "tdigest."]),
@@ -29,7 +28,7 @@ pub(super) struct Unsupported {
     commands: BTreeMap<String, u64>,
     administrative_commands: BTreeMap<String, u64>,
     modules: BTreeSet<String>,
-    /// Search indexes, and other data outside keys.
+    /// Search indexes that Larder cannot hold, and other data outside keys.
     module_data: BTreeSet<String>,
 }
 
@@ -61,9 +60,7 @@ impl Unsupported {
                 let mut connection = server.connect_plainly().await?;
                 let calls = info::section(&mut connection, "commandstats").await?;
                 let modules = info::section(&mut connection, "modules").await?;
-                let databases =
-                    info::databases(&mut connection).await?.iter().map(|one| one.number).chain([0]).collect();
-                let data = survey::module_data(server, &databases, |text| eprintln!("warning: {text}")).await?;
+                let data = survey::module_data(server, |text| eprintln!("warning: {text}")).await?;
                 Ok((calls + &modules, data))
             };
             let (text, data) = retry(async || ask().await.map_err(|error| error_at(server, &error))).await?;
@@ -72,6 +69,9 @@ impl Unsupported {
             }
             found.add(&text, |name| known.contains_key(name));
             found.module_data.extend(data.iter().map(ToString::to_string));
+        }
+        for index in retry(async || Direct::list_all(servers).await).await?.all {
+            found.module_data.extend(index.obstacle().map(|reason| format!("search index {index} ({reason})")));
         }
         Ok(found)
     }

@@ -80,7 +80,7 @@ async fn examine(mut pair: Pair<'_>, watch: Option<Duration>, progress: &Progres
     Ok(Report { unsupported, reads, ..pair.compare(progress).await? })
 }
 
-/// Prints how a mirror's target differs from its source. Succeeds only if all keys and functions were seen equal.
+/// Prints how a mirror's target differs from its source. Succeeds only if everything was seen equal.
 pub(super) async fn verify(
     source: &mut Endpoint,
     target: &mut Endpoint,

@@ -36,6 +36,7 @@ pub(super) struct Report {
     pub omitted: u64,
     pub differences: Findings,
     pub functions: Findings,
+    pub indexes: Findings,
     pub ttls_on_hold: bool,
     /// Whether a mismatching key changed while it was rechecked.
     pub saw_writes: bool,
@@ -84,10 +85,10 @@ impl Findings {
 impl Report {
     fn findings(&self) -> impl Iterator<Item = &Findings> {
         let replies = self.reads.iter().flatten().map(|(_, replies)| &replies.differences);
-        [&self.differences, &self.functions].into_iter().chain(replies)
+        [&self.differences, &self.functions, &self.indexes].into_iter().chain(replies)
     }
 
-    /// The number of keys, libraries and replies that differ.
+    /// The number of keys, libraries, indexes and replies that differ.
     pub fn different(&self) -> usize {
         self.findings().map(Findings::total).sum()
     }
@@ -107,6 +108,7 @@ impl Report {
         self.differences.print("keys", &self.target);
         self.read_error.iter().for_each(|reason| say(format_args!("a read failed: {reason}")));
         self.functions.print("function libraries", &self.target);
+        self.indexes.print("search indexes", &self.target);
         self.unsupported.iter().for_each(Unsupported::print);
         for (command, Replies { compared, differences }) in self.reads.iter().flatten() {
             say(format_args!("replies to {command} compared: {compared}"));

@@ -1,0 +1,42 @@
+//! Keeps the target's search indexes equal to those of the source.
+
+use super::Target;
+use crate::indexes::{Channel, Fidelity, Index, Indexes, execute, plan};
+use crate::mirror::endpoint::link::{Command, Reply};
+use crate::mirror::model::{Result, Store};
+
+/// Definitions cannot change in a transaction, so the marker is checked before each change instead. One that arrives
+/// late is undone at the next audit.
+impl Channel for Target {
+    fn is_larder(&self) -> bool {
+        self.reader.is_larder()
+    }
+
+    async fn send(&mut self, database: u16, commands: Vec<Command>) -> Result<Vec<Reply>> {
+        self.fence.renew().await?;
+        self.reader.send(database, commands).await
+    }
+}
+
+impl Target {
+    pub(super) async fn write_indexes(&mut self, of_source: &Indexes) -> Result<Vec<String>> {
+        let (wanted, mut present) = (self.claim.scope.overlapping(of_source.clone()), self.reader.indexes().await?);
+        // Where FT.INFO shows less than was given, the index would otherwise be rebuilt at every audit.
+        for index in present.all.iter_mut().filter(|index| index.fidelity != Fidelity::Verbatim) {
+            if let Some(copied) = self.copied_indexes.namesake(index) {
+                *index = Index { aliases: index.aliases.take().or_else(|| copied.aliases.clone()), ..copied.clone() };
+            }
+        }
+        let is_ours = |it: &Index| self.claim.scope.encloses(it) || self.copied_indexes.namesake(it).is_some();
+        let steps = plan(&wanted, &present, true, &is_ours);
+        let mut copied = wanted.clone();
+        copied.all.retain(|new| present.namesake(new).is_none_or(|old| is_ours(old) || old.is_equivalent(new)));
+        let refusals = execute(self, steps).await?;
+        copied.all.retain(|new| !refusals.iter().any(|it| it.is_of_definition && it.index.has_name_of(new)));
+        for new in copied.all.iter_mut().filter(|new| refusals.iter().any(|it| it.index.has_name_of(new))) {
+            new.aliases = None;
+        }
+        self.copied_indexes = copied;
+        Ok(wanted.describe(&refusals))
+    }
+}
