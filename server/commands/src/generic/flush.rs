@@ -25,7 +25,7 @@ pub static FLUSHALL: CommandSpec = CommandSpec {
     since: "1.0.0",
     usage: "[ASYNC | SYNC]",
     summary: "Delete all keys and search indexes of all databases.",
-    differs: "Memory is freed in the background, even with SYNC. On the cluster port it is not atomic across partitions. With save points, all nodes then write a checkpoint; in a script, after the reply. In a script it keeps the definitions of search indexes.",
+    differs: "Memory is freed in the background, even with SYNC. On the cluster port it is not atomic across partitions. With save points, all nodes then write a checkpoint; in a script, after the reply. Search indexes are dropped after the keys, in the whole cluster from either port; a script keeps them.",
     categories: &["@dangerous"],
     databases: Databases::All,
     handler: Handler::WriteAll(flush_all, Fanout::AllOk),

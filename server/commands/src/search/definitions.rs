@@ -6,7 +6,7 @@ use super::{Access, BASE, failed};
 use crate::cluster::larder::LARDER_ROW;
 use futures::FutureExt;
 use larder_base::ids::DatabaseNo;
-use larder_base::search_catalog::{BYTES_MAX, CatalogChange, CatalogError, Definition, IndexRecord};
+use larder_base::search_catalog::{BYTES_MAX, Catalog, CatalogChange, CatalogError, Definition, IndexRecord};
 use larder_base::text::Text;
 use larder_engine::flow::Flow;
 use larder_engine::node::metadata_update::unchanged;
@@ -27,7 +27,7 @@ pub static CREATE: CommandSpec = CommandSpec {
     name: "ft.create",
     arity: Arity::AtLeast(2),
     flags: CHANGE.flags.union(Flags::DENYOOM),
-    usage: "index [ON <HASH | JSON>] [PREFIX count prefix ...] [SCORE score] [STOPWORDS count [word ...]] SCHEMA <field [AS name] <TAG | NUMERIC | TEXT | GEO | VECTOR> [option ...]> ...",
+    usage: "index [ON <HASH | JSON>] [PREFIX count prefix ...] [SCORE score] [STOPWORDS count word ...] SCHEMA <field [AS name] <TAG | NUMERIC | TEXT | GEO | VECTOR> [option ...]> ...",
     summary: "Define a search index on all nodes, permanently. Existing keys are indexed in the background.",
     complexity: "O(N), N fields",
     differs: "Works in every database. Not allowed in a transaction or script.",
@@ -144,6 +144,15 @@ fn reply_after(context: &ConnectionContext<'_>, change: CatalogChange) -> Flow {
 
 async fn apply(node: &dyn NodePort, change: CatalogChange) -> Result<(), CommandError> {
     node.change_search_catalog(change).await.map_err(|why| unchanged("search indexes", why))?.map_err(failed)
+}
+
+/// The catalog with every change that was acknowledged at any node, even if this one was unresponsive then.
+pub async fn current_catalog(node: &dyn NodePort) -> Result<Catalog, CommandError> {
+    // No alias is empty, so this only waits for the log up to its refusal.
+    match node.change_search_catalog(CatalogChange::DeleteAlias { database: 0, alias: Text(Vec::new()) }).await {
+        Ok(_) => Ok(node.search_catalog()),
+        Err(_) => Err(CommandError::text("CLUSTERDOWN the metadata group does not answer; nothing was changed")),
+    }
 }
 
 /// Drops an index and its aliases on all nodes. The caller has checked the user's permissions.

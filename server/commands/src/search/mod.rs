@@ -13,7 +13,7 @@ pub mod step;
 
 pub use access::{Access, unknown_index};
 pub(crate) use definitions::INDEXES;
-pub use definitions::{drop_flushed, drop_index};
+pub use definitions::{current_catalog, drop_flushed, drop_index};
 use larder_base::feature_level::FeatureLevel;
 use larder_engine::{CommandError, CommandSpec, Family};
 
