@@ -51,6 +51,8 @@ mod redis;
 mod redis_version;
 #[path = "wire/rollback.rs"]
 mod rollback;
+#[path = "wire/search.rs"]
+mod search;
 #[path = "wire/secrecy.rs"]
 mod secrecy;
 #[path = "wire/session.rs"]

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! Dispatcher     serves what other nodes forward, and holds the types below
-//! CacheSteps     CACHE commands             Waits        blocking commands
+//! CacheSteps     CACHE commands             Waits        blocking commands   Searches   FT commands
 //! Coordinator    follows keys that have moved, and runs distributed transactions
 //! KeyPlacement   mode, layout, migrations   Watches      WATCH            Snapshots   backups, checkpoint barrier
 //! Resolver       the commit protocol        Changes      the change feed of mirrors
@@ -33,6 +33,7 @@ pub mod replies;
 mod router;
 pub mod sampling;
 pub mod scan_step;
+mod search;
 mod serve;
 mod snapshots;
 pub mod waits;
@@ -58,6 +59,7 @@ use larder_replication::partition::Partition;
 use larder_telemetry::Stats;
 use placement::KeyPlacement;
 use router::Router;
+use search::Searches;
 use snapshots::Snapshots;
 use std::sync::Arc;
 use waits::Waits;
@@ -78,6 +80,7 @@ pub struct Dispatcher {
     pub cache: Arc<CacheSteps>,
     pub snapshots: Snapshots,
     pub changes: Changes,
+    pub searches: Arc<Searches>,
 }
 
 impl Dispatcher {
@@ -111,6 +114,7 @@ impl Dispatcher {
         let snapshots = Snapshots { router: router.clone(), resolver };
         Arc::new(Self {
             changes: Changes { router: router.clone() },
+            searches: Arc::new(Searches::new(&router, &coordinator, &placement)),
             routes,
             node,
             memory,

@@ -2,7 +2,11 @@
 
 use larder_base::ids::DatabaseNo;
 use larder_replication::partition::maintenance::{Admission, Maintenance};
-use larder_replication::partition::{Partition, Role};
+use larder_replication::partition::{Partition, Quota, Role};
+
+/// Where nothing can be evicted, search indexes are built up to this fraction beyond a limit. So a full node can
+/// still index a field when a query first names it.
+const INDEX_EXCESS_DIVISOR: usize = 16;
 
 /// What decides whether a write can be made as durable as configured.
 #[derive(Debug, Clone, Copy, Default)]
@@ -23,6 +27,12 @@ pub trait MemoryGate: Send + Sync + 'static {
     /// or more: there must be room for these bytes, too.
     fn admit_long(&self, partition: &Partition, _bytes: usize) -> bool {
         self.admit(partition)
+    }
+
+    /// Whether a slice of a search index in this database may be built, after evicting what may be evicted. The caller
+    /// must hold no partition's lock.
+    fn admit_index(&self, _database: DatabaseNo) -> Admission {
+        Admission::Admitted
     }
 
     /// What writes need apart from memory.
@@ -102,6 +112,23 @@ impl MemoryGate for Maintenance {
         // In a Raft group, the proposer makes room for what enters the log.
         let is_solo = partition.role() == Role::Solo;
         if is_solo { Self::admit_long(self, bytes) != Admission::Refused } else { MemoryGate::admit(self, partition) }
+    }
+
+    fn admit_index(&self, database: DatabaseNo) -> Admission {
+        let is_beyond = |admission, used: usize, limit: usize| {
+            used > limit + if admission == Admission::Refused { limit / INDEX_EXCESS_DIVISOR } else { 0 }
+        };
+        let of_node = Self::admit(self);
+        if of_node != Admission::Admitted && is_beyond(of_node, self.used_bytes(), self.limit_bytes()) {
+            return of_node;
+        }
+        let own = self.admit_to(database, 0);
+        let is_full = |(quota, used): (Quota, _)| quota.database == database && is_beyond(own, used, quota.limit_bytes);
+        if own != Admission::Admitted && self.used_of_quotas().into_iter().any(is_full) {
+            own
+        } else {
+            Admission::Admitted
+        }
     }
 
     fn durability(&self) -> Durability {

@@ -79,7 +79,11 @@ impl Dispatcher {
         answers: &mut Answers,
     ) {
         let AcceptedRequest { partition, batch, .. } = &run;
-        let is_plain = !(batch.writes || batch.denyoom || batch.scripts || batch.needs_sync(partition, now));
+        let is_plain = !(batch.writes
+            || batch.denyoom
+            || batch.scripts
+            || batch.needs_sync(partition, now)
+            || batch.is_search_step());
         let begun = match is_plain.then(|| self.router.run_here(partition, batch, None, now)) {
             None | Some(Submission::Busy | Submission::Now(SubBatchOutcome::Refused(Refusal::Locked))) => None,
             Some(Submission::Now(outcome)) if self.routes.settle_log(false).is_none() => {
@@ -232,6 +236,7 @@ impl Dispatcher {
             Box::pin(partition.sync_with_leader()).await;
         }
         let outcome = match kind {
+            ForwardKind::Run if batch.is_search_step() => Box::pin(self.searches.indexer.serve(partition, batch)).await,
             ForwardKind::Run => self.router.admit_and_run(partition, batch, None, now).await,
             // Boxed, so that the future of the common request stays small.
             _ => Box::pin(self.serve_other(partition, kind, batch, from, now)).await,

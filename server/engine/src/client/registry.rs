@@ -36,10 +36,14 @@ impl Connections {
     /// Registers a connection.
     pub fn register(&self, address: Address, local_address: Address, now_boot_ms: u64) -> Arc<Client> {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed) + 1;
-        let memory = ClientMemory::new(Arc::clone(&self.large_bytes), Arc::clone(&self.replies));
-        let client = Arc::new(Client::new(id, address, local_address, now_boot_ms, memory));
+        let client = Arc::new(Client::new(id, address, local_address, now_boot_ms, self.new_account()));
         self.open.lock().insert(id, Arc::clone(&client));
         client
+    }
+
+    /// An empty account of memory that is held for a client.
+    pub fn new_account(&self) -> ClientMemory {
+        ClientMemory::new(Arc::clone(&self.large_bytes), Arc::clone(&self.replies))
     }
 
     /// The registry of this node. It adds up the large amounts of the clients' memory in `large_bytes`: see

@@ -58,7 +58,7 @@ pub struct Context<'a> {
     pub interceptor: Option<&'a dyn super::run::Interceptor>,
     /// The client that sent the command, if it is known.
     pub client: ClientId,
-    /// The user whose permissions apply to scripts. The default number means unrestricted.
+    /// The user whose permissions apply to scripts and searches. The default number means unrestricted.
     pub user: UserNo,
     /// What happens if a script leaves its slot.
     pub confinement: Confinement,
@@ -126,6 +126,7 @@ impl Context<'_> {
             scripts: self.scripts,
             confinement: self.confinement,
             client: self.client,
+            user: self.user,
             ..Context::new(&mut self.keyspace, self.now)
         }
     }

@@ -30,7 +30,7 @@ const OWN_KEYS_ONLY: u8 = 32;
 const FULL: u8 = 64;
 /// The same bit for commands other than scripts: see [`BatchCommand::continues`].
 const CONTINUES: u8 = FULL;
-/// The command runs a script for a user with restricted permissions; the user's number follows.
+/// The command runs a script or a search for a user with restricted permissions; the user's number follows.
 const USER: u8 = 128;
 /// The number of databases is not 16, and follows. Set only for commands that name databases in their arguments.
 const DATABASES: u8 = 8;
@@ -92,7 +92,7 @@ pub struct CommandOptions {
     pub scope: Scope,
     /// Whether the memory limit was reached when the command arrived. Only scripts use this.
     pub full: bool,
-    /// The user whose permissions apply to scripts. The default number means unrestricted.
+    /// The user whose permissions apply to scripts and searches. The default number means unrestricted.
     pub user: UserNo,
     /// Only scripts use this.
     pub confinement: Confinement,
@@ -145,7 +145,7 @@ pub fn scope(batch: &[u8]) -> Scope {
 /// Appends one command to an encoded batch.
 pub fn encode(out: &mut BytesMut, spec: &CommandSpec, options: CommandOptions, args: Args<'_>) {
     debug_assert_ne!(spec.id, 0, "{} does not travel", spec.name);
-    let user = if spec.runs_scripts { options.user } else { UserNo::default() };
+    let user = if spec.needs_user() { options.user } else { UserNo::default() };
     let options = CommandOptions { full: options.full && spec.runs_scripts, user, ..options };
     out.reserve(16 + args.iter().map(|arg| arg.len() + 5).sum::<usize>());
     let id = (if spec.runs_scripts { spec.id | options.confinement as u16 } else { spec.id }).to_le_bytes();

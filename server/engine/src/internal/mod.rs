@@ -30,6 +30,9 @@ pub const PROBE_ID: u16 = 0xFF1F;
 pub const LIST_CHANGES_ID: u16 = 0xFF27;
 pub const MARK_CHANGES_ID: u16 = 0xFF28;
 
+/// The id of a partition's part of a search.
+pub const SEARCH_STEP_ID: u16 = 0xFF2A;
+
 /// The command that runs when a script calls `spec` at `level`.
 #[inline]
 pub fn in_script(spec: &'static CommandSpec, level: FeatureLevel) -> &'static CommandSpec {

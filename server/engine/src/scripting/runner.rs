@@ -289,6 +289,7 @@ impl<'c, 'k> Runner<'c, 'k> {
             no_touch: context.touch.is_none(),
             database: self.database,
             databases: context.databases,
+            user: if entry.spec.needs_user() { context.user } else { UserNo::default() },
             ..CommandOptions::default()
         };
         let inner = context.for_script_call(seed);

@@ -13,6 +13,7 @@ mod operands;
 mod remote;
 pub(super) mod scratch;
 mod script;
+mod search;
 mod whole_database;
 
 use super::supply::{Demand, Item, Supply};
@@ -82,7 +83,7 @@ impl Setup {
         let (mut reader, mut commands) = (BatchReader::new(batch), Vec::new());
         while let Ok(Some(command)) = reader.next_command() {
             let CommandOptions { version, no_touch, database, databases, user, .. } = command.options;
-            let user = if command.spec.runs_scripts { user } else { Default::default() };
+            let user = if command.spec.needs_user() { user } else { Default::default() };
             let options = CommandOptions { version, no_touch, database, databases, user, ..Default::default() };
             commands.push(Arc::new(Command::new(command.spec, options, command.args.iter())));
         }

@@ -20,7 +20,7 @@ use larder_engine::internal::transaction::program::Step;
 use larder_engine::internal::transaction::reads::string_of;
 use larder_engine::scripting::runner::NON_LOCAL;
 use larder_engine::spec::{Databases, table};
-use larder_engine::{Fanout, Handler};
+use larder_engine::{Family, Fanout, Handler};
 use larder_protocol::ReplyBuffer;
 use std::collections::BTreeMap;
 
@@ -69,11 +69,15 @@ impl DatabaseState {
 impl Run<'_> {
     pub(super) async fn call_everywhere(&mut self, call: Call<'_>) -> Result<Bytes, Stop> {
         let is_write = matches!(call.spec.handler, Handler::WriteAll(..));
-        if (is_write || call.spec.scans_cluster) && self.setup.is_node_wide {
+        let is_search = call.spec.family == Family::Search;
+        if (is_write || is_search || call.spec.scans_cluster) && self.setup.is_node_wide {
             return Ok(error(NON_LOCAL));
         }
         if !self.setup.is_exclusive {
             return Err(Stop::NeedsExclusive);
+        }
+        if is_search {
+            return Box::pin(super::search::call(self, call)).await;
         }
         if is_write {
             self.store_all_changed()?;
@@ -118,7 +122,11 @@ impl Run<'_> {
     }
 
     /// The replies of partitions to a read, each after the given length of its writes.
-    async fn read_partitions(&mut self, call: Call<'_>, all: &[(PartitionId, usize)]) -> Result<Vec<Bytes>, Stop> {
+    pub(super) async fn read_partitions(
+        &mut self,
+        call: Call<'_>,
+        all: &[(PartitionId, usize)],
+    ) -> Result<Vec<Bytes>, Stop> {
         let database = self.databases.origin(call.options.database).unwrap_or_default();
         let (options, mut demand) = (CommandOptions { database, ..call.options }, Demand::default());
         for (partition, written) in all {
@@ -136,7 +144,7 @@ impl Run<'_> {
     }
 
     /// Each partition, with the length of its writes so far.
-    fn written(&mut self) -> Result<Vec<(PartitionId, usize)>, Stop> {
+    pub(super) fn written(&mut self) -> Result<Vec<(PartitionId, usize)>, Stop> {
         self.store_all_changed()?;
         Ok(self.setup.partitions.iter().map(|partition| (*partition, self.writes_in(*partition).len())).collect())
     }

@@ -9,7 +9,7 @@ use crate::internal::expire::REMOVE_EXPIRED;
 use crate::internal::merge::MERGE_OR_SPLIT;
 use crate::internal::migration::REPAIR_MAP;
 use crate::internal::request_id::REQUEST_ID;
-use crate::internal::{LIST_CHANGES_ID, MARK_CHANGES_ID};
+use crate::internal::{LIST_CHANGES_ID, MARK_CHANGES_ID, SEARCH_STEP_ID};
 use crate::spec::key_positions::{can_find_keys, key_positions};
 use crate::spec::table::FIRST_INTERNAL_ID;
 use crate::{CommandSpec, Handler};
@@ -38,6 +38,7 @@ pub fn any(spec: &CommandSpec, args: Args<'_>, visit: &mut dyn FnMut(Claim<'_>) 
             id if id == SETTLE.id => (&[], 2),
             id if id == MERGE_OR_SPLIT.id || id == REPAIR_MAP.id => return visit(Claim::All),
             LIST_CHANGES_ID if planted(Bug::ChangesPassLocks) => return false,
+            SEARCH_STEP_ID if planted(Bug::SearchPassesLocks) => return false,
             // These skip locked keys.
             id if id == EVICT.id || id == REMOVE_EXPIRED.id => return false,
             _ => return any_by_row(spec, args, visit),
@@ -186,6 +187,7 @@ impl Access {
                     TransactionId::from_bytes(&command.args[1]).map_or(Self::Other, Self::Acquires)
                 }
                 _ if planted(Bug::ChangesPassLocks) && command.spec.id == LIST_CHANGES_ID => Self::Other,
+                _ if planted(Bug::SearchPassesLocks) && command.spec.id == SEARCH_STEP_ID => Self::Other,
                 Handler::ReadAll(..) | Handler::Scan(_) if command.options.scope == larder_keyspace::Scope::OwnOnly => {
                     Self::Lists
                 }

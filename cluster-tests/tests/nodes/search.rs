@@ -1,0 +1,138 @@
+//! Searches on real nodes: during migrations and failovers, and in limited memory.
+
+use cluster_tests::process::{Client, Cluster, NO_COMPRESSION, Node, Value, wait_until};
+use std::ops::Range;
+use std::time::Duration;
+
+const LIMIT: Duration = Duration::from_secs(60);
+const CREATE: &str = "FT.CREATE i PREFIX 1 d: SCHEMA n NUMERIC v VECTOR FLAT 6 TYPE UINT8 DIM 1000 DISTANCE_METRIC L2";
+const COUNT: &str = "FT.SEARCH i * LIMIT 0 0";
+
+fn connect(node: &Node) -> Client {
+    Client::connect(node.address(), LIMIT).unwrap()
+}
+
+fn show(value: &Value) -> String {
+    match value {
+        Value::Error(error) => error.clone(),
+        Value::Array(Some(elements)) => elements.iter().map(show).collect::<Vec<_>>().join(" "),
+        Value::Integer(number) => number.to_string(),
+        value => value.text(),
+    }
+}
+
+/// Sends idempotent commands until none is held up by an election, and returns the last reply.
+fn pipeline(client: &mut Client, commands: &[impl AsRef<str>]) -> String {
+    let is_transient = |reply: &&String| {
+        ["CLUSTERDOWN", "TRYAGAIN", "UNCERTAIN", "LOADING", "ERR Timeout"].iter().any(|it| reply.contains(it))
+    };
+    let attempt = || {
+        commands.iter().for_each(|it| client.queue(&Vec::from_iter(it.as_ref().split(' ').map(str::as_bytes))));
+        client.flush().unwrap();
+        let mut replies: Vec<_> = commands.iter().map(|_| show(&client.read().unwrap())).collect();
+        replies.iter().find(is_transient).cloned().map_or_else(|| Ok(replies.pop().unwrap()), Err)
+    };
+    wait_until("the commands are answered", LIMIT, attempt).0
+}
+
+fn call(client: &mut Client, command: &str) -> String {
+    pipeline(client, &[command])
+}
+
+fn until(client: &mut Client, command: &str, part: &str) {
+    wait_until(command, LIMIT, || {
+        let reply = call(client, command);
+        if reply.contains(part) { Ok(()) } else { Err(reply) }
+    });
+}
+
+fn vector(number: usize) -> String {
+    format!("{number:05}").repeat(200)
+}
+
+fn write(client: &mut Client, numbers: Range<usize>) {
+    for some in Vec::from_iter(numbers.map(|n| format!("HSET d:{n} n {n} v {}", vector(n)))).chunks(250) {
+        pipeline(client, some).parse::<u8>().expect("the last write has succeeded");
+    }
+}
+
+fn nearest(number: usize) -> String {
+    format!("FT.SEARCH i *=>[KNN\t1\t@v\t$v] NOCONTENT PARAMS 2 v {} DIALECT 2", vector(number))
+}
+
+fn used_memory(client: &mut Client) -> usize {
+    call(client, "INFO memory").lines().find_map(|line| line.strip_prefix("used_memory:")?.parse().ok()).unwrap()
+}
+
+#[test]
+fn each_key_is_found_once_while_keys_migrate_and_a_leader_dies() {
+    let mut cluster = Cluster::start(5, &[]);
+    let victim = cluster.foremost_leader();
+    let [mut client, mut other] = [1, 2].map(|at| connect(&cluster[(victim + at) % 5]));
+    until(&mut client, CREATE, "already exists");
+    write(&mut client, 0..2000);
+    until(&mut other, "FT.INFO i", "num_docs 2000 ");
+    let check = |client: &mut Client| {
+        assert_eq!(call(client, COUNT), "2000");
+        assert_eq!(call(client, &nearest(1234)), "1 d:1234");
+    };
+    call(&mut client, "LARDER AFFINITY ADD g d:1*");
+    wait_until("the keys migrate", LIMIT, || {
+        (0..10).for_each(|_| check(&mut other));
+        let counts = (0..5).map(|at| {
+            let metrics = cluster[at].http("/metrics").unwrap_or_default().1;
+            metrics.lines().find_map(|it| it.strip_prefix("larder_migrated_keys_total ")?.parse().ok()).unwrap_or(0)
+        });
+        let migrated: u64 = counts.sum();
+        if migrated >= 500 { Ok(()) } else { Err(migrated) }
+    });
+
+    let reply = pipeline(&mut client, &["MULTI", "HSET d:a n 1", "HSET d:b n 1", COUNT, "DEL d:a d:b", COUNT, "EXEC"]);
+    assert_eq!(reply, "1 1 2002 2 2000");
+    let script = "EVAL return(redis.call('ft.search','i','*','limit',0,0)) 0";
+    assert_eq!(call(&mut client, script), "2000");
+    let opened = call(&mut client, "FT.AGGREGATE i * LOAD 1 @n WITHCURSOR COUNT 1");
+    let read = format!("FT.CURSOR READ i {}", opened.rsplit(' ').next().unwrap());
+    until(&mut other, &read, &format!("only node {}", cluster[(victim + 1) % 5].name()));
+    until(&mut client, "ACL SETUSER u on >p +@all ~d:1*", "OK");
+    until(&mut other, "AUTH u p", "OK");
+    assert!([COUNT, script].iter().all(|command| call(&mut other, command).contains("NOPERM")));
+
+    cluster[victim].kill();
+    check(&mut client);
+    until(&mut client, "FT.DROPINDEX i DD", "no such index");
+    assert_eq!(call(&mut client, "DBSIZE"), "0");
+}
+
+#[test]
+fn a_hit_keeps_its_document_in_fixed_memory() {
+    let cluster = Cluster::start(1, &[NO_COMPRESSION, "--maxmemory-policy", "allkeys-lru"]);
+    let (mut client, mut observer) = (connect(&cluster[0]), connect(&cluster[0]));
+    let limit = used_memory(&mut client) + (16 << 20);
+    assert_eq!(pipeline(&mut client, &[&format!("CONFIG SET maxmemory {limit}"), CREATE]), "OK");
+    assert_eq!(call(&mut observer, "CLIENT NO-TOUCH ON"), "OK");
+    for first in (0..20_000).step_by(500) {
+        write(&mut client, first..first + 500);
+        assert_eq!(call(&mut client, &nearest(1)), "1 d:1");
+        call(&mut observer, &nearest(2));
+    }
+    assert_eq!(call(&mut client, "EXISTS d:2 d:3"), "0");
+    wait_until("the index counts as used memory", LIMIT, || {
+        let (count, used) = (call(&mut client, COUNT).parse::<usize>().unwrap(), used_memory(&mut client));
+        if count * 2000 < limit && used <= limit { Ok(()) } else { Err(format!("{count} in {used} of {limit} bytes")) }
+    });
+}
+
+#[test]
+fn without_memory_a_build_pauses_and_searches_fail() {
+    let cluster = Cluster::start(1, &[NO_COMPRESSION, "--maxmemory-policy", "noeviction"]);
+    let mut client = connect(&cluster[0]);
+    write(&mut client, 0..12_000);
+    let limit = used_memory(&mut client) + (2 << 20);
+    assert_eq!(pipeline(&mut client, &[&format!("CONFIG SET maxmemory {limit}"), CREATE]), "OK");
+    for _ in 0..200 {
+        assert!(call(&mut client, COUNT).starts_with("OOM there is no memory to build"));
+    }
+    assert!(call(&mut client, "FT.INFO i").contains(" indexing 1 "));
+    assert_eq!(pipeline(&mut client, &["CONFIG SET maxmemory 0", COUNT]), "12000");
+}

@@ -1,0 +1,153 @@
+//! The rounds of a search. In each, every partition answers once, under one [reference map](Reference).
+
+use super::{BYTE_COST, RETRY_PAUSE, SearchError, Searches, reply_of};
+use crate::batch::{Delivery, RoutedBatch};
+use futures::StreamExt;
+use futures::future::{BoxFuture, join_all};
+use futures::stream::FuturesUnordered;
+use larder_base::ids::PartitionId;
+use larder_base::planted::{Bug, planted};
+use larder_commands::search::reference::Reference;
+use larder_commands::search::step::{Answer, SEARCH_STEP, Step, contain};
+use larder_commands::search::{Access, failed};
+use larder_engine::CommandSpec;
+use larder_engine::exec::budget::request_bytes_max;
+use larder_engine::exec::cost::Cost;
+use larder_keyspace::key_map::KeyMap;
+use larder_search::results::Search;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The wait for answers lasts this fraction longer than TIMEOUT. With the default, a partition without a leader thus
+/// gives CLUSTERDOWN, as for any read.
+const GRACE_DIVISOR: u32 = 16;
+/// A longer wait counts as endless, and sets no timer.
+const TIMER_MAX: Duration = Duration::from_secs(86_400);
+
+/// The state of a round.
+struct Round {
+    search: Search,
+    map: Arc<KeyMap>,
+    /// False once a partition could not answer under `map`.
+    is_valid: bool,
+}
+
+impl Searches {
+    /// Runs all rounds. `None` if the index is gone.
+    pub(super) async fn ask_partitions(&self, step: &Step<'_>) -> Result<Option<Search>, SearchError> {
+        let rounds = Box::pin(self.run_rounds(step));
+        let Some(timeout) = step.request.timeout().filter(|timeout| *timeout < TIMER_MAX) else { return rounds.await };
+        let result = self.router.env.timeout(timeout + timeout / GRACE_DIVISOR, rounds).await;
+        result.ok_or_else(|| failed(larder_search::Error::timeout()))?
+    }
+
+    async fn run_rounds(&self, step: &Step<'_>) -> Result<Option<Search>, SearchError> {
+        let (routes, node) = (&self.router.routes, &self.router.node);
+        let mut search = Search::new(Arc::clone(&step.request), request_bytes_max(node.settings().live()));
+        loop {
+            let round = self.run_round(step, Round { search, map: routes.key_map(), is_valid: true }).await?;
+            search = round.search;
+            if round.is_valid {
+                if !search.end_round() {
+                    return Ok(Some(search));
+                }
+                continue;
+            }
+            if node.search_catalog().by_id(step.record.id).is_none() {
+                return Ok(None);
+            }
+            search.restart_round();
+            if routes.is_current(&round.map) {
+                (self.router.env.sleep)(RETRY_PAUSE).await;
+            }
+        }
+    }
+
+    async fn run_round(&self, step: &Step<'_>, mut round: Round) -> Result<Round, SearchError> {
+        if round.map.is_single {
+            return self.ask(step, round, PartitionId(0), true).await;
+        }
+        // The source of a migration keeps losing keys, so only its own map is recent enough for it.
+        let source = round.map.transfers().first().map(|(source, _)| *source);
+        if let Some(source) = source {
+            round = self.ask(step, round, source, true).await?;
+        }
+        let (router, now, mut local, mut remote) =
+            (&self.router, self.router.now(), Vec::new(), FuturesUnordered::new());
+        for id in round.map.partitions().into_iter().filter(|id| round.is_valid && Some(*id) != source) {
+            if router.partition(id).leads() {
+                local.push(id);
+            } else {
+                let routed = self.encode(step, &round.map, id, false, &round.search.header());
+                let sent = router.send(&routed, None, now);
+                remote.push(async move { router.await_delivery(&routed, sent, now).await });
+            }
+        }
+        // One after another, since each answer lowers the distance up to which the next has to look.
+        while round.is_valid
+            && let Some(id) = local.pop()
+        {
+            round = self.ask(step, round, id, false).await?;
+        }
+        while round.is_valid
+            && let Some(delivery) = remote.next().await
+        {
+            round = self.absorb(round, delivery).await?;
+        }
+        Ok(round)
+    }
+
+    fn encode(&self, step: &Step<'_>, map: &KeyMap, id: PartitionId, is_first: bool, header: &[u8]) -> RoutedBatch {
+        let mut routed = step.with_words(&self.router.env, &Reference::encode(map, id, is_first), header, |words| {
+            self.read_step(map, id, step.record.database, &SEARCH_STEP, &words[1..])
+        });
+        routed.batch.is_brief = planted(Bug::SearchIsPartial);
+        routed
+    }
+
+    /// Asks one partition, wherever it is led, and waits for its answer.
+    async fn ask(&self, step: &Step<'_>, round: Round, id: PartitionId, is_first: bool) -> Result<Round, SearchError> {
+        let delivery = self.deliver(step, &round.map, id, is_first, &round.search.header()).await?;
+        self.absorb(round, delivery).await
+    }
+
+    async fn deliver(
+        &self,
+        step: &Step<'_>,
+        map: &KeyMap,
+        id: PartitionId,
+        is_first: bool,
+        header: &[u8],
+    ) -> Result<Delivery, SearchError> {
+        let router = &self.router;
+        let prepared = self.indexer.prepare(router.partition(id), step, header).await?;
+        let mut routed = self.encode(step, map, id, is_first, header);
+        routed.batch.needs_estimate = !prepared.is_cheap;
+        Ok(self.indexer.pacer.run(&router.env, async { router.deliver(&routed, router.now()).await }).await)
+    }
+
+    /// Has the leaders build what a search in a transaction will need, before that takes its locks. Errors are left to
+    /// the search itself.
+    pub fn build_ahead<'a>(&'a self, spec: &'a CommandSpec, access: Access<'a>) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            let Ok(step) = contain(|| Step::begin(spec, &access, access.args)) else { return };
+            let map = self.router.routes.key_map();
+            let partitions = map.partitions().into_iter().filter(|id| map.holder(*id) == *id);
+            join_all(partitions.map(|id| self.deliver(&step, &map, id, false, &[]))).await;
+        })
+    }
+
+    async fn absorb(&self, mut round: Round, delivery: Delivery) -> Result<Round, SearchError> {
+        let Answer { map, rows } = match reply_of(delivery) {
+            Err(_) if planted(Bug::SearchIsPartial) => return Ok(round),
+            Err(error) => return Err(error),
+            Ok(Some(reply)) => Answer::decode(&reply)?,
+            Ok(None) => Answer { map: None, rows: None },
+        };
+        map.iter().for_each(|map| self.router.routes.observe_key_map(map));
+        let Some(rows) = rows else { return Ok(Round { is_valid: false, ..round }) };
+        round.map = map.unwrap_or(round.map);
+        let cost = rows.len() as Cost * BYTE_COST;
+        Ok(self.compute(cost, move || round.search.absorb(rows).map(|()| round).map_err(failed)).await?)
+    }
+}
