@@ -1,7 +1,7 @@
 //! Questions about an index that are answered without building it, and so without memory.
 
 use super::fields::FieldIndex;
-use super::planning::term_fields;
+use super::planning::depth_of;
 use super::shards;
 use crate::document::Document;
 use crate::query::Query;
@@ -11,10 +11,8 @@ use larder_keyspace::Keyspace;
 
 /// Whether an index, and the fields that a query needs, lack only the dirty keys.
 pub fn is_built(keyspace: &Keyspace, record: &IndexRecord, query: Option<&Query>) -> bool {
-    let fields = query.zip(Schema::of(record).ok()).map(|(query, it)| term_fields(query, &it)).unwrap_or_default();
-    (0..keyspace.regions()).filter_map(|region| shards::find(keyspace, region, record)).all(|(_, shard)| {
-        shard.is_some_and(|it| !it.is_building() && fields.iter().all(|field| it.fields[*field].terms().is_some()))
-    })
+    let mut regions = (0..keyspace.regions()).filter_map(|region| shards::find(keyspace, region, record));
+    regions.all(|(_, shard)| shard.is_some_and(|shard| shard.is_built(depth_of(query))))
 }
 
 /// Whether a document has no malformed value, for which an index would leave it out.

@@ -100,13 +100,16 @@ impl<'a> Evaluation<'a> {
     }
 
     pub fn terms(&self, field: FieldNo) -> &'a Terms {
-        self.shard.fields[field].terms().expect("the query's fields are activated")
+        self.shard.fields[field].terms().expect("the query's fields are indexed")
     }
 
     /// The terms of a field that any of the patterns stands for, sorted.
     pub fn expand(&self, field: FieldNo, patterns: &[Pattern]) -> Vec<TermNo> {
         let mut found = RoaringBitmap::new();
         for pattern in patterns.iter().take_while(|_| self.has_time()) {
+            if !matches!(pattern, Pattern::Exact(_) | Pattern::Stemmed { .. }) {
+                self.work.set(CLOCK_PERIOD - 1);
+            }
             self.terms(field).expand(pattern, &mut |term| {
                 found.insert(term);
                 true

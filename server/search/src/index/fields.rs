@@ -10,7 +10,7 @@ use roaring::RoaringBitmap;
 use smallvec::SmallVec;
 
 pub enum Column {
-    /// Tags or words that no query has asked for yet.
+    /// Words that no query has asked for yet.
     Deferred,
     Terms(Box<Terms>),
     Numbers(Lists<[f64; 1]>),
@@ -23,17 +23,20 @@ pub struct FieldIndex {
     pub column: Column,
     /// Only with INDEXMISSING.
     pub missing: RoaringBitmap,
+    /// Whether a document has had several vectors. No scan can rule those out.
+    pub has_vector_lists: bool,
 }
 
 impl FieldIndex {
     pub fn new(field: &Field) -> Self {
         let column = match &field.kind {
+            FieldKind::Tag { .. } if field.is_indexed => Column::Terms(Box::default()),
             FieldKind::Tag { .. } | FieldKind::Text { .. } => Column::Deferred,
             FieldKind::Numeric => Column::Numbers(Lists::default()),
             FieldKind::Geo => Column::Points(Lists::default()),
             FieldKind::Vector(spec) => Column::Vectors(Box::new(vector::Column::new(spec))),
         };
-        Self { column, missing: RoaringBitmap::new() }
+        Self { column, missing: RoaringBitmap::new(), has_vector_lists: false }
     }
 
     pub fn terms(&self) -> Option<&Terms> {
@@ -69,6 +72,7 @@ impl FieldIndex {
             Values::Numbers(numbers) => (numbers, SmallVec::new()),
             Values::Texts(strings) | Values::Vectors(strings) => (&[], strings.iter().map(|it| &**it).collect()),
         };
+        self.has_vector_lists |= strings.len() > 1 && self.vectors().is_some();
         let mut cost = 200 + 2 * strings.iter().map(|string| string.len() as u64).sum::<u64>();
         match &mut self.column {
             Column::Deferred => {}

@@ -1,33 +1,25 @@
 //! What a query needs of a shard, and what it will cost, in nanoseconds. Expensive steps run on a thread of their own.
 
 use super::evaluation::{in_stages, operands};
-use super::shard::{LOOKUP_COST, Shard};
+use super::shard::{Depth, LOOKUP_COST, Shard};
 use super::{scoring, shards};
 use crate::FieldNo;
 use crate::query::{Filter, Pattern, Query};
-use crate::schema::{KeyType, Schema};
+use crate::schema::KeyType;
 use crate::vector::Goal;
 use larder_base::search_catalog::IndexRecord;
 use larder_keyspace::Keyspace;
-use std::collections::BTreeSet;
 
 /// An estimate ends at this cost, which is high by any measure.
 const COST_MAX: u64 = 4_000_000;
 /// An estimate looks at this many terms of a pattern.
 const SAMPLED_TERMS: u64 = 64;
 
-/// The TAG and TEXT fields that a query needs. The length of a document takes all TEXT fields.
-pub fn term_fields(query: &Query, schema: &Schema) -> BTreeSet<FieldNo> {
-    let (mut fields, mut has_words, mut left) = (BTreeSet::new(), false, vec![&query.filter]);
-    while let Some(filter) = left.pop() {
-        match filter {
-            Filter::Tag { field, .. } => _ = fields.insert(*field),
-            Filter::Word { .. } | Filter::Phrase { .. } => has_words = true,
-            _ => left.extend(operands(filter)),
-        }
+pub fn depth_of(query: Option<&Query>) -> Depth {
+    fn names_words(filter: &Filter) -> bool {
+        matches!(filter, Filter::Word { .. } | Filter::Phrase { .. }) || operands(filter).iter().any(names_words)
     }
-    fields.extend(scoring::text_fields(schema).take_while(|_| has_words));
-    fields
+    if query.is_some_and(|query| names_words(&query.filter)) { Depth::Words } else { Depth::Keys }
 }
 
 pub struct Estimate<'a> {
@@ -97,8 +89,8 @@ impl<'a> Estimate<'a> {
         let scan = self.shard.scan_for(clause.field, &clause.probe);
         let read = match (&scan, clause.probe.goal()) {
             (Some(scan), _) => scan.shortlisted(),
-            (None, Goal::Nearest { count, .. }) => count as u64,
-            (None, Goal::Within(_)) => among,
+            (None, Goal::Nearest { count, .. }) if !self.shard.fields[clause.field].has_vector_lists => count as u64,
+            (None, _) => among,
         };
         let each = self.shard.document_cost / if self.shard.schema.key_type == KeyType::Hash { 3 } else { 1 };
         self.ranking_cost += read.min(among).saturating_mul(each).min(COST_MAX);
@@ -115,16 +107,15 @@ impl<'a> Estimate<'a> {
 
 /// Estimates the cost of a step, including the backlog that it must index first.
 pub fn cost(keyspace: &Keyspace, record: &IndexRecord, query: Option<&Query>, cost_per_match: u64) -> u64 {
-    let (Some(query), Ok(schema)) = (query, Schema::of(record)) else { return super::SLICE };
-    let fields = term_fields(query, &schema);
+    let depth = depth_of(query);
     let regions = (0..keyspace.regions()).filter_map(|region| shards::find(keyspace, region, record));
     let costs = regions.map(|(items, shard)| {
-        let Some(shard) = shard.filter(|shard| fields.iter().all(|field| shard.fields[*field].terms().is_some()))
-        else {
+        let Some(query) = query else { return shard.map_or(0, |it| it.unsettled() * it.document_cost) };
+        let Some(shard) = shard.filter(|shard| shard.is_built(depth)) else {
             return items.count() as u64 * 100 * LOOKUP_COST;
         };
         let Estimate { filter_cost, scan_cost, ranking_cost, matches, .. } = Estimate::of(shard, query);
-        let backlog = shard.backlog(items).saturating_mul(shard.document_cost);
+        let backlog = (shard.backlog(items, depth) + shard.unsettled()).saturating_mul(shard.document_cost);
         backlog.saturating_add(matches.saturating_mul(cost_per_match)).min(COST_MAX)
             + (filter_cost + scan_cost + ranking_cost)
     });

@@ -2,8 +2,8 @@
 //! the lock. A [`Reader`](super::Reader) gives the same results without it, but holds the lock for longer.
 
 use super::evaluation::Evaluation;
-use super::planning::{Estimate, term_fields};
-use super::shard::{DIRTY_MAX, Shard};
+use super::planning::{Estimate, depth_of};
+use super::shard::Shard;
 use super::{SLICE, shards};
 use crate::FieldNo;
 use crate::query::Query;
@@ -36,8 +36,8 @@ pub struct Preparation {
     record: Arc<IndexRecord>,
     query: Option<Arc<Query>>,
     region: u16,
-    /// The slices that the region's changes have taken. Writers could keep it busy for ever.
-    slices: u64,
+    /// The dirty keys and the last sweep of the region that it waits for. Later changes could keep it busy for ever.
+    awaited: Option<(u64, u64)>,
     scanning: Vec<(FieldNo, Scan)>,
     scanned: Vec<(FieldNo, Scan)>,
     /// Shards refer to these weakly, so an abandoned search leaves nothing behind.
@@ -46,38 +46,45 @@ pub struct Preparation {
 
 impl Preparation {
     pub fn new(record: Arc<IndexRecord>, query: Option<Arc<Query>>) -> Self {
-        Self { record, query, region: 0, slices: 0, scanning: Vec::new(), scanned: Vec::new(), kept: Vec::new() }
+        Self { record, query, region: 0, awaited: None, scanning: Vec::new(), scanned: Vec::new(), kept: Vec::new() }
     }
 
     /// Does one slice of work under the lock.
     pub fn step(&mut self, keyspace: &mut Keyspace, now: UnixMs) -> Progress {
         let (record, regions, mut budget) = (Arc::clone(&self.record), keyspace.regions(), SLICE);
         let Ok(schema) = Schema::of(&record) else { return Progress::Ready };
-        let fields = self.query.as_ref().map(|query| term_fields(query, &schema)).unwrap_or_default();
+        let depth = depth_of(self.query.as_deref());
         while self.region < regions && !planted(Bug::SearchSkipsDirtyKeys) {
             let progress = shards::update(keyspace, self.region, &record, &schema, &mut |shard, items| {
                 if !self.scanned.is_empty() {
                     return self.hand_over(shard);
                 }
-                fields.iter().for_each(|field| shard.activate(*field));
-                shard.catch_up(items, true, &mut budget);
-                self.slices += u64::from(!shard.is_building());
+                shard.require(depth);
+                shard.catch_up(items, depth, &mut budget);
                 match () {
-                    () if shard.is_building() => Progress::Building,
-                    () if shard.has_changes() && self.slices < DIRTY_MAX => Progress::Indexing,
+                    () if shard.is_building(depth) => Progress::Building,
+                    () if shard.has_changes() && self.waits_for_changes(shard) => Progress::Indexing,
                     () => self.begin_scans(shard, items, now, regions),
                 }
             });
             if let Some(progress) = progress.filter(|progress| *progress != Progress::Ready) {
                 return progress;
             }
-            (self.region, self.slices) = (self.region + 1, 0);
+            (self.region, self.awaited) = (self.region + 1, None);
             self.scanned.clear();
         }
         Progress::Ready
     }
 
+    /// Each slice after the sweeps indexes at least one dirty key.
+    fn waits_for_changes(&mut self, shard: &Shard) -> bool {
+        let (dirty, sweeps) = shard.changes();
+        let (keys, sweep) = self.awaited.get_or_insert((dirty, shard.finished_sweeps + sweeps));
+        sweeps > 0 && shard.finished_sweeps < *sweep || std::mem::replace(keys, keys.saturating_sub(1)) > 0
+    }
+
     fn begin_scans(&mut self, shard: &mut Shard, items: View<'_>, now: UnixMs, regions: u16) -> Progress {
+        let visible = shard.settled(now);
         let Some(query) = self.query.as_ref().filter(|query| !query.vectors.is_empty()) else { return Progress::Ready };
         // The scan of another search for the same vector may be gone by the time of this one's step.
         self.kept.extend(query.vectors.iter().filter_map(|clause| shard.scan_for(clause.field, &clause.probe)));
@@ -85,7 +92,6 @@ impl Preparation {
         if estimate.filter_cost > 5 * SLICE || !cfg!(test) && estimate.vector_cost() * u64::from(regions) < SLICE {
             return Progress::Ready;
         }
-        let visible = shard.visible(items, now);
         let mut evaluation = Evaluation::new(shard, items, query, now, &|| false);
         evaluation.candidates = Some(Vec::new());
         evaluation.run(&visible, f64::INFINITY);

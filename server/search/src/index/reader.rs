@@ -3,9 +3,9 @@
 use super::evaluation::Evaluation;
 use super::fields::Column;
 use super::lists::filtered;
-use super::planning::term_fields;
+use super::planning::depth_of;
 use super::scoring::{self, Statistics};
-use super::shard::Shard;
+use super::shard::{Depth, Shard};
 use super::{SLICE, shards};
 use crate::document::Document;
 use crate::query::Query;
@@ -36,12 +36,12 @@ fn visible(shard: &mut Shard, items: View<'_>, now: UnixMs, owns: KeyFilter<'_>)
 }
 
 impl Reader<'_> {
-    /// Indexes only one slice of the backlog first.
+    /// Indexes only one slice of the backlog first, and builds nothing if it is overdue.
     pub fn totals(&mut self) -> Result<Totals> {
         let (schema, mut totals, mut budget) = (Schema::of(self.record)?, Totals::default(), SLICE);
         for region in 0..self.keyspace.regions() {
             shards::update(self.keyspace, region, self.record, &schema, &mut |shard, items| {
-                shard.catch_up(items, true, &mut budget);
+                shard.catch_up(items, if (self.is_overdue)() { Depth::Changes } else { Depth::Keys }, &mut budget);
                 let documents = visible(shard, items, self.now, self.owns).len();
                 totals.add(&Totals { documents, ..shard.totals(items) });
             });
@@ -56,15 +56,15 @@ impl Reader<'_> {
         visit: &mut dyn FnMut(Evaluation<'_>, RoaringBitmap) -> Result<()>,
     ) -> Result<()> {
         let schema = Schema::of(self.record)?;
-        let fields = term_fields(query, &schema);
+        let depth = depth_of(Some(query));
         for region in 0..self.keyspace.regions() {
             let result = shards::update(self.keyspace, region, self.record, &schema, &mut |shard, items| {
-                fields.iter().for_each(|field| shard.activate(*field));
-                while shard.is_building() || shard.has_changes() && !planted(Bug::SearchSkipsDirtyKeys) {
+                shard.require(depth);
+                while shard.is_building(depth) || shard.has_changes() && !planted(Bug::SearchSkipsDirtyKeys) {
                     if (self.is_overdue)() {
                         return Err(Error::timeout());
                     }
-                    shard.catch_up(items, true, &mut { SLICE });
+                    shard.catch_up(items, depth, &mut { SLICE });
                 }
                 let visible = visible(shard, items, self.now, self.owns);
                 visit(Evaluation::new(shard, items, query, self.now, self.is_overdue), visible)

@@ -39,7 +39,7 @@ pub fn words(filter: &Filter) -> Vec<(&[FieldNo], &[Pattern])> {
     }
 }
 
-pub fn text_fields(schema: &Schema) -> impl Iterator<Item = FieldNo> {
+fn text_fields(schema: &Schema) -> impl Iterator<Item = FieldNo> {
     let fields = schema.fields.iter().enumerate();
     fields.filter(|(_, field)| field.is_indexed && matches!(field.kind, FieldKind::Text { .. })).map(|(no, _)| no)
 }

@@ -27,20 +27,33 @@ pub const LOOKUP_COST: u64 = 300;
 /// How much of a key is kept for FT.INFO.
 const FAILED_KEY_BYTES_MAX: usize = 256;
 
+/// How much of its backlog a shard works off. Each includes the earlier ones.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Depth {
+    /// Writes and invalidations.
+    Changes,
+    /// The keys from before the shard was begun.
+    Keys,
+    /// The words from before a query first asked for any.
+    Words,
+}
+
 /// Sets of documents.
 #[derive(Default)]
 struct Marks {
     /// Changed since they were indexed.
     dirty: RoaringBitmap,
-    /// Dirty, and never indexed.
+    /// Found by the build.
+    found: RoaringBitmap,
+    /// Dirty or found, and never indexed.
     new: RoaringBitmap,
-    /// Not yet in a field that was deferred.
+    /// Indexed without their words.
     unfilled: RoaringBitmap,
     /// Left out for a malformed value.
     failed: RoaringBitmap,
     /// Hashes whose fields have deadlines.
     timed: RoaringBitmap,
-    /// Timed, and indexed without fields that had expired.
+    /// Timed, with fields that a search has found expired.
     reduced: RoaringBitmap,
 }
 
@@ -51,10 +64,14 @@ pub struct Shard {
     pub fields: Vec<FieldIndex>,
     marks: Marks,
     /// Where the search for existing keys continues.
-    build_cursor: Option<u64>,
+    pub build_cursor: Option<u64>,
+    has_words: bool,
+    /// Dirty documents take turns from here, so that a hot one holds up no other.
+    next_dirty: DocumentNo,
     /// At most two passes over the documents, from the last to the first, that remove invalidated ones: each with a
     /// prefix of their keys, and how many are left.
     sweeps: Vec<(Vec<u8>, DocumentNo)>,
+    pub finished_sweeps: u64,
     last_failure: Option<(Vec<u8>, String)>,
     /// A moving average of what it costs to index a document.
     pub document_cost: u64,
@@ -71,7 +88,10 @@ impl Shard {
             documents: Documents::EMPTY,
             marks: Marks::default(),
             build_cursor: Some(0),
+            has_words: false,
+            next_dirty: 0,
             sweeps: Vec::new(),
+            finished_sweeps: 0,
             last_failure: None,
             document_cost: 10_000,
             scans: Vec::new(),
@@ -105,7 +125,7 @@ impl Shard {
             records: terms().map(Terms::occurrences).sum(),
             bytes: self.bytes() as u64,
             vector_bytes: self.fields.iter().filter_map(FieldIndex::vectors).map(|it| it.bytes() as u64).sum(),
-            backlog: self.backlog(items),
+            backlog: if items.count() == 0 { 0 } else { self.backlog(items, Depth::Words) },
             last_failure: self.last_failure.clone().filter(|_| failures > 0),
         }
     }
@@ -124,7 +144,7 @@ impl Shard {
         self.marks.dirty.insert(no);
         // This key may be in the middle of a rollback.
         if self.marks.dirty.len() > DIRTY_MAX
-            && let Some(other) = self.marks.dirty.iter().find(|other| *other != no)
+            && let Some(other) = (0..2).find_map(|_| self.take_turn().filter(|other| *other != no))
         {
             self.index(items, other);
         }
@@ -140,67 +160,89 @@ impl Shard {
         }
     }
 
-    /// Begins to index a TAG or TEXT field.
-    pub fn activate(&mut self, field: FieldNo) {
-        if let Column::Deferred = self.fields[field].column {
-            let stems = matches!(self.schema.fields[field].kind, FieldKind::Text { stems: true, .. });
-            self.fields[field].column = Column::Terms(Box::new(Terms::new(stems)));
-            self.marks.unfilled = self.documents.all();
+    /// Begins to index the TEXT fields, if that is needed. The length of a document takes all of them.
+    pub fn require(&mut self, depth: Depth) {
+        if depth < Depth::Words || std::mem::replace(&mut self.has_words, true) {
+            return;
         }
+        for (index, field) in self.fields.iter_mut().zip(&self.schema.fields).filter(|(_, field)| field.is_indexed) {
+            if let FieldKind::Text { stems, .. } = field.kind {
+                index.column = Column::Terms(Box::new(Terms::new(stems)));
+            }
+        }
+        self.marks.unfilled = self.documents.all();
     }
 
-    /// Whether keys are left that were written before the index or a field of it was begun.
-    pub fn is_building(&self) -> bool {
-        self.build_cursor.is_some() || !self.marks.unfilled.is_empty()
+    pub fn is_building(&self, depth: Depth) -> bool {
+        depth >= Depth::Keys && (self.build_cursor.is_some() || !self.marks.found.is_empty())
+            || depth == Depth::Words && !self.marks.unfilled.is_empty()
+    }
+
+    pub fn is_built(&self, depth: Depth) -> bool {
+        !self.is_building(depth) && (self.has_words || depth < Depth::Words)
+    }
+
+    /// The number of dirty documents, and of sweeps.
+    pub fn changes(&self) -> (u64, u64) {
+        (self.marks.dirty.len(), self.sweeps.len() as u64)
     }
 
     pub fn has_changes(&self) -> bool {
-        !self.marks.dirty.is_empty() || !self.sweeps.is_empty()
+        self.changes() != (0, 0)
     }
 
     /// About how many documents' worth of work is left; 0 only if there is none.
-    pub fn backlog(&self, items: View<'_>) -> u64 {
-        // No work is done in a database without items.
-        if items.count() == 0 {
-            return 0;
-        }
+    pub fn backlog(&self, items: View<'_>, depth: Depth) -> u64 {
         let unseen = self.build_cursor.map_or(0, |at| 1 + (((!at >> 32) * items.count() as u64) >> 32));
-        let unswept = self.sweeps.iter().map(|(_, left)| 1 + u64::from(self.documents.len().min(*left)) / 16);
-        unseen + unswept.sum::<u64>() + self.marks.dirty.len() + self.marks.unfilled.len()
+        let unswept: u64 = self.sweeps.iter().map(|(_, left)| 1 + u64::from(self.documents.len().min(*left))).sum();
+        let unfilled = if depth == Depth::Words { self.marks.unfilled.len() } else { 0 };
+        unseen + unswept + self.marks.dirty.len() + self.marks.found.len() + unfilled
     }
 
-    /// Works off the backlog, until the budget is spent.
-    pub fn catch_up(&mut self, items: View<'_>, may_build: bool, budget: &mut u64) {
+    /// Works off the backlog, until the budget is spent. A build goes first, since writers bound the dirty keys.
+    pub fn catch_up(&mut self, items: View<'_>, depth: Depth, budget: &mut u64) {
         while *budget > 0 {
-            // A build keeps its pace however fast keys are written.
-            let builds = may_build && self.is_building() && (self.marks.dirty.is_empty() || *budget > super::SLICE / 2);
-            let cost = match (self.marks.dirty.min(), self.build_cursor) {
-                _ if !self.sweeps.is_empty() && !builds => self.sweep(items),
-                (Some(no), _) if !builds => self.index(items, no),
-                _ if !builds => return,
-                (_, Some(from)) if self.marks.unfilled.is_empty() => self.build(items, from),
-                _ => self.marks.unfilled.min().map_or(0, |no| self.index(items, no)),
+            let cost = match (self.is_building(depth), self.marks.found.min(), self.build_cursor) {
+                (true, None, Some(from)) => self.build(items, from),
+                (true, found, _) => found.or(self.marks.unfilled.min()).map_or(0, |no| self.index(items, no)),
+                _ if !self.sweeps.is_empty() => self.sweep(items),
+                _ => match self.take_turn() {
+                    Some(no) => self.index(items, no),
+                    None => return,
+                },
             };
             *budget = budget.saturating_sub(cost);
         }
+    }
+
+    fn take_turn(&mut self) -> Option<DocumentNo> {
+        let no = self.marks.dirty.range(self.next_dirty..).next().or(self.marks.dirty.min())?;
+        self.next_dirty = no + 1;
+        Some(no)
     }
 
     fn build(&mut self, items: View<'_>, from: u64) -> u64 {
         let mut cost = LOOKUP_COST;
         self.build_cursor = items.scan(from, &mut |key, kind| {
             cost += LOOKUP_COST / 2;
-            if kind == Some(self.kind()) && self.schema.covers(key.key) && self.documents.find(key).is_none() {
-                let no = self.add(key);
-                self.marks.unfilled.insert(no);
-            }
+            self.discover(key, kind);
         });
         cost
+    }
+
+    /// Takes a key that a build has come across.
+    pub fn discover(&mut self, key: HashedKey<'_>, kind: Option<CollectionKind>) {
+        if kind == Some(self.kind()) && self.schema.covers(key.key) && self.documents.find(key).is_none() {
+            let no = self.add(key);
+            self.marks.found.insert(no);
+        }
     }
 
     fn sweep(&mut self, items: View<'_>) -> u64 {
         let (prefix, left) = &mut self.sweeps[0];
         let Some(no) = self.documents.len().min(*left).checked_sub(1) else {
             self.sweeps.remove(0);
+            self.finished_sweeps += 1;
             return 0;
         };
         *left = no;
@@ -223,15 +265,19 @@ impl Shard {
 
     fn remove(&mut self, no: DocumentNo) {
         self.documents.swap_remove(no);
-        let (last, Marks { dirty, new, unfilled, failed, timed, reduced }) = (self.documents.len(), &mut self.marks);
-        [dirty, new, unfilled, failed, timed, reduced].into_iter().for_each(|set| swap_remove_bit(set, no, last));
+        let (last, Marks { dirty, found, new, unfilled, failed, timed, reduced }) =
+            (self.documents.len(), &mut self.marks);
+        [dirty, found, new, unfilled, failed, timed, reduced]
+            .into_iter()
+            .for_each(|set| swap_remove_bit(set, no, last));
         self.fields.iter_mut().for_each(|field| field.swap_remove(no, last));
     }
 
     /// Brings a document up to date, and returns what that has cost.
     fn index(&mut self, items: View<'_>, no: DocumentNo) -> u64 {
-        let Marks { dirty, new, unfilled, reduced, failed, .. } = &mut self.marks;
+        let Marks { dirty, found, new, unfilled, reduced, failed, .. } = &mut self.marks;
         unfilled.remove(no);
+        found.remove(no);
         let has_changed = dirty.remove(no) | new.remove(no) | reduced.remove(no) | failed.contains(no);
         let Some(cost) = self.read(items, no, BEFORE_EXPIRY, has_changed) else {
             self.remove(no);
@@ -264,10 +310,26 @@ impl Shard {
         Some(cost + 2 * buffer.len() as u64)
     }
 
+    /// The documents that have expired at `now`, or have a field that has.
+    fn due(&mut self, now: UnixMs) -> RoaringBitmap {
+        let due = self.documents.due(if planted(Bug::SearchIgnoresExpiry) { 0 } else { now });
+        self.marks.reduced |= &due & &self.marks.timed;
+        due
+    }
+
+    /// [`Shard::visible`] without the documents that it would index again.
+    pub fn settled(&mut self, now: UnixMs) -> RoaringBitmap {
+        self.documents.all() - self.due(now) - &self.marks.failed - &self.marks.new
+    }
+
+    /// How many documents [`Shard::visible`] is known to index again.
+    pub fn unsettled(&self) -> u64 {
+        self.marks.reduced.len()
+    }
+
     /// The documents that a search at `now` sees. It indexes those again that lose or regain fields at that time.
     pub fn visible(&mut self, items: View<'_>, now: UnixMs) -> RoaringBitmap {
-        let mut expired = self.documents.due(if planted(Bug::SearchIgnoresExpiry) { 0 } else { now });
-        self.marks.reduced |= &expired & &self.marks.timed;
+        let mut expired = self.due(now);
         for no in self.marks.reduced.clone() {
             set_bit(&mut expired, no, self.read(items, no, now, true).is_none());
         }

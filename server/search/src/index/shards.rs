@@ -1,25 +1,72 @@
 //! The shards of one database in one region, as the keyspace knows them.
 
 use super::SLICE;
-use super::shard::Shard;
+use super::shard::{Depth, Shard};
 use crate::schema::{Schema, Totals};
+use larder_base::ids::DatabaseNo;
 use larder_base::search_catalog::{Catalog, IndexRecord};
 use larder_keyspace::collections::CollectionKind;
 use larder_keyspace::derived::{self, Derived, View};
 use larder_keyspace::{Keyspace, reclaim};
+use smallvec::SmallVec;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+
+/// The cost of beginning a shard.
+const BEGIN_COST: u64 = 2000;
 
 #[derive(Default)]
 pub struct Shards {
     /// Sorted by id.
     list: Vec<Shard>,
+    /// The prefixes of all shards by their lengths, each with its id, sorted.
+    prefixes: BTreeMap<usize, Vec<(Vec<u8>, u64)>>,
     bytes: usize,
 }
 
 impl Shards {
     fn position(&self, id: u64) -> Result<usize, usize> {
         self.list.binary_search_by_key(&id, |shard| shard.id)
+    }
+
+    fn add(&mut self, at: usize, shard: Shard) {
+        for entry in shard.schema.prefixes.iter().map(|prefix| (prefix.clone(), shard.id)) {
+            let alike = self.prefixes.entry(entry.0.len()).or_default();
+            alike.insert(alike.partition_point(|other| *other < entry), entry);
+        }
+        self.bytes += shard.bytes();
+        self.list.insert(at, shard);
+    }
+
+    /// The positions of the shards that have a prefix of the key.
+    fn covering(&self, key: &[u8]) -> SmallVec<[usize; 4]> {
+        let mut found = SmallVec::new();
+        for (head, alike) in self.prefixes.iter().map_while(|(length, alike)| Some((key.get(..*length)?, alike))) {
+            let later = alike[alike.partition_point(|(prefix, _)| **prefix < *head)..].iter();
+            found.extend(later.take_while(|(prefix, _)| prefix == head).filter_map(|(_, id)| self.position(*id).ok()));
+        }
+        found.sort_unstable();
+        found.dedup();
+        found
+    }
+
+    /// Takes the builds that were at the same place along with one that has advanced. After a load, any number of
+    /// indexes thus cost two passes over the keys.
+    fn follow_build(&mut self, items: View<'_>, start: Option<u64>, end: Option<u64>) {
+        if start == end || self.list.iter().all(|shard| shard.build_cursor != start) {
+            return;
+        }
+        let mut cursor = start;
+        while let Some(from) = cursor.filter(|_| cursor != end) {
+            cursor = items.scan(from, &mut |key, kind| {
+                for at in self.covering(key.key) {
+                    if self.list[at].build_cursor == start {
+                        self.change(at, |shard| shard.discover(key, kind));
+                    }
+                }
+            });
+        }
+        self.list.iter_mut().filter(|shard| shard.build_cursor == start).for_each(|shard| shard.build_cursor = end);
     }
 
     fn change<R>(&mut self, at: usize, work: impl FnOnce(&mut Shard) -> R) -> R {
@@ -32,10 +79,8 @@ impl Shards {
 
 impl Derived for Shards {
     fn note_change(&mut self, items: View<'_>, key: &[u8], kind: Option<CollectionKind>) {
-        for at in 0..self.list.len() {
-            if self.list[at].schema.covers(key) {
-                self.change(at, |shard| shard.note_change(items, items.hashed(key), kind));
-            }
+        for at in self.covering(key) {
+            self.change(at, |shard| shard.note_change(items, items.hashed(key), kind));
         }
     }
 
@@ -48,7 +93,7 @@ impl Derived for Shards {
     }
 
     fn bytes_of(&self, key: &[u8], kind: CollectionKind) -> usize {
-        let shards = self.list.iter().filter(|shard| shard.kind() == kind && shard.schema.covers(key));
+        let shards = self.covering(key).into_iter().map(|at| &self.list[at]).filter(|shard| shard.kind() == kind);
         shards.filter_map(|shard| shard.bytes().checked_div(shard.documents.len() as usize)).sum()
     }
 }
@@ -72,11 +117,13 @@ pub fn update<R>(
     derived::update(keyspace, region, record.database, |slot, items| {
         let shards = slot.attach::<Shards>(&schema.prefixes);
         let at = shards.position(record.id).unwrap_or_else(|at| {
-            shards.list.insert(at, Shard::new(record.id, Arc::clone(schema)));
-            shards.bytes += shards.list[at].bytes();
+            shards.add(at, Shard::new(record.id, Arc::clone(schema)));
             at
         });
-        shards.change(at, |shard| work(shard, items))
+        let start = shards.list[at].build_cursor;
+        let result = shards.change(at, |shard| work(shard, items));
+        shards.follow_build(items, start, shards.list[at].build_cursor);
+        result
     })
 }
 
@@ -89,7 +136,7 @@ fn drop_obsolete(keyspace: &mut Keyspace, region: u16, catalog: &Catalog) {
         derived::update(keyspace, region, database, |slot, _| {
             let Some(shards) = slot.get::<Shards>() else { return };
             reclaim::later(Vec::from_iter(shards.list.extract_if(.., |shard| is_obsolete(database, shard))));
-            shards.bytes = shards.list.iter().map(Shard::bytes).sum();
+            std::mem::take(shards).list.into_iter().enumerate().for_each(|(at, shard)| shards.add(at, shard));
             if shards.list.is_empty() {
                 slot.clear();
             }
@@ -98,23 +145,40 @@ fn drop_obsolete(keyspace: &mut Keyspace, region: u16, catalog: &Catalog) {
 }
 
 /// Does one slice of background work: begins and drops shards, and indexes keys. Returns whether more may be left.
-pub fn maintain(keyspace: &mut Keyspace, catalog: &Catalog, may_build: bool) -> bool {
-    let mut budget = SLICE;
-    (0..keyspace.regions()).for_each(|region| drop_obsolete(keyspace, region, catalog));
-    for record in catalog.iter() {
-        for region in 0..keyspace.regions() {
-            let Some((_, shard)) = find(keyspace, region, record) else { continue };
-            if (shard.is_some_and(Shard::has_changes) || may_build && shard.is_none_or(Shard::is_building))
-                && let Ok(schema) = Schema::of(record)
-            {
-                update(keyspace, region, record, &schema, &mut |it, items| it.catch_up(items, may_build, &mut budget));
-            }
-            if budget == 0 {
-                return true;
-            }
+/// Nothing is built in the databases that are `full`.
+pub fn maintain(keyspace: &mut Keyspace, catalog: &Catalog, full: &[DatabaseNo]) -> bool {
+    let (mut budget, mut due) = (SLICE, Vec::new());
+    for region in 0..keyspace.regions() {
+        drop_obsolete(keyspace, region, catalog);
+        for record in catalog.iter() {
+            let depth = if full.contains(&record.database) { Depth::Changes } else { Depth::Words };
+            // Shards are begun before any is built, so that they share the scan. Changes may never end.
+            let rank = match find(keyspace, region, record) {
+                Some((_, None)) if depth > Depth::Changes => 0,
+                Some((_, Some(shard))) if shard.is_building(depth) => 1,
+                Some((_, Some(shard))) if shard.has_changes() => 2,
+                _ => continue,
+            };
+            due.push((rank, region, record, depth));
+        }
+        if due.iter().any(|(rank, ..)| *rank == 1) {
+            break;
         }
     }
-    false
+    due.sort_by_key(|(rank, ..)| *rank);
+    let mut has_more = false;
+    for (rank, region, record, depth) in due {
+        let Ok(schema) = Schema::of(record) else { continue };
+        update(keyspace, region, record, &schema, &mut |shard, items| match rank {
+            0 => budget = budget.saturating_sub(BEGIN_COST),
+            _ => shard.catch_up(items, depth, &mut budget),
+        });
+        if budget == 0 {
+            return true;
+        }
+        has_more |= rank < 2;
+    }
+    has_more
 }
 
 /// The totals of each index, by its id. They include expired keys that are not removed yet.

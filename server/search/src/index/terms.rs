@@ -1,4 +1,4 @@
-//! The inverted index of a TAG or TEXT field. It also lists each document's terms, so that a removal needs no old value.
+//! The inverted index of a TAG or TEXT field. It lists each document's terms, so that a removal needs no old value.
 
 use super::lists::Lists;
 use crate::query::Pattern;
