@@ -27,7 +27,8 @@ pub struct Error(pub String);
 
 impl Error {
     pub fn timeout() -> Self {
-        Self("ERR Timeout limit was reached: raise the search's TIMEOUT, or narrow its query".into())
+        let causes = "a partition is unreachable, the index is being built, or the query is too broad for its TIMEOUT";
+        Self(format!("ERR Timeout limit was reached: {causes}"))
     }
 }
 

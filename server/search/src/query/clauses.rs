@@ -34,6 +34,8 @@ impl Parser<'_> {
     /// What follows an `@`. Words are sought only in those of its fields that are also among the `outer` ones.
     pub fn field_clause(&mut self, outer: &Fields) -> Result<Expression> {
         let field = self.field()?;
+        let is_indexed = self.schema.fields[field].is_indexed;
+        let if_indexed = |filter| Some(if is_indexed { filter } else { Filter::Or(Vec::new()) });
         let filter = match &self.schema.fields[field].kind {
             FieldKind::Text { .. } => {
                 let fields = self.text_fields(field, outer)?;
@@ -44,10 +46,10 @@ impl Parser<'_> {
                 while patterns.is_empty() || self.input.eat("|") {
                     patterns.push(self.tag(field, *is_case_sensitive)?);
                 }
-                return self.input.expect("}").map(|()| Some(Filter::Tag { field, patterns }));
+                return self.input.expect("}").map(|()| if_indexed(Filter::Tag { field, patterns }));
             }
             FieldKind::Numeric if self.input.eat_pair(":", "[") => self.numeric_range(field)?,
-            FieldKind::Numeric => return self.comparison(field).map(Some),
+            FieldKind::Numeric => return self.comparison(field).map(if_indexed),
             FieldKind::Geo if self.input.eat_pair(":", "[") => self.circle(field)?,
             FieldKind::Vector(spec) if self.input.eat_pair(":", "[") => {
                 self.input.expect("VECTOR_RANGE")?;
@@ -56,25 +58,33 @@ impl Parser<'_> {
             }
             _ => return Err(self.wrong_kind(field)),
         };
-        self.input.expect("]").map(|()| Some(filter))
+        self.input.expect("]").map(|()| if_indexed(filter))
     }
 
     fn field(&mut self) -> Result<FieldNo> {
         let (offset, name) = (self.input.offset() - 1, self.input.word()?);
-        match self.schema.field_named(&name) {
-            Some(field) if self.schema.fields[field].is_indexed => Ok(field),
-            Some(_) => Err(Error(format!("ERR Field `{}` has NOINDEX, and cannot be searched", excerpt(&name)))),
-            None => Err(Error(format!("ERR Unknown field at offset {offset} near {}", excerpt(&name)))),
+        let field = self.schema.field_named(&name);
+        field.ok_or_else(|| Error(format!("ERR Unknown field at offset {offset} near {}", excerpt(&name))))
+    }
+
+    fn check_indexed(&self, field: FieldNo) -> Result<()> {
+        match &self.schema.fields[field] {
+            field if field.is_indexed => Ok(()),
+            field => Err(Error(format!("ERR Field `{}` has NOINDEX, and cannot be searched", excerpt(&field.name)))),
         }
     }
 
     fn wrong_kind(&self, field: FieldNo) -> Error {
         let field = &self.schema.fields[field];
-        self.input.error(&format!(
-            "the clause does not suit the {} field `{}`",
-            field.kind.name(),
-            excerpt(&field.name)
-        ))
+        let (kind, name) = (field.kind.name(), excerpt(&field.name));
+        let form = match field.kind {
+            FieldKind::Text { .. } => "word",
+            FieldKind::Tag { .. } => "{tag}",
+            FieldKind::Numeric => &format!("[min max], @{name}==5 or @{name}>5"),
+            FieldKind::Geo => "[longitude latitude radius unit]",
+            FieldKind::Vector(_) => "[VECTOR_RANGE radius $vector]",
+        };
+        self.input.error(&format!("the clause does not suit the {kind} field `{name}`: write @{name}:{form}"))
     }
 
     fn text_fields(&mut self, first: FieldNo, outer: &Fields) -> Result<Fields> {
@@ -100,6 +110,7 @@ impl Parser<'_> {
     pub fn missing(&mut self) -> Result<Filter> {
         self.input.expect("@")?;
         let field = self.field()?;
+        self.check_indexed(field)?;
         if !self.schema.fields[field].indexes_missing {
             let name = excerpt(&self.schema.fields[field].name);
             return Err(Error(format!("ERR 'ismissing' requires field '{name}' to be defined with 'INDEXMISSING'")));
@@ -190,6 +201,7 @@ impl Parser<'_> {
     }
 
     fn add_vector(&mut self, field: FieldNo, spec: &VectorSpec, blob: &[u8], goal: Goal) -> Result<usize> {
+        self.check_indexed(field)?;
         if self.vectors.len() == VECTOR_CLAUSES_MAX {
             return Err(Error(format!("ERR A query is limited to {VECTOR_CLAUSES_MAX} vector clauses")));
         }

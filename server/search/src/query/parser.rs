@@ -12,6 +12,7 @@ use super::proximity::Proximity;
 use super::{Fields, Filter, Pattern, Phrase, Query, QueryOptions, VectorClause};
 use crate::schema::{FieldKind, Schema, WEIGHT_MAX};
 use crate::{Error, FieldNo, Result, text};
+use std::borrow::Cow;
 
 const DEPTH_MAX: usize = 64;
 const PHRASE_WORDS_MAX: usize = 256;
@@ -26,6 +27,8 @@ pub(super) struct Parser<'a> {
     pub schema: &'a Schema,
     pub options: QueryOptions<'a>,
     pub vectors: Vec<VectorClause>,
+    /// The fields of words without a field modifier, which are recognized by sharing this allocation.
+    all_fields: Fields,
     depth: usize,
 }
 
@@ -33,10 +36,11 @@ impl Query {
     /// # Errors
     /// If the query is malformed, does not suit the schema, exceeds a limit, or has a form that is not supported.
     pub fn parse(query: &[u8], schema: &Schema, options: QueryOptions<'_>) -> Result<Self> {
-        let mut parser = Parser { input: Input::new(query, options)?, schema, options, vectors: Vec::new(), depth: 0 };
+        let input = Input::new(query, options)?;
         let fields = schema.fields.iter().enumerate();
         let fields = fields.filter(|(_, it)| it.is_indexed && matches!(it.kind, FieldKind::Text { .. }));
-        let fields = fields.map(|(number, _)| number).collect();
+        let fields: Fields = fields.map(|(number, _)| number).collect();
+        let mut parser = Parser { input, schema, options, vectors: Vec::new(), all_fields: fields.clone(), depth: 0 };
         parser.input.skip_separators();
         let filter = if parser.input.rest.is_empty() { None } else { parser.list(&fields)? };
         let mut filter = filter.unwrap_or(Filter::Or(Vec::new()));
@@ -62,6 +66,15 @@ fn greatest_weight(filter: &Filter) -> f64 {
         Filter::Not(operand) | Filter::Optional(operand) => greatest_weight(operand),
         Filter::Weighted(weight, operand) => weight.max(1.0) * greatest_weight(operand),
         _ => 1.0,
+    }
+}
+
+fn requires_word(filter: &Filter) -> bool {
+    match filter {
+        Filter::And(operands) => operands.iter().any(requires_word),
+        Filter::Or(operands) => operands.iter().all(requires_word),
+        Filter::Weighted(_, operand) => requires_word(operand),
+        _ => matches!(filter, Filter::Word { .. } | Filter::Phrase { .. }),
     }
 }
 
@@ -103,12 +116,28 @@ impl Parser<'_> {
             self.input.skip_separators();
             let is_last = matches!(self.input.rest, [] | [b')' | b'=', ..]);
             if is_last || self.input.eat("|") != unions_bind_tighter {
-                outer.extend(join_inner(std::mem::take(&mut inner)));
+                outer.extend(self.without_stop_words(join_inner(std::mem::take(&mut inner))));
             }
             if is_last {
-                return Ok(join_outer(outer));
+                return Ok(self.without_stop_words(join_outer(outer)));
             }
         }
+    }
+
+    /// Leaves quoted and substituted stop words out of an intersection that requires another word.
+    fn without_stop_words(&self, expression: Expression) -> Expression {
+        let Some(Filter::And(mut operands)) = expression else { return expression };
+        let is_kept = |operand: &Filter| match operand {
+            Filter::Word { fields, pattern: Pattern::Exact(word) | Pattern::Stemmed { word, .. } } => {
+                !Fields::ptr_eq(fields, &self.all_fields) || !self.schema.stop_words.contains(word)
+            }
+            _ => true,
+        };
+        if operands.len() > 1 && operands.iter().any(|it| is_kept(it) && requires_word(it)) {
+            operands.retain(is_kept);
+            return all_of(operands);
+        }
+        Some(Filter::And(operands))
     }
 
     fn operand(&mut self, fields: &Fields) -> Result<Expression> {
@@ -149,7 +178,9 @@ impl Parser<'_> {
             return self.missing().map(Some);
         }
         if let Some(text) = self.input.quoted()? {
-            return self.phrase(text, fields).map(Some);
+            let phrase = self.phrase(text, fields)?;
+            let has_no_words = matches!(&phrase, Filter::Or(operands) if operands.is_empty());
+            return Ok((!has_no_words || !Fields::ptr_eq(fields, &self.all_fields)).then_some(phrase));
         }
         if matches!(self.input.rest, [b'*', b'"' | b'\'', ..]) {
             return Err(self.input.error("a wildcard before a phrase is not supported"));
@@ -206,7 +237,7 @@ impl Parser<'_> {
         let parameter = self.input.parameter()?;
         let word = match parameter {
             Some(value) => text::fold(value).into_owned(),
-            None => text::fold(&self.input.word()?).into_owned(),
+            None => text::fold(&self.word()?).into_owned(),
         };
         self.check_empty(&word, fields)?;
         if distance > 0 {
@@ -224,6 +255,14 @@ impl Parser<'_> {
             }
             pattern => Some(pattern),
         })
+    }
+
+    fn word(&mut self) -> Result<Cow<'_, [u8]>> {
+        let word = self.input.word()?;
+        if self.input.rest.starts_with(b":") && self.schema.field_named(&word).is_some() {
+            return Err(self.input.error(&format!("to search a field, write `@{}:`", text::excerpt(&word))));
+        }
+        Ok(word)
     }
 
     /// Reads the `*` at the end of a word or tag, if there is one.

@@ -108,6 +108,7 @@ fn queries_of_langgraph_and_redis_om() {
 fn dialects_differ_in_precedence() {
     for (query, first, second) in [
         ("@p:red fox", "and(p:red p:fox)", "and(p:red fox)"),
+        ("'the' fox", "fox", "fox"),
         ("@p:the fox", "p:fox", "fox"),
         ("@p:red|fox", "or(p:red p:fox)", "or(p:red fox)"),
         ("-red fox", "-and(red fox)", "and(-red fox)"),
@@ -125,7 +126,10 @@ fn other_forms() {
     let cases = [
         ("", "or()"),
         ("the -of", "or()"),
-        (r#""of the" fox"#, "and(or() fox)"),
+        (r#""of the" fox"#, "fox"),
+        (r#"$stop "The" fox | $stop (red|old)"#, "or(fox or(red old))"),
+        ("$stop @t:{x} -fox", "and(it t:<x> -fox)"),
+        ("@p|q:$stop @p:'of the' fox", "and(it or() fox)"),
         (r"-20 -\20", "and(<-20> -20)"),
         ("@q|p:Fox, why?", "and(fox why)"),
         (r#"@c:{$odd | "a|b"* | ""} @q:'' @p:$stop"#, "and(c:<A} | *>/a|b*/<> q:<> p:it)"),
@@ -159,8 +163,11 @@ fn bad_queries_get_short_errors() {
         ("%$big%", "128 bytes"),
         ("$none", "No such parameter `none`"),
         ("x @y:z", "Unknown field at offset 2 near y"),
-        ("@x:y", "NOINDEX"),
-        ("@t:x", "TAG field `t`"),
+        ("ismissing(@x)", "NOINDEX"),
+        ("@t:x", "TAG field `t`: write @t:{tag}"),
+        ("@n:900", "write @n:[min max]"),
+        ("@n:>5", "or @n>5"),
+        ("p:bike", "write `@p:`"),
         ("@p:{x}", "TEXT field `p`"),
         ("@p|n:x", "NUMERIC field `n`"),
         ("*=>[KNN 1 @g $vector]", "GEO field `g`"),

@@ -148,7 +148,8 @@ impl<'a> Options<'a> {
             (Aggregate, b"WITHCURSOR") => self.cursor = Some(words.cursor()?),
             _ => {
                 let command = if kind == Search { "FT.SEARCH" } else { "FT.AGGREGATE" };
-                return Err(Error(format!("ERR the argument '{}' of {command} is not supported", shown(words.option))));
+                let (option, advice) = (shown(words.option), "if it is part of the query, quote the whole query");
+                return Err(Error(format!("ERR the argument '{option}' of {command} is not supported: {advice}")));
             }
         }
         Ok(())

@@ -139,6 +139,7 @@ fn searches_sort_page_and_project() {
         @v:[VECTOR_RANGE#1#$p]=>{$YIELD_DISTANCE_AS:far} SORTBY far NOCONTENT -> [3 d b c]
         * SORTBY other -> ERR Property `other` not loaded nor in schema
         * HIGHLIGHT -> ERR the argument 'HIGHLIGHT'
+        fast bike -> ERR the argument 'bike' of FT.SEARCH is not supported: if it is part of the query, quote
         * DIALECT 3 -> ERR DIALECT 3
         * LIMIT 1 1000000 -> ERR LIMIT exceeds
         * RETURN 99 n -> ERR Bad arguments for RETURN

@@ -89,6 +89,15 @@ impl<'a> Arguments<'a> {
         list.ok_or_else(|| bad(option, "a count, and that many arguments"))
     }
 
+    fn list_before_schema(&mut self, option: &str) -> Result<&'a [&'a [u8]]> {
+        let list = self.list(option)?;
+        let has_schema = |arguments: &[&[u8]]| arguments.iter().any(|it| it.eq_ignore_ascii_case(b"SCHEMA"));
+        if has_schema(list) && !has_schema(self.0) {
+            return Err(bad(option, &format!("a count lower than {}, which includes SCHEMA", list.len())));
+        }
+        Ok(list)
+    }
+
     fn choice<T: Copy>(&mut self, option: &str, choices: &[(&str, T)]) -> Result<T> {
         let name = keyword(self.value(option)?);
         let choice = choices.iter().find(|it| it.0 == name);
@@ -102,8 +111,8 @@ impl<'a> Arguments<'a> {
             match option.as_str() {
                 "SCHEMA" => break,
                 "ON" => key_type = self.choice(&option, KEY_TYPES)?,
-                "PREFIX" => prefixes.extend(self.list(&option)?.iter().map(|prefix| prefix.to_vec())),
-                "STOPWORDS" => stop_words = StopWords::new(self.list(&option)?),
+                "PREFIX" => prefixes.extend(self.list_before_schema(&option)?.iter().map(|prefix| prefix.to_vec())),
+                "STOPWORDS" => stop_words = StopWords::new(self.list_before_schema(&option)?),
                 "SCORE" => score = self.number(&option, 1.0)?,
                 "LANGUAGE" => self.choice(&option, &[("ENGLISH", ())])?,
                 _ => return Err(unsupported(&option)),
@@ -183,6 +192,11 @@ impl<'a> Arguments<'a> {
         let algorithm = self.choice("VECTOR", ALGORITHMS)?;
         let is_hnsw = algorithm == Algorithm::Hnsw;
         let mut list = Self(self.list("VECTOR")?);
+        let count = list.0.len();
+        let miscounted = |expected| bad("VECTOR", &format!("{expected} within the count of {count} arguments"));
+        if !count.is_multiple_of(2) {
+            return Err(miscounted("pairs of a name and a value"));
+        }
         let (mut element, mut metric, mut dimensions, mut ef_runtime) = (None, None, None, 10);
         let mut tuning = if is_hnsw { vec![("M", 16.0), ("ef_construction", 200.0)] } else { Vec::new() };
         let mut tune = |name, value| match tuning.iter_mut().find(|it| it.0 == name) {
@@ -204,7 +218,7 @@ impl<'a> Arguments<'a> {
             }
         }
         let (Some(element), Some(metric), Some(dimensions)) = (element, metric, dimensions) else {
-            return Err(bad("VECTOR", "TYPE, DIM and DISTANCE_METRIC"));
+            return Err(miscounted("TYPE, DIM and DISTANCE_METRIC"));
         };
         Ok(VectorSpec { algorithm, element, metric, dimensions, ef_runtime, tuning })
     }
