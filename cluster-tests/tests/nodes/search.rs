@@ -93,7 +93,7 @@ fn each_key_is_found_once_while_keys_migrate_and_a_leader_dies() {
     assert_eq!(call(&mut client, script), "2000");
     let opened = call(&mut client, "FT.AGGREGATE i * LOAD 1 @n WITHCURSOR COUNT 1");
     let read = format!("FT.CURSOR READ i {}", opened.rsplit(' ').next().unwrap());
-    until(&mut other, &read, &format!("only node {}", cluster[(victim + 1) % 5].name()));
+    until(&mut other, &read, &format!(":{}, and only", cluster[(victim + 1) % 5].address().port()));
     until(&mut client, "ACL SETUSER u on >p +@all ~d:1*", "OK");
     until(&mut other, "AUTH u p", "OK");
     assert!([COUNT, script].iter().all(|command| call(&mut other, command).contains("NOPERM")));

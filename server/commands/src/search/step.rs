@@ -119,7 +119,7 @@ impl<'a> Step<'a> {
     }
 
     /// Searches the selected database: all of its keys, or `only` some.
-    pub(super) fn rows(
+    pub fn rows(
         &self,
         node: &dyn NodePort,
         context: &mut Context<'_>,

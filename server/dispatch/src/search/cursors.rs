@@ -79,9 +79,10 @@ impl Cursors {
         taken.map(|(_, open)| open.cursor).ok_or_else(|| {
             let (topology, no) = (self.router.routes.topology(), NodeNo((id >> RANDOM_BITS) as u32));
             match topology.node(no).filter(|_| no != topology.me) {
-                Some(node) => {
-                    failed(format_args!("ERR Cursor not found: only node {} has it, which opened it", node.name))
-                }
+                Some(node) => failed(format_args!(
+                    "ERR Cursor not found: it was opened at {}, and only that node has it",
+                    node.client
+                )),
                 None => CommandError::text("ERR Cursor not found: it has ended, or belongs to another index or user"),
             }
         })

@@ -18,6 +18,8 @@ use std::time::Duration;
 
 /// FT.INFO waits for this many slices of a partition's build, and then reports that it is under way.
 const INFO_SLICES_MAX: u32 = 64;
+/// During a migration, a step may look up the owner of each document, at this cost.
+const OWNER_COST: u64 = 100;
 const EVICTION_PAUSE: Duration = Duration::from_millis(1);
 
 pub(crate) struct Indexer {
@@ -124,7 +126,10 @@ impl Indexer {
             });
             let now = self.router.env.unix_ms().max(state.clock);
             let progress = preparation.step(&mut state.keyspace, now);
-            prepared.is_cheap = progress == Progress::Ready && request.cost(&state.keyspace, header) <= OFFLOAD_COST;
+            let is_migrating = state.keyspace.ownership().is_some_and(|own| !own.map.migrations.is_empty());
+            let filtered = if is_migrating { state.keyspace.len_of(record.database) as u64 } else { 0 };
+            prepared.is_cheap = progress == Progress::Ready
+                && request.cost(&state.keyspace, header).saturating_add(filtered * OWNER_COST) <= OFFLOAD_COST;
             return progress;
         };
         if !is_locked {

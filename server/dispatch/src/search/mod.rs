@@ -188,13 +188,17 @@ impl Searches {
         spec: &CommandSpec,
         words: &[&[u8]],
     ) -> RoutedBatch {
-        let (mut bytes, scope) = (BytesMut::new(), if map.is_single { Scope::All } else { Scope::OwnOnly });
+        let (mut bytes, scope) = (BytesMut::new(), scope_of(map));
         encode_words(&mut bytes, spec, CommandOptions { database, scope, ..Default::default() }, words.iter().copied());
         let mut step = self.router.step(id, bytes, ClientId::NONE);
         // It completes a change of mode that holds it up.
         step.batch.keyed = true;
         step
     }
+}
+
+fn scope_of(map: &KeyMap) -> Scope {
+    if map.is_single { Scope::All } else { Scope::OwnOnly }
 }
 
 /// The reply to a step; `None` if the mode has changed.

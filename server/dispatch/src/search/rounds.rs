@@ -1,7 +1,9 @@
 //! The rounds of a search. In each, every partition answers once, under one [reference map](Reference).
 
-use super::{BYTE_COST, RETRY_PAUSE, SearchError, Searches, reply_of};
+use super::{BYTE_COST, RETRY_PAUSE, SearchError, Searches, reply_of, scope_of};
 use crate::batch::{Delivery, RoutedBatch};
+use crate::local_check::{WholePartition, check_local};
+use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::{BoxFuture, join_all};
 use futures::stream::FuturesUnordered;
@@ -10,10 +12,11 @@ use larder_base::planted::{Bug, planted};
 use larder_commands::search::reference::Reference;
 use larder_commands::search::step::{Answer, SEARCH_STEP, Step, contain};
 use larder_commands::search::{Access, failed};
-use larder_engine::CommandSpec;
 use larder_engine::exec::budget::request_bytes_max;
 use larder_engine::exec::cost::Cost;
-use larder_keyspace::key_map::KeyMap;
+use larder_engine::exec::encoded_batch::CommandOptions;
+use larder_engine::{CommandError, CommandSpec};
+use larder_keyspace::key_map::{KeyMap, Ownership};
 use larder_search::results::Search;
 use std::sync::Arc;
 use std::time::Duration;
@@ -107,23 +110,41 @@ impl Searches {
 
     /// Asks one partition, wherever it is led, and waits for its answer.
     async fn ask(&self, step: &Step<'_>, round: Round, id: PartitionId, is_first: bool) -> Result<Round, SearchError> {
-        let delivery = self.deliver(step, &round.map, id, is_first, &round.search.header()).await?;
+        let header = round.search.header();
+        let prepared = self.indexer.prepare(self.router.partition(id), step, &header).await?;
+        let direct = async { prepared.is_cheap.then(|| self.read_directly(step, &round.map, id, &header)).flatten() };
+        if let Some(rows) = self.indexer.pacer.run(&self.router.env, direct).await {
+            return self.merge(round, rows?.into()).await;
+        }
+        let mut routed = self.encode(step, &round.map, id, is_first, &header);
+        routed.batch.needs_estimate = !prepared.is_cheap;
+        let delivery = self.indexer.pacer.run(&self.router.env, self.deliver(routed)).await;
         self.absorb(round, delivery).await
     }
 
-    async fn deliver(
+    /// The rows of a local partition, unless anything stands in the way. Encoding and delivering a step would cost
+    /// more than a selective search itself.
+    fn read_directly(
         &self,
         step: &Step<'_>,
         map: &KeyMap,
         id: PartitionId,
-        is_first: bool,
         header: &[u8],
-    ) -> Result<Delivery, SearchError> {
-        let router = &self.router;
-        let prepared = self.indexer.prepare(router.partition(id), step, header).await?;
-        let mut routed = self.encode(step, map, id, is_first, header);
-        routed.batch.needs_estimate = !prepared.is_cheap;
-        Ok(self.indexer.pacer.run(&router.env, async { router.deliver(&routed, router.now()).await }).await)
+    ) -> Option<Result<Vec<u8>, CommandError>> {
+        let (partition, now, scope) = (self.router.partition(id), self.router.now(), scope_of(map));
+        let mut state = partition.enter()?;
+        check_local(&mut state, partition, &WholePartition { scope, writes: false }, now.boot_ns).ok()?;
+        let last_change = state.keyspace.ownership().map_or(0, Ownership::last_change);
+        if state.keyspace.transactions().has_locks() || !map.is_single && last_change != map.last_change_of(id) {
+            return None;
+        }
+        let options = CommandOptions { database: step.record.database, scope, ..Default::default() };
+        let mut context = state.context(now.wall(), now.tick, options, self.router.next_seed());
+        Some(contain(|| step.rows(&*self.router.node, &mut context, header, None)))
+    }
+
+    fn deliver(&self, routed: RoutedBatch) -> BoxFuture<'_, Delivery> {
+        Box::pin(async move { self.router.deliver(&routed, self.router.now()).await })
     }
 
     /// Has the leaders build what a search in a transaction will need, before that takes its locks. Errors are left to
@@ -133,7 +154,14 @@ impl Searches {
             let Ok(step) = contain(|| Step::begin(spec, &access, access.args)) else { return };
             let map = self.router.routes.key_map();
             let partitions = map.partitions().into_iter().filter(|id| map.holder(*id) == *id);
-            join_all(partitions.map(|id| self.deliver(&step, &map, id, false, &[]))).await;
+            let (step, map) = (&step, &map);
+            let build = |id| async move {
+                match self.router.partition(id) {
+                    partition if partition.leads() => drop(self.indexer.prepare(partition, step, &[]).await),
+                    _ => drop(self.deliver(self.encode(step, map, id, false, &[])).await),
+                }
+            };
+            join_all(partitions.map(build)).await;
         })
     }
 
@@ -147,6 +175,10 @@ impl Searches {
         map.iter().for_each(|map| self.router.routes.observe_key_map(map));
         let Some(rows) = rows else { return Ok(Round { is_valid: false, ..round }) };
         round.map = map.unwrap_or(round.map);
+        self.merge(round, rows).await
+    }
+
+    async fn merge(&self, mut round: Round, rows: Bytes) -> Result<Round, SearchError> {
         let cost = rows.len() as Cost * BYTE_COST;
         Ok(self.compute(cost, move || round.search.absorb(rows).map(|()| round).map_err(failed)).await?)
     }
