@@ -58,10 +58,11 @@ def port_list(text: str) -> list[int]:
     return [port for ends in ranges for port in range(int(ends[0]), int(ends[-1]) + 1)]
 
 
-def argument_parser(description: str) -> argparse.ArgumentParser:
+def argument_parser(description: str, needs_redis: bool = True) -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--larder", type=executable, default="larder", metavar="PROGRAM")
-    parser.add_argument("--redis", type=executable, default="redis-server", metavar="PROGRAM")
+    if needs_redis:
+        parser.add_argument("--redis", type=executable, default="redis-server", metavar="PROGRAM")
     parser.add_argument("--ports", type=port_list, default="6400-6499", help="free ports (default: %(default)s)")
     return parser
 
