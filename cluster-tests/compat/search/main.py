@@ -31,13 +31,15 @@ class Nodes:
                 self.refused.append(address)
                 raise PermissionError(f"{address} is not a node")
 
-    @pytest.fixture(params=[2, 3], ids=["resp2", "resp3"])
+    # With `protocol=3` alone, redis-py returns raw maps, which RedisVL cannot read from any server.
+    @pytest.fixture(params=["protocol=2", "protocol=3&legacy_responses=false"], ids=["resp2", "resp3"])
     def url(self, request):
-        return f"redis://{HOST}:{next(self.turns)}?protocol={request.param}&socket_timeout=60"
+        return f"redis://{HOST}:{next(self.turns)}?socket_timeout=60&{request.param}"
 
     @pytest.fixture
     def client(self, url):
-        with Redis.from_url(url, decode_responses=True) as client:
+        """For RESP3 it has redis-py's defaults, which convert replies to the shapes of RESP2."""
+        with Redis.from_url(url.partition("&protocol=3")[0], decode_responses=True) as client:
             yield client
 
     @pytest.fixture

@@ -22,8 +22,11 @@ def test_cache_spares_the_model(url, name):
 
 
 @pytest.fixture
-def histories(url, name):
-    histories = [RedisChatMessageHistory(user, url, f"{name}:", index_name=name) for user in ("user-1", "user-2")]
+def histories(client, url, name):
+    options = {"key_prefix": f"{name}:", "index_name": name, "redis_client": client}
+    # The library cannot read the definition of an existing index in RESP3, where it is a map.
+    options["overwrite_index"] = "protocol=3" in url
+    histories = [RedisChatMessageHistory(user, **options) for user in ("user-1", "user-2")]
     for history in histories:
         history.add_user_message(UNRELATED)
         history.add_ai_message("Six minutes")

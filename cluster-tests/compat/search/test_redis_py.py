@@ -85,3 +85,11 @@ def test_alias_switches_to_a_new_index(index, name):
     second.aliasdel(alias.index_name)
     with pytest.raises(ResponseError, match="(?i)no such index"):
         alias.search("*")
+
+
+def test_field_without_an_index_sorts_but_never_matches(index, name):
+    other, options = index.client.ft(f"{name}-other"), {"no_index": True, "sortable": True}
+    fields = [TextField("title", **options), TagField("kind", **options), NumericField("price", **options)]
+    other.create_index(fields, definition=IndexDefinition(prefix=[f"{name}:"]))
+    assert prices(other, Query("*")) == [300, 700, 900]
+    assert prices(other, Query("(@title:bike) | @kind:{road} | @price:[0 +inf] | @price>0")) == []
