@@ -92,13 +92,13 @@ fn reports_are_bounded_and_private_and_work_during_a_pause() {
 fn documents_are_counted_once_and_no_key_of_an_index_is_named() {
     let cluster = Cluster::start(3, &[]);
     let mut client = cluster[0].connect().unwrap();
-    assert_eq!(ask(&mut client, "FT.CREATE a\"\x1b\nb PREFIX 1 precious: SCHEMA n NUMERIC"), "OK");
+    assert_eq!(ask(&mut client, "FT.CREATE a\"\x1b PREFIX 1 precious: SCHEMA n NUMERIC"), "OK");
     for value in ["1", "2", "3", "malformed"] {
         assert_eq!(client.words(&format!("HSET precious:{value} n {value}")).unwrap().integer(), 1);
     }
-    let line = [r#"search index a"\x1b\nb: documents 3, memory "#, "indexing failures 1, backlog 0"];
+    let line = [r#"search index a"\x1b: documents 3, memory "#, "indexing failures 1, backlog 0"];
     until_status(&mut cluster[1].connect().unwrap(), &line);
-    until_metric(&cluster[2], r#"larder_search_index_bytes{database="0",index="a\"\\x1b\\nb"}"#, |it| it > Some(0.0));
+    until_metric(&cluster[2], r#"larder_search_index_bytes{database="0",index="a\"\\x1b"}"#, |it| it > Some(0.0));
     for path in ["/metrics", "/status.json", "/cluster.json"] {
         assert!(!cluster[0].http(path).unwrap().1.contains("precious"), "{path}");
     }

@@ -77,7 +77,7 @@ fn indexes_that_cannot_be_read_are_named() {
     following.wait_for("caught up but incomplete");
     assert_ends(following.switch_over(), 1, "FT.CREATE late");
     there.words("ACL SETUSER default -time").unwrap();
-    assert_ends(import(&url, node, &[]), 1, "left out: search indexes (NOPERM");
+    assert_ends(import(&url, node, &[]), 1, "left out: search indexes that the source does not list (NOPERM");
 }
 
 #[test]

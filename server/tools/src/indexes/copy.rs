@@ -64,7 +64,8 @@ pub(crate) struct Refusal<'a> {
 impl Indexes {
     /// Describes what was not copied of these.
     pub(crate) fn describe(&self, refusals: &[Refusal<'_>]) -> Vec<String> {
-        let unlisted = self.unlisted.iter().map(|reason| format!("search indexes ({reason})"));
+        let unlisted =
+            self.unlisted.iter().map(|reason| format!("search indexes that the source does not list ({reason})"));
         unlisted.chain(refusals.iter().map(|it| format!("search index {} ({})", it.index, it.reason))).collect()
     }
 }
