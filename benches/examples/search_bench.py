@@ -141,8 +141,6 @@ class Benchmark:
         return f"recall {hits / wanted:.3f} of {wanted}" if wanted else "no matches"
 
     def report(self, server: Server, case: Case, commands: list[Command]) -> None:
-        # A tag is indexed when a query first names it.
-        server.client.execute_command(*commands[0])
         reference_ms, start = self.faiss_ms(), cpu_s(server)
         replies = [server.client.execute_command(*command) for command in commands]
         cpu_ms = (cpu_s(server) - start) * 1e3 / len(commands)

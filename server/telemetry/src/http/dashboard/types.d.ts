@@ -75,6 +75,7 @@ declare function write(element: Element, text: string | number): void;
 declare function element<K extends keyof HTMLElementTagNameMap>(name: K, ...children: (Node | string)[]): HTMLElementTagNameMap[K];
 declare function shape(name: string, attributes: Record<string, string | number>, ...children: (Node | string)[]): SVGElement;
 declare function each<T, E extends Element>(parent: Element, items: T[], create: () => E, show: (child: E, item: T) => void): void;
+declare function table(table: HTMLElement, rows: string[][]): void;
 declare function gauge(bar: Element, share?: number): void;
 declare function number(value: Figure, digits?: number): string;
 declare function rate(value: number): string;
