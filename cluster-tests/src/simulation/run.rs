@@ -103,9 +103,8 @@ async fn run(seed: u64, judge: Arc<Judge>, counters: Arc<Counters>, shape: Shape
     let transactions = cluster.take_transactions();
     let metadata = cluster.metadata.latest_state();
     // The planner may begin a migration at rest, too. Its keys are then not where the plan says.
-    stable.retain(|_| metadata.plan == at_rest.plan);
     // A change of mode gives keys another leader, which does not know their exact order of use.
-    stable.retain(|_| metadata.keys.map_epoch == at_rest.keys.map_epoch);
+    stable.retain(|_| metadata.plan == at_rest.plan && metadata.keys.map_epoch == at_rest.keys.map_epoch);
     let nodes = network.nodes();
     judge.finish(&Evidence {
         commands: &commands,
