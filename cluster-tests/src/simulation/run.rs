@@ -20,6 +20,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
+/// How often the final reads are repeated after a change of mode.
+const LATE_SWITCHES_MAX: usize = 4;
+
 /// The result of a run.
 pub struct Run {
     pub violation: Option<Violation>,
@@ -76,46 +79,43 @@ async fn run(seed: u64, judge: Arc<Judge>, counters: Arc<Counters>, shape: Shape
         mirror.finish(&cluster).await;
         settled = cluster.settle().await;
     }
-    let (before, at_rest) = (leaders(&cluster), cluster.metadata.latest_state());
-    let read = match &settled {
-        Ok(()) if !judge.is_broken() => read_all(&cluster, extras, shape.skew_ms()).await,
-        _ => Ok(0),
-    };
-    // Messages on their way to followers arrive meanwhile.
-    sleep(ms(300)).await;
-    let after = leaders(&cluster);
-    let mut stable: BTreeSet<PartitionId> =
-        before.iter().filter(|(id, leader)| after.get(id) == Some(leader)).map(|(id, _)| *id).collect();
+    let (mut at_rest, is_sound) = (cluster.metadata.latest_state(), settled.is_ok() && !judge.is_broken());
+    let reads = async { if is_sound { read_all(&cluster, extras, shape.skew_ms()).await } else { Ok(0) } };
+    let (mut read, mut stable) = with_stable_partitions(&cluster, reads).await;
     let line = match &read {
         Ok(_) if settled.is_ok() && !judge.is_broken() => extras.wait_in_line(&cluster).await,
         _ => Ok(()),
     };
     // The wait for decisions would take most of a run's time.
     let has_awaited_decisions = shape.has(Feature::Sharded) && seed % 16 == 15;
-    cluster.until_transactions_end(has_awaited_decisions).await;
-    cluster.until_nothing_is_proposed().await;
-    // Reads of several keys, the final ones too, prompt a merge. It must end like any other.
-    if settled.is_ok() && cluster.metadata.latest_state().keys != at_rest.keys {
-        settled = cluster.settle().await;
+    for _ in 0..LATE_SWITCHES_MAX {
+        cluster.until_transactions_end(has_awaited_decisions).await;
+        cluster.until_nothing_is_proposed().await;
+        // Reads of several keys, the final ones too, prompt a merge. It must end like any other.
+        if settled.is_ok() && cluster.metadata.latest_state().keys != at_rest.keys {
+            settled = cluster.settle().await;
+        }
+        let latest = cluster.metadata.latest_state();
+        if settled.is_err() || read.is_err() || judge.is_broken() || latest.keys.map_epoch == at_rest.keys.map_epoch {
+            break;
+        }
+        // A change of mode gives keys another leader, which may lack the latest reads.
+        (at_rest, (read, stable)) = (latest, with_stable_partitions(&cluster, cluster.read_all()).await);
     }
-    let commands = cluster.take_commands();
     let (pairs, queues) = cluster.take_histories();
-    let transactions = cluster.take_transactions();
     let metadata = cluster.metadata.latest_state();
     // The planner may begin a migration at rest, too. Its keys are then not where the plan says.
-    // A change of mode gives keys another leader, which does not know their exact order of use.
-    stable.retain(|_| metadata.plan == at_rest.plan && metadata.keys.map_epoch == at_rest.keys.map_epoch);
-    let nodes = network.nodes();
+    stable.retain(|_| metadata.plan == at_rest.plan);
     judge.finish(&Evidence {
-        commands: &commands,
+        commands: &cluster.take_commands(),
         pairs: &pairs,
-        transactions: &transactions,
+        transactions: &cluster.take_transactions(),
         queues: &queues,
         groups: &cluster.take_groups(),
         uses: &cluster.take_uses(),
         line: line.as_ref().err().map(String::as_str),
         metadata: &metadata,
-        nodes: &nodes,
+        nodes: &network.nodes(),
         unsettled: settled.as_ref().err().or(read.as_ref().err()).map(String::as_str),
         skew_ms: shape.skew_ms(),
         evicts: shape.has(Feature::MemoryLimit),
@@ -199,6 +199,15 @@ async fn read_all(cluster: &Cluster, extras: Extras, skew_ms: u64) -> Result<u64
         sleep(ms(100)).await;
     }
     cluster.read_all().await
+}
+
+/// Also returns the partitions that have kept their leader during the reads.
+async fn with_stable_partitions<T>(cluster: &Cluster, reads: impl Future<Output = T>) -> (T, BTreeSet<PartitionId>) {
+    let (before, result) = (leaders(cluster), reads.await);
+    // Messages on their way to followers arrive meanwhile.
+    sleep(ms(300)).await;
+    let after = leaders(cluster);
+    (result, before.iter().filter(|(id, leader)| after.get(id) == Some(leader)).map(|(id, _)| *id).collect())
 }
 
 /// The leader of each partition, and its term.
