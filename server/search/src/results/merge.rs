@@ -15,7 +15,7 @@ use larder_base::byte_reader::ByteReader;
 use larder_protocol::ReplyBuffer;
 use std::sync::Arc;
 
-/// From this offset on, a round of its own finds the beginning of a page, so that no content before it is read.
+/// From this offset on, no page reads the content of the rows before it.
 const DEEP_OFFSET: usize = 64;
 
 /// In each round, every partition answers once, in any order.
@@ -124,8 +124,11 @@ impl Search {
     }
 }
 
+/// From the second page on, a round of its own finds the beginning of the page, and reads no content.
 fn first_round_of_rows(plan: &Plan) -> Round {
-    let is_deep = plan.window().is_some_and(|window| window.offset >= DEEP_OFFSET && window.count > 0);
+    // KNN would scan its vectors twice.
+    let offset_min = |count| if plan.nearest.is_some() { DEEP_OFFSET } else { DEEP_OFFSET.min(count) };
+    let is_deep = plan.window().is_some_and(|window| window.offset >= offset_min(window.count) && window.count > 0);
     if is_deep && plan.reads_content() { Round::Ranks } else { Round::Rows }
 }
 

@@ -144,7 +144,10 @@ impl<'a> Options<'a> {
                     self.pipeline.push(Clause::Limit(Window { offset: 0, count }));
                 }
             }
-            (Aggregate, b"LIMIT") => self.pipeline.push(Clause::Limit(words.window()?)),
+            (Aggregate, b"LIMIT") => match words.window()? {
+                Window { offset: 1.., count: 0 } => return Err(words.expected("an offset of 0 if the count is 0")),
+                window => self.pipeline.push(Clause::Limit(window)),
+            },
             (Aggregate, b"WITHCURSOR") => self.cursor = Some(words.cursor()?),
             _ => {
                 let command = if kind == Search { "FT.SEARCH" } else { "FT.AGGREGATE" };

@@ -163,6 +163,7 @@ fn aggregations_run_their_clauses_in_order() {
         @g:{p} ADDSCORES LOAD 2 @__key n -> [2 [__score 1 __key a n 10] [__score 1 __key c]]
         * LOAD * FILTER @other>6 -> [1 [other 7 n 1700000000.123456 v E]]
         * FILTER @g=='q' LIMIT 0 0 -> [2]
+        * LIMIT 5 0 -> ERR Bad arguments for LIMIT
         * SORTBY 3 @g DESC @t MAX 3 LIMIT 1 9 -> [5 [g q t fig] [g p t Pear]]
         * LIMIT 0 2 SORTBY 1 @n APPLY @n*2 AS n -> [5 [n 18] [n 20]]
         * SORTBY 1 @t FILTER @n<11 LIMIT 1 1 -> [3 [t fig n 9]]
@@ -222,12 +223,13 @@ fn words_are_counted_only_for_scores() {
 }
 
 #[test]
-fn a_deep_page_ships_no_earlier_content() {
+fn a_later_page_ships_no_earlier_content() {
     let mut cluster = Cluster::new(SCHEMA, &many_hashes(), 4);
-    for query in ["* SORTBY n", "*=>[KNN#1000#@v#$p] PARAMS 2 p 0 DIALECT 2"] {
-        let reply = cluster.run(Kind::Search, &format!("{query} LIMIT 599 2 RETURN 1 body")).unwrap();
-        assert_eq!(reply, "[900 k898 [body <<898>>] k002 [body <<2>>]]");
-        assert_eq!(cluster.finished.used, ["k898", "k002"]);
+    let (sorted, nearest) = ("* SORTBY n", "*=>[KNN#1000#@v#$p] PARAMS 2 p 0 DIALECT 2");
+    for (query, offset, first, second) in [(sorted, 599, 898, 2), (nearest, 599, 898, 2), (sorted, 2, 6, 9)] {
+        let reply = cluster.run(Kind::Search, &format!("{query} LIMIT {offset} 2 RETURN 1 body")).unwrap();
+        assert_eq!(reply, format!("[900 k{first:03} [body <<{first}>>] k{second:03} [body <<{second}>>]]"));
+        assert_eq!(cluster.finished.used, [first, second].map(|no| format!("k{no:03}")));
         assert!(cluster.answers.concat().windows(2).filter(|it| it == b"<<").count() <= 4 * 2);
     }
 }
