@@ -2,6 +2,21 @@
 
 use super::{ElementType, VectorSpec};
 
+/// Calls `$work` with a blob, a function that decodes one of its elements, and further arguments.
+macro_rules! with_elements {
+    ($element:expr, $blob:expr, $work:ident $(, $argument:expr)*) => {{
+        let short = |bytes| u32::from(u16::from_le_bytes(bytes));
+        match $element {
+            ElementType::Float64 => $work($blob, f64::from_le_bytes $(, $argument)*),
+            ElementType::Float32 => $work($blob, |it| f32::from_le_bytes(it).into() $(, $argument)*),
+            ElementType::Float16 => $work($blob, |it| from_float16(short(it)).into() $(, $argument)*),
+            ElementType::BFloat16 => $work($blob, |it| f32::from_bits(short(it) << 16).into() $(, $argument)*),
+            ElementType::Int8 => $work($blob, |it| i8::from_le_bytes(it).into() $(, $argument)*),
+            ElementType::UInt8 => $work($blob, |it| u8::from_le_bytes(it).into() $(, $argument)*),
+        }
+    }};
+}
+
 impl VectorSpec {
     pub fn blob_bytes(&self) -> usize {
         let element_bytes = match self.element {
@@ -36,22 +51,32 @@ impl VectorSpec {
         if blob.len() != self.blob_bytes() {
             return None;
         }
-        let shorts = blob.as_chunks().0.iter().map(|bytes| u32::from(u16::from_le_bytes(*bytes)));
-        let numbers: Vec<f64> = match self.element {
-            ElementType::Float64 => blob.as_chunks().0.iter().map(|bytes| f64::from_le_bytes(*bytes)).collect(),
-            ElementType::Float32 => blob.as_chunks().0.iter().map(|bytes| f32::from_le_bytes(*bytes).into()).collect(),
-            ElementType::Float16 => shorts.map(|bits| from_float16(bits).into()).collect(),
-            ElementType::BFloat16 => shorts.map(|bits| f32::from_bits(bits << 16).into()).collect(),
-            ElementType::Int8 => blob.iter().map(|byte| byte.cast_signed().into()).collect(),
-            ElementType::UInt8 => blob.iter().map(|&byte| byte.into()).collect(),
-        };
+        let numbers = with_elements!(self.element, blob, decoded);
         // Only a finite number times zero is zero. Unlike a test of each number, this has no branches.
         (sum_pairs(&numbers, &numbers, |number, _| number * 0.0) == 0.0).then_some(numbers)
     }
+
+    /// [`sum_pairs`] of a blob's elements and as many numbers.
+    pub(super) fn sum_with(&self, blob: &[u8], numbers: &[f64], term: impl Fn(f64, f64) -> f64) -> f64 {
+        with_elements!(self.element, blob, sum_decoded, numbers, term)
+    }
+}
+
+fn decoded<const N: usize>(blob: &[u8], decode: impl Fn([u8; N]) -> f64) -> Vec<f64> {
+    blob.as_chunks().0.iter().copied().map(decode).collect()
+}
+
+fn sum_decoded<const N: usize>(
+    blob: &[u8],
+    decode: impl Fn([u8; N]) -> f64,
+    numbers: &[f64],
+    term: impl Fn(f64, f64) -> f64,
+) -> f64 {
+    sum_pairs(blob.as_chunks().0, numbers, |bytes, number| term(decode(bytes), number))
 }
 
 /// Sums in eight independent lanes: the compiler can vectorize that, and the order is the same on every CPU.
-pub(super) fn sum_pairs<T>(left: &[T], right: &[T], term: impl Fn(T, T) -> T) -> T
+pub(super) fn sum_pairs<L: Copy, T>(left: &[L], right: &[T], term: impl Fn(L, T) -> T) -> T
 where
     T: Copy + Default + std::ops::AddAssign + std::iter::Sum,
 {

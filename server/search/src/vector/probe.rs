@@ -2,7 +2,7 @@
 
 use super::block::Layout;
 use super::element::sum_pairs;
-use super::quantize::{self, Header, Scaled};
+use super::quantize::{self, Header, Scaled, UNSCALED_SQUARES};
 use super::{ElementType, Goal, Metric, VectorSpec};
 use crate::{Error, Result};
 
@@ -85,6 +85,10 @@ impl Probe {
         if let Goal::Nearest { count, .. } = self.goal { count } else { usize::MAX }
     }
 
+    pub(super) fn has_sketches(&self) -> bool {
+        Layout::of(&self.spec).sketch_words > 0
+    }
+
     pub(super) fn radius(&self) -> f64 {
         if let Goal::Within(radius) = self.goal { radius } else { f64::INFINITY }
     }
@@ -92,24 +96,32 @@ impl Probe {
     /// The exact distance, rounded to `f32` unless the type is FLOAT64. It is never NaN: a malformed blob is
     /// infinitely far, and the cosine distance of a zero vector is 1.
     pub fn distance(&self, blob: &[u8]) -> f64 {
-        let Some(numbers) = self.spec.numbers_of(blob) else { return f64::INFINITY };
-        let dot = |left: &[f64], right: &[f64]| sum_pairs(left, right, |left, right| left * right);
-        let distance = match self.spec.metric {
-            Metric::L2 => sum_pairs(&numbers, &self.numbers, |left, right| (left - right) * (left - right)),
-            Metric::InnerProduct => match dot(&numbers, &self.numbers) {
+        let distance = self.unrounded_distance(blob).unwrap_or(f64::INFINITY);
+        if self.spec.element == ElementType::Float64 { distance } else { f64::from(distance as f32) }
+    }
+
+    fn unrounded_distance(&self, blob: &[u8]) -> Option<f64> {
+        let Self { spec, numbers, scaled, .. } = self;
+        (blob.len() == spec.blob_bytes()).then_some(())?;
+        let (times, squares) = (|left, right| left * right, spec.sum_with(blob, numbers, |number, _| number * number));
+        // Only a vector of extreme magnitude is copied.
+        let other = if UNSCALED_SQUARES.contains(&squares) { None } else { Some(Scaled::new(spec.numbers_of(blob)?)) };
+        let (squares, factor) = other.as_ref().map_or((squares, 1.0), |other| (other.squares, other.factor));
+        let scaled_product = || match &other {
+            Some(other) => sum_pairs(&other.numbers, &scaled.numbers, times),
+            None => spec.sum_with(blob, &scaled.numbers, times),
+        };
+        Some(match spec.metric {
+            Metric::L2 => spec.sum_with(blob, numbers, |left, right| (left - right) * (left - right)),
+            Metric::InnerProduct => match spec.sum_with(blob, numbers, times) {
                 product if product.is_finite() => 1.0 - product,
-                _ => {
-                    let other = Scaled::new(numbers);
-                    1.0 - dot(&other.numbers, &self.scaled.numbers) * other.factor * self.scaled.factor
-                }
+                _ => 1.0 - scaled_product() * factor * scaled.factor,
             },
             Metric::Cosine => {
-                let other = Scaled::new(numbers);
-                let norms = (other.squares * self.scaled.squares).sqrt().max(f64::MIN_POSITIVE);
-                (1.0 - dot(&other.numbers, &self.scaled.numbers) / norms).clamp(0.0, 2.0)
+                let norms = (squares * scaled.squares).sqrt().max(f64::MIN_POSITIVE);
+                (1.0 - scaled_product() / norms).clamp(0.0, 2.0)
             }
-        };
-        if self.spec.element == ElementType::Float64 { distance } else { f64::from(distance as f32) }
+        })
     }
 
     /// The estimated nanoseconds of a scan, without reading originals. It counts on neither sketches nor an early

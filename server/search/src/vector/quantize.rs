@@ -2,6 +2,7 @@
 
 use std::array;
 use std::f32::consts::FRAC_1_SQRT_2;
+use std::ops::Range;
 
 use super::Metric;
 use super::element::sum_pairs;
@@ -14,6 +15,9 @@ pub(super) type Codes = [i8; CHUNK];
 const ROUNDING_ERROR: f32 = 1e-5;
 /// Exceeds the relative error of a norm that is summed in `f32` over 32,768 dimensions.
 const NORM_MARGIN: f32 = 1.001;
+
+/// A vector whose sum of squares is in this range needs no scaling.
+pub(super) const UNSCALED_SQUARES: Range<f64> = 1e-100..1e100;
 
 /// The number of leading chunks that are stored apart.
 pub(super) fn head_chunks(chunks: usize) -> usize {
@@ -37,7 +41,7 @@ impl Scaled {
     pub fn new(mut numbers: Vec<f64>) -> Self {
         let squares_of = |numbers: &[f64]| sum_pairs(numbers, numbers, |number, _| number * number);
         let (mut factor, mut squares) = (1.0, squares_of(&numbers));
-        if !(1e-100..1e100).contains(&squares) {
+        if !UNSCALED_SQUARES.contains(&squares) {
             factor = numbers.iter().fold(f64::MIN_POSITIVE, |largest, number| largest.max(number.abs()));
             numbers.iter_mut().for_each(|number| *number /= factor);
             squares = squares_of(&numbers);
