@@ -52,6 +52,16 @@ impl<'a> View<'a> {
         (!heap.is_expired(at, now)).then(|| (heap.item_at(at, now), heap.field_deadline(at)))
     }
 
+    /// The memory of an item, as if it were not compressed.
+    pub fn item_bytes(self, key: HashedKey<'_>) -> usize {
+        self.0.find(key.hash, key.key).map_or(0, |found| self.0.heap.plain_item_bytes(found.at))
+    }
+
+    /// Prefetches the items with these hashes, and their values.
+    pub fn prefetch(self, hashes: &[u64]) {
+        self.0.prefetch_values(hashes);
+    }
+
     /// Visits a few items from the hash `from` on. Returns where to continue.
     pub fn scan(self, from: u64, visit: &mut dyn FnMut(HashedKey<'_>, Option<CollectionKind>)) -> Option<u64> {
         let (heap, mut range) = (&self.0.heap, Vec::new());

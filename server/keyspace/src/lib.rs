@@ -252,8 +252,8 @@ pub use eviction::protection::{ProtectionRules, may_have_blessings};
 pub use extent::{Extent, KeyspaceShape, Scope};
 pub use lookup::{PendingRead, SharedLookups};
 pub use memory::{
-    Allocator, PrefetchQueue, ThreadCache, configure_allocator, limit_freed_memory, release_freed_memory,
-    release_program_pages,
+    Allocator, PrefetchQueue, ThreadCache, configure_allocator, limit_freed_memory, prefetch_whole,
+    release_freed_memory, release_program_pages,
 };
 pub use miss_ratio::Lookups;
 pub use regions::Keyspace;

@@ -138,7 +138,7 @@ impl<'a> Step<'a> {
         }
         if query.is_none() && swapped.is_none() && !lacks_memory {
             // FT.INFO counts the writes of its transaction, too. The dirty keys are bounded, unlike a build.
-            let mut preparation = Preparation::new(Arc::clone(&self.record), None);
+            let mut preparation = Preparation::new(Arc::clone(&self.record), None, f64::INFINITY);
             while preparation.step(&mut context.keyspace, context.now) == Progress::Indexing {}
         }
         let owns = |key: &[u8]| only.is_some_and(|only| only.owns(key));

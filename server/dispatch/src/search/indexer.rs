@@ -12,7 +12,7 @@ use larder_engine::exec::encoded_batch::BatchReader;
 use larder_replication::partition::maintenance::Admission;
 use larder_replication::partition::{Partition, Role, SubBatchOutcome};
 use larder_search::index::{self, Preparation, Progress};
-use larder_search::results::header_needs_vectors;
+use larder_search::results::{header_distance_max, header_needs_vectors};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -122,7 +122,7 @@ impl Indexer {
             }
             let preparation = prepared.preparation.get_or_insert_with(|| {
                 let query = request.query().filter(|_| header_needs_vectors(header) || !is_built());
-                Preparation::new(Arc::clone(record), query.cloned())
+                Preparation::new(Arc::clone(record), query.cloned(), header_distance_max(header))
             });
             let now = self.router.env.unix_ms().max(state.clock);
             let progress = preparation.step(&mut state.keyspace, now);

@@ -12,6 +12,6 @@ mod thread_cache;
 pub(crate) use allocator::release_unused;
 pub use allocator::{Allocator, configure_allocator, limit_freed_memory, release_freed_memory};
 pub(crate) use area::{Area, HUGE_BYTES};
-pub use prefetch::PrefetchQueue;
+pub use prefetch::{PrefetchQueue, prefetch_whole};
 pub use program::release_program_pages;
 pub use thread_cache::ThreadCache;

@@ -61,6 +61,17 @@ pub(crate) fn prefetch(bytes: &[u8]) {
     }
 }
 
+/// Prefetches a cache line for every 64 bytes of a value.
+#[inline(always)]
+pub fn prefetch_whole<T: ?Sized>(value: &T) {
+    let mut address = std::ptr::from_ref(value).cast::<u8>();
+    let end = address.wrapping_add(size_of_val(value));
+    while address < end {
+        prefetch_address(address);
+        address = address.wrapping_add(LINE_BYTES);
+    }
+}
+
 /// Prefetches the cache line in which a value begins.
 #[inline]
 pub(crate) fn prefetch_line<T>(value: &T) {

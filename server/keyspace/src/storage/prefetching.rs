@@ -4,7 +4,10 @@
 
 use super::items::Items;
 use super::overflow::{Body, OverflowValue};
-use crate::PrefetchQueue;
+use crate::{PrefetchQueue, prefetch_whole};
+
+/// How much of a value that will be read whole is prefetched. The hardware follows a longer one by itself.
+const VALUE_BYTES_MAX: usize = 2048;
 
 /// What is prefetched for a key.
 #[derive(Debug, Clone, Copy)]
@@ -56,6 +59,23 @@ impl Items {
                 Body::Bytes(bytes) => queue.push(&bytes[..]),
                 Body::Large(large) => queue.push(&**large),
             }),
+        }
+    }
+
+    /// Prefetches the items with these hashes, whose values will be read whole.
+    pub(crate) fn prefetch_values(&self, hashes: &[u64]) {
+        use PrefetchStep::{Bucket, Item, Overflow, Page, Value};
+        let mut queue = PrefetchQueue::default();
+        for step in [Bucket, Page, Item, Overflow, Value] {
+            hashes.iter().for_each(|hash| self.prefetch(step, *hash, &mut queue));
+            queue.issue();
+        }
+        for hash in hashes {
+            self.each_overflow(*hash, |overflow| {
+                if let Body::Bytes(bytes) = &overflow.body {
+                    prefetch_whole(&bytes[..bytes.len().min(VALUE_BYTES_MAX)]);
+                }
+            });
         }
     }
 

@@ -6,10 +6,13 @@ use super::shard::Shard;
 use super::terms::{TermNo, Terms};
 use crate::document::{Document, Values};
 use crate::query::{Filter, Pattern, Phrase, Query};
+use crate::vector::{Originals, Probe};
 use crate::{DocumentNo, Error, FieldNo, Result};
 use larder_base::clock::UnixMs;
 use larder_keyspace::derived::View;
+use larder_keyspace::prefetch_whole;
 use roaring::RoaringBitmap;
+use smallvec::SmallVec;
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::ops::RangeBounds;
@@ -184,16 +187,36 @@ impl<'a> Evaluation<'a> {
             return among.clone();
         }
         let (field, probe) = (self.query.vectors[clause].field, &self.query.vectors[clause].probe);
-        let (earlier, mut buffer) = (self.shard.scan_for(field, probe), Vec::new());
+        let earlier = self.shard.scan_for(field, probe);
         let column = self.shard.fields[field].vectors().expect("the parser checks types");
-        let found = column.search(probe, among, distance_max, earlier.as_deref(), &mut |no| {
-            self.has_time().then_some(())?;
-            match self.document(no, &mut buffer)?.values(&self.shard.schema.fields[field]) {
-                Ok(Values::Vectors(blobs)) => blobs.iter().map(|blob| probe.distance(blob)).reduce(f64::min),
-                _ => None,
-            }
-        });
+        let mut originals = StoredVectors { evaluation: self, field, probe, buffer: Vec::new() };
+        let found = column.search(probe, among, distance_max, earlier.as_deref(), &mut originals);
         self.distances.extend(found.iter().map(|(no, distance)| ((clause, *no), *distance)));
         found.into_iter().map(|(no, _)| no).collect()
+    }
+}
+
+struct StoredVectors<'a> {
+    evaluation: &'a Evaluation<'a>,
+    field: FieldNo,
+    probe: &'a Probe,
+    /// For a compressed document.
+    buffer: Vec<u8>,
+}
+
+impl Originals for StoredVectors<'_> {
+    fn prefetch(&self, documents: &mut dyn Iterator<Item = DocumentNo>) {
+        let keys = SmallVec::<[_; 16]>::from_iter(documents.map(|no| self.evaluation.shard.documents.key(no)));
+        keys.iter().filter_map(|key| key.key.first()).for_each(prefetch_whole);
+        self.evaluation.items.prefetch(&SmallVec::<[_; 16]>::from_iter(keys.iter().map(|key| key.hash)));
+    }
+
+    fn distance(&mut self, no: DocumentNo) -> Option<f64> {
+        let Self { evaluation, field, probe, buffer } = self;
+        evaluation.has_time().then_some(())?;
+        match evaluation.document(no, buffer)?.values(&evaluation.shard.schema.fields[*field]) {
+            Ok(Values::Vectors(blobs)) => blobs.iter().map(|blob| probe.distance(blob)).reduce(f64::min),
+            _ => None,
+        }
     }
 }

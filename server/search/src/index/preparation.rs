@@ -8,7 +8,7 @@ use super::{SLICE, shards};
 use crate::FieldNo;
 use crate::query::Query;
 use crate::schema::Schema;
-use crate::vector::Scan;
+use crate::vector::{Cutoff, Scan};
 use larder_base::clock::UnixMs;
 use larder_base::planted::{Bug, planted};
 use larder_base::search_catalog::IndexRecord;
@@ -38,6 +38,8 @@ pub struct Preparation {
     region: u16,
     /// The dirty keys and the last sweep of the region that it waits for. Later changes could keep it busy for ever.
     awaited: Option<(u64, u64)>,
+    /// For a query whose only vector clause is KNN: how far the next region's scan must look.
+    cutoff: Option<Cutoff>,
     scanning: Vec<(FieldNo, Scan)>,
     scanned: Vec<(FieldNo, Scan)>,
     /// Shards refer to these weakly, so an abandoned search leaves nothing behind.
@@ -45,8 +47,12 @@ pub struct Preparation {
 }
 
 impl Preparation {
-    pub fn new(record: Arc<IndexRecord>, query: Option<Arc<Query>>) -> Self {
-        Self { record, query, region: 0, awaited: None, scanning: Vec::new(), scanned: Vec::new(), kept: Vec::new() }
+    /// `distance_max` is the one that the reader will get.
+    pub fn new(record: Arc<IndexRecord>, query: Option<Arc<Query>>, distance_max: f64) -> Self {
+        let nearest = query.as_ref().filter(|query| query.nearest.is_some() && query.vectors.len() == 1);
+        let cutoff = nearest.map(|query| Cutoff::initial(&query.vectors[0].probe, distance_max));
+        let (scanning, scanned, kept) = Default::default();
+        Self { record, query, region: 0, awaited: None, cutoff, scanning, scanned, kept }
     }
 
     /// Does one slice of work under the lock.
@@ -97,7 +103,9 @@ impl Preparation {
         evaluation.run(&visible, f64::INFINITY);
         for (clause, candidates) in evaluation.candidates.into_iter().flatten().take(SCANS_MAX) {
             let (field, probe) = (query.vectors[clause].field, &query.vectors[clause].probe);
-            self.scanning.extend(shard.fields[field].vectors().map(|column| (field, column.scan(probe, candidates))));
+            let distance_max = self.cutoff.as_ref().map_or(f64::INFINITY, |cutoff| cutoff.distance);
+            let scan = shard.fields[field].vectors().map(|column| column.scan(probe, candidates, distance_max));
+            self.scanning.extend(scan.map(|scan| (field, scan)));
         }
         if self.scanning.is_empty() { Progress::Ready } else { Progress::Scanning }
     }
@@ -111,6 +119,7 @@ impl Preparation {
     fn hand_over(&mut self, shard: &mut Shard) -> Progress {
         shard.scans.retain(|(_, scan)| scan.strong_count() > 0);
         for (field, scan) in self.scanned.drain(..) {
+            self.cutoff.iter_mut().for_each(|cutoff| scan.tighten(cutoff));
             let scan = Arc::new(scan);
             shard.scans.push((field, Arc::downgrade(&scan)));
             self.kept.push(scan);

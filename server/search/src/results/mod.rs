@@ -26,7 +26,7 @@ mod wire;
 pub use merge::Search;
 pub use reply::{Cursor, Finished};
 pub use request::{Kind, Request};
-pub use wire::header_needs_vectors;
+pub use wire::{header_distance_max, header_needs_vectors};
 
 use crate::Error;
 

@@ -29,6 +29,11 @@ pub fn header_needs_vectors(header: &[u8]) -> bool {
     matches!(Round::of(header), Some(Round::Ranks | Round::Rows))
 }
 
+/// The distance beyond which a step with this header looks for no neighbours.
+pub fn header_distance_max(header: &[u8]) -> f64 {
+    Header::decode(header).map_or(f64::INFINITY, |header| header.distance_max)
+}
+
 /// What a partition is told beside the client's command.
 pub(super) struct Header {
     pub round: Round,

@@ -21,7 +21,8 @@ mod tests;
 
 pub use column::Column;
 pub use probe::Probe;
-pub use scan::Scan;
+pub use scan::{Cutoff, Scan};
+pub use search::Originals;
 
 #[derive(Debug, Clone, PartialEq)]
 pub struct VectorSpec {

@@ -6,7 +6,9 @@ use std::sync::Arc;
 
 use fearless_simd::prelude::*;
 use fearless_simd::{dispatch, i8x32, i16x16, i32x8};
+use larder_keyspace::prefetch_whole;
 use roaring::RoaringBitmap;
+use smallvec::SmallVec;
 
 use super::block::{Block, Layout};
 use super::column::Rows;
@@ -35,9 +37,9 @@ pub struct Scan {
 }
 
 impl Column {
-    pub fn scan(&self, probe: &Arc<Probe>, candidates: RoaringBitmap) -> Scan {
-        let count = probe.count().saturating_add(SPARE_NEIGHBOURS + probe.count() / 16);
-        let shortlist = Shortlist::new(Cutoff::new(count, probe.radius()));
+    /// Begins a scan. It saves no work for a search that looks beyond `distance_max`.
+    pub fn scan(&self, probe: &Arc<Probe>, candidates: RoaringBitmap, distance_max: f64) -> Scan {
+        let shortlist = Shortlist::new(Cutoff::of(probe, distance_max));
         Scan { probe: probe.clone(), rows: self.rows.clone(), candidates, shortlist }
     }
 }
@@ -51,6 +53,13 @@ impl Scan {
     /// The most originals that a search reads if nothing changes.
     pub fn shortlisted(&self) -> u64 {
         self.shortlist.entries.iter().filter(|entry| entry.1 <= self.shortlist.cutoff.distance).count() as u64
+    }
+
+    /// Offers its nearest rows to a cutoff that spans several columns.
+    pub fn tighten(&self, cutoff: &mut Cutoff) {
+        let own = &self.shortlist.cutoff;
+        own.smallest.iter().for_each(|distance| cutoff.offer(distance.0));
+        cutoff.offer(own.distance);
     }
 
     pub fn is_for(&self, probe: &Probe) -> bool {
@@ -78,7 +87,7 @@ impl PartialOrd for Distance {
 
 /// A limit that falls to the largest of the `count` smallest distances that it is offered.
 #[derive(Debug)]
-pub(super) struct Cutoff {
+pub struct Cutoff {
     pub distance: f64,
     count: usize,
     smallest: BinaryHeap<Distance>,
@@ -87,6 +96,16 @@ pub(super) struct Cutoff {
 impl Cutoff {
     pub fn new(count: usize, distance: f64) -> Self {
         Self { distance, count, smallest: BinaryHeap::new() }
+    }
+
+    /// For scans in turn. What sketches miss depends on the cutoff, and must be the same for every node and page. So
+    /// they ignore `distance_max`.
+    pub fn initial(probe: &Probe, distance_max: f64) -> Self {
+        Self::of(probe, if probe.has_sketches() { f64::INFINITY } else { distance_max })
+    }
+
+    fn of(probe: &Probe, distance_max: f64) -> Self {
+        Self::new(probe.count().saturating_add(SPARE_NEIGHBOURS + probe.count() / 16), distance_max.min(probe.radius()))
     }
 
     pub fn offer(&mut self, distance: f64) {
@@ -118,7 +137,7 @@ impl Shortlist {
 
     pub fn advance(&mut self, rows: &Rows, probe: &Probe, candidates: &RoaringBitmap) -> bool {
         let ef_runtime = ef_runtime(rows, probe, candidates);
-        let (mut batch, mut cost) = (Vec::with_capacity(BATCH_ROWS), 0);
+        let (mut batch, mut cost) = (SmallVec::<[DocumentNo; BATCH_ROWS]>::new(), 0);
         while let Some(next) = self.next.filter(|_| cost < SLICE_COST) {
             if let Some(ef_runtime) = ef_runtime {
                 if self.estimates.is_empty() {
@@ -191,23 +210,41 @@ impl Shortlist {
 
     /// Takes documents in ascending order, and returns the cost.
     fn add_batch(&mut self, rows: &Rows, probe: &Probe, batch: &[DocumentNo]) -> u64 {
-        let is_sparse = matches!(batch, [first, .., last] if (last - first) as usize > 2 * batch.len());
-        let mut ahead = if is_sparse { batch.iter() } else { [].iter() };
-        let (mut rest, needs_tails) = (batch, matches!(probe.goal(), Goal::Nearest { .. }));
+        let cost = batch.len() as u64 * rows.layout.row_cost();
+        if matches!(batch, [first, .., last] if (last - first) as usize > 2 * batch.len()) {
+            self.add_scattered(rows, probe, batch);
+            return 2 * cost;
+        }
+        let mut rest = batch;
         while let Some(&first) = rest.first() {
             let block_last = first | (rows.layout.block_rows() as DocumentNo - 1);
             let run;
             (run, rest) = rest.split_at(rest.partition_point(|&document| document <= block_last));
-            let count = (ahead.len() + PREFETCHED_ROWS).saturating_sub(rest.len());
-            for (block, at) in ahead.by_ref().take(count).filter_map(|&document| rows.find(document)) {
-                prefetch(&block.headers[at..=at]);
-                prefetch(block.head(&rows.layout, at));
-                prefetch(if needs_tails { block.tail(&rows.layout, at) } else { &[] });
-            }
             let Some((block, _)) = rows.find(first) else { continue };
             dispatch!(rows.instructions, simd => self.add_run(simd, &rows.layout, block, probe, run));
         }
-        batch.len() as u64 * rows.layout.row_cost() * if is_sparse { 2 } else { 1 }
+        cost
+    }
+
+    /// Prefetches one row at a time, since some CPUs drop the prefetches of a burst.
+    fn add_scattered(&mut self, rows: &Rows, probe: &Probe, batch: &[DocumentNo]) {
+        let (layout, needs_tails) = (rows.layout, matches!(probe.goal(), Goal::Nearest { .. }));
+        // A pass of its own lets the cache misses of the blocks overlap.
+        let mut found = SmallVec::<[_; BATCH_ROWS]>::new();
+        for &document in batch {
+            let Some((block, at)) = rows.find(document) else { continue };
+            found.push((document, block, at, block.tail(&layout, at)));
+        }
+        dispatch!(rows.instructions, simd => for position in 0..found.len() + PREFETCHED_ROWS {
+            if let Some(&(_, block, at, tail)) = found.get(position) {
+                prefetch_whole(&block.headers[at]);
+                prefetch_whole(block.head(&layout, at));
+                prefetch_whole(if needs_tails { tail } else { &[] });
+            }
+            if let Some(&(document, block, ..)) = found.get(position.wrapping_sub(PREFETCHED_ROWS)) {
+                self.add_run(simd, &layout, block, probe, &[document]);
+            }
+        });
     }
 
     /// Bounds the distances of documents in one block.
@@ -218,7 +255,7 @@ impl Shortlist {
         for &document in run {
             let at = layout.locate(document).1;
             let ahead = Some(at + PREFETCHED_ROWS).filter(|&ahead| is_whole_block && ahead < run.len());
-            prefetch(ahead.map_or(&[][..], |ahead| block.head(layout, ahead)));
+            prefetch_whole(ahead.map_or(&[][..], |ahead| block.head(layout, ahead)));
             let Some(header) = block.header(at) else { continue };
             // Both this and the bound of the tails' product are the Cauchy-Schwarz inequality.
             let error = header.error + probe.header.error * (1.0 + header.error);
@@ -228,7 +265,7 @@ impl Shortlist {
             if probe.lower.distance(header.norm, cosine_max) > self.cutoff.distance {
                 continue;
             }
-            prefetch(ahead.map_or(&[][..], |ahead| block.tail(layout, ahead)));
+            prefetch_whole(ahead.map_or(&[][..], |ahead| block.tail(layout, ahead)));
             let cosine = (head + dot(simd, block.tail(layout, at), probe_tail)) as f32 * scale;
             let lower = probe.lower.distance(header.norm, cosine + error);
             if lower > self.cutoff.distance {
@@ -246,33 +283,11 @@ impl Shortlist {
 }
 
 /// Returns `None` if the scan does without sketches. It would read all of them, each group for the cost of a row.
-fn ef_runtime(rows: &Rows, probe: &Probe, candidates: &RoaringBitmap) -> Option<usize> {
+pub(super) fn ef_runtime(rows: &Rows, probe: &Probe, candidates: &RoaringBitmap) -> Option<usize> {
     let Goal::Nearest { ef_runtime, .. } = probe.goal() else { return None };
     let groups = rows.blocks.len() * rows.layout.block_rows() / GROUP_ROWS;
     let exact_max = EXACT_CANDIDATES_MAX.max(groups.max(ef_runtime) as u64);
     (rows.layout.sketch_words > 0 && candidates.len() > exact_max).then_some(ef_runtime)
-}
-
-/// Starts to load items into the cache, where the CPU has a stable intrinsic for that.
-#[inline(always)]
-#[cfg_attr(not(target_arch = "x86_64"), expect(unused_variables))]
-fn prefetch<T>(items: &[T]) {
-    #[cfg(target_arch = "x86_64")]
-    if let Some(sse2) = fearless_simd::Level::baseline().as_sse2() {
-        use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
-        const CACHE_LINE: usize = 64;
-        fearless_simd::kernel!(
-            #[inline(always)]
-            fn load(_sse2: Sse2, address: *const i8) {
-                _mm_prefetch::<_MM_HINT_T0>(address);
-            }
-        );
-        let (mut address, end) = (items.as_ptr().cast::<i8>(), items.as_ptr_range().end.cast());
-        while address < end {
-            load(sse2, address);
-            address = address.wrapping_add(CACHE_LINE);
-        }
-    }
 }
 
 #[inline(always)]

@@ -2,13 +2,25 @@
 
 use roaring::RoaringBitmap;
 
-use super::scan::{Cutoff, Shortlist};
+use super::scan::{Cutoff, Shortlist, ef_runtime};
 use super::{Column, Probe, Scan};
 use crate::DocumentNo;
 
+/// How many originals are prefetched together.
+const PREFETCHED_ORIGINALS: usize = 12;
+
+/// The vectors as they are stored in their documents.
+pub trait Originals {
+    /// Announces documents whose distances are likely to be asked for next.
+    fn prefetch(&self, _documents: &mut dyn Iterator<Item = DocumentNo>) {}
+
+    /// The exact distance of a document, or `None` to leave it out.
+    fn distance(&mut self, document: DocumentNo) -> Option<f64>;
+}
+
 impl Column {
     /// Returns the candidates within the probe's radius, or the nearest with all ties of the last, by distance. None
-    /// is farther than `distance_max`. `exact` gives the distance of a document's original, or `None` to leave it out.
+    /// is farther than `distance_max`.
     ///
     /// `earlier` only saves work, whatever has changed since. It saves none if several of its nearest are gone.
     pub fn search(
@@ -17,7 +29,7 @@ impl Column {
         candidates: &RoaringBitmap,
         distance_max: f64,
         earlier: Option<&Scan>,
-        exact: &mut dyn FnMut(DocumentNo) -> Option<f64>,
+        originals: &mut dyn Originals,
     ) -> Vec<(DocumentNo, f64)> {
         let (mut count, distance_max) = (probe.count(), distance_max.min(probe.radius()));
         if count == 0 {
@@ -25,10 +37,13 @@ impl Column {
         }
         let mut shortlist = match earlier.filter(|scan| scan.is_for(probe) && scan.rows.is_same_column(&self.rows)) {
             Some(scan) => self.update(scan, probe, candidates, distance_max),
+            None if ef_runtime(&self.rows, probe, candidates).is_some() => {
+                self.shortlist(probe, candidates, Cutoff::initial(probe, distance_max))
+            }
             None => self.shortlist(probe, candidates, Cutoff::new(count, distance_max)),
         };
         loop {
-            if let Some(results) = refine(shortlist, Cutoff::new(probe.count(), distance_max), exact) {
+            if let Some(results) = refine(shortlist, Cutoff::new(probe.count(), distance_max), originals) {
                 return results;
             }
             // The third attempt lists every candidate within `distance_max`, so it is the last.
@@ -63,16 +78,20 @@ impl Column {
 fn refine(
     mut shortlist: Shortlist,
     mut cutoff: Cutoff,
-    exact: &mut dyn FnMut(DocumentNo) -> Option<f64>,
+    originals: &mut dyn Originals,
 ) -> Option<Vec<(DocumentNo, f64)>> {
-    shortlist.entries.retain(|&(_, lower)| lower <= shortlist.cutoff.distance);
+    shortlist.entries.retain(|&(_, lower)| lower <= shortlist.cutoff.distance.min(cutoff.distance));
     sort(&mut shortlist.entries);
-    let mut results = Vec::new();
-    for (document, lower) in shortlist.entries {
+    let mut results = Vec::with_capacity(shortlist.entries.len());
+    for (position, &(document, lower)) in shortlist.entries.iter().enumerate() {
         if lower > cutoff.distance {
             break;
         }
-        if let Some(distance) = exact(document) {
+        if position % PREFETCHED_ORIGINALS == 0 {
+            originals
+                .prefetch(&mut shortlist.entries[position..].iter().take(PREFETCHED_ORIGINALS).map(|entry| entry.0));
+        }
+        if let Some(distance) = originals.distance(document) {
             cutoff.offer(distance);
             results.push((document, distance));
         }

@@ -25,6 +25,12 @@ fn blob(spec: &VectorSpec, numbers: &[f64]) -> Option<Vec<u8>> {
     spec.blob_of(&mut numbers.iter().copied())
 }
 
+impl<F: FnMut(DocumentNo) -> Option<f64>> Originals for F {
+    fn distance(&mut self, document: DocumentNo) -> Option<f64> {
+        self(document)
+    }
+}
+
 /// A column beside its originals.
 struct Model {
     spec: VectorSpec,
@@ -122,7 +128,7 @@ impl Model {
     }
 
     fn scan(&self, probe: &Arc<Probe>) -> Scan {
-        let mut scan = self.column.scan(probe, self.all());
+        let mut scan = self.column.scan(probe, self.all(), f64::INFINITY);
         while !scan.advance() {}
         scan
     }
@@ -148,10 +154,11 @@ fn check_search(mut model: Model) {
     (0..model.below(300)).for_each(|_| model.change());
     let query = model.awkward();
     let distances = model.brute_force(&model.probe(&query, ALL), &model.all());
-    let [radius, distance_max] = [60, 300].map(|end| distances.get(model.below(end)).map_or(f64::INFINITY, |at| at.1));
+    let [radius, distance_max, scan_max] =
+        [60, 300, 200].map(|end| distances.get(model.below(end)).map_or(f64::INFINITY, |at| at.1));
     let goal = [Goal::Within(radius), Goal::Nearest { count: model.below(20), ef_runtime: 10 }][model.below(2)];
     let (probe, candidates) = (model.probe(&query, goal), model.some());
-    let mut scan = model.column.scan(&probe, candidates);
+    let mut scan = model.column.scan(&probe, candidates, scan_max);
     for _ in 0..4 {
         let (candidates, readable) = (model.some(), model.some());
         let mut expected = model.brute_force(&probe, &(&candidates & &readable));
@@ -171,7 +178,7 @@ fn check_bounds(mut model: Model) {
         let distance = model.probe(&query, ALL).distance(&stored);
         model.set(0, vec![stored]);
         assert_eq!(model.search(&model.probe(&query, Goal::Within(distance)), None), [(0, distance)]);
-        let mut shortlist = scan::Shortlist::new(scan::Cutoff::new(1, f64::INFINITY));
+        let mut shortlist = scan::Shortlist::new(Cutoff::new(1, f64::INFINITY));
         shortlist.advance(&model.column.rows, &model.probe(&query, ALL), &model.all());
         assert!(distance <= shortlist.cutoff.distance);
     }
@@ -253,7 +260,7 @@ fn an_unfinished_outdated_or_unrelated_scan_changes_no_result() {
     model.fill(20_000, 0.0);
     other.fill(20_000, 0.0);
     let [probe, other_probe] = [model.around(0.0), model.around(0.0)].map(|query| model.probe(&query, TEN));
-    let mut unfinished = model.column.scan(&probe, model.all());
+    let mut unfinished = model.column.scan(&probe, model.all(), f64::INFINITY);
     assert!(!unfinished.advance());
     let scans = [unfinished, model.scan(&probe), model.scan(&other_probe), other.scan(&probe)];
     for _ in 0..2 {
@@ -296,6 +303,14 @@ fn sketches_follow_drifting_data_and_give_the_same_on_every_cpu() {
                 assert_eq!(portable.shortlist.entries, native.shortlist.entries);
                 let expected = model.brute_force(&probe, &model.all());
                 hits += model.search(&probe, Some(&native)).iter().filter(|found| expected.contains(found)).count();
+                let all = model.search(&probe, None);
+                for count in 1..all.len() {
+                    let mut exact = |no| model.exact(&probe, no);
+                    assert_eq!(
+                        model.column.search(&probe, &model.all(), all[count - 1].1, None, &mut exact),
+                        all[..count]
+                    );
+                }
                 let thorough = model.probe(&query, Goal::Nearest { count: 10, ef_runtime: 1000 });
                 assert_eq!(model.search(&thorough, None), expected);
                 let mut blocks = native.rows.blocks.iter().flatten();
@@ -327,7 +342,7 @@ fn sketches_cope_with_gaps_filters_and_awkward_vectors() {
         for _ in 0..20 {
             let query = model.awkward();
             let probe = model.probe(&query, Goal::Nearest { count: 10, ef_runtime: 1000 });
-            let mut scan = model.column.scan(&probe, candidates.clone());
+            let mut scan = model.column.scan(&probe, candidates.clone(), f64::INFINITY);
             scan.advance();
             (0..30).for_each(|_| model.change());
             let mut exact = |no| model.exact(&probe, no);

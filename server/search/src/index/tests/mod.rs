@@ -100,7 +100,7 @@ fn run(seeds: Range<u64>, regions: u16) {
             let record = Arc::clone(&replica.indexes[replica.random.pick(&[0, 0, 0, 1, 1, 2])]);
             let search = replica.random.search();
             let query = query(&search, &record);
-            let mut preparation = Preparation::new(Arc::clone(&record), Some(Arc::clone(&query)));
+            let mut preparation = Preparation::new(Arc::clone(&record), Some(Arc::clone(&query)), search.distance_max);
             if !replica.random.one_in(3) {
                 prepare(&mut replica, &mut preparation, &mut coverage);
             }
