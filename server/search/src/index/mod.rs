@@ -16,7 +16,7 @@ mod terms;
 mod tests;
 
 pub use checks::{accepts, is_built};
-pub use planning::cost;
+pub use planning::{content_cost, cost};
 pub use preparation::{Preparation, Progress};
 pub use reader::{Matches, Reader};
 pub use scoring::Statistics;

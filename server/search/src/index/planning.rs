@@ -121,3 +121,9 @@ pub fn cost(keyspace: &Keyspace, record: &IndexRecord, query: Option<&Query>, co
     });
     costs.sum()
 }
+
+/// Estimates what the size of a document adds to the cost of reading it.
+pub fn content_cost(keyspace: &Keyspace, record: &IndexRecord) -> u64 {
+    let shards = (0..keyspace.regions()).filter_map(|region| shards::find(keyspace, region, record)?.1);
+    shards.map(|shard| shard.document_bytes / 2).max().unwrap_or(0)
+}

@@ -75,6 +75,8 @@ pub struct Shard {
     last_failure: Option<(Vec<u8>, String)>,
     /// A moving average of what it costs to index a document.
     pub document_cost: u64,
+    /// The size of the largest document. It decays as the documents are replaced.
+    pub document_bytes: u64,
     /// What preparations have scanned for their searches.
     pub scans: Vec<(FieldNo, Weak<Scan>)>,
 }
@@ -94,6 +96,7 @@ impl Shard {
             finished_sweeps: 0,
             last_failure: None,
             document_cost: 10_000,
+            document_bytes: 0,
             scans: Vec::new(),
         }
     }
@@ -284,6 +287,8 @@ impl Shard {
             return self.document_cost;
         };
         self.document_cost = (7 * self.document_cost + cost) / 8;
+        let decayed = self.document_bytes - self.document_bytes / u64::from(self.documents.len());
+        self.document_bytes = decayed.max(items.item_bytes(self.documents.key(no)) as u64);
         cost
     }
 

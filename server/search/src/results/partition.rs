@@ -24,7 +24,11 @@ impl Request {
             return with(0);
         }
         let (early, content) = self.plan.sources.split_at(self.plan.early_columns);
-        let (per_match, per_row) = (self.plan.early_cost + self.read_cost(early), 200 + self.read_cost(content));
+        let read_cost = |sources: &[Source]| match sources.iter().any(|source| source.needs_document()) {
+            true => self.read_cost(sources) + index::content_cost(keyspace, &self.record),
+            false => self.read_cost(sources),
+        };
+        let (per_match, per_row) = (self.plan.early_cost + read_cost(early), 200 + read_cost(content));
         match self.plan.window() {
             None => with(per_match),
             Some(window) if window.end() > SMALL_PAGE_ROWS => with(per_match + per_row),
