@@ -1,6 +1,7 @@
 //! Searches on real nodes: during migrations and failovers, and in limited memory.
 
 use cluster_tests::process::{Client, Cluster, NO_COMPRESSION, Node, Value, wait_until};
+use rustix::process::Signal;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -21,16 +22,17 @@ fn show(value: &Value) -> String {
     }
 }
 
+fn is_transient(reply: &str) -> bool {
+    ["CLUSTERDOWN", "TRYAGAIN", "UNCERTAIN", "LOADING", "ERR Timeout"].iter().any(|it| reply.contains(it))
+}
+
 /// Sends idempotent commands until none is held up by an election, and returns the last reply.
 fn pipeline(client: &mut Client, commands: &[impl AsRef<str>]) -> String {
-    let is_transient = |reply: &&String| {
-        ["CLUSTERDOWN", "TRYAGAIN", "UNCERTAIN", "LOADING", "ERR Timeout"].iter().any(|it| reply.contains(it))
-    };
     let attempt = || {
         commands.iter().for_each(|it| client.queue(&Vec::from_iter(it.as_ref().split(' ').map(str::as_bytes))));
         client.flush().unwrap();
         let mut replies: Vec<_> = commands.iter().map(|_| show(&client.read().unwrap())).collect();
-        replies.iter().find(is_transient).cloned().map_or_else(|| Ok(replies.pop().unwrap()), Err)
+        replies.iter().find(|reply| is_transient(reply)).cloned().map_or_else(|| Ok(replies.pop().unwrap()), Err)
     };
     wait_until("the commands are answered", LIMIT, attempt).0
 }
@@ -60,8 +62,12 @@ fn nearest(number: usize) -> String {
     format!("FT.SEARCH i *=>[KNN\t1\t@v\t$v] NOCONTENT PARAMS 2 v {} DIALECT 2", vector(number))
 }
 
+fn info(client: &mut Client, section: &str, prefix: &str) -> usize {
+    call(client, &format!("INFO {section}")).lines().find_map(|line| line.strip_prefix(prefix)?.parse().ok()).unwrap()
+}
+
 fn used_memory(client: &mut Client) -> usize {
-    call(client, "INFO memory").lines().find_map(|line| line.strip_prefix("used_memory:")?.parse().ok()).unwrap()
+    info(client, "memory", "used_memory:")
 }
 
 #[test]
@@ -135,4 +141,46 @@ fn without_memory_a_build_pauses_and_searches_fail() {
     }
     assert!(call(&mut client, "FT.INFO i").contains(" indexing 1 "));
     assert_eq!(pipeline(&mut client, &["CONFIG SET maxmemory 0", COUNT]), "12000");
+}
+
+#[test]
+fn followers_index_words_once_a_query_has_used_them() {
+    let cluster = Cluster::start(3, &[]);
+    let mut client = connect(&cluster[0]);
+    until(&mut client, "FT.CREATE i SCHEMA t TEXT", "already exists");
+    call(&mut client, &format!("HSET d t {}", Vec::from_iter((0..2000).map(|n| format!("w{n}"))).join(",")));
+    for node in 0..3 {
+        let mut client = connect(&cluster[node]);
+        wait_until("the node has the words", LIMIT, || {
+            assert_eq!(call(&mut client, "FT.SEARCH i w7 NOCONTENT"), "1 d");
+            let bytes = info(&mut client, "search", "search_used_memory_indexes:");
+            if bytes > 100_000 { Ok(()) } else { Err(bytes) }
+        });
+    }
+}
+
+#[test]
+fn a_node_that_was_paused_uses_the_current_definitions() {
+    let cluster = Cluster::start(3, &[]);
+    let mut client = connect(&cluster[0]);
+    until(&mut client, "FT.CREATE old PREFIX 1 old: SCHEMA t TAG", "already exists");
+    assert_eq!(pipeline(&mut client, &["HSET old:1 t a", "HSET new:1 t a", "FT.ALIASUPDATE alias old"]), "OK");
+    let mut paused = ["alias", "new"].map(|name| (name, connect(&cluster[2])));
+    paused.iter_mut().for_each(|(_, client)| until(client, "FT.SEARCH alias * NOCONTENT", "1 old:1"));
+    cluster[2].signal(Signal::STOP);
+    until(&mut client, "FT.CREATE new PREFIX 1 new: SCHEMA t TAG", "already exists");
+    until(&mut client, "FT.ALIASUPDATE alias new", "OK");
+    // The search succeeds once the other nodes lead all partitions.
+    until(&mut client, "FT.SEARCH alias * NOCONTENT", "1 new:1");
+    until(&mut connect(&cluster[1]), "FT.SEARCH alias * NOCONTENT", "1 new:1");
+    for (name, client) in &mut paused {
+        client.queue(&[b"FT.SEARCH", name.as_bytes(), b"*", b"NOCONTENT"]);
+        client.flush().unwrap();
+    }
+    cluster[2].signal(Signal::CONT);
+    for (name, client) in &mut paused {
+        let reply = show(&client.read().unwrap());
+        assert!(reply == "1 new:1" || is_transient(&reply), "{name}: {reply}");
+        until(client, &format!("FT.SEARCH {name} * NOCONTENT"), "1 new:1");
+    }
 }

@@ -4,7 +4,7 @@ use crate::ids::DatabaseNo;
 use crate::text::Text;
 use serde::{Deserialize, Serialize};
 use std::any::Any;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 use std::sync::{Arc, OnceLock};
 
@@ -94,6 +94,12 @@ pub enum CatalogChange {
     },
     /// Takes over the catalog of another cluster's checkpoint, unless this one was ever changed.
     Adopt(Catalog),
+    /// Has all replicas index the TEXT fields of an index, since a query has used them.
+    IndexWords {
+        id: u64,
+    },
+    /// Changes nothing. It succeeds once the proposer has all earlier changes.
+    Barrier,
 }
 
 /// Why a change was refused. Client libraries match the texts.
@@ -139,6 +145,8 @@ struct Contents {
     indexes: BTreeMap<u64, Arc<IndexRecord>>,
     /// Sorted by database and text.
     names: Vec<Name>,
+    /// The indexes whose TEXT fields are in use.
+    with_words: BTreeSet<u64>,
     /// The ids of the latest requests that took effect.
     requests: VecDeque<u64>,
 }
@@ -176,6 +184,11 @@ impl Catalog {
         self.0.indexes.get(&id)
     }
 
+    /// Whether all replicas index the TEXT fields of an index.
+    pub fn indexes_words(&self, id: u64) -> bool {
+        self.0.with_words.contains(&id)
+    }
+
     /// The aliases of an index, in order.
     pub fn aliases_of(&self, id: u64) -> impl Iterator<Item = &[u8]> {
         self.0.names.iter().filter(move |name| name.is_alias && name.id == id).map(|name| &name.text.0[..])
@@ -184,7 +197,11 @@ impl Catalog {
     /// Applies a change, unless this `request` was applied before. The request's id must be unique, and becomes that
     /// of the index which it creates. A refused change leaves the catalog as it was.
     pub fn apply(&mut self, request: u64, change: CatalogChange) -> Result<(), CatalogError> {
-        if self.0.requests.contains(&request) || self.0.indexes.contains_key(&request) {
+        let is_void = match change {
+            CatalogChange::IndexWords { id } => self.indexes_words(id) || self.by_id(id).is_none(),
+            _ => change == CatalogChange::Barrier,
+        };
+        if is_void || self.0.requests.contains(&request) || self.0.indexes.contains_key(&request) {
             return Ok(());
         }
         let mut next = Contents::clone(&self.0);
@@ -233,8 +250,10 @@ impl Contents {
                 self.names.remove(at.ok_or(CatalogError::UnknownAlias)?);
             }
             CatalogChange::Adopt(catalog) if self.version == 0 => *self = Arc::unwrap_or_clone(catalog.0),
-            CatalogChange::Adopt(_) => {}
+            CatalogChange::Adopt(_) | CatalogChange::Barrier => {}
+            CatalogChange::IndexWords { id } => _ = self.with_words.insert(id),
         }
+        self.with_words.retain(|id| self.indexes.contains_key(id));
         Ok(())
     }
 
@@ -259,20 +278,22 @@ struct Stored {
     version: u64,
     indexes: Vec<(u64, Definition)>,
     names: Vec<Name>,
+    #[serde(default)]
+    with_words: BTreeSet<u64>,
     requests: Vec<u64>,
 }
 
 impl From<Catalog> for Stored {
     fn from(catalog: Catalog) -> Self {
-        let Contents { version, indexes, names, requests } = Arc::unwrap_or_clone(catalog.0);
+        let Contents { version, indexes, names, with_words, requests } = Arc::unwrap_or_clone(catalog.0);
         let indexes = indexes.values().map(|it| (it.id, Definition::new(it.database, &it.name, it.arguments.clone())));
-        Self { version, indexes: indexes.collect(), names, requests: requests.into() }
+        Self { version, indexes: indexes.collect(), names, with_words, requests: requests.into() }
     }
 }
 
 impl From<Stored> for Catalog {
-    fn from(Stored { version, indexes, names, requests }: Stored) -> Self {
+    fn from(Stored { version, indexes, names, with_words, requests }: Stored) -> Self {
         let indexes = indexes.into_iter().map(|(id, definition)| (id, definition.into_record(id))).collect();
-        Self(Arc::new(Contents { version, indexes, names, requests: requests.into() }))
+        Self(Arc::new(Contents { version, indexes, names, with_words, requests: requests.into() }))
     }
 }

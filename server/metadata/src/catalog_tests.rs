@@ -23,6 +23,9 @@ fn a_retry_succeeds_and_changes_nothing_but_a_rival_is_refused() {
     catalog.apply(3, CatalogChange::Flush { database: None }).unwrap();
     assert_eq!(catalog.apply(5, CatalogChange::Drop { id: 1 }), Err(CatalogError::UnknownIndex));
     assert_eq!((catalog.version(), catalog.find(DatabaseNo(2), b"a").unwrap().id), (3, 4));
+    catalog.apply(6, CatalogChange::Barrier).unwrap();
+    (7..).zip([1, 4, 4]).for_each(|(request, id)| catalog.apply(request, CatalogChange::IndexWords { id }).unwrap());
+    assert_eq!((catalog.version(), catalog.indexes_words(1), catalog.indexes_words(4)), (4, false, true));
 }
 
 #[test]
@@ -46,5 +49,6 @@ fn the_catalog_is_stored_only_once_it_is_used() {
     state.search_catalog.apply(1, create(b"\xfe")).unwrap();
     let alias = CatalogChange::SetAlias { alias: Text(b"b".to_vec()), id: 1, may_replace: false };
     state.search_catalog.apply(2, alias).unwrap();
+    state.search_catalog.apply(3, CatalogChange::IndexWords { id: 1 }).unwrap();
     assert_eq!(serde_json::from_slice::<MetadataState>(&serde_json::to_vec(&state).unwrap()).unwrap(), state);
 }

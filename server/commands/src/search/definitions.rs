@@ -148,10 +148,11 @@ async fn apply(node: &dyn NodePort, change: CatalogChange) -> Result<(), Command
 
 /// The catalog with every change that was acknowledged at any node, even if this one was unresponsive then.
 pub async fn current_catalog(node: &dyn NodePort) -> Result<Catalog, CommandError> {
-    // No alias is empty, so this only waits for the log up to its refusal.
-    match node.change_search_catalog(CatalogChange::DeleteAlias { database: 0, alias: Text(Vec::new()) }).await {
+    match node.change_search_catalog(CatalogChange::Barrier).await {
         Ok(_) => Ok(node.search_catalog()),
-        Err(_) => Err(CommandError::text("CLUSTERDOWN the metadata group does not answer; nothing was changed")),
+        Err(_) => {
+            Err(CommandError::text("CLUSTERDOWN this node cannot get the current definitions; nothing was changed"))
+        }
     }
 }
 

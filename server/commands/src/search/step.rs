@@ -8,7 +8,7 @@ use larder_base::env::Env;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::panics;
 use larder_base::planted::{Bug, planted};
-use larder_base::search_catalog::IndexRecord;
+use larder_base::search_catalog::{Catalog, IndexRecord};
 use larder_engine::exec::budget::request_bytes_max;
 use larder_engine::exec::containment::error_of;
 use larder_engine::exec::cost::{Estimator, OFFLOAD_COST};
@@ -33,12 +33,12 @@ pub(super) const OFFLOADED: Work = Work::Own(Estimator(|_, _, _| OFFLOAD_COST));
 pub(super) const INTERNAL: CommandSpec =
     CommandSpec { level: FeatureLevel::SEARCH, flags: Flags::READONLY, since: "internal", ..CommandSpec::BASE };
 
-/// SEARCHSTEP identity reference header [argument ...]. Replies with an [`Answer`]. Like DBSIZE, it waits for the
+/// SEARCHSTEP identity reference header index [argument ...]. Replies with an [`Answer`]. Like DBSIZE, it waits for the
 /// distributed transactions that may have been acknowledged before it.
 pub static SEARCH_STEP: CommandSpec = CommandSpec {
     name: "searchstep",
     id: SEARCH_STEP_ID,
-    arity: Arity::AtLeast(4),
+    arity: Arity::AtLeast(5),
     summary: "Search one partition.",
     work: OFFLOADED,
     handler: Handler::ReadAll(answer, Fanout::Concat),
@@ -54,7 +54,9 @@ pub struct Step<'a> {
     pub request: Arc<Request>,
     /// In this node's boot time.
     pub deadline_ns: u64,
-    /// The id of the client's command, and its arguments after the index's name.
+    /// The version of the catalog in which the client's node has found the index.
+    catalog_version: u64,
+    /// The id of the client's command, and its arguments from the index's name on.
     command: u16,
     args: Args<'a>,
 }
@@ -62,22 +64,29 @@ pub struct Step<'a> {
 impl<'a> Step<'a> {
     /// Finds the index of a client's command, and parses the rest.
     pub fn begin(spec: &CommandSpec, access: &Access<'_>, args: Args<'a>) -> Result<Self, CommandError> {
-        let (record, _) = access.resolve(&access.node.search_catalog(), &args[1])?;
-        let step = Self::parse(record, spec.id, args.from(2))?;
+        let catalog = access.node.search_catalog();
+        let (record, _) = access.resolve(&catalog, &args[1])?;
+        let step = Self::parse(record, catalog.version(), spec.id, args.from(1))?;
         let timeout_ns = step.request.timeout().and_then(|timeout| timeout.as_nanos().try_into().ok());
         Ok(step.within(access.node, timeout_ns.unwrap_or(u64::MAX)))
     }
 
-    fn parse(record: Arc<IndexRecord>, command: u16, args: Args<'a>) -> Result<Self, CommandError> {
+    fn parse(
+        record: Arc<IndexRecord>,
+        catalog_version: u64,
+        command: u16,
+        args: Args<'a>,
+    ) -> Result<Self, CommandError> {
         let kind = match command {
             id if id == queries::SEARCH.id => Kind::Search,
             id if id == queries::AGGREGATE.id => Kind::Aggregate,
             _ => Kind::Info,
         };
         Ok(Self {
-            request: Request::parse(&record, kind, args).map_err(failed)?,
+            request: Request::parse(&record, kind, args.from(1)).map_err(failed)?,
             record,
             deadline_ns: 0,
+            catalog_version,
             command,
             args,
         })
@@ -85,6 +94,12 @@ impl<'a> Step<'a> {
 
     fn within(self, node: &dyn NodePort, timeout_ns: u64) -> Self {
         Self { deadline_ns: (node.env().boot_ns)().saturating_add(timeout_ns), ..self }
+    }
+
+    /// Whether a later catalog has dropped the index, or given its alias to another.
+    pub fn is_outdated(&self, catalog: &Catalog) -> bool {
+        catalog.version() > self.catalog_version
+            && catalog.find(self.record.database, &self.args[0]).is_none_or(|record| record.id != self.record.id)
     }
 
     /// The time until the deadline; an error once that has passed.
@@ -95,19 +110,24 @@ impl<'a> Step<'a> {
     /// Calls `encode` with the arguments of SEARCHSTEP, including an empty name. The `reference` is an encoded
     /// [`Reference`], or empty in a transaction. Without a `header`, the step is only prepared.
     pub fn with_words<T>(&self, env: &Env, reference: &[u8], header: &[u8], encode: impl FnOnce(&[&[u8]]) -> T) -> T {
-        let identity = [self.record.id, self.command.into(), self.left_ns(env).unwrap_or(0)].map(u64::to_le_bytes);
+        let identity = [self.record.id, self.catalog_version, self.command.into(), self.left_ns(env).unwrap_or(0)]
+            .map(u64::to_le_bytes);
         let mut words = Vec::with_capacity(HEADER_AT + 1 + self.args.len());
         words.extend([&[], identity.as_flattened(), reference, header]);
         self.args.iter().for_each(|word| words.push(word));
         encode(&words)
     }
 
-    /// Reads the arguments of SEARCHSTEP. `None` if this node does not know the index, or not yet.
+    /// Reads the arguments of SEARCHSTEP. `None` if this node does not know the index yet, or the step is outdated.
     pub fn decode(node: &dyn NodePort, args: Args<'a>) -> Result<Option<Self>, CommandError> {
         let mut identity = ByteReader::new(&args[1]);
-        let [Some(id), Some(command), Some(left_ns)] = [(); 3].map(|()| identity.u64()) else { return Err(MALFORMED) };
-        let Some(record) = node.search_catalog().by_id(id).cloned() else { return Ok(None) };
-        Ok(Some(Self::parse(record, command as u16, args.from(HEADER_AT + 1))?.within(node, left_ns)))
+        let [Some(id), Some(version), Some(command), Some(left_ns)] = [(); 4].map(|()| identity.u64()) else {
+            return Err(MALFORMED);
+        };
+        let catalog = node.search_catalog();
+        let Some(record) = catalog.by_id(id).cloned() else { return Ok(None) };
+        let step = Self::parse(record, version, command as u16, args.from(HEADER_AT + 1))?;
+        Ok((!step.is_outdated(&catalog)).then(|| step.within(node, left_ns)))
     }
 
     /// Whether it would build much of an index under the lock, as when this node has only just become the leader.

@@ -13,6 +13,7 @@ use larder_replication::partition::maintenance::Admission;
 use larder_replication::partition::{Partition, Role, SubBatchOutcome};
 use larder_search::index::{self, Preparation, Progress};
 use larder_search::results::{header_distance_max, header_needs_vectors};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -67,6 +68,18 @@ impl Indexer {
             (env.sleep)(EVICTION_PAUSE).await;
         }
         has_more || is_evicting
+    }
+
+    /// [`index::align_words`] for all replicas. It follows a pass that has left nothing to do, so that words take no
+    /// memory or time from the other fields.
+    pub(super) async fn align_words(&self, catalog: &Catalog) -> BTreeSet<u64> {
+        let Router { routes, node, env, .. } = &*self.router;
+        let (paused, mut unrecorded) = (node.clients().paused_indexing.read().clone(), BTreeSet::new());
+        for partition in routes.partitions().iter().filter(|partition| !catalog.is_empty() && !partition.is_absent()) {
+            let slice = async { Some(index::align_words(&mut partition.enter()?.keyspace, catalog, &paused)) };
+            unrecorded.extend(self.pacer.run(env, slice).await.unwrap_or_default());
+        }
+        unrecorded
     }
 
     /// Does what a step would otherwise do under one hold of the lock.

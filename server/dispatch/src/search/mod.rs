@@ -1,5 +1,6 @@
 //! Searches across the partitions, outside of transactions (`docs/internals/search-routing.md`).
 
+mod catalog;
 mod cursors;
 mod deletion;
 mod indexer;
@@ -12,6 +13,7 @@ use crate::placement::KeyPlacement;
 use crate::rejection::Rejection;
 use crate::router::Router;
 use bytes::{Bytes, BytesMut};
+use catalog::CatalogClient;
 use cursors::{Cursors, Owner};
 use futures::FutureExt;
 use futures::future::{BoxFuture, join_all};
@@ -55,6 +57,7 @@ pub struct Searches {
     coordinator: Arc<Coordinator>,
     placement: Arc<KeyPlacement>,
     pub(crate) indexer: Indexer,
+    catalog: CatalogClient,
     cursors: Cursors,
 }
 
@@ -65,6 +68,7 @@ impl Searches {
             coordinator: Arc::clone(coordinator),
             placement: Arc::clone(placement),
             indexer: Indexer { router: Arc::clone(router), pacer: Default::default() },
+            catalog: CatalogClient::default(),
             cursors: Cursors::new(router),
         }
     }
@@ -77,6 +81,7 @@ impl Searches {
                 let catalog = this.router.node.search_catalog();
                 this.cursors.expire(&catalog);
                 if catalog.is_default() || !this.indexer.run_pass(&catalog).await {
+                    this.catalog.propose_words(&this.router, &this.indexer.align_words(&catalog).await);
                     drop(this);
                     (env.sleep)((env.until_relaxed_tick)(MAINTENANCE_PERIOD)).await;
                 }
@@ -110,8 +115,9 @@ impl Searches {
 
     async fn search(&self, session: &Session, spec: &CommandSpec, access: Access<'_>) -> Result<Bytes, SearchError> {
         let (index, search) = loop {
+            self.catalog.await_index(&self.router, &access).await?;
             let step = contain(|| Step::begin(spec, &access, access.args))?;
-            // Otherwise the index was dropped meanwhile, and its name may now mean another one.
+            // Otherwise the name no longer means this index.
             if let Some(search) = self.ask_partitions(&step).await? {
                 break (step.record.id, search);
             }

@@ -36,7 +36,7 @@ struct Round {
 }
 
 impl Searches {
-    /// Runs all rounds. `None` if the index is gone.
+    /// Runs all rounds. `None` if the index is gone, or its alias has moved.
     pub(super) async fn ask_partitions(&self, step: &Step<'_>) -> Result<Option<Search>, SearchError> {
         let rounds = Box::pin(self.run_rounds(step));
         let Some(timeout) = step.request.timeout().filter(|timeout| *timeout < TIMER_MAX) else { return rounds.await };
@@ -56,7 +56,7 @@ impl Searches {
                 }
                 continue;
             }
-            if node.search_catalog().by_id(step.record.id).is_none() {
+            if step.is_outdated(&node.search_catalog()) {
                 return Ok(None);
             }
             search.restart_round();

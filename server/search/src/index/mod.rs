@@ -20,7 +20,7 @@ pub use planning::{content_cost, cost};
 pub use preparation::{Preparation, Progress};
 pub use reader::{Matches, Reader};
 pub use scoring::Statistics;
-pub use shards::{maintain, usage};
+pub use shards::{align_words, maintain, usage};
 
 /// The work under one hold of the lock, in estimated nanoseconds.
 const SLICE: u64 = 200_000;

@@ -181,6 +181,26 @@ pub fn maintain(keyspace: &mut Keyspace, catalog: &Catalog, full: &[DatabaseNo])
     has_more
 }
 
+/// Begins to index the TEXT fields that are in use according to the catalog, except in `full` databases. Returns the
+/// indexes whose TEXT fields a query has used here, and which the catalog lacks.
+pub fn align_words(keyspace: &mut Keyspace, catalog: &Catalog, full: &[DatabaseNo]) -> Vec<u64> {
+    let mut unrecorded = Vec::new();
+    for record in catalog.iter().filter(|record| !full.contains(&record.database)) {
+        for region in 0..keyspace.regions() {
+            let Some((_, Some(shard))) = find(keyspace, region, record) else { continue };
+            match (shard.is_built(Depth::Words), catalog.indexes_words(record.id)) {
+                (true, false) => unrecorded.push(record.id),
+                (false, true) => {
+                    let schema = Arc::clone(&shard.schema);
+                    update(keyspace, region, record, &schema, &mut |shard, _| shard.require(Depth::Words));
+                }
+                _ => {}
+            }
+        }
+    }
+    unrecorded
+}
+
 /// The totals of each index, by its id. They include expired keys that are not removed yet.
 pub fn usage(keyspace: &Keyspace) -> Vec<(u64, Totals)> {
     let mut all = BTreeMap::<u64, Totals>::new();

@@ -74,6 +74,7 @@ impl ClusterNode {
         Box::pin(async move {
             // Random, since a counter would repeat itself after a restore. It fits a RESP integer.
             let request = RandomState::new().hash_one(self.no()) >> 1;
+            let is_barrier = change == CatalogChange::Barrier;
             let (revision, outcome) =
                 match self.metadata.propose(MetadataCommand::ChangeCatalog { request, change }).await {
                     Ok(Applied::Revision(revision)) => (revision, Ok(())),
@@ -81,9 +82,14 @@ impl ClusterNode {
                     Err(MetadataError::Refused(Refused::Catalog { reason, revision })) => (revision, Err(reason)),
                     Err(error) => return Err(update_error(&error)),
                 };
-            self.propagate(revision).await;
+            if !is_barrier {
+                self.propagate(revision).await;
+            }
             let mut states = self.metadata.subscribe();
             let _ = timeout(LOCAL_APPLY_TIMEOUT, states.wait_for(|state| state.revision() >= revision)).await;
+            if is_barrier && self.state().revision() < revision {
+                return Err(UpdateError::Undecided("this node's replica of the metadata lags".into()));
+            }
             Ok(outcome)
         })
     }

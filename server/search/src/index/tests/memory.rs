@@ -3,8 +3,9 @@
 use super::generator::blob;
 use super::query;
 use super::replica::{LRU, Replica};
-use crate::index::usage;
+use crate::index::{align_words, content_cost, usage};
 use crate::schema::Totals;
+use larder_base::search_catalog::CatalogChange;
 use larder_keyspace::Deadline;
 use larder_keyspace::collections::CollectionKind;
 use larder_keyspace::collections::hash::HashMut;
@@ -88,4 +89,40 @@ fn a_vector_of_384_dimensions_takes_at_most_550_bytes_which_are_counted() {
         replica.settle();
         assert_eq!(sizes(&mut replica), before);
     }
+}
+
+#[test]
+fn a_replica_without_queries_indexes_words_once_the_catalog_says_so_and_there_is_memory() {
+    let mut replica = Replica::new(0, 3, 200);
+    replica.fill();
+    replica.drop_indexes();
+    let record = replica.create(0, "SCHEMA padding TEXT");
+    replica.settle();
+    let earlier = replica.catalog.clone();
+    assert_eq!(align_words(&mut replica.keyspace, &earlier, &[]), [0; 0]);
+    replica.catalog.apply(u64::MAX, CatalogChange::IndexWords { id: record.id }).unwrap();
+    align_words(&mut replica.keyspace, &replica.catalog, &[record.database]);
+    replica.settle();
+    assert_eq!(totals(&replica).terms, 0);
+    align_words(&mut replica.keyspace, &replica.catalog, &[]);
+    replica.settle();
+    let Totals { terms, backlog, .. } = totals(&replica);
+    assert!(terms > 0 && backlog == 0, "{terms} terms, backlog {backlog}");
+    assert!(align_words(&mut replica.keyspace, &earlier, &[]).contains(&record.id));
+}
+
+#[test]
+fn content_is_expensive_while_a_large_document_is_likely_to_remain() {
+    let mut replica = Replica::new(0, 1, 0);
+    let record = replica.create(0, "SCHEMA t TAG");
+    let mut store = |key: u8, bytes| {
+        let hash = replica.keyspace.build(CollectionKind::Hash, |edit| _ = HashMut(edit).set(b"body", &vec![0; bytes]));
+        replica.keyspace.store_collection(&[key], hash, Deadline::Clear, None);
+        replica.settle();
+        content_cost(&replica.keyspace, &record)
+    };
+    assert!((0..100).all(|key| store(key, 10) < 1000));
+    store(0, 4 << 20);
+    assert!((1..100).all(|key| store(key, 10) > 500_000));
+    assert!((0..100).cycle().take(1000).any(|key| store(key, 10) < 1000));
 }
