@@ -1,6 +1,6 @@
-"""Measures vector search at one node, with the vectors that embeddings.py writes.
+"""Measures vector search, with the vectors that embeddings.py writes.
 
-queries      CPU time and recall of four kinds of query beside faiss's flat scan, and the cost of indexing
+queries      CPU time and recall of four kinds of query beside faiss's flat scan, and on one node the cost of indexing
 latency      the latency of GET, alone and beside a client that searches without pause
 restart      the time until a search succeeds after a restart (vectors are repeated to reach --count)
 vector-sets  the same queries for the vector sets of Redis 8
@@ -26,6 +26,8 @@ from servers import TIMEOUT_S, Machine, Server, argument_parser, at_least, local
 
 DIMENSIONS = 384
 QUERIES = 200
+# One pass over the cheapest queries is so short that a background task would distort it.
+PASSES = 10
 TENANTS = 100
 NEAREST = 10
 RADIUS = 0.1
@@ -49,9 +51,9 @@ APPROXIMATE = Case("ten nearest, HNSW", "HNSW")
 CASES = [EXACT, Case("range of 0.1", is_range=True), Case("one tenant in 100", has_tenant=True), APPROXIMATE]
 
 
-def cpu_s(server: Server) -> float:
-    """Reads the clock that clock_getcpuclockid(3) names, which is finer than the ticks in /proc."""
-    return time.clock_gettime((~server.process.child.pid << 3) | 2)
+def cpu_s(machine: Machine) -> float:
+    """Sums the servers' clocks that clock_getcpuclockid(3) names, which are finer than the ticks in /proc."""
+    return sum(time.clock_gettime((~process.child.pid << 3) | 2) for process in machine.processes)
 
 
 def used_memory(server: Server) -> int:
@@ -93,7 +95,7 @@ class Benchmark:
         return bytes(self.vectors[number % len(self.vectors)].tobytes())
 
     def loaded_node(self) -> Server:
-        node = self.machine.cluster(1, "--threads", self.machine.options.threads)[0]
+        node = self.machine.cluster(self.machine.options.nodes, "--threads", self.machine.options.threads)[0]
         numbers = range(self.count)
         send_all(node, (["HSET", f"doc:{no}", "tenant", no % TENANTS, "vector", self.blob(no)] for no in numbers))
         return node
@@ -111,16 +113,19 @@ class Benchmark:
         return [*command, "EPSILON", RADIUS / 2] if case.is_range else [*command, "TRUTH"] if case is EXACT else command
 
     def build(self, server: Server, label: str, commands: Iterable[Command]) -> None:
-        memory, start = used_memory(server), cpu_s(server)
+        memory, start = used_memory(server), cpu_s(self.machine)
         send_all(server, commands)
-        micros = (cpu_s(server) - start) * 1e6 / self.count
-        print(f"{label}: {micros:.1f} us of CPU and {(used_memory(server) - memory) / self.count:.0f} B a vector")
+        micros = (cpu_s(self.machine) - start) * 1e6 / self.count
+        if len(self.machine.processes) == 1:
+            print(f"{label}: {micros:.1f} us of CPU and {(used_memory(server) - memory) / self.count:.0f} B a vector")
 
     def create_index(self, node: Server, case: Case) -> None:
         schema = f"tenant TAG vector VECTOR {case.algorithm} 6 TYPE FLOAT32 DIM {DIMENSIONS} DISTANCE_METRIC COSINE"
         create: Command = ["FT.CREATE", case.algorithm, "PREFIX", 1, "doc:", "SCHEMA", *schema.split()]
         # The search waits until the index is built.
         self.build(node, f"{case.algorithm} index", [create, self.search(case, 0)])
+        time.sleep(2)  # Status is up to a second old.
+        wait_until("all replicas have the index", lambda: not any(it["backlog"] for it in node.status()["indexes"]))
 
     def faiss_ms(self) -> float:
         start, rounds = time.thread_time(), 50
@@ -141,9 +146,9 @@ class Benchmark:
         return f"recall {hits / wanted:.3f} of {wanted}" if wanted else "no matches"
 
     def report(self, server: Server, case: Case, commands: list[Command]) -> None:
-        reference_ms, start = self.faiss_ms(), cpu_s(server)
-        replies = [server.client.execute_command(*command) for command in commands]
-        cpu_ms = (cpu_s(server) - start) * 1e3 / len(commands)
+        reference_ms, start = self.faiss_ms(), cpu_s(self.machine)
+        replies = [server.client.execute_command(*command) for command in commands * PASSES]
+        cpu_ms = (cpu_s(self.machine) - start) * 1e3 / len(replies)
         ratio = f"{cpu_ms / reference_ms:.3f} times faiss's {reference_ms:.1f} ms"
         print(f"{case.name:20}{cpu_ms:6.2f} ms of CPU, {ratio}, {self.recall(case, replies)}")
 
@@ -198,7 +203,8 @@ def main() -> None:
     parser.add_argument("measure", choices=["queries", "latency", "restart", "vector-sets"])
     parser.add_argument("embeddings", type=Path)
     parser.add_argument("--count", type=at_least(NEAREST * TENANTS), default=100_000, help="default: %(default)s")
-    parser.add_argument("--threads", type=at_least(1), default=1, help="of the node (default: %(default)s)")
+    parser.add_argument("--threads", type=at_least(1), default=1, help="of each node (default: %(default)s)")
+    parser.add_argument("--nodes", type=at_least(1), default=1, help="default: %(default)s")
     options = parser.parse_args()
     with local_machine(options) as machine:
         getattr(Benchmark(machine), options.measure.replace("-", "_"))()
