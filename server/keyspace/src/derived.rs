@@ -29,8 +29,31 @@ pub trait Derived: Any + Send + Sync {
 pub(crate) struct Attachment {
     pub data: Box<dyn Derived>,
     pub bytes: usize,
-    /// Whether any key that begins with a byte is of interest. This spares other writes the call.
-    first_bytes: [bool; 256],
+    filter: PrefixFilter,
+}
+
+/// Rules out most keys that have none of some prefixes, which spares their writes the call.
+struct PrefixFilter {
+    /// For each byte, a bit for each position at which a prefix has it.
+    positions: [u32; 256],
+    /// How many positions are compared: at most those of the shortest prefix.
+    length: usize,
+}
+
+impl PrefixFilter {
+    const EMPTY: Self = Self { positions: [0; 256], length: u32::BITS as usize };
+
+    fn add(&mut self, prefix: &[u8]) {
+        self.length = self.length.min(prefix.len());
+        (0..self.length).for_each(|at| self.positions[usize::from(prefix[at])] |= 1 << at);
+    }
+
+    /// Begins at the end, since an application's keys often share their first bytes.
+    #[inline(always)]
+    fn may_match(&self, key: &[u8]) -> bool {
+        let is_known = |(at, byte): (usize, &u8)| self.positions[usize::from(*byte)] & (1 << at) != 0;
+        key.get(..self.length).is_some_and(|head| head.iter().enumerate().rev().all(is_known))
+    }
 }
 
 /// The items of one database in one region.
@@ -81,14 +104,9 @@ impl Slot {
 
     /// Attaches data unless there is some, and has it told of the keys with these prefixes, too.
     pub fn attach<T: Derived + Default>(&mut self, prefixes: &[Vec<u8>]) -> &mut T {
-        let new = || Box::new(Attachment { data: Box::<T>::default(), bytes: 0, first_bytes: [false; 256] });
-        let first_bytes = &mut self.0.get_or_insert_with(new).first_bytes;
-        for prefix in prefixes {
-            match prefix.first() {
-                Some(byte) => first_bytes[usize::from(*byte)] = true,
-                None => first_bytes.fill(true),
-            }
-        }
+        let new = || Box::new(Attachment { data: Box::<T>::default(), bytes: 0, filter: PrefixFilter::EMPTY });
+        let filter = &mut self.0.get_or_insert_with(new).filter;
+        prefixes.iter().for_each(|prefix| filter.add(prefix));
         self.get().expect("there is one type of derived data")
     }
 
@@ -129,9 +147,18 @@ pub fn databases<T: Derived>(
 #[inline(always)]
 pub(crate) fn note(items: &mut Items, at: Ref, is_removed: bool) {
     if let Some(attachment) = &items.heap.derived
-        && items.heap.key(at).first().is_none_or(|byte| attachment.first_bytes[usize::from(*byte)])
+        && attachment.filter.may_match(items.heap.key(at))
     {
         notify(items, at, is_removed);
+    }
+}
+
+/// [`note`] of a write, for a caller that has the key at hand.
+#[inline(always)]
+pub(crate) fn note_write(items: &mut Items, at: Ref, key: &[u8]) {
+    debug_assert_eq!(items.heap.key(at), key);
+    if items.heap.derived.as_ref().is_some_and(|attachment| attachment.filter.may_match(key)) {
+        notify(items, at, false);
     }
 }
 
@@ -145,4 +172,22 @@ fn notify(items: &mut Items, at: Ref, is_removed: bool) {
         let kind = if is_removed { None } else { view.0.heap.kind(at) };
         slot.0.iter_mut().for_each(|it| it.data.note_change(view, view.0.heap.key(at), kind));
     });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::PrefixFilter;
+
+    #[test]
+    fn a_filter_passes_the_keys_of_all_its_prefixes() {
+        let (long, mut filter) = ("x".repeat(40), PrefixFilter::EMPTY);
+        let prefixes = [&long, "app:cache:", "app:doc:", "app:memories:", ""];
+        for (position, prefix) in prefixes.iter().enumerate() {
+            assert!(["app:user:1", "app", ""].iter().all(|key| !filter.may_match(key.as_bytes())));
+            filter.add(prefix.as_bytes());
+            for earlier in &prefixes[..=position] {
+                assert!(filter.may_match(earlier.as_bytes()) && filter.may_match(format!("{earlier}1").as_bytes()));
+            }
+        }
+    }
 }

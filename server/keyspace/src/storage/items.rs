@@ -183,7 +183,7 @@ impl Items {
         let heap = &self.heap;
         self.table.insert(hash, at, heap);
         if shape.is_collection() {
-            derived::note(self, at, false);
+            derived::note_write(self, at, key);
         }
         if self.compresses() {
             self.enqueue(at);
@@ -379,7 +379,7 @@ impl Items {
             self.note(at, deadline);
         }
         if self.heap.derived.is_some() && (shape.is_collection() || parts.is_collection()) {
-            derived::note(self, at, false);
+            derived::note_write(self, at, key);
         }
         if is_fresh {
             self.enqueue(at);
