@@ -12,7 +12,7 @@ fn the_django_backend_works_with_postgres_and_its_feed() {
         }
         started => started.expect("PostgreSQL"),
     };
-    postgres.sql(include_str!("package_django/schema.sql"));
+    postgres.sql(include_str!("../../../compat/package_django/schema.sql"));
     let cluster = Cluster::start(1, &[]);
     let (url, node) = (postgres.url("postgres"), cluster[0].address());
     // With this lag, only an invalidation makes a key a miss.

@@ -3,19 +3,12 @@
 //! Python packages are installed in `target/compat/venv`, npm packages in `target/compat/node`. If a tool or its
 //! registry is not available, the test says so and passes; with `LARDER_COMPAT=required`, as in `.ci/run`, it fails.
 
-#[path = "../compat/migration.rs"]
 mod migration;
-#[path = "../compat/package_django.rs"]
 mod package_django;
-#[path = "../compat/package_node.rs"]
 mod package_node;
-#[path = "../compat/queues.rs"]
 mod queues;
-#[path = "../compat/redis_rs.rs"]
 mod redis_rs;
-#[path = "../compat/search.rs"]
 mod search;
-#[path = "../compat/sentinel.rs"]
 mod sentinel;
 
 use cluster_tests::process::{

@@ -2,9 +2,7 @@
 //!
 //! `LARDER_EARLIER` names its program; `cluster-tests/upgrade-from COMMIT` builds one and sets it.
 
-#[path = "upgrade/low_level.rs"]
 mod low_level;
-#[path = "upgrade/transfers.rs"]
 mod transfers;
 
 use cluster_tests::process::{Client, Cluster, Load, Node, NodeSite, Value, leave_out, run_larder, wait_until};
