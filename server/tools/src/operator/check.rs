@@ -2,6 +2,7 @@
 
 use super::{Remote, Status};
 use crate::{Failure, Outcome, failed, say};
+use larder_base::feature_level::FeatureLevel;
 use larder_engine::node::check::{PartitionCheck, ReplicaState};
 use serde_json::json;
 
@@ -14,7 +15,7 @@ fn lacks_majority(status: &Status, partition: usize) -> bool {
 /// Compares the replicas of each partition in turn. One that cannot be compared does not keep the others from it.
 pub(super) async fn run(remote: &mut Remote, repair: bool) -> Outcome {
     let status = remote.status().await?;
-    if let Some(upgrade) = status.upgrade() {
+    if let Some(upgrade) = status.upgrade().filter(|_| status.level < FeatureLevel::REPLICA_CHECK.0) {
         return Err(failed(format!("replicas can be compared once the upgrade is finished; {upgrade}")));
     }
     if status.partitions.is_empty() {
