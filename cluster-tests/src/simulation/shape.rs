@@ -64,7 +64,7 @@ impl Shape {
     }
 
     pub fn level(&self) -> FeatureLevel {
-        if self.has(Feature::PreviousLevel) { FeatureLevel::THIRD } else { FeatureLevel::NEWEST }
+        if self.has(Feature::PreviousLevel) { FeatureLevel::OLDEST_LIVE } else { FeatureLevel::NEWEST }
     }
 
     /// After how many seconds the replicas of a node are rebuilt on others.

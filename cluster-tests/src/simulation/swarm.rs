@@ -240,10 +240,6 @@ pub const CONFLICTS: &[(Factors, Factors, &str)] = &[
     (features(&[Feature::Contention]), features(&[Feature::LowLoad]), "the load is either high or low"),
     (faults(SCENARIOS), Factors::ALL_FAULTS, "a scenario checks what is promised only if nothing else fails"),
     (features(&[Feature::OneReplica]), features(&[Feature::Migrations]), "with one replica, keys never migrate"),
-    (features(&[Feature::PreviousLevel]), faults(&[Fault::SavedKeys]), "the last release retains no saved keys"),
-    (features(&[Feature::PreviousLevel]), features(&[Feature::Protection]), "the last release protects no keys"),
-    (features(&[Feature::PreviousLevel]), features(&[Feature::Mirror]), "the last release has no change feed"),
-    (features(&[Feature::PreviousLevel]), features(&[Feature::Search]), "the last release has no search"),
     (features(&[Feature::OneReplica]), faults(SCENARIOS), "a scenario checks that other replicas take over"),
     (
         features(&[Feature::OneReplica]),

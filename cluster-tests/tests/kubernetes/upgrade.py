@@ -4,7 +4,7 @@ from control_plane import run, wait_until
 from load import Load
 from release import CHART, Release, Secrets
 
-RELEASE_COMMIT = "fdad114e"
+RELEASE_COMMIT = "8ae0e0a9"
 
 
 class Upgrade(Release):
@@ -12,11 +12,10 @@ class Upgrade(Release):
         home, values = self.plane.home, "cluster-tests/tests/kubernetes/all-options.yaml"
         run("git", "-C", CHART / "../..", "archive", "-o", home / "earlier.tar", RELEASE_COMMIT, "docker/chart", values)
         run("tar", "-xf", home / "earlier.tar", "-C", home)
-        own = "--set=image.tag=earlier,auth.operatorSecret=,config.shutdown-delay=2"
+        own = "--set=image.tag=earlier,config.shutdown-delay=2"
         self.helm("install", self.name, home / "docker/chart", "--values", home / values, own)
         members = self.settled(3)
         self.write_keys()
-        self.ask(self.pod(0), ["ACL", "SETUSER", "operator", "on", f">{self.secrets.user_password}", "~*", "+@all"])
         load = Load(self, self.secrets, ("password", "operator", "sentinel", "token"))
         for change in ("image.tag=earlier", "image.tag=present,config.credentials-grace=0"):
             old = self.pods()
@@ -27,13 +26,13 @@ class Upgrade(Release):
         load.finish()
         self.has_all_keys()
 
-    def a_rotation_keeps_its_users_and_settings(self) -> None:
+    def a_rotation_follows_the_files_and_keeps_the_settings(self) -> None:
         old, pods, self.secrets = self.secrets, self.pods(), Secrets(self.plane, self.name, "new")
         self.secrets.apply()
         self.upgrade("podAnnotations.secrets=new")
         self.replaced(pods)
         wait_until("the old password ends", lambda: self.ask(self.pod(0), ["AUTH", old.password]) != ["+OK"])
-        assert self.ask(self.pod(0), ["AUTH", "operator", old.user_password]) == ["+OK"]
-        assert self.protected() == ""
+        assert self.ask(self.pod(0), ["AUTH", "operator", self.secrets.user_password]) == ["+OK"]
+        assert self.protected() == "@queues"
 
-    steps = (the_chart_and_then_the_image_are_upgraded, a_rotation_keeps_its_users_and_settings)
+    steps = (the_chart_and_then_the_image_are_upgraded, a_rotation_follows_the_files_and_keeps_the_settings)

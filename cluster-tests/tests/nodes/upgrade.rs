@@ -66,6 +66,8 @@ fn fill(client: &mut Client) {
             "PFADD visitors a b c".to_owned(),
             r#"JSON.SET document $ {"name":"Ada","scores":[1,2.5]}"#.to_owned(),
             "BF.MADD filter a b c".to_owned(),
+            "BLESS SET text NO-EVICT".to_owned(),
+            "FT.CREATE index PREFIX 1 hash SCHEMA other NUMERIC".to_owned(),
         ];
         for line in lines {
             let reply = words(client, &line);
@@ -100,6 +102,8 @@ fn contents(client: &mut Client) -> Vec<String> {
         "PFCOUNT visitors",
         "JSON.GET document",
         "BF.MEXISTS filter a b c d",
+        "BLESS GET text",
+        "FT._LIST",
         "FCALL hello 0",
         "ACL GETUSER reader",
     ];
@@ -135,24 +139,13 @@ fn check_mixed_versions(cluster: &Cluster) {
         let other = cluster[1 - node].connect().unwrap().words("CONFIG GET timeout").unwrap();
         assert_eq!(other.elements()[1].text(), seconds);
     }
-    check_documents_at_level_3(cluster);
+    check_replicas(cluster);
 }
 
-/// The newer node writes what the older ones do, and sends them no JSON.MERGE that they cannot decode.
-fn check_documents_at_level_3(cluster: &Cluster) {
-    let mut client = cluster[0].connect().unwrap();
-    for (command, expected) in [
-        (r#"JSON.SET patched $ {"a":1,"b":2}"#, "OK"),
-        ("JSON.MERGE patched $.a null", "OK"),
-        ("JSON.MERGE patched $ 1 FORMAT JSON", "number of arg"),
-        ("EVAL redis.call('json.merge',KEYS[1],'$',1,'FORMAT','JSON') 1 patched", "number of arg"),
-    ] {
-        assert!(words(&mut client, command).contains(expected), "{command}");
-    }
-    for node in 0..cluster.len() {
-        assert_eq!(cluster[node].connect().unwrap().words("JSON.GET patched").unwrap().text(), r#"{"b":2}"#);
-    }
-    words(&mut client, "DEL patched");
+/// Checks that the replicas of both versions have the same digests.
+fn check_replicas(cluster: &Cluster) {
+    let output = run_larder(&["check", "--node", &cluster[0].address().to_string()]).unwrap();
+    assert!(output.status.success(), "{output:?}");
 }
 
 /// Adds the affinity rules of the accounts, and waits until their groups have partitions of their own.
@@ -193,12 +186,9 @@ fn check_tags(cluster: &Cluster, invalidated: usize) {
     }
 }
 
-/// Checks that a node refuses the options of level 4 as clients expect, and that the Rust client does without them.
-fn check_leases_at_level_3(cluster: &Cluster, node: usize) {
+/// Checks that the Rust client computes a value once, under a change feed.
+fn check_leases(cluster: &Cluster, node: usize) {
     let mut client = cluster[node].connect().unwrap();
-    for command in ["GET k DETAILS", "SET k v TOKEN t NOSTORE", "INVALIDATE TABLES 1 t", "FEED f OFF SOURCE s"] {
-        assert!(words(&mut client, &format!("CACHE.{command}")).contains("ERR syntax error"), "{command}");
-    }
     let now = client.words("TIME").unwrap().elements()[0].text();
     assert!(words(&mut client, &format!("CACHE.FEED f AT {now}000 MAXLAG 3600000")).contains("OK"));
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
@@ -313,20 +303,20 @@ fn five_nodes_are_upgraded_and_rolled_back_one_by_one_under_transactions() {
         let mut client = cluster[node].connect().unwrap();
         assert!(words(&mut client, &format!("CACHE.INVALIDATE TAGS 1 tag:{step}")).contains("OK"));
         check_tags(&cluster, step + 1);
-        check_leases_at_level_3(&cluster, node);
+        check_leases(&cluster, node);
         assert_eq!(contents(&mut client), before, "after step {step}");
-        assert!(has_groups(&cluster[node]) && status(&cluster[node])["level"] == 3, "after step {step}");
+        assert!(has_groups(&cluster[node]) && status(&cluster[node])["level"] == 4, "after step {step}");
     }
     assert!(status(&cluster[0])["transactions"]["committed"].as_u64() > Some(0), "transfers span partitions");
     let (done, text) = upgrade_at(&cluster[0], &[]);
     assert!(done && text.contains("all nodes are upgraded"), "{text}");
     let (done, text) = upgrade_at(&cluster[0], &["--finish"]);
-    assert!(done && text.contains("level 4: no upgrade is under way"), "{text}");
+    assert!(done && text.contains("level 5: no upgrade is under way"), "{text}");
     work_at(cluster.addresses());
     transfers.verify(&mut cluster[3].connect().unwrap());
     check_tags(&cluster, TAGS - 1);
-    // What the earlier version has stored belongs to all tables.
-    assert!(words(&mut cluster[0].connect().unwrap(), "CACHE.INVALIDATE TABLES 1 other").contains("OK"));
+    // The keys have kept the table that the earlier version recorded.
+    assert!(words(&mut cluster[0].connect().unwrap(), "CACHE.INVALIDATE TABLES 1 tag").contains("OK"));
     check_tags(&cluster, TAGS);
     let report = load.stop();
     eprintln!("{report}");

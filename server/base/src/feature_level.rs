@@ -82,8 +82,6 @@ impl FeatureLevel {
     pub const MEMCACHED: Self = Self(3);
     /// What version 0.3 understands.
     pub const THIRD: Self = Self(3);
-    /// The lowest level at which a cluster runs. Lower ones occur only in files and in logged entries.
-    pub const OLDEST_LIVE: Self = Self::THIRD;
     /// The metadata group can raise its level without absent members.
     pub const FORCED_LEVEL: Self = Self(4);
     /// The replicas of a partition can be compared.
@@ -114,8 +112,12 @@ impl FeatureLevel {
     pub const MIRRORS: Self = Self(4);
     /// The metadata group keeps the definitions of search indexes, and the FT commands are available.
     pub const SEARCH: Self = Self(4);
+    /// What version 0.4 understands.
+    pub const FOURTH: Self = Self(4);
+    /// The lowest level at which a cluster runs. Lower ones occur only in files and in logged entries.
+    pub const OLDEST_LIVE: Self = Self::FOURTH;
     /// The highest level that this program supports.
-    pub const NEWEST: Self = Self(4);
+    pub const NEWEST: Self = Self(5);
 
     /// The highest level that a program of `version` understands, as far as this program knows. A later version
     /// understands everything that this one does.
@@ -125,6 +127,7 @@ impl FeatureLevel {
             (0, 0 | 1) => Self::FIRST,
             (0, 2) => Self::SECOND,
             (0, 3) => Self::THIRD,
+            (0, 4) => Self::FOURTH,
             _ => Self::NEWEST,
         }
     }
@@ -158,8 +161,9 @@ mod tests {
             ("0.1.0", FeatureLevel::FIRST),
             ("0.2.0", FeatureLevel(2)),
             ("0.3.0", FeatureLevel(3)),
-            ("0.10.3-rc.1", FeatureLevel(4)),
-            ("1.0.0", FeatureLevel(4)),
+            ("0.4.0", FeatureLevel(4)),
+            ("0.10.3-rc.1", FeatureLevel(5)),
+            ("1.0.0", FeatureLevel(5)),
         ] {
             assert_eq!(FeatureLevel::of_version(version), level, "{version}");
         }

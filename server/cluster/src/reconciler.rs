@@ -128,7 +128,7 @@ pub async fn run<N: ReconcilerNode>(node: Arc<N>) {
         let known = node.state();
         node.away().observe(&*node, &known);
         leaderships.observe(&*node, &known);
-        let stalls = if known.level >= FeatureLevel::STALL_REPORTS { node.exchange_stalls() } else { BTreeSet::new() };
+        let stalls = node.exchange_stalls();
         if node.leads() {
             match raise_level(&node, &known, &mut upgraded_ns)
                 .and_then(|()| step(&node, &mut leaderships, &mut placed, &stalls))

@@ -6,11 +6,10 @@
 //! opens these.
 
 use crate::member::clock_skew;
-use crate::membership::compatibility::raise_command;
 use crate::membership::identity::DataDir;
 use crate::membership::join::until_state;
 use crate::replicas::orders::{Order, OrderReply};
-use crate::routing::{combined, forwarding};
+use crate::routing::forwarding;
 use crate::rpc::addresses::MemberAddress;
 use crate::rpc::control::{ControlReply, ControlRequest};
 use crate::rpc::service;
@@ -22,7 +21,7 @@ use larder_base::topology::HostPort;
 use larder_engine::bus::message::BusMessage;
 use larder_engine::bus::request::PeerRequest;
 use larder_engine::exec::encoded_batch::BatchReader;
-use larder_metadata::{MetadataGroup, MetadataTiming, PeerRpc, Refused};
+use larder_metadata::{MetadataCommand, MetadataGroup, MetadataTiming, PeerRpc, Refused};
 use larder_peer::released::{Frame, frames, frames_of_last_release};
 use larder_replication::partition::SubBatchOutcome;
 use larder_replication::partition::entry::{Entry, Payload};
@@ -166,20 +165,6 @@ fn forwarded_commands_and_their_outcomes() {
                 assert_eq!(forwarding::encode_outcome(&outcome), frame.body);
                 answered += 1;
             }
-            (service::COMBINED, true) => {
-                let requests = combined::decode_requests(frame.body.clone()).unwrap();
-                let (mut expected, mut at) = (frame.body.to_vec(), size_of::<u32>());
-                for request in &requests {
-                    drop_request_id(&mut expected[at..]);
-                    at += forwarding::encode_request(request).len();
-                }
-                let encoded: Vec<u8> = requests.iter().flat_map(forwarding::encode_request).collect();
-                assert_eq!(encoded, expected[size_of::<u32>()..]);
-            }
-            (service::COMBINED, false) => {
-                let outcomes = combined::decode_outcomes(frame.body.clone()).unwrap();
-                assert_eq!(combined::encode_outcomes(&outcomes), frame.body);
-            }
             _ => {}
         }
     }
@@ -260,7 +245,7 @@ async fn a_data_directory() {
     assert!(!String::from_utf8_lossy(&state.encode()).contains("level"));
     // All of its members are absent.
     let mut raised = (*state).clone();
-    raised.apply(raise_command(&state)).unwrap();
-    assert_eq!(raised.level, FeatureLevel::THIRD);
+    raised.apply(MetadataCommand::ForceLevel { to: FeatureLevel::OLDEST_LIVE }).unwrap();
+    assert_eq!(raised.level, FeatureLevel::OLDEST_LIVE);
     directory.shutdown().await.unwrap();
 }

@@ -13,7 +13,6 @@ use bytes::{Bytes, BytesMut};
 use futures::FutureExt;
 use futures::future::join_all;
 use larder_base::byte_reader::ByteReader;
-use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{ClientId, DatabaseNo, PartitionId};
 use larder_base::planted::{Bug, planted};
 use larder_commands::cluster::larder::changes::{DEFERRED, DUMP_ITEMS, LIST_CHANGES, Listing, MARK_CHANGES};
@@ -53,8 +52,6 @@ impl Changes {
             Err("ERR the change feed needs the client port")
         } else if self.cluster_id().is_none() {
             Err("LOADING this node has not joined its cluster yet")
-        } else if self.router.node.level() < FeatureLevel::MIRRORS {
-            Err("ERR the change feed is available once the upgrade is finished: larder upgrade --finish")
         } else if is("poll") && args.len() == 4 {
             self.poll(&args[3], out).await
         } else if is("read") && args.len() % 2 == 1 {

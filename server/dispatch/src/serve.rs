@@ -6,12 +6,10 @@ use crate::clock::ClockReading;
 use crate::outcomes::{fencing, query as outcome_query};
 use crate::replies::unreadable;
 use bytes::Bytes;
-use futures::future::{BoxFuture, join_all};
+use futures::future::BoxFuture;
 use larder_base::ids::{ClientId, NodeNo};
-use larder_cluster::routing::combined;
 use larder_cluster::routing::forwarding::{self, Outcome};
 use larder_cluster::routing::routes::{Forward, ForwardKind};
-use larder_cluster::rpc::service;
 use larder_engine::exec::cost;
 use larder_engine::services::transactional::has_message;
 use larder_keyspace::PrefetchStep;
@@ -43,10 +41,6 @@ impl Dispatcher {
         let (now, mut runs) = (self.now(), Vec::with_capacity(requests.size_hint().0));
         larder_base::activity::note(now.boot_ns);
         for Request { to, body } in requests {
-            if to.service == service::COMBINED {
-                answers.later(to, Box::pin(Arc::clone(self).serve_combined(from, body)));
-                continue;
-            }
             match forwarding::decode_request(body) {
                 Ok(request) if request.kind == ForwardKind::Run => match self.accept(request, from) {
                     Ok(accepted) => runs.push((to, accepted)),
@@ -141,26 +135,6 @@ impl Dispatcher {
         };
         self.routes.until_logged(true).await;
         outcome
-    }
-
-    /// Answers a combined request of version 0.3.
-    async fn serve_combined(self: Arc<Self>, from: NodeNo, body: Bytes) -> Bytes {
-        let (now, requests) = (self.now(), combined::decode_requests(body).unwrap_or_default());
-        let accepted: Vec<_> = requests.into_iter().map(|request| self.accept(request, from)).collect();
-        let writes = accepted.iter().flatten().any(|request| request.batch.writes);
-        let outcomes = accepted.into_iter().map(|accepted| async {
-            match accepted {
-                Ok(accepted) => self.serve_accepted(&accepted, from, now).await,
-                Err(outcome) => outcome,
-            }
-        });
-        let mut outcomes = join_all(outcomes).await;
-        self.routes.until_logged(writes).await;
-        combined::limit_outcomes(&mut outcomes, writes);
-        if outcomes.iter().map(|outcome| Outcome(outcome).size_hint()).sum::<usize>() <= cost::REPLY_BYTES_MAX {
-            return combined::encode_outcomes(&outcomes);
-        }
-        self.env.off_core(move || combined::encode_outcomes(&outcomes)).await.unwrap_or_default()
     }
 
     /// Answers the requests that do not depend on who leads.

@@ -8,7 +8,6 @@ use super::Member;
 use crate::disks::{CheckpointReport, Disks, Request};
 use crate::reconciler::disk_survey::follows_moves;
 use futures::future::join_all;
-use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_base::planted::{Bug, planted};
 use larder_base::topology::NodeState;
@@ -119,7 +118,7 @@ impl Disks {
     /// partition's key map.
     pub async fn prepare_merge(&self, state: &MetadataState, last_change: u64) -> bool {
         let members = || state.nodes.values().filter(|node| !node.state.is_gone()).map(|node| node.no);
-        if state.level < FeatureLevel::SAVED_KEYS || members().count() <= state.replicas() {
+        if members().count() <= state.replicas() {
             return true;
         }
         let reports = self.survey(members()).await;
@@ -162,7 +161,7 @@ impl<RT: AsyncRuntime> Member<RT> {
             let (state, now_ns) = (self.metadata.state(), (self.env.boot_ns)());
             let is_idle =
                 reviewed.is_some_and(|(epoch, at_ns)| epoch == state.epoch && now_ns < at_ns + IDLE_PERIOD_NS);
-            if self.metadata.leads() && state.level >= FeatureLevel::SAVED_KEYS && state.nodes.len() > 1 && !is_idle {
+            if self.metadata.leads() && state.nodes.len() > 1 && !is_idle {
                 reviewed = self.review_checkpoints(&state, &mut rounds).await.then_some((state.epoch, now_ns));
             }
         }
@@ -219,7 +218,7 @@ impl<RT: AsyncRuntime> Member<RT> {
     /// Whether the saved keys of a drained node are on the disks of others.
     pub(crate) fn has_handed_over(&self, state: &MetadataState, no: NodeNo) -> bool {
         let (target_epoch, nodes) = &*self.handed_over.lock();
-        state.level < FeatureLevel::SAVED_KEYS || *target_epoch == state.target_epoch && nodes.contains(&no)
+        *target_epoch == state.target_epoch && nodes.contains(&no)
     }
 }
 

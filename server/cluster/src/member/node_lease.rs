@@ -6,7 +6,6 @@ use super::Member;
 use crate::rpc::service;
 use bytes::Bytes;
 use futures::future::join_all;
-use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{Incarnation, NodeNo};
 use larder_base::topology::NodeState;
 use larder_metadata::{LeaseChange, LeaseState, MetadataCommand, MetadataState, NodeLease, NodeRecord};
@@ -168,7 +167,7 @@ impl<RT: AsyncRuntime> Member<RT> {
     pub async fn stop_replicas(&self) {
         self.replicas.stop_all().await;
         let state = self.metadata.state();
-        if state.tolerates_loss() && state.level >= FeatureLevel::SKIPPED_INVALIDATIONS && state.nodes.len() > 1 {
+        if state.tolerates_loss() && state.nodes.len() > 1 {
             let stopped = self.metadata.propose(MetadataCommand::Stopped { node: self.me });
             self.env.timeout(Duration::from_nanos(REPORT_NS), stopped).await;
         }

@@ -10,7 +10,7 @@ use futures::future::join_all;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::NodeName;
 use larder_base::topology::HostPort;
-use larder_metadata::{ClusterId, MetadataCommand, MetadataError, MetadataGroup, MetadataState, Refused, Registration};
+use larder_metadata::{ClusterId, MetadataCommand, MetadataError, MetadataGroup, Registration};
 use larder_peer::{HandshakeError, PeerIdentity, Peers};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -20,7 +20,7 @@ use tokio::time::{sleep, timeout};
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 /// The pause before the members are asked again.
 const PAUSE: Duration = Duration::from_millis(500);
-/// How version 0.3 and later begin [`Refused::ProgramTooOld`].
+/// How version 0.4 and later begin [`larder_metadata::Refused::ProgramTooOld`].
 const TOO_OLD: &str = "the cluster has finished its upgrade";
 
 /// Whether a running cluster has reached [`FeatureLevel::OLDEST_LIVE`].
@@ -39,21 +39,21 @@ fn is_older(node: &PeerIdentity) -> bool {
 
 fn refusal(at: &HostPort, node: &PeerIdentity) -> String {
     format!(
-        "{at} runs Larder {} below feature level {}. Upgrade all nodes to 0.3 and run `larder upgrade --finish` \
+        "{at} runs Larder {} below feature level {}. Upgrade all nodes to 0.4 and run `larder upgrade --finish` \
          first, or stop all nodes before any starts with this version",
         node.version,
         FeatureLevel::OLDEST_LIVE
     )
 }
 
-/// Asks `node` for the level of its cluster. Version 0.3 has no request for that, so this sends a registration that is
-/// always refused, that of an unknown member with version 0.2, and reads the level from the reason.
+/// Asks `node` for the level of its cluster. Version 0.4 has no request for that, so this sends a registration that is
+/// always refused, that of an unknown member with version 0.3, and reads the level from the reason.
 async fn level_at(peers: &Peers, at: &HostPort, node: &PeerIdentity, cluster: ClusterId, own: &Registration) -> Level {
     if FeatureLevel::of_version(&node.version) < FeatureLevel::OLDEST_LIVE {
         return Level::Below;
     }
     let probe =
-        Registration { cluster: Some(cluster), name: NodeName([0; 20]), version: "0.2.0".into(), ..own.clone() };
+        Registration { cluster: Some(cluster), name: NodeName([0; 20]), version: "0.3.0".into(), ..own.clone() };
     match ask(peers, at, &ControlRequest::Register(probe), ANSWER_TIMEOUT).await {
         Ok((_, ControlReply::Refused(reason))) if reason.starts_with(TOO_OLD) => Level::Reached,
         Ok((_, ControlReply::Refused(_))) => Level::Below,
@@ -144,12 +144,12 @@ impl MemberStart<'_> {
         }
         while self.is_below() {
             if self.check_others().await? {
-                match self.metadata.propose(raise_command(&self.metadata.state())).await {
+                match self.metadata.propose(MetadataCommand::ForceLevel { to: FeatureLevel::OLDEST_LIVE }).await {
                     Ok(_) => tracing::info!(
                         level = FeatureLevel::OLDEST_LIVE.0,
                         "the cluster has started from files of an older version: its feature level is raised"
                     ),
-                    Err(MetadataError::TimedOut(_) | MetadataError::Refused(Refused::NodeTooOld { .. })) => {}
+                    Err(MetadataError::TimedOut(_)) => {}
                     Err(error) => return Err(error.into()),
                 }
             }
@@ -159,19 +159,14 @@ impl MemberStart<'_> {
     }
 }
 
-/// Prefers the command that version 0.3 can read, so that a cluster of that version can still be rolled back.
-pub(crate) fn raise_command(state: &MetadataState) -> MetadataCommand {
-    let to = FeatureLevel::OLDEST_LIVE;
-    if state.all_know(to) { MetadataCommand::RaiseLevel { to } } else { MetadataCommand::ForceLevel { to } }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use larder_metadata::Refused;
 
     #[test]
     fn the_level_can_be_read_from_the_refusal_of_an_old_program() {
-        let refusal = Refused::ProgramTooOld { version: "0.2.0".into(), level: FeatureLevel::THIRD };
+        let refusal = Refused::ProgramTooOld { version: "0.3.0".into(), level: FeatureLevel::FOURTH };
         assert!(refusal.to_string().starts_with(TOO_OLD) && !Refused::NotMember.to_string().starts_with(TOO_OLD));
     }
 }

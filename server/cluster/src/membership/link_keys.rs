@@ -21,7 +21,7 @@ pub(crate) fn link_keys(state: &MetadataState, me: NodeNo, own: Option<&str>) ->
         passwords.dedup();
     }
     // A node that starts from older files has to reach nodes of 0.2, which know no key, to tell that they still run.
-    let is_open = passwords.is_none() || state.level < FeatureLevel::OLDEST_LIVE;
+    let is_open = passwords.is_none() || state.level < FeatureLevel::THIRD;
     let passwords = passwords.into_iter().flatten().map(|digest| password_key(&digest));
     let member = [b"member:", &cluster.settings.hash_seed[..]].concat();
     Some(is_open.then_some(NO_KEY).into_iter().chain(passwords).chain([member]).collect())

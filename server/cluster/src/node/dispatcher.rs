@@ -124,7 +124,7 @@ impl PeerService for PeerDispatcher {
     }
 
     fn serves_in_groups(&self, number: u8) -> bool {
-        matches!(number, service::FORWARD | service::COMBINED)
+        number == service::FORWARD
     }
 
     fn serve_group(&self, from: &PeerIdentity, requests: &mut dyn Iterator<Item = Request>, answers: &mut Answers) {
@@ -132,11 +132,7 @@ impl PeerService for PeerDispatcher {
             return server.serve_group(from.no, requests, answers);
         }
         for Request { to, .. } in requests {
-            match to.service {
-                service::FORWARD => answers.now(to, &forwarding::Outcome(&NO_REPLICA)),
-                // Outcomes that are missing count as unknown.
-                _ => answers.now(to, &Bytes::new()),
-            }
+            answers.now(to, &forwarding::Outcome(&NO_REPLICA));
         }
     }
 

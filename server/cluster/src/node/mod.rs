@@ -4,7 +4,7 @@
 //! ```text
 //! peers --frames--> dispatcher --GROUP, ORDER, CLOCK, LEADERS--> Member
 //!                     |----METADATA----------------------> metadata group
-//!                     |----FORWARD, COMBINED, WAIT-------> dispatch (ForwardServer)
+//!                     |----FORWARD, WAIT-----------------> dispatch (ForwardServer)
 //!                     |----MESSAGES----------------------> the cluster bus (rpc::bus)
 //!                     \----CONTROL-----------------------> ClusterNode
 //! ```
@@ -92,7 +92,7 @@ pub trait ForwardServer: Send + Sync + 'static {
     /// Answers a request of the service WAIT.
     fn serve(&self, from: NodeNo, request: Bytes) -> BoxFuture<'static, Bytes>;
 
-    /// Answers requests of the services FORWARD and COMBINED that have arrived together.
+    /// Answers requests of the service FORWARD that have arrived together.
     fn serve_group(&self, from: NodeNo, requests: &mut dyn Iterator<Item = Request>, answers: &mut Answers);
 
     fn checkpointer(&self) -> &Arc<Checkpointer>;

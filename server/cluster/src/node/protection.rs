@@ -4,7 +4,6 @@
 use crate::node::ClusterNode;
 use crate::rpc::control::{ControlReply, ControlRequest};
 use futures::future::join_all;
-use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::NodeNo;
 use larder_config::{Values, protection::SETTING};
 use larder_engine::node::UpdateError;
@@ -20,9 +19,6 @@ const POLL_PERIOD: Duration = Duration::from_millis(5);
 
 /// Changes cluster-wide settings among which `maxmemory-protect` is not empty.
 pub(super) async fn set(node: &ClusterNode, settings: Values) -> Result<(), UpdateError> {
-    if node.state().level < FeatureLevel::PROTECTED_KEYS {
-        return Err(UpdateError::Refused(format!("{SETTING} needs the upgrade to version 0.4 to be finished")));
-    }
     let revision = node.propose_revision(MetadataCommand::SetClusterSettings { settings, only_new: false }).await?;
     let (revision, deadline, mut confirmed) = (revision.unwrap_or(0), Instant::now() + PATIENCE, BTreeSet::new());
     let ask = async |no: NodeNo| match no == node.no() {

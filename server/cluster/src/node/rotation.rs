@@ -10,7 +10,6 @@ use crate::membership::seeds;
 use crate::membership::startup_status::Waiting;
 use crate::rpc::control::{ClientCredential, ControlReply, ControlRequest};
 use futures::future::join_all;
-use larder_base::feature_level::FeatureLevel;
 use larder_base::topology::HostPort;
 use larder_config::{Rotation, Secret, Settings};
 use larder_metadata::MetadataState;
@@ -80,7 +79,7 @@ async fn is_refused(peers: &Peers, settings: &Settings, waiting: &Waiting, other
 
 async fn visit(peers: &Peers, settings: &Settings, other: &HostPort) -> Result<(), HandshakeError> {
     let (node, _) = ask(peers, other, &ControlRequest::Describe, ANSWER_TIMEOUT).await?;
-    if node.cluster != peers.me().cluster || FeatureLevel::of_version(&node.version) < FeatureLevel::FILE_CREDENTIALS {
+    if node.cluster != peers.me().cluster {
         return Ok(());
     }
     let (_, reply) = ask(peers, other, &ControlRequest::ClientCredentials, ANSWER_TIMEOUT).await?;

@@ -88,7 +88,7 @@ impl ClusterNode {
         })
     }
 
-    /// Whether this node has started from files of a feature level below [`FeatureLevel::OLDEST_LIVE`].
+    /// Whether this node has started from files of a feature level below [`FeatureLevel::ACCESS_CHANGES`].
     pub fn has_older_files(&self) -> bool {
         self.has_older_files
     }
@@ -134,7 +134,7 @@ impl Startup {
         who.no = membership.no;
         starting.peers.set_me(who);
         let metadata = starting.open_metadata(origin, membership.no).await?;
-        starting.has_older_files = origin == StartKind::Member && metadata.state().level < FeatureLevel::OLDEST_LIVE;
+        starting.has_older_files = origin == StartKind::Member && metadata.state().level < FeatureLevel::ACCESS_CHANGES;
         if starting.config.peer.port == 0
             && metadata.state().nodes.values().any(|node| node.no != membership.no && !node.state.is_gone())
         {

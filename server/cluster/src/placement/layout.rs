@@ -1,6 +1,5 @@
 //! Plans the layout: how many partitions the nodes need, and which of them hold the affinity groups.
 
-use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::PartitionId;
 use larder_base::layout::{ADDED_PARTITIONS_MAX, Layout, SlotMap};
 use larder_base::topology::NodeState;
@@ -39,8 +38,6 @@ pub fn next_plan(state: &MetadataState, is_to_merge: bool) -> Option<LayoutPlan>
                 .map(|(id, _)| *id)
                 .filter(|id| next.layout.slots.range_of(*id).is_some())
                 .collect();
-            // Version 0.3 wants more ranges, and would split them again.
-            let may_merge = may_merge && state.level >= FeatureLevel::BATCHED_MIGRATION;
             resize(&mut next.layout.slots, ranges_wanted(state), may_merge, &for_load, free);
             assign_groups(next, state, free);
         }

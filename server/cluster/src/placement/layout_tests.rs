@@ -4,6 +4,7 @@ use super::*;
 use crate::placement::Sizes;
 use crate::planning::record;
 use crate::reconciler::wanted_targets;
+use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::NodeNo;
 use larder_base::layout::Pattern;
 use larder_metadata::{MetadataCommand, Rule, Settings};
@@ -122,17 +123,6 @@ fn a_node_that_comes_and_goes_causes_one_split() {
     cluster.settle();
     cluster.state.nodes.remove(&NodeNo(8));
     assert_eq!((cluster.state.partitions.len(), next_plan(&cluster.state, false)), (16, None));
-}
-
-#[test]
-fn no_ranges_merge_while_version_0_3_may_plan() {
-    let mut cluster = Cluster::new(12);
-    (1..=12).for_each(|no| cluster.add(no, 100, None));
-    cluster.settle();
-    cluster.state.nodes.retain(|no, _| no.0 <= 5);
-    assert!(next_plan(&cluster.state, false).is_some());
-    cluster.state.level = FeatureLevel::OLDEST_LIVE;
-    assert_eq!(next_plan(&cluster.state, false), None);
 }
 
 #[test]

@@ -14,7 +14,6 @@ use super::disk_survey::{DiskSurvey, needs_disks};
 use super::{ReconcilerNode, is_here};
 use crate::replicas::orders::{Order, OrderKind, OrderReply};
 use futures::future::{Either, join_all, select};
-use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{PartitionId, ReplicaId};
 use larder_base::planted::{Bug, planted};
 use larder_metadata::{Applied, MetadataCommand, MetadataError, MetadataState, PartitionRecord};
@@ -121,8 +120,7 @@ async fn collect_reports<N: ReconcilerNode>(
     if is_stuck && record.planned.is_none() {
         return Ok(Some(Reports { statuses, sealed: Vec::new(), abandoned }));
     }
-    let has_stalled = state.level >= FeatureLevel::STALL_REPORTS && has_stalled(&statuses);
-    if !has_stalled && (!is_stuck || !is_powerless && can_make_progress(&statuses)) {
+    if !has_stalled(&statuses) && (!is_stuck || !is_powerless && can_make_progress(&statuses)) {
         return Ok(None);
     }
     let statuses = ask(node, partition, record, &living, &OrderKind::Seal).await?;

@@ -116,7 +116,7 @@ pub fn decode_request(body: Bytes) -> Result<Forward, Malformed> {
     Ok(request)
 }
 
-pub(super) fn read_request(reader: &mut Reader) -> Result<Forward, Malformed> {
+fn read_request(reader: &mut Reader) -> Result<Forward, Malformed> {
     let partition = PartitionId(reader.u16()?);
     let kind = reader.u8()?;
     let session = reader.u64()?;
@@ -163,22 +163,20 @@ pub fn encode_outcome(outcome: &SubBatchOutcome) -> Bytes {
     Outcome(outcome).to_bytes()
 }
 
-/// The outcomes of a message are followed by trailer records of a tag (u32) and a value (u64). Any tag other than these
-/// three is the position of a slow command, and its value the duration in microseconds.
+/// The outcome in a message is followed by trailer records of a tag (u32) and a value (u64). Any tag other than these
+/// two is the position of a slow command, and its value the duration in microseconds.
 ///
 /// The value is the hits, then the misses.
 const LOOKUPS: u32 = u32::MAX;
 /// The value is the position of a script, then the length of one of its calls, which follows.
 const CALL: u32 = u32::MAX - 1;
-/// In a combined reply: the records that follow are about the outcome at this position, rather than the first one.
-pub(super) const OUTCOME: u32 = u32::MAX - 2;
 
-pub(super) fn put_record(out: &mut BytesMut, tag: u32, value: u64) {
+fn put_record(out: &mut BytesMut, tag: u32, value: u64) {
     out.put_u32_le(tag);
     out.put_u64_le(value);
 }
 
-pub(super) fn put_trailer(out: &mut BytesMut, outcome: &SubBatchOutcome) {
+fn put_trailer(out: &mut BytesMut, outcome: &SubBatchOutcome) {
     let SubBatchOutcome::Applied(Replies { slow, lookups, calls, .. }) = outcome else { return };
     let pair = |high: u32, low: u32| u64::from(high) << 32 | u64::from(low);
     slow.iter().flat_map(|slow| slow.iter()).for_each(|(at, us)| put_record(out, *at, *us));
@@ -191,22 +189,22 @@ pub(super) fn put_trailer(out: &mut BytesMut, outcome: &SubBatchOutcome) {
     }
 }
 
-pub(super) fn read_trailer(reader: &mut Reader, outcomes: &mut [SubBatchOutcome]) {
-    let mut number = 0;
+fn read_trailer(reader: &mut Reader, outcome: &mut SubBatchOutcome) {
+    let SubBatchOutcome::Applied(replies) = outcome else { return };
     while let (Ok(tag), Ok(value)) = (reader.u32(), reader.u64()) {
         let (high, low) = ((value >> 32) as u32, value as u32);
-        let call = if tag == CALL { reader.0.split_to(reader.0.len().min(low as usize)) } else { Bytes::new() };
-        match (tag, outcomes.get_mut(number)) {
-            (OUTCOME, _) => number = low as usize,
-            (LOOKUPS, Some(SubBatchOutcome::Applied(replies))) => replies.lookups = Lookups { hits: high, misses: low },
-            (CALL, Some(SubBatchOutcome::Applied(replies))) => replies.calls.get_or_insert_default().push((high, call)),
-            (at, Some(SubBatchOutcome::Applied(replies))) => replies.slow.get_or_insert_default().push((at, value)),
-            _ => {}
+        match tag {
+            LOOKUPS => replies.lookups = Lookups { hits: high, misses: low },
+            CALL => {
+                let call = reader.0.split_to(reader.0.len().min(low as usize));
+                replies.calls.get_or_insert_default().push((high, call));
+            }
+            at => replies.slow.get_or_insert_default().push((at, value)),
         }
     }
 }
 
-pub(super) fn put_outcome(out: &mut BytesMut, outcome: &SubBatchOutcome) {
+fn put_outcome(out: &mut BytesMut, outcome: &SubBatchOutcome) {
     match outcome {
         SubBatchOutcome::Applied(replies) => {
             out.put_u8(0);
@@ -234,11 +232,11 @@ pub(super) fn put_outcome(out: &mut BytesMut, outcome: &SubBatchOutcome) {
 pub fn decode_outcome(body: Bytes) -> SubBatchOutcome {
     let mut reader = Reader(body);
     let mut outcome = read_outcome(&mut reader).unwrap_or(SubBatchOutcome::Uncertain);
-    read_trailer(&mut reader, std::slice::from_mut(&mut outcome));
+    read_trailer(&mut reader, &mut outcome);
     outcome
 }
 
-pub(super) fn read_outcome(reader: &mut Reader) -> Result<SubBatchOutcome, Malformed> {
+fn read_outcome(reader: &mut Reader) -> Result<SubBatchOutcome, Malformed> {
     Ok(match reader.u8()? {
         0 => {
             let count = reader.count(4)?;
@@ -326,7 +324,6 @@ mod tests {
         fn any_bytes_decode_or_fail(bytes in proptest::collection::vec(any::<u8>(), 0..64)) {
             let bytes = Bytes::from(bytes);
             let _ = decode_request(bytes.clone());
-            let _ = super::super::combined::decode_requests(bytes.clone());
             let _ = decode_outcome(bytes);
         }
     }

@@ -1,7 +1,6 @@
 //! Finds the leader of a partition and forwards commands to it.
 
 pub(crate) mod client_topology;
-pub mod combined;
 pub mod forwarder;
 pub mod forwarding;
 pub(crate) mod hang_detector;

@@ -35,7 +35,7 @@ pub enum ControlRequest {
     PeerStats,
     /// Asks a member to reply once it has applied this metadata revision.
     AwaitRevision(u64),
-    /// Asks a member to confirm that it evicts nothing that this revision protects. Requires feature level 4.
+    /// Asks a member to confirm that it evicts nothing that this revision protects.
     AwaitProtection(u64),
     /// Asks a member whether it is shutting down.
     #[serde(rename = "DoYouStop")]
@@ -43,9 +43,9 @@ pub enum ControlRequest {
     /// Asks whether the receiver, too, has no cluster yet.
     #[serde(rename = "HaveYouNone")]
     HasNoCluster,
-    /// A step of the comparison of a partition's replicas. Requires feature level 4.
+    /// A step of the comparison of a partition's replicas.
     Check(PartitionId, CheckStep),
-    /// Asks which credentials of clients the node accepts, apart from those of users. Known from version 0.4 on.
+    /// Asks which credentials of clients the node accepts, apart from those of users.
     ClientCredentials,
 }
 

@@ -1,4 +1,4 @@
-//! Numbers of the services that nodes offer each other over peer links.
+//! Numbers of the services that nodes offer each other over peer links. Number 9 is reserved: versions up to 0.3 use it.
 
 /// Messages of the partitions' Raft groups.
 pub const GROUP: u8 = 1;
@@ -14,8 +14,6 @@ pub const ORDER: u8 = 5;
 pub const CLOCK: u8 = 7;
 /// Blocking commands. Their requests keep the order in which they were sent, and their replies may take long.
 pub const WAIT: u8 = 8;
-/// Forwarded commands of several partitions in one message, which only version 0.3 sends.
-pub const COMBINED: u8 = 9;
 /// The cluster bus: pub/sub messages and subscriptions.
 pub const MESSAGES: u8 = 10;
 /// One-way reports by which nodes agree on the node that Sentinel clients are given.

@@ -35,6 +35,6 @@ fn the_module_is_listed_once_its_commands_work() {
     let node = StubNode::new();
     let mut session = node.connect(PortKind::Client);
     assert!(node.run(&mut session, "MODULE LIST").contains("search"));
-    *node.level.lock() = FeatureLevel::OLDEST_LIVE;
+    *node.level.lock() = FeatureLevel::THIRD;
     assert!(!node.run(&mut session, "MODULE LIST").contains("search"));
 }

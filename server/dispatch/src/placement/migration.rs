@@ -10,7 +10,6 @@ use crate::commit::AbortReason;
 use crate::commit::attempt::Attempt;
 use bytes::BytesMut;
 use futures::FutureExt;
-use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{ClientId, DatabaseNo, NodeNo, PartitionId};
 use larder_config::setting;
 use larder_engine::CommandSpec;
@@ -162,13 +161,12 @@ impl<'a> Change<'a> {
         mut next: KeyMap,
     ) -> Result<(), AbortReason> {
         let Some(first) = items.first() else { return self.commit(next).await };
-        let is_batched = self.placement.router.node.level() >= FeatureLevel::BATCHED_MIGRATION;
         let mut placed: Vec<_> =
             items.iter().map(|item| ((item.database, next.partition_of(&item.key)), item)).collect();
         placed.sort_by_key(|(place, _)| *place);
         // The items of each command are in one database, and have one target.
         let groups = placed.chunk_by(|(one, _), (other, _)| one == other);
-        let groups: Vec<_> = groups.flat_map(|all| all.chunks(if is_batched { COMMAND_ITEMS } else { 1 })).collect();
+        let groups: Vec<_> = groups.flat_map(|all| all.chunks(COMMAND_ITEMS)).collect();
         let (mut exports, mut imports) = (BytesMut::new(), self.rest());
         for group in &groups {
             let (((database, _), _), keys) = (group[0], group.iter().map(|(_, item)| &item.key[..]));

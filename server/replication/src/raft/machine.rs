@@ -11,10 +11,9 @@ use crate::partition::{Partition, SnapshotReader, SpeculativeEntry, export};
 use crate::persistence_hooks::checkpoint_reader::ReaderPurpose;
 use futures::{Stream, TryStreamExt};
 use larder_base::clock::{self, Tick, UnixMs};
-use larder_base::feature_level::FeatureLevel;
 use larder_base::planted::{Bug, planted};
 use larder_engine::exec::encoded_batch::BatchError;
-use larder_keyspace::{Extent, Keyspace};
+use larder_keyspace::Keyspace;
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{AsyncRuntime, OptionalSend, RaftSnapshotBuilder};
 use std::io;
@@ -151,11 +150,6 @@ impl<RT: AsyncRuntime> RaftStateMachine<GroupTypes<RT>> for Machine {
         }
         export::close(&mut state);
         let meta = state.snapshot_meta();
-        // A node of version 0.3 would merge these keys without their panic mark.
-        let is_marked = state.keyspace.extent() == Extent::Closed && state.panic_mark().is_some();
-        if is_marked && state.level < FeatureLevel::REPLICA_CHECK {
-            return Ok(Some(Snapshot { meta, snapshot: SnapshotData::Busy }));
-        }
         // A script's uncommitted entry is no reason to wait: its commit may need the snapshot's receiver.
         if state.reader_index.is_some() {
             self.partition.request_reader(ReaderPurpose::Sending);

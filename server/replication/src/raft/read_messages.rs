@@ -1,7 +1,6 @@
 //! The messages of follower reads. One exchange reports accesses, returns the read index, and may renew a read lease.
 //!
-//! Both messages may end with a field that version 0.3 does not have. A leader sends its own from feature level 4 on,
-//! and only that lets a follower leave reads unlogged or defer them.
+//! Both messages may end with an optional field. Only the leader's lets a follower leave reads unlogged or defer them.
 
 use super::codec::{Decoded, Malformed, Reader};
 use crate::partition::entry::LeaderId;

@@ -10,7 +10,6 @@ use crate::node::ClusterNode;
 use crate::rpc::control::{CheckAnswer, CheckStep, ControlReply, ControlRequest};
 use futures::future::{BoxFuture, join_all};
 use larder_base::clock;
-use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{NodeNo, PartitionId};
 use larder_base::random::mix;
 use larder_engine::node::check::{PartitionCheck, ReplicaCheck, ReplicaState};
@@ -52,12 +51,9 @@ impl ClusterNode {
     /// Compares the replicas of a partition. With `repair`, those that differ are resynced and compared again.
     ///
     /// # Errors
-    /// If there is no such partition, it takes no writes, or an upgrade is not finished.
+    /// If there is no such partition, or it takes no writes.
     pub fn check(&self, partition: PartitionId, repair: bool) -> BoxFuture<'_, Result<PartitionCheck, String>> {
         Box::pin(async move {
-            if self.state().level < FeatureLevel::REPLICA_CHECK {
-                return Err("ERR replicas can be compared once the upgrade is finished: larder upgrade --finish".into());
-            }
             let check = Check { node: self, partition };
             let found = check.compare().await?;
             let differing = found.replicas.iter().filter(|replica| replica.state == ReplicaState::Differs);

@@ -99,13 +99,9 @@ impl ClusterNode {
     /// Records that an operator knows of all losses so far, and waits until this node shows that.
     ///
     /// # Errors
-    /// If an upgrade is under way, or the metadata group cannot commit.
+    /// If the metadata group cannot commit.
     pub async fn acknowledge_losses(&self) -> Result<(), String> {
-        let state = self.state();
-        if state.level < FeatureLevel::ACKNOWLEDGED_LOSSES {
-            return Err("ERR losses can be acknowledged once the upgrade is finished: larder upgrade --finish".into());
-        }
-        let count = state.losses();
+        let count = self.state().losses();
         self.propose(MetadataCommand::AcknowledgeLosses { count }).await?;
         let applied = until_state(&self.metadata, |state| state.acknowledged_losses >= count);
         let _ = tokio::time::timeout(LOCAL_APPLY_TIMEOUT, applied).await;

@@ -4,7 +4,6 @@ use super::operations::LOCAL_APPLY_TIMEOUT;
 use crate::node::ClusterNode;
 use crate::rpc::control::ControlRequest;
 use futures::future::{BoxFuture, join_all};
-use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::NodeNo;
 use larder_base::libraries::Libraries;
 use larder_base::search_catalog::CatalogChange;
@@ -115,19 +114,14 @@ impl ClusterNode {
 
     /// The command that declares this node's configuration file and flags; `None` if they are recorded already.
     fn declaration(&self, settings: &Settings, state: &MetadataState) -> Option<MetadataCommand> {
-        let (mut configured, mut own) = (settings.configured(), settings.own());
-        if state.level < FeatureLevel::PROTECTED_KEYS {
-            configured.remove(larder_config::protection::SETTING);
-            own.remove(larder_config::protection::SETTING);
-        }
+        let (configured, own) = (settings.configured(), settings.own());
         let (node, before) = (self.member.me, state.declarations.by_node.get(&self.no()));
         // CONFIG REWRITE stores this node's effective values. That is not an edit, and may be stale by now.
         let edits = match settings.is_rewritten() {
             true => Edits::default(),
             false => state.edits_of(node.node, &configured, settings.number(setting!("config-revision"))),
         };
-        let start = (state.level >= FeatureLevel::FILE_CREDENTIALS).then_some(node.incarnation);
-        let declaration = Declaration { configured, own, start };
+        let declaration = Declaration { configured, own, start: Some(node.incarnation) };
         (before != Some(&declaration)).then_some(MetadataCommand::DeclareSettings { node, declaration, edits })
     }
 

@@ -10,7 +10,6 @@ use crate::fragment_replies::integer;
 use crate::key_positions;
 use bytes::Bytes;
 use larder_base::clock;
-use larder_base::feature_level::FeatureLevel;
 use larder_commands::generic::{bless, sort};
 use larder_engine::exec::encoded_batch::CommandOptions;
 use larder_engine::internal::transaction::claims;
@@ -145,7 +144,7 @@ impl Run<'_> {
         };
         let of_sets = call.spec.name.starts_with('s');
         let probes = projected.iter().map(|key| probe(*key, &wanted, of_sets));
-        let asked: Vec<Command> = probes.chain(replaced.iter().flat_map(|key| self.questions(*key))).collect();
+        let asked: Vec<Command> = probes.chain(replaced.iter().flat_map(|key| Self::questions(*key))).collect();
         self.run_ahead(&Vec::from_iter(asked.iter().map(Command::call)), false).await?;
         let mut stand_ins = Vec::new();
         for key in &projected {
@@ -286,15 +285,14 @@ impl Run<'_> {
     }
 
     /// What must be known of a large value that is overwritten: its type, and then the blessing that outlives it.
-    fn questions(&self, key: Key<'_>) -> Vec<Command> {
-        let is_blessed = (self.setup.level >= FeatureLevel::PROTECTED_KEYS).then(|| blessing(&bless::GET, key, None));
-        [own("type", key, [])].into_iter().chain(is_blessed).collect()
+    fn questions(key: Key<'_>) -> Vec<Command> {
+        vec![own("type", key, []), blessing(&bless::GET, key, None)]
     }
 
     /// The commands that make the stand-in of a large value that is overwritten.
     async fn destination<'a>(&mut self, call: Call<'_>, key: Key<'a>) -> Result<Vec<StandIn<'a>>, Stop> {
         let mut steps = vec![(key, self.placeholder(call, key).await?)];
-        if let Some(question) = self.questions(key).get(1)
+        if let Some(question) = Self::questions(key).get(1)
             && !strings_of(&self.call_on_key(question.call()).await?).is_empty()
         {
             steps.push((key, Some(blessing(&bless::SET, key, Some(bless::NO_EVICT)))));

@@ -11,7 +11,6 @@ use crate::raft::network::{Address, Kind, STATUS_OK};
 use crate::raft::types::SubBatchResponder;
 use bytes::{BufMut, BytesMut};
 use futures::future::join_all;
-use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::ReplicaId;
 use larder_base::planted::{Bug, planted};
 use openraft::AsyncRuntime;
@@ -113,7 +112,7 @@ pub(super) async fn end_quarantines<RT: AsyncRuntime>(group: Arc<Group<RT>>) {
 
 /// Returns true if there is no quarantine.
 async fn try_to_end_quarantine<RT: AsyncRuntime>(group: &Group<RT>) -> bool {
-    let (mark, lasted_ns, index, level) = {
+    let (mark, lasted_ns, index) = {
         let mut state = group.partition.locked().await;
         let Some(mark) = state.panic_mark() else {
             state.abandon_withheld_replies();
@@ -123,14 +122,12 @@ async fn try_to_end_quarantine<RT: AsyncRuntime>(group: &Group<RT>) -> bool {
         if state.keyspace.extent().is_in_transit() {
             return false;
         }
-        (mark, state.quarantined_ns(), state.applied.map_or(0, |id| id.index), state.level)
+        (mark, state.quarantined_ns(), state.applied.map_or(0, |id| id.index))
     };
     let is_due = group.leads() || lasted_ns >= Some(FOLLOWER_PATIENCE_NS);
     if is_due && !is_receiving(group) {
         match survey(group, index, mark).await {
             Finding::Source(source) => resync_from(group, source).await,
-            // A replica that has not answered may run version 0.3, and would ignore the verdict.
-            Finding::Majority(_) if level < FeatureLevel::REPLICA_CHECK => {}
             Finding::Majority(accepted) | Finding::AllSuspect(accepted) => append_verdict(group, mark, accepted).await,
             Finding::Inconclusive => {}
         }
@@ -138,7 +135,7 @@ async fn try_to_end_quarantine<RT: AsyncRuntime>(group: &Group<RT>) -> bool {
     false
 }
 
-/// Whether a snapshot is arriving. A survey would restart one that comes from a node of version 0.3.
+/// Whether a snapshot is arriving.
 fn is_receiving<RT: AsyncRuntime>(group: &Group<RT>) -> bool {
     let age = |at_ns| Duration::from_nanos((group.host.env.boot_ns)().saturating_sub(at_ns));
     group.receiver.lock().last_part_ns().is_some_and(|at_ns| age(at_ns) < SOURCE_CHECK_PERIOD)
@@ -153,7 +150,7 @@ async fn survey<RT: AsyncRuntime>(group: &Group<RT>, index: u64, mark: u64) -> F
         let address = Address { partition: group.partition.id(), generation: group.generation, from: group.me, to };
         address.write(&mut body, Kind::Items);
         body.put_u64_le(index);
-        // Only a question. A node of version 0.3 ignores this: if it is sound, it says OK and sends its items.
+        // Only a question: the replica sends no items.
         body.put_u8(1);
         let mut answer = Reader(group.host.rpc.call(to.node, body.freeze(), ANSWER_TIMEOUT).await.ok()?);
         answer.u8().ok().filter(|status| *status == STATUS_OK)?;

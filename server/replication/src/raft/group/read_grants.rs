@@ -7,7 +7,6 @@ use crate::raft::lease_holders::LeaseHolders;
 use crate::raft::read_messages::{LeaseAction, ReadRequest, ReadResponse};
 use bytes::{BufMut, BytesMut};
 use larder_base::clock::{Tick, ticks_in};
-use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::ReplicaId;
 use larder_base::planted::{Bug, planted};
 use openraft::AsyncRuntime;
@@ -145,7 +144,7 @@ impl<RT: AsyncRuntime> Group<RT> {
         let tap_threshold = self.partition.enter().and_then(|mut state| {
             state.keyspace.count_lookups(request.unlogged);
             // Without a limit of its own, this node cannot tell when eviction is near.
-            let may_defer = state.level > FeatureLevel::THIRD && self.host.budget.limit_bytes() > 0;
+            let may_defer = self.host.budget.limit_bytes() > 0;
             may_defer.then(|| state.keyspace.tap_threshold())
         });
 
