@@ -11,9 +11,6 @@ name: larder
 
 x-node: &node
   image: larder
-  build:
-    context: ..
-    dockerfile: docker/Dockerfile
   networks: [larder]
   secrets: [cluster-secret]
   restart: unless-stopped
@@ -23,6 +20,10 @@ x-node: &node
 services:
   node-1:
     <<: *node
+    # One service builds the image for all, so that no two builds write the same tag at once.
+    build:
+      context: ..
+      dockerfile: docker/Dockerfile
     hostname: node-1
     command:
       - serve
