@@ -59,6 +59,7 @@ fn a_node_follows_the_limits_of_its_control_group() {
     assert_eq!(setting(&mut client, "threads"), 1);
     wait_for_cores(&node, 1);
     wait_for_log(&node, "a memory limit but no maxmemory");
+    wait_for_log(&node, "Set maxmemory to 217mb or less");
 
     assert_eq!(client.words("CONFIG SET maxmemory 75%").unwrap().text(), "OK");
     assert_eq!(setting(&mut client, "maxmemory"), 300 << 20);

@@ -15,6 +15,8 @@ const RELIEF_PERCENT: u64 = 70;
 const GROWTH_BYTES: u64 = 1 << 30;
 const PERIOD_MIN: Duration = Duration::from_millis(50);
 const PERIOD_MAX: Duration = Duration::from_secs(1);
+/// The memory that the sizing rule reserves whatever `maxmemory` is.
+const RESERVE_MIB: u64 = 128;
 
 /// Resolves `threads` and a percentage in `maxmemory`, before any thread starts.
 pub(super) fn adopt(settings: &Settings) -> Result<(), String> {
@@ -74,17 +76,25 @@ pub(super) async fn watch_memory(settings: Arc<Settings>) {
 }
 
 /// What is wrong with `maxmemory` under this limit, which is that of a control group if `is_confined`.
-fn risk(limit: u64, maxmemory: u64, is_confined: bool) -> Option<&'static str> {
-    match maxmemory {
-        0 if is_confined => Some(
-            "this node has a memory limit but no maxmemory: the kernel kills it when its data outgrows the limit. \
-             Set maxmemory, for example to 75%",
-        ),
-        _ if maxmemory > limit / 10 * 9 => Some(
-            "maxmemory is over 90% of this node's memory: the kernel may kill it before maxmemory is reached. \
-             Lower maxmemory, for example to 75%",
-        ),
-        _ => None,
+fn risk(limit: u64, maxmemory: u64, is_confined: bool) -> Option<String> {
+    let problem = match maxmemory {
+        0 if is_confined => {
+            "this node has a memory limit but no maxmemory: the kernel kills it when its data outgrows the limit"
+        }
+        _ if maxmemory > limit / 10 * 9 => {
+            "maxmemory is over 90% of this node's memory: the kernel may kill it before maxmemory is reached"
+        }
+        _ => return None,
+    };
+    Some(format!("{problem}. {}", sizing_advice(limit)))
+}
+
+/// Names the largest `maxmemory` that meets the sizing rule of `docs/operating/resource-limits.md` under this limit.
+fn sizing_advice(limit: u64) -> String {
+    let rule = format!("a node needs 1.25 * maxmemory + {RESERVE_MIB} MiB");
+    match (limit >> 20).saturating_sub(RESERVE_MIB) * 4 / 5 {
+        0 => format!("Give it more memory, and set maxmemory: {rule}"),
+        maxmemory_mib => format!("Set maxmemory to {maxmemory_mib}mb or less: {rule}"),
     }
 }
 
@@ -113,6 +123,24 @@ mod tests {
         assert!(risk(1000, 0, true).unwrap().contains("no maxmemory"));
         assert!(risk(1000, 901, false).unwrap().contains("over 90%"));
         assert_eq!((risk(1000, 0, false), risk(1000, 900, true)), (None, None));
+    }
+
+    #[test]
+    fn the_advice_is_the_largest_size_that_meets_the_sizing_rule() {
+        for (limit_mib, advised) in [(130, "1mb"), (256, "102mb"), (768, "512mb"), (32_768, "26112mb")] {
+            let limit = limit_mib << 20;
+            for maxmemory in [0, limit] {
+                let warning = risk(limit, maxmemory, true).unwrap();
+                assert!(warning.contains(&format!("Set maxmemory to {advised} or less")), "{warning}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_node_too_small_for_the_sizing_rule_is_advised_to_grow() {
+        for limit in [1, 128 << 20, 129 << 20] {
+            assert!(sizing_advice(limit).starts_with("Give it more memory"), "{limit}");
+        }
     }
 
     #[test]
