@@ -3,6 +3,7 @@
 import assert from 'node:assert/strict';
 import { randomUUID } from 'node:crypto';
 import { mkdtempSync, rmSync, writeFileSync } from 'node:fs';
+import { createRequire } from 'node:module';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
@@ -14,6 +15,7 @@ import { createClient, createCluster } from 'redis';
 
 const HOST = '127.0.0.1';
 const PORTS = process.argv.slice(2).map(Number);
+const NODE_REDIS_MAJOR = parseInt(createRequire(import.meta.url)('redis/package.json').version, 10);
 const LIMIT_MS = 20_000;
 // Longer than any test, so a lease that is not released fails the test.
 const LONG = { leaseMs: 600_000, waitMs: LIMIT_MS };
@@ -242,6 +244,8 @@ const functions = {
 
   async "the client's key prefix applies once"({ connect, key }) {
     const client = await connect(PORTS[0], { keyPrefix: 'app:' });
+    // node-redis 5 has no such option.
+    if (!(client instanceof Redis) && NODE_REDIS_MAJOR < 6) return;
     await getOrCompute(client, key, () => 1);
     assert.deepEqual([await client.get(key), await other.get(`app:${key}`)], ['1', '1']);
     await invalidate(client, { keys: [key] });

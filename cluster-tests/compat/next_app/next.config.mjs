@@ -1,9 +1,9 @@
 export default {
   cacheComponents: true,
   partialPrefetching: true,
-  cacheHandler: `${import.meta.dirname}/cache-handler.mjs`,
-  cacheHandlers: { default: `${import.meta.dirname}/use-cache-handler.mjs` },
-  turbopack: { root: `${import.meta.dirname}/..` },
+  cacheHandler: `${process.cwd()}/cache-handler.mjs`,
+  cacheHandlers: { default: `${process.cwd()}/use-cache-handler.mjs` },
+  turbopack: { root: `${process.cwd()}/..` },
   serverExternalPackages: ['redis'],
   experimental: { cpus: 1, turbopackMinify: false, turbopackSourceMaps: false, turbopackFileSystemCacheForBuild: false },
 };

@@ -2,8 +2,10 @@
 //!
 //! Python packages are installed in `target/compat/venv`, npm packages in `target/compat/node`. If a tool or its
 //! registry is not available, the test says so and passes; with `LARDER_COMPAT=required`, as in `.ci/run`, it fails.
+//! Packages come from the lock files that `compat/lock` writes.
 
 mod migration;
+mod oldest;
 mod package_django;
 mod package_node;
 mod queues;
@@ -31,9 +33,47 @@ const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/compat");
 struct Tools {
     shell: Result<(), String>,
     python: Result<PathBuf, String>,
+    /// The directory of the npm packages.
     node: Result<PathBuf, String>,
+    node_program: PathBuf,
     php: Result<(), String>,
     ruby: Result<(), String>,
+}
+
+impl Tools {
+    /// The command that runs a script.
+    fn command(&self, script: &str, args: &[&str]) -> Result<Command, &String> {
+        let in_scripts = |program: &Path| {
+            let mut command = Command::new(program);
+            command.arg(Path::new(SCRIPTS).join(script)).args(args);
+            command
+        };
+        match script.rsplit_once('.').map(|(_, extension)| extension) {
+            Some("py") => self.python.as_ref().map(|python| in_scripts(python)),
+            Some("mjs") => self.node.as_ref().map(|directory| {
+                let mut command = Command::new(&self.node_program);
+                command.arg(script).args(args).current_dir(directory);
+                command
+            }),
+            Some("php") => self.php.as_ref().map(|()| in_scripts(Path::new("php"))),
+            Some("rb") => self.ruby.as_ref().map(|()| in_scripts(Path::new("ruby"))),
+            _ => self.shell.as_ref().map(|()| in_scripts(Path::new("/bin/sh"))),
+        }
+    }
+
+    /// Runs scripts with the same arguments, each within `limit`, and fails the test if one fails.
+    fn assert_scripts_pass(&self, limit: Duration, scripts: &[&str], args: &[&str]) {
+        let mut failed = String::new();
+        let mut missing = String::new();
+        for script in scripts {
+            match self.command(script, args).map(|mut command| output_of(&mut command, limit)) {
+                Ok(Ok(())) => {}
+                Ok(Err(output)) => write!(failed, "\n--- {script}\n{output}\n").expect("a String"),
+                Err(reason) => write!(missing, "\n--- {script}: not tried: {reason}\n").expect("a String"),
+            }
+        }
+        conclude(&failed, &missing);
+    }
 }
 
 fn packages_directory() -> PathBuf {
@@ -46,29 +86,43 @@ static TOOLS: LazyLock<Tools> = LazyLock::new(|| {
     let target = packages_directory();
     Tools {
         shell: run(Command::new("redis-cli").arg("--version")),
-        python: python(&target.join("venv"), &["-r", "requirements.txt"]),
-        node: node(&target.join("node")),
+        python: python_with_package(Path::new("python3"), &target.join("venv"), "requirements.txt"),
+        node: node(&target.join("node"), Path::new(SCRIPTS)),
+        node_program: "node".into(),
         php: run(Command::new("php").args(["--ri", "memcached"])),
         ruby: run(Command::new("ruby").args(["-rdalli", "-e", ""])),
     }
 });
 
-fn python(venv: &Path, packages: &[&str]) -> Result<PathBuf, String> {
+/// Installs the packages of a lock file, and `client/python` with the build backend among them.
+fn python_with_package(interpreter: &Path, venv: &Path, lock: &str) -> Result<PathBuf, String> {
+    python(interpreter, venv, &["--no-deps", "-r", lock])?;
+    // Without an index, pip fails if the locked versions are not among those that the package declares.
+    python(interpreter, venv, &["--no-index", "--no-build-isolation", "../../client/python[django]"])
+}
+
+fn python(interpreter: &Path, venv: &Path, packages: &[&str]) -> Result<PathBuf, String> {
     let python = venv.join("bin/python");
     if !python.exists() {
-        run(Command::new("python3").args(["-m", "venv"]).arg(venv))?;
+        run(Command::new(interpreter).args(["-m", "venv"]).arg(venv))?;
     }
     let install = ["-m", "pip", "install", "--quiet", "--disable-pip-version-check"];
     run(Command::new(&python).args(install).args(packages).current_dir(SCRIPTS))?;
     Ok(python)
 }
 
+/// Installs the packages that are locked in the directory `manifests`.
 /// Node.js looks for modules beside the script, so the scripts are copied to the installed packages.
-fn node(directory: &Path) -> Result<PathBuf, String> {
+fn node(directory: &Path, manifests: &Path) -> Result<PathBuf, String> {
     run(Command::new("node").arg("--version"))?;
     fs::create_dir_all(directory).map_err(|error| error.to_string())?;
-    let wanted = fs::read(Path::new(SCRIPTS).join("package.json")).map_err(|error| error.to_string())?;
-    let installed = directory.join("installed.json");
+    let mut wanted = Vec::new();
+    for name in ["package.json", "package-lock.json"] {
+        let content = fs::read(manifests.join(name)).map_err(|error| error.to_string())?;
+        fs::write(directory.join(name), &content).map_err(|error| error.to_string())?;
+        wanted.extend(content);
+    }
+    let installed = directory.join("installed");
     let scripts = [
         "documents_node.mjs",
         "ioredis.mjs",
@@ -79,11 +133,11 @@ fn node(directory: &Path) -> Result<PathBuf, String> {
         "sentinel_node.mjs",
         "upstash_node.mjs",
     ];
-    for script in std::iter::once("package.json").chain(scripts) {
+    for script in scripts {
         fs::copy(Path::new(SCRIPTS).join(script), directory.join(script)).map_err(|error| error.to_string())?;
     }
     if fs::read(&installed).ok().as_ref() != Some(&wanted) {
-        run(Command::new("npm").args(["install", "--no-audit", "--no-fund", "--silent"]).current_dir(directory))?;
+        run(Command::new("npm").args(["ci", "--no-audit", "--no-fund", "--loglevel=error"]).current_dir(directory))?;
         fs::write(installed, wanted).map_err(|error| error.to_string())?;
     }
     // npm links to a local package, so the scripts see its current sources.
@@ -138,24 +192,8 @@ fn run_script_within(
     failed: &mut String,
     missing: &mut String,
 ) {
-    let in_scripts = |program: &Path| {
-        let mut command = Command::new(program);
-        command.arg(Path::new(SCRIPTS).join(script)).args(args);
-        command
-    };
-    let command = match script.rsplit_once('.').map(|(_, extension)| extension) {
-        Some("py") => TOOLS.python.as_ref().map(|python| in_scripts(python)),
-        Some("mjs") => TOOLS.node.as_ref().map(|directory| {
-            let mut command = Command::new("node");
-            command.arg(script).args(args).current_dir(directory);
-            command
-        }),
-        Some("php") => TOOLS.php.as_ref().map(|()| in_scripts(Path::new("php"))),
-        Some("rb") => TOOLS.ruby.as_ref().map(|()| in_scripts(Path::new("ruby"))),
-        _ => TOOLS.shell.as_ref().map(|()| in_scripts(Path::new("/bin/sh"))),
-    };
     let name = format!("{script} {}", args.join(" "));
-    match command {
+    match TOOLS.command(script, args) {
         Ok(mut command) => match output_of(command.envs(tls.map(|directory| ("COMPAT_TLS", directory))), limit) {
             Ok(()) => eprintln!("{name}: OK"),
             Err(output) => write!(failed, "\n--- {name}\n{output}\n").expect("a String"),
@@ -245,17 +283,17 @@ fn stock_clients_work_with_three_nodes() {
 }
 
 /// The packages in `client/python` and `client/node`. The scripts mainly use the first port, which is a follower's.
-#[test]
-fn the_cache_packages_work_with_three_nodes() {
+fn check_cache_packages(tools: &Tools) {
     let cluster = Cluster::start(3, &[]);
     let leader = cluster.foremost_leader();
     let ports = [1, 2, 3].map(|step| cluster[(leader + step) % 3].ports().client.to_string());
-    let (mut failed, mut missing) = (String::new(), String::new());
-    for script in ["package_python.py", "package_node.mjs"] {
-        let ports = ports.each_ref().map(String::as_str);
-        run_script_within(SCRIPT_LIMIT * 4, script, &ports, None, &mut failed, &mut missing);
-    }
-    conclude(&failed, &missing);
+    let scripts = ["package_python.py", "package_node.mjs"];
+    tools.assert_scripts_pass(SCRIPT_LIMIT * 4, &scripts, &ports.each_ref().map(String::as_str));
+}
+
+#[test]
+fn the_cache_packages_work_with_three_nodes() {
+    check_cache_packages(&TOOLS);
 }
 
 /// Upstash's clients and rate limiters, at the HTTP port of a follower.

@@ -1,10 +1,14 @@
 //! The Django backend of `client/python`, with PostgreSQL and `larder follow`.
 
-use super::{SCRIPT_LIMIT, conclude, run_script_within};
+use super::{SCRIPT_LIMIT, TOOLS, Tools};
 use cluster_tests::process::{Cluster, Follow, Postgres, leave_out};
 
 #[test]
 fn the_django_backend_works_with_postgres_and_its_feed() {
+    check(&TOOLS);
+}
+
+pub(super) fn check(tools: &Tools) {
     let postgres = match Postgres::start() {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
             leave_out("PostgreSQL");
@@ -18,9 +22,7 @@ fn the_django_backend_works_with_postgres_and_its_feed() {
     // With this lag, only an invalidation makes a key a miss.
     let follow = Follow::start(&[&url, "--node", &node.to_string(), "--max-lag", "120s"]);
     follow.wait_log("following the publication");
-    let (mut failed, mut missing) = (String::new(), String::new());
     let port = node.port().to_string();
     let args = [url.as_str(), Postgres::PASSWORD, port.as_str()];
-    run_script_within(SCRIPT_LIMIT * 3, "package_django/main.py", &args, None, &mut failed, &mut missing);
-    conclude(&failed, &missing);
+    tools.assert_scripts_pass(SCRIPT_LIMIT * 3, &["package_django/main.py"], &args);
 }

@@ -3,17 +3,17 @@
 
 use super::{SCRIPT_LIMIT, SCRIPTS, conclude, output_of, packages_directory, python, run, run_script};
 use cluster_tests::process::{Cluster, Value, leave_out, wait_until};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// uv needs a third of pip's time for these packages, but does not know an index that is configured for pip.
 fn install() -> Result<PathBuf, String> {
     let (venv, packages) = (packages_directory().join("search"), ["--no-deps", "-r", "search/requirements.txt"]);
-    let program = python(&venv, &["uv==0.13.8"])?;
+    let program = python(Path::new("python3"), &venv, &["uv==0.13.8"])?;
     let uv = ["-m", "uv", "pip", "install", "--quiet", "--no-cache"];
     match run(Command::new(&program).args(uv).args(packages).current_dir(SCRIPTS)) {
         Ok(()) => Ok(program),
-        Err(_) => python(&venv, &[&["--no-compile"], &packages[..]].concat()),
+        Err(_) => python(Path::new("python3"), &venv, &[&["--no-compile"], &packages[..]].concat()),
     }
 }
 
