@@ -18,6 +18,23 @@ use x509_cert::time::Validity;
 const FIELD_0: u8 = 0xa0;
 const FIELD_3: u8 = 0xa3;
 
+/// The extensions that the methods here read.
+const READ_EXTENSIONS: [ObjectIdentifier; 4] =
+    [BasicConstraints::OID, KeyUsage::OID, ExtendedKeyUsage::OID, SubjectAltName::OID];
+/// The others that OpenSSL allows to be critical.
+const OTHER_KNOWN_EXTENSIONS: [ObjectIdentifier; 7] = [
+    NETSCAPE_TYPE,
+    rfc5280::ID_CE_NAME_CONSTRAINTS,
+    rfc5280::ID_CE_CERTIFICATE_POLICIES,
+    rfc5280::ID_CE_POLICY_CONSTRAINTS,
+    rfc5280::ID_CE_POLICY_MAPPINGS,
+    rfc5280::ID_CE_INHIBIT_ANY_POLICY,
+    rfc5280::ID_CE_CRL_DISTRIBUTION_POINTS,
+];
+/// `nsCertType`, the predecessor of the extended key usage, and its flag for TLS servers.
+const NETSCAPE_TYPE: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.16.840.1.113730.1.1");
+const NETSCAPE_SERVER: u8 = 0x40;
+
 pub(super) type Algorithms<'a> = &'a [&'a dyn SignatureVerificationAlgorithm];
 
 /// The fields in their original encoding, which signatures cover. Most are decoded only for a check, so that an
@@ -116,12 +133,24 @@ impl<'a> Certificate<'a> {
         self.extension(fits) != Some(false)
     }
 
+    /// Whether its Netscape certificate type, if it has one, includes TLS servers.
+    pub fn has_server_type(&self) -> bool {
+        self.extensions.iter().filter(|extension| extension.extn_id == NETSCAPE_TYPE).all(|extension| {
+            let flags = BitStringRef::from_der(extension.extn_value.as_bytes());
+            flags.is_ok_and(|flags| flags.raw_bytes().first().is_some_and(|first| first & NETSCAPE_SERVER != 0))
+        })
+    }
+
+    pub fn has_unknown_critical_extension(&self) -> bool {
+        let is_known = |id| READ_EXTENSIONS.contains(id) || OTHER_KNOWN_EXTENSIONS.contains(id);
+        self.extensions.iter().any(|extension| extension.critical && !is_known(&extension.extn_id))
+    }
+
     /// Whether it has name constraints, or a critical extension that no method here reads.
     pub fn has_other_constraints(&self) -> bool {
-        let known = [BasicConstraints::OID, KeyUsage::OID, ExtendedKeyUsage::OID, SubjectAltName::OID];
         self.extensions.iter().any(|extension| {
             extension.extn_id == rfc5280::ID_CE_NAME_CONSTRAINTS
-                || (extension.critical && !known.contains(&extension.extn_id))
+                || (extension.critical && !READ_EXTENSIONS.contains(&extension.extn_id))
         })
     }
 

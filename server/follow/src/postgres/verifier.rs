@@ -39,7 +39,7 @@ impl ServerCertVerifier for Verifier {
         if !leaf.is_valid_at(now) {
             return refuse("has expired, or is not valid yet");
         }
-        if !leaf.is_for_servers() || !leaf.is_for_handshakes() {
+        if !leaf.is_for_servers() || !leaf.is_for_handshakes() || !leaf.has_server_type() {
             return refuse("has a key usage that excludes TLS servers");
         }
         if let Some(host) = host.filter(|host| !leaf.names(host)) {
@@ -50,9 +50,11 @@ impl ServerCertVerifier for Verifier {
             intermediates: authorities(intermediates, false, now),
             algorithms: self.algorithms.all,
         };
-        let is_own_root = leaf.is_self_issued() && roots.contains(der);
-        let is_trusted = issuers.verify_with_rustls(der, host, now).is_some()
-            || (!leaf.has_other_constraints() && (is_own_root || issuers.lead_to_root(&leaf)));
+        // A root's name constraints apply only to the certificates below it.
+        let is_own_root = leaf.is_self_issued() && roots.contains(der) && !leaf.has_unknown_critical_extension();
+        let is_trusted = is_own_root
+            || issuers.verify_with_rustls(der, host, now).is_some()
+            || (!leaf.has_other_constraints() && issuers.lead_to_root(&leaf));
         if !is_trusted {
             return refuse("has no valid chain of supported signatures to a trusted CA");
         }
@@ -91,7 +93,8 @@ fn parse(der: &[u8]) -> Result<Certificate<'_>, Error> {
 
 /// The certificates that may vouch for a server now. rustls does not check this for roots.
 fn authorities<'a>(all: &'a [CertificateDer<'_>], are_trusted: bool, now: UnixTime) -> Vec<Certificate<'a>> {
-    let all = all.iter().filter_map(|der| Certificate::parse(der));
+    let all =
+        all.iter().filter_map(|der| Certificate::parse(der)).filter(|issuer| !issuer.has_unknown_critical_extension());
     all.filter(|issuer| issuer.is_authority(are_trusted) && issuer.is_for_servers() && issuer.is_valid_at(now))
         .collect()
 }
@@ -136,3 +139,7 @@ impl Issuers<'_> {
         false
     }
 }
+
+#[cfg(test)]
+#[path = "verifier_tests.rs"]
+mod tests;
