@@ -53,6 +53,8 @@ pub static TARGETS: &[Target] = &[
     Target { name: "strings", run: strings::run, rounds: 2_000 },
     Target { name: "scripts", run: scripts::run, rounds: 1_000 },
     Target { name: "settings", run: settings::run, rounds: 3_000 },
+    Target { name: "certificates", run: larder_follow::postgres::fuzzing::certificate, rounds: 10_000 },
+    Target { name: "pgoutput", run: larder_follow::postgres::fuzzing::pgoutput, rounds: 50_000 },
 ];
 
 /// The target called `name`.

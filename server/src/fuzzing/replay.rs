@@ -139,3 +139,13 @@ fn strings_are_what_the_model_says() {
 fn settings_do_no_harm() {
     replay("settings");
 }
+
+#[test]
+fn certificates_do_no_harm() {
+    replay("certificates");
+}
+
+#[test]
+fn changes_from_postgres_do_no_harm() {
+    replay("pgoutput");
+}

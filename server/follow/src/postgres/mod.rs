@@ -5,6 +5,8 @@
 
 mod certificate;
 mod connect;
+#[doc(hidden)]
+pub mod fuzzing;
 mod login;
 mod parameters;
 mod password_file;
