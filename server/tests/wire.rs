@@ -34,6 +34,8 @@ mod left_out;
 mod locks;
 #[path = "wire/long.rs"]
 mod long;
+#[path = "wire/lost_replies.rs"]
+mod lost_replies;
 #[path = "wire/messages.rs"]
 mod messages;
 #[path = "wire/migrate.rs"]

@@ -1,9 +1,11 @@
 //! A solo node in this process, and a client that sends and compares bytes.
 
 use bytes::Bytes;
+use larder_base::env::Env;
 use larder_base::feature_level::FeatureLevel;
 use larder_base::ids::{Incarnation, NodeName, NodeNo, PartitionId};
 use larder_base::topology::{HostPort, NodeInfo, NodeState, Owners, Topology};
+use larder_cluster::routing::forwarder::ForwardLinks;
 use larder_cluster::routing::routes::Routes;
 use larder_commands::stub_node::StubNode;
 use larder_config::{Settings, setting};
@@ -88,6 +90,19 @@ impl Node {
 
     /// A node whose partitions have these roles; node 2 leads the partitions that this one follows.
     pub fn with_roles(settings: &[(&str, &str)], role: impl Fn(u16) -> Role) -> Self {
+        Self::with_links(settings, role, None)
+    }
+
+    /// A node in sharded mode without replicas. It reaches node 2, which leads all partitions, through `links`.
+    pub fn forwarding(links: Arc<dyn ForwardLinks>) -> Self {
+        let node = Self::with_links(&[("keys", "spread")], |_| Role::Absent, Some(links));
+        for id in 0..PARTITIONS {
+            node.routes.observe_leader(PartitionId(id), 0, Some(NodeNo(2)));
+        }
+        node
+    }
+
+    fn with_links(settings: &[(&str, &str)], role: impl Fn(u16) -> Role, links: Option<Arc<dyn ForwardLinks>>) -> Self {
         let pairs: Vec<_> = settings.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect();
         let settings = Settings::load(None, &pairs).expect("settings");
         let seed = HashSeed([7; 16]);
@@ -105,10 +120,12 @@ impl Node {
             slots: larder_base::layout::SlotMap::new(PARTITIONS),
             is_single_log: false,
         };
-        let routes = Arc::new(Routes::new(
-            PartitionTable::new((0..PARTITIONS).map(partition).collect::<Vec<_>>()),
-            topology.clone(),
-        ));
+        let routes =
+            Routes::new(PartitionTable::new((0..PARTITIONS).map(partition).collect::<Vec<_>>()), topology.clone());
+        let routes = Arc::new(match links {
+            Some(links) => routes.with_links(Env::default(), links),
+            None => routes,
+        });
         let node = Arc::new(StubNode::empty(settings, topology));
         let stats = Arc::clone(&node.stats);
         let observers = Observers::wanted(&*node);
