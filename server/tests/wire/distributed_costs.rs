@@ -366,7 +366,10 @@ fn three_operands_give_the_scores_of_one_partition() {
     for keys in ["other one small", "small one other", "one other small", "middle other one", "other middle one"] {
         for weights in ["0.3 1 1", "1e17 -1e17 1", "1 5e17 -1e17", "-7e16 1 7e17"] {
             let command = format!("zinter 3 {keys} weights {weights} withscores");
-            pair.compare(&command, |wire| wire.say(&command));
+            let (rounds, _) = pair.compare(&command, |wire| wire.say(&command));
+            // One each for the keys, their sizes, the smallest value and the probes. The large set is first taken for a
+            // sorted set, which adds two for its size and two for its probe.
+            assert!(rounds <= 8, "{command}: {rounds} round trips");
         }
     }
     // One large operand is fetched while the other is being asked.
@@ -392,7 +395,9 @@ fn a_script_that_has_written_is_killed_without_a_trace() {
 
 #[test]
 fn many_scripts_that_discover_keys_in_opposite_orders_all_commit() {
+    // More than a node runs at once, but few enough for a limit of 1,024 open files.
     const CLIENTS: usize = 300;
+    const { assert!(CLIENTS > larder_base::limits::COORDINATOR_RUNS_MAX) };
     let node = Node::spread(&[]);
     let script = "for _, key in ipairs(ARGV) do redis.call('incr', key) end";
     let mut wires: Vec<Wire> = (0..CLIENTS).map(|_| node.connect()).collect();
