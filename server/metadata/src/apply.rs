@@ -20,7 +20,11 @@ pub const PARTITIONS_MAX: u16 = 4096;
 impl MetadataState {
     /// Applies a command. A refused command leaves the state as it was.
     pub fn apply(&mut self, command: MetadataCommand) -> MetadataResponse {
+        let level = self.level;
+        let last_node = self.last_node;
         let applied = self.execute(command)?;
+        debug_assert!(self.level >= level, "the feature level falls");
+        debug_assert!(self.last_node >= last_node, "a node number, and so a Raft id, can be assigned again");
         self.end_rebuilds();
         Ok(applied)
     }

@@ -185,6 +185,10 @@ impl<RT: AsyncRuntime> Member<RT> {
             None => may_lack || self.disks.reaches(*no),
         };
         let (waiting, free): (BTreeSet<NodeNo>, BTreeSet<NodeNo>) = leaving.iter().partition(|no| is_needed(no));
+        debug_assert!(
+            free.intersection(&retaining).all(|no| reports.get(no).is_some_and(|report| !report.saves)),
+            "a node may leave with saved keys that no other disk has"
+        );
         *self.handed_over.lock() = (state.target_epoch, free);
 
         // One checkpoint after the last replica has arrived.

@@ -52,6 +52,14 @@ pub(crate) async fn start_new_generation<N: ReconcilerNode>(
     }
     let Some(reports) = collect_reports(node, state, partition).await? else { return Ok(false) };
     let Reports { statuses, sealed, mut abandoned } = reports;
+    debug_assert!(
+        record.replicas().all(|replica| {
+            state.is_dead(record, replica)
+                || abandoned.contains(&replica)
+                || statuses.iter().any(|(asked, _)| *asked == replica)
+        }) || planted(Bug::UnreachableIsDead),
+        "a new generation begins without the report of a live replica"
+    );
     let on_disk = disks.furthest(partition, record);
     let Choice { survivor, loses_entries } = choose(&statuses, on_disk, needs_disks(&**node, state, record));
     // A live replica that may lack writes would serve stale values.

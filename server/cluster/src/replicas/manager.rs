@@ -264,8 +264,15 @@ impl<RT: AsyncRuntime> ReplicaManager<RT> {
     }
 
     pub(crate) async fn start(&self, id: PartitionId, generation: u32, replica: ReplicaId, start: Start) {
-        *self.slots[id.index()].begun.lock() = Some((generation, replica));
+        let previous = self.slots[id.index()].begun.lock().replace((generation, replica));
         let is_empty = matches!(start, Start::Empty);
+        debug_assert!(
+            !is_empty
+                || previous.is_none_or(|(_, last)| last != replica)
+                || planted(Bug::EndedReplicaBeginsAgain)
+                || planted(Bug::ReplicaBeginsUnderItsOldId),
+            "a replica that has lost its log uses its Raft id again"
+        );
         self.startup_checkpoint().filter(|_| !is_empty).inspect(|stored| stored.outlive(id));
         let begun =
             Group::<RT>::start(Arc::clone(&self.host), Arc::clone(self.partition(id)), generation, replica, start);

@@ -74,6 +74,11 @@ impl<'a> Attempt<'a> {
         !self.locked.is_empty()
     }
 
+    /// Whether waiting for a lock in `partition` keeps the lock order, which excludes deadlocks.
+    fn may_wait_at(&self, partition: PartitionId) -> bool {
+        self.locked.last().is_none_or(|last| *last <= partition)
+    }
+
     /// Appends a PREPARE.
     pub(crate) fn encode_prepare(
         &self,
@@ -141,6 +146,10 @@ impl<'a> Attempt<'a> {
             .collect::<Result<_, _>>()?;
         let mut all = Vec::with_capacity(steps.len());
         for together in steps.chunks(if self.intent.waits { 1 } else { steps.len().max(1) }) {
+            debug_assert!(
+                !self.intent.waits || self.may_wait_at(together[0].partition.id()),
+                "a PREPARE waits below a partition where its transaction holds locks"
+            );
             let partitions = together.iter().map(|step| step.partition.id());
             let fresh: Vec<bool> = partitions.map(|partition| self.locked.insert(partition)).collect();
             let now = self.resolver.router.now();
@@ -219,6 +228,11 @@ impl<'a> Attempt<'a> {
             Ok(step) => self.send_commit(&step, commit_at).await,
             Err(reason) => Err(reason),
         };
+        debug_assert!(result.is_err() || !self.has_locks(), "dropping the attempt would abort a committed transaction");
+        debug_assert!(
+            !self.is_in_doubt || matches!(result, Err(AbortReason::Failed(Failure::Uncertain))),
+            "a transaction that may have committed counts as aborted"
+        );
         if result.is_err() {
             resolver.applied[at.index()].lock().extend(forgotten);
         }
@@ -250,6 +264,10 @@ impl<'a> Attempt<'a> {
         }
         transactions::encode_decision(decision, &mut encoded);
         let intent = Intent { mode: LockMode::Keys, waits: self.intent.waits && own.is_none(), ..self.intent };
+        debug_assert!(
+            !intent.waits || self.may_wait_at(intent.commit_partition),
+            "a COMMIT waits below a partition where its transaction holds locks"
+        );
         let (id, intent, deadline) = (self.id.to_bytes(), intent.to_bytes(), self.deadline.to_le_bytes());
         let read = read_set.iter().flat_map(|read| [&read.encoded].into_iter().chain(&read.keys)).map(|word| &word[..]);
         encoded_batch::encode_words(

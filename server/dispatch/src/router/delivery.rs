@@ -153,6 +153,10 @@ impl LeaderRequest for BatchRequest<'_> {
                 return Err(Failure::Uncertain);
             }
         }
+        debug_assert!(
+            !(batch.writes && matches!(outcome, SubBatchOutcome::Uncertain)) || planted(Bug::UncertainIsSentAgain),
+            "a write with an unknown outcome is sent again"
+        );
         let refusal = match outcome {
             SubBatchOutcome::Applied(replies) if replies.len() == batch.count as usize => {
                 return Ok(ControlFlow::Break(router.applied(routed, replies)));

@@ -97,6 +97,7 @@ impl Searches {
         {
             round = self.absorb(round, delivery).await?;
         }
+        debug_assert!(!round.is_valid || local.is_empty() && remote.is_empty(), "a search leaves out a partition");
         Ok(round)
     }
 

@@ -382,6 +382,7 @@ impl Wal {
             self.attempt(|| self.create_next(mode).map(|created| next = Some(created)));
         }
         let Some(next) = next else { return };
+        debug_assert!(next.number > tail.number, "later records go to an earlier segment");
         let before = std::mem::replace(tail, next);
         release(&before.file);
         self.files.lock().entry(tail.number).or_default();
@@ -432,6 +433,7 @@ impl Wal {
     pub(super) fn wrote(&self, tail: &mut Tail, batch: &mut Queue) {
         if !batch.bytes.is_empty() {
             tail.length += batch.bytes.len() as u64;
+            debug_assert!(!tail.is_synced || tail.bound == tail.length, "a record is acknowledged before its sync");
             self.bytes.fetch_add(batch.bytes.len() as u64, Ordering::Relaxed);
             if tail.length - tail.bound >= if self.has_threads { BOUND_STEP_BYTES } else { 1 } {
                 tail.bound = tail.length;
@@ -444,6 +446,7 @@ impl Wal {
                 *last = (generation, index).max(*last);
             }
         }
+        debug_assert!(self.written.load(Ordering::Relaxed) <= batch.noted, "records are written out of order");
         self.written.store(batch.noted, Ordering::Release);
         self.preallocate(tail);
         if batch.bytes.capacity() <= SPARE_BYTES_MAX {

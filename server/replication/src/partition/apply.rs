@@ -64,6 +64,7 @@ impl Partition {
             Reconciliation::Diverged => return ApplyStart::Done(Err(BatchError::OtherItems)),
             Reconciliation::Other => {}
         }
+        debug_assert!(!state.contains(entry.log_id), "an entry is applied twice");
         let mut applying = match EntryApplier::begin(&mut state, entry, reply) {
             Ok(applying) => applying,
             Err(applied) => return ApplyStart::Done(Ok(applied)),
@@ -92,6 +93,7 @@ impl Partition {
             Reconciliation::Diverged => state.uncommitted = None,
             Reconciliation::Other => {}
         }
+        debug_assert!(!state.contains(entry.log_id), "an entry is applied twice");
         match EntryApplier::begin(&mut state, entry, reply) {
             Ok(mut applying) => {
                 applying.run(&mut state, Cost::MAX)?;

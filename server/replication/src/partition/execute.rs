@@ -6,6 +6,7 @@
 //! script's own context ([`Context::for_script_call`]). Reads under the [shared lock](super::shared_lock) build another
 //! context, and have the rest in common.
 
+use super::role::Role;
 use super::state::PartitionState;
 use larder_engine::Context;
 use larder_engine::exec::cost;
@@ -28,6 +29,10 @@ impl PartitionState {
         out: &mut ReplyBuffer,
     ) -> Execution {
         let is_connection = matches!(invocation.caller, Caller::Connection { .. });
+        debug_assert!(
+            !(is_connection && self.role == Role::Leader && self.has_uncommitted()) || self.panic_mark().is_some(),
+            "a leader serves uncommitted effects outside the log"
+        );
         let may_take_long = may_take_long(command, &invocation.caller);
         let profiled = self.profile.as_mut().and_then(|profile| profile.get_mut().begin(may_take_long));
         let context = self.context_for(invocation);
@@ -52,7 +57,8 @@ impl PartitionState {
     /// Stores one pair of an MSET. Unlike [`PartitionState::execute`] it needs no command of that pair alone.
     #[inline]
     pub fn store_string(&mut self, hash: u64, key: &[u8], value: &[u8], invocation: Invocation<'_>) {
-        debug_assert!(self.may_store_directly());
+        debug_assert!(self.role == Role::Solo, "a replicated partition is written outside the log");
+        debug_assert!(self.may_store_directly(), "a write bypasses locks, notifications or the write-ahead log");
         let mut context = self.context_for(invocation);
         context.drop_expired_blessing(key);
         context.keyspace.set_string_hashed(hash, key, value, Deadline::Clear, context.touch);
@@ -123,7 +129,6 @@ pub(super) fn run_timed(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::partition::Role;
     use crate::partition::testing::{encode, partition};
     use larder_base::ids::ClientId;
     use larder_engine::exec::encoded_batch::BatchReader;

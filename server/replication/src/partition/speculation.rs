@@ -238,6 +238,7 @@ impl Partition {
             let applied = applying.end(state);
             (tracked_requests::sign(&commands.batches, changes, &applied), applied, (seed, clock))
         };
+        debug_assert!(state.has_uncommitted(), "reads outside the log can see speculative effects");
         let ran = applying.run(&mut state, OFFLOAD_COST);
         // Keyspace notifications and messages are published only once the entry is committed.
         let outbox = state.take_outbox();

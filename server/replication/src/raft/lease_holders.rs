@@ -141,7 +141,12 @@ impl LeaseHolders {
             (follower.since_index, follower.session, follower.may_release) = (last_index, session, is_new);
         }
         follower.until_ns = follower.until_ns.max(until_ns);
-        Some(follower.since_index)
+        let since_index = follower.since_index;
+        debug_assert!(
+            until_ns <= now_ns || follower.acked >= last_index || self.blocker(last_index, now_ns).is_some(),
+            "an entry can be committed that the holder of a read lease lacks"
+        );
+        Some(since_index)
     }
 
     /// Ends the lease of a replica that has stopped.

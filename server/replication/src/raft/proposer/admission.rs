@@ -204,6 +204,16 @@ impl Admission {
         expects: Option<LogId>,
         has_scripts: bool,
     ) -> Proposal {
+        debug_assert!(!(reservation.is_overdrawn && builder.grows()), "an entry adds data that does not fit");
+        debug_assert!(
+            self.inbox.window.is_empty() || !builder.goes_alone(),
+            "a script or a WATCH check misses an entry in flight"
+        );
+        debug_assert_eq!(
+            builder.bytes,
+            builder.sub_batches.iter().map(|sub_batch| sub_batch.encoded.len()).sum::<usize>(),
+            "an entry's size is not that of its whole sub-batches"
+        );
         self.admitted += 1;
         let (seed, begun_ns) = (self.seed ^ self.admitted, self.now_ns());
         self.inbox.window.begin();
@@ -279,6 +289,7 @@ impl Admission {
         leader: LeaderId,
     ) -> (Arc<Mutations>, SubBatchResponder, Option<SpeculativeProposal>) {
         let Proposal { builder, mut mutations, is_speculative, reserved_bytes, begun_ns, .. } = proposal;
+        debug_assert!(is_speculative || !builder.has_scripts(), "a script enters the log instead of its effects");
         let (batches, mut done) = sub_batch::split(builder.sub_batches);
         if !is_speculative {
             mutations.batches = batches;
