@@ -6,7 +6,7 @@ use crate::machine::Machine;
 use crate::parsers::positive;
 use crate::plain::instructions;
 use crate::target::Target;
-use cluster_harness::process::{Client, Cluster, NO_COMPRESSION, Value};
+use cluster_harness::process::{Client, NO_COMPRESSION, Value};
 use std::fmt::Write;
 use std::io;
 use std::path::PathBuf;
@@ -49,7 +49,6 @@ pub struct Options {
 /// # Errors
 /// If a server cannot be measured, or refuses a write while it has keys to evict.
 pub fn report(options: &Options) -> io::Result<String> {
-    Cluster::allow_two_at_once();
     let mut text = format!("{}\n\n", Machine::here());
     if !options.no_instructions {
         text += &instruction_table(options)?;

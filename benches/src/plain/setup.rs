@@ -5,7 +5,7 @@ use super::{Options, keys};
 use crate::generator;
 use crate::security::Certificates;
 use crate::target::{Target, resolve};
-use cluster_harness::process::{Client, Cluster, NodeSite, free_ports};
+use cluster_harness::process::{Client, NodeSite, free_ports};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -78,7 +78,6 @@ impl Setup {
         }
         let mut targets = vec![self.larder(options, None, &flags)?];
         if let Some(program) = &options.baseline {
-            Cluster::allow_two_at_once();
             let mut baseline = self.larder(options, Some(program.canonicalize()?), &flags)?;
             (baseline.name, baseline.version) = ("baseline".into(), "baseline".into());
             targets.push(baseline);

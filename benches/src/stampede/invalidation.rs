@@ -24,7 +24,6 @@ pub(super) struct Row {
 
 pub(super) fn measure(nodes: usize, place: &'static str, keys: usize) -> Result<Vec<Row>> {
     let cluster = Cluster::start(nodes, &[]);
-    cluster.wait_even();
     let mut client = Client::connect(cluster[0].address(), LIMIT)?;
     // The time depends on the number of partitions, and a cluster would merge them under this load.
     expect_ok(client.words(&format!("LARDER KEYS {place}"))?)?;

@@ -116,7 +116,6 @@ impl Run {
 pub(super) fn measure(situation: Situation, length: Duration) -> Result<Row> {
     let (postgres, cluster) = (Postgres::start()?, Cluster::start(NODES, &[]));
     postgres.sql(SCHEMA);
-    cluster.wait_even();
     let (url, lag) = (postgres.url("postgres"), format!("{}s", LAG_MAX.as_secs()));
     let addresses: Vec<String> = cluster.addresses().iter().map(ToString::to_string).collect();
     let follow = Follow::start(&[&url, "--node", &addresses[0], "--max-lag", &lag]);

@@ -83,7 +83,6 @@ fn run(options: &Options, way: Way, has_faults: bool) -> Result<Row> {
     let peer = (way == Way::Plain).then(|| RedisServer::start_program(&options.peer, &[])).transpose();
     let peer = peer.map_err(|error| format!("{}: {error}", options.peer.display()))?;
     let mut cluster = peer.is_none().then(|| Cluster::start(NODES, &[]));
-    cluster.iter().for_each(Cluster::wait_even);
     let addresses = peer.iter().map(RedisServer::address).chain(cluster.iter().flat_map(Cluster::addresses));
     let addresses: Vec<String> = addresses.map(|address| address.to_string()).collect();
     // The leader is the node to be killed, and the feed's node.

@@ -38,10 +38,6 @@ fn count(events: &Value, kind: &str, text: &str) -> usize {
     all(events).filter(|event| event["kind"] == kind && event["message"].as_str().unwrap().contains(text)).count()
 }
 
-fn say(node: &Node, command: &str) -> String {
-    node.connect().unwrap().words(command).unwrap().text()
-}
-
 /// Stores 60 keys, and looks up 80.
 fn work(node: &Node) {
     let mut client = node.connect().unwrap();
@@ -59,7 +55,6 @@ fn first_lookups_ms(history: &Value) -> Option<u64> {
 #[test]
 fn every_node_shows_the_workload_and_events_of_all_through_a_failover() {
     let mut cluster = Cluster::start(3, &[]);
-    cluster.wait_even();
     work(&cluster[1]);
     let (text, _) = wait_until("status has the totals", LIMIT, || match larder(&cluster[0], &["status"]) {
         (_, text) if !text.starts_with("healthy: 3 of 3 nodes up, 12 of 12 partitions served\n") => Err(text),
@@ -83,9 +78,9 @@ fn every_node_shows_the_workload_and_events_of_all_through_a_failover() {
         shown["totals"]["commands_per_second"].as_u64() > Some(0)
     });
 
-    assert_eq!(say(&cluster[0], "CONFIG SET timeout 900"), "OK");
-    assert_eq!(say(&cluster[1], "CONFIG SET tcp-keepalive 99"), "OK");
-    assert_eq!(say(&cluster[1], "SAVE"), "OK");
+    assert_eq!(cluster[0].say("CONFIG SET timeout 900"), "OK");
+    assert_eq!(cluster[1].say("CONFIG SET tcp-keepalive 99"), "OK");
+    assert_eq!(cluster[1].say("SAVE"), "OK");
     until("a node's own events spread", || events(&cluster[0]), |all| count(all, "checkpoint", "wrote") == 3);
     let history = || page(&cluster[0], "/history.json");
     let worked_ms =
@@ -141,8 +136,8 @@ fn events_are_followed_through_a_restart_and_name_no_secrets() {
     };
     until("the log is printed", printed, |all| count(all, "join", "node 1") == 1);
 
-    assert_eq!(say(&cluster[0], "ACL SETUSER sesame on >sesame +@read"), "OK");
-    assert_eq!(say(&cluster[0], "CONFIG SET http-token sesame"), "OK");
+    assert_eq!(cluster[0].say("ACL SETUSER sesame on >sesame +@read"), "OK");
+    assert_eq!(cluster[0].say("CONFIG SET http-token sesame"), "OK");
     for path in ["/cluster.json", "/history.json", "/events.json"] {
         assert_eq!(cluster[0].http(path).unwrap().0, 401, "{path}");
     }

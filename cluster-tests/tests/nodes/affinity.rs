@@ -13,14 +13,8 @@ fn connect(cluster: &Cluster, node: usize) -> Client {
     Client::connect(cluster[node].address(), LIMIT).unwrap()
 }
 
-fn call(client: &mut Client, command: &str) -> Value {
-    let reply = client.words(command).unwrap();
-    assert!(!matches!(reply, Value::Error(_)), "{command}: {reply:?}");
-    reply
-}
-
 fn json(client: &mut Client, command: &str) -> Json {
-    serde_json::from_str(&call(client, command).text()).unwrap()
+    serde_json::from_str(&client.call(command).text()).unwrap()
 }
 
 /// Waits until there are rules and all are active, calling `meanwhile`. Returns their list.
@@ -47,13 +41,13 @@ fn until_layout(client: &mut Client, wanted: (usize, usize), mut meanwhile: impl
 }
 
 fn fill(client: &mut Client) {
-    call(client, &(0..KEYS).fold("MSET".to_owned(), |command, key| command + &format!(" key:{key} {key}")));
+    client.call(&(0..KEYS).fold("MSET".to_owned(), |command, key| command + &format!(" key:{key} {key}")));
 }
 
 fn check(client: &mut Client) {
-    let values = call(client, &(0..KEYS).fold("MGET".to_owned(), |command, key| command + &format!(" key:{key}")));
+    let values = client.call(&(0..KEYS).fold("MGET".to_owned(), |command, key| command + &format!(" key:{key}")));
     assert!(values.elements().iter().map(Value::text).eq((0..KEYS).map(|key| key.to_string())), "a value is wrong");
-    assert_eq!(call(client, "KEYS key:*").elements().len(), KEYS);
+    assert_eq!(client.call("KEYS key:*").elements().len(), KEYS);
 }
 
 fn restart_all(cluster: &mut Cluster, signal: Signal) -> Client {
@@ -74,8 +68,8 @@ fn one_node_grows_to_five_learns_a_queue_and_shrinks_again() {
     let (client, mut jobs) = (&mut connect(&cluster, 0), 0);
     let mut work = |client: &mut Client| {
         jobs += 1;
-        assert_eq!(call(client, JOB).integer(), jobs);
-        assert_eq!(call(client, "DBSIZE").integer(), KEYS as i64 + 2 + jobs);
+        assert_eq!(client.call(JOB).integer(), jobs);
+        assert_eq!(client.call("DBSIZE").integer(), KEYS as i64 + 2 + jobs);
     };
     fill(client);
     work(client);
@@ -94,7 +88,7 @@ fn one_node_grows_to_five_learns_a_queue_and_shrinks_again() {
     let nodes = json(client, "LARDER STATUS JSON")["nodes"].take();
     assert!(nodes.as_array().unwrap().iter().all(|node| node["copies"].as_u64() > Some(2)), "{nodes}");
     check(client);
-    (3..5).for_each(|node| _ = call(client, &format!("LARDER DRAIN {}", cluster[node].address())));
+    (3..5).for_each(|node| _ = client.call(&format!("LARDER DRAIN {}", cluster[node].address())));
     until_layout(client, (2, 0), &mut work);
     check(client);
 }
@@ -111,9 +105,9 @@ fn values_ttls_and_blocked_clients_move_with_their_keys_and_cause_no_notificatio
         "XGROUP CREATE q:stream g 0 MKSTREAM",
         "COPY q:hash q:hash DB 3",
     ] {
-        call(client, command);
+        client.call(command);
     }
-    let payload = call(client, "DUMP q:string");
+    let payload = client.call("DUMP q:string");
     let Value::Bulk(Some(payload)) = &payload else { panic!("{payload:?}") };
     client.command(&[b"RESTORE", b"q:old", b"0", payload, b"IDLETIME", b"500"]).unwrap();
     let reads = [
@@ -125,41 +119,41 @@ fn values_ttls_and_blocked_clients_move_with_their_keys_and_cause_no_notificatio
         "SELECT 0",
         "DBSIZE",
     ];
-    let before = reads.map(|read| call(client, read));
+    let before = reads.map(|read| client.call(read));
     for (blocked, command) in
         [(&mut *popper, "BLPOP q:list other 0"), (&mut *reader, "XREADGROUP GROUP g c BLOCK 0 STREAMS q:stream >")]
     {
         blocked.queue(&command.split(' ').map(str::as_bytes).collect::<Vec<_>>());
         blocked.flush().unwrap();
     }
-    call(subscriber, "SUBSCRIBE __keyspace@0__:q:string");
+    subscriber.call("SUBSCRIBE __keyspace@0__:q:string");
     let larder =
         |action| run_larder(&["affinity", action, "q:*", "--node", &cluster[2].address().to_string()]).unwrap();
     assert!(larder("add").status.success());
     until_active(client, |_| {});
     assert_eq!(json(client, "LARDER AFFINITY LIST JSON")["rules"][0]["keys"], 6);
-    assert_eq!(reads.map(|read| call(client, read)), before);
-    assert!(call(client, "OBJECT IDLETIME q:old").integer() >= 500);
+    assert_eq!(reads.map(|read| client.call(read)), before);
+    assert!(client.call("OBJECT IDLETIME q:old").integer() >= 500);
     for node in 0..3 {
         let address = SocketAddr::new(cluster[node].address().ip(), cluster[node].ports().cluster);
         let aware = &mut Client::connect(address, LIMIT).unwrap();
         until_active(aware, |_| {});
-        assert_eq!(call(aware, "GET q:string").text(), "a");
+        assert_eq!(aware.call("GET q:string").text(), "a");
         assert!(
             matches!(aware.words("MGET q:string q:old").unwrap(), Value::Error(error) if error.starts_with("CROSSSLOT"))
         );
-        let slot = call(aware, "CLUSTER KEYSLOT q:string").integer();
-        assert_eq!(call(aware, &format!("CLUSTER COUNTKEYSINSLOT {slot}")).integer(), 1);
+        let slot = aware.call("CLUSTER KEYSLOT q:string").integer();
+        assert_eq!(aware.call(&format!("CLUSTER COUNTKEYSINSLOT {slot}")).integer(), 1);
     }
-    call(client, "RPUSH q:list a");
+    client.call("RPUSH q:list a");
     assert_eq!(popper.read().unwrap().elements()[1].text(), "a");
     assert!(larder("drop").status.success());
     assert!(String::from_utf8_lossy(&larder("drop").stderr).contains("no rule has the pattern q:*"));
     until_layout(client, (12, 0), |_| {});
-    assert_eq!(reads.map(|read| call(client, read)), before);
-    call(client, "XADD q:stream * a 1");
+    assert_eq!(reads.map(|read| client.call(read)), before);
+    client.call("XADD q:stream * a 1");
     assert_eq!(reader.read().unwrap().elements().len(), 1);
-    call(client, "APPEND q:string b");
+    client.call("APPEND q:string b");
     assert_eq!(subscriber.read().unwrap().elements()[2].text(), "append");
 }
 
@@ -167,16 +161,16 @@ fn values_ttls_and_blocked_clients_move_with_their_keys_and_cause_no_notificatio
 fn a_key_that_is_too_large_is_served_where_it_is_until_it_shrinks() {
     let cluster = Cluster::start(1, &["--keys", "spread"]);
     let client = &mut connect(&cluster, 0);
-    call(client, "SETRANGE {q}large 70000000 a");
-    call(client, "LARDER AFFINITY ADD q q");
+    client.call("SETRANGE {q}large 70000000 a");
+    client.call("LARDER AFFINITY ADD q q");
     assert!(until_active(client, |_| {})["notes"][0].as_str().unwrap().starts_with("{q}large is too large"));
-    assert_eq!(call(client, "EVAL return(redis.call('STRLEN','{q}large')) 1 {q}small").integer(), 70_000_001);
-    call(client, "MSET {q}small a {q}large b");
+    assert_eq!(client.call("EVAL return(redis.call('STRLEN','{q}large')) 1 {q}small").integer(), 70_000_001);
+    client.call("MSET {q}small a {q}large b");
     wait_until("both keys", LIMIT, || {
         let list = json(client, "LARDER AFFINITY LIST JSON");
         if list["rules"][0]["keys"] == 2 && list["notes"][0].is_null() { Ok(()) } else { Err(list) }
     });
-    assert_eq!(call(client, "GET {q}large").text(), "b");
+    assert_eq!(client.call("GET {q}large").text(), "b");
 }
 
 #[test]
@@ -184,8 +178,8 @@ fn checkpoints_from_before_and_after_a_migration_have_all_keys() {
     let mut cluster = Cluster::start(3, &["--keys", "spread", "--save", "3600 1"]);
     let mut client = connect(&cluster, 0);
     fill(&mut client);
-    call(&mut client, "SAVE");
-    call(&mut client, "LARDER AFFINITY ADD g key:1*");
+    client.call("SAVE");
+    client.call("LARDER AFFINITY ADD g key:1*");
     for signal in [Signal::KILL, Signal::TERM] {
         until_active(&mut client, check);
         client = restart_all(&mut cluster, signal);
@@ -209,12 +203,12 @@ fn the_write_ahead_log_of_a_single_node_replays_a_migration() {
     let mut cluster = Cluster::start(1, &["--keys", "spread", "--appendonly", "yes"]);
     let client = &mut connect(&cluster, 0);
     fill(client);
-    call(client, "LARDER AFFINITY ADD g key:1* last");
+    client.call("LARDER AFFINITY ADD g key:1* last");
     until_active(client, check);
-    call(client, "SET last 1");
+    client.call("SET last 1");
     let client = &mut restart_all(&mut cluster, Signal::KILL);
     check(client);
-    assert_eq!(call(client, "GET last").text(), "1");
+    assert_eq!(client.call("GET last").text(), "1");
 }
 
 #[test]
@@ -228,7 +222,7 @@ fn a_group_that_does_not_fit_is_refused_or_reported_and_can_be_dropped() {
     let client = &mut connect(&cluster, 0);
     until_layout(client, (12, 0), |_| {});
     for key in 0..ITEMS {
-        call(client, &format!("SETRANGE user:{}:{key} 4000 a", key % 3));
+        client.call(&format!("SETRANGE user:{}:{key} 4000 a", key % 3));
     }
     let refused = format!("{:?}", client.words("LARDER AFFINITY ADD g user:*"));
     assert!(refused.contains("more than half of the smallest node's 40"), "{refused}");
@@ -238,17 +232,17 @@ fn a_group_that_does_not_fit_is_refused_or_reported_and_can_be_dropped() {
         !matches!(client.words(&format!("SETRANGE fill:{key} 4000 a")).unwrap(), Value::Error(_))
     };
     let filled = (0..).take_while(|key| is_stored(client, *key)).count();
-    call(client, &(0..FREED).fold("DEL".to_owned(), |command, key| command + &format!(" user:1:{}", 3 * key + 1)));
-    call(client, "LARDER AFFINITY ADD g user:0:*");
+    client.call(&(0..FREED).fold("DEL".to_owned(), |command, key| command + &format!(" user:1:{}", 3 * key + 1)));
+    client.call("LARDER AFFINITY ADD g user:0:*");
     let until_stalled = |client: &mut Client, wanted| {
         wait_until("the report", LIMIT, || {
-            let status = call(client, "LARDER STATUS").text();
+            let status = client.call("LARDER STATUS").text();
             if status.contains("key migration has stalled") == wanted { Ok(()) } else { Err(status) }
         })
     };
     until_stalled(client, true);
-    call(client, "LARDER AFFINITY DROP user:0:*");
+    client.call("LARDER AFFINITY DROP user:0:*");
     until_layout(client, (12, 0), |_| {});
     until_stalled(client, false);
-    assert_eq!(call(client, "DBSIZE").integer(), (ITEMS + filled - FREED) as i64);
+    assert_eq!(client.call("DBSIZE").integer(), (ITEMS + filled - FREED) as i64);
 }

@@ -121,7 +121,6 @@ fn integer(reply: std::io::Result<Value>) -> Result<i64, String> {
 #[test]
 fn a_killed_leader_costs_no_answer_at_the_other_nodes() {
     let mut cluster = Cluster::start(3, &[]);
-    cluster.wait_even();
     for killed in 0..3 {
         let others: Vec<usize> = (0..3).filter(|node| *node != killed).collect();
         let counters: Vec<Counter> = (0..8)
@@ -136,25 +135,9 @@ fn a_killed_leader_costs_no_answer_at_the_other_nodes() {
     }
 }
 
-/// Waits until five nodes hold their shares of the 36 replicas, and lead their shares of the 12 partitions.
-pub fn wait_balanced(cluster: &Cluster) {
-    wait_until("the cluster is balanced", 2 * LIMIT, || {
-        let mut shares = Vec::new();
-        for node in 0..cluster.len() {
-            let (_, metrics) = cluster[node].http("/metrics").map_err(|error| error.to_string())?;
-            let gauge = |name: &str| metrics.lines().find_map(|line| line.strip_prefix(name)?.parse::<u32>().ok());
-            shares.push(["larder_partitions_held ", "larder_partitions_led "].map(|name| gauge(name).unwrap_or(0)));
-        }
-        let is_even = shares.iter().all(|[held, led]| *held >= 7 && *led >= 2);
-        let replicas: u32 = shares.iter().map(|[held, _]| held).sum();
-        if is_even && replicas == 36 { Ok(()) } else { Err(format!("{shares:?}")) }
-    });
-}
-
 /// Strikes a leader while nodes without a replica forward writes, transactions, scripts and blocking commands to it.
 fn no_answer_is_lost_without_a_replica(strike: fn(&mut Cluster, usize)) {
     let mut cluster = Cluster::start(5, &[]);
-    wait_balanced(&cluster);
     let ranges = cluster.leaders(0).unwrap();
     let victim = cluster.foremost_leader();
     let (mut counters, mut waiting) = (Vec::new(), Vec::new());

@@ -13,10 +13,6 @@ use std::time::Duration;
 const LIMIT: Duration = Duration::from_secs(60);
 const LIBRARY: &str = "#!lua name=shop\nredis.register_function('hello', function() return 'hi' end)";
 
-pub fn ask(node: &Node, command: &str) -> Value {
-    node.connect().unwrap().words(command).unwrap()
-}
-
 pub fn fill(client: &mut Client, keys: usize, value_bytes: usize) {
     let value = vec![b'v'; value_bytes];
     for first in (0..keys).step_by(500) {
@@ -86,9 +82,9 @@ fn a_backup_brings_everything_to_a_cluster_of_another_size() {
 
     // The restore runs as the user that it switches off.
     let target = lone("target", directory.path(), &["--partitions", "5"]);
-    ask(&target, "FT.CREATE other SCHEMA field TAG");
+    target.ask("FT.CREATE other SCHEMA field TAG");
     expect(larder("restore", &file, &target, &[]), 1, "not empty (search index other)");
-    ask(&target, "FT.DROPINDEX other");
+    target.ask("FT.DROPINDEX other");
     expect(larder("restore", &file, &target, &[]), 0, "rules of the backup: default");
     let mut restored = target.connect().unwrap();
     assert_eq!(restored.words("AUTH root secret").unwrap().text(), "OK");
@@ -127,7 +123,7 @@ fn a_restore_fails_unless_everything_arrives() {
     target.set_flags(&[NO_COMPRESSION]);
     target.start_again();
     target.wait_ready(LIMIT);
-    ask(&target, "SET mine 1");
+    target.ask("SET mine 1");
     let whole = fs::read(&file).unwrap();
     let (mut flipped, mut zeroed) = (whole.clone(), whole.clone());
     flipped[whole.len() / 2] ^= 1;
@@ -137,15 +133,15 @@ fn a_restore_fails_unless_everything_arrives() {
         expect(larder("restore", &damaged, &target, &["--flush"]), 1, "nothing was changed");
     }
     expect(larder("restore", &file, &target, &[]), 1, "not empty");
-    ask(&target, "ACL SETUSER limited on >secret ~* +@all -restore");
+    target.ask("ACL SETUSER limited on >secret ~* +@all -restore");
     let limited = ["--flush", "--user", "limited", "--password", "secret"];
     expect(larder("restore", &file, &target, &limited), 1, "nothing was changed");
     expect(larder("restore", &file, &target, &["--merge"]), 0, "keys: 400");
-    assert_eq!(ask(&target, "GET mine").text(), "1");
+    assert_eq!(target.ask("GET mine").text(), "1");
     expect(larder("restore", &file, &target, &["--flush"]), 0, "keys: 400");
-    assert_eq!(ask(&target, "DBSIZE"), Value::Integer(0));
+    assert_eq!(target.ask("DBSIZE"), Value::Integer(0));
     for (policy, reason) in [("allkeys-lru", "evicted"), ("noeviction", "OOM")] {
-        ask(&target, &format!("CONFIG SET maxmemory 4mb maxmemory-policy {policy}"));
+        target.ask(&format!("CONFIG SET maxmemory 4mb maxmemory-policy {policy}"));
         expect(larder("restore", &file, &target, &["--flush"]), 1, reason);
     }
 }
@@ -160,14 +156,15 @@ fn a_backup_has_each_key_once_while_keys_are_joined_and_its_node_dies() {
     backup.arg("backup").arg(&file).args(["--node", &cluster[0].address().to_string()]);
     let mut backup = backup.stdout(Stdio::null()).spawn().unwrap();
     wait_until("keys are being read", LIMIT, || {
-        ask(&cluster[0], "INFO commandstats")
+        cluster[0]
+            .ask("INFO commandstats")
             .text()
             .contains("cmdstat_larder|snapshot")
             .then_some(())
             .ok_or("no snapshot yet")
     });
     for place in ["TOGETHER", "SPREAD"] {
-        assert_eq!(ask(&cluster[1], &format!("LARDER KEYS {place}")).text(), "OK");
+        assert_eq!(cluster[1].ask(&format!("LARDER KEYS {place}")).text(), "OK");
     }
     cluster[0].kill();
     assert!(backup.wait().unwrap().success());
@@ -177,22 +174,21 @@ fn a_backup_has_each_key_once_while_keys_are_joined_and_its_node_dies() {
 #[test]
 fn checkpoints_are_restored_and_say_if_they_are_partial() {
     let (cluster, directory) = (Cluster::start(2, &["--replicas", "1"]), tempfile::tempdir().unwrap());
-    cluster.wait_even();
     fill(&mut cluster[0].connect().unwrap(), 500, 10);
     let target = lone("target", directory.path(), &[]);
     wait_until("each node has dropped the partitions of the other", LIMIT, || {
-        assert_eq!(ask(&cluster[0], "SAVE").text(), "OK");
+        assert_eq!(cluster[0].ask("SAVE").text(), "OK");
         [(0, "--flush"), (1, "--merge")].into_iter().try_for_each(|(node, flag)| {
             let (code, output) = larder("restore", &cluster[node].data_dir().join("items.saved"), &target, &[flag]);
             assert_eq!(code, 0, "{output}");
             if output.contains("only some partitions") { Ok(()) } else { Err(output) }
         })
     });
-    assert_eq!(ask(&target, "DBSIZE"), Value::Integer(500));
+    assert_eq!(target.ask("DBSIZE"), Value::Integer(500));
 
     // As a backup script for Redis finds the file.
-    assert_eq!(ask(&target, "SAVE").text(), "OK");
-    let setting = |name| ask(&target, &format!("CONFIG GET {name}")).elements()[1].text();
+    assert_eq!(target.ask("SAVE").text(), "OK");
+    let setting = |name| target.ask(&format!("CONFIG GET {name}")).elements()[1].text();
     let copy = directory.path().join("dump.rdb");
     fs::copy(Path::new(&setting("dir")).join(setting("dbfilename")), &copy).unwrap();
     let (code, output) = larder("restore", &copy, &target, &["--flush"]);
@@ -223,7 +219,7 @@ fn a_restore_or_import_that_is_interrupted_says_so() {
     let file = directory.path().join("backup");
     fill(&mut node.connect().unwrap(), 10, 1);
     expect(larder("backup", &file, &node, &[]), 0, "keys: 10");
-    assert_eq!(ask(&node, "CLIENT PAUSE 600000 WRITE").text(), "OK");
+    assert_eq!(node.ask("CLIENT PAUSE 600000 WRITE").text(), "OK");
     for (command, flag) in [("restore", "--merge"), ("import", "--replace")] {
         let child = Command::new(larder_binary())
             .args([command, file.to_str().unwrap(), flag, "--node", &node.address().to_string()])
@@ -246,7 +242,6 @@ fn a_restore_or_import_that_is_interrupted_says_so() {
 #[test]
 fn redis_cli_gets_each_key_in_the_file_of_one_node() {
     let (cluster, directory) = (Cluster::start(3, &[]), tempfile::tempdir().unwrap());
-    cluster.wait_even();
     fill(&mut cluster[0].connect().unwrap(), 300, 10);
     let address = format!("127.0.0.1:{}", cluster[0].ports().cluster);
     let output =
@@ -276,9 +271,9 @@ fn a_backup_goes_through_pipes_and_is_verified_without_a_cluster() {
     };
     let (restore, cut) = (["restore", "-", "--node", &to.address().to_string()], piped.stdout.len() - 100);
     assert!(!feed(&restore, &piped.stdout[..cut]), "it is truncated");
-    assert_eq!(ask(&to, "DBSIZE").integer(), 0);
+    assert_eq!(to.ask("DBSIZE").integer(), 0);
     assert!(feed(&restore, &piped.stdout));
-    assert_eq!(ask(&to, "DBSIZE").integer(), 3000);
+    assert_eq!(to.ask("DBSIZE").integer(), 3000);
 
     let (file, mut bytes) = (directory.path().join("backup"), piped.stdout);
     let verify = |bytes: &[u8]| {

@@ -61,8 +61,6 @@ fn without_a_majority_waits_end_with_an_error() {
 #[test]
 fn each_element_goes_to_one_and_in_order_of_arrival() {
     let cluster = Cluster::start(3, &[]);
-    // A new leader does not know the order.
-    cluster.wait_even();
     let keys: Vec<String> = (0..6).map(|key| format!("queue:{key}")).collect();
     for key in &keys {
         let mut waiting: Vec<Client> = Vec::new();
@@ -284,7 +282,7 @@ fn xread_from_the_end_misses_nothing_across_failover() {
     for round in 0..4 {
         // No leadership may move except by the kill or stop below. A command that was refused is retried after a pause,
         // and a later command that takes the same way could then arrive before it.
-        cluster.wait_even();
+        cluster.wait_balanced();
         let last = connect(addresses[0]).words("XADD events * round begins").unwrap().text();
         assert!(!last.is_empty());
         let ranges = cluster.leaders(0).unwrap();

@@ -1,6 +1,6 @@
 //! `larder check` finds a replica that differs while clients work, and repairs it.
 
-use crate::panics::{metric, say, start};
+use crate::panics::{say, start};
 use cluster_tests::process::{Cluster, Load, run_larder, wait_until};
 use serde_json::Value as Json;
 use std::time::Duration;
@@ -42,7 +42,7 @@ fn a_replica_that_differs_is_named_and_repaired_under_load() {
 
     let (code, report) = check(&cluster, &["--json", "--repair"]);
     assert_eq!((code, replicas(&report, "repaired")), (0, odd.to_vec()), "{report}");
-    assert_eq!(metric(&cluster[2], "copies_refilled_total"), 1);
+    assert_eq!(cluster[2].metric::<u64>("larder_copies_refilled_total"), 1);
     assert_eq!(say(&mut cluster[2].connect().unwrap(), "HLEN large"), "49999");
     load.progress(100);
     load.stop().verify(cluster[2].address());
@@ -59,7 +59,6 @@ fn a_replica_that_cannot_be_checked_fails_the_check() {
     drop(cluster);
 
     cluster = Cluster::start(3, &[]);
-    cluster.wait_even();
     cluster[2].kill();
     wait_until("all partitions have leaders again", Duration::from_secs(60), || {
         let status = say(&mut cluster[0].connect().unwrap(), "LARDER STATUS");
@@ -83,13 +82,12 @@ fn nothing_is_repaired_while_the_replica_that_decides_is_down() {
     cluster[2].kill();
     let (code, report) = check(&cluster, &["--repair"]);
     assert!(code == 4 && report.contains("too few could be checked to tell which is right"), "{report}");
-    assert_eq!([0, 1].map(|node| metric(&cluster[node], "copies_refilled_total")), [0, 0]);
+    assert_eq!([0, 1].map(|node| cluster[node].metric::<u64>("larder_copies_refilled_total")), [0, 0]);
 }
 
 #[test]
 fn partitions_that_a_merge_has_emptied_are_checked_at_their_own_leaders() {
     let cluster = Cluster::start(3, &[]);
-    cluster.wait_even();
     let client = &mut cluster[0].connect().unwrap();
     wait_until("the keys are merged", Duration::from_secs(60), || {
         client.words("RENAME a b").unwrap();

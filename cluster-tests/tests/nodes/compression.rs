@@ -109,7 +109,7 @@ fn a_new_replica_compresses_its_snapshots() {
     each_record(&cluster[0], KEYS, true);
     let added = [cluster.add(), cluster.add()];
     cluster.wait_ready();
-    cluster.wait_even();
+    cluster.wait_balanced();
     cluster[0].kill();
     for node in added {
         assert_eq!(each_record(&cluster[node], KEYS, false), KEYS);
@@ -120,7 +120,6 @@ fn a_new_replica_compresses_its_snapshots() {
 #[test]
 fn status_says_what_more_memory_would_bring() {
     let cluster = Cluster::start(3, &[NO_COMPRESSION, "--maxmemory", "32mb"]);
-    cluster.wait_even();
     let (mut client, value) = (cluster[1].connect().unwrap(), [b'v'; 4000]);
     // A loop over slightly more keys than fit: LRU misses all of them.
     wait_until("the forecast sees the gain", LIMIT, || {

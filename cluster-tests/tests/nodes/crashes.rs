@@ -2,7 +2,7 @@
 
 use crate::counting::{KEYS, check, count_up, start_all};
 use crate::process::replicas_held;
-use cluster_tests::process::{Cluster, Value, wait_until};
+use cluster_tests::process::{Cluster, Value, View, wait_until};
 use rustix::process::Signal;
 use std::fs;
 use std::time::Duration;
@@ -212,7 +212,7 @@ fn a_lone_node_does_not_start_with_a_log_whose_items_are_gone() {
     fs::rename(&file, &aside).unwrap();
     cluster[0].start_again();
     wait_until("the node has ended", LIMIT, || cluster[0].try_wait().ok_or("it runs"));
-    assert!(cluster[0].log().contains("items.saved is missing"), "{}", cluster[0].log());
+    cluster[0].wait_for(View::Log, "items.saved is missing");
     fs::rename(&aside, &file).unwrap();
     start_all(&mut cluster, &[0]);
     assert_eq!(cluster[0].connect().unwrap().words("GET k").unwrap().text(), "12");
@@ -230,7 +230,7 @@ fn a_lone_node_says_that_its_log_is_gone() {
     remove_log(&cluster, 0);
     start_all(&mut cluster, &[0]);
     assert_eq!(cluster[0].connect().unwrap().words("GET k").unwrap().text(), "1");
-    assert!(cluster[0].log().contains(WARNING), "{}", cluster[0].log());
+    cluster[0].wait_for(View::Log, WARNING);
 }
 
 fn go_on_alone(mode: &str) {

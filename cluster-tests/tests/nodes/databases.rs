@@ -6,25 +6,19 @@ use std::time::Duration;
 const TIMEOUT: Duration = Duration::from_secs(60);
 const KEYS: usize = 60;
 
-fn ask(client: &mut Client, command: &str) -> Value {
-    let reply = client.words(command).unwrap();
-    assert!(!matches!(&reply, Value::Error(_)), "{command}: {}", reply.text());
-    reply
-}
-
 fn select(client: &mut Client, database: usize) {
-    assert_eq!(ask(client, &format!("SELECT {database}")).text(), "OK");
+    assert_eq!(client.call(&format!("SELECT {database}")).text(), "OK");
 }
 
 /// Checks a database: empty, or each key has the number of the database in which it was stored.
 fn verify(client: &mut Client, database: usize, stored_in: Option<usize>) {
     select(client, database);
     let expected = if stored_in.is_some() { KEYS as i64 } else { 0 };
-    assert_eq!(ask(client, "DBSIZE").integer(), expected, "database {database}");
-    assert_eq!(ask(client, "KEYS *").elements().len() as i64, expected);
+    assert_eq!(client.call("DBSIZE").integer(), expected, "database {database}");
+    assert_eq!(client.call("KEYS *").elements().len() as i64, expected);
     if let Some(stored_in) = stored_in {
         for number in 0..KEYS {
-            assert_eq!(ask(client, &format!("GET key:{number}")).text(), stored_in.to_string());
+            assert_eq!(client.call(&format!("GET key:{number}")).text(), stored_in.to_string());
         }
     }
 }
@@ -38,7 +32,7 @@ fn databases_are_the_same_from_every_node_and_go_where_the_replicas_go() {
         for number in 0..KEYS {
             let client = &mut clients[number % 3];
             select(client, database);
-            ask(client, &format!("SET key:{number} {database}"));
+            client.call(&format!("SET key:{number} {database}"));
         }
     }
     for client in &mut clients {
@@ -46,36 +40,36 @@ fn databases_are_the_same_from_every_node_and_go_where_the_replicas_go() {
         verify(client, 1, Some(1));
         verify(client, 5, Some(5));
         verify(client, 2, None);
-        let info = ask(client, "INFO keyspace").text();
+        let info = client.call("INFO keyspace").text();
         assert!(["db0:keys=", "db1:keys=", "db5:keys="].iter().all(|part| info.contains(part)), "{info}");
     }
     // A transaction with SELECT, whichever node leads its partition, while another database's key is watched.
     for (number, client) in clients.iter_mut().enumerate() {
         for line in ["SELECT 9", "WATCH {t}a", "SELECT 8", "MULTI", "INCR {t}a", "SELECT 7", "INCR {t}a", "GET {t}a"] {
-            ask(client, line);
+            client.call(line);
         }
-        let replies = ask(client, "EXEC");
+        let replies = client.call("EXEC");
         let expected = number as i64 + 1;
         assert_eq!((replies.elements()[0].integer(), replies.elements()[2].integer()), (expected, expected));
         assert_eq!(replies.elements()[3].text(), expected.to_string());
     }
-    assert_eq!(ask(&mut clients[0], "SELECT 8").text(), "OK");
-    assert_eq!(ask(&mut clients[0], "MOVE {t}a 9").integer(), 1);
+    assert_eq!(clients[0].call("SELECT 8").text(), "OK");
+    assert_eq!(clients[0].call("MOVE {t}a 9").integer(), 1);
     for client in &mut clients {
         for (database, value) in [(7, "3"), (8, ""), (9, "3")] {
             select(client, database);
-            assert_eq!(ask(client, "GET {t}a").text(), value);
+            assert_eq!(client.call("GET {t}a").text(), value);
         }
     }
     for database in [7, 9] {
         select(&mut clients[1], database);
-        ask(&mut clients[1], "FLUSHDB");
+        clients[1].call("FLUSHDB");
     }
     // SWAPDB concerns the whole cluster, also on the cluster port: half of a swap would be useless.
     let cluster_port = std::net::SocketAddr::new(cluster[1].address().ip(), cluster[1].ports().cluster);
     let mut aware = Client::connect(cluster_port, TIMEOUT).unwrap();
-    assert_eq!(ask(&mut aware, "SWAPDB 1 2").text(), "OK");
-    assert_eq!(ask(&mut clients[2], "SWAPDB 0 5").text(), "OK");
+    assert_eq!(aware.call("SWAPDB 1 2").text(), "OK");
+    assert_eq!(clients[2].call("SWAPDB 0 5").text(), "OK");
     let holds = [(0, Some(5)), (1, None), (2, Some(1)), (5, Some(0)), (9, None)];
     clients
         .iter_mut()
@@ -86,15 +80,15 @@ fn databases_are_the_same_from_every_node_and_go_where_the_replicas_go() {
     waiting.queue(&[b"BLPOP", b"queue", b"0"]);
     waiting.flush().unwrap();
     wait_until("it waits", TIMEOUT, || {
-        let info = ask(&mut clients[0], "INFO clients").text();
+        let info = clients[0].call("INFO clients").text();
         if info.contains("blocked_clients:1") { Ok(()) } else { Err(info) }
     });
     select(&mut clients[1], 0);
-    assert_eq!(ask(&mut clients[1], "RPUSH queue zero").integer(), 1);
+    assert_eq!(clients[1].call("RPUSH queue zero").integer(), 1);
     select(&mut clients[2], 3);
-    ask(&mut clients[2], "RPUSH queue three");
+    clients[2].call("RPUSH queue three");
     assert_eq!(waiting.read().unwrap().elements()[1].text(), "three");
-    ask(&mut clients[1], "DEL queue");
+    clients[1].call("DEL queue");
     // After a fourth node has joined and the first one has left, everything is still there.
     cluster.add();
     cluster.wait_ready();
@@ -102,9 +96,9 @@ fn databases_are_the_same_from_every_node_and_go_where_the_replicas_go() {
     let mut fourth = Client::connect(cluster[3].address(), TIMEOUT).unwrap();
     holds.iter().for_each(|(database, stored)| verify(&mut fourth, *database, *stored));
     select(&mut fourth, 2);
-    assert_eq!(ask(&mut fourth, "FLUSHDB").text(), "OK");
+    assert_eq!(fourth.call("FLUSHDB").text(), "OK");
     verify(&mut fourth, 2, None);
     verify(&mut fourth, 5, Some(0));
-    assert_eq!(ask(&mut fourth, "FLUSHALL").text(), "OK");
+    assert_eq!(fourth.call("FLUSHALL").text(), "OK");
     verify(&mut fourth, 5, None);
 }

@@ -3,23 +3,6 @@
 use cluster_tests::process::{Cluster, Node, Value, run_larder, wait_until};
 use std::time::Duration;
 
-fn show(value: &Value) -> String {
-    match value {
-        Value::Error(error) => error.clone(),
-        Value::Bulk(None) => "nil".into(),
-        Value::Array(Some(elements)) => elements.iter().map(show).collect::<Vec<_>>().join(" "),
-        Value::Integer(number) => number.to_string(),
-        value => value.text(),
-    }
-}
-
-fn until(node: &Node, command: &str, expected: &str) {
-    wait_until(command, Duration::from_secs(60), || {
-        let reply = node.connect().and_then(|mut client| client.words(command)).map_err(|error| error.to_string())?;
-        (show(&reply) == expected).then_some(()).ok_or(show(&reply))
-    });
-}
-
 /// Four nodes keep the keys spread, so the commands on several keys are distributed transactions.
 #[test]
 fn they_work_across_partitions_and_survive_a_kill_and_a_backup() {
@@ -46,12 +29,12 @@ fn they_work_across_partitions_and_survive_a_kill_and_a_backup() {
         ("RENAME large renamed", "OK"),
         ("COPY seen copied", "1"),
     ] {
-        assert_eq!(show(&client.words(command).unwrap()), expected, "{}", &command[..command.len().min(80)]);
+        assert_eq!(client.words(command).unwrap().shown(), expected, "{}", &command[..command.len().min(80)]);
     }
     let check = |node: &Node| {
-        until(node, "JSON.GET renamed $['u7','u8','u9','u19999'].n", "[8,0,19999]");
-        until(node, "JSON.GET b", "[1,2]");
-        until(node, "BF.MEXISTS copied x z script multi other", "1 1 1 1 0");
+        node.wait_reply("JSON.GET renamed $['u7','u8','u9','u19999'].n", "[8,0,19999]");
+        node.wait_reply("JSON.GET b", "[1,2]");
+        node.wait_reply("BF.MEXISTS copied x z script multi other", "1 1 1 1 0");
     };
     let leader = cluster.foremost_leader();
     cluster[leader].kill();
@@ -69,7 +52,7 @@ fn they_work_across_partitions_and_survive_a_kill_and_a_backup() {
             assert_eq!(String::from_utf8_lossy(&output.stderr).contains("Bloom module"), command == "export");
         };
         run(write);
-        until(&cluster[0], "FLUSHALL", "OK");
+        cluster[0].wait_reply("FLUSHALL", "OK");
         run(read);
         check(&cluster[2]);
         std::fs::remove_file(&file).unwrap();

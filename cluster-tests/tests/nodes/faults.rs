@@ -97,7 +97,7 @@ impl Testbed {
 fn crashes_and_stops_hold_writes_up_for_a_moment() {
     let mut field = Testbed::with(vec![NodeSite::default(); 3], &[NO_MERGES_BY_LOAD]);
     for stopped in [false, true, false] {
-        field.cluster.wait_even();
+        field.cluster.wait_balanced();
         let victim = field.cluster.foremost_leader();
         let name = field.cluster[victim].name().to_owned();
         field.windows.begin();
@@ -131,7 +131,7 @@ fn a_network_that_is_cut_holds_writes_up_for_a_moment() {
     let to = |node: usize| (0..3).filter(move |other| *other != node).map(move |other| (other, node));
     let from = |node: usize| to(node).map(|(other, node)| (node, other));
     for round in 0..5 {
-        field.cluster.wait_even();
+        field.cluster.wait_balanced();
         let leader = field.cluster.foremost_leader();
         let other = (leader + 1) % 3;
         // `succeeded` has the nodes that end up leading nothing. Of two nodes that cannot reach each other it is both,
@@ -354,7 +354,6 @@ fn count_up(address: SocketAddr, name: usize, stop: &AtomicBool, counted: &Atomi
 fn a_brief_link_failure_loses_no_reply() {
     let Some(network) = Network::or_leave_out(3) else { return };
     let cluster = Cluster::start_at(network.places(), &[]);
-    cluster.wait_even();
     let (stop, counted) = (AtomicBool::new(false), AtomicU64::new(0));
     let progress = |count: u64| {
         let until = counted.load(Ordering::Relaxed) + count;

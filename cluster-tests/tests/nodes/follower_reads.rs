@@ -6,13 +6,8 @@ use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-fn metric(node: &Node, name: &str) -> u64 {
-    let page = node.http("/metrics").unwrap().1;
-    page.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).unwrap()
-}
-
 fn forwarded(node: &Node) -> u64 {
-    metric(node, "larder_forwarded_commands_total")
+    node.metric::<u64>("larder_forwarded_commands_total")
 }
 
 /// Repeats commands until the node serves all of them itself, and returns the last reply.
@@ -39,7 +34,6 @@ fn one_log(flags: &[&str]) -> (Cluster, Client, usize) {
 fn every_node_serves_all_kinds_of_reads_by_lease_and_by_read_index() {
     for latency in ["50", "0"] {
         let cluster = Cluster::start(3, &["--keys", "spread", "--read-lease-max-latency", latency]);
-        cluster.wait_even();
         let mut writer = cluster[0].connect().unwrap();
         writer.words("MSET a 1 b 2 c 3").unwrap();
         let reads: [&[&str]; 6] = [
@@ -138,7 +132,7 @@ fn a_node_without_a_replica_reads_in_its_zone() {
     let sites = ["a", "b", "c", "a", "b"].map(|zone| NodeSite { launcher: launcher(zone), ..NodeSite::default() });
     let cluster = Cluster::start_at(sites.to_vec(), &["--partitions", "1", "--read-lease-max-latency", "50"]);
     assert_eq!(cluster[0].connect().unwrap().words("SET a 1").unwrap().text(), "OK");
-    let sent = |node: usize| metric(&cluster[node], "larder_peer_messages_total");
+    let sent = |node: usize| cluster[node].metric::<u64>("larder_peer_messages_total");
     // Each of these zones has one replica, and at least one of the two is a follower.
     for pair in [[0, 3], [1, 4]] {
         wait_until("one node of the zone asks and the other answers", LIMIT, || {

@@ -266,7 +266,6 @@ fn blocked_requests_leave_room_for_health_checks_and_a_stop_skips_no_reply() {
 #[test]
 fn typed_scans_and_read_only_calls_work_at_each_of_five_nodes() {
     let (cluster, mut client) = start(5);
-    crate::answers::wait_balanced(&cluster);
     run_all(&mut client, &["MSET a 1 b 2", "HSET withtype f v"]);
     let library = "#!lua name=lib\\nredis.register_function('call', function(keys, args) return redis.call(args[1], unpack(keys)) end)";
     expect(&cluster[0], "POST /", &[ANN], &format!(r#"["FUNCTION","LOAD","{library}"]"#), "200");

@@ -51,7 +51,6 @@ fn any_node_shows_the_keys_that_matter_in_all() {
 #[test]
 fn slots_have_what_is_in_them() {
     let cluster = Cluster::start(3, &[]);
-    cluster.wait_even();
     let mut client = cluster[0].connect().unwrap();
     for number in 0..500 {
         client.words(&format!("SET {{{}}}{number} value", number % 50)).unwrap();

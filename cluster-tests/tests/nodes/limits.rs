@@ -32,7 +32,6 @@ fn set(client: &mut Client, key: &str, bytes: usize) {
 fn no_value_grows_beyond_maxmemory() {
     for nodes in [1, 3] {
         let cluster = Cluster::start(nodes, &[NO_COMPRESSION, "--maxmemory", "32mb"]);
-        cluster.wait_even();
         let mut client = cluster[nodes - 1].connect().unwrap();
         (0..100).for_each(|key| set(&mut client, &format!("key:{key}"), 10));
         for command in ["SETBIT long 400000000 1", "SETRANGE long 50000000 x", "BITFIELD long SET u8 400000000 1"] {
@@ -213,7 +212,6 @@ fn very_many_keys_are_waited_for_and_watched() {
 #[test]
 fn a_node_knows_from_its_start_that_keys_are_together() {
     let mut cluster = Cluster::start(3, &[]);
-    cluster.wait_even();
     assert_eq!(cluster[0].connect().unwrap().words("LARDER KEYS TOGETHER").unwrap().text(), "OK");
     for _ in 0..3 {
         cluster[2].kill();
@@ -236,7 +234,6 @@ fn a_node_knows_from_its_start_that_keys_are_together() {
 #[test]
 fn the_removal_that_status_advises_is_accepted() {
     let mut cluster = Cluster::start(3, &[]);
-    cluster.wait_even();
     (1..3).for_each(|node| cluster[node].kill());
     let mut client = cluster[0].connect().unwrap();
     let mut advice = String::new();

@@ -36,7 +36,7 @@ fn nodes_with_any_numbers_of_cores_serve_through_a_crash() {
             cluster[node].set_flags(&flags(threads));
             cluster[node].start_again();
             cluster.wait_ready();
-            cluster.wait_even();
+            cluster.wait_balanced();
             (0..3).for_each(|node| wait_for_connections(&cluster[node], connections[node]));
             load.progress(PHASE);
         }

@@ -9,17 +9,11 @@ const LIMIT: Duration = Duration::from_secs(120);
 /// Both are in the first of two partitions.
 const KEYS: [&str; 2] = ["b", "c"];
 
-fn call(client: &mut Client, command: &str) -> Value {
-    let reply = client.words(command).unwrap();
-    assert!(!matches!(reply, Value::Error(_)), "{command}: {reply:?}");
-    reply
-}
-
 /// Calls `work` until the status fulfills a condition.
 fn until(client: &mut Client, what: &str, holds: impl Fn(&Json) -> bool, mut work: impl FnMut(&mut Client)) {
     wait_until(what, LIMIT, || {
         work(client);
-        let status: Json = serde_json::from_str(&call(client, "LARDER STATUS JSON").text()).unwrap();
+        let status: Json = serde_json::from_str(&client.call("LARDER STATUS JSON").text()).unwrap();
         if holds(&status) { Ok(()) } else { Err(status) }
     });
 }
@@ -44,14 +38,14 @@ fn burn(client: &mut Client, keys: &[&str], count: &mut i64) {
 fn a_small_cluster_goes_from_one_log_to_a_split_partition_and_back() {
     let cluster = Cluster::start(3, &["--split-after", "1", "--partitions", "2"]);
     let (client, mut count) = (&mut Client::connect(cluster[1].address(), LIMIT).unwrap(), 0);
-    let write = |client: &mut Client| (0..200).for_each(|key| _ = call(client, &format!("SET key:{key} 1")));
+    let write = |client: &mut Client| (0..200).for_each(|key| _ = client.call(&format!("SET key:{key} 1")));
     until(client, "one log", |status| status["together"] == true, write);
     let has_split = |status: &Json| matches!(ranges(status)[..], [old, _, new] if old["leader"] != new["leader"]);
     until(client, "a split", has_split, |client| burn(client, &KEYS, &mut count));
     until(client, "a merge", |status| ranges(status).len() == 2, |_| {});
     until(client, "one log again", |status| status["together"] == true, write);
-    assert_eq!(KEYS.map(|key| call(client, &format!("INCR {key}")).integer()), [count + 1; 2]);
-    assert_eq!(call(client, "DBSIZE").integer(), 202);
+    assert_eq!(KEYS.map(|key| client.call(&format!("INCR {key}")).integer()), [count + 1; 2]);
+    assert_eq!(client.call("DBSIZE").integer(), 202);
 
     let address = SocketAddr::new(cluster[0].address().ip(), cluster[0].ports().cluster);
     let mut aware = Client::connect(address, LIMIT).unwrap();
@@ -71,7 +65,7 @@ fn a_small_cluster_goes_from_one_log_to_a_split_partition_and_back() {
 fn a_hot_key_is_named_to_those_who_may_read_it_and_causes_no_split() {
     let cluster = Cluster::start(1, &["--split-after", "1"]);
     let (client, mut count) = (&mut Client::connect(cluster[0].address(), LIMIT).unwrap(), 0);
-    call(client, "ACL SETUSER other on nopass +@all ~other:*");
+    client.call("ACL SETUSER other on nopass +@all ~other:*");
     let mut work = |client: &mut Client| burn(client, &["hot\n"], &mut count);
     until(
         client,
@@ -80,10 +74,10 @@ fn a_hot_key_is_named_to_those_who_may_read_it_and_causes_no_split() {
         &mut work,
     );
     let other = &mut Client::connect(cluster[0].address(), LIMIT).unwrap();
-    call(other, "AUTH other any");
+    other.call("AUTH other any");
     wait_until("the warning", LIMIT, || {
         work(client);
-        let status = call(other, "LARDER STATUS").text();
+        let status = other.call("LARDER STATUS").text();
         status.contains("is saturated by one key. No split can help").then_some(()).ok_or(status)
     });
     until(client, "its end", |status| status["hot_spots"].is_null() && status["partitions"][12].is_null(), |_| {});

@@ -35,7 +35,6 @@ impl Drop for StopAtEnd<'_> {
 #[test]
 fn offloaded_commands_block_neither_clients_nor_heartbeats() {
     let cluster = Cluster::start(3, &[]);
-    cluster.wait_even();
     let mut client = Client::connect(cluster[0].address(), TIMEOUT).unwrap();
     let (element, number) = (vec![b'v'; 10_000], |at: u64| (at.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 40).to_string());
     for _ in 0..50 {

@@ -13,13 +13,6 @@ use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-fn say(client: &mut Client, words: &str) -> String {
-    match client.words(words).unwrap_or_else(|error| panic!("{words}: {error}")) {
-        Value::Error(error) => error,
-        answer => answer.text(),
-    }
-}
-
 /// A place whose nodes are started by a shell that runs `script` first; in the script, `"$@"` starts the node.
 fn started_by(script: &str) -> NodeSite {
     NodeSite { launcher: ["sh", "-c", script, "sh"].map(str::to_owned).to_vec(), ..NodeSite::default() }
@@ -38,13 +31,13 @@ fn a_terminal_that_is_closed_does_not_take_the_node_along() {
     let directory = tempfile::tempdir().unwrap();
     let mut node = start("alone", &directory, started_by("exec \"$@\" 2>/dev/full"), &[]);
     let mut client = node.connect().unwrap();
-    assert_eq!(say(&mut client, "SET k v"), "OK");
+    assert_eq!(client.say("SET k v"), "OK");
     node.signal(Signal::HUP);
     // A client that speaks HTTP makes the node log a warning.
     let mut browser = TcpStream::connect(node.address()).unwrap();
     browser.write_all(b"POST / HTTP/1.1\r\n\r\n").unwrap();
     assert_eq!(browser.read(&mut [0]).unwrap(), 0);
-    assert_eq!(say(&mut client, "GET k"), "v");
+    assert_eq!(client.say("GET k"), "v");
     // The exit status is success: the node ended because of SIGTERM, not because of SIGHUP.
     node.stop(LIMIT);
 }
@@ -60,7 +53,7 @@ fn a_full_disk_is_waited_for() {
     // A node whose final checkpoint fails keeps running.
     let mut alone = start("alone", &directory, place, &["--shutdown-grace", "0", "--save", ""]);
     let mut client = alone.connect().unwrap();
-    assert_eq!(say(&mut client, "SET k v"), "OK");
+    assert_eq!(client.say("SET k v"), "OK");
     let mut second = disk.while_full(|| {
         // A node joins, and the metadata group must record it. Its zone has a name so long that the file has to grow.
         let flags = vec!["--zone".to_owned(), "z".repeat(100_000)];
@@ -70,13 +63,13 @@ fn a_full_disk_is_waited_for() {
             (503, reason) if reason.contains("until there is room") => Ok(()),
             other => Err(format!("{other:?}")),
         });
-        assert_eq!(say(&mut client, "GET k"), "v");
-        assert_eq!(say(&mut client, "SET k w"), "OK");
+        assert_eq!(client.say("GET k"), "v");
+        assert_eq!(client.say("SET k w"), "OK");
         second
     });
     alone.wait_ready(LIMIT);
     second.wait_ready(LIMIT);
-    assert_eq!(say(&mut client, "GET k"), "w");
+    assert_eq!(client.say("GET k"), "w");
     assert_eq!(alone.log().matches("cannot be written").count(), 1, "it is said once");
     // A clean shutdown does not wait for disk space either.
     disk.while_full(|| {
@@ -98,12 +91,12 @@ fn a_full_disk_holds_up_no_writes_and_a_crashed_node_starts_on_it() {
     let mut client = alone.connect().unwrap();
     let (value, items) = ("v".repeat(10_000), 800);
     for item in 0..items {
-        assert_eq!(say(&mut client, &format!("SET item:{item} {value}")), "OK");
+        assert_eq!(client.say(&format!("SET item:{item} {value}")), "OK");
     }
     disk.fill();
     let mut written = 0;
     let refusal = loop {
-        match say(&mut client, &format!("SET k {written}{value}")) {
+        match client.say(&format!("SET k {written}{value}")) {
             answer if answer == "OK" => written += 1,
             refusal => break refusal,
         }
@@ -117,11 +110,11 @@ fn a_full_disk_holds_up_no_writes_and_a_crashed_node_starts_on_it() {
         alone.start_again();
         alone.wait_ready(LIMIT);
         client = alone.connect().unwrap();
-        assert_eq!(say(&mut client, "GET k"), format!("{}{value}", written - 1));
+        assert_eq!(client.say("GET k"), format!("{}{value}", written - 1));
         assert_eq!(client.words("DBSIZE").unwrap().integer(), items + 1);
     }
     disk.free();
-    wait_until("writes are let in again", LIMIT, || match say(&mut client, "SET k w") {
+    wait_until("writes are let in again", LIMIT, || match client.say("SET k w") {
         answer if answer == "OK" => Ok(()),
         refusal => Err(refusal),
     });
@@ -137,16 +130,16 @@ fn reads_go_on_and_writes_are_refused_while_most_disks_are_full() {
     let place = |disk: &SmallDisk| NodeSite { data: Some(disk.path().join("data")), ..NodeSite::default() };
     let cluster = Cluster::start_at(disks.iter().map(place).collect(), &["--persist", "log", "--keys", "spread"]);
     let mut client = cluster[0].connect().unwrap();
-    (0..40).for_each(|key| assert_eq!(say(&mut client, &format!("SET key:{key} {key}")), "OK"));
+    (0..40).for_each(|key| assert_eq!(client.say(&format!("SET key:{key} {key}")), "OK"));
     disks[1..].iter().for_each(|disk| _ = disk.fill());
     // The disks fill up in the middle of a distributed transaction, which must not leave its keys locked.
     let pairs = (0..40).map(|key| format!(" key:{key} {key} long:{key} {}", "v".repeat(1250)));
     let long = format!("MSET{}", pairs.collect::<String>());
-    let refusal = (0..1000).map(|_| say(&mut client, &long)).find(|reply| reply != "OK").expect("the disks are full");
+    let refusal = (0..1000).map(|_| client.say(&long)).find(|reply| reply != "OK").expect("the disks are full");
     assert!(refusal.starts_with("MISCONF"), "{refusal}");
     for node in 0..3 {
         let mut client = cluster[node].connect().unwrap();
-        (0..40).for_each(|key| assert_eq!(say(&mut client, &format!("GET key:{key}")), key.to_string()));
+        (0..40).for_each(|key| assert_eq!(client.say(&format!("GET key:{key}")), key.to_string()));
         let sum = "local sum = 0 for key = 0, 39 do sum = sum + redis.call('GET', 'key:' .. key) end return sum";
         for name in ["EVAL_RO", "EVAL"] {
             let reply = client.command(&[name, sum, "2", "key:0", "key:1"].map(str::as_bytes)).unwrap();
@@ -154,7 +147,7 @@ fn reads_go_on_and_writes_are_refused_while_most_disks_are_full() {
         }
     }
     disks[1].free();
-    wait_until("writes are let in again", LIMIT, || match say(&mut client, &long) {
+    wait_until("writes are let in again", LIMIT, || match client.say(&long) {
         answer if answer == "OK" => Ok(()),
         refusal => Err(refusal),
     });
@@ -171,7 +164,7 @@ fn a_clock_that_is_set_forward_makes_no_client_idle() {
     };
     let node = start("alone", &directory, place, &["--timeout", "600"]);
     let (mut quiet, mut client) = (node.connect().unwrap(), node.connect().unwrap());
-    assert_eq!(say(&mut quiet, "CLIENT SETNAME quiet"), "OK");
+    assert_eq!(quiet.say("CLIENT SETNAME quiet"), "OK");
     let time = |client: &mut Client| client.words("TIME").unwrap().elements()[0].text().parse::<i64>().unwrap();
     let before = time(&mut client);
     clock.set(HOUR);
@@ -179,7 +172,7 @@ fn a_clock_that_is_set_forward_makes_no_client_idle() {
         ahead if ahead >= HOUR => Ok(()),
         ahead => Err(format!("{ahead} s")),
     });
-    let clients = say(&mut client, "CLIENT LIST");
+    let clients = client.say("CLIENT LIST");
     for field in ["age=", "idle="] {
         for rest in clients.split(field).skip(1) {
             let seconds: i64 = rest.split(' ').next().unwrap().parse().unwrap();
@@ -187,7 +180,7 @@ fn a_clock_that_is_set_forward_makes_no_client_idle() {
         }
     }
     assert!(clients.contains("name=quiet"), "{clients}");
-    assert_eq!(say(&mut quiet, "PING"), "PONG");
+    assert_eq!(quiet.say("PING"), "PONG");
 }
 
 /// The machine lets the node open only a few files: clients get some of them, and the node reserves the others.
@@ -197,15 +190,15 @@ fn operators_and_orchestrators_get_through_when_all_connections_are_taken() {
     let node = start("alone", &directory, started_by("ulimit -n 256; exec \"$@\""), &[]);
     let mut client = node.connect().unwrap();
     assert_eq!(client.words("CONFIG GET maxclients").unwrap().elements()[1].text(), "128");
-    let refused = say(&mut client, "CONFIG SET maxclients 10000");
+    let refused = client.say("CONFIG SET maxclients 10000");
     assert!(refused.ends_with("at most 128"), "{refused}");
     let mut clients = vec![client];
     while clients.len() < 128 {
         let mut client = node.connect().unwrap();
-        assert_eq!(say(&mut client, "PING"), "PONG");
+        assert_eq!(client.say("PING"), "PONG");
         clients.push(client);
     }
-    assert!(say(&mut node.connect().unwrap(), "PING").contains("max number of clients reached"));
+    assert!(node.connect().unwrap().say("PING").contains("max number of clients reached"));
     let status = run_larder(&["status", "--node", &node.address().to_string()]).unwrap();
     assert_eq!(status.status.code(), Some(0), "{status:?}");
     assert_eq!(node.http("/healthz").unwrap().0, 200);
@@ -269,7 +262,7 @@ fn a_cluster_to_try_out_outlives_its_terminal_and_is_found_at_localhost() {
     let has_ipv6 = TcpListener::bind((Ipv6Addr::LOCALHOST, 0)).is_ok();
     let addresses = [IpAddr::from(Ipv4Addr::LOCALHOST), Ipv6Addr::LOCALHOST.into()];
     for address in addresses.into_iter().filter(|address| address.is_ipv4() || has_ipv6) {
-        assert_eq!(say(&mut Client::connect((address, port).into(), LIMIT).unwrap(), "PING"), "PONG");
+        assert_eq!(Client::connect((address, port).into(), LIMIT).unwrap().say("PING"), "PONG");
     }
     let pid = Pid::from_raw(dev.0.id() as i32).unwrap();
     kill_process(pid, Signal::HUP).unwrap();

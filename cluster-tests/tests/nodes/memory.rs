@@ -15,12 +15,6 @@ const CLIENTS: u64 = 6;
 /// Commands that a client sends before it reads the replies.
 const PIPELINE: u64 = 16;
 
-fn info(client: &mut Client, field: &str) -> u64 {
-    let text = client.words("INFO").expect("INFO").text();
-    let line = text.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
-    line.and_then(|number| number.trim().parse().ok()).unwrap_or_else(|| panic!("INFO says nothing of {field}"))
-}
-
 /// Writes keys of its own through one node; returns the error replies.
 fn write(mut client: Client, number: u64) -> io::Result<Vec<String>> {
     let value = vec![b'x'; VALUE_BYTES];
@@ -50,7 +44,7 @@ fn write_through_all(cluster: &Cluster) -> (Vec<u64>, Vec<String>) {
                 scope.spawn(move || {
                     let mut peak = 0;
                     while !done.load(Ordering::Acquire) {
-                        peak = peak.max(info(&mut client, "used_memory"));
+                        peak = peak.max(client.info("used_memory"));
                     }
                     peak
                 })
@@ -108,7 +102,7 @@ fn a_node_evicts_in_the_order_of_use_over_all_partitions() {
     order.reverse();
 
     let client = &mut clients[0];
-    let limit = info(client, "used_memory") + 20_000;
+    let limit = client.info("used_memory") + 20_000;
     assert_eq!(client.words("CONFIG SET maxmemory-policy allkeys-lru").unwrap().text(), "OK");
     assert_eq!(client.words(&format!("CONFIG SET maxmemory {limit}")).unwrap().text(), "OK");
     for new in 0..1000 {
@@ -127,8 +121,6 @@ fn a_node_evicts_in_the_order_of_use_over_all_partitions() {
 #[test]
 fn the_smallest_limit_of_three_is_kept_by_all() {
     let cluster = Cluster::start(3, &[NO_COMPRESSION, NO_MERGES_BY_LOAD]);
-    // While leaderships still move, some writes may be refused.
-    cluster.wait_even();
     let mut small = cluster[1].connect().unwrap();
     let limit = LIMIT_BYTES.to_string();
     assert_eq!(small.words(&format!("CONFIG SET maxmemory {limit}")).unwrap().text(), "OK");
@@ -154,7 +146,6 @@ fn each_database_keeps_to_its_own_limit() {
     for nodes in [1, 3] {
         let limits = format!("1 {CACHE_BYTES} allkeys-lru 2 {JOBS_BYTES} noeviction");
         let cluster = Cluster::start(nodes, &[NO_COMPRESSION, NO_MERGES_BY_LOAD, "--maxmemory-databases", &limits]);
-        cluster.wait_even();
         let connect = |node: usize, database: u32| {
             let mut client = cluster[node % nodes].connect().unwrap();
             assert_eq!(client.words(&format!("SELECT {database}")).unwrap().text(), "OK");
@@ -207,10 +198,8 @@ fn three_nodes_stay_under_their_limit_and_refuse_nothing() {
         3,
         &[NO_COMPRESSION, NO_MERGES_BY_LOAD, "--maxmemory", &limit, "--maxmemory-policy", "allkeys-lru"],
     );
-    // A node that leads everything at first would evict what was written then.
-    cluster.wait_even();
     let (peaks, errors) = write_through_all(&cluster);
-    let evicted: Vec<u64> = (0..3).map(|node| info(&mut cluster[node].connect().unwrap(), "evicted_keys")).collect();
+    let evicted: Vec<u64> = (0..3).map(|node| cluster[node].connect().unwrap().info("evicted_keys")).collect();
     eprintln!("limit {LIMIT_BYTES}, most that was used {peaks:?}, evicted {evicted:?}");
     assert!(errors.is_empty(), "{} errors, first {:?}", errors.len(), &errors[..errors.len().min(5)]);
     assert!(peaks.iter().all(|peak| *peak <= LIMIT_BYTES), "{peaks:?} past {LIMIT_BYTES}");
@@ -223,7 +212,6 @@ fn three_nodes_stay_under_their_limit_and_refuse_nothing() {
 #[test]
 fn a_node_that_hangs_costs_no_keys() {
     let cluster = Cluster::start(3, &[NO_COMPRESSION, "--keys", "spread", "--maxmemory", "64mb"]);
-    cluster.wait_even();
     let mut client = cluster[0].connect().unwrap();
     fill(&mut client, 0..5000);
     cluster[2].signal(Signal::STOP);
@@ -236,7 +224,7 @@ fn a_node_that_hangs_costs_no_keys() {
     }
     assert_eq!(client.words("DBSIZE").unwrap().integer(), 5100);
     cluster[2].signal(Signal::CONT);
-    cluster.wait_even();
+    cluster.wait_balanced();
 }
 
 /// Quick writes in a row on one partition run under one hold of its lock. If there is no room for the next one, the
@@ -261,8 +249,8 @@ fn quick_writes_in_a_row_evict_on_a_full_node() {
     };
     thread::scope(|scope| (0..CLIENTS).for_each(|number| drop(scope.spawn(move || write(number)))));
     let mut client = cluster[0].connect().unwrap();
-    assert!(info(&mut client, "evicted_keys") > 0);
-    assert!(info(&mut client, "used_memory") <= LIMIT_BYTES);
+    assert!(client.info("evicted_keys") > 0);
+    assert!(client.info("used_memory") <= LIMIT_BYTES);
 }
 
 /// A single node with 100 small keys.
@@ -291,7 +279,7 @@ fn idle_clients_leave_the_memory_to_the_data() {
             client
         })
         .collect();
-    let used = info(&mut client, "used_memory") as usize;
+    let used = client.info("used_memory") as usize;
     assert!((10 * MIB..12 * MIB).contains(&used), "{used}");
     assert_eq!(client.words("SET small:0 2").unwrap().text(), "OK");
     assert_eq!(client.words("DBSIZE").unwrap().integer(), 110);
@@ -302,7 +290,7 @@ fn idle_clients_leave_the_memory_to_the_data() {
 fn a_long_value_needs_room_once() {
     let (_cluster, mut client) = small_node("allkeys-lru");
     assert_eq!(client.command(&[b"SET", b"large", &vec![b'x'; 40 * MIB]]).unwrap().text(), "OK");
-    assert!(info(&mut client, "used_memory") as usize > 40 * MIB);
+    assert!(client.info("used_memory") as usize > 40 * MIB);
     assert_eq!(client.words("SET small:0 2").unwrap().text(), "OK");
     assert_eq!(client.words("DBSIZE").unwrap().integer(), 101);
 }
@@ -346,12 +334,12 @@ fn commands_after_multi_count() {
         assert_eq!(client.command(&[b"SET", b"large", &value]).unwrap().text(), "QUEUED");
     }
     begins(client.command(&[b"SET", b"large", &value]).unwrap(), "OOM");
-    assert!(info(&mut other, "used_memory") as usize > 6 * value.len());
+    assert!(other.info("used_memory") as usize > 6 * value.len());
     let list = other.words("CLIENT LIST").unwrap().text();
     assert!(list.contains(" multi=6 ") && list.contains(" multi-mem=629"), "{list}");
     begins(other.command(&[b"SET", b"small:0", &value]).unwrap(), "OOM");
     begins(client.words("EXEC").unwrap(), "EXECABORT");
-    assert!((info(&mut other, "used_memory") as usize) < MIB);
+    assert!((other.info("used_memory") as usize) < MIB);
     assert_eq!(other.words("SET small:0 2").unwrap().text(), "OK");
 }
 
@@ -379,11 +367,11 @@ fn others_are_served_while_a_surplus_leaves() {
             let mut client = cluster[node].connect().unwrap();
             assert_eq!(client.words(&format!("CONFIG SET maxmemory {LIMIT}")).unwrap().text(), "OK");
         }
-        let (mut used, mut served) = (info(&mut client, "used_memory"), 0);
+        let (mut used, mut served) = (client.info("used_memory"), 0);
         while used > LIMIT as u64 {
             fill(&mut client, KEYS + served..KEYS + served + 1);
             // The log may grow until it is truncated.
-            let now = info(&mut client, "used_memory");
+            let now = client.info("used_memory");
             assert!(now <= used + 512 * 1024, "{nodes} nodes, {served} writes: {used} bytes, then {now}");
             (used, served) = (used.min(now), served + 1);
         }
@@ -403,9 +391,6 @@ fn long_values_find_room_where_keys_may_go() {
             nodes,
             &[NO_COMPRESSION, NO_MERGES_BY_LOAD, "--maxmemory", "32mb", "--maxmemory-policy", "allkeys-lru"],
         );
-        if nodes > 1 {
-            cluster.wait_even();
-        }
         let mut client = cluster[0].connect().unwrap();
         fill(&mut client, 0..2 * LIMIT / VALUE_BYTES);
         let mut set = |bytes: usize| client.command(&[b"SET", b"report", &vec![b'x'; bytes]]).unwrap();

@@ -16,12 +16,6 @@ fn connect(address: SocketAddr) -> Client {
     Client::connect(address, TIMEOUT).unwrap()
 }
 
-fn ask(client: &mut Client, command: &str) -> Value {
-    let reply = client.words(command).unwrap();
-    assert!(!matches!(&reply, Value::Error(_)), "{command}: {reply:?}");
-    reply
-}
-
 /// Creates keys of several types; returns each with the command that reads it and the reply to that.
 fn fill(client: &mut Client) -> Vec<(String, String, Value)> {
     (0..KEYS)
@@ -32,8 +26,8 @@ fn fill(client: &mut Client) -> Vec<(String, String, Value)> {
                 2 => (format!("HSET key:{number} f {number}"), format!("HGETALL key:{number}")),
                 _ => (format!("ZADD key:{number} {number} m"), format!("ZRANGE key:{number} 0 -1 WITHSCORES")),
             };
-            ask(client, &make);
-            let shown = ask(client, &look);
+            client.call(&make);
+            let shown = client.call(&look);
             (format!("key:{number}"), look, shown)
         })
         .collect()
@@ -50,13 +44,13 @@ fn moved(cluster: &Cluster, target: SocketAddr) {
     let mut there = connect(target);
     let mut clients: Vec<Client> = cluster.addresses().into_iter().map(connect).collect();
     let filled = fill(&mut clients[0]);
-    ask(&mut clients[1], "PEXPIRE key:0 100000");
+    clients[1].call("PEXPIRE key:0 100000");
     for (part, keys) in filled.chunks(KEYS / 4).enumerate() {
         let names: Vec<&str> = keys.iter().map(|(name, ..)| name.as_str()).collect();
         let client = &mut clients[part % 3];
         assert_eq!(migrate(client, target, "COPY", &names).text(), "OK");
         for (_, look, shown) in keys {
-            assert_eq!((&ask(&mut there, look), &ask(client, look)), (shown, shown), "{look}");
+            assert_eq!((&there.call(look), &client.call(look)), (shown, shown), "{look}");
         }
         // Keys that the target already has are refused and stay on both sides.
         let Value::Error(busy) = migrate(client, target, "", &names[..3]) else { panic!("it is there") };
@@ -65,10 +59,10 @@ fn moved(cluster: &Cluster, target: SocketAddr) {
         assert_eq!(migrate(client, target, "", &names).text(), "NOKEY");
     }
     for client in &mut clients {
-        assert_eq!(ask(client, "DBSIZE").integer(), 0);
+        assert_eq!(client.call("DBSIZE").integer(), 0);
     }
-    assert!((1..=100_000).contains(&ask(&mut there, "PTTL key:0").integer()));
-    assert_eq!(ask(&mut there, "DBSIZE").integer(), KEYS as i64);
+    assert!((1..=100_000).contains(&there.call("PTTL key:0").integer()));
+    assert_eq!(there.call("DBSIZE").integer(), KEYS as i64);
 }
 
 #[test]
@@ -85,17 +79,17 @@ fn keys_of_a_cluster_go_to_other_servers() {
     // Thresholds are set on every node: replicas agree on the encoding of their values, whichever node leads.
     let mut clients: Vec<Client> = cluster.addresses().into_iter().map(connect).collect();
     for client in &mut clients {
-        ask(client, "CONFIG SET hash-max-ziplist-entries 2 set-max-intset-entries 1 list-max-listpack-size 2");
+        client.call("CONFIG SET hash-max-ziplist-entries 2 set-max-intset-entries 1 list-max-listpack-size 2");
     }
     for number in 0..30 {
-        ask(&mut clients[number % 3], &format!("HSET h{number} a 1 b 2 c 3"));
-        ask(&mut clients[number % 3], &format!("HSET small{number} a 1 b 2"));
-        ask(&mut clients[number % 3], &format!("RPUSH l{number} a b c"));
+        clients[number % 3].call(&format!("HSET h{number} a 1 b 2 c 3"));
+        clients[number % 3].call(&format!("HSET small{number} a 1 b 2"));
+        clients[number % 3].call(&format!("RPUSH l{number} a b c"));
     }
     for client in &mut clients {
         for number in 0..30 {
             let encoding =
-                |client: &mut Client, key: &str| ask(client, &format!("OBJECT ENCODING {key}{number}")).text();
+                |client: &mut Client, key: &str| client.call(&format!("OBJECT ENCODING {key}{number}")).text();
             assert_eq!(encoding(client, "h"), "hashtable");
             assert_eq!(encoding(client, "small"), "listpack");
             assert_eq!(encoding(client, "l"), "quicklist");
@@ -113,7 +107,7 @@ const CLOCK_MS: i64 = 1000;
 /// A client that has authenticated.
 fn connect_with_password(address: SocketAddr) -> Client {
     let mut client = connect(address);
-    ask(&mut client, &format!("AUTH {PASSWORD}"));
+    client.call(&format!("AUTH {PASSWORD}"));
     client
 }
 
@@ -126,7 +120,7 @@ fn write_beside(mut client: Client, name: String, stop: Arc<AtomicBool>) -> Join
                 break;
             }
             let (key, value) = (format!("{name}:{}", number % 500), number.to_string());
-            ask(&mut client, &format!("SET {key} {value}"));
+            client.call(&format!("SET {key} {value}"));
             written.insert(key, value);
         }
         written
@@ -154,12 +148,12 @@ fn fill_with_deadlines(client: &mut Client, part: usize, count: usize) -> Vec<Ke
             3 => (format!("XADD {name} {}-1 f {number}", number + 1), format!("XRANGE {name} - +")),
             _ => (format!("ZADD {name} {number} m"), format!("ZRANGE {name} 0 -1 WITHSCORES")),
         };
-        ask(client, &make);
+        client.call(&make);
         let deadline = if number.is_multiple_of(3) { now + 3_600_000 + number as i64 * 1000 } else { -1 };
         if deadline > 0 {
-            ask(client, &format!("PEXPIREAT {name} {deadline}"));
+            client.call(&format!("PEXPIREAT {name} {deadline}"));
         }
-        let shown = ask(client, &look);
+        let shown = client.call(&look);
         KeyToMigrate { name, look, shown, deadline }
     };
     (0..count).map(make).collect()
@@ -168,8 +162,8 @@ fn fill_with_deadlines(client: &mut Client, part: usize, count: usize) -> Vec<Ke
 /// Checks a key on the target. Its deadline may be later than on the source, but by no more than the time that the
 /// transfer took.
 fn assert_arrived(there: &mut Client, key: &KeyToMigrate, way: Duration) {
-    assert_eq!(ask(there, &key.look), key.shown, "{}", key.look);
-    let deadline = ask(there, &format!("PEXPIRETIME {}", key.name)).integer();
+    assert_eq!(there.call(&key.look), key.shown, "{}", key.look);
+    let deadline = there.call(&format!("PEXPIRETIME {}", key.name)).integer();
     let late = deadline - key.deadline;
     let range = if key.deadline < 0 { 0..=0 } else { -CLOCK_MS..=way.as_millis() as i64 + CLOCK_MS };
     assert!(range.contains(&late), "{}: {deadline}, was {}, the way took {way:?}", key.name, key.deadline);
@@ -185,31 +179,31 @@ fn move_all(mut here: Client, mut there: Client, target: SocketAddr, part: usize
         let begun = Instant::now();
         assert_eq!(migrate(&mut here, target, &options, &names), Value::Simple("OK".into()), "{names:?}");
         for key in &*batch {
-            assert_eq!(ask(&mut here, &key.look), key.shown, "{}", key.look);
-            assert_eq!(ask(&mut here, &format!("PEXPIRETIME {}", key.name)).integer(), key.deadline, "{}", key.name);
+            assert_eq!(here.call(&key.look), key.shown, "{}", key.look);
+            assert_eq!(here.call(&format!("PEXPIRETIME {}", key.name)).integer(), key.deadline, "{}", key.name);
             assert_arrived(&mut there, key, begun.elapsed());
         }
         // Keys that have changed since then replace their earlier versions on the target.
         for key in batch.iter_mut().filter(|key| key.look.starts_with("GET")) {
-            ask(&mut here, &format!("APPEND {} x", key.name));
-            key.shown = ask(&mut here, &key.look);
+            here.call(&format!("APPEND {} x", key.name));
+            key.shown = here.call(&key.look);
         }
         let options = format!("REPLACE AUTH {PASSWORD}");
         let begun = Instant::now();
         assert_eq!(migrate(&mut here, target, &options, &names), Value::Simple("OK".into()), "{names:?}");
         let way = begun.elapsed();
-        assert_eq!(ask(&mut here, &format!("EXISTS {}", names.join(" "))).integer(), 0, "{names:?}");
+        assert_eq!(here.call(&format!("EXISTS {}", names.join(" "))).integer(), 0, "{names:?}");
         batch.iter().for_each(|key| assert_arrived(&mut there, key, way));
         assert_eq!(migrate(&mut here, target, &options, &names), Value::Simple("NOKEY".into()), "{names:?}");
     }
     // Later batches did not change the keys of earlier ones.
-    moving.iter().for_each(|key| assert_eq!(ask(&mut there, &key.look), key.shown, "{}", key.look));
+    moving.iter().for_each(|key| assert_eq!(there.call(&key.look), key.shown, "{}", key.look));
 }
 
 fn moved_beside_writers(sources: &[SocketAddr], target: SocketAddr, count: usize) {
     const MOVERS: usize = 2;
     let stop = Arc::new(AtomicBool::new(false));
-    ask(&mut connect_with_password(target), "FLUSHALL");
+    connect_with_password(target).call("FLUSHALL");
     let source = |number: usize| connect(sources[number % sources.len()]);
     let here: Vec<_> = (0..3).map(|n| write_beside(source(n), format!("here:{n}"), Arc::clone(&stop))).collect();
     let there: Vec<_> =
@@ -225,10 +219,10 @@ fn moved_beside_writers(sources: &[SocketAddr], target: SocketAddr, count: usize
     for (writers, mut client, moved_there) in [(here, source(0), 0), (there, connect_with_password(target), count)] {
         let written: Vec<_> = writers.into_iter().flat_map(|writer| writer.join().unwrap()).collect();
         for (key, value) in &written {
-            assert_eq!(ask(&mut client, &format!("GET {key}")).text(), *value, "{key}");
+            assert_eq!(client.call(&format!("GET {key}")).text(), *value, "{key}");
         }
         if moved.iter().all(Result::is_ok) {
-            assert_eq!(ask(&mut client, "DBSIZE").integer() as usize, written.len() + moved_there);
+            assert_eq!(client.call("DBSIZE").integer() as usize, written.len() + moved_there);
         }
     }
     moved.into_iter().for_each(|mover| mover.unwrap());
@@ -244,9 +238,9 @@ fn thousands_of_keys_move_beside_writers_and_each_arrives() {
     source.wait_ready(TIMEOUT);
     // Without the password nothing is moved, and nothing is lost.
     let mut client = connect(source.address());
-    ask(&mut client, "SET k v");
+    client.call("SET k v");
     assert!(matches!(migrate(&mut client, target.address(), "", &["k"]), Value::Error(_)));
-    assert_eq!(ask(&mut client, "GETDEL k").text(), "v");
+    assert_eq!(client.call("GETDEL k").text(), "v");
     moved_beside_writers(&[source.address()], target.address(), 4000);
     let cluster = Cluster::start(3, &[]);
     moved_beside_writers(&cluster.addresses(), target.address(), 1000);

@@ -253,7 +253,6 @@ const BULK_CHANGES: &[&str] =
 fn every_kind_of_change_reaches_redis_in_both_modes_and_after_a_leader_is_killed() {
     let Ok(redis) = RedisServer::start(false) else { return leave_out("redis-server") };
     let mut cluster = Cluster::start(3, &["--keys", "spread"]);
-    cluster.wait_even();
     let (source, target) = (cluster[0].address(), redis.address());
     let mut mirror = Mirror::start(source, target, &[]);
     for mode in ["together", "spread"] {
@@ -270,7 +269,7 @@ fn every_kind_of_change_reaches_redis_in_both_modes_and_after_a_leader_is_killed
     }
 
     // The node that is killed leads partitions, and is the one that the mirror was given.
-    cluster.wait_even();
+    cluster.wait_balanced();
     let scans = mirror.scans();
     mirror.signal(Signal::STOP);
     write_keys(source, "before");

@@ -5,13 +5,6 @@ use std::time::Duration;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-fn ask(client: &mut Client, command: &str) -> String {
-    match client.words(command).unwrap() {
-        Value::Error(error) => error,
-        reply => reply.text(),
-    }
-}
-
 fn until_metric(node: &Node, series: &str, is_wanted: fn(Option<f64>) -> bool) {
     wait_until(series, PATIENCE, || {
         let page = node.http("/metrics").unwrap().1;
@@ -23,7 +16,7 @@ fn until_metric(node: &Node, series: &str, is_wanted: fn(Option<f64>) -> bool) {
 fn until_status(client: &mut Client, parts: &[&str]) -> String {
     let has_all =
         |status: String| if parts.iter().all(|part| status.contains(*part)) { Ok(status) } else { Err(status) };
-    wait_until(&format!("status has {parts:?}"), PATIENCE, || has_all(ask(client, "LARDER STATUS"))).0
+    wait_until(&format!("status has {parts:?}"), PATIENCE, || has_all(client.say("LARDER STATUS"))).0
 }
 
 #[test]
@@ -31,8 +24,8 @@ fn every_node_shows_a_dead_mirror_until_it_is_forgotten() {
     let (lag, scanning) = ("larder_mirror_lag_seconds{mirror=\"eu\"", "larder_mirror_lag_seconds{mirror=\"us\"");
     let mut cluster = Cluster::start(3, &[]);
     let mut client = cluster[2].connect().unwrap();
-    assert_eq!(ask(&mut client, "LARDER MIRROR REPORT eu eu:1 20 0 0 slow"), "OK");
-    assert_eq!(ask(&mut client, "LARDER MIRROR REPORT us us:1 -1 0 0 slow"), "OK");
+    assert_eq!(client.say("LARDER MIRROR REPORT eu eu:1 20 0 0 slow"), "OK");
+    assert_eq!(client.say("LARDER MIRROR REPORT us us:1 -1 0 0 slow"), "OK");
     until_metric(&cluster[0], scanning, |seconds| seconds.is_some());
     cluster[2].kill();
     cluster[2].start_again();
@@ -54,11 +47,11 @@ fn every_node_shows_a_dead_mirror_until_it_is_forgotten() {
 fn reports_are_bounded_and_private_and_work_during_a_pause() {
     let cluster = Cluster::start(1, &[]);
     let mut client = cluster[0].connect().unwrap();
-    assert_eq!(ask(&mut client, "ACL SETUSER app on >word ~app:* +@all"), "OK");
-    assert_eq!(ask(&mut client, "CLIENT PAUSE 600000 WRITE"), "OK");
+    assert_eq!(client.say("ACL SETUSER app on >word ~app:* +@all"), "OK");
+    assert_eq!(client.say("CLIENT PAUSE 600000 WRITE"), "OK");
     let report = format!("LARDER MIRROR REPORT e\"u eu:1 600000 7 2 precious\x1b[31m{}", "é".repeat(9000));
-    assert_eq!(ask(&mut client, &report), "OK");
-    let status = ask(&mut client, "LARDER STATUS");
+    assert_eq!(client.say(&report), "OK");
+    let status = client.say("LARDER STATUS");
     assert!(status.contains("12 of 12 partitions served"), "the node was ready: {status}");
     let parts = ["healthy: ", "minutes, pending keys 7", "needs attention: precious [31m", "has refused 2 of"];
     let status = until_status(&mut client, &parts);
@@ -70,21 +63,21 @@ fn reports_are_bounded_and_private_and_work_during_a_pause() {
 
     let long = format!("{} b 0 0 0 x", "a".repeat(261));
     for wrong in ["a b -2 0 0 x", "a b 0 -1 0 x", "a b 0 0 0", "a\x1b b 0 0 0 x", &long] {
-        assert!(ask(&mut client, &format!("LARDER MIRROR REPORT {wrong}")).starts_with("ERR "), "{wrong}");
+        assert!(client.say(&format!("LARDER MIRROR REPORT {wrong}")).starts_with("ERR "), "{wrong}");
     }
     for number in 2..=33 {
-        assert_eq!(ask(&mut client, &format!("LARDER MIRROR REPORT {number} b 0 0 0 x")) == "OK", number <= 32);
+        assert_eq!(client.say(&format!("LARDER MIRROR REPORT {number} b 0 0 0 x")) == "OK", number <= 32);
     }
-    assert_eq!(ask(&mut client, &report), "OK");
+    assert_eq!(client.say(&report), "OK");
     for was_listed in [1, 0] {
         assert_eq!(client.words("LARDER MIRROR FORGET 2").unwrap().integer(), was_listed);
     }
 
-    assert_eq!(ask(&mut client, "AUTH app word"), "OK");
-    let status = ask(&mut client, "LARDER STATUS JSON");
+    assert_eq!(client.say("AUTH app word"), "OK");
+    let status = client.say("LARDER STATUS JSON");
     assert!(status.contains("\"pending\":7") && !status.contains("precious"), "{status}");
     for command in [&report, "LARDER MIRROR FORGET 3"] {
-        assert!(ask(&mut client, command).starts_with("NOPERM "));
+        assert!(client.say(command).starts_with("NOPERM "));
     }
 }
 
@@ -92,7 +85,7 @@ fn reports_are_bounded_and_private_and_work_during_a_pause() {
 fn documents_are_counted_once_and_no_key_of_an_index_is_named() {
     let cluster = Cluster::start(3, &[]);
     let mut client = cluster[0].connect().unwrap();
-    assert_eq!(ask(&mut client, "FT.CREATE a\"\x1b PREFIX 1 precious: SCHEMA n NUMERIC"), "OK");
+    assert_eq!(client.say("FT.CREATE a\"\x1b PREFIX 1 precious: SCHEMA n NUMERIC"), "OK");
     for value in ["1", "2", "3", "malformed"] {
         assert_eq!(client.words(&format!("HSET precious:{value} n {value}")).unwrap().integer(), 1);
     }
@@ -102,9 +95,9 @@ fn documents_are_counted_once_and_no_key_of_an_index_is_named() {
     for path in ["/metrics", "/status.json", "/cluster.json"] {
         assert!(!cluster[0].http(path).unwrap().1.contains("precious"), "{path}");
     }
-    assert!(ask(&mut client, "INFO search").contains("search_number_of_indexes:1\r\n"));
-    assert!(ask(&mut client, "LARDER STATUS JSON").contains(r#""indexes":[{"database":0,"#));
-    assert_eq!(ask(&mut client, "ACL SETUSER app on >word ~app:* +@all"), "OK");
-    assert_eq!(ask(&mut client, "AUTH app word"), "OK");
-    assert!(ask(&mut client, "LARDER STATUS JSON").contains(r#""indexes":[]"#));
+    assert!(client.say("INFO search").contains("search_number_of_indexes:1\r\n"));
+    assert!(client.say("LARDER STATUS JSON").contains(r#""indexes":[{"database":0,"#));
+    assert_eq!(client.say("ACL SETUSER app on >word ~app:* +@all"), "OK");
+    assert_eq!(client.say("AUTH app word"), "OK");
+    assert!(client.say("LARDER STATUS JSON").contains(r#""indexes":[]"#));
 }

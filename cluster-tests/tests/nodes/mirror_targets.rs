@@ -142,7 +142,6 @@ async fn redis_ignores_delayed_writes_and_former_mirrors() {
 #[tokio::test]
 async fn larder_ignores_them_too_and_may_lose_the_node_in_use() {
     let mut cluster = Cluster::start(3, &[]);
-    cluster.wait_even();
     let addresses = cluster.addresses();
     ask(addresses[0], "LARDER KEYS SPREAD");
     check_fencing(addresses[0]).await;

@@ -1,6 +1,6 @@
 //! With `replicas 1` and `on-partition-loss miss`, the keys of a dead node are misses, and never come back.
 
-use cluster_tests::process::{Cluster, Node, Value, wait_until};
+use cluster_tests::process::{Cluster, Node, Value, View, wait_until};
 use rustix::process::Signal;
 use std::time::Duration;
 
@@ -18,23 +18,13 @@ fn each_key(node: &Node, command: impl Fn(usize) -> String) -> Vec<String> {
     (0..KEYS).filter_map(|key| wait_until("the key is served", LIMIT, || reply(key)).0).collect()
 }
 
-/// The text of a reply, even if it is an error.
-fn say(node: &Node, command: &str) -> String {
-    match node.connect().unwrap().words(command).unwrap() {
-        Value::Error(error) => error,
-        value => value.text(),
-    }
-}
-
 fn values(node: &Node) -> Vec<String> {
     each_key(node, |key| format!("GET {key}"))
 }
 
 fn wait_for_leases(cluster: &Cluster) {
     for node in 0..cluster.len() {
-        wait_until("the node has a lease", LIMIT, || {
-            cluster[node].log().contains("serves under a lease").then_some(()).ok_or("not yet")
-        });
+        cluster[node].wait_for(View::Log, "serves under a lease");
     }
 }
 
@@ -43,7 +33,7 @@ fn filled() -> Cluster {
     each_key(&cluster[0], |key| format!("SET {key} old"));
     (0..2).for_each(|_| _ = cluster.add());
     cluster.wait_ready();
-    cluster.wait_even();
+    cluster.wait_balanced();
     wait_for_leases(&cluster);
     assert_eq!(values(&cluster[1]), ["old"; KEYS]);
     cluster
@@ -58,7 +48,7 @@ fn the_keys_of_a_killed_node_are_misses_and_its_checkpoint_is_ignored() {
     assert!((KEYS / 3..KEYS).contains(&left), "{left}");
     cluster[0].start_again();
     cluster.wait_ready();
-    cluster.wait_even();
+    cluster.wait_balanced();
     assert_eq!(values(&cluster[0]).len(), left);
 }
 
@@ -74,7 +64,7 @@ fn a_frozen_node_serves_nothing_old_and_rejoins() {
     cluster[2].signal(Signal::CONT);
     (0..KEYS).for_each(|_| assert_ne!(reader.read().unwrap().text(), "old"));
     cluster.wait_ready();
-    cluster.wait_even();
+    cluster.wait_balanced();
     assert_eq!(values(&cluster[2]), ["new"; KEYS]);
 }
 
@@ -83,7 +73,7 @@ fn an_announced_restart_keeps_the_keys() {
     let mut cluster = filled();
     cluster[1].stop(LIMIT);
     // The error comes later than the keys of a dead node would have become misses.
-    assert!((0..KEYS).any(|key| say(&cluster[0], &format!("GET {key}")).starts_with("CLUSTERDOWN")));
+    assert!((0..KEYS).any(|key| cluster[0].say(&format!("GET {key}")).starts_with("CLUSTERDOWN")));
     // Meanwhile, nothing has called for other grantors.
     assert!(cluster[0].log().matches("serves under a lease").count() < 10);
     cluster[1].start_again();
@@ -104,7 +94,7 @@ fn the_keys_of_a_killed_node_do_not_wait_for_one_that_restarts() {
     });
     // A partition in the middle of a move would need both of its nodes.
     wait_until("no replica moves", LIMIT, || {
-        let status = say(&cluster[0], "LARDER STATUS");
+        let status = cluster[0].say("LARDER STATUS");
         (status.contains("12 of 12") && !status.contains("moving") && !status.contains("rebalancing"))
             .then_some(())
             .ok_or(status)
@@ -114,7 +104,7 @@ fn the_keys_of_a_killed_node_do_not_wait_for_one_that_restarts() {
     cluster[4].kill();
     // If the other nodes had waited for the first one, it would have forfeited its keys.
     wait_until("all partitions but those of the stopped node are served", LIMIT / 2, || {
-        let status = say(&cluster[0], "LARDER STATUS");
+        let status = cluster[0].say("LARDER STATUS");
         [" 9 of 12 partitions", " 10 of 12 partitions"]
             .iter()
             .any(|text| status.contains(text))
@@ -129,17 +119,17 @@ fn the_keys_of_a_killed_node_do_not_wait_for_one_that_restarts() {
 #[test]
 fn the_mode_excludes_more_replicas_and_migrations() {
     let replicated = Cluster::start(1, &["--on-partition-loss", "miss"]);
-    assert!(say(&replicated[0], "CONFIG SET on-partition-loss miss").contains("needs a cluster with --replicas 1"));
+    assert!(replicated[0].say("CONFIG SET on-partition-loss miss").contains("needs a cluster with --replicas 1"));
     wait_until("status says that the flag has no effect", LIMIT, || {
-        let status = say(&replicated[0], "LARDER STATUS");
+        let status = replicated[0].say("LARDER STATUS");
         status.contains("on-partition-loss miss has no effect").then_some(()).ok_or(status)
     });
     drop(replicated);
     let cluster = filled();
-    assert!(say(&cluster[1], "LARDER AFFINITY ADD jobs job:*").contains("keys do not migrate"));
-    assert_eq!(say(&cluster[1], "CONFIG SET on-partition-loss wait"), "OK");
-    assert_eq!(say(&cluster[1], "LARDER AFFINITY ADD jobs job:*"), "OK");
-    assert!(say(&cluster[2], "CONFIG SET on-partition-loss miss").contains("without affinity rules"));
+    assert!(cluster[1].say("LARDER AFFINITY ADD jobs job:*").contains("keys do not migrate"));
+    assert_eq!(cluster[1].say("CONFIG SET on-partition-loss wait"), "OK");
+    assert_eq!(cluster[1].say("LARDER AFFINITY ADD jobs job:*"), "OK");
+    assert!(cluster[2].say("CONFIG SET on-partition-loss miss").contains("without affinity rules"));
 }
 
 #[test]
@@ -152,9 +142,9 @@ fn invalidations_and_feeds_go_on_while_a_node_is_stopped() {
     let heartbeat = "CACHE.FEED feed AT 4102444800000 MAXLAG 1000";
     for invalidates in [false, true] {
         cluster[0].stop(LIMIT);
-        assert_eq!(say(&cluster[1], heartbeat), "OK");
+        assert_eq!(cluster[1].say(heartbeat), "OK");
         if invalidates {
-            assert_eq!(say(&cluster[1], "CACHE.INVALIDATE TAGS 1 changed"), "OK");
+            assert_eq!(cluster[1].say("CACHE.INVALIDATE TAGS 1 changed"), "OK");
         }
         cluster[0].start_again();
         cluster.wait_ready();

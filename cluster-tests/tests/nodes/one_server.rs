@@ -7,18 +7,12 @@ use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(30);
 
-fn info(client: &mut Client, field: &str) -> u64 {
-    let all = client.words("INFO").unwrap().text();
-    let value = all.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':')?.parse().ok());
-    value.unwrap_or_else(|| panic!("no {field} in {all}"))
-}
-
 /// Sends INCR to a node, and waits until the node holds it.
 fn held_write(cluster: &Cluster, node: usize) -> Client {
     let [mut writer, mut observer] = [(); 2].map(|()| Client::connect(cluster[node].address(), LIMIT).unwrap());
     writer.queue(&[b"INCR", b"n"]);
     writer.flush().unwrap();
-    wait_until("the write is held", LIMIT, || (info(&mut observer, "blocked_clients") == 1).then_some(()).ok_or("no"));
+    wait_until("the write is held", LIMIT, || (observer.info("blocked_clients") == 1).then_some(()).ok_or("no"));
     writer
 }
 
@@ -26,9 +20,8 @@ fn held_write(cluster: &Cluster, node: usize) -> Client {
 fn a_pause_holds_writes_and_expiry_at_all_nodes_and_at_one_that_restarts() {
     let mut cluster = Cluster::start(3, &[]);
     let mut client = cluster[0].connect().unwrap();
-    let expired = |cluster: &Cluster| -> u64 {
-        (0..3).map(|node| info(&mut cluster[node].connect().unwrap(), "expired_keys")).sum()
-    };
+    let expired =
+        |cluster: &Cluster| -> u64 { (0..3).map(|node| cluster[node].connect().unwrap().info("expired_keys")).sum() };
     wait_until("the pause begins while the key is alive", LIMIT, || {
         for line in ["CLIENT UNPAUSE", "SET due 1 PX 500", "CLIENT PAUSE 600000 WRITE"] {
             assert_eq!(client.words(line).unwrap().text(), "OK", "{line}");
@@ -85,7 +78,7 @@ fn the_slow_log_and_lookups_go_by_the_client() {
         clients[node].words(&format!("GET k{at}")).unwrap();
         sent.push(format!("k{at}"));
     }
-    let lookups = clients.each_mut().map(|client| (info(client, "keyspace_hits"), info(client, "keyspace_misses")));
+    let lookups = clients.each_mut().map(|client| (client.info("keyspace_hits"), client.info("keyspace_misses")));
     assert_eq!(lookups, [(2, 1), (0, 1), (1, 1)]);
     let logs = clients.each_mut().map(|client| {
         let log = client.words("SLOWLOG GET -1").unwrap();
@@ -118,7 +111,6 @@ fn hot_keys_count_an_mset_over_several_partitions() {
 #[test]
 fn scripts_and_transactions_read_at_a_replica() {
     let cluster = Cluster::start(3, &[]);
-    cluster.wait_even();
     let mut client = cluster[0].connect().unwrap();
     client.words("SET k v").unwrap();
     client.words("XADD {k}s 1-1 f v").unwrap();

@@ -1,6 +1,5 @@
 //! A panic in a handler fails its command alone. Any other panic ends the process, but not a third time.
 
-use crate::answers::wait_balanced;
 use cluster_tests::process::{Client, Cluster, Node, NodeSite, Value, run_larder, wait_until};
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use std::time::Duration;
@@ -33,17 +32,14 @@ fn assert_failed(reply: &str, command: &str) {
     assert!(reply.contains(&format!("internal error in '{command}'")), "{reply}");
 }
 
-pub fn metric(node: &Node, name: &str) -> u64 {
-    let page = node.http("/metrics").unwrap().1;
-    page.lines().find_map(|line| line.strip_prefix(&format!("larder_{name} "))?.parse().ok()).unwrap()
-}
-
 #[track_caller]
 fn assert_replicas_become_equal(cluster: &Cluster) {
     for node in 0..cluster.len() {
-        wait_until("no replica is quarantined", LIMIT, || match metric(&cluster[node], "replicas_quarantined") {
-            0 => Ok(()),
-            count => Err(count),
+        wait_until("no replica is quarantined", LIMIT, || {
+            match cluster[node].metric::<u64>("larder_replicas_quarantined") {
+                0 => Ok(()),
+                count => Err(count),
+            }
         });
     }
     let output = run_larder(&["check", &cluster[0].address().to_string()]).unwrap();
@@ -53,10 +49,6 @@ fn assert_replicas_become_equal(cluster: &Cluster) {
 /// Panics before, in the middle of and after a change, as a command, in a transaction and in a script.
 fn panics_everywhere(nodes: usize) {
     let mut cluster = start(&vec!["getdel:before,lpush:edit,append:after,strlen:before,echo:before"; nodes], WAL);
-    if nodes == 5 {
-        // A replica that is being moved gives up its withheld replies, and cannot be checked.
-        wait_balanced(&cluster);
-    }
     let client = &mut cluster[nodes - 1].connect().unwrap();
     assert_eq!(say(client, &format!("RPUSH long {}", "element ".repeat(5000))), "5000");
     assert_eq!(say(client, "MSET a 1 b 2 c 3 d 4") + &say(client, "RPUSH short x"), "OK1");
@@ -79,8 +71,8 @@ fn panics_everywhere(nodes: usize) {
     assert_eq!(say(client, "MGET a b c d"), "4,1,nil,nil");
 
     assert_replicas_become_equal(&cluster);
-    let sum = |name| (0..nodes).map(|node| metric(&cluster[node], name)).sum::<u64>();
-    assert!(sum("command_panics_total") >= 9 && sum("panic_dropped_keys_total") >= 4);
+    let sum = |name| (0..nodes).map(|node| cluster[node].metric::<u64>(name)).sum::<u64>();
+    assert!(sum("larder_command_panics_total") >= 9 && sum("larder_panic_dropped_keys_total") >= 4);
     wait_until("each command has its event", LIMIT, || {
         let events = say(client, "LARDER EVENTS");
         let names = |command: &&str| events.contains(&format!("the command {command} panicked on node"));
@@ -127,7 +119,6 @@ fn a_partition_outlives_a_panic_while_one_replica_is_dead() {
 #[test]
 fn a_replica_that_has_applied_the_command_wins_over_those_that_panicked() {
     let cluster = start(&["append:after", "append:before", ""], &["--keys", "spread", "--partitions", "3"]);
-    cluster.wait_even();
     let client = &mut cluster[0].connect().unwrap();
     // The three keys are in partitions with different leaders.
     for key in ["a", "b", "c"] {
@@ -174,7 +165,7 @@ fn a_command_that_ends_all_nodes_is_skipped_at_the_third_start() {
     cluster.wait_ready();
     assert_replicas_become_equal(&cluster);
     let node = &cluster[ends.iter().position(|ends| *ends == 2).unwrap()];
-    assert!(metric(node, "fatal_panic_timestamp_seconds") > 0);
+    assert!(node.metric::<u64>("larder_fatal_panic_timestamp_seconds") > 0);
     assert!(say(&mut node.connect().unwrap(), "LARDER EVENTS").contains("was ended by a panic at"));
 }
 

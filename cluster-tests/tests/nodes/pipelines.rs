@@ -98,7 +98,6 @@ fn assert_answered_as_by_redis(flags: &[&str], turns: usize, pipeline: fn(&mut S
     let Ok(redis) = RedisServer::start(false) else { return leave_out("redis-server is not installed") };
     let mut redis = redis.connect().unwrap();
     let cluster = Cluster::start(3, flags);
-    cluster.wait_even();
     let mut clients: Vec<Client> = (0..3).map(|node| cluster[node].connect().unwrap()).collect();
     let seed = rand::random();
     let mut random = StdRng::seed_from_u64(seed);
@@ -221,7 +220,6 @@ fn pipelined_transactions_each_have_the_limit_of_a_request() {
 #[test]
 fn a_transaction_without_memory_takes_no_others_along() {
     let cluster = Cluster::start(3, &["--maxmemory-policy", "noeviction"]);
-    cluster.wait_even();
     cluster[1].connect().unwrap().words("SET {t}k v").unwrap();
     cluster[0].connect().unwrap().words("CONFIG SET maxmemory 1").unwrap();
     let commands = [

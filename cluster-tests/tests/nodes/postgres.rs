@@ -4,7 +4,7 @@ mod coverage;
 mod isolation;
 mod safety;
 
-use cluster_harness::process::{Authority, Cluster, Follow, Postgres, Value, free_ports, leave_out, wait_until};
+use cluster_harness::process::{Authority, Cluster, Follow, Postgres, Value, View, free_ports, leave_out, wait_until};
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, Stdio};
 use std::time::Duration;
@@ -204,7 +204,7 @@ fn changes_invalidate_their_tags() {
     // The slot advances while the published tables are idle.
     site.postgres.sql("INSERT INTO unpublished VALUES (1)");
     site.postgres.wait_confirmed();
-    assert!(site.cluster[0].http("/metrics").unwrap().1.contains("larder_cache_feed_lag_seconds{"));
+    site.cluster[0].wait_for(View::Metrics, "larder_cache_feed_lag_seconds{");
     let (code, log) = follow.stop();
     assert!(code == Some(0) && log.contains("max_slot_wal_keep_size") && !log.contains(Postgres::PASSWORD), "{log}");
 }
@@ -316,7 +316,6 @@ fn a_feed_survives_restarts_of_postgres_and_the_loss_of_its_node() {
 fn with_one_replica_a_feed_goes_on_while_a_node_is_stopped() {
     let cluster = Cluster::start(3, &["--replicas", "1", "--on-partition-loss", "miss"]);
     let Some(mut site) = Site::with(cluster, USERS) else { return };
-    site.cluster.wait_even();
     let _follow = site.follow("");
     for stopped in 0..3 {
         site.node = (stopped + 1) % 3;

@@ -1,6 +1,6 @@
 //! `maxmemory-protect` and BLESS. The suite `compat` runs real queue libraries.
 
-use super::backups::{ask, fill, larder, lone};
+use super::backups::{fill, larder, lone};
 use cluster_tests::process::{Client, Cluster, Node, Value, wait_until};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -28,7 +28,7 @@ fn expect(client: &mut Client, commands: &str, wanted: &str) {
 
 fn wait_for(node: &Node, command: &str, wanted: &str) -> String {
     let has_it = |text: String| if text.contains(wanted) { Ok(text) } else { Err(text) };
-    wait_until(wanted, LIMIT, || has_it(shown(&ask(node, command)))).0
+    wait_until(wanted, LIMIT, || has_it(shown(&node.ask(command)))).0
 }
 
 fn a_blessing_belongs_to_the_life_of_its_key(node: &Node) {
@@ -69,7 +69,7 @@ fn a_blessing_belongs_to_the_life_of_its_key(node: &Node) {
 fn blessed_keys(node: &Node) -> usize {
     let (mut cursor, mut keys) = ("0".to_owned(), BTreeSet::new());
     loop {
-        let page = ask(node, &format!("BLESS SCAN {cursor} NO-EVICT COUNT 7"));
+        let page = node.ask(&format!("BLESS SCAN {cursor} NO-EVICT COUNT 7"));
         keys.extend(page.elements()[1].elements().iter().map(Value::text));
         cursor = page.elements()[0].text();
         if cursor == "0" {
@@ -88,8 +88,7 @@ fn blessings_outlast_growth_a_crash_a_full_cache_and_a_backup() {
     cluster.wait_ready();
     wait_for(&cluster[0], "LARDER KEYS SPREAD", "OK");
     wait_until("the replicas are spread", LIMIT, || {
-        let (ranges, status) =
-            (cluster.slots(0).map_err(|it| it.to_string())?, ask(&cluster[0], "LARDER STATUS").text());
+        let (ranges, status) = (cluster.slots(0).map_err(|it| it.to_string())?, cluster[0].ask("LARDER STATUS").text());
         let holders = BTreeSet::from_iter(ranges.iter().flat_map(|range| &range.ports)).len();
         if holders == 5 && !status.contains("rebalancing") { Ok(()) } else { Err(status) }
     });
@@ -99,7 +98,7 @@ fn blessings_outlast_growth_a_crash_a_full_cache_and_a_backup() {
     wait_for(&cluster[1], "CONFIG SET maxmemory-protect @queues", "OK");
     (2..5).for_each(|node| _ = wait_for(&cluster[node], "CONFIG GET maxmemory-protect", "@queues"));
     fill(&mut cluster[2].connect().unwrap(), 20_000, 3000);
-    assert_eq!((blessed_keys(&cluster[3]), ask(&cluster[3], "EXISTS key:0").integer()), (100, 0));
+    assert_eq!((blessed_keys(&cluster[3]), cluster[3].ask("EXISTS key:0").integer()), (100, 0));
     wait_for(&cluster[4], "INFO stats", "blessed_keys:100\r");
     cluster[0].start_again();
     cluster.wait_ready();
@@ -109,8 +108,8 @@ fn blessings_outlast_growth_a_crash_a_full_cache_and_a_backup() {
         let (code, output) = larder(command, &file, node, &[]);
         assert_eq!(code, 0, "{output}");
     }
-    assert_eq!((blessed_keys(&target), shown(&ask(&target, "OBJECT PROTECTION rq:job"))), (100, "[@rq]".into()));
-    assert_eq!(ask(&cluster[0], "FLUSHALL").text(), "OK");
+    assert_eq!((blessed_keys(&target), shown(&target.ask("OBJECT PROTECTION rq:job"))), (100, "[@rq]".into()));
+    assert_eq!(cluster[0].ask("FLUSHALL").text(), "OK");
     a_blessing_belongs_to_the_life_of_its_key(&cluster[0]);
 }
 

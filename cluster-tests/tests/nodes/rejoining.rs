@@ -135,8 +135,6 @@ fn copy(from: &Path, to: &Path) {
 #[test]
 fn a_copied_data_directory_is_refused_and_does_no_harm() {
     let mut cluster = Cluster::start(3, &[NO_MERGES_BY_LOAD]);
-    // Replicas still move for a moment after the third node has joined.
-    cluster.wait_even();
     cluster.wait_ready();
     let load = Load::start(cluster.addresses(), CLIENTS);
     let directory = tempfile::tempdir().unwrap();

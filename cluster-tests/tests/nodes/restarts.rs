@@ -1,7 +1,7 @@
 //! A restarted node resumes from its disk, if that is consistent with the logs of the other nodes.
 
 use crate::counting::{KEYS, Progress, check, count_up};
-use cluster_tests::process::{Cluster, Value, wait_until};
+use cluster_tests::process::{Cluster, Value, View, wait_until};
 use std::fs;
 use std::time::Duration;
 
@@ -112,7 +112,7 @@ fn a_replica_whose_file_is_too_old_or_damaged_gets_a_snapshot() {
     fs::write(&file, bytes).unwrap();
     cluster[2].start_again();
     cluster.wait_ready();
-    assert!(cluster[2].log().contains("the items saved here cannot be read"));
+    cluster[2].wait_for(View::Log, "the items saved here cannot be read");
     // Now only that node has the key.
     cluster[2].connect().unwrap().words("SAVE").unwrap();
     (0..3).for_each(|node| cluster[node].kill());

@@ -2,7 +2,7 @@
 //! one.
 
 use crate::counting::{check, count_up, start_all};
-use cluster_tests::process::{Cluster, Node, NodeOptions, NodeSite, Value, wait_until};
+use cluster_tests::process::{Cluster, Node, NodeOptions, NodeSite, Value, View, wait_until};
 use rustix::process::Signal;
 use std::fs;
 use std::path::Path;
@@ -132,7 +132,7 @@ fn a_lone_node_distinguishes_torn_corrupt_and_truncated_wals() {
     fs::write(&path, [&whole[..middle], &[0; 200], &whole[middle + 200..]].concat()).unwrap();
     cluster[0].start_again();
     wait_until("the node refuses to start", LIMIT, || cluster[0].try_wait().ok_or("it runs"));
-    assert!(cluster[0].log().contains("changes.log.1 is damaged"), "{}", cluster[0].log());
+    cluster[0].wait_for(View::Log, "changes.log.1 is damaged");
 
     fs::write(&path, &whole[..middle]).unwrap();
     start_all(&mut cluster, &[0]);
@@ -171,7 +171,7 @@ fn a_checkpoint_founds_a_cluster_with_its_functions_and_users_and_is_kept_by_a_n
     let options = NodeOptions { join: vec![founder.peer_address()], ..NodeOptions::default() };
     let joiner = start_with(directories[1].path(), checkpoint(), options);
     assert_eq!(served(&joiner, "SAVE"), "OK");
-    assert!(joiner.log().contains("items.saved.unread-"), "{}", joiner.log());
+    joiner.wait_for(View::Log, "items.saved.unread-");
     let original = fs::read(checkpoint().next().unwrap()).unwrap();
     assert!(
         fs::read_dir(directories[1].path())

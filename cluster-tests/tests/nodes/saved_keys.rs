@@ -1,8 +1,8 @@
 //! A key that was saved and has not changed since is there after any crash, wherever it has moved meanwhile.
 
-use crate::backups::{ask, fill};
+use crate::backups::fill;
 use crate::counting::start_all;
-use cluster_tests::process::{Cluster, Node, Value, run_larder, wait_until};
+use cluster_tests::process::{Cluster, Node, Value, View, run_larder, wait_until};
 use serde_json::Value as Json;
 use std::fs;
 use std::time::Duration;
@@ -10,20 +10,9 @@ use std::time::Duration;
 const LIMIT: Duration = Duration::from_secs(60);
 const KEYS: usize = 2000;
 
-fn status(node: &Node) -> Json {
-    serde_json::from_str(&ask(node, "LARDER STATUS JSON").text()).unwrap()
-}
-
-fn until_status(node: &Node, text: &str) {
-    wait_until(text, LIMIT, || {
-        let status = ask(node, "LARDER STATUS").text();
-        if status.contains(text) { Ok(()) } else { Err(status) }
-    });
-}
-
 fn fill_and_save(node: &Node, keys: usize) {
     fill(&mut node.connect().unwrap(), keys, 100);
-    wait_until("all nodes save", LIMIT, || match ask(node, "SAVE") {
+    wait_until("all nodes save", LIMIT, || match node.ask("SAVE") {
         Value::Simple(_) => Ok(()),
         reply => Err(format!("{reply:?}")),
     });
@@ -33,7 +22,7 @@ fn fill_and_save(node: &Node, keys: usize) {
 fn check(node: &Node, keys: usize) {
     for first in (0..keys).step_by(500) {
         let command = (first..first + 500).fold("EXISTS".to_owned(), |words, key| format!("{words} key:{key}"));
-        let found = wait_until("the keys are served", LIMIT, || match ask(node, &command) {
+        let found = wait_until("the keys are served", LIMIT, || match node.ask(&command) {
             Value::Integer(count) => Ok(count),
             reply => Err(format!("{reply:?}")),
         });
@@ -60,7 +49,7 @@ fn a_drain_ends_only_when_the_destination_has_saved() {
     assert!(!is_done && error.contains("cannot write a checkpoint") && error.contains("items.saved"), "{error}");
 
     fs::remove_dir(in_the_way).unwrap();
-    wait_until("the drain ends", LIMIT, || match &status(&cluster[new])["nodes"] {
+    wait_until("the drain ends", LIMIT, || match &cluster[new].status()["nodes"] {
         Json::Array(nodes) if nodes.iter().all(|node| node["state"] != "draining") => Ok(()),
         nodes => Err(nodes.to_string()),
     });
@@ -91,10 +80,10 @@ fn one_node_stops_during_a_migration_and_the_others_crash() {
     const MANY: usize = 30_000;
     let mut cluster = Cluster::start(5, &["--keys", "spread"]);
     fill_and_save(&cluster[0], MANY);
-    assert_eq!(ask(&cluster[0], "LARDER AFFINITY ADD g key:1*").text(), "OK");
+    assert_eq!(cluster[0].ask("LARDER AFFINITY ADD g key:1*").text(), "OK");
     wait_until("keys have moved", LIMIT, || {
         let (percent, list) =
-            (status(&cluster[0])["migration_percent"].take(), ask(&cluster[0], "LARDER AFFINITY LIST JSON"));
+            (cluster[0].status()["migration_percent"].take(), cluster[0].ask("LARDER AFFINITY LIST JSON"));
         (percent.as_f64() > Some(20.0) || list.text().contains("\"active\"")).then_some(()).ok_or(percent)
     });
     cluster[4].stop(LIMIT);
@@ -123,9 +112,9 @@ fn a_flush_is_not_undone_by_the_restore_of_moved_keys() {
     let in_the_way: Vec<_> = (0..5).map(|node| cluster[node].data_dir().join("items.saved.new")).collect();
     let block = |path| wait_until("no checkpoint", LIMIT, || fs::create_dir(path).map_err(|error| error.to_string()));
     in_the_way.iter().for_each(|path| _ = block(path));
-    assert_eq!(ask(&cluster[0], "LARDER AFFINITY ADD g key:1*").text(), "OK");
+    assert_eq!(cluster[0].ask("LARDER AFFINITY ADD g key:1*").text(), "OK");
     wait_until("the keys have moved", LIMIT, || {
-        let list = ask(&cluster[0], "LARDER AFFINITY LIST JSON").text();
+        let list = cluster[0].ask("LARDER AFFINITY LIST JSON").text();
         if list.contains("\"active\"") { Ok(()) } else { Err(list) }
     });
     fs::remove_dir(&in_the_way[0]).unwrap();
@@ -167,16 +156,16 @@ fn status_shows_the_recovery_point_and_a_loss_until_it_is_acknowledged() {
     const WARNING: &str = "acknowledged writes may be lost";
     let mut cluster = Cluster::start(3, &[]);
     fill_and_save(&cluster[0], KEYS);
-    until_status(&cluster[1], "a crash of all nodes would return to the state of");
+    cluster[1].wait_for(View::Status, "a crash of all nodes would return to the state of");
     (0..3).for_each(|node| cluster[node].kill());
     start_all(&mut cluster, &[0, 1, 2]);
-    until_status(&cluster[0], WARNING);
+    cluster[0].wait_for(View::Status, WARNING);
     cluster[0].stop(LIMIT);
     start_all(&mut cluster, &[0]);
-    until_status(&cluster[0], WARNING);
+    cluster[0].wait_for(View::Status, WARNING);
 
     let unacknowledged = |node: &Node| !node.http("/metrics").unwrap().1.contains("losses_unacknowledged 0\n");
     assert!(unacknowledged(&cluster[0]));
     assert!(run_larder(&["acknowledge", "--node", &cluster[0].address().to_string()]).unwrap().status.success());
-    assert!(!ask(&cluster[0], "LARDER STATUS").text().contains(WARNING) && !unacknowledged(&cluster[0]));
+    assert!(!cluster[0].ask("LARDER STATUS").text().contains(WARNING) && !unacknowledged(&cluster[0]));
 }

@@ -1,7 +1,7 @@
 //! Checkpoints: items survive a shutdown of all nodes.
 
 use crate::counting::{KEYS, check, count_up, start_all};
-use cluster_tests::process::{Client, Cluster, Node, NodeOptions, NodeSite, Value, wait_until};
+use cluster_tests::process::{Client, Cluster, Node, NodeOptions, NodeSite, Value, View, wait_until};
 use rustix::process::Signal;
 use std::fs;
 use std::time::Duration;
@@ -204,7 +204,7 @@ fn a_lone_node_does_not_go_on_without_its_items() {
         cluster[0].start_again();
         let (status, _) = wait_until("the node refuses to start", LIMIT, || cluster[0].try_wait().ok_or("it runs"));
         assert_eq!(status.code(), Some(1));
-        assert!(cluster[0].log().contains("items.saved is damaged"), "{}", cluster[0].log());
+        cluster[0].wait_for(View::Log, "items.saved is damaged");
         assert_eq!(fs::read(&file).unwrap(), damage, "it stays where it is");
     }
     fs::write(&file, whole).unwrap();

@@ -14,17 +14,9 @@ fn texts(value: &Value) -> Vec<String> {
     value.elements().iter().map(text).collect()
 }
 
-fn say(client: &mut Client, command: &str) -> String {
-    match client.words(command).unwrap() {
-        Value::Error(error) => error,
-        array @ Value::Array(_) => texts(&array).join(" "),
-        other => other.text(),
-    }
-}
-
 /// The node that `asked` names, if any.
 fn named_by(cluster: &Cluster, asked: usize) -> Option<usize> {
-    let address = say(&mut cluster[asked].connect().unwrap(), "SENTINEL GET-MASTER-ADDR-BY-NAME shop");
+    let address = cluster[asked].connect().unwrap().say("SENTINEL GET-MASTER-ADDR-BY-NAME shop");
     (0..cluster.len()).find(|node| address == at(cluster, *node))
 }
 
@@ -58,7 +50,7 @@ fn await_replicas(cluster: &Cluster, asked: usize) {
 
 fn subscriber(cluster: &Cluster, node: usize) -> Client {
     let mut client = Client::connect(cluster[node].address(), LIMIT).unwrap();
-    say(&mut client, "SUBSCRIBE +switch-master");
+    client.say("SUBSCRIBE +switch-master");
     client
 }
 
@@ -83,7 +75,7 @@ fn another_node_is_named_after_a_crash_or_a_hang_and_stays_named() {
     cluster.wait_ready();
     await_replicas(&cluster, second);
     assert_eq!(agreed(&cluster, &[0, 1, 2], LIMIT), second);
-    assert_eq!(say(&mut listener, "PING"), "pong ", "no other message has arrived");
+    assert_eq!(listener.say("PING"), "pong ", "no other message has arrived");
 
     cluster[second].signal(Signal::STOP);
     let third = agreed(&cluster, &others(second), SWITCH_LIMIT);
@@ -93,16 +85,16 @@ fn another_node_is_named_after_a_crash_or_a_hang_and_stays_named() {
 
     // This client has stayed with the former master.
     let mut application = Client::connect(cluster[second].address(), LIMIT).unwrap();
-    assert_eq!(say(&mut application, "PING"), "PONG");
+    assert_eq!(application.say("PING"), "PONG");
     await_replicas(&cluster, second);
     others(second).into_iter().for_each(|node| cluster[node].kill());
     let closed = application.read().unwrap_err();
     assert_eq!(closed.kind(), std::io::ErrorKind::UnexpectedEof, "a node that is cut off releases its clients");
     let mut client = cluster[second].connect().unwrap();
     assert_eq!(client.words("SENTINEL GET-MASTER-ADDR-BY-NAME shop").unwrap(), Value::Array(None));
-    assert_eq!(say(&mut client, "SENTINEL MASTERS"), "");
-    assert!(say(&mut client, "SENTINEL MASTER shop").starts_with("ERR No such master"));
-    assert!(say(&mut client, "SENTINEL CKQUORUM shop").starts_with("NOQUORUM 1 usable"));
+    assert_eq!(client.say("SENTINEL MASTERS"), "");
+    assert!(client.say("SENTINEL MASTER shop").starts_with("ERR No such master"));
+    assert!(client.say("SENTINEL CKQUORUM shop").starts_with("NOQUORUM 1 usable"));
 }
 
 #[test]
@@ -113,7 +105,7 @@ fn another_node_is_named_before_a_stop_and_at_a_drain() {
     let mut listener = subscriber(&cluster, first);
     let mut application = Client::connect(cluster[first].address(), LIMIT).unwrap();
     // The stop takes longer than the test, until SHUTDOWN NOW ends it.
-    assert_eq!(say(&mut application, "CONFIG SET shutdown-delay 600"), "OK");
+    assert_eq!(application.say("CONFIG SET shutdown-delay 600"), "OK");
     cluster[first].signal(Signal::TERM);
     let message = texts(&listener.read().expect("the stopping node announces its successor"));
     let second = others(first).into_iter().find(|node| message[2].ends_with(&at(&cluster, *node))).unwrap();
@@ -126,7 +118,7 @@ fn another_node_is_named_before_a_stop_and_at_a_drain() {
     await_replicas(&cluster, second);
 
     let mut listener = subscriber(&cluster, second);
-    let id = say(&mut cluster[second].connect().unwrap(), "SENTINEL MYID");
+    let id = cluster[second].connect().unwrap().say("SENTINEL MYID");
     let drained = run_larder(&["drain", &id, "--node", &cluster[first].address().to_string()]).unwrap();
     assert!(drained.status.success(), "{drained:?}");
     let third = agreed(&cluster, &others(second), LIMIT);
@@ -139,13 +131,13 @@ fn replicas_report_their_role_if_that_is_asked_for() {
     let master = agreed(&cluster, &[0, 1, 2], LIMIT);
     let mut client = cluster[master].connect().unwrap();
     assert_eq!(client.words("ROLE").unwrap().elements()[0].text(), "master");
-    assert!(say(&mut client, "INFO replication").contains("role:master"));
+    assert!(client.say("INFO replication").contains("role:master"));
     let mut client = cluster[others(master)[0]].connect().unwrap();
-    assert_eq!(say(&mut client, "ROLE"), format!("slave {} connected 0", at(&cluster, master)));
+    assert_eq!(client.say("ROLE"), format!("slave {} connected 0", at(&cluster, master)));
     let expected = format!("role:slave\r\nmaster_host:127.0.0.1\r\nmaster_port:{}\r\n", cluster[master].ports().client);
-    assert!(say(&mut client, "INFO replication").contains(&expected));
-    assert!(say(&mut client, "HELLO").contains("role replica"));
-    assert_eq!(say(&mut client, "SET k v"), "OK");
+    assert!(client.say("INFO replication").contains(&expected));
+    assert!(client.say("HELLO").contains("role replica"));
+    assert_eq!(client.say("SET k v"), "OK");
 }
 
 /// A node with a password for its data, and the address of its Sentinel port.
@@ -160,48 +152,48 @@ fn with_sentinel_port(flags: &[&str]) -> (Cluster, SocketAddr) {
 fn the_sentinel_port_gives_no_access_to_data_or_messages() {
     let (cluster, address) = with_sentinel_port(&["--sentinel-master-names", "shop"]);
     let mut application = cluster[0].connect().unwrap();
-    assert!(say(&mut application, "SENTINEL MASTERS").starts_with("NOAUTH"));
-    say(&mut application, "AUTH data");
+    assert!(application.say("SENTINEL MASTERS").starts_with("NOAUTH"));
+    application.say("AUTH data");
     let mut client = Client::connect(address, LIMIT).unwrap();
     for login in ["PING", "AUTH data", "HELLO 2 AUTH default data", "RESET"] {
         assert!(!matches!(client.words(login).unwrap(), Value::Error(_)), "{login}");
-        assert_eq!(say(&mut client, "SENTINEL GET-MASTER-ADDR-BY-NAME any"), at(&cluster, 0));
+        assert_eq!(client.say("SENTINEL GET-MASTER-ADDR-BY-NAME any"), at(&cluster, 0));
         for command in ["GET k", "PUBLISH a b", "CONFIG GET *", "CLIENT LIST", "MONITOR", "MULTI", "SSUBSCRIBE a"] {
-            assert!(say(&mut client, command).starts_with("ERR unknown"), "{command} after {login}");
+            assert!(client.say(command).starts_with("ERR unknown"), "{command} after {login}");
         }
     }
-    let info = say(&mut client, "INFO everything");
+    let info = client.say("INFO everything");
     assert!(info.contains("redis_mode:sentinel") && info.contains("master0:name=shop,status=ok"), "{info}");
     assert_eq!(info.matches('#').count(), 2, "{info}");
     assert_eq!(texts(&client.words("ROLE").unwrap().elements()[1]), ["shop"]);
-    assert!(say(&mut client, &format!("CLIENT SETNAME {}", "n".repeat(3000))).contains("2048 bytes"));
-    assert!(say(&mut client, &format!("SUBSCRIBE {}", "n".repeat(200))).contains("128 bytes"));
+    assert!(client.say(&format!("CLIENT SETNAME {}", "n".repeat(3000))).contains("2048 bytes"));
+    assert!(client.say(&format!("SUBSCRIBE {}", "n".repeat(200))).contains("128 bytes"));
 
-    say(&mut client, "PSUBSCRIBE *");
+    client.say("PSUBSCRIBE *");
     assert_eq!(application.words("PUBLISH +switch-master forged").unwrap(), Value::Integer(0));
-    assert_eq!(say(&mut application, "CLIENT PAUSE 600000"), "OK");
-    assert_eq!(say(&mut client, "PING"), "pong ");
+    assert_eq!(application.say("CLIENT PAUSE 600000"), "OK");
+    assert_eq!(client.say("PING"), "pong ");
 }
 
 #[test]
 fn the_sentinel_port_has_its_own_password() {
     let (cluster, address) = with_sentinel_port(&["--sentinel-password", "watch"]);
     let mut application = cluster[0].connect().unwrap();
-    assert!(say(&mut application, "AUTH watch").starts_with("WRONGPASS"));
+    assert!(application.say("AUTH watch").starts_with("WRONGPASS"));
     for command in ["AUTH data", "ACL SETUSER may on >p +sentinel", "ACL SETUSER other on >p +get"] {
-        assert_eq!(say(&mut application, command), "OK");
+        assert_eq!(application.say(command), "OK");
     }
     let mut client = Client::connect(address, LIMIT).unwrap();
     for wrong in ["AUTH data", "AUTH default data", "AUTH may watch", "AUTH other p"] {
-        assert!(say(&mut client, wrong).starts_with("WRONGPASS"), "{wrong}");
+        assert!(client.say(wrong).starts_with("WRONGPASS"), "{wrong}");
     }
     for right in ["AUTH watch", "HELLO 2 AUTH default watch", "AUTH may p"] {
         for command in ["SENTINEL MASTERS", "SUBSCRIBE +switch-master", "INFO", "HELLO 3"] {
-            assert!(say(&mut client, command).starts_with("NOAUTH"), "{command} before {right}");
+            assert!(client.say(command).starts_with("NOAUTH"), "{command} before {right}");
         }
-        say(&mut client, right);
-        assert_eq!(say(&mut client, "SENTINEL GET-MASTER-ADDR-BY-NAME any"), at(&cluster, 0), "{right}");
-        say(&mut client, "RESET");
+        client.say(right);
+        assert_eq!(client.say("SENTINEL GET-MASTER-ADDR-BY-NAME any"), at(&cluster, 0), "{right}");
+        client.say("RESET");
     }
 }
 
@@ -210,7 +202,7 @@ fn a_master_is_described_with_the_fields_of_redis_sentinel() {
     let Ok(sentinel) = RedisServer::sentinel() else { return leave_out("redis-server") };
     let (cluster, address) = with_sentinel_port(&[]);
     let (mut theirs, mut ours) = (sentinel.connect().unwrap(), Client::connect(address, LIMIT).unwrap());
-    assert_eq!(say(&mut theirs, &format!("SENTINEL MONITOR mymaster {} 1", at(&cluster, 0))), "OK");
+    assert_eq!(theirs.say(&format!("SENTINEL MONITOR mymaster {} 1", at(&cluster, 0))), "OK");
     for command in ["SENTINEL MASTER mymaster", "HELLO"] {
         let [expected, got] = [&mut theirs, &mut ours].map(|client| texts(&client.words(command).unwrap()));
         assert!(expected.iter().step_by(2).eq(got.iter().step_by(2)), "{expected:?}\n{got:?}");

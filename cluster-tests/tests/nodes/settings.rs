@@ -1,6 +1,6 @@
 //! Cluster-wide settings: CONFIG SET at any node, restarts with the same and with edited flags, and what status says.
 
-use cluster_tests::process::{Cluster, run_larder, wait_until};
+use cluster_tests::process::{Cluster, View, run_larder, wait_until};
 use larder_config::{Change, SETTINGS};
 use std::time::Duration;
 
@@ -141,7 +141,7 @@ fn an_edited_flag_acts_as_config_set_and_status_names_the_other_nodes() {
     let late = cluster.add();
     cluster.wait_ready();
     assert_eq!(everywhere(&cluster, "timeout"), ["200"; 4], "neither an old flag nor a new node changes it");
-    assert!(cluster[late].log().contains("timeout is \"200\" for the cluster, not \"100\""));
+    cluster[late].wait_for(View::Log, "timeout is \"200\" for the cluster, not \"100\"");
 }
 
 #[test]

@@ -1,16 +1,11 @@
 //! A shutdown that is cancelled or replaced while it waits.
 
-use crate::backups::ask;
-use cluster_tests::process::{Cluster, Node, NodeSite, wait_until};
+use cluster_tests::process::{Cluster, Node, NodeSite, View, wait_until};
 use rustix::process::Signal;
 use std::os::unix::net::UnixDatagram;
 use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(30);
-
-fn wait_for_log(node: &Node, text: &str) {
-    wait_until(text, LIMIT, || node.log().contains(text).then_some(()).ok_or("not in the log"));
-}
 
 #[test]
 fn a_shutdown_in_its_delay_is_called_off_or_hurried() {
@@ -31,11 +26,11 @@ fn a_shutdown_in_its_delay_is_called_off_or_hurried() {
     let mut cluster =
         Cluster::start_at(vec![NodeSite { launcher, ..NodeSite::default() }], &["--shutdown-delay", "60"]);
     until("STATUS=serving");
-    assert_eq!(ask(&cluster[0], "SET key value").text(), "OK");
+    assert_eq!(cluster[0].ask("SET key value").text(), "OK");
 
     cluster[0].signal(Signal::TERM);
     let mut told = until("STATUS=handing over");
-    assert_eq!(ask(&cluster[0], "SHUTDOWN ABORT").text(), "OK");
+    assert_eq!(cluster[0].ask("SHUTDOWN ABORT").text(), "OK");
     told += &until("STATUS=serving");
     cluster[0].signal(Signal::TERM);
     told += &until("STATUS=handing over");
@@ -46,7 +41,7 @@ fn a_shutdown_in_its_delay_is_called_off_or_hurried() {
     cluster[0].wait_exit(LIMIT);
     cluster[0].start_again();
     cluster.wait_ready();
-    assert_eq!(ask(&cluster[0], "GET key").text(), "value");
+    assert_eq!(cluster[0].ask("GET key").text(), "value");
 }
 
 #[test]
@@ -54,18 +49,18 @@ fn a_node_that_stays_gives_its_permit_back() {
     let cluster = Cluster::start(3, &["--shutdown-delay", "60", "--shutdown-grace", "600"]);
     for node in 0..2 {
         cluster[node].signal(Signal::TERM);
-        wait_for_log(&cluster[node], "handing leaderships over");
-        assert_eq!(ask(&cluster[node], "SHUTDOWN ABORT").text(), "OK");
-        wait_for_log(&cluster[node], "the shutdown was cancelled");
+        cluster[node].wait_for(View::Log, "handing leaderships over");
+        assert_eq!(cluster[node].ask("SHUTDOWN ABORT").text(), "OK");
+        cluster[node].wait_for(View::Log, "the shutdown was cancelled");
     }
-    cluster.wait_even();
+    cluster.wait_balanced();
 }
 
 #[test]
 fn a_shutdown_of_all_nodes_logs_no_warning() {
     // The default level. At `verbose`, openraft reports each request to a replica that has stopped.
     let mut cluster = Cluster::start(3, &["--loglevel", "notice"]);
-    assert_eq!(ask(&cluster[0], "SET key value").text(), "OK");
+    assert_eq!(cluster[0].ask("SET key value").text(), "OK");
     let before = [0, 1, 2].map(|node| cluster[node].log().len());
     (0..3).for_each(|node| cluster[node].signal(Signal::TERM));
     for (node, before) in before.into_iter().enumerate() {

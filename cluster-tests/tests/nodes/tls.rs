@@ -1,7 +1,7 @@
 //! TLS between nodes, and on all ports.
 
 use cluster_tests::process::{
-    Authority, Client, Cluster, Load, Node, NodeOptions, Report, run_larder, security, wait_until,
+    Authority, Client, Cluster, Load, Node, NodeOptions, Report, View, run_larder, security, wait_until,
 };
 use larder_client::{ClusterClient, Options, Tls};
 use rustls::pki_types::ServerName;
@@ -264,5 +264,5 @@ fn a_node_connects_with_its_client_certificate() {
     let flags = files.iter().flat_map(|(flag, path)| [(*flag).to_owned(), path.display().to_string()]).collect();
     let options = NodeOptions { join: vec![cluster[0].peer_address()], flags, ..NodeOptions::default() };
     let node = Node::start("new", foreign.path(), options);
-    wait_until("it is admitted", LIMIT, || node.log().contains("joined a cluster").then_some(()).ok_or(node.log()));
+    node.wait_for(View::Log, "joined a cluster");
 }

@@ -121,7 +121,6 @@ fn one_node_becomes_three_and_nothing_changes() {
 #[test]
 fn keys_are_spread_again_so_that_a_fourth_node_gets_some() {
     let mut cluster = Cluster::start(3, &[]);
-    cluster.wait_even();
     let load = Load::start(cluster.addresses(), 4);
     let counting = CounterClient::start(cluster.addresses());
     counting.progress(100);
@@ -207,7 +206,6 @@ fn keys_of_three_nodes_stay_spread_where_an_operator_says_so() {
 fn three_nodes_join_their_keys_when_a_command_needs_it() {
     for killed in [None, Some(0), Some(1), Some(2)] {
         let mut cluster = Cluster::start(3, &[]);
-        cluster.wait_even();
         let load = Load::start(cluster.addresses(), 4);
         load.progress(1000);
         let begun = Instant::now();
@@ -236,7 +234,6 @@ fn three_nodes_join_their_keys_when_a_command_needs_it() {
 #[test]
 fn watched_keys_are_watched_on_while_they_are_joined() {
     let cluster = Cluster::start(3, &[]);
-    cluster.wait_even();
     let mut other = cluster[0].connect().unwrap();
     // Keys of all partitions, so that some are led by the watching node and others elsewhere.
     let mut watching: Vec<(String, Client)> = Vec::new();
@@ -316,7 +313,6 @@ fn read_behind_writes(client: &mut Client, stop: &AtomicBool, sent: &AtomicU64) 
 #[test]
 fn pipelines_find_their_keys_while_these_are_joined_and_spread() {
     let cluster = Cluster::start(3, &[]);
-    cluster.wait_even();
     let mut operator = cluster[0].connect().unwrap();
     assert_eq!(operator.words("LARDER KEYS SPREAD").unwrap().text(), "OK");
     let (stop, sent) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
@@ -366,13 +362,12 @@ fn every_node_is_a_master_of_merged_keys() {
         ranges if ranges.len() == 3 => Ok(()),
         ranges => Err(format!("{ranges:?}")),
     });
-    cluster.wait_even();
+    cluster.wait_balanced();
 }
 
 #[test]
 fn wait_counts_a_transaction_that_was_open_while_the_mode_changed() {
     let cluster = Cluster::start(3, &[]);
-    cluster.wait_even();
     let [mut operator, mut client] = [0, 0].map(|node| cluster[node].connect().unwrap());
     assert_eq!(operator.words("LARDER KEYS TOGETHER").unwrap().text(), "OK");
     assert_eq!(client.words("MULTI").unwrap().text(), "OK");

@@ -249,7 +249,6 @@ fn a_drain_disturbs_no_transaction() {
 fn clients_that_wait_for_several_partitions_are_served_in_order() {
     // A change of leader would reorder the queues.
     let cluster = Cluster::start(3, &["--keys", "spread"]);
-    cluster.wait_even();
     let mut others: Vec<Client> = (0..3).map(|node| cluster[node].connect().unwrap()).collect();
     let awaited = |client: &mut Client| -> usize {
         let info = client.words("INFO clients").unwrap().text();

@@ -1,6 +1,6 @@
 //! Transfers between accounts in different partitions: no backup, checkpoint, shutdown or crash has one by half.
 
-use crate::backups::{ask, fill, larder, lone};
+use crate::backups::{fill, larder, lone};
 use cluster_tests::process::{Client, Cluster, Node, Value, wait_until};
 use rustix::process::Signal;
 use std::net::SocketAddr;
@@ -109,8 +109,7 @@ fn succeed(command: &str, file: &Path, node: &Node, flags: &[&str]) -> String {
 
 fn spread(nodes: usize, flags: &[&str]) -> Cluster {
     let cluster = Cluster::start(nodes, flags);
-    cluster.wait_even();
-    assert_eq!(ask(&cluster[0], "LARDER KEYS SPREAD").text(), "OK");
+    assert_eq!(cluster[0].ask("LARDER KEYS SPREAD").text(), "OK");
     cluster
 }
 
@@ -132,7 +131,7 @@ fn backups_and_exports_have_whole_transactions() {
         succeed("backup", &file, &cluster[0], &[]);
         succeed("restore", &file, &target, &["--flush"]);
         assert_whole(&target, "backup");
-        assert_eq!(ask(&target, "DBSIZE").integer().unsigned_abs(), 400 + ACCOUNTS + CLIENTS * COPIES);
+        assert_eq!(target.ask("DBSIZE").integer().unsigned_abs(), 400 + ACCOUNTS + CLIENTS * COPIES);
         // redis-cli does not truncate a file that exists.
         fs::remove_file(&file).unwrap();
         if uses_sync {
@@ -141,7 +140,7 @@ fn backups_and_exports_have_whole_transactions() {
         } else {
             succeed("export", &file, &cluster[2], &[]);
         }
-        assert_eq!(ask(&target, "FLUSHALL").text(), "OK");
+        assert_eq!(target.ask("FLUSHALL").text(), "OK");
         succeed("import", &file, &target, &[]);
         assert_whole(&target, "export");
         transfers.progress();
@@ -151,7 +150,7 @@ fn backups_and_exports_have_whole_transactions() {
 #[test]
 fn a_backup_of_merged_keys_has_whole_transactions() {
     let (cluster, directory) = (Cluster::start(3, &[]), tempfile::tempdir().unwrap());
-    assert_eq!(ask(&cluster[0], "LARDER KEYS TOGETHER").text(), "OK");
+    assert_eq!(cluster[0].ask("LARDER KEYS TOGETHER").text(), "OK");
     fill(&mut cluster[0].connect().unwrap(), 100, 10_000);
     let (target, file) = (lone("target", directory.path(), &[]), directory.path().join("file"));
     let _transfers = Transfers::start(&cluster.addresses());
@@ -188,7 +187,7 @@ fn a_checkpoint_of_a_single_node_has_whole_transactions() {
     let (target, file) = (lone("target", directory.path(), &[]), cluster[0].data_dir().join("items.saved"));
     let transfers = Transfers::start(&cluster.addresses());
     for _ in 0..3 {
-        assert_eq!(ask(&cluster[0], "SAVE").text(), "OK");
+        assert_eq!(cluster[0].ask("SAVE").text(), "OK");
         succeed("restore", &file, &target, &["--flush"]);
         assert_whole(&target, "restored");
     }
@@ -226,7 +225,7 @@ fn a_crash_of_all_nodes_with_a_write_ahead_log_tears_no_transaction() {
         for round in 0..2 {
             let transfers = Transfers::start(&cluster.addresses());
             // The log continues from a checkpoint with locks. At first it also saves the replicas that have moved.
-            wait_until("SAVE succeeds", LIMIT, || (ask(&cluster[0], "SAVE").text() == "OK").then_some(()).ok_or("no"));
+            wait_until("SAVE succeeds", LIMIT, || (cluster[0].ask("SAVE").text() == "OK").then_some(()).ok_or("no"));
             transfers.progress();
             (0..nodes).for_each(|node| cluster[node].signal(Signal::KILL));
             (0..nodes).for_each(|node| cluster[node].kill());
@@ -260,7 +259,7 @@ fn a_crash_of_all_nodes_returns_to_a_checkpoint_with_whole_transactions() {
         }
         wait_until("all nodes have the same checkpoint", LIMIT, || {
             if !is_periodic {
-                assert_eq!(ask(&cluster[1], "SAVE").text(), "OK");
+                assert_eq!(cluster[1].ask("SAVE").text(), "OK");
             }
             let counts = coordinated(&cluster);
             counts.iter().all(|count| count.is_some() && *count == counts[0]).then_some(()).ok_or(format!("{counts:?}"))

@@ -20,14 +20,6 @@ fn connect(path: &Path) -> Client {
     wait_until("the socket serves", LIMIT, served).0
 }
 
-fn say(client: &mut Client, command: &str) -> String {
-    match client.words(command).unwrap() {
-        Value::Simple(text) | Value::Error(text) => text,
-        Value::Bulk(Some(bytes)) => String::from_utf8_lossy(&bytes).into_owned(),
-        other => format!("{other:?}"),
-    }
-}
-
 /// The error of a node that refuses to start.
 fn refusal(data: &Path, flags: &[&str]) -> String {
     let output =
@@ -61,16 +53,16 @@ fn clients_of_the_socket_reach_every_key_and_are_shown_as_in_redis() {
     assert_eq!(tcp.words("STRLEN key7").unwrap().integer(), 100_000);
 
     let addresses = format!("addr={shown}:0 laddr={shown}:0 ");
-    let line = say(&mut client, "CLIENT INFO");
+    let line = client.say("CLIENT INFO");
     assert!(line.contains(&addresses) && line.contains(" flags=U "), "{line}");
-    assert!(say(&mut client, "INFO server").contains(&format!("listener2:name=unix,bind={shown}\r\n")));
-    say(&mut client, "AUTH nobody wrong");
-    assert!(say(&mut client, "ACL LOG").contains(&addresses));
-    say(&mut client, "CONFIG SET slowlog-log-slower-than 0");
-    assert_eq!(say(&mut monitor, "MONITOR"), "OK");
-    say(&mut client, "ECHO seen");
+    assert!(client.say("INFO server").contains(&format!("listener2:name=unix,bind={shown}\r\n")));
+    client.say("AUTH nobody wrong");
+    assert!(client.say("ACL LOG").contains(&addresses));
+    client.say("CONFIG SET slowlog-log-slower-than 0");
+    assert_eq!(monitor.say("MONITOR"), "OK");
+    client.say("ECHO seen");
     assert!(monitor.read().unwrap().text().ends_with(&format!("[0 unix:{shown}] \"ECHO\" \"seen\"")));
-    assert!(say(&mut client, "SLOWLOG GET").contains(&format!("{shown}:0")));
+    assert!(client.say("SLOWLOG GET").contains(&format!("{shown}:0")));
     assert_eq!(tcp.words(&format!("CLIENT KILL ADDR {shown}:0")).unwrap().integer(), 2);
     assert!(client.read().is_err());
 }
@@ -140,10 +132,10 @@ fn port_0_with_a_socket_opens_no_tcp_port() {
         let mut client = connect(&path);
         assert_eq!(client.words("INCR starts").unwrap().integer(), expected);
         assert_eq!(tcp_sockets(node.0.id()), 0);
-        let info = say(&mut client, "INFO server");
+        let info = client.say("INFO server");
         assert!(info.contains("tcp_port:0\r\n") && info.contains("listener0:name=unix,"), "{info}");
-        assert!(say(&mut client, "CLUSTER MEET 127.0.0.1 1 1").contains("runs alone"));
-        assert_eq!(say(&mut client, "CONFIG REWRITE"), "OK");
+        assert!(client.say("CLUSTER MEET 127.0.0.1 1 1").contains("runs alone"));
+        assert_eq!(client.say("CONFIG REWRITE"), "OK");
         assert!(std::fs::read_to_string(&file).unwrap().starts_with(text));
         let _ = client.words("SHUTDOWN");
         assert!(wait_until("the node ends", LIMIT, || node.0.try_wait().unwrap().ok_or("it runs")).0.success());

@@ -1,6 +1,5 @@
 //! Data that a node has and does not load is named in its log and in the status of every node.
 
-use crate::backups::ask;
 use cluster_tests::process::{Cluster, Node, NodeOptions, NodeSite, wait_until};
 use std::fs;
 use std::time::Duration;
@@ -10,7 +9,7 @@ const LIMIT: Duration = Duration::from_secs(30);
 /// Waits until the log of `node` and the status at `asked` have all of the texts.
 fn expect_named(node: &Node, asked: &Node, texts: &[&str]) {
     wait_until("all is named", LIMIT, || {
-        let (log, status) = (node.log(), ask(asked, "LARDER STATUS").text());
+        let (log, status) = (node.log(), asked.ask("LARDER STATUS").text());
         let is_named = texts.iter().all(|text| log.contains(text) && status.contains(text));
         if is_named { Ok(()) } else { Err(status) }
     });
@@ -19,7 +18,7 @@ fn expect_named(node: &Node, asked: &Node, texts: &[&str]) {
 #[test]
 fn files_are_named_at_a_restart_and_stay_untouched() {
     let mut cluster = Cluster::start(2, &["--dbfilename", "shop.rdb"]);
-    assert_eq!(ask(&cluster[1], "SAVE").text(), "OK");
+    assert_eq!(cluster[1].ask("SAVE").text(), "OK");
     cluster[1].kill();
     let data = cluster[1].data_dir().canonicalize().unwrap();
     fs::create_dir(data.join("appendonlydir")).unwrap();

@@ -1,7 +1,9 @@
 //! Nodes that have not joined a cluster yet: they answer clients, report what they wait for, and an operator can help
 //! them.
 
-use cluster_tests::process::{Client, Cluster, Node, NodeOptions, Value, every_slot_writable, run_larder, wait_until};
+use cluster_tests::process::{
+    Client, Cluster, Node, NodeOptions, Value, View, every_slot_writable, run_larder, wait_until,
+};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
@@ -9,14 +11,6 @@ const LIMIT: Duration = Duration::from_secs(60);
 
 /// An address on which nothing listens, because tests may not bind such a port.
 const NOBODY: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 1);
-
-fn say(client: &mut Client, words: &str) -> String {
-    let words: Vec<&[u8]> = words.split(' ').map(str::as_bytes).collect();
-    match client.command(&words).unwrap_or_else(|error| panic!("{words:?}: {error}")) {
-        Value::Error(error) => error,
-        answer => answer.text(),
-    }
-}
 
 fn status(node: &Node) -> (Option<i32>, String) {
     let output = run_larder(&["status", "--node", &node.address().to_string(), "--password", "sesame"]).unwrap();
@@ -26,7 +20,7 @@ fn status(node: &Node) -> (Option<i32>, String) {
 /// Connects and waits for a first reply: a node begins to answer only after it has waited for a moment.
 fn connect(address: SocketAddr) -> Client {
     let (mut client, _) = wait_until("it listens", LIMIT, || Client::connect(address, LIMIT));
-    say(&mut client, "PING");
+    client.say("PING");
     client
 }
 
@@ -38,32 +32,28 @@ fn an_unadmitted_node_answers_commands_without_data() {
         Node::start("alone", directory.path(), NodeOptions { join: vec![NOBODY], flags, ..Default::default() });
     for port in [node.ports().client, node.ports().cluster] {
         let mut client = connect((Ipv4Addr::LOCALHOST, port).into());
-        assert!(say(&mut client, "PING").starts_with("NOAUTH"));
-        assert!(say(&mut client, "CONFIG GET requirepass").starts_with("NOAUTH"));
-        assert_eq!(say(&mut client, "AUTH sesame"), "OK");
-        assert_eq!(say(&mut client, "PING"), "PONG");
-        assert_eq!(say(&mut client, "CLIENT SETNAME me"), "OK");
-        assert_eq!(say(&mut client, "CONFIG SET maxmemory 100mb"), "OK");
-        assert!(say(&mut client, "INFO").contains("larder_version:"));
-        assert!(say(&mut client, "CLUSTER INFO").contains("cluster_state:fail"));
-        let id = say(&mut client, "CLUSTER MYID");
-        assert!(say(&mut client, "CLUSTER NODES").starts_with(&id));
+        assert!(client.say("PING").starts_with("NOAUTH"));
+        assert!(client.say("CONFIG GET requirepass").starts_with("NOAUTH"));
+        assert_eq!(client.say("AUTH sesame"), "OK");
+        assert_eq!(client.say("PING"), "PONG");
+        assert_eq!(client.say("CLIENT SETNAME me"), "OK");
+        assert_eq!(client.say("CONFIG SET maxmemory 100mb"), "OK");
+        assert!(client.say("INFO").contains("larder_version:"));
+        assert!(client.say("CLUSTER INFO").contains("cluster_state:fail"));
+        let id = client.say("CLUSTER MYID");
+        assert!(client.say("CLUSTER NODES").starts_with(&id));
         for data in ["GET k", "SET k v", "DBSIZE", "BLPOP k 0", "WATCH k", "SCAN 0", "WAIT 1 0", "FLUSHALL"] {
-            assert_eq!(say(&mut client, data), "CLUSTERDOWN The cluster is down", "{data}");
+            assert_eq!(client.say(data), "CLUSTERDOWN The cluster is down", "{data}");
         }
-        assert_eq!(say(&mut client, "MULTI"), "OK");
-        assert!(say(&mut client, "SET k v").starts_with("CLUSTERDOWN"));
-        assert!(say(&mut client, "EXEC").starts_with("EXECABORT"));
-        assert!(say(&mut client, "CLUSTER MEET 127.0.0.1 6379").contains("no place in a cluster"));
+        assert_eq!(client.say("MULTI"), "OK");
+        assert!(client.say("SET k v").starts_with("CLUSTERDOWN"));
+        assert!(client.say("EXEC").starts_with("EXECABORT"));
+        assert!(client.say("CLUSTER MEET 127.0.0.1 6379").contains("no place in a cluster"));
     }
     let (code, shown) = status(&node);
     assert_eq!(code, Some(4), "{shown}");
     assert!(shown.contains(&format!("waits to be admitted by {NOBODY}")), "{shown}");
-    wait_until(
-        "the log says so",
-        LIMIT,
-        || if node.log().contains("waits to be admitted") { Ok(()) } else { Err("no") },
-    );
+    node.wait_for(View::Log, "waits to be admitted");
     assert_eq!(node.log().matches("waits to be admitted").count(), 1, "{}", node.log());
     assert!(node.http("/readyz").unwrap().1.contains("waits to be admitted"));
 
@@ -72,7 +62,7 @@ fn an_unadmitted_node_answers_commands_without_data() {
     let mut early = connect(node.address());
     let mut cluster = Cluster::start(1, &[]);
     let mut client = connect(node.address());
-    say(&mut client, "AUTH sesame");
+    client.say("AUTH sesame");
     let _ = client.command(&[b"SHUTDOWN"]);
     node.wait_exit(LIMIT);
     assert!(early.command(&[b"PING"]).is_err());
@@ -103,7 +93,7 @@ fn an_unadmitted_node_refuses_what_needs_the_cluster() {
         ("LARDER DRAIN 1", "ERR this node cannot do that"),
         ("REPLICAOF 127.0.0.1 1", "ERR this node is not a member of a cluster yet"),
     ] {
-        let reply = say(&mut client, line);
+        let reply = client.say(line);
         assert!(reply.starts_with(error), "{line}: {reply}");
     }
     let loaded = client.command(&[b"SCRIPT", b"LOAD", b"return 1"]).unwrap();
@@ -111,7 +101,7 @@ fn an_unadmitted_node_refuses_what_needs_the_cluster() {
     assert!(client.words("FUNCTION LIST").unwrap().elements().is_empty());
     assert_eq!(client.words("ACL USERS").unwrap().elements().len(), 1);
     assert_eq!(client.words("CONFIG GET notify-keyspace-events").unwrap().elements()[1].text(), "");
-    assert_eq!(say(&mut client, "REPLICAOF NO ONE"), "OK");
+    assert_eq!(client.say("REPLICAOF NO ONE"), "OK");
 }
 
 #[test]
@@ -129,7 +119,7 @@ fn a_node_that_joins_late_serves_waiting_clients() {
         Err(_) => Ok(()),
         Ok(answer) => Err(format!("{answer:?}")),
     });
-    assert_eq!(say(&mut connect(second.address()), "SET k v"), "OK");
+    assert_eq!(connect(second.address()).say("SET k v"), "OK");
 }
 
 #[test]
@@ -140,17 +130,15 @@ fn the_only_survivor_was_restarted_and_is_helped() {
     }
     cluster[2].start_again();
     let mut client = connect(cluster[2].address());
-    assert!(say(&mut client, "CLUSTER INFO").contains("cluster_state:fail"));
-    assert_eq!(say(&mut client, "CLUSTER NODES").lines().count(), 3);
-    assert_eq!(say(&mut client, "SET k v"), "CLUSTERDOWN The cluster is down");
+    assert!(client.say("CLUSTER INFO").contains("cluster_state:fail"));
+    assert_eq!(client.say("CLUSTER NODES").lines().count(), 3);
+    assert_eq!(client.say("SET k v"), "CLUSTERDOWN The cluster is down");
     let (code, shown) = status(&cluster[2]);
     assert_eq!(code, Some(4), "{shown}");
     assert!(shown.contains("a majority of the metadata group"), "{shown}");
     // This node has not seen whether the others live, so it must not advise what would take a healthy cluster apart.
     assert!(shown.contains("larder remove --help") && !shown.contains("--force-quorum"), "{shown}");
-    wait_until("the log says so", LIMIT, || {
-        if cluster[2].log().contains("a majority of the metadata group") { Ok(()) } else { Err("no") }
-    });
+    cluster[2].wait_for(View::Log, "a majority of the metadata group");
 
     let asked = cluster[2].address().to_string();
     let remove = |removed: SocketAddr, force: bool| {
@@ -166,7 +154,7 @@ fn the_only_survivor_was_restarted_and_is_helped() {
     remove(cluster[0].address(), true).unwrap();
     wait_until("the other one is removed", LIMIT, || remove(cluster[1].address(), false));
     every_slot_writable(cluster[2].address(), begun, LIMIT);
-    assert_eq!(say(&mut connect(cluster[2].address()), "SET k v"), "OK");
+    assert_eq!(connect(cluster[2].address()).say("SET k v"), "OK");
     wait_until("all is well", LIMIT, || {
         let (code, shown) = status(&cluster[2]);
         if code == Some(0) { Ok(()) } else { Err(shown) }
@@ -185,7 +173,7 @@ fn the_others_come_back_by_themselves() {
     cluster[1].start_again();
     cluster[2].start_again();
     cluster.wait_ready();
-    assert_eq!(say(&mut connect(cluster[0].address()), "SET k v"), "OK");
+    assert_eq!(connect(cluster[0].address()).say("SET k v"), "OK");
 }
 
 #[test]

@@ -10,6 +10,7 @@
 //! killed. A test that fails prints the nodes' logs.
 
 mod authority;
+mod balance;
 mod binary;
 mod cluster;
 mod disk;
@@ -19,6 +20,8 @@ mod left_out;
 mod load;
 mod netns;
 mod node;
+mod observe;
+mod permit;
 mod ports;
 mod postgres;
 mod redis;
@@ -41,6 +44,7 @@ pub use left_out::leave_out;
 pub use load::{Load, Problem, Report};
 pub use netns::{Network, NoNetwork};
 pub use node::{Node, NodeOptions, NodeSite, run_larder};
+pub use observe::View;
 pub use ports::{Ports, free_ports};
 pub use postgres::{Follow, Postgres};
 pub use redis::RedisServer;

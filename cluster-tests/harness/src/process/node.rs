@@ -1,6 +1,7 @@
 //! One node: a process, its data directory and its log.
 
 use super::binary::larder_binary;
+use super::permit::Permit;
 use super::ports::Ports;
 use super::resp::Client;
 use super::{wait_until, watchdog};
@@ -46,7 +47,7 @@ pub struct NodeSite {
     pub program: Option<PathBuf>,
     /// Its ports; the default is free ones.
     pub ports: Option<Ports>,
-    /// The commands that panic, as rules of `larder_base::panics::injection`. Without any, a panic fails the test.
+    /// The commands that panic, as rules of `larder-under-test`. Without any, a panic fails the test.
     pub panics: &'static str,
 }
 
@@ -79,6 +80,7 @@ pub struct Node {
     directory: PathBuf,
     options: NodeOptions,
     child: Option<Child>,
+    _permit: Permit,
 }
 
 impl Node {
@@ -94,10 +96,14 @@ impl Node {
     /// # Panics
     /// If it cannot be started.
     pub fn start(name: &str, directory: &Path, options: NodeOptions) -> Self {
+        Self::start_with(Permit::acquire_one(), name, directory, options)
+    }
+
+    pub(super) fn start_with(permit: Permit, name: &str, directory: &Path, options: NodeOptions) -> Self {
         let directory = directory.join(name);
         fs::create_dir_all(&directory).expect("a directory for the node");
         let ports = options.place.ports.unwrap_or_else(Ports::pick);
-        let mut node = Self { name: name.into(), ports, directory, options, child: None };
+        let mut node = Self { name: name.into(), ports, directory, options, child: None, _permit: permit };
         node.start_again();
         node
     }

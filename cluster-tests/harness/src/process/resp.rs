@@ -44,6 +44,17 @@ impl Value {
         }
     }
 
+    /// Any reply as text: an error without its dash, `nil` for null, and the elements of an array between spaces.
+    pub fn shown(&self) -> String {
+        match self {
+            Self::Error(error) => error.clone(),
+            Self::Integer(number) => number.to_string(),
+            Self::Bulk(None) | Self::Array(None) => "nil".into(),
+            Self::Array(Some(elements)) => elements.iter().map(Self::shown).collect::<Vec<_>>().join(" "),
+            Self::Simple(_) | Self::Bulk(Some(_)) => self.text(),
+        }
+    }
+
     /// An integer; 0 for anything else.
     pub fn integer(&self) -> i64 {
         if let Self::Integer(value) = self { *value } else { 0 }
@@ -94,6 +105,45 @@ impl Client {
     pub fn words(&mut self, command: &str) -> io::Result<Value> {
         let args: Vec<&[u8]> = command.split_whitespace().map(str::as_bytes).collect();
         self.command(&args)
+    }
+
+    /// [`Client::words`] for a test that expects a reply.
+    ///
+    /// # Panics
+    /// If none comes.
+    #[track_caller]
+    pub fn ask(&mut self, command: &str) -> Value {
+        match self.words(command) {
+            Ok(reply) => reply,
+            Err(error) => panic!("{command:.200}: {error}"),
+        }
+    }
+
+    /// [`Client::ask`] for a command that must succeed.
+    ///
+    /// # Panics
+    /// If the reply is an error.
+    #[track_caller]
+    pub fn call(&mut self, command: &str) -> Value {
+        let reply = self.ask(command);
+        assert!(!matches!(reply, Value::Error(_)), "{command:.200}: {reply:?}");
+        reply
+    }
+
+    /// [`Client::ask`], with the reply [as text](Value::shown).
+    #[track_caller]
+    pub fn say(&mut self, command: &str) -> String {
+        self.ask(command).shown()
+    }
+
+    /// A number in INFO.
+    ///
+    /// # Panics
+    /// If the field is missing.
+    pub fn info(&mut self, field: &str) -> u64 {
+        let all = self.say("INFO");
+        let value = all.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':')?.parse().ok());
+        value.unwrap_or_else(|| panic!("no {field} in {all}"))
     }
 
     /// Encodes a command, to be sent by [`Client::flush`].

@@ -1,7 +1,7 @@
 //! Passwords, users and settings in files: outdated files, rotation by one rollout, and restores.
 
 use super::LIMIT;
-use super::passwords::{connect, log_in, restart, say};
+use super::passwords::{connect, log_in, restart};
 use cluster_tests::process::{Cluster, Node, run_larder, wait_until};
 use std::fs;
 use tempfile::TempDir;
@@ -18,7 +18,7 @@ fn write(directory: &TempDir, name: &str, text: &str) -> String {
 fn logins(cluster: &Cluster, valid: &[&str], wrong: &[&str]) -> Result<(), String> {
     for node in (0..cluster.len()).map(|at| &cluster[at]).filter(|node| node.pid().is_some()) {
         for login in valid.iter().chain(wrong) {
-            let reply = say(&mut connect(node), &format!("AUTH {login}"));
+            let reply = connect(node).say(&format!("AUTH {login}"));
             if !reply.starts_with(if valid.contains(login) { "OK" } else { "WRONGPASS" }) {
                 return Err(format!("{login} at {}: {reply}", node.name()));
             }
@@ -33,7 +33,7 @@ fn wait_logins(cluster: &Cluster, valid: &[&str], wrong: &[&str]) {
 
 fn wait_status(node: &Node, password: &str, is_expected: impl Fn(&str) -> bool) {
     let mut client = log_in(node, password);
-    wait_until("status has changed", LIMIT, || match say(&mut client, "LARDER STATUS") {
+    wait_until("status has changed", LIMIT, || match client.say("LARDER STATUS") {
         status if is_expected(&status) => Ok(()),
         status => Err(status),
     });
@@ -47,13 +47,13 @@ fn an_outdated_file_changes_nothing_until_its_revision_is_raised() {
     let mut cluster = Cluster::start(3, &flags);
     let mut admin = log_in(&cluster[0], "first");
     for command in ["ACL SETUSER default >leaked <first", "ACL SETUSER app on >a"] {
-        assert_eq!(say(&mut admin, command), "OK");
+        assert_eq!(admin.say(command), "OK");
     }
     // The cluster never has this value of the setting, but the nodes see the edit before the command.
     let edited = "requirepass leaked\nslowlog-max-len 200\nuser app on >a +get\n";
     write(&directory, "redis.conf", edited);
     wait_status(&cluster[0], "leaked", |status| status.contains(&format!("users in {file} differs")));
-    assert_eq!(say(&mut admin, "CONFIG SET requirepass current slowlog-max-len 300"), "OK");
+    assert_eq!(admin.say("CONFIG SET requirepass current slowlog-max-len 300"), "OK");
     admin.words("ACL DELUSER app").unwrap();
 
     restart(&mut cluster[2], &flags);
@@ -83,7 +83,7 @@ fn status_shows_an_acl_file_that_differs_until_it_is_loaded() {
     restart(&mut cluster[0], &flags);
     wait_status(&cluster[0], "admin", |status| status.contains(&format!("aclfile {file} differs")));
     logins(&cluster, &["removed r"], &[]).unwrap();
-    assert_eq!(say(&mut log_in(&cluster[0], "admin"), "ACL LOAD"), "OK");
+    assert_eq!(log_in(&cluster[0], "admin").say("ACL LOAD"), "OK");
     logins(&cluster, &["app a"], &["removed r"]).unwrap();
     wait_status(&cluster[0], "admin", |status| !status.contains("aclfile"));
 }
@@ -112,7 +112,7 @@ fn one_rollout_of_five_nodes_rotates_the_password_and_the_users() {
     cluster[4].start_again();
     cluster.wait_ready();
     wait_logins(&cluster, &new, &old);
-    assert_eq!(say(&mut open, "PING"), "PONG");
+    assert_eq!(open.say("PING"), "PONG");
     wait_status(&cluster[0], "new", |status| !status.contains("both valid") && !status.contains("aclfile"));
 }
 
@@ -126,7 +126,7 @@ fn the_grace_period_delays_no_command_and_a_wrong_file_changes_nothing() {
     let mut cluster = Cluster::start(1, &flags("old", "3600"));
     restart(&mut cluster[0], &flags("new", "3600"));
     wait_status(&cluster[0], "old", |status| status.contains("until credentials-grace has passed"));
-    assert_eq!(say(&mut log_in(&cluster[0], "new"), "CONFIG SET requirepass urgent"), "OK");
+    assert_eq!(log_in(&cluster[0], "new").say("CONFIG SET requirepass urgent"), "OK");
     logins(&cluster, &["urgent"], &["old", "new"]).unwrap();
     restart(&mut cluster[0], &flags("fresh", "1"));
     wait_logins(&cluster, &["fresh"], &["urgent", "old", "new"]);
@@ -154,7 +154,7 @@ fn a_restore_can_keep_the_access_of_its_target() {
     };
     let mut admin = log_in(&cluster[0], "source");
     for command in ["ACL SETUSER hook on >source", "ACL SETUSER app on >a"] {
-        assert_eq!(say(&mut admin, command), "OK");
+        assert_eq!(admin.say(command), "OK");
     }
     run("source", &["backup"]);
     for command in ["ACL SETUSER hook resetpass >target", "ACL DELUSER app", "CONFIG SET requirepass target"] {
@@ -175,11 +175,11 @@ fn commands_that_read_and_write_the_files_do_not_disturb_a_rotation() {
     let mut cluster = Cluster::start(1, &flags);
     let mut admin = log_in(&cluster[0], "old");
     for command in ["ACL LOAD", "ACL SAVE", "ACL LOAD"] {
-        assert_eq!(say(&mut admin, command), "OK");
+        assert_eq!(admin.say(command), "OK");
         logins(&cluster, &["old"], &["anything"]).unwrap();
     }
     write(&directory, "redis.conf", "requirepass new\n");
-    assert_eq!(say(&mut admin, "CONFIG REWRITE"), "OK");
+    assert_eq!(admin.say("CONFIG REWRITE"), "OK");
     restart(&mut cluster[0], &flags);
     wait_logins(&cluster, &["new"], &["old"]);
 }

@@ -7,26 +7,18 @@ use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// The reply as text, also if it is an error.
-pub(super) fn say(client: &mut Client, command: &str) -> String {
-    match client.words(command).unwrap() {
-        Value::Error(text) => text,
-        reply => reply.text(),
-    }
-}
-
 pub(super) fn connect(node: &Node) -> Client {
     Client::connect(node.address(), LIMIT).unwrap()
 }
 
 pub(super) fn log_in(node: &Node, password: &str) -> Client {
     let mut client = connect(node);
-    assert_eq!(say(&mut client, &format!("AUTH {password}")), "OK", "{}", node.name());
+    assert_eq!(client.say(&format!("AUTH {password}")), "OK", "{}", node.name());
     client
 }
 
 fn is_closed(node: &Node) -> bool {
-    say(&mut connect(node), "PING").starts_with("NOAUTH")
+    connect(node).say("PING").starts_with("NOAUTH")
 }
 
 pub(super) fn restart(node: &mut Node, flags: &[&str]) {
@@ -45,21 +37,21 @@ fn join(cluster: &Cluster, directory: &Path, name: &str, flags: &[&str]) -> Node
 fn config_set_closes_every_node_and_outlasts_restarts() {
     let mut cluster = Cluster::start(3, &[]);
     let mut admin = connect(&cluster[1]);
-    assert_eq!(say(&mut admin, "SET key value"), "OK");
+    assert_eq!(admin.say("SET key value"), "OK");
     // A node that is shut down meanwhile gets back in without the password.
     cluster[2].stop(LIMIT);
-    assert_eq!(say(&mut admin, "CONFIG SET requirepass sesame"), "OK");
+    assert_eq!(admin.say("CONFIG SET requirepass sesame"), "OK");
     assert!(is_closed(&cluster[0]) && is_closed(&cluster[1]));
     cluster[2].start_again();
     cluster.wait_ready();
     restart(&mut cluster[1], &[]);
     for node in 0..3 {
         assert!(is_closed(&cluster[node]), "node {node}");
-        assert_eq!(say(&mut log_in(&cluster[node], "sesame"), "GET key"), "value");
+        assert_eq!(log_in(&cluster[node], "sesame").say("GET key"), "value");
     }
     // A node that has never been given the password does not drop it with a permission.
     let mut admin = log_in(&cluster[0], "sesame");
-    assert_eq!(say(&mut admin, "ACL SETUSER default -flushall"), "OK");
+    assert_eq!(admin.say("ACL SETUSER default -flushall"), "OK");
     assert!((0..3).all(|node| is_closed(&cluster[node])));
     assert_eq!(admin.command(&[b"CONFIG", b"SET", b"requirepass", b""]).unwrap().text(), "OK");
     assert!((0..3).all(|node| !is_closed(&cluster[node])));
@@ -68,11 +60,11 @@ fn config_set_closes_every_node_and_outlasts_restarts() {
 #[test]
 fn a_node_that_starts_with_a_password_closes_the_cluster() {
     let mut cluster = Cluster::start(2, &[]);
-    assert_eq!(say(&mut connect(&cluster[0]), "ACL SETUSER default -flushall"), "OK");
+    assert_eq!(connect(&cluster[0]).say("ACL SETUSER default -flushall"), "OK");
     restart(&mut cluster[1], &["--requirepass", "sesame"]);
     assert!(is_closed(&cluster[1]));
     wait_until("the other node is closed", LIMIT, || is_closed(&cluster[0]).then_some(()).ok_or("it is open"));
-    assert!(say(&mut log_in(&cluster[0], "sesame"), "FLUSHALL").starts_with("NOPERM"));
+    assert!(log_in(&cluster[0], "sesame").say("FLUSHALL").starts_with("NOPERM"));
 }
 
 #[test]
@@ -81,7 +73,7 @@ fn the_password_is_changed_and_removed_by_restarts_with_other_flags() {
     for node in 0..3 {
         restart(&mut cluster[node], &["--requirepass", "new"]);
         for other in 0..3 {
-            assert!(say(&mut connect(&cluster[other]), "AUTH old").starts_with("WRONGPASS"), "{node}, {other}");
+            assert!(connect(&cluster[other]).say("AUTH old").starts_with("WRONGPASS"), "{node}, {other}");
             log_in(&cluster[other], "new");
         }
     }
@@ -95,7 +87,7 @@ fn the_password_is_changed_and_removed_by_restarts_with_other_flags() {
 #[test]
 fn without_a_secret_only_a_node_with_the_password_joins() {
     let cluster = Cluster::start(1, &["--requirepass", "sesame"]);
-    assert_eq!(say(&mut log_in(&cluster[0], "sesame"), "SET key value"), "OK");
+    assert_eq!(log_in(&cluster[0], "sesame").say("SET key value"), "OK");
     let directory = tempfile::tempdir().unwrap();
     for (name, flags) in [("without", &[][..]), ("wrong", &["--requirepass", "barley"])] {
         let mut node = join(&cluster, directory.path(), name, flags);
@@ -104,27 +96,27 @@ fn without_a_secret_only_a_node_with_the_password_joins() {
     }
     let mut node = join(&cluster, directory.path(), "right", &["--requirepass", "sesame"]);
     node.wait_ready(LIMIT);
-    assert_eq!(say(&mut log_in(&node, "sesame"), "GET key"), "value");
+    assert_eq!(log_in(&node, "sesame").say("GET key"), "value");
 }
 
 #[test]
 fn revocation_is_not_acknowledged_while_a_node_is_unreachable() {
     let cluster = Cluster::start(3, &[]);
     let mut admin = connect(&cluster[0]);
-    assert_eq!(say(&mut admin, "ACL SETUSER gone on >secret ~* +@all"), "OK");
+    assert_eq!(admin.say("ACL SETUSER gone on >secret ~* +@all"), "OK");
     cluster[2].signal(Signal::STOP);
-    assert_eq!(say(&mut admin, "ACL SETUSER new on >secret"), "OK", "a node that lacks a new user is safe");
+    assert_eq!(admin.say("ACL SETUSER new on >secret"), "OK", "a node that lacks a new user is safe");
     for command in ["ACL DELUSER gone", "ACL DELUSER gone", "CONFIG SET requirepass sesame"] {
-        let reply = say(&mut admin, command);
+        let reply = admin.say(command);
         assert!(reply.starts_with("UNCERTAIN") && reply.contains(&cluster[2].address().to_string()), "{reply}");
     }
-    assert!(say(&mut connect(&cluster[1]), "AUTH gone secret").starts_with("WRONGPASS"));
+    assert!(connect(&cluster[1]).say("AUTH gone secret").starts_with("WRONGPASS"));
     cluster[2].signal(Signal::CONT);
     wait_until("the repetition is confirmed", LIMIT, || match admin.words("ACL DELUSER gone").unwrap() {
         Value::Error(text) => Err(text),
         _ => Ok(()),
     });
-    assert!(say(&mut connect(&cluster[2]), "AUTH gone secret").starts_with("WRONGPASS") && is_closed(&cluster[2]));
+    assert!(connect(&cluster[2]).say("AUTH gone secret").starts_with("WRONGPASS") && is_closed(&cluster[2]));
 }
 
 #[test]
@@ -140,7 +132,7 @@ fn a_further_user_writes_about_as_much_as_the_first() {
             let before = written();
             for user in 0..50 {
                 let command = format!("ACL SETUSER u{round}:{user} on >secret ~{}", "k".repeat(500));
-                assert_eq!(say(&mut admin, &command), "OK");
+                assert_eq!(admin.say(&command), "OK");
             }
             written() - before
         })
@@ -171,10 +163,10 @@ fn a_rewritten_file_does_not_bring_a_replaced_password_back() {
     let mut cluster = Cluster::start(1, &flags);
     let mut admin = log_in(&cluster[0], "first");
     for command in ["CONFIG SET requirepass second", "CONFIG REWRITE", "CONFIG SET requirepass third"] {
-        assert_eq!(say(&mut admin, command), "OK");
+        assert_eq!(admin.say(command), "OK");
     }
     restart(&mut cluster[0], &flags);
-    assert!(say(&mut connect(&cluster[0]), "AUTH second").starts_with("WRONGPASS"));
+    assert!(connect(&cluster[0]).say("AUTH second").starts_with("WRONGPASS"));
     log_in(&cluster[0], "third");
     std::fs::write(&file, "requirepass = \"fourth\"\n").unwrap();
     restart(&mut cluster[0], &flags);

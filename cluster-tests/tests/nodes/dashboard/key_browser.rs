@@ -2,7 +2,6 @@
 
 use super::browser::Browser;
 use super::{MARKUP, run_all};
-use crate::answers::wait_balanced;
 use cluster_tests::process::{Client, Cluster, Value};
 
 /// JavaScript's own JSON would change the numbers, the escape and the order.
@@ -11,8 +10,6 @@ const FRAGILE: &str = r#"{"z":12345678901234567890,"2":1.10,"1":"\u00e9,\"","e":
 #[test]
 fn a_user_finds_reads_and_edits_keys() {
     let cluster = Cluster::start(5, &[]);
-    // The page does not repeat a sample or a count that has failed.
-    wait_balanced(&cluster);
     let mut client = cluster[0].connect().unwrap();
     run_all(&mut client, &["ACL SETUSER ann on >secret ~app:* ~{app}:* %R~fixed +@read +@write +@transaction"]);
     store_keys(&mut client);
@@ -28,13 +25,6 @@ fn a_user_finds_reads_and_edits_keys() {
     assert_eq!(browser.text("#key button:enabled"), "Refresh");
     assert!(client.words("ACL LOG").unwrap().elements().is_empty());
     keep_tags_and_recency(&mut browser, &mut client);
-}
-
-fn say(client: &mut Client, command: &str) -> String {
-    match client.words(command).unwrap() {
-        Value::Integer(number) => number.to_string(),
-        reply => reply.text(),
-    }
 }
 
 fn store_keys(client: &mut Client) {
@@ -53,7 +43,7 @@ fn walk_the_tree(browser: &mut Browser, client: &mut Client) {
     browser.until("Math.abs(tree.levels.get('').folders.get('{app}:').estimate.keys - 4000) < 900");
     browser.click("app:");
     browser.sees("#found:not(:has(.remark))", "1,200 keys");
-    browser.sees("#found", &format!("1 key\t{} bytes", say(client, "MEMORY USAGE app:[rare]:a:b")));
+    browser.sees("#found", &format!("1 key\t{} bytes", client.say("MEMORY USAGE app:[rare]:a:b")));
     browser.click("[rare]:");
     browser.click("b");
     browser.click("Delete");
@@ -115,8 +105,8 @@ fn page_through_json(browser: &mut Browser, client: &mut Client) {
     assert!(shown.replace([' ', '\n'], "") == long && shown.lines().count() < 200);
     browser.enter("#value-filter", "$.n");
     edit(browser, "1", "9007199254740993");
-    assert!(say(client, "JSON.GET app:doc") == long.replace(":1}", ":9007199254740993}"));
-    assert_ne!(say(client, "TTL app:doc"), "-1");
+    assert!(client.say("JSON.GET app:doc") == long.replace(":1}", ":9007199254740993}"));
+    assert_ne!(client.say("TTL app:doc"), "-1");
     edit_too_late(browser, client, r#"JSON.SET app:doc $.n.a "theirs""#);
 }
 
@@ -129,8 +119,8 @@ fn edit_strings(browser: &mut Browser, client: &mut Client) {
     browser.sees("#editor-wrong", "JSON");
     save(browser, "[oops", &format!("\"{MARKUP}\""));
     browser.sees("#value", MARKUP);
-    assert_eq!(say(client, "GET app:json"), FRAGILE.replace("[]", &format!("\"{MARKUP}\"")));
-    assert_eq!(say(client, "EXPIRETIME app:json"), "9000000000");
+    assert_eq!(client.say("GET app:json"), FRAGILE.replace("[]", &format!("\"{MARKUP}\"")));
+    assert_eq!(client.say("EXPIRETIME app:json"), "9000000000");
     edit_too_late(browser, client, "SET app:json theirs");
 
     browser.click("Change");
@@ -157,7 +147,7 @@ fn edit_fields(browser: &mut Browser, client: &mut Client) {
     browser.sees("#value", "old");
     run_all(client, &["HSET app:hash other 1"]);
     edit(browser, "old", "new");
-    assert_eq!(say(client, "HGET app:hash f"), format!("{long}new"));
+    assert_eq!(client.say("HGET app:hash f"), format!("{long}new"));
     assert_eq!(client.words("HEXPIRETIME app:hash FIELDS 1 f").unwrap().elements()[0].integer(), 9_000_000_000);
     edit_too_late(browser, client, "HSET app:hash f theirs");
     browser.click("Back");
@@ -170,7 +160,7 @@ fn edit_fields(browser: &mut Browser, client: &mut Client) {
     browser.click("Remove");
     browser.click("Remove");
     browser.sees("#key-facts", "2 fields");
-    assert_eq!(say(client, "HEXISTS app:hash other"), "0");
+    assert_eq!(client.say("HEXISTS app:hash other"), "0");
 }
 
 fn keep_tags_and_recency(browser: &mut Browser, client: &mut Client) {

@@ -43,7 +43,6 @@ fn a_follower_that_hangs_is_left_out() {
 #[test]
 fn subscribers_of_the_cluster_port_are_served_after_their_slots_have_moved() {
     let cluster = Cluster::start(3, &["--notify-keyspace-events", "E$"]);
-    cluster.wait_even();
     // A name in a slot of each node.
     let names = [0, 1, 2].map(|node| {
         let mut client = cluster_client(&cluster, node);
