@@ -11,9 +11,9 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry \
     && cp target/release/larder /usr/local/bin/larder
 
 FROM debian:bookworm-slim
-# curl is for the hooks of the Helm chart and of statefulset.yaml.
+# curl is for the hooks of the Helm chart and of statefulset.yaml, redis-tools for the health check `redis-cli ping`.
 RUN apt-get update \
-    && apt-get install -y --no-install-recommends curl \
+    && apt-get install -y --no-install-recommends curl redis-tools \
     && rm -rf /var/lib/apt/lists/*
 RUN groupadd --system --gid 999 larder \
     && useradd --system --uid 999 --gid larder --home-dir /data --no-create-home larder \

@@ -89,6 +89,8 @@ jobs:
           skopeo copy "oci-archive:$(echo files/larder-*-image.tar)" docker-daemon:larder:tried
           docker run --detach --name larder --env LARDER_CLUSTER_SECRET="$(openssl rand -hex 32)" larder:tried
           timeout 60 sh -c 'until docker exec larder larder health; do sleep 1; done'
+          test "$(docker exec larder redis-cli ping)" = PONG
+          docker load --input files/larder-*-image.tar
 
   publish:
     if: github.ref_type == 'tag'
