@@ -1,6 +1,6 @@
 //! Leases, tags and stale values on real nodes.
 
-use cluster_tests::process::{Client, Cluster, NO_MERGES_BY_LOAD, Node, Value, run_larder, wait_until};
+use cluster_tests::process::{Client, Cluster, NO_MERGES_BY_LOAD, Node, run_larder, wait_until};
 use larder_client::{Caching, Error, Larder};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

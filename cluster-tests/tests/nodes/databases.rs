@@ -1,6 +1,6 @@
 //! Databases on real nodes: they are the same from every node, and after nodes have joined and left.
 
-use cluster_tests::process::{Client, Cluster, Value, wait_until};
+use cluster_tests::process::{Client, Cluster, wait_until};
 use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -1,7 +1,6 @@
 //! JSON documents and Bloom filters on real nodes.
 
-use cluster_tests::process::{Cluster, Node, Value, run_larder, wait_until};
-use std::time::Duration;
+use cluster_tests::process::{Cluster, Node, run_larder};
 
 /// Four nodes keep the keys spread, so the commands on several keys are distributed transactions.
 #[test]

@@ -1,6 +1,6 @@
 //! What the nodes show of the mirrors that report to them, and of search indexes.
 
-use cluster_tests::process::{Client, Cluster, Node, Value, wait_until};
+use cluster_tests::process::{Client, Cluster, Node, wait_until};
 use std::time::Duration;
 
 const PATIENCE: Duration = Duration::from_secs(60);

@@ -1,6 +1,6 @@
 //! A panic in a handler fails its command alone. Any other panic ends the process, but not a third time.
 
-use cluster_tests::process::{Client, Cluster, Node, NodeSite, Value, run_larder, wait_until};
+use cluster_tests::process::{Client, Cluster, NodeSite, Value, run_larder, wait_until};
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use std::time::Duration;
 

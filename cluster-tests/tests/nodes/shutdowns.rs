@@ -1,6 +1,6 @@
 //! A shutdown that is cancelled or replaced while it waits.
 
-use cluster_tests::process::{Cluster, Node, NodeSite, View, wait_until};
+use cluster_tests::process::{Cluster, NodeSite, View};
 use rustix::process::Signal;
 use std::os::unix::net::UnixDatagram;
 use std::time::Duration;

@@ -73,19 +73,16 @@ fn run_every_policy(nodes: usize) {
 }
 
 #[test]
-#[ignore = "takes minutes"]
 fn all_jobs_run_under_every_policy_on_one_node() {
     run_every_policy(1);
 }
 
 #[test]
-#[ignore = "takes minutes"]
 fn all_jobs_run_under_every_policy_on_three_nodes() {
     run_every_policy(3);
 }
 
 #[test]
-#[ignore = "takes minutes"]
 fn all_jobs_run_under_every_policy_on_five_nodes() {
     run_every_policy(5);
 }
