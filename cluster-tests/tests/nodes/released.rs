@@ -105,12 +105,11 @@ fn a_user_line_that_version_0_2_ignored_locks_nobody_out() {
 
 /// The directory is that of a killed node whose partitions have Raft groups. The keys with `saved:` are in its
 /// checkpoint, and those with `logged:` in its write-ahead log. `replies.txt` has what that node answered.
-#[test]
-fn a_data_directory_of_version_0_3_opens() {
+fn open_data_directory(version: &str) {
     let (directory, port) = (tempfile::tempdir().unwrap(), free_ports(1)[0]);
-    let mut node = start_on("0.3.0", directory.path(), &["--keys", "spread", "--memcached-port", &port.to_string()]);
+    let mut node = start_on(version, directory.path(), &["--keys", "spread", "--memcached-port", &port.to_string()]);
     for _ in 0..2 {
-        assert_replies(&node, &fs::read_to_string(released("0.3.0/replies.txt")).unwrap());
+        assert_replies(&node, &fs::read_to_string(released(version).join("replies.txt")).unwrap());
         assert_memcached_flags(port);
         let rule = json(&node, "LARDER AFFINITY LIST JSON")["rules"][0].take();
         assert!(rule["pattern"] == "queue:*" && rule["state"] == "active" && rule["keys"] == 2, "{rule}");
@@ -124,14 +123,35 @@ fn a_data_directory_of_version_0_3_opens() {
     );
 }
 
-/// `backup-replies.txt` has what version 0.3 answered after it had restored the backup.
+#[test]
+fn a_data_directory_of_version_0_3_opens() {
+    open_data_directory("0.3.0");
+}
+
+/// It also has search indexes, protected keys, a change feed with tables, and values with inputs.
+#[test]
+fn a_data_directory_of_version_0_4_opens() {
+    open_data_directory("0.4.0");
+}
+
 #[test]
 fn a_backup_of_version_0_3_is_restored() {
+    restore_backup("0.3.0");
+}
+
+/// It has search indexes, and therefore format 2.
+#[test]
+fn a_backup_of_version_0_4_is_restored() {
+    restore_backup("0.4.0");
+}
+
+/// `backup-replies.txt` has what that version answered after it had restored the backup.
+fn restore_backup(version: &str) {
     let port = free_ports(1)[0];
     let cluster = Cluster::start(1, &["--memcached-port", &port.to_string()]);
-    let (backup, address) = (released("0.3.0/backup"), cluster[0].address().to_string());
+    let (backup, address) = (released(version).join("backup"), cluster[0].address().to_string());
     let output = run_larder(&["restore", backup.to_str().unwrap(), "--node", &address]).unwrap();
     assert!(output.status.success(), "{output:?}");
-    assert_replies(&cluster[0], &fs::read_to_string(released("0.3.0/backup-replies.txt")).unwrap());
+    assert_replies(&cluster[0], &fs::read_to_string(released(version).join("backup-replies.txt")).unwrap());
     assert_memcached_flags(port);
 }

@@ -5,6 +5,7 @@
 //! checkpoint and a write-ahead log as well, and from 0.3.0 on a backup. `cluster-tests/tests/nodes/released.rs`
 //! opens these.
 
+use crate::disks;
 use crate::member::clock_skew;
 use crate::membership::identity::DataDir;
 use crate::membership::join::until_state;
@@ -22,7 +23,7 @@ use larder_engine::bus::message::BusMessage;
 use larder_engine::bus::request::PeerRequest;
 use larder_engine::exec::encoded_batch::BatchReader;
 use larder_metadata::{MetadataCommand, MetadataGroup, MetadataTiming, PeerRpc, Refused};
-use larder_peer::released::{Frame, frames, frames_of_last_release};
+use larder_peer::released::{Frame, frames, requests};
 use larder_replication::partition::SubBatchOutcome;
 use larder_replication::partition::entry::{Entry, Payload};
 use larder_replication::raft::codec::{Reader, WriteMessage};
@@ -99,11 +100,17 @@ fn snapshot_parts() {
     assert!(items > 15, "{items}");
 }
 
-/// The frames of the last release have a whole snapshot of each partition of a cluster.
+/// From 0.3.0 on, the frames have a whole snapshot of each partition of a cluster.
 #[test]
-fn snapshots_of_the_last_release_load_whole() {
+fn snapshots_load_whole() {
+    assert_eq!(load_snapshots("0.3.0"), (22, vec!["saved:flagged", "saved:page"]));
+    assert_eq!(load_snapshots("0.4.0"), (22, vec!["saved:blessed", "saved:flagged", "saved:page"]));
+}
+
+/// Returns the number of items, and the known keys that have an annotation or a blessing.
+fn load_snapshots(version: &str) -> (usize, Vec<&'static str>) {
     let mut arriving = BTreeMap::new();
-    for frame in frames_of_last_release().into_iter().filter(|it| it.service == service::GROUP && it.is_request) {
+    for frame in requests(version, service::GROUP) {
         let mut reader = Reader(frame.body);
         if let (partition, .., 6) = larder_replication::raft::read_address(&mut reader).unwrap() {
             let (_transfer, _number, part) = (reader.u64().unwrap(), reader.u32().unwrap(), reader.bytes().unwrap());
@@ -117,17 +124,19 @@ fn snapshots_of_the_last_release_load_whole() {
         keyspace.check_invariants();
         items += keyspace.total_len();
         keyspace.select(DatabaseNo(0));
-        let keys = ["saved:flagged", "saved:page"].into_iter();
-        annotated.extend(keys.filter(|key| !keyspace.annotation(key.as_bytes()).is_empty()));
+        let keys = ["saved:blessed", "saved:flagged", "saved:page"].into_iter();
+        annotated.extend(
+            keys.filter(|key| keyspace.is_blessed(key.as_bytes()) || !keyspace.annotation(key.as_bytes()).is_empty()),
+        );
     }
     annotated.sort_unstable();
-    assert_eq!((items, annotated), (22, vec!["saved:flagged", "saved:page"]));
+    (items, annotated)
 }
 
 #[test]
-fn bus_requests_of_the_last_release() {
+fn bus_requests() {
     let mut kinds = BTreeSet::new();
-    for frame in frames_of_last_release().into_iter().filter(|it| it.service == service::MESSAGES && it.is_request) {
+    for frame in ["0.3.0", "0.4.0"].into_iter().flat_map(|version| requests(version, service::MESSAGES)) {
         let request = PeerRequest::decode(frame.body.clone()).unwrap();
         assert_eq!(request.encode(), frame.body);
         if let PeerRequest::Batch(batch) = request {
@@ -185,6 +194,10 @@ fn orders_and_questions() {
             (service::ORDER, false) => same::<OrderReply>(&frame.body),
             (service::CONTROL, true) => same::<ControlRequest>(&frame.body),
             (service::CONTROL, false) => same::<ControlReply>(&frame.body),
+            (service::CHECKPOINT, true) => same::<disks::Request>(&frame.body),
+            (service::CHECKPOINT, false) if frame.body.starts_with(b"{\"") => {
+                same::<disks::CheckpointReport>(&frame.body)
+            }
             (service::CLOCK, false) => {
                 assert_eq!(clock_skew::ClockReading::decode(frame.body.clone()).unwrap().encode(), frame.body)
             }

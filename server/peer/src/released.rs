@@ -10,18 +10,23 @@ pub struct Frame {
     pub body: Bytes,
 }
 
+/// Each released version, and what it sent.
+const RECORDINGS: [(&str, &[u8]); 4] = [
+    ("0.1.0", include_bytes!("../../tests/released/0.1.0/frames.bin")),
+    ("0.2.0", include_bytes!("../../tests/released/0.2.0/frames.bin")),
+    ("0.3.0", include_bytes!("../../tests/released/0.3.0/frames.bin")),
+    ("0.4.0", include_bytes!("../../tests/released/0.4.0/frames.bin")),
+];
+
 /// The frames of all released versions.
 pub fn frames() -> Vec<Frame> {
-    let older = [
-        &include_bytes!("../../tests/released/0.1.0/frames.bin")[..],
-        include_bytes!("../../tests/released/0.2.0/frames.bin"),
-    ];
-    older.into_iter().flat_map(parse).chain(frames_of_last_release()).collect()
+    RECORDINGS.into_iter().flat_map(|(_, wire)| parse(wire)).collect()
 }
 
-/// The frames of the version that may run beside this one.
-pub fn frames_of_last_release() -> Vec<Frame> {
-    parse(include_bytes!("../../tests/released/0.3.0/frames.bin"))
+/// The requests that one version sent to a service.
+pub fn requests(version: &str, service: u8) -> Vec<Frame> {
+    let frames = RECORDINGS.into_iter().filter(|(name, _)| *name == version).flat_map(|(_, wire)| parse(wire));
+    frames.filter(|frame| frame.is_request && frame.service == service).collect()
 }
 
 fn parse(wire: &'static [u8]) -> Vec<Frame> {
