@@ -3,7 +3,7 @@
 import assert from 'node:assert/strict';
 import { spawn } from 'node:child_process';
 import { once } from 'node:events';
-import { cpSync, realpathSync } from 'node:fs';
+import { cpSync, readFileSync, realpathSync } from 'node:fs';
 import { createServer } from 'node:http';
 import { resolve } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
@@ -11,6 +11,7 @@ import Redis from 'ioredis';
 import pg from 'pg';
 
 const [HOST, LIMIT_MS] = ['127.0.0.1', 60_000];
+const NEXT_VERSION = JSON.parse(readFileSync('node_modules/next/package.json')).version;
 const cache = new Redis(Number(process.argv[2]), HOST);
 const database = new pg.Client(process.argv[3]);
 await database.connect();
@@ -87,6 +88,8 @@ const shows = (path, value) => until(async () => (await visitBoth(path)).every((
 async function warm(path) {
   assert.deepEqual([await visit(one, path), await visit(two, path)], ['old', 'old']);
   if (path.startsWith('/dynamic')) return;
+  // This version keeps serving the route's shell, and stores only the page's data.
+  if (path.startsWith('/shell') && NEXT_VERSION.startsWith('16.0.')) return;
   await until(async () => (await visit(one, path)) && (await cache.keys(`next:page:*${path}`)).length === 1);
 }
 

@@ -1,8 +1,9 @@
 """Django's own cache_page and cache middleware."""
 
 import asyncio
-from unittest import mock
+from unittest import mock, skipIf
 
+import django
 import redis
 from asgiref.testing import ApplicationCommunicator
 from django.core.cache import cache
@@ -171,6 +172,7 @@ class MiddlewareAndDecorator(Middleware):
 
 
 class ViewsThatAreAsync(Case):
+    @skipIf(django.VERSION < (5, 0), "the decorator of this Django takes no async view")
     def test_the_stock_decorator_does_not_block_the_event_loop(self):
         calls = []
 

@@ -7,6 +7,7 @@ import struct
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from ipaddress import ip_address, ip_interface, ip_network
+from unittest import skipUnless
 from uuid import uuid4
 
 from django.core.cache import cache
@@ -99,6 +100,7 @@ class Tags(Case):
                 tags += [tag for key in spellings for tag in model_tags(kind, key)]
                 self.check(f"DELETE FROM {table}", tags, table)
 
+    @skipUnless(hasattr(models, "CompositePrimaryKey"), "this Django has no composite keys")
     def test_a_composite_key_in_another_schema(self):
         fields = {"cost": models.DecimalField(), "day": models.DateField(), "who": models.TextField()}
         line = model('"sales"."Lines"', pk=models.CompositePrimaryKey(*fields), **fields)
