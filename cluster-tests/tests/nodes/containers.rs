@@ -1,6 +1,8 @@
 //! A node within the limits of a container. The control group is a tree of ordinary files, which only the node sees.
 
-use cluster_tests::process::{Client, Cluster, NO_COMPRESSION, Node, NodeOptions, NodeSite, leave_out, wait_until};
+use cluster_tests::process::{
+    Client, Cluster, NO_COMPRESSION, Node, NodeOptions, NodeSite, View, leave_out, wait_until,
+};
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -10,10 +12,6 @@ const LIMIT: Duration = Duration::from_secs(60);
 
 fn setting(client: &mut Client, name: &str) -> u64 {
     client.words(&format!("CONFIG GET {name}")).unwrap().elements()[1].text().parse().unwrap()
-}
-
-fn wait_for_log(node: &Node, text: &str) {
-    wait_until(text, LIMIT, || if node.log().contains(text) { Ok(()) } else { Err("not logged") });
 }
 
 /// Waits until the node has this many threads for clients.
@@ -58,13 +56,13 @@ fn a_node_follows_the_limits_of_its_control_group() {
     let mut client = node.connect().unwrap();
     assert_eq!(setting(&mut client, "threads"), 1);
     wait_for_cores(&node, 1);
-    wait_for_log(&node, "a memory limit but no maxmemory");
-    wait_for_log(&node, "Set maxmemory to 217mb or less");
+    node.wait_for(View::Log, "a memory limit but no maxmemory");
+    node.wait_for(View::Log, "Set maxmemory to 217mb or less");
 
     assert_eq!(client.words("CONFIG SET maxmemory 75%").unwrap().text(), "OK");
     assert_eq!(setting(&mut client, "maxmemory"), 300 << 20);
     limit_to(16);
-    wait_for_log(&node, "maxmemory follows a new memory limit");
+    node.wait_for(View::Log, "maxmemory follows a new memory limit");
     assert_eq!(setting(&mut client, "maxmemory"), 12 << 20);
     let value = vec![b'v'; 100_000];
     let fill = |client: &mut Client| {
@@ -77,7 +75,7 @@ fn a_node_follows_the_limits_of_its_control_group() {
 
     client.words("CONFIG SET maxmemory 0").unwrap();
     assert_eq!(fill(&mut client), 200);
-    wait_for_log(&node, "over 95% of its memory, and the kernel may kill it");
+    node.wait_for(View::Log, "over 95% of its memory, and the kernel may kill it");
 }
 
 #[test]

@@ -3,9 +3,10 @@
 //! `LARDER_EARLIER` names its program; `cluster-tests/upgrade-from COMMIT` builds one and sets it.
 
 mod low_level;
+mod migrations;
 mod transfers;
 
-use cluster_tests::process::{Client, Cluster, Load, Node, NodeSite, Value, leave_out, run_larder, wait_until};
+use cluster_tests::process::{Client, Cluster, Load, Node, NodeSite, leave_out, run_larder, wait_until};
 use rustix::process::Signal;
 use serde_json::Value as Json;
 use std::path::PathBuf;
@@ -29,10 +30,6 @@ fn earlier() -> Option<PathBuf> {
         leave_out("the earlier program in LARDER_EARLIER (cluster-tests/upgrade-from COMMIT builds one)");
     }
     program
-}
-
-fn status(node: &Node) -> Json {
-    serde_json::from_str(&node.connect().unwrap().words("LARDER STATUS JSON").unwrap().text()).unwrap()
 }
 
 fn words(client: &mut Client, line: &str) -> String {
@@ -155,7 +152,7 @@ fn add_groups(node: &Node) {
         assert_eq!(client.words(&format!("LARDER AFFINITY ADD {rule}")).unwrap().text(), "OK");
     }
     wait_until("the groups are active, and nothing moves", LIMIT * 2, || {
-        let status = status(node);
+        let status = node.status();
         let is_calm = status["migration_percent"].is_null() && status["moves"][0].is_null();
         if is_calm && has_groups(node) { Ok(()) } else { Err(status) }
     });
@@ -217,37 +214,6 @@ fn restart_all(cluster: &mut Cluster, signal: Signal, program: Option<&PathBuf>)
     cluster.wait_ready();
 }
 
-#[test]
-fn files_open_after_a_crash_in_the_middle_of_a_migration() {
-    const KEYS: i64 = 30_000;
-    let Some(earlier) = earlier() else { return };
-    for mode in [&["--save", ""], LOG] {
-        let old = NodeSite { program: Some(earlier.clone()), ..NodeSite::default() };
-        let mut cluster = Cluster::start_at(vec![old; 3], &[mode, &["--keys", "spread"]].concat());
-        let mut client = cluster[0].connect().unwrap();
-        let keys =
-            |first: i64, value: &str| (first..first + 1000).map(|key| format!(" key:{key}{value}")).collect::<String>();
-        (0..KEYS).step_by(1000).for_each(|first| _ = client.words(&format!("MSET{}", keys(first, " value"))).unwrap());
-        assert_eq!(client.words("LARDER AFFINITY ADD g key:1*").unwrap().text(), "OK");
-        wait_until("keys have moved", LIMIT, || {
-            let percent = status(&cluster[0])["migration_percent"].take();
-            let list = client.words("LARDER AFFINITY LIST JSON").unwrap().text();
-            (percent.as_f64() > Some(10.0) || list.contains("\"active\"")).then_some(()).ok_or(percent)
-        });
-        if mode != LOG {
-            assert_eq!(client.words("SAVE").unwrap().text(), "OK");
-        }
-        restart_all(&mut cluster, Signal::KILL, None);
-        for first in (0..KEYS).step_by(1000) {
-            let count = || match cluster[1].connect().unwrap().words(&format!("EXISTS{}", keys(first, ""))).unwrap() {
-                Value::Integer(count) => Ok(count),
-                reply => Err(format!("{reply:?}")),
-            };
-            assert_eq!(wait_until("the keys are served", LIMIT, count).0, 1000, "{mode:?}");
-        }
-    }
-}
-
 /// Until the upgrade is finished, each version opens the files of the other one.
 #[test]
 fn files_open_after_a_full_stop() {
@@ -305,9 +271,9 @@ fn five_nodes_are_upgraded_and_rolled_back_one_by_one_under_transactions() {
         check_tags(&cluster, step + 1);
         check_leases(&cluster, node);
         assert_eq!(contents(&mut client), before, "after step {step}");
-        assert!(has_groups(&cluster[node]) && status(&cluster[node])["level"] == 4, "after step {step}");
+        assert!(has_groups(&cluster[node]) && cluster[node].status()["level"] == 4, "after step {step}");
     }
-    assert!(status(&cluster[0])["transactions"]["committed"].as_u64() > Some(0), "transfers span partitions");
+    assert!(cluster[0].status()["transactions"]["committed"].as_u64() > Some(0), "transfers span partitions");
     let (done, text) = upgrade_at(&cluster[0], &[]);
     assert!(done && text.contains("all nodes are upgraded"), "{text}");
     let (done, text) = upgrade_at(&cluster[0], &["--finish"]);

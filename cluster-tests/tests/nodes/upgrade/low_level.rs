@@ -1,6 +1,6 @@
 //! Clusters below feature level 4: version 0.4 runs one on the recorded data directory of 0.2.
 
-use super::{LIMIT, LOG, earlier, status, upgrade_at};
+use super::{LIMIT, LOG, earlier, upgrade_at};
 use cluster_tests::process::{Node, NodeOptions, NodeSite, free_ports, wait_until};
 use larder_base::ids::{Incarnation, NodeName, NodeNo};
 use larder_base::topology::HostPort;
@@ -19,7 +19,7 @@ fn options(join: Option<&Node>, place: NodeSite) -> NodeOptions {
 }
 
 /// Three nodes of version 0.4 at level 3, to which that version raises older files.
-fn at_third_level(directory: &Path, earlier: &Path) -> [Node; 3] {
+pub fn at_third_level(directory: &Path, earlier: &Path) -> [Node; 3] {
     let (released, data) =
         (Path::new(env!("CARGO_MANIFEST_DIR")).join("../server/tests/released"), directory.join("data"));
     fs::create_dir(&data).unwrap();
@@ -33,11 +33,11 @@ fn at_third_level(directory: &Path, earlier: &Path) -> [Node; 3] {
         ["node-2", "node-3"].map(|name| Node::start(name, directory, options(Some(&first), site(None))));
     let mut nodes = [first, second, third];
     nodes.iter_mut().for_each(|node| _ = node.wait_ready(LIMIT));
-    assert_eq!(status(&nodes[0])["level"], 3);
+    assert_eq!(nodes[0].status()["level"], 3);
     nodes
 }
 
-fn restart(node: &mut Node, program: Option<&Path>) {
+pub fn restart(node: &mut Node, program: Option<&Path>) {
     node.set_program(program.map(Path::to_owned));
     node.start_again();
 }
@@ -49,7 +49,7 @@ fn assert_refuses(node: &mut Node) {
 
 fn assert_serves(node: &mut Node) {
     node.wait_ready(LIMIT);
-    assert_eq!(status(node)["level"], 4);
+    assert_eq!(node.status()["level"], 4);
     let mut client = node.connect().unwrap();
     assert_eq!(client.words("GET text").unwrap().text(), "hello world");
     assert_eq!(client.words("DBSIZE").unwrap().integer(), 49);
@@ -102,7 +102,7 @@ fn no_node_joins_a_running_cluster_until_its_upgrade_is_finished() {
     third.stop(LIMIT);
     restart(&mut third, None);
     assert_refuses(&mut third);
-    let seen = status(&first);
+    let seen = first.status();
     let versions: Vec<_> = seen["nodes"].as_array().unwrap().iter().map(|node| &node["version"]).collect();
     assert_eq!(versions, ["0.4.0"; 3], "neither has registered");
     assert_eq!(seen["level"], 3);
