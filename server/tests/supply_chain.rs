@@ -131,7 +131,8 @@ fn everything_here_is_under_our_licence() {
         let copied = ["vendor", "third_party", "third-party", "external"];
         assert!(!folder.split('/').any(|part| copied.contains(&part)), "{file} is a copy of others' work");
         let is_licence = ["licen", "copying", "notice"].iter().any(|word| name.to_lowercase().starts_with(word));
-        assert!(!is_licence || file == "LICENSE", "{file} is another licence");
+        let read = |file: &str| std::fs::read(root().join(file)).expect("a file");
+        assert!(!is_licence || read(file) == read("LICENSE"), "{file} is another licence");
         if name == "Cargo.toml" {
             let text = std::fs::read_to_string(root().join(file)).expect("a manifest");
             let ours = ["license = \"MIT\"", "license.workspace = true"];
@@ -157,7 +158,7 @@ fn search(folder: &Path, found: &mut Vec<String>) {
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         if path.is_dir() {
             // Skips what builds and test runs leave behind.
-            if !matches!(name.as_str(), "target" | "node_modules") && !name.starts_with('.') {
+            if !path.join("CACHEDIR.TAG").exists() && name != "node_modules" && !name.starts_with('.') {
                 search(&path, found);
             }
         } else if name.ends_with(".rs") {

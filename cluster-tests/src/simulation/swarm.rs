@@ -328,7 +328,7 @@ impl<'a> Focus<'a> {
             Some(nodes) => format!(" --zones {nodes}"),
             None => option("features", self.features.map(features)) + &option("faults", self.faults.map(faults)),
         };
-        format!("cargo run --profile test -p cluster-tests -- simulate{options} --seeds {seed} --trace")
+        format!("cargo run -p cluster-tests -- simulate{options} --seeds {seed} --trace")
     }
 }
 

@@ -1,7 +1,6 @@
 //! Deliberate panics in handlers, for tests. Without the feature `planted-bugs`, none of this is compiled in.
 //!
-//! The simulation sets an [`Injector`] for its thread. A process reads `LARDER_PANIC`: rules such as
-//! `getdel:before,lpush:edit`, each with the name of a command and a [`Stage`].
+//! Only code can set an [`Injector`], and `larder` has none that does: no setting, variable or command switches one on.
 
 use larder_protocol::Args;
 
@@ -31,23 +30,25 @@ pub struct Injected;
 mod switch {
     use super::{Args, Injected, Injector, Stage};
     use std::cell::Cell;
-    use std::sync::LazyLock;
+    use std::sync::OnceLock;
+
+    static PROCESS_INJECTOR: OnceLock<Injector> = OnceLock::new();
 
     thread_local! {
-        static INJECTOR: Cell<Injector> = const { Cell::new(by_environment) };
+        static INJECTOR: Cell<Injector> = const { Cell::new(of_process) };
         static ARMED: Cell<Option<Stage>> = const { Cell::new(None) };
     }
 
-    fn by_environment(name: &str, _: Args<'_>) -> Option<Stage> {
-        static RULES: LazyLock<Vec<(String, Stage)>> = LazyLock::new(|| {
-            let stages = [Stage::Before, Stage::Edit, Stage::After, Stage::Store, Stage::Ignore];
-            let rule = |rule: &str| {
-                let (name, stage) = rule.split_once(':')?;
-                Some((name.into(), stages.into_iter().find(|it| format!("{it:?}").eq_ignore_ascii_case(stage))?))
-            };
-            std::env::var("LARDER_PANIC").unwrap_or_default().split(',').filter_map(rule).collect()
-        });
-        RULES.iter().find(|(command, _)| command == name).map(|(_, stage)| *stage)
+    fn of_process(name: &str, args: Args<'_>) -> Option<Stage> {
+        PROCESS_INJECTOR.get()?(name, args)
+    }
+
+    /// Sets the injector of all threads that have none of their own.
+    ///
+    /// # Panics
+    /// If the process has one already.
+    pub fn set_process_injector(injector: Injector) {
+        assert!(PROCESS_INJECTOR.set(injector).is_ok(), "a process has one injector");
     }
 
     /// Sets the injector of this thread.
@@ -57,8 +58,12 @@ mod switch {
 
     /// Runs a command's handler with the panic that is chosen for it.
     pub fn around<E>(name: &str, args: Args<'_>, handler: impl FnOnce() -> Result<(), E>) -> Result<(), E> {
-        ARMED.set(INJECTOR.get()(name, args));
-        if ARMED.get() == Some(Stage::Ignore) {
+        let stage = INJECTOR.get()(name, args);
+        if stage.is_none() && ARMED.get().is_none() {
+            return handler();
+        }
+        ARMED.set(stage);
+        if stage == Some(Stage::Ignore) {
             return Ok(());
         }
         reach(Stage::Before);

@@ -181,6 +181,9 @@ impl Cluster {
                 std::process::id()
             ));
         }
+        if cfg!(debug_assertions) {
+            say(format_args!("This is a development build. To measure Larder, use:\n  cargo run --release -- dev"));
+        }
         let logs = self.directory.join("node-*.log");
         say(format_args!("Dashboard: http://{http}/\nLogs: {}\nCtrl-C stops all nodes.", logs.display()));
     }

@@ -40,7 +40,7 @@ struct File {
 }
 
 fn root() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap()
+    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap()
 }
 
 /// The repository's files with this extension, apart from build output and hidden directories.
@@ -50,7 +50,8 @@ fn files(extension: &str) -> Vec<File> {
         for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
             let (path, name) = (entry.path(), entry.file_name().to_string_lossy().into_owned());
             if entry.file_type().unwrap().is_dir() {
-                if !name.starts_with('.') && name != "target" && !path.join("CACHEDIR.TAG").exists() {
+                let is_output = path == root().join("target") || path.join("CACHEDIR.TAG").exists();
+                if !name.starts_with('.') && name != "node_modules" && !is_output {
                     directories.push(path);
                 }
             } else if path.extension().is_some_and(|found| found == extension) {
