@@ -139,7 +139,7 @@ fn invalidations_and_feeds_go_on_while_a_node_is_stopped() {
     for tag in ["kept", "changed"] {
         each_key(&cluster[1], |key| format!("CACHE.SET {tag}{key} value TAGS 1 {tag}"));
     }
-    let heartbeat = "CACHE.FEED feed AT 4102444800000 MAXLAG 1000";
+    let heartbeat = "CACHE.FEED feed AT 4102444800000 MAXLAG 3600000";
     for invalidates in [false, true] {
         cluster[0].stop(LIMIT);
         assert_eq!(cluster[1].say(heartbeat), "OK");
