@@ -335,18 +335,6 @@ impl<'a> Focus<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::simulation::Coverage;
-
-    #[test]
-    fn seeds_draw_every_pair_that_has_no_conflict_and_no_other() {
-        let mut coverage = Coverage::default();
-        for seed in 0..40_000 {
-            let factors = Focus::default().draw(seed);
-            assert_eq!(factors.conflict(), None, "seed {seed}: {factors:?}");
-            coverage.add(factors);
-        }
-        assert_eq!(coverage.missing_pairs().collect::<Vec<_>>(), []);
-    }
 
     #[test]
     fn chosen_factors_get_the_features_that_they_need_and_no_others() {

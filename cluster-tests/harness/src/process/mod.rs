@@ -45,6 +45,7 @@ pub use load::{Load, Problem, Report};
 pub use netns::{Network, NoNetwork};
 pub use node::{Node, NodeOptions, NodeSite, run_larder};
 pub use observe::View;
+pub use permit::Permit;
 pub use ports::{Ports, free_ports};
 pub use postgres::{Follow, Postgres};
 pub use redis::RedisServer;

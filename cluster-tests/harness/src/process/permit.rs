@@ -7,7 +7,7 @@ use parking_lot::{Condvar, Mutex};
 use std::collections::VecDeque;
 use std::thread::{self, ThreadId};
 
-const NODES_PER_CORE: usize = 4;
+const NODES_PER_CORE: usize = 6;
 
 static LEDGER: Mutex<Ledger> = Mutex::new(Ledger { running: Vec::new(), waiting: VecDeque::new() });
 static CHANGED: Condvar = Condvar::new();
@@ -26,15 +26,15 @@ impl Ledger {
     }
 }
 
-/// The permit to run one node.
-pub(super) struct Permit(ThreadId);
+/// The permit to run one node. Each [`Node`](super::Node) has one; a test takes them for nodes that a script starts.
+pub struct Permit(ThreadId);
 
 impl Permit {
     /// Waits until there is room for so many nodes.
     ///
     /// A test that already has nodes does not wait, since two such tests could wait for each other. Nor does a thread
     /// that a test has spawned, which is known by its lack of a name.
-    pub(super) fn acquire(nodes: usize) -> Vec<Self> {
+    pub fn acquire(nodes: usize) -> Vec<Self> {
         let nodes_max = NODES_PER_CORE * thread::available_parallelism().map_or(1, usize::from);
         let thread = thread::current();
         let mut ledger = LEDGER.lock();

@@ -1,7 +1,7 @@
 //! Runs the manual's example of a move from Redis to Larder and back.
 
 use super::{conclude, run, run_script_within};
-use cluster_tests::process::{Cluster, free_ports, larder_binary, leave_out};
+use cluster_tests::process::{Permit, free_ports, larder_binary, leave_out};
 use std::process::Command;
 use std::time::Duration;
 
@@ -10,8 +10,8 @@ fn no_job_and_no_write_is_lost_on_the_way_to_larder_and_back() {
     if let Err(reason) = run(Command::new("redis-server").arg("--version")) {
         return leave_out(&reason);
     }
-    // The script starts its own nodes. This keeps other tests' clusters from running beside them.
-    let _turn = Cluster::start(0, &[]);
+    // The script starts its own nodes.
+    let _permits = Permit::acquire(3);
     let (mut failed, mut missing) = (String::new(), String::new());
     let ports: Vec<_> = free_ports(13).iter().map(u16::to_string).collect();
     let larder = larder_binary().to_string_lossy();
