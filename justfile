@@ -6,9 +6,13 @@ default:
 
 # A local cluster of three nodes
 dev *args:
-    cargo run --release -- dev {{args}}
+    cargo dev {{args}}
 
-# Everything that a change must pass
+# Format, style and linters
+check *args:
+    .ci/check {{args}}
+
+# What every change must pass
 verify:
     .ci/run
 
@@ -21,13 +25,14 @@ fix:
 test crate="":
     cargo test {{ if crate == "" { "--workspace" } else { "-p " + crate } }}
 
-# The long suites
-test-long *args:
-    cargo test-long {{args}}
+# The tests that `verify` leaves out, or some parts of them
+test-long *parts:
+    .ci/long {{parts}}
 
 # Simulate fresh seeds and search for the rare planted bugs, for a time such as 30m or 2h
 soak duration *args:
-    cargo run --locked --profile test -p cluster-tests -- simulate-for {{quote(duration)}} {{args}}
+    cargo run --locked --config profile.dev.package.validit.debug-assertions=true \
+        -p cluster-tests -- simulate-for {{quote(duration)}} {{args}}
 
 # The files of a release, in target/dist; `just dist x86_64 aarch64` for both architectures
 dist *architectures:

@@ -45,7 +45,6 @@ fn planted_bugs_are_found() {
 }
 
 #[test]
-#[ignore = "takes minutes: `just soak` searches for these"]
 fn rare_planted_bugs_are_found() {
     find(RARE);
 }

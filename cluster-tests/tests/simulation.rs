@@ -7,7 +7,7 @@ use cluster_tests::simulation::{
 };
 use std::ops::Range;
 
-const SEEDS: Range<u64> = 0..48;
+const SEEDS: Range<u64> = 0..200;
 
 /// Runs seeds, and fails with the first one that violates an invariant.
 fn run(seeds: Range<u64>, focus: Focus<'_>) -> Report {
