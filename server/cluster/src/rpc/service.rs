@@ -1,4 +1,4 @@
-//! Numbers of the services that nodes offer each other over peer links. Number 9 is reserved: versions up to 0.3 use it.
+//! Numbers of the services that nodes offer each other over peer links. Number 9 is reserved: version 0.3 uses it.
 
 /// Messages of the partitions' Raft groups.
 pub const GROUP: u8 = 1;

@@ -123,8 +123,8 @@ impl Fence {
         error.map_or(Ok(()), |error| Err(self.endpoint.refusal(&error)))
     }
 
-    /// Runs commands at the marker's server, unless the marker has changed. They leave it at `next_value`. If the server
-    /// lacks the memory or a command for the transaction, that is the reply to each.
+    /// Runs commands at the marker's server, unless the marker has changed. They leave it at `next_value`. If the
+    /// server lacks the memory or a command for the transaction, that is the reply to each.
     async fn transact(&mut self, commands: Vec<Command>, next_value: Bytes) -> Result<Vec<Reply>> {
         let (count, sent, session) = (commands.len(), Instant::now(), self.session.take());
         let script = self.script(&commands);
