@@ -4,7 +4,7 @@
 use super::judge::{Event, Judge};
 use super::network::{below, chance};
 use super::node::Node;
-use super::runtime::{Sim, boot_ns, env, ms, sleep, spawn};
+use super::runtime::{Sim, boot_ns, current, env, ms, sleep, spawn};
 use larder_base::ids::NodeNo;
 use larder_cluster::disks::CheckpointUrgency;
 use larder_cluster::member::Member;
@@ -14,6 +14,7 @@ use larder_persist::checkpoint::FILE_NAME;
 use larder_persist::wal::{SyncMode, segments};
 use larder_replication::partition::{Partition, Role};
 use larder_replication::persistence_hooks::checkpoint_reader::CheckpointObstacle;
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -30,6 +31,8 @@ pub struct Disk {
     /// Whether the restart marker is lost whenever a process ends.
     loses_marker: bool,
     is_full: AtomicBool,
+    /// The true time at which `is_full` last changed.
+    space_changed_ns: Mutex<Option<u64>>,
     /// Whether periodic checkpoints do not finish.
     is_stalled: AtomicBool,
     /// Whether the node reaches no save point, and writes only the checkpoints that it is asked for.
@@ -92,6 +95,7 @@ impl Disk {
             persistence,
             loses_marker,
             is_full: false.into(),
+            space_changed_ns: Mutex::default(),
             is_stalled: false.into(),
             is_resting: false.into(),
             is_clean: false.into(),
@@ -109,6 +113,13 @@ impl Disk {
 
     pub fn set_full(&self, is_full: bool) {
         self.is_full.store(is_full, Ordering::Relaxed);
+        *self.space_changed_ns.lock() = Some(current().now_ns());
+    }
+
+    /// Whether leaders may refuse writes because of this disk. They learn of free space with the next heartbeats.
+    pub fn counts_as_full(&self) -> bool {
+        const NOTICED_NS: u64 = 500_000_000;
+        self.is_full() || self.space_changed_ns.lock().is_some_and(|at_ns| current().now_ns() < at_ns + NOTICED_NS)
     }
 
     pub fn stall_checkpoints(&self, is_stalled: bool) {

@@ -54,7 +54,8 @@ impl Cluster {
         loop {
             sleep(ms(50)).await;
             has_raised_limits = has_raised_limits || operator::relieve_stalled_migration(self);
-            let Some(reason) = self.unsettled_reason().or_else(|| self.unfinished_migration()) else { return Ok(()) };
+            let reason = self.unsettled_reason().or_else(|| self.unfinished_migration()).or_else(|| self.full_disk());
+            let Some(reason) = reason else { return Ok(()) };
             if self.network.judge.is_broken() {
                 return Ok(());
             }
@@ -148,6 +149,13 @@ impl Cluster {
             }
             sleep(ms(20)).await;
         }
+    }
+
+    /// This fault ends by its own timer, which may be later than the load.
+    fn full_disk(&self) -> Option<String> {
+        let is_full = |index: usize| self.disk(index).is_some_and(|disk| disk.counts_as_full());
+        let (_, no) = self.running().into_iter().find(|(index, _)| is_full(*index))?;
+        Some(format!("the disk of node {no} is full"))
     }
 
     fn unfinished_migration(&self) -> Option<String> {
