@@ -163,7 +163,9 @@ class Application:
         for thread in self.threads:
             thread.join(TIMEOUT_S)
         self.workers.append(self.start_worker("nightly"))
-        wait_until("the queues are empty", lambda: self.finished() and not any(queue.count for queue in self.queues))
+        # RQ abandons a job in the intermediate queue if its worker is interrupted between taking and starting it.
+        lists = [key for queue in self.queues for key in (queue.key, queue.intermediate_queue_key)]
+        wait_until("all jobs have started", lambda: self.finished() and not self.client.exists(*lists))
         for worker in self.workers:
             worker.interrupt()
         for worker in self.workers:
