@@ -309,8 +309,9 @@ fn many_clients_may_come_at_once() {
         clients.extend((0..200).map(|_| authority.connect(address, None)));
     }
     std::thread::scope(|scope| {
-        for some in clients.chunks_mut(50) {
-            scope.spawn(|| some.iter_mut().for_each(|client| client.ask(b"ping\r\n", b"+PONG\r\n")));
+        // A client that waited for the handshakes of others would use up the time that it has for its own.
+        for client in &mut clients {
+            scope.spawn(|| client.ask(b"ping\r\n", b"+PONG\r\n"));
         }
     });
 }
