@@ -17,7 +17,8 @@ class Upgrade(Release):
         members = self.settled(3)
         self.write_keys()
         load = Load(self, self.secrets, ("password", "operator", "sentinel", "token"))
-        for change in ("image.tag=earlier", "image.tag=present,config.credentials-grace=0"):
+        # The annotation replaces the pods even if both charts give them the same template.
+        for change in ("podAnnotations.chart=present", "image.tag=present,config.credentials-grace=0"):
             old = self.pods()
             self.upgrade(change)
             assert self.replaced(old).keys() == members.keys()
