@@ -27,7 +27,7 @@ EXPOSE 6379 7379 16379 8379
 # Liveness of this node alone. Readiness is /readyz on the HTTP port.
 HEALTHCHECK --interval=5s --timeout=3s --start-period=30s --retries=6 \
     CMD ["larder", "health"]
-# The node needs a cluster secret: docker run -e LARDER_CLUSTER_SECRET=... larder
+# A member of a cluster needs its secret: docker run -e LARDER_CLUSTER_SECRET=... larder
 # A node starts no child processes, so it can run as PID 1. SIGTERM starts a clean shutdown.
 STOPSIGNAL SIGTERM
 ENTRYPOINT ["larder"]

@@ -169,9 +169,12 @@ impl Cluster {
         let [one, other] = [first, last].map(|member| format!("{host}-p {}", member.ports.client));
         let login = if self.has_password { "  export REDISCLI_AUTH=PASSWORD\n" } else { "" };
         let http = at(first.ports.http);
+        // A program that cargo runs is not in PATH.
+        let program = std::env::args_os().next().unwrap_or_else(|| "larder".into());
+        let program = program.display();
         say(format_args!(
             "\nReady. In another terminal:\n{login}  redis-cli {one} SET greeting hello\n  \
-             redis-cli {other} GET greeting\n  larder status {one}\n  curl http://{http}/metrics"
+             redis-cli {other} GET greeting\n  {program} status {one}\n  curl http://{http}/metrics"
         ));
         if self.members.len() > 1 {
             say(format_args!(
