@@ -119,7 +119,7 @@ class Pod:
                 self.report(False)
                 if self.name not in self.kubelet.held:
                     self.start()
-            if not self.is_stale and time.monotonic() > refreshed + REFRESH_SECONDS:
+            if time.monotonic() > refreshed + REFRESH_SECONDS:
                 refreshed = time.monotonic()
                 for name in self.mounted:
                     self.volume(name)
@@ -201,7 +201,7 @@ class Pod:
         directory.mkdir(parents=True, exist_ok=True)
         if not files:
             os.chown(directory, self.user, self.user)
-        elif files != self.mounted.get(name):
+        elif files != self.mounted.get(name) and not self.is_stale:
             project(files, directory)
             self.mounted[name] = files
         return directory
