@@ -5,12 +5,12 @@ use super::judge::{Event, Judge};
 use super::network::{below, chance};
 use super::node::Node;
 use super::runtime::{Sim, boot_ns, current, env, ms, sleep, spawn};
-use larder_base::ids::NodeNo;
+use larder_base::ids::{NodeNo, PartitionId};
 use larder_cluster::disks::CheckpointUrgency;
 use larder_cluster::member::Member;
 use larder_cluster::replicas::recovery::inspection::{Inspection, OpenParams};
 use larder_metadata::MetadataState;
-use larder_persist::checkpoint::FILE_NAME;
+use larder_persist::checkpoint::{CheckpointFile, FILE_NAME};
 use larder_persist::wal::{SyncMode, segments};
 use larder_replication::partition::{Partition, Role};
 use larder_replication::persistence_hooks::checkpoint_reader::CheckpointObstacle;
@@ -220,13 +220,26 @@ impl Disk {
                 .is_some_and(|(group, last)| group.capture(last, Default::default(), false).is_none());
             let is_diverged = state.speculative_entry().is_some_and(|speculative| speculative.leader_id.term == 0);
             let is_unsaved = replicas.wal().is_some_and(|log| log.has_gap(id));
-            let has_items = is_solo || state.applied().is_some();
+            // The record that begins a generation may still be pending. Every write comes after it in the WAL.
+            let is_unwritten = replicas.wal().is_some()
+                && state.applied().is_some_and(|last| last.index == 1)
+                && !self.has_partition(id);
+            let has_items = (is_solo || state.applied().is_some()) && !is_unwritten;
             ended.push((
                 (id, generation, replicas.replica(id)),
                 has_items && !is_between && !is_diverged && !is_unsaved,
             ));
         }
         judge.on_event(&Event::Ended(&ended));
+    }
+
+    /// Whether the checkpoint or the WAL has anything of a partition.
+    fn has_partition(&self, id: PartitionId) -> bool {
+        let checkpoint = CheckpointFile::open(&self.path().join(FILE_NAME)).ok().flatten();
+        let log = segments(self.path()).expect("the disk works");
+        let mut records = log.iter().flat_map(|segment| segment.records().expect("the disk works"));
+        checkpoint.is_some_and(|file| file.section(id).is_some())
+            || records.any(|record| record.expect("the disk works").partition == id)
     }
 
     pub fn suffer(&self, harm: DiskDamage, earlier: &Backup) {
