@@ -42,6 +42,8 @@ fn run_scenario(scenario: &str, nodes: usize, flags: &[&str]) -> String {
 
 /// Kills a node other than `entry`, if possible the one that leads the most. A single node is killed and restarted.
 fn crash(cluster: &mut Cluster, entry: usize) {
+    // The load splits partitions, and a leader that fails while replicas move may leave a write UNCERTAIN.
+    cluster.wait_balanced();
     let leader = cluster.foremost_leader();
     let victim = if leader == entry { (entry + 1) % cluster.len() } else { leader };
     cluster[victim].kill();
