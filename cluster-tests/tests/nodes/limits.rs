@@ -226,7 +226,7 @@ fn a_node_knows_from_its_start_that_keys_are_together() {
                 _ => std::thread::yield_now(),
             }
         };
-        assert!(status.contains("keys together"), "{status}");
+        assert!(status.contains(", keys together"), "{status}");
         cluster.wait_ready();
     }
 }

@@ -134,7 +134,7 @@ fn keys_are_spread_again_so_that_a_fourth_node_gets_some() {
     counting.progress(100);
     wait_until("the fourth node holds replicas", LIMIT, || {
         let text = status(&mut client);
-        if !text.contains("keys together") && !text.contains("rebalancing") { Ok(()) } else { Err(text) }
+        if !text.contains(", keys together") && !text.contains("rebalancing") { Ok(()) } else { Err(text) }
     });
     load.progress(500);
     counting.progress(100);
@@ -149,7 +149,7 @@ fn keys_are_spread_again_so_that_a_fourth_node_gets_some() {
     load.progress(500);
     wait_until("keys are together on four nodes", LIMIT, || {
         let text = status(&mut client);
-        if text.contains("keys together") && text.contains("larder keys spread") { Ok(()) } else { Err(text) }
+        if text.contains(", keys together") && text.contains("larder keys spread") { Ok(()) } else { Err(text) }
     });
     counting.progress(100);
     load.progress(500);
@@ -197,7 +197,7 @@ fn keys_of_three_nodes_stay_spread_where_an_operator_says_so() {
         wait_until("partitions are merged again", LIMIT, || {
             assert_eq!(client.words("SINTER {a}x {b}x").unwrap().elements().len(), 0);
             let text = client.words("LARDER STATUS VERBOSE").unwrap().text();
-            if text.contains("keys together") { Ok(()) } else { Err(text) }
+            if text.contains(", keys together") { Ok(()) } else { Err(text) }
         });
     }
 }
@@ -353,7 +353,7 @@ fn every_node_is_a_master_of_merged_keys() {
     for node in 0..3 {
         wait_until("the node knows of the merge", LIMIT, || {
             let status = cluster[node].connect().unwrap().words("LARDER STATUS VERBOSE").unwrap().text();
-            status.contains("keys together").then_some(()).ok_or(status)
+            status.contains(", keys together").then_some(()).ok_or(status)
         });
         let address = SocketAddr::new(cluster[node].address().ip(), cluster[node].ports().cluster);
         assert_eq!(Client::connect(address, LIMIT).unwrap().words("INCR counter").unwrap().integer(), node as i64 + 1);

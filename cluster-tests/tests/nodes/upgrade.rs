@@ -313,7 +313,7 @@ fn merged_keys_of_the_earlier_version_spread_over_new_nodes() {
     for line in ["LARDER KEYS TOGETHER", "LARDER KEYS AUTO"] {
         assert_eq!(client.words(line).unwrap().text(), "OK");
     }
-    assert!(words(&mut client, "LARDER STATUS VERBOSE").contains("keys together"));
+    assert!(words(&mut client, "LARDER STATUS VERBOSE").contains(", keys together"));
     let before = contents(&mut client);
     restart_all(&mut cluster, Signal::TERM, None);
     assert!(upgrade_at(&cluster[0], &["--finish"]).0);
