@@ -5,6 +5,7 @@ use crate::collections::hash::HashMut;
 use crate::collections::inverse::Recorder;
 use crate::collections::{CollectionKind, Edit, StoredCollection, compact_ref, decoding, large_ref};
 use crate::containment::AbandonedEdit;
+use crate::snapshot::reader::Change;
 use crate::storage::arena::Ref;
 use crate::storage::items::{Content, Items, SCRATCH_BYTES_MAX};
 use crate::storage::overflow::Body;
@@ -101,25 +102,31 @@ impl Region {
         if self.items.heap.kind(at) != Some(kind) {
             return Err(WrongKind);
         }
-        self.save_pre_image(hash, at);
+        self.save_pre_image(hash, at, Change::InPlace);
+        let mut pre_image = self.take_pre_image(key);
         let at = self.items.make_editable(Found { place, at });
         let deadline = self.items.heap.deadline(at);
         let mut stored = self.items.take(at);
         let was_large = matches!(stored, StoredCollection::Large(_));
         let target = (self.database, hash, key);
         let recorder = self.undo.as_mut().map_or(Recorder::NONE, |log| log.before_edit(target, &stored, deadline));
+        let recorder = recorder.with(pre_image.as_deref_mut());
         let mut edited = Edit { recorder, ..Edit::new(&mut stored, seed, &self.limits, now) };
         edited.limit_inverses();
-        let result = match catch_unwind(AssertUnwindSafe(|| (edit(&mut edited), injection::reach(Stage::Edit)))) {
+        let result = catch_unwind(AssertUnwindSafe(|| (edit(&mut edited), injection::reach(Stage::Edit))));
+        let is_changed = edited.changed;
+        if let Some(image) = pre_image {
+            self.put_pre_image(key, image, (result.is_err() || stored.all_fields_expired(now)).then_some(&stored));
+        }
+        let result = match result {
             Ok((result, ())) => result,
             Err(panic) => {
-                let is_changed = edited.changed;
                 self.abandon_edit(AbandonedEdit { key, hash, found: Found { place, at }, kind, stored, is_changed });
                 resume_unwind(panic)
             }
         };
-        let touch = touch.filter(|_| edited.changed || !self.items.ignores_reads);
-        if edited.changed {
+        let touch = touch.filter(|_| is_changed || !self.items.ignores_reads);
+        if is_changed {
             changes::note(self.database, key, ChangeKind::Changed);
             self.signal(hash, key);
         } else if kind == CollectionKind::Stream {
@@ -135,17 +142,33 @@ impl Region {
                     None => large.drop_lazily(),
                 }
             }
-        } else if was_large && matches!(stored, StoredCollection::Large(_)) {
-            // The collection remains an overflow value, so the chunk does not change.
-            self.items.give_back(at, stored);
-            self.items.end_edit(at, touch);
-        } else if self.items.heap.overflow(at).is_some() {
-            self.items.give_back(at, stored);
-            self.items.write(Found { place, at }, key, Content::Kept, deadline, touch, |_| {});
         } else {
-            self.items.write_back(Found { place, at }, key, stored, deadline, touch);
+            self.store_edited(Found { place, at }, key, stored, was_large, deadline, touch);
         }
         Ok(Some(result))
+    }
+
+    /// Returns an edited collection to its item.
+    #[inline]
+    fn store_edited(
+        &mut self,
+        found: Found,
+        key: &[u8],
+        stored: StoredCollection,
+        was_large: bool,
+        deadline: Option<UnixMs>,
+        touch: Option<Tick>,
+    ) {
+        if was_large && matches!(stored, StoredCollection::Large(_)) {
+            // The collection remains an overflow value, so the chunk does not change.
+            self.items.give_back(found.at, stored);
+            self.items.end_edit(found.at, touch);
+        } else if self.items.heap.overflow(found.at).is_some() {
+            self.items.give_back(found.at, stored);
+            self.items.write(found, key, Content::Kept, deadline, touch, |_| {});
+        } else {
+            self.items.write_back(found, key, stored, deadline, touch);
+        }
     }
 
     #[inline]
@@ -230,7 +253,7 @@ impl Region {
         };
         changes::note(self.database, key, ChangeKind::Changed);
         let touch = touch.map(|tick| self.use_at(Some(tick)));
-        self.save_pre_image(hash, at);
+        self.save_pre_image(hash, at, Change::Any);
         let deadline = match deadline {
             Deadline::Keep => self.items.heap.deadline(at),
             Deadline::Clear => None,
@@ -258,7 +281,7 @@ impl Region {
         self.items.heap.kind(at)?;
         changes::note(self.database, key, ChangeKind::Removed);
         self.signal(hash, key);
-        self.save_pre_image(hash, at);
+        self.save_pre_image(hash, at, Change::Any);
         let at = self.items.make_editable(Found { place, at });
         let deadline = self.items.heap.deadline(at);
         let (mut stored, seed) = (self.items.take(at), self.seed());

@@ -8,7 +8,7 @@ use crate::databases::Others;
 use crate::eviction::recency::AccessTracking;
 use crate::lookup::LiveItem;
 use crate::miss_ratio::Lookups;
-use crate::snapshot::reader::DatabaseSnapshotReader;
+use crate::snapshot::reader::{Change, DatabaseSnapshotReader};
 use crate::storage::arena::Ref;
 use crate::storage::deadlines::Deadlines;
 use crate::storage::heap::Heap;
@@ -226,7 +226,7 @@ impl Region {
             return;
         };
         changes::note(self.database, key, ChangeKind::Changed);
-        self.save_pre_image(hash, at);
+        self.save_pre_image(hash, at, Change::Any);
         let deadline = match deadline {
             Deadline::Keep => self.items.heap.deadline(at),
             Deadline::Clear => None,
@@ -258,7 +258,7 @@ impl Region {
         changes::note_edit(self.database, key);
         self.signal(hash, key);
         let touch = touch.map(|tick| self.use_at(Some(tick)));
-        self.save_pre_image(hash, at);
+        self.save_pre_image(hash, at, Change::Any);
         let at = self.items.make_editable(Found { place, at });
         let deadline = self.items.heap.deadline(at);
         if let Some(log) = &mut self.undo {
@@ -283,7 +283,7 @@ impl Region {
         let Some(Found { place, at }) = self.items.find(hash, key) else { return false };
         changes::note(self.database, key, ChangeKind::Changed);
         self.signal(hash, key);
-        self.save_pre_image(hash, at);
+        self.save_pre_image(hash, at, Change::InPlace);
         if let Some(log) = &mut self.undo {
             log.before_deadline((self.database, hash, key), &self.items, at);
         }
@@ -342,7 +342,7 @@ impl Region {
             changes::note(self.database, key, how(&self.items.heap, at));
             self.signal_change(hash, key);
         }
-        self.save_pre_image(hash, at);
+        self.save_pre_image(hash, at, Change::Any);
         if let Some(log) = &mut self.undo {
             log.before_discard((self.database, hash, key), &mut self.items, at);
         }
@@ -365,17 +365,6 @@ impl Region {
         match &mut self.snapshot_reader {
             Some(snapshot_reader) => snapshot_reader.keep(old),
             None => Some(old),
-        }
-    }
-
-    /// Saves an item's pre-image to the open snapshot reader, if that still needs it. Must be called before the item
-    /// changes.
-    #[inline]
-    pub(super) fn save_pre_image(&mut self, hash: u64, at: Ref) {
-        if let Some(snapshot_reader) = &mut self.snapshot_reader
-            && !planted(Bug::SnapshotMissesPreImage)
-        {
-            snapshot_reader.before_change(hash, &self.items, at);
         }
     }
 

@@ -135,7 +135,7 @@ fn read_part(keyspace: &mut Keyspace, parts: &mut Vec<BytesMut>) -> bool {
 /// released.
 fn round(tested: &mut Bench, replica: &mut Bench, commands: &mut Commands) {
     let (image, mut parts) = (replica.keyspace.digest(), Vec::new());
-    let with_snapshot = commands.random.below(4) == 0;
+    let with_snapshot = commands.random.below(2) == 0;
     if with_snapshot {
         tested.keyspace.open_snapshot();
         read_part(&mut tested.keyspace, &mut parts);
@@ -153,6 +153,9 @@ fn round(tested: &mut Bench, replica: &mut Bench, commands: &mut Commands) {
     for _ in 0..10 {
         let command = commands.next();
         assert_eq!(run(tested, &command), run(replica, &command), "{}", command.line);
+        if with_snapshot {
+            read_part(&mut tested.keyspace, &mut parts);
+        }
     }
     tested.keyspace.release();
     if with_snapshot {

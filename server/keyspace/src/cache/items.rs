@@ -2,6 +2,7 @@
 
 use super::{Annotation, Invalidation, Metadata, PendingInvalidations, Sweep, Target};
 use crate::changes::{self, ChangeKind};
+use crate::snapshot::reader::Change;
 use crate::storage::arena::Ref;
 use crate::storage::heap::Heap;
 use crate::storage::items::Content;
@@ -91,7 +92,7 @@ impl Region {
     }
 
     fn write_metadata(&mut self, hash: u64, key: &[u8], found: Found, metadata: &Metadata) {
-        self.save_pre_image(hash, found.at);
+        self.save_pre_image(hash, found.at, Change::Any);
         let content = Annotated { value: Content::Kept, annotation: Some(metadata.annotation()) };
         self.items.write_annotated(found, key, content, metadata.deadline, None, |_| {});
     }
@@ -174,7 +175,7 @@ impl Region {
         }
         changes::note(self.database, key, ChangeKind::Expired);
         self.signal_change(hash, key);
-        self.save_pre_image(hash, found.at);
+        self.save_pre_image(hash, found.at, Change::Any);
         self.change_blessing(hash, found.at, false);
         self.write_metadata(hash, key, found, &metadata.into_stale());
         Some(ExpiryOutcome::Item)

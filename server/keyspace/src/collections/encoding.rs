@@ -19,7 +19,7 @@
 //! valid until the value changes. The concatenated fragments are the whole encoding.
 
 use super::bloom::Bloom;
-use super::hash::Body;
+use super::hash::{Body, HashRef, LargeHash};
 use super::list::ListRef;
 use super::set::SetRef;
 use super::sorted_set::SortedSetRef;
@@ -29,7 +29,7 @@ use larder_base::varint;
 use std::ops::ControlFlow;
 
 /// How many elements ahead are prefetched, so that encoding a large collection does not wait for memory at each
-/// element: a change of the collection may have to encode all of it, under the lock.
+/// element: removing the collection may have to encode all of it, under the lock.
 const AHEAD: usize = 16;
 
 /// How much of a value was encoded already.
@@ -40,9 +40,15 @@ pub(crate) struct Position {
     skip: usize,
 }
 
+impl Position {
+    pub(super) fn at(step: Step) -> Self {
+        Self { step, skip: 0 }
+    }
+}
+
 /// A unit of encoding. It is only interrupted when the fragment is full.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-enum Step {
+pub(super) enum Step {
     /// The header that precedes the elements. For values stored as plain bytes, the whole value.
     #[default]
     Head,
@@ -151,6 +157,30 @@ pub(crate) fn encode_part(value: ValueRef<'_>, position: &mut Position, room: us
     }
 }
 
+/// Appends the rest of the step at `position`, and returns the next step.
+pub(super) fn finish_step(value: ValueRef<'_>, position: Position, out: &mut Vec<u8>) -> Option<Step> {
+    write(value, position.step, &mut Sink { out, room: usize::MAX, skip: position.skip, taken: 0, is_cut: false })
+}
+
+/// Appends a field of a large hash, with its deadline if `is_timed`.
+pub(super) fn encode_field(hash: HashRef<'_>, place: usize, is_timed: bool, out: &mut Vec<u8>) {
+    if let Body::Large(hash) = hash.body() {
+        write_field(hash, place, is_timed, &mut Sink { out, room: usize::MAX, skip: 0, taken: 0, is_cut: false });
+    }
+}
+
+fn write_field(hash: &LargeHash, place: usize, is_timed: bool, sink: &mut Sink<'_>) -> Option<()> {
+    hash.prefetch_memory(place + AHEAD);
+    // Includes expired fields, because only a log entry removes them.
+    let (field, value, deadline) = hash.element(place)?;
+    sink.bytes(field);
+    sink.bytes(value);
+    if is_timed {
+        sink.varint(deadline.unwrap_or(0) as usize);
+    }
+    Some(())
+}
+
 /// Writes one step of a value and returns the next. A step beyond the end writes nothing; that only happens if the
 /// value was changed meanwhile.
 fn write(value: ValueRef<'_>, step: Step, sink: &mut Sink<'_>) -> Option<Step> {
@@ -170,14 +200,7 @@ fn write(value: ValueRef<'_>, step: Step, sink: &mut Sink<'_>) -> Option<Step> {
                 head(form, hash.len(), hash.len())
             }
             (Body::Large(hash), Step::Element(place)) => {
-                hash.prefetch_memory(place + AHEAD);
-                // Includes expired fields, because only a log entry removes them.
-                let (field, value, deadline) = hash.element(place)?;
-                sink.bytes(field);
-                sink.bytes(value);
-                if hash.is_timed() {
-                    sink.varint(deadline.unwrap_or(0) as usize);
-                }
+                write_field(hash, place, hash.is_timed(), sink)?;
                 Step::element(place + 1, hash.len())
             }
             _ => None,

@@ -3,9 +3,10 @@
 //! An inverse is physical: it restores the indexes of elements, the nodes of a list and the blocks of a stream, because
 //! random choices and approximate trims depend on them.
 
+use super::pre_image::PreImage;
 use super::small::SmallBytes;
 use super::{Edit, Large, StoredCollection, bloom, decoding, hash, json, large_ref, list, set, sorted_set, stream};
-use crate::HashSeed;
+use crate::{HashSeed, ValueRef};
 
 /// How many inverses a cleared list has room for at most.
 const SPARE_INVERSES_MAX: usize = 32;
@@ -58,12 +59,13 @@ impl Inverses {
         self.copy.take()
     }
 
-    /// Undoes the changes.
-    pub(crate) fn apply(&mut self, large: &mut Large) {
+    /// Undoes the changes. A pre-image has saved their units already, but must learn how the nodes of a list move.
+    pub(crate) fn apply(&mut self, large: &mut Large, pre_image: Option<&mut PreImage>) {
+        let mut recorder = Recorder::NONE.with(pre_image);
         for inverse in self.list.drain(..).rev() {
             match (inverse, &mut *large) {
                 (Inverse::Hash(inverse), Large::Hash(hash)) => hash.undo(inverse),
-                (Inverse::List(inverse), Large::List(list)) => list.undo(inverse),
+                (Inverse::List(inverse), Large::List(list)) => list.undo(inverse, &mut recorder),
                 (Inverse::Set(inverse), Large::Set(set)) => set.undo(inverse),
                 (Inverse::SortedSet(inverse), Large::SortedSet(set)) => set.undo(inverse),
                 (Inverse::Stream(inverse), Large::Stream(stream)) => stream.undo(inverse),
@@ -89,19 +91,44 @@ impl Inverses {
     }
 }
 
-/// Where an edit records its inverses, if it must.
-pub(crate) struct Recorder<'a>(Option<&'a mut Inverses>);
+/// Where an edit records its inverses, and saves what a snapshot reader still needs, if it must.
+pub(crate) struct Recorder<'a> {
+    inverses: Option<&'a mut Inverses>,
+    pub(super) pre_image: Option<&'a mut PreImage>,
+}
 
 impl<'a> Recorder<'a> {
-    pub(crate) const NONE: Self = Self(None);
+    pub(crate) const NONE: Self = Self { inverses: None, pre_image: None };
 
     pub(crate) fn of(inverses: &'a mut Inverses) -> Self {
-        Self(inverses.copy.is_none().then_some(inverses))
+        Self { inverses: inverses.copy.is_none().then_some(inverses), pre_image: None }
     }
 
     #[inline]
+    pub(crate) fn with(self, pre_image: Option<&'a mut PreImage>) -> Self {
+        Self { pre_image, ..self }
+    }
+
+    /// Must be called before the elements or nodes at these indexes change, move or are removed.
+    #[inline]
+    pub(super) fn before_change(&mut self, value: ValueRef<'_>, indexes: impl IntoIterator<Item = usize>) {
+        if let Some(image) = &mut self.pre_image {
+            indexes.into_iter().for_each(|index| image.save_element(value, index));
+        }
+    }
+
+    /// See [`PreImage::splice`].
+    #[inline]
+    pub(super) fn splice(&mut self, at: usize, removed: usize, added: usize) {
+        if let Some(image) = &mut self.pre_image {
+            image.splice(at, removed, added);
+        }
+    }
+
+    /// Whether inverses are recorded.
+    #[inline]
     pub(super) fn is_on(&self) -> bool {
-        self.0.is_some()
+        self.inverses.is_some()
     }
 
     #[inline]
@@ -113,7 +140,7 @@ impl<'a> Recorder<'a> {
 
     #[inline(never)]
     fn push(&mut self, inverse: Inverse) {
-        if let Some(inverses) = &mut self.0 {
+        if let Some(inverses) = &mut self.inverses {
             inverses.bytes += size_of::<Inverse>() + inverse.heap_bytes();
             inverses.list.push(inverse);
         }
@@ -121,14 +148,17 @@ impl<'a> Recorder<'a> {
 
     /// Whether a copy of a stream's producers must be recorded now. True at most once.
     pub(super) fn needs_producers(&mut self) -> bool {
-        self.0.as_mut().is_some_and(|inverses| !std::mem::replace(&mut inverses.has_producers, true))
+        self.inverses.as_mut().is_some_and(|inverses| !std::mem::replace(&mut inverses.has_producers, true))
     }
 }
 
 impl Edit<'_> {
     /// Saves a copy of the collection and ends the recording. Must be called before a change that has no inverse.
     pub(super) fn keep_copy(&mut self) {
-        if let (Some(inverses), StoredCollection::Large(large)) = (self.recorder.0.take(), &mut *self.stored) {
+        if let (Some(image), StoredCollection::Large(large)) = (self.recorder.pre_image.take(), &*self.stored) {
+            image.detach(large_ref(large));
+        }
+        if let (Some(inverses), StoredCollection::Large(large)) = (self.recorder.inverses.take(), &mut *self.stored) {
             inverses.copy = Some(large.replace_by_copy(self.seed));
         }
     }
@@ -136,7 +166,7 @@ impl Edit<'_> {
     /// Limits the memory of the inverses of a collection that is changed over and over.
     #[inline]
     pub(crate) fn limit_inverses(&mut self) {
-        if let (Some(inverses), StoredCollection::Large(large)) = (&self.recorder.0, &*self.stored)
+        if let (Some(inverses), StoredCollection::Large(large)) = (&self.recorder.inverses, &*self.stored)
             && inverses.bytes > 2 * large.bytes() + ALLOWANCE_BYTES
         {
             self.keep_copy();

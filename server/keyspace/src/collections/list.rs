@@ -9,6 +9,7 @@ pub use super::node::End;
 use super::node::Node;
 use super::small::SmallBytes;
 use super::{Edit, Large, StoredCollection, compact, form};
+use crate::ValueRef;
 use std::collections::VecDeque;
 use std::ops::Range;
 pub(super) use undo::Inverse;
@@ -59,7 +60,7 @@ impl LargeList {
 
     /// Appends a node with encoded entries.
     pub(super) fn push_node(&mut self, entries: &[u8], count: usize) {
-        self.put_node(self.nodes.len(), Node::of(entries, count));
+        self.put_node(self.nodes.len(), Node::of(entries, count), &mut { Recorder::NONE });
     }
 
     fn node_at(&self, end: End) -> Option<&Node> {
@@ -70,7 +71,8 @@ impl LargeList {
     }
 
     /// Calls `change` to change a node, and updates the memory accounting.
-    fn change<R>(&mut self, number: usize, change: impl FnOnce(&mut Node) -> R) -> R {
+    fn change<R>(&mut self, number: usize, recorder: &mut Recorder<'_>, change: impl FnOnce(&mut Node) -> R) -> R {
+        recorder.before_change(ValueRef::List(ListRef::Large(self)), [number]);
         let node = &mut self.nodes[number];
         let (bytes, count) = (node.bytes(), node.count());
         let result = change(node);
@@ -79,7 +81,8 @@ impl LargeList {
         result
     }
 
-    fn put_node(&mut self, number: usize, node: Node) {
+    fn put_node(&mut self, number: usize, node: Node, recorder: &mut Recorder<'_>) {
+        recorder.splice(number, 0, 1);
         if self.nodes.is_empty() {
             self.nodes.reserve_exact(1);
         }
@@ -91,6 +94,8 @@ impl LargeList {
     /// Removes several nodes at once, so that those behind them are moved only once.
     fn drop_nodes(&mut self, numbers: Range<usize>, recorder: &mut Recorder<'_>) {
         let first = numbers.start;
+        recorder.before_change(ValueRef::List(ListRef::Large(self)), numbers.clone());
+        recorder.splice(first, numbers.len(), 0);
         for node in self.nodes.drain(numbers) {
             self.node_bytes -= node.bytes();
             self.length -= node.count();
@@ -116,13 +121,13 @@ impl LargeList {
         if self.node_at(end).is_none_or(|node| !node.has_room(bytes.len(), limit)) {
             if !self.nodes.is_empty() {
                 let full = self.number(end);
-                self.change(full, Node::seal);
+                self.change(full, recorder, Node::seal);
             }
             let at = if end == End::Left { 0 } else { self.nodes.len() };
-            self.put_node(at, Node::default());
+            self.put_node(at, Node::default(), recorder);
         }
         let number = self.number(end);
-        self.change(number, |node| node.push(end, &listpack::entry(bytes)));
+        self.change(number, recorder, |node| node.push(end, &listpack::entry(bytes)));
         recorder.record(|| Inverse::Pushed(end));
     }
 
@@ -133,7 +138,7 @@ impl LargeList {
             return self.drop_nodes(number..number + 1, recorder);
         }
         recorder.record(|| Inverse::Popped(end, SmallBytes::new(self.nodes[number].entry_at(end))));
-        self.change(number, |node| node.pop(end));
+        self.change(number, recorder, |node| node.pop(end));
     }
 
     /// The node that has element `index`, and the element's index in it. Searches from the nearer end.
@@ -534,6 +539,7 @@ impl LargeList {
         let mut kept = 0;
         self.nodes.retain(|node| {
             if node.count() == 0 {
+                recorder.splice(kept, 1, 0);
                 recorder.record(|| Inverse::Dropped(kept, Node::default()));
                 return false;
             }

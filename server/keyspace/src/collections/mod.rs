@@ -26,6 +26,7 @@ pub mod limits;
 pub mod list;
 pub mod listpack;
 mod node;
+pub(crate) mod pre_image;
 pub mod set;
 mod small;
 pub mod sorted_set;
@@ -270,7 +271,7 @@ pub struct Edit<'a> {
     /// Hash fields with a deadline up to this instant count as absent.
     pub(crate) now: UnixMs,
     pub(crate) changed: bool,
-    /// Receives the inverses of the changes. It is only on for a collection that was large before the edit.
+    /// Learns of the changes. It is only on for a collection that was large before the edit.
     pub(crate) recorder: Recorder<'a>,
 }
 

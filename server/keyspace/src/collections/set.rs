@@ -5,7 +5,7 @@ use super::inverse::Recorder;
 use super::listpack::{self, Element, Elements, Needle};
 use super::small::SmallBytes;
 use super::{Edit, Large, StoredCollection, compact, form};
-use crate::HashSeed;
+use crate::{HashSeed, ValueRef};
 use larder_base::decimal::parse_i64;
 
 pub struct Member(SmallBytes);
@@ -75,6 +75,7 @@ impl LargeSet {
     }
 
     fn remove_at(&mut self, place: u32, recorder: &mut Recorder<'_>) {
+        recorder.before_change(ValueRef::Set(SetRef::Large(self)), [place as usize, self.len() - 1]);
         let member = self.0.remove(place);
         recorder.record(|| Inverse::Removed(place, member));
     }

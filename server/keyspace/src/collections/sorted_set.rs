@@ -6,7 +6,7 @@ use super::listpack::{self, Element, Elements, Needle};
 use super::small::SmallBytes;
 use super::tree::{Tree, TreeEntry, order_bits};
 use super::{Edit, Large, StoredCollection, compact, form};
-use crate::HashSeed;
+use crate::{HashSeed, ValueRef};
 use std::cmp::Ordering;
 
 pub struct ScoredMember {
@@ -143,6 +143,7 @@ impl LargeSortedSet {
         if old == score {
             return Scoring::Same;
         }
+        recorder.before_change(ValueRef::SortedSet(SortedSetRef::Large(self)), [place as usize]);
         self.rescore(place, score);
         recorder.record(|| Inverse::Scored(place, old));
         Scoring::Updated
@@ -156,6 +157,7 @@ impl LargeSortedSet {
 
     fn remove(&mut self, member: &[u8], recorder: &mut Recorder<'_>) -> bool {
         let Some(place) = self.members.find(member) else { return false };
+        recorder.before_change(ValueRef::SortedSet(SortedSetRef::Large(self)), [place as usize, self.len() - 1]);
         let scored = self.remove_at(place);
         recorder.record(|| Inverse::Removed(place, scored));
         true

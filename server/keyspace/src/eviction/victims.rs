@@ -7,6 +7,7 @@ use super::recency::AccessTracking;
 use super::unevictable::{DRAWS, bytes_without_ttl};
 use crate::miss_ratio::shadow::ShadowCaches;
 use crate::miss_ratio::{Event, Lookups, Tap};
+use crate::snapshot::reader::Change;
 use crate::storage::arena::Ref;
 use crate::storage::heap::Heap;
 use crate::storage::items::Items;
@@ -106,7 +107,7 @@ impl Keyspace {
         let (hash, region) = (self.hash(key), self.of_mut(key));
         let Some(Found { at, .. }) = region.items.find(hash, key) else { return false };
         region.signal_change(hash, key);
-        region.save_pre_image(hash, at);
+        region.save_pre_image(hash, at, Change::InPlace);
         region.change_blessing(hash, at, is_blessed);
         true
     }

@@ -189,15 +189,16 @@ impl SnapshotLoader {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::collections::CollectionKind;
     use crate::collections::encoding::Position;
     use crate::collections::hash::HashMut;
     use crate::collections::list::{End, ListMut};
     use crate::collections::set::SetMut;
     use crate::collections::sorted_set::SortedSetMut;
     use crate::collections::stream::{StreamId, StreamMut};
+    use crate::collections::{CollectionKind, Edit};
     use crate::snapshot::part;
     use bytes::BytesMut;
+    use larder_base::random::SplitMix;
 
     const SEED: HashSeed = HashSeed([9; 16]);
     const COUNT: u64 = 3000;
@@ -289,6 +290,74 @@ mod tests {
             assert!(before.iter().all(|facts| facts.is_some_and(|(last_access, _)| last_access < 100)));
             assert_eq!(copy.next_deadline(), Some(77));
         }
+    }
+
+    /// Changes an element of each large collection of [`filled`], adds one and removes one.
+    fn edit_each(keyspace: &mut Keyspace, random: &mut SplitMix) {
+        let [changed, removed] = [(); 2].map(|()| format!("element:{}", random.below(COUNT as usize)).into_bytes());
+        let (new, index) = (random.below(1 << 40).to_string().into_bytes(), random.below(COUNT as usize / 2));
+        let mut edit = |key: &[u8], kind, edit: &dyn Fn(&mut Edit<'_>)| {
+            keyspace.edit_collection(key, 0, kind, false, None, edit).expect("its kind").expect("it is there");
+        };
+        edit(b"set", CollectionKind::Set, &|edit| _ = (SetMut(edit).remove(&removed), SetMut(edit).add(&new)));
+        edit(b"hash", CollectionKind::Hash, &|edit| {
+            let mut hash = HashMut(edit);
+            _ = (hash.set(&changed, b"other"), hash.remove(&removed), hash.set(&new, b"new"));
+        });
+        edit(b"sorted", CollectionKind::SortedSet, &|edit| {
+            let mut set = SortedSetMut(edit);
+            _ = (set.set(&changed, 0.5), set.remove(&removed), set.set(&new, 1.0));
+        });
+        edit(b"list", CollectionKind::List, &|edit| {
+            ListMut(edit).insert(index, &new);
+            ListMut(edit).pop(End::Left, |_| ());
+        });
+        let id = StreamId::new(COUNT + keyspace.len() as u64, 0);
+        keyspace.set_string(&new, b"", Deadline::Clear, None);
+        let push = |edit: &mut Edit<'_>| StreamMut(edit).push(id, &[(b"field", &new)]);
+        keyspace.edit_collection(b"stream", 0, CollectionKind::Stream, false, None, push).unwrap();
+    }
+
+    #[test]
+    fn edits_between_parts_leave_the_snapshot_as_it_was() {
+        for seed in 0..8 {
+            let (mut keyspace, mut random) = (filled(), SplitMix::new(seed));
+            let (digest, mut arriving, mut more) = (keyspace.digest(), SnapshotLoader::new(SEED), true);
+            keyspace.open_snapshot();
+            for number in 0.. {
+                if number >= 50 * seed && (number < 350 || seed % 2 == 0) {
+                    keyspace.savepoint();
+                    edit_each(&mut keyspace, &mut random);
+                    if random.below(3) == 0 {
+                        keyspace.rollback()
+                    } else {
+                        keyspace.release()
+                    };
+                } else if number == 350 {
+                    [&b"set"[..], b"hash", b"sorted", b"list", b"stream"]
+                        .iter()
+                        .for_each(|key| _ = keyspace.remove(key));
+                }
+                if !more {
+                    break;
+                }
+                let mut part = BytesMut::new();
+                more = keyspace.read_snapshot_part(2000, &mut part);
+                arriving.load(&part, 100).unwrap();
+            }
+            keyspace.check_invariants();
+            assert_eq!(arriving.finish().unwrap().digest(), digest, "seed {seed}");
+        }
+    }
+
+    #[test]
+    fn an_edit_saves_only_what_it_changes() {
+        let mut keyspace = filled();
+        keyspace.open_snapshot();
+        edit_each(&mut keyspace, &mut SplitMix::new(0));
+        // The pending entries of the stream are saved at once, with 33 bytes each.
+        let (saved, pending) = (keyspace.snapshot_reader_bytes(), (2 * 33 * COUNT as usize).next_power_of_two());
+        assert!(saved < pending + 48 * 1024, "{saved} of {} bytes", keyspace.memory_bytes());
     }
 
     /// The fragments of a value, each encoded as an item of a snapshot part.

@@ -6,14 +6,16 @@ pub mod part;
 pub mod reader;
 
 use crate::cache::Annotation;
-use crate::collections::StoredCollection;
-use crate::storage::arena::CHUNK_BYTES_MAX;
+use crate::collections::pre_image::PreImage;
+use crate::collections::{StoredCollection, large_ref};
+use crate::storage::arena::{CHUNK_BYTES_MAX, Ref};
 use crate::storage::table::Found;
 use crate::store::Region;
 use crate::{Annotated, Deadline, Keyspace, compression};
 use digest_scan::{Cursor, DigestScan};
 use larder_base::ids::DatabaseNo;
-use reader::DatabaseSnapshotReader;
+use larder_base::planted::{Bug, planted};
+use reader::{Change, DatabaseSnapshotReader};
 use siphasher::sip::SipHasher13;
 use std::hash::Hasher;
 
@@ -73,6 +75,34 @@ impl Region {
         held
     }
 
+    /// Saves an item's pre-image to the open snapshot reader, if that still needs it. Must be called before the item
+    /// changes.
+    #[inline]
+    pub(crate) fn save_pre_image(&mut self, hash: u64, at: Ref, change: Change) {
+        if let Some(snapshot_reader) = &mut self.snapshot_reader
+            && !planted(Bug::SnapshotMissesPreImage)
+        {
+            snapshot_reader.before_change(hash, &self.items, at, change);
+        }
+    }
+
+    /// The pre-image to which an edit of the collection at `key` must report. It has to be put back afterwards.
+    #[inline]
+    pub(crate) fn take_pre_image(&mut self, key: &[u8]) -> Option<Box<PreImage>> {
+        self.snapshot_reader.as_mut()?.take_pre_image(key)
+    }
+
+    /// Puts a pre-image back. `leaving` is its collection, if that may not stay in its item.
+    #[cold]
+    pub(crate) fn put_pre_image(&mut self, key: &[u8], mut image: Box<PreImage>, leaving: Option<&StoredCollection>) {
+        if let Some(StoredCollection::Large(large)) = leaving {
+            image.detach(large_ref(large));
+        }
+        if let Some(snapshot_reader) = &mut self.snapshot_reader {
+            snapshot_reader.put_pre_image(key, image);
+        }
+    }
+
     /// Stores a string that was assembled from fragments, without copying a long one again.
     fn set_owned(&mut self, key: &[u8], mut value: Vec<u8>, annotation: Annotation<'_>, deadline: Deadline) {
         let hash = self.hash(key);
@@ -100,6 +130,11 @@ impl Keyspace {
     /// The memory that the open snapshot reader holds, and will free as it advances.
     pub fn snapshot_reader_bytes(&self) -> usize {
         self.all().flat_map(Region::snapshot_readers).map(DatabaseSnapshotReader::bytes).sum()
+    }
+
+    /// The part of that which is the pre-image of a single value.
+    pub fn largest_pre_image_bytes(&self) -> usize {
+        self.all().flat_map(Region::snapshot_readers).map(DatabaseSnapshotReader::largest_bytes).max().unwrap_or(0)
     }
 
     /// Opens a snapshot reader on the current items of all databases. They can be read in parts while the keyspace

@@ -90,11 +90,21 @@ pub(super) fn write_item(
             out.put_slice(&metadata.bytes);
         }
     }
+    write_pair(out, key, value);
+    more
+}
+
+/// Appends a later fragment of a collection.
+pub(super) fn write_continuation(out: &mut impl BufMut, key: &[u8], fragment: &[u8], more: bool) {
+    out.put_u8(KIND_COLLECTION | CONTINUED | if more { UNFINISHED } else { 0 });
+    write_pair(out, key, fragment);
+}
+
+fn write_pair(out: &mut impl BufMut, key: &[u8], value: &[u8]) {
     write_varint(out, key.len() as u64);
     write_varint(out, value.len() as u64);
     out.put_slice(key);
     out.put_slice(value);
-    more
 }
 
 /// An item, or a fragment of one, read from a snapshot part.

@@ -6,10 +6,9 @@
 //! shrinks.
 //!
 //! A long value is read in fragments, each of which fills the rest of a snapshot part. The reader remembers its
-//! position in the value, which is valid until the value changes. Before a change, the rest of the value is written to
-//! the backlog, also in fragments. This happens synchronously under the caller's lock, as does saving a long value that
-//! has not been read at all. It is the only pause that grows with the size of a value, and happens at most once for
-//! each value that is written during a snapshot.
+//! position in the value, which is valid until the value changes. A large collection that is edited in place gets a
+//! [`PreImage`], which saves only the elements that change. Before any other change, the rest of the value is written
+//! to the backlog, under the caller's lock. That is the only pause that grows with the size of a value.
 //!
 //! When the database is flushed, the reader keeps the old items and reads the rest from them. When databases are
 //! swapped, a reader stays with its items, and writes them under the number that the database had when the reader was
@@ -19,6 +18,7 @@ use super::part;
 use crate::ItemRef;
 use crate::cache::{Metadata, PendingInvalidations};
 use crate::collections::encoding::Position;
+use crate::collections::pre_image::PreImage;
 use crate::compression::{CompressedValue, Dictionary};
 use crate::memory::prefetch::prefetch;
 use crate::storage::arena::Ref;
@@ -54,6 +54,16 @@ impl Default for WriteSizes {
 
 /// The estimated memory overhead of a recorded key.
 const NOTE_BYTES: usize = 64;
+/// The length of the first fragment of a collection that gets a [`PreImage`]. It carries the item's metadata.
+const FIRST_FRAGMENT_BYTES: usize = 64;
+
+/// What is about to happen to an item.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Change {
+    /// A large collection stays in the item, and reports its changes to its [`PreImage`].
+    InPlace,
+    Any,
+}
 
 #[derive(Default)]
 pub(crate) struct DatabaseSnapshotReader {
@@ -70,6 +80,11 @@ pub(crate) struct DatabaseSnapshotReader {
     compressed_backlog: Vec<CompressedPreImage>,
     backlog_bytes: usize,
     backlog_capacity: usize,
+    /// The largest pre-image that was written to the backlog since it was last empty.
+    largest_bytes: usize,
+    /// The pre-images of collections that were edited in place, by key. The cursor rests until they are read.
+    edited: BTreeMap<Box<[u8]>, Box<PreImage>>,
+    edited_bytes: usize,
     /// The partly read item. Its key is recorded, and the cursor is at its hash.
     begun: Option<PartlyReadItem>,
     /// The old items, if the database was flushed.
@@ -131,13 +146,23 @@ impl DatabaseSnapshotReader {
 
     /// The size of the pre-images that have not been read yet.
     pub(crate) fn backlog_bytes(&self) -> usize {
-        self.backlog_bytes
+        self.backlog_bytes + self.edited_bytes
+    }
+
+    pub(crate) fn largest_bytes(&self) -> usize {
+        let edited = self.edited.values().map(|image| image.copied_bytes());
+        edited.fold(self.largest_bytes.min(self.backlog_capacity), usize::max)
     }
 
     pub(crate) fn bytes(&self) -> usize {
         let begun = self.begun.as_ref().map_or(0, |begun| begun.key.len());
         let pending = self.pending.as_ref().map_or(0, |pending| pending.bytes());
-        self.backlog_capacity + self.noted_bytes + begun + pending + self.old.as_ref().map_or(0, Items::bytes)
+        self.backlog_capacity
+            + self.edited_bytes
+            + self.noted_bytes
+            + begun
+            + pending
+            + self.old.as_ref().map_or(0, Items::bytes)
     }
 
     /// Whether the snapshot reader must save an item with this hash before it changes.
@@ -155,11 +180,22 @@ impl DatabaseSnapshotReader {
     }
 
     /// Saves the item's pre-image if necessary. Must be called before an item is changed or removed.
-    pub(crate) fn before_change(&mut self, hash: u64, items: &Items, at: Ref) {
+    pub(crate) fn before_change(&mut self, hash: u64, items: &Items, at: Ref, change: Change) {
         if !self.is_ahead(hash) {
             return;
         }
         let key = items.heap.key(at);
+        if change == Change::Any
+            && let Some(mut image) = self.take_pre_image(key)
+        {
+            let mut buffer = Vec::new();
+            let value = items.heap.item(at).read(&mut buffer).value;
+            return self.write_to_backlog(|block, room| {
+                let (fragment, more) = image.read(Some(value), room);
+                part::write_continuation(block, key, &fragment, more);
+                more
+            });
+        }
         let mut position = match self.begun.take_if(|begun| begun.is(hash, key)) {
             Some(begun) => begun.position,
             None if self.is_noted(hash, key) => return,
@@ -184,8 +220,39 @@ impl DatabaseSnapshotReader {
             self.backlog_capacity += image.bytes();
             return self.compressed_backlog.push(image);
         }
-        let (item, block_bytes) = (item.read(&mut buffer), self.sizes.block_bytes);
-        let mut more = true;
+        let item = item.read(&mut buffer);
+        if change == Change::Any || !PreImage::suits(item.value) {
+            return self
+                .write_to_backlog(|block, room| part::write_item(block, key, (item, &metadata), &mut position, room));
+        }
+        let mut more = false;
+        self.write_to_backlog(|block, _| {
+            more = part::write_item(block, key, (item, &metadata), &mut position, FIRST_FRAGMENT_BYTES);
+            false
+        });
+        if more {
+            self.put_pre_image(key, Box::new(PreImage::new(item.value, position)));
+        }
+    }
+
+    /// Takes the pre-image of a collection for the time of an edit.
+    pub(crate) fn take_pre_image(&mut self, key: &[u8]) -> Option<Box<PreImage>> {
+        let image = if self.old.is_none() { self.edited.remove(key) } else { None }?;
+        self.edited_bytes -= key.len() + image.bytes();
+        Some(image)
+    }
+
+    pub(crate) fn put_pre_image(&mut self, key: &[u8], image: Box<PreImage>) {
+        self.edited_bytes += key.len() + image.bytes();
+        self.edited.insert(key.into(), image);
+    }
+
+    /// Calls `write` with a block and the room for a fragment, until it returns false.
+    fn write_to_backlog(&mut self, mut write: impl FnMut(&mut Vec<u8>, usize) -> bool) {
+        if self.backlog.is_empty() {
+            self.largest_bytes = 0;
+        }
+        let (block_bytes, capacity_before, mut more) = (self.sizes.block_bytes, self.backlog_capacity, true);
         while more {
             if self.backlog.back().is_none_or(|block| block.len() >= block_bytes) {
                 self.backlog.push_back(Vec::with_capacity(block_bytes));
@@ -193,10 +260,14 @@ impl DatabaseSnapshotReader {
             }
             let block = self.backlog.back_mut().expect("the backlog has a block");
             let (before, capacity) = (block.len(), block.capacity());
-            more = part::write_item(block, key, (item, &metadata), &mut position, block_bytes);
+            more = write(block, block_bytes);
+            if block.len() >= block_bytes {
+                block.shrink_to_fit();
+            }
             self.backlog_bytes += block.len() - before;
             self.backlog_capacity += block.capacity() - capacity;
         }
+        self.largest_bytes = self.largest_bytes.max(self.backlog_capacity - capacity_before);
     }
 
     /// Must be called before an item is added.
@@ -230,6 +301,8 @@ impl DatabaseSnapshotReader {
                 self.backlog_bytes -= image.bytes();
                 self.backlog_capacity -= image.bytes();
                 image.write(out);
+            } else if let Some((key, image)) = self.edited.pop_first() {
+                self.read_pre_image(items, &key, image, end, out);
             } else if let Some(begun) = self.begun.take() {
                 self.read_next_fragment(items, begun, end, out);
             } else if let Some(from) = self.cursor {
@@ -245,6 +318,25 @@ impl DatabaseSnapshotReader {
     /// The number of bytes of an item that may be appended to the current snapshot part.
     fn room(&self, end: usize, out: &bytes::BytesMut) -> usize {
         end.saturating_sub(out.len()).max(self.sizes.fragment_bytes_min)
+    }
+
+    /// Reads the next fragment of a collection that was edited in place.
+    fn read_pre_image(
+        &mut self,
+        live: &Items,
+        key: &[u8],
+        mut image: Box<PreImage>,
+        end: usize,
+        out: &mut bytes::BytesMut,
+    ) {
+        self.edited_bytes -= key.len() + image.bytes();
+        let (items, mut buffer) = (self.old.as_ref().unwrap_or(live), Vec::new());
+        let item = items.find(items.heap.hash(key), key).map(|found| items.heap.item(found.at));
+        let (fragment, more) = image.read(item.map(|item| item.read(&mut buffer).value), self.room(end, out));
+        part::write_continuation(out, key, &fragment, more);
+        if more {
+            self.put_pre_image(key, image);
+        }
     }
 
     /// Reads the next fragment of an item.
@@ -325,6 +417,7 @@ impl DatabaseSnapshotReader {
         let noted: usize = self.noted.values().flatten().map(|key| key.len() + NOTE_BYTES).sum();
         let begun = self.begun.as_ref().map_or(0, |begun| begun.key.len());
         let pending = self.pending.as_ref().map_or(0, |pending| pending.bytes());
-        compressed + backlog + noted + begun + pending + self.old.as_mut().map_or(0, Items::check)
+        let edited: usize = self.edited.iter().map(|(key, image)| key.len() + image.bytes()).sum();
+        compressed + backlog + edited + noted + begun + pending + self.old.as_mut().map_or(0, Items::check)
     }
 }

@@ -384,7 +384,9 @@ impl Region {
         if !record.inverses.is_empty() {
             let mut stored = self.items.take(at);
             let StoredCollection::Large(large) = &mut stored else { unreachable!("only large ones have inverses") };
-            record.inverses.apply(large);
+            let mut pre_image = self.take_pre_image(key);
+            record.inverses.apply(large, pre_image.as_deref_mut());
+            pre_image.into_iter().for_each(|image| self.put_pre_image(key, image, None));
             self.items.give_back(at, stored);
             self.items.end_edit(at, None);
         }

@@ -1,12 +1,13 @@
 //! Large hashes: the fields, and separately the deadlines of those that have one.
 
+use super::HashRef;
 use super::deadlines::FieldDeadlines;
-use crate::HashSeed;
 use crate::changes;
 use crate::collections::dense::{Dense, NamedElement};
 use crate::collections::inverse::Recorder;
 use crate::collections::listpack::Element;
 use crate::collections::small::SmallBytes;
+use crate::{HashSeed, ValueRef};
 use larder_base::clock::UnixMs;
 
 pub(super) struct Field {
@@ -155,6 +156,7 @@ impl LargeHash {
 
     /// Records the value and deadline of a field, before either changes.
     pub(super) fn record_field(&self, place: u32, recorder: &mut Recorder<'_>) {
+        recorder.before_change(ValueRef::Hash(HashRef::large(self)), [place as usize]);
         recorder.record(|| Inverse::Changed(place, self.fields.at(place).value.clone(), self.deadline(place)));
     }
 
@@ -176,6 +178,7 @@ impl LargeHash {
 
     pub(super) fn remove_at(&mut self, place: u32, recorder: &mut Recorder<'_>) {
         let last = self.len() as u32 - 1;
+        recorder.before_change(ValueRef::Hash(HashRef::large(self)), [place as usize, last as usize]);
         let Field { name, value } = self.fields.remove(place);
         recorder.record(|| Inverse::Removed { place, name, value, deadline: self.deadline(place) });
         self.set_deadline(place, None);

@@ -43,7 +43,7 @@ impl LargeList {
         edit: impl FnOnce(&mut Node) -> R,
     ) -> R {
         let old = recorder.is_on().then(|| self.nodes[number].clone());
-        let result = self.change(number, edit);
+        let result = self.change(number, recorder, edit);
         if let Some(old) = old {
             let splice = Splice::between(old.entries(), self.nodes[number].entries());
             recorder.record(|| Inverse::Changed { number, count: old.count(), splice });
@@ -53,7 +53,7 @@ impl LargeList {
 
     /// [`LargeList::put_node`] that records the inverse.
     pub(super) fn add_node(&mut self, number: usize, node: Node, recorder: &mut Recorder<'_>) {
-        self.put_node(number, node);
+        self.put_node(number, node, recorder);
         recorder.record(|| Inverse::Added(number));
     }
 
@@ -63,18 +63,19 @@ impl LargeList {
         }
     }
 
-    pub(in crate::collections) fn undo(&mut self, inverse: Inverse) {
-        let mut none = Recorder::NONE;
+    pub(in crate::collections) fn undo(&mut self, inverse: Inverse, recorder: &mut Recorder<'_>) {
         match inverse {
-            Inverse::Pushed(end) => self.pop(end, &mut none),
-            Inverse::Popped(end, entry) => self.change(self.number(end), |node| node.push(end, entry.bytes())),
-            Inverse::Changed { number, count, splice } => self.change(number, |node| {
+            Inverse::Pushed(end) => self.pop(end, recorder),
+            Inverse::Popped(end, entry) => {
+                self.change(self.number(end), recorder, |node| node.push(end, entry.bytes()))
+            }
+            Inverse::Changed { number, count, splice } => self.change(number, recorder, |node| {
                 let mut entries = node.entries().to_vec();
                 splice.apply(&mut entries, 0);
                 *node = Node::of(&entries, count);
             }),
-            Inverse::Added(number) => self.drop_nodes(number..number + 1, &mut none),
-            Inverse::Dropped(number, node) => self.put_node(number, node),
+            Inverse::Added(number) => self.drop_nodes(number..number + 1, recorder),
+            Inverse::Dropped(number, node) => self.put_node(number, node, recorder),
             Inverse::Listpack(listpack) => self.listpack = listpack,
         }
     }

@@ -53,6 +53,15 @@ impl Step {
     }
 }
 
+/// The id of the first block that is not below `id`.
+pub(in crate::collections) fn block_from(StreamRef(stream): StreamRef<'_>, id: StreamId) -> Option<StreamId> {
+    stream.blocks.from(id).map(|place| stream.blocks.at(place).id())
+}
+
+pub(in crate::collections) fn last_block(StreamRef(stream): StreamRef<'_>) -> Option<StreamId> {
+    stream.blocks.last().map(Keyed::id)
+}
+
 fn put_id(sink: &mut Sink<'_>, id: StreamId) {
     sink.raw(&id.ms.to_le_bytes());
     sink.raw(&id.sequence.to_le_bytes());

@@ -1,9 +1,11 @@
 //! The inverses of a stream's changes.
 
+use super::StreamRef;
 use super::block::Block;
 use super::group::{Group, GroupInverse};
 use super::sequence::{Keyed, SequencePosition};
 use super::{LargeStream, Producers, StreamId};
+use crate::ValueRef;
 use crate::collections::inverse::{Recorder, Splice};
 use crate::collections::small::SmallBytes;
 
@@ -58,12 +60,20 @@ impl LargeStream {
         }
     }
 
+    fn before_change(&self, block: &Block, recorder: &mut Recorder<'_>) {
+        if let Some(image) = &mut recorder.pre_image {
+            image.save_block(ValueRef::Stream(StreamRef(self)), block.id());
+        }
+    }
+
     pub(super) fn add_block(&mut self, block: Block, recorder: &mut Recorder<'_>) {
+        self.before_change(&block, recorder);
         recorder.record(|| Inverse(Change::BlockAdded(block.id())));
         self.blocks.insert(block);
     }
 
     pub(super) fn remove_block(&mut self, place: SequencePosition, recorder: &mut Recorder<'_>) {
+        self.before_change(self.blocks.at(place), recorder);
         let block = self.blocks.remove_at(place);
         recorder.record(|| Inverse(Change::BlockRemoved(block)));
     }
@@ -76,6 +86,7 @@ impl LargeStream {
         pairs: &[(&[u8], &[u8])],
         recorder: &mut Recorder<'_>,
     ) {
+        self.before_change(self.blocks.at(place), recorder);
         self.blocks.change(place, |block| {
             let old = recorder.is_on().then(|| block.split()).map(|(head, rest)| (SmallBytes::new(head), rest.len()));
             block.push(id, pairs);
@@ -92,6 +103,7 @@ impl LargeStream {
         recorder: &mut Recorder<'_>,
         change: impl FnOnce(&mut Block) -> R,
     ) -> R {
+        self.before_change(self.blocks.at(place), recorder);
         self.blocks.change(place, |block| {
             let old =
                 recorder.is_on().then(|| block.split()).map(|(head, rest)| (SmallBytes::new(head), rest.to_vec()));
