@@ -344,3 +344,34 @@ fn a_transaction_may_call_what_it_has_loaded() {
         assert_eq!(replies.elements()[2..], [Value::Integer(1), Value::Integer(2)], "{replies:?}");
     }
 }
+
+#[test]
+fn a_distributed_script_accesses_only_the_keys_that_it_reads() {
+    let cluster = Cluster::start(3, &["--keys", "spread", "--notify-keyspace-events", "Em"]);
+    let (mut client, mut subscriber) = (cluster[0].connect().unwrap(), cluster[1].connect().unwrap());
+    subscriber.call("SUBSCRIBE __keyevent@0__:keymiss");
+    let keys = ["5", "asked", "read", "written", "declared", "absent"];
+    let idle = |client: &mut Client, key: &str| client.call(&format!("OBJECT IDLETIME {key}")).integer();
+    let reads = "redis.call('TTL', KEYS[1]) redis.call('GET', KEYS[2]) redis.call('GET', KEYS[5])";
+    let report = "return {redis.call('OBJECT', 'IDLETIME', KEYS[1]), redis.call('OBJECT', 'IDLETIME', KEYS[2])}";
+    client.call("SET read 1");
+    let Value::Bulk(Some(dump)) = client.call("DUMP read") else { panic!("no payload") };
+    // Optimistically, under locks, and without any.
+    for script in [
+        format!("{reads} redis.call('INCR', KEYS[3]) return {{1000, 0}}"),
+        format!("{reads} redis.call('INCR', KEYS[3]) {report}"),
+        format!("#!lua flags=no-writes\n{reads} {report}"),
+    ] {
+        for key in &keys[1..5] {
+            let restore = [b"RESTORE", key.as_bytes(), b"0", &dump, b"REPLACE", b"IDLETIME", b"2000"];
+            assert_eq!(client.command(&restore).unwrap().text(), "OK");
+        }
+        let seen = eval(&mut client, &script, &keys).unwrap();
+        assert_eq!(Vec::from_iter(seen.elements().iter().map(|it| it.integer() >= 1000)), [true, false], "{script}");
+        wait_until("the read counts", LIMIT, || (idle(&mut client, "read") < 1000).then_some(()).ok_or("not yet"));
+        let is_idle = ["asked", "declared", "written"].map(|key| idle(&mut client, key) >= 1000);
+        assert_eq!(is_idle, [true, true, !script.contains("INCR")], "{script}");
+        client.call("PUBLISH __keyevent@0__:keymiss end");
+        assert_eq!([(); 2].map(|()| subscriber.read().unwrap().elements()[2].text()), ["absent", "end"]);
+    }
+}

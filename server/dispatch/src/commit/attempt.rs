@@ -34,6 +34,8 @@ pub(crate) struct Attempt<'a> {
     pub deadline: UnixMs,
     /// What it has read in the commit partition without a lock, and whether its program there needs memory.
     pub read_set: Option<(ReadSet, bool)>,
+    /// Whether fetching or validating a key leaves its recency alone.
+    pub no_touch: bool,
     /// Whether the commit returns only after the participants have applied it.
     pub awaits_apply: bool,
     /// The time after which a PREPARE that needs memory counts as refused. Otherwise its leader decides.
@@ -65,6 +67,7 @@ impl<'a> Attempt<'a> {
             is_in_doubt: false,
             deadline: UnixMs::MAX,
             read_set: None,
+            no_touch: false,
             awaits_apply: intent.mode == LockMode::Exclusive,
             growth_wait: None,
         }
@@ -273,7 +276,7 @@ impl<'a> Attempt<'a> {
         encoded_batch::encode_words(
             &mut bytes,
             &COMMIT,
-            options,
+            encoded_batch::CommandOptions { no_touch: self.no_touch, ..options },
             [&id[..], &intent, &encoded, &deadline].into_iter().chain(read),
         );
         if grows {

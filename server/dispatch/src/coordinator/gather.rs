@@ -4,7 +4,7 @@
 //! lacks an input, it waits until the coordinator has [supplied](super::supply) it. Then its writes are committed.
 
 use super::supply::{Demand, Locking, Source, TOO_LARGE, Validating};
-use super::workspace::{Outcome, Setup, Stop, Workspace};
+use super::workspace::{Outcome, Setup, Stop, Workspace, accesses};
 use super::{AttemptHistory, Coordinator, Request};
 use crate::batch::Failure;
 use crate::commit::AbortReason;
@@ -77,7 +77,8 @@ impl Coordinator {
         request: Request<'_>,
         history: &mut AttemptHistory,
     ) -> Result<Replies, AbortReason> {
-        let (mut workspace, mut validating) = (Workspace::new(self.setup(request, history)), Validating::default());
+        let mut workspace = Workspace::new(self.setup(request, history));
+        let mut validating = Validating::new(workspace.setup.defers_accesses);
         let demand = Demand::of(&history.map, history.keys.iter())?;
         workspace.inputs.absorb(validating.supply(self, demand, history).await?);
         let outcome = self.run_workspace(workspace, Source::Validating(&mut validating), history).await?;
@@ -85,7 +86,7 @@ impl Coordinator {
             history.needs_log = true;
             return Err(AbortReason::Restart);
         }
-        self.count_run(&outcome);
+        self.conclude_run(&outcome);
         Ok(outcome.replies)
     }
 
@@ -101,6 +102,7 @@ impl Coordinator {
         let waits = history.is_ordered || self.has_contended_key(history);
         let mode = if history.is_exclusive { LockMode::Exclusive } else { LockMode::Keys };
         let mut attempt = Attempt::begin(&self.resolver, Intent { commit_partition, waits, mode, writes });
+        attempt.no_touch = setup.defers_accesses;
         let (growing, known_keys) = (grows.then(|| setup.first_database()), history.keys.len());
         if history.is_exclusive {
             self.router.until_free(&setup.partitions, None).await.map_err(AbortReason::Failed)?;
@@ -147,8 +149,14 @@ impl Coordinator {
             // Even without writes: the commit proves that no lock was released in between.
             attempt.commit(std::mem::take(&mut outcome.programs), &outcome.messages, request.batch.client).await?;
         }
-        self.count_run(&outcome);
+        self.conclude_run(&outcome);
         Ok((outcome.replies, has_locked))
+    }
+
+    /// Lets a successful run show in the statistics and in the recency of its keys.
+    pub(super) fn conclude_run(&self, outcome: &Outcome) {
+        self.count_run(outcome);
+        outcome.accesses.publish(&self.router);
     }
 
     pub(super) fn setup(&self, request: Request<'_>, history: &AttemptHistory) -> Setup {
@@ -160,9 +168,10 @@ impl Coordinator {
                 || matches!(partition.role(), Role::Solo | Role::Leader)
                 || own.as_ref().is_some_and(|key| history.map.may_hold_tag_of(partition.id(), key))
         });
-        let live = self.router.node.settings().live();
+        let (live, commands) = (self.router.node.settings().live(), Setup::commands_of(&request.batch.bytes));
         Setup {
-            commands: Setup::commands_of(&request.batch.bytes),
+            defers_accesses: accesses::are_deferred(&commands),
+            commands,
             scripts: Arc::clone(&self.router.node.clients().scripts),
             scratch_pool: Arc::clone(&self.scratch_pool),
             client: request.batch.client,

@@ -109,7 +109,7 @@ impl Coordinator {
         let (mut locking, mut workspace) =
             (Locking { attempt, grows, locks_keys: true }, Workspace::new(self.setup(request, history)));
         let others: Vec<_> = history.keys.iter().filter(|(_, key)| !read_set.keys.contains(key)).collect();
-        locking.attempt.deadline = read_set.deadline;
+        (locking.attempt.deadline, locking.attempt.no_touch) = (read_set.deadline, workspace.setup.defers_accesses);
         let mut supply = locking.supply(Demand::of(&history.map, others.into_iter())?).await?;
         supply.conditions.push((commit_partition, read_set.conditions));
         for (key, exported) in read_set.items() {
@@ -134,7 +134,7 @@ impl Coordinator {
         attempt.read_set = Some((read_set, grows));
         match attempt.commit(std::mem::take(&mut outcome.programs), &outcome.messages, request.batch.client).await {
             Ok(_) => {
-                self.count_run(&outcome);
+                self.conclude_run(&outcome);
                 Ok(outcome.replies)
             }
             Err(AbortReason::Aborted) => Err(AbortReason::Outdated),

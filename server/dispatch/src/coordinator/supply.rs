@@ -117,11 +117,11 @@ impl Part {
         !self.dry_run.is_empty() || self.fetches.keys().any(|(_, need)| *need != Need::Anticipated)
     }
 
-    fn encode_fetches(&self, out: &mut BytesMut, id: &[u8]) {
+    fn encode_fetches(&self, out: &mut BytesMut, id: &[u8], no_touch: bool) {
         for ((database, need), keys) in &self.fetches {
             let words = [id, if *need == Need::Whole { b"1" } else { b"0" }];
             let words = words.into_iter().chain(keys.iter().map(|key| &key[..]));
-            encoded_batch::encode_words(out, &FETCH, own_keys(*database), words);
+            encoded_batch::encode_words(out, &FETCH, CommandOptions { no_touch, ..own_keys(*database) }, words);
         }
     }
 }
@@ -176,7 +176,7 @@ impl Locking<'_> {
         for ((database, _), keys) in part.fetches.iter().filter(|((_, need), keys)| self.locks(*need, keys)) {
             self.attempt.encode_prepare(&mut bytes, *database, self.grows, b"", keys);
         }
-        part.encode_fetches(&mut bytes, &id);
+        part.encode_fetches(&mut bytes, &id, self.attempt.no_touch);
         if !part.dry_run.is_empty() {
             encoded_batch::encode_words(&mut bytes, &DRY_RUN, own_keys(DatabaseNo::FIRST), [&id[..], &part.dry_run]);
         }
@@ -240,13 +240,17 @@ struct ReadKeys {
 
 /// Supplies values without locks, to commands that only read. Each round is a validated read, which also checks that
 /// the keys of earlier rounds are unchanged. So the commands never see a state that has not existed.
-#[derive(Default)]
 pub(super) struct Validating {
     read: BTreeMap<PartitionId, ReadKeys>,
     validations: usize,
+    no_touch: bool,
 }
 
 impl Validating {
+    pub fn new(no_touch: bool) -> Self {
+        Self { read: BTreeMap::new(), validations: 0, no_touch }
+    }
+
     /// Fails with [`AbortReason::Restart`] if the transaction needs locks.
     pub async fn supply(
         &mut self,
@@ -271,7 +275,7 @@ impl Validating {
             if part.fetches.keys().any(|(database, _)| *database != read.database) && !history.is_disk_full {
                 return Err(AbortReason::Restart);
             }
-            part.encode_fetches(&mut commands, b"");
+            part.encode_fetches(&mut commands, b"", self.no_touch);
             history.needs_log |= any_step(&part.dry_run, |step, args| {
                 let options = CommandOptions { scope: Scope::OwnOnly, ..step.options };
                 encoded_batch::encode(&mut commands, step.spec, options, args);

@@ -4,7 +4,7 @@
 //! by value*: later calls only change its copy, and one STORE carries the result.
 
 use super::keys::Key;
-use super::{Call, Command, Run, Stop, error};
+use super::{Call, Command, Run, Stop, accesses, error};
 use crate::key_positions;
 use crate::watched_keys::Name;
 use bytes::{Bytes, BytesMut};
@@ -62,6 +62,7 @@ impl Run<'_> {
     /// Executes a call, wherever its keys are.
     pub(super) async fn call(&mut self, call: Call<'_>) -> Result<Bytes, Stop> {
         self.writes.count += u64::from(call.writes());
+        self.accesses.notes_misses = self.setup.notifies && !call.writes();
         match only_key(call) {
             Some(_) => self.call_on_key(call).await,
             None => Box::pin(self.call_on_several(call)).await,
@@ -83,6 +84,11 @@ impl Run<'_> {
         }
         if let Some(name) = self.name_of(key).filter(|name| self.remote_bytes(name).is_some())
             && let Some(reply) = Box::pin(self.call_remotely(call, name)).await?
+        {
+            return Ok(reply);
+        }
+        if call.spec.reports_accesses
+            && let Some(reply) = Box::pin(accesses::report(self, call, key)).await?
         {
             return Ok(reply);
         }
@@ -155,7 +161,7 @@ impl Run<'_> {
             databases: options.databases,
             level: self.setup.level,
             seed,
-            events,
+            events: events.or((self.accesses.notes_misses && !handler.1).then_some(&mut self.accesses.misses)),
             scripts: Some(&self.setup.scripts),
             confinement: self.setup.confinement(),
             client: self.setup.client,

@@ -1,7 +1,7 @@
 //! Where the keys of a run are: in the scratch keyspace, or still in their partitions.
 
 use super::remote::Remote;
-use super::{Call, Run, Stop};
+use super::{Call, Run, Stop, accesses};
 use crate::coordinator::supply::{Demand, Item, Need};
 use crate::key_positions;
 use crate::watched_keys::Name;
@@ -104,7 +104,9 @@ impl Run<'_> {
             let exported = exported.clone();
             self.spend(exported.len() as Cost)?;
             self.scratch.select(database);
-            self.scratch.import(&name.1, &exported, Some(self.tick)).ok_or(Stop::TooLarge)?;
+            // Just before the calls, so that their accesses show.
+            self.scratch.import(&name.1, &exported, Some(self.tick - 1)).ok_or(Stop::TooLarge)?;
+            accesses::note_copy(self, database, &name);
         }
         // The calls on it so far have run only in dry runs.
         let writes = self.places.remote.remove(&name).map(|remote| remote.writes).unwrap_or_default();

@@ -5,6 +5,7 @@
 //! commands run once, on true replies: where an input is missing they wait, and a [`script`] is suspended. Each round
 //! also asks for what the next calls will probably need ([`foresight`]).
 
+pub(super) mod accesses;
 mod calls;
 pub(crate) mod decompose;
 mod foresight;
@@ -73,6 +74,8 @@ pub(super) struct Setup {
     pub anticipates: bool,
     /// Whether keyspace notifications are on, so that the order of writes shows.
     pub notifies: bool,
+    /// See [`accesses::are_deferred`].
+    pub defers_accesses: bool,
     pub is_full: bool,
     /// The limit for the values, replies and programs together.
     pub bytes_max: usize,
@@ -167,6 +170,7 @@ pub(super) struct Outcome {
     /// The commands that publish its messages.
     pub messages: BytesMut,
     pub lookups: RunOutcome,
+    pub accesses: accesses::Accesses,
     /// A time before which none of the keys expires that it has used.
     pub deadline: UnixMs,
     pub rounds: u64,
@@ -243,6 +247,7 @@ impl Workspace {
             writes: calls::Writes::default(),
             databases: whole_database::DatabaseState::default(),
             lookups: RunOutcome::default(),
+            accesses: accesses::Accesses::default(),
         };
         let result = run.run_commands().await;
         let scratch = run.scratch;
@@ -274,6 +279,7 @@ struct Run<'a> {
     writes: calls::Writes,
     databases: whole_database::DatabaseState,
     lookups: RunOutcome,
+    accesses: accesses::Accesses,
 }
 
 impl Run<'_> {
@@ -313,6 +319,7 @@ impl Run<'_> {
             replies: Replies { calls: (!monitored.is_empty()).then(|| Box::new(monitored)), ..replies_of(replies) },
             programs: self.take_programs()?,
             lookups: self.lookups,
+            accesses: accesses::take(self),
             deadline: self.places.deadline.unwrap_or(UnixMs::MAX),
             rounds: self.inputs.rounds as u64,
             ..Outcome::default()
